@@ -3,8 +3,8 @@
 //! A shard performs no I/O and reads no clock. Its driver passes each event to [`Shard::step`] and executes the
 //! resulting effects in order, so the same code runs in production and in the simulator.
 //!
-//! A shard consists of seven components. Each owns its fields and receives other components as arguments, but only
-//! those that precede it in this list:
+//! A shard consists of seven components. Each owns its fields, and may use only those that precede it in this
+//! list. The first two are passed as part of a `Step`, and the others as separate arguments.
 //!
 //! 1. `log`: the open extent, the extents in flight, the segments and the tail cache.
 //! 2. `groups`: the applied and pending state of each group, and the code that stages and applies operations.
@@ -14,8 +14,9 @@
 //! 6. `raft`: replication between nodes, including ReadIndex, catch-up, snapshots and leadership transfer.
 //! 7. `tier`: uploads to object storage, and its compaction and garbage collection.
 //!
-//! A component that needs a later one returns that need as a value. `coordinator` acts on these values, and has all
-//! methods of [`Shard`] that handle events. `recovery` builds a shard from its log or from the tier, and
+//! A component that needs a later one returns that need as a value. `Dispatcher`, whose methods are in `coordinator`,
+//! handles the events and acts on these values.
+//! `recovery` builds a shard from its log or from the tier, and
 //! [`backup`] has the jobs that copy the groups of a server and rebuild a log from that copy.
 
 pub mod backup;
@@ -48,7 +49,7 @@ use std::collections::{BTreeSet, VecDeque};
 use model::GroupId;
 pub use replication::ReplicaConfig;
 
-use crate::event::{Request, SessionId};
+use crate::event::{Effects, Now, Request, SessionId};
 pub use crate::log::recovery::{CheckpointCopy, LogImage};
 use crate::shard::checkpoint::Checkpointer;
 #[cfg(test)]
@@ -56,6 +57,7 @@ pub(crate) use crate::shard::config::CONTROL_BYTES_MAX;
 pub use crate::shard::config::{EXTENT_BYTES_MIN, GROUPS_MAX, RecoveryError, SEGMENT_BYTES_MIN, ShardConfig};
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
+use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
 use crate::shard::log::Log;
 pub(crate) use crate::shard::raft::PERSIST_QUEUE_BYTES_MAX;
@@ -82,6 +84,13 @@ pub struct Shard {
     cx: Context,
     log: Log,
     groups: Groups,
+    dispatcher: Dispatcher,
+}
+
+/// The components above the log and the groups, and the requests that wait between steps. Its methods handle events,
+/// and receive the rest of the shard as a [`Step`].
+#[derive(Debug)]
+struct Dispatcher {
     indexer: Indexer,
     checkpointer: Checkpointer,
     reader: Reader,
@@ -96,6 +105,14 @@ pub struct Shard {
     /// Append sessions in which an append has failed. The session's worker removes the entry when the session ends.
     poisoned: BTreeSet<SessionId>,
     timer: Timer,
+}
+
+impl Shard {
+    /// Splits the shard for the duration of one step.
+    const fn split<'a>(&'a mut self, now: Now, effects: &'a mut Effects) -> (&'a mut Dispatcher, Step<'a>) {
+        let Self { cx, log, groups, dispatcher } = self;
+        (dispatcher, Step { cx, log, groups, now, effects })
+    }
 }
 
 /// The state of the shard's single timer.

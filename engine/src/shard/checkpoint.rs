@@ -27,11 +27,11 @@ use crate::log::writer::LogEnd;
 use crate::log::{Lsn, SegmentNo};
 use crate::shard::checkpoint::keyed_rows::put_keyed_rows;
 use crate::shard::checkpoint::rows::{put_basins, put_rows, put_tokens};
-use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
+use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
 use crate::shard::log::Log;
 use crate::shard::step_budget::{ENCODED_BYTES_PER_UNIT, StepKind};
@@ -161,26 +161,23 @@ impl Checkpointer {
     /// `can_replay_less` reports whether one would move the start of replay to a later segment.
     pub(crate) fn is_checkpoint_due(
         &self,
-        config: &ShardConfig,
-        log: &Log,
-        groups: &Groups,
+        step: &Step<'_>,
         indexer: &Indexer,
-        now: Now,
         (is_wanted, can_replay_less): (bool, impl FnOnce() -> bool),
     ) -> bool {
-        if self.phase != CheckpointPhase::Idle || now.mono_us < self.retry_at_us {
+        if self.phase != CheckpointPhase::Idle || step.now.mono_us < self.retry_at_us {
             return false;
         }
         let last_started = self.last_started.0;
-        let written = log.writer().end().0.saturating_sub(last_started.0);
+        let written = step.log.writer().end().0.saturating_sub(last_started.0);
         // Nothing is written to a full log, but that is when freeing segments matters most.
-        let moves_replay = written > 0 || (log.segments().waits_for_checkpoint() && can_replay_less());
-        let freed_bytes = log.segments().freeable_by_checkpoint(moves_replay) * log.geometry().segment_bytes;
-        let bytes_min = config.checkpoint_log_bytes;
+        let moves_replay = written > 0 || (step.log.segments().waits_for_checkpoint() && can_replay_less());
+        let freed_bytes = step.log.segments().freeable_by_checkpoint(moves_replay) * step.log.geometry().segment_bytes;
+        let bytes_min = step.cx.config.checkpoint_log_bytes;
         let is_wanted = is_wanted
-            || indexer.table_waits_for_checkpoint(config, log, groups)
-            || self.can_checkpoint_past_corruption(groups);
-        written >= bytes_min || freed_bytes >= bytes_min || (freed_bytes > 0 && log.is_space_low()) || is_wanted
+            || indexer.table_waits_for_checkpoint(&step.cx.config, step.log, step.groups)
+            || self.can_checkpoint_past_corruption(step.groups);
+        written >= bytes_min || freed_bytes >= bytes_min || (freed_bytes > 0 && step.log.is_space_low()) || is_wanted
     }
 
     /// Returns true if a new checkpoint may start after the skipped corruption. That requires every group to have
@@ -201,19 +198,14 @@ impl Checkpointer {
     }
 
     /// Returns true if the final checkpoint should start now. Abandons it if it is late or unnecessary.
-    pub(crate) fn poll_final_checkpoint(
-        &mut self,
-        config: &ShardConfig,
-        log: &Log,
-        now: Now,
-        is_shard_idle: bool,
-    ) -> bool {
+    pub(crate) fn poll_final_checkpoint(&mut self, step: &Step<'_>, is_shard_idle: bool) -> bool {
         let Some(until_us) = self.final_deadline_us else { return false };
-        if now.mono_us >= until_us {
+        if step.now.mono_us >= until_us {
             self.final_deadline_us = None;
         } else if self.phase == CheckpointPhase::Idle && is_shard_idle {
-            let removes_tier_dependency = config.has_tier && self.may_need_tier && log.segments().evicted().is_empty();
-            if log.writer().end().0.saturating_sub(self.active_replay_start.0) < FINAL_CHECKPOINT_BYTES_MIN
+            let removes_tier_dependency =
+                step.cx.config.has_tier && self.may_need_tier && step.log.segments().evicted().is_empty();
+            if step.log.writer().end().0.saturating_sub(self.active_replay_start.0) < FINAL_CHECKPOINT_BYTES_MIN
                 && !removes_tier_dependency
             {
                 self.final_deadline_us = None;
@@ -249,38 +241,42 @@ impl Checkpointer {
     }
 
     /// Encodes the next part of the checkpoint, or commits it. `uploaded_through` is the last segment in the tier.
-    pub(crate) fn write_next_part(
-        &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        groups: &Groups,
-        indexer: &Indexer,
-        uploaded_through: SegmentNo,
-        effects: &mut Effects,
-    ) {
+    pub(crate) fn write_next_part(&mut self, step: &mut Step<'_>, indexer: &Indexer, uploaded_through: SegmentNo) {
         let part = match std::mem::replace(&mut self.phase, CheckpointPhase::Idle) {
             CheckpointPhase::Idle => unreachable!("a checkpoint part was written while no checkpoint is in progress"),
             CheckpointPhase::Started => {
                 if Mutation::ReplayFromTooSoon.is_on() {
-                    self.advance_replay_start(log);
+                    self.advance_replay_start(step.log);
                 }
-                CheckpointPart::Bytes(self.encode_checkpoint_head(cx, log, groups, indexer, uploaded_through))
+                CheckpointPart::Bytes(self.encode_checkpoint_head(
+                    step.cx,
+                    step.log,
+                    step.groups,
+                    indexer,
+                    uploaded_through,
+                ))
             }
-            CheckpointPhase::Chunks => CheckpointPart::Bytes(self.encode_chunk_page(cx, groups).into()),
-            CheckpointPhase::Basins(after) => CheckpointPart::Bytes(self.encode_basin_page(cx, groups, after.as_ref())),
-            CheckpointPhase::Tokens(after) => CheckpointPart::Bytes(self.encode_token_page(cx, groups, after.as_ref())),
-            CheckpointPhase::Rows(slot, from) => CheckpointPart::Bytes(self.encode_row_page(cx, groups, slot, from)),
+            CheckpointPhase::Chunks => CheckpointPart::Bytes(self.encode_chunk_page(step.cx, step.groups).into()),
+            CheckpointPhase::Basins(after) => {
+                CheckpointPart::Bytes(self.encode_basin_page(step.cx, step.groups, after.as_ref()))
+            }
+            CheckpointPhase::Tokens(after) => {
+                CheckpointPart::Bytes(self.encode_token_page(step.cx, step.groups, after.as_ref()))
+            }
+            CheckpointPhase::Rows(slot, from) => {
+                CheckpointPart::Bytes(self.encode_row_page(step.cx, step.groups, slot, from))
+            }
             CheckpointPhase::KeyedRows(slot, after) => {
-                CheckpointPart::Bytes(self.encode_keyed_page(cx, groups, slot, after.as_deref()))
+                CheckpointPart::Bytes(self.encode_keyed_page(step.cx, step.groups, slot, after.as_deref()))
             }
-            CheckpointPhase::End => CheckpointPart::Bytes(self.encode_end(cx, log, groups)),
+            CheckpointPhase::End => CheckpointPart::Bytes(self.encode_end(step.cx, step.log, step.groups)),
             CheckpointPhase::Ended => {
                 self.phase = CheckpointPhase::Committing;
                 CheckpointPart::Commit
             }
             CheckpointPhase::Committing => unreachable!("a committed checkpoint has no further parts"),
         };
-        effects.push(Effect::Checkpoint(part));
+        step.effects.push(Effect::Checkpoint(part));
     }
 
     /// Records that the checkpoint is durable.

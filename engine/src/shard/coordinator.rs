@@ -1,4 +1,4 @@
-//! The methods of `Shard` that coordinate its components.
+//! The methods of `Dispatcher`, which coordinate the components of a shard.
 //!
 //! `step` dispatches each event. An append passes through `append`, `seal` and `commit`. The other modules handle one
 //! kind of request each, or connect one component to the others. No component imports anything from here.

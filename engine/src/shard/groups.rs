@@ -17,6 +17,7 @@ mod passes;
 mod reapply;
 pub(crate) mod retained_entries;
 mod stage;
+pub(crate) mod step;
 pub(crate) mod tasks;
 pub(crate) mod tiered;
 mod usage;

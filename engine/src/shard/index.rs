@@ -14,12 +14,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use table::{Block, BlockId, Row};
 
-use crate::event::{Effects, LogReadId, Now, ReadFailure};
+use crate::event::{LogReadId, ReadFailure};
 use crate::format::frame::FrameHeader;
 use crate::log::{Lsn, SegmentNo};
 use crate::read::trim_grace::TrimGrace;
-use crate::shard::context::Context;
-use crate::shard::groups::Groups;
+use crate::shard::groups::step::Step;
 use crate::shard::index::cleaner::Cleaner;
 use crate::shard::index::locate::LayoutSearch;
 use crate::shard::index::retention::ExpirySearch;
@@ -103,30 +102,25 @@ impl Indexer {
     /// Handles a completed read. Returns a row that the cleaner needs from another replica.
     pub(crate) fn on_index_read(
         &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        groups: &mut Groups,
-        now: Now,
+        step: &mut Step<'_>,
         (read, result): (IndexRead, Result<Bytes, ReadFailure>),
-        effects: &mut Effects,
     ) -> Option<Row> {
         if matches!(result, Err(ReadFailure::Transient(_))) {
             self.tables.on_scan_blocked();
         }
         match read {
-            IndexRead::LivenessScan(first) => self.on_scan_blocks_read(cx, log, groups, now, (first, result), effects),
-            IndexRead::Layout(search, at) => self.on_layout_block_read(cx, log, groups, (search, at), result, effects),
-            IndexRead::Cleaner(base) => return self.on_cleaner_read(now, base, result),
-            IndexRead::Expiry(expiry, at) => match result
-                .ok()
-                .and_then(|bytes| self.tables.verify_and_cache(at, &bytes).ok())
-            {
-                Some(block) => self.advance_expiry_search(cx, log, groups, now, (*expiry, Some((at, block))), effects),
-                None => self.abandon_expiry_search(expiry.stream_key),
-            },
+            IndexRead::LivenessScan(first) => self.on_scan_blocks_read(step, (first, result)),
+            IndexRead::Layout(search, at) => self.on_layout_block_read(step, (search, at), result),
+            IndexRead::Cleaner(base) => return self.on_cleaner_read(step.now, base, result),
+            IndexRead::Expiry(expiry, at) => {
+                match result.ok().and_then(|bytes| self.tables.verify_and_cache(at, &bytes).ok()) {
+                    Some(block) => self.advance_expiry_search(step, (*expiry, Some((at, block)))),
+                    None => self.abandon_expiry_search(expiry.stream_key),
+                }
+            }
             IndexRead::Size(search, at) => {
                 match result.ok().and_then(|bytes| self.tables.verify_and_cache(at, &bytes).ok()) {
-                    Some(block) => self.advance_size_search(cx, log, groups, now, (search, Some((at, block))), effects),
+                    Some(block) => self.advance_size_search(step, (search, Some((at, block)))),
                     None => self.abandon_expiry_search(search.stream_key),
                 }
             }

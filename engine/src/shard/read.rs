@@ -19,7 +19,7 @@ use model::{Failure, GroupId, Position, StreamId};
 use smallvec::SmallVec;
 use table::{Block, BlockId, CursorStep, Lookup, Row, Seek, SeekGoal};
 
-use crate::event::{Effect, Effects, LogReadId, Now, Read, ReadFailure, ReadLimits, ReadReply, Reply, ReplyTo, Target};
+use crate::event::{Effect, Effects, LogReadId, Read, ReadFailure, ReadLimits, ReadReply, Reply, ReplyTo, Target};
 use crate::format::frame::FrameHeader;
 use crate::log::{BLOCK_BYTES, Lsn, SegmentNo};
 use crate::read::collect::Collector;
@@ -27,9 +27,9 @@ use crate::read::start_position::resolve_start;
 use crate::read::waiters::{Waiter, Waiters};
 use crate::read::watches::Watches;
 use crate::shard::context::Context;
-use crate::shard::groups::Groups;
 use crate::shard::groups::group::ApplyPoint;
 use crate::shard::groups::lookup::{StreamRef, not_found, stream_deleting};
+use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
 use crate::shard::index::tables::TABLE_BLOCK_BYTES;
 use crate::shard::log::Log;
@@ -219,12 +219,9 @@ impl Reader {
     /// Continues the read that requested a range of the log or a table block.
     pub(crate) fn on_device_read(
         &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        groups: &mut Groups,
+        step: &mut Step<'_>,
         indexer: &mut Indexer,
         (id, result): (LogReadId, Result<Bytes, ReadFailure>),
-        effects: &mut Effects,
     ) -> Option<ReadStall> {
         let (read, block) = match self.reads.remove(&id).expect("only requested reads complete") {
             ReadConsumer::Log(read) => (read, None),
@@ -235,22 +232,20 @@ impl Reader {
             return None;
         }
         match (result, block) {
-            (Ok(bytes), None) => {
-                self.advance_read(cx, log, groups, indexer, (read, ReadInput::LogRange(bytes)), effects)
-            }
+            (Ok(bytes), None) => self.advance_read(step, indexer, (read, ReadInput::LogRange(bytes))),
             (Ok(bytes), Some(at)) => match indexer.verify_and_cache(at, &bytes) {
-                Ok(block) => self.advance_read(cx, log, groups, indexer, (read, ReadInput::Block(at, block)), effects),
+                Ok(block) => self.advance_read(step, indexer, (read, ReadInput::Block(at, block))),
                 Err(reason) => {
-                    let problem = format!("shard {} {reason}", cx.config.shard.0);
+                    let problem = format!("shard {} {reason}", step.cx.config.shard.0);
                     Some(ReadStall::Corrupt(read, None, problem))
                 }
             },
             (Err(ReadFailure::Device(reason)), block) => {
-                let segment = log.geometry().segment(read.range.0);
+                let segment = step.log.geometry().segment(read.range.0);
                 Some(ReadStall::Corrupt(read, Some(segment).filter(|_| block.is_none()), reason))
             }
             (Err(ReadFailure::Transient(_)), _) => {
-                effects.reply(read.to, busy_reply());
+                step.effects.reply(read.to, busy_reply());
                 None
             }
         }
@@ -259,12 +254,9 @@ impl Reader {
     /// Advances a read until it replies or has to wait for I/O.
     pub(crate) fn advance_read(
         &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        groups: &mut Groups,
+        step: &mut Step<'_>,
         indexer: &mut Indexer,
         (mut read, input): (PendingRead, ReadInput),
-        effects: &mut Effects,
     ) -> Option<ReadStall> {
         let mut scan_budget = FRAMES_SCANNED_MAX;
         let (mut bytes, fetched) = match input {
@@ -273,42 +265,42 @@ impl Reader {
             ReadInput::Block(at, block) => (None, Some((at, block))),
         };
         loop {
-            let found = groups.find_stream(cx, &read.target);
+            let found = step.groups.find_stream(step.cx, &read.target);
             let stream_ref = match found {
                 Ok(Some(stream_ref)) => stream_ref,
                 Ok(None) => {
-                    groups.fail(read.to, (not_found(&read.target), ApplyPoint::Immediate), effects);
+                    step.fail(read.to, (not_found(&read.target), ApplyPoint::Immediate));
                     return None;
                 }
                 Err(failure) => {
-                    groups.fail(read.to, failure, effects);
+                    step.fail(read.to, failure);
                     return None;
                 }
             };
-            let stream = groups.stream(stream_ref);
+            let stream = step.groups.stream(stream_ref);
             if stream.status() == PendingStatus::Deleting && !is_peer_read(read.to) {
-                groups.fail(read.to, (stream_deleting(&read.target), ApplyPoint::Immediate), effects);
+                step.fail(read.to, (stream_deleting(&read.target), ApplyPoint::Immediate));
                 return None;
             }
             let (owner, base_before) = (stream.applied, read.base);
-            let stream = match route_read(&groups[stream_ref.slot].applied.catalog, &mut read, owner) {
+            let stream = match route_read(&step.groups[stream_ref.slot].applied.catalog, &mut read, owner) {
                 Ok(stored) if stored.is_base => StreamView::from_applied(stored),
                 Ok(_) => stream,
                 Err(problem) => {
-                    effects.reply(read.to, Reply::Failed(Failure::Corrupt(problem)));
+                    step.effects.reply(read.to, Reply::Failed(Failure::Corrupt(problem)));
                     return None;
                 }
             };
             bytes.take_if(|_| read.base != base_before);
             if let Some(query) = table_query_for(indexer, &mut read, stream.applied) {
-                match search_tables(log, indexer, &mut read, query, fetched.as_ref()) {
+                match search_tables(step.log, indexer, &mut read, query, fetched.as_ref()) {
                     SearchOutcome::Located => {}
                     SearchOutcome::Nothing => {
                         if read.seek.is_none() {
                             let problem = format!(
                                 "shard {}: no index table locates the records of stream `{}` in basin `{}` from \
                                  sequence number {}",
-                                cx.config.shard.0, read.target.stream, read.target.basin, read.next_seq_num
+                                step.cx.config.shard.0, read.target.stream, read.target.basin, read.next_seq_num
                             );
                             return Some(ReadStall::Corrupt(read, None, problem));
                         }
@@ -320,53 +312,52 @@ impl Reader {
                     SearchOutcome::Need(at) => {
                         let offset = indexer.tables().offset(at).expect("a table is kept while it is being read");
                         let block = (at.table, offset, TABLE_BLOCK_BYTES);
-                        let id = log.read_table(cx, block, effects);
+                        let id = step.log.read_table(step.cx, block, step.effects);
                         self.reads.insert(id, ReadConsumer::Block(read, at));
                         return None;
                     }
                 }
             }
-            let progress = scan_log(&cx.config, log, indexer, &mut read, stream, bytes.take(), &mut scan_budget);
+            let progress =
+                scan_log(&step.cx.config, step.log, indexer, &mut read, stream, bytes.take(), &mut scan_budget);
             match progress {
                 ReadProgress::Done(reply) => {
                     let Some(reply) = owner_reply(&mut read, (owner, stream.applied), reply) else { continue };
-                    record_frames_scanned(cx, scan_budget);
-                    send_read_reply(cx, read.to, reply, effects);
+                    record_frames_scanned(step.cx, scan_budget);
+                    send_read_reply(step.cx, read.to, reply, step.effects);
                     return None;
                 }
                 ReadProgress::Corrupt(segment, problem) => {
-                    record_frames_scanned(cx, scan_budget);
+                    record_frames_scanned(step.cx, scan_budget);
                     return Some(ReadStall::Corrupt(read, Some(segment), problem));
                 }
                 ReadProgress::Tiered => {
-                    record_frames_scanned(cx, scan_budget);
-                    self.read_tier(cx, log, read, effects);
+                    record_frames_scanned(step.cx, scan_budget);
+                    self.read_tier(step, read);
                     return None;
                 }
                 ReadProgress::Retry => {}
                 ReadProgress::Fetch(range) => {
-                    record_frames_scanned(cx, scan_budget);
-                    return Some(ReadStall::Fetch(read, log.geometry().segment(range.base), range));
+                    record_frames_scanned(step.cx, scan_budget);
+                    return Some(ReadStall::Fetch(read, step.log.geometry().segment(range.base), range));
                 }
             }
         }
     }
 
     /// Requests a range of the log for a read.
-    pub(crate) fn read_log(
-        &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        mut read: PendingRead,
-        range: ReadRange,
-        effects: &mut Effects,
-    ) {
-        let segment = log.geometry().segment(range.base);
-        let id = log.begin_read();
+    pub(crate) fn read_log(&mut self, step: &mut Step<'_>, mut read: PendingRead, range: ReadRange) {
+        let segment = step.log.geometry().segment(range.base);
+        let id = step.log.begin_read();
         read.range = (range.base, range.from);
         self.reads.insert(id, ReadConsumer::Log(read));
-        cx.stats.log_reads_total += 1;
-        effects.push(Effect::ReadLog { id, segment, offset: log.geometry().offset(range.base), len: range.bytes });
+        step.cx.stats.log_reads_total += 1;
+        step.effects.push(Effect::ReadLog {
+            id,
+            segment,
+            offset: step.log.geometry().offset(range.base),
+            len: range.bytes,
+        });
     }
 
     /// Returns the number of reads that this component has in flight.
@@ -400,35 +391,33 @@ pub(crate) const fn is_peer_read(to: ReplyTo) -> bool {
 
 /// Resolves the start position of a read. Returns the read unless it could be replied to without any records.
 pub(crate) fn position_read(
-    groups: &mut Groups,
-    now: Now,
+    step: &mut Step<'_>,
     to: ReplyTo,
     stream_ref: StreamRef,
     read: Read,
-    effects: &mut Effects,
 ) -> Option<PendingRead> {
     let Read { target, create: _, start, clamp, may_follow, is_continuation, limits } = read;
     if may_follow {
-        groups.mark_active_reader(now, stream_ref);
+        step.groups.mark_active_reader(step.now, stream_ref);
     }
-    let stream = groups.stream(stream_ref);
-    let apply_point = if stream.is_visible() { ApplyPoint::Immediate } else { groups.apply_point(stream_ref) };
+    let stream = step.groups.stream(stream_ref);
+    let apply_point = if stream.is_visible() { ApplyPoint::Immediate } else { step.groups.apply_point(stream_ref) };
     let stream = stream.applied;
     let tail = stream.tail;
     if limits.is_exhausted() {
         let nothing = ReadReply { done: true, ..empty_read_reply(stream) };
-        groups.reply_after(apply_point, to, Reply::Read(nothing), effects);
+        step.reply_after(apply_point, to, Reply::Read(nothing));
         return None;
     }
     let (next, seek) = match resolve_start(start, tail, clamp) {
         Ok(begin) => begin,
         Err(rejected) => {
-            groups.fail(to, (rejected.into(), apply_point), effects);
+            step.fail(to, (rejected.into(), apply_point));
             return None;
         }
     };
     if next >= tail.seq_num {
-        groups.reply_after(apply_point, to, reply_at_tail(stream, may_follow), effects);
+        step.reply_after(apply_point, to, reply_at_tail(stream, may_follow));
         return None;
     }
     let target = Target { incarnation: Some(stream_ref.id), ..target };
@@ -466,20 +455,18 @@ fn send_read_reply(cx: &mut Context, to: ReplyTo, reply: Reply, effects: &mut Ef
 ///
 /// Returns the read if it has no reply yet and must continue locally.
 pub(crate) fn continue_read_with(
-    cx: &mut Context,
-    groups: &Groups,
+    step: &mut Step<'_>,
     indexer: &Indexer,
     mut read: PendingRead,
     (frames, memory_bytes): (&[(FrameHeader, Bytes)], usize),
     problem: String,
-    effects: &mut Effects,
 ) -> Option<PendingRead> {
-    let stream_ref = groups.find_stream(cx, &read.target).ok().flatten();
+    let stream_ref = step.groups.find_stream(step.cx, &read.target).ok().flatten();
     let is_available =
         |stream: &&Stream| stream.trim_point <= read.next_seq_num || trim_grace_for(indexer, &read, stream).is_some();
     let streams = stream_ref.and_then(|stream_ref| {
-        let owner = groups.stream(stream_ref).applied;
-        Some((owner, fetched_stream(&groups[stream_ref.slot].applied.catalog, &read, owner).filter(is_available)?))
+        let owner = step.groups.stream(stream_ref).applied;
+        Some((owner, fetched_stream(&step.groups[stream_ref.slot].applied.catalog, &read, owner).filter(is_available)?))
     });
     if let Some((owner, stream)) = streams {
         let mut collector = Collector::new(read.next_seq_num, read.seek, stream.tail.seq_num, read.limits);
@@ -488,11 +475,11 @@ pub(crate) fn continue_read_with(
         let collected = collector.finish();
         if collected.has_reply() {
             let reply = read_reply(owner, collected);
-            send_read_reply(cx, read.to, reply, effects);
+            send_read_reply(step.cx, read.to, reply, step.effects);
             return None;
         }
         if !is_readable || collected.next_seq_num == read.next_seq_num {
-            effects.reply(read.to, Reply::Failed(Failure::Corrupt(problem)));
+            step.effects.reply(read.to, Reply::Failed(Failure::Corrupt(problem)));
             return None;
         }
         read.next_seq_num = collected.next_seq_num;

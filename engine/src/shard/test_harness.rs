@@ -16,7 +16,9 @@ use tiering::TierError;
 use crate::event::*;
 use crate::log::index_job::build;
 use crate::log::{Lsn, SegmentNo};
+use crate::shard::Dispatcher;
 use crate::shard::group_slot::GroupSlot;
+use crate::shard::groups::step::Step;
 use crate::shard::{CheckpointCopy, LogImage, RecoveryError, RecoverySummary, Shard, ShardConfig};
 
 /// The contents of stable storage.
@@ -279,6 +281,14 @@ impl Rig {
         rig.execute(&mut effects);
         rig.settle();
         Ok((rig, recovered))
+    }
+
+    /// Calls into the shard outside of an event. Returns the effects without executing them.
+    pub(super) fn with_step(&mut self, call: impl FnOnce(&mut Dispatcher, &mut Step<'_>)) -> Effects {
+        let mut effects = Effects::default();
+        let (dispatcher, mut step) = self.shard.split(self.now, &mut effects);
+        call(dispatcher, &mut step);
+        effects
     }
 
     /// Returns the slot of the group with this ID.

@@ -125,7 +125,7 @@ fn a_session_stops_at_its_first_failure() {
     assert!(matches!(replies[2], Reply::Failed(Failure::Unavailable(Unavailable::SessionPoisoned))));
     assert_eq!(tail(&mut rig, "s"), 1);
     rig.send(Op::EndSession(id));
-    assert!(rig.shard.poisoned.is_empty());
+    assert!(rig.shard.dispatcher.poisoned.is_empty());
 }
 
 #[test]
@@ -220,7 +220,7 @@ fn deleting_a_basin_deletes_its_streams() {
         "the old incarnation stays deleted"
     );
     assert!(matches!(rig.request(create()), Reply::Basin(info, Provision::Created) if info.id == model::BasinId(2)));
-    assert_eq!(rig.shard.indexer.index_bytes(), 0);
+    assert_eq!(rig.shard.dispatcher.indexer.index_bytes(), 0);
 }
 
 #[test]
@@ -234,13 +234,7 @@ fn basin_drop_interrupted_by_a_restart_resumes_in_every_group() {
     for group in [1, 2] {
         let (mut first, _) = Rig::recover(rig.disk.clone()).expect("intact");
         let group = first.slot(group);
-        first.shard.groups.stage_control(
-            &mut first.shard.cx,
-            &mut first.shard.log,
-            group,
-            ControlOp::DropBasin { basin: basin_id },
-            None,
-        );
+        first.with_step(|_, step| step.stage_control(group, ControlOp::DropBasin { basin: basin_id }, None));
         first.settle();
         assert!(!first.shard.groups.is_basin_deleted(basin_id) && first.shard.groups.rejects_basin(group, basin_id));
         let (mut restarted, _) = Rig::recover(first.disk).expect("intact");
@@ -277,8 +271,7 @@ fn large_basin_disappears_at_once_and_is_removed_in_batches() {
         assert!(matches!(rig.request(list), Reply::Streams(page, false) if page.is_empty()), "all are gone at once");
         assert!(matches!(rejected(rig.append("s999", &[b"x"])), Rejected::BasinDeleting(_)));
         // Take a checkpoint now, then crash.
-        let mut effects = Effects::default();
-        rig.shard.begin_checkpoint(&mut effects);
+        let mut effects = rig.with_step(Dispatcher::begin_checkpoint);
         rig.execute(&mut effects);
         let mut other = Rig::recover(rig.disk.clone()).expect("intact").0;
         assert_eq!(other.shard.stats().streams_count, 0);
@@ -287,7 +280,7 @@ fn large_basin_disappears_at_once_and_is_removed_in_batches() {
         assert!(matches!(other.request(create), Reply::Basin(_, Provision::Created)), "the name is free");
     }
     assert!(counts.len() >= 5, "{counts:?}");
-    assert_eq!(rig.shard.indexer.index_bytes(), 0);
+    assert_eq!(rig.shard.dispatcher.indexer.index_bytes(), 0);
 }
 
 #[test]
@@ -350,11 +343,11 @@ fn shutdown_abandons_a_slow_or_failed_checkpoint() {
         } else {
             rig.now.mono_us += 4_999_000;
             rig.shard.step(rig.now, Event::Timer, &mut effects);
-            assert!(rig.shard.checkpointer.is_final_due());
+            assert!(rig.shard.dispatcher.checkpointer.is_final_due());
             rig.now.mono_us += 1_000;
             rig.shard.step(rig.now, Event::Timer, &mut effects);
         }
-        assert!(!rig.shard.checkpointer.is_final_due());
+        assert!(!rig.shard.dispatcher.checkpointer.is_final_due());
     }
 }
 
@@ -441,7 +434,7 @@ fn end_of_a_session_does_not_overtake_its_appends() {
     let failing = rig.send(append(Some(0)));
     let later = rig.send(append(None));
     rig.send(Op::EndSession(session));
-    assert!(!rig.shard.deferred.is_empty(), "the test needs requests that wait");
+    assert!(!rig.shard.dispatcher.deferred.is_empty(), "the test needs requests that wait");
     rig.settle();
     for token in first {
         assert!(matches!(rig.replies[&token], Reply::Appended(_)), "{:?}", rig.replies[&token]);
@@ -449,7 +442,7 @@ fn end_of_a_session_does_not_overtake_its_appends() {
     for token in [failing, later] {
         assert!(matches!(rig.replies[&token], Reply::Failed(_)), "{:?}", rig.replies[&token]);
     }
-    assert!(rig.shard.poisoned.is_empty(), "the ended session must not be poisoned again");
+    assert!(rig.shard.dispatcher.poisoned.is_empty(), "the ended session must not be poisoned again");
 }
 
 #[test]

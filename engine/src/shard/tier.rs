@@ -31,18 +31,18 @@ use table::{Key, Row};
 use tiering::{Chunk, ChunkId, ChunkListUpdate, TierError};
 
 use crate::event::ReplyTo;
-use crate::event::{Effect, Effects, Now};
+use crate::event::{Effect, Effects};
 use crate::format::frame::FrameHeader;
 use crate::log::SegmentNo;
 use crate::log::tier_job::{RepairFrames, TierJob, UploadJob, UploadedChunk};
 use crate::read::chunk_writer::row_for_frame;
 use crate::shard::config::ShardConfig;
-use crate::shard::context::Context;
 use crate::shard::deadline::earliest;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::group_slot::PerGroup;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
+use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
 use crate::shard::log::Log;
 use crate::shard::log::space::full_threshold_bytes;
@@ -269,28 +269,21 @@ impl Tier {
     }
 
     /// Starts uploads of the oldest indexed segments, up to the limit on concurrent uploads.
-    pub(crate) fn start_uploads(
-        &mut self,
-        log: &Log,
-        groups: &mut Groups,
-        indexer: &Indexer,
-        now: Now,
-        effects: &mut Effects,
-    ) {
-        if self.retry_at_us.is_some_and(|at_us| now.mono_us < at_us)
+    pub(crate) fn start_uploads(&mut self, step: &mut Step<'_>, indexer: &Indexer) {
+        if self.retry_at_us.is_some_and(|at_us| step.now.mono_us < at_us)
             || self.busy_count() >= UPLOADS_MAX
             || !std::mem::take(&mut self.needs_check)
         {
             return;
         }
         self.retry_at_us = None;
-        self.advance_uploaded_through(log, groups, indexer);
+        self.advance_uploaded_through(step.log, step.groups, indexer);
         while self.busy_count() < UPLOADS_MAX
-            && let Some(next) = self.next_upload(log, groups, indexer)
+            && let Some(next) = self.next_upload(step.log, step.groups, indexer)
         {
-            let partial = groups[next.0].leader_state().partial_upload.take();
+            let partial = step.groups[next.0].leader_state().partial_upload.take();
             let after = partial.filter(|(segment, _)| *segment == next.1).map(|(_, after)| after);
-            self.start_upload(log, groups, indexer, (next, after), None, effects);
+            self.start_upload(step, indexer, (next, after), None);
         }
     }
 
@@ -312,16 +305,8 @@ impl Tier {
     }
 
     /// Tracks the age of the current segment's records. Returns true if the segment should be closed for upload.
-    pub(crate) fn poll_flush(
-        &mut self,
-        config: &ShardConfig,
-        log: &Log,
-        groups: &Groups,
-        indexer: &Indexer,
-        now: Now,
-        has_backlog: bool,
-    ) -> bool {
-        let current = log.segments().current();
+    pub(crate) fn poll_flush(&mut self, step: &Step<'_>, indexer: &Indexer, has_backlog: bool) -> bool {
+        let current = step.log.segments().current();
         if !has_backlog {
             self.backlog_flushes = 0;
         }
@@ -330,16 +315,17 @@ impl Tier {
             // The age of segments that were pending at startup is unknown.
             let closed = Some(closed.unwrap_or_else(|| indexer.tables().indexed_through()))
                 .filter(|closed| *closed > self.uploaded_through);
-            self.pending_since.extend(closed.map(|closed| (closed, since_us.unwrap_or(now.mono_us))));
+            self.pending_since.extend(closed.map(|closed| (closed, since_us.unwrap_or(step.now.mono_us))));
         }
-        let leads = || groups.iter().any(|group| group.leader_state.is_some());
-        let is_wanted = || self.write_through.wants_segment(groups);
+        let leads = || step.groups.iter().any(|group| group.leader_state.is_some());
+        let is_wanted = || self.write_through.wants_segment(step.groups);
         if !current.is_some_and(|current| indexer.tables().has_unflushed_entries(current) || is_wanted()) || !leads() {
             self.filling.1 = None;
             return false;
         }
-        self.filling.1.get_or_insert(now.mono_us);
-        self.next_flush_us(config, log, groups, indexer).is_some_and(|at_us| now.mono_us >= at_us)
+        self.filling.1.get_or_insert(step.now.mono_us);
+        self.next_flush_us(&step.cx.config, step.log, step.groups, indexer)
+            .is_some_and(|at_us| step.now.mono_us >= at_us)
     }
 
     /// Records that a segment was closed early. With a backlog, the next flush is delayed further.
@@ -389,11 +375,14 @@ impl Tier {
     }
 
     /// Returns the time at which `Shard::poll_tier` next has work.
-    pub(crate) fn next_tier_poll_us(&self, cx: &Context, log: &Log, groups: &Groups, indexer: &Indexer) -> Option<u64> {
-        if !cx.config.has_tier {
+    pub(crate) fn next_tier_poll_us(&self, step: &Step<'_>, indexer: &Indexer) -> Option<u64> {
+        if !step.cx.config.has_tier {
             return None;
         }
-        earliest(&[self.next_us(groups, cx.is_draining), self.next_flush_us(&cx.config, log, groups, indexer)])
+        earliest(&[
+            self.next_us(step.groups, step.cx.is_draining),
+            self.next_flush_us(&step.cx.config, step.log, step.groups, indexer),
+        ])
     }
 
     /// Advances the last segment up to which the log is completely in the tier.
@@ -426,20 +415,18 @@ impl Tier {
     /// from another replica.
     fn start_upload(
         &mut self,
-        log: &Log,
-        groups: &mut Groups,
+        step: &mut Step<'_>,
         indexer: &Indexer,
         ((slot, segment), after): ((GroupSlot, SegmentNo), Option<Key>),
         repaired: Option<(Key, RepairFrames)>,
-        effects: &mut Effects,
     ) {
-        let group = &mut groups[slot];
+        let group = &mut step.groups[slot];
         let id = group.allocate_chunk_ids(CHUNK_IDS_PER_JOB).expect("only the leader uploads");
         let tables = indexer.tables().tables_covering(segment);
         let job = UploadJob {
             group: group.id,
             segment,
-            geometry: log.geometry(),
+            geometry: step.log.geometry(),
             after,
             id,
             ids_count: CHUNK_IDS_PER_JOB,
@@ -447,7 +434,7 @@ impl Tier {
             repair: repaired,
         };
         self.uploads.insert(group.id, UploadState::Uploading(UploadInfo { slot, segment, id, after }));
-        effects.push(Effect::Tier(TierJob::Upload(job)));
+        step.effects.push(Effect::Tier(TierJob::Upload(job)));
     }
 
     /// Returns the group and segment of the oldest pending upload. A segment can be freed only when all groups have
@@ -488,10 +475,8 @@ impl Tier {
     /// Returns the slot of the group if it now has chunks to record.
     pub(crate) fn on_upload_done(
         &mut self,
-        cx: &mut Context,
-        groups: &mut Groups,
+        step: &mut Step<'_>,
         replicator: &mut Replicator,
-        now: Now,
         group: GroupId,
         result: Result<Vec<UploadedChunk>, TierError>,
     ) -> Option<GroupSlot> {
@@ -500,31 +485,31 @@ impl Tier {
         };
         // A job without chunks has not touched the bucket.
         if result.as_ref().map_or(true, |all| all.iter().any(|stored| stored.chunk.is_some())) {
-            replicator.record_upload(now.mono_us, result.is_ok());
+            replicator.record_upload(step.now.mono_us, result.is_ok());
         }
         let slot = info.slot;
         match result {
             // The objects of a removed group are orphans.
-            _ if !groups.contains(slot) => self.needs_check = true,
+            _ if !step.groups.contains(slot) => self.needs_check = true,
             // A draining shard ignores the result.
-            Ok(_) if cx.is_draining => {}
+            Ok(_) if step.cx.is_draining => {}
             Ok(all) => {
                 self.write_through.on_upload_succeeded();
                 for stored in &all {
-                    cx.stats.tier_lost_rows_total += u64::from(stored.has_lost_records);
-                    cx.stats.tier_chunks_total += u64::from(stored.chunk.is_some());
-                    cx.stats.tier_bytes_total += stored.chunk.map_or(0, |chunk| chunk.bytes);
+                    step.cx.stats.tier_lost_rows_total += u64::from(stored.has_lost_records);
+                    step.cx.stats.tier_chunks_total += u64::from(stored.chunk.is_some());
+                    step.cx.stats.tier_bytes_total += stored.chunk.map_or(0, |chunk| chunk.bytes);
                 }
                 self.uploads.insert(group, UploadState::Uploaded(info, all.into()));
                 return Some(slot);
             }
             Err(_) => {
                 // Resume at the same row, or some records would be uploaded twice.
-                if let (Some(leader_state), Some(after)) = (&mut groups[slot].leader_state, info.after) {
+                if let (Some(leader_state), Some(after)) = (&mut step.groups[slot].leader_state, info.after) {
                     leader_state.partial_upload = Some((info.segment, after));
                 }
                 self.needs_check = true;
-                self.retry_at_us = Some(now.mono_us + RETRY_US);
+                self.retry_at_us = Some(step.now.mono_us + RETRY_US);
             }
         }
         None
@@ -533,14 +518,11 @@ impl Tier {
     /// Records a group's uploaded chunks in its log, one entry at a time, and then continues the upload.
     pub(crate) fn advance_upload(
         &mut self,
-        cx: &Context,
-        log: &Log,
-        groups: &mut Groups,
+        step: &mut Step<'_>,
         indexer: &Indexer,
         slot: GroupSlot,
-        effects: &mut Effects,
     ) -> Option<UploadStep> {
-        let group_id = groups[slot].id;
+        let group_id = step.groups[slot].id;
         let (info, mut all, entry_index) = match self.uploads.remove(&group_id) {
             Some(UploadState::Uploaded(info, all)) => (info, all, None),
             Some(UploadState::Committing(info, all, index)) => (info, all, Some(index)),
@@ -549,17 +531,17 @@ impl Tier {
             }
         };
         let (UploadInfo { segment, id, .. }, stored) = (info, all[0]);
-        if !groups.leads_in(cx, slot, id.term) {
+        if !step.groups.leads_in(step.cx, slot, id.term) {
             // The current leader uploads the data again. These objects are orphans.
             if Mutation::ZombieChunkCounted.is_on() && entry_index.is_none() {
-                groups[slot].change_chunks(stored.chunk, 0, &[]);
+                step.groups[slot].change_chunks(stored.chunk, 0, &[]);
             }
             self.needs_check = true;
             return None;
         }
-        let group = &groups[slot];
+        let group = &step.groups[slot];
         let is_complete = stored.next.is_none() && stored.corrupt_row.is_none();
-        let up_to = groups.segment_ends().exact_end(segment, slot).filter(|_| is_complete);
+        let up_to = step.groups.segment_ends().exact_end(segment, slot).filter(|_| is_complete);
         let up_to = up_to.map_or(group.applied.tiered.up_to, |end| end.max(group.applied.tiered.up_to));
         let has_changes = stored.chunk.is_some() || up_to > group.applied.tiered.up_to;
         match entry_index {
@@ -577,7 +559,7 @@ impl Tier {
             Some(_) | None if all.len() > 1 => {
                 all.pop_front();
                 self.uploads.insert(group_id, UploadState::Uploaded(info, all));
-                return self.advance_upload(cx, log, groups, indexer, slot, effects);
+                return self.advance_upload(step, indexer, slot);
             }
             Some(_) | None => {
                 if let Some(row) = stored.corrupt_row {
@@ -585,10 +567,10 @@ impl Tier {
                     return Some(UploadStep::Repair(row));
                 }
                 if let Some(key) = stored.next {
-                    self.start_upload(log, groups, indexer, ((slot, segment), Some(key)), None, effects);
+                    self.start_upload(step, indexer, ((slot, segment), Some(key)), None);
                     return None;
                 }
-                groups[slot].leader_state().uploaded_through = segment;
+                step.groups[slot].leader_state().uploaded_through = segment;
                 self.needs_check = true;
             }
         }
@@ -596,20 +578,13 @@ impl Tier {
     }
 
     /// Stages the operation of [`UploadStep::Record`]. The open extent must have space for it.
-    pub(crate) fn stage_uploaded_chunk(
-        &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        groups: &Groups,
-        slot: GroupSlot,
-        op: ControlOp,
-    ) {
-        let group_id = groups[slot].id;
+    pub(crate) fn stage_uploaded_chunk(&mut self, step: &mut Step<'_>, slot: GroupSlot, op: ControlOp) {
+        let group_id = step.groups[slot].id;
         let Some(UploadState::Uploaded(info, all)) = self.uploads.remove(&group_id) else {
             unreachable!("the group has no uploaded chunks to record")
         };
-        let index = groups[slot].next_index();
-        groups.stage_control(cx, log, slot, op, None);
+        let index = step.groups[slot].next_index();
+        step.stage_control(slot, op, None);
         self.uploads.insert(group_id, UploadState::Committing(info, all, index));
     }
 
@@ -617,19 +592,16 @@ impl Tier {
     /// them, and `None` if one may have them.
     pub(crate) fn on_tier_row_fetched(
         &mut self,
-        cx: &mut Context,
-        log: &Log,
-        groups: &mut Groups,
+        step: &mut Step<'_>,
         indexer: &Indexer,
         (row, frames): (&Row, Option<Vec<(FrameHeader, Bytes)>>),
-        effects: &mut Effects,
     ) {
         let group_id = row.key.group;
         let Some(UploadState::Repairing(info, after)) = self.uploads.remove(&group_id) else {
             unreachable!("the upload is not waiting for a row")
         };
         let UploadInfo { slot, segment, id, .. } = info;
-        if !groups.leads_in(cx, slot, id.term) {
+        if !step.groups.leads_in(step.cx, slot, id.term) {
             self.needs_check = true;
             return;
         }
@@ -638,37 +610,22 @@ impl Tier {
             self.uploads.insert(group_id, UploadState::Blocked(info, after, is_lost.then_some(row.key)));
             return;
         };
-        cx.stats.repaired_rows_total += 1;
+        step.cx.stats.repaired_rows_total += 1;
         let frames = frames.iter().map(|(header, payload)| {
             let frame = [&header.encode()[..], payload].concat();
             (row_for_frame(header, payload), frame.into())
         });
-        self.start_upload(
-            log,
-            groups,
-            indexer,
-            ((slot, segment), after),
-            Some((row.key, Arc::new(frames.collect()))),
-            effects,
-        );
+        self.start_upload(step, indexer, ((slot, segment), after), Some((row.key, Arc::new(frames.collect()))));
     }
 
     /// Retries blocked uploads. When space is low, an upload continues without the row that is lost on all replicas.
-    pub(crate) fn retry_blocked_uploads(
-        &mut self,
-        cx: &Context,
-        log: &Log,
-        groups: &mut Groups,
-        indexer: &Indexer,
-        now: Now,
-        effects: &mut Effects,
-    ) {
+    pub(crate) fn retry_blocked_uploads(&mut self, step: &mut Step<'_>, indexer: &Indexer) {
         if !self.uploads.values().any(|upload| matches!(upload, UploadState::Blocked(..))) {
             self.retry_blocked_us = None;
             return;
         }
-        let is_due = now.mono_us >= *self.retry_blocked_us.get_or_insert(now.mono_us + BLOCKED_RETRY_US);
-        let is_short = self.is_upload_urgent(&cx.config, log);
+        let is_due = step.now.mono_us >= *self.retry_blocked_us.get_or_insert(step.now.mono_us + BLOCKED_RETRY_US);
+        let is_short = self.is_upload_urgent(&step.cx.config, step.log);
         let should_retry = |upload: &UploadState| matches!(upload, UploadState::Blocked(.., lost) if is_due || (is_short && lost.is_some()));
         if is_due {
             self.retry_blocked_us = None;
@@ -678,9 +635,9 @@ impl Tier {
             let UploadState::Blocked(UploadInfo { slot, segment, id, .. }, after, lost) = upload else {
                 unreachable!("only blocked uploads were selected")
             };
-            if groups.leads_in(cx, slot, id.term) {
+            if step.groups.leads_in(step.cx, slot, id.term) {
                 let skipped_row = lost.filter(|_| is_short).map(|lost| (lost, RepairFrames::default()));
-                self.start_upload(log, groups, indexer, ((slot, segment), after), skipped_row, effects);
+                self.start_upload(step, indexer, ((slot, segment), after), skipped_row);
             } else {
                 self.needs_check = true;
             }

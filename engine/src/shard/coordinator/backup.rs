@@ -5,29 +5,30 @@
 
 use model::{Failure, Rejected, Unavailable};
 
-use crate::event::{BackupMessage, Effects, Now, Reply, ReplyTo};
+use crate::event::{BackupMessage, Reply, ReplyTo};
 use crate::format::catalog;
 use crate::format::peer::{SnapshotCursor, SnapshotMessage};
-use crate::shard::Shard;
+use crate::shard::Dispatcher;
 use crate::shard::group_slot::GroupSlot;
+use crate::shard::groups::step::Step;
 use crate::shard::read::reply::busy_reply;
 
-impl Shard {
-    pub(super) fn serve_backup(&mut self, now: Now, to: ReplyTo, request: BackupMessage, effects: &mut Effects) {
-        if self.cx.config.has_tier {
-            return effects.reply(to, invalid_reply(HAS_TIER));
+impl Dispatcher {
+    pub(super) fn serve_backup(&mut self, step: &mut Step<'_>, to: ReplyTo, request: BackupMessage) {
+        if step.cx.config.has_tier {
+            return step.effects.reply(to, invalid_reply(HAS_TIER));
         }
-        let Some(slot) = self.groups.slot(request.group) else {
-            return effects.reply(to, invalid_reply("the backup request names a group that does not exist"));
+        let Some(slot) = step.groups.slot(request.group) else {
+            return step.effects.reply(to, invalid_reply("the backup request names a group that does not exist"));
         };
         let reply = match request.message {
-            _ if self.cx.is_draining => Reply::Failed(Unavailable::Draining.into()),
-            _ if !self.groups[slot].is_exact() => busy_reply(),
+            _ if step.cx.is_draining => Reply::Failed(Unavailable::Draining.into()),
+            _ if !step.groups[slot].is_exact() => busy_reply(),
             SnapshotMessage::FetchRows(from) => self
-                .backup_page(slot, from)
+                .backup_page(step, slot, from)
                 .unwrap_or_else(|| invalid_reply("the backup request has an invalid cursor")),
             SnapshotMessage::FetchRanges(ranges) if ranges.iter().all(|range| range.from < range.end) => {
-                if self.replicator.begin_backup_response(&self.groups, now, (to, slot), ranges) {
+                if self.replicator.begin_backup_response(step.groups, step.now, (to, slot), ranges) {
                     return;
                 }
                 busy_reply()
@@ -38,12 +39,12 @@ impl Shard {
             | SnapshotMessage::Records(..)
             | SnapshotMessage::Ranges { .. } => invalid_reply("the message is not a valid backup request"),
         };
-        effects.reply(to, reply);
+        step.effects.reply(to, reply);
     }
 
-    fn backup_page(&mut self, slot: GroupSlot, from: SnapshotCursor) -> Option<Reply> {
-        let (rows, next) = self.checkpointer.encode_rows_from(&mut self.cx, &self.groups, slot, &from)?;
-        let (group, applied_index, config) = (self.groups[slot].id, self.groups[slot].applied_index, &self.cx.config);
+    fn backup_page(&mut self, step: &mut Step<'_>, slot: GroupSlot, from: SnapshotCursor) -> Option<Reply> {
+        let (rows, next) = self.checkpointer.encode_rows_from(step.cx, step.groups, slot, &from)?;
+        let (group, applied_index, config) = (step.groups[slot].id, step.groups[slot].applied_index, &step.cx.config);
         let pieces =
             catalog::wrap(&rows, config.routes.data_groups().len(), (group, applied_index), config.segment_bytes);
         let message = SnapshotMessage::Rows { from, next, applied_index, pieces };

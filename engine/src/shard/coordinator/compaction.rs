@@ -6,60 +6,54 @@ use model::{BasinName, Failure, Unavailable};
 
 use crate::compaction::schedule::Urgency;
 use crate::event::{
-    CompactionRequest, Effects, Now, PassId, PassOutcome, Read, ReadLimits, ReadStart, Reply, ReplyTo, Target, Watch,
-    WatchMode,
+    CompactionRequest, PassId, PassOutcome, Read, ReadLimits, ReadStart, Reply, ReplyTo, Target, Watch, WatchMode,
 };
 use crate::format::frame::FrameHeader;
-use crate::shard::Shard;
+use crate::shard::Dispatcher;
 use crate::shard::config::CONTROL_BYTES_MAX;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::bases::TierProgress;
 use crate::shard::groups::lookup::StreamRef;
 use crate::shard::groups::now_s;
+use crate::shard::groups::step::Step;
 use crate::shard::log::space::WritePurpose;
 
-impl Shard {
-    pub(super) fn handle_compaction(
-        &mut self,
-        now: Now,
-        to: ReplyTo,
-        request: CompactionRequest,
-        effects: &mut Effects,
-    ) {
+impl Dispatcher {
+    pub(super) fn handle_compaction(&mut self, step: &mut Step<'_>, to: ReplyTo, request: CompactionRequest) {
         let result = match request {
-            _ if self.cx.is_draining => Err(Unavailable::Draining.into()),
+            _ if step.cx.is_draining => Err(Unavailable::Draining.into()),
             CompactionRequest::Begin(cursor) => {
-                let urgency = self.compaction_urgency();
-                let result = self.groups.begin_pass(&mut self.cx, now, cursor, urgency);
-                return effects.reply(to, Reply::Compaction(Box::new(result)));
+                let urgency = self.compaction_urgency(step);
+                let result = step.groups.begin_pass(step.cx, step.now, cursor, urgency);
+                return step.effects.reply(to, Reply::Compaction(Box::new(result)));
             }
             CompactionRequest::Read { pass, from_seq_num, end_seq_num } => {
-                let read = self.pass_target(now, pass).map(|target| pass_read(target, from_seq_num, end_seq_num));
-                read.map(|read| self.read(now, to, read, effects))
+                let read = self.pass_target(step, pass).map(|target| pass_read(target, from_seq_num, end_seq_num));
+                read.map(|read| self.read(step, to, read))
             }
-            CompactionRequest::Aborted { pass, from_seq_num } => self.pass_target(now, pass).map(|target| {
+            CompactionRequest::Aborted { pass, from_seq_num } => self.pass_target(step, pass).map(|target| {
                 let watch = Watch::of_one(target, WatchMode::Aborted { from_seq_num });
-                self.reader.watch(&mut self.cx, &self.groups, to, watch, effects);
+                self.reader.watch(step, to, watch);
             }),
-            CompactionRequest::Append { pass, frames } => self.append_to_base(now, to, pass, &frames),
+            CompactionRequest::Append { pass, frames } => self.append_to_base(step, to, pass, &frames),
             CompactionRequest::Finish { pass, outcome } => {
-                self.finish_pass(now, pass, outcome).map(|()| effects.reply(to, Reply::Done))
+                self.finish_pass(step, pass, outcome).map(|()| step.effects.reply(to, Reply::Done))
             }
         };
         if let Err(failure) = result {
-            effects.reply(to, Reply::Failed(failure));
+            step.effects.reply(to, Reply::Failed(failure));
         }
     }
 
     /// Handles a base whose deadline has passed. The open extent must have space for a control operation.
-    pub(super) fn process_due_base(&mut self, now: Now, StreamRef { slot, id }: StreamRef) {
-        let tier = self.tier_progress(slot);
-        let needs_check = self.groups.process_due_base(&mut self.cx, &mut self.log, now, StreamRef { slot, id }, tier);
-        self.groups[slot].applied.catalog.set_deadline(id, if needs_check { now_s(now) + 1 } else { 0 });
+    pub(super) fn process_due_base(&mut self, step: &mut Step<'_>, StreamRef { slot, id }: StreamRef) {
+        let tier = self.tier_progress(step, slot);
+        let needs_check = step.process_due_base(StreamRef { slot, id }, tier);
+        step.groups[slot].applied.catalog.set_deadline(id, if needs_check { now_s(step.now) + 1 } else { 0 });
     }
 
-    fn compaction_urgency(&self) -> Urgency {
-        let (config, log) = (&self.cx.config, &self.log);
+    fn compaction_urgency(&self, step: &Step<'_>) -> Urgency {
+        let (config, log) = (&step.cx.config, &*step.log);
         if config.has_tier {
             // The log is only a cache of the tier, and is normally almost full.
             Urgency::Normal
@@ -74,9 +68,9 @@ impl Shard {
         }
     }
 
-    fn pass_target(&mut self, now: Now, pass: PassId) -> Result<Target, Failure> {
-        let (stream_ref, _) = self.groups.resolve_pass(now, pass)?;
-        let stream = self.groups.stream(stream_ref).applied;
+    fn pass_target(&mut self, step: &mut Step<'_>, pass: PassId) -> Result<Target, Failure> {
+        let (stream_ref, _) = step.groups.resolve_pass(step.now, pass)?;
+        let stream = step.groups.stream(stream_ref).applied;
         Ok(Target {
             group: pass.group,
             basin_id: stream.basin,
@@ -90,40 +84,34 @@ impl Shard {
 
     fn append_to_base(
         &mut self,
-        now: Now,
+        step: &mut Step<'_>,
         to: ReplyTo,
         pass: PassId,
         frames: &[(FrameHeader, Bytes)],
     ) -> Result<(), Failure> {
-        let (StreamRef { slot, .. }, base) = self.groups.resolve_pass(now, pass)?;
-        self.check_space(WritePurpose::Compaction).map_err(|(failure, _)| failure)?;
+        let (StreamRef { slot, .. }, base) = step.groups.resolve_pass(step.now, pass)?;
+        self.check_space(step, WritePurpose::Compaction).map_err(|(failure, _)| failure)?;
         let base = match base {
             Some(base) => base,
-            None => self.groups.stage_base(&mut self.cx, &mut self.log, now, (slot, pass))?,
+            None => step.stage_base((slot, pass))?,
         };
-        self.groups.stage_base_frames(
-            &mut self.cx,
-            &mut self.log,
-            now,
-            (StreamRef { slot, id: base }, pass),
-            (frames, to),
-        )
+        step.stage_base_frames((StreamRef { slot, id: base }, pass), (frames, to))
     }
 
-    fn finish_pass(&mut self, now: Now, pass: PassId, outcome: PassOutcome) -> Result<(), Failure> {
-        let (stream_ref @ StreamRef { slot, .. }, _) = self.groups.resolve_pass(now, pass)?;
-        self.groups.finish_pass(&mut self.cx, now, (slot, pass), outcome)?;
-        let tier = self.tier_progress(slot);
-        self.groups.switch_if_ready(&mut self.cx, &mut self.log, now, stream_ref, tier);
+    fn finish_pass(&mut self, step: &mut Step<'_>, pass: PassId, outcome: PassOutcome) -> Result<(), Failure> {
+        let (stream_ref @ StreamRef { slot, .. }, _) = step.groups.resolve_pass(step.now, pass)?;
+        step.groups.finish_pass(step.cx, step.now, (slot, pass), outcome)?;
+        let tier = self.tier_progress(step, slot);
+        step.switch_if_ready(stream_ref, tier);
         Ok(())
     }
 
-    fn tier_progress(&self, slot: GroupSlot) -> TierProgress {
+    fn tier_progress(&self, step: &Step<'_>, slot: GroupSlot) -> TierProgress {
         // A catalog that is being written may get the row of a switch, but its chunk list is already fixed.
         let listed_index = self.tier.unfinished_catalog_listed_index(slot);
-        let uploaded_index = listed_index.unwrap_or(self.groups[slot].applied.tiered.up_to);
+        let uploaded_index = listed_index.unwrap_or(step.groups[slot].applied.tiered.up_to);
         let tiered_index = || uploaded_index.min(self.tier.catalog_index(slot));
-        let restorable_index = if self.cx.config.has_tier { tiered_index() } else { u64::MAX };
+        let restorable_index = if step.cx.config.has_tier { tiered_index() } else { u64::MAX };
         TierProgress { restorable_index, is_writing_catalog: listed_index.is_some() }
     }
 }

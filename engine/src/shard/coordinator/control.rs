@@ -9,79 +9,66 @@ use model::config::{BasinConfig, BasinReconfiguration, StreamConfig, StreamRecon
 use model::planted_bugs::planted;
 use model::{BasinName, Failure, GroupId, Rejected};
 
-use crate::event::{BasinInfo, Effects, GroupMessage, Now, Provision, Reply, ReplyTo, StreamSpec, Target};
+use crate::event::{BasinInfo, GroupMessage, Provision, Reply, ReplyTo, StreamSpec, Target};
 use crate::metadata::Basin;
-use crate::shard::Shard;
+use crate::shard::Dispatcher;
 use crate::shard::groups::group::ApplyPoint;
 use crate::shard::groups::lookup::not_found;
+use crate::shard::groups::step::Step;
 use crate::shard::groups::tasks::BackgroundTask;
 use crate::shard::log::space::WritePurpose;
 use crate::stream::pending::PendingStatus;
 
-impl Shard {
+impl Dispatcher {
     pub(super) fn create_stream(
         &mut self,
-        now: Now,
+        step: &mut Step<'_>,
         to: ReplyTo,
         target: &Target,
         spec: StreamSpec,
         request_key: Option<u64>,
-        effects: &mut Effects,
     ) {
-        let existing = match self.groups.find_live_stream(&self.cx, target) {
+        let existing = match step.groups.find_live_stream(step.cx, target) {
             Ok(existing) => existing,
-            Err(failure) => return self.groups.fail(to, failure, effects),
+            Err(failure) => return step.fail(to, failure),
         };
         let Some(stream_ref) = existing else {
-            if let Err(failure) = self.stage_create(now, target, spec, request_key, Some(to)) {
-                self.groups.fail(to, failure, effects);
+            if let Err(failure) = self.stage_create(step, target, spec, request_key, Some(to)) {
+                step.fail(to, failure);
             }
             return;
         };
-        let stream = self.groups.stream(stream_ref);
+        let stream = step.groups.stream(stream_ref);
         let reply = if request_key.is_some() && stream.applied.request_key == request_key {
             Reply::Stream(stream.applied.info(), Provision::Noop)
         } else {
             Reply::Failed(Rejected::StreamExists(target.basin.clone(), target.stream.clone()).into())
         };
-        let apply_point = planted!(self.groups.apply_point(stream_ref), CreateRepeatedEarly => ApplyPoint::Immediate);
-        self.groups.reply_after(apply_point, to, reply, effects);
+        let apply_point = planted!(step.groups.apply_point(stream_ref), CreateRepeatedEarly => ApplyPoint::Immediate);
+        step.reply_after(apply_point, to, reply);
     }
 
-    pub(super) fn ensure_stream(
-        &mut self,
-        now: Now,
-        to: ReplyTo,
-        target: &Target,
-        mut spec: StreamSpec,
-        effects: &mut Effects,
-    ) {
-        match self.groups.find_live_stream(&self.cx, target) {
-            Err(failure) => self.groups.fail(to, failure, effects),
+    pub(super) fn ensure_stream(&mut self, step: &mut Step<'_>, to: ReplyTo, target: &Target, mut spec: StreamSpec) {
+        match step.groups.find_live_stream(step.cx, target) {
+            Err(failure) => step.fail(to, failure),
             Ok(None) => {
-                if let Err(failure) = self.stage_create(now, target, spec, None, Some(to)) {
-                    self.groups.fail(to, failure, effects);
+                if let Err(failure) = self.stage_create(step, target, spec, None, Some(to)) {
+                    step.fail(to, failure);
                 }
             }
             Ok(Some(stream_ref)) => {
-                let stream = self.groups.stream(stream_ref);
-                let (info, apply_point) = (stream.applied.info(), self.groups.apply_point(stream_ref));
+                let stream = step.groups.stream(stream_ref);
+                let (info, apply_point) = (stream.applied.info(), step.groups.apply_point(stream_ref));
                 if let Some(binding) = stream.config().partition {
                     Arc::make_mut(&mut spec.config).partition = Some(binding);
                 }
                 let purpose = WritePurpose::of_reconfiguration(stream.config(), &spec.config);
                 if *stream.config() == spec.config {
-                    self.groups.reply_after(apply_point, to, Reply::Stream(info, Provision::Noop), effects);
-                } else if let Err(failure) = self.groups.check_new_config(&self.cx.config, stream_ref, &spec.config) {
-                    self.groups.fail(to, failure, effects);
-                } else if self.may_use_space(purpose, to, effects) {
-                    self.groups.stage_configure(
-                        &mut self.cx,
-                        &mut self.log,
-                        stream_ref,
-                        spec.config,
-                        Some((to, Reply::Stream(info, Provision::Updated))),
-                    );
+                    step.reply_after(apply_point, to, Reply::Stream(info, Provision::Noop));
+                } else if let Err(failure) = step.groups.check_new_config(&step.cx.config, stream_ref, &spec.config) {
+                    step.fail(to, failure);
+                } else if self.may_use_space(step, purpose, to) {
+                    step.stage_configure(stream_ref, spec.config, Some((to, Reply::Stream(info, Provision::Updated))));
                 }
             }
         }
@@ -89,105 +76,91 @@ impl Shard {
 
     pub(super) fn reconfigure_stream(
         &mut self,
+        step: &mut Step<'_>,
         to: ReplyTo,
         target: &Target,
         change: StreamReconfiguration,
         defaults: &StreamConfig,
-        effects: &mut Effects,
     ) {
-        match self.groups.require_stream(&self.cx, target) {
-            Err(failure) => self.groups.fail(to, failure, effects),
+        match step.groups.require_stream(step.cx, target) {
+            Err(failure) => step.fail(to, failure),
             Ok(stream_ref) => {
-                let stream = self.groups.stream(stream_ref);
+                let stream = step.groups.stream(stream_ref);
                 let config = Arc::new(change.apply_to_resolved(stream.config(), defaults));
                 let purpose = WritePurpose::of_reconfiguration(stream.config(), &config);
-                if let Err(failure) = self.groups.check_new_config(&self.cx.config, stream_ref, &config) {
-                    self.groups.fail(to, failure, effects);
-                } else if self.may_use_space(purpose, to, effects) {
-                    self.groups.stage_configure(
-                        &mut self.cx,
-                        &mut self.log,
-                        stream_ref,
-                        Arc::clone(&config),
-                        Some((to, Reply::StreamConfig(config))),
-                    );
+                if let Err(failure) = step.groups.check_new_config(&step.cx.config, stream_ref, &config) {
+                    step.fail(to, failure);
+                } else if self.may_use_space(step, purpose, to) {
+                    step.stage_configure(stream_ref, Arc::clone(&config), Some((to, Reply::StreamConfig(config))));
                 }
             }
         }
     }
 
-    pub(super) fn delete_stream(&mut self, now: Now, to: ReplyTo, target: &Target, effects: &mut Effects) {
-        let stream_ref = match self.groups.find_stream(&self.cx, target) {
+    pub(super) fn delete_stream(&mut self, step: &mut Step<'_>, to: ReplyTo, target: &Target) {
+        let stream_ref = match step.groups.find_stream(step.cx, target) {
             Ok(Some(stream_ref)) => stream_ref,
-            Ok(None) => return self.groups.fail(to, (not_found(target), ApplyPoint::Immediate), effects),
-            Err(failure) => return self.groups.fail(to, failure, effects),
+            Ok(None) => return step.fail(to, (not_found(target), ApplyPoint::Immediate)),
+            Err(failure) => return step.fail(to, failure),
         };
-        let stream = self.groups.stream(stream_ref);
+        let stream = step.groups.stream(stream_ref);
         let is_live = matches!(stream.status(), PendingStatus::Creating | PendingStatus::Active);
         if is_live && stream.config().partition.is_some() {
             let reason = "the stream is a partition of a Kafka topic; delete the topic instead";
-            let failure = (Rejected::Invalid(reason.to_owned()).into(), self.groups.apply_point(stream_ref));
-            return self.groups.fail(to, failure, effects);
+            let failure = (Rejected::Invalid(reason.to_owned()).into(), step.groups.apply_point(stream_ref));
+            return step.fail(to, failure);
         }
         // Storage-class shards only: after this reply, the group that owns the name releases its claim, which may be
         // newer than the one this stream was created for. A delayed create must not use that claim's token.
-        self.groups.consume_create_token(target);
-        match self.groups.stream(stream_ref).status() {
+        step.groups.consume_create_token(target);
+        match step.groups.stream(stream_ref).status() {
             PendingStatus::Creating | PendingStatus::Active => {
-                if self.may_use_space(WritePurpose::Reclaim, to, effects) {
-                    self.groups.stage_delete(&mut self.cx, &mut self.log, now, stream_ref, Some((to, Reply::Done)));
+                if self.may_use_space(step, WritePurpose::Reclaim, to) {
+                    step.stage_delete(stream_ref, Some((to, Reply::Done)));
                 }
             }
             PendingStatus::DeletePending | PendingStatus::CreateAndDeletePending | PendingStatus::Deleting => {
                 let apply_point =
-                    planted!(self.groups.apply_point(stream_ref), DeleteRepeatedEarly => ApplyPoint::Immediate);
-                self.groups.reply_after(apply_point, to, Reply::Done, effects)
+                    planted!(step.groups.apply_point(stream_ref), DeleteRepeatedEarly => ApplyPoint::Immediate);
+                step.reply_after(apply_point, to, Reply::Done)
             }
         }
     }
 
     pub(super) fn create_basin(
         &mut self,
-        now: Now,
+        step: &mut Step<'_>,
         to: ReplyTo,
         name: BasinName,
         config: BasinConfig,
         request_key: Option<u64>,
-        effects: &mut Effects,
     ) {
-        match self.groups.find_live_basin(&self.cx, &name) {
-            Err(failure) => self.groups.fail(to, failure, effects),
-            Ok(None) => self.create_new_basin(now, to, name, config, request_key, effects),
+        match step.groups.find_live_basin(step.cx, &name) {
+            Err(failure) => step.fail(to, failure),
+            Ok(None) => self.create_new_basin(step, to, name, config, request_key),
             Ok(Some((basin, apply_point))) => {
                 let reply = if request_key.is_some() && basin.request_key == request_key {
                     Reply::Basin(BasinInfo::clone(&basin.info), Provision::Noop)
                 } else {
                     Reply::Failed(Failure::Rejected(Rejected::BasinExists(name)))
                 };
-                self.groups.reply_after(apply_point, to, reply, effects);
+                step.reply_after(apply_point, to, reply);
             }
         }
     }
 
-    pub(super) fn ensure_basin(
-        &mut self,
-        now: Now,
-        to: ReplyTo,
-        name: BasinName,
-        config: BasinConfig,
-        effects: &mut Effects,
-    ) {
-        match self.groups.find_live_basin(&self.cx, &name) {
-            Err(failure) => self.groups.fail(to, failure, effects),
-            Ok(None) => self.create_new_basin(now, to, name, config, None, effects),
+    pub(super) fn ensure_basin(&mut self, step: &mut Step<'_>, to: ReplyTo, name: BasinName, config: BasinConfig) {
+        match step.groups.find_live_basin(step.cx, &name) {
+            Err(failure) => step.fail(to, failure),
+            Ok(None) => self.create_new_basin(step, to, name, config, None),
             Ok(Some((basin, apply_point))) if basin.info.config == config => {
                 let reply = Reply::Basin(BasinInfo::clone(&basin.info), Provision::Noop);
-                self.groups.reply_after(apply_point, to, reply, effects);
+                step.reply_after(apply_point, to, reply);
             }
             Ok(Some((basin, _))) => {
                 let (info, key) = (BasinInfo { config, ..BasinInfo::clone(&basin.info) }, basin.request_key);
-                if self.may_use_space(WritePurpose::Control, to, effects) {
-                    self.groups.stage_basin(&mut self.cx, &mut self.log, info, key, to, Provision::Updated);
+                if self.may_use_space(step, WritePurpose::Control, to) {
+                    step.stage_basin(info, key, to, Provision::Updated);
                 }
             }
         }
@@ -195,39 +168,35 @@ impl Shard {
 
     pub(super) fn reconfigure_basin(
         &mut self,
+        step: &mut Step<'_>,
         to: ReplyTo,
         name: &BasinName,
         change: BasinReconfiguration,
-        effects: &mut Effects,
     ) {
-        match self.groups.find_live_basin(&self.cx, name) {
-            Err(failure) => self.groups.fail(to, failure, effects),
-            Ok(None) => {
-                self.groups.fail(to, (Rejected::BasinNotFound(name.clone()).into(), ApplyPoint::Immediate), effects)
-            }
+        match step.groups.find_live_basin(step.cx, name) {
+            Err(failure) => step.fail(to, failure),
+            Ok(None) => step.fail(to, (Rejected::BasinNotFound(name.clone()).into(), ApplyPoint::Immediate)),
             Ok(Some((basin, _))) => {
                 let (mut info, key) = (BasinInfo::clone(&basin.info), basin.request_key);
                 change.apply(&mut info.config);
-                if self.may_use_space(WritePurpose::Control, to, effects) {
-                    self.groups.stage_basin(&mut self.cx, &mut self.log, info, key, to, Provision::Updated);
+                if self.may_use_space(step, WritePurpose::Control, to) {
+                    step.stage_basin(info, key, to, Provision::Updated);
                 }
             }
         }
     }
 
-    pub(super) fn delete_basin(&mut self, now: Now, to: ReplyTo, name: &BasinName, effects: &mut Effects) {
-        match self.groups.find_live_basin(&self.cx, name) {
+    pub(super) fn delete_basin(&mut self, step: &mut Step<'_>, to: ReplyTo, name: &BasinName) {
+        match step.groups.find_live_basin(step.cx, name) {
             // Deletion is idempotent.
-            Err((Failure::Rejected(_), apply_point)) => self.groups.reply_after(apply_point, to, Reply::Done, effects),
-            Err(failure) => self.groups.fail(to, failure, effects),
-            Ok(None) => {
-                self.groups.fail(to, (Rejected::BasinNotFound(name.clone()).into(), ApplyPoint::Immediate), effects)
-            }
+            Err((Failure::Rejected(_), apply_point)) => step.reply_after(apply_point, to, Reply::Done),
+            Err(failure) => step.fail(to, failure),
+            Ok(None) => step.fail(to, (Rejected::BasinNotFound(name.clone()).into(), ApplyPoint::Immediate)),
             Ok(Some((basin, _))) => {
-                let info = BasinInfo { deleted_at_ms: Some(now.wall_ms), ..BasinInfo::clone(&basin.info) };
+                let info = BasinInfo { deleted_at_ms: Some(step.now.wall_ms), ..BasinInfo::clone(&basin.info) };
                 let basin = Basin { info: Arc::new(info), request_key: basin.request_key };
-                if self.may_use_space(WritePurpose::Reclaim, to, effects) {
-                    self.groups.stage_put_basin(&mut self.cx, &mut self.log, basin, Some((to, Reply::Done)));
+                if self.may_use_space(step, WritePurpose::Reclaim, to) {
+                    step.stage_put_basin(basin, Some((to, Reply::Done)));
                 }
             }
         }
@@ -236,59 +205,55 @@ impl Shard {
     /// Creates a basin with an unused name, unless the basin limit has been reached.
     fn create_new_basin(
         &mut self,
-        now: Now,
+        step: &mut Step<'_>,
         to: ReplyTo,
         name: BasinName,
         config: BasinConfig,
         request_key: Option<u64>,
-        effects: &mut Effects,
     ) {
-        let (pending, applied) = self.groups.metadata_mut().pending_and_applied();
+        let (pending, applied) = step.groups.metadata_mut().pending_and_applied();
         let (count, index) = pending.basins.count(&applied.metadata);
-        let basins_max = self.cx.config.basins_max;
+        let basins_max = step.cx.config.basins_max;
         if count >= basins_max {
-            return self.groups.fail(
-                to,
-                (Rejected::TooManyBasins { basins_max }.into(), self.groups.metadata_apply_point(index)),
-                effects,
-            );
+            return step
+                .fail(to, (Rejected::TooManyBasins { basins_max }.into(), step.groups.metadata_apply_point(index)));
         }
-        if !self.may_use_space(WritePurpose::Data, to, effects) {
+        if !self.may_use_space(step, WritePurpose::Data, to) {
             return;
         }
-        let (pending, applied) = self.groups.metadata_mut().pending_and_applied();
+        let (pending, applied) = step.groups.metadata_mut().pending_and_applied();
         let id = pending.basins.allocate(&applied.metadata);
-        let info = BasinInfo { id, name, config, created_at_ms: now.wall_ms, deleted_at_ms: None };
-        self.groups.stage_basin(&mut self.cx, &mut self.log, info, request_key, to, Provision::Created);
+        let info = BasinInfo { id, name, config, created_at_ms: step.now.wall_ms, deleted_at_ms: None };
+        step.stage_basin(info, request_key, to, Provision::Created);
     }
 
-    pub(super) fn on_group_message(&mut self, now: Now, to: GroupId, message: GroupMessage, effects: &mut Effects) {
+    pub(super) fn on_group_message(&mut self, step: &mut Step<'_>, to: GroupId, message: GroupMessage) {
         // The message can be dropped: its sender retries with the group's current leader.
-        let Some(slot) = self.groups.slot(to) else { return };
-        if self.groups[slot].leader_state.is_none() {
+        let Some(slot) = step.groups.slot(to) else { return };
+        if step.groups[slot].leader_state.is_none() {
             return;
         }
         match message {
-            GroupMessage::DropBasin(basin) if self.groups.has_dropped(slot, basin) => {
-                self.groups.notify_basin_dropped(slot, basin, effects);
+            GroupMessage::DropBasin(basin) if step.groups.has_dropped(slot, basin) => {
+                step.groups.notify_basin_dropped(slot, basin, step.effects);
             }
-            GroupMessage::DropBasin(basin) => self.groups.queue_task(BackgroundTask::DropBasin(slot, basin)),
+            GroupMessage::DropBasin(basin) => step.groups.queue_task(BackgroundTask::DropBasin(slot, basin)),
             GroupMessage::BasinDropped(basin, group) => {
-                if let Some(name) = self.groups[slot].leader_state().basin_deletions.on_group_confirmed(basin, group) {
-                    self.groups.queue_task(BackgroundTask::PurgeBasin(name));
-                    self.groups.drop_basins(&mut self.cx, now, effects);
+                if let Some(name) = step.groups[slot].leader_state().basin_deletions.on_group_confirmed(basin, group) {
+                    step.groups.queue_task(BackgroundTask::PurgeBasin(name));
+                    step.groups.drop_basins(step.cx, step.now, step.effects);
                 }
             }
         }
-        self.run_background_tasks(now, effects);
+        self.run_background_tasks(step);
     }
 
     /// Removes a bounded number of streams of a deleted basin.
-    pub(super) fn remove_dropped_streams(&mut self, now: Now, effects: &mut Effects) {
+    pub(super) fn remove_dropped_streams(&mut self, step: &mut Step<'_>) {
         let streams_max = planted!(REMOVED_STREAMS_MAX, DropInOneStep => usize::MAX);
-        let Some((slot, basin, change)) = self.groups.remove_dropped_streams(streams_max) else { return };
-        self.propagate_change(self.groups[slot].id, change, now.mono_us, effects);
-        self.groups.notify_basin_dropped(slot, basin, effects);
+        let Some((slot, basin, change)) = step.groups.remove_dropped_streams(streams_max) else { return };
+        self.propagate_change(step, step.groups[slot].id, change, step.now.mono_us);
+        step.groups.notify_basin_dropped(slot, basin, step.effects);
     }
 }
 

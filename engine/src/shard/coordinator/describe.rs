@@ -2,31 +2,32 @@
 
 use std::sync::Arc;
 
-use crate::event::{Effects, Reply, ReplyTo, StoredRange, StreamLayout, Target};
-use crate::shard::Shard;
+use crate::event::{Reply, ReplyTo, StoredRange, StreamLayout, Target};
+use crate::shard::Dispatcher;
 use crate::shard::group_slot::GroupSlot;
+use crate::shard::groups::step::Step;
 use crate::shard::index::locate::LayoutSearch;
 use crate::stream::state::Stream;
 
-impl Shard {
-    pub(super) fn describe_stream(&mut self, to: ReplyTo, target: &Target, effects: &mut Effects) {
-        let stream_ref = match self.groups.require_stream(&self.cx, target) {
+impl Dispatcher {
+    pub(super) fn describe_stream(&mut self, step: &mut Step<'_>, to: ReplyTo, target: &Target) {
+        let stream_ref = match step.groups.require_stream(step.cx, target) {
             Ok(stream_ref) => stream_ref,
-            Err(failure) => return self.groups.fail(to, failure, effects),
+            Err(failure) => return step.fail(to, failure),
         };
-        let stream = self.groups.stream(stream_ref).applied;
-        let layout = self.layout_of(stream_ref.slot, stream);
-        if !self.cx.config.has_tier || layout.group.is_class_group() || stream.is_empty() {
-            let apply_point = self.groups.creation_apply_point(stream_ref);
-            return self.groups.reply_after(apply_point, to, Reply::Layout(Box::new(layout)), effects);
+        let stream = step.groups.stream(stream_ref).applied;
+        let layout = self.layout_of(step, stream_ref.slot, stream);
+        if !step.cx.config.has_tier || layout.group.is_class_group() || stream.is_empty() {
+            let apply_point = step.groups.creation_apply_point(stream_ref);
+            return step.reply_after(apply_point, to, Reply::Layout(Box::new(layout)));
         }
         let search = LayoutSearch::new(to, layout, (stream_ref.slot, stream), self.tier.uploaded_through());
-        self.indexer.start_layout_search(&mut self.cx, &mut self.log, &self.groups, search, effects);
+        self.indexer.start_layout_search(step, search);
     }
 
     /// Returns the layout with all records in the shard's log, which is in object storage for a storage class.
-    fn layout_of(&self, slot: GroupSlot, stream: &Stream) -> StreamLayout {
-        let group = &self.groups[slot];
+    fn layout_of(&self, step: &Step<'_>, slot: GroupSlot, stream: &Stream) -> StreamLayout {
+        let group = &step.groups[slot];
         let in_log = |start, end| {
             let boundary = if group.id.is_class_group() { end } else { start };
             StoredRange { start, end, disk_start: boundary, tier_end: boundary }
@@ -34,11 +35,11 @@ impl Shard {
         StreamLayout {
             info: stream.info(),
             config: Arc::clone(&stream.config),
-            class: self.cx.config.class_of(&stream.config),
+            class: step.cx.config.class_of(&stream.config),
             group: group.id,
             tail: stream.tail,
             stored_bytes: group.applied.catalog.stored_bytes(stream),
-            replicas: self.replicator.replica_states(&self.cx.config, group),
+            replicas: self.replicator.replica_states(&step.cx.config, group),
             base: stream.base.as_ref().map(|link| in_log(link.first_seq_num, link.end_seq_num)),
             own: in_log(stream.trim_point, stream.tail.seq_num),
         }

@@ -8,44 +8,44 @@ use coordinators::transactions::{self, TransactionOp, TransactionRequest};
 use coordinators::{CoordinatorRequest, CoordinatorResponse, Time};
 use model::{GroupId, Rejected, Unavailable};
 
-use crate::event::{Effects, Now, Reply, ReplyTo};
+use crate::event::{Now, Reply, ReplyTo};
 use crate::format::keyed_rows::encoded_bytes_max;
 use crate::keyed_rows::KeyedRows;
 use crate::keyed_rows::pending::PendingRows;
-use crate::shard::Shard;
+use crate::shard::Dispatcher;
 use crate::shard::config::CONTROL_BYTES_MAX;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::coordinator_host::{CoordinatorHost, HeldResponse};
 use crate::shard::groups::group::{ApplyPoint, Group};
 use crate::shard::groups::keyed_rows::publish_rows;
 use crate::shard::groups::lookup::PendingFailure;
+use crate::shard::groups::step::Step;
 use crate::shard::log::space::WritePurpose;
 use crate::shard::step_budget::{COPIED_BYTES_PER_UNIT, ROW_COST};
 use crate::stream::op::ControlOp;
 
-impl Shard {
+impl Dispatcher {
     pub(super) fn call_coordinator(
         &mut self,
-        now: Now,
+        step: &mut Step<'_>,
         to: ReplyTo,
         (group, request): (GroupId, CoordinatorRequest),
-        effects: &mut Effects,
     ) {
         if let CoordinatorRequest::Groups(GroupRequest::ReadReplica(read)) = request {
             let read = |rows: &dyn RowStore| CoordinatorResponse::Groups(consumer_groups::read_replica(rows, read));
-            return effects.reply(to, self.read_replica(group, read));
+            return self.read_replica(step, to, group, read);
         }
         if let CoordinatorRequest::Transactions(TransactionRequest::ReadReplica(list)) = &request {
             let read = |rows: &dyn RowStore| CoordinatorResponse::Transactions(transactions::read_replica(rows, list));
-            return effects.reply(to, self.read_replica(group, read));
+            return self.read_replica(step, to, group, read);
         }
-        let slot = match self.admit_coordinator_request(group, &request) {
+        let slot = match self.admit_coordinator_request(step, group, &request) {
             Ok(slot) => slot,
-            Err(failure) => return self.groups.fail(to, failure, effects),
+            Err(failure) => return step.fail(to, failure),
         };
-        let limits = self.groups.group_limits(&self.cx.config, slot, request.basin());
-        let time = time_of(now, &self.groups[slot]);
-        let (host, applied) = host_of(&mut self.groups[slot]);
+        let limits = step.groups.group_limits(&step.cx.config, slot, request.basin());
+        let time = time_of(step.now, &step.groups[slot]);
+        let (host, applied) = host_of(&mut step.groups[slot]);
         let work = match request {
             CoordinatorRequest::Registry(request) => {
                 host.call_cluster(applied, time, limits.are_rows_full, to, request)
@@ -54,60 +54,68 @@ impl Shard {
                 host.call_groups(applied, time, limits, |groups, rows, out| groups.handle(rows, time, to, request, out))
             }
             CoordinatorRequest::Transactions(request) => {
-                self.call_transactions(slot, time, limits.are_rows_full, to, request)
+                self.call_transactions(step, slot, time, limits.are_rows_full, to, request)
             }
         };
-        self.finish_coordinator_call(now, slot, work, effects);
-        let deadline_ms = self.groups[slot].coordinator_deadline_ms();
-        self.groups.row_schedule.tick_by(deadline_ms);
+        self.finish_coordinator_call(step, slot, work);
+        let deadline_ms = step.groups[slot].coordinator_deadline_ms();
+        step.groups.row_schedule.tick_by(deadline_ms);
     }
 
     /// Passes a request to the transaction coordinator, which decides what it may write to a full log.
     fn call_transactions(
         &mut self,
+        step: &mut Step<'_>,
         slot: GroupSlot,
         time: Time,
         are_rows_full: bool,
         to: ReplyTo,
         request: TransactionRequest,
     ) -> u64 {
-        let is_backlogged = self.groups[slot].leader_state().coordinators.is_backlogged();
+        let is_backlogged = step.groups[slot].leader_state().coordinators.is_backlogged();
         let is_log_full = if request.may_start_work() {
-            is_backlogged || self.check_space(WritePurpose::Control).is_err()
+            is_backlogged || self.check_space(step, WritePurpose::Control).is_err()
         } else {
-            request.may_resume_work() && (is_backlogged || !self.find_space(WritePurpose::Control))
+            request.may_resume_work() && (is_backlogged || !self.find_space(step, WritePurpose::Control))
         };
         let are_rows_full = are_rows_full
             || matches!(&request, TransactionRequest::Transaction(key, TransactionOp::Init { .. })
-                if self.groups.are_transactional_ids_full(&self.cx.config, key.basin()));
-        let (host, applied) = host_of(&mut self.groups[slot]);
-        host.call_transactions(applied, time, self.cx.config.transactions, are_rows_full, |coordinator, rows, out| {
+                if step.groups.are_transactional_ids_full(&step.cx.config, key.basin()));
+        let (host, applied) = host_of(&mut step.groups[slot]);
+        host.call_transactions(applied, time, step.cx.config.transactions, are_rows_full, |coordinator, rows, out| {
             coordinator.set_log_full(is_log_full);
             coordinator.handle(rows, time, to, request, out);
         })
     }
 
-    /// Reads from the applied rows, on a leader or a follower.
-    fn read_replica(&mut self, group: GroupId, read: impl FnOnce(&dyn RowStore) -> CoordinatorResponse) -> Reply {
+    /// Replies with a read of the applied rows, on a leader or a follower.
+    fn read_replica(
+        &mut self,
+        step: &mut Step<'_>,
+        to: ReplyTo,
+        group: GroupId,
+        read: impl FnOnce(&dyn RowStore) -> CoordinatorResponse,
+    ) {
         // During a snapshot install, a missing row does not mean that there is no offset.
-        let Some(slot) = self.groups.slot(group).filter(|slot| self.groups[*slot].is_exact()) else {
-            return Reply::Failed(Unavailable::NotLeader.into());
+        let Some(slot) = step.groups.slot(group).filter(|slot| step.groups[*slot].is_exact()) else {
+            return step.effects.reply(to, Reply::Failed(Unavailable::NotLeader.into()));
         };
         let no_pending_rows = PendingRows::default();
-        let rows = no_pending_rows.begin(&self.groups[slot].applied.keyed_rows, false);
+        let rows = no_pending_rows.begin(&step.groups[slot].applied.keyed_rows, false);
         let response = read(&rows);
-        self.cx.work.add(rows.accessed_count() * ROW_COST);
-        Reply::Coordinator(Box::new(response))
+        step.cx.work.add(rows.accessed_count() * ROW_COST);
+        step.effects.reply(to, Reply::Coordinator(Box::new(response)));
     }
 
     /// Returns the slot of the group whose coordinator may handle the request.
     fn admit_coordinator_request(
         &mut self,
+        step: &mut Step<'_>,
         group: GroupId,
         request: &CoordinatorRequest,
     ) -> Result<GroupSlot, PendingFailure> {
         let invalid = |reason: &str| (Rejected::Invalid(reason.to_owned()).into(), ApplyPoint::Immediate);
-        if self.cx.is_draining {
+        if step.cx.is_draining {
             return Err((Unavailable::Draining.into(), ApplyPoint::Immediate));
         }
         let has_coordinator = match request {
@@ -116,34 +124,34 @@ impl Shard {
                 group != GroupId::METADATA && !group.is_class_group()
             }
         };
-        let slot = self.groups.slot(group).filter(|_| has_coordinator);
+        let slot = step.groups.slot(group).filter(|_| has_coordinator);
         let slot =
             slot.ok_or_else(|| invalid("the request was sent to a Raft group that does not host its coordinator"))?;
-        request.basin().map_or(Ok(()), |basin| self.groups.check_basin_accepts_rows(slot, basin))?;
+        request.basin().map_or(Ok(()), |basin| step.groups.check_basin_accepts_rows(slot, basin))?;
         if let CoordinatorRequest::Registry(RegistryRequest::DeletePolicy { id }) = request {
-            self.check_policy_unused(id)?;
+            self.check_policy_unused(step, id)?;
         }
         if !request.needs_log_space() {
             return Ok(slot);
         }
-        if self.groups[slot].leader_state().coordinators.is_backlogged() {
+        if step.groups[slot].leader_state().coordinators.is_backlogged() {
             return Err((Unavailable::Busy { retry_after_ms: BACKLOG_RETRY_MS }.into(), ApplyPoint::Immediate));
         }
-        if request.needs_memory() && self.groups.are_rows_full(&self.cx.config, slot, request.basin()) {
-            self.cx.stats.rejected_full_total += 1;
+        if request.needs_memory() && step.groups.are_rows_full(&step.cx.config, slot, request.basin()) {
+            step.cx.stats.rejected_full_total += 1;
             return Err(invalid(ROWS_FULL));
         }
-        let purpose = self.write_purpose(slot, request);
-        self.check_space(purpose).map(|()| slot)
+        let purpose = self.write_purpose(step, slot, request);
+        self.check_space(step, purpose).map(|()| slot)
     }
 
     /// Returns the part of a full log that a request may use.
-    fn write_purpose(&self, slot: GroupSlot, request: &CoordinatorRequest) -> WritePurpose {
+    fn write_purpose(&self, step: &Step<'_>, slot: GroupSlot, request: &CoordinatorRequest) -> WritePurpose {
         let no_pending_rows = PendingRows::default();
         if request.changes_membership() {
             WritePurpose::Membership
         } else if let CoordinatorRequest::Registry(RegistryRequest::Topic(request)) = request
-            && shortens_retention(&no_pending_rows.begin(&self.groups[slot].applied.keyed_rows, false), request)
+            && shortens_retention(&no_pending_rows.begin(&step.groups[slot].applied.keyed_rows, false), request)
         {
             WritePurpose::Retention
         } else {
@@ -152,29 +160,31 @@ impl Shard {
     }
 
     /// Runs the timers of the coordinators that are due, within the step's budget.
-    pub(super) fn tick_coordinators(&mut self, now: Now, effects: &mut Effects) {
-        self.groups.free_dropped_rows(&mut self.cx, effects);
-        if self.groups.row_schedule.tick_at_us.take_if(|at_us| *at_us <= now.mono_us).is_none() || self.cx.is_draining {
+    pub(super) fn tick_coordinators(&mut self, step: &mut Step<'_>) {
+        step.groups.free_dropped_rows(step.cx, step.effects);
+        if step.groups.row_schedule.tick_at_us.take_if(|at_us| *at_us <= step.now.mono_us).is_none()
+            || step.cx.is_draining
+        {
             return;
         }
-        let work_max = self.cx.work.units() + TICK_WORK_MAX;
-        for slot in self.groups.slots() {
-            let Some(deadline_ms) = self.groups[slot].coordinator_deadline_ms() else { continue };
-            let time = time_of(now, &self.groups[slot]);
-            let is_backlogged = self.groups[slot].leader_state().coordinators.is_backlogged();
-            if deadline_ms <= time.mono_ms && self.cx.work.units() < work_max && !is_backlogged {
-                let work = self.tick_host(slot, time);
-                self.finish_coordinator_call(now, slot, work, effects);
+        let work_max = step.cx.work.units() + TICK_WORK_MAX;
+        for slot in step.groups.slots() {
+            let Some(deadline_ms) = step.groups[slot].coordinator_deadline_ms() else { continue };
+            let time = time_of(step.now, &step.groups[slot]);
+            let is_backlogged = step.groups[slot].leader_state().coordinators.is_backlogged();
+            if deadline_ms <= time.mono_ms && step.cx.work.units() < work_max && !is_backlogged {
+                let work = self.tick_host(step, slot, time);
+                self.finish_coordinator_call(step, slot, work);
             }
-            let deadline_ms = self.groups[slot].coordinator_deadline_ms();
-            self.groups.row_schedule.tick_by(deadline_ms.map(|ms| ms.max(time.mono_ms + TICK_PAUSE_MS)));
+            let deadline_ms = step.groups[slot].coordinator_deadline_ms();
+            step.groups.row_schedule.tick_by(deadline_ms.map(|ms| ms.max(time.mono_ms + TICK_PAUSE_MS)));
         }
     }
 
     /// Ticks the coordinators of one group that are due. Returns the number of rows that they accessed.
-    fn tick_host(&mut self, slot: GroupSlot, time: Time) -> u64 {
-        let (limits, config) = (self.groups.group_limits(&self.cx.config, slot, None), self.cx.config.transactions);
-        let (host, applied) = host_of(&mut self.groups[slot]);
+    fn tick_host(&mut self, step: &mut Step<'_>, slot: GroupSlot, time: Time) -> u64 {
+        let (limits, config) = (step.groups.group_limits(&step.cx.config, slot, None), step.cx.config.transactions);
+        let (host, applied) = host_of(&mut step.groups[slot]);
         let is_due = |deadline_ms: Option<u64>| deadline_ms.is_some_and(|ms| ms <= time.mono_ms);
         let mut work = 0;
         if is_due(host.groups_deadline_ms(applied)) {
@@ -188,75 +198,75 @@ impl Shard {
         work
     }
 
-    fn finish_coordinator_call(&mut self, now: Now, slot: GroupSlot, accessed_count: u64, effects: &mut Effects) {
-        self.cx.work.add(accessed_count * ROW_COST);
-        self.groups.row_schedule.queued.insert(slot);
-        self.stage_row_writes(now, effects);
-        self.send_ready_responses(slot, effects);
+    fn finish_coordinator_call(&mut self, step: &mut Step<'_>, slot: GroupSlot, accessed_count: u64) {
+        step.cx.work.add(accessed_count * ROW_COST);
+        step.groups.row_schedule.queued.insert(slot);
+        self.stage_row_writes(step);
+        self.send_ready_responses(step, slot);
     }
 
     /// Stages the queued writes of all groups, as far as space allows. Returns false if space ran out. The writes
     /// of a group whose leadership is being transferred stay queued.
-    pub(super) fn stage_row_writes(&mut self, now: Now, effects: &mut Effects) -> bool {
-        while let Some(slot) = self.next_group_with_row_writes() {
-            let queued = self.groups[slot].leader_state.as_ref().and_then(|it| it.coordinators.rows.next_queued());
+    pub(super) fn stage_row_writes(&mut self, step: &mut Step<'_>) -> bool {
+        while let Some(slot) = self.next_group_with_row_writes(step) {
+            let queued = step.groups[slot].leader_state.as_ref().and_then(|it| it.coordinators.rows.next_queued());
             let Some(bytes) = queued.map(encoded_bytes_max) else {
-                self.groups.row_schedule.queued.remove(&slot);
+                step.groups.row_schedule.queued.remove(&slot);
                 continue;
             };
-            if !self.ensure_extent_space(now, CONTROL_BYTES_MAX + bytes, effects) {
+            if !self.ensure_extent_space(step, CONTROL_BYTES_MAX + bytes) {
                 return false;
             }
-            let changes = self.groups[slot].leader_state().coordinators.rows.pop_queued().expect("a write is queued");
-            self.cx.work.add((bytes / COPIED_BYTES_PER_UNIT) as u64);
-            self.log.count_ops(changes.len() / ROWS_PER_OP);
-            self.groups.stage_control(&mut self.cx, &mut self.log, slot, ControlOp::ChangeRows(changes), None);
+            let changes = step.groups[slot].leader_state().coordinators.rows.pop_queued().expect("a write is queued");
+            step.cx.work.add((bytes / COPIED_BYTES_PER_UNIT) as u64);
+            step.log.count_ops(changes.len() / ROWS_PER_OP);
+            step.stage_control(slot, ControlOp::ChangeRows(changes), None);
         }
         true
     }
 
-    fn next_group_with_row_writes(&self) -> Option<GroupSlot> {
+    fn next_group_with_row_writes(&self, step: &Step<'_>) -> Option<GroupSlot> {
         let transfer = self.replicator.leader_transfer();
-        self.groups.row_schedule.queued.iter().copied().find(|slot| transfer.transferee_of(*slot).is_none())
+        step.groups.row_schedule.queued.iter().copied().find(|slot| transfer.transferee_of(*slot).is_none())
     }
 
     /// Stages the removal of a basin's rows if the next background task removes that basin. Both operations are then in
     /// one entry. A basin without rows gets no operation.
-    pub(super) fn stage_rows_drop(&mut self, effects: &mut Effects) {
-        let Some((slot, basin)) = self.groups.next_removed_basin() else { return };
-        let (host, applied) = host_of(&mut self.groups[slot]);
+    pub(super) fn stage_rows_drop(&mut self, step: &mut Step<'_>) {
+        let Some((slot, basin)) = step.groups.next_removed_basin() else { return };
+        let (host, applied) = host_of(&mut step.groups[slot]);
         if host.drop_basin(applied, basin) {
-            self.groups.stage_control(&mut self.cx, &mut self.log, slot, ControlOp::DropRows { basin }, None);
+            step.stage_control(slot, ControlOp::DropRows { basin }, None);
         }
-        self.send_ready_responses(slot, effects);
+        self.send_ready_responses(step, slot);
     }
 
     /// Publishes an applied operation if it changed rows, and sends the responses that were waiting for it.
-    pub(super) fn on_rows_changed(&mut self, slot: GroupSlot, op: &ControlOp, effects: &mut Effects) {
+    pub(super) fn on_rows_changed(&mut self, step: &mut Step<'_>, slot: GroupSlot, op: &ControlOp) {
         let ControlOp::ChangeRows(changes) = op else { return };
-        self.cx.work.add(changes.len() as u64 * ROW_COST);
-        publish_rows(self.groups[slot].id, changes.iter().cloned(), effects);
-        self.send_ready_responses(slot, effects);
+        step.cx.work.add(changes.len() as u64 * ROW_COST);
+        publish_rows(step.groups[slot].id, changes.iter().cloned(), step.effects);
+        self.send_ready_responses(step, slot);
     }
 
-    fn send_ready_responses(&mut self, slot: GroupSlot, effects: &mut Effects) {
-        let Some(leader_state) = &mut self.groups[slot].leader_state else { return };
+    fn send_ready_responses(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
+        let Some(leader_state) = &mut step.groups[slot].leader_state else { return };
         while let Some(HeldResponse { to, response, own_write, .. }) = leader_state.coordinators.pop_ready() {
             let reply = Reply::Coordinator(Box::new(response));
             // A write that was made after the request arrived, and has committed, confirms the leadership.
             if own_write.is_some() {
-                self.replicator.reply_committed(&self.cx.config, to, reply, effects);
+                self.replicator.reply_committed(&step.cx.config, to, reply, step.effects);
             } else {
-                effects.reply(to, reply);
+                step.effects.reply(to, reply);
             }
         }
     }
 
     /// Fails the requests that wait in a coordinator, because the shard is shutting down.
-    pub(super) fn stop_coordinators(&mut self, effects: &mut Effects) {
-        for leader_state in self.groups.iter_mut().filter_map(|group| group.leader_state.as_mut()) {
+    pub(super) fn stop_coordinators(&mut self, step: &mut Step<'_>) {
+        for leader_state in step.groups.iter_mut().filter_map(|group| group.leader_state.as_mut()) {
             for to in leader_state.coordinators.take_waiters() {
-                effects.reply(to, Reply::Failed(Unavailable::Draining.into()));
+                step.effects.reply(to, Reply::Failed(Unavailable::Draining.into()));
             }
         }
     }

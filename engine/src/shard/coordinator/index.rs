@@ -1,30 +1,30 @@
 //! Connects the indexer to group commit, read repair and the tier.
 
-use crate::event::{Effects, Now};
-use crate::shard::Shard;
+use crate::shard::Dispatcher;
+use crate::shard::groups::step::Step;
 use crate::shard::raft::read_repair::RowRewriter;
 
-impl Shard {
+impl Dispatcher {
     /// Lets the cleaner add frames to the open extent.
-    pub(super) fn relocate_frames(&mut self, now: Now, effects: &mut Effects) {
-        if let Some(row) = self.indexer.move_frames(&mut self.cx, &mut self.log, &self.groups, now, effects) {
-            self.fetch_row_from_peer(row, RowRewriter::Cleaner, effects);
+    pub(super) fn relocate_frames(&mut self, step: &mut Step<'_>) {
+        if let Some(row) = self.indexer.move_frames(step) {
+            self.fetch_row_from_peer(step, row, RowRewriter::Cleaner);
         }
     }
 
     /// Writes an extent of only moved frames if nothing else has been written for a while.
-    pub(super) fn write_cleaner_extent(&mut self, now: Now, effects: &mut Effects) {
-        if self.indexer.next_move_us(&self.cx, &self.log, &self.groups, now).is_none_or(|at_us| at_us > now.mono_us) {
+    pub(super) fn write_cleaner_extent(&mut self, step: &mut Step<'_>) {
+        if self.indexer.next_move_us(step).is_none_or(|at_us| at_us > step.now.mono_us) {
             return;
         }
-        self.relocate_frames(now, effects);
+        self.relocate_frames(step);
         let is_due = self
             .indexer
-            .close_segment_at_us(&self.cx.config, &self.log, &self.groups)
-            .is_some_and(|at_us| at_us <= now.mono_us)
-            && self.log.writer().may_seal();
-        if is_due && self.log.roll_segment() {
-            self.seal(now, effects);
+            .close_segment_at_us(&step.cx.config, step.log, step.groups)
+            .is_some_and(|at_us| at_us <= step.now.mono_us)
+            && step.log.writer().may_seal();
+        if is_due && step.log.roll_segment() {
+            self.seal(step);
         }
     }
 

@@ -8,40 +8,33 @@
 use model::FencingToken;
 use model::planted_bugs::{Mutation, planted};
 
-use crate::event::{Effects, LeaseInfo, LeaseRequest, Now, Reply, ReplyTo, Target};
-use crate::shard::Shard;
+use crate::event::{LeaseInfo, LeaseRequest, Reply, ReplyTo, Target};
+use crate::shard::Dispatcher;
 use crate::shard::groups::group::ApplyPoint;
 use crate::shard::groups::lookup::PendingFailure;
+use crate::shard::groups::step::Step;
 use crate::shard::log::space::WritePurpose;
 use crate::shard::log::stage::BatchReply;
 use crate::stream::lease::{Lease, LeaseGrant};
 
-impl Shard {
-    pub(super) fn handle_lease(
-        &mut self,
-        now: Now,
-        to: ReplyTo,
-        target: &Target,
-        request: LeaseRequest,
-        effects: &mut Effects,
-    ) {
-        if let Err(failure) = self.try_lease(now, to, target, request, effects) {
-            self.groups.fail(to, failure, effects);
+impl Dispatcher {
+    pub(super) fn handle_lease(&mut self, step: &mut Step<'_>, to: ReplyTo, target: &Target, request: LeaseRequest) {
+        if let Err(failure) = self.try_lease(step, to, target, request) {
+            step.fail(to, failure);
         }
     }
 
     fn try_lease(
         &mut self,
-        now: Now,
+        step: &mut Step<'_>,
         to: ReplyTo,
         target: &Target,
         request: LeaseRequest,
-        effects: &mut Effects,
     ) -> Result<(), PendingFailure> {
-        let stream_ref = self.groups.require_stream(&self.cx, target)?;
-        let held = self.groups.lease_of(now, stream_ref);
-        let stream = self.groups.stream(stream_ref);
-        let apply_point = self.groups.apply_point(stream_ref);
+        let stream_ref = step.groups.require_stream(step.cx, target)?;
+        let held = step.groups.lease_of(step.now, stream_ref);
+        let stream = step.groups.stream(stream_ref);
+        let apply_point = step.groups.apply_point(stream_ref);
         let current_token = stream.token().cloned();
         let is_ours = |token: &FencingToken| {
             held.is_some() && (current_token.as_ref() == Some(token) || Mutation::LeaseTokenNotChecked.is_on())
@@ -56,53 +49,25 @@ impl Shard {
             }
         };
         if let Some(reply) = immediate_reply {
-            self.groups.reply_after(planted!(apply_point, LeaseHeldEarly => ApplyPoint::Immediate), to, reply, effects);
+            step.reply_after(planted!(apply_point, LeaseHeldEarly => ApplyPoint::Immediate), to, reply);
             return Ok(());
         }
-        self.check_space(WritePurpose::Control)?;
+        self.check_space(step, WritePurpose::Control)?;
         match (request, held) {
             (LeaseRequest::Acquire { holder, duration, token }, _) => {
-                let generation = self.groups.stream(stream_ref).lease().map_or(1, Lease::next_generation);
+                let generation = step.groups.stream(stream_ref).lease().map_or(1, Lease::next_generation);
                 let generation = generation - u64::from(Mutation::LeaseGenerationReused.is_on());
                 if !Mutation::LeaseWithoutItsFence.is_on() {
-                    self.groups.stage_fence(
-                        &mut self.cx,
-                        &mut self.log,
-                        now,
-                        stream_ref,
-                        &token,
-                        BatchReply::NoReply,
-                    )?;
+                    step.stage_fence(stream_ref, &token, BatchReply::NoReply)?;
                 }
-                self.groups.stage_lease(
-                    &mut self.cx,
-                    &mut self.log,
-                    now,
-                    (stream_ref, LeaseGrant { holder, duration }, generation),
-                    to,
-                    effects,
-                );
+                step.stage_lease((stream_ref, LeaseGrant { holder, duration }, generation), to);
             }
             (LeaseRequest::Renew { duration, .. }, Some(LeaseInfo { holder, duration: before, generation, .. })) => {
                 let duration = duration.filter(|_| !Mutation::LeaseRenewalUnwritten.is_on()).unwrap_or(before);
-                self.groups.stage_lease(
-                    &mut self.cx,
-                    &mut self.log,
-                    now,
-                    (stream_ref, LeaseGrant { holder, duration }, generation),
-                    to,
-                    effects,
-                );
+                step.stage_lease((stream_ref, LeaseGrant { holder, duration }, generation), to);
             }
             (LeaseRequest::Release { .. }, _) => {
-                self.groups.stage_fence(
-                    &mut self.cx,
-                    &mut self.log,
-                    now,
-                    stream_ref,
-                    &FencingToken::empty(),
-                    BatchReply::With(to, Box::new(Reply::Done)),
-                )?;
+                step.stage_fence(stream_ref, &FencingToken::empty(), BatchReply::With(to, Box::new(Reply::Done)))?;
             }
             (LeaseRequest::Renew { .. }, None) | (LeaseRequest::Inspect, _) => {
                 unreachable!("these requests were rejected or served above")

@@ -8,20 +8,26 @@ use model::network_policy::PolicyId;
 use model::{AccessToken, Failure, Rejected, Unavailable};
 
 use crate::keyed_rows::pending::PendingRows;
-use crate::shard::Shard;
+use crate::shard::Dispatcher;
+use crate::shard::groups::step::Step;
 
 use crate::shard::groups::lookup::PendingFailure;
 
-impl Shard {
+impl Dispatcher {
     /// Checks that a new token keeps the policy of its issuer, and that its policy exists.
-    pub(super) fn check_token_policy(&self, token: &AccessToken, issuer: Option<&AccessToken>) -> Result<(), Failure> {
+    pub(super) fn check_token_policy(
+        &self,
+        step: &Step<'_>,
+        token: &AccessToken,
+        issuer: Option<&AccessToken>,
+    ) -> Result<(), Failure> {
         if issuer.is_some_and(|issuer| issuer.network_policy.is_some() && issuer.network_policy != token.network_policy)
         {
             let reason = "an access token must have the network policy of the token that issues it";
             return Err(Rejected::Invalid(reason.to_owned()).into());
         }
         let Some(id) = &token.network_policy else { return Ok(()) };
-        let group = self.groups.metadata();
+        let group = step.groups.metadata();
         let pending = &group.leader_state.as_ref().expect("only a leader issues tokens").coordinators.rows;
         let exists_in = |rows: &PendingRows| has_policy(&rows.begin(&group.applied.keyed_rows, false), id);
         match (exists_in(&PendingRows::default()), exists_in(pending)) {
@@ -33,11 +39,11 @@ impl Shard {
     }
 
     /// Checks that no token is bound to a policy that is about to be deleted.
-    pub(super) fn check_policy_unused(&mut self, id: &PolicyId) -> Result<(), PendingFailure> {
-        let (pending, applied) = self.groups.metadata_mut().pending_and_applied();
+    pub(super) fn check_policy_unused(&mut self, step: &mut Step<'_>, id: &PolicyId) -> Result<(), PendingFailure> {
+        let (pending, applied) = step.groups.metadata_mut().pending_and_applied();
         if pending.tokens.all(&applied.tokens).any(|token| token.network_policy.as_ref() == Some(id)) {
             let (_, index) = pending.tokens.count(&applied.tokens);
-            return Err((Rejected::PolicyInUse(id.clone().into()).into(), self.groups.metadata_apply_point(index)));
+            return Err((Rejected::PolicyInUse(id.clone().into()).into(), step.groups.metadata_apply_point(index)));
         }
         Ok(())
     }

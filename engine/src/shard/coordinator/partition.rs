@@ -10,81 +10,81 @@ use model::config::PartitionBinding;
 use model::kafka::{ErrorCode, TopicId};
 use model::{Failure, Rejected, ResolvedStreamConfig};
 
-use crate::event::{Effects, Now, Reply, ReplyTo, StreamSpec, Target};
-use crate::shard::Shard;
+use crate::event::{Reply, ReplyTo, StreamSpec, Target};
+use crate::shard::Dispatcher;
 use crate::shard::groups::group::ApplyPoint;
 use crate::shard::groups::lookup::{PendingFailure, StreamRef, not_found};
+use crate::shard::groups::step::Step;
 use crate::shard::log::space::WritePurpose;
 use crate::stream::op::ControlOp;
 
-impl Shard {
+impl Dispatcher {
     pub(super) fn sync_partition(
         &mut self,
-        now: Now,
+        step: &mut Step<'_>,
         to: ReplyTo,
         target: &Target,
         action: PartitionAction,
-        effects: &mut Effects,
     ) {
         let result = match action {
             PartitionAction::Bind { binding, change, create, may_adopt } => {
-                self.bind(now, target, binding, change, create, may_adopt)
+                self.bind(step, target, binding, change, create, may_adopt)
             }
-            PartitionAction::Unbind(topic_id) => self.unbind(target, topic_id),
-            PartitionAction::Delete(topic_id) => self.delete_partition(now, target, topic_id),
+            PartitionAction::Unbind(topic_id) => self.unbind(step, target, topic_id),
+            PartitionAction::Delete(topic_id) => self.delete_partition(step, target, topic_id),
         };
         match result {
-            Ok(stream_ref) => self.groups.reply_after(self.groups.apply_point(stream_ref), to, Reply::Done, effects),
-            Err(failure) => self.groups.fail(to, failure, effects),
+            Ok(stream_ref) => step.reply_after(step.groups.apply_point(stream_ref), to, Reply::Done),
+            Err(failure) => step.fail(to, failure),
         }
     }
 
     pub(super) fn trim_partition(
         &mut self,
+        step: &mut Step<'_>,
         to: ReplyTo,
         target: &Target,
         topic_id: TopicId,
         up_to: Option<u64>,
-        effects: &mut Effects,
     ) {
-        let stream_ref = match self.groups.require_stream(&self.cx, target) {
+        let stream_ref = match step.groups.require_stream(step.cx, target) {
             Ok(stream_ref) => stream_ref,
-            Err(failure) => return self.groups.fail(to, failure, effects),
+            Err(failure) => return step.fail(to, failure),
         };
-        let stream = self.groups.stream(stream_ref);
+        let stream = step.groups.stream(stream_ref);
         let (trim_point, tail) = (stream.applied.first_seq_num(), stream.applied.tail.seq_num);
         let up_to = up_to.unwrap_or(tail);
-        let reply = if !self.is_bound_to(stream_ref, topic_id) {
+        let reply = if !self.is_bound_to(step, stream_ref, topic_id) {
             Reply::Failed(not_found(target))
         } else if up_to > tail {
             Reply::Failed(Rejected::Kafka(ErrorCode::OffsetOutOfRange).into())
         } else if up_to <= trim_point {
             Reply::Trimmed(trim_point)
         } else {
-            if self.may_use_space(WritePurpose::Reclaim, to, effects) {
+            if self.may_use_space(step, WritePurpose::Reclaim, to) {
                 let (op, reply) = (ControlOp::TrimStream { id: stream_ref.id, up_to }, (to, Reply::Trimmed(up_to)));
-                self.groups.stage_control(&mut self.cx, &mut self.log, stream_ref.slot, op, Some(reply));
+                step.stage_control(stream_ref.slot, op, Some(reply));
             }
             return;
         };
-        self.groups.reply_after(self.groups.apply_point(stream_ref), to, reply, effects);
+        step.reply_after(step.groups.apply_point(stream_ref), to, reply);
     }
 
     fn bind(
         &mut self,
-        now: Now,
+        step: &mut Step<'_>,
         target: &Target,
         binding: PartitionBinding,
         change: StreamChange,
         create: Option<Arc<ResolvedStreamConfig>>,
         may_adopt: bool,
     ) -> Result<StreamRef, PendingFailure> {
-        let Some(stream_ref) = self.groups.find_live_stream(&self.cx, target)? else {
+        let Some(stream_ref) = step.groups.find_live_stream(step.cx, target)? else {
             let mut config = create.ok_or_else(|| (not_found(target), ApplyPoint::Immediate))?;
             Arc::make_mut(&mut config).partition = Some(binding);
-            return self.stage_create(now, target, StreamSpec { config, cipher: None }, None, None);
+            return self.stage_create(step, target, StreamSpec { config, cipher: None }, None, None);
         };
-        let stream = self.groups.stream(stream_ref);
+        let stream = step.groups.stream(stream_ref);
         let newer = stream.config().partition.filter(|current| current.revision >= binding.revision);
         let reason = match newer {
             Some(current) if current.topic_id == binding.topic_id => return Ok(stream_ref),
@@ -94,51 +94,57 @@ impl Shard {
             None => {
                 let config = change.apply(stream.config(), binding);
                 let purpose = WritePurpose::of_reconfiguration(stream.config(), &config);
-                return self.configure_partition(stream_ref, config, purpose);
+                return self.configure_partition(step, stream_ref, config, purpose);
             }
         };
-        Err((Failure::from(Rejected::Invalid(reason.to_owned())), self.groups.apply_point(stream_ref)))
+        Err((Failure::from(Rejected::Invalid(reason.to_owned())), step.groups.apply_point(stream_ref)))
     }
 
     /// Fails with `CONCURRENT_TRANSACTIONS` until the caller has aborted the open transactions. Their end must be in
     /// the records, because a restore can replay those on a row from before this change.
-    fn unbind(&mut self, target: &Target, topic_id: TopicId) -> Result<StreamRef, PendingFailure> {
-        let stream_ref = self.groups.require_stream(&self.cx, target)?;
-        if !self.is_bound_to(stream_ref, topic_id) {
+    fn unbind(&mut self, step: &mut Step<'_>, target: &Target, topic_id: TopicId) -> Result<StreamRef, PendingFailure> {
+        let stream_ref = step.groups.require_stream(step.cx, target)?;
+        if !self.is_bound_to(step, stream_ref, topic_id) {
             return Ok(stream_ref);
         }
-        let stream = self.groups.stream(stream_ref);
+        let stream = step.groups.stream(stream_ref);
         if stream.applied.producers().may_have_open_transaction(stream.pending_events()) {
             let refusal = Rejected::Kafka(ErrorCode::ConcurrentTransactions);
-            return Err((refusal.into(), self.groups.apply_point(stream_ref)));
+            return Err((refusal.into(), step.groups.apply_point(stream_ref)));
         }
         let mut config = ResolvedStreamConfig::clone(stream.config());
         config.partition = None;
-        self.configure_partition(stream_ref, config, WritePurpose::Reclaim)
+        self.configure_partition(step, stream_ref, config, WritePurpose::Reclaim)
     }
 
-    fn delete_partition(&mut self, now: Now, target: &Target, topic_id: TopicId) -> Result<StreamRef, PendingFailure> {
-        let stream_ref = self.groups.require_stream(&self.cx, target)?;
-        if self.is_bound_to(stream_ref, topic_id) {
-            self.check_space(WritePurpose::Reclaim)?;
-            self.groups.stage_delete(&mut self.cx, &mut self.log, now, stream_ref, None);
+    fn delete_partition(
+        &mut self,
+        step: &mut Step<'_>,
+        target: &Target,
+        topic_id: TopicId,
+    ) -> Result<StreamRef, PendingFailure> {
+        let stream_ref = step.groups.require_stream(step.cx, target)?;
+        if self.is_bound_to(step, stream_ref, topic_id) {
+            self.check_space(step, WritePurpose::Reclaim)?;
+            step.stage_delete(stream_ref, None);
         }
         Ok(stream_ref)
     }
 
     fn configure_partition(
         &mut self,
+        step: &mut Step<'_>,
         stream_ref: StreamRef,
         config: ResolvedStreamConfig,
         purpose: WritePurpose,
     ) -> Result<StreamRef, PendingFailure> {
-        self.check_space(purpose)?;
-        self.groups.stage_configure(&mut self.cx, &mut self.log, stream_ref, Arc::new(config), None);
+        self.check_space(step, purpose)?;
+        step.stage_configure(stream_ref, Arc::new(config), None);
         Ok(stream_ref)
     }
 
-    fn is_bound_to(&self, stream_ref: StreamRef, topic_id: TopicId) -> bool {
-        self.groups.stream(stream_ref).config().partition.is_some_and(|binding| binding.topic_id == topic_id)
+    fn is_bound_to(&self, step: &Step<'_>, stream_ref: StreamRef, topic_id: TopicId) -> bool {
+        step.groups.stream(stream_ref).config().partition.is_some_and(|binding| binding.topic_id == topic_id)
     }
 }
 

@@ -6,63 +6,61 @@ use std::sync::Arc;
 use model::kafka::{ErrorCode, ProducerSequence};
 use model::{Failure, Position, Rejected, Unavailable};
 
-use crate::event::{AppendTimes, Appended, Effects, Now, Produce, Reply, ReplyTo};
-use crate::shard::Shard;
+use crate::event::{AppendTimes, Appended, Produce, Reply, ReplyTo};
+use crate::shard::Dispatcher;
 use crate::shard::groups::lookup::{PendingFailure, StreamRef};
 use crate::shard::groups::now_s;
+use crate::shard::groups::step::Step;
 use crate::shard::log::space::WritePurpose;
 use crate::stream::produce::{Admission, admit_produce};
 
-impl Shard {
-    pub(super) fn produce(&mut self, now: Now, to: ReplyTo, arrived_us: u64, produce: &Produce, effects: &mut Effects) {
-        match self.check_produce(now, produce) {
+impl Dispatcher {
+    pub(super) fn produce(&mut self, step: &mut Step<'_>, to: ReplyTo, arrived_us: u64, produce: &Produce) {
+        match self.check_produce(step, produce) {
             Ok((stream_ref, Admission::Append(first, end))) => {
-                self.groups.stage_produce(
-                    &mut self.cx,
-                    &mut self.log,
-                    now,
-                    (stream_ref, produce),
-                    (first, end),
-                    (to, arrived_us),
-                );
+                step.stage_produce((stream_ref, produce), (first, end), (to, arrived_us));
             }
             Ok((stream_ref, Admission::Duplicate(first, end))) => {
-                self.acknowledge_duplicate(now, stream_ref, (first, end), (to, arrived_us), effects);
+                self.acknowledge_duplicate(step, stream_ref, (first, end), (to, arrived_us));
             }
-            Err(failure) => self.groups.fail(to, failure, effects),
+            Err(failure) => step.fail(to, failure),
         }
     }
 
-    fn check_produce(&mut self, now: Now, produce: &Produce) -> Result<(StreamRef, Admission), PendingFailure> {
-        let stream_ref = self.groups.require_stream(&self.cx, &produce.target)?;
-        let apply_point = self.groups.apply_point(stream_ref);
-        let admission = admit_produce(self.groups.stream(stream_ref), produce.topic_id, &produce.batch, produce.guard)
+    fn check_produce(
+        &mut self,
+        step: &mut Step<'_>,
+        produce: &Produce,
+    ) -> Result<(StreamRef, Admission), PendingFailure> {
+        let stream_ref = step.groups.require_stream(step.cx, &produce.target)?;
+        let apply_point = step.groups.apply_point(stream_ref);
+        let admission = admit_produce(step.groups.stream(stream_ref), produce.topic_id, &produce.batch, produce.guard)
             .map_err(|code| (Rejected::Kafka(code).into(), apply_point))?;
         // A producer can learn the outcome of a batch even if the log is full.
-        let writes_through = self.cx.config.writes_through(self.groups.stream(stream_ref).config()).is_some();
+        let writes_through = step.cx.config.writes_through(step.groups.stream(stream_ref).config()).is_some();
         if writes_through || matches!(admission, Admission::Append(..)) {
-            self.check_space(WritePurpose::Data)?;
+            self.check_space(step, WritePurpose::Data)?;
         }
-        if self.tier.is_write_through_blocked(&self.cx.config, &self.groups, stream_ref) {
+        if self.tier.is_write_through_blocked(&step.cx.config, step.groups, stream_ref) {
             return Err((Unavailable::TierBehind.into(), apply_point));
         }
         if let Some(producer) = produce.batch.header().producer.filter(|_| matches!(admission, Admission::Append(..))) {
-            self.admit_producer(now, stream_ref, producer, produce.follows_unacknowledged)
+            self.admit_producer(step, stream_ref, producer, produce.follows_unacknowledged)
                 .map_err(|failure| (failure, apply_point))?;
         }
-        self.groups.remember_basin_name(&self.cx.config, stream_ref, &produce.target);
+        step.groups.remember_basin_name(&step.cx.config, stream_ref, &produce.target);
         Ok((stream_ref, admission))
     }
 
     /// Checks that the partition knows a producer, or may add it with this batch.
     fn admit_producer(
         &mut self,
-        now: Now,
+        step: &mut Step<'_>,
         stream_ref: StreamRef,
         producer: ProducerSequence,
         follows_unacknowledged: bool,
     ) -> Result<(), Failure> {
-        let stream = self.groups.stream(stream_ref);
+        let stream = step.groups.stream(stream_ref);
         if stream.applied.producers().contains(producer.id)
             || stream.pending_events().any(|event| event.producer_id() == producer.id)
         {
@@ -73,7 +71,11 @@ impl Shard {
             return Err(Rejected::Kafka(ErrorCode::OutOfOrderSequenceNumber).into());
         }
         let pending_count = stream.pending_events().count();
-        if self.groups[stream_ref.slot].applied.catalog.admit_new_producer(stream_ref.id, pending_count, now_s(now)) {
+        if step.groups[stream_ref.slot].applied.catalog.admit_new_producer(
+            stream_ref.id,
+            pending_count,
+            now_s(step.now),
+        ) {
             Ok(())
         } else {
             Err(Unavailable::Busy { retry_after_ms: PRODUCER_RETRY_MS }.into())
@@ -83,25 +85,24 @@ impl Shard {
     /// Acknowledges a retry once its first attempt is as durable as any acknowledged batch.
     fn acknowledge_duplicate(
         &mut self,
-        now: Now,
+        step: &mut Step<'_>,
         stream_ref: StreamRef,
         (start, end): (Position, Position),
         (to, arrived_us): (ReplyTo, u64),
-        effects: &mut Effects,
     ) {
-        self.cx.stats.duplicate_batches_total += 1;
-        let stream = self.groups.stream(stream_ref);
-        let (config, now_us) = (Arc::clone(stream.config()), now.mono_us);
+        step.cx.stats.duplicate_batches_total += 1;
+        let stream = step.groups.stream(stream_ref);
+        let (config, now_us) = (Arc::clone(stream.config()), step.now.mono_us);
         let times = AppendTimes { arrived_us, admitted_us: now_us, submitted_us: now_us, durable_us: now_us };
-        let (tail, class) = (stream.next(), self.cx.config.class_of(&config));
+        let (tail, class) = (stream.next(), step.cx.config.class_of(&config));
         let trim_point = stream.applied.trim_point;
         let reply = Reply::Appended(Appended { start, end, tail, trim_point, stream: stream_ref.id, class, times });
-        if self.cx.config.writes_through(&config).is_some() {
+        if step.cx.config.writes_through(&config).is_some() {
             // The first attempt may not be in the tier yet. The reply to a configuration change waits until all earlier
             // records of the stream are.
-            self.groups.stage_configure(&mut self.cx, &mut self.log, stream_ref, config, Some((to, reply)));
+            step.stage_configure(stream_ref, config, Some((to, reply)));
         } else {
-            self.groups.reply_after(self.groups.apply_point(stream_ref), to, reply, effects);
+            step.reply_after(step.groups.apply_point(stream_ref), to, reply);
         }
     }
 }

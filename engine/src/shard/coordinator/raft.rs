@@ -5,32 +5,33 @@ use model::GroupId;
 use model::planted_bugs::{Mutation, planted};
 use replication::{Message, MessageKind, ReplicaId};
 
-use crate::event::{Effect, Effects, Now, Op, PeerMessage, Request};
+use crate::event::{Effect, Op, PeerMessage, Request};
 use crate::format::entry::HARD_STATE_BYTES;
-use crate::shard::Shard;
+use crate::shard::Dispatcher;
 use crate::shard::coordinator::commit::WokenStreams;
 use crate::shard::coordinator::step::log_bytes_max;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::client_locality::counts_as_load;
 use crate::shard::groups::group::LeaderState;
 use crate::shard::groups::group::not_leader_reply;
+use crate::shard::groups::step::Step;
 use crate::shard::log::stage::StagedOp;
 use crate::shard::raft::replicate::{PersistRequest, finish_persist, split_received_entries, write_hard_state};
 
-impl Shard {
+impl Dispatcher {
     /// Serves the waiting requests whose entries are now applied.
-    pub(super) fn serve_early_ack_waiters(&mut self, now: Now, effects: &mut Effects) {
-        if self.cx.config.voters.is_single_node() {
+    pub(super) fn serve_early_ack_waiters(&mut self, step: &mut Step<'_>) {
+        if step.cx.config.voters.is_single_node() {
             return;
         }
-        for slot in self.groups.slots() {
-            while let Some(request) = self.groups.pop_early_ack_waiter(slot) {
+        for slot in step.groups.slots() {
+            while let Some(request) = step.groups.pop_early_ack_waiter(slot) {
                 // A read needs no space, and must not be deferred, because a cancellation would not find it there.
                 let needed_bytes = log_bytes_max(&request.op);
-                if needed_bytes > 0 && self.must_pause(&request.op) {
+                if needed_bytes > 0 && self.must_pause(step, &request.op) {
                     self.paused.push_back(request);
-                } else if needed_bytes == 0 || self.ensure_extent_space(now, needed_bytes, effects) {
-                    self.dispatch_request(now, request, effects);
+                } else if needed_bytes == 0 || self.ensure_extent_space(step, needed_bytes) {
+                    self.dispatch_request(step, request);
                 } else {
                     self.deferred.push_back(request);
                 }
@@ -41,158 +42,143 @@ impl Shard {
     /// Handles a peer's message to a group. `frames` holds the frames of all entries in the message, in order.
     pub(super) fn on_peer_message(
         &mut self,
-        now: Now,
+        step: &mut Step<'_>,
         from: ReplicaId,
         group: GroupId,
         (message, frames): (PeerMessage, Bytes),
-        effects: &mut Effects,
     ) {
-        self.replicator.record_message(now, from);
-        let message = match (message, self.groups.slot(group)) {
-            (PeerMessage::Snapshot(snapshot_message), Some(slot)) if self.cx.config.voters.members.contains(&from) => {
-                return self.on_snapshot_message(now, from, slot, (snapshot_message, &frames), effects);
+        self.replicator.record_message(step.now, from);
+        let message = match (message, step.groups.slot(group)) {
+            (PeerMessage::Snapshot(snapshot_message), Some(slot)) if step.cx.config.voters.members.contains(&from) => {
+                return self.on_snapshot_message(step, from, slot, (snapshot_message, &frames));
             }
-            (PeerMessage::Health(report), Some(slot)) if self.cx.config.voters.members.contains(&from) => {
+            (PeerMessage::Health(report), Some(slot)) if step.cx.config.voters.members.contains(&from) => {
                 return self.replicator.record_health_report(
-                    now.mono_us,
-                    &self.cx.config.voters,
+                    step.now.mono_us,
+                    &step.cx.config.voters,
                     (slot, from),
                     &report,
                 );
             }
             (PeerMessage::Snapshot(_) | PeerMessage::Health(_), _) => {
-                self.cx.stats.invalid_peer_messages_total += 1;
+                step.cx.stats.invalid_peer_messages_total += 1;
                 return;
             }
             // These messages extend a log that this replica does not have yet.
             (
                 PeerMessage::Raft(Message { kind: MessageKind::AppendEntries | MessageKind::SnapshotNeeded, .. }),
                 Some(slot),
-            ) if self.replicator.is_awaiting_snapshot(&self.groups, slot) => {
+            ) if self.replicator.is_awaiting_snapshot(step.groups, slot) => {
                 return;
             }
-            (PeerMessage::Raft(Message { kind: MessageKind::TimeoutNow, .. }), _) if self.cx.is_draining => return,
+            (PeerMessage::Raft(Message { kind: MessageKind::TimeoutNow, .. }), _) if step.cx.is_draining => return,
             (PeerMessage::Raft(message), _) => message,
         };
-        if let (MessageKind::TimeoutNow, Some(slot)) = (message.kind, self.groups.slot(group)) {
-            self.replicator.note_transfer_request(now, slot, from, message.hint);
-            if self.replicator.decline_transfer(
-                &self.cx.config,
-                &mut self.log,
-                &mut self.groups,
-                now,
-                (slot, from, message.hint),
-                effects,
-            ) {
+        if let (MessageKind::TimeoutNow, Some(slot)) = (message.kind, step.groups.slot(group)) {
+            self.replicator.note_transfer_request(step.now, slot, from, message.hint);
+            if self.replicator.decline_transfer(step, (slot, from, message.hint)) {
                 return;
             }
         }
         let received = split_received_entries(group, &message, frames);
-        let (Some(slot), Some(mut received)) = (self.groups.slot(group), received) else {
-            self.cx.stats.invalid_peer_messages_total += 1;
+        let (Some(slot), Some(mut received)) = (step.groups.slot(group), received) else {
+            step.cx.stats.invalid_peer_messages_total += 1;
             return;
         };
-        if !self.replicator.step_replica(&mut self.cx, &self.log, &mut self.groups, now, (slot, from), message) {
+        if !self.replicator.step_replica(step, (slot, from), message) {
             return;
         }
-        self.on_role_change(now, slot, effects);
-        self.replicator.handle_ready(&self.cx.config, &mut self.log, &mut self.groups, slot, &mut received, effects);
-        self.apply_and_persist(now, [slot], effects);
-        if self.cx.is_draining {
+        self.on_role_change(step, slot);
+        self.replicator.handle_ready(step, slot, &mut received);
+        self.apply_and_persist(step, [slot]);
+        if step.cx.is_draining {
             // A follower may have just caught up, and can now take over.
-            self.replicator.transfer_leadership(&self.cx.config, &mut self.log, &mut self.groups, slot, effects);
+            self.replicator.transfer_leadership(step, slot);
         }
     }
 
     /// Ticks the Raft replicas and polls replication timeouts, if due.
-    pub(super) fn tick_replicas(&mut self, now: Now, effects: &mut Effects) {
-        if self.cx.config.voters.is_single_node()
-            || self.replicator.next_tick_us(&self.cx).is_some_and(|at_us| now.mono_us < at_us)
+    pub(super) fn tick_replicas(&mut self, step: &mut Step<'_>) {
+        if step.cx.config.voters.is_single_node()
+            || self.replicator.next_tick_us(step.cx).is_some_and(|at_us| step.now.mono_us < at_us)
         {
             return;
         }
-        self.replicator.tick(&self.cx.config, &mut self.groups, now);
-        for slot in self.groups.slots() {
-            self.on_role_change(now, slot, effects);
-            self.replicator.handle_ready(
-                &self.cx.config,
-                &mut self.log,
-                &mut self.groups,
-                slot,
-                &mut Vec::new(),
-                effects,
-            );
-            self.groups[slot].time_out_awaited(now.mono_us, effects);
+        self.replicator.tick(step);
+        for slot in step.groups.slots() {
+            self.on_role_change(step, slot);
+            self.replicator.handle_ready(step, slot, &mut Vec::new());
+            step.groups[slot].time_out_awaited(step.now.mono_us, step.effects);
         }
-        self.apply_and_persist(now, self.groups.slots(), effects);
-        self.poll_snapshot_install(now, effects);
-        self.poll_repair_fetches(now, effects);
-        self.replicator.poll_forwarded_appends(&mut self.groups, now, effects);
-        if self.cx.is_draining {
-            self.replicator.transfer_all_leadership(&self.cx.config, &mut self.log, &mut self.groups, effects);
+        self.apply_and_persist(step, step.groups.slots());
+        self.poll_snapshot_install(step);
+        self.poll_repair_fetches(step);
+        self.replicator.poll_forwarded_appends(step);
+        if step.cx.is_draining {
+            self.replicator.transfer_all_leadership(step);
         }
     }
 
-    fn apply_and_persist(&mut self, now: Now, slots: impl IntoIterator<Item = GroupSlot>, effects: &mut Effects) {
+    fn apply_and_persist(&mut self, step: &mut Step<'_>, slots: impl IntoIterator<Item = GroupSlot>) {
         let mut woken = WokenStreams::new();
         for slot in slots {
-            self.apply_committed(now, slot, &mut woken, effects);
+            self.apply_committed(step, slot, &mut woken);
         }
-        self.wake_all(now, woken, effects);
-        self.write_persist_queue(now, effects);
+        self.wake_all(step, woken);
+        self.write_persist_queue(step);
     }
 
     /// Writes queued persist requests to the open extent, as far as space allows.
-    pub(super) fn write_persist_queue(&mut self, now: Now, effects: &mut Effects) {
+    pub(super) fn write_persist_queue(&mut self, step: &mut Step<'_>) {
         while let Some(mut next) = self.replicator.pop_persist() {
-            if !self.write_persist_request(now, &mut next, effects) {
+            if !self.write_persist_request(step, &mut next) {
                 self.replicator.requeue_persist(next);
                 return;
             }
         }
     }
 
-    fn write_persist_request(&mut self, now: Now, next: &mut PersistRequest, effects: &mut Effects) -> bool {
-        if self.replicator.needs_hard_state(&self.groups, next) {
-            if !self.ensure_replicated_space(now, HARD_STATE_BYTES, effects) {
+    fn write_persist_request(&mut self, step: &mut Step<'_>, next: &mut PersistRequest) -> bool {
+        if self.replicator.needs_hard_state(step.groups, next) {
+            if !self.ensure_replicated_space(step, HARD_STATE_BYTES) {
                 return false;
             }
-            write_hard_state(&mut self.log, &mut self.groups, next);
+            write_hard_state(step.log, step.groups, next);
         }
         while let Some(bytes) = next.next_entry_bytes() {
-            if !self.ensure_replicated_space(now, bytes, effects) {
+            if !self.ensure_replicated_space(step, bytes) {
                 return false;
             }
-            self.replicator.write_next_entry(&mut self.log, &mut self.groups, now, next);
+            self.replicator.write_next_entry(step, next);
         }
-        finish_persist(&mut self.log, &mut self.groups, next);
+        finish_persist(step.log, step.groups, next);
         true
     }
 
     /// Handles a possible leader change.
-    pub(super) fn on_role_change(&mut self, now: Now, slot: GroupSlot, effects: &mut Effects) {
-        let was_leader = self.groups[slot].leader_state.is_some();
-        let lost = self.groups[slot].sync_leader_state(now.mono_us);
-        if !was_leader && self.groups[slot].leader_state.is_some() {
+    pub(super) fn on_role_change(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
+        let was_leader = step.groups[slot].leader_state.is_some();
+        let lost = step.groups[slot].sync_leader_state(step.now.mono_us);
+        if !was_leader && step.groups[slot].leader_state.is_some() {
             // The previous leader may have left data to upload, and no further write may come to trigger that.
             self.tier.request_check();
-            let deadline_ms = self.groups[slot].coordinator_deadline_ms();
-            self.groups.row_schedule.tick_by(deadline_ms);
+            let deadline_ms = step.groups[slot].coordinator_deadline_ms();
+            step.groups.row_schedule.tick_by(deadline_ms);
         }
-        let group = &mut self.groups[slot];
+        let group = &mut step.groups[slot];
         let (leader, term) = (group.replica.leader(), group.replica.term());
         let published = std::mem::replace(&mut group.published_leader, (leader, term));
         if published != (leader, term) {
-            effects.push(Effect::PublishLeader { group: group.id, leader, term });
-            self.cx.stats.leaders_changed_total += u64::from(published.0 != leader);
+            step.effects.push(Effect::PublishLeader { group: group.id, leader, term });
+            step.cx.stats.leaders_changed_total += u64::from(published.0 != leader);
         }
         if let Some(leader_state) = lost {
-            self.step_down(slot, leader_state, effects);
+            self.step_down(step, slot, leader_state);
         }
     }
 
     /// Discards the pending state of a group that this node no longer leads, and redirects the waiting requests.
-    pub(super) fn step_down(&mut self, slot: GroupSlot, leader_state: LeaderState, effects: &mut Effects) {
+    pub(super) fn step_down(&mut self, step: &mut Step<'_>, slot: GroupSlot, leader_state: LeaderState) {
         for to in leader_state
             .held_replies
             .into_values()
@@ -200,26 +186,29 @@ impl Shard {
             .map(|(to, _)| to)
             .chain(leader_state.early_acks.into_waiters())
         {
-            effects.reply(to, not_leader_reply());
+            step.effects.reply(to, not_leader_reply());
         }
-        leader_state.coordinators.into_failures().for_each(|(to, reply)| effects.reply(to, reply));
-        self.replicator.abort_read_index(slot, effects);
-        self.reader.redirect_readers(self.groups[slot].id);
+        leader_state.coordinators.into_failures().for_each(|(to, reply)| step.effects.reply(to, reply));
+        self.replicator.abort_read_index(slot, step.effects);
+        self.reader.redirect_readers(step.groups[slot].id);
         if !Mutation::SessionOutlivesLeader.is_on() {
             self.poisoned.extend(leader_state.sessions);
         }
-        let staged = self.log.withdraw_ops(slot);
-        staged.into_iter().filter_map(StagedOp::into_requester).for_each(|to| effects.reply(to, not_leader_reply()));
+        let staged = step.log.withdraw_ops(slot);
+        staged
+            .into_iter()
+            .filter_map(StagedOp::into_requester)
+            .for_each(|to| step.effects.reply(to, not_leader_reply()));
     }
 
     /// Redirects a request if this node does not lead its group, and otherwise registers it for ReadIndex. Returns true
     /// if the request was redirected, or was queued behind early acknowledgements.
-    pub(crate) fn reject_if_not_leader(&mut self, request: &Request, effects: &mut Effects) -> bool {
-        if self.cx.config.voters.is_single_node() {
+    pub(crate) fn reject_if_not_leader(&mut self, step: &mut Step<'_>, request: &Request) -> bool {
+        if step.cx.config.voters.is_single_node() {
             return false;
         }
-        let Some(slot) = request.op.group().and_then(|group| self.groups.slot(group)) else { return false };
-        let group = &mut self.groups[slot];
+        let Some(slot) = request.op.group().and_then(|group| step.groups.slot(group)) else { return false };
+        let group = &mut step.groups[slot];
         let append = if let Op::Append(append) = &request.op { Some(append) } else { None };
         let (session, origin) =
             (append.and_then(|append| append.session), append.and_then(|append| append.origin.as_deref()));
@@ -232,14 +221,14 @@ impl Shard {
             if counts_as_load(&request.op) {
                 leader_state
                     .client_locality
-                    .record_request(request.forwarded_by.unwrap_or(self.cx.config.voters.local_id));
+                    .record_request(request.forwarded_by.unwrap_or(step.cx.config.voters.local_id));
             }
             self.replicator.register_request(slot, request.reply_to);
             return leader_state.early_acks.defer_if_ahead(request, group.applied_index);
         }
         // Later appends of the session must fail too, even if this node is the leader again by then.
         self.poisoned.extend(session.filter(|_| !Mutation::SessionOutlivesLeader.is_on()));
-        effects.reply(request.reply_to, not_leader_reply());
+        step.effects.reply(request.reply_to, not_leader_reply());
         true
     }
 }

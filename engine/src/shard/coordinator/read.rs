@@ -3,35 +3,29 @@
 use bytes::Bytes;
 use model::planted_bugs::planted;
 
-use crate::event::{Effects, Follow, LogReadId, Now, Read, ReadFailure, Reply, ReplyTo, StreamSpec, Target};
+use crate::event::{Follow, LogReadId, Read, ReadFailure, Reply, ReplyTo, StreamSpec, Target};
 use crate::log::SegmentNo;
 use crate::read::waiters::Waiter;
-use crate::shard::Shard;
+use crate::shard::Dispatcher;
 use crate::shard::groups::group::{ApplyPoint, not_leader_reply};
 use crate::shard::groups::lookup::{PendingFailure, StreamRef, not_found, stream_deleting};
+use crate::shard::groups::step::Step;
 use crate::shard::index::IndexRead;
 use crate::shard::raft::read_repair::RowRewriter;
 use crate::shard::read::{PendingRead, ReadInput, ReadRange, ReadStall, is_peer_read, position_read};
 use crate::stream::pending::PendingStatus;
 
-impl Shard {
-    pub(super) fn check_tail(
-        &mut self,
-        now: Now,
-        to: ReplyTo,
-        target: &Target,
-        create: Option<StreamSpec>,
-        effects: &mut Effects,
-    ) {
-        match self.resolve_to_read(now, to, target, create) {
-            Err(failure) => self.groups.fail(to, failure, effects),
+impl Dispatcher {
+    pub(super) fn check_tail(&mut self, step: &mut Step<'_>, to: ReplyTo, target: &Target, create: Option<StreamSpec>) {
+        match self.resolve_to_read(step, to, target, create) {
+            Err(failure) => step.fail(to, failure),
             Ok(stream_ref) => {
-                let stream = self.groups.stream(stream_ref);
+                let stream = step.groups.stream(stream_ref);
                 let reply = Reply::Tail(planted!(stream.applied.tail, TailUncommitted => stream.next()));
                 // A stream whose creation is pending is empty, but must not be visible before it is durable.
                 let apply_point =
-                    if stream.is_visible() { ApplyPoint::Immediate } else { self.groups.apply_point(stream_ref) };
-                self.groups.reply_after(apply_point, to, reply, effects);
+                    if stream.is_visible() { ApplyPoint::Immediate } else { step.groups.apply_point(stream_ref) };
+                step.reply_after(apply_point, to, reply);
             }
         }
     }
@@ -39,16 +33,16 @@ impl Shard {
     /// Returns the stream to read. Creates a missing stream if `create` is given.
     fn resolve_to_read(
         &mut self,
-        now: Now,
+        step: &mut Step<'_>,
         to: ReplyTo,
         target: &Target,
         create: Option<StreamSpec>,
     ) -> Result<StreamRef, PendingFailure> {
-        match self.groups.find_stream(&self.cx, target)? {
-            Some(stream_ref) => match self.groups.stream(stream_ref).status() {
+        match step.groups.find_stream(step.cx, target)? {
+            Some(stream_ref) => match step.groups.stream(stream_ref).status() {
                 PendingStatus::Creating | PendingStatus::Active | PendingStatus::DeletePending => Ok(stream_ref),
                 PendingStatus::CreateAndDeletePending => {
-                    Err((stream_deleting(target), self.groups.apply_point(stream_ref)))
+                    Err((stream_deleting(target), step.groups.apply_point(stream_ref)))
                 }
                 // A snapshot includes the stream until it is purged. A group that needs the snapshot for its quorum
                 // could not purge it first.
@@ -56,116 +50,92 @@ impl Shard {
                 PendingStatus::Deleting => Err((stream_deleting(target), ApplyPoint::Immediate)),
             },
             None => match create {
-                Some(spec) => self.stage_create(now, target, spec, None, None),
+                Some(spec) => self.stage_create(step, target, spec, None, None),
                 None => Err((not_found(target), ApplyPoint::Immediate)),
             },
         }
     }
 
-    pub(crate) fn read(&mut self, now: Now, to: ReplyTo, mut read: Read, effects: &mut Effects) {
-        let stream_ref = match self.resolve_to_read(now, to, &read.target, read.create.take()) {
+    pub(crate) fn read(&mut self, step: &mut Step<'_>, to: ReplyTo, mut read: Read) {
+        let stream_ref = match self.resolve_to_read(step, to, &read.target, read.create.take()) {
             Ok(stream_ref) => stream_ref,
-            Err(failure) => return self.groups.fail(to, failure, effects),
+            Err(failure) => return step.fail(to, failure),
         };
-        if let Some(read) = position_read(&mut self.groups, now, to, stream_ref, read, effects) {
-            self.run_read(read, effects);
+        if let Some(read) = position_read(step, to, stream_ref, read) {
+            self.run_read(step, read);
         }
     }
 
     /// Advances a read until it has a reply or waits for a device or a peer.
-    pub(super) fn run_read(&mut self, read: PendingRead, effects: &mut Effects) {
-        let stall = self.reader.advance_read(
-            &mut self.cx,
-            &mut self.log,
-            &mut self.groups,
-            &mut self.indexer,
-            (read, ReadInput::Nothing),
-            effects,
-        );
-        self.resolve_stall(stall, effects);
+    pub(super) fn run_read(&mut self, step: &mut Step<'_>, read: PendingRead) {
+        let stall = self.reader.advance_read(step, &mut self.indexer, (read, ReadInput::Nothing));
+        self.resolve_stall(step, stall);
     }
 
-    fn resolve_stall(&mut self, stall: Option<ReadStall>, effects: &mut Effects) {
+    fn resolve_stall(&mut self, step: &mut Step<'_>, stall: Option<ReadStall>) {
         match stall {
-            Some(ReadStall::Corrupt(read, segment, problem)) => {
-                self.start_read_repair(read, (segment, problem), effects)
-            }
-            Some(ReadStall::Fetch(read, segment, range)) => self.start_log_read(read, segment, range, effects),
+            Some(ReadStall::Corrupt(read, segment, problem)) => self.start_read_repair(step, read, (segment, problem)),
+            Some(ReadStall::Fetch(read, segment, range)) => self.start_log_read(step, read, segment, range),
             None => {}
         }
     }
 
     /// Serves a tailing read, or makes it wait for new records.
-    pub(super) fn follow(&mut self, now: Now, to: ReplyTo, follow: Follow, effects: &mut Effects) {
-        if let Some(read) = self.reader.wait_or_read(&mut self.cx, &mut self.groups, now, to, follow, effects) {
+    pub(super) fn follow(&mut self, step: &mut Step<'_>, to: ReplyTo, follow: Follow) {
+        if let Some(read) = self.reader.wait_or_read(step, to, follow) {
             self.replicator.skip_confirmation(to);
-            self.run_read(read, effects);
+            self.run_read(step, read);
         }
     }
 
     /// Handles a completed read of the log or of a table.
-    pub(super) fn on_log_read(
-        &mut self,
-        now: Now,
-        id: LogReadId,
-        result: Result<Bytes, ReadFailure>,
-        effects: &mut Effects,
-    ) {
-        self.log.end_read();
+    pub(super) fn on_log_read(&mut self, step: &mut Step<'_>, id: LogReadId, result: Result<Bytes, ReadFailure>) {
+        step.log.end_read();
         if let Some(read) = self.indexer.take_index_read(id) {
             let may_unblock_writes = !matches!(read, IndexRead::LivenessScan(_));
-            if let Some(row) =
-                self.indexer.on_index_read(&mut self.cx, &mut self.log, &mut self.groups, now, (read, result), effects)
-            {
-                self.fetch_row_from_peer(row, RowRewriter::Cleaner, effects);
+            if let Some(row) = self.indexer.on_index_read(step, (read, result)) {
+                self.fetch_row_from_peer(step, row, RowRewriter::Cleaner);
             }
             if may_unblock_writes {
-                self.retry_deferred(now, effects);
+                self.retry_deferred(step);
             }
         } else if let Some((to, base)) = self.replicator.take_peer_read(id) {
             self.replicator.on_catch_up_read(to, base, result);
         } else {
-            let stall = self.reader.on_device_read(
-                &mut self.cx,
-                &mut self.log,
-                &mut self.groups,
-                &mut self.indexer,
-                (id, result),
-                effects,
-            );
-            self.resolve_stall(stall, effects);
+            let stall = self.reader.on_device_read(step, &mut self.indexer, (id, result));
+            self.resolve_stall(step, stall);
         }
     }
 
-    fn start_log_read(&mut self, mut read: PendingRead, segment: SegmentNo, range: ReadRange, effects: &mut Effects) {
-        if self.cx.config.has_tier
+    fn start_log_read(&mut self, step: &mut Step<'_>, mut read: PendingRead, segment: SegmentNo, range: ReadRange) {
+        if step.cx.config.has_tier
             && segment <= self.tier.uploaded_through()
-            && self.replicator.send_placeholders(&self.log, &mut read, self.tier.uploaded_through())
+            && self.replicator.send_placeholders(step.log, &mut read, self.tier.uploaded_through())
         {
             return;
         }
-        if self.cx.config.has_tier && !self.log.segments().contains(segment) {
-            return self.reader.read_tier(&mut self.cx, &mut self.log, read, effects);
+        if step.cx.config.has_tier && !step.log.segments().contains(segment) {
+            return self.reader.read_tier(step, read);
         }
-        self.reader.read_log(&mut self.cx, &mut self.log, read, range, effects);
+        self.reader.read_log(step, read, range);
     }
 
     /// Serves woken readers within the step's budget.
-    pub(super) fn serve_woken(&mut self, now: Now, effects: &mut Effects) {
+    pub(super) fn serve_woken(&mut self, step: &mut Step<'_>) {
         let mut serves_watch = false;
-        while self.cx.work.units() < WOKEN_WORK_MAX && self.reader.has_woken() {
+        while step.cx.work.units() < WOKEN_WORK_MAX && self.reader.has_woken() {
             // Follows and watches take turns, so that neither kind can starve the other.
             serves_watch = !serves_watch;
-            if serves_watch && self.reader.serve_woken_watch(&mut self.cx, &self.groups, effects) {
+            if serves_watch && self.reader.serve_woken_watch(step) {
                 continue;
             }
             let Some(Waiter { to, follow }) = self.reader.pop_woken() else { continue };
-            let group = self.groups.slot(follow.target.group);
-            if group.is_some_and(|slot| self.groups[slot].leader_state.is_some()) {
-                self.follow(now, to, follow, effects);
+            let group = step.groups.slot(follow.target.group);
+            if group.is_some_and(|slot| step.groups[slot].leader_state.is_some()) {
+                self.follow(step, to, follow);
             } else {
-                self.cx.work.add(1);
-                effects.reply(to, not_leader_reply());
+                step.cx.work.add(1);
+                step.effects.reply(to, not_leader_reply());
             }
         }
     }

@@ -6,26 +6,26 @@
 use model::GroupId;
 use replication::{RecoveredRaftState, Replica};
 
-use crate::event::{Effects, Now};
-use crate::shard::Shard;
+use crate::shard::Dispatcher;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::outcome_unknown;
+use crate::shard::groups::step::Step;
 use crate::shard::log::stage::StagedOp;
 
 #[cfg_attr(not(test), expect(dead_code, reason = "the groups of a shard are still fixed"))]
-impl Shard {
+impl Dispatcher {
     /// Adds an empty replica of a group, and returns its slot.
     ///
     /// # Panics
     /// Panics if the shard already has the group, or if a checkpoint is in progress.
-    pub(crate) fn add_group(&mut self, now: Now, id: GroupId, effects: &mut Effects) -> GroupSlot {
+    pub(crate) fn add_group(&mut self, step: &mut Step<'_>, id: GroupId) -> GroupSlot {
         assert!(!self.checkpointer.is_in_progress(), "a checkpoint must end with the groups that it started with");
-        let slot = self.groups.insert(id, Replica::new(&self.cx.config.voters, RecoveredRaftState::default()));
+        let slot = step.groups.insert(id, Replica::new(&step.cx.config.voters, RecoveredRaftState::default()));
         self.replicator.add_group(slot);
         self.tier.add_group(slot);
-        if self.cx.config.voters.is_single_node() {
-            self.groups[slot].lead_alone(now, effects);
-            self.log.request_seal();
+        if step.cx.config.voters.is_single_node() {
+            step.groups[slot].lead_alone(step.now, step.effects);
+            step.log.request_seal();
         }
         slot
     }
@@ -34,22 +34,22 @@ impl Shard {
     ///
     /// # Panics
     /// Panics if the group still has streams, or if a checkpoint is in progress.
-    pub(crate) fn remove_group(&mut self, now: Now, slot: GroupSlot, effects: &mut Effects) {
+    pub(crate) fn remove_group(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
         assert!(!self.checkpointer.is_in_progress(), "a checkpoint must end with the groups that it started with");
         assert_eq!(
-            self.groups[slot].applied.catalog.len(),
+            step.groups[slot].applied.catalog.len(),
             0,
             "streams must be purged first, to release their segments"
         );
-        if let Some(leader_state) = self.groups[slot].leader_state.take() {
-            self.step_down(slot, leader_state, effects);
+        if let Some(leader_state) = step.groups[slot].leader_state.take() {
+            self.step_down(step, slot, leader_state);
         }
-        self.replicator.remove_group(now, slot, effects);
-        let mut group = self.groups.remove(slot);
-        group.time_out_awaited(u64::MAX, effects);
+        self.replicator.remove_group(step.now, slot, step.effects);
+        let mut group = step.groups.remove(slot);
+        group.time_out_awaited(u64::MAX, step.effects);
         // The other replicas may still commit the unapplied entries.
         let awaiting_upload = self.tier.remove_group(&group);
         let unapplied = group.log.into_unapplied().flat_map(|entry| entry.ops).filter_map(StagedOp::into_requester);
-        awaiting_upload.into_iter().chain(unapplied).for_each(|to| effects.reply(to, outcome_unknown()));
+        awaiting_upload.into_iter().chain(unapplied).for_each(|to| step.effects.reply(to, outcome_unknown()));
     }
 }

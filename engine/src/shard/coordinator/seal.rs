@@ -5,92 +5,83 @@
 
 use model::planted_bugs::Mutation;
 
-use crate::event::{Effects, Now};
 use crate::log::writer::LogWriter;
-use crate::shard::Shard;
+use crate::shard::Dispatcher;
+use crate::shard::groups::step::Step;
 
-impl Shard {
+impl Dispatcher {
     /// Ensures that `bytes` fit in the open extent, sealing it first if necessary. Returns false if the caller must
     /// wait.
-    pub(super) fn ensure_extent_space(&mut self, now: Now, bytes: usize, effects: &mut Effects) -> bool {
-        self.ensure_extent_fits(now, |writer| writer.has_space_for(bytes), effects)
+    pub(super) fn ensure_extent_space(&mut self, step: &mut Step<'_>, bytes: usize) -> bool {
+        self.ensure_extent_fits(step, |writer| writer.has_space_for(bytes))
     }
 
     /// Like [`Self::ensure_extent_space`], for data that fitted in another node's extent.
-    pub(super) fn ensure_replicated_space(&mut self, now: Now, bytes: usize, effects: &mut Effects) -> bool {
-        self.ensure_extent_fits(now, |writer| writer.has_space_for_replicated(bytes), effects)
+    pub(super) fn ensure_replicated_space(&mut self, step: &mut Step<'_>, bytes: usize) -> bool {
+        self.ensure_extent_fits(step, |writer| writer.has_space_for_replicated(bytes))
     }
 
-    fn ensure_extent_fits(&mut self, now: Now, fits: impl Fn(&LogWriter) -> bool, effects: &mut Effects) -> bool {
-        self.log.has_extent_capacity(&fits)
-            || (self.log.writer().has_slot() && self.seal(now, effects) && self.log.has_extent_capacity(&fits))
+    fn ensure_extent_fits(&mut self, step: &mut Step<'_>, fits: impl Fn(&LogWriter) -> bool) -> bool {
+        step.log.has_extent_capacity(&fits)
+            || (step.log.writer().has_slot() && self.seal(step) && step.log.has_extent_capacity(&fits))
     }
 
     /// Seals and writes the open extent if it has content and the limit on writes in flight allows.
-    pub(super) fn flush(&mut self, now: Now, effects: &mut Effects) {
-        if !self.log.writer().has_frames() && !self.log.must_seal() {
+    pub(super) fn flush(&mut self, step: &mut Step<'_>) {
+        if !step.log.writer().has_frames() && !step.log.must_seal() {
             return;
         }
-        if self.log.writer().may_seal()
-            || (self.log.writer().has_slot() && self.groups.are_all_entries_committed(&self.cx.config))
+        if step.log.writer().may_seal()
+            || (step.log.writer().has_slot() && step.groups.are_all_entries_committed(&step.cx.config))
         {
-            self.relocate_frames(now, effects);
-            self.seal(now, effects);
-        } else if self.log.has_staged_ops()
-            && self.groups.are_all_entries_committed(&self.cx.config)
-            && self.log.writer().has_spare_slot()
+            self.relocate_frames(step);
+            self.seal(step);
+        } else if step.log.has_staged_ops()
+            && step.groups.are_all_entries_committed(&step.cx.config)
+            && step.log.writer().has_spare_slot()
         {
             // Followers receive an entry only when it is sealed. Allow extra writes in flight when their disks are much
             // faster than this one.
-            self.seal(now, effects);
+            self.seal(step);
         }
     }
 
     /// Seals and writes the open extent. Returns false if no segment is ready for it.
-    pub(super) fn seal(&mut self, now: Now, effects: &mut Effects) -> bool {
-        let Some(lsn) = self.log.allocate_lsn() else { return false };
-        self.cx.work.add(self.groups.len() as u64);
-        let (parts, mut persists) = self.log.take_staged();
+    pub(super) fn seal(&mut self, step: &mut Step<'_>) -> bool {
+        let Some(lsn) = step.log.allocate_lsn() else { return false };
+        step.cx.work.add(step.groups.len() as u64);
+        let (parts, mut persists) = step.log.take_staged();
         for part in &parts {
-            let proposed = self.groups[part.slot].replica.propose(part.frames);
+            let proposed = step.groups[part.slot].replica.propose(part.frames);
             proposed.expect("only a leader stages");
         }
 
-        let proposed = self.groups.write_raft_frames(
-            &mut self.log,
+        let proposed = step.groups.write_raft_frames(
+            step.log,
             lsn,
             parts,
-            now,
+            step.now,
             self.replicator.snapshots().completed_group(),
         );
-        if !self.cx.config.voters.is_single_node() {
+        if !step.cx.config.voters.is_single_node() {
             // Replicate in parallel with the local write.
-            proposed.iter().for_each(|persist| {
-                self.replicator.handle_ready(
-                    &self.cx.config,
-                    &mut self.log,
-                    &mut self.groups,
-                    persist.slot,
-                    &mut Vec::new(),
-                    effects,
-                )
-            });
+            proposed.iter().for_each(|persist| self.replicator.handle_ready(step, persist.slot, &mut Vec::new()));
         }
         persists.extend(proposed);
-        let bytes = self.log.seal_extent(now, lsn, persists);
-        for slot in self.log.take_orphaned_groups() {
-            if let Some(group) = self.groups.get_mut(slot) {
+        let bytes = step.log.seal_extent(step.now, lsn, persists);
+        for slot in step.log.take_orphaned_groups() {
+            if let Some(group) = step.groups.get_mut(slot) {
                 group.overwritten_to = lsn.plus(bytes.len() as u64);
             }
         }
 
         if Mutation::AckBeforeDurable.is_on() {
-            self.acknowledge_early(now, effects);
+            self.acknowledge_early(step);
         }
 
-        self.indexer.assign_moved_frames(&mut self.log, now, lsn);
+        self.indexer.assign_moved_frames(step.log, step.now, lsn);
         self.replicator.on_extent_sealed(lsn);
-        self.log.write_extent(lsn, bytes, effects);
+        step.log.write_extent(lsn, bytes, step.effects);
         true
     }
 }

@@ -4,10 +4,14 @@
 use model::planted_bugs::planted;
 
 use crate::event::{Effects, Event, LeaseRequest, Now, Op, Reply, ReplyTo, Request};
+use crate::shard::Dispatcher;
 use crate::shard::Shard;
 use crate::shard::config::CONTROL_BYTES_MAX;
 use crate::shard::coordinator::compaction::compaction_bytes_max;
+use crate::shard::groups::Groups;
 use crate::shard::groups::lookup::merge_lists;
+use crate::shard::groups::step::Step;
+use crate::shard::log::Log;
 use crate::shard::step_budget::{LIST_COST, StepKind};
 
 impl Shard {
@@ -28,83 +32,16 @@ impl Shard {
     /// }
     /// ```
     pub fn step(&mut self, now: Now, event: Event, effects: &mut Effects) {
-        self.cx.work.begin(StepKind::of(&event));
-        self.replicator.begin_step(now);
-        // These events are followed by `BurstEnd`, which polls background work once for the whole burst.
-        let is_part_of_burst = matches!(event, Event::Request(_) | Event::Peer { .. });
-        match event {
-            Event::Request(request) => self.on_request(now, request, effects),
-            Event::BurstEnd => {
-                self.process_durable_extents(now, effects);
-                self.flush(now, effects);
-            }
-            Event::ExtentDurable { lsn } => self.on_extent_durable(now, lsn, effects),
-            Event::LogRead { id, result } => self.on_log_read(now, id, result, effects),
-            Event::TableDone(done) => {
-                self.indexer.on_table_done(&mut self.cx, &mut self.log, &mut self.groups, now, done, effects);
-                self.notify_tier_of_flush();
-                self.retry_deferred(now, effects);
-            }
-            Event::TableFailed { is_transient: is_shortage, .. } => {
-                self.indexer.on_table_failed(&mut self.log, now, is_shortage, effects)
-            }
-            Event::Tier(done) => self.on_tier_done(now, done, effects),
-            Event::Resumed => {
-                self.indexer.on_resumed(&mut self.cx, &mut self.log, &mut self.groups, now, effects);
-                self.notify_tier_of_flush();
-            }
-            Event::SegmentReady { segment } => {
-                self.log.on_segment_prepared(segment);
-                self.retry_deferred(now, effects);
-            }
-            Event::SegmentFailed { segment, failure: why, reason: _ } => {
-                self.log.on_segment_failed(segment, why, now.mono_us)
-            }
-            Event::CheckpointWritten => self.checkpoint_written(now, effects),
-            Event::CheckpointFailed { is_transient: is_shortage, reason: _ } => {
-                self.checkpoint_failed(now, is_shortage)
-            }
-            Event::Timer => self.on_timer(now, effects),
-            Event::Group { to, message } => self.on_group_message(now, to, message, effects),
-            Event::Peer { from, group, message, frames } => {
-                self.on_peer_message(now, from, group, (message, frames), effects);
-            }
-            Event::Drain => {
-                self.drain(now);
-                self.stop_coordinators(effects);
-                self.replicator.transfer_all_leadership(&self.cx.config, &mut self.log, &mut self.groups, effects);
-            }
-        }
-        if is_part_of_burst {
-            self.replicator.collect_snapshot_reads(effects);
-            self.replicator.poll_read_index(&self.cx.config, &mut self.log, &mut self.groups, effects);
-        } else {
-            if self.replicator.rebalance_leaders(&self.cx, &mut self.log, &mut self.groups, &self.indexer, now, effects)
-            {
-                self.paused.drain(..).rev().for_each(|request| self.deferred.push_front(request));
-                self.retry_deferred(now, effects);
-            }
-            self.poll_background(now, effects);
-        }
-        self.cx.work.end();
+        let (dispatcher, mut step) = self.split(now, effects);
+        dispatcher.on_event(&mut step, event);
     }
 
-    /// Advances background work: checkpoints, segment preparation, tables, the tier, peer messages and the timer.
-    fn poll_background(&mut self, now: Now, effects: &mut Effects) {
-        if self.indexer.trim_grace().pins_log() && self.log.needs_trimmed_space() {
-            // Reclaiming this space takes a checkpoint, so start before appends have to be rejected.
-            self.indexer.end_trim_grace(&mut self.cx, &mut self.log);
-        }
-        self.replicator.poll_log_retention(&self.cx.config, &mut self.log, &mut self.groups);
-        self.consider_checkpoint(now, effects);
-        self.begin_final_checkpoint(now, effects);
-        self.prepare_segment(now, effects);
-        self.indexer.poll_tables(&mut self.cx, &mut self.log, &mut self.groups, now, effects);
-        self.poll_tier(now, effects);
-        self.poll_snapshot_responses(now, effects);
-        self.replicator.poll_read_index(&self.cx.config, &mut self.log, &mut self.groups, effects);
-        self.replicator.flush_peer_messages(&self.cx.config, &mut self.log, &mut self.groups, now, effects);
-        self.arm_timer(now, effects);
+    /// Emits the initial effects: starts elections, prepares the first segment, and publishes basins and access tokens.
+    ///
+    /// Must be called once, before any event and after the segments in `RecoverySummary::replayed` have been synced.
+    pub fn start(&mut self, now: Now, effects: &mut Effects) {
+        let (dispatcher, mut step) = self.split(now, effects);
+        dispatcher.start(&mut step);
     }
 
     /// Returns the kind of the last step and the units of work that it took.
@@ -113,171 +50,238 @@ impl Shard {
         self.cx.work.last()
     }
 
-    /// Emits the initial effects: starts elections, prepares the first segment, and publishes basins and access tokens.
-    ///
-    /// Must be called once, before any event and after the segments in `RecoverySummary::replayed` have been synced.
-    pub fn start(&mut self, now: Now, effects: &mut Effects) {
-        self.groups.start_groups(&self.cx.config, now, effects);
-        self.groups.start_keyed_rows(effects);
-        self.groups.publish_all_chunks(&self.cx.config, effects);
-        self.tick_replicas(now, effects);
-        self.log.request_seal();
-        self.flush(now, effects);
-        self.prepare_segment(now, effects);
-        self.arm_timer(now, effects);
+    /// Returns true if every accepted request is durable and has its reply. A draining shard must also have written or
+    /// abandoned its final checkpoint, and have no leadership left to transfer.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.dispatcher.has_no_pending_requests(&self.log, &self.groups)
+            && !self.dispatcher.checkpointer.is_final_due()
+            && !(self.cx.is_draining
+                && self.dispatcher.replicator.has_transferable_groups(&self.cx.config, &self.groups))
+    }
+}
+
+impl Dispatcher {
+    fn on_event(&mut self, step: &mut Step<'_>, event: Event) {
+        step.cx.work.begin(StepKind::of(&event));
+        self.replicator.begin_step(step.now);
+        // These events are followed by `BurstEnd`, which polls background work once for the whole burst.
+        let is_part_of_burst = matches!(event, Event::Request(_) | Event::Peer { .. });
+        match event {
+            Event::Request(request) => self.on_request(step, request),
+            Event::BurstEnd => {
+                self.process_durable_extents(step);
+                self.flush(step);
+            }
+            Event::ExtentDurable { lsn } => self.on_extent_durable(step, lsn),
+            Event::LogRead { id, result } => self.on_log_read(step, id, result),
+            Event::TableDone(done) => {
+                self.indexer.on_table_done(step, done);
+                self.notify_tier_of_flush();
+                self.retry_deferred(step);
+            }
+            Event::TableFailed { is_transient: is_shortage, .. } => self.indexer.on_table_failed(step, is_shortage),
+            Event::Tier(done) => self.on_tier_done(step, done),
+            Event::Resumed => {
+                self.indexer.on_resumed(step);
+                self.notify_tier_of_flush();
+            }
+            Event::SegmentReady { segment } => {
+                step.log.on_segment_prepared(segment);
+                self.retry_deferred(step);
+            }
+            Event::SegmentFailed { segment, failure: why, reason: _ } => {
+                step.log.on_segment_failed(segment, why, step.now.mono_us)
+            }
+            Event::CheckpointWritten => self.checkpoint_written(step),
+            Event::CheckpointFailed { is_transient: is_shortage, reason: _ } => {
+                self.checkpoint_failed(step, is_shortage)
+            }
+            Event::Timer => self.on_timer(step),
+            Event::Group { to, message } => self.on_group_message(step, to, message),
+            Event::Peer { from, group, message, frames } => {
+                self.on_peer_message(step, from, group, (message, frames));
+            }
+            Event::Drain => {
+                self.drain(step);
+                self.stop_coordinators(step);
+                self.replicator.transfer_all_leadership(step);
+            }
+        }
+        if is_part_of_burst {
+            self.replicator.collect_snapshot_reads(step.effects);
+            self.replicator.poll_read_index(step);
+        } else {
+            if self.replicator.rebalance_leaders(step, &self.indexer) {
+                self.paused.drain(..).rev().for_each(|request| self.deferred.push_front(request));
+                self.retry_deferred(step);
+            }
+            self.poll_background(step);
+        }
+        step.cx.work.end();
     }
 
-    fn on_request(&mut self, now: Now, on_request: Request, effects: &mut Effects) {
+    /// Advances background work: checkpoints, segment preparation, tables, the tier, peer messages and the timer.
+    fn poll_background(&mut self, step: &mut Step<'_>) {
+        if self.indexer.trim_grace().pins_log() && step.log.needs_trimmed_space() {
+            // Reclaiming this space takes a checkpoint, so start before appends have to be rejected.
+            self.indexer.end_trim_grace(step.cx, step.log);
+        }
+        self.replicator.poll_log_retention(step);
+        self.consider_checkpoint(step);
+        self.begin_final_checkpoint(step);
+        self.prepare_segment(step);
+        self.indexer.poll_tables(step);
+        self.poll_tier(step);
+        self.poll_snapshot_responses(step);
+        self.replicator.poll_read_index(step);
+        self.replicator.flush_peer_messages(step);
+        self.arm_timer(step);
+    }
+
+    fn start(&mut self, step: &mut Step<'_>) {
+        step.groups.start_groups(&step.cx.config, step.now, step.effects);
+        step.groups.start_keyed_rows(step.effects);
+        step.groups.publish_all_chunks(&step.cx.config, step.effects);
+        self.tick_replicas(step);
+        step.log.request_seal();
+        self.flush(step);
+        self.prepare_segment(step);
+        self.arm_timer(step);
+    }
+
+    fn on_request(&mut self, step: &mut Step<'_>, on_request: Request) {
         let needed_bytes = log_bytes_max(&on_request.op);
         // The end of a session must not overtake the session's appends.
         let ends_session = planted!(matches!(on_request.op, Op::EndSession(_)), SessionEndOvertakes => false);
         let keeps_order = needed_bytes > 0 || ends_session;
         if planted!(keeps_order && !self.deferred.is_empty(), DeferredOvertaken => false) {
             self.deferred.push_back(on_request);
-        } else if keeps_order && self.must_pause(&on_request.op) {
+        } else if keeps_order && self.must_pause(step, &on_request.op) {
             self.paused.push_back(on_request);
-        } else if needed_bytes > 0 && !self.ensure_extent_space(now, needed_bytes, effects) {
+        } else if needed_bytes > 0 && !self.ensure_extent_space(step, needed_bytes) {
             self.deferred.push_back(on_request);
         } else {
-            self.serve(now, on_request, effects);
+            self.serve(step, on_request);
         }
     }
 
     /// Returns true if a write must wait for the end of a leadership transfer. An operation that names no group, such
     /// as the end of a session, waits for any transfer.
-    pub(super) fn must_pause(&self, op: &Op) -> bool {
+    pub(super) fn must_pause(&self, step: &Step<'_>, op: &Op) -> bool {
         let transfer = self.replicator.leader_transfer();
-        let is_moving = |group| self.groups.slot(group).is_some_and(|slot| transfer.transferee_of(slot).is_some());
+        let is_moving = |group| step.groups.slot(group).is_some_and(|slot| transfer.transferee_of(slot).is_some());
         transfer.is_in_progress() && op.group().is_none_or(is_moving)
     }
 
-    fn serve(&mut self, now: Now, request: Request, effects: &mut Effects) {
+    fn serve(&mut self, step: &mut Step<'_>, request: Request) {
         // A probe checks leadership itself, and needs no ReadIndex round.
         let is_replica_read = matches!(&request.op, Op::Coordinator { request, .. } if request.is_replica_read());
-        if matches!(request.op, Op::Probe { .. }) || is_replica_read || !self.reject_if_not_leader(&request, effects) {
-            self.dispatch_request(now, request, effects);
+        if matches!(request.op, Op::Probe { .. }) || is_replica_read || !self.reject_if_not_leader(step, &request) {
+            self.dispatch_request(step, request);
         }
     }
 
-    pub(super) fn dispatch_request(&mut self, now: Now, request: Request, effects: &mut Effects) {
+    pub(super) fn dispatch_request(&mut self, step: &mut Step<'_>, request: Request) {
         let Request { reply_to: to, arrived_us, forwarded_by: _, op } = request;
         match op {
-            Op::Append(append) => self.append(now, to, arrived_us, append, effects),
-            Op::Produce(produce) => self.produce(now, to, arrived_us, &produce, effects),
-            Op::Producers(request) => self.serve_producers(now, to, &request, effects),
-            Op::OpenSession { target, create } => self.open_session(now, to, &target, create, effects),
+            Op::Append(append) => self.append(step, to, arrived_us, append),
+            Op::Produce(produce) => self.produce(step, to, arrived_us, &produce),
+            Op::Producers(request) => self.serve_producers(step, to, &request),
+            Op::OpenSession { target, create } => self.open_session(step, to, &target, create),
             Op::EndSession(session) => {
                 self.poisoned.remove(&session);
-                self.groups.forget_session(&self.cx.config, session);
+                step.groups.forget_session(&step.cx.config, session);
             }
-            Op::CheckTail { target, create } => self.check_tail(now, to, &target, create, effects),
-            Op::Read(read) => self.read(now, to, read, effects),
-            Op::Follow(follow) => self.follow(now, to, follow, effects),
-            Op::Watch(watch) => self.reader.watch(&mut self.cx, &self.groups, to, watch, effects),
+            Op::CheckTail { target, create } => self.check_tail(step, to, &target, create),
+            Op::Read(read) => self.read(step, to, read),
+            Op::Follow(follow) => self.follow(step, to, follow),
+            Op::Watch(watch) => self.reader.watch(step, to, watch),
             Op::CancelFollow(token) => {
                 self.replicator.forget_request(ReplyTo { worker: to.worker, token });
-                self.groups.cancel_early_ack_waiter(&self.cx.config, ReplyTo { worker: to.worker, token });
-                self.reader.cancel_read(&mut self.cx, &self.log, ReplyTo { worker: to.worker, token });
+                step.groups.cancel_early_ack_waiter(&step.cx.config, ReplyTo { worker: to.worker, token });
+                self.reader.cancel_read(step.cx, step.log, ReplyTo { worker: to.worker, token });
                 self.replicator.cancel_repair(ReplyTo { worker: to.worker, token });
             }
-            Op::CreateStream { target, spec, request_key } => {
-                self.create_stream(now, to, &target, spec, request_key, effects)
-            }
-            Op::EnsureStream { target, spec } => self.ensure_stream(now, to, &target, spec, effects),
+            Op::CreateStream { target, spec, request_key } => self.create_stream(step, to, &target, spec, request_key),
+            Op::EnsureStream { target, spec } => self.ensure_stream(step, to, &target, spec),
             Op::ReconfigureStream { target, change, defaults } => {
-                self.reconfigure_stream(to, &target, *change, &defaults, effects);
+                self.reconfigure_stream(step, to, &target, *change, &defaults);
             }
-            Op::GetStreamConfig { target } => self.groups.get_stream_config(&self.cx, to, &target, effects),
-            Op::DescribeStream { target } => self.describe_stream(to, &target, effects),
-            Op::DeleteStream { target } => self.delete_stream(now, to, &target, effects),
-            Op::Compaction(request) => self.handle_compaction(now, to, *request, effects),
-            Op::Backup(request) => self.serve_backup(now, to, *request, effects),
-            Op::SyncPartition { target, action } => self.sync_partition(now, to, &target, *action, effects),
-            Op::TrimStream { target, topic_id, up_to } => self.trim_partition(to, &target, *topic_id, up_to, effects),
-            Op::Lease { target, request } => self.handle_lease(now, to, &target, request, effects),
+            Op::GetStreamConfig { target } => step.get_stream_config(to, &target),
+            Op::DescribeStream { target } => self.describe_stream(step, to, &target),
+            Op::DeleteStream { target } => self.delete_stream(step, to, &target),
+            Op::Compaction(request) => self.handle_compaction(step, to, *request),
+            Op::Backup(request) => self.serve_backup(step, to, *request),
+            Op::SyncPartition { target, action } => self.sync_partition(step, to, &target, *action),
+            Op::TrimStream { target, topic_id, up_to } => self.trim_partition(step, to, &target, *topic_id, up_to),
+            Op::Lease { target, request } => self.handle_lease(step, to, &target, request),
             Op::ListStreams { basin_id, prefix, start_after, limit } => {
-                let lists = self.groups.iter().map(|g| g.applied.catalog.list(basin_id, &prefix, &start_after));
+                let lists = step.groups.iter().map(|g| g.applied.catalog.list(basin_id, &prefix, &start_after));
                 let (page, has_more) = merge_lists(lists, limit);
-                self.cx.work.add((1 + page.len() as u64) * LIST_COST);
-                effects.reply(to, Reply::Streams(page, has_more));
+                step.cx.work.add((1 + page.len() as u64) * LIST_COST);
+                step.effects.reply(to, Reply::Streams(page, has_more));
             }
             Op::ListGroupStreams { group, basin_id, prefix, start_after, limit } => {
-                let listed = self.groups.iter().filter(|g| g.id == group);
+                let listed = step.groups.iter().filter(|g| g.id == group);
                 let lists = listed.map(|g| g.applied.catalog.list(basin_id, &prefix, &start_after));
                 let (page, has_more) = merge_lists(lists, limit);
-                self.cx.work.add((1 + page.len() as u64) * LIST_COST);
+                step.cx.work.add((1 + page.len() as u64) * LIST_COST);
                 let claims: Vec<_> = page.iter().map(|stream| stream.claimed_by).collect();
-                effects.reply(to, Reply::GroupStreams(page.into_iter().zip(claims).collect(), has_more));
+                step.effects.reply(to, Reply::GroupStreams(page.into_iter().zip(claims).collect(), has_more));
             }
-            Op::MeterStorage(scope) => self.groups.meter_storage(&mut self.cx, to, scope, effects),
-            Op::CreateBasin { basin, config, request_key } => {
-                self.create_basin(now, to, basin, config, request_key, effects)
-            }
-            Op::EnsureBasin { basin, config } => self.ensure_basin(now, to, basin, config, effects),
-            Op::ReconfigureBasin { basin, change } => self.reconfigure_basin(to, &basin, change, effects),
-            Op::DeleteBasin { basin } => self.delete_basin(now, to, &basin, effects),
-            Op::IssueToken { token, issuer } => self.issue_token(now, to, token, issuer.as_deref(), effects),
-            Op::RevokeToken { id, last_administrator } => self.revoke_token(now, to, &id, last_administrator, effects),
-            Op::AppliedIndex { group } => self.groups.reply_applied_index(to, group, effects),
-            Op::Probe { group, needs_all } => {
-                effects.reply(to, self.replicator.probe(&self.cx.config, &self.groups, now, group, needs_all))
-            }
-            Op::AwaitApplied { group, index } => self.groups.await_applied(now, to, (group, index), effects),
-            Op::Leadership(order) => {
-                self.replicator.handle_leadership_command(&self.cx.config, &self.groups, now, to, order, effects)
-            }
+            Op::MeterStorage(scope) => step.meter_storage(to, scope),
+            Op::CreateBasin { basin, config, request_key } => self.create_basin(step, to, basin, config, request_key),
+            Op::EnsureBasin { basin, config } => self.ensure_basin(step, to, basin, config),
+            Op::ReconfigureBasin { basin, change } => self.reconfigure_basin(step, to, &basin, change),
+            Op::DeleteBasin { basin } => self.delete_basin(step, to, &basin),
+            Op::IssueToken { token, issuer } => self.issue_token(step, to, token, issuer.as_deref()),
+            Op::RevokeToken { id, last_administrator } => self.revoke_token(step, to, &id, last_administrator),
+            Op::AppliedIndex { group } => step.groups.reply_applied_index(to, group, step.effects),
+            Op::Probe { group, needs_all } => step.effects.reply(to, self.replicator.probe(step, group, needs_all)),
+            Op::AwaitApplied { group, index } => step.groups.await_applied(step.now, to, (group, index), step.effects),
+            Op::Leadership(order) => self.replicator.handle_leadership_command(step, to, order),
             Op::ResolveForwarded { origin, sent_us: requested_us } => {
-                self.replicator.resolve_forwarded_append(&self.groups, now, to, (origin, requested_us), effects)
+                self.replicator.resolve_forwarded_append(step, to, (origin, requested_us))
             }
-            Op::Coordinator { group, request } => self.call_coordinator(now, to, (group, *request), effects),
-            Op::Class { request: class_request, .. } => {
-                self.groups.handle_class_request(&mut self.cx, to, class_request, effects)
-            }
+            Op::Coordinator { group, request } => self.call_coordinator(step, to, (group, *request)),
+            Op::Class { request: class_request, .. } => step.handle_class_request(to, class_request),
         }
     }
 
     /// Retries work that was waiting for space in the open extent, as far as space allows.
-    pub(super) fn retry_deferred(&mut self, now: Now, effects: &mut Effects) {
-        self.write_persist_queue(now, effects);
-        self.write_snapshot_frames(now, effects);
-        self.run_background_tasks(now, effects);
+    pub(super) fn retry_deferred(&mut self, step: &mut Step<'_>) {
+        self.write_persist_queue(step);
+        self.write_snapshot_frames(step);
+        self.run_background_tasks(step);
         while let Some(request) = self.deferred.pop_front() {
-            if self.must_pause(&request.op) {
+            if self.must_pause(step, &request.op) {
                 self.paused.push_back(request);
                 continue;
             }
-            if !self.ensure_extent_space(now, log_bytes_max(&request.op), effects) {
+            if !self.ensure_extent_space(step, log_bytes_max(&request.op)) {
                 self.deferred.push_front(request);
                 break;
             }
-            self.serve(now, request, effects);
+            self.serve(step, request);
         }
-        self.flush(now, effects);
+        self.flush(step);
     }
 
-    fn prepare_segment(&mut self, now: Now, effects: &mut Effects) {
+    fn prepare_segment(&mut self, step: &mut Step<'_>) {
         // Votes must always be persisted: a replica that cannot write them blocks the other replicas.
-        let is_stuck = (self.indexer.cleaner_lacks_space(&self.cx.config, &self.log) && !self.is_reclaiming_space())
-            || (self.log.segments().is_awaited() && !self.cx.config.voters.is_single_node());
-        self.log.prepare_next_segment(&self.cx.config, now, is_stuck, effects);
-    }
-
-    /// Returns true if every accepted request is durable and has its reply. A draining shard must also have written or
-    /// abandoned its final checkpoint, and have no leadership left to transfer.
-    #[must_use]
-    pub fn is_idle(&self) -> bool {
-        self.has_no_pending_requests()
-            && !self.checkpointer.is_final_due()
-            && !(self.cx.is_draining && self.replicator.has_transferable_groups(&self.cx.config, &self.groups))
+        let is_stuck = (self.indexer.cleaner_lacks_space(&step.cx.config, step.log) && !self.is_reclaiming_space(step))
+            || (step.log.segments().is_awaited() && !step.cx.config.voters.is_single_node());
+        step.log.prepare_next_segment(&step.cx.config, step.now, is_stuck, step.effects);
     }
 
     /// Returns true if every accepted request is durable and has its reply.
-    pub(super) fn has_no_pending_requests(&self) -> bool {
-        self.log.writer().is_idle()
+    pub(super) fn has_no_pending_requests(&self, log: &Log, groups: &Groups) -> bool {
+        log.writer().is_idle()
             && !self.reader.has_woken()
-            && self.deferred.is_empty() && self.paused.is_empty() && self.groups.row_schedule.queued.is_empty() && !self.tier.holds_replies()
+            && self.deferred.is_empty() && self.paused.is_empty() && groups.row_schedule.queued.is_empty() && !self.tier.holds_replies()
             // Entries received from another leader are that leader's responsibility.
-            && self.groups.iter().all(|g| g.log.is_empty() || g.leader_state.is_none())
+            && groups.iter().all(|g| g.log.is_empty() || g.leader_state.is_none())
     }
 }
 

@@ -2,14 +2,15 @@
 
 use model::planted_bugs::{Mutation, planted};
 
-use crate::event::{Effect, Effects, Now};
+use crate::event::{Effect, Now};
 use crate::shard::config::CONTROL_BYTES_MAX;
 use crate::shard::deadline::earliest;
 use crate::shard::groups::lookup::StreamRef;
 use crate::shard::groups::now_s;
+use crate::shard::groups::step::Step;
 use crate::shard::log::space::WritePurpose;
 use crate::shard::step_budget::STAGE_COST;
-use crate::shard::{Shard, Timer};
+use crate::shard::{Dispatcher, Timer};
 use crate::stream::op::ControlOp;
 use crate::stream::pending::PendingStatus;
 use crate::stream::size_limit::{SizeExcess, size_excess};
@@ -22,92 +23,93 @@ impl Timer {
     }
 }
 
-impl Shard {
-    pub(super) fn on_timer(&mut self, now: Now, effects: &mut Effects) {
+impl Dispatcher {
+    pub(super) fn on_timer(&mut self, step: &mut Step<'_>) {
         self.timer.armed_us = None;
-        self.tick_replicas(now, effects);
-        self.process_durable_extents(now, effects);
-        self.indexer.expire_trim_grace(&mut self.cx, &mut self.log, now);
-        self.groups.drop_basins(&mut self.cx, now, effects);
-        self.remove_dropped_streams(now, effects);
-        self.process_due_streams(now, effects);
-        self.tick_coordinators(now, effects);
-        self.write_cleaner_extent(now, effects);
-        self.retry_deferred(now, effects);
-        self.write_idle_extent(now, effects);
+        self.tick_replicas(step);
+        self.process_durable_extents(step);
+        self.indexer.expire_trim_grace(step);
+        step.groups.drop_basins(step.cx, step.now, step.effects);
+        self.remove_dropped_streams(step);
+        self.process_due_streams(step);
+        self.tick_coordinators(step);
+        self.write_cleaner_extent(step);
+        self.retry_deferred(step);
+        self.write_idle_extent(step);
     }
 
     /// Stages the queued writes of coordinators and then the background tasks, as far as space allows.
-    pub(super) fn run_background_tasks(&mut self, now: Now, effects: &mut Effects) {
-        while self.stage_row_writes(now, effects)
-            && self.groups.has_tasks()
+    pub(super) fn run_background_tasks(&mut self, step: &mut Step<'_>) {
+        while self.stage_row_writes(step)
+            && step.groups.has_tasks()
             && !self.replicator.leader_transfer().is_in_progress()
-            && self.ensure_extent_space(now, CONTROL_BYTES_MAX, effects)
+            && self.ensure_extent_space(step, CONTROL_BYTES_MAX)
         {
-            self.stage_rows_drop(effects);
-            self.groups.stage_next_task(&mut self.cx, &mut self.log);
+            self.stage_rows_drop(step);
+            step.stage_next_task();
         }
     }
 
     /// Handles streams whose deadline has passed. At most [`DUE_MAX`] are handled per call so that appends are not
     /// delayed, and groups take turns so that a busy one cannot starve the others.
-    fn process_due_streams(&mut self, now: Now, effects: &mut Effects) {
-        let (now_s, groups) = (now_s(now), self.groups.len());
+    fn process_due_streams(&mut self, step: &mut Step<'_>) {
+        let (now_s, groups) = (now_s(step.now), step.groups.len());
         let (mut budget, mut idle_groups) = (DUE_MAX, 0);
         while idle_groups < groups && !self.replicator.leader_transfer().is_in_progress() {
             let Some(slot) =
-                self.timer.due_group.and_then(|id| self.groups.first_from(id)).or_else(|| self.groups.slots().next())
+                self.timer.due_group.and_then(|id| step.groups.first_from(id)).or_else(|| step.groups.slots().next())
             else {
                 return;
             };
-            let group_state = &self.groups[slot];
+            let group_state = &step.groups[slot];
             if let Some(id) = group_state.leader_state.as_ref().and_then(|_| group_state.applied.catalog.due(now_s)) {
-                if budget == 0 || !self.ensure_extent_space(now, CONTROL_BYTES_MAX, effects) {
+                if budget == 0 || !self.ensure_extent_space(step, CONTROL_BYTES_MAX) {
                     return;
                 }
                 (budget, idle_groups) = (budget - 1, 0);
-                self.cx.work.add(STAGE_COST);
-                self.process_due_stream(now, StreamRef { slot, id }, effects);
+                step.cx.work.add(STAGE_COST);
+                self.process_due_stream(step, StreamRef { slot, id });
             } else {
                 idle_groups += 1;
             }
-            self.timer.due_group = Some(self.groups[slot].next_id());
+            self.timer.due_group = Some(step.groups[slot].next_id());
         }
     }
 
-    fn process_due_stream(&mut self, now: Now, stream_ref: StreamRef, effects: &mut Effects) {
+    fn process_due_stream(&mut self, step: &mut Step<'_>, stream_ref: StreamRef) {
         let StreamRef { slot, id } = stream_ref;
-        let index = self.groups[slot].next_index();
-        let Some(stream) = self.groups[slot].view(id) else {
+        let index = step.groups[slot].next_index();
+        let Some(stream) = step.groups[slot].view(id) else {
             // The stream's basin is deleted, and the stream with it.
-            return self.groups[slot].applied.catalog.set_deadline(id, 0);
+            return step.groups[slot].applied.catalog.set_deadline(id, 0);
         };
         if stream.applied.is_base {
-            return self.process_due_base(now, stream_ref);
+            return self.process_due_base(step, stream_ref);
         }
-        let cutoff_s = Stream::expiry_cutoff_s(stream.config(), now_s(now));
-        if stream.applied.retention_pace.is_paused(now_s(now))
+        let cutoff_s = Stream::expiry_cutoff_s(stream.config(), now_s(step.now));
+        if stream.applied.retention_pace.is_paused(now_s(step.now))
             && stream.status() == PendingStatus::Active
             && cutoff_s < Some(stream.applied.written_s)
-            && !self.needs_prompt_retention()
+            && !self.needs_prompt_retention(step)
         {
-            return self.groups[slot].applied.catalog.set_deadline(id, now_s(now) + PAUSED_RECHECK_S);
+            return step.groups[slot].applied.catalog.set_deadline(id, now_s(step.now) + PAUSED_RECHECK_S);
         }
         // The records of a base are older than all others, and expire first.
         let cold = stream.applied.index.cold().filter(|_| stream.applied.base.is_none());
         let may_have_expired = cutoff_s.filter(|cutoff_s| cold.is_some_and(|cold| cold.arrived_s <= *cutoff_s));
         // Clocks may jump, but records must expire in order. Records indexed in memory expire only after all flushed
         // ones.
-        let expired = if cold.is_some() { 0 } else { stream.applied.expired_up_to(stream.config(), now_s(now)) };
+        let expired = if cold.is_some() { 0 } else { stream.applied.expired_up_to(stream.config(), now_s(step.now)) };
         let excess = size_excess(stream.applied, stream.config());
         let oversized = if let SizeExcess::Below(up_to) = excess { up_to } else { 0 };
         let expired = expired.max(oversized);
         // Only one search runs at a time, so the two kinds take turns.
-        let searches_by_size = excess == SizeExcess::InTables && (may_have_expired.is_none() || now_s(now) % 2 == 1);
+        let searches_by_size =
+            excess == SizeExcess::InTables && (may_have_expired.is_none() || now_s(step.now) % 2 == 1);
         let is_expired = expired > stream.applied.first_seq_num();
         // Applying a pending operation sets a new deadline. Recheck in a second in case it is never applied. The delay
         // also avoids a busy loop if the clock stands still or an append is pending.
-        let mut recheck_s = now_s(now) + 1;
+        let mut recheck_s = now_s(step.now) + 1;
         match stream.status() {
             _ if stream.is_deadline_handled() => {}
             PendingStatus::Creating | PendingStatus::DeletePending | PendingStatus::CreateAndDeletePending => {
@@ -115,106 +117,95 @@ impl Shard {
             }
             PendingStatus::Active if searches_by_size && !is_expired => {
                 // The search may finish at once, and then sets the deadline itself.
-                self.groups[slot].applied.catalog.set_deadline(id, recheck_s);
-                let (cx, log, groups) = (&mut self.cx, &mut self.log, &mut self.groups);
-                return self.indexer.start_size_search(cx, log, groups, now, stream_ref, effects);
+                step.groups[slot].applied.catalog.set_deadline(id, recheck_s);
+
+                return self.indexer.start_size_search(step, stream_ref);
             }
             PendingStatus::Active if may_have_expired.is_some() && !is_expired => {
-                let stream_key = (self.groups[slot].id, id);
-                self.indexer.start_expiry_search(
-                    &mut self.cx,
-                    &mut self.log,
-                    &mut self.groups,
-                    now,
-                    (stream_key, may_have_expired.unwrap_or(0)),
-                    effects,
-                );
+                let stream_key = (step.groups[slot].id, id);
+                self.indexer.start_expiry_search(step, (stream_key, may_have_expired.unwrap_or(0)));
             }
             PendingStatus::Deleting => {
-                self.groups.mark_deadline_pending(stream_ref, index);
-                self.groups.stage_control(&mut self.cx, &mut self.log, slot, ControlOp::PurgeStream { id }, None);
+                step.groups.mark_deadline_pending(stream_ref, index);
+                step.stage_control(slot, ControlOp::PurgeStream { id }, None);
             }
             PendingStatus::Active if is_expired => {
-                if let Some(stream) = self.groups[slot].applied.catalog.get_mut(id) {
-                    stream.record_retention(now_s(now));
+                if let Some(stream) = step.groups[slot].applied.catalog.get_mut(id) {
+                    stream.record_retention(now_s(step.now));
                 }
-                self.groups.mark_deadline_pending(stream_ref, index);
-                self.groups.stage_control(
-                    &mut self.cx,
-                    &mut self.log,
-                    slot,
-                    ControlOp::TrimStream { id, up_to: expired },
-                    None,
-                );
+                step.groups.mark_deadline_pending(stream_ref, index);
+                step.stage_control(slot, ControlOp::TrimStream { id, up_to: expired }, None);
             }
-            PendingStatus::Active if stream.is_empty_too_long(now_s(now)) || Mutation::StaleDeadlineDeletes.is_on() => {
-                self.groups.stage_delete(&mut self.cx, &mut self.log, now, stream_ref, None);
+            PendingStatus::Active
+                if stream.is_empty_too_long(now_s(step.now)) || Mutation::StaleDeadlineDeletes.is_on() =>
+            {
+                step.stage_delete(stream_ref, None);
             }
             PendingStatus::Active => {
                 let next = stream.applied.timed_deadline_s();
                 recheck_s = if next == 0 { 0 } else { next.max(recheck_s) };
             }
         }
-        self.groups[slot].applied.catalog.set_deadline(id, recheck_s);
+        step.groups[slot].applied.catalog.set_deadline(id, recheck_s);
     }
 
     /// Returns true if space is so short that partitions cannot wait for their next round of retention. With a tier,
     /// the log is a cache, and is mostly full in normal operation.
-    fn needs_prompt_retention(&self) -> bool {
-        let is_mostly_full = self.log.free_bytes() < self.log.half_capacity_bytes(&self.cx.config) / 2;
-        (is_mostly_full && !self.cx.config.has_tier)
-            || self.log.needs_trimmed_space()
+    fn needs_prompt_retention(&self, step: &Step<'_>) -> bool {
+        let is_mostly_full = step.log.free_bytes() < step.log.half_capacity_bytes(&step.cx.config) / 2;
+        (is_mostly_full && !step.cx.config.has_tier)
+            || step.log.needs_trimmed_space()
             || !self.replicator.disk_pressure().allows(WritePurpose::Data)
     }
 
     /// Writes an empty extent recording that the previous one is durable, so that losing that extent is detected as
     /// corruption and not mistaken for a torn write.
-    fn write_idle_extent(&mut self, now: Now, effects: &mut Effects) {
-        if self.timer.idle_at_us.is_none_or(|at| now.mono_us < at) {
+    fn write_idle_extent(&mut self, step: &mut Step<'_>) {
+        if self.timer.idle_at_us.is_none_or(|at| step.now.mono_us < at) {
             return;
         }
         self.timer.idle_at_us = None;
-        let writer = self.log.writer();
+        let writer = step.log.writer();
         if planted!(writer.is_idle() && !writer.ends_with_empty_extent(), IdleExtentMissing => false) {
-            self.log.request_seal();
-            self.flush(now, effects);
+            step.log.request_seal();
+            self.flush(step);
         }
     }
 
     /// Sets the timer if it must fire earlier than it is currently set to.
-    pub(super) fn arm_timer(&mut self, now: Now, effects: &mut Effects) {
-        let idle_at_us = self.timer.idle_at_us.filter(|_| self.log.writer().is_idle());
+    pub(super) fn arm_timer(&mut self, step: &mut Step<'_>) {
+        let idle_at_us = self.timer.idle_at_us.filter(|_| step.log.writer().is_idle());
         // No stream deadline fires sooner than this.
-        let soonest_us = now.mono_us + DUE_PAUSE_MS * 1000;
+        let soonest_us = step.now.mono_us + DUE_PAUSE_MS * 1000;
         let is_sooner_anyway = self.timer.armed_us.is_some_and(|armed| armed <= soonest_us);
-        let deadline_s = if is_sooner_anyway { None } else { self.groups.next_deadline_s() };
+        let deadline_s = if is_sooner_anyway { None } else { step.groups.next_deadline_s() };
         let deadline_us = deadline_s.map(|at_s| {
-            let wait_ms = (u64::from(at_s) * 1000).saturating_sub(now.wall_ms);
-            now.mono_us + wait_ms.clamp(DUE_PAUSE_MS, CLOCK_CHECK_MS) * 1000
+            let wait_ms = (u64::from(at_s) * 1000).saturating_sub(step.now.wall_ms);
+            step.now.mono_us + wait_ms.clamp(DUE_PAUSE_MS, CLOCK_CHECK_MS) * 1000
         });
-        let removal_us = self.groups.has_pending_removals().then_some(now.mono_us + REMOVAL_PAUSE_US);
+        let removal_us = step.groups.has_pending_removals().then_some(step.now.mono_us + REMOVAL_PAUSE_US);
         let Some(at_us) = earliest(&[
             idle_at_us,
             deadline_us,
             removal_us,
-            self.has_ready_work().then_some(now.mono_us),
-            self.groups.row_schedule.next_us(now.mono_us),
+            self.has_ready_work(step).then_some(step.now.mono_us),
+            step.groups.row_schedule.next_us(step.now.mono_us),
             self.checkpointer.final_deadline_us(),
             self.indexer.tables().retry_at_us(),
-            self.tier.next_tier_poll_us(&self.cx, &self.log, &self.groups, &self.indexer),
+            self.tier.next_tier_poll_us(step, &self.indexer),
             self.indexer.next_liveness_scan_us(),
-            self.indexer.next_move_us(&self.cx, &self.log, &self.groups, now),
-            self.log.segments().retry_at_us(),
+            self.indexer.next_move_us(step),
+            step.log.segments().retry_at_us(),
             self.indexer.trim_grace().next_us(),
-            self.replicator.next_tick_us(&self.cx),
-            self.replicator.next_health_poll_us(&self.cx.config),
+            self.replicator.next_tick_us(step.cx),
+            self.replicator.next_health_poll_us(&step.cx.config),
         ]) else {
             return;
         };
         // Deadlines are rounded, so a timer that fires slightly late is not reset.
         if self.timer.armed_us.is_none_or(|armed| at_us + SLACK_US < armed) {
             self.timer.armed_us = Some(at_us);
-            effects.push(Effect::SetTimer { at_us });
+            step.effects.push(Effect::SetTimer { at_us });
         }
     }
 }

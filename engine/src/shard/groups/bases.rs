@@ -7,11 +7,10 @@ use model::StreamId;
 
 use crate::event::Now;
 use crate::shard::context::Context;
-use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
 use crate::shard::groups::lookup::StreamRef;
 use crate::shard::groups::passes::{CompleteBase, PassStage, StreamProgress};
-use crate::shard::log::Log;
+use crate::shard::groups::step::Step;
 use crate::stream::base::owner_of;
 use crate::stream::op::ControlOp;
 
@@ -27,16 +26,9 @@ pub(crate) struct TierProgress {
     pub(crate) is_writing_catalog: bool,
 }
 
-impl Groups {
+impl Step<'_> {
     /// Stages the next operation for a base whose deadline is due. Returns false if it needs no further check.
-    pub(crate) fn process_due_base(
-        &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        now: Now,
-        StreamRef { slot, id }: StreamRef,
-        tier: TierProgress,
-    ) -> bool {
+    pub(crate) fn process_due_base(&mut self, StreamRef { slot, id }: StreamRef, tier: TierProgress) -> bool {
         let (group, index) = (&self.groups[slot], self.groups[slot].next_index());
         let Some((view, owner_id)) = group.view(id).and_then(|view| Some((view, owner_of(&view.applied.name)?))) else {
             return false;
@@ -50,31 +42,24 @@ impl Groups {
             let lags = up_to > base.trim_point;
             // A catalog with the owner's old row must not get a base that starts later than that row's link.
             if lags && !tier.is_writing_catalog {
-                self.mark_deadline_pending(StreamRef { slot, id }, index);
-                self.stage_control(cx, log, slot, ControlOp::TrimStream { id, up_to }, None);
+                self.groups.mark_deadline_pending(StreamRef { slot, id }, index);
+                self.stage_control(slot, ControlOp::TrimStream { id, up_to }, None);
             }
             return lags;
         }
-        if owner.is_some() && self.groups[slot].is_base_of_pass(cx, now, (owner_id, id)) {
-            self.switch_if_ready(cx, log, now, StreamRef { slot, id: owner_id }, tier);
+        if owner.is_some() && self.groups[slot].is_base_of_pass(self.cx, self.now, (owner_id, id)) {
+            self.switch_if_ready(StreamRef { slot, id: owner_id }, tier);
         } else if !tier.is_writing_catalog {
             // Only this leader could still link the base, and it never will.
             let (pending, applied) = self.groups[slot].pending_and_applied();
             pending.streams.delete(&applied.catalog, id, index);
-            self.stage_control(cx, log, slot, ControlOp::PurgeStream { id }, None);
+            self.stage_control(slot, ControlOp::PurgeStream { id }, None);
         }
         true
     }
 
     /// Stages the switch of a stream to its complete base, if the base would survive a restore.
-    pub(crate) fn switch_if_ready(
-        &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        now: Now,
-        StreamRef { slot, id }: StreamRef,
-        tier: TierProgress,
-    ) {
+    pub(crate) fn switch_if_ready(&mut self, StreamRef { slot, id }: StreamRef, tier: TierProgress) {
         let group = &mut self.groups[slot];
         let (index, config) = (group.next_index(), group.compaction_config(id).cloned());
         let progress = group.progress(id);
@@ -88,12 +73,12 @@ impl Groups {
                 stage @ (PassStage::Writing(_) | PassStage::Switching(_)) => return pass.stage = stage,
             };
         if has_new_tombstones {
-            link.tombstones.push(link.clean_seq_num, now.wall_ms);
+            link.tombstones.push(link.clean_seq_num, self.now.wall_ms);
         }
         progress.dirty_since_s = Some(dirty_since_s);
-        cx.stats.compaction_passes_total += 1;
-        cx.stats.compaction_removed_records_total += removed_count;
-        self.stage_control(cx, log, slot, ControlOp::SwitchBase { id, link: Box::new(link) }, None);
+        self.cx.stats.compaction_passes_total += 1;
+        self.cx.stats.compaction_removed_records_total += removed_count;
+        self.stage_control(slot, ControlOp::SwitchBase { id, link: Box::new(link) }, None);
     }
 }
 

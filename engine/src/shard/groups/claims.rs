@@ -13,13 +13,13 @@ use model::config::ResolvedStreamConfig;
 use model::planted_bugs::planted;
 use model::{Rejected, Unavailable};
 
-use crate::event::{ClassRequest, Effects, Reply, ReplyTo, StreamSpec, Target};
+use crate::event::{ClassRequest, Reply, ReplyTo, StreamSpec, Target};
 use crate::shard::config::ShardConfig;
-use crate::shard::context::Context;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::ApplyPoint;
 use crate::shard::groups::lookup::{PendingFailure, StreamRef};
+use crate::shard::groups::step::Step;
 use crate::shard::step_budget::LIST_COST;
 
 /// The create tokens that a storage-class shard has issued. They expire when the shard changes owner, so they are not
@@ -91,34 +91,31 @@ impl Groups {
          records into it (`s2 read` piped into `s2 append`)";
         Err((Rejected::Invalid(reason.to_owned()).into(), self.apply_point(stream_ref)))
     }
+}
 
+impl Step<'_> {
     /// Handles a request that only a storage-class shard receives.
-    pub(crate) fn handle_class_request(
-        &mut self,
-        cx: &mut Context,
-        to: ReplyTo,
-        request: ClassRequest,
-        effects: &mut Effects,
-    ) {
-        let group = self.groups.values().next().expect("a storage-class shard has one group");
+    pub(crate) fn handle_class_request(&mut self, to: ReplyTo, request: ClassRequest) {
+        let slot = self.groups.slots().next().expect("a storage-class shard has one group");
         match request {
             ClassRequest::CreateToken => {
-                let CreateTokens { issued_count, valid } = &mut self.create_tokens;
-                let token = CreateToken(CreateToken::first(group.replica.term()).0 + *issued_count);
+                let term = self.groups[slot].replica.term();
+                let CreateTokens { issued_count, valid } = &mut self.groups.create_tokens;
+                let token = CreateToken(CreateToken::first(term).0 + *issued_count);
                 *issued_count += 1;
                 valid.insert(token);
                 if valid.len() > VALID_TOKENS_MAX {
                     valid.pop_first();
                 }
-                effects.reply(to, Reply::CreateToken(token));
+                self.effects.reply(to, Reply::CreateToken(token));
             }
             ClassRequest::Streams { basin_id, names } => {
-                cx.work.add((1 + names.len() as u64) * LIST_COST);
-                let catalog = &group.applied.catalog;
+                self.cx.work.add((1 + names.len() as u64) * LIST_COST);
+                let catalog = &self.groups[slot].applied.catalog;
                 let found = names.iter().filter_map(|name| catalog.get(catalog.find(basin_id, name)?));
-                effects.reply(to, Reply::Streams(found.map(|stream| stream.info()).collect(), false));
+                self.effects.reply(to, Reply::Streams(found.map(|stream| stream.info()).collect(), false));
             }
-            ClassRequest::Storage(scope) => self.meter_storage(cx, to, scope, effects),
+            ClassRequest::Storage(scope) => self.meter_storage(to, scope),
         }
     }
 }

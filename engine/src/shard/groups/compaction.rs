@@ -26,8 +26,8 @@ use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::Group;
 use crate::shard::groups::lookup::{PendingFailure, StreamRef};
 use crate::shard::groups::passes::{CompleteBase, Pass, PassStage};
+use crate::shard::groups::step::Step;
 use crate::shard::groups::{Groups, now_s};
-use crate::shard::log::Log;
 use crate::shard::log::decode::batch_op;
 use crate::shard::log::stage::{BatchReply, StagedOp};
 use crate::shard::step_budget::{COPIED_BYTES_PER_UNIT, STAGE_COST};
@@ -106,68 +106,6 @@ impl Groups {
         Ok((StreamRef { slot, id: id.stream }, base))
     }
 
-    /// Stages the creation of the base of a pass that [`Groups::resolve_pass`] has accepted.
-    ///
-    /// It may exceed `streams_max`, so that a client that reaches this limit does not stop everyone's compaction.
-    pub(crate) fn stage_base(
-        &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        now: Now,
-        (slot, pass): (GroupSlot, PassId),
-    ) -> Result<StreamId, Failure> {
-        let group = &mut self.groups[slot];
-        let index = group.next_index();
-        let (pending, applied) = group.pending_and_applied();
-        let id = pending.streams.allocate(&applied.catalog).ok_or(Rejected::TooManyStreams)?;
-        let pass = group.writing_pass(now, pass);
-        pass.base = Some(id);
-        let PassPlan { id: PassId { stream: owner, .. }, basin, first_seq_num, .. } = pass.plan;
-        let new = NewBase { id, owner, basin, first_seq_num, created_ms: now.wall_ms };
-        group.leader_state().pending.streams.create(Stream::new_base(&new), index);
-        self.stage_control(cx, log, slot, ControlOp::CreateBase(new), None);
-        Ok(id)
-    }
-
-    /// Stages frames for the base of a pass. The last one is acknowledged like an append, with the same backpressure.
-    pub(crate) fn stage_base_frames(
-        &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        now: Now,
-        (StreamRef { slot, id: base }, pass): (StreamRef, PassId),
-        (frames, to): (&[(FrameHeader, Bytes)], ReplyTo),
-    ) -> Result<(), Failure> {
-        if !are_contiguous_from(self.stream(StreamRef { slot, id: base }).next(), frames) {
-            return Err(invalid_pass("its frames do not continue the base"));
-        }
-        let group = &mut self.groups[slot];
-        let (index, times) = (
-            group.next_index(),
-            AppendTimes { arrived_us: now.mono_us, admitted_us: now.mono_us, ..AppendTimes::default() },
-        );
-        let owner = group.view(pass.stream);
-        let measure = owner.map_or(SizeMeasure::Stored, |owner| SizeMeasure::of(owner.config()));
-        let Pass { last_index, sizes, .. } = group.writing_pass(now, pass);
-        *last_index = index;
-        for (header, _) in frames {
-            sizes.push(header.end_seq_num(), sizes.last_value().unwrap_or(0) + measure.frame_bytes(header));
-        }
-        for (position, (header, payload)) in frames.iter().enumerate() {
-            // The tier finds a frame by its arrival time, so that must be the time of this write.
-            let header = FrameHeader { group: group.id, stream: base, arrived_s: now_s(now), ..*header };
-            let frame = log.put_frame(header, payload);
-            let op = batch_op(&frame.header, payload, frame.offset as usize).expect("the frame was just validated");
-            cx.work.add(STAGE_COST + (payload.len() / COPIED_BYTES_PER_UNIT) as u64);
-            cx.stats.compaction_written_bytes_total += frame.header.frame_bytes() as u64;
-            let (pending, applied) = group.pending_and_applied();
-            pending.streams.append(&applied.catalog, &op, index);
-            let reply = if position + 1 == frames.len() { BatchReply::Ack(to) } else { BatchReply::NoReply };
-            log.stage_op(slot, &frame, StagedOp::Batch(op, reply, times));
-        }
-        Ok(())
-    }
-
     /// Ends the writing stage of a pass that [`Groups::resolve_pass`] has accepted.
     pub(crate) fn finish_pass(
         &mut self,
@@ -194,6 +132,61 @@ impl Groups {
         cx.stats.compaction_failures_total += 1;
         group.progress(id.stream).fail(now.mono_us);
         result
+    }
+}
+
+impl Step<'_> {
+    /// Stages the creation of the base of a pass that [`Groups::resolve_pass`] has accepted.
+    ///
+    /// It may exceed `streams_max`, so that a client that reaches this limit does not stop everyone's compaction.
+    pub(crate) fn stage_base(&mut self, (slot, pass): (GroupSlot, PassId)) -> Result<StreamId, Failure> {
+        let group = &mut self.groups[slot];
+        let index = group.next_index();
+        let (pending, applied) = group.pending_and_applied();
+        let id = pending.streams.allocate(&applied.catalog).ok_or(Rejected::TooManyStreams)?;
+        let pass = group.writing_pass(self.now, pass);
+        pass.base = Some(id);
+        let PassPlan { id: PassId { stream: owner, .. }, basin, first_seq_num, .. } = pass.plan;
+        let new = NewBase { id, owner, basin, first_seq_num, created_ms: self.now.wall_ms };
+        group.leader_state().pending.streams.create(Stream::new_base(&new), index);
+        self.stage_control(slot, ControlOp::CreateBase(new), None);
+        Ok(id)
+    }
+
+    /// Stages frames for the base of a pass. The last one is acknowledged like an append, with the same backpressure.
+    pub(crate) fn stage_base_frames(
+        &mut self,
+        (StreamRef { slot, id: base }, pass): (StreamRef, PassId),
+        (frames, to): (&[(FrameHeader, Bytes)], ReplyTo),
+    ) -> Result<(), Failure> {
+        if !are_contiguous_from(self.groups.stream(StreamRef { slot, id: base }).next(), frames) {
+            return Err(invalid_pass("its frames do not continue the base"));
+        }
+        let group = &mut self.groups[slot];
+        let (index, times) = (
+            group.next_index(),
+            AppendTimes { arrived_us: self.now.mono_us, admitted_us: self.now.mono_us, ..AppendTimes::default() },
+        );
+        let owner = group.view(pass.stream);
+        let measure = owner.map_or(SizeMeasure::Stored, |owner| SizeMeasure::of(owner.config()));
+        let Pass { last_index, sizes, .. } = group.writing_pass(self.now, pass);
+        *last_index = index;
+        for (header, _) in frames {
+            sizes.push(header.end_seq_num(), sizes.last_value().unwrap_or(0) + measure.frame_bytes(header));
+        }
+        for (position, (header, payload)) in frames.iter().enumerate() {
+            // The tier finds a frame by its arrival time, so that must be the time of this write.
+            let header = FrameHeader { group: group.id, stream: base, arrived_s: now_s(self.now), ..*header };
+            let frame = self.log.put_frame(header, payload);
+            let op = batch_op(&frame.header, payload, frame.offset as usize).expect("the frame was just validated");
+            self.cx.work.add(STAGE_COST + (payload.len() / COPIED_BYTES_PER_UNIT) as u64);
+            self.cx.stats.compaction_written_bytes_total += frame.header.frame_bytes() as u64;
+            let (pending, applied) = group.pending_and_applied();
+            pending.streams.append(&applied.catalog, &op, index);
+            let reply = if position + 1 == frames.len() { BatchReply::Ack(to) } else { BatchReply::NoReply };
+            self.log.stage_op(slot, &frame, StagedOp::Batch(op, reply, times));
+        }
+        Ok(())
     }
 }
 

@@ -6,13 +6,14 @@ use model::planted_bugs::{Mutation, planted};
 use model::record::Command;
 use model::{BasinName, Batch, Failure, Rejected, StreamId, Unavailable};
 
-use crate::event::{Effects, LeaseInfo, Now, Reply, ReplyTo, StreamInfo, Target};
+use crate::event::{LeaseInfo, Now, Reply, ReplyTo, StreamInfo, Target};
 use crate::metadata::Basin;
 use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::ApplyPoint;
+use crate::shard::groups::step::Step;
 use crate::shard::log::space::WritePurpose;
 use crate::stream::pending::{PendingStatus, StreamView};
 use crate::stream::state::Stream;
@@ -27,31 +28,33 @@ pub(crate) struct StreamRef {
     pub(crate) id: StreamId,
 }
 
-impl Groups {
+impl Step<'_> {
     /// Sends `reply` once the given apply point has been reached.
-    pub(crate) fn reply_after(&mut self, apply_point: ApplyPoint, to: ReplyTo, reply: Reply, effects: &mut Effects) {
+    pub(crate) fn reply_after(&mut self, apply_point: ApplyPoint, to: ReplyTo, reply: Reply) {
         match apply_point {
-            ApplyPoint::Immediate => effects.reply(to, reply),
-            ApplyPoint::Entry { slot, index } => self.groups[slot].reply_after(index, to, reply, effects),
+            ApplyPoint::Immediate => self.effects.reply(to, reply),
+            ApplyPoint::Entry { slot, index } => self.groups[slot].reply_after(index, to, reply, self.effects),
         }
     }
 
-    pub(crate) fn fail(&mut self, to: ReplyTo, (failure, apply_point): PendingFailure, effects: &mut Effects) {
-        self.reply_after(apply_point, to, Reply::Failed(failure), effects);
+    pub(crate) fn fail(&mut self, to: ReplyTo, (failure, apply_point): PendingFailure) {
+        self.reply_after(apply_point, to, Reply::Failed(failure));
     }
 
-    pub(crate) fn get_stream_config(&mut self, cx: &Context, to: ReplyTo, target: &Target, effects: &mut Effects) {
-        match self.require_stream(cx, target) {
-            Err(failure) => self.fail(to, failure, effects),
+    pub(crate) fn get_stream_config(&mut self, to: ReplyTo, target: &Target) {
+        match self.groups.require_stream(self.cx, target) {
+            Err(failure) => self.fail(to, failure),
             Ok(stream_ref) => {
-                let stream = self.stream(stream_ref);
-                let (config, apply_point) = (Arc::clone(stream.config()), self.apply_point(stream_ref));
+                let stream = self.groups.stream(stream_ref);
+                let (config, apply_point) = (Arc::clone(stream.config()), self.groups.apply_point(stream_ref));
                 let apply_point = planted!(apply_point, ConfigReturnedEarly => ApplyPoint::Immediate);
-                self.reply_after(apply_point, to, Reply::StreamConfig(config), effects);
+                self.reply_after(apply_point, to, Reply::StreamConfig(config));
             }
         }
     }
+}
 
+impl Groups {
     /// Returns the stream if it exists. Fails if it is being deleted.
     pub(crate) fn find_live_stream(&self, cx: &Context, target: &Target) -> Result<Option<StreamRef>, PendingFailure> {
         let Some(stream_ref) = self.find_stream(cx, target)? else { return Ok(None) };

@@ -12,19 +12,17 @@ use model::stored::PayloadKind;
 use model::{Batch, FencingToken, Position};
 use replication::{EntryHeader, Output, Persist, Replica};
 
-use crate::event::{
-    AppendTimes, BasinInfo, Effect, Effects, Now, Produce, Provision, Reply, ReplyTo, Target, TokenChange,
-};
+use crate::event::{AppendTimes, BasinInfo, Effect, Now, Produce, Provision, Reply, ReplyTo, Target, TokenChange};
 use crate::format::entry::{EntryPayload, encode_hard_state};
 use crate::format::frame::{FLAG_COMMANDS, FrameHeader, FrameKind};
 use crate::log::Lsn;
 use crate::log::extent::StagedFrame;
 use crate::metadata::Basin;
 use crate::shard::config::ShardConfig;
-use crate::shard::context::Context;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::{ApplyPoint, LogEntry};
 use crate::shard::groups::lookup::{PendingFailure, StreamRef};
+use crate::shard::groups::step::Step;
 use crate::shard::groups::{Groups, now_s};
 use crate::shard::log::Log;
 use crate::shard::log::stage::PersistId;
@@ -34,11 +32,9 @@ use crate::stream::admit::{AdmittedBatch, AppendConditions, admit};
 use crate::stream::lease::LeaseGrant;
 use crate::stream::op::{BatchOp, ControlOp};
 
-impl Groups {
+impl Step<'_> {
     pub(crate) fn stage_configure(
         &mut self,
-        cx: &mut Context,
-        log: &mut Log,
         StreamRef { slot, id }: StreamRef,
         config: Arc<ResolvedStreamConfig>,
         reply: Option<(ReplyTo, Reply)>,
@@ -47,45 +43,24 @@ impl Groups {
         // New appends use the new configuration immediately.
         let (pending, applied) = self.groups[slot].pending_and_applied();
         pending.streams.configure(&applied.catalog, id, Arc::clone(&config), index);
-        self.stage_control(cx, log, slot, ControlOp::ConfigureStream { id, config }, reply);
+        self.stage_control(slot, ControlOp::ConfigureStream { id, config }, reply);
     }
 
-    pub(crate) fn stage_delete(
-        &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        now: Now,
-        StreamRef { slot, id }: StreamRef,
-        reply: Option<(ReplyTo, Reply)>,
-    ) {
+    pub(crate) fn stage_delete(&mut self, StreamRef { slot, id }: StreamRef, reply: Option<(ReplyTo, Reply)>) {
         let index = self.groups[slot].next_index();
         let (pending, applied) = self.groups[slot].pending_and_applied();
         pending.streams.delete(&applied.catalog, id, index);
-        self.stage_control(cx, log, slot, ControlOp::DeleteStream { id, at_ms: now.wall_ms }, reply);
+        self.stage_control(slot, ControlOp::DeleteStream { id, at_ms: self.now.wall_ms }, reply);
     }
 
-    pub(crate) fn stage_basin(
-        &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        info: BasinInfo,
-        request_key: Option<u64>,
-        to: ReplyTo,
-        provision: Provision,
-    ) {
+    pub(crate) fn stage_basin(&mut self, info: BasinInfo, request_key: Option<u64>, to: ReplyTo, provision: Provision) {
         let reply = Reply::Basin(info.clone(), provision);
-        self.stage_put_basin(cx, log, Basin { info: Arc::new(info), request_key }, Some((to, reply)));
+        self.stage_put_basin(Basin { info: Arc::new(info), request_key }, Some((to, reply)));
     }
 
-    pub(crate) fn stage_put_basin(
-        &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        basin: Basin,
-        reply: Option<(ReplyTo, Reply)>,
-    ) {
+    pub(crate) fn stage_put_basin(&mut self, basin: Basin, reply: Option<(ReplyTo, Reply)>) {
         let op = ControlOp::PutBasin { info: Arc::clone(&basin.info), request_key: basin.request_key };
-        let slot = self.metadata_slot();
+        let slot = self.groups.metadata_slot();
         let group = &mut self.groups[slot];
         let index = group.next_index();
         if Mutation::DropBeforeDurable.is_on() {
@@ -93,85 +68,59 @@ impl Groups {
         }
         let (pending, applied) = group.pending_and_applied();
         pending.basins.put(&applied.metadata, basin, index);
-        self.stage_control(cx, log, slot, op, reply);
+        self.stage_control(slot, op, reply);
     }
 
     /// Stages a fence record. A token that differs from the current one ends the lease.
     pub(crate) fn stage_fence(
         &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        now: Now,
         stream_ref: StreamRef,
         token: &FencingToken,
         pending_reply: BatchReply,
     ) -> Result<(), PendingFailure> {
-        let batch = fence_batch(token, now.wall_ms);
+        let batch = fence_batch(token, self.now.wall_ms);
         let conditions = AppendConditions { match_seq_num: None, fencing_token: None };
         let stream = self.groups[stream_ref.slot].view(stream_ref.id).expect("the stream was just resolved");
         let apply_point = ApplyPoint::Entry { slot: stream_ref.slot, index: stream.last_index() };
-        let admitted = admit(stream, &batch, conditions, now.wall_ms, log.timestamps_mut());
+        let admitted = admit(stream, &batch, conditions, self.now.wall_ms, self.log.timestamps_mut());
         let admitted = admitted.map_err(|rejected| (rejected.into(), apply_point))?;
-        self.stage_batch(cx, log, now, (stream_ref, &batch), admitted, (pending_reply, now.mono_us));
+        self.stage_batch((stream_ref, &batch), admitted, (pending_reply, self.now.mono_us));
         Ok(())
     }
 
     pub(crate) fn stage_lease(
         &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        now: Now,
         (StreamRef { slot, id }, held, generation): (StreamRef, LeaseGrant, u64),
         to: ReplyTo,
-        effects: &mut Effects,
     ) {
         let index = self.groups[slot].next_index();
         let (pending, applied) = self.groups[slot].pending_and_applied();
         pending.streams.put_lease(&applied.catalog, id, held.clone(), generation, index);
-        self.groups[slot].leader_state().leases.put(id, generation, held.duration, now.mono_us);
-        let mut reply = Some((to, Reply::Lease(self.lease_of(now, StreamRef { slot, id }))));
+        self.groups[slot].leader_state().leases.put(id, generation, held.duration, self.now.mono_us);
+        let mut reply = Some((to, Reply::Lease(self.groups.lease_of(self.now, StreamRef { slot, id }))));
         if let Some((to, reply)) = reply.take_if(|_| Mutation::LeaseAckedEarly.is_on()) {
-            effects.reply(to, reply);
+            self.effects.reply(to, reply);
         }
-        self.stage_control(cx, log, slot, ControlOp::PutLease { id, held, generation }, reply);
+        self.stage_control(slot, ControlOp::PutLease { id, held, generation }, reply);
     }
 
-    pub(crate) fn stage_token(
-        &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        change: TokenChange,
-        mut reply: Option<(ReplyTo, Reply)>,
-        effects: &mut Effects,
-    ) {
-        let slot = self.metadata_slot();
+    pub(crate) fn stage_token(&mut self, change: TokenChange, mut reply: Option<(ReplyTo, Reply)>) {
+        let slot = self.groups.metadata_slot();
         let index = self.groups[slot].next_index();
         let (pending, applied) = self.groups[slot].pending_and_applied();
         pending.tokens.stage(&applied.tokens, &change, index);
         if Mutation::TokenPublishedEarly.is_on() {
-            effects.push(Effect::PublishToken(change.clone()));
+            self.effects.push(Effect::PublishToken(change.clone()));
         }
         if let Some((to, reply)) = reply.take_if(|_| Mutation::TokenAckedEarly.is_on()) {
-            effects.reply(to, reply);
+            self.effects.reply(to, reply);
         }
-        self.stage_control(cx, log, slot, ControlOp::ChangeToken(change), reply);
-    }
-
-    /// Remembers the name of a write-through stream's basin. A data group does not know basin names, and the stream may
-    /// reach the tier before the metadata catalog does.
-    pub(crate) fn remember_basin_name(&mut self, config: &ShardConfig, stream_ref: StreamRef, target: &Target) {
-        if config.writes_through(self.stream(stream_ref).config()).is_some() {
-            let basins = &mut self.groups[stream_ref.slot].leader_state().write_through.basins;
-            basins.entry(target.basin_id).or_insert_with(|| target.basin.clone());
-        }
+        self.stage_control(slot, ControlOp::ChangeToken(change), reply);
     }
 
     /// Writes an admitted batch to the open extent. This is the only copy of the records on the append path.
     pub(crate) fn stage_batch(
         &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        now: Now,
         (StreamRef { slot, id: stream }, batch): (StreamRef, &Batch),
         admitted: AdmittedBatch,
         (to, arrived_us): (BatchReply, u64),
@@ -185,57 +134,87 @@ impl Groups {
             last_timestamp: admitted.end.timestamp,
             numbers_count: u32::try_from(batch.records().len()).expect("at most 1000"),
             metered_bytes: batch.metered_bytes(),
-            arrived_s: now_s(now),
+            arrived_s: now_s(self.now),
             ..FrameHeader::new(FrameKind::Batch, self.groups[slot].id)
         };
-        let frame = log.put_batch(header, batch);
+        let frame = self.log.put_batch(header, batch);
         let op = BatchOp { commands: admitted.commands, ..staged_batch_op(&frame) };
-        let times = AppendTimes { arrived_us, admitted_us: now.mono_us, ..AppendTimes::default() };
-        self.stage_batch_frame(cx, log, slot, &frame, op, (to, times));
+        let times = AppendTimes { arrived_us, admitted_us: self.now.mono_us, ..AppendTimes::default() };
+        self.stage_batch_frame(slot, &frame, op, (to, times));
     }
 
     /// Writes an admitted Kafka batch to the open extent. This is the only copy of the records on the produce path.
     pub(crate) fn stage_produce(
         &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        now: Now,
         (stream_ref, Produce { batch, leader_epoch, .. }): (StreamRef, &Produce),
         (first, end): (Position, Position),
         (to, arrived_us): (ReplyTo, u64),
     ) {
-        let frame = log.put_kafka_batch(self.kafka_frame(now, stream_ref, batch, (first, end)), batch, *leader_epoch);
+        let frame = self.log.put_kafka_batch(
+            self.groups.kafka_frame(self.now, stream_ref, batch, (first, end)),
+            batch,
+            *leader_epoch,
+        );
         let producer = ProducedBatch::of(&batch.header(), first.seq_num).map(ProducerEvent::Batch);
         let op = BatchOp { producer, ..staged_batch_op(&frame) };
-        let times = AppendTimes { arrived_us, admitted_us: now.mono_us, ..AppendTimes::default() };
-        self.stage_batch_frame(cx, log, stream_ref.slot, &frame, op, (BatchReply::Ack(to), times));
+        let times = AppendTimes { arrived_us, admitted_us: self.now.mono_us, ..AppendTimes::default() };
+        self.stage_batch_frame(stream_ref.slot, &frame, op, (BatchReply::Ack(to), times));
     }
 
     /// Writes a transaction marker with its attachment to the open extent.
-    pub(crate) fn stage_marker(
-        &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        now: Now,
-        stream_ref: StreamRef,
-        (marker, attachment): (Marker, &[u8]),
-        to: ReplyTo,
-    ) {
-        let batch = records::build_marker(marker, now.wall_ms.cast_signed(), attachment);
+    pub(crate) fn stage_marker(&mut self, stream_ref: StreamRef, (marker, attachment): (Marker, &[u8]), to: ReplyTo) {
+        let batch = records::build_marker(marker, self.now.wall_ms.cast_signed(), attachment);
         // The frame keeps the stream's timestamp, so that later records with older event times keep theirs too.
-        let first = self.stream(stream_ref).next();
+        let first = self.groups.stream(stream_ref).next();
         let (offset, end) = (first.seq_num, Position { seq_num: first.seq_num + 1, ..first });
         // The leader epoch of a storage class is not the term of its shard, and -1 stands for an unknown one.
-        let term = Some(self.groups[stream_ref.slot].replica.term()).filter(|_| cx.config.class_group().is_none());
+        let term = Some(self.groups[stream_ref.slot].replica.term()).filter(|_| self.cx.config.class_group().is_none());
         let leader_epoch = term.map_or(-1, |term| i32::try_from(term).unwrap_or(i32::MAX));
-        let frame = log.put_kafka_batch(self.kafka_frame(now, stream_ref, &batch, (first, end)), &batch, leader_epoch);
+        let frame = self.log.put_kafka_batch(
+            self.groups.kafka_frame(self.now, stream_ref, &batch, (first, end)),
+            &batch,
+            leader_epoch,
+        );
         let written = WrittenMarker { marker, offset, index_change: IndexChange::decode(attachment, offset) };
         let op = BatchOp { producer: Some(ProducerEvent::Marker(written)), ..staged_batch_op(&frame) };
         let reply = BatchReply::With(to, Box::new(Reply::Done));
-        self.stage_batch_frame(cx, log, stream_ref.slot, &frame, op, (reply, AppendTimes::default()));
+        self.stage_batch_frame(stream_ref.slot, &frame, op, (reply, AppendTimes::default()));
         match marker.outcome {
-            TransactionOutcome::Abort => cx.stats.abort_markers_total += 1,
-            TransactionOutcome::Commit => cx.stats.commit_markers_total += 1,
+            TransactionOutcome::Abort => self.cx.stats.abort_markers_total += 1,
+            TransactionOutcome::Commit => self.cx.stats.commit_markers_total += 1,
+        }
+    }
+
+    fn stage_batch_frame(
+        &mut self,
+        slot: GroupSlot,
+        frame: &StagedFrame,
+        op: BatchOp,
+        (to, times): (BatchReply, AppendTimes),
+    ) {
+        self.cx.work.add(STAGE_COST + (frame.header.frame_bytes() / COPIED_BYTES_PER_UNIT) as u64);
+        let index = self.groups[slot].next_index();
+        let (pending, applied) = self.groups[slot].pending_and_applied();
+        pending.streams.append(&applied.catalog, &op, index);
+        self.log.stage_op(slot, frame, StagedOp::Batch(op, to, times));
+    }
+
+    /// Writes a control operation to the open extent.
+    pub(crate) fn stage_control(&mut self, slot: GroupSlot, op: ControlOp, reply: Option<(ReplyTo, Reply)>) {
+        self.cx.work.add(STAGE_COST);
+        let header = FrameHeader::new(FrameKind::Control, self.groups[slot].id);
+        let frame = self.log.put_frame(header, &op.encode());
+        self.log.stage_op(slot, &frame, StagedOp::Control(op, reply));
+    }
+}
+
+impl Groups {
+    /// Remembers the name of a write-through stream's basin. A data group does not know basin names, and the stream may
+    /// reach the tier before the metadata catalog does.
+    pub(crate) fn remember_basin_name(&mut self, config: &ShardConfig, stream_ref: StreamRef, target: &Target) {
+        if config.writes_through(self.stream(stream_ref).config()).is_some() {
+            let basins = &mut self.groups[stream_ref.slot].leader_state().write_through.basins;
+            basins.entry(target.basin_id).or_insert_with(|| target.basin.clone());
         }
     }
 
@@ -258,37 +237,6 @@ impl Groups {
             arrived_s: now_s(now),
             ..FrameHeader::new(FrameKind::Batch, self.groups[slot].id)
         }
-    }
-
-    fn stage_batch_frame(
-        &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        slot: GroupSlot,
-        frame: &StagedFrame,
-        op: BatchOp,
-        (to, times): (BatchReply, AppendTimes),
-    ) {
-        cx.work.add(STAGE_COST + (frame.header.frame_bytes() / COPIED_BYTES_PER_UNIT) as u64);
-        let index = self.groups[slot].next_index();
-        let (pending, applied) = self.groups[slot].pending_and_applied();
-        pending.streams.append(&applied.catalog, &op, index);
-        log.stage_op(slot, frame, StagedOp::Batch(op, to, times));
-    }
-
-    /// Writes a control operation to the open extent.
-    pub(crate) fn stage_control(
-        &self,
-        cx: &mut Context,
-        log: &mut Log,
-        slot: GroupSlot,
-        op: ControlOp,
-        reply: Option<(ReplyTo, Reply)>,
-    ) {
-        cx.work.add(STAGE_COST);
-        let header = FrameHeader::new(FrameKind::Control, self.groups[slot].id);
-        let frame = log.put_frame(header, &op.encode());
-        log.stage_op(slot, &frame, StagedOp::Control(op, reply));
     }
 
     /// Writes the groups' new entries and hard states to the open extent, which will be sealed at `lsn`. This moves the

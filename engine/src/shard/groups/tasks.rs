@@ -5,10 +5,10 @@ use model::{BasinId, BasinName, GroupId, StreamId};
 use crate::event::{Effect, Effects, GroupMessage, Now};
 use crate::shard::context::Context;
 use crate::shard::group_slot::GroupSlot;
+use crate::shard::groups::step::Step;
 
 use crate::shard::groups::lookup::StreamRef;
 use crate::shard::groups::{Groups, now_s};
-use crate::shard::log::Log;
 use crate::stream::op::ControlOp;
 use crate::stream::pending::PendingStatus;
 
@@ -88,47 +88,6 @@ impl Groups {
         removed.filter(|(slot, _)| self.groups[*slot].leader_state.is_some())
     }
 
-    /// Stages the oldest queued task, or drops it if this node no longer leads its group.
-    pub(crate) fn stage_next_task(&mut self, cx: &mut Context, log: &mut Log) {
-        let task = self.background_tasks.pop_front().expect("not empty");
-        let slot = task.data_group().unwrap_or_else(|| self.metadata_slot());
-        // The current leader will find this work itself.
-        if self.groups[slot].leader_state.is_none() {
-            return;
-        }
-        match task {
-            // A duplicate request. The drop in progress sends the confirmation when it ends.
-            BackgroundTask::DropBasin(_, basin) if self.is_dropping(slot, basin) => {}
-            BackgroundTask::DropBasin(_, basin) => {
-                let index = self.groups[slot].next_index();
-                self.groups[slot].leader_state().pending.streams.drop_basin(basin, index);
-                self.stage_control(cx, log, slot, ControlOp::DropBasin { basin }, None);
-            }
-            BackgroundTask::PurgeBasin(name) => {
-                let index = self.groups[slot].next_index();
-                let (pending, applied) = self.groups[slot].pending_and_applied();
-                pending.basins.purge(&applied.metadata, &name, index);
-                self.stage_control(cx, log, slot, ControlOp::PurgeBasin { name }, None);
-            }
-            BackgroundTask::Expire(_, id, up_to) => self.stage_expiry(cx, log, slot, id, up_to),
-        }
-    }
-
-    /// Stages a trim of expired records, if the stream still exists and still has them.
-    fn stage_expiry(&mut self, cx: &mut Context, log: &mut Log, slot: GroupSlot, id: StreamId, up_to: u64) {
-        let index = self.groups[slot].next_index();
-        let Some(stream) = self.groups[slot].view(id) else { return };
-        if stream.status() != PendingStatus::Active || stream.is_deadline_handled() {
-            return;
-        }
-        if up_to > stream.applied.trim_point {
-            self.mark_deadline_pending(StreamRef { slot, id }, index);
-            self.stage_control(cx, log, slot, ControlOp::TrimStream { id, up_to }, None);
-        } else {
-            self.groups[slot].applied.catalog.refresh_deadline(id);
-        }
-    }
-
     /// Records that the operation for a stream's deadline is pending.
     pub(crate) fn mark_deadline_pending(&mut self, StreamRef { slot, id }: StreamRef, index: u64) {
         let (pending, applied) = self.groups[slot].pending_and_applied();
@@ -144,6 +103,49 @@ impl Groups {
     pub(crate) fn next_deadline_s(&self) -> Option<u32> {
         let leading = self.groups.values().filter(|group| group.leader_state.is_some());
         leading.filter_map(|group| group.applied.catalog.first_deadline_s()).chain(self.next_drop_s()).min()
+    }
+}
+
+impl Step<'_> {
+    /// Stages the oldest queued task, or drops it if this node no longer leads its group.
+    pub(crate) fn stage_next_task(&mut self) {
+        let task = self.groups.background_tasks.pop_front().expect("not empty");
+        let slot = task.data_group().unwrap_or_else(|| self.groups.metadata_slot());
+        // The current leader will find this work itself.
+        if self.groups[slot].leader_state.is_none() {
+            return;
+        }
+        match task {
+            // A duplicate request. The drop in progress sends the confirmation when it ends.
+            BackgroundTask::DropBasin(_, basin) if self.groups.is_dropping(slot, basin) => {}
+            BackgroundTask::DropBasin(_, basin) => {
+                let index = self.groups[slot].next_index();
+                self.groups[slot].leader_state().pending.streams.drop_basin(basin, index);
+                self.stage_control(slot, ControlOp::DropBasin { basin }, None);
+            }
+            BackgroundTask::PurgeBasin(name) => {
+                let index = self.groups[slot].next_index();
+                let (pending, applied) = self.groups[slot].pending_and_applied();
+                pending.basins.purge(&applied.metadata, &name, index);
+                self.stage_control(slot, ControlOp::PurgeBasin { name }, None);
+            }
+            BackgroundTask::Expire(_, id, up_to) => self.stage_expiry(slot, id, up_to),
+        }
+    }
+
+    /// Stages a trim of expired records, if the stream still exists and still has them.
+    fn stage_expiry(&mut self, slot: GroupSlot, id: StreamId, up_to: u64) {
+        let index = self.groups[slot].next_index();
+        let Some(stream) = self.groups[slot].view(id) else { return };
+        if stream.status() != PendingStatus::Active || stream.is_deadline_handled() {
+            return;
+        }
+        if up_to > stream.applied.trim_point {
+            self.groups.mark_deadline_pending(StreamRef { slot, id }, index);
+            self.stage_control(slot, ControlOp::TrimStream { id, up_to }, None);
+        } else {
+            self.groups[slot].applied.catalog.refresh_deadline(id);
+        }
     }
 }
 

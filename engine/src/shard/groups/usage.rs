@@ -4,38 +4,36 @@ use std::collections::BTreeMap;
 
 use model::BasinId;
 
-use crate::event::{Effects, Reply, ReplyTo, UsageScope};
-use crate::shard::context::Context;
-use crate::shard::groups::Groups;
+use crate::event::{Reply, ReplyTo, UsageScope};
+use crate::shard::groups::step::Step;
 
-impl Groups {
+impl Step<'_> {
     /// Replies with the stored metered bytes. Only applied records count.
-    pub(crate) fn meter_storage(&mut self, cx: &mut Context, to: ReplyTo, scope: UsageScope, effects: &mut Effects) {
-        let groups = self.groups.values();
+    pub(crate) fn meter_storage(&mut self, to: ReplyTo, scope: UsageScope) {
+        let usages = || self.groups.iter().map(|group| &group.applied.catalog.usage);
         let stored = match scope {
             UsageScope::BasinsAfter(basin) => {
                 let mut sums = BTreeMap::<BasinId, u64>::new();
                 // A basin on the merged page is also on the first page of every group that has it.
-                for (basin, stored) in groups.flat_map(|g| g.applied.catalog.usage.basins_after(basin).take(BASINS_MAX))
-                {
-                    cx.work.add(1);
+                for (basin, stored) in usages().flat_map(|usage| usage.basins_after(basin).take(BASINS_MAX)) {
+                    self.cx.work.add(1);
                     *sums.entry(basin).or_default() += stored;
                 }
                 sums.into_iter().take(BASINS_MAX).collect()
             }
-            UsageScope::Basin(basin) => vec![(basin, groups.map(|group| group.applied.catalog.usage.get(basin)).sum())],
-            UsageScope::Stream(target) => match self.require_stream(cx, &target) {
-                Err(failure) => return self.fail(to, failure, effects),
+            UsageScope::Basin(basin) => vec![(basin, usages().map(|usage| usage.get(basin)).sum())],
+            UsageScope::Stream(target) => match self.groups.require_stream(self.cx, &target) {
+                Err(failure) => return self.fail(to, failure),
                 Ok(stream_ref) => {
-                    let stream = self.stream(stream_ref);
+                    let stream = self.groups.stream(stream_ref);
                     let stored_bytes = self.groups[stream_ref.slot].applied.catalog.stored_bytes(stream.applied);
                     let stored = vec![(stream.applied.basin, stored_bytes)];
                     // The stream's creation may not be durable yet.
-                    return self.reply_after(self.apply_point(stream_ref), to, Reply::StorageUsage(stored), effects);
+                    return self.reply_after(self.groups.apply_point(stream_ref), to, Reply::StorageUsage(stored));
                 }
             },
         };
-        effects.reply(to, Reply::StorageUsage(stored));
+        self.effects.reply(to, Reply::StorageUsage(stored));
     }
 }
 

@@ -19,13 +19,14 @@ use bytes::Bytes;
 use model::{GroupId, StreamId};
 use table::{FileOffset, Key, Row};
 
-use crate::event::{Effect, Effects, Now, ReadFailure};
+use crate::event::{Effect, Now, ReadFailure};
 use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
 use crate::read::raw_frames::read_row_frames;
 use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
+use crate::shard::groups::step::Step;
 use crate::shard::index::{IndexRead, Indexer};
 use crate::shard::log::Log;
 use crate::shard::log::space::WritePurpose;
@@ -335,22 +336,15 @@ impl Indexer {
     /// Adds a bounded amount of moved frames to the open extent, so that they share a write with any other data in it.
     ///
     /// Returns a row whose frames are unreadable and must be fetched from another replica.
-    pub(crate) fn move_frames(
-        &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        groups: &Groups,
-        now: Now,
-        effects: &mut Effects,
-    ) -> Option<Row> {
-        if !self.cleaner.is_ready(now) || cx.is_draining {
+    pub(crate) fn move_frames(&mut self, step: &mut Step<'_>) -> Option<Row> {
+        if !self.cleaner.is_ready(step.now) || step.cx.is_draining {
             return None;
         }
         self.cleaner.retry_at_us = None;
-        self.cleaner.refill_credit(now, bytes_to_move_per_s(&cx.config, log));
-        if is_indexing_blocked_on_commit(&cx.config, log, groups) {
+        self.cleaner.refill_credit(step.now, bytes_to_move_per_s(&step.cx.config, step.log));
+        if is_indexing_blocked_on_commit(&step.cx.config, step.log, step.groups) {
             // Relocating now would consume space without freeing any.
-            self.cleaner.retry_at_us = Some(now.mono_us + PAUSE_US);
+            self.cleaner.retry_at_us = Some(step.now.mono_us + PAUSE_US);
             return None;
         }
         let (mut bytes_budget, mut frames_budget) = (BYTES_PER_EXTENT, FRAMES_SCANNED_MAX);
@@ -358,49 +352,57 @@ impl Indexer {
             if self.cleaner.credit.0 < CREDIT_BYTES_MIN || bytes_budget == 0 || frames_budget == 0 {
                 return None;
             }
-            cx.work.add(FLUSH_COST);
+            step.cx.work.add(FLUSH_COST);
             frames_budget = frames_budget.saturating_sub(1);
             let fetched =
                 self.cleaner.fetched.as_ref().filter(|(fetched_row, _)| *fetched_row == row).map(|(_, frames)| frames);
             let bytes = fetched.map_or(row.frames_bytes as usize, |frames| {
                 frames.iter().map(|(_, payload)| FRAME_HEADER_BYTES + payload.len()).sum()
             });
-            let free_bytes = log.free_bytes();
-            if !self.is_row_live(log, groups, &row) {
+            let free_bytes = step.log.free_bytes();
+            if !self.is_row_live(step.log, step.groups, &row) {
                 self.cleaner.queue.pop();
                 continue;
             }
-            if bytes > log.writer().frames_bytes_max() || row.span_bytes > SPAN_BYTES_MAX {
-                self.skip_unmovable_row(cx, &row);
+            if bytes > step.log.writer().frames_bytes_max() || row.span_bytes > SPAN_BYTES_MAX {
+                self.skip_unmovable_row(step.cx, &row);
                 continue;
             }
-            if !log.writer().has_space_for(bytes)
-                || !self.has_space(&cx.config, log, free_bytes.saturating_sub(bytes as u64), WritePurpose::Cleaner)
+            if !step.log.writer().has_space_for(bytes)
+                || !self.has_space(
+                    &step.cx.config,
+                    step.log,
+                    free_bytes.saturating_sub(bytes as u64),
+                    WritePurpose::Cleaner,
+                )
             {
                 return None;
             }
             if let Some((_, frames)) = self.cleaner.fetched.take_if(|(fetched_row, _)| *fetched_row == row) {
                 if frames.is_empty() {
-                    self.skip_unmovable_row(cx, &row);
+                    self.skip_unmovable_row(step.cx, &row);
                 } else {
                     self.cleaner.queue.pop();
-                    cx.stats.repaired_rows_total += 1;
+                    step.cx.stats.repaired_rows_total += 1;
                     bytes_budget = bytes_budget.saturating_sub(bytes);
-                    self.move_row(cx, log, row, &frames);
+                    self.move_row(step.cx, step.log, row, &frames);
                 }
                 continue;
             }
-            let Some((base, buffer)) =
-                self.cleaner.buffer.clone().filter(|(base, buffer)| contains_row(*base, buffer, &row, log.geometry()))
+            let Some((base, buffer)) = self
+                .cleaner
+                .buffer
+                .clone()
+                .filter(|(base, buffer)| contains_row(*base, buffer, &row, step.log.geometry()))
             else {
-                self.read_for_cleaner(cx, log, &row, effects);
+                self.read_for_cleaner(step, &row);
                 return None;
             };
-            match read_row_frames(&row, (base, buffer), log.geometry(), &mut frames_budget) {
+            match read_row_frames(&row, (base, buffer), step.log.geometry(), &mut frames_budget) {
                 Some(frames) => {
                     self.cleaner.queue.pop();
                     bytes_budget = bytes_budget.saturating_sub(bytes);
-                    self.move_row(cx, log, row, &frames);
+                    self.move_row(step.cx, step.log, row, &frames);
                 }
                 // The segment has been reused, or is corrupt.
                 None => return Some(self.await_fetched_row(row)),
@@ -544,19 +546,20 @@ impl Indexer {
         self.cleaner.moved_count += moved.rows.len() - before;
     }
 
-    fn read_for_cleaner(&mut self, cx: &mut Context, log: &mut Log, row: &Row, effects: &mut Effects) {
-        let first = IndexEntry::from_row(row, log.geometry()).lsn;
-        let segment = log.geometry().segment(first);
+    fn read_for_cleaner(&mut self, step: &mut Step<'_>, row: &Row) {
+        let first = IndexEntry::from_row(row, step.log.geometry()).lsn;
+        let segment = step.log.geometry().segment(first);
         let base = Lsn(first.0 - first.0 % BLOCK_BYTES as u64);
         // Read extra, so that nearby rows need no further read.
         let wanted_bytes = (first.0 - base.0 + u64::from(row.span_bytes)).max(READ_BYTES);
-        let len = wanted_bytes.next_multiple_of(BLOCK_BYTES as u64).min(log.geometry().end(segment).0 - base.0);
-        let id = log.begin_read();
+        let len = wanted_bytes.next_multiple_of(BLOCK_BYTES as u64).min(step.log.geometry().end(segment).0 - base.0);
+        let id = step.log.begin_read();
         self.index_reads.insert(id, IndexRead::Cleaner(base));
         self.cleaner.is_reading = true;
-        cx.stats.log_reads_total += 1;
-        let (offset, len) = (log.geometry().offset(base), u32::try_from(len).expect("a read is at most a few MiB"));
-        effects.push(Effect::ReadLog { id, segment, offset, len });
+        step.cx.stats.log_reads_total += 1;
+        let (offset, len) =
+            (step.log.geometry().offset(base), u32::try_from(len).expect("a read is at most a few MiB"));
+        step.effects.push(Effect::ReadLog { id, segment, offset, len });
     }
 
     /// Handles the completion of a log read for the cleaner.
@@ -577,19 +580,19 @@ impl Indexer {
     }
 
     /// Returns the time at which an extent of only moved frames is due, unless another write comes first.
-    pub(crate) fn next_move_us(&self, cx: &Context, log: &Log, groups: &Groups, now: Now) -> Option<u64> {
-        if cx.is_draining {
+    pub(crate) fn next_move_us(&self, step: &Step<'_>) -> Option<u64> {
+        if step.cx.is_draining {
             return None;
         }
         if let Some(retry_at_us) = self.cleaner.retry_at_us.filter(|_| !self.cleaner.queue.is_empty()) {
             return Some(retry_at_us);
         }
-        if !log.writer().may_seal() {
+        if !step.log.writer().may_seal() {
             // The completion of the extent in flight polls the cleaner again.
             return None;
         }
-        let moves_us = self.cleaner.is_ready(now).then(|| self.next_idle_write_us(log));
-        moves_us.into_iter().chain(self.close_segment_at_us(&cx.config, log, groups)).min()
+        let moves_us = self.cleaner.is_ready(step.now).then(|| self.next_idle_write_us(step.log));
+        moves_us.into_iter().chain(self.close_segment_at_us(&step.cx.config, step.log, step.groups)).min()
     }
 
     /// Returns the time at which the log will have been idle long enough for a cleaner-only extent.

@@ -3,10 +3,10 @@
 use model::GroupId;
 use model::planted_bugs::Mutation;
 
-use crate::event::Now;
 use crate::read::trim_grace::Trim;
 use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
+use crate::shard::groups::step::Step;
 use crate::shard::groups::{ApplyEffects, NewIndexEntry};
 use crate::shard::index::Indexer;
 use crate::shard::log::Log;
@@ -31,10 +31,10 @@ impl Indexer {
     }
 
     /// Releases the trimmed entries whose grace period has ended.
-    pub(crate) fn expire_trim_grace(&mut self, cx: &mut Context, log: &mut Log, now: Now) {
-        let grace_expired = self.trim_grace.expire(now.mono_us);
-        cx.work.add(grace_expired.len() as u64);
-        self.release_entries(log, &grace_expired);
+    pub(crate) fn expire_trim_grace(&mut self, step: &mut Step<'_>) {
+        let grace_expired = self.trim_grace.expire(step.now.mono_us);
+        step.cx.work.add(grace_expired.len() as u64);
+        self.release_entries(step.log, &grace_expired);
     }
 
     /// Returns true if there is enough log space and index memory for `purpose`, given `free_bytes` of writable log.

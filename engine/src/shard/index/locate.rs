@@ -13,9 +13,9 @@ use table::{Block, BlockId, CursorStep, Lookup, Seek, SeekGoal};
 use crate::event::{Effects, ReadFailure, Reply, ReplyTo, StoredRange, StreamLayout};
 use crate::format::frame::FRAME_HEADER_BYTES;
 use crate::log::SegmentNo;
-use crate::shard::context::Context;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
+use crate::shard::groups::step::Step;
 use crate::shard::index::tables::TABLE_BLOCK_BYTES;
 use crate::shard::index::{IndexRead, Indexer};
 use crate::shard::log::Log;
@@ -113,73 +113,62 @@ impl Boundaries {
 
 impl Indexer {
     /// Starts a search, unless too many are in progress.
-    pub(crate) fn start_layout_search(
-        &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        groups: &Groups,
-        search: Box<LayoutSearch>,
-        effects: &mut Effects,
-    ) {
+    pub(crate) fn start_layout_search(&mut self, step: &mut Step<'_>, search: Box<LayoutSearch>) {
         if self.index_reads.values().filter(|read| matches!(read, IndexRead::Layout(..))).count() >= SEARCHES_MAX {
-            return effects.reply(search.to, retry_reply());
+            return step.effects.reply(search.to, retry_reply());
         }
-        self.advance_layout_search(cx, log, groups, (search, None), effects);
+        self.advance_layout_search(step, (search, None));
     }
 
     /// Continues a search with the table block that it requested.
     pub(super) fn on_layout_block_read(
         &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        groups: &Groups,
+        step: &mut Step<'_>,
         (search, at): (Box<LayoutSearch>, BlockId),
         result: Result<Bytes, ReadFailure>,
-        effects: &mut Effects,
     ) {
         let block = match result {
             Ok(bytes) => self.tables.verify_and_cache(at, &bytes),
             Err(ReadFailure::Device(reason)) => Err(reason),
-            Err(ReadFailure::Transient(_)) => return effects.reply(search.to, retry_reply()),
+            Err(ReadFailure::Transient(_)) => return step.effects.reply(search.to, retry_reply()),
         };
         match block {
-            Ok(block) => self.advance_layout_search(cx, log, groups, (search, Some((at, block))), effects),
-            Err(reason) => effects.reply(search.to, Reply::Failed(Failure::Corrupt(reason))),
+            Ok(block) => self.advance_layout_search(step, (search, Some((at, block)))),
+            Err(reason) => step.effects.reply(search.to, Reply::Failed(Failure::Corrupt(reason))),
         }
     }
 
     fn advance_layout_search(
         &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        groups: &Groups,
+        step: &mut Step<'_>,
         (mut search, fetched): (Box<LayoutSearch>, Option<(BlockId, Block)>),
-        effects: &mut Effects,
     ) {
         while let Some((part, seq_num)) =
             search.parts.iter().enumerate().find_map(|(at, part)| Some((at, part.next_probe()?)))
         {
             // The stream or its group may have been removed while a block was read.
             let Some(stream) =
-                groups.get(search.slot).and_then(|group| group.applied.catalog.get(search.parts[part].stream))
+                step.groups.get(search.slot).and_then(|group| group.applied.catalog.get(search.parts[part].stream))
             else {
-                return effects.reply(search.to, retry_reply());
+                return step.effects.reply(search.to, retry_reply());
             };
-            cx.work.add(PROBE_COST);
+            step.cx.work.add(PROBE_COST);
             let (neighbours, (is_evicted, is_uploaded)) =
-                match self.probe(log, &mut search, (stream, seq_num), fetched.as_ref()) {
-                    Probe::Found(entry, end) => (entry.first_seq_num..end, search.locate(log, groups, &entry)),
+                match self.probe(step.log, &mut search, (stream, seq_num), fetched.as_ref()) {
+                    Probe::Found(entry, end) => {
+                        (entry.first_seq_num..end, search.locate(step.log, step.groups, &entry))
+                    }
                     Probe::Missing => (seq_num..seq_num, (false, false)),
                     Probe::NeedBlock(at) => {
                         let offset = self.tables.offset(at).expect("a table is kept while it is being read");
-                        let id = log.read_table(cx, (at.table, offset, TABLE_BLOCK_BYTES), effects);
+                        let id = step.log.read_table(step.cx, (at.table, offset, TABLE_BLOCK_BYTES), step.effects);
                         self.index_reads.insert(id, IndexRead::Layout(search, at));
                         return;
                     }
                 };
             search.parts[part].record(seq_num, &neighbours, is_evicted, is_uploaded);
         }
-        search.finish(effects);
+        search.finish(step.effects);
     }
 
     /// Looks up the index entry of a sequence number, in memory or in the tables.

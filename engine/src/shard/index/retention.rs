@@ -8,13 +8,12 @@ use model::planted_bugs::Mutation;
 use model::{GroupId, StreamId};
 use table::{Block, BlockId, CursorStep, Lookup, Row, Seek, SeekGoal};
 
-use crate::event::{Effects, Now};
-use crate::shard::context::Context;
+use crate::event::Now;
+use crate::shard::groups::step::Step;
 use crate::shard::groups::tasks::BackgroundTask;
 use crate::shard::groups::{Groups, now_s};
 use crate::shard::index::tables::{SCAN_BATCH_ROWS, TABLE_BLOCK_BYTES};
 use crate::shard::index::{IndexRead, Indexer};
-use crate::shard::log::Log;
 use crate::stream::state::Stream;
 
 /// A search for the first unexpired row of a stream.
@@ -35,19 +34,15 @@ impl Indexer {
     /// Starts a search for a stream's expired records in the tables, unless too many searches are in progress.
     pub(crate) fn start_expiry_search(
         &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        groups: &mut Groups,
-        now: Now,
+        step: &mut Step<'_>,
         (stream_key, cutoff_s): ((GroupId, StreamId), u32),
-        effects: &mut Effects,
     ) {
         if self.tables.expiries.len() >= EXPIRIES_MAX || self.tables.expiries.contains(&stream_key) {
             return;
         }
-        let stream = groups.applied_stream(stream_key.0, stream_key.1).expect("a due stream exists");
+        let stream = step.groups.applied_stream(stream_key.0, stream_key.1).expect("a due stream exists");
         let Some(cold) = stream.index.cold() else { return };
-        if Mutation::ExpiredFromTier.is_on() && cx.config.has_tier {
+        if Mutation::ExpiredFromTier.is_on() && step.cx.config.has_tier {
             return;
         }
         let goal = SeekGoal::ArrivedAfter(cutoff_s);
@@ -57,38 +52,30 @@ impl Indexer {
         self.tables.expiries.insert(stream_key);
         let relocation_epoch = self.tables.relocation_epoch();
         self.advance_expiry_search(
-            cx,
-            log,
-            groups,
-            now,
+            step,
             (ExpirySearch { stream_key, relocation_epoch, end_seq_num, cutoff_s, lookup }, None),
-            effects,
         );
     }
 
     pub(super) fn advance_expiry_search(
         &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        groups: &mut Groups,
-        now: Now,
+        step: &mut Step<'_>,
         (mut expiry, fetched): (ExpirySearch, Option<(BlockId, Block)>),
-        effects: &mut Effects,
     ) {
         // Rows were relocated during the search, and a missing row must not be mistaken for an expired one.
         if expiry.relocation_epoch != self.tables.relocation_epoch() {
             return self.abandon_expiry_search(expiry.stream_key);
         }
         let mut scan_budget = SCAN_BATCH_ROWS;
-        match self.step_lookup(log, &mut expiry.lookup, fetched.as_ref(), &mut scan_budget) {
+        match self.step_lookup(step.log, &mut expiry.lookup, fetched.as_ref(), &mut scan_budget) {
             CursorStep::NeedBlock(at) => {
                 let offset = self.tables.offset(at).expect("a table is kept while it is being read");
-                let id = log.read_table(cx, (at.table, offset, TABLE_BLOCK_BYTES), effects);
+                let id = step.log.read_table(step.cx, (at.table, offset, TABLE_BLOCK_BYTES), step.effects);
                 self.index_reads.insert(id, IndexRead::Expiry(Box::new(expiry), at));
             }
-            CursorStep::Paused => self.advance_expiry_search(cx, log, groups, now, (expiry, fetched), effects),
-            CursorStep::Found(row) => self.finish_expiry_search(groups, now, &expiry, Some(&row)),
-            CursorStep::Done => self.finish_expiry_search(groups, now, &expiry, None),
+            CursorStep::Paused => self.advance_expiry_search(step, (expiry, fetched)),
+            CursorStep::Found(row) => self.finish_expiry_search(step.groups, step.now, &expiry, Some(&row)),
+            CursorStep::Done => self.finish_expiry_search(step.groups, step.now, &expiry, None),
         }
     }
 

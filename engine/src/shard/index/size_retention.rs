@@ -5,16 +5,15 @@
 
 use table::{Block, BlockId, CursorStep, Lookup, Row, Seek, SeekGoal};
 
-use crate::event::{Effects, Now};
+use crate::event::Now;
 use crate::log::{Geometry, SegmentNo};
-use crate::shard::context::Context;
 use crate::shard::groups::lookup::StreamRef;
+use crate::shard::groups::step::Step;
 use crate::shard::groups::tasks::BackgroundTask;
 use crate::shard::groups::{Groups, now_s};
 use crate::shard::index::retention::EXPIRIES_MAX;
 use crate::shard::index::tables::{StreamKey, TABLE_BLOCK_BYTES};
 use crate::shard::index::{IndexRead, Indexer};
-use crate::shard::log::Log;
 use crate::stream::index::IndexEntry;
 use crate::stream::size_limit::SizeMeasure;
 
@@ -63,16 +62,8 @@ impl SizeSearch {
 
 impl Indexer {
     /// Starts a search for the records by which a stream exceeds its size limit, unless too many searches are running.
-    pub(crate) fn start_size_search(
-        &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        groups: &mut Groups,
-        now: Now,
-        stream_ref: StreamRef,
-        effects: &mut Effects,
-    ) {
-        let (stream_key, view) = ((groups[stream_ref.slot].id, stream_ref.id), groups.stream(stream_ref));
+    pub(crate) fn start_size_search(&mut self, step: &mut Step<'_>, stream_ref: StreamRef) {
+        let (stream_key, view) = ((step.groups[stream_ref.slot].id, stream_ref.id), step.groups.stream(stream_ref));
         let stream = view.applied;
         let (Some(cold), Some(limit_bytes)) = (stream.index.cold(), view.config().retention_bytes) else { return };
         if self.tables.expiries.len() >= EXPIRIES_MAX || !self.tables.expiries.insert(stream_key) {
@@ -95,33 +86,31 @@ impl Indexer {
             seen_up_to: 0,
             trim_points: Vec::new(),
         };
-        self.advance_size_search(cx, log, groups, now, (Box::new(search), None), effects);
+        self.advance_size_search(step, (Box::new(search), None));
     }
 
     /// Continues a search until it needs another block. It never uses the block cache, which bounds the work per step.
     pub(super) fn advance_size_search(
         &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        groups: &mut Groups,
-        now: Now,
+        step: &mut Step<'_>,
         (mut search, fetched): (Box<SizeSearch>, Option<(BlockId, Block)>),
-        effects: &mut Effects,
     ) {
         let block = |at: BlockId| fetched.as_ref().filter(|(id, _)| *id == at).map(|(_, block)| block.clone());
         loop {
-            let keep = |row: &Row| log.segments().is_local_or_evicted(SegmentNo(row.location.file.0));
+            let keep = |row: &Row| step.log.segments().is_local_or_evicted(SegmentNo(row.location.file.0));
             let mut scan_budget = u32::MAX;
-            cx.work.add(1);
+            step.cx.work.add(1);
             match search.lookup.step(block, keep, &mut scan_budget) {
                 CursorStep::Found(row) if row.key.first_seq_num < search.end_seq_num => {
-                    search.add_row(&row, log.geometry())
+                    search.add_row(&row, step.log.geometry())
                 }
-                CursorStep::Found(_) | CursorStep::Done => return self.finish_size_search(groups, now, &search),
+                CursorStep::Found(_) | CursorStep::Done => {
+                    return self.finish_size_search(step.groups, step.now, &search);
+                }
                 CursorStep::Paused => {}
                 CursorStep::NeedBlock(at) => {
                     let offset = self.tables.offset(at).expect("a table is kept while it is being read");
-                    let id = log.read_table(cx, (at.table, offset, TABLE_BLOCK_BYTES), effects);
+                    let id = step.log.read_table(step.cx, (at.table, offset, TABLE_BLOCK_BYTES), step.effects);
                     self.index_reads.insert(id, IndexRead::Size(search, at));
                     return;
                 }

@@ -22,11 +22,11 @@ use table::{
     Block, BlockCache, BlockId, CursorStep, FileId, Lookup, Manifest, ManifestEdit, Row, Seek, Table, TableId, TableSet,
 };
 
-use crate::event::{Effect, Effects, MergeJob, Now, TableDone, TableJob};
+use crate::event::{Effect, Effects, MergeJob, TableDone, TableJob};
 use crate::log::{BLOCK_BYTES, Lsn, SegmentNo};
 use crate::shard::config::ShardConfig;
-use crate::shard::context::Context;
 use crate::shard::groups::Groups;
+use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
 use crate::shard::index::compaction_reserve::CompactedBytes;
 use crate::shard::index::tables::liveness::LivenessScan;
@@ -319,27 +319,20 @@ impl Tables {
 
 impl Indexer {
     /// Starts any table job or liveness scan that is due. Cheap when there is none.
-    pub(crate) fn poll_tables(
-        &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        groups: &mut Groups,
-        now: Now,
-        effects: &mut Effects,
-    ) {
+    pub(crate) fn poll_tables(&mut self, step: &mut Step<'_>) {
         if !self.trim_grace.has_cold() {
             self.tables.on_grace_ended();
         }
-        if self.tables.retry_at_us.is_none_or(|at| at <= now.mono_us) {
+        if self.tables.retry_at_us.is_none_or(|at| at <= step.now.mono_us) {
             self.tables.retry_at_us = None;
             if matches!(self.tables.job, TableJobState::None) {
-                self.start_table_job(cx, log, groups, effects);
+                self.start_table_job(step);
             }
         }
-        self.write_table_list_if_ready(log, effects);
-        self.update_compaction_reserve(&cx.config, log, groups);
-        if self.tables.scan.is_none() && self.is_liveness_scan_due(log, now) {
-            self.start_liveness_scan(now, effects);
+        self.write_table_list_if_ready(step.log, step.effects);
+        self.update_compaction_reserve(&step.cx.config, step.log, step.groups);
+        if self.tables.scan.is_none() && self.is_liveness_scan_due(step.log, step.now) {
+            self.start_liveness_scan(step.now, step.effects);
         }
     }
 
@@ -378,20 +371,21 @@ impl Indexer {
             && self.next_segment_to_flush(config, log, groups).is_some()
     }
 
-    fn start_table_job(&mut self, cx: &mut Context, log: &mut Log, groups: &mut Groups, effects: &mut Effects) {
-        if let Some(segment) =
-            self.next_segment_to_flush(&cx.config, log, groups).filter(|next| !self.unsaved.affects(*next))
+    fn start_table_job(&mut self, step: &mut Step<'_>) {
+        if let Some(segment) = self
+            .next_segment_to_flush(&step.cx.config, step.log, step.groups)
+            .filter(|next| !self.unsaved.affects(*next))
         {
-            if !log.segments().contains(segment) {
+            if !step.log.segments().contains(segment) {
                 // All of its records are dead, and the segment has been recycled.
                 self.tables.unflushed.remove(&segment);
                 return;
             }
-            log.pin_segment(segment);
+            step.log.pin_segment(segment);
             self.tables.job = TableJobState::Rows(segment, 0);
             // The flush dominates the step's work, whichever event started it.
-            cx.work.reclassify(StepKind::Tables);
-            return self.send_flush_rows(cx, log, groups, effects);
+            step.cx.work.reclassify(StepKind::Tables);
+            return self.send_flush_rows(step);
         }
         if !self.tables.needs_maintenance {
             return;
@@ -399,16 +393,16 @@ impl Indexer {
         let unused = self.tables.set.take_unused();
         if !unused.is_empty() {
             self.tables.job = TableJobState::Removing;
-            return effects.push(Effect::Table(TableJob::Remove(unused)));
+            return step.effects.push(Effect::Table(TableJob::Remove(unused)));
         }
-        if self.drop_empty_tables(log, effects) || self.begin_merge(log, effects) {
+        if self.drop_empty_tables(step.log, step.effects) || self.begin_merge(step.log, step.effects) {
             return;
         }
         self.tables.needs_maintenance = false;
     }
 
     /// Sends the next batch of a segment's rows to the index builder, or requests the table after the last batch.
-    fn send_flush_rows(&mut self, cx: &mut Context, log: &Log, groups: &mut Groups, effects: &mut Effects) {
+    fn send_flush_rows(&mut self, step: &mut Step<'_>) {
         let TableJobState::Rows(segment, at) = self.tables.job else { unreachable!("no segment is being flushed") };
         let streams = self.tables.unflushed.get(&segment);
         let listed_count = streams.map_or(0, StreamList::len);
@@ -422,8 +416,8 @@ impl Indexer {
             }
             next += 1;
 
-            if let Some(stream) = groups.applied_stream(*group, *id) {
-                rows.extend(stream.index.rows((*group, *id), segment, stream.tail, log.geometry()));
+            if let Some(stream) = step.groups.applied_stream(*group, *id) {
+                rows.extend(stream.index.rows((*group, *id), segment, stream.tail, step.log.geometry()));
             }
         }
         let moved_at = next.saturating_sub(listed_count);
@@ -432,7 +426,7 @@ impl Indexer {
             next += more.len();
             rows.extend(more);
         }
-        cx.work.add((next - at) as u64 * FLUSH_COST + rows.len() as u64);
+        step.cx.work.add((next - at) as u64 * FLUSH_COST + rows.len() as u64);
         let moved_now: Vec<StreamKey> = moved
             [moved_at.min(moved.len())..next.saturating_sub(listed_count).min(moved.len())]
             .iter()
@@ -440,28 +434,20 @@ impl Indexer {
             .collect();
         let is_last = next == all_count;
         for stream_key in moved_now {
-            groups.widen_cold(stream_key, segment);
+            step.groups.widen_cold(stream_key, segment);
         }
         if is_last && Mutation::TableOmitsLastRow.is_on() {
             rows.pop();
         }
         if next > at {
             self.tables.job = TableJobState::Rows(segment, next);
-            return effects.push(Effect::Table(TableJob::AddRows(rows)));
+            return step.effects.push(Effect::Table(TableJob::AddRows(rows)));
         }
         self.tables.job = TableJobState::Building(segment);
-        effects.push(Effect::Table(TableJob::Build(self.tables.set.manifest().next_id())));
+        step.effects.push(Effect::Table(TableJob::Build(self.tables.set.manifest().next_id())));
     }
 
-    pub(crate) fn on_table_done(
-        &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        groups: &mut Groups,
-        now: Now,
-        done: TableDone,
-        effects: &mut Effects,
-    ) {
+    pub(crate) fn on_table_done(&mut self, step: &mut Step<'_>, done: TableDone) {
         let built = match done {
             TableDone::Done => None,
             TableDone::Built(table) => table,
@@ -469,25 +455,25 @@ impl Indexer {
         match std::mem::replace(&mut self.tables.job, TableJobState::None) {
             TableJobState::Rows(segment, at) => {
                 self.tables.job = TableJobState::Rows(segment, at);
-                self.send_flush_rows(cx, log, groups, effects);
+                self.send_flush_rows(step);
             }
             TableJobState::Building(segment) => match built {
-                Some(table) => self.commit_table_list(log, Some(table), Vec::new(), Some(segment), effects),
+                Some(table) => self.commit_table_list(step.log, Some(table), Vec::new(), Some(segment), step.effects),
                 None => {
                     self.tables.is_resource_exhausted = false;
                     self.tables.dead_during_build_bytes = 0;
-                    log.unpin_segment();
-                    self.evict_flushed_entries(cx, log, groups, segment, 0, effects);
+                    step.log.unpin_segment();
+                    self.evict_flushed_entries(step, segment, 0);
                 }
             },
             // The inputs have no live rows, but recovery needs them until the next checkpoint is committed.
-            TableJobState::Merging(inputs) if built.is_none() && self.are_needed_by_checkpoint(log, &inputs) => {
-                self.tables.retry_at_us = Some(now.mono_us + NEEDED_RETRY_US);
+            TableJobState::Merging(inputs) if built.is_none() && self.are_needed_by_checkpoint(step.log, &inputs) => {
+                self.tables.retry_at_us = Some(step.now.mono_us + NEEDED_RETRY_US);
             }
-            TableJobState::Merging(inputs) => self.commit_table_list(log, built, inputs, None, effects),
+            TableJobState::Merging(inputs) => self.commit_table_list(step.log, built, inputs, None, step.effects),
             TableJobState::WritingList(list) => {
                 let (manifest, table, segment) = *list;
-                self.install_table_list(cx, log, groups, (manifest, table), segment, effects);
+                self.install_table_list(step, (manifest, table), segment);
             }
             TableJobState::Removing => self.tables.is_resource_exhausted = false,
             TableJobState::Discarding => {}
@@ -501,9 +487,9 @@ impl Indexer {
     ///
     /// A table list whose write failed may nevertheless be on disk. The same list must be written successfully before
     /// any other table job, or recovery could look for a table that was removed or replaced.
-    pub(crate) fn on_table_failed(&mut self, log: &mut Log, now: Now, is_resource_error: bool, effects: &mut Effects) {
+    pub(crate) fn on_table_failed(&mut self, step: &mut Step<'_>, is_resource_error: bool) {
         self.tables.is_resource_exhausted = is_resource_error;
-        self.tables.retry_at_us = Some(now.mono_us + RETRY_US);
+        self.tables.retry_at_us = Some(step.now.mono_us + RETRY_US);
         self.tables.needs_maintenance = true;
         let failed = std::mem::replace(&mut self.tables.job, TableJobState::None);
         if let TableJobState::WritingList(list) = failed {
@@ -511,14 +497,14 @@ impl Indexer {
             return;
         }
         self.tables.dead_during_build_bytes = 0;
-        log.unpin_segment();
+        step.log.unpin_segment();
         if matches!(failed, TableJobState::Merging(_)) {
             // An input may be corrupt. A liveness scan will find out.
             self.tables.request_scan();
         }
         if matches!(failed, TableJobState::Rows(..) | TableJobState::Building(_)) {
             self.tables.job = TableJobState::Discarding;
-            effects.push(Effect::Table(TableJob::DiscardRows));
+            step.effects.push(Effect::Table(TableJob::DiscardRows));
         }
     }
 
@@ -559,12 +545,9 @@ impl Indexer {
     /// Activates a table list that has become durable.
     fn install_table_list(
         &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        groups: &mut Groups,
+        step: &mut Step<'_>,
         (manifest, table): (Manifest, Option<Table>),
         segment: Option<SegmentNo>,
-        effects: &mut Effects,
     ) {
         let tallies: Vec<_> = table.iter().flat_map(Table::files).map(|file| (file.file, file.rows_count)).collect();
         self.tables.set.install(manifest, table).expect("the new table was just built");
@@ -573,36 +556,28 @@ impl Indexer {
         match segment {
             Some(segment) => {
                 for (file, rows_count) in tallies {
-                    log.set_segment_rows(SegmentNo(file.0), rows_count);
+                    step.log.set_segment_rows(SegmentNo(file.0), rows_count);
                 }
-                log.unpin_segment();
+                step.log.unpin_segment();
                 self.tables.unscanned_segments_count += 1;
                 // Many of its rows may have died before the table was built.
                 self.tables.request_scan();
                 let dead_bytes = std::mem::take(&mut self.tables.dead_during_build_bytes);
                 self.tables.record_dead(dead_bytes);
                 if let Some(retained_lsn) = self.cleaner.release_relocated(segment) {
-                    log.release_segment(retained_lsn);
+                    step.log.release_segment(retained_lsn);
                     self.tables.relocation_epoch += 1;
                     // Trigger a liveness scan, which will find the source segments empty.
-                    self.tables.record_dead(log.geometry().segment_bytes / 2);
+                    self.tables.record_dead(step.log.geometry().segment_bytes / 2);
                 }
-                self.evict_flushed_entries(cx, log, groups, segment, 0, effects);
+                self.evict_flushed_entries(step, segment, 0);
             }
             None => self.tables.merges_total += 1,
         }
     }
 
     /// Evicts a batch of a segment's index entries from memory, now that its table is active.
-    fn evict_flushed_entries(
-        &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        groups: &mut Groups,
-        segment: SegmentNo,
-        at: usize,
-        effects: &mut Effects,
-    ) {
+    fn evict_flushed_entries(&mut self, step: &mut Step<'_>, segment: SegmentNo, at: usize) {
         self.tables.indexed_through = segment;
         self.has_flushed = true;
         let streams = self.tables.unflushed.remove(&segment).unwrap_or_default();
@@ -611,21 +586,21 @@ impl Indexer {
         for (group, id) in streams.iter_from(at).take(ROWS_MAX) {
             next += 1;
 
-            let Some(stream) = groups.applied_stream_mut(*group, *id) else { continue };
-            if let Some(scan) = self.tables.scan.as_mut().filter(|_| !cx.config.voters.is_single_node()) {
+            let Some(stream) = step.groups.applied_stream_mut(*group, *id) else { continue };
+            if let Some(scan) = self.tables.scan.as_mut().filter(|_| !step.cx.config.voters.is_single_node()) {
                 scan.on_entries_flushed((*group, *id), stream.index.first_hot(stream.tail.seq_num));
             }
-            for entry in stream.index.evict_through(segment, log.geometry()) {
-                log.release_segment(entry.lsn);
+            for entry in stream.index.evict_through(segment, step.log.geometry()) {
+                step.log.release_segment(entry.lsn);
                 evicted_count += 1;
             }
         }
-        cx.work.add((next - at) as u64 * FLUSH_COST + evicted_count as u64);
+        step.cx.work.add((next - at) as u64 * FLUSH_COST + evicted_count as u64);
         self.index_bytes -= evicted_count * ENTRY_BYTES;
         if next < streams.len() {
             self.tables.unflushed.insert(segment, streams);
             self.tables.job = TableJobState::Evicting(segment, next);
-            self.yield_step(effects);
+            self.yield_step(step.effects);
         } else {
             self.tables.job = TableJobState::None;
         }
@@ -686,20 +661,13 @@ impl Indexer {
     }
 
     /// Continues batched work after the shard has yielded to other events.
-    pub(crate) fn on_resumed(
-        &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        groups: &mut Groups,
-        now: Now,
-        effects: &mut Effects,
-    ) {
+    pub(crate) fn on_resumed(&mut self, step: &mut Step<'_>) {
         self.tables.is_pausing = false;
         if let TableJobState::Evicting(segment, at) = self.tables.job {
-            self.evict_flushed_entries(cx, log, groups, segment, at, effects);
+            self.evict_flushed_entries(step, segment, at);
         }
         if self.tables.scan.as_ref().is_some_and(|scan| !scan.is_waiting) {
-            self.advance_liveness_scan(cx, log, groups, now, effects);
+            self.advance_liveness_scan(step);
         }
     }
 

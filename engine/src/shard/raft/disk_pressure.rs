@@ -21,6 +21,7 @@ use crate::shard::config::ShardConfig;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
+use crate::shard::groups::step::Step;
 use crate::shard::log::Log;
 use crate::shard::log::space::WritePurpose;
 use crate::shard::raft::leader_transfer::LAG_MAX;
@@ -106,22 +107,19 @@ impl Replicator {
     /// space receives no frames. Returns `None` if nothing is left to send.
     pub(super) fn adjust_for_disk_pressure(
         &self,
-        config: &ShardConfig,
-        log: &Log,
-        groups: &Groups,
-        now: Now,
+        step: &Step<'_>,
         (slot, to): (GroupSlot, ReplicaId),
         mut message: Message,
     ) -> Option<Message> {
         if is_response(&message) {
-            message.commit_term = self.local_disk_pressure(log) as u64;
+            message.commit_term = self.local_disk_pressure(step.log) as u64;
         } else if self.per_group[slot].disk_pressure.of(to) == DiskPressure::Frames
             && let Some(first) = message.entries.iter().position(|head| head.descriptor.is_some())
         {
             // Use the follower's reserve only for uncommitted entries. A follower that lacks committed ones may lack
             // any amount.
-            if message.index >= groups[slot].committed
-                && self.quorum_disk_pressure(config, now, slot) == DiskPressure::Frames
+            if message.index >= step.groups[slot].committed
+                && self.quorum_disk_pressure(&step.cx.config, step.now, slot) == DiskPressure::Frames
             {
                 return Some(Message { commit_term: QUORUM_CRITICAL, ..message });
             }
@@ -147,9 +145,7 @@ impl Replicator {
     /// Records the disk pressure that a follower's response reports.
     pub(super) fn record_peer_pressure(
         &mut self,
-        config: &ShardConfig,
-        groups: &Groups,
-        now: Now,
+        step: &Step<'_>,
         slot: GroupSlot,
         from: ReplicaId,
         message: &Message,
@@ -161,18 +157,18 @@ impl Replicator {
             _ => DiskPressure::Frames,
         };
         if is_response(message) && pressure != self.per_group[slot].disk_pressure.of(from) {
-            self.per_group[slot].disk_pressure.reported.insert(from, (pressure, now.mono_us));
-            self.update_quorum_pressure(config, groups, now);
+            self.per_group[slot].disk_pressure.reported.insert(from, (pressure, step.now.mono_us));
+            self.update_quorum_pressure(&step.cx.config, step.groups, step.now);
         }
     }
 
     /// Switches followers that have had no space for a while to a snapshot.
-    pub(super) fn poll_disk_pressure(&mut self, config: &ShardConfig, groups: &mut Groups, now: Now) {
-        self.update_quorum_pressure(config, groups, now);
+    pub(super) fn poll_disk_pressure(&mut self, step: &mut Step<'_>) {
+        self.update_quorum_pressure(&step.cx.config, step.groups, step.now);
         for (slot, state) in &self.per_group {
             for (from, (pressure, since_us)) in &state.disk_pressure.reported {
-                if *pressure == DiskPressure::Frames && now.mono_us >= *since_us + SNAPSHOT_AFTER_US {
-                    groups[slot].replica.force_snapshot(*from);
+                if *pressure == DiskPressure::Frames && step.now.mono_us >= *since_us + SNAPSHOT_AFTER_US {
+                    step.groups[slot].replica.force_snapshot(*from);
                 }
             }
         }

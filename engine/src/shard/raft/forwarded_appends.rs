@@ -16,6 +16,7 @@ use crate::event::{AppendTimes, Appended, Effects, Now, Origin, Reply, ReplyTo};
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::{Group, LogEntry, not_leader_reply, outcome_unknown};
+use crate::shard::groups::step::Step;
 use crate::shard::log::stage::StagedOp;
 use crate::shard::raft::Replicator;
 use crate::shard::raft::outcome_cache::{OUTCOMES_MAX, OutcomeCache};
@@ -78,26 +79,26 @@ impl Replicator {
     /// Replies with the outcome of a forwarded append as soon as it is certain.
     pub(crate) fn resolve_forwarded_append(
         &mut self,
-        groups: &Groups,
-        now: Now,
+        step: &mut Step<'_>,
         to: ReplyTo,
         (origin, requested_us): (Origin, u64),
-        effects: &mut Effects,
     ) {
         let forwarded = &mut self.forwarded;
         if let Some(outcome) = forwarded.outcomes.get(origin.number) {
-            return effects.reply(to, outcome_reply(*outcome, requested_us));
+            return step.effects.reply(to, outcome_reply(*outcome, requested_us));
         }
-        let Some(slot) =
-            groups.slot(origin.group).filter(|slot| self.per_group[*slot].outcomes.is_complete_since(requested_us))
+        let Some(slot) = step
+            .groups
+            .slot(origin.group)
+            .filter(|slot| self.per_group[*slot].outcomes.is_complete_since(requested_us))
         else {
-            return effects.reply(to, outcome_unknown());
+            return step.effects.reply(to, outcome_unknown());
         };
-        let applied_term = groups[slot].applied_term;
+        let applied_term = step.groups[slot].applied_term;
         if planted!(origin.term < applied_term, ForwardedAppendFailedEarly => true) {
-            return effects.reply(to, not_leader_reply());
+            return step.effects.reply(to, not_leader_reply());
         }
-        let until_us = now.mono_us + QUERY_TIMEOUT_US;
+        let until_us = step.now.mono_us + QUERY_TIMEOUT_US;
         forwarded.queries.insert((slot, origin.number), OutcomeQuery { term: origin.term, to, requested_us, until_us });
     }
 
@@ -144,17 +145,17 @@ impl Replicator {
     }
 
     /// Fails requests whose deadline has passed.
-    pub(crate) fn poll_forwarded_appends(&mut self, groups: &mut Groups, now: Now, effects: &mut Effects) {
-        for (_, query) in self.forwarded.queries.extract_if(.., |_, query| query.until_us <= now.mono_us) {
-            effects.reply(query.to, outcome_unknown());
+    pub(crate) fn poll_forwarded_appends(&mut self, step: &mut Step<'_>) {
+        for (_, query) in self.forwarded.queries.extract_if(.., |_, query| query.until_us <= step.now.mono_us) {
+            step.effects.reply(query.to, outcome_unknown());
         }
         let is_late = |request: &mut OverwrittenRequest| {
-            *request.until_us.get_or_insert(now.mono_us + QUERY_TIMEOUT_US) <= now.mono_us
+            *request.until_us.get_or_insert(step.now.mono_us + QUERY_TIMEOUT_US) <= step.now.mono_us
         };
         for request in self.forwarded.overwritten.extract_if(.., is_late) {
-            effects.reply(request.to, outcome_unknown());
+            step.effects.reply(request.to, outcome_unknown());
         }
-        groups.iter_mut().for_each(|group| time_out_uncommitted(now, group, effects));
+        step.groups.iter_mut().for_each(|group| time_out_uncommitted(step.now, group, step.effects));
     }
 }
 

@@ -18,15 +18,14 @@ use std::collections::BTreeMap;
 use model::GroupId;
 use replication::{ReplicaConfig, ReplicaId};
 
-use crate::event::{Condition, Effect, Effects, LeadershipCommand, Now, PeerMessage, Reply, ReplyTo, TierJob};
+use crate::event::{Condition, Effect, LeadershipCommand, Now, PeerMessage, Reply, ReplyTo, TierJob};
 use crate::shard::checkpoint::{Checkpointer, SkippedCorruption};
 use crate::shard::config::ShardConfig;
-use crate::shard::context::Context;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::{Group, not_leader_reply};
+use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
-use crate::shard::log::Log;
 use crate::shard::raft::Replicator;
 use crate::shard::raft::health::{Readings, Transfer};
 use crate::shard::stats::GroupsStatus;
@@ -98,42 +97,21 @@ impl PendingTransfer {
 
 impl Replicator {
     /// Transfers the leadership of all groups because this node is shutting down.
-    pub(crate) fn transfer_all_leadership(
-        &mut self,
-        config: &ShardConfig,
-        log: &mut Log,
-        groups: &mut Groups,
-        effects: &mut Effects,
-    ) {
-        groups.slots().for_each(|slot| self.transfer_leadership(config, log, groups, slot, effects));
+    pub(crate) fn transfer_all_leadership(&mut self, step: &mut Step<'_>) {
+        step.groups.slots().for_each(|slot| self.transfer_leadership(step, slot));
     }
 
     /// Transfers the leadership of one group for shutdown, if a follower is up to date.
-    pub(crate) fn transfer_leadership(
-        &mut self,
-        config: &ShardConfig,
-        log: &mut Log,
-        groups: &mut Groups,
-        slot: GroupSlot,
-        effects: &mut Effects,
-    ) {
-        if let Some(transferee) = self.choose_transferee(config, groups, slot) {
-            self.send_timeout_now(config, log, groups, (slot, transferee), HINT_STOPPING, effects);
+    pub(crate) fn transfer_leadership(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
+        if let Some(transferee) = self.choose_transferee(&step.cx.config, step.groups, slot) {
+            self.send_timeout_now(step, (slot, transferee), HINT_STOPPING);
         }
     }
 
     /// Sends `TimeoutNow` to `to`. See [`PendingTransfer::hint`].
-    fn send_timeout_now(
-        &mut self,
-        config: &ShardConfig,
-        log: &mut Log,
-        groups: &mut Groups,
-        (slot, to): (GroupSlot, ReplicaId),
-        hint: u64,
-        effects: &mut Effects,
-    ) {
-        groups[slot].replica.transfer_leadership(to, hint);
-        self.handle_ready(config, log, groups, slot, &mut Vec::new(), effects);
+    fn send_timeout_now(&mut self, step: &mut Step<'_>, (slot, to): (GroupSlot, ReplicaId), hint: u64) {
+        step.groups[slot].replica.transfer_leadership(to, hint);
+        self.handle_ready(step, slot, &mut Vec::new());
     }
 
     /// Returns true if this node leads a group that another node could take over.
@@ -183,40 +161,32 @@ impl Replicator {
     }
 
     /// Handles an operator's command to drain this node or to move a group's leadership.
-    pub(crate) fn handle_leadership_command(
-        &mut self,
-        config: &ShardConfig,
-        groups: &Groups,
-        now: Now,
-        to: ReplyTo,
-        command: LeadershipCommand,
-        effects: &mut Effects,
-    ) {
+    pub(crate) fn handle_leadership_command(&mut self, step: &mut Step<'_>, to: ReplyTo, command: LeadershipCommand) {
         match command {
             LeadershipCommand::Drain(is_drained) => self.health.set_drained(is_drained),
             LeadershipCommand::LackKafkaListener(is_lacking) => self.health.lacks_kafka_listener = is_lacking,
             // Only one transfer runs at a time, and `TimeoutNow` cannot be revoked. The operator's command retries.
             LeadershipCommand::Transfer(..) if self.leader_transfer.is_in_progress() => {
-                return effects.reply(to, not_leader_reply());
+                return step.effects.reply(to, not_leader_reply());
             }
             LeadershipCommand::Transfer(group, node) => {
-                let slot = groups.slot(group).filter(|slot| groups[*slot].leader_state.is_some());
-                if let (Some(slot), true) = (slot, node == config.voters.local_id) {
-                    self.pin_leadership(now, slot);
-                    return effects.reply(to, Reply::Done);
+                let slot = step.groups.slot(group).filter(|slot| step.groups[*slot].leader_state.is_some());
+                if let (Some(slot), true) = (slot, node == step.cx.config.voters.local_id) {
+                    self.pin_leadership(step.now, slot);
+                    return step.effects.reply(to, Reply::Done);
                 }
                 let is_eligible = |slot: &GroupSlot| {
-                    let lag = groups[*slot].replica.lag(node);
-                    config.voters.voter_ids().any(|id| id == node)
+                    let lag = step.groups[*slot].replica.lag(node);
+                    step.cx.config.voters.voter_ids().any(|id| id == node)
                         && lag.is_some_and(|lag| lag <= LAG_MAX)
-                        && self.health.links.is_responsive(now.mono_us, node)
+                        && self.health.links.is_responsive(step.now.mono_us, node)
                 };
-                let Some(slot) = slot.filter(is_eligible) else { return effects.reply(to, not_leader_reply()) };
+                let Some(slot) = slot.filter(is_eligible) else { return step.effects.reply(to, not_leader_reply()) };
                 self.leader_transfer.pending_transfer =
-                    Some(PendingTransfer::new(now.mono_us + CATCH_UP_US_MAX, slot, node, HINT_PINNED));
+                    Some(PendingTransfer::new(step.now.mono_us + CATCH_UP_US_MAX, slot, node, HINT_PINNED));
             }
         }
-        effects.reply(to, Reply::Done);
+        step.effects.reply(to, Reply::Done);
     }
 
     /// Pins a group's leadership to this node at the operator's request.
@@ -246,27 +216,20 @@ impl Replicator {
     /// Returns true if this node declines a request to take over a group. The current leader is notified.
     pub(crate) fn decline_transfer(
         &mut self,
-        config: &ShardConfig,
-        log: &mut Log,
-        groups: &mut Groups,
-        now: Now,
+        step: &mut Step<'_>,
         (slot, from, hint): (GroupSlot, ReplicaId, u64),
-        effects: &mut Effects,
     ) -> bool {
         // A full log still serves reads, where the other node would serve nothing.
         let is_no_better = !matches!(hint, HINT_PINNED | HINT_STOPPING | HINT_DRAINED)
-            && self.health.is_worse_than(now.mono_us, &self.per_group[slot].health, from);
+            && self.health.is_worse_than(step.now.mono_us, &self.per_group[slot].health, from);
         let is_drained = self.health.is_drained();
-        let declines = (is_drained || is_no_better) && groups[slot].leader_state.is_none();
+        let declines = (is_drained || is_no_better) && step.groups[slot].leader_state.is_none();
         // A refusal uses the same message as the request, and must not be refused in turn.
-        if declines && groups[slot].replica.leader() == Some(from) {
+        if declines && step.groups[slot].replica.leader() == Some(from) {
             self.send_timeout_now(
-                config,
-                log,
-                groups,
+                step,
                 (slot, from),
                 if is_drained { LONG_BACKOFF_SECONDS } else { SHORT_BACKOFF_SECONDS },
-                effects,
             );
         }
         declines
@@ -275,48 +238,40 @@ impl Replicator {
     /// Moves groups to better leaders, one at a time, each as soon as its transferee has all entries.
     ///
     /// Returns true if a transfer has ended, so that the paused writes can continue.
-    pub(crate) fn rebalance_leaders(
-        &mut self,
-        cx: &Context,
-        log: &mut Log,
-        groups: &mut Groups,
-        indexer: &Indexer,
-        now: Now,
-        effects: &mut Effects,
-    ) -> bool {
-        if cx.config.voters.is_single_node() {
+    pub(crate) fn rebalance_leaders(&mut self, step: &mut Step<'_>, indexer: &Indexer) -> bool {
+        if step.cx.config.voters.is_single_node() {
             return false;
         }
-        if now.mono_us >= self.health.next_poll_us() {
-            self.poll_health(cx, log, groups, indexer, now, effects);
+        if step.now.mono_us >= self.health.next_poll_us() {
+            self.poll_health(step, indexer);
         }
         let Some(pending_transfer) = &mut self.leader_transfer.pending_transfer else {
-            self.start_next_transfer(cx, groups, now);
+            self.start_next_transfer(step);
             return false;
         };
         let (slot, to, is_rejected) = (pending_transfer.slot, pending_transfer.to, pending_transfer.is_rejected);
         let is_slow = self.health.conditions().contains(Condition::DiskSlow);
-        let is_leading = groups.get(slot).is_some_and(|group| group.leader_state.is_some());
-        let is_timed_out = now.mono_us >= pending_transfer.until_us;
+        let is_leading = step.groups.get(slot).is_some_and(|group| group.leader_state.is_some());
+        let is_timed_out = step.now.mono_us >= pending_transfer.until_us;
         if !is_leading || is_rejected || is_timed_out {
             self.leader_transfer.pending_transfer = None;
             if is_timed_out && !is_rejected && is_leading {
                 // The transferee did not respond in time, so it must show again that it is reachable.
-                self.health.links.back_off(to, now.mono_us);
-                self.leader_transfer.back_off(now, to);
+                self.health.links.back_off(to, step.now.mono_us);
+                self.leader_transfer.back_off(step.now, to);
             } else {
                 self.leader_transfer.backoffs.remove(&to);
                 self.leader_transfer.is_review_due = true;
             }
             return true;
         } else if !pending_transfer.is_requested
-            && groups[slot].replica.lag(to) == Some(0)
-            && (is_slow || !log.stage().has_part(slot))
+            && step.groups[slot].replica.lag(to) == Some(0)
+            && (is_slow || !step.log.stage().has_part(slot))
         {
             pending_transfer.is_requested = true;
-            pending_transfer.until_us = now.mono_us + ELECTION_US_MAX;
+            pending_transfer.until_us = step.now.mono_us + ELECTION_US_MAX;
             let hint = pending_transfer.hint;
-            self.send_timeout_now(&cx.config, log, groups, (slot, to), hint, effects);
+            self.send_timeout_now(step, (slot, to), hint);
         }
         false
     }
@@ -327,53 +282,50 @@ impl Replicator {
     }
 
     /// Feeds the health model, starts a bucket probe if one is due, and sends the reports.
-    fn poll_health(
-        &mut self,
-        cx: &Context,
-        log: &Log,
-        groups: &Groups,
-        indexer: &Indexer,
-        now: Now,
-        effects: &mut Effects,
-    ) {
+    fn poll_health(&mut self, step: &mut Step<'_>, indexer: &Indexer) {
         // A follower that catches up has long write queues, so only a leader can find a new stall.
         let was_stalled = self.health.conditions().contains(Condition::DiskStalled);
-        let watched = groups.iter().filter(|group| group.leader_state.is_some() || was_stalled);
+        let watched = step.groups.iter().filter(|group| group.leader_state.is_some() || was_stalled);
         let pending = watched.filter_map(|group| {
             group.log.iter().next().filter(|entry| !entry.is_durable && entry.index <= group.committed)
         });
         let is_reachable = |leader: ReplicaId| {
-            leader == cx.config.voters.local_id || self.health.links.is_connected(now.mono_us, leader)
+            leader == step.cx.config.voters.local_id || self.health.links.is_connected(step.now.mono_us, leader)
         };
         let readings = Readings {
-            has_tier: cx.config.has_tier,
-            is_stopping: cx.is_draining,
-            is_log_full: indexer.is_full(&cx.config, log),
-            lacks_leader: !groups.iter().all(|group| group.replica.leader().is_some_and(is_reachable)),
-            pending_write_us: pending.map(|entry| now.mono_us.saturating_sub(entry.submitted_us)).max().unwrap_or(0),
+            has_tier: step.cx.config.has_tier,
+            is_stopping: step.cx.is_draining,
+            is_log_full: indexer.is_full(&step.cx.config, step.log),
+            lacks_leader: !step.groups.iter().all(|group| group.replica.leader().is_some_and(is_reachable)),
+            pending_write_us: pending
+                .map(|entry| step.now.mono_us.saturating_sub(entry.submitted_us))
+                .max()
+                .unwrap_or(0),
         };
-        let (health, voters) = (&mut self.health, &cx.config.voters);
-        health.poll(now.mono_us, voters, readings, self.per_group.values_mut().map(|state| &mut state.health));
+        let (health, voters) = (&mut self.health, &step.cx.config.voters);
+        health.poll(step.now.mono_us, voters, readings, self.per_group.values_mut().map(|state| &mut state.health));
         let of_groups = self.per_group.values().map(|state| &state.health);
-        if readings.has_tier && !readings.is_stopping && health.start_probe(now.mono_us, of_groups) {
-            effects.push(Effect::Tier(TierJob::Probe));
+        if readings.has_tier && !readings.is_stopping && health.start_probe(step.now.mono_us, of_groups) {
+            step.effects.push(Effect::Tier(TierJob::Probe));
         }
         for to in voters.members.iter().copied().filter(|to| *to != voters.local_id) {
-            let report = health.report(now.mono_us, voters, to);
-            for group in groups.iter() {
+            let report = health.report(step.now.mono_us, voters, to);
+            for group in step.groups.iter() {
                 let message = PeerMessage::Health(report.clone());
-                effects.push(Effect::SendPeer { to, group: group.id, message, frames: Vec::new() });
+                step.effects.push(Effect::SendPeer { to, group: group.id, message, frames: Vec::new() });
             }
         }
         self.leader_transfer.is_review_due = true;
     }
 
-    fn start_next_transfer(&mut self, cx: &Context, groups: &mut Groups, now: Now) {
-        if !std::mem::take(&mut self.leader_transfer.is_review_due) || cx.is_draining {
+    fn start_next_transfer(&mut self, step: &mut Step<'_>) {
+        if !std::mem::take(&mut self.leader_transfer.is_review_due) || step.cx.is_draining {
             return;
         }
-        let next_transfer =
-            groups.slots().find_map(|slot| Some((slot, self.better_leader(&cx.config, groups, now, slot)?)));
+        let next_transfer = step
+            .groups
+            .slots()
+            .find_map(|slot| Some((slot, self.better_leader(&step.cx.config, step.groups, step.now, slot)?)));
         let Some((slot, Transfer { to, cause })) = next_transfer else { return };
         let timeout_us = if cause.is_some() { CATCH_UP_US_MAX } else { BALANCING_CATCH_UP_US_MAX };
         let hint = match cause {
@@ -389,7 +341,8 @@ impl Replicator {
                 | Condition::NoKafkaListener,
             ) => LONG_BACKOFF_SECONDS,
         };
-        self.leader_transfer.pending_transfer = Some(PendingTransfer::new(now.mono_us + timeout_us, slot, to, hint));
+        self.leader_transfer.pending_transfer =
+            Some(PendingTransfer::new(step.now.mono_us + timeout_us, slot, to, hint));
     }
 
     /// Returns the transfer to make if another node should and can lead a group.

@@ -13,9 +13,8 @@ use std::collections::BTreeSet;
 use replication::ReplicaId;
 
 use crate::log::SegmentNo;
-use crate::shard::config::ShardConfig;
 use crate::shard::group_slot::GroupSlot;
-use crate::shard::groups::Groups;
+use crate::shard::groups::step::Step;
 use crate::shard::log::Log;
 use crate::shard::raft::Replicator;
 
@@ -53,36 +52,29 @@ impl Replicator {
     }
 
     /// Starts to retain the log of a group that this node leads, from its applied index on.
-    pub(super) fn retain_log_for(
-        &mut self,
-        config: &ShardConfig,
-        log: &mut Log,
-        groups: &mut Groups,
-        slot: GroupSlot,
-        follower: ReplicaId,
-    ) {
+    pub(super) fn retain_log_for(&mut self, step: &mut Step<'_>, slot: GroupSlot, follower: ReplicaId) {
         let (followers, now_us) = (&mut self.per_group[slot].retained_followers, self.step_us);
         // A follower that repeats its request may still receive the first response, with the earlier index.
         if followers.get(&follower).is_some_and(|earlier| now_us < earlier.requested_us + REPEATED_US) {
             return;
         }
-        let snapshot_index = groups[slot].applied_index;
+        let snapshot_index = step.groups[slot].applied_index;
         followers.insert(follower, RetainedFollower { snapshot_index, requested_us: now_us, holds_segments: true });
         self.retention.has_followers = true;
-        self.poll_log_retention(config, log, groups);
+        self.poll_log_retention(step);
     }
 
     /// Moves the retained range as the log grows and followers advance, and enforces its bounds.
-    pub(crate) fn poll_log_retention(&mut self, config: &ShardConfig, log: &mut Log, groups: &mut Groups) {
+    pub(crate) fn poll_log_retention(&mut self, step: &mut Step<'_>) {
         if self.retention.is_empty() {
             return;
         }
-        let (is_short, current) = (log.needs_trimmed_space(), log.segments().current());
-        let mut entries_left = config.index_bytes_max as u64 / ENTRY_BYTES;
+        let (is_short, current) = (step.log.needs_trimmed_space(), step.log.segments().current());
+        let mut entries_left = step.cx.config.index_bytes_max as u64 / ENTRY_BYTES;
         let mut first_segment = None::<SegmentNo>;
         self.retention.has_followers = false;
         for (slot, state) in self.per_group.iter_mut().filter(|(_, state)| !state.retained_followers.is_empty()) {
-            let (group, mut retained_after) = (&mut groups[slot], None::<u64>);
+            let (group, mut retained_after) = (&mut step.groups[slot], None::<u64>);
             state.retained_followers.retain(|id, follower| {
                 let Some(lag) = group.replica.lag(*id) else { return false };
                 let matched = group.replica.last_index() - lag;
@@ -93,16 +85,16 @@ impl Replicator {
                 }
                 entries_left -= entries_count;
                 retained_after = Some(retained_after.map_or(index, |other| other.min(index)));
-                let needed = group.log.lsn_from(index + 1).map(|lsn| log.geometry().segment(lsn));
+                let needed = group.log.lsn_from(index + 1).map(|lsn| step.log.geometry().segment(lsn));
                 let span = needed.zip(current).map_or(0, |(first, last)| last.0.saturating_sub(first.0) + 1);
-                follower.holds_segments &= !is_short && span <= config.segments_max / 2;
+                follower.holds_segments &= !is_short && span <= step.cx.config.segments_max / 2;
                 first_segment = first_segment.into_iter().chain(needed.filter(|_| follower.holds_segments)).min();
                 true
             });
             group.replica.retain_after(retained_after);
             self.retention.has_followers |= retained_after.is_some();
         }
-        self.protect_segments(log, first_segment.zip(current));
+        self.protect_segments(step.log, first_segment.zip(current));
     }
 
     fn protect_segments(&mut self, log: &mut Log, range: Option<(SegmentNo, SegmentNo)>) {

@@ -9,25 +9,21 @@ use replication::ReplicaId;
 
 use crate::event::{Now, Reply};
 use crate::shard::config::ShardConfig;
-use crate::shard::groups::Groups;
 use crate::shard::groups::group::{Group, not_leader_reply};
+use crate::shard::groups::step::Step;
 use crate::shard::raft::Replicator;
 
 impl Replicator {
     /// Returns the reply to [`Op::Probe`](crate::event::Op::Probe).
-    pub(crate) fn probe(
-        &self,
-        config: &ShardConfig,
-        groups: &Groups,
-        now: Now,
-        group: GroupId,
-        needs_all: bool,
-    ) -> Reply {
-        if needs_all && !config.voters.members.iter().all(|id| self.is_reachable(config, now, *id)) {
+    pub(crate) fn probe(&self, step: &Step<'_>, group: GroupId, needs_all: bool) -> Reply {
+        if needs_all
+            && !step.cx.config.voters.members.iter().all(|id| self.is_reachable(&step.cx.config, step.now, *id))
+        {
             return not_leader_reply();
         }
-        let group = groups.slot(group).map(|slot| &groups[slot]);
-        let group = group.filter(|group| group.leader_state.is_some() && self.can_commit(config, now, group));
+        let group = step.groups.slot(group).map(|slot| &step.groups[slot]);
+        let group =
+            group.filter(|group| group.leader_state.is_some() && self.can_commit(&step.cx.config, step.now, group));
         group.map_or_else(not_leader_reply, |group| Reply::Applied(group.committed))
     }
 

@@ -18,9 +18,8 @@ use crate::event::{Effects, Reply, ReplyTo};
 use crate::shard::config::ShardConfig;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::group_slot::PerGroup;
-use crate::shard::groups::Groups;
 use crate::shard::groups::group::not_leader_reply;
-use crate::shard::log::Log;
+use crate::shard::groups::step::Step;
 use crate::shard::raft::GroupReplication;
 use crate::shard::raft::Replicator;
 
@@ -104,22 +103,16 @@ impl Replicator {
     }
 
     /// Holds back the replies of this step that need confirmation, and starts the rounds that they wait for.
-    pub(crate) fn poll_read_index(
-        &mut self,
-        config: &ShardConfig,
-        log: &mut Log,
-        groups: &mut Groups,
-        effects: &mut Effects,
-    ) {
-        if config.voters.is_single_node() {
+    pub(crate) fn poll_read_index(&mut self, step: &mut Step<'_>) {
+        if step.cx.config.voters.is_single_node() {
             return;
         }
         let read_index = &mut self.read_index;
-        for (to, reply) in effects.extract_replies(|to, reply| read_index.must_hold(&self.per_group, to, reply)) {
+        for (to, reply) in step.effects.extract_replies(|to, reply| read_index.must_hold(&self.per_group, to, reply)) {
             let (slot, round) = *read_index.requests.get(&to).expect("only replies to registered requests are held");
             if round == DEPOSED_ROUND {
                 read_index.requests.remove(&to);
-                effects.reply(to, not_leader_reply());
+                step.effects.reply(to, not_leader_reply());
             } else {
                 self.per_group[slot].read_index.held.push((to, reply));
             }
@@ -130,9 +123,9 @@ impl Replicator {
             let rounds = self.per_group[slot].read_index.rounds.get_or_insert_default();
             if rounds.started == rounds.confirmed {
                 (rounds.started, rounds.started_us) = (rounds.started + 1, self.step_us);
-                groups[slot].replica.read_index(rounds.started);
+                step.groups[slot].replica.read_index(rounds.started);
                 self.read_index.needs_round.remove(&slot);
-                self.handle_ready(config, log, groups, slot, &mut Vec::new(), effects);
+                self.handle_ready(step, slot, &mut Vec::new());
             }
         }
     }

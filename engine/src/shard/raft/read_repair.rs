@@ -8,15 +8,14 @@ use model::{Failure, Position};
 use replication::ReplicaId;
 use table::Row;
 
-use crate::event::{Effect, Effects, Now, PeerMessage, ReadLimits, Reply, ReplyTo};
+use crate::event::{Effect, Now, PeerMessage, ReadLimits, Reply, ReplyTo};
 use crate::format::frame::FrameHeader;
 use crate::format::peer::SnapshotMessage;
 use crate::read::collect::Collector;
 use crate::read::raw_frames::batches_to_frames;
 use crate::shard::config::ShardConfig;
-use crate::shard::context::Context;
-use crate::shard::groups::Groups;
 use crate::shard::groups::lookup::StreamRef;
+use crate::shard::groups::step::Step;
 use crate::shard::raft::Replicator;
 use crate::shard::read::PendingRead;
 use crate::shard::read::reply::busy_reply;
@@ -90,74 +89,55 @@ impl Replicator {
     /// Requests the records of a read from another replica, of which there must be at least one.
     pub(crate) fn fetch_for_read(
         &mut self,
-        config: &ShardConfig,
-        groups: &Groups,
+        step: &mut Step<'_>,
         read: PendingRead,
         problem: String,
         stream: StreamRef,
-        effects: &mut Effects,
     ) {
         if self.repair_fetches.0.len() >= REPAIR_FETCHES_MAX {
-            return effects.reply(read.to(), busy_reply());
+            return step.effects.reply(read.to(), busy_reply());
         }
         let wanted = WantedRecords { stream, from_seq_num: read.next_seq_num() };
-        self.start_repair_fetch(config, groups, RepairConsumer::Read(read, problem), wanted, effects);
+        self.start_repair_fetch(step, RepairConsumer::Read(read, problem), wanted);
     }
 
     /// Requests the frames of a row from another replica. Returns the result at once if there is no other replica.
-    pub(crate) fn fetch_row(
-        &mut self,
-        config: &ShardConfig,
-        groups: &Groups,
-        row: Row,
-        writer: RowRewriter,
-        effects: &mut Effects,
-    ) -> Option<FetchedRow> {
-        let Some(slot) = groups.slot(row.key.group) else { return Some((writer, row, None)) };
+    pub(crate) fn fetch_row(&mut self, step: &mut Step<'_>, row: Row, writer: RowRewriter) -> Option<FetchedRow> {
+        let Some(slot) = step.groups.slot(row.key.group) else { return Some((writer, row, None)) };
         let stream = StreamRef { slot, id: row.key.stream };
-        let trim_point = groups[slot].applied.catalog.get(stream.id).map_or(0, |stream| stream.trim_point);
+        let trim_point = step.groups[slot].applied.catalog.get(stream.id).map_or(0, |stream| stream.trim_point);
         let wanted = WantedRecords { stream, from_seq_num: row.key.first_seq_num.max(trim_point) };
-        self.start_repair_fetch(config, groups, RepairConsumer::Rewrite(writer, row, Vec::new()), wanted, effects)
+        self.start_repair_fetch(step, RepairConsumer::Rewrite(writer, row, Vec::new()), wanted)
     }
 
     fn start_repair_fetch(
         &mut self,
-        config: &ShardConfig,
-        groups: &Groups,
+        step: &mut Step<'_>,
         consumer: RepairConsumer,
         wanted: WantedRecords,
-        effects: &mut Effects,
     ) -> Option<FetchedRow> {
-        let (peer, peers_left) = (config.voters.local_id, other_voters_count(config));
+        let (peer, peers_left) = (step.cx.config.voters.local_id, other_voters_count(&step.cx.config));
         self.fetch_from_next_peer(
-            config,
-            groups,
+            step,
             RepairFetch { consumer, wanted, peer, peers_left, requested_us: None, has_timed_out: false },
-            effects,
         )
     }
 
     /// Returns the result if the fetch was for a row, and no peer is left or the group has been removed.
-    pub(crate) fn fetch_from_next_peer(
-        &mut self,
-        config: &ShardConfig,
-        groups: &Groups,
-        fetch: RepairFetch,
-        effects: &mut Effects,
-    ) -> Option<FetchedRow> {
+    pub(crate) fn fetch_from_next_peer(&mut self, step: &mut Step<'_>, fetch: RepairFetch) -> Option<FetchedRow> {
         let WantedRecords { stream, from_seq_num } = fetch.wanted;
-        let (Some(group), Some(peers_left)) = (groups.get(stream.slot), fetch.peers_left.checked_sub(1)) else {
+        let (Some(group), Some(peers_left)) = (step.groups.get(stream.slot), fetch.peers_left.checked_sub(1)) else {
             return match fetch.consumer {
                 RepairConsumer::Read(read, problem) => {
-                    effects.reply(read.to(), Reply::Failed(Failure::Corrupt(problem)));
+                    step.effects.reply(read.to(), Reply::Failed(Failure::Corrupt(problem)));
                     None
                 }
                 RepairConsumer::Rewrite(writer, row, _) => Some((writer, row, (!fetch.has_timed_out).then(Vec::new))),
             };
         };
-        let to = config.voters.next_voter(fetch.peer);
+        let to = step.cx.config.voters.next_voter(fetch.peer);
         let message = PeerMessage::Snapshot(SnapshotMessage::FetchRecords(stream.id, from_seq_num));
-        effects.push(Effect::SendPeer { to, group: group.id, message, frames: Vec::new() });
+        step.effects.push(Effect::SendPeer { to, group: group.id, message, frames: Vec::new() });
         self.repair_fetches.0.push(RepairFetch { peer: to, peers_left, requested_us: None, ..fetch });
         None
     }
@@ -182,27 +162,23 @@ impl Replicator {
     /// Continues a fetch with the frames of a response. Returns `None` if nothing is ready for another component.
     pub(crate) fn advance_fetch(
         &mut self,
-        cx: &mut Context,
-        groups: &Groups,
+        step: &mut Step<'_>,
         fetch: RepairFetch,
         found: &[(FrameHeader, Bytes)],
-        effects: &mut Effects,
     ) -> Option<RepairOutcome> {
         let WantedRecords { stream, from_seq_num: from } = fetch.wanted;
         let fetched = match fetch.consumer {
-            _ if found.is_empty() => self.fetch_from_next_peer(&cx.config, groups, fetch, effects),
+            _ if found.is_empty() => self.fetch_from_next_peer(step, fetch),
             RepairConsumer::Read(read, problem) => {
-                cx.stats.peer_served_reads_total += 1;
+                step.cx.stats.peer_served_reads_total += 1;
                 return Some(RepairOutcome::Read(read, problem));
             }
             RepairConsumer::Rewrite(writer, row, mut frames) => {
                 match collect_row_frames(&row, from, found, &mut frames) {
                     Some(next) if next < row.end_seq_num => self.start_repair_fetch(
-                        &cx.config,
-                        groups,
+                        step,
                         RepairConsumer::Rewrite(writer, row, frames),
                         WantedRecords { stream, from_seq_num: next },
-                        effects,
                     ),
                     Some(_) => Some((writer, row, Some(frames))),
                     None => Some((writer, row, None)),

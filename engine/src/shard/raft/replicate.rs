@@ -19,7 +19,7 @@ use model::GroupId;
 use model::planted_bugs::{Mutation, planted};
 use replication::{Descriptor, EntryHeader, HardState, Message, Output, Persist, ReplicaId};
 
-use crate::event::{Effects, Now};
+use crate::event::Now;
 use crate::format::entry::{ENTRY_BYTES, EntryPayload, encode_hard_state};
 use crate::format::extent::{VerifiedFrame, verify_frames_from};
 use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
@@ -32,6 +32,7 @@ use crate::shard::deadline::earliest;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::{LogEntry, UNPLACED};
+use crate::shard::groups::step::Step;
 use crate::shard::log::Log;
 use crate::shard::log::decode::decode_op;
 use crate::shard::log::stage::{Spans, StagedOp};
@@ -69,19 +70,16 @@ impl Replicator {
     /// Passes a Raft message to the replica of a group. Returns false if the message is invalid.
     pub(crate) fn step_replica(
         &mut self,
-        cx: &mut Context,
-        log: &Log,
-        groups: &mut Groups,
-        now: Now,
+        step: &mut Step<'_>,
         (slot, from): (GroupSlot, ReplicaId),
         mut message: Message,
     ) -> bool {
-        self.truncate_to_free_space(log, &mut message);
-        self.record_peer_pressure(&cx.config, groups, now, slot, from, &message);
+        self.truncate_to_free_space(step.log, &mut message);
+        self.record_peer_pressure(step, slot, from, &message);
         self.catch_up.on_response(from, slot, &message);
-        let replica = &mut groups[slot].replica;
-        if replica.step(now.mono_us, from, message).is_err() {
-            cx.stats.invalid_peer_messages_total += 1;
+        let replica = &mut step.groups[slot].replica;
+        if replica.step(step.now.mono_us, from, message).is_err() {
+            step.cx.stats.invalid_peer_messages_total += 1;
             return false;
         }
         // If this replica just became the leader, its next heartbeat is due earlier.
@@ -100,10 +98,10 @@ impl Replicator {
     }
 
     /// Advances the clocks of all replicas.
-    pub(crate) fn tick(&mut self, config: &ShardConfig, groups: &mut Groups, now: Now) {
-        self.last_tick_us = now.mono_us;
-        self.next_tick_us = groups.iter_mut().filter_map(|group| group.replica.tick(now.mono_us)).min();
-        self.poll_disk_pressure(config, groups, now);
+    pub(crate) fn tick(&mut self, step: &mut Step<'_>) {
+        self.last_tick_us = step.now.mono_us;
+        self.next_tick_us = step.groups.iter_mut().filter_map(|group| group.replica.tick(step.now.mono_us)).min();
+        self.poll_disk_pressure(step);
     }
 
     /// Returns when `Shard::tick_replicas` is next due. Ticks are more frequent while a request to a peer may need a
@@ -119,16 +117,8 @@ impl Replicator {
 
     /// Handles all pending outputs of a group's replica. `received` holds the entries of the message just delivered,
     /// which include any entries to persist.
-    pub(crate) fn handle_ready(
-        &mut self,
-        config: &ShardConfig,
-        log: &mut Log,
-        groups: &mut Groups,
-        slot: GroupSlot,
-        received: &mut Vec<ReceivedEntry>,
-        effects: &mut Effects,
-    ) {
-        while let Some(output) = groups[slot].replica.poll() {
+    pub(crate) fn handle_ready(&mut self, step: &mut Step<'_>, slot: GroupSlot, received: &mut Vec<ReceivedEntry>) {
+        while let Some(output) = step.groups[slot].replica.poll() {
             match output {
                 Output::Persist(Persist { number, entries, hard_state }) => {
                     let take = |head: EntryHeader| {
@@ -141,15 +131,15 @@ impl Replicator {
                     };
                     let entries: VecDeque<ReceivedEntry> = entries.into_iter().map(take).collect();
                     if let Some(first) = entries.front() {
-                        self.truncate_group_log(log, groups, slot, first.head.index);
+                        self.truncate_group_log(step.log, step.groups, slot, first.head.index);
                     }
                     self.persist_queue_bytes +=
                         entries.iter().map(|received| received.frames.len() as u64).sum::<u64>();
                     self.persist_queue.push_back(PersistRequest { slot, number, hard_state, entries });
                 }
                 Output::Send(to, message) => self.outbox.push_back((slot, to, message)),
-                Output::Committed(index) => self.on_committed(config, groups, slot, index),
-                Output::LeadershipConfirmed(round) => self.on_leadership_confirmed(slot, round, effects),
+                Output::Committed(index) => self.on_committed(&step.cx.config, step.groups, slot, index),
+                Output::LeadershipConfirmed(round) => self.on_leadership_confirmed(slot, round, step.effects),
                 Output::SnapshotNeeded(leader) => self.start_snapshot_install(slot, leader),
             }
         }
@@ -193,11 +183,11 @@ impl Replicator {
         planted!(groups[slot].must_write(next.hard_state), VoteNotPersisted => false)
     }
 
-    pub(crate) fn write_next_entry(&mut self, log: &mut Log, groups: &mut Groups, now: Now, next: &mut PersistRequest) {
+    pub(crate) fn write_next_entry(&mut self, step: &mut Step<'_>, next: &mut PersistRequest) {
         let slot = next.slot;
         let received = next.entries.pop_front().expect("the queue has a first entry");
         self.persist_queue_bytes -= received.frames.len() as u64;
-        write_replicated_entry(log, groups, now, slot, received);
+        write_replicated_entry(step.log, step.groups, step.now, slot, received);
     }
 
     /// Returns the replay start for a new checkpoint. Replay covers all unapplied entries, and some more for lagging

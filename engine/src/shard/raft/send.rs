@@ -5,14 +5,14 @@ use std::ops::Range;
 use bytes::Bytes;
 use replication::{Descriptor, EntryHeader, Message, ReplicaId};
 
-use crate::event::{Effect, Effects, LogReadId, Now, PeerMessage};
+use crate::event::{Effect, Effects, LogReadId, PeerMessage};
 use crate::format::extent::verify_frames_from;
 use crate::format::lsn::round_up;
 use crate::log::{BLOCK_BYTES, Lsn};
-use crate::shard::config::ShardConfig;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::retained_entries::extract_entry_frames;
+use crate::shard::groups::step::Step;
 use crate::shard::log::Log;
 use crate::shard::raft::Replicator;
 
@@ -28,37 +28,32 @@ enum StopReason {
 
 impl Replicator {
     /// Sends the queued peer messages with their frames.
-    pub(crate) fn flush_peer_messages(
-        &mut self,
-        config: &ShardConfig,
-        log: &mut Log,
-        groups: &mut Groups,
-        now: Now,
-        effects: &mut Effects,
-    ) {
+    pub(crate) fn flush_peer_messages(&mut self, step: &mut Step<'_>) {
         if self.outbox.is_empty() && self.catch_up.is_empty() {
             return;
         }
         while let Some((slot, to, message)) = self.outbox.pop_front() {
-            let Some(message) = self.adjust_for_disk_pressure(config, log, groups, now, (slot, to), message) else {
+            let Some(message) = self.adjust_for_disk_pressure(step, (slot, to), message) else {
                 continue;
             };
-            let committed = groups[slot].committed;
+            let committed = step.groups[slot].committed;
             if let Some(message) = self.catch_up.hold(to, slot, message, committed) {
-                self.send_raft_message(log, groups, to, slot, message, effects);
+                self.send_raft_message(step, to, slot, message);
             }
         }
         loop {
-            let locate = |slot: GroupSlot, next: &Message| Some(groups[slot].log.locate(next.entries.first()?)?.0);
-            let Some((to, slot, message)) = self.catch_up.next(now, log.applied_end(), locate) else { return };
-            if groups[slot].replica.term() != message.term {
+            let locate = |slot: GroupSlot, next: &Message| Some(step.groups[slot].log.locate(next.entries.first()?)?.0);
+            let Some((to, slot, message)) = self.catch_up.next(step.now, step.log.applied_end(), locate) else {
+                return;
+            };
+            if step.groups[slot].replica.term() != message.term {
                 continue;
             }
-            let Some(message) = self.adjust_for_disk_pressure(config, log, groups, now, (slot, to), message) else {
+            let Some(message) = self.adjust_for_disk_pressure(step, (slot, to), message) else {
                 continue;
             };
-            if let Some(last) = self.send_raft_message(log, groups, to, slot, message, effects) {
-                self.catch_up.record_sent(now, to, slot, last);
+            if let Some(last) = self.send_raft_message(step, to, slot, message) {
+                self.catch_up.record_sent(step.now, to, slot, last);
             }
         }
     }
@@ -67,27 +62,25 @@ impl Replicator {
     /// nothing can be sent now.
     fn send_raft_message(
         &mut self,
-        log: &mut Log,
-        groups: &mut Groups,
+        step: &mut Step<'_>,
         to: ReplicaId,
         slot: GroupSlot,
         mut message: Message,
-        effects: &mut Effects,
     ) -> Option<u64> {
-        let (frames, count, stopped) = self.collect_entry_frames(log, groups, to, slot, &message.entries);
+        let (frames, count, stopped) = self.collect_entry_frames(step.log, step.groups, to, slot, &message.entries);
         let rest = message.entries.split_off(count);
         let last = message.entries.last().map_or((message.index, message.index_term), |last| (last.index, last.term));
         if let Some(first) = rest.first().map(|first| first.index) {
             if let StopReason::Unavailable = stopped {
                 if count == 0 {
-                    groups[slot].replica.on_entry_unavailable(first, to);
+                    step.groups[slot].replica.on_entry_unavailable(first, to);
                     return None;
                 }
             } else {
                 let rest = Message { index: last.0, index_term: last.1, entries: rest, ..message };
                 self.catch_up.requeue(to, slot, rest);
                 if let StopReason::NeedsRead(from, end) = stopped {
-                    self.fetch_frames(log, to, from, end, effects);
+                    self.fetch_frames(step.log, to, from, end, step.effects);
                 }
                 if count == 0 {
                     return None;
@@ -95,7 +88,7 @@ impl Replicator {
             }
         }
         let message = PeerMessage::Raft(message);
-        effects.push(Effect::SendPeer { to, group: groups[slot].id, message, frames });
+        step.effects.push(Effect::SendPeer { to, group: step.groups[slot].id, message, frames });
         Some(last.0)
     }
 

@@ -42,9 +42,9 @@ use crate::shard::checkpoint::Checkpointer;
 use crate::shard::checkpoint::page::SnapshotPage;
 use crate::shard::checkpoint::rows::PAGE_SLOTS;
 use crate::shard::config::ShardConfig;
-use crate::shard::context::Context;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::{Group, GroupLog, UNPLACED};
+use crate::shard::groups::step::Step;
 use crate::shard::groups::tiered::TieredState;
 use crate::shard::groups::{ApplyEffects, Groups, IndexingParams};
 use crate::shard::index::Indexer;
@@ -316,21 +316,15 @@ impl Replicator {
     }
 
     /// Resumes an interrupted install, and repeats requests that have timed out.
-    pub(crate) fn retry_snapshot_requests(
-        &mut self,
-        config: &ShardConfig,
-        groups: &Groups,
-        now: Now,
-        effects: &mut Effects,
-    ) {
+    pub(crate) fn retry_snapshot_requests(&mut self, step: &mut Step<'_>) {
         if self.snapshots.install.is_none() {
-            self.resume_partial_install(config, groups, now);
+            self.resume_partial_install(&step.cx.config, step.groups, step.now);
         }
         let Some(install) = &mut self.snapshots.install else { return };
-        if now.mono_us >= install.retry_at_us && (install.requested.is_some() || install.fetcher.is_waiting()) {
-            install.time_out(config.voters.next_voter(install.source));
+        if step.now.mono_us >= install.retry_at_us && (install.requested.is_some() || install.fetcher.is_waiting()) {
+            install.time_out(step.cx.config.voters.next_voter(install.source));
             if let Some(requested) = install.requested.clone() {
-                self.request_snapshot_rows(groups, now, requested, effects);
+                self.request_snapshot_rows(step, requested);
             }
         }
     }
@@ -351,15 +345,15 @@ impl Replicator {
     }
 
     /// Suspends an install that has processed all rows but had no space for some of their records.
-    fn suspend_install(&mut self, log: &Log, groups: &mut Groups, now: Now, slot: GroupSlot, no_space_since_us: u64) {
-        let (snapshots, group) = (&mut self.snapshots, &groups[slot]);
-        let pause_us = (SUSPEND_FACTOR * (now.mono_us - no_space_since_us)).clamp(PAUSE_US, SUSPEND_US_MAX);
-        (snapshots.install, snapshots.suspended) = (None, Some((group.id, now.mono_us + pause_us)));
+    fn suspend_install(&mut self, step: &mut Step<'_>, slot: GroupSlot, no_space_since_us: u64) {
+        let (snapshots, group) = (&mut self.snapshots, &step.groups[slot]);
+        let pause_us = (SUSPEND_FACTOR * (step.now.mono_us - no_space_since_us)).clamp(PAUSE_US, SUSPEND_US_MAX);
+        (snapshots.install, snapshots.suspended) = (None, Some((group.id, step.now.mono_us + pause_us)));
         snapshots.needs_checkpoint =
             group.revivable.is_some() || !snapshots.pinned.is_empty() || !snapshots.pinned_before.is_empty();
-        if let Some(current) = log.segments().current() {
+        if let Some(current) = step.log.segments().current() {
             // No local stream is further along than its row.
-            groups.set_segment_bound(current, slot, group.rows_as_of.max(group.applied_index));
+            step.groups.set_segment_bound(current, slot, group.rows_as_of.max(group.applied_index));
         }
     }
 
@@ -373,34 +367,41 @@ impl Replicator {
         groups.iter_mut().filter(|group| group.is_partial).for_each(|group| group.revivable = None);
     }
 
-    fn request_snapshot_rows(&mut self, groups: &Groups, now: Now, requested: SnapshotCursor, effects: &mut Effects) {
+    fn request_snapshot_rows(&mut self, step: &mut Step<'_>, requested: SnapshotCursor) {
         let Some(install) = &mut self.snapshots.install else { return };
         let (source, slot) = (install.source, install.slot);
         install.requested = Some(requested.clone());
-        install.retry_at_us = now.mono_us + REQUEST_TIMEOUT_US;
-        send_snapshot_message(groups, source, slot, SnapshotMessage::FetchRows(requested), Vec::new(), effects);
+        install.retry_at_us = step.now.mono_us + REQUEST_TIMEOUT_US;
+        send_snapshot_message(
+            step.groups,
+            source,
+            slot,
+            SnapshotMessage::FetchRows(requested),
+            Vec::new(),
+            step.effects,
+        );
     }
 
     /// Fills the window of requests for records. Frames that wait for the disk hold it back (backpressure).
-    pub(crate) fn request_records(&mut self, groups: &Groups, now: Now, effects: &mut Effects) {
+    pub(crate) fn request_records(&mut self, step: &mut Step<'_>) {
         while let Some(install) = self.snapshots.install.as_mut().filter(|install| install.frames.is_empty())
-            && let Some(ranges) = install.fetcher.next_request(now.mono_us)
+            && let Some(ranges) = install.fetcher.next_request(step.now.mono_us)
         {
-            install.retry_at_us = now.mono_us + REQUEST_TIMEOUT_US;
+            install.retry_at_us = step.now.mono_us + REQUEST_TIMEOUT_US;
             let (source, slot) = (install.source, install.slot);
-            send_snapshot_message(groups, source, slot, SnapshotMessage::FetchRanges(ranges), Vec::new(), effects);
+            send_snapshot_message(
+                step.groups,
+                source,
+                slot,
+                SnapshotMessage::FetchRanges(ranges),
+                Vec::new(),
+                step.effects,
+            );
         }
     }
 
     /// Takes the next row to install. When a page has no rows left, requests the next one or ends the transfer.
-    pub(crate) fn next_install_step(
-        &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        groups: &mut Groups,
-        now: Now,
-        effects: &mut Effects,
-    ) -> InstallStep {
+    pub(crate) fn next_install_step(&mut self, step: &mut Step<'_>) -> InstallStep {
         let Some(install) = &mut self.snapshots.install else { return InstallStep::Wait };
         let (slot, is_fetched) = (install.slot, install.is_fetched);
         let is_receiving = install.requested.is_some() || install.fetcher.missing_count() > 0;
@@ -411,7 +412,7 @@ impl Replicator {
             InstallPhase::Transferring => {}
             InstallPhase::Complete | InstallPhase::Checkpointing => return InstallStep::Wait,
             InstallPhase::Durable => {
-                self.resume_from_snapshot(cx, log, groups, slot);
+                self.resume_from_snapshot(step, slot);
                 return InstallStep::Wait;
             }
         }
@@ -419,12 +420,12 @@ impl Replicator {
             return InstallStep::Row { slot, as_of, row, is_fetched };
         }
         match (install.next.take(), install.no_space_since_us) {
-            (Some(next), _) => self.request_snapshot_rows(groups, now, next, effects),
+            (Some(next), _) => self.request_snapshot_rows(step, next),
             (None, Some(since_us)) => {
-                self.suspend_install(log, groups, now, slot, since_us);
+                self.suspend_install(step, slot, since_us);
                 return InstallStep::Suspended;
             }
-            (None, None) => self.finish_snapshot_transfer(log, groups, now, slot, effects),
+            (None, None) => self.finish_snapshot_transfer(step, slot),
         }
         InstallStep::Wait
     }
@@ -468,23 +469,21 @@ impl Replicator {
     /// Validates a response of the snapshot's source. Returns `None` if it does not let the install advance.
     pub(crate) fn accept_snapshot_response(
         &mut self,
-        groups: &Groups,
+        step: &mut Step<'_>,
         checkpointer: &Checkpointer,
-        now: Now,
         sender: ReplicaId,
         (message, frames): (SnapshotMessage, &Bytes),
-        effects: &mut Effects,
     ) -> Option<SnapshotResponse> {
         let install = self.snapshots.install.as_mut()?;
         let slot = install.slot;
         match message {
             SnapshotMessage::Rows { from, next, applied_index, pieces } if install.awaits(&from) => {
-                let page = SnapshotPage::decode(&pieces, groups[slot].id).ok()?;
+                let page = SnapshotPage::decode(&pieces, step.groups[slot].id).ok()?;
                 install.page_timeouts = 0;
                 if let Some(next @ SnapshotCursor::Chunks { .. }) = next {
                     install.chunks.extend(page.chunks);
                     install.source = sender;
-                    self.request_snapshot_rows(groups, now, next, effects);
+                    self.request_snapshot_rows(step, next);
                     return None;
                 }
                 // The snapshot starts when the last page of the chunk list arrives.
@@ -494,7 +493,7 @@ impl Replicator {
                 let is_stale = match from {
                     SnapshotCursor::Start | SnapshotCursor::Chunks { .. } => checkpointer.is_in_progress(),
                     SnapshotCursor::Basins(Some(_)) | SnapshotCursor::Tokens(_) => {
-                        applied_index < groups[slot].basins_as_of
+                        applied_index < step.groups[slot].basins_as_of
                     }
                     SnapshotCursor::KeyedRows(_) | SnapshotCursor::Basins(None) | SnapshotCursor::Streams(_) => {
                         applied_index < install.snapshot_point.0
@@ -502,9 +501,9 @@ impl Replicator {
                 };
                 // Recovery treats entries up to any row's index as committed. Reject rows from a newer term, so that a
                 // deposed leader cannot supply such entries later.
-                let term = groups[slot].replica.term();
+                let term = step.groups[slot].replica.term();
                 if is_stale || page.group.as_ref().is_some_and(|row| row.hard_state.term > term) {
-                    install.retry_at_us = now.mono_us + PAUSE_US;
+                    install.retry_at_us = step.now.mono_us + PAUSE_US;
                     install.stalled_count += 1;
                     if install.stalled_count >= STALLED_MAX && from != SnapshotCursor::Start {
                         // The replica that was further along is gone.
@@ -517,7 +516,7 @@ impl Replicator {
                 return Some(SnapshotResponse::Page { slot, from, as_of: applied_index, page });
             }
             SnapshotMessage::Ranges { first, unavailable } => {
-                self.receive_snapshot_records(groups, now, first, &unavailable, frames)?
+                self.receive_snapshot_records(step.groups, step.now, first, &unavailable, frames)?
             }
             SnapshotMessage::FetchRows(_)
             | SnapshotMessage::Rows { .. }
@@ -680,9 +679,7 @@ impl Replicator {
     /// Applies the next received frame, if its extent starts at or before `lsn`.
     pub(crate) fn apply_snapshot_frame(
         &mut self,
-        cx: &mut Context,
-        log: &Log,
-        groups: &mut Groups,
+        step: &mut Step<'_>,
         indexer: &mut Indexer,
         lsn: Lsn,
     ) -> Option<(GroupId, ApplyEffects)> {
@@ -693,35 +690,29 @@ impl Replicator {
         }
         let (extent, op, may_share_entry) = install.written.pop_front()?;
         let frame_lsn = extent.plus(op.offset.into());
-        let stream = groups[slot].applied.catalog.get_mut(op.stream).expect("a stream with received records exists");
+        let stream =
+            step.groups[slot].applied.catalog.get_mut(op.stream).expect("a stream with received records exists");
         // The stream is empty if an indivisible frame starts before its tail, which is then the trim point.
         stream.tail.seq_num = stream.tail.seq_num.min(op.first.seq_num);
         // The source merges small plain frames. Others share an index entry, but only if no stale frame lies between.
         let shares_entry = may_share_entry && stream.index.entries().last().is_some_and(|last| last.end() == frame_lsn);
         let indexing = IndexingParams {
-            geometry: log.geometry(),
-            window_bytes: if shares_entry { indexer.window_bytes(&cx.config) } else { 0 },
+            geometry: step.log.geometry(),
+            window_bytes: if shares_entry { indexer.window_bytes(&step.cx.config) } else { 0 },
             indexed_through: indexer.tables().indexed_through(),
         };
-        let (group, index) = (groups[slot].id, groups[slot].applied_index);
-        let change = groups.apply_batch(slot, index, &op, frame_lsn, indexing);
-        cx.work.add(APPLY_COST);
-        indexer.record_snapshot_write(log.geometry().segment(extent));
-        groups.record_segment_end(log.geometry().segment(extent), slot, None);
+        let (group, index) = (step.groups[slot].id, step.groups[slot].applied_index);
+        let change = step.groups.apply_batch(slot, index, &op, frame_lsn, indexing);
+        step.cx.work.add(APPLY_COST);
+        indexer.record_snapshot_write(step.log.geometry().segment(extent));
+        step.groups.record_segment_end(step.log.geometry().segment(extent), slot, None);
         Some((group, change))
     }
 
     /// Completes the transfer once all rows and records are installed.
-    fn finish_snapshot_transfer(
-        &mut self,
-        log: &mut Log,
-        groups: &mut Groups,
-        now: Now,
-        slot: GroupSlot,
-        effects: &mut Effects,
-    ) {
+    fn finish_snapshot_transfer(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
         let Some(install) = &mut self.snapshots.install else { return };
-        let group = &mut groups[slot];
+        let group = &mut step.groups[slot];
         // A term must be in the hard state before its entries are applied. The leader's next message will advance it.
         if group.replica.term() < install.snapshot_point.1 || install.log_start == UNPLACED {
             return;
@@ -732,23 +723,23 @@ impl Replicator {
         group.is_partial = false;
         group.log = GroupLog::default();
         // The group's existing log entries are obsolete.
-        log.mark_orphaned(slot);
-        self.abandon_outcome_queries(now, slot, effects);
+        step.log.mark_orphaned(slot);
+        self.abandon_outcome_queries(step.now, slot, step.effects);
     }
 
     /// Resumes Raft from a checkpointed snapshot. Earlier log entries are no longer needed.
-    fn resume_from_snapshot(&mut self, cx: &mut Context, log: &Log, groups: &mut Groups, slot: GroupSlot) {
-        let has_pending_persist = self.has_queued_persist(slot) || log.has_pending_persist(slot);
+    fn resume_from_snapshot(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
+        let has_pending_persist = self.has_queued_persist(slot) || step.log.has_pending_persist(slot);
         if has_pending_persist {
             return;
         }
-        let group = &mut groups[slot];
+        let group = &mut step.groups[slot];
         let (applied_index, applied_term) = (group.applied_index, group.applied_term);
         let hard_state = HardState { commit: applied_index, ..group.replica.hard_state() };
         let restored = RecoveredRaftState { hard_state, applied_index, applied_term, entries: Vec::new() };
-        group.set_replica(group.replica.after_snapshot(&cx.config.voters, restored));
+        group.set_replica(group.replica.after_snapshot(&step.cx.config.voters, restored));
         group.committed = applied_index;
-        cx.stats.snapshots_installed_total += 1;
+        step.cx.stats.snapshots_installed_total += 1;
         self.snapshots.install = None;
     }
 }

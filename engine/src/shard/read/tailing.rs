@@ -4,7 +4,7 @@
 use model::planted_bugs::{Mutation, planted};
 use model::{BasinId, GroupId, StreamId};
 
-use crate::event::{Effects, Follow, Now, Reply, ReplyTo};
+use crate::event::{Effects, Follow, Reply, ReplyTo};
 use crate::log::Lsn;
 use crate::read::trim_grace::GRACE_US;
 use crate::read::waiters::Waiter;
@@ -12,6 +12,7 @@ use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::ApplyPoint;
 use crate::shard::groups::lookup::{not_found, stream_deleting};
+use crate::shard::groups::step::Step;
 use crate::shard::log::Log;
 use crate::shard::read::reply::busy_reply;
 use crate::shard::read::{PendingRead, ReadConsumer, Reader};
@@ -19,31 +20,23 @@ use crate::stream::pending::PendingStatus;
 
 impl Reader {
     /// Returns the read if its records have already arrived.
-    pub(crate) fn wait_or_read(
-        &mut self,
-        cx: &mut Context,
-        groups: &mut Groups,
-        now: Now,
-        to: ReplyTo,
-        follow: Follow,
-        effects: &mut Effects,
-    ) -> Option<PendingRead> {
+    pub(crate) fn wait_or_read(&mut self, step: &mut Step<'_>, to: ReplyTo, follow: Follow) -> Option<PendingRead> {
         let Follow { target, from_seq_num, limits } = &follow;
-        let stream_ref = match groups.find_stream(cx, target) {
+        let stream_ref = match step.groups.find_stream(step.cx, target) {
             Ok(Some(stream_ref)) => stream_ref,
             Ok(None) => {
-                groups.fail(to, (not_found(target), ApplyPoint::Immediate), effects);
+                step.fail(to, (not_found(target), ApplyPoint::Immediate));
                 return None;
             }
             Err(failure) => {
-                groups.fail(to, failure, effects);
+                step.fail(to, failure);
                 return None;
             }
         };
-        groups.mark_active_reader(now, stream_ref);
-        let stream = groups.stream(stream_ref).applied;
-        if groups.stream(stream_ref).status() == PendingStatus::Deleting {
-            groups.fail(to, (stream_deleting(target), ApplyPoint::Immediate), effects);
+        step.groups.mark_active_reader(step.now, stream_ref);
+        let stream = step.groups.stream(stream_ref).applied;
+        if step.groups.stream(stream_ref).status() == PendingStatus::Deleting {
+            step.fail(to, (stream_deleting(target), ApplyPoint::Immediate));
             return None;
         }
         if *from_seq_num < stream.tail.seq_num {
@@ -64,9 +57,9 @@ impl Reader {
             };
             return Some(read);
         }
-        if planted!(self.waiting_count() >= cx.config.readers_max, ReadersUnbounded => false) {
-            cx.stats.rejected_full_total += 1;
-            effects.reply(to, busy_reply());
+        if planted!(self.waiting_count() >= step.cx.config.readers_max, ReadersUnbounded => false) {
+            step.cx.stats.rejected_full_total += 1;
+            step.effects.reply(to, busy_reply());
             return None;
         }
         self.waiters.add((target.group, stream_ref.id), Waiter { to, follow });
@@ -127,40 +120,31 @@ impl Reader {
     }
 
     /// Immediately fails the readers that wait on a basin's streams, after a group has applied the basin's drop.
-    pub(crate) fn close_basin_readers(
-        &mut self,
-        cx: &mut Context,
-        groups: &Groups,
-        group: GroupId,
-        basin: BasinId,
-        effects: &mut Effects,
-    ) {
-        let slot = groups.slot(group).expect("applied entries belong to a group of this shard");
+    pub(crate) fn close_basin_readers(&mut self, step: &mut Step<'_>, group: GroupId, basin: BasinId) {
+        let slot = step.groups.slot(group).expect("applied entries belong to a group of this shard");
         // Finding the basin's watches would take a lookup per stream. The others just get an early reply.
         self.watches.wake_group(group);
-        let catalog = &groups[slot].applied.catalog;
+        let catalog = &step.groups[slot].applied.catalog;
         let waited_on = self.waiters.streams_of(group);
         let closed: Vec<_> = waited_on.filter(|id| catalog.get(*id).is_some_and(|s| s.basin == basin)).collect();
         for id in closed.into_iter().filter(|_| !Mutation::ReadersNotClosed.is_on()) {
-            cx.work.add(1);
-            self.close_readers((group, id), effects);
+            step.cx.work.add(1);
+            self.close_readers((group, id), step.effects);
         }
     }
 
     /// Returns true if trimmed records of this stream are retained for the grace period.
     pub(crate) fn should_retain_trimmed(
         &self,
-        cx: &mut Context,
-        log: &Log,
-        groups: &Groups,
+        step: &mut Step<'_>,
         stream_key: (GroupId, StreamId),
         now_us: u64,
     ) -> bool {
-        if !self.has_active_reader(groups, stream_key, now_us) {
+        if !self.has_active_reader(step.groups, stream_key, now_us) {
             return false;
         }
-        let needs_space = log.needs_trimmed_space();
-        cx.stats.trim_grace_aborts_total += u64::from(needs_space);
+        let needs_space = step.log.needs_trimmed_space();
+        step.cx.stats.trim_grace_aborts_total += u64::from(needs_space);
         !needs_space
     }
 

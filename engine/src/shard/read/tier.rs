@@ -4,17 +4,15 @@ use model::Unavailable;
 use model::limits::{BATCH_METERED_BYTES_MAX, BATCH_RECORDS_MAX};
 use tiering::TierQuery;
 
-use crate::event::{Effect, Effects, LogReadId, Reply, TierJob, VerifiedFrames};
-use crate::shard::context::Context;
-use crate::shard::groups::Groups;
+use crate::event::{Effect, LogReadId, Reply, TierJob, VerifiedFrames};
+use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
-use crate::shard::log::Log;
 use crate::shard::read::{PendingRead, ReadConsumer, Reader, continue_read_with};
 
 impl Reader {
     /// Starts fetching a read's records from the tier.
-    pub(crate) fn read_tier(&mut self, cx: &mut Context, log: &mut Log, read: PendingRead, effects: &mut Effects) {
-        let id = log.begin_read();
+    pub(crate) fn read_tier(&mut self, step: &mut Step<'_>, read: PendingRead) {
+        let id = step.log.begin_read();
         let (target, limits) = (read.target(), read.limits());
         let batches = limits.batches.clamp(1, BATCHES_MAX) as u64;
         let at_most = |limit: u64, per_batch: u64| {
@@ -32,8 +30,8 @@ impl Reader {
             frames_max: at_most(read.records_left(), BATCH_RECORDS_MAX as u64),
         };
         self.reads.insert(id, ReadConsumer::Tier(read));
-        cx.stats.tier_reads_total += 1;
-        effects.push(Effect::Tier(TierJob::Read(id.0, wanted)));
+        step.cx.stats.tier_reads_total += 1;
+        step.effects.push(Effect::Tier(TierJob::Read(id.0, wanted)));
     }
 
     /// Handles a completed read from the tier.
@@ -41,27 +39,24 @@ impl Reader {
     /// Returns the read if it must continue locally.
     pub(crate) fn on_tier_read(
         &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        groups: &Groups,
+        step: &mut Step<'_>,
         indexer: &Indexer,
         (id, result): (u64, Result<VerifiedFrames, tiering::TierError>),
-        effects: &mut Effects,
     ) -> Option<PendingRead> {
-        log.end_read();
+        step.log.end_read();
         let Some(ReadConsumer::Tier(read)) = self.reads.remove(&LogReadId(id)) else {
             unreachable!("only requested reads complete")
         };
-        let shard = cx.config.shard.0;
+        let shard = step.cx.config.shard.0;
         match result {
             _ if read.is_cancelled() => {}
             Ok(VerifiedFrames { frames, bytes }) => {
-                cx.work.add(frames.len() as u64);
+                step.cx.work.add(frames.len() as u64);
                 let problem = format!("shard {shard}: the requested records are missing from the tier or corrupt");
-                return continue_read_with(cx, groups, indexer, read, (&frames, bytes), problem, effects);
+                return continue_read_with(step, indexer, read, (&frames, bytes), problem);
             }
             Err(tiering::TierError::Unavailable(_)) => {
-                effects.reply(read.to(), Reply::Failed(Unavailable::TierUnreachable.into()))
+                step.effects.reply(read.to(), Reply::Failed(Unavailable::TierUnreachable.into()))
             }
             Err(tiering::TierError::Lost(problem)) => {
                 let problem = format!(
@@ -70,7 +65,7 @@ impl Reader {
                     read.next_seq_num()
                 );
                 // A trim or a compaction may have removed the chunk since the read started, which is not a loss.
-                return continue_read_with(cx, groups, indexer, read, (&[], 0), problem, effects);
+                return continue_read_with(step, indexer, read, (&[], 0), problem);
             }
         }
         None

@@ -4,30 +4,24 @@ use std::sync::Arc;
 
 use model::{Failure, Rejected, Unavailable};
 
-use crate::event::{Effects, Reply, ReplyTo, StreamStatus, Target, Watch, WatchMode, WatchedStream};
+use crate::event::{Reply, ReplyTo, StreamStatus, Target, Watch, WatchMode, WatchedStream};
 use crate::shard::context::Context;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::lookup::{not_found, stream_deleting};
+use crate::shard::groups::step::Step;
 use crate::shard::read::Reader;
 use crate::shard::read::reply::busy_reply;
 use crate::stream::pending::PendingStatus;
 
 impl Reader {
     /// Replies to a watch, or registers it if it has to wait.
-    pub(crate) fn watch(
-        &mut self,
-        cx: &mut Context,
-        groups: &Groups,
-        to: ReplyTo,
-        watch: Watch,
-        effects: &mut Effects,
-    ) {
+    pub(crate) fn watch(&mut self, step: &mut Step<'_>, to: ReplyTo, watch: Watch) {
         if watch.streams.len() > Watch::STREAMS_MAX {
             let reason = format!("a watch must not have more than {} streams", Watch::STREAMS_MAX);
-            return effects.reply(to, Reply::Failed(Rejected::Invalid(reason).into()));
+            return step.effects.reply(to, Reply::Failed(Rejected::Invalid(reason).into()));
         }
-        let statuses = statuses_of(cx, groups, &watch);
+        let statuses = statuses_of(step.cx, step.groups, &watch);
         let waits_for_stable = watch.mode == WatchMode::WaitStable;
         let end_of = |status: &StreamStatus| if waits_for_stable { status.stable_seq_num } else { status.tail.seq_num };
         let unchanged = |(watched, status): (&WatchedStream, &Result<StreamStatus, Failure>)| {
@@ -36,23 +30,23 @@ impl Reader {
         };
         let may_wait = (waits_for_stable || watch.mode == WatchMode::Wait) && !watch.streams.is_empty();
         let streams = may_wait.then(|| watch.streams.iter().zip(&statuses).map(unchanged).collect::<Option<Vec<_>>>());
-        let Some(streams) = streams.flatten() else { return effects.reply(to, Reply::Watched(statuses)) };
-        let readers_max = cx.config.readers_max;
+        let Some(streams) = streams.flatten() else { return step.effects.reply(to, Reply::Watched(statuses)) };
+        let readers_max = step.cx.config.readers_max;
         if self.waiting_count() >= readers_max
             || self.watches.streams_count() + streams.len() > readers_max.saturating_mul(WATCHED_STREAMS_PER_READER)
         {
-            cx.stats.rejected_full_total += 1;
-            return effects.reply(to, busy_reply());
+            step.cx.stats.rejected_full_total += 1;
+            return step.effects.reply(to, busy_reply());
         }
-        cx.work.add(streams.len() as u64 * INDEX_COST);
+        step.cx.work.add(streams.len() as u64 * INDEX_COST);
         self.watches.add(to, watch, streams);
     }
 
     /// Replies to the watch that was woken first. Returns false if there is none.
-    pub(crate) fn serve_woken_watch(&mut self, cx: &mut Context, groups: &Groups, effects: &mut Effects) -> bool {
+    pub(crate) fn serve_woken_watch(&mut self, step: &mut Step<'_>) -> bool {
         let Some((to, watch)) = self.watches.pop_woken() else { return false };
-        cx.work.add(watch.streams.len() as u64 * INDEX_COST);
-        effects.reply(to, Reply::Watched(statuses_of(cx, groups, &watch)));
+        step.cx.work.add(watch.streams.len() as u64 * INDEX_COST);
+        step.effects.reply(to, Reply::Watched(statuses_of(step.cx, step.groups, &watch)));
         true
     }
 

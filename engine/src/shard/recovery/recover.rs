@@ -12,6 +12,7 @@ use crate::log::recovery::{CheckpointCopy, LogImage, is_segment_of, resume, scan
 use crate::log::segments::SegmentManager;
 use crate::log::writer::{LogEnd, LogWriter};
 use crate::log::{Geometry, Lsn, SegmentNo};
+use crate::shard::Dispatcher;
 use crate::shard::checkpoint::load::{LoadedCheckpoint, load, replay_end};
 use crate::shard::checkpoint::{Checkpointer, SkippedCorruption};
 use crate::shard::config::{GROUPS_MAX, RecoveryError, ShardConfig, segment_header};
@@ -215,17 +216,19 @@ impl Shard {
         let writer = LogWriter::new(geometry, end.log, extents, config.in_flight_max);
         let shard = Self {
             log: Log::new(&config, writer, space, end.log.end),
-            tier: Tier::new(&state, SegmentNo(through)),
-            groups: state,
-            indexer: Indexer::new(tables, cleaner, index_bytes),
-            checkpointer: Checkpointer::new(at.end, skipped),
-            reader: Reader::default(),
-            replicator,
+            dispatcher: Dispatcher {
+                tier: Tier::new(&state, SegmentNo(through)),
+                indexer: Indexer::new(tables, cleaner, index_bytes),
+                checkpointer: Checkpointer::new(at.end, skipped),
+                reader: Reader::default(),
+                replicator,
 
-            deferred: VecDeque::new(),
-            paused: VecDeque::new(),
-            poisoned: BTreeSet::new(),
-            timer: Timer::default(),
+                deferred: VecDeque::new(),
+                paused: VecDeque::new(),
+                poisoned: BTreeSet::new(),
+                timer: Timer::default(),
+            },
+            groups: state,
             cx: Context::new(config),
         };
         Ok((shard, recovered))

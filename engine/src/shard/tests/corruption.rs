@@ -4,10 +4,11 @@
 use model::Failure;
 use model::config::BasinConfig;
 
-use crate::event::{Effects, Op, ReadStart, Reply};
+use crate::event::{Op, ReadStart, Reply};
 use crate::format::extent::{EXTENT_HEADER_BYTES, ExtentHeader};
 use crate::format::frame::{FrameHeader, FrameKind};
 use crate::log::{BLOCK_BYTES, Lsn, SegmentNo};
+use crate::shard::Dispatcher;
 use crate::shard::log::decode;
 use crate::shard::test_harness::*;
 use crate::shard::*;
@@ -180,8 +181,7 @@ fn recovery_uses_the_newest_intact_checkpoint_copy() {
     let mut disks = Vec::new();
     for n in 0..3 {
         rig.append("s", &[&[n; 300_000], b"x"]);
-        let mut effects = Effects::default();
-        rig.shard.begin_checkpoint(&mut effects);
+        let mut effects = rig.with_step(Dispatcher::begin_checkpoint);
         rig.execute(&mut effects);
         checkpoints.push(rig.disk.checkpoint.clone());
         disks.push(rig.disk.clone());

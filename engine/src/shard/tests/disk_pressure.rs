@@ -116,7 +116,7 @@ fn failed_table_list_write_is_retried_before_any_other() {
         rig.append(name, &[b"x"]);
     }
     rig.fill_segment();
-    assert!(rig.disk.list.is_some() && rig.shard.indexer.tables().indexed_through() == SegmentNo(0));
+    assert!(rig.disk.list.is_some() && rig.shard.dispatcher.indexer.tables().indexed_through() == SegmentNo(0));
     // Rebuilding the table for this segment would now produce different rows.
     trim_all(&mut rig, "two");
     for _ in 0..3 {
@@ -126,6 +126,6 @@ fn failed_table_list_write_is_retried_before_any_other() {
     }
     rig.no_list_syncs = false;
     rig.advance_time(2_000);
-    assert!(rig.shard.indexer.tables().indexed_through() >= SegmentNo(1));
+    assert!(rig.shard.dispatcher.indexer.tables().indexed_through() >= SegmentNo(1));
     Rig::recover(rig.disk).expect("the log is intact");
 }

@@ -6,7 +6,7 @@ use replication::ReplicaId;
 
 use super::replication::Pair;
 use crate::event::{
-    AppendTimes, Effects, LeadershipCommand, Op, Read, ReadLimits, ReadReply, ReadStart, Reply, ReplyTo, Target,
+    AppendTimes, LeadershipCommand, Op, Read, ReadLimits, ReadReply, ReadStart, Reply, ReplyTo, Target,
 };
 use crate::format::frame::{FrameHeader, FrameKind};
 use crate::log::SegmentNo;
@@ -55,8 +55,7 @@ pub(super) fn frames_read(target: &Target, from: u64) -> Read {
 
 /// Reads from a replica's own log, whether or not the replica is the leader.
 pub(super) fn read_locally(rig: &mut Rig, read: Read) -> ReadReply {
-    let mut effects = Effects::default();
-    rig.shard.read(rig.now, ReplyTo { worker: 0, token: 0 }, read, &mut effects);
+    let mut effects = rig.with_step(|dispatcher, step| dispatcher.read(step, ReplyTo { worker: 0, token: 0 }, read));
     rig.execute(&mut effects);
     let reply = rig.replies.remove(&0);
     let Some(Reply::Read(reply)) = reply else { panic!("{reply:?}") };

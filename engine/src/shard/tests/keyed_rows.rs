@@ -11,8 +11,9 @@ use model::config::{BasinConfig, Patch, RetentionPolicy, StreamReconfiguration};
 use model::kafka::{ErrorCode, TopicId, TopicName};
 use model::{BasinId, Failure, GroupId, Rejected, Unavailable};
 
-use crate::event::{CheckpointPart, Effect, Effects, Event, Op, Reply};
+use crate::event::{CheckpointPart, Effect, Event, Op, Reply};
 use crate::format::checkpoint::{PieceKind, next_piece, open};
+use crate::shard::Dispatcher;
 use crate::shard::test_harness::{MemoryDisk, Rig, append_op, basin, batch, config, target};
 use crate::shard::tests::replication::Pair;
 use crate::shard::{ShardConfig, inspect};
@@ -104,8 +105,7 @@ pub(super) fn start(config: ShardConfig) -> Rig {
 }
 
 fn checkpoint(rig: &mut Rig) {
-    let mut effects = Effects::default();
-    rig.shard.begin_checkpoint(&mut effects);
+    let mut effects = rig.with_step(Dispatcher::begin_checkpoint);
     rig.execute(&mut effects);
 }
 
@@ -167,10 +167,10 @@ fn rows_are_recovered_from_a_checkpoint_of_many_pages_and_published_again() {
 fn changes_between_the_pages_of_a_checkpoint_converge_in_recovery() {
     let mut rig = Rig::new();
     (0..4).for_each(|number| commit(&mut rig, &format!("g{number}"), 1024, 0));
-    let (mut effects, mut file, mut number) = (Effects::default(), Vec::new(), 0);
+    let (mut file, mut number) = (Vec::new(), 0);
     rig.no_checkpoints = true;
-    rig.shard.begin_checkpoint(&mut effects);
-    while rig.shard.checkpointer.is_in_progress() {
+    let mut effects = rig.with_step(Dispatcher::begin_checkpoint);
+    while rig.shard.dispatcher.checkpointer.is_in_progress() {
         number += 1;
         commit(&mut rig, &format!("g{}", number % 4), 700, number);
         rig.request(group_op(&format!("g{}", (number + 2) % 4), GroupOp::Delete));

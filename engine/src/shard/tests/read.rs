@@ -87,7 +87,7 @@ fn span_that_exceeds_the_scan_budget_is_read_in_several_steps() {
     append_unrelated(&mut rig, 9000);
     rig.append("wide", &[b"b"]);
     rig.append("wide", &[b"c"]);
-    assert_eq!(rig.shard.indexer.index_bytes(), 448, "no entry was added");
+    assert_eq!(rig.shard.dispatcher.indexer.index_bytes(), 448, "no entry was added");
     let reads_before = rig.shard.cx.stats.log_reads_total;
     let (many, found) = measure_read(&mut rig, "wide", 1);
     assert_eq!(found, 2);
@@ -152,7 +152,7 @@ fn limits() -> ReadLimits {
 fn active_reader_gets_trimmed_records_during_the_grace_period() {
     for cache_bytes_max in [64 << 20, 1] {
         let mut rig = ended_chat(cache_bytes_max);
-        assert_eq!(rig.shard.indexer.index_bytes(), crate::stream::index::ENTRY_BYTES);
+        assert_eq!(rig.shard.dispatcher.indexer.index_bytes(), crate::stream::index::ENTRY_BYTES);
         assert_eq!(rig.read_all("chat", 0).len(), 1, "a new reader sees the trim");
         assert_eq!(seq_nums(rig.request(Op::Read(read_from("chat", 2, limits())))), [2, 3, 4, 5, 6]);
         let few = ReadLimits { count: Some(2), ..limits() };
@@ -164,7 +164,7 @@ fn active_reader_gets_trimmed_records_during_the_grace_period() {
         rig.advance_time(10_001);
         assert_eq!(seq_nums(rig.request(Op::Read(read_from("chat", 2, limits())))), [8], "the grace period has ended");
         assert_eq!(
-            (rig.shard.indexer.trim_grace().next_us(), rig.shard.indexer.index_bytes()),
+            (rig.shard.dispatcher.indexer.trim_grace().next_us(), rig.shard.dispatcher.indexer.index_bytes()),
             (None, crate::stream::index::ENTRY_BYTES)
         );
     }
@@ -202,20 +202,25 @@ fn trim_grace_ends_when_space_is_needed() {
     rig.append("s", &[&vec![7; 900_000]]);
     rig.send(Op::Follow(crate::event::Follow { target: target("s"), from_seq_num: 1, limits: limits() }));
     rig.request(Op::Append(append_op("s", command("trim", &(u64::MAX >> 1).to_be_bytes()))));
-    assert!(rig.shard.indexer.trim_grace().next_us().is_some(), "the trimmed records are retained");
+    assert!(rig.shard.dispatcher.indexer.trim_grace().next_us().is_some(), "the trimmed records are retained");
     while matches!(rig.append("s", &[&vec![7; 900_000]]), Reply::Appended(_)) {}
-    assert_eq!((rig.shard.cx.stats.trim_grace_aborts_total, rig.shard.indexer.trim_grace().next_us()), (1, None));
+    assert_eq!(
+        (rig.shard.cx.stats.trim_grace_aborts_total, rig.shard.dispatcher.indexer.trim_grace().next_us()),
+        (1, None)
+    );
     rig.request(Op::Append(append_op("s", command("trim", &(u64::MAX >> 1).to_be_bytes()))));
-    assert!(rig.shard.indexer.trim_grace().next_us().is_none(), "nothing is retained while space is low");
+    assert!(rig.shard.dispatcher.indexer.trim_grace().next_us().is_none(), "nothing is retained while space is low");
 }
 
 #[test]
 fn trim_grace_ends_when_the_stream_is_deleted() {
     let mut rig = ended_chat(64 << 20);
     rig.request(Op::DeleteStream { target: target("chat") });
-    assert!(rig.shard.indexer.trim_grace().get((target("chat").group, model::StreamId(1 << 32)), 2).is_none());
+    assert!(
+        rig.shard.dispatcher.indexer.trim_grace().get((target("chat").group, model::StreamId(1 << 32)), 2).is_none()
+    );
     rig.advance_time(20_000);
-    assert_eq!((rig.shard.indexer.index_bytes(), rig.shard.groups.streams_count()), (0, 0));
+    assert_eq!((rig.shard.dispatcher.indexer.index_bytes(), rig.shard.groups.streams_count()), (0, 0));
 }
 
 #[test]

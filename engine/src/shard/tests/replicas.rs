@@ -4,15 +4,18 @@ use model::{Failure, GroupId, Unavailable};
 use slotmap::Key;
 
 use super::{appended, tier};
-use crate::event::{Effects, Event, Op, Reply, TierDone};
+use crate::event::{Event, Op, Reply, TierDone};
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::test_harness::{Rig, append_op, batch, target};
 
 /// Removes the group of stream `s`, and adds the group `successor`. Returns the new slot.
 fn replace_group(rig: &mut Rig, successor: GroupId) -> GroupSlot {
-    let (old, mut effects) = (rig.slot(target("s").group.0), Effects::default());
-    rig.shard.remove_group(rig.now, old, &mut effects);
-    let new = rig.shard.add_group(rig.now, successor, &mut effects);
+    let old = rig.slot(target("s").group.0);
+    let mut effects = rig.with_step(|dispatcher, step| {
+        dispatcher.remove_group(step, old);
+        dispatcher.add_group(step, successor);
+    });
+    let new = rig.slot(successor.0);
     rig.shard.check_invariants();
     rig.execute(&mut effects);
     let index_of = |slot: GroupSlot| slot.data().as_ffi() as u32;

@@ -8,7 +8,7 @@ use model::{Failure, GroupId, Routes, Unavailable};
 use replication::{Message, MessageKind, ReplicaConfig, ReplicaId};
 
 use crate::event::*;
-use crate::event::{Effects, Event, Op, Reply, ReplyTo};
+use crate::event::{Event, Op, Reply, ReplyTo};
 use crate::log::SegmentNo;
 use crate::shard::raft::disk_pressure::has_space_to_replicate;
 use crate::shard::test_harness::*;
@@ -267,8 +267,8 @@ fn crash_loses_no_snapshot_record_that_is_in_a_table() {
         deliver(&mut third, leader);
         assert!(third.now.mono_us < 60_000_000, "no table was written in time");
     }
-    assert!(third.shard.replicator.snapshots().is_installing());
-    let in_table: u64 = third.shard.indexer.tables().tallies().map(|(_, rows_count)| rows_count).sum();
+    assert!(third.shard.dispatcher.replicator.snapshots().is_installing());
+    let in_table: u64 = third.shard.dispatcher.indexer.tables().tallies().map(|(_, rows_count)| rows_count).sum();
     let restarted = Rig::recover_with(config, third.disk).expect("intact").0;
     let streams = restarted.shard.groups.iter().flat_map(|group| group.applied.catalog.streams_from_slot(0));
     assert!(in_table > 0 && streams.map(|(_, stream)| stream.tail.seq_num).sum::<u64>() >= in_table);
@@ -330,7 +330,7 @@ fn waiting_readers_do_not_attract_leadership() {
             leader.last_token += 1;
             let reply_to = ReplyTo { worker: 0, token: leader.last_token };
             let request = Request { reply_to, arrived_us: 0, forwarded_by: Some(other), op: op.clone() };
-            leader.shard.reject_if_not_leader(&request, &mut Effects::default());
+            leader.with_step(|dispatcher, step| _ = dispatcher.reject_if_not_leader(step, &request));
         }
         let locality = &mut leader.shard.groups[slot].leader_state.as_mut().expect("it is the leader").client_locality;
         locality.preferred_leader(now_us, home);
@@ -405,7 +405,7 @@ fn commit_index_in_the_log_excludes_a_snapshot_that_is_not_checkpointed() {
     pair.0[1].no_checkpoints = true;
     pair.advance_time(20);
     let Pair([_, mut installer]) = pair;
-    assert!(installer.shard.replicator.snapshots().completed_group() == Some(slot));
+    assert!(installer.shard.dispatcher.replicator.snapshots().completed_group() == Some(slot));
     // The shard does this before it writes each table list.
     installer.shard.log.request_applied_indexes();
     installer.settle();
@@ -670,7 +670,7 @@ fn corrupt_records_are_repaired_from_another_replica() {
         (3..=10).contains(&stats.repaired_rows_total),
         "{} {}",
         stats.repaired_rows_total,
-        pair.0[0].shard.indexer.cleaner().debug_state()
+        pair.0[0].shard.dispatcher.indexer.cleaner().debug_state()
     );
     assert!(
         stats.cleaner_moved_bytes_total < 9 << 20,
@@ -760,7 +760,7 @@ fn entry_size_limit_is_independent_of_the_shard_count() {
 }
 
 fn is_full(shard: &Shard) -> bool {
-    shard.indexer.is_full(&shard.cx.config, &shard.log)
+    shard.dispatcher.indexer.is_full(&shard.cx.config, &shard.log)
 }
 
 #[test]

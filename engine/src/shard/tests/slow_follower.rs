@@ -164,7 +164,8 @@ fn a_follower_with_a_stalled_disk_queues_bounded_bytes_and_catches_up_later() {
         trio.run(1);
         assert!(matches!(trio.rigs[leader].replies.remove(&token), Some(Reply::Appended(_))));
     }
-    let queued_bytes = usize::try_from(trio.rigs[2].shard.replicator.persist_queue_bytes()).expect("a few MiB");
+    let queued_bytes =
+        usize::try_from(trio.rigs[2].shard.dispatcher.replicator.persist_queue_bytes()).expect("a few MiB");
     assert!((PERSIST_QUEUE_BYTES_MAX..PERSIST_QUEUE_BYTES_MAX + (1 << 20)).contains(&queued_bytes), "{queued_bytes}");
     trio.stalled = None;
     trio.run(2_000);

@@ -10,7 +10,7 @@ use replication::{ReplicaConfig, ReplicaId};
 use tiering::{Chunk, ChunkId};
 
 use super::indivisible::{assert_frames, frames_read, mixed_frames, read_locally, stage_frame};
-use crate::event::{Append, Effects, Event, Op, PeerMessage, Read, ReadLimits, ReadStart, Reply, ReplyTo, Target};
+use crate::event::{Append, Event, Op, PeerMessage, Read, ReadLimits, ReadStart, Reply, ReplyTo, Target};
 use crate::format::catalog;
 use crate::format::peer::SnapshotMessage;
 use crate::shard::groups::lookup::StreamRef;
@@ -156,8 +156,8 @@ fn read_bodies(rig: &mut Rig, target: &Target) -> Vec<Vec<u8>> {
     loop {
         let (target, start, limits) = (target.clone(), ReadStart::SeqNum(bodies.len() as u64), ReadLimits::default());
         let read = Read { target, create: None, start, clamp: false, may_follow: true, is_continuation: false, limits };
-        let mut effects = Effects::default();
-        rig.shard.read(rig.now, ReplyTo { worker: 0, token: 0 }, read, &mut effects);
+        let mut effects =
+            rig.with_step(|dispatcher, step| dispatcher.read(step, ReplyTo { worker: 0, token: 0 }, read));
         rig.execute(&mut effects);
         let Some(Reply::Read(reply)) = rig.replies.remove(&0) else { panic!("the read failed") };
         bodies.extend(records_of(&reply).into_iter().map(|(_, body)| body));
@@ -228,7 +228,7 @@ fn the_leader_retains_trimmed_segments_until_the_snapshot_is_installed() {
     pair.catch_up(3000, |_| {});
     assert_eq!(pair.snapshots_count(), 1);
     (0..100).for_each(|_| pair.tick());
-    assert!(pair.leader.shard.replicator.retains_no_log(), "the leader has released its log");
+    assert!(pair.leader.shard.dispatcher.replicator.retains_no_log(), "the leader has released its log");
     pair.assert_replicas_match();
 }
 
@@ -313,13 +313,7 @@ fn a_million_chunks_are_paged_through_snapshots_checkpoints_and_catalogs() {
             if number % 200 == 0 {
                 let gone = vec![chunk(0, number).id, chunk(0, 1_000_000 - number).id];
                 let change = ControlOp::ChangeChunks { put: Some(chunk(9, number)), up_to: 0, removed: gone };
-                pair.leader.shard.groups.stage_control(
-                    &mut pair.leader.shard.cx,
-                    &mut pair.leader.shard.log,
-                    slot,
-                    change,
-                    None,
-                );
+                pair.leader.with_step(|_, step| step.stage_control(slot, change, None));
             }
         });
         (0..200).for_each(|_| pair.tick());
@@ -348,7 +342,7 @@ fn pair_with_indivisible_frames() -> (Pair, Target) {
 fn trim(pair: &mut Pair, target: &Target, up_to: u64) {
     let shard = &mut pair.leader.shard;
     let StreamRef { slot, id } = shard.groups.require_stream(&shard.cx, target).expect("the stream exists");
-    shard.groups.stage_control(&mut shard.cx, &mut shard.log, slot, ControlOp::TrimStream { id, up_to }, None);
+    pair.leader.with_step(|_, step| step.stage_control(slot, ControlOp::TrimStream { id, up_to }, None));
     pair.leader.settle();
 }
 

@@ -600,12 +600,12 @@ fn memory_stays_bounded_during_a_long_tier_outage() {
         }
         rig.settle();
         rig.advance_time(11_000);
-        assert!(rig.shard.tier.write_through_bytes() < 4_000_000, "{n}");
+        assert!(rig.shard.dispatcher.tier.write_through_bytes() < 4_000_000, "{n}");
     }
     rig.is_tier_down = false;
     rig.advance_time(60_000);
     assert!(matches!(append(&mut rig, "bulk", b"after"), Reply::Appended(_)));
-    assert_eq!(rig.shard.tier.write_through_bytes(), 0, "no frames are buffered any more");
+    assert_eq!(rig.shard.dispatcher.tier.write_through_bytes(), 0, "no frames are buffered any more");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use model::BasinId;
 
-use crate::event::{Effect, Effects, Op, Reply, ReplyTo, UsageScope};
+use crate::event::{Effect, Op, Reply, ReplyTo, UsageScope};
 use crate::shard::test_harness::{Rig, append_op, batch, command, target};
 
 /// The metered size of a record with a four-byte body. `TRIM` is that of a trim command.
@@ -83,14 +83,9 @@ fn basin_usage_is_paged_without_duplicates() {
     }
     let (mut reported, mut after) = (Vec::new(), BasinId(0));
     loop {
-        let mut effects = Effects::default();
         // Call the method directly, because a step would check invariants and these basins have no streams.
-        rig.shard.groups.meter_storage(
-            &mut rig.shard.cx,
-            ReplyTo { worker: 0, token: 1 },
-            UsageScope::BasinsAfter(after),
-            &mut effects,
-        );
+        let to = ReplyTo { worker: 0, token: 1 };
+        let mut effects = rig.with_step(|_, step| step.meter_storage(to, UsageScope::BasinsAfter(after)));
         let page = effects.drain().find_map(|effect| match effect {
             Effect::Reply { reply: Reply::StorageUsage(page), .. } => Some(page),
             _ => None,

@@ -37,7 +37,7 @@ fn a_watch_waits_until_any_of_its_streams_has_new_records() {
     rig.append("bulk", &[b"two"]);
     assert_eq!(tails(rig.replies.remove(&token)), [Ok(2), Ok(2)]);
     rig.append("s", &[b"three"]);
-    assert!(rig.replies.is_empty() && rig.shard.reader.waiting_count() == 0);
+    assert!(rig.replies.is_empty() && rig.shard.dispatcher.reader.waiting_count() == 0);
 }
 
 #[test]

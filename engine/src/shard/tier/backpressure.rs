@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 
 use model::{GroupId, StreamId};
 
-use crate::event::{Effects, Now, Reply, ReplyTo};
+use crate::event::{Reply, ReplyTo};
 use crate::shard::config::ShardConfig;
-use crate::shard::context::Context;
+use crate::shard::groups::step::Step;
 use crate::shard::log::Log;
 use crate::shard::log::space::full_threshold_bytes;
 use crate::shard::raft::Replicator;
@@ -68,49 +68,43 @@ impl Tier {
     /// Acknowledges an append, immediately or after its stream's throttling delay.
     pub(crate) fn ack_with_backpressure(
         &mut self,
-        cx: &mut Context,
-        log: &Log,
+        step: &mut Step<'_>,
         replicator: &mut Replicator,
-        now: Now,
         ((stream, bytes), (to, reply)): (((GroupId, StreamId), u32), (ReplyTo, Reply)),
-        effects: &mut Effects,
     ) {
         // Send the due replies first, so that this one overtakes none of its stream.
-        self.release_throttled_acks(cx, log, replicator, now, effects);
-        let percent =
-            if cx.config.has_tier && !cx.is_draining { self.upload_backlog_percent(&cx.config, log) } else { 0 };
+        self.release_throttled_acks(step, replicator);
+        let percent = if step.cx.config.has_tier && !step.cx.is_draining {
+            self.upload_backlog_percent(&step.cx.config, step.log)
+        } else {
+            0
+        };
         let Some(over) = percent.checked_sub(THROTTLE_PERCENT) else {
-            return replicator.reply_committed(&cx.config, to, reply, effects);
+            return replicator.reply_committed(&step.cx.config, to, reply, step.effects);
         };
         let bytes_per_s = (BYTES_PER_S >> over.min(u64::from(u64::BITS - 1))).max(BYTES_PER_S_MIN);
-        let due_us = self.backpressure.charge(now.mono_us, stream, bytes, bytes_per_s);
-        if due_us <= now.mono_us {
-            return replicator.reply_committed(&cx.config, to, reply, effects);
+        let due_us = self.backpressure.charge(step.now.mono_us, stream, bytes, bytes_per_s);
+        if due_us <= step.now.mono_us {
+            return replicator.reply_committed(&step.cx.config, to, reply, step.effects);
         }
-        cx.stats.tier_throttled_appends_total += 1;
-        self.backpressure.held.insert((due_us, cx.stats.tier_throttled_appends_total), (to, reply));
+        step.cx.stats.tier_throttled_appends_total += 1;
+        self.backpressure.held.insert((due_us, step.cx.stats.tier_throttled_appends_total), (to, reply));
     }
 
     /// Sends the delayed replies that are due, or all of them once the tier has caught up.
-    pub(crate) fn release_throttled_acks(
-        &mut self,
-        cx: &Context,
-        log: &Log,
-        replicator: &mut Replicator,
-        now: Now,
-        effects: &mut Effects,
-    ) {
+    pub(crate) fn release_throttled_acks(&mut self, step: &mut Step<'_>, replicator: &mut Replicator) {
         if self.backpressure.is_idle() {
             return;
         }
-        let is_throttling = !cx.is_draining && self.upload_backlog_percent(&cx.config, log) >= THROTTLE_PERCENT;
-        let up_to_us = if is_throttling { now.mono_us } else { u64::MAX };
+        let is_throttling =
+            !step.cx.is_draining && self.upload_backlog_percent(&step.cx.config, step.log) >= THROTTLE_PERCENT;
+        let up_to_us = if is_throttling { step.now.mono_us } else { u64::MAX };
         if !is_throttling {
             self.backpressure.paid_until_us = BTreeMap::new();
         }
         while let Some(due) = self.backpressure.held.first_entry().filter(|held| held.key().0 <= up_to_us) {
             let (to, reply) = due.remove();
-            replicator.reply_committed(&cx.config, to, reply, effects);
+            replicator.reply_committed(&step.cx.config, to, reply, step.effects);
         }
     }
 }

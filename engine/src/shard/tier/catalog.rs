@@ -6,15 +6,14 @@
 use bytes::Bytes;
 use tiering::TierError;
 
-use crate::event::{CatalogPart, Effect, Effects, Now, TierJob};
+use crate::event::{CatalogPart, Effect, TierJob};
 use crate::format::catalog;
 use crate::format::chunk_list::ChunkListEncoder;
 use crate::format::peer::SnapshotCursor;
 use crate::shard::checkpoint::Checkpointer;
-use crate::shard::context::Context;
 use crate::shard::group_slot::GroupSlot;
-use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
+use crate::shard::groups::step::Step;
 use crate::shard::step_budget::ENCODED_BYTES_PER_UNIT;
 use crate::shard::tier::GroupTier;
 use crate::shard::tier::Tier;
@@ -76,32 +75,25 @@ impl Tier {
     }
 
     /// Starts the next catalog upload if a group has changed.
-    pub(crate) fn poll_catalogs(
-        &mut self,
-        cx: &mut Context,
-        groups: &Groups,
-        checkpointer: &Checkpointer,
-        now: Now,
-        effects: &mut Effects,
-    ) {
+    pub(crate) fn poll_catalogs(&mut self, step: &mut Step<'_>, checkpointer: &Checkpointer) {
         let catalogs = &mut self.catalogs;
-        if catalogs.upload.is_some() || now.mono_us < catalogs.at_us {
+        if catalogs.upload.is_some() || step.now.mono_us < catalogs.at_us {
             return;
         }
-        catalogs.at_us = now.mono_us + CHECK_INTERVAL_US;
+        catalogs.at_us = step.now.mono_us + CHECK_INTERVAL_US;
         let last_of = |group: &Group| self.per_group[group.slot].last_catalog;
         let is_due = |group: &&Group| {
             let LastCatalog { index, next_us } = last_of(group).unwrap_or_default();
             let is_ready =
                 group.leader_state.is_some() && group.applied_term == group.replica.term() && group.is_exact();
-            is_ready && group.applied_index > index && now.mono_us >= next_us
+            is_ready && group.applied_index > index && step.now.mono_us >= next_us
         };
         // The group that has waited longest goes first, so that busy groups cannot starve the others.
         let due_us = |group: &&Group| last_of(group).map(|last| last.next_us);
-        let Some(group) = groups.iter().filter(is_due).min_by_key(due_us) else {
+        let Some(group) = step.groups.iter().filter(is_due).min_by_key(due_us) else {
             // A restore cannot distinguish a catalog that was never written from a lost one, so the first is urgent.
-            if groups.iter().any(|group| group.leader_state.is_some() && last_of(group).is_none()) {
-                catalogs.at_us = now.mono_us + FIRST_CHECK_INTERVAL_US;
+            if step.groups.iter().any(|group| group.leader_state.is_some() && last_of(group).is_none()) {
+                catalogs.at_us = step.now.mono_us + FIRST_CHECK_INTERVAL_US;
             }
             return;
         };
@@ -110,33 +102,33 @@ impl Tier {
         let (listed_index, next) = (group.applied.tiered.up_to, Some(SnapshotCursor::Start));
         chunks.push(group.id, listed_index, group.applied.tiered.chunks.snapshot());
         catalogs.upload = Some(CatalogUpload { slot: group.slot, term, index, next, chunks, listed_index, bytes: 0 });
-        self.write_catalog(cx, groups, checkpointer, effects);
+        self.write_catalog(step, checkpointer);
     }
 
-    fn write_catalog(&mut self, cx: &mut Context, groups: &Groups, checkpointer: &Checkpointer, effects: &mut Effects) {
+    fn write_catalog(&mut self, step: &mut Step<'_>, checkpointer: &Checkpointer) {
         let Some(mut upload) = self.catalogs.upload.take() else { return };
         let Some(from) = upload.next.take() else { return };
-        let group = groups[upload.slot].id;
+        let group = step.groups[upload.slot].id;
         let is_within_chunks = from != SnapshotCursor::Start && !upload.chunks.is_done();
         let rows = if is_within_chunks {
             Some((Bytes::new(), Some(from.clone())))
         } else {
-            checkpointer.encode_rows_from(cx, groups, upload.slot, &from)
+            checkpointer.encode_rows_from(step.cx, step.groups, upload.slot, &from)
         };
         let Some((pieces, next)) = rows else { return };
         let mut bytes = Vec::new();
         if from == SnapshotCursor::Start {
-            bytes = catalog::begin(cx.config.routes.data_groups().len());
+            bytes = catalog::begin(step.cx.config.routes.data_groups().len());
         }
         bytes.extend_from_slice(&pieces);
         let (chunks, processed_bytes) = upload.chunks.next_part();
         bytes.extend_from_slice(&chunks);
-        cx.work.add((processed_bytes / ENCODED_BYTES_PER_UNIT) as u64);
+        step.cx.work.add((processed_bytes / ENCODED_BYTES_PER_UNIT) as u64);
         if next.is_none() {
-            bytes.extend_from_slice(&catalog::end(group, upload.index, cx.config.segment_bytes));
+            bytes.extend_from_slice(&catalog::end(group, upload.index, step.cx.config.segment_bytes));
         }
         upload.bytes += bytes.len() as u64;
-        effects.push(Effect::Tier(TierJob::Catalog(CatalogPart {
+        step.effects.push(Effect::Tier(TierJob::Catalog(CatalogPart {
             group,
             index: upload.index,
             term: upload.term,
@@ -150,26 +142,23 @@ impl Tier {
     /// Handles the completion or failure of a catalog part.
     pub(crate) fn on_catalog_written(
         &mut self,
-        cx: &mut Context,
-        groups: &Groups,
+        step: &mut Step<'_>,
         checkpointer: &Checkpointer,
-        now: Now,
         result: Result<(), TierError>,
-        effects: &mut Effects,
     ) {
         let Some(CatalogUpload { slot, term, index, next, bytes, .. }) = &self.catalogs.upload else { return };
-        if result.is_ok() && next.is_some() && groups.leads_in(cx, *slot, *term) {
-            return self.write_catalog(cx, groups, checkpointer, effects);
+        if result.is_ok() && next.is_some() && step.groups.leads_in(step.cx, *slot, *term) {
+            return self.write_catalog(step, checkpointer);
         }
         // Rate-limit large catalogs.
-        let pause_us = cx.config.tier_flush_us.max(bytes * 1_000_000 / BYTES_PER_S);
+        let pause_us = step.cx.config.tier_flush_us.max(bytes * 1_000_000 / BYTES_PER_S);
         let index = if result.is_ok() && next.is_none() { *index } else { 0 };
         if let Some(state) = self.per_group.get_mut(*slot) {
-            state.last_catalog = Some(LastCatalog { index, next_us: now.mono_us + pause_us });
+            state.last_catalog = Some(LastCatalog { index, next_us: step.now.mono_us + pause_us });
         }
         self.catalogs.upload = None;
         // Another group may have changed too.
-        self.catalogs.at_us = now.mono_us + GROUP_PAUSE_US;
+        self.catalogs.at_us = step.now.mono_us + GROUP_PAUSE_US;
     }
 }
 

@@ -13,12 +13,12 @@ use model::StreamId;
 use model::planted_bugs::Mutation;
 use tiering::{Chunk, ChunkId};
 
-use crate::event::{ChunkMergeJob, Effect, Effects, Now, TierJob};
+use crate::event::{ChunkMergeJob, Effect, TierJob};
 use crate::shard::context::Context;
 use crate::shard::deadline::earliest;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
-use crate::shard::log::Log;
+use crate::shard::groups::step::Step;
 use crate::shard::tier::Tier;
 use crate::stream::op::{ControlOp, MERGE_CHUNKS_MAX};
 
@@ -88,34 +88,27 @@ impl Compactor {
 
 impl Tier {
     /// Starts a merge if a group that this node leads has enough small chunks, or a chunk to rewrite.
-    pub(crate) fn merge_chunks(
-        &mut self,
-        cx: &Context,
-        log: &Log,
-        groups: &mut Groups,
-        now: Now,
-        effects: &mut Effects,
-    ) {
+    pub(crate) fn merge_chunks(&mut self, step: &mut Step<'_>) {
         if let Some(MergeInProgress { slot, merge, entry_index: Some(index) }) = &self.compaction.current
-            && (!groups.leads_in(cx, *slot, merge.id.term) || groups[*slot].applied_index >= *index)
+            && (!step.groups.leads_in(step.cx, *slot, merge.id.term) || step.groups[*slot].applied_index >= *index)
         {
             self.compaction.current = None;
         }
         let compactor = &mut self.compaction;
         if compactor.current.is_some()
-            || !(compactor.is_due || compactor.retry_at_us.is_some_and(|at_us| at_us <= now.mono_us))
+            || !(compactor.is_due || compactor.retry_at_us.is_some_and(|at_us| at_us <= step.now.mono_us))
         {
             return;
         }
         (compactor.is_due, compactor.retry_at_us) = (true, None);
-        if self.is_upload_urgent(&cx.config, log) {
+        if self.is_upload_urgent(&step.cx.config, step.log) {
             // Uploads have priority. Compaction resumes when they have caught up.
             return;
         }
         let compactor = &mut self.compaction;
         compactor.is_due = false;
         let mut pending_rewrite = compactor.pending_rewrite.take();
-        for group in groups.iter_mut() {
+        for group in step.groups.iter_mut() {
             let slot = group.slot;
             if group.leader_state.is_none() {
                 continue;
@@ -131,7 +124,7 @@ impl Tier {
             };
             // A purge has its own retry schedule, and must not wait for merges that keep failing.
             if let Some(MergeBackoff { until_us, .. }) = self.per_group[slot].merge_backoff
-                && now.mono_us < until_us
+                && step.now.mono_us < until_us
                 && kept.is_none()
             {
                 compactor.retry_at_us = earliest(&[compactor.retry_at_us, Some(until_us)]);
@@ -148,7 +141,7 @@ impl Tier {
             if Mutation::MergeDropsLast.is_on() {
                 job.chunks.truncate(MERGE_CHUNKS_MAX - 1);
             }
-            effects.push(Effect::Tier(TierJob::Merge(job)));
+            step.effects.push(Effect::Tier(TierJob::Merge(job)));
             compactor.current = Some(MergeInProgress { slot, merge, entry_index: None });
             compactor.pending_rewrite = pending_rewrite;
             return;
@@ -158,37 +151,24 @@ impl Tier {
     /// Handles the result of a merge.
     ///
     /// `chunk` is `None` if the merge failed or cannot be recorded. Otherwise the open extent must have space.
-    pub(crate) fn on_merge_done(
-        &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        groups: &Groups,
-        now: Now,
-        chunk: Option<Chunk>,
-    ) {
+    pub(crate) fn on_merge_done(&mut self, step: &mut Step<'_>, chunk: Option<Chunk>) {
         let MergeInProgress { slot, merge, .. } = self.compaction.current.take().expect("a merge is in progress");
         self.compaction.is_due = true;
         // A merged object that is not recorded becomes an orphan.
         let Some(state) = self.per_group.get_mut(slot) else { return };
         let Some(chunk) = chunk else {
             let length_us = state.merge_backoff.map_or(RETRY_US, |last| (2 * last.length_us).min(RETRY_US_MAX));
-            state.merge_backoff = Some(MergeBackoff { until_us: now.mono_us + length_us, length_us });
+            state.merge_backoff = Some(MergeBackoff { until_us: step.now.mono_us + length_us, length_us });
             return;
         };
         state.merge_backoff = None;
-        cx.stats.tier_merged_total += merge.chunks.len() as u64;
+        step.cx.stats.tier_merged_total += merge.chunks.len() as u64;
         if merge.live_streams.is_some() {
-            state.note_rewrite(now, merge.chunks[0].id, chunk.id);
+            state.note_rewrite(step.now, merge.chunks[0].id, chunk.id);
         }
         let replaced = merge.chunks.iter().map(|chunk| chunk.id).collect();
-        let index = groups[slot].next_index();
-        groups.stage_control(
-            cx,
-            log,
-            slot,
-            ControlOp::ChangeChunks { put: Some(chunk), up_to: 0, removed: replaced },
-            None,
-        );
+        let index = step.groups[slot].next_index();
+        step.stage_control(slot, ControlOp::ChangeChunks { put: Some(chunk), up_to: 0, removed: replaced }, None);
         self.compaction.current = Some(MergeInProgress { slot, merge, entry_index: Some(index) });
     }
 

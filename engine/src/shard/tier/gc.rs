@@ -22,14 +22,13 @@ use model::planted_bugs::planted;
 use model::{GroupId, StreamId};
 use tiering::{Chunk, ChunkId, ChunkListUpdate, StreamRange, TierError};
 
-use crate::event::{ChunkStreams, Effect, Effects, Listing, Now, TierJob};
-use crate::shard::config::ShardConfig;
+use crate::event::{ChunkStreams, Effect, Listing, Now, TierJob};
 use crate::shard::context::Context;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
+use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
-use crate::shard::log::Log;
 use crate::shard::tier::GroupTier;
 use crate::shard::tier::Tier;
 use crate::shard::tier::purge::{ChunkUsage, PurgeSchedule};
@@ -117,47 +116,40 @@ impl Tier {
     /// Advances garbage collection if its next step is due.
     ///
     /// Returns orphans whose deletion must be confirmed.
-    pub(crate) fn collect_garbage(
-        &mut self,
-        cx: &mut Context,
-        groups: &Groups,
-        indexer: &Indexer,
-        now: Now,
-        effects: &mut Effects,
-    ) -> Option<Orphans> {
-        self.delete_dropped(cx, groups, effects);
+    pub(crate) fn collect_garbage(&mut self, step: &mut Step<'_>, indexer: &Indexer) -> Option<Orphans> {
+        self.delete_dropped(step);
         if let Some(GcCheck { phase: GcPhase::ConfirmOrphans(..), .. }) = self.garbage.check {
-            self.drop_orphans(cx, groups, now);
+            self.drop_orphans(step);
             return None;
         }
         if let Some(GcCheck { phase: GcPhase::FindOrphans(..), .. }) = self.garbage.check
-            && now.mono_us >= self.garbage.at_us
+            && step.now.mono_us >= self.garbage.at_us
             && let Some(GcCheck { slot, term, phase: GcPhase::FindOrphans(unchecked, orphans) }) =
-                self.take_gc_check(cx, groups, now)
+                self.take_gc_check(step.cx, step.groups, step.now)
         {
-            return self.check_listing(groups, (slot, term), (unchecked, orphans));
+            return self.check_listing(step.groups, (slot, term), (unchecked, orphans));
         }
         if self.garbage.at_us == 0 {
-            self.garbage.at_us = now.mono_us + FIRST_US;
+            self.garbage.at_us = step.now.mono_us + FIRST_US;
         }
-        if self.garbage.check.is_some() || now.mono_us < self.garbage.at_us {
+        if self.garbage.check.is_some() || step.now.mono_us < self.garbage.at_us {
             return None;
         }
         for _ in 0..CHUNKS_PER_STEP {
             let (from, position) = self.garbage.next.unwrap_or((GroupId::METADATA, 0));
-            let Some(slot) = groups.first_from(from) else {
+            let Some(slot) = step.groups.first_from(from) else {
                 let garbage = &mut self.garbage;
                 (garbage.next, garbage.rounds) = (None, garbage.rounds + 1);
-                garbage.at_us = now.mono_us + ROUND_US;
+                garbage.at_us = step.now.mono_us + ROUND_US;
                 return None;
             };
-            let group = &groups[slot];
+            let group = &step.groups[slot];
             let term = group.replica.term();
             let chunk = group.applied.tiered.chunks.get(position).filter(|_| group.leader_state.is_some()).copied();
             let Some(chunk) = chunk else {
                 self.garbage.next = Some((group.next_id(), 0));
                 if group.leader_state.is_some() && self.garbage.rounds.is_multiple_of(LIST_ROUNDS) {
-                    effects.push(Effect::Tier(TierJob::ListGcCandidates(group.id)));
+                    step.effects.push(Effect::Tier(TierJob::ListGcCandidates(group.id)));
                     self.garbage.check = Some(GcCheck { slot, term, phase: GcPhase::ListObjects });
                     return None;
                 }
@@ -166,9 +158,9 @@ impl Tier {
             self.garbage.next = Some((group.id, position + 1));
             let live_ref = self.per_group[slot].live_refs.get(&chunk.id).copied();
             let phase = match live_ref
-                .filter(|live_ref| needed_from(groups, indexer, slot, live_ref.stream, live_ref.end).is_some())
+                .filter(|live_ref| needed_from(step.groups, indexer, slot, live_ref.stream, live_ref.end).is_some())
             {
-                Some(live_ref) if !live_ref.purge.is_due(now) => continue,
+                Some(live_ref) if !live_ref.purge.is_due(step.now) => continue,
                 Some(_) if self.compaction.is_rewriting() => {
                     // Chunks are rewritten one at a time. This one is next.
                     self.garbage.next = Some((group.id, position));
@@ -177,11 +169,11 @@ impl Tier {
                 Some(_) => GcPhase::MeasureUsage(chunk, ChunkUsage::default()),
                 None => GcPhase::FindLiveStream(chunk),
             };
-            effects.push(Effect::Tier(TierJob::ListStreams(group.id, chunk, None)));
+            step.effects.push(Effect::Tier(TierJob::ListStreams(group.id, chunk, None)));
             self.garbage.check = Some(GcCheck { slot, term, phase });
             return None;
         }
-        self.garbage.at_us = now.mono_us + PAUSE_US;
+        self.garbage.at_us = step.now.mono_us + PAUSE_US;
         None
     }
 
@@ -197,47 +189,38 @@ impl Tier {
     /// Returns the group and the chunk if it has no live records.
     pub(crate) fn on_chunk_index_page(
         &mut self,
-        cx: &mut Context,
-        groups: &Groups,
+        step: &mut Step<'_>,
         indexer: &Indexer,
-        now: Now,
         result: Result<ChunkStreams, TierError>,
-        effects: &mut Effects,
     ) -> Option<(GroupSlot, ChunkId)> {
-        let GcCheck { slot, term, phase } = self.take_gc_check(cx, groups, now)?;
+        let GcCheck { slot, term, phase } = self.take_gc_check(step.cx, step.groups, step.now)?;
         let (chunk, needed) = match phase {
             GcPhase::FindLiveStream(chunk) => (chunk, None),
             GcPhase::MeasureUsage(chunk, usage) => (chunk, Some(usage)),
             GcPhase::ListObjects | GcPhase::FindOrphans(..) | GcPhase::ConfirmOrphans(..) => return None,
         };
         let Ok(ChunkStreams { streams, has_more }) = result else { return None };
-        if !groups[slot].applied.tiered.chunks.contains(chunk.id) {
+        if !step.groups[slot].applied.tiered.chunks.contains(chunk.id) {
             return None;
         }
-        cx.work.add(streams.len() as u64);
+        step.cx.work.add(streams.len() as u64);
         if let Some(needed) = needed {
-            self.measure_chunk_usage(
-                groups,
-                indexer,
-                now,
-                ((slot, term, chunk), needed),
-                (&streams, has_more),
-                effects,
-            );
+            self.measure_chunk_usage(step, indexer, ((slot, term, chunk), needed), (&streams, has_more));
             return None;
         }
         // Remember the newest stream, which is likely to be deleted last.
-        let live_ref =
-            streams.iter().rfind(|slice| needed_from(groups, indexer, slot, slice.stream, slice.end_seq_num).is_some());
+        let live_ref = streams
+            .iter()
+            .rfind(|slice| needed_from(step.groups, indexer, slot, slice.stream, slice.end_seq_num).is_some());
         if let Some(StreamRange { stream, end_seq_num: end, .. }) = live_ref {
-            let first = LiveRef { stream: *stream, end: *end, purge: PurgeSchedule::new(now) };
+            let first = LiveRef { stream: *stream, end: *end, purge: PurgeSchedule::new(step.now) };
             let live_ref = self.per_group[slot].live_refs.entry(chunk.id).or_insert(first);
             (live_ref.stream, live_ref.end) = (*stream, *end);
             return None;
         }
-        let group = groups[slot].id;
+        let group = step.groups[slot].id;
         if let Some(last) = streams.last().filter(|_| has_more) {
-            effects.push(Effect::Tier(TierJob::ListStreams(group, chunk, Some(last.stream))));
+            step.effects.push(Effect::Tier(TierJob::ListStreams(group, chunk, Some(last.stream))));
             self.garbage.check = Some(GcCheck { slot, term, phase: GcPhase::FindLiveStream(chunk) });
             return None;
         }
@@ -245,21 +228,8 @@ impl Tier {
     }
 
     /// Stages the removal of a chunk without live records. The open extent must have space for it.
-    pub(crate) fn stage_chunk_removal(
-        &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        groups: &Groups,
-        slot: GroupSlot,
-        chunk: ChunkId,
-    ) {
-        groups.stage_control(
-            cx,
-            log,
-            slot,
-            ControlOp::ChangeChunks { put: None, up_to: 0, removed: vec![chunk] },
-            None,
-        );
+    pub(crate) fn stage_chunk_removal(&mut self, step: &mut Step<'_>, slot: GroupSlot, chunk: ChunkId) {
+        step.stage_control(slot, ControlOp::ChangeChunks { put: None, up_to: 0, removed: vec![chunk] }, None);
         // The next chunk moves to this position in the list.
         if let Some((_, position)) = &mut self.garbage.next {
             *position = position.saturating_sub(1);
@@ -269,23 +239,21 @@ impl Tier {
     /// Adds a page of a chunk's index to its usage. After the last page, has the chunk rewritten if that is due.
     fn measure_chunk_usage(
         &mut self,
-        groups: &Groups,
+        step: &mut Step<'_>,
         indexer: &Indexer,
-        now: Now,
         ((slot, term, chunk), mut usage): ((GroupSlot, u64, Chunk), ChunkUsage),
         (streams, has_more): (&[StreamRange], bool),
-        effects: &mut Effects,
     ) {
         for slice in streams {
-            usage.add(slice, needed_from(groups, indexer, slot, slice.stream, slice.end_seq_num));
+            usage.add(slice, needed_from(step.groups, indexer, slot, slice.stream, slice.end_seq_num));
         }
         if let Some(last) = streams.last().filter(|_| has_more) {
-            effects.push(Effect::Tier(TierJob::ListStreams(groups[slot].id, chunk, Some(last.stream))));
+            step.effects.push(Effect::Tier(TierJob::ListStreams(step.groups[slot].id, chunk, Some(last.stream))));
             self.garbage.check = Some(GcCheck { slot, term, phase: GcPhase::MeasureUsage(chunk, usage) });
             return;
         }
         let live_ref = self.per_group[slot].live_refs.get_mut(&chunk.id);
-        if live_ref.is_some_and(|live_ref| live_ref.purge.decide_rewrite(now, &chunk, &usage)) {
+        if live_ref.is_some_and(|live_ref| live_ref.purge.decide_rewrite(step.now, &chunk, &usage)) {
             self.compaction.queue_rewrite(slot, chunk, usage.into_live_starts());
         }
     }
@@ -293,14 +261,13 @@ impl Tier {
     /// Handles the listing of a group's objects in the bucket.
     pub(crate) fn on_bucket_listed(
         &mut self,
-        cx: &Context,
-        log: &Log,
-        groups: &Groups,
+        step: &Step<'_>,
         indexer: &Indexer,
-        now: Now,
         result: Result<Listing, TierError>,
     ) -> Option<Orphans> {
-        let Some(GcCheck { slot, term, phase: GcPhase::ListObjects }) = self.take_gc_check(cx, groups, now) else {
+        let Some(GcCheck { slot, term, phase: GcPhase::ListObjects }) =
+            self.take_gc_check(step.cx, step.groups, step.now)
+        else {
             return None;
         };
         let Ok(Listing { chunks: mut orphans, confirmed_term }) = result else { return None };
@@ -308,15 +275,16 @@ impl Tier {
         let is_held = |id: &ChunkId| awaits_confirmation(id.term, term, confirmed_term);
         orphans.retain(|id| planted!(!is_held(id), UnadoptedChunksDeleted => true));
         // An earlier leader's write-through objects may hold acknowledged records that are in no chunk yet.
-        let Group { leader_state, applied, .. } = &groups[slot];
+        let Group { leader_state, applied, .. } = &step.groups[slot];
         let has_all = leader_state
             .as_ref()
             .is_some_and(|leader_state| leader_state.write_through.start_index <= applied.tiered.up_to);
-        let is_hot = log.segments().current().is_some_and(|current| indexer.tables().has_unflushed_entries(current));
+        let is_hot =
+            step.log.segments().current().is_some_and(|current| indexer.tables().has_unflushed_entries(current));
         if !has_all && (is_hot || self.uploaded_through < indexer.tables().indexed_through()) {
             return None;
         }
-        self.check_listing(groups, (slot, term), (orphans, Vec::new()))
+        self.check_listing(step.groups, (slot, term), (orphans, Vec::new()))
     }
 
     /// Checks one page of a listing against the chunk list.
@@ -341,15 +309,9 @@ impl Tier {
     }
 
     /// Stages the empty entry that must commit before orphans are deleted. The open extent must have space for it.
-    pub(crate) fn stage_orphan_check(
-        &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        groups: &Groups,
-        Orphans { slot, term, ids: orphans }: Orphans,
-    ) {
-        let index = groups[slot].next_index();
-        groups.stage_control(cx, log, slot, ControlOp::ChangeChunks { put: None, up_to: 0, removed: Vec::new() }, None);
+    pub(crate) fn stage_orphan_check(&mut self, step: &mut Step<'_>, Orphans { slot, term, ids: orphans }: Orphans) {
+        let index = step.groups[slot].next_index();
+        step.stage_control(slot, ControlOp::ChangeChunks { put: None, up_to: 0, removed: Vec::new() }, None);
         self.garbage.check = Some(GcCheck { slot, term, phase: GcPhase::ConfirmOrphans(orphans, index) });
     }
 
@@ -367,55 +329,48 @@ impl Tier {
 
     /// Schedules the orphans for deletion once the confirming entry is applied. That shows that this node leads and has
     /// an up-to-date chunk list.
-    fn drop_orphans(&mut self, cx: &Context, groups: &Groups, now: Now) {
+    fn drop_orphans(&mut self, step: &Step<'_>) {
         if let Some(GcCheck { slot, term, phase: GcPhase::ConfirmOrphans(_, index) }) = &self.garbage.check
-            && groups.leads_in(cx, *slot, *term)
-            && groups[*slot].applied_index < *index
+            && step.groups.leads_in(step.cx, *slot, *term)
+            && step.groups[*slot].applied_index < *index
         {
             return;
         }
         let Some(GcCheck { slot, phase: GcPhase::ConfirmOrphans(mut orphans, index), .. }) =
-            self.take_gc_check(cx, groups, now)
+            self.take_gc_check(step.cx, step.groups, step.now)
         else {
             return;
         };
-        self.retain_orphans(groups, slot, &mut orphans);
+        self.retain_orphans(step.groups, slot, &mut orphans);
         orphans.truncate(ORPHANS_MAX);
         self.garbage.drop_objects(slot, index, orphans);
     }
 
     /// Deletes the objects that were dropped before the start of a completed catalog.
-    fn delete_dropped(&mut self, cx: &mut Context, groups: &Groups, effects: &mut Effects) {
+    fn delete_dropped(&mut self, step: &mut Step<'_>) {
         let is_cataloged = |(slot, index, _): &mut (GroupSlot, u64, _)| self.per_group[*slot].catalog_index() >= *index;
         for (slot, _, chunks) in self.garbage.dropped.extract_if(.., is_cataloged) {
             // Otherwise the current leader finds them as orphans.
-            if groups[slot].leader_state.is_some() && !chunks.is_empty() {
-                cx.stats.tier_deleted_total += chunks.len() as u64;
-                effects.push(Effect::Tier(TierJob::Delete(groups[slot].id, chunks)));
+            if step.groups[slot].leader_state.is_some() && !chunks.is_empty() {
+                step.cx.stats.tier_deleted_total += chunks.len() as u64;
+                step.effects.push(Effect::Tier(TierJob::Delete(step.groups[slot].id, chunks)));
             }
         }
     }
 
     /// Handles the removal of chunks from a group's list. The leader deletes the objects; any that it misses are later
     /// found as orphans.
-    pub(crate) fn on_chunks_dropped(
-        &mut self,
-        config: &ShardConfig,
-        groups: &Groups,
-        group: GroupId,
-        chunks: &[ChunkId],
-        effects: &mut Effects,
-    ) {
-        if !config.has_tier || chunks.is_empty() {
+    pub(crate) fn on_chunks_dropped(&mut self, step: &mut Step<'_>, group: GroupId, chunks: &[ChunkId]) {
+        if !step.cx.config.has_tier || chunks.is_empty() {
             return;
         }
-        effects.push(Effect::Tier(TierJob::UpdateChunks(group, ChunkListUpdate::Remove(chunks.to_vec()))));
-        let slot = groups.slot(group).expect("applied entries belong to a group of this shard");
+        step.effects.push(Effect::Tier(TierJob::UpdateChunks(group, ChunkListUpdate::Remove(chunks.to_vec()))));
+        let slot = step.groups.slot(group).expect("applied entries belong to a group of this shard");
         for chunk in chunks {
             self.per_group[slot].live_refs.remove(chunk);
         }
-        if groups[slot].leader_state.is_some() {
-            let (index, term) = (groups[slot].applied_index, groups[slot].replica.term());
+        if step.groups[slot].leader_state.is_some() {
+            let (index, term) = (step.groups[slot].applied_index, step.groups[slot].replica.term());
             // A chunk from before a restore may also hold records that the restore missed. It is left as an orphan,
             // which is deleted only after an operator has confirmed the restore.
             let written_since = chunks.iter().copied().filter(|id| restores_between(id.term, term) == 0);
@@ -463,11 +418,20 @@ mod tests {
             |id: &ChunkId| Chunk { id: *id, bytes: 0, frames_bytes: u32::MAX, tail_bytes: 0, arrived_s: (0, 0) };
         rig.shard.groups[slot].applied.tiered.chunks.extend(listing.iter().filter(|id| !is_orphan(id)).map(chunk));
         // The synthetic chunks cannot be opened, so the round skips them.
-        rig.shard.tier.garbage.next = Some((GroupId(u32::MAX), 0));
-        rig.shard.tier.garbage.at_us = rig.now.mono_us;
+        rig.shard.dispatcher.tier.garbage.next = Some((GroupId(u32::MAX), 0));
+        rig.shard.dispatcher.tier.garbage.at_us = rig.now.mono_us;
         let term = rig.shard.groups[slot].replica.term();
-        assert!(rig.shard.tier.check_listing(&rig.shard.groups, (slot, term), (listing.clone(), Vec::new())).is_none());
-        assert!(matches!(rig.shard.tier.garbage.check, Some(GcCheck { phase: GcPhase::FindOrphans(..), .. })));
+        assert!(
+            rig.shard
+                .dispatcher
+                .tier
+                .check_listing(&rig.shard.groups, (slot, term), (listing.clone(), Vec::new()))
+                .is_none()
+        );
+        assert!(matches!(
+            rig.shard.dispatcher.tier.garbage.check,
+            Some(GcCheck { phase: GcPhase::FindOrphans(..), .. })
+        ));
         rig.settle();
         rig.advance_time(8_000);
         assert!(rig.disk.tier.chunk_ids(group).eq(listing.into_iter().filter(|id| !is_orphan(id))));

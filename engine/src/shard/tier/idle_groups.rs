@@ -6,13 +6,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::event::Now;
-use crate::shard::config::ShardConfig;
 use crate::shard::group_slot::GroupSlot;
-use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
+use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
-use crate::shard::log::Log;
 use crate::shard::tier::{Tier, UploadState};
 use model::GroupId;
 
@@ -20,27 +17,20 @@ impl Tier {
     /// Records, for each idle group that this node leads, that the tier has all of its records.
     ///
     /// Returns the groups that need an entry for that now.
-    pub(crate) fn poll_idle_groups(
-        &mut self,
-        config: &ShardConfig,
-        log: &Log,
-        groups: &Groups,
-        indexer: &Indexer,
-        now: Now,
-    ) -> Vec<GroupSlot> {
+    pub(crate) fn poll_idle_groups(&mut self, step: &Step<'_>, indexer: &Indexer) -> Vec<GroupSlot> {
         let is_indexed_before = |current: u64| indexer.tables().indexed_through().0 + 1 >= current;
         // If the current segment has records, it will be closed and uploaded, which advances the index anyway.
-        let is_log_idle =
-            self.filling.1.is_none() && log.segments().current().is_some_and(|current| is_indexed_before(current.0));
+        let is_log_idle = self.filling.1.is_none()
+            && step.log.segments().current().is_some_and(|current| is_indexed_before(current.0));
         let is_idle = |slot: &GroupSlot| {
-            is_log_idle && needs_idle_entry(&groups[*slot], indexer.tables().indexed_through().0, &self.uploads)
+            is_log_idle && needs_idle_entry(&step.groups[*slot], indexer.tables().indexed_through().0, &self.uploads)
         };
-        let mut idle_groups = groups.slots().filter(is_idle).peekable();
-        if config.voters.is_single_node() || idle_groups.peek().is_none() {
+        let mut idle_groups = step.groups.slots().filter(is_idle).peekable();
+        if step.cx.config.voters.is_single_node() || idle_groups.peek().is_none() {
             self.idle_check_us = None;
             return Vec::new();
         }
-        if now.mono_us < *self.idle_check_us.get_or_insert(now.mono_us + config.tier_flush_us) {
+        if step.now.mono_us < *self.idle_check_us.get_or_insert(step.now.mono_us + step.cx.config.tier_flush_us) {
             return Vec::new();
         }
         self.idle_check_us = None;

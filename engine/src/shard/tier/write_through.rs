@@ -25,7 +25,7 @@ use smallvec::SmallVec;
 use table::Row;
 use tiering::ChunkId;
 
-use crate::event::{CatalogNote, Effect, Effects, Now, Reply, ReplyTo, TierJob, WriteThrough};
+use crate::event::{CatalogNote, Effect, Now, Reply, ReplyTo, TierJob, WriteThrough};
 use crate::format::catalog;
 use crate::format::checkpoint::{PieceKind, PieceWriter};
 use crate::format::codec::Writer;
@@ -37,7 +37,7 @@ use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::{Group, outcome_unknown};
 use crate::shard::groups::lookup::StreamRef;
-use crate::shard::log::Log;
+use crate::shard::groups::step::Step;
 use crate::shard::raft::Replicator;
 use crate::shard::tier::Tier;
 use crate::stream::checkpoint_row::put_row_without_index;
@@ -241,25 +241,23 @@ impl Tier {
     /// when to reply.
     pub(crate) fn buffer_write_through_batch(
         &mut self,
-        config: &ShardConfig,
-        log: &Log,
-        groups: &mut Groups,
+        step: &mut Step<'_>,
         (slot, index): (GroupSlot, u64),
         op: &BatchOp,
         lsn: Lsn,
     ) -> AckTiming {
-        if !config.has_tier {
+        if !step.cx.config.has_tier {
             return AckTiming::Now;
         }
-        let stream = groups[slot].applied.catalog.get(op.stream);
-        let Some(class) = stream.and_then(|stream| config.writes_through(&stream.config)) else {
+        let stream = step.groups[slot].applied.catalog.get(op.stream);
+        let Some(class) = stream.and_then(|stream| step.cx.config.writes_through(&stream.config)) else {
             return AckTiming::Now;
         };
         let is_changed = !op.commands.is_empty();
-        if self.track_write_through_stream(groups, (slot, index), class, op.stream, None, is_changed).is_none() {
+        if self.track_write_through_stream(step.groups, (slot, index), class, op.stream, None, is_changed).is_none() {
             return AckTiming::OutcomeUnknown;
         }
-        let frame = log.cache().at(lsn, usize::MAX).and_then(|cached| {
+        let frame = step.log.cache().at(lsn, usize::MAX).and_then(|cached| {
             let start = usize::try_from(lsn.0 - cached.start.0).ok()?;
             let frame = Bytes::copy_from_slice(cached.extent.get(start..start + op.frame_bytes as usize)?);
             Some((row_for_encoded_frame(&frame)?, frame))
@@ -353,56 +351,41 @@ impl Tier {
     /// Sends the reply to an applied operation, or holds it until the tier has the operation.
     pub(crate) fn reply_applied(
         &mut self,
-        config: &ShardConfig,
+        step: &mut Step<'_>,
         replicator: &mut Replicator,
-        now: Now,
         timing: AckTiming,
         (to, reply): (ReplyTo, Reply),
-        effects: &mut Effects,
     ) {
         let key = match planted!(timing, AckBeforeWriteThrough => AckTiming::Now) {
-            AckTiming::Now => return replicator.reply_committed(config, to, reply, effects),
-            AckTiming::OutcomeUnknown => return replicator.reply_committed(config, to, outcome_unknown(), effects),
+            AckTiming::Now => return replicator.reply_committed(&step.cx.config, to, reply, step.effects),
+            AckTiming::OutcomeUnknown => {
+                return replicator.reply_committed(&step.cx.config, to, outcome_unknown(), step.effects);
+            }
             AckTiming::AfterUpload(key) => key,
         };
         let replies = &mut self.write_through.flows.entry(key).or_default().buffered.replies;
         if replies.list.is_empty() {
-            replies.since_us = now.mono_us;
+            replies.since_us = step.now.mono_us;
         }
         replies.list.push((to, reply));
     }
 
     /// Sends the replies whose records are uploaded, and starts uploading the buffered data.
-    pub(crate) fn poll_write_through(
-        &mut self,
-        cx: &mut Context,
-        groups: &mut Groups,
-        replicator: &mut Replicator,
-        now: Now,
-        effects: &mut Effects,
-    ) {
+    pub(crate) fn poll_write_through(&mut self, step: &mut Step<'_>, replicator: &mut Replicator) {
         if self.write_through.flows.is_empty() {
             return;
         }
         let keys: SmallVec<[FlowKey; 8]> = self.write_through.flows.keys().copied().collect();
         for key in keys {
-            self.release_write_through_replies(cx, groups, replicator, now, key, effects);
-            self.start_write_through(cx, groups, replicator, now, key, effects);
+            self.release_write_through_replies(step, replicator, key);
+            self.start_write_through(step, replicator, key);
         }
     }
 
-    fn release_write_through_replies(
-        &mut self,
-        cx: &Context,
-        groups: &Groups,
-        replicator: &mut Replicator,
-        now: Now,
-        key: FlowKey,
-        effects: &mut Effects,
-    ) {
-        let Group { applied, applied_index, .. } = &groups[key.0];
+    fn release_write_through_replies(&mut self, step: &mut Step<'_>, replicator: &mut Replicator, key: FlowKey) {
+        let Group { applied, applied_index, .. } = &step.groups[key.0];
         let up_to = applied.tiered.up_to;
-        let before_us = now.mono_us.checked_sub(wait_us(&groups[key.0], cx.is_draining));
+        let before_us = step.now.mono_us.checked_sub(wait_us(&step.groups[key.0], step.cx.is_draining));
         let WriteThroughState { flows, is_tier_down, bytes } = &mut self.write_through;
         let flow = flows.get_mut(&key).expect("the key was just listed");
         let uploaded = flow.in_flight.take_if(|in_flight| in_flight.is_uploaded);
@@ -425,45 +408,42 @@ impl Tier {
             *bytes -= flow.drop_frames(*applied_index);
         }
         for (to, reply) in uploaded.into_iter().flat_map(|in_flight| in_flight.replies.list) {
-            replicator.reply_committed(&cx.config, to, reply, effects);
+            replicator.reply_committed(&step.cx.config, to, reply, step.effects);
         }
         for (to, _) in late {
             // The write is in the log and will reach the tier, but that cannot be confirmed yet.
-            replicator.reply_committed(&cx.config, to, Reply::Failed(Unavailable::TierTimeout.into()), effects);
+            replicator.reply_committed(
+                &step.cx.config,
+                to,
+                Reply::Failed(Unavailable::TierTimeout.into()),
+                step.effects,
+            );
         }
     }
 
-    fn start_write_through(
-        &mut self,
-        cx: &mut Context,
-        groups: &mut Groups,
-        replicator: &mut Replicator,
-        now: Now,
-        key: FlowKey,
-        effects: &mut Effects,
-    ) {
+    fn start_write_through(&mut self, step: &mut Step<'_>, replicator: &mut Replicator, key: FlowKey) {
         let (slot, class) = key;
-        let (flow, up_to) = (&self.write_through.flows[&key], groups[slot].applied.tiered.up_to);
-        if !flow.is_ready(up_to) || (now.mono_us < flow.next_us && !cx.is_draining) {
+        let (flow, up_to) = (&self.write_through.flows[&key], step.groups[slot].applied.tiered.up_to);
+        if !flow.is_ready(up_to) || (step.now.mono_us < flow.next_us && !step.cx.is_draining) {
             return;
         }
-        let busy_count = self.write_through.busy_count(now, class);
+        let busy_count = self.write_through.busy_count(step.now, class);
         let flow = self.write_through.flows.get_mut(&key).expect("the key was just looked up");
         let WriteThroughBuffer { frames, bytes, streams, replies } = std::mem::take(&mut flow.buffered);
-        flow.next_us = now.mono_us + pause_us(class, busy_count);
-        let Some(id) = groups[slot].allocate_chunk_id() else {
+        flow.next_us = step.now.mono_us + pause_us(class, busy_count);
+        let Some(id) = step.groups[slot].allocate_chunk_id() else {
             self.write_through.bytes -= bytes;
             // Another node now leads, and it does not know about these requests.
             for (to, _) in replies.list {
-                replicator.reply_committed(&cx.config, to, outcome_unknown(), effects);
+                replicator.reply_committed(&step.cx.config, to, outcome_unknown(), step.effects);
             }
             return;
         };
-        let index = groups[slot].applied_index;
-        let note = (!streams.is_empty()).then(|| encode_note(cx, groups, slot, &streams));
-        let group = groups[slot].id;
-        cx.stats.tier_write_through_total += 1;
-        effects.push(Effect::Tier(TierJob::WriteThrough(WriteThrough {
+        let index = step.groups[slot].applied_index;
+        let note = (!streams.is_empty()).then(|| encode_note(step.cx, step.groups, slot, &streams));
+        let group = step.groups[slot].id;
+        step.cx.stats.tier_write_through_total += 1;
+        step.effects.push(Effect::Tier(TierJob::WriteThrough(WriteThrough {
             group,
             id,
             class,

@@ -12,8 +12,8 @@ use table::{Block, BlockId, CursorStep, MergingCursor, Row, TableId};
 use crate::event::{Effects, Now, ReadFailure};
 use crate::log::{BLOCK_BYTES, SegmentNo};
 use crate::shard::config::ShardConfig;
-use crate::shard::context::Context;
 use crate::shard::groups::Groups;
+use crate::shard::groups::step::Step;
 use crate::shard::index::cleaner::{RETRY_US, RelocationBatch, SegmentLiveness};
 use crate::shard::index::compaction_reserve::CompactedBytes;
 use crate::shard::index::tables::{SCAN_BATCH_ROWS, StreamKey, TABLE_BLOCK_BYTES};
@@ -138,28 +138,21 @@ impl Indexer {
         self.yield_step(effects);
     }
 
-    pub(super) fn advance_liveness_scan(
-        &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        groups: &mut Groups,
-        now: Now,
-        effects: &mut Effects,
-    ) {
+    pub(super) fn advance_liveness_scan(&mut self, step: &mut Step<'_>) {
         let Some(mut scan) = self.tables.scan.take() else { return };
         let mut scan_budget = SCAN_BATCH_ROWS;
-        cx.work.add(u64::from(SCAN_BATCH_ROWS));
+        step.cx.work.add(u64::from(SCAN_BATCH_ROWS));
         loop {
             let LivenessScan { rows, readahead, .. } = &mut *scan;
             match rows.step(|at| readahead.get(&at).cloned(), |_| true, &mut scan_budget) {
-                CursorStep::Found(row) => self.scan_row(&cx.config, log, groups, &mut scan, &row),
+                CursorStep::Found(row) => self.scan_row(&step.cx.config, step.log, step.groups, &mut scan, &row),
                 CursorStep::Done => {
-                    finish_scanned_stream(groups, &mut scan);
-                    return self.finish_liveness_scan(&cx.config, log, now, *scan);
+                    finish_scanned_stream(step.groups, &mut scan);
+                    return self.finish_liveness_scan(&step.cx.config, step.log, step.now, *scan);
                 }
                 CursorStep::Paused => {
                     self.tables.scan = Some(scan);
-                    return self.yield_step(effects);
+                    return self.yield_step(step.effects);
                 }
                 CursorStep::NeedBlock(at) => {
                     let table = self.tables.set.table(at.table).expect("a table is kept while it is being read");
@@ -169,7 +162,7 @@ impl Indexer {
                     scan.is_waiting = true;
                     self.tables.scan = Some(scan);
                     let bytes = blocks * TABLE_BLOCK_BYTES;
-                    let id = log.read_table(cx, (at.table, offset, bytes), effects);
+                    let id = step.log.read_table(step.cx, (at.table, offset, bytes), step.effects);
                     self.index_reads.insert(id, IndexRead::LivenessScan(at));
                     return;
                 }
@@ -253,12 +246,8 @@ impl Indexer {
     /// Handles a completed read of table blocks for the scan.
     pub(crate) fn on_scan_blocks_read(
         &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        groups: &mut Groups,
-        now: Now,
+        step: &mut Step<'_>,
         (first, result): (BlockId, Result<Bytes, ReadFailure>),
-        effects: &mut Effects,
     ) {
         let Some(scan) = &mut self.tables.scan else { return };
         scan.is_waiting = false;
@@ -275,7 +264,7 @@ impl Indexer {
         if blocks.is_empty() {
             // Abandon the scan and retry later.
             self.tables.scan = None;
-            self.tables.last_scan_us = (now.mono_us + RETRY_US, now.mono_us + RETRY_US);
+            self.tables.last_scan_us = (step.now.mono_us + RETRY_US, step.now.mono_us + RETRY_US);
             self.tables.record_dead(dead_bytes);
             self.tables.request_scan();
             if !is_resource_error {
@@ -285,7 +274,7 @@ impl Indexer {
             return;
         }
         scan.readahead.extend(blocks);
-        self.advance_liveness_scan(cx, log, groups, now, effects);
+        self.advance_liveness_scan(step);
     }
 
     /// Returns the time of the next scan, if one is only waiting for its pause to end.

@@ -21,6 +21,7 @@ use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
 use crate::shard::groups::group::not_leader_reply;
+use crate::shard::groups::step::Step;
 use crate::shard::log::Log;
 use crate::shard::raft::Replicator;
 use crate::shard::raft::snapshot::response::{RecordsResponse, RequestKind};
@@ -88,46 +89,40 @@ impl SnapshotSource {
 impl Replicator {
     pub(crate) fn send_snapshot_rows(
         &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        groups: &mut Groups,
+        step: &mut Step<'_>,
         checkpointer: &Checkpointer,
         (to, slot, from): (ReplicaId, GroupSlot, SnapshotCursor),
-        effects: &mut Effects,
     ) {
         if matches!(from, SnapshotCursor::Start | SnapshotCursor::Chunks { .. }) {
-            return self.send_snapshot_head(cx, log, groups, checkpointer, (to, slot, from), effects);
+            return self.send_snapshot_head(step, checkpointer, (to, slot, from));
         }
         self.per_group[slot].snapshot_heads.remove(&to);
-        let Some((rows, next)) = checkpointer.encode_rows_from(cx, groups, slot, &from) else { return };
+        let Some((rows, next)) = checkpointer.encode_rows_from(step.cx, step.groups, slot, &from) else { return };
         // The group's row carries the term in which the rows were read.
         let mut head = PieceWriter::default();
-        head.push(PieceKind::Group, checkpointer.group_row(groups, &groups[slot]).encode());
+        head.push(PieceKind::Group, checkpointer.group_row(step.groups, &step.groups[slot]).encode());
         let pieces = [head.finish(), rows].concat().into();
-        let applied_index = groups[slot].applied_index;
+        let applied_index = step.groups[slot].applied_index;
         send_snapshot_message(
-            groups,
+            step.groups,
             to,
             slot,
             SnapshotMessage::Rows { from, next, applied_index, pieces },
             Vec::new(),
-            effects,
+            step.effects,
         );
     }
 
     /// Sends the group's row with a page of its chunk list.
     fn send_snapshot_head(
         &mut self,
-        cx: &mut Context,
-        log: &mut Log,
-        groups: &mut Groups,
+        step: &mut Step<'_>,
         checkpointer: &Checkpointer,
         (to, slot, from): (ReplicaId, GroupSlot, SnapshotCursor),
-        effects: &mut Effects,
     ) {
         // A leader never moves a follower's match index back, so the snapshot must not end before it. Only the leader
         // is certain to have applied more than that, or no snapshot would be needed.
-        let group = &groups[slot];
+        let group = &step.groups[slot];
         if !group.replica.is_leader() {
             return;
         }
@@ -136,13 +131,13 @@ impl Replicator {
         let (id, tiered) = (group.id, &group.applied.tiered);
         if position == 0 {
             let head = SnapshotHead {
-                row: checkpointer.group_row(groups, group),
+                row: checkpointer.group_row(step.groups, group),
                 tiered_up_to: tiered.up_to,
                 chunks: tiered.chunks.snapshot(),
                 has_keyed_rows: !group.applied.keyed_rows.is_empty(),
             };
             self.per_group[slot].snapshot_heads.insert(to, head);
-            self.retain_log_for(&cx.config, log, groups, slot, to);
+            self.retain_log_for(step, slot, to);
         }
         let is_requested = |head: &&SnapshotHead| position == 0 || (head.row.id, head.row.applied_index) == (id, index);
         let Some(head) = self.per_group[slot].snapshot_heads.get(&to).filter(is_requested) else { return };
@@ -157,14 +152,14 @@ impl Replicator {
         pieces.push(PieceKind::Group, head.row.encode());
         put_tiered(&mut pieces, id, head.tiered_up_to, &page);
         let pieces = pieces.finish();
-        cx.work.add((pieces.len() / ENCODED_BYTES_PER_UNIT) as u64);
+        step.cx.work.add((pieces.len() / ENCODED_BYTES_PER_UNIT) as u64);
         send_snapshot_message(
-            groups,
+            step.groups,
             to,
             slot,
             SnapshotMessage::Rows { from, next: Some(next), applied_index, pieces },
             Vec::new(),
-            effects,
+            step.effects,
         );
     }
 
@@ -211,18 +206,18 @@ impl Replicator {
     }
 
     /// Sends the responses that need no further reads.
-    pub(crate) fn send_complete_responses(&mut self, groups: &Groups, now: Now, effects: &mut Effects) {
-        let is_complete = |response: &RecordsResponse| response.is_idle() && !response.wants_read(now.mono_us);
+    pub(crate) fn send_complete_responses(&mut self, step: &mut Step<'_>) {
+        let is_complete = |response: &RecordsResponse| response.is_idle() && !response.wants_read(step.now.mono_us);
         let responses = &mut self.snapshots.source.responses;
         let complete: Vec<_> = responses.extract_if(.., |_, (.., response)| is_complete(response)).collect();
         for (_, (to, slot, response)) in complete {
             match to {
                 Recipient::Replica(to) => {
                     if let Some((message, frames)) = response.finish() {
-                        send_snapshot_message(groups, to, slot, message, frames, effects);
+                        send_snapshot_message(step.groups, to, slot, message, frames, step.effects);
                     }
                 }
-                Recipient::Backup(to) => effects.reply(to, backup_reply(&groups[slot], response)),
+                Recipient::Backup(to) => step.effects.reply(to, backup_reply(&step.groups[slot], response)),
             }
         }
     }
