@@ -137,7 +137,8 @@ impl KeyedRows {
     /// cover is then returned too, and the rest of the range must be requested again.
     pub(crate) fn changes_to_match(
         &self,
-        (after, last): (Option<&[u8]>, Option<&[u8]>),
+        after: Option<&[u8]>,
+        last: Option<&[u8]>,
         page: Vec<RowChange>,
     ) -> (Vec<RowChange>, Option<Bytes>) {
         let local = self.after(after).take_while(|(key, _)| last.is_none_or(|last| &key[..] <= last));

@@ -275,7 +275,8 @@ fn record_not_found(TierQuery { group, stream, from_seq_num, .. }: TierQuery) ->
 /// Fails if the chunk cannot be read.
 pub async fn read_rows<S: ChunkSource + Sync>(
     source: &S,
-    (group, chunk): (GroupId, &Chunk),
+    group: GroupId,
+    chunk: &Chunk,
 ) -> Result<Vec<Row>, TierError> {
     let open = source.open(group, chunk).await?;
     let mut cursor = MergingCursor::new([open.table.clone()]);
@@ -283,7 +284,7 @@ pub async fn read_rows<S: ChunkSource + Sync>(
     loop {
         let get_block = |at| cached_block(&fetched, at);
         match cursor.step(get_block, |_| true, &mut u32::MAX.clone()) {
-            CursorStep::NeedBlock(at) => fetched = Some((at, read_block(source, (group, chunk), &open, at).await?)),
+            CursorStep::NeedBlock(at) => fetched = Some((at, read_block(source, group, chunk, &open, at).await?)),
             CursorStep::Found(row) => rows.push(row),
             CursorStep::Paused | CursorStep::Done => return Ok(rows),
         }
@@ -298,7 +299,8 @@ pub async fn read_rows<S: ChunkSource + Sync>(
 /// Fails if the chunk cannot be read.
 pub async fn list_streams<S: ChunkSource + Sync>(
     source: &S,
-    (group, chunk): (GroupId, &Chunk),
+    group: GroupId,
+    chunk: &Chunk,
     after: Option<StreamId>,
     streams_max: usize,
 ) -> Result<(Vec<StreamRange>, bool), TierError> {
@@ -310,7 +312,7 @@ pub async fn list_streams<S: ChunkSource + Sync>(
     loop {
         let get_block = |at| cached_block(&fetched, at);
         match rows.step(get_block, |row| after.is_none_or(|after| row.key.stream > after), &mut u32::MAX.clone()) {
-            CursorStep::NeedBlock(at) => fetched = Some((at, read_block(source, (group, chunk), &open, at).await?)),
+            CursorStep::NeedBlock(at) => fetched = Some((at, read_block(source, group, chunk, &open, at).await?)),
             CursorStep::Found(row) => {
                 let bytes = u64::from(row.span_bytes);
                 let Row { key, end_seq_num, .. } = row;
@@ -335,7 +337,8 @@ fn cached_block(fetched: &Option<(BlockId, Block)>, at: BlockId) -> Option<Block
 
 async fn read_block<S: ChunkSource + Sync>(
     source: &S,
-    (group, chunk): (GroupId, &Chunk),
+    group: GroupId,
+    chunk: &Chunk,
     open: &OpenChunk,
     at: BlockId,
 ) -> Result<Block, TierError> {
@@ -359,7 +362,7 @@ pub(crate) async fn locate_in_chunk<S: ChunkSource + Sync>(
         let mut budget = u32::MAX;
         let get_block = |at| cached_block(&fetched, at);
         match lookup.step(get_block, |_| true, &mut budget) {
-            CursorStep::NeedBlock(at) => fetched = Some((at, read_block(source, (group, chunk), &open, at).await?)),
+            CursorStep::NeedBlock(at) => fetched = Some((at, read_block(source, group, chunk, &open, at).await?)),
             CursorStep::Found(row) => {
                 let is_wanted = match &mut run {
                     None => row.covers(from_seq_num),

@@ -44,11 +44,12 @@ impl MemoryChunkStore {
     /// Fails if the chunk is missing.
     pub fn list_streams(
         &self,
-        chunk: (GroupId, &Chunk),
+        group: GroupId,
+        chunk: &Chunk,
         after: Option<StreamId>,
         streams_max: usize,
     ) -> Result<(Vec<StreamRange>, bool), TierError> {
-        expect_ready(list_streams(self, chunk, after, streams_max))
+        expect_ready(list_streams(self, group, chunk, after, streams_max))
     }
 
     /// Reads the rows of a chunk. See [`read_rows`].
@@ -56,8 +57,8 @@ impl MemoryChunkStore {
     /// # Errors
     ///
     /// Fails if the chunk is missing.
-    pub fn read_rows(&self, chunk: (GroupId, &Chunk)) -> Result<Vec<Row>, TierError> {
-        expect_ready(read_rows(self, chunk))
+    pub fn read_rows(&self, group: GroupId, chunk: &Chunk) -> Result<Vec<Row>, TierError> {
+        expect_ready(read_rows(self, group, chunk))
     }
 
     /// Reads all frames of a chunk.
@@ -65,7 +66,7 @@ impl MemoryChunkStore {
     /// # Errors
     ///
     /// Fails if the chunk is missing or corrupt.
-    pub fn read_frames(&self, (group, chunk): (GroupId, &Chunk)) -> Result<Bytes, TierError> {
+    pub fn read_frames(&self, group: GroupId, chunk: &Chunk) -> Result<Bytes, TierError> {
         expect_ready(async {
             let open = self.open(group, chunk).await?;
             read_frames(self, group, &open, 0..chunk.frames_bytes.into()).await
@@ -89,7 +90,7 @@ impl MemoryChunkStore {
             let chunk = *open
                 .ok_or_else(|| TierError::Lost(format!("{}: object is not a valid chunk", chunk_name(group, id))))?
                 .chunk();
-            Ok((chunk, self.read_rows((group, &chunk))?))
+            Ok((chunk, self.read_rows(group, &chunk)?))
         };
         self.chunk_ids(group).map(load).collect()
     }

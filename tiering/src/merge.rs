@@ -20,7 +20,8 @@ use crate::pages::Compression;
 ///
 /// Fails if an input chunk is corrupt or no frames remain.
 pub fn merge(
-    (group, id): (GroupId, ChunkId),
+    group: GroupId,
+    id: ChunkId,
     compression: Compression,
     parts: impl IntoIterator<Item = (Chunk, Bytes)>,
     retain: impl Fn(Row, &[u8]) -> Option<Row>,
@@ -30,8 +31,8 @@ pub fn merge(
     for (chunk, object) in parts {
         let mut memory = MemoryChunkStore::default();
         memory.put(group, chunk.id, object);
-        let chunk_frames = memory.read_frames((group, &chunk))?;
-        let retained = memory.read_rows((group, &chunk))?.into_iter().filter_map(|row| retain(row, &chunk_frames));
+        let chunk_frames = memory.read_frames(group, &chunk)?;
+        let retained = memory.read_rows(group, &chunk)?.into_iter().filter_map(|row| retain(row, &chunk_frames));
         rows.extend(retained.map(|row| (row, frames.len())));
         frames.push((chunk.id, chunk_frames));
     }

@@ -116,11 +116,12 @@ impl ReadCache {
     /// Fails if the bucket is unavailable or the chunk is missing.
     pub async fn list_streams(
         &self,
-        chunk: (GroupId, &Chunk),
+        group: GroupId,
+        chunk: &Chunk,
         after: Option<StreamId>,
         streams_max: usize,
     ) -> Result<(Vec<StreamRange>, bool), TierError> {
-        list_streams(self, chunk, after, streams_max).await.inspect_err(|_| self.evict_tables(chunk.0))
+        list_streams(self, group, chunk, after, streams_max).await.inspect_err(|_| self.evict_tables(group))
     }
 
     /// Reads frames of a stream and returns the output of `verify`, which returns `None` for corrupt frames. A

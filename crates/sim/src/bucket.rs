@@ -217,6 +217,6 @@ impl InventoryStore for RestoreView<'_> {
     }
 
     async fn read_frames(&self, group: GroupId, chunk: Chunk) -> Result<Bytes, TierError> {
-        self.bucket.chunks.read_frames((group, &chunk))
+        self.bucket.chunks.read_frames(group, &chunk)
     }
 }

@@ -627,7 +627,7 @@ impl Cluster {
         if is_filling_logs && let DiskJob::Tier(TierJob::Upload(cut)) = &work {
             return Some(Event::Tier(TierDone::Uploaded(cut.group, Err(slow_down_error()))));
         }
-        disk.completion_event((work, read), &mut self.tier, fails.then_some(self.now_us.is_multiple_of(2)))
+        disk.completion_event(work, read, &mut self.tier, fails.then_some(self.now_us.is_multiple_of(2)))
     }
 
     fn restart(&mut self, node: usize) -> Result<(), ScenarioViolation> {

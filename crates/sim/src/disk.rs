@@ -569,10 +569,11 @@ impl LogImage for Disk {
 /// Lists the streams in a chunk.
 pub(crate) fn list_chunk_streams(
     tier: &MemoryChunkStore,
-    chunk: (GroupId, &Chunk),
+    group: GroupId,
+    chunk: &Chunk,
     after: Option<StreamId>,
 ) -> Result<ChunkStreams, TierError> {
-    let listing = tier.list_streams(chunk, after, STREAM_LISTING_MAX);
+    let listing = tier.list_streams(group, chunk, after, STREAM_LISTING_MAX);
     listing.map(|(streams, has_more)| ChunkStreams { streams, has_more })
 }
 

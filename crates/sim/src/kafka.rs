@@ -141,7 +141,7 @@ impl KafkaWorkload {
             requests.extend(sent.into_iter().map(|(call, op)| (Call::Producer(at, call), op)));
         }
         for (at, consumer) in consumers.iter_mut().enumerate() {
-            let sent = consumer.poll(now_us, is_running, (&mut groups[0], partitions), rng);
+            let sent = consumer.poll(now_us, is_running, &mut groups[0], partitions, rng);
             requests.extend(sent.map(|(call, op)| (Call::Consumer(at, call), op)));
         }
         requests.extend(is_running.then(|| self.poll_tools()).flatten());
@@ -167,8 +167,8 @@ impl KafkaWorkload {
     pub(crate) fn on_reply(&mut self, call: Call, reply: Reply) -> Result<(), ScenarioViolation> {
         let Self { rng, partitions, groups, producer_ids, producers, consumers, admin, .. } = self;
         match call {
-            Call::Producer(at, call) => producers[at].on_reply((call, reply), partitions, producer_ids, rng),
-            Call::Consumer(at, call) => consumers[at].on_reply((call, reply), &mut groups[0], partitions),
+            Call::Producer(at, call) => producers[at].on_reply(call, reply, partitions, producer_ids, rng),
+            Call::Consumer(at, call) => consumers[at].on_reply(call, reply, &mut groups[0], partitions),
             Call::Admin(call) => admin.on_reply(call, reply),
             Call::Offsets(at, call) => groups[at].on_reply(&call, reply).map(drop),
             Call::Read(at, call) => partitions[at].on_read(call, &reply).map(drop),

@@ -189,13 +189,13 @@ impl MutantRunner {
                 (simulated_us, violation.map(|(violation, _)| violation))
             }
             MutantScenario::Cluster { has_tier } => {
-                let result = cluster::seeds::run(seed, CLUSTER_NODES, 1, (has_tier, false), None, None);
+                let result = cluster::seeds::run(seed, CLUSTER_NODES, 1, has_tier, false, None, None);
                 (result.simulated_us, result.violation.map(|violation| violation.with_rule(Rule::Replicated)))
             }
             MutantScenario::Operator(procedure) => {
                 // Four nodes are the fewest from which one can be removed.
                 let nodes = if procedure == Procedure::Membership { 4 } else { CLUSTER_NODES };
-                let result = cluster::seeds::run(seed, nodes, 1, (false, false), Some(procedure), None);
+                let result = cluster::seeds::run(seed, nodes, 1, false, false, Some(procedure), None);
                 (result.simulated_us, result.violation.map(|violation| violation.with_rule(Rule::Replicated)))
             }
             MutantScenario::Lasting { nodes_count } => {
@@ -203,7 +203,7 @@ impl MutantRunner {
                 (result.simulated_us, result.violation.map(|violation| violation.with_rule(Rule::Replicated)))
             }
             MutantScenario::Kafka { nodes_count } => {
-                let result = cluster::seeds::run(seed, nodes_count, 1, (false, true), None, None);
+                let result = cluster::seeds::run(seed, nodes_count, 1, false, true, None, None);
                 (result.simulated_us, result.violation.map(|violation| violation.with_rule(Rule::Kafka)))
             }
             MutantScenario::Restore { has_kafka } => {

@@ -316,7 +316,7 @@ impl RestoreScenario {
         let mut required = vec![Vec::new(); STREAMS];
         for group in GROUPS {
             for chunk in bucket.listed_chunks(group).iter().filter(|chunk| bucket.chunks.contains(group, chunk.id)) {
-                for row in bucket.chunks.read_rows((group, chunk))? {
+                for row in bucket.chunks.read_rows(group, chunk)? {
                     let is_owner =
                         |at: &usize| target(*at).group == group && self.streams[*at].id == Some(row.key.stream);
                     let Some(index) = (0..STREAMS).find(is_owner) else { continue };

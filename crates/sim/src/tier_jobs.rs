@@ -48,7 +48,8 @@ impl Disk {
     /// Returns the event, if any, for a [finished](Disk::finish) job. Tier jobs are performed at this point.
     pub(crate) fn completion_event(
         &mut self,
-        (work, read): (DiskJob, Bytes),
+        work: DiskJob,
+        read: Bytes,
         tier: &mut Bucket,
         fault: BucketFault,
     ) -> Option<Event> {
@@ -104,7 +105,7 @@ impl Disk {
                 )
             }
             TierJob::ListStreams(group, chunk, after) => {
-                TierDone::StreamsListed(fail_if(fails, list_chunk_streams(&tier.chunks, (group, &chunk), after)))
+                TierDone::StreamsListed(fail_if(fails, list_chunk_streams(&tier.chunks, group, &chunk, after)))
             }
             TierJob::ListGcCandidates(group) => TierDone::GcCandidatesListed(fail_if(fails, Ok(tier.list(group)))),
             TierJob::Delete(group, chunks) => {

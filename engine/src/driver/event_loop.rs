@@ -570,7 +570,8 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
                 let tier = self.context.shared.tier.as_ref().expect("only a shard with a tier emits tier jobs");
                 let inbox = Arc::clone(self.context.inbox());
                 tier.submit(TierRequest::new(
-                    (self.context.shard, self.context.shared.throttle.clone()),
+                    self.context.shard,
+                    self.context.shared.throttle.clone(),
                     job,
                     &self.files,
                     inbox,

@@ -178,7 +178,8 @@ struct PortLane {
 impl WorkerPort {
     pub(super) fn new(
         worker: u16,
-        (clock, throttle): (Clock, Throttle),
+        clock: Clock,
+        throttle: Throttle,
         doorbell: Arc<Doorbell>,
         shards: &[Arc<Inbox>],
         outstanding_max: usize,

@@ -15,7 +15,7 @@ fn port(shards_count: usize, outstanding_max: usize) -> (WorkerPort, Vec<Arc<Inb
     let inboxes: Vec<_> = (0..shards_count).map(|_| Arc::new(Inbox::new(vec![Arc::default()]).unwrap())).collect();
     let doorbell = Arc::new(Doorbell::new().unwrap());
     let clock = Clock::start();
-    (WorkerPort::new(0, (clock, Throttle::new(clock)), doorbell, &inboxes, outstanding_max, None), inboxes)
+    (WorkerPort::new(0, clock, Throttle::new(clock), doorbell, &inboxes, outstanding_max, None), inboxes)
 }
 
 fn target() -> Target {

@@ -131,7 +131,8 @@ impl Node {
             let (outstanding_max, peers) = (config.lane_outstanding_max(), shared.peers.clone());
             Some(WorkerPort::new(
                 worker,
-                (shared.clock, shared.throttle.clone()),
+                shared.clock,
+                shared.throttle.clone(),
                 doorbell,
                 &shared.inboxes,
                 outstanding_max,

@@ -65,7 +65,8 @@ impl Debug for TierHandle {
 
 impl TierRequest {
     pub(super) fn new(
-        (shard, throttle): (ShardId, Throttle),
+        shard: ShardId,
+        throttle: Throttle,
         job: TierJob,
         files: &SegmentFiles,
         inbox: Arc<Inbox>,

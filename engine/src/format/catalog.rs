@@ -35,7 +35,7 @@ pub fn end(group: GroupId, applied_index: u64, segment_bytes: u64) -> Bytes {
 
 /// Returns a complete catalog with these pieces. The other arguments are those of [`begin`] and [`end`].
 #[must_use]
-pub fn wrap(pieces: &[u8], groups_count: usize, (group, applied_index): (GroupId, u64), segment_bytes: u64) -> Bytes {
+pub fn wrap(pieces: &[u8], groups_count: usize, group: GroupId, applied_index: u64, segment_bytes: u64) -> Bytes {
     [&begin(groups_count)[..], pieces, &end(group, applied_index, segment_bytes)].concat().into()
 }
 

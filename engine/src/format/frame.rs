@@ -142,7 +142,7 @@ impl FrameHeader {
     ///
     /// If the range has more than `u32::MAX` sequence numbers.
     #[must_use]
-    pub fn without_records(self, payload_kind: u8, stream: StreamId, (first, end): (Position, Position)) -> Self {
+    pub fn without_records(self, payload_kind: u8, stream: StreamId, first: Position, end: Position) -> Self {
         Self {
             payload_kind,
             stream,
@@ -157,8 +157,8 @@ impl FrameHeader {
 
     /// Returns the header of a gap: sequence numbers that will never have records. Readers skip them.
     #[must_use]
-    pub fn gap(self, stream: StreamId, numbers: (Position, Position)) -> Self {
-        Self { flags: FLAG_SPARSE, ..self.without_records(PayloadKind::Sequenced as u8, stream, numbers) }
+    pub fn gap(self, stream: StreamId, first: Position, end: Position) -> Self {
+        Self { flags: FLAG_SPARSE, ..self.without_records(PayloadKind::Sequenced as u8, stream, first, end) }
     }
 
     /// Returns whether the frame is a gap.

@@ -111,7 +111,7 @@ fn a_page_replaces_many_local_rows_in_several_steps() {
     let (mut after, mut steps_count) = (None::<Bytes>, 0);
     while steps_count == 0 || after.is_some() {
         let page = source.iter().filter(|(key, _)| Some(key) > after.as_ref()).cloned().collect();
-        let (changes, cut) = local.changes_to_match((after.as_deref(), None), page);
+        let (changes, cut) = local.changes_to_match(after.as_deref(), None, page);
         local.apply(&changes);
         (after, steps_count) = (cut, steps_count + 1);
     }

@@ -73,7 +73,9 @@ impl LogWriter {
     pub fn new(
         geometry: Geometry,
         at: LogEnd,
-        (extent_bytes_max, groups_count, all_groups_count): (usize, usize, usize),
+        extent_bytes_max: usize,
+        groups_count: usize,
+        all_groups_count: usize,
         in_flight_max: usize,
     ) -> Self {
         let (seal_bytes, seal_bytes_all_groups) = (seal_bytes_max(groups_count), seal_bytes_max(all_groups_count));

@@ -38,7 +38,7 @@ impl ChunkMergeJob {
                 live_streams[live_streams.binary_search_by_key(&row.key.stream, |(stream, _)| *stream).ok()?];
             (first_live_seq_num < row.end_seq_num).then(|| without_frames_below(row, frames, first_live_seq_num))
         };
-        merge((self.group, self.id), compression, parts, wanted, |frames| verify_frames_from(frames, 0).is_ok())
+        merge(self.group, self.id, compression, parts, wanted, |frames| verify_frames_from(frames, 0).is_ok())
     }
 }
 
@@ -173,7 +173,9 @@ impl UploadJob {
             Some(frames) => (frames, RowOutcome::Complete),
             None => {
                 let piece = self.read_range(span_of(row), is_exclusive_range(row), log)?;
-                match piece.clone().and_then(|piece| read_row_frames(row, piece, self.geometry, &mut u32::MAX.clone()))
+                match piece
+                    .clone()
+                    .and_then(|(base, piece)| read_row_frames(row, base, piece, self.geometry, &mut u32::MAX.clone()))
                 {
                     Some(frames) => (frames, RowOutcome::Complete),
                     None if repair.is_some() => (salvage_row(row, piece, self.geometry), RowOutcome::Salvaged),

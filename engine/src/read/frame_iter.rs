@@ -3,7 +3,7 @@
 //! The iterator must examine every frame in the range, so the caller bounds both the range and the number of frames
 //! examined.
 
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
 use bytes::Bytes;
 use model::planted_bugs::planted;
@@ -49,9 +49,10 @@ impl FrameIter {
     pub fn new(
         bytes: Bytes,
         base: Lsn,
-        (from, until): (Lsn, Lsn),
+        Range { start: from, end: until }: Range<Lsn>,
         verifies: bool,
-        (group, stream): (GroupId, StreamId),
+        group: GroupId,
+        stream: StreamId,
     ) -> Self {
         let offset_of = |lsn: Lsn| usize::try_from(lsn.0 - base.0).unwrap_or(usize::MAX);
         let (at, end) = (offset_of(from), offset_of(until).min(bytes.len()));

@@ -15,12 +15,13 @@ use crate::stream::index::IndexEntry;
 /// Returns all frames of a row after verifying them, or `None` if any is missing or corrupt.
 pub(crate) fn read_row_frames(
     row: &Row,
-    (base, piece): (Lsn, Bytes),
+    base: Lsn,
+    piece: Bytes,
     geometry: Geometry,
     budget: &mut u32,
 ) -> Option<Vec<(FrameHeader, Bytes)>> {
     let entry = IndexEntry::from_row(row, geometry);
-    let mut iter = FrameIter::new(piece, base, (entry.lsn, entry.end()), true, (row.key.group, row.key.stream));
+    let mut iter = FrameIter::new(piece, base, entry.lsn..entry.end(), true, row.key.group, row.key.stream);
     // A row is copied completely or not at all, so do not pause.
     let mut unlimited = u32::MAX;
     let next = || {
@@ -60,12 +61,11 @@ pub(crate) fn select_row_frames(
 pub(crate) fn salvage_row(row: &Row, piece: Option<(Lsn, Bytes)>, geometry: Geometry) -> Vec<(FrameHeader, Bytes)> {
     let (group, stream) = (row.key.group, row.key.stream);
     let gap = |from, to| {
-        let header = FrameHeader::new(FrameKind::Batch, group).without_records(LOST, stream, (from, to));
+        let header = FrameHeader::new(FrameKind::Batch, group).without_records(LOST, stream, from, to);
         (FrameHeader { arrived_s: row.arrived_s, ..header }, Bytes::new())
     };
     let entry = IndexEntry::from_row(row, geometry);
-    let mut iter =
-        piece.map(|(base, piece)| FrameIter::new(piece, base, (entry.lsn, entry.end()), true, (group, stream)));
+    let mut iter = piece.map(|(base, piece)| FrameIter::new(piece, base, entry.lsn..entry.end(), true, group, stream));
     let mut frames = Vec::new();
     let mut next = Position { seq_num: row.key.first_seq_num, timestamp: row.first_timestamp };
     while let Some(iter) = &mut iter {
@@ -96,25 +96,28 @@ pub(crate) fn salvage_row(row: &Row, piece: Option<(Lsn, Bytes)>, geometry: Geom
 ///
 /// Returns `None` if a batch cannot be converted, so that its records are not mistaken for a gap.
 pub(crate) fn batches_to_frames<'a>(
-    stream_key: (GroupId, StreamId),
-    (batches, whole): (&'a [ReadBatch], &'a [(FrameHeader, Bytes)]),
-    (from, end): (u64, Position),
+    group: GroupId,
+    stream: StreamId,
+    batches: &'a [ReadBatch],
+    whole: &'a [(FrameHeader, Bytes)],
+    from: u64,
+    end: Position,
 ) -> Option<Vec<(FrameHeader, &'a [Bytes])>> {
     let mut frames = Vec::with_capacity(batches.len() + whole.len());
     let mut next = Position { seq_num: from, timestamp: 0 };
     let without_payload = |gap| (gap, &[][..]);
-    let converted = batches.iter().map(|batch| batch_to_frame(stream_key, batch));
+    let converted = batches.iter().map(|batch| batch_to_frame(group, stream, batch));
     let whole = whole.iter().map(|(header, payload)| Some((*header, std::slice::from_ref(payload))));
     for frame in converted.chain(whole) {
         let (header, runs) = frame?;
         let first = Position { seq_num: header.first_seq_num, timestamp: header.first_timestamp };
-        frames.extend(gap_frames(stream_key, next, first).map(without_payload));
+        frames.extend(gap_frames(group, stream, next, first).map(without_payload));
         let header = FrameHeader { kind: FrameKind::Moved, ..header };
         let frame = if header.is_gap() { without_payload(cut_gap(header, from, end.seq_num)?) } else { (header, runs) };
         next = Position { seq_num: frame.0.end_seq_num(), timestamp: header.last_timestamp };
         frames.push(frame);
     }
-    frames.extend(gap_frames(stream_key, next, end).map(without_payload));
+    frames.extend(gap_frames(group, stream, next, end).map(without_payload));
     Some(frames)
 }
 
@@ -128,7 +131,8 @@ fn cut_gap(gap: FrameHeader, from: u64, end: u64) -> Option<FrameHeader> {
 /// Returns gap frames for sequence numbers without records. A range of more than `u32::MAX` numbers needs several
 /// frames.
 pub(crate) fn gap_frames(
-    (group, stream): (GroupId, StreamId),
+    group: GroupId,
+    stream: StreamId,
     first: Position,
     end: Position,
 ) -> impl Iterator<Item = FrameHeader> {
@@ -136,12 +140,15 @@ pub(crate) fn gap_frames(
     let timestamp = if first.timestamp == 0 { end.timestamp } else { first.timestamp };
     (first.seq_num..end.seq_num).step_by(u32::MAX as usize).map(move |seq_num| {
         let to = end.seq_num.min(seq_num.saturating_add(u32::MAX.into()));
-        let numbers = (Position { seq_num, timestamp }, Position { seq_num: to, ..end });
-        FrameHeader::new(FrameKind::Moved, group).gap(stream, numbers)
+        FrameHeader::new(FrameKind::Moved, group).gap(
+            stream,
+            Position { seq_num, timestamp },
+            Position { seq_num: to, ..end },
+        )
     })
 }
 
-fn batch_to_frame((group, stream): (GroupId, StreamId), batch: &ReadBatch) -> Option<(FrameHeader, &[Bytes])> {
+fn batch_to_frame(group: GroupId, stream: StreamId, batch: &ReadBatch) -> Option<(FrameHeader, &[Bytes])> {
     let first = StoredRecords::new(batch.runs.first()?).next()?.ok()?.position;
     let payload_bytes = batch.runs.iter().map(Bytes::len).sum::<usize>();
     let header = FrameHeader {
@@ -167,14 +174,14 @@ mod tests {
     #[test]
     fn a_large_gap_is_split_into_several_frames() {
         let end = Position { seq_num: 3 << 32, timestamp: 7 };
-        let frames = batches_to_frames((GroupId(1), StreamId(2)), (&[], &[]), (5, end))
-            .expect("there are no batches to convert");
+        let frames =
+            batches_to_frames(GroupId(1), StreamId(2), &[], &[], 5, end).expect("there are no batches to convert");
         let ends: Vec<u64> = frames.iter().map(|(frame, _)| frame.end_seq_num()).collect();
         let starts = frames.iter().map(|(frame, _)| frame.first_seq_num);
         assert!(starts.eq([5].into_iter().chain(ends[..ends.len() - 1].iter().copied())), "{ends:?}");
         assert_eq!((ends.last(), frames[0].0.first_timestamp), (Some(&end.seq_num), 7));
         assert_eq!(
-            batches_to_frames((GroupId(1), StreamId(2)), (&[], &[]), (9, Position { seq_num: 9, ..end })),
+            batches_to_frames(GroupId(1), StreamId(2), &[], &[], 9, Position { seq_num: 9, ..end }),
             Some(vec![])
         );
     }

@@ -83,8 +83,14 @@ pub fn gather<'a>(
                 },
             };
             let verifies = matches!(source, LogSource::Disk(..));
-            let mut frames =
-                FrameIter::new(current.bytes.clone(), current.start, (position, entry.end()), verifies, stream_key);
+            let mut frames = FrameIter::new(
+                current.bytes.clone(),
+                current.start,
+                position..entry.end(),
+                verifies,
+                stream_key.0,
+                stream_key.1,
+            );
             match offer_frames(&mut frames, budget, collector) {
                 ScanOutcome::Exhausted(lsn) if lsn > position => position = lsn,
                 outcome @ (ScanOutcome::Exhausted(_)

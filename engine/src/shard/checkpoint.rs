@@ -163,7 +163,8 @@ impl Checkpointer {
         &self,
         step: &Step<'_>,
         indexer: &Indexer,
-        (is_wanted, can_replay_less): (bool, impl FnOnce() -> bool),
+        is_wanted: bool,
+        can_replay_less: impl FnOnce() -> bool,
     ) -> bool {
         if self.phase != CheckpointPhase::Idle || step.now.mono_us < self.retry_at_us {
             return false;

@@ -6,7 +6,7 @@
 pub(crate) mod bases;
 mod claims;
 pub(crate) mod client_locality;
-mod committed;
+pub(crate) mod committed;
 pub(crate) mod compaction;
 pub(crate) mod coordinator_host;
 mod early_ack;
@@ -344,8 +344,8 @@ impl Groups {
         self.by_id.binary_search_by_key(&id, |(id, _)| *id)
     }
 
-    /// Returns the slot of the first group whose ID is at least `id`. A cursor that is an ID stays valid when groups are
-    /// added or removed.
+    /// Returns the slot of the first group whose ID is at least `id`. A cursor that is an ID stays valid when groups
+    /// are added or removed.
     pub(crate) fn first_from(&self, id: GroupId) -> Option<GroupSlot> {
         let (Ok(position) | Err(position)) = self.position(id);
         self.by_id.get(position).map(|(_, slot)| *slot)
@@ -595,7 +595,7 @@ impl Groups {
 
     /// Extends the range of indexed segments that is searched for a stream to include `segment`, to which its frames
     /// were relocated.
-    pub(crate) fn widen_cold(&mut self, (group, stream): (GroupId, StreamId), segment: SegmentNo) {
+    pub(crate) fn widen_cold(&mut self, group: GroupId, stream: StreamId, segment: SegmentNo) {
         if let Some(stream) = self.applied_stream_mut(group, stream) {
             stream.index.widen_cold(segment);
         }
@@ -608,13 +608,7 @@ impl Groups {
     }
 
     /// Replies once the given entry is applied locally.
-    pub(crate) fn await_applied(
-        &mut self,
-        now: Now,
-        to: ReplyTo,
-        (group, index): (GroupId, u64),
-        effects: &mut Effects,
-    ) {
+    pub(crate) fn await_applied(&mut self, now: Now, to: ReplyTo, group: GroupId, index: u64, effects: &mut Effects) {
         match self.slot(group).map(|slot| &mut self.groups[slot]) {
             Some(group) if group.applied_index < index => {
                 group.awaited.entry(index).or_default().push((to, now.mono_us + AWAIT_APPLIED_TIMEOUT_US));

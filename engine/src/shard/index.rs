@@ -103,24 +103,25 @@ impl Indexer {
     pub(crate) fn on_index_read(
         &mut self,
         step: &mut Step<'_>,
-        (read, result): (IndexRead, Result<Bytes, ReadFailure>),
+        read: IndexRead,
+        result: Result<Bytes, ReadFailure>,
     ) -> Option<Row> {
         if matches!(result, Err(ReadFailure::Transient(_))) {
             self.tables.on_scan_blocked();
         }
         match read {
-            IndexRead::LivenessScan(first) => self.on_scan_blocks_read(step, (first, result)),
-            IndexRead::Layout(search, at) => self.on_layout_block_read(step, (search, at), result),
+            IndexRead::LivenessScan(first) => self.on_scan_blocks_read(step, first, result),
+            IndexRead::Layout(search, at) => self.on_layout_block_read(step, search, at, result),
             IndexRead::Cleaner(base) => return self.on_cleaner_read(step.now, base, result),
             IndexRead::Expiry(expiry, at) => {
                 match result.ok().and_then(|bytes| self.tables.verify_and_cache(at, &bytes).ok()) {
-                    Some(block) => self.advance_expiry_search(step, (*expiry, Some((at, block)))),
+                    Some(block) => self.advance_expiry_search(step, *expiry, Some((at, block))),
                     None => self.abandon_expiry_search(expiry.stream_key),
                 }
             }
             IndexRead::Size(search, at) => {
                 match result.ok().and_then(|bytes| self.tables.verify_and_cache(at, &bytes).ok()) {
-                    Some(block) => self.advance_size_search(step, (search, Some((at, block)))),
+                    Some(block) => self.advance_size_search(step, search, Some((at, block))),
                     None => self.abandon_expiry_search(search.stream_key),
                 }
             }

@@ -20,8 +20,7 @@ use crate::log::{Geometry, Lsn, SegmentNo};
 use crate::read::cache::TailCache;
 use crate::shard::config::{ShardConfig, segment_header};
 use crate::shard::context::Context;
-use crate::shard::log::stage::PersistId;
-use crate::shard::log::stage::{InFlightExtent, StagingArea};
+use crate::shard::log::stage::{InFlightExtent, PersistId, StagingArea};
 
 /// The log that all groups of a shard share.
 #[derive(Debug)]
@@ -133,7 +132,9 @@ impl Log {
     pub(crate) fn read_table(
         &mut self,
         cx: &mut Context,
-        (table, offset, len): (TableId, u64, u32),
+        table: TableId,
+        offset: u64,
+        len: u32,
         effects: &mut Effects,
     ) -> LogReadId {
         let id = self.begin_read();

@@ -24,22 +24,17 @@ use crate::event::{BucketAccess, Effects, LogReadId, Now, ReadFailure, ReplyTo};
 use crate::format::health::HealthReport;
 use crate::format::lsn::LogEnd;
 use crate::log::Lsn;
-use crate::shard::group_slot::GroupSlot;
-use crate::shard::group_slot::PerGroup;
+use crate::shard::group_slot::{GroupSlot, PerGroup};
 use crate::shard::groups::Groups;
 use crate::shard::log::Log;
 use crate::shard::raft::catch_up::CatchUp;
-use crate::shard::raft::disk_pressure::DiskPressureTracker;
-use crate::shard::raft::disk_pressure::GroupDiskPressure;
+use crate::shard::raft::disk_pressure::{DiskPressureTracker, GroupDiskPressure};
 use crate::shard::raft::forwarded_appends::ForwardedAppends;
-use crate::shard::raft::health::GroupHealth;
-use crate::shard::raft::health::Health;
+use crate::shard::raft::health::{GroupHealth, Health};
 use crate::shard::raft::leader_transfer::LeaderTransfer;
-use crate::shard::raft::log_retention::LogRetention;
-use crate::shard::raft::log_retention::RetainedFollower;
+use crate::shard::raft::log_retention::{LogRetention, RetainedFollower};
 use crate::shard::raft::outcome_cache::GroupOutcomes;
-use crate::shard::raft::read_index::GroupReadIndex;
-use crate::shard::raft::read_index::ReadIndexTracker;
+use crate::shard::raft::read_index::{GroupReadIndex, ReadIndexTracker};
 use crate::shard::raft::read_repair::RepairFetches;
 use crate::shard::raft::replicate::PersistRequest;
 use crate::shard::raft::snapshot::source::SnapshotHead;
@@ -135,7 +130,8 @@ impl Replicator {
         self.next_tick_us = None;
     }
 
-    /// Drops the state and the queued work of a group that this node does not lead, and fails the requests that wait for it.
+    /// Drops the state and the queued work of a group that this node does not lead, and fails the requests that wait
+    /// for it.
     pub(crate) fn remove_group(&mut self, now: Now, slot: GroupSlot, effects: &mut Effects) {
         self.abandon_outcome_queries(now, slot, effects);
         // Every field is named, so that a new one cannot be forgotten here.
@@ -217,7 +213,8 @@ impl Replicator {
         &mut self,
         now_us: u64,
         voters: &ReplicaConfig,
-        (slot, peer): (GroupSlot, ReplicaId),
+        slot: GroupSlot,
+        peer: ReplicaId,
         report: &HealthReport,
     ) {
         self.health.record_report(now_us, voters, &mut self.per_group[slot].health, peer, report);
@@ -255,8 +252,8 @@ impl Replicator {
 
     /// Resolves overwritten requests when an entry is applied. No other entry can take its index, and no entry of an
     /// earlier term can follow it.
-    pub(crate) fn on_entry_applied(&mut self, (slot, index): (GroupSlot, u64), term: u64, effects: &mut Effects) {
-        self.forwarded.on_entry_applied((slot, index), term, effects);
+    pub(crate) fn on_entry_applied(&mut self, slot: GroupSlot, index: u64, term: u64, effects: &mut Effects) {
+        self.forwarded.on_entry_applied(slot, index, term, effects);
     }
 
     /// Assigns `lsn` to the open extent, which holds the most recently written frames.

@@ -221,7 +221,8 @@ impl Reader {
         &mut self,
         step: &mut Step<'_>,
         indexer: &mut Indexer,
-        (id, result): (LogReadId, Result<Bytes, ReadFailure>),
+        id: LogReadId,
+        result: Result<Bytes, ReadFailure>,
     ) -> Option<ReadStall> {
         let (read, block) = match self.reads.remove(&id).expect("only requested reads complete") {
             ReadConsumer::Log(read) => (read, None),
@@ -232,9 +233,9 @@ impl Reader {
             return None;
         }
         match (result, block) {
-            (Ok(bytes), None) => self.advance_read(step, indexer, (read, ReadInput::LogRange(bytes))),
+            (Ok(bytes), None) => self.advance_read(step, indexer, read, ReadInput::LogRange(bytes)),
             (Ok(bytes), Some(at)) => match indexer.verify_and_cache(at, &bytes) {
-                Ok(block) => self.advance_read(step, indexer, (read, ReadInput::Block(at, block))),
+                Ok(block) => self.advance_read(step, indexer, read, ReadInput::Block(at, block)),
                 Err(reason) => {
                     let problem = format!("shard {} {reason}", step.cx.config.shard.0);
                     Some(ReadStall::Corrupt(read, None, problem))
@@ -256,7 +257,8 @@ impl Reader {
         &mut self,
         step: &mut Step<'_>,
         indexer: &mut Indexer,
-        (mut read, input): (PendingRead, ReadInput),
+        mut read: PendingRead,
+        input: ReadInput,
     ) -> Option<ReadStall> {
         let mut scan_budget = FRAMES_SCANNED_MAX;
         let (mut bytes, fetched) = match input {
@@ -311,18 +313,17 @@ impl Reader {
                     }
                     SearchOutcome::Need(at) => {
                         let offset = indexer.tables().offset(at).expect("a table is kept while it is being read");
-                        let block = (at.table, offset, TABLE_BLOCK_BYTES);
-                        let id = step.log.read_table(step.cx, block, step.effects);
+
+                        let id = step.log.read_table(step.cx, at.table, offset, TABLE_BLOCK_BYTES, step.effects);
                         self.reads.insert(id, ReadConsumer::Block(read, at));
                         return None;
                     }
                 }
             }
-            let progress =
-                scan_log(&step.cx.config, step.log, indexer, &mut read, stream, bytes.take(), &mut scan_budget);
+            let progress = scan_log(step, indexer, &mut read, stream, bytes.take(), &mut scan_budget);
             match progress {
                 ReadProgress::Done(reply) => {
-                    let Some(reply) = owner_reply(&mut read, (owner, stream.applied), reply) else { continue };
+                    let Some(reply) = owner_reply(&mut read, owner, stream.applied, reply) else { continue };
                     record_frames_scanned(step.cx, scan_budget);
                     send_read_reply(step.cx, read.to, reply, step.effects);
                     return None;
@@ -458,7 +459,8 @@ pub(crate) fn continue_read_with(
     step: &mut Step<'_>,
     indexer: &Indexer,
     mut read: PendingRead,
-    (frames, memory_bytes): (&[(FrameHeader, Bytes)], usize),
+    frames: &[(FrameHeader, Bytes)],
+    memory_bytes: usize,
     problem: String,
 ) -> Option<PendingRead> {
     let stream_ref = step.groups.find_stream(step.cx, &read.target).ok().flatten();
@@ -540,7 +542,7 @@ fn search_tables(
     };
     let mut lookup = match read.table_rows.take().filter(|found| is_same_search(found)) {
         Some(found) => found.lookup,
-        None => indexer.tables().lookup(seek, segments),
+        None => indexer.tables().lookup(seek, segments.0..=segments.1),
     };
     let mut entries = SmallVec::new();
     let (mut end, mut last_timestamp) = (seek.from_seq_num, 0);

@@ -16,10 +16,9 @@ use tiering::TierError;
 use crate::event::*;
 use crate::log::index_job::build;
 use crate::log::{Lsn, SegmentNo};
-use crate::shard::Dispatcher;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::step::Step;
-use crate::shard::{CheckpointCopy, LogImage, RecoveryError, RecoverySummary, Shard, ShardConfig};
+use crate::shard::{CheckpointCopy, Dispatcher, LogImage, RecoveryError, RecoverySummary, Shard, ShardConfig};
 
 /// The contents of stable storage.
 #[derive(Debug, Clone, Default)]
@@ -401,7 +400,7 @@ impl Rig {
             TierJob::UpdateChunks(group, change) => self.known.apply(group, change),
             TierJob::Delete(group, chunks) => chunks.iter().for_each(|chunk| self.disk.tier.delete(group, *chunk)),
             TierJob::ListStreams(group, chunk, after) => {
-                let page = self.disk.tier.list_streams((group, &chunk), after, 2).expect("the chunk exists");
+                let page = self.disk.tier.list_streams(group, &chunk, after, 2).expect("the chunk exists");
                 let page = ChunkStreams { streams: page.0, has_more: page.1 };
                 self.step(Event::Tier(TierDone::StreamsListed(Ok(page))));
             }

@@ -30,16 +30,14 @@ use smallvec::SmallVec;
 use table::{Key, Row};
 use tiering::{Chunk, ChunkId, ChunkListUpdate, TierError};
 
-use crate::event::ReplyTo;
-use crate::event::{Effect, Effects};
+use crate::event::{Effect, Effects, ReplyTo};
 use crate::format::frame::FrameHeader;
 use crate::log::SegmentNo;
 use crate::log::tier_job::{RepairFrames, TierJob, UploadJob, UploadedChunk};
 use crate::read::chunk_writer::row_for_frame;
 use crate::shard::config::ShardConfig;
 use crate::shard::deadline::earliest;
-use crate::shard::group_slot::GroupSlot;
-use crate::shard::group_slot::PerGroup;
+use crate::shard::group_slot::{GroupSlot, PerGroup};
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
 use crate::shard::groups::step::Step;
@@ -48,12 +46,9 @@ use crate::shard::log::Log;
 use crate::shard::log::space::full_threshold_bytes;
 use crate::shard::raft::Replicator;
 use crate::shard::tier::backpressure::TierBackpressure;
-use crate::shard::tier::catalog::CatalogUploads;
-use crate::shard::tier::catalog::LastCatalog;
-use crate::shard::tier::compaction::Compactor;
-use crate::shard::tier::compaction::MergeBackoff;
-use crate::shard::tier::gc::GarbageCollector;
-use crate::shard::tier::gc::LiveRef;
+use crate::shard::tier::catalog::{CatalogUploads, LastCatalog};
+use crate::shard::tier::compaction::{Compactor, MergeBackoff};
+use crate::shard::tier::gc::{GarbageCollector, LiveRef};
 use crate::shard::tier::scrub::Scrub;
 use crate::shard::tier::write_through::WriteThroughState;
 use crate::stream::op::ControlOp;
@@ -79,8 +74,8 @@ pub(crate) struct Tier {
     uploaded_through: SegmentNo,
     /// The last segment that was evicted or was already empty.
     evicted_through: SegmentNo,
-    /// The uploads in progress. A few groups upload at a time, with one job each. A job's result names only the group's ID,
-    /// so a job of a removed replica stays here until it ends, and delays the uploads of that group's next replica.
+    /// The uploads in progress. A few groups upload at a time, with one job each. A job's result names only the group's
+    /// ID, so a job of a removed replica stays here until it ends, and delays the uploads of that group's next replica.
     uploads: BTreeMap<GroupId, UploadState>,
     /// The earliest time for the next upload after a failure.
     retry_at_us: Option<u64>,
@@ -279,11 +274,11 @@ impl Tier {
         self.retry_at_us = None;
         self.advance_uploaded_through(step.log, step.groups, indexer);
         while self.busy_count() < UPLOADS_MAX
-            && let Some(next) = self.next_upload(step.log, step.groups, indexer)
+            && let Some((slot, segment)) = self.next_upload(step.log, step.groups, indexer)
         {
-            let partial = step.groups[next.0].leader_state().partial_upload.take();
-            let after = partial.filter(|(segment, _)| *segment == next.1).map(|(_, after)| after);
-            self.start_upload(step, indexer, (next, after), None);
+            let partial = step.groups[slot].leader_state().partial_upload.take();
+            let after = partial.filter(|(partial, _)| *partial == segment).map(|(_, after)| after);
+            self.start_upload(step, indexer, slot, segment, after, None);
         }
     }
 
@@ -417,7 +412,9 @@ impl Tier {
         &mut self,
         step: &mut Step<'_>,
         indexer: &Indexer,
-        ((slot, segment), after): ((GroupSlot, SegmentNo), Option<Key>),
+        slot: GroupSlot,
+        segment: SegmentNo,
+        after: Option<Key>,
         repaired: Option<(Key, RepairFrames)>,
     ) {
         let group = &mut step.groups[slot];
@@ -567,7 +564,7 @@ impl Tier {
                     return Some(UploadStep::Repair(row));
                 }
                 if let Some(key) = stored.next {
-                    self.start_upload(step, indexer, ((slot, segment), Some(key)), None);
+                    self.start_upload(step, indexer, slot, segment, Some(key), None);
                     return None;
                 }
                 step.groups[slot].leader_state().uploaded_through = segment;
@@ -594,7 +591,8 @@ impl Tier {
         &mut self,
         step: &mut Step<'_>,
         indexer: &Indexer,
-        (row, frames): (&Row, Option<Vec<(FrameHeader, Bytes)>>),
+        row: &Row,
+        frames: Option<Vec<(FrameHeader, Bytes)>>,
     ) {
         let group_id = row.key.group;
         let Some(UploadState::Repairing(info, after)) = self.uploads.remove(&group_id) else {
@@ -615,7 +613,7 @@ impl Tier {
             let frame = [&header.encode()[..], payload].concat();
             (row_for_frame(header, payload), frame.into())
         });
-        self.start_upload(step, indexer, ((slot, segment), after), Some((row.key, Arc::new(frames.collect()))));
+        self.start_upload(step, indexer, slot, segment, after, Some((row.key, Arc::new(frames.collect()))));
     }
 
     /// Retries blocked uploads. When space is low, an upload continues without the row that is lost on all replicas.
@@ -637,7 +635,7 @@ impl Tier {
             };
             if step.groups.leads_in(step.cx, slot, id.term) {
                 let skipped_row = lost.filter(|_| is_short).map(|lost| (lost, RepairFrames::default()));
-                self.start_upload(step, indexer, ((slot, segment), after), skipped_row);
+                self.start_upload(step, indexer, slot, segment, after, skipped_row);
             } else {
                 self.needs_check = true;
             }

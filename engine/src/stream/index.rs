@@ -59,7 +59,7 @@ impl IndexEntry {
     }
 
     /// Converts the entry into a table row. `next` is the start of the following entry, or the stream's tail.
-    fn to_row(self, (group, stream): (GroupId, StreamId), next: Position, geometry: Geometry) -> Row {
+    fn to_row(self, group: GroupId, stream: StreamId, next: Position, geometry: Geometry) -> Row {
         Row {
             key: Key { group, stream, first_seq_num: self.first_seq_num },
             end_seq_num: next.seq_num,
@@ -223,7 +223,8 @@ impl StreamIndex {
     /// Returns the entries in `segment` as table rows.
     pub fn rows(
         &self,
-        stream_key: (GroupId, StreamId),
+        group: GroupId,
+        stream: StreamId,
         segment: SegmentNo,
         tail: Position,
         geometry: Geometry,
@@ -234,7 +235,7 @@ impl StreamIndex {
         let pairs = entries.iter().zip(ends.chain([tail]));
         pairs
             .filter(move |(entry, _)| is_in_segment(entry))
-            .map(move |(entry, next)| entry.to_row(stream_key, next, geometry))
+            .map(move |(entry, next)| entry.to_row(group, stream, next, geometry))
     }
 
     /// Removes the entries that have no record at or above `trim_point`. `tail` is the sequence number after the last

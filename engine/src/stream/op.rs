@@ -323,7 +323,7 @@ pub(crate) fn put_basin(w: &mut Writer, info: &BasinInfo) {
 
 /// Encodes basins as the payload of a checkpoint piece, without idempotency keys. `index` is the entry up to which they
 /// are current, and `last_id` is the last allocated ID.
-pub(crate) fn basins_payload<'a>((index, last_id): (u64, u64), basins: impl Iterator<Item = &'a BasinInfo>) -> Writer {
+pub(crate) fn basins_payload<'a>(index: u64, last_id: u64, basins: impl Iterator<Item = &'a BasinInfo>) -> Writer {
     let (mut rows, mut count, mut last_id) = (Writer::new(), 0, last_id);
     for info in basins {
         put_basin(&mut rows, info);

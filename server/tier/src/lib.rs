@@ -337,7 +337,7 @@ impl TierContext {
         after: Option<StreamId>,
         request: TierRequest,
     ) {
-        let listing = self.read_cache.list_streams((group, &chunk), after, LISTED_STREAMS_MAX).await;
+        let listing = self.read_cache.list_streams(group, &chunk, after, LISTED_STREAMS_MAX).await;
         let listing = listing.map(|(streams, has_more)| ChunkStreams { streams, has_more });
         request.complete(TierDone::StreamsListed(listing));
     }

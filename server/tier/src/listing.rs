@@ -73,7 +73,7 @@ impl InventoryStore for BucketStore<'_> {
     async fn read_frames(&self, group: GroupId, chunk: Chunk) -> Result<Bytes, TierError> {
         let mut memory = MemoryChunkStore::default();
         memory.put(group, chunk.id, self.0.get_object(&chunk_name(group, chunk.id)).await?);
-        memory.read_frames((group, &chunk))
+        memory.read_frames(group, &chunk)
     }
 }
 
@@ -129,7 +129,7 @@ pub async fn verify_chunk(bucket: &Bucket, group: GroupId, id: ChunkId) -> Resul
     memory.put(group, id, bucket.get_object(&chunk_name(group, id)).await?);
     let corrupt = || TierError::Lost(format!("{}: frame checksum mismatch", chunk_name(group, id)));
     for (chunk, _) in memory.load_chunks(group)? {
-        VerifiedFrames::verify(&memory.read_frames((group, &chunk))?).ok_or_else(corrupt)?;
+        VerifiedFrames::verify(&memory.read_frames(group, &chunk)?).ok_or_else(corrupt)?;
     }
     Ok(())
 }
@@ -198,7 +198,7 @@ async fn read_chunk_index(
 ) -> Result<(Chunk, Vec<Row>), TierError> {
     let open = bucket.open_unlisted_chunk(group, id, bytes).await?;
     let chunk = *open.chunk();
-    Ok((chunk, read_rows(&UncachedChunk(bucket, open), (group, &chunk)).await?))
+    Ok((chunk, read_rows(&UncachedChunk(bucket, open), group, &chunk).await?))
 }
 
 /// A source that reads one chunk directly from the bucket, without a cache.

@@ -72,7 +72,8 @@ impl LeaseRequests {
     #[must_use]
     pub(crate) fn find_renewal(
         &self,
-        (basin, stream): (BasinId, &StreamName),
+        basin: BasinId,
+        stream: &StreamName,
         token: &str,
         from: LeaseDuration,
         to: LeaseDuration,
@@ -112,7 +113,7 @@ impl LeaseRequests {
         let sent = self.0.remove(&attempt)?;
         let logged = sent.logged?;
         if let LeaseOperation::Renew { token, .. } = &sent.operation {
-            let other = self.find_renewal((sent.basin, &sent.stream), token, logged.0.duration, logged.0.duration);
+            let other = self.find_renewal(sent.basin, &sent.stream, token, logged.0.duration, logged.0.duration);
             if let Some(other) = other.and_then(|other| self.0.get_mut(&other)) {
                 other.logged = Some(logged);
                 return None;
@@ -143,10 +144,14 @@ mod tests {
         for (attempt, duration_ms) in [(1, None), (2, Some(5000)), (3, Some(9000))] {
             leases.send(attempt, renewal(duration_ms));
         }
-        let (at, other) = ((BasinId(1), &stream), 7000.try_into().expect("valid"));
-        assert_eq!(leases.find_renewal(at, "other", held.duration, held.duration), None);
-        assert_eq!(leases.find_renewal(at, "t", other, held.duration), Some(2), "the first keeps the current duration");
-        assert_eq!(leases.find_renewal(at, "t", held.duration, held.duration), Some(1));
+        let (basin, other) = (BasinId(1), 7000.try_into().expect("valid"));
+        assert_eq!(leases.find_renewal(basin, &stream, "other", held.duration, held.duration), None);
+        assert_eq!(
+            leases.find_renewal(basin, &stream, "t", other, held.duration),
+            Some(2),
+            "the first keeps the current duration"
+        );
+        assert_eq!(leases.find_renewal(basin, &stream, "t", held.duration, held.duration), Some(1));
         leases.record_logged(1, held.clone(), 7);
         assert_eq!(leases.settle(3).and_then(|sent| sent.logged), None, "it requested a different duration");
         assert_eq!(leases.settle(2).and_then(|sent| sent.logged), Some((held, 7)));

@@ -198,7 +198,7 @@ impl ClassSim {
         let Some((owner, requester)) = self.pending.remove(&token) else { return Ok(()) };
         let result = if let Reply::Failed(failure) = reply { Err(failure) } else { Ok(reply) };
         match requester {
-            Requester::Search(client_op, search) => self.continue_search((client_op, search), owner, result),
+            Requester::Search(client_op, search) => self.continue_search(client_op, search, owner, result),
             Requester::Input(client_op) => self.on_input_reply(client_op, result),
             Requester::Simulator => {
                 self.clients[CLIENTS].result = Some(result);
@@ -209,7 +209,8 @@ impl ClassSim {
 
     fn continue_search(
         &mut self,
-        (client_op, mut search): (ClientOp, Box<ClassRouter>),
+        client_op: ClientOp,
+        mut search: Box<ClassRouter>,
         owner: SimOwnerId,
         result: Result<Reply, Failure>,
     ) -> Result<(), ScenarioViolation> {

@@ -311,7 +311,9 @@ impl ClassSim {
             .and_then(|sim_owner| sim_owner.incarnation.as_mut())
             .expect("the shard is open")
             .disk;
-        if let Some(event) = disk.finish(work).and_then(|ended| disk.completion_event(ended, &mut self.tier, fault)) {
+        if let Some(event) =
+            disk.finish(work).and_then(|(job, read)| disk.completion_event(job, read, &mut self.tier, fault))
+        {
             self.step(id, event, effects);
         }
     }

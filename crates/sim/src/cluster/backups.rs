@@ -39,7 +39,8 @@ impl Cluster {
                 (BackupStep::Taken(node, backup), self.rng.between(2_000_000, 8_000_000))
             }
             BackupStep::Taken(node, backup) if self.can_lose(node) => {
-                self.restore_backup(node, *backup);
+                let (disk, holds) = *backup;
+                self.restore_backup(node, disk, holds);
                 (BackupStep::Restored(node), self.rng.between(100_000, 2_000_000))
             }
             step @ BackupStep::Taken(..) => (step, POLL_US),
@@ -60,7 +61,7 @@ impl Cluster {
         (BackupStep::Chosen(node), self.rng.between(1_000, 400_000))
     }
 
-    fn restore_backup(&mut self, at: usize, (disk, holds): (Disk, DurableLog)) {
+    fn restore_backup(&mut self, at: usize, disk: Disk, holds: DurableLog) {
         self.stop_if_running(at);
         self.counts.backups_restored += 1;
         let node = &mut self.nodes[at];

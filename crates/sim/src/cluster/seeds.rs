@@ -32,7 +32,8 @@ pub(crate) fn run(
     seed: u64,
     nodes_count: u16,
     minutes: u64,
-    (has_tier, has_kafka): (bool, bool),
+    has_tier: bool,
+    has_kafka: bool,
     procedure: Option<Procedure>,
     trace: Option<File>,
 ) -> ClusterRunResult {
@@ -112,9 +113,9 @@ pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl 
     let &SeedRange { nodes, minutes, jobs, twice, has_tier, has_kafka, procedure, .. } = all;
     let (started, total) = (Instant::now(), Mutex::new((0, ClusterCounts::default())));
     let code = all.for_each(trace, init_thread, |seed, trace| {
-        let result = run(seed, nodes, minutes, (has_tier, has_kafka), procedure, trace);
+        let result = run(seed, nodes, minutes, has_tier, has_kafka, procedure, trace);
         let differs =
-            || twice && run(seed, nodes, minutes, (has_tier, has_kafka), procedure, None).digests != result.digests;
+            || twice && run(seed, nodes, minutes, has_tier, has_kafka, procedure, None).digests != result.digests;
         let violation = result.violation.clone().or_else(|| differs().then(|| violation!("two runs differ")));
         if let Some(message) = &violation {
             println!(

@@ -68,7 +68,8 @@ impl Consumer {
         &mut self,
         now_us: u64,
         is_running: bool,
-        (group, partitions): (&mut GroupHistory, &[PartitionHistory]),
+        group: &mut GroupHistory,
+        partitions: &[PartitionHistory],
         rng: &mut Rng,
     ) -> Option<(ConsumerCall, Op)> {
         if now_us < self.stalled_until_us.max(self.timeout_us.unwrap_or(0)) || !rng.one_in(8) {
@@ -100,7 +101,8 @@ impl Consumer {
 
     pub(super) fn on_reply(
         &mut self,
-        (call, reply): (ConsumerCall, Reply),
+        call: ConsumerCall,
+        reply: Reply,
         group: &mut GroupHistory,
         partitions: &mut [PartitionHistory],
     ) -> Result<(), ScenarioViolation> {

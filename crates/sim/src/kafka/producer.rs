@@ -80,7 +80,8 @@ impl Producer {
 
     pub(super) fn on_reply(
         &mut self,
-        (call, reply): (ProducerCall, Reply),
+        call: ProducerCall,
+        reply: Reply,
         partitions: &mut [PartitionHistory],
         producer_ids: &mut BTreeSet<u64>,
         rng: &mut Rng,

@@ -135,11 +135,11 @@ impl TransactionWorkload {
         let Self { rng, histories, .. } = self;
         match call {
             WorkloadCall::Producer(at, call) => {
-                self.producers[at].on_reply((call, reply), self.is_running, histories, rng)
+                self.producers[at].on_reply(call, reply, self.is_running, histories, rng)
             }
-            WorkloadCall::Burst(call) => self.bursts.on_reply((call, reply), histories),
-            WorkloadCall::Consumer(at, call) => self.consumers[at].on_reply((call, reply), histories, rng),
-            WorkloadCall::Markers(at, call) => self.marker_tasks[at].on_reply((call, reply), histories),
+            WorkloadCall::Burst(call) => self.bursts.on_reply(call, reply, histories),
+            WorkloadCall::Consumer(at, call) => self.consumers[at].on_reply(call, reply, histories, rng),
+            WorkloadCall::Markers(at, call) => self.marker_tasks[at].on_reply(call, reply, histories),
             WorkloadCall::Offsets(call) => histories.offsets.on_fetched(call, reply, &mut histories.ledger).map(drop),
             WorkloadCall::List(group) if transient_failure(&reply).is_none() => {
                 let response = transaction_response(reply)?;

@@ -309,7 +309,8 @@ impl GroupOracle {
     fn put_lease(
         &mut self,
         id: StreamId,
-        (held, generation): (LeaseGrant, u64),
+        held: LeaseGrant,
+        generation: u64,
         context: ExtentContext,
         attempts: &mut Attempts,
     ) -> Result<(), Violation> {
@@ -321,14 +322,14 @@ impl GroupOracle {
         let stream = self.existing(id, "leased")?;
         let renewal = || {
             let from = stream.lease.current().as_ref().map_or(held.duration, |before| before.held.duration);
-            attempts.leases.find_renewal((stream.basin, &stream.name), stream.token.current(), from, held.duration)
+            attempts.leases.find_renewal(stream.basin, &stream.name, stream.token.current(), from, held.duration)
         };
         let Some(attempt) = fenced.map(|(_, attempt)| attempt).or_else(renewal) else {
             return violated(Rule::Leases, format!("stream `{}`: no client requested {held:?}", stream.name));
         };
         let sent = attempts.leases.get(attempt).expect("just found");
         let before = (stream.lease.current().as_ref(), stream.leases_granted);
-        let holding = apply_lease(before, (held.clone(), generation), sent, context.decided, &mut observed);
+        let holding = apply_lease(before, held.clone(), generation, sent, context.decided, &mut observed);
         let holding = holding.map_err(|v| v.in_stream(&stream.name))?;
         stream.leases_granted = generation;
         stream.lease.push(Some(holding));
@@ -368,7 +369,7 @@ impl GroupOracle {
                 self.observed.expired = true;
                 self.existing(id, "trimmed")?.expire(up_to, context)
             }
-            ControlOp::PutLease { id, held, generation } => self.put_lease(id, (held, generation), context, attempts),
+            ControlOp::PutLease { id, held, generation } => self.put_lease(id, held, generation, context, attempts),
             ControlOp::DropBasin { basin } => {
                 let ids: Vec<_> = self.streams.iter().filter(|(_, s)| s.basin == basin).map(|(id, _)| *id).collect();
                 for id in ids {

@@ -131,7 +131,8 @@ pub(super) fn check_holder(
 /// Checks a logged lease against the acquisition or renewal that wrote it, and returns the new lease state.
 pub(super) fn apply_lease(
     before: (Option<&LeaseOracle>, u64),
-    (held, generation): (LeaseGrant, u64),
+    held: LeaseGrant,
+    generation: u64,
     sent: &SentLeaseRequest,
     DecisionTime { by_us, incarnation }: DecisionTime,
     observed: &mut ObservedLeaseEvents,

@@ -137,7 +137,7 @@ impl RestoreNode {
         for _ in 0..600 {
             for chunk in self.bucket.listed_chunks(group).iter().rev().filter(|chunk| seen.insert(chunk.id)) {
                 let exists = self.bucket.chunks.contains(group, chunk.id);
-                let rows = if exists { self.bucket.chunks.read_rows((group, chunk))? } else { Vec::new() };
+                let rows = if exists { self.bucket.chunks.read_rows(group, chunk)? } else { Vec::new() };
                 // The row of a gap also has the markers that the restore wrote after it.
                 let is_new = self.terms.get(&group) == Some(&chunk.id.term);
                 if rows.iter().any(|row| (is_new || row.records_count == 0) && row.end_seq_num == end_seq_num) {
@@ -188,9 +188,10 @@ impl RestoreNode {
             let event = match step {
                 RestoreStep::Deliver(event) => Some(*event),
                 RestoreStep::Timer => self.timer_us.take_if(|set_us| *set_us <= at_us).map(|_| Event::Timer),
-                RestoreStep::FinishWork(id) => {
-                    self.disk.finish(id).and_then(|it| self.disk.completion_event(it, &mut self.bucket, None))
-                }
+                RestoreStep::FinishWork(id) => self
+                    .disk
+                    .finish(id)
+                    .and_then(|(job, read)| self.disk.completion_event(job, read, &mut self.bucket, None)),
                 RestoreStep::FinishUpload(upload) => self.finish_upload(*upload),
             };
             event.map_or(Ok(()), |event| self.step(event))?;

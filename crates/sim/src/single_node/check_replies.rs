@@ -145,7 +145,7 @@ impl SingleNodeSim {
                 self.check_ack(node, token, pending, appended)
             }
             (ClientRequestKind::Append { cipher, .. }, Reply::CipherMismatch(id, wanted)) => {
-                self.check_cipher_mismatch(node, token, pending, *cipher, (*id, *wanted))
+                self.check_cipher_mismatch(node, token, pending, *cipher, *id, *wanted)
             }
             (ClientRequestKind::Lease(_), _) => self.check_lease_reply(node, token, pending, reply),
             (ClientRequestKind::OpenSession, Reply::SessionOpened(id, cipher)) => {
@@ -159,7 +159,7 @@ impl SingleNodeSim {
             (ClientRequestKind::Follow { from, reached_us, limits }, Reply::Read(read)) => {
                 self.coverage.point(CoveragePoint::Followed);
                 self.check_read(node, pending, ReadStart::SeqNum(*from), *limits, read)?;
-                self.check_trim_grace(node, pending, (*from, *reached_us), read)
+                self.check_trim_grace(node, pending, *from, *reached_us, read)
             }
             (ClientRequestKind::CreateStream | ClientRequestKind::EnsureStream, Reply::Stream(_, provision)) => {
                 self.check_exists(node, pending, *provision)
@@ -443,9 +443,9 @@ impl SingleNodeSim {
             return violated(Rule::ReadCommitted, message);
         }
         let first = next.map(|next| next - count);
-        check_limits(&request_target.stream, limits, (count, metered))?;
+        check_limits(&request_target.stream, limits, count, metered)?;
         let reported_tail = pending.before.filter(|b| b.id == read.stream).map_or(0, |b| b.reported_tail);
-        check_start(stream, start, first, (reported_tail, read.tail.seq_num))?;
+        check_start(stream, start, first, reported_tail, read.tail.seq_num)?;
         if first.is_some_and(|first| first > 0 && first == stream.trim_point && start == ReadStart::SeqNum(0)) {
             self.coverage.point(CoveragePoint::TrimmedRead);
         }
@@ -485,7 +485,8 @@ impl SingleNodeSim {
         &self,
         node: usize,
         pending: &PendingClientRequest,
-        (from, reached_us): (u64, u64),
+        from: u64,
+        reached_us: u64,
         read: &ReadReply,
     ) -> Result<(), Violation> {
         let (group, request_target) = self.group_and_target(node, pending);
@@ -594,7 +595,7 @@ fn check_record(
     violated(Rule::ReadContents, format!("stream `{}`: record {seq_num} differs from the appended record", stream.name))
 }
 
-fn check_limits(stream: &StreamName, limits: ReadLimits, (count, metered): (u64, u64)) -> Result<(), Violation> {
+fn check_limits(stream: &StreamName, limits: ReadLimits, count: u64, metered: u64) -> Result<(), Violation> {
     if limits.count.is_some_and(|max| count > max) || limits.bytes.is_some_and(|max| metered > max && count > 1) {
         return violated(
             Rule::ReadContents,
@@ -610,7 +611,8 @@ fn check_start(
     stream: &StreamOracle,
     start: ReadStart,
     first: Option<u64>,
-    (reported_tail, tail): (u64, u64),
+    reported_tail: u64,
+    tail: u64,
 ) -> Result<(), Violation> {
     let Some(first) = first else { return Ok(()) };
     let trim = stream.trim_point;

@@ -41,7 +41,8 @@ impl SingleNodeSim {
         token: u64,
         pending: &PendingClientRequest,
         cipher: Option<Cipher>,
-        (id, wanted): (StreamId, Option<Cipher>),
+        id: StreamId,
+        wanted: Option<Cipher>,
     ) -> Result<(), Violation> {
         self.coverage.point(CoveragePoint::OtherCipher);
         if let Some((_, first)) = self.attempts.reject(token).and_then(|sent| sent.log_position) {

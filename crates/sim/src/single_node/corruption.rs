@@ -202,7 +202,7 @@ impl SingleNodeSim {
             );
         }
         if end < oracle.end() {
-            if has_durability_evidence(oracle, (&sim_shard.disk, used), end, undo) {
+            if has_durability_evidence(oracle, &sim_shard.disk, used, end, undo) {
                 let message = format!("the durable extents from {} to {} were silently dropped", end.0, oracle.end().0);
                 return violated(Rule::CorruptionReported, message);
             }
@@ -257,7 +257,8 @@ fn revert_corruption(disk: &mut Disk, undo: CorruptionUndo) {
 /// the checkpoint.
 fn has_durability_evidence(
     oracle: &ShardOracle,
-    (disk, used): (&Disk, CheckpointCopy),
+    disk: &Disk,
+    used: CheckpointCopy,
     end: Lsn,
     undo: &CorruptionUndo,
 ) -> bool {

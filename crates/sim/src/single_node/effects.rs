@@ -189,7 +189,7 @@ impl SingleNodeSim {
                 self.publish_token(node, shard, change, self.now_us.saturating_sub(NOTIFY_US_MAX))
             }
             Effect::WriteExtent { lsn, segment, offset, bytes } => {
-                self.check_write(node, shard, (lsn, segment, offset), bytes.len())?;
+                self.check_write(node, shard, lsn, segment, offset, bytes.len())?;
                 self.check_extent_header(node, shard, &bytes)?;
                 self.trace_event(node, shard, "write extent", [lsn.0, bytes.len() as u64, 0]);
                 self.trace.absorb(&bytes);
@@ -344,7 +344,9 @@ impl SingleNodeSim {
         &self,
         node: usize,
         shard: ShardId,
-        (lsn, segment, offset): (Lsn, SegmentNo, u64),
+        lsn: Lsn,
+        segment: SegmentNo,
+        offset: u64,
         len: usize,
     ) -> Result<(), Violation> {
         let sim_shard = &self.nodes[node].shards[usize::from(shard.0)];
@@ -511,7 +513,7 @@ impl SingleNodeSim {
                 self.enqueue_event(node, shard, Event::Tier(TierDone::Read(id, result)));
             }
             DiskJob::Tier(TierJob::ListStreams(group, chunk, after)) => {
-                let listing = list_chunk_streams(&self.nodes[node].shards[at].disk.tier.chunks, (group, &chunk), after);
+                let listing = list_chunk_streams(&self.nodes[node].shards[at].disk.tier.chunks, group, &chunk, after);
                 self.enqueue_event(node, shard, Event::Tier(TierDone::StreamsListed(listing)));
             }
             // The listing reflects the bucket at completion time.

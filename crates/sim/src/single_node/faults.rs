@@ -134,7 +134,7 @@ impl SingleNodeSim {
                 self.nodes[node].shards[at].read_fault_us = Some(self.now_us + SETTLE_US);
                 let result = match fault {
                     Fault::ReadFlipped => Ok(self.flip_random_bit(&read)),
-                    Fault::ReadMisdirected => Ok(self.read_misdirected(node, at, (segment, offset, len))),
+                    Fault::ReadMisdirected => Ok(self.read_misdirected(node, at, segment, offset, len)),
                     _ => Err(ReadFailure::Device("read: input/output error (simulated)".to_owned())),
                 };
                 Event::LogRead { id, result }
@@ -200,7 +200,7 @@ impl SingleNodeSim {
     }
 
     /// Returns data from another location on the same disk.
-    fn read_misdirected(&mut self, node: usize, at: usize, (segment, offset, len): (SegmentNo, usize, usize)) -> Bytes {
+    fn read_misdirected(&mut self, node: usize, at: usize, segment: SegmentNo, offset: usize, len: usize) -> Bytes {
         let disk = &self.nodes[node].shards[at].disk;
         let segments = disk.segments();
         let other = if segments.is_empty() { segment } else { segments[self.rng.index(segments.len())] };

@@ -247,7 +247,8 @@ impl ClassRunner {
             Effect::Tier(job) => {
                 let (handle, shard) = &self.tier;
                 handle.submit(TierRequest::new(
-                    (*shard, self.throttle.clone()),
+                    *shard,
+                    self.throttle.clone(),
                     job,
                     &self.files,
                     Arc::clone(&self.inbox),

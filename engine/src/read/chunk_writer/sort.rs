@@ -39,9 +39,9 @@ impl SortedFrames {
             rest = later;
             let Some((at, piece)) = job.read_range(*start..near[near.len() - 1].end, false, log)? else { continue };
             for span in near {
-                let within = (Lsn(base.0 + span.start), Lsn(base.0 + span.end));
-                let mut walk = FrameIter::new(piece.clone(), at, within, true, (job.group, first.key.stream))
-                    .up_to(last.key.stream);
+                let within = Lsn(base.0 + span.start)..Lsn(base.0 + span.end);
+                let mut walk =
+                    FrameIter::new(piece.clone(), at, within, true, job.group, first.key.stream).up_to(last.key.stream);
                 while let FrameStep::Frame(header, payload) = walk.step(&mut u32::MAX.clone()) {
                     let offset = walk.position().0 - base.0 - header.frame_bytes() as u64;
                     // Copy the payload, because most of the buffer belongs to other streams.

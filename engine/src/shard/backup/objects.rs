@@ -61,7 +61,7 @@ impl ObjectWriter {
         let pieces = Some(std::mem::take(&mut self.pieces)).filter(|pieces| !pieces.is_empty())?;
         let name = catalog_name(self.group.id, self.group.catalogs_count);
         self.group.catalogs_count += 1;
-        Some((name, catalog::wrap(&pieces, groups_count as usize, (self.group.id, 0), segment_bytes)))
+        Some((name, catalog::wrap(&pieces, groups_count as usize, self.group.id, 0, segment_bytes)))
     }
 
     /// Returns the frames that were added as the next chunk, if there are any.

@@ -71,7 +71,7 @@ pub fn restore_backup(
     head.push(PieceKind::Cold, cold.encode());
     for (row, final_frames) in &restored {
         head.push(PieceKind::Group, row.encode());
-        log.put_final_frames((row.hard_state.term, row.applied_index), final_frames);
+        log.put_final_frames(row.hard_state.term, row.applied_index, final_frames);
     }
     let applied = restored.iter().map(|(row, _)| (row.id, row.applied_index)).collect();
     pieces.push(PieceKind::End, CheckpointEnd { durable_lsn: replay.end, applied }.encode());
@@ -114,7 +114,7 @@ fn read_catalogs(
     let row = row.filter(|_| has_all_streams).ok_or_else(mismatch)?;
     let index = index.max(row.applied_index);
     if group.id == GroupId::METADATA {
-        checkpoint.push(PieceKind::Basins, basins_payload((index, last_basin_id + BASIN_IDS_SKIPPED), [].iter()));
+        checkpoint.push(PieceKind::Basins, basins_payload(index, last_basin_id + BASIN_IDS_SKIPPED, [].iter()));
     }
     // Clients may have seen later terms and IDs than the backup has, so those are skipped.
     let hard_state = HardState { term: row.hard_state.term + RESTORE_TERM_STEP, vote: 0, commit: index };
@@ -224,5 +224,5 @@ fn chunk_frames(group: GroupId, number: u32, object: Bytes) -> Option<Bytes> {
     let chunk = *OpenChunk::from_suffix(chunk_id(number), object.len() as u64, &object).ok()??.chunk();
     let mut store = MemoryChunkStore::default();
     store.put(group, chunk.id, object);
-    store.read_frames((group, &chunk)).ok()
+    store.read_frames(group, &chunk).ok()
 }

@@ -89,7 +89,7 @@ impl Dispatcher {
                 || (Mutation::TokenMismatchEarly.is_on() && matches!(rejected, Rejected::FencingTokenMismatch(_)));
             (Failure::Rejected(rejected), if early { ApplyPoint::Immediate } else { apply_point })
         })?;
-        step.stage_batch((stream_ref, &batch), admitted, (BatchReply::Ack(to), arrived_us));
+        step.stage_batch(stream_ref, &batch, admitted, BatchReply::Ack(to), arrived_us);
         if let Some(Origin { node, number, .. }) = origin.map(|origin| *origin) {
             step.stage_control(stream_ref.slot, ControlOp::Origin { node, number }, None);
         }

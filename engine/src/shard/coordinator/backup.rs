@@ -28,7 +28,7 @@ impl Dispatcher {
                 .backup_page(step, slot, from)
                 .unwrap_or_else(|| invalid_reply("the backup request has an invalid cursor")),
             SnapshotMessage::FetchRanges(ranges) if ranges.iter().all(|range| range.from < range.end) => {
-                if self.replicator.begin_backup_response(step.groups, step.now, (to, slot), ranges) {
+                if self.replicator.begin_backup_response(step.groups, step.now, to, slot, ranges) {
                     return;
                 }
                 busy_reply()
@@ -46,7 +46,7 @@ impl Dispatcher {
         let (rows, next) = self.checkpointer.encode_rows_from(step.cx, step.groups, slot, &from)?;
         let (group, applied_index, config) = (step.groups[slot].id, step.groups[slot].applied_index, &step.cx.config);
         let pieces =
-            catalog::wrap(&rows, config.routes.data_groups().len(), (group, applied_index), config.segment_bytes);
+            catalog::wrap(&rows, config.routes.data_groups().len(), group, applied_index, config.segment_bytes);
         let message = SnapshotMessage::Rows { from, next, applied_index, pieces };
         Some(Reply::Backup(Box::new(BackupMessage { group, message, frames: Vec::new() })))
     }

@@ -9,11 +9,9 @@ impl Dispatcher {
     /// urgently needed segments, or if another component is waiting for one.
     pub(super) fn consider_checkpoint(&mut self, step: &mut Step<'_>) {
         let is_wanted = self.replicator.snapshots().wants_checkpoint();
-        if self.checkpointer.is_checkpoint_due(
-            step,
-            &self.indexer,
-            (is_wanted, || self.replicator.can_replay_less(&step.cx.config, step.log, step.groups, &self.checkpointer)),
-        ) {
+        if self.checkpointer.is_checkpoint_due(step, &self.indexer, is_wanted, || {
+            self.replicator.can_replay_less(&step.cx.config, step.log, step.groups, &self.checkpointer)
+        }) {
             self.begin_checkpoint(step);
         }
     }

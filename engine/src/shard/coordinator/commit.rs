@@ -10,12 +10,12 @@ use crate::event::{Appended, Effect, Reply};
 use crate::log::Lsn;
 use crate::shard::Dispatcher;
 use crate::shard::group_slot::GroupSlot;
+use crate::shard::groups::committed::AppendAck;
 use crate::shard::groups::group::LogEntry;
 use crate::shard::groups::lookup::StreamRef;
 use crate::shard::groups::step::Step;
 use crate::shard::groups::{ApplyEffects, IndexingParams};
-use crate::shard::log::stage::PersistId;
-use crate::shard::log::stage::{BatchReply, StagedOp};
+use crate::shard::log::stage::{BatchReply, PersistId, StagedOp};
 use crate::shard::step_budget::APPLY_COST;
 use crate::shard::tier::write_through::AckTiming;
 use crate::stream::op::{BatchOp, ControlOp};
@@ -105,22 +105,22 @@ impl Dispatcher {
         if self.replicator.snapshots().is_installing_group(slot) {
             return;
         }
-        let (commit, is_sole) = (step.groups[slot].committed, step.cx.config.voters.is_single_node());
+        let (commit, is_single_node) = (step.groups[slot].committed, step.cx.config.voters.is_single_node());
         while let Some(entry) = step.groups[slot].log.pop_committed(commit) {
-            if !is_sole {
-                let group_state = &mut step.groups[slot];
-                group_state.log.retain_applied(&entry, group_state.replica.retained_count(entry.index));
+            if !is_single_node {
+                let group = &mut step.groups[slot];
+                group.log.retain_applied(&entry, group.replica.retained_count(entry.index));
             }
             step.groups[slot].advance(entry.index, entry.term);
             let end = Some(entry.index).filter(|_| step.groups[slot].is_exact());
             step.groups.record_segment_end(step.log.geometry().segment(entry.lsn), slot, end);
-            self.replicator.on_entry_applied((slot, entry.index), entry.term, step.effects);
+            self.replicator.on_entry_applied(slot, entry.index, entry.term, step.effects);
             self.apply_entry(step, slot, entry, woken);
         }
-        let group_state = &mut step.groups[slot];
-        group_state.replica.on_applied(group_state.applied_index);
-        step.cx.work.add(group_state.release_replies(step.effects));
-        if !is_sole {
+        let group = &mut step.groups[slot];
+        group.replica.on_applied(group.applied_index);
+        step.cx.work.add(group.release_replies(step.effects));
+        if !is_single_node {
             self.on_role_change(step, slot);
             self.ack_committed_early(step, slot);
             self.replicator.fail_stale_outcome_queries(step.groups, slot, step.effects);
@@ -148,8 +148,8 @@ impl Dispatcher {
                 StagedOp::Batch(op, to, mut times) => {
                     (times.submitted_us, times.durable_us) = (submitted_us, durable_us);
                     let frame_lsn = lsn.plus(u64::from(op.offset));
-                    let tail = self.apply_batch(step, (slot, index), &op, frame_lsn, durable_us);
-                    let ack_timing = self.tier.buffer_write_through_batch(step, (slot, index), &op, frame_lsn);
+                    let tail = self.apply_batch(step, slot, index, &op, frame_lsn);
+                    let ack_timing = self.tier.buffer_write_through_batch(step, slot, index, &op, frame_lsn);
                     let stream = (group_id, op.stream);
                     if self.reader.is_awaited(stream) {
                         woken.insert(stream);
@@ -162,28 +162,25 @@ impl Dispatcher {
                     last = Some((op.stream, appended));
                     match to {
                         BatchReply::Ack(to) if ack_timing == AckTiming::Now => {
-                            let written = (stream, op.frame_bytes);
-                            self.tier.ack_with_backpressure(
-                                step,
-                                &mut self.replicator,
-                                (written, (to, Reply::Appended(appended))),
-                            );
+                            let ack = AppendAck { to, appended, group: group_id, frame_bytes: op.frame_bytes };
+                            self.tier.ack_with_backpressure(step, &mut self.replicator, ack);
                         }
                         BatchReply::Ack(to) => self.tier.reply_applied(
                             step,
                             &mut self.replicator,
                             ack_timing,
-                            (to, Reply::Appended(appended)),
+                            to,
+                            Reply::Appended(appended),
                         ),
                         BatchReply::With(to, reply) => {
-                            self.tier.reply_applied(step, &mut self.replicator, ack_timing, (to, *reply))
+                            self.tier.reply_applied(step, &mut self.replicator, ack_timing, to, *reply)
                         }
                         BatchReply::NoReply => {}
                     }
                 }
                 StagedOp::Control(op, reply) => {
                     let change = step.groups.apply_control(slot, index, &op);
-                    self.propagate_change(step, group_id, change, durable_us);
+                    self.propagate_change(step, group_id, change);
                     if let ControlOp::CreateStream { id, .. } = &op {
                         // Readers that arrived during the creation will continue, so count the stream as actively read.
                         step.groups.mark_active_reader(step.now, StreamRef { slot, id: *id });
@@ -198,15 +195,16 @@ impl Dispatcher {
                         });
                         self.replicator.on_forwarded_append_applied(
                             step.now,
-                            (slot, number),
+                            slot,
+                            number,
                             appended.map(|(_, appended)| appended),
                             step.effects,
                         );
                     }
                     let ack_timing =
-                        self.tier.buffer_write_through_change(&step.cx.config, step.groups, (slot, index), &op);
-                    if let Some(reply_to_send) = reply {
-                        self.tier.reply_applied(step, &mut self.replicator, ack_timing, reply_to_send);
+                        self.tier.buffer_write_through_change(&step.cx.config, step.groups, slot, index, &op);
+                    if let Some((to, reply)) = reply {
+                        self.tier.reply_applied(step, &mut self.replicator, ack_timing, to, reply);
                     }
                 }
             }
@@ -216,10 +214,10 @@ impl Dispatcher {
     fn apply_batch(
         &mut self,
         step: &mut Step<'_>,
-        (slot, index): (GroupSlot, u64),
+        slot: GroupSlot,
+        index: u64,
         op: &BatchOp,
         lsn: Lsn,
-        now_us: u64,
     ) -> model::Position {
         let indexed_through = self.indexer.tables().indexed_through();
         let indexing = IndexingParams {
@@ -235,25 +233,18 @@ impl Dispatcher {
             step.cx.stats.append_metered_bytes_total += u64::from(op.metered_bytes);
         }
         let tail = stream.map_or(op.end, |stream| stream.tail);
-        self.propagate_change(step, id, change, now_us);
+        self.propagate_change(step, id, change);
         tail
     }
 
     /// Propagates a state change to the segment reference counts, the readers and the workers.
-    pub(super) fn propagate_change(
-        &mut self,
-        step: &mut Step<'_>,
-        group: GroupId,
-        mut change: ApplyEffects,
-        now_us: u64,
-    ) {
+    pub(super) fn propagate_change(&mut self, step: &mut Step<'_>, group: GroupId, mut change: ApplyEffects) {
         self.indexer.account_entries(step.cx, step.log, group, &change);
         if let Some(stream) = change.trim.map(|trim| trim.stream).or(change.expired) {
             self.reader.wake_watches((group, stream));
         }
-        let kept_trim =
-            change.trim.filter(|trim| self.reader.should_retain_trimmed(step, (group, trim.stream), now_us));
-        self.indexer.release_trimmed(step.log, group, &mut change, kept_trim, now_us);
+        let kept_trim = change.trim.filter(|trim| self.reader.should_retain_trimmed(step, (group, trim.stream)));
+        self.indexer.release_trimmed(step.log, group, &mut change, kept_trim, step.now.mono_us);
         for stream in change.closed.into_iter().filter(|_| !Mutation::ReadersNotClosed.is_on()) {
             self.reader.close_readers((group, stream), step.effects);
         }
@@ -281,8 +272,8 @@ impl Dispatcher {
 
     /// Acknowledges the appends of a group that are committed but not yet durable locally.
     fn ack_committed_early(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
-        for (written, reply) in step.groups.take_early_acks(&step.cx.config, step.now, slot) {
-            self.tier.ack_with_backpressure(step, &mut self.replicator, (written, reply));
+        for ack in step.groups.take_early_acks(&step.cx.config, step.now, slot) {
+            self.tier.ack_with_backpressure(step, &mut self.replicator, ack);
         }
     }
 }

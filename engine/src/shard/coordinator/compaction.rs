@@ -93,14 +93,14 @@ impl Dispatcher {
         self.check_space(step, WritePurpose::Compaction).map_err(|(failure, _)| failure)?;
         let base = match base {
             Some(base) => base,
-            None => step.stage_base((slot, pass))?,
+            None => step.stage_base(slot, pass)?,
         };
-        step.stage_base_frames((StreamRef { slot, id: base }, pass), (frames, to))
+        step.stage_base_frames(StreamRef { slot, id: base }, pass, frames, to)
     }
 
     fn finish_pass(&mut self, step: &mut Step<'_>, pass: PassId, outcome: PassOutcome) -> Result<(), Failure> {
         let (stream_ref @ StreamRef { slot, .. }, _) = step.groups.resolve_pass(step.now, pass)?;
-        step.groups.finish_pass(step.cx, step.now, (slot, pass), outcome)?;
+        step.groups.finish_pass(step.cx, step.now, slot, pass, outcome)?;
         let tier = self.tier_progress(step, slot);
         step.switch_if_ready(stream_ref, tier);
         Ok(())

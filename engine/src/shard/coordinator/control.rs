@@ -252,7 +252,7 @@ impl Dispatcher {
     pub(super) fn remove_dropped_streams(&mut self, step: &mut Step<'_>) {
         let streams_max = planted!(REMOVED_STREAMS_MAX, DropInOneStep => usize::MAX);
         let Some((slot, basin, change)) = step.groups.remove_dropped_streams(streams_max) else { return };
-        self.propagate_change(step, step.groups[slot].id, change, step.now.mono_us);
+        self.propagate_change(step, step.groups[slot].id, change);
         step.groups.notify_basin_dropped(slot, basin, step.effects);
     }
 }

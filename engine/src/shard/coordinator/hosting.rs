@@ -29,7 +29,8 @@ impl Dispatcher {
         &mut self,
         step: &mut Step<'_>,
         to: ReplyTo,
-        (group, request): (GroupId, CoordinatorRequest),
+        group: GroupId,
+        request: CoordinatorRequest,
     ) {
         if let CoordinatorRequest::Groups(GroupRequest::ReadReplica(read)) = request {
             let read = |rows: &dyn RowStore| CoordinatorResponse::Groups(consumer_groups::read_replica(rows, read));

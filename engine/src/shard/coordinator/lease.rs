@@ -60,11 +60,11 @@ impl Dispatcher {
                 if !Mutation::LeaseWithoutItsFence.is_on() {
                     step.stage_fence(stream_ref, &token, BatchReply::NoReply)?;
                 }
-                step.stage_lease((stream_ref, LeaseGrant { holder, duration }, generation), to);
+                step.stage_lease(stream_ref, LeaseGrant { holder, duration }, generation, to);
             }
             (LeaseRequest::Renew { duration, .. }, Some(LeaseInfo { holder, duration: before, generation, .. })) => {
                 let duration = duration.filter(|_| !Mutation::LeaseRenewalUnwritten.is_on()).unwrap_or(before);
-                step.stage_lease((stream_ref, LeaseGrant { holder, duration }, generation), to);
+                step.stage_lease(stream_ref, LeaseGrant { holder, duration }, generation, to);
             }
             (LeaseRequest::Release { .. }, _) => {
                 step.stage_fence(stream_ref, &FencingToken::empty(), BatchReply::With(to, Box::new(Reply::Done)))?;

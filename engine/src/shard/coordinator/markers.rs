@@ -28,7 +28,7 @@ impl Dispatcher {
                 if self.may_use_space(step, purpose, to) {
                     step.groups.remember_basin_name(&step.cx.config, stream_ref, &request.target);
                     let attachment = self.marker_attachment(step, stream_ref);
-                    step.stage_marker(stream_ref, (marker, &attachment), to);
+                    step.stage_marker(stream_ref, marker, &attachment, to);
                 }
             }
             Ok((_, Decision::Reply(reply, apply_point))) => step.reply_after(apply_point, to, reply),

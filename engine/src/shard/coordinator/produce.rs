@@ -18,10 +18,10 @@ impl Dispatcher {
     pub(super) fn produce(&mut self, step: &mut Step<'_>, to: ReplyTo, arrived_us: u64, produce: &Produce) {
         match self.check_produce(step, produce) {
             Ok((stream_ref, Admission::Append(first, end))) => {
-                step.stage_produce((stream_ref, produce), (first, end), (to, arrived_us));
+                step.stage_produce(stream_ref, produce, first, end, to, arrived_us);
             }
             Ok((stream_ref, Admission::Duplicate(first, end))) => {
-                self.acknowledge_duplicate(step, stream_ref, (first, end), (to, arrived_us));
+                self.acknowledge_duplicate(step, stream_ref, first, end, to, arrived_us);
             }
             Err(failure) => step.fail(to, failure),
         }
@@ -87,8 +87,10 @@ impl Dispatcher {
         &mut self,
         step: &mut Step<'_>,
         stream_ref: StreamRef,
-        (start, end): (Position, Position),
-        (to, arrived_us): (ReplyTo, u64),
+        start: Position,
+        end: Position,
+        to: ReplyTo,
+        arrived_us: u64,
     ) {
         step.cx.stats.duplicate_batches_total += 1;
         let stream = step.groups.stream(stream_ref);

@@ -12,8 +12,7 @@ use crate::shard::coordinator::commit::WokenStreams;
 use crate::shard::coordinator::step::log_bytes_max;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::client_locality::counts_as_load;
-use crate::shard::groups::group::LeaderState;
-use crate::shard::groups::group::not_leader_reply;
+use crate::shard::groups::group::{LeaderState, not_leader_reply};
 use crate::shard::groups::step::Step;
 use crate::shard::log::stage::StagedOp;
 use crate::shard::raft::replicate::{PersistRequest, finish_persist, split_received_entries, write_hard_state};
@@ -45,18 +44,20 @@ impl Dispatcher {
         step: &mut Step<'_>,
         from: ReplicaId,
         group: GroupId,
-        (message, frames): (PeerMessage, Bytes),
+        message: PeerMessage,
+        frames: Bytes,
     ) {
         self.replicator.record_message(step.now, from);
         let message = match (message, step.groups.slot(group)) {
             (PeerMessage::Snapshot(snapshot_message), Some(slot)) if step.cx.config.voters.members.contains(&from) => {
-                return self.on_snapshot_message(step, from, slot, (snapshot_message, &frames));
+                return self.on_snapshot_message(step, from, slot, snapshot_message, &frames);
             }
             (PeerMessage::Health(report), Some(slot)) if step.cx.config.voters.members.contains(&from) => {
                 return self.replicator.record_health_report(
                     step.now.mono_us,
                     &step.cx.config.voters,
-                    (slot, from),
+                    slot,
+                    from,
                     &report,
                 );
             }
@@ -76,7 +77,7 @@ impl Dispatcher {
         };
         if let (MessageKind::TimeoutNow, Some(slot)) = (message.kind, step.groups.slot(group)) {
             self.replicator.note_transfer_request(step.now, slot, from, message.hint);
-            if self.replicator.decline_transfer(step, (slot, from, message.hint)) {
+            if self.replicator.decline_transfer(step, slot, from, message.hint) {
                 return;
             }
         }
@@ -85,7 +86,7 @@ impl Dispatcher {
             step.cx.stats.invalid_peer_messages_total += 1;
             return;
         };
-        if !self.replicator.step_replica(step, (slot, from), message) {
+        if !self.replicator.step_replica(step, slot, from, message) {
             return;
         }
         self.on_role_change(step, slot);

@@ -68,13 +68,13 @@ impl Dispatcher {
 
     /// Advances a read until it has a reply or waits for a device or a peer.
     pub(super) fn run_read(&mut self, step: &mut Step<'_>, read: PendingRead) {
-        let stall = self.reader.advance_read(step, &mut self.indexer, (read, ReadInput::Nothing));
+        let stall = self.reader.advance_read(step, &mut self.indexer, read, ReadInput::Nothing);
         self.resolve_stall(step, stall);
     }
 
     fn resolve_stall(&mut self, step: &mut Step<'_>, stall: Option<ReadStall>) {
         match stall {
-            Some(ReadStall::Corrupt(read, segment, problem)) => self.start_read_repair(step, read, (segment, problem)),
+            Some(ReadStall::Corrupt(read, segment, problem)) => self.start_read_repair(step, read, segment, problem),
             Some(ReadStall::Fetch(read, segment, range)) => self.start_log_read(step, read, segment, range),
             None => {}
         }
@@ -93,7 +93,7 @@ impl Dispatcher {
         step.log.end_read();
         if let Some(read) = self.indexer.take_index_read(id) {
             let may_unblock_writes = !matches!(read, IndexRead::LivenessScan(_));
-            if let Some(row) = self.indexer.on_index_read(step, (read, result)) {
+            if let Some(row) = self.indexer.on_index_read(step, read, result) {
                 self.fetch_row_from_peer(step, row, RowRewriter::Cleaner);
             }
             if may_unblock_writes {
@@ -102,7 +102,7 @@ impl Dispatcher {
         } else if let Some((to, base)) = self.replicator.take_peer_read(id) {
             self.replicator.on_catch_up_read(to, base, result);
         } else {
-            let stall = self.reader.on_device_read(step, &mut self.indexer, (id, result));
+            let stall = self.reader.on_device_read(step, &mut self.indexer, id, result);
             self.resolve_stall(step, stall);
         }
     }

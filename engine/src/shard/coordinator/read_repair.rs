@@ -10,8 +10,7 @@ use crate::log::SegmentNo;
 use crate::shard::Dispatcher;
 use crate::shard::groups::lookup::StreamRef;
 use crate::shard::groups::step::Step;
-use crate::shard::raft::read_repair::WantedRecords;
-use crate::shard::raft::read_repair::{FetchedRow, RepairOutcome, RowRewriter, other_voters_count};
+use crate::shard::raft::read_repair::{FetchedRow, RepairOutcome, RowRewriter, WantedRecords, other_voters_count};
 use crate::shard::read::{PendingRead, continue_read_with, is_peer_read};
 
 impl Dispatcher {
@@ -21,7 +20,8 @@ impl Dispatcher {
         &mut self,
         step: &mut Step<'_>,
         read: PendingRead,
-        (segment, problem): (Option<SegmentNo>, String),
+        segment: Option<SegmentNo>,
+        problem: String,
     ) {
         step.cx.stats.corrupt_reads_total += 1;
         if step.cx.config.has_tier && segment.is_some_and(|segment| segment <= self.tier.uploaded_through()) {
@@ -50,7 +50,7 @@ impl Dispatcher {
         let Some((writer, row, frames)) = fetched else { return };
         match writer {
             RowRewriter::Cleaner => self.indexer.on_row_fetched(row, frames.unwrap_or_default()),
-            RowRewriter::Tier => self.tier.on_tier_row_fetched(step, &self.indexer, (&row, frames)),
+            RowRewriter::Tier => self.tier.on_tier_row_fetched(step, &self.indexer, &row, frames),
         }
     }
 
@@ -73,7 +73,7 @@ impl Dispatcher {
         for fetch in matching {
             match self.replicator.advance_fetch(step, fetch, &found) {
                 Some(RepairOutcome::Read(read, problem)) => {
-                    if let Some(read) = continue_read_with(step, &self.indexer, read, (&found, frames.len()), problem) {
+                    if let Some(read) = continue_read_with(step, &self.indexer, read, &found, frames.len(), problem) {
                         self.run_read(step, read);
                     }
                 }

@@ -83,7 +83,7 @@ impl Dispatcher {
             let mut status = self.prepare_snapshot_row(step, slot, *as_of, row);
             if purges && matches!(status, RowStatus::SourceBehind) {
                 self.apply_snapshot_op(step, slot, &ControlOp::PurgeStream { id: row.id });
-                self.indexer.discard_collected_rows((step.groups[slot].id, row.id));
+                self.indexer.discard_collected_rows(step.groups[slot].id, row.id);
                 status = self.prepare_snapshot_row(step, slot, *as_of, row);
             }
             if let RowStatus::MissingFrom(from) = status {
@@ -95,13 +95,20 @@ impl Dispatcher {
     }
 
     /// Applies a response of the snapshot's source, and advances the install.
-    fn on_snapshot_response(&mut self, step: &mut Step<'_>, sender: ReplicaId, response: (SnapshotMessage, &Bytes)) {
-        let Some(response) = self.replicator.accept_snapshot_response(step, &self.checkpointer, sender, response)
+    fn on_snapshot_response(
+        &mut self,
+        step: &mut Step<'_>,
+        sender: ReplicaId,
+        message: SnapshotMessage,
+        frames: &Bytes,
+    ) {
+        let Some(response) =
+            self.replicator.accept_snapshot_response(step, &self.checkpointer, sender, message, frames)
         else {
             return;
         };
         if let SnapshotResponse::Page { slot, from, as_of, page } = response
-            && let Some(ops) = self.replicator.apply_snapshot_page(step.log, step.groups, slot, &from, (as_of, page))
+            && let Some(ops) = self.replicator.apply_snapshot_page(step.log, step.groups, slot, &from, as_of, page)
         {
             if from == SnapshotCursor::Start {
                 step.groups.publish_chunks(&step.cx.config, slot, step.effects);
@@ -119,7 +126,7 @@ impl Dispatcher {
         let change = step.groups.apply_control(slot, index, op);
         self.replicator.pin_released(step.log, &mut self.indexer, op, &change);
         self.on_rows_changed(step, slot, op);
-        self.propagate_change(step, group, change, step.now.mono_us);
+        self.propagate_change(step, group, change);
     }
 
     /// Makes the local stream a prefix of `row`, and reports which records are still missing.
@@ -179,7 +186,7 @@ impl Dispatcher {
     /// Indexes the installed records in all extents up to the one at `lsn`, which are now durable.
     pub(super) fn on_snapshot_frames_durable(&mut self, step: &mut Step<'_>, lsn: Lsn) {
         while let Some((group, change)) = self.replicator.apply_snapshot_frame(step, &mut self.indexer, lsn) {
-            self.propagate_change(step, group, change, step.now.mono_us);
+            self.propagate_change(step, group, change);
         }
         self.advance_install(step);
     }
@@ -190,19 +197,20 @@ impl Dispatcher {
         step: &mut Step<'_>,
         from: ReplicaId,
         slot: GroupSlot,
-        (message, frames): (SnapshotMessage, &Bytes),
+        message: SnapshotMessage,
+        frames: &Bytes,
     ) {
         let is_exact = step.groups[slot].is_exact();
         match message {
             SnapshotMessage::FetchRows(cursor) if is_exact => {
-                self.replicator.send_snapshot_rows(step, &self.checkpointer, (from, slot, cursor))
+                self.replicator.send_snapshot_rows(step, &self.checkpointer, from, slot, cursor)
             }
             SnapshotMessage::FetchRanges(ranges) if is_exact => {
-                self.replicator.begin_response(step.groups, step.now, (from, slot), RequestKind::Ranges, ranges)
+                self.replicator.begin_response(step.groups, step.now, from, slot, RequestKind::Ranges, ranges)
             }
             SnapshotMessage::FetchRecords(stream, first) if is_exact => {
                 let ranges = vec![RecordRange { stream, from: first, end: u64::MAX }];
-                self.replicator.begin_response(step.groups, step.now, (from, slot), RequestKind::Records, ranges);
+                self.replicator.begin_response(step.groups, step.now, from, slot, RequestKind::Records, ranges);
             }
             SnapshotMessage::FetchRows(_) | SnapshotMessage::FetchRanges(_) | SnapshotMessage::FetchRecords(..) => {}
             SnapshotMessage::Records(id, from_seq_num) => {
@@ -211,7 +219,7 @@ impl Dispatcher {
             SnapshotMessage::Rows { .. } | SnapshotMessage::Ranges { .. } => {
                 // Late and duplicate responses are ignored.
                 if self.replicator.snapshots().is_installing_group(slot) {
-                    self.on_snapshot_response(step, from, (message, frames));
+                    self.on_snapshot_response(step, from, message, frames);
                 }
             }
         }

@@ -1,11 +1,10 @@
 //! Reports on a whole shard: statistics, replication status, debug output and invariant checks.
 
-use crate::shard::Dispatcher;
-use crate::shard::Shard;
 use crate::shard::log::space::cleaner_reserve_bytes;
 use crate::shard::raft::status::{ReplicationStatus, SnapshotProgress};
 use crate::shard::stats::ShardStats;
 use crate::shard::step_budget::LongestSteps;
+use crate::shard::{Dispatcher, Shard};
 use crate::stream::catalog::Catalog;
 
 impl Shard {

@@ -4,8 +4,6 @@
 use model::planted_bugs::planted;
 
 use crate::event::{Effects, Event, LeaseRequest, Now, Op, Reply, ReplyTo, Request};
-use crate::shard::Dispatcher;
-use crate::shard::Shard;
 use crate::shard::config::CONTROL_BYTES_MAX;
 use crate::shard::coordinator::compaction::compaction_bytes_max;
 use crate::shard::groups::Groups;
@@ -13,6 +11,7 @@ use crate::shard::groups::lookup::merge_lists;
 use crate::shard::groups::step::Step;
 use crate::shard::log::Log;
 use crate::shard::step_budget::{LIST_COST, StepKind};
+use crate::shard::{Dispatcher, Shard};
 
 impl Shard {
     /// Processes one event and appends the resulting effects to `effects`.
@@ -100,7 +99,7 @@ impl Dispatcher {
             Event::Timer => self.on_timer(step),
             Event::Group { to, message } => self.on_group_message(step, to, message),
             Event::Peer { from, group, message, frames } => {
-                self.on_peer_message(step, from, group, (message, frames));
+                self.on_peer_message(step, from, group, message, frames);
             }
             Event::Drain => {
                 self.drain(step);
@@ -239,12 +238,12 @@ impl Dispatcher {
             Op::RevokeToken { id, last_administrator } => self.revoke_token(step, to, &id, last_administrator),
             Op::AppliedIndex { group } => step.groups.reply_applied_index(to, group, step.effects),
             Op::Probe { group, needs_all } => step.effects.reply(to, self.replicator.probe(step, group, needs_all)),
-            Op::AwaitApplied { group, index } => step.groups.await_applied(step.now, to, (group, index), step.effects),
+            Op::AwaitApplied { group, index } => step.groups.await_applied(step.now, to, group, index, step.effects),
             Op::Leadership(order) => self.replicator.handle_leadership_command(step, to, order),
             Op::ResolveForwarded { origin, sent_us: requested_us } => {
-                self.replicator.resolve_forwarded_append(step, to, (origin, requested_us))
+                self.replicator.resolve_forwarded_append(step, to, origin, requested_us)
             }
-            Op::Coordinator { group, request } => self.call_coordinator(step, to, (group, *request)),
+            Op::Coordinator { group, request } => self.call_coordinator(step, to, group, *request),
             Op::Class { request: class_request, .. } => step.handle_class_request(to, class_request),
         }
     }
@@ -279,7 +278,8 @@ impl Dispatcher {
     pub(super) fn has_no_pending_requests(&self, log: &Log, groups: &Groups) -> bool {
         log.writer().is_idle()
             && !self.reader.has_woken()
-            && self.deferred.is_empty() && self.paused.is_empty() && groups.row_schedule.queued.is_empty() && !self.tier.holds_replies()
+            && self.deferred.is_empty() && self.paused.is_empty()
+            && groups.row_schedule.queued.is_empty() && !self.tier.holds_replies()
             // Entries received from another leader are that leader's responsibility.
             && groups.iter().all(|g| g.log.is_empty() || g.leader_state.is_none())
     }

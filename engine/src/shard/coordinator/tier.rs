@@ -69,7 +69,7 @@ impl Dispatcher {
             }
             TierDone::Probed(access) => return self.replicator.record_probe(access),
             TierDone::Read(id, result) => {
-                if let Some(read) = self.reader.on_tier_read(step, &self.indexer, (id, result)) {
+                if let Some(read) = self.reader.on_tier_read(step, &self.indexer, id, result) {
                     self.run_read(step, read);
                 }
                 return;

@@ -61,8 +61,8 @@ impl Dispatcher {
             else {
                 return;
             };
-            let group_state = &step.groups[slot];
-            if let Some(id) = group_state.leader_state.as_ref().and_then(|_| group_state.applied.catalog.due(now_s)) {
+            let group = &step.groups[slot];
+            if let Some(id) = group.leader_state.as_ref().and_then(|_| group.applied.catalog.due(now_s)) {
                 if budget == 0 || !self.ensure_extent_space(step, CONTROL_BYTES_MAX) {
                     return;
                 }
@@ -123,7 +123,7 @@ impl Dispatcher {
             }
             PendingStatus::Active if may_have_expired.is_some() && !is_expired => {
                 let stream_key = (step.groups[slot].id, id);
-                self.indexer.start_expiry_search(step, (stream_key, may_have_expired.unwrap_or(0)));
+                self.indexer.start_expiry_search(step, stream_key, may_have_expired.unwrap_or(0));
             }
             PendingStatus::Deleting => {
                 step.groups.mark_deadline_pending(stream_ref, index);

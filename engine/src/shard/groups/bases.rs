@@ -47,7 +47,7 @@ impl Step<'_> {
             }
             return lags;
         }
-        if owner.is_some() && self.groups[slot].is_base_of_pass(self.cx, self.now, (owner_id, id)) {
+        if owner.is_some() && self.groups[slot].is_base_of_pass(self.cx, self.now, owner_id, id) {
             self.switch_if_ready(StreamRef { slot, id: owner_id }, tier);
         } else if !tier.is_writing_catalog {
             // Only this leader could still link the base, and it never will.
@@ -90,7 +90,7 @@ impl Group {
     }
 
     /// Returns true if a pass may still link `base`. Fails the pass if its compactor has been silent for too long.
-    fn is_base_of_pass(&mut self, cx: &mut Context, now: Now, (owner, base): (StreamId, StreamId)) -> bool {
+    fn is_base_of_pass(&mut self, cx: &mut Context, now: Now, owner: StreamId, base: StreamId) -> bool {
         let progress = self.progress(owner);
         let Some(pass) = progress.pass.as_ref().filter(|pass| pass.base == Some(base)) else { return false };
         let is_abandoned = matches!(pass.stage, PassStage::Writing(active_us) if now.mono_us > active_us + IDLE_US_MAX);

@@ -3,23 +3,30 @@
 
 use std::mem;
 
-use model::{GroupId, StreamId};
+use model::GroupId;
 
-use crate::event::{AppendTimes, Appended, Now, Reply, ReplyTo, Request};
+use crate::event::{AppendTimes, Appended, Now, ReplyTo, Request};
 use crate::shard::config::ShardConfig;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
 use crate::shard::log::stage::{BatchReply, StagedOp};
 
-/// The stream and stored size of an append, and its acknowledgement.
-pub(crate) type EarlyAck = (((GroupId, StreamId), u32), (ReplyTo, Reply));
+/// The acknowledgement of an append, which backpressure may still delay.
+#[derive(Debug)]
+pub(crate) struct AppendAck {
+    pub(crate) to: ReplyTo,
+    pub(crate) appended: Appended,
+    pub(crate) group: GroupId,
+    /// The stored size of the append.
+    pub(crate) frame_bytes: u32,
+}
 
 impl Groups {
     /// Acknowledges the appends that are committed by the followers but not yet durable here.
     ///
     /// Returns the acknowledgements, which the caller must send.
-    pub(crate) fn take_early_acks(&mut self, config: &ShardConfig, now: Now, slot: GroupSlot) -> Vec<EarlyAck> {
+    pub(crate) fn take_early_acks(&mut self, config: &ShardConfig, now: Now, slot: GroupSlot) -> Vec<AppendAck> {
         let Group { id, log, leader_state, applied, committed, applied_index, .. } = &mut self.groups[slot];
         let Some(leader_state) = leader_state else { return Vec::new() };
         leader_state.early_acks.unapplied_streams.retain(|_, last| *last > *applied_index);
@@ -46,7 +53,7 @@ impl Groups {
                 let class = config.class_of(&stream.config);
                 let (start, end, trim_point) = (op.first, op.end, stream.trim_point);
                 let appended = Appended { start, end, tail: end, trim_point, stream: op.stream, class, times };
-                acks.push((((*id, op.stream), op.frame_bytes), (to, Reply::Appended(appended))));
+                acks.push(AppendAck { to, appended, group: *id, frame_bytes: op.frame_bytes });
             }
         }
         acks

@@ -111,7 +111,8 @@ impl Groups {
         &mut self,
         cx: &mut Context,
         now: Now,
-        (slot, id): (GroupSlot, PassId),
+        slot: GroupSlot,
+        id: PassId,
         outcome: PassOutcome,
     ) -> Result<(), Failure> {
         let group = &mut self.groups[slot];
@@ -139,7 +140,7 @@ impl Step<'_> {
     /// Stages the creation of the base of a pass that [`Groups::resolve_pass`] has accepted.
     ///
     /// It may exceed `streams_max`, so that a client that reaches this limit does not stop everyone's compaction.
-    pub(crate) fn stage_base(&mut self, (slot, pass): (GroupSlot, PassId)) -> Result<StreamId, Failure> {
+    pub(crate) fn stage_base(&mut self, slot: GroupSlot, pass: PassId) -> Result<StreamId, Failure> {
         let group = &mut self.groups[slot];
         let index = group.next_index();
         let (pending, applied) = group.pending_and_applied();
@@ -156,8 +157,10 @@ impl Step<'_> {
     /// Stages frames for the base of a pass. The last one is acknowledged like an append, with the same backpressure.
     pub(crate) fn stage_base_frames(
         &mut self,
-        (StreamRef { slot, id: base }, pass): (StreamRef, PassId),
-        (frames, to): (&[(FrameHeader, Bytes)], ReplyTo),
+        StreamRef { slot, id: base }: StreamRef,
+        pass: PassId,
+        frames: &[(FrameHeader, Bytes)],
+        to: ReplyTo,
     ) -> Result<(), Failure> {
         if !are_contiguous_from(self.groups.stream(StreamRef { slot, id: base }).next(), frames) {
             return Err(invalid_pass("its frames do not continue the base"));

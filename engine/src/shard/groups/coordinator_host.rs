@@ -66,9 +66,9 @@ impl CoordinatorHost {
         request: RegistryRequest,
     ) -> u64 {
         let mut rows = self.rows.begin(applied, are_rows_full);
-        let response = CoordinatorResponse::Registry(registry::handle(&mut rows, now, request));
+        let response = registry::handle(&mut rows, now, request);
         let (accessed_count, changes) = (rows.accessed_count(), rows.finish());
-        self.finish_call(changes, [(to, response)]);
+        self.finish_call(changes, [(to, response)], CoordinatorResponse::Registry);
         accessed_count
     }
 
@@ -86,7 +86,7 @@ impl CoordinatorHost {
         call(coordinator, &mut rows, &mut responses);
         let work = rows.accessed_count() + responses.len() as u64 + coordinator.take_work();
         let changes = rows.finish();
-        self.finish_call(changes, responses.into_iter().map(wrap_response));
+        self.finish_call(changes, responses, CoordinatorResponse::Groups);
         work
     }
 
@@ -103,7 +103,7 @@ impl CoordinatorHost {
         let (mut rows, mut responses) = (self.rows.begin(applied, are_rows_full), Vec::new());
         call(coordinator, &mut rows, &mut responses);
         let (work, changes) = (rows.accessed_count() + responses.len() as u64, rows.finish());
-        self.finish_call(changes, responses.into_iter().map(wrap_transaction_response));
+        self.finish_call(changes, responses, CoordinatorResponse::Transactions);
         work
     }
 
@@ -118,12 +118,12 @@ impl CoordinatorHost {
         if let Some(coordinator) = &mut self.consumer_groups {
             coordinator.drop_basin(basin, &mut responses);
         }
-        self.finish_call(Vec::new(), responses.into_iter().map(wrap_response));
+        self.finish_call(Vec::new(), responses, CoordinatorResponse::Groups);
         let mut responses = Vec::new();
         if let Some(coordinator) = &mut self.transactions {
             coordinator.drop_basin(basin, &mut responses);
         }
-        self.finish_call(Vec::new(), responses.into_iter().map(wrap_transaction_response));
+        self.finish_call(Vec::new(), responses, CoordinatorResponse::Transactions);
         self.rows.drop_basin(applied, basin)
     }
 
@@ -175,29 +175,22 @@ impl CoordinatorHost {
         held.chain(waiters).map(|(to, unavailable)| (to, Reply::Failed(unavailable.into())))
     }
 
-    fn finish_call(
+    fn finish_call<R>(
         &mut self,
         changes: Vec<RowChange>,
-        responses: impl IntoIterator<Item = (ReplyTo, CoordinatorResponse)>,
+        responses: impl IntoIterator<Item = (ReplyTo, R)>,
+        wrap: fn(R) -> CoordinatorResponse,
     ) {
         let own_write = (!changes.is_empty()).then(|| self.rows.last_write() + 1);
         self.rows.push(changes);
         let last_write = self.rows.last_write();
         self.held.extend(responses.into_iter().map(|(to, response)| HeldResponse {
             to,
-            response,
+            response: wrap(response),
             own_write,
             last_write,
         }));
     }
-}
-
-fn wrap_response((to, response): (ReplyTo, GroupResponse)) -> (ReplyTo, CoordinatorResponse) {
-    (to, CoordinatorResponse::Groups(response))
-}
-
-fn wrap_transaction_response((to, response): (ReplyTo, TransactionResponse)) -> (ReplyTo, CoordinatorResponse) {
-    (to, CoordinatorResponse::Transactions(response))
 }
 
 /// The memory of a group's pending writes at which requests that add state fail with a retryable error.

@@ -25,8 +25,7 @@ use crate::shard::groups::lookup::{PendingFailure, StreamRef};
 use crate::shard::groups::step::Step;
 use crate::shard::groups::{Groups, now_s};
 use crate::shard::log::Log;
-use crate::shard::log::stage::PersistId;
-use crate::shard::log::stage::{BatchReply, GroupPart, StagedOp};
+use crate::shard::log::stage::{BatchReply, GroupPart, PersistId, StagedOp};
 use crate::shard::step_budget::{COPIED_BYTES_PER_UNIT, STAGE_COST};
 use crate::stream::admit::{AdmittedBatch, AppendConditions, admit};
 use crate::stream::lease::LeaseGrant;
@@ -84,13 +83,15 @@ impl Step<'_> {
         let apply_point = ApplyPoint::Entry { slot: stream_ref.slot, index: stream.last_index() };
         let admitted = admit(stream, &batch, conditions, self.now.wall_ms, self.log.timestamps_mut());
         let admitted = admitted.map_err(|rejected| (rejected.into(), apply_point))?;
-        self.stage_batch((stream_ref, &batch), admitted, (pending_reply, self.now.mono_us));
+        self.stage_batch(stream_ref, &batch, admitted, pending_reply, self.now.mono_us);
         Ok(())
     }
 
     pub(crate) fn stage_lease(
         &mut self,
-        (StreamRef { slot, id }, held, generation): (StreamRef, LeaseGrant, u64),
+        StreamRef { slot, id }: StreamRef,
+        held: LeaseGrant,
+        generation: u64,
         to: ReplyTo,
     ) {
         let index = self.groups[slot].next_index();
@@ -121,9 +122,11 @@ impl Step<'_> {
     /// Writes an admitted batch to the open extent. This is the only copy of the records on the append path.
     pub(crate) fn stage_batch(
         &mut self,
-        (StreamRef { slot, id: stream }, batch): (StreamRef, &Batch),
+        StreamRef { slot, id: stream }: StreamRef,
+        batch: &Batch,
         admitted: AdmittedBatch,
-        (to, arrived_us): (BatchReply, u64),
+        to: BatchReply,
+        arrived_us: u64,
     ) {
         let header = FrameHeader {
             payload_kind: PayloadKind::Sequenced as u8,
@@ -140,29 +143,32 @@ impl Step<'_> {
         let frame = self.log.put_batch(header, batch);
         let op = BatchOp { commands: admitted.commands, ..staged_batch_op(&frame) };
         let times = AppendTimes { arrived_us, admitted_us: self.now.mono_us, ..AppendTimes::default() };
-        self.stage_batch_frame(slot, &frame, op, (to, times));
+        self.stage_batch_frame(slot, &frame, op, to, times);
     }
 
     /// Writes an admitted Kafka batch to the open extent. This is the only copy of the records on the produce path.
     pub(crate) fn stage_produce(
         &mut self,
-        (stream_ref, Produce { batch, leader_epoch, .. }): (StreamRef, &Produce),
-        (first, end): (Position, Position),
-        (to, arrived_us): (ReplyTo, u64),
+        stream_ref: StreamRef,
+        Produce { batch, leader_epoch, .. }: &Produce,
+        first: Position,
+        end: Position,
+        to: ReplyTo,
+        arrived_us: u64,
     ) {
         let frame = self.log.put_kafka_batch(
-            self.groups.kafka_frame(self.now, stream_ref, batch, (first, end)),
+            self.groups.kafka_frame(self.now, stream_ref, batch, first, end),
             batch,
             *leader_epoch,
         );
         let producer = ProducedBatch::of(&batch.header(), first.seq_num).map(ProducerEvent::Batch);
         let op = BatchOp { producer, ..staged_batch_op(&frame) };
         let times = AppendTimes { arrived_us, admitted_us: self.now.mono_us, ..AppendTimes::default() };
-        self.stage_batch_frame(stream_ref.slot, &frame, op, (BatchReply::Ack(to), times));
+        self.stage_batch_frame(stream_ref.slot, &frame, op, BatchReply::Ack(to), times);
     }
 
     /// Writes a transaction marker with its attachment to the open extent.
-    pub(crate) fn stage_marker(&mut self, stream_ref: StreamRef, (marker, attachment): (Marker, &[u8]), to: ReplyTo) {
+    pub(crate) fn stage_marker(&mut self, stream_ref: StreamRef, marker: Marker, attachment: &[u8], to: ReplyTo) {
         let batch = records::build_marker(marker, self.now.wall_ms.cast_signed(), attachment);
         // The frame keeps the stream's timestamp, so that later records with older event times keep theirs too.
         let first = self.groups.stream(stream_ref).next();
@@ -171,14 +177,14 @@ impl Step<'_> {
         let term = Some(self.groups[stream_ref.slot].replica.term()).filter(|_| self.cx.config.class_group().is_none());
         let leader_epoch = term.map_or(-1, |term| i32::try_from(term).unwrap_or(i32::MAX));
         let frame = self.log.put_kafka_batch(
-            self.groups.kafka_frame(self.now, stream_ref, &batch, (first, end)),
+            self.groups.kafka_frame(self.now, stream_ref, &batch, first, end),
             &batch,
             leader_epoch,
         );
         let written = WrittenMarker { marker, offset, index_change: IndexChange::decode(attachment, offset) };
         let op = BatchOp { producer: Some(ProducerEvent::Marker(written)), ..staged_batch_op(&frame) };
         let reply = BatchReply::With(to, Box::new(Reply::Done));
-        self.stage_batch_frame(stream_ref.slot, &frame, op, (reply, AppendTimes::default()));
+        self.stage_batch_frame(stream_ref.slot, &frame, op, reply, AppendTimes::default());
         match marker.outcome {
             TransactionOutcome::Abort => self.cx.stats.abort_markers_total += 1,
             TransactionOutcome::Commit => self.cx.stats.commit_markers_total += 1,
@@ -190,7 +196,8 @@ impl Step<'_> {
         slot: GroupSlot,
         frame: &StagedFrame,
         op: BatchOp,
-        (to, times): (BatchReply, AppendTimes),
+        to: BatchReply,
+        times: AppendTimes,
     ) {
         self.cx.work.add(STAGE_COST + (frame.header.frame_bytes() / COPIED_BYTES_PER_UNIT) as u64);
         let index = self.groups[slot].next_index();
@@ -224,7 +231,8 @@ impl Groups {
         now: Now,
         StreamRef { slot, id: stream }: StreamRef,
         batch: &KafkaBatch,
-        (first, end): (Position, Position),
+        first: Position,
+        end: Position,
     ) -> FrameHeader {
         FrameHeader {
             payload_kind: PayloadKind::Kafka as u8,

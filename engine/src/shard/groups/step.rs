@@ -5,7 +5,7 @@ use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::log::Log;
 
-/// What nearly all work of a step needs: the two lowest components, the time, and the output.
+/// The context of one step: the two lowest components of the shard, the time, and the output.
 ///
 /// The methods that stage an operation belong to this type, because they change a group and the log together.
 #[derive(Debug)]

@@ -11,8 +11,7 @@ use crate::log::SegmentNo;
 use crate::log::tier_job::TierJob;
 use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
-use crate::shard::group_slot::GroupSlot;
-use crate::shard::group_slot::PerGroup;
+use crate::shard::group_slot::{GroupSlot, PerGroup};
 use crate::shard::groups::Groups;
 
 /// The replicated state of a group's data in the tier.

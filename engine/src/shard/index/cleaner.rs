@@ -27,6 +27,7 @@ use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::groups::step::Step;
+
 use crate::shard::index::{IndexRead, Indexer};
 use crate::shard::log::Log;
 use crate::shard::log::space::WritePurpose;
@@ -269,7 +270,7 @@ impl Cleaner {
     }
 
     /// Removes a stream's rows from the queue.
-    pub(crate) fn forget_stream(&mut self, (group, stream): (GroupId, StreamId)) {
+    pub(super) fn forget_stream(&mut self, group: GroupId, stream: StreamId) {
         self.queue.retain(|row| !row.key.belongs_to(group, stream));
     }
 
@@ -398,7 +399,7 @@ impl Indexer {
                 self.read_for_cleaner(step, &row);
                 return None;
             };
-            match read_row_frames(&row, (base, buffer), step.log.geometry(), &mut frames_budget) {
+            match read_row_frames(&row, base, buffer, step.log.geometry(), &mut frames_budget) {
                 Some(frames) => {
                     self.cleaner.queue.pop();
                     bytes_budget = bytes_budget.saturating_sub(bytes);

@@ -60,7 +60,8 @@ impl LayoutSearch {
     pub(crate) fn new(
         to: ReplyTo,
         layout: StreamLayout,
-        (slot, stream): (GroupSlot, &Stream),
+        slot: GroupSlot,
+        stream: &Stream,
         uploaded_through: SegmentNo,
     ) -> Box<Self> {
         let base = stream.base.as_ref().map(|link| link.id).zip(layout.base);
@@ -117,14 +118,15 @@ impl Indexer {
         if self.index_reads.values().filter(|read| matches!(read, IndexRead::Layout(..))).count() >= SEARCHES_MAX {
             return step.effects.reply(search.to, retry_reply());
         }
-        self.advance_layout_search(step, (search, None));
+        self.advance_layout_search(step, search, None);
     }
 
     /// Continues a search with the table block that it requested.
     pub(super) fn on_layout_block_read(
         &mut self,
         step: &mut Step<'_>,
-        (search, at): (Box<LayoutSearch>, BlockId),
+        search: Box<LayoutSearch>,
+        at: BlockId,
         result: Result<Bytes, ReadFailure>,
     ) {
         let block = match result {
@@ -133,7 +135,7 @@ impl Indexer {
             Err(ReadFailure::Transient(_)) => return step.effects.reply(search.to, retry_reply()),
         };
         match block {
-            Ok(block) => self.advance_layout_search(step, (search, Some((at, block)))),
+            Ok(block) => self.advance_layout_search(step, search, Some((at, block))),
             Err(reason) => step.effects.reply(search.to, Reply::Failed(Failure::Corrupt(reason))),
         }
     }
@@ -141,7 +143,8 @@ impl Indexer {
     fn advance_layout_search(
         &mut self,
         step: &mut Step<'_>,
-        (mut search, fetched): (Box<LayoutSearch>, Option<(BlockId, Block)>),
+        mut search: Box<LayoutSearch>,
+        fetched: Option<(BlockId, Block)>,
     ) {
         while let Some((part, seq_num)) =
             search.parts.iter().enumerate().find_map(|(at, part)| Some((at, part.next_probe()?)))
@@ -154,14 +157,14 @@ impl Indexer {
             };
             step.cx.work.add(PROBE_COST);
             let (neighbours, (is_evicted, is_uploaded)) =
-                match self.probe(step.log, &mut search, (stream, seq_num), fetched.as_ref()) {
+                match self.probe(step.log, &mut search, stream, seq_num, fetched.as_ref()) {
                     Probe::Found(entry, end) => {
                         (entry.first_seq_num..end, search.locate(step.log, step.groups, &entry))
                     }
                     Probe::Missing => (seq_num..seq_num, (false, false)),
                     Probe::NeedBlock(at) => {
                         let offset = self.tables.offset(at).expect("a table is kept while it is being read");
-                        let id = step.log.read_table(step.cx, (at.table, offset, TABLE_BLOCK_BYTES), step.effects);
+                        let id = step.log.read_table(step.cx, at.table, offset, TABLE_BLOCK_BYTES, step.effects);
                         self.index_reads.insert(id, IndexRead::Layout(search, at));
                         return;
                     }
@@ -176,7 +179,8 @@ impl Indexer {
         &mut self,
         log: &Log,
         search: &mut LayoutSearch,
-        (stream, seq_num): (&Stream, u64),
+        stream: &Stream,
+        seq_num: u64,
         fetched: Option<&(BlockId, Block)>,
     ) -> Probe {
         let (resumed, entries) = (search.lookup.take(), stream.index.entries());
@@ -186,7 +190,7 @@ impl Indexer {
             return entries.get(at).map_or(Probe::Missing, |entry| Probe::Found(*entry, end));
         };
         let seek = Seek { group: search.layout.group, stream: stream.id, from_seq_num: seq_num, goal: SeekGoal::Any };
-        let mut lookup = resumed.unwrap_or_else(|| self.tables.lookup(seek, (cold.first, cold.last)));
+        let mut lookup = resumed.unwrap_or_else(|| self.tables.lookup(seek, cold.first..=cold.last));
         let mut rows_max = u32::MAX;
         match self.step_lookup(log, &mut lookup, fetched, &mut rows_max) {
             CursorStep::Found(row) => Probe::Found(IndexEntry::from_row(&row, log.geometry()), row.end_seq_num),

@@ -32,11 +32,7 @@ pub(crate) struct ExpirySearch {
 
 impl Indexer {
     /// Starts a search for a stream's expired records in the tables, unless too many searches are in progress.
-    pub(crate) fn start_expiry_search(
-        &mut self,
-        step: &mut Step<'_>,
-        (stream_key, cutoff_s): ((GroupId, StreamId), u32),
-    ) {
+    pub(crate) fn start_expiry_search(&mut self, step: &mut Step<'_>, stream_key: (GroupId, StreamId), cutoff_s: u32) {
         if self.tables.expiries.len() >= EXPIRIES_MAX || self.tables.expiries.contains(&stream_key) {
             return;
         }
@@ -47,20 +43,22 @@ impl Indexer {
         }
         let goal = SeekGoal::ArrivedAfter(cutoff_s);
         let seek = Seek { group: stream_key.0, stream: stream_key.1, from_seq_num: stream.trim_point, goal };
-        let lookup = self.tables.lookup(seek, (cold.first, cold.last));
+        let lookup = self.tables.lookup(seek, cold.first..=cold.last);
         let end_seq_num = stream.index.first_hot(stream.tail.seq_num);
         self.tables.expiries.insert(stream_key);
         let relocation_epoch = self.tables.relocation_epoch();
         self.advance_expiry_search(
             step,
-            (ExpirySearch { stream_key, relocation_epoch, end_seq_num, cutoff_s, lookup }, None),
+            ExpirySearch { stream_key, relocation_epoch, end_seq_num, cutoff_s, lookup },
+            None,
         );
     }
 
     pub(super) fn advance_expiry_search(
         &mut self,
         step: &mut Step<'_>,
-        (mut expiry, fetched): (ExpirySearch, Option<(BlockId, Block)>),
+        mut expiry: ExpirySearch,
+        fetched: Option<(BlockId, Block)>,
     ) {
         // Rows were relocated during the search, and a missing row must not be mistaken for an expired one.
         if expiry.relocation_epoch != self.tables.relocation_epoch() {
@@ -70,10 +68,10 @@ impl Indexer {
         match self.step_lookup(step.log, &mut expiry.lookup, fetched.as_ref(), &mut scan_budget) {
             CursorStep::NeedBlock(at) => {
                 let offset = self.tables.offset(at).expect("a table is kept while it is being read");
-                let id = step.log.read_table(step.cx, (at.table, offset, TABLE_BLOCK_BYTES), step.effects);
+                let id = step.log.read_table(step.cx, at.table, offset, TABLE_BLOCK_BYTES, step.effects);
                 self.index_reads.insert(id, IndexRead::Expiry(Box::new(expiry), at));
             }
-            CursorStep::Paused => self.advance_expiry_search(step, (expiry, fetched)),
+            CursorStep::Paused => self.advance_expiry_search(step, expiry, fetched),
             CursorStep::Found(row) => self.finish_expiry_search(step.groups, step.now, &expiry, Some(&row)),
             CursorStep::Done => self.finish_expiry_search(step.groups, step.now, &expiry, None),
         }

@@ -74,7 +74,7 @@ impl Indexer {
         let measure = SizeMeasure::of(view.config());
         let search = SizeSearch {
             stream_key,
-            lookup: self.tables.lookup(seek, (cold.first, cold.last)),
+            lookup: self.tables.lookup(seek, cold.first..=cold.last),
             relocation_epoch: self.tables.relocation_epoch(),
             limit_bytes,
             measure,
@@ -86,14 +86,15 @@ impl Indexer {
             seen_up_to: 0,
             trim_points: Vec::new(),
         };
-        self.advance_size_search(step, (Box::new(search), None));
+        self.advance_size_search(step, Box::new(search), None);
     }
 
     /// Continues a search until it needs another block. It never uses the block cache, which bounds the work per step.
     pub(super) fn advance_size_search(
         &mut self,
         step: &mut Step<'_>,
-        (mut search, fetched): (Box<SizeSearch>, Option<(BlockId, Block)>),
+        mut search: Box<SizeSearch>,
+        fetched: Option<(BlockId, Block)>,
     ) {
         let block = |at: BlockId| fetched.as_ref().filter(|(id, _)| *id == at).map(|(_, block)| block.clone());
         loop {
@@ -110,7 +111,7 @@ impl Indexer {
                 CursorStep::Paused => {}
                 CursorStep::NeedBlock(at) => {
                     let offset = self.tables.offset(at).expect("a table is kept while it is being read");
-                    let id = step.log.read_table(step.cx, (at.table, offset, TABLE_BLOCK_BYTES), step.effects);
+                    let id = step.log.read_table(step.cx, at.table, offset, TABLE_BLOCK_BYTES, step.effects);
                     self.index_reads.insert(id, IndexRead::Size(search, at));
                     return;
                 }

@@ -13,6 +13,7 @@
 mod liveness;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -284,8 +285,8 @@ impl Tables {
     }
 
     /// Starts a search for a stream's rows in these segments.
-    pub(crate) fn lookup(&self, seek: Seek, (first, last): (SegmentNo, SegmentNo)) -> Lookup {
-        self.set.lookup(seek, FileId(first.0)..=FileId(last.0))
+    pub(crate) fn lookup(&self, seek: Seek, segments: RangeInclusive<SegmentNo>) -> Lookup {
+        self.set.lookup(seek, FileId(segments.start().0)..=FileId(segments.end().0))
     }
 
     /// Verifies a fetched block and adds it to the cache.
@@ -417,7 +418,7 @@ impl Indexer {
             next += 1;
 
             if let Some(stream) = step.groups.applied_stream(*group, *id) {
-                rows.extend(stream.index.rows((*group, *id), segment, stream.tail, step.log.geometry()));
+                rows.extend(stream.index.rows(*group, *id, segment, stream.tail, step.log.geometry()));
             }
         }
         let moved_at = next.saturating_sub(listed_count);
@@ -433,8 +434,8 @@ impl Indexer {
             .map(|row| (row.key.group, row.key.stream))
             .collect();
         let is_last = next == all_count;
-        for stream_key in moved_now {
-            step.groups.widen_cold(stream_key, segment);
+        for (group, id) in moved_now {
+            step.groups.widen_cold(group, id, segment);
         }
         if is_last && Mutation::TableOmitsLastRow.is_on() {
             rows.pop();
@@ -473,7 +474,7 @@ impl Indexer {
             TableJobState::Merging(inputs) => self.commit_table_list(step.log, built, inputs, None, step.effects),
             TableJobState::WritingList(list) => {
                 let (manifest, table, segment) = *list;
-                self.install_table_list(step, (manifest, table), segment);
+                self.install_table_list(step, manifest, table, segment);
             }
             TableJobState::Removing => self.tables.is_resource_exhausted = false,
             TableJobState::Discarding => {}
@@ -546,7 +547,8 @@ impl Indexer {
     fn install_table_list(
         &mut self,
         step: &mut Step<'_>,
-        (manifest, table): (Manifest, Option<Table>),
+        manifest: Manifest,
+        table: Option<Table>,
         segment: Option<SegmentNo>,
     ) {
         let tallies: Vec<_> = table.iter().flat_map(Table::files).map(|file| (file.file, file.rows_count)).collect();
@@ -616,7 +618,7 @@ impl Indexer {
     /// Removes from the list all tables that cover no live segment. Returns true if there were any.
     fn drop_empty_tables(&mut self, log: &mut Log, effects: &mut Effects) -> bool {
         let files: Vec<FileId> = live_files(log);
-        let has_any = |range: std::ops::RangeInclusive<FileId>| {
+        let has_any = |range: RangeInclusive<FileId>| {
             let at = files.partition_point(|file| file < range.start());
             files.get(at).is_some_and(|file| file <= range.end())
         };

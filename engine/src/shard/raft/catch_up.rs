@@ -7,6 +7,7 @@
 //! See ADR 0021.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 
 use bytes::Bytes;
 use replication::{Message, MessageKind, ReplicaId};
@@ -137,7 +138,8 @@ impl CatchUp {
 
     /// Appends the given part of the log to `frames`. Returns false if it has not been read completely for this
     /// follower.
-    pub(crate) fn collect_frames(&self, to: ReplicaId, (mut from, end): (Lsn, Lsn), frames: &mut Vec<Bytes>) -> bool {
+    pub(crate) fn collect_frames(&self, to: ReplicaId, range: Range<Lsn>, frames: &mut Vec<Bytes>) -> bool {
+        let Range { start: mut from, end } = range;
         let Some(follower) = self.0.get(&to) else { return false };
         while from < end {
             let Some((start, LogRange { end: range_end, bytes: Some(bytes) })) = follower.range_at(from) else {
@@ -301,11 +303,11 @@ mod tests {
         assert_eq!(read(&mut catch_up, 90, 260), [(Lsn(90), Lsn(150))], "ranges do not overlap");
         for from in 90..440 {
             let mut frames = Vec::new();
-            assert!(catch_up.collect_frames(TO, (Lsn(from), Lsn(from + 10)), &mut frames));
+            assert!(catch_up.collect_frames(TO, Lsn(from)..Lsn(from + 10), &mut frames));
             assert!(frames.concat().iter().copied().eq((from..from + 10).map(|at| (at % 251) as u8)));
         }
         assert!(
-            !catch_up.collect_frames(TO, (Lsn(445), Lsn(455)), &mut Vec::new()),
+            !catch_up.collect_frames(TO, Lsn(445)..Lsn(455), &mut Vec::new()),
             "the end of the range is not cached"
         );
         assert_eq!(read(&mut catch_up, 300, 310), []);

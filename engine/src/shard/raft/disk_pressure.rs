@@ -108,7 +108,8 @@ impl Replicator {
     pub(super) fn adjust_for_disk_pressure(
         &self,
         step: &Step<'_>,
-        (slot, to): (GroupSlot, ReplicaId),
+        slot: GroupSlot,
+        to: ReplicaId,
         mut message: Message,
     ) -> Option<Message> {
         if is_response(&message) {

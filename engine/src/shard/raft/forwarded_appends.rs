@@ -66,7 +66,7 @@ impl ForwardedAppends {
 
     /// Resolves overwritten requests when an entry is applied. No other entry can take its index, and no entry of an
     /// earlier term can follow it.
-    pub(crate) fn on_entry_applied(&mut self, (slot, index): (GroupSlot, u64), term: u64, effects: &mut Effects) {
+    pub(crate) fn on_entry_applied(&mut self, slot: GroupSlot, index: u64, term: u64, effects: &mut Effects) {
         let is_settled =
             |request: &mut OverwrittenRequest| request.slot == slot && (request.index == index || request.term < term);
         for request in self.overwritten.extract_if(.., is_settled) {
@@ -81,7 +81,8 @@ impl Replicator {
         &mut self,
         step: &mut Step<'_>,
         to: ReplyTo,
-        (origin, requested_us): (Origin, u64),
+        origin: Origin,
+        requested_us: u64,
     ) {
         let forwarded = &mut self.forwarded;
         if let Some(outcome) = forwarded.outcomes.get(origin.number) {
@@ -107,7 +108,8 @@ impl Replicator {
     pub(crate) fn on_forwarded_append_applied(
         &mut self,
         now: Now,
-        (slot, number): (GroupSlot, u64),
+        slot: GroupSlot,
+        number: u64,
         appended: Option<Appended>,
         effects: &mut Effects,
     ) {

@@ -104,12 +104,12 @@ impl Replicator {
     /// Transfers the leadership of one group for shutdown, if a follower is up to date.
     pub(crate) fn transfer_leadership(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
         if let Some(transferee) = self.choose_transferee(&step.cx.config, step.groups, slot) {
-            self.send_timeout_now(step, (slot, transferee), HINT_STOPPING);
+            self.send_timeout_now(step, slot, transferee, HINT_STOPPING);
         }
     }
 
     /// Sends `TimeoutNow` to `to`. See [`PendingTransfer::hint`].
-    fn send_timeout_now(&mut self, step: &mut Step<'_>, (slot, to): (GroupSlot, ReplicaId), hint: u64) {
+    fn send_timeout_now(&mut self, step: &mut Step<'_>, slot: GroupSlot, to: ReplicaId, hint: u64) {
         step.groups[slot].replica.transfer_leadership(to, hint);
         self.handle_ready(step, slot, &mut Vec::new());
     }
@@ -217,7 +217,9 @@ impl Replicator {
     pub(crate) fn decline_transfer(
         &mut self,
         step: &mut Step<'_>,
-        (slot, from, hint): (GroupSlot, ReplicaId, u64),
+        slot: GroupSlot,
+        from: ReplicaId,
+        hint: u64,
     ) -> bool {
         // A full log still serves reads, where the other node would serve nothing.
         let is_no_better = !matches!(hint, HINT_PINNED | HINT_STOPPING | HINT_DRAINED)
@@ -228,7 +230,8 @@ impl Replicator {
         if declines && step.groups[slot].replica.leader() == Some(from) {
             self.send_timeout_now(
                 step,
-                (slot, from),
+                slot,
+                from,
                 if is_drained { LONG_BACKOFF_SECONDS } else { SHORT_BACKOFF_SECONDS },
             );
         }
@@ -271,7 +274,7 @@ impl Replicator {
             pending_transfer.is_requested = true;
             pending_transfer.until_us = step.now.mono_us + ELECTION_US_MAX;
             let hint = pending_transfer.hint;
-            self.send_timeout_now(step, (slot, to), hint);
+            self.send_timeout_now(step, slot, to, hint);
         }
         false
     }
@@ -401,8 +404,8 @@ fn home_node(config: &ShardConfig, group: GroupId) -> ReplicaId {
 
 /// The maximum lag, in entries, of a transferee.
 pub(super) const LAG_MAX: u64 = 256;
-/// The hint in [`MessageKind::TimeoutNow`](replication::MessageKind) for a transfer that the operator requested. Any other
-/// hint is the number of seconds for which the sender wants to lead nothing.
+/// The hint in [`MessageKind::TimeoutNow`](replication::MessageKind) for a transfer that the operator requested. Any
+/// other hint is the number of seconds for which the sender wants to lead nothing.
 const HINT_PINNED: u64 = u64::MAX;
 /// The hint of a node that is shutting down. `HINT_DRAINED` is that of a drained node.
 const HINT_STOPPING: u64 = 1;
@@ -422,6 +425,7 @@ const SLOW_FOLLOWER_US: u64 = 20_000;
 /// The range of [`Backoff::length_us`].
 const BACKOFF_US_MIN: u64 = 3_000_000;
 const BACKOFF_US_MAX: u64 = 30_000_000;
-/// The hints that keep a node without our health report from returning a group: after a slow disk, and after other faults.
+/// The hints that keep a node without our health report from returning a group: after a slow disk, and after other
+/// faults.
 const SHORT_BACKOFF_SECONDS: u64 = 5;
 const LONG_BACKOFF_SECONDS: u64 = 60;

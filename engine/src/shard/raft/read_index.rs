@@ -16,12 +16,10 @@ use model::planted_bugs::planted;
 
 use crate::event::{Effects, Reply, ReplyTo};
 use crate::shard::config::ShardConfig;
-use crate::shard::group_slot::GroupSlot;
-use crate::shard::group_slot::PerGroup;
+use crate::shard::group_slot::{GroupSlot, PerGroup};
 use crate::shard::groups::group::not_leader_reply;
 use crate::shard::groups::step::Step;
-use crate::shard::raft::GroupReplication;
-use crate::shard::raft::Replicator;
+use crate::shard::raft::{GroupReplication, Replicator};
 
 /// The requests that may need a ReadIndex round.
 #[derive(Debug, Default)]

@@ -210,8 +210,10 @@ fn collect_row_frames(
     collector.offer_all(found);
     let collected = collector.finish();
     let end = Position { seq_num: collected.next_seq_num.min(row.end_seq_num), timestamp: row.last_timestamp };
-    let records = (&collected.batches[..], &collected.frames.list[..]);
-    for (header, runs) in batches_to_frames((row.key.group, row.key.stream), records, (from, end))? {
+
+    for (header, runs) in
+        batches_to_frames(row.key.group, row.key.stream, &collected.batches, &collected.frames.list, from, end)?
+    {
         let payload = runs.iter().fold(BytesMut::new(), |mut all, run| {
             all.extend_from_slice(run);
             all

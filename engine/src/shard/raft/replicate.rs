@@ -71,7 +71,8 @@ impl Replicator {
     pub(crate) fn step_replica(
         &mut self,
         step: &mut Step<'_>,
-        (slot, from): (GroupSlot, ReplicaId),
+        slot: GroupSlot,
+        from: ReplicaId,
         mut message: Message,
     ) -> bool {
         self.truncate_to_free_space(step.log, &mut message);

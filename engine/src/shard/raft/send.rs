@@ -33,7 +33,7 @@ impl Replicator {
             return;
         }
         while let Some((slot, to, message)) = self.outbox.pop_front() {
-            let Some(message) = self.adjust_for_disk_pressure(step, (slot, to), message) else {
+            let Some(message) = self.adjust_for_disk_pressure(step, slot, to, message) else {
                 continue;
             };
             let committed = step.groups[slot].committed;
@@ -49,7 +49,7 @@ impl Replicator {
             if step.groups[slot].replica.term() != message.term {
                 continue;
             }
-            let Some(message) = self.adjust_for_disk_pressure(step, (slot, to), message) else {
+            let Some(message) = self.adjust_for_disk_pressure(step, slot, to, message) else {
                 continue;
             };
             if let Some(last) = self.send_raft_message(step, to, slot, message) {
@@ -133,7 +133,7 @@ impl Replicator {
         if let Some(found) = log.cache().at(lsn, 0) {
             return own_frames(spans.iter().map(|span| found.extent.slice(span)).collect());
         }
-        let locate = |span: Range<usize>| (lsn.plus(span.start as u64), lsn.plus(span.end as u64));
+        let locate = |span: Range<usize>| lsn.plus(span.start as u64)..lsn.plus(span.end as u64);
         let mut pieces = Vec::new();
         if !spans.iter().all(|span| self.catch_up.collect_frames(to, locate(span), &mut pieces)) {
             let end = lsn.plus(spans.iter().last().map_or(0, |span| round_up(span.end) as u64));

@@ -207,9 +207,9 @@ impl Snapshots {
             return "no snapshot is being installed".to_owned();
         };
         format!(
-            "installing a snapshot of {slot:?} at {snapshot_point:?}, {state:?}, from {log_start:?}; requested {requested:?} \
-             from {source:?}, {stalled_count} responses without progress; remaining: {} rows, {} incomplete streams, {} \
-             queued frames, {} frames not yet durable",
+            "installing a snapshot of {slot:?} at {snapshot_point:?}, {state:?}, from {log_start:?}; requested \
+             {requested:?} from {source:?}, {stalled_count} responses without progress; remaining: {} rows, {} \
+             incomplete streams, {} queued frames, {} frames not yet durable",
             rows.len(),
             fetcher.missing_count(),
             frames.len(),
@@ -472,7 +472,8 @@ impl Replicator {
         step: &mut Step<'_>,
         checkpointer: &Checkpointer,
         sender: ReplicaId,
-        (message, frames): (SnapshotMessage, &Bytes),
+        message: SnapshotMessage,
+        frames: &Bytes,
     ) -> Option<SnapshotResponse> {
         let install = self.snapshots.install.as_mut()?;
         let slot = install.slot;
@@ -555,7 +556,8 @@ impl Replicator {
         groups: &mut Groups,
         slot: GroupSlot,
         from: &SnapshotCursor,
-        (as_of, page): (u64, SnapshotPage),
+        as_of: u64,
+        page: SnapshotPage,
     ) -> Option<Vec<ControlOp>> {
         let mut ops = Vec::new();
         let applied_index = groups[slot].applied_index;
@@ -601,7 +603,7 @@ impl Replicator {
             SnapshotCursor::KeyedRows(after) => {
                 let last =
                     if let Some(SnapshotCursor::KeyedRows(last)) = &install.next { last.as_deref() } else { None };
-                let (changes, cut) = applied.keyed_rows.changes_to_match((after.as_deref(), last), page.keyed_rows);
+                let (changes, cut) = applied.keyed_rows.changes_to_match(after.as_deref(), last, page.keyed_rows);
                 if cut.is_some() {
                     install.next = Some(SnapshotCursor::KeyedRows(cut));
                 }

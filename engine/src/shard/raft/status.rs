@@ -140,13 +140,13 @@ impl Replicator {
 
     /// Records how long the local disk took to sync the oldest pending entry of a group that this node leads.
     pub(crate) fn record_local_sync(&mut self, config: &ShardConfig, groups: &Groups, now: Now, slot: GroupSlot) {
-        let group_state = &groups[slot];
+        let group = &groups[slot];
         if !config.voters.is_single_node()
-            && group_state.leader_state.is_some()
-            && let Some(entry) = group_state.log.iter().find(|entry| !entry.is_durable)
+            && group.leader_state.is_some()
+            && let Some(entry) = group.log.iter().find(|entry| !entry.is_durable)
         {
             let latency_us = now.mono_us.saturating_sub(entry.submitted_us);
-            self.health.record_write(latency_us, entry.index <= group_state.committed);
+            self.health.record_write(latency_us, entry.index <= group.committed);
             self.waits.local_sync.record(latency_us);
         }
     }

@@ -45,7 +45,7 @@ pub(super) fn fetched_stream<'a>(catalog: &'a Catalog, read: &PendingRead, owner
 
 /// Turns the reply of `stored`, which is `owner` or its base, into that of `owner`. Returns `None` if the base has no
 /// more records for the read, which must then continue.
-pub(super) fn owner_reply(read: &mut PendingRead, (owner, stored): (&Stream, &Stream), reply: Reply) -> Option<Reply> {
+pub(super) fn owner_reply(read: &mut PendingRead, owner: &Stream, stored: &Stream, reply: Reply) -> Option<Reply> {
     if read.base.is_none() {
         return Some(reply);
     }

@@ -11,7 +11,7 @@ use crate::log::{BLOCK_BYTES, Lsn, SegmentNo};
 use crate::read::collect::Collector;
 use crate::read::spans::{LogSource, ScanOutcome, gather};
 use crate::read::trim_grace::RetainedTrims;
-use crate::shard::config::ShardConfig;
+use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
 use crate::shard::log::Log;
 use crate::shard::read::reply::{read_reply, reply_at_tail};
@@ -30,10 +30,19 @@ pub(crate) enum ReadProgress {
     Fetch(ReadRange),
 }
 
+/// The start and the end of a scan of the log. An index entry is identified by its first sequence number.
+struct FinishedScan {
+    from: Lsn,
+    /// The index entry that contains `from`.
+    started_in: u64,
+    ended: ScanOutcome,
+    /// The index entry in which the scan ended.
+    ended_in: u64,
+}
+
 /// Collects records from the fetched range or the tail cache, or returns the log range that is needed.
 pub(super) fn scan_log(
-    config: &ShardConfig,
-    log: &Log,
+    step: &Step<'_>,
     indexer: &Indexer,
     read: &mut PendingRead,
     view: StreamView<'_>,
@@ -41,18 +50,18 @@ pub(super) fn scan_log(
     scan_budget: &mut u32,
 ) -> ReadProgress {
     let found = read.table_rows.take();
-    let progress = scan_entries(config, log, indexer, (read, view), found.as_deref(), range, scan_budget);
+    let progress = scan_entries(step, indexer, read, view, found.as_deref(), range, scan_budget);
     // Relocated rows must be looked up again.
-    let has = |entry: &IndexEntry| log.segments().is_local_or_evicted(log.geometry().segment(entry.lsn));
+    let has = |entry: &IndexEntry| step.log.segments().is_local_or_evicted(step.log.geometry().segment(entry.lsn));
     read.table_rows = found.filter(|found| found.entries.iter().all(has));
     progress
 }
 
 fn scan_entries(
-    config: &ShardConfig,
-    log: &Log,
+    step: &Step<'_>,
     indexer: &Indexer,
-    (read, view): (&mut PendingRead, StreamView<'_>),
+    read: &mut PendingRead,
+    view: StreamView<'_>,
     found: Option<&TableRows>,
     range: Option<Bytes>,
     scan_budget: &mut u32,
@@ -82,15 +91,16 @@ fn scan_entries(
     let seen_to = if read.entry_seq_num == entry.first_seq_num { read.range.1 } else { Lsn(0) };
     let from = seen_to.max(stream.index.scan_start(entry, read.next_seq_num));
     if from >= entry.end() {
-        return on_unreadable_frame(config, log, indexer, read, stream, from, "are corrupt");
+        return on_unreadable_frame(step, indexer, read, stream, from, "are corrupt");
     }
     // A concurrent trim may have moved the read past the fetched range. Once the step's scan budget is spent, the
     // rest is read from disk, which lets other requests run.
     let range = range.map(|bytes| LogSource::Disk(read.range.0, bytes)).filter(|range| range.contains(from));
-    let memory = || Some(LogSource::Memory(log.cache())).filter(|memory| *scan_budget > 0 && memory.contains(from));
+    let memory =
+        || Some(LogSource::Memory(step.log.cache())).filter(|memory| *scan_budget > 0 && memory.contains(from));
     let Some(source) = range.or_else(memory) else {
         read.entry_seq_num = entry.first_seq_num;
-        return ReadProgress::Fetch(plan_log_read(log, spans, from, read));
+        return ReadProgress::Fetch(plan_log_read(step.log, spans, from, read));
     };
     let reads_uncommitted = Mutation::ReadUncommitted.is_on() || Mutation::ReadBeforeQuorum.is_on();
     let tail = if reads_uncommitted { view.next() } else { stream.tail };
@@ -103,7 +113,7 @@ fn scan_entries(
         .map(|last| IndexEntry { span_bytes: BEYOND_BYTES, ..*last });
     let started_in = entry.first_seq_num;
     let (ended, ended_in) = gather(spans.chain(&beyond), from, &source, stream_key, scan_budget, &mut collector);
-    finish_scan(config, log, indexer, read, stream, collector, ((from, started_in), (ended, ended_in)))
+    finish_scan(step, indexer, read, stream, collector, FinishedScan { from, started_in, ended, ended_in })
 }
 
 /// Returns the trimmed entries that are retained for a read that started before the trim.
@@ -165,16 +175,16 @@ fn read_size(read: &PendingRead, first_bytes: u64) -> (u64, u64) {
     (bytes_max, read.next_seq_num.saturating_add(records_left.min((batches * BATCH_RECORDS_MAX) as u64)))
 }
 
-/// Decides the next step of a read from the result of a scan that started at `from`.
+/// Decides the next step of a read from the result of a scan .
 fn finish_scan(
-    config: &ShardConfig,
-    log: &Log,
+    step: &Step<'_>,
     indexer: &Indexer,
     read: &mut PendingRead,
     stream: &Stream,
     collector: Collector,
-    ((from, started_in), (ended, ended_in)): ((Lsn, u64), (ScanOutcome, u64)),
+    scan: FinishedScan,
 ) -> ReadProgress {
+    let FinishedScan { from, started_in, ended, ended_in } = scan;
     let collected = collector.finish();
     let has_reply = collected.has_reply();
     let at_tail_now = collected.next_seq_num >= stream.tail.seq_num;
@@ -191,25 +201,24 @@ fn finish_scan(
     match ended {
         // A frame never crosses a segment boundary, so a longer read will contain it.
         ScanOutcome::Truncated(lsn, bytes)
-            if lsn.plus(bytes as u64) <= log.geometry().end(log.geometry().segment(lsn)) =>
+            if lsn.plus(bytes as u64) <= step.log.geometry().end(step.log.geometry().segment(lsn)) =>
         {
             (read.range.1, read.bytes_min) = (lsn, bytes);
         }
         ScanOutcome::Truncated(lsn, _) => {
-            return on_unreadable_frame(config, log, indexer, read, stream, lsn, "are corrupt");
+            return on_unreadable_frame(step, indexer, read, stream, lsn, "are corrupt");
         }
         ScanOutcome::Exhausted(lsn) if lsn > from || ended_in != started_in => read.range.1 = lsn,
         // No frame or extent starts where the index points, so a retry would fail in the same way.
         ScanOutcome::Exhausted(lsn) | ScanOutcome::Corrupt(lsn) => {
-            return on_unreadable_frame(config, log, indexer, read, stream, lsn, "are corrupt");
+            return on_unreadable_frame(step, indexer, read, stream, lsn, "are corrupt");
         }
-        ScanOutcome::Unsupported(_, UnsupportedBatch::PayloadKind(TIERED)) if config.has_tier => {
+        ScanOutcome::Unsupported(_, UnsupportedBatch::PayloadKind(TIERED)) if step.cx.config.has_tier => {
             return ReadProgress::Tiered;
         }
         ScanOutcome::Unsupported(lsn, problem) => {
             return on_unreadable_frame(
-                config,
-                log,
+                step,
                 indexer,
                 read,
                 stream,
@@ -225,8 +234,7 @@ fn finish_scan(
 
 /// Handles a mismatch between the index and the log at `lsn`.
 fn on_unreadable_frame(
-    config: &ShardConfig,
-    log: &Log,
+    step: &Step<'_>,
     indexer: &Indexer,
     read: &mut PendingRead,
     stream: &Stream,
@@ -236,15 +244,15 @@ fn on_unreadable_frame(
     // The segment may have been recycled after a concurrent trim or relocation, which is not corruption.
     let is_trimmed = stream.trim_point > read.next_seq_num && trim_grace_for(indexer, read, stream).is_none();
     let is_cold = read.next_seq_num < stream.index.first_hot(stream.tail.seq_num);
-    if is_trimmed || (is_cold && !log.segments().contains(log.geometry().segment(lsn))) {
+    if is_trimmed || (is_cold && !step.log.segments().contains(step.log.geometry().segment(lsn))) {
         read.range = (Lsn(0), Lsn(0));
         return ReadProgress::Retry;
     }
-    let (segment, offset) = (log.geometry().segment(lsn), log.geometry().offset(lsn));
+    let (segment, offset) = (step.log.geometry().segment(lsn), step.log.geometry().offset(lsn));
     let problem = format!(
         "shard {} segment {:016x}.seg offset {offset}: records of stream `{}` in basin `{}` from sequence \
              number {} {description}",
-        config.shard.0, segment.0, read.target.stream, read.target.basin, read.next_seq_num
+        step.cx.config.shard.0, segment.0, read.target.stream, read.target.basin, read.next_seq_num
     );
     ReadProgress::Corrupt(segment, problem)
 }

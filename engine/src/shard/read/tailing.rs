@@ -134,13 +134,8 @@ impl Reader {
     }
 
     /// Returns true if trimmed records of this stream are retained for the grace period.
-    pub(crate) fn should_retain_trimmed(
-        &self,
-        step: &mut Step<'_>,
-        stream_key: (GroupId, StreamId),
-        now_us: u64,
-    ) -> bool {
-        if !self.has_active_reader(step.groups, stream_key, now_us) {
+    pub(crate) fn should_retain_trimmed(&self, step: &mut Step<'_>, stream_key: (GroupId, StreamId)) -> bool {
+        if !self.has_active_reader(step.groups, stream_key, step.now.mono_us) {
             return false;
         }
         let needs_space = step.log.needs_trimmed_space();

@@ -41,7 +41,8 @@ impl Reader {
         &mut self,
         step: &mut Step<'_>,
         indexer: &Indexer,
-        (id, result): (u64, Result<VerifiedFrames, tiering::TierError>),
+        id: u64,
+        result: Result<VerifiedFrames, tiering::TierError>,
     ) -> Option<PendingRead> {
         step.log.end_read();
         let Some(ReadConsumer::Tier(read)) = self.reads.remove(&LogReadId(id)) else {
@@ -53,7 +54,7 @@ impl Reader {
             Ok(VerifiedFrames { frames, bytes }) => {
                 step.cx.work.add(frames.len() as u64);
                 let problem = format!("shard {shard}: the requested records are missing from the tier or corrupt");
-                return continue_read_with(step, indexer, read, (&frames, bytes), problem);
+                return continue_read_with(step, indexer, read, &frames, bytes, problem);
             }
             Err(tiering::TierError::Unavailable(_)) => {
                 step.effects.reply(read.to(), Reply::Failed(Unavailable::TierUnreachable.into()))
@@ -65,7 +66,7 @@ impl Reader {
                     read.next_seq_num()
                 );
                 // A trim or a compaction may have removed the chunk since the read started, which is not a loss.
-                return continue_read_with(step, indexer, read, (&[], 0), problem);
+                return continue_read_with(step, indexer, read, &[], 0, problem);
             }
         }
         None

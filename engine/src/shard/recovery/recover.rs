@@ -12,12 +12,12 @@ use crate::log::recovery::{CheckpointCopy, LogImage, is_segment_of, resume, scan
 use crate::log::segments::SegmentManager;
 use crate::log::writer::{LogEnd, LogWriter};
 use crate::log::{Geometry, Lsn, SegmentNo};
-use crate::shard::Dispatcher;
 use crate::shard::checkpoint::load::{LoadedCheckpoint, load, replay_end};
 use crate::shard::checkpoint::{Checkpointer, SkippedCorruption};
 use crate::shard::config::{GROUPS_MAX, RecoveryError, ShardConfig, segment_header};
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
+use crate::shard::{Dispatcher, Shard, Timer};
 
 use crate::shard::index::Indexer;
 use crate::shard::index::cleaner::Cleaner;
@@ -27,7 +27,6 @@ use crate::shard::raft::Replicator;
 use crate::shard::read::Reader;
 use crate::shard::recovery::replay::{EPOCHS_SKIPPED_AT_TRUNCATION, Replayer};
 use crate::shard::tier::Tier;
-use crate::shard::{Shard, Timer};
 use crate::stream::index::ENTRY_BYTES;
 
 /// The result of recovering a shard, including the work that the driver must do before starting it.
@@ -192,9 +191,9 @@ impl Shard {
         let streams_count = state.streams_count() as u64;
         let replay_from = geometry.segment(from.end).max(SegmentNo(1));
         let mut tables = Tables::new(set, indexed_through, config.index_bytes_max / TABLE_CACHE_DIVISOR);
-        let mut space = build_segment_manager(&config, geometry, &segments, (replay_from, end.log.end));
+        let mut space = build_segment_manager(&config, geometry, &segments, replay_from, end.log.end);
         let index_bytes = retain_entries(&config, &state, &mut space, &mut tables)?;
-        retain_rows(&config, &tables, &mut space, (listed_to, &listed))?;
+        retain_rows(&config, &tables, &mut space, listed_to, &listed)?;
         space.restore_evicted(evicted);
         let recovered = RecoverySummary {
             replayed_bytes: end.bytes,
@@ -212,8 +211,9 @@ impl Shard {
         };
 
         let all_groups = config.routes.data_groups().len().min(GROUPS_MAX.into()) + 1;
-        let extents = (config.extent_bytes_max, state.len(), all_groups);
-        let writer = LogWriter::new(geometry, end.log, extents, config.in_flight_max);
+
+        let writer =
+            LogWriter::new(geometry, end.log, config.extent_bytes_max, state.len(), all_groups, config.in_flight_max);
         let shard = Self {
             log: Log::new(&config, writer, space, end.log.end),
             dispatcher: Dispatcher {
@@ -327,7 +327,8 @@ fn build_segment_manager(
     config: &ShardConfig,
     geometry: Geometry,
     segments: &BTreeSet<SegmentNo>,
-    (replay_from, end): (SegmentNo, Lsn),
+    replay_from: SegmentNo,
+    end: Lsn,
 ) -> SegmentManager {
     let current = segments.contains(&geometry.segment(end)).then(|| geometry.segment(end));
     // A log that ends exactly at a segment boundary continues in the next segment.
@@ -378,7 +379,8 @@ fn retain_rows(
     config: &ShardConfig,
     tables: &Tables,
     space: &mut SegmentManager,
-    (listed_to, listed): (SegmentNo, &BTreeMap<SegmentNo, u64>),
+    listed_to: SegmentNo,
+    listed: &BTreeMap<SegmentNo, u64>,
 ) -> Result<(), RecoveryError> {
     let newer = tables.tallies().filter(|(segment, _)| *segment > listed_to);
     for (segment, rows_count) in newer.chain(listed.iter().map(|(segment, rows)| (*segment, *rows))) {

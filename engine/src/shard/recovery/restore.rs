@@ -200,7 +200,7 @@ pub fn restore(
             };
             // Groups may hold streams of unknown basins. New basins must not reuse their IDs.
             let last_id = noted.iter().map(|info| info.id.0).chain([page.last_basin_id]).max().unwrap_or(0);
-            let basins = basins_payload((index, last_id + BASIN_IDS_SKIPPED), noted.iter().filter(is_new));
+            let basins = basins_payload(index, last_id + BASIN_IDS_SKIPPED, noted.iter().filter(is_new));
             rest.push(PieceKind::Basins, basins);
         }
         let listed = catalog.as_deref().and_then(|catalog| catalog::chunks(catalog).ok()).unwrap_or_default();
@@ -252,7 +252,7 @@ pub fn restore(
             restored.extend(if stream.is_base { base_report(report, owners.get(&stream.id)) } else { Some(report) });
         }
         pieces.end(&mut rest);
-        log.put_final_frames((term, index), &final_frames);
+        log.put_final_frames(term, index, &final_frames);
         // Drop the chunks whose records are all in other chunks.
         all.retain(|chunk| evicted.contains_key(&SegmentNo(numbers[&(id, chunk.id)])));
         all.sort_unstable_by_key(|chunk| (chunk.arrived_s, chunk.id));

@@ -13,10 +13,9 @@ use model::{BasinId, Failure, GroupId, Rejected, Unavailable};
 
 use crate::event::{CheckpointPart, Effect, Event, Op, Reply};
 use crate::format::checkpoint::{PieceKind, next_piece, open};
-use crate::shard::Dispatcher;
 use crate::shard::test_harness::{MemoryDisk, Rig, append_op, basin, batch, config, target};
 use crate::shard::tests::replication::Pair;
-use crate::shard::{ShardConfig, inspect};
+use crate::shard::{Dispatcher, ShardConfig, inspect};
 use crate::stream::op::ControlOp;
 
 const GROUP: GroupId = GroupId(1);

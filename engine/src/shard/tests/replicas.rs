@@ -59,7 +59,7 @@ fn a_late_upload_of_a_removed_group_does_not_reach_its_successor() {
         |done: &TierDone| matches!(done, TierDone::Uploaded(id, Ok(all)) if *id == group && all[0].chunk.is_some());
     assert!(held.iter().any(has_chunk), "the old group has an upload in flight");
 
-    // Both groups are in term 1, so only the generation tells them apart.
+    // Both groups are in term 1, so only the generation distinguishes them.
     let new = replace_group(&mut rig, group);
     rig.settle();
     held.into_iter().for_each(|done| rig.step(Event::Tier(done)));

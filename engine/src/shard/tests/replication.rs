@@ -506,7 +506,7 @@ fn corrupt_row_is_not_declared_lost_while_a_replica_is_unreachable() {
     let is_stored = |rig: &Rig| {
         let chunks = rig.disk.tier.load_chunks(group).expect("the chunks are intact");
         let mut frames =
-            chunks.iter().map(|(chunk, _)| rig.disk.tier.read_frames((group, chunk)).expect("the chunk is intact"));
+            chunks.iter().map(|(chunk, _)| rig.disk.tier.read_frames(group, chunk).expect("the chunk is intact"));
         frames.any(|frames| frames.windows(16).any(|part| part == [3; 16]))
     };
     assert!(pair.0.iter().any(is_stored));

@@ -69,7 +69,7 @@ pub(super) fn restored_without(
         let (corrupt, batch_heads) = (Vec::new(), Vec::new());
         let mut group =
             TieredGroup { id, catalog, catalog_age: None, notes, chunks, missing, corrupt, term_max, batch_heads };
-        let read_frames = async |chunk| source.tier.read_frames((id, &chunk));
+        let read_frames = async |chunk| source.tier.read_frames(id, &chunk);
         expect_ready(load_recent_batches_with(&mut group, read_frames)).expect("intact");
         group
     };
@@ -192,7 +192,7 @@ fn a_large_stream_has_chunks_of_its_own_and_small_ones_share_theirs() {
     }
     rig.advance_time(6000);
     let streams_of = |(chunk, _): &(Chunk, _)| {
-        let (slices, _) = rig.disk.tier.list_streams((group, chunk), None, 10).expect("the chunk is intact");
+        let (slices, _) = rig.disk.tier.list_streams(group, chunk, None, 10).expect("the chunk is intact");
         slices.iter().map(|slice| slice.end_seq_num - slice.first_seq_num).collect::<Vec<_>>()
     };
     let chunks: Vec<_> =
@@ -294,8 +294,9 @@ fn restored_log_does_not_reuse_sequence_numbers() {
     let read = Read { target, create, start, clamp: false, may_follow: false, is_continuation: false, limits };
     let Reply::Read(read) = rig.request(Op::Read(read)) else { panic!("the read failed") };
     let end = Position { seq_num: read.next_seq_num, ..read.tail };
-    let records = (&read.batches[..], &read.frames.list[..]);
-    let frames = batches_to_frames((group, read.stream), records, (700, end)).expect("the frames decode");
+
+    let frames =
+        batches_to_frames(group, read.stream, &read.batches, &read.frames.list, 700, end).expect("the frames decode");
     let frames =
         frames.iter().map(|(frame, runs)| (frame.first_seq_num, frame.end_seq_num(), frame.is_gap(), runs.len()));
     assert_eq!(frames.collect::<Vec<_>>(), [(700, 1120, true, 0)]);

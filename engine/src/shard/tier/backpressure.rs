@@ -10,6 +10,7 @@ use model::{GroupId, StreamId};
 
 use crate::event::{Reply, ReplyTo};
 use crate::shard::config::ShardConfig;
+use crate::shard::groups::committed::AppendAck;
 use crate::shard::groups::step::Step;
 use crate::shard::log::Log;
 use crate::shard::log::space::full_threshold_bytes;
@@ -66,12 +67,9 @@ impl Tier {
     }
 
     /// Acknowledges an append, immediately or after its stream's throttling delay.
-    pub(crate) fn ack_with_backpressure(
-        &mut self,
-        step: &mut Step<'_>,
-        replicator: &mut Replicator,
-        ((stream, bytes), (to, reply)): (((GroupId, StreamId), u32), (ReplyTo, Reply)),
-    ) {
+    pub(crate) fn ack_with_backpressure(&mut self, step: &mut Step<'_>, replicator: &mut Replicator, ack: AppendAck) {
+        let AppendAck { to, appended, group, frame_bytes } = ack;
+        let (stream, reply) = ((group, appended.stream), Reply::Appended(appended));
         // Send the due replies first, so that this one overtakes none of its stream.
         self.release_throttled_acks(step, replicator);
         let percent = if step.cx.config.has_tier && !step.cx.is_draining {
@@ -83,7 +81,7 @@ impl Tier {
             return replicator.reply_committed(&step.cx.config, to, reply, step.effects);
         };
         let bytes_per_s = (BYTES_PER_S >> over.min(u64::from(u64::BITS - 1))).max(BYTES_PER_S_MIN);
-        let due_us = self.backpressure.charge(step.now.mono_us, stream, bytes, bytes_per_s);
+        let due_us = self.backpressure.charge(step.now.mono_us, stream, frame_bytes, bytes_per_s);
         if due_us <= step.now.mono_us {
             return replicator.reply_committed(&step.cx.config, to, reply, step.effects);
         }

@@ -15,8 +15,7 @@ use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::Group;
 use crate::shard::groups::step::Step;
 use crate::shard::step_budget::ENCODED_BYTES_PER_UNIT;
-use crate::shard::tier::GroupTier;
-use crate::shard::tier::Tier;
+use crate::shard::tier::{GroupTier, Tier};
 
 /// The state of catalog uploads. A shard writes one catalog at a time.
 #[derive(Debug, Default)]

@@ -5,7 +5,8 @@
 //! each chunk: a stream has live records in it -> remember that stream, and recheck once it has none
 //!             no stream has live records      -> ChangeChunks entry -> the object is deleted
 //!             some records are deleted        -> compaction rewrites the live records (see PurgeSchedule)
-//! each group: old objects in no chunk list    -> an empty ChangeChunks entry confirms leadership and an up-to-date list
+//! each group: old objects in no chunk list    -> an empty ChangeChunks entry confirms leadership and an up-to-date
+//! list
 //!                                             -> the objects that are still unlisted are deleted
 //! ```
 //!
@@ -29,9 +30,8 @@ use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
 use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
-use crate::shard::tier::GroupTier;
-use crate::shard::tier::Tier;
 use crate::shard::tier::purge::{ChunkUsage, PurgeSchedule};
+use crate::shard::tier::{GroupTier, Tier};
 use crate::stream::op::ControlOp;
 
 /// The progress of garbage collection.
@@ -127,7 +127,7 @@ impl Tier {
             && let Some(GcCheck { slot, term, phase: GcPhase::FindOrphans(unchecked, orphans) }) =
                 self.take_gc_check(step.cx, step.groups, step.now)
         {
-            return self.check_listing(step.groups, (slot, term), (unchecked, orphans));
+            return self.check_listing(step.groups, slot, term, unchecked, orphans);
         }
         if self.garbage.at_us == 0 {
             self.garbage.at_us = step.now.mono_us + FIRST_US;
@@ -205,7 +205,7 @@ impl Tier {
         }
         step.cx.work.add(streams.len() as u64);
         if let Some(needed) = needed {
-            self.measure_chunk_usage(step, indexer, ((slot, term, chunk), needed), (&streams, has_more));
+            self.measure_chunk_usage(step, indexer, slot, chunk, needed, ChunkStreams { streams, has_more });
             return None;
         }
         // Remember the newest stream, which is likely to be deleted last.
@@ -241,10 +241,13 @@ impl Tier {
         &mut self,
         step: &mut Step<'_>,
         indexer: &Indexer,
-        ((slot, term, chunk), mut usage): ((GroupSlot, u64, Chunk), ChunkUsage),
-        (streams, has_more): (&[StreamRange], bool),
+        slot: GroupSlot,
+        chunk: Chunk,
+        mut usage: ChunkUsage,
+        page: ChunkStreams,
     ) {
-        for slice in streams {
+        let (ChunkStreams { streams, has_more }, term) = (page, step.groups[slot].replica.term());
+        for slice in &streams {
             usage.add(slice, needed_from(step.groups, indexer, slot, slice.stream, slice.end_seq_num));
         }
         if let Some(last) = streams.last().filter(|_| has_more) {
@@ -284,7 +287,7 @@ impl Tier {
         if !has_all && (is_hot || self.uploaded_through < indexer.tables().indexed_through()) {
             return None;
         }
-        self.check_listing(step.groups, (slot, term), (orphans, Vec::new()))
+        self.check_listing(step.groups, slot, term, orphans, Vec::new())
     }
 
     /// Checks one page of a listing against the chunk list.
@@ -294,8 +297,10 @@ impl Tier {
     fn check_listing(
         &mut self,
         groups: &Groups,
-        (slot, term): (GroupSlot, u64),
-        (mut unchecked, mut orphans): (Vec<ChunkId>, Vec<ChunkId>),
+        slot: GroupSlot,
+        term: u64,
+        mut unchecked: Vec<ChunkId>,
+        mut orphans: Vec<ChunkId>,
     ) -> Option<Orphans> {
         let mut page = unchecked.split_off(unchecked.len().saturating_sub(LISTING_PAGE));
         self.retain_orphans(groups, slot, &mut page);
@@ -425,7 +430,7 @@ mod tests {
             rig.shard
                 .dispatcher
                 .tier
-                .check_listing(&rig.shard.groups, (slot, term), (listing.clone(), Vec::new()))
+                .check_listing(&rig.shard.groups, slot, term, listing.clone(), Vec::new())
                 .is_none()
         );
         assert!(matches!(

@@ -4,7 +4,8 @@
 //! class had its own shard and therefore stay in their group.
 //!
 //! ```text
-//! applied as usual -> frames and replies accumulate -> one object for many of them -> uploaded -> replies sent in order
+//! applied as usual -> frames and replies accumulate -> one object for many of them -> uploaded -> replies sent in
+//! order
 //!   -> their segment is uploaded -> the object is deleted
 //! ```
 //!
@@ -242,7 +243,8 @@ impl Tier {
     pub(crate) fn buffer_write_through_batch(
         &mut self,
         step: &mut Step<'_>,
-        (slot, index): (GroupSlot, u64),
+        slot: GroupSlot,
+        index: u64,
         op: &BatchOp,
         lsn: Lsn,
     ) -> AckTiming {
@@ -254,7 +256,8 @@ impl Tier {
             return AckTiming::Now;
         };
         let is_changed = !op.commands.is_empty();
-        if self.track_write_through_stream(step.groups, (slot, index), class, op.stream, None, is_changed).is_none() {
+        if self.track_write_through_stream(&mut step.groups[slot], index, class, op.stream, None, is_changed).is_none()
+        {
             return AckTiming::OutcomeUnknown;
         }
         let frame = step.log.cache().at(lsn, usize::MAX).and_then(|cached| {
@@ -280,7 +283,8 @@ impl Tier {
         &mut self,
         config: &ShardConfig,
         groups: &mut Groups,
-        (slot, index): (GroupSlot, u64),
+        slot: GroupSlot,
+        index: u64,
         op: &ControlOp,
     ) -> AckTiming {
         if let ControlOp::TrimStream { id, .. } = op
@@ -317,7 +321,7 @@ impl Tier {
             None
         };
         let Some(class) = class else { return AckTiming::Now };
-        self.track_write_through_stream(groups, (slot, index), class, id, required_index, true)
+        self.track_write_through_stream(&mut groups[slot], index, class, id, required_index, true)
             .map_or(AckTiming::OutcomeUnknown, |()| AckTiming::AfterUpload((slot, class)))
     }
 
@@ -325,14 +329,14 @@ impl Tier {
     /// group.
     fn track_write_through_stream(
         &mut self,
-        groups: &mut Groups,
-        (slot, index): (GroupSlot, u64),
+        group: &mut Group,
+        index: u64,
         class: MeteredClass,
         stream: StreamId,
         required_index: Option<u64>,
         is_changed: bool,
     ) -> Option<()> {
-        let tracked = &mut groups[slot].leader_state.as_mut()?.write_through;
+        let tracked = &mut group.leader_state.as_mut()?.write_through;
         if tracked.streams.len() >= TRACKED_STREAMS_MAX {
             tracked.streams.clear();
             tracked.start_index = index;
@@ -340,7 +344,7 @@ impl Tier {
         let is_new = !tracked.streams.contains_key(&stream);
         let (_, needed) = tracked.streams.entry(stream).or_insert((class, tracked.start_index));
         *needed = required_index.unwrap_or(*needed);
-        let flow = self.write_through.flows.entry((slot, class)).or_default();
+        let flow = self.write_through.flows.entry((group.slot, class)).or_default();
         flow.required_index = flow.required_index.max(*needed);
         if is_new || is_changed {
             flow.buffered.streams.insert(stream);
@@ -354,7 +358,8 @@ impl Tier {
         step: &mut Step<'_>,
         replicator: &mut Replicator,
         timing: AckTiming,
-        (to, reply): (ReplyTo, Reply),
+        to: ReplyTo,
+        reply: Reply,
     ) {
         let key = match planted!(timing, AckBeforeWriteThrough => AckTiming::Now) {
             AckTiming::Now => return replicator.reply_committed(&step.cx.config, to, reply, step.effects),
@@ -502,7 +507,7 @@ fn encode_note(cx: &Context, groups: &Groups, slot: GroupSlot, streams: &BTreeSe
             });
         }
     }
-    pieces.push(PieceKind::Basins, basins_payload((0, 0), basins.values()));
+    pieces.push(PieceKind::Basins, basins_payload(0, 0, basins.values()));
     let begin = catalog::begin(cx.config.routes.data_groups().len());
     let end = catalog::end(group.id, group.applied_index, cx.config.segment_bytes);
     let bytes = [begin, pieces.finish().to_vec(), end.to_vec()].concat();

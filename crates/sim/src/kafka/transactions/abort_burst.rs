@@ -60,7 +60,8 @@ impl AbortBursts {
     /// Checks a reply. Any batch may be refused, because the requests can overtake each other.
     pub(super) fn on_reply(
         &mut self,
-        (call, reply): (BurstCall, Reply),
+        call: BurstCall,
+        reply: Reply,
         histories: &mut Histories,
     ) -> Result<(), ScenarioViolation> {
         match (call, reply) {

@@ -72,7 +72,8 @@ impl CommittedConsumer {
 
     pub(super) fn on_reply(
         &mut self,
-        (call, reply): (FetchCall, Reply),
+        call: FetchCall,
+        reply: Reply,
         histories: &mut Histories,
         rng: &mut Rng,
     ) -> Result<(), ScenarioViolation> {

@@ -45,7 +45,8 @@ impl MarkerTask {
 
     pub(super) fn on_reply(
         &mut self,
-        (call, reply): (MarkerCall, Reply),
+        call: MarkerCall,
+        reply: Reply,
         histories: &Histories,
     ) -> Result<(), ScenarioViolation> {
         match call {

@@ -47,7 +47,8 @@ impl OffsetHistory {
 
     pub(super) fn commit_op(
         &self,
-        (id, transaction): (usize, usize),
+        id: usize,
+        transaction: usize,
         producer: ProducerEpoch,
         verification: Option<Verification>,
     ) -> Op {

@@ -86,7 +86,8 @@ impl Numbering {
     /// Chooses the steps of a transaction. Unless `is_running`, it commits.
     pub(super) fn plan(
         &mut self,
-        (transaction, version): (usize, TransactionVersion),
+        transaction: usize,
+        version: TransactionVersion,
         is_running: bool,
         histories: &mut Histories,
         rng: &mut Rng,

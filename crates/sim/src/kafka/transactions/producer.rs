@@ -118,7 +118,8 @@ impl TransactionalProducer {
 
     pub(super) fn on_reply(
         &mut self,
-        (call, reply): (TransactionCall, Reply),
+        call: TransactionCall,
+        reply: Reply,
         is_running: bool,
         histories: &mut Histories,
         rng: &mut Rng,
@@ -158,7 +159,7 @@ impl TransactionalProducer {
         };
         self.transaction = histories.ledger.begin();
         session.expires_us = histories.now_us + (TRANSACTION_TIMEOUT_MS - CLOCK_SKEW_MS) * 1000 - MARGIN_US;
-        self.steps = session.numbering.plan((self.transaction, self.version), is_running, histories, rng);
+        self.steps = session.numbering.plan(self.transaction, self.version, is_running, histories, rng);
     }
 
     /// Returns the operation of a step, or `None` if the producer must crash.
@@ -175,7 +176,7 @@ impl TransactionalProducer {
             }
             Step::Produce(write) => return Some(with_guard(write.op.clone(), write.guard)),
             Step::CommitOffset(verification) => {
-                return Some(histories.offsets.commit_op((self.id, self.transaction), current?, *verification));
+                return Some(histories.offsets.commit_op(self.id, self.transaction, current?, *verification));
             }
             Step::Init => {
                 let timeout_ms = i32::try_from(TRANSACTION_TIMEOUT_MS).expect("small");

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use model::planted_bugs::Mutation;
+use model::{GroupId, StreamId};
 use table::{Block, BlockId, CursorStep, MergingCursor, Row, TableId};
 
 use crate::event::{Effects, Now, ReadFailure};
@@ -101,8 +102,8 @@ impl Indexer {
 
     /// Discards the rows collected for the cleaner after a snapshot install removed a stream in order to fetch it
     /// again. Its rows may then have different boundaries.
-    pub(crate) fn discard_collected_rows(&mut self, stream_key: StreamKey) {
-        self.cleaner.forget_stream(stream_key);
+    pub(crate) fn discard_collected_rows(&mut self, group: GroupId, stream: StreamId) {
+        self.cleaner.forget_stream(group, stream);
         if let Some(scan) = &mut self.tables.scan {
             scan.collected = RelocationBatch::default();
         }
@@ -162,7 +163,7 @@ impl Indexer {
                     scan.is_waiting = true;
                     self.tables.scan = Some(scan);
                     let bytes = blocks * TABLE_BLOCK_BYTES;
-                    let id = step.log.read_table(step.cx, (at.table, offset, bytes), step.effects);
+                    let id = step.log.read_table(step.cx, at.table, offset, bytes, step.effects);
                     self.index_reads.insert(id, IndexRead::LivenessScan(at));
                     return;
                 }
@@ -247,7 +248,8 @@ impl Indexer {
     pub(crate) fn on_scan_blocks_read(
         &mut self,
         step: &mut Step<'_>,
-        (first, result): (BlockId, Result<Bytes, ReadFailure>),
+        first: BlockId,
+        result: Result<Bytes, ReadFailure>,
     ) {
         let Some(scan) = &mut self.tables.scan else { return };
         scan.is_waiting = false;

@@ -181,7 +181,7 @@ fn truncate(header: FrameHeader, payload: Bytes, tail: Position) -> Option<(Fram
     collector.offer(&header, &payload).ok()?;
     let collected = collector.finish();
     let end = Position { seq_num: collected.next_seq_num, ..tail };
-    let frames = batches_to_frames((header.group, header.stream), (&collected.batches, &[]), (from, end))?;
+    let frames = batches_to_frames(header.group, header.stream, &collected.batches, &[], from, end)?;
     frames.first().map(|(header, runs)| (*header, runs.concat().into()))
 }
 

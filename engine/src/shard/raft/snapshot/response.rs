@@ -128,7 +128,7 @@ impl RecordsResponse {
         let first = Position { seq_num: first.first_seq_num, timestamp: first.first_timestamp };
         self.add(at, reached, |part| {
             if part.encode(group) {
-                let trimmed = gap_frames((group, part.range.stream), Position { timestamp: 0, ..part.reached }, first);
+                let trimmed = gap_frames(group, part.range.stream, Position { timestamp: 0, ..part.reached }, first);
                 let headers = trimmed.chain(placeholders.iter().copied());
                 part.encoded.extend(headers.map(|header| Bytes::copy_from_slice(&header.encode())));
                 part.encoded_to = reached.seq_num;
@@ -247,8 +247,7 @@ impl RangePart {
     /// Turns the batches into frames. Returns false, and marks the rest of the range unavailable, if one is malformed.
     fn encode(&mut self, group: GroupId) -> bool {
         let (batches, whole) = (std::mem::take(&mut self.batches), std::mem::take(&mut self.frames));
-        let Some(frames) =
-            batches_to_frames((group, self.range.stream), (&batches, &whole), (self.encoded_to, self.reached))
+        let Some(frames) = batches_to_frames(group, self.range.stream, &batches, &whole, self.encoded_to, self.reached)
         else {
             self.is_unavailable = true;
             return false;

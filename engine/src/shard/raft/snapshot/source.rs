@@ -19,8 +19,7 @@ use crate::shard::checkpoint::rows::{first_rows, put_tiered};
 use crate::shard::context::Context;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
-use crate::shard::groups::group::Group;
-use crate::shard::groups::group::not_leader_reply;
+use crate::shard::groups::group::{Group, not_leader_reply};
 use crate::shard::groups::step::Step;
 use crate::shard::log::Log;
 use crate::shard::raft::Replicator;
@@ -91,10 +90,12 @@ impl Replicator {
         &mut self,
         step: &mut Step<'_>,
         checkpointer: &Checkpointer,
-        (to, slot, from): (ReplicaId, GroupSlot, SnapshotCursor),
+        to: ReplicaId,
+        slot: GroupSlot,
+        from: SnapshotCursor,
     ) {
         if matches!(from, SnapshotCursor::Start | SnapshotCursor::Chunks { .. }) {
-            return self.send_snapshot_head(step, checkpointer, (to, slot, from));
+            return self.send_snapshot_head(step, checkpointer, to, slot, from);
         }
         self.per_group[slot].snapshot_heads.remove(&to);
         let Some((rows, next)) = checkpointer.encode_rows_from(step.cx, step.groups, slot, &from) else { return };
@@ -118,7 +119,9 @@ impl Replicator {
         &mut self,
         step: &mut Step<'_>,
         checkpointer: &Checkpointer,
-        (to, slot, from): (ReplicaId, GroupSlot, SnapshotCursor),
+        to: ReplicaId,
+        slot: GroupSlot,
+        from: SnapshotCursor,
     ) {
         // A leader never moves a follower's match index back, so the snapshot must not end before it. Only the leader
         // is certain to have applied more than that, or no snapshot would be needed.
@@ -167,7 +170,8 @@ impl Replicator {
         &mut self,
         groups: &Groups,
         now: Now,
-        (to, slot): (ReplicaId, GroupSlot),
+        to: ReplicaId,
+        slot: GroupSlot,
         kind: RequestKind,
         ranges: Vec<RecordRange>,
     ) {
@@ -183,7 +187,8 @@ impl Replicator {
         &mut self,
         groups: &Groups,
         now: Now,
-        (to, slot): (ReplyTo, GroupSlot),
+        to: ReplyTo,
+        slot: GroupSlot,
         ranges: Vec<RecordRange>,
     ) -> bool {
         let source = &mut self.snapshots.source;
@@ -301,8 +306,9 @@ impl Replicator {
         }
         let is_tiered = |row: &IndexEntry| log.geometry().segment(row.lsn) <= uploaded_through;
         let rows = read.rows().take_while(|(row, end)| is_tiered(row) && end.seq_num <= range.end);
-        let stream_key = (read.target().group, range.stream);
-        let placeholders: Vec<_> = rows.map(|(row, end)| tier_placeholder(stream_key, row, end)).collect();
+
+        let placeholders: Vec<_> =
+            rows.map(|(row, end)| tier_placeholder(read.target().group, range.stream, row, end)).collect();
         if let Some((response, part)) = source.end_read(read.to().token) {
             response.add_placeholders(part, &placeholders);
         }
@@ -332,9 +338,9 @@ const fn snapshot_read(target: Target, from: u64, limits: ReadLimits) -> Read {
 }
 
 /// Returns a placeholder frame for a row whose records are in the tier.
-fn tier_placeholder((group, stream): (GroupId, StreamId), row: &IndexEntry, end: Position) -> FrameHeader {
+fn tier_placeholder(group: GroupId, stream: StreamId, row: &IndexEntry, end: Position) -> FrameHeader {
     let first = Position { seq_num: row.first_seq_num, timestamp: row.first_timestamp };
-    let header = FrameHeader::new(FrameKind::Moved, group).without_records(TIERED, stream, (first, end));
+    let header = FrameHeader::new(FrameKind::Moved, group).without_records(TIERED, stream, first, end);
     FrameHeader { metered_bytes: row.metered_bytes, arrived_s: row.last_arrived_s, ..header }
 }
 

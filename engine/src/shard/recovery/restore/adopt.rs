@@ -63,12 +63,15 @@ impl AdoptedRows {
     /// Adds placeholder rows for lost records. No intact chunk contains these records, so reading them fails.
     fn add_lost(
         &mut self,
-        owner: (GroupId, StreamId),
-        (from, to): (Position, u64),
-        (arrived_s, place): (u32, FileOffset),
+        group: GroupId,
+        stream: StreamId,
+        from: Position,
+        to: u64,
+        arrived_s: u32,
+        place: FileOffset,
     ) {
         self.lost_count += to - from.seq_num;
-        let gaps = raw_frames::gap_frames(owner, from, Position { seq_num: to, ..from });
+        let gaps = raw_frames::gap_frames(group, stream, from, Position { seq_num: to, ..from });
         self.rows.extend(gaps.map(|gap| Row { location: place, arrived_s, ..row_for_frame(&gap, &[]) }));
     }
 }
@@ -85,7 +88,7 @@ pub(super) fn adopt(
         (*restores_count, row.key, Reverse((row.end_seq_num, row.records_count)), row.location)
     });
     let listed_end = candidates.iter().filter(|it| it.is_listed).map(|it| it.row.end_seq_num).max().unwrap_or(0);
-    let (owner, mut adopted) = ((group, stream.id), AdoptedRows::default());
+    let mut adopted = AdoptedRows::default();
     let (mut end, mut arrived_s) = (Position { seq_num: stream.trim_point, timestamp: 0 }, 0);
     for Candidate { row, .. } in candidates {
         let first = row.key.first_seq_num;
@@ -95,8 +98,8 @@ pub(super) fn adopt(
         if first > end.seq_num {
             let is_loss = first < listed_end || losses.has_lost_catalog;
             let missing = losses.chunk_between(arrived_s, row.arrived_s);
-            if let Some(at) = missing.or_else(|| is_loss.then_some((row.arrived_s, row.location))) {
-                adopted.add_lost(owner, (end, first), at);
+            if let Some((lost_s, place)) = missing.or_else(|| is_loss.then_some((row.arrived_s, row.location))) {
+                adopted.add_lost(group, stream.id, end, first, lost_s, place);
             } else if Mutation::UploadGapTakenForTrim.is_on() {
                 (stream.trim_point, adopted) = (first, AdoptedRows::default());
             } else {
@@ -112,8 +115,8 @@ pub(super) fn adopt(
     adopted.abandoned.retain(|row| row.end_seq_num > end.seq_num);
     if !adopted.rows.is_empty() {
         stream.tail = end;
-    } else if let Some(at) = losses.chunk_between(0, u32::MAX) {
-        adopted.add_lost(owner, (end, stream.tail.seq_num), at);
+    } else if let Some((lost_s, place)) = losses.chunk_between(0, u32::MAX) {
+        adopted.add_lost(group, stream.id, end, stream.tail.seq_num, lost_s, place);
     } else if stream.base.is_some() {
         // The stream's own records must continue where its base ends, so the caller fills the rest with a gap.
         stream.tail.seq_num = stream.trim_point;

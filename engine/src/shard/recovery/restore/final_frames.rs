@@ -32,7 +32,7 @@ impl FinalFrames {
         let end = catalog_tail.max(first.seq_num).saturating_add(skipped.into());
         let end = end.min(first.seq_num.saturating_add(SKIPPED_MAX.into()));
         if stream.trim_point < first.seq_num || stream.base.is_some() {
-            let gap = self.header().gap(stream.id, (first, Position { seq_num: end, ..first }));
+            let gap = self.header().gap(stream.id, first, Position { seq_num: end, ..first });
             self.frames.push((gap, Vec::new()));
         } else {
             (stream.trim_point, stream.tail.seq_num) = (end, end);

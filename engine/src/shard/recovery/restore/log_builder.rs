@@ -41,7 +41,7 @@ impl LogBuilder {
     }
 
     /// Writes the final frames of a group's streams, in the entries after `index`.
-    pub(crate) fn put_final_frames(&mut self, (term, index): (u64, u64), final_frames: &FinalFrames) {
+    pub(crate) fn put_final_frames(&mut self, term: u64, index: u64, final_frames: &FinalFrames) {
         let group = final_frames.group;
         for (extent_frames, index) in final_frames.frames.chunks(FRAMES_PER_EXTENT).zip(index + 1..) {
             let mut open = self.open_extent();
