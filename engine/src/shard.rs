@@ -14,7 +14,7 @@
 //! 6. `raft`: replication between nodes, including ReadIndex, catch-up, snapshots and leadership transfer.
 //! 7. `tier`: uploads to object storage, and its compaction and garbage collection.
 //!
-//! A component that needs a later one returns that need as a value. `Dispatcher`, whose methods are in `coordinator`,
+//! A component that needs a later one returns that need as a value. `Dispatcher`, whose methods are in `dispatch`,
 //! handles the events and acts on these values.
 //! `recovery` builds a shard from its log or from the tier, and
 //! [`backup`] has the jobs that copy the groups of a server and rebuild a log from that copy.
@@ -23,8 +23,8 @@ pub mod backup;
 mod checkpoint;
 mod config;
 mod context;
-mod coordinator;
 mod deadline;
+mod dispatch;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod group_slot;

@@ -5,7 +5,6 @@
 
 pub mod admit;
 pub mod base;
-pub mod catalog;
 pub(crate) mod checkpoint_row;
 pub(crate) mod config_codec;
 pub(crate) mod deleted_basins;
@@ -18,4 +17,5 @@ pub(crate) mod produce;
 pub mod retention_pace;
 pub(crate) mod size_limit;
 pub mod state;
+pub mod table;
 pub(crate) mod token_codec;

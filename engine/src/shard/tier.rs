@@ -13,9 +13,9 @@
 
 mod backpressure;
 mod catalog;
-mod compaction;
 pub(crate) mod gc;
 mod idle_groups;
+mod merge;
 mod purge;
 mod scrub;
 pub(crate) mod write_through;
@@ -47,8 +47,8 @@ use crate::shard::log::space::full_threshold_bytes;
 use crate::shard::raft::Replicator;
 use crate::shard::tier::backpressure::TierBackpressure;
 use crate::shard::tier::catalog::{CatalogUploads, LastCatalog};
-use crate::shard::tier::compaction::{Compactor, MergeBackoff};
 use crate::shard::tier::gc::{GarbageCollector, LiveRef};
+use crate::shard::tier::merge::{Compactor, MergeBackoff};
 use crate::shard::tier::scrub::Scrub;
 use crate::shard::tier::write_through::WriteThroughState;
 use crate::stream::op::ControlOp;

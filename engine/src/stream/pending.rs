@@ -18,10 +18,10 @@ use model::config::ResolvedStreamConfig;
 use model::planted_bugs::{Mutation, planted};
 use model::{BasinId, Command, FencingToken, Position, StreamId, StreamName};
 
-use crate::stream::catalog::{Catalog, slot_of, stream_id};
 use crate::stream::lease::{Lease, LeaseGrant};
 use crate::stream::op::BatchOp;
 use crate::stream::state::{Lifecycle, Stream, seconds};
+use crate::stream::table::{Catalog, slot_of, stream_id};
 
 /// The lifecycle state of a stream, including pending changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -29,8 +29,8 @@ use crate::format::peer::{RANGES_MAX, RecordRange, SnapshotCursor, SnapshotMessa
 use crate::shard::backup::objects::{BackupGroup, Object, ObjectWriter};
 use crate::shard::checkpoint::page::SnapshotPage;
 use crate::shard::recovery::restore::RowEncoder;
-use crate::stream::catalog::{generation_of, slot_of};
 use crate::stream::state::{Lifecycle, Stream};
+use crate::stream::table::{generation_of, slot_of};
 
 /// The source and the destination of a backup.
 pub trait BackupIo {

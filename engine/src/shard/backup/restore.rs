@@ -25,10 +25,10 @@ use crate::shard::recovery::restore::{
     BASIN_IDS_SKIPPED, GENERATIONS_SKIPPED, RestoredLog, RowEncoder, copy_unchanged_pieces,
 };
 use crate::stream::base::NewBase;
-use crate::stream::catalog::{slot_of, stream_id};
 use crate::stream::index::StreamIndex;
 use crate::stream::op::basins_payload;
 use crate::stream::state::Stream;
+use crate::stream::table::{slot_of, stream_id};
 
 /// The reason why a backup cannot be restored.
 #[derive(Debug, thiserror::Error)]

@@ -32,12 +32,12 @@ use crate::shard::log::decode::batch_op;
 use crate::shard::log::stage::{BatchReply, StagedOp};
 use crate::shard::step_budget::{COPIED_BYTES_PER_UNIT, STAGE_COST};
 use crate::stream::base::{BaseLink, NewBase};
-use crate::stream::catalog::{Catalog, slot_of};
 use crate::stream::marks::RecordMarks;
 use crate::stream::op::ControlOp;
 use crate::stream::pending::PendingStatus;
 use crate::stream::size_limit::SizeMeasure;
 use crate::stream::state::Stream;
+use crate::stream::table::{Catalog, slot_of};
 
 /// Rejects compaction for an encrypted stream, whose keys the server cannot read.
 pub(crate) fn check_compactable(config: &ResolvedStreamConfig, cipher: Option<Cipher>) -> Result<(), Failure> {

@@ -30,11 +30,11 @@ use crate::shard::groups::passes::Passes;
 use crate::shard::groups::retained_entries::{RetainedEntries, RetainedEntry};
 use crate::shard::groups::tiered::{TieredState, WriteThroughStreams};
 use crate::shard::log::stage::{Spans, StagedOp};
-use crate::stream::catalog::Catalog;
 use crate::stream::lease::LeaseDeadlines;
 use crate::stream::op::ControlOp;
 use crate::stream::pending::{PendingStreams, StreamView};
 use crate::stream::state::Stream;
+use crate::stream::table::Catalog;
 
 /// One Raft group and the streams that it orders.
 #[derive(Debug)]

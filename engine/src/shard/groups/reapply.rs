@@ -5,8 +5,8 @@ use model::{GroupId, StreamId};
 
 use crate::shard::groups::group::Group;
 use crate::shard::log::stage::StagedOp;
-use crate::stream::catalog::generation_of;
 use crate::stream::op::ControlOp;
+use crate::stream::table::generation_of;
 
 impl Group {
     /// Returns true if an operation of entry `index` still has to be applied. Rows may be newer than the applied index,

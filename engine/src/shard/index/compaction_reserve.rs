@@ -9,8 +9,8 @@ use crate::shard::groups::Groups;
 use crate::shard::index::Indexer;
 use crate::shard::log::Log;
 use crate::stream::base::owner_of;
-use crate::stream::catalog::Catalog;
 use crate::stream::state::Stream;
+use crate::stream::table::Catalog;
 
 /// The stored bytes of compacted streams, as counted by a liveness scan.
 #[derive(Debug, Clone, Copy, Default)]

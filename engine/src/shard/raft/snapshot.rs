@@ -55,9 +55,9 @@ use crate::shard::raft::disk_pressure::has_space_to_replicate;
 use crate::shard::raft::snapshot::fetcher::{Fetcher, MissingRecords};
 use crate::shard::raft::snapshot::source::SnapshotSource;
 use crate::shard::step_budget::APPLY_COST;
-use crate::stream::catalog::slot_of;
 use crate::stream::op::{BatchOp, ControlOp};
 use crate::stream::state::Stream;
+use crate::stream::table::slot_of;
 
 /// The snapshot that this shard is installing, and the snapshot requests of other replicas that it is serving.
 #[derive(Debug, Default)]

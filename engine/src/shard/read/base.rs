@@ -7,8 +7,8 @@ use crate::event::{ReadReply, Reply};
 use crate::read::collect::CollectedRecords;
 use crate::shard::read::reply::read_reply;
 use crate::shard::read::{PendingRead, is_peer_read};
-use crate::stream::catalog::Catalog;
 use crate::stream::state::Stream;
+use crate::stream::table::Catalog;
 
 /// Returns the stream that stores the read's next record: `owner` or its base. Discards the read's progress in the log
 /// if that stream has changed.

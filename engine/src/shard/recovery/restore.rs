@@ -39,10 +39,10 @@ pub use crate::shard::recovery::restore::final_frames::SKIPPED_MAX;
 use crate::shard::recovery::restore::log_builder::LogBuilder;
 use crate::shard::recovery::restore::producers::RecentBatches;
 pub use crate::shard::recovery::restore::producers::load_recent_batches;
-use crate::stream::catalog::{generation_of, slot_of};
 use crate::stream::checkpoint_row::put_row;
 use crate::stream::op::basins_payload;
 use crate::stream::state::{Lifecycle, Stream};
+use crate::stream::table::{generation_of, slot_of};
 pub use tiering::inventory::TieredGroup;
 
 /// The files of a shard's log.

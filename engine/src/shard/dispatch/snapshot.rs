@@ -15,9 +15,9 @@ use crate::shard::raft::snapshot::fetcher::MissingRecords;
 use crate::shard::raft::snapshot::response::RequestKind;
 use crate::shard::raft::snapshot::{InstallStep, SnapshotResponse};
 use crate::shard::step_budget::StepKind;
-use crate::stream::catalog::generation_of;
 use crate::stream::op::ControlOp;
 use crate::stream::state::Stream;
+use crate::stream::table::generation_of;
 
 /// The local state of a stream, compared with a received row.
 enum RowStatus {

@@ -1,6 +1,6 @@
 //! The methods of `Dispatcher`, which coordinate the components of a shard.
 //!
-//! `step` dispatches each event. An append passes through `append`, `seal` and `commit`. The other modules handle one
+//! `events` dispatches each event. An append passes through `append`, `seal` and `commit`. The other modules handle one
 //! kind of request each, or connect one component to the others. No component imports anything from here.
 
 mod append;
@@ -10,6 +10,7 @@ mod commit;
 mod compaction;
 mod control;
 mod describe;
+mod events;
 mod hosting;
 mod index;
 mod lease;
@@ -24,7 +25,6 @@ mod replicas;
 mod seal;
 mod snapshot;
 mod status;
-mod step;
 mod tier;
 mod timer;
 mod tokens;

@@ -5,7 +5,7 @@ use crate::shard::raft::status::{ReplicationStatus, SnapshotProgress};
 use crate::shard::stats::ShardStats;
 use crate::shard::step_budget::LongestSteps;
 use crate::shard::{Dispatcher, Shard};
-use crate::stream::catalog::Catalog;
+use crate::stream::table::Catalog;
 
 impl Shard {
     /// Checks the invariants that hold between steps. This scans all state, so it is meant for tests and the simulator.

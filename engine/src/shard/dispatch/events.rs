@@ -5,7 +5,7 @@ use model::planted_bugs::planted;
 
 use crate::event::{Effects, Event, LeaseRequest, Now, Op, Reply, ReplyTo, Request};
 use crate::shard::config::CONTROL_BYTES_MAX;
-use crate::shard::coordinator::compaction::compaction_bytes_max;
+use crate::shard::dispatch::compaction::compaction_bytes_max;
 use crate::shard::groups::Groups;
 use crate::shard::groups::lookup::merge_lists;
 use crate::shard::groups::step::Step;
