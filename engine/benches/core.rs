@@ -183,7 +183,7 @@ fn appends(criterion: &mut Criterion, streams: usize, records: usize, record_byt
                 basin_id: BasinId(1),
                 basin: basin.clone(),
                 stream,
-                incarnation: None,
+                stream_id: None,
                 create_token: model::claim::CreateToken::default(),
             }
         })

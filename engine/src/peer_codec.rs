@@ -319,7 +319,7 @@ choices!(Reply {
     14 Done;
     15 Applied(index);
     16 Failed(failure);
-    17 CreateToken(ticket);
+    17 CreateToken(create_token);
     60 Compaction(result);
     77 Backup(response);
     40 Coordinator(response);
@@ -352,7 +352,7 @@ choices!(Rejected {
     13 FencingTokenMismatch(token);
     14 SeqNumMismatch(seq_num);
     15 Unwritten(tail);
-    16 Invalid(why);
+    16 Invalid(reason);
     17 TooManyStreams;
     18 Kafka(code);
     19 PolicyNotFound(policy);
@@ -387,21 +387,21 @@ names!(BasinName, StreamName, FencingToken, TokenId, LeaseHolder);
 
 impl Wire for Target {
     fn put(&self, out: &mut Encoder) {
-        let Self { group, basin_id, basin, stream, incarnation, create_token: ticket } = self;
+        let Self { group, basin_id, basin, stream, stream_id, create_token } = self;
         group.put(out);
         basin_id.put(out);
         basin.put(out);
         stream.put(out);
-        incarnation.put(out);
+        stream_id.put(out);
         if group.is_class_group() {
-            ticket.put(out);
+            create_token.put(out);
         }
     }
 
     fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
-        let (group, (basin_id, (basin, (stream, incarnation)))): (GroupId, _) = Wire::get(from)?;
-        let ticket = if group.is_class_group() { Wire::get(from)? } else { CreateToken::default() };
-        Ok(Self { group, basin_id, basin, stream, incarnation, create_token: ticket })
+        let (group, (basin_id, (basin, (stream, stream_id)))): (GroupId, _) = Wire::get(from)?;
+        let create_token = if group.is_class_group() { Wire::get(from)? } else { CreateToken::default() };
+        Ok(Self { group, basin_id, basin, stream, stream_id, create_token })
     }
 }
 
@@ -621,13 +621,13 @@ const REPORTED_GROUPS_MAX: usize = 1024;
 
 impl Wire for RecordLocation {
     fn put(&self, out: &mut Encoder) {
-        let Self { timestamp, headers, body, is_encrypted: is_sealed } = self;
-        (*timestamp, (*headers, (*body, *is_sealed))).put(out);
+        let Self { timestamp, headers, body, is_encrypted } = self;
+        (*timestamp, (*headers, (*body, *is_encrypted))).put(out);
     }
 
     fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
-        let (timestamp, (headers, (body, is_sealed))) = Wire::get(from)?;
-        Ok(Self { timestamp, headers, body, is_encrypted: is_sealed })
+        let (timestamp, (headers, (body, is_encrypted))) = Wire::get(from)?;
+        Ok(Self { timestamp, headers, body, is_encrypted })
     }
 }
 

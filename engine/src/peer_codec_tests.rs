@@ -20,7 +20,7 @@ fn target() -> Target {
         basin_id: BasinId(9),
         basin,
         stream,
-        incarnation: Some(StreamId(7 << 32)),
+        stream_id: Some(StreamId(7 << 32)),
         create_token: CreateToken::default(),
     }
 }

@@ -12,7 +12,7 @@
 //! 4. `checkpoint`: writing and loading checkpoints.
 //! 5. `read`: reads from the tail cache, the log and the tier, and readers that wait for new records.
 //! 6. `raft`: replication between nodes, including ReadIndex, catch-up, snapshots and leadership transfer.
-//! 7. `tier`: uploads to object storage, and its compaction and garbage collection.
+//! 7. `tier`: uploads to object storage, the merging of its chunks, and garbage collection.
 //!
 //! A component that needs a later one returns that need as a value. `Dispatcher`, whose methods are in `dispatch`,
 //! handles the events and acts on these values.

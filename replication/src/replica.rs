@@ -177,7 +177,7 @@ impl Replica {
             ref learners,
             retained_entries_max,
             is_replacement,
-            has_lost_state: has_lost,
+            has_lost_state,
             persist_before_send,
         } = *voters;
         assert!(all.contains(&local_id), "a replica must be a member of its group");
@@ -227,8 +227,8 @@ impl Replica {
             retained_entries_max,
             retained_after: None,
             min_match_index: 0,
-            is_non_voting: is_replacement || has_lost,
-            rejoin: has_lost.then(Rejoin::default),
+            is_non_voting: is_replacement || has_lost_state,
+            rejoin: has_lost_state.then(Rejoin::default),
             has_detected_lost_state: false,
             snapshot_indexes: BTreeMap::new(),
             persist_before_send,

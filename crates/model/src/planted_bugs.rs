@@ -208,8 +208,8 @@ mutations! {
     DropInOneStep, "drop-in-one-step", "engine/src/shard/dispatch/control.rs", "All streams of a dropped basin are removed in a single, unbounded step";
     EmptyAgeFromCreation, "empty-age-from-creation", "engine/src/stream/state.rs", "Delete-on-empty measures age from the creation of a stream instead of its last write";
     EmptyThoughInFlight, "empty-though-in-flight", "engine/src/stream/pending.rs", "Delete-on-empty ignores an in-flight append";
-    StaleDeadlineDeletes, "stale-deadline-deletes", "engine/src/shard/dispatch/timer.rs", "A stale deadline is not rechecked and deletes the stream that now occupies the catalog slot";
-    DeadlineNotCleared, "deadline-not-cleared", "engine/src/stream/table.rs", "The deadline of a deleted stream stays attached to its catalog slot";
+    StaleDeadlineDeletes, "stale-deadline-deletes", "engine/src/shard/dispatch/timer.rs", "A stale deadline is not rechecked and deletes the stream that now occupies the stream table slot";
+    DeadlineNotCleared, "deadline-not-cleared", "engine/src/stream/table.rs", "The deadline of a deleted stream stays attached to its stream table slot";
     ExpiresEarly, "expires-early", "engine/src/stream/state.rs", "Records expire one second too early";
     ClockBackExpires, "clock-back-expires", "engine/src/stream/index.rs", "A backward jump of the wall clock makes records expire early (found by seed 8)";
     NeverExpires, "never-expires", "engine/src/shard/groups.rs", "Expiry is not rescheduled after a client trim changes the deadline";

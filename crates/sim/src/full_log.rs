@@ -56,7 +56,7 @@ impl FullLogScenario {
             let stream = StreamName::try_from(format!("s{index}").as_str()).expect("the name is valid");
             let (group, create_token) = (config.routes.group(Slot::of(&basin, &stream)), CreateToken::default());
             let target =
-                Target { group, basin_id: info.id, basin: basin.clone(), stream, incarnation: None, create_token };
+                Target { group, basin_id: info.id, basin: basin.clone(), stream, stream_id: None, create_token };
             node.request(Op::EnsureStream { target: target.clone(), spec: partition_spec() })?;
             targets.push(target);
         }

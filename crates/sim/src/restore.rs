@@ -404,7 +404,7 @@ fn basin() -> BasinName {
 fn target(index: usize) -> Target {
     let (basin, stream) = (basin(), StreamName::try_from(format!("s{index}").as_str()).expect("the name is valid"));
     let group = config().routes.group(Slot::of(&basin, &stream));
-    Target { group, basin_id: BasinId(1), basin, stream, incarnation: None, create_token: CreateToken::default() }
+    Target { group, basin_id: BasinId(1), basin, stream, stream_id: None, create_token: CreateToken::default() }
 }
 
 const GROUPS: [GroupId; 3] = [GroupId::METADATA, GroupId(1), GroupId(2)];

@@ -24,7 +24,7 @@ fn target() -> Target {
         basin_id: BasinId(1),
         basin: BasinName::try_from("basin-of-tests").unwrap(),
         stream: StreamName::try_from("stream").unwrap(),
-        incarnation: None,
+        stream_id: None,
         create_token: model::claim::CreateToken::default(),
     }
 }

@@ -101,7 +101,7 @@ fn target() -> Target {
         basin_id: BasinId(1),
         basin: basin(),
         stream: StreamName::try_from("stream").unwrap(),
-        incarnation: None,
+        stream_id: None,
         create_token: model::claim::CreateToken::default(),
     }
 }

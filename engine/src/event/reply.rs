@@ -21,7 +21,7 @@ pub enum Reply {
     Appended(Appended),
     /// The append session is open. Its records must be encrypted with this cipher, if there is one.
     SessionOpened(StreamId, Option<Cipher>),
-    /// The batch was not appended, because this incarnation of the stream requires the given cipher. The only possible
+    /// The batch was not appended, because the stream with this ID requires the given cipher. The only possible
     /// side effect is the creation of the stream.
     CipherMismatch(StreamId, Option<Cipher>),
     /// The durable tail.
@@ -85,7 +85,7 @@ pub struct Appended {
     pub tail: Position,
     /// The stream's applied trim point, or 0 if the reply comes from another node.
     pub trim_point: u64,
-    /// The stream incarnation that received the records.
+    /// The ID of the stream that received the records.
     pub stream: StreamId,
     /// The storage class under which the append is metered.
     pub class: MeteredClass,
@@ -109,7 +109,7 @@ pub struct AppendTimes {
 /// The reply to `Op::Read` or `Op::Follow`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadReply {
-    /// The stream incarnation that was read.
+    /// The ID of the stream that was read.
     pub stream: StreamId,
     /// The cipher of the stream's data records, if they are encrypted.
     pub cipher: Option<Cipher>,
@@ -186,7 +186,7 @@ pub struct ReadBatch {
 /// The applied state of a stream on the leader of its group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamStatus {
-    /// The stream's incarnation.
+    /// The stream's ID.
     pub stream: StreamId,
     /// The stream's configuration.
     pub config: Arc<ResolvedStreamConfig>,

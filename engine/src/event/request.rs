@@ -522,14 +522,14 @@ impl Op {
 pub struct Target {
     /// The group that owns the stream's slot, or the group of its storage class.
     pub group: GroupId,
-    /// The basin's incarnation.
+    /// The basin's ID, which differs from that of any deleted basin with the same name.
     pub basin_id: BasinId,
     /// The basin's name, for error messages.
     pub basin: BasinName,
     /// The stream's name.
     pub stream: StreamName,
-    /// The incarnation with which a session started. Another incarnation of the same name counts as not found.
-    pub incarnation: Option<StreamId>,
+    /// The stream with which a session started. A later stream with the same name counts as not found.
+    pub stream_id: Option<StreamId>,
     /// For a storage-class group, the create token of the claim that routed the request there.
     pub create_token: CreateToken,
 }
@@ -686,7 +686,7 @@ impl Read {
 /// A read that waits for records.
 #[derive(Debug, Clone)]
 pub struct Follow {
-    /// The stream, with its incarnation set.
+    /// The stream, with its ID set.
     pub target: Target,
     /// The first number wanted: the tail that the previous reply to this reader reported. The reply to a follow relies
     /// on that, and is not confirmed by a quorum again.

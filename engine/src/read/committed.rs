@@ -25,7 +25,7 @@ pub use self::response::{AbortedTransactions, BatchRole};
 use crate::event::{Follow, Op, ReadLimits, StreamStatus, Target, Watch, WatchMode, WholeFrames};
 use crate::format::batch::aborted_page;
 
-/// The aborted ranges that one reader of one stream incarnation knows.
+/// The aborted ranges that one reader of one stream knows.
 #[derive(Debug)]
 pub struct AbortedLookup {
     stream: (GroupId, StreamId),

@@ -28,7 +28,7 @@ struct WaitingWatch {
 }
 
 impl Watches {
-    /// Registers a watch on these incarnations of its streams.
+    /// Registers a watch on the streams with these IDs.
     pub(crate) fn add(&mut self, to: ReplyTo, watch: Watch, streams: Vec<StreamKey>) {
         for (stream, watched) in streams.iter().zip(&watch.streams) {
             let stable_min =

@@ -76,7 +76,7 @@ enum CheckpointPhase {
     Basins(Option<BasinName>),
     /// The access tokens after this ID are next.
     Tokens(Option<TokenId>),
-    /// The rows of this group, starting at this catalog slot, are next.
+    /// The rows of this group, starting at this stream table slot, are next.
     Rows(GroupSlot, usize),
     /// The keyed rows of this group after this key are next.
     KeyedRows(GroupSlot, Option<Bytes>),
@@ -321,8 +321,8 @@ impl Checkpointer {
         uploaded_through: SegmentNo,
     ) -> Bytes {
         let mut file = PieceWriter::begin();
-        let owner = (cx.config.directory_id, cx.config.shard, cx.config.segment_bytes);
-        file.push(PieceKind::Header, CheckpointHeader { identity: owner, replay: self.replay }.encode());
+        let identity = (cx.config.directory_id, cx.config.shard, cx.config.segment_bytes);
+        file.push(PieceKind::Header, CheckpointHeader { identity, replay: self.replay }.encode());
         let cold =
             ColdSegments { last: indexer.tables().indexed_through(), rows: log.begin_checkpoint_rows().collect() };
         file.push(PieceKind::Cold, cold.encode());
@@ -333,11 +333,8 @@ impl Checkpointer {
         self.may_need_tier = !log.segments().evicted().is_empty();
         if cx.config.has_tier || self.may_need_tier {
             let ends = groups.stored_segment_ends();
-            let (through, elsewhere) = (uploaded_through.0, log.segments().evicted().clone());
-            file.push(
-                PieceKind::TieredSegments,
-                TieredSegments { through, evicted: elsewhere, last_indexes: ends }.encode(),
-            );
+            let (through, evicted) = (uploaded_through.0, log.segments().evicted().clone());
+            file.push(PieceKind::TieredSegments, TieredSegments { through, evicted, last_indexes: ends }.encode());
         }
         if let Some(metadata) = groups.slot(GroupId::METADATA) {
             self.basins_index = groups[metadata].metadata_as_of();
@@ -365,7 +362,7 @@ impl Checkpointer {
         let HardState { term, vote, .. } = group.replica.hard_state();
         let term = planted!(term, HardStateNotInCheckpoint => 0);
         let omits_generation = Mutation::GenerationNotInCheckpoint.is_on();
-        let mut dropped: BTreeSet<BasinId> = group.applied.catalog.dropped().collect();
+        let mut dropped: BTreeSet<BasinId> = group.applied.streams.dropped().collect();
         if group.id != GroupId::METADATA {
             dropped.extend(groups.deleted_basins().recent());
         }
@@ -374,7 +371,7 @@ impl Checkpointer {
             applied_index: group.applied_index,
             applied_term: group.applied_term,
             hard_state: HardState { term, vote, commit: group.applied_index },
-            generation: if omits_generation { 0 } else { group.applied.catalog.generation() },
+            generation: if omits_generation { 0 } else { group.applied.streams.generation() },
             dropped: dropped.into_iter().collect(),
             end_index: group.applied_index,
             is_partial: group.is_partial,
@@ -465,5 +462,5 @@ const FINAL_CHECKPOINT_US_MAX: u64 = 5_000_000;
 const FINAL_CHECKPOINT_BYTES_MIN: u64 = 1 << 20;
 /// The delay before retrying a failed checkpoint.
 const RETRY_US: u64 = 1_000_000;
-/// The maximum number of catalog slots scanned for one piece. Most of them may be empty.
+/// The maximum number of stream table slots scanned for one piece. Most of them may be empty.
 const PIECE_SLOTS: usize = 16 << 10;

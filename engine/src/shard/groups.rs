@@ -136,7 +136,7 @@ impl Group {
     }
 
     fn has_dropped(&self, basin: BasinId) -> bool {
-        self.applied.catalog.is_dropped(basin) && !self.applied.catalog.is_purging(basin)
+        self.applied.streams.is_dropped(basin) && !self.applied.streams.is_purging(basin)
     }
 
     fn put_basin(&mut self, basin: Basin, index: u64) -> ApplyEffects {
@@ -170,8 +170,8 @@ impl Group {
 
     fn apply_to_stream(&mut self, id: StreamId, op: &ControlOp, index: u64) -> ApplyEffects {
         let mut change = ApplyEffects::default();
-        let catalog = &mut self.applied.catalog;
-        let base = catalog.get(id).and_then(|stream| stream.base.as_ref()).map(|link| link.id);
+        let streams = &mut self.applied.streams;
+        let base = streams.get(id).and_then(|stream| stream.base.as_ref()).map(|link| link.id);
         match op {
             ControlOp::CreateStream { basin, name, config, cipher, created_ms, request_key, .. } => {
                 let mut stream = Stream::new(id, *basin, name.clone(), Arc::clone(config), *created_ms);
@@ -181,13 +181,13 @@ impl Group {
             ControlOp::CreateBase(new) => self.insert_stream(Stream::new_base(new), &mut change),
             ControlOp::ConfigureStream { config, .. } => {
                 let topic_of = |config: &ResolvedStreamConfig| config.partition.map(|binding| binding.topic_id);
-                if catalog.get(id).is_some_and(|stream| topic_of(&stream.config) != topic_of(config)) {
-                    catalog.rebind_producers(id);
+                if streams.get(id).is_some_and(|stream| topic_of(&stream.config) != topic_of(config)) {
+                    streams.rebind_producers(id);
                 }
-                catalog.configure(id, Arc::clone(config));
+                streams.configure(id, Arc::clone(config));
             }
             ControlOp::DeleteStream { at_ms, .. } => {
-                if let Some(stream) = catalog.get_mut(id) {
+                if let Some(stream) = streams.get_mut(id) {
                     stream.lifecycle = Lifecycle::Deleting;
                     // 0 means "not deleted".
                     stream.deleted_ms = (*at_ms).max(1);
@@ -197,7 +197,7 @@ impl Group {
             ControlOp::TrimStream { up_to, .. } => self.trim_with(id, &mut change, |stream| stream.trim(*up_to)),
             ControlOp::SwitchBase { link, .. } => self.trim_with(id, &mut change, |stream| stream.switch_base(link)),
             ControlOp::PutLease { held, generation, .. } => {
-                if let Some(stream) = catalog.get_mut(id) {
+                if let Some(stream) = streams.get_mut(id) {
                     let lease = Lease { generation: *generation, held: Some(held.clone()) };
                     stream.lease = Some(Box::new(lease));
                 }
@@ -214,7 +214,7 @@ impl Group {
                 unreachable!("operations on basins and tokens are applied elsewhere")
             }
         }
-        [id].into_iter().chain(base).for_each(|id| self.applied.catalog.refresh_deadline(id));
+        [id].into_iter().chain(base).for_each(|id| self.applied.streams.refresh_deadline(id));
         if let Some(leader_state) = &mut self.leader_state {
             leader_state.pending.streams.on_applied(id, index);
         }
@@ -226,20 +226,20 @@ impl Group {
             leader_state.pending.streams.on_created(stream.id);
         }
         // The leader had already removed the slot's previous stream, of a dropped basin. This replica may not have yet.
-        if let Some(previous) = self.applied.catalog.in_slot_of(stream.id).map(|stream| stream.id) {
+        if let Some(previous) = self.applied.streams.in_slot_of(stream.id).map(|stream| stream.id) {
             self.remove_stream(previous, change);
         }
-        self.applied.catalog.insert(stream);
+        self.applied.streams.insert(stream);
     }
 
     /// Lets `trim` move a stream's trim point, and releases the records below it without a grace period.
     fn trim_with(&mut self, id: StreamId, change: &mut ApplyEffects, trim: impl FnOnce(&mut Stream)) {
-        let Some(stream) = self.applied.catalog.get_mut(id) else { return };
+        let Some(stream) = self.applied.streams.get_mut(id) else { return };
         let (basin, from) = (stream.basin, stream.trim_point);
         trim(stream);
         change.cold_bytes = stream.cold_bytes_below(from, stream.trim_point);
         let dropped = stream.index.trim(stream.trim_point, stream.tail.seq_num);
-        self.applied.catalog.usage.subtract(basin, dropped.metered_bytes);
+        self.applied.streams.usage.subtract(basin, dropped.metered_bytes);
         change.released = dropped.entries;
         change.expired = Some(id);
     }
@@ -249,11 +249,11 @@ impl Group {
         if let Some(leader_state) = &mut self.leader_state {
             leader_state.pending.streams.on_basin_dropped(basin, index);
         }
-        self.applied.catalog.drop_basin(basin)
+        self.applied.streams.drop_basin(basin)
     }
 
     fn remove_stream(&mut self, id: StreamId, change: &mut ApplyEffects) {
-        if let Some(stream) = self.applied.catalog.remove(id) {
+        if let Some(stream) = self.applied.streams.remove(id) {
             change.released.extend(stream.index.entries().iter().copied());
             change.cold_bytes += stream.index.cold().map_or(0, |cold| cold.metered_bytes.max(1));
             change.closed.push(id);
@@ -386,16 +386,16 @@ impl Groups {
 
     /// Returns the applied state of a stream, if both the stream and its group exist.
     pub(crate) fn applied_stream(&self, group: GroupId, id: StreamId) -> Option<&Stream> {
-        self.groups[self.slot(group)?].applied.catalog.get(id)
+        self.groups[self.slot(group)?].applied.streams.get(id)
     }
 
     pub(crate) fn applied_stream_mut(&mut self, group: GroupId, id: StreamId) -> Option<&mut Stream> {
         let slot = self.slot(group)?;
-        self.groups[slot].applied.catalog.get_mut(id)
+        self.groups[slot].applied.streams.get_mut(id)
     }
 
     pub(crate) fn streams_count(&self) -> usize {
-        self.groups.values().map(|g| g.applied.catalog.len()).sum()
+        self.groups.values().map(|g| g.applied.streams.len()).sum()
     }
 
     /// Applies a batch of entry `index`, whose frame is at `lsn`.
@@ -412,13 +412,13 @@ impl Groups {
     ) -> ApplyEffects {
         let mut change = ApplyEffects::default();
         let Group { applied, leader_state, overwritten_to, .. } = &mut self.groups[slot];
-        let catalog = &mut applied.catalog;
+        let streams = &mut applied.streams;
         if let Some(event) =
             op.producer.as_ref().filter(|_| planted!(true, DuplicateAfterFailover => leader_state.is_some()))
         {
-            catalog.record_produced(op.stream, event, op.arrived_s);
+            streams.record_produced(op.stream, event, op.arrived_s);
         }
-        let stream = catalog.get_mut(op.stream).expect("records are committed only to existing streams");
+        let stream = streams.get_mut(op.stream).expect("records are committed only to existing streams");
         let (basin, mut dropped) = (stream.basin, TrimmedEntries::default());
         let from = stream.trim_point;
         let base = stream.base.as_ref().filter(|_| !op.commands.is_empty()).map(|link| link.id);
@@ -445,11 +445,11 @@ impl Groups {
         }
         let deadline_s = stream.next_deadline_s();
         if planted!(deadline_s != stream.deadline_s, NeverExpires => false) {
-            catalog.set_deadline(op.stream, deadline_s);
+            streams.set_deadline(op.stream, deadline_s);
         }
-        base.into_iter().for_each(|base| catalog.refresh_deadline(base));
-        catalog.usage.add(basin, u64::from(op.metered_bytes));
-        catalog.usage.subtract(basin, dropped.metered_bytes);
+        base.into_iter().for_each(|base| streams.refresh_deadline(base));
+        streams.usage.add(basin, u64::from(op.metered_bytes));
+        streams.usage.subtract(basin, dropped.metered_bytes);
         change.released = dropped.entries;
         if let Some(leader_state) = leader_state {
             leader_state.pending.streams.on_applied(op.stream, index);
@@ -503,7 +503,7 @@ impl Groups {
         let mut data_groups = self.groups.values().filter(|g| g.id != GroupId::METADATA);
         if self.deleted_basins.contains(basin) || data_groups.all(|group| group.has_dropped(basin)) {
             self.deleted_basins.insert(basin);
-            self.groups.values_mut().for_each(|g| g.applied.catalog.forget_dropped(basin));
+            self.groups.values_mut().for_each(|g| g.applied.streams.forget_dropped(basin));
         }
     }
 
@@ -515,7 +515,7 @@ impl Groups {
         let (slot, basin) = *self.pending_removals.front()?;
         let mut change = ApplyEffects::default();
         let is_done = loop {
-            let Some(id) = self.groups[slot].applied.catalog.next_to_purge(basin) else { break true };
+            let Some(id) = self.groups[slot].applied.streams.next_to_purge(basin) else { break true };
             if change.closed.len() >= streams_max {
                 break false;
             }
@@ -536,7 +536,7 @@ impl Groups {
     /// Returns true if a group's drop of a basin is pending or applied.
     pub(crate) fn is_dropping(&self, slot: GroupSlot, basin: BasinId) -> bool {
         let Group { applied, leader_state, .. } = &self.groups[slot];
-        applied.catalog.is_dropped(basin)
+        applied.streams.is_dropped(basin)
             || leader_state.as_ref().is_some_and(|leader_state| leader_state.pending.streams.is_dropping(basin))
     }
 
@@ -551,12 +551,12 @@ impl Groups {
         let dropping =
             leader_state.as_ref().is_some_and(|leader_state| leader_state.pending.streams.is_dropping(basin));
         let dropping = planted!(dropping, CreateInDroppingBasin => false);
-        dropping || applied.catalog.is_dropped(basin) || self.is_basin_deleted(basin)
+        dropping || applied.streams.is_dropped(basin) || self.is_basin_deleted(basin)
     }
 
     /// Rebuilds the shard-wide set of deleted basins from the groups of a checkpoint.
     pub(crate) fn consolidate_all_dropped(&mut self) {
-        let dropped: BTreeSet<BasinId> = self.groups.values().flat_map(|g| g.applied.catalog.dropped()).collect();
+        let dropped: BTreeSet<BasinId> = self.groups.values().flat_map(|g| g.applied.streams.dropped()).collect();
         dropped.into_iter().for_each(|basin| self.consolidate_dropped(basin));
     }
 
@@ -639,16 +639,16 @@ impl Groups {
     /// Installs the remaining fields of a row whose records are all present.
     pub(crate) fn install_snapshot_row(&mut self, slot: GroupSlot, row_index: u64, row: Stream) {
         let group = &mut self.groups[slot];
-        group.applied.catalog.configure(row.id, Arc::clone(&row.config));
-        group.applied.catalog.replace_producers(row.id, row.producers);
-        let stream = group.applied.catalog.get_mut(row.id).expect("a stream with installed records exists");
+        group.applied.streams.configure(row.id, Arc::clone(&row.config));
+        group.applied.streams.replace_producers(row.id, row.producers);
+        let stream = group.applied.streams.get_mut(row.id).expect("a stream with installed records exists");
         let (config, producers) = (Arc::clone(&stream.config), stream.producers.take());
         let index = std::mem::take(&mut stream.index);
         let as_of = planted!(row_index, SnapshotRowReapplied => 0);
-        let (deadline_s, attended_s) = (stream.deadline_s, stream.last_tailed_s);
-        *stream = Stream { index, config, producers, deadline_s, last_tailed_s: attended_s, as_of, ..row };
+        let (deadline_s, last_tailed_s) = (stream.deadline_s, stream.last_tailed_s);
+        *stream = Stream { index, config, producers, deadline_s, last_tailed_s, as_of, ..row };
         let id = stream.id;
-        group.applied.catalog.refresh_deadline(id);
+        group.applied.streams.refresh_deadline(id);
         group.rows_as_of = group.rows_as_of.max(row_index);
     }
 

@@ -79,7 +79,7 @@ pub(crate) struct Replicator {
     last_tick_us: u64,
     /// The time of the last step.
     step_us: u64,
-    waits: ReplicationLatencies,
+    latencies: ReplicationLatencies,
     /// The positions of the extents at which recovery may have to start, each as the log end left by its predecessor.
     extents: VecDeque<LogEnd>,
     /// The replay position at the previous checkpoint. The log after it is retained for lagging followers.
@@ -108,7 +108,7 @@ impl Replicator {
             next_tick_us: None,
             last_tick_us: 0,
             step_us: 0,
-            waits: ReplicationLatencies::default(),
+            latencies: ReplicationLatencies::default(),
             extents,
             retained_from,
             read_index,
@@ -153,7 +153,7 @@ impl Replicator {
             next_tick_us: _,
             last_tick_us: _,
             step_us: _,
-            waits: _,
+            latencies: _,
             extents: _,
             retained_from: _,
             peer_reads: _,
@@ -180,7 +180,7 @@ impl Replicator {
     }
 
     pub(crate) const fn latencies(&self) -> &ReplicationLatencies {
-        &self.waits
+        &self.latencies
     }
 
     pub(crate) const fn snapshots(&self) -> &Snapshots {

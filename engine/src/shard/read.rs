@@ -141,7 +141,7 @@ impl PendingRead {
 
     /// Returns the stream that stores the next record: the target or its base.
     pub(crate) fn stored_in(&self) -> StreamId {
-        self.base.or(self.target.incarnation).expect("a pending read has a resolved stream")
+        self.base.or(self.target.stream_id).expect("a pending read has a resolved stream")
     }
 
     /// Discards everything that is known about the location of the next record.
@@ -285,7 +285,7 @@ impl Reader {
                 return None;
             }
             let (owner, base_before) = (stream.applied, read.base);
-            let stream = match route_read(&step.groups[stream_ref.slot].applied.catalog, &mut read, owner) {
+            let stream = match route_read(&step.groups[stream_ref.slot].applied.streams, &mut read, owner) {
                 Ok(stored) if stored.is_base => StreamView::from_applied(stored),
                 Ok(_) => stream,
                 Err(problem) => {
@@ -378,7 +378,7 @@ impl Reader {
                     assert!(read.table_rows.is_some(), "a block read must continue a search")
                 }
                 ReadConsumer::Tier(read) => {
-                    assert!(read.target.incarnation.is_some(), "a tier read must name its stream")
+                    assert!(read.target.stream_id.is_some(), "a tier read must name its stream")
                 }
             }
         }
@@ -421,7 +421,7 @@ pub(crate) fn position_read(
         step.reply_after(apply_point, to, reply_at_tail(stream, may_follow));
         return None;
     }
-    let target = Target { incarnation: Some(stream_ref.id), ..target };
+    let target = Target { stream_id: Some(stream_ref.id), ..target };
     let range = (Lsn(0), Lsn(0));
     let (entry_seq_num, bytes_min, is_cancelled, table_rows) = (0, 0, false, None);
     let read = PendingRead {
@@ -468,7 +468,7 @@ pub(crate) fn continue_read_with(
         |stream: &&Stream| stream.trim_point <= read.next_seq_num || trim_grace_for(indexer, &read, stream).is_some();
     let streams = stream_ref.and_then(|stream_ref| {
         let owner = step.groups.stream(stream_ref).applied;
-        Some((owner, fetched_stream(&step.groups[stream_ref.slot].applied.catalog, &read, owner).filter(is_available)?))
+        Some((owner, fetched_stream(&step.groups[stream_ref.slot].applied.streams, &read, owner).filter(is_available)?))
     });
     if let Some((owner, stream)) = streams {
         let mut collector = Collector::new(read.next_seq_num, read.seek, stream.tail.seq_num, read.limits);

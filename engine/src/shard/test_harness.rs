@@ -188,7 +188,7 @@ pub(crate) fn target(stream: &str) -> Target {
         basin_id: BasinId(1),
         basin: basin(),
         stream,
-        incarnation: None,
+        stream_id: None,
         create_token: model::claim::CreateToken::default(),
     }
 }
@@ -365,8 +365,8 @@ impl Rig {
                 Effect::Tier(job) => self.tier(job),
                 Effect::Pause => self.step(Event::Resumed),
                 Effect::PrepareSegment { segment, .. } if self.no_space => {
-                    let why = PrepareFailure::NoSpace;
-                    self.step(Event::SegmentFailed { segment, failure: why, reason: "no space".into() });
+                    let failure = PrepareFailure::NoSpace;
+                    self.step(Event::SegmentFailed { segment, failure, reason: "no space".into() });
                 }
                 Effect::PrepareSegment { segment, recycled, header } => {
                     let old = recycled.map(|old| self.disk.segments.remove(&old).expect("it exists"));
@@ -442,18 +442,14 @@ impl Rig {
                 };
                 self.step(Event::Tier(TierDone::WrittenThrough(job.group, job.id, result)));
             }
-            TierJob::Upload(job_spec) if self.is_tier_down => {
+            TierJob::Upload(upload) if self.is_tier_down => {
                 self.step(Event::Tier(TierDone::Uploaded(
-                    job_spec.group,
+                    upload.group,
                     Err(TierError::Unavailable("503 slow down".to_owned())),
                 )));
             }
-            TierJob::Upload(job_spec) => {
-                assert!(
-                    self.disk.segments.contains_key(&job_spec.segment),
-                    "segment {} has no file",
-                    job_spec.segment.0
-                );
+            TierJob::Upload(upload) => {
+                assert!(self.disk.segments.contains_key(&upload.segment), "segment {} has no file", upload.segment.0);
                 let MemoryDisk { tables, segments, tier, .. } = &mut self.disk;
                 let block = |table: &Table, at: BlockId| {
                     let offset = table.offset(at.block) as usize;
@@ -461,18 +457,18 @@ impl Rig {
                         .block(at.block, &tables[&at.table][offset..offset + 4096])
                         .map_err(|e| TierError::Lost(e.to_string()))
                 };
-                let all = job_spec.run_sequentially(|job_spec| {
+                let all = upload.run_sequentially(|upload| {
                     let log = |SegmentRange { offset, len, .. }| {
                         self.upload_read_bytes += len as u64;
-                        Ok(Some(segments[&job_spec.segment][offset as usize..][..len].to_vec().into()))
+                        Ok(Some(segments[&upload.segment][offset as usize..][..len].to_vec().into()))
                     };
-                    let (stored, object) = job_spec.perform(self.packing, block, log).expect("the segment is intact");
+                    let (stored, object) = upload.perform(self.packing, block, log).expect("the segment is intact");
                     if stored.chunk.is_some() {
-                        tier.put(job_spec.group, job_spec.id, object);
+                        tier.put(upload.group, upload.id, object);
                     }
                     Ok(stored)
                 });
-                let done = TierDone::Uploaded(job_spec.group, all);
+                let done = TierDone::Uploaded(upload.group, all);
                 match &mut self.held_uploads {
                     Some(held) => held.push(done),
                     None => self.step(Event::Tier(done)),

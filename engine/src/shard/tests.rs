@@ -160,7 +160,7 @@ fn tailing_readers_wake_when_records_are_durable() {
     let mut rig = Rig::new();
     rig.append("s", &[b"0"]);
     let mut followed = target("s");
-    followed.incarnation =
+    followed.stream_id =
         rig.shard.groups.find_stream(&rig.shard.cx, &followed).expect("the lookup succeeds").map(|stream| stream.id);
     let limits = ReadLimits { batches: 1, ..ReadLimits::default() };
     let follow = Op::Follow(Follow { target: followed, from_seq_num: 1, limits });
@@ -186,7 +186,7 @@ fn a_deleted_stream_closes_its_readers_then_frees_its_name() {
     let mut rig = Rig::new();
     rig.append("s", &[b"0"]);
     let mut followed = target("s");
-    followed.incarnation =
+    followed.stream_id =
         rig.shard.groups.find_stream(&rig.shard.cx, &followed).expect("the lookup succeeds").map(|stream| stream.id);
     let limits = ReadLimits { batches: 1, ..ReadLimits::default() };
     let waiting = rig.send(Op::Follow(Follow { target: followed, from_seq_num: 1, limits }));
@@ -578,7 +578,7 @@ fn a_group_with_many_deadlines_does_not_hold_up_the_others() {
     rig.now.wall_ms += 10_000;
     rig.step(Event::Timer);
     rig.settle();
-    let remaining = [1, 2].map(|group| rig.shard.groups[rig.slot(group)].applied.catalog.len());
+    let remaining = [1, 2].map(|group| rig.shard.groups[rig.slot(group)].applied.streams.len());
     assert!(remaining[0] > 0 && remaining[1] == 0, "{remaining:?}");
 }
 

@@ -48,7 +48,7 @@ use crate::shard::raft::Replicator;
 use crate::shard::tier::backpressure::TierBackpressure;
 use crate::shard::tier::catalog::{CatalogUploads, LastCatalog};
 use crate::shard::tier::gc::{GarbageCollector, LiveRef};
-use crate::shard::tier::merge::{Compactor, MergeBackoff};
+use crate::shard::tier::merge::{ChunkMerger, MergeBackoff};
 use crate::shard::tier::scrub::Scrub;
 use crate::shard::tier::write_through::WriteThroughState;
 use crate::stream::op::ControlOp;
@@ -89,7 +89,7 @@ pub(crate) struct Tier {
     needs_check: bool,
     garbage: GarbageCollector,
     catalogs: CatalogUploads,
-    compaction: Compactor,
+    merger: ChunkMerger,
     scrub: Scrub,
     write_through: WriteThroughState,
     backpressure: TierBackpressure,
@@ -162,7 +162,7 @@ impl Tier {
             needs_check: true,
             garbage: GarbageCollector::default(),
             catalogs: CatalogUploads::default(),
-            compaction: Compactor::default(),
+            merger: ChunkMerger::default(),
             scrub: Scrub::default(),
             write_through: WriteThroughState::default(),
             backpressure: TierBackpressure::default(),
@@ -185,7 +185,7 @@ impl Tier {
             write_through,
             // These end their job when they find the group missing.
             catalogs: _,
-            compaction: _,
+            merger: _,
             // These refer to no slot.
             uploaded_through: _,
             evicted_through: _,
@@ -215,10 +215,10 @@ impl Tier {
         self.pending_since.values().next().copied().or(self.filling.1)
     }
 
-    /// Requests a check for upload and compaction work.
+    /// Requests a check for upload and merge work.
     pub(crate) const fn request_check(&mut self) {
         self.needs_check = true;
-        self.compaction.request_check();
+        self.merger.request_check();
     }
 
     /// Returns the IDs of a group's chunks that may be in the bucket but are not in its chunk list yet.
@@ -241,7 +241,7 @@ impl Tier {
             self.idle_check_us,
             self.garbage.next_us(),
             self.catalogs.next_us(),
-            self.compaction.next_us(),
+            self.merger.next_us(),
             self.scrub.at_us,
             self.write_through.next_us(groups, is_draining),
             self.backpressure.next_us(),
@@ -295,7 +295,7 @@ impl Tier {
             (None, GarbageCollector::default(), CatalogUploads::default());
         (self.filling, self.retry_blocked_us, self.idle_check_us) = ((None, None), None, None);
         self.per_group.values_mut().for_each(|state| *state = GroupTier::default());
-        self.compaction.stop();
+        self.merger.stop();
         self.scrub = Scrub::default();
     }
 
@@ -369,7 +369,7 @@ impl Tier {
             .is_some_and(|current| current.0.saturating_sub(self.uploaded_through.0) > BACKLOG_SEGMENTS)
     }
 
-    /// Returns the time at which `Shard::poll_tier` next has work.
+    /// Returns the time at which `Dispatcher::poll_tier` next has work.
     pub(crate) fn next_tier_poll_us(&self, step: &Step<'_>, indexer: &Indexer) -> Option<u64> {
         if !step.cx.config.has_tier {
             return None;

@@ -97,10 +97,14 @@ impl ClassRouter {
             (RoutingStage::NameOwner, Err(Failure::Redirect(Redirect::Unclaimed(class)))) => {
                 self.request_create_token(class, shards_count())
             }
-            (RoutingStage::CreateToken(group), Ok(Reply::CreateToken(ticket))) => {
+            (RoutingStage::CreateToken(group), Ok(Reply::CreateToken(create_token))) => {
                 self.stage = RoutingStage::Claim;
                 let spec = StreamSpec { config: Arc::new(ResolvedStreamConfig::for_claim(group)), cipher: None };
-                RoutingStep::Send(Op::CreateStream { target: self.target().clone(), spec, request_key: Some(ticket.0) })
+                RoutingStep::Send(Op::CreateStream {
+                    target: self.target().clone(),
+                    spec,
+                    request_key: Some(create_token.0),
+                })
             }
             (RoutingStage::CreateToken(_), Ok(reply)) => {
                 unreachable!("unexpected reply to a create token request: {reply:?}")
@@ -156,15 +160,15 @@ impl ClassRouter {
             Ok(reply) if matches!(self.op, Op::DeleteStream { .. }) => RoutingStep::Done(Ok(reply), None),
             result @ (Ok(_) | Err(_)) => return finish_with_class_result(claim.group, result),
         };
-        let target = Target { incarnation: Some(claim.row), ..target.clone() };
+        let target = Target { stream_id: Some(claim.row), ..target.clone() };
         self.stage = RoutingStage::Release(Box::new(next_step));
         RoutingStep::Send(Op::DeleteStream { target })
     }
 
-    fn readdressed_op(&self, group: GroupId, ticket: CreateToken) -> Op {
+    fn readdressed_op(&self, group: GroupId, create_token: CreateToken) -> Op {
         let mut op = self.op.clone();
         let to = op.target_mut().expect("the operation targets a stream");
-        (to.group, to.create_token) = (group, ticket);
+        (to.group, to.create_token) = (group, create_token);
         op
     }
 }

@@ -46,7 +46,7 @@ pub struct BatchOp {
 pub enum ControlOp {
     /// Creates a stream.
     CreateStream {
-        /// The ID of the new incarnation.
+        /// The ID of the new stream.
         id: StreamId,
         /// The stream's basin.
         basin: BasinId,

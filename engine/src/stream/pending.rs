@@ -1,7 +1,7 @@
-//! Pending stream state: an overlay on a group's catalog with the changes that the leader has proposed but not yet
+//! Pending stream state: an overlay on a group's stream table with the changes that the leader has proposed but not yet
 //! applied.
 //!
-//! Appends are pipelined, so the leader admits them while earlier entries are still pending. The catalog holds the
+//! Appends are pipelined, so the leader admits them while earlier entries are still pending. The stream table holds the
 //! applied state. This overlay holds a stream for as long as a pending entry modifies it, and removes the stream when
 //! the last such entry is applied and both states are equal. Dropping the overlay discards all pending changes.
 //!
@@ -21,7 +21,7 @@ use model::{BasinId, Command, FencingToken, Position, StreamId, StreamName};
 use crate::stream::lease::{Lease, LeaseGrant};
 use crate::stream::op::BatchOp;
 use crate::stream::state::{Lifecycle, Stream, seconds};
-use crate::stream::table::{Catalog, slot_of, stream_id};
+use crate::stream::table::{StreamTable, slot_of, stream_id};
 
 /// The lifecycle state of a stream, including pending changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,7 +81,7 @@ pub(crate) struct PendingStreams {
     names: BTreeMap<BasinId, BTreeMap<StreamName, StreamId>>,
     /// Basins whose drop is pending, each with the index of that entry. Later entries would not find their streams.
     dropping: BTreeMap<BasinId, u64>,
-    /// Free catalog slots that are reserved for pending creations.
+    /// Free table slots that are reserved for pending creations.
     reserved_slots: BTreeSet<u32>,
     /// The slot after the last reserved free slot. `end` is the slot after the last reserved new slot.
     cursor: u32,
@@ -188,11 +188,11 @@ impl<'a> StreamView<'a> {
 }
 
 impl PendingStreams {
-    /// Returns the view of a stream that is in the catalog or whose creation is pending.
+    /// Returns the view of a stream that is in the stream table or whose creation is pending.
     #[must_use]
-    pub(crate) fn view<'a>(&'a self, catalog: &'a Catalog, id: StreamId) -> Option<StreamView<'a>> {
+    pub(crate) fn view<'a>(&'a self, streams: &'a StreamTable, id: StreamId) -> Option<StreamView<'a>> {
         let pending = self.streams.get(&id);
-        let applied = catalog.get(id).or_else(|| pending?.created_stream.as_deref())?;
+        let applied = streams.get(id).or_else(|| pending?.created_stream.as_deref())?;
         let dropped_by = if self.dropping.is_empty() { None } else { self.dropping.get(&applied.basin).copied() };
         Some(StreamView { applied, pending, dropped_by })
     }
@@ -211,10 +211,10 @@ impl PendingStreams {
 
     /// Allocates the ID of a new stream, with a new generation and a free slot. Returns `None` after four billion
     /// creations in the group.
-    pub(crate) fn allocate(&mut self, catalog: &Catalog) -> Option<StreamId> {
-        self.generation = self.generation.max(catalog.generation()).checked_add(1)?;
-        let slot = self.reserve_free_slot(catalog).unwrap_or_else(|| {
-            let slot = self.end.max(u32::try_from(catalog.slots_count()).expect("fewer than four billion streams"));
+    pub(crate) fn allocate(&mut self, streams: &StreamTable) -> Option<StreamId> {
+        self.generation = self.generation.max(streams.generation()).checked_add(1)?;
+        let slot = self.reserve_free_slot(streams).unwrap_or_else(|| {
+            let slot = self.end.max(u32::try_from(streams.slots_count()).expect("fewer than four billion streams"));
             self.end = slot.checked_add(1).expect("fewer than four billion streams");
             slot
         });
@@ -223,8 +223,8 @@ impl PendingStreams {
 
     /// Reserves the next free slot, if any is unreserved. Slots are taken round-robin, so the reserved ones precede the
     /// cursor.
-    fn reserve_free_slot(&mut self, catalog: &Catalog) -> Option<u32> {
-        let free = catalog.free();
+    fn reserve_free_slot(&mut self, streams: &StreamTable) -> Option<u32> {
+        let free = streams.free();
         if self.reserved_slots.len() >= free.len() {
             return None;
         }
@@ -254,13 +254,13 @@ impl PendingStreams {
     /// # Panics
     ///
     /// If the batch does not directly follow the previous one.
-    pub(crate) fn append(&mut self, catalog: &Catalog, op: &BatchOp, index: u64) {
-        let pending = self.touch(catalog, op.stream, index);
+    pub(crate) fn append(&mut self, streams: &StreamTable, op: &BatchOp, index: u64) {
+        let pending = self.touch(streams, op.stream, index);
         assert_eq!(op.first.seq_num, pending.next.seq_num, "sequence numbers are contiguous");
         assert!(op.end.timestamp >= pending.next.timestamp, "timestamps never decrease");
         pending.next = op.end;
         if let Some(event) = op.producer {
-            let tail = catalog.get(op.stream).map_or(0, |stream| stream.tail.seq_num);
+            let tail = streams.get(op.stream).map_or(0, |stream| stream.tail.seq_num);
             pending.events.drain(..pending.events.partition_point(|earlier| earlier.offset() < tail));
             pending.events.push_back(event);
         }
@@ -269,15 +269,15 @@ impl PendingStreams {
         }
         for (_, command) in &op.commands {
             if let Command::Fence(token) = command {
-                self.fence(catalog, op.stream, token);
+                self.fence(streams, op.stream, token);
             }
         }
     }
 
     /// Stages a fence command. A token that differs from the current one ends the lease.
-    fn fence(&mut self, catalog: &Catalog, id: StreamId, token: &FencingToken) {
+    fn fence(&mut self, streams: &StreamTable, id: StreamId, token: &FencingToken) {
         let token = (!token.as_str().is_empty()).then(|| token.clone());
-        let view = self.view(catalog, id).expect("records are staged only for existing streams");
+        let view = self.view(streams, id).expect("records are staged only for existing streams");
         let is_same = planted!(token.as_ref() == view.token(), LeaseEndedBySameFence => false);
         let lease = view.lease().filter(|lease| !is_same && lease.held.is_some());
         let ended = lease.map(|lease| Box::new(Lease { generation: lease.generation, held: None }));
@@ -287,31 +287,44 @@ impl PendingStreams {
     }
 
     /// Implements the planted bug [`Mutation::SeqNumReused`].
-    pub(crate) fn rewind(&mut self, catalog: &Catalog, id: StreamId) {
-        let tail = catalog.get(id).map_or(Position::ZERO, |stream| stream.tail);
+    pub(crate) fn rewind(&mut self, streams: &StreamTable, id: StreamId) {
+        let tail = streams.get(id).map_or(Position::ZERO, |stream| stream.tail);
         if let Some(pending) = self.streams.get_mut(&id) {
             pending.next = tail;
         }
     }
 
     /// Stages a configuration change.
-    pub(crate) fn configure(&mut self, catalog: &Catalog, id: StreamId, config: Arc<ResolvedStreamConfig>, index: u64) {
-        self.touch(catalog, id, index).config = Some(config);
+    pub(crate) fn configure(
+        &mut self,
+        streams: &StreamTable,
+        id: StreamId,
+        config: Arc<ResolvedStreamConfig>,
+        index: u64,
+    ) {
+        self.touch(streams, id, index).config = Some(config);
     }
 
     /// Stages the acquisition or renewal of a lease.
-    pub(crate) fn put_lease(&mut self, catalog: &Catalog, id: StreamId, held: LeaseGrant, generation: u64, index: u64) {
-        self.touch(catalog, id, index).lease = Some(Box::new(Lease { generation, held: Some(held) }));
+    pub(crate) fn put_lease(
+        &mut self,
+        streams: &StreamTable,
+        id: StreamId,
+        held: LeaseGrant,
+        generation: u64,
+        index: u64,
+    ) {
+        self.touch(streams, id, index).lease = Some(Box::new(Lease { generation, held: Some(held) }));
     }
 
     /// Stages the deletion of a stream.
-    pub(crate) fn delete(&mut self, catalog: &Catalog, id: StreamId, index: u64) {
-        self.touch(catalog, id, index).is_deleted = true;
+    pub(crate) fn delete(&mut self, streams: &StreamTable, id: StreamId, index: u64) {
+        self.touch(streams, id, index).is_deleted = true;
     }
 
     /// Records that entry `index` handles the stream's deadline.
-    pub(crate) fn mark_deadline_handled(&mut self, catalog: &Catalog, id: StreamId, index: u64) {
-        self.touch(catalog, id, index).handles_deadline = true;
+    pub(crate) fn mark_deadline_handled(&mut self, streams: &StreamTable, id: StreamId, index: u64) {
+        self.touch(streams, id, index).handles_deadline = true;
     }
 
     /// Stages the drop of a basin. Its streams accept no further changes.
@@ -319,15 +332,15 @@ impl PendingStreams {
         self.dropping.insert(basin, index);
     }
 
-    fn touch(&mut self, catalog: &Catalog, id: StreamId, index: u64) -> &mut PendingStream {
-        let tail = || catalog.get(id).expect("changes are staged only for existing streams").tail;
+    fn touch(&mut self, streams: &StreamTable, id: StreamId, index: u64) -> &mut PendingStream {
+        let tail = || streams.get(id).expect("changes are staged only for existing streams").tail;
         let pending = self.streams.entry(id).or_insert_with(|| PendingStream::new(tail()));
         assert!(pending.last_index <= index, "entries are staged in order");
         pending.last_index = index;
         pending
     }
 
-    /// Records that a stream's creation has been applied, so that the stream is now in the catalog.
+    /// Records that a stream's creation has been applied, so that the stream is now in the stream table.
     pub(crate) fn on_created(&mut self, id: StreamId) {
         let Some(stream) = self.streams.get_mut(&id).and_then(|pending| pending.created_stream.take()) else { return };
         self.reserved_slots.remove(&slot_of(id));
@@ -361,38 +374,38 @@ impl PendingStreams {
         self.streams.is_empty() && self.dropping.is_empty()
     }
 
-    /// Checks the invariants against the catalog, given the applied index and the last staged index. It scans all
+    /// Checks the invariants against the stream table, given the applied index and the last staged index. It scans all
     /// state, so it is only for tests and the simulator.
     ///
     /// # Panics
     ///
     /// If an invariant is violated.
-    pub(crate) fn check(&self, catalog: &Catalog, applied: u64, last: u64) {
+    pub(crate) fn check(&self, streams: &StreamTable, applied: u64, last: u64) {
         let mut created = 0;
         for (id, pending) in &self.streams {
             assert!(
                 pending.last_index > applied && pending.last_index <= last,
                 "every overlay stream belongs to a pending entry"
             );
-            let applied_stream = catalog.get(*id);
+            let applied_stream = streams.get(*id);
             match &pending.created_stream {
                 Some(stream) => {
                     created += 1;
-                    assert!(applied_stream.is_none(), "a pending stream is not in the catalog");
+                    assert!(applied_stream.is_none(), "a pending stream is not in the stream table");
                     assert_eq!(
                         self.find_by_name(stream.basin, &stream.name),
                         Some(*id),
                         "a pending stream is found by its name"
                     );
                     assert_eq!(
-                        catalog.find(stream.basin, &stream.name),
+                        streams.find(stream.basin, &stream.name),
                         None,
-                        "the name of a pending stream is unused in the catalog"
+                        "the name of a pending stream is unused in the stream table"
                     );
                     assert_eq!(seconds(stream.created_ms), stream.written_s, "a pending stream has not been written");
                 }
                 None => {
-                    let tail = applied_stream.expect("a modified stream is in the catalog").tail;
+                    let tail = applied_stream.expect("a modified stream is in the stream table").tail;
                     assert!(tail.seq_num <= pending.next.seq_num, "the next sequence number is at least the tail");
                     assert!(tail.timestamp <= pending.next.timestamp, "timestamps never decrease");
                 }
@@ -404,7 +417,7 @@ impl PendingStreams {
             "every reserved name belongs to a pending stream"
         );
         assert!(self.reserved_slots.len() <= created, "every reserved slot belongs to a pending stream");
-        assert!(self.reserved_slots.is_subset(catalog.free()), "a reserved slot is free in the catalog");
+        assert!(self.reserved_slots.is_subset(streams.free()), "a reserved slot is free in the stream table");
         assert!(
             self.dropping.values().all(|index| *index > applied && *index <= last),
             "every basin drop belongs to a pending entry"

@@ -11,17 +11,17 @@ fn name(text: &str) -> StreamName {
 }
 
 /// Returns a catalog with these streams, all in basin 1.
-fn catalog(names: &[&str]) -> Catalog {
-    let mut catalog = Catalog::default();
+fn streams(names: &[&str]) -> StreamTable {
+    let mut streams = StreamTable::default();
     for text in names {
-        let id = PendingStreams::default().allocate(&catalog).expect("an ID is available");
-        catalog.insert(Stream::new(id, BasinId(1), name(text), Arc::default(), 0));
+        let id = PendingStreams::default().allocate(&streams).expect("an ID is available");
+        streams.insert(Stream::new(id, BasinId(1), name(text), Arc::default(), 0));
     }
-    catalog
+    streams
 }
 
-fn id_of(catalog: &Catalog, text: &str) -> StreamId {
-    catalog.find(BasinId(1), &name(text)).expect("the stream exists")
+fn id_of(streams: &StreamTable, text: &str) -> StreamId {
+    streams.find(BasinId(1), &name(text)).expect("the stream exists")
 }
 
 fn batch(stream: StreamId, first: u64, end: u64, fence: Option<&str>) -> BatchOp {
@@ -39,127 +39,127 @@ fn batch(stream: StreamId, first: u64, end: u64, fence: Option<&str>) -> BatchOp
     }
 }
 
-fn create(pending: &mut PendingStreams, catalog: &Catalog, text: &str, index: u64) -> StreamId {
-    let id = pending.allocate(catalog).expect("an ID is available");
+fn create(pending: &mut PendingStreams, streams: &StreamTable, text: &str, index: u64) -> StreamId {
+    let id = pending.allocate(streams).expect("an ID is available");
     pending.create(Stream::new(id, BasinId(1), name(text), Arc::default(), 0), index);
     id
 }
 
 #[test]
 fn allocation_fails_when_generations_are_exhausted() {
-    let mut catalog = catalog(&["a"]);
-    catalog.skip_generations(u32::MAX - 1);
+    let mut streams = streams(&["a"]);
+    streams.skip_generations(u32::MAX - 1);
     let mut pending = PendingStreams::default();
-    create(&mut pending, &catalog, "last", 1);
-    assert_eq!(pending.allocate(&catalog), None);
+    create(&mut pending, &streams, "last", 1);
+    assert_eq!(pending.allocate(&streams), None);
 }
 
 #[test]
 fn a_stream_stays_in_the_overlay_until_its_last_entry_is_applied() {
-    let catalog = catalog(&["a"]);
-    let a = id_of(&catalog, "a");
+    let streams = streams(&["a"]);
+    let a = id_of(&streams, "a");
     let mut pending = PendingStreams::default();
-    pending.append(&catalog, &batch(a, 0, 3, None), 7);
-    pending.append(&catalog, &batch(a, 3, 5, Some("me")), 8);
+    pending.append(&streams, &batch(a, 0, 3, None), 7);
+    pending.append(&streams, &batch(a, 3, 5, Some("me")), 8);
     let config = Arc::new(
         StreamConfig { delete_on_empty_min_age_secs: Some(7), ..StreamConfig::default() }
             .resolve(&StreamConfig::default()),
     );
-    pending.configure(&catalog, a, Arc::clone(&config), 9);
-    let view = pending.view(&catalog, a).expect("the stream exists");
+    pending.configure(&streams, a, Arc::clone(&config), 9);
+    let view = pending.view(&streams, a).expect("the stream exists");
     assert_eq!((view.next().seq_num, view.applied.tail.seq_num, view.last_index()), (5, 0, 9));
     assert_eq!((view.token().map(FencingToken::as_str), view.config()), (Some("me"), &config));
     pending.on_applied(a, 8);
     assert!(!pending.is_empty(), "its last entry is not applied");
     pending.on_applied(a, 9);
     assert!(pending.is_empty());
-    let view = pending.view(&catalog, a).expect("the stream exists");
+    let view = pending.view(&streams, a).expect("the stream exists");
     assert_eq!((view.next(), view.token(), view.last_index()), (Position::ZERO, None, 0));
 }
 
 #[test]
 fn a_pending_creation_reserves_its_name_and_slot() {
-    let mut catalog = catalog(&["a", "b", "c"]);
-    let b = id_of(&catalog, "b");
-    catalog.remove(b);
+    let mut streams = streams(&["a", "b", "c"]);
+    let b = id_of(&streams, "b");
+    streams.remove(b);
     let mut pending = PendingStreams::default();
-    let d = create(&mut pending, &catalog, "d", 1);
+    let d = create(&mut pending, &streams, "d", 1);
     assert_eq!(slot_of(d), slot_of(b), "a free slot is reused");
-    let e = create(&mut pending, &catalog, "e", 1);
-    let f = create(&mut pending, &catalog, "f", 2);
+    let e = create(&mut pending, &streams, "e", 1);
+    let f = create(&mut pending, &streams, "f", 2);
     assert_eq!([e, f].map(slot_of), [3, 4], "no free slot was left");
     assert_eq!(pending.find_by_name(BasinId(1), &name("e")), Some(e));
-    let view = pending.view(&catalog, e).expect("the creation is pending");
+    let view = pending.view(&streams, e).expect("the creation is pending");
     assert_eq!((view.status(), view.is_visible(), view.last_index()), (PendingStatus::Creating, false, 1));
-    pending.check(&catalog, 0, 2);
-    // Once applied, the stream is in the catalog.
-    catalog.insert(Stream::new(d, BasinId(1), name("d"), Arc::default(), 0));
+    pending.check(&streams, 0, 2);
+    // Once applied, the stream is in the stream table.
+    streams.insert(Stream::new(d, BasinId(1), name("d"), Arc::default(), 0));
     pending.on_created(d);
     pending.on_applied(d, 1);
     assert_eq!(
-        (pending.find_by_name(BasinId(1), &name("d")), pending.view(&catalog, d).map(|view| view.status())),
+        (pending.find_by_name(BasinId(1), &name("d")), pending.view(&streams, d).map(|view| view.status())),
         (None, Some(PendingStatus::Active))
     );
-    pending.check(&catalog, 0, 2);
+    pending.check(&streams, 0, 2);
     // Dropping the overlay discards the other creations.
     pending = PendingStreams::default();
-    assert!(pending.view(&catalog, e).is_none() && pending.find_by_name(BasinId(1), &name("f")).is_none());
-    catalog.check();
+    assert!(pending.view(&streams, e).is_none() && pending.find_by_name(BasinId(1), &name("f")).is_none());
+    streams.check();
 }
 
 #[test]
 fn a_reserved_slot_is_reused_only_after_it_is_freed() {
-    let mut catalog = catalog(&["a", "b", "c", "d"]);
+    let mut streams = streams(&["a", "b", "c", "d"]);
     for text in ["a", "b", "c"] {
-        catalog.remove(id_of(&catalog, text));
+        streams.remove(id_of(&streams, text));
     }
     let mut pending = PendingStreams::default();
-    let ids = ["e", "f"].map(|text| create(&mut pending, &catalog, text, 1));
+    let ids = ["e", "f"].map(|text| create(&mut pending, &streams, text, 1));
     assert_eq!(ids.map(slot_of), [0, 1]);
-    catalog.insert(Stream::new(ids[0], BasinId(1), name("e"), Arc::default(), 0));
+    streams.insert(Stream::new(ids[0], BasinId(1), name("e"), Arc::default(), 0));
     pending.on_created(ids[0]);
     pending.on_applied(ids[0], 1);
-    catalog.remove(ids[0]);
-    let ids = ["g", "h", "i"].map(|text| create(&mut pending, &catalog, text, 2));
+    streams.remove(ids[0]);
+    let ids = ["g", "h", "i"].map(|text| create(&mut pending, &streams, text, 2));
     assert_eq!(
         ids.map(slot_of),
         [2, 0, 4],
         "slots are taken round-robin, and a new one is added when all are reserved"
     );
-    pending.check(&catalog, 0, 2);
+    pending.check(&streams, 0, 2);
 }
 
 #[test]
 fn pending_deletions_and_basin_drops_affect_the_status_immediately() {
-    let catalog = catalog(&["a", "b"]);
+    let streams = streams(&["a", "b"]);
     let mut pending = PendingStreams::default();
-    let c = create(&mut pending, &catalog, "c", 1);
-    pending.delete(&catalog, id_of(&catalog, "a"), 2);
-    let status = |pending: &PendingStreams, id| pending.view(&catalog, id).expect("the stream exists").status();
-    assert_eq!(status(&pending, id_of(&catalog, "a")), PendingStatus::DeletePending);
+    let c = create(&mut pending, &streams, "c", 1);
+    pending.delete(&streams, id_of(&streams, "a"), 2);
+    let status = |pending: &PendingStreams, id| pending.view(&streams, id).expect("the stream exists").status();
+    assert_eq!(status(&pending, id_of(&streams, "a")), PendingStatus::DeletePending);
     assert_eq!(status(&pending, c), PendingStatus::Creating);
     pending.drop_basin(BasinId(1), 3);
-    assert_eq!(status(&pending, id_of(&catalog, "b")), PendingStatus::DeletePending);
+    assert_eq!(status(&pending, id_of(&streams, "b")), PendingStatus::DeletePending);
     assert_eq!(status(&pending, c), PendingStatus::CreateAndDeletePending);
-    assert_eq!(pending.view(&catalog, c).map(|view| view.last_index()), Some(3));
+    assert_eq!(pending.view(&streams, c).map(|view| view.last_index()), Some(3));
     pending.on_basin_dropped(BasinId(1), 3);
     assert!(!pending.is_dropping(BasinId(1)));
 }
 
 #[test]
 fn another_fence_ends_a_lease_and_the_same_one_does_not() {
-    let catalog = catalog(&["a"]);
-    let a = id_of(&catalog, "a");
+    let streams = streams(&["a"]);
+    let a = id_of(&streams, "a");
     let mut pending = PendingStreams::default();
     let held = LeaseGrant {
         holder: LeaseHolder::try_from("worker").expect("valid"),
         duration: LeaseDuration::try_from(10_000).expect("valid"),
     };
-    pending.append(&catalog, &batch(a, 0, 1, Some("t")), 1);
-    pending.put_lease(&catalog, a, held.clone(), 1, 1);
-    let lease = |pending: &PendingStreams| pending.view(&catalog, a).and_then(|view| view.lease().cloned());
-    pending.append(&catalog, &batch(a, 1, 2, Some("t")), 2);
+    pending.append(&streams, &batch(a, 0, 1, Some("t")), 1);
+    pending.put_lease(&streams, a, held.clone(), 1, 1);
+    let lease = |pending: &PendingStreams| pending.view(&streams, a).and_then(|view| view.lease().cloned());
+    pending.append(&streams, &batch(a, 1, 2, Some("t")), 2);
     assert_eq!(lease(&pending), Some(Lease { generation: 1, held: Some(held) }));
-    pending.append(&catalog, &batch(a, 2, 3, Some("u")), 3);
+    pending.append(&streams, &batch(a, 2, 3, Some("u")), 3);
     assert_eq!(lease(&pending), Some(Lease { generation: 1, held: None }), "the generation is kept");
 }

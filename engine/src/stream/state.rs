@@ -30,7 +30,7 @@ pub enum Lifecycle {
 /// Invariants: `trim_point <= tail.seq_num`, and the index covers `trim_point..tail.seq_num`.
 #[derive(Debug, Clone)]
 pub struct Stream {
-    /// The ID of this incarnation.
+    /// The stream's ID. A later stream with the same name gets a different one.
     pub id: StreamId,
     /// The stream's basin.
     pub basin: BasinId,
@@ -58,7 +58,7 @@ pub struct Stream {
     pub as_of: u64,
     /// Time of the last append, or of the creation, in seconds since the Unix epoch.
     pub written_s: u32,
-    /// The deadline under which the catalog lists the stream, in seconds since the Unix epoch, or 0 for none.
+    /// The deadline under which the stream table lists the stream, in seconds since the Unix epoch, or 0 for none.
     pub deadline_s: u32,
     /// Time of the last request from a read session, in seconds on the shard's monotonic clock, or 0 for never.
     pub last_tailed_s: u32,
@@ -66,7 +66,7 @@ pub struct Stream {
     pub retention_pace: RetentionPace,
     /// The lease state, if the stream has ever had a lease.
     pub lease: Option<Box<Lease>>,
-    /// The idempotent producers, if any has written to the stream. Apart from trims, only the catalog may change
+    /// The idempotent producers, if any has written to the stream. Apart from trims, only the stream table may change
     /// them.
     pub producers: Option<Box<Producers>>,
     /// The link to the records that compaction has rewritten, if there are any.

@@ -1,4 +1,4 @@
-//! The stream catalog of one group, indexed by ID, by name and by deadline.
+//! The stream table of one group, indexed by ID, by name and by deadline.
 
 mod producers;
 
@@ -19,7 +19,7 @@ use crate::stream::state::Stream;
 /// A [`StreamId`] consists of a slot in this table (low 32 bits) and a generation (high 32 bits). The generation
 /// increases with every creation, so a reused slot is never mistaken for its former stream.
 #[derive(Debug, Default)]
-pub struct Catalog {
+pub struct StreamTable {
     slots: Vec<Option<Box<Stream>>>,
     /// The unused slots.
     free: BTreeSet<u32>,
@@ -74,12 +74,12 @@ impl BasinUsage {
     }
 }
 
-/// Returns the ID of the stream with this generation and catalog slot.
+/// Returns the ID of the stream with this generation and table slot.
 pub(crate) const fn stream_id(generation: u32, slot: u32) -> StreamId {
     StreamId((generation as u64) << 32 | slot as u64)
 }
 
-/// Returns the catalog slot of a stream.
+/// Returns the table slot of a stream.
 pub(crate) const fn slot_of(id: StreamId) -> u32 {
     (id.0 & 0xffff_ffff) as u32
 }
@@ -89,7 +89,7 @@ pub(crate) const fn generation_of(id: StreamId) -> u32 {
     (id.0 >> 32) as u32
 }
 
-impl Catalog {
+impl StreamTable {
     /// Adds a stream under its ID and name.
     ///
     /// # Panics
@@ -118,7 +118,7 @@ impl Catalog {
     }
 
     /// Loads a stream from a checkpoint into its slot. It appears in the other indexes only after
-    /// [`Catalog::finish_load`].
+    /// [`StreamTable::finish_load`].
     ///
     /// # Panics
     ///
@@ -139,7 +139,7 @@ impl Catalog {
     /// The rows of a checkpoint have different ages. A stream that was purged after its row was written may share its
     /// name with a stream in a later row, in which case only the later stream is kept.
     pub(crate) fn finish_load(&mut self) {
-        assert!(self.names.is_empty(), "a checkpoint is loaded into an empty catalog");
+        assert!(self.names.is_empty(), "a checkpoint is loaded into an empty stream table");
         let loaded = self.slots.iter().flatten();
         let mut names: Vec<_> = loaded.map(|stream| (stream.basin, stream.name.clone(), stream.id)).collect();
         // The generation is the high half of an ID, so later streams sort last.
@@ -405,7 +405,7 @@ impl Catalog {
         slots.iter().enumerate().filter_map(move |(at, s)| Some((start + at, s.as_deref()?)))
     }
 
-    /// Returns the unused slots below [`Catalog::slots_count`].
+    /// Returns the unused slots below [`StreamTable::slots_count`].
     #[must_use]
     pub(crate) const fn free(&self) -> &BTreeSet<u32> {
         &self.free
@@ -469,24 +469,24 @@ mod tests {
     use super::*;
     use crate::stream::pending::PendingStreams;
 
-    fn stream(catalog: &mut Catalog, basin: u64, name: &str) -> StreamId {
-        let id = PendingStreams::default().allocate(catalog).expect("an ID is available");
+    fn stream(streams: &mut StreamTable, basin: u64, name: &str) -> StreamId {
+        let id = PendingStreams::default().allocate(streams).expect("an ID is available");
         let name = StreamName::try_from(name).expect("valid");
-        catalog.insert(Stream::new(id, BasinId(basin), name, Arc::default(), 0));
-        catalog.check();
+        streams.insert(Stream::new(id, BasinId(basin), name, Arc::default(), 0));
+        streams.check();
         id
     }
 
     #[test]
     fn listing_is_ordered_by_bytes_and_pages_exactly() {
-        let mut catalog = Catalog::default();
+        let mut streams = StreamTable::default();
         for name in ["b", "a/2", "a/1", "a", "c", "a/3"] {
-            stream(&mut catalog, 1, name);
+            stream(&mut streams, 1, name);
         }
-        stream(&mut catalog, 2, "a/0");
+        stream(&mut streams, 2, "a/0");
         let list = |prefix: &str, after: &str, limit| {
             let [prefix, after] = [prefix, after].map(|p| NamePrefix::of_stream(p).expect("valid"));
-            let mut found = catalog.list(BasinId(1), &prefix, &after);
+            let mut found = streams.list(BasinId(1), &prefix, &after);
             let page: Vec<_> = found.by_ref().take(limit).map(|s| s.name.to_string()).collect();
             (page.join(" "), found.next().is_some())
         };
@@ -500,14 +500,14 @@ mod tests {
 
     #[test]
     fn a_slot_is_reused_with_a_new_generation() {
-        let mut catalog = Catalog::default();
-        let first = stream(&mut catalog, 1, "a");
-        assert!(catalog.remove(first).is_some());
-        let second = stream(&mut catalog, 1, "a");
+        let mut streams = StreamTable::default();
+        let first = stream(&mut streams, 1, "a");
+        assert!(streams.remove(first).is_some());
+        let second = stream(&mut streams, 1, "a");
         assert_eq!(slot_of(first), slot_of(second));
         assert_ne!(first, second);
-        assert!(catalog.get(first).is_none());
-        assert_eq!(catalog.find(BasinId(1), &StreamName::try_from("a").expect("valid")), Some(second));
+        assert!(streams.get(first).is_none());
+        assert_eq!(streams.find(BasinId(1), &StreamName::try_from("a").expect("valid")), Some(second));
     }
 
     #[test]
@@ -517,15 +517,15 @@ mod tests {
             Box::new(Stream::new(StreamId(id), BasinId(1), name, Arc::default(), 0))
         };
         let id = |generation: u64, slot: u64| generation << 32 | slot;
-        let mut catalog = Catalog::default();
+        let mut streams = StreamTable::default();
         for (generation, slot, name) in [(9, 0, "a"), (3, 2, "a"), (4, 3, "b"), (7, 5, "b")] {
-            catalog.load(named(id(generation, slot), name));
+            streams.load(named(id(generation, slot), name));
         }
-        catalog.finish_load();
-        catalog.check();
-        let found = ["a", "b"].map(|name| catalog.find(BasinId(1), &StreamName::try_from(name).expect("valid")));
+        streams.finish_load();
+        streams.check();
+        let found = ["a", "b"].map(|name| streams.find(BasinId(1), &StreamName::try_from(name).expect("valid")));
         assert_eq!(found, [Some(StreamId(id(9, 0))), Some(StreamId(id(7, 5)))]);
-        assert_eq!((catalog.len(), catalog.generation()), (2, 9));
-        assert_eq!(catalog.free().iter().copied().collect::<Vec<_>>(), [1, 2, 3, 4]);
+        assert_eq!((streams.len(), streams.generation()), (2, 9));
+        assert_eq!(streams.free().iter().copied().collect::<Vec<_>>(), [1, 2, 3, 4]);
     }
 }

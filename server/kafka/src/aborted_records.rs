@@ -34,7 +34,7 @@ pub async fn list_aborted(
     let client = services.shard_client.authorized(access);
     let limits = ReadLimits { bytes: Some(READ_BYTES), batches: 1, whole_frames: true, ..ReadLimits::default() };
     let status = status_in(client.request(shard, LookupStep::Query.op(target.clone(), query.seq_num, limits)).await?)?;
-    let (last_stable_offset, target) = (status.stable_seq_num, Target { incarnation: Some(status.stream), ..target });
+    let (last_stable_offset, target) = (status.stable_seq_num, Target { stream_id: Some(status.stream), ..target });
     let end = query.end_seq_num.min(last_stable_offset).min(status.aborted_end_seq_num);
     let mut next = query.seq_num.max(status.trim_point);
     let (mut lookup, mut pages) = (AbortedLookup::new((target.group, status.stream)), PageCache::default());

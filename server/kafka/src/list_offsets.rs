@@ -150,7 +150,7 @@ async fn run_search(
 ) -> Result<Option<FoundOffset>, ErrorCode> {
     while let Some((start, bytes)) = search.next_read() {
         let mut charge = cx.budget.charge(MemoryCategory::Reads, RESERVED_BYTES).await;
-        let target = Target { incarnation: Some(status.stream), ..partition.route.target.clone() };
+        let target = Target { stream_id: Some(status.stream), ..partition.route.target.clone() };
         let reply = read(cx, partition, target, start, bytes).await?;
         charge.resize(reply.pinned_bytes);
         let is_compressed = search::has_compressed_batch(&reply.frames);

@@ -149,19 +149,19 @@ pub(crate) async fn append_with_cipher(
             .map(|record_cipher| record_cipher.encrypt_batch(&batch));
         let batch = encrypted.transpose()?.unwrap_or_else(|| batch.clone());
         // An encrypted batch is bound to this stream's ID. A plaintext batch may go to any stream with the name.
-        let incarnation = cipher.map(|_| stream);
-        let target = Target { incarnation, ..target.clone() };
-        let (shard, target) = if incarnation.is_some() { location.redirect(shard, target) } else { (shard, target) };
+        let stream_id = cipher.map(|_| stream);
+        let target = Target { stream_id, ..target.clone() };
+        let (shard, target) = if stream_id.is_some() { location.redirect(shard, target) } else { (shard, target) };
         let (fencing_token, create) = (fencing_token.clone(), create.clone());
         let append = Append { target, batch, match_seq_num, fencing_token, create, session: None, origin: None };
         match caller.shard_client().request_and_locate(shard, Op::Append(append)).await {
             Ok((Reply::Appended(appended), _)) => return Ok(appended),
             Ok((Reply::CipherMismatch(stream, cipher), new_location)) => {
-                resolved = Some((stream, cipher, if incarnation.is_some() { location } else { new_location }));
+                resolved = Some((stream, cipher, if stream_id.is_some() { location } else { new_location }));
             }
             Ok((reply, _)) => unexpected_reply("an append", &reply),
             // The stream was deleted, and a new stream may have taken its name.
-            Err(Failure::Rejected(Rejected::StreamNotFound(..))) if incarnation.is_some() => resolved = None,
+            Err(Failure::Rejected(Rejected::StreamNotFound(..))) if stream_id.is_some() => resolved = None,
             Err(failure) => return Err(failure.into()),
         }
     }
@@ -188,9 +188,9 @@ pub(crate) async fn resolve_session_stream(
         .authorized(options.access)
         .request_and_locate(shard, Op::OpenSession { target: target.clone(), create })
         .await?;
-    let Reply::SessionOpened(incarnation, cipher) = reply else { unexpected_reply("an open-session request", &reply) };
-    let record_cipher = encryption::record_cipher(options.headers, cipher, &target, incarnation)?;
-    let (shard, target) = location.redirect(shard, Target { incarnation: Some(incarnation), ..target });
+    let Reply::SessionOpened(stream_id, cipher) = reply else { unexpected_reply("an open-session request", &reply) };
+    let record_cipher = encryption::record_cipher(options.headers, cipher, &target, stream_id)?;
+    let (shard, target) = location.redirect(shard, Target { stream_id: Some(stream_id), ..target });
     Ok(SessionStream { shard, target, record_cipher })
 }
 

@@ -106,7 +106,7 @@ pub(crate) async fn open_read(
         }
     };
     let record_cipher = encryption::record_cipher(headers, first.cipher, &target, first.stream)?;
-    let (shard, target) = location.redirect(shard, Target { incarnation: Some(first.stream), ..target });
+    let (shard, target) = location.redirect(shard, Target { stream_id: Some(first.stream), ..target });
     let unpacked = unpack(first, start, limits).await?;
     Ok(OpenedRead { query, record_cipher, first: FirstReply { shard, target, limits, unpacked, charge } })
 }

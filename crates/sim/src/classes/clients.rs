@@ -123,7 +123,7 @@ impl ClassSim {
     fn target(&self, name: usize) -> Target {
         let (basin, stream) = (basin_name(), StreamName::try_from(format!("s{name}").as_str()).expect("valid"));
         let group = self.routes.group(Slot::of(&basin, &stream));
-        Target { group, basin_id: self.basin, basin, stream, incarnation: None, create_token: CreateToken::default() }
+        Target { group, basin_id: self.basin, basin, stream, stream_id: None, create_token: CreateToken::default() }
     }
 
     fn append(&mut self, client_op: ClientOp, target: Target) -> Append {
@@ -166,7 +166,7 @@ impl ClassSim {
             session.unsent_count -= 1;
             session.open_count += 1;
             let client_op = ClientOp { client, name, kind: ClientOpKind::Append(None), start_id: self.next_id() };
-            let target = Target { group, incarnation: Some(stream), ..self.target(name) };
+            let target = Target { group, stream_id: Some(stream), ..self.target(name) };
             let append = Append { session: Some(id), ..self.append(client_op, target) };
             self.send_to(owner, Some(Requester::Input(client_op)), Op::Append(append));
         } else if session.open_count == 0 {

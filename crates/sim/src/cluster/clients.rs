@@ -364,7 +364,7 @@ impl Cluster {
             basin_id: self.basin.unwrap_or(BasinId(0)),
             basin,
             stream,
-            incarnation: None,
+            stream_id: None,
             create_token: model::claim::CreateToken::default(),
         }
     }

@@ -52,7 +52,7 @@ impl Cluster {
             basin_id,
             basin: basin.clone(),
             stream,
-            incarnation: None,
+            stream_id: None,
             create_token: model::claim::CreateToken::default(),
         };
         match self.rng.below(40) {

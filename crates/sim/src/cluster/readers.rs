@@ -73,11 +73,7 @@ impl Cluster {
         let TailingReader { stream, next, follows, .. } = self.readers[at];
         let target = self.target(stream);
         if follows.is_some() {
-            return Op::Follow(Follow {
-                target: Target { incarnation: follows, ..target },
-                from_seq_num: next,
-                limits,
-            });
+            return Op::Follow(Follow { target: Target { stream_id: follows, ..target }, from_seq_num: next, limits });
         }
         let start = ReadStart::SeqNum(next);
         Op::Read(Read {

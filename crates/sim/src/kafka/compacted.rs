@@ -76,7 +76,7 @@ impl CompactedHistory {
         let group = routes.group(Slot::of(&basin.name, &stream));
         let (basin_id, basin, create_token) = (basin.id, basin.name.clone(), CreateToken::default());
         Self {
-            target: Target { group, basin_id, basin, stream, incarnation: None, create_token },
+            target: Target { group, basin_id, basin, stream, stream_id: None, create_token },
             config: Arc::new(config),
             log: BTreeMap::new(),
             last_offsets: BTreeMap::new(),

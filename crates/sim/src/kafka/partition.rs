@@ -59,7 +59,7 @@ impl PartitionHistory {
             basin_id: basin.id,
             basin: basin.name.clone(),
             stream,
-            incarnation: None,
+            stream_id: None,
             create_token: CreateToken::default(),
         };
         let storage_class = is_write_through.then(|| "standard".into());

@@ -165,7 +165,7 @@ impl SingleNodeSim {
             basin_id: info.id,
             basin: basin.clone(),
             stream,
-            incarnation: None,
+            stream_id: None,
             create_token: model::claim::CreateToken::default(),
         })
     }
@@ -523,7 +523,7 @@ impl SingleNodeSim {
         let Some(target) = self.target(session.stream_ref).filter(|_| !should_end) else {
             return self.end_session(client, &session);
         };
-        let target = Target { incarnation: Some(incarnation), ..target };
+        let target = Target { stream_id: Some(incarnation), ..target };
         // Occasionally send enough to have several extents in flight, or to make appends wait for space.
         let inputs = match (self.swarm.has_bursts && self.rng.one_in(6), self.rng.one_in(8)) {
             (true, _) => 16,
@@ -598,7 +598,7 @@ impl SingleNodeSim {
             self.clients[client].following = None;
             return;
         };
-        let target = Target { incarnation: Some(stream), ..target };
+        let target = Target { stream_id: Some(stream), ..target };
         let limits = ReadLimits { batches: 2, ..ReadLimits::default() };
         let follow = Follow { target, from_seq_num: next, limits };
         self.send_request(

@@ -298,7 +298,7 @@ pub(super) fn target_of(group: GroupId, id: StreamId, stream: &StreamOracle) -> 
         basin_id: stream.basin,
         basin: model::BasinName::try_from("some-basin").expect("valid"),
         stream: stream.name.clone(),
-        incarnation: Some(id),
+        stream_id: Some(id),
         create_token: model::claim::CreateToken::default(),
     }
 }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use coordinators::producers::AbortedRange;
 use model::{GroupId, StreamId};
 
-/// A stream incarnation, and the offset of the marker that holds the page.
+/// A stream, and the offset of the marker that holds the page.
 type PageKey = ((GroupId, StreamId), u64);
 
 /// Decoded pages, up to about [`PageCache::BYTES_MAX`].

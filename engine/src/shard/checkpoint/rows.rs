@@ -136,8 +136,8 @@ pub(super) fn put_tokens(
     next
 }
 
-/// Adds pieces with the streams in these catalog slots of a group, up to the size limit of a piece. Returns the
-/// next slot, or `None` at the end of the catalog.
+/// Adds pieces with the streams in these stream table slots of a group, up to the size limit of a piece. Returns the
+/// next slot, or `None` at the end of the table.
 pub(super) fn put_rows(
     cx: &mut Context,
     group: &Group,
@@ -145,7 +145,7 @@ pub(super) fn put_rows(
     slots: Range<usize>,
     put: impl Fn(&mut Writer, &Stream),
 ) -> Option<usize> {
-    let is_last = slots.end >= group.applied.catalog.slots_count();
+    let is_last = slots.end >= group.applied.streams.slots_count();
     let mut next = (!is_last).then_some(slots.end);
     // All rows of a piece are current to the same entry.
     let (mut rows, mut count, mut as_of) = (Writer::new(), 0, group.applied_index);
@@ -155,13 +155,13 @@ pub(super) fn put_rows(
         w.u32(group.id.0).u64(as_of).u32(count).raw(&rows.finish());
         file.push(PieceKind::Rows, w);
     };
-    for (at, stream) in group.applied.catalog.streams_in_slots(slots) {
+    for (at, stream) in group.applied.streams.streams_in_slots(slots) {
         if planted!(bytes + rows.len() >= PIECE_BYTES, CheckpointInOnePiece => false) {
             next = Some(at + usize::from(Mutation::RowLostBetweenPieces.is_on()));
             break;
         }
         // The stream's basin is deleted; the stream just has not been removed yet.
-        if group.applied.catalog.is_purging(stream.basin) {
+        if group.applied.streams.is_purging(stream.basin) {
             continue;
         }
         if group.row_as_of(stream) != as_of {
@@ -190,7 +190,7 @@ pub(crate) fn put_tiered(file: &mut PieceWriter, group: GroupId, up_to: u64, chu
     file.push(PieceKind::Tiered, w);
 }
 
-/// The number of catalog slots covered by one page.
+/// The number of stream table slots covered by one page.
 pub(crate) const PAGE_SLOTS: usize = 1024;
 /// The target size of a piece, which takes well under a millisecond to encode.
 const PIECE_BYTES: usize = 64 << 10;

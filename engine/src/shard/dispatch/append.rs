@@ -40,7 +40,7 @@ impl Dispatcher {
                 target.map(|target| step.groups.find_stream(step.cx, &target))
             {
                 let (pending, applied) = step.groups[slot].pending_and_applied();
-                pending.streams.rewind(&applied.catalog, id);
+                pending.streams.rewind(&applied.streams, id);
             }
             if let Some(session) = session.filter(|_| !Mutation::SessionNotPoisoned.is_on()) {
                 self.poisoned.insert(session);
@@ -206,7 +206,7 @@ impl Dispatcher {
         step.groups.check_stream_placement(&step.cx.config, target, &spec)?;
         let index = step.groups[slot].next_index();
         let (pending, applied) = step.groups[slot].pending_and_applied();
-        let Some(id) = pending.streams.allocate(&applied.catalog) else {
+        let Some(id) = pending.streams.allocate(&applied.streams) else {
             let reason = "the group that this name maps to has used all of its four billion stream IDs; choose another \
                  stream name";
             return Err((Rejected::Invalid(reason.to_owned()).into(), ApplyPoint::Immediate));

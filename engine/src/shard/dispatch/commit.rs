@@ -154,7 +154,7 @@ impl Dispatcher {
                     if self.reader.is_awaited(stream) {
                         woken.insert(stream);
                     }
-                    let written = step.groups[slot].applied.catalog.get(op.stream);
+                    let written = step.groups[slot].applied.streams.get(op.stream);
                     let class = written
                         .map_or(step.cx.config.default_class, |written| step.cx.config.class_of(&written.config));
                     let (start, end, trim_point) = (op.first, op.end, written.map_or(0, |written| written.trim_point));
@@ -226,7 +226,7 @@ impl Dispatcher {
             indexed_through,
         };
         let change = step.groups.apply_batch(slot, index, op, lsn, indexing);
-        let (id, stream) = (step.groups[slot].id, step.groups[slot].applied.catalog.get(op.stream));
+        let (id, stream) = (step.groups[slot].id, step.groups[slot].applied.streams.get(op.stream));
         if stream.is_none_or(|stream| !stream.is_base) {
             step.cx.stats.appends_total += 1;
             step.cx.stats.records_total += op.end.seq_num - op.first.seq_num;
@@ -264,9 +264,9 @@ impl Dispatcher {
             self.reader.close_basin_readers(step, group, *basin);
             step.groups.notify_basin_dropped(slot, *basin, step.effects);
         }
-        if let ControlOp::ChangeChunks { put, removed: gone, .. } = op {
+        if let ControlOp::ChangeChunks { put, removed, .. } = op {
             self.tier.on_chunk_added(&step.cx.config, group, *put, step.effects);
-            self.tier.on_chunks_dropped(step, group, gone);
+            self.tier.on_chunks_dropped(step, group, removed);
         }
     }
 

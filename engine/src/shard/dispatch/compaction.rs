@@ -49,7 +49,7 @@ impl Dispatcher {
     pub(super) fn process_due_base(&mut self, step: &mut Step<'_>, StreamRef { slot, id }: StreamRef) {
         let tier = self.tier_progress(step, slot);
         let needs_check = step.process_due_base(StreamRef { slot, id }, tier);
-        step.groups[slot].applied.catalog.set_deadline(id, if needs_check { now_s(step.now) + 1 } else { 0 });
+        step.groups[slot].applied.streams.set_deadline(id, if needs_check { now_s(step.now) + 1 } else { 0 });
     }
 
     fn compaction_urgency(&self, step: &Step<'_>) -> Urgency {
@@ -77,7 +77,7 @@ impl Dispatcher {
             // A data group does not know the names of basins. This one appears only in error messages.
             basin: BasinName::try_from("of-a-compaction-pass").expect("a valid name"),
             stream: stream.name.clone(),
-            incarnation: Some(stream.id),
+            stream_id: Some(stream.id),
             create_token: CreateToken::default(),
         })
     }

@@ -79,7 +79,7 @@ impl Dispatcher {
                 self.notify_tier_of_flush();
                 self.retry_deferred(step);
             }
-            Event::TableFailed { is_transient: is_shortage, .. } => self.indexer.on_table_failed(step, is_shortage),
+            Event::TableFailed { is_transient, .. } => self.indexer.on_table_failed(step, is_transient),
             Event::Tier(done) => self.on_tier_done(step, done),
             Event::Resumed => {
                 self.indexer.on_resumed(step);
@@ -89,13 +89,11 @@ impl Dispatcher {
                 step.log.on_segment_prepared(segment);
                 self.retry_deferred(step);
             }
-            Event::SegmentFailed { segment, failure: why, reason: _ } => {
-                step.log.on_segment_failed(segment, why, step.now.mono_us)
+            Event::SegmentFailed { segment, failure, reason: _ } => {
+                step.log.on_segment_failed(segment, failure, step.now.mono_us)
             }
             Event::CheckpointWritten => self.checkpoint_written(step),
-            Event::CheckpointFailed { is_transient: is_shortage, reason: _ } => {
-                self.checkpoint_failed(step, is_shortage)
-            }
+            Event::CheckpointFailed { is_transient, reason: _ } => self.checkpoint_failed(step, is_transient),
             Event::Timer => self.on_timer(step),
             Event::Group { to, message } => self.on_group_message(step, to, message),
             Event::Peer { from, group, message, frames } => {
@@ -149,19 +147,19 @@ impl Dispatcher {
         self.arm_timer(step);
     }
 
-    fn on_request(&mut self, step: &mut Step<'_>, on_request: Request) {
-        let needed_bytes = log_bytes_max(&on_request.op);
+    fn on_request(&mut self, step: &mut Step<'_>, request: Request) {
+        let needed_bytes = log_bytes_max(&request.op);
         // The end of a session must not overtake the session's appends.
-        let ends_session = planted!(matches!(on_request.op, Op::EndSession(_)), SessionEndOvertakes => false);
+        let ends_session = planted!(matches!(request.op, Op::EndSession(_)), SessionEndOvertakes => false);
         let keeps_order = needed_bytes > 0 || ends_session;
         if planted!(keeps_order && !self.deferred.is_empty(), DeferredOvertaken => false) {
-            self.deferred.push_back(on_request);
-        } else if keeps_order && self.must_pause(step, &on_request.op) {
-            self.paused.push_back(on_request);
+            self.deferred.push_back(request);
+        } else if keeps_order && self.must_pause(step, &request.op) {
+            self.paused.push_back(request);
         } else if needed_bytes > 0 && !self.ensure_extent_space(step, needed_bytes) {
-            self.deferred.push_back(on_request);
+            self.deferred.push_back(request);
         } else {
-            self.serve(step, on_request);
+            self.serve(step, request);
         }
     }
 
@@ -216,14 +214,14 @@ impl Dispatcher {
             Op::TrimStream { target, topic_id, up_to } => self.trim_partition(step, to, &target, *topic_id, up_to),
             Op::Lease { target, request } => self.handle_lease(step, to, &target, request),
             Op::ListStreams { basin_id, prefix, start_after, limit } => {
-                let lists = step.groups.iter().map(|g| g.applied.catalog.list(basin_id, &prefix, &start_after));
+                let lists = step.groups.iter().map(|g| g.applied.streams.list(basin_id, &prefix, &start_after));
                 let (page, has_more) = merge_lists(lists, limit);
                 step.cx.work.add((1 + page.len() as u64) * LIST_COST);
                 step.effects.reply(to, Reply::Streams(page, has_more));
             }
             Op::ListGroupStreams { group, basin_id, prefix, start_after, limit } => {
                 let listed = step.groups.iter().filter(|g| g.id == group);
-                let lists = listed.map(|g| g.applied.catalog.list(basin_id, &prefix, &start_after));
+                let lists = listed.map(|g| g.applied.streams.list(basin_id, &prefix, &start_after));
                 let (page, has_more) = merge_lists(lists, limit);
                 step.cx.work.add((1 + page.len() as u64) * LIST_COST);
                 let claims: Vec<_> = page.iter().map(|stream| stream.claimed_by).collect();
@@ -239,12 +237,12 @@ impl Dispatcher {
             Op::AppliedIndex { group } => step.groups.reply_applied_index(to, group, step.effects),
             Op::Probe { group, needs_all } => step.effects.reply(to, self.replicator.probe(step, group, needs_all)),
             Op::AwaitApplied { group, index } => step.groups.await_applied(step.now, to, group, index, step.effects),
-            Op::Leadership(order) => self.replicator.handle_leadership_command(step, to, order),
-            Op::ResolveForwarded { origin, sent_us: requested_us } => {
-                self.replicator.resolve_forwarded_append(step, to, origin, requested_us)
+            Op::Leadership(command) => self.replicator.handle_leadership_command(step, to, command),
+            Op::ResolveForwarded { origin, sent_us } => {
+                self.replicator.resolve_forwarded_append(step, to, origin, sent_us)
             }
             Op::Coordinator { group, request } => self.call_coordinator(step, to, group, *request),
-            Op::Class { request: class_request, .. } => step.handle_class_request(to, class_request),
+            Op::Class { request, .. } => step.handle_class_request(to, request),
         }
     }
 

@@ -44,15 +44,17 @@ impl Dispatcher {
             Ok(slot) => slot,
             Err(failure) => return step.fail(to, failure),
         };
-        let limits = step.groups.group_limits(&step.cx.config, slot, request.basin());
+        let limits = step.groups.consumer_group_limits(&step.cx.config, slot, request.basin());
         let time = time_of(step.now, &step.groups[slot]);
         let (host, applied) = host_of(&mut step.groups[slot]);
         let work = match request {
             CoordinatorRequest::Registry(request) => {
-                host.call_cluster(applied, time, limits.are_rows_full, to, request)
+                host.call_registry(applied, time, limits.are_rows_full, to, request)
             }
             CoordinatorRequest::Groups(request) => {
-                host.call_groups(applied, time, limits, |groups, rows, out| groups.handle(rows, time, to, request, out))
+                host.call_consumer_groups(applied, time, limits, |groups, rows, out| {
+                    groups.handle(rows, time, to, request, out)
+                })
             }
             CoordinatorRequest::Transactions(request) => {
                 self.call_transactions(step, slot, time, limits.are_rows_full, to, request)
@@ -184,12 +186,13 @@ impl Dispatcher {
 
     /// Ticks the coordinators of one group that are due. Returns the number of rows that they accessed.
     fn tick_host(&mut self, step: &mut Step<'_>, slot: GroupSlot, time: Time) -> u64 {
-        let (limits, config) = (step.groups.group_limits(&step.cx.config, slot, None), step.cx.config.transactions);
+        let (limits, config) =
+            (step.groups.consumer_group_limits(&step.cx.config, slot, None), step.cx.config.transactions);
         let (host, applied) = host_of(&mut step.groups[slot]);
         let is_due = |deadline_ms: Option<u64>| deadline_ms.is_some_and(|ms| ms <= time.mono_ms);
         let mut work = 0;
-        if is_due(host.groups_deadline_ms(applied)) {
-            work += host.call_groups(applied, time, limits, |groups, rows, out| groups.tick(rows, time, out));
+        if is_due(host.consumer_groups_deadline_ms(applied)) {
+            work += host.call_consumer_groups(applied, time, limits, |groups, rows, out| groups.tick(rows, time, out));
         }
         if is_due(host.transactions_deadline_ms(applied)) {
             work += host.call_transactions(applied, time, config, limits.are_rows_full, |coordinator, rows, out| {

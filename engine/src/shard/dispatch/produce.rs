@@ -71,7 +71,7 @@ impl Dispatcher {
             return Err(Rejected::Kafka(ErrorCode::OutOfOrderSequenceNumber).into());
         }
         let pending_count = stream.pending_events().count();
-        if step.groups[stream_ref.slot].applied.catalog.admit_new_producer(
+        if step.groups[stream_ref.slot].applied.streams.admit_new_producer(
             stream_ref.id,
             pending_count,
             now_s(step.now),

@@ -37,7 +37,7 @@ impl Dispatcher {
     pub(crate) fn remove_group(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
         assert!(!self.checkpointer.is_in_progress(), "a checkpoint must end with the groups that it started with");
         assert_eq!(
-            step.groups[slot].applied.catalog.len(),
+            step.groups[slot].applied.streams.len(),
             0,
             "streams must be purged first, to release their segments"
         );

@@ -131,29 +131,29 @@ impl Dispatcher {
 
     /// Makes the local stream a prefix of `row`, and reports which records are still missing.
     fn prepare_snapshot_row(&mut self, step: &mut Step<'_>, slot: GroupSlot, as_of: u64, row: &Stream) -> RowStatus {
-        let catalog = &step.groups[slot].applied.catalog;
-        let same_name = catalog.find(row.basin, &row.name).filter(|id| *id != row.id);
+        let streams = &step.groups[slot].applied.streams;
+        let same_name = streams.find(row.basin, &row.name).filter(|id| *id != row.id);
         // After a restart, a partly installed stream inherits its group's index, so that index does not show that the
         // stream is current.
         let is_current = |stream: &Stream| stream.as_of >= as_of && stream.as_of > step.groups[slot].applied_index;
-        if catalog.is_dropped(row.basin)
+        if streams.is_dropped(row.basin)
             || step.groups.is_basin_deleted(row.basin)
             || same_name.is_some_and(|id| generation_of(id) > generation_of(row.id))
-            || catalog.get(row.id).is_some_and(is_current)
+            || streams.get(row.id).is_some_and(is_current)
         {
             return RowStatus::UpToDate;
         }
-        let same_slot = catalog.in_slot_of(row.id).map(|stream| stream.id).filter(|id| *id != row.id);
+        let same_slot = streams.in_slot_of(row.id).map(|stream| stream.id).filter(|id| *id != row.id);
         for id in same_name.into_iter().chain(same_slot) {
             self.apply_snapshot_op(step, slot, &ControlOp::PurgeStream { id });
         }
-        if step.groups[slot].applied.catalog.get(row.id).is_some() {
+        if step.groups[slot].applied.streams.get(row.id).is_some() {
             self.apply_snapshot_op(step, slot, &ControlOp::TrimStream { id: row.id, up_to: row.trim_point });
         } else {
             let new = Stream::new(row.id, row.basin, row.name.clone(), row.config.clone(), row.created_ms);
-            step.groups[slot].applied.catalog.insert(new);
+            step.groups[slot].applied.streams.insert(new);
         }
-        let stream = step.groups[slot].applied.catalog.get_mut(row.id).expect("the stream exists or was just inserted");
+        let stream = step.groups[slot].applied.streams.get_mut(row.id).expect("the stream exists or was just inserted");
         // The stream is not current to any entry until it is complete. After a crash, the source may be a replica that
         // is less far along.
         stream.as_of = 0;

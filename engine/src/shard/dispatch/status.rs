@@ -5,7 +5,7 @@ use crate::shard::raft::status::{ReplicationStatus, SnapshotProgress};
 use crate::shard::stats::ShardStats;
 use crate::shard::step_budget::LongestSteps;
 use crate::shard::{Dispatcher, Shard};
-use crate::stream::table::Catalog;
+use crate::stream::table::StreamTable;
 
 impl Shard {
     /// Checks the invariants that hold between steps. This scans all state, so it is meant for tests and the simulator.
@@ -36,10 +36,10 @@ impl Shard {
             (usage.segments_max * self.log.geometry().segment_bytes).saturating_sub(cleaner_reserve_bytes);
         let compaction_reserve_bytes = self.log.compaction_reserve_bytes();
         let free_bytes = usage.free_bytes.saturating_sub(cleaner_reserve_bytes + compaction_reserve_bytes);
-        let led = self.groups.iter().filter(|group| group.leader_state.is_some()).map(|group| &group.applied.catalog);
+        let led = self.groups.iter().filter(|group| group.leader_state.is_some()).map(|group| &group.applied.streams);
         ShardStats {
-            open_transactions_count: led.clone().map(|catalog| catalog.open_transactions_count() as u64).sum(),
-            oldest_transaction_s: led.filter_map(Catalog::oldest_transaction_s).min(),
+            open_transactions_count: led.clone().map(|streams| streams.open_transactions_count() as u64).sum(),
+            oldest_transaction_s: led.filter_map(StreamTable::oldest_transaction_s).min(),
             streams_count: self.groups.streams_count() as u64,
             keyed_rows_bytes: self.groups.keyed_rows_bytes() as u64,
             readers_count: reader.waiting_count() as u64,

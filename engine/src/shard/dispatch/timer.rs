@@ -62,7 +62,7 @@ impl Dispatcher {
                 return;
             };
             let group = &step.groups[slot];
-            if let Some(id) = group.leader_state.as_ref().and_then(|_| group.applied.catalog.due(now_s)) {
+            if let Some(id) = group.leader_state.as_ref().and_then(|_| group.applied.streams.due(now_s)) {
                 if budget == 0 || !self.ensure_extent_space(step, CONTROL_BYTES_MAX) {
                     return;
                 }
@@ -81,7 +81,7 @@ impl Dispatcher {
         let index = step.groups[slot].next_index();
         let Some(stream) = step.groups[slot].view(id) else {
             // The stream's basin is deleted, and the stream with it.
-            return step.groups[slot].applied.catalog.set_deadline(id, 0);
+            return step.groups[slot].applied.streams.set_deadline(id, 0);
         };
         if stream.applied.is_base {
             return self.process_due_base(step, stream_ref);
@@ -92,7 +92,7 @@ impl Dispatcher {
             && cutoff_s < Some(stream.applied.written_s)
             && !self.needs_prompt_retention(step)
         {
-            return step.groups[slot].applied.catalog.set_deadline(id, now_s(step.now) + PAUSED_RECHECK_S);
+            return step.groups[slot].applied.streams.set_deadline(id, now_s(step.now) + PAUSED_RECHECK_S);
         }
         // The records of a base are older than all others, and expire first.
         let cold = stream.applied.index.cold().filter(|_| stream.applied.base.is_none());
@@ -117,7 +117,7 @@ impl Dispatcher {
             }
             PendingStatus::Active if searches_by_size && !is_expired => {
                 // The search may finish at once, and then sets the deadline itself.
-                step.groups[slot].applied.catalog.set_deadline(id, recheck_s);
+                step.groups[slot].applied.streams.set_deadline(id, recheck_s);
 
                 return self.indexer.start_size_search(step, stream_ref);
             }
@@ -130,7 +130,7 @@ impl Dispatcher {
                 step.stage_control(slot, ControlOp::PurgeStream { id }, None);
             }
             PendingStatus::Active if is_expired => {
-                if let Some(stream) = step.groups[slot].applied.catalog.get_mut(id) {
+                if let Some(stream) = step.groups[slot].applied.streams.get_mut(id) {
                     stream.record_retention(now_s(step.now));
                 }
                 step.groups.mark_deadline_pending(stream_ref, index);
@@ -146,7 +146,7 @@ impl Dispatcher {
                 recheck_s = if next == 0 { 0 } else { next.max(recheck_s) };
             }
         }
-        step.groups[slot].applied.catalog.set_deadline(id, recheck_s);
+        step.groups[slot].applied.streams.set_deadline(id, recheck_s);
     }
 
     /// Returns true if space is so short that partitions cannot wait for their next round of retention. With a tier,

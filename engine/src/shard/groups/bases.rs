@@ -36,7 +36,7 @@ impl Step<'_> {
         if view.is_deadline_handled() {
             return true;
         }
-        let (base, owner) = (view.applied, group.applied.catalog.get(owner_id));
+        let (base, owner) = (view.applied, group.applied.streams.get(owner_id));
         if let Some(link) = owner.and_then(|owner| owner.base.as_deref()).filter(|link| link.id == id) {
             let up_to = link.first_seq_num.min(base.tail.seq_num);
             let lags = up_to > base.trim_point;
@@ -52,7 +52,7 @@ impl Step<'_> {
         } else if !tier.is_writing_catalog {
             // Only this leader could still link the base, and it never will.
             let (pending, applied) = self.groups[slot].pending_and_applied();
-            pending.streams.delete(&applied.catalog, id, index);
+            pending.streams.delete(&applied.streams, id, index);
             self.stage_control(slot, ControlOp::PurgeStream { id }, None);
         }
         true

@@ -111,8 +111,8 @@ impl Step<'_> {
             }
             ClassRequest::Streams { basin_id, names } => {
                 self.cx.work.add((1 + names.len() as u64) * LIST_COST);
-                let catalog = &self.groups[slot].applied.catalog;
-                let found = names.iter().filter_map(|name| catalog.get(catalog.find(basin_id, name)?));
+                let streams = &self.groups[slot].applied.streams;
+                let found = names.iter().filter_map(|name| streams.get(streams.find(basin_id, name)?));
                 self.effects.reply(to, Reply::Streams(found.map(|stream| stream.info()).collect(), false));
             }
             ClassRequest::Storage(scope) => self.meter_storage(to, scope),

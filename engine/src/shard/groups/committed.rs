@@ -38,7 +38,7 @@ impl Groups {
                 let StagedOp::Batch(op, reply @ BatchReply::Ack(_), times) = op else { continue };
                 // The client may learn of the append from another node that has applied it.
                 leader_state.early_acks.up_to = entry.index;
-                let stream = applied.catalog.get(op.stream);
+                let stream = applied.streams.get(op.stream);
                 if stream.is_none() {
                     leader_state.early_acks.unapplied_streams.insert(op.stream, entry.index);
                 } else if let Some(last) = leader_state.early_acks.unapplied_streams.get_mut(&op.stream) {

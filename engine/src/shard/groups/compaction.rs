@@ -37,7 +37,7 @@ use crate::stream::op::ControlOp;
 use crate::stream::pending::PendingStatus;
 use crate::stream::size_limit::SizeMeasure;
 use crate::stream::state::Stream;
-use crate::stream::table::{Catalog, slot_of};
+use crate::stream::table::{StreamTable, slot_of};
 
 /// Rejects compaction for an encrypted stream, whose keys the server cannot read.
 pub(crate) fn check_compactable(config: &ResolvedStreamConfig, cipher: Option<Cipher>) -> Result<(), Failure> {
@@ -76,7 +76,7 @@ impl Groups {
         let work_max = cx.work.units() + SCAN_WORK_MAX;
         while let Some(slot) = self.first_from(cursor.group) {
             let group = &mut self.groups[slot];
-            let next = group.leader_state.as_ref().and_then(|_| group.applied.catalog.next_compacted(cursor.slot));
+            let next = group.leader_state.as_ref().and_then(|_| group.applied.streams.next_compacted(cursor.slot));
             let Some(stream) = next else {
                 cursor = ScanCursor { group: group.next_id(), slot: 0 };
                 continue;
@@ -144,7 +144,7 @@ impl Step<'_> {
         let group = &mut self.groups[slot];
         let index = group.next_index();
         let (pending, applied) = group.pending_and_applied();
-        let id = pending.streams.allocate(&applied.catalog).ok_or(Rejected::TooManyStreams)?;
+        let id = pending.streams.allocate(&applied.streams).ok_or(Rejected::TooManyStreams)?;
         let pass = group.writing_pass(self.now, pass);
         pass.base = Some(id);
         let PassPlan { id: PassId { stream: owner, .. }, basin, first_seq_num, .. } = pass.plan;
@@ -185,7 +185,7 @@ impl Step<'_> {
             self.cx.work.add(STAGE_COST + (payload.len() / COPIED_BYTES_PER_UNIT) as u64);
             self.cx.stats.compaction_written_bytes_total += frame.header.frame_bytes() as u64;
             let (pending, applied) = group.pending_and_applied();
-            pending.streams.append(&applied.catalog, &op, index);
+            pending.streams.append(&applied.streams, &op, index);
             let reply = if position + 1 == frames.len() { BatchReply::Ack(to) } else { BatchReply::NoReply };
             self.log.stage_op(slot, &frame, StagedOp::Batch(op, reply, times));
         }
@@ -206,8 +206,8 @@ impl Group {
 
     fn begin_pass_if_due(&mut self, now: Now, id: StreamId, urgency: Urgency) -> Option<PassPlan> {
         let config = Arc::clone(self.compaction_config(id)?);
-        let (catalog, passes) = (&self.applied.catalog, &mut self.leader_state.as_mut()?.passes);
-        let (stream, progress) = (catalog.get(id)?, passes.progress(id, self.applied_index));
+        let (streams, passes) = (&self.applied.streams, &mut self.leader_state.as_mut()?.passes);
+        let (stream, progress) = (streams.get(id)?, passes.progress(id, self.applied_index));
         // A node has one compactor, so a pass that is still writing has been abandoned.
         let is_switching = progress.pass.as_ref().is_some_and(|pass| !matches!(pass.stage, PassStage::Writing(_)));
         if is_switching || now.mono_us < progress.retry_at_us {
@@ -220,7 +220,7 @@ impl Group {
             .map(|indexed_s| progress.dirty_since_s.unwrap_or(indexed_s));
         let dirty = progress.dirty_since_s.zip(stable_bytes(stream)).map(|(oldest_s, bytes)| DirtyRecords {
             bytes,
-            base_bytes: catalog.base_bytes(stream),
+            base_bytes: streams.base_bytes(stream),
             oldest_s,
             newest_s: stream.written_s,
         });
@@ -235,7 +235,7 @@ impl Group {
         let active = dirty
             .filter(|_| !needs_space)
             .map_or(ActiveSegment::EMPTY, |dirty| active_segment(&config, dirty, now.wall_ms));
-        let plan = plan_pass(catalog, stream, pass_id, config, active, now.wall_ms);
+        let plan = plan_pass(streams, stream, pass_id, config, active, now.wall_ms);
         let (began, stage) = ((now.mono_us, now_s(now)), PassStage::Writing(now.mono_us));
         self.progress(id).pass = Some(Box::new(Pass {
             plan: plan.clone(),
@@ -253,7 +253,7 @@ impl Group {
         let pass = self.writing_pass(now, id);
         let (plan, base, sizes, began_s) = (pass.plan.clone(), pass.base, pass.sizes.clone(), pass.began.1);
         let base = base.and_then(|base| self.view(base)).ok_or_else(|| invalid_pass("it wrote no base"))?;
-        let owner = self.applied.catalog.get(id.stream).expect("the pass was just resolved");
+        let owner = self.applied.streams.get(id.stream).expect("the pass was just resolved");
         let PassSummary { end_seq_num, clean_seq_num, skipped_seq_num, .. } = summary;
         if base.next().seq_num != end_seq_num
             || !(plan.owner_first_seq_num..=plan.stable_seq_num).contains(&end_seq_num)
@@ -303,7 +303,7 @@ fn stable_bytes(stream: &Stream) -> Option<u64> {
 }
 
 fn plan_pass(
-    catalog: &Catalog,
+    streams: &StreamTable,
     stream: &Stream,
     id: PassId,
     config: Arc<CompactionConfig>,
@@ -312,7 +312,7 @@ fn plan_pass(
 ) -> PassPlan {
     let link = stream.base.as_deref();
     // After a restore, the base's row can reflect a trim that the owner's row does not.
-    let base_trim_point = link.and_then(|link| catalog.get(link.id)).map_or(0, |base| base.trim_point);
+    let base_trim_point = link.and_then(|link| streams.get(link.id)).map_or(0, |base| base.trim_point);
     let first_seq_num = stream.first_seq_num().max(base_trim_point);
     // Under another key header, no record of the base is known to be the last of its key.
     let clean = link.filter(|link| link.key_header == config.key_header);

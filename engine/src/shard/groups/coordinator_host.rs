@@ -44,20 +44,20 @@ pub(crate) struct HeldResponse {
 
 /// The limits for one call into the group coordinator. They depend on the other groups of the shard.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct GroupLimits {
+pub(crate) struct ConsumerGroupLimits {
     pub(crate) config: GroupConfig,
     pub(crate) are_rows_full: bool,
 }
 
 /// The responses of one call into the group coordinator.
-pub(crate) type GroupResponses = Vec<(ReplyTo, GroupResponse)>;
+pub(crate) type ConsumerGroupResponses = Vec<(ReplyTo, GroupResponse)>;
 
 /// The responses of one call into the transaction coordinator.
 pub(crate) type TransactionResponses = Vec<(ReplyTo, TransactionResponse)>;
 
 impl CoordinatorHost {
     /// Calls the registry. Returns the number of rows that it accessed.
-    pub(crate) fn call_cluster(
+    pub(crate) fn call_registry(
         &mut self,
         applied: &KeyedRows,
         now: Time,
@@ -73,12 +73,12 @@ impl CoordinatorHost {
     }
 
     /// Calls the group coordinator. Returns the number of rows, responses and items in memory that it processed.
-    pub(crate) fn call_groups(
+    pub(crate) fn call_consumer_groups(
         &mut self,
         applied: &KeyedRows,
         now: Time,
-        limits: GroupLimits,
-        call: impl FnOnce(&mut GroupCoordinator<ReplyTo>, &mut dyn RowStore, &mut GroupResponses),
+        limits: ConsumerGroupLimits,
+        call: impl FnOnce(&mut GroupCoordinator<ReplyTo>, &mut dyn RowStore, &mut ConsumerGroupResponses),
     ) -> u64 {
         let coordinator = self.consumer_groups.get_or_insert_with(|| Box::new(GroupCoordinator::new(now)));
         coordinator.configure(limits.config);
@@ -129,14 +129,14 @@ impl CoordinatorHost {
 
     /// Returns when the group coordinator next has work, in monotonic milliseconds. A new leader of a group with rows
     /// has work at once, because sessions and offsets must expire even if no request arrives.
-    pub(crate) fn groups_deadline_ms(&self, applied: &KeyedRows) -> Option<u64> {
+    pub(crate) fn consumer_groups_deadline_ms(&self, applied: &KeyedRows) -> Option<u64> {
         match &self.consumer_groups {
             Some(coordinator) => coordinator.next_deadline_ms(),
             None => (!applied.is_empty()).then_some(0),
         }
     }
 
-    /// Like [`Self::groups_deadline_ms`], for the transaction coordinator.
+    /// Like [`Self::consumer_groups_deadline_ms`], for the transaction coordinator.
     pub(crate) fn transactions_deadline_ms(&self, applied: &KeyedRows) -> Option<u64> {
         match &self.transactions {
             Some(coordinator) => coordinator.next_deadline_ms(),

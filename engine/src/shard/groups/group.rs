@@ -34,7 +34,7 @@ use crate::stream::lease::LeaseDeadlines;
 use crate::stream::op::ControlOp;
 use crate::stream::pending::{PendingStreams, StreamView};
 use crate::stream::state::Stream;
-use crate::stream::table::Catalog;
+use crate::stream::table::StreamTable;
 
 /// One Raft group and the streams that it orders.
 #[derive(Debug)]
@@ -84,7 +84,7 @@ pub(crate) struct Group {
 /// normal operation and in recovery.
 #[derive(Debug, Default)]
 pub(crate) struct AppliedState {
-    pub(crate) catalog: Catalog,
+    pub(crate) streams: StreamTable,
     /// Empty except in group 0.
     pub(crate) metadata: Metadata,
     /// Empty except in group 0.
@@ -411,7 +411,7 @@ impl Group {
             &StagedOp::Control(ControlOp::CreateStream { id: created, ref name, .. }, _) if created == id => Some(name),
             StagedOp::Batch(..) | StagedOp::Control(..) => None,
         };
-        let applied = self.applied.catalog.get(id).map(|stream| &stream.name);
+        let applied = self.applied.streams.get(id).map(|stream| &stream.name);
         applied.or_else(|| self.log.iter().flat_map(|entry| &entry.ops).find_map(created))
     }
 
@@ -502,18 +502,18 @@ impl Group {
 
     /// Returns a stream including its pending changes, or `None` if it does not exist or its basin is deleted.
     pub(crate) fn view(&self, id: StreamId) -> Option<StreamView<'_>> {
-        let catalog = &self.applied.catalog;
+        let streams = &self.applied.streams;
         let view = match &self.leader_state {
-            Some(leader_state) => leader_state.pending.streams.view(catalog, id),
-            None => catalog.get(id).map(StreamView::from_applied),
+            Some(leader_state) => leader_state.pending.streams.view(streams, id),
+            None => streams.get(id).map(StreamView::from_applied),
         };
-        view.filter(|view| !catalog.is_purging(view.applied.basin))
+        view.filter(|view| !streams.is_purging(view.applied.basin))
     }
 
     /// Finds a stream by name, including one whose creation is pending.
     pub(crate) fn find(&self, basin: BasinId, name: &StreamName) -> Option<StreamId> {
         let pending_id = || self.leader_state.as_ref()?.pending.streams.find_by_name(basin, name);
-        self.applied.catalog.find(basin, name).or_else(pending_id)
+        self.applied.streams.find(basin, name).or_else(pending_id)
     }
 
     /// Returns a basin including its pending changes, and the index of the entry that a reply about it must wait for.
@@ -539,7 +539,7 @@ impl Group {
     /// # Panics
     /// Panics if an invariant is violated.
     pub(crate) fn check_invariants(&self) {
-        self.applied.catalog.check();
+        self.applied.streams.check();
         self.applied.metadata.check();
         self.applied.tokens.check();
         self.applied.keyed_rows.check();
@@ -549,7 +549,7 @@ impl Group {
         assert!(self.leader_state.is_none() || self.replica.is_leader(), "only a leader has pending state");
         let Some(leader_state) = &self.leader_state else { return };
         let (applied_index, last) = (self.applied_index, self.next_index());
-        leader_state.pending.streams.check(&self.applied.catalog, applied_index, last);
+        leader_state.pending.streams.check(&self.applied.streams, applied_index, last);
         leader_state.pending.basins.check(&self.applied.metadata, applied_index, last);
         leader_state.pending.tokens.check(&self.applied.tokens, applied_index, last);
         leader_state.coordinators.rows.check();

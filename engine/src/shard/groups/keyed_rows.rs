@@ -15,7 +15,7 @@ use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
-use crate::shard::groups::coordinator_host::GroupLimits;
+use crate::shard::groups::coordinator_host::ConsumerGroupLimits;
 use crate::shard::groups::group::{ApplyPoint, Group};
 use crate::shard::groups::lookup::PendingFailure;
 use crate::shard::step_budget::ROW_COST;
@@ -54,7 +54,7 @@ impl Group {
     pub(crate) fn coordinator_deadline_ms(&self) -> Option<u64> {
         let leader_state = self.leader_state.as_ref().filter(|_| self.id != GroupId::METADATA)?;
         let (host, rows) = (&leader_state.coordinators, &self.applied.keyed_rows);
-        host.groups_deadline_ms(rows).into_iter().chain(host.transactions_deadline_ms(rows)).min()
+        host.consumer_groups_deadline_ms(rows).into_iter().chain(host.transactions_deadline_ms(rows)).min()
     }
 
     fn members_usage(&self) -> Option<&BasinUsage> {
@@ -138,13 +138,18 @@ impl Groups {
 
     /// Returns the limits for a call into a coordinator. The members of `basin` may grow to its share of the memory
     /// that the shard's coordinators have together.
-    pub(crate) fn group_limits(&self, config: &ShardConfig, slot: GroupSlot, basin: Option<BasinId>) -> GroupLimits {
+    pub(crate) fn consumer_group_limits(
+        &self,
+        config: &ShardConfig,
+        slot: GroupSlot,
+        basin: Option<BasinId>,
+    ) -> ConsumerGroupLimits {
         let usages = self.groups.values().filter_map(Group::members_usage);
         let free = config.consumer_groups.members_bytes_max.saturating_sub(usages.clone().map(BasinUsage::total).sum());
         let left = basin.map_or(free, |basin| share_left(usages.map(|usage| usage.held(basin)).sum(), free));
         let members_bytes_max = self.groups[slot].members_usage().map_or(0, BasinUsage::total) + left;
         let are_rows_full = self.are_rows_full(config, slot, basin);
-        GroupLimits { config: GroupConfig { members_bytes_max, ..config.consumer_groups }, are_rows_full }
+        ConsumerGroupLimits { config: GroupConfig { members_bytes_max, ..config.consumer_groups }, are_rows_full }
     }
 
     /// Rejects a request for a deleted basin, because nothing would ever remove the rows that it writes.

@@ -95,7 +95,7 @@ impl Groups {
     /// Marks a stream as actively read, so that trims give its readers a grace period.
     pub(crate) fn mark_active_reader(&mut self, now: Now, StreamRef { slot, id }: StreamRef) {
         // A stream whose creation is pending has no records. It is marked when the creation is applied.
-        if let Some(stream) = self.groups[slot].applied.catalog.get_mut(id) {
+        if let Some(stream) = self.groups[slot].applied.streams.get_mut(id) {
             stream.last_tailed_s = u32::try_from(now.mono_us / 1_000_000).unwrap_or(u32::MAX).max(1);
         }
     }
@@ -103,7 +103,7 @@ impl Groups {
     /// Returns true if appends to a stream are acknowledged only once the tier has them. A deleted stream may have been
     /// such a stream.
     pub(crate) fn is_write_through(&self, config: &ShardConfig, StreamRef { slot, id }: StreamRef) -> bool {
-        let stream = self.groups[slot].applied.catalog.get(id);
+        let stream = self.groups[slot].applied.streams.get(id);
         config.has_tier && stream.is_none_or(|stream| config.writes_through(&stream.config).is_some())
     }
 
@@ -128,7 +128,7 @@ impl Groups {
         }
     }
 
-    /// Finds the stream with the target's name, and its incarnation if specified, in any lifecycle state.
+    /// Finds the stream with the target's name, and its ID if specified, in any lifecycle state.
     pub(crate) fn find_stream(&self, cx: &Context, target: &Target) -> Result<Option<StreamRef>, PendingFailure> {
         if cx.is_draining {
             return Err((Unavailable::Draining.into(), ApplyPoint::Immediate));
@@ -136,7 +136,7 @@ impl Groups {
         let Some(slot) = self.slot(target.group) else {
             return Err((Unavailable::NotLeader.into(), ApplyPoint::Immediate));
         };
-        if let Some(id) = target.incarnation {
+        if let Some(id) = target.stream_id {
             // The ID alone is not enough: if a leader's uncommitted creation is lost, its ID is assigned again.
             let matches_target = |stream: &Stream| stream.basin == target.basin_id && stream.name == target.stream;
             return match self.groups[slot].view(id) {

@@ -31,9 +31,9 @@ impl Group {
 
     fn should_apply_to_stream(&self, index: u64, id: StreamId, op: &StagedOp) -> Result<bool, String> {
         let creates = matches!(op, StagedOp::Control(ControlOp::CreateStream { .. } | ControlOp::CreateBase(_), _));
-        let catalog = &self.applied.catalog;
+        let streams = &self.applied.streams;
         // A stream of a deleted basin does not hold its slot, even if it has not been removed here yet.
-        match catalog.in_slot_of(id).filter(|stream| stream.id == id || !catalog.is_purging(stream.basin)) {
+        match streams.in_slot_of(id).filter(|stream| stream.id == id || !streams.is_purging(stream.basin)) {
             Some(stream) if stream.id == id => {
                 let next = stream.tail.seq_num;
                 let applies = (index > stream.as_of || Mutation::OldOperationsReplayed.is_on()) && !creates;
@@ -59,7 +59,7 @@ impl Group {
     /// Returns true if `op` creates a stream whose name already belongs to a later stream.
     fn is_superseded(&self, id: StreamId, op: &StagedOp) -> bool {
         let StagedOp::Control(ControlOp::CreateStream { basin, name, .. }, _) = op else { return false };
-        let holder = self.applied.catalog.find(*basin, name);
+        let holder = self.applied.streams.find(*basin, name);
         holder.is_some_and(|holder| generation_of(holder) > generation_of(id))
     }
 }

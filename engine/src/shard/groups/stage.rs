@@ -41,14 +41,14 @@ impl Step<'_> {
         let index = self.groups[slot].next_index();
         // New appends use the new configuration immediately.
         let (pending, applied) = self.groups[slot].pending_and_applied();
-        pending.streams.configure(&applied.catalog, id, Arc::clone(&config), index);
+        pending.streams.configure(&applied.streams, id, Arc::clone(&config), index);
         self.stage_control(slot, ControlOp::ConfigureStream { id, config }, reply);
     }
 
     pub(crate) fn stage_delete(&mut self, StreamRef { slot, id }: StreamRef, reply: Option<(ReplyTo, Reply)>) {
         let index = self.groups[slot].next_index();
         let (pending, applied) = self.groups[slot].pending_and_applied();
-        pending.streams.delete(&applied.catalog, id, index);
+        pending.streams.delete(&applied.streams, id, index);
         self.stage_control(slot, ControlOp::DeleteStream { id, at_ms: self.now.wall_ms }, reply);
     }
 
@@ -96,7 +96,7 @@ impl Step<'_> {
     ) {
         let index = self.groups[slot].next_index();
         let (pending, applied) = self.groups[slot].pending_and_applied();
-        pending.streams.put_lease(&applied.catalog, id, held.clone(), generation, index);
+        pending.streams.put_lease(&applied.streams, id, held.clone(), generation, index);
         self.groups[slot].leader_state().leases.put(id, generation, held.duration, self.now.mono_us);
         let mut reply = Some((to, Reply::Lease(self.groups.lease_of(self.now, StreamRef { slot, id }))));
         if let Some((to, reply)) = reply.take_if(|_| Mutation::LeaseAckedEarly.is_on()) {
@@ -202,7 +202,7 @@ impl Step<'_> {
         self.cx.work.add(STAGE_COST + (frame.header.frame_bytes() / COPIED_BYTES_PER_UNIT) as u64);
         let index = self.groups[slot].next_index();
         let (pending, applied) = self.groups[slot].pending_and_applied();
-        pending.streams.append(&applied.catalog, &op, index);
+        pending.streams.append(&applied.streams, &op, index);
         self.log.stage_op(slot, frame, StagedOp::Batch(op, to, times));
     }
 

@@ -91,7 +91,7 @@ impl Groups {
     /// Records that the operation for a stream's deadline is pending.
     pub(crate) fn mark_deadline_pending(&mut self, StreamRef { slot, id }: StreamRef, index: u64) {
         let (pending, applied) = self.groups[slot].pending_and_applied();
-        pending.streams.mark_deadline_handled(&applied.catalog, id, index);
+        pending.streams.mark_deadline_handled(&applied.streams, id, index);
     }
 
     fn next_drop_s(&self) -> Option<u32> {
@@ -102,7 +102,7 @@ impl Groups {
     /// Returns the earliest deadline of a stream or of a basin drop.
     pub(crate) fn next_deadline_s(&self) -> Option<u32> {
         let leading = self.groups.values().filter(|group| group.leader_state.is_some());
-        leading.filter_map(|group| group.applied.catalog.first_deadline_s()).chain(self.next_drop_s()).min()
+        leading.filter_map(|group| group.applied.streams.first_deadline_s()).chain(self.next_drop_s()).min()
     }
 }
 
@@ -144,7 +144,7 @@ impl Step<'_> {
             self.groups.mark_deadline_pending(StreamRef { slot, id }, index);
             self.stage_control(slot, ControlOp::TrimStream { id, up_to }, None);
         } else {
-            self.groups[slot].applied.catalog.refresh_deadline(id);
+            self.groups[slot].applied.streams.refresh_deadline(id);
         }
     }
 }

@@ -10,7 +10,7 @@ use crate::shard::groups::step::Step;
 impl Step<'_> {
     /// Replies with the stored metered bytes. Only applied records count.
     pub(crate) fn meter_storage(&mut self, to: ReplyTo, scope: UsageScope) {
-        let usages = || self.groups.iter().map(|group| &group.applied.catalog.usage);
+        let usages = || self.groups.iter().map(|group| &group.applied.streams.usage);
         let stored = match scope {
             UsageScope::BasinsAfter(basin) => {
                 let mut sums = BTreeMap::<BasinId, u64>::new();
@@ -26,7 +26,7 @@ impl Step<'_> {
                 Err(failure) => return self.fail(to, failure),
                 Ok(stream_ref) => {
                     let stream = self.groups.stream(stream_ref);
-                    let stored_bytes = self.groups[stream_ref.slot].applied.catalog.stored_bytes(stream.applied);
+                    let stored_bytes = self.groups[stream_ref.slot].applied.streams.stored_bytes(stream.applied);
                     let stored = vec![(stream.applied.basin, stored_bytes)];
                     // The stream's creation may not be durable yet.
                     return self.reply_after(self.groups.apply_point(stream_ref), to, Reply::StorageUsage(stored));

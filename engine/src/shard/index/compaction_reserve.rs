@@ -10,7 +10,7 @@ use crate::shard::index::Indexer;
 use crate::shard::log::Log;
 use crate::stream::base::owner_of;
 use crate::stream::state::Stream;
-use crate::stream::table::Catalog;
+use crate::stream::table::StreamTable;
 
 /// The stored bytes of compacted streams, as counted by a liveness scan.
 #[derive(Debug, Clone, Copy, Default)]
@@ -25,8 +25,8 @@ pub(crate) struct CompactedBytes {
 
 impl CompactedBytes {
     /// Counts `bytes` of the frames of any stream.
-    pub(super) fn add(&mut self, catalog: &Catalog, stream: &Stream, bytes: u64) {
-        let owner = if stream.is_base { owner_of(&stream.name).and_then(|id| catalog.get(id)) } else { Some(stream) };
+    pub(super) fn add(&mut self, streams: &StreamTable, stream: &Stream, bytes: u64) {
+        let owner = if stream.is_base { owner_of(&stream.name).and_then(|id| streams.get(id)) } else { Some(stream) };
         let Some(owner) = owner.filter(|owner| owner.config.compaction.is_some()) else { return };
         if !stream.is_base {
             self.dirty += bytes;
@@ -41,7 +41,7 @@ impl CompactedBytes {
 impl Indexer {
     /// Recomputes the reserve, and requests a liveness scan if the last one is too old for that.
     pub(super) fn update_compaction_reserve(&mut self, config: &ShardConfig, log: &mut Log, groups: &Groups) {
-        let has_compacted = groups.iter().any(|group| group.applied.catalog.has_compacted());
+        let has_compacted = groups.iter().any(|group| group.applied.streams.has_compacted());
         let had_compacted = std::mem::replace(&mut self.has_compacted, has_compacted);
         let unscanned_count = self.tables.unscanned_segments_count;
         if has_compacted && (!had_compacted || unscanned_count > config.segments_max / UNSCANNED_DIVISOR) {

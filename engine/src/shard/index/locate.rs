@@ -151,7 +151,7 @@ impl Indexer {
         {
             // The stream or its group may have been removed while a block was read.
             let Some(stream) =
-                step.groups.get(search.slot).and_then(|group| group.applied.catalog.get(search.parts[part].stream))
+                step.groups.get(search.slot).and_then(|group| group.applied.streams.get(search.parts[part].stream))
             else {
                 return step.effects.reply(search.to, retry_reply());
             };

@@ -90,7 +90,7 @@ impl Indexer {
         let Some(config) = groups[slot].view(stream_key.1).map(|view| Arc::clone(view.config())) else {
             return;
         };
-        let Some(stream) = groups[slot].applied.catalog.get_mut(stream_key.1) else { return };
+        let Some(stream) = groups[slot].applied.streams.get_mut(stream_key.1) else { return };
         if Stream::expiry_cutoff_s(&config, now_s(now)) < Some(expiry.cutoff_s) {
             // The retention period was extended during the search. Retry at the stream's next deadline.
             return;
@@ -143,8 +143,8 @@ mod tests {
             .groups
             .iter()
             .find_map(|g| {
-                let id: StreamId = g.applied.catalog.find(model::BasinId(1), &target("s").stream)?;
-                Some((id, g.applied.catalog.get(id)?))
+                let id: StreamId = g.applied.streams.find(model::BasinId(1), &target("s").stream)?;
+                Some((id, g.applied.streams.get(id)?))
             })
             .expect("the stream exists");
         assert!(stream.index.entries().is_empty(), "all index entries were flushed");

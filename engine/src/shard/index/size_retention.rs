@@ -126,19 +126,19 @@ impl Indexer {
         if groups[slot].view(id).is_none_or(|view| view.config().retention_bytes != Some(search.limit_bytes)) {
             return;
         }
-        let catalog = &mut groups[slot].applied.catalog;
-        let Some(stream) = catalog.get_mut(id) else { return };
+        let streams = &mut groups[slot].applied.streams;
+        let Some(stream) = streams.get_mut(id) else { return };
         let is_complete = search.relocation_epoch == self.tables.relocation_epoch()
             && stream.index.first_hot(stream.tail.seq_num) == search.end_seq_num;
         let removed_bytes = if is_complete { stream.index.recount_cold(search.seen_metered_bytes) } else { 0 };
         stream.record_retention(now_s(now));
         let (basin, timed_s) = (stream.basin, stream.timed_deadline_s());
         let has_grown = !is_complete || stream.tail.seq_num > search.tail_seq_num;
-        catalog.usage.subtract(basin, removed_bytes);
+        streams.usage.subtract(basin, removed_bytes);
         match search.trim_point() {
             Some(up_to) => groups.queue_task(BackgroundTask::Expire(slot, id, up_to)),
             // Another search would find nothing either, until the next append.
-            None if !has_grown => catalog.set_deadline(id, if timed_s == 0 { 0 } else { timed_s.max(now_s(now) + 1) }),
+            None if !has_grown => streams.set_deadline(id, if timed_s == 0 { 0 } else { timed_s.max(now_s(now) + 1) }),
             None => {}
         }
     }

@@ -338,10 +338,9 @@ impl Indexer {
     }
 
     pub(crate) fn tables_debug_state(&self) -> String {
-        let Tables { unflushed, indexed_through, job: work, retry_at_us, dead_bytes, last_scan_us, scan, .. } =
-            &self.tables;
+        let Tables { unflushed, indexed_through, job, retry_at_us, dead_bytes, last_scan_us, scan, .. } = &self.tables;
         let unflushed: Vec<_> = unflushed.iter().map(|(segment, streams)| (segment.0, streams.len())).collect();
-        let work = match work {
+        let job = match job {
             TableJobState::None => "idle",
             TableJobState::Rows(..) | TableJobState::Building(_) => "building a table",
             TableJobState::Evicting(..) => "evicting entries",
@@ -351,7 +350,7 @@ impl Indexer {
         };
         let is_scanning = scan.is_some();
         format!(
-            "unflushed (segment, streams) {unflushed:?}, indexed through segment {}; {work}, retry at \
+            "unflushed (segment, streams) {unflushed:?}, indexed through segment {}; {job}, retry at \
              {retry_at_us:?}; {dead_bytes} B dead, last scan {last_scan_us:?}, scanning {is_scanning}",
             indexed_through.0
         )

@@ -126,7 +126,7 @@ impl Replicator {
         groups: &Groups,
         checkpointer: &Checkpointer,
     ) -> GroupsStatus {
-        let ReplicaConfig { local_id: me, members: all, .. } = &config.voters;
+        let ReplicaConfig { local_id, members, .. } = &config.voters;
         if config.voters.is_single_node() {
             let count = groups.len() as u64;
             return GroupsStatus { voting_count: count, leading_count: count, ..GroupsStatus::default() };
@@ -142,7 +142,7 @@ impl Replicator {
             is_drained: self.health.is_drained(),
             ..GroupsStatus::default()
         };
-        for id in all.iter().filter(|id| *id != me) {
+        for id in members.iter().filter(|id| *id != local_id) {
             if self.health.links.is_responsive(self.step_us, *id) {
                 let furthest = leading().filter_map(|replica| replica.lag(*id)).max();
                 status.lag_entries_max = status.lag_entries_max.max(furthest.unwrap_or(0));

@@ -133,7 +133,7 @@ impl Replicator {
         let read_index = &mut self.per_group[slot].read_index;
         let Some(rounds) = &mut read_index.rounds else { return };
         rounds.confirmed = rounds.confirmed.max(round);
-        self.waits.read_index.record(self.step_us.saturating_sub(rounds.started_us));
+        self.latencies.read_index.record(self.step_us.saturating_sub(rounds.started_us));
         read_index.release(effects);
     }
 

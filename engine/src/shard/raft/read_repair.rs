@@ -105,7 +105,7 @@ impl Replicator {
     pub(crate) fn fetch_row(&mut self, step: &mut Step<'_>, row: Row, writer: RowRewriter) -> Option<FetchedRow> {
         let Some(slot) = step.groups.slot(row.key.group) else { return Some((writer, row, None)) };
         let stream = StreamRef { slot, id: row.key.stream };
-        let trim_point = step.groups[slot].applied.catalog.get(stream.id).map_or(0, |stream| stream.trim_point);
+        let trim_point = step.groups[slot].applied.streams.get(stream.id).map_or(0, |stream| stream.trim_point);
         let wanted = WantedRecords { stream, from_seq_num: row.key.first_seq_num.max(trim_point) };
         self.start_repair_fetch(step, RepairConsumer::Rewrite(writer, row, Vec::new()), wanted)
     }
@@ -190,8 +190,8 @@ impl Replicator {
 }
 
 pub(crate) fn other_voters_count(config: &ShardConfig) -> usize {
-    let me = config.voters.local_id;
-    config.voters.voter_ids().filter(|voter| *voter != me).count()
+    let local_id = config.voters.local_id;
+    config.voters.voter_ids().filter(|voter| *voter != local_id).count()
 }
 
 /// Appends the fetched records that belong to `row` to `collected_frames`. Returns the next sequence number, or `None`

@@ -105,8 +105,8 @@ impl Replicator {
         self.poll_disk_pressure(step);
     }
 
-    /// Returns when `Shard::tick_replicas` is next due. Ticks are more frequent while a request to a peer may need a
-    /// retry.
+    /// Returns when `Dispatcher::tick_replicas` is next due. Ticks are more frequent while a request to a peer may need
+    /// a retry.
     pub(crate) fn next_tick_us(&self, cx: &Context) -> Option<u64> {
         let Self { snapshots, leader_transfer, repair_fetches, forwarded, .. } = self;
         let is_waiting = !repair_fetches.is_empty() || forwarded.has_waiters();

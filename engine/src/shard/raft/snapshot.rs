@@ -571,11 +571,10 @@ impl Replicator {
             self.truncate_group_log(log, groups, slot, applied_index + 1);
         }
         let install = self.snapshots.install.as_mut().expect("the rows were requested by the current install");
-        let Group { applied, applied_index, rows_as_of: rows_to, basins_as_of: basins_to, is_partial, .. } =
-            &mut groups[slot];
+        let Group { applied, applied_index, rows_as_of, basins_as_of, is_partial, .. } = &mut groups[slot];
         if *from != SnapshotCursor::Start {
             // The next source may be less far along.
-            *rows_to = (*rows_to).max(as_of);
+            *rows_as_of = (*rows_as_of).max(as_of);
         }
         match from {
             SnapshotCursor::Start | SnapshotCursor::Chunks { .. } => {
@@ -593,7 +592,7 @@ impl Replicator {
                 install.snapshot_point = (group.applied_index, group.applied_term);
                 install.chunks.extend(page.chunks);
                 applied.tiered = TieredState { up_to: page.tiered_up_to, chunks: std::mem::take(&mut install.chunks) };
-                applied.catalog.skip_generations(group.generation);
+                applied.streams.skip_generations(group.generation);
                 ops.extend(group.dropped.into_iter().map(|basin| ControlOp::DropBasin { basin }));
                 if !applied.keyed_rows.is_empty() {
                     // The local rows must be replaced even if the source has none.
@@ -611,7 +610,7 @@ impl Replicator {
             }
             SnapshotCursor::Basins(after) => {
                 if after.is_none() {
-                    *basins_to = as_of;
+                    *basins_as_of = as_of;
                 }
                 applied.metadata.skip_ids(page.last_basin_id);
                 let last = if let Some(SnapshotCursor::Basins(last)) = &install.next { last.as_ref() } else { None };
@@ -636,8 +635,8 @@ impl Replicator {
                 };
                 let ids: BTreeSet<StreamId> = page.rows.iter().map(|(_, row)| row.id).collect();
                 let deleted: Vec<_> =
-                    applied.catalog.streams_in_slots(start..end).map(|(_, stream)| stream.id).collect();
-                if install.next.is_none() && end < applied.catalog.slots_count() {
+                    applied.streams.streams_in_slots(start..end).map(|(_, stream)| stream.id).collect();
+                if install.next.is_none() && end < applied.streams.slots_count() {
                     install.next = Some(SnapshotCursor::Streams(end as u64));
                 }
                 (install.rows, install.is_fetched) = (page.rows.into(), false);
@@ -693,7 +692,7 @@ impl Replicator {
         let (extent, op, may_share_entry) = install.written.pop_front()?;
         let frame_lsn = extent.plus(op.offset.into());
         let stream =
-            step.groups[slot].applied.catalog.get_mut(op.stream).expect("a stream with received records exists");
+            step.groups[slot].applied.streams.get_mut(op.stream).expect("a stream with received records exists");
         // The stream is empty if an indivisible frame starts before its tail, which is then the trim point.
         stream.tail.seq_num = stream.tail.seq_num.min(op.first.seq_num);
         // The source merges small plain frames. Others share an index entry, but only if no stale frame lies between.

@@ -133,7 +133,7 @@ impl Replicator {
         let before = std::mem::replace(committed, index);
         if leader_state.is_some() && !config.voters.is_single_node() {
             for since_us in (before + 1..=index).filter_map(|index| log.submitted_us(index)) {
-                self.waits.quorum.record(self.step_us.saturating_sub(since_us));
+                self.latencies.quorum.record(self.step_us.saturating_sub(since_us));
             }
         }
     }
@@ -147,7 +147,7 @@ impl Replicator {
         {
             let latency_us = now.mono_us.saturating_sub(entry.submitted_us);
             self.health.record_write(latency_us, entry.index <= group.committed);
-            self.waits.local_sync.record(latency_us);
+            self.latencies.local_sync.record(latency_us);
         }
     }
 }

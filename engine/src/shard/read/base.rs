@@ -8,7 +8,7 @@ use crate::read::collect::CollectedRecords;
 use crate::shard::read::reply::read_reply;
 use crate::shard::read::{PendingRead, is_peer_read};
 use crate::stream::state::Stream;
-use crate::stream::table::Catalog;
+use crate::stream::table::StreamTable;
 
 /// Returns the stream that stores the read's next record: `owner` or its base. Discards the read's progress in the log
 /// if that stream has changed.
@@ -16,7 +16,7 @@ use crate::stream::table::Catalog;
 /// # Errors
 /// Describes the problem if the base lacks the record, which takes a restore from an incomplete bucket.
 pub(super) fn route_read<'a>(
-    catalog: &'a Catalog,
+    streams: &'a StreamTable,
     read: &mut PendingRead,
     owner: &'a Stream,
 ) -> Result<&'a Stream, String> {
@@ -28,7 +28,7 @@ pub(super) fn route_read<'a>(
     }
     let Some(link) = link else { return Ok(owner) };
     read.next_seq_num = read.next_seq_num.max(link.first_seq_num);
-    catalog.get(link.id).filter(|base| read.next_seq_num < base.tail.seq_num).ok_or_else(|| {
+    streams.get(link.id).filter(|base| read.next_seq_num < base.tail.seq_num).ok_or_else(|| {
         format!(
             "the compacted records {}..{} of stream `{}` in basin `{}` are missing; trim the stream to {} to skip them",
             read.next_seq_num, link.end_seq_num, owner.name, read.target.basin, link.end_seq_num
@@ -37,10 +37,14 @@ pub(super) fn route_read<'a>(
 }
 
 /// Returns the stream from which frames were fetched for a read, or `None` if they are no longer part of `owner`.
-pub(super) fn fetched_stream<'a>(catalog: &'a Catalog, read: &PendingRead, owner: &'a Stream) -> Option<&'a Stream> {
+pub(super) fn fetched_stream<'a>(
+    streams: &'a StreamTable,
+    read: &PendingRead,
+    owner: &'a Stream,
+) -> Option<&'a Stream> {
     let Some(id) = read.base else { return Some(owner) };
     owner.base.as_deref().filter(|link| link.id == id && link.first_seq_num <= read.next_seq_num)?;
-    catalog.get(id)
+    streams.get(id)
 }
 
 /// Turns the reply of `stored`, which is `owner` or its base, into that of `owner`. Returns `None` if the base has no

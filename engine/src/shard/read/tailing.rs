@@ -124,9 +124,9 @@ impl Reader {
         let slot = step.groups.slot(group).expect("applied entries belong to a group of this shard");
         // Finding the basin's watches would take a lookup per stream. The others just get an early reply.
         self.watches.wake_group(group);
-        let catalog = &step.groups[slot].applied.catalog;
+        let streams = &step.groups[slot].applied.streams;
         let waited_on = self.waiters.streams_of(group);
-        let closed: Vec<_> = waited_on.filter(|id| catalog.get(*id).is_some_and(|s| s.basin == basin)).collect();
+        let closed: Vec<_> = waited_on.filter(|id| streams.get(*id).is_some_and(|s| s.basin == basin)).collect();
         for id in closed.into_iter().filter(|_| !Mutation::ReadersNotClosed.is_on()) {
             step.cx.work.add(1);
             self.close_readers((group, id), step.effects);

@@ -94,7 +94,7 @@ fn status_of(cx: &mut Context, groups: &Groups, target: &Target, mode: WatchMode
             0
         },
         stored_bytes: if mode == WatchMode::Measure {
-            groups[stream_ref.slot].applied.catalog.stored_bytes(stream)
+            groups[stream_ref.slot].applied.streams.stored_bytes(stream)
         } else {
             0
         },

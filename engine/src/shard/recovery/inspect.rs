@@ -39,7 +39,7 @@ pub struct SegmentReport {
 /// A stream as recovery would find it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamReport {
-    /// The ID of the incarnation of the stream's basin.
+    /// The ID of the stream's basin.
     pub basin_id: u64,
     /// The stream's name.
     pub name: String,
@@ -54,7 +54,7 @@ pub struct StreamReport {
 /// A basin as recovery would find it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BasinReport {
-    /// The ID of the basin's incarnation.
+    /// The basin's ID.
     pub id: u64,
     /// The basin's name.
     pub name: String,
@@ -73,7 +73,7 @@ pub struct ShardReport {
     pub recovery: Result<RecoverySummary, RecoveryError>,
     /// The basins. Empty unless the shard hosts the metadata group.
     pub basins: Vec<BasinReport>,
-    /// The streams, ordered by group and then by catalog slot.
+    /// The streams, ordered by group and then by stream table slot.
     pub streams: Vec<StreamReport>,
     /// The number of keyed rows of each kind that has any.
     pub keyed_rows: Vec<(RowKind, usize)>,
@@ -114,10 +114,10 @@ impl Shard {
     #[must_use]
     pub fn digest(&self, group: GroupId) -> u32 {
         let Some(slot) = self.groups.slot(group) else { return 0 };
-        let AppliedState { catalog, metadata, tokens, tiered, keyed_rows } = &self.groups[slot].applied;
+        let AppliedState { streams, metadata, tokens, tiered, keyed_rows } = &self.groups[slot].applied;
         let mut sum = 0;
         let mut add = |part: String| sum = crc32c::crc32c_append(sum, part.as_bytes());
-        for (_, s) in catalog.streams_from_slot(0).filter(|(_, stream)| !catalog.is_purging(stream.basin)) {
+        for (_, s) in streams.streams_from_slot(0).filter(|(_, stream)| !streams.is_purging(stream.basin)) {
             add(format!("{:?}", (s.id, s.basin, &s.name, &s.config, s.created_ms, s.request_key, s.deleted_ms)));
             add(format!("{:?}", (s.tail, s.trim_point, &s.token, s.written_s, &s.lease, s.cipher, s.lifecycle)));
             s.base.iter().for_each(|link| add(format!("{link:?}")));
@@ -156,7 +156,7 @@ pub fn inspect(config: &ShardConfig, image: &dyn LogImage) -> ShardReport {
             let count = |kind: RowKind| (kind, rows().filter(|(key, _)| key.first() == Some(&(kind as u8))).count());
             report.keyed_rows = RowKind::ALL.into_iter().map(count).filter(|(_, count)| *count > 0).collect();
             for group in shard.groups.iter() {
-                let visible = group.applied.catalog.streams_from_slot(0).filter(|(_, stream)| !stream.is_base);
+                let visible = group.applied.streams.streams_from_slot(0).filter(|(_, stream)| !stream.is_base);
                 report.streams.extend(visible.map(|(_, stream)| StreamReport {
                     basin_id: stream.basin.0,
                     name: stream.name.to_string(),

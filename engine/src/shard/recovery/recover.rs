@@ -351,7 +351,7 @@ fn retain_entries(
     let geometry = Geometry { segment_bytes: config.segment_bytes };
     let mut index_bytes = 0;
     for group in state.iter() {
-        for (_, stream) in group.applied.catalog.streams_from_slot(0) {
+        for (_, stream) in group.applied.streams.streams_from_slot(0) {
             let mut before = None;
             for entry in stream.index.entries() {
                 let segment = geometry.segment(entry.lsn);

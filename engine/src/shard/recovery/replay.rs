@@ -76,10 +76,10 @@ impl Replayer {
         for row in loaded.groups {
             match replayer.state.slot(row.id) {
                 Some(slot) => {
-                    let catalog = &mut replayer.state[slot].applied.catalog;
-                    catalog.skip_generations(row.generation);
+                    let streams = &mut replayer.state[slot].applied.streams;
+                    streams.skip_generations(row.generation);
                     for basin in row.dropped.iter() {
-                        catalog.drop_basin(*basin);
+                        streams.drop_basin(*basin);
                     }
                     replayer.groups[slot] = GroupReplay::from_row(&row);
                     let group = &mut replayer.state[slot];
@@ -99,10 +99,10 @@ impl Replayer {
             // A segment's table may be newer than this row.
             stream.index.evict_through(indexed_through, geometry);
             if let Some(slot) = replayer.state.slot(group) {
-                replayer.state[slot].applied.catalog.load(stream);
+                replayer.state[slot].applied.streams.load(stream);
             }
         }
-        replayer.state.iter_mut().for_each(|group| group.applied.catalog.finish_load());
+        replayer.state.iter_mut().for_each(|group| group.applied.streams.finish_load());
         if let Some(slot) = replayer.state.slot(GroupId::METADATA) {
             let applied = &mut replayer.state[slot].applied;
             for (info, request_key) in loaded.basins {
@@ -152,11 +152,11 @@ impl Replayer {
         self.inconsistency.get_or_insert(problem);
     }
 
-    pub(crate) fn replay_extent(&mut self, replay_extent: &VerifiedExtent<'_>) {
+    pub(crate) fn replay_extent(&mut self, extent: &VerifiedExtent<'_>) {
         if self.is_corrupt {
             return;
         }
-        for (frame, payload, offset) in &replay_extent.frames {
+        for (frame, payload, offset) in &extent.frames {
             let Some(slot) = self.state.slot(frame.group) else {
                 self.record_inconsistency(format!(
                     "the log has a frame of group {}, which is not on this shard",
@@ -164,19 +164,19 @@ impl Replayer {
                 ));
                 return;
             };
-            let lsn = replay_extent.header.lsn.plus(*offset as u64);
+            let lsn = extent.header.lsn.plus(*offset as u64);
             if self.replay_frame(slot, frame, payload, *offset, lsn).is_none() {
                 self.record_inconsistency(format!("the frame at lsn {} is intact, but {UNKNOWN_FRAME}", lsn.0));
             }
         }
-        let end = replay_extent.header.end();
+        let end = extent.header.end();
         for (slot, replayed) in self.groups.iter_mut().filter(|(_, replayed)| !replayed.pending.is_empty()) {
             // The leader was deposed before it wrote an entry for these frames.
             replayed.pending.clear();
             self.state[slot].overwritten_to = end;
         }
         if !self.voters.is_single_node() {
-            let ExtentHeader { lsn, prev_lsn, prev_header_crc, epoch, .. } = replay_extent.header;
+            let ExtentHeader { lsn, prev_lsn, prev_header_crc, epoch, .. } = extent.header;
             self.extents.push_back(LogEnd { end: lsn, prev_lsn, prev_header_crc, epoch });
         }
         // Apply only after the whole extent, because a commit index may refer to later entries in the extent that
@@ -199,16 +199,15 @@ impl Replayer {
     fn replay_frame(
         &mut self,
         slot: GroupSlot,
-        replay_frame: &FrameHeader,
+        frame: &FrameHeader,
         payload: &[u8],
         offset: usize,
         lsn: Lsn,
     ) -> Option<()> {
         let replayed = &mut self.groups[slot];
-        match replay_frame.kind {
+        match frame.kind {
             FrameKind::Batch | FrameKind::Control => {
-                let (op, frame_bytes) =
-                    (decode_op(replay_frame, payload, offset)?, u32::try_from(replay_frame.frame_bytes()).ok()?);
+                let (op, frame_bytes) = (decode_op(frame, payload, offset)?, u32::try_from(frame.frame_bytes()).ok()?);
                 replayed.pending.push((op, u32::try_from(offset).ok()?, frame_bytes));
             }
             FrameKind::HardState => {
@@ -245,39 +244,39 @@ impl Replayer {
     }
 
     /// Adds an entry, whose frame is at `lsn`, to its group's log. Local durability does not make it committed.
-    fn replay_entry(&mut self, slot: GroupSlot, replay_entry: LogEntry, lsn: Lsn) {
+    fn replay_entry(&mut self, slot: GroupSlot, entry: LogEntry, lsn: Lsn) {
         let group = &mut self.state[slot];
         let id = group.id.0;
-        if group.is_partial || replay_entry.lsn < group.log_start {
+        if group.is_partial || entry.lsn < group.log_start {
             // The snapshot's source has this entry.
             group.overwritten_to = lsn;
             return;
         }
         let ((last_index, last_term), applied_index) = (group.last(), group.applied_index);
-        if !self.voters.is_single_node() && replay_entry.index <= applied_index && group.log.is_empty() {
+        if !self.voters.is_single_node() && entry.index <= applied_index && group.log.is_empty() {
             // The checkpoint includes this entry or its replacement, but a follower may still need it.
             group.overwritten_to = lsn;
-            return group.log.retain_applied(&replay_entry, self.voters.retained_entries_max);
+            return group.log.retain_applied(&entry, self.voters.retained_entries_max);
         }
-        if !self.voters.is_single_node() && replay_entry.term < group.applied_term {
+        if !self.voters.is_single_node() && entry.term < group.applied_term {
             // Another leader had overwritten this entry before the checkpoint.
             group.overwritten_to = lsn;
             return;
         }
         // In a cluster, an overwriting entry may have an older term: a new leader can resend an entry from an earlier
         // one.
-        let is_later = replay_entry.term > last_term || !self.voters.is_single_node();
-        if replay_entry.index <= last_index && is_later && replay_entry.index > applied_index {
-            group.overwrite(replay_entry.index, lsn);
-        } else if replay_entry.index != last_index + 1 || replay_entry.term < last_term {
-            let LogEntry { index, term, .. } = replay_entry;
+        let is_later = entry.term > last_term || !self.voters.is_single_node();
+        if entry.index <= last_index && is_later && entry.index > applied_index {
+            group.overwrite(entry.index, lsn);
+        } else if entry.index != last_index + 1 || entry.term < last_term {
+            let LogEntry { index, term, .. } = entry;
             return self.record_inconsistency(format!(
                 "group {id} has entry {index} of term {term} after entry {last_index} of term {last_term}"
             ));
         }
         let hard_state = &mut self.groups[slot].hard_state;
-        hard_state.term = hard_state.term.max(replay_entry.term);
-        group.log.push(replay_entry);
+        hard_state.term = hard_state.term.max(entry.term);
+        group.log.push(entry);
     }
 
     /// Applies the entries that are known to be committed.
@@ -342,7 +341,7 @@ impl Replayer {
         let has_missing_segment = |stream: &Stream| {
             stream.index.entries().iter().any(|entry| !segments.contains(&geometry.segment(entry.lsn)))
         };
-        let streams = self.state[slot].applied.catalog.streams_from_slot(0);
+        let streams = self.state[slot].applied.streams.streams_from_slot(0);
         let mut affected: Vec<StreamId> =
             streams.filter(|(_, stream)| has_missing_segment(stream)).map(|(_, s)| s.id).collect();
         while !affected.is_empty() {
@@ -350,8 +349,8 @@ impl Replayer {
             let Some(next) = group.log.iter().next().map(|entry| entry.index) else { return };
             self.groups[slot].commit = next;
             self.apply_committed(slot);
-            let catalog = &self.state[slot].applied.catalog;
-            affected.retain(|id| catalog.get(*id).is_some_and(has_missing_segment));
+            let streams = &self.state[slot].applied.streams;
+            affected.retain(|id| streams.get(*id).is_some_and(has_missing_segment));
         }
     }
 
@@ -413,7 +412,7 @@ impl Replayer {
             // Forget the rows' indexes, because nothing is replayed again and entry indexes may be reused after a
             // truncation. Keep them if peers may still send entries that a snapshot row already reflects.
             if self.voters.is_single_node() || group.rows_as_of.max(group.basins_as_of) <= group.applied_index {
-                group.applied.catalog.reset_as_of();
+                group.applied.streams.reset_as_of();
                 (group.rows_as_of, group.basins_as_of) = (0, 0);
             }
         }
@@ -531,7 +530,7 @@ mod tests {
 
     fn holder(replayer: &Replayer, name: &str) -> Option<u64> {
         let slot = replayer.state.slot(GroupId(1)).expect("the group is on this shard");
-        let id = replayer.state[slot].applied.catalog.find(BasinId(1), &StreamName::try_from(name).expect("valid"))?;
+        let id = replayer.state[slot].applied.streams.find(BasinId(1), &StreamName::try_from(name).expect("valid"))?;
         Some(id.0 >> 32)
     }
 

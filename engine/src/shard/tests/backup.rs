@@ -107,8 +107,8 @@ impl Stored {
 
 pub(super) fn stream<'a>(rig: &'a Rig, name: &str) -> Option<&'a Stream> {
     let target = target(name);
-    let catalog = &rig.shard.groups[rig.shard.groups.slot(target.group)?].applied.catalog;
-    catalog.get(catalog.find(target.basin_id, &target.stream)?)
+    let streams = &rig.shard.groups[rig.shard.groups.slot(target.group)?].applied.streams;
+    streams.get(streams.find(target.basin_id, &target.stream)?)
 }
 
 /// Returns everything that is stored about a stream, except the locations of its records and the ID of its base.

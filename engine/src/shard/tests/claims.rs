@@ -77,7 +77,7 @@ fn claim_reserves_its_name_until_deleted_by_incarnation() {
     assert_eq!(failure(names.append("s", &[b"x"])), redirect);
     assert_eq!(failure(names.request(Op::DeleteStream { target: target("s") })), redirect);
     assert_eq!(
-        failure(names.request(Op::DeleteStream { target: Target { incarnation: Some(row), ..target("s") } })),
+        failure(names.request(Op::DeleteStream { target: Target { stream_id: Some(row), ..target("s") } })),
         None
     );
     names.advance_time(5000);

@@ -68,10 +68,11 @@ fn an_idle_class_journal_drops_its_old_segments_and_then_stays_idle() {
     let class = || ShardConfig { routes: Routes::for_class(group), default_class: MeteredClass::Standard, ..config() };
     let mut rig = start(class(), MemoryDisk::default());
     let write = |rig: &mut Rig, name: &str| {
-        let Reply::CreateToken(ticket) = rig.request(Op::Class { group, request: ClassRequest::CreateToken }) else {
+        let Reply::CreateToken(create_token) = rig.request(Op::Class { group, request: ClassRequest::CreateToken })
+        else {
             panic!("expected a create token")
         };
-        let target = Target { group, create_token: ticket, ..target(name) };
+        let target = Target { group, create_token, ..target(name) };
         rig.request(Op::CreateStream { target: target.clone(), spec: spec(), request_key: None });
         let append = Append { target: target.clone(), create: None, ..append_op(name, batch(&[name.as_bytes()])) };
         assert!(matches!(rig.request(Op::Append(append)), Reply::Appended(_)));

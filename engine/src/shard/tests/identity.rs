@@ -1,4 +1,4 @@
-//! Tests of stream identity: a session is bound to one incarnation of one stream name.
+//! Tests of stream identity: a session is bound to one stream, not to its name.
 
 use model::{Failure, Rejected};
 
@@ -27,9 +27,9 @@ fn stream_id_alone_does_not_identify_a_stream() {
     let Reply::SessionOpened(id, _) = rig.request(Op::OpenSession { target: target("s"), create: None }) else {
         panic!("opened")
     };
-    let intended = Target { incarnation: Some(id), ..target("s") };
+    let intended = Target { stream_id: Some(id), ..target("s") };
     let mut others = vec![Target { basin_id: model::BasinId(2), ..intended.clone() }];
-    others.extend((0..20).map(|n| Target { group: intended.group, incarnation: Some(id), ..target(&format!("t{n}")) }));
+    others.extend((0..20).map(|n| Target { group: intended.group, stream_id: Some(id), ..target(&format!("t{n}")) }));
     for other in others {
         let reply = rig.request(Op::Append(Append { target: other, create: None, ..append_op("s", batch(&[b"x"])) }));
         assert!(matches!(reply, Reply::Failed(Failure::Rejected(Rejected::StreamNotFound(..)))), "{reply:?}");

@@ -43,7 +43,7 @@ pub(super) fn stage_frame(rig: &mut Rig, target: &Target, (header, payload): &Fr
     let op = batch_op(&frame.header, payload, frame.offset as usize).expect("the frame is valid");
     let index = shard.groups[slot].next_index();
     let (pending, applied) = shard.groups[slot].pending_and_applied();
-    pending.streams.append(&applied.catalog, &op, index);
+    pending.streams.append(&applied.streams, &op, index);
     shard.log.stage_op(slot, &frame, StagedOp::Batch(op, BatchReply::NoReply, AppendTimes::default()));
 }
 

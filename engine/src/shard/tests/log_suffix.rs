@@ -87,7 +87,7 @@ fn sole_voter_applies_all_durable_entries_at_startup() {
     shard.start(Now { mono_us: 1, wall_ms: 1 }, &mut Effects::default());
     shard.check_invariants();
     let id = log_tail(&disk).batch.stream;
-    let stream = shard.groups.iter().find_map(|group| group.applied.catalog.get(id));
+    let stream = shard.groups.iter().find_map(|group| group.applied.streams.get(id));
     assert_eq!((stream.map(|stream| stream.tail.seq_num), recovered.streams_count), (Some(2), 1));
 }
 

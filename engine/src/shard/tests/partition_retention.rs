@@ -38,8 +38,8 @@ fn produce(rig: &mut Rig) -> u64 {
 
 fn start_offset(rig: &Rig) -> u64 {
     let target = target("p");
-    let catalog = &rig.shard.groups[rig.shard.groups.slot(target.group).unwrap()].applied.catalog;
-    catalog.get(catalog.find(target.basin_id, &target.stream).unwrap()).unwrap().first_seq_num()
+    let streams = &rig.shard.groups[rig.shard.groups.slot(target.group).unwrap()].applied.streams;
+    streams.get(streams.find(target.basin_id, &target.stream).unwrap()).unwrap().first_seq_num()
 }
 
 /// Produces a batch every 10 s, and returns the start offset before each next one.

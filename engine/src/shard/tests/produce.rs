@@ -51,8 +51,8 @@ pub(super) fn bind(rig: &mut Rig, topic_id: TopicId, revision: u64) {
 
 pub(super) fn producers_of(rig: &Rig, stream: &str) -> Option<Box<Producers>> {
     let target = target(stream);
-    let catalog = &rig.shard.groups[rig.shard.groups.slot(target.group)?].applied.catalog;
-    catalog.get(catalog.find(target.basin_id, &target.stream)?)?.producers.clone()
+    let streams = &rig.shard.groups[rig.shard.groups.slot(target.group)?].applied.streams;
+    streams.get(streams.find(target.basin_id, &target.stream)?)?.producers.clone()
 }
 
 fn produce_records(stream: &str, producer: Option<ProducerSequence>, records: &[NewRecord<'_>]) -> Produce {

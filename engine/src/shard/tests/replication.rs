@@ -270,7 +270,7 @@ fn crash_loses_no_snapshot_record_that_is_in_a_table() {
     assert!(third.shard.dispatcher.replicator.snapshots().is_installing());
     let in_table: u64 = third.shard.dispatcher.indexer.tables().tallies().map(|(_, rows_count)| rows_count).sum();
     let restarted = Rig::recover_with(config, third.disk).expect("intact").0;
-    let streams = restarted.shard.groups.iter().flat_map(|group| group.applied.catalog.streams_from_slot(0));
+    let streams = restarted.shard.groups.iter().flat_map(|group| group.applied.streams.streams_from_slot(0));
     assert!(in_table > 0 && streams.map(|(_, stream)| stream.tail.seq_num).sum::<u64>() >= in_table);
 }
 
@@ -279,7 +279,7 @@ fn waiting_reader_is_redirected_by_a_partitioned_leader() {
     let mut pair = Pair::new();
     assert!(matches!(pair.request(Op::Append(append_op("s", batch(&[b"0"])))), Some(Reply::Appended(_))));
     let Some(Reply::Read(read)) = pair.read(0) else { panic!("the leader serves reads") };
-    let target = Target { incarnation: Some(read.stream), ..target("s") };
+    let target = Target { stream_id: Some(read.stream), ..target("s") };
     let follow = Follow { target, from_seq_num: 1, limits: ReadLimits::default() };
     let token = pair.0[0].send(Op::Follow(follow));
     pair.advance_time(20);
@@ -295,7 +295,7 @@ fn waiting_reader_is_redirected_by_a_partitioned_leader() {
 fn follow_at_tail(pair: &mut Pair) -> Op {
     assert!(matches!(pair.request(Op::Append(append_op("s", batch(&[b"0"])))), Some(Reply::Appended(_))));
     let Some(Reply::Read(read)) = pair.read(0) else { panic!("the leader serves reads") };
-    let target = Target { incarnation: Some(read.stream), ..target("s") };
+    let target = Target { stream_id: Some(read.stream), ..target("s") };
     Op::Follow(Follow { target, from_seq_num: 1, limits: ReadLimits::default() })
 }
 

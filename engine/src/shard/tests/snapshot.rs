@@ -311,8 +311,8 @@ fn a_million_chunks_are_paged_through_snapshots_checkpoints_and_catalogs() {
         pair.catch_up(3000, |pair| {
             number += 1;
             if number % 200 == 0 {
-                let gone = vec![chunk(0, number).id, chunk(0, 1_000_000 - number).id];
-                let change = ControlOp::ChangeChunks { put: Some(chunk(9, number)), up_to: 0, removed: gone };
+                let removed = vec![chunk(0, number).id, chunk(0, 1_000_000 - number).id];
+                let change = ControlOp::ChangeChunks { put: Some(chunk(9, number)), up_to: 0, removed };
                 pair.leader.with_step(|_, step| step.stage_control(slot, change, None));
             }
         });

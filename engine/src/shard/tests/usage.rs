@@ -77,7 +77,7 @@ fn basin_usage_is_paged_without_duplicates() {
             // Not every group has every basin.
             if basin % 3 != group {
                 let slot = rig.slot(u32::try_from(group).expect("small"));
-                rig.shard.groups[slot].applied.catalog.usage.add(BasinId(basin), basin);
+                rig.shard.groups[slot].applied.streams.usage.add(BasinId(basin), basin);
             }
         }
     }

@@ -4,7 +4,7 @@
 //! ```text
 //! each chunk: a stream has live records in it -> remember that stream, and recheck once it has none
 //!             no stream has live records      -> ChangeChunks entry -> the object is deleted
-//!             some records are deleted        -> compaction rewrites the live records (see PurgeSchedule)
+//!             some records are deleted        -> a merge job rewrites the live records (see PurgeSchedule)
 //! each group: old objects in no chunk list    -> an empty ChangeChunks entry confirms leadership and an up-to-date
 //! list
 //!                                             -> the objects that are still unlisted are deleted
@@ -161,7 +161,7 @@ impl Tier {
                 .filter(|live_ref| needed_from(step.groups, indexer, slot, live_ref.stream, live_ref.end).is_some())
             {
                 Some(live_ref) if !live_ref.purge.is_due(step.now) => continue,
-                Some(_) if self.compaction.is_rewriting() => {
+                Some(_) if self.merger.is_rewriting() => {
                     // Chunks are rewritten one at a time. This one is next.
                     self.garbage.next = Some((group.id, position));
                     break;
@@ -257,7 +257,7 @@ impl Tier {
         }
         let live_ref = self.per_group[slot].live_refs.get_mut(&chunk.id);
         if live_ref.is_some_and(|live_ref| live_ref.purge.decide_rewrite(step.now, &chunk, &usage)) {
-            self.compaction.queue_rewrite(slot, chunk, usage.into_live_starts());
+            self.merger.queue_rewrite(slot, chunk, usage.into_live_starts());
         }
     }
 
@@ -325,7 +325,7 @@ impl Tier {
         let chunks = &groups[slot].applied.tiered.chunks;
         let overlooked = planted!(None, StaleListTrusted => chunks.iter().next_back().map(|chunk| chunk.id));
         let is_listed = |id: ChunkId| chunks.contains(id) && Some(id) != overlooked;
-        let in_flight = self.in_flight_chunks(groups[slot].id).chain(self.compaction.in_flight_chunk(slot));
+        let in_flight = self.in_flight_chunks(groups[slot].id).chain(self.merger.in_flight_chunk(slot));
         let dropped = self.garbage.dropped.iter().flat_map(|(_, _, chunks)| chunks).copied();
         let known = in_flight.chain(self.write_through.objects(slot)).chain(dropped);
         let known: BTreeSet<_> = known.collect();
@@ -387,7 +387,7 @@ impl Tier {
 /// Returns the first sequence number of a stream that is live or in its trim grace period, if that is below `end`.
 fn needed_from(groups: &Groups, indexer: &Indexer, slot: GroupSlot, stream: StreamId, end: u64) -> Option<u64> {
     let Group { id, applied, .. } = &groups[slot];
-    let live_from = indexer.trim_grace().first_readable_seq_num((*id, stream), applied.catalog.get(stream)?.trim_point);
+    let live_from = indexer.trim_grace().first_readable_seq_num((*id, stream), applied.streams.get(stream)?.trim_point);
     (live_from < end).then_some(live_from)
 }
 

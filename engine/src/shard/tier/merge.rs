@@ -1,4 +1,4 @@
-//! Size-tiered compaction of small chunks, so that a group's chunk list grows with its data and not with time.
+//! Merges small chunks of similar size, so that a group's chunk list grows with its data and not with time.
 //!
 //! ```text
 //! eight recent chunks of similar size -> Merge -> uploaded -> a ChangeChunks entry replaces them -> old objects
@@ -22,9 +22,9 @@ use crate::shard::groups::step::Step;
 use crate::shard::tier::Tier;
 use crate::stream::op::{ControlOp, MERGE_CHUNKS_MAX};
 
-/// The state of chunk compaction. A shard runs one merge at a time.
+/// The state of chunk merging. A shard runs one merge at a time.
 #[derive(Debug, Default)]
-pub(super) struct Compactor {
+pub(super) struct ChunkMerger {
     current: Option<MergeInProgress>,
     /// True if there may be chunks to merge.
     is_due: bool,
@@ -54,7 +54,7 @@ struct MergeInProgress {
     entry_index: Option<u64>,
 }
 
-impl Compactor {
+impl ChunkMerger {
     /// Requests a check, because a group has a new chunk or this node has become its leader.
     pub(super) const fn request_check(&mut self) {
         self.is_due = true;
@@ -89,25 +89,25 @@ impl Compactor {
 impl Tier {
     /// Starts a merge if a group that this node leads has enough small chunks, or a chunk to rewrite.
     pub(crate) fn merge_chunks(&mut self, step: &mut Step<'_>) {
-        if let Some(MergeInProgress { slot, merge, entry_index: Some(index) }) = &self.compaction.current
+        if let Some(MergeInProgress { slot, merge, entry_index: Some(index) }) = &self.merger.current
             && (!step.groups.leads_in(step.cx, *slot, merge.id.term) || step.groups[*slot].applied_index >= *index)
         {
-            self.compaction.current = None;
+            self.merger.current = None;
         }
-        let compactor = &mut self.compaction;
-        if compactor.current.is_some()
-            || !(compactor.is_due || compactor.retry_at_us.is_some_and(|at_us| at_us <= step.now.mono_us))
+        let merger = &mut self.merger;
+        if merger.current.is_some()
+            || !(merger.is_due || merger.retry_at_us.is_some_and(|at_us| at_us <= step.now.mono_us))
         {
             return;
         }
-        (compactor.is_due, compactor.retry_at_us) = (true, None);
+        (merger.is_due, merger.retry_at_us) = (true, None);
         if self.is_upload_urgent(&step.cx.config, step.log) {
-            // Uploads have priority. Compaction resumes when they have caught up.
+            // Uploads have priority. Merging resumes when they have caught up.
             return;
         }
-        let compactor = &mut self.compaction;
-        compactor.is_due = false;
-        let mut pending_rewrite = compactor.pending_rewrite.take();
+        let merger = &mut self.merger;
+        merger.is_due = false;
+        let mut pending_rewrite = merger.pending_rewrite.take();
         for group in step.groups.iter_mut() {
             let slot = group.slot;
             if group.leader_state.is_none() {
@@ -127,12 +127,12 @@ impl Tier {
                 && step.now.mono_us < until_us
                 && kept.is_none()
             {
-                compactor.retry_at_us = earliest(&[compactor.retry_at_us, Some(until_us)]);
+                merger.retry_at_us = earliest(&[merger.retry_at_us, Some(until_us)]);
                 continue;
             }
             // The term must be durable before it is used in chunk IDs. See `next_upload`.
             if group.applied_term != group.replica.term() {
-                compactor.is_due = true;
+                merger.is_due = true;
                 continue;
             }
             let id = group.allocate_chunk_id().expect("this node leads the group");
@@ -142,8 +142,8 @@ impl Tier {
                 job.chunks.truncate(MERGE_CHUNKS_MAX - 1);
             }
             step.effects.push(Effect::Tier(TierJob::Merge(job)));
-            compactor.current = Some(MergeInProgress { slot, merge, entry_index: None });
-            compactor.pending_rewrite = pending_rewrite;
+            merger.current = Some(MergeInProgress { slot, merge, entry_index: None });
+            merger.pending_rewrite = pending_rewrite;
             return;
         }
     }
@@ -152,8 +152,8 @@ impl Tier {
     ///
     /// `chunk` is `None` if the merge failed or cannot be recorded. Otherwise the open extent must have space.
     pub(crate) fn on_merge_done(&mut self, step: &mut Step<'_>, chunk: Option<Chunk>) {
-        let MergeInProgress { slot, merge, .. } = self.compaction.current.take().expect("a merge is in progress");
-        self.compaction.is_due = true;
+        let MergeInProgress { slot, merge, .. } = self.merger.current.take().expect("a merge is in progress");
+        self.merger.is_due = true;
         // A merged object that is not recorded becomes an orphan.
         let Some(state) = self.per_group.get_mut(slot) else { return };
         let Some(chunk) = chunk else {
@@ -169,12 +169,12 @@ impl Tier {
         let replaced = merge.chunks.iter().map(|chunk| chunk.id).collect();
         let index = step.groups[slot].next_index();
         step.stage_control(slot, ControlOp::ChangeChunks { put: Some(chunk), up_to: 0, removed: replaced }, None);
-        self.compaction.current = Some(MergeInProgress { slot, merge, entry_index: Some(index) });
+        self.merger.current = Some(MergeInProgress { slot, merge, entry_index: Some(index) });
     }
 
     /// Returns true if this node still leads the group of the merge in progress, in the same term.
     pub(crate) fn leads_merge(&self, cx: &Context, groups: &Groups) -> bool {
-        self.compaction.current.as_ref().is_some_and(|current| groups.leads_in(cx, current.slot, current.merge.id.term))
+        self.merger.current.as_ref().is_some_and(|current| groups.leads_in(cx, current.slot, current.merge.id.term))
     }
 }
 

@@ -251,7 +251,7 @@ impl Tier {
         if !step.cx.config.has_tier {
             return AckTiming::Now;
         }
-        let stream = step.groups[slot].applied.catalog.get(op.stream);
+        let stream = step.groups[slot].applied.streams.get(op.stream);
         let Some(class) = stream.and_then(|stream| step.cx.config.writes_through(&stream.config)) else {
             return AckTiming::Now;
         };
@@ -299,7 +299,7 @@ impl Tier {
             (matches!(op, ControlOp::CreateStream { .. }), matches!(op, ControlOp::ConfigureStream { .. }));
         let needs_note = creates || configures || matches!(op, ControlOp::DeleteStream { .. });
         let id = op.stream().filter(|_| config.has_tier && needs_note);
-        let Some(stream) = id.and_then(|id| groups[slot].applied.catalog.get(id)) else {
+        let Some(stream) = id.and_then(|id| groups[slot].applied.streams.get(id)) else {
             return AckTiming::Now;
         };
         if !creates && stream.config.claimed_by().is_some() {
@@ -490,7 +490,7 @@ fn encode_note(cx: &Context, groups: &Groups, slot: GroupSlot, streams: &BTreeSe
     let group = &groups[slot];
     let mut pieces = PieceWriter::default();
     let mut basins = BTreeMap::new();
-    for stream in streams.iter().filter_map(|id| group.applied.catalog.get(*id)) {
+    for stream in streams.iter().filter_map(|id| group.applied.streams.get(*id)) {
         let mut w = Writer::new();
         w.u32(group.id.0).u64(group.row_as_of(stream)).u32(1);
         put_row_without_index(&mut w, stream);

@@ -16,10 +16,10 @@ use coordinators::producers::{ProducerEvent, Producers};
 use coordinators::share::BasinUsage;
 use model::{BasinId, StreamId};
 
-use super::{Catalog, slot_of};
+use super::{StreamTable, slot_of};
 use crate::stream::state::Stream;
 
-impl Catalog {
+impl StreamTable {
     /// Returns whether the leader may stage a batch of a producer that a stream does not know, at `now_s` (Unix
     /// seconds). Each of the stream's `pending_count` pending frames may add a producer too.
     ///
@@ -30,12 +30,12 @@ impl Catalog {
 
     /// Returns whether a stream may have state for one more producer.
     fn find_producer_space(&mut self, id: StreamId, pending_count: usize, now_s: u32, limits: Limits) -> bool {
-        let has_space = |catalog: &Self| {
-            catalog.get(id).is_none_or(|stream| {
+        let has_space = |streams: &Self| {
+            streams.get(id).is_none_or(|stream| {
                 let count = stream.producers().count();
                 count < PARTITION_PRODUCERS_GUARANTEED
                     || (count + pending_count < limits.partition_max
-                        && catalog.producer_totals.shared.may_take(stream.basin, limits.shared_max))
+                        && streams.producer_totals.shared.may_take(stream.basin, limits.shared_max))
             })
         };
         if has_space(self) {
@@ -211,82 +211,82 @@ mod tests {
     }
 
     /// Adds a partition with `count` producers that were active at time 0.
-    fn add_partition(catalog: &mut Catalog, basin: u64, count: u64) -> StreamId {
-        let id = PendingStreams::default().allocate(catalog).unwrap();
-        let name = StreamName::try_from(format!("p{}", catalog.len()).as_str()).unwrap();
-        catalog.insert(Stream::new(id, BasinId(basin), name, Arc::default(), 0));
+    fn add_partition(streams: &mut StreamTable, basin: u64, count: u64) -> StreamId {
+        let id = PendingStreams::default().allocate(streams).unwrap();
+        let name = StreamName::try_from(format!("p{}", streams.len()).as_str()).unwrap();
+        streams.insert(Stream::new(id, BasinId(basin), name, Arc::default(), 0));
         let mut producers = Box::<Producers>::default();
         (0..count).for_each(|producer| producers.record(&ProducerEvent::Batch(batch(producer)), 0));
-        catalog.replace_producers(id, Some(producers));
+        streams.replace_producers(id, Some(producers));
         id
     }
 
-    fn catalog_with(producers_count: usize) -> (Catalog, StreamId) {
-        let mut catalog = Catalog::default();
-        let ids: Vec<_> = (0..producers_count / 1024).map(|_| add_partition(&mut catalog, 1, 1024)).collect();
-        (catalog, ids[ids.len() - 1])
+    fn catalog_with(producers_count: usize) -> (StreamTable, StreamId) {
+        let mut streams = StreamTable::default();
+        let ids: Vec<_> = (0..producers_count / 1024).map(|_| add_partition(&mut streams, 1, 1024)).collect();
+        (streams, ids[ids.len() - 1])
     }
 
     #[test]
     fn idle_producers_of_quiet_partitions_are_evicted_instead_of_live_ones() {
-        let (mut catalog, _) = catalog_with(EVICTION_PRODUCERS_MIN);
-        let busy = add_partition(&mut catalog, 1, 0);
-        (0..2000).for_each(|producer| catalog.record_produced(busy, &ProducerEvent::Batch(batch(producer)), LATER_S));
-        let producers = catalog.get(busy).unwrap().producers.as_ref().unwrap();
+        let (mut streams, _) = catalog_with(EVICTION_PRODUCERS_MIN);
+        let busy = add_partition(&mut streams, 1, 0);
+        (0..2000).for_each(|producer| streams.record_produced(busy, &ProducerEvent::Batch(batch(producer)), LATER_S));
+        let producers = streams.get(busy).unwrap().producers.as_ref().unwrap();
         assert_eq!(producers.count(), 2000);
         assert_eq!(producers.check([].iter(), &batch(0), None, 0), SequenceCheck::Duplicate(batch(0)));
-        assert!(catalog.producer_totals.count <= EVICTION_PRODUCERS_MIN);
-        catalog.check();
+        assert!(streams.producer_totals.count <= EVICTION_PRODUCERS_MIN);
+        streams.check();
     }
 
     /// Records a marker, and returns whether the partition remembers its producer.
-    fn record_marker(catalog: &mut Catalog, stream: StreamId, id: u64, now_s: u32) -> bool {
+    fn record_marker(streams: &mut StreamTable, stream: StreamId, id: u64, now_s: u32) -> bool {
         let producer = ProducerEpoch { id, epoch: 0 };
         let marker = Marker { producer, outcome: TransactionOutcome::Abort, transaction_number: 1 };
         let event = ProducerEvent::Marker(WrittenMarker { marker, offset: id, index_change: None });
-        catalog.record_produced(stream, &event, now_s);
-        catalog.get(stream).unwrap().producers().contains(id)
+        streams.record_produced(stream, &event, now_s);
+        streams.get(stream).unwrap().producers().contains(id)
     }
 
     #[test]
     fn markers_add_a_bounded_number_of_producers_and_leave_room_for_other_basins() {
-        let (mut catalog, crowded) = catalog_with(BATCH_LIMITS.shared_max / 8 * 7);
-        let other = add_partition(&mut catalog, 2, 100);
-        assert!((5000..20_000).any(|id| !record_marker(&mut catalog, crowded, id, 0)));
-        assert!(catalog.admit_new_producer(other, 0, 0));
-        assert!(record_marker(&mut catalog, crowded, 30_000, LATER_S), "idle producers make space");
-        assert!(!catalog.admit_new_producer(crowded, 0, LATER_S), "a forgotten producer is still refused");
-        catalog.check();
+        let (mut streams, crowded) = catalog_with(BATCH_LIMITS.shared_max / 8 * 7);
+        let other = add_partition(&mut streams, 2, 100);
+        assert!((5000..20_000).any(|id| !record_marker(&mut streams, crowded, id, 0)));
+        assert!(streams.admit_new_producer(other, 0, 0));
+        assert!(record_marker(&mut streams, crowded, 30_000, LATER_S), "idle producers make space");
+        assert!(!streams.admit_new_producer(crowded, 0, LATER_S), "a forgotten producer is still refused");
+        streams.check();
     }
 
     #[test]
     fn a_basin_beyond_its_share_gets_no_new_producers_until_others_are_idle() {
-        let (mut catalog, crowded) = catalog_with(BATCH_LIMITS.shared_max / 16 * 13);
-        let (empty, other) = (add_partition(&mut catalog, 1, 0), add_partition(&mut catalog, 2, 100));
-        let count = catalog.producer_totals.count;
-        assert!(!catalog.admit_new_producer(crowded, 0, LATER_S - 1));
-        assert!(catalog.admit_new_producer(empty, 0, LATER_S - 1), "every partition may have a few");
-        assert!(catalog.admit_new_producer(other, 0, LATER_S - 1), "another basin has its own share");
-        assert_eq!(catalog.producer_totals.count, count);
-        assert!(catalog.admit_new_producer(crowded, 0, LATER_S));
-        catalog.check();
+        let (mut streams, crowded) = catalog_with(BATCH_LIMITS.shared_max / 16 * 13);
+        let (empty, other) = (add_partition(&mut streams, 1, 0), add_partition(&mut streams, 2, 100));
+        let count = streams.producer_totals.count;
+        assert!(!streams.admit_new_producer(crowded, 0, LATER_S - 1));
+        assert!(streams.admit_new_producer(empty, 0, LATER_S - 1), "every partition may have a few");
+        assert!(streams.admit_new_producer(other, 0, LATER_S - 1), "another basin has its own share");
+        assert_eq!(streams.producer_totals.count, count);
+        assert!(streams.admit_new_producer(crowded, 0, LATER_S));
+        streams.check();
     }
 
     #[test]
     fn guaranteed_producers_use_no_share() {
-        let mut catalog = Catalog::default();
-        let other = add_partition(&mut catalog, 2, 100);
+        let mut streams = StreamTable::default();
+        let other = add_partition(&mut streams, 2, 100);
         for _ in 0..BATCH_LIMITS.shared_max / PARTITION_PRODUCERS_GUARANTEED {
-            add_partition(&mut catalog, 1, PARTITION_PRODUCERS_GUARANTEED as u64);
+            add_partition(&mut streams, 1, PARTITION_PRODUCERS_GUARANTEED as u64);
         }
-        assert!(catalog.admit_new_producer(other, 0, 0));
+        assert!(streams.admit_new_producer(other, 0, 0));
     }
 
     #[test]
     fn a_full_partition_refuses_new_producers_instead_of_evicting_live_ones() {
-        let mut catalog = Catalog::default();
-        let id = add_partition(&mut catalog, 1, BATCH_LIMITS.partition_max as u64 - 1);
-        assert_eq!([0, 1].map(|pending_count| catalog.admit_new_producer(id, pending_count, 0)), [true, false]);
-        assert!(catalog.admit_new_producer(id, 1, LATER_S));
+        let mut streams = StreamTable::default();
+        let id = add_partition(&mut streams, 1, BATCH_LIMITS.partition_max as u64 - 1);
+        assert_eq!([0, 1].map(|pending_count| streams.admit_new_producer(id, pending_count, 0)), [true, false]);
+        assert!(streams.admit_new_producer(id, 1, LATER_S));
     }
 }

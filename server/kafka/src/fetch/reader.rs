@@ -154,7 +154,7 @@ impl PartitionReader {
     /// If the shard's queue is full or the client's token has ended.
     pub(super) fn start_read(&mut self, cx: &RequestContext, bytes: usize, charge: Charge) -> Result<(), ErrorCode> {
         let route = &self.partition.route;
-        let target = Target { incarnation: Some(self.status.stream), ..route.target.clone() };
+        let target = Target { stream_id: Some(self.status.stream), ..route.target.clone() };
         let (bytes, batches) = (Some(bytes as u64), READ_BYTES_MAX >> 20);
         let limits = ReadLimits { bytes, batches, whole_frames: true, ..ReadLimits::default() };
         let from_seq_num = self.buffer.next_seq_num;

@@ -21,7 +21,7 @@ fn target(basin: &str, stream: &str) -> Target {
         basin_id: BasinId(7),
         basin: basin.try_into().expect("a name"),
         stream: stream.try_into().expect("a name"),
-        incarnation: None,
+        stream_id: None,
         create_token: model::claim::CreateToken::default(),
     }
 }

@@ -73,7 +73,7 @@ impl AuthorizedClient<'_> {
     }
 
     pub(super) fn may_be_in_class(self, op: &Op) -> bool {
-        !self.client.classes().is_empty() && op.target().is_some_and(|target| target.incarnation.is_none())
+        !self.client.classes().is_empty() && op.target().is_some_and(|target| target.stream_id.is_none())
     }
 
     /// Locates a stream and sends it a request. The future is boxed, so that clusters without storage classes do not

@@ -141,7 +141,7 @@ impl Router {
             basin_id: basin.id,
             basin: basin.name.clone(),
             stream,
-            incarnation: None,
+            stream_id: None,
             create_token: CreateToken::default(),
         };
         (self.shard(group), target)

@@ -357,7 +357,7 @@ impl ReadCursor {
     /// from the log later. Slow readers thus hold a position, not data.
     fn buffer_reply(&mut self, mut reply: ReadReply, charge: Option<Charge>) {
         let is_live = charge.is_none();
-        self.target.incarnation = Some(reply.stream);
+        self.target.stream_id = Some(reply.stream);
         let mut bytes = reply_bytes(&reply);
         let charge = charge.map(|mut charge| {
             // The reply may pin more than was reserved. If the budget cannot cover that, copy the records out of the

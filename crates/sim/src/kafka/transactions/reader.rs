@@ -73,7 +73,7 @@ impl CommittedReader {
     pub(super) fn request(&self, histories: &Histories) -> Op {
         let mut target = histories.partitions[self.partition].history.target().clone();
         let Some((status, step)) = &self.fetch else { return Op::Watch(Watch::of_one(target, WatchMode::Poll)) };
-        target.incarnation = Some(status.stream);
+        target.stream_id = Some(status.stream);
         let limits = ReadLimits { batches: 1, bytes: Some(self.fetch_bytes), whole_frames: true, ..Default::default() };
         step.op(target, self.position, limits)
     }

@@ -290,11 +290,11 @@ impl Indexer {
 fn finish_scanned_stream(groups: &mut Groups, scan: &mut LivenessScan) {
     let Some(ScannedStream { stream_key, metered_bytes, frames_bytes, last, .. }) = scan.current.take() else { return };
     let Some(slot) = groups.slot(stream_key.0) else { return };
-    let catalog = &mut groups[slot].applied.catalog;
-    if let Some(stream) = catalog.get(stream_key.1) {
-        scan.compacted_bytes.add(catalog, stream, frames_bytes);
+    let streams = &mut groups[slot].applied.streams;
+    if let Some(stream) = streams.get(stream_key.1) {
+        scan.compacted_bytes.add(streams, stream, frames_bytes);
     }
-    let Some(stream) = catalog.get_mut(stream_key.1) else { return };
+    let Some(stream) = streams.get_mut(stream_key.1) else { return };
     // A checkpoint older than a table does not know about the rows relocated to that table's segment.
     if !Mutation::RelocatedFramesNotSearched.is_on() {
         stream.index.widen_cold(last);
@@ -303,7 +303,7 @@ fn finish_scanned_stream(groups: &mut Groups, scan: &mut LivenessScan) {
     if scan.skipped_tables.is_empty() && stream.index.cold().is_some_and(|cold| cold.last <= scan.through) {
         let basin = stream.basin;
         let removed_bytes = stream.index.recount_cold(metered_bytes);
-        catalog.usage.subtract(basin, removed_bytes);
+        streams.usage.subtract(basin, removed_bytes);
     }
 }
 

@@ -260,7 +260,7 @@ impl Replicator {
         // Records that were trimmed after the receiver got the row become a gap, and the receiver replays the trim
         // later. Otherwise it might never get the first record of a stream that is trimmed continuously.
         let sends_gaps = response.kind == RequestKind::Ranges;
-        let stream = group.applied.catalog.get(range.stream).filter(|stream| {
+        let stream = group.applied.streams.get(range.stream).filter(|stream| {
             group.is_exact() && range.from < stream.tail.seq_num && (sends_gaps || range.from >= stream.trim_point)
         });
         let Some(stream) = stream else {
@@ -277,7 +277,7 @@ impl Replicator {
             // The name appears only in error messages, which are discarded.
             basin: BasinName::try_from("of-another-replica").expect("a valid name"),
             stream: stream.name.clone(),
-            incarnation: Some(range.stream),
+            stream_id: Some(range.stream),
             create_token: model::claim::CreateToken::default(),
         };
         source.last_id += 1;
@@ -319,8 +319,8 @@ impl Replicator {
 /// Completes the response to a backup, which replays no trims and so must not get a gap in place of trimmed records.
 fn backup_reply(group: &Group, mut response: RecordsResponse) -> Reply {
     // A trim point only advances. If it has not passed the start of a range by now, no read has skipped anything.
-    let catalog = &group.applied.catalog;
-    response.discard_unless(|range| catalog.get(range.stream).is_some_and(|stream| stream.trim_point <= range.from));
+    let streams = &group.applied.streams;
+    response.discard_unless(|range| streams.get(range.stream).is_some_and(|stream| stream.trim_point <= range.from));
     let reply = |(message, frames)| Reply::Backup(Box::new(BackupMessage { group: group.id, message, frames }));
     response.finish().map_or_else(busy_reply, reply)
 }

@@ -145,7 +145,7 @@ fn skipped_sequence_numbers_of_a_fully_compacted_stream_become_a_gap_and_not_a_t
     let mut restored = Rig::recover_with(tier::tiered(), tier::restored(&rig.disk, 100).0).unwrap().0;
     restored.advance_time(1_000);
 
-    let mut streams = restored.shard.groups.iter().flat_map(|group| group.applied.catalog.streams_from_slot(0));
+    let mut streams = restored.shard.groups.iter().flat_map(|group| group.applied.streams.streams_from_slot(0));
     let (_, owner) = streams.find(|(_, stream)| stream.base.is_some()).unwrap();
     assert_eq!((owner.trim_point, owner.tail.seq_num), (4, 104));
 }
