@@ -9,8 +9,8 @@
 //! - every stream has a claim, and a claim without a stream is removed once a client requests that name;
 //! - a deleted basin leaves nothing behind.
 //!
-//! The shards, [`engine::class`] and the tier are the production code. The journal is modelled by its contract: a new
-//! owner finds everything that was committed, and the previous owner can commit nothing more. The seeded tests of
+//! The shards, [`engine::storage_class`] and the tier are the production code. The journal is modelled by its contract:
+//! a new owner finds everything that was committed, and the previous owner can commit nothing more. The seeded tests of
 //! `tiering::journal` verify that contract over failing buckets.
 
 mod clients;

@@ -1,4 +1,5 @@
-//! Mutation testing of the simulator: each bug in `model::mutation` is enabled in turn, and some seed must detect it.
+//! Mutation testing of the simulator: each bug in `model::planted_bugs` is enabled in turn, and some seed must detect
+//! it.
 //!
 //! A seed counts only if it passes without the bug. This control run ensures that the planted bug caused the violation.
 

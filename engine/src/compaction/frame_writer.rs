@@ -1,4 +1,5 @@
-//! Packs the survivors of a pass into the sparse frames of a base.
+//! Key compaction: packs the surviving records into frames for the *base*, the hidden stream that stores them. The
+//! frames are *sparse*: their records need not have consecutive sequence numbers.
 //!
 //! The frames of a stream cover every sequence number. Each frame here starts where the previous one ended, so removed
 //! records cost no frame, however many there are. Only the numbers after the last survivor become a gap frame. Runs of

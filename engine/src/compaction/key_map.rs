@@ -1,4 +1,4 @@
-//! The map from the keys of a pass to their last sequence numbers.
+//! Key compaction: the map from each key to the sequence number of its last record.
 //!
 //! It is an open-addressing table of fixed size that stores a 128-bit SipHash of each key instead of the key. The hash
 //! is keyed with a secret, so clients cannot construct collisions. With a billion keys in a stream, the chance of an

@@ -1,4 +1,5 @@
-//! The first phase of a pass: reads the dirty records and notes the last sequence number of each key.
+//! The first phase of a key compaction pass: reads the *dirty* records, which no pass has compacted yet, and notes the
+//! last sequence number of each key.
 //!
 //! The phase ends at the last stable offset, at the first frame within the minimum lag or the active segment, or at the
 //! first key that does not fit in the map. That determines the end of the new base.

@@ -1,4 +1,5 @@
-//! The second phase of a pass: reads the stream from its start, and appends the surviving records to the new base.
+//! The second phase of a key compaction pass: reads the stream from its start, and appends the surviving records to a
+//! new *base*, the hidden stream that stores them.
 
 use model::Position;
 use model::planted_bugs::planted;

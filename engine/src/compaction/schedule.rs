@@ -1,4 +1,4 @@
-//! The rules that decide when a stream is due for a pass.
+//! The rules that decide when a stream is due for a *pass*, which is one run of key compaction.
 //!
 //! Every pass rewrites the whole base, so the rules bound write amplification as well as delay.
 

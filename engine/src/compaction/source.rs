@@ -1,4 +1,4 @@
-//! Sequential reading of a stream's frames for a pass, with a check that none is missing.
+//! Reads a stream's frames in order for a key compaction pass, and checks that none is missing.
 //!
 //! A pass reads as a `read_committed` consumer does, so it knows the role of each frame in a transaction.
 

@@ -1,5 +1,5 @@
-//! The node's directory of committed topics, brokers and the feature level, which workers read without a request to a
-//! shard.
+//! The node's directory of committed Kafka topics and brokers, and of the feature level. Workers read it without a
+//! request to a shard.
 //!
 //! Guarantee: a change is visible here before any reply that the shard sends after the change.
 

@@ -1,4 +1,4 @@
-//! The requests that the compactor (`crate::compaction`) sends to a shard of its own node, and their results.
+//! The requests that the key compaction job (`crate::compaction`) sends to a shard of its own node, and their results.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The S2 view of whole frames: turns them into batches, with the reader's start position and limits applied exactly.
+//! Converts stored frames to S2 batches for a reader, and applies its start position and limits exactly.
 //!
 //! A shard returns Kafka batches and sparse frames as they are stored. Unpacking them can take long, so it happens
 //! outside the shard. A compressed frame can also hold far more records than a reply, so the view yields one bounded

@@ -1,4 +1,5 @@
-//! Watches that wait for a change in any of their streams, indexed by stream.
+//! The *watches* that wait for a change in any of their streams, indexed by stream. A watch is a request for the status
+//! of many streams, such as the partitions of a Kafka fetch.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,6 +1,6 @@
-//! The methods of `Dispatcher`, which coordinate the components of a shard.
+//! The methods of `Dispatcher`, which handle each event by calling the shard's components in the right order.
 //!
-//! `events` dispatches each event. An append passes through `append`, `seal` and `commit`. The other modules handle one
+//! `events` is the entry point. An append passes through `append`, `seal` and `commit`. The other modules handle one
 //! kind of request each, or connect one component to the others. No component imports anything from here.
 
 mod append;

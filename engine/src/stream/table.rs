@@ -1,4 +1,4 @@
-//! The stream table of one group, indexed by ID, by name and by deadline.
+//! The stream table: the applied state of one group's streams in memory, indexed by ID, by name and by deadline.
 
 mod producers;
 

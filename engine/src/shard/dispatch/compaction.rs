@@ -1,4 +1,7 @@
-//! Serves the requests of the compactor (`crate::compaction`), and connects bases to the tier.
+//! The shard's side of key compaction: serves the requests of the compaction job (`crate::compaction`).
+//!
+//! In each *pass*, the job reads one stream and appends the surviving records to a hidden *base* stream. With a tier,
+//! the stream switches to that base only once the tier could restore it.
 
 use bytes::Bytes;
 use model::claim::CreateToken;

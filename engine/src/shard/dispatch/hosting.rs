@@ -1,5 +1,5 @@
-//! Hosts the state machines of the `coordinators` crate: admits their requests, runs their timers, stages their writes
-//! and sends their responses.
+//! Runs Kafka's coordinators for topics, consumer groups and transactions on the leader of a Raft group. It admits
+//! their requests, runs their timers, stages their writes and sends their responses.
 
 use coordinators::consumer_groups::{self, GroupRequest};
 use coordinators::registry::{RegistryRequest, shortens_retention};

@@ -1,4 +1,5 @@
-//! Connects the indexer to group commit, read repair and the tier.
+//! Lets the log cleaner add the records that it relocates to a group commit, and notifies the tier when a segment has
+//! been indexed.
 
 use crate::shard::Dispatcher;
 use crate::shard::groups::step::Step;

@@ -1,4 +1,5 @@
-//! Requests about the transactions of a partition: writing markers, preparing verification, and describing producers.
+//! Kafka transactions in a partition: writes commit and abort markers, checks whether a producer must be verified with
+//! its coordinator, and describes the producers.
 //!
 //! A marker takes the same path as a batch, but backpressure never delays its reply, and it may use reserved space.
 

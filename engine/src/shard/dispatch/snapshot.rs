@@ -1,4 +1,7 @@
-//! Drives both sides of a snapshot: applies the rows that the replicator receives, and starts the reads it needs.
+//! Drives both sides of a Raft snapshot. The protocol is described in `raft/snapshot.rs`.
+//!
+//! The receiver compares each stream's row with its local state, and fetches the records that it lacks. The sender
+//! starts the reads for those records.
 
 use bytes::Bytes;
 use model::Position;

@@ -1,4 +1,8 @@
-//! The life cycle of a base after it has been written: the switch to it, its trims, and its removal.
+//! Key compaction: the life cycle of a *base*, the hidden stream that holds the surviving records of a compacted
+//! stream, its *owner*.
+//!
+//! Once a pass has written a base, the leader *switches* the owner to it. The leader then trims the base whenever the
+//! owner is trimmed, and removes it when the owner no longer links to it.
 //!
 //! Each of these is an operation on a single stream, which the leader stages when the base's deadline is due. A base is
 //! due until it is linked and trimmed as far as its owner, and again whenever the owner's link changes.

@@ -1,4 +1,5 @@
-//! Both sides of a storage-class claim (see `model::claim`).
+//! Standard and Express streams: both sides of the *claim* that reserves such a stream's name in a Raft group (see
+//! `model::claim`).
 //!
 //! The group that owns a stream name holds a claim and redirects requests to the storage-class shard. That shard issues
 //! single-use create tokens and creates a stream only for a valid token.

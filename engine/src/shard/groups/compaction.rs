@@ -1,4 +1,4 @@
-//! The leader's part of a compaction pass: chooses a stream, stages the new base, and verifies the result.
+//! Key compaction on the leader: chooses a stream, stages its compacted records, and verifies the result.
 //!
 //! A *pass* is one run of key compaction over one stream, the *owner*. The compactor copies the surviving records to a
 //! new *base*, a hidden stream (see `stream/base.rs`). The *switch* then links the owner to that base, and drops the

@@ -1,4 +1,5 @@
-//! The host of a group's coordinators, on its leader.
+//! The Kafka coordinators of one Raft group, on its leader. They manage topics, consumer groups and transactions, and
+//! store their state in the group's keyed rows.
 //!
 //! A coordinator sees the pending rows, so its responses may depend on writes that a failover would undo. Every
 //! response is therefore held until all writes up to the end of its call are applied. A deposed leader drops the host,

@@ -1,4 +1,5 @@
-//! The keyed rows of a shard's groups: applying changes, the limit on their size, and the work that they schedule.
+//! Keyed rows, in which Kafka's coordinators store their state: applies changes to them, limits their size, and tracks
+//! which groups have work for them.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! A leader's volatile record of the compaction passes in its group.
+//! Key compaction: a leader's volatile record of the *passes* in its group. A pass is one run of the compaction job
+//! over one stream, and writes the surviving records to a hidden *base* stream.
 //!
 //! A new leader starts without passes. The bases of unfinished ones then belong to nothing, and are purged.
 

@@ -1,4 +1,7 @@
-//! Decides whether an entry still has to be applied to rows from a fuzzy checkpoint or snapshot.
+//! Decides whether a Raft entry must still be applied after loading a checkpoint or installing a snapshot.
+//!
+//! Both are *fuzzy*: they are written while entries are being applied, so a stream's state may already reflect the
+//! entry.
 
 use model::planted_bugs::Mutation;
 use model::{GroupId, StreamId};

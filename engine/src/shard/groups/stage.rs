@@ -1,4 +1,5 @@
-//! Stages operations: records each in its group's pending state and writes its frame to the open extent.
+//! Stages operations on the leader: writes each to the open extent, which is the next write of the log, and records it
+//! in its group's pending state. Later requests are validated against that state.
 
 use std::sync::Arc;
 

@@ -1,4 +1,6 @@
-//! Accounts for in-memory index entries: their memory, their references to segments, and the trim grace period.
+//! Accounts for the in-memory entries of the stream index: their memory, and their references to segments.
+//!
+//! After a trim, entries may stay for the *trim grace* period, so that read sessions in progress can finish.
 
 use model::GroupId;
 use model::planted_bugs::Mutation;

@@ -1,4 +1,5 @@
-//! Binary search for the parts of a stream that are on disk and in the tier.
+//! Finds which of a stream's records are on the local disk and which are in the tier, for `Op::DescribeStream`. It uses
+//! a binary search.
 //!
 //! Segments are uploaded and evicted from oldest to newest, so each part has one boundary. Every probe looks up one
 //! index entry and at least halves the interval, so the search takes at most 64 probes for each boundary. It reads

@@ -1,4 +1,7 @@
-//! Tracks the segments whose tables must wait for a checkpoint after a snapshot install.
+//! Delays the index tables of segments that a snapshot install has changed, until a checkpoint records the change.
+//!
+//! No log entry describes an install, so a crash undoes it. A table that was built in the meantime would then disagree
+//! with the recovered streams.
 
 use crate::log::SegmentNo;
 

@@ -1,4 +1,5 @@
-//! Redirects the reads of a compacted stream's older records to its base (`crate::stream::base`).
+//! Reads of a stream with key compaction. Its older records are in a hidden *base* stream (`crate::stream::base`), to
+//! which this module redirects the read.
 //!
 //! A read is routed again whenever it resumes, so it follows a switch to a new base. One reply has records of only one
 //! of the two streams, and always describes the compacted stream.

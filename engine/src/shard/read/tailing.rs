@@ -1,5 +1,5 @@
-//! Tailing reads: readers that wait at the tail of a stream until records arrive, the stream is deleted, or leadership
-//! changes.
+//! Tailing reads. A read session that has reached the tail sends a *follow* request, which waits here until records
+//! arrive, the stream is deleted, or leadership changes.
 
 use model::planted_bugs::{Mutation, planted};
 use model::{BasinId, GroupId, StreamId};

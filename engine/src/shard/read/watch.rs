@@ -1,4 +1,5 @@
-//! Watches: requests for the status of many streams, which can wait until one of the streams changes.
+//! Serves *watches*: requests for the status of many streams, such as their tails. A watch can wait until one of its
+//! streams changes, which is how a Kafka fetch waits for records.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Advances the tiered index of idle groups.
+//! Tiered storage: advances an idle group's *tiered index*, the Raft index up to which the tier has the group's
+//! records.
 //!
 //! If a group's last entries have no records, nothing is uploaded for them, so the tiered index would never reach them.
 //! A replica that installed a snapshot of the group does not know which entry was the last with records, and would keep

@@ -130,7 +130,7 @@ impl Tier {
                 merger.retry_at_us = earliest(&[merger.retry_at_us, Some(until_us)]);
                 continue;
             }
-            // The term must be durable before it is used in chunk IDs. See `next_upload`.
+            // The term must be durable before it is used in chunk IDs. See `Tier::next_upload`.
             if group.applied_term != group.replica.term() {
                 merger.is_due = true;
                 continue;

@@ -1,4 +1,4 @@
-//! The schedule on which chunks are rewritten to remove trimmed, expired and deleted records.
+//! The schedule on which chunks in the tier are rewritten to remove trimmed, expired and deleted records.
 //!
 //! A chunk is checked after ten minutes, then at doubling intervals of up to a day. It is rewritten at once if less
 //! than half of it is live. A chunk with fewer deleted records is rewritten when it is a day old, and at most once a

@@ -1,4 +1,5 @@
-//! The liveness scan: one pass over the rows of all tables.
+//! The liveness scan, which finds the segments that can be reused or cleaned. It reads all rows of the index tables,
+//! and treats those of trimmed, expired and deleted records as dead.
 //!
 //! The scan counts the live data in each segment and the stored bytes of each stream. It also collects the rows that
 //! the log cleaner wants to relocate.

@@ -1,4 +1,5 @@
-//! Assembly of one response to a request for records.
+//! Assembles the response to a request for records, from a replica that installs a snapshot or repairs a read, or from
+//! a backup.
 //!
 //! A read ends where its piece of the log ends, so a stream with scattered records takes one read per record. A
 //! response therefore gathers many reads, several at a time, until it reaches its limit in bytes, frames or time.
