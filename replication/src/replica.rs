@@ -315,6 +315,13 @@ impl Replica {
         self.node.raft.raft_log.last_index()
     }
 
+    /// Returns whether the entry at `index` is committed and has this term. The entry must not be applied yet.
+    #[must_use]
+    pub fn is_committed(&self, index: u64, term: u64) -> bool {
+        let log = &self.node.raft.raft_log;
+        index <= log.committed && log.match_term(index, term)
+    }
+
     /// Returns the current hard state.
     #[must_use]
     pub fn hard_state(&self) -> HardState {
@@ -478,7 +485,13 @@ impl Replica {
     }
 
     /// Reports that every [`Persist`] up to and including `number` is durable.
+    ///
+    /// # Panics
+    ///
+    /// If this replica has not output that number. It would otherwise acknowledge entries that are not durable.
     pub fn on_persisted(&mut self, number: u64) {
+        let is_known = self.pending_readies.back().is_none_or(|last| number <= last.number);
+        assert!(is_known, "only a write that this replica requested can complete");
         let mut last = None;
         while self.pending_readies.front().is_some_and(|ready| ready.number <= number || !ready.must_sync) {
             let Some(ready) = self.pending_readies.pop_front() else { break };
@@ -644,8 +657,21 @@ impl Replica {
             if committed == self.reported_commit {
                 return None;
             }
+            self.assert_may_commit(committed);
             self.reported_commit = committed;
             return Some(Output::Committed(committed));
+        }
+    }
+
+    /// Checks a new commit index before the caller acknowledges anything because of it.
+    fn assert_may_commit(&self, index: u64) {
+        assert!(index > self.reported_commit, "the commit index never decreases");
+        // A new leader may still report an index that it learned as a follower.
+        if self.is_leader() && self.node.raft.raft_log.match_term(index, self.term()) {
+            let voters = &self.node.store().members().voters;
+            let has_entry = |id: &&u64| self.node.raft.prs().get(**id).is_some_and(|it| it.matched >= index);
+            let count = voters.iter().filter(has_entry).count();
+            assert!(2 * count > voters.len(), "a leader commits only what a majority of the voters has persisted");
         }
     }
 
