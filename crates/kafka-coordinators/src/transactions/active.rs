@@ -95,6 +95,10 @@ impl ActiveTransactions {
         } else {
             None
         };
+        assert!(
+            before != Some(Phase::Delivering) || phase == before,
+            "a transaction ends only after every participant has acknowledged its marker"
+        );
         self.set(key, phase.map(|phase| Entry { phase, bytes }));
     }
 

@@ -191,7 +191,8 @@ impl Transaction {
 
     /// Records that all participants have the marker.
     pub(super) fn complete(&mut self, now: Time) {
-        self.state = match self.state.outcome().expect("only a decided transaction completes") {
+        let outcome = self.state.outcome().filter(|_| self.state.is_completing());
+        self.state = match outcome.expect("only a transaction that is decided and not complete can complete") {
             TransactionOutcome::Commit => TransactionState::CompleteCommit,
             TransactionOutcome::Abort => TransactionState::CompleteAbort,
         };
@@ -261,11 +262,13 @@ impl Transaction {
 
     /// Aborts the open transaction with a new epoch, which only `previous` may adopt.
     fn fence(&mut self, now: Time, previous: Option<ProducerEpoch>, reason: AbortReason) {
+        assert_eq!(self.state, TransactionState::Ongoing, "only an open transaction is aborted");
         (self.producer, self.previous, self.abort_reason) = (self.producer.bumped(), previous, Some(reason));
         self.decide(now, TransactionOutcome::Abort, self.producer);
     }
 
     fn decide(&mut self, now: Time, outcome: TransactionOutcome, marker_producer: ProducerEpoch) {
+        assert!(!self.state.is_completing(), "a decision is final once participants may have its marker");
         if self.state != TransactionState::Ongoing {
             self.started_at_ms = now.wall_ms;
         }
