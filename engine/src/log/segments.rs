@@ -460,6 +460,11 @@ impl SegmentManager {
     }
 
     fn recycle(&mut self) -> Option<PrepareRequest> {
+        if let Some(old) = self.free.first() {
+            assert!(self.live[old] == 0 && !self.rows.contains_key(old), "nothing points into a recycled segment");
+            assert!(![self.current, self.pinned].contains(&Some(*old)), "a recycled segment is not in use");
+            assert!(*old < self.replay_from, "recovery does not replay a recycled segment");
+        }
         let indexed = || self.live.keys().copied().find(|s| *s < self.replay_from && Some(*s) != self.current);
         let old = planted!(self.free.first().copied(), RecycledIndexed => indexed())?;
         self.free.remove(&old);

@@ -188,6 +188,10 @@ impl Stream {
     }
 
     fn set_trim_point(&mut self, trim_point: u64) {
+        assert!(
+            (self.trim_point..=self.tail.seq_num.max(self.trim_point)).contains(&trim_point),
+            "a trim neither brings records back nor removes records that are yet to be written"
+        );
         self.trim_point = trim_point;
         if let Some(producers) = &mut self.producers {
             producers.trim(trim_point);
