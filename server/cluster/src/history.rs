@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use api::admin::History;
 use engine::peer_codec::EncodedFrame;
-use node::service::join_all;
+use futures_util::future::join_all;
 use peers::channel::Channel;
 use peers::handshake::{HandshakeRequest, HandshakeResponse, receive_handshake, send_handshake};
 use peers::membership::Member;
@@ -20,8 +20,8 @@ pub async fn cluster_history(local: &MetricHistory, peers: Option<&Peers>) -> Hi
     let (mut samples, mut missing_nodes) = (local.samples(), Vec::new());
     if let Some(peers) = peers {
         let others = || peers.membership.nodes.iter().filter(|node| node.id.0 != peers.me.0);
-        let requests = others().map(|node| Box::pin(tokio::time::timeout(FETCH_TIMEOUT, fetch_samples(peers, node))));
-        for (node, result) in others().zip(join_all(requests.collect()).await) {
+        let requests = others().map(|node| tokio::time::timeout(FETCH_TIMEOUT, fetch_samples(peers, node)));
+        for (node, result) in others().zip(join_all(requests).await) {
             match result {
                 Ok(Ok(theirs)) => samples.extend(theirs),
                 Ok(Err(_)) | Err(_) => missing_nodes.push(node.id.to_string()),

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use api::admin::{ClusterNode, ClusterStatus, RaftGroup};
+use futures_util::future::join_all;
 use node::health::Health;
-use node::service::join_all;
 use node::shard_client::router::Router;
 use peers::Peers;
 use peers::handshake::NodeStatus;
@@ -25,8 +25,8 @@ use crate::survey::{SurveyedNode, confirmed_leaders, survey_node};
 /// A message for the operator, if this node is no longer a member.
 pub async fn report_as_member(peers: &Peers, health: &Health, router: &Router) -> anyhow::Result<ClusterStatus> {
     let own = member_status(peers, health, router);
-    let surveys = peers.membership.nodes.iter().map(|member| Box::pin(survey_from(&own, member)));
-    report_cluster(&own, &peers.membership, join_all(surveys.collect()).await)
+    let surveys = peers.membership.nodes.iter().map(|member| survey_from(&own, member));
+    report_cluster(&own, &peers.membership, join_all(surveys).await)
 }
 
 /// Returns the report of a single server that listens on `address`.

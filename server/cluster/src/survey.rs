@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use node::service::join_all;
+use futures_util::future::join_all;
 use peers::handshake::NodeStatus;
 use peers::membership::{Member, Membership, NodeId};
 
@@ -30,7 +30,7 @@ impl SurveyedNode<'_> {
 
 /// Fetches the status of all nodes concurrently.
 pub async fn survey_nodes(nodes: &[Member]) -> Vec<SurveyedNode<'_>> {
-    join_all(nodes.iter().map(|member| Box::pin(survey_node(member))).collect()).await
+    join_all(nodes.iter().map(survey_node)).await
 }
 
 /// Fetches the status of one node.

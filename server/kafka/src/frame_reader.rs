@@ -191,7 +191,7 @@ mod tests {
             assert!(used <= bytes_max + bytes_max / 8);
             frame.unwrap().bytes.len()
         };
-        let all = node::service::join_all((0..20).map(|_| Box::pin(transfer(250_000))).collect());
+        let all = futures_util::future::join_all((0..20).map(|_| transfer(250_000)));
         assert_eq!(tokio::time::timeout(Duration::from_secs(60), all).await, Ok(vec![250_000; 20]));
     }
 

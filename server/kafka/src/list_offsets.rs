@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use engine::event::{Op, Read, ReadLimits, ReadReply, ReadStart, Reply, StreamStatus, Target};
+use futures_util::future::join_all;
 use kafka_protocol::messages::list_offsets_response::{ListOffsetsPartitionResponse, ListOffsetsTopicResponse};
 use kafka_protocol::messages::{ListOffsetsRequest, ListOffsetsResponse};
 use model::Operation;
 use model::kafka::ErrorCode;
 use node::memory::MemoryCategory;
 use node::offload::offload;
-use node::service::join_all;
 use node::shard_client::unexpected_reply;
 use tokio::time::Instant;
 
@@ -48,10 +48,7 @@ pub(crate) async fn list_offsets(cx: &RequestContext, request: ListOffsetsReques
     while lookups.peek().is_some() {
         pace().await;
         let next = lookups.by_ref().take(CONCURRENT_LOOKUPS);
-        results.extend(
-            join_all(next.map(|(query, status)| Box::pin(look_up(cx, query, status, isolation, deadline))).collect())
-                .await,
-        );
+        results.extend(join_all(next.map(|(query, status)| look_up(cx, query, status, isolation, deadline))).await);
     }
     let (mut results, mut topics) = (results.into_iter(), Vec::new());
     for topic in request.topics {

@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 
 use engine::event::{BasinInfo, Op, Reply, Target, Watch, WatchMode, WatchedStream};
+use futures_util::future::join_all;
 use model::ShardId;
 use node::auth::Access;
-use node::service::{Services, join_all};
+use node::service::Services;
 
 /// The offsets of a partition.
 #[derive(Debug, Clone, Copy, Default)]
@@ -61,9 +62,9 @@ pub(crate) async fn offset_ranges(
     for part in remote.chunks(REMOTE_REQUESTS_MAX) {
         let requests = part.iter().map(|(_, (_, target))| {
             let (shard, target) = services.router.target(basin, target.stream.clone());
-            Box::pin(client.request(shard, Op::CheckTail { target, create: None }))
+            client.request(shard, Op::CheckTail { target, create: None })
         });
-        for ((index, _), reply) in part.iter().zip(join_all(requests.collect()).await) {
+        for ((index, _), reply) in part.iter().zip(join_all(requests).await) {
             if let Ok(Reply::Tail(tail)) = reply {
                 ranges[*index].end = Some(tail.seq_num);
             }

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use coordinators::registry::Topic;
 use engine::event::{Op, Reply, StreamStatus, Watch, WatchMode, WatchedStream};
+use futures_util::future::join_all;
 use model::kafka::{ErrorCode, TopicId};
 use model::{Failure, Operation, ShardId, Unavailable};
-use node::service::join_all;
 use node::shard_client::{AuthorizedClient, unexpected_reply};
 
 use super::context::RequestContext;
@@ -84,9 +84,8 @@ pub(crate) async fn poll_statuses(
 
 async fn poll_together(cx: &RequestContext, partitions: Vec<Result<LedPartition, ErrorCode>>) -> Vec<PartitionStatus> {
     let led = partitions.iter().enumerate().filter_map(|(at, partition)| Some((at, partition.as_ref().ok()?, 0)));
-    let polls =
-        WatchRequest::split(led).into_iter().map(|request| Box::pin(request.send(cx.shard_client(), WatchMode::Poll)));
-    let mut statuses: StatusChanges = join_all(polls.collect()).await.into_iter().flatten().collect();
+    let polls = WatchRequest::split(led).into_iter().map(|request| request.send(cx.shard_client(), WatchMode::Poll));
+    let mut statuses: StatusChanges = join_all(polls).await.into_iter().flatten().collect();
     statuses.sort_by_key(|(at, _)| *at);
     let mut statuses = statuses.into_iter();
     let mut with_status = |partition: LedPartition| {
@@ -109,7 +108,7 @@ pub(crate) async fn confirmed_statuses(
             tokio::time::timeout(CONFIRM_TIME_MAX, applied).await.unwrap_or(Err(Unavailable::NotLeader.into()));
         result.err().map(|failure| (group, ErrorCode::for_partition(&failure)))
     };
-    let confirmations = join_all(groups.into_iter().map(|group| Box::pin(confirm(group))).collect()).await;
+    let confirmations = join_all(groups.into_iter().map(confirm)).await;
     let failed: BTreeMap<_, _> = confirmations.into_iter().flatten().collect();
     let unless_failed = |led: LedPartition| failed.get(&led.route.target.group).map_or(Ok(led), |code| Err(*code));
     let partitions = collect_paced(partitions.into_iter().map(|partition| partition.and_then(unless_failed))).await;

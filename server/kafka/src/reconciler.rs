@@ -14,11 +14,12 @@ use std::time::Duration;
 use coordinators::registry::{PartitionAction, SyncPlan, Topic, TopicChange, orphaned_producers};
 use coordinators::transactions::{Participant, TransactionState};
 use engine::event::{BasinInfo, Op, ProducersAction, Reply};
+use futures_util::future::join_all;
 use model::kafka::{ErrorCode, ProducerEpoch, TopicId};
 use model::lineage::{needs_renewal, restores_between};
 use model::{Failure, GroupId, Rejected, Unavailable};
 use node::auth::Access;
-use node::service::{Services, join_all};
+use node::service::Services;
 use node::shard_client::unexpected_reply;
 use node::worker::Worker;
 use tokio::sync::Notify;
@@ -108,10 +109,9 @@ async fn prepare_term(services: &Services, term: u64) -> bool {
     };
     let stale: Vec<_> = services.router.registry_view().all_topics().filter(is_stale).cloned().collect();
     for topics in stale.chunks(TOPIC_REQUESTS_MAX as usize) {
-        let resync =
-            |topic: &Arc<Topic>| Box::pin(services.registry_request(topic.request(TopicChange::Resync, false)));
+        let resync = |topic: &Arc<Topic>| services.registry_request(topic.request(TopicChange::Resync, false));
         // A rejection means that the topic's basin is deleted.
-        let results = join_all(topics.iter().map(resync).collect()).await;
+        let results = join_all(topics.iter().map(resync)).await;
         if results.iter().any(|result| matches!(result, Err(Failure::Unavailable(_)))) {
             return false;
         }
@@ -138,7 +138,7 @@ async fn sync_topic(services: &Services, topic: &Arc<Topic>, term: u64) -> Resul
         }
         Ok::<_, (u32, Failure)>(())
     };
-    let results = join_all((0..concurrency(topic)).map(|_| Box::pin(sync_remaining())).collect()).await;
+    let results = join_all((0..concurrency(topic)).map(|_| sync_remaining())).await;
     let Some((partition, failure)) = results.into_iter().find_map(Result::err) else {
         return services.registry_request(plan.into_inner().finish(term)).await.map(drop);
     };

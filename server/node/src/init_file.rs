@@ -12,13 +12,13 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use api::json::{self, BasinResource, ResourceSpec, StreamResource};
 use engine::event::{BasinInfo, Provision};
+use futures_util::future::join_all;
 use model::{Failure, Rejected, Unavailable};
 use tokio::time::{Instant, sleep};
 
 use crate::auth::Access;
 use crate::service::Services;
 use crate::service::basins::ensure_basin;
-use crate::service::join_all;
 use crate::service::streams::ensure_stream;
 use crate::shard_client::AuthorizedClient;
 use crate::shard_client::router::Router;
@@ -116,7 +116,7 @@ async fn apply_basin(
     let (basin, provision) = ensured.map_err(|error| (format!("basin `{name}`"), error))?;
     summary.count(provision);
     for batch in streams.chunks(CONCURRENT_STREAMS_MAX) {
-        let requests = batch.iter().map(|stream| Box::pin(apply_stream(client, router, &basin, stream))).collect();
+        let requests = batch.iter().map(|stream| apply_stream(client, router, &basin, stream));
         for provision in join_all(requests).await {
             summary.count(provision?);
         }

@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 use api::{ApiError, Code};
 use engine::driver::TOKEN_LEASE_DURATION;
 use engine::event::{Op, Reply};
+use futures_util::future::join_all;
 use http::{HeaderMap, HeaderValue};
 use model::limits::REQUEST_TOKEN_BYTES_MAX;
 use model::{BasinName, Failure, GroupId, Unavailable};
@@ -64,7 +65,7 @@ impl Services {
         if !self.shard_client.has_peers() {
             return Ok(());
         }
-        let futures = groups.map(|group| Box::pin(self.group_read_barrier(group))).collect();
+        let futures = groups.map(|group| self.group_read_barrier(group));
         join_all(futures).await.into_iter().collect()
     }
 
@@ -176,21 +177,6 @@ impl Services {
         let Reply::Applied(index) = reply else { unexpected_reply("an applied-index request", &reply) };
         Ok(index)
     }
-}
-
-/// Awaits all futures. Every wake-up polls all unfinished ones, so use it only for a few, such as one per shard.
-pub async fn join_all<F: Future + Unpin>(mut futures: Vec<F>) -> Vec<F::Output> {
-    let mut outputs: Vec<Option<F::Output>> = futures.iter().map(|_| None).collect();
-    std::future::poll_fn(|cx| {
-        for (future, output) in futures.iter_mut().zip(&mut outputs).filter(|(_, output)| output.is_none()) {
-            if let std::task::Poll::Ready(value) = std::pin::Pin::new(future).poll(cx) {
-                *output = Some(value);
-            }
-        }
-        if outputs.iter().all(Option::is_some) { std::task::Poll::Ready(()) } else { std::task::Poll::Pending }
-    })
-    .await;
-    outputs.into_iter().flatten().collect()
 }
 
 /// Time to wait for a lagging node before giving up on it.

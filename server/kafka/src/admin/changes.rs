@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coordinators::registry::{Refusal, RegistryRequest, RegistryResponse, Topic, TopicChange, TopicRequest};
+use futures_util::future::join_all;
 use model::kafka::{ErrorCode, TopicId, TopicName};
 use model::{Failure, Operation, Rejected};
-use node::service::join_all;
 use node::usage::Meter;
 use tokio::time::{Instant, timeout_at};
 
@@ -94,8 +94,8 @@ pub(super) async fn apply_changes(
     let mut submitted = Vec::new();
     for chunk in allowed.chunks(CONCURRENT_CHANGES_MAX) {
         pace().await;
-        let requests = chunk.iter().map(|change| Box::pin(submit(cx, operation, change, deadline)));
-        submitted.extend(join_all(requests.collect()).await);
+        let requests = chunk.iter().map(|change| submit(cx, operation, change, deadline));
+        submitted.extend(join_all(requests).await);
     }
     let has_written = submitted.iter().any(|pending| matches!(pending, Ok(Some(_))));
     // Once the view has the changes, a missing topic is a deleted one.

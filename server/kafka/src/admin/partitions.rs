@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use coordinators::registry::Topic;
 use engine::event::{Op, Reply, UsageScope};
+use futures_util::future::join_all;
 use kafka_protocol::messages::delete_records_request::DeleteRecordsPartition;
 use kafka_protocol::messages::delete_records_response::{DeleteRecordsPartitionResult, DeleteRecordsTopicResult};
 use kafka_protocol::messages::describe_log_dirs_response::{
@@ -16,7 +17,6 @@ use kafka_protocol::messages::{
 };
 use model::Operation;
 use model::kafka::ErrorCode;
-use node::service::join_all;
 use node::shard_client::unexpected_reply;
 
 use super::changes::Deadline;
@@ -116,7 +116,7 @@ pub(super) async fn run_bounded<F: Future>(mut futures: impl Iterator<Item = F>)
     let mut outputs = Vec::new();
     loop {
         pace().await;
-        let chunk: Vec<_> = futures.by_ref().take(CONCURRENT_REQUESTS_MAX).map(Box::pin).collect();
+        let chunk: Vec<_> = futures.by_ref().take(CONCURRENT_REQUESTS_MAX).collect();
         if chunk.is_empty() {
             return outputs;
         }

@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use api::{ApiError, Code};
 use engine::event::{Op, Reply};
+use futures_util::future::join_all;
 use model::GroupId;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::Health;
 use super::readiness::{NotReady, commit_index, has_applied};
-use crate::service::join_all;
 use crate::shard_client::ShardClient;
 use crate::shard_client::router::Router;
 
@@ -116,8 +116,8 @@ async fn check_groups(
         return Err(NotCaughtUp::NonVoting(non_voting_count));
     }
     let groups = health.readiness.groups().into_iter();
-    let checks = groups.map(|group| Box::pin(timeout(LAG_MAX, is_replicated(scope, client, router, group))));
-    let results = join_all(checks.collect()).await;
+    let checks = groups.map(|group| timeout(LAG_MAX, is_replicated(scope, client, router, group)));
+    let results = join_all(checks).await;
     match results.iter().filter(|result| !matches!(result, Ok(true))).count() {
         0 => Ok(()),
         count => Err(NotCaughtUp::Lagging(count)),

@@ -10,13 +10,13 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use engine::event::{Op, Reply};
+use futures_util::future::join_all;
 use model::GroupId;
 use peers::Peers;
 use peers::membership::NodeId;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use crate::auth::Access;
-use crate::service::join_all;
 use crate::shard_client::router::Router;
 use crate::shard_client::{ELECTION_TIME_MAX, ShardClient};
 
@@ -67,8 +67,8 @@ impl Readiness {
 
     /// Probes all groups until the worker stops. One worker of each node runs this.
     pub async fn probe_groups(&self, client: &ShardClient, router: &Router, peers: &Peers) {
-        let probes = self.groups().into_iter().map(|group| Box::pin(self.probe_group(client, router, peers, group)));
-        join_all(probes.collect()).await;
+        let probes = self.groups().into_iter().map(|group| self.probe_group(client, router, peers, group));
+        join_all(probes).await;
     }
 
     /// Returns the replicated groups.

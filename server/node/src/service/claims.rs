@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use engine::event::{BasinInfo, ClassRequest, Op, Reply, StreamInfo};
+use futures_util::future::join_all;
 use model::{Failure, GroupId, NamePrefix, StreamName};
 
+use super::Services;
 use super::listing::{ListingSource, PageRange};
-use super::{Services, join_all};
 use crate::auth::Access;
 use crate::shard_client::AuthorizedClient;
 
@@ -57,16 +58,14 @@ impl Services {
         for (group, row) in rows.iter().filter_map(|row| Some((row.claimed_by?, row))) {
             names.entry(group).or_default().push(row.name.clone());
         }
-        let request = |(group, names)| {
-            Box::pin(async move {
-                let reply = client.request_class(group, ClassRequest::Streams { basin_id: basin.id, names });
-                let Ok(Ok(Reply::Streams(streams, _))) = tokio::time::timeout(CLASS_TIME_MAX, reply).await else {
-                    return None;
-                };
-                Some((group, streams.into_iter().map(|stream| (stream.name.clone(), stream)).collect()))
-            })
+        let request = |(group, names)| async move {
+            let reply = client.request_class(group, ClassRequest::Streams { basin_id: basin.id, names });
+            let Ok(Ok(Reply::Streams(streams, _))) = tokio::time::timeout(CLASS_TIME_MAX, reply).await else {
+                return None;
+            };
+            Some((group, streams.into_iter().map(|stream| (stream.name.clone(), stream)).collect()))
         };
-        join_all(names.into_iter().map(request).collect()).await.into_iter().flatten().collect()
+        join_all(names.into_iter().map(request)).await.into_iter().flatten().collect()
     }
 
     /// Periodically releases claims without a stream, while `owns_class` returns true. Never returns.
@@ -103,10 +102,10 @@ impl Services {
             // Any request for such a stream releases its claim as a side effect.
             let request = |name: &StreamName| {
                 let (shard, target) = self.router.target(basin, name.clone());
-                Box::pin(client.request(shard, Op::GetStreamConfig { target }))
+                client.request(shard, Op::GetStreamConfig { target })
             };
             for names in page.orphaned_claims.chunks(RELEASES_MAX) {
-                join_all(names.iter().map(request).collect()).await;
+                join_all(names.iter().map(request)).await;
             }
             next = page.next;
             tokio::time::sleep(PAGE_PAUSE).await;

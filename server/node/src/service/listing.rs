@@ -6,9 +6,10 @@
 use std::time::Duration;
 
 use engine::event::{Op, Reply, StreamInfo};
+use futures_util::future::join_all;
 use model::{BasinId, Failure, NamePrefix};
 
-use super::{Services, join_all};
+use super::Services;
 use crate::shard_client::{AuthorizedClient, unexpected_reply};
 
 /// The replicas that serve a listing.
@@ -55,7 +56,7 @@ impl Services {
                 Some(group) => Op::ListGroupStreams { group, basin_id, prefix, start_after, limit },
                 None => Op::ListStreams { basin_id, prefix, start_after, limit },
             };
-            Box::pin(client.request(shard, op))
+            client.request(shard, op)
         };
         let requests: Vec<_> = match source {
             ListingSource::Local => self.router.shards().map(|shard| request(shard, None)).collect(),
