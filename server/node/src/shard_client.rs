@@ -26,6 +26,7 @@ use peers::feature_level::{FeatureLevel, UnsupportedPeer};
 use peers::forward::{ForwardOutcome, ForwardResult};
 use peers::{PeerConnectionPool, Peers};
 use replication::ReplicaId;
+use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
 
 use self::class::{LocationCache, StreamLocation};
 use self::leader_wait::LeaderWait;
@@ -500,73 +501,43 @@ pub fn unexpected_reply(request: &str, reply: &Reply) -> ! {
     panic!("unexpected reply to {request}: {reply:?}")
 }
 
-/// Slab of pending requests. A token has the slot's generation in its upper 32 bits and the index in its lower 32.
+/// The pending requests. A token is a generational key, so a late reply never reaches a later request.
 #[derive(Default)]
-struct ReplySlots {
-    slots: Vec<ReplySlot>,
-    free: Vec<u32>,
-}
+struct ReplySlots(SlotMap<DefaultKey, ReplySlot>);
 
-struct ReplySlot {
-    generation: u32,
-    state: ReplySlotState,
-}
-
-enum ReplySlotState {
-    Free,
+enum ReplySlot {
     Waiting(Option<Waker>),
     Replied(Reply),
 }
 
 impl ReplySlots {
     fn allocate(&mut self) -> u64 {
-        let index = self.free.pop().unwrap_or_else(|| {
-            self.slots.push(ReplySlot { generation: 0, state: ReplySlotState::Free });
-            u32::try_from(self.slots.len() - 1).expect("the shard queues bound the pending requests")
-        });
-        let slot = &mut self.slots[index as usize];
-        slot.state = ReplySlotState::Waiting(None);
-        u64::from(slot.generation) << 32 | u64::from(index)
+        self.0.insert(ReplySlot::Waiting(None)).data().as_ffi()
     }
 
-    /// Returns the slot of a token, or `None` if its request was cancelled.
-    fn get(&mut self, token: u64) -> Option<&mut ReplySlot> {
-        let slot = self.slots.get_mut(usize::try_from(token & u64::from(u32::MAX)).ok()?)?;
-        (u64::from(slot.generation) == token >> 32).then_some(slot)
-    }
-
+    /// Stores a reply, unless its request was cancelled.
     fn complete(&mut self, token: u64, reply: Reply) -> Option<Waker> {
-        let slot = self.get(token)?;
-        match std::mem::replace(&mut slot.state, ReplySlotState::Replied(reply)) {
-            ReplySlotState::Waiting(waker) => waker,
-            ReplySlotState::Free | ReplySlotState::Replied(_) => panic!("a pending request gets exactly one reply"),
+        let slot = self.0.get_mut(KeyData::from_ffi(token).into())?;
+        match std::mem::replace(slot, ReplySlot::Replied(reply)) {
+            ReplySlot::Waiting(waker) => waker,
+            ReplySlot::Replied(_) => panic!("a pending request gets exactly one reply"),
         }
     }
 
     fn poll(&mut self, token: u64, cx: &Context<'_>) -> Poll<Reply> {
-        let slot = self.get(token).expect("the slot is still allocated");
-        if let ReplySlotState::Waiting(waker) = &mut slot.state {
-            match waker {
-                Some(waker) => waker.clone_from(cx.waker()),
-                none => *none = Some(cx.waker().clone()),
-            }
-            return Poll::Pending;
+        match &mut self.0[KeyData::from_ffi(token).into()] {
+            ReplySlot::Waiting(Some(waker)) => waker.clone_from(cx.waker()),
+            ReplySlot::Waiting(none) => *none = Some(cx.waker().clone()),
+            ReplySlot::Replied(_) => return Poll::Ready(self.release(token).expect("the slot has a reply")),
         }
-        match self.release(token) {
-            Some(reply) => Poll::Ready(reply),
-            None => panic!("an allocated slot is waiting or has a reply"),
-        }
+        Poll::Pending
     }
 
     /// Frees a slot, and returns its reply if one has arrived.
     fn release(&mut self, token: u64) -> Option<Reply> {
-        let slot = self.get(token).expect("the slot is still allocated");
-        slot.generation = slot.generation.wrapping_add(1);
-        let state = std::mem::replace(&mut slot.state, ReplySlotState::Free);
-        self.free.push(u32::try_from(token & u64::from(u32::MAX)).expect("masked"));
-        match state {
-            ReplySlotState::Replied(reply) => Some(reply),
-            ReplySlotState::Free | ReplySlotState::Waiting(_) => None,
+        match self.0.remove(KeyData::from_ffi(token).into()).expect("the slot is still allocated") {
+            ReplySlot::Replied(reply) => Some(reply),
+            ReplySlot::Waiting(_) => None,
         }
     }
 }
