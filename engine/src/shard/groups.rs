@@ -642,6 +642,7 @@ impl Groups {
         group.applied.streams.configure(row.id, Arc::clone(&row.config));
         group.applied.streams.replace_producers(row.id, row.producers);
         let stream = group.applied.streams.get_mut(row.id).expect("a stream with installed records exists");
+        assert_eq!(stream.tail.seq_num, row.tail.seq_num, "a row is installed only after all of its records");
         let (config, producers) = (Arc::clone(&stream.config), stream.producers.take());
         let index = std::mem::take(&mut stream.index);
         let as_of = planted!(row_index, SnapshotRowReapplied => 0);

@@ -107,6 +107,12 @@ impl Dispatcher {
         }
         let (commit, is_single_node) = (step.groups[slot].committed, step.cx.config.voters.is_single_node());
         while let Some(entry) = step.groups[slot].log.pop_committed(commit) {
+            let group = &step.groups[slot];
+            assert!(
+                group.replica.is_committed(entry.index, entry.term),
+                "only the entry that Raft committed is applied"
+            );
+            assert!(!group.is_partial, "no entry is applied to a group whose snapshot is incomplete");
             if !is_single_node {
                 let group = &mut step.groups[slot];
                 group.log.retain_applied(&entry, group.replica.retained_count(entry.index));

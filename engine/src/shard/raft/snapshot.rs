@@ -718,6 +718,7 @@ impl Replicator {
         if group.replica.term() < install.snapshot_point.1 || install.log_start == UNPLACED {
             return;
         }
+        assert!(group.is_partial, "only a snapshot whose first page has arrived can complete");
         install.state = planted!(InstallPhase::Complete, SnapshotNotCheckpointed => InstallPhase::Durable);
         (group.applied_index, group.applied_term, group.log_start) =
             (install.snapshot_point.0, install.snapshot_point.1, install.log_start);
@@ -736,6 +737,8 @@ impl Replicator {
         }
         let group = &mut step.groups[slot];
         let (applied_index, applied_term) = (group.applied_index, group.applied_term);
+        let snapshot_point = self.snapshots.install.as_ref().map(|install| install.snapshot_point);
+        assert_eq!(snapshot_point, Some((applied_index, applied_term)), "Raft resumes exactly where the snapshot ends");
         let hard_state = HardState { commit: applied_index, ..group.replica.hard_state() };
         let restored = RecoveredRaftState { hard_state, applied_index, applied_term, entries: Vec::new() };
         group.set_replica(group.replica.after_snapshot(&step.cx.config.voters, restored));

@@ -357,6 +357,8 @@ impl Tier {
         for (slot, _, chunks) in self.garbage.dropped.extract_if(.., is_cataloged) {
             // Otherwise the current leader finds them as orphans.
             if step.groups[slot].leader_state.is_some() && !chunks.is_empty() {
+                let listed = &step.groups[slot].applied.tiered.chunks;
+                assert!(!chunks.iter().any(|id| listed.contains(*id)), "a chunk in the chunk list is never deleted");
                 step.cx.stats.tier_deleted_total += chunks.len() as u64;
                 step.effects.push(Effect::Tier(TierJob::Delete(step.groups[slot].id, chunks)));
             }
