@@ -183,6 +183,9 @@ fn a_stream_receives_a_setting_only_when_a_client_changes_it() {
     cluster.alter("retention.ms", EditKind::Set, "2000");
     cluster.change("t", 1, TopicChange::Resync);
     assert_eq!(cluster.bind(&mut stream), Some(2), "a stream that has missed a change catches up");
+    stream.as_mut().unwrap().retention_age_secs = Some(500);
+    cluster.alter("retention.ms", EditKind::Set, "2000");
+    assert_eq!(cluster.bind(&mut stream), Some(2), "setting the same value again repairs the stream");
 }
 
 #[test]

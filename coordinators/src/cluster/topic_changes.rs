@@ -31,7 +31,7 @@ pub(super) fn handle(
     request: TopicRequest,
 ) -> Result<ClusterResponse, Refusal> {
     let TopicRequest { basin, name, id, validate_only, change } = request;
-    let before = load(store, basin, &name)?;
+    let mut before = load(store, basin, &name)?;
     let existing = before.clone().filter(|topic| topic.id == id).ok_or_else(|| unknown_topic(&name));
     let live = existing.clone().and_then(|topic| if topic.is_deleting { Err(unknown_topic(&name)) } else { Ok(topic) });
     let is_resync = change == TopicChange::Resync;
@@ -44,7 +44,12 @@ pub(super) fn handle(
                 allow_adoption(Topic { replication_factor, ..topic }, may_adopt)
             }
         },
-        TopicChange::Alter { edits, resets_others } => alter(store, live?, &edits, resets_others)?,
+        TopicChange::Alter { edits, resets_others } => {
+            // The streams can have other values than the topic, so a setting counts as changed whenever it is named.
+            let named = TopicConfig::new(&edits).map_or(0, |config| config.managed_settings());
+            before = before.map(|topic| Topic { managed_settings: topic.managed_settings & !named, ..topic });
+            alter(store, live?, &edits, resets_others)?
+        }
         TopicChange::Grow { partitions_count, may_adopt } => allow_adoption(grow(live?, partitions_count)?, may_adopt),
         TopicChange::Delete => Topic { is_deleting: true, ..existing? },
         TopicChange::MarkSynced { revision, term, partitions_count, locations } => {
