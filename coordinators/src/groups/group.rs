@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use model::kafka::ErrorCode;
-use model::lineage::restores_between;
+use model::lineage::{needs_renewal, restores_between};
 
 use super::classic::ClassicGroup;
 use super::consumer::ConsumerGroup;
@@ -215,13 +215,14 @@ fn forget_restored_members<W>(
     stored: GroupRow,
 ) -> Result<GroupRow, ErrorCode> {
     let has_members = matches!(stored.stored_state()?, StoredState::Rebalancing | StoredState::Stable);
-    let is_restored = stored.term.map(|term| restores_between(term, cx.now.term) > 0);
+    let is_restored = stored.term.is_some_and(|term| restores_between(term, cx.now.term) > 0);
+    // A row of an older version has no term. It gets one, so that a later restore is noticed.
+    let is_term_stale = stored.term.is_none_or(|term| needs_renewal(term, cx.now.term));
     let mut row = GroupRow { term: Some(cx.now.term), ..stored };
-    if !has_members || is_restored == Some(false) {
+    if !has_members || !(is_restored || is_term_stale) {
         return Ok(row);
     }
-    // A row of an older version only gets its term, so that a later restore is noticed.
-    if is_restored == Some(true) {
+    if is_restored {
         for (member_key, _) in key.member_rows(cx.store) {
             cx.store.remove(member_key);
             cx.work += 1;
