@@ -5,6 +5,7 @@ import pytest
 
 from kafka_clients import TIMEOUT_SECONDS
 from millrace_process import wait_until
+from raw_groups import GroupClient
 from raw_http import unique
 from raw_routing import Code, Route, code_of, error_codes_in
 from raw_transactions import PartitionReader, TransactionClient
@@ -52,6 +53,22 @@ def test_the_next_transaction_waits_for_the_markers_instead_of_failing(node):
         codes.append(code_of(connection.receive(begin)))
     # On a loaded machine, a marker can take longer than a request waits.
     assert codes.count(Code.NONE) >= 5, codes
+
+
+def test_transactional_ids_of_a_scoped_token_leave_room_for_consumer_groups(start_node):
+    node = start_node("--shards", "1", "--kafka-state-bytes-max", "1MiB", root_token=ROOT)
+    root = node.client_settings = {"sasl.username": "root", "sasl.password": ROOT}
+    topic = node.create_topic()
+    scope = {"basins": {"prefix": ""}, "streams": {"prefix": "mine/"}, "ops": ["append"]}
+    token = node.basin().send("POST", "/access-tokens", {"id": "scoped", "scope": scope}).json()["access_token"]
+    node.client_settings = {"sasl.username": "scoped", "sasl.password": token}
+    scoped = TransactionClient(node).start().coordinator.connect()
+    fields = {"transaction_timeout_ms": 900_000, "producer_id": -1, "producer_epoch": -1}
+    ids = (f"{number:0900}" for number in range(5_000))
+    assert any(scoped.call("InitProducerId", 4, transactional_id=each, **fields).error_code for each in ids)
+    node.client_settings = root
+    member = GroupClient(node, unique("g" * 400), connection=Route(node, lambda: node.bootstrap).connect())
+    assert not any(member.commit({(topic, 0): 1}, metadata="m" * 4_000))
 
 
 def test_transactions_need_the_append_permission_on_all_partitions(start_node):

@@ -74,9 +74,9 @@ impl Shard {
         } else {
             request.may_resume_work() && (is_backlogged || !self.find_space(WritePurpose::Control))
         };
+        let creating_basin = request.basin().filter(|_| matches!(request.op(), Some(TransactionOp::Init { .. })));
         let are_rows_full = are_rows_full
-            || matches!(&request, TransactionRequest::Transaction(key, TransactionOp::Init { .. })
-                if self.groups.are_transactional_ids_full(&self.cx.config, key.basin()));
+            || creating_basin.is_some_and(|basin| self.groups.are_transactional_ids_full(&self.cx.config, basin));
         let (host, applied) = host_of(&mut self.groups[at]);
         host.call_transactions(applied, time, self.cx.config.transactions, are_rows_full, |coordinator, rows, out| {
             coordinator.set_log_full(is_log_full);
