@@ -173,7 +173,7 @@ fn continue_mapping(plan: &PassPlan, mut mapping: Box<Mapping>) -> Transition {
         return Ok((Phase::Mapping(mapping), read));
     }
     let (map, summary) = mapping.finish(plan);
-    let has_work = summary.clean_seq_num > plan.dirty_seq_num || plan.expired_seq_num > plan.first_seq_num;
+    let has_work = summary.clean_seq_num > plan.dirty_seq_num || plan.has_expired_tombstones;
     if let Some(arrived_s) = summary.next_arrived_s.filter(|_| !has_work) {
         let outcome = PassOutcome::WithinMinLag { arrived_s };
         return Ok((Phase::Finishing(None), CompactionRequest::Finish { pass: plan.id, outcome }));

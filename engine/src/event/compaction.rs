@@ -104,6 +104,8 @@ pub struct PassPlan {
     pub min_lag_cutoff_s: Option<u32>,
     /// Tombstones below this sequence number have been kept for long enough.
     pub expired_seq_num: u64,
+    /// True if the base has expired tombstones that no pass has considered yet.
+    pub has_expired_tombstones: bool,
     /// The start of the newest records, which the pass leaves alone.
     pub active: ActiveSegment,
 }

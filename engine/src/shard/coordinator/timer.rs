@@ -156,7 +156,7 @@ impl Shard {
     /// Returns true if space is so short that partitions cannot wait for their next round of retention. With a tier,
     /// the log is a cache, and is mostly full in normal operation.
     fn needs_prompt_retention(&self) -> bool {
-        let is_mostly_full = self.log.free_bytes() < self.log.half_capacity_bytes(&self.cx.config) / 2;
+        let is_mostly_full = self.log.appendable_bytes() < self.log.half_capacity_bytes(&self.cx.config) / 2;
         (is_mostly_full && !self.cx.config.has_tier)
             || self.log.needs_trimmed_space()
             || !self.replicator.disk_pressure().allows(WritePurpose::Data)

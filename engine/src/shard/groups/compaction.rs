@@ -319,6 +319,8 @@ fn plan_pass(
     // Under another key header, no record of the base is known to be the last of its key.
     let clean = link.filter(|link| link.key_header == config.key_header);
     let cutoff_ms = now_ms.checked_sub(planted!(config.tombstone_retention_ms, TombstoneRemovedEarly => 0));
+    let expired_seq_num = clean.zip(cutoff_ms).map_or(0, |(link, cutoff_ms)| link.tombstones.end_at(cutoff_ms));
+    let kept_seq_num = clean.map_or(0, |link| link.tombstones.end_at(KEPT_TOMBSTONE_MS));
     PassPlan {
         id,
         basin: stream.basin,
@@ -330,7 +332,8 @@ fn plan_pass(
         stable_seq_num: stream.last_stable_offset().max(stream.trim_point),
         aborted_end_seq_num: stream.producers().aborted_end_offset(),
         min_lag_cutoff_s: min_lag_cutoff_s(&config, now_ms),
-        expired_seq_num: clean.zip(cutoff_ms).map_or(0, |(link, cutoff_ms)| link.tombstones.end_at(cutoff_ms)),
+        expired_seq_num,
+        has_expired_tombstones: expired_seq_num > first_seq_num.max(kept_seq_num),
         active,
         config,
     }

@@ -39,7 +39,8 @@ impl Indexer {
 
     /// Returns true if there is enough log space and index memory for `purpose`, given `free_bytes` of writable log.
     pub(crate) fn has_space(&self, config: &ShardConfig, log: &Log, free_bytes: u64, purpose: WritePurpose) -> bool {
-        log.has_log_space(free_bytes, purpose) && !(purpose == WritePurpose::Data && self.is_index_full(config))
+        let adds_entries = matches!(purpose, WritePurpose::Data | WritePurpose::Compaction);
+        log.has_log_space(free_bytes, purpose) && !(adds_entries && self.is_index_full(config))
     }
 
     /// Returns true if the index is at its memory limit and its entries cannot be flushed to tables.
