@@ -5,6 +5,7 @@
 
 pub mod cluster;
 pub mod groups;
+mod pattern;
 pub mod producers;
 mod request;
 mod serde_remote;

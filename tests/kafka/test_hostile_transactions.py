@@ -88,7 +88,11 @@ def test_overlong_names_are_refused(small_node, victim, topic):
     assert code_of(member.describe()) == Code.GROUP_ID_NOT_FOUND
 
 
-@pytest.mark.parametrize("pattern", ["((a{900}){900}){900}", "(" * 400 + "a" + ")" * 400, "(.*.*)*(.*.*)*!", "a)|(.*"])
+@pytest.mark.parametrize(
+    "pattern",
+    ["((a{900}){900}){900}", "(" * 400 + "a" + ")" * 400, "(.*.*)*(.*.*)*!", "a)|(.*", "()" * 1900],
+    ids=["repeated", "nested", "backtracking", "unbalanced", "many groups"],
+)
 def test_pathological_regular_expression_is_refused_or_matches_nothing(small_node, victim, pattern):
     member = ConsumerMember(small_node, [])
     assert member.join(subscribed_topic_regex=pattern) in (Code.NONE, Code.INVALID_REGULAR_EXPRESSION)
@@ -116,10 +120,9 @@ def add_long_groups(producer, count):
     return next(filter(None, (producer.add_offsets(f"{number:0250}") for number in range(count))), Code.NONE)
 
 
-@pytest.mark.full
 def test_participants_of_a_transaction_are_bounded_and_it_still_ends(small_node):
     attacker = TransactionClient(small_node, timeout_ms=600_000).start()
-    assert add_long_groups(attacker, 10_000) == Code.POLICY_VIOLATION
+    assert add_long_groups(attacker, 33) == Code.POLICY_VIOLATION
     assert attacker.abort().settled_state() == "CompleteAbort"
 
 

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::kafka::{ErrorCode, TopicId, TopicName};
-use regex_lite::{Regex, RegexBuilder};
+use regex_lite::Regex;
 
 use super::limits::REGEX_PROGRAM_BYTES_MAX;
 
@@ -62,10 +62,7 @@ impl TopicMatcher {
     ///
     /// `INVALID_REGULAR_EXPRESSION` if it is malformed or too complex.
     pub fn new(regex: &str) -> Result<Self, ErrorCode> {
-        let compile = |regex: &str| RegexBuilder::new(regex).size_limit(REGEX_PROGRAM_BYTES_MAX).build();
-        // The enclosing group would make some malformed expressions valid, such as `a)(b`.
-        let anchored = compile(regex).and_then(|_| compile(&format!("^(?:{regex})$")));
-        anchored.map(Self).map_err(|_| ErrorCode::InvalidRegularExpression)
+        crate::pattern::compile(regex, REGEX_PROGRAM_BYTES_MAX).map(Self)
     }
 
     /// Returns true if the expression matches a topic.

@@ -32,6 +32,10 @@ pub const PARTICIPANT_BYTES: usize = 64;
 /// The maximum memory of one transaction's participants in bytes. Further participants get `POLICY_VIOLATION`.
 pub const PARTICIPANTS_BYTES_MAX: usize = 1 << 20;
 
+/// The maximum number of consumer groups in one transaction. Further groups get `POLICY_VIOLATION`. Each addition
+/// rewrites the transaction's row with the IDs of all its groups, and so does its end, even in a full log.
+pub const GROUPS_MAX: usize = 32;
+
 /// The maximum memory of one coordinator's unfinished transactions in bytes. A client whose basin has used up its share
 /// gets `COORDINATOR_NOT_AVAILABLE`, and retries.
 pub const UNFINISHED_BYTES_MAX: usize = 8 << 20;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use model::kafka::ErrorCode;
-use regex_lite::{Regex, RegexBuilder};
+use regex_lite::Regex;
 
 use super::key::TransactionKey;
 use super::limits::{PATTERN_BYTES_MAX, STEP_ITEMS_MAX};
@@ -62,14 +62,13 @@ impl ListFilter {
     ///
     /// `INVALID_REGULAR_EXPRESSION` if the pattern is malformed or too large.
     pub fn matching(pattern: &str) -> Result<Self, ErrorCode> {
-        let compile = |pattern: &str| RegexBuilder::new(pattern).size_limit(COMPILED_PATTERN_BYTES_MAX).build().ok();
         if pattern.is_empty() {
             return Ok(Self::default());
         }
-        // The pattern must be valid by itself, or its parentheses could pair with the added ones.
-        let is_valid = pattern.len() <= PATTERN_BYTES_MAX && compile(pattern).is_some();
-        let anchored = is_valid.then(|| compile(&format!(r"\A(?:{pattern})\z"))).flatten();
-        Ok(Self { pattern: Some(anchored.ok_or(ErrorCode::InvalidRegularExpression)?), ..Self::default() })
+        if pattern.len() > PATTERN_BYTES_MAX {
+            return Err(ErrorCode::InvalidRegularExpression);
+        }
+        Ok(Self { pattern: Some(crate::pattern::compile(pattern, COMPILED_PATTERN_BYTES_MAX)?), ..Self::default() })
     }
 
     /// Returns true if only unfinished transactions can meet the conditions.

@@ -10,7 +10,7 @@ use model::kafka::{ErrorCode, Marker, ProducerEpoch, TransactionOutcome};
 use model::planted_bugs::planted;
 
 use super::key::TransactionKey;
-use super::limits::{FENCING_EPOCH, PARTICIPANTS_BYTES_MAX, TRANSACTION_BYTES};
+use super::limits::{FENCING_EPOCH, GROUPS_MAX, PARTICIPANTS_BYTES_MAX, TRANSACTION_BYTES};
 use super::message::{AbortReason, Participant, TransactionDescription, TransactionState, TransactionVersion};
 use crate::Time;
 
@@ -121,8 +121,10 @@ impl Transaction {
         if new.is_empty() && self.state == TransactionState::Ongoing {
             return Ok(());
         }
-        let bytes: usize = self.participants.iter().chain(new.iter().copied()).map(Participant::memory_bytes).sum();
-        if bytes > PARTICIPANTS_BYTES_MAX {
+        let extended = self.participants.iter().chain(new.iter().copied());
+        let groups_count = extended.clone().filter(|participant| matches!(participant, Participant::Group(_))).count();
+        if groups_count > GROUPS_MAX || extended.map(Participant::memory_bytes).sum::<usize>() > PARTICIPANTS_BYTES_MAX
+        {
             return Err(ErrorCode::PolicyViolation.into());
         }
         if cx.is_log_full || !cx.has_memory {

@@ -1,6 +1,5 @@
 //! DescribeProducers, with which an operator finds hanging transactions (KIP-664).
 
-use std::cell::Cell;
 use std::time::Duration;
 
 use coordinators::cluster::Refusal;
@@ -12,9 +11,8 @@ use model::Operation;
 use model::kafka::{ErrorCode, TopicId};
 
 use super::changes::Deadline;
-use super::partitions::run_bounded;
 use crate::kafka::context::RequestContext;
-use crate::kafka::time_slice::collect_paced;
+use crate::kafka::time_slice::pace;
 use crate::kafka::topics::{PartitionRoute, TopicKey, resolve_partition, resolve_topic};
 use crate::shard_client::unexpected_reply;
 
@@ -22,20 +20,21 @@ pub(crate) async fn describe_producers(
     cx: &RequestContext,
     request: DescribeProducersRequest,
 ) -> DescribeProducersResponse {
-    let (deadline, remaining) = (Deadline::after(DESCRIBE_TIME_MAX), &Cell::new(RESPONSE_PRODUCERS_MAX));
-    let partitions = request.topics.iter().flat_map(|topic| {
-        topic.partition_indexes.iter().map(move |&index| async move {
-            let result = deadline.run(describe(cx, topic.name.as_str(), index, remaining)).await;
-            partition_response(index, result.unwrap_or_else(|Refusal { code, .. }| Err(code)))
-        })
-    });
-    let mut responses = run_bounded(partitions).await.into_iter();
-    cx.wait_for_response_space(RESPONSE_PRODUCERS_MAX - remaining.get()).await;
-    let topics = request.topics.iter().map(|topic| {
-        let partitions = responses.by_ref().take(topic.partition_indexes.len()).collect();
-        TopicResponse::default().with_name(topic.name.clone()).with_partitions(partitions)
-    });
-    DescribeProducersResponse::default().with_topics(collect_paced(topics).await)
+    let (deadline, mut remaining) = (Deadline::after(DESCRIBE_TIME_MAX), RESPONSE_PRODUCERS_MAX);
+    let mut topics = Vec::new();
+    for topic in request.topics {
+        let mut partitions = Vec::new();
+        // One partition at a time, because the size of a reply is unknown until it has arrived.
+        for index in topic.partition_indexes {
+            pace().await;
+            let result = deadline.run(describe(cx, topic.name.as_str(), index, &mut remaining)).await;
+            partitions.push(partition_response(index, result.unwrap_or_else(|Refusal { code, .. }| Err(code))));
+        }
+        topics.push(TopicResponse::default().with_name(topic.name).with_partitions(partitions));
+        pace().await;
+    }
+    cx.wait_for_response_space(RESPONSE_PRODUCERS_MAX - remaining).await;
+    DescribeProducersResponse::default().with_topics(topics)
 }
 
 /// Returns the producers of a partition that this node leads.
@@ -56,15 +55,16 @@ async fn describe(
     cx: &RequestContext,
     topic: &str,
     index: i32,
-    remaining: &Cell<usize>,
+    remaining: &mut usize,
 ) -> Result<Vec<ProducerStatus>, ErrorCode> {
     let topic = resolve_topic(cx, TopicKey::Name(topic))?;
     let route = resolve_partition(cx, &topic, index, Operation::Read)?;
-    if remaining.get() == 0 {
+    if *remaining == 0 {
         return Err(ErrorCode::PolicyViolation);
     }
     let producers = producers_of(cx, topic.id, &route).await?;
-    let fits = producers.len() <= remaining.replace(remaining.get().saturating_sub(producers.len()));
+    let fits = producers.len() <= *remaining;
+    *remaining = remaining.saturating_sub(producers.len());
     if fits { Ok(producers) } else { Err(ErrorCode::PolicyViolation) }
 }
 
