@@ -184,3 +184,19 @@ def test_partitioned_node_accepts_no_appends_and_serves_no_stale_reads(cluster):
     partition.unlink()
     wait_until_healthy(cluster)
     assert [record["body"] for record in via_isolated.read(seq_num=0).json()["records"]] == ["elsewhere"]
+
+
+@needs_fault_injection
+def test_node_that_is_behind_lists_the_streams_that_it_lacks(cluster):
+    leader, _, behind = cluster.nodes
+    stall = cluster.fault(behind, "sync:slow=30000")
+    cluster.start().move_all_leaders_to(leader)
+    basin, names = new_basin(leader), [f"stream-{number}" for number in range(8)]
+    lagging = raw_http.Basin(behind.target, "some-basin")
+    wait_until(lambda: lagging.send("GET", "/streams").status == 200)
+    stall.touch()
+    for name in names:
+        basin.create_stream(name=name)
+    listing = lagging.send("GET", "/streams")
+    assert listing.status == 200, listing
+    assert [found["name"] for found in listing.json()["streams"]] == names

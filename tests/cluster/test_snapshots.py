@@ -14,7 +14,6 @@ from millrace_cluster import Cluster
 from millrace_process import wait_until
 from tcp_proxy import PeerProxy
 
-# Some nodes run version 0.2.0, which knows only the old name of --workers.
 ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "1GiB"]
 BASIN = "snapshots"
 # A leader keeps 1,000 entries that all of its followers have. After more than that, a new node needs a snapshot.
@@ -105,16 +104,12 @@ def replace_under_load(cluster, new, streams_count, appends_count, writers_count
         replaced = cluster.command("replace", "--data", first.data, lost.peer, new.peer)
         assert replaced.returncode == 0, replaced
         wait_until(lambda: cluster.command("status", first.peer).returncode == 0, "the new node catches up", 180, 0.5)
-    is_previous_release = new.binary is not None
-    installed, corrupt = (
-        ("groups_copied", "damaged_reads") if is_previous_release else ("snapshots_installed", "corrupt_reads")
-    )
-    assert new.metric(f"millrace_shard_{installed}_total") > 0
+    assert new.metric("millrace_shard_snapshots_installed_total") > 0
     cluster.move_leader(f"{BASIN}/{names[0]}", new)
     for name in names[:: max(1, streams_count // 100)]:
         bodies = dict(enumerate(read_all(raw_http.Basin(new.target, BASIN).stream(name))))
         assert load.acknowledged[name].items() <= bodies.items(), name
-    assert new.metric(f"millrace_shard_{corrupt}_total") == 0
+    assert new.metric("millrace_shard_corrupt_reads_total") == 0
 
 
 @pytest.mark.exclusive
