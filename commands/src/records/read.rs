@@ -26,7 +26,7 @@ pub struct ReadArgs {
     /// Start at this time: RFC 3339, Unix milliseconds, or a duration before now such as `10m`
     #[arg(long, value_name = "TIME", group = "start", value_parser = parse_time)]
     since: Option<u64>,
-    /// Start this many records before the tail
+    /// Start this many records before the tail, not counting transaction markers and compacted records
     #[arg(long, value_name = "COUNT", group = "start")]
     last: Option<u64>,
     /// Stop after this many records
