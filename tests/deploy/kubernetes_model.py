@@ -8,6 +8,7 @@ import contextlib
 import http.client
 import json
 import os
+import re
 import ssl
 
 import yaml
@@ -19,6 +20,7 @@ from millrace_process import wait_until
 
 CHART = "deploy/helm/millrace"
 NAMESPACE = "streams"
+VARIABLE = re.compile(r"\$\((\w+)\)")
 
 
 def render(**values):
@@ -62,14 +64,15 @@ class Release:
         security = self.spec["securityContext"]
         fields = {"metadata.name": name, "metadata.labels['topology.kubernetes.io/zone']": f"zone-{ordinal}"}
         fields["requests.cpu"] = str(self.container["resources"]["requests"]["cpu"])
-        environment = {each["name"]: variable_value(each, fields) for each in container["env"]}
         mounts = {each["mountPath"]: self.mount(each["name"], ordinal) for each in container["volumeMounts"]}
         # The image has this directory, which a pod without a data volume still needs.
         (empty := self.network.folder / "empty").mkdir(exist_ok=True)
         mounts.setdefault("/var/lib/millrace", empty)
-        pod = Container(self.network, self.prefix, name, mounts, environment).build(keeps_volume_owner=True)
+        pod = Container(self.network, self.prefix, name, mounts, {}).build(keeps_volume_owner=True)
+        fields["status.podIP"] = pod.host
+        pod.environment |= {each["name"]: variable_value(each, fields) for each in container["env"]}
         pod.user = f"{security['runAsUser']}:{security['runAsGroup']}"
-        return pod.start([each.replace("$(POD_NAME)", name) for each in container["args"]])
+        return pod.start([VARIABLE.sub(lambda found: pod.environment[found[1]], each) for each in container["args"]])
 
     def mount(self, name, ordinal):
         """Returns the directory of a volume. As with `fsGroup`, root owns it and the pod's group may use it."""

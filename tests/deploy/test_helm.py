@@ -111,7 +111,7 @@ def test_pods_form_a_cluster_and_a_rolling_update_loses_nothing(install):
 
     login = "-X security.protocol=SASL_PLAINTEXT -X sasl.mechanism=PLAIN -X sasl.username=root"
     kcat = f"kcat -b millrace:9092 {login} -X sasl.password={release.token}"
-    advertised = {f"{release.dns_name(ordinal)}:9092" for ordinal in range(3)}
+    advertised = {f"{release.pods[ordinal].host}:9092" for ordinal in range(3)}
     wait_until(lambda: set(re.findall(r" at (\S+)", first.sandbox.shell(f"{kcat} -L"))) == advertised, "three brokers")
     first.sandbox.shell(f"echo before | {kcat} -P -t events")
 

@@ -46,7 +46,8 @@ service:
 kafka:
   enabled: true
   # HOST:PORT at which Kafka clients reach one pod. $(POD_NAME) stands for its name, as in
-  # $(POD_NAME).kafka.example.org:9092. Defaults to the pod's DNS name, which works only inside Kubernetes.
+  # $(POD_NAME).kafka.example.org:9092. The default works only inside Kubernetes: the pod's IP address, or its DNS name
+  # with TLS or IPv6.
   advertise: ""
   # One Service for each pod, named like the pod, for clients outside Kubernetes.
   podServices:

@@ -72,7 +72,10 @@ priorityClassName: {{ . | quote }}
   {{- $_ = set $flags "insecure" true -}}
 {{- end -}}
 {{- if .Values.kafka.enabled -}}
-  {{- $advertise := .Values.kafka.advertise | default (printf "$(POD_NAME).%s:9092" $domain) -}}
+  {{- /* After a restart, a name leads to the old pod until DNS caches expire. TLS clients need one anyway. */ -}}
+  {{- $needsName := or (not (empty .Values.tlsSecret)) (hasPrefix "[" $bind) -}}
+  {{- $host := ternary (printf "$(POD_NAME).%s" $domain) "$(POD_IP)" $needsName -}}
+  {{- $advertise := .Values.kafka.advertise | default (printf "%s:9092" $host) -}}
   {{- $_ = set $flags "kafka-listen" (printf "%s:9092" $bind) -}}
   {{- $_ = set $flags "kafka-advertise" $advertise -}}
 {{- end -}}
@@ -99,6 +102,8 @@ priorityClassName: {{ . | quote }}
 env:
   - name: POD_NAME
     valueFrom: {fieldRef: {fieldPath: metadata.name}}
+  - name: POD_IP
+    valueFrom: {fieldRef: {fieldPath: status.podIP}}
   - {name: MILLRACE_DATA, value: /var/lib/millrace/data}
   - {name: MILLRACE_LISTEN, value: "{{ .Values.bindAddress }}:8080"}
   - name: MILLRACE_WORKERS
