@@ -252,6 +252,8 @@ def test_a_storage_class_keeps_open_and_aborted_transactions_across_a_restart(st
     node.restart()
     assert PartitionReader(node, topic).list_offset() == 4
     assert consumed(node, topic) == [(2, b"committed")]
+    aborted = node.basin().send("GET", "/admin/kafka/aborted/" + raw_http.segment(f"{topic}/0")).json()
+    assert aborted["ranges"] == [{"seq_num": 0, "end_seq_num": 1}]
     producer.commit()
     assert consumed(node, topic) == [(2, b"committed"), (4, b"open")]
 

@@ -741,6 +741,7 @@ pub enum WatchMode {
     /// Replies at once, even on a follower. The state of a follower can be arbitrarily old.
     Replica,
     /// Replies at once, and includes the aborted ranges. They can be many, so the request should have one stream.
+    /// A follower replies too, because the outcome of a record below the last stable offset is final.
     Aborted {
         /// Ranges that end below this sequence number are left out.
         from_seq_num: u64,

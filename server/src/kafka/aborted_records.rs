@@ -5,7 +5,7 @@
 
 use api::admin::{AbortedQuery, AbortedRecords, SeqNumRange};
 use api::{ApiError, Code};
-use engine::event::{ReadLimits, Reply, StreamStatus, Target, WholeFrames};
+use engine::event::{Op, ReadLimits, Reply, StreamStatus, Target, WholeFrames};
 use engine::format::batch::BatchPayload;
 use engine::read::committed::{AbortedLookup, BatchRole, LookupError, LookupStep, PageCache};
 use model::StreamName;
@@ -32,6 +32,10 @@ pub(crate) async fn list_aborted(
     let Inspector { services, access, basin } = inspector;
     let (shard, target) = services.router.target(basin, stream);
     let client = services.shard_client.authorized(access);
+    let check_tail = Op::CheckTail { target: target.clone(), create: None };
+    let (shard, target) = client.request_and_locate(shard, check_tail).await?.1.redirect((shard, target));
+    // The aborted ranges come from this node's replica, and the batches from the leader.
+    services.read_barrier([target.group].into_iter()).await?;
     let limits = ReadLimits { bytes: Some(READ_BYTES), batches: 1, whole_frames: true, ..ReadLimits::default() };
     let status = status_in(client.request(shard, LookupStep::Query.op(target.clone(), query.seq_num, limits)).await?)?;
     let (last_stable_offset, target) = (status.stable_seq_num, Target { incarnation: Some(status.stream), ..target });

@@ -66,7 +66,14 @@ fn statuses_of(cx: &mut Context, groups: &Groups, watch: &Watch) -> Vec<Result<S
 }
 
 fn status_of(cx: &mut Context, groups: &Groups, target: &Target, mode: WatchMode) -> Result<StreamStatus, Failure> {
-    let may_serve = |at: usize| mode == WatchMode::Replica || groups[at].leader_state.is_some();
+    let may_serve = |at: usize| match mode {
+        WatchMode::Replica => true,
+        // During a snapshot install, a missing range does not mean that the records are committed.
+        WatchMode::Aborted { .. } => groups[at].leader_state.is_some() || groups[at].is_exact(),
+        WatchMode::Poll | WatchMode::Wait | WatchMode::WaitStable | WatchMode::Measure => {
+            groups[at].leader_state.is_some()
+        }
+    };
     if !groups.group_index(target.group).is_some_and(may_serve) {
         return Err(Unavailable::NotLeader.into());
     }
