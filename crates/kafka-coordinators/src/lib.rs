@@ -4,6 +4,7 @@
 //! format, so the simulator runs the same code as the server.
 
 pub mod consumer_groups;
+mod pattern;
 pub mod producers;
 pub mod registry;
 mod request;

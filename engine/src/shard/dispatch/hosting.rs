@@ -81,9 +81,9 @@ impl Dispatcher {
         } else {
             request.may_resume_work() && (is_backlogged || !self.find_space(step, WritePurpose::Control))
         };
+        let creating_basin = request.basin().filter(|_| matches!(request.op(), Some(TransactionOp::Init { .. })));
         let are_rows_full = are_rows_full
-            || matches!(&request, TransactionRequest::Transaction(key, TransactionOp::Init { .. })
-                if step.groups.are_transactional_ids_full(&step.cx.config, key.basin()));
+            || creating_basin.is_some_and(|basin| step.groups.are_transactional_ids_full(&step.cx.config, basin));
         let (host, applied) = host_of(&mut step.groups[slot]);
         host.call_transactions(applied, time, step.cx.config.transactions, are_rows_full, |coordinator, rows, out| {
             coordinator.set_log_full(is_log_full);

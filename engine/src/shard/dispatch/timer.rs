@@ -152,7 +152,7 @@ impl Dispatcher {
     /// Returns true if space is so short that partitions cannot wait for their next round of retention. With a tier,
     /// the log is a cache, and is mostly full in normal operation.
     fn needs_prompt_retention(&self, step: &Step<'_>) -> bool {
-        let is_mostly_full = step.log.free_bytes() < step.log.half_capacity_bytes(&step.cx.config) / 2;
+        let is_mostly_full = step.log.appendable_bytes() < step.log.half_capacity_bytes(&step.cx.config) / 2;
         (is_mostly_full && !step.cx.config.has_tier)
             || step.log.needs_trimmed_space()
             || !self.replicator.disk_pressure().allows(WritePurpose::Data)

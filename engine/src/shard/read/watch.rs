@@ -62,7 +62,14 @@ fn statuses_of(cx: &mut Context, groups: &Groups, watch: &Watch) -> Vec<Result<S
 }
 
 fn status_of(cx: &mut Context, groups: &Groups, target: &Target, mode: WatchMode) -> Result<StreamStatus, Failure> {
-    let may_serve = |slot: GroupSlot| mode == WatchMode::Replica || groups[slot].leader_state.is_some();
+    let may_serve = |slot: GroupSlot| match mode {
+        WatchMode::Replica => true,
+        // During a snapshot install, a missing range does not mean that the records are committed.
+        WatchMode::Aborted { .. } => groups[slot].leader_state.is_some() || groups[slot].is_exact(),
+        WatchMode::Poll | WatchMode::Wait | WatchMode::WaitStable | WatchMode::Measure => {
+            groups[slot].leader_state.is_some()
+        }
+    };
     if !groups.slot(target.group).is_some_and(may_serve) {
         return Err(Unavailable::NotLeader.into());
     }
