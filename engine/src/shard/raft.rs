@@ -26,6 +26,7 @@ use crate::format::lsn::LogEnd;
 use crate::log::Lsn;
 use crate::shard::group_slot::{GroupSlot, PerGroup};
 use crate::shard::groups::Groups;
+use crate::shard::groups::group::Group;
 use crate::shard::log::Log;
 use crate::shard::raft::catch_up::CatchUp;
 use crate::shard::raft::disk_pressure::{DiskPressureTracker, GroupDiskPressure};
@@ -132,7 +133,8 @@ impl Replicator {
 
     /// Drops the state and the queued work of a group that this node does not lead, and fails the requests that wait
     /// for it.
-    pub(crate) fn remove_group(&mut self, now: Now, slot: GroupSlot, effects: &mut Effects) {
+    pub(crate) fn remove_group(&mut self, now: Now, group: &Group, effects: &mut Effects) {
+        let slot = group.slot;
         self.abandon_outcome_queries(now, slot, effects);
         // Every field is named, so that a new one cannot be forgotten here.
         let Self {
@@ -166,7 +168,7 @@ impl Replicator {
         persist_queue.retain(|request| request.slot != slot);
         outbox.retain(|(other, ..)| *other != slot);
         catch_up.remove_group(slot);
-        snapshots.remove_group(slot, effects);
+        snapshots.remove_group(group, effects);
     }
 
     /// Returns true if a group has a persist request that has not been written yet.

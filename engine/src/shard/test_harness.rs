@@ -395,6 +395,13 @@ impl Rig {
         }
     }
 
+    fn complete_upload(&mut self, done: TierDone) {
+        match &mut self.held_uploads {
+            Some(held) => held.push(done),
+            None => self.step(Event::Tier(done)),
+        }
+    }
+
     fn tier(&mut self, job: TierJob) {
         match job {
             TierJob::UpdateChunks(group, change) => self.known.apply(group, change),
@@ -440,7 +447,7 @@ impl Rig {
                     self.disk.notes.entry(job.group).or_default().extend(job.note.map(|note| note.bytes));
                     Ok(())
                 };
-                self.step(Event::Tier(TierDone::WrittenThrough(job.group, job.id, result)));
+                self.complete_upload(TierDone::WrittenThrough(job.group, job.id, result));
             }
             TierJob::Upload(upload) if self.is_tier_down => {
                 self.step(Event::Tier(TierDone::Uploaded(
@@ -469,10 +476,7 @@ impl Rig {
                     Ok(stored)
                 });
                 let done = TierDone::Uploaded(upload.group, all);
-                match &mut self.held_uploads {
-                    Some(held) => held.push(done),
-                    None => self.step(Event::Tier(done)),
-                }
+                self.complete_upload(done);
             }
             TierJob::Read(id, wanted) => {
                 self.step(Event::Tier(TierDone::Read(id, VerifiedFrames::find(&self.disk.tier, &self.known, wanted))));

@@ -205,18 +205,18 @@ impl Dispatcher {
     /// Redirects a request if this node does not lead its group, and otherwise registers it for ReadIndex. Returns true
     /// if the request was redirected, or was queued behind early acknowledgements.
     pub(crate) fn reject_if_not_leader(&mut self, step: &mut Step<'_>, request: &Request) -> bool {
-        if step.cx.config.voters.is_single_node() {
+        let Some(id) = request.op.group() else { return false };
+        let slot = step.groups.slot(id);
+        if slot.is_some() && step.cx.config.voters.is_single_node() {
             return false;
         }
-        let Some(slot) = request.op.group().and_then(|group| step.groups.slot(group)) else { return false };
-        let group = &mut step.groups[slot];
         let append = if let Op::Append(append) = &request.op { Some(append) } else { None };
         let (session, origin) =
             (append.and_then(|append| append.session), append.and_then(|append| append.origin.as_deref()));
-        // The sender of an append addressed to another term treats it as failed, or soon will.
-        let is_current_term = origin.is_none_or(|origin| origin.term == group.replica.term());
-        if let Some(leader_state) =
-            group.leader_state.as_mut().filter(|_| planted!(is_current_term, OtherTermAccepted => true))
+        if let Some(group) = slot.map(|slot| &mut step.groups[slot])
+            && let Some(leader_state) = &mut group.leader_state
+            // The sender of an append addressed to another term treats it as failed, or soon will.
+            && planted!(origin.is_none_or(|origin| origin.term == group.replica.term()), OtherTermAccepted => true)
         {
             leader_state.sessions.extend(session);
             if counts_as_load(&request.op) {
@@ -224,7 +224,7 @@ impl Dispatcher {
                     .client_locality
                     .record_request(request.forwarded_by.unwrap_or(step.cx.config.voters.local_id));
             }
-            self.replicator.register_request(slot, request.reply_to);
+            self.replicator.register_request(group.slot, request.reply_to);
             return leader_state.early_acks.defer_if_ahead(request, group.applied_index);
         }
         // Later appends of the session must fail too, even if this node is the leader again by then.

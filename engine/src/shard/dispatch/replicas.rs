@@ -6,6 +6,7 @@
 use model::GroupId;
 use replication::{RecoveredRaftState, Replica};
 
+use crate::event::Effect;
 use crate::shard::Dispatcher;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::outcome_unknown;
@@ -15,6 +16,8 @@ use crate::shard::log::stage::StagedOp;
 #[cfg_attr(not(test), expect(dead_code, reason = "the groups of a shard are still fixed"))]
 impl Dispatcher {
     /// Adds an empty replica of a group, and returns its slot.
+    ///
+    /// The names of chunks contain the term, so the replica must not lead in a term in which a removed one has led.
     ///
     /// # Panics
     /// Panics if the shard already has the group, or if a checkpoint is in progress.
@@ -44,9 +47,11 @@ impl Dispatcher {
         if let Some(leader_state) = step.groups[slot].leader_state.take() {
             self.step_down(step, slot, leader_state);
         }
-        self.replicator.remove_group(step.now, slot, step.effects);
+        self.replicator.remove_group(step.now, &step.groups[slot], step.effects);
         let mut group = step.groups.remove(slot);
+        self.indexer.remove_group(group.id);
         group.time_out_awaited(u64::MAX, step.effects);
+        step.effects.push(Effect::PublishLeader { group: group.id, leader: None, term: group.replica.term() });
         // The other replicas may still commit the unapplied entries.
         let awaiting_upload = self.tier.remove_group(&group);
         let unapplied = group.log.into_unapplied().flat_map(|entry| entry.ops).filter_map(StagedOp::into_requester);

@@ -86,7 +86,7 @@ impl Dispatcher {
             let mut status = self.prepare_snapshot_row(step, slot, *as_of, row);
             if purges && matches!(status, RowStatus::SourceBehind) {
                 self.apply_snapshot_op(step, slot, &ControlOp::PurgeStream { id: row.id });
-                self.indexer.discard_collected_rows(step.groups[slot].id, row.id);
+                self.indexer.discard_collected_rows(|it| it.key.belongs_to(step.groups[slot].id, row.id));
                 status = self.prepare_snapshot_row(step, slot, *as_of, row);
             }
             if let RowStatus::MissingFrom(from) = status {

@@ -270,8 +270,8 @@ impl Cleaner {
     }
 
     /// Removes a stream's rows from the queue.
-    pub(super) fn forget_stream(&mut self, group: GroupId, stream: StreamId) {
-        self.queue.retain(|row| !row.key.belongs_to(group, stream));
+    pub(super) fn forget_rows(&mut self, is_forgotten: impl Fn(&Row) -> bool) {
+        self.queue.retain(|row| !is_forgotten(row));
     }
 
     /// Returns the rows that were relocated to a segment.

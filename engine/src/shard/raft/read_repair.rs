@@ -4,7 +4,7 @@
 //! locally.
 
 use bytes::{Bytes, BytesMut};
-use model::{Failure, Position};
+use model::{Failure, Position, Unavailable};
 use replication::ReplicaId;
 use table::Row;
 
@@ -129,7 +129,9 @@ impl Replicator {
         let (Some(group), Some(peers_left)) = (step.groups.get(stream.slot), fetch.peers_left.checked_sub(1)) else {
             return match fetch.consumer {
                 RepairConsumer::Read(read, problem) => {
-                    step.effects.reply(read.to(), Reply::Failed(Failure::Corrupt(problem)));
+                    let is_removed = step.groups.get(stream.slot).is_none();
+                    let failure = if is_removed { Unavailable::NotLeader.into() } else { Failure::Corrupt(problem) };
+                    step.effects.reply(read.to(), Reply::Failed(failure));
                     None
                 }
                 RepairConsumer::Rewrite(writer, row, _) => Some((writer, row, (!fetch.has_timed_out).then(Vec::new))),

@@ -160,9 +160,10 @@ impl Snapshots {
     }
 
     /// Abandons the install of a group, and the responses for it.
-    pub(super) fn remove_group(&mut self, slot: GroupSlot, effects: &mut Effects) {
-        self.install.take_if(|install| install.slot == slot);
-        self.source.remove_group(slot, effects);
+    pub(super) fn remove_group(&mut self, group: &Group, effects: &mut Effects) {
+        self.install.take_if(|install| install.slot == group.slot);
+        self.suspended.take_if(|(id, _)| *id == group.id);
+        self.source.remove_group(group.slot, effects);
     }
 
     /// Records the start of a checkpoint, which will include everything installed so far.

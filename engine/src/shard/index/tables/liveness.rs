@@ -103,11 +103,17 @@ impl Indexer {
 
     /// Discards the rows collected for the cleaner after a snapshot install removed a stream in order to fetch it
     /// again. Its rows may then have different boundaries.
-    pub(crate) fn discard_collected_rows(&mut self, group: GroupId, stream: StreamId) {
-        self.cleaner.forget_stream(group, stream);
+    pub(crate) fn discard_collected_rows(&mut self, is_discarded: impl Fn(&Row) -> bool) {
+        self.cleaner.forget_rows(is_discarded);
         if let Some(scan) = &mut self.tables.scan {
             scan.collected = RelocationBatch::default();
         }
+    }
+
+    /// Abandons the relocations and searches of a removed group, whose successor may have the same stream IDs.
+    pub(crate) fn remove_group(&mut self, group: GroupId) {
+        self.discard_collected_rows(|row| row.key.group == group);
+        self.tables.relocation_epoch += 1;
     }
 
     pub(super) fn start_liveness_scan(&mut self, now: Now, effects: &mut Effects) {
