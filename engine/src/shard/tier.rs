@@ -657,17 +657,21 @@ impl Tier {
         // Evict enough to justify a checkpoint.
         while free_bytes + log.segments().freeable_by_checkpoint(true) * segment_bytes
             < wanted + config.checkpoint_log_bytes
-        {
-            let Some(next) =
-                log.segments().next_in_use(self.evicted_through).filter(|next| *next <= self.uploaded_through)
-            else {
-                break;
-            };
-            if !log.evict_segment(next) {
-                break;
-            }
+            && self.evict_next(log, self.uploaded_through)
+        {}
+    }
+
+    /// Evicts the oldest local segment, unless it is beyond `last`. Returns false if none was evicted.
+    fn evict_next(&mut self, log: &mut Log, last: SegmentNo) -> bool {
+        let Some(next) = log.segments().next_in_use(self.evicted_through).filter(|next| *next <= last) else {
+            return false;
+        };
+        assert!(next <= self.uploaded_through, "only segments that are in the tier are evicted");
+        let is_evicted = log.evict_segment(next);
+        if is_evicted {
             self.evicted_through = next;
         }
+        is_evicted
     }
 
     /// Returns the bytes of indexed segments that are not completely in the tier.

@@ -256,6 +256,8 @@ impl StreamIndex {
             dropped.metered_bytes += u64::from(entry.metered_bytes);
             dropped.entries.push(entry);
         }
+        let indexed_from = hot.entries.first().map_or(tail, |entry| entry.first_seq_num);
+        assert!(dead == 0 || indexed_from <= trim_point, "a trim releases no record at or above the trim point");
         if hot.entries.is_empty() {
             self.hot = None;
         }

@@ -102,7 +102,7 @@ impl Dispatcher {
 
     /// Applies the entries that are committed and locally durable.
     pub(super) fn apply_committed(&mut self, step: &mut Step<'_>, slot: GroupSlot, woken: &mut WokenStreams) {
-        if self.replicator.snapshots().is_installing_group(slot) {
+        if self.replicator.is_awaiting_snapshot(step.groups, slot) {
             return;
         }
         let (commit, is_single_node) = (step.groups[slot].committed, step.cx.config.voters.is_single_node());
@@ -112,7 +112,6 @@ impl Dispatcher {
                 group.replica.is_committed(entry.index, entry.term),
                 "only the entry that Raft committed is applied"
             );
-            assert!(!group.is_partial, "no entry is applied to a group whose snapshot is incomplete");
             if !is_single_node {
                 let group = &mut step.groups[slot];
                 group.log.retain_applied(&entry, group.replica.retained_count(entry.index));

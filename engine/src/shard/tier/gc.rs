@@ -329,7 +329,10 @@ impl Tier {
         let dropped = self.garbage.dropped.iter().flat_map(|(_, _, chunks)| chunks).copied();
         let known = in_flight.chain(self.write_through.objects(slot)).chain(dropped);
         let known: BTreeSet<_> = known.collect();
-        objects.retain(|id| !is_listed(*id) && !known.contains(id));
+        // After an operator has restored a copy of the data directory, the bucket has IDs that are yet to be used again.
+        let chunks_count = groups[slot].leader_state.as_ref().map_or(0, |leader_state| leader_state.chunks_count);
+        let is_allocated = |id: &ChunkId| (id.term, id.number) <= (groups[slot].replica.term(), chunks_count);
+        objects.retain(|id| is_allocated(id) && !is_listed(*id) && !known.contains(id));
     }
 
     /// Schedules the orphans for deletion once the confirming entry is applied. That shows that this node leads and has

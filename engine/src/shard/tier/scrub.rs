@@ -51,12 +51,7 @@ impl Tier {
 
     /// Evicts the segments up to `last`, which must be in the tier.
     pub(crate) fn evict_through(&mut self, log: &mut Log, last: SegmentNo) {
-        assert!(last <= self.uploaded_through, "only segments that are in the tier are evicted");
-        while let Some(next) = log.segments().next_in_use(self.evicted_through).filter(|next| *next <= last)
-            && log.evict_segment(next)
-        {
-            self.evicted_through = next;
-        }
+        while self.evict_next(log, last) {}
     }
 }
 
