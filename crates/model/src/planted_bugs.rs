@@ -246,7 +246,7 @@ mutations! {
     AgeNotInCheckpoint, "age-not-in-checkpoint", "engine/src/stream/checkpoint_row.rs", "A checkpoint omits the time of a stream's last write";
     StorageNotInCheckpoint, "storage-not-in-checkpoint", "engine/src/stream/checkpoint_row.rs", "A checkpoint omits storage usage";
     DeletionNotInCheckpoint, "deletion-not-in-checkpoint", "engine/src/stream/checkpoint_row.rs", "A checkpoint omits deletions";
-    GenerationNotInCheckpoint, "generation-not-in-checkpoint", "engine/src/shard/checkpoint.rs", "A checkpoint omits which incarnations have been allocated";
+    GenerationNotInCheckpoint, "generation-not-in-checkpoint", "engine/src/shard/checkpoint.rs", "A checkpoint omits which stream IDs have been allocated";
     RowLostBetweenPieces, "row-lost-between-pieces", "engine/src/shard/checkpoint/rows.rs", "A checkpoint skips a row at the boundary between two pieces";
     StopWithoutCheckpoint, "stop-without-checkpoint", "engine/src/shard/checkpoint.rs", "A clean shutdown writes no checkpoint";
     CheckpointGenerationsMixed, "checkpoint-generations-mixed", "engine/src/shard/recovery/recover.rs", "Recovery combines the header of one checkpoint with the rows of another";

@@ -21,31 +21,31 @@ pub use check::{HistorySummary, check};
 pub use jsonl::{chain, write_jsonl};
 pub use violation::{HistoryRule, HistoryViolation};
 
-/// Stream histories by incarnation name. A stream that is deleted and recreated starts a new history.
+/// Stream histories by name. A stream that is deleted and recreated starts a new history.
 #[derive(Debug, Clone, Default)]
 pub struct History {
     streams: BTreeMap<String, StreamHistory>,
 }
 
 impl History {
-    /// Returns the history of one incarnation, creating an empty one if necessary.
-    pub fn stream(&mut self, incarnation: &str) -> &mut StreamHistory {
-        if !self.streams.contains_key(incarnation) {
-            self.streams.insert(incarnation.to_owned(), StreamHistory::default());
+    /// Returns the history of one stream, creating an empty one if necessary.
+    pub fn stream(&mut self, name: &str) -> &mut StreamHistory {
+        if !self.streams.contains_key(name) {
+            self.streams.insert(name.to_owned(), StreamHistory::default());
         }
-        self.streams.get_mut(incarnation).expect("inserted above")
+        self.streams.get_mut(name).expect("inserted above")
     }
 
-    /// Returns all incarnations, sorted by name.
+    /// Returns all histories, sorted by name.
     pub fn streams(&self) -> impl Iterator<Item = (&str, &StreamHistory)> {
         self.streams.iter().map(|(name, stream)| (name.as_str(), stream))
     }
 
-    /// Checks each incarnation separately, which suffices because linearizability is compositional.
+    /// Checks each stream separately, which suffices because linearizability is compositional.
     ///
     /// # Errors
     ///
-    /// Returns the first violation found, with the name of its incarnation.
+    /// Returns the first violation found, with the name of its stream.
     pub fn check(&self) -> Result<HistorySummary, (String, Box<HistoryViolation>)> {
         let mut total = HistorySummary::default();
         for (name, stream) in self.streams() {
@@ -55,7 +55,7 @@ impl History {
     }
 }
 
-/// The client operations on one incarnation of a stream.
+/// The client operations on one stream, from its creation to its deletion.
 ///
 /// The stream must be empty, unfenced and untrimmed when the history starts, and every writer must be recorded. The
 /// recorder also guarantees:

@@ -1,4 +1,6 @@
 //! The node's clock. All threads share one origin, so a worker's arrival times are comparable with a shard's deadlines.
+//!
+//! `Stopwatch` measures the CPU time of long steps, for `/metrics`.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,6 @@
-//! Disk I/O of a shard: io_uring submission, segment files, memory-mapped recovery reads and the device probe.
+//! Disk I/O of a shard: io_uring submission, segment files and memory-mapped recovery reads.
+//!
+//! `probe` chooses the method of durable writes for the device. `throttle` paces background work.
 
 pub(crate) mod mmap;
 pub(crate) mod probe;

@@ -32,7 +32,7 @@ impl TailCache {
         }
     }
 
-    /// Adds the newest extent, and evicts the oldest ones if the cache is over its limit.
+    /// Adds the newest extent, and evicts the oldest ones if the cache is over its limit. The newest always stays.
     pub fn push(&mut self, lsn: Lsn, extent: Bytes) {
         assert!(self.extents.back().is_none_or(|(last, _)| *last < lsn), "extents come in order");
         self.bytes += self.cost(&extent);
@@ -87,8 +87,7 @@ pub struct CachedExtent<'a> {
     pub memory_bytes: usize,
 }
 
-/// Memory overhead per cached extent, in bytes. The newest extent is always kept, even if it has the maximum size and
-/// exceeds the limit.
+/// Memory overhead per cached extent, in bytes.
 pub const OVERHEAD_BYTES: usize = 256;
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use crate::log::{Geometry, Lsn};
 use crate::read::frame_iter::{FrameIter, FrameStep};
 use crate::stream::index::IndexEntry;
 
-/// Returns all frames of a row after verifying them, or `None` if any is missing or corrupt.
+/// Returns all frames of an index row after verifying them, or `None` if any is missing or corrupt.
 pub(crate) fn read_row_frames(
     row: &Row,
     base: Lsn,

@@ -8,7 +8,7 @@
 //! Only the leader uploads, but each replica evicts independently. It knows up to which entry the tier has each group's
 //! records, and the last entry of each group in each of its own segments.
 //!
-//! The rows of evicted segments stay in the tables. They record which records exist and how old they are, and reads
+//! The index rows of evicted segments stay in the tables. They record which records exist and their age, and reads
 //! fetch the frames from the tier. See ADR 0023.
 
 mod backpressure;

@@ -10,7 +10,7 @@ fn name(text: &str) -> StreamName {
     StreamName::try_from(text).expect("valid")
 }
 
-/// Returns a catalog with these streams, all in basin 1.
+/// Returns a stream table with these streams, all in basin 1.
 fn streams(names: &[&str]) -> StreamTable {
     let mut streams = StreamTable::default();
     for text in names {

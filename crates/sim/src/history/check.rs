@@ -49,7 +49,7 @@ impl AddAssign for HistorySummary {
     }
 }
 
-/// Checks one incarnation of a stream.
+/// Checks the history of one stream.
 ///
 /// # Errors
 ///

@@ -45,7 +45,7 @@ impl MetadataOracle {
     pub(super) fn put(&mut self, info: &Arc<BasinInfo>, now_us: u64) -> Result<(), Violation> {
         match self.by_name.get(&info.name) {
             None if info.id.0 <= self.last_id => {
-                return violated(Rule::Basins, format!("basin incarnation {} was reused", info.id.0));
+                return violated(Rule::Basins, format!("basin ID {} was reused", info.id.0));
             }
             None => {
                 self.absent_us.insert(info.name.clone(), now_us);
@@ -100,7 +100,7 @@ impl MetadataOracle {
         self.by_name.len() >= count || self.count_held_us.range(count..).any(|(_, at)| *at >= since_us)
     }
 
-    /// Returns true if this incarnation is being deleted or is gone.
+    /// Returns true if the basin with this ID is being deleted or is gone.
     #[must_use]
     pub(crate) fn is_deleted(&self, id: BasinId) -> bool {
         self.by_name.values().find(|b| b.info.id == id).is_none_or(|b| b.info.deleted_at_ms.is_some())

@@ -30,9 +30,9 @@ pub(crate) enum LifecycleRequest {
 /// The history of one stream name.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct NameOracle {
-    /// Incarnation that currently has the name.
+    /// Stream that currently has the name.
     pub current: Option<StreamId>,
-    /// Earlier incarnations, oldest first.
+    /// Earlier streams with the name, oldest first.
     pub former: Vec<StreamId>,
     /// Last simulated time at which the name was free. `deleting_us` likewise holds the last time it was being deleted.
     absent_us: Option<u64>,
@@ -407,7 +407,7 @@ impl GroupOracle {
         if generation <= self.generation {
             return violated(
                 Rule::Existence,
-                format!("incarnation {generation} was allocated after {}", self.generation),
+                format!("generation {generation} was allocated after {}", self.generation),
             );
         }
         if self.dropped.contains(&stream.basin) {
@@ -421,10 +421,10 @@ impl GroupOracle {
         if let Some(before) = name.current.replace(id) {
             return violated(
                 Rule::Existence,
-                format!("stream `{}` was created while incarnation {} exists", stream.name, before.0),
+                format!("stream `{}` was created while stream ID {} exists", stream.name, before.0),
             );
         }
-        // An in-flight delete request for an earlier incarnation may still apply to this one.
+        // An in-flight delete request for an earlier stream with the name may still apply to this one.
         name.absent_us = Some(context.now_us);
         self.observed.recreated |= !name.former.is_empty();
         self.streams.insert(id, stream);
@@ -541,7 +541,7 @@ impl GroupOracle {
     }
 }
 
-/// Number of earlier incarnations kept per name.
+/// Number of earlier streams kept per name.
 const FORMER_MAX: usize = 8;
 /// Number of removed streams kept.
 const REMOVED_MAX: usize = 8192;

@@ -1,4 +1,4 @@
-//! Selection of the rows for one chunk. A chunk holds either a single stream that is large in the segment, or several
+//! Selection of the index rows for one chunk. A chunk holds either one stream that is large in the segment, or several
 //! small streams.
 
 use std::collections::VecDeque;

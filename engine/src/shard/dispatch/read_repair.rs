@@ -39,7 +39,7 @@ impl Dispatcher {
         self.replicator.fetch_for_read(step, read, problem, stream);
     }
 
-    /// Fetches the records of a row that cannot be rewritten because they are corrupt locally.
+    /// Fetches the records of an index row that cannot be rewritten because they are corrupt locally.
     pub(super) fn fetch_row_from_peer(&mut self, step: &mut Step<'_>, row: Row, writer: RowRewriter) {
         let fetched = self.replicator.fetch_row(step, row, writer);
         self.deliver_fetched_row(step, fetched);

@@ -1,7 +1,7 @@
 //! The log cleaner: relocates live records out of sparse segments so that those segments can be reused.
 //!
 //! A liveness scan counts the live bytes of each segment, and the cleaner chooses victim segments. The next scan
-//! collects their live rows. The cleaner reads and verifies the frames of those rows and appends them to the log as
+//! collects their live index rows. The cleaner reads and verifies the frames of each and appends them to the log as
 //! *moved frames*.
 //!
 //! Moved frames have no effect by themselves: no Raft entry covers them and replay ignores them. They take effect only

@@ -25,7 +25,7 @@ use crate::shard::raft::outcome_cache::{OUTCOMES_MAX, OutcomeCache};
 #[derive(Debug, Default)]
 pub(crate) struct ForwardedAppends {
     pub(super) outcomes: OutcomeCache,
-    /// Queries whose outcome is not known yet, by group and origin number.
+    /// Queries whose outcome is not known yet, by group and `Origin::number`.
     queries: BTreeMap<(GroupSlot, u64), OutcomeQuery>,
 
     /// Requests whose entries this node proposed as leader and another leader overwrote. The entries may survive on
@@ -104,7 +104,7 @@ impl Replicator {
     }
 
     /// Records that an append forwarded by this node has been applied. `appended` is `None` if applying it is not
-    /// enough to acknowledge it.
+    /// enough to acknowledge it, because its stream is written through to the tier.
     pub(crate) fn on_forwarded_append_applied(
         &mut self,
         now: Now,

@@ -11,14 +11,14 @@ use crate::event::Appended;
 /// The outcomes of all groups of one shard.
 #[derive(Debug, Default)]
 pub(crate) struct OutcomeCache {
-    /// By forwarding number. `None` is an applied append that this node may not acknowledge.
+    /// By `Origin::number`. `None` is an unknown outcome, as for a write-through append that also needs its upload.
     outcomes: BTreeMap<u64, Option<Appended>>,
 }
 
 /// One group's part of the cache.
 #[derive(Debug, Default)]
 pub(super) struct GroupOutcomes {
-    /// Forwarding number and apply time (microseconds) of each retained outcome, oldest first.
+    /// `Origin::number` and apply time (microseconds) of each retained outcome, oldest first.
     applied: VecDeque<(u64, u64)>,
     /// Every append that was applied at or after this time is retained.
     complete_since_us: u64,
@@ -37,7 +37,7 @@ impl GroupOutcomes {
 }
 
 impl OutcomeCache {
-    /// Returns the outcome of the append with this forwarding number, if it was applied and is still retained.
+    /// Returns the outcome of the append with this `Origin::number`, if it was applied and is still retained.
     pub(crate) fn get(&self, number: u64) -> Option<&Option<Appended>> {
         self.outcomes.get(&number)
     }

@@ -50,7 +50,7 @@ pub(crate) struct WantedRecords {
 enum RepairConsumer {
     /// A client read, with a description of the local corruption.
     Read(PendingRead, String),
-    /// A rewrite of this row, with the frames fetched so far.
+    /// A rewrite of this index row, with the frames fetched so far.
     Rewrite(RowRewriter, Row, Vec<(FrameHeader, Bytes)>),
 }
 

@@ -53,7 +53,7 @@ fn tail(rig: &mut Rig, target: Target) -> Option<Failure> {
 const VACANT: Option<Failure> = Some(Failure::Redirect(Redirect::Vacant));
 
 #[test]
-fn claim_reserves_its_name_until_deleted_by_incarnation() {
+fn claim_reserves_its_name_until_deleted_by_stream_id() {
     let mut names = name_shard();
     assert_eq!(create(&mut names, target("s"), of_class("standard")), Some(Redirect::Unclaimed(CLASS).into()));
     assert_eq!(

@@ -281,7 +281,7 @@ const TIER: &[ShardMetric] = &[
     metric(
         "millrace_shard_tier_merged_total",
         Counter,
-        "Small chunks in the tier that compaction merged into larger ones.",
+        "Small chunks in the tier that were merged into larger ones.",
         |s| s.tier_merged_total,
     ),
     metric(

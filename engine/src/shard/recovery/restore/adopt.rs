@@ -19,7 +19,7 @@ use crate::read::raw_frames;
 use crate::stream::index::{ColdSummary, StreamIndex};
 use crate::stream::state::Stream;
 
-/// A row of an intact chunk.
+/// An index row of an intact chunk.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Candidate {
     pub(super) row: Row,
