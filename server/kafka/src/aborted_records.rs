@@ -33,7 +33,7 @@ pub async fn list_aborted(
     let (shard, target) = services.router.target(basin, stream);
     let client = services.shard_client.authorized(access);
     let check_tail = Op::CheckTail { target: target.clone(), create: None };
-    let (shard, target) = client.request_and_locate(shard, check_tail).await?.1.redirect((shard, target));
+    let (shard, target) = client.request_and_locate(shard, check_tail).await?.1.redirect(shard, target);
     // The aborted ranges come from this node's replica, and the batches from the leader.
     services.read_barrier([target.group].into_iter()).await?;
     let limits = ReadLimits { bytes: Some(READ_BYTES), batches: 1, whole_frames: true, ..ReadLimits::default() };

@@ -16,7 +16,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use model::{GroupId, StreamId};
 use table::{FileOffset, Key, Row};
 
 use crate::event::{Effect, Now, ReadFailure};

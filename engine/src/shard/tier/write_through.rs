@@ -395,7 +395,7 @@ impl Tier {
         let Group { applied, applied_index, .. } = &step.groups[key.0];
         let up_to = applied.tiered.up_to;
         let before_us = step.now.mono_us.checked_sub(wait_us(&step.groups[key.0], step.cx.is_draining));
-        let WriteThroughState { flows, is_tier_down, bytes } = &mut self.write_through;
+        let WriteThroughState { flows, is_tier_down, bytes, .. } = &mut self.write_through;
         let flow = flows.get_mut(&key).expect("the key was just listed");
         let uploaded = flow.in_flight.take_if(|in_flight| in_flight.is_uploaded);
         flow.uploaded.extend(uploaded.iter().map(|in_flight| (in_flight.index, in_flight.id)));

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use model::planted_bugs::Mutation;
-use model::{GroupId, StreamId};
+use model::GroupId;
 use table::{Block, BlockId, CursorStep, MergingCursor, Row, TableId};
 
 use crate::event::{Effects, Now, ReadFailure};
