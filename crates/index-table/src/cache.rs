@@ -83,12 +83,6 @@ impl BlockCache {
         self.shrink();
     }
 
-    /// Sets the memory limit in bytes and evicts blocks as needed.
-    pub fn set_bytes_max(&mut self, bytes_max: usize) {
-        self.blocks_max = bytes_max / COST_BYTES;
-        self.shrink();
-    }
-
     /// Returns the accounted memory use in bytes, which never exceeds the limit.
     #[must_use]
     pub fn bytes(&self) -> usize {
@@ -238,13 +232,11 @@ mod tests {
     }
 
     #[test]
-    fn lowering_the_limit_evicts_blocks() {
-        let mut cache = BlockCache::new(50 * COST_BYTES);
+    fn blocks_beyond_the_limit_are_evicted() {
+        let mut cache = BlockCache::new(7 * COST_BYTES);
         (0..200).for_each(|number| _ = access(&mut cache, number % 70));
-        assert_eq!(cache.bytes(), 50 * COST_BYTES);
-        cache.set_bytes_max(7 * COST_BYTES);
         assert_eq!((cache.bytes(), cache.ghosts.len()), (7 * COST_BYTES, 3));
-        cache.set_bytes_max(0);
+        let mut cache = BlockCache::new(0);
         assert!(!access(&mut cache, 1) && !access(&mut cache, 1));
         assert!(cache.bytes() == 0 && cache.entries.is_empty());
     }

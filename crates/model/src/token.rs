@@ -5,7 +5,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use crate::limits::{BASIN_NAME_BYTES, STREAM_NAME_BYTES_MAX, TOKEN_ID_BYTES_MAX};
+use crate::limits::TOKEN_ID_BYTES_MAX;
 use crate::name::{BasinName, InvalidName, NamePrefix, StreamName};
 use crate::network_policy::PolicyId;
 pub use crate::operation::{OpGroups, Operation, Operations, ReadWrite};
@@ -367,9 +367,6 @@ impl TokenChange {
         }
     }
 }
-
-/// Maximum total length of the names in a scope, in bytes. It bounds the size of a token in the log.
-pub const SCOPE_NAMES_BYTES_MAX: usize = *BASIN_NAME_BYTES.end() + STREAM_NAME_BYTES_MAX + TOKEN_ID_BYTES_MAX;
 
 #[cfg(test)]
 #[path = "token_tests.rs"]
