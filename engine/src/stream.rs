@@ -19,3 +19,8 @@ pub(crate) mod size_limit;
 pub mod state;
 pub mod table;
 pub(crate) mod token_codec;
+
+use model::{GroupId, StreamId};
+
+/// Identifies a stream, even after its name is reused.
+pub type StreamKey = (GroupId, StreamId);

@@ -11,10 +11,8 @@ use std::collections::{BTreeMap, VecDeque};
 use model::{GroupId, StreamId};
 use smallvec::SmallVec;
 
+use crate::stream::StreamKey;
 use crate::stream::index::IndexEntry;
-
-/// Identifies a stream within the shard.
-type StreamKey = (GroupId, StreamId);
 
 /// Index entries that are no longer retained.
 pub type ReleasedEntries = Vec<IndexEntry>;

@@ -6,8 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use model::{GroupId, StreamId};
 
 use crate::event::{ReplyTo, Watch, WatchMode};
-
-type StreamKey = (GroupId, StreamId);
+use crate::stream::StreamKey;
 
 /// The waiting watches of a shard.
 #[derive(Debug, Default)]

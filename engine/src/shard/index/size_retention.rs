@@ -12,8 +12,9 @@ use crate::shard::groups::step::Step;
 use crate::shard::groups::tasks::BackgroundTask;
 use crate::shard::groups::{Groups, now_s};
 use crate::shard::index::retention::EXPIRIES_MAX;
-use crate::shard::index::tables::{StreamKey, TABLE_BLOCK_BYTES};
+use crate::shard::index::tables::TABLE_BLOCK_BYTES;
 use crate::shard::index::{IndexRead, Indexer};
+use crate::stream::StreamKey;
 use crate::stream::index::IndexEntry;
 use crate::stream::size_limit::SizeMeasure;
 

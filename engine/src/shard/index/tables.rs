@@ -18,7 +18,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use model::planted_bugs::{Mutation, planted};
-use model::{GroupId, StreamId};
 use table::{
     Block, BlockCache, BlockId, CursorStep, FileId, Lookup, Manifest, ManifestEdit, Row, Seek, Table, TableId, TableSet,
 };
@@ -33,10 +32,8 @@ use crate::shard::index::compaction_reserve::CompactedBytes;
 use crate::shard::index::tables::liveness::LivenessScan;
 use crate::shard::log::Log;
 use crate::shard::step_budget::{FLUSH_COST, StepKind};
+use crate::stream::StreamKey;
 use crate::stream::index::ENTRY_BYTES;
-
-/// The group and ID of a stream on this shard.
-pub(super) type StreamKey = (GroupId, StreamId);
 
 /// The index tables of a shard and the state of their maintenance.
 #[derive(Debug)]

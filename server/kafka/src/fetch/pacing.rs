@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine::stream::StreamKey;
 use node::rate_limit::SessionPermit;
 use node::rate_limit::catch_up::{CatchUp, CatchUpProgress};
 use node::usage::Meter;
 use tokio::time::Instant;
 
-use super::reader::{PartitionReader, StreamKey};
+use super::reader::PartitionReader;
 use crate::context::RequestContext;
 
 /// The limiter state of one connection.

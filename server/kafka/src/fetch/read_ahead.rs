@@ -10,10 +10,11 @@ use std::rc::{Rc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use engine::stream::StreamKey;
 use tokio::time::Instant;
 
 use super::gather::{LANE_READS_MAX, try_reserve};
-use super::reader::{PartitionReader, ReadBuffer, StreamKey};
+use super::reader::{PartitionReader, ReadBuffer};
 use crate::context::RequestContext;
 
 /// The kept buffers of one connection.

@@ -8,8 +8,8 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use engine::event::{Follow, Op, ReadLimits, ReadReply, Reply, StreamStatus, Target};
 use engine::read::committed::AbortedTransactions;
+use engine::stream::StreamKey;
 use model::kafka::ErrorCode;
-use model::{GroupId, StreamId};
 use node::memory::{BudgetClient, Charge, MemoryCategory};
 use node::shard_client::{PendingReply, SubmitError, unexpected_reply};
 
@@ -19,9 +19,6 @@ use super::session::Watermarks;
 use crate::context::RequestContext;
 use crate::isolation::Isolation;
 use crate::partition_status::LedPartition;
-
-/// Identifies a stream, even after its name is reused.
-pub(super) type StreamKey = (GroupId, StreamId);
 
 /// A partition of a fetch whose offset is in range.
 pub(super) struct PartitionReader {

@@ -18,9 +18,10 @@ use crate::shard::groups::Groups;
 use crate::shard::groups::step::Step;
 use crate::shard::index::cleaner::{RETRY_US, RelocationBatch, SegmentLiveness};
 use crate::shard::index::compaction_reserve::CompactedBytes;
-use crate::shard::index::tables::{SCAN_BATCH_ROWS, StreamKey, TABLE_BLOCK_BYTES};
+use crate::shard::index::tables::{SCAN_BATCH_ROWS, TABLE_BLOCK_BYTES};
 use crate::shard::index::{IndexRead, Indexer};
 use crate::shard::log::Log;
+use crate::stream::StreamKey;
 
 /// A liveness scan in progress.
 #[derive(Debug)]
