@@ -12,12 +12,12 @@ use engine::event::{
     Target,
 };
 use engine::log::{Geometry, SegmentNo};
-use engine::shard::{CheckpointCopy, EXTENT_BYTES_MIN, LogImage, Shard, ShardConfig};
+use engine::shard::{CheckpointCopy, LogImage, Shard, ShardConfig};
 use engine::stream::index::StreamIndex;
 use engine::stream::op::BatchOp;
 use model::placement::Placement;
 use model::record::{BatchBuilder, Span};
-use model::{BasinId, BasinName, Batch, Position, Routes, ShardId, Slot, StreamId, StreamName};
+use model::{BasinId, BasinName, Batch, Position, Routes, Slot, StreamId, StreamName};
 
 fn main() {
     let mut criterion = Criterion::default().configure_from_args();
@@ -61,28 +61,14 @@ struct BenchShard {
 impl BenchShard {
     fn new() -> Self {
         let config = ShardConfig {
-            shard: ShardId(0),
-            routes: Routes::for_single_node(Placement { groups_count: 8, shards_count: 1 }),
-            voters: replication::ReplicaConfig::single_node(),
-            directory_id: 7,
             segment_bytes: 128 << 20,
             segments_max: 1 << 30,
-            extent_bytes_max: EXTENT_BYTES_MIN,
-            in_flight_max: 4,
             cache_bytes_max: 64 << 20,
             index_bytes_max: 1 << 30,
             readers_max: 1,
             basins_max: 1 << 20,
-            streams_max: usize::MAX,
-            keyed_rows_bytes_max: usize::MAX,
-            consumer_groups: Default::default(),
-            transactions: Default::default(),
             checkpoint_log_bytes: 256 << 20,
-            has_tier: false,
-            tier_flush_us: 5_000_000,
-            has_express: false,
-            default_class: model::config::MeteredClass::Native,
-            accept_data_loss: false,
+            ..ShardConfig::for_tests(Routes::for_single_node(Placement { groups_count: 8, shards_count: 1 }))
         };
         let (shard, _) = Shard::recover(config, &EmptyLog).expect("an empty log recovers");
         let now = Now { mono_us: 1_000_000, wall_ms: 1_700_000_000_000 };

@@ -20,9 +20,9 @@ use engine::event::{
     Effect, Effects, Event, GroupMessage, LeadershipCommand, Now, Op, PeerMessage, Reply, Request, TierDone, TierJob,
 };
 use engine::log::{Geometry, SegmentNo};
-use engine::shard::{EXTENT_BYTES_MIN, Shard, ShardConfig};
+use engine::shard::{Shard, ShardConfig};
 use model::placement::Placement;
-use model::{BasinId, GroupId, Routes, ShardId, TokenId};
+use model::{BasinId, GroupId, Routes, TokenId};
 use replication::{PeerFilter, ReplicaConfig, ReplicaId};
 
 use crate::bucket::{Bucket, slow_down_error};
@@ -724,32 +724,18 @@ impl Cluster {
 /// Returns the configuration of a single-node shard with segments small enough that a run fills many.
 pub(crate) fn small_shard(routes: Routes, has_tier: bool) -> ShardConfig {
     ShardConfig {
-        shard: ShardId(0),
-        routes,
-        voters: ReplicaConfig::single_node(),
         directory_id: 1,
         segment_bytes: SEGMENT_BYTES,
         segments_max: if has_tier { 9 } else { 12 },
-        extent_bytes_max: EXTENT_BYTES_MIN,
-        in_flight_max: 4,
-        cache_bytes_max: 1 << 20,
-        index_bytes_max: 1 << 20,
-        readers_max: 10,
-        basins_max: 10,
-        streams_max: usize::MAX,
-        keyed_rows_bytes_max: usize::MAX,
         consumer_groups: GroupConfig {
             session_timeout_ms_min: SESSION_TIMEOUT_MS,
             consumer_session_timeout_ms: SESSION_TIMEOUT_MS,
             ..GroupConfig::DEFAULT
         },
-        transactions: Default::default(),
         checkpoint_log_bytes: NEVER,
         has_tier,
-        tier_flush_us: 5_000_000,
         has_express: has_tier,
-        default_class: model::config::MeteredClass::Native,
-        accept_data_loss: false,
+        ..ShardConfig::for_tests(routes)
     }
 }
 

@@ -157,8 +157,6 @@ impl Swarm {
     pub(crate) fn shard(&self, shard: ShardId) -> ShardConfig {
         ShardConfig {
             shard,
-            routes: self.routes.clone(),
-            voters: replication::ReplicaConfig::single_node(),
             directory_id: DIRECTORY_ID,
             segment_bytes: self.segment_bytes,
             segments_max: self.segments_max,
@@ -168,16 +166,11 @@ impl Swarm {
             index_bytes_max: self.index_bytes_max,
             readers_max: self.readers_max,
             basins_max: self.basins_max,
-            streams_max: usize::MAX,
-            keyed_rows_bytes_max: usize::MAX,
-            consumer_groups: Default::default(),
-            transactions: Default::default(),
             checkpoint_log_bytes: self.checkpoint_log_bytes,
             has_tier: self.has_tier,
             tier_flush_us: 7_000_000,
             has_express: self.has_tier,
-            default_class: model::config::MeteredClass::Native,
-            accept_data_loss: false,
+            ..ShardConfig::for_tests(self.routes.clone())
         }
     }
 }

@@ -67,6 +67,35 @@ pub struct ShardConfig {
 }
 
 impl ShardConfig {
+    /// Returns a small single-node shard without a tier. Tests, benchmarks and the simulator override what they need.
+    #[must_use]
+    pub fn for_tests(routes: Routes) -> Self {
+        Self {
+            shard: ShardId(0),
+            routes,
+            voters: ReplicaConfig::single_node(),
+            directory_id: 7,
+            segment_bytes: 8 << 20,
+            segments_max: 8,
+            extent_bytes_max: EXTENT_BYTES_MIN,
+            in_flight_max: 4,
+            cache_bytes_max: 1 << 20,
+            index_bytes_max: 1 << 20,
+            readers_max: 10,
+            basins_max: 10,
+            streams_max: usize::MAX,
+            keyed_rows_bytes_max: usize::MAX,
+            consumer_groups: GroupConfig::default(),
+            transactions: TransactionConfig::default(),
+            checkpoint_log_bytes: 1 << 20,
+            has_tier: false,
+            tier_flush_us: 5_000_000,
+            has_express: false,
+            default_class: MeteredClass::Native,
+            accept_data_loss: false,
+        }
+    }
+
     /// Returns the error for corruption that can be skipped by truncating the log before it.
     pub(crate) fn truncatable_error(&self, problem: impl Display) -> RecoveryError {
         self.recovery_error(

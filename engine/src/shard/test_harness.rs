@@ -8,7 +8,7 @@ use model::config::BasinConfig;
 use model::placement::Placement;
 use model::record::{BatchBuilder, Span};
 use model::stored::StoredRecords;
-use model::{BasinId, BasinName, Batch, FencingToken, GroupId, Position, Routes, ShardId, Slot, StreamName};
+use model::{BasinId, BasinName, Batch, FencingToken, GroupId, Position, Routes, Slot, StreamName};
 use replication::ReplicaId;
 use table::{BlockId, BuiltTable, Row, Table, TableId, TableInfo};
 use tiering::TierError;
@@ -150,30 +150,7 @@ pub(crate) struct Rig {
 }
 
 pub(crate) fn config() -> ShardConfig {
-    ShardConfig {
-        shard: ShardId(0),
-        routes: Routes::for_single_node(Placement { groups_count: 2, shards_count: 1 }),
-        voters: replication::ReplicaConfig::single_node(),
-        directory_id: 7,
-        segment_bytes: 8 << 20,
-        segments_max: 8,
-        extent_bytes_max: super::EXTENT_BYTES_MIN,
-        in_flight_max: 4,
-        cache_bytes_max: 1 << 20,
-        index_bytes_max: 1 << 20,
-        readers_max: 10,
-        basins_max: 10,
-        streams_max: usize::MAX,
-        keyed_rows_bytes_max: usize::MAX,
-        consumer_groups: Default::default(),
-        transactions: Default::default(),
-        checkpoint_log_bytes: 1 << 20,
-        has_tier: false,
-        tier_flush_us: 5_000_000,
-        has_express: false,
-        default_class: model::config::MeteredClass::Native,
-        accept_data_loss: false,
-    }
+    ShardConfig::for_tests(Routes::for_single_node(Placement { groups_count: 2, shards_count: 1 }))
 }
 
 pub(crate) fn basin() -> BasinName {

@@ -14,7 +14,7 @@ use engine::log::writer::LogEnd;
 use engine::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
 use engine::shard::fuzzing;
 use engine::shard::inspect;
-use engine::shard::{CheckpointCopy, EXTENT_BYTES_MIN, ReplicaConfig, ShardConfig};
+use engine::shard::{CheckpointCopy, ShardConfig};
 use engine::stream::op::ControlOp;
 use model::placement::Placement;
 use model::{GroupId, Routes, ShardId, StreamId};
@@ -126,27 +126,13 @@ fn arbitrary_segment(input: &mut FuzzInput<'_>) {
 fn config() -> ShardConfig {
     ShardConfig {
         shard: SHARD,
-        routes: Routes::for_single_node(Placement { groups_count: 1, shards_count: 1 }),
-        voters: ReplicaConfig::single_node(),
         directory_id: DIRECTORY_ID,
         segment_bytes: GEOMETRY.segment_bytes,
-        segments_max: 8,
-        extent_bytes_max: EXTENT_BYTES_MIN,
         in_flight_max: 1,
-        cache_bytes_max: 1 << 20,
-        index_bytes_max: 1 << 20,
         readers_max: 1,
         basins_max: 100,
-        streams_max: usize::MAX,
-        keyed_rows_bytes_max: usize::MAX,
-        consumer_groups: Default::default(),
-        transactions: Default::default(),
-        checkpoint_log_bytes: 1 << 20,
-        has_tier: false,
-        tier_flush_us: 5_000_000,
-        has_express: false,
-        default_class: model::config::MeteredClass::Native,
         accept_data_loss: true,
+        ..ShardConfig::for_tests(Routes::for_single_node(Placement { groups_count: 1, shards_count: 1 }))
     }
 }
 
