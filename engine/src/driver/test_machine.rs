@@ -71,6 +71,7 @@ impl TestMachine {
         ))
     }
 
+    #[expect(clippy::wildcard_enum_match_arm, reason = "the test double supports only a few operations")]
     fn request(&mut self, now: Now, to: ReplyTo, op: Op, effects: &mut Effects) {
         match op {
             Op::CheckTail { .. } => effects.reply(to, Reply::Tail(Position { seq_num: 1, timestamp: now.wall_ms })),
@@ -106,33 +107,7 @@ impl TestMachine {
                 let (offset, bytes) = (1 << 62, Bytes::from_owner(AlignedBuf::zeroed(4096)));
                 effects.push(Effect::WriteExtent { lsn: Lsn(offset), segment: SegmentNo(1), offset, bytes });
             }
-            Op::Append(_)
-            | Op::Produce(_)
-            | Op::Producers(_)
-            | Op::OpenSession { .. }
-            | Op::Read(_)
-            | Op::ListGroupStreams { .. }
-            | Op::Watch(_)
-            | Op::CreateStream { .. }
-            | Op::EnsureStream { .. }
-            | Op::ReconfigureStream { .. }
-            | Op::SyncPartition { .. }
-            | Op::Compaction(_)
-            | Op::Backup(_)
-            | Op::TrimStream { .. }
-            | Op::DescribeStream { .. }
-            | Op::Lease { .. }
-            | Op::EnsureBasin { .. }
-            | Op::ReconfigureBasin { .. }
-            | Op::IssueToken { .. }
-            | Op::RevokeToken { .. }
-            | Op::AppliedIndex { .. }
-            | Op::Probe { .. }
-            | Op::AwaitApplied { .. }
-            | Op::Leadership(_)
-            | Op::Coordinator { .. }
-            | Op::Class { .. }
-            | Op::ResolveForwarded { .. } => panic!("the driver tests do not use this operation"),
+            _ => panic!("the driver tests do not use this operation"),
         }
     }
 

@@ -155,15 +155,19 @@ fn fences_and_trims_take_effect_and_survive() {
     assert_eq!(tail(&mut rig, "s"), 8);
 }
 
-#[test]
-fn tailing_readers_wake_when_records_are_durable() {
-    let mut rig = Rig::new();
-    rig.append("s", &[b"0"]);
+fn follow_after_first_record(rig: &Rig) -> Op {
     let mut followed = target("s");
     followed.stream_id =
         rig.shard.groups.find_stream(&rig.shard.cx, &followed).expect("the lookup succeeds").map(|stream| stream.id);
     let limits = ReadLimits { batches: 1, ..ReadLimits::default() };
-    let follow = Op::Follow(Follow { target: followed, from_seq_num: 1, limits });
+    Op::Follow(Follow { target: followed, from_seq_num: 1, limits })
+}
+
+#[test]
+fn tailing_readers_wake_when_records_are_durable() {
+    let mut rig = Rig::new();
+    rig.append("s", &[b"0"]);
+    let follow = follow_after_first_record(&rig);
     let waiting = rig.send(follow.clone());
     let cancelled = rig.send(follow.clone());
     rig.send(Op::CancelFollow(cancelled));
@@ -185,11 +189,7 @@ fn tailing_readers_wake_when_records_are_durable() {
 fn a_deleted_stream_closes_its_readers_then_frees_its_name() {
     let mut rig = Rig::new();
     rig.append("s", &[b"0"]);
-    let mut followed = target("s");
-    followed.stream_id =
-        rig.shard.groups.find_stream(&rig.shard.cx, &followed).expect("the lookup succeeds").map(|stream| stream.id);
-    let limits = ReadLimits { batches: 1, ..ReadLimits::default() };
-    let waiting = rig.send(Op::Follow(Follow { target: followed, from_seq_num: 1, limits }));
+    let waiting = rig.send(follow_after_first_record(&rig));
     assert!(matches!(rig.request(Op::DeleteStream { target: target("s") }), Reply::Done));
     assert!(matches!(
         rejected(rig.replies.remove(&waiting).expect("the reader was notified")),
