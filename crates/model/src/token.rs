@@ -319,6 +319,22 @@ pub struct AccessToken {
 }
 
 impl AccessToken {
+    /// Returns a token without an expiry time, auto-prefixing, a SCRAM verifier or a network policy.
+    #[must_use]
+    pub const fn new(id: TokenId, secret: SecretHash, scope: Scope, created_at_ms: u64) -> Self {
+        Self {
+            id,
+            secret,
+            expires_at_ms: None,
+            expires_sub_ns: 0,
+            auto_prefix_streams: false,
+            scope,
+            created_at_ms,
+            scram: None,
+            network_policy: None,
+        }
+    }
+
     /// Returns the prefix to add to stream names, which is empty without auto-prefixing.
     #[must_use]
     pub fn stream_prefix(&self) -> &str {

@@ -243,18 +243,7 @@ mod tests {
 
     fn put(directory: &TokenDirectory, id: &str, secret: u8) {
         let (id, secret) = (TokenId::try_from(id).unwrap(), SecretHash([secret; 32]));
-        let scope = Scope::all();
-        let token = AccessToken {
-            id,
-            secret,
-            expires_at_ms: None,
-            auto_prefix_streams: false,
-            scope,
-            expires_sub_ns: 0,
-            created_at_ms: 1,
-            scram: None,
-            network_policy: None,
-        };
+        let token = AccessToken::new(id, secret, Scope::all(), 1);
         directory.apply(TokenChange::Put(Arc::new(token)));
     }
 

@@ -206,17 +206,7 @@ mod tests {
         let id = TokenId::try_from(id).expect("valid");
         let secret = SecretHash([7; 32]);
         let scope = Scope::all();
-        Arc::new(AccessToken {
-            id,
-            secret,
-            expires_at_ms,
-            auto_prefix_streams: false,
-            scope,
-            expires_sub_ns: 0,
-            created_at_ms: 1,
-            scram: None,
-            network_policy: None,
-        })
+        Arc::new(AccessToken { expires_at_ms, ..AccessToken::new(id, secret, scope, 1) })
     }
 
     fn ids(tokens: &AccessTokens) -> Vec<&str> {

@@ -19,17 +19,7 @@ use crate::shard_client::router::Router;
 /// Returns a token that has every permission and never expires.
 #[must_use]
 pub(crate) fn root_token(secret: SecretHash, created_at_ms: u64) -> AccessToken {
-    AccessToken {
-        id: TokenId::try_from(ROOT_ID).expect("a valid id"),
-        secret,
-        expires_at_ms: None,
-        auto_prefix_streams: false,
-        scope: Scope::all(),
-        expires_sub_ns: 0,
-        created_at_ms,
-        scram: None,
-        network_policy: None,
-    }
+    AccessToken::new(TokenId::try_from(ROOT_ID).expect("a valid id"), secret, Scope::all(), created_at_ms)
 }
 
 /// Returns the root token for a secret from the settings. This token is never stored.

@@ -54,17 +54,7 @@ impl Cluster {
         } else {
             self.last_token += 1;
             let id = TokenId::try_from(format!("k{}", self.last_token).as_str()).expect("valid");
-            let token = AccessToken {
-                id: id.clone(),
-                secret: SecretHash([0; 32]),
-                expires_at_ms: None,
-                expires_sub_ns: 0,
-                auto_prefix_streams: false,
-                scope: Scope::default(),
-                created_at_ms: 0,
-                scram: None,
-                network_policy: None,
-            };
+            let token = AccessToken::new(id.clone(), SecretHash([0; 32]), Scope::default(), 0);
             self.send_token_request(
                 node,
                 PendingTokenOp::Issue(id),

@@ -42,17 +42,7 @@ impl SingleNodeSim {
             self.nodes[0].now(now_us)
         };
         let expires_at_ms = self.rng.one_in(2).then(|| now.wall_ms + self.rng.below(5000));
-        let token = AccessToken {
-            id,
-            secret,
-            expires_at_ms,
-            auto_prefix_streams: false,
-            scope: Scope::all(),
-            expires_sub_ns: 0,
-            created_at_ms: now.wall_ms,
-            scram: None,
-            network_policy: None,
-        };
+        let token = AccessToken { expires_at_ms, ..AccessToken::new(id, secret, Scope::all(), now.wall_ms) };
         // Every second token is issued by a published token, which may be about to be revoked or to expire.
         let issuers = &self.nodes[0].tokens;
         let issuer =

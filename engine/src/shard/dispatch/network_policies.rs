@@ -75,15 +75,8 @@ mod tests {
 
     fn token(id: &str, network_policy: Option<PolicyId>) -> Arc<AccessToken> {
         Arc::new(AccessToken {
-            id: TokenId::try_from(id).expect("valid"),
-            secret: SecretHash([9; 32]),
-            expires_at_ms: None,
-            expires_sub_ns: 0,
-            auto_prefix_streams: false,
-            scope: Scope::all(),
-            created_at_ms: 5,
-            scram: None,
             network_policy,
+            ..AccessToken::new(TokenId::try_from(id).expect("valid"), SecretHash([9; 32]), Scope::all(), 5)
         })
     }
 

@@ -12,17 +12,7 @@ fn id(text: &str) -> TokenId {
 
 fn token(text: &str, expires_at_ms: Option<u64>) -> Arc<AccessToken> {
     let (id, secret, scope) = (id(text), SecretHash([9; 32]), Scope::all());
-    Arc::new(AccessToken {
-        id,
-        secret,
-        expires_at_ms,
-        auto_prefix_streams: false,
-        scope,
-        expires_sub_ns: 0,
-        created_at_ms: 5,
-        scram: None,
-        network_policy: None,
-    })
+    Arc::new(AccessToken { expires_at_ms, ..AccessToken::new(id, secret, scope, 5) })
 }
 
 fn issue(token: Arc<AccessToken>) -> Op {
