@@ -127,13 +127,8 @@ impl BenchShard {
         self.now.mono_us += 100;
         for (token, target) in (0..).zip(targets) {
             let append = Append {
-                target: target.clone(),
-                batch: batch.clone(),
-                match_seq_num: None,
-                fencing_token: None,
                 create: Some(StreamSpec { config: Arc::default(), cipher: None }),
-                session: None,
-                origin: None,
+                ..Append::new(target.clone(), batch.clone())
             };
             let reply_to = ReplyTo { worker: 0, token };
             self.step(Event::Request(Request {

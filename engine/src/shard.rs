@@ -47,7 +47,6 @@ mod tier;
 use std::collections::{BTreeSet, VecDeque};
 
 use model::GroupId;
-pub use replication::ReplicaConfig;
 
 use crate::event::{Effects, Now, Request, SessionId};
 pub use crate::log::recovery::{CheckpointCopy, LogImage};

@@ -118,7 +118,7 @@ impl RecoveredShard {
 pub(crate) fn read_from(target: Target, from: u64) -> Op {
     let limits = ReadLimits { batches: 4, ..ReadLimits::default() };
     let start = ReadStart::SeqNum(from);
-    Op::Read(Read { target, create: None, start, clamp: false, may_follow: true, is_continuation: false, limits })
+    Op::Read(Read { clamp: false, ..Read::new(target, start, limits) })
 }
 
 /// Returns true if the read has reached the tail.

@@ -211,13 +211,8 @@ impl RestoreScenario {
         let part = if is_trim { RecordSpec::Trim(tail) } else { RecordSpec::Data(bytes, None) };
         self.last_attempt += 1;
         let reply = self.node.request(Op::Append(Append {
-            target: target(index),
-            batch: payload::batch(self.last_attempt, &[part], None),
-            match_seq_num: None,
-            fencing_token: None,
             create: Some(StreamSpec { config: std::sync::Arc::default(), cipher: None }),
-            session: None,
-            origin: None,
+            ..Append::new(target(index), payload::batch(self.last_attempt, &[part], None))
         }))?;
         // An append is rejected while the log is full.
         if let Reply::Appended(appended) = reply {
@@ -363,15 +358,7 @@ fn read_stream(node: &mut RestoreNode, index: usize, has_losses: bool) -> Result
     };
     while next < tail.seq_num {
         let (start, limits) = (ReadStart::SeqNum(next), ReadLimits { batches: 16, ..ReadLimits::default() });
-        let read = Read {
-            target: target(index),
-            create: None,
-            start,
-            clamp: true,
-            may_follow: true,
-            is_continuation: false,
-            limits,
-        };
+        let read = Read::new(target(index), start, limits);
         let reply = node.request(Op::Read(read))?;
         if has_losses && matches!(reply, Reply::Failed(Failure::Corrupt(_))) {
             next += 1;

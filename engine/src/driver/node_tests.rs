@@ -272,13 +272,9 @@ fn a_log_written_with_one_driver_is_recovered_by_another() {
         for n in 0..STREAMS {
             let (shard, target) = to(&node, n);
             let append = Append {
-                target,
-                batch: batch(&[b"one", b"two"]),
                 match_seq_num: Some(2 * round as u64),
-                fencing_token: None,
                 create: Some(StreamSpec { config: Arc::default(), cipher: None }),
-                session: None,
-                origin: None,
+                ..Append::new(target, batch(&[b"one", b"two"]))
             };
             port.send(shard, n, 0, Op::Append(append)).unwrap();
         }

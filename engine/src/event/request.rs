@@ -562,6 +562,14 @@ pub struct Append {
     pub origin: Option<Box<Origin>>,
 }
 
+impl Append {
+    /// Returns an unconditional append to an existing stream, outside any session.
+    #[must_use]
+    pub const fn new(target: Target, batch: Batch) -> Self {
+        Self { target, batch, match_seq_num: None, fencing_token: None, create: None, session: None, origin: None }
+    }
+}
+
 /// One Kafka batch to append.
 #[derive(Debug, Clone)]
 pub struct Produce {
@@ -675,6 +683,12 @@ pub struct Read {
 }
 
 impl Read {
+    /// Returns the first read of an existing stream. It starts at the tail if `start` is beyond it, and may follow.
+    #[must_use]
+    pub const fn new(target: Target, start: ReadStart, limits: ReadLimits) -> Self {
+        Self { target, create: None, start, clamp: true, may_follow: true, is_continuation: false, limits }
+    }
+
     /// Returns a read that continues an earlier reply at `next_seq_num`.
     #[must_use]
     pub const fn continuation(target: Target, next_seq_num: u64, limits: ReadLimits) -> Self {

@@ -196,15 +196,7 @@ pub(crate) fn spec() -> StreamSpec {
 }
 
 pub(crate) fn append_op(stream: &str, batch: Batch) -> Append {
-    Append {
-        target: target(stream),
-        batch,
-        match_seq_num: None,
-        fencing_token: None,
-        create: Some(spec()),
-        session: None,
-        origin: None,
-    }
+    Append { create: Some(spec()), ..Append::new(target(stream), batch) }
 }
 
 impl Rig {
@@ -550,15 +542,7 @@ impl Rig {
     pub(crate) fn read(&mut self, stream: &str, start: ReadStart) -> Reply {
         let limits = ReadLimits { batches: 4, ..ReadLimits::default() };
         let (target, is_continuation) = (target(stream), false);
-        self.request(Op::Read(Read {
-            target,
-            create: None,
-            start,
-            clamp: false,
-            may_follow: true,
-            is_continuation,
-            limits,
-        }))
+        self.request(Op::Read(Read { clamp: false, is_continuation, ..Read::new(target, start, limits) }))
     }
 
     /// Reads all records of a stream starting at `from`, with as many reads as needed.

@@ -169,7 +169,7 @@ async fn read(
     bytes: u64,
 ) -> Result<ReadReply, ErrorCode> {
     let limits = ReadLimits { bytes: Some(bytes), batches: 1, whole_frames: true, ..ReadLimits::default() };
-    let read = Read { target, create: None, start, clamp: true, may_follow: true, is_continuation: false, limits };
+    let read = Read::new(target, start, limits);
     match cx.shard_client().request_here(partition.route.shard, Op::Read(read)).await {
         Ok(Reply::Read(reply)) => Ok(reply),
         Ok(reply) => unexpected_reply("a read", &reply),

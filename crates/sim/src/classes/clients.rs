@@ -129,7 +129,7 @@ impl ClassSim {
     fn append(&mut self, client_op: ClientOp, target: Target) -> Append {
         let bytes = BODY_BYTES_MIN + if self.rng.one_in(10) { self.rng.index(300_000) } else { self.rng.index(100) };
         let batch = payload::batch(client_op.start_id, &[RecordSpec::Data(bytes, None)], None);
-        Append { target, batch, match_seq_num: None, fencing_token: None, create: None, session: None, origin: None }
+        Append::new(target, batch)
     }
 
     /// Returns the node that a worker believes to be the owner. The belief is sometimes wrong.

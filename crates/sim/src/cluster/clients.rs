@@ -168,13 +168,8 @@ impl Cluster {
 
     pub(super) fn build_append(&self, attempt: Attempt, stream: usize, parts: &[RecordSpec<'_>]) -> Append {
         Append {
-            target: self.target(stream),
-            batch: payload::batch(attempt, parts, None),
-            match_seq_num: None,
-            fencing_token: None,
             create: Some(StreamSpec { config: self.config_of(stream), cipher: None }),
-            session: None,
-            origin: None,
+            ..Append::new(self.target(stream), payload::batch(attempt, parts, None))
         }
     }
 

@@ -179,15 +179,7 @@ impl Cluster {
         let (mut found, mut from, mut current_token, mut next) = (BTreeMap::new(), 0, None, None);
         loop {
             let limits = ReadLimits { batches: 16, ..ReadLimits::default() };
-            let read = Read {
-                target: self.target(stream),
-                create: None,
-                start: ReadStart::SeqNum(from),
-                clamp: true,
-                may_follow: true,
-                is_continuation: false,
-                limits,
-            };
+            let read = Read::new(self.target(stream), ReadStart::SeqNum(from), limits);
             let reply = send(self, Op::Read(read))?;
             if matches!(reply, Reply::Failed(_)) && self.streams[stream].acked.is_empty() {
                 return Ok(None);

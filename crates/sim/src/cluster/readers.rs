@@ -76,15 +76,7 @@ impl Cluster {
             return Op::Follow(Follow { target: Target { stream_id: follows, ..target }, from_seq_num: next, limits });
         }
         let start = ReadStart::SeqNum(next);
-        Op::Read(Read {
-            target,
-            create: None,
-            start,
-            clamp: false,
-            may_follow: true,
-            is_continuation: next > 0,
-            limits,
-        })
+        Op::Read(Read { clamp: false, is_continuation: next > 0, ..Read::new(target, start, limits) })
     }
 
     /// Moves the reader to another node after a lost or failed request.

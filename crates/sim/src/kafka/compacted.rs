@@ -140,15 +140,7 @@ impl CompactedHistory {
 
     pub(crate) fn read(&self, now_us: u64, from: u64) -> (CompactedRead, Op) {
         let (target, start) = (self.target.clone(), ReadStart::SeqNum(from));
-        let read = Read {
-            target,
-            create: None,
-            start,
-            clamp: true,
-            may_follow: true,
-            is_continuation: false,
-            limits: limits(),
-        };
+        let read = Read::new(target, start, limits());
         (CompactedRead { from, sent_us: now_us }, Op::Read(read))
     }
 
@@ -286,15 +278,7 @@ impl CompactedHistory {
     fn append_op(&self, first: u64) -> Op {
         let batch = s2_batch(self.log.range(first..).map(|(_, record)| record));
         let (target, match_seq_num) = (self.target.clone(), Some(first));
-        Op::Append(Append {
-            target,
-            batch,
-            match_seq_num,
-            fencing_token: None,
-            create: None,
-            session: None,
-            origin: None,
-        })
+        Op::Append(Append { match_seq_num, ..Append::new(target, batch) })
     }
 
     fn produce_op(&mut self, first: u64, rng: &mut Rng) -> Op {

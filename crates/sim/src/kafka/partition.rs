@@ -133,28 +133,16 @@ impl PartitionHistory {
     pub(crate) fn trim_op(&mut self, rng: &mut Rng) -> Op {
         let up_to = self.known_end().saturating_sub(rng.below(RETAINED_MAX));
         self.trimmed = self.trimmed.max(up_to);
-        Op::Append(Append {
-            target: self.target.clone(),
-            batch: payload::batch(0, &[RecordSpec::Trim(up_to)], None),
-            match_seq_num: None,
-            fencing_token: None,
-            create: None,
-            session: None,
-            origin: None,
-        })
+        Op::Append(Append::new(self.target.clone(), payload::batch(0, &[RecordSpec::Trim(up_to)], None)))
     }
 
     /// Returns a read of whole frames, as a fetch makes it.
     pub(crate) fn read(&self, from: u64) -> (ReadCall, Op) {
-        let read = Read {
-            target: self.target.clone(),
-            create: None,
-            start: ReadStart::SeqNum(from),
-            clamp: true,
-            may_follow: true,
-            is_continuation: false,
-            limits: ReadLimits { batches: 1, bytes: Some(READ_BYTES), whole_frames: true, ..ReadLimits::default() },
-        };
+        let read = Read::new(
+            self.target.clone(),
+            ReadStart::SeqNum(from),
+            ReadLimits { batches: 1, bytes: Some(READ_BYTES), whole_frames: true, ..ReadLimits::default() },
+        );
         (ReadCall { from, known_end: self.known_end() }, Op::Read(read))
     }
 

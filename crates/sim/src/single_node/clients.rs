@@ -578,15 +578,7 @@ impl SingleNodeSim {
             let Some(target) = self.target(stream_ref) else { return };
             let start = if self.rng.one_in(2) { ReadStart::TailOffset(0) } else { ReadStart::SeqNum(0) };
             let limits = ReadLimits { batches: 2, ..ReadLimits::default() };
-            let op = Op::Read(Read {
-                target,
-                create: None,
-                start,
-                clamp: true,
-                may_follow: true,
-                is_continuation: false,
-                limits,
-            });
+            let op = Op::Read(Read::new(target, start, limits));
             return self.send_request(
                 client,
                 op,

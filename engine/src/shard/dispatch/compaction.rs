@@ -133,7 +133,7 @@ pub(super) fn compaction_bytes_max(request: &CompactionRequest) -> usize {
 fn pass_read(target: Target, from_seq_num: u64, end_seq_num: u64) -> Read {
     let (start, end_seq_num) = (ReadStart::SeqNum(from_seq_num), Some(end_seq_num));
     let limits = ReadLimits { batches: READ_BATCHES, whole_frames: true, end_seq_num, ..ReadLimits::default() };
-    Read { target, create: None, start, clamp: false, may_follow: false, is_continuation: false, limits }
+    Read { clamp: false, may_follow: false, ..Read::new(target, start, limits) }
 }
 
 /// Passes start early once appends have less than one part in this many of the log left.

@@ -94,8 +94,7 @@ fn an_idle_class_journal_drops_its_old_segments_and_then_stays_idle() {
 
     let mut rig = start(class(), rig.disk);
     let (start, limits) = (ReadStart::SeqNum(0), ReadLimits { batches: 1, ..ReadLimits::default() });
-    let read =
-        Read { target: kept, create: None, start, clamp: false, may_follow: true, is_continuation: false, limits };
+    let read = Read { clamp: false, ..Read::new(kept, start, limits) };
     let Reply::Read(reply) = rig.request(Op::Read(read)) else { panic!("the live record is not readable") };
     assert_eq!(records_of(&reply)[0].1, b"kept");
 }

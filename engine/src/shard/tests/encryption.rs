@@ -3,7 +3,7 @@
 use model::config::Cipher;
 use model::{Batch, Failure, Rejected};
 
-use crate::event::{Append, Op, Reply, StreamSpec};
+use crate::event::{Append, Op, Read, Reply, StreamSpec};
 use crate::shard::test_harness::{Rig, append_op, batch, command, spec, target};
 
 const CIPHERS: [Option<Cipher>; 3] = [None, Some(Cipher::Aegis256), Some(Cipher::Aes256Gcm)];
@@ -71,15 +71,7 @@ fn read_limits_count_plaintext_sizes() {
     for (bytes, records) in [(99, 0), (100, 1), (350, 3), (1000, 10)] {
         let limits = crate::event::ReadLimits { bytes: Some(bytes), batches: 4, ..Default::default() };
         let start = crate::event::ReadStart::SeqNum(0);
-        let read = crate::event::Read {
-            target: target("s"),
-            create: None,
-            start,
-            clamp: false,
-            may_follow: true,
-            is_continuation: false,
-            limits,
-        };
+        let read = Read { clamp: false, ..Read::new(target("s"), start, limits) };
         let Reply::Read(read) = rig.request(Op::Read(read)) else { panic!("expected a read reply") };
         assert_eq!(read.batches.iter().map(|b| b.records_count).sum::<u64>(), records, "{bytes}");
     }

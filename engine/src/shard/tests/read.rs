@@ -117,7 +117,7 @@ fn reply_pins_at_most_four_times_its_size() {
 
 fn read_from(stream: &str, seq_num: u64, limits: ReadLimits) -> Read {
     let (target, start) = (target(stream), ReadStart::SeqNum(seq_num));
-    Read { target, create: None, start, clamp: false, may_follow: true, is_continuation: true, limits }
+    Read { clamp: false, is_continuation: true, ..Read::new(target, start, limits) }
 }
 
 /// Returns the sequence numbers of the records in a reply.

@@ -80,15 +80,7 @@ impl Pair {
     fn read(&mut self, next: u64) -> Option<Reply> {
         let (start, limits) = (ReadStart::SeqNum(next), ReadLimits::default());
         let target = target("s");
-        self.request(Op::Read(Read {
-            target,
-            create: None,
-            start,
-            clamp: false,
-            may_follow: false,
-            is_continuation: false,
-            limits,
-        }))
+        self.request(Op::Read(Read { clamp: false, may_follow: false, ..Read::new(target, start, limits) }))
     }
 
     /// Returns the first byte of each record below `end`.

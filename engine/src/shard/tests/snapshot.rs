@@ -155,7 +155,7 @@ fn read_bodies(rig: &mut Rig, target: &Target) -> Vec<Vec<u8>> {
     let mut bodies = Vec::new();
     loop {
         let (target, start, limits) = (target.clone(), ReadStart::SeqNum(bodies.len() as u64), ReadLimits::default());
-        let read = Read { target, create: None, start, clamp: false, may_follow: true, is_continuation: false, limits };
+        let read = Read { clamp: false, ..Read::new(target, start, limits) };
         let mut effects =
             rig.with_step(|dispatcher, step| dispatcher.read(step, ReplyTo { worker: 0, token: 0 }, read));
         rig.execute(&mut effects);

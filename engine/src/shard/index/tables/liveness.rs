@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use model::planted_bugs::Mutation;
 use model::GroupId;
+use model::planted_bugs::Mutation;
 use table::{Block, BlockId, CursorStep, MergingCursor, Row, TableId};
 
 use crate::event::{Effects, Now, ReadFailure};

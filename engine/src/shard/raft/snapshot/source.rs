@@ -325,16 +325,8 @@ fn backup_reply(group: &Group, mut response: RecordsResponse) -> Reply {
     response.finish().map_or_else(busy_reply, reply)
 }
 
-const fn snapshot_read(target: Target, from: u64, limits: ReadLimits) -> Read {
-    Read {
-        target,
-        create: None,
-        start: ReadStart::SeqNum(from),
-        clamp: true,
-        may_follow: false,
-        is_continuation: false,
-        limits,
-    }
+fn snapshot_read(target: Target, from: u64, limits: ReadLimits) -> Read {
+    Read { may_follow: false, ..Read::new(target, ReadStart::SeqNum(from), limits) }
 }
 
 /// Returns a placeholder frame for a row whose records are in the tier.
