@@ -364,13 +364,6 @@ impl Rig {
         }
     }
 
-    fn complete_upload(&mut self, done: TierDone) {
-        match &mut self.held_uploads {
-            Some(held) => held.push(done),
-            None => self.step(Event::Tier(done)),
-        }
-    }
-
     fn tier(&mut self, job: TierJob) {
         match job {
             TierJob::UpdateChunks(group, change) => self.known.apply(group, change),
@@ -416,7 +409,7 @@ impl Rig {
                     self.disk.notes.entry(job.group).or_default().extend(job.note.map(|note| note.bytes));
                     Ok(())
                 };
-                self.complete_upload(TierDone::WrittenThrough(job.group, job.id, result));
+                self.step(Event::Tier(TierDone::WrittenThrough(job.group, job.id, result)));
             }
             TierJob::Upload(upload) if self.is_tier_down => {
                 self.step(Event::Tier(TierDone::Uploaded(
@@ -445,7 +438,10 @@ impl Rig {
                     Ok(stored)
                 });
                 let done = TierDone::Uploaded(upload.group, all);
-                self.complete_upload(done);
+                match &mut self.held_uploads {
+                    Some(held) => held.push(done),
+                    None => self.step(Event::Tier(done)),
+                }
             }
             TierJob::Read(id, wanted) => {
                 self.step(Event::Tier(TierDone::Read(id, VerifiedFrames::find(&self.disk.tier, &self.known, wanted))));

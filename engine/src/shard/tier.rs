@@ -202,7 +202,7 @@ impl Tier {
         per_group.remove(group.slot);
         uploads.retain(|id, upload| *id != group.id || upload.awaits_result());
         garbage.remove_group(group.slot);
-        write_through.remove_group(group)
+        write_through.remove_group(group.slot)
     }
 
     /// Returns the last segment up to which the log is completely in the tier.

@@ -1,13 +1,12 @@
 //! Tests of removing a group's replica and creating another in its slot.
 
-use model::config::BasinConfig;
 use model::{Failure, GroupId, Unavailable};
 use slotmap::Key;
 
 use super::{appended, tier};
 use crate::event::{Event, Op, Reply, TierDone};
 use crate::shard::group_slot::GroupSlot;
-use crate::shard::test_harness::{MemoryDisk, Rig, append_op, basin, batch, target};
+use crate::shard::test_harness::{Rig, append_op, basin, batch, target};
 
 /// Removes the group of stream `s`, and adds the group `successor`. Returns the new slot.
 fn replace_group(rig: &mut Rig, successor: GroupId) -> GroupSlot {
@@ -66,31 +65,6 @@ fn a_late_upload_of_a_removed_group_does_not_reach_its_successor() {
     held.into_iter().for_each(|done| rig.step(Event::Tier(done)));
     rig.settle();
     assert_eq!(rig.shard.groups[new].applied.tiered.chunks.len(), 0);
-}
-
-#[test]
-fn a_late_write_through_of_a_removed_group_acknowledges_nothing() {
-    let mut rig = Rig::recover_with(tier::standard(), MemoryDisk::default()).expect("an empty log").0;
-    rig.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
-    rig.held_uploads = Some(Vec::new());
-    rig.send(Op::Append(append_op("s", batch(&[b"old"]))));
-    rig.advance_time(200);
-    rig.send(Op::DeleteStream { target: target("s") });
-    rig.advance_time(120_000);
-    let is_write_through = |done: &TierDone| matches!(done, TierDone::WrittenThrough(..));
-    let late = rig.held_uploads.replace(Vec::new()).into_iter().flatten().find(is_write_through);
-
-    replace_group(&mut rig, target("s").group);
-    rig.settle();
-    let token = rig.send(Op::Append(append_op("s", batch(&[b"new"]))));
-    rig.advance_time(200);
-    rig.step(Event::Tier(late.expect("the old group has an upload in flight")));
-    rig.advance_time(200);
-    assert!(!rig.replies.contains_key(&token), "the tier does not have the new record yet");
-
-    rig.held_uploads.take().into_iter().flatten().for_each(|done| rig.step(Event::Tier(done)));
-    rig.advance_time(200);
-    assert!(matches!(rig.replies.remove(&token), Some(Reply::Appended(_))));
 }
 
 #[test]

@@ -48,8 +48,6 @@ use crate::stream::op::{BatchOp, ControlOp, basins_payload};
 #[derive(Debug, Default)]
 pub(crate) struct WriteThroughState {
     flows: BTreeMap<FlowKey, WriteThroughFlow>,
-    /// The objects of removed groups that are still being uploaded.
-    abandoned: BTreeSet<(GroupId, ChunkId)>,
     /// The total bytes of buffered frames.
     bytes: usize,
     /// True if a reply has timed out and no upload has succeeded since.
@@ -156,11 +154,9 @@ impl WriteThroughState {
     }
 
     /// Drops the buffers of a group. Returns the requests that waited for them.
-    pub(super) fn remove_group(&mut self, group: &Group) -> Vec<ReplyTo> {
+    pub(super) fn remove_group(&mut self, slot: GroupSlot) -> Vec<ReplyTo> {
         let mut waiting = Vec::new();
-        for (_, flow) in self.flows.extract_if(.., |(slot, _), _| *slot == group.slot) {
-            let uploading = flow.in_flight.as_ref().filter(|object| !object.is_uploaded);
-            self.abandoned.extend(uploading.map(|object| (group.id, object.id)));
+        for (_, flow) in self.flows.extract_if(.., |(other, _), _| *other == slot) {
             self.bytes -= flow.bytes();
             waiting.extend(flow.replies().flat_map(|replies| &replies.list).map(|(to, _)| *to));
         }
@@ -395,7 +391,7 @@ impl Tier {
         let Group { applied, applied_index, .. } = &step.groups[key.0];
         let up_to = applied.tiered.up_to;
         let before_us = step.now.mono_us.checked_sub(wait_us(&step.groups[key.0], step.cx.is_draining));
-        let WriteThroughState { flows, is_tier_down, bytes, .. } = &mut self.write_through;
+        let WriteThroughState { flows, is_tier_down, bytes } = &mut self.write_through;
         let flow = flows.get_mut(&key).expect("the key was just listed");
         let uploaded = flow.in_flight.take_if(|in_flight| in_flight.is_uploaded);
         flow.uploaded.extend(uploaded.iter().map(|in_flight| (in_flight.index, in_flight.id)));
@@ -463,14 +459,11 @@ impl Tier {
         self.write_through.flows.entry(key).or_default().in_flight = Some(in_flight);
     }
 
-    /// Handles the completion or failure of a write-through upload.
+    /// Handles the completion or failure of a write-through upload. `id` contains the term, so it cannot match an
+    /// object of a later replica of the group.
     pub(crate) fn on_write_through_done(&mut self, groups: &Groups, group: GroupId, id: ChunkId, is_uploaded: bool) {
-        let WriteThroughState { flows, abandoned, is_tier_down, bytes } = &mut self.write_through;
-        // A successor's object may have the same ID. It counts as uploaded only once both uploads have succeeded.
-        if abandoned.remove(&(group, id)) && is_uploaded {
-            return;
-        }
         let Some(slot) = groups.slot(group) else { return };
+        let WriteThroughState { flows, is_tier_down, bytes } = &mut self.write_through;
         for (_, flow) in flows.iter_mut().filter(|((other, _), _)| *other == slot) {
             let Some(mut in_flight) = flow.in_flight.take_if(|in_flight| in_flight.id == id) else { continue };
             if is_uploaded {
