@@ -237,21 +237,21 @@ def test_a_restored_server_keeps_unadopted_objects_until_the_restore_is_confirme
     assert lab.restore("restored").returncode == EXIT_CORRUPT
     assert lab.run("tier", "confirm-restore", Bucket.URL).returncode != 0, "no restored server has started yet"
 
-    def run_until_orphan_is_deleted(server, number):
+    def run_until_orphan_is_deleted(server):
         """Plants an orphan of the restored server itself. Its deletion shows that garbage collection has run."""
         wait_until(lambda: len(set(lab.newest_catalogs().values()) - catalogs) == GROUPS_COUNT, "new catalogs")
-        orphan = f"tier/{group}/{lab.newest_catalogs()[group].rpartition('-')[2]}-{number:08x}.chunk"
+        orphan = f"tier/{group}/{lab.newest_catalogs()[group].rpartition('-')[2]}-00000000.chunk"
         lab.bucket.objects[orphan] = b"orphan", 0
         lab.bucket.objects.update({key: (lab.bucket.objects[key][0], 0) for key in unadopted})
         wait_until(lambda: orphan not in lab.bucket.objects, "garbage collection", seconds=150)
 
     with lab.server("restored") as server:
-        run_until_orphan_is_deleted(server, 0xFFFF0)
+        run_until_orphan_is_deleted(server)
         assert unadopted | catalogs <= set(lab.bucket.keys())
         assert "confirm-restore" in lab.run("tier", "gc", "--dry-run", Bucket.URL).stdout
         assert lab.run("tier", "confirm-restore", Bucket.URL).returncode == 0
     with lab.server("restored") as server:
-        run_until_orphan_is_deleted(server, 0xFFFF1)
+        run_until_orphan_is_deleted(server)
         assert not unadopted & set(lab.bucket.keys())
 
 

@@ -426,7 +426,7 @@ fn append_times_out_when_the_quorum_is_lost() {
 #[test]
 fn only_a_confirmed_leader_deletes_an_orphan() {
     let mut pair = Pair::with_config(&ShardConfig { has_tier: true, ..config() });
-    let orphan = tiering::ChunkId { term: 1, number: 9 };
+    let orphan = tiering::ChunkId { term: 1, number: 0 };
     pair.0[0].disk.tier.put(GroupId(1), orphan, vec![0]);
     // The bucket is listed after ten seconds.
     while pair.0[0].now.mono_us < 9_900_000 {
