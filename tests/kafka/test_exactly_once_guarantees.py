@@ -449,4 +449,6 @@ def test_librdkafka_members_never_own_a_partition_together(server, fault):
         with failure:
             wait_until(is_balanced, "a balanced assignment", 120)
     consumers.pop(0).close()
-    wait_until(is_balanced, "a balanced assignment", 120)
+    # A failover can lose the request to leave. The member then stays until its session expires, and each further
+    # failover restarts that timer.
+    wait_until(is_balanced, "a balanced assignment", 400)
