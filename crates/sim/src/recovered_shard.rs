@@ -59,12 +59,13 @@ impl RecoveredShard {
         let mut effects = Effects::default();
         let request = Request { reply_to, arrived_us: self.now.mono_us, forwarded_by: None, op };
         self.shard.step(self.now, Event::Request(request), &mut effects);
+        let mut log_reads = Vec::new();
         loop {
-            let (mut next, mut next_block, mut next_tiered, mut pauses) = (None, None, None, false);
+            let (mut next_block, mut next_tiered, mut pauses) = (None, None, false);
             for effect in effects.drain() {
                 match effect {
                     Effect::Reply { to, reply } if to == reply_to => return Some(reply),
-                    Effect::ReadLog { id, segment, offset, len } => next = Some((id, segment, offset, len)),
+                    Effect::ReadLog { id, segment, offset, len } => log_reads.push((id, segment, offset, len)),
                     Effect::ReadTable { id, table, offset, len } => next_block = Some((id, table, offset, len)),
                     Effect::Tier(TierJob::Read(id, wanted)) => next_tiered = Some((id, wanted)),
                     Effect::Pause => pauses = true,
@@ -94,11 +95,11 @@ impl RecoveredShard {
                 self.shard.step(self.now, Event::LogRead { id, result: Ok(bytes) }, &mut effects);
                 continue;
             }
-            if pauses && next.is_none() {
+            if pauses && log_reads.is_empty() {
                 self.shard.step(self.now, Event::Resumed, &mut effects);
                 continue;
             }
-            let (id, segment, offset, len) = next?;
+            let (id, segment, offset, len) = log_reads.pop()?;
             let offset = usize::try_from(offset).expect("segments fit memory");
             let bytes = disk.bytes(segment).get(offset..offset + len as usize);
             let result =

@@ -18,8 +18,8 @@ use crate::stream::index::IndexEntry;
 pub enum LogSource<'a> {
     /// The tail cache.
     Memory(&'a TailCache),
-    /// A range that was read from the device, with its starting LSN.
-    Disk(Lsn, Bytes),
+    /// Ranges that were read from the device, each with its starting LSN, in the order of their records.
+    Disk(Vec<(Lsn, Bytes)>),
 }
 
 /// The reason why a scan stopped.
@@ -76,7 +76,7 @@ pub fn gather<'a>(
         last = Some(entry);
         while position < entry.end() {
             let current = match window.take() {
-                Some(window) if window.contains(position) => window,
+                Some(window) if contains(window.start, &window.bytes, position) => window,
                 last => match source.window_at(position, last.map_or(0, |window| window.hint), budget, collector) {
                     Some(window) => window,
                     None => return (ScanOutcome::Exhausted(position), entry.first_seq_num),
@@ -126,10 +126,9 @@ fn offer_frames(frames: &mut FrameIter, budget: &mut u32, collector: &mut Collec
     }
 }
 
-impl LogWindow {
-    const fn contains(&self, position: Lsn) -> bool {
-        self.start.0 <= position.0 && position.0 < self.start.0 + self.bytes.len() as u64
-    }
+/// Returns whether `bytes`, which start at `start`, include `position`.
+const fn contains(start: Lsn, bytes: &Bytes, position: Lsn) -> bool {
+    start.0 <= position.0 && position.0 < start.0 + bytes.len() as u64
 }
 
 impl LogSource<'_> {
@@ -138,12 +137,12 @@ impl LogSource<'_> {
     pub fn contains(&self, position: Lsn) -> bool {
         match self {
             Self::Memory(cache) => cache.covers(position),
-            Self::Disk(start, bytes) => *start <= position && position.0 < start.0 + bytes.len() as u64,
+            Self::Disk(buffers) => buffers.iter().any(|(start, bytes)| contains(*start, bytes, position)),
         }
     }
 
     /// Returns the window that contains `position`. With the right `hint`, consecutive extents are found without a
-    /// search.
+    /// search. Ranges from the device are searched from `hint` on.
     fn window_at(&self, position: Lsn, hint: usize, budget: &mut u32, collector: &mut Collector) -> Option<LogWindow> {
         match self {
             Self::Memory(cache) => {
@@ -154,12 +153,11 @@ impl LogSource<'_> {
                 collector.begin_buffer(found.memory_bytes);
                 Some(LogWindow { start: found.start, bytes: found.extent.clone(), hint: found.position + 1 })
             }
-            Self::Disk(start, bytes) => {
-                if !self.contains(position) {
-                    return None;
-                }
+            Self::Disk(buffers) => {
+                let mut later = buffers.iter().enumerate().skip(hint);
+                let (at, (start, bytes)) = later.find(|(_, (start, bytes))| contains(*start, bytes, position))?;
                 collector.begin_buffer(bytes.len());
-                Some(LogWindow { start: *start, bytes: bytes.clone(), hint: 0 })
+                Some(LogWindow { start: *start, bytes: bytes.clone(), hint: at + 1 })
             }
         }
     }

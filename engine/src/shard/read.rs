@@ -5,6 +5,7 @@
 //! `docs/reference/s2-compatibility.md` for the semantics.
 
 mod base;
+pub(crate) mod disk;
 pub(crate) mod reply;
 mod scan;
 mod tailing;
@@ -16,12 +17,11 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use model::planted_bugs::planted;
 use model::{Failure, GroupId, Position, StreamId};
-use smallvec::SmallVec;
 use table::{Block, BlockId, CursorStep, Lookup, Row, Seek, SeekGoal};
 
-use crate::event::{Effect, Effects, LogReadId, Read, ReadFailure, ReadLimits, ReadReply, Reply, ReplyTo, Target};
+use crate::event::{Effects, LogReadId, Read, ReadFailure, ReadLimits, ReadReply, Reply, ReplyTo, Target};
 use crate::format::frame::FrameHeader;
-use crate::log::{BLOCK_BYTES, Lsn, SegmentNo};
+use crate::log::{Lsn, SegmentNo};
 use crate::read::collect::Collector;
 use crate::read::start_position::resolve_start;
 use crate::read::waiters::{Waiter, Waiters};
@@ -34,6 +34,7 @@ use crate::shard::index::Indexer;
 use crate::shard::index::tables::TABLE_BLOCK_BYTES;
 use crate::shard::log::Log;
 use crate::shard::read::base::{fetched_stream, owner_reply, route_read};
+use crate::shard::read::disk::{DiskRequests, LogRanges, RANGES_MAX};
 use crate::shard::read::reply::{busy_reply, empty_read_reply, read_reply, reply_at_tail};
 use crate::shard::read::scan::{ReadProgress, scan_log, trim_grace_for};
 use crate::shard::step_budget::READ_COST;
@@ -48,6 +49,7 @@ pub(crate) struct Reader {
     watches: Watches,
     /// Readers whose records have arrived but that have not been served yet. They no longer count as waiting.
     woken: VecDeque<Waiter>,
+    /// The reads that wait for a device or the tier, by the ID of their first request.
     reads: BTreeMap<LogReadId, ReadConsumer>,
 }
 
@@ -55,8 +57,8 @@ pub(crate) struct Reader {
 pub(crate) enum ReadStall {
     /// The records are corrupt or unreadable, in this segment if it is known. The string describes the problem.
     Corrupt(PendingRead, Option<SegmentNo>, String),
-    /// The records are in this range of this segment, which is not in memory.
-    Fetch(PendingRead, SegmentNo, ReadRange),
+    /// The records are in these ranges, which are not in memory. The first one is in this segment.
+    Fetch(PendingRead, SegmentNo, LogRanges),
 }
 
 /// A read in progress.
@@ -74,8 +76,8 @@ pub(crate) struct PendingRead {
     may_follow: bool,
     /// See [`Read::is_continuation`].
     is_continuation: bool,
-    /// The start of the log range that was requested, and the LSN at which scanning resumes.
-    range: (Lsn, Lsn),
+    /// The LSN at which scanning resumes.
+    resume_at: Lsn,
     /// The first sequence number of the index entry that contains the resume position.
     entry_seq_num: u64,
     /// The minimum size of the next log read, so that it contains a whole frame.
@@ -94,7 +96,7 @@ struct TableRows {
     relocation_epoch: u64,
     /// See [`TableQuery::below`].
     below: u64,
-    entries: SmallVec<[IndexEntry; TABLE_ROWS_MAX]>,
+    entries: Vec<IndexEntry>,
     /// The sequence number after the last row.
     end: u64,
     /// The timestamp of the last record of the last row.
@@ -114,20 +116,12 @@ struct TableQuery {
 /// The consumer of an outstanding read of the log, a table or the tier.
 #[derive(Debug, Clone)]
 pub(crate) enum ReadConsumer {
-    /// A client read that waits for a log range.
-    Log(PendingRead),
+    /// A client read that waits for ranges of the log.
+    Log(PendingRead, DiskRequests),
     /// A client read that waits for a table block.
     Block(PendingRead, BlockId),
     /// A client read that waits for records from the tier.
     Tier(PendingRead),
-}
-
-/// A block-aligned range of the log to read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ReadRange {
-    base: Lsn,
-    from: Lsn,
-    bytes: u32,
 }
 
 impl PendingRead {
@@ -146,7 +140,7 @@ impl PendingRead {
 
     /// Discards everything that is known about the location of the next record.
     fn forget_location(&mut self) {
-        (self.range, self.bytes_min, self.table_rows) = ((Lsn(0), Lsn(0)), 0, None);
+        (self.resume_at, self.bytes_min, self.table_rows) = (Lsn(0), 0, None);
     }
 
     /// Returns the next sequence number to read.
@@ -195,7 +189,7 @@ impl PendingRead {
 /// The data that a read was waiting for.
 pub(crate) enum ReadInput {
     Nothing,
-    LogRange(Bytes),
+    LogRanges(Vec<(Lsn, Bytes)>),
     Block(BlockId, Block),
 }
 
@@ -216,7 +210,7 @@ impl Reader {
         self.waiters.len() + self.watches.len()
     }
 
-    /// Continues the read that requested a range of the log or a table block.
+    /// Handles a completed request for a range of the log or a table block. Continues the read if it was its last one.
     pub(crate) fn on_device_read(
         &mut self,
         step: &mut Step<'_>,
@@ -224,28 +218,31 @@ impl Reader {
         id: LogReadId,
         result: Result<Bytes, ReadFailure>,
     ) -> Option<ReadStall> {
-        let (read, block) = match self.reads.remove(&id).expect("only requested reads complete") {
-            ReadConsumer::Log(read) => (read, None),
-            ReadConsumer::Block(read, at) => (read, Some(at)),
+        let first_id = *self.reads.range(..=id).next_back().expect("only requested reads complete").0;
+        let (read, segment, input) = match self.reads.remove(&first_id).expect("the ID was just found") {
+            ReadConsumer::Log(read, mut requests) => {
+                requests.complete(id.0 - first_id.0, result);
+                if requests.in_flight_count() > 0 {
+                    self.reads.insert(first_id, ReadConsumer::Log(read, requests));
+                    return None;
+                }
+                let segment = step.log.geometry().segment(requests.start());
+                (read, Some(segment), requests.into_buffers().map(ReadInput::LogRanges))
+            }
+            ReadConsumer::Block(read, at) => {
+                let corrupt = |reason| ReadFailure::Device(format!("shard {} {reason}", step.cx.config.shard.0));
+                let block = result.and_then(|bytes| indexer.verify_and_cache(at, &bytes).map_err(corrupt));
+                (read, None, block.map(|block| ReadInput::Block(at, block)))
+            }
             ReadConsumer::Tier(_) => unreachable!("tier reads complete through a different event"),
         };
         if planted!(read.is_cancelled, CancelledFetchReplied => false) {
             return None;
         }
-        match (result, block) {
-            (Ok(bytes), None) => self.advance_read(step, indexer, read, ReadInput::LogRange(bytes)),
-            (Ok(bytes), Some(at)) => match indexer.verify_and_cache(at, &bytes) {
-                Ok(block) => self.advance_read(step, indexer, read, ReadInput::Block(at, block)),
-                Err(reason) => {
-                    let problem = format!("shard {} {reason}", step.cx.config.shard.0);
-                    Some(ReadStall::Corrupt(read, None, problem))
-                }
-            },
-            (Err(ReadFailure::Device(reason)), block) => {
-                let segment = step.log.geometry().segment(read.range.0);
-                Some(ReadStall::Corrupt(read, Some(segment).filter(|_| block.is_none()), reason))
-            }
-            (Err(ReadFailure::Transient(_)), _) => {
+        match input {
+            Ok(input) => self.advance_read(step, indexer, read, input),
+            Err(ReadFailure::Device(reason)) => Some(ReadStall::Corrupt(read, segment, reason)),
+            Err(ReadFailure::Transient(_)) => {
                 step.effects.reply(read.to, busy_reply());
                 None
             }
@@ -261,9 +258,9 @@ impl Reader {
         input: ReadInput,
     ) -> Option<ReadStall> {
         let mut scan_budget = FRAMES_SCANNED_MAX;
-        let (mut bytes, fetched) = match input {
+        let (mut buffers, fetched) = match input {
             ReadInput::Nothing => (None, None),
-            ReadInput::LogRange(bytes) => (Some(bytes), None),
+            ReadInput::LogRanges(buffers) => (Some(buffers), None),
             ReadInput::Block(at, block) => (None, Some((at, block))),
         };
         loop {
@@ -293,7 +290,11 @@ impl Reader {
                     return None;
                 }
             };
-            bytes.take_if(|_| read.base != base_before);
+            buffers.take_if(|_| read.base != base_before);
+            // Rows that were relocated while the read waited must be looked up again.
+            let (segments, geometry) = (step.log.segments(), step.log.geometry());
+            let is_relocated = |entry: &IndexEntry| !segments.is_local_or_evicted(geometry.segment(entry.lsn));
+            read.table_rows.take_if(|found| found.entries.iter().any(is_relocated));
             if let Some(query) = table_query_for(indexer, &mut read, stream.applied) {
                 match search_tables(step.log, indexer, &mut read, query, fetched.as_ref()) {
                     SearchOutcome::Located => {}
@@ -320,7 +321,7 @@ impl Reader {
                     }
                 }
             }
-            let progress = scan_log(step, indexer, &mut read, stream, bytes.take(), &mut scan_budget);
+            let progress = scan_log(step, indexer, &mut read, stream, buffers.take(), &mut scan_budget);
             match progress {
                 ReadProgress::Done(reply) => {
                     let Some(reply) = owner_reply(&mut read, owner, stream.applied, reply) else { continue };
@@ -338,41 +339,30 @@ impl Reader {
                     return None;
                 }
                 ReadProgress::Retry => {}
-                ReadProgress::Fetch(range) => {
+                ReadProgress::Fetch(ranges) => {
                     record_frames_scanned(step.cx, scan_budget);
-                    return Some(ReadStall::Fetch(read, step.log.geometry().segment(range.base), range));
+                    return Some(ReadStall::Fetch(read, geometry.segment(ranges[0].start), ranges));
                 }
             }
         }
     }
 
-    /// Requests a range of the log for a read.
-    pub(crate) fn read_log(&mut self, step: &mut Step<'_>, mut read: PendingRead, range: ReadRange) {
-        let segment = step.log.geometry().segment(range.base);
-        let id = step.log.begin_read();
-        read.range = (range.base, range.from);
-        self.reads.insert(id, ReadConsumer::Log(read));
-        step.cx.stats.log_reads_total += 1;
-        step.effects.push(Effect::ReadLog {
-            id,
-            segment,
-            offset: step.log.geometry().offset(range.base),
-            len: range.bytes,
-        });
-    }
-
     /// Returns the number of reads that this component has in flight.
     pub(crate) fn reads_count(&self) -> usize {
-        self.reads.len()
+        let requests_count = |consumer: &ReadConsumer| match consumer {
+            ReadConsumer::Log(_, requests) => requests.in_flight_count(),
+            ReadConsumer::Block(..) | ReadConsumer::Tier(_) => 1,
+        };
+        self.reads.values().map(requests_count).sum()
     }
 
     /// Panics if an invariant that holds between steps is violated.
     pub(crate) fn check_invariants(&self) {
         for consumer in self.reads.values() {
             match consumer {
-                ReadConsumer::Log(PendingRead { range: (base, from), .. }) => {
-                    assert!(base.0.is_multiple_of(BLOCK_BYTES as u64), "a log read must start at a block boundary");
-                    assert!(base <= from, "a log read must include the first wanted frame");
+                ReadConsumer::Log(read, requests) => {
+                    assert!(requests.start() <= read.resume_at, "a log read must include the first wanted frame");
+                    assert!(requests.in_flight_count() > 0, "a read must continue when its ranges have arrived");
                 }
                 ReadConsumer::Block(read, _) => {
                     assert!(read.table_rows.is_some(), "a block read must continue a search")
@@ -422,7 +412,6 @@ pub(crate) fn position_read(
         return None;
     }
     let target = Target { stream_id: Some(stream_ref.id), ..target };
-    let range = (Lsn(0), Lsn(0));
     let (entry_seq_num, bytes_min, is_cancelled, table_rows) = (0, 0, false, None);
     let read = PendingRead {
         base: None,
@@ -433,7 +422,7 @@ pub(crate) fn position_read(
         limits,
         may_follow,
         is_continuation,
-        range,
+        resume_at: Lsn(0),
         entry_seq_num,
         bytes_min,
         is_cancelled,
@@ -544,10 +533,12 @@ fn search_tables(
         Some(found) => found.lookup,
         None => indexer.tables().lookup(seek, segments.0..=segments.1),
     };
-    let mut entries = SmallVec::new();
+    let mut entries = Vec::new();
     let (mut end, mut last_timestamp) = (seek.from_seq_num, 0);
     let mut scan_budget = FRAMES_SCANNED_MAX;
-    while entries.len() < TABLE_ROWS_MAX {
+    // Each row may need a range of its own.
+    let rows_max = read.records_left().clamp(TABLE_ROWS_MIN, RANGES_MAX as u64);
+    while (entries.len() as u64) < rows_max {
         let may_look_back = entries.is_empty() && !lookup.has_lookback();
         match indexer.step_lookup(log, &mut lookup, fetched, &mut scan_budget) {
             step if may_look_back && may_hide_row(&step, &seek) => {
@@ -598,5 +589,5 @@ pub(crate) const SNAPSHOT_WORKER: u16 = u16::MAX;
 /// The number of frames of any stream that a read scans in one step, which takes about a millisecond. A read that needs
 /// more replies with the records so far, or continues in another step.
 const FRAMES_SCANNED_MAX: u32 = 8192;
-/// The number of table rows that a read takes at once.
-const TABLE_ROWS_MAX: usize = 16;
+/// The number of table rows that a read takes at once, even if it wants fewer records.
+const TABLE_ROWS_MIN: u64 = 16;

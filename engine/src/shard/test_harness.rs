@@ -129,6 +129,8 @@ pub(crate) struct Rig {
     pub(crate) held_jobs: Option<Vec<TableJob>>,
     /// While `Some`, table reads are queued here instead of executed.
     pub(crate) held_reads: Option<Vec<Effect>>,
+    /// While `Some`, log reads are queued here instead of executed.
+    pub(crate) held_log_reads: Option<Vec<Effect>>,
     /// While `Some`, the results of uploads are queued here instead of delivered.
     pub(crate) held_uploads: Option<Vec<TierDone>>,
     /// If true, uploads to the tier fail.
@@ -231,6 +233,7 @@ impl Rig {
             no_list_syncs: false,
             held_jobs: None,
             held_reads: None,
+            held_log_reads: None,
             held_uploads: None,
             is_tier_down: false,
             packing: tiering::ChunkOptions::default(),
@@ -302,6 +305,9 @@ impl Rig {
                 Effect::WriteExtent { lsn, segment, offset, bytes } => {
                     assert!(offset.is_multiple_of(4096) && bytes.len().is_multiple_of(4096));
                     self.writes.push(PendingWrite { lsn, segment, offset: offset as usize, bytes });
+                }
+                Effect::ReadLog { .. } if self.held_log_reads.is_some() => {
+                    self.held_log_reads.as_mut().expect("checked by the guard").push(effect);
                 }
                 Effect::ReadLog { id, segment, .. } if self.unreadable_segment == Some(segment) => {
                     self.step(Event::LogRead { id, result: Err(ReadFailure::Device("no such sector".into())) });

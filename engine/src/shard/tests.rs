@@ -6,6 +6,7 @@ mod compaction;
 mod corruption;
 mod deletion;
 mod disk_pressure;
+mod disk_reads;
 mod encryption;
 mod format;
 mod identity;

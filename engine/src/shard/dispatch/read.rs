@@ -12,7 +12,8 @@ use crate::shard::groups::lookup::{PendingFailure, StreamRef, not_found, stream_
 use crate::shard::groups::step::Step;
 use crate::shard::index::IndexRead;
 use crate::shard::raft::read_repair::RowRewriter;
-use crate::shard::read::{PendingRead, ReadInput, ReadRange, ReadStall, is_peer_read, position_read};
+use crate::shard::read::disk::LogRanges;
+use crate::shard::read::{PendingRead, ReadInput, ReadStall, is_peer_read, position_read};
 use crate::stream::pending::PendingStatus;
 
 impl Dispatcher {
@@ -75,7 +76,7 @@ impl Dispatcher {
     fn resolve_stall(&mut self, step: &mut Step<'_>, stall: Option<ReadStall>) {
         match stall {
             Some(ReadStall::Corrupt(read, segment, problem)) => self.start_read_repair(step, read, segment, problem),
-            Some(ReadStall::Fetch(read, segment, range)) => self.start_log_read(step, read, segment, range),
+            Some(ReadStall::Fetch(read, segment, ranges)) => self.start_log_read(step, read, segment, ranges),
             None => {}
         }
     }
@@ -107,7 +108,7 @@ impl Dispatcher {
         }
     }
 
-    fn start_log_read(&mut self, step: &mut Step<'_>, mut read: PendingRead, segment: SegmentNo, range: ReadRange) {
+    fn start_log_read(&mut self, step: &mut Step<'_>, mut read: PendingRead, segment: SegmentNo, ranges: LogRanges) {
         if step.cx.config.has_tier
             && segment <= self.tier.uploaded_through()
             && self.replicator.send_placeholders(step.log, &mut read, self.tier.uploaded_through())
@@ -117,7 +118,7 @@ impl Dispatcher {
         if step.cx.config.has_tier && !step.log.segments().contains(segment) {
             return self.reader.read_tier(step, read);
         }
-        self.reader.read_log(step, read, range);
+        self.reader.read_log(step, read, ranges);
     }
 
     /// Serves woken readers within the step's budget.

@@ -1,21 +1,20 @@
-//! Finds a read's records in the frames that its index entries point to, and plans the next read of the log.
+//! Finds a read's records in the frames that its index entries point to.
 
 use bytes::Bytes;
-use model::limits::BATCH_RECORDS_MAX;
 use model::planted_bugs::Mutation;
 
-use crate::event::{ReadLimits, Reply};
+use crate::event::Reply;
 use crate::format::batch::UnsupportedBatch;
 use crate::format::frame::TIERED;
-use crate::log::{BLOCK_BYTES, Lsn, SegmentNo};
+use crate::log::{Lsn, SegmentNo};
 use crate::read::collect::Collector;
 use crate::read::spans::{LogSource, ScanOutcome, gather};
 use crate::read::trim_grace::RetainedTrims;
 use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
-use crate::shard::log::Log;
+use crate::shard::read::disk::{LogRanges, plan_log_read};
 use crate::shard::read::reply::{read_reply, reply_at_tail};
-use crate::shard::read::{PendingRead, ReadRange, TableRows};
+use crate::shard::read::{PendingRead, TableRows};
 use crate::stream::index::IndexEntry;
 use crate::stream::pending::StreamView;
 use crate::stream::state::Stream;
@@ -27,7 +26,7 @@ pub(crate) enum ReadProgress {
     Retry,
     /// The records are in the tier.
     Tiered,
-    Fetch(ReadRange),
+    Fetch(LogRanges),
 }
 
 /// The start and the end of a scan of the log. An index entry is identified by its first sequence number.
@@ -40,20 +39,18 @@ struct FinishedScan {
     ended_in: u64,
 }
 
-/// Collects records from the fetched range or the tail cache, or returns the log range that is needed.
+/// Collects records from the fetched ranges or the tail cache, or returns the log ranges that are needed.
 pub(super) fn scan_log(
     step: &Step<'_>,
     indexer: &Indexer,
     read: &mut PendingRead,
     view: StreamView<'_>,
-    range: Option<Bytes>,
+    buffers: Option<Vec<(Lsn, Bytes)>>,
     scan_budget: &mut u32,
 ) -> ReadProgress {
     let found = read.table_rows.take();
-    let progress = scan_entries(step, indexer, read, view, found.as_deref(), range, scan_budget);
-    // Relocated rows must be looked up again.
-    let has = |entry: &IndexEntry| step.log.segments().is_local_or_evicted(step.log.geometry().segment(entry.lsn));
-    read.table_rows = found.filter(|found| found.entries.iter().all(has));
+    let progress = scan_entries(step, indexer, read, view, found.as_deref(), buffers, scan_budget);
+    read.table_rows = found;
     progress
 }
 
@@ -63,7 +60,7 @@ fn scan_entries(
     read: &mut PendingRead,
     view: StreamView<'_>,
     found: Option<&TableRows>,
-    range: Option<Bytes>,
+    buffers: Option<Vec<(Lsn, Bytes)>>,
     scan_budget: &mut u32,
 ) -> ReadProgress {
     let stream = view.applied;
@@ -88,18 +85,18 @@ fn scan_entries(
     };
     // Frames cover every sequence number, so only a timestamp search may skip any before the entry.
     read.next_seq_num = read.next_seq_num.max(entry.first_seq_num);
-    let seen_to = if read.entry_seq_num == entry.first_seq_num { read.range.1 } else { Lsn(0) };
+    let seen_to = if read.entry_seq_num == entry.first_seq_num { read.resume_at } else { Lsn(0) };
     let from = seen_to.max(stream.index.scan_start(entry, read.next_seq_num));
     if from >= entry.end() {
         return on_unreadable_frame(step, indexer, read, stream, from, "are corrupt");
     }
-    // A concurrent trim may have moved the read past the fetched range. Once the step's scan budget is spent, the
+    // A concurrent trim may have moved the read past the fetched ranges. Once the step's scan budget is spent, the
     // rest is read from disk, which lets other requests run.
-    let range = range.map(|bytes| LogSource::Disk(read.range.0, bytes)).filter(|range| range.contains(from));
+    let disk = buffers.map(LogSource::Disk).filter(|disk| disk.contains(from));
     let memory =
         || Some(LogSource::Memory(step.log.cache())).filter(|memory| *scan_budget > 0 && memory.contains(from));
-    let Some(source) = range.or_else(memory) else {
-        read.entry_seq_num = entry.first_seq_num;
+    let Some(source) = disk.or_else(memory) else {
+        (read.entry_seq_num, read.resume_at) = (entry.first_seq_num, from);
         return ReadProgress::Fetch(plan_log_read(step.log, spans, from, read));
     };
     let reads_uncommitted = Mutation::ReadUncommitted.is_on() || Mutation::ReadBeforeQuorum.is_on();
@@ -128,54 +125,7 @@ pub(super) fn trim_grace_for<'a>(
     indexer.trim_grace().get((read.target.group, stream.id), read.next_seq_num)
 }
 
-/// Chooses the log range to read: whole index spans, as long as they are close together.
-fn plan_log_read<'a>(
-    log: &Log,
-    spans: impl Iterator<Item = &'a IndexEntry>,
-    from: Lsn,
-    read: &PendingRead,
-) -> ReadRange {
-    let mut spans = spans.peekable();
-    let (bytes_max, unwanted) = read_size(read, spans.peek().map_or(0, |first| first.end().0.saturating_sub(from.0)));
-    let segment = log.geometry().segment(from);
-    let mut end = from.plus(1);
-    for (at, entry) in spans.enumerate() {
-        // Relocated spans can be in any order.
-        let near =
-            (entry.lsn >= from || at == 0) && entry.lsn.0 <= end.0 + GAP_BYTES && entry.end().0 <= from.0 + bytes_max;
-        if at > 0 && (!near || entry.first_seq_num >= unwanted || log.geometry().segment(entry.lsn) != segment) {
-            break;
-        }
-        end = entry.end().max(end);
-    }
-    let end = Lsn(end.0.min(from.0 + bytes_max)).max(from.plus(read.bytes_min as u64));
-    let base = Lsn(from.0 - from.0 % BLOCK_BYTES as u64);
-    let bytes = (end.0 - base.0).next_multiple_of(BLOCK_BYTES as u64).min(log.geometry().end(segment).0 - base.0);
-    ReadRange { base, from, bytes: u32::try_from(bytes).expect("a read is at most a few MiB") }
-}
-
-/// Returns the most bytes of log that one read fetches, and the first sequence number that its reply cannot hold.
-/// `first_bytes` is the rest of the first span.
-fn read_size(read: &PendingRead, first_bytes: u64) -> (u64, u64) {
-    let ReadLimits { batches, bytes, whole_frames, split_by_age, end_seq_num, .. } = read.limits;
-    let (batches, records_left) = (batches.max(1), read.records_left());
-    let few = batches == 1 && records_left <= FEW_RECORDS;
-    let bytes_max = if few { FEW_BYTES } else { READ_BYTES_MAX.min(batches as u64 * BATCH_READ_BYTES) };
-    if whole_frames {
-        // Without a record limit, frames fill a reply by their size, however many sequence numbers they cover. A read
-        // that ended inside the first span might hold no complete frame.
-        let wanted_bytes = bytes.map_or(bytes_max, |bytes| bytes.min(bytes_max));
-        let end_by_count = read.limits.count.map_or(u64::MAX, |count| read.next_seq_num.saturating_add(count));
-        return (wanted_bytes.max(first_bytes), end_seq_num.unwrap_or(u64::MAX).min(end_by_count));
-    }
-    if let Some(end_seq_num) = end_seq_num.filter(|_| split_by_age) {
-        return (bytes_max, end_seq_num);
-    }
-    // With small records, a reply reaches its record limit long before that size.
-    (bytes_max, read.next_seq_num.saturating_add(records_left.min((batches * BATCH_RECORDS_MAX) as u64)))
-}
-
-/// Decides the next step of a read from the result of a scan .
+/// Decides the next step of a read from the result of a scan.
 fn finish_scan(
     step: &Step<'_>,
     indexer: &Indexer,
@@ -203,12 +153,12 @@ fn finish_scan(
         ScanOutcome::Truncated(lsn, bytes)
             if lsn.plus(bytes as u64) <= step.log.geometry().end(step.log.geometry().segment(lsn)) =>
         {
-            (read.range.1, read.bytes_min) = (lsn, bytes);
+            (read.resume_at, read.bytes_min) = (lsn, bytes);
         }
         ScanOutcome::Truncated(lsn, _) => {
             return on_unreadable_frame(step, indexer, read, stream, lsn, "are corrupt");
         }
-        ScanOutcome::Exhausted(lsn) if lsn > from || ended_in != started_in => read.range.1 = lsn,
+        ScanOutcome::Exhausted(lsn) if lsn > from || ended_in != started_in => read.resume_at = lsn,
         // No frame or extent starts where the index points, so a retry would fail in the same way.
         ScanOutcome::Exhausted(lsn) | ScanOutcome::Corrupt(lsn) => {
             return on_unreadable_frame(step, indexer, read, stream, lsn, "are corrupt");
@@ -226,7 +176,7 @@ fn finish_scan(
                 &format!("cannot be read: the frame has {problem}"),
             );
         }
-        ScanOutcome::Paused(lsn) => read.range.1 = lsn,
+        ScanOutcome::Paused(lsn) => read.resume_at = lsn,
         ScanOutcome::Full => unreachable!("a full collector has records to reply with"),
     }
     ReadProgress::Retry
@@ -245,7 +195,7 @@ fn on_unreadable_frame(
     let is_trimmed = stream.trim_point > read.next_seq_num && trim_grace_for(indexer, read, stream).is_none();
     let is_cold = read.next_seq_num < stream.index.first_hot(stream.tail.seq_num);
     if is_trimmed || (is_cold && !step.log.segments().contains(step.log.geometry().segment(lsn))) {
-        read.range = (Lsn(0), Lsn(0));
+        read.resume_at = Lsn(0);
         return ReadProgress::Retry;
     }
     let (segment, offset) = (step.log.geometry().segment(lsn), step.log.geometry().offset(lsn));
@@ -263,14 +213,5 @@ fn all_trimmed_reply(stream: &Stream, read: &PendingRead) -> Reply {
     reply_at_tail(stream, read.may_follow || read.seek.is_none())
 }
 
-/// The maximum size of one log read.
-const READ_BYTES_MAX: u64 = 4 << 20;
-/// The log bytes that a 1 MiB batch takes, including its frame headers.
-const BATCH_READ_BYTES: u64 = 5 << 18;
-/// Reads of at most this many records fetch at most `FEW_BYTES` at once.
-const FEW_RECORDS: u64 = 32;
-const FEW_BYTES: u64 = 128 << 10;
-/// Spans closer than this are read together, because reading the gap costs about as much as another disk request.
-const GAP_BYTES: u64 = 64 << 10;
 /// The distance that the planted bugs scan beyond the last span.
 const BEYOND_BYTES: u32 = 1 << 20;

@@ -49,7 +49,7 @@ impl Reader {
                 limits: *limits,
                 may_follow: true,
                 is_continuation: true,
-                range: (Lsn(0), Lsn(0)),
+                resume_at: Lsn(0),
                 entry_seq_num: 0,
                 bytes_min: 0,
                 is_cancelled: false,
@@ -76,7 +76,7 @@ impl Reader {
         self.cancel_watch(cx, to);
         cx.work.add(log.reads_count());
         for consumer in self.reads.values_mut() {
-            let (ReadConsumer::Log(read) | ReadConsumer::Block(read, _) | ReadConsumer::Tier(read)) = consumer;
+            let (ReadConsumer::Log(read, _) | ReadConsumer::Block(read, _) | ReadConsumer::Tier(read)) = consumer;
             if read.to == to {
                 read.is_cancelled = true;
             }

@@ -1,0 +1,157 @@
+//! Reads of the log on disk (scatter-gather I/O).
+//!
+//! All streams of a shard share its log, so the frames of one stream are usually far apart. A read requests all the
+//! ranges that its reply needs at once, and scans them when the last one has arrived. See ADR 0060.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use model::limits::BATCH_RECORDS_MAX;
+
+use crate::event::{Effect, ReadFailure, ReadLimits};
+use crate::log::{BLOCK_BYTES, Lsn};
+use crate::shard::groups::step::Step;
+use crate::shard::log::Log;
+use crate::shard::read::{PendingRead, ReadConsumer, Reader};
+use crate::stream::index::IndexEntry;
+
+/// Ranges of whole blocks, in the order of their records. The first contains the next frame of a read.
+pub(crate) type LogRanges = Vec<Range<Lsn>>;
+
+/// The concurrent disk requests of one read. Their IDs are consecutive.
+#[derive(Debug, Clone)]
+pub(crate) struct DiskRequests {
+    /// The start and the bytes of each range. The bytes are empty if the request is in flight or has failed.
+    buffers: Vec<(Lsn, Bytes)>,
+    in_flight_count: usize,
+    /// The failure of the first range. Any other failure only shortens the reply, and the next read starts with it.
+    failure: Option<ReadFailure>,
+}
+
+impl DiskRequests {
+    pub(super) const fn in_flight_count(&self) -> usize {
+        self.in_flight_count
+    }
+
+    /// Returns the start of the first range.
+    pub(super) fn start(&self) -> Lsn {
+        self.buffers[0].0
+    }
+
+    /// Records the result of the request at this position.
+    pub(super) fn complete(&mut self, position: u64, result: Result<Bytes, ReadFailure>) {
+        self.in_flight_count -= 1;
+        match result {
+            Ok(bytes) => self.buffers[usize::try_from(position).expect("a read has few requests")].1 = bytes,
+            Err(failure) if position == 0 => self.failure = Some(failure),
+            Err(_) => {}
+        }
+    }
+
+    /// Returns the start and the bytes of each range, or the failure of the first one.
+    pub(super) fn into_buffers(self) -> Result<Vec<(Lsn, Bytes)>, ReadFailure> {
+        self.failure.map_or(Ok(self.buffers), Err)
+    }
+}
+
+impl Reader {
+    /// Requests ranges of the log for a read.
+    pub(crate) fn read_log(&mut self, step: &mut Step<'_>, read: PendingRead, ranges: LogRanges) {
+        let (geometry, mut first_id) = (step.log.geometry(), None);
+        for Range { start, end } in &ranges {
+            let id = step.log.begin_read();
+            first_id.get_or_insert(id);
+            let len = u32::try_from(end.0 - start.0).expect("a read is at most a few MiB");
+            step.effects.push(Effect::ReadLog {
+                id,
+                segment: geometry.segment(*start),
+                offset: geometry.offset(*start),
+                len,
+            });
+        }
+        step.cx.stats.log_reads_total += ranges.len() as u64;
+        step.cx.work.add(ranges.len() as u64);
+        let buffers = ranges.iter().map(|range| (range.start, Bytes::new())).collect();
+        let requests = DiskRequests { buffers, in_flight_count: ranges.len(), failure: None };
+        self.reads.insert(first_id.expect("a read has a range"), ReadConsumer::Log(read, requests));
+    }
+}
+
+/// Chooses the ranges to read: the rest of the first span, which starts at `from`, and as many further spans as the
+/// reply can hold. Spans that are close together share a range.
+pub(super) fn plan_log_read<'a>(
+    log: &Log,
+    mut spans: impl Iterator<Item = &'a IndexEntry>,
+    from: Lsn,
+    read: &PendingRead,
+) -> LogRanges {
+    let geometry = log.geometry();
+    let first_bytes = spans.next().map_or(1, |first| first.end().0 - from.0);
+    let (bytes_max, unwanted) = read_size(read, first_bytes);
+    let mut bytes = first_bytes.min(bytes_max).max(read.bytes_min as u64);
+    let (mut ranges, mut open) = (Vec::new(), from..from.plus(bytes));
+    let mut segments_count = 1;
+    for entry in spans.take_while(|entry| entry.first_seq_num < unwanted) {
+        let segment = geometry.segment(entry.lsn);
+        let is_same_segment = segment == geometry.segment(open.start);
+        // Relocated spans can be in any order.
+        let is_near = is_same_segment && (open.start..=open.end.plus(GAP_BYTES)).contains(&entry.lsn);
+        bytes += if is_near { entry.end().0.saturating_sub(open.end.0) } else { entry.span_bytes.into() };
+        if bytes > bytes_max {
+            break;
+        }
+        if is_near {
+            open.end = open.end.max(entry.end());
+            continue;
+        }
+        segments_count += usize::from(!is_same_segment);
+        let is_wanted = read.limits.bytes.is_none_or(|wanted_bytes| bytes <= wanted_bytes);
+        let needs_disk = log.segments().contains(segment) && !log.cache().covers(entry.lsn);
+        if !is_wanted || !needs_disk || ranges.len() + 1 == RANGES_MAX || segments_count > SEGMENTS_MAX {
+            break;
+        }
+        ranges.push(std::mem::replace(&mut open, entry.lsn..entry.end()));
+    }
+    ranges.push(open);
+    for Range { start, end } in &mut ranges {
+        *end = Lsn(end.0.next_multiple_of(BLOCK_BYTES as u64)).min(geometry.end(geometry.segment(*start)));
+        *start = Lsn(start.0 - start.0 % BLOCK_BYTES as u64);
+    }
+    ranges
+}
+
+/// Returns the most bytes of log that one read fetches, and the first sequence number that its reply cannot hold.
+/// `first_bytes` is the rest of the first span.
+fn read_size(read: &PendingRead, first_bytes: u64) -> (u64, u64) {
+    let ReadLimits { batches, bytes, whole_frames, split_by_age, end_seq_num, .. } = read.limits;
+    let (batches, records_left) = (batches.max(1), read.records_left());
+    let few = batches == 1 && records_left <= FEW_RECORDS;
+    let bytes_max = if few { FEW_BYTES } else { READ_BYTES_MAX.min(batches as u64 * BATCH_READ_BYTES) };
+    if whole_frames {
+        // Without a record limit, frames fill a reply by their size, however many sequence numbers they cover. A read
+        // that ended inside the first span might hold no complete frame.
+        let wanted_bytes = bytes.map_or(bytes_max, |bytes| bytes.min(bytes_max));
+        let end_by_count = read.limits.count.map_or(u64::MAX, |count| read.next_seq_num.saturating_add(count));
+        return (wanted_bytes.max(first_bytes), end_seq_num.unwrap_or(u64::MAX).min(end_by_count));
+    }
+    if let Some(end_seq_num) = end_seq_num.filter(|_| split_by_age) {
+        return (bytes_max, end_seq_num);
+    }
+    // With small records, a reply reaches its record limit long before that size.
+    (bytes_max, read.next_seq_num.saturating_add(records_left.min((batches * BATCH_RECORDS_MAX) as u64)))
+}
+
+/// The maximum number of concurrent disk requests of one read. It fills the driver's queue twice, so that the device is
+/// rarely idle between two replies.
+pub(crate) const RANGES_MAX: usize = 64;
+/// The maximum number of segments that one read spans, because the driver may have to open each file.
+const SEGMENTS_MAX: usize = 16;
+/// The maximum size of the ranges of one read, before they are extended to whole blocks.
+const READ_BYTES_MAX: u64 = 4 << 20;
+/// The log bytes that a 1 MiB batch takes, including its frame headers.
+const BATCH_READ_BYTES: u64 = 5 << 18;
+/// Reads of at most this many records fetch at most `FEW_BYTES` at once.
+const FEW_RECORDS: u64 = 32;
+const FEW_BYTES: u64 = 128 << 10;
+/// Spans closer than this are read together, because reading the gap costs about as much as another disk request.
+const GAP_BYTES: u64 = 64 << 10;

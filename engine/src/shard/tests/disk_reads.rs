@@ -1,0 +1,136 @@
+//! Tests of reads from the disk, in a log in which the appends of a stream are far apart.
+
+use std::ops::Range;
+
+use model::Failure;
+
+use crate::event::{Effect, Effects, Event, Follow, Op, Read, ReadFailure, ReadLimits, ReadStart, Reply};
+use crate::shard::ShardConfig;
+use crate::shard::read::disk::RANGES_MAX;
+use crate::shard::test_harness::*;
+
+#[test]
+fn scattered_appends_are_requested_at_once_and_may_arrive_in_any_order() {
+    // The appends fill more than a segment, so some are indexed in a table and the others in memory.
+    let mut rig = interleaved(40, 300_000);
+    let (mut next, mut replies_count) = (0, 0);
+    while next < 40 {
+        let (token, mut requests) = start(&mut rig, read(next, limits()));
+        let end = next + requests.len() as u64;
+        requests.reverse();
+        assert_eq!(numbers(finish(&mut rig, token, requests)), next..end);
+        (next, replies_count) = (end, replies_count + 1);
+    }
+    assert_eq!(replies_count, 2, "one for the table and one for memory");
+    assert!(rig.read_bytes <= 40 * 8192, "the gaps are not read: {}", rig.read_bytes);
+}
+
+#[test]
+fn read_requests_no_more_than_its_limits_allow() {
+    let mut rig = interleaved(100, 300_000);
+    // Index the last appends in a table too.
+    rig.fill_segment();
+    for (limits, requests_count) in [
+        (limits(), RANGES_MAX),
+        (ReadLimits { count: Some(3), ..limits() }, 3),
+        (ReadLimits { end_seq_num: Some(20), ..limits() }, 20),
+        (ReadLimits { bytes: Some(5000), ..limits() }, 4),
+        (ReadLimits { bytes: Some(5000), whole_frames: true, ..limits() }, 4),
+    ] {
+        // The first read caches the table blocks that it needs. A later one finds its rows without waiting.
+        rig.read_all("s", 0);
+        let (token, requests) = start(&mut rig, read(0, limits));
+        assert_eq!(requests.len(), requests_count, "{limits:?}");
+        assert!(matches!(finish(&mut rig, token, requests), Reply::Read(read) if !read.is_empty()));
+    }
+}
+
+#[test]
+fn corrupt_frame_fails_only_its_own_records() {
+    let mut rig = interleaved(10, 300_000);
+    let (segment, offset) = find_body(&rig.disk, &body(4));
+    rig.disk.segments.get_mut(&segment).expect("it was found")[offset] ^= 1;
+    assert_eq!(numbers(rig.request(read(0, limits()))), 0..4);
+    assert!(matches!(rig.request(read(4, limits())), Reply::Failed(Failure::Corrupt(_))));
+    assert_eq!(numbers(rig.request(read(5, limits()))), 5..10);
+}
+
+#[test]
+fn device_error_ends_the_reply_before_its_range() {
+    let mut rig = interleaved(10, 300_000);
+    let mut read_with_bad_sector = |from: u64| {
+        let (token, mut requests) = start(&mut rig, read(from, limits()));
+        let Effect::ReadLog { id, .. } = requests.remove(4 - from as usize) else { unreachable!("a log read") };
+        rig.step(Event::LogRead { id, result: Err(ReadFailure::Device("no such sector".into())) });
+        finish(&mut rig, token, requests)
+    };
+    assert_eq!(numbers(read_with_bad_sector(0)), 0..4);
+    assert!(matches!(read_with_bad_sector(4), Reply::Failed(Failure::Corrupt(problem)) if problem == "no such sector"));
+}
+
+#[test]
+fn follow_that_is_cancelled_between_two_ranges_gets_no_reply() {
+    let mut rig = interleaved(10, 300_000);
+    let (token, mut requests) = start(&mut rig, follow());
+    let rest = requests.split_off(5);
+    complete(&mut rig, requests);
+    rig.send(Op::CancelFollow(token));
+    complete(&mut rig, rest);
+    assert!(!rig.replies.contains_key(&token));
+    assert_eq!(rig.shard.log.reads_count(), 0);
+}
+
+/// Returns a shard without a tail cache, in which each append to stream `s` is followed by `gap_bytes` of another one.
+fn interleaved(appends_count: u64, gap_bytes: usize) -> Rig {
+    let config = ShardConfig { cache_bytes_max: 1, segments_max: 12, ..config() };
+    let mut rig = Rig::recover_with(config, MemoryDisk::default()).expect("an empty log").0;
+    rig.request(Op::CreateBasin { basin: basin(), config: Default::default(), request_key: None });
+    for number in 0..appends_count {
+        assert!(matches!(rig.append("s", &[&body(number)]), Reply::Appended(_)));
+        assert!(matches!(rig.append("other", &[&vec![0; gap_bytes]]), Reply::Appended(_)));
+    }
+    rig
+}
+
+fn body(number: u64) -> Vec<u8> {
+    format!("record {number:03}").repeat(100).into_bytes()
+}
+
+fn limits() -> ReadLimits {
+    ReadLimits { batches: 4, ..ReadLimits::default() }
+}
+
+fn read(from: u64, limits: ReadLimits) -> Op {
+    Op::Read(Read::new(target("s"), ReadStart::SeqNum(from), limits))
+}
+
+fn follow() -> Op {
+    Op::Follow(Follow { target: target("s"), from_seq_num: 0, limits: limits() })
+}
+
+/// Sends a request. Returns its token, and the log reads that it has started.
+fn start(rig: &mut Rig, op: Op) -> (u64, Vec<Effect>) {
+    rig.held_log_reads = Some(Vec::new());
+    (rig.send(op), rig.held_log_reads.take().expect("it was just set"))
+}
+
+fn complete(rig: &mut Rig, requests: Vec<Effect>) {
+    let mut effects = Effects::default();
+    requests.into_iter().for_each(|request| effects.push(request));
+    rig.execute(&mut effects);
+}
+
+fn finish(rig: &mut Rig, token: u64, requests: Vec<Effect>) -> Reply {
+    complete(rig, requests);
+    rig.replies.remove(&token).expect("the read has a reply")
+}
+
+/// Checks that a reply has consecutive records with the right bodies, and returns their sequence numbers.
+fn numbers(reply: Reply) -> Range<u64> {
+    let Reply::Read(reply) = reply else { panic!("{reply:?}") };
+    let records = records_of(&reply);
+    let numbers = reply.next_seq_num - records.len() as u64..reply.next_seq_num;
+    let found = records.into_iter().map(|(position, body)| (position.seq_num, body));
+    assert!(found.eq(numbers.clone().map(|number| (number, body(number)))));
+    numbers
+}
