@@ -165,6 +165,8 @@ impl Swarm {
             cache_bytes_max: self.cache_bytes_max,
             index_bytes_max: self.index_bytes_max,
             readers_max: self.readers_max,
+            // With the smallest value, every log read makes the others wait.
+            read_bytes_max: self.readers_max << 16,
             basins_max: self.basins_max,
             checkpoint_log_bytes: self.checkpoint_log_bytes,
             has_tier: self.has_tier,

@@ -213,6 +213,7 @@ impl NodeConfig {
             // Four fifths of the budget are for index entries, and one fifth for table blocks.
             index_bytes_max: self.shard_index_bytes_max(superblock.placement.shards_count) / 5 * 4,
             readers_max: self.limits.readers_max,
+            read_bytes_max: READ_BYTES_MAX,
             basins_max: self.limits.basins_max,
             streams_max: self.limits.streams_max.div_ceil(superblock.placement.shards_count.into()),
             keyed_rows_bytes_max: self.limits.keyed_rows_bytes_max
@@ -276,6 +277,7 @@ impl NodeConfig {
             // copy of each in a journal object.
             pending_bytes: for_all_shards(self.limits.extent_bytes_max * (self.limits.in_flight_max + 2))
                 + for_class_shards(EXTENT_BYTES_MIN * (2 * CLASS_IN_FLIGHT_MAX + 2)),
+            read_bytes: for_all_shards(READ_MEMORY_BYTES) + for_class_shards(READ_MEMORY_BYTES),
             queue_bytes: for_all_shards(queues_bytes + replication_bytes) + for_class_shards(queues_bytes),
         }
     }
@@ -309,6 +311,10 @@ const SHARDS_MAX: u16 = 256;
 const WORKERS_MAX: u16 = 256;
 /// With less memory, each index entry would cover a wide window, and reads would scan many unrelated frames.
 const SHARD_INDEX_BYTES_MIN: usize = 8 << 20;
+/// See [`ShardConfig::read_bytes_max`]. It admits three large reads or 192 small requests, which saturate a device.
+const READ_BYTES_MAX: usize = 12 << 20;
+/// The memory of a shard's log reads, including the read that exceeds the budget.
+const READ_MEMORY_BYTES: usize = READ_BYTES_MAX + (4 << 20);
 /// Maximum segments of a storage-class shard. A new owner reads all of them before it serves requests.
 const CLASS_SEGMENTS_MAX: u64 = 16;
 /// Maximum time for which a storage class writes to one segment. A new owner reads one object for each commit in the

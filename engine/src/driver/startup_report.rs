@@ -36,6 +36,8 @@ pub struct MemoryBudget {
     pub index_bytes: u64,
     /// Write buffers for batches that are not yet durable.
     pub pending_bytes: u64,
+    /// Buffers for reads of the log.
+    pub read_bytes: u64,
     /// The queues between workers and shards, the records of appends that other nodes have forwarded, and the
     /// replicated entries that wait for the disk.
     pub queue_bytes: u64,
@@ -45,7 +47,7 @@ impl MemoryBudget {
     /// Returns the sum of all parts.
     #[must_use]
     pub const fn total_bytes(&self) -> u64 {
-        self.cache_bytes + self.index_bytes + self.pending_bytes + self.queue_bytes
+        self.cache_bytes + self.index_bytes + self.pending_bytes + self.read_bytes + self.queue_bytes
     }
 }
 
@@ -111,11 +113,13 @@ impl fmt::Display for NodeReport {
         }
         write!(
             f,
-            "shard memory limit: {} MiB (cache {} MiB, index {} MiB, write buffers {} MiB, queues {} MiB)",
+            "shard memory limit: {} MiB (cache {} MiB, index {} MiB, write buffers {} MiB, read buffers {} MiB, \
+             queues {} MiB)",
             mib(self.memory.total_bytes()),
             mib(self.memory.cache_bytes),
             mib(self.memory.index_bytes),
             mib(self.memory.pending_bytes),
+            mib(self.memory.read_bytes),
             mib(self.memory.queue_bytes),
         )
     }

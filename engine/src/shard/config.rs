@@ -39,6 +39,9 @@ pub struct ShardConfig {
     pub index_bytes_max: usize,
     /// The maximum number of waiting readers. Further readers receive a "busy" error.
     pub readers_max: usize,
+    /// The budget for the buffers of readers' log reads in flight. While it is reached, further reads wait. The last
+    /// read that starts may exceed it by about 4 MiB.
+    pub read_bytes_max: usize,
     /// The maximum number of basins. A log that already has more is still served, but no basin can be created. Applies
     /// only to the shard that hosts the metadata group.
     pub basins_max: usize,
@@ -82,6 +85,7 @@ impl ShardConfig {
             cache_bytes_max: 1 << 20,
             index_bytes_max: 1 << 20,
             readers_max: 10,
+            read_bytes_max: 1 << 20,
             basins_max: 10,
             streams_max: usize::MAX,
             keyed_rows_bytes_max: usize::MAX,

@@ -51,6 +51,10 @@ pub(crate) struct Reader {
     woken: VecDeque<Waiter>,
     /// The reads that wait for a device or the tier, by the ID of their first request.
     reads: BTreeMap<LogReadId, ReadConsumer>,
+    /// The bytes that the log reads among them take from the budget, which is `read_bytes_max`.
+    charged_bytes: usize,
+    /// The reads that wait for that budget, oldest first. The workers' limit on open requests bounds their number.
+    queued: VecDeque<PendingRead>,
 }
 
 /// The reason why a read cannot continue without another component.
@@ -226,6 +230,7 @@ impl Reader {
                     self.reads.insert(first_id, ReadConsumer::Log(read, requests));
                     return None;
                 }
+                self.charged_bytes -= requests.charged_bytes();
                 let segment = step.log.geometry().segment(requests.start());
                 (read, Some(segment), requests.into_buffers().map(ReadInput::LogRanges))
             }
@@ -358,11 +363,13 @@ impl Reader {
 
     /// Panics if an invariant that holds between steps is violated.
     pub(crate) fn check_invariants(&self) {
+        let mut charged_bytes = 0;
         for consumer in self.reads.values() {
             match consumer {
                 ReadConsumer::Log(read, requests) => {
                     assert!(requests.start() <= read.resume_at, "a log read must include the first wanted frame");
                     assert!(requests.in_flight_count() > 0, "a read must continue when its ranges have arrived");
+                    charged_bytes += requests.charged_bytes();
                 }
                 ReadConsumer::Block(read, _) => {
                     assert!(read.table_rows.is_some(), "a block read must continue a search")
@@ -372,6 +379,7 @@ impl Reader {
                 }
             }
         }
+        assert_eq!(self.charged_bytes, charged_bytes, "exactly the log reads in flight must be charged");
     }
 }
 

@@ -55,6 +55,7 @@ impl Dispatcher {
             self.on_snapshot_frames_durable(step, lsn);
         }
         self.wake_all(step, woken);
+        self.serve_queued_reads(step);
         self.serve_early_ack_waiters(step);
     }
 
@@ -69,7 +70,10 @@ impl Dispatcher {
 
     /// Returns true if work is ready that needs only another step, not an event.
     pub(super) fn has_ready_work(&self, step: &Step<'_>) -> bool {
-        step.log.writer().has_durable() || self.reader.has_woken() || self.replicator.has_snapshot_reads_to_start()
+        step.log.writer().has_durable()
+            || self.reader.has_woken()
+            || self.reader.can_dequeue(&step.cx.config)
+            || self.replicator.has_snapshot_reads_to_start()
     }
 
     /// The planted bug [`Mutation::AckBeforeDurable`].

@@ -105,6 +105,17 @@ impl Dispatcher {
         } else {
             let stall = self.reader.on_device_read(step, &mut self.indexer, id, result);
             self.resolve_stall(step, stall);
+            self.serve_queued_reads(step);
+        }
+    }
+
+    /// Continues the reads that have waited for the read budget, within the step's budget.
+    pub(super) fn serve_queued_reads(&mut self, step: &mut Step<'_>) {
+        while step.cx.work.units() < QUEUED_WORK_MAX
+            && let Some(read) = self.reader.dequeue(&step.cx.config)
+        {
+            step.cx.work.add(1);
+            self.run_read(step, read);
         }
     }
 
@@ -144,3 +155,5 @@ impl Dispatcher {
 
 /// A step serves another woken reader only while its work is below this.
 const WOKEN_WORK_MAX: u64 = 4_096;
+/// The same for queued reads. One of them may add a full scan to a step that handles a completed read.
+const QUEUED_WORK_MAX: u64 = 2_048;

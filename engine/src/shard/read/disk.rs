@@ -1,7 +1,10 @@
 //! Reads of the log on disk (scatter-gather I/O).
 //!
 //! All streams of a shard share its log, so the frames of one stream are usually far apart. A read requests all the
-//! ranges that its reply needs at once, and scans them when the last one has arrived. See ADR 0060.
+//! ranges that its reply needs at once, and scans them when the last one has arrived.
+//!
+//! The buffers of all reads in flight share a budget. While it is exhausted, further reads wait in a FIFO queue, where
+//! they hold only their position. Appends, replication and the cleaner do not use the budget. See ADR 0060.
 
 use std::ops::Range;
 
@@ -10,6 +13,7 @@ use model::limits::BATCH_RECORDS_MAX;
 
 use crate::event::{Effect, ReadFailure, ReadLimits};
 use crate::log::{BLOCK_BYTES, Lsn};
+use crate::shard::config::ShardConfig;
 use crate::shard::groups::step::Step;
 use crate::shard::log::Log;
 use crate::shard::read::{PendingRead, ReadConsumer, Reader};
@@ -24,6 +28,8 @@ pub(crate) struct DiskRequests {
     /// The start and the bytes of each range. The bytes are empty if the request is in flight or has failed.
     buffers: Vec<(Lsn, Bytes)>,
     in_flight_count: usize,
+    /// The bytes that the requests take from the budget.
+    charged_bytes: usize,
     /// The failure of the first range. Any other failure only shortens the reply, and the next read starts with it.
     failure: Option<ReadFailure>,
 }
@@ -31,6 +37,10 @@ pub(crate) struct DiskRequests {
 impl DiskRequests {
     pub(super) const fn in_flight_count(&self) -> usize {
         self.in_flight_count
+    }
+
+    pub(super) const fn charged_bytes(&self) -> usize {
+        self.charged_bytes
     }
 
     /// Returns the start of the first range.
@@ -55,13 +65,17 @@ impl DiskRequests {
 }
 
 impl Reader {
-    /// Requests ranges of the log for a read.
+    /// Requests ranges of the log for a read, or queues the read if the budget is exhausted.
     pub(crate) fn read_log(&mut self, step: &mut Step<'_>, read: PendingRead, ranges: LogRanges) {
-        let (geometry, mut first_id) = (step.log.geometry(), None);
+        if !self.has_budget(&step.cx.config) {
+            return self.queued.push_back(read);
+        }
+        let (geometry, mut first_id, mut charged_bytes) = (step.log.geometry(), None, 0);
         for Range { start, end } in &ranges {
             let id = step.log.begin_read();
             first_id.get_or_insert(id);
             let len = u32::try_from(end.0 - start.0).expect("a read is at most a few MiB");
+            charged_bytes += CHARGE_BYTES_MIN.max(len as usize);
             step.effects.push(Effect::ReadLog {
                 id,
                 segment: geometry.segment(*start),
@@ -71,9 +85,24 @@ impl Reader {
         }
         step.cx.stats.log_reads_total += ranges.len() as u64;
         step.cx.work.add(ranges.len() as u64);
+        self.charged_bytes += charged_bytes;
         let buffers = ranges.iter().map(|range| (range.start, Bytes::new())).collect();
-        let requests = DiskRequests { buffers, in_flight_count: ranges.len(), failure: None };
+        let requests = DiskRequests { buffers, in_flight_count: ranges.len(), charged_bytes, failure: None };
         self.reads.insert(first_id.expect("a read has a range"), ReadConsumer::Log(read, requests));
+    }
+
+    /// Returns true if a queued read can continue.
+    pub(crate) fn can_dequeue(&self, config: &ShardConfig) -> bool {
+        !self.queued.is_empty() && self.has_budget(config)
+    }
+
+    /// Takes the oldest queued read if it can continue. It must plan again, because its records may have moved.
+    pub(crate) fn dequeue(&mut self, config: &ShardConfig) -> Option<PendingRead> {
+        if self.has_budget(config) { self.queued.pop_front() } else { None }
+    }
+
+    const fn has_budget(&self, config: &ShardConfig) -> bool {
+        self.charged_bytes < config.read_bytes_max
     }
 }
 
@@ -144,6 +173,8 @@ fn read_size(read: &PendingRead, first_bytes: u64) -> (u64, u64) {
 /// The maximum number of concurrent disk requests of one read. It fills the driver's queue twice, so that the device is
 /// rarely idle between two replies.
 pub(crate) const RANGES_MAX: usize = 64;
+/// The minimum charge for a request. The budget thus also bounds the driver's queue, in which replication waits too.
+const CHARGE_BYTES_MIN: usize = 64 << 10;
 /// The maximum number of segments that one read spans, because the driver may have to open each file.
 const SEGMENTS_MAX: usize = 16;
 /// The maximum size of the ranges of one read, before they are extended to whole blocks.

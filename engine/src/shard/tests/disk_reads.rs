@@ -80,6 +80,45 @@ fn follow_that_is_cancelled_between_two_ranges_gets_no_reply() {
     assert_eq!(rig.shard.log.reads_count(), 0);
 }
 
+#[test]
+fn reads_beyond_the_budget_wait_in_order_and_appends_do_not() {
+    let mut rig = interleaved(10, 300_000);
+    rig.shard.cx.config.read_bytes_max = 1;
+    rig.held_log_reads = Some(Vec::new());
+    let [first, second, cancelled, last] = [(); 4].map(|()| rig.send(follow()));
+    rig.send(Op::CancelFollow(cancelled));
+    assert!(matches!(rig.append("other", &[b"x"]), Reply::Appended(_)));
+    for token in [first, second, last] {
+        let requests = rig.held_log_reads.replace(Vec::new()).expect("reads are held");
+        assert_eq!(requests.len(), 10, "one read is in flight");
+        for request in requests {
+            let Effect::ReadLog { id, segment, offset, len } = request else { unreachable!("a log read") };
+            let bytes = rig.disk.segments[&segment][offset as usize..][..len as usize].to_vec();
+            rig.step(Event::LogRead { id, result: Ok(bytes.into()) });
+        }
+        assert_eq!(numbers(rig.replies.remove(&token).expect("the oldest read has a reply")), 0..10);
+    }
+    assert_eq!(rig.shard.log.reads_count(), 0);
+    assert!(!rig.replies.contains_key(&cancelled));
+}
+
+#[test]
+fn queued_read_continues_on_the_timer_after_a_long_step() {
+    let mut rig = interleaved(1, 300_000);
+    for _ in 0..5 {
+        (0..700).for_each(|_| _ = rig.send(Op::Append(append_op("tiny", batch(&[b"x"])))));
+        rig.settle();
+    }
+    rig.append("other", &[b"x"]);
+    rig.shard.cx.config.read_bytes_max = 1;
+    let (long, requests) = start(&mut rig, Op::Read(Read::new(target("tiny"), ReadStart::SeqNum(0), limits())));
+    let queued = rig.send(follow());
+    finish(&mut rig, long, requests);
+    assert!(!rig.replies.contains_key(&queued), "the scan has used up the step");
+    rig.advance_time(0);
+    assert_eq!(numbers(rig.replies.remove(&queued).expect("the timer is due at once")), 0..1);
+}
+
 /// Returns a shard without a tail cache, in which each append to stream `s` is followed by `gap_bytes` of another one.
 fn interleaved(appends_count: u64, gap_bytes: usize) -> Rig {
     let config = ShardConfig { cache_bytes_max: 1, segments_max: 12, ..config() };
