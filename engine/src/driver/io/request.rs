@@ -99,31 +99,41 @@ pub(crate) struct LogRead {
     buffer: AlignedBuf,
     /// Invariant: a multiple of the block size, and less than the total while the read is in flight.
     done_bytes: usize,
-    part_bytes_max: usize,
+    is_throttled: bool,
 }
 
 impl LogRead {
     pub(crate) fn new(id: LogReadId, file: Arc<SegmentFile>, offset: u64, len: u32) -> Self {
         let len = usize::try_from(len).expect("32 bits fit");
         assert!(len > 0 && len.is_multiple_of(BLOCK_BYTES), "reads are whole blocks");
-        Self { id, file, offset, buffer: AlignedBuf::zeroed(len), done_bytes: 0, part_bytes_max: len }
+        Self { id, file, offset, buffer: AlignedBuf::zeroed(len), done_bytes: 0, is_throttled: false }
     }
 
     /// Splits the read into small sequential parts, so that a concurrent write waits for at most one part.
     pub(crate) fn in_parts(self) -> Self {
-        Self { part_bytes_max: THROTTLED_PART_BYTES, ..self }
+        Self { is_throttled: true, ..self }
+    }
+
+    /// Returns whether the read may start while `reads_count` others are in flight. Large reads that were split for the
+    /// sake of writes must not fill the device's queue with their parts instead.
+    pub(crate) const fn may_join(&self, reads_count: usize) -> bool {
+        !self.is_throttled || reads_count * self.part_bytes() < THROTTLED_BYTES_MAX
+    }
+
+    const fn part_bytes(&self) -> usize {
+        let remaining = self.buffer.capacity() - self.done_bytes;
+        if self.is_throttled && remaining > THROTTLED_PART_BYTES { THROTTLED_PART_BYTES } else { remaining }
     }
 
     /// Returns the file offset and the buffer of the next part.
     pub(crate) fn next_part(&mut self) -> (u64, &mut [u8]) {
-        let remaining = &mut self.buffer.as_mut_slice()[self.done_bytes..];
-        let bytes = remaining.len().min(self.part_bytes_max);
-        (self.offset + self.done_bytes as u64, &mut remaining[..bytes])
+        let bytes = self.part_bytes();
+        (self.offset + self.done_bytes as u64, &mut self.buffer.as_mut_slice()[self.done_bytes..][..bytes])
     }
 
     /// Records the result of the current part. Returns the read if parts remain, and otherwise its completion.
     pub(crate) fn on_part_done(mut self, bytes_read: io::Result<usize>) -> ControlFlow<Completion, Self> {
-        let requested = self.next_part().1.len();
+        let requested = self.part_bytes();
         let read = bytes_read.and_then(|bytes_read| {
             if bytes_read == requested { Ok(()) } else { Err(short_transfer_error(bytes_read, requested)) }
         });
@@ -188,4 +198,6 @@ pub(crate) trait Device {
     fn in_flight(&self) -> usize;
 }
 
+/// While reads are throttled, about this many bytes are at the device. Small reads keep their full concurrency.
+const THROTTLED_BYTES_MAX: usize = 4 * THROTTLED_PART_BYTES;
 const _: () = assert!(THROTTLED_PART_BYTES.is_multiple_of(BLOCK_BYTES));

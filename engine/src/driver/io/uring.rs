@@ -32,7 +32,7 @@ pub(crate) struct LogRing {
     durability: DurabilityOp,
     slots: Vec<Option<RingOperation>>,
     free: Vec<usize>,
-    /// Reads that exceed [`READS_MAX`]. See [`Device::read`].
+    /// Reads that exceed [`READS_MAX`], or the lower limit for throttled reads. See [`Device::read`].
     waiting: VecDeque<LogRead>,
     reads_count: usize,
     writes_count: usize,
@@ -80,6 +80,13 @@ impl LogRing {
     pub(crate) fn probe() -> io::Result<()> {
         let doorbell = Doorbell::new()?;
         Self::new(doorbell.as_fd(), DurabilityOp::WriteThenSync).map(drop)
+    }
+
+    fn start_waiting_reads(&mut self) {
+        while self.reads_count < READS_MAX && self.waiting.front().is_some_and(|read| read.may_join(self.reads_count)) {
+            let read = self.waiting.pop_front().expect("the queue is not empty");
+            self.start_read(read);
+        }
     }
 
     fn start_read(&mut self, mut read: LogRead) {
@@ -198,11 +205,8 @@ impl Device for LogRing {
     }
 
     fn read(&mut self, read: LogRead) {
-        if self.reads_count < READS_MAX {
-            self.start_read(read);
-        } else {
-            self.waiting.push_back(read);
-        }
+        self.waiting.push_back(read);
+        self.start_waiting_reads();
     }
 
     fn submit(&mut self) {
@@ -216,10 +220,7 @@ impl Device for LogRing {
         while let Some(entry) = self.next_cqe() {
             completions.extend(self.on_cqe(&entry));
         }
-        while self.reads_count < READS_MAX {
-            let Some(read) = self.waiting.pop_front() else { break };
-            self.start_read(read);
-        }
+        self.start_waiting_reads();
         self.submit();
     }
 
@@ -404,6 +405,19 @@ mod tests {
                 assert!(result.ok().as_deref() == expected, "at offset {offset}");
             }
             assert_eq!(ring.in_flight(), 0);
+        }
+    }
+
+    #[test]
+    fn throttled_reads_run_four_at_a_time_unless_they_are_small() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = segment(dir.path());
+        let doorbell = Doorbell::new().unwrap();
+        let mut ring = LogRing::new(doorbell.as_fd(), DurabilityOp::WriteThenSync).unwrap();
+        for (len, concurrency) in [(600 << 10, 4), (8192, READS_MAX)] {
+            (0..40).for_each(|n| ring.read(LogRead::new(LogReadId(n), Arc::clone(&file), 0, len).in_parts()));
+            assert_eq!(ring.reads_count, concurrency);
+            assert_eq!(wait(&mut ring, &doorbell, 40).len(), 40);
         }
     }
 
