@@ -154,5 +154,6 @@ impl OpenExtent {
     }
 }
 
-/// A sealed extent of at most this size is copied to a buffer of its own.
-pub(crate) const COPY_BYTES_MAX: usize = 256 << 10;
+/// A sealed extent of at most this size is copied to a buffer of its own. A larger one keeps its pooled buffer, of
+/// which it uses at least 30 %. The limit is below the size of a full batch, so that bulk writes are not copied.
+pub(crate) const COPY_BYTES_MAX: usize = 768 << 10;

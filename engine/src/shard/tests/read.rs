@@ -115,6 +115,15 @@ fn reply_pins_at_most_four_times_its_size() {
     }
 }
 
+#[test]
+fn tail_cache_keeps_extents_of_300_kb_up_to_its_size() {
+    let mut rig = rig(4 << 20);
+    for _ in 0..12 {
+        rig.append("s", &[&vec![7; 300_000]]);
+    }
+    assert_eq!((rig.read_all("s", 0).len(), rig.shard.cx.stats.log_reads_total), (12, 0));
+}
+
 fn read_from(stream: &str, seq_num: u64, limits: ReadLimits) -> Read {
     let (target, start) = (target(stream), ReadStart::SeqNum(seq_num));
     Read { clamp: false, is_continuation: true, ..Read::new(target, start, limits) }
