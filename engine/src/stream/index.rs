@@ -148,11 +148,18 @@ impl StreamIndex {
     pub fn needs_entry(&self, op: &BatchOp, lsn: Lsn, window_bytes: u32, geometry: Geometry) -> bool {
         let Some(last) = self.entries().last() else { return true };
         let near = lsn.0 - last.lsn.0 + u64::from(op.frame_bytes) <= u64::from(window_bytes);
+        // A read fetches whole spans, and a further request costs less than a large gap.
+        let is_dense = lsn <= last.end().plus(u64::from(window_bytes / 4));
         let same_age = op.arrived_s.saturating_sub(last.last_arrived_s) <= ENTRY_GAP_S_MAX;
         let few_numbers = op.end.seq_num - last.first_seq_num <= Row::NUMBERS_MAX;
         // Compressed batches can have far more metered bytes than a window has bytes.
         let size_fits = last.metered_bytes.checked_add(op.metered_bytes).is_some();
-        !(near && same_age && few_numbers && size_fits && geometry.segment(last.lsn) == geometry.segment(lsn))
+        !(near
+            && is_dense
+            && same_age
+            && few_numbers
+            && size_fits
+            && geometry.segment(last.lsn) == geometry.segment(lsn))
     }
 
     /// Adds a frame. Returns true if it got a new entry.
@@ -382,7 +389,7 @@ mod tests {
         let mut index = StreamIndex::default();
         let at = |offset: u64| Lsn((1 << 20) + offset);
         assert!(index.push(&op(0, 5, 100), at(5000), WINDOW, GEOMETRY));
-        assert!(!index.push(&op(5, 5, 110), at(9000), WINDOW, GEOMETRY), "near");
+        assert!(!index.push(&op(5, 5, 110), at(8000), WINDOW, GEOMETRY), "near");
         assert!(index.push(&op(10, 5, 110), at(15_000), WINDOW, GEOMETRY), "beyond the window");
         assert!(index.push(&op(15, 5, 200), at(17_000), WINDOW, GEOMETRY), "much later");
         assert!(index.push(&op(20, 5, 200), Lsn((2 << 20) + 4096), WINDOW, GEOMETRY), "another segment");

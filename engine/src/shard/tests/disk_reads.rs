@@ -26,6 +26,13 @@ fn scattered_appends_are_requested_at_once_and_may_arrive_in_any_order() {
 }
 
 #[test]
+fn gaps_are_not_read_even_if_several_appends_fit_into_an_index_window() {
+    let mut rig = interleaved(30, 96 << 10);
+    assert_eq!(numbers(rig.request(read(0, limits()))), 0..30);
+    assert!(rig.read_bytes <= 30 * 8192, "{}", rig.read_bytes);
+}
+
+#[test]
 fn read_requests_no_more_than_its_limits_allow() {
     let mut rig = interleaved(100, 300_000);
     // Index the last appends in a table too.

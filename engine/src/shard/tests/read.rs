@@ -64,16 +64,16 @@ fn read_of_a_busy_stream_scans_each_frame_once() {
 #[test]
 fn scattered_records_are_read_in_several_steps() {
     let mut rig = rig(64 << 20);
-    for round in 0..10u64 {
+    for round in 0..40u64 {
         rig.append("sparse", &[b"a", b"b"]);
-        append_unrelated(&mut rig, 1800);
+        append_unrelated(&mut rig, 450);
         // This is close enough to extend the previous index entry, whose span then includes all the unrelated frames.
         rig.append("sparse", &[b"c"]);
         assert_eq!(rig.read_all("sparse", round * 3).len(), 3);
     }
     let (scanned, found) = measure_read(&mut rig, "sparse", 0);
-    assert!(scanned <= 8192 && (3..30).contains(&found), "{scanned} frames scanned, {found} records found");
-    assert_eq!(rig.read_all("sparse", 0).len(), 30);
+    assert!(scanned <= 8192 && (3..120).contains(&found), "{scanned} frames scanned, {found} records found");
+    assert_eq!(rig.read_all("sparse", 0).len(), 120);
 }
 
 #[test]
@@ -84,16 +84,18 @@ fn span_that_exceeds_the_scan_budget_is_read_in_several_steps() {
     }
     // Low index memory makes the entries wide.
     rig.shard.cx.config.index_bytes_max = 512;
-    append_unrelated(&mut rig, 9000);
-    rig.append("wide", &[b"b"]);
+    for _ in 0..5 {
+        append_unrelated(&mut rig, 1800);
+        rig.append("wide", &[b"b"]);
+    }
     rig.append("wide", &[b"c"]);
     assert_eq!(rig.shard.dispatcher.indexer.index_bytes(), 448, "no entry was added");
     let reads_before = rig.shard.cx.stats.log_reads_total;
-    let (many, found) = measure_read(&mut rig, "wide", 1);
+    let (many, found) = measure_read(&mut rig, "wide", 5);
     assert_eq!(found, 2);
     assert!(many > 8192, "{many}");
     assert_eq!(rig.shard.cx.stats.log_reads_total, reads_before + 1, "the rest is read from disk in a separate step");
-    let (few, found) = measure_read(&mut rig, "wide", 2);
+    let (few, found) = measure_read(&mut rig, "wide", 6);
     assert_eq!(found, 1);
     assert!(few < 10, "a tailing read starts at the newest frame: {few}");
 }
