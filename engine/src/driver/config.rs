@@ -9,6 +9,7 @@ use model::placement::Placement;
 use model::{GroupId, Routes, ShardId};
 use replication::{ReplicaConfig, ReplicaId};
 
+use super::io::request::IDLE_BUFFERS_MAX;
 use super::journal::JournalHandle;
 use super::start_error::StartError;
 use super::startup_report::MemoryBudget;
@@ -313,8 +314,8 @@ const WORKERS_MAX: u16 = 256;
 const SHARD_INDEX_BYTES_MIN: usize = 8 << 20;
 /// See [`ShardConfig::read_bytes_max`]. It admits three large reads or 192 small requests, which saturate a device.
 const READ_BYTES_MAX: usize = 12 << 20;
-/// The memory of a shard's log reads, including the read that exceeds the budget.
-const READ_MEMORY_BYTES: usize = READ_BYTES_MAX + (4 << 20);
+/// The memory of a shard's log reads, including the read that exceeds the budget and the idle buffers.
+const READ_MEMORY_BYTES: usize = READ_BYTES_MAX + (1 + IDLE_BUFFERS_MAX) * (4 << 20);
 /// Maximum segments of a storage-class shard. A new owner reads all of them before it serves requests.
 const CLASS_SEGMENTS_MAX: u64 = 16;
 /// Maximum time for which a storage class writes to one segment. A new owner reads one object for each commit in the

@@ -19,7 +19,7 @@ use super::abort::exit_on_device_failure;
 use super::clock::Stopwatch;
 use super::context::ShardContext;
 use super::housekeeper::{Housekeeper, HousekeeperJob};
-use super::io::request::{Completion, Device, ExtentWrite, LogRead};
+use super::io::request::{Completion, Device, ExtentWrite, IDLE_BUFFERS_MAX, LogRead};
 use super::io::segment_files::{ReadSource, SegmentFiles, is_resource_exhausted};
 use super::io::throttle::LatencyMonitor;
 use super::mailbox::ShardResponse;
@@ -32,6 +32,7 @@ use crate::event::{
 };
 use crate::format::peer::SnapshotMessage;
 use crate::log::Lsn;
+use crate::log::buffer::BufferPool;
 use crate::shard::{LongestSteps, ReplicationStatus, Shard, ShardStats, SnapshotProgress, StepKind};
 
 /// A state machine that a driver can run: a [`Shard`], or a test double that exercises the I/O without a log format.
@@ -116,6 +117,7 @@ pub(super) struct EventLoop<M, D> {
     machine: M,
     device: D,
     files: SegmentFiles,
+    read_buffers: Arc<BufferPool>,
     housekeeper: Housekeeper,
     context: ShardContext,
     effects: Effects,
@@ -244,6 +246,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             machine,
             device,
             files,
+            read_buffers: BufferPool::of_any_size(IDLE_BUFFERS_MAX),
             housekeeper,
             effects: Effects::default(),
             completions: Vec::new(),
@@ -638,7 +641,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
     fn read(&mut self, id: LogReadId, from: ReadSource, offset: u64, len: u32) {
         match self.files.for_read(from) {
             Ok(file) => {
-                let read = LogRead::new(id, file, offset, len);
+                let read = LogRead::new(id, file, offset, len, &self.read_buffers);
                 self.device.read(if self.context.shared.throttle.is_active() { read.in_parts() } else { read });
             }
             Err(error) => {

@@ -113,7 +113,7 @@ impl Drop for AlignedBuf {
     }
 }
 
-/// A bounded pool of equally sized buffers. A buffer that is returned to a full pool is freed.
+/// A bounded pool of buffers. A buffer that is returned to a full pool is freed.
 #[derive(Debug)]
 pub struct BufferPool {
     free: ArrayQueue<AlignedBuf>,
@@ -125,6 +125,22 @@ impl BufferPool {
     #[must_use]
     pub fn new(buffer_bytes: usize, buffers_max: usize) -> Arc<Self> {
         Arc::new(Self { free: ArrayQueue::new(buffers_max), buffer_bytes })
+    }
+
+    /// Returns a pool that keeps up to `buffers_max` buffers for [`Self::take_sized`].
+    #[must_use]
+    pub(crate) fn of_any_size(buffers_max: usize) -> Arc<Self> {
+        Self::new(BLOCK_BYTES, buffers_max)
+    }
+
+    /// Like [`Self::take`], but the buffer has at least `bytes`, and about an eighth more at most. Frees a buffer of
+    /// another size, so that the pool follows the sizes in use.
+    #[must_use]
+    pub(crate) fn take_sized(self: &Arc<Self>, bytes: usize) -> AlignedBuf {
+        let fits = |buf: &AlignedBuf| (bytes..=bytes + bytes / 8).contains(&buf.capacity);
+        let mut buf = self.free.pop().filter(fits).unwrap_or_else(|| AlignedBuf::zeroed(bytes + bytes / 16));
+        buf.pool = Some(Arc::clone(self));
+        buf
     }
 
     /// Returns a buffer, which may still contain the data of its previous use.
@@ -154,6 +170,16 @@ mod tests {
                 let bytes = Bytes::from_owner(memory);
                 assert_eq!((bytes.as_ptr(), bytes.len()), (address, round_up(len)));
             }
+        }
+    }
+
+    #[test]
+    fn a_buffer_is_reused_only_for_a_similar_size() {
+        for (bytes, is_reused) in [(1000 << 10, true), (1050 << 10, true), (900 << 10, false), (1200 << 10, false)] {
+            let pool = BufferPool::of_any_size(1);
+            pool.take_sized(1 << 20).as_mut_slice()[0] = 7;
+            let buffer = pool.take_sized(bytes);
+            assert_eq!((buffer.as_slice()[0] == 7, buffer.capacity() >= bytes), (is_reused, true), "{bytes}");
         }
     }
 

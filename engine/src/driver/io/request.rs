@@ -14,7 +14,7 @@ use crate::driver::io::probe::DurabilityOp;
 use crate::driver::io::segment_files::{SegmentFile, is_resource_exhausted};
 use crate::driver::io::throttle::THROTTLED_PART_BYTES;
 use crate::event::{Event, LogReadId, ReadFailure};
-use crate::log::buffer::AlignedBuf;
+use crate::log::buffer::{AlignedBuf, BufferPool};
 use crate::log::{BLOCK_BYTES, Lsn, SegmentNo};
 
 /// The result of an operation of the device or the housekeeper.
@@ -96,6 +96,8 @@ pub(crate) struct LogRead {
     id: LogReadId,
     pub(crate) file: Arc<SegmentFile>,
     offset: u64,
+    len: usize,
+    /// May be larger than `len`, and contain the data of an earlier read.
     buffer: AlignedBuf,
     /// Invariant: a multiple of the block size, and less than the total while the read is in flight.
     done_bytes: usize,
@@ -103,10 +105,12 @@ pub(crate) struct LogRead {
 }
 
 impl LogRead {
-    pub(crate) fn new(id: LogReadId, file: Arc<SegmentFile>, offset: u64, len: u32) -> Self {
+    /// Creates a read. A large one takes its buffer from `pool`, which saves mapping and zeroing new memory.
+    pub(crate) fn new(id: LogReadId, file: Arc<SegmentFile>, offset: u64, len: u32, pool: &Arc<BufferPool>) -> Self {
         let len = usize::try_from(len).expect("32 bits fit");
         assert!(len > 0 && len.is_multiple_of(BLOCK_BYTES), "reads are whole blocks");
-        Self { id, file, offset, buffer: AlignedBuf::zeroed(len), done_bytes: 0, is_throttled: false }
+        let buffer = if len < POOLED_BYTES_MIN { AlignedBuf::zeroed(len) } else { pool.take_sized(len) };
+        Self { id, file, offset, len, buffer, done_bytes: 0, is_throttled: false }
     }
 
     /// Splits the read into small sequential parts, so that a concurrent write waits for at most one part.
@@ -121,7 +125,7 @@ impl LogRead {
     }
 
     const fn part_bytes(&self) -> usize {
-        let remaining = self.buffer.capacity() - self.done_bytes;
+        let remaining = self.len - self.done_bytes;
         if self.is_throttled && remaining > THROTTLED_PART_BYTES { THROTTLED_PART_BYTES } else { remaining }
     }
 
@@ -138,7 +142,7 @@ impl LogRead {
             if bytes_read == requested { Ok(()) } else { Err(short_transfer_error(bytes_read, requested)) }
         });
         self.done_bytes += requested;
-        if read.is_ok() && self.done_bytes < self.buffer.capacity() {
+        if read.is_ok() && self.done_bytes < self.len {
             return ControlFlow::Continue(self);
         }
         ControlFlow::Break(self.into_completion(read))
@@ -161,11 +165,11 @@ impl LogRead {
 
     /// Converts the finished read into its completion.
     fn into_completion(self, read: io::Result<()>) -> Completion {
-        let location = format!("at offset {} of {}", self.offset, self.file.path.display());
         let result = match read {
-            Ok(()) => Ok(Bytes::from_owner(self.buffer)),
+            Ok(()) => Ok(Bytes::from_owner(self.buffer).slice(..self.len)),
             Err(error) => {
-                let reason = format!("cannot read {} bytes {location}: {error}", self.buffer.as_slice().len());
+                let location = format!("at offset {} of {}", self.offset, self.file.path.display());
+                let reason = format!("cannot read {} bytes {location}: {error}", self.len);
                 Err(if is_resource_exhausted(&error) {
                     ReadFailure::Transient(reason)
                 } else {
@@ -198,6 +202,9 @@ pub(crate) trait Device {
     fn in_flight(&self) -> usize;
 }
 
+/// The number of large read buffers that a shard keeps for reuse.
+pub(crate) const IDLE_BUFFERS_MAX: usize = 2;
+const POOLED_BYTES_MIN: usize = 512 << 10;
 /// While reads are throttled, about this many bytes are at the device. Small reads keep their full concurrency.
 const THROTTLED_BYTES_MAX: usize = 4 * THROTTLED_PART_BYTES;
 const _: () = assert!(THROTTLED_PART_BYTES.is_multiple_of(BLOCK_BYTES));

@@ -354,6 +354,10 @@ mod tests {
         completions
     }
 
+    fn log_read(id: u64, file: &Arc<SegmentFile>, offset: u64, len: u32) -> LogRead {
+        LogRead::new(LogReadId(id), Arc::clone(file), offset, len, &crate::log::buffer::BufferPool::of_any_size(1))
+    }
+
     #[test]
     fn extents_written_together_are_read_back_with_either_durability() {
         for durability in [DurabilityOp::WriteThenSync, DurabilityOp::DsyncWrite] {
@@ -378,7 +382,7 @@ mod tests {
             assert_eq!(durable, (0..8).map(|n| Lsn(n * 8192)).collect::<Vec<_>>());
             // More reads than can be in flight at once.
             for n in 0..100 {
-                ring.read(LogRead::new(LogReadId(n), Arc::clone(&file), n % 8 * 8192, 8192));
+                ring.read(log_read(n, &file, n % 8 * 8192, 8192));
             }
             for completion in wait(&mut ring, &doorbell, 100) {
                 let Completion::Event(Event::LogRead { id, result }) = completion else { panic!("{completion:?}") };
@@ -397,7 +401,7 @@ mod tests {
         let doorbell = Doorbell::new().unwrap();
         let mut ring = LogRing::new(doorbell.as_fd(), DurabilityOp::WriteThenSync).unwrap();
         for (offset, expected) in [(8192, Some(&stored[8192..][..600 << 10])), (500 << 10, None)] {
-            let read = || LogRead::new(LogReadId(1), Arc::clone(&file), offset, 600 << 10).in_parts();
+            let read = || log_read(1, &file, offset, 600 << 10).in_parts();
             assert!(read().next_part().1.len() < 300 << 10, "the read has three parts");
             ring.read(read());
             for completion in wait(&mut ring, &doorbell, 1).into_iter().chain([read().perform()]) {
@@ -415,7 +419,7 @@ mod tests {
         let doorbell = Doorbell::new().unwrap();
         let mut ring = LogRing::new(doorbell.as_fd(), DurabilityOp::WriteThenSync).unwrap();
         for (len, concurrency) in [(600 << 10, 4), (8192, READS_MAX)] {
-            (0..40).for_each(|n| ring.read(LogRead::new(LogReadId(n), Arc::clone(&file), 0, len).in_parts()));
+            (0..40).for_each(|n| ring.read(log_read(n, &file, 0, len).in_parts()));
             assert_eq!(ring.reads_count, concurrency);
             assert_eq!(wait(&mut ring, &doorbell, 40).len(), 40);
         }
@@ -440,7 +444,7 @@ mod tests {
         let file = segment(dir.path());
         let doorbell = Doorbell::new().unwrap();
         let mut ring = LogRing::new(doorbell.as_fd(), DurabilityOp::WriteThenSync).unwrap();
-        ring.read(LogRead::new(LogReadId(1), Arc::clone(&file), SEGMENT_BYTES - 4096, 8192));
+        ring.read(log_read(1, &file, SEGMENT_BYTES - 4096, 8192));
         let completions = wait(&mut ring, &doorbell, 1);
         let [Completion::Event(Event::LogRead { result: Err(ReadFailure::Device(reason)), .. })] =
             completions.as_slice()
