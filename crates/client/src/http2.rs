@@ -128,6 +128,7 @@ impl Connection {
         let (sender, connection) = hyper::client::conn::http2::Builder::new(LocalExecutor)
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(WINDOW_BYTES)
+            .max_frame_size(FRAME_BYTES_MAX)
             .handshake(TokioIo::new(socket))
             .await?;
         // A connection error also fails every request on the connection, and is counted there.
@@ -185,3 +186,5 @@ where
 
 /// Large enough that flow control does not limit a read session.
 const WINDOW_BYTES: u32 = 16 << 20;
+/// The largest frame that the server may send. The default of 16 KiB makes 256 frames of one read reply.
+const FRAME_BYTES_MAX: u32 = 1 << 20;
