@@ -16,7 +16,7 @@ use tokio::io::AsyncWriteExt as _;
 use super::Peers;
 use super::channel::{self, Channel};
 use super::feature_level::{FeatureLevel, UnsupportedPeer, rejection_reason};
-use super::forward::{ForwardOutcome, Forwarder};
+use super::forward::{ForwardOutcome, Forwarder, RequestKind};
 use super::handshake::{
     ConnectionKind, HandshakeRequest, HandshakeResponse, ProtocolVersions, receive_handshake, send_handshake,
 };
@@ -45,7 +45,7 @@ impl PeerConnectionPool {
     pub fn new(peers: Peers, directory: Arc<ClusterDirectory>) -> io::Result<Self> {
         let others = || peers.membership.ids().filter(|id| *id != peers.me);
         let outboxes = || others().map(|id| (id, Rc::new(peers.outbox(id)))).collect();
-        let forwarder = Forwarder::new(peers.me, peers.leaders.clone(), outboxes(), u64::from_le_bytes(random()?));
+        let forwarder = Forwarder::new(peers.me, peers.leaders.clone(), outboxes, u64::from_le_bytes(random()?));
         Ok(Self { replication: outboxes(), forwarder, peers, directory })
     }
 
@@ -82,8 +82,9 @@ impl PeerConnectionPool {
                 pool.maintain_connection(to, ConnectionKind::Replication, &outbox, |_| {}, || {}).await
             });
         }
-        for (to, outbox) in self.forwarder.outboxes() {
-            let (pool, on_outcome) = (Rc::clone(&self), on_outcome.clone());
+        let connections = |kind| self.forwarder.outboxes_for(kind).iter().map(move |(to, outbox)| (*to, kind, outbox));
+        for (to, kind, outbox) in connections(RequestKind::Other).chain(connections(RequestKind::Read)) {
+            let (pool, outbox, on_outcome) = (Rc::clone(&self), Rc::clone(outbox), on_outcome.clone());
             tokio::task::spawn_local(async move {
                 let on_frame = |frame| {
                     if let PeerFrame::Response(token, reply) = frame
@@ -93,7 +94,10 @@ impl PeerConnectionPool {
                     }
                 };
                 let on_disconnect = || {
-                    pool.forwarder.on_disconnect(to).into_iter().for_each(|(token, outcome)| on_outcome(token, outcome))
+                    pool.forwarder
+                        .on_disconnect(to, kind)
+                        .into_iter()
+                        .for_each(|(token, outcome)| on_outcome(token, outcome))
                 };
                 pool.maintain_connection(to, ConnectionKind::Forwarding, &outbox, on_frame, on_disconnect).await;
             });

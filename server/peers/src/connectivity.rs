@@ -1,7 +1,7 @@
 //! State of this node's outgoing peer connections, combined over all workers.
 //!
-//! Each worker opens two connections to each peer. A peer counts as connected only while all of them are open, because
-//! one missing connection already fails some requests. The state describes one direction: a peer may be able to
+//! Each worker opens three connections to each peer. A peer counts as connected only while all of them are open,
+//! because one missing connection already fails some requests. The state describes one direction: a peer may be able to
 //! connect to this node while this node cannot connect to the peer.
 
 use std::collections::BTreeMap;
@@ -90,5 +90,5 @@ impl Connectivity {
     }
 }
 
-/// Connections per worker and peer: one for each [`ConnectionKind`](super::handshake::ConnectionKind).
-const LANES_COUNT: usize = 2;
+/// Connections per worker and peer: for Raft messages, for forwarded reads, and for other forwarded requests.
+const LANES_COUNT: usize = 3;

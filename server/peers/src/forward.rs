@@ -23,8 +23,10 @@ use super::outbox::Outbox;
 pub struct Forwarder {
     me: ReplicaId,
     leaders: Arc<Leaders>,
-    /// The outbox of the forwarding connection to each peer.
+    /// The outbox of the connection to each peer for [`RequestKind::Other`].
     outboxes: BTreeMap<ReplicaId, Rc<Outbox>>,
+    /// The same for [`RequestKind::Read`].
+    read_outboxes: BTreeMap<ReplicaId, Rc<Outbox>>,
     in_flight: RefCell<BTreeMap<u64, ForwardedRequest>>,
     /// Number of follows in `in_flight`.
     follows_count: Cell<usize>,
@@ -39,8 +41,17 @@ pub struct Forwarder {
     next_number: Cell<u64>,
 }
 
+/// Selects the connection of a request. Reads have their own, because an acknowledgement would otherwise wait behind
+/// megabytes of records (head-of-line blocking). The peer serves both connections in the same way.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RequestKind {
+    Read,
+    Other,
+}
+
 struct ForwardedRequest {
     to: ReplicaId,
+    kind: RequestKind,
     group: Option<GroupId>,
     sent_us: u64,
     /// True if the request may have changed state.
@@ -76,13 +87,14 @@ impl Forwarder {
     pub(crate) fn new(
         me: ReplicaId,
         leaders: Arc<Leaders>,
-        outboxes: BTreeMap<ReplicaId, Rc<Outbox>>,
+        new_outboxes: impl Fn() -> BTreeMap<ReplicaId, Rc<Outbox>>,
         first_number: u64,
     ) -> Self {
         Self {
             me,
             leaders,
-            outboxes,
+            outboxes: new_outboxes(),
+            read_outboxes: new_outboxes(),
             in_flight: RefCell::default(),
             follows_count: Cell::new(0),
             request_started: Notify::new(),
@@ -102,6 +114,14 @@ impl Forwarder {
     /// Returns the outbox for each peer.
     pub fn outboxes(&self) -> impl Iterator<Item = (ReplicaId, Rc<Outbox>)> + '_ {
         self.outboxes.iter().map(|(id, outbox)| (*id, Rc::clone(outbox)))
+    }
+
+    /// Returns the outbox of each peer's connection for one kind of request.
+    pub(crate) const fn outboxes_for(&self, kind: RequestKind) -> &BTreeMap<ReplicaId, Rc<Outbox>> {
+        match kind {
+            RequestKind::Read => &self.read_outboxes,
+            RequestKind::Other => &self.outboxes,
+        }
     }
 
     /// Returns true if every connected peer can serve [`Op::ListGroupStreams`].
@@ -124,7 +144,8 @@ impl Forwarder {
 
     /// Forwards a request. The peer's response carries the same `token`.
     pub fn send(&self, to: ReplicaId, token: u64, now_us: u64, mut op: Op) -> ForwardResult {
-        let outbox = self.outboxes.get(&to).filter(|outbox| outbox.is_connected());
+        let kind = if matches!(op, Op::Read(_) | Op::Follow(_)) { RequestKind::Read } else { RequestKind::Other };
+        let outbox = self.outboxes_for(kind).get(&to).filter(|outbox| outbox.is_connected());
         let Some(outbox) = outbox else { return ForwardResult::Replied(Reply::Failed(Unavailable::NotLeader.into())) };
         if matches!(op, Op::ListGroupStreams { .. }) && outbox.protocol.get() < ProtocolVersions::GROUP_LISTINGS {
             return ForwardResult::Replied(Reply::Failed(Unavailable::NotLeader.into()));
@@ -145,8 +166,16 @@ impl Forwarder {
             return ForwardResult::Full(op);
         }
         let origin = self.tag_origin(&mut op);
-        let request =
-            ForwardedRequest { to, group, sent_us: now_us, is_write, origin, is_follow, has_lost_leadership: false };
+        let request = ForwardedRequest {
+            to,
+            kind,
+            group,
+            sent_us: now_us,
+            is_write,
+            origin,
+            is_follow,
+            has_lost_leadership: false,
+        };
         if self.in_flight.borrow().is_empty() {
             self.request_started.notify_one();
         }
@@ -174,7 +203,7 @@ impl Forwarder {
     pub fn cancel(&self, token: u64) {
         let Some(request) = self.remove(token) else { return };
         if request.is_follow {
-            self.outboxes[&request.to].enqueue(PeerFrame::Cancel(token).encode());
+            self.outboxes_for(request.kind)[&request.to].enqueue(PeerFrame::Cancel(token).encode());
         }
     }
 
@@ -197,13 +226,15 @@ impl Forwarder {
         Some(if is_draining { Reply::Failed(Unavailable::NotLeader.into()) } else { reply })
     }
 
-    /// Handles the loss of the connection to `node`, and returns the outcome of each request in flight to it.
-    pub(crate) fn on_disconnect(&self, node: ReplicaId) -> Vec<(u64, ForwardOutcome)> {
-        let sessions = self.session_routes.borrow();
-        self.poisoned_sessions
-            .borrow_mut()
-            .extend(sessions.iter().filter(|(_, to)| **to == Some(node)).map(|(session, _)| *session));
-        self.abandon(|request| request.to == node)
+    /// Handles the loss of a connection to `node`, and returns the outcome of each request in flight on it.
+    pub(crate) fn on_disconnect(&self, node: ReplicaId, kind: RequestKind) -> Vec<(u64, ForwardOutcome)> {
+        if kind == RequestKind::Other {
+            let sessions = self.session_routes.borrow();
+            self.poisoned_sessions
+                .borrow_mut()
+                .extend(sessions.iter().filter(|(_, to)| **to == Some(node)).map(|(session, _)| *session));
+        }
+        self.abandon(|request| (request.to, request.kind) == (node, kind))
     }
 
     /// Abandons the requests whose target was not the leader in two consecutive calls, and returns their outcomes.

@@ -1,8 +1,8 @@
 //! Outgoing connections to the other nodes of a cluster, and the state that they share.
 //!
-//! Each worker has two connections to every peer: one for Raft messages and one for forwarded requests, so that neither
-//! kind of traffic blocks the other. The node that opens a connection sends on it, and the other end (`PeerServer`) only
-//! responds. See docs/concepts/replication.md.
+//! Each worker has three connections to every peer: for Raft messages, for forwarded reads, and for other forwarded
+//! requests. No kind of traffic thus blocks another. The node that opens a connection sends on it, and the other end
+//! (`PeerServer`) only responds. See docs/concepts/replication.md.
 
 pub mod atomic_file;
 pub mod channel;
