@@ -1,6 +1,7 @@
 //! Serves a connection with hyper: HTTP/1.1, or HTTP/2 with prior knowledge, detected from the first bytes.
 
 mod bad_request;
+mod coalesce;
 mod socket;
 
 use std::future::poll_fn;

@@ -21,10 +21,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
 use super::bad_request;
+use super::coalesce::CoalescingStream;
 
 /// A monitored socket, or a TLS stream over one.
 pub(crate) struct MonitoredSocket<S> {
-    stream: S,
+    stream: CoalescingStream<S>,
     monitor: Rc<ConnectionMonitor>,
     connection: Rc<ClientConnection>,
     protocol: ClientProtocol,
@@ -57,7 +58,7 @@ impl<S> MonitoredSocket<S> {
     pub(crate) fn new(stream: S, guard: &ConnectionGuard) -> Self {
         let (monitor, connection) = (Rc::clone(&guard.monitor), Rc::clone(&guard.connection));
         Self {
-            stream,
+            stream: CoalescingStream::new(stream),
             monitor,
             connection,
             protocol: ClientProtocol::Preface(0),
@@ -85,6 +86,7 @@ impl<S> MonitoredSocket<S> {
             } else {
                 bytes = &bytes[len..];
                 self.connection.on_h2_preface();
+                self.stream.enable();
                 self.protocol = ClientProtocol::Http2(FrameMeter::new(now));
             }
         }
