@@ -1,6 +1,7 @@
 //! Reads, for both HTTP and gRPC: resolving the start position, filling a unary read, and starting a session.
 
 mod cursor;
+mod read_ahead;
 pub(crate) mod session;
 mod unpack;
 mod write_buf;

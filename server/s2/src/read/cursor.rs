@@ -21,6 +21,7 @@ use node::shard_client::{ELECTION_RETRY_INTERVAL, PendingReply, ShardClient, Sub
 use node::worker::Worker;
 use tokio::time::{Instant, Sleep};
 
+use super::read_ahead::{ReadAhead, ReadPosition};
 use super::unpack::{KeptFrames, Unpacked, unpack};
 
 /// Maximum batches in one read reply from a shard.
@@ -29,6 +30,8 @@ pub(crate) const READ_BATCHES: usize = 4;
 pub(crate) const READ_BYTES_MAX: usize = READ_BATCHES * BATCH_BYTES_MAX;
 /// Memory reserved for one batch, in bytes.
 pub(crate) const BATCH_BYTES_MAX: usize = 1 << 20;
+/// A session reads ahead only while it could reserve this many bytes, so that it leaves memory to the others.
+const READ_AHEAD_SPARE_BYTES: usize = 8 * READ_BYTES_MAX;
 /// Heartbeat period of an idle session. It is well below the 20 s client timeout. Together with
 /// [`HEARTBEAT_GAP_US_MIN`] it stays below the 15 s that the API guarantees.
 const HEARTBEAT_PERIOD_US: u64 = 13_500_000;
@@ -106,6 +109,10 @@ pub(crate) struct ReadCursor {
     /// True if the last reply had indivisible frames. The shard then sizes the next read by bytes, because sequence
     /// numbers are a poor measure of the size of such frames.
     reads_frames: bool,
+    /// Fetches that follow the current one, each with its memory reserved.
+    read_ahead: ReadAhead<(PendingReply, Charge)>,
+    /// True if the client had to wait for the current fetch. A slower client gains nothing from read-ahead.
+    is_starved: bool,
 }
 
 enum ReadCursorState {
@@ -160,6 +167,8 @@ impl ReadCursor {
             catch_up: worker.catch_up_rate.clone().map(|rate| CatchUp::new(rate, progress(&first))),
             kept_frames: KeptFrames::new(rest, budget_client),
             reads_frames: false,
+            read_ahead: ReadAhead::new(),
+            is_starved: false,
         };
         cursor.buffer_reply(first, Some(charge));
         cursor
@@ -246,7 +255,10 @@ impl ReadCursor {
                     self.advance();
                 }
                 ReadCursorState::Fetching(pending, charge) => {
-                    let Poll::Ready(reply) = Pin::new(pending).poll(cx) else { return Poll::Pending };
+                    let Poll::Ready(reply) = Pin::new(pending).poll(cx) else {
+                        self.is_starved |= has_taken_all;
+                        return Poll::Pending;
+                    };
                     let charge = charge.move_out();
                     if let Some(failure) = self.handle_reply(reply, Some(charge)) {
                         return Poll::Ready(ReadStep::Failed(failure));
@@ -376,6 +388,7 @@ impl ReadCursor {
             return;
         };
         self.ready_charge.merge(charge);
+        self.read_ahead.record_reply(reply.next_seq_num.saturating_sub(self.next_seq_num));
         self.next_seq_num = reply.next_seq_num;
         self.tail = reply.tail;
         reply.batches.iter().for_each(|batch| self.limits.consume(batch));
@@ -442,7 +455,10 @@ impl ReadCursor {
 
     /// Selects the next state, and starts a prefetch if memory and the shard queue allow.
     fn advance(&mut self) {
-        if self.active_rate_limit().is_some() {
+        let position = ReadPosition { seq_num: self.next_seq_num, count: self.limits.count };
+        if let Some((pending, charge)) = self.read_ahead.take(position) {
+            self.state = ReadCursorState::Fetching(pending, charge);
+        } else if self.active_rate_limit().is_some() {
             // While throttled, fetch one batch at a time.
             self.state = ReadCursorState::AwaitingMemory;
         } else if !self.at_tail() {
@@ -453,6 +469,25 @@ impl ReadCursor {
         } else {
             self.state = ReadCursorState::AtTail;
         }
+        if std::mem::take(&mut self.is_starved) && matches!(self.state, ReadCursorState::Fetching(..)) {
+            self.start_read_ahead(position);
+        }
+    }
+
+    /// Starts the fetches that probably follow the one at `current`, unless appends or other sessions would suffer.
+    fn start_read_ahead(&mut self, current: ReadPosition) {
+        // The rest of a byte limit cannot be predicted, and whole frames take longer to unpack than to read.
+        if self.limits.bytes.is_some() || self.reads_frames || self.shard_client.is_throttled() {
+            return;
+        }
+        self.read_ahead.extend(current, self.tail.seq_num, |ReadPosition { seq_num, count }| {
+            let has_spare = self.budget_client.can_charge(MemoryCategory::Sessions, READ_AHEAD_SPARE_BYTES);
+            let budget_client = has_spare.then_some(&self.budget_client)?;
+            let charge = budget_client.try_charge_optional(MemoryCategory::Sessions, READ_BYTES_MAX)?;
+            let limits = ReadLimits { count, batches: READ_BATCHES, ..self.limits };
+            let read = Op::Read(Read::continuation(self.target.clone(), seq_num, limits));
+            Some((self.shard_client.authorized(&self.access).submit(self.shard, read).ok()?, charge))
+        });
     }
 
     fn follow(&mut self) {

@@ -1,7 +1,7 @@
 //! The response body of a read session. Encodes the cursor's output as s2s frames, server-sent events or gRPC messages.
 //!
 //! Memory is bounded: a session holds one reply that is being sent and one that is prefetched, and it is polled only as
-//! fast as the client reads.
+//! fast as the client reads. Only a client that outruns the shard gets up to three more.
 
 use std::rc::Rc;
 use std::task::{Context, Poll};
