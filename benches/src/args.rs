@@ -75,7 +75,7 @@ pub struct BenchArgs {
     /// Skip the disk and loopback baselines.
     #[arg(long)]
     pub no_baselines: bool,
-    /// Size of the stream that `catch-up` and `busy-readers` read [default: 2GiB, with --quick 128MiB].
+    /// Size of the data that the `catch-up` scenarios and `busy-readers` write [default: 2GiB, with --quick 128MiB].
     #[arg(long, value_parser = parse_bytes)]
     pub catch_up_bytes: Option<u64>,
     /// Number of sessions that `idle-tails` and `open-sessions` open [default: 10000, with --quick 500].
@@ -137,6 +137,8 @@ pub enum Scenario {
     Sessions64,
     /// MiB/s of one session that reads a long stream from the start.
     CatchUp,
+    /// MiB/s of one session that reads one of 1,000 streams whose appends of 1 KiB are interleaved.
+    CatchUpInterleaved,
     /// Time from append to delivery at a tailing reader.
     TailLatency,
     /// Append latency with many tailing readers of the same stream.
@@ -157,7 +159,7 @@ pub enum Scenario {
 
 impl Scenario {
     /// All scenarios, in execution order.
-    pub(crate) const ALL: [Self; 17] = [
+    pub(crate) const ALL: [Self; 18] = [
         Self::OpenLoop,
         Self::Sweep,
         Self::UnaryLatency,
@@ -167,6 +169,7 @@ impl Scenario {
         Self::SessionBulk64k,
         Self::Sessions64,
         Self::CatchUp,
+        Self::CatchUpInterleaved,
         Self::TailLatency,
         Self::TailFanout,
         Self::BusyReaders,
@@ -193,6 +196,7 @@ impl Scenario {
             Self::SessionBulk64k => "session-bulk-64k",
             Self::Sessions64 => "sessions-64",
             Self::CatchUp => "catch-up",
+            Self::CatchUpInterleaved => "catch-up-interleaved",
             Self::TailLatency => "tail-latency",
             Self::TailFanout => "tail-fanout",
             Self::BusyReaders => "busy-readers",

@@ -29,6 +29,8 @@ pub(crate) enum BaselineKind {
     BulkSync { depth: usize },
     /// MiB/s of sequential reads, or of the loopback if that is slower.
     SequentialRead,
+    /// MiB/s of records of this size, if each takes one of 32 concurrent random reads.
+    RandomRead { record_bytes: usize },
 }
 
 /// A measured baseline.
@@ -90,6 +92,11 @@ impl BaselineMeter {
                 let wire = loopback::throughput(self.duration / 2)?;
                 baseline(describe_bottleneck("sequential read", read, wire), read.min(wire), "MiB/s")
             }
+            BaselineKind::RandomRead { record_bytes } => {
+                let per_second = self.device.random_reads(record_bytes, RANDOM_READ_DEPTH, self.duration)?;
+                let description = format!("random read x{RANDOM_READ_DEPTH} ({per_second:.0} op/s), one record each");
+                baseline(description, per_second * record_bytes as f64 / f64::from(1 << 20), "MiB/s")
+            }
         }
     }
 }
@@ -113,6 +120,8 @@ pub(crate) fn average(before: Option<Baseline>, after: Option<Baseline>) -> Opti
     }
 }
 
+const RANDOM_READ_DEPTH: usize = 32;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -130,6 +139,7 @@ mod tests {
             BaselineKind::Syncs { depth: 4 },
             BaselineKind::BulkSync { depth: 2 },
             BaselineKind::SequentialRead,
+            BaselineKind::RandomRead { record_bytes: 1024 },
         ] {
             let baseline = meter.measure(kind).expect("measured").expect("a baseline");
             assert!(baseline.value > 0.0, "{baseline:?}");

@@ -3,6 +3,7 @@
 mod busy_readers;
 mod catch_up;
 mod idle_tails;
+mod interleaved;
 mod many_streams;
 mod null;
 mod open_loop;
@@ -131,6 +132,7 @@ impl Scenario {
             Self::SessionBulk64k => sessions::bulk(context, self.name(), 64 << 10),
             Self::Sessions64 => sessions::many(context),
             Self::CatchUp => catch_up::run(context),
+            Self::CatchUpInterleaved => interleaved::run(context),
             Self::TailLatency => tail_latency::run(context),
             Self::TailFanout => tail_fanout::run(context),
             Self::BusyReaders => busy_readers::run(context),
@@ -156,6 +158,7 @@ impl Scenario {
                 BaselineKind::BulkSync { depth: (sessions::MANY_SESSIONS * sessions::MANY_WINDOW_BYTES) >> 20 }
             }
             Self::CatchUp => BaselineKind::SequentialRead,
+            Self::CatchUpInterleaved => BaselineKind::RandomRead { record_bytes: interleaved::record_bytes(settings) },
             Self::OpenLoop
             | Self::Sweep
             | Self::TailLatency
@@ -172,7 +175,7 @@ impl Scenario {
     /// Returns true if later repetitions reuse the data of the first.
     pub(crate) const fn shares_basin(self) -> bool {
         match self {
-            Self::CatchUp | Self::BusyReaders | Self::ManyStreams => true,
+            Self::CatchUp | Self::CatchUpInterleaved | Self::BusyReaders | Self::ManyStreams => true,
             Self::OpenLoop
             | Self::Sweep
             | Self::UnaryLatency

@@ -1,4 +1,4 @@
-//! Disk baselines: synced writes and sequential reads, using direct I/O if the file system supports it.
+//! Disk baselines: synced writes, and sequential and random reads, using direct I/O if the file system supports it.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -101,6 +101,25 @@ impl Device {
             Ok(bytes)
         })?;
         Ok(results.iter().sum::<u64>() as f64 / begin.elapsed().as_secs_f64() / f64::from(1 << 20))
+    }
+
+    /// Measures the reads per second of `depth` threads that read the blocks for `bytes` at scattered offsets.
+    pub(crate) fn random_reads(&self, bytes: usize, depth: usize, duration: Duration) -> io::Result<f64> {
+        let begin = Instant::now();
+        let read_bytes = bytes.max(1).next_multiple_of(ALIGN_BYTES);
+        let (reads_count, places_count) = (AtomicU64::new(0), self.file_bytes / read_bytes as u64);
+        on_threads(depth, |_| {
+            let mut buffer = AlignedBuffer::new(read_bytes);
+            loop {
+                // A prime step visits every place before it repeats one.
+                let place = reads_count.fetch_add(1, Ordering::Relaxed) * 7919 % places_count;
+                rustix::io::pread(&self.file, buffer.bytes_mut(), place * read_bytes as u64)?;
+                if begin.elapsed() >= duration {
+                    return Ok(());
+                }
+            }
+        })?;
+        Ok(reads_count.into_inner() as f64 / begin.elapsed().as_secs_f64())
     }
 }
 

@@ -98,7 +98,8 @@ async fn read_parts(context: &Context<'_>, records: u64, sessions: usize, worker
     running.join_all().await.into_iter().collect()
 }
 
-async fn read(
+/// Reads and verifies the records in `part`.
+pub(super) async fn read(
     transport: Transport,
     target: Target,
     part: Range<u64>,

@@ -20,8 +20,16 @@ use crate::workers::{self, LoadOutcome, WorkerContext};
 struct RoundRobinLoad {
     streams: usize,
     in_flight: usize,
-    /// Appends per second. `None` appends once to each stream, as fast as possible.
-    rate: Option<f64>,
+    record_bytes: usize,
+    schedule: Schedule,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Schedule {
+    /// This many appends per second, for the duration of a measurement.
+    Rate(f64),
+    /// This many appends to each stream, as fast as possible.
+    Rounds(usize),
 }
 
 pub(super) fn run(context: &Context<'_>) -> Vec<Measurement> {
@@ -35,10 +43,16 @@ pub(super) fn run(context: &Context<'_>) -> Vec<Measurement> {
         creation = Some(create(context, streams));
     }
     let in_flight = settings.concurrency.unwrap_or(RATED_CONCURRENCY);
+    let load = RoundRobinLoad {
+        streams,
+        in_flight,
+        record_bytes: settings.record_bytes_or(RECORD_BYTES),
+        schedule: Schedule::Rate(rate),
+    };
     context.progress.set_label("many-streams: one stream");
-    let one = run_round_robin(context, RoundRobinLoad { streams: 1, in_flight, rate: Some(rate) });
+    let one = run_round_robin(context, RoundRobinLoad { streams: 1, ..load });
     context.progress.set_label(format!("many-streams: {streams} streams"));
-    let many = run_round_robin(context, RoundRobinLoad { streams, in_flight, rate: Some(rate) });
+    let many = run_round_robin(context, load);
     let p99 = |outcome: &LoadOutcome<()>| outcome.load.latencies.summary().map_or(0.0, |summary| summary.p99_us);
     let mut measure = Measurement::new("many-streams", p99(&many), Unit::MICROSECONDS)
         .with_outcome(&many)
@@ -77,17 +91,26 @@ fn with_memory(context: &Context<'_>, measure: Measurement) -> Measurement {
 
 /// Creates the streams by appending once to each.
 fn create(context: &Context<'_>, streams: usize) -> LoadOutcome<()> {
+    fill(context, streams, 1, context.settings.record_bytes_or(RECORD_BYTES))
+}
+
+/// Appends one record to each stream in turn, `rounds` times.
+pub(super) fn fill(context: &Context<'_>, streams: usize, rounds: usize, record_bytes: usize) -> LoadOutcome<()> {
     let in_flight = context.settings.concurrency.unwrap_or(CREATE_CONCURRENCY);
-    run_round_robin(context, RoundRobinLoad { streams, in_flight, rate: None })
+    run_round_robin(context, RoundRobinLoad { streams, in_flight, record_bytes, schedule: Schedule::Rounds(rounds) })
+}
+
+pub(super) fn target(basin: &str, stream: usize) -> Target {
+    Target::new(basin, format!("many-{stream:07}"))
 }
 
 fn run_round_robin(context: &Context<'_>, load: RoundRobinLoad) -> LoadOutcome<()> {
     let settings = context.settings;
-    let window = match load.rate {
-        Some(_) => MeasurementWindow::lasting(settings.warmup, settings.duration),
-        None => MeasurementWindow::unbounded(),
+    let window = match load.schedule {
+        Schedule::Rate(_) => MeasurementWindow::lasting(settings.warmup, settings.duration),
+        Schedule::Rounds(_) => MeasurementWindow::unbounded(),
     };
-    let payload = Payload::single(settings.record_bytes_or(100));
+    let payload = Payload::single(load.record_bytes);
     workers::run(context, window, settings.threads.min(load.in_flight), async |worker| {
         if let Err(error) = appends(context, load, &payload, &worker).await {
             worker.recorder.failed(&error);
@@ -99,7 +122,11 @@ async fn appends(context: &Context<'_>, load: RoundRobinLoad, payload: &Payload,
     let protocol = context.settings.unary;
     let channels = Channel::open_many(&context.endpoint, protocol, worker.share(load.in_flight).len()).await?;
     let share = if load.streams < worker.count { 0..load.streams } else { worker.share(load.streams) };
-    let pace = worker.pace(load.rate)?;
+    let (rate, appends_count) = match load.schedule {
+        Schedule::Rate(rate) => (Some(rate), None),
+        Schedule::Rounds(rounds) => (None, Some(rounds * share.len())),
+    };
+    let pace = worker.pace(rate)?;
     let payload = Rc::new(payload.clone());
     let next_index = Rc::new(Cell::new(0));
     let failures = Rc::new(Cell::new(0));
@@ -112,14 +139,12 @@ async fn appends(context: &Context<'_>, load: RoundRobinLoad, payload: &Payload,
         tasks.spawn_local(async move {
             while let Some(due_at) = pace.next(&recorder).await {
                 let index = next_index.get();
-                let is_single_pass = load.rate.is_none();
-                if is_single_pass && (index >= share.len() || failures.get() > CREATE_FAILURES_MAX) {
+                if appends_count.is_some_and(|count| index >= count || failures.get() > CREATE_FAILURES_MAX) {
                     return;
                 }
                 next_index.set(index + 1);
                 let stream = share.start + index % share.len();
-                let target = Target::new(&basin, format!("many-{stream:07}"));
-                let request = Request::new(&endpoint, protocol, &target, &payload);
+                let request = Request::new(&endpoint, protocol, &target(&basin, stream), &payload);
                 match channel.append(&request, payload.size.records).await {
                     Ok(_) => recorder.succeeded(due_at, payload.size),
                     Err(error) => {
@@ -136,6 +161,7 @@ async fn appends(context: &Context<'_>, load: RoundRobinLoad, payload: &Payload,
     Ok(())
 }
 
+const RECORD_BYTES: usize = 100;
 const RATED_CONCURRENCY: usize = 64;
 const CREATE_CONCURRENCY: usize = 256;
 /// Number of failures after which a worker stops creating streams.
