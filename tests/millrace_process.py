@@ -1,6 +1,7 @@
 """Runs the real `millrace` binary (`MILLRACE_BIN`) on a free loopback port and a data directory."""
 
 import collections
+import contextlib
 import ctypes
 import os
 import pathlib
@@ -27,6 +28,14 @@ def binary():
 PORTS = range(10_000, 23_000)
 PORT_RESERVATIONS = collections.deque()
 PORT_RESERVATIONS_MAX = 128
+
+
+def evict_from_page_cache(folder):
+    """Makes the next reads of the files in `folder` go to the disk."""
+    os.sync()
+    for path in pathlib.Path(folder).rglob("*"):
+        with contextlib.suppress(FileNotFoundError, IsADirectoryError), open(path, "rb") as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def free_port():

@@ -20,6 +20,7 @@ ROWS = [
     Row("1", "appends_per_second", "64 writers", "appends/s", True),
     Row("1", "write_mib", "Bulk write", "MiB/s", True),
     Row("1", "read_mib", "Bulk read of recent records", "MiB/s", True),
+    Row("1", "interleaved_mib", "Cold read of one stream among 17", "MiB/s", True),
     Row("1", "resident_mib", "Memory after startup", "MiB", False),
     Row("3", "p50_ms", "One append at a time, p50", "ms", False),
     Row("3", "appends_per_second", "64 writers", "appends/s", True),

@@ -1,6 +1,6 @@
-"""Compares Millrace with Apache Kafka, NATS JetStream, Redis and etcd at equal durability, in about seven minutes.
+"""Compares Millrace with Apache Kafka, NATS JetStream, Redis and etcd at equal durability, in about ten minutes.
 
-Writes comparison.json, comparison.md and comparison.svg. Run this on an idle machine with 15 GB of free disk space.
+Writes comparison.json, comparison.md and comparison.svg. Run this on an idle machine with 20 GB of free disk space.
 docs/performance.md describes the workloads and the configurations.
 """
 
@@ -22,8 +22,11 @@ import report
 import systems
 from millrace_process import ROOT, wait_until
 
-# The workloads of load/ for each number of nodes. Failovers come last, because they restart a node.
-PHASES = {1: [["sequential", "scheduled", "writers", "bulk"]], 3: [["sequential", "writers"], ["failover"]]}
+# The workloads of load/ for each number of nodes. Catch-up reads and failovers come last, because they restart a node.
+PHASES = {
+    1: [["sequential", "scheduled", "writers", "bulk"], ["catch-up"]],
+    3: [["sequential", "writers"], ["failover"]],
+}
 
 
 class Column:
@@ -48,6 +51,11 @@ class Column:
             self.nodes = sorted(self.nodes, key=lambda node: node is not leader)
         if workload == "bulk":
             return self.load(workload, seconds, f"bulk-{self.client}-{repetition}")
+        if workload == "catch-up":
+            stream = f"interleaved-{self.client}-{repetition}"
+            self.load("interleave", seconds, stream)
+            self.system.evict_caches()
+            return self.load(workload, seconds, stream)
         if workload != "failover":
             return self.load(workload, seconds)
         try:

@@ -6,6 +6,7 @@ A system is a context manager that runs one node or three. It has:
   nodes                   processes with `pid`, `spawn()` and `kill()`
   address(node, client)   where that client connects to that node
   leader(client, stream)  the node that leads the stream
+  evict_caches()          makes the next read go to the disk, if the system reads from it at all
   is_ready()              whether all nodes serve clients and are in sync
 """
 
@@ -20,7 +21,7 @@ import raw_http
 from apache_kafka import PRODUCTION, VERSION, ApacheKafka
 from kafka_clients import Clients
 from kafka_servers import SERVER_DEFAULTS, KafkaCluster, KafkaNode
-from millrace_process import ROOT, binary, free_port, wait_until
+from millrace_process import ROOT, binary, evict_from_page_cache, free_port, wait_until
 
 LOAD = ROOT / "target" / "competitors" / "load"
 READY_SECONDS_MAX = 180
@@ -59,6 +60,10 @@ class System:
 
     def address(self, node, client):
         return node.address
+
+    def evict_caches(self):
+        for node in self.nodes:
+            evict_from_page_cache(node.data)
 
 
 class Node:
@@ -106,6 +111,11 @@ class Millrace(System):
     def address(self, node, client):
         return node.bootstrap if client == "kafka" else f"{node.host}:{node.port}"
 
+    def evict_caches(self):
+        # The cache is in the process.
+        for node in self.nodes:
+            node.restart()
+
     def leader(self, client, stream):
         if client == "kafka":
             return self.server.leader(stream)
@@ -140,6 +150,10 @@ class Kafka(System, Clients):
 
     def address(self, node, client):
         return node.bootstrap
+
+    def evict_caches(self):
+        for node in self.nodes:
+            evict_from_page_cache(node.folder)
 
     def leader(self, client, stream):
         address = self.leader_address(stream)

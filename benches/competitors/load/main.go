@@ -28,6 +28,7 @@ type stream interface {
 type options struct {
 	// The addresses of all nodes. The first is the leader of the stream.
 	addresses []string
+	client    string
 	stream    string
 	duration  time.Duration
 	// The process that the failover workload kills, or 0.
@@ -64,17 +65,17 @@ func main() {
 
 func measure() (results, error) {
 	var settings options
-	client := flag.String("client", "", "s2, kafka, redis, nats or etcd")
+	flag.StringVar(&settings.client, "client", "", "s2, kafka, redis, nats or etcd")
 	addresses := flag.String("addresses", "", "addresses of the nodes, with the leader first")
-	workload := flag.String("workload", "", "sequential, scheduled, writers, bulk or failover")
+	workload := flag.String("workload", "", "sequential, scheduled, writers, bulk, interleave, catch-up or failover")
 	flag.StringVar(&settings.stream, "stream", "", "name of the stream")
 	flag.DurationVar(&settings.duration, "duration", time.Second, "duration of the measurement")
 	flag.IntVar(&settings.victim, "kill", 0, "process ID of the leader, for the failover workload")
 	flag.Parse()
 	settings.addresses = strings.Split(*addresses, ",")
-	open, run := clients[*client], workloads[*workload]
-	if open == nil || run == nil {
-		return nil, fmt.Errorf("unknown client %q or workload %q", *client, *workload)
+	run := workloads[*workload]
+	if clients[settings.client] == nil || run == nil {
+		return nil, fmt.Errorf("unknown client %q or workload %q", settings.client, *workload)
 	}
 	// Some clients ignore cancellation while a request is in flight, so the limit ends the process.
 	limit := 6*settings.duration + 90*time.Second
@@ -86,10 +87,16 @@ func measure() (results, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := retry(ctx, func(ctx context.Context) error { return target.append(ctx, batch(1)) }); err != nil {
+	return run(ctx, target, settings)
+}
+
+// open returns a stream once it has accepted its first record.
+func open(ctx context.Context, settings options) (stream, error) {
+	target, err := clients[settings.client](ctx, settings)
+	if err != nil {
 		return nil, err
 	}
-	return run(ctx, target, settings)
+	return target, retry(ctx, func(ctx context.Context) error { return target.append(ctx, batch(1)) })
 }
 
 // retry calls operation until it succeeds, for up to 30 s. Each attempt has a timeout, because a node that is starting

@@ -24,6 +24,10 @@ const (
 	bulkBatchesCount = 16
 	// Bulk writes end early at 256 MiB, because Redis keeps every record in memory.
 	bulkRecordsMax = 256 << 10
+	// Between two appends of an interleaved stream, each of its neighbours gets a batch. That is 256 MiB in all.
+	interleavedRecords    = 1000
+	neighboursCount       = 16
+	neighbourBatchRecords = 16
 	// The failover workload abandons an append after this time, and sends another.
 	failoverTimeout = 250 * time.Millisecond
 )
@@ -33,6 +37,7 @@ type results map[string]float64
 
 var workloads = map[string]func(context.Context, stream, options) (results, error){
 	"sequential": sequential, "scheduled": scheduled, "writers": writers, "bulk": bulk, "failover": failover,
+	"interleave": interleave, "catch-up": catchUp,
 }
 
 // Records are consecutive slices of random data, so that no system can compress them.
@@ -110,8 +115,47 @@ func bulk(ctx context.Context, target stream, settings options) (results, error)
 		return nil, err
 	}
 	mib := float64(records) * recordBytes / (1 << 20)
+	readMib, err := readAll(ctx, target, records)
+	return results{"write_mib": mib / elapsed.Seconds(), "read_mib": readMib}, err
+}
+
+// interleave appends single records to a new stream while other streams are written. It measures nothing.
+func interleave(ctx context.Context, target stream, settings options) (results, error) {
+	streams := []stream{target}
+	for index := range neighboursCount {
+		own := settings
+		own.stream = fmt.Sprintf("%s-%d", settings.stream, index)
+		neighbour, err := open(ctx, own)
+		if err != nil {
+			return nil, err
+		}
+		streams = append(streams, neighbour)
+	}
+	errs := make([]error, len(streams))
+	for round := 0; round < interleavedRecords && errors.Join(errs...) == nil; round++ {
+		var running sync.WaitGroup
+		for index, each := range streams {
+			records := batch(neighbourBatchRecords)
+			if index == 0 {
+				records = records[:1]
+			}
+			running.Go(func() { errs[index] = each.append(ctx, records) })
+		}
+		running.Wait()
+	}
+	return nil, errors.Join(errs...)
+}
+
+// catchUp measures the throughput of reading the stream that interleave has written.
+func catchUp(ctx context.Context, target stream, _ options) (results, error) {
+	mib, err := readAll(ctx, target, interleavedRecords)
+	return results{"interleaved_mib": mib}, err
+}
+
+// readAll reads the first records of a stream, and returns the throughput in MiB/s.
+func readAll(ctx context.Context, target stream, records int64) (float64, error) {
 	left, readAt := records, time.Now()
-	err = target.read(ctx, func(record []byte) bool {
+	err := target.read(ctx, func(record []byte) bool {
 		if len(record) == recordBytes {
 			left--
 		}
@@ -120,7 +164,7 @@ func bulk(ctx context.Context, target stream, settings options) (results, error)
 	if err == nil && left > 0 {
 		err = fmt.Errorf("%d of %d records are missing", left, records)
 	}
-	return results{"write_mib": mib / elapsed.Seconds(), "read_mib": mib / time.Since(readAt).Seconds()}, err
+	return float64(records) * recordBytes / (1 << 20) / time.Since(readAt).Seconds(), err
 }
 
 // failover kills the leader during sequential appends, and measures the longest time without an acknowledgement.
