@@ -27,6 +27,7 @@ use crate::log::writer::LogEnd;
 use crate::log::{Lsn, SegmentNo};
 use crate::shard::checkpoint::keyed_rows::put_keyed_rows;
 use crate::shard::checkpoint::rows::{put_basins, put_rows, put_tokens};
+use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
@@ -51,6 +52,11 @@ pub(crate) struct Checkpointer {
     basins_index: u64,
     /// The end of the log when the latest checkpoint started, and when the one before it started.
     last_started: (Lsn, Lsn),
+    /// The bytes that the checkpoint in progress has so far.
+    written_bytes: u64,
+    /// The size in bytes of the last checkpoint that this process committed, and the time of its commit.
+    last_bytes: u64,
+    committed_us: u64,
     /// The earliest time for another attempt after a failure, or 0 if the last attempt succeeded.
     retry_at_us: u64,
     /// True if the last attempt failed for lack of file descriptors or memory.
@@ -116,6 +122,9 @@ impl Checkpointer {
             active_replay_start: last_started,
             basins_index: 0,
             last_started: (last_started, last_started),
+            written_bytes: 0,
+            last_bytes: 0,
+            committed_us: 0,
             retry_at_us: 0,
             is_resource_exhausted: false,
             final_deadline_us: None,
@@ -157,13 +166,23 @@ impl Checkpointer {
         self.corruption
     }
 
+    /// Returns the bytes of log between two checkpoints.
+    ///
+    /// The interval grows with the size of a checkpoint, so that checkpoints take a bounded share of the disk's
+    /// writes (Ongaro's dissertation, section 5.1.2). It stops at an eighth of the log, which waits to be recycled.
+    pub(crate) fn interval_bytes(&self, config: &ShardConfig, log: &Log) -> u64 {
+        (EXPANSION_FACTOR * self.last_bytes).min(log.half_capacity_bytes(config) / 4).max(config.checkpoint_log_bytes)
+    }
+
     /// Returns true if a checkpoint should start. `is_wanted` is true if a snapshot install waits for one, and
-    /// `can_replay_less` reports whether one would move the start of replay to a later segment.
+    /// `is_unwanted` if an install waits for a moment without one. `can_replay_less` reports whether a checkpoint would
+    /// move the start of replay to a later segment.
     pub(crate) fn is_checkpoint_due(
         &self,
         step: &Step<'_>,
         indexer: &Indexer,
         is_wanted: bool,
+        is_unwanted: bool,
         can_replay_less: impl FnOnce() -> bool,
     ) -> bool {
         if self.phase != CheckpointPhase::Idle || step.now.mono_us < self.retry_at_us {
@@ -174,11 +193,12 @@ impl Checkpointer {
         // Nothing is written to a full log, but that is when freeing segments matters most.
         let moves_replay = written > 0 || (step.log.segments().waits_for_checkpoint() && can_replay_less());
         let freed_bytes = step.log.segments().freeable_by_checkpoint(moves_replay) * step.log.geometry().segment_bytes;
-        let bytes_min = step.cx.config.checkpoint_log_bytes;
+        let yields = is_unwanted && step.now.mono_us < self.committed_us + YIELD_US;
+        let is_routine = !yields && written.max(freed_bytes) >= self.interval_bytes(&step.cx.config, step.log);
         let is_wanted = is_wanted
             || indexer.table_waits_for_checkpoint(&step.cx.config, step.log, step.groups)
             || self.can_checkpoint_past_corruption(step.groups);
-        written >= bytes_min || freed_bytes >= bytes_min || (freed_bytes > 0 && step.log.is_space_low()) || is_wanted
+        is_routine || (freed_bytes > 0 && step.log.is_space_low()) || is_wanted
     }
 
     /// Returns true if a new checkpoint may start after the skipped corruption. That requires every group to have
@@ -219,7 +239,7 @@ impl Checkpointer {
 
     /// Starts a new checkpoint file.
     pub(crate) fn start_checkpoint(&mut self, log: &Log, groups: &Groups, effects: &mut Effects) {
-        self.phase = CheckpointPhase::Started;
+        (self.phase, self.written_bytes) = (CheckpointPhase::Started, 0);
         if self.can_checkpoint_past_corruption(groups) {
             self.corruption = SkippedCorruption::BeingExcluded;
         }
@@ -277,12 +297,16 @@ impl Checkpointer {
             }
             CheckpointPhase::Committing => unreachable!("a committed checkpoint has no further parts"),
         };
+        if let CheckpointPart::Bytes(bytes) = &part {
+            self.written_bytes += bytes.len() as u64;
+        }
         step.effects.push(Effect::Checkpoint(part));
     }
 
     /// Records that the checkpoint is durable.
-    pub(crate) fn finish_checkpoint(&mut self, cx: &mut Context) {
+    pub(crate) fn finish_checkpoint(&mut self, cx: &mut Context, now: Now) {
         self.phase = CheckpointPhase::Idle;
+        (self.last_bytes, self.committed_us) = (self.written_bytes, now.mono_us);
         // Segments become free, so deferred requests can proceed.
         cx.work.reclassify(StepKind::Segment);
         self.is_resource_exhausted = false;
@@ -460,6 +484,10 @@ const FINAL_CHECKPOINT_US_MAX: u64 = 5_000_000;
 /// Shutdown skips the final checkpoint if less log than this follows the last one. That much replays in a few
 /// milliseconds.
 const FINAL_CHECKPOINT_BYTES_MIN: u64 = 1 << 20;
+/// The log between two checkpoints, as a multiple of a checkpoint's size. Each checkpoint is written twice.
+const EXPANSION_FACTOR: u64 = 8;
+/// The pause between checkpoints in which a snapshot install can start. It suffices for one request to each replica.
+const YIELD_US: u64 = 3_000_000;
 /// The delay before retrying a failed checkpoint.
 const RETRY_US: u64 = 1_000_000;
 /// The maximum number of stream table slots scanned for one piece. Most of them may be empty.

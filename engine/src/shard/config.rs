@@ -55,7 +55,7 @@ pub struct ShardConfig {
     pub consumer_groups: GroupConfig,
     /// The settings of Kafka transactions.
     pub transactions: TransactionConfig,
-    /// The amount of log written between two checkpoints.
+    /// The amount of log written between two checkpoints. Large checkpoints are further apart.
     pub checkpoint_log_bytes: u64,
     /// True if a tier is configured. Indexed segments are then uploaded, after which the log may evict them.
     pub has_tier: bool,

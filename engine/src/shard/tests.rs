@@ -1,5 +1,6 @@
 //! End-to-end tests of a shard on an in-memory disk: acknowledgement, visibility, durability and deletion.
 
+mod age;
 mod backup;
 mod claims;
 mod compaction;

@@ -643,7 +643,12 @@ impl Tier {
     }
 
     /// Evicts the oldest uploaded segments when space is low.
-    pub(crate) fn evict_uploaded_segments(&mut self, config: &ShardConfig, log: &mut Log) {
+    pub(crate) fn evict_uploaded_segments(
+        &mut self,
+        config: &ShardConfig,
+        log: &mut Log,
+        checkpoint_interval_bytes: u64,
+    ) {
         let segment_bytes = log.geometry().segment_bytes;
         let wanted = full_threshold_bytes(segment_bytes)
             + (FREE_SEGMENTS_MIN * segment_bytes).max(log.half_capacity_bytes(config) / FREE_SPACE_DIVISOR);
@@ -656,7 +661,7 @@ impl Tier {
         }
         // Evict enough to justify a checkpoint.
         while free_bytes + log.segments().freeable_by_checkpoint(true) * segment_bytes
-            < wanted + config.checkpoint_log_bytes
+            < wanted + checkpoint_interval_bytes
             && self.evict_next(log, self.uploaded_through)
         {}
     }

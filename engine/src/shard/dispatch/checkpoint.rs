@@ -8,8 +8,9 @@ impl Dispatcher {
     /// Starts a checkpoint if enough log has been written since the last one, if it would free as much space or
     /// urgently needed segments, or if another component is waiting for one.
     pub(super) fn consider_checkpoint(&mut self, step: &mut Step<'_>) {
-        let is_wanted = self.replicator.snapshots().wants_checkpoint();
-        if self.checkpointer.is_checkpoint_due(step, &self.indexer, is_wanted, || {
+        let snapshots = self.replicator.snapshots();
+        let (is_wanted, is_unwanted) = (snapshots.wants_checkpoint(), snapshots.is_starting());
+        if self.checkpointer.is_checkpoint_due(step, &self.indexer, is_wanted, is_unwanted, || {
             self.replicator.can_replay_less(&step.cx.config, step.log, step.groups, &self.checkpointer)
         }) {
             self.begin_checkpoint(step);
@@ -42,7 +43,7 @@ impl Dispatcher {
     /// Writes the next piece of the checkpoint, or commits it.
     pub(super) fn checkpoint_written(&mut self, step: &mut Step<'_>) {
         if self.checkpointer.is_committing() {
-            self.checkpointer.finish_checkpoint(step.cx);
+            self.checkpointer.finish_checkpoint(step.cx, step.now);
             self.replicator.on_snapshot_checkpointed(step.log, step.groups, &mut self.indexer);
             step.cx.stats.checkpoints_total += 1;
             self.replicator.transition_install(InstallPhase::Checkpointing, InstallPhase::Durable);

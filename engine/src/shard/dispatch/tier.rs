@@ -28,7 +28,8 @@ impl Dispatcher {
         let orphans = self.tier.collect_garbage(step, &self.indexer);
         self.confirm_orphans(step, orphans);
         self.tier.merge_chunks(step);
-        self.tier.evict_uploaded_segments(&step.cx.config, step.log);
+        let checkpoint_interval_bytes = self.checkpointer.interval_bytes(&step.cx.config, step.log);
+        self.tier.evict_uploaded_segments(&step.cx.config, step.log, checkpoint_interval_bytes);
         self.scrub_journal(step);
         self.tier.retry_blocked_uploads(step, &self.indexer);
         self.tier.uploaded_groups().into_iter().for_each(|slot| self.commit_uploaded_chunks(step, slot));

@@ -154,6 +154,11 @@ impl Snapshots {
         self.needs_checkpoint || self.install.as_ref().is_some_and(|install| install.state == InstallPhase::Complete)
     }
 
+    /// Returns true if an install is waiting for its first page, which it rejects while a checkpoint is in progress.
+    pub(crate) fn is_starting(&self) -> bool {
+        self.install.as_ref().is_some_and(|install| matches!(install.requested, Some(SnapshotCursor::Chunks { .. })))
+    }
+
     /// Returns true if a group is incomplete for lack of space.
     pub(crate) const fn is_out_of_space(&self) -> bool {
         self.suspended.is_some()

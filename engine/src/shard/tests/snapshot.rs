@@ -190,6 +190,20 @@ fn a_replica_catches_up_with_one_snapshot_while_many_streams_are_written() {
 }
 
 #[test]
+fn a_snapshot_starts_although_a_checkpoint_is_always_due() {
+    let mut pair = Pair::new(&config(), 4);
+    pair.append_unseen(50);
+    pair.learner.no_checkpoints = true;
+    // These settings are the lower and the upper limit of the interval between checkpoints.
+    (pair.learner.shard.cx.config.checkpoint_log_bytes, pair.learner.shard.cx.config.segments_max) = (0, 0);
+    pair.catch_up(5000, |pair| {
+        if pair.learner.shard.dispatcher.checkpointer.is_in_progress() {
+            pair.learner.step(Event::CheckpointWritten);
+        }
+    });
+}
+
+#[test]
 fn a_snapshot_transfers_the_state_of_idempotent_producers() {
     let mut pair = Pair::new(&config(), 1);
     super::produce::create_partition(&mut pair.leader, "p");

@@ -175,7 +175,7 @@ const LOG: &[ShardMetric] = &[
     metric(
         "millrace_shard_checkpoints_total",
         Counter,
-        "Checkpoints written, about one for every 256 MiB of log.",
+        "Checkpoints written, about one for every 256 MiB of log, or fewer with very many streams.",
         |s| s.checkpoints_total,
     ),
 ];
