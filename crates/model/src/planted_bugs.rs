@@ -80,6 +80,7 @@ macro_rules! mutations {
                         | Self::StaleListTrusted
                         | Self::MergeDropsLast
                         | Self::ExpiredFromTier
+                        | Self::LiveRowDropped
                         | Self::OwnCreateNotRecognized
                         | Self::ZoneCountedTwice
                 )
@@ -227,6 +228,7 @@ mutations! {
     StaleListTrusted, "stale-list-trusted", "engine/src/shard/tier/gc.rs", "Orphans are identified from a chunk list that omits the newest chunk";
     MergeDropsLast, "merge-drops-last", "engine/src/shard/tier/merge.rs", "A merged chunk omits the last of the chunks that it replaces";
     ExpiredFromTier, "expired-from-tier", "engine/src/shard/index/retention.rs", "Expired records are served from the tier";
+    LiveRowDropped, "live-row-dropped", "engine/src/log/index_job/dead_rows.rs", "A merge drops an index row whose last record is still readable";
     OwnCreateNotRecognized, "own-create-not-recognized", "tiering/src/conditional_put.rs", "A retried conditional PUT mistakes its own object for another writer's";
     ZoneCountedTwice, "zone-counted-twice", "tiering/src/conditional_put.rs", "A bucket that holds both objects of an append counts as two of the three zones";
     RecycledBeforeStored, "recycled-before-stored", "engine/src/shard/tier.rs", "The log releases records that have not been uploaded to the tier";

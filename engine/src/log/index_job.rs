@@ -3,10 +3,14 @@
 //! The shard submits one job at a time. This module determines the contents of the files, and the driver performs the
 //! I/O.
 
+mod dead_rows;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
 use table::{Block, BlockId, BuiltTable, FileId, Merge, MergeProgress, Row, Table, TableBuilder, TableId};
+
+pub use self::dead_rows::DeadRows;
 
 /// A job for the table builder.
 #[derive(Debug, Clone)]
@@ -36,6 +40,8 @@ pub struct MergeJob {
     pub inputs: Vec<Arc<Table>>,
     /// The files that still hold live data, in order. Rows that point into other files are dropped.
     pub files: Vec<FileId>,
+    /// Further rows to drop, if a liveness scan has read all input tables.
+    pub dead: Option<Arc<DeadRows>>,
 }
 
 /// The result of a successful table job.
@@ -80,13 +86,17 @@ impl MergeJob {
         let all = self.inputs.iter().flat_map(|table| table.files()).map(|tally| tally.file);
         all.filter(|file| self.files.binary_search(file).is_ok()).for_each(|file| builder.cover_file(file));
         let mut merge = Merge::new(self.inputs.iter().cloned(), builder);
+        let keep = |row: &Row| {
+            self.files.binary_search(&row.location.file).is_ok()
+                && self.dead.as_ref().is_none_or(|dead| !dead.contains(row))
+        };
         let mut fetched: Option<(BlockId, Block)> = None;
         loop {
             let mut budget = ROWS_PER_STEP;
             let cached_block = |at: BlockId| {
                 fetched.as_ref().filter(|(fetched_at, _)| *fetched_at == at).map(|(_, block)| block.clone())
             };
-            match merge.step(cached_block, |row| self.files.binary_search(&row.location.file).is_ok(), &mut budget) {
+            match merge.step(cached_block, keep, &mut budget) {
                 MergeProgress::NeedBlock(at) => {
                     let table = self.inputs.iter().find(|table| table.info().id == at.table);
                     fetched = Some((at, read(table.expect("a merge reads only its input tables"), at)?));

@@ -194,7 +194,9 @@ impl Checkpointer {
         let moves_replay = written > 0 || (step.log.segments().waits_for_checkpoint() && can_replay_less());
         let freed_bytes = step.log.segments().freeable_by_checkpoint(moves_replay) * step.log.geometry().segment_bytes;
         let yields = is_unwanted && step.now.mono_us < self.committed_us + YIELD_US;
-        let is_routine = !yields && written.max(freed_bytes) >= self.interval_bytes(&step.cx.config, step.log);
+        let is_routine = !yields
+            && (written.max(freed_bytes) >= self.interval_bytes(&step.cx.config, step.log)
+                || indexer.tables().bytes_awaiting_checkpoint() > self.last_bytes);
         let is_wanted = is_wanted
             || indexer.table_waits_for_checkpoint(&step.cx.config, step.log, step.groups)
             || self.can_checkpoint_past_corruption(step.groups);

@@ -137,11 +137,13 @@ impl Indexer {
     /// Records that the checkpoint in progress was committed.
     pub(crate) fn on_checkpoint_saved(&mut self) {
         self.unsaved.on_checkpoint_saved();
+        self.tables.on_checkpoint_saved();
     }
 
     /// Records that a checkpoint has started, which covers all snapshot records so far.
     pub(crate) fn on_checkpoint_started(&mut self) {
         self.unsaved.on_checkpoint_started();
+        self.tables.on_checkpoint_started();
     }
 
     /// Schedules a segment for flushing even if it has no index entries, for example because rows were relocated to it.

@@ -6,11 +6,13 @@
 //! ```text
 //! segment closed and applied -> rows, in batches -> Build -> List -> active -> entries evicted from memory
 //!                  eight tables of one level     -> Merge -> List -> active -> old tables removed
+//!                  tables with mostly dead rows  -> the same (see `rewrite`)
 //! ```
 //!
 //! One job runs at a time. Long work is split into batches, and the shard yields between them. See ADR 0010.
 
 mod liveness;
+mod rewrite;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -19,10 +21,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use model::planted_bugs::{Mutation, planted};
 use table::{
-    Block, BlockCache, BlockId, CursorStep, FileId, Lookup, Manifest, ManifestEdit, Row, Seek, Table, TableId, TableSet,
+    Block, BlockCache, BlockId, CursorStep, FileId, Lookup, Manifest, ManifestEdit, Row, Seek, Table, TableId,
+    TableInfo, TableSet,
 };
 
 use crate::event::{Effect, Effects, MergeJob, TableDone, TableJob};
+use crate::log::index_job::DeadRows;
 use crate::log::{BLOCK_BYTES, Lsn, SegmentNo};
 use crate::shard::config::ShardConfig;
 use crate::shard::groups::Groups;
@@ -30,6 +34,7 @@ use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
 use crate::shard::index::compaction_reserve::CompactedBytes;
 use crate::shard::index::tables::liveness::LivenessScan;
+use crate::shard::index::tables::rewrite::RewritePlan;
 use crate::shard::log::Log;
 use crate::shard::step_budget::{FLUSH_COST, StepKind};
 use crate::stream::StreamKey;
@@ -52,6 +57,7 @@ pub(crate) struct Tables {
     /// True if there may be tables to merge or remove.
     needs_maintenance: bool,
     scan: Option<Box<LivenessScan>>,
+    rewrites: Option<RewritePlan>,
     /// The start and end time of the last liveness scan.
     last_scan_us: (u64, u64),
     /// True if the next scan starts as soon as the pause after the last one has ended.
@@ -139,6 +145,7 @@ impl Tables {
             is_resource_exhausted: false,
             needs_maintenance: true,
             scan: None,
+            rewrites: None,
             last_scan_us: (0, 0),
             is_scan_urgent: false,
             unscanned_segments_count: 0,
@@ -220,6 +227,32 @@ impl Tables {
     pub(crate) fn on_grace_ended(&mut self) {
         let grace_bytes = std::mem::take(&mut self.grace_bytes);
         self.record_dead(grace_bytes);
+    }
+
+    /// Returns the approximate disk space that table rewrites will free after the next checkpoint.
+    pub(crate) fn bytes_awaiting_checkpoint(&self) -> u64 {
+        self.rewrites.as_ref().map_or(0, RewritePlan::bytes_awaiting_checkpoint)
+    }
+
+    pub(super) fn on_checkpoint_started(&mut self) {
+        self.rewrites.iter_mut().for_each(RewritePlan::on_checkpoint_started);
+    }
+
+    pub(super) fn on_checkpoint_saved(&mut self) {
+        self.rewrites.iter_mut().for_each(RewritePlan::on_checkpoint_saved);
+        // The checkpoint may also have freed the last segment of a table.
+        self.needs_maintenance = true;
+    }
+
+    /// Takes the next rewrite that may start.
+    fn next_rewrite(&mut self) -> Option<(Vec<TableInfo>, Arc<DeadRows>)> {
+        let next = self.rewrites.as_mut().filter(|plan| plan.is_ready())?.next_rewrite(self.set.manifest());
+        if next.is_none() {
+            self.rewrites = None;
+            // The plans of the scans in the meantime were discarded.
+            self.request_scan();
+        }
+        next
     }
 
     /// Returns true if several closed segments are waiting to be flushed.
@@ -627,6 +660,7 @@ impl Indexer {
     }
 
     fn begin_merge(&mut self, log: &Log, effects: &mut Effects) -> bool {
+        let rewrite = self.tables.next_rewrite();
         let manifest = self.tables.set.manifest();
         let files = live_files(log);
         // Rewrite a table whose rows mostly refer to freed segments.
@@ -638,15 +672,18 @@ impl Indexer {
                 info.rows_count >= REWRITE_ROWS_MIN && live < info.rows_count / 2
             })
         };
-        let (inputs, level) = match manifest.next_merge(|table| self.tables.corrupt.contains(&table)) {
-            Some(plan) => (plan.inputs, plan.level),
-            None => match mostly_dead() {
-                Some(info) => (vec![info.id], info.level),
-                None => return false,
-            },
+        let (inputs, level, dead) = if let Some((tables, dead)) = rewrite {
+            // Levels never increase from older to newer tables.
+            (tables.iter().map(|info| info.id).collect(), tables[0].level, Some(dead))
+        } else if let Some(plan) = manifest.next_merge(|table| self.tables.corrupt.contains(&table)) {
+            (plan.inputs, plan.level, None)
+        } else if let Some(info) = mostly_dead() {
+            (vec![info.id], info.level, None)
+        } else {
+            return false;
         };
         let open = |id: &TableId| self.tables.set.table(*id).cloned().expect("listed tables are open");
-        let job = MergeJob { id: manifest.next_id(), level, inputs: inputs.iter().map(open).collect(), files };
+        let job = MergeJob { id: manifest.next_id(), level, inputs: inputs.iter().map(open).collect(), files, dead };
         effects.push(Effect::Table(TableJob::Merge(job)));
         self.tables.job = TableJobState::Merging(inputs);
         true

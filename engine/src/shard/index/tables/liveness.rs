@@ -2,7 +2,7 @@
 //! and treats those of trimmed, expired and deleted records as dead.
 //!
 //! The scan counts the live data in each segment and the stored bytes of each stream. It also collects the rows that
-//! the log cleaner wants to relocate.
+//! the log cleaner wants to relocate, and plans the rewrites that remove dead rows from the tables.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,6 +18,7 @@ use crate::shard::groups::Groups;
 use crate::shard::groups::step::Step;
 use crate::shard::index::cleaner::{RETRY_US, RelocationBatch, SegmentLiveness};
 use crate::shard::index::compaction_reserve::CompactedBytes;
+use crate::shard::index::tables::rewrite::{RewritePlan, RewritePlanner};
 use crate::shard::index::tables::{SCAN_BATCH_ROWS, TABLE_BLOCK_BYTES};
 use crate::shard::index::{IndexRead, Indexer};
 use crate::shard::log::Log;
@@ -38,6 +39,7 @@ pub(super) struct LivenessScan {
     unknown: BTreeSet<SegmentNo>,
     /// The rows collected for the cleaner.
     collected: RelocationBatch,
+    rewrites: RewritePlanner,
     /// The [`ScannedStream::ceiling`] of streams whose entries were flushed to tables that this scan does not cover.
     ceilings: BTreeMap<StreamKey, u64>,
     /// The dead bytes that triggered this scan. See [`super::Tables::record_dead`].
@@ -137,6 +139,7 @@ impl Indexer {
             skipped_tables,
             unknown,
             collected: self.cleaner.next_batch().cloned().unwrap_or_default(),
+            rewrites: RewritePlanner::new(self.tables.set.manifest()),
             ceilings: BTreeMap::new(),
             dead_bytes,
             grace_bytes: 0,
@@ -192,6 +195,7 @@ impl Indexer {
             } else {
                 scan.ceilings.remove(&stream_key).unwrap_or(first_hot)
             };
+            scan.rewrites.add_stream(stream_key, live_from);
             scan.current = Some(ScannedStream {
                 stream_key,
                 live_from,
@@ -218,6 +222,8 @@ impl Indexer {
         }
         if is_live {
             current.last = current.last.max(segment);
+        } else {
+            scan.rewrites.count_dead(row.location.file);
         }
         if is_live && row.end_seq_num > current.trim_point {
             current.metered_bytes += u64::from(row.metered_bytes);
@@ -233,6 +239,9 @@ impl Indexer {
             if !scan.unknown.contains(&segment) {
                 log.set_segment_rows(segment, scan.live.get(&segment).map_or(0, |live| live.rows_count));
             }
+        }
+        if self.tables.rewrites.as_ref().is_none_or(RewritePlan::is_replaceable) {
+            self.tables.rewrites = scan.rewrites.finish(|table| !scan.skipped_tables.contains(&table));
         }
         self.tables.compacted_bytes = scan.compacted_bytes;
         self.tables.unscanned_segments_count -= scan.new_segments_count;
