@@ -72,8 +72,9 @@
 //! original. Therefore, if two rows cover a sequence number, either may be read as long as its file exists. If two rows
 //! have the same key, the row with the greater location supersedes the other.
 //!
-//! There is one exception. A replica that received the same records twice, split differently, has equally valid rows
-//! that overlap arbitrarily. [`Lookup::with_lookback`] finds a row that such rows hide.
+//! There are two exceptions. A replica that received the same records twice, split differently, has equally valid rows
+//! that overlap arbitrarily. [`Lookup::with_lookback`] finds a row that such rows hide. And a
+//! [coalesced](Row::is_coalesced) row stands for several original rows, so no shorter row supersedes it.
 
 #![forbid(unsafe_code)]
 

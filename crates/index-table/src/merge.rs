@@ -15,7 +15,7 @@ pub struct MergingCursor(Vec<TableCursor>);
 
 impl MergingCursor {
     /// Starts at the first row. The order of the tables is irrelevant: among rows with equal keys, the greatest
-    /// location wins.
+    /// location wins, unless a coalesced row is longer.
     #[must_use]
     pub fn new(tables: impl IntoIterator<Item = Arc<Table>>) -> Self {
         Self(tables.into_iter().map(TableCursor::new).collect())
@@ -59,7 +59,7 @@ impl MergingCursor {
             let mut newest: Option<Row> = None;
             for cursor in &mut self.0 {
                 let Some(row) = cursor.row().filter(|row| row.key == key) else { continue };
-                if keep(row) && newest.is_none_or(|newest| newest.location < row.location) {
+                if keep(row) && newest.is_none_or(|newest| row.supersedes(&newest)) {
                     newest = Some(*row);
                 }
                 cursor.advance(None, budget);
@@ -105,18 +105,34 @@ impl Merge {
     /// stream, group or file was deleted.
     pub fn step(
         &mut self,
+        blocks: impl FnMut(BlockId) -> Option<Block>,
+        keep: impl FnMut(&Row) -> bool,
+        budget: &mut u32,
+    ) -> MergeProgress {
+        self.step_with(blocks, keep, Some, budget)
+    }
+
+    /// Like [`Merge::step`], but passes each merged row to `transform`, and writes the row that it returns instead.
+    pub fn step_with(
+        &mut self,
         mut blocks: impl FnMut(BlockId) -> Option<Block>,
         mut keep: impl FnMut(&Row) -> bool,
+        mut transform: impl FnMut(Row) -> Option<Row>,
         budget: &mut u32,
     ) -> MergeProgress {
         loop {
             match self.rows.step(&mut blocks, &mut keep, budget) {
-                CursorStep::Found(row) => self.builder.push(&row).expect("merged rows are sorted and fit in one table"),
+                CursorStep::Found(row) => transform(row).iter().for_each(|row| self.push(row)),
                 CursorStep::NeedBlock(at) => return MergeProgress::NeedBlock(at),
                 CursorStep::Paused => return MergeProgress::Paused,
                 CursorStep::Done => return MergeProgress::Done,
             }
         }
+    }
+
+    /// Writes a row that sorts after all rows so far.
+    pub fn push(&mut self, row: &Row) {
+        self.builder.push(row).expect("merged rows are sorted and fit in one table");
     }
 
     /// Removes and returns the finished blocks. See [`TableBuilder::take`].

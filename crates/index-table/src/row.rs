@@ -107,6 +107,20 @@ impl Row {
         self.key.first_seq_num <= seq_num && seq_num < self.end_seq_num
     }
 
+    /// Returns true if this row of a log's table is *coalesced*: its records are in the tier, and it locates no frames.
+    /// Such a row has offset 0, where a segment has its header.
+    #[must_use]
+    pub const fn is_coalesced(&self) -> bool {
+        self.location.offset == 0
+    }
+
+    /// Returns true if this row replaces `other`, which has the same key. That is the newer row, unless the older one
+    /// is coalesced and longer: a relocated copy of its first part does not cover the rest.
+    pub(crate) fn supersedes(&self, other: &Self) -> bool {
+        let extends = |row: &Self, shorter: &Self| row.is_coalesced() && row.end_seq_num > shorter.end_seq_num;
+        extends(self, other) || (self.location > other.location && !extends(other, self))
+    }
+
     /// Validates the row.
     ///
     /// # Errors

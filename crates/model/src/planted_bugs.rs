@@ -81,6 +81,7 @@ macro_rules! mutations {
                         | Self::MergeDropsLast
                         | Self::ExpiredFromTier
                         | Self::LiveRowDropped
+                        | Self::JoinedRowExpiresEarly
                         | Self::OwnCreateNotRecognized
                         | Self::ZoneCountedTwice
                 )
@@ -229,6 +230,7 @@ mutations! {
     MergeDropsLast, "merge-drops-last", "engine/src/shard/tier/merge.rs", "A merged chunk omits the last of the chunks that it replaces";
     ExpiredFromTier, "expired-from-tier", "engine/src/shard/index/retention.rs", "Expired records are served from the tier";
     LiveRowDropped, "live-row-dropped", "engine/src/log/index_job/dead_rows.rs", "A merge drops an index row whose last record is still readable";
+    JoinedRowExpiresEarly, "joined-row-expires-early", "engine/src/log/index_job/coalesce.rs", "A coalesced index row has the arrival time of its oldest records";
     OwnCreateNotRecognized, "own-create-not-recognized", "tiering/src/conditional_put.rs", "A retried conditional PUT mistakes its own object for another writer's";
     ZoneCountedTwice, "zone-counted-twice", "tiering/src/conditional_put.rs", "A bucket that holds both objects of an append counts as two of the three zones";
     RecycledBeforeStored, "recycled-before-stored", "engine/src/shard/tier.rs", "The log releases records that have not been uploaded to the tier";

@@ -3,6 +3,7 @@
 //! The shard submits one job at a time. This module determines the contents of the files, and the driver performs the
 //! I/O.
 
+mod coalesce;
 mod dead_rows;
 
 use std::sync::Arc;
@@ -10,6 +11,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use table::{Block, BlockId, BuiltTable, FileId, Merge, MergeProgress, Row, Table, TableBuilder, TableId};
 
+use self::coalesce::Coalescer;
+pub use self::coalesce::TieredRows;
 pub use self::dead_rows::DeadRows;
 
 /// A job for the table builder.
@@ -36,12 +39,14 @@ pub struct MergeJob {
     pub id: TableId,
     /// The level of the output table, which is the number of merges that its rows have gone through.
     pub level: u32,
-    /// The input tables.
+    /// The input tables, oldest first.
     pub inputs: Vec<Arc<Table>>,
     /// The files that still hold live data, in order. Rows that point into other files are dropped.
     pub files: Vec<FileId>,
     /// Further rows to drop, if a liveness scan has read all input tables.
     pub dead: Option<Arc<DeadRows>>,
+    /// The rows to coalesce, if some of the input tables' segments are only in the tier.
+    pub tiered: Option<TieredRows>,
 }
 
 /// The result of a successful table job.
@@ -84,7 +89,13 @@ impl MergeJob {
         // Recovery expects a table for each segment that its checkpoint lists, even if all of the segment's data has
         // since been moved.
         let all = self.inputs.iter().flat_map(|table| table.files()).map(|tally| tally.file);
-        all.filter(|file| self.files.binary_search(file).is_ok()).for_each(|file| builder.cover_file(file));
+        let is_tiered = |file: FileId| self.tiered.as_ref().is_some_and(|tiered| tiered.contains(file));
+        let local = all.filter(|file| self.files.binary_search(file).is_ok() && !is_tiered(*file));
+        // A lookup selects tables by the segments in which a stream's records were written, so the table must still
+        // span those of the rows that this merge or an earlier one has coalesced.
+        let ends = self.tiered.iter().map(TieredRows::anchor).chain([self.inputs[0].info().first_file]);
+        local.chain(ends).for_each(|file| builder.cover_file(file));
+        let mut coalescer = self.tiered.as_ref().map(Coalescer::new);
         let mut merge = Merge::new(self.inputs.iter().cloned(), builder);
         let keep = |row: &Row| {
             self.files.binary_search(&row.location.file).is_ok()
@@ -96,13 +107,17 @@ impl MergeJob {
             let cached_block = |at: BlockId| {
                 fetched.as_ref().filter(|(fetched_at, _)| *fetched_at == at).map(|(_, block)| block.clone())
             };
-            match merge.step(cached_block, keep, &mut budget) {
+            let coalesce = |row| coalescer.as_mut().map_or(Some(row), |coalescer| coalescer.push(row));
+            match merge.step_with(cached_block, keep, coalesce, &mut budget) {
                 MergeProgress::NeedBlock(at) => {
                     let table = self.inputs.iter().find(|table| table.info().id == at.table);
                     fetched = Some((at, read(table.expect("a merge reads only its input tables"), at)?));
                 }
                 MergeProgress::Paused => {}
-                MergeProgress::Done => return Ok(merge.finish()),
+                MergeProgress::Done => {
+                    coalescer.and_then(Coalescer::finish).iter().for_each(|last| merge.push(last));
+                    return Ok(merge.finish());
+                }
             }
             let bytes = merge.take();
             if !bytes.is_empty() {

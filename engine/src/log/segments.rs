@@ -258,7 +258,8 @@ impl SegmentManager {
     pub fn files(&self) -> Vec<SegmentNo> {
         let mut files: Vec<_> = self.rows.keys().chain(self.evicted.keys()).copied().collect();
         if !self.evicted.is_empty() {
-            files.sort_unstable();
+            // This sort merges the two sorted runs in linear time.
+            files.sort();
             files.dedup();
         }
         files
@@ -287,6 +288,13 @@ impl SegmentManager {
     #[must_use]
     pub const fn evicted(&self) -> &BTreeMap<SegmentNo, u64> {
         &self.evicted
+    }
+
+    /// Returns whether a segment is evicted and its file has been reused, which no crash can undo.
+    #[must_use]
+    pub fn is_only_in_tier(&self, segment: SegmentNo) -> bool {
+        let is_being_recycled = self.preparing.iter().chain(&self.retry).any(|it| it.recycled == Some(segment));
+        self.evicted.contains_key(&segment) && !self.contains(segment) && !is_being_recycled
     }
 
     /// Restores the evicted segments from a checkpoint.

@@ -8,8 +8,8 @@
 //! Only the leader uploads, but each replica evicts independently. It knows up to which entry the tier has each group's
 //! records, and the last entry of each group in each of its own segments.
 //!
-//! The index rows of evicted segments stay in the tables. They record which records exist and their age, and reads
-//! fetch the frames from the tier. See ADR 0023.
+//! The index rows of evicted segments stay in the tables, where merges coalesce them. They record which records exist
+//! and their age, and reads fetch the frames from the tier. See ADR 0023 and ADR 0065.
 
 mod backpressure;
 mod catalog;

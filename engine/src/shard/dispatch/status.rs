@@ -66,7 +66,7 @@ impl Shard {
             compaction_backlog_bytes: indexer.tables().compacted_bytes.dirty,
             log_full: u64::from(indexer.is_full(&self.cx.config, &self.log)),
             tier_pending_upload_bytes: tier.tier_pending_upload_bytes(&self.cx.config, &self.log, indexer),
-            tier_only_bytes: self.log.segments().evicted().len() as u64 * self.log.geometry().segment_bytes,
+            tier_only_bytes: indexer.tables().tier_only_bytes(&self.log),
             tier_pending_since_us: tier.pending_since_us(),
             has_tier: self.cx.config.has_tier,
             steps_total: self.cx.work.steps_total(),

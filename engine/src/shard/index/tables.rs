@@ -26,11 +26,11 @@ use table::{
 };
 
 use crate::event::{Effect, Effects, MergeJob, TableDone, TableJob};
-use crate::log::index_job::DeadRows;
+use crate::log::index_job::{DeadRows, TieredRows};
 use crate::log::{BLOCK_BYTES, Lsn, SegmentNo};
 use crate::shard::config::ShardConfig;
-use crate::shard::groups::Groups;
 use crate::shard::groups::step::Step;
+use crate::shard::groups::{Groups, now_s};
 use crate::shard::index::Indexer;
 use crate::shard::index::compaction_reserve::CompactedBytes;
 use crate::shard::index::tables::liveness::LivenessScan;
@@ -58,6 +58,11 @@ pub(crate) struct Tables {
     needs_maintenance: bool,
     scan: Option<Box<LivenessScan>>,
     rewrites: Option<RewritePlan>,
+    /// The evicted segment to which the merge in progress points its coalesced rows. A scan of the merge's inputs
+    /// misses those rows, and must not conclude that the segment is empty.
+    anchor: Option<SegmentNo>,
+    /// The size in bytes of the records with coalesced rows, in the last completed scan.
+    coalesced_bytes: u64,
     /// The start and end time of the last liveness scan.
     last_scan_us: (u64, u64),
     /// True if the next scan starts as soon as the pause after the last one has ended.
@@ -146,6 +151,8 @@ impl Tables {
             needs_maintenance: true,
             scan: None,
             rewrites: None,
+            anchor: None,
+            coalesced_bytes: 0,
             last_scan_us: (0, 0),
             is_scan_urgent: false,
             unscanned_segments_count: 0,
@@ -297,6 +304,14 @@ impl Tables {
         self.set.memory_bytes()
     }
 
+    /// Returns the approximate size in bytes of the segments and records that are only in the tier.
+    pub(crate) fn tier_only_bytes(&self, log: &Log) -> u64 {
+        match log.segments().evicted().len() as u64 {
+            0 => 0,
+            evicted_count => evicted_count * log.geometry().segment_bytes + self.coalesced_bytes,
+        }
+    }
+
     pub(crate) fn tables_count(&self) -> usize {
         self.set.manifest().tables().len()
     }
@@ -402,6 +417,7 @@ impl Indexer {
     }
 
     fn start_table_job(&mut self, step: &mut Step<'_>) {
+        self.tables.anchor = None;
         if let Some(segment) = self
             .next_segment_to_flush(&step.cx.config, step.log, step.groups)
             .filter(|next| !self.unsaved.affects(*next))
@@ -425,7 +441,7 @@ impl Indexer {
             self.tables.job = TableJobState::Removing;
             return step.effects.push(Effect::Table(TableJob::Remove(unused)));
         }
-        if self.drop_empty_tables(step.log, step.effects) || self.begin_merge(step.log, step.effects) {
+        if self.drop_empty_tables(step.log, step.effects) || self.begin_merge(step) {
             return;
         }
         self.tables.needs_maintenance = false;
@@ -603,7 +619,14 @@ impl Indexer {
                 }
                 self.evict_flushed_entries(step, segment, 0);
             }
-            None => self.tables.merges_total += 1,
+            None => {
+                self.tables.merges_total += 1;
+                if self.tables.anchor.is_some() {
+                    // The next scan forgets the other evicted segments, so older searches would skip their rows.
+                    self.tables.relocation_epoch += 1;
+                    self.tables.request_scan();
+                }
+            }
         }
     }
 
@@ -659,10 +682,10 @@ impl Indexer {
         true
     }
 
-    fn begin_merge(&mut self, log: &Log, effects: &mut Effects) -> bool {
+    fn begin_merge(&mut self, step: &mut Step<'_>) -> bool {
         let rewrite = self.tables.next_rewrite();
         let manifest = self.tables.set.manifest();
-        let files = live_files(log);
+        let files = live_files(step.log);
         // Rewrite a table whose rows mostly refer to freed segments.
         let mostly_dead = || {
             manifest.tables().iter().filter(|info| !self.tables.corrupt.contains(&info.id)).find(|info| {
@@ -683,8 +706,14 @@ impl Indexer {
             return false;
         };
         let open = |id: &TableId| self.tables.set.table(*id).cloned().expect("listed tables are open");
-        let job = MergeJob { id: manifest.next_id(), level, inputs: inputs.iter().map(open).collect(), files, dead };
-        effects.push(Effect::Table(TableJob::Merge(job)));
+        let tables: Vec<_> = inputs.iter().map(open).collect();
+        let tiered = tiered_rows(step, &tables);
+        let job = MergeJob { id: manifest.next_id(), level, inputs: tables, files, dead, tiered };
+        self.tables.anchor = job.tiered.as_ref().map(|tiered| SegmentNo(tiered.anchor().0));
+        if let Some((scan, anchor)) = self.tables.scan.as_mut().zip(self.tables.anchor) {
+            scan.skip_recount(anchor);
+        }
+        step.effects.push(Effect::Table(TableJob::Merge(job)));
         self.tables.job = TableJobState::Merging(inputs);
         true
     }
@@ -726,6 +755,16 @@ impl Indexer {
 /// Returns the segments that table rows refer to, now or in the active checkpoint. Recovery needs their tables.
 fn live_files(log: &Log) -> Vec<FileId> {
     log.segments().files().into_iter().map(|segment| FileId(segment.0)).collect()
+}
+
+/// Returns the rows that a merge of these neighbouring tables can coalesce.
+fn tiered_rows(step: &Step<'_>, tables: &[Arc<Table>]) -> Option<TieredRows> {
+    let range = SegmentNo(tables.first()?.info().first_file.0)..=SegmentNo(tables.last()?.info().last_file.0);
+    let evicted = step.log.segments().evicted().range(range).map(|(segment, _)| *segment);
+    let tiered = evicted.filter(|segment| step.log.segments().is_only_in_tier(*segment));
+    let segments: Vec<_> = tiered.map(|segment| FileId(segment.0)).collect();
+    let chunks = || step.groups.iter().map(|group| (group.id, group.applied.tiered.chunks.snapshot())).collect();
+    (!segments.is_empty()).then(|| TieredRows { segments, chunks: chunks(), now_s: now_s(step.now) })
 }
 
 /// The size of a table block, the unit of table reads.

@@ -93,8 +93,9 @@ fn scan_entries(
     // A concurrent trim may have moved the read past the fetched ranges. Once the step's scan budget is spent, the
     // rest is read from disk, which lets other requests run.
     let disk = buffers.map(LogSource::Disk).filter(|disk| disk.contains(from));
-    let memory =
-        || Some(LogSource::Memory(step.log.cache())).filter(|memory| *scan_budget > 0 && memory.contains(from));
+    // A coalesced row points to the header of an evicted segment, whose extents may still be in the cache.
+    let may_be_cached = || *scan_budget > 0 && step.log.geometry().offset(from) > 0;
+    let memory = || Some(LogSource::Memory(step.log.cache())).filter(|memory| may_be_cached() && memory.contains(from));
     let Some(source) = disk.or_else(memory) else {
         (read.entry_seq_num, read.resume_at) = (entry.first_seq_num, from);
         return ReadProgress::Fetch(plan_log_read(step.log, spans, from, read));

@@ -20,14 +20,19 @@ impl Reader {
         };
         // Whole frames fill a reply by their size, however many records they hold.
         let records_per_batch = if limits.whole_frames { BATCH_METERED_BYTES_MAX } else { BATCH_RECORDS_MAX as u64 };
+        // A search by timestamp skips up to a whole coalesced row before its first record counts.
+        let (bytes_left, records_left) = match read.seek {
+            Some(_) => (u64::MAX, u64::MAX),
+            None => (limits.bytes.unwrap_or(u64::MAX), read.records_left()),
+        };
         let wanted = TierQuery {
             group: target.group,
             stream: read.stored_in(),
             from_seq_num: read.next_seq_num(),
             arrived_s: read.arrived_s(),
-            bytes_max: at_most(limits.bytes.unwrap_or(u64::MAX), BATCH_METERED_BYTES_MAX),
-            records_max: at_most(read.records_left(), records_per_batch),
-            frames_max: at_most(read.records_left(), BATCH_RECORDS_MAX as u64),
+            bytes_max: at_most(bytes_left, BATCH_METERED_BYTES_MAX),
+            records_max: at_most(records_left, records_per_batch),
+            frames_max: at_most(records_left, BATCH_RECORDS_MAX as u64),
         };
         self.reads.insert(id, ReadConsumer::Tier(read));
         step.cx.stats.tier_reads_total += 1;

@@ -1,8 +1,10 @@
 //! Tests of the costs that must not grow with the history of a shard, or with the streams that do not change.
 
 use super::tier;
-use crate::event::{Op, Reply};
-use crate::shard::test_harness::{Rig, append_op, command, target};
+use crate::event::{Op, ReadStart, Reply, TableJob};
+use crate::log::SegmentNo;
+use crate::shard::ShardConfig;
+use crate::shard::test_harness::{Rig, append_op, command, records_of, target};
 
 fn append(rig: &mut Rig, stream: &str, body: &[u8]) {
     let reply = rig.append(stream, &[body]);
@@ -75,4 +77,52 @@ fn dead_rows_are_dropped_although_their_segments_have_live_records() {
 #[test]
 fn dead_rows_stay_until_a_checkpoint_records_their_death() {
     assert_eq!(rows_count(&rig_with_dead_rows(true)), 2000 + 1);
+}
+
+/// Closes segments with records of another stream, until all earlier segments are only in the tier and scanned.
+fn evict_all(rig: &mut Rig) {
+    for _ in 0..12 {
+        append(rig, "filler", b"x");
+        rig.advance_time(6_000);
+    }
+    rig.advance_time(600_000);
+}
+
+#[test]
+fn tiered_records_share_rows_and_are_still_found() {
+    let mut rig = tier::rig();
+    // The cache keeps the extents of evicted segments.
+    rig = Rig::recover_with(ShardConfig { cache_bytes_max: 1 << 30, ..tier::tiered() }, rig.disk).unwrap().0;
+    write_segments(&mut rig, 10, 4);
+    evict_all(&mut rig);
+    assert!(rows_count(&rig) <= 8000 / 3, "{} rows", rows_count(&rig));
+    assert!(rig.shard.log.segments().evicted().len() <= 6, "{}", rig.shard.debug_state());
+    for _ in 0..2 {
+        assert_numbered(&mut rig, "s7", 0..40);
+        for (position, _) in rig.read_all("s7", 0) {
+            let Reply::Read(reply) = rig.read("s7", ReadStart::Timestamp(position.timestamp)) else { panic!() };
+            assert_eq!(records_of(&reply)[0].0, position);
+        }
+        rig = Rig::recover_with(tier::tiered(), rig.disk).expect("intact").0;
+    }
+}
+
+#[test]
+fn a_scan_during_a_merge_keeps_the_segment_that_coalesced_rows_point_to() {
+    let mut rig = tier::rig();
+    write_segments(&mut rig, 3, 6);
+    // The newest of the evicted segments, which becomes the anchor, has only records of this stream.
+    for _ in 0..4 {
+        append(&mut rig, "filler", b"x");
+        rig.advance_time(6_000);
+    }
+    assert!(rig.shard.log.segments().is_only_in_tier(SegmentNo(4)), "{}", rig.shard.debug_state());
+    rig.held_jobs = Some(Vec::new());
+    rig.advance_time(130_000);
+    assert!(matches!(rig.held_jobs.as_deref(), Some([TableJob::Merge(_)])), "{:?}", rig.held_jobs);
+    rig.request(Op::DeleteStream { target: target("filler") });
+    rig.advance_time(130_000);
+    rig.run_held_jobs();
+    rig.advance_time(130_000);
+    assert_numbered(&mut rig, "s7", 0..18);
 }

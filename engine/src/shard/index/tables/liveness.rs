@@ -33,9 +33,9 @@ pub(super) struct LivenessScan {
     readahead: BTreeMap<BlockId, Block>,
     current: Option<ScannedStream>,
     live: BTreeMap<SegmentNo, SegmentLiveness>,
-    /// The corrupt tables that are skipped. `unknown` has their segments, because the tables may be replaced before the
-    /// scan ends.
+    /// The corrupt tables that are skipped.
     skipped_tables: BTreeSet<TableId>,
+    /// The segments with rows that the scan does not see: those of the skipped tables, and the anchors of merges.
     unknown: BTreeSet<SegmentNo>,
     /// The rows collected for the cleaner.
     collected: RelocationBatch,
@@ -46,6 +46,8 @@ pub(super) struct LivenessScan {
     pub(super) dead_bytes: u64,
     /// See [`super::Tables::grace_bytes`].
     grace_bytes: u64,
+    /// See [`super::Tables::coalesced_bytes`].
+    coalesced_bytes: u64,
     /// The number of segments that this scan is the first to cover.
     new_segments_count: u64,
     compacted_bytes: CompactedBytes,
@@ -71,6 +73,11 @@ struct ScannedStream {
 }
 
 impl LivenessScan {
+    /// Records that rows which this scan does not see will point to a segment.
+    pub(super) fn skip_recount(&mut self, segment: SegmentNo) {
+        self.unknown.insert(segment);
+    }
+
     /// Records that a stream's entries from `first_hot` on are being flushed to a table that this scan does not cover.
     pub(super) fn on_entries_flushed(&mut self, stream_key: StreamKey, first_hot: u64) {
         if self.collected.has_victims() && self.current.is_none_or(|current| current.stream_key < stream_key) {
@@ -127,7 +134,7 @@ impl Indexer {
         let skipped_tables = if skips_corrupt { self.tables.corrupt.clone() } else { BTreeSet::new() };
         let corrupt_files =
             skipped_tables.iter().filter_map(|id| self.tables.set.table(*id)).flat_map(|table| table.files());
-        let unknown = corrupt_files.map(|tally| SegmentNo(tally.file.0)).collect();
+        let unknown = corrupt_files.map(|tally| SegmentNo(tally.file.0)).chain(self.tables.anchor).collect();
         let tables = self.tables.set.manifest().tables().iter().filter(|info| !skipped_tables.contains(&info.id));
         let open = tables.map(|info| self.tables.set.table(info.id).cloned().expect("listed tables are open"));
         self.tables.scan = Some(Box::new(LivenessScan {
@@ -143,6 +150,7 @@ impl Indexer {
             ceilings: BTreeMap::new(),
             dead_bytes,
             grace_bytes: 0,
+            coalesced_bytes: 0,
             new_segments_count: self.tables.unscanned_segments_count,
             compacted_bytes: CompactedBytes::default(),
             is_waiting: false,
@@ -156,10 +164,15 @@ impl Indexer {
         step.cx.work.add(u64::from(SCAN_BATCH_ROWS));
         loop {
             let LivenessScan { rows, readahead, .. } = &mut *scan;
-            match rows.step(|at| readahead.get(&at).cloned(), |_| true, &mut scan_budget) {
+            // A coalesced row of a forgotten segment is dead, and must not supersede a newer row.
+            let keep = |row: &Row| {
+                !row.is_coalesced() || step.log.segments().is_local_or_evicted(SegmentNo(row.location.file.0))
+            };
+            match rows.step(|at| readahead.get(&at).cloned(), keep, &mut scan_budget) {
                 CursorStep::Found(row) => self.scan_row(&step.cx.config, step.log, step.groups, &mut scan, &row),
                 CursorStep::Done => {
                     finish_scanned_stream(step.groups, &mut scan);
+                    step.cx.work.add(scan.live.len() as u64);
                     return self.finish_liveness_scan(&step.cx.config, step.log, step.now, *scan);
                 }
                 CursorStep::Paused => {
@@ -222,6 +235,11 @@ impl Indexer {
         }
         if is_live {
             current.last = current.last.max(segment);
+            if row.is_coalesced() {
+                scan.coalesced_bytes += u64::from(row.frames_bytes.max(row.metered_bytes));
+            } else if log.segments().is_only_in_tier(segment) {
+                scan.rewrites.count_tiered(row.location.file);
+            }
         } else {
             scan.rewrites.count_dead(row.location.file);
         }
@@ -235,11 +253,15 @@ impl Indexer {
 
     fn finish_liveness_scan(&mut self, config: &ShardConfig, log: &mut Log, now: Now, mut scan: LivenessScan) {
         scan.live.retain(|segment, _| !scan.unknown.contains(segment));
-        for segment in log.segments().files().into_iter().take_while(|segment| *segment <= scan.through) {
-            if !scan.unknown.contains(&segment) {
-                log.set_segment_rows(segment, scan.live.get(&segment).map_or(0, |live| live.rows_count));
-            }
-        }
+        let evicted = log.segments().evicted().iter().map(|(segment, rows_count)| (*segment, *rows_count));
+        let recount = |(segment, before): (SegmentNo, u64)| {
+            let rows_count = scan.live.get(&segment).map_or(0, |live| live.rows_count);
+            let is_known = segment <= scan.through && !scan.unknown.contains(&segment);
+            (is_known && rows_count != before).then_some((segment, rows_count))
+        };
+        let changed: Vec<_> = log.segments().rows().chain(evicted).filter_map(recount).collect();
+        changed.into_iter().for_each(|(segment, rows_count)| log.set_segment_rows(segment, rows_count));
+        self.tables.coalesced_bytes = scan.coalesced_bytes;
         if self.tables.rewrites.as_ref().is_none_or(RewritePlan::is_replaceable) {
             self.tables.rewrites = scan.rewrites.finish(|table| !scan.skipped_tables.contains(&table));
         }

@@ -1,4 +1,4 @@
-//! Rewrites of index tables that consist mostly of rows that are no longer needed (ADR 0065).
+//! Rewrites of index tables that consist mostly of rows that are dead or can be coalesced (ADR 0065).
 //!
 //! ```text
 //! liveness scan -> plan -> a checkpoint starts and is committed -> one merge for each run of neighbouring tables
@@ -47,11 +47,14 @@ enum RewritePhase {
 struct TableGarbage {
     info: TableInfo,
     dead_count: u64,
+    /// The live rows of tiered records that no merge has coalesced yet.
+    tiered_count: u64,
 }
 
 impl RewritePlanner {
     pub(super) fn new(manifest: &Manifest) -> Self {
-        let tables = manifest.tables().iter().map(|info| TableGarbage { info: *info, dead_count: 0 }).collect();
+        let tables =
+            manifest.tables().iter().map(|info| TableGarbage { info: *info, dead_count: 0, tiered_count: 0 }).collect();
         Self { tables, dead: DeadRows::default() }
     }
 
@@ -63,6 +66,11 @@ impl RewritePlanner {
     /// Counts a dead row that points into `file`.
     pub(super) fn count_dead(&mut self, file: FileId) {
         self.table_of(file).dead_count += 1;
+    }
+
+    /// Counts a live row that a rewrite would coalesce.
+    pub(super) fn count_tiered(&mut self, file: FileId) {
+        self.table_of(file).tiered_count += 1;
     }
 
     fn table_of(&mut self, file: FileId) -> &mut TableGarbage {
@@ -98,8 +106,9 @@ impl RewritePlanner {
 }
 
 impl TableGarbage {
+    /// Returns an upper bound on the rows that a rewrite removes. No row counts again after the rewrite.
     const fn removable_count(&self) -> u64 {
-        self.dead_count
+        self.dead_count + self.tiered_count
     }
 
     /// Returns true if a rewrite removes half of the rows, or reads only one block. A table without live rows needs no
