@@ -13,6 +13,7 @@ use table::{Block, BlockId, BuiltTable, FileId, Merge, MergeProgress, Row, Table
 
 use self::coalesce::Coalescer;
 pub use self::coalesce::TieredRows;
+pub(crate) use self::coalesce::join_rows;
 pub use self::dead_rows::DeadRows;
 
 /// A job for the table builder.

@@ -59,7 +59,7 @@ impl IndexEntry {
     }
 
     /// Converts the entry into a table row. `next` is the start of the following entry, or the stream's tail.
-    fn to_row(self, group: GroupId, stream: StreamId, next: Position, geometry: Geometry) -> Row {
+    pub(crate) fn to_row(self, group: GroupId, stream: StreamId, next: Position, geometry: Geometry) -> Row {
         Row {
             key: Key { group, stream, first_seq_num: self.first_seq_num },
             end_seq_num: next.seq_num,

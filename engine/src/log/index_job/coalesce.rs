@@ -98,7 +98,7 @@ impl<'a> Coalescer<'a> {
 
 /// Returns one row for the tiered records of two rows of a stream, if `next` continues `row` and they are close enough
 /// in time and small enough. A row without records stays apart, because it may stand for lost records.
-fn join_rows(row: &Row, next: &Row, now_s: u32) -> Option<Row> {
+pub(crate) fn join_rows(row: &Row, next: &Row, now_s: u32) -> Option<Row> {
     let arrived_s = row.arrived_s.max(next.arrived_s);
     // A row expires with its newest record. It stores no other arrival time, so its records must lie in one aligned
     // period. Such periods nest, which keeps that true when a row is joined again.

@@ -204,6 +204,25 @@ fn a_snapshot_starts_although_a_checkpoint_is_always_due() {
 }
 
 #[test]
+fn a_snapshot_sends_one_placeholder_for_many_tiered_appends() {
+    with_large_stack(|| {
+        let mut pair = Pair::new(&ShardConfig { has_tier: true, tier_flush_us: 1_000_000, ..cold() }, 80);
+        // Each append has an index row of its own, because the stream's previous append is too far back in the log.
+        pair.append_unseen(80 * 40);
+        pair.leader.advance_time(3_000);
+        pair.learner.advance_time(3_000);
+        pair.leader.to_peers.clear();
+        pair.learner.disk.tier = pair.leader.disk.tier.clone();
+        pair.catch_up(5000, |_| {});
+        let indexer = &pair.learner.shard.dispatcher.indexer;
+        let in_tables: u64 = indexer.tables().tallies().map(|(_, rows_count)| rows_count).sum();
+        let rows_count = in_tables + (indexer.index_bytes() / crate::stream::index::ENTRY_BYTES) as u64;
+        assert!((80..=80 * 3).contains(&rows_count), "{rows_count} rows");
+        pair.assert_replicas_match();
+    });
+}
+
+#[test]
 fn a_snapshot_transfers_the_state_of_idempotent_producers() {
     let mut pair = Pair::new(&config(), 1);
     super::produce::create_partition(&mut pair.leader, "p");

@@ -9,10 +9,12 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use model::limits::BATCH_RECORDS_MAX;
 use model::{Failure, GroupId, Position, Rejected};
+use table::Row;
 
 use crate::event::{ReadBatch, ReadLimits, ReadReply, Reply};
-use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader};
+use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, TIERED};
 use crate::format::peer::{RecordRange, SnapshotMessage};
+use crate::log::index_job::join_rows;
 use crate::read::raw_frames::{batches_to_frames, gap_frames};
 use crate::stream::index::ENTRY_GAP_S_MAX;
 
@@ -48,6 +50,8 @@ struct RangePart {
     /// Frames for the sequence numbers from the start of the range up to `encoded_to`.
     encoded: Vec<Bytes>,
     encoded_to: u64,
+    /// The rows that the latest placeholder stands for, joined into one.
+    placeholder: Option<Row>,
     /// Records from `encoded_to` up to `reached`. They stay unencoded so that small batches can be merged.
     batches: Vec<ReadBatch>,
     /// The whole frames that follow `batches`.
@@ -120,21 +124,21 @@ impl RecordsResponse {
         }
     }
 
-    /// Ends a read with placeholders for consecutive records that are in the tier.
-    pub(super) fn add_placeholders(&mut self, at: usize, placeholders: &[FrameHeader]) {
-        let (Some(first), Some(last)) = (placeholders.first(), placeholders.last()) else {
-            return self.add_unavailable(at);
-        };
-        let (group, reached) = (self.group, Position { seq_num: last.end_seq_num(), timestamp: last.last_timestamp });
-        let first = Position { seq_num: first.first_seq_num, timestamp: first.first_timestamp };
+    /// Ends a read with placeholders for consecutive rows whose records are in the tier.
+    pub(super) fn add_placeholders(&mut self, at: usize, rows: &[Row]) {
+        let (Some(first), Some(last)) = (rows.first(), rows.last()) else { return self.add_unavailable(at) };
+        let (group, reached) = (self.group, Position { seq_num: last.end_seq_num, timestamp: last.last_timestamp });
+        let first = Position { seq_num: first.key.first_seq_num, timestamp: first.first_timestamp };
         self.add(at, reached, |part| {
-            if part.encode(group) {
-                let trimmed = gap_frames(group, part.range.stream, Position { timestamp: 0, ..part.reached }, first);
-                let headers = trimmed.chain(placeholders.iter().copied());
-                part.encoded.extend(headers.map(|header| Bytes::copy_from_slice(&header.encode())));
-                part.encoded_to = reached.seq_num;
+            if !part.encode(group) {
+                return (0, 0);
             }
-            (0, placeholders.len())
+            let before = part.encoded.len();
+            let trimmed = gap_frames(group, part.range.stream, Position { timestamp: 0, ..part.reached }, first);
+            part.encoded.extend(trimmed.map(|header| Bytes::copy_from_slice(&header.encode())));
+            rows.iter().for_each(|row| part.push_placeholder(row));
+            part.encoded_to = reached.seq_num;
+            (0, part.encoded.len() - before)
         });
     }
 
@@ -209,6 +213,7 @@ impl RangePart {
             range,
             encoded: Vec::new(),
             encoded_to: range.from,
+            placeholder: None,
             batches: Vec::new(),
             frames: Vec::new(),
             reached: Position { seq_num: range.from, timestamp: 0 },
@@ -243,6 +248,24 @@ impl RangePart {
             }
         }
         (bytes, self.batches.len() - before)
+    }
+
+    /// Appends a placeholder for a row, or extends the latest one. The rows of one segment are in the same few chunks,
+    /// which the receiver finds by one arrival time. Coalesced rows already end where chunks end.
+    fn push_placeholder(&mut self, row: &Row) {
+        let last = self.placeholder.filter(|last| last.location.file == row.location.file && !row.is_coalesced());
+        // The receiver's merges join longer periods as the records age.
+        let joined = last.and_then(|last| join_rows(&last, row, row.arrived_s));
+        if joined.is_some() {
+            // No sequence number lies between the two rows, so no frame follows the latest placeholder.
+            self.encoded.pop();
+        }
+        let Row { key, end_seq_num, first_timestamp, last_timestamp, metered_bytes, arrived_s, .. } =
+            *self.placeholder.insert(joined.unwrap_or(*row));
+        let first = Position { seq_num: key.first_seq_num, timestamp: first_timestamp };
+        let end = Position { seq_num: end_seq_num, timestamp: last_timestamp };
+        let header = FrameHeader::new(FrameKind::Moved, key.group).without_records(TIERED, key.stream, first, end);
+        self.encoded.push(Bytes::copy_from_slice(&FrameHeader { metered_bytes, arrived_s, ..header }.encode()));
     }
 
     /// Turns the batches into frames. Returns false, and marks the rest of the range unavailable, if one is malformed.

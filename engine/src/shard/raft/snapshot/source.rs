@@ -4,14 +4,13 @@
 
 use std::collections::BTreeMap;
 
-use model::{BasinName, GroupId, Position, StreamId};
+use model::BasinName;
 use replication::ReplicaId;
 use tiering::{Chunk, ChunkList};
 
 use crate::event::{BackupMessage, Effects, Now, Read, ReadLimits, ReadStart, Reply, ReplyTo, Target};
 use crate::format::checkpoint::{GroupRow, PieceKind, PieceWriter};
 use crate::format::chunk_list::PAGE_CHUNKS;
-use crate::format::frame::{FrameHeader, FrameKind, TIERED};
 use crate::format::peer::{RecordRange, SnapshotCursor, SnapshotMessage};
 use crate::log::SegmentNo;
 use crate::shard::checkpoint::Checkpointer;
@@ -306,11 +305,10 @@ impl Replicator {
         }
         let is_tiered = |row: &IndexEntry| log.geometry().segment(row.lsn) <= uploaded_through;
         let rows = read.rows().take_while(|(row, end)| is_tiered(row) && end.seq_num <= range.end);
-
-        let placeholders: Vec<_> =
-            rows.map(|(row, end)| tier_placeholder(read.target().group, range.stream, row, end)).collect();
+        let rows: Vec<_> =
+            rows.map(|(row, end)| row.to_row(read.target().group, range.stream, end, log.geometry())).collect();
         if let Some((response, part)) = source.end_read(read.to().token) {
-            response.add_placeholders(part, &placeholders);
+            response.add_placeholders(part, &rows);
         }
         true
     }
@@ -327,13 +325,6 @@ fn backup_reply(group: &Group, mut response: RecordsResponse) -> Reply {
 
 fn snapshot_read(target: Target, from: u64, limits: ReadLimits) -> Read {
     Read { may_follow: false, ..Read::new(target, ReadStart::SeqNum(from), limits) }
-}
-
-/// Returns a placeholder frame for a row whose records are in the tier.
-fn tier_placeholder(group: GroupId, stream: StreamId, row: &IndexEntry, end: Position) -> FrameHeader {
-    let first = Position { seq_num: row.first_seq_num, timestamp: row.first_timestamp };
-    let header = FrameHeader::new(FrameKind::Moved, group).without_records(TIERED, stream, first, end);
-    FrameHeader { metered_bytes: row.metered_bytes, arrived_s: row.last_arrived_s, ..header }
 }
 
 /// Responses that are assembled at a time. Further requests are dropped, and their senders retry.
