@@ -12,7 +12,7 @@
 //! and their age, and reads fetch the frames from the tier. See ADR 0023 and ADR 0065.
 
 mod backpressure;
-mod catalog;
+pub(crate) mod catalog;
 pub(crate) mod gc;
 mod idle_groups;
 mod merge;
@@ -46,7 +46,7 @@ use crate::shard::log::Log;
 use crate::shard::log::space::full_threshold_bytes;
 use crate::shard::raft::Replicator;
 use crate::shard::tier::backpressure::TierBackpressure;
-use crate::shard::tier::catalog::{CatalogUploads, LastCatalog};
+use crate::shard::tier::catalog::{CatalogChanges, CatalogUploads, LastCatalog};
 use crate::shard::tier::gc::{GarbageCollector, LiveRef};
 use crate::shard::tier::merge::{ChunkMerger, MergeBackoff};
 use crate::shard::tier::scrub::Scrub;
@@ -58,6 +58,7 @@ use crate::stream::op::ControlOp;
 struct GroupTier {
     /// The last catalog that this process has written, or has failed to write.
     last_catalog: Option<LastCatalog>,
+    catalog_changes: CatalogChanges,
     /// Set if the last merge of chunks failed.
     merge_backoff: Option<MergeBackoff>,
     /// For each chunk, a stream known to have live records in it.
@@ -252,13 +253,14 @@ impl Tier {
     pub(crate) fn on_chunk_added(
         &mut self,
         config: &ShardConfig,
-        group: GroupId,
+        group: &Group,
         chunk: Option<Chunk>,
         effects: &mut Effects,
     ) {
         if config.has_tier {
             self.request_check();
-            let put = chunk.map(|chunk| Effect::Tier(TierJob::UpdateChunks(group, ChunkListUpdate::Add(chunk))));
+            self.per_group[group.slot].catalog_changes.chunks_bytes += chunk.map_or(0, |chunk| chunk.bytes);
+            let put = chunk.map(|chunk| Effect::Tier(TierJob::UpdateChunks(group.id, ChunkListUpdate::Add(chunk))));
             put.into_iter().for_each(|put| effects.push(put));
         }
     }

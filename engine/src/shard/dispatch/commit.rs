@@ -17,6 +17,7 @@ use crate::shard::groups::step::Step;
 use crate::shard::groups::{ApplyEffects, IndexingParams};
 use crate::shard::log::stage::{BatchReply, PersistId, StagedOp};
 use crate::shard::step_budget::APPLY_COST;
+use crate::shard::tier::catalog::needs_prompt_catalog;
 use crate::shard::tier::write_through::AckTiming;
 use crate::stream::op::{BatchOp, ControlOp};
 
@@ -189,6 +190,9 @@ impl Dispatcher {
                 }
                 StagedOp::Control(op, reply) => {
                     let change = step.groups.apply_control(slot, index, &op);
+                    if needs_prompt_catalog(&op, reply.is_some(), &change) {
+                        self.tier.request_catalog(slot);
+                    }
                     self.propagate_change(step, group_id, change);
                     if let ControlOp::CreateStream { id, .. } = &op {
                         // Readers that arrived during the creation will continue, so count the stream as actively read.
@@ -241,6 +245,10 @@ impl Dispatcher {
             step.cx.stats.records_total += op.end.seq_num - op.first.seq_num;
             step.cx.stats.append_metered_bytes_total += u64::from(op.metered_bytes);
         }
+        // Commands change the stream's row, and a compaction pass waits for a catalog with its base.
+        if !op.commands.is_empty() || stream.is_some_and(|stream| stream.is_base) {
+            self.tier.request_catalog(slot);
+        }
         let tail = stream.map_or(op.end, |stream| stream.tail);
         self.propagate_change(step, id, change);
         tail
@@ -274,7 +282,7 @@ impl Dispatcher {
             step.groups.notify_basin_dropped(slot, *basin, step.effects);
         }
         if let ControlOp::ChangeChunks { put, removed, .. } = op {
-            self.tier.on_chunk_added(&step.cx.config, group, *put, step.effects);
+            self.tier.on_chunk_added(&step.cx.config, &step.groups[slot], *put, step.effects);
             self.tier.on_chunks_dropped(step, group, removed);
         }
     }

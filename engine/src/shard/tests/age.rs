@@ -126,3 +126,30 @@ fn a_scan_during_a_merge_keeps_the_segment_that_coalesced_rows_point_to() {
     rig.advance_time(130_000);
     assert_numbered(&mut rig, "s7", 0..18);
 }
+
+#[test]
+fn a_large_catalog_waits_for_appends_but_not_for_other_changes() {
+    let mut rig = tier::rig();
+    create_idle_streams(&mut rig);
+    append(&mut rig, "s", b"x");
+    rig.advance_time(600_000);
+    let mut count_catalogs = |change: &dyn Fn(&mut Rig)| {
+        let writes_catalog = |_: &u32| {
+            rig.disk.catalogs.clear();
+            change(&mut rig);
+            rig.advance_time(7_000);
+            rig.disk.catalogs.contains_key(&target("s").group)
+        };
+        (0..20).filter(writes_catalog).count()
+    };
+    let for_appends = count_catalogs(&|rig| append(rig, "s", b"x"));
+    assert!((1..=4).contains(&for_appends), "{for_appends}");
+    assert_eq!(count_catalogs(&|rig| drop(rig.request(Op::Append(append_op("s", command("fence", b"a")))))), 20);
+    let mut random = 1_u64;
+    let mut next_word = || {
+        random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (random ^ (random >> 32)).to_le_bytes()
+    };
+    let incompressible: Vec<_> = (0..60_000).flat_map(|_| next_word()).collect();
+    assert!(count_catalogs(&|rig| append(rig, "s", &incompressible)) >= 19);
+}

@@ -2,6 +2,9 @@
 //!
 //! A restore rebuilds a lost node or cluster from the catalogs and the chunks. A catalog is written in parts while
 //! appends continue, so like a checkpoint its rows are current to different entries.
+//!
+//! A restore finds appended records in the chunks, whether or not a catalog lists them. A large catalog therefore waits
+//! while only records are appended and expire, until it costs little compared with their upload (ADR 0065).
 
 use bytes::Bytes;
 use tiering::TierError;
@@ -12,10 +15,12 @@ use crate::format::chunk_list::ChunkListEncoder;
 use crate::format::peer::SnapshotCursor;
 use crate::shard::checkpoint::Checkpointer;
 use crate::shard::group_slot::GroupSlot;
+use crate::shard::groups::ApplyEffects;
 use crate::shard::groups::group::Group;
 use crate::shard::groups::step::Step;
 use crate::shard::step_budget::ENCODED_BYTES_PER_UNIT;
 use crate::shard::tier::{GroupTier, Tier};
+use crate::stream::op::ControlOp;
 
 /// The state of catalog uploads. A shard writes one catalog at a time.
 #[derive(Debug, Default)]
@@ -31,14 +36,35 @@ pub(super) struct CatalogUploads {
 pub(super) struct LastCatalog {
     /// The entry at which the catalog started, or 0 if it was not completed.
     index: u64,
+    /// The term in which it was written, and its size in bytes.
+    term: u64,
+    bytes: u64,
     /// The earliest time for the next catalog.
     next_us: u64,
+    /// The time until which the next catalog may wait if only records have changed.
+    overdue_us: u64,
+}
+
+/// The changes that a group has applied since its latest catalog started.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct CatalogChanges {
+    /// True if a restore learns of some change only from a catalog.
+    is_urgent: bool,
+    /// The size of the new chunks in bytes. A restore may have to download them.
+    pub(super) chunks_bytes: u64,
 }
 
 impl GroupTier {
     /// Returns the last entry that the group's newest catalog fully reflects, or 0 if this node has written none.
     pub(super) fn catalog_index(&self) -> u64 {
         self.last_catalog.map_or(0, |last| last.index)
+    }
+
+    /// Returns true if the group's changes can wait for a later catalog.
+    fn may_defer_catalog(&self, term: u64, now_us: u64) -> bool {
+        let CatalogChanges { is_urgent, chunks_bytes } = self.catalog_changes;
+        let is_current = |last: LastCatalog| last.index > 0 && last.term == term && now_us < last.overdue_us;
+        !is_urgent && self.last_catalog.is_some_and(|last| is_current(last) && chunks_bytes < last.bytes)
     }
 }
 
@@ -73,19 +99,28 @@ impl Tier {
         self.catalogs.upload.as_ref().filter(|upload| upload.slot == slot).map(|upload| upload.listed_index)
     }
 
+    /// Records that a group has applied a change that its next catalog must not defer.
+    pub(crate) fn request_catalog(&mut self, slot: GroupSlot) {
+        self.per_group[slot].catalog_changes.is_urgent = true;
+    }
+
     /// Starts the next catalog upload if a group has changed.
     pub(crate) fn poll_catalogs(&mut self, step: &mut Step<'_>, checkpointer: &Checkpointer) {
-        let catalogs = &mut self.catalogs;
-        if catalogs.upload.is_some() || step.now.mono_us < catalogs.at_us {
+        if self.catalogs.upload.is_some() || step.now.mono_us < self.catalogs.at_us {
             return;
         }
+        // During a backlog, records may expire before their upload. Only a catalog explains that gap to a restore.
+        let has_backlog = self.has_tier_backlog(step.log);
+        let catalogs = &mut self.catalogs;
         catalogs.at_us = step.now.mono_us + CHECK_INTERVAL_US;
         let last_of = |group: &Group| self.per_group[group.slot].last_catalog;
         let is_due = |group: &&Group| {
-            let LastCatalog { index, next_us } = last_of(group).unwrap_or_default();
+            let LastCatalog { index, next_us, .. } = last_of(group).unwrap_or_default();
             let is_ready =
                 group.leader_state.is_some() && group.applied_term == group.replica.term() && group.is_exact();
-            is_ready && group.applied_index > index && step.now.mono_us >= next_us
+            let may_wait =
+                !has_backlog && self.per_group[group.slot].may_defer_catalog(group.replica.term(), step.now.mono_us);
+            is_ready && group.applied_index > index && step.now.mono_us >= next_us && !may_wait
         };
         // The group that has waited longest goes first, so that busy groups cannot starve the others.
         let due_us = |group: &&Group| last_of(group).map(|last| last.next_us);
@@ -97,6 +132,7 @@ impl Tier {
             return;
         };
         let (term, index) = (group.replica.term(), group.applied_index);
+        self.per_group[group.slot].catalog_changes = CatalogChanges::default();
         let mut chunks = ChunkListEncoder::default();
         let (listed_index, next) = (group.applied.tiered.up_to, Some(SnapshotCursor::Start));
         chunks.push(group.id, listed_index, group.applied.tiered.chunks.snapshot());
@@ -150,14 +186,29 @@ impl Tier {
             return self.write_catalog(step, checkpointer);
         }
         // Rate-limit large catalogs.
-        let pause_us = step.cx.config.tier_flush_us.max(bytes * 1_000_000 / BYTES_PER_S);
+        let next_us = step.now.mono_us + step.cx.config.tier_flush_us.max(bytes * 1_000_000 / BYTES_PER_S);
+        let overdue_us = step.now.mono_us + DEFERRED_US_MAX.min(bytes * 1_000_000 / DEFERRED_BYTES_PER_S);
         let index = if result.is_ok() && next.is_none() { *index } else { 0 };
         if let Some(state) = self.per_group.get_mut(*slot) {
-            state.last_catalog = Some(LastCatalog { index, next_us: step.now.mono_us + pause_us });
+            state.last_catalog = Some(LastCatalog { index, term: *term, bytes: *bytes, next_us, overdue_us });
         }
         self.catalogs.upload = None;
         // Another group may have changed too.
         self.catalogs.at_us = step.now.mono_us + GROUP_PAUSE_US;
+    }
+}
+
+/// Returns true if the next catalog must not defer an applied operation. `is_requested` is true if a client waits for
+/// it, and `change` has its effects.
+pub(crate) fn needs_prompt_catalog(op: &ControlOp, is_requested: bool, change: &ApplyEffects) -> bool {
+    if let ControlOp::ChangeChunks { put, removed, .. } = op {
+        // The object of a dead chunk is deleted only after the next catalog.
+        put.is_none() && !removed.is_empty()
+    } else if let ControlOp::TrimStream { .. } = op {
+        // Expired records expire again after a restore, but those that were never uploaded leave a gap.
+        is_requested || !change.released.is_empty()
+    } else {
+        !matches!(op, ControlOp::Origin { .. })
     }
 }
 
@@ -169,3 +220,6 @@ const FIRST_CHECK_INTERVAL_US: u64 = 50_000;
 const GROUP_PAUSE_US: u64 = 10_000;
 /// The maximum catalog upload rate per group.
 const BYTES_PER_S: u64 = 1 << 20;
+/// The catalog upload rate of a group in which only a few records change, and the longest pause that it may cause.
+const DEFERRED_BYTES_PER_S: u64 = 4 << 10;
+const DEFERRED_US_MAX: u64 = 3_600_000_000;
