@@ -40,6 +40,8 @@ pub(crate) struct TierCounts {
     pub(crate) reads: u64,
     pub(crate) deleted: u64,
     pub(crate) merged: u64,
+    /// The size of all chunks and catalogs that were stored, in bytes.
+    pub(crate) uploaded_bytes: u64,
 }
 
 /// One zonal bucket of the Express class.
@@ -61,6 +63,7 @@ impl Bucket {
     /// Appends one part to a catalog, and publishes the catalog after its last part.
     pub(crate) fn write_catalog(&mut self, part: CatalogPart) {
         let CatalogPart { group, index, term, bytes, is_first, is_last } = part;
+        self.counts.uploaded_bytes += bytes.len() as u64;
         let partial = self.partial_catalogs.remove(&(group, index, term)).filter(|_| !is_first);
         let mut catalog = partial.unwrap_or_default();
         catalog.extend_from_slice(&bytes);

@@ -2,6 +2,8 @@
 //!
 //! The crate also contains the linearizability checker for client histories.
 
+#[cfg(test)]
+mod ageing;
 mod attempts;
 mod bucket;
 mod classes;

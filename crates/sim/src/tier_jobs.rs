@@ -83,7 +83,8 @@ impl Disk {
                 let failed_number = fault.map(|is_second| upload.id.number + u32::from(is_second));
                 let all = upload.run_sequentially(|upload| {
                     let (stored, object) = self.build_chunk(upload)?;
-                    if stored.chunk.is_some() {
+                    if let Some(chunk) = stored.chunk {
+                        tier.counts.uploaded_bytes += chunk.bytes;
                         tier.chunks.put(upload.group, upload.id, object);
                         tier.counts.chunks += 1;
                     }
@@ -94,6 +95,7 @@ impl Disk {
             TierJob::Merge(merge) => {
                 let merged = merge_chunks(&mut tier.chunks, &merge);
                 tier.counts.merged += u64::from(merged.is_ok());
+                tier.counts.uploaded_bytes += merged.as_ref().map_or(0, |chunk| chunk.bytes);
                 TierDone::Merged(fail_if(fails, merged))
             }
             TierJob::Read(id, wanted) => {

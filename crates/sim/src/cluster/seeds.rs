@@ -50,7 +50,7 @@ pub(crate) fn run(
     let violation = catch(|| cluster.run(minutes)).err();
     let Cluster { now_us: simulated_us, counts, digests, tier, kafka, .. } = cluster;
     let kafka = kafka.as_ref().map(KafkaWorkload::counts).unwrap_or_default();
-    let TierCounts { chunks, reads: tier_reads, deleted, merged } = tier.counts;
+    let TierCounts { chunks, reads: tier_reads, deleted, merged, uploaded_bytes: _ } = tier.counts;
     let counts = ClusterCounts { chunks, tier_reads, deleted, merged, kafka, ..counts };
     ClusterRunResult { simulated_us, violation, counts, digests }
 }

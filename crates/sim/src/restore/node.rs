@@ -154,6 +154,28 @@ impl RestoreNode {
         &self.shard
     }
 
+    #[cfg(test)]
+    pub(crate) const fn disk(&self) -> &Disk {
+        &self.disk
+    }
+
+    #[cfg(test)]
+    pub(crate) const fn uploaded_bytes(&self) -> u64 {
+        self.bucket.counts.uploaded_bytes
+    }
+
+    /// Waits until no I/O is in flight, and then moves both clocks forward at once. Periodic work runs only once for
+    /// the whole time.
+    #[cfg(test)]
+    pub(crate) fn skip(&mut self, duration_us: u64) -> Result<(), ScenarioViolation> {
+        while self.queue.values().any(|step| !matches!(step, RestoreStep::Timer)) {
+            self.run_for(1000)?;
+        }
+        self.queue.clear();
+        (self.now_us, self.timer_us) = (self.now_us + duration_us, None);
+        self.step(Event::Timer)
+    }
+
     /// Sends a request, and returns the token of its reply.
     pub(super) fn send(&mut self, op: Op) -> Result<u64, ScenarioViolation> {
         self.last_id += 1;
@@ -286,6 +308,7 @@ impl RestoreNode {
 
     fn put(&mut self, Upload { group, stored, object, .. }: Upload) {
         if let Some(chunk) = stored.chunk {
+            self.bucket.counts.uploaded_bytes += chunk.bytes;
             self.bucket.chunks.put(group, chunk.id, object);
         }
     }
