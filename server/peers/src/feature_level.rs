@@ -18,6 +18,8 @@ pub enum FeatureLevel {
     Kafka = 1,
     /// Kafka transactions and the `consumer` group protocol.
     Transactions = 2,
+    /// The formats of version 0.5.0 that bound the cost of large and old streams.
+    Scale = 3,
 }
 
 impl FeatureLevel {
@@ -26,6 +28,7 @@ impl FeatureLevel {
         match self {
             Self::Kafka => "network policies, the Kafka API, key compaction and retention by size",
             Self::Transactions => "Kafka transactions and the `consumer` group protocol",
+            Self::Scale => "the storage formats of version 0.5.0",
         }
     }
 }
@@ -94,6 +97,9 @@ mod tests {
         assert_eq!(UnsupportedPeer::of(node, 0, kafka), Some(UnsupportedPeer::Unreachable(node, kafka)));
         assert_eq!(UnsupportedPeer::of(node, 8, transactions), Some(UnsupportedPeer::Outdated(node, transactions)));
         assert_eq!(UnsupportedPeer::of(node, ProtocolVersions::FEATURE_LEVEL_2, transactions), None);
+        let scale = FeatureLevel::Scale;
+        assert_eq!(UnsupportedPeer::of(node, 9, scale), Some(UnsupportedPeer::Outdated(node, scale)));
+        assert_eq!(UnsupportedPeer::of(node, 10, scale), None);
     }
 
     #[test]

@@ -130,7 +130,7 @@ pub enum ConnectionKind {
 /// The range of peer protocol versions that a node supports. A version covers `engine::peer_codec` and the framing.
 ///
 /// - 9: Millrace 0.4.0.
-/// - 10: listings can be forwarded.
+/// - 10: listings can be forwarded, and feature level 3.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProtocolVersions {
     min: u16,
@@ -145,6 +145,8 @@ impl ProtocolVersions {
 
     /// The first version whose nodes can read the formats of feature level 2.
     pub(crate) const FEATURE_LEVEL_2: u16 = 9;
+    /// The same for feature level 3.
+    const FEATURE_LEVEL_3: u16 = 10;
 
     /// Returns the highest feature level that a node with these versions supports.
     #[must_use]
@@ -155,7 +157,11 @@ impl ProtocolVersions {
     /// Returns the highest feature level that a node with this protocol version supports.
     #[must_use]
     pub(crate) const fn feature_level_of(protocol: u16) -> u32 {
-        if protocol >= Self::FEATURE_LEVEL_2 { 2 } else { 0 }
+        match protocol {
+            Self::FEATURE_LEVEL_3.. => 3,
+            Self::FEATURE_LEVEL_2 => 2,
+            _ => 0,
+        }
     }
 
     /// Returns the highest version that both sides support.
