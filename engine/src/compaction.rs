@@ -20,6 +20,7 @@ mod mapping;
 mod rewrite;
 pub(crate) mod schedule;
 mod source;
+mod window;
 
 use model::{BasinId, Failure, StreamName, Unavailable};
 
@@ -77,7 +78,7 @@ enum Phase {
 
 impl Compactor {
     /// Starts a round. `hash_key` must be secret, or a client could remove another client's records with a key that has
-    /// the same hash. A pass that finds more keys than fit in `map_bytes_max` leaves the rest to the next pass.
+    /// the same hash. A pass that finds more keys than fit in `map_bytes_max` reads the stream several times.
     #[must_use]
     pub fn new(hash_key: [u8; 16], map_bytes_max: usize) -> Self {
         let request = CompactionRequest::Begin(ScanCursor::default());
@@ -172,13 +173,13 @@ fn continue_mapping(plan: &PassPlan, mut mapping: Box<Mapping>) -> Transition {
     if let Some(read) = mapping.next_read(plan) {
         return Ok((Phase::Mapping(mapping), read));
     }
-    let (map, summary) = mapping.finish(plan);
-    let has_work = summary.clean_seq_num > plan.dirty_seq_num || plan.has_expired_tombstones;
+    let summary = mapping.summary();
+    let has_work = summary.end_seq_num > plan.dirty_seq_num || plan.has_expired_tombstones;
     if let Some(arrived_s) = summary.next_arrived_s.filter(|_| !has_work) {
         let outcome = PassOutcome::WithinMinLag { arrived_s };
         return Ok((Phase::Finishing(None), CompactionRequest::Finish { pass: plan.id, outcome }));
     }
-    continue_rewrite(plan, Box::new(Rewrite::new(plan, map, summary)))
+    continue_rewrite(plan, Box::new(Rewrite::new(plan, *mapping)))
 }
 
 fn continue_rewrite(plan: &PassPlan, mut rewrite: Box<Rewrite>) -> Transition {

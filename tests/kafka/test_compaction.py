@@ -170,14 +170,14 @@ def test_a_small_log_takes_many_times_its_size(start_node):
 
 
 @pytest.mark.full
-def test_more_keys_than_fit_in_memory_take_several_passes(start_node):
+def test_more_keys_than_fit_in_memory_take_one_pass(start_node):
     node = start_node("--compaction-map-bytes-max", "24KiB")
     assert re.search(r"key compaction: up to 33 MiB", node.log_path.read_text())
     stream = new_stream(node)
     expected = write_keys(stream, {}, 5, keys_count=2000, records_count=1000)
     configure(stream, EAGER)
     wait_for_records(stream, expected)
-    wait_until(lambda: node.metric(PASSES) >= 4, "several passes are counted")
+    wait_until(lambda: node.metric(PASSES) == 1, "one pass is counted")
 
 
 @pytest.mark.full

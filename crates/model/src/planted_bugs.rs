@@ -348,7 +348,7 @@ mutations! {
     SequencesSurviveEpoch, "sequences-survive-epoch", "crates/kafka-coordinators/src/producers/producer.rs", "A batch of a new epoch is taken for a duplicate of an aborted batch with the same sequence number";
     UnstableOffsetReturned, "unstable-offset-returned", "crates/kafka-coordinators/src/consumer_groups/pending.rs", "OffsetFetch returns the previous offset while a transaction has a pending one";
     TransactionTimeoutIgnored, "transaction-timeout-ignored", "crates/kafka-coordinators/src/transactions/scan.rs", "A new coordinator never aborts an abandoned transaction, so the last stable offset stops";
-    CompactionMapsAbortedRecords, "compaction-maps-aborted-records", "engine/src/compaction/mapping.rs", "Compaction lets an aborted value replace a committed one";
+    CompactionMapsAbortedRecords, "compaction-maps-aborted-records", "engine/src/compaction/source.rs", "Compaction lets an aborted value replace a committed one";
     CompactionKeepsMarkers, "compaction-keeps-markers", "engine/src/compaction/rewrite.rs", "Compaction never removes the markers of transactions";
     PartitionAssignedBeforeRevocation, "partition-assigned-before-revocation", "crates/kafka-coordinators/src/consumer_groups/consumer/reconcile.rs", "A member receives a partition that its previous owner has not revoked";
 }

@@ -41,7 +41,7 @@ impl KeyMap {
         }
     }
 
-    /// Records that `key` occurs at `seq_num`.
+    /// Records that `key` occurs at `seq_num`. A full map still updates the keys that it has.
     pub(super) fn insert(&mut self, key: &[u8], seq_num: u64) -> Result<(), MapFull> {
         let (at, (low, high)) = self.find(key);
         if self.slots[at][2] == 0 {

@@ -1,23 +1,20 @@
 //! The first phase of a key compaction pass: reads the *dirty* records, which no pass has compacted yet, and notes the
 //! last sequence number of each key.
 //!
-//! The phase ends at the last stable offset, at the first frame within the minimum lag or the active segment, or at the
-//! first key that does not fit in the map. That determines the end of the new base.
-
-use model::planted_bugs::planted;
-use model::stored::PayloadKind;
-use records::{KeyedRecord, visit_kafka_keys, visit_stored_keys};
+//! The phase ends at the last stable offset, or at the first frame within the minimum lag or the active segment. That
+//! determines the end of the new base. If the keys do not fit in the map, the second phase works in windows.
 
 use super::key_map::KeyMap;
 use super::source::{PassError, Source, SourceFrame};
 use crate::event::{ActiveSegment, CompactionRequest, PassPlan, PassSummary, Reply};
-use crate::read::committed::BatchRole;
 
 /// The state of the first phase.
 #[derive(Debug)]
 pub(super) struct Mapping {
     source: Source,
-    map: KeyMap,
+    pub(super) map: KeyMap,
+    /// True if a key did not fit in the map.
+    pub(super) has_overflowed: bool,
     summary: PassSummary,
     active: ActiveSegment,
     /// The metered bytes of the stream's own frames so far.
@@ -29,7 +26,7 @@ pub(super) struct Mapping {
 impl Mapping {
     pub(super) fn new(plan: &PassPlan, map: KeyMap) -> Self {
         let (source, summary) = Self::start(plan);
-        Self { source, map, summary, active: plan.active, own_bytes: 0, is_stopped: false }
+        Self { source, map, has_overflowed: false, summary, active: plan.active, own_bytes: 0, is_stopped: false }
     }
 
     /// Returns the next request, or `None` if the phase is over.
@@ -46,18 +43,14 @@ impl Mapping {
         while !self.is_stopped
             && let Some(frame) = self.source.next_frame()
         {
-            self.add_frame(plan, frame)?;
+            self.add_frame(plan, &frame)?;
         }
         Ok(())
     }
 
-    /// Returns the map, and the summary of the pass so far.
-    pub(super) fn finish(mut self, plan: &PassPlan) -> (KeyMap, PassSummary) {
-        if !self.is_stopped {
-            // The last numbers may have been trimmed in the meantime.
-            (self.summary.end_seq_num, self.summary.clean_seq_num) = (plan.stable_seq_num, plan.stable_seq_num);
-        }
-        (self.map, PassSummary { skipped_seq_num: self.source.skipped_seq_num(), ..self.summary })
+    /// Returns the summary of the pass so far.
+    pub(super) fn summary(&self) -> PassSummary {
+        PassSummary { skipped_seq_num: self.source.skipped_seq_num(), ..self.summary.clone() }
     }
 
     /// Starts over if the phase has read into the active segment. That happens because the shard's size of a stream
@@ -70,56 +63,29 @@ impl Mapping {
         self.active.after_bytes = self.own_bytes - active_bytes;
         self.map.clear();
         (self.source, self.summary) = Self::start(plan);
-        self.own_bytes = 0;
+        (self.own_bytes, self.has_overflowed) = (0, false);
         self.source.next_read(plan)
     }
 
     fn start(plan: &PassPlan) -> (Source, PassSummary) {
-        let (end_seq_num, clean_seq_num) = (plan.owner_first_seq_num, plan.dirty_seq_num);
-        let summary = PassSummary { end_seq_num, clean_seq_num, ..PassSummary::default() };
+        // The last numbers may be trimmed in the meantime, so the end does not depend on the frames.
+        let summary = PassSummary { end_seq_num: plan.stable_seq_num, ..PassSummary::default() };
         (Source::new(plan, plan.dirty_seq_num..plan.stable_seq_num), summary)
     }
 
-    fn add_frame(&mut self, plan: &PassPlan, frame: SourceFrame) -> Result<(), PassError> {
-        let (numbers, arrived_s) = (frame.numbers.clone(), frame.header.arrived_s);
+    fn add_frame(&mut self, plan: &PassPlan, frame: &SourceFrame) -> Result<(), PassError> {
+        let arrived_s = frame.header.arrived_s;
         // A frame of the base has the time of its rewrite, and its records were old enough then.
-        let is_own = numbers.start >= plan.owner_first_seq_num;
-        let is_active = self.own_bytes >= self.active.after_bytes && arrived_s >= self.active.since_s;
-        if is_own && (is_active || plan.min_lag_cutoff_s.is_some_and(|cutoff_s| arrived_s >= cutoff_s)) {
-            (self.summary.end_seq_num, self.summary.clean_seq_num) = (numbers.start, numbers.start);
-            (self.summary.next_arrived_s, self.is_stopped) = (Some(arrived_s), true);
-            return Ok(());
-        }
-        if is_own {
-            self.own_bytes += u64::from(frame.header.metered_bytes);
-            self.summary.arrivals.push(numbers.end, u64::from(arrived_s) * 1000);
-            self.summary.end_seq_num = numbers.end;
-        }
-        let rejected = self.insert_keys(plan, frame)?;
-        self.summary.clean_seq_num = rejected.unwrap_or(numbers.end);
-        if rejected.is_some() {
-            // The rest of the frame is copied unchanged, because a Kafka batch must not be in both streams.
-            (self.summary.next_arrived_s, self.is_stopped) = (Some(arrived_s).filter(|_| is_own), true);
-        }
-        Ok(())
-    }
-
-    /// Inserts the keys of a frame. Returns the sequence number of the first record whose key does not fit.
-    fn insert_keys(&mut self, plan: &PassPlan, frame: SourceFrame) -> Result<Option<u64>, PassError> {
-        if planted!(matches!(frame.role, BatchRole::Aborted { .. }), CompactionMapsAbortedRecords => false) {
-            return Ok(None);
-        }
-        let mut rejected = None;
-        let insert = |record: &KeyedRecord<'_>| {
-            let seq_num = record.position.seq_num;
-            if let Some(key) = record.key.filter(|_| rejected.is_none() && frame.numbers.contains(&seq_num)) {
-                rejected = self.map.insert(key, seq_num).err().map(|_| seq_num);
+        if frame.numbers.start >= plan.owner_first_seq_num {
+            let is_active = self.own_bytes >= self.active.after_bytes && arrived_s >= self.active.since_s;
+            if is_active || plan.min_lag_cutoff_s.is_some_and(|cutoff_s| arrived_s >= cutoff_s) {
+                (self.summary.end_seq_num, self.summary.next_arrived_s) = (frame.numbers.start, Some(arrived_s));
+                self.is_stopped = true;
+                return Ok(());
             }
-        };
-        match frame.kind {
-            PayloadKind::Sequenced => visit_stored_keys(&frame.records, plan.config.key_header.as_bytes(), insert)?,
-            PayloadKind::Kafka => visit_kafka_keys(frame.records, frame.header.first_timestamp, insert)?,
+            self.own_bytes += u64::from(frame.header.metered_bytes);
         }
-        Ok(rejected)
+        self.has_overflowed = self.has_overflowed || frame.insert_keys(plan, &mut self.map)?.is_some();
+        Ok(())
     }
 }

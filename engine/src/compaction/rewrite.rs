@@ -8,15 +8,22 @@ use records::{KeyedRecord, RebuiltBatches, Retained, retain_kafka, retain_stored
 
 use super::frame_writer::{FrameWriter, Piece};
 use super::key_map::KeyMap;
+use super::mapping::Mapping;
 use super::source::{PassError, Source, SourceFrame};
+use super::window::WindowScan;
 use crate::event::{CompactionRequest, PassPlan, PassSummary, Reply};
 use crate::read::committed::BatchRole;
 
 /// The state of the second phase.
 #[derive(Debug)]
 pub(super) struct Rewrite {
+    /// The records below `mapped_seq_num` that have not been filtered yet.
     source: Source,
     map: KeyMap,
+    /// The end of the records on which the map decides.
+    mapped_seq_num: u64,
+    /// The scan that is filling the map for the next window.
+    scan: Option<WindowScan>,
     /// The survivors of a Kafka batch that have not been passed to the writer yet.
     rebuilt: Option<RebuiltBatches>,
     writer: FrameWriter,
@@ -24,14 +31,19 @@ pub(super) struct Rewrite {
 }
 
 impl Rewrite {
-    pub(super) fn new(plan: &PassPlan, map: KeyMap, summary: PassSummary) -> Self {
-        let source = Source::new(plan, plan.first_seq_num..summary.end_seq_num);
-        Self { source, map, rebuilt: None, writer: FrameWriter::new(plan.first_seq_num), summary }
+    pub(super) fn new(plan: &PassPlan, mapping: Mapping) -> Self {
+        let (summary, writer) = (mapping.summary(), FrameWriter::new(plan.first_seq_num));
+        let mapped_seq_num = if mapping.has_overflowed { plan.first_seq_num } else { summary.end_seq_num };
+        let source = Source::new(plan, plan.first_seq_num..mapped_seq_num);
+        Self { source, map: mapping.map, mapped_seq_num, scan: None, rebuilt: None, writer, summary }
     }
 
-    /// Queues the frames of a reply.
+    /// Handles the reply to a read.
     pub(super) fn add(&mut self, plan: &PassPlan, reply: Reply) -> Result<(), PassError> {
-        self.source.add(plan, reply)
+        match &mut self.scan {
+            Some(scan) => scan.add(plan, &mut self.map, reply),
+            None => self.source.add(plan, reply),
+        }
     }
 
     /// Filters queued frames until it needs a request. Returns `None` once the whole base has been appended.
@@ -39,11 +51,20 @@ impl Rewrite {
         while !self.writer.is_full() {
             if let Some(survivors) = self.rebuilt.as_mut().and_then(Iterator::next) {
                 self.writer.push(PayloadKind::Kafka, survivors?.into());
+            } else if let Some(mut scan) = self.scan.take() {
+                if let Some(read) = scan.next_read(plan) {
+                    self.scan = Some(scan);
+                    return Ok(Some(read));
+                }
+                self.enter_window(plan, scan);
             } else if let Some(frame) = self.source.next_frame() {
                 self.rebuilt = None;
                 self.filter(plan, frame)?;
             } else if let Some(read) = self.source.next_read(plan) {
                 return Ok(Some(read));
+            } else if self.mapped_seq_num < self.summary.end_seq_num {
+                self.map.clear();
+                self.scan = Some(WindowScan::new(plan, self.mapped_seq_num..self.summary.end_seq_num));
             } else {
                 self.writer.close(self.summary.end_seq_num);
                 break;
@@ -57,8 +78,18 @@ impl Rewrite {
         PassSummary { skipped_seq_num: self.summary.skipped_seq_num.max(self.source.skipped_seq_num()), ..self.summary }
     }
 
+    fn enter_window(&mut self, plan: &PassPlan, scan: WindowScan) {
+        let (window, skipped_seq_num) = scan.finish();
+        self.summary.skipped_seq_num =
+            self.summary.skipped_seq_num.max(self.source.skipped_seq_num()).max(skipped_seq_num);
+        (self.mapped_seq_num, self.source) = (window.end, Source::new(plan, window));
+    }
+
     fn filter(&mut self, plan: &PassPlan, frame: SourceFrame) -> Result<(), PassError> {
         let SourceFrame { header, kind, role, records, numbers } = frame;
+        if numbers.start >= plan.owner_first_seq_num {
+            self.summary.arrivals.push(numbers.end, u64::from(header.arrived_s) * 1000);
+        }
         let is_removed = match role {
             BatchRole::Plain | BatchRole::Committed { .. } => false,
             BatchRole::Aborted { .. } => true,
@@ -93,7 +124,7 @@ impl Rewrite {
     /// Decides on one record. Only a newer record with the same key, or the expiry of a tombstone, removes it.
     fn survives(&mut self, plan: &PassPlan, record: &KeyedRecord<'_>) -> bool {
         let seq_num = record.position.seq_num;
-        let Some(key) = record.key.filter(|_| seq_num < self.summary.clean_seq_num) else { return true };
+        let Some(key) = record.key else { return true };
         let last = self.map.get(key);
         let is_superseded =
             planted!(last.is_some_and(|last| last > seq_num), CompactionDropsUnmappedKey => last != Some(seq_num));

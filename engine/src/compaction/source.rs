@@ -8,9 +8,11 @@ use std::ops::Range;
 use bytes::Bytes;
 use coordinators::producers::AbortedList;
 use model::Failure;
+use model::planted_bugs::planted;
 use model::stored::PayloadKind;
-use records::CorruptBatch;
+use records::{CorruptBatch, KeyedRecord, visit_kafka_keys, visit_stored_keys};
 
+use super::key_map::KeyMap;
 use crate::event::{CompactionRequest, PassPlan, ReadReply, Reply, StreamStatus};
 use crate::format::batch::BatchPayload;
 use crate::format::frame::FrameHeader;
@@ -45,6 +47,27 @@ pub(super) struct SourceFrame {
     pub(super) records: Bytes,
     /// The sequence numbers to use. Other records of the frame are trimmed, or belong to another pass.
     pub(super) numbers: Range<u64>,
+}
+
+impl SourceFrame {
+    /// Notes the keys of the frame in `map`. Returns the sequence number of the first record whose key does not fit.
+    pub(super) fn insert_keys(&self, plan: &PassPlan, map: &mut KeyMap) -> Result<Option<u64>, PassError> {
+        if planted!(matches!(self.role, BatchRole::Aborted { .. }), CompactionMapsAbortedRecords => false) {
+            return Ok(None);
+        }
+        let mut rejected = None;
+        let insert = |record: &KeyedRecord<'_>| {
+            let seq_num = record.position.seq_num;
+            if record.key.is_some_and(|key| self.numbers.contains(&seq_num) && map.insert(key, seq_num).is_err()) {
+                rejected.get_or_insert(seq_num);
+            }
+        };
+        match self.kind {
+            PayloadKind::Sequenced => visit_stored_keys(&self.records, plan.config.key_header.as_bytes(), insert)?,
+            PayloadKind::Kafka => visit_kafka_keys(self.records.clone(), self.header.first_timestamp, insert)?,
+        }
+        Ok(rejected)
+    }
 }
 
 /// The progress of reading a range of sequence numbers.
@@ -105,6 +128,11 @@ impl Source {
         self.frames.pop_front()
     }
 
+    /// Reads no further frames below `seq_num`.
+    pub(super) fn ignore_below(&mut self, seq_num: u64) {
+        self.unread.start = self.unread.start.max(seq_num);
+    }
+
     pub(super) const fn skipped_seq_num(&self) -> u64 {
         self.skipped_seq_num
     }
@@ -141,6 +169,6 @@ impl Source {
         if seq_num > self.unread.start && !is_known_gap {
             self.skipped_seq_num = seq_num;
         }
-        self.unread.start = self.unread.start.max(seq_num);
+        self.ignore_below(seq_num);
     }
 }

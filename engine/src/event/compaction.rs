@@ -149,8 +149,6 @@ pub enum PassOutcome {
 pub struct PassSummary {
     /// The tail of the new base.
     pub end_seq_num: u64,
-    /// The keys of all records below this sequence number were considered.
-    pub clean_seq_num: u64,
     /// The end of the last range that reads skipped, or 0. The shard verifies that the range was trimmed.
     pub skipped_seq_num: u64,
     /// The arrival times of the records that were not in the previous base.

@@ -254,7 +254,7 @@ impl Group {
         let (plan, base, sizes, began_s) = (pass.plan.clone(), pass.base, pass.sizes.clone(), pass.began.1);
         let base = base.and_then(|base| self.view(base)).ok_or_else(|| invalid_pass("it wrote no base"))?;
         let owner = self.applied.streams.get(id.stream).expect("the pass was just resolved");
-        let PassSummary { end_seq_num, clean_seq_num, skipped_seq_num, .. } = summary;
+        let PassSummary { end_seq_num, skipped_seq_num, .. } = summary;
         if base.next().seq_num != end_seq_num
             || !(plan.owner_first_seq_num..=plan.stable_seq_num).contains(&end_seq_num)
         {
@@ -281,7 +281,7 @@ impl Group {
                 id: base.applied.id,
                 first_seq_num,
                 end_seq_num,
-                clean_seq_num,
+                clean_seq_num: end_seq_num,
                 key_header,
                 arrivals,
                 tombstones,

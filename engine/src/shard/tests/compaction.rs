@@ -284,6 +284,22 @@ fn a_new_key_header_applies_to_the_base_too() {
 }
 
 #[test]
+fn survivors_are_written_once_even_if_the_keys_exceed_the_map_forty_times() {
+    let written_bytes = [1 << 20, 24 * 8].map(|map_bytes| {
+        let mut rig = compacted(Rig::new(), eager());
+        let keys: Vec<_> = (0..280).map(|key| key.to_string()).collect();
+        for step in [1, 2] {
+            let entries: Vec<_> = keys.iter().step_by(step).map(|key| (key.as_str(), Some("value"))).collect();
+            entries.chunks(50).for_each(|batch| append(&mut rig, batch));
+            assert_eq!([compact_with(&mut rig, map_bytes), compact_with(&mut rig, map_bytes)], [1, 0]);
+        }
+        assert_eq!(numbers(&mut rig), (1..280).step_by(2).chain(280..420).collect::<Vec<_>>());
+        rig.shard.stats().compaction_written_bytes_total
+    });
+    assert_eq!(written_bytes[0], written_bytes[1]);
+}
+
+#[test]
 fn a_producer_can_retry_a_batch_that_compaction_has_removed() {
     let mut rig = compacted(Rig::new(), eager());
     let producer = |sequence| Some(ProducerSequence { id: 5, epoch: 0, sequence });
