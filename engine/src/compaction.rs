@@ -30,8 +30,9 @@ use self::rewrite::Rewrite;
 pub use self::source::PassError;
 use crate::event::{CompactionRequest, Op, PassOutcome, PassPlan, PassSummary, Reply, ScanCursor, ScanResult};
 
-/// The memory that a pass needs besides its key map, in bytes: one read, one append, and the codecs for one batch.
-pub const BUFFER_BYTES: usize = 32 << 20;
+/// The memory that a pass needs besides its key map, in bytes: one read, one append, the cached frames, and the
+/// codecs for one batch.
+pub const BUFFER_BYTES: usize = 36 << 20;
 
 /// One round over the streams of a shard, with a pass for each stream that is due.
 #[derive(Debug)]

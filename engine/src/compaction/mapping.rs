@@ -5,7 +5,7 @@
 //! determines the end of the new base. If the keys do not fit in the map, the second phase works in windows.
 
 use super::key_map::KeyMap;
-use super::source::{PassError, Source, SourceFrame};
+use super::source::{FrameCache, PassError, Source, SourceFrame};
 use crate::event::{ActiveSegment, CompactionRequest, PassPlan, PassSummary, Reply};
 
 /// The state of the first phase.
@@ -15,6 +15,7 @@ pub(super) struct Mapping {
     pub(super) map: KeyMap,
     /// True if a key did not fit in the map.
     pub(super) has_overflowed: bool,
+    pub(super) cache: FrameCache,
     summary: PassSummary,
     active: ActiveSegment,
     /// The metered bytes of the stream's own frames so far.
@@ -26,7 +27,17 @@ pub(super) struct Mapping {
 impl Mapping {
     pub(super) fn new(plan: &PassPlan, map: KeyMap) -> Self {
         let (source, summary) = Self::start(plan);
-        Self { source, map, has_overflowed: false, summary, active: plan.active, own_bytes: 0, is_stopped: false }
+        let cache = FrameCache::new(plan.dirty_seq_num);
+        Self {
+            source,
+            map,
+            has_overflowed: false,
+            cache,
+            summary,
+            active: plan.active,
+            own_bytes: 0,
+            is_stopped: false,
+        }
     }
 
     /// Returns the next request, or `None` if the phase is over.
@@ -43,7 +54,7 @@ impl Mapping {
         while !self.is_stopped
             && let Some(frame) = self.source.next_frame()
         {
-            self.add_frame(plan, &frame)?;
+            self.add_frame(plan, frame)?;
         }
         Ok(())
     }
@@ -63,7 +74,7 @@ impl Mapping {
         self.active.after_bytes = self.own_bytes - active_bytes;
         self.map.clear();
         (self.source, self.summary) = Self::start(plan);
-        (self.own_bytes, self.has_overflowed) = (0, false);
+        (self.own_bytes, self.has_overflowed, self.cache) = (0, false, FrameCache::new(plan.dirty_seq_num));
         self.source.next_read(plan)
     }
 
@@ -73,7 +84,7 @@ impl Mapping {
         (Source::new(plan, plan.dirty_seq_num..plan.stable_seq_num), summary)
     }
 
-    fn add_frame(&mut self, plan: &PassPlan, frame: &SourceFrame) -> Result<(), PassError> {
+    fn add_frame(&mut self, plan: &PassPlan, frame: SourceFrame) -> Result<(), PassError> {
         let arrived_s = frame.header.arrived_s;
         // A frame of the base has the time of its rewrite, and its records were old enough then.
         if frame.numbers.start >= plan.owner_first_seq_num {
@@ -86,6 +97,7 @@ impl Mapping {
             self.own_bytes += u64::from(frame.header.metered_bytes);
         }
         self.has_overflowed = self.has_overflowed || frame.insert_keys(plan, &mut self.map)?.is_some();
+        self.cache.push(frame);
         Ok(())
     }
 }

@@ -33,8 +33,11 @@ pub(super) struct Rewrite {
 impl Rewrite {
     pub(super) fn new(plan: &PassPlan, mapping: Mapping) -> Self {
         let (summary, writer) = (mapping.summary(), FrameWriter::new(plan.first_seq_num));
-        let mapped_seq_num = if mapping.has_overflowed { plan.first_seq_num } else { summary.end_seq_num };
-        let source = Source::new(plan, plan.first_seq_num..mapped_seq_num);
+        let (mapped_seq_num, source) = if mapping.has_overflowed {
+            (plan.first_seq_num, Source::new(plan, 0..0))
+        } else {
+            (summary.end_seq_num, Source::ending_with(plan, plan.first_seq_num, mapping.cache))
+        };
         Self { source, map: mapping.map, mapped_seq_num, scan: None, rebuilt: None, writer, summary }
     }
 

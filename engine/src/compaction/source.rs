@@ -70,11 +70,43 @@ impl SourceFrame {
     }
 }
 
+/// The last frames that the first phase of a pass has read, so that the second need not read them again.
+///
+/// Small batches are scattered over the log, and each of them costs a read of the disk.
+#[derive(Debug)]
+pub(super) struct FrameCache {
+    /// The frames cover all records from here to the end of the pass.
+    first_seq_num: u64,
+    frames: VecDeque<SourceFrame>,
+    bytes: usize,
+}
+
+impl FrameCache {
+    pub(super) const fn new(first_seq_num: u64) -> Self {
+        Self { first_seq_num, frames: VecDeque::new(), bytes: 0 }
+    }
+
+    /// Adds the next frame, and evicts the oldest ones beyond [`CACHE_BYTES_MAX`].
+    pub(super) fn push(&mut self, frame: SourceFrame) {
+        let bytes_of = |frame: &SourceFrame| size_of::<SourceFrame>() + frame.records.len();
+        self.bytes += bytes_of(&frame);
+        // A slice would keep the whole buffer of its read alive.
+        self.frames.push_back(SourceFrame { records: Bytes::copy_from_slice(&frame.records), ..frame });
+        while self.bytes > CACHE_BYTES_MAX
+            && let Some(evicted) = self.frames.pop_front()
+        {
+            (self.first_seq_num, self.bytes) = (evicted.numbers.end, self.bytes - bytes_of(&evicted));
+        }
+    }
+}
+
 /// The progress of reading a range of sequence numbers.
 #[derive(Debug)]
 pub(super) struct Source {
     unread: Range<u64>,
     frames: VecDeque<SourceFrame>,
+    /// The frames that follow `unread`.
+    cached: VecDeque<SourceFrame>,
     /// See `PassSummary::skipped_seq_num`.
     skipped_seq_num: u64,
     lookup: AbortedLookup,
@@ -86,7 +118,13 @@ pub(super) struct Source {
 impl Source {
     pub(super) fn new(plan: &PassPlan, numbers: Range<u64>) -> Self {
         let (lookup, pages) = (AbortedLookup::new((plan.id.group, plan.id.stream)), PageCache::default());
-        Self { unread: numbers, frames: VecDeque::new(), skipped_seq_num: 0, lookup, pages, step: LookupStep::Query }
+        let (frames, cached) = (VecDeque::new(), VecDeque::new());
+        Self { unread: numbers, frames, cached, skipped_seq_num: 0, lookup, pages, step: LookupStep::Query }
+    }
+
+    /// Returns the frames from `first_seq_num` to the end of `cache`, and reads only those that precede the cache.
+    pub(super) fn ending_with(plan: &PassPlan, first_seq_num: u64, cache: FrameCache) -> Self {
+        Self { cached: cache.frames, ..Self::new(plan, first_seq_num..cache.first_seq_num) }
     }
 
     /// Returns the request for the next frames or their aborted ranges, or `None` at the end of the range.
@@ -125,7 +163,8 @@ impl Source {
     }
 
     pub(super) fn next_frame(&mut self) -> Option<SourceFrame> {
-        self.frames.pop_front()
+        let is_cache_next = self.frames.is_empty() && self.unread.is_empty();
+        if is_cache_next { self.cached.pop_front() } else { self.frames.pop_front() }
     }
 
     /// Reads no further frames below `seq_num`.
@@ -172,3 +211,5 @@ impl Source {
         self.ignore_below(seq_num);
     }
 }
+
+const CACHE_BYTES_MAX: usize = 4 << 20;

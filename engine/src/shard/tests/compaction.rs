@@ -300,6 +300,17 @@ fn survivors_are_written_once_even_if_the_keys_exceed_the_map_forty_times() {
 }
 
 #[test]
+fn a_pass_reads_only_the_dirty_records_twice_that_exceed_its_cache() {
+    for (records_count, expected_count) in [(4, 4), (6, 8)] {
+        let (mut rig, value) = (compacted(Rig::new(), eager()), "x".repeat(1_000_000));
+        (0..records_count).for_each(|key| append(&mut rig, &[(&key.to_string(), Some(&value))]));
+        compact(&mut rig);
+        assert_eq!(rig.shard.stats().read_metered_bytes_total / 1_000_000, expected_count);
+        assert_eq!(numbers(&mut rig), (0..records_count).collect::<Vec<u64>>());
+    }
+}
+
+#[test]
 fn a_producer_can_retry_a_batch_that_compaction_has_removed() {
     let mut rig = compacted(Rig::new(), eager());
     let producer = |sequence| Some(ProducerSequence { id: 5, epoch: 0, sequence });

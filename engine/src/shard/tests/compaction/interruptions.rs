@@ -19,7 +19,7 @@ fn at_every_step(mut interrupt: impl FnMut(Rig, Compactor)) {
     for steps_count in 1.. {
         let (mut rig, mut compactor) = (half_compacted(Rig::new()), Compactor::new([1; 16], 1 << 10));
         if !(0..steps_count).all(|_| step(&mut rig, &mut compactor)) {
-            return assert!(steps_count > 5, "a pass reads, appends and finishes");
+            return assert!(steps_count > 4, "a pass reads, appends and finishes");
         }
         interrupt(rig, compactor);
     }
