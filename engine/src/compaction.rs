@@ -28,17 +28,20 @@ use self::key_map::KeyMap;
 use self::mapping::Mapping;
 use self::rewrite::Rewrite;
 pub use self::source::PassError;
-use crate::event::{CompactionRequest, Op, PassOutcome, PassPlan, PassSummary, Reply, ScanCursor, ScanResult};
+use crate::event::{
+    CompactionRequest, Op, PassFilter, PassOutcome, PassPlan, PassSummary, Reply, ScanCursor, ScanResult,
+};
 
-/// The memory that a pass needs besides its key map, in bytes: one read, one append, the cached frames, and the
-/// codecs for one batch.
-pub const BUFFER_BYTES: usize = 36 << 20;
+/// The memory that a pass needs, in bytes: one read, one append, the cached frames, the codecs for one batch, and the
+/// key map of a short pass. A long pass also needs [`Compactor::long_map_bytes`].
+pub const BUFFER_BYTES: usize = 40 << 20;
 
 /// One round over the streams of a shard, with a pass for each stream that is due.
 #[derive(Debug)]
 pub struct Compactor {
     hash_key: [u8; 16],
     map_bytes_max: usize,
+    filter: PassFilter,
     /// The position at which the scan continues after the current pass.
     cursor: Option<ScanCursor>,
     pass: Option<(PassPlan, Phase)>,
@@ -81,9 +84,9 @@ impl Compactor {
     /// Starts a round. `hash_key` must be secret, or a client could remove another client's records with a key that has
     /// the same hash. A pass that finds more keys than fit in `map_bytes_max` reads the stream several times.
     #[must_use]
-    pub fn new(hash_key: [u8; 16], map_bytes_max: usize) -> Self {
-        let request = CompactionRequest::Begin(ScanCursor::default());
-        Self { hash_key, map_bytes_max, cursor: None, pass: None, request, retries_count: 0, report: None }
+    pub fn new(hash_key: [u8; 16], map_bytes_max: usize, filter: PassFilter) -> Self {
+        let request = CompactionRequest::Begin(ScanCursor::default(), filter);
+        Self { hash_key, map_bytes_max, filter, cursor: None, pass: None, request, retries_count: 0, report: None }
     }
 
     /// Returns the operation to send to the shard next.
@@ -105,17 +108,25 @@ impl Compactor {
             None => self.on_scanned(reply),
             Some((plan, phase)) => self.advance_pass(plan, phase, reply),
         };
-        let Some(request) = request.or_else(|| self.cursor.take().map(CompactionRequest::Begin)) else {
+        let begin = |cursor| CompactionRequest::Begin(cursor, self.filter);
+        let Some(request) = request.or_else(|| self.cursor.take().map(begin)) else {
             return Progress::Done;
         };
         self.request = request;
         Progress::Continue
     }
 
-    /// Returns true if handling the next reply may take long, because it belongs to a pass.
+    /// Returns the plan of the current pass. During a pass, handling a reply may take long.
     #[must_use]
-    pub const fn is_in_pass(&self) -> bool {
-        self.pass.is_some()
+    pub fn plan(&self) -> Option<&PassPlan> {
+        self.pass.as_ref().map(|(plan, _)| plan)
+    }
+
+    /// Returns the size of the key map in bytes, during a pass that is not short. The map takes no memory before the
+    /// first reply of the pass.
+    #[must_use]
+    pub fn long_map_bytes(&self) -> Option<usize> {
+        self.plan().filter(|plan| !plan.is_short()).map(|plan| KeyMap::bytes(plan.keys_max(), self.map_bytes_max))
     }
 
     /// Returns the report on the pass that ended last, once.
@@ -129,7 +140,7 @@ impl Compactor {
         let ScanResult { plan, next } = *result;
         self.cursor = next;
         let plan = plan?;
-        let map = KeyMap::new(self.hash_key, plan.stable_seq_num - plan.dirty_seq_num, self.map_bytes_max);
+        let map = KeyMap::new(self.hash_key, plan.keys_max(), self.map_bytes_max);
         let next = continue_mapping(&plan, Box::new(Mapping::new(&plan, map)));
         Some(self.enter(plan, next))
     }

@@ -15,7 +15,7 @@ pub use model::{BasinChange, BasinInfo, LeaseInfo, StreamInfo, TokenChange};
 
 pub use self::backup::BackupMessage;
 pub use self::compaction::{
-    ActiveSegment, CompactionRequest, PassId, PassOutcome, PassPlan, PassSummary, ScanCursor, ScanResult,
+    ActiveSegment, CompactionRequest, PassFilter, PassId, PassOutcome, PassPlan, PassSummary, ScanCursor, ScanResult,
 };
 pub use self::effect::{
     CheckpointPart, Effect, Effects, Event, GroupEnvelope, GroupMessage, LogReadId, Now, ReadFailure,

@@ -1,53 +1,76 @@
-//! The task that runs key compaction for all shards of this node, one stream at a time.
+//! The tasks that run key compaction on this node (ADR 0063).
 //!
-//! All decisions are in [`Compactor`] and the shards. This task carries requests between them, lets a low-priority
-//! thread process the replies, and pauses while append latency suffers (ADR 0041).
+//! Each shard has two tasks. One runs any pass, and the other only short ones, so that a long pass does not delay the
+//! small streams. The long passes of all shards share the memory for key maps.
+//!
+//! All decisions are in [`Compactor`] and the shards. A task carries requests between them, lets a low-priority thread
+//! process the replies, and pauses while append latency suffers (ADR 0041).
 
+use std::rc::Rc;
 use std::sync::mpsc;
 use std::time::Duration;
 
 use engine::compaction::{BUFFER_BYTES, Compactor, PassError, PassReport, Progress};
-use engine::event::Reply;
+use engine::event::{PassFilter, Reply};
 use model::{Failure, ShardId, Unavailable};
 use node::service::Services;
 use node::settings::Settings;
-use node::shard_client::ShardClient;
+use node::worker::{Worker, spawn_essential};
 use ring::rand::{SystemRandom, generate};
 use tier::low_priority::lower_thread_priority;
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 
-/// Returns the memory that compaction may use during a pass, in bytes.
-pub(crate) const fn bytes_max(settings: &Settings) -> u64 {
-    settings.compaction_map_bytes_max.0.saturating_add(BUFFER_BYTES as u64)
+/// Returns the memory that compaction may use while all of its tasks run a pass, in bytes.
+pub(crate) fn bytes_max(settings: &Settings, shards_count: u64) -> u64 {
+    settings.compaction_map_bytes_max.0.saturating_add(shards_count * (FILTERS.len() * BUFFER_BYTES) as u64)
 }
 
-/// Compacts the streams that are due in the groups that this node leads. Never returns.
-pub(crate) async fn run(services: &Services, map_bytes_max: usize) {
-    let hash_key: [u8; 16] = generate(&SystemRandom::new()).expect("the system provides random bytes").expose();
-    let class_shards = services.router.classes().iter().map(|(_, shard)| *shard);
-    let shards: Vec<ShardId> = services.router.shards().chain(class_shards).collect();
-    loop {
-        tokio::time::sleep(ROUND_PAUSE).await;
-        for shard in &shards {
-            if run_round(&services.shard_client, *shard, Compactor::new(hash_key, map_bytes_max)).await.is_none() {
-                tracing::error!(shard = shard.0, "the compaction thread failed to start or panicked; will retry");
-                tokio::time::sleep(FAILURE_PAUSE).await;
+/// Starts the tasks that compact the streams in the groups that this node leads.
+pub(crate) fn start(worker: &Rc<Worker>, map_bytes_max: usize) {
+    let router = &worker.services.router;
+    let tasks_count = router.shards().count();
+    let shards: Vec<ShardId> = router.shards().chain(router.classes().iter().map(|(_, shard)| *shard)).collect();
+    let map_memory = Rc::new(Semaphore::new(permits_for(map_bytes_max) as usize));
+    for (first, filter) in (0..tasks_count).flat_map(|first| FILTERS.map(|filter| (first, filter))) {
+        // Class shards share the tasks of the other shards, so that they need no memory of their own.
+        let shards: Vec<ShardId> = shards.iter().copied().skip(first).step_by(tasks_count).collect();
+        let (worker, map_memory) = (Rc::clone(worker), Rc::clone(&map_memory));
+        spawn_essential("key compaction", async move {
+            let hash_key: [u8; 16] = generate(&SystemRandom::new()).expect("the system provides random bytes").expose();
+            loop {
+                tokio::time::sleep(ROUND_PAUSE).await;
+                for shard in &shards {
+                    let compactor = Compactor::new(hash_key, map_bytes_max, filter);
+                    if run_round(&worker.services, *shard, compactor, &map_memory).await.is_none() {
+                        tracing::error!(shard = shard.0, "a compaction thread failed to start or panicked; will retry");
+                        tokio::time::sleep(FAILURE_PAUSE).await;
+                    }
+                }
             }
-        }
+        });
     }
 }
 
 /// Runs a round on one shard. Returns `None` if the thread failed.
-async fn run_round(client: &ShardClient, shard: ShardId, mut compactor: Compactor) -> Option<()> {
-    let mut thread = None;
+async fn run_round(
+    services: &Services,
+    shard: ShardId,
+    mut compactor: Compactor,
+    map_memory: &Semaphore,
+) -> Option<()> {
+    let (client, mut thread, mut map_permit) = (&services.shard_client, None, None);
     loop {
         let reply = client.send_local_when_ready(None, shard, compactor.request()).await.await;
         let progress;
-        if compactor.is_in_pass() {
+        if compactor.plan().is_some() {
             (compactor, progress) =
                 thread.get_or_insert_with(CompactionThread::start).on_reply(compactor, reply).await?;
+            map_permit.take_if(|_| compactor.plan().is_none());
         } else {
             progress = compactor.on_reply(reply);
+            if let Some(bytes) = compactor.long_map_bytes() {
+                map_permit = Some(map_memory.acquire_many(permits_for(bytes)).await.expect("it is never closed"));
+            }
         }
         compactor.take_report().iter().for_each(log_report);
         match progress {
@@ -57,6 +80,11 @@ async fn run_round(client: &ShardClient, shard: ShardId, mut compactor: Compacto
             Progress::Done => return Some(()),
         }
     }
+}
+
+/// Converts the size of a key map to permits of the semaphore, which are KiB.
+fn permits_for(map_bytes: usize) -> u32 {
+    u32::try_from(map_bytes >> 10).unwrap_or(u32::MAX)
 }
 
 fn log_report(PassReport { basin, stream, result }: &PassReport) {
@@ -101,6 +129,7 @@ impl CompactionThread {
     }
 }
 
+const FILTERS: [PassFilter; 2] = [PassFilter::All, PassFilter::Short];
 /// The pause between two searches for streams that are due.
 const ROUND_PAUSE: Duration = Duration::from_secs(1);
 /// The pause after each request while append latency suffers. A request reads up to 4 MiB or writes about 1 MiB.

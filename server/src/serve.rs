@@ -607,7 +607,8 @@ fn print_banner(
         "total memory: up to {} MiB, plus up to 48 KiB per connection",
         sizing::total_bytes(settings, node.report().placement.shards_count, node.report().memory) >> 20
     );
-    outln!("key compaction: up to {} MiB more during a pass", compaction::bytes_max(settings).div_ceil(1 << 20));
+    let compaction_bytes = compaction::bytes_max(settings, node.report().placement.shards_count.into());
+    outln!("key compaction: up to {} MiB more during passes", compaction_bytes.div_ceil(1 << 20));
     outln!("{}", fitted.description);
     if let Some(address) = shared.kafka_address {
         let sasl = if shared.authenticator.is_required() { "SASL_" } else { "" };

@@ -224,8 +224,7 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
         }
         let (shard_client, router) = (worker.services.shard_client.clone(), worker.services.router.clone());
         spawn_essential("storage usage recorder", storage::record_hourly(shard_client, router, storage_totals));
-        let (compacting, map_bytes_max) = (Rc::clone(&worker), settings.compaction_map_bytes_max.as_usize());
-        spawn_essential("key compaction", async move { compaction::run(&compacting.services, map_bytes_max).await });
+        compaction::start(&worker, settings.compaction_map_bytes_max.as_usize());
         kafka::tasks::start_for_node(&worker);
         let worker = Rc::clone(&worker);
         if !worker.services.shard_client.classes().is_empty() {

@@ -172,7 +172,7 @@ def test_a_small_log_takes_many_times_its_size(start_node):
 @pytest.mark.full
 def test_more_keys_than_fit_in_memory_take_one_pass(start_node):
     node = start_node("--compaction-map-bytes-max", "24KiB")
-    assert re.search(r"key compaction: up to 37 MiB", node.log_path.read_text())
+    assert re.search(r"key compaction: up to 161 MiB", node.log_path.read_text())
     stream = new_stream(node)
     expected = write_keys(stream, {}, 5, keys_count=2000, records_count=1000)
     configure(stream, EAGER)

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use engine::compaction::{Compactor, Progress};
-use engine::event::{Op, Produce, Reply, StreamSpec, Target};
+use engine::event::{Op, PassFilter, Produce, Reply, StreamSpec, Target};
 use engine::shard::ShardConfig;
 use model::claim::CreateToken;
 use model::config::{BasinConfig, CompactionConfig, PartitionBinding};
@@ -94,7 +94,7 @@ impl FullLogScenario {
 
     /// Runs one round of the compactor, or its first requests.
     fn compact(&mut self, requests_max: u64) -> Result<(), ScenarioViolation> {
-        let mut compactor = Compactor::new([3; 16], 1 << 20);
+        let mut compactor = Compactor::new([3; 16], 1 << 20, PassFilter::All);
         for _ in 0..requests_max {
             let reply = self.node.request(compactor.request())?;
             match advance(&mut compactor, reply)?.0 {

@@ -26,11 +26,15 @@ pub(super) struct MapFull;
 impl KeyMap {
     /// Returns a map for up to `keys_max` keys, or for as many as fit in `bytes_max`. At least one key fits.
     pub(super) fn new(hash_key: [u8; 16], keys_max: u64, bytes_max: usize) -> Self {
-        let wanted = usize::try_from(keys_max).unwrap_or(usize::MAX).saturating_mul(2);
-        let slots_count = wanted.min(bytes_max / size_of::<Slot>()).max(2);
+        let slots_count = (Self::bytes(keys_max, bytes_max) / size_of::<Slot>()).max(2);
         // Some slots always stay free, so that every search ends, and ends soon.
         let free_count = slots_count - slots_count.div_ceil(8);
         Self { hasher: SipHasher13::new_with_key(&hash_key), slots: vec![[0; 3]; slots_count], free_count }
+    }
+
+    /// Returns the size of the map that [`Self::new`] creates, in bytes.
+    pub(super) fn bytes(keys_max: u64, bytes_max: usize) -> usize {
+        usize::try_from(keys_max).unwrap_or(usize::MAX).saturating_mul(2 * size_of::<Slot>()).min(bytes_max)
     }
 
     /// Removes all keys.

@@ -15,9 +15,9 @@ use crate::stream::marks::RecordMarks;
 /// A request of a pass that has ended, for example with a leader change, fails with `Unavailable::NotLeader`.
 #[derive(Debug, Clone)]
 pub enum CompactionRequest {
-    /// Examines a bounded number of compacted streams, and begins a pass over the first that is due. Replies with
-    /// `Reply::Compaction`.
-    Begin(ScanCursor),
+    /// Examines a bounded number of compacted streams, and begins a pass over the first that is due and that the
+    /// filter admits. Replies with `Reply::Compaction`.
+    Begin(ScanCursor, PassFilter),
     /// Reads whole frames of the stream. Replies with `Reply::Read`.
     Read {
         /// The pass.
@@ -48,6 +48,15 @@ pub enum CompactionRequest {
         /// The result of the pass.
         outcome: PassOutcome,
     },
+}
+
+/// The passes that a compactor runs. A shard has at most one compactor for each variant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PassFilter {
+    /// Passes of any length.
+    All,
+    /// Only short passes, which therefore never wait for a long one. See [`PassPlan::is_short`].
+    Short,
 }
 
 /// A position among the compacted streams of a shard. The default is the start.
@@ -114,6 +123,22 @@ pub struct PassPlan {
     pub has_expired_tombstones: bool,
     /// The start of the newest records, which the pass leaves alone.
     pub active: ActiveSegment,
+    /// The estimated size of the base and the dirty records, in metered bytes.
+    pub input_bytes: u64,
+}
+
+impl PassPlan {
+    /// Returns an upper bound on the number of dirty keys.
+    #[must_use]
+    pub const fn keys_max(&self) -> u64 {
+        self.stable_seq_num - self.dirty_seq_num
+    }
+
+    /// Returns true if the pass takes about a second at most, and its key map is so small that it counts as a buffer.
+    #[must_use]
+    pub const fn is_short(&self) -> bool {
+        self.input_bytes <= SHORT_BYTES_MAX && self.keys_max() <= SHORT_KEYS_MAX
+    }
 }
 
 /// The start of the records that Kafka would have in its active segment: the first frame that meets both limits.
@@ -160,3 +185,7 @@ pub struct PassSummary {
     /// The number of records that were removed.
     pub removed_count: u64,
 }
+
+const SHORT_BYTES_MAX: u64 = 64 << 20;
+/// The key map of a short pass takes up to 3 MiB.
+const SHORT_KEYS_MAX: u64 = 1 << 16;

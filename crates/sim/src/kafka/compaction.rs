@@ -1,9 +1,9 @@
-//! The clients of compacted partitions, and the real compactor of each shard.
+//! The clients of compacted partitions, and the real compactors of each shard.
 
 use std::collections::BTreeMap;
 
 use engine::compaction::{Compactor, PassError, Progress};
-use engine::event::{BasinInfo, Op, Reply};
+use engine::event::{BasinInfo, Op, PassFilter, Reply};
 use model::config::CompactionConfig;
 use model::{Failure, Routes};
 
@@ -15,7 +15,7 @@ use crate::violation::{ScenarioViolation, violation};
 pub(crate) struct CompactionWorkload {
     rng: Rng,
     partitions: Vec<Partition>,
-    compactors: BTreeMap<usize, ShardCompactor>,
+    compactors: BTreeMap<CompactorId, ShardCompactor>,
     /// The time of the latest poll, plus one interval. No reply has arrived later than this.
     now_us: u64,
     last_request: u64,
@@ -28,10 +28,13 @@ pub(crate) enum CompactionCall {
     /// A batch for a partition, with its first offset.
     Write(usize, u64),
     Read(usize, CompactedRead),
-    /// A request of the compactor of a shard, with its number.
-    Compactor(usize, u64),
+    /// A request of a compactor, with its number.
+    Compactor(CompactorId, u64),
     Trim,
 }
+
+/// A shard, and one of its two compactors.
+type CompactorId = (usize, PassFilter);
 
 struct Partition {
     history: CompactedHistory,
@@ -90,14 +93,15 @@ impl CompactionWorkload {
         requests
     }
 
-    /// Returns the next request of the compactor of a shard, if one is due.
+    /// Returns the next request of one of the compactors of a shard, if one is due.
     pub(crate) fn poll_compactor(
         &mut self,
         now_us: u64,
         shard: usize,
         is_running: bool,
     ) -> Option<(CompactionCall, Op)> {
-        let compactor = self.compactors.entry(shard).or_default();
+        let filter = self.rng.pick(&[PassFilter::All, PassFilter::Short]);
+        let compactor = self.compactors.entry((shard, filter)).or_default();
         if now_us < compactor.due_us {
             return None;
         }
@@ -106,10 +110,10 @@ impl CompactionWorkload {
             compactor.round = None;
         }
         let map_bytes = if is_running && self.rng.one_in(3) { 1 << 10 } else { 1 << 20 };
-        let op = compactor.round.get_or_insert_with(|| Compactor::new([3; 16], map_bytes)).request();
+        let op = compactor.round.get_or_insert_with(|| Compactor::new([3; 16], map_bytes, filter)).request();
         self.last_request += 1;
         (compactor.awaited, compactor.due_us) = (Some(self.last_request), now_us + COMPACTOR_TIMEOUT_US);
-        Some((CompactionCall::Compactor(shard, self.last_request), op))
+        Some((CompactionCall::Compactor((shard, filter), self.last_request), op))
     }
 
     pub(crate) fn on_reply(&mut self, call: CompactionCall, reply: Reply) -> Result<(), ScenarioViolation> {
@@ -129,7 +133,7 @@ impl CompactionWorkload {
                     *clean_sweeps = if has_superseded { 0 } else { *clean_sweeps + 1 };
                 }
             }
-            CompactionCall::Compactor(shard, number) => return self.on_compactor_reply(shard, number, reply),
+            CompactionCall::Compactor(id, number) => return self.on_compactor_reply(id, number, reply),
             CompactionCall::Trim => {}
         }
         Ok(())
@@ -153,8 +157,8 @@ impl CompactionWorkload {
         self.partitions.iter().map(|partition| partition.history.removed_count).sum()
     }
 
-    fn on_compactor_reply(&mut self, shard: usize, number: u64, reply: Reply) -> Result<(), ScenarioViolation> {
-        let compactor = self.compactors.entry(shard).or_default();
+    fn on_compactor_reply(&mut self, id: CompactorId, number: u64, reply: Reply) -> Result<(), ScenarioViolation> {
+        let compactor = self.compactors.entry(id).or_default();
         let is_awaited = compactor.awaited.take_if(|awaited| *awaited == number).is_some();
         let Some(round) = compactor.round.as_mut().filter(|_| is_awaited) else { return Ok(()) };
         let (progress, is_rewritten) = advance(round, reply)?;
@@ -193,5 +197,5 @@ const MIN_LAG_MS: u64 = 3_000;
 const WRITE_PAUSE_US: u64 = 30_000;
 const WRITE_TIMEOUT_US: u64 = 1_000_000;
 /// The mean pause between two rounds of a compactor.
-const ROUND_PAUSE_US: u64 = 700_000;
+const ROUND_PAUSE_US: u64 = 1_400_000;
 const COMPACTOR_TIMEOUT_US: u64 = 5_000_000;

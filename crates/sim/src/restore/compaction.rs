@@ -4,7 +4,7 @@
 //! listings, it also keeps everything that a visible pass relied on.
 
 use engine::compaction::{Compactor, Progress};
-use engine::event::{BasinInfo, Target};
+use engine::event::{BasinInfo, PassFilter, Target};
 use model::Routes;
 
 use super::node::RestoreNode;
@@ -51,7 +51,7 @@ impl RestoreCompaction {
     /// Sends a few requests of the compactor, which serves all compacted partitions of the node.
     pub(super) fn step_compactor(&mut self, node: &mut RestoreNode) -> Result<(), ScenarioViolation> {
         for _ in 0..self.rng.below(4) {
-            let round = self.round.get_or_insert_with(|| Compactor::new([3; 16], 1 << 20));
+            let round = self.round.get_or_insert_with(|| Compactor::new([3; 16], 1 << 20, PassFilter::All));
             let reply = node.request(round.request())?;
             if advance(round, reply)?.0 == Progress::Done {
                 self.round = None;

@@ -25,9 +25,9 @@ impl Dispatcher {
     pub(super) fn handle_compaction(&mut self, step: &mut Step<'_>, to: ReplyTo, request: CompactionRequest) {
         let result = match request {
             _ if step.cx.is_draining => Err(Unavailable::Draining.into()),
-            CompactionRequest::Begin(cursor) => {
+            CompactionRequest::Begin(cursor, filter) => {
                 let urgency = self.compaction_urgency(step);
-                let result = step.groups.begin_pass(step.cx, step.now, cursor, urgency);
+                let result = step.groups.begin_pass(step.cx, step.now, cursor, filter, urgency);
                 return step.effects.reply(to, Reply::Compaction(Box::new(result)));
             }
             CompactionRequest::Read { pass, from_seq_num, end_seq_num } => {
@@ -122,7 +122,7 @@ impl Dispatcher {
 /// Returns the maximum number of bytes that `request` adds to the open extent.
 pub(super) fn compaction_bytes_max(request: &CompactionRequest) -> usize {
     match request {
-        CompactionRequest::Begin(_) | CompactionRequest::Read { .. } | CompactionRequest::Aborted { .. } => 0,
+        CompactionRequest::Begin(..) | CompactionRequest::Read { .. } | CompactionRequest::Aborted { .. } => 0,
         CompactionRequest::Append { frames, .. } => {
             CONTROL_BYTES_MAX + frames.iter().map(|(header, _)| header.frame_bytes()).sum::<usize>()
         }

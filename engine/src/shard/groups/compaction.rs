@@ -17,7 +17,8 @@ use crate::compaction::schedule::{
     min_lag_cutoff_s,
 };
 use crate::event::{
-    ActiveSegment, AppendTimes, Now, PassId, PassOutcome, PassPlan, PassSummary, ReplyTo, ScanCursor, ScanResult,
+    ActiveSegment, AppendTimes, Now, PassFilter, PassId, PassOutcome, PassPlan, PassSummary, ReplyTo, ScanCursor,
+    ScanResult,
 };
 use crate::format::frame::{FLAG_SPARSE, FrameHeader, FrameKind};
 use crate::shard::config::ShardConfig;
@@ -71,6 +72,7 @@ impl Groups {
         cx: &mut Context,
         now: Now,
         mut cursor: ScanCursor,
+        filter: PassFilter,
         urgency: Urgency,
     ) -> ScanResult {
         let work_max = cx.work.units() + SCAN_WORK_MAX;
@@ -84,7 +86,7 @@ impl Groups {
             let id = stream.id;
             cx.work.add(SCAN_COST + stream.index.entries().len() as u64 / ENTRIES_PER_UNIT);
             cursor.slot = slot_of(id) + 1;
-            let plan = group.begin_pass_if_due(now, id, urgency);
+            let plan = group.begin_pass_if_due(now, id, filter, urgency);
             if plan.is_some() || cx.work.units() >= work_max {
                 return ScanResult { plan, next: Some(cursor) };
             }
@@ -204,13 +206,13 @@ impl Group {
         self.leader_state().passes.writing(id, now.mono_us).expect("the pass was just resolved")
     }
 
-    fn begin_pass_if_due(&mut self, now: Now, id: StreamId, urgency: Urgency) -> Option<PassPlan> {
+    fn begin_pass_if_due(&mut self, now: Now, id: StreamId, filter: PassFilter, urgency: Urgency) -> Option<PassPlan> {
         let config = Arc::clone(self.compaction_config(id)?);
         let (streams, passes) = (&self.applied.streams, &mut self.leader_state.as_mut()?.passes);
         let (stream, progress) = (streams.get(id)?, passes.progress(id, self.applied_index));
-        // A node has one compactor, so a pass that is still writing has been abandoned.
-        let is_switching = progress.pass.as_ref().is_some_and(|pass| !matches!(pass.stage, PassStage::Writing(_)));
-        if is_switching || now.mono_us < progress.retry_at_us {
+        // A compactor runs one pass at a time, so it has abandoned one that is still writing.
+        progress.pass.take_if(|pass| pass.filter == filter && matches!(pass.stage, PassStage::Writing(_)));
+        if progress.pass.is_some() || now.mono_us < progress.retry_at_us {
             return None;
         }
         progress.dirty_since_s = stream
@@ -236,9 +238,13 @@ impl Group {
             .filter(|_| !needs_space)
             .map_or(ActiveSegment::EMPTY, |dirty| active_segment(&config, dirty, now.wall_ms));
         let plan = plan_pass(streams, stream, pass_id, config, active, now.wall_ms);
+        if filter == PassFilter::Short && !plan.is_short() {
+            return None;
+        }
         let (began, stage) = ((now.mono_us, now_s(now)), PassStage::Writing(now.mono_us));
         self.progress(id).pass = Some(Box::new(Pass {
             plan: plan.clone(),
+            filter,
             base: None,
             sizes: RecordMarks::default(),
             last_index: 0,
@@ -333,6 +339,7 @@ fn plan_pass(
         expired_seq_num,
         has_expired_tombstones: expired_seq_num > first_seq_num.max(kept_seq_num),
         active,
+        input_bytes: streams.base_bytes(stream) + stable_bytes(stream).unwrap_or(0),
         config,
     }
 }

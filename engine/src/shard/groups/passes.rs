@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use model::StreamId;
 
-use crate::event::{PassId, PassPlan};
+use crate::event::{PassFilter, PassId, PassPlan};
 use crate::stream::base::BaseLink;
 use crate::stream::marks::RecordMarks;
 
@@ -33,6 +33,8 @@ pub(crate) struct StreamProgress {
 #[derive(Debug)]
 pub(crate) struct Pass {
     pub(crate) plan: PassPlan,
+    /// Identifies the compactor that runs the pass.
+    pub(crate) filter: PassFilter,
     /// The new base, once the first append has created it.
     pub(crate) base: Option<StreamId>,
     /// See [`BaseLink::sizes`].

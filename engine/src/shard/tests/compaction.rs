@@ -21,7 +21,7 @@ use records::{NewRecord, Rules, TOMBSTONE_HEADER, build_batch, validate};
 use super::produce::{create_partition, producers_of};
 use super::{appended, rejected};
 use crate::compaction::{Compactor, Progress};
-use crate::event::{Op, Produce, ReadLimits, ReadStart, Reply, StreamSpec, UsageScope};
+use crate::event::{Op, PassFilter, Produce, ReadLimits, ReadStart, Reply, StreamSpec, UsageScope};
 use crate::read::view;
 use crate::shard::test_harness::{Rig, append_op, command, target};
 
@@ -102,6 +102,10 @@ fn trim(rig: &mut Rig, up_to: u64) {
     appended(rig.request(Op::Append(append_op("s", command("trim", &up_to.to_be_bytes())))));
 }
 
+fn new_compactor(map_bytes: usize) -> Compactor {
+    Compactor::new([1; 16], map_bytes, PassFilter::All)
+}
+
 /// Sends the compactor's next request. Returns false if that ended the round.
 fn step(rig: &mut Rig, compactor: &mut Compactor) -> bool {
     let reply = rig.request(compactor.request());
@@ -110,7 +114,7 @@ fn step(rig: &mut Rig, compactor: &mut Compactor) -> bool {
 
 /// Runs a round with a key map of `map_bytes`, and returns the number of passes. All must succeed.
 fn compact_with(rig: &mut Rig, map_bytes: usize) -> usize {
-    let (mut compactor, mut passes_count) = (Compactor::new([1; 16], map_bytes), 0);
+    let (mut compactor, mut passes_count) = (new_compactor(map_bytes), 0);
     while step(rig, &mut compactor) {
         passes_count += compactor.take_report().map(|report| report.result.unwrap()).iter().count();
     }
@@ -308,6 +312,30 @@ fn a_pass_reads_only_the_dirty_records_twice_that_exceed_its_cache() {
         assert_eq!(rig.shard.stats().read_metered_bytes_total / 1_000_000, expected_count);
         assert_eq!(numbers(&mut rig), (0..records_count).collect::<Vec<u64>>());
     }
+}
+
+#[test]
+fn short_passes_overtake_a_long_one_without_disturbing_it() {
+    let mut rig = compacted(Rig::new(), eager());
+    (0..66).for_each(|_| append(&mut rig, &[("a", Some("value")); 1000]));
+    rig.append("small", &[b"no key"]);
+    let change = StreamReconfiguration { compaction: Patch::Set(Arc::new(eager())), ..Default::default() };
+    let run_short = |rig: &mut Rig| {
+        let (mut short, mut streams) = (Compactor::new([1; 16], 1 << 20, PassFilter::Short), Vec::new());
+        while step(rig, &mut short) {
+            streams.extend(short.take_report().map(|report| report.stream.to_string()));
+        }
+        streams
+    };
+    assert!(run_short(&mut rig).is_empty());
+
+    let mut long = new_compactor(1 << 20);
+    assert!(step(&mut rig, &mut long) && long.long_map_bytes() == Some(1 << 20));
+    let defaults = StreamConfig::default();
+    rig.request(Op::ReconfigureStream { target: target("small"), change: change.into(), defaults });
+    assert_eq!(run_short(&mut rig), ["small"]);
+    while step(&mut rig, &mut long) {}
+    assert_eq!(numbers(&mut rig), [65_999]);
 }
 
 #[test]

@@ -45,7 +45,7 @@ fn apply(rig: &mut Rig, change: Change) {
         Change::Trim(count) => trim(rig, first + count),
         Change::Compact => _ = compact(rig),
         Change::BeginPass => {
-            let mut compactor = Compactor::new([1; 16], 1 << 20);
+            let mut compactor = new_compactor(1 << 20);
             let _ = (0..4).all(|_| step(rig, &mut compactor));
         }
         Change::Wait => rig.advance_time(2500),

@@ -80,7 +80,7 @@ fn the_base_of_a_failed_pass_is_reclaimed() {
     rig.advance_time(1_000);
     let free_bytes = rig.shard.log.free_bytes();
 
-    let mut compactor = Compactor::new([1; 16], 1 << 20);
+    let mut compactor = new_compactor(1 << 20);
     while step(&mut rig, &mut compactor) {}
     assert_eq!(rig.shard.stats().compaction_failures_total, 1);
     rig.advance_time(4_000);
