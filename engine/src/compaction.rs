@@ -3,16 +3,17 @@
 //! ```text
 //! Begin: the shard picks a stream that is due
 //!   -> map:     Read the dirty records, and note the last sequence number of each key
-//!   -> rewrite: Read the stream from its start, and Append the survivors to a new base
-//!   -> Finish:  the shard replaces the old base and the rewritten records with the new base
+//!   -> rewrite: Read the stream from its start, and Append the survivors to a new part of the base
+//!      -> CompletePart: the shard replaces the rewritten records with that part, and the next part begins
+//!   -> Finish:  the same for the last part
 //! ```
 //!
 //! A pass ends at the last stable offset, and drops aborted records and markers. A base therefore needs no aborted
 //! ranges, and the switch drops them with the records.
 //!
 //! [`Compactor`] is a deterministic state machine with one request in flight. It does all work that grows with the
-//! number of records, so the server runs it on a thread of its own. It can be dropped at any point: nothing that
-//! readers see changes before the shard's switch, and the shard removes an unfinished base.
+//! number of records, so the server runs it on a thread of its own. It can be dropped at any point: the shard
+//! removes the parts that it has not switched to, and a later pass continues after the others (ADR 0064).
 
 mod frame_writer;
 mod key_map;
@@ -42,11 +43,14 @@ pub struct Compactor {
     hash_key: [u8; 16],
     map_bytes_max: usize,
     filter: PassFilter,
+    /// See [`Compactor::allow_parts`].
+    part_bytes_min: u64,
     /// The position at which the scan continues after the current pass.
     cursor: Option<ScanCursor>,
     pass: Option<(PassPlan, Phase)>,
     request: CompactionRequest,
-    retries_count: u32,
+    /// The time that the current request has waited for retries, in milliseconds.
+    waited_ms: u32,
     report: Option<PassReport>,
 }
 
@@ -86,7 +90,22 @@ impl Compactor {
     #[must_use]
     pub fn new(hash_key: [u8; 16], map_bytes_max: usize, filter: PassFilter) -> Self {
         let request = CompactionRequest::Begin(ScanCursor::default(), filter);
-        Self { hash_key, map_bytes_max, filter, cursor: None, pass: None, request, retries_count: 0, report: None }
+        Self {
+            hash_key,
+            map_bytes_max,
+            filter,
+            part_bytes_min: u64::MAX,
+            cursor: None,
+            pass: None,
+            request,
+            waited_ms: 0,
+            report: None,
+        }
+    }
+
+    /// Lets passes divide a base into parts of at least `bytes_min` metered bytes. This needs feature level 3.
+    pub const fn allow_parts(&mut self, bytes_min: u64) {
+        self.part_bytes_min = bytes_min;
     }
 
     /// Returns the operation to send to the shard next.
@@ -97,13 +116,11 @@ impl Compactor {
 
     /// Handles the reply to the last request.
     pub fn on_reply(&mut self, reply: Reply) -> Progress {
-        if let Some(delay_ms) =
-            retry_delay_ms(&reply).filter(|_| self.pass.is_some() && self.retries_count < RETRIES_MAX)
-        {
-            self.retries_count += 1;
+        if let Some(delay_ms) = retry_delay_ms(&reply).filter(|_| self.pass.is_some() && self.waited_ms < WAIT_MS_MAX) {
+            self.waited_ms = self.waited_ms.saturating_add(delay_ms.max(RETRY_MS_MIN));
             return Progress::RetryAfterMs(delay_ms);
         }
-        self.retries_count = 0;
+        self.waited_ms = 0;
         let request = match self.pass.take() {
             None => self.on_scanned(reply),
             Some((plan, phase)) => self.advance_pass(plan, phase, reply),
@@ -141,7 +158,7 @@ impl Compactor {
         self.cursor = next;
         let plan = plan?;
         let map = KeyMap::new(self.hash_key, plan.keys_max(), self.map_bytes_max);
-        let next = continue_mapping(&plan, Box::new(Mapping::new(&plan, map)));
+        let next = self.continue_mapping(&plan, Box::new(Mapping::new(&plan, map)));
         Some(self.enter(plan, next))
     }
 
@@ -158,11 +175,11 @@ impl Compactor {
             }
             (_, Reply::Failed(failure)) => Err(PassError::Shard(failure)),
             (Phase::Mapping(mut mapping), reply) => {
-                mapping.add(&plan, reply).and_then(|()| continue_mapping(&plan, mapping))
+                mapping.add(&plan, reply).and_then(|()| self.continue_mapping(&plan, mapping))
             }
-            (Phase::Rewriting(rewrite), Reply::Appended(_)) => continue_rewrite(&plan, rewrite),
+            (Phase::Rewriting(rewrite), Reply::Appended(_) | Reply::Done) => self.continue_rewrite(&plan, rewrite),
             (Phase::Rewriting(mut rewrite), reply) => {
-                rewrite.add(&plan, reply).and_then(|()| continue_rewrite(&plan, rewrite))
+                rewrite.add(&plan, reply).and_then(|()| self.continue_rewrite(&plan, rewrite))
             }
         };
         Some(self.enter(plan, next))
@@ -176,44 +193,50 @@ impl Compactor {
         self.pass = Some((plan, phase));
         request
     }
+
+    fn continue_mapping(&self, plan: &PassPlan, mut mapping: Box<Mapping>) -> Transition {
+        if let Some(read) = mapping.next_read(plan) {
+            return Ok((Phase::Mapping(mapping), read));
+        }
+        let PassSummary { end_seq_num, next_arrived_s, .. } = mapping.summary();
+        let has_work =
+            end_seq_num > plan.dirty_seq_num || (plan.has_expired_tombstones && end_seq_num > plan.first_seq_num);
+        if let Some(arrived_s) = next_arrived_s.filter(|_| !has_work) {
+            let outcome = PassOutcome::WithinMinLag { arrived_s };
+            return Ok((Phase::Finishing(None), CompactionRequest::Finish { pass: plan.id, outcome }));
+        }
+        self.continue_rewrite(plan, Box::new(Rewrite::new(plan, *mapping)))
+    }
+
+    fn continue_rewrite(&self, plan: &PassPlan, mut rewrite: Box<Rewrite>) -> Transition {
+        let part_bytes = self.part_bytes_min.max(plan.input_bytes / PART_DIVISOR).max(1);
+        if let Some(request) = rewrite.next_request(plan, part_bytes)? {
+            return Ok((Phase::Rewriting(rewrite), request));
+        }
+        let summary = rewrite.finish();
+        let outcome = PassOutcome::Rewritten(summary.clone());
+        Ok((Phase::Finishing(Some(Ok(summary))), CompactionRequest::Finish { pass: plan.id, outcome }))
+    }
 }
 
 /// The next phase of a pass, and the request with which it starts.
 type Transition = Result<(Phase, CompactionRequest), PassError>;
 
-fn continue_mapping(plan: &PassPlan, mut mapping: Box<Mapping>) -> Transition {
-    if let Some(read) = mapping.next_read(plan) {
-        return Ok((Phase::Mapping(mapping), read));
-    }
-    let summary = mapping.summary();
-    let has_work = summary.end_seq_num > plan.dirty_seq_num || plan.has_expired_tombstones;
-    if let Some(arrived_s) = summary.next_arrived_s.filter(|_| !has_work) {
-        let outcome = PassOutcome::WithinMinLag { arrived_s };
-        return Ok((Phase::Finishing(None), CompactionRequest::Finish { pass: plan.id, outcome }));
-    }
-    continue_rewrite(plan, Box::new(Rewrite::new(plan, *mapping)))
-}
-
-fn continue_rewrite(plan: &PassPlan, mut rewrite: Box<Rewrite>) -> Transition {
-    if let Some(request) = rewrite.next_request(plan)? {
-        return Ok((Phase::Rewriting(rewrite), request));
-    }
-    let summary = rewrite.finish();
-    let outcome = PassOutcome::Rewritten(summary.clone());
-    Ok((Phase::Finishing(Some(Ok(summary))), CompactionRequest::Finish { pass: plan.id, outcome }))
-}
-
 /// Returns the delay before a request is repeated, if it had no effect and may soon succeed.
 const fn retry_delay_ms(reply: &Reply) -> Option<u32> {
     if let Reply::Failed(Failure::Unavailable(Unavailable::Busy { retry_after_ms })) = reply {
         Some(*retry_after_ms)
-    } else if matches!(reply, Reply::Failed(Failure::Unavailable(Unavailable::TierBehind))) {
-        Some(TIER_RETRY_MS)
+    } else if matches!(reply, Reply::Failed(Failure::Unavailable(Unavailable::TierBehind | Unavailable::LogFull))) {
+        // Uploads free the log, and so does the cleaner after earlier parts.
+        Some(SPACE_RETRY_MS)
     } else {
         None
     }
 }
 
-/// The number of times that one request is repeated before the pass fails.
-const RETRIES_MAX: u32 = 30;
-const TIER_RETRY_MS: u32 = 1000;
+/// A part has this fraction of the bytes that its pass reads. That bounds the extra space, and the number of parts.
+const PART_DIVISOR: u64 = 16;
+/// The time for which one request is repeated before the pass fails. Each retry counts as at least `RETRY_MS_MIN`.
+const WAIT_MS_MAX: u32 = 30_000;
+const RETRY_MS_MIN: u32 = 100;
+const SPACE_RETRY_MS: u32 = 1000;

@@ -52,7 +52,7 @@ use crate::event::{Effects, Now, Request, SessionId};
 pub use crate::log::recovery::{CheckpointCopy, LogImage};
 use crate::shard::checkpoint::Checkpointer;
 #[cfg(test)]
-pub(crate) use crate::shard::config::CONTROL_BYTES_MAX;
+pub(crate) use crate::shard::config::{CONTROL_BYTES_MAX, SWITCH_BYTES_MAX};
 pub use crate::shard::config::{EXTENT_BYTES_MIN, GROUPS_MAX, RecoveryError, SEGMENT_BYTES_MIN, ShardConfig};
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;

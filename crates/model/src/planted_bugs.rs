@@ -123,6 +123,7 @@ macro_rules! mutations {
                         | Self::AbandonedChunksRestored
                         | Self::UnadoptedChunksDeleted
                         | Self::ProducersNotRebuilt
+                        | Self::PartSwitchedEarly
                 )
             }
 
@@ -142,6 +143,9 @@ macro_rules! mutations {
                         | Self::RowsOutliveBasin
                         | Self::CompactionDropsUnmappedKey
                         | Self::TombstoneRemovedEarly
+                        | Self::PartSwitchedEarly
+                        | Self::TombstoneOvertakesPart
+                        | Self::ReaderMissesSwitch
                         | Self::AbortedRangeForgotten
                         | Self::OpenTransactionIsStable
                         | Self::RepeatedEndTxnRefused
@@ -338,6 +342,9 @@ mutations! {
     RowsOutliveBasin, "rows-outlive-basin", "engine/src/shard/groups/keyed_rows.rs", "A coordinator accepts a request for a deleted basin, whose rows then stay forever";
     CompactionDropsUnmappedKey, "compaction-drops-unmapped-key", "engine/src/compaction/rewrite.rs", "Compaction removes the last value of a key that has no newer record";
     TombstoneRemovedEarly, "tombstone-removed-early", "engine/src/shard/groups/compaction.rs", "Compaction removes a tombstone before its retention has ended";
+    PartSwitchedEarly, "part-switched-early", "engine/src/shard/groups/bases.rs", "A stream switches to a part of its base before that part is durable in the tier";
+    TombstoneOvertakesPart, "tombstone-overtakes-part", "engine/src/shard/groups/compaction.rs", "A continued pass covers newer records, so it drops a tombstone while an older part still has its key";
+    ReaderMissesSwitch, "reader-misses-switch", "engine/src/shard/read/base.rs", "A read that waits for the disk during a switch skips the records that have moved to the base";
     AbortedRangeForgotten, "aborted-range-forgotten", "crates/kafka-coordinators/src/producers/transactions.rs", "An abort marker closes a transaction without recording its range, so its records are read as committed";
     OpenTransactionIsStable, "open-transaction-is-stable", "crates/kafka-coordinators/src/producers.rs", "The last stable offset ignores open transactions";
     RepeatedEndTxnRefused, "repeated-end-txn-refused", "crates/kafka-coordinators/src/transactions/transaction.rs", "The retry of a successful EndTxn gets a definite error";

@@ -1,4 +1,4 @@
-//! Key compaction: packs the surviving records into frames for the *base*, the hidden stream that stores them. The
+//! Key compaction: packs the surviving records into frames for a *part*, the hidden stream that stores them. The
 //! frames are *sparse*: their records need not have consecutive sequence numbers.
 //!
 //! The frames of a stream cover every sequence number. Each frame here starts where the previous one ended, so removed
@@ -31,7 +31,7 @@ impl From<Survivors> for Piece {
     }
 }
 
-/// The frames of a base that have not been appended yet.
+/// The frames of a part that have not been appended yet.
 #[derive(Debug)]
 pub(super) struct FrameWriter {
     /// The end of the last complete frame.
@@ -40,16 +40,23 @@ pub(super) struct FrameWriter {
     open: Option<Piece<Vec<u8>>>,
     complete: VecDeque<(FrameHeader, Bytes)>,
     complete_bytes: usize,
+    /// The metered bytes of all records so far.
+    metered_bytes: u64,
 }
 
 impl FrameWriter {
     pub(super) const fn new(first_seq_num: u64) -> Self {
         let next = Position { seq_num: first_seq_num, timestamp: 0 };
-        Self { next, open: None, complete: VecDeque::new(), complete_bytes: 0 }
+        Self { next, open: None, complete: VecDeque::new(), complete_bytes: 0, metered_bytes: 0 }
+    }
+
+    pub(super) const fn metered_bytes(&self) -> u64 {
+        self.metered_bytes
     }
 
     /// Adds records that follow all earlier ones.
     pub(super) fn push(&mut self, kind: PayloadKind, piece: Piece) {
+        self.metered_bytes += u64::from(piece.metered_bytes);
         let is_mergeable = kind == PayloadKind::Sequenced && piece.payload.len() < MERGED_BYTES_MAX;
         if let Some(open) = &mut self.open
             && is_mergeable

@@ -1,5 +1,7 @@
-//! The second phase of a key compaction pass: reads the stream from its start, and appends the surviving records to a
-//! new *base*, the hidden stream that stores them.
+//! The second phase of a key compaction pass: reads the stream from its start, and appends the surviving records to new
+//! *parts* of its base, the hidden streams that store them.
+//!
+//! A part ends where a frame of the source ends, because a Kafka batch must not be in two streams.
 
 use model::Position;
 use model::planted_bugs::planted;
@@ -27,6 +29,10 @@ pub(super) struct Rewrite {
     /// The survivors of a Kafka batch that have not been passed to the writer yet.
     rebuilt: Option<RebuiltBatches>,
     writer: FrameWriter,
+    /// The end of the last frame that was filtered, unless a window ended inside it.
+    frame_end: Option<u64>,
+    /// The number of parts that have been completed.
+    parts_count: usize,
     summary: PassSummary,
 }
 
@@ -38,7 +44,17 @@ impl Rewrite {
         } else {
             (summary.end_seq_num, Source::ending_with(plan, plan.first_seq_num, mapping.cache))
         };
-        Self { source, map: mapping.map, mapped_seq_num, scan: None, rebuilt: None, writer, summary }
+        Self {
+            source,
+            map: mapping.map,
+            mapped_seq_num,
+            scan: None,
+            rebuilt: None,
+            writer,
+            frame_end: None,
+            parts_count: 0,
+            summary,
+        }
     }
 
     /// Handles the reply to a read.
@@ -49,11 +65,22 @@ impl Rewrite {
         }
     }
 
-    /// Filters queued frames until it needs a request. Returns `None` once the whole base has been appended.
-    pub(super) fn next_request(&mut self, plan: &PassPlan) -> Result<Option<CompactionRequest>, PassError> {
+    /// Filters queued frames until it needs a request. Returns `None` once the last part has been appended.
+    ///
+    /// A part is complete when it has `part_bytes` metered bytes.
+    pub(super) fn next_request(
+        &mut self,
+        plan: &PassPlan,
+        part_bytes: u64,
+    ) -> Result<Option<CompactionRequest>, PassError> {
+        let mut part_end = None;
         while !self.writer.is_full() {
             if let Some(survivors) = self.rebuilt.as_mut().and_then(Iterator::next) {
                 self.writer.push(PayloadKind::Kafka, survivors?.into());
+            } else if let Some(end_seq_num) = self.part_end(plan, part_bytes) {
+                self.writer.close(end_seq_num);
+                part_end = Some(end_seq_num);
+                break;
             } else if let Some(mut scan) = self.scan.take() {
                 if let Some(read) = scan.next_read(plan) {
                     self.scan = Some(scan);
@@ -74,11 +101,29 @@ impl Rewrite {
             }
         }
         let frames = self.writer.take();
-        Ok((!frames.is_empty()).then_some(CompactionRequest::Append { pass: plan.id, frames }))
+        if !frames.is_empty() {
+            return Ok(Some(CompactionRequest::Append { pass: plan.id, frames }));
+        }
+        Ok(part_end.map(|end_seq_num| {
+            (self.writer, self.parts_count) = (FrameWriter::new(end_seq_num), self.parts_count + 1);
+            CompactionRequest::CompletePart { pass: plan.id, summary: self.summarize_part(end_seq_num) }
+        }))
     }
 
-    pub(super) fn finish(self) -> PassSummary {
-        PassSummary { skipped_seq_num: self.summary.skipped_seq_num.max(self.source.skipped_seq_num()), ..self.summary }
+    pub(super) fn finish(mut self) -> PassSummary {
+        self.summarize_part(self.summary.end_seq_num)
+    }
+
+    /// Returns the end of the open part if that part is complete, and is not the last.
+    fn part_end(&self, plan: &PassPlan, part_bytes: u64) -> Option<u64> {
+        let is_due = self.writer.metered_bytes() >= part_bytes && self.parts_count + 1 < plan.parts_max;
+        self.frame_end.filter(|end| is_due && *end < self.summary.end_seq_num)
+    }
+
+    fn summarize_part(&mut self, written_seq_num: u64) -> PassSummary {
+        let skipped_seq_num = self.summary.skipped_seq_num.max(self.source.skipped_seq_num());
+        let has_new_tombstones = std::mem::take(&mut self.summary.has_new_tombstones);
+        PassSummary { written_seq_num, skipped_seq_num, has_new_tombstones, ..self.summary.clone() }
     }
 
     fn enter_window(&mut self, plan: &PassPlan, scan: WindowScan) {
@@ -90,6 +135,7 @@ impl Rewrite {
 
     fn filter(&mut self, plan: &PassPlan, frame: SourceFrame) -> Result<(), PassError> {
         let SourceFrame { header, kind, role, records, numbers } = frame;
+        self.frame_end = Some(numbers.end).filter(|end| *end == header.end_seq_num());
         if numbers.start >= plan.owner_first_seq_num {
             self.summary.arrivals.push(numbers.end, u64::from(header.arrived_s) * 1000);
         }

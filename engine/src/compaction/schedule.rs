@@ -36,7 +36,8 @@ pub(crate) fn is_base_due(config: &CompactionConfig, base: &BaseLink, now_ms: u6
     // Waiting for the newest tombstone costs one extra pass for all of them. Other passes remove the older ones.
     let newest_ms = base.tombstones.last_value().filter(|at_ms| *at_ms != KEPT_TOMBSTONE_MS);
     let expiry_ms = newest_ms.map(|at_ms| at_ms.saturating_add(config.tombstone_retention_ms));
-    base.clean_seq_num < base.end_seq_num
+    base.unfinished.is_some()
+        || base.clean_seq_num < base.end_seq_num()
         || base.key_header != config.key_header
         || expiry_ms.is_some_and(|expiry_ms| expiry_ms <= now_ms)
 }

@@ -18,7 +18,7 @@ use crate::format::batch::BatchPayload;
 use crate::format::frame::FrameHeader;
 use crate::read::committed::{AbortedLookup, BatchRole, LookupError, LookupStep, PageCache};
 
-/// The reason why a pass failed. The stream is unchanged.
+/// The reason why a pass failed. The parts that it has completed may stay in effect.
 #[derive(Debug, thiserror::Error)]
 pub enum PassError {
     /// The shard rejected a request.

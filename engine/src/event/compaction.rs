@@ -34,14 +34,22 @@ pub enum CompactionRequest {
         /// Ranges that end below this sequence number are left out.
         from_seq_num: u64,
     },
-    /// Appends frames to the new base, which the first such request creates. Replies with `Reply::Appended`.
+    /// Appends frames to the open part, which the first such request creates. Replies with `Reply::Appended`.
     Append {
         /// The pass.
         pass: PassId,
         /// Consecutive sparse frames that fit in one extent. The shard sets their group, stream and arrival time.
         frames: Vec<(FrameHeader, Bytes)>,
     },
-    /// Ends the pass. Replies with `Reply::Done`. The shard switches to the new base as soon as that is safe.
+    /// Completes the open part, which is not the last. Replies with `Reply::Done`. The shard switches to the part as
+    /// soon as that is safe.
+    CompletePart {
+        /// The pass.
+        pass: PassId,
+        /// The progress of the pass.
+        summary: PassSummary,
+    },
+    /// Ends the pass. Replies with `Reply::Done`. The shard switches to the last part as soon as that is safe.
     Finish {
         /// The pass.
         pass: PassId,
@@ -103,7 +111,8 @@ pub struct PassPlan {
     pub name: StreamName,
     /// The stream's settings. The pass is abandoned if they change.
     pub config: Arc<CompactionConfig>,
-    /// The first untrimmed sequence number, at which the new base starts.
+    /// The sequence number at which the first new part starts: the first that is untrimmed, or the one at which an
+    /// interrupted pass continues.
     pub first_seq_num: u64,
     /// The first record whose key may also occur earlier in the stream.
     pub dirty_seq_num: u64,
@@ -111,7 +120,8 @@ pub struct PassPlan {
     pub base_end_seq_num: u64,
     /// The first of the stream's own records. The new base must extend at least to here.
     pub owner_first_seq_num: u64,
-    /// The stream's last stable offset, at which the pass ends. It is the tail if no transaction is open.
+    /// The sequence number at which the pass ends at the latest: the last stable offset, or the end of the interrupted
+    /// pass that it continues.
     pub stable_seq_num: u64,
     /// No aborted transaction has a record from here up to `stable_seq_num`.
     pub aborted_end_seq_num: u64,
@@ -125,6 +135,10 @@ pub struct PassPlan {
     pub active: ActiveSegment,
     /// The estimated size of the base and the dirty records, in metered bytes.
     pub input_bytes: u64,
+    /// The number of parts that the pass may write. It is at least 1.
+    pub parts_max: usize,
+    /// True if the pass continues one that was interrupted.
+    pub is_continued: bool,
 }
 
 impl PassPlan {
@@ -158,21 +172,23 @@ impl ActiveSegment {
 /// The way in which a pass ended.
 #[derive(Debug, Clone)]
 pub enum PassOutcome {
-    /// The new base is complete.
+    /// The last part is complete.
     Rewritten(PassSummary),
     /// Nothing could be compacted, because the first record is within the minimum lag or the active segment.
     WithinMinLag {
         /// The arrival time of that record, in seconds since the Unix epoch.
         arrived_s: u32,
     },
-    /// The pass failed, and its base must be discarded.
+    /// The pass failed, and the parts that have not been switched must be discarded.
     Failed,
 }
 
-/// The description of a complete base.
+/// The result of a pass up to the end of a part.
 #[derive(Debug, Clone, Default)]
 pub struct PassSummary {
-    /// The tail of the new base.
+    /// The end of the part.
+    pub written_seq_num: u64,
+    /// The end of the pass.
     pub end_seq_num: u64,
     /// The end of the last range that reads skipped, or 0. The shard verifies that the range was trimmed.
     pub skipped_seq_num: u64,
@@ -180,7 +196,7 @@ pub struct PassSummary {
     pub arrivals: RecordMarks,
     /// The arrival time of the record at `end_seq_num` in seconds since the Unix epoch, if the pass saw it.
     pub next_arrived_s: Option<u32>,
-    /// True if a tombstone became the only record of its key in this pass.
+    /// True if a tombstone became the only record of its key in this part.
     pub has_new_tombstones: bool,
     /// The number of records that were removed.
     pub removed_count: u64,

@@ -458,7 +458,12 @@ impl Op {
     pub const fn is_mutation(&self) -> bool {
         match self {
             Self::Compaction(request) => {
-                matches!(**request, CompactionRequest::Append { .. } | CompactionRequest::Finish { .. })
+                matches!(
+                    **request,
+                    CompactionRequest::Append { .. }
+                        | CompactionRequest::CompletePart { .. }
+                        | CompactionRequest::Finish { .. }
+                )
             }
             Self::Producers(request) => request.action.is_mutation(),
             Self::Read(_)

@@ -208,6 +208,8 @@ pub(crate) fn segment_header(config: &ShardConfig) -> SegmentHeader {
 /// The maximum size of a control frame. It fits two frame headers, a name and the largest stream
 /// configuration, or an access token with the longest names in its scope.
 pub(crate) const CONTROL_BYTES_MAX: usize = 1024;
+/// The same for the frame that switches a compacted stream, which lists all parts of its base.
+pub(crate) const SWITCH_BYTES_MAX: usize = 2 * CONTROL_BYTES_MAX;
 /// The minimum segment size, which fits several extents and the reserve.
 pub const SEGMENT_BYTES_MIN: u64 = 16 << 20;
 /// The minimum extent size. A batch of 1 MiB metered takes up to about twice that when stored, if its headers are tiny.

@@ -171,7 +171,7 @@ impl Group {
     fn apply_to_stream(&mut self, id: StreamId, op: &ControlOp, index: u64) -> ApplyEffects {
         let mut change = ApplyEffects::default();
         let streams = &mut self.applied.streams;
-        let base = streams.get(id).and_then(|stream| stream.base.as_ref()).map(|link| link.id);
+        let parts: Vec<_> = streams.get(id).into_iter().flat_map(Stream::base_parts).collect();
         match op {
             ControlOp::CreateStream { basin, name, config, cipher, created_ms, request_key, .. } => {
                 let mut stream = Stream::new(id, *basin, name.clone(), Arc::clone(config), *created_ms);
@@ -214,7 +214,7 @@ impl Group {
                 unreachable!("operations on basins and tokens are applied elsewhere")
             }
         }
-        [id].into_iter().chain(base).for_each(|id| self.applied.streams.refresh_deadline(id));
+        [id].into_iter().chain(parts).for_each(|id| self.applied.streams.refresh_deadline(id));
         if let Some(leader_state) = &mut self.leader_state {
             leader_state.pending.streams.on_applied(id, index);
         }
@@ -421,7 +421,7 @@ impl Groups {
         let stream = streams.get_mut(op.stream).expect("records are committed only to existing streams");
         let (basin, mut dropped) = (stream.basin, TrimmedEntries::default());
         let from = stream.trim_point;
-        let base = stream.base.as_ref().filter(|_| !op.commands.is_empty()).map(|link| link.id);
+        let parts = if op.commands.is_empty() { Vec::new() } else { stream.base_parts().collect() };
         let trimmed = stream.commit(op);
         let segment = indexing.geometry.segment(lsn);
         if segment <= indexing.indexed_through {
@@ -447,7 +447,7 @@ impl Groups {
         if planted!(deadline_s != stream.deadline_s, NeverExpires => false) {
             streams.set_deadline(op.stream, deadline_s);
         }
-        base.into_iter().for_each(|base| streams.refresh_deadline(base));
+        parts.into_iter().for_each(|part| streams.refresh_deadline(part));
         streams.usage.add(basin, u64::from(op.metered_bytes));
         streams.usage.subtract(basin, dropped.metered_bytes);
         change.released = dropped.entries;

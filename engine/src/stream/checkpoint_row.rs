@@ -3,7 +3,7 @@
 //! ```text
 //! row    id u64 | basin u64 | name bytes | created_ms u64 | request_key opt | deleted_ms u64 (0: not deleted)
 //!        | tail seq_num u64 | tail timestamp u64 | trim point u64 | fencing token bytes (empty: none) | written_s u32
-//!        | [90 base link] | [88 producers bytes] | [80 lease] | cipher u8 | config | entries u32 | entry*
+//!        | [90 or 98 base link] | [88 producers bytes] | [80 lease] | cipher u8 | config | entries u32 | entry*
 //!        | has cold u8 (0 or 1) | [cold]
 //! entry  first_seq_num u64 | first_timestamp u64 | lsn u64 | span_bytes u32 | last_arrived_s u32 | metered_bytes u32
 //!        | frames_bytes u32 | frames u32
@@ -47,7 +47,7 @@ fn put_row_with(w: &mut Writer, stream: &Stream, index: &StreamIndex) {
     let written_s = planted!(stream.written_s, AgeNotInCheckpoint => 0);
     w.bytes(token.map_or("", FencingToken::as_str).as_bytes()).u32(written_s);
     if let Some(link) = &stream.base {
-        link.encode(w.u8(HAS_BASE));
+        link.encode(w.u8(if link.is_divided() { HAS_DIVIDED_BASE } else { HAS_BASE }));
     }
     if let Some(producers) = stream.producers.as_ref().filter(|_| !Mutation::ProducersNotInCheckpoint.is_on()) {
         w.u8(HAS_PRODUCERS).bytes(&producers.encode());
@@ -85,9 +85,9 @@ pub(crate) fn get_row(r: &mut Reader<'_>) -> Result<Stream, Malformed> {
     let token = (!token.as_str().is_empty()).then_some(token);
     let written_s = r.u32()?;
     let mut base = None;
-    if r.rest().first() == Some(&HAS_BASE) {
-        r.u8()?;
-        base = Some(Box::new(BaseLink::decode(r)?));
+    if matches!(r.rest().first(), Some(&(HAS_BASE | HAS_DIVIDED_BASE))) {
+        let is_divided = r.u8()? == HAS_DIVIDED_BASE;
+        base = Some(Box::new(BaseLink::decode(r, is_divided)?));
     }
     let mut producers = None;
     if r.rest().first() == Some(&HAS_PRODUCERS) {
@@ -135,6 +135,8 @@ pub(crate) fn get_row(r: &mut Reader<'_>) -> Result<Stream, Malformed> {
 
 /// The marker byte that precedes the link to a base, at the position of the cipher.
 const HAS_BASE: u8 = 0x90;
+/// The same for a link in the divided encoding.
+const HAS_DIVIDED_BASE: u8 = 0x98;
 /// The marker byte that precedes the producers, at the position of the cipher.
 const HAS_PRODUCERS: u8 = 0x88;
 /// The marker byte that precedes a lease, at the position of the cipher.

@@ -41,6 +41,20 @@ impl RecordMarks {
         later.0.iter().for_each(|mark| self.push(mark.end_seq_num, mark.value));
     }
 
+    /// Adds the marks of `old` beyond `seq_num`, where the values of both lists are running totals. The unknown amount
+    /// between `seq_num` and the first of these marks counts as zero, so no difference of two values is too large.
+    pub fn extend_totals(&mut self, old: &Self, seq_num: u64) {
+        let later = &old.0[old.0.partition_point(|mark| mark.end_seq_num <= seq_num)..];
+        let total = self.last_value().unwrap_or(0);
+        later.iter().for_each(|mark| self.push(mark.end_seq_num, total + mark.value - later[0].value));
+    }
+
+    /// Returns the marks that cover only records below `seq_num`.
+    #[must_use]
+    pub fn below(&self, seq_num: u64) -> Self {
+        Self(self.0.iter().copied().filter(|mark| mark.end_seq_num <= seq_num).collect())
+    }
+
     /// Removes the marks that cover only records below `seq_num`.
     pub fn forget_below(&mut self, seq_num: u64) {
         self.0.retain(|mark| mark.end_seq_num > seq_num);

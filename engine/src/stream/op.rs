@@ -87,9 +87,9 @@ pub enum ControlOp {
         /// The first sequence number to keep.
         up_to: u64,
     },
-    /// Creates a base, to which a compaction pass appends the surviving records.
+    /// Creates a part of a base, to which a compaction pass appends the surviving records.
     CreateBase(NewBase),
-    /// Links a stream to a complete base, and drops the records that the base replaces.
+    /// Links a stream to new parts of its base, and drops the records that they replace.
     SwitchBase {
         /// The compacted stream.
         id: StreamId,
@@ -230,7 +230,7 @@ impl ControlOp {
                 }
             }
             Self::CreateBase(new) => new.encode(w.u8(30)),
-            Self::SwitchBase { id, link } => link.encode(w.u8(31).u64(id.0)),
+            Self::SwitchBase { id, link } => link.encode(w.u8(if link.is_divided() { 32 } else { 31 }).u64(id.0)),
             Self::ChangeRows(changes) => put_row_changes(w.u8(20), changes),
             Self::DropRows { basin } => {
                 w.u8(21).u64(basin.0);
@@ -281,7 +281,9 @@ impl ControlOp {
             }
             14 => Self::Origin { node: ReplicaId(r.u64()?), number: r.u64()? },
             30 => Self::CreateBase(NewBase::decode(&mut r)?),
-            31 => Self::SwitchBase { id: StreamId(r.u64()?), link: Box::new(BaseLink::decode(&mut r)?) },
+            kind @ (31 | 32) => {
+                Self::SwitchBase { id: StreamId(r.u64()?), link: Box::new(BaseLink::decode(&mut r, kind == 32)?) }
+            }
             20 => Self::ChangeRows(get_row_changes(&mut r)?),
             21 => Self::DropRows { basin: BasinId(r.u64()?) },
             _ => return Err(Malformed),
@@ -412,6 +414,10 @@ mod tests {
                 created_ms: 7,
             }),
             ControlOp::SwitchBase { id, link: largest_link().into() },
+            ControlOp::SwitchBase {
+                id,
+                link: BaseLink { parts: largest_link().parts.split_off(47), unfinished: None, ..largest_link() }.into(),
+            },
             ControlOp::TrimStream { id, up_to: 12 },
             ControlOp::PutLease {
                 id,
@@ -491,7 +497,7 @@ mod tests {
     #[test]
     fn the_largest_link_fits_in_a_control_frame() {
         let bytes = ControlOp::SwitchBase { id: StreamId(1), link: largest_link().into() }.encode().len();
-        assert!(bytes <= crate::shard::CONTROL_BYTES_MAX - 2 * crate::format::frame::FRAME_HEADER_BYTES, "{bytes}");
+        assert!(bytes <= crate::shard::SWITCH_BYTES_MAX - 2 * crate::format::frame::FRAME_HEADER_BYTES, "{bytes}");
     }
 
     #[test]

@@ -71,7 +71,7 @@ pub struct Stream {
     pub producers: Option<Box<Producers>>,
     /// The link to the records that compaction has rewritten, if there are any.
     pub base: Option<Box<BaseLink>>,
-    /// True if the stream is the base of another stream.
+    /// True if the stream is a part of the base of another stream.
     pub is_base: bool,
     /// The cipher with which records are encrypted, if any.
     pub cipher: Option<Cipher>,
@@ -176,15 +176,20 @@ impl Stream {
         self.base.take_if(|link| !link.trim(up_to));
     }
 
-    /// Replaces the base and the records below the end of `link` with the linked base. Does nothing if a trim has
+    /// Replaces the base and the records below the end of `link` with the linked parts. Does nothing if a trim has
     /// passed that end. The caller must trim the index.
     pub fn switch_base(&mut self, link: &BaseLink) {
-        if (self.trim_point..=self.tail.seq_num).contains(&link.end_seq_num) {
-            let mut link = Box::new(link.clone());
-            let has_records = link.trim(self.first_seq_num());
-            self.set_trim_point(link.end_seq_num);
-            self.base = has_records.then_some(link);
+        let old_end = self.base.as_ref().map_or(self.trim_point, |old| old.end_seq_num());
+        if (old_end..=self.tail.seq_num).contains(&link.end_seq_num()) {
+            let (first_seq_num, mut link) = (self.first_seq_num(), Box::new(link.clone()));
+            self.set_trim_point(self.trim_point.max(link.end_seq_num()));
+            self.base = link.trim(first_seq_num).then_some(link);
         }
+    }
+
+    /// Returns the IDs of the parts of the base.
+    pub(crate) fn base_parts(&self) -> impl Iterator<Item = StreamId> {
+        self.base.iter().flat_map(|link| &link.parts).map(|part| part.id)
     }
 
     fn set_trim_point(&mut self, trim_point: u64) {
@@ -328,7 +333,7 @@ impl Stream {
         assert!(
             self.base
                 .as_ref()
-                .is_none_or(|link| link.first_seq_num < link.end_seq_num && link.end_seq_num <= self.trim_point),
+                .is_none_or(|link| link.first_seq_num < link.end_seq_num() && link.end_seq_num() <= self.trim_point),
             "a base is not empty, and precedes the stream's own records"
         );
         assert!(

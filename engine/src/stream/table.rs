@@ -216,7 +216,7 @@ impl StreamTable {
     /// Returns the metered bytes of a stream's base, or 0 if it has none.
     #[must_use]
     pub fn base_bytes(&self, stream: &Stream) -> u64 {
-        stream.base.as_ref().and_then(|link| self.get(link.id)).map_or(0, |base| base.index.metered_bytes())
+        stream.base_parts().filter_map(|id| self.get(id)).map(|part| part.index.metered_bytes()).sum()
     }
 
     /// Returns the metered bytes of a stream and its base.

@@ -5,6 +5,7 @@
 //!
 //! - no offset changes its value, and a removed record never returns;
 //! - the last value of each key survives, unless it is trimmed;
+//! - no record stays after a later record of its key has been removed, so a deleted key never returns;
 //! - no record is removed within the minimum lag, and no tombstone before its retention has ended.
 
 use std::collections::BTreeMap;
@@ -231,6 +232,10 @@ impl CompactedHistory {
                     sent.ok_or_else(|| violation!("offset {offset} of {name} has changed its value or its order"))?;
                 if sent.missed_us.is_some_and(|missed_us| missed_us < call.sent_us) {
                     return Err(violation!("offset {offset} of {name} has returned after its removal"));
+                }
+                let successor = sent.successor.and_then(|successor| self.log[&successor].missed_us);
+                if successor.is_some_and(|missed_us| missed_us < call.sent_us) {
+                    return Err(violation!("offset {offset} of {name} has outlived a later record of its key"));
                 }
                 present.push(offset);
             }

@@ -105,12 +105,11 @@ impl CompactionWorkload {
         if now_us < compactor.due_us {
             return None;
         }
-        if compactor.awaited.is_some() || (is_running && self.rng.one_in(200)) {
+        if compactor.awaited.is_some() || (is_running && self.rng.one_in(60)) {
             // The job is dropped in the middle of its round, as after a panic.
             compactor.round = None;
         }
-        let map_bytes = if is_running && self.rng.one_in(3) { 1 << 10 } else { 1 << 20 };
-        let op = compactor.round.get_or_insert_with(|| Compactor::new([3; 16], map_bytes, filter)).request();
+        let op = compactor.round.get_or_insert_with(|| random_compactor(&mut self.rng, filter)).request();
         self.last_request += 1;
         (compactor.awaited, compactor.due_us) = (Some(self.last_request), now_us + COMPACTOR_TIMEOUT_US);
         Some((CompactionCall::Compactor((shard, filter), self.last_request), op))
@@ -176,6 +175,13 @@ impl CompactionWorkload {
 /// Returns settings under which every dirty record is due.
 pub(crate) fn eager_config() -> CompactionConfig {
     CompactionConfig { min_dirty_ratio: 0, min_dirty_bytes: 0, ..CompactionConfig::default() }
+}
+
+/// Returns a compactor that may need windows, and that writes small, large or no parts.
+pub(crate) fn random_compactor(rng: &mut Rng, filter: PassFilter) -> Compactor {
+    let mut compactor = Compactor::new([3; 16], rng.pick(&[4 << 10, 1 << 20, 1 << 20]), filter);
+    compactor.allow_parts(rng.pick(&[1, 1, 20_000, u64::MAX]));
+    compactor
 }
 
 /// Passes a reply to a compactor. Also returns whether a pass has written a complete base.

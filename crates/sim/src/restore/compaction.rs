@@ -9,7 +9,7 @@ use model::Routes;
 
 use super::node::RestoreNode;
 use crate::kafka::compacted::CompactedHistory;
-use crate::kafka::compaction::{advance, eager_config};
+use crate::kafka::compaction::{advance, eager_config, random_compactor};
 use crate::rng::Rng;
 use crate::violation::ScenarioViolation;
 
@@ -51,7 +51,7 @@ impl RestoreCompaction {
     /// Sends a few requests of the compactor, which serves all compacted partitions of the node.
     pub(super) fn step_compactor(&mut self, node: &mut RestoreNode) -> Result<(), ScenarioViolation> {
         for _ in 0..self.rng.below(4) {
-            let round = self.round.get_or_insert_with(|| Compactor::new([3; 16], 1 << 20, PassFilter::All));
+            let round = self.round.get_or_insert_with(|| random_compactor(&mut self.rng, PassFilter::All));
             let reply = node.request(round.request())?;
             if advance(round, reply)?.0 == Progress::Done {
                 self.round = None;

@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -293,10 +294,10 @@ fn is_live(row: &Stream) -> bool {
 }
 
 /// Returns the records of a row that have not been stored: those in its base, and its own.
-fn missing_ranges<'a>(row: &Stream, progress: &'a Progress) -> impl Iterator<Item = RecordRange> + use<'a> {
-    let base = row.base.as_ref().map(|link| (link.id, link.first_seq_num, link.end_seq_num));
-    base.into_iter().chain([(row.id, row.trim_point, row.tail.seq_num)]).filter_map(|(stream, first, end)| {
-        let from = progress.get(&stream).map_or(first, |stored| first.max(*stored));
+fn missing_ranges(row: &Stream, progress: &Progress) -> impl Iterator<Item = RecordRange> {
+    let parts = row.base.iter().flat_map(|link| link.ranges());
+    parts.chain([(row.id, row.trim_point..row.tail.seq_num)]).filter_map(|(stream, Range { start, end })| {
+        let from = progress.get(&stream).map_or(start, |stored| start.max(*stored));
         (from < end).then_some(RecordRange { stream, from, end })
     })
 }

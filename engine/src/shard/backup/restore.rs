@@ -123,20 +123,22 @@ fn read_catalogs(
     Ok((GroupRow { applied_index: index, applied_term, hard_state, generation, end_index: index, ..empty }, streams))
 }
 
-/// Creates the base of each compacted stream. It gets a new ID, because two bases that were copied at different times
-/// may have had the same slot.
+/// Creates the base of each compacted stream. Each part gets a new ID, because two that were copied at different
+/// times may have had the same slot.
 fn add_bases(mut group: GroupRow, rows: Vec<Stream>) -> (GroupRow, Streams) {
     let (mut streams, mut slot) = (Streams::new(), rows.last().map_or(0, |last| slot_of(last.id)));
     for mut row in rows {
-        if let Some(link) = &mut row.base {
+        let mut first_seq_num = row.first_seq_num();
+        for part in row.base.iter_mut().flat_map(|link| &mut link.parts) {
             (group.generation, slot) = (group.generation.saturating_add(1), slot + 1);
-            let (id, first_seq_num) = (stream_id(group.generation, slot), link.first_seq_num);
+            let id = stream_id(group.generation, slot);
             let new = NewBase { id, owner: row.id, basin: row.basin, first_seq_num, created_ms: row.created_ms };
-            let base = Stream { tail: Position { seq_num: link.end_seq_num, timestamp: 0 }, ..Stream::new_base(&new) };
+            let base = Stream { tail: Position { seq_num: part.end_seq_num, timestamp: 0 }, ..Stream::new_base(&new) };
             streams.insert(
-                std::mem::replace(&mut link.id, id),
+                std::mem::replace(&mut part.id, id),
                 Restoring { row: base, next: first_seq_num, arrived_s: 0 },
             );
+            first_seq_num = part.end_seq_num;
         }
         streams.insert(row.id, Restoring { next: row.trim_point, arrived_s: 0, row });
     }

@@ -1,19 +1,17 @@
 //! The shard's side of key compaction: serves the requests of the compaction job (`crate::compaction`).
 //!
-//! In each *pass*, the job reads one stream and appends the surviving records to a hidden *base* stream. With a tier,
-//! the stream switches to that base only once the tier could restore it.
+//! In each *pass*, the job reads one stream and appends the surviving records to hidden streams, the *parts* of its
+//! base. With a tier, the stream switches to a part only once the tier could restore it.
 
 use bytes::Bytes;
 use model::claim::CreateToken;
 use model::{BasinName, Failure, Unavailable};
 
 use crate::compaction::schedule::Urgency;
-use crate::event::{
-    CompactionRequest, PassId, PassOutcome, Read, ReadLimits, ReadStart, Reply, ReplyTo, Target, Watch, WatchMode,
-};
+use crate::event::{CompactionRequest, PassId, Read, ReadLimits, ReadStart, Reply, ReplyTo, Target, Watch, WatchMode};
 use crate::format::frame::FrameHeader;
 use crate::shard::Dispatcher;
-use crate::shard::config::CONTROL_BYTES_MAX;
+use crate::shard::config::{CONTROL_BYTES_MAX, SWITCH_BYTES_MAX};
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::bases::TierProgress;
 use crate::shard::groups::lookup::StreamRef;
@@ -39,16 +37,18 @@ impl Dispatcher {
                 self.reader.watch(step, to, watch);
             }),
             CompactionRequest::Append { pass, frames } => self.append_to_base(step, to, pass, &frames),
-            CompactionRequest::Finish { pass, outcome } => {
-                self.finish_pass(step, pass, outcome).map(|()| step.effects.reply(to, Reply::Done))
-            }
+            CompactionRequest::CompletePart { pass, summary } => self.end_part(step, to, pass, |step, slot| {
+                step.groups.complete_part(step.cx, step.now, slot, pass, summary)
+            }),
+            CompactionRequest::Finish { pass, outcome } => self
+                .end_part(step, to, pass, |step, slot| step.groups.finish_pass(step.cx, step.now, slot, pass, outcome)),
         };
         if let Err(failure) = result {
             step.effects.reply(to, Reply::Failed(failure));
         }
     }
 
-    /// Handles a base whose deadline has passed. The open extent must have space for a control operation.
+    /// Handles a part whose deadline has passed. The open extent must have space for a switch.
     pub(super) fn process_due_base(&mut self, step: &mut Step<'_>, StreamRef { slot, id }: StreamRef) {
         let tier = self.tier_progress(step, slot);
         let needs_check = step.process_due_base(StreamRef { slot, id }, tier);
@@ -101,11 +101,19 @@ impl Dispatcher {
         step.stage_base_frames(StreamRef { slot, id: base }, pass, frames, to)
     }
 
-    fn finish_pass(&mut self, step: &mut Step<'_>, pass: PassId, outcome: PassOutcome) -> Result<(), Failure> {
+    /// Lets `end` complete or discard the open part of a pass, and switches to the parts that are ready.
+    fn end_part(
+        &mut self,
+        step: &mut Step<'_>,
+        to: ReplyTo,
+        pass: PassId,
+        end: impl FnOnce(&mut Step<'_>, GroupSlot) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
         let (stream_ref @ StreamRef { slot, .. }, _) = step.groups.resolve_pass(step.now, pass)?;
-        step.groups.finish_pass(step.cx, step.now, slot, pass, outcome)?;
+        end(step, slot)?;
         let tier = self.tier_progress(step, slot);
         step.switch_if_ready(stream_ref, tier);
+        step.effects.reply(to, Reply::Done);
         Ok(())
     }
 
@@ -126,7 +134,7 @@ pub(super) fn compaction_bytes_max(request: &CompactionRequest) -> usize {
         CompactionRequest::Append { frames, .. } => {
             CONTROL_BYTES_MAX + frames.iter().map(|(header, _)| header.frame_bytes()).sum::<usize>()
         }
-        CompactionRequest::Finish { .. } => CONTROL_BYTES_MAX,
+        CompactionRequest::CompletePart { .. } | CompactionRequest::Finish { .. } => SWITCH_BYTES_MAX,
     }
 }
 

@@ -40,7 +40,7 @@ impl Dispatcher {
             tail: stream.tail,
             stored_bytes: group.applied.streams.stored_bytes(stream),
             replicas: self.replicator.replica_states(&step.cx.config, group),
-            base: stream.base.as_ref().map(|link| in_log(link.first_seq_num, link.end_seq_num)),
+            base: stream.base.as_ref().map(|link| in_log(link.first_seq_num, link.end_seq_num())),
             own: in_log(stream.trim_point, stream.tail.seq_num),
         }
     }

@@ -3,7 +3,7 @@
 use model::planted_bugs::{Mutation, planted};
 
 use crate::event::{Effect, Now};
-use crate::shard::config::CONTROL_BYTES_MAX;
+use crate::shard::config::{CONTROL_BYTES_MAX, SWITCH_BYTES_MAX};
 use crate::shard::deadline::earliest;
 use crate::shard::groups::lookup::StreamRef;
 use crate::shard::groups::now_s;
@@ -63,7 +63,7 @@ impl Dispatcher {
             };
             let group = &step.groups[slot];
             if let Some(id) = group.leader_state.as_ref().and_then(|_| group.applied.streams.due(now_s)) {
-                if budget == 0 || !self.ensure_extent_space(step, CONTROL_BYTES_MAX) {
+                if budget == 0 || !self.ensure_extent_space(step, SWITCH_BYTES_MAX) {
                     return;
                 }
                 (budget, idle_groups) = (budget - 1, 0);

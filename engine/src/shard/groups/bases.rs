@@ -1,19 +1,20 @@
-//! Key compaction: the life cycle of a *base*, the hidden stream that holds the surviving records of a compacted
-//! stream, its *owner*.
+//! Key compaction: the life cycle of a *part*, one of the hidden streams that hold the surviving records of a compacted
+//! stream, its *owner*. Together, the parts are the owner's *base*.
 //!
-//! Once a pass has written a base, the leader *switches* the owner to it. The leader then trims the base whenever the
-//! owner is trimmed, and removes it when the owner no longer links to it.
+//! Once a pass has written a part, the leader *switches* the owner to it. The leader then trims the part whenever a
+//! trim or a newer part takes its first records, and removes it when the owner no longer links to it.
 //!
-//! Each of these is an operation on a single stream, which the leader stages when the base's deadline is due. A base is
-//! due until it is linked and trimmed as far as its owner, and again whenever the owner's link changes.
+//! Each of these is an operation on a single stream, which the leader stages when the part's deadline is due. A part is
+//! due until it is linked and trimmed as far as the link demands, and again whenever the owner's link changes.
 
 use model::StreamId;
+use model::planted_bugs::Mutation;
 
 use crate::event::Now;
 use crate::shard::context::Context;
 use crate::shard::groups::group::Group;
 use crate::shard::groups::lookup::StreamRef;
-use crate::shard::groups::passes::{CompleteBase, PassStage, StreamProgress};
+use crate::shard::groups::passes::StreamProgress;
 use crate::shard::groups::step::Step;
 use crate::stream::base::owner_of;
 use crate::stream::op::ControlOp;
@@ -31,7 +32,7 @@ pub(crate) struct TierProgress {
 }
 
 impl Step<'_> {
-    /// Stages the next operation for a base whose deadline is due. Returns false if it needs no further check.
+    /// Stages the next operation for a part whose deadline is due. Returns false if it needs no further check.
     pub(crate) fn process_due_base(&mut self, StreamRef { slot, id }: StreamRef, tier: TierProgress) -> bool {
         let (group, index) = (&self.groups[slot], self.groups[slot].next_index());
         let Some((view, owner_id)) = group.view(id).and_then(|view| Some((view, owner_of(&view.applied.name)?))) else {
@@ -41,8 +42,8 @@ impl Step<'_> {
             return true;
         }
         let (base, owner) = (view.applied, group.applied.streams.get(owner_id));
-        if let Some(link) = owner.and_then(|owner| owner.base.as_deref()).filter(|link| link.id == id) {
-            let up_to = link.first_seq_num.min(base.tail.seq_num);
+        if let Some(numbers) = owner.and_then(|owner| owner.base.as_deref()?.range_of(id)) {
+            let up_to = numbers.start.min(base.tail.seq_num);
             let lags = up_to > base.trim_point;
             // A catalog with the owner's old row must not get a base that starts later than that row's link.
             if lags && !tier.is_writing_catalog {
@@ -51,7 +52,7 @@ impl Step<'_> {
             }
             return lags;
         }
-        if owner.is_some() && self.groups[slot].is_base_of_pass(self.cx, self.now, owner_id, id) {
+        if owner.is_some() && self.groups[slot].may_link(self.cx, self.now, owner_id, id) {
             self.switch_if_ready(StreamRef { slot, id: owner_id }, tier);
         } else if !tier.is_writing_catalog {
             // Only this leader could still link the base, and it never will.
@@ -62,25 +63,18 @@ impl Step<'_> {
         true
     }
 
-    /// Stages the switch of a stream to its complete base, if the base would survive a restore.
+    /// Stages the switch of a stream to those of its complete parts that would survive a restore.
     pub(crate) fn switch_if_ready(&mut self, StreamRef { slot, id }: StreamRef, tier: TierProgress) {
         let group = &mut self.groups[slot];
         let (index, config) = (group.next_index(), group.compaction_config(id).cloned());
         let progress = group.progress(id);
-        progress
-            .pass
-            .take_if(|pass| matches!(pass.stage, PassStage::Complete(_)) && config.as_ref() != Some(&pass.plan.config));
-        let Some(pass) = progress.pass.as_mut().filter(|pass| pass.last_index <= tier.restorable_index) else { return };
-        let CompleteBase { mut link, has_new_tombstones, dirty_since_s, removed_count } =
-            match std::mem::replace(&mut pass.stage, PassStage::Switching(index)) {
-                PassStage::Complete(complete) => complete,
-                stage @ (PassStage::Writing(_) | PassStage::Switching(_)) => return pass.stage = stage,
-            };
-        if has_new_tombstones {
-            link.tombstones.push(link.clean_seq_num, self.now.wall_ms);
-        }
-        progress.dirty_since_s = Some(dirty_since_s);
-        self.cx.stats.compaction_passes_total += 1;
+        progress.pass.take_if(|pass| config.as_ref() != Some(&pass.plan.config));
+        let is_writing = progress.pass.as_ref().is_some_and(|pass| pass.active_us.is_some());
+        let durable_index =
+            if Mutation::PartSwitchedEarly.is_on() && is_writing { u64::MAX } else { tier.restorable_index };
+        let Some((link, removed_count)) = progress.link_parts(self.now, durable_index) else { return };
+        progress.switch_index = index;
+        self.cx.stats.compaction_passes_total += u64::from(link.unfinished.is_none());
         self.cx.stats.compaction_removed_records_total += removed_count;
         self.stage_control(slot, ControlOp::SwitchBase { id, link: Box::new(link) }, None);
     }
@@ -89,15 +83,18 @@ impl Step<'_> {
 impl Group {
     /// Returns the compaction progress of a stream. This node must lead the group.
     pub(super) fn progress(&mut self, stream: StreamId) -> &mut StreamProgress {
-        let applied_index = self.applied_index;
-        self.leader_state().passes.progress(stream, applied_index)
+        self.leader_state().passes.progress(stream)
     }
 
-    /// Returns true if a pass may still link `base`. Fails the pass if its compactor has been silent for too long.
-    fn is_base_of_pass(&mut self, cx: &mut Context, now: Now, owner: StreamId, base: StreamId) -> bool {
+    /// Returns true if a switch may still link `part`. Fails its pass if the compactor has been silent for too long.
+    fn may_link(&mut self, cx: &mut Context, now: Now, owner: StreamId, part: StreamId) -> bool {
+        let applied_index = self.applied_index;
         let progress = self.progress(owner);
-        let Some(pass) = progress.pass.as_ref().filter(|pass| pass.base == Some(base)) else { return false };
-        let is_abandoned = matches!(pass.stage, PassStage::Writing(active_us) if now.mono_us > active_us + IDLE_US_MAX);
+        if progress.switch_index > applied_index {
+            return true;
+        }
+        let Some(pass) = progress.pass.as_ref().filter(|pass| pass.has_part(part)) else { return false };
+        let is_abandoned = pass.active_us.is_some_and(|active_us| now.mono_us > active_us + IDLE_US_MAX);
         if is_abandoned {
             cx.stats.compaction_failures_total += 1;
             progress.fail(now.mono_us);

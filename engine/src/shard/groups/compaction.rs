@@ -1,8 +1,8 @@
 //! Key compaction on the leader: chooses a stream, stages its compacted records, and verifies the result.
 //!
-//! A *pass* is one run of key compaction over one stream, the *owner*. The compactor copies the surviving records to a
-//! new *base*, a hidden stream (see `stream/base.rs`). The *switch* then links the owner to that base, and drops the
-//! records that the base replaces. To *stage* an operation is to add it to the next write of the log.
+//! A *pass* is one run of key compaction over one stream, the *owner*. The compactor copies the surviving records to
+//! new *parts* of its base, which are hidden streams (see `stream/base.rs`). A *switch* then links the owner to a part,
+//! and drops the records that it replaces. To *stage* an operation is to add it to the next write of the log.
 
 use std::sync::Arc;
 
@@ -26,14 +26,13 @@ use crate::shard::context::Context;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::Group;
 use crate::shard::groups::lookup::{PendingFailure, StreamRef};
-use crate::shard::groups::passes::{CompleteBase, Pass, PassStage};
+use crate::shard::groups::passes::Pass;
 use crate::shard::groups::step::Step;
 use crate::shard::groups::{Groups, now_s};
 use crate::shard::log::decode::batch_op;
 use crate::shard::log::stage::{BatchReply, StagedOp};
 use crate::shard::step_budget::{COPIED_BYTES_PER_UNIT, STAGE_COST};
 use crate::stream::base::{BaseLink, NewBase};
-use crate::stream::marks::RecordMarks;
 use crate::stream::op::ControlOp;
 use crate::stream::pending::PendingStatus;
 use crate::stream::size_limit::SizeMeasure;
@@ -94,18 +93,35 @@ impl Groups {
         ScanResult { plan: None, next: None }
     }
 
-    /// Returns the stream of a pass that is still writing, and the new base if it exists yet.
+    /// Returns the stream of a pass that is still writing, and the open part if it exists yet.
     pub(crate) fn resolve_pass(&mut self, now: Now, id: PassId) -> Result<(StreamRef, Option<StreamId>), Failure> {
         let slot = self.slot(id.group).ok_or(Unavailable::NotLeader)?;
         let group = &mut self.groups[slot];
         let pass = group.leader_state.as_mut().and_then(|leader| leader.passes.writing(id, now.mono_us));
         let (config, base) =
-            pass.map(|pass| (Arc::clone(&pass.plan.config), pass.base)).ok_or(Unavailable::NotLeader)?;
+            pass.map(|pass| (Arc::clone(&pass.plan.config), pass.open)).ok_or(Unavailable::NotLeader)?;
         if group.compaction_config(id.stream) != Some(&config) {
-            group.leader_state().passes.forget(id.stream);
+            group.progress(id.stream).pass = None;
             return Err(Unavailable::NotLeader.into());
         }
         Ok((StreamRef { slot, id: id.stream }, base))
+    }
+
+    /// Completes the open part of a pass that [`Groups::resolve_pass`] has accepted. An invalid part fails the pass.
+    pub(crate) fn complete_part(
+        &mut self,
+        cx: &mut Context,
+        now: Now,
+        slot: GroupSlot,
+        id: PassId,
+        summary: PassSummary,
+    ) -> Result<(), Failure> {
+        let result = self.groups[slot].verify_part(now, id, &summary);
+        match result {
+            Ok(()) => self.groups[slot].writing_pass(now, id).complete_part(summary),
+            Err(_) => self.fail_pass(cx, now, slot, id),
+        }
+        result
     }
 
     /// Ends the writing stage of a pass that [`Groups::resolve_pass`] has accepted.
@@ -117,29 +133,24 @@ impl Groups {
         id: PassId,
         outcome: PassOutcome,
     ) -> Result<(), Failure> {
-        let group = &mut self.groups[slot];
-        let result = match outcome {
-            PassOutcome::Rewritten(summary) => match group.complete_base(now, id, summary) {
-                Ok(complete) => {
-                    group.writing_pass(now, id).stage = PassStage::Complete(complete);
-                    return Ok(());
-                }
-                Err(failure) => Err(failure),
-            },
+        match outcome {
+            PassOutcome::Rewritten(summary) => return self.complete_part(cx, now, slot, id, summary),
             PassOutcome::WithinMinLag { arrived_s } => {
-                group.progress(id.stream).postpone(now.mono_us, arrived_s);
-                return Ok(());
+                self.groups[slot].progress(id.stream).postpone(now.mono_us, arrived_s)
             }
-            PassOutcome::Failed => Ok(()),
-        };
+            PassOutcome::Failed => self.fail_pass(cx, now, slot, id),
+        }
+        Ok(())
+    }
+
+    fn fail_pass(&mut self, cx: &mut Context, now: Now, slot: GroupSlot, id: PassId) {
         cx.stats.compaction_failures_total += 1;
-        group.progress(id.stream).fail(now.mono_us);
-        result
+        self.groups[slot].progress(id.stream).fail(now.mono_us);
     }
 }
 
 impl Step<'_> {
-    /// Stages the creation of the base of a pass that [`Groups::resolve_pass`] has accepted.
+    /// Stages the creation of the next part of a pass that [`Groups::resolve_pass`] has accepted.
     ///
     /// It may exceed `streams_max`, so that a client that reaches this limit does not stop everyone's compaction.
     pub(crate) fn stage_base(&mut self, slot: GroupSlot, pass: PassId) -> Result<StreamId, Failure> {
@@ -148,15 +159,15 @@ impl Step<'_> {
         let (pending, applied) = group.pending_and_applied();
         let id = pending.streams.allocate(&applied.streams).ok_or(Rejected::TooManyStreams)?;
         let pass = group.writing_pass(self.now, pass);
-        pass.base = Some(id);
-        let PassPlan { id: PassId { stream: owner, .. }, basin, first_seq_num, .. } = pass.plan;
-        let new = NewBase { id, owner, basin, first_seq_num, created_ms: self.now.wall_ms };
+        pass.open = Some(id);
+        let PassPlan { id: PassId { stream: owner, .. }, basin, .. } = pass.plan;
+        let new = NewBase { id, owner, basin, first_seq_num: pass.next_seq_num, created_ms: self.now.wall_ms };
         group.leader_state().pending.streams.create(Stream::new_base(&new), index);
         self.stage_control(slot, ControlOp::CreateBase(new), None);
         Ok(id)
     }
 
-    /// Stages frames for the base of a pass. The last one is acknowledged like an append, with the same backpressure.
+    /// Stages frames for the open part of a pass. The last is acknowledged like an append, with its backpressure.
     pub(crate) fn stage_base_frames(
         &mut self,
         StreamRef { slot, id: base }: StreamRef,
@@ -165,7 +176,7 @@ impl Step<'_> {
         to: ReplyTo,
     ) -> Result<(), Failure> {
         if !are_contiguous_from(self.groups.stream(StreamRef { slot, id: base }).next(), frames) {
-            return Err(invalid_pass("its frames do not continue the base"));
+            return Err(invalid_pass("its frames do not continue the part"));
         }
         let group = &mut self.groups[slot];
         let (index, times) = (
@@ -209,10 +220,10 @@ impl Group {
     fn begin_pass_if_due(&mut self, now: Now, id: StreamId, filter: PassFilter, urgency: Urgency) -> Option<PassPlan> {
         let config = Arc::clone(self.compaction_config(id)?);
         let (streams, passes) = (&self.applied.streams, &mut self.leader_state.as_mut()?.passes);
-        let (stream, progress) = (streams.get(id)?, passes.progress(id, self.applied_index));
+        let (stream, progress) = (streams.get(id)?, passes.progress(id));
         // A compactor runs one pass at a time, so it has abandoned one that is still writing.
-        progress.pass.take_if(|pass| pass.filter == filter && matches!(pass.stage, PassStage::Writing(_)));
-        if progress.pass.is_some() || now.mono_us < progress.retry_at_us {
+        progress.pass.take_if(|pass| pass.filter == filter && pass.active_us.is_some());
+        if progress.pass.is_some() || progress.switch_index > self.applied_index || now.mono_us < progress.retry_at_us {
             return None;
         }
         progress.dirty_since_s = stream
@@ -241,63 +252,33 @@ impl Group {
         if filter == PassFilter::Short && !plan.is_short() {
             return None;
         }
-        let (began, stage) = ((now.mono_us, now_s(now)), PassStage::Writing(now.mono_us));
-        self.progress(id).pass = Some(Box::new(Pass {
-            plan: plan.clone(),
-            filter,
-            base: None,
-            sizes: RecordMarks::default(),
-            last_index: 0,
-            began,
-            stage,
-        }));
+        let pass = Pass::new(now, plan.clone(), filter, stream.base.as_deref(), readable_seq_num(streams, stream));
+        self.progress(id).pass = Some(Box::new(pass));
         Some(plan)
     }
 
-    /// Verifies that the base of a pass replaces all records that the switch would drop, and describes it.
-    fn complete_base(&mut self, now: Now, id: PassId, summary: PassSummary) -> Result<CompleteBase, Failure> {
-        let pass = self.writing_pass(now, id);
-        let (plan, base, sizes, began_s) = (pass.plan.clone(), pass.base, pass.sizes.clone(), pass.began.1);
-        let base = base.and_then(|base| self.view(base)).ok_or_else(|| invalid_pass("it wrote no base"))?;
+    /// Verifies that the open part of a pass replaces all records that its switch would drop.
+    fn verify_part(&mut self, now: Now, id: PassId, summary: &PassSummary) -> Result<(), Failure> {
+        let Pass { plan, open, .. } = self.writing_pass(now, id);
+        let (ends, open) = (plan.owner_first_seq_num..=plan.stable_seq_num, *open);
+        let part = open.and_then(|part| self.view(part)).ok_or_else(|| invalid_pass("it wrote no part"))?;
         let owner = self.applied.streams.get(id.stream).expect("the pass was just resolved");
-        let PassSummary { end_seq_num, skipped_seq_num, .. } = summary;
-        if base.next().seq_num != end_seq_num
-            || !(plan.owner_first_seq_num..=plan.stable_seq_num).contains(&end_seq_num)
-        {
-            return Err(invalid_pass("its base ends at the wrong sequence number"));
+        let PassSummary { written_seq_num, end_seq_num, skipped_seq_num, .. } = *summary;
+        if part.next().seq_num != written_seq_num || written_seq_num > end_seq_num || !ends.contains(&end_seq_num) {
+            return Err(invalid_pass("its part ends at the wrong sequence number"));
         }
         if skipped_seq_num > owner.first_seq_num() {
             return Err(invalid_pass("its reads skipped records that are not trimmed"));
         }
-        let previous = owner.base.as_deref();
-        let mut arrivals = previous.map_or_else(RecordMarks::default, |link| link.arrivals.clone());
-        arrivals.extend(&summary.arrivals);
-        // Trailing sequence numbers that have no frame expire with the last records.
-        arrivals.push(end_seq_num, arrivals.last_value().unwrap_or(now.wall_ms));
-        let has_same_keys = |link: &&BaseLink| link.key_header == plan.config.key_header;
-        let mut tombstones =
-            previous.filter(has_same_keys).map_or_else(RecordMarks::default, |link| link.tombstones.clone());
-        tombstones.forget_below(plan.expired_seq_num);
-        if plan.expired_seq_num >= end_seq_num {
-            tombstones.push(end_seq_num, KEPT_TOMBSTONE_MS);
-        }
-        let (first_seq_num, key_header) = (plan.first_seq_num, Arc::clone(&plan.config.key_header));
-        Ok(CompleteBase {
-            link: BaseLink {
-                id: base.applied.id,
-                first_seq_num,
-                end_seq_num,
-                clean_seq_num: end_seq_num,
-                key_header,
-                arrivals,
-                tombstones,
-                sizes,
-            },
-            has_new_tombstones: summary.has_new_tombstones,
-            dirty_since_s: summary.next_arrived_s.unwrap_or(began_s),
-            removed_count: summary.removed_count,
-        })
+        Ok(())
     }
+}
+
+/// Returns the first sequence number that a stream or its base still stores.
+fn readable_seq_num(streams: &StreamTable, stream: &Stream) -> u64 {
+    // After a restore, the row of the first part can reflect a trim that the owner's row does not.
+    let first_part = stream.base_parts().next().and_then(|id| streams.get(id));
+    stream.first_seq_num().max(first_part.map_or(0, |part| part.trim_point))
 }
 
 /// Estimates the metered bytes of a stream's own records below its last stable offset. Returns `None` if there are no
@@ -317,13 +298,14 @@ fn plan_pass(
     now_ms: u64,
 ) -> PassPlan {
     let link = stream.base.as_deref();
-    // After a restore, the base's row can reflect a trim that the owner's row does not.
-    let base_trim_point = link.and_then(|link| streams.get(link.id)).map_or(0, |base| base.trim_point);
-    let first_seq_num = stream.first_seq_num().max(base_trim_point);
     // Under another key header, no record of the base is known to be the last of its key.
     let clean = link.filter(|link| link.key_header == config.key_header);
+    let unfinished = clean.and_then(|link| link.unfinished);
+    let first_seq_num = readable_seq_num(streams, stream).max(unfinished.map_or(0, |pass| pass.next_seq_num));
+    let end_seq_num = planted!(unfinished.map(|pass| pass.end_seq_num), TombstoneOvertakesPart => None);
     let cutoff_ms = now_ms.checked_sub(planted!(config.tombstone_retention_ms, TombstoneRemovedEarly => 0));
     let expired_seq_num = clean.zip(cutoff_ms).map_or(0, |(link, cutoff_ms)| link.tombstones.end_at(cutoff_ms));
+    let expired_seq_num = expired_seq_num.min(unfinished.map_or(u64::MAX, |pass| pass.expired_seq_num));
     let kept_seq_num = clean.map_or(0, |link| link.tombstones.end_at(KEPT_TOMBSTONE_MS));
     PassPlan {
         id,
@@ -331,14 +313,17 @@ fn plan_pass(
         name: stream.name.clone(),
         first_seq_num,
         dirty_seq_num: clean.map_or(0, |link| link.clean_seq_num).max(first_seq_num),
-        base_end_seq_num: link.map_or(stream.trim_point, |link| link.end_seq_num),
+        base_end_seq_num: link.map_or(stream.trim_point, BaseLink::end_seq_num),
         owner_first_seq_num: stream.trim_point,
-        stable_seq_num: stream.last_stable_offset().max(stream.trim_point),
+        stable_seq_num: stream.last_stable_offset().min(end_seq_num.unwrap_or(u64::MAX)).max(stream.trim_point),
         aborted_end_seq_num: stream.producers().aborted_end_offset(),
         min_lag_cutoff_s: min_lag_cutoff_s(&config, now_ms),
         expired_seq_num,
         has_expired_tombstones: expired_seq_num > first_seq_num.max(kept_seq_num),
-        active,
+        // The interrupted pass has already left out the active segment.
+        active: if unfinished.is_some() { ActiveSegment::EMPTY } else { active },
+        parts_max: (BaseLink::PARTS_MAX - stream.base_parts().count()).max(1),
+        is_continued: unfinished.is_some(),
         input_bytes: streams.base_bytes(stream) + stable_bytes(stream).unwrap_or(0),
         config,
     }

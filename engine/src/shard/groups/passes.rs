@@ -1,15 +1,19 @@
 //! Key compaction: a leader's volatile record of the *passes* in its group. A pass is one run of the compaction job
-//! over one stream, and writes the surviving records to a hidden *base* stream.
+//! over one stream, and writes the surviving records to hidden streams, the *parts* of the stream's base.
 //!
-//! A new leader starts without passes. The bases of unfinished ones then belong to nothing, and are purged.
+//! A new leader starts without passes. The parts that no stream links to then belong to nothing, and are purged.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::sync::Arc;
 
 use model::StreamId;
 
-use crate::event::{PassFilter, PassId, PassPlan};
-use crate::stream::base::BaseLink;
+use crate::compaction::schedule::KEPT_TOMBSTONE_MS;
+use crate::event::{Now, PassFilter, PassId, PassPlan, PassSummary};
+use crate::stream::base::{BaseLink, UnfinishedPass};
 use crate::stream::marks::RecordMarks;
+use crate::stream::state::seconds;
 
 /// The progress of each compacted stream that has a pass, a recent failure or dirty records.
 #[derive(Debug, Default)]
@@ -26,46 +30,48 @@ pub(crate) struct StreamProgress {
     pub(crate) dirty_since_s: Option<u32>,
     /// No pass begins before this time on the monotonic clock, because the last one failed or had no work.
     pub(crate) retry_at_us: u64,
+    /// The entry with the last switch. Until it is applied, the stream's row does not show which parts are in use, so
+    /// none may be purged and no pass may begin. It outlives its pass.
+    pub(crate) switch_index: u64,
     pub(crate) pass: Option<Box<Pass>>,
 }
 
-/// A pass that has begun.
+/// A pass that has begun, and whose last part has not been switched to.
 #[derive(Debug)]
 pub(crate) struct Pass {
     pub(crate) plan: PassPlan,
     /// Identifies the compactor that runs the pass.
     pub(crate) filter: PassFilter,
-    /// The new base, once the first append has created it.
-    pub(crate) base: Option<StreamId>,
-    /// See [`BaseLink::sizes`].
+    /// The owner's link after the last switch. It ignores trims during the pass, which each switch applies again.
+    link: BaseLink,
+    /// The part that is being written, once the first append has created it.
+    pub(crate) open: Option<StreamId>,
+    /// The start of that part.
+    pub(crate) next_seq_num: u64,
+    /// See [`BaseLink::sizes`]. It covers only the records that have been rewritten.
     pub(crate) sizes: RecordMarks,
-    /// The entry with the last append to the base.
+    /// The entry with the last append to a part.
     pub(crate) last_index: u64,
-    /// The time at which the pass began, on the monotonic clock and in Unix seconds.
-    pub(crate) began: (u64, u32),
-    pub(crate) stage: PassStage,
+    /// The parts whose switch waits for the tier.
+    complete: VecDeque<CompletePart>,
+    /// The time of the compactor's last request on the monotonic clock, or `None` once the last part is complete.
+    pub(crate) active_us: Option<u64>,
+    /// The start of the work that a failure would waste, on the monotonic clock.
+    unsaved_since_us: u64,
+    /// The time at which the pass began, in Unix seconds.
+    began_s: u32,
+    /// The number of records that the switches so far have removed.
+    removed_count: u64,
 }
 
-/// The stage of a pass.
+/// A part that has all of its records, with the state of its pass at that point.
 #[derive(Debug)]
-pub(crate) enum PassStage {
-    /// The compactor is writing the base. Holds the time of its last request, on the monotonic clock.
-    Writing(u64),
-    /// The base is complete, and the switch waits for the tier.
-    Complete(CompleteBase),
-    /// The entry with this index switches to the base.
-    Switching(u64),
-}
-
-/// A base that has all of its records.
-#[derive(Debug)]
-pub(crate) struct CompleteBase {
-    /// The owner's new link, without a mark for new tombstones. Their retention starts with the switch.
-    pub(crate) link: BaseLink,
-    pub(crate) has_new_tombstones: bool,
-    /// The value of [`StreamProgress::dirty_since_s`] after the switch.
-    pub(crate) dirty_since_s: u32,
-    pub(crate) removed_count: u64,
+struct CompletePart {
+    id: StreamId,
+    numbers: Range<u64>,
+    last_index: u64,
+    sizes: RecordMarks,
+    summary: PassSummary,
 }
 
 impl Passes {
@@ -74,21 +80,18 @@ impl Passes {
         self.last_number
     }
 
-    /// Returns the progress of a stream, without a pass whose switch has been applied.
-    pub(crate) fn progress(&mut self, stream: StreamId, applied_index: u64) -> &mut StreamProgress {
-        let progress = self.streams.entry(stream).or_default();
-        progress.pass.take_if(|pass| matches!(pass.stage, PassStage::Switching(index) if index <= applied_index));
-        progress
+    pub(crate) fn progress(&mut self, stream: StreamId) -> &mut StreamProgress {
+        self.streams.entry(stream).or_default()
     }
 
     /// Returns the pass with this ID if it is still writing, and records its activity.
     pub(crate) fn writing(&mut self, id: PassId, now_us: u64) -> Option<&mut Pass> {
         let pass = self.streams.get_mut(&id.stream)?.pass.as_deref_mut().filter(|pass| pass.plan.id == id)?;
-        let PassStage::Writing(active_us) = &mut pass.stage else { return None };
-        *active_us = now_us;
+        *pass.active_us.as_mut()? = now_us;
         Some(pass)
     }
 
+    /// Forgets a stream that has been removed.
     pub(crate) fn forget(&mut self, stream: StreamId) {
         self.streams.remove(&stream);
     }
@@ -97,15 +100,115 @@ impl Passes {
 impl StreamProgress {
     /// Drops a pass that found nothing to compact yet. The next one may find the same, so it has to wait too.
     pub(crate) fn postpone(&mut self, now_us: u64, dirty_since_s: u32) {
-        let spent_us = self.pass.take().map_or(0, |pass| now_us - pass.began.0);
+        let spent_us = self.pass.take().map_or(0, |pass| now_us - pass.unsaved_since_us);
         self.retry_at_us = now_us + (RETRY_FACTOR * spent_us).min(RETRY_US_MAX);
         self.dirty_since_s = Some(dirty_since_s);
     }
 
     /// Drops the pass. The pause before the next one grows with the work that was wasted.
     pub(crate) fn fail(&mut self, now_us: u64) {
-        let spent_us = self.pass.take().map_or(0, |pass| now_us - pass.began.0);
+        let spent_us = self.pass.take().map_or(0, |pass| now_us - pass.unsaved_since_us);
         self.retry_at_us = now_us + (RETRY_FACTOR * spent_us).clamp(RETRY_US_MIN, RETRY_US_MAX);
+    }
+
+    /// Adds the complete parts whose appends are in entries up to `durable_index` to the link of the pass. If there are
+    /// any, returns that link and the number of records that it removes. The caller must stage the switch.
+    ///
+    /// The last part ends the pass.
+    pub(crate) fn link_parts(&mut self, now: Now, durable_index: u64) -> Option<(BaseLink, u64)> {
+        let pass = self.pass.as_deref_mut()?;
+        let mut last = None;
+        while pass.complete.front().is_some_and(|part| part.last_index <= durable_index) {
+            last = pass.complete.pop_front().map(|part| pass.link_part(now, part));
+        }
+        let summary = last?;
+        let removed_count = summary.removed_count - std::mem::replace(&mut pass.removed_count, summary.removed_count);
+        let link = pass.link.clone();
+        pass.unsaved_since_us = now.mono_us;
+        if link.unfinished.is_none() {
+            // The next record of a continued pass can be much older than this pass, so the index has to estimate it.
+            self.dirty_since_s = summary.next_arrived_s.or(Some(pass.began_s).filter(|_| !pass.plan.is_continued));
+            self.pass = None;
+        }
+        Some((link, removed_count))
+    }
+}
+
+impl Pass {
+    /// Returns a pass that has written nothing. `previous` is the stream's link, and `first_seq_num` its start.
+    pub(crate) fn new(
+        now: Now,
+        plan: PassPlan,
+        filter: PassFilter,
+        previous: Option<&BaseLink>,
+        first_seq_num: u64,
+    ) -> Self {
+        let key_header = &plan.config.key_header;
+        let mut link = previous.cloned().unwrap_or_else(|| BaseLink::empty(first_seq_num, Arc::clone(key_header)));
+        link.trim(first_seq_num);
+        link.clean_seq_num = plan.dirty_seq_num;
+        if link.key_header != *key_header {
+            (link.key_header, link.tombstones) = (Arc::clone(key_header), RecordMarks::default());
+        }
+        Self {
+            filter,
+            open: None,
+            next_seq_num: plan.first_seq_num,
+            sizes: link.sizes.below(plan.first_seq_num),
+            last_index: 0,
+            complete: VecDeque::new(),
+            active_us: Some(now.mono_us),
+            unsaved_since_us: now.mono_us,
+            began_s: seconds(now.wall_ms),
+            removed_count: 0,
+            plan,
+            link,
+        }
+    }
+
+    /// Returns true if the pass has created the part `id`, and has not switched to it yet.
+    pub(crate) fn has_part(&self, id: StreamId) -> bool {
+        self.open == Some(id) || self.complete.iter().any(|part| part.id == id)
+    }
+
+    /// Queues the open part for its switch.
+    pub(crate) fn complete_part(&mut self, summary: PassSummary) {
+        let id = self.open.take().expect("the part has been verified");
+        let numbers = std::mem::replace(&mut self.next_seq_num, summary.written_seq_num)..summary.written_seq_num;
+        self.active_us.take_if(|_| numbers.end == summary.end_seq_num);
+        self.complete.push_back(CompletePart {
+            id,
+            numbers,
+            last_index: self.last_index,
+            sizes: self.sizes.clone(),
+            summary,
+        });
+    }
+
+    fn link_part(&mut self, now: Now, part: CompletePart) -> PassSummary {
+        let CompletePart { id, numbers, mut sizes, summary, .. } = part;
+        let (link, next_seq_num) = (&mut self.link, numbers.end);
+        link.replace(id, numbers);
+        link.clean_seq_num = link.clean_seq_num.max(next_seq_num);
+        sizes.extend_totals(&link.sizes, next_seq_num);
+        link.sizes = sizes;
+        link.arrivals.extend(&summary.arrivals);
+        // Trailing sequence numbers that have no frame expire with the last records.
+        link.arrivals.push(next_seq_num, link.arrivals.last_value().unwrap_or(now.wall_ms));
+        let (end_seq_num, expired_seq_num) = (summary.end_seq_num, self.plan.expired_seq_num);
+        link.unfinished =
+            (next_seq_num < end_seq_num).then_some(UnfinishedPass { next_seq_num, end_seq_num, expired_seq_num });
+        if link.unfinished.is_none() {
+            link.tombstones.forget_below(expired_seq_num);
+            if expired_seq_num >= end_seq_num {
+                link.tombstones.push(end_seq_num, KEPT_TOMBSTONE_MS);
+            }
+        }
+        if summary.has_new_tombstones {
+            // Their retention starts when readers can no longer see the older values.
+            link.tombstones.push(next_seq_num, now.wall_ms);
+        }
+        summary
     }
 }
 

@@ -30,7 +30,7 @@ impl CompactedBytes {
         let Some(owner) = owner.filter(|owner| owner.config.compaction.is_some()) else { return };
         if !stream.is_base {
             self.dirty += bytes;
-        } else if owner.base.as_ref().is_some_and(|link| link.id == stream.id) {
+        } else if owner.base_parts().any(|part| part == stream.id) {
             self.linked += bytes;
         } else {
             self.unlinked += bytes;

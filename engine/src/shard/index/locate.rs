@@ -11,7 +11,7 @@ use bytes::Bytes;
 use model::{Failure, StreamId, Unavailable};
 use table::{Block, BlockId, CursorStep, Lookup, Seek, SeekGoal};
 
-use crate::event::{Effects, ReadFailure, Reply, ReplyTo, StoredRange, StreamLayout};
+use crate::event::{Effects, ReadFailure, Reply, ReplyTo, StreamLayout};
 use crate::format::frame::FRAME_HEADER_BYTES;
 use crate::log::SegmentNo;
 use crate::shard::group_slot::GroupSlot;
@@ -42,6 +42,7 @@ pub(crate) struct LayoutSearch {
 #[derive(Debug)]
 struct Boundaries {
     stream: StreamId,
+    end_seq_num: u64,
     /// Earlier records are evicted, and later ones are on disk.
     evicted: Range<u64>,
     /// Earlier records are in the tier, and later ones are not.
@@ -65,10 +66,11 @@ impl LayoutSearch {
         stream: &Stream,
         uploaded_through: SegmentNo,
     ) -> Box<Self> {
-        let base = stream.base.as_ref().map(|link| link.id).zip(layout.base);
-        let unknown =
-            |(stream, StoredRange { start, end, .. })| Boundaries { stream, evicted: start..end, uploaded: start..end };
-        let parts = [(stream.id, layout.own)].into_iter().chain(base).map(unknown).collect();
+        let own = (stream.id, layout.own.start..layout.own.end);
+        let ranges = [own].into_iter().chain(stream.base.iter().flat_map(|link| link.ranges()));
+        let parts = ranges
+            .map(|(stream, all)| Boundaries { stream, end_seq_num: all.end, evicted: all.clone(), uploaded: all })
+            .collect();
         Box::new(Self { to, layout, slot, uploaded_through, parts, lookup: None })
     }
 
@@ -86,9 +88,21 @@ impl LayoutSearch {
 
     fn finish(self, effects: &mut Effects) {
         let Self { to, mut layout, parts, .. } = self;
-        for (range, part) in [&mut layout.own].into_iter().chain(&mut layout.base).zip(parts) {
-            // Only uploaded records are ever evicted.
-            (range.disk_start, range.tier_end) = (part.evicted.start, part.uploaded.start.max(part.evicted.start));
+        let (own, base) = parts.split_at(1);
+        for (range, parts) in [&mut layout.own].into_iter().chain(&mut layout.base).zip([own, base]) {
+            (range.disk_start, range.tier_end) = (range.start, range.start);
+            let mut start = range.start;
+            for part in parts {
+                // During a pass, the first parts are the newest, and the layout may omit some of their copies.
+                if part.evicted.start > start {
+                    range.disk_start = part.evicted.start;
+                }
+                // Only uploaded records are ever evicted.
+                if range.tier_end == start {
+                    range.tier_end = part.uploaded.start.max(part.evicted.start);
+                }
+                start = part.end_seq_num;
+            }
         }
         effects.reply(to, Reply::Layout(Box::new(layout)));
     }
@@ -221,7 +235,7 @@ mod tests {
     #[test]
     fn both_boundaries_of_a_huge_stream_are_found_with_few_probes() {
         let (evicted_to, uploaded_to) = (123_456_789_000, u64::MAX / 3 / 1000 * 1000);
-        let mut part = Boundaries { stream: StreamId(1), evicted: 7..u64::MAX, uploaded: 7..u64::MAX };
+        let mut part = Boundaries { stream: StreamId(1), end_seq_num: 0, evicted: 7..u64::MAX, uploaded: 7..u64::MAX };
         let mut probes_count = 0;
         while let Some(seq_num) = part.next_probe() {
             let start = seq_num / 1000 * 1000;

@@ -1,8 +1,10 @@
-//! Reads of a stream with key compaction. Its older records are in a hidden *base* stream (`crate::stream::base`), to
-//! which this module redirects the read.
+//! Reads of a stream with key compaction. Its older records are in the hidden parts of its *base*
+//! (`crate::stream::base`), to which this module redirects the read.
 //!
-//! A read is routed again whenever it resumes, so it follows a switch to a new base. One reply has records of only one
-//! of the two streams, and always describes the compacted stream.
+//! A read is routed again whenever it resumes, so it follows a switch to new parts. One reply has records of only one
+//! of these streams, and always describes the compacted stream.
+
+use model::planted_bugs::Mutation;
 
 use crate::event::{ReadReply, Reply};
 use crate::read::collect::CollectedRecords;
@@ -11,8 +13,8 @@ use crate::shard::read::{PendingRead, is_peer_read};
 use crate::stream::state::Stream;
 use crate::stream::table::StreamTable;
 
-/// Returns the stream that stores the read's next record: `owner` or its base. Discards the read's progress in the log
-/// if that stream has changed.
+/// Returns the stream that stores the read's next record: `owner` or a part of its base. Discards the read's progress
+/// in the log if that stream has changed.
 ///
 /// # Errors
 /// Describes the problem if the base lacks the record, which takes a restore from an incomplete bucket.
@@ -21,18 +23,23 @@ pub(super) fn route_read<'a>(
     read: &mut PendingRead,
     owner: &'a Stream,
 ) -> Result<&'a Stream, String> {
-    // Another replica copies the base as a stream of its own.
-    let link = owner.base.as_deref().filter(|link| read.next_seq_num < link.end_seq_num && !is_peer_read(read.to));
-    if link.map(|link| link.id) != read.base {
-        read.base = link.map(|link| link.id);
+    // Another replica copies each part as a stream of its own.
+    let link = owner.base.as_deref().filter(|_| !is_peer_read(read.to));
+    let part = link.and_then(|link| link.ranges().find(|(_, numbers)| read.next_seq_num < numbers.end));
+    if Mutation::ReaderMissesSwitch.is_on() && read.base.is_none() && read.entry_seq_num > 0 {
+        return Ok(owner);
+    }
+    let id = part.as_ref().map(|(id, _)| *id);
+    if id != read.base {
+        read.base = id;
         read.forget_location();
     }
-    let Some(link) = link else { return Ok(owner) };
-    read.next_seq_num = read.next_seq_num.max(link.first_seq_num);
-    streams.get(link.id).filter(|base| read.next_seq_num < base.tail.seq_num).ok_or_else(|| {
+    let Some((id, numbers)) = part else { return Ok(owner) };
+    read.next_seq_num = read.next_seq_num.max(numbers.start);
+    streams.get(id).filter(|part| read.next_seq_num < part.tail.seq_num).ok_or_else(|| {
         format!(
             "the compacted records {}..{} of stream `{}` in basin `{}` are missing; trim the stream to {} to skip them",
-            read.next_seq_num, link.end_seq_num, owner.name, read.target.basin, link.end_seq_num
+            read.next_seq_num, numbers.end, owner.name, read.target.basin, numbers.end
         )
     })
 }
@@ -44,11 +51,11 @@ pub(super) fn fetched_stream<'a>(
     owner: &'a Stream,
 ) -> Option<&'a Stream> {
     let Some(id) = read.base else { return Some(owner) };
-    owner.base.as_deref().filter(|link| link.id == id && link.first_seq_num <= read.next_seq_num)?;
+    owner.base.as_deref()?.range_of(id).filter(|numbers| numbers.start <= read.next_seq_num)?;
     streams.get(id)
 }
 
-/// Turns the reply of `stored`, which is `owner` or its base, into that of `owner`. Returns `None` if the base has no
+/// Turns the reply of `stored`, which is `owner` or a part, into that of `owner`. Returns `None` if the part has no
 /// more records for the read, which must then continue.
 pub(super) fn owner_reply(read: &mut PendingRead, owner: &Stream, stored: &Stream, reply: Reply) -> Option<Reply> {
     if read.base.is_none() {

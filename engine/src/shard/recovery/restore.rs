@@ -213,7 +213,7 @@ pub fn restore(
         };
         keep_newest(&mut rows);
         let owners: BTreeMap<_, _> =
-            rows.iter().filter_map(|(_, stream)| Some((stream.base.as_ref()?.id, stream.name.clone()))).collect();
+            rows.iter().flat_map(|(_, stream)| stream.base_parts().map(|id| (id, stream.name.clone()))).collect();
         let mut streams = Vec::with_capacity(rows.len());
         for (_, mut stream) in rows {
             let (first, catalog_tail) = (stream.trim_point, stream.tail.seq_num);

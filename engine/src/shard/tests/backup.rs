@@ -111,10 +111,10 @@ pub(super) fn stream<'a>(rig: &'a Rig, name: &str) -> Option<&'a Stream> {
     streams.get(streams.find(target.basin_id, &target.stream)?)
 }
 
-/// Returns everything that is stored about a stream, except the locations of its records and the ID of its base.
+/// Returns everything that is stored about a stream, except the locations of its records and the IDs of its parts.
 pub(super) fn row_bytes(rig: &Rig, name: &str) -> Vec<u8> {
     let (mut row, mut w) = (stream(rig, name).unwrap().clone(), Writer::new());
-    row.base.iter_mut().for_each(|link| link.id = row.id);
+    row.base.iter_mut().flat_map(|link| &mut link.parts).for_each(|part| part.id = row.id);
     put_row_without_index(&mut w, &row);
     w.finish()
 }

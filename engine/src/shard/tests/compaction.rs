@@ -3,6 +3,7 @@
 mod backup;
 mod full_log;
 mod interruptions;
+mod parts;
 mod retention;
 mod transactions;
 
@@ -106,6 +107,13 @@ fn new_compactor(map_bytes: usize) -> Compactor {
     Compactor::new([1; 16], map_bytes, PassFilter::All)
 }
 
+/// Returns a compactor that makes the smallest parts that it can.
+fn dividing_compactor(map_bytes: usize) -> Compactor {
+    let mut compactor = new_compactor(map_bytes);
+    compactor.allow_parts(1);
+    compactor
+}
+
 /// Sends the compactor's next request. Returns false if that ended the round.
 fn step(rig: &mut Rig, compactor: &mut Compactor) -> bool {
     let reply = rig.request(compactor.request());
@@ -114,7 +122,11 @@ fn step(rig: &mut Rig, compactor: &mut Compactor) -> bool {
 
 /// Runs a round with a key map of `map_bytes`, and returns the number of passes. All must succeed.
 fn compact_with(rig: &mut Rig, map_bytes: usize) -> usize {
-    let (mut compactor, mut passes_count) = (new_compactor(map_bytes), 0);
+    run_round(rig, new_compactor(map_bytes))
+}
+
+fn run_round(rig: &mut Rig, mut compactor: Compactor) -> usize {
+    let mut passes_count = 0;
     while step(rig, &mut compactor) {
         passes_count += compactor.take_report().map(|report| report.result.unwrap()).iter().count();
     }
@@ -412,20 +424,25 @@ proptest! {
 
     #[test]
     fn passes_converge_to_the_last_values_with_any_key_map(
-        batches in prop::collection::vec((prop::collection::vec((0..12u8, any::<bool>()), 1..12), 0..6u8), 1..12),
+        batches in prop::collection::vec(
+            (prop::collection::vec((0..12u8, any::<bool>()), 1..12), 0..6u8, 0..40u32),
+            1..12,
+        ),
         map_slots in 2..20usize,
     ) {
         let mut rig = compacted(Rig::new(), CompactionConfig { tombstone_retention_ms: 0, ..eager() });
         let (mut last, mut tail) = (BTreeMap::new(), 0);
-        for (records, action) in batches {
+        for (records, action, steps_max) in batches {
             let keys: Vec<_> = records.iter().map(|(key, _)| key.to_string()).collect();
             let values = records.iter().map(|(_, is_set)| is_set.then_some("v"));
             let entries: Vec<_> = keys.iter().map(String::as_str).zip(values).collect();
             if action % 2 == 0 { append(&mut rig, &entries) } else { produce_as(&mut rig, None, &entries); }
             last.extend((tail..).zip(&records).map(|(seq_num, (key, is_set))| (*key, is_set.then_some(seq_num))));
             tail += records.len() as u64;
-            if action < 3 {
-                compact_with(&mut rig, 24 * map_slots);
+            if action < 4 {
+                // The pass may be interrupted, and a later one then continues it.
+                let mut compactor = dividing_compactor(24 * map_slots);
+                let _ = (0..steps_max).all(|_| step(&mut rig, &mut compactor));
                 let present = numbers(&mut rig);
                 prop_assert!(last.values().flatten().all(|seq_num| present.contains(seq_num)));
             }

@@ -15,8 +15,8 @@ enum Change {
     /// Trims this many sequence numbers.
     Trim(u64),
     Compact,
-    /// Runs the first steps of a pass, which leaves an unfinished base.
-    BeginPass,
+    /// Runs at most this many steps of a pass, which may leave it unfinished.
+    CompactInParts(usize),
     /// Lets the leader trim and purge bases.
     Wait,
 }
@@ -28,7 +28,7 @@ fn any_change() -> impl Strategy<Value = Change> {
         1 => (0..KEYS.len()).prop_map(Change::Delete),
         1 => (1..4u64).prop_map(Change::Trim),
         3 => Just(Change::Compact),
-        1 => Just(Change::BeginPass),
+        3 => (3..20usize).prop_map(Change::CompactInParts),
         3 => Just(Change::Wait),
     ]
 }
@@ -44,9 +44,9 @@ fn apply(rig: &mut Rig, change: Change) {
         Change::Delete(key) => append(rig, &[(KEYS[key], None)]),
         Change::Trim(count) => trim(rig, first + count),
         Change::Compact => _ = compact(rig),
-        Change::BeginPass => {
-            let mut compactor = new_compactor(1 << 20);
-            let _ = (0..4).all(|_| step(rig, &mut compactor));
+        Change::CompactInParts(steps_max) => {
+            let mut compactor = dividing_compactor(1 << 20);
+            let _ = (0..steps_max).all(|_| step(rig, &mut compactor));
         }
         Change::Wait => rig.advance_time(2500),
     }
@@ -77,7 +77,7 @@ proptest! {
         let mut restored = stored.unwrap().restore();
         prop_assert!(states.contains(&state(&mut restored)));
         restored.now = rig.now;
-        for change in [Change::Wait, Change::Append(0), Change::Compact, Change::Wait] {
+        for change in [Change::Wait, Change::Compact, Change::Append(0), Change::Compact, Change::Wait] {
             apply(&mut restored, change);
         }
         prop_assert_eq!(streams_count(&restored), 2, "the stream and one base");
