@@ -1,4 +1,4 @@
-//! The full-log scenario: from a full log whose live data is below 40 % of it, writes resume without an operator.
+//! The full-log scenario: from a full log whose live data is at most half of it, writes resume without an operator.
 //!
 //! One real shard without a tier has up to 40 compacted streams, which are written in random order. The compactor is
 //! paused until the log is full, as it is by an open transaction. It then runs, sometimes with a crash during a pass.
@@ -25,7 +25,7 @@ use crate::rng::Rng;
 use crate::violation::{ScenarioViolation, violation};
 
 #[test]
-fn writes_resume_from_a_full_log_whose_live_data_is_below_40_percent() {
+fn writes_resume_from_a_full_log_whose_live_data_is_at_most_half_of_it() {
     let run = |seed| FullLogScenario::new(seed)?.run();
     let failures: Vec<_> = (0..SEEDS).filter_map(|seed| Some(format!("seed {seed}: {}", run(seed).err()?))).collect();
     assert!(failures.is_empty(), "{failures:#?}");
@@ -60,7 +60,7 @@ impl FullLogScenario {
             node.request(Op::EnsureStream { target: target.clone(), spec: partition_spec() })?;
             targets.push(target);
         }
-        let live_bytes = node.shard().stats().log_bytes_max * rng.pick(&[1, 20, 39, 39]) / 100;
+        let live_bytes = node.shard().stats().log_bytes_max * rng.pick(&[1, 30, 50, 50]) / 100;
         Ok(Self { rng, node, targets, keys_count: live_bytes / VALUE_BYTES as u64, written_count: 0 })
     }
 
@@ -95,6 +95,7 @@ impl FullLogScenario {
     /// Runs one round of the compactor, or its first requests.
     fn compact(&mut self, requests_max: u64) -> Result<(), ScenarioViolation> {
         let mut compactor = Compactor::new([3; 16], 1 << 20, PassFilter::All);
+        compactor.allow_parts(SEGMENT_BYTES / 4);
         for _ in 0..requests_max {
             let reply = self.node.request(compactor.request())?;
             match advance(&mut compactor, reply)?.0 {

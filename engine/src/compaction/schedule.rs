@@ -102,7 +102,7 @@ fn is_mostly_eligible(config: &CompactionConfig, dirty: DirtyRecords, now_ms: u6
 pub(crate) const KEPT_TOMBSTONE_MS: u64 = 0;
 /// While space is short, a pass needs this many dirty bytes, and one for every `EARLY_BASE_DIVISOR` bytes of the base.
 const EARLY_BYTES_MIN: u64 = 1 << 20;
-const EARLY_BASE_DIVISOR: u64 = 4;
+const EARLY_BASE_DIVISOR: u64 = 8;
 
 #[cfg(test)]
 mod tests {

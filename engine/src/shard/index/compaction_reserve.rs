@@ -1,8 +1,9 @@
 //! The compaction reserve: the log space that appends must leave, so that key compaction can always run (ADR 0052).
 //!
-//! A pass writes its survivors before it frees anything, and their size is unknown until it ends. The reserve is
-//! therefore as large as all compacted streams together, up to a share of the log. It is derived from the liveness
-//! scan, so followers have it too, and it counts bytes as they are stored.
+//! A pass needs space for only one part of a base. But streams share segments, so the log cleaner can free one only
+//! after passes over a quarter of the streams in it. The reserve is therefore as large as all compacted streams
+//! together, up to a share of the log. It is derived from the liveness scan, so followers have it too, and it counts
+//! bytes as they are stored.
 
 use crate::shard::config::ShardConfig;
 use crate::shard::groups::Groups;
@@ -63,7 +64,7 @@ impl Indexer {
     }
 }
 
-/// The largest reserve, as a percentage of the log. It suffices for live data of 40 % and the unused ends of segments.
-const RESERVE_PERCENT_MAX: u64 = 45;
+/// The largest reserve, as a percentage of the log. If half of the log is live, it holds half of the survivors.
+const RESERVE_PERCENT_MAX: u64 = 25;
 /// A scan is due once more than one in this many segments of the log have been indexed since the last.
 const UNSCANNED_DIVISOR: u64 = 32;

@@ -34,7 +34,7 @@ fn appends_leave_a_reserve_with_which_a_pass_frees_the_log_after_a_restart() {
     let mut rig = Rig::recover(rig.disk).unwrap().0;
     rig.advance_time(1_000);
     let stats = rig.shard.stats();
-    assert!(stats.compaction_reserve_bytes > 16 << 20 && stats.compaction_backlog_bytes > 15 << 20, "{stats:?}");
+    assert!(stats.compaction_reserve_bytes > 10 << 20 && stats.compaction_backlog_bytes > 15 << 20, "{stats:?}");
     assert!(matches!(rig.append("other", &[b"x"]), Reply::Failed(Failure::Unavailable(Unavailable::LogFull))));
 
     assert_eq!(compact(&mut rig), 1);
@@ -58,12 +58,17 @@ fn compaction_can_be_enabled_in_a_full_log_if_few_records_survive() {
 }
 
 #[test]
-fn passes_start_early_enough_to_keep_a_stream_of_a_third_of_the_log_writable() {
-    let mut rig = compacted(rig_with_segments(24), lazy());
+fn passes_start_early_enough_to_keep_a_stream_of_half_of_the_log_writable() {
+    let mut rig = compacted(rig_with_segments(48), lazy());
     let value = "x".repeat(500_000);
-    for n in 0..400 {
-        append(&mut rig, &[(&(n % 115).to_string(), Some(&value))]);
-        compact(&mut rig);
+    let keys_count = rig.shard.stats().log_bytes_max / 2 / 500_000;
+    for n in 0..2 * keys_count {
+        let key = if n < keys_count { n } else { n * n % 7919 % keys_count };
+        append(&mut rig, &[(&key.to_string(), Some(&value))]);
+        let mut compactor = dividing_compactor(1 << 20);
+        while step(&mut rig, &mut compactor) {
+            rig.advance_time(200);
+        }
         rig.advance_time(2_000);
     }
     let stats = rig.shard.stats();
