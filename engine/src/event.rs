@@ -8,6 +8,7 @@ mod compaction;
 mod effect;
 mod layout;
 mod producers;
+mod read;
 mod reply;
 mod request;
 
@@ -22,11 +23,11 @@ pub use self::effect::{
 };
 pub use self::layout::{ReplicaState, StoredRange, StreamLayout};
 pub use self::producers::ProducersAction;
+pub use self::read::{Follow, Read, ReadLimits, ReadStart, Watch, WatchMode, WatchedStream};
 pub use self::reply::{AppendTimes, Appended, Provision, ReadBatch, ReadReply, Reply, StreamStatus, WholeFrames};
 pub use self::request::{
-    Append, ClassRequest, Follow, HOME_NODE, LastAdministrator, LeadershipCommand, LeaseRequest, Op, Origin, Produce,
-    ProducersRequest, Read, ReadLimits, ReadStart, ReplyTo, Request, SessionId, StreamSpec, Target, UsageScope, Watch,
-    WatchMode, WatchedStream,
+    Append, ClassRequest, HOME_NODE, LastAdministrator, LeadershipCommand, LeaseRequest, Op, Origin, Produce,
+    ProducersRequest, ReplyTo, Request, SessionId, StreamSpec, Target, UsageScope,
 };
 pub use crate::format::health::{Condition, Conditions, HealthReport};
 pub use crate::format::keyed_rows::RowChange;
