@@ -268,7 +268,7 @@ impl Cleaner {
         self.queue = rows;
     }
 
-    /// Removes a stream's rows from the queue.
+    /// Removes the matching rows from the queue.
     pub(super) fn forget_rows(&mut self, is_forgotten: impl Fn(&Row) -> bool) {
         self.queue.retain(|row| !is_forgotten(row));
     }

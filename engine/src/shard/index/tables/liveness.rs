@@ -111,8 +111,8 @@ impl Indexer {
         Some((earliest_us, latest_us))
     }
 
-    /// Discards the rows collected for the cleaner after a snapshot install removed a stream in order to fetch it
-    /// again. Its rows may then have different boundaries.
+    /// Discards rows that were collected for the cleaner, because their stream was removed and may return with rows
+    /// that have different boundaries.
     pub(crate) fn discard_collected_rows(&mut self, is_discarded: impl Fn(&Row) -> bool) {
         self.cleaner.forget_rows(is_discarded);
         if let Some(scan) = &mut self.tables.scan {
