@@ -34,7 +34,7 @@ use crate::shard::index::Indexer;
 use crate::shard::index::tables::TABLE_BLOCK_BYTES;
 use crate::shard::log::Log;
 use crate::shard::read::base::{fetched_stream, owner_reply, route_read};
-use crate::shard::read::disk::{DiskRequests, LogRanges, RANGES_MAX};
+use crate::shard::read::disk::{DiskRequests, LogRanges, RANGES_MAX, ReadQueue};
 use crate::shard::read::reply::{busy_reply, empty_read_reply, read_reply, reply_at_tail};
 use crate::shard::read::scan::{ReadProgress, scan_log, trim_grace_for};
 use crate::shard::step_budget::READ_COST;
@@ -53,8 +53,7 @@ pub(crate) struct Reader {
     reads: BTreeMap<LogReadId, ReadConsumer>,
     /// The bytes that the log reads among them take from the budget, which is `read_bytes_max`.
     charged_bytes: usize,
-    /// The reads that wait for that budget, oldest first. The workers' limit on open requests bounds their number.
-    queued: VecDeque<PendingRead>,
+    queued: ReadQueue,
 }
 
 /// The reason why a read cannot continue without another component.

@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail};
 use engine::event::{Append, LeadershipCommand, Op, Reply, SessionId};
 use engine::peer_codec::PeerFrame;
-use model::{GroupId, ShardId};
+use model::{GroupId, ShardId, Unavailable};
 use node::health::Health;
 use node::shard_client::ShardClient;
 use node::shard_client::router::Router;
@@ -400,6 +400,10 @@ impl PeerServer {
             }
             if is_follow {
                 open_requests.follows.borrow_mut().remove(&token);
+                // The peer has reserved no memory for this reply, and thousands may arrive at once. It follows again.
+                if !responses.has_capacity() {
+                    reply = Reply::Failed(Unavailable::NotLeader.into());
+                }
             }
             responses.enqueue(PeerFrame::Response(token, reply).encode());
         });

@@ -68,7 +68,7 @@ impl Outbox {
 
     /// Returns whether the connection is open and the queue is below its limit.
     #[must_use]
-    pub(crate) fn has_capacity(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.is_connected.get() && self.queued_bytes.get() < BYTES_MAX
     }
 

@@ -3,20 +3,22 @@
 //! All streams of a shard share its log, so the frames of one stream are usually far apart. A read requests all the
 //! ranges that its reply needs at once, and scans them when the last one has arrived.
 //!
-//! The buffers of all reads in flight share a budget. While it is exhausted, further reads wait in a FIFO queue, where
-//! they hold only their position. Appends, replication and the cleaner do not use the budget. See ADR 0060.
+//! The buffers of all reads in flight share a budget. While it is exhausted, further reads wait in a FIFO queue.
+//! Appends, replication and the cleaner do not use the budget. See ADR 0060.
 
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use bytes::Bytes;
 use model::limits::BATCH_RECORDS_MAX;
 
-use crate::event::{Effect, ReadFailure, ReadLimits};
+use crate::event::{Effect, ReadFailure, ReadLimits, ReplyTo};
 use crate::log::{BLOCK_BYTES, Lsn};
 use crate::shard::config::ShardConfig;
 use crate::shard::groups::step::Step;
 use crate::shard::log::Log;
-use crate::shard::read::{PendingRead, ReadConsumer, Reader};
+use crate::shard::read::reply::busy_reply;
+use crate::shard::read::{PendingRead, ReadConsumer, Reader, is_peer_read};
 use crate::stream::index::IndexEntry;
 
 /// Ranges of whole blocks, in the order of their records. The first contains the next frame of a read.
@@ -32,6 +34,22 @@ pub(crate) struct DiskRequests {
     charged_bytes: usize,
     /// The failure of the first range. Any other failure only shortens the reply, and the next read starts with it.
     failure: Option<ReadFailure>,
+}
+
+/// The reads that wait for the budget. The workers' limit on open requests bounds their number.
+#[derive(Debug, Default)]
+pub(super) struct ReadQueue {
+    /// Oldest first. At most half of these are cancelled reads.
+    order: VecDeque<ReplyTo>,
+    reads: BTreeMap<ReplyTo, PendingRead>,
+}
+
+impl ReadQueue {
+    pub(super) fn cancel(&mut self, to: ReplyTo) {
+        if self.reads.remove(&to).is_some() && self.order.len() > 2 * self.reads.len() {
+            self.order.retain(|to| self.reads.contains_key(to));
+        }
+    }
 }
 
 impl DiskRequests {
@@ -68,7 +86,7 @@ impl Reader {
     /// Requests ranges of the log for a read, or queues the read if the budget is exhausted.
     pub(crate) fn read_log(&mut self, step: &mut Step<'_>, read: PendingRead, ranges: LogRanges) {
         if !self.has_budget(&step.cx.config) {
-            return self.queued.push_back(read);
+            return self.enqueue(step, read);
         }
         let (geometry, mut first_id, mut charged_bytes) = (step.log.geometry(), None, 0);
         for Range { start, end } in &ranges {
@@ -91,14 +109,32 @@ impl Reader {
         self.reads.insert(first_id.expect("a read has a range"), ReadConsumer::Log(read, requests));
     }
 
+    fn enqueue(&mut self, step: &mut Step<'_>, mut read: PendingRead) {
+        if self.queued.reads.len() >= QUEUED_READS_MAX {
+            // A read is not cancelled when its client vanishes, so such reads could fill the queue that appends use.
+            if !read.is_continuation && !is_peer_read(read.to) {
+                step.cx.stats.rejected_full_total += 1;
+                return step.effects.reply(read.to, busy_reply());
+            }
+            // Thousands of readers at the tail can arrive here at once, so they keep only their position.
+            read.table_rows = None;
+        }
+        self.queued.order.push_back(read.to);
+        self.queued.reads.insert(read.to, read);
+    }
+
     /// Returns true if a queued read can continue.
     pub(crate) fn can_dequeue(&self, config: &ShardConfig) -> bool {
-        !self.queued.is_empty() && self.has_budget(config)
+        !self.queued.reads.is_empty() && self.has_budget(config)
     }
 
     /// Takes the oldest queued read if it can continue. It must plan again, because its records may have moved.
     pub(crate) fn dequeue(&mut self, config: &ShardConfig) -> Option<PendingRead> {
-        if self.has_budget(config) { self.queued.pop_front() } else { None }
+        if !self.has_budget(config) {
+            return None;
+        }
+        let ReadQueue { order, reads } = &mut self.queued;
+        std::iter::from_fn(|| order.pop_front()).find_map(|to| reads.remove(&to))
     }
 
     const fn has_budget(&self, config: &ShardConfig) -> bool {
@@ -173,6 +209,8 @@ fn read_size(read: &PendingRead, first_bytes: u64) -> (u64, u64) {
 /// The maximum number of concurrent disk requests of one read. It fills the driver's queue twice, so that the device is
 /// rarely idle between two replies.
 pub(crate) const RANGES_MAX: usize = 64;
+/// While this many reads wait for the budget, a client's first read from the disk fails with `Unavailable::Busy`.
+pub(crate) const QUEUED_READS_MAX: usize = 512;
 /// The minimum charge for a request. The budget thus also bounds the driver's queue, in which replication waits too.
 const CHARGE_BYTES_MIN: usize = 64 << 10;
 /// The maximum number of segments that one read spans, because the driver may have to open each file.

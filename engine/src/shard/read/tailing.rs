@@ -71,7 +71,7 @@ impl Reader {
         if !Mutation::FollowNotCancelled.is_on() {
             self.waiters.cancel(to);
             self.woken.retain(|waiter| waiter.to != to);
-            self.queued.retain(|read| read.to != to);
+            self.queued.cancel(to);
         }
 
         self.cancel_watch(cx, to);

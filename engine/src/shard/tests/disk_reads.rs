@@ -2,11 +2,11 @@
 
 use std::ops::Range;
 
-use model::Failure;
+use model::{Failure, Unavailable};
 
 use crate::event::{Effect, Effects, Event, Follow, Op, Read, ReadFailure, ReadLimits, ReadStart, Reply};
 use crate::shard::ShardConfig;
-use crate::shard::read::disk::RANGES_MAX;
+use crate::shard::read::disk::{QUEUED_READS_MAX, RANGES_MAX};
 use crate::shard::test_harness::*;
 
 #[test]
@@ -107,6 +107,17 @@ fn reads_beyond_the_budget_wait_in_order_and_appends_do_not() {
     }
     assert_eq!(rig.shard.log.reads_count(), 0);
     assert!(!rig.replies.contains_key(&cancelled));
+}
+
+#[test]
+fn long_queue_rejects_new_readers_but_serves_those_that_have_started() {
+    let mut rig = interleaved(2, 300_000);
+    rig.shard.cx.config.read_bytes_max = 1;
+    let (_, requests) = start(&mut rig, follow());
+    (0..QUEUED_READS_MAX).for_each(|_| _ = rig.send(read(0, limits())));
+    let (new, started) = (rig.send(read(0, limits())), rig.send(follow()));
+    assert!(matches!(rig.replies[&new], Reply::Failed(Failure::Unavailable(Unavailable::Busy { .. }))));
+    assert_eq!(numbers(finish(&mut rig, started, requests)), 0..2);
 }
 
 #[test]
