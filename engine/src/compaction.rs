@@ -116,7 +116,8 @@ impl Compactor {
 
     /// Handles the reply to the last request.
     pub fn on_reply(&mut self, reply: Reply) -> Progress {
-        if let Some(delay_ms) = retry_delay_ms(&reply).filter(|_| self.pass.is_some() && self.waited_ms < WAIT_MS_MAX) {
+        let delay_ms = self.pass.as_ref().and_then(|(_, phase)| retry_delay_ms(phase, &reply));
+        if let Some(delay_ms) = delay_ms.filter(|_| self.waited_ms < WAIT_MS_MAX) {
             self.waited_ms = self.waited_ms.saturating_add(delay_ms.max(RETRY_MS_MIN));
             return Progress::RetryAfterMs(delay_ms);
         }
@@ -223,15 +224,16 @@ impl Compactor {
 type Transition = Result<(Phase, CompactionRequest), PassError>;
 
 /// Returns the delay before a request is repeated, if it had no effect and may soon succeed.
-const fn retry_delay_ms(reply: &Reply) -> Option<u32> {
-    if let Reply::Failed(Failure::Unavailable(Unavailable::Busy { retry_after_ms })) = reply {
-        Some(*retry_after_ms)
-    } else if matches!(reply, Reply::Failed(Failure::Unavailable(Unavailable::TierBehind | Unavailable::LogFull))) {
-        // Uploads free the log, and so does the cleaner after earlier parts.
-        Some(SPACE_RETRY_MS)
-    } else {
-        None
+fn retry_delay_ms(phase: &Phase, reply: &Reply) -> Option<u32> {
+    let Reply::Failed(Failure::Unavailable(reason)) = reply else { return None };
+    if let Unavailable::Busy { retry_after_ms } = reason {
+        return Some(*retry_after_ms);
     }
+    // Uploads free the log, and so does the cleaner after earlier parts. Any other wait would only hold the reserve.
+    let has_freed_space = matches!(phase, Phase::Rewriting(rewrite) if rewrite.parts_count > 0);
+    let frees_space =
+        matches!(reason, Unavailable::TierBehind) || (matches!(reason, Unavailable::LogFull) && has_freed_space);
+    frees_space.then_some(SPACE_RETRY_MS)
 }
 
 /// A part has this fraction of the bytes that its pass reads. That bounds the extra space, and the number of parts.

@@ -1,7 +1,7 @@
 //! The tasks that run key compaction on this node (ADR 0063).
 //!
 //! Each shard has two tasks. One runs any pass, and the other only short ones, so that a long pass does not delay the
-//! small streams. The long passes of all shards share the memory for key maps.
+//! small streams. The long passes of all shards share the memory for two key maps of the largest size.
 //!
 //! All decisions are in [`Compactor`] and the shards. A task carries requests between them, lets a low-priority thread
 //! process the replies, and pauses while append latency suffers (ADR 0041).
@@ -23,7 +23,8 @@ use tokio::sync::{Semaphore, oneshot};
 
 /// Returns the memory that compaction may use while all of its tasks run a pass, in bytes.
 pub(crate) fn bytes_max(settings: &Settings, shards_count: u64) -> u64 {
-    settings.compaction_map_bytes_max.0.saturating_add(shards_count * (FILTERS.len() * BUFFER_BYTES) as u64)
+    let maps_bytes = settings.compaction_map_bytes_max.0.saturating_mul(shards_count.min(FULL_MAPS_MAX as u64));
+    maps_bytes.saturating_add(shards_count * (FILTERS.len() * BUFFER_BYTES) as u64)
 }
 
 /// Starts the tasks that compact the streams in the groups that this node leads.
@@ -31,7 +32,7 @@ pub(crate) fn start(worker: &Rc<Worker>, map_bytes_max: usize) {
     let router = &worker.services.router;
     let tasks_count = router.shards().count();
     let shards: Vec<ShardId> = router.shards().chain(router.classes().iter().map(|(_, shard)| *shard)).collect();
-    let map_memory = Rc::new(Semaphore::new(permits_for(map_bytes_max) as usize));
+    let map_memory = Rc::new(Semaphore::new(permits_for(map_bytes_max) as usize * FULL_MAPS_MAX));
     for (first, filter) in (0..tasks_count).flat_map(|first| FILTERS.map(|filter| (first, filter))) {
         // Class shards share the tasks of the other shards, so that they need no memory of their own.
         let shards: Vec<ShardId> = shards.iter().copied().skip(first).step_by(tasks_count).collect();
@@ -140,6 +141,8 @@ impl CompactionThread {
 
 /// The smallest part of a base except the last, in metered bytes. Each part costs the memory of a stream.
 const PART_BYTES_MIN: u64 = 4 << 20;
+/// With fewer, one stream with many dirty records would stop the long passes of all shards.
+const FULL_MAPS_MAX: usize = 2;
 const FILTERS: [PassFilter; 2] = [PassFilter::All, PassFilter::Short];
 /// The pause between two searches for streams that are due.
 const ROUND_PAUSE: Duration = Duration::from_secs(1);

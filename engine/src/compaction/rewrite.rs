@@ -32,7 +32,7 @@ pub(super) struct Rewrite {
     /// The end of the last frame that was filtered, unless a window ended inside it.
     frame_end: Option<u64>,
     /// The number of parts that have been completed.
-    parts_count: usize,
+    pub(super) parts_count: usize,
     summary: PassSummary,
 }
 

@@ -202,6 +202,9 @@ impl<I: BackupIo> Job<'_, I> {
                 let stream = row.name.to_string();
                 return Err(BackupError::Unreadable { group, stream, seq_num: missing.from }.into());
             }
+            // A pass switches once for each part. Its further progress does not count as an attempt.
+            let progress_of = |row: &Stream| Some(row.base.as_ref()?.unfinished?.next_seq_num);
+            let is_same_pass = progress_of(&current) > progress_of(&row);
             if attempts >= CHASES_MAX && current.base.is_none() {
                 // The stream is trimmed faster than it can be copied. A fixed tail ensures that the copy ends.
                 row.trim(current.trim_point);
@@ -210,7 +213,7 @@ impl<I: BackupIo> Job<'_, I> {
             } else {
                 return Err(BackupError::Overtaken(row.name.to_string()).into());
             }
-            attempts += 1;
+            attempts += u32::from(!is_same_pass);
             self.copy_records(objects, std::slice::from_ref(&row), progress).await?;
         }
         Ok(Some(row))
