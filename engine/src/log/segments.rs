@@ -290,7 +290,7 @@ impl SegmentManager {
         &self.evicted
     }
 
-    /// Returns whether a segment is evicted and its file has been reused, which no crash can undo.
+    /// Returns whether a segment is evicted and its file has been reused or removed.
     #[must_use]
     pub fn is_only_in_tier(&self, segment: SegmentNo) -> bool {
         let is_being_recycled = self.preparing.iter().chain(&self.retry).any(|it| it.recycled == Some(segment));

@@ -83,6 +83,8 @@ pub(crate) struct PendingRead {
     resume_at: Lsn,
     /// The first sequence number of the index entry that contains the resume position.
     entry_seq_num: u64,
+    /// The arrival time of the next record's index entry in Unix seconds, or 0. It selects the chunks to search.
+    arrived_s: u32,
     /// The minimum size of the next log read, so that it contains a whole frame.
     bytes_min: usize,
     /// True if the client no longer waits for the reply.
@@ -180,12 +182,6 @@ impl PendingRead {
     /// Returns true if the client no longer waits for the reply.
     pub(crate) const fn is_cancelled(&self) -> bool {
         self.is_cancelled
-    }
-
-    /// Returns the approximate arrival time of the next record in Unix seconds, or 0 if it was not found in the tables.
-    pub(crate) fn arrived_s(&self) -> u32 {
-        let entries = self.table_rows.iter().flat_map(|found| found.entries.iter().rev());
-        entries.clone().find(|entry| entry.first_seq_num <= self.next_seq_num).map_or(0, |entry| entry.last_arrived_s)
     }
 }
 
@@ -431,6 +427,7 @@ pub(crate) fn position_read(
         is_continuation,
         resume_at: Lsn(0),
         entry_seq_num,
+        arrived_s: 0,
         bytes_min,
         is_cancelled,
         table_rows,

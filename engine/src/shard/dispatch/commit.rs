@@ -190,7 +190,9 @@ impl Dispatcher {
                 }
                 StagedOp::Control(op, reply) => {
                     let change = step.groups.apply_control(slot, index, &op);
-                    if needs_prompt_catalog(&op, reply.is_some(), &change) {
+                    let is_uploaded = change.released.is_empty()
+                        && self.tier.uploaded_through() >= self.indexer.tables().indexed_through();
+                    if needs_prompt_catalog(&op, reply.is_some(), is_uploaded) {
                         self.tier.request_catalog(slot);
                     }
                     self.propagate_change(step, group_id, change);

@@ -126,7 +126,9 @@ impl Dispatcher {
         {
             return;
         }
-        if step.cx.config.has_tier && !step.log.segments().contains(segment) {
+        // A coalesced row locates no frames, even if the file of its segment has survived a failed removal.
+        let is_coalesced = step.log.geometry().offset(ranges[0].start) == 0;
+        if step.cx.config.has_tier && (is_coalesced || !step.log.segments().contains(segment)) {
             return self.reader.read_tier(step, read);
         }
         self.reader.read_log(step, read, ranges);

@@ -85,6 +85,7 @@ fn scan_entries(
     };
     // Frames cover every sequence number, so only a timestamp search may skip any before the entry.
     read.next_seq_num = read.next_seq_num.max(entry.first_seq_num);
+    read.arrived_s = entry.last_arrived_s;
     let seen_to = if read.entry_seq_num == entry.first_seq_num { read.resume_at } else { Lsn(0) };
     let from = seen_to.max(stream.index.scan_start(entry, read.next_seq_num));
     if from >= entry.end() {
@@ -110,7 +111,13 @@ fn scan_entries(
         .filter(|_| reads_uncommitted && found.is_none())
         .map(|last| IndexEntry { span_bytes: BEYOND_BYTES, ..*last });
     let started_in = entry.first_seq_num;
-    let (ended, ended_in) = gather(spans.chain(&beyond), from, &source, stream_key, scan_budget, &mut collector);
+    let mut spans = spans.chain(&beyond);
+    let (ended, ended_in) = gather(spans.clone(), from, &source, stream_key, scan_budget, &mut collector);
+    if matches!(ended, ScanOutcome::Unsupported(..))
+        && let Some(placeholder) = spans.find(|entry| entry.first_seq_num == ended_in)
+    {
+        read.arrived_s = placeholder.last_arrived_s;
+    }
     finish_scan(step, indexer, read, stream, collector, FinishedScan { from, started_in, ended, ended_in })
 }
 

@@ -51,6 +51,7 @@ impl Reader {
                 is_continuation: true,
                 resume_at: Lsn(0),
                 entry_seq_num: 0,
+                arrived_s: 0,
                 bytes_min: 0,
                 is_cancelled: false,
                 table_rows: None,

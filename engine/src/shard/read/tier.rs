@@ -29,7 +29,7 @@ impl Reader {
             group: target.group,
             stream: read.stored_in(),
             from_seq_num: read.next_seq_num(),
-            arrived_s: read.arrived_s(),
+            arrived_s: read.arrived_s,
             bytes_max: at_most(bytes_left, BATCH_METERED_BYTES_MAX),
             records_max: at_most(records_left, records_per_batch),
             frames_max: at_most(records_left, BATCH_RECORDS_MAX as u64),

@@ -15,7 +15,6 @@ use crate::format::chunk_list::ChunkListEncoder;
 use crate::format::peer::SnapshotCursor;
 use crate::shard::checkpoint::Checkpointer;
 use crate::shard::group_slot::GroupSlot;
-use crate::shard::groups::ApplyEffects;
 use crate::shard::groups::group::Group;
 use crate::shard::groups::step::Step;
 use crate::shard::step_budget::ENCODED_BYTES_PER_UNIT;
@@ -199,14 +198,14 @@ impl Tier {
 }
 
 /// Returns true if the next catalog must not defer an applied operation. `is_requested` is true if a client waits for
-/// it, and `change` has its effects.
-pub(crate) fn needs_prompt_catalog(op: &ControlOp, is_requested: bool, change: &ApplyEffects) -> bool {
+/// it, and `is_uploaded` if the tier certainly has all records that it removes.
+pub(crate) fn needs_prompt_catalog(op: &ControlOp, is_requested: bool, is_uploaded: bool) -> bool {
     if let ControlOp::ChangeChunks { put, removed, .. } = op {
         // The object of a dead chunk is deleted only after the next catalog.
         put.is_none() && !removed.is_empty()
     } else if let ControlOp::TrimStream { .. } = op {
         // Expired records expire again after a restore, but those that were never uploaded leave a gap.
-        is_requested || !change.released.is_empty()
+        is_requested || !is_uploaded
     } else {
         !matches!(op, ControlOp::Origin { .. })
     }

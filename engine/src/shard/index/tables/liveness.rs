@@ -115,7 +115,10 @@ impl Indexer {
     /// that have different boundaries.
     pub(crate) fn discard_collected_rows(&mut self, is_discarded: impl Fn(&Row) -> bool) {
         self.cleaner.forget_rows(is_discarded);
+        // The stream may also return with a lower trim point, which revives its dead rows.
+        self.tables.rewrites = None;
         if let Some(scan) = &mut self.tables.scan {
+            scan.rewrites.discard();
             scan.collected = RelocationBatch::default();
         }
     }

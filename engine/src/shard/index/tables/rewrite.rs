@@ -21,6 +21,7 @@ pub(super) struct RewritePlanner {
     /// All tables, oldest first.
     tables: Vec<TableGarbage>,
     dead: DeadRows,
+    is_discarded: bool,
 }
 
 /// The tables to rewrite, and the rows to drop from them.
@@ -55,7 +56,12 @@ impl RewritePlanner {
     pub(super) fn new(manifest: &Manifest) -> Self {
         let tables =
             manifest.tables().iter().map(|info| TableGarbage { info: *info, dead_count: 0, tiered_count: 0 }).collect();
-        Self { tables, dead: DeadRows::default() }
+        Self { tables, dead: DeadRows::default(), is_discarded: false }
+    }
+
+    /// Makes the scan end without a plan.
+    pub(super) const fn discard(&mut self) {
+        self.is_discarded = true;
     }
 
     /// See [`DeadRows::push`].
@@ -101,7 +107,12 @@ impl RewritePlanner {
             }
         }
         let phase = RewritePhase::Planned;
-        (!runs.is_empty()).then(|| RewritePlan { runs, dead: Arc::new(self.dead), freed_bytes, phase })
+        (!runs.is_empty() && !self.is_discarded).then(|| RewritePlan {
+            runs,
+            dead: Arc::new(self.dead),
+            freed_bytes,
+            phase,
+        })
     }
 }
 

@@ -251,9 +251,14 @@ impl RangePart {
     }
 
     /// Appends a placeholder for a row, or extends the latest one. The rows of one segment are in the same few chunks,
-    /// which the receiver finds by one arrival time. Coalesced rows already end where chunks end.
+    /// which the receiver finds by one arrival time. That does not hold for rows that were only in the tier before.
     fn push_placeholder(&mut self, row: &Row) {
-        let last = self.placeholder.filter(|last| last.location.file == row.location.file && !row.is_coalesced());
+        let has_records = |row: &Row| {
+            !row.is_coalesced() && row.frames_bytes as usize > row.frames_count as usize * FRAME_HEADER_BYTES
+        };
+        let last = self
+            .placeholder
+            .filter(|last| last.location.file == row.location.file && has_records(last) && has_records(row));
         // The receiver's merges join longer periods as the records age.
         let joined = last.and_then(|last| join_rows(&last, row, row.arrived_s));
         if joined.is_some() {
