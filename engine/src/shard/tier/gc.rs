@@ -351,6 +351,9 @@ impl Tier {
         };
         self.retain_orphans(step.groups, slot, &mut orphans);
         orphans.truncate(ORPHANS_MAX);
+        if !orphans.is_empty() {
+            self.request_catalog(slot);
+        }
         self.garbage.drop_objects(slot, index, orphans);
     }
 
