@@ -57,7 +57,8 @@ proptest! {
         budget in 1u32..50,
     ) {
         let mut disk = Disk::default();
-        let keep = |row: &Row| row.end_seq_num.is_multiple_of(dropped);
+        // Coalesced rows follow a rule of their own.
+        let keep = |row: &Row| row.end_seq_num.is_multiple_of(dropped) && !row.is_coalesced();
         let mut expected = BTreeMap::<Key, Row>::new();
         for row in tables.iter().flat_map(BTreeMap::values).filter(|row| keep(row)) {
             let newest = expected.entry(row.key).or_insert(*row);

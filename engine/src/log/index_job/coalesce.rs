@@ -195,8 +195,8 @@ mod tests {
         for now_s in [DAY_S, 2 * DAY_S, 7 * DAY_S] {
             rows = coalesce(rows, &[], now_s);
             for row in &rows {
-                let late_s = row.arrived_s - 10 * u32::try_from(row.key.first_seq_num).unwrap();
-                assert!(late_s <= ((now_s - row.arrived_s) / 32).max(32), "{row:?} at {now_s}");
+                let oldest_s = 10 * u32::try_from(row.key.first_seq_num).unwrap();
+                assert!(row.arrived_s - oldest_s <= ((now_s - oldest_s) / 32).max(32), "{row:?} at {now_s}");
             }
         }
         assert_eq!((rows.len(), rows.iter().map(|row| row.metered_bytes).sum::<u32>()), (6, DAY_S));

@@ -96,7 +96,7 @@ fn tiered_records_share_rows_and_are_still_found() {
     write_segments(&mut rig, 10, 4);
     evict_all(&mut rig);
     assert!(rows_count(&rig) <= 8000 / 3, "{} rows", rows_count(&rig));
-    assert!(rig.shard.log.segments().evicted().len() <= 6, "{}", rig.shard.debug_state());
+    assert!(rig.shard.log.segments().evicted().range(..=SegmentNo(10)).count() <= 2, "{}", rig.shard.debug_state());
     for _ in 0..2 {
         assert_numbered(&mut rig, "s7", 0..40);
         for (position, _) in rig.read_all("s7", 0) {
