@@ -9,7 +9,6 @@ use model::placement::Placement;
 use model::{GroupId, Routes, ShardId};
 use replication::{ReplicaConfig, ReplicaId};
 
-use super::io::request::IDLE_BUFFERS_MAX;
 use super::journal::JournalHandle;
 use super::start_error::StartError;
 use super::startup_report::MemoryBudget;
@@ -102,6 +101,9 @@ pub struct NodeConfig {
     pub log_bytes_max: Option<u64>,
     /// Memory for caching recent extents, in bytes, across all shards.
     pub cache_bytes_max: usize,
+    /// See [`ShardConfig::read_bytes_max`]. The default admits three large reads or 192 small requests, which saturate
+    /// a device.
+    pub shard_read_bytes_max: usize,
     /// Memory for the index of the newest segments and for table blocks, in bytes, across all shards.
     pub index_bytes_max: usize,
     /// Resource limits of each shard.
@@ -143,6 +145,7 @@ impl NodeConfig {
             segment_bytes: 128 << 20,
             log_bytes_max: None,
             cache_bytes_max: 128 << 20,
+            shard_read_bytes_max: 3 * LARGE_READ_BYTES,
             index_bytes_max: 128 << 20,
             limits: ShardLimits::default(),
             outstanding_max: 16_384,
@@ -189,6 +192,16 @@ impl NodeConfig {
         (self.outstanding_max / usize::from(self.workers)).max(LANE_OUTSTANDING_MIN)
     }
 
+    /// Returns the number of large read buffers that a shard keeps for reuse. It is 0 on a small machine.
+    pub(super) const fn idle_read_buffers_max(&self) -> usize {
+        (self.shard_read_bytes_max / LARGE_READ_BYTES).saturating_sub(1)
+    }
+
+    /// Returns the memory of a shard's log reads, including the read that exceeds the budget and the idle buffers.
+    const fn shard_read_memory_bytes(&self) -> usize {
+        self.shard_read_bytes_max + (1 + self.idle_read_buffers_max()) * LARGE_READ_BYTES
+    }
+
     fn shard_index_bytes_max(&self, shards_count: u16) -> usize {
         (self.index_bytes_max / usize::from(shards_count)).max(SHARD_INDEX_BYTES_MIN)
     }
@@ -214,7 +227,7 @@ impl NodeConfig {
             // Four fifths of the budget are for index entries, and one fifth for table blocks.
             index_bytes_max: self.shard_index_bytes_max(superblock.placement.shards_count) / 5 * 4,
             readers_max: self.limits.readers_max,
-            read_bytes_max: READ_BYTES_MAX,
+            read_bytes_max: self.shard_read_bytes_max,
             basins_max: self.limits.basins_max,
             streams_max: self.limits.streams_max.div_ceil(superblock.placement.shards_count.into()),
             keyed_rows_bytes_max: self.limits.keyed_rows_bytes_max
@@ -278,7 +291,8 @@ impl NodeConfig {
             // copy of each in a journal object.
             pending_bytes: for_all_shards(self.limits.extent_bytes_max * (self.limits.in_flight_max + 2))
                 + for_class_shards(EXTENT_BYTES_MIN * (2 * CLASS_IN_FLIGHT_MAX + 2)),
-            read_bytes: for_all_shards(READ_MEMORY_BYTES) + for_class_shards(READ_MEMORY_BYTES),
+            read_bytes: for_all_shards(self.shard_read_memory_bytes())
+                + for_class_shards(self.shard_read_memory_bytes()),
             queue_bytes: for_all_shards(queues_bytes + replication_bytes) + for_class_shards(queues_bytes),
         }
     }
@@ -312,10 +326,8 @@ const SHARDS_MAX: u16 = 256;
 const WORKERS_MAX: u16 = 256;
 /// With less memory, each index entry would cover a wide window, and reads would scan many unrelated frames.
 const SHARD_INDEX_BYTES_MIN: usize = 8 << 20;
-/// See [`ShardConfig::read_bytes_max`]. It admits three large reads or 192 small requests, which saturate a device.
-const READ_BYTES_MAX: usize = 12 << 20;
-/// The memory of a shard's log reads, including the read that exceeds the budget and the idle buffers.
-const READ_MEMORY_BYTES: usize = READ_BYTES_MAX + (1 + IDLE_BUFFERS_MAX) * (4 << 20);
+/// The largest read of the log.
+const LARGE_READ_BYTES: usize = 4 << 20;
 /// Maximum segments of a storage-class shard. A new owner reads all of them before it serves requests.
 const CLASS_SEGMENTS_MAX: u64 = 16;
 /// Maximum time for which a storage class writes to one segment. A new owner reads one object for each commit in the

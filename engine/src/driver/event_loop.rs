@@ -19,7 +19,7 @@ use super::abort::exit_on_device_failure;
 use super::clock::Stopwatch;
 use super::context::ShardContext;
 use super::housekeeper::{Housekeeper, HousekeeperJob};
-use super::io::request::{Completion, Device, ExtentWrite, IDLE_BUFFERS_MAX, LogRead};
+use super::io::request::{Completion, Device, ExtentWrite, LogRead};
 use super::io::segment_files::{ReadSource, SegmentFiles, is_resource_exhausted};
 use super::io::throttle::LatencyMonitor;
 use super::mailbox::ShardResponse;
@@ -117,7 +117,7 @@ pub(super) struct EventLoop<M, D> {
     machine: M,
     device: D,
     files: SegmentFiles,
-    read_buffers: Arc<BufferPool>,
+    read_buffers: Option<Arc<BufferPool>>,
     housekeeper: Housekeeper,
     context: ShardContext,
     effects: Effects,
@@ -246,7 +246,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             machine,
             device,
             files,
-            read_buffers: BufferPool::of_any_size(IDLE_BUFFERS_MAX),
+            read_buffers: BufferPool::of_any_size(context.shared.idle_read_buffers_max),
             housekeeper,
             effects: Effects::default(),
             completions: Vec::new(),
@@ -641,7 +641,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
     fn read(&mut self, id: LogReadId, from: ReadSource, offset: u64, len: u32) {
         match self.files.for_read(from) {
             Ok(file) => {
-                let read = LogRead::new(id, file, offset, len, &self.read_buffers);
+                let read = LogRead::new(id, file, offset, len, self.read_buffers.as_ref());
                 self.device.read(if self.context.shared.throttle.is_active() { read.in_parts() } else { read });
             }
             Err(error) => {

@@ -353,6 +353,7 @@ fn create_shared_state(
         durability: device.durability(),
         blocking_write_bytes_max: config.blocking_write_bytes_max,
         pin_threads: config.pin_threads,
+        idle_read_buffers_max: config.idle_read_buffers_max(),
         routes,
         leaders,
         peers,

@@ -127,10 +127,10 @@ impl BufferPool {
         Arc::new(Self { free: ArrayQueue::new(buffers_max), buffer_bytes })
     }
 
-    /// Returns a pool that keeps up to `buffers_max` buffers for [`Self::take_sized`].
+    /// Returns a pool that keeps up to `buffers_max` buffers for [`Self::take_sized`], or `None` if that is 0.
     #[must_use]
-    pub(crate) fn of_any_size(buffers_max: usize) -> Arc<Self> {
-        Self::new(BLOCK_BYTES, buffers_max)
+    pub(crate) fn of_any_size(buffers_max: usize) -> Option<Arc<Self>> {
+        (buffers_max > 0).then(|| Self::new(BLOCK_BYTES, buffers_max))
     }
 
     /// Like [`Self::take`], but the buffer has at least `bytes`, and about an eighth more at most. Frees a buffer of
@@ -176,7 +176,7 @@ mod tests {
     #[test]
     fn a_buffer_is_reused_only_for_a_similar_size() {
         for (bytes, is_reused) in [(1000 << 10, true), (1050 << 10, true), (900 << 10, false), (1200 << 10, false)] {
-            let pool = BufferPool::of_any_size(1);
+            let pool = BufferPool::of_any_size(1).expect("it keeps a buffer");
             pool.take_sized(1 << 20).as_mut_slice()[0] = 7;
             let buffer = pool.take_sized(bytes);
             assert_eq!((buffer.as_slice()[0] == 7, buffer.capacity() >= bytes), (is_reused, true), "{bytes}");

@@ -73,6 +73,8 @@ pub fn engine_config(settings: &Settings) -> NodeConfig {
     let mut config = NodeConfig::new(settings.data.clone());
     config.workers = settings.workers;
     config.cache_bytes_max = settings.cache_bytes_max.as_usize();
+    config.shard_read_bytes_max =
+        config.shard_read_bytes_max.min(settings.memory_bytes_max.as_usize() / 128).max(1 << 20);
     config.index_bytes_max = settings.index_bytes_max.as_usize();
     config.outstanding_max = usize::from(settings.workers) * (settings.readers_max + REQUESTS_MAX);
     config

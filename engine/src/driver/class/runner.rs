@@ -21,7 +21,7 @@ use super::ClassShardSetup;
 use crate::driver::doorbell::Doorbell;
 use crate::driver::index_builder::IndexBuilder;
 use crate::driver::io::mmap::DiskImage;
-use crate::driver::io::request::{Completion, IDLE_BUFFERS_MAX, LogRead};
+use crate::driver::io::request::{Completion, LogRead};
 use crate::driver::io::segment_files::{
     LogDir, OpenMode, ReadSource, SegmentFile, SegmentFiles, create_private_dir, create_private_file, open_log_file,
 };
@@ -48,7 +48,7 @@ pub(super) struct ClassRunner {
     tier: (TierHandle, ShardId),
     throttle: Throttle,
     files: SegmentFiles,
-    read_buffers: Arc<BufferPool>,
+    read_buffers: Option<Arc<BufferPool>>,
     segment_bytes: u64,
     tables: IndexBuilder,
     /// File changes to commit if the current table job succeeds.
@@ -148,7 +148,7 @@ impl ClassRunner {
             tier: (setup.context.shared.tier.clone().expect("a storage class requires a tier"), setup.context.shard),
             throttle: setup.context.shared.throttle.clone(),
             files: SegmentFiles::open(log.clone(), false, &recovered.writable_segments).map_err(describe)?,
-            read_buffers: BufferPool::of_any_size(IDLE_BUFFERS_MAX),
+            read_buffers: BufferPool::of_any_size(setup.context.shared.idle_read_buffers_max),
             segment_bytes,
             tables: IndexBuilder::start(log.clone(), false, Arc::clone(&inbox)).map_err(describe)?,
             inbox,
@@ -291,7 +291,11 @@ impl ClassRunner {
 
     /// Reads synchronously, because the data is usually in the page cache.
     fn read(&mut self, id: LogReadId, from: ReadSource, offset: u64, len: u32) {
-        match self.files.for_read(from).map(|file| LogRead::new(id, file, offset, len, &self.read_buffers).perform()) {
+        match self
+            .files
+            .for_read(from)
+            .map(|file| LogRead::new(id, file, offset, len, self.read_buffers.as_ref()).perform())
+        {
             Ok(Completion::Event(Event::LogRead { result: Err(ReadFailure::Device(reason)), .. })) => {
                 // Close the runner. The next incarnation restores the file from the buckets.
                 self.completions.push(Err(ClassShardError::Job(reason)));

@@ -106,10 +106,17 @@ pub(crate) struct LogRead {
 
 impl LogRead {
     /// Creates a read. A large one takes its buffer from `pool`, which saves mapping and zeroing new memory.
-    pub(crate) fn new(id: LogReadId, file: Arc<SegmentFile>, offset: u64, len: u32, pool: &Arc<BufferPool>) -> Self {
+    pub(crate) fn new(
+        id: LogReadId,
+        file: Arc<SegmentFile>,
+        offset: u64,
+        len: u32,
+        pool: Option<&Arc<BufferPool>>,
+    ) -> Self {
         let len = usize::try_from(len).expect("32 bits fit");
         assert!(len > 0 && len.is_multiple_of(BLOCK_BYTES), "reads are whole blocks");
-        let buffer = if len < POOLED_BYTES_MIN { AlignedBuf::zeroed(len) } else { pool.take_sized(len) };
+        let pool = pool.filter(|_| len >= POOLED_BYTES_MIN);
+        let buffer = pool.map_or_else(|| AlignedBuf::zeroed(len), |pool| pool.take_sized(len));
         Self { id, file, offset, len, buffer, done_bytes: 0, is_throttled: false }
     }
 
@@ -202,8 +209,6 @@ pub(crate) trait Device {
     fn in_flight(&self) -> usize;
 }
 
-/// The number of large read buffers that a shard keeps for reuse.
-pub(crate) const IDLE_BUFFERS_MAX: usize = 2;
 const POOLED_BYTES_MIN: usize = 512 << 10;
 /// While reads are throttled, about this many bytes are at the device. Small reads keep their full concurrency.
 const THROTTLED_BYTES_MAX: usize = 4 * THROTTLED_PART_BYTES;

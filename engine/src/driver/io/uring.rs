@@ -355,7 +355,7 @@ mod tests {
     }
 
     fn log_read(id: u64, file: &Arc<SegmentFile>, offset: u64, len: u32) -> LogRead {
-        LogRead::new(LogReadId(id), Arc::clone(file), offset, len, &crate::log::buffer::BufferPool::of_any_size(1))
+        LogRead::new(LogReadId(id), Arc::clone(file), offset, len, None)
     }
 
     #[test]
