@@ -5,9 +5,11 @@ The tests write more than the logs can hold, lose disks and make buckets unavail
 
 import base64
 import concurrent.futures
+import contextlib
 import http.client
 import json
 import os
+import pathlib
 import random
 import re
 import shutil
@@ -627,10 +629,21 @@ def test_tier_commands_list_and_verify_objects(tmp_path):
         **options,
     )
     bucket = f"file:{tmp_path}/bucket"
+
+    def misses_largest_chunk():
+        with tempfile.TemporaryDirectory(dir=tmp_path) as folder, contextlib.suppress(OSError):
+            copy = shutil.copytree(tmp_path / "bucket", pathlib.Path(folder, "bucket"), copy_function=os.link)
+            path = max(objects(copy), key=lambda path: path.stat().st_size)
+            path.unlink()
+            missing = tool("verify", f"file:{copy}")
+            return missing.returncode != 0 and f"{path.name} is missing" in missing.stderr
+
     with Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", bucket, "--tier-flush-secs", "1"]) as server:
         stream = new_stream(server)
         append(stream, range(40))
         wait_until_restorable(bucket, 40)
+        # A chunk can be restored before a catalog lists it.
+        wait_until(misses_largest_chunk, "`tier verify` reports a missing chunk", 60)
         metrics = raw_http.request(server.target, "GET", "/metrics").body.decode()
         cost = tool("cost", bucket, input=metrics)
         assert cost.returncode == 0 and "per month" in cost.stdout, cost
@@ -639,10 +652,6 @@ def test_tier_commands_list_and_verify_objects(tmp_path):
     assert "0 orphaned objects are older" in tool("gc", "--dry-run", bucket).stdout
     assert tool("verify", bucket).returncode == 0
     path = max(objects(tmp_path / "bucket"), key=lambda path: path.stat().st_size)
-    elsewhere = path.rename(tmp_path / "elsewhere")
-    missing = tool("verify", bucket)
-    assert missing.returncode != 0 and f"{path.name} is missing" in missing.stderr, missing
-    elsewhere.rename(path)
     corrupted = bytearray(path.read_bytes())
     corrupted[len(corrupted) // 2] ^= 1
     path.write_bytes(corrupted)
