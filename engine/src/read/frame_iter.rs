@@ -40,6 +40,8 @@ pub struct FrameIter {
     verifies: bool,
     group: GroupId,
     streams: RangeInclusive<StreamId>,
+    /// See [`FrameIter::starting_at`].
+    from_seq_num: u64,
 }
 
 impl FrameIter {
@@ -56,7 +58,13 @@ impl FrameIter {
     ) -> Self {
         let offset_of = |lsn: Lsn| usize::try_from(lsn.0 - base.0).unwrap_or(usize::MAX);
         let (at, end) = (offset_of(from), offset_of(until).min(bytes.len()));
-        Self { bytes, base, at, end, verifies, group, streams: stream..=stream }
+        Self { bytes, base, at, end, verifies, group, streams: stream..=stream, from_seq_num: 0 }
+    }
+
+    /// Skips the frames that end before the record `from_seq_num`, so that their payloads need not be intact.
+    #[must_use]
+    pub fn starting_at(self, from_seq_num: u64) -> Self {
+        Self { from_seq_num, ..self }
     }
 
     /// Extends the filter to all stream IDs up to and including `last`.
@@ -100,6 +108,7 @@ impl FrameIter {
             if !matches!(frame.kind, FrameKind::Batch | FrameKind::Moved)
                 || !self.streams.contains(&frame.stream)
                 || frame.group != self.group
+                || (frame.first_seq_num < self.from_seq_num && frame.end_seq_num() <= self.from_seq_num)
             {
                 continue;
             }

@@ -90,7 +90,8 @@ pub fn gather<'a>(
                 verifies,
                 stream_key.0,
                 stream_key.1,
-            );
+            )
+            .starting_at(collector.next_seq_num());
             match offer_frames(&mut frames, budget, collector) {
                 ScanOutcome::Exhausted(lsn) if lsn > position => position = lsn,
                 outcome @ (ScanOutcome::Exhausted(_)

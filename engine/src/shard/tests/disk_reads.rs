@@ -54,12 +54,15 @@ fn read_requests_no_more_than_its_limits_allow() {
 
 #[test]
 fn corrupt_frame_fails_only_its_own_records() {
-    let mut rig = interleaved(10, 300_000);
-    let (segment, offset) = find_body(&rig.disk, &body(4));
-    rig.disk.segments.get_mut(&segment).expect("it was found")[offset] ^= 1;
-    assert_eq!(numbers(rig.request(read(0, limits()))), 0..4);
-    assert!(matches!(rig.request(read(4, limits())), Reply::Failed(Failure::Corrupt(_))));
-    assert_eq!(numbers(rig.request(read(5, limits()))), 5..10);
+    // With small gaps, the appends share an index entry.
+    for gap_bytes in [300_000, 100] {
+        let mut rig = interleaved(10, gap_bytes);
+        let (segment, offset) = find_body(&rig.disk, &body(4));
+        rig.disk.segments.get_mut(&segment).expect("it was found")[offset] ^= 1;
+        assert_eq!(numbers(rig.request(read(0, limits()))), 0..4);
+        assert!(matches!(rig.request(read(4, limits())), Reply::Failed(Failure::Corrupt(_))));
+        assert_eq!(numbers(rig.request(read(5, limits()))), 5..10);
+    }
 }
 
 #[test]
