@@ -302,7 +302,8 @@ settings! {
     /// 0 means 1/32 of --memory-bytes-max, up to 1 GiB
     kafka_state_bytes_max: ByteSize = ByteSize(0), "kafka-state-bytes-max", "MILLRACE_KAFKA_STATE_BYTES_MAX";
     /// Memory for the keys of one stream that is being compacted, at about 28 bytes each. A stream with more new keys
-    /// is read several times. All shards together use at most twice as much. 0 means 1/64 of --memory-bytes-max, up to 128MiB
+    /// is read several times. All shards together use at most twice as much. 0 means 1/64 of --memory-bytes-max,
+    /// up to 128MiB
     compaction_map_bytes_max: ByteSize = ByteSize(0), "compaction-map-bytes-max", "MILLRACE_COMPACTION_MAP_BYTES_MAX";
     ["TLS"]
     /// PEM certificate chain for client connections. With it and --tls-key, the client port accepts only TLS. Reloaded

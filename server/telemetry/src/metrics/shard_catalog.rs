@@ -122,7 +122,7 @@ const LOG: &[ShardMetric] = &[
     metric(
         "millrace_shard_log_reads_total",
         Counter,
-        "Log reads that missed the tail cache and went to the disk.",
+        "Ranges of the log that were read from the disk. One reply can take up to 64.",
         |s| s.log_reads_total,
     ),
     metric(
