@@ -124,7 +124,14 @@ def test_a_distant_replacement_catches_up_while_8000_streams_of_one_group_are_wr
 def test_a_snapshot_is_transferred_between_this_version_and_the_previous_one(tmp_path, driver, old_side):
     cluster = Cluster(tmp_path, driver, ARGUMENTS)
     new = cluster.node(4)
-    for node in cluster.nodes if old_side == "the senders" else [new]:
+    # Only a cluster that the previous release has created is at a feature level that it supports.
+    for node in cluster.nodes:
         node.binary = os.environ["PREVIOUS_RELEASE_BIN"]
     with cluster:
+        if old_side == "the receiver":
+            new.binary = os.environ["PREVIOUS_RELEASE_BIN"]
+            for node in cluster.nodes:
+                assert node.terminate() == 0
+                node.binary = None
+                node.start()
         replace_under_load(cluster, new, streams_count=50, appends_count=ENTRIES_KEPT + 500, writers_count=1)

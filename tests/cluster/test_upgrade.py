@@ -63,7 +63,7 @@ def test_a_rolling_upgrade_under_load_keeps_every_acknowledged_record(tmp_path, 
 
 
 @pytest.mark.parametrize("origin_version", ["previous", "current"])
-def test_a_single_node_grows_with_learners_of_the_other_version(tmp_path, driver, previous, origin_version):
+def test_a_single_node_grows_only_with_learners_that_can_read_its_data(tmp_path, driver, previous, origin_version):
     cluster = Cluster(tmp_path, driver, [*ARGUMENTS, "--tier", f"file:{tmp_path / 'tier'}"])
     origin, *learners = cluster.nodes
     for node in [origin] if origin_version == "previous" else learners:
@@ -78,6 +78,10 @@ def test_a_single_node_grows_with_learners_of_the_other_version(tmp_path, driver
         for node in cluster.nodes:
             cluster.spawn_new(node)
         initialized = cluster.command("init", *(node.peer for node in cluster.nodes))
+        if origin_version == "current":
+            assert initialized.returncode == 2 and "supports only feature level 2" in initialized.stderr, initialized
+            acknowledged.check(origin)
+            return
         assert initialized.returncode == 0, initialized
         wait_until(lambda: not (origin.data / "first").exists(), "all learners are promoted", 120)
         wait_until_healthy(cluster)

@@ -195,7 +195,8 @@ def test_a_kill_during_a_pass_loses_nothing(start_node):
         assert expected.items() <= read_all(stream).items()
     assert interrupted_count > 0
     wait_for_records(stream, expected, 60)
-    wait_until(lambda: node.metric("millrace_shard_streams") == 2, "only the stream and one base remain")
+    # Each part of the 40 MB has at least 4 MiB, except the last.
+    wait_until(lambda: node.metric("millrace_shard_streams") <= 1 + 10, "only the stream and its parts remain")
 
 
 @pytest.mark.full

@@ -630,10 +630,13 @@ def test_tier_commands_list_and_verify_objects(tmp_path):
     )
     bucket = f"file:{tmp_path}/bucket"
 
+    def largest_chunk(folder):
+        return max(objects(folder), key=lambda path: (path.stat().st_size, path.name))
+
     def misses_largest_chunk():
         with tempfile.TemporaryDirectory(dir=tmp_path) as folder, contextlib.suppress(OSError):
             copy = shutil.copytree(tmp_path / "bucket", pathlib.Path(folder, "bucket"), copy_function=os.link)
-            path = max(objects(copy), key=lambda path: path.stat().st_size)
+            path = largest_chunk(copy)
             path.unlink()
             missing = tool("verify", f"file:{copy}")
             return missing.returncode != 0 and f"{path.name} is missing" in missing.stderr
@@ -651,7 +654,7 @@ def test_tier_commands_list_and_verify_objects(tmp_path):
     assert listed.returncode == 0 and "owner: " in listed.stdout and re.search(r"\d [KM]iB", listed.stdout), listed
     assert "0 orphaned objects are older" in tool("gc", "--dry-run", bucket).stdout
     assert tool("verify", bucket).returncode == 0
-    path = max(objects(tmp_path / "bucket"), key=lambda path: path.stat().st_size)
+    path = largest_chunk(tmp_path / "bucket")
     corrupted = bytearray(path.read_bytes())
     corrupted[len(corrupted) // 2] ^= 1
     path.write_bytes(corrupted)
