@@ -11,6 +11,7 @@ mod producers;
 mod read;
 mod reply;
 mod request;
+mod target;
 
 pub use model::{BasinChange, BasinInfo, LeaseInfo, StreamInfo, TokenChange};
 
@@ -27,8 +28,9 @@ pub use self::read::{Follow, Read, ReadLimits, ReadStart, Watch, WatchMode, Watc
 pub use self::reply::{AppendTimes, Appended, Provision, ReadBatch, ReadReply, Reply, StreamStatus, WholeFrames};
 pub use self::request::{
     Append, ClassRequest, HOME_NODE, LastAdministrator, LeadershipCommand, LeaseRequest, Op, Origin, Produce,
-    ProducersRequest, ReplyTo, Request, SessionId, StreamSpec, Target, UsageScope,
+    ProducersRequest, ReplyTo, Request, SessionId, UsageScope,
 };
+pub use self::target::{StreamSpec, Target};
 pub use crate::format::health::{Condition, Conditions, HealthReport};
 pub use crate::format::keyed_rows::RowChange;
 pub use crate::format::peer::PeerMessage;

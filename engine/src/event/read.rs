@@ -1,6 +1,7 @@
 //! The parameters of requests that read records, or wait for them.
 
-use crate::event::{ReadBatch, StreamSpec, Target};
+use crate::event::reply::ReadBatch;
+use crate::event::target::{StreamSpec, Target};
 
 /// The start position of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,17 +7,17 @@ use coordinators::consumer_groups::GroupRequest;
 use coordinators::producers::Guard;
 use coordinators::registry::{PartitionAction, RegistryRequest};
 use coordinators::transactions::TransactionRequest;
-use model::claim::CreateToken;
-use model::config::{BasinConfig, BasinReconfiguration, Cipher, ResolvedStreamConfig, StreamReconfiguration};
+use model::config::{BasinConfig, BasinReconfiguration, StreamReconfiguration};
 use model::kafka::{KafkaBatch, Marker, TopicId};
 use model::lease::{LeaseDuration, LeaseHolder};
-use model::{AccessToken, BasinId, BasinName, Batch, FencingToken, GroupId, NamePrefix, StreamId, StreamName, TokenId};
+use model::{AccessToken, BasinId, BasinName, Batch, FencingToken, GroupId, NamePrefix, StreamName, TokenId};
 use replication::ReplicaId;
 
 use crate::event::backup::BackupMessage;
 use crate::event::compaction::CompactionRequest;
 use crate::event::producers::ProducersAction;
 use crate::event::read::{Follow, Read, Watch};
+use crate::event::target::{StreamSpec, Target};
 
 /// A request from a worker to a shard.
 #[derive(Debug, Clone)]
@@ -520,32 +520,6 @@ impl Op {
                 | Self::CheckTail { create: Some(_), .. }
         )
     }
-}
-
-/// The stream that a request addresses. The worker has already resolved the basin and the group.
-#[derive(Debug, Clone)]
-pub struct Target {
-    /// The group that owns the stream's slot, or the group of its storage class.
-    pub group: GroupId,
-    /// The basin's ID, which differs from that of any deleted basin with the same name.
-    pub basin_id: BasinId,
-    /// The basin's name, for error messages.
-    pub basin: BasinName,
-    /// The stream's name.
-    pub stream: StreamName,
-    /// The stream with which a session started. A later stream with the same name counts as not found.
-    pub stream_id: Option<StreamId>,
-    /// For a storage-class group, the create token of the claim that routed the request there.
-    pub create_token: CreateToken,
-}
-
-/// The settings with which a missing stream is created.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StreamSpec {
-    /// The configuration, resolved against the basin's defaults.
-    pub config: Arc<ResolvedStreamConfig>,
-    /// The basin's cipher.
-    pub cipher: Option<Cipher>,
 }
 
 /// One batch to append.

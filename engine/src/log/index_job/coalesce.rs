@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn records_expire_at_most_a_32nd_of_their_age_late_however_often_they_are_joined() {
+    fn records_expire_late_by_a_fraction_of_their_age_however_often_they_are_joined() {
         let mut rows: Vec<_> = arriving((0..DAY_S).step_by(10)).collect();
         for now_s in [DAY_S, 2 * DAY_S, 7 * DAY_S] {
             rows = coalesce(rows, &[], now_s);

@@ -1,0 +1,33 @@
+//! The stream that a request addresses, and the settings with which a request may create it.
+
+use std::sync::Arc;
+
+use model::claim::CreateToken;
+use model::config::{Cipher, ResolvedStreamConfig};
+use model::{BasinId, BasinName, GroupId, StreamId, StreamName};
+
+/// The stream that a request addresses. The worker has already resolved the basin and the group.
+#[derive(Debug, Clone)]
+pub struct Target {
+    /// The group that owns the stream's slot, or the group of its storage class.
+    pub group: GroupId,
+    /// The basin's ID, which differs from that of any deleted basin with the same name.
+    pub basin_id: BasinId,
+    /// The basin's name, for error messages.
+    pub basin: BasinName,
+    /// The stream's name.
+    pub stream: StreamName,
+    /// The stream with which a session started. A later stream with the same name counts as not found.
+    pub stream_id: Option<StreamId>,
+    /// For a storage-class group, the create token of the claim that routed the request there.
+    pub create_token: CreateToken,
+}
+
+/// The settings with which a missing stream is created.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StreamSpec {
+    /// The configuration, resolved against the basin's defaults.
+    pub config: Arc<ResolvedStreamConfig>,
+    /// The basin's cipher.
+    pub cipher: Option<Cipher>,
+}
