@@ -6,7 +6,6 @@ import (
 	"context"
 	"fmt"
 	"sync/atomic"
-	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/server/v3/embed"
@@ -29,19 +28,29 @@ func serveEtcd(configPath string) error {
 
 type etcdStream struct {
 	client *clientv3.Client
-	// Each run has its own prefix, and numbers its keys consecutively from 1.
+	// The keys of a stream are numbered consecutively from 1. A later run continues after them.
 	prefix string
 	last   atomic.Int64
 }
 
-func openEtcd(_ context.Context, settings options) (stream, error) {
+func openEtcd(ctx context.Context, settings options) (stream, error) {
 	// The client balances over its endpoints, which adds a hop unless the leader is the only one.
 	endpoints := settings.addresses[:1]
 	if settings.victim != 0 {
 		endpoints = settings.addresses
 	}
 	client, err := clientv3.New(clientv3.Config{Endpoints: endpoints, Logger: zap.NewNop()})
-	return &etcdStream{client: client, prefix: fmt.Sprintf("%s/%x/", settings.stream, time.Now().UnixNano())}, err
+	if err != nil {
+		return nil, err
+	}
+	opened := &etcdStream{client: client, prefix: settings.stream + "/"}
+	return opened, retry(ctx, func(ctx context.Context) error {
+		response, err := client.Get(ctx, opened.prefix, clientv3.WithPrefix(), clientv3.WithCountOnly())
+		if err == nil {
+			opened.last.Store(response.Count)
+		}
+		return err
+	})
 }
 
 func (e *etcdStream) key(number int64) string { return fmt.Sprintf("%s%016x", e.prefix, number) }
