@@ -38,11 +38,11 @@ impl Dispatcher {
         self.write_idle_extent(step);
     }
 
-    /// Stages the queued writes of coordinators and then the background tasks, as far as space allows.
+    /// Stages the queued writes of coordinators and then the background tasks, as far as space allows. Those of a group
+    /// whose leadership is being transferred stay queued.
     pub(super) fn run_background_tasks(&mut self, step: &mut Step<'_>) {
         while self.stage_row_writes(step)
-            && step.groups.has_tasks()
-            && !self.replicator.leader_transfer().is_in_progress()
+            && step.groups.select_task(|slot| self.replicator.leader_transfer().transferee_of(slot).is_none())
             && self.ensure_extent_space(step, CONTROL_BYTES_MAX)
         {
             self.stage_rows_drop(step);
@@ -55,14 +55,16 @@ impl Dispatcher {
     fn process_due_streams(&mut self, step: &mut Step<'_>) {
         let (now_s, groups) = (now_s(step.now), step.groups.len());
         let (mut budget, mut idle_groups) = (DUE_MAX, 0);
-        while idle_groups < groups && !self.replicator.leader_transfer().is_in_progress() {
+        while idle_groups < groups {
             let Some(slot) =
                 self.timer.due_group.and_then(|id| step.groups.first_from(id)).or_else(|| step.groups.slots().next())
             else {
                 return;
             };
             let group = &step.groups[slot];
-            if let Some(id) = group.leader_state.as_ref().and_then(|_| group.applied.streams.due(now_s)) {
+            let may_write =
+                group.leader_state.is_some() && self.replicator.leader_transfer().transferee_of(slot).is_none();
+            if may_write && let Some(id) = group.applied.streams.due(now_s) {
                 if budget == 0 || !self.ensure_extent_space(step, SWITCH_BYTES_MAX) {
                     return;
                 }

@@ -66,8 +66,16 @@ impl Groups {
         self.background_tasks.push_back(task);
     }
 
-    pub(crate) fn has_tasks(&self) -> bool {
-        !self.background_tasks.is_empty()
+    /// Moves the oldest task of a group that `may_write` to the front of the queue. Returns false if there is none.
+    pub(crate) fn select_task(&mut self, may_write: impl Fn(GroupSlot) -> bool) -> bool {
+        let position = self.background_tasks.iter().position(|task| may_write(self.slot_of_task(task)));
+        let Some(task) = position.and_then(|at| self.background_tasks.remove(at)) else { return false };
+        self.background_tasks.push_front(task);
+        true
+    }
+
+    fn slot_of_task(&self, task: &BackgroundTask) -> GroupSlot {
+        task.data_group().unwrap_or_else(|| self.metadata_slot())
     }
 
     /// Returns true if streams of a dropped basin still have to be removed.
@@ -75,7 +83,7 @@ impl Groups {
         !self.pending_removals.is_empty()
     }
 
-    /// Returns the group and the basin if the oldest queued task removes a basin from a group that this node leads.
+    /// Returns the group and the basin if the first queued task removes a basin from a group that this node leads.
     pub(crate) fn next_removed_basin(&self) -> Option<(GroupSlot, BasinId)> {
         let removed = match self.background_tasks.front()? {
             BackgroundTask::DropBasin(slot, basin) => Some((*slot, *basin)),
@@ -107,10 +115,10 @@ impl Groups {
 }
 
 impl Step<'_> {
-    /// Stages the oldest queued task, or drops it if this node no longer leads its group.
+    /// Stages the first queued task, or drops it if this node no longer leads its group.
     pub(crate) fn stage_next_task(&mut self) {
         let task = self.groups.background_tasks.pop_front().expect("not empty");
-        let slot = task.data_group().unwrap_or_else(|| self.groups.metadata_slot());
+        let slot = self.groups.slot_of_task(&task);
         // The current leader will find this work itself.
         if self.groups[slot].leader_state.is_none() {
             return;

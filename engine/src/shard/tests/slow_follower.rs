@@ -1,10 +1,10 @@
 //! Three replicas, one of which receives its messages late or has a stalled disk.
 
-use model::GroupId;
 use model::config::BasinConfig;
+use model::{BasinId, GroupId};
 use replication::{ReplicaConfig, ReplicaId};
 
-use crate::event::{Event, HOME_NODE, LeadershipCommand, Op, Reply, ReplyTo, Request};
+use crate::event::{Event, GroupMessage, HOME_NODE, LeadershipCommand, Op, Reply, ReplyTo, Request};
 use crate::shard::test_harness::{MemoryDisk, Rig, append_op, basin, batch, config, target};
 use crate::shard::{PERSIST_QUEUE_BYTES_MAX, ShardConfig};
 
@@ -153,6 +153,22 @@ fn a_transfer_pauses_only_its_own_group_and_keeps_the_order_of_appends() {
         appended.start.seq_num
     });
     assert_eq!(seq_nums, [2, 3, 4]);
+}
+
+#[test]
+fn a_transfer_pauses_only_the_background_tasks_of_its_own_group() {
+    let mut trio = Trio::new();
+    trio.delays_ms[1] = 300;
+    // The first node leads both groups, and transfers the metadata group.
+    let name = "other-basin".try_into().expect("valid");
+    trio.rigs[0].send(Op::CreateBasin { basin: name, config: BasinConfig::default(), request_key: None });
+    trio.run(1);
+    trio.rigs[0].send(Op::Leadership(LeadershipCommand::Transfer(GroupId::METADATA, ReplicaId(2))));
+    trio.rigs[0].step(Event::Group { to: GroupId(1), message: GroupMessage::DropBasin(BasinId(9)) });
+    trio.run(1);
+    let rig = &trio.rigs[0];
+    assert!(rig.shard.dispatcher.replicator.leader_transfer().is_in_progress());
+    assert!(rig.shard.groups[rig.slot(1)].applied.streams.is_dropped(BasinId(9)));
 }
 
 #[test]
