@@ -45,6 +45,8 @@ use crate::shard::raft::status::ReplicationLatencies;
 /// The bytes of replicated frames that may wait for a slow disk, exceeded by at most one message. At the bound, the
 /// shard drops further entries, and catches up later.
 pub(crate) const PERSIST_QUEUE_BYTES_MAX: usize = 32 << 20;
+/// The part of that bound which only groups with nothing in the queue may use, so that busy groups cannot starve them.
+pub(crate) const PERSIST_QUEUE_RESERVE_BYTES: usize = 8 << 20;
 
 /// The replication state of one group, apart from its Raft replica.
 #[derive(Debug, Default)]

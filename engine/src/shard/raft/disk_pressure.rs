@@ -25,7 +25,7 @@ use crate::shard::groups::step::Step;
 use crate::shard::log::Log;
 use crate::shard::log::space::WritePurpose;
 use crate::shard::raft::leader_transfer::LAG_MAX;
-use crate::shard::raft::{PERSIST_QUEUE_BYTES_MAX, Replicator};
+use crate::shard::raft::{PERSIST_QUEUE_BYTES_MAX, PERSIST_QUEUE_RESERVE_BYTES, Replicator};
 
 /// The kinds of write that a log has no space for. Each level includes the lower ones. Sent in
 /// [`Message::commit_term`].
@@ -89,10 +89,11 @@ impl DiskPressureTracker {
 impl Replicator {
     /// Drops a leader's entries from the first one that does not fit, as if the message had ended there.
     /// No frames fit while the persist queue is full. The leader resends them when this node responds again.
-    pub(super) fn truncate_to_free_space(&self, log: &Log, message: &mut Message) {
+    pub(super) fn truncate_to_free_space(&self, log: &Log, slot: GroupSlot, message: &mut Message) {
         let mut waiting_bytes = self.persist_queue_bytes;
         let is_needed = message.commit_term == QUORUM_CRITICAL;
-        let has_memory = self.persist_queue_bytes < PERSIST_QUEUE_BYTES_MAX as u64;
+        let has_memory = waiting_bytes < (PERSIST_QUEUE_BYTES_MAX - PERSIST_QUEUE_RESERVE_BYTES) as u64
+            || (waiting_bytes < PERSIST_QUEUE_BYTES_MAX as u64 && !self.has_queued_persist(slot));
         let taken = message.entries.iter().take_while(|head| {
             let Some(descriptor) = head.descriptor else { return true };
             let fits =

@@ -75,7 +75,7 @@ impl Replicator {
         from: ReplicaId,
         mut message: Message,
     ) -> bool {
-        self.truncate_to_free_space(step.log, &mut message);
+        self.truncate_to_free_space(step.log, slot, &mut message);
         self.record_peer_pressure(step, slot, from, &message);
         self.catch_up.on_response(from, slot, &message);
         let replica = &mut step.groups[slot].replica;

@@ -5,6 +5,7 @@ use model::{BasinId, GroupId};
 use replication::{ReplicaConfig, ReplicaId};
 
 use crate::event::{Event, GroupMessage, HOME_NODE, LeadershipCommand, Op, Reply, ReplyTo, Request};
+use crate::shard::raft::PERSIST_QUEUE_RESERVE_BYTES;
 use crate::shard::test_harness::{MemoryDisk, Rig, append_op, basin, batch, config, target};
 use crate::shard::{PERSIST_QUEUE_BYTES_MAX, ShardConfig};
 
@@ -182,7 +183,13 @@ fn a_follower_with_a_stalled_disk_queues_bounded_bytes_and_catches_up_later() {
     }
     let queued_bytes =
         usize::try_from(trio.rigs[2].shard.dispatcher.replicator.persist_queue_bytes()).expect("a few MiB");
-    assert!((PERSIST_QUEUE_BYTES_MAX..PERSIST_QUEUE_BYTES_MAX + (1 << 20)).contains(&queued_bytes), "{queued_bytes}");
+    let busy_bytes_max = PERSIST_QUEUE_BYTES_MAX - PERSIST_QUEUE_RESERVE_BYTES;
+    assert!((busy_bytes_max..busy_bytes_max + (1 << 20)).contains(&queued_bytes), "{queued_bytes}");
+    let last_metadata_index = |trio: &Trio| trio.rigs[2].shard.groups.metadata().replica.last_index();
+    let (before, name) = (last_metadata_index(&trio), "other-basin".try_into().expect("valid"));
+    trio.rigs[0].send(Op::CreateBasin { basin: name, config: BasinConfig::default(), request_key: None });
+    trio.run(1);
+    assert_eq!(last_metadata_index(&trio), before + 1, "the queue accepts the entry of a quiet group");
     trio.stalled = None;
     trio.run(2_000);
     let applied =
