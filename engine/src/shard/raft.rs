@@ -29,7 +29,7 @@ use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
 use crate::shard::log::Log;
 use crate::shard::raft::catch_up::CatchUp;
-use crate::shard::raft::disk_pressure::{DiskPressureTracker, GroupDiskPressure};
+use crate::shard::raft::disk_pressure::GroupDiskPressure;
 use crate::shard::raft::forwarded_appends::ForwardedAppends;
 use crate::shard::raft::health::{GroupHealth, Health};
 use crate::shard::raft::leader_transfer::LeaderTransfer;
@@ -97,7 +97,6 @@ pub(crate) struct Replicator {
     leader_transfer: LeaderTransfer,
     health: Health,
     retention: LogRetention,
-    disk_pressure: DiskPressureTracker,
 }
 
 impl Replicator {
@@ -123,7 +122,6 @@ impl Replicator {
             leader_transfer: LeaderTransfer::default(),
             health: Health::default(),
             retention: LogRetention::default(),
-            disk_pressure: DiskPressureTracker::default(),
         }
     }
 
@@ -152,7 +150,6 @@ impl Replicator {
             repair_fetches: _,
             leader_transfer: _,
             retention: _,
-            disk_pressure: _,
             // These refer to no group.
             next_tick_us: _,
             last_tick_us: _,
@@ -197,10 +194,6 @@ impl Replicator {
 
     pub(crate) const fn health(&self) -> &Health {
         &self.health
-    }
-
-    pub(crate) const fn disk_pressure(&self) -> &DiskPressureTracker {
-        &self.disk_pressure
     }
 
     pub(crate) fn begin_step(&mut self, now: Now) {

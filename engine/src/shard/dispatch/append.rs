@@ -4,7 +4,7 @@
 //! This module also stages stream creation, which an append can trigger.
 
 use model::planted_bugs::{Mutation, planted};
-use model::{Failure, FencingToken, Rejected, Unavailable};
+use model::{Failure, FencingToken, GroupId, Rejected, Unavailable};
 
 use crate::event::{Append, Origin, Reply, ReplyTo, StreamSpec, Target};
 use crate::shard::Dispatcher;
@@ -61,7 +61,7 @@ impl Dispatcher {
         append: Append,
     ) -> Result<Option<StreamRef>, PendingFailure> {
         let Append { target, batch, match_seq_num, fencing_token, create, session: _, origin } = append;
-        if let Err(full) = self.check_space(step, step.groups.write_purpose(step.cx, &target, &batch)) {
+        if let Err(full) = self.check_space(step, target.group, step.groups.write_purpose(step.cx, &target, &batch)) {
             // A stream on a storage-class shard needs no space here, so prefer the redirect.
             return Err(step
                 .groups
@@ -112,16 +112,22 @@ impl Dispatcher {
         }
     }
 
-    /// Returns false if only reserved log space is left for a write, or if there is no memory to index it.
-    pub(super) fn find_space(&mut self, step: &mut Step<'_>, purpose: WritePurpose) -> bool {
+    /// Returns false if only reserved log space is left for a write to `group`, here or on a quorum of its replicas, or
+    /// if there is no memory to index it.
+    pub(super) fn find_space(&mut self, step: &mut Step<'_>, group: GroupId, purpose: WritePurpose) -> bool {
         let has_space = self.indexer.has_space(&step.cx.config, step.log, step.log.free_bytes(), purpose)
-            && self.replicator.disk_pressure().allows(purpose);
-        has_space || (self.indexer.end_trim_grace(step.cx, step.log) && self.find_space(step, purpose))
+            && step.groups.slot(group).is_none_or(|slot| self.replicator.quorum_has_space(slot, purpose));
+        has_space || (self.indexer.end_trim_grace(step.cx, step.log) && self.find_space(step, group, purpose))
     }
 
     /// Rejects a write for which [`Self::find_space`] fails.
-    pub(super) fn check_space(&mut self, step: &mut Step<'_>, purpose: WritePurpose) -> Result<(), PendingFailure> {
-        if self.find_space(step, purpose) {
+    pub(super) fn check_space(
+        &mut self,
+        step: &mut Step<'_>,
+        group: GroupId,
+        purpose: WritePurpose,
+    ) -> Result<(), PendingFailure> {
+        if self.find_space(step, group, purpose) {
             return Ok(());
         }
         step.cx.stats.rejected_full_total += 1;
@@ -153,8 +159,14 @@ impl Dispatcher {
     }
 
     /// Like [`Self::check_space`], but sends the rejection to `to` and returns false on failure.
-    pub(super) fn may_use_space(&mut self, step: &mut Step<'_>, purpose: WritePurpose, to: ReplyTo) -> bool {
-        match self.check_space(step, purpose) {
+    pub(super) fn may_use_space(
+        &mut self,
+        step: &mut Step<'_>,
+        group: GroupId,
+        purpose: WritePurpose,
+        to: ReplyTo,
+    ) -> bool {
+        match self.check_space(step, group, purpose) {
             Ok(()) => true,
             Err(failure) => {
                 step.fail(to, failure);
@@ -193,7 +205,7 @@ impl Dispatcher {
         request_key: Option<u64>,
         to: Option<ReplyTo>,
     ) -> Result<StreamRef, PendingFailure> {
-        self.check_space(step, WritePurpose::Data)?;
+        self.check_space(step, target.group, WritePurpose::Data)?;
         if step.groups.streams_count() >= step.cx.config.streams_max {
             return Err((Rejected::TooManyStreams.into(), ApplyPoint::Immediate));
         }

@@ -61,7 +61,7 @@ impl Dispatcher {
             // The log is only a cache of the tier, and is normally almost full.
             Urgency::Normal
         } else if !log.has_log_space(log.free_bytes(), WritePurpose::Data)
-            || !self.replicator.disk_pressure().allows(WritePurpose::Data)
+            || !step.groups.slots().all(|slot| self.replicator.quorum_has_space(slot, WritePurpose::Data))
         {
             Urgency::LogFull
         } else if log.is_space_low() || log.appendable_bytes() < log.data_capacity_bytes(config) / SHORT_SPACE_DIVISOR {
@@ -93,7 +93,7 @@ impl Dispatcher {
         frames: &[(FrameHeader, Bytes)],
     ) -> Result<(), Failure> {
         let (StreamRef { slot, .. }, base) = step.groups.resolve_pass(step.now, pass)?;
-        self.check_space(step, WritePurpose::Compaction).map_err(|(failure, _)| failure)?;
+        self.check_space(step, step.groups[slot].id, WritePurpose::Compaction).map_err(|(failure, _)| failure)?;
         let base = match base {
             Some(base) => base,
             None => step.stage_base(slot, pass)?,

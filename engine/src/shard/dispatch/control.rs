@@ -67,7 +67,7 @@ impl Dispatcher {
                     step.reply_after(apply_point, to, Reply::Stream(info, Provision::Noop));
                 } else if let Err(failure) = step.groups.check_new_config(&step.cx.config, stream_ref, &spec.config) {
                     step.fail(to, failure);
-                } else if self.may_use_space(step, purpose, to) {
+                } else if self.may_use_space(step, target.group, purpose, to) {
                     step.stage_configure(stream_ref, spec.config, Some((to, Reply::Stream(info, Provision::Updated))));
                 }
             }
@@ -90,7 +90,7 @@ impl Dispatcher {
                 let purpose = WritePurpose::of_reconfiguration(stream.config(), &config);
                 if let Err(failure) = step.groups.check_new_config(&step.cx.config, stream_ref, &config) {
                     step.fail(to, failure);
-                } else if self.may_use_space(step, purpose, to) {
+                } else if self.may_use_space(step, target.group, purpose, to) {
                     step.stage_configure(stream_ref, Arc::clone(&config), Some((to, Reply::StreamConfig(config))));
                 }
             }
@@ -115,7 +115,7 @@ impl Dispatcher {
         step.groups.consume_create_token(target);
         match step.groups.stream(stream_ref).status() {
             PendingStatus::Creating | PendingStatus::Active => {
-                if self.may_use_space(step, WritePurpose::Reclaim, to) {
+                if self.may_use_space(step, target.group, WritePurpose::Reclaim, to) {
                     step.stage_delete(stream_ref, Some((to, Reply::Done)));
                 }
             }
@@ -159,7 +159,7 @@ impl Dispatcher {
             }
             Ok(Some((basin, _))) => {
                 let (info, key) = (BasinInfo { config, ..BasinInfo::clone(&basin.info) }, basin.request_key);
-                if self.may_use_space(step, WritePurpose::Control, to) {
+                if self.may_use_space(step, GroupId::METADATA, WritePurpose::Control, to) {
                     step.stage_basin(info, key, to, Provision::Updated);
                 }
             }
@@ -179,7 +179,7 @@ impl Dispatcher {
             Ok(Some((basin, _))) => {
                 let (mut info, key) = (BasinInfo::clone(&basin.info), basin.request_key);
                 change.apply(&mut info.config);
-                if self.may_use_space(step, WritePurpose::Control, to) {
+                if self.may_use_space(step, GroupId::METADATA, WritePurpose::Control, to) {
                     step.stage_basin(info, key, to, Provision::Updated);
                 }
             }
@@ -195,7 +195,7 @@ impl Dispatcher {
             Ok(Some((basin, _))) => {
                 let info = BasinInfo { deleted_at_ms: Some(step.now.wall_ms), ..BasinInfo::clone(&basin.info) };
                 let basin = Basin { info: Arc::new(info), request_key: basin.request_key };
-                if self.may_use_space(step, WritePurpose::Reclaim, to) {
+                if self.may_use_space(step, GroupId::METADATA, WritePurpose::Reclaim, to) {
                     step.stage_put_basin(basin, Some((to, Reply::Done)));
                 }
             }
@@ -218,7 +218,7 @@ impl Dispatcher {
             return step
                 .fail(to, (Rejected::TooManyBasins { basins_max }.into(), step.groups.metadata_apply_point(index)));
         }
-        if !self.may_use_space(step, WritePurpose::Data, to) {
+        if !self.may_use_space(step, GroupId::METADATA, WritePurpose::Data, to) {
             return;
         }
         let (pending, applied) = step.groups.metadata_mut().pending_and_applied();

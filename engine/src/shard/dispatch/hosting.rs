@@ -76,10 +76,11 @@ impl Dispatcher {
         request: TransactionRequest,
     ) -> u64 {
         let is_backlogged = step.groups[slot].leader_state().coordinators.is_backlogged();
+        let group = step.groups[slot].id;
         let is_log_full = if request.may_start_work() {
-            is_backlogged || self.check_space(step, WritePurpose::Control).is_err()
+            is_backlogged || self.check_space(step, group, WritePurpose::Control).is_err()
         } else {
-            request.may_resume_work() && (is_backlogged || !self.find_space(step, WritePurpose::Control))
+            request.may_resume_work() && (is_backlogged || !self.find_space(step, group, WritePurpose::Control))
         };
         let creating_basin = request.basin().filter(|_| matches!(request.op(), Some(TransactionOp::Init { .. })));
         let are_rows_full = are_rows_full
@@ -145,7 +146,7 @@ impl Dispatcher {
             return Err(invalid(ROWS_FULL));
         }
         let purpose = self.write_purpose(step, slot, request);
-        self.check_space(step, purpose).map(|()| slot)
+        self.check_space(step, group, purpose).map(|()| slot)
     }
 
     /// Returns the part of a full log that a request may use.

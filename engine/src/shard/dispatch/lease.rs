@@ -52,7 +52,7 @@ impl Dispatcher {
             step.reply_after(planted!(apply_point, LeaseHeldEarly => ApplyPoint::Immediate), to, reply);
             return Ok(());
         }
-        self.check_space(step, WritePurpose::Control)?;
+        self.check_space(step, target.group, WritePurpose::Control)?;
         match (request, held) {
             (LeaseRequest::Acquire { holder, duration, token }, _) => {
                 let generation = step.groups.stream(stream_ref).lease().map_or(1, Lease::next_generation);

@@ -26,7 +26,7 @@ impl Dispatcher {
     pub(super) fn serve_producers(&mut self, step: &mut Step<'_>, to: ReplyTo, request: &ProducersRequest) {
         match self.decide_producers(step, request) {
             Ok((stream_ref, Decision::Write(marker, purpose))) => {
-                if self.may_use_space(step, purpose, to) {
+                if self.may_use_space(step, request.target.group, purpose, to) {
                     step.groups.remember_basin_name(&step.cx.config, stream_ref, &request.target);
                     let attachment = self.marker_attachment(step, stream_ref);
                     step.stage_marker(stream_ref, marker, &attachment, to);
@@ -90,7 +90,7 @@ impl Dispatcher {
             entry_index: group.next_index(),
             restorable_index: if step.cx.config.has_tier { group.applied.tiered.up_to } else { u64::MAX },
             has_space: !self.indexer.is_full(&step.cx.config, step.log)
-                && self.replicator.disk_pressure().allows(WritePurpose::Data)
+                && self.replicator.quorum_has_space(stream_ref.slot, WritePurpose::Data)
                 && step.log.writer().has_space_for(CONTROL_BYTES_MAX + AbortedPage::BYTES_MAX),
         };
         stream.applied.producers().next_attachment(stream.pending_events(), context)

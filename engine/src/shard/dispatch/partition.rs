@@ -61,7 +61,7 @@ impl Dispatcher {
         } else if up_to <= trim_point {
             Reply::Trimmed(trim_point)
         } else {
-            if self.may_use_space(step, WritePurpose::Reclaim, to) {
+            if self.may_use_space(step, target.group, WritePurpose::Reclaim, to) {
                 let (op, reply) = (ControlOp::TrimStream { id: stream_ref.id, up_to }, (to, Reply::Trimmed(up_to)));
                 step.stage_control(stream_ref.slot, op, Some(reply));
             }
@@ -125,7 +125,7 @@ impl Dispatcher {
     ) -> Result<StreamRef, PendingFailure> {
         let stream_ref = step.groups.require_stream(step.cx, target)?;
         if self.is_bound_to(step, stream_ref, topic_id) {
-            self.check_space(step, WritePurpose::Reclaim)?;
+            self.check_space(step, target.group, WritePurpose::Reclaim)?;
             step.stage_delete(stream_ref, None);
         }
         Ok(stream_ref)
@@ -138,7 +138,7 @@ impl Dispatcher {
         config: ResolvedStreamConfig,
         purpose: WritePurpose,
     ) -> Result<StreamRef, PendingFailure> {
-        self.check_space(step, purpose)?;
+        self.check_space(step, step.groups[stream_ref.slot].id, purpose)?;
         step.stage_configure(stream_ref, Arc::new(config), None);
         Ok(stream_ref)
     }

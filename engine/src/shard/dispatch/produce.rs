@@ -39,7 +39,7 @@ impl Dispatcher {
         // A producer can learn the outcome of a batch even if the log is full.
         let writes_through = step.cx.config.writes_through(step.groups.stream(stream_ref).config()).is_some();
         if writes_through || matches!(admission, Admission::Append(..)) {
-            self.check_space(step, WritePurpose::Data)?;
+            self.check_space(step, produce.target.group, WritePurpose::Data)?;
         }
         if self.tier.is_write_through_blocked(&step.cx.config, step.groups, stream_ref) {
             return Err((Unavailable::TierBehind.into(), apply_point));

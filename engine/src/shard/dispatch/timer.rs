@@ -5,6 +5,7 @@ use model::planted_bugs::{Mutation, planted};
 use crate::event::{Effect, Now};
 use crate::shard::config::{CONTROL_BYTES_MAX, SWITCH_BYTES_MAX};
 use crate::shard::deadline::earliest;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::lookup::StreamRef;
 use crate::shard::groups::now_s;
 use crate::shard::groups::step::Step;
@@ -92,7 +93,7 @@ impl Dispatcher {
         if stream.applied.retention_pace.is_paused(now_s(step.now))
             && stream.status() == PendingStatus::Active
             && cutoff_s < Some(stream.applied.written_s)
-            && !self.needs_prompt_retention(step)
+            && !self.needs_prompt_retention(step, slot)
         {
             return step.groups[slot].applied.streams.set_deadline(id, now_s(step.now) + PAUSED_RECHECK_S);
         }
@@ -153,11 +154,11 @@ impl Dispatcher {
 
     /// Returns true if space is so short that partitions cannot wait for their next round of retention. With a tier,
     /// the log is a cache, and is mostly full in normal operation.
-    fn needs_prompt_retention(&self, step: &Step<'_>) -> bool {
+    fn needs_prompt_retention(&self, step: &Step<'_>, slot: GroupSlot) -> bool {
         let is_mostly_full = step.log.appendable_bytes() < step.log.half_capacity_bytes(&step.cx.config) / 2;
         (is_mostly_full && !step.cx.config.has_tier)
             || step.log.needs_trimmed_space()
-            || !self.replicator.disk_pressure().allows(WritePurpose::Data)
+            || !self.replicator.quorum_has_space(slot, WritePurpose::Data)
     }
 
     /// Writes an empty extent recording that the previous one is durable, so that losing that extent is detected as

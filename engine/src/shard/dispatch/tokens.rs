@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use model::limits::TOKENS_MAX;
 use model::planted_bugs::planted;
-use model::{AccessToken, Rejected, TokenId, Unavailable};
+use model::{AccessToken, GroupId, Rejected, TokenId, Unavailable};
 
 use crate::event::{LastAdministrator, Reply, ReplyTo, TokenChange};
 use crate::shard::Dispatcher;
@@ -50,7 +50,7 @@ impl Dispatcher {
             return step.fail(to, (Rejected::TokenExists(token.id.clone()).into(), apply_point));
         }
         let is_new = existing.is_none();
-        if !self.may_use_space(step, WritePurpose::Data, to) {
+        if !self.may_use_space(step, GroupId::METADATA, WritePurpose::Data, to) {
             return;
         }
         let (pending, applied) = step.groups.metadata_mut().pending_and_applied();
@@ -95,7 +95,7 @@ impl Dispatcher {
                 );
             }
             (Some(_), _) => {
-                if self.may_use_space(step, WritePurpose::Reclaim, to) {
+                if self.may_use_space(step, GroupId::METADATA, WritePurpose::Reclaim, to) {
                     step.stage_token(TokenChange::Removed(id.clone()), Some((to, Reply::Done)));
                 }
             }

@@ -4,7 +4,7 @@
 //! such as a trim or a chunk upload, which must follow all the entries that consumed it. Therefore:
 //!
 //! - A follower reports its disk pressure in every response to its leader.
-//! - A leader rejects writes that no quorum has space for, which leaves space for the trim.
+//! - A leader rejects writes that no quorum of their group has space for, which leaves space for the trim.
 //! - A follower keeps the last of its log for votes. It accepts frames there only if no quorum can commit them without
 //!   it.
 //! - A follower that stays behind for lack of space is sent a snapshot, which conveys deletions without using the log.
@@ -19,7 +19,6 @@ use replication::{Message, MessageKind, ReplicaId};
 use crate::event::Now;
 use crate::shard::config::ShardConfig;
 use crate::shard::group_slot::GroupSlot;
-use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
 use crate::shard::groups::step::Step;
 use crate::shard::log::Log;
@@ -48,6 +47,8 @@ pub(super) struct GroupDiskPressure {
     reported: BTreeMap<ReplicaId, (DiskPressure, u64)>,
     /// While any follower reports pressure, the time since which each lagging replica has been far behind.
     lagging: BTreeMap<ReplicaId, u64>,
+    /// The pressure that limits the group's writes. See [`Replicator::quorum_disk_pressure`].
+    of_quorum: DiskPressure,
 }
 
 impl GroupDiskPressure {
@@ -65,28 +66,20 @@ impl GroupDiskPressure {
     }
 }
 
-/// The disk pressure that limits the writes of this shard.
-#[derive(Debug, Default)]
-pub(crate) struct DiskPressureTracker {
-    /// The highest quorum pressure among the groups that this node leads.
-    quorum_pressure: DiskPressure,
-}
-
-impl DiskPressureTracker {
-    /// Returns true if a quorum has space for this kind of write.
-    pub(crate) fn allows(&self, purpose: WritePurpose) -> bool {
+impl Replicator {
+    /// Returns true if a quorum of a group has space for this kind of write.
+    pub(crate) fn quorum_has_space(&self, slot: GroupSlot, purpose: WritePurpose) -> bool {
+        let pressure = self.per_group[slot].disk_pressure.of_quorum;
         match purpose {
-            WritePurpose::Data => self.quorum_pressure < DiskPressure::Data,
-            WritePurpose::Compaction | WritePurpose::Control => self.quorum_pressure < DiskPressure::Changes,
-            WritePurpose::Membership | WritePurpose::Retention => self.quorum_pressure < DiskPressure::Frames,
+            WritePurpose::Data => pressure < DiskPressure::Data,
+            WritePurpose::Compaction | WritePurpose::Control => pressure < DiskPressure::Changes,
+            WritePurpose::Membership | WritePurpose::Retention => pressure < DiskPressure::Frames,
             WritePurpose::Replicated | WritePurpose::QuorumCritical | WritePurpose::Cleaner | WritePurpose::Reclaim => {
                 true
             }
         }
     }
-}
 
-impl Replicator {
     /// Drops a leader's entries from the first one that does not fit, as if the message had ended there.
     /// No frames fit while the persist queue is full. The leader resends them when this node responds again.
     pub(super) fn truncate_to_free_space(&self, log: &Log, slot: GroupSlot, message: &mut Message) {
@@ -160,13 +153,13 @@ impl Replicator {
         };
         if is_response(message) && pressure != self.per_group[slot].disk_pressure.of(from) {
             self.per_group[slot].disk_pressure.reported.insert(from, (pressure, step.now.mono_us));
-            self.update_quorum_pressure(&step.cx.config, step.groups, step.now);
+            self.update_quorum_pressure(&step.cx.config, step.now, &step.groups[slot]);
         }
     }
 
     /// Switches followers that have had no space for a while to a snapshot.
     pub(super) fn poll_disk_pressure(&mut self, step: &mut Step<'_>) {
-        self.update_quorum_pressure(&step.cx.config, step.groups, step.now);
+        step.groups.iter().for_each(|group| self.update_quorum_pressure(&step.cx.config, step.now, group));
         for (slot, state) in &self.per_group {
             for (from, (pressure, since_us)) in &state.disk_pressure.reported {
                 if *pressure == DiskPressure::Frames && step.now.mono_us >= *since_us + SNAPSHOT_AFTER_US {
@@ -176,14 +169,13 @@ impl Replicator {
         }
     }
 
-    /// Recomputes the quorum pressure of the groups that this node leads.
-    fn update_quorum_pressure(&mut self, config: &ShardConfig, groups: &Groups, now: Now) {
-        for (slot, state) in self.per_group.iter_mut().filter(|(_, state)| !state.disk_pressure.reported.is_empty()) {
-            state.disk_pressure.refresh(config, now, &groups[slot]);
+    /// Recomputes the quorum pressure of a group.
+    fn update_quorum_pressure(&mut self, config: &ShardConfig, now: Now, group: &Group) {
+        let pressure = &mut self.per_group[group.slot].disk_pressure;
+        if !pressure.reported.is_empty() {
+            pressure.refresh(config, now, group);
+            self.per_group[group.slot].disk_pressure.of_quorum = self.quorum_disk_pressure(config, now, group.slot);
         }
-        let pressed = self.per_group.iter().filter(|(_, state)| !state.disk_pressure.reported.is_empty());
-        let of_groups = pressed.map(|(slot, _)| self.quorum_disk_pressure(config, now, slot));
-        self.disk_pressure.quorum_pressure = of_groups.max().unwrap_or_default();
     }
 
     /// Returns the lowest pressure at which a quorum can still write.

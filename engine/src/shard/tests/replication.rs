@@ -10,7 +10,7 @@ use replication::{Message, MessageKind, ReplicaConfig, ReplicaId};
 use crate::event::*;
 use crate::event::{Event, Op, Reply, ReplyTo};
 use crate::log::SegmentNo;
-use crate::shard::raft::disk_pressure::has_space_to_replicate;
+use crate::shard::raft::disk_pressure::{DiskPressure, has_space_to_replicate};
 use crate::shard::test_harness::*;
 use crate::shard::*;
 
@@ -341,6 +341,19 @@ fn leader_rejects_appends_but_accepts_trims_when_no_quorum_has_space() {
     assert!(!is_full(&pair.0[0].shard));
     let trim = append_op("s", command("trim", &10u64.to_be_bytes()));
     assert!(matches!(pair.request(Op::Append(trim)), Some(Reply::Appended(_))));
+}
+
+#[test]
+fn disk_pressure_of_a_quorum_rejects_only_the_appends_of_its_group() {
+    let mut pair = Pair::new();
+    let (leader, group) = (&mut pair.0[0], target("s").group);
+    let term = leader.shard.groups[leader.slot(group.0)].replica.term();
+    let full = Message { commit_term: DiskPressure::Data as u64, ..Message::new(MessageKind::HeartbeatResponse, term) };
+    leader.step(Event::Peer { from: ReplicaId(2), group, message: PeerMessage::Raft(full), frames: Vec::new().into() });
+    let tokens = ["s", "bulk"].map(|stream| leader.send(Op::Append(append_op(stream, batch(&[b"x"])))));
+    pair.deliver_messages();
+    let replies = tokens.map(|token| pair.0[0].replies.remove(&token));
+    assert!(matches!(replies, [Some(Reply::Failed(_)), Some(Reply::Appended(_))]), "{replies:?}");
 }
 
 #[test]
