@@ -37,6 +37,9 @@ enum RowStatus {
 impl Dispatcher {
     /// Repeats timed-out requests at another replica, and restarts installs that a crash interrupted.
     pub(super) fn poll_snapshot_install(&mut self, step: &mut Step<'_>) {
+        if self.replicator.suspend_if_silent(step) {
+            self.tier.request_check();
+        }
         self.replicator.retry_snapshot_requests(step);
         self.advance_install(step);
     }

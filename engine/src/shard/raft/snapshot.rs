@@ -16,13 +16,14 @@
 //!
 //! If the disk fills up, the install processes the remaining rows without their records, which still applies the
 //! source's trims and deletions. It then suspends the group in the state that a crash would leave, and continues with
-//! the next group, whose dead records may be what fills the log.
+//! the next group, whose dead records may be what fills the log. An install without a source is suspended too.
 //!
 //! See ADR 0016 and ADR 0040.
 
 pub(crate) mod fetcher;
 pub(crate) mod response;
 pub(super) mod source;
+mod suspend;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -54,6 +55,7 @@ use crate::shard::raft::Replicator;
 use crate::shard::raft::disk_pressure::has_space_to_replicate;
 use crate::shard::raft::snapshot::fetcher::{Fetcher, MissingRecords};
 use crate::shard::raft::snapshot::source::SnapshotSource;
+use crate::shard::raft::snapshot::suspend::Suspension;
 use crate::shard::step_budget::APPLY_COST;
 use crate::stream::op::{BatchOp, ControlOp};
 use crate::stream::state::Stream;
@@ -71,9 +73,8 @@ pub(crate) struct Snapshots {
     pinned_before: Vec<SegmentNo>,
     /// True if an install was suspended and a checkpoint would free space.
     needs_checkpoint: bool,
-    /// The group whose install was last suspended for lack of space, and the time at which the next install may start.
-    /// Cleared once all groups are complete.
-    suspended: Option<(GroupId, u64)>,
+    /// The last install that was suspended. Cleared once no incomplete group has a leader.
+    suspended: Option<Suspension>,
 }
 
 /// A snapshot install in progress. A shard installs one group at a time.
@@ -113,6 +114,8 @@ struct SnapshotInstall {
     state: InstallPhase,
     /// The time since which records are skipped for lack of space.
     no_space_since_us: Option<u64>,
+    /// The time since which the install waits without any response.
+    silent_since_us: Option<u64>,
 }
 
 /// The phase of a snapshot install.
@@ -161,13 +164,13 @@ impl Snapshots {
 
     /// Returns true if a group is incomplete for lack of space.
     pub(crate) const fn is_out_of_space(&self) -> bool {
-        self.suspended.is_some()
+        matches!(self.suspended, Some(Suspension { lacks_space: true, .. }))
     }
 
     /// Abandons the install of a group, and the responses for it.
     pub(super) fn remove_group(&mut self, group: &Group, effects: &mut Effects) {
         self.install.take_if(|install| install.slot == group.slot);
-        self.suspended.take_if(|(id, _)| *id == group.id);
+        self.suspended.take_if(|suspension| suspension.group == group.id);
         self.source.remove_group(group.slot, effects);
     }
 
@@ -254,6 +257,7 @@ impl SnapshotInstall {
             wrote_indivisible: false,
             state: InstallPhase::Transferring,
             no_space_since_us: None,
+            silent_since_us: None,
         }
     }
 
@@ -338,28 +342,16 @@ impl Replicator {
     /// Starts the install of the next incomplete group, once any pause has elapsed.
     fn resume_partial_install(&mut self, config: &ShardConfig, groups: &Groups, now: Now) {
         let voters = &config.voters;
-        let (last, from_us) = self.snapshots.suspended.unzip();
-        // Groups take turns, starting after the one that was suspended last.
-        match groups.iter().filter(|group| group.is_partial).min_by_key(|group| (Some(group.id) <= last, group.id)) {
+        let (last, from_us) = self.snapshots.suspended.map(|it| (it.group, it.until_us)).unzip();
+        // Only a leader serves the first page. Groups take turns, starting after the one that was suspended last.
+        let resumable = groups.iter().filter(|group| group.is_partial && group.replica.leader().is_some());
+        match resumable.min_by_key(|group| (Some(group.id) <= last, group.id)) {
             Some(group) if Some(now.mono_us) >= from_us => {
                 let leader = group.replica.leader().filter(|leader| *leader != voters.local_id);
                 self.start_snapshot_install(group.slot, leader.unwrap_or_else(|| voters.next_voter(voters.local_id)));
             }
             Some(_) => {}
             None => self.snapshots.suspended = None,
-        }
-    }
-
-    /// Suspends an install that has processed all rows but had no space for some of their records.
-    fn suspend_install(&mut self, step: &mut Step<'_>, slot: GroupSlot, no_space_since_us: u64) {
-        let (snapshots, group) = (&mut self.snapshots, &step.groups[slot]);
-        let pause_us = (SUSPEND_FACTOR * (step.now.mono_us - no_space_since_us)).clamp(PAUSE_US, SUSPEND_US_MAX);
-        (snapshots.install, snapshots.suspended) = (None, Some((group.id, step.now.mono_us + pause_us)));
-        snapshots.needs_checkpoint =
-            group.revivable.is_some() || !snapshots.pinned.is_empty() || !snapshots.pinned_before.is_empty();
-        if let Some(current) = step.log.segments().current() {
-            // No local stream is further along than its row.
-            step.groups.set_segment_bound(current, slot, group.rows_as_of.max(group.applied_index));
         }
     }
 
@@ -428,7 +420,7 @@ impl Replicator {
         match (install.next.take(), install.no_space_since_us) {
             (Some(next), _) => self.request_snapshot_rows(step, next),
             (None, Some(since_us)) => {
-                self.suspend_install(step, slot, since_us);
+                self.suspend_for_space(step, slot, since_us);
                 return InstallStep::Suspended;
             }
             (None, None) => self.finish_snapshot_transfer(step, slot),
@@ -483,6 +475,7 @@ impl Replicator {
     ) -> Option<SnapshotResponse> {
         let install = self.snapshots.install.as_mut()?;
         let slot = install.slot;
+        install.silent_since_us = None;
         match message {
             SnapshotMessage::Rows { from, next, applied_index, pieces } if install.awaits(&from) => {
                 let page = SnapshotPage::decode(&pieces, step.groups[slot].id).ok()?;
@@ -785,7 +778,3 @@ const REQUEST_TIMEOUT_US: u64 = 500_000;
 const STALLED_MAX: u32 = 4;
 /// The delay before retrying when the state is expected to change soon.
 const PAUSE_US: u64 = 100_000;
-/// After an install is suspended, the pause is this multiple of the time that its remaining rows took, up to
-/// `SUSPEND_US_MAX`.
-const SUSPEND_FACTOR: u64 = 4;
-const SUSPEND_US_MAX: u64 = 2_000_000;

@@ -30,6 +30,8 @@ struct Pair {
     in_transit: VecDeque<(u64, ReplicaId, Event)>,
     /// Applied to each message that is sent. `None` drops the message.
     link: fn(PeerMessage) -> Option<PeerMessage>,
+    /// A group whose messages are all dropped.
+    isolated: Option<GroupId>,
     /// One append for each stream, and the number of appends that were made, round robin.
     load: Vec<Append>,
     appends_count: usize,
@@ -49,8 +51,16 @@ impl Pair {
             Append { target: Target { group: GROUP, stream, ..first.target.clone() }, ..first.clone() }
         };
         let (in_transit, load) = (VecDeque::new(), (0..streams_count).map(append).collect());
-        let mut pair =
-            Self { leader: rig(1), learner: rig(2), latency_ms: 20, in_transit, link: Some, load, appends_count: 0 };
+        let mut pair = Self {
+            leader: rig(1),
+            learner: rig(2),
+            latency_ms: 20,
+            in_transit,
+            link: Some,
+            isolated: None,
+            load,
+            appends_count: 0,
+        };
         pair.leader.advance_time(100);
         pair.learner.advance_time(100);
         pair
@@ -102,7 +112,7 @@ impl Pair {
             rig.settle();
             let (from, due_us) = (rig.shard.cx.config.voters.local_id, rig.now.mono_us + self.latency_ms * 1000);
             for (to, group, message, frames) in std::mem::take(&mut rig.to_peers) {
-                let Some(message) = (self.link)(message) else { continue };
+                let Some(message) = (self.link)(message).filter(|_| Some(group) != self.isolated) else { continue };
                 let bytes = Bytes::from(message.encode());
                 assert!(bytes.len() + frames.len() <= 16 << 20, "a peer connection rejects a larger message");
                 let message = PeerMessage::decode(&bytes).expect("it was just encoded");
@@ -271,6 +281,23 @@ fn retention_for_a_stalled_snapshot_does_not_fill_the_log() {
     pair.stall_snapshot(120);
     pair.latency_ms = 1;
     pair.catch_up(3000, |_| {});
+    pair.assert_replicas_match();
+}
+
+#[test]
+fn an_install_without_a_source_lets_another_group_install_and_continues_later() {
+    let mut pair = Pair::new(&config(), 8);
+    pair.stall_snapshot(0);
+    pair.isolated = Some(GROUP);
+    pair.leader.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
+    (0..50).for_each(|number| drop(pair.leader.request(create_topic_op(&format!("t{number}")))));
+    pair.leader.to_peers.clear();
+    (0..7000).for_each(|_| pair.tick());
+    assert_eq!((pair.snapshots_count(), pair.learner.view.topics(BasinId(1)).count()), (1, 50));
+    assert!(pair.learner.shard.groups[pair.learner.slot(GROUP.0)].is_partial);
+    assert!(!pair.learner.shard.snapshot_progress().is_log_full, "the leaders must keep accepting appends");
+    pair.isolated = None;
+    (0..3000).for_each(|_| pair.tick());
     pair.assert_replicas_match();
 }
 

@@ -1,0 +1,67 @@
+//! Suspends a snapshot install that cannot continue. A shard installs one group at a time, so the install would
+//! otherwise block those of the other groups.
+//!
+//! The group stays in the state that a crash would leave, and its next install copies only what it still lacks.
+
+use model::GroupId;
+
+use crate::shard::group_slot::GroupSlot;
+use crate::shard::groups::step::Step;
+use crate::shard::raft::Replicator;
+use crate::shard::raft::snapshot::PAUSE_US;
+
+/// A suspended install.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Suspension {
+    pub(super) group: GroupId,
+    /// The time at which the install of an incomplete group may start again.
+    pub(super) until_us: u64,
+    /// True if the log was full, and false if no replica responded.
+    pub(super) lacks_space: bool,
+}
+
+impl Replicator {
+    /// Suspends the install if no replica has responded to it for a while. Returns true if it did.
+    pub(crate) fn suspend_if_silent(&mut self, step: &mut Step<'_>) -> bool {
+        let Some(install) = &mut self.snapshots.install else { return false };
+        let (slot, now_us) = (install.slot, step.now.mono_us);
+        let is_waiting = (install.requested.is_some() || install.fetcher.is_waiting())
+            && install.frames.is_empty()
+            && install.written.is_empty();
+        install.silent_since_us = is_waiting.then(|| install.silent_since_us.unwrap_or(now_us));
+        let is_silent = install.silent_since_us.is_some_and(|since_us| now_us >= since_us + SILENCE_US_MAX);
+        if is_silent {
+            self.suspend_install(step, slot, SUSPEND_US_MAX, false);
+        }
+        is_silent
+    }
+
+    /// Suspends an install that has processed all rows but had no space for some of their records.
+    pub(super) fn suspend_for_space(&mut self, step: &mut Step<'_>, slot: GroupSlot, no_space_since_us: u64) {
+        let pause_us = (SUSPEND_FACTOR * (step.now.mono_us - no_space_since_us)).clamp(PAUSE_US, SUSPEND_US_MAX);
+        self.suspend_install(step, slot, pause_us, true);
+    }
+
+    fn suspend_install(&mut self, step: &mut Step<'_>, slot: GroupSlot, pause_us: u64, lacks_space: bool) {
+        let (snapshots, group) = (&mut self.snapshots, &step.groups[slot]);
+        snapshots.install = None;
+        snapshots.suspended = Some(Suspension { group: group.id, until_us: step.now.mono_us + pause_us, lacks_space });
+        if !group.is_partial {
+            return;
+        }
+        // The entries that the install has discarded hold back the index tables until a checkpoint makes them obsolete.
+        snapshots.needs_checkpoint =
+            group.revivable.is_some() || !snapshots.pinned.is_empty() || !snapshots.pinned_before.is_empty();
+        if let Some(current) = step.log.segments().current() {
+            // No local stream is further along than its row.
+            step.groups.set_segment_bound(current, slot, group.rows_as_of.max(group.applied_index));
+        }
+    }
+}
+
+/// The time without a response after which an install is suspended. It suffices to try every replica twice.
+const SILENCE_US_MAX: u64 = 5_000_000;
+/// After an install has run out of space, the pause is this multiple of the time that its remaining rows took.
+const SUSPEND_FACTOR: u64 = 4;
+/// The longest pause after a suspension.
+const SUSPEND_US_MAX: u64 = 2_000_000;
