@@ -183,7 +183,9 @@ pub fn restore(
         let catalog_term = row.hard_state.term;
         let term = term_max.max(catalog_term) + RESTORE_TERM_STEP;
         let hard_state = HardState { term, vote: 0, commit: index };
-        let group = GroupRow { applied_index: index, hard_state, end_index: index, generation, ..row };
+        // The catalog's `valid_from` is a position in the lost log.
+        let group =
+            GroupRow { applied_index: index, hard_state, end_index: index, generation, valid_from: Lsn(0), ..row };
         file.push(PieceKind::Group, group.encode());
         applied.push((id, index));
         copy_unchanged_pieces(
