@@ -9,7 +9,9 @@
 //!           replay: end u64, prev_lsn u64, prev_header_crc u32, epoch u32
 //! 2 group   group u32, applied_index u64, applied_term u64, term u64, vote u64, commit u64, generation u32,
 //!           dropped basins, [snapshot u8]: 1 during a snapshot install; 2 after one, followed by the LSN u64
-//!           from which the group's frames in the log are valid again
+//!           from which the group's frames in the log are valid again; otherwise 0
+//!           then sections, which version 0.4.0 ignores, each with a tag u8:
+//!           1 all dropped basins: count u32, (first u64, last u64)*
 //! 9 rows    group u32, applied_index u64, count u32, streams
 //! 8 cold    last u64, (segment u64, rows u64)*: segments up to `last` are indexed in tables; live rows per segment
 //! 4 basins  applied_index u64 (of the first such piece), last_id u64, count u32, basins
@@ -148,8 +150,11 @@ pub struct GroupRow {
     pub hard_state: HardState,
     /// The latest generation used for stream IDs.
     pub generation: u32,
-    /// Basins that were dropped.
+    /// The basins that were dropped last, and those whose streams are still being removed.
     pub dropped: Vec<BasinId>,
+    /// The first and last ID of each range of dropped basins. Present only in a checkpoint and at the start of a
+    /// snapshot.
+    pub dropped_ranges: Vec<(u64, u64)>,
     /// The applied index at the end of the checkpoint, stored in the end piece. Entries up to it may refer to streams
     /// that were deleted before their row was written.
     pub end_index: u64,
@@ -171,6 +176,7 @@ impl GroupRow {
             hard_state: HardState { term: 0, vote: 0, commit: 0 },
             generation: 0,
             dropped: Vec::new(),
+            dropped_ranges: Vec::new(),
             end_index: 0,
             is_partial: false,
             valid_from: Lsn(0),
@@ -188,12 +194,34 @@ impl GroupRow {
         for basin in &self.dropped {
             w.u64(basin.0);
         }
+        let sections = self.encode_sections();
         if self.is_partial {
             w.u8(1);
         } else if self.valid_from > Lsn(0) {
             w.u8(2).u64(self.valid_from.0);
+        } else if !sections.is_empty() {
+            w.u8(0);
         }
+        w.raw(&sections);
         w
+    }
+
+    fn encode_sections(&self) -> Vec<u8> {
+        let mut w = Writer::new();
+        if !self.dropped_ranges.is_empty() {
+            put_pairs(w.u8(DROPPED_RANGES), self.dropped_ranges.iter().copied());
+        }
+        w.finish()
+    }
+
+    fn decode_sections(mut self, p: &mut Reader<'_>) -> Result<Self, Malformed> {
+        while !p.is_empty() {
+            match p.u8()? {
+                DROPPED_RANGES => self.dropped_ranges = get_pairs(p)?,
+                _ => return Err(Malformed),
+            }
+        }
+        self.dropped_ranges.iter().all(|(first, last)| first <= last).then_some(self).ok_or(Malformed)
     }
 
     /// Decodes the payload of the piece.
@@ -214,8 +242,7 @@ impl GroupRow {
             2 => (false, Lsn(p.u64()?)),
             _ => return Err(Malformed),
         };
-        Ok(Self {
-            id,
+        let row = Self {
             applied_index,
             applied_term,
             hard_state,
@@ -224,7 +251,9 @@ impl GroupRow {
             end_index: applied_index,
             is_partial,
             valid_from,
-        })
+            ..Self::new(id)
+        };
+        row.decode_sections(&mut p)
     }
 }
 
@@ -351,4 +380,17 @@ impl CheckpointEnd {
     }
 }
 
+fn put_pairs(w: &mut Writer, pairs: impl ExactSizeIterator<Item = (u64, u64)>) {
+    w.u32(u32::try_from(pairs.len()).expect("a piece is far below 4 GiB"));
+    for (first, second) in pairs {
+        w.u64(first).u64(second);
+    }
+}
+
+fn get_pairs(p: &mut Reader<'_>) -> Result<Vec<(u64, u64)>, Malformed> {
+    (0..p.u32()?).map(|_| Ok((p.u64()?, p.u64()?))).collect()
+}
+
+/// The tags of the sections of a [`GroupRow`].
+const DROPPED_RANGES: u8 = 1;
 const MAGIC: &[u8; 8] = b"MRCKPT01";

@@ -11,11 +11,9 @@ pub(crate) mod load;
 pub(crate) mod page;
 pub(crate) mod rows;
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 use model::planted_bugs::{Mutation, planted};
-use model::{BasinId, BasinName, GroupId, TokenId};
+use model::{BasinName, GroupId, TokenId};
 use replication::HardState;
 
 use crate::event::{CheckpointPart, Effect, Effects, Now};
@@ -353,7 +351,7 @@ impl Checkpointer {
             ColdSegments { last: indexer.tables().indexed_through(), rows: log.begin_checkpoint_rows().collect() };
         file.push(PieceKind::Cold, cold.encode());
         for group in groups.iter() {
-            file.push(PieceKind::Group, self.group_row(groups, group).encode());
+            file.push(PieceKind::Group, self.full_group_row(group).encode());
             self.chunks.push(group.id, group.applied.tiered.up_to, group.applied.tiered.chunks.snapshot());
         }
         self.may_need_tier = !log.segments().evicted().is_empty();
@@ -382,26 +380,27 @@ impl Checkpointer {
         part
     }
 
-    pub(crate) fn group_row(&self, groups: &Groups, group: &Group) -> GroupRow {
+    /// Returns the row of a group together with all basins that it has dropped.
+    pub(crate) fn full_group_row(&self, group: &Group) -> GroupRow {
+        GroupRow { dropped_ranges: group.applied.streams.dropped_ranges(), ..self.group_row(group) }
+    }
+
+    pub(crate) fn group_row(&self, group: &Group) -> GroupRow {
         // Record only the applied index as committed: later committed entries may not be in the log yet, which may
         // still hold conflicting ones.
         let HardState { term, vote, .. } = group.replica.hard_state();
         let term = planted!(term, HardStateNotInCheckpoint => 0);
         let omits_generation = Mutation::GenerationNotInCheckpoint.is_on();
-        let mut dropped: BTreeSet<BasinId> = group.applied.streams.dropped().collect();
-        if group.id != GroupId::METADATA {
-            dropped.extend(groups.deleted_basins().recent());
-        }
         GroupRow {
-            id: group.id,
             applied_index: group.applied_index,
             applied_term: group.applied_term,
             hard_state: HardState { term, vote, commit: group.applied_index },
             generation: if omits_generation { 0 } else { group.applied.streams.generation() },
-            dropped: dropped.into_iter().collect(),
+            dropped: group.applied.streams.recently_dropped(),
             end_index: group.applied_index,
             is_partial: group.is_partial,
             valid_from: if group.log_start > self.replay.end { group.log_start } else { Lsn(0) },
+            ..GroupRow::new(group.id)
         }
     }
 

@@ -22,7 +22,7 @@ pub(crate) mod tasks;
 pub(crate) mod tiered;
 mod usage;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 
@@ -46,7 +46,6 @@ use crate::shard::groups::tasks::BackgroundTask;
 use crate::shard::groups::tiered::SegmentEnds;
 use crate::shard::log::Log;
 use crate::stream::base::NewBase;
-use crate::stream::deleted_basins::DeletedBasins;
 use crate::stream::index::{IndexEntry, TrimmedEntries};
 use crate::stream::lease::Lease;
 use crate::stream::op::{BatchOp, ControlOp};
@@ -58,9 +57,6 @@ pub(crate) struct Groups {
     groups: SlotMap<GroupSlot, Group>,
     /// The slot of each group, ordered by ID. It is shared so that [`Groups::slots`] neither borrows nor allocates.
     by_id: Arc<[(GroupId, GroupSlot)]>,
-    /// The basins that all groups have dropped. No stream can be created in them again, even by a request with stale
-    /// basin metadata.
-    deleted_basins: DeletedBasins,
     /// Dropped basins whose streams still have to be removed, each with its group.
     pending_removals: VecDeque<(GroupSlot, BasinId)>,
     /// The last entry of each group in each segment, which tracks upload progress.
@@ -133,10 +129,6 @@ impl Group {
             leader: self.replica.leader(),
             term: self.replica.term(),
         });
-    }
-
-    fn has_dropped(&self, basin: BasinId) -> bool {
-        self.applied.streams.is_dropped(basin) && !self.applied.streams.is_purging(basin)
     }
 
     fn put_basin(&mut self, basin: Basin, index: u64) -> ApplyEffects {
@@ -282,16 +274,8 @@ impl Groups {
     /// Removes a group, and the work that is queued for it.
     pub(crate) fn remove(&mut self, slot: GroupSlot) -> Group {
         // Every field is named, so that a new one cannot be forgotten here.
-        let Self {
-            groups,
-            by_id,
-            deleted_basins: _,
-            pending_removals,
-            segment_ends,
-            create_tokens: _,
-            background_tasks,
-            row_schedule,
-        } = self;
+        let Self { groups, by_id, pending_removals, segment_ends, create_tokens: _, background_tasks, row_schedule } =
+            self;
         *by_id = by_id.iter().copied().filter(|(_, other)| *other != slot).collect();
         pending_removals.retain(|(other, _)| *other != slot);
         segment_ends.remove_group(slot);
@@ -492,18 +476,8 @@ impl Groups {
                 if self.groups[slot].drop_basin(*basin, index) {
                     self.pending_removals.push_back((slot, *basin));
                 }
-                self.consolidate_dropped(*basin);
                 ApplyEffects::default()
             }
-        }
-    }
-
-    /// Moves a basin to the shard-wide set of deleted basins once all groups have dropped it.
-    fn consolidate_dropped(&mut self, basin: BasinId) {
-        let mut data_groups = self.groups.values().filter(|g| g.id != GroupId::METADATA);
-        if self.deleted_basins.contains(basin) || data_groups.all(|group| group.has_dropped(basin)) {
-            self.deleted_basins.insert(basin);
-            self.groups.values_mut().for_each(|g| g.applied.streams.forget_dropped(basin));
         }
     }
 
@@ -523,14 +497,14 @@ impl Groups {
         };
         if is_done {
             self.pending_removals.pop_front();
-            self.consolidate_dropped(basin);
         }
         Some((slot, basin, change))
     }
 
     /// Returns true if a group has durably dropped a basin and removed all of its streams.
     pub(crate) fn has_dropped(&self, slot: GroupSlot, basin: BasinId) -> bool {
-        self.is_basin_deleted(basin) || self.groups[slot].has_dropped(basin)
+        let streams = &self.groups[slot].applied.streams;
+        streams.is_dropped(basin) && !streams.is_purging(basin)
     }
 
     /// Returns true if a group's drop of a basin is pending or applied.
@@ -540,32 +514,17 @@ impl Groups {
             || leader_state.as_ref().is_some_and(|leader_state| leader_state.pending.streams.is_dropping(basin))
     }
 
-    /// Returns true if all groups have dropped a basin.
-    pub(crate) fn is_basin_deleted(&self, basin: BasinId) -> bool {
-        self.deleted_basins.contains(basin)
-    }
-
     /// Returns true if a group rejects new streams in a basin, because its drop is pending or applied.
     pub(crate) fn rejects_basin(&self, slot: GroupSlot, basin: BasinId) -> bool {
         let Group { applied, leader_state, .. } = &self.groups[slot];
         let dropping =
             leader_state.as_ref().is_some_and(|leader_state| leader_state.pending.streams.is_dropping(basin));
         let dropping = planted!(dropping, CreateInDroppingBasin => false);
-        dropping || applied.streams.is_dropped(basin) || self.is_basin_deleted(basin)
-    }
-
-    /// Rebuilds the shard-wide set of deleted basins from the groups of a checkpoint.
-    pub(crate) fn consolidate_all_dropped(&mut self) {
-        let dropped: BTreeSet<BasinId> = self.groups.values().flat_map(|g| g.applied.streams.dropped()).collect();
-        dropped.into_iter().for_each(|basin| self.consolidate_dropped(basin));
+        dropping || applied.streams.is_dropped(basin)
     }
 
     pub(crate) const fn segment_ends(&self) -> &SegmentEnds {
         &self.segment_ends
-    }
-
-    pub(crate) const fn deleted_basins(&self) -> &DeletedBasins {
-        &self.deleted_basins
     }
 
     /// Panics if an invariant that holds between steps is violated.

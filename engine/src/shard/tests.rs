@@ -235,7 +235,7 @@ fn basin_drop_interrupted_by_a_restart_resumes_in_every_group() {
         let group = first.slot(group);
         first.with_step(|_, step| step.stage_control(group, ControlOp::DropBasin { basin: basin_id }, None));
         first.settle();
-        assert!(!first.shard.groups.is_basin_deleted(basin_id) && first.shard.groups.rejects_basin(group, basin_id));
+        assert!(first.shard.groups.rejects_basin(group, basin_id));
         let (mut restarted, _) = Rig::recover(first.disk).expect("intact");
         restarted.advance_time(5000);
         assert_eq!(restarted.shard.stats().streams_count, 0);

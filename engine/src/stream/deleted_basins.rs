@@ -1,10 +1,9 @@
-//! A compact set of the IDs of deleted basins.
+//! A compact set of the IDs of the basins that a group has dropped.
 //!
 //! IDs are allocated sequentially, so the set is stored as ranges. The number of ranges is bounded by the IDs in the
-//! gaps, which belong to existing basins (a bounded number) or to basins deleted before this process started.
+//! gaps, which belong to existing basins (a bounded number) or to basins whose deletion version 0.4.0 has forgotten.
 //!
-//! A checkpoint stores only the latest [`LAST_MAX`] IDs. No request refers to a basin that was deleted before a
-//! restart, but the metadata group may have missed the latest confirmations and then repeats those drops.
+//! The set also lists its latest [`LAST_MAX`] IDs. Catalogs store only those, and version 0.4.0 reads only those.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -29,10 +28,23 @@ impl DeletedBasins {
             self.recent.pop_front();
         }
         self.recent.push_back(BasinId(id));
-        let before = self.ranges.range(..id).next_back().filter(|(_, last)| **last + 1 == id);
-        let first = before.map_or(id, |(first, _)| *first);
-        let last = id.checked_add(1).and_then(|next| self.ranges.remove(&next)).unwrap_or(id);
+        self.insert_range(id, id);
+    }
+
+    /// Adds the basins from `first` to `last`.
+    pub(crate) fn insert_range(&mut self, mut first: u64, mut last: u64) {
+        while let Some((&start, &end)) = self.ranges.range(..=last.saturating_add(1)).next_back()
+            && end.saturating_add(1) >= first
+        {
+            self.ranges.remove(&start);
+            (first, last) = (first.min(start), last.max(end));
+        }
         self.ranges.insert(first, last);
+    }
+
+    /// Returns the first and last ID of each range, in order.
+    pub(crate) fn ranges(&self) -> Vec<(u64, u64)> {
+        self.ranges.iter().map(|(first, last)| (*first, *last)).collect()
     }
 
     /// Returns the most recently added basins.
@@ -47,7 +59,7 @@ impl DeletedBasins {
     }
 }
 
-/// Number of IDs that a checkpoint stores.
+/// The number of recent IDs that are listed.
 const LAST_MAX: usize = 1024;
 
 #[cfg(test)]
@@ -76,6 +88,13 @@ mod tests {
         check(&[1, 9, 2, 8, 5], &[(1, 2), (5, 5), (8, 9)]);
         check(&[3, 3, 2, 2, 4, 3], &[(2, 4)]);
         check(&[0, u64::MAX, 1, u64::MAX - 1, u64::MAX], &[(0, 1), (u64::MAX - 1, u64::MAX)]);
+    }
+
+    #[test]
+    fn a_range_absorbs_those_that_it_overlaps_or_touches() {
+        let mut deleted = deleted(&[1, 3, 5, 6, 9, 10, 12]);
+        deleted.insert_range(4, 9);
+        assert_eq!(deleted.ranges(), [(1, 1), (3, 10), (12, 12)]);
     }
 
     #[test]

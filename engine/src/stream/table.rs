@@ -11,6 +11,7 @@ use model::planted_bugs::Mutation;
 use model::{BasinId, NamePrefix, StreamId, StreamName};
 
 use self::producers::ProducerTotals;
+use crate::stream::deleted_basins::DeletedBasins;
 use crate::stream::retention_pace::RetentionPace;
 use crate::stream::state::Stream;
 
@@ -24,8 +25,8 @@ pub struct StreamTable {
     /// The unused slots.
     free: BTreeSet<u32>,
     names: BTreeMap<BasinId, BTreeMap<StreamName, u32>>,
-    /// Dropped basins of which the shard's other groups may still have streams. They are few and short-lived.
-    dropped: BTreeSet<BasinId>,
+    /// The dropped basins. No stream can be created in them again, even by a request with stale basin metadata.
+    dropped: DeletedBasins,
     /// The basins in `dropped` whose streams have not all been removed yet. Lookups no longer find those streams.
     purging: BTreeSet<BasinId>,
     /// The deadline, in seconds since the Unix epoch, and the slot of every stream that has a deadline.
@@ -338,7 +339,7 @@ impl StreamTable {
             .filter_map(|(_, slot)| self.slots[*slot as usize].as_deref())
     }
 
-    /// Marks a basin and its streams as dropped. The mark stays until the other groups have dropped the basin too.
+    /// Marks a basin and its streams as dropped.
     ///
     /// Returns whether streams remain to be removed. That takes longer and happens in the background.
     pub fn drop_basin(&mut self, basin: BasinId) -> bool {
@@ -364,20 +365,28 @@ impl StreamTable {
         next
     }
 
-    /// Returns whether a basin is dropped here while other groups may still have its streams.
+    /// Returns whether a basin is dropped.
     #[must_use]
     pub fn is_dropped(&self, basin: BasinId) -> bool {
-        self.dropped.contains(&basin)
+        self.dropped.contains(basin)
     }
 
-    /// Returns the dropped basins of which other groups may still have streams.
-    pub(crate) fn dropped(&self) -> impl Iterator<Item = BasinId> + '_ {
-        self.dropped.iter().copied()
+    /// Returns the basins that were dropped last, and those whose streams are still being removed, in order.
+    pub(crate) fn recently_dropped(&self) -> Vec<BasinId> {
+        self.dropped.recent().chain(self.purging.iter().copied()).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// Forgets a dropped basin, which the shard tracks from now on.
-    pub(crate) fn forget_dropped(&mut self, basin: BasinId) {
-        self.dropped.remove(&basin);
+    /// Returns the first and last ID of each range of dropped basins.
+    pub(crate) fn dropped_ranges(&self) -> Vec<(u64, u64)> {
+        self.dropped.ranges()
+    }
+
+    /// Adds the dropped basins of a checkpoint or snapshot. Returns those that have streams here, which the caller must
+    /// pass to [`Self::drop_basin`].
+    pub(crate) fn merge_dropped(&mut self, recent: &[BasinId], ranges: &[(u64, u64)]) -> Vec<BasinId> {
+        recent.iter().for_each(|basin| self.dropped.insert(*basin));
+        ranges.iter().for_each(|(first, last)| self.dropped.insert_range(*first, *last));
+        self.names.keys().copied().filter(|basin| self.dropped.contains(*basin)).collect()
     }
 
     /// Returns the number of streams.

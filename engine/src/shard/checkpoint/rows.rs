@@ -40,7 +40,7 @@ impl Checkpointer {
         let next =
             match from {
                 SnapshotCursor::Start => {
-                    file.push(PieceKind::Group, self.group_row(groups, &groups[slot]).encode());
+                    file.push(PieceKind::Group, self.group_row(&groups[slot]).encode());
                     Some(first_rows(groups[slot].id, !groups[slot].applied.keyed_rows.is_empty()))
                 }
                 SnapshotCursor::KeyedRows(after) => {

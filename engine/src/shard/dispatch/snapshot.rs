@@ -143,7 +143,6 @@ impl Dispatcher {
         // stream is current.
         let is_current = |stream: &Stream| stream.as_of >= as_of && stream.as_of > step.groups[slot].applied_index;
         if streams.is_dropped(row.basin)
-            || step.groups.is_basin_deleted(row.basin)
             || same_name.is_some_and(|id| generation_of(id) > generation_of(row.id))
             || streams.get(row.id).is_some_and(is_current)
         {

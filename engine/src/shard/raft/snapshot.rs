@@ -592,7 +592,8 @@ impl Replicator {
                 install.chunks.extend(page.chunks);
                 applied.tiered = TieredState { up_to: page.tiered_up_to, chunks: std::mem::take(&mut install.chunks) };
                 applied.streams.skip_generations(group.generation);
-                ops.extend(group.dropped.into_iter().map(|basin| ControlOp::DropBasin { basin }));
+                let dropped = applied.streams.merge_dropped(&group.dropped, &group.dropped_ranges);
+                ops.extend(dropped.into_iter().map(|basin| ControlOp::DropBasin { basin }));
                 if !applied.keyed_rows.is_empty() {
                     // The local rows must be replaced even if the source has none.
                     install.next = Some(SnapshotCursor::KeyedRows(None));

@@ -78,9 +78,7 @@ impl Replayer {
                 Some(slot) => {
                     let streams = &mut replayer.state[slot].applied.streams;
                     streams.skip_generations(row.generation);
-                    for basin in row.dropped.iter() {
-                        streams.drop_basin(*basin);
-                    }
+                    streams.merge_dropped(&row.dropped, &row.dropped_ranges);
                     replayer.groups[slot] = GroupReplay::from_row(&row);
                     let group = &mut replayer.state[slot];
                     (group.applied_index, group.applied_term) = (row.applied_index, row.applied_term);
@@ -123,7 +121,6 @@ impl Replayer {
                 replayer.state[slot].applied.keyed_rows = rows;
             }
         }
-        replayer.state.consolidate_all_dropped();
         if let Some(metadata) = replayer.state.slot(GroupId::METADATA) {
             replayer.state[metadata].basins_as_of = loaded.basins_index;
         }
@@ -494,15 +491,12 @@ mod tests {
     fn replayer(rows: Vec<(u64, Stream)>) -> Replayer {
         let streams = rows.into_iter().map(|(index, stream)| (GroupId(1), index, Box::new(stream))).collect();
         let row = GroupRow {
-            id: GroupId(1),
             applied_index: 100,
             applied_term: 1,
-            hard_state: HardState::default(),
             generation: 9,
-            dropped: vec![],
             end_index: 200,
-            is_partial: false,
             valid_from: Lsn(8192),
+            ..GroupRow::new(GroupId(1))
         };
         let row = GroupRow::decode(&row.encode().finish()).map(|read| GroupRow { end_index: row.end_index, ..read });
         let loaded = LoadedCheckpoint {

@@ -1,6 +1,6 @@
 //! Tests of removing a group's replica and creating another in its slot.
 
-use model::{Failure, GroupId, Unavailable};
+use model::{BasinId, Failure, GroupId, Unavailable};
 use slotmap::Key;
 
 use super::{appended, tier};
@@ -65,6 +65,16 @@ fn a_late_upload_of_a_removed_group_does_not_reach_its_successor() {
     held.into_iter().for_each(|done| rig.step(Event::Tier(done)));
     rig.settle();
     assert_eq!(rig.shard.groups[new].applied.tiered.chunks.len(), 0);
+}
+
+#[test]
+fn a_new_replica_does_not_inherit_the_basins_that_other_groups_have_dropped() {
+    let mut rig = Rig::new();
+    rig.request(Op::DeleteBasin { basin: basin() });
+    rig.advance_time(5000);
+    let new = replace_group(&mut rig, GroupId(7));
+    let other = rig.slot(target("bulk").group.0);
+    assert_eq!([new, other].map(|slot| rig.shard.groups.has_dropped(slot, BasinId(1))), [false, true]);
 }
 
 #[test]

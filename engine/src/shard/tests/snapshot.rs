@@ -338,6 +338,29 @@ fn a_snapshot_without_keyed_rows_removes_the_local_ones() {
 }
 
 #[test]
+fn a_snapshot_and_its_checkpoint_carry_a_million_dropped_basins_in_one_range() {
+    let mut pair = Pair::new(&config(), 1);
+    pair.append();
+    (0..500).for_each(|_| pair.tick());
+    assert_eq!(pair.learner.shard.stats().streams_count, 1);
+    pair.append_unseen(50);
+    // The basin with the stream is dropped first, so it is not among the recent ones.
+    let slot = pair.leader.slot(GROUP.0);
+    pair.leader.with_step(|_, step| step.stage_control(slot, ControlOp::DropBasin { basin: BasinId(1) }, None));
+    pair.leader.settle();
+    pair.leader.advance_time(10);
+    pair.leader.to_peers.clear();
+    for id in 2..=1_000_000 {
+        pair.leader.shard.groups[slot].applied.streams.drop_basin(BasinId(id));
+    }
+    pair.catch_up(1500, |_| {});
+    let (restarted, _) = Shard::recover(pair.learner.shard.cx.config.clone(), &pair.learner.disk).expect("intact");
+    let ranges: Vec<_> = restarted.groups.iter().map(|group| group.applied.streams.dropped_ranges()).collect();
+    assert_eq!((ranges, restarted.stats().streams_count), (vec![vec![], vec![(1, 1_000_000)], vec![]], 0));
+    assert!(pair.learner.disk.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.len() < 16 << 10));
+}
+
+#[test]
 fn topics_from_a_snapshot_are_published() {
     let mut pair = Pair::new(&config(), 1);
     pair.leader.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });

@@ -100,7 +100,7 @@ impl Replicator {
         let Some((rows, next)) = checkpointer.encode_rows_from(step.cx, step.groups, slot, &from) else { return };
         // The group's row carries the term in which the rows were read.
         let mut head = PieceWriter::default();
-        head.push(PieceKind::Group, checkpointer.group_row(step.groups, &step.groups[slot]).encode());
+        head.push(PieceKind::Group, checkpointer.group_row(&step.groups[slot]).encode());
         let pieces = [head.finish(), rows].concat().into();
         let applied_index = step.groups[slot].applied_index;
         send_snapshot_message(
@@ -133,7 +133,7 @@ impl Replicator {
         let (id, tiered) = (group.id, &group.applied.tiered);
         if position == 0 {
             let head = SnapshotHead {
-                row: checkpointer.group_row(step.groups, group),
+                row: checkpointer.full_group_row(group),
                 tiered_up_to: tiered.up_to,
                 chunks: tiered.chunks.snapshot(),
                 has_keyed_rows: !group.applied.keyed_rows.is_empty(),
