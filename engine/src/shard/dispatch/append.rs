@@ -120,7 +120,8 @@ impl Dispatcher {
         has_space || (self.indexer.end_trim_grace(step.cx, step.log) && self.find_space(step, group, purpose))
     }
 
-    /// Rejects a write for which [`Self::find_space`] fails.
+    /// Rejects a write for which [`Self::find_space`] fails, or whose group does not commit its entries. The retries of
+    /// that group's clients would fill the log for all groups.
     pub(super) fn check_space(
         &mut self,
         step: &mut Step<'_>,
@@ -128,6 +129,10 @@ impl Dispatcher {
         purpose: WritePurpose,
     ) -> Result<(), PendingFailure> {
         if self.find_space(step, group, purpose) {
+            let is_stalled = |slot| step.groups[slot].is_commit_stalled(step.now.mono_us);
+            if purpose != WritePurpose::Reclaim && step.groups.slot(group).is_some_and(is_stalled) {
+                return Err((Unavailable::Busy { retry_after_ms: STALLED_RETRY_MS }.into(), ApplyPoint::Immediate));
+            }
             return Ok(());
         }
         step.cx.stats.rejected_full_total += 1;
@@ -247,3 +252,5 @@ impl Dispatcher {
 const RESOURCE_RETRY_MS: u32 = 1000;
 /// The retry delay while space is being reclaimed. A checkpoint takes a few milliseconds.
 const RECLAIM_RETRY_MS: u32 = 100;
+/// The retry delay while a group does not commit its entries.
+const STALLED_RETRY_MS: u32 = 1000;

@@ -79,7 +79,9 @@ impl Groups {
     /// Returns true if every entry being written here is already committed by other replicas. More writes may then be
     /// in flight.
     pub(crate) fn are_all_entries_committed(&self, config: &ShardConfig) -> bool {
-        let is_committed = |group: &Group| group.log.last().is_none_or(|(index, _)| index <= group.committed);
+        let is_committed = |group: &Group| {
+            group.log.last().is_none_or(|(index, _)| index <= group.committed || group.log.is_durable(index))
+        };
         !config.voters.is_single_node() && self.groups.values().all(is_committed)
     }
 }

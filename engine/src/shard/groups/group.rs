@@ -230,7 +230,7 @@ impl GroupLog {
     }
 
     /// Returns true if the entry with this index is present and durable.
-    fn is_durable(&self, index: u64) -> bool {
+    pub(super) fn is_durable(&self, index: u64) -> bool {
         let first = self.unapplied.front().map_or(u64::MAX, |first| first.index);
         let offset = index.checked_sub(first).and_then(|offset| usize::try_from(offset).ok());
         offset.and_then(|offset| self.unapplied.get(offset)).is_some_and(|entry| entry.is_durable)
@@ -355,6 +355,12 @@ impl Group {
             published_leader: (None, 0),
             awaited: BTreeMap::new(),
         }
+    }
+
+    /// Returns true if an entry that is durable here has been uncommitted for so long that its requests have timed out.
+    pub(crate) fn is_commit_stalled(&self, now_us: u64) -> bool {
+        let oldest = self.log.iter().find(|entry| entry.index > self.committed);
+        oldest.is_some_and(|entry| entry.is_durable && entry.submitted_us + UNCOMMITTED_TIMEOUT_US <= now_us)
     }
 
     /// Returns the ID from which a cursor over all groups continues after this one.
@@ -619,5 +625,7 @@ pub(crate) fn not_leader_reply() -> Reply {
 
 /// The placeholder LSN of entries in the open extent.
 pub(crate) const UNPLACED: Lsn = Lsn(u64::MAX);
+/// The maximum time that a request waits for the commit of its entry. The followers' disks may just be slow.
+pub(crate) const UNCOMMITTED_TIMEOUT_US: u64 = 10_000_000;
 /// The maximum lag of the written commit index. It bounds the entries that recovery holds back as possibly uncommitted.
 const COMMIT_WRITE_INTERVAL: u64 = 64;

@@ -15,7 +15,7 @@ use model::planted_bugs::planted;
 use crate::event::{AppendTimes, Appended, Effects, Now, Origin, Reply, ReplyTo};
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
-use crate::shard::groups::group::{Group, LogEntry, not_leader_reply, outcome_unknown};
+use crate::shard::groups::group::{Group, LogEntry, UNCOMMITTED_TIMEOUT_US, not_leader_reply, outcome_unknown};
 use crate::shard::groups::step::Step;
 use crate::shard::log::stage::StagedOp;
 use crate::shard::raft::Replicator;
@@ -189,5 +189,3 @@ fn outcome_reply(outcome: Option<Appended>, arrived_us: u64) -> Reply {
 pub(crate) const OUTCOME_CACHE_BYTES: usize = OUTCOMES_MAX * 192;
 /// The maximum wait for an outcome. An election takes about half a second.
 const QUERY_TIMEOUT_US: u64 = 3_000_000;
-/// The maximum wait on the node that proposed the entry. It is longer because the followers' disks may just be slow.
-const UNCOMMITTED_TIMEOUT_US: u64 = 10_000_000;

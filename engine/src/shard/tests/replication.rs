@@ -171,6 +171,19 @@ fn probe_fails_once_an_entry_stays_uncommitted() {
 }
 
 #[test]
+fn leader_whose_entries_do_not_commit_rejects_the_writes_of_that_group_only() {
+    let Pair([leader, _]) = &mut Pair::new();
+    let append = |stream| Op::Append(append_op(stream, batch(&[b"x"])));
+    leader.send(append("s"));
+    leader.settle();
+    respond_only_to_heartbeats(leader, ReplicaId(3), 10_500);
+    let tokens = ["s", "bulk"].map(|stream| leader.send(append(stream)));
+    let replies = tokens.map(|token| leader.replies.remove(&token));
+    let is_busy = matches!(replies[0], Some(Reply::Failed(Failure::Unavailable(Unavailable::Busy { .. }))));
+    assert!(is_busy && replies[1].is_none(), "{replies:?}");
+}
+
+#[test]
 fn leadership_moves_only_to_a_reachable_node() {
     let Pair([leader, _]) = &mut Pair::new();
     let mut move_to = |to| {
