@@ -74,6 +74,7 @@ macro_rules! mutations {
                 matches!(
                     self,
                     Self::RecycledBeforeStored
+                        | Self::EvictionWaitsForGroup
                         | Self::ChunkOmitsFrame
                         | Self::AckBeforeWriteThrough
                         | Self::ZombieChunkCounted
@@ -237,7 +238,7 @@ mutations! {
     JoinedRowExpiresEarly, "joined-row-expires-early", "engine/src/log/index_job/coalesce.rs", "A coalesced index row has the arrival time of its oldest records";
     OwnCreateNotRecognized, "own-create-not-recognized", "tiering/src/conditional_put.rs", "A retried conditional PUT mistakes its own object for another writer's";
     ZoneCountedTwice, "zone-counted-twice", "tiering/src/conditional_put.rs", "A bucket that holds both objects of an append counts as two of the three zones";
-    RecycledBeforeStored, "recycled-before-stored", "engine/src/shard/tier.rs", "The log releases records that have not been uploaded to the tier";
+    RecycledBeforeStored, "recycled-before-stored", "engine/src/shard/groups/uploads.rs", "The log releases records that have not been uploaded to the tier";
     ChunkOmitsFrame, "chunk-omits-frame", "engine/src/read/chunk_writer.rs", "A chunk omits the first frame of a row";
     FailedSegmentUsed, "failed-segment-used", "engine/src/log/segments.rs", "A segment that could not be created is written to";
     FailedSegmentForgotten, "failed-segment-forgotten", "engine/src/log/segments.rs", "A recycled segment that could not be prepared is dropped from tracking although its file exists";
@@ -313,6 +314,7 @@ mutations! {
     BucketHealthIgnored, "bucket-health-ignored", "engine/src/shard/raft/health.rs", "A node that cannot reach its bucket keeps its groups";
     LinkHealthIgnored, "link-health-ignored", "engine/src/shard/raft/health.rs", "Both ends of a broken link keep their groups";
     RivalLeadersStay, "rival-leaders-stay", "engine/src/shard/raft/health.rs", "The two best-connected of five nodes keep their groups although they cannot reach each other";
+    EvictionWaitsForGroup, "eviction-waits-for-group", "engine/src/shard/groups/uploads.rs", "A group without a leader blocks the eviction of segments in which it has no records";
     OneWayLinkTrusted, "one-way-link-trusted", "engine/src/shard/raft/health/links.rs", "A link counts as healthy if messages arrive, although none leave";
     BalancingIgnoresHealth, "balancing-ignores-health", "engine/src/shard/raft/health.rs", "A group returns to its preferred node although that node is unhealthy";
     SharedOutageMovesLeaders, "shared-outage-moves-leaders", "engine/src/shard/raft/health.rs", "The first node to notice a shared bucket outage transfers its groups";

@@ -12,6 +12,8 @@
 //!           from which the group's frames in the log are valid again; otherwise 0
 //!           then sections, which version 0.4.0 ignores, each with a tag u8:
 //!           1 all dropped basins: count u32, (first u64, last u64)*
+//!           2 uploads: uploaded_through u64, tracked_from u64, count u32, (segment u64, last entry index u64)*,
+//!             count u32, segments with records u64*
 //! 9 rows    group u32, applied_index u64, count u32, streams
 //! 8 cold    last u64, (segment u64, rows u64)*: segments up to `last` are indexed in tables; live rows per segment
 //! 4 basins  applied_index u64 (of the first such piece), last_id u64, count u32, basins
@@ -20,12 +22,12 @@
 //! 11 tiered segments
 //!           through u64: all segments up to this one are in the tier;
 //!           count u32, (segment u64, rows u64)*: segments evicted from the log;
-//!           groups u32, (segment u64, last entry index of each group in it u64*)*
+//!           for version 0.4.0: groups u32, (segment u64, last entry index of each group in it u64*)*
 //! 20 keyed  group u32, changes that put rows (see `keyed_rows`); present only if the group has keyed rows
 //! 5 end     durable_lsn u64, (group u32, applied_index u64)*
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use model::{BasinId, GroupId, ShardId};
@@ -163,6 +165,8 @@ pub struct GroupRow {
     /// The group's frames before this LSN are void, because a snapshot has been installed since. 0 if that position
     /// precedes the start of replay.
     pub valid_from: Lsn,
+    /// Present only in the checkpoint of a shard with a tier, and never from version 0.4.0.
+    pub uploads: Option<UploadRow>,
 }
 
 impl GroupRow {
@@ -180,6 +184,7 @@ impl GroupRow {
             end_index: 0,
             is_partial: false,
             valid_from: Lsn(0),
+            uploads: None,
         }
     }
 
@@ -211,6 +216,9 @@ impl GroupRow {
         if !self.dropped_ranges.is_empty() {
             put_pairs(w.u8(DROPPED_RANGES), self.dropped_ranges.iter().copied());
         }
+        if let Some(uploads) = &self.uploads {
+            uploads.put(w.u8(UPLOADS));
+        }
         w.finish()
     }
 
@@ -218,6 +226,7 @@ impl GroupRow {
         while !p.is_empty() {
             match p.u8()? {
                 DROPPED_RANGES => self.dropped_ranges = get_pairs(p)?,
+                UPLOADS => self.uploads = Some(UploadRow::get(p)?),
                 _ => return Err(Malformed),
             }
         }
@@ -254,6 +263,43 @@ impl GroupRow {
             ..Self::new(id)
         };
         row.decode_sections(&mut p)
+    }
+}
+
+/// The positions of a group's entries in the segments that the tier may still lack.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UploadRow {
+    /// The tier has all of the group's entries in the segments up to this one.
+    pub uploaded_through: SegmentNo,
+    /// Any segment before this one may have records of the group, whether or not `with_records` lists it.
+    pub tracked_from: SegmentNo,
+    /// The index of the group's last entry at the end of a segment, and of all segments up to the next one listed. It
+    /// is [`Self::UNKNOWN`] before the first one, and where the group's data cannot be attributed to an entry.
+    pub last_entries: BTreeMap<SegmentNo, u64>,
+    /// The segments after `uploaded_through` that have records of the group.
+    pub with_records: BTreeSet<SegmentNo>,
+}
+
+impl UploadRow {
+    /// The marker for an unknown entry index.
+    pub const UNKNOWN: u64 = u64::MAX;
+
+    fn put(&self, w: &mut Writer) {
+        w.u64(self.uploaded_through.0).u64(self.tracked_from.0);
+        put_pairs(w, self.last_entries.iter().map(|(segment, index)| (segment.0, *index)));
+        w.u32(u32::try_from(self.with_records.len()).expect("the number of segments fits in 32 bits"));
+        for segment in &self.with_records {
+            w.u64(segment.0);
+        }
+    }
+
+    fn get(p: &mut Reader<'_>) -> Result<Self, Malformed> {
+        Ok(Self {
+            uploaded_through: SegmentNo(p.u64()?),
+            tracked_from: SegmentNo(p.u64()?),
+            last_entries: get_pairs(p)?.into_iter().map(|(segment, index)| (SegmentNo(segment), index)).collect(),
+            with_records: (0..p.u32()?).map(|_| p.u64().map(SegmentNo)).collect::<Result<_, _>>()?,
+        })
     }
 }
 
@@ -300,7 +346,8 @@ pub struct TieredSegments {
     pub through: u64,
     /// The segments that have been evicted from the log, each with the number of rows that point into it.
     pub evicted: BTreeMap<SegmentNo, u64>,
-    /// For each later segment, the index of each group's last entry in it, as far as that is known.
+    /// Version 0.4.0's form of [`UploadRow::last_entries`] for the later segments, in the order of the IDs of the
+    /// checkpoint's groups. It is still written, because a node of that version may open a class shard's checkpoint.
     pub last_indexes: BTreeMap<SegmentNo, Box<[u64]>>,
 }
 
@@ -393,4 +440,5 @@ fn get_pairs(p: &mut Reader<'_>) -> Result<Vec<(u64, u64)>, Malformed> {
 
 /// The tags of the sections of a [`GroupRow`].
 const DROPPED_RANGES: u8 = 1;
+const UPLOADS: u8 = 2;
 const MAGIC: &[u8; 8] = b"MRCKPT01";

@@ -351,12 +351,13 @@ impl Checkpointer {
             ColdSegments { last: indexer.tables().indexed_through(), rows: log.begin_checkpoint_rows().collect() };
         file.push(PieceKind::Cold, cold.encode());
         for group in groups.iter() {
-            file.push(PieceKind::Group, self.full_group_row(group).encode());
+            let uploads = cx.config.has_tier.then(|| group.uploads.row().clone());
+            file.push(PieceKind::Group, GroupRow { uploads, ..self.full_group_row(group) }.encode());
             self.chunks.push(group.id, group.applied.tiered.up_to, group.applied.tiered.chunks.snapshot());
         }
         self.may_need_tier = !log.segments().evicted().is_empty();
         if cx.config.has_tier || self.may_need_tier {
-            let ends = groups.stored_segment_ends();
+            let ends = groups.last_entries_by_position(uploaded_through);
             let (through, evicted) = (uploaded_through.0, log.segments().evicted().clone());
             file.push(PieceKind::TieredSegments, TieredSegments { through, evicted, last_indexes: ends }.encode());
         }

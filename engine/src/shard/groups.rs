@@ -20,9 +20,10 @@ mod stage;
 pub(crate) mod step;
 pub(crate) mod tasks;
 pub(crate) mod tiered;
+mod uploads;
 mod usage;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 
@@ -40,11 +41,12 @@ use crate::read::trim_grace::Trim;
 use crate::shard::config::ShardConfig;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::claims::CreateTokens;
-use crate::shard::groups::group::{Group, not_leader_reply};
+use crate::shard::groups::group::{Group, LogEntry, not_leader_reply};
 use crate::shard::groups::keyed_rows::RowSchedule;
 use crate::shard::groups::tasks::BackgroundTask;
-use crate::shard::groups::tiered::SegmentEnds;
+use crate::shard::groups::uploads::UploadProgress;
 use crate::shard::log::Log;
+use crate::shard::log::stage::StagedOp;
 use crate::stream::base::NewBase;
 use crate::stream::index::{IndexEntry, TrimmedEntries};
 use crate::stream::lease::Lease;
@@ -59,8 +61,8 @@ pub(crate) struct Groups {
     by_id: Arc<[(GroupId, GroupSlot)]>,
     /// Dropped basins whose streams still have to be removed, each with its group.
     pending_removals: VecDeque<(GroupSlot, BasinId)>,
-    /// The last entry of each group in each segment, which tracks upload progress.
-    segment_ends: SegmentEnds,
+    /// False without a tier, in which case the groups record no upload progress.
+    tracks_uploads: bool,
     create_tokens: CreateTokens,
     /// Operations that no client requested and that wait for space in the open extent.
     background_tasks: VecDeque<BackgroundTask>,
@@ -264,41 +266,31 @@ impl Groups {
     /// Panics if the group is already on this shard.
     pub(crate) fn insert(&mut self, id: GroupId, replica: Replica) -> GroupSlot {
         let position = self.position(id).expect_err("a shard has at most one replica of a group");
-        let slot = self.groups.insert_with_key(|slot| Group::new(id, slot, replica));
+        let uploaded_through = self.iter().map(|group| group.uploads.uploaded_through()).max();
+        let uploads = UploadProgress::new(uploaded_through.unwrap_or(SegmentNo(0)));
+        let slot = self.groups.insert_with_key(|slot| Group::new(id, slot, replica, uploads));
         let (before, after) = self.by_id.split_at(position);
         self.by_id = [before, &[(id, slot)], after].concat().into();
-        self.segment_ends.add_group(slot);
         slot
     }
 
     /// Removes a group, and the work that is queued for it.
     pub(crate) fn remove(&mut self, slot: GroupSlot) -> Group {
         // Every field is named, so that a new one cannot be forgotten here.
-        let Self { groups, by_id, pending_removals, segment_ends, create_tokens: _, background_tasks, row_schedule } =
-            self;
+        let Self {
+            groups,
+            by_id,
+            pending_removals,
+            tracks_uploads: _,
+            create_tokens: _,
+            background_tasks,
+            row_schedule,
+        } = self;
         *by_id = by_id.iter().copied().filter(|(_, other)| *other != slot).collect();
         pending_removals.retain(|(other, _)| *other != slot);
-        segment_ends.remove_group(slot);
         background_tasks.retain(|task| task.data_group() != Some(slot));
         row_schedule.remove_group(slot);
         groups.remove(slot).expect("a group is removed only once")
-    }
-
-    /// Enables the tracking of upload progress, starting from the result of [`Self::stored_segment_ends`].
-    pub(crate) fn track_segment_ends(&mut self, mut stored: BTreeMap<SegmentNo, Box<[u64]>>) {
-        // A checkpoint with different groups is rejected, but only after the log has been scanned.
-        stored.retain(|_, ends| ends.len() == self.len());
-        let base = self.iter().map(|group| (group.slot, group.applied_index)).collect();
-        let segments = stored.into_iter().map(|(segment, ends)| (segment, self.slots().zip(ends).collect())).collect();
-        self.segment_ends = SegmentEnds::new(base, segments);
-    }
-
-    /// Returns the segment ends as a checkpoint stores them: in the order of the groups' IDs.
-    pub(crate) fn stored_segment_ends(&self) -> BTreeMap<SegmentNo, Box<[u64]>> {
-        self.segment_ends
-            .iter()
-            .map(|(segment, ends)| (*segment, self.slots().map(|slot| ends[slot]).collect()))
-            .collect()
     }
 
     /// Returns the slot of a group, or `None` if it is not on this shard.
@@ -523,10 +515,6 @@ impl Groups {
         dropping || applied.streams.is_dropped(basin)
     }
 
-    pub(crate) const fn segment_ends(&self) -> &SegmentEnds {
-        &self.segment_ends
-    }
-
     /// Panics if an invariant that holds between steps is violated.
     pub(crate) fn check_invariants(&self) {
         self.groups.values().for_each(Group::check_invariants);
@@ -557,6 +545,17 @@ impl Groups {
     pub(crate) fn widen_cold(&mut self, group: GroupId, stream: StreamId, segment: SegmentNo) {
         if let Some(stream) = self.applied_stream_mut(group, stream) {
             stream.index.widen_cold(segment);
+        }
+    }
+
+    /// Records that an entry was applied. `is_exact` is false if the group's state may be newer than the entry.
+    pub(crate) fn record_applied(&mut self, geometry: Geometry, slot: GroupSlot, entry: &LogEntry, is_exact: bool) {
+        let segment = geometry.segment(entry.lsn);
+        if self.tracks_uploads {
+            self.groups[slot].uploads.set_last_entry(segment, is_exact.then_some(entry.index));
+        }
+        if entry.ops.iter().any(|op| matches!(op, StagedOp::Batch(..))) {
+            self.record_records(segment, slot);
         }
     }
 
@@ -610,28 +609,6 @@ impl Groups {
         let id = stream.id;
         group.applied.streams.refresh_deadline(id);
         group.rows_as_of = group.rows_as_of.max(row_index);
-    }
-
-    /// Returns the groups for modification, together with their last entries in each segment.
-    pub(crate) fn with_segment_ends(&mut self) -> (impl Iterator<Item = &mut Group>, &SegmentEnds) {
-        (self.groups.values_mut(), &self.segment_ends)
-    }
-
-    /// Records that segments before this one have no data of a group after entry `index`. An earlier bound is kept
-    /// until the tier reaches it, or the tier might never catch up.
-    pub(crate) fn set_segment_bound(&mut self, segment: SegmentNo, slot: GroupSlot, index: u64) {
-        self.segment_ends.set_bound(segment, slot, index);
-    }
-
-    /// Forgets the segments that are completely in the tier.
-    pub(crate) fn forget_segment_ends(&mut self, last: SegmentNo) {
-        self.segment_ends.forget_through(last);
-    }
-
-    /// Records that a group's entry in this segment was applied. `None` means that the group's data there cannot be
-    /// attributed to an entry.
-    pub(crate) fn record_segment_end(&mut self, segment: SegmentNo, slot: GroupSlot, index: Option<u64>) {
-        self.segment_ends.record(segment, slot, index);
     }
 }
 

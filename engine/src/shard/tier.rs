@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! segment closed and indexed -> upload job for each group led here -> chunks stored -> ChangeChunks entry
-//!   -> all groups have uploaded the segment -> evicted when space is low -> checkpoint -> recycled
+//!   -> the groups with records in it have uploaded it -> evicted when space is low -> checkpoint -> recycled
 //! ```
 //!
 //! Only the leader uploads, but each replica evicts independently. It knows up to which entry the tier has each group's
@@ -13,6 +13,7 @@
 
 mod backpressure;
 pub(crate) mod catalog;
+mod eviction;
 pub(crate) mod gc;
 mod idle_groups;
 mod merge;
@@ -25,7 +26,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use model::GroupId;
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::Mutation;
 use smallvec::SmallVec;
 use table::{Key, Row};
 use tiering::{Chunk, ChunkId, ChunkListUpdate, TierError};
@@ -43,10 +44,10 @@ use crate::shard::groups::group::Group;
 use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
 use crate::shard::log::Log;
-use crate::shard::log::space::full_threshold_bytes;
 use crate::shard::raft::Replicator;
-use crate::shard::tier::backpressure::TierBackpressure;
+use crate::shard::tier::backpressure::{TierBackpressure, is_overdue};
 use crate::shard::tier::catalog::{CatalogChanges, CatalogUploads, LastCatalog};
+use crate::shard::tier::eviction::Eviction;
 use crate::shard::tier::gc::{GarbageCollector, LiveRef};
 use crate::shard::tier::merge::{ChunkMerger, MergeBackoff};
 use crate::shard::tier::scrub::Scrub;
@@ -71,10 +72,9 @@ struct GroupTier {
 #[derive(Debug)]
 pub(crate) struct Tier {
     per_group: PerGroup<GroupTier>,
-    /// The last segment whose contents, and those of all earlier segments, are completely in the tier.
+    /// The last segment up to which the tier has the entries of all groups.
     uploaded_through: SegmentNo,
-    /// The last segment that was evicted or was already empty.
-    evicted_through: SegmentNo,
+    eviction: Eviction,
     /// The uploads in progress. A few groups upload at a time, with one job each. A job's result names only the group's
     /// ID, so a job of a removed replica stays here until it ends, and delays the uploads of that group's next replica.
     uploads: BTreeMap<GroupId, UploadState>,
@@ -96,7 +96,7 @@ pub(crate) struct Tier {
     backpressure: TierBackpressure,
     /// The current segment, and the time since which it has had records.
     filling: (Option<SegmentNo>, Option<u64>),
-    /// The same time for each closed segment after `uploaded_through`.
+    /// The same time for each closed segment that is not completely in the tier.
     pending_since: BTreeMap<SegmentNo, u64>,
 }
 
@@ -154,7 +154,7 @@ impl Tier {
         Self {
             per_group: groups.slots().map(|slot| (slot, GroupTier::default())).collect(),
             uploaded_through,
-            evicted_through: SegmentNo(0),
+            eviction: Eviction::new(uploaded_through),
             uploads: BTreeMap::new(),
             retry_at_us: None,
             backlog_flushes: 0,
@@ -189,7 +189,7 @@ impl Tier {
             merger: _,
             // These refer to no slot.
             uploaded_through: _,
-            evicted_through: _,
+            eviction: _,
             retry_at_us: _,
             backlog_flushes: _,
             retry_blocked_us: _,
@@ -229,9 +229,15 @@ impl Tier {
         })
     }
 
-    /// Returns the number of groups with an active upload. Blocked uploads do not count.
-    fn busy_count(&self) -> usize {
-        self.uploads.values().filter(|upload| !matches!(upload, UploadState::Blocked(..))).count()
+    /// Returns the number of groups with an active upload. Those that are blocked, or wait for a group that does not
+    /// commit, do not count.
+    fn busy_count(&self, step: &Step<'_>) -> usize {
+        let is_busy = |upload: &&UploadState| match upload {
+            UploadState::Blocked(..) => false,
+            UploadState::Committing(info, ..) => !step.groups[info.slot].is_commit_stalled(step.now.mono_us),
+            UploadState::Uploading(_) | UploadState::Uploaded(..) | UploadState::Repairing(..) => true,
+        };
+        self.uploads.values().filter(is_busy).count()
     }
 
     /// Returns the earliest deadline of the tier's background work.
@@ -268,14 +274,14 @@ impl Tier {
     /// Starts uploads of the oldest indexed segments, up to the limit on concurrent uploads.
     pub(crate) fn start_uploads(&mut self, step: &mut Step<'_>, indexer: &Indexer) {
         if self.retry_at_us.is_some_and(|at_us| step.now.mono_us < at_us)
-            || self.busy_count() >= UPLOADS_MAX
+            || self.busy_count(step) >= UPLOADS_MAX
             || !std::mem::take(&mut self.needs_check)
         {
             return;
         }
         self.retry_at_us = None;
         self.advance_uploaded_through(step.log, step.groups, indexer);
-        while self.busy_count() < UPLOADS_MAX
+        while self.busy_count(step) < UPLOADS_MAX
             && let Some((slot, segment)) = self.next_upload(step.log, step.groups, indexer)
         {
             let partial = step.groups[slot].leader_state().partial_upload.take();
@@ -311,7 +317,7 @@ impl Tier {
             let (closed, since_us) = std::mem::replace(&mut self.filling, (current, None));
             // The age of segments that were pending at startup is unknown.
             let closed = Some(closed.unwrap_or_else(|| indexer.tables().indexed_through()))
-                .filter(|closed| *closed > self.uploaded_through);
+                .filter(|closed| self.eviction.may_be_pending(*closed));
             self.pending_since.extend(closed.map(|closed| (closed, since_us.unwrap_or(step.now.mono_us))));
         }
         let leads = || step.groups.iter().any(|group| group.leader_state.is_some());
@@ -321,8 +327,7 @@ impl Tier {
             return false;
         }
         self.filling.1.get_or_insert(step.now.mono_us);
-        self.next_flush_us(&step.cx.config, step.log, step.groups, indexer)
-            .is_some_and(|at_us| step.now.mono_us >= at_us)
+        self.next_flush_us(step, indexer).is_some_and(|at_us| step.now.mono_us >= at_us)
     }
 
     /// Records that a segment was closed early. With a backlog, the next flush is delayed further.
@@ -332,31 +337,27 @@ impl Tier {
 
     /// Describes each group's upload progress for the simulator's diagnostics.
     pub(crate) fn tier_debug_state(&self, groups: &Groups) -> String {
-        let next = SegmentNo(self.uploaded_through.0 + 1);
         let lines = groups.iter().map(|group| {
             let stored = group.leader_state.as_ref().map(|leader_state| leader_state.uploaded_through.0);
-            let (end, up_to) = (groups.segment_ends().upper_bound(next, group.slot), group.applied.tiered.up_to);
-            format!(
-                "group {} tiered to {up_to}, segment end {end:?}, applied {}, uploaded through {stored:?}",
-                group.id.0, group.applied_index
-            )
+            let (id, up_to, row) = (group.id.0, group.applied.tiered.up_to, group.uploads.row());
+            format!("group {id} tiered to {up_to}, applied {}, {row:?}, as leader {stored:?}", group.applied_index)
         });
         let lines: Vec<_> = lines.collect();
-        format!("uploaded through segment {}: {}; {:?}", self.uploaded_through.0, lines.join(", "), self.uploads)
+        format!("{:?}: {}; {:?}", self.eviction, lines.join(", "), self.uploads)
     }
 
     /// Returns the time at which the current segment is due to be closed early.
-    fn next_flush_us(&self, config: &ShardConfig, log: &Log, groups: &Groups, indexer: &Indexer) -> Option<u64> {
+    fn next_flush_us(&self, step: &Step<'_>, indexer: &Indexer) -> Option<u64> {
+        let (config, log, groups) = (&step.cx.config, &*step.log, &*step.groups);
         let is_ready = log.segments().has_ready() && log.writer().may_seal();
         let is_wanted = || self.write_through.wants_segment(groups);
         let since_us = self.filling.1.filter(|_| is_ready)?;
-        if !self.has_tier_backlog(log) {
+        if !self.has_tier_backlog(step) {
             return Some(if is_wanted() { since_us } else { since_us + config.tier_flush_us });
         }
         // Each flush uses up a segment, however empty, and none is freed while any group's leader cannot upload.
         let indexed_through = indexer.tables().indexed_through();
-        let mut leads = groups.iter().filter_map(|group| group.leader_state.as_ref());
-        if leads.any(|leader_state| leader_state.uploaded_through.max(self.uploaded_through) < indexed_through) {
+        if uploading_groups(step).any(|group| leader_uploaded_through(group) < indexed_through) {
             return None;
         }
         // The backlog belongs to other leaders, whose own backlog may be waiting for this segment. Back off instead of
@@ -365,10 +366,12 @@ impl Tier {
         since_us.checked_add(config.tier_flush_us.checked_mul(factor)?)
     }
 
-    pub(crate) fn has_tier_backlog(&self, log: &Log) -> bool {
-        log.segments()
-            .current()
-            .is_some_and(|current| current.0.saturating_sub(self.uploaded_through.0) > BACKLOG_SEGMENTS)
+    /// Returns true if the newest segments wait for the tier, or a group that this node leads is behind. Old segments
+    /// that stay for a stalled group are no backlog, because closing more segments does not add to them.
+    pub(crate) fn has_tier_backlog(&self, step: &Step<'_>) -> bool {
+        is_behind(step.log, self.uploaded_through)
+            && (is_behind(step.log, self.eviction.last_uploaded())
+                || uploading_groups(step).any(|group| is_behind(step.log, group.uploads.uploaded_through())))
     }
 
     /// Returns the time at which `Dispatcher::poll_tier` next has work.
@@ -376,36 +379,26 @@ impl Tier {
         if !step.cx.config.has_tier {
             return None;
         }
-        earliest(&[
-            self.next_us(step.groups, step.cx.is_draining),
-            self.next_flush_us(&step.cx.config, step.log, step.groups, indexer),
-        ])
+        earliest(&[self.next_us(step.groups, step.cx.is_draining), self.next_flush_us(step, indexer)])
     }
 
-    /// Advances the last segment up to which the log is completely in the tier.
+    /// Advances the upload progress of each group, and finds the segments that can be evicted.
     fn advance_uploaded_through(&mut self, log: &Log, groups: &mut Groups, indexer: &Indexer) {
-        if let Some(current) = log.segments().current() {
-            // Idle groups need a recorded end too.
-            for slot in groups.slots() {
-                let group = &groups[slot];
-                if group.is_exact() && groups.segment_ends().exact_end(current, slot).is_none() {
-                    groups.record_segment_end(current, slot, Some(group.applied_index));
-                }
+        let indexed_through = indexer.tables().indexed_through();
+        for group in groups.iter_mut() {
+            // After a snapshot, an idle group needs a known last entry too.
+            if let Some(current) = log.segments().current()
+                && group.is_exact()
+                && group.uploads.last_entry(current).is_none()
+            {
+                group.uploads.set_last_entry(current, Some(group.applied_index));
             }
+            group.uploads.advance(group.applied.tiered.up_to, indexed_through);
         }
-        while self.uploaded_through < indexer.tables().indexed_through() {
-            let next = SegmentNo(self.uploaded_through.0 + 1);
-            let has_all = |group: &Group| {
-                let end = groups.segment_ends().upper_bound(next, group.slot);
-                planted!(end.is_some_and(|end| end <= group.applied.tiered.up_to), RecycledBeforeStored => true)
-            };
-            if !groups.iter().all(has_all) {
-                break;
-            }
-            self.uploaded_through = next;
-        }
-        self.pending_since.retain(|segment, _| *segment > self.uploaded_through);
-        groups.forget_segment_ends(self.uploaded_through);
+        self.eviction.check(log, groups, indexed_through);
+        let slowest = groups.iter().map(|group| group.uploads.uploaded_through()).min();
+        self.uploaded_through = slowest.unwrap_or(indexed_through);
+        self.pending_since.retain(|segment, _| self.eviction.may_be_pending(*segment));
     }
 
     /// Starts uploading a group's rows of a segment that follow `after`. `repaired` replaces a corrupt row with frames
@@ -436,12 +429,11 @@ impl Tier {
         step.effects.push(Effect::Tier(TierJob::Upload(job)));
     }
 
-    /// Returns the group and segment of the oldest pending upload. A segment can be freed only when all groups have
-    /// uploaded it.
+    /// Returns the group and segment of the oldest pending upload. A segment can be freed only when all groups with
+    /// records in it have uploaded it.
     fn next_upload(&mut self, log: &Log, groups: &mut Groups, indexer: &Indexer) -> Option<(GroupSlot, SegmentNo)> {
         let mut next = None;
-        let (all, segment_ends) = groups.with_segment_ends();
-        for group in all {
+        for group in groups.iter_mut() {
             // An applied entry of this term shows that the term is durable, so no other leader can use the same chunk
             // IDs.
             let is_term_durable = group.applied_term == group.replica.term();
@@ -453,13 +445,13 @@ impl Tier {
                 self.needs_check = true;
                 continue;
             }
-            leader_state.uploaded_through = leader_state.uploaded_through.max(self.uploaded_through);
+            leader_state.uploaded_through = leader_state.uploaded_through.max(group.uploads.uploaded_through());
             while leader_state.uploaded_through < indexer.tables().indexed_through() {
                 let segment = SegmentNo(leader_state.uploaded_through.0 + 1);
-                let needs_upload =
-                    segment_ends.upper_bound(segment, group.slot).is_none_or(|end| end > group.applied.tiered.up_to);
-                // A segment that was recycled before the tier was configured had no live records.
-                if needs_upload && log.segments().contains(segment) {
+                let needs_upload = !group.uploads.is_covered(segment, group.applied.tiered.up_to);
+                // A segment that is recycled or evicted has no live records of the group that the tier lacks.
+                if needs_upload && log.segments().contains(segment) && !log.segments().evicted().contains_key(&segment)
+                {
                     next = next.filter(|(_, oldest)| *oldest <= segment).or(Some((group.slot, segment)));
                     break;
                 }
@@ -540,7 +532,7 @@ impl Tier {
         }
         let group = &step.groups[slot];
         let is_complete = stored.next.is_none() && stored.corrupt_row.is_none();
-        let up_to = step.groups.segment_ends().exact_end(segment, slot).filter(|_| is_complete);
+        let up_to = group.uploads.last_entry(segment).filter(|_| is_complete);
         let up_to = up_to.map_or(group.applied.tiered.up_to, |end| end.max(group.applied.tiered.up_to));
         let has_changes = stored.chunk.is_some() || up_to > group.applied.tiered.up_to;
         match entry_index {
@@ -625,13 +617,17 @@ impl Tier {
             return;
         }
         let is_due = step.now.mono_us >= *self.retry_blocked_us.get_or_insert(step.now.mono_us + BLOCKED_RETRY_US);
-        let is_short = self.is_upload_urgent(&step.cx.config, step.log);
-        let should_retry = |upload: &UploadState| matches!(upload, UploadState::Blocked(.., lost) if is_due || (is_short && lost.is_some()));
+        let is_short = |segment| is_overdue(&step.cx.config, step.log, segment);
+        let should_retry = |upload: &UploadState| {
+            let UploadState::Blocked(info, _, lost) = upload else { return false };
+            is_due || (lost.is_some() && is_short(info.segment))
+        };
         if is_due {
             self.retry_blocked_us = None;
         }
-        let retries: Vec<_> = self.uploads.extract_if(.., |_, upload| should_retry(upload)).collect();
-        for (_, upload) in retries {
+        let retries = self.uploads.extract_if(.., |_, upload| should_retry(upload));
+        let retries: Vec<_> = retries.map(|(_, upload)| (is_short(upload.info().segment), upload)).collect();
+        for (is_short, upload) in retries {
             let UploadState::Blocked(UploadInfo { slot, segment, id, .. }, after, lost) = upload else {
                 unreachable!("only blocked uploads were selected")
             };
@@ -644,46 +640,9 @@ impl Tier {
         }
     }
 
-    /// Evicts the oldest uploaded segments when space is low.
-    pub(crate) fn evict_uploaded_segments(
-        &mut self,
-        config: &ShardConfig,
-        log: &mut Log,
-        checkpoint_interval_bytes: u64,
-    ) {
-        let segment_bytes = log.geometry().segment_bytes;
-        let wanted = full_threshold_bytes(segment_bytes)
-            + (FREE_SEGMENTS_MIN * segment_bytes).max(log.half_capacity_bytes(config) / FREE_SPACE_DIVISOR);
-
-        let free_bytes = log.free_bytes();
-        if free_bytes + log.segments().freeable_by_checkpoint(true) * segment_bytes >= wanted
-            || self.evicted_through >= self.uploaded_through
-        {
-            return;
-        }
-        // Evict enough to justify a checkpoint.
-        while free_bytes + log.segments().freeable_by_checkpoint(true) * segment_bytes
-            < wanted + checkpoint_interval_bytes
-            && self.evict_next(log, self.uploaded_through)
-        {}
-    }
-
-    /// Evicts the oldest local segment, unless it is beyond `last`. Returns false if none was evicted.
-    fn evict_next(&mut self, log: &mut Log, last: SegmentNo) -> bool {
-        let Some(next) = log.segments().next_in_use(self.evicted_through).filter(|next| *next <= last) else {
-            return false;
-        };
-        assert!(next <= self.uploaded_through, "only segments that are in the tier are evicted");
-        let is_evicted = log.evict_segment(next);
-        if is_evicted {
-            self.evicted_through = next;
-        }
-        is_evicted
-    }
-
     /// Returns the bytes of indexed segments that are not completely in the tier.
     pub(crate) fn tier_pending_upload_bytes(&self, config: &ShardConfig, log: &Log, indexer: &Indexer) -> u64 {
-        let segments = indexer.tables().indexed_through().0.saturating_sub(self.uploaded_through.0);
+        let segments = self.eviction.pending_count(indexer.tables().indexed_through());
         if config.has_tier { segments * log.geometry().segment_bytes } else { 0 }
     }
 
@@ -694,9 +653,8 @@ impl Tier {
 
     /// Panics if an invariant that holds between steps is violated.
     pub(crate) fn check_invariants(&self, groups: &Groups) {
-        assert!(self.evicted_through <= self.uploaded_through, "only uploaded segments may be evicted");
         assert!(
-            self.pending_since.keys().all(|segment| *segment > self.uploaded_through),
+            self.pending_since.keys().all(|segment| self.eviction.may_be_pending(*segment)),
             "an uploaded segment must not be pending"
         );
         assert!(
@@ -721,10 +679,23 @@ impl Tier {
     }
 }
 
-/// The number of segments kept free beyond the "log full" threshold, because freeing more takes a checkpoint.
-const FREE_SEGMENTS_MIN: u64 = 5;
-/// Half of the log's capacity divided by this is kept free, if that is more.
-const FREE_SPACE_DIVISOR: u64 = 4;
+/// Returns the groups that this node leads, except for those that cannot commit the entries that record their chunks.
+fn uploading_groups<'a>(step: &'a Step<'_>) -> impl Iterator<Item = &'a Group> {
+    let (groups, now_us) = (&*step.groups, step.now.mono_us);
+    groups.iter().filter(move |group| group.leader_state.is_some() && !group.is_commit_stalled(now_us))
+}
+
+/// Returns the last segment up to which a group has nothing left to upload.
+fn leader_uploaded_through(group: &Group) -> SegmentNo {
+    let by_leader = group.leader_state.as_ref().map(|leader_state| leader_state.uploaded_through);
+    by_leader.unwrap_or(SegmentNo(0)).max(group.uploads.uploaded_through())
+}
+
+/// Returns true if the segments after `uploaded_through` are a backlog.
+fn is_behind(log: &Log, uploaded_through: SegmentNo) -> bool {
+    log.segments().current().is_some_and(|current| current.0.saturating_sub(uploaded_through.0) > BACKLOG_SEGMENTS)
+}
+
 /// The number of groups that upload concurrently. Object storage has high latency and high parallelism.
 const UPLOADS_MAX: usize = 4;
 /// The number of chunks that one job may upload concurrently. With one at a time, a busy stream would outpace its

@@ -1,6 +1,6 @@
 //! Decodes a checkpoint file and its pieces.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use model::{GroupId, ShardId};
@@ -8,13 +8,13 @@ use tiering::Chunk;
 
 use crate::event::{BasinInfo, TokenChange};
 use crate::format::checkpoint::{
-    CheckpointEnd, CheckpointHeader, ColdSegments, GroupRow, PieceKind, TieredSegments, next_piece, open,
+    CheckpointEnd, CheckpointHeader, ColdSegments, GroupRow, PieceKind, TieredSegments, UploadRow, next_piece, open,
 };
 use crate::format::chunk::get_chunks;
 use crate::format::codec::{Malformed, Reader};
 use crate::keyed_rows::KeyedRows;
 use crate::log::writer::LogEnd;
-use crate::log::{Lsn, SegmentNo};
+use crate::log::{Geometry, Lsn, SegmentNo};
 use crate::shard::checkpoint::keyed_rows::get_keyed_rows;
 use crate::shard::groups::tiered::TieredState;
 use crate::stream::checkpoint_row::get_row;
@@ -40,6 +40,29 @@ pub(crate) struct LoadedCheckpoint {
     pub(crate) tiered: Vec<(GroupId, TieredState)>,
     pub(crate) tiered_segments: TieredSegments,
     pub(crate) keyed_rows: BTreeMap<GroupId, KeyedRows>,
+}
+
+impl LoadedCheckpoint {
+    /// Returns the upload progress of each group.
+    pub(crate) fn upload_rows(&self, geometry: Geometry) -> Vec<(GroupId, UploadRow)> {
+        let row_of = |group: &GroupRow| group.uploads.clone().unwrap_or_else(|| self.infer_upload_row(group, geometry));
+        self.groups.iter().map(|group| (group.id, row_of(group))).collect()
+    }
+
+    /// Returns the progress of a group in a checkpoint of version 0.4.0, of a restore, or of a shard without a tier.
+    /// Any segment that existed at the time may have records of the group.
+    fn infer_upload_row(&self, group: &GroupRow, geometry: Geometry) -> UploadRow {
+        let TieredSegments { through, last_indexes, .. } = &self.tiered_segments;
+        let last_segment = geometry.segment(self.durable_lsn.max(self.replay.end));
+        let position = self.groups.iter().filter(|other| other.id < group.id).count();
+        let mut last_entries: BTreeMap<_, _> =
+            last_indexes.iter().filter_map(|(segment, indexes)| Some((*segment, *indexes.get(position)?))).collect();
+        if last_entries.is_empty() && !group.is_partial {
+            last_entries.insert(last_segment, group.applied_index);
+        }
+        let (uploaded_through, tracked_from) = (SegmentNo(*through), SegmentNo(last_segment.0 + 1));
+        UploadRow { uploaded_through, tracked_from, last_entries, with_records: BTreeSet::new() }
+    }
 }
 
 /// Decodes a checkpoint. `expected` is the directory ID, shard and segment size that it must belong to.

@@ -122,8 +122,8 @@ impl Dispatcher {
                 group.log.retain_applied(&entry, group.replica.retained_count(entry.index));
             }
             step.groups[slot].advance(entry.index, entry.term);
-            let end = Some(entry.index).filter(|_| step.groups[slot].is_exact());
-            step.groups.record_segment_end(step.log.geometry().segment(entry.lsn), slot, end);
+            let is_exact = step.groups[slot].is_exact();
+            step.groups.record_applied(step.log.geometry(), slot, &entry, is_exact);
             self.replicator.on_entry_applied(slot, entry.index, entry.term, step.effects);
             self.apply_entry(step, slot, entry, woken);
         }
@@ -191,7 +191,7 @@ impl Dispatcher {
                 StagedOp::Control(op, reply) => {
                     let change = step.groups.apply_control(slot, index, &op);
                     let is_uploaded = change.released.is_empty()
-                        && self.tier.uploaded_through() >= self.indexer.tables().indexed_through();
+                        && step.groups[slot].uploads.uploaded_through() >= self.indexer.tables().indexed_through();
                     if needs_prompt_catalog(&op, reply.is_some(), is_uploaded) {
                         self.tier.request_catalog(slot);
                     }

@@ -21,7 +21,7 @@ impl Dispatcher {
             let apply_point = step.groups.creation_apply_point(stream_ref);
             return step.reply_after(apply_point, to, Reply::Layout(Box::new(layout)));
         }
-        let search = LayoutSearch::new(to, layout, stream_ref.slot, stream, self.tier.uploaded_through());
+        let search = LayoutSearch::new(to, layout, stream_ref.slot, stream);
         self.indexer.start_layout_search(step, search);
     }
 

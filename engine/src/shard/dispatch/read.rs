@@ -120,9 +120,10 @@ impl Dispatcher {
     }
 
     fn start_log_read(&mut self, step: &mut Step<'_>, mut read: PendingRead, segment: SegmentNo, ranges: LogRanges) {
+        let uploaded_through = step.groups.uploaded_through(read.target().group);
         if step.cx.config.has_tier
-            && segment <= self.tier.uploaded_through()
-            && self.replicator.send_placeholders(step.log, &mut read, self.tier.uploaded_through())
+            && segment <= uploaded_through
+            && self.replicator.send_placeholders(step.log, &mut read, uploaded_through)
         {
             return;
         }

@@ -24,7 +24,8 @@ impl Dispatcher {
         problem: String,
     ) {
         step.cx.stats.corrupt_reads_total += 1;
-        if step.cx.config.has_tier && segment.is_some_and(|segment| segment <= self.tier.uploaded_through()) {
+        let uploaded_through = step.groups.uploaded_through(read.target().group);
+        if step.cx.config.has_tier && segment.is_some_and(|segment| segment <= uploaded_through) {
             return self.reader.read_tier(step, read);
         }
         let stream_ref = step.groups.find_stream(step.cx, read.target()).ok().flatten();

@@ -41,7 +41,7 @@ impl Dispatcher {
     /// Closes the current segment early once its records are old enough. Only closed segments are uploaded, so this
     /// bounds the data lost if every node is lost.
     fn close_segment_if_due(&mut self, step: &mut Step<'_>) {
-        let has_backlog = self.tier.has_tier_backlog(step.log);
+        let has_backlog = self.tier.has_tier_backlog(step);
         if self.tier.poll_flush(step, &self.indexer, has_backlog) && self.close_segment(step) {
             self.tier.on_flushed(has_backlog);
         }

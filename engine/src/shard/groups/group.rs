@@ -29,6 +29,7 @@ use crate::shard::groups::early_ack::EarlyAcks;
 use crate::shard::groups::passes::Passes;
 use crate::shard::groups::retained_entries::{RetainedEntries, RetainedEntry};
 use crate::shard::groups::tiered::{TieredState, WriteThroughStreams};
+use crate::shard::groups::uploads::UploadProgress;
 use crate::shard::log::stage::{Spans, StagedOp};
 use crate::stream::lease::LeaseDeadlines;
 use crate::stream::op::ControlOp;
@@ -72,6 +73,7 @@ pub(crate) struct Group {
     /// The overwritten entries that a crash could bring back, because the replacement of the entry at this index may
     /// not be durable yet. The LSN is that of their first extent.
     pub(crate) revivable: Option<(u64, Lsn)>,
+    pub(crate) uploads: UploadProgress,
     /// Present only while this replica is the serving leader.
     pub(crate) leader_state: Option<LeaderState>,
     /// The leader and term last published to the workers.
@@ -333,7 +335,7 @@ impl LogEntry {
 
 impl Group {
     /// Creates an empty group with the given replica.
-    pub(super) fn new(id: GroupId, slot: GroupSlot, replica: Replica) -> Self {
+    pub(super) fn new(id: GroupId, slot: GroupSlot, replica: Replica, uploads: UploadProgress) -> Self {
         Self {
             id,
             slot,
@@ -351,6 +353,7 @@ impl Group {
             overwritten_to: Lsn(0),
             overwritten_range: None,
             revivable: None,
+            uploads,
             leader_state: None,
             published_leader: (None, 0),
             awaited: BTreeMap::new(),

@@ -3,7 +3,8 @@
 //!
 //! Segments are uploaded and evicted from oldest to newest, so each part has one boundary. Every probe looks up one
 //! index entry and at least halves the interval, so the search takes at most 64 probes for each boundary. It reads
-//! local table blocks, and neither records nor the tier.
+//! local table blocks, and neither records nor the tier. While a stalled group keeps an old segment on disk, the search
+//! may report later records as local although they are evicted.
 
 use std::ops::Range;
 
@@ -13,7 +14,6 @@ use table::{Block, BlockId, CursorStep, Lookup, Seek, SeekGoal};
 
 use crate::event::{Effects, ReadFailure, Reply, ReplyTo, StreamLayout};
 use crate::format::frame::FRAME_HEADER_BYTES;
-use crate::log::SegmentNo;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::step::Step;
@@ -30,8 +30,6 @@ pub(crate) struct LayoutSearch {
     layout: StreamLayout,
     /// The stream's group.
     slot: GroupSlot,
-    /// The last segment that was completely in the tier when the search started.
-    uploaded_through: SegmentNo,
     /// The stream itself, and then its base if it has one.
     parts: Vec<Boundaries>,
     /// The probe that waits for a table block.
@@ -59,19 +57,13 @@ enum Probe {
 
 impl LayoutSearch {
     /// Creates a search in `stream`, whose ranges `layout` has.
-    pub(crate) fn new(
-        to: ReplyTo,
-        layout: StreamLayout,
-        slot: GroupSlot,
-        stream: &Stream,
-        uploaded_through: SegmentNo,
-    ) -> Box<Self> {
+    pub(crate) fn new(to: ReplyTo, layout: StreamLayout, slot: GroupSlot, stream: &Stream) -> Box<Self> {
         let own = (stream.id, layout.own.start..layout.own.end);
         let ranges = [own].into_iter().chain(stream.base.iter().flat_map(|link| link.ranges()));
         let parts = ranges
             .map(|(stream, all)| Boundaries { stream, end_seq_num: all.end, evicted: all.clone(), uploaded: all })
             .collect();
-        Box::new(Self { to, layout, slot, uploaded_through, parts, lookup: None })
+        Box::new(Self { to, layout, slot, parts, lookup: None })
     }
 
     /// Returns whether the records of an index entry are absent from the disk, and whether they are in the tier.
@@ -81,9 +73,8 @@ impl LayoutSearch {
         let is_placeholder =
             entry.metered_bytes > 0 && entry.frames_bytes as usize == entry.frames_count as usize * FRAME_HEADER_BYTES;
         let is_evicted = is_placeholder || !log.segments().contains(segment);
-        let last_entry = groups.segment_ends().upper_bound(segment, self.slot);
-        let is_group_uploaded = last_entry.is_some_and(|last| last <= groups[self.slot].applied.tiered.up_to);
-        (is_evicted, is_evicted || segment <= self.uploaded_through || is_group_uploaded)
+        let group = &groups[self.slot];
+        (is_evicted, is_evicted || group.uploads.is_covered(segment, group.applied.tiered.up_to))
     }
 
     fn finish(self, effects: &mut Effects) {

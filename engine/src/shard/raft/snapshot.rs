@@ -706,7 +706,7 @@ impl Replicator {
         let change = step.groups.apply_batch(slot, index, &op, frame_lsn, indexing);
         step.cx.work.add(APPLY_COST);
         indexer.record_snapshot_write(step.log.geometry().segment(extent));
-        step.groups.record_segment_end(step.log.geometry().segment(extent), slot, None);
+        step.groups.record_installed(step.log.geometry().segment(extent), slot);
         Some((group, change))
     }
 

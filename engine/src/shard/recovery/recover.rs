@@ -102,14 +102,15 @@ impl Shard {
         let set = open_tables(&config, image, manifest, &listed)?;
         let last_file = set.manifest().tables().last().map_or(SegmentNo(0), |table| SegmentNo(table.last_file.0));
         let indexed_through = listed_to.max(last_file);
-        let TieredSegments { through, evicted, last_indexes: ends } =
+        let uploads = loaded.as_ref().map_or_else(Vec::new, |l| l.upload_rows(geometry));
+        let TieredSegments { through, evicted, .. } =
             loaded.as_mut().map_or_else(TieredSegments::default, |l| std::mem::take(&mut l.tiered_segments));
         if !config.has_tier && !evicted.is_empty() {
             return Err(config.missing_tier_error());
         }
         let mut replayer = Replayer::new(&config, geometry, indexed_through, loaded);
         if config.has_tier {
-            replayer.state.track_segment_ends(ends);
+            replayer.state.track_uploads(uploads);
         }
         if !config.voters.is_single_node() {
             // It is unknown which earlier parts of the log were overwritten, so assume that any may have been.

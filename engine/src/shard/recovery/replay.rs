@@ -215,8 +215,8 @@ impl Replayer {
                 replayed.hard_state = HardState { commit, ..if is_newer { hard_state } else { before } };
                 replayed.commit = replayed.commit.max(commit);
             }
-            // A moved frame takes effect only through its segment's table.
-            FrameKind::Moved => {}
+            // A moved frame takes effect only through its segment's table, or through a row of the checkpoint.
+            FrameKind::Moved => self.state.record_records(self.indexing.geometry.segment(lsn), slot),
             FrameKind::Unknown(_) => return None,
             FrameKind::Entry => {
                 let EntryPayload { term, index, descriptor } = EntryPayload::decode(payload).ok()?;
@@ -286,11 +286,7 @@ impl Replayer {
             self.state[slot].advance(entry.index, entry.term);
             // After a snapshot, the rows may be newer than the entries.
             let is_exact = self.voters.is_single_node() || self.state[slot].is_exact();
-            self.state.record_segment_end(
-                self.indexing.geometry.segment(entry.lsn),
-                slot,
-                Some(entry.index).filter(|_| is_exact),
-            );
+            self.state.record_applied(self.indexing.geometry, slot, &entry, is_exact);
             for op in &entry.ops {
                 self.apply(slot, entry.index, entry.lsn, op);
             }

@@ -6,12 +6,15 @@ use tiering::{Chunk, expect_ready};
 
 use super::indivisible;
 use crate::event::{Event, Op, Read, ReadLimits, ReadStart, Reply, UsageScope};
+use crate::format::checkpoint::{GroupRow, PieceKind, PieceWriter, next_piece, open};
+use crate::log::SegmentNo;
 use crate::read::raw_frames::batches_to_frames;
+use crate::shard::groups::group::Group;
 use crate::shard::recovery::restore::producers::load_recent_batches_with;
 use crate::shard::test_harness::{
     MemoryDisk, Rig, append_op, basin, batch, command, config, find_body, records_of, target,
 };
-use crate::shard::{RestoredStream, ShardConfig, TieredGroup, noted_basins, restore};
+use crate::shard::{Dispatcher, RestoredStream, Shard, ShardConfig, TieredGroup, noted_basins, restore};
 
 /// A stream in a different group from `bulk`.
 const SMALL: &str = "s";
@@ -139,6 +142,46 @@ fn tiered_log_stores_and_serves_more_than_its_capacity() {
     }
     let error = Rig::recover(rig.disk).err().expect("records are in the tier only");
     assert!(error.text.contains("--tier"), "{error}");
+}
+
+#[test]
+fn upload_progress_is_read_from_a_checkpoint_of_the_previous_version() {
+    let mut rig = rig();
+    fill(&mut rig, 20);
+    rig.is_tier_down = true;
+    fill(&mut rig, 15);
+    // The groups must differ in their last entries.
+    (0..3).for_each(|_| drop(rig.append(SMALL, &[b"x"])));
+    rig.fill_segment();
+    let mut effects = rig.with_step(Dispatcher::begin_checkpoint);
+    rig.execute(&mut effects);
+    let (mut pieces, mut old) =
+        (rig.disk.checkpoint.as_deref().and_then(open).expect("a checkpoint"), PieceWriter::begin());
+    let mut file = Vec::new();
+    while !pieces.is_empty() {
+        let before = pieces.rest();
+        let (kind, payload) = next_piece(&mut pieces).expect("the piece is intact");
+        if kind == PieceKind::Group as u8 {
+            let row = GroupRow { uploads: None, ..GroupRow::decode(payload).expect("a group") };
+            old.push(PieceKind::Group, row.encode());
+        } else {
+            file.extend_from_slice(&std::mem::take(&mut old).finish());
+            file.extend_from_slice(&before[..before.len() - pieces.rest().len()]);
+        }
+    }
+    let progress = |shard: &Shard| {
+        let of_group = |group: &Group| {
+            let pending = (1..=5).map(SegmentNo).filter(|segment| group.uploads.is_pending(*segment));
+            pending.map(|segment| (segment, group.uploads.last_entry(segment))).collect::<Vec<_>>()
+        };
+        [1, 2].map(|id| of_group(&shard.groups[shard.groups.slot(GroupId(id)).expect("the shard has the group")]))
+    };
+    let expected = progress(&rig.shard);
+    assert!(!expected[0].is_empty() && expected[0] != expected[1], "{expected:?}");
+    for checkpoint in [rig.disk.checkpoint.clone(), Some(file)] {
+        let (shard, _) = Shard::recover(tiered(), &MemoryDisk { checkpoint, ..rig.disk.clone() }).expect("intact");
+        assert_eq!(progress(&shard), expected);
+    }
 }
 
 #[test]

@@ -3,12 +3,15 @@
 //! Once pending uploads take [`THROTTLE_PERCENT`] of the log, each stream is limited to a byte rate, which halves with
 //! every further percent. The log therefore settles where the total append rate matches the upload rate. Streams below
 //! the limit are acknowledged immediately.
+//!
+//! Old segments that stay on disk for a stalled group count as a smaller log, because throttling cannot free them.
 
 use std::collections::BTreeMap;
 
 use model::{GroupId, StreamId};
 
 use crate::event::{Reply, ReplyTo};
+use crate::log::SegmentNo;
 use crate::shard::config::ShardConfig;
 use crate::shard::groups::committed::AppendAck;
 use crate::shard::groups::step::Step;
@@ -51,14 +54,9 @@ impl TierBackpressure {
 }
 
 impl Tier {
-    /// Returns the percentage of the log's usable capacity that is occupied only because it is not uploaded yet.
+    /// Returns the size of the shard's upload backlog. See [`backlog_percent`].
     fn upload_backlog_percent(&self, config: &ShardConfig, log: &Log) -> u64 {
-        let segment_bytes = log.geometry().segment_bytes;
-        let (end, stored_to) = (log.writer().end(), (self.uploaded_through().0 + 1) * segment_bytes);
-        let capacity = (config.segments_max * segment_bytes).saturating_sub(full_threshold_bytes(segment_bytes)).max(1);
-        // Segment numbers keep increasing even if some were recycled, so cap the backlog by the space actually in use.
-        let free_bytes = log.segments().free_bytes(end).saturating_sub(full_threshold_bytes(segment_bytes));
-        end.0.saturating_sub(stored_to).min(capacity.saturating_sub(free_bytes)) * 100 / capacity
+        backlog_percent(config, log, self.eviction.last_uploaded(), self.eviction.held_count())
     }
 
     /// Returns true if the upload backlog is large enough to postpone other tier work.
@@ -105,6 +103,23 @@ impl Tier {
             replicator.reply_committed(&step.cx.config, to, reply, step.effects);
         }
     }
+}
+
+/// Returns true if so much has been written since a segment that its upload cannot wait any longer.
+pub(super) fn is_overdue(config: &ShardConfig, log: &Log, segment: SegmentNo) -> bool {
+    backlog_percent(config, log, SegmentNo(segment.0 - 1), 0) >= URGENT_PERCENT
+}
+
+/// Returns the size of the log after segment `uploaded`, in percent of the usable capacity without `held_count` earlier
+/// segments.
+fn backlog_percent(config: &ShardConfig, log: &Log, uploaded: SegmentNo, held_count: u64) -> u64 {
+    let segment_bytes = log.geometry().segment_bytes;
+    let (end, stored_to) = (log.writer().end(), (uploaded.0 + 1) * segment_bytes);
+    let all_bytes = config.segments_max.saturating_sub(held_count) * segment_bytes;
+    let capacity = all_bytes.saturating_sub(full_threshold_bytes(segment_bytes)).max(1);
+    // Segment numbers keep increasing even if some were recycled, so cap the backlog by the space actually in use.
+    let free_bytes = log.segments().free_bytes(end).saturating_sub(full_threshold_bytes(segment_bytes));
+    end.0.saturating_sub(stored_to).min(capacity.saturating_sub(free_bytes)) * 100 / capacity
 }
 
 /// The backlog at which the tier does nothing but upload records.

@@ -18,7 +18,7 @@ use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::Group;
 use crate::shard::groups::step::Step;
 use crate::shard::step_budget::ENCODED_BYTES_PER_UNIT;
-use crate::shard::tier::{GroupTier, Tier};
+use crate::shard::tier::{GroupTier, Tier, is_behind};
 use crate::stream::op::ControlOp;
 
 /// The state of catalog uploads. A shard writes one catalog at a time.
@@ -108,8 +108,6 @@ impl Tier {
         if self.catalogs.upload.is_some() || step.now.mono_us < self.catalogs.at_us {
             return;
         }
-        // During a backlog, records may expire before their upload. Only a catalog explains that gap to a restore.
-        let has_backlog = self.has_tier_backlog(step.log);
         let catalogs = &mut self.catalogs;
         catalogs.at_us = step.now.mono_us + CHECK_INTERVAL_US;
         let last_of = |group: &Group| self.per_group[group.slot].last_catalog;
@@ -117,6 +115,8 @@ impl Tier {
             let LastCatalog { index, next_us, .. } = last_of(group).unwrap_or_default();
             let is_ready =
                 group.leader_state.is_some() && group.applied_term == group.replica.term() && group.is_exact();
+            // During a backlog, records may expire before their upload. Only a catalog explains that gap to a restore.
+            let has_backlog = is_behind(step.log, group.uploads.uploaded_through());
             let may_wait =
                 !has_backlog && self.per_group[group.slot].may_defer_catalog(group.replica.term(), step.now.mono_us);
             is_ready && group.applied_index > index && step.now.mono_us >= next_us && !may_wait

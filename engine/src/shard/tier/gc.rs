@@ -278,13 +278,13 @@ impl Tier {
         let is_held = |id: &ChunkId| awaits_confirmation(id.term, term, confirmed_term);
         orphans.retain(|id| planted!(!is_held(id), UnadoptedChunksDeleted => true));
         // An earlier leader's write-through objects may hold acknowledged records that are in no chunk yet.
-        let Group { leader_state, applied, .. } = &step.groups[slot];
+        let Group { leader_state, applied, uploads, .. } = &step.groups[slot];
         let has_all = leader_state
             .as_ref()
             .is_some_and(|leader_state| leader_state.write_through.start_index <= applied.tiered.up_to);
         let is_hot =
             step.log.segments().current().is_some_and(|current| indexer.tables().has_unflushed_entries(current));
-        if !has_all && (is_hot || self.uploaded_through < indexer.tables().indexed_through()) {
+        if !has_all && (is_hot || uploads.uploaded_through() < indexer.tables().indexed_through()) {
             return None;
         }
         self.check_listing(step.groups, slot, term, orphans, Vec::new())

@@ -51,7 +51,7 @@ impl Tier {
 
     /// Evicts the segments up to `last`, which must be in the tier.
     pub(crate) fn evict_through(&mut self, log: &mut Log, last: SegmentNo) {
-        while self.evict_next(log, last) {}
+        while self.eviction.evict_next(log, last) {}
     }
 }
 

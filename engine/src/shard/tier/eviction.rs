@@ -1,0 +1,123 @@
+//! Eviction of the segments that are in the tier, oldest first.
+//!
+//! A segment is *pending* while the tier lacks records that some group has in it. Eviction passes over pending
+//! segments, so the log keeps recycling the others while a group cannot upload. See ADR 0066.
+
+use std::collections::BTreeSet;
+
+use crate::log::SegmentNo;
+use crate::shard::config::ShardConfig;
+use crate::shard::groups::Groups;
+use crate::shard::log::Log;
+use crate::shard::log::space::full_threshold_bytes;
+use crate::shard::tier::Tier;
+
+/// The upload state of the shard's segments, as of the last check.
+#[derive(Debug)]
+pub(super) struct Eviction {
+    /// The last segment that has been checked.
+    checked_through: SegmentNo,
+    /// The checked segments that are pending.
+    pending: BTreeSet<SegmentNo>,
+    /// The last checked segment that is not pending.
+    last_uploaded: SegmentNo,
+    /// The segments up to this one are evicted, empty or pending.
+    evicted_through: SegmentNo,
+    /// The number of pending segments before `last_uploaded`.
+    held_count: u64,
+}
+
+impl Eviction {
+    pub(super) const fn new(uploaded_through: SegmentNo) -> Self {
+        Self {
+            checked_through: uploaded_through,
+            pending: BTreeSet::new(),
+            last_uploaded: uploaded_through,
+            evicted_through: SegmentNo(0),
+            held_count: 0,
+        }
+    }
+
+    /// Returns the newest segment that is completely in the tier. The later ones are the shard's upload backlog.
+    pub(super) const fn last_uploaded(&self) -> SegmentNo {
+        self.last_uploaded
+    }
+
+    /// Returns the number of older segments that stay on disk for groups that do not upload.
+    pub(super) const fn held_count(&self) -> u64 {
+        self.held_count
+    }
+
+    /// Returns true unless a segment is known to be completely in the tier.
+    pub(super) fn may_be_pending(&self, segment: SegmentNo) -> bool {
+        segment > self.checked_through || self.pending.contains(&segment)
+    }
+
+    /// Returns the number of segments up to `indexed_through` that may be pending.
+    pub(super) fn pending_count(&self, indexed_through: SegmentNo) -> u64 {
+        self.pending.len() as u64 + indexed_through.0.saturating_sub(self.checked_through.0)
+    }
+
+    /// Finds the pending segments up to `indexed_through`.
+    pub(super) fn check(&mut self, log: &Log, groups: &Groups, indexed_through: SegmentNo) {
+        let is_pending = |segment: &SegmentNo| {
+            log.segments().contains(*segment) && groups.iter().any(|group| group.uploads.is_pending(*segment))
+        };
+        if let Some(oldest) = self.pending.extract_if(.., |segment| !is_pending(segment)).min() {
+            self.evicted_through = self.evicted_through.min(SegmentNo(oldest.0 - 1));
+        }
+        self.pending.extend((self.checked_through.0 + 1..=indexed_through.0).map(SegmentNo).filter(is_pending));
+        self.checked_through = self.checked_through.max(indexed_through);
+        let newest_first = self.pending.iter().rev().zip((0..=self.checked_through.0).rev());
+        let backlog_count = newest_first.take_while(|(pending, number)| pending.0 == *number).count() as u64;
+        self.last_uploaded = SegmentNo(self.checked_through.0 - backlog_count);
+        self.held_count = self.pending.len() as u64 - backlog_count;
+    }
+
+    /// Evicts the oldest local segment up to `last` that is in the tier. Returns false if none was evicted.
+    pub(super) fn evict_next(&mut self, log: &mut Log, last: SegmentNo) -> bool {
+        assert!(last <= self.checked_through, "only segments that are in the tier are evicted");
+        while let Some(next) = log.segments().next_in_use(self.evicted_through).filter(|next| *next <= last) {
+            if self.pending.contains(&next) {
+                self.evicted_through = next;
+                continue;
+            }
+            let is_evicted = log.evict_segment(next);
+            if is_evicted {
+                self.evicted_through = next;
+            }
+            return is_evicted;
+        }
+        false
+    }
+}
+
+impl Tier {
+    /// Evicts the oldest uploaded segments when space is low.
+    pub(crate) fn evict_uploaded_segments(
+        &mut self,
+        config: &ShardConfig,
+        log: &mut Log,
+        checkpoint_interval_bytes: u64,
+    ) {
+        let segment_bytes = log.geometry().segment_bytes;
+        let wanted = full_threshold_bytes(segment_bytes)
+            + (FREE_SEGMENTS_MIN * segment_bytes).max(log.half_capacity_bytes(config) / FREE_SPACE_DIVISOR);
+        let (free_bytes, last) = (log.free_bytes(), self.eviction.last_uploaded);
+        if free_bytes + log.segments().freeable_by_checkpoint(true) * segment_bytes >= wanted
+            || self.eviction.evicted_through >= last
+        {
+            return;
+        }
+        // Evict enough to justify a checkpoint.
+        while free_bytes + log.segments().freeable_by_checkpoint(true) * segment_bytes
+            < wanted + checkpoint_interval_bytes
+            && self.eviction.evict_next(log, last)
+        {}
+    }
+}
+
+/// The number of segments kept free beyond the "log full" threshold, because freeing more takes a checkpoint.
+const FREE_SEGMENTS_MIN: u64 = 5;
+/// Half of the log's capacity divided by this is kept free, if that is more.
+const FREE_SPACE_DIVISOR: u64 = 4;
