@@ -314,6 +314,8 @@ mutations! {
     BucketHealthIgnored, "bucket-health-ignored", "engine/src/shard/raft/health.rs", "A node that cannot reach its bucket keeps its groups";
     LinkHealthIgnored, "link-health-ignored", "engine/src/shard/raft/health.rs", "Both ends of a broken link keep their groups";
     RivalLeadersStay, "rival-leaders-stay", "engine/src/shard/raft/health.rs", "The two best-connected of five nodes keep their groups although they cannot reach each other";
+    EntriesNotRelocated, "entries-not-relocated", "engine/src/shard/raft/relocation.rs", "The undecided entries of a group without a quorum stay in place, so the log fills for all groups";
+    ReplayTruncatesAtCopy, "replay-truncates-at-copy", "engine/src/shard/recovery/replay.rs", "Replay treats a relocated entry as an overwrite, so a crash during a relocation loses the later entries";
     EvictionWaitsForGroup, "eviction-waits-for-group", "engine/src/shard/groups/uploads.rs", "A group without a leader blocks the eviction of segments in which it has no records";
     OneWayLinkTrusted, "one-way-link-trusted", "engine/src/shard/raft/health/links.rs", "A link counts as healthy if messages arrive, although none leave";
     BalancingIgnoresHealth, "balancing-ignores-health", "engine/src/shard/raft/health.rs", "A group returns to its preferred node although that node is unhealthy";

@@ -128,6 +128,7 @@ impl ShardOracle {
                 FrameKind::Batch | FrameKind::Control => group.push_pending(frame, payload, *offset)?,
                 FrameKind::HardState => group.apply_hard_state(payload)?,
                 FrameKind::Moved => group.apply_moved_frame(frame, payload, context.lsn.plus(*offset as u64))?,
+                FrameKind::Relocated => return violated(Rule::Consensus, "a single node relocated an entry"),
                 FrameKind::Unknown(kind) => {
                     return violated(Rule::Consensus, format!("a frame has the unknown kind {kind}"));
                 }

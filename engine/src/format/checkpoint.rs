@@ -8,8 +8,8 @@
 //! 1 head    directory_id u128, shard u16, segment_bytes u64,
 //!           replay: end u64, prev_lsn u64, prev_header_crc u32, epoch u32
 //! 2 group   group u32, applied_index u64, applied_term u64, term u64, vote u64, commit u64, generation u32,
-//!           dropped basins, [snapshot u8]: 1 during a snapshot install; 2 after one, followed by the LSN u64
-//!           from which the group's frames in the log are valid again; otherwise 0
+//!           dropped basins, [snapshot u8]: 1 during a snapshot install; 2 after one or after a relocation,
+//!           followed by the LSN u64 from which the group's entries in the log are valid again; otherwise 0
 //!           then sections, which version 0.4.0 ignores, each with a tag u8:
 //!           1 all dropped basins: count u32, (first u64, last u64)*
 //!           2 uploads: uploaded_through u64, tracked_from u64, count u32, (segment u64, last entry index u64)*,
@@ -162,8 +162,8 @@ pub struct GroupRow {
     pub end_index: u64,
     /// True if a snapshot install was in progress, so that some streams are missing records.
     pub is_partial: bool,
-    /// The group's frames before this LSN are void, because a snapshot has been installed since. 0 if that position
-    /// precedes the start of replay.
+    /// The group's entries before this LSN are void, because a snapshot or a relocation has replaced them. 0 if that
+    /// position precedes the start of replay.
     pub valid_from: Lsn,
     /// Present only in the checkpoint of a shard with a tier, and never from version 0.4.0.
     pub uploads: Option<UploadRow>,

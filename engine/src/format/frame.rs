@@ -28,6 +28,8 @@ pub enum FrameKind {
     HardState,
     /// Records of one stream that were written earlier, and exist elsewhere in this log with the same sequence numbers.
     Moved,
+    /// Like [`Self::Entry`], for the copy of an entry that is not applied yet. See [`FLAG_FIRST_COPY`].
+    Relocated,
     /// A kind from a newer version. The frame is intact, so recovery fails instead of truncating it as a torn write.
     /// Kind 6 is reserved for *hosted* frames (docs/reference/formats.md).
     Unknown(u8),
@@ -42,6 +44,7 @@ impl FrameKind {
             Self::Entry => 3,
             Self::HardState => 4,
             Self::Moved => 5,
+            Self::Relocated => 7,
             Self::Unknown(byte) => byte,
         }
     }
@@ -53,6 +56,7 @@ impl FrameKind {
             3 => Self::Entry,
             4 => Self::HardState,
             5 => Self::Moved,
+            7 => Self::Relocated,
             _ => Self::Unknown(byte),
         }
     }
@@ -65,6 +69,10 @@ pub const FLAG_COMMANDS: u16 = 1;
 pub const FLAG_SPARSE: u16 = 2;
 /// A `Producer` precedes the records in the payload.
 pub const FLAG_PRODUCER: u16 = 4;
+/// In a [`FrameKind::Relocated`] frame: the copy starts a relocation, and abandons any unfinished one of its group.
+pub const FLAG_FIRST_COPY: u16 = 1;
+/// In a [`FrameKind::Relocated`] frame: the copy completes its relocation, whose copies now replace their originals.
+pub const FLAG_LAST_COPY: u16 = 2;
 
 /// The payload kind of a frame whose records were corrupt on all replicas. It has no records, and occurs only in
 /// chunks.
@@ -81,7 +89,7 @@ pub struct FrameHeader {
     pub kind: FrameKind,
     /// The encoding of a batch's records (`model::stored::PayloadKind`), or [`LOST`] or [`TIERED`].
     pub payload_kind: u8,
-    /// A combination of [`FLAG_COMMANDS`], [`FLAG_SPARSE`] and [`FLAG_PRODUCER`].
+    /// A combination of [`FLAG_COMMANDS`], [`FLAG_SPARSE`] and [`FLAG_PRODUCER`], or the flags of a relocated entry.
     pub flags: u16,
     /// Size of the payload in bytes.
     pub payload_bytes: u32,

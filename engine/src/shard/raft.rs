@@ -10,6 +10,7 @@ mod outcome_cache;
 mod probe;
 mod read_index;
 pub(crate) mod read_repair;
+mod relocation;
 pub(crate) mod replicate;
 mod send;
 pub(crate) mod snapshot;
@@ -37,6 +38,7 @@ use crate::shard::raft::log_retention::{LogRetention, RetainedFollower};
 use crate::shard::raft::outcome_cache::GroupOutcomes;
 use crate::shard::raft::read_index::{GroupReadIndex, ReadIndexTracker};
 use crate::shard::raft::read_repair::RepairFetches;
+use crate::shard::raft::relocation::Relocation;
 use crate::shard::raft::replicate::PersistRequest;
 use crate::shard::raft::snapshot::source::SnapshotHead;
 use crate::shard::raft::snapshot::{InstallPhase, Snapshots};
@@ -97,6 +99,7 @@ pub(crate) struct Replicator {
     leader_transfer: LeaderTransfer,
     health: Health,
     retention: LogRetention,
+    relocation: Relocation,
 }
 
 impl Replicator {
@@ -122,6 +125,7 @@ impl Replicator {
             leader_transfer: LeaderTransfer::default(),
             health: Health::default(),
             retention: LogRetention::default(),
+            relocation: Relocation::default(),
         }
     }
 
@@ -150,6 +154,7 @@ impl Replicator {
             repair_fetches: _,
             leader_transfer: _,
             retention: _,
+            relocation: _,
             // These refer to no group.
             next_tick_us: _,
             last_tick_us: _,
@@ -265,7 +270,7 @@ impl Replicator {
 
     /// Returns the number of reads that this component has in flight.
     pub(crate) fn reads_count(&self) -> usize {
-        self.peer_reads.len()
+        self.peer_reads.len() + self.relocation.reads_count()
     }
 
     /// Panics if an invariant that holds between steps is violated.

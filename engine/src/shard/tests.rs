@@ -26,6 +26,7 @@ mod restored_transactions;
 mod size_retention;
 mod slow_follower;
 mod snapshot;
+mod stalled_group;
 mod tier;
 mod transactions;
 mod usage;

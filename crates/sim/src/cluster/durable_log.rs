@@ -126,6 +126,8 @@ impl DurableLog {
                     self.appends.extend(appends.iter().copied());
                     self.entries.insert(from, appends);
                 }
+                // A copy changes neither the entry nor its appends.
+                FrameKind::Relocated => open.clear(),
                 FrameKind::HardState | FrameKind::Moved | FrameKind::Unknown(_) => {}
             }
         }

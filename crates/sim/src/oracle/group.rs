@@ -228,7 +228,11 @@ impl GroupOracle {
                     };
                     self.apply_control(op, context, attempts, basins)?;
                 }
-                FrameKind::Entry | FrameKind::HardState | FrameKind::Moved | FrameKind::Unknown(_) => {
+                FrameKind::Entry
+                | FrameKind::HardState
+                | FrameKind::Moved
+                | FrameKind::Relocated
+                | FrameKind::Unknown(_) => {
                     unreachable!("only batch and control frames are pending")
                 }
             }

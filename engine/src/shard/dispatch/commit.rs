@@ -99,7 +99,7 @@ impl Dispatcher {
             return;
         }
         self.replicator.record_local_sync(&step.cx.config, step.groups, step.now, slot);
-        step.groups[slot].log.mark_durable(lsn);
+        step.groups[slot].mark_durable(lsn);
         step.groups[slot].replica.on_persisted(number);
         self.replicator.handle_ready(step, slot, &mut Vec::new());
         self.apply_committed(step, slot, woken);

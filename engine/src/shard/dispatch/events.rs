@@ -131,6 +131,7 @@ impl Dispatcher {
         self.indexer.poll_tables(step);
         self.poll_tier(step);
         self.poll_snapshot_responses(step);
+        self.relocate_entries(step);
         self.replicator.poll_read_index(step);
         self.replicator.flush_peer_messages(step);
         self.arm_timer(step);

@@ -16,6 +16,7 @@ use crate::shard::groups::group::{LeaderState, not_leader_reply};
 use crate::shard::groups::step::Step;
 use crate::shard::log::stage::StagedOp;
 use crate::shard::raft::replicate::{PersistRequest, finish_persist, split_received_entries, write_hard_state};
+use crate::shard::step_budget::StepKind;
 
 impl Dispatcher {
     /// Serves the waiting requests whose entries are now applied.
@@ -156,6 +157,25 @@ impl Dispatcher {
         true
     }
 
+    /// Copies old unapplied entries to the end of the log, as far as space and the step's budget allow.
+    pub(super) fn relocate_entries(&mut self, step: &mut Step<'_>) {
+        // The budget of a checkpoint step has no room for a copy.
+        if step.cx.config.voters.is_single_node() || step.cx.work.last().0 == StepKind::Checkpoint {
+            return;
+        }
+        let mut has_copied = false;
+        while step.cx.work.units() < RELOCATION_WORK_MAX
+            && let Some(bytes) = self.replicator.poll_relocation(step)
+            && self.ensure_replicated_space(step, bytes)
+        {
+            self.replicator.relocate_next_entry(step);
+            has_copied = true;
+        }
+        if has_copied {
+            self.flush(step);
+        }
+    }
+
     /// Handles a possible leader change.
     pub(super) fn on_role_change(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
         let was_leader = step.groups[slot].leader_state.is_some();
@@ -233,3 +253,6 @@ impl Dispatcher {
         true
     }
 }
+
+/// A step that has done this much work copies no more entries.
+const RELOCATION_WORK_MAX: u64 = 2048;

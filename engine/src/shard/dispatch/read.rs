@@ -102,6 +102,8 @@ impl Dispatcher {
             }
         } else if let Some((to, base)) = self.replicator.take_peer_read(id) {
             self.replicator.on_catch_up_read(to, base, result);
+        } else if self.replicator.is_relocation_read(id) {
+            self.replicator.on_relocation_read(step.now.mono_us, result);
         } else {
             let stall = self.reader.on_device_read(step, &mut self.indexer, id, result);
             self.resolve_stall(step, stall);

@@ -6,6 +6,8 @@
 //!
 //! Each stream's index and the usage totals are local to a replica, so index maintenance also changes them.
 
+mod relocation;
+
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -26,6 +28,7 @@ use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::client_locality::ClientLocality;
 use crate::shard::groups::coordinator_host::CoordinatorHost;
 use crate::shard::groups::early_ack::EarlyAcks;
+use crate::shard::groups::group::relocation::EntryCopy;
 use crate::shard::groups::passes::Passes;
 use crate::shard::groups::retained_entries::{RetainedEntries, RetainedEntry};
 use crate::shard::groups::tiered::{TieredState, WriteThroughStreams};
@@ -60,7 +63,7 @@ pub(crate) struct Group {
     /// True while a snapshot install is incomplete and some streams lack records. The replica then applies nothing and
     /// cannot lead.
     pub(crate) is_partial: bool,
-    /// The group's entries in extents before this LSN are obsolete, because a snapshot replaced them.
+    /// The group's entries in extents before this LSN are obsolete: a snapshot or a relocation has replaced them.
     pub(crate) log_start: Lsn,
     /// The entries that are not applied yet.
     pub(crate) log: GroupLog,
@@ -169,6 +172,11 @@ pub(crate) enum ApplyPoint {
 pub(crate) struct GroupLog {
     retained: RetainedEntries,
     unapplied: VecDeque<LogEntry>,
+    /// The copies that an unfinished relocation has made of the first unapplied entries.
+    copies: Vec<EntryCopy>,
+    /// The extent of the first original while a complete relocation is not durable yet. Until then, a crash may bring
+    /// back either the originals or the copies, so nothing is applied.
+    relocated_from: Option<Lsn>,
 }
 
 /// A Raft entry with its decoded operations.
@@ -200,7 +208,8 @@ impl GroupLog {
 
     /// Removes and returns the next entry if it is committed and locally durable.
     pub(crate) fn pop_committed(&mut self, commit: u64) -> Option<LogEntry> {
-        self.unapplied.front().filter(|entry| entry.index <= commit && entry.is_durable)?;
+        self.unapplied.front().filter(|entry| entry.index <= commit && entry.is_durable && !self.is_relocating())?;
+        self.copies.clear();
         self.unapplied.pop_front()
     }
 
@@ -239,7 +248,7 @@ impl GroupLog {
     }
 
     /// Marks all entries up to and including the extent at `lsn` as durable.
-    pub(crate) fn mark_durable(&mut self, lsn: Lsn) {
+    fn mark_durable(&mut self, lsn: Lsn) {
         for entry in self.unapplied.iter_mut().take_while(|entry| entry.lsn <= lsn) {
             entry.is_durable = true;
         }
@@ -249,6 +258,9 @@ impl GroupLog {
     pub(crate) fn on_extent_sealed(&mut self, lsn: Lsn) {
         for entry in self.unapplied.iter_mut().rev().take_while(|entry| entry.lsn == UNPLACED) {
             entry.lsn = lsn;
+        }
+        for copy in self.copies.iter_mut().rev().take_while(|copy| copy.lsn == UNPLACED) {
+            copy.lsn = lsn;
         }
     }
 
@@ -307,9 +319,9 @@ impl GroupLog {
             .filter(|lsn| *lsn != UNPLACED)
     }
 
-    /// Returns the oldest extent with an unapplied entry.
+    /// Returns the oldest extent in which recovery may find an unapplied entry.
     pub(crate) fn first_lsn(&self) -> Option<Lsn> {
-        self.unapplied.front().map(|entry| entry.lsn)
+        self.relocated_from.or_else(|| self.unapplied.front().map(|entry| entry.lsn))
     }
 
     /// Checks the invariants. The log may end before `last`, because a new leader's entry is not written until the
@@ -323,6 +335,7 @@ impl GroupLog {
             self.unapplied.back().is_none_or(|entry| entry.index <= last),
             "the log must contain only proposed entries"
         );
+        assert!(self.unapplied.iter().is_sorted_by_key(|entry| entry.lsn), "entries must be in log order");
     }
 }
 
@@ -434,6 +447,7 @@ impl Group {
         assert!(self.leader_state.is_none(), "a leader never overwrites its own log");
         assert!(index > self.applied_index, "applied entries must not be overwritten");
         self.overwritten_to = lsn;
+        self.log.copies.clear();
         let kept_count = self.log.unapplied.partition_point(|entry| entry.index < index);
         let overwritten = self.log.unapplied.split_off(kept_count);
         for entry in &overwritten {
@@ -444,6 +458,11 @@ impl Group {
             self.revivable = Some((index, self.revivable_from().map_or(first.lsn, |lsn| lsn.min(first.lsn))));
         }
         overwritten
+    }
+
+    /// Returns true if replay must ignore the group's entries in this extent.
+    pub(crate) fn is_obsolete(&self, extent: Lsn) -> bool {
+        self.is_partial || extent < self.log_start
     }
 
     /// Returns the first extent with an overwritten entry that a crash could bring back.
@@ -463,6 +482,14 @@ impl Group {
         let resolve = |at: Lsn| if at == UNPLACED { lsn } else { at };
         self.overwritten_range = self.overwritten_range.map(|(first, last)| (resolve(first), resolve(last)));
         self.revivable = self.revivable.map(|(index, first)| (index, resolve(first)));
+    }
+
+    /// Records that the extent at `lsn`, which completes a persist request of this group, is durable.
+    pub(crate) fn mark_durable(&mut self, lsn: Lsn) {
+        self.log.mark_durable(lsn);
+        if self.log.relocated_from.take().is_some() {
+            self.log_start = self.log_start.max(lsn);
+        }
     }
 
     /// Returns true if this hard state must be written with the current extent. The commit index alone may be written

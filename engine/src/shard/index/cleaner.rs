@@ -608,7 +608,7 @@ impl Indexer {
 }
 
 /// Returns true if a closed segment holds an entry that is durable here but not yet committed. Neither that segment
-/// nor any later one gets a table until then.
+/// nor any later one gets a table until the entry is applied or relocated.
 fn is_indexing_blocked_on_commit(config: &ShardConfig, log: &Log, groups: &Groups) -> bool {
     log.geometry().segment(groups.applied_to(config, log)) < log.geometry().segment(log.applied_end())
 }

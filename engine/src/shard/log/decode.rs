@@ -16,7 +16,9 @@ pub(crate) fn decode_op(frame: &FrameHeader, payload: &[u8], offset: usize) -> O
             Some(StagedOp::Batch(batch_op(frame, payload, offset)?, BatchReply::NoReply, AppendTimes::default()))
         }
         FrameKind::Control => Some(StagedOp::Control(ControlOp::decode(payload).ok()?, None)),
-        FrameKind::Entry | FrameKind::HardState | FrameKind::Moved | FrameKind::Unknown(_) => None,
+        FrameKind::Entry | FrameKind::HardState | FrameKind::Moved | FrameKind::Relocated | FrameKind::Unknown(_) => {
+            None
+        }
     }
 }
 

@@ -11,7 +11,7 @@ use table::TableInfo;
 use crate::format::checkpoint::GroupRow;
 use crate::format::entry::{EntryPayload, decode_hard_state};
 use crate::format::extent::ExtentHeader;
-use crate::format::frame::{FrameHeader, FrameKind};
+use crate::format::frame::{FLAG_FIRST_COPY, FLAG_LAST_COPY, FrameHeader, FrameKind};
 use crate::log::recovery::{CheckpointCopy, Corruption, LogImage, ScanEnd, VerifiedExtent, scan};
 use crate::log::writer::LogEnd;
 use crate::log::{Geometry, Lsn, SegmentNo};
@@ -31,6 +31,8 @@ struct GroupReplay {
     hard_state: HardState,
     /// Operations that no entry covers yet, each with the offset and length of its frame.
     pending: Vec<(StagedOp, u32, u32)>,
+    /// The copies of a relocation whose last copy has not been found yet.
+    copies: Vec<LogEntry>,
     /// The commit index according to the log and the checkpoint. Entries up to it are applied. Later entries stay in
     /// the group's log until Raft decides them.
     commit: u64,
@@ -218,37 +220,72 @@ impl Replayer {
             // A moved frame takes effect only through its segment's table, or through a row of the checkpoint.
             FrameKind::Moved => self.state.record_records(self.indexing.geometry.segment(lsn), slot),
             FrameKind::Unknown(_) => return None,
-            FrameKind::Entry => {
-                let EntryPayload { term, index, descriptor } = EntryPayload::decode(payload).ok()?;
-                let (mut ops, mut spans, extent) = (Vec::new(), Spans::default(), Lsn(lsn.0 - offset as u64));
-                if let Some(Descriptor { frames_count, .. }) = descriptor {
-                    // Any earlier frames belong to a deposed leader that wrote no entry for them.
-                    let orphaned = replayed.pending.len().checked_sub(frames_count as usize)?;
-                    if orphaned > 0 {
-                        self.state[slot].overwritten_to = lsn;
-                    }
-                    for (op, start, bytes) in replayed.pending.drain(..).skip(orphaned) {
-                        spans.add(start, bytes);
-                        ops.push(op);
-                    }
+            FrameKind::Entry | FrameKind::Relocated => {
+                let entry = self.take_entry(slot, payload, Lsn(lsn.0 - offset as u64), lsn)?;
+                if frame.kind == FrameKind::Relocated {
+                    return self.replay_copy(slot, entry, frame.flags, lsn);
                 }
-                let (is_durable, submitted_us) = (true, 0);
-                let entry = LogEntry { index, term, descriptor, lsn: extent, spans, is_durable, submitted_us, ops };
                 self.replay_entry(slot, entry, lsn);
             }
         }
         Some(())
     }
 
-    /// Adds an entry, whose frame is at `lsn`, to its group's log. Local durability does not make it committed.
+    /// Decodes the entry whose frame is at `lsn` in `extent`, and takes the operations that it covers.
+    fn take_entry(&mut self, slot: GroupSlot, payload: &[u8], extent: Lsn, lsn: Lsn) -> Option<LogEntry> {
+        let EntryPayload { term, index, descriptor } = EntryPayload::decode(payload).ok()?;
+        let (mut ops, mut spans, pending) = (Vec::new(), Spans::default(), &mut self.groups[slot].pending);
+        if let Some(Descriptor { frames_count, .. }) = descriptor {
+            // Any earlier frames belong to a deposed leader that wrote no entry for them.
+            let orphaned = pending.len().checked_sub(frames_count as usize)?;
+            if orphaned > 0 {
+                self.state[slot].overwritten_to = lsn;
+            }
+            for (op, start, bytes) in pending.drain(..).skip(orphaned) {
+                spans.add(start, bytes);
+                ops.push(op);
+            }
+        }
+        Some(LogEntry { index, term, descriptor, lsn: extent, spans, is_durable: true, submitted_us: 0, ops })
+    }
+
+    /// Collects the copies of a relocation, which replace their originals only with the last one. Otherwise a crash
+    /// between two copies would truncate entries that this replica has acknowledged.
+    fn replay_copy(&mut self, slot: GroupSlot, copy: LogEntry, flags: u16, lsn: Lsn) -> Option<()> {
+        (flags & !(FLAG_FIRST_COPY | FLAG_LAST_COPY) == 0).then_some(())?;
+        let (replayed, extent) = (&mut self.groups[slot], copy.lsn);
+        self.state[slot].overwritten_to = lsn;
+        if flags & FLAG_FIRST_COPY != 0 {
+            replayed.copies.clear();
+        }
+        replayed.copies.push(copy);
+        if planted!(flags & FLAG_LAST_COPY == 0, ReplayTruncatesAtCopy => false) {
+            return Some(());
+        }
+        let copies = std::mem::take(&mut replayed.copies);
+        if !self.state[slot].is_obsolete(extent) {
+            // The earlier entries were applied, and must be applied again before a checkpoint omits them.
+            replayed.commit = replayed.commit.max(copies[0].index.saturating_sub(1));
+            copies.into_iter().for_each(|copy| self.add_entry(slot, copy, lsn));
+            let group = &mut self.state[slot];
+            (group.log_start, group.overwritten_range, group.revivable) = (extent, None, None);
+        }
+        Some(())
+    }
+
+    /// Replays an entry whose frame is at `lsn`, unless a snapshot or a relocation has replaced it.
     fn replay_entry(&mut self, slot: GroupSlot, entry: LogEntry, lsn: Lsn) {
+        if self.state[slot].is_obsolete(entry.lsn) {
+            self.state[slot].overwritten_to = lsn;
+        } else {
+            self.add_entry(slot, entry, lsn);
+        }
+    }
+
+    /// Adds an entry, whose frame is at `lsn`, to its group's log. Local durability does not make it committed.
+    fn add_entry(&mut self, slot: GroupSlot, entry: LogEntry, lsn: Lsn) {
         let group = &mut self.state[slot];
         let id = group.id.0;
-        if group.is_partial || entry.lsn < group.log_start {
-            // The snapshot's source has this entry.
-            group.overwritten_to = lsn;
-            return;
-        }
         let ((last_index, last_term), applied_index) = (group.last(), group.applied_index);
         if !self.voters.is_single_node() && entry.index <= applied_index && group.log.is_empty() {
             // The checkpoint includes this entry or its replacement, but a follower may still need it.
@@ -418,6 +455,7 @@ impl GroupReplay {
         Self {
             hard_state: row.hard_state,
             pending: vec![],
+            copies: vec![],
             commit: row.applied_index.max(row.end_index).max(row.hard_state.commit),
         }
     }

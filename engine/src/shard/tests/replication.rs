@@ -22,7 +22,7 @@ impl Pair {
         Self::with_config(&config())
     }
 
-    fn with_config(config: &ShardConfig) -> Self {
+    pub(super) fn with_config(config: &ShardConfig) -> Self {
         Self::with_configs([config, config], &[])
     }
 
@@ -53,6 +53,11 @@ impl Pair {
 
     /// Delivers messages between the two nodes until none are left.
     pub(super) fn deliver_messages(&mut self) {
+        self.deliver_messages_except(None);
+    }
+
+    /// Like [`Self::deliver_messages`], but drops the messages of the `isolated` group.
+    pub(super) fn deliver_messages_except(&mut self, isolated: Option<GroupId>) {
         loop {
             self.0.iter_mut().for_each(Rig::settle);
             let outgoing = [0, 1].map(|from| std::mem::take(&mut self.0[from].to_peers));
@@ -60,7 +65,8 @@ impl Pair {
                 return;
             }
             for (from, outgoing) in (1..).zip(outgoing) {
-                for (to, group, message, frames) in outgoing.into_iter().filter(|(to, ..)| to.0 < 3) {
+                let delivered = outgoing.into_iter().filter(|(to, group, ..)| to.0 < 3 && Some(*group) != isolated);
+                for (to, group, message, frames) in delivered {
                     let event = Event::Peer { from: ReplicaId(from), group, message, frames: frames.into() };
                     self.0[to.0 as usize - 1].step(event);
                 }
