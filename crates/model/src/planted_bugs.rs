@@ -104,7 +104,6 @@ macro_rules! mutations {
                     self,
                     Self::BucketHealthIgnored
                         | Self::LinkHealthIgnored
-                        | Self::RivalLeadersStay
                         | Self::OneWayLinkTrusted
                         | Self::BalancingIgnoresHealth
                         | Self::SharedOutageMovesLeaders
@@ -313,7 +312,6 @@ mutations! {
     FollowerFillsLog, "follower-fills-log", "engine/src/shard/raft/disk_pressure.rs", "A follower accepts frames until its log has no space for any write";
     BucketHealthIgnored, "bucket-health-ignored", "engine/src/shard/raft/health.rs", "A node that cannot reach its bucket keeps its groups";
     LinkHealthIgnored, "link-health-ignored", "engine/src/shard/raft/health.rs", "Both ends of a broken link keep their groups";
-    RivalLeadersStay, "rival-leaders-stay", "engine/src/shard/raft/health.rs", "The two best-connected of five nodes keep their groups although they cannot reach each other";
     EntriesNotRelocated, "entries-not-relocated", "engine/src/shard/raft/relocation.rs", "The undecided entries of a group without a quorum stay in place, so the log fills for all groups";
     ReplayTruncatesAtCopy, "replay-truncates-at-copy", "engine/src/shard/recovery/replay.rs", "Replay treats a relocated entry as an overwrite, so a crash during a relocation loses the later entries";
     EvictionWaitsForGroup, "eviction-waits-for-group", "engine/src/shard/groups/uploads.rs", "A group without a leader blocks the eviction of segments in which it has no records";

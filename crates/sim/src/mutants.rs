@@ -136,7 +136,7 @@ enum MutantScenario {
     Cluster { has_tier: bool },
     Classes,
     Operator(Procedure),
-    Lasting { nodes_count: u16 },
+    Lasting,
     Restore { has_kafka: bool },
     Kafka { nodes_count: u16 },
 }
@@ -152,9 +152,7 @@ impl MutantScenario {
         } else if mutation.needs_class_shards() {
             Self::Classes
         } else if mutation.needs_lasting_fault() {
-            Self::Lasting {
-                nodes_count: if matches!(mutation, Mutation::RivalLeadersStay) { 5 } else { CLUSTER_NODES },
-            }
+            Self::Lasting
         } else if mutation.needs_restore() {
             Self::Restore { has_kafka: mutation.needs_kafka() }
         } else if mutation.needs_kafka() {
@@ -199,8 +197,8 @@ impl MutantRunner {
                 let result = cluster::seeds::run(seed, nodes, 1, false, false, Some(procedure), None);
                 (result.simulated_us, result.violation.map(|violation| violation.with_rule(Rule::Replicated)))
             }
-            MutantScenario::Lasting { nodes_count } => {
-                let result = cluster::lasting::run(seed, nodes_count, None);
+            MutantScenario::Lasting => {
+                let result = cluster::lasting::run(seed, CLUSTER_NODES, None);
                 (result.simulated_us, result.violation.map(|violation| violation.with_rule(Rule::Replicated)))
             }
             MutantScenario::Kafka { nodes_count } => {

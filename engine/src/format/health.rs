@@ -23,8 +23,8 @@ pub enum Condition {
     BucketUnavailable = 3,
     /// The log has no space for appends.
     LogFull = 4,
-    /// The node cannot reach the leader of at least one group. Entries of that group stay unapplied in the shared log,
-    /// which stops the indexing of segments, and with it the uploads of every group that this node leads.
+    /// The node cannot reach the leader of at least one group. Only version 0.4.0 reports this, because such a group
+    /// stops the uploads of all its other groups (ADR 0066).
     LeaderUnreachable = 5,
     /// The node lacks a two-way connection to at least one voter.
     PeerUnreachable = 6,

@@ -38,7 +38,6 @@ pub(crate) struct Health {
     /// See [`Condition::NoKafkaListener`].
     pub(crate) lacks_kafka_listener: bool,
     full_since_us: Option<u64>,
-    leaderless_since_us: Option<u64>,
     /// The state of this shard at the last poll.
     own: HealthStatus,
     /// Indexed by [`Condition`].
@@ -60,8 +59,6 @@ pub(crate) struct Readings {
     pub(crate) has_tier: bool,
     pub(crate) is_stopping: bool,
     pub(crate) is_log_full: bool,
-    /// A group has no known leader, or its leader is not connected to this node.
-    pub(crate) lacks_leader: bool,
     /// The age of the oldest committed entry that is not durable here, in microseconds.
     pub(crate) pending_write_us: u64,
 }
@@ -179,7 +176,6 @@ impl Health {
         self.links.start(now_us);
         self.disk.poll(now_us, readings.pending_write_us);
         self.full_since_us = readings.is_log_full.then(|| self.full_since_us.unwrap_or(now_us));
-        self.leaderless_since_us = readings.lacks_leader.then(|| self.leaderless_since_us.unwrap_or(now_us));
         self.own = self.assess(now_us, voters, readings);
         for group in groups {
             for peer in voters.voter_ids().filter(|peer| *peer != voters.local_id) {
@@ -271,10 +267,7 @@ impl Health {
             Condition::DiskStalled => self.disk.is_stalled(),
             Condition::BucketUnavailable => !access.tier,
             Condition::LogFull => self.full_since_us.is_some_and(|since_us| now_us - since_us >= FULL_US),
-            Condition::LeaderUnreachable => {
-                let is_leaderless = self.leaderless_since_us.is_some_and(|since_us| now_us - since_us >= ELECTION_US);
-                planted!(is_leaderless, RivalLeadersStay => false) && !Mutation::LinkHealthIgnored.is_on()
-            }
+            Condition::LeaderUnreachable => false,
             Condition::PeerUnreachable => unreachable != 0,
             Condition::ExpressUnavailable => !access.express,
             Condition::DiskSlow => self.disk.is_slow(now_us),
@@ -395,10 +388,8 @@ fn deciding_condition(own: Rank, other: Rank) -> Option<Condition> {
 
 /// Orders nodes by the number of voters that they cannot reach, and then by which voters those are.
 ///
-/// A replica that misses the entries of one group can release no later segment, because all groups share its log.
-/// Leaders that miss different voters would thus fill the logs of a majority. With this order, all groups gather on
-/// nodes that miss the same voters. If the best two nodes cannot reach each other, [`Condition::LeaderUnreachable`]
-/// moves their groups to a common neighbour.
+/// With this order, all groups gather on nodes that miss the same voters, so that the other replicas receive the
+/// entries of every group.
 fn link_severity(unreachable: u32) -> u64 {
     if Mutation::LinkHealthIgnored.is_on() {
         return 0;
@@ -415,8 +406,6 @@ fn unreachable_bits(voters: &ReplicaConfig, node: ReplicaId, is_connected: impl 
 const POLL_US: u64 = 250_000;
 /// A log that is full for less time may be about to have space again.
 const FULL_US: u64 = 1_000_000;
-/// An election takes less time than this.
-const ELECTION_US: u64 = 1_000_000;
 /// All nodes notice a failed or restarted peer within this time of each other.
 const LINK_SETTLE_US: u64 = 2_000_000;
 /// The delay of an evacuation to a node that had the same condition a short time ago.

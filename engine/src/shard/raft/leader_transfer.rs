@@ -292,14 +292,10 @@ impl Replicator {
         let pending = watched.filter_map(|group| {
             group.log.iter().next().filter(|entry| !entry.is_durable && entry.index <= group.committed)
         });
-        let is_reachable = |leader: ReplicaId| {
-            leader == step.cx.config.voters.local_id || self.health.links.is_connected(step.now.mono_us, leader)
-        };
         let readings = Readings {
             has_tier: step.cx.config.has_tier,
             is_stopping: step.cx.is_draining,
             is_log_full: indexer.is_full(&step.cx.config, step.log),
-            lacks_leader: !step.groups.iter().all(|group| group.replica.leader().is_some_and(is_reachable)),
             pending_write_us: pending
                 .map(|entry| step.now.mono_us.saturating_sub(entry.submitted_us))
                 .max()
