@@ -110,6 +110,12 @@ macro_rules! mutations {
                 )
             }
 
+            /// Returns true if only a group that stays without a quorum reveals the bug.
+            #[must_use]
+            pub const fn needs_stalled_group(self) -> bool {
+                matches!(self, Self::EntriesNotRelocated | Self::ReplayTruncatesAtCopy | Self::EvictionWaitsForGroup)
+            }
+
             /// Returns true if the restore scenario is the one that detects it.
             #[must_use]
             pub const fn needs_restore(self) -> bool {

@@ -50,6 +50,9 @@ pub struct SimArgs {
     /// Apply one lasting bucket or network fault to a cluster with a tier, and check that appends continue meanwhile
     #[arg(long, conflicts_with_all = ["classes", "multi_shard", "operator", "list"])]
     pub lasting: bool,
+    /// Drop all messages of one group of a cluster, and check that the other groups keep serving from the same log
+    #[arg(long, conflicts_with_all = ["classes", "multi_shard", "operator", "list", "lasting", "restore", "kafka"])]
+    pub stalled_group: bool,
     /// Simulate concurrent uploads, crashes between them, incomplete listings, and repeated restores from the bucket
     #[arg(long, conflicts_with_all = ["nodes", "tier", "list", "classes", "trace", "multi_shard", "lasting"])]
     pub restore: bool,
@@ -107,7 +110,8 @@ pub fn run_command(args: &SimArgs) -> ExitCode {
 fn run_all(args: &SimArgs) -> anyhow::Result<ExitCode> {
     let Some(faults) = parse_faults(&args.faults)? else { return Ok(ExitCode::SUCCESS) };
     catch_panics();
-    if args.nodes > 1 || args.classes || args.multi_shard || args.lasting || args.restore || args.kafka {
+    let is_cluster = args.nodes > 1 || args.multi_shard || args.lasting || args.stalled_group;
+    if is_cluster || args.classes || args.restore || args.kafka {
         let seed = args.seed.unwrap_or(1);
         let seeds = SeedRange {
             seeds: args.seeds.unwrap_or((seed, seed + 1)),
@@ -123,6 +127,7 @@ fn run_all(args: &SimArgs) -> anyhow::Result<ExitCode> {
         let run_seeds = if args.classes { crate::classes::run_seeds } else { run_seeds };
         let run_seeds = if args.multi_shard { crate::cluster::multi_shard::run_seeds } else { run_seeds };
         let run_seeds = if args.lasting { crate::cluster::lasting::run_seeds } else { run_seeds };
+        let run_seeds = if args.stalled_group { crate::cluster::stalled_group::run_seeds } else { run_seeds };
         let run_seeds = if args.restore { crate::restore::run_seeds } else { run_seeds };
         return Ok(run_seeds(&seeds, trace_file(args)?, || {
             #[cfg(feature = "mutations")]

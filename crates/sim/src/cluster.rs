@@ -65,6 +65,7 @@ mod replace;
 mod resize;
 pub(crate) mod seeds;
 mod sessions;
+pub(crate) mod stalled_group;
 mod tokens;
 pub(crate) mod trace;
 
@@ -185,6 +186,8 @@ struct Cluster {
     nodes: Vec<ClusterNode>,
     /// Time until which each directed connection is partitioned.
     partitions: BTreeMap<(usize, usize), u64>,
+    /// The messages of one group that are lost.
+    isolation: Option<stalled_group::Isolation>,
     /// The nodes that cannot use their buckets.
     outages: BTreeMap<usize, lasting::Outage>,
     has_faults: bool,
@@ -317,6 +320,7 @@ impl Cluster {
             queue: BTreeMap::new(),
             last_event_id: 0,
             partitions: BTreeMap::new(),
+            isolation: None,
             outages: BTreeMap::new(),
             has_faults: true,
             corrupt_node: None,
@@ -579,7 +583,10 @@ impl Cluster {
         let me = self.nodes[from].config.voters.local_id;
         let to = self.nodes.iter().position(|node| node.config.voters.local_id == to && node.hosts(group));
         // A node rejects connections from unknown nodes.
-        let is_delivered = |to: &usize| !self.is_partitioned(from, *to) && self.accepts(from, *to);
+        let is_delivered = |to: &usize| {
+            let is_isolated = self.isolation.is_some_and(|isolation| isolation.drops(group, *to));
+            !is_isolated && !self.is_partitioned(from, *to) && self.accepts(from, *to)
+        };
         let Some(to) = to.filter(is_delivered) else { return };
         let deliveries = if self.has_faults { self.rng.pick(&DELIVERY_COUNTS) } else { 1 };
         for _ in 0..deliveries {

@@ -137,6 +137,7 @@ enum MutantScenario {
     Classes,
     Operator(Procedure),
     Lasting,
+    StalledGroup { has_tier: bool },
     Restore { has_kafka: bool },
     Kafka { nodes_count: u16 },
 }
@@ -153,6 +154,8 @@ impl MutantScenario {
             Self::Classes
         } else if mutation.needs_lasting_fault() {
             Self::Lasting
+        } else if mutation.needs_stalled_group() {
+            Self::StalledGroup { has_tier }
         } else if mutation.needs_restore() {
             Self::Restore { has_kafka: mutation.needs_kafka() }
         } else if mutation.needs_kafka() {
@@ -199,6 +202,10 @@ impl MutantRunner {
             }
             MutantScenario::Lasting => {
                 let result = cluster::lasting::run(seed, CLUSTER_NODES, None);
+                (result.simulated_us, result.violation.map(|violation| violation.with_rule(Rule::Replicated)))
+            }
+            MutantScenario::StalledGroup { has_tier } => {
+                let result = cluster::stalled_group::run(seed, CLUSTER_NODES, has_tier, None);
                 (result.simulated_us, result.violation.map(|violation| violation.with_rule(Rule::Replicated)))
             }
             MutantScenario::Kafka { nodes_count } => {

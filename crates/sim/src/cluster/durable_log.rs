@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use engine::format::entry::EntryPayload;
 use engine::format::extent::{ExtentHeader, VerifiedFrame, verify_frames};
-use engine::format::frame::FrameKind;
+use engine::format::frame::{FLAG_LAST_COPY, FrameKind};
 use engine::log::recovery::scan;
 use engine::log::writer::LogEnd;
 use engine::log::{Geometry, Lsn, SegmentNo};
@@ -29,6 +29,8 @@ pub(super) struct DurableLog {
     appends: BTreeMap<Attempt, u64>,
     /// Positions of the most recent extents.
     recent_extents: VecDeque<Lsn>,
+    /// True if the last copy of an entry did not complete its relocation.
+    pub(super) has_unfinished_relocation: bool,
 }
 
 impl DurableLog {
@@ -41,6 +43,7 @@ impl DurableLog {
             entries: BTreeMap::new(),
             appends: BTreeMap::new(),
             recent_extents: VecDeque::new(),
+            has_unfinished_relocation: false,
         }
     }
 
@@ -127,7 +130,10 @@ impl DurableLog {
                     self.entries.insert(from, appends);
                 }
                 // A copy changes neither the entry nor its appends.
-                FrameKind::Relocated => open.clear(),
+                FrameKind::Relocated => {
+                    open.clear();
+                    self.has_unfinished_relocation = frame.flags & FLAG_LAST_COPY == 0;
+                }
                 FrameKind::HardState | FrameKind::Moved | FrameKind::Unknown(_) => {}
             }
         }

@@ -92,6 +92,8 @@ pub struct ReplicaReport {
     pub is_serving: bool,
     /// The index of the last applied entry.
     pub applied_index: u64,
+    /// The index of the last entry, applied or not.
+    pub last_index: u64,
     /// True if the state is exactly that at the applied index. Rows from a snapshot may be newer.
     pub is_exact: bool,
 }
@@ -105,6 +107,7 @@ impl Shard {
             is_leader: group.replica.is_leader(),
             is_serving: group.leader_state.is_some(),
             applied_index: group.applied_index,
+            last_index: group.replica.last_index(),
             is_exact: group.is_exact(),
         })
     }
