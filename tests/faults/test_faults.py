@@ -5,6 +5,7 @@ Needs a binary with the `faults` feature, named by MILLRACE_FAULTS_BIN.
 The seed determines when faults occur and what clients send, but not the interleaving of threads.
 """
 
+import concurrent.futures
 import pathlib
 import random
 import re
@@ -76,6 +77,18 @@ def test_recovered_extents_are_synced_before_they_are_served(tmp_path, driver):
 
 def test_a_slow_device_delays_requests_but_fails_none(tmp_path, driver):
     slow(tmp_path, driver, "sync:slow=20,write:slow=1500:at=40,read:slow=50")
+
+
+def test_a_rate_limit_bounds_the_writes_of_all_shards_together(tmp_path, driver):
+    bytes_per_second, body = 2_000_000, "x" * 250_000
+    node = server(tmp_path, driver, f"write:rate={bytes_per_second}")
+    node.arguments = ["--shards", "2", "--segment-bytes", "16MiB"]
+    with node, concurrent.futures.ThreadPoolExecutor(8) as clients:
+        basin = raw_http.Account(node.target).create_basin()
+        streams = [basin.create_stream() for _ in range(8)]
+        started = time.monotonic()
+        assert all(response.status == 200 for response in clients.map(lambda stream: stream.append(body), streams))
+        assert time.monotonic() - started > 0.95 * len(streams) * len(body) / bytes_per_second
 
 
 def test_a_full_file_system_stops_appends_until_space_is_freed(tmp_path, driver):

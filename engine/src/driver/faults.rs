@@ -16,6 +16,8 @@
 //!                                  the operation is performed, but reports this error
 //!         short                    the operation is performed, but reports only half of its bytes
 //!         slow=MS                  the completion is delayed by MS milliseconds
+//!         rate=BYTES               completions are delayed so that all shards together transfer at most BYTES
+//!                                  per second, as in `write:rate=10485760`
 //!         cut                      for `peers`: all traffic is silently dropped
 //!         ahead=SECONDS            for `clock`: the clock runs ahead by SECONDS
 //! WHEN    at=N                     only the N-th operation at this point (counted across all shards, from 1)
@@ -27,9 +29,10 @@
 //! A slow blocking operation sleeps. With io_uring the completion is delayed instead, so that the shard keeps running
 //! as it would with a slow device.
 
+use std::num::NonZeroU64;
 use std::path::PathBuf;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
@@ -63,6 +66,8 @@ enum FaultKind {
     Cut,
     /// Delays the completion of an operation, or advances the clock, by this duration.
     Slow(Duration),
+    /// Limits the operations to this many bytes per second.
+    Rate(NonZeroU64),
 }
 
 #[derive(Debug)]
@@ -80,6 +85,8 @@ struct FaultRule {
     seen: AtomicU64,
     /// Number of faults injected so far.
     hit: AtomicU64,
+    /// For [`FaultKind::Rate`], the time at which the bytes so far have been transferred at that rate.
+    busy_until: Mutex<Option<Instant>>,
 }
 
 static PLAN: OnceLock<Vec<FaultRule>> = OnceLock::new();
@@ -112,7 +119,7 @@ pub fn install(plan: &str) -> Result<(), FaultPlanError> {
 
 /// Sleeps for any injected delay, and then returns `result` with any injected failure applied.
 pub(super) fn inject_blocking(point: FaultPoint, result: io::Result<usize>) -> io::Result<usize> {
-    thread::sleep(delay(point));
+    thread::sleep(delay(point, result.as_ref().map_or(0, |bytes| *bytes as u64)));
     inject_result(point, result)
 }
 
@@ -124,7 +131,7 @@ pub fn is_partitioned() -> bool {
 
 /// Returns the injected offset of the wall clock.
 pub(super) fn clock_offset() -> Duration {
-    delay(FaultPoint::Clock)
+    delay(FaultPoint::Clock, 0)
 }
 
 /// Like [`inject_blocking`], for operations that transfer no bytes.
@@ -139,17 +146,21 @@ pub(super) fn inject_result(point: FaultPoint, result: io::Result<usize>) -> io:
         match rule.kind {
             FaultKind::Fail(errno) if rule.hits() => result = Err(errno.into()),
             FaultKind::Short if rule.hits() => result = result.map(|moved| moved / 2),
-            FaultKind::Fail(_) | FaultKind::Short | FaultKind::Cut | FaultKind::Slow(_) => {}
+            FaultKind::Fail(_) | FaultKind::Short | FaultKind::Cut | FaultKind::Slow(_) | FaultKind::Rate(_) => {}
         }
     }
     result
 }
 
-fn delay(point: FaultPoint) -> Duration {
+/// Returns the delay of an operation that has transferred `bytes`.
+fn delay(point: FaultPoint, bytes: u64) -> Duration {
     rules(point)
         .map(|rule| match rule.kind {
             FaultKind::Slow(delay) if rule.hits() => delay,
-            FaultKind::Fail(_) | FaultKind::Short | FaultKind::Cut | FaultKind::Slow(_) => Duration::ZERO,
+            FaultKind::Rate(bytes_per_s) if rule.hits() => rule.throttle(Instant::now(), bytes, bytes_per_s),
+            FaultKind::Fail(_) | FaultKind::Short | FaultKind::Cut | FaultKind::Slow(_) | FaultKind::Rate(_) => {
+                Duration::ZERO
+            }
         })
         .sum()
 }
@@ -180,7 +191,8 @@ impl DelayedCompletions {
                 return Some(self.entries.remove(at).1);
             }
             let entry = ring.completion().next()?;
-            let delay = if self.is_closed { Duration::ZERO } else { delay(point(&entry)) };
+            let bytes = u64::try_from(entry.result()).unwrap_or(0);
+            let delay = if self.is_closed { Duration::ZERO } else { delay(point(&entry), bytes) };
             if delay.is_zero() {
                 return Some(entry);
             }
@@ -217,6 +229,15 @@ impl FaultRule {
         }
         is_hit
     }
+
+    /// Charges `bytes` to the rule's token bucket, and returns how long their operation must wait.
+    fn throttle(&self, now: Instant, bytes: u64, bytes_per_s: NonZeroU64) -> Duration {
+        let mut busy_until = self.busy_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let start = busy_until.map_or(now, |until| until.max(now));
+        let end = start + Duration::from_nanos(bytes * 1_000_000_000 / bytes_per_s);
+        *busy_until = Some(end);
+        (end - now).saturating_sub(RATE_BURST)
+    }
 }
 
 fn parse(text: &str) -> Result<FaultRule, FaultPlanError> {
@@ -249,6 +270,7 @@ fn parse(text: &str) -> Result<FaultRule, FaultPlanError> {
         None if kind == "short" => FaultKind::Short,
         None if kind == "cut" => FaultKind::Cut,
         Some(("slow", ms)) => FaultKind::Slow(Duration::from_millis(number(ms)?)),
+        Some(("rate", bytes)) => FaultKind::Rate(bytes.parse().map_err(|_| invalid(bytes))?),
         Some(("ahead", seconds)) => FaultKind::Slow(Duration::from_secs(number(seconds)?)),
         None | Some(_) => return Err(invalid(kind)),
     };
@@ -263,6 +285,7 @@ fn parse(text: &str) -> Result<FaultRule, FaultPlanError> {
         while_exists: None,
         seen: AtomicU64::new(0),
         hit: AtomicU64::new(0),
+        busy_until: Mutex::new(None),
     };
     for when in parts {
         match when.split_once('=') {
@@ -285,6 +308,9 @@ const fn mix(number: u64) -> u64 {
     number ^ (number >> 31)
 }
 
+/// The time by which transfers may run ahead of their rate limit, so that a light load is not delayed.
+const RATE_BURST: Duration = Duration::from_millis(10);
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -303,6 +329,18 @@ mod tests {
         let some = hits("read:short:p=10:seed=7", 1000);
         assert!((50..200).contains(&some.len()), "{}", some.len());
         assert_eq!(some, hits("read:short:p=10:seed=7", 1000));
+    }
+
+    #[test]
+    fn a_rate_limit_queues_transfers_and_saves_no_credit_while_idle() {
+        let rule = parse("write:rate=1000000").unwrap();
+        let FaultKind::Rate(bytes_per_s) = rule.kind else { panic!("{rule:?}") };
+        let start = Instant::now();
+        let wait_ms =
+            |at_ms, bytes| rule.throttle(start + Duration::from_millis(at_ms), bytes, bytes_per_s).as_millis();
+        assert_eq!([wait_ms(0, 10_000), wait_ms(0, 100_000), wait_ms(50, 100_000)], [0, 100, 150]);
+        assert_eq!(wait_ms(60_000, 1_000_000), 990);
+        assert!(parse("write:rate=0").is_err());
     }
 
     #[test]
