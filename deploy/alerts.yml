@@ -37,25 +37,29 @@ groups:
             retention, free space on the file system, or restart with a larger log-bytes-max. See
             docs/concepts/resource-limits.md.
 
+      # The numbered shards of a node share its log space. The shards of storage classes have names.
       - alert: MillraceLogFilling
-        expr: millrace_shard_log_bytes_used{job="millrace"} / millrace_shard_log_bytes_max{job="millrace"} > 0.8
+        expr: >-
+          sum without (shard) (millrace_shard_log_bytes_used{job="millrace",shard=~"[0-9]+"})
+          / sum without (shard) (millrace_shard_log_bytes_max{job="millrace",shard=~"[0-9]+"}) > 0.8
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: >-
-            The log of shard {{ $labels.shard }} of {{ $labels.instance }} is {{ $value | humanizePercentage }} full
+          summary: "The log of {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
           description: >-
             Appends are rejected when the log is full. Trim or delete streams, shorten their retention, or plan a
             restart with a larger log-bytes-max.
 
       - alert: MillraceLogFullTomorrow
         expr: >-
-          predict_linear(millrace_shard_log_bytes_used{job="millrace"}[6h], 86400) > millrace_shard_log_bytes_max{job="millrace"}
-          and millrace_shard_log_bytes_used{job="millrace"} / millrace_shard_log_bytes_max{job="millrace"} > 0.5
+          sum without (shard) (predict_linear(millrace_shard_log_bytes_used{job="millrace",shard=~"[0-9]+"}[6h], 86400))
+          > sum without (shard) (millrace_shard_log_bytes_max{job="millrace",shard=~"[0-9]+"})
+          and sum without (shard) (millrace_shard_log_bytes_used{job="millrace",shard=~"[0-9]+"})
+          / sum without (shard) (millrace_shard_log_bytes_max{job="millrace",shard=~"[0-9]+"}) > 0.5
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "The log of shard {{ $labels.shard }} of {{ $labels.instance }} will be full within a day"
+          summary: "The log of {{ $labels.instance }} will be full within a day"
           description: >-
             The log is more than half full, and will fill within 24 hours at the rate of the last 6 hours. Shorten the
             retention of streams, or plan a restart with a larger log-bytes-max.
@@ -63,7 +67,8 @@ groups:
       - alert: MillraceCompactionBehind
         expr: >-
           millrace_shard_compaction_backlog_bytes{job="millrace"} / millrace_shard_log_bytes_max{job="millrace"} > 0.1
-          and millrace_shard_log_bytes_used{job="millrace"} / millrace_shard_log_bytes_max{job="millrace"} > 0.9
+          and ignoring (shard) sum without (shard) (millrace_shard_log_bytes_used{job="millrace",shard=~"[0-9]+"})
+          / sum without (shard) (millrace_shard_log_bytes_max{job="millrace",shard=~"[0-9]+"}) > 0.9
           and millrace_shard_compaction_reserve_bytes{job="millrace"} > 0
         for: 15m
         labels: {severity: warning}
@@ -316,7 +321,11 @@ groups:
             tier-flush-secs.
 
       - alert: MillraceTierBacklog
-        expr: millrace_shard_tier_pending_upload_bytes{job="millrace"} / millrace_shard_log_bytes_max{job="millrace"} > 0.5
+        expr: >-
+          sum without (shard) (millrace_shard_tier_pending_upload_bytes{job="millrace",shard=~"[0-9]+"})
+          / sum without (shard) (millrace_shard_log_bytes_max{job="millrace",shard=~"[0-9]+"}) > 0.5
+          or millrace_shard_tier_pending_upload_bytes{job="millrace",shard!~"[0-9]+"}
+          / millrace_shard_log_bytes_max{job="millrace"} > 0.5
         for: 15m
         labels: {severity: warning}
         annotations:

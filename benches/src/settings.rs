@@ -81,7 +81,7 @@ impl Settings {
             catch_up_bytes: args.catch_up_bytes.unwrap_or(if quick { 128 << 20 } else { 2 << 30 }),
             tails: args.tails.unwrap_or(if quick { 500 } else { 10_000 }),
             server_pid: server.map(|server| server.pid).or(args.server_pid),
-            stream_bytes_max: server.and_then(TemporaryServer::shard_bytes),
+            stream_bytes_max: server.and_then(TemporaryServer::log_bytes),
             quick,
         })
     }

@@ -49,9 +49,9 @@ impl TemporaryServer {
         self.supervisor.log_end()
     }
 
-    /// Returns the capacity of one shard's log, which is the most that one stream can hold.
-    pub(crate) fn shard_bytes(&self) -> Option<u64> {
-        self.banner.iter().find_map(|line| parse_shard_bytes(line))
+    /// Returns the capacity of the log, nearly all of which one stream can use.
+    pub(crate) fn log_bytes(&self) -> Option<u64> {
+        self.banner.iter().find_map(|line| parse_log_bytes(line))
     }
 }
 
@@ -121,10 +121,10 @@ fn read_banner(lines: &Receiver<String>) -> anyhow::Result<(SocketAddr, u32, Vec
     }
 }
 
-fn parse_shard_bytes(banner_line: &str) -> Option<u64> {
+fn parse_log_bytes(banner_line: &str) -> Option<u64> {
     let (before, after) = banner_line.rsplit_once(" segments of ")?;
     let segments: u64 = before.rsplit(' ').next()?.parse().ok()?;
-    let segment_mib: u64 = after.strip_suffix(" MiB per shard)")?.parse().ok()?;
+    let segment_mib: u64 = after.strip_suffix(" MiB)")?.parse().ok()?;
     segments.checked_mul(segment_mib)?.checked_mul(1 << 20)
 }
 
@@ -149,10 +149,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_capacity_of_a_shard_comes_from_the_banner() {
-        let line = "data directory: /d (2 shards, 16 groups, up to 75 segments of 128 MiB per shard)";
-        assert_eq!(parse_shard_bytes(line), Some(75 * (128 << 20)));
-        assert_eq!(parse_shard_bytes("workers: 2"), None);
+    fn the_capacity_of_the_log_comes_from_the_banner() {
+        let line = "data directory: /d (2 shards, 16 groups, up to 75 segments of 128 MiB)";
+        assert_eq!(parse_log_bytes(line), Some(75 * (128 << 20)));
+        assert_eq!(parse_log_bytes("workers: 2"), None);
     }
 
     #[test]

@@ -111,6 +111,7 @@ impl BenchShard {
                     ) => self.step(Event::TableDone(TableDone::Done)),
                     Effect::Pause => self.step(Event::Resumed),
                     Effect::ReadLog { .. }
+                    | Effect::RemoveSegment(_)
                     | Effect::ReadTable { .. }
                     | Effect::Tier(_)
                     | Effect::SendPeer { .. }

@@ -59,6 +59,7 @@ use crate::shard::groups::Groups;
 use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
 use crate::shard::log::Log;
+pub use crate::shard::log::space::segments_min;
 pub(crate) use crate::shard::raft::PERSIST_QUEUE_BYTES_MAX;
 use crate::shard::raft::Replicator;
 pub(crate) use crate::shard::raft::forwarded_appends::OUTCOME_CACHE_BYTES;

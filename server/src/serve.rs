@@ -308,7 +308,8 @@ struct FittedSettings {
 fn fit_to_descriptor_limit(settings: &Settings, descriptors: DescriptorLimit, node: &Node) -> FittedSettings {
     let report = node.report();
     let shards = report.placement.shards_count;
-    let users = DescriptorUsers { workers: settings.workers, shards, segments_max: report.segments_max };
+    let segments_max = report.segments_max.div_ceil(shards.into());
+    let users = DescriptorUsers { workers: settings.workers, shards, segments_max };
     let requested = settings.connections_max;
     let description = descriptors.describe(requested, users);
     let connections_max = descriptors.connections_max(requested, users);

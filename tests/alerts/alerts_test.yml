@@ -11,6 +11,8 @@ tests:
       - {series: 'millrace_shard_log_full{job="millrace",instance="a",shard="0"}', values: "0x400"}
       - {series: 'millrace_shard_log_bytes_used{job="millrace",instance="a",shard="0"}', values: "60x400"}
       - {series: 'millrace_shard_log_bytes_max{job="millrace",instance="a",shard="0"}', values: "100x400"}
+      - {series: 'millrace_shard_log_bytes_used{job="millrace",instance="a",shard="1"}', values: "240x400"}
+      - {series: 'millrace_shard_log_bytes_max{job="millrace",instance="a",shard="1"}', values: "280x400"}
       - {series: 'millrace_shard_index_bytes{job="millrace",instance="a",shard="0"}', values: "10x400"}
       - {series: 'millrace_shard_index_bytes_max{job="millrace",instance="a",shard="0"}', values: "100x400"}
       - {series: 'millrace_shard_rejected_full_total{job="millrace",instance="a",shard="0"}', values: "7x400"}
@@ -95,15 +97,15 @@ tests:
       - eval_time: 390m
         alertname: MillraceLogFilling
         exp_alerts:
-          - exp_labels: {severity: warning, job: millrace, instance: filling, shard: "0"}
+          - exp_labels: {severity: warning, job: millrace, instance: filling}
             exp_annotations:
-              summary: "The log of shard 0 of filling is 85% full"
+              summary: "The log of filling is 85% full"
               description: >-
                 Appends are rejected when the log is full. Trim or delete streams, shorten their retention, or plan a
                 restart with a larger log-bytes-max.
-          - exp_labels: {severity: warning, job: millrace, instance: backlog, shard: "0"}
+          - exp_labels: {severity: warning, job: millrace, instance: backlog}
             exp_annotations:
-              summary: "The log of shard 0 of backlog is 95% full"
+              summary: "The log of backlog is 95% full"
               description: >-
                 Appends are rejected when the log is full. Trim or delete streams, shorten their retention, or plan a
                 restart with a larger log-bytes-max.

@@ -46,3 +46,30 @@ def test_full_log_is_reported_everywhere(serve):
     assert health().body == b"OK" and server.metric("millrace_shard_log_full") == 0
     assert stream.append("after").status == 200
     assert server.log_end(100_000).count("shard 0: the log is full") == 1, "the condition should be logged once"
+
+
+def test_one_stream_after_another_can_fill_the_log_that_the_shards_share(serve):
+    server = serve("--shards", "2", "--segment-bytes", "16MiB", "--log-bytes-max", "320MiB")
+    basin = raw_http.Account(server.target).create_basin()
+    body, proto = raw_http.append_input([b"x" * (MIB - 100)]), {"content-type": "application/protobuf"}
+
+    def stream_of(shard):
+        counts = lambda: [server.metric(f'millrace_shard_streams{{shard="{each}"}}') for each in (0, 1)]
+        before, stream = counts(), basin.create_stream()
+        wait_until(lambda: counts() != before, "the metrics count the stream")
+        return stream if counts()[shard] > before[shard] else stream_of(shard)
+
+    def fill(stream):
+        """Appends 170 MiB, although half of the log holds less than 128 MiB."""
+        for _ in range(170):
+            wait_until(lambda: stream.send("POST", "/records", None, proto, body).status == 200, "space is granted")
+
+    first, second = stream_of(0), stream_of(1)
+    fill(first)
+    server.kill_running()
+    basin = raw_http.Basin(server.start().target, basin.name)
+    first, second = basin.stream(first.name), basin.stream(second.name)
+    assert first.tail()["seq_num"] == 170 and first.send("DELETE").status == 202
+    fill(second)
+    assert server.terminate() == 0
+    assert sum(path.stat().st_size for path in server.data.glob("log/*/*.seg*")) <= 320 * MIB

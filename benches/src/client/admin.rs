@@ -16,7 +16,7 @@ pub(crate) async fn delete_basin(endpoint: &Endpoint, basin: &str) -> Result<()>
     send(endpoint, &Request::delete(format!("/v1/basins/{basin}"))).await
 }
 
-/// Waits until each log of a Millrace server holds at most `used_bytes_max`, or until [`RECLAIM_TIME_MAX`] has passed.
+/// Waits until the logs of a Millrace server hold at most `used_bytes_max`, or until [`RECLAIM_TIME_MAX`] has passed.
 pub(crate) async fn wait_for_log_space(endpoint: &Endpoint, used_bytes_max: u64) -> Result<()> {
     let (mut client, started) = (Client::new(endpoint.clone()), Instant::now());
     while started.elapsed() < RECLAIM_TIME_MAX {
@@ -24,8 +24,8 @@ pub(crate) async fn wait_for_log_space(endpoint: &Endpoint, used_bytes_max: u64)
         tokio::time::sleep(POLL_INTERVAL).await;
         let page = client.text(&Request::get("/metrics")).await?;
         let samples = page.lines().filter(|line| line.starts_with("millrace_shard_log_bytes_used{"));
-        let mut used_bytes = samples.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok());
-        if used_bytes.all(|bytes| bytes <= used_bytes_max) {
+        let used_bytes = samples.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok());
+        if used_bytes.sum::<u64>() <= used_bytes_max {
             break;
         }
     }

@@ -124,7 +124,7 @@ pub(super) const SINGLE_CONCURRENCY: usize = 64;
 pub(super) const BULK_WINDOW_BYTES: usize = 5 << 20;
 pub(super) const MANY_SESSIONS: usize = 64;
 pub(super) const MANY_WINDOW_BYTES: usize = 256 << 10;
-/// A repetition writes at most the capacity of a shard divided by this number, because it may start when half
+/// A repetition writes at most the capacity of the log divided by this number, because it may start when half
 /// of that capacity is still in use.
 const BULK_CAPACITY_DIVISOR: u64 = 3;
 /// A speed that no server reaches. It shortens the warm-up, so that some of the bytes remain for the measurement.

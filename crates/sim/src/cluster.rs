@@ -19,6 +19,7 @@ use coordinators::consumer_groups::GroupConfig;
 use engine::event::{
     Effect, Effects, Event, GroupMessage, LeadershipCommand, Now, Op, PeerMessage, Reply, Request, TierDone, TierJob,
 };
+use engine::grants::Ledger;
 use engine::log::{Geometry, SegmentNo};
 use engine::shard::{Shard, ShardConfig};
 use model::placement::Placement;
@@ -112,6 +113,10 @@ struct ClusterNode {
     applied: BTreeMap<GroupId, u64>,
     /// Number of snapshots installed in this incarnation.
     snapshots_installed: u64,
+    /// The grants of a process with several shards. Only its first shard has them.
+    ledger: Option<Ledger>,
+    /// The earliest time at which the shard renews its grant.
+    renewal_us: u64,
 }
 
 /// A scheduled event of the cluster simulation.
@@ -301,6 +306,8 @@ impl Cluster {
             published_rows: BTreeMap::new(),
             applied: BTreeMap::new(),
             snapshots_installed: 0,
+            ledger: None,
+            renewal_us: 0,
         };
         Self {
             nodes: all.iter().copied().map(node).collect(),
@@ -497,7 +504,7 @@ impl Cluster {
         if !is_end && !std::mem::replace(&mut self.nodes[node].is_burst_scheduled, true) {
             self.schedule(5, node, ClusterEvent::Burst);
         }
-        Ok(())
+        if is_end { self.renew_grant(node) } else { Ok(()) }
     }
 
     /// Verifies that each term has one leader, and that replicas have the same state after the same entry.
@@ -605,7 +612,7 @@ impl Cluster {
         let may_stall = self.has_faults && self.log_filler.is_some() && !is_slow;
         let base_us = match &work {
             DiskJob::Write { .. } => self.rng.between(60, 260),
-            DiskJob::Prepare { .. } => self.rng.between(1_000, 30_000),
+            DiskJob::Prepare { .. } | DiskJob::Remove(_) => self.rng.between(1_000, 30_000),
             DiskJob::Read { .. } | DiskJob::ReadTable { .. } => self.rng.between(50, 400),
             // Sometimes slow enough that checkpoints and tables overtake each other, and a crash catches that state.
             DiskJob::Checkpoint(_) | DiskJob::Table(_) if may_stall && self.rng.one_in(20) => self.rng.below(1_000_000),

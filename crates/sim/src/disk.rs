@@ -60,6 +60,8 @@ pub(crate) enum DiskJob {
         /// First block of the segment.
         header: Bytes,
     },
+    /// Deletes a segment.
+    Remove(SegmentNo),
     /// Writes a part of a checkpoint.
     Checkpoint(CheckpointPart),
     /// Reads blocks of an index table.
@@ -136,7 +138,11 @@ impl Disk {
         let file = match &work {
             DiskJob::Write { segment, .. } | DiskJob::Read { segment, .. } => self.names.get(segment).copied(),
             DiskJob::Prepare { recycled, .. } => recycled.and_then(|old| self.names.get(&old).copied()),
-            DiskJob::Checkpoint(_) | DiskJob::ReadTable { .. } | DiskJob::Table(_) | DiskJob::Tier(_) => None,
+            DiskJob::Remove(_)
+            | DiskJob::Checkpoint(_)
+            | DiskJob::ReadTable { .. }
+            | DiskJob::Table(_)
+            | DiskJob::Tier(_) => None,
         };
         self.work.insert(DiskJobId(self.last_id), (work, file));
         DiskJobId(self.last_id)
@@ -176,6 +182,7 @@ impl Disk {
             DiskJob::Checkpoint(_) => self.partial_checkpoint = None,
             DiskJob::Table(TableJob::Build(_)) => self.rows.clear(),
             DiskJob::Prepare { .. }
+            | DiskJob::Remove(_)
             | DiskJob::Write { .. }
             | DiskJob::Read { .. }
             | DiskJob::ReadTable { .. }
@@ -201,6 +208,8 @@ impl Disk {
                 let cause = if is_broken { PrepareFailure::Broken } else { PrepareFailure::NoSpace };
                 Some(Event::SegmentFailed { segment: *segment, failure: cause, reason })
             }
+            // On a copy-on-write file system, even a deletion needs space.
+            DiskJob::Remove(_) => Some(Event::SegmentRemoved(Err(reason))),
             DiskJob::Checkpoint(_) => Some(Event::CheckpointFailed { is_transient: false, reason }),
             DiskJob::Table(TableJob::Build(_) | TableJob::Merge(_) | TableJob::ReplaceList(_)) => {
                 Some(Event::TableFailed { is_transient: false, reason })
@@ -230,6 +239,7 @@ impl Disk {
                     bytes.and_then(|b| b.get(*offset..*offset + *len)).map(Bytes::copy_from_slice).unwrap_or_default();
             }
             DiskJob::Prepare { segment, recycled, header } => self.put_segment(*segment, *recycled, header),
+            DiskJob::Remove(segment) => self.remove_segment(*segment),
             DiskJob::Checkpoint(part) => self.put_checkpoint(part, &CheckpointCopy::ALL),
             DiskJob::ReadTable { table, offset, len, .. } => {
                 let bytes = self.tables.get(table).and_then(|bytes| bytes.get(*offset..*offset + *len));
@@ -253,6 +263,14 @@ impl Disk {
         self.names.insert(segment, file);
         self.synced(file);
         self.files.get_mut(&file).expect("named files exist")[..header.len()].copy_from_slice(header);
+    }
+
+    /// Unlinks a segment. A read in flight has its file open, and still sees the contents.
+    fn remove_segment(&mut self, segment: SegmentNo) {
+        let Some(file) = self.names.remove(&segment) else { return };
+        if self.work.values().all(|(_, open)| *open != Some(file)) {
+            self.files.remove(&file);
+        }
     }
 
     /// Performs a table job and makes its effect durable.
@@ -466,6 +484,7 @@ impl Disk {
                     }
                     _ => self.put_segment(*segment, *recycled, header),
                 },
+                DiskJob::Remove(segment) if rng.percent(50) => self.remove_segment(*segment),
                 DiskJob::Checkpoint(part @ CheckpointPart::Commit) => {
                     let arrived = match rng.below(4) {
                         0 => &[],
@@ -483,6 +502,7 @@ impl Disk {
                     drop(self.tier.write_through(job, FaultSeverity::Severe))
                 }
                 DiskJob::Checkpoint(_)
+                | DiskJob::Remove(_)
                 | DiskJob::Read { .. }
                 | DiskJob::ReadTable { .. }
                 | DiskJob::Table(_)

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use engine::event::{BasinInfo, CheckpointPart, Effects, Event, Now, TableJob, UploadJob, UploadedChunk};
+use engine::grants::{Ledger, Resources};
 use engine::log::{Lsn, SegmentNo};
-use engine::shard::{Shard, ShardConfig};
+use engine::shard::{Shard, ShardConfig, segments_min};
 use model::{AccessToken, BasinName, GroupId, ShardId, StreamId, TokenId};
 use tiering::TierError;
 
@@ -295,6 +296,10 @@ impl SimShard {
 pub(crate) struct SimNode {
     /// Shards of the node.
     pub shards: Vec<SimShard>,
+    /// The grants of the shards, if there are several.
+    pub ledger: Option<Ledger>,
+    /// Number of segments that shards have created beyond their limits.
+    pub spare_segments_total: u64,
     /// Clocks of the node.
     pub clock: Clock,
     /// Incarnation number. Events of earlier incarnations are ignored.
@@ -323,6 +328,8 @@ impl SimNode {
     pub(crate) fn new(swarm: &Swarm) -> Self {
         Self {
             shards: (0..swarm.placement.shards_count).map(|shard| SimShard::new(swarm, ShardId(shard))).collect(),
+            ledger: None,
+            spare_segments_total: 0,
             clock: Clock::new(),
             incarnation: 0,
             is_up: false,
@@ -342,6 +349,15 @@ impl SimNode {
         self.wall_ms_max = self.wall_ms_max.max(now.wall_ms);
         now
     }
+}
+
+/// Returns the ledger of a process that starts with these shards. A lone shard needs none.
+pub(crate) fn new_ledger(shards: &[(&ShardConfig, &Disk)]) -> Option<Ledger> {
+    let [(first, _), _, ..] = shards else { return None };
+    let segments = shards.iter().map(|(config, _)| config.segments_max).sum();
+    let limits = Resources { segments, streams: u64::MAX, keyed_rows_bytes: u64::MAX };
+    let files_counts: Vec<_> = shards.iter().map(|(_, disk)| disk.segments_count()).collect();
+    Some(Ledger::new(limits, segments_min(first.segment_bytes), &files_counts))
 }
 
 const EPOCH_MS: u64 = 1_700_000_000_000;

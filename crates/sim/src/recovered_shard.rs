@@ -78,6 +78,7 @@ impl RecoveredShard {
                     | Effect::PublishLeader { .. }
                     | Effect::WriteExtent { .. }
                     | Effect::PrepareSegment { .. }
+                    | Effect::RemoveSegment(_)
                     | Effect::Checkpoint(_)
                     | Effect::SetTimer { .. }
                     | Effect::SendPeer { .. }

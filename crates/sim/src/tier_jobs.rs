@@ -30,6 +30,7 @@ impl DiskJob {
             Effect::Table(job) => Self::Table(job),
             Effect::Tier(job) => Self::Tier(job),
             Effect::PrepareSegment { segment, recycled, header } => Self::Prepare { segment, recycled, header },
+            Effect::RemoveSegment(segment) => Self::Remove(segment),
             Effect::Checkpoint(part) => Self::Checkpoint(part),
             Effect::Reply { .. }
             | Effect::PublishBasin(_)
@@ -61,6 +62,7 @@ impl Disk {
             DiskJob::Write { lsn, .. } => Event::ExtentDurable { lsn },
             DiskJob::Read { id, len, .. } | DiskJob::ReadTable { id, len, .. } => read_event(id, len),
             DiskJob::Prepare { segment, .. } => Event::SegmentReady { segment },
+            DiskJob::Remove(_) => Event::SegmentRemoved(Ok(())),
             DiskJob::Checkpoint(_) => Event::CheckpointWritten,
             DiskJob::Table(job) => Event::TableDone(self.run_table_job(job)),
             DiskJob::Tier(job) => Event::Tier(self.run_tier_job(job, tier, fault)?),

@@ -13,6 +13,7 @@ use super::journal::JournalHandle;
 use super::start_error::StartError;
 use super::startup_report::MemoryBudget;
 use super::tier::TierHandle;
+use crate::grants::Resources;
 use crate::log::writer::IN_FLIGHT_MAX;
 use crate::shard::{
     EXTENT_BYTES_MIN, GROUPS_MAX, OUTCOME_CACHE_BYTES, PERSIST_QUEUE_BYTES_MAX, SEGMENT_BYTES_MIN, ShardConfig,
@@ -45,10 +46,10 @@ pub struct ShardLimits {
     pub readers_max: usize,
     /// Maximum number of basins on the node.
     pub basins_max: usize,
-    /// Maximum number of streams on the node, divided equally among the shards.
+    /// Maximum number of streams on the node.
     pub streams_max: usize,
-    /// Memory for keyed rows on the node, in bytes. Each shard gets an equal share for its data groups, and the
-    /// metadata group gets one more.
+    /// Memory for keyed rows on the node, in bytes. The metadata group gets a fixed part, as if it were one more shard.
+    /// The shards share the rest for their data groups.
     pub keyed_rows_bytes_max: usize,
     /// The settings of Kafka consumer groups. Their memory limit is divided equally among the shards.
     pub consumer_groups: GroupConfig,
@@ -206,7 +207,20 @@ impl NodeConfig {
         (self.index_bytes_max / usize::from(shards_count)).max(SHARD_INDEX_BYTES_MIN)
     }
 
-    /// Returns the configuration of one shard.
+    fn metadata_rows_bytes_max(&self, shards_count: u16) -> usize {
+        self.limits.keyed_rows_bytes_max / (usize::from(shards_count) + 1)
+    }
+
+    /// Returns the limits that the shards share through grants.
+    pub(super) fn shared_limits(&self, shards_count: u16, segments_max: u64) -> Resources {
+        Resources {
+            segments: segments_max,
+            streams: self.limits.streams_max as u64,
+            keyed_rows_bytes: (self.limits.keyed_rows_bytes_max - self.metadata_rows_bytes_max(shards_count)) as u64,
+        }
+    }
+
+    /// Returns the configuration of one shard. `segments_max` is the limit for all shards together.
     pub(super) fn shard_config(
         &self,
         shard_config: ShardId,
@@ -220,7 +234,8 @@ impl NodeConfig {
             voters: self.voters.clone(),
             directory_id: superblock.directory_id,
             segment_bytes: superblock.segment_bytes,
-            segments_max,
+            segments_max: segments_max / u64::from(superblock.placement.shards_count),
+            initial_segments_max: None,
             extent_bytes_max: self.limits.extent_bytes_max,
             in_flight_max: self.limits.in_flight_max,
             cache_bytes_max: self.cache_bytes_max / usize::from(superblock.placement.shards_count),
@@ -230,8 +245,7 @@ impl NodeConfig {
             read_bytes_max: self.shard_read_bytes_max,
             basins_max: self.limits.basins_max,
             streams_max: self.limits.streams_max.div_ceil(superblock.placement.shards_count.into()),
-            keyed_rows_bytes_max: self.limits.keyed_rows_bytes_max
-                / (usize::from(superblock.placement.shards_count) + 1),
+            keyed_rows_bytes_max: self.metadata_rows_bytes_max(superblock.placement.shards_count),
             consumer_groups: GroupConfig {
                 members_bytes_max: self.limits.consumer_groups.members_bytes_max
                     / usize::from(superblock.placement.shards_count),

@@ -1,7 +1,7 @@
 //! The state that a node's threads share, and each shard's view of it.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use model::{Routes, ShardId};
 
@@ -16,6 +16,7 @@ use super::mailbox::Inbox;
 use super::peers::{Leaders, PeerLanes};
 use super::tier::TierHandle;
 use super::tokens::TokenDirectory;
+use crate::grants::{Ledger, Resources, ShardUsage};
 use crate::shard::{ShardConfig, ShardStats};
 
 /// State shared by all threads of a node.
@@ -31,6 +32,8 @@ pub(super) struct SharedState {
     pub(super) basins: Arc<BasinDirectory>,
     pub(super) tokens: Arc<TokenDirectory>,
     pub(super) cluster: Arc<ClusterDirectory>,
+    /// The grants of the shards, except those of storage classes.
+    pub(super) ledger: Mutex<Ledger>,
     /// The inbox of each shard.
     pub(super) inboxes: Arc<[Arc<Inbox>]>,
     pub(super) leaders: Arc<Leaders>,
@@ -87,6 +90,22 @@ pub(super) struct ShardContext {
 impl ShardContext {
     pub(super) fn inbox(&self) -> &Arc<Inbox> {
         &self.shared.inboxes[usize::from(self.shard.0)]
+    }
+
+    pub(super) fn ledger(&self) -> MutexGuard<'_, Ledger> {
+        self.shared.ledger.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Calls [`Ledger::renew`], and wakes the shards whose grants that has made outdated.
+    pub(super) fn renew_grant(&self, usage: ShardUsage) -> Option<Resources> {
+        let mut ledger = self.ledger();
+        let grant = ledger.renew(self.shard, usage)?;
+        let outdated = ledger.take_outdated();
+        drop(ledger);
+        for inbox in outdated.into_iter().map(|shard| &self.shared.inboxes[usize::from(shard.0)]) {
+            inbox.set_flag(&inbox.is_grant_outdated);
+        }
+        Some(grant)
     }
 
     pub(super) fn published_stats(&self) -> &PublishedStats {

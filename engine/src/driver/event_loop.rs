@@ -31,6 +31,7 @@ use crate::event::{
     ReadFailure, Reply, ReplyTo, TableJob, TierDone,
 };
 use crate::format::peer::SnapshotMessage;
+use crate::grants::ShardUsage;
 use crate::log::Lsn;
 use crate::log::buffer::BufferPool;
 use crate::shard::{LongestSteps, ReplicationStatus, Shard, ShardStats, SnapshotProgress, StepKind};
@@ -47,6 +48,10 @@ pub(super) trait StateMachine: Debug {
     fn is_idle(&self) -> bool;
     /// See [`Shard::stats`].
     fn stats(&self) -> ShardStats;
+    /// See [`Shard::usage`].
+    fn usage(&self) -> ShardUsage {
+        ShardUsage::default()
+    }
     /// See [`Shard::replication_status`].
     fn replication_status(&self) -> ReplicationStatus {
         ReplicationStatus::default()
@@ -76,6 +81,10 @@ impl StateMachine for Shard {
 
     fn stats(&self) -> ShardStats {
         Self::stats(self)
+    }
+
+    fn usage(&self) -> ShardUsage {
+        Self::usage(self)
     }
 
     fn replication_status(&self) -> ReplicationStatus {
@@ -208,7 +217,9 @@ impl FailureLogLimiter {
 /// Returns the operation and the reason if `event` reports a failure that will be retried.
 fn retried_failure(event: &Event) -> Option<(RetriedOperation, &str)> {
     match event {
-        Event::SegmentFailed { reason, .. } => Some((RetriedOperation::Segment, reason)),
+        Event::SegmentFailed { reason, .. } | Event::SegmentRemoved(Err(reason)) => {
+            Some((RetriedOperation::Segment, reason))
+        }
         Event::TableFailed { reason, .. } => Some((RetriedOperation::Tables, reason)),
         Event::Tier(TierDone::Uploaded(_, Err(TierError::Unavailable(reason) | TierError::Lost(reason)))) => {
             Some((RetriedOperation::Tier, reason))
@@ -221,6 +232,8 @@ fn retried_failure(event: &Event) -> Option<(RetriedOperation, &str)> {
         | Event::BurstEnd
         | Event::ExtentDurable { .. }
         | Event::SegmentReady { .. }
+        | Event::SegmentRemoved(Ok(()))
+        | Event::Granted(_)
         | Event::CheckpointWritten
         | Event::TableDone(_)
         | Event::Tier(_)
@@ -366,7 +379,20 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
         None
     }
 
+    /// Renews the shard's grant, and delivers it in a burst of its own if anything has changed.
+    fn renew_grant(&mut self) {
+        let Some(grant) = self.context.renew_grant(self.machine.usage()) else { return };
+        let now = self.context.shared.clock.now();
+        self.profiler.watch.reset();
+        for event in [Event::Granted(grant), Event::BurstEnd] {
+            self.profiler.step(&mut self.machine, now, event, &mut self.effects);
+        }
+        self.execute_effects();
+    }
+
+    /// Publishes the statistics. The grant is renewed at the same pace.
     fn publish_stats(&mut self, now_us: u64) {
+        self.renew_grant();
         (self.stats_published_us, self.are_stats_current) = (now_us, true);
         let drained = self.is_drain_delivered && self.machine.is_idle() && self.outbox.iter().all(VecDeque::is_empty);
         let mut stats = self.machine.stats();
@@ -456,9 +482,16 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             step(Event::Drain);
         }
         count += usize::from(self.outbox.iter().any(|queue| !queue.is_empty()) && self.retry_outbox());
+        count += usize::from(self.take_grant_notice());
         count += self.deliver_requests(now);
         // After a single event, reuse the timestamp: reading the clock costs as much as the step.
         (count, if count > 1 { self.context.shared.clock.now() } else { now })
+    }
+
+    /// Returns whether the grant is outdated. That counts as an event, so that a renewal follows the burst.
+    fn take_grant_notice(&self) -> bool {
+        let flag = &self.context.inbox().is_grant_outdated;
+        flag.load(Ordering::Relaxed) && flag.swap(false, Ordering::Acquire)
     }
 
     fn deliver_requests(&mut self, mut now: Now) -> usize {
@@ -587,6 +620,10 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
                 }
                 self.housekeeper.submit(HousekeeperJob::Prepare { segment, recycled, header });
             }
+            Effect::RemoveSegment(segment) => {
+                self.files.evict(ReadSource::Segment(segment));
+                self.housekeeper.submit(HousekeeperJob::Remove(segment));
+            }
             Effect::Checkpoint(part) => self.housekeeper.submit(HousekeeperJob::Checkpoint(part)),
             Effect::SetTimer { at_us } => self.timer_at_us = Some(at_us),
             Effect::PublishLeader { group, leader, term } => {
@@ -699,7 +736,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
 const BURST_REQUESTS_MAX: usize = 1024;
 /// Number of requests between two clock reads.
 const CLOCK_STEPS: usize = 64;
-/// Maximum age of a busy shard's published statistics, in microseconds.
+/// Maximum age of a busy shard's published statistics and of its grant, in microseconds.
 pub(super) const STATS_INTERVAL_US: u64 = 50_000;
 /// Number of [`RetriedOperation`] variants.
 const RETRIED_OPERATIONS_COUNT: usize = 5;

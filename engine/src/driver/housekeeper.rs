@@ -1,4 +1,4 @@
-//! The housekeeper: a background thread per shard that preallocates segments and writes checkpoints.
+//! The housekeeper: a background thread per shard that preallocates and deletes segments, and writes checkpoints.
 //!
 //! Guarantee: a file gets its final name only once it is fully durable, so a crash leaves only complete files and
 //! `*.tmp` files.
@@ -10,7 +10,7 @@
 //! When the log writer approaches the segment, the remainder is only allocated. At such a rate extents are large, so
 //! the cost of file system journaling is small compared with losing half of the device's bandwidth.
 //!
-//! Checkpoint parts are written between the pieces, so a checkpoint never waits for a segment.
+//! Checkpoint parts and deletions are handled between the pieces, so they never wait for a whole segment.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -52,6 +52,8 @@ pub(super) enum HousekeeperJob {
         /// The first bytes of the file.
         header: Bytes,
     },
+    /// See [`crate::event::Effect::RemoveSegment`].
+    Remove(SegmentNo),
     /// See [`crate::event::Effect::Checkpoint`].
     Checkpoint(CheckpointPart),
 }
@@ -148,6 +150,7 @@ fn run_jobs(mut state: HousekeeperState) {
     while let Ok(job) = state.job_queue.recv() {
         match job {
             HousekeeperJob::Prepare { segment, recycled, header } => state.handle_prepare(segment, recycled, &header),
+            HousekeeperJob::Remove(segment) => state.handle_remove(segment),
             HousekeeperJob::Checkpoint(part) => state.handle_checkpoint_part(part),
         }
     }
@@ -185,6 +188,14 @@ impl HousekeeperState {
         }
     }
 
+    /// Deletes a segment durably. Another shard then gets its space, so a crash must not bring the file back.
+    fn handle_remove(&self, segment: SegmentNo) {
+        let path = self.log.segment(segment);
+        let removed = remove_if_exists(&path).and_then(|()| self.dir_file.sync_all());
+        let result = removed.map_err(|error| format!("cannot delete segment {}: {error}", path.display()));
+        self.inbox.complete(Completion::Event(Event::SegmentRemoved(result)));
+    }
+
     fn handle_checkpoint_part(&mut self, part: CheckpointPart) {
         let event = match self.write_checkpoint(part) {
             Ok(()) => Event::CheckpointWritten,
@@ -200,14 +211,14 @@ impl HousekeeperState {
         self.inbox.complete(Completion::Event(event));
     }
 
-    /// Pauses segment preparation, and writes the checkpoint parts that arrive meanwhile. They must not wait for the
-    /// whole segment, which under load is prepared as slowly as the log is written, because a checkpoint has many
-    /// parts.
+    /// Pauses segment preparation, and performs the other jobs that arrive meanwhile. They must not wait for the whole
+    /// segment, which under load is prepared as slowly as the log is written, because a checkpoint has many parts.
     fn pause(&mut self, time: Duration) {
         let until = Instant::now() + time;
         while let Ok(job) = self.job_queue.recv_deadline(until) {
             match job {
                 HousekeeperJob::Checkpoint(part) => self.handle_checkpoint_part(part),
+                HousekeeperJob::Remove(segment) => self.handle_remove(segment),
                 HousekeeperJob::Prepare { .. } => unreachable!("a shard requests one segment at a time"),
             }
         }
@@ -517,6 +528,17 @@ mod tests {
         assert!(matches!(event, Event::SegmentReady { segment: SegmentNo(9) }), "{event:?}");
         assert!(!fixture.log.segment(SegmentNo(1)).exists());
         assert_eq!(fs::read(fixture.log.segment(SegmentNo(9))).unwrap()[..4096], [8; 4096]);
+    }
+
+    #[test]
+    fn a_removal_can_be_repeated() {
+        let fixture = fixture(1 << 20);
+        fixture.outcome(prepare(1, None, 7));
+        for _ in 0..2 {
+            let event = fixture.outcome(HousekeeperJob::Remove(SegmentNo(1)));
+            assert!(matches!(event, Event::SegmentRemoved(Ok(()))), "{event:?}");
+            assert!(!fixture.log.segment(SegmentNo(1)).exists());
+        }
     }
 
     #[test]

@@ -81,6 +81,8 @@ pub(super) struct Inbox {
     pub(super) completions: ArrayQueue<Completion>,
     /// Results of tier jobs, bounded by the number of waiting readers plus one chunk.
     pub(super) tier_events: SegQueue<Event>,
+    /// Set when the shard must renew its grant, because the usage of another shard has changed.
+    pub(super) is_grant_outdated: AtomicBool,
     /// Set when the process starts a graceful shutdown. The shard receives one `Drain` event.
     pub(super) drain: AtomicBool,
     /// Set when the shard's thread must exit.
@@ -96,6 +98,7 @@ impl Inbox {
             peer_messages: PeerInbox::new(),
             completions: ArrayQueue::new(COMPLETIONS_MAX),
             tier_events: SegQueue::new(),
+            is_grant_outdated: AtomicBool::new(false),
             drain: AtomicBool::new(false),
             stop: AtomicBool::new(false),
         })
@@ -108,6 +111,7 @@ impl Inbox {
             || !self.tier_events.is_empty()
             || !self.messages.is_empty()
             || !self.peer_messages.is_empty()
+            || self.is_grant_outdated.load(Ordering::Acquire)
             || self.stop.load(Ordering::Acquire)
             || (!is_drain_delivered && self.drain.load(Ordering::Acquire))
     }
@@ -126,7 +130,7 @@ impl Inbox {
         self.doorbell.ring();
     }
 
-    /// Sets the `drain` or `stop` flag and wakes the shard.
+    /// Sets one of the flags and wakes the shard.
     pub(super) fn set_flag(&self, flag: &AtomicBool) {
         flag.store(true, Ordering::Release);
         self.doorbell.ring();

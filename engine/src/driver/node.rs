@@ -35,8 +35,9 @@ use super::peers::{Leaders, PeerLanes};
 use super::start_error::StartError;
 use super::startup_report::{DriverKind, NodeReport};
 use super::tokens::TokenDirectory;
+use crate::grants::Ledger;
 use crate::log::SegmentNo;
-use crate::shard::{LogImage, RecoveryError, RecoverySummary, Shard, ShardConfig, ShardStats};
+use crate::shard::{LogImage, RecoveryError, RecoverySummary, Shard, ShardConfig, ShardStats, segments_min};
 
 /// The running shards of a process. Dropping the node stops them.
 #[derive(Debug)]
@@ -83,18 +84,15 @@ impl Node {
         warnings.extend(directory.low_space_warning());
         // Log the warnings first, because they may explain a startup failure.
         warnings.iter().for_each(|warning| tracing::warn!(detail = %warning, "data directory warning"));
-        let shared = create_shared_state(config, &directory, device)?;
+        let shared = create_shared_state(config, &directory, device, segments_max)?;
         let mut setups = Vec::new();
-        for shard in 0..directory.superblock.placement.shards_count {
-            let context = ShardContext { shard: ShardId(shard), shared: Arc::clone(&shared) };
+        for shard in (0..directory.superblock.placement.shards_count).map(ShardId) {
+            let context = ShardContext { shard, shared: Arc::clone(&shared) };
+            let config = config.shard_config(shard, shared.routes.clone(), &directory.superblock, segments_max);
+            let initial_segments_max = Some(context.ledger().initial_segments_max(shard));
             let setup = ShardSetup {
-                log: directory.log_dir(context.shard),
-                config: config.shard_config(
-                    context.shard,
-                    context.shared.routes.clone(),
-                    &directory.superblock,
-                    segments_max,
-                ),
+                log: directory.log_dir(shard),
+                config: ShardConfig { initial_segments_max, ..config },
                 direct: device.direct,
                 context,
             };
@@ -337,8 +335,10 @@ fn create_shared_state(
     config: &NodeConfig,
     directory: &DataDirectory,
     device: DeviceProbe,
+    segments_max: u64,
 ) -> Result<Arc<SharedState>, StartError> {
-    let shards = 0..usize::from(directory.superblock.placement.shards_count) + config.class_groups().len();
+    let shards_count = directory.superblock.placement.shards_count;
+    let shards = 0..usize::from(shards_count) + config.class_groups().len();
     let failed = || StartError::io("create an eventfd for", &directory.dir);
     let lanes = || (0..config.workers).map(|_| Arc::new(Lane::default())).collect();
     let inboxes = shards.clone().map(|_| Ok(Arc::new(Inbox::new(lanes()).map_err(failed())?)));
@@ -346,6 +346,8 @@ fn create_shared_state(
     let routes = Routes::for_single_node(directory.superblock.placement).with_classes(config.class_groups());
     let leaders = Arc::new(Leaders::new(config.voters.local_id, &routes));
     let peers = PeerLanes::new(&config.voters, &leaders, config.workers).map(Arc::new);
+    let limits = config.shared_limits(shards_count, segments_max);
+    let ledger = Ledger::new(limits, segments_min(directory.superblock.segment_bytes), &directory.segments_counts()?);
     let clock = Clock::start();
     Ok(Arc::new(SharedState {
         clock,
@@ -361,6 +363,7 @@ fn create_shared_state(
         basins: Arc::default(),
         tokens: Arc::default(),
         cluster: Arc::default(),
+        ledger: Mutex::new(ledger),
         inboxes: inboxes.collect::<Result<_, StartError>>()?,
         workers: workers.collect::<Result<_, StartError>>()?,
         published_stats: shards.map(|_| PublishedStats::default()).collect(),
@@ -450,7 +453,10 @@ fn recover_all<M: StateMachine + Send + 'static>(
     Ok((hosted, reports))
 }
 
-fn recover_shard<M>(setup: ShardSetup, recover: Recover<M>) -> Result<(ShardSetup, M, RecoverySummary), StartError> {
+fn recover_shard<M: StateMachine>(
+    setup: ShardSetup,
+    recover: Recover<M>,
+) -> Result<(ShardSetup, M, RecoverySummary), StartError> {
     let _guard = ExitOnPanic;
     let image = DiskImage::open(&setup.log, setup.config.segment_bytes)?;
     let shard = setup.context.shard;
@@ -473,6 +479,7 @@ fn recover_shard<M>(setup: ShardSetup, recover: Recover<M>) -> Result<(ShardSetu
     }
     remove_orphan_tables(&setup.log, &report.tables);
     ensure_marker(&setup.log)?;
+    setup.context.ledger().register(shard, machine.usage());
     Ok((setup, machine, report))
 }
 
@@ -503,7 +510,7 @@ fn remove_orphan_tables(log: &LogDir, tables: &[TableId]) {
 
 /// Creates the marker file for a log that has segments. The marker is absent if a crash preceded its creation.
 fn ensure_marker(log: &LogDir) -> Result<(), StartError> {
-    match log.has_segments().and_then(|has| if has { log.create_marker() } else { Ok(()) }) {
+    match log.segments_count().and_then(|count| if count > 0 { log.create_marker() } else { Ok(()) }) {
         // If the disk is full, the next start creates the marker.
         Err(error) if !is_out_of_space(&error) => Err(StartError::io("create the marker file for", log.path())(error)),
         Ok(()) | Err(_) => Ok(()),

@@ -70,7 +70,7 @@ pub struct NodeReport {
     pub placement: Placement,
     /// Size of a segment file in bytes.
     pub segment_bytes: u64,
-    /// Maximum number of segments in each shard's log.
+    /// Maximum number of segments in the logs of all shards together.
     pub segments_max: u64,
     /// The result of recovery for each shard.
     pub recovered: Vec<RecoverySummary>,
@@ -88,7 +88,7 @@ impl fmt::Display for NodeReport {
         writeln!(f, "durability: {} ({})", self.durability, self.device)?;
         writeln!(
             f,
-            "data directory: {} ({}, {}, up to {} of {} MiB per shard)",
+            "data directory: {} ({}, {}, up to {} of {} MiB)",
             self.dir.display(),
             pluralize(self.placement.shards_count.into(), "shard"),
             pluralize(self.placement.groups_count.into(), "group"),

@@ -168,6 +168,8 @@ impl StateMachine for TestMachine {
             Event::TableDone(_) | Event::TableFailed { .. } | Event::Tier(_) | Event::Resumed => {
                 unreachable!("the test machine emits no table or tier jobs")
             }
+            Event::SegmentRemoved(_) => unreachable!("the test machine deletes no segments"),
+            Event::Granted(_) => {}
             Event::CheckpointWritten => {
                 if let Some(part) = self.checkpoint_parts.pop() {
                     effects.push(Effect::Checkpoint(part));

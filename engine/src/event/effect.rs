@@ -12,6 +12,7 @@ use super::reply::Reply;
 use super::request::{ReplyTo, Request};
 use crate::format::keyed_rows::RowChange;
 use crate::format::peer::PeerMessage;
+use crate::grants::Resources;
 use crate::log::index_job::{TableDone, TableJob};
 use crate::log::segments::PrepareFailure;
 use crate::log::tier_job::{TierDone, TierJob};
@@ -62,6 +63,10 @@ pub enum Event {
         /// The error message to log.
         reason: String,
     },
+    /// An [`Effect::RemoveSegment`] has ended. After an error, whose message is to be logged, the shard retries later.
+    SegmentRemoved(Result<(), String>),
+    /// The shard's part of the node's limits has changed. See [`crate::grants::Ledger::renew`].
+    Granted(Resources),
     /// An [`Effect::Table`] has succeeded.
     TableDone(TableDone),
     /// An [`Effect::Table`] has failed. The shard retries later.
@@ -184,6 +189,9 @@ pub enum Effect {
         /// The first 4 KiB of the file.
         header: Bytes,
     },
+    /// Delete the file of a free segment durably, and then deliver [`Event::SegmentRemoved`]. A missing file is not an
+    /// error. Only one removal is in progress at a time.
+    RemoveSegment(SegmentNo),
     /// Write the next part of a checkpoint, and then deliver [`Event::CheckpointWritten`].
     Checkpoint(CheckpointPart),
     /// Deliver [`Event::Timer`] no later than this time. Replaces the previous timer.

@@ -9,6 +9,9 @@
 //! The log has at most `segments_max` segments. When all are in use, the log is full and appends are rejected.
 //! Operations that free space (trims, deletions and expiry) can still use the reserve.
 //!
+//! The limit follows the shard's [grant](crate::grants). It falls only as far as the log keeps its reserves, and free
+//! segments beyond it are deleted.
+//!
 //! Every append queries the free space, so that query takes constant time however many segments there are.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -21,7 +24,9 @@ use crate::log::{Geometry, Lsn, SegmentNo};
 #[derive(Debug)]
 pub struct SegmentManager {
     geometry: Geometry,
+    /// The limit on segments. It exceeds `granted_count` while the log cannot give up the difference.
     segments_max: u64,
+    granted_count: u64,
     /// The segment in which recovery would start. Earlier segments are not replayed.
     replay_from: SegmentNo,
     /// Every written segment that exists, with the number of index entries that point into it.
@@ -49,6 +54,8 @@ pub struct SegmentManager {
     preparing: Option<PrepareRequest>,
     /// A failed preparation whose recycled file still exists. It is retried before any other.
     retry: Option<PrepareRequest>,
+    /// The free segment whose file is being deleted.
+    removal: Option<Removal>,
     /// The failure of the last attempt to create a file. Until an attempt succeeds, uncreated files do not count as
     /// free space.
     create_failure: Option<PrepareFailure>,
@@ -64,6 +71,13 @@ pub struct SegmentManager {
     is_stuck: bool,
     /// Free segments up to this one are recycled even if enough segments are ready.
     recycle_through: SegmentNo,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Removal {
+    segment: SegmentNo,
+    /// The time of the next attempt, or `None` while one is in progress.
+    retry_at_us: Option<u64>,
 }
 
 /// A request to prepare a segment.
@@ -115,6 +129,7 @@ impl SegmentManager {
         let mut manager = Self {
             geometry,
             segments_max,
+            granted_count: segments_max,
             replay_from,
             free: BTreeSet::new(),
             awaiting_checkpoint: BTreeSet::new(),
@@ -127,6 +142,7 @@ impl SegmentManager {
             ready: ready.into(),
             preparing: None,
             retry: None,
+            removal: None,
             create_failure: None,
             recycle_failure: None,
             retry_at_us: None,
@@ -294,7 +310,8 @@ impl SegmentManager {
     #[must_use]
     pub fn is_only_in_tier(&self, segment: SegmentNo) -> bool {
         let is_being_recycled = self.preparing.iter().chain(&self.retry).any(|it| it.recycled == Some(segment));
-        self.evicted.contains_key(&segment) && !self.contains(segment) && !is_being_recycled
+        let is_being_removed = self.removal.is_some_and(|removal| removal.segment == segment);
+        self.evicted.contains_key(&segment) && !self.contains(segment) && !is_being_recycled && !is_being_removed
     }
 
     /// Restores the evicted segments from a checkpoint.
@@ -389,9 +406,78 @@ impl SegmentManager {
         self.current
     }
 
+    /// Returns the number of files that exist or are being created.
     fn segments_count(&self) -> u64 {
-        let in_preparation = u64::from(self.preparing.is_some()) + u64::from(self.retry.is_some());
-        (self.live.len() + self.ready.len()) as u64 + in_preparation
+        self.kept_count() + u64::from(self.removal.is_some())
+    }
+
+    /// Like [`Self::segments_count`], without the file that is being deleted.
+    fn kept_count(&self) -> u64 {
+        self.live.len() as u64 + self.unwritten_count()
+    }
+
+    fn unwritten_count(&self) -> u64 {
+        self.ready.len() as u64 + u64::from(self.preparing.is_some()) + u64::from(self.retry.is_some())
+    }
+
+    /// Returns the number of written segments that are not free.
+    #[must_use]
+    pub fn occupied_count(&self) -> u64 {
+        (self.live.len() - self.free.len()) as u64
+    }
+
+    /// Returns the current limit on segments.
+    #[must_use]
+    pub const fn segments_max(&self) -> u64 {
+        self.segments_max
+    }
+
+    /// Returns the lowest limit that leaves `reserve_count` segments to write after the current one. Prepared segments
+    /// already have their numbers, so they cannot be given up.
+    #[must_use]
+    pub fn needed_count(&self, reserve_count: u64) -> u64 {
+        self.occupied_count().max(1) + self.unwritten_count().max(reserve_count)
+    }
+
+    /// Returns the number of files that the log may have at most after a grant of nothing, without new spare segments.
+    #[must_use]
+    pub fn held_count(&self, reserve_count: u64) -> u64 {
+        self.segments_count().max(self.lowest_limit(reserve_count))
+    }
+
+    fn lowest_limit(&self, reserve_count: u64) -> u64 {
+        self.segments_max.min(self.needed_count(reserve_count))
+    }
+
+    /// Moves the limit to `granted_count`, as far as that takes nothing of the next `reserve_count` segments.
+    pub fn set_grant(&mut self, granted_count: u64, reserve_count: u64) {
+        self.segments_max = granted_count.max(self.lowest_limit(reserve_count));
+        self.granted_count = granted_count;
+    }
+
+    /// Returns the bytes that the log has or may use beyond its grant.
+    #[must_use]
+    pub fn excess_bytes(&self) -> u64 {
+        (self.segments_max.max(self.kept_count()) - self.granted_count) * self.geometry.segment_bytes
+    }
+
+    /// Returns the next segment to delete. That is a free one beyond the limit, unless the reserve needs it.
+    pub fn remove_surplus(&mut self, now_us: u64, reserve_count: u64) -> Option<SegmentNo> {
+        if let Some(removal) = &mut self.removal {
+            return removal.retry_at_us.take_if(|at_us| *at_us <= now_us).map(|_| removal.segment);
+        }
+        if self.kept_count() <= self.segments_max.max(self.needed_count(reserve_count)) {
+            return None;
+        }
+        let segment = self.take_free()?;
+        self.removal = Some(Removal { segment, retry_at_us: None });
+        Some(segment)
+    }
+
+    /// Records the end of an attempt to delete a segment. After a failure the file may exist, so it still counts.
+    pub fn on_removal_ended(&mut self, is_removed: bool, now_us: u64) {
+        let removal = self.removal.take().expect("a removal was requested");
+        self.removal = (!is_removed).then_some(Removal { retry_at_us: Some(now_us + RETRY_US), ..removal });
     }
 
     /// Returns the space usage, given that the log ends at `end`.
@@ -429,7 +515,7 @@ impl SegmentManager {
     /// cleaner.
     #[must_use]
     pub fn spare_bytes(&self) -> u64 {
-        self.segments_count().saturating_sub(self.segments_max).min(SPARE_SEGMENTS) * self.geometry.segment_bytes
+        self.kept_count().saturating_sub(self.segments_max).min(SPARE_SEGMENTS) * self.geometry.segment_bytes
     }
 
     /// Returns the bytes of spare segments that could still be created.
@@ -468,6 +554,12 @@ impl SegmentManager {
     }
 
     fn recycle(&mut self) -> Option<PrepareRequest> {
+        let old = self.take_free()?;
+        Some(PrepareRequest { segment: self.next_segment_no(), recycled: Some(old) })
+    }
+
+    /// Takes the oldest free segment, whose file is about to be recycled or deleted.
+    fn take_free(&mut self) -> Option<SegmentNo> {
         if let Some(old) = self.free.first() {
             assert!(self.live[old] == 0 && !self.rows.contains_key(old), "nothing points into a recycled segment");
             assert!(![self.current, self.pinned].contains(&Some(*old)), "a recycled segment is not in use");
@@ -477,7 +569,7 @@ impl SegmentManager {
         let old = planted!(self.free.first().copied(), RecycledIndexed => indexed())?;
         self.free.remove(&old);
         self.live.remove(&old);
-        Some(PrepareRequest { segment: self.next_segment_no(), recycled: Some(old) })
+        Some(old)
     }
 
     fn next_segment_no(&self) -> SegmentNo {
@@ -536,8 +628,8 @@ impl SegmentManager {
 
     /// Returns the time of the next attempt after a failure.
     #[must_use]
-    pub const fn retry_at_us(&self) -> Option<u64> {
-        self.retry_at_us
+    pub fn retry_at_us(&self) -> Option<u64> {
+        self.retry_at_us.into_iter().chain(self.removal.and_then(|removal| removal.retry_at_us)).min()
     }
 
     /// Returns whether preparation is failing for lack of file descriptors or memory. In that case, a lack of free
@@ -574,7 +666,7 @@ pub const SPARE_SEGMENTS: u64 = 2;
 /// Bounds on the number of segments that are kept prepared.
 const READY_MIN: usize = 2;
 const READY_MAX: usize = 8;
-/// Delay after a failed preparation, in microseconds.
+/// Delay after a failed preparation or removal, in microseconds.
 const RETRY_US: u64 = 1_000_000;
 
 #[cfg(test)]

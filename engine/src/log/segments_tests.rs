@@ -235,3 +235,38 @@ fn a_recount_during_a_checkpoint_frees_only_segments_that_were_already_empty() {
     space.on_checkpoint_committed(SegmentNo(4));
     assert_eq!(space.files(), [SegmentNo(1)]);
 }
+
+#[test]
+fn a_smaller_grant_takes_neither_the_reserve_nor_prepared_segments() {
+    let mut space = space(20, 1..=5);
+    space.set_grant(0, 3);
+    assert_eq!((space.segments_max(), space.held_count(3), space.excess_bytes()), (8, 8, 8 * SEGMENT));
+    assert_eq!(prepare_all(&mut space).len(), 2);
+    space.set_grant(0, 1);
+    assert_eq!(space.segments_max(), 7);
+    space.set_grant(0, 5);
+    assert_eq!(space.segments_max(), 7, "only a grant raises the limit");
+}
+
+#[test]
+fn a_surplus_segment_counts_until_its_removal_has_succeeded() {
+    let mut space = written_to(10, 10);
+    assert_eq!(space.remove_surplus(0, 3), None);
+    space.set_grant(9, 3);
+    assert_eq!(space.remove_surplus(0, 3), Some(SegmentNo(1)));
+    assert_eq!((space.remove_surplus(0, 3), space.held_count(3), space.spare_bytes()), (None, 10, 0));
+    space.on_removal_ended(false, 0);
+    assert_eq!((space.remove_surplus(1, 3), space.held_count(3), space.retry_at_us()), (None, 10, Some(RETRY_US)));
+    assert_eq!(space.remove_surplus(RETRY_US, 3), Some(SegmentNo(1)));
+    space.on_removal_ended(true, RETRY_US);
+    assert_eq!((space.remove_surplus(RETRY_US, 3), space.held_count(3)), (None, 9));
+}
+
+#[test]
+fn a_log_beyond_a_lowered_limit_keeps_free_segments_for_its_reserve() {
+    let mut space = written_to(4, 10);
+    (1..=5).for_each(|segment| space.retain(GEOMETRY.start(SegmentNo(segment))));
+    assert_eq!(space.remove_surplus(0, 3), Some(SegmentNo(6)));
+    space.on_removal_ended(true, 0);
+    assert_eq!((space.remove_surplus(0, 3), counts(&space)), (None, (9, 3)));
+}

@@ -24,8 +24,11 @@ pub struct ShardConfig {
     pub directory_id: u128,
     /// The size of a segment file, at least [`SEGMENT_BYTES_MIN`]. Fixed when the data directory is created.
     pub segment_bytes: u64,
-    /// The maximum number of segments. When all of them hold live data, appends fail with "log full".
+    /// An equal part of the node's segments. It is the limit of a shard that receives no [grants](crate::grants). When
+    /// all segments within the limit hold live data, appends fail with "log full".
     pub segments_max: u64,
+    /// The limit on segments until the first grant, if that differs. See [`crate::grants::Ledger::new`].
+    pub initial_segments_max: Option<u64>,
     /// The maximum size of an extent. At least [`EXTENT_BYTES_MIN`], so that any valid batch fits.
     pub extent_bytes_max: usize,
     /// The replicas of every group, and the identity of the local replica.
@@ -45,11 +48,11 @@ pub struct ShardConfig {
     /// The maximum number of basins. A log that already has more is still served, but no basin can be created. Applies
     /// only to the shard that hosts the metadata group.
     pub basins_max: usize,
-    /// The maximum number of streams on this shard. A log that already has more is still served, but no stream can be
-    /// created.
+    /// The maximum number of streams on this shard until the first grant. A log that already has more is still served,
+    /// but no stream can be created.
     pub streams_max: usize,
-    /// The memory limit for the keyed rows of all data groups on this shard. The same limit applies separately to the
-    /// metadata group. At the limit, requests that add rows are rejected.
+    /// The memory limit for the keyed rows of the metadata group. Until the first grant, the same limit applies
+    /// separately to all data groups on this shard. At the limit, requests that add rows are rejected.
     pub keyed_rows_bytes_max: usize,
     /// The settings of Kafka consumer groups. All data groups on this shard share their memory limit.
     pub consumer_groups: GroupConfig,
@@ -80,6 +83,7 @@ impl ShardConfig {
             directory_id: 7,
             segment_bytes: 8 << 20,
             segments_max: 8,
+            initial_segments_max: None,
             extent_bytes_max: EXTENT_BYTES_MIN,
             in_flight_max: 4,
             cache_bytes_max: 1 << 20,

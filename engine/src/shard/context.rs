@@ -8,6 +8,10 @@ use crate::shard::step_budget::StepBudget;
 #[derive(Debug)]
 pub(crate) struct Context {
     pub(crate) config: ShardConfig,
+    /// The granted number of streams.
+    pub(crate) streams_max: u64,
+    /// The granted memory for the keyed rows of all data groups, in bytes.
+    pub(crate) data_rows_bytes_max: usize,
     pub(crate) stats: ShardStats,
     pub(crate) work: StepBudget,
     /// True once the shard has started to shut down.
@@ -16,6 +20,13 @@ pub(crate) struct Context {
 
 impl Context {
     pub(crate) fn new(config: ShardConfig) -> Self {
-        Self { config, stats: ShardStats::default(), work: StepBudget::default(), is_draining: false }
+        Self {
+            streams_max: config.streams_max as u64,
+            data_rows_bytes_max: config.keyed_rows_bytes_max,
+            config,
+            stats: ShardStats::default(),
+            work: StepBudget::default(),
+            is_draining: false,
+        }
     }
 }

@@ -11,6 +11,7 @@ mod compaction;
 mod control;
 mod describe;
 mod events;
+mod grants;
 mod hosting;
 mod index;
 mod lease;

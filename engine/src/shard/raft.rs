@@ -180,7 +180,7 @@ impl Replicator {
         self.persist_queue.iter().any(|persist| persist.slot == slot)
     }
 
-    #[cfg(test)]
+    /// Returns the size of the replicated frames that are accepted but not yet in an extent.
     pub(crate) const fn persist_queue_bytes(&self) -> u64 {
         self.persist_queue_bytes
     }

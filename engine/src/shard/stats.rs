@@ -70,9 +70,9 @@ pub struct ShardStats {
     pub segments_count: u64,
     /// The number of segments that hold no live data.
     pub segments_free_count: u64,
-    /// The maximum number of segments.
+    /// The current limit on segments, which follows the shard's grant.
     pub segments_max: u64,
-    /// The capacity of the log in bytes, excluding the space reserved for the log cleaner.
+    /// The same limit in bytes, excluding the space reserved for the log cleaner.
     pub log_bytes_max: u64,
     /// Bytes of log capacity that are not writable, because they are in use or the file system is full.
     pub log_bytes_used: u64,

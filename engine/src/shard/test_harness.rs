@@ -117,6 +117,8 @@ pub(crate) struct Rig {
     pub(crate) writes: Vec<PendingWrite>,
     pub(crate) replies: BTreeMap<u64, Reply>,
     pub(crate) no_space: bool,
+    /// If true, segments cannot be deleted.
+    pub(crate) no_removals: bool,
     /// If true, a checkpoint that starts never completes.
     pub(crate) no_checkpoints: bool,
     /// If true, table reads fail for lack of file descriptors.
@@ -227,6 +229,7 @@ impl Rig {
             writes: vec![],
             replies: BTreeMap::new(),
             no_space: false,
+            no_removals: false,
             no_checkpoints: false,
             no_descriptors: false,
             unreadable_segment: None,
@@ -349,6 +352,13 @@ impl Rig {
                     file[..4096].copy_from_slice(&header);
                     self.disk.segments.insert(segment, file);
                     self.step(Event::SegmentReady { segment });
+                }
+                Effect::RemoveSegment(_) if self.no_removals => {
+                    self.step(Event::SegmentRemoved(Err("read-only file system".into())));
+                }
+                Effect::RemoveSegment(segment) => {
+                    self.disk.segments.remove(&segment).expect("it exists");
+                    self.step(Event::SegmentRemoved(Ok(())));
                 }
                 Effect::Checkpoint(_) if self.no_checkpoints => {}
                 Effect::Checkpoint(part) => {

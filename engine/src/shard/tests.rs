@@ -10,6 +10,7 @@ mod disk_pressure;
 mod disk_reads;
 mod encryption;
 mod format;
+mod grants;
 mod identity;
 mod indivisible;
 mod keyed_rows;

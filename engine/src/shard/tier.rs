@@ -618,10 +618,7 @@ impl Tier {
         }
         let is_due = step.now.mono_us >= *self.retry_blocked_us.get_or_insert(step.now.mono_us + BLOCKED_RETRY_US);
         let is_short = |segment| is_overdue(&step.cx.config, step.log, segment);
-        let should_retry = |upload: &UploadState| {
-            let UploadState::Blocked(info, _, lost) = upload else { return false };
-            is_due || (lost.is_some() && is_short(info.segment))
-        };
+        let should_retry = |upload: &UploadState| matches!(upload, UploadState::Blocked(info, _, lost) if is_due || (lost.is_some() && is_short(info.segment)));
         if is_due {
             self.retry_blocked_us = None;
         }

@@ -242,7 +242,7 @@ const MIB: u64 = 1 << 20;
 const WORKERS_MAX: u64 = 256;
 /// A single node has eight groups per shard. If it grows into a cluster, they must fit on a peer with one shard.
 const SHARDS_MAX: u64 = 64;
-/// A stream can use only its own shard's log, and each log keeps a few segments in reserve.
+/// Each shard keeps a few segments in reserve, which must remain a small part of the log.
 const SHARD_SEGMENTS_MIN: u64 = 16;
 /// Requests of one worker that may be open at one shard, beside its waiting readers.
 const REQUESTS_MAX: usize = 4096;

@@ -60,7 +60,7 @@ impl Health {
             (StallDetector::default(), LogUsageMonitor::default(), Instant::now());
         while stop.recv_timeout(disk_stall::SAMPLE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             let shards = self.shards();
-            for line in usage.poll(started_at.elapsed().as_secs().try_into().unwrap_or(u32::MAX), &shards) {
+            if let Some(line) = usage.poll(started_at.elapsed().as_secs().try_into().unwrap_or(u32::MAX), &shards) {
                 tracing::warn!("{line}");
                 self.events.record("log_usage", !log_usage::conditions(&shards).is_empty(), line);
             }

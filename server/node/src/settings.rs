@@ -295,8 +295,8 @@ settings! {
     readers_max: usize = 16_384, "readers-max", "MILLRACE_READERS_MAX";
     /// Maximum number of basins. Creating another one fails with status 403. Existing basins above the limit are kept
     basins_max: usize = 100_000, "basins-max", "MILLRACE_BASINS_MAX";
-    /// Maximum number of streams, divided evenly among the shards. Creating another one fails with status 403. 0 means
-    /// as many as fit in a quarter of --memory-bytes-max, at 512 bytes each
+    /// Maximum number of streams on the node. Creating another one fails with status 403. 0 means as many as fit in a
+    /// quarter of --memory-bytes-max, at 512 bytes each
     streams_max: usize = 0, "streams-max", "MILLRACE_STREAMS_MAX";
     /// Memory for Kafka topics, consumer groups and committed offsets. At the limit, requests that add such state fail.
     /// 0 means 1/32 of --memory-bytes-max, up to 1 GiB

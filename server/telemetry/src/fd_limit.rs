@@ -21,7 +21,7 @@ pub struct DescriptorUsers {
     pub workers: u16,
     /// Number of shards.
     pub shards: u16,
-    /// Maximum number of segments in each shard's log.
+    /// Maximum number of segments, divided by the number of shards.
     pub segments_max: u64,
 }
 

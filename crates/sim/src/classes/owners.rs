@@ -363,7 +363,9 @@ impl ClassSim {
         let (after_us, incarnation) = (self.rng.delay_us(ROUND_US), self.incarnation(id));
         let work_id = incarnation.disk.submit(work.clone());
         match work {
-            DiskJob::Write { .. } | DiskJob::Prepare { .. } => incarnation.writes.push((work_id, work)),
+            DiskJob::Write { .. } | DiskJob::Prepare { .. } | DiskJob::Remove(_) => {
+                incarnation.writes.push((work_id, work))
+            }
             DiskJob::Checkpoint(_) | DiskJob::Table(_) => incarnation.puts.push((work_id, work)),
             DiskJob::Read { .. } | DiskJob::ReadTable { .. } | DiskJob::Tier(_) => {
                 self.schedule_incarnation_event(id, after_us, IncarnationEvent::IoComplete(work_id))

@@ -71,11 +71,11 @@ impl Cluster {
     fn enlarge_logs(&mut self, stream: usize) -> Option<()> {
         let group = self.target(stream).group;
         let is_full = |at: &usize| {
-            let ClusterNode { shard: Some(shard), config, .. } = &self.nodes[*at] else { return false };
+            let ClusterNode { shard: Some(shard), .. } = &self.nodes[*at] else { return false };
             let (stats, is_incomplete) =
                 (shard.stats(), shard.replicas().any(|replica| replica.group == group && !replica.is_exact));
             // A replica that has all committed entries counts as full only if it has entered a spare segment.
-            stats.segments_count - stats.segments_free_count + u64::from(is_incomplete) > config.segments_max
+            stats.segments_count - stats.segments_free_count + u64::from(is_incomplete) > stats.segments_max
         };
         let full_nodes: Vec<_> = (0..self.nodes.len()).filter(is_full).collect();
         let needed =

@@ -1,9 +1,9 @@
 //! Clusters whose nodes run several shards (`millrace sim --multi-shard`).
 //!
 //! Each shard is a [`ClusterNode`] of its own, with its own log, and the shards of one process share a replica ID. They
-//! also share a clock, and they start, stop and lose their disk together. Pauses, slow or full disks and corruption
-//! affect a single shard. A partition affects the whole process if it names the first shard, and one shard's
-//! connections otherwise.
+//! also share a clock and their log space, and they start, stop and lose their disk together. Pauses, slow or full
+//! disks and corruption affect a single shard. A partition affects the whole process if it names the first shard, and
+//! one shard's connections otherwise.
 //!
 //! Processes have different numbers of shards, so groups that share a log on one node are apart on another. With one
 //! shard per process, which all other runs have, the functions in this file change nothing.
@@ -18,6 +18,7 @@ use model::placement::Placement;
 use model::{GroupId, Routes, ShardId};
 
 use super::{Cluster, ClusterNode, SeedRange};
+use crate::node::new_ledger;
 use crate::run::catch;
 use crate::violation::{ScenarioViolation, violation};
 
@@ -108,7 +109,31 @@ impl Cluster {
 
     /// Starts all shards of a process. The first one sets the clock.
     pub(super) fn restart_process(&mut self, node: usize) -> Result<(), ScenarioViolation> {
-        self.shards_of(node).into_iter().try_for_each(|shard| self.restart(shard))
+        let shards = self.shards_of(node);
+        let logs: Vec<_> = shards.iter().map(|at| (&self.nodes[*at].config, &self.nodes[*at].disk)).collect();
+        let mut ledger = new_ledger(&logs);
+        for at in shards.iter().copied() {
+            let id = self.nodes[at].config.shard;
+            self.nodes[at].config.initial_segments_max = ledger.as_ref().map(|ledger| ledger.initial_segments_max(id));
+            self.restart(at)?;
+            if let (Some(ledger), Some(shard)) = (&mut ledger, &self.nodes[at].shard) {
+                ledger.register(id, shard.usage());
+            }
+        }
+        self.nodes[shards[0]].ledger = ledger;
+        Ok(())
+    }
+
+    /// Renews the grant of a shard, at the pace of the real driver.
+    pub(super) fn renew_grant(&mut self, node: usize) -> Result<(), ScenarioViolation> {
+        let ClusterNode { shard: Some(shard), config, renewal_us, .. } = &mut self.nodes[node] else { return Ok(()) };
+        if self.now_us < *renewal_us {
+            return Ok(());
+        }
+        *renewal_us = self.now_us + RENEWAL_US;
+        let (id, usage, process) = (config.shard, shard.usage(), self.process_of(node));
+        let grant = self.nodes[process].ledger.as_mut().and_then(|ledger| ledger.renew(id, usage));
+        grant.map_or(Ok(()), |grant| self.step(node, Event::Granted(grant)))
     }
 
     /// Starts a graceful stop of all shards of a process.
@@ -141,3 +166,4 @@ pub(super) fn group_of(op: &Op) -> Option<GroupId> {
 /// Data groups. With the metadata group, a shard has between one and five groups.
 const GROUPS: u32 = 4;
 const SHARDS_MAX: u16 = 3;
+const RENEWAL_US: u64 = 50_000;

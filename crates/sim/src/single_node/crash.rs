@@ -4,12 +4,13 @@ use engine::event::{
     Effect, Effects, LeaseInfo, LeaseRequest, Op, Reply, ReplyTo, Request, StreamInfo, Target, UsageScope,
 };
 use engine::log::Lsn;
-use engine::shard::{CheckpointCopy, LogImage, RecoverySummary, Shard};
+use engine::shard::{CheckpointCopy, LogImage, RecoverySummary, Shard, ShardConfig};
 use model::{GroupId, NamePrefix, ShardId, StreamId};
 
 use super::{NodeEvent, Repeat, SingleNodeSim};
 use crate::coverage::{CoveragePoint, Fault, Phase};
 use crate::disk::{Disk, TearMode};
+use crate::node::new_ledger;
 use crate::oracle::{ShardIncarnation, StreamOracle};
 use crate::violation::{Rule, Violation, violated};
 
@@ -76,6 +77,8 @@ impl SingleNodeSim {
         self.nodes[node].is_up = true;
         self.counts.incarnations += 1;
         self.inject_rare_fault(node, 3);
+        let logs: Vec<_> = self.nodes[node].shards.iter().map(|it| (&it.config, &it.disk)).collect();
+        self.nodes[node].ledger = new_ledger(&logs);
         for at in 0..self.nodes[node].shards.len() {
             let shard = ShardId(u16::try_from(at).expect("few shards"));
             let disk = &self.nodes[node].shards[at].disk;
@@ -103,6 +106,7 @@ impl SingleNodeSim {
                 "recovered",
                 [recovered.end.0, recovered.extents_count, recovered.torn_count],
             );
+            self.register_usage(node, shard, &machine);
             self.nodes[node].shards[at].shard = Some(machine);
             let now_us = self.now_us;
             let now = self.nodes[node].now(now_us);
@@ -135,7 +139,9 @@ impl SingleNodeSim {
 
     fn recover(&mut self, node: usize, shard: ShardId) -> Result<(Shard, RecoverySummary), Violation> {
         let sim_shard = &self.nodes[node].shards[usize::from(shard.0)];
-        let (machine, recovered) = match Shard::recover(sim_shard.config.clone(), &sim_shard.disk) {
+        let initial_segments_max = self.nodes[node].ledger.as_ref().map(|ledger| ledger.initial_segments_max(shard));
+        let config = ShardConfig { initial_segments_max, ..sim_shard.config.clone() };
+        let (machine, recovered) = match Shard::recover(config, &sim_shard.disk) {
             Ok(recovered) => recovered,
             Err(error) => return violated(Rule::Recovery, error.to_string()),
         };

@@ -3,7 +3,6 @@
 use engine::event::{
     BasinChange, CheckpointPart, Effect, Event, GroupMessage, Op, Request, TableJob, TierDone, TierJob,
 };
-use engine::log::segments::SPARE_SEGMENTS;
 use engine::log::{BLOCK_BYTES, Lsn, SegmentNo};
 use engine::read::cache::OVERHEAD_BYTES;
 use model::ShardId;
@@ -123,6 +122,8 @@ impl SingleNodeSim {
             | Event::TableDone(_)
             | Event::TableFailed { .. }
             | Event::Tier(_)
+            | Event::SegmentRemoved(_)
+            | Event::Granted(_)
             | Event::Resumed
             | Event::Timer
             | Event::Group { .. }
@@ -165,7 +166,6 @@ impl SingleNodeSim {
                 stats.cache_bytes,
                 (config.cache_bytes_max + config.extent_bytes_max + OVERHEAD_BYTES) as u64,
             ),
-            ("segments", stats.segments_count, config.segments_max + SPARE_SEGMENTS),
             ("index bytes", stats.index_bytes, index_bytes_max),
         ];
         if stats.deferred_count > 0 {
@@ -262,9 +262,19 @@ impl SingleNodeSim {
                 if let Some(recycled) = recycled {
                     self.coverage.point(CoveragePoint::Recycled);
                     self.nodes[node].shards[usize::from(shard.0)].bit_rot.retain(|rot| rot.segment != recycled);
+                } else {
+                    self.check_new_segment(node, shard)?;
                 }
                 self.nodes[node].shards[usize::from(shard.0)].preparing = Some(recycled.is_some());
                 self.start_io(node, shard, DiskJob::Prepare { segment, recycled, header });
+                Ok(())
+            }
+            Effect::RemoveSegment(segment) => {
+                self.check_unneeded(node, shard, segment)?;
+                self.coverage.point(CoveragePoint::SegmentRemoved);
+                self.trace_event(node, shard, "remove segment", [segment.0, 0, 0]);
+                self.nodes[node].shards[usize::from(shard.0)].bit_rot.retain(|rot| rot.segment != segment);
+                self.start_io(node, shard, DiskJob::Remove(segment));
                 Ok(())
             }
             Effect::Checkpoint(part) => {
@@ -381,6 +391,7 @@ impl SingleNodeSim {
             | DiskJob::Table(_)
             | DiskJob::Tier(_)
             | DiskJob::Prepare { .. }
+            | DiskJob::Remove(_)
             | DiskJob::Checkpoint(_) => false,
         });
         if overlaps { violated(Rule::Chain, format!("two in-flight extents overlap at {}", lsn.0)) } else { Ok(()) }
@@ -398,9 +409,14 @@ impl SingleNodeSim {
         if sim_shard.disk.has(segment) {
             return violated(Rule::Recycle, format!("segment {} is created but already exists", segment.0));
         }
-        let Some(old) = recycled else { return Ok(()) };
+        recycled.map_or(Ok(()), |old| self.check_unneeded(node, shard, old))
+    }
+
+    /// Checks that a segment that is recycled or deleted exists, and is no longer needed.
+    fn check_unneeded(&self, node: usize, shard: ShardId, old: SegmentNo) -> Result<(), Violation> {
+        let sim_shard = &self.nodes[node].shards[usize::from(shard.0)];
         if !sim_shard.disk.has(old) {
-            return violated(Rule::Recycle, format!("segment {} is recycled but does not exist", old.0));
+            return violated(Rule::Recycle, format!("segment {} is released but does not exist", old.0));
         }
         let geometry = sim_shard.oracle.geometry();
         for (group, id, stream) in sim_shard.oracle.streams() {
@@ -415,7 +431,7 @@ impl SingleNodeSim {
             if let Some(batch) = lost.find(|batch| !is_tiered(batch)) {
                 let copies: Vec<_> = batch.copies.iter().map(|lsn| geometry.segment(*lsn).0).collect();
                 let message = format!(
-                    "segment {} is recycled but holds live records from {} of stream `{}`, with copies in \
+                    "segment {} is released but holds live records from {} of stream `{}`, with copies in \
                      {copies:?}",
                     old.0, batch.first, stream.name
                 );
@@ -440,6 +456,7 @@ impl SingleNodeSim {
             DiskJob::Read { .. } => self.rng.between(50, 400),
             DiskJob::Prepare { recycled: Some(_), .. } => self.rng.between(200, 3_000),
             DiskJob::Prepare { recycled: None, .. } => self.rng.between(1_000, 60_000),
+            DiskJob::Remove(_) => self.rng.between(200, 60_000),
             DiskJob::Checkpoint(_) => self.rng.between(50, 4_000),
             DiskJob::ReadTable { .. } => self.rng.between(50, 400),
             DiskJob::Table(TableJob::AddRows(_) | TableJob::DiscardRows) => self.rng.between(5, 100),
@@ -547,6 +564,7 @@ impl SingleNodeSim {
                     self.schedule_after(after_us, node, NodeEvent::Fault(Fault::Kill, Repeat::No));
                 }
             }
+            DiskJob::Remove(_) => self.enqueue_event(node, shard, Event::SegmentRemoved(Ok(()))),
             DiskJob::Checkpoint(part) => {
                 let overtakes = part == CheckpointPart::Commit && self.nodes[node].shards[at].disk.writes_count() > 0;
                 self.enqueue_event(node, shard, Event::CheckpointWritten);
@@ -580,7 +598,7 @@ pub(super) const fn can_affect(fault: Fault, work: &DiskJob) -> bool {
                 && matches!(job, TableJob::Build(_) | TableJob::Merge(_) | TableJob::ReplaceList(_))
         }
         DiskJob::Tier(_) => matches!(fault, Fault::TierFails),
-        DiskJob::Prepare { .. } => matches!(fault, Fault::NoSpaceSegment),
+        DiskJob::Prepare { .. } | DiskJob::Remove(_) => matches!(fault, Fault::NoSpaceSegment),
         DiskJob::Checkpoint(_) => matches!(fault, Fault::NoSpaceCheckpoint),
     }
 }

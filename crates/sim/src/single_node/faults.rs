@@ -183,7 +183,9 @@ impl SingleNodeSim {
             DiskJob::Tier(TierJob::UpdateChunks(..) | TierJob::Delete(..)) => {
                 unreachable!("chunk list updates and deletions are not submitted as jobs")
             }
-            DiskJob::Prepare { .. } | DiskJob::Checkpoint(_) => no_space.expect("the job needs space"),
+            DiskJob::Prepare { .. } | DiskJob::Remove(_) | DiskJob::Checkpoint(_) => {
+                no_space.expect("the job needs space")
+            }
             DiskJob::Write { .. } => unreachable!("a failed write ends the process"),
         };
         self.enqueue_event(node, shard, event);

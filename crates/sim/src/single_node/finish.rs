@@ -158,7 +158,7 @@ pub(super) fn describe_shard(sim_shard: &crate::node::SimShard) -> String {
         sim_shard.config.shard.0,
         stats.streams_count,
         stats.segments_count,
-        sim_shard.config.segments_max,
+        stats.segments_max,
         stats.segments_free_count,
         stats.index_bytes,
         sim_shard.config.index_bytes_max,

@@ -56,11 +56,11 @@ impl SingleNodeSim {
         // The original segment of a moved frame may already be gone.
         used.retain(|segment| sim_shard.disk.has(*segment));
         used.insert(last);
-        let free_count = sim_shard.config.segments_max.saturating_sub(used.len() as u64);
-        let index_full = sim_shard.shard.as_ref().map_or(0, |machine| machine.stats().index_full);
+        let stats = sim_shard.shard.as_ref().map(engine::shard::Shard::stats).unwrap_or_default();
+        let free_count = stats.segments_max.saturating_sub(used.len() as u64);
         let has_space = free_count * sim_shard.config.segment_bytes
             >= RESERVE_BYTES + 4 * sim_shard.config.segment_bytes
-            && index_full == 0;
+            && stats.index_full == 0;
         let since_us = if has_space { sim_shard.expectations.falsely_full_since_us.unwrap_or(now_us) } else { now_us };
         let limit_us = if self.faults_stopped { RECLAIM_US_MAX } else { 3 * RECLAIM_US_MAX };
         sim_shard.expectations.falsely_full_since_us = Some(since_us);

@@ -259,6 +259,10 @@ impl ClassRunner {
             }
             Effect::Pause => self.queue_event(Event::Resumed),
             Effect::PrepareSegment { segment, recycled, header } => self.prepare(segment, recycled, header)?,
+            Effect::RemoveSegment(segment) => {
+                let change = self.remove(segment)?;
+                self.commit(vec![change], RunnerCompletion::Event(Event::SegmentRemoved(Ok(()))));
+            }
             Effect::Checkpoint(part) => self.write_checkpoint(part)?,
             Effect::SetTimer { at_us } => self.timer_at_us = Some(at_us),
             // Requests follow the leader of the group that hosts the class.
@@ -308,13 +312,16 @@ impl ClassRunner {
         }
     }
 
+    /// Deletes the local file of a segment, and returns the change to commit.
+    fn remove(&mut self, segment: SegmentNo) -> io::Result<FileChange> {
+        self.files.evict(ReadSource::Segment(segment));
+        let path = self.log().segment(segment);
+        fs::remove_file(&path)?;
+        Ok(FileChange::Remove(path))
+    }
+
     fn prepare(&mut self, segment: SegmentNo, recycled: Option<SegmentNo>, header: Bytes) -> io::Result<()> {
-        let mut changes = Vec::new();
-        if let Some(recycled) = recycled {
-            self.files.evict(ReadSource::Segment(recycled));
-            fs::remove_file(self.log().segment(recycled))?;
-            changes.push(FileChange::Remove(self.log().segment(recycled)));
-        }
+        let mut changes = Vec::from_iter(recycled.map(|recycled| self.remove(recycled)).transpose()?);
         let path = self.log().segment(segment);
         let file = allocate(&path, self.segment_bytes)?;
         file.write_all_at(&header, 0)?;

@@ -26,6 +26,7 @@ use crate::driver::start_error::StartError;
 use crate::driver::startup_report::pluralize;
 use crate::format::FORMAT;
 use crate::format::segment::SegmentHeader;
+use crate::shard::segments_min;
 
 /// An open data directory. No other process can open it until this value is dropped.
 #[derive(Debug)]
@@ -136,7 +137,7 @@ impl DataDirectory {
         LogDir::new(&self.dir, shard)
     }
 
-    /// Returns the maximum number of segments per shard, given the limit `log_bytes_max` for all shards.
+    /// Returns the maximum number of segments of all shards together, given their limit in bytes.
     pub(crate) fn segments_max(&self, log_bytes_max: Option<u64>) -> Result<u64, StartError> {
         let shards_count = u64::from(self.superblock.placement.shards_count);
         let log_bytes_max = match log_bytes_max {
@@ -147,9 +148,10 @@ impl DataDirectory {
                 ((free + used) / 2).max(used)
             }
         };
-        let segments_max = log_bytes_max / shards_count / self.superblock.segment_bytes;
-        if segments_max < SEGMENTS_MIN {
-            let needed_mib = (SEGMENTS_MIN * shards_count * self.superblock.segment_bytes) >> 20;
+        let segment_bytes = self.superblock.segment_bytes;
+        let (segments_max, needed_count) = (log_bytes_max / segment_bytes, segments_min(segment_bytes) * shards_count);
+        if segments_max < needed_count {
+            let needed_mib = (needed_count * segment_bytes) >> 20;
             return Err(StartError::Settings(format!(
                 "the log size limit of {} MiB is too small for {}: at least {needed_mib} MiB are required. Free \
                  disk space or raise --log-bytes-max, or create a new data directory with lower --shards or \
@@ -159,6 +161,11 @@ impl DataDirectory {
             )));
         }
         Ok(segments_max)
+    }
+
+    /// Returns the number of segment files of each shard.
+    pub(crate) fn segments_counts(&self) -> Result<Vec<u64>, StartError> {
+        self.log_dirs().map(|log| log.segments_count().map_err(StartError::io("list", log.path()))).collect()
     }
 
     /// Returns a warning if a log exists and the file system has no space for another segment.
@@ -212,7 +219,7 @@ impl DataDirectory {
         if !log.path().is_dir() {
             return reject(format!("directory {name} is missing. {RESTORE_HINT}"));
         }
-        if log.has_marker() && !log.has_segments().map_err(StartError::io("list", log.path()))? {
+        if log.has_marker() && log.segments_count().map_err(StartError::io("list", log.path()))? == 0 {
             return reject(format!(
                 "directory {name} has no segment files, although this log was in use. {RESTORE_HINT}"
             ));
@@ -532,8 +539,6 @@ const SUPERBLOCK_TMP: &str = "millrace.toml.tmp";
 /// Prefix of the last line of the superblock file.
 const CHECKSUM: &str = "crc32c = ";
 const RANDOM: &str = "/dev/urandom";
-/// Minimum segments per shard: one being written, one being prepared, one being read and one spare.
-const SEGMENTS_MIN: u64 = 4;
 
 #[cfg(test)]
 mod tests {
@@ -787,7 +792,7 @@ mod tests {
         let directory = DataDirectory::open(&config(dir.path())).unwrap();
         let leftover = directory.log_dir(ShardId(0)).checkpoint_tmp(CheckpointCopy::First);
         fs::write(&leftover, b"half").unwrap();
-        assert_eq!(directory.segments_max(Some(2 << 30)).unwrap(), 8);
+        assert_eq!(directory.segments_max(Some(2 << 30)).unwrap(), 16);
         assert!(directory.segments_max(Some(1 << 20)).is_err());
         drop(directory);
         DataDirectory::open(&config(dir.path())).unwrap();

@@ -61,14 +61,13 @@ impl LogDir {
         self.marker.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
     }
 
-    /// Returns whether the directory contains a segment file.
-    pub(crate) fn has_segments(&self) -> io::Result<bool> {
+    /// Returns the number of segment files.
+    pub(crate) fn segments_count(&self) -> io::Result<u64> {
+        let mut count = 0;
         for entry in fs::read_dir(&self.path)? {
-            if entry?.file_name().to_str().and_then(Self::segment_no).is_some() {
-                return Ok(true);
-            }
+            count += u64::from(entry?.file_name().to_str().and_then(Self::segment_no).is_some());
         }
-        Ok(false)
+        Ok(count)
     }
 
     /// Returns the path of a segment. The file gets this name only once it is fully prepared.

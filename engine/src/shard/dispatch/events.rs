@@ -92,6 +92,8 @@ impl Dispatcher {
             Event::SegmentFailed { segment, failure, reason: _ } => {
                 step.log.on_segment_failed(segment, failure, step.now.mono_us)
             }
+            Event::SegmentRemoved(result) => step.log.on_removal_ended(result.is_ok(), step.now),
+            Event::Granted(grant) => self.on_granted(step, grant),
             Event::CheckpointWritten => self.checkpoint_written(step),
             Event::CheckpointFailed { is_transient, reason: _ } => self.checkpoint_failed(step, is_transient),
             Event::Timer => self.on_timer(step),
@@ -129,6 +131,7 @@ impl Dispatcher {
         self.begin_final_checkpoint(step);
         self.prepare_segment(step);
         self.indexer.poll_tables(step);
+        step.log.remove_surplus_segment(step.now, self.replicator.persist_queue_bytes(), step.effects);
         self.poll_tier(step);
         self.poll_snapshot_responses(step);
         self.relocate_entries(step);

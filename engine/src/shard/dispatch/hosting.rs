@@ -44,7 +44,7 @@ impl Dispatcher {
             Ok(slot) => slot,
             Err(failure) => return step.fail(to, failure),
         };
-        let limits = step.groups.consumer_group_limits(&step.cx.config, slot, request.basin());
+        let limits = step.groups.consumer_group_limits(step.cx, slot, request.basin());
         let time = time_of(step.now, &step.groups[slot]);
         let (host, applied) = host_of(&mut step.groups[slot]);
         let work = match request {
@@ -83,8 +83,8 @@ impl Dispatcher {
             request.may_resume_work() && (is_backlogged || !self.find_space(step, group, WritePurpose::Control))
         };
         let creating_basin = request.basin().filter(|_| matches!(request.op(), Some(TransactionOp::Init { .. })));
-        let are_rows_full = are_rows_full
-            || creating_basin.is_some_and(|basin| step.groups.are_transactional_ids_full(&step.cx.config, basin));
+        let are_rows_full =
+            are_rows_full || creating_basin.is_some_and(|basin| step.groups.are_transactional_ids_full(step.cx, basin));
         let (host, applied) = host_of(&mut step.groups[slot]);
         host.call_transactions(applied, time, step.cx.config.transactions, are_rows_full, |coordinator, rows, out| {
             coordinator.set_log_full(is_log_full);
@@ -141,7 +141,7 @@ impl Dispatcher {
         if step.groups[slot].leader_state().coordinators.is_backlogged() {
             return Err((Unavailable::Busy { retry_after_ms: BACKLOG_RETRY_MS }.into(), ApplyPoint::Immediate));
         }
-        if request.needs_memory() && step.groups.are_rows_full(&step.cx.config, slot, request.basin()) {
+        if request.needs_memory() && step.groups.are_rows_full(step.cx, slot, request.basin()) {
             step.cx.stats.rejected_full_total += 1;
             return Err(invalid(ROWS_FULL));
         }
@@ -187,8 +187,7 @@ impl Dispatcher {
 
     /// Ticks the coordinators of one group that are due. Returns the number of rows that they accessed.
     fn tick_host(&mut self, step: &mut Step<'_>, slot: GroupSlot, time: Time) -> u64 {
-        let (limits, config) =
-            (step.groups.consumer_group_limits(&step.cx.config, slot, None), step.cx.config.transactions);
+        let (limits, config) = (step.groups.consumer_group_limits(step.cx, slot, None), step.cx.config.transactions);
         let (host, applied) = host_of(&mut step.groups[slot]);
         let is_due = |deadline_ms: Option<u64>| deadline_ms.is_some_and(|ms| ms <= time.mono_ms);
         let mut work = 0;

@@ -10,9 +10,6 @@ use model::planted_bugs::planted;
 use model::{BasinId, GroupId, Rejected};
 
 use crate::event::{Effect, Effects, RowChange};
-use crate::keyed_rows::KeyedRows;
-use crate::keyed_rows::pending::PendingRows;
-use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
@@ -63,6 +60,14 @@ impl Group {
     }
 }
 
+impl Group {
+    /// Returns the approximate memory of the applied and pending rows, in bytes.
+    fn rows_bytes(&self) -> usize {
+        let pending = self.leader_state.as_ref().map(|leader_state| &leader_state.coordinators.rows);
+        self.applied.keyed_rows.memory_bytes() + pending.map_or(0, |rows| rows.memory_bytes())
+    }
+}
+
 impl Groups {
     pub(super) fn change_rows(&mut self, slot: GroupSlot, changes: &[RowChange]) {
         let Group { applied, leader_state, .. } = &mut self.groups[slot];
@@ -109,18 +114,26 @@ impl Groups {
         self.groups.values().map(|group| group.applied.keyed_rows.memory_bytes()).sum()
     }
 
+    /// Returns the approximate memory of the applied and pending rows of all data groups, in bytes.
+    pub(crate) fn data_rows_bytes(&self) -> usize {
+        self.groups.values().filter(|group| group.id != GroupId::METADATA).map(Group::rows_bytes).sum()
+    }
+
     /// Returns true if the rows of a group that this node leads must not grow, at all or for `basin`.
     ///
     /// The data groups of a shard share one limit. The metadata group has its own, so that consumers cannot prevent the
     /// administration of topics.
-    pub(crate) fn are_rows_full(&self, config: &ShardConfig, slot: GroupSlot, basin: Option<BasinId>) -> bool {
+    pub(crate) fn are_rows_full(&self, cx: &Context, slot: GroupSlot, basin: Option<BasinId>) -> bool {
         let is_metadata = |group: &Group| group.id == GroupId::METADATA;
         let sharing = self.groups.values().filter(|group| is_metadata(group) == is_metadata(&self.groups[slot]));
         let applied = sharing.clone().map(|group| &group.applied.keyed_rows);
         let pending = sharing.filter_map(|group| Some(&group.leader_state.as_ref()?.coordinators.rows));
-        let bytes = applied.clone().map(KeyedRows::memory_bytes).sum::<usize>()
-            + pending.clone().map(PendingRows::memory_bytes).sum::<usize>();
-        let free = config.keyed_rows_bytes_max.saturating_sub(bytes);
+        let (bytes, bytes_max) = if is_metadata(&self.groups[slot]) {
+            (self.groups[slot].rows_bytes(), cx.config.keyed_rows_bytes_max)
+        } else {
+            (self.data_rows_bytes(), cx.data_rows_bytes_max)
+        };
+        let free = bytes_max.saturating_sub(bytes);
         // Usually even a basin that had all rows would be within its share.
         share_left(bytes, free) == 0
             && basin.is_none_or(|basin| {
@@ -131,25 +144,26 @@ impl Groups {
 
     /// Returns true if a basin has used up its share of the memory for transactional IDs. They get half of the memory
     /// for rows, so that they cannot lock out consumer groups.
-    pub(crate) fn are_transactional_ids_full(&self, config: &ShardConfig, basin: BasinId) -> bool {
+    pub(crate) fn are_transactional_ids_full(&self, cx: &Context, basin: BasinId) -> bool {
         let ids = self.groups.values().flat_map(|it| it.applied.keyed_rows.kind_memory_bytes(RowKind::TransactionalId));
         let held = ids.clone().filter(|(owner, _)| *owner == basin).map(|(_, bytes)| bytes).sum();
-        share_left(held, (config.keyed_rows_bytes_max / 2).saturating_sub(ids.map(|(_, bytes)| bytes).sum())) == 0
+        share_left(held, (cx.data_rows_bytes_max / 2).saturating_sub(ids.map(|(_, bytes)| bytes).sum())) == 0
     }
 
     /// Returns the limits for a call into a coordinator. The members of `basin` may grow to its share of the memory
     /// that the shard's coordinators have together.
     pub(crate) fn consumer_group_limits(
         &self,
-        config: &ShardConfig,
+        cx: &Context,
         slot: GroupSlot,
         basin: Option<BasinId>,
     ) -> ConsumerGroupLimits {
+        let config = &cx.config;
         let usages = self.groups.values().filter_map(Group::members_usage);
         let free = config.consumer_groups.members_bytes_max.saturating_sub(usages.clone().map(BasinUsage::total).sum());
         let left = basin.map_or(free, |basin| share_left(usages.map(|usage| usage.held(basin)).sum(), free));
         let members_bytes_max = self.groups[slot].members_usage().map_or(0, BasinUsage::total) + left;
-        let are_rows_full = self.are_rows_full(config, slot, basin);
+        let are_rows_full = self.are_rows_full(cx, slot, basin);
         ConsumerGroupLimits { config: GroupConfig { members_bytes_max, ..config.consumer_groups }, are_rows_full }
     }
 

@@ -45,14 +45,14 @@ impl Indexer {
         let has_compacted = groups.iter().any(|group| group.applied.streams.has_compacted());
         let had_compacted = std::mem::replace(&mut self.has_compacted, has_compacted);
         let unscanned_count = self.tables.unscanned_segments_count;
-        if has_compacted && (!had_compacted || unscanned_count > config.segments_max / UNSCANNED_DIVISOR) {
+        if has_compacted && (!had_compacted || unscanned_count > log.segments().segments_max() / UNSCANNED_DIVISOR) {
             self.tables.request_urgent_scan();
         }
         // With a tier, uploads free the log without the help of a pass.
         if !has_compacted || config.has_tier {
             return log.set_compaction_reserve(0);
         }
-        let (segment_bytes, capacity_bytes) = (config.segment_bytes, log.data_capacity_bytes(config));
+        let (segment_bytes, capacity_bytes) = (config.segment_bytes, log.granted_data_bytes());
         let CompactedBytes { dirty, linked, unlinked } = self.tables.compacted_bytes;
         // Any segment that the scan has not seen may be full of compacted records.
         let unscanned_bytes = (unscanned_count + self.tables.unflushed_segments_count()) * segment_bytes;
@@ -64,7 +64,7 @@ impl Indexer {
     }
 }
 
-/// The largest reserve, as a percentage of the log. If half of the log is live, it holds half of the survivors.
+/// The largest reserve, as a percentage of the grant. If half of the grant is live, it holds half of the survivors.
 const RESERVE_PERCENT_MAX: u64 = 25;
 /// A scan is due once more than one in this many segments of the log have been indexed since the last.
 const UNSCANNED_DIVISOR: u64 = 32;

@@ -1,7 +1,12 @@
 //! Free space in the log, and how much of it each kind of write must leave.
+//!
+//! The free space of a shard is an equal part of the node's (see [`crate::grants`]). Compared with an equal part of the
+//! node's capacity, it therefore shows how full the node is. Thresholds for background work use that capacity, and not
+//! the shard's grant, of which a large shard has little free even in an almost empty node.
 
 use model::ResolvedStreamConfig;
 
+use crate::event::{Effect, Effects, Now};
 use crate::shard::config::ShardConfig;
 use crate::shard::log::Log;
 
@@ -56,15 +61,46 @@ impl WritePurpose {
 }
 
 impl Log {
-    /// Returns half of the log's capacity.
+    /// Returns half of an equal part of the node's capacity.
     pub(crate) const fn half_capacity_bytes(&self, config: &ShardConfig) -> u64 {
         config.segments_max * self.geometry.segment_bytes / 2
     }
 
-    /// Returns the bytes that appends can use in an empty log without a compaction reserve.
+    /// Returns the bytes that appends can use in an equal part of the node's capacity, without a compaction reserve.
     pub(crate) const fn data_capacity_bytes(&self, config: &ShardConfig) -> u64 {
         let segment_bytes = self.geometry.segment_bytes;
         (config.segments_max * segment_bytes).saturating_sub(full_threshold_bytes(segment_bytes))
+    }
+
+    /// Like [`Self::data_capacity_bytes`], for the current limit of this log.
+    pub(crate) const fn granted_data_bytes(&self) -> u64 {
+        let segment_bytes = self.geometry.segment_bytes;
+        (self.space.segments_max() * segment_bytes).saturating_sub(full_threshold_bytes(segment_bytes))
+    }
+
+    /// Returns the segments that no grant may take away: those for the reserves, and for the writes that are already
+    /// admitted. `queued_bytes` of these are not in an extent yet.
+    pub(crate) fn reserve_count(&self, queued_bytes: u64) -> u64 {
+        let segment_bytes = self.geometry.segment_bytes;
+        let reserved_bytes = full_threshold_bytes(segment_bytes) + self.compaction_reserve_bytes;
+        (reserved_bytes + self.writer.pending_bytes() + queued_bytes).div_ceil(segment_bytes)
+    }
+
+    /// Applies a grant of `segments_count` segments. See [`Self::reserve_count`] for `queued_bytes`.
+    pub(crate) fn set_grant(&mut self, segments_count: u64, queued_bytes: u64) {
+        self.space.set_grant(segments_count, self.reserve_count(queued_bytes));
+    }
+
+    /// Deletes a free segment if the log has more than its limit. See [`Self::reserve_count`] for `queued_bytes`.
+    pub(crate) fn remove_surplus_segment(&mut self, now: Now, queued_bytes: u64, effects: &mut Effects) {
+        if let Some(segment) = self.space.remove_surplus(now.mono_us, self.reserve_count(queued_bytes)) {
+            effects.push(Effect::RemoveSegment(segment));
+        }
+    }
+
+    /// Records the end of an attempt to delete a segment.
+    pub(crate) fn on_removal_ended(&mut self, is_removed: bool, now: Now) {
+        self.space.on_removal_ended(is_removed, now.mono_us);
     }
 
     /// Returns the bytes that can be written before appends are rejected.
@@ -114,6 +150,12 @@ impl Log {
     pub(crate) fn needs_trimmed_space(&self) -> bool {
         self.appendable_bytes() < 2 * self.geometry.segment_bytes
     }
+}
+
+/// Returns the smallest number of segments with which a log works: the current one, and the reserves.
+#[must_use]
+pub const fn segments_min(segment_bytes: u64) -> u64 {
+    1 + full_threshold_bytes(segment_bytes).div_ceil(segment_bytes)
 }
 
 /// Returns the log space reserved for the cleaner: one segment to relocate frames into and one to continue in, because

@@ -338,7 +338,8 @@ fn build_segment_manager(
     let written = segments.range(..=current).copied();
     let ready = (current.0 + 1..).map(SegmentNo).take_while(|s| segments.contains(s)).collect();
     // In a log without extents, the first segment is ready rather than written.
-    SegmentManager::new(geometry, config.segments_max, replay_from, written, ready)
+    let segments_max = config.initial_segments_max.unwrap_or(config.segments_max);
+    SegmentManager::new(geometry, segments_max, replay_from, written, ready)
 }
 
 /// Adds a segment reference for every in-memory index entry, and checks that the segment exists. Returns the memory

@@ -172,7 +172,7 @@ fn streams_count(rig: &Rig) -> u64 {
 #[test]
 fn a_pass_runs_at_the_limit_on_streams() {
     let mut rig = compacted(Rig::new(), eager());
-    rig.shard.cx.config.streams_max = 1;
+    rig.shard.cx.streams_max = 1;
     append(&mut rig, &[("a", Some("0")), ("a", Some("1"))]);
     assert_eq!(compact(&mut rig), 1);
 }

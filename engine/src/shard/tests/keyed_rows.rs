@@ -74,7 +74,7 @@ fn response(reply: Reply) -> CoordinatorResponse {
     }
 }
 
-fn group_response(reply: Reply) -> GroupResponse {
+pub(super) fn group_response(reply: Reply) -> GroupResponse {
     match response(reply) {
         CoordinatorResponse::Groups(response) => response,
         other => panic!("{other:?}"),

@@ -1,8 +1,8 @@
 //! Backpressure for a tier that falls behind: delays acknowledgements to the busiest streams before the log fills up.
 //!
-//! Once pending uploads take [`THROTTLE_PERCENT`] of the log, each stream is limited to a byte rate, which halves with
-//! every further percent. The log therefore settles where the total append rate matches the upload rate. Streams below
-//! the limit are acknowledged immediately.
+//! Once pending uploads take [`THROTTLE_PERCENT`] of the node's log, each stream of a shard with that backlog is
+//! limited to a byte rate, which halves with every further percent. The log therefore settles where the total append
+//! rate matches the upload rate. Streams below the limit are acknowledged immediately.
 //!
 //! Old segments that stay on disk for a stalled group count as a smaller log, because throttling cannot free them.
 
@@ -54,6 +54,11 @@ impl TierBackpressure {
 }
 
 impl Tier {
+    /// Returns the number of occupied segments that only cache the tier, so that the log could evict them.
+    pub(crate) fn cached_segments_count(&self, config: &ShardConfig, log: &Log) -> u64 {
+        if config.has_tier { cached_count(log, self.eviction.last_uploaded(), self.eviction.held_count()) } else { 0 }
+    }
+
     /// Returns the size of the shard's upload backlog. See [`backlog_percent`].
     fn upload_backlog_percent(&self, config: &ShardConfig, log: &Log) -> u64 {
         backlog_percent(config, log, self.eviction.last_uploaded(), self.eviction.held_count())
@@ -110,15 +115,22 @@ pub(super) fn is_overdue(config: &ShardConfig, log: &Log, segment: SegmentNo) ->
     backlog_percent(config, log, SegmentNo(segment.0 - 1), 0) >= URGENT_PERCENT
 }
 
-/// Returns the size of the log after segment `uploaded`, in percent of the usable capacity without `held_count` earlier
-/// segments.
+/// Returns the number of occupied segments up to `uploaded`, without the `held_count` that cannot be evicted.
+fn cached_count(log: &Log, uploaded: SegmentNo, held_count: u64) -> u64 {
+    let Some(current) = log.segments().current() else { return 0 };
+    log.segments().occupied_count().saturating_sub(current.0.saturating_sub(uploaded.0) + held_count)
+}
+
+/// Returns the size of the log after segment `uploaded`, in percent of the node's usable capacity without `held_count`
+/// earlier segments. The result is at most what it would be if every shard had the backlog of this one.
 fn backlog_percent(config: &ShardConfig, log: &Log, uploaded: SegmentNo, held_count: u64) -> u64 {
     let segment_bytes = log.geometry().segment_bytes;
     let (end, stored_to) = (log.writer().end(), (uploaded.0 + 1) * segment_bytes);
     let all_bytes = config.segments_max.saturating_sub(held_count) * segment_bytes;
     let capacity = all_bytes.saturating_sub(full_threshold_bytes(segment_bytes)).max(1);
-    // Segment numbers keep increasing even if some were recycled, so cap the backlog by the space actually in use.
-    let free_bytes = log.segments().free_bytes(end).saturating_sub(full_threshold_bytes(segment_bytes));
+    // A backlog may grow beyond an equal part of the node, so cap it by the space that is neither free nor cached.
+    let cached_bytes = cached_count(log, uploaded, held_count) * segment_bytes;
+    let free_bytes = (log.free_bytes() + cached_bytes).saturating_sub(full_threshold_bytes(segment_bytes));
     end.0.saturating_sub(stored_to).min(capacity.saturating_sub(free_bytes)) * 100 / capacity
 }
 

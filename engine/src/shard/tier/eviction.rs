@@ -1,7 +1,7 @@
 //! Eviction of the segments that are in the tier, oldest first.
 //!
-//! A segment is *pending* while the tier lacks records that some group has in it. Eviction passes over pending
-//! segments, so the log keeps recycling the others while a group cannot upload. See ADR 0066.
+//! A segment is *pending* while the tier lacks records that some group has in it. Eviction passes over pending segments,
+//! so the log keeps recycling the others while a group cannot upload. See ADR 0066.
 
 use std::collections::BTreeSet;
 
@@ -93,7 +93,7 @@ impl Eviction {
 }
 
 impl Tier {
-    /// Evicts the oldest uploaded segments when space is low.
+    /// Evicts the oldest uploaded segments when space is low, or the log exceeds its grant.
     pub(crate) fn evict_uploaded_segments(
         &mut self,
         config: &ShardConfig,
@@ -102,6 +102,7 @@ impl Tier {
     ) {
         let segment_bytes = log.geometry().segment_bytes;
         let wanted = full_threshold_bytes(segment_bytes)
+            + log.segments().excess_bytes()
             + (FREE_SEGMENTS_MIN * segment_bytes).max(log.half_capacity_bytes(config) / FREE_SPACE_DIVISOR);
         let (free_bytes, last) = (log.free_bytes(), self.eviction.last_uploaded);
         if free_bytes + log.segments().freeable_by_checkpoint(true) * segment_bytes >= wanted

@@ -147,7 +147,12 @@ const LOG: &[ShardMetric] = &[
     metric("millrace_shard_segments_free", Gauge, "Log segment files that hold no live data and can be reused.", |s| {
         s.segments_free_count
     }),
-    metric("millrace_shard_segments_max", Gauge, "Maximum number of log segment files.", |s| s.segments_max),
+    metric(
+        "millrace_shard_segments_max",
+        Gauge,
+        "Log segment files that the shard is currently granted. The grants of a node add up to its limit.",
+        |s| s.segments_max,
+    ),
     metric(
         "millrace_shard_log_bytes_used",
         Gauge,
@@ -157,7 +162,8 @@ const LOG: &[ShardMetric] = &[
     metric(
         "millrace_shard_log_bytes_max",
         Gauge,
-        "Maximum size of the log, in bytes. Appends are rejected a few MiB below it.",
+        "Log space that the shard is currently granted, in bytes. Appends are rejected a few MiB below it. Sum over \
+         the shards for the capacity of the node.",
         |s| s.log_bytes_max,
     ),
     metric(

@@ -1,0 +1,230 @@
+//! Grants: the division of a node's log space, streams and memory for keyed rows among its shards.
+//!
+//! Each shard is due what it uses plus an equal part of what is free. One shard can therefore grow to nearly the whole
+//! limit, and all shards run short at the same time.
+//!
+//! ```text
+//! shard A uses more -> A renews: B still holds the space -> B is notified -> B renews, and deletes free segments
+//!                   -> B renews again -> A is notified -> A renews, and gets the space
+//! ```
+//!
+//! A shard receives only what no other shard holds, so the node stays within its limits while a grant shrinks. Nothing
+//! is stored: after a restart, each shard holds the files that it has. See ADR 0067.
+
+use model::ShardId;
+use model::planted_bugs::planted;
+
+/// An amount of each resource that the shards of a node share.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Resources {
+    /// The number of log segments.
+    pub segments: u64,
+    /// The number of streams.
+    pub streams: u64,
+    /// Memory for the keyed rows of data groups, in bytes.
+    pub keyed_rows_bytes: u64,
+}
+
+/// A shard's use of the shared resources.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ShardUsage {
+    /// The amounts that the shard needs. The segments include its reserves, but not those that only cache the tier.
+    pub used: Resources,
+    /// The segments that the shard keeps for now, however small its next grant is.
+    pub held_segments: u64,
+}
+
+/// The usage and the grants of all shards of a node.
+#[derive(Debug)]
+pub struct Ledger {
+    limits: Resources,
+    accounts: Vec<Account>,
+}
+
+#[derive(Debug)]
+struct Account {
+    usage: ShardUsage,
+    initial_segments_max: u64,
+    /// `None` before the first renewal.
+    grant: Option<Resources>,
+    /// True if the shard was notified to renew its grant, and has not done so yet.
+    is_notified: bool,
+}
+
+/// One shard's part of one resource.
+#[derive(Debug, Clone, Copy)]
+struct Holding {
+    used: u64,
+    /// The amount that the shard has, or may take without renewing its grant.
+    held: u64,
+}
+
+impl Ledger {
+    /// Creates the ledger of a node whose shards have `files_counts` segment files.
+    ///
+    /// Every shard starts with `segments_min`, even if the operator has lowered the limit below what the others hold.
+    #[must_use]
+    pub fn new(limits: Resources, segments_min: u64, files_counts: &[u64]) -> Self {
+        let counts = files_counts.iter().map(|count| segments_min.max(*count));
+        let holdings: Vec<_> = counts.map(|count| Holding { used: count, held: count }).collect();
+        let account = |count: u64| Account {
+            usage: ShardUsage::default(),
+            initial_segments_max: count.max(segments_min),
+            grant: None,
+            is_notified: false,
+        };
+        Self { limits, accounts: divide(limits.segments, &holdings).into_iter().map(account).collect() }
+    }
+
+    /// Returns the limit on segments that a shard has until its first grant.
+    #[must_use]
+    pub fn initial_segments_max(&self, shard: ShardId) -> u64 {
+        self.accounts[usize::from(shard.0)].initial_segments_max
+    }
+
+    /// Records the usage of a shard that has recovered. All shards must do so before the first renewal.
+    pub fn register(&mut self, shard: ShardId, usage: ShardUsage) {
+        self.accounts[usize::from(shard.0)].usage = usage;
+    }
+
+    /// Records a shard's current usage, and returns its grant. Returns `None` if neither has changed.
+    ///
+    /// The shard must receive the grant before any other event, because other shards may get what it gives up at once.
+    pub fn renew(&mut self, shard: ShardId, usage: ShardUsage) -> Option<Resources> {
+        let at = usize::from(shard.0);
+        let is_same_usage = std::mem::replace(&mut self.accounts[at].usage, usage) == usage;
+        let grant = self.grants()[at];
+        let account = &mut self.accounts[at];
+        account.is_notified = false;
+        let is_same_grant = account.grant.replace(grant) == Some(grant);
+        (!is_same_usage || !is_same_grant).then_some(grant)
+    }
+
+    /// Returns the shards that must be notified to renew their grants. Each is returned once until it has done so.
+    pub fn take_outdated(&mut self) -> Vec<ShardId> {
+        let (grants, mut outdated) = (self.grants(), Vec::new());
+        for (shard, (account, grant)) in (0..).zip(self.accounts.iter_mut().zip(grants)) {
+            if account.grant != Some(grant) && !std::mem::replace(&mut account.is_notified, true) {
+                outdated.push(ShardId(shard));
+            }
+        }
+        outdated
+    }
+
+    /// Returns the grant that each shard would get if it were the next to renew.
+    fn grants(&self) -> Vec<Resources> {
+        let of = |amount: fn(Resources) -> u64, kept: fn(ShardUsage) -> u64| {
+            let holding = |account: &Account| {
+                let initial = Resources { segments: account.initial_segments_max, ..Resources::default() };
+                let granted = amount(account.grant.unwrap_or(initial));
+                Holding { used: amount(account.usage.used), held: kept(account.usage).max(granted) }
+            };
+            divide(amount(self.limits), &self.accounts.iter().map(holding).collect::<Vec<_>>())
+        };
+        let segments = of(|all| all.segments, |usage| usage.held_segments);
+        let streams = of(|all| all.streams, |usage| usage.used.streams);
+        let rows = of(|all| all.keyed_rows_bytes, |usage| usage.used.keyed_rows_bytes);
+        (0..self.accounts.len())
+            .map(|at| Resources { segments: segments[at], streams: streams[at], keyed_rows_bytes: rows[at] })
+            .collect()
+    }
+}
+
+/// Returns for each shard what it uses plus an equal part of what is free, as far as the others do not hold that.
+fn divide(limit: u64, holdings: &[Holding]) -> Vec<u64> {
+    let free = limit.saturating_sub(holdings.iter().map(|holding| holding.used).sum());
+    // Without a limit, the grants add up to `u64::MAX`, and a shard can hold more than its grant.
+    let held: u128 = holdings.iter().map(|holding| u128::from(holding.held)).sum();
+    let shards_count = holdings.len() as u64;
+    let grant = |(shard, holding): (u64, &Holding)| {
+        let due = holding.used + free / shards_count + u64::from(shard < free % shards_count);
+        let held_by_others = u64::try_from(held - u128::from(holding.held)).unwrap_or(u64::MAX);
+        planted!(due.min(limit.saturating_sub(held_by_others)), GrantIgnoresHeld => due)
+    };
+    (0..).zip(holdings).map(grant).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const LIMITS: Resources = Resources { segments: 100, streams: u64::MAX, keyed_rows_bytes: 1000 };
+
+    fn usage(segments: u64, held_segments: u64) -> ShardUsage {
+        ShardUsage { used: Resources { segments, streams: segments, keyed_rows_bytes: 10 * segments }, held_segments }
+    }
+
+    fn grants(limit: u64, shards: &[(u64, u64)]) -> Vec<u64> {
+        divide(limit, &shards.iter().map(|&(used, held)| Holding { used, held }).collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn a_shard_gets_what_it_uses_and_an_equal_part_of_the_rest() {
+        assert_eq!(grants(100, &[(4, 4), (60, 60), (4, 4)]), [15, 71, 14]);
+        assert_eq!(grants(100, &[(4, 4), (96, 96)]), [4, 96]);
+        assert_eq!(grants(100, &[(103, 102)]), [100]);
+    }
+
+    #[test]
+    fn a_shard_gets_nothing_that_another_still_holds() {
+        assert_eq!(grants(100, &[(40, 50), (4, 50)]), [50, 32]);
+        assert_eq!(grants(100, &[(40, 50), (4, 45)]), [55, 32]);
+    }
+
+    #[test]
+    fn shards_start_with_their_files_but_not_with_spare_segments() {
+        let initial = |files_counts: &[u64]| -> Vec<u64> {
+            Ledger::new(LIMITS, 4, files_counts).accounts.iter().map(|account| account.initial_segments_max).collect()
+        };
+        assert_eq!(initial(&[0, 0]), [50, 50]);
+        assert_eq!(initial(&[90, 3]), [93, 7]);
+        assert_eq!(initial(&[102]), [100]);
+        assert_eq!(initial(&[150, 0]), [96, 4]);
+    }
+
+    #[test]
+    fn a_shard_is_notified_once_and_only_if_its_grant_would_change() {
+        let (first, second) = (ShardId(0), ShardId(1));
+        let mut ledger = Ledger::new(LIMITS, 4, &[0, 0]);
+        for shard in [first, second] {
+            ledger.register(shard, usage(4, 4));
+        }
+        assert!(ledger.renew(first, usage(4, 4)).is_some() && ledger.renew(second, usage(4, 4)).is_some());
+        assert_eq!((ledger.renew(first, usage(4, 4)), ledger.take_outdated()), (None, vec![]));
+        ledger.renew(first, usage(24, 24));
+        assert_eq!((ledger.take_outdated(), ledger.take_outdated()), (vec![second], vec![]));
+        ledger.renew(second, usage(4, 4));
+        assert_eq!(ledger.take_outdated(), [first]);
+        let grant = ledger.renew(first, usage(24, 24)).expect("the grant has changed");
+        assert_eq!((grant.segments, grant.keyed_rows_bytes, ledger.take_outdated()), (60, 600, vec![]));
+    }
+
+    proptest! {
+        #[test]
+        fn renewals_in_any_order_stay_within_the_limit_and_converge(
+            steps in prop::collection::vec((0..4_u16, 0..=100_u64, 0..=100_u64), 0..60),
+        ) {
+            let (mut ledger, mut held, mut used) = (Ledger::new(LIMITS, 4, &[0; 4]), [25; 4], [0; 4]);
+            for (shard, used_percent, kept_percent) in steps {
+                let at = usize::from(shard);
+                used[at] = held[at] * used_percent / 100;
+                let kept = used[at].max(held[at] * kept_percent / 100);
+                if let Some(grant) = ledger.renew(ShardId(shard), usage(used[at], kept)) {
+                    held[at] = grant.segments.max(kept);
+                }
+                prop_assert!(held.iter().sum::<u64>() <= LIMITS.segments, "{held:?}");
+            }
+            for at in (0..4).chain(0..4).chain(0..4) {
+                let used = used[usize::from(at)];
+                if let Some(grant) = ledger.renew(ShardId(at), usage(used, used)) {
+                    held[usize::from(at)] = grant.segments;
+                }
+            }
+            let free = LIMITS.segments - used.iter().sum::<u64>();
+            prop_assert!(held.iter().zip(used).all(|(held, used)| *held >= used + free / 4), "{held:?}");
+            prop_assert!(ledger.take_outdated().is_empty());
+        }
+    }
+}
