@@ -18,6 +18,10 @@ READY_SECONDS_MAX = 30
 class Cluster:
     """A set of nodes with data directories in `folder`. Peer connections are plaintext unless `encrypt` is set."""
 
+    # The number of data groups with which `start` creates the cluster, or 0 for the server's default. Nodes that join
+    # later adopt it.
+    groups_count = 30
+
     def __init__(self, folder, driver="auto", arguments=(), nodes=3, encrypt=False):
         self.init_flags = ["--encrypt"] if encrypt else []
         # Flags with which `millrace cluster` commands present a client certificate.
@@ -39,6 +43,10 @@ class Cluster:
 
     def start(self):
         """Starts all nodes, bootstraps the cluster and waits until every node knows a leader for every group."""
+        if not any((node.data / "millrace.toml").exists() for node in self.nodes):
+            for node in self.nodes:
+                # The previous release would reject the flag.
+                node.environment = {"MILLRACE_GROUPS": str(self.groups_count), **node.environment}
         for node in self.nodes:
             self.spawn_new(node)
         result = self.command("init", *self.init_flags, *(node.peer for node in self.nodes))

@@ -428,6 +428,7 @@ fn node_config(settings: &Settings) -> NodeConfig {
     let mut config = sizing::engine_config(settings);
     config.driver = sizing::requested_driver(settings);
     config.shards = shards;
+    config.groups = (settings.groups > 0).then_some(settings.groups);
     config.pin_threads = settings.pin_threads;
     config.segment_bytes = settings.segment_bytes.0;
     config.log_bytes_max = (settings.log_bytes_max.0 > 0).then_some(settings.log_bytes_max.0);

@@ -10,7 +10,7 @@ from millrace_process import START_SECONDS_MAX, Millrace, free_port, wait_until
 DEFAULTS = {"--shards": "2", "--workers": "2", "--segment-bytes": "16MiB", "--kafka-initial-rebalance-delay-ms": "0"}
 CLUSTER_DEFAULTS = DEFAULTS | {"--shards": "1", "--workers": "1"}
 # Arguments with which benchmarks restore the server's own defaults.
-SERVER_DEFAULTS = ["--shards", "0", "--workers", "0", "--segment-bytes", "128MiB"]
+SERVER_DEFAULTS = ["--shards", "0", "--groups", "0", "--workers", "0", "--segment-bytes", "128MiB"]
 
 
 def with_defaults(arguments, defaults, folder, tier):

@@ -11,6 +11,9 @@ use crate::name::{BasinName, StreamName};
 /// Number of hash slots. It must never change, because a stream's slot is permanent.
 pub const SLOTS_COUNT: u32 = 65_536;
 
+/// Maximum number of data groups. Each then has 16 slots.
+pub const GROUPS_COUNT_MAX: u32 = 4096;
+
 /// One of the [`SLOTS_COUNT`] hash slots of the name space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Slot(pub u16);

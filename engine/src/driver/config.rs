@@ -15,9 +15,7 @@ use super::startup_report::MemoryBudget;
 use super::tier::TierHandle;
 use crate::grants::Resources;
 use crate::log::writer::IN_FLIGHT_MAX;
-use crate::shard::{
-    EXTENT_BYTES_MIN, GROUPS_MAX, OUTCOME_CACHE_BYTES, PERSIST_QUEUE_BYTES_MAX, SEGMENT_BYTES_MIN, ShardConfig,
-};
+use crate::shard::{EXTENT_BYTES_MIN, OUTCOME_CACHE_BYTES, PERSIST_QUEUE_BYTES_MAX, SEGMENT_BYTES_MIN, ShardConfig};
 
 /// The driver that the operator selects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -90,11 +88,10 @@ pub struct NodeConfig {
     pub pin_threads: bool,
     /// Number of workers that send requests to the shards.
     pub workers: u16,
-    /// Data groups per shard of a new data directory.
-    pub groups_per_shard: u16,
-    /// Total number of data groups of a new data directory. Overrides `groups_per_shard`, because all nodes of a
-    /// cluster must have the same groups.
-    pub groups_count: Option<u32>,
+    /// Number of data groups. For an existing data directory, this must be `None` or match the recorded number.
+    pub groups: Option<u32>,
+    /// Number of data groups of a new data directory if `groups` is `None`. Without it, there are eight per shard.
+    pub groups_default: Option<u32>,
     /// Segment size of a new data directory in bytes. Must be a multiple of 4 KiB.
     pub segment_bytes: u64,
     /// Maximum disk space for all logs together, in bytes. `None` means half of the sum of the free space and the logs'
@@ -141,8 +138,8 @@ impl NodeConfig {
             shards_default: 1,
             pin_threads: false,
             workers: 1,
-            groups_per_shard: 8,
-            groups_count: None,
+            groups: None,
+            groups_default: None,
             segment_bytes: 128 << 20,
             log_bytes_max: None,
             cache_bytes_max: 128 << 20,
@@ -167,11 +164,8 @@ impl NodeConfig {
         if self.workers == 0 || self.workers > WORKERS_MAX {
             return reject("--workers must be between 1 and 256");
         }
-        if self.shards == Some(0) || self.groups_per_shard == 0 {
-            return reject("--shards and the number of groups per shard must be at least 1");
-        }
-        if self.groups_per_shard > GROUPS_MAX {
-            return reject("the number of groups per shard must be at most 512");
+        if self.shards == Some(0) {
+            return reject("--shards must be at least 1");
         }
         if self.shards.is_some_and(|shards| shards > SHARDS_MAX) {
             return reject("--shards must be at most 256");

@@ -3,5 +3,6 @@
 pub(crate) mod directory;
 pub(crate) mod inspect;
 pub(crate) mod lock;
+mod placement;
 pub(crate) mod restore;
 pub(crate) mod restore_backup;

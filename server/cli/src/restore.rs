@@ -162,7 +162,7 @@ fn restore_tier(args: &RestoreArgs, mut config: NodeConfig) -> ExitCode {
     }
     let losses: Vec<_> = groups.iter().flat_map(TieredGroup::losses).collect();
     let catalog_ages: Vec<_> = groups.iter().map(|group| group.catalog_age).collect();
-    config.groups_count = u32::try_from(groups.len() - 1).ok();
+    config.groups_default = u32::try_from(groups.len() - 1).ok();
     config.shards_default = sizing::default_shards_count(&config, &args.from);
     let streams = match restore_directory(&config, groups, args.skip_seq_nums) {
         Ok(streams) => streams,

@@ -210,8 +210,8 @@ fn check_minimum(settings: &Settings, machine: &Machine) -> anyhow::Result<()> {
 /// Returns how many shards the log space and the groups allow in a new data directory.
 fn shards_max(settings: &Settings, machine: &Machine) -> u16 {
     let by_log = machine.log_bytes / settings.segment_bytes.0.max(1) / SHARD_SEGMENTS_MIN;
-    let by_groups = if settings.peer_listen.get().is_some() { cluster::GROUPS_COUNT.into() } else { SHARDS_MAX };
-    to_count(by_log.min(by_groups))
+    let by_groups = if settings.groups > 0 { settings.groups.into() } else { u64::MAX };
+    to_count(by_log.min(by_groups).min(SHARDS_MAX))
 }
 
 /// Returns the free space of the file system that holds `path`, or will hold it.
@@ -316,12 +316,12 @@ mod tests {
     }
 
     #[test]
-    fn log_space_and_cluster_groups_limit_the_shards() {
+    fn log_space_and_groups_limit_the_shards() {
         assert_eq!(counts(&[], Machine { log_bytes: 7 * GIB, ..LARGE }), (16, 3));
         assert_eq!(counts(&[], Machine { log_bytes: GIB / 2, ..LARGE }), (16, 1));
         let huge = Machine { cores: 96, memory_bytes: 768 * GIB, ..LARGE };
         assert_eq!(counts(&[], huge), (96, 64));
-        assert_eq!(counts(&["--peer-listen", "127.0.0.1:1"], huge), (96, 30));
+        assert_eq!(counts(&["--groups", "30"], huge), (96, 30));
     }
 
     #[test]
@@ -360,6 +360,7 @@ mod tests {
         std::fs::write(&path, "location = \"rack 7\"\n").expect("the file is written");
         for (args, expected) in [
             (["--workers", "257"], ["workers is 257", "at most 256", "flag --workers"]),
+            (["--groups", "4097"], ["groups is 4097", "at most 4096", "flag --groups"]),
             (["--segment-bytes", "17000000"], ["segment-bytes is", "multiple of 4KiB", "flag --segment-bytes"]),
             (["--log-bytes-max", "64MiB"], ["log-bytes-max is 64MiB", "at least", "flag --log-bytes-max"]),
             (["--config", &path], ["location is `rack 7`", "letters", "file"]),

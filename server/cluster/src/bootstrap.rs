@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use engine::driver::Superblock;
+use engine::driver::{NodeConfig, Superblock, set_groups_count};
 use node::settings::Settings;
 use node::settings::listen_address::bind;
 use peers::channel;
@@ -42,7 +42,7 @@ pub(crate) struct Admission {
 
 struct BootstrapState {
     status: NodeStatus,
-    shards_count: u16,
+    config: NodeConfig,
     data: PathBuf,
     /// The value of `--tier`.
     tier_url: String,
@@ -62,6 +62,7 @@ impl Bootstrap {
         directory: &Superblock,
         identity: &Arc<Identity>,
         settings: &Settings,
+        config: &NodeConfig,
         tier: Option<&str>,
         has_data: bool,
     ) -> anyhow::Result<Self> {
@@ -87,10 +88,8 @@ impl Bootstrap {
             None if address.ip().is_loopback() => None,
             None => Some(JoinCode::new(key).with_context(failed)?),
         };
-        // A default shard count is reduced to fit the cluster's groups, so only an explicit one can be too high.
-        let shards_count = settings.shards;
-        let (data, tier_url) = (data.clone(), settings.tier.clone());
-        let state = BootstrapState { status, shards_count, data, tier_url, identity: Arc::clone(identity), code };
+        let (config, data, tier_url) = (config.clone(), data.clone(), settings.tier.clone());
+        let state = BootstrapState { status, config, data, tier_url, identity: Arc::clone(identity), code };
         let (address, mut listeners) = bind(address, 1).with_context(failed)?;
         let listener = listeners.pop().expect("one listener was requested");
         tracing::info!(%address, node = %id, "waiting to join a cluster");
@@ -159,7 +158,7 @@ impl Bootstrap {
 impl BootstrapState {
     /// Returns the reason for rejecting a join request, if there is one.
     fn rejection_reason(&self, membership: &Membership, code: Option<&str>) -> Option<String> {
-        let Self { status, shards_count, code: expected_code, .. } = self;
+        let Self { status, code: expected_code, .. } = self;
         if expected_code.is_some_and(|expected_code| !code.is_some_and(|code| expected_code.matches(code))) {
             return Some(format!(
                 "the join code is missing or wrong. Pass CODE@ADDRESS with the code that node {} printed at start-up",
@@ -179,13 +178,16 @@ impl BootstrapState {
                     .to_owned(),
             );
         }
-        let groups = membership.origin.map_or(status.groups_count, |origin| origin.groups_count);
-        (groups < u32::from(*shards_count)).then(|| {
-            format!(
-                "the node has {shards_count} shards, but the cluster has only {groups} groups. Start it with \
-                 `--shards {groups}` or fewer and an empty data directory"
-            )
-        })
+        None
+    }
+
+    /// Gives an empty data directory the cluster's number of groups. Returns the reason if that is impossible.
+    fn adopt_groups(&self, membership: &Membership, groups_count: u32) -> Option<String> {
+        if self.status.has_data {
+            return None;
+        }
+        let groups_count = membership.origin.map_or(groups_count, |origin| origin.groups_count);
+        set_groups_count(&self.config, groups_count).err().map(|error| error.to_string())
     }
 }
 
@@ -196,7 +198,7 @@ async fn handle_connection(state: Arc<BootstrapState>, stream: TcpStream, joined
             HandshakeRequest::Status => {
                 send_handshake(&mut stream, &HandshakeResponse::Node(Box::new(state.status.clone()))).await
             }
-            HandshakeRequest::Join { membership, code, feature_level } => {
+            HandshakeRequest::Join { membership, code, feature_level, groups_count } => {
                 // If two join requests arrive concurrently, the first one wins.
                 let permit = joined.try_reserve();
                 let busy_reason = permit.is_err().then(|| "the node is already joining a cluster".to_owned());
@@ -205,6 +207,10 @@ async fn handle_connection(state: Arc<BootstrapState>, stream: TcpStream, joined
                 }
                 if let Err(error) = check_tier_owner(&state.tier_url, &membership).await {
                     let reason = format!("{error:#}");
+                    return send_handshake(&mut stream, &HandshakeResponse::Rejected { reason }).await;
+                }
+                // This precedes recording the membership, so that a member never has the wrong number after a crash.
+                if let Some(reason) = state.adopt_groups(&membership, groups_count) {
                     return send_handshake(&mut stream, &HandshakeResponse::Rejected { reason }).await;
                 }
                 if state.status.has_data {

@@ -73,9 +73,10 @@ pub async fn init(addresses: &[NodeAddress], encrypt: bool) -> anyhow::Result<Ou
     // A node with data stays standalone until all other nodes have joined.
     to_join.sort_by_key(|(status, _)| status.has_data);
     let feature_level = statuses.iter().map(|status| status.feature_level_max).min().unwrap_or(0);
+    let groups_count = statuses.iter().find(|status| status.cluster.is_some()).unwrap_or(&statuses[0]).groups_count;
     for (status, target) in to_join {
         progress.set_message(format!("admitting node {} at {}", status.id, target.address));
-        join(target, status, &membership, feature_level).await?;
+        join(target, status, &membership, feature_level, groups_count).await?;
     }
     let mut text =
         format!("cluster {} has {} nodes; clients can connect to any of them", membership.cluster, addresses.len());
@@ -108,8 +109,8 @@ fn find_origin(statuses: &[NodeStatus]) -> anyhow::Result<Option<OriginNode>> {
         && !has_cluster
     {
         bail!(
-            "node {} has {} groups and node {} has {}, but all nodes must have the same number. Start one of \
-             them with an empty data directory",
+            "node {} has {} groups and node {} has {}, but all nodes must have the same number. Start them \
+             with the same --groups and empty data directories",
             statuses[0].id,
             statuses[0].groups_count,
             other.id,

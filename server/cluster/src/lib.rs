@@ -30,7 +30,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow, bail};
-use engine::driver::{Leaders, NodeConfig, check_has_no_log, init_directory, set_groups_count};
+use engine::driver::{Leaders, NodeConfig, check_has_no_log, init_directory};
 use node::settings::Settings;
 use node::settings::listen_address::bind;
 use peers::Peers;
@@ -106,9 +106,8 @@ impl ClusterMode {
                 )),
             };
         };
-        config.groups_count = Some(GROUPS_COUNT);
-        let (mut directory, is_unused) = init_directory(config)?;
-        config.groups_count = Some(directory.placement.groups_count);
+        config.groups_default = Some(GROUPS_DEFAULT);
+        let (directory, is_unused) = init_directory(config)?;
         let me = directory.replica_id();
         let identity = Identity::load_or_create(&settings.data)?;
         let Admission { membership, feature_level: initial_feature_level } = match recorded {
@@ -127,13 +126,13 @@ impl ClusterMode {
                 Admission { membership, feature_level: 0 }
             }
             None if is_unused => {
-                let bootstrap = Bootstrap::new(address, &directory, &identity, settings, tier, false)?;
+                let bootstrap = Bootstrap::new(address, &directory, &identity, settings, config, tier, false)?;
                 // The operator must be able to start the other nodes and run `millrace cluster init`.
                 systemd::report_started();
                 bootstrap.wait_for_membership()?
             }
             None => {
-                let bootstrap = Bootstrap::new(address, &directory, &identity, settings, tier, true)?;
+                let bootstrap = Bootstrap::new(address, &directory, &identity, settings, config, tier, true)?;
                 let wait = move || match bootstrap.wait_for_membership().map(|_| process::request_restart()) {
                     Ok(Ok(())) => {}
                     Ok(Err(error)) => {
@@ -146,11 +145,6 @@ impl ClusterMode {
                 return Ok(Self { cluster: None, initial_feature_level: 0 });
             }
         };
-        let groups_count = membership.origin.map_or(directory.placement.groups_count, |origin| origin.groups_count);
-        if is_unused && groups_count != directory.placement.groups_count {
-            directory = set_groups_count(config, groups_count)?;
-            config.groups_count = Some(directory.placement.groups_count);
-        }
         let Some(member) = membership.member(me) else {
             bail!(
                 "data directory {} belongs to node {}, which is not a member of its cluster. This is expected \
@@ -280,7 +274,6 @@ impl Cluster {
     }
 }
 
-/// Number of data groups in a new cluster, which never changes afterwards.
-///
-/// 30 groups divide evenly over three or five nodes, and over the shards of each node.
-pub const GROUPS_COUNT: u32 = 30;
+/// Number of data groups in a new cluster without `--groups`. It does not depend on the machine, so that all nodes
+/// agree on it. See ADR 0067.
+const GROUPS_DEFAULT: u32 = 120;

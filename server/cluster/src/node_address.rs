@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 use anyhow::{anyhow, bail};
 use commands::output;
 use peers::channel;
-use peers::handshake::{HandshakeRequest, HandshakeResponse, NodeStatus, receive_handshake, send_handshake};
+use peers::handshake::{
+    HandshakeRequest, HandshakeResponse, NodeStatus, receive_handshake, receive_status, send_handshake,
+};
 use peers::identity::{Fingerprint, InvalidJoinCode, JoinCode, JoinSecret};
 use peers::membership::{Member, Membership};
 use tokio::runtime::Builder;
@@ -106,7 +108,7 @@ async fn request_status(address: &str, key: Option<Fingerprint>) -> io::Result<(
         None => channel::open(address, None).await?,
     };
     send_handshake(&mut stream, &HandshakeRequest::Status).await?;
-    Ok((receive_handshake(&mut stream).await?, peer_key))
+    Ok((receive_status(&mut stream).await?, peer_key))
 }
 
 /// Fetches the status of the node at `address`.
@@ -227,13 +229,14 @@ pub(crate) async fn join(
     status: &NodeStatus,
     membership: &Membership,
     feature_level: u32,
+    groups_count: u32,
 ) -> anyhow::Result<()> {
     let NodeAddress { code, address } = target;
     let request = async {
         let mut stream = channel::open_to(address, status.key, None).await?;
         let code = code.map(|code| code.to_string());
-        send_handshake(&mut stream, &HandshakeRequest::Join { membership: membership.clone(), code, feature_level })
-            .await?;
+        let request = HandshakeRequest::Join { membership: membership.clone(), code, feature_level, groups_count };
+        send_handshake(&mut stream, &request).await?;
         receive_handshake(&mut stream).await
     };
     match request.await {
@@ -249,6 +252,16 @@ pub(crate) async fn join(
         ) => Err(anyhow!("the node at {address} sent an unexpected response")),
         Err(error) => Err(anyhow!("no response from {address}: {error}. Run this command again")),
     }
+}
+
+/// Returns the cluster's number of data groups, from the first of `members` that has joined it and responds.
+pub(crate) async fn fetch_groups_count(members: impl IntoIterator<Item = &Member>) -> anyhow::Result<u32> {
+    for member in members {
+        if let Ok(NodeStatus { cluster: Some(_), groups_count, .. }) = fetch_member_status(member).await {
+            return Ok(groups_count);
+        }
+    }
+    Err(anyhow!("no member of the cluster responds. Run this command again"))
 }
 
 /// Twice the time for which Kubernetes' DNS server caches a record by default.

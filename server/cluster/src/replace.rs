@@ -22,7 +22,9 @@ use peers::identity::Identity;
 use peers::membership::{Member, Membership, NodeId};
 
 use crate::configurations::{latest_membership, recording_order};
-use crate::node_address::{NodeAddress, StatusError, fetch_member_status, is_up, join, verify_join_target};
+use crate::node_address::{
+    NodeAddress, StatusError, fetch_groups_count, fetch_member_status, is_up, join, verify_join_target,
+};
 use crate::tier_check::require_same_tier;
 
 /// Replaces the node `lost`. `data` is the data directory of a surviving node, whose key authenticates the command.
@@ -55,7 +57,7 @@ pub async fn replace(data: &Path, lost: &str, also_lost: &[String], target: &Nod
     }
     record_membership(others.iter().copied(), &me, &next).await?;
     if successor.cluster.is_none() {
-        join(target, &successor, &next, 0).await?;
+        join(target, &successor, &next, 0, fetch_groups_count(others.iter().copied()).await?).await?;
     }
     for node in &others {
         restart_and_await_leaders(node, &me, &next).await?;

@@ -19,7 +19,7 @@ use peers::identity::Identity;
 use peers::membership::{Member, Membership};
 
 use crate::configurations::latest_membership;
-use crate::node_address::{NodeAddress, is_up, join, verify_join_target};
+use crate::node_address::{NodeAddress, fetch_groups_count, is_up, join, verify_join_target};
 use crate::peer_server::CAUGHT_UP_LAG_ENTRIES;
 use crate::replace::{
     UNREACHABLE_TIMEOUT, complete_interrupted_change, find_member, load_member, record_membership, resolve_also_lost,
@@ -68,7 +68,7 @@ pub async fn add(data: &Path, targets: &[NodeAddress]) -> anyhow::Result<String>
         |node: &&Member| !statuses.iter().any(|(_, status)| status.id == node.id && status.cluster.is_none());
     record_membership(cluster.nodes.iter().filter(has_joined), &me, &cluster).await?;
     for (target, status) in statuses.iter().filter(|(_, status)| status.cluster.is_none()) {
-        join(target, status, &cluster, 0).await?;
+        join(target, status, &cluster, 0, fetch_groups_count(&cluster.nodes).await?).await?;
     }
     rolling_restart(&cluster, &cluster.nodes, &me).await?;
     while let Some(next) = cluster.with_next_promotion() {

@@ -228,8 +228,12 @@ settings! {
     require_existing_data: bool = false, "require-existing-data", "MILLRACE_REQUIRE_EXISTING_DATA";
     /// Number of shards, each a single-threaded engine with its own log, at most 256. Fixed when the data directory is
     /// created. 0 means the existing number, or for a new directory one per worker, as far as memory, log space and the
-    /// cluster's groups allow
+    /// groups allow
     shards: u16 = 0, "shards", "MILLRACE_SHARDS";
+    /// Number of Raft groups over which the streams are spread, at most 4096 and 512 per shard. Fixed when the server
+    /// or cluster is created. 0 means the existing number, or else 120 for a cluster and eight per shard for a single
+    /// server
+    groups: u32 = 0, "groups", "MILLRACE_GROUPS";
     /// Runtime for the shards: `inline` (on the worker threads) or `glommio` (one executor per shard, which
     /// requires io_uring). `auto` selects `inline`
     driver: DriverChoice = DriverChoice::Auto, "driver", "MILLRACE_DRIVER";

@@ -39,6 +39,9 @@ pub enum HandshakeRequest {
         /// The feature level at which a new cluster starts, or 0 if the cluster exists. Sent since version 0.5.0.
         #[serde(default)]
         feature_level: u32,
+        /// The number of data groups, unless the cluster has an origin. Sent since version 0.5.0.
+        #[serde(default = "groups_count_before_0_5")]
+        groups_count: u32,
     },
     /// Records the membership for the node's next start. Members only.
     #[serde(rename = "change")]
@@ -397,15 +400,35 @@ pub async fn send_handshake(to: &mut (impl AsyncWrite + Unpin), message: &impl S
 ///
 /// If no message arrives in time, or the message is invalid.
 pub async fn receive_handshake<T: DeserializeOwned>(from: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
-    let received = tokio::time::timeout(HANDSHAKE_TIMEOUT, frame::read(from, HANDSHAKE_BYTES_MAX)).await;
+    receive(from, HANDSHAKE_BYTES_MAX).await
+}
+
+/// Receives the response to [`HandshakeRequest::Status`], which grows with the number of groups.
+///
+/// # Errors
+///
+/// If no message arrives in time, or the message is invalid.
+pub async fn receive_status(from: &mut (impl AsyncRead + Unpin)) -> io::Result<HandshakeResponse> {
+    receive(from, STATUS_BYTES_MAX).await
+}
+
+async fn receive<T: DeserializeOwned>(from: &mut (impl AsyncRead + Unpin), bytes_max: usize) -> io::Result<T> {
+    let received = tokio::time::timeout(HANDSHAKE_TIMEOUT, frame::read(from, bytes_max)).await;
     let text = received.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
     Ok(serde_json::from_slice(&text.ok_or(io::ErrorKind::UnexpectedEof)?)?)
+}
+
+/// Before version 0.5.0, every cluster without an origin had this number of data groups.
+const fn groups_count_before_0_5() -> u32 {
+    30
 }
 
 /// Time to wait for a handshake message. A working node responds immediately.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a handshake message, in bytes. Ample, because a cluster has few nodes.
 const HANDSHAKE_BYTES_MAX: usize = 64 << 10;
+/// The same for a status, which has less than 256 bytes for each group.
+const STATUS_BYTES_MAX: usize = HANDSHAKE_BYTES_MAX + 256 * model::placement::GROUPS_COUNT_MAX as usize;
 
 #[cfg(test)]
 mod tests {

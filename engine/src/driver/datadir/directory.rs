@@ -20,6 +20,7 @@ use model::placement::Placement;
 
 use crate::driver::config::{NodeConfig, Superblock};
 use crate::driver::datadir::lock::{DirectoryLock, LOCK, wait_for_writers};
+use crate::driver::datadir::placement;
 use crate::driver::io::probe::file_system_warning;
 use crate::driver::io::segment_files::{LogDir, MARKER_EXTENSION, SUPERBLOCK, create_private_dir, create_private_file};
 use crate::driver::start_error::StartError;
@@ -250,26 +251,15 @@ pub fn init_directory(config: &NodeConfig) -> Result<(Superblock, bool), StartEr
 /// See [`StartError`].
 pub fn set_groups_count(config: &NodeConfig, groups_count: u32) -> Result<Superblock, StartError> {
     let directory = DataDirectory::open(config)?;
-    let shards_count =
-        config.shards.unwrap_or_else(|| fit_shards(directory.superblock.placement.shards_count, groups_count));
-    let placement = Placement { groups_count, shards_count };
-    check_placement(placement)?;
+    let placement = placement::adopt(config, directory.superblock.placement.shards_count, groups_count)?;
     let superblock = Superblock { placement, ..directory.superblock };
     write_superblock(&directory.dir, &superblock)?;
-    for log in directory.log_dirs().skip(shards_count.into()) {
+    for log in directory.log_dirs().skip(placement.shards_count.into()) {
         // This removes only empty directories, and one that stays does no harm.
         let _ = fs::remove_dir(log.path());
     }
     directory.mark_clean_shutdown().map_err(StartError::io("clear the lock file in", &directory.dir))?;
     Ok(superblock)
-}
-
-fn check_placement(Placement { groups_count, shards_count }: Placement) -> Result<(), StartError> {
-    if groups_count >= u32::from(shards_count) {
-        return Ok(());
-    }
-    let groups = pluralize(groups_count.into(), "group");
-    Err(StartError::Settings(format!("--shards must not exceed the number of groups, and the cluster has {groups}")))
 }
 
 /// Rejects a directory that has no superblock but contains a log or a marker of one.
@@ -283,25 +273,12 @@ fn check_is_new(dir: &Path) -> Result<(), StartError> {
 
 /// Returns the superblock of a new data directory.
 fn new_superblock(config: &NodeConfig) -> Result<Superblock, StartError> {
-    let shards_count = config.shards.unwrap_or_else(|| {
-        config.groups_count.map_or(config.shards_default, |groups| fit_shards(config.shards_default, groups))
-    });
-    let placement = Placement { groups_count: groups_count(config, shards_count), shards_count };
-    check_placement(placement)?;
+    let placement = placement::choose(config)?;
     Ok(Superblock {
         directory_id: random_id().map_err(StartError::io("read", Path::new(RANDOM)))?,
         placement,
         segment_bytes: config.segment_bytes,
     })
-}
-
-/// Caps the number of shards, because every shard needs at least one group.
-fn fit_shards(shards_count: u16, groups_count: u32) -> u16 {
-    shards_count.min(u16::try_from(groups_count).unwrap_or(u16::MAX)).max(1)
-}
-
-fn groups_count(config: &NodeConfig, shards_count: u16) -> u32 {
-    config.groups_count.unwrap_or_else(|| u32::from(shards_count) * u32::from(config.groups_per_shard))
 }
 
 /// Creates the log directories and the superblock of a new data directory.
@@ -368,23 +345,10 @@ fn has_log(dir: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-/// Compares the settings with the superblock. Rejects a different number of shards, which would route streams to the
-/// wrong shard, and adds a warning for each ignored setting.
+/// Compares the settings with the superblock. Rejects different numbers of shards and groups, which would route streams
+/// wrongly, and adds a warning for each ignored setting.
 fn check_settings(config: &NodeConfig, superblock: &Superblock, warnings: &mut Vec<String>) -> Result<(), StartError> {
-    let Placement { groups_count, shards_count } = superblock.placement;
-    if let Some(requested) = config.shards.filter(|requested| *requested != shards_count) {
-        let reason = format!(
-            "it was created with {}, but --shards is {requested}. The number of shards cannot be changed: set \
-             --shards to {shards_count} or omit it",
-            pluralize(shards_count.into(), "shard")
-        );
-        return Err(StartError::Directory { dir: config.dir.clone(), reason });
-    }
-    if config.groups_count.is_some_and(|requested| requested != groups_count) {
-        let groups = pluralize(groups_count.into(), "group");
-        warnings
-            .push(format!("the data directory was created with {groups}; the configured number of groups is ignored"));
-    }
+    placement::check_recorded(config, superblock.placement)?;
     if config.segment_bytes != superblock.segment_bytes {
         warnings.push(format!(
             "the data directory was created with segments of {} bytes; --segment-bytes is ignored",
@@ -554,7 +518,7 @@ mod tests {
     #[test]
     fn the_default_shard_count_adapts_to_the_groups_and_applies_only_to_a_new_directory() {
         let dir = tempfile::tempdir().unwrap();
-        let large = NodeConfig { shards: None, shards_default: 64, groups_count: Some(30), ..config(dir.path()) };
+        let large = NodeConfig { shards: None, shards_default: 64, groups_default: Some(30), ..config(dir.path()) };
         let shards_count = |config: &NodeConfig| init_directory(config).unwrap().0.placement.shards_count;
         assert_eq!(shards_count(&large), 30);
         assert_eq!(shards_count(&NodeConfig { shards_default: 2, ..large.clone() }), 30);
@@ -599,14 +563,16 @@ mod tests {
     }
 
     #[test]
-    fn a_different_shard_count_is_rejected_and_other_differences_cause_warnings() {
+    fn different_shard_and_group_counts_are_rejected_and_other_differences_cause_warnings() {
         let dir = tempfile::tempdir().unwrap();
         drop(DataDirectory::open(&config(dir.path())).unwrap());
         let error = DataDirectory::open(&NodeConfig { shards: Some(3), ..config(dir.path()) }).unwrap_err();
         assert!(error.to_string().contains("created with 2 shards"), "{error}");
-        let other = NodeConfig { segment_bytes: 16 << 20, groups_count: Some(2), ..config(dir.path()) };
-        assert_eq!(DataDirectory::open(&other).unwrap().warnings.len(), 2);
-        let other_default = NodeConfig { groups_per_shard: 1, ..config(dir.path()) };
+        let error = DataDirectory::open(&NodeConfig { groups: Some(2), ..config(dir.path()) }).unwrap_err();
+        assert!(error.to_string().contains("created with 16 groups, but --groups is 2"), "{error}");
+        let other = NodeConfig { segment_bytes: 16 << 20, groups: Some(16), ..config(dir.path()) };
+        assert_eq!(DataDirectory::open(&other).unwrap().warnings.len(), 1);
+        let other_default = NodeConfig { groups_default: Some(120), ..config(dir.path()) };
         assert!(DataDirectory::open(&other_default).unwrap().warnings.is_empty());
     }
 

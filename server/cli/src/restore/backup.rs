@@ -29,7 +29,7 @@ pub(super) fn restore_backup(
     }
     let FoundBackup { name, folder, manifest } = backup;
     let (groups, progress) = (manifest.groups(), progress::bytes("restoring", Some(manifest.bytes)));
-    config.groups_count = u32::try_from(groups.len() - 1).ok();
+    config.groups_default = u32::try_from(groups.len() - 1).ok();
     let mut read = |object: &str| {
         let bytes = runtime.block_on(location.read(folder, object)).map_err(|error| match error {
             TierError::Lost(_) => io::ErrorKind::NotFound.into(),

@@ -5,6 +5,7 @@
 use anyhow::bail;
 use commands::size::ByteSize;
 use model::claim::CLASS_SHARDS_MAX;
+use model::placement::GROUPS_COUNT_MAX;
 use peers::identity::JoinSecret;
 
 use super::{AuthChoice, Settings, StorageClass, recorded_shards_count};
@@ -120,6 +121,9 @@ impl Settings {
             if value > THREADS_MAX {
                 bail!("{name} is {value}, but must be at most {THREADS_MAX}");
             }
+        }
+        if self.groups > GROUPS_COUNT_MAX {
+            bail!("groups is {}, but must be at most {GROUPS_COUNT_MAX}", self.groups);
         }
         let segment_bytes = self.segment_bytes;
         if segment_bytes < SEGMENT_BYTES_MIN || !segment_bytes.0.is_multiple_of(4096) {

@@ -1,0 +1,104 @@
+//! The numbers of groups and shards of a data directory: how they are chosen, and which combinations are valid.
+
+use model::placement::{GROUPS_COUNT_MAX, Placement};
+
+use crate::driver::config::NodeConfig;
+use crate::driver::start_error::StartError;
+use crate::driver::startup_report::pluralize;
+use crate::shard::GROUPS_MAX;
+
+/// Returns the placement of a new data directory.
+pub(super) fn choose(config: &NodeConfig) -> Result<Placement, StartError> {
+    let by_shards = GROUPS_PER_SHARD * u32::from(config.shards.unwrap_or(config.shards_default));
+    with_groups(config, config.shards_default, config.groups.or(config.groups_default).unwrap_or(by_shards))
+}
+
+/// Returns the placement of an unused directory with `shards_count` shards, in a cluster with `groups_count` groups.
+pub(super) fn adopt(config: &NodeConfig, shards_count: u16, groups_count: u32) -> Result<Placement, StartError> {
+    if let Some(requested) = config.groups.filter(|requested| *requested != groups_count) {
+        return Err(StartError::Settings(format!(
+            "--groups is {requested}, but the cluster has {}. Start the node without --groups",
+            pluralize(groups_count.into(), "group")
+        )));
+    }
+    with_groups(config, shards_count, groups_count)
+}
+
+/// Rejects settings that differ from the placement of an existing data directory.
+pub(super) fn check_recorded(config: &NodeConfig, recorded: Placement) -> Result<(), StartError> {
+    let shards = ("shard", config.shards.map(u32::from), recorded.shards_count.into());
+    for (noun, requested, count) in [shards, ("group", config.groups, recorded.groups_count)] {
+        if let Some(requested) = requested.filter(|requested| *requested != count) {
+            let reason = format!(
+                "it was created with {}, but --{noun}s is {requested}. The number of {noun}s cannot be changed: set \
+                 --{noun}s to {count} or omit it",
+                pluralize(count.into(), noun)
+            );
+            return Err(StartError::Directory { dir: config.dir.clone(), reason });
+        }
+    }
+    Ok(())
+}
+
+/// Returns a valid placement with `groups_count` groups. Unless `config` sets the number of shards, that is
+/// `shards_default`, or less if some shard would have no group.
+fn with_groups(config: &NodeConfig, shards_default: u16, groups_count: u32) -> Result<Placement, StartError> {
+    let shards_count = config.shards.unwrap_or(shards_default.min(u16::try_from(groups_count).unwrap_or(u16::MAX)));
+    let (groups, shards) = (pluralize(groups_count.into(), "group"), pluralize(shards_count.into(), "shard"));
+    let shards_min = groups_count.div_ceil(GROUPS_MAX.into());
+    let problem = if !(1..=GROUPS_COUNT_MAX).contains(&groups_count) {
+        format!("the number of groups is {groups_count}, but must be from 1 to {GROUPS_COUNT_MAX}")
+    } else if groups_count < shards_count.into() {
+        format!(
+            "{groups} cannot fill {shards}, because every shard needs one. Create the data directory with --shards \
+             {groups_count} or fewer"
+        )
+    } else if shards_min > shards_count.into() {
+        format!(
+            "{groups} do not fit on {shards}, because a shard holds at most {GROUPS_MAX}. Create the data directory \
+             with --shards {shards_min} or more"
+        )
+    } else {
+        return Ok(Placement { groups_count, shards_count });
+    };
+    Err(StartError::Settings(problem))
+}
+
+/// The default for a single server. With a tier, each active group costs about three bucket requests a minute.
+const GROUPS_PER_SHARD: u32 = 8;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn config(shards: Option<u16>, groups: Option<u32>) -> NodeConfig {
+        NodeConfig { shards, groups, shards_default: 4, ..NodeConfig::new("data".into()) }
+    }
+
+    fn counts(placement: Result<Placement, StartError>) -> (u32, u16) {
+        placement.map(|placement| (placement.groups_count, placement.shards_count)).unwrap()
+    }
+
+    #[test]
+    fn the_setting_precedes_the_defaults_and_limits_the_default_shards() {
+        assert_eq!(counts(choose(&config(None, None))), (32, 4));
+        assert_eq!(counts(choose(&config(Some(1), None))), (8, 1));
+        assert_eq!(counts(choose(&NodeConfig { groups_default: Some(120), ..config(None, None) })), (120, 4));
+        assert_eq!(counts(choose(&NodeConfig { groups_default: Some(120), ..config(None, Some(3)) })), (3, 3));
+        assert_eq!(counts(choose(&config(Some(8), Some(4096)))), (4096, 8));
+    }
+
+    #[test]
+    fn an_impossible_placement_is_rejected_with_its_remedy() {
+        for (placement, expected) in [
+            (choose(&config(Some(9), Some(4097))), "must be from 1 to 4096"),
+            (choose(&config(Some(4), Some(3))), "with --shards 3 or fewer"),
+            (choose(&config(None, Some(2049))), "with --shards 5 or more"),
+            (adopt(&config(None, None), 1, 513), "with --shards 2 or more"),
+            (adopt(&config(None, Some(60)), 4, 30), "--groups is 60, but the cluster has 30 groups"),
+        ] {
+            let error = placement.unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}

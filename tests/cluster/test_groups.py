@@ -1,0 +1,80 @@
+"""The number of groups is chosen when a server or cluster is created, and cannot change afterwards."""
+
+import subprocess
+
+import pytest
+
+import raw_http
+from millrace_cluster import Cluster
+from millrace_process import Millrace, binary
+
+ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "128MiB"]
+
+
+def recorded_groups(node):
+    [line] = [line for line in (node.data / "millrace.toml").read_text().splitlines() if "groups_count" in line]
+    return int(line.split()[-1])
+
+
+def refusal(data, *arguments):
+    command = [binary(), "serve", "--listen", "0", "--data", data, *ARGUMENTS, *arguments]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    return result.returncode, result.stderr
+
+
+@pytest.fixture
+def cluster(tmp_path, driver):
+    """Three nodes that are not started yet."""
+    cluster = Cluster(tmp_path, driver, ARGUMENTS)
+    yield cluster
+    cluster.__exit__()
+
+
+def test_a_server_keeps_the_groups_with_which_it_was_created(tmp_path, driver):
+    data = tmp_path / "data"
+    status, message = refusal(data, "--groups", "513")
+    assert status == 2 and "513 groups do not fit on 1 shard" in message, message
+    with Millrace(data, driver, [*ARGUMENTS, "--groups", "5"]) as server:
+        stream = raw_http.Account(server.target).create_basin().create_stream()
+        assert stream.append("x").status == 200
+    status, message = refusal(data, "--groups", "6")
+    assert status == 73 and "created with 5 groups, but --groups is 6" in message, message
+    with Millrace(data, driver, ARGUMENTS) as server:
+        assert raw_http.Basin(server.target, stream.basin.name).stream(stream.name).tail()["seq_num"] == 1
+        assert recorded_groups(server) == 5
+
+
+def test_a_new_cluster_has_120_groups(cluster):
+    cluster.groups_count = 0
+    assert cluster.start().status()["groups_count"] == 1 + 120
+
+
+def test_init_refuses_nodes_with_different_groups(cluster):
+    cluster.nodes[2].arguments += ["--groups", "6"]
+    for node in cluster.nodes:
+        cluster.spawn_new(node)
+    result = cluster.command("init", *(node.peer for node in cluster.nodes))
+    assert result.returncode == 2 and "all nodes must have the same number" in result.stderr, result
+
+
+def test_a_new_node_adopts_the_groups_of_its_cluster_unless_its_setting_differs(cluster):
+    cluster.groups_count = 6
+    lost = cluster.start().nodes.pop()
+    lost.kill()
+    successor = cluster.node(4)
+    cluster.nodes.append(successor)
+    replace = ("replace", "--data", cluster.nodes[0].data, lost.peer, successor.peer)
+
+    successor.environment["MILLRACE_GROUPS"] = "7"
+    cluster.spawn_new(successor)
+    result = cluster.command(*replace)
+    assert result.returncode == 2 and "--groups is 7, but the cluster has 6 groups" in result.stderr, result
+    successor.kill()
+    successor.log_path.unlink()
+
+    del successor.environment["MILLRACE_GROUPS"]
+    cluster.spawn_new(successor)
+    result = cluster.command(*replace)
+    assert result.returncode == 0, result
+    cluster.wait()
+    assert recorded_groups(successor) == 6
