@@ -82,8 +82,19 @@ impl UploadProgress {
         self.bound.take_if(|(before, _)| before.0 <= uploaded_through.0 + 1);
     }
 
+    /// Forgets which entries the segments up to `current` have. That is necessary for a log that was written without a
+    /// tier, because the cleaner may have moved records of any entry to any of them, even after the checkpoint.
+    pub(crate) fn restart_tracking(&mut self, current: SegmentNo) {
+        self.row.last_entries.clear();
+        self.row.tracked_from = SegmentNo(current.0 + 1);
+    }
+
     /// Records the last entry of this segment and of all later ones.
-    pub(crate) fn set_last_entry(&mut self, segment: SegmentNo, index: Option<u64>) {
+    pub(crate) fn set_last_entry(&mut self, mut segment: SegmentNo, index: Option<u64>) {
+        if self.row.last_entries.range(..=segment).next().is_none() {
+            // Records of earlier entries may be in any untracked segment.
+            segment = segment.max(SegmentNo(self.row.tracked_from.0.saturating_sub(1)));
+        }
         while let Some(later) = self.row.last_entries.last_entry().filter(|last| *last.key() > segment) {
             later.remove();
         }
@@ -188,5 +199,13 @@ mod tests {
         assert_eq!(pending_at(&mut progress, 1000), [4]);
         progress.set_last_entry(SegmentNo(7), Some(1001));
         assert_eq!([1000, 1001].map(|up_to| pending_at(&mut progress, up_to)), [vec![4], vec![]]);
+    }
+
+    #[test]
+    fn an_entry_in_an_untracked_segment_does_not_cover_the_later_ones() {
+        let mut progress = progress();
+        progress.restart_tracking(SegmentNo(7));
+        progress.set_last_entry(SegmentNo(5), Some(31));
+        assert_eq!([5, 6, 7].map(|segment| progress.last_entry(SegmentNo(segment))), [None, None, Some(31)]);
     }
 }

@@ -103,6 +103,7 @@ impl Shard {
         let last_file = set.manifest().tables().last().map_or(SegmentNo(0), |table| SegmentNo(table.last_file.0));
         let indexed_through = listed_to.max(last_file);
         let uploads = loaded.as_ref().map_or_else(Vec::new, |l| l.upload_rows(geometry));
+        let was_untiered = loaded.as_ref().is_some_and(|l| l.tiered_segments == TieredSegments::default());
         let TieredSegments { through, evicted, .. } =
             loaded.as_mut().map_or_else(TieredSegments::default, |l| std::mem::take(&mut l.tiered_segments));
         if !config.has_tier && !evicted.is_empty() {
@@ -188,6 +189,9 @@ impl Shard {
         let mut state = replayer.finish();
         if let Some(slot) = state.slot(GroupId::METADATA) {
             state[slot].applied.metadata.skip_ids(u64::from(end.log.epoch / ERA_EPOCHS) * ERA_BASINS);
+        }
+        if config.has_tier && was_untiered {
+            state.iter_mut().for_each(|group| group.uploads.restart_tracking(end_segment));
         }
         let streams_count = state.streams_count() as u64;
         let replay_from = geometry.segment(from.end).max(SegmentNo(1));

@@ -265,6 +265,26 @@ fn existing_log_with_recycled_segments_can_be_tiered() {
     assert_eq!(rig.read_all("bulk", tail).len(), 100);
 }
 
+/// The cleaner may have moved records of an idle group to those segments.
+#[test]
+fn a_tier_added_after_a_crash_uploads_the_segments_after_the_checkpoint() {
+    let mut rig = Rig::new();
+    assert!(matches!(rig.append(SMALL, &[b"idle"]), Reply::Appended(_)));
+    let mut effects = rig.with_step(Dispatcher::begin_checkpoint);
+    rig.execute(&mut effects);
+    rig.advance_time(1000);
+    assert!(rig.disk.checkpoint.is_some());
+    let (checkpoint, second_checkpoint) = (rig.disk.checkpoint.clone(), rig.disk.second_checkpoint.clone());
+    (0..3).for_each(|_| rig.fill_segment());
+    let (shard, _) =
+        Shard::recover(tiered(), &MemoryDisk { checkpoint, second_checkpoint, ..rig.disk }).expect("intact");
+    let idle = &shard.groups[shard.groups.slot(target(SMALL).group).expect("the shard has the group")];
+    for segment in (1..=3).map(SegmentNo) {
+        // With a known last entry, the upload of this segment would cover the later ones.
+        assert_eq!((idle.uploads.last_entry(segment), idle.uploads.is_pending(segment)), (None, true), "{segment:?}");
+    }
+}
+
 #[test]
 fn records_in_the_tier_are_found_by_their_time() {
     let mut rig = rig();
