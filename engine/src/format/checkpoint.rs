@@ -11,7 +11,7 @@
 //!           dropped basins, [snapshot u8]: 1 during a snapshot install; 2 after one or after a relocation,
 //!           followed by the LSN u64 from which the group's entries in the log are valid again; otherwise 0
 //!           then sections, which version 0.4.0 ignores, each with a tag u8:
-//!           1 all dropped basins: count u32, (first u64, last u64)*
+//!           1 ranges of dropped basins: count u32, (first u64, last u64)*
 //!           2 uploads: uploaded_through u64, tracked_from u64, count u32, (segment u64, last entry index u64)*,
 //!             count u32, segments with records u64*
 //! 9 rows    group u32, applied_index u64, count u32, streams

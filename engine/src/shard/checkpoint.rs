@@ -381,7 +381,7 @@ impl Checkpointer {
         part
     }
 
-    /// Returns the row of a group together with all basins that it has dropped.
+    /// Returns the row of a group together with its ranges of dropped basins.
     pub(crate) fn full_group_row(&self, group: &Group) -> GroupRow {
         GroupRow { dropped_ranges: group.applied.streams.dropped_ranges(), ..self.group_row(group) }
     }

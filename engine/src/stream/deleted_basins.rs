@@ -1,11 +1,12 @@
 //! A compact set of the IDs of the basins that a group has dropped.
 //!
-//! IDs are allocated sequentially, so the set is stored as ranges. The number of ranges is bounded by the IDs in the
-//! gaps, which belong to existing basins (a bounded number) or to basins whose deletion version 0.4.0 has forgotten.
+//! IDs are allocated sequentially, so the set is stored as ranges. It also lists its latest [`LAST_MAX`] IDs. Catalogs
+//! store only those, and version 0.4.0 reads only those.
 //!
-//! The set also lists its latest [`LAST_MAX`] IDs. Catalogs store only those, and version 0.4.0 reads only those.
+//! Beyond [`RANGES_MAX`] ranges, the set forgets those without a listed ID. That depends only on the order of the
+//! drops, and checkpoints and snapshots carry the whole state, so the replicas of a group forget the same basins.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use model::BasinId;
 
@@ -29,10 +30,26 @@ impl DeletedBasins {
         }
         self.recent.push_back(BasinId(id));
         self.insert_range(id, id);
+        if self.ranges.len() > RANGES_MAX {
+            let recent: BTreeSet<u64> = self.recent.iter().map(|basin| basin.0).collect();
+            self.ranges.retain(|first, last| recent.range(*first..=*last).next().is_some());
+        }
+    }
+
+    /// Adopts the set of a checkpoint or snapshot, whose `listed` IDs end with the latest ones. Without ranges, as from
+    /// version 0.4.0, the set is incomplete and is added to this one.
+    pub(crate) fn adopt(&mut self, listed: &[BasinId], ranges: &[(u64, u64)]) {
+        if ranges.is_empty() {
+            listed.iter().for_each(|basin| self.insert(*basin));
+        } else {
+            self.recent = listed[listed.len().saturating_sub(LAST_MAX)..].iter().copied().collect();
+            self.ranges.clear();
+            ranges.iter().for_each(|(first, last)| self.insert_range(*first, *last));
+        }
     }
 
     /// Adds the basins from `first` to `last`.
-    pub(crate) fn insert_range(&mut self, mut first: u64, mut last: u64) {
+    fn insert_range(&mut self, mut first: u64, mut last: u64) {
         while let Some((&start, &end)) = self.ranges.range(..=last.saturating_add(1)).next_back()
             && end.saturating_add(1) >= first
         {
@@ -47,7 +64,7 @@ impl DeletedBasins {
         self.ranges.iter().map(|(first, last)| (*first, *last)).collect()
     }
 
-    /// Returns the most recently added basins.
+    /// Returns the most recently added basins, oldest first.
     pub(crate) fn recent(&self) -> impl Iterator<Item = BasinId> + '_ {
         self.recent.iter().copied()
     }
@@ -61,6 +78,8 @@ impl DeletedBasins {
 
 /// The number of recent IDs that are listed.
 const LAST_MAX: usize = 1024;
+/// The maximum number of ranges. The excess over [`LAST_MAX`] makes pruning rare.
+const RANGES_MAX: usize = LAST_MAX + 256;
 
 #[cfg(test)]
 mod tests {
@@ -105,10 +124,32 @@ mod tests {
     }
 
     #[test]
-    fn a_million_ids_in_any_order_form_one_range() {
+    fn a_million_ids_in_nearly_ascending_order_form_one_range() {
         let mut deleted = DeletedBasins::default();
-        (0..1_000_000).for_each(|n| deleted.insert(BasinId(n * 7 % 1_000_000)));
+        (0..1_000_000).for_each(|n| deleted.insert(BasinId(n ^ 5)));
         assert_eq!((deleted.ranges.len(), deleted.recent().count()), (1, LAST_MAX));
-        assert_eq!(deleted.recent().last(), Some(BasinId(999_999 * 7 % 1_000_000)));
+        assert_eq!(deleted.recent().last(), Some(BasinId(999_994)));
+    }
+
+    #[test]
+    fn ranges_are_bounded_and_keep_the_latest_ids_but_no_others() {
+        let mut deleted = DeletedBasins::default();
+        for id in (0..10_000).rev().map(|n| BasinId(2 * n)) {
+            deleted.insert(id);
+            assert!(deleted.ranges.len() <= RANGES_MAX);
+        }
+        assert!((0..2 * LAST_MAX as u64).all(|id| deleted.contains(BasinId(id)) == id.is_multiple_of(2)));
+    }
+
+    #[test]
+    fn a_replica_that_adopts_the_set_forgets_the_same_ids() {
+        let ids: Vec<u64> = (0..4000).rev().map(|n| 2 * n).collect();
+        let (mut source, mut replica) = (deleted(&ids[..2000]), deleted(&ids[..100]));
+        replica.adopt(&source.recent().collect::<Vec<_>>(), &source.ranges());
+        for id in &ids[2000..] {
+            source.insert(BasinId(*id));
+            replica.insert(BasinId(*id));
+            assert_eq!(source.ranges, replica.ranges);
+        }
     }
 }

@@ -25,9 +25,9 @@ pub struct StreamTable {
     /// The unused slots.
     free: BTreeSet<u32>,
     names: BTreeMap<BasinId, BTreeMap<StreamName, u32>>,
-    /// The dropped basins. No stream can be created in them again, even by a request with stale basin metadata.
+    /// The dropped basins, at least the latest. A request with stale basin metadata cannot create a stream in them.
     dropped: DeletedBasins,
-    /// The basins in `dropped` whose streams have not all been removed yet. Lookups no longer find those streams.
+    /// The dropped basins whose streams have not all been removed yet. Lookups no longer find those streams.
     purging: BTreeSet<BasinId>,
     /// The deadline, in seconds since the Unix epoch, and the slot of every stream that has a deadline.
     deadlines: BTreeSet<(u32, u32)>,
@@ -368,12 +368,13 @@ impl StreamTable {
     /// Returns whether a basin is dropped.
     #[must_use]
     pub fn is_dropped(&self, basin: BasinId) -> bool {
-        self.dropped.contains(basin)
+        self.dropped.contains(basin) || self.is_purging(basin)
     }
 
-    /// Returns the basins that were dropped last, and those whose streams are still being removed, in order.
+    /// Returns the older basins whose streams are still being removed, and then the latest dropped ones, oldest first.
     pub(crate) fn recently_dropped(&self) -> Vec<BasinId> {
-        self.dropped.recent().chain(self.purging.iter().copied()).collect::<BTreeSet<_>>().into_iter().collect()
+        let recent: BTreeSet<_> = self.dropped.recent().collect();
+        self.purging.difference(&recent).copied().chain(self.dropped.recent()).collect()
     }
 
     /// Returns the first and last ID of each range of dropped basins.
@@ -381,12 +382,12 @@ impl StreamTable {
         self.dropped.ranges()
     }
 
-    /// Adds the dropped basins of a checkpoint or snapshot. Returns those that have streams here, which the caller must
-    /// pass to [`Self::drop_basin`].
+    /// Adopts the dropped basins of a checkpoint or snapshot. Returns those that have streams here, which the caller
+    /// must pass to [`Self::drop_basin`].
     pub(crate) fn merge_dropped(&mut self, recent: &[BasinId], ranges: &[(u64, u64)]) -> Vec<BasinId> {
-        recent.iter().for_each(|basin| self.dropped.insert(*basin));
-        ranges.iter().for_each(|(first, last)| self.dropped.insert_range(*first, *last));
-        self.names.keys().copied().filter(|basin| self.dropped.contains(*basin)).collect()
+        self.dropped.adopt(recent, ranges);
+        let listed: BTreeSet<_> = recent.iter().copied().collect();
+        self.names.keys().copied().filter(|basin| self.dropped.contains(*basin) || listed.contains(basin)).collect()
     }
 
     /// Returns the number of streams.
