@@ -83,6 +83,8 @@ pub struct Routes {
     data_groups: Arc<[GroupId]>,
     /// Shard of each group on this node.
     shards: Arc<BTreeMap<GroupId, ShardId>>,
+    /// Number of regular shards on this node.
+    shards_count: u16,
     /// Storage-class groups, sorted. Each has its own shard, numbered after the regular shards.
     classes: Arc<[(GroupId, ShardId)]>,
 }
@@ -102,7 +104,7 @@ impl Routes {
         shards.insert(GroupId::METADATA, ShardId(0));
         let data_groups = (1..=groups_count).map(GroupId).collect();
         let groups = (0..SLOTS_COUNT).map(data_group).collect();
-        Self { groups, data_groups, shards: Arc::new(shards), classes: [].into() }
+        Self { groups, data_groups, shards: Arc::new(shards), shards_count, classes: [].into() }
     }
 
     /// Adds the given storage-class groups.
@@ -117,7 +119,7 @@ impl Routes {
     #[must_use]
     pub fn for_class(group: GroupId) -> Self {
         let (groups, shards) = ((0..SLOTS_COUNT).map(|_| group).collect(), [(group, ShardId(0))].into());
-        Self { groups, data_groups: [group].into(), shards: Arc::new(shards), classes: [].into() }
+        Self { groups, data_groups: [group].into(), shards: Arc::new(shards), shards_count: 1, classes: [].into() }
     }
 
     /// Returns the storage-class groups and their shards, sorted. [`Routes::data_groups`] and [`Routes::shards`]
@@ -166,6 +168,12 @@ impl Routes {
     #[must_use]
     pub fn data_groups(&self) -> &[GroupId] {
         &self.data_groups
+    }
+
+    /// Returns the number of regular shards on this node.
+    #[must_use]
+    pub const fn shards_count(&self) -> u16 {
+        self.shards_count
     }
 
     /// Returns the shards of this node.

@@ -126,7 +126,9 @@ fn cached_count(log: &Log, uploaded: SegmentNo, held_count: u64) -> u64 {
 fn backlog_percent(config: &ShardConfig, log: &Log, uploaded: SegmentNo, held_count: u64) -> u64 {
     let segment_bytes = log.geometry().segment_bytes;
     let (end, stored_to) = (log.writer().end(), (uploaded.0 + 1) * segment_bytes);
-    let all_bytes = config.segments_max.saturating_sub(held_count) * segment_bytes;
+    // The capacity is an equal part of the node, so it shrinks by an equal part of the held segments.
+    let held_bytes = held_count * segment_bytes / u64::from(config.routes.shards_count());
+    let all_bytes = (config.segments_max * segment_bytes).saturating_sub(held_bytes);
     let capacity = all_bytes.saturating_sub(full_threshold_bytes(segment_bytes)).max(1);
     // A backlog may grow beyond an equal part of the node, so cap it by the space that is neither free nor cached.
     let cached_bytes = cached_count(log, uploaded, held_count) * segment_bytes;
@@ -147,3 +149,23 @@ const BURST_US: u64 = 100_000;
 const DELAY_US_MAX: u64 = 2_000_000;
 /// The maximum number of tracked streams. Beyond it, all of them are reset.
 const STREAMS_MAX: usize = 64 << 10;
+
+#[cfg(test)]
+mod tests {
+    use model::Routes;
+    use model::placement::Placement;
+
+    use super::*;
+    use crate::shard::test_harness::{Rig, config};
+
+    #[test]
+    fn a_backlog_counts_on_a_shard_that_holds_an_equal_part_of_the_node() {
+        let mut rig = Rig::new();
+        (0..3).for_each(|_| rig.fill_segment());
+        let routes = Routes::for_single_node(Placement { groups_count: 16, shards_count: 16 });
+        let config = ShardConfig { routes, ..config() };
+        let percent = |held_count| backlog_percent(&config, &rig.shard.log, SegmentNo(0), held_count);
+        let (without_held, with_held) = (percent(0), percent(config.segments_max));
+        assert!(with_held > without_held / 2, "{with_held} % instead of about {without_held} %");
+    }
+}
