@@ -10,6 +10,8 @@
 //!
 //! A shard receives only what no other shard holds, so the node stays within its limits while a grant shrinks. Nothing
 //! is stored: after a restart, each shard holds the files that it has. See ADR 0067.
+//!
+//! The exception is the limit on streams, which N shards can exceed by N - 1.
 
 use model::ShardId;
 use model::planted_bugs::planted;
@@ -113,13 +115,14 @@ impl Ledger {
 
     /// Returns the grant that each shard would get if it were the next to renew.
     fn grants(&self) -> Vec<Resources> {
+        let limits = Resources { streams: self.rounded_streams_limit(), ..self.limits };
         let of = |amount: fn(Resources) -> u64, kept: fn(ShardUsage) -> u64| {
             let holding = |account: &Account| {
                 let initial = Resources { segments: account.initial_segments_max, ..Resources::default() };
                 let granted = amount(account.grant.unwrap_or(initial));
                 Holding { used: amount(account.usage.used), held: kept(account.usage).max(granted) }
             };
-            divide(amount(self.limits), &self.accounts.iter().map(holding).collect::<Vec<_>>())
+            divide(amount(limits), &self.accounts.iter().map(holding).collect::<Vec<_>>())
         };
         let segments = of(|all| all.segments, |usage| usage.held_segments);
         let streams = of(|all| all.streams, |usage| usage.used.streams);
@@ -127,6 +130,14 @@ impl Ledger {
         (0..self.accounts.len())
             .map(|at| Resources { segments: segments[at], streams: streams[at], keyed_rows_bytes: rows[at] })
             .collect()
+    }
+
+    /// Returns the limit on streams, raised until the free ones divide evenly. A client cannot choose the shard of a
+    /// stream, so each shard must be able to take the last one.
+    fn rounded_streams_limit(&self) -> u64 {
+        let used: u64 = self.accounts.iter().map(|account| account.usage.used.streams).sum();
+        let (free, shards_count) = (self.limits.streams.saturating_sub(used), self.accounts.len() as u64);
+        self.limits.streams.saturating_add((shards_count - free % shards_count) % shards_count)
     }
 }
 
@@ -199,6 +210,21 @@ mod tests {
         assert_eq!(ledger.take_outdated(), [first]);
         let grant = ledger.renew(first, usage(24, 24)).expect("the grant has changed");
         assert_eq!((grant.segments, grant.keyed_rows_bytes, ledger.take_outdated()), (60, 600, vec![]));
+    }
+
+    #[test]
+    fn every_shard_can_take_the_last_free_stream() {
+        let mut ledger = Ledger::new(Resources { streams: 10, ..LIMITS }, 4, &[0; 16]);
+        // Only shard 5 has streams.
+        for (used, room) in [(0, 1), (10, 0), (9, 1)] {
+            let used_by = |shard: u16| if shard == 5 { used } else { 0 };
+            for shard in (0..3).flat_map(|_| 0..16) {
+                let used = Resources { streams: used_by(shard), ..Resources::default() };
+                ledger.renew(ShardId(shard), ShardUsage { used, held_segments: 0 });
+            }
+            let granted: Vec<_> = ledger.grants().iter().map(|grant| grant.streams).collect();
+            assert_eq!(granted, (0..16).map(|shard| used_by(shard) + room).collect::<Vec<_>>());
+        }
     }
 
     proptest! {
