@@ -1,0 +1,73 @@
+//! The recording of a heartbeat's reports, loads and installs.
+
+use std::collections::BTreeMap;
+
+use model::planted_bugs::planted;
+use model::{GroupId, NodeId};
+
+use super::state::State;
+use crate::control::group::Report;
+use crate::control::message::{Heartbeat, REPORTS_MAX};
+use crate::control::rows::Record;
+use crate::control::shard::{ReplicaPhase, ReplicaState};
+
+/// Records the heartbeat of a registered node.
+pub(super) fn record(state: &mut State, heartbeat: Heartbeat) {
+    let Heartbeat { facts, used_bytes, replicas_count, follows_metadata, reports, samples, mut inactive } = heartbeat;
+    for (group, report) in reports.into_iter().take(REPORTS_MAX).filter(|(_, report)| report.leader == facts.id) {
+        record_report(state, GroupId(group), report);
+    }
+    samples.into_iter().for_each(|sample| state.measure(facts.id, sample));
+    inactive.retain(|replica| state.map().group(replica.group).is_some());
+    record_installs(state, facts.id, &inactive);
+    state.needs_survey |= follows_metadata != state.node(facts.id).follows_metadata;
+    let (now_ms, node) = (state.now().mono_ms, state.node_mut(facts.id));
+    (node.used_bytes, node.replicas_count, node.inactive) = (used_bytes, replicas_count, inactive);
+    node.follows_metadata = follows_metadata;
+    if follows_metadata {
+        node.followed_ms = now_ms;
+    }
+}
+
+fn record_report(state: &mut State, id: GroupId, mut report: Report) {
+    let Some(old) = state.map().group(id).map(|group| &group.report) else { return };
+    if planted!(!report.follows(old), OldReportAccepted => false) {
+        return;
+    }
+    let (now_ms, mut group) = (state.now().mono_ms, state.group(id).clone());
+    if report.has_same_members(old) {
+        // As in BGP's route flap damping, bad news is written at once, and good news waits longer each time.
+        if now_ms < group.shrunk_ms + group.hold_ms {
+            report.in_sync.retain(|node| old.in_sync.contains(node));
+        }
+        if report == *old {
+            return;
+        } else if old.in_sync.iter().any(|node| !report.in_sync.contains(node)) {
+            let is_flapping = now_ms < group.shrunk_ms + 2 * HOLD_MS_MAX;
+            group.hold_ms = if is_flapping { 2 * group.hold_ms } else { 0 }.clamp(HOLD_MS_MIN, HOLD_MS_MAX);
+            group.shrunk_ms = now_ms;
+        }
+    } else if report.configuration.index > old.configuration.index {
+        group.progress_ms = now_ms;
+    }
+    *state.group_mut(id) = group;
+    state.write(Record::Report(id, report));
+}
+
+fn record_installs(state: &mut State, node: NodeId, replicas: &[ReplicaState]) {
+    let mut furthest = BTreeMap::new();
+    for replica in replicas {
+        let ReplicaPhase::Partial { copied_bytes } = replica.phase else { continue };
+        let before = state.node(node).copied_bytes.get(&replica.group).copied().unwrap_or(0);
+        if copied_bytes > before {
+            state.group_mut(replica.group).progress_ms = state.now().mono_ms;
+        }
+        furthest.insert(replica.group, copied_bytes.max(before));
+    }
+    state.charge(replicas.len());
+    state.node_mut(node).copied_bytes = furthest;
+}
+
+/// The range of the time after a voter has fallen out of sync in which no voter is recorded as back in sync.
+const HOLD_MS_MIN: u64 = 1_000;
+const HOLD_MS_MAX: u64 = 30_000;

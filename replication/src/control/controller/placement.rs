@@ -1,0 +1,194 @@
+//! The placement policy for data groups: which replica should move, and where to. These functions change nothing.
+
+use std::cmp::Reverse;
+
+use model::NodeId;
+
+use super::state::{Load, State};
+use super::survey::{Survey, is_ready};
+use crate::control::group::{Group, Reason};
+use crate::control::node::Node;
+use crate::membership::Store;
+
+/// A necessary change of a group's voters.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Change {
+    removed: Option<NodeId>,
+    added_count: usize,
+}
+
+/// The reason why a [`Change`] cannot start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Obstacle {
+    /// The leader or the best destinations must finish other moves first.
+    Busy,
+    /// No node can take the replica.
+    NoDestination,
+}
+
+/// Returns the change that a group needs for `reason`, if it needs one and can make it.
+pub(super) fn needed_change(state: &State, survey: &Survey, group: &Group, reason: Reason) -> Option<Change> {
+    if !group.is_settled() || !state.has_leader(group.id) {
+        return None;
+    }
+    let (map, voters) = (state.map(), &group.target().voters);
+    let mut nodes = voters.iter().map(|voter| voter.node);
+    let has_surplus = voters.len() > map.settings().voters_max(group.id, survey.active_count);
+    let has_too_few = voters.len() < map.settings().voters_min(group.id, survey.active_count);
+    let removed = match reason {
+        Reason::Repair => nodes.find(|node| survey.is_dead(state, *node)),
+        Reason::ReplicationFactor if has_too_few && (voters.len() < 3 || !survey.has_outage) => {
+            // A group of one gets two voters or none, because two voters are less available than one.
+            return Some(Change { removed: None, added_count: if voters.len() == 1 { 2 } else { 1 } });
+        }
+        Reason::ReplicationFactor if has_surplus => {
+            let in_sync: Vec<_> = map.in_sync_voters(group).collect();
+            nodes.min_by_key(|node| (in_sync.contains(node), is_active(state, *node), keep_rank(state, group, *node)))
+        }
+        Reason::Zones if !has_surplus && !survey.has_outage && map.can_spread(voters, &survey.zones) => {
+            nodes.min_by_key(|node| keep_rank(state, group, *node))
+        }
+        Reason::Leaving if !has_surplus => nodes.find(|node| !is_active(state, *node)),
+        Reason::ReplicationFactor
+        | Reason::Zones
+        | Reason::Leaving
+        | Reason::Balance
+        | Reason::Operator
+        | Reason::LostState
+        | Reason::Abandoned
+        | Reason::Recovery
+        | Reason::Nodes => None,
+    };
+    Some(Change { removed: Some(removed?), added_count: usize::from(!has_surplus) })
+}
+
+/// Returns the voters after a change. A new voter goes to the emptiest zone, and there to the least loaded node.
+pub(super) fn place(
+    state: &State,
+    survey: &Survey,
+    group: &Group,
+    reason: Reason,
+    change: Change,
+) -> Result<Vec<Store>, Obstacle> {
+    let (map, load) = (state.map(), state.load(group.id));
+    let mut voters: Vec<_> = others(group, change.removed).collect();
+    let improved = change.removed.filter(|_| reason == Reason::Zones);
+    let crowding_limit = improved.map_or(usize::MAX, |node| map.crowding(node, &voters));
+    for _ in 0..change.added_count {
+        let nodes = survey.destinations.iter().filter_map(|id| with_room(state, group, *id));
+        let ranked = nodes.filter(|node| !voters.contains(&node.facts.store())).map(|node| {
+            let id = node.facts.id;
+            let cost = survey.cost(node, state.node(id).voting, load);
+            ((map.crowding(id, &voters), !can_receive(state, id)), cost, node)
+        });
+        let best = ranked.min_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
+        let best = best.filter(|((crowding, _), ..)| *crowding < crowding_limit);
+        let ((_, is_busy), _, node) = best.ok_or(Obstacle::NoDestination)?;
+        if is_busy || !can_send(state, group) {
+            return Err(Obstacle::Busy);
+        }
+        voters.push(node.facts.store());
+    }
+    Ok(voters)
+}
+
+/// Returns true if a group has all its voters in sync on active nodes, so that balancing may move it or its leader.
+pub(super) fn is_at_rest(state: &State, group: &Group) -> bool {
+    let in_sync = state.map().in_sync_voters(group).filter(|node| is_active(state, *node));
+    group.is_settled() && state.has_leader(group.id) && in_sync.count() == group.target().voters.len()
+}
+
+/// Returns the voters after the move to one of `candidates` that improves the balance most, if any move does.
+pub(super) fn balance_replicas(
+    state: &State,
+    survey: &Survey,
+    group: &Group,
+    candidates: impl Iterator<Item = NodeId>,
+) -> Option<Vec<Store>> {
+    let (map, voters, load) = (state.map(), &group.target().voters, state.load(group.id));
+    let is_pinned = group.assignment.reason == Reason::Operator
+        && state.now().wall_ms < group.assignment.revised_ms.saturating_add(PIN_MS);
+    // Spreading groups without redundancy would only make each node's failure fatal.
+    if is_pinned || voters.len() < 3 || !can_send(state, group) {
+        return None;
+    }
+    let sources = voters.iter().filter_map(|voter| map.node(voter.node)).map(|node| {
+        let relief = if load.bytes > 0 && is_overfull(state, node) { RELIEF_GAIN } else { 0.0 };
+        (node.facts.id, survey.saving(node, state.node(node.facts.id).voting, load) + relief)
+    });
+    let sources: Vec<_> = sources.collect();
+    let moves = candidates.filter_map(|id| with_room(state, group, id)).filter_map(|to| {
+        let cost = survey.cost(to, state.node(to.facts.id).voting, load);
+        let gains = sources.iter().map(|&(from, saving)| (saving - cost, from, to.facts.store()));
+        let useful = gains.filter(|&(gain, from, to)| gain > 0.0 && keeps_spread(state, group, from, to.node));
+        useful.max_by(|a, b| a.0.total_cmp(&b.0))
+    });
+    let moves: Vec<_> = moves.collect();
+    // A move that is much worse than one to a busy node would probably have to be corrected later.
+    let gain_min = moves.iter().map(|(gain, ..)| gain / 2.0).fold(0.0, f64::max);
+    let possible = moves.into_iter().filter(|(gain, _, to)| *gain >= gain_min && can_receive(state, to.node));
+    let (_, from, to) = possible.max_by(|a, b| a.0.total_cmp(&b.0))?;
+    Some(others(group, Some(from)).chain([to]).collect())
+}
+
+/// Returns true if a move leaves the voters of a group spread over the zones at least as well as before.
+pub(super) fn keeps_spread(state: &State, group: &Group, from: NodeId, to: NodeId) -> bool {
+    let rest: Vec<_> = others(group, Some(from)).collect();
+    state.map().crowding(to, &rest) <= state.map().crowding(from, &rest)
+}
+
+/// Returns the voter that should become the preferred leader, if that improves the balance.
+pub(super) fn balance_leader(state: &State, survey: &Survey, group: &Group) -> Option<NodeId> {
+    let (map, leader) = (state.map(), group.target().leader);
+    let load = Load { bytes: 0, ..state.load(group.id) };
+    let saving = survey.saving(map.node(leader)?, state.node(leader).leading, load);
+    let nodes = others(group, Some(leader)).filter_map(|voter| map.node(voter.node));
+    let costs = nodes.map(|node| (survey.cost(node, state.node(node.facts.id).leading, load), node.facts.id));
+    costs.filter(|(cost, _)| *cost < saving).min_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, node)| node)
+}
+
+pub(super) fn is_active(state: &State, node: NodeId) -> bool {
+    state.map().node(node).is_some_and(Node::is_active)
+}
+
+/// Orders the voters of a group, starting with the one that should give up its replica first.
+fn keep_rank(state: &State, group: &Group, node: NodeId) -> impl Ord + use<> {
+    let crowding = state.map().crowding(node, &group.target().voters);
+    let is_in_sync = state.map().in_sync_voters(group).any(|voter| voter == node);
+    (Reverse(crowding), is_in_sync, is_active(state, node), Reverse(state.node(node).voting.count))
+}
+
+/// Returns the target's voters, except for one.
+pub(super) fn others(group: &Group, except: Option<NodeId>) -> impl Iterator<Item = Store> + '_ {
+    group.target().voters.iter().copied().filter(move |voter| Some(voter.node) != except)
+}
+
+/// Returns a node if it has no replica of the group, and room for one.
+fn with_room<'a>(state: &'a State, group: &Group, id: NodeId) -> Option<&'a Node> {
+    let has_room = |node: &&Node| state.free_bytes(node) >= Some(state.load(group.id).bytes);
+    state.map().node(id).filter(|node| !group.wants_voter(id) && has_room(node))
+}
+
+fn can_receive(state: &State, node: NodeId) -> bool {
+    let known = state.node(node);
+    known.arriving.count < MOVES_IN_MAX && state.now().mono_ms >= known.avoided_until_ms && is_ready(state, node)
+}
+
+fn can_send(state: &State, group: &Group) -> bool {
+    state.node(group.report.leader).sending_count < MOVES_OUT_MAX
+}
+
+/// Returns true if a node will still be above 90 % when the moves in progress have ended. Moves fill a node only to
+/// 85 %, so the replicas that it gives up do not return.
+fn is_overfull(state: &State, node: &Node) -> bool {
+    state.node(node.facts.id).voting.bytes > node.facts.capacity_bytes / 100 * 90
+}
+
+/// The maximum number of moves into one node. Further moves wait.
+const MOVES_IN_MAX: u64 = 2;
+/// The number of moves for which one leader sends data, at which further moves of its groups wait.
+const MOVES_OUT_MAX: u64 = 4;
+/// The time for which balancing leaves a group alone after the operator has moved it.
+const PIN_MS: u64 = 3_600_000;
+/// A gain that outweighs any imbalance.
+const RELIEF_GAIN: f64 = 1e12;

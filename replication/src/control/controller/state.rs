@@ -1,0 +1,333 @@
+//! The controller's knowledge: the map including its own uncommitted rows, and what heartbeats add to it.
+//!
+//! Each node's load is the sum over the groups whose *target* has it. A move therefore counts as soon as it is decided,
+//! and the same imbalance is not corrected twice. The sums are updated with every change of a group.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use model::{GroupId, NodeId};
+
+use super::meter::Meter;
+use crate::control::group::{Assignment, Reason};
+use crate::control::map::ClusterMap;
+use crate::control::node::Node;
+use crate::control::rows::{Key, Record, Row, Version};
+use crate::control::shard::{LoadSample, ReplicaState};
+use crate::control::{Now, SHARD_REPLICAS_MAX};
+use crate::membership::{Store, Target};
+
+/// The map, the volatile state of every node and group, and the effects of the current call.
+#[derive(Debug)]
+pub(super) struct State {
+    map: ClusterMap,
+    version: Version,
+    now: Now,
+    /// The start of the period in which heartbeats could arrive. Silence before it means nothing.
+    listening_since_ms: u64,
+    nodes: BTreeMap<NodeId, NodeState>,
+    /// Indexed by group ID.
+    groups: Vec<GroupState>,
+    /// True if a node, a setting or group 0 has changed since the latest survey.
+    pub(super) needs_survey: bool,
+    written: BTreeSet<Key>,
+    work: u64,
+}
+
+/// The volatile state of a node. All times are monotonic.
+#[derive(Debug, Clone, Default)]
+pub(super) struct NodeState {
+    /// The time of its latest request.
+    pub(super) seen_ms: Option<u64>,
+    /// See [`Heartbeat`](crate::control::Heartbeat) for this field and the next three.
+    pub(super) used_bytes: u64,
+    pub(super) replicas_count: usize,
+    pub(super) follows_metadata: bool,
+    pub(super) inactive: Vec<ReplicaState>,
+    /// The time at which it last followed group 0, or came up.
+    pub(super) followed_ms: u64,
+    /// The furthest that each of its partial replicas has come. An install that restarts makes no progress.
+    pub(super) copied_bytes: BTreeMap<GroupId, u64>,
+    /// The time until which it receives no replicas, because a move to it got stuck.
+    pub(super) avoided_until_ms: u64,
+    /// The data groups in which it should vote.
+    pub(super) voting: Load,
+    /// The data groups that it should lead. Leading takes no space, so the bytes are 0.
+    pub(super) leading: Load,
+    /// The part of `voting` that it has yet to receive.
+    pub(super) arriving: Load,
+    /// The number of new replicas that it fills as their leader.
+    pub(super) sending_count: u64,
+}
+
+/// The volatile state of a group. All times are monotonic.
+#[derive(Debug, Clone, Default)]
+pub(super) struct GroupState {
+    meter: Option<Meter>,
+    /// The time at which its move last advanced.
+    pub(super) progress_ms: u64,
+    /// The time at which a voter last fell out of sync, and for how long after it no voter is recorded as back in sync.
+    pub(super) shrunk_ms: u64,
+    pub(super) hold_ms: u64,
+}
+
+/// The load of some groups.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Load {
+    pub(super) count: u64,
+    pub(super) bytes: u64,
+    pub(super) write_bytes_per_sec: u64,
+}
+
+/// Addition or subtraction. Both wrap, so that absurd loads cannot stop the process.
+type Operator = fn(u64, u64) -> u64;
+
+impl State {
+    pub(super) fn new(now: Now, term: u64, map: ClusterMap) -> Self {
+        let (latest, groups_count) = (map.latest_version(), map.groups_count());
+        let mut state = Self {
+            map,
+            version: Version { term: term.max(latest.term), ..latest },
+            now,
+            listening_since_ms: now.mono_ms,
+            nodes: BTreeMap::new(),
+            groups: vec![GroupState::default(); groups_count as usize + 1],
+            needs_survey: true,
+            written: BTreeSet::new(),
+            work: u64::from(groups_count) * TALLY_COST,
+        };
+        (1..=groups_count).for_each(|id| state.tally(GroupId(id), u64::wrapping_add));
+        state
+    }
+
+    pub(super) fn begin_call(&mut self, now: Now) {
+        // If no request has arrived at all, the fault is with this node, not with all the others.
+        if now.mono_ms > self.now.mono_ms + SILENCE_MS {
+            self.listening_since_ms = now.mono_ms;
+        }
+        self.now = now;
+        if self.map.version(Key::Origin) == Some(Version::default()) {
+            self.rewrite(Key::Origin);
+        }
+    }
+
+    /// Returns the rows and the work of the current call.
+    pub(super) fn finish_call(&mut self) -> (Vec<Row>, u64) {
+        let rows = std::mem::take(&mut self.written).into_iter().filter_map(|key| self.map.row(key)).collect();
+        (rows, std::mem::take(&mut self.work))
+    }
+
+    pub(super) const fn map(&self) -> &ClusterMap {
+        &self.map
+    }
+
+    pub(super) const fn now(&self) -> Now {
+        self.now
+    }
+
+    /// Returns the work of the current call so far.
+    pub(super) const fn work(&self) -> u64 {
+        self.work
+    }
+
+    pub(super) const fn charge(&mut self, units: usize) {
+        self.work += units as u64;
+    }
+
+    /// Returns the time that this controller has observed since `time_ms`.
+    pub(super) fn elapsed_ms(&self, time_ms: u64) -> u64 {
+        self.now.mono_ms.saturating_sub(time_ms.max(self.listening_since_ms))
+    }
+
+    /// Returns the time for which a node has sent nothing.
+    pub(super) fn silence_ms(&self, node: NodeId) -> u64 {
+        self.elapsed_ms(self.node(node).seen_ms.unwrap_or(0))
+    }
+
+    /// Returns true if the node has sent a request since this controller started to listen.
+    pub(super) fn has_seen(&self, node: NodeId) -> bool {
+        self.node(node).seen_ms >= Some(self.listening_since_ms)
+    }
+
+    /// Returns true if every node and every group has reported, or has had time enough to do so.
+    pub(super) fn is_informed(&self) -> bool {
+        let has_loads = || self.groups.iter().skip(1).all(|group| group.meter.is_some());
+        self.map.nodes().all(|node| node.is_down() || self.has_seen(node.facts.id))
+            && (self.has_listened() || has_loads())
+    }
+
+    /// Returns true if this controller has listened for long enough to conclude that a node is down.
+    pub(super) fn has_listened(&self) -> bool {
+        self.elapsed_ms(0) >= DOWN_MS
+    }
+
+    /// Returns true if the group's leader has reported lately.
+    pub(super) fn has_leader(&self, group: GroupId) -> bool {
+        self.group(group).meter.is_some_and(|meter| self.now.mono_ms < meter.sampled_ms + LEADERLESS_MS)
+    }
+
+    pub(super) fn node(&self, id: NodeId) -> &NodeState {
+        self.nodes.get(&id).unwrap_or(&UNKNOWN_NODE)
+    }
+
+    pub(super) fn node_mut(&mut self, id: NodeId) -> &mut NodeState {
+        self.nodes.entry(id).or_default()
+    }
+
+    pub(super) fn group(&self, id: GroupId) -> &GroupState {
+        &self.groups[id.0 as usize]
+    }
+
+    pub(super) fn group_mut(&mut self, id: GroupId) -> &mut GroupState {
+        &mut self.groups[id.0 as usize]
+    }
+
+    /// Returns the load of one replica of a group.
+    pub(super) fn load(&self, group: GroupId) -> Load {
+        let measured = self.group(group).meter.map(|meter| (meter.sample.bytes, meter.write_bytes_per_sec));
+        let (bytes, write_bytes_per_sec) = measured.unwrap_or_default();
+        Load { count: 1, bytes, write_bytes_per_sec }
+    }
+
+    /// Records a sample from `leader`, if the report of its group agrees.
+    pub(super) fn measure(&mut self, leader: NodeId, sample: LoadSample) {
+        let (id, now_ms) = (sample.group, self.now.mono_ms);
+        if self.map.group(id).is_none_or(|group| (group.report.leader, group.report.term) != (leader, sample.term)) {
+            return;
+        }
+        let before = self.group(id).meter;
+        if let Some(meter) = before.map_or(Some(Meter::new(now_ms, sample)), |meter| meter.advance(now_ms, sample)) {
+            self.tally(id, u64::wrapping_sub);
+            self.group_mut(id).meter = Some(meter);
+            self.tally(id, u64::wrapping_add);
+            self.work += 2 * TALLY_COST;
+        }
+    }
+
+    /// Returns the bytes that a node can still receive, or `None` if it cannot even take an empty replica.
+    pub(super) fn free_bytes(&self, node: &Node) -> Option<u64> {
+        let (id, known) = (node.facts.id, self.node(node.facts.id));
+        // The heartbeat may predate the end of a move, and the loads omit what no group accounts for.
+        let used_bytes = known.used_bytes.saturating_add(known.arriving.bytes).max(known.voting.bytes);
+        usable_bytes(node).checked_sub(used_bytes).filter(|_| self.map.replicas_count(id) < replicas_max(node))
+    }
+
+    /// Returns the groups whose report the current call has written.
+    pub(super) fn reported(&self) -> Vec<GroupId> {
+        self.written.iter().filter_map(|key| if let Key::Report(group) = key { Some(*group) } else { None }).collect()
+    }
+
+    pub(super) fn write(&mut self, record: Record) {
+        let key = record.key();
+        let data_group = match key {
+            Key::Assignment(group) | Key::Report(group) => Some(group).filter(|group| *group != GroupId::METADATA),
+            Key::Origin | Key::Settings | Key::Node(_) => None,
+        };
+        self.needs_survey |= data_group.is_none();
+        self.version.sequence += 1;
+        data_group.into_iter().for_each(|group| self.tally(group, u64::wrapping_sub));
+        self.map.put(self.version, record);
+        data_group.into_iter().for_each(|group| self.tally(group, u64::wrapping_add));
+        self.written.insert(key);
+        self.work += WRITE_COST;
+    }
+
+    /// Writes a row again, with a new version.
+    pub(super) fn rewrite(&mut self, key: Key) {
+        if let Some((_, record)) = self.map.record(key) {
+            self.write(record);
+        }
+    }
+
+    /// Writes a row again if it is older than the origin.
+    ///
+    /// That stores the rows with which a cluster starts. After a recovery of group 0, it also overrides the rows that
+    /// other nodes still have from the lost part of its log.
+    pub(super) fn renew(&mut self, key: Key) {
+        if self.map.version(key) < self.map.version(Key::Origin) {
+            self.rewrite(key);
+        }
+    }
+
+    /// Gives a group a new target, unless it has these members already. The stores get their nodes' current epochs.
+    ///
+    /// The revision always rises above that of the configuration, or the leader would ignore the target.
+    pub(super) fn set_members(&mut self, id: GroupId, voters: &[Store], learners: Vec<Store>, reason: Reason) {
+        let Some(group) = self.map.group(id) else { return };
+        let current = |store: &Store| self.map.node(store.node).map_or(*store, |node| node.facts.store());
+        let (voters, old): (Vec<_>, _) = (voters.iter().map(current).collect(), group.target());
+        let is_same = voters.len() == old.voters.len() && voters.iter().all(|voter| old.voters.contains(voter));
+        if is_same && learners == old.learners && old.revision >= group.configuration().revision {
+            return;
+        }
+        let rank = |node: &NodeId| {
+            let is_fit = self.map.node(*node).is_some_and(|node| node.is_active() && !node.is_down());
+            (*node != old.leader, !is_fit, self.node(*node).leading.count)
+        };
+        let Some(leader) = voters.iter().map(|store| store.node).min_by_key(rank) else { return };
+        let target =
+            Target { revision: old.revision.max(group.configuration().revision) + 1, voters, learners, leader };
+        let assignment =
+            Assignment { target, reason, revised_ms: self.now.wall_ms, recovery: group.assignment.recovery };
+        self.group_mut(id).progress_ms = self.now.mono_ms;
+        self.write(Record::Assignment(id, assignment));
+    }
+
+    /// Adds a data group to the sums of its nodes, or subtracts it.
+    fn tally(&mut self, id: GroupId, operator: Operator) {
+        let Some(group) = self.map.group(id).filter(|_| id != GroupId::METADATA) else { return };
+        let (load, nodes) = (self.load(id), &mut self.nodes);
+        for voter in &group.target().voters {
+            nodes.entry(voter.node).or_default().voting.combine(load, operator);
+        }
+        nodes.entry(group.target().leader).or_default().leading.combine(Load { bytes: 0, ..load }, operator);
+        for node in group.arriving() {
+            nodes.entry(node).or_default().arriving.combine(load, operator);
+            let sender = nodes.entry(group.report.leader).or_default();
+            sender.sending_count = operator(sender.sending_count, 1);
+        }
+    }
+}
+
+impl Load {
+    const ZERO: Self = Self { count: 0, bytes: 0, write_bytes_per_sec: 0 };
+
+    pub(super) fn combine(&mut self, other: Self, operator: Operator) {
+        self.count = operator(self.count, other.count);
+        self.bytes = operator(self.bytes, other.bytes);
+        self.write_bytes_per_sec = operator(self.write_bytes_per_sec, other.write_bytes_per_sec);
+    }
+}
+
+/// Returns the bytes up to which moves may fill a node.
+pub(super) const fn usable_bytes(node: &Node) -> u64 {
+    node.facts.capacity_bytes / 100 * 85
+}
+
+/// Returns the number of replicas that a node's shards can hold.
+pub(super) fn replicas_max(node: &Node) -> usize {
+    usize::from(node.facts.shards_count) * SHARD_REPLICAS_MAX
+}
+
+/// The silence after which a node is marked as down.
+pub(super) const DOWN_MS: u64 = 10_000;
+/// The silence after which a node has probably stopped.
+pub(super) const SILENCE_MS: u64 = 3_000;
+/// The time without a sample after which a group counts as leaderless.
+const LEADERLESS_MS: u64 = 5_000;
+const TALLY_COST: u64 = 1;
+const WRITE_COST: u64 = 30;
+
+static UNKNOWN_NODE: NodeState = NodeState {
+    seen_ms: None,
+    used_bytes: 0,
+    replicas_count: 0,
+    follows_metadata: false,
+    inactive: Vec::new(),
+    followed_ms: 0,
+    copied_bytes: BTreeMap::new(),
+    avoided_until_ms: 0,
+    voting: Load::ZERO,
+    leading: Load::ZERO,
+    arriving: Load::ZERO,
+    sending_count: 0,
+};

@@ -1,0 +1,103 @@
+//! The description of a node in the cluster map.
+
+use model::NodeId;
+use serde::{Deserialize, Serialize};
+
+use crate::membership::Store;
+
+/// A node with which the cluster starts.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Founder {
+    /// The node's ID.
+    pub id: NodeId,
+    /// The fingerprint of its certificate.
+    pub key: [u8; 32],
+    /// Its peer address.
+    pub address: String,
+}
+
+/// The properties that a node reports about itself. They change only when it restarts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeFacts {
+    /// The node's ID.
+    pub id: NodeId,
+    /// The fingerprint of its certificate, which never changes.
+    pub key: [u8; 32],
+    /// Its peer address: an IP address or host name, and a port.
+    pub address: String,
+    /// Its availability zone. Nodes without a zone count as one zone.
+    pub zone: String,
+    /// The number of its shards, or 0 for a founder that has sent no heartbeat yet.
+    pub shards_count: u16,
+    /// The size of all its logs in bytes, or 0 for a founder that has sent no heartbeat yet.
+    pub capacity_bytes: u64,
+    /// See [`Store::epoch`].
+    pub epoch: u64,
+}
+
+/// A node that has not been removed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Node {
+    /// The facts that it reported last.
+    pub facts: NodeFacts,
+    /// Whether it stays in the cluster.
+    pub lifecycle: Lifecycle,
+    /// The time at which the controller marked it as down, in Unix milliseconds. Its next heartbeat clears this.
+    pub down_since_ms: Option<u64>,
+}
+
+/// Whether a node stays in the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Lifecycle {
+    /// The node stays.
+    Active,
+    /// The operator has requested its removal. Its replicas move to other nodes.
+    Leaving,
+    /// It is leaving because a new node has joined at its address. If it returns in time, it becomes active again.
+    Superseded,
+}
+
+/// The tombstone of a node, which can never return.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Removal {
+    /// No group needs the node any more, so its data directory may be cleared.
+    Drained,
+    /// The operator declared it lost. Its directory may hold records that the cluster lacks, and must be kept.
+    Lost,
+}
+
+/// Returns the epoch to which a node moves when it has lost state, given the highest epoch that it knows.
+///
+/// A stale directory has also forgotten its epochs, so counting could repeat one. The time makes the result unique.
+#[must_use]
+pub fn next_epoch(known: u64, wall_ms: u64) -> u64 {
+    wall_ms.max(known + 1)
+}
+
+impl NodeFacts {
+    /// Returns the node's store in its current epoch.
+    #[must_use]
+    pub const fn store(&self) -> Store {
+        Store { node: self.id, epoch: self.epoch }
+    }
+}
+
+impl Node {
+    /// Returns true if the node is marked as down.
+    #[must_use]
+    pub const fn is_down(&self) -> bool {
+        self.down_since_ms.is_some()
+    }
+
+    /// Returns true if the node is not leaving.
+    #[must_use]
+    pub fn is_active(&self) -> bool {
+        self.lifecycle == Lifecycle::Active
+    }
+
+    pub(super) fn of_founder(founder: &Founder) -> Self {
+        let Founder { id, key, address } = founder.clone();
+        let facts = NodeFacts { id, key, address, zone: String::new(), shards_count: 0, capacity_bytes: 0, epoch: 0 };
+        Self { facts, lifecycle: Lifecycle::Active, down_since_ms: None }
+    }
+}

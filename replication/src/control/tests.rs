@@ -1,0 +1,37 @@
+//! Tests of the control plane. Most run the real controller and agents in a [`world::World`].
+
+mod agent;
+mod controller;
+mod leader;
+mod map;
+mod node;
+mod parts;
+mod placement;
+mod recovery;
+mod scale;
+mod world;
+
+use model::NodeId;
+
+use super::{ClusterMap, Founder, NodeFacts, Now};
+
+const MIB: u64 = 1 << 20;
+const GIB: u64 = 1 << 30;
+
+/// Returns the facts of a node with two shards and 100 GiB.
+fn facts(id: u64, zone: &str) -> NodeFacts {
+    let (mut key, address, zone) = ([0; 32], format!("node-{id}:7000"), zone.to_owned());
+    key[..8].copy_from_slice(&id.to_be_bytes());
+    NodeFacts { id: NodeId(id), key, address, zone, shards_count: 2, capacity_bytes: 100 * GIB, epoch: 0 }
+}
+
+/// Returns the first map of a cluster whose founders have the IDs from 1.
+fn first_map(founders_count: u64, groups_count: u32) -> ClusterMap {
+    let nodes = (1..=founders_count).map(|id| facts(id, ""));
+    let founders: Vec<_> = nodes.map(|node| Founder { id: node.id, key: node.key, address: node.address }).collect();
+    ClusterMap::founding(&founders, groups_count)
+}
+
+const fn at(mono_ms: u64) -> Now {
+    Now { mono_ms, wall_ms: 1_800_000_000_000 + mono_ms }
+}
