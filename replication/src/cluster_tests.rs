@@ -1,413 +1,252 @@
-//! Randomized tests of three and five replicas. The network drops, duplicates, delays and reorders messages, and a
-//! crash loses unsynced writes.
+//! Randomized tests of one group on up to nine nodes, while its target changes.
+//!
+//! The network drops, duplicates, delays and reorders messages. A crash loses unsynced writes and most commit indexes,
+//! and is most likely just after a node has written or applied a configuration entry. Nodes lose state, see old targets
+//! and reports, and return with replicas that were removed long ago.
 
-use std::collections::BTreeMap;
+mod cluster;
+mod node;
+mod oracle;
 
+use std::panic::catch_unwind;
+
+use cluster::{Cluster, position};
+use model::NodeId;
+use model::planted_bugs::Mutation;
 use proptest::prelude::*;
 
+use crate::membership::tests::store;
+use crate::membership::{Configuration, Member, Role, Store, Target};
 use crate::message::tests::arbitrary_message;
-use crate::{
-    Descriptor, EntryHeader, HardState, Message, MessageKind, Output, Persist, RecoveredRaftState, Replica,
-    ReplicaConfig, ReplicaId,
-};
+use crate::replica::tests::{drain, founder, with_bug};
+use crate::{HardState, RecoveredRaftState};
 
-/// A deterministic xorshift random number generator.
-struct Rng(u64);
-
-impl Rng {
-    fn below(&mut self, end: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0 >> 11) % end
-    }
-}
-
-#[derive(Debug, Clone, Default)]
-struct Disk {
-    entries: Vec<EntryHeader>,
-    hard_state: HardState,
-}
-
-impl Disk {
-    fn apply_write(&mut self, persist: &Persist) {
-        if let Some(first) = persist.entries.first() {
-            self.entries.truncate(usize::try_from(first.index - 1).expect("few"));
-            self.entries.extend(&persist.entries);
-        }
-        self.hard_state = persist.hard_state;
-    }
-}
-
-struct Node {
-    replica: Option<Replica>,
-    /// The durable state.
-    disk: Disk,
-    /// In-flight writes, each with its completion time.
-    writes: Vec<(u64, Persist)>,
-    /// The log as the replica sees it, including entries that are not yet durable.
-    log: Disk,
-    committed: u64,
-    /// Maximum latency of a write, in microseconds.
-    write_latency_us: u64,
-    /// The log was truncated by corruption, and the replica has not finished rejoining.
-    has_lost_state: bool,
-    /// The durable log before each corruption. A quorum may have counted these entries.
-    lost_logs: Vec<Vec<EntryHeader>>,
-}
-
-struct Cluster {
-    rng: Rng,
-    now_us: u64,
-    nodes: Vec<Node>,
-    /// In-flight messages: arrival time, recipient, sender and encoded message.
-    network: Vec<(u64, usize, usize, Vec<u8>)>,
-    /// For each node, the time until which it is partitioned from the others.
-    partitioned_until_us: Vec<u64>,
-    has_faults: bool,
-    /// The committed entries, by index.
-    committed_entries: BTreeMap<u64, EntryHeader>,
-    leaders: BTreeMap<u64, usize>,
-    proposed: u32,
-    retained_entries_max: usize,
-    snapshots: u32,
-    corruptions: u32,
-}
-
-impl Cluster {
-    fn new(seed: u64, count: u64) -> Self {
-        let node = |_| Node {
-            replica: None,
-            disk: Disk::default(),
-            writes: Vec::new(),
-            log: Disk::default(),
-            committed: 0,
-            write_latency_us: 2_000,
-            has_lost_state: false,
-            lost_logs: Vec::new(),
-        };
-        let mut cluster = Self {
-            rng: Rng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1),
-            now_us: 1,
-            nodes: (0..count).map(node).collect(),
-            network: Vec::new(),
-            partitioned_until_us: vec![0; usize::try_from(count).expect("few")],
-            has_faults: true,
-            committed_entries: BTreeMap::new(),
-            leaders: BTreeMap::new(),
-            proposed: 0,
-            retained_entries_max: if seed.is_multiple_of(2) { 20 } else { 20_000 },
-            snapshots: 0,
-            corruptions: 0,
-        };
-        (0..cluster.nodes.len()).for_each(|at| cluster.start(at));
-        cluster
-    }
-
-    fn id(at: usize) -> ReplicaId {
-        ReplicaId(at as u64 + 1)
-    }
-
-    fn start(&mut self, at: usize) {
-        let (voters, restored) = self.restore(at);
-        self.run_replica(at, Replica::new(&voters, restored));
-    }
-
-    /// Returns the membership and the durable state with which node `at` restarts.
-    fn restore(&mut self, at: usize) -> (ReplicaConfig, RecoveredRaftState) {
-        let voters: Vec<_> = (0..self.nodes.len()).map(Self::id).collect();
-        let node = &mut self.nodes[at];
-        let restored = RecoveredRaftState {
-            hard_state: node.disk.hard_state,
-            entries: node.disk.entries.clone(),
-            ..RecoveredRaftState::default()
-        };
-        node.log = node.disk.clone();
-        node.committed = 0;
-        let has_lost_state = node.has_lost_state;
-        let voters = ReplicaConfig {
-            retained_entries_max: self.retained_entries_max,
-            has_lost_state,
-            ..ReplicaConfig::new(Self::id(at), voters)
-        };
-        (voters, restored)
-    }
-
-    fn run_replica(&mut self, at: usize, mut replica: Replica) {
-        replica.on_recovered_log_durable();
-        self.nodes[at].replica = Some(replica);
-    }
-
-    /// Crashes the node. Only a prefix of its in-flight writes reaches the disk.
-    fn kill(&mut self, at: usize) {
-        let surviving_writes = self.rng.below(3);
-        let node = &mut self.nodes[at];
-        node.replica = None;
-        for (_, persist) in node.writes.drain(..).take(usize::try_from(surviving_writes).expect("few")) {
-            node.disk.apply_write(&persist);
+/// Runs one seed: 20 s of faults, and then the recovery from them.
+fn run_seed(seed: u64) -> Cluster {
+    // A group with a sole voter cannot survive the loss of its state, so each seed has only one of the two.
+    let sizes: &[usize] = if seed.is_multiple_of(3) { &[1, 3, 5] } else { &[3, 3, 5] };
+    let mut cluster = Cluster::new(seed, 6 + seed % 4, if seed.is_multiple_of(5) { 5 } else { sizes[0] as u64 });
+    cluster.has_faults = true;
+    cluster.retained_entries_max = cluster.rng.pick(&[64, 20_000]);
+    let has_learners = cluster.rng.one_in(2);
+    for _ in 0..20_000 {
+        cluster.step();
+        (0..cluster.nodes.len()).for_each(|at| inject_fault(&mut cluster, at, sizes[0] > 1));
+        if cluster.rng.one_in(1_500) {
+            let size = cluster.rng.pick(sizes);
+            choose_target(&mut cluster, size, has_learners);
         }
     }
-
-    /// Corrupts the node's log, which loses a suffix of the entries and the hard state.
-    fn corrupt_log(&mut self, at: usize) {
-        let others = self.nodes.iter().enumerate().filter(|(other, _)| *other != at);
-        if others.into_iter().all(|(_, node)| !node.has_lost_state) {
-            self.kill(at);
-            self.corruptions += 1;
-            let left = self.rng.below(self.nodes[at].disk.entries.len() as u64 + 1);
-            let node = &mut self.nodes[at];
-            node.lost_logs.push(node.disk.entries.clone());
-            node.disk.entries.truncate(usize::try_from(left).expect("few"));
-            let term = node.disk.entries.last().map_or(0, |entry| entry.term);
-            node.disk.hard_state = HardState { term, vote: 0, commit: 0 };
-            node.has_lost_state = true;
-        }
-    }
-
-    fn send(&mut self, from: usize, to: ReplicaId, message: &Message) {
-        let to = usize::try_from(to.0 - 1).expect("few");
-        let copies = if self.has_faults {
-            [1, 1, 1, 1, 1, 1, 1, 0, 0, 2][usize::try_from(self.rng.below(10)).expect("few")]
-        } else {
-            1
-        };
-        for _ in 0..copies {
-            let delay_us = if self.has_faults && self.rng.below(20) == 0 { 400_000 } else { 2_000 };
-            let at_us = self.now_us + 200 + self.rng.below(delay_us);
-            self.network.push((at_us, to, from, message.encode()));
-        }
-    }
-
-    /// Executes the outputs of a replica and checks Raft's safety properties.
-    fn poll(&mut self, at: usize) {
-        while let Some(output) = self.nodes[at].replica.as_mut().and_then(Replica::poll) {
-            match output {
-                Output::Send(to, message) => self.send(at, to, &message),
-                Output::Persist(persist) => {
-                    let write_latency_us = 50 + self.rng.below(self.nodes[at].write_latency_us);
-                    let node = &mut self.nodes[at];
-                    node.log.apply_write(&persist);
-                    let before = node.writes.last().map_or(0, |(at_us, _)| *at_us);
-                    node.writes.push((before.max(self.now_us + write_latency_us), persist));
-                }
-                Output::Committed(index) => self.commit(at, index),
-                Output::LeadershipConfirmed(number) => unreachable!("ReadIndex request {number} was never made"),
-                Output::SnapshotNeeded(leader) => {
-                    return self.install_snapshot(at, usize::try_from(leader.0 - 1).expect("few"));
-                }
-            }
-        }
-        let Some(replica) = self.nodes[at].replica.as_ref().filter(|replica| replica.is_leader()) else { return };
-        let leader = *self.leaders.entry(replica.hard_state().term).or_insert(at);
-        assert_eq!(leader, at, "a term has at most one leader");
-    }
-
-    /// Installs a snapshot from node `of`, modelled as that node's committed entries.
-    fn install_snapshot(&mut self, at: usize, of: usize) {
-        let committed = usize::try_from(self.nodes[of].committed).expect("few");
-        let entries = self.nodes[of].log.entries[..committed].to_vec();
-        let node = &mut self.nodes[at];
-        assert!(committed as u64 > node.committed, "only a replica that is behind installs a snapshot");
-        node.writes.clear();
-        let hard_state = node.replica.as_ref().expect("the replica was just polled").hard_state();
-        node.disk = Disk { entries, hard_state: HardState { commit: committed as u64, ..hard_state } };
-        self.snapshots += 1;
-        let (voters, restored) = self.restore(at);
-        let replica =
-            self.nodes[at].replica.take().expect("the replica was just polled").after_snapshot(&voters, restored);
-        self.run_replica(at, replica);
-    }
-
-    fn commit(&mut self, at: usize, index: u64) {
-        for index in self.nodes[at].committed + 1..=index {
-            let entry = self.nodes[at].log.entries[usize::try_from(index - 1).expect("few")];
-            let at_index =
-                |entries: &[EntryHeader]| entries.get(usize::try_from(index - 1).expect("few")) == Some(&entry);
-            let has = |node: &&Node| {
-                at_index(&node.disk.entries) || node.lost_logs.iter().any(|lost_logs| at_index(lost_logs))
-            };
-            let first_committed = *self.committed_entries.entry(index).or_insert_with(|| {
-                let durable = self.nodes.iter().filter(has).count();
-                assert!(
-                    2 * durable > self.nodes.len(),
-                    "entry {index} is committed but durable on only {durable} disks"
-                );
-                entry
-            });
-            assert_eq!(first_committed, entry, "a committed entry is identical on all replicas and never changes");
-        }
-        let node = &mut self.nodes[at];
-        node.committed = index;
-        node.replica.as_mut().expect("the replica was just polled").on_applied(index);
-    }
-
-    /// Advances the simulation by 500 microseconds.
-    fn step(&mut self) {
-        self.now_us += 500;
-        let now_us = self.now_us;
-        let due: Vec<_> = self.network.extract_if(.., |(at_us, ..)| *at_us <= now_us).collect();
-        for (_, to, from, bytes) in due {
-            let is_partitioned = self.partitioned_until_us[to].max(self.partitioned_until_us[from]) > now_us;
-            let Some(replica) = self.nodes[to].replica.as_mut().filter(|_| !is_partitioned) else { continue };
-            let message = Message::decode(&bytes).expect("the network does not corrupt messages");
-            replica.step(now_us, Self::id(from), message).expect("peers send only valid messages");
-            self.poll(to);
-        }
-        for at in 0..self.nodes.len() {
-            let node = &mut self.nodes[at];
-            while node.writes.first().is_some_and(|(at_us, _)| *at_us <= now_us) {
-                let (_, persist) = node.writes.remove(0);
-                node.disk.apply_write(&persist);
-                if let Some(replica) = &mut node.replica {
-                    replica.on_persisted(persist.number);
-                }
-            }
-            if let Some(replica) = &mut node.replica {
-                replica.tick(now_us);
-                node.has_lost_state &= replica.is_non_voting();
-                if replica.is_leader() && self.rng.below(4) == 0 {
-                    self.proposed += 1;
-                    let descriptor = Descriptor { frames_count: 1, frames_bytes: 100, frames_crc: self.proposed };
-                    replica.propose(descriptor).expect("the replica is the leader");
-                }
-            }
-            self.poll(at);
-            if self.has_faults {
-                self.inject_fault(at);
-            }
-        }
-    }
-
-    fn inject_fault(&mut self, at: usize) {
-        match self.rng.below(6_000) {
-            0 | 1 if self.nodes[at].replica.is_some() => self.kill(at),
-            46 => self.corrupt_log(at),
-            2 => self.partitioned_until_us[at] = self.now_us + self.rng.below(2_000_000),
-            30..46 => self.transfer_leadership(at),
-            3 => {
-                self.nodes[at].write_latency_us =
-                    [500, 2_000, 100_000][usize::try_from(self.rng.below(3)).expect("few")]
-            }
-            4..30 if self.nodes[at].replica.is_none() => self.start(at),
-            _ => {}
-        }
-    }
-
-    /// Transfers leadership from node `at` to a follower that is caught up, as in a graceful shutdown.
-    fn transfer_leadership(&mut self, at: usize) {
-        let others = (1..=self.nodes.len() as u64).map(ReplicaId).filter(|id| id.0 != at as u64 + 1);
-        let Some(replica) = &mut self.nodes[at].replica else { return };
-        if let Some(transferee) = others.into_iter().find(|id| replica.lag(*id) == Some(0)) {
-            replica.transfer_leadership(transferee, 0);
-        }
-    }
-
-    /// Stops all faults and checks that the cluster makes progress within two seconds.
-    fn heal(&mut self) {
-        self.has_faults = false;
-        self.partitioned_until_us.fill(0);
-        for at in 0..self.nodes.len() {
-            self.nodes[at].write_latency_us = 2_000;
-            if self.nodes[at].replica.is_none() {
-                self.start(at);
-            }
-        }
-        let before = self.committed_entries.len();
-        (0..4_000).for_each(|_| self.step());
-        assert!(
-            self.committed_entries.len() > before + 100,
-            "two seconds after the last fault entries are committed again"
-        );
-        let last = self.nodes.iter().map(|node| node.committed).min().expect("there are nodes");
-        assert!(last > before as u64, "each replica has caught up");
-    }
-}
-
-#[test]
-fn replicas_agree_under_faults_and_recover_afterwards() {
-    let (mut snapshots, mut corruptions) = (0, 0);
-    for seed in 1..=40 {
-        let mut cluster = Cluster::new(seed, if seed % 4 == 0 { 5 } else { 3 });
-        (0..20_000).for_each(|_| cluster.step());
-        cluster.heal();
-        snapshots += cluster.snapshots;
-        corruptions += cluster.corruptions;
-    }
-    assert!(corruptions > 40, "only {corruptions} log corruptions were injected");
-    assert!(snapshots > 20, "only {snapshots} snapshots were installed");
-}
-
-#[test]
-fn persisted_commit_index_excludes_entries_of_the_same_write() {
-    let voters = ReplicaConfig::new(ReplicaId(1), (1..=3).map(ReplicaId).collect());
-    let old = [1, 2, 3].map(|index| EntryHeader { term: 1, index, descriptor: None });
-    let hard_state = HardState { term: 1, vote: 1, commit: 1 };
-    let restored = RecoveredRaftState { hard_state, applied_index: 1, applied_term: 1, entries: old[1..].to_vec() };
-    let mut deposed = Replica::new(&voters, restored);
-    let entries = [2, 3, 4].map(|index| EntryHeader { term: 2, index, descriptor: None }).to_vec();
-    let append = Message { index: 1, index_term: 1, commit: 4, entries, ..Message::new(MessageKind::AppendEntries, 2) };
-    deposed.step(1, ReplicaId(2), append).expect("the message is valid");
-    let mut outputs = std::iter::from_fn(|| deposed.poll());
-    let is_wanted = |output: &Output| matches!(output, Output::Persist(persist) if !persist.entries.is_empty());
-    let Some(Output::Persist(Persist { entries, hard_state, .. })) = outputs.find(is_wanted) else {
-        panic!("the entries must be persisted");
-    };
-    assert_eq!((entries.len(), hard_state.term, hard_state.commit), (3, 2, 1));
-}
-
-#[test]
-fn entries_are_retained_while_a_follower_needs_them() {
-    let mut cluster = Cluster::new(1, 3);
     cluster.has_faults = false;
-    let retained_after = |cluster: &mut Cluster, entries_count| {
-        while cluster.committed_entries.len() < entries_count {
-            cluster.step();
+    for at in 0..cluster.nodes.len() {
+        (cluster.nodes[at].partitioned_until_us, cluster.nodes[at].write_latency_us) = (0, 2_000);
+        if !cluster.nodes[at].is_up {
+            cluster.start(at);
         }
-        [0, 1].map(|at| {
-            cluster.nodes[at].replica.as_ref().expect("the replica is running").retained_count(entries_count as u64)
+    }
+    assert_converges(&mut cluster);
+    cluster
+}
+
+/// Moves one or all of the voters, and changes their number to `size`.
+fn choose_target(cluster: &mut Cluster, size: usize, has_learners: bool) {
+    let mut stores: Vec<_> = cluster.nodes.iter().map(|node| node.store).collect();
+    stores.sort_by_key(|store| !cluster.target().voters.contains(store));
+    for _ in 0..cluster.rng.pick(&[1, 1, 9]) {
+        let (voter, any) = (cluster.rng.position(size), cluster.rng.position(stores.len()));
+        stores.swap(voter, any);
+    }
+    let others = stores.split_off(size);
+    cluster.set_target(stores, if has_learners { others } else { Vec::new() });
+}
+
+fn inject_fault(cluster: &mut Cluster, at: usize, may_lose_state: bool) {
+    let node = &mut cluster.nodes[at];
+    match cluster.rng.below(12_000) {
+        0 | 1 => cluster.kill(at),
+        2 => node.partitioned_until_us = cluster.now_us + cluster.rng.below(3_000_000),
+        3 | 4 => node.write_latency_us = cluster.rng.pick(&[500, 2_000, 2_000, 100_000]),
+        5 | 6 if may_lose_state => lose_state(cluster, at),
+        7 => node.target_at = cluster.rng.position(node.target_at + 1),
+        10..30 => {
+            // The transferee may have any role.
+            let to = NodeId(1 + cluster.rng.below(9));
+            let replica = node.running.as_mut().map(|running| &mut running.replica);
+            replica.filter(|it| it.lag(to) == Some(0)).into_iter().for_each(|it| it.transfer_leadership(to, 0));
+        }
+        30..70 if !node.is_up => cluster.start(at),
+        _ => {}
+    }
+}
+
+/// Makes a node lose the end of its log and its vote, unless some configuration in use would lose its quorum for good.
+fn lose_state(cluster: &mut Cluster, at: usize) {
+    let oldest = cluster.oracle.configurations.iter().rev().take(2).next_back().expect("there is a configuration");
+    let proposed = cluster.frames.iter().map(|frame| Configuration::decode(frame).expect("the frame is valid"));
+    let is_current = |it: &Member| it.store == cluster.nodes[position(it.store.node)].store;
+    let is_robust = |it: Configuration| {
+        it.members.iter().all(is_current) && it.has_quorum(|node| position(node) != at) && it.voters().count() > 2
+    };
+    if !proposed.filter(|it| it.index > oldest.index).chain([oldest.clone()]).all(is_robust) {
+        return;
+    }
+    cluster.kill(at);
+    let node = &mut cluster.nodes[at];
+    node.store.epoch += 1;
+    if let Some(disk) = &mut node.disk {
+        disk.log.entries.truncate(cluster.rng.position(disk.log.entries.len() + 1));
+        let term = disk.log.entries.back().map_or(disk.log.applied.term, |entry| entry.term);
+        disk.hard_state = HardState { term, vote: 0, commit: 0 };
+    }
+    let renew = |stores: &[Store]| stores.iter().map(|store| cluster.nodes[position(store.node)].store).collect();
+    let (voters, learners) = (renew(&cluster.target().voters), renew(&cluster.target().learners));
+    cluster.set_target(voters, learners);
+}
+
+/// Checks that the group reaches its target and stays there, and that exactly its members on running nodes apply
+/// entries.
+fn assert_converges(cluster: &mut Cluster) {
+    let has_converged = |cluster: &Cluster, index: u64| {
+        let (target, configuration) = (cluster.target(), cluster.oracle.latest());
+        cluster.nodes.iter().all(|node| {
+            let role = [(&target.voters, Role::Voter), (&target.learners, Role::Learner)]
+                .into_iter()
+                .find_map(|(stores, role)| stores.contains(&node.store).then_some((node.store, role)));
+            let has_applied = node.running.as_ref().map(|running| running.log.applied.index > index);
+            configuration.member(node.store.node).map(|member| (member.store, member.role)) == role
+                && (!node.is_up || has_applied == role.map(|_| true))
         })
     };
-    assert!(retained_after(&mut cluster, 3000).iter().all(|kept| *kept < 1500));
-    cluster.partitioned_until_us[2] = u64::MAX;
-    assert!(retained_after(&mut cluster, 6000).iter().all(|kept| *kept > 3000));
+    let committed = |cluster: &Cluster| cluster.oracle.committed.keys().next_back().copied().unwrap_or(0);
+    let (index, until_us) = (committed(cluster), cluster.now_us + 15_000_000);
+    let has_seen_target =
+        |cluster: &Cluster| cluster.nodes.iter().all(|node| !node.is_up || node.target_at + 1 == cluster.targets.len());
+    while !(has_seen_target(cluster) && has_converged(cluster, index + 100)) {
+        if cluster.now_us > until_us {
+            let replicas: Vec<_> = (0..cluster.nodes.len()).map(|at| cluster.replica(at)).collect();
+            panic!("no convergence to {:?} from {:?}: {replicas:#?}", cluster.target(), cluster.oracle.latest());
+        }
+        cluster.run(50);
+    }
+    let (changes_count, index) = (cluster.oracle.configurations.len(), committed(cluster));
+    cluster.run(1_000);
+    assert!(has_converged(cluster, index) && cluster.oracle.configurations.len() == changes_count, "the group stays");
+}
+
+#[test]
+fn replicas_agree_while_members_change_under_faults_and_then_reach_the_target() {
+    let (mut snapshots_count, mut losses_count, mut joints_count) = (0, 0, 0);
+    for seed in 1..=SEEDS_COUNT {
+        let cluster = catch_unwind(|| run_seed(seed)).unwrap_or_else(|_| panic!("seed {seed} failed"));
+        snapshots_count += cluster.snapshots_count as u64;
+        losses_count += cluster.nodes.iter().map(|node| node.store.epoch).sum::<u64>();
+        joints_count += cluster.oracle.configurations.iter().filter(|it| it.is_joint()).count() as u64;
+    }
+    assert!(snapshots_count > 3 * SEEDS_COUNT, "only {snapshots_count} snapshots were installed");
+    assert!(losses_count > SEEDS_COUNT, "only {losses_count} nodes lost state");
+    assert!(joints_count > 3 * SEEDS_COUNT, "only {joints_count} joint configurations were committed");
+}
+
+#[test]
+fn the_randomized_test_catches_planted_bugs() {
+    let bugs = [
+        (Mutation::OldHalfIgnored, "a committed entry is on a quorum"),
+        (Mutation::RecoveryTwoConfigurationsBehind, "at most one configuration behind"),
+        (Mutation::SoleVoterCommitsPastChange, "a committed entry is"),
+        (Mutation::CorruptReplicaVotes, "has lost state sends nothing"),
+        (Mutation::MemberIdReused, "an ID is never reused"),
+        (Mutation::OldTargetFollowed, "never follows an older target"),
+        (Mutation::DemotedLeaderStays, "a leader is a voter"),
+    ];
+    let is_missed = |(bug, violation): &(Mutation, &str)| {
+        !(1..=SEEDS_COUNT).any(|seed| {
+            let Err(panic) = with_bug(*bug, || catch_unwind(|| run_seed(seed))) else { return false };
+            let message = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
+            message.is_some_and(|message| message.contains(violation))
+        })
+    };
+    assert_eq!(bugs.into_iter().filter(is_missed).collect::<Vec<_>>(), []);
+}
+
+#[test]
+fn a_survivor_serves_again_and_the_lost_voters_cannot_disturb_it() {
+    let mut cluster = Cluster::new(1, 6, 5);
+    cluster.run(2_000);
+    let survivor = cluster.leader().expect("a leader has been elected");
+    let other = (survivor + 1) % 5;
+    (0..5).for_each(|at| cluster.kill(at));
+    let mut disk = cluster.nodes[survivor].disk.clone().expect("a founder has a replica");
+    while disk.log.pop(u64::MAX).is_some() {}
+    let stores = [survivor, other, 5].map(|at| cluster.nodes[at].store);
+    let (state, forced) = disk.state.force_sole_voter(stores[0], &disk.recovered()).expect("applied");
+    cluster.oracle.on_configuration_applied(&state.configuration);
+    cluster.nodes[survivor].tombstone = state.id.added_at();
+    let revision = state.configuration.revision + 1;
+    (disk.state, disk.hard_state) = (state, forced.hard_state);
+    (disk.log.applied.index, disk.log.applied.term) = (forced.applied_index, forced.applied_term);
+    cluster.nodes[survivor].disk = Some(disk);
+    cluster.targets.push(Target { revision, voters: stores.to_vec(), learners: Vec::new(), leader: stores[0].node });
+    (0..5).for_each(|at| cluster.start(at));
+    assert_converges(&mut cluster);
+}
+
+/// Returns how many entries the voters on nodes 1 and 2 retain after 20 s, in which node `dead` is down.
+fn retained_without(dead: Option<usize>) -> [usize; 2] {
+    let mut cluster = Cluster::new(1, 4, 3);
+    cluster.set_target([1, 2, 3].map(store).to_vec(), vec![store(4)]);
+    assert_converges(&mut cluster);
+    dead.into_iter().for_each(|at| cluster.kill(at));
+    cluster.run(20_000);
+    [0, 1].map(|at| cluster.replica(at).map(|it| it.retained_count(it.last_index())).expect("the replica is running"))
+}
+
+#[test]
+fn entries_are_retained_for_a_dead_voter_but_not_for_a_dead_learner() {
+    assert!(retained_without(None).iter().all(|count| *count < 1_500));
+    assert!(retained_without(Some(2)).iter().all(|count| *count > 3_000));
+    assert!(retained_without(Some(3)).iter().all(|count| *count < 1_500));
+}
+
+#[test]
+fn a_dead_voter_is_replaced_while_a_permanent_learner_is_dead_too() {
+    let mut cluster = Cluster::new(1, 9, 3);
+    cluster.kill(8);
+    cluster.set_target([1, 2, 3].map(store).to_vec(), (4..=9).map(store).collect());
+    assert_converges(&mut cluster);
+    cluster.kill(0);
+    cluster.set_target([2, 3, 4].map(store).to_vec(), [1, 5, 6, 7, 8, 9].map(store).to_vec());
+    assert_converges(&mut cluster);
 }
 
 #[test]
 fn a_slow_leader_disk_does_not_delay_commits() {
-    let mut cluster = Cluster::new(7, 3);
-    cluster.has_faults = false;
-    (0..2_000).for_each(|_| cluster.step());
-    let leader = cluster.nodes.iter().position(|node| node.replica.as_ref().is_some_and(Replica::is_leader));
-    cluster.nodes[leader.expect("a leader has been elected")].write_latency_us = 10_000_000;
-    let before = cluster.committed_entries.len();
-    (0..400).for_each(|_| cluster.step());
-    assert!(
-        cluster.committed_entries.len() > before + 40,
-        "{} entries in 200 ms",
-        cluster.committed_entries.len() - before
-    );
+    let mut cluster = Cluster::new(7, 3, 3);
+    cluster.run(1_000);
+    let leader = cluster.leader().expect("a leader has been elected");
+    cluster.nodes[leader].write_latency_us = 10_000_000;
+    let before = cluster.oracle.committed.len();
+    cluster.run(400);
+    assert!(cluster.oracle.committed.len() > before + 30);
 }
 
 proptest! {
     /// Arbitrary messages must not cause a panic. This test does not check their effect.
     #[test]
-    fn arbitrary_messages_do_not_panic(seed in 1..20u64, messages in prop::collection::vec((0..4u64, arbitrary_message()), 1..40)) {
-        let mut cluster = Cluster::new(seed, 3);
-        cluster.has_faults = false;
-        (0..1_500).for_each(|_| cluster.step());
-        for at in 0..3 {
-            let replica = cluster.nodes[at].replica.as_mut().expect("no node was killed");
+    fn arbitrary_messages_do_not_panic(
+        seed in 1..20u64,
+        messages in prop::collection::vec((0..4u64, arbitrary_message()), 1..40),
+    ) {
+        let mut cluster = Cluster::new(seed, 3, 3);
+        cluster.run(750);
+        let running = cluster.nodes.into_iter().filter_map(|node| node.running).map(|running| running.replica);
+        for mut replica in running.chain([founder(3, RecoveredRaftState::default())]) {
             for (from, message) in &messages {
-                let _ = replica.step(cluster.now_us, ReplicaId(*from), message.clone());
-                while let Some(output) = replica.poll() {
-                    match output {
-                        Output::Persist(persist) => replica.on_persisted(persist.number),
-                        Output::Committed(index) => replica.on_applied(index),
-                        Output::Send(..) | Output::LeadershipConfirmed(_) | Output::SnapshotNeeded(_) => {}
-                    }
-                }
+                let _ = replica.step(cluster.now_us, NodeId(*from), message.clone());
+                drain(&mut replica);
                 replica.tick(cluster.now_us + 30_000);
             }
         }
     }
 }
+
+const SEEDS_COUNT: u64 = 100;

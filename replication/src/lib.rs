@@ -7,17 +7,19 @@
 //! ```text
 //! propose, step, on_persisted, tick  ->  Replica  ->  poll: Persist, Send, Committed
 //! ```
+//!
+//! The members of a group are recorded in its own log. See [`membership`] and ADR 0068.
 
-mod configuration;
+pub mod control;
 mod entry;
 mod log;
+pub mod membership;
 mod message;
 mod replica;
 
 #[cfg(test)]
 mod cluster_tests;
 
-pub use configuration::{AcceptedConfigurations, Configuration, ConfigurationId, PeerFilter, PeerRejection};
-pub use entry::{DESCRIPTOR_BYTES, Descriptor, EntryHeader, HardState, MalformedDescriptor};
-pub use message::{MalformedMessage, Message, MessageKind};
-pub use replica::{InvalidMessage, NotLeader, Output, Persist, RecoveredRaftState, Replica, ReplicaConfig, ReplicaId};
+pub use entry::{DESCRIPTOR_BYTES, Descriptor, EntryHeader, HardState, MalformedDescriptor, RecoveredRaftState};
+pub use message::{MalformedMessage, MemberIds, Message, MessageKind};
+pub use replica::{InvalidMessage, MembershipStep, NotLeader, Output, Persist, Replica, ReplicaConfig};

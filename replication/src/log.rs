@@ -17,7 +17,6 @@ use crate::message::{ENTRY_BYTES, to_entry_header, to_raft_entry};
 #[derive(Debug)]
 pub(crate) struct RaftLogStorage {
     hard_state: raft::prelude::HardState,
-    members: ConfState,
     truncated_index: u64,
     truncated_term: u64,
     /// Stored as headers because a raft-rs `Entry` takes four times as much memory.
@@ -27,15 +26,9 @@ pub(crate) struct RaftLogStorage {
 }
 
 impl RaftLogStorage {
-    pub(crate) fn new(
-        hard_state: raft::prelude::HardState,
-        members: ConfState,
-        truncated_index: u64,
-        truncated_term: u64,
-    ) -> Self {
+    pub(crate) fn new(hard_state: raft::prelude::HardState, truncated_index: u64, truncated_term: u64) -> Self {
         Self {
             hard_state,
-            members,
             truncated_index,
             truncated_term,
             entries: VecDeque::new(),
@@ -43,8 +36,9 @@ impl RaftLogStorage {
         }
     }
 
-    pub(crate) const fn members(&self) -> &ConfState {
-        &self.members
+    /// Returns whether an entry after `index` changes the configuration.
+    pub(crate) fn has_configuration_after(&self, index: u64) -> bool {
+        self.entries.iter().rev().take_while(|entry| entry.index > index).any(EntryHeader::is_configuration)
     }
 
     /// Returns the index and term of the last compacted entry.
@@ -93,7 +87,8 @@ impl RaftLogStorage {
 
 impl Storage for RaftLogStorage {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        Ok(RaftState { hard_state: self.hard_state.clone(), conf_state: self.members.clone() })
+        // `Replica` installs the members afterwards, in the same way as those of any later configuration.
+        Ok(RaftState { hard_state: self.hard_state.clone(), conf_state: ConfState::default() })
     }
 
     fn entries(

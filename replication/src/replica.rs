@@ -8,34 +8,28 @@
 
 mod config;
 mod heartbeat;
-mod rejoin;
+mod learners;
+mod peers;
+mod reconfigure;
 mod retention;
+mod snapshot;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
-pub use config::{ReplicaConfig, ReplicaId};
-use raft::prelude::{ConfState, Message as RaftMessage};
+pub use config::ReplicaConfig;
+use learners::LearnerThrottle;
+use model::NodeId;
+use model::planted_bugs::planted;
+use peers::Peer;
+use raft::prelude::Message as RaftMessage;
 use raft::{Config, RawNode, StateRole};
-use rejoin::Rejoin;
+pub use reconfigure::MembershipStep;
 
-use crate::entry::{Descriptor, EntryHeader, HardState};
+use crate::entry::{Descriptor, EntryHeader, HardState, RecoveredRaftState};
 use crate::log::RaftLogStorage;
+use crate::membership::{Configuration, EntryId, Member, MemberId, MemberState};
 use crate::message::{Message, MessageKind, to_entry_header, to_raft_entry};
-
-/// The Raft state of a group as recovered from the log.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct RecoveredRaftState {
-    /// The last persisted hard state.
-    pub hard_state: HardState,
-    /// The index of the last applied entry.
-    pub applied_index: u64,
-    /// The term of the last applied entry.
-    pub applied_term: u64,
-    /// The persisted entries after `applied_index`, in order, which are not known to be committed. They may be preceded
-    /// contiguously by applied entries, which lagging followers can then receive.
-    pub entries: Vec<EntryHeader>,
-}
 
 /// An action that the caller of [`Replica::poll`] must take.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,15 +37,15 @@ pub enum Output {
     /// Persist entries and hard state.
     Persist(Persist),
     /// Send a message to a peer. Delivery need not be reliable.
-    Send(ReplicaId, Message),
+    Send(NodeId, Message),
     /// The commit index has advanced to this value. The entries are not necessarily durable on this replica.
     Committed(u64),
     /// A quorum has confirmed this replica's leadership for the ReadIndex request with this number. See
     /// [`Replica::read_index`].
     LeadershipConfirmed(u64),
     /// This replica needs entries that the given leader has compacted. The caller must install a snapshot, from this
-    /// leader or a later one, and then call [`Replica::after_snapshot`]. The output repeats until then.
-    SnapshotNeeded(ReplicaId),
+    /// leader or a later one, starting with [`Replica::begin_snapshot`]. The output repeats until then.
+    SnapshotNeeded(NodeId),
 }
 
 /// State that must be made durable, in a single extent, before the caller passes `number` to [`Replica::on_persisted`].
@@ -85,7 +79,7 @@ pub struct InvalidMessage;
 ///
 /// let mut replica = Replica::single_node(RecoveredRaftState::default());
 /// replica.campaign();
-/// let descriptor = Descriptor { frames_count: 1, frames_bytes: 100, frames_crc: 0 };
+/// let descriptor = Descriptor { frames_count: 1, frames_bytes: 100, frames_crc: 0, is_configuration: false };
 /// replica.propose(descriptor).expect("a sole voter wins its election");
 ///
 /// let Some(Output::Persist(write)) = replica.poll() else { panic!("the entry must be persisted first") };
@@ -97,34 +91,35 @@ pub struct InvalidMessage;
 /// ```
 pub struct Replica {
     node: RawNode<RaftLogStorage>,
+    config: ReplicaConfig,
+    state: MemberState,
+    /// The other members, and senders that a later configuration has added.
+    peers: BTreeMap<MemberId, Peer>,
+    /// Present if the group has many learners.
+    throttle: Option<LearnerThrottle>,
     /// Outstanding raft-rs `Ready` batches, oldest first.
     pending_readies: VecDeque<PendingReady>,
-    outbox: VecDeque<(ReplicaId, Message)>,
+    outbox: VecDeque<(NodeId, Message)>,
     /// The highest confirmed ReadIndex request number that `poll` has not yet returned.
     confirmed_read: Option<u64>,
     /// See [`Output::SnapshotNeeded`].
-    snapshot_source: Option<ReplicaId>,
-    /// See [`ReplicaConfig::retained_entries_max`].
-    retained_entries_max: usize,
+    snapshot_source: Option<NodeId>,
     /// See [`Replica::retain_after`].
     retained_after: Option<u64>,
-    /// The highest index that is replicated on all replicas, as of the last heartbeat.
+    /// The highest index that no replica needs any more, as of the last heartbeat.
     min_match_index: u64,
-    /// See [`Replica::is_non_voting`].
-    is_non_voting: bool,
-    /// Set from the loss of state until the replica has moved to a term that its lost votes cannot affect. See
-    /// [`ReplicaConfig::has_lost_state`].
-    rejoin: Option<Rejoin>,
+    /// See [`RecoveredRaftState::is_partial`].
+    is_partial: bool,
     /// See [`Replica::has_detected_lost_state`].
     has_detected_lost_state: bool,
-    /// For each follower, the highest index at which this replica has requested a snapshot install.
-    snapshot_indexes: BTreeMap<ReplicaId, u64>,
-    /// See [`ReplicaConfig::persist_before_send`].
-    persist_before_send: bool,
+    /// The commit index at which the configuration took effect. Its quorum need not have the entries up to there.
+    inherited_commit: u64,
     /// The last commit index returned by `poll`.
     reported_commit: u64,
     /// The last term and vote that were output for persistence.
     last_term_and_vote: (u64, u64),
+    /// The number of the write that holds them, until it is durable.
+    term_write: Option<u64>,
     /// Time of the next tick in microseconds, or 0 before the first call to `tick`.
     next_tick_us: u64,
 }
@@ -161,107 +156,93 @@ impl Replica {
     /// If `restored` is inconsistent, which only a bug in recovery can cause.
     #[must_use]
     pub fn single_node(restored: RecoveredRaftState) -> Self {
-        Self::new(&ReplicaConfig::single_node(), restored)
+        let config = ReplicaConfig::single_node();
+        Self::new(&config, MemberState::of_founder(config.store.node, &[config.store.node]), restored)
     }
 
-    /// Returns a replica with the given membership, resuming from recovered state.
+    /// Returns a replica that resumes from recovered state.
+    ///
+    /// The recovered entries must be durable, or the caller must sync them before it exposes their effects, because
+    /// some of them may now be committed ([`MemberState::infer_commit`]).
     ///
     /// # Panics
     ///
-    /// If this node is not a member, or `restored` is inconsistent.
+    /// If the configuration is not valid, or `restored` is inconsistent.
     #[must_use]
-    pub fn new(voters: &ReplicaConfig, restored: RecoveredRaftState) -> Self {
-        let ReplicaConfig {
-            local_id,
-            members: ref all,
-            ref learners,
-            retained_entries_max,
-            is_replacement,
-            has_lost_state,
-            persist_before_send,
-        } = *voters;
-        assert!(all.contains(&local_id), "a replica must be a member of its group");
-        let RecoveredRaftState { hard_state, applied_index, applied_term, entries } = restored;
-        let (last_index, last_term) = entries.last().map_or((applied_index, applied_term), |e| (e.index, e.term));
-        // If applied entries are included, the first becomes the compaction point and only its term is kept. A follower
-        // that also needs that entry must install a snapshot.
-        let (compacted, entries) = match entries.split_first() {
-            Some((first, rest)) if first.index <= applied_index => ((first.index, first.term), rest),
-            _ => ((applied_index, applied_term), &entries[..]),
-        };
-        assert!(hard_state.term >= last_term, "a term is durable no later than its entries");
-        let mut raft_state = raft::prelude::HardState::default();
-        raft_state.set_term(hard_state.term);
-        raft_state.set_vote(hard_state.vote);
-        // The last persisted commit index may be older than the checkpoint, or refer to entries lost to corruption.
-        raft_state.set_commit(hard_state.commit.clamp(applied_index, last_index));
-        let learners = learners.iter().map(|learner| learner.0).collect();
-        let members =
-            ConfState { voters: voters.voter_ids().map(|voter| voter.0).collect(), learners, ..ConfState::default() };
-        let mut view = RaftLogStorage::new(raft_state, members, compacted.0, compacted.1);
-        view.append(&entries.iter().map(to_raft_entry).collect::<Vec<_>>());
-        let config = Config {
-            id: local_id.0,
-            election_tick: ELECTION_TICKS,
-            heartbeat_tick: HEARTBEAT_TICKS,
-            min_election_tick: ELECTION_TICKS,
-            max_election_tick: 2 * ELECTION_TICKS,
-            applied: applied_index,
-            max_size_per_msg: 1 << 20,
-            // Bounds the messages that a follower must buffer while it cannot write.
-            max_inflight_msgs: 32,
-            pre_vote: true,
-            check_quorum: true,
-            // Followers learn the commit index from the next AppendEntries or heartbeat. See `enable_commit_broadcast`.
-            skip_bcast_commit: true,
-            ..Config::default()
-        };
-        let null_logger = slog::Logger::root(slog::Discard, slog::o!());
-        let node = RawNode::new(&config, view, &null_logger).expect("the configuration is constant and valid");
+    pub fn new(config: &ReplicaConfig, state: MemberState, mut restored: RecoveredRaftState) -> Self {
+        let unapplied = restored.entries.iter().copied().filter(|entry| entry.index > restored.applied_index);
+        let inferred_commit = state.infer_commit(config.store, unapplied).unwrap_or(0);
+        restored.hard_state.commit = restored.hard_state.commit.max(inferred_commit);
         let mut replica = Self {
-            node,
+            node: restore_raw_node(state.id, &restored),
+            config: *config,
+            state,
+            peers: BTreeMap::new(),
+            throttle: None,
             pending_readies: VecDeque::new(),
             outbox: VecDeque::new(),
             confirmed_read: None,
             snapshot_source: None,
-            retained_entries_max,
             retained_after: None,
             min_match_index: 0,
-            is_non_voting: is_replacement || has_lost_state,
-            rejoin: has_lost_state.then(Rejoin::default),
+            is_partial: restored.is_partial,
             has_detected_lost_state: false,
-            snapshot_indexes: BTreeMap::new(),
-            persist_before_send,
-            reported_commit: applied_index,
-            last_term_and_vote: (hard_state.term, hard_state.vote),
+            inherited_commit: 0,
+            reported_commit: restored.applied_index,
+            last_term_and_vote: (restored.hard_state.term, restored.hard_state.vote),
+            term_write: None,
             next_tick_us: 0,
         };
-        replica.reset_election_timeout();
+        replica.install_configuration();
         replica
     }
 
-    fn is_single_node(&self) -> bool {
-        self.is_only_voter() && self.node.store().members().learners.is_empty()
+    /// Returns the state that checkpoints must store together with the applied index.
+    #[must_use]
+    pub const fn member_state(&self) -> &MemberState {
+        &self.state
     }
 
-    /// See [`ReplicaConfig::is_only_voter`].
-    fn is_only_voter(&self) -> bool {
-        self.node.store().members().voters == [self.node.raft.id]
+    /// Returns the configuration that is in effect.
+    #[must_use]
+    pub const fn configuration(&self) -> &Configuration {
+        &self.state.configuration
     }
 
-    /// Reports that the recovered entries are durable, or that the caller will sync them before exposing their effects.
-    ///
-    /// A sole voter is a quorum, so this commits all of its entries, even if they are from earlier terms and the new
-    /// term has no entry yet. Raft does not commit entries of earlier terms by counting replicas (Raft paper, section
-    /// 5.4.2), because another voter could win an election and overwrite them. Here no other node can win, and the next
-    /// leader has this same log.
-    ///
-    /// With several voters this commits nothing. The leader must first commit an entry of its own term.
-    pub fn on_recovered_log_durable(&mut self) {
-        if self.is_only_voter() {
-            let log = &mut self.node.raft.raft_log;
-            log.commit_to(log.last_index());
+    /// Returns whether this replica may have lost votes or entries. It then ignores all events and has no outputs.
+    #[must_use]
+    pub fn is_silent(&self) -> bool {
+        planted!(self.has_detected_lost_state || self.state.store != self.config.store, CorruptReplicaVotes => false)
+    }
+
+    /// Returns whether this replica may become the leader: it is a voter, and has all that it has ever acknowledged.
+    #[must_use]
+    pub fn is_electable(&self) -> bool {
+        let log = &self.node.raft.raft_log;
+        self.node.raft.promotable()
+            && !self.is_silent()
+            && !self.is_partial
+            && log.applied >= self.state.configuration.index
+            && !self.is_below_vote_floor(self.last_entry())
+    }
+
+    fn may_campaign(&self) -> bool {
+        // A sole voter wins at once, and raft-rs requires that the log of a new leader is durable.
+        self.is_electable() && (!self.node.raft.prs().is_singleton() || self.pending_readies.is_empty())
+    }
+
+    /// Makes a sole voter the leader. It must not vote for or follow a member of an earlier configuration, which could
+    /// overwrite the entries that recovery has committed.
+    fn campaign_if_sole_voter(&mut self) {
+        if !self.is_leader() && self.node.raft.prs().is_singleton() {
+            self.campaign();
         }
+    }
+
+    fn step_down(&mut self) {
+        let term = self.term();
+        self.node.raft.become_follower(term, raft::INVALID_ID);
+        self.reset_election_timeout();
     }
 
     /// Broadcasts each new commit index immediately instead of with the next AppendEntries or heartbeat.
@@ -271,10 +252,18 @@ impl Replica {
         self.node.skip_bcast_commit(false);
     }
 
-    /// Starts an election immediately. A sole voter is the leader when this returns.
+    /// Reverts [`Replica::enable_commit_broadcast`].
+    pub fn disable_commit_broadcast(&mut self) {
+        self.node.skip_bcast_commit(true);
+    }
+
+    /// Starts an election immediately, unless the replica is not electable or has yet to apply a committed
+    /// configuration entry. A sole voter without pending writes is then the leader when this returns.
     pub fn campaign(&mut self) {
-        self.node.campaign().expect("a restored voter may campaign");
-        self.reset_election_timeout();
+        if self.may_campaign() {
+            self.node.campaign().expect("raft-rs accepts a campaign in every role");
+            self.reset_election_timeout();
+        }
     }
 
     /// Returns whether this replica is the leader.
@@ -285,22 +274,9 @@ impl Replica {
 
     /// Returns the current leader, if this replica knows it.
     #[must_use]
-    pub fn leader(&self) -> Option<ReplicaId> {
-        Some(ReplicaId(self.node.raft.leader_id)).filter(|leader| leader.0 != raft::INVALID_ID)
-    }
-
-    /// Returns whether this replica must not vote, because it is a learner, replaces a lost node or has lost state.
-    ///
-    /// Entries that the lost node acknowledged may now be on one disk fewer than a quorum. A vote from this replica
-    /// could then elect a candidate without them.
-    ///
-    /// The current leader was elected by a quorum that included neither the lost node nor this replica, so it has all
-    /// committed entries. Any replica with an entry of the leader's term has them too. Voting therefore resumes once
-    /// such an entry is durable here. A message from the leader itself is also required, because only the leader knows
-    /// the set of voters.
-    #[must_use]
-    pub fn is_non_voting(&self) -> bool {
-        self.is_non_voting || !self.node.raft.promotable()
+    pub fn leader(&self) -> Option<NodeId> {
+        let leader = self.peers.get(&MemberId(self.node.raft.leader_id));
+        if self.is_leader() { Some(self.config.store.node) } else { leader.map(|leader| leader.node) }
     }
 
     /// Returns the current term, which may not be durable yet.
@@ -313,6 +289,10 @@ impl Replica {
     #[must_use]
     pub fn last_index(&self) -> u64 {
         self.node.raft.raft_log.last_index()
+    }
+
+    fn last_entry(&self) -> EntryId {
+        EntryId { term: self.node.raft.raft_log.last_term(), index: self.last_index() }
     }
 
     /// Returns whether the entry at `index` is committed and has this term. The entry must not be applied yet.
@@ -334,7 +314,12 @@ impl Replica {
     /// # Errors
     ///
     /// [`NotLeader`] if this replica is not the leader.
+    ///
+    /// # Panics
+    ///
+    /// If the entry needs [`Replica::propose_configuration`].
     pub fn propose(&mut self, descriptor: Descriptor) -> Result<(), NotLeader> {
+        assert!(!descriptor.is_configuration, "a configuration entry has its own method");
         if !self.is_leader() {
             return Err(NotLeader);
         }
@@ -346,17 +331,23 @@ impl Replica {
     /// The transferee must have all entries ([`Replica::lag`]), and wins only if none is proposed in the meantime. The
     /// message may be lost, so retry while [`Replica::is_leader`] holds. `hint` is an opaque value that is sent with
     /// the message.
-    pub fn transfer_leadership(&mut self, to: ReplicaId, hint: u64) {
-        let timeout_now = Message { hint, ..Message::new(MessageKind::TimeoutNow, self.term()) };
-        self.outbox.push_back((to, timeout_now));
+    pub fn transfer_leadership(&mut self, to: NodeId, hint: u64) {
+        if let Some(to) = self.member_id(to) {
+            self.enqueue(to, Message { hint, ..Message::new(MessageKind::TimeoutNow, self.term()) });
+        }
     }
 
     /// Returns the number of entries that `follower` is not known to have persisted, or `None` if this replica is not
-    /// the leader.
+    /// the leader or `follower` is not a member.
     #[must_use]
-    pub fn lag(&self, follower: ReplicaId) -> Option<u64> {
-        let progress = self.node.raft.prs().get(follower.0).filter(|_| self.is_leader())?;
-        Some(self.last_index().saturating_sub(progress.matched))
+    pub fn lag(&self, follower: NodeId) -> Option<u64> {
+        let id = self.member_id(follower).filter(|_| self.is_leader())?;
+        Some(self.last_index().saturating_sub(self.matched(id)))
+    }
+
+    /// Returns the leader's `matchIndex` for a member.
+    fn matched(&self, id: MemberId) -> u64 {
+        self.node.raft.prs().get(id.0).map_or(0, |progress| progress.matched)
     }
 
     /// Starts a ReadIndex round, which confirms with a quorum that this replica is still the leader (Ongaro's
@@ -366,83 +357,85 @@ impl Replica {
     /// committed an entry of its own term.
     pub fn read_index(&mut self, number: u64) {
         assert!(number > 0, "ReadIndex request numbers start at 1");
+        let first = self.node.raft.msgs.len();
         self.node.read_index(number.to_le_bytes().to_vec());
+        self.drop_messages_to_learners(first);
     }
 
     /// Processes a message from a peer. The caller must have received the frames of its entries before it can persist
     /// them.
     ///
+    /// Messages from a removed replica, and those for another replica on this node, are ignored.
+    ///
     /// # Errors
     ///
-    /// [`InvalidMessage`] if the message is impossible: the peer is faulty, has lost its log or is not a member of this
-    /// group.
-    pub fn step(&mut self, now_us: u64, from: ReplicaId, message: Message) -> Result<(), InvalidMessage> {
+    /// [`InvalidMessage`] if the message is impossible: the peer is faulty or has lost its log.
+    pub fn step(&mut self, now_us: u64, from: NodeId, mut message: Message) -> Result<(), InvalidMessage> {
+        if self.is_silent() {
+            return Ok(());
+        }
         self.advance_election_timer(now_us);
-        let local_id = self.node.raft.id;
-        let ConfState { voters, learners, .. } = self.node.store().members();
-        let is_member = voters.contains(&from.0) || learners.contains(&from.0);
-        if from.0 == local_id || !is_member || !self.is_valid_message(&message) {
+        let Some(sender) = self.admit_sender(now_us, from, message.ids)? else { return Ok(()) };
+        self.campaign_if_sole_voter();
+        if !self.is_valid_message(&message) {
             return Err(InvalidMessage);
         }
-        let kind = message.kind;
-        if kind == MessageKind::RequestTerm {
-            self.handle_request_term(from, &message);
-        } else if kind == MessageKind::RequestTermResponse {
-            self.handle_request_term_response(from, &message);
-        } else if self.rejoin.is_none() {
-            return self.step_validated(from, message);
+        let candidate_log = EntryId { term: message.index_term, index: message.index };
+        match message.kind {
+            MessageKind::AppendEntries | MessageKind::SnapshotNeeded if self.is_partial => {}
+            MessageKind::RequestVote | MessageKind::PreVote if self.is_below_vote_floor(candidate_log) => {}
+            MessageKind::TimeoutNow if !self.may_campaign() => {}
+            MessageKind::RequestTermResponse => {}
+            MessageKind::PreVoteResponse if message.term < self.term() => self.commit_by_rejection(&message),
+            MessageKind::RequestTerm => self.handle_request_term(sender, &message),
+            MessageKind::SnapshotNeeded => self.handle_snapshot_needed(sender, &message),
+            MessageKind::Heartbeat => match self.checked_commit(&message) {
+                Some(commit) => {
+                    (message.commit, self.min_match_index) = (commit, message.commit_term);
+                    self.step_raft(sender, message);
+                }
+                None => self.fall_silent(),
+            },
+            MessageKind::AppendEntriesResponse | MessageKind::HeartbeatResponse => {
+                let term = message.term;
+                self.step_raft(sender, message);
+                if self.is_leader() && term == self.term() {
+                    self.record_progress(now_us, sender);
+                    self.on_response_in_large_group(now_us, sender);
+                }
+            }
+            MessageKind::AppendEntries
+            | MessageKind::RequestVote
+            | MessageKind::RequestVoteResponse
+            | MessageKind::PreVote
+            | MessageKind::PreVoteResponse
+            | MessageKind::TimeoutNow => self.step_raft(sender, message),
         }
         Ok(())
     }
 
-    fn step_validated(&mut self, from: ReplicaId, mut message: Message) -> Result<(), InvalidMessage> {
-        let kind = message.kind;
-        if kind == MessageKind::SnapshotNeeded {
-            self.handle_snapshot_needed(from, &message);
-            return Ok(());
-        }
-        if self.is_non_voting
-            && matches!(kind, MessageKind::RequestVote | MessageKind::PreVote | MessageKind::TimeoutNow)
-        {
-            return Ok(());
-        }
-        if kind == MessageKind::Heartbeat {
-            let Some(commit) = self.checked_commit(&message) else {
-                self.rejoin_after_lost_state(message.term);
-                return Ok(());
-            };
-            message.commit = commit;
-            self.min_match_index = message.commit_term;
-        }
-        self.node.step(message.into_raft(from.0, self.node.raft.id)).map_err(|_| InvalidMessage)?;
-        if self.is_non_voting && self.leader() == Some(from) {
-            let log = &self.node.raft.raft_log;
-            self.is_non_voting = log.term(log.persisted).unwrap_or(0) < self.term();
-        }
+    fn step_raft(&mut self, from: MemberId, message: Message) {
+        // raft-rs refuses only responses from a replica that is not a member, which mean nothing here.
+        let _ = self.node.step(message.into_raft(from.0, self.state.id.0));
         self.reset_election_timeout();
-        Ok(())
     }
 
-    /// Handles SnapshotNeeded. If the log is durable up to the leader's compaction point, acknowledges that so that
-    /// replication resumes. If the log does not match there, requests a snapshot.
-    fn handle_snapshot_needed(&mut self, leader: ReplicaId, message: &Message) {
-        let log = &self.node.raft.raft_log;
-        if message.term != self.term() || self.is_leader() {
-            return;
+    /// Takes the commit index from a rejected pre-vote with an older term, which raft-rs would ignore.
+    ///
+    /// The sender may be a demoted voter with a longer log. It never campaigns, so nothing raises its term. This
+    /// replica needs its vote until it learns that the joint configuration has ended.
+    fn commit_by_rejection(&mut self, rejection: &Message) {
+        if !self.is_leader() && rejection.commit_term > 0 {
+            self.node.raft.raft_log.maybe_commit(rejection.commit, rejection.commit_term);
         }
-        // Committed entries always match the leader's (Leader Completeness).
-        let log_matches = log.committed >= message.index || log.match_term(message.index, message.index_term);
-        let match_index = log.committed.max(message.index).min(log.persisted);
-        self.snapshot_source = (!log_matches).then_some(leader);
-        if log_matches && match_index >= message.index {
-            let response = Message {
-                kind: MessageKind::AppendEntriesResponse,
-                index: match_index,
-                index_term: 0,
-                commit: 0,
-                ..message.clone()
-            };
-            self.outbox.push_back((leader, response));
+    }
+
+    /// Responds to a replica of version 0.4.0 that has lost state during a rolling upgrade. Its protocol (ADR 0022) is
+    /// safe only among fixed members.
+    fn handle_request_term(&mut self, to: MemberId, request: &Message) {
+        if self.state.configuration.index == 0 {
+            let response = Message::new(MessageKind::RequestTermResponse, self.term().max(1));
+            self.enqueue(to, Message { hint: request.hint, ..response });
         }
     }
 
@@ -457,7 +450,12 @@ impl Replica {
         match kind {
             _ if term < raft.term => true,
             MessageKind::AppendEntries => {
-                let is_in_order = entries.iter().try_fold(index_term, |last, e| (last <= e.term).then_some(e.term));
+                // raft-rs takes the term of a missing entry to be 0, so that term would match anywhere.
+                if index_term == 0 && index > log.last_index() {
+                    return false;
+                }
+                let is_in_order =
+                    entries.iter().try_fold(index_term.max(1), |last, e| (last <= e.term).then_some(e.term));
                 // The leader has all committed entries, so the terms after the commit index cannot be lower than the
                 // term at it.
                 let committed_term = log.term(log.committed).unwrap_or(0);
@@ -492,6 +490,7 @@ impl Replica {
     pub fn on_persisted(&mut self, number: u64) {
         let is_known = self.pending_readies.back().is_none_or(|last| number <= last.number);
         assert!(is_known, "only a write that this replica requested can complete");
+        self.term_write.take_if(|write| *write <= number);
         let mut last = None;
         while self.pending_readies.front().is_some_and(|ready| ready.number <= number || !ready.must_sync) {
             let Some(ready) = self.pending_readies.pop_front() else { break };
@@ -513,34 +512,6 @@ impl Replica {
         self.node.mut_store().compact_to(index.saturating_sub(retained_count));
     }
 
-    /// Reports that follower `to` needs the entry at `index`, whose frames are no longer in the shard's log. The next
-    /// tick sends it SnapshotNeeded (see [`Output::SnapshotNeeded`]).
-    pub fn on_entry_unavailable(&mut self, index: u64, to: ReplicaId) {
-        if index <= self.node.raft.raft_log.applied {
-            let log = self.node.mut_store();
-            log.compact_to(index);
-            log.mark_snapshot_needed(to.0);
-        }
-    }
-
-    /// Directs follower `to` to install a snapshot, instead of replaying entries, if it is missing any entry that is
-    /// applied here.
-    pub fn force_snapshot(&mut self, to: ReplicaId) {
-        let log = &self.node.raft.raft_log;
-        let is_behind_applied = self.lag(to).is_some_and(|lag| lag > log.last_index() - log.applied);
-        if let (true, Ok(index_term)) = (is_behind_applied, log.term(log.applied)) {
-            self.request_snapshot(to, log.applied, index_term);
-        }
-    }
-
-    /// Sends SnapshotNeeded, which makes a follower install a snapshot unless it has the entry at `index`.
-    fn request_snapshot(&mut self, to: ReplicaId, index: u64, index_term: u64) {
-        let highest = self.snapshot_indexes.entry(to).or_default();
-        *highest = index.max(*highest);
-        self.outbox
-            .push_back((to, Message { index, index_term, ..Message::new(MessageKind::SnapshotNeeded, self.term()) }));
-    }
-
     /// Advances a follower's election timer without starting an election, because the message being processed may come
     /// from the leader.
     fn advance_election_timer(&mut self, now_us: u64) {
@@ -554,11 +525,11 @@ impl Replica {
         raft.election_elapsed = elapsed.min(raft.randomized_election_timeout() - 1).max(raft.election_elapsed);
     }
 
-    /// Returns the time of the next required [`Replica::tick`] in microseconds, or `None` for a single node, which
-    /// needs no timers.
+    /// Returns the time of the next required [`Replica::tick`] in microseconds, or `None` if the replica is silent
+    /// or leads a group without other members.
     #[must_use]
     pub fn next_deadline_us(&self) -> Option<u64> {
-        if self.is_single_node() {
+        if !self.needs_timers() {
             return None;
         }
         let raft = &self.node.raft;
@@ -566,76 +537,70 @@ impl Replica {
             let heartbeat_ticks = HEARTBEAT_TICKS as u64;
             (heartbeat_ticks - self.next_tick_us / TICK_US % heartbeat_ticks) % heartbeat_ticks
         } else {
-            let timeout = if self.is_non_voting() { ELECTION_TICKS } else { raft.randomized_election_timeout() };
+            let timeout = if self.is_electable() { raft.randomized_election_timeout() } else { ELECTION_TICKS };
             timeout.saturating_sub(raft.election_elapsed + 1) as u64
         };
-        Some(self.next_tick_us + ticks * TICK_US)
+        Some((self.next_tick_us + ticks * TICK_US).min(self.learners_deadline_us().unwrap_or(u64::MAX)))
+    }
+
+    fn needs_timers(&self) -> bool {
+        !(self.is_silent() || (self.is_leader() && self.peers.is_empty()))
     }
 
     /// Advances the election and heartbeat timers to `now_us`. Returns the time of the next required call.
     pub fn tick(&mut self, now_us: u64) -> Option<u64> {
-        if self.is_single_node() {
+        self.campaign_if_sole_voter();
+        if !self.needs_timers() {
             return None;
-        }
-        if self.is_only_voter() && !self.is_leader() {
-            // No other node can become the leader.
-            self.campaign();
         }
         let next_us = (now_us / TICK_US + 1) * TICK_US;
         if self.next_tick_us == 0 {
             self.next_tick_us = next_us;
-            self.request_terms(now_us);
         }
         // After a long pause, replay at most one election timeout's worth of ticks.
         for _ in 0..2 * ELECTION_TICKS {
             if self.next_tick_us > now_us {
                 break;
             }
-            // Align the heartbeats of all groups that this node leads, so that a follower wakes once for all of them.
-            let ticks = match (self.is_leader(), self.next_tick_us / TICK_US % HEARTBEAT_TICKS as u64) {
-                (true, 0) => HEARTBEAT_TICKS,
-                (true, _) => 0,
-                (false, _) => 1,
-            };
-            self.next_tick_us += TICK_US;
-            let is_non_voting = self.is_non_voting();
-            let raft = &mut self.node.raft;
-            if is_non_voting && raft.election_elapsed + 1 >= ELECTION_TICKS {
-                // The election timeout has elapsed. A non-voting replica forgets the leader instead of campaigning.
-                raft.become_follower(raft.term, raft::INVALID_ID);
-                self.request_terms(now_us);
-            } else {
-                for _ in 0..ticks {
-                    self.node.tick();
-                }
-                if self.is_leader() {
-                    // Otherwise CheckQuorum would sometimes run after two heartbeats instead of three.
-                    self.node.raft.election_elapsed -= self.node.raft.election_elapsed % HEARTBEAT_TICKS;
-                }
-            }
-            self.reset_election_timeout();
+            self.tick_once(now_us);
         }
         if self.next_tick_us <= now_us {
             self.next_tick_us = next_us;
         }
+        self.flush_to_learners(now_us);
         self.send_snapshot_needed();
         self.next_deadline_us()
     }
 
-    /// Sends SnapshotNeeded to the followers that need compacted entries.
-    fn send_snapshot_needed(&mut self) {
-        let followers = self.node.mut_store().take_snapshot_needed();
-        if !self.is_leader() {
-            return;
+    fn tick_once(&mut self, now_us: u64) {
+        // Align the heartbeats of all groups that this node leads, so that a follower wakes once for all of them.
+        let is_heartbeat_due = (self.next_tick_us / TICK_US).is_multiple_of(HEARTBEAT_TICKS as u64);
+        self.next_tick_us += TICK_US;
+        if self.is_leader() {
+            if is_heartbeat_due {
+                self.update_min_match_index(now_us);
+                for _ in 0..HEARTBEAT_TICKS {
+                    self.node.tick();
+                }
+            }
+        } else if self.node.raft.election_elapsed + 1 >= ELECTION_TICKS && !self.may_campaign() {
+            // The election timeout has elapsed. The replica forgets the leader instead of campaigning.
+            self.step_down();
+        } else {
+            self.node.tick();
         }
-        let (index, index_term) = self.node.store().truncated();
-        for to in followers {
-            self.request_snapshot(ReplicaId(to), index, index_term);
+        if self.is_leader() {
+            // Otherwise CheckQuorum would sometimes run after two heartbeats instead of three.
+            self.node.raft.election_elapsed -= self.node.raft.election_elapsed % HEARTBEAT_TICKS;
         }
+        self.reset_election_timeout();
     }
 
     /// Returns the next action for the caller, if there is one.
     pub fn poll(&mut self) -> Option<Output> {
+        if self.is_silent() {
+            return None;
+        }
         loop {
             if let Some((to, message)) = self.outbox.pop_front() {
                 return Some(Output::Send(to, message));
@@ -667,11 +632,9 @@ impl Replica {
     fn assert_may_commit(&self, index: u64) {
         assert!(index > self.reported_commit, "the commit index never decreases");
         // A new leader may still report an index that it learned as a follower.
-        if self.is_leader() && self.node.raft.raft_log.match_term(index, self.term()) {
-            let voters = &self.node.store().members().voters;
-            let has_entry = |id: &&u64| self.node.raft.prs().get(**id).is_some_and(|it| it.matched >= index);
-            let count = voters.iter().filter(has_entry).count();
-            assert!(2 * count > voters.len(), "a leader commits only what a majority of the voters has persisted");
+        if self.is_leader() && index > self.inherited_commit && self.node.raft.raft_log.match_term(index, self.term()) {
+            let has_entry = |member: &Member| self.matched(member.id) >= index;
+            assert!(self.configuration().has_quorum_of(has_entry), "a leader commits only what a quorum has persisted");
         }
     }
 
@@ -685,14 +648,18 @@ impl Replica {
     }
 
     fn handle_ready(&mut self) -> Option<Persist> {
-        self.last_term_and_vote = (self.node.raft.term, self.node.raft.vote);
         let mut ready = self.node.ready();
         let (number, must_sync) = (ready.number(), ready.must_sync());
+        let term_and_vote = (self.node.raft.term, self.node.raft.vote);
+        if std::mem::replace(&mut self.last_term_and_vote, term_and_vote) != term_and_vote {
+            self.term_write = Some(number);
+        }
         let entries = ready.take_entries();
         let (mut immediate, mut messages) = (ready.take_messages(), ready.take_persisted_messages());
-        if self.persist_before_send {
-            immediate.append(&mut messages);
-            std::mem::swap(&mut immediate, &mut messages);
+        if planted!(self.term_write.is_some(), TermUsedBeforeDurable => false) {
+            // A sole voter leads before its term is durable. After a crash it would lead that term again, and could
+            // send its learners different entries with the same index and term.
+            messages.append(&mut immediate);
         }
         for state in ready.take_read_states() {
             let number = state.request_ctx.first_chunk().map_or(0, |number| u64::from_le_bytes(*number));
@@ -719,18 +686,16 @@ impl Replica {
     }
 
     fn send(&mut self, messages: &[RaftMessage]) {
-        for (to, mut message) in messages.iter().map(|message| (ReplicaId(message.to), Message::from_raft(message))) {
+        for (to, mut message) in messages.iter().map(|message| (MemberId(message.to), Message::from_raft(message))) {
             if message.kind == MessageKind::Heartbeat {
-                self.min_match_index =
-                    self.node.raft.prs().iter().map(|(_, progress)| progress.matched).min().unwrap_or(0);
                 message.commit_term = self.min_match_index;
                 message.index_term = self.heartbeat_commit_term(to, message.commit);
             }
-            self.outbox.push_back((to, message));
+            self.enqueue(to, message);
         }
     }
 
-    /// Replaces the random election timeout of raft-rs with a hash of the term and replica ID. This keeps the replica
+    /// Replaces the random election timeout of raft-rs with a hash of the term and member ID. This keeps the replica
     /// deterministic, while a split vote still repeats only by chance.
     fn reset_election_timeout(&mut self) {
         let raft = &mut self.node.raft;
@@ -741,6 +706,45 @@ impl Replica {
     }
 }
 
+/// Returns a raft-rs node with the recovered log and hard state, but no members yet.
+fn restore_raw_node(id: MemberId, restored: &RecoveredRaftState) -> RawNode<RaftLogStorage> {
+    let RecoveredRaftState { hard_state, applied_index, applied_term, ref entries, is_partial: _ } = *restored;
+    let (last_index, last_term) = entries.last().map_or((applied_index, applied_term), |e| (e.index, e.term));
+    // If applied entries are included, the first becomes the compaction point and only its term is kept. A follower
+    // that also needs that entry must install a snapshot.
+    let (compacted, entries) = match entries.split_first() {
+        Some((first, rest)) if first.index <= applied_index => ((first.index, first.term), rest),
+        _ => ((applied_index, applied_term), &entries[..]),
+    };
+    assert!(hard_state.term >= last_term, "a term is durable no later than its entries");
+    let mut raft_state = raft::prelude::HardState::default();
+    raft_state.set_term(hard_state.term);
+    raft_state.set_vote(hard_state.vote);
+    // The last persisted commit index may be older than the checkpoint, or refer to entries lost to corruption.
+    raft_state.set_commit(hard_state.commit.clamp(applied_index, last_index));
+    let mut view = RaftLogStorage::new(raft_state, compacted.0, compacted.1);
+    view.append(&entries.iter().map(to_raft_entry).collect::<Vec<_>>());
+    let config = Config {
+        id: id.0,
+        election_tick: ELECTION_TICKS,
+        heartbeat_tick: HEARTBEAT_TICKS,
+        min_election_tick: ELECTION_TICKS,
+        max_election_tick: 2 * ELECTION_TICKS,
+        applied: applied_index,
+        max_size_per_msg: 1 << 20,
+        max_inflight_msgs: IN_FLIGHT_MESSAGES_MAX,
+        pre_vote: true,
+        check_quorum: true,
+        // Followers learn the commit index from the next AppendEntries or heartbeat. See `enable_commit_broadcast`.
+        skip_bcast_commit: true,
+        ..Config::default()
+    };
+    let null_logger = slog::Logger::root(slog::Discard, slog::o!());
+    RawNode::new(&config, view, &null_logger).expect("the settings are constant and valid")
+}
+
+/// Bounds the messages that a follower must buffer while it cannot write.
+const IN_FLIGHT_MESSAGES_MAX: usize = 32;
 /// The number of `Ready` batches behind a write at which further responses are dropped, as a network could drop them.
 /// Otherwise a follower with a stalled disk would keep a response for every heartbeat.
 const PENDING_READIES_MAX: usize = 256;
@@ -756,4 +760,6 @@ const HEARTBEAT_TICKS: usize = 5;
 const TERM_JUMP_MAX: u64 = 1 << 32;
 
 #[cfg(test)]
-mod tests;
+mod membership_tests;
+#[cfg(test)]
+pub(crate) mod tests;

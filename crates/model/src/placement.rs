@@ -1,6 +1,6 @@
-//! Stream placement: names hash to slots, slots map to Raft groups, and groups map to shards.
+//! Stream placement: names hash to slots, and slots map to Raft groups.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
@@ -66,23 +66,22 @@ impl Slot {
 /// Invariant: the counts are fixed when the data directory is created, and are recorded in it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Placement {
-    /// Number of data groups, at least 1 per shard.
+    /// Number of data groups in the cluster.
     pub groups_count: u32,
-    /// Number of shards.
+    /// Number of shards on this node.
     pub shards_count: u16,
 }
 
-/// Routing tables from slots to groups, and from groups to the shards of this node.
+/// The routing tables that never change: from slots to groups, and from storage-class groups to this node's shards.
 ///
-/// No other code computes these mappings. Clones share the tables.
+/// No other code computes these mappings. They do not include where a regular group is, because its replicas move.
+/// Clones share the tables.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Routes {
     /// Group of each slot. Identical on every node.
     groups: Arc<[GroupId]>,
     /// Groups that own slots, sorted.
     data_groups: Arc<[GroupId]>,
-    /// Shard of each group on this node.
-    shards: Arc<BTreeMap<GroupId, ShardId>>,
     /// Number of regular shards on this node.
     shards_count: u16,
     /// Storage-class groups, sorted. Each has its own shard, numbered after the regular shards.
@@ -90,36 +89,26 @@ pub struct Routes {
 }
 
 impl Routes {
-    /// Returns the routes of a node that hosts all groups. Slots are assigned to data groups, and data groups to
-    /// shards, round-robin. The metadata group is on the first shard.
+    /// Returns the routes of one node. Slots are assigned to data groups round-robin.
     #[must_use]
     pub fn for_single_node(placement: Placement) -> Self {
         let Placement { groups_count, shards_count } = placement;
-        let data_group = |slot: u32| GroupId(1 + slot % groups_count);
-        let shard = |group: u32| {
-            let shard = group % u32::from(shards_count);
-            ShardId(u16::try_from(shard).expect("less than shards_count, a u16"))
-        };
-        let mut shards: BTreeMap<_, _> = (0..groups_count).map(|group| (GroupId(1 + group), shard(group))).collect();
-        shards.insert(GroupId::METADATA, ShardId(0));
-        let data_groups = (1..=groups_count).map(GroupId).collect();
-        let groups = (0..SLOTS_COUNT).map(data_group).collect();
-        Self { groups, data_groups, shards: Arc::new(shards), shards_count, classes: [].into() }
+        let groups = (0..SLOTS_COUNT).map(|slot| GroupId(1 + slot % groups_count)).collect();
+        Self { groups, data_groups: (1..=groups_count).map(GroupId).collect(), shards_count, classes: [].into() }
     }
 
     /// Adds the given storage-class groups.
     #[must_use]
     pub fn with_classes(self, groups: &[GroupId]) -> Self {
-        let first = self.shards.values().max().map_or(0, |last| last.0 + 1);
         let groups: BTreeSet<_> = groups.iter().copied().collect();
-        Self { classes: groups.into_iter().zip((first..).map(ShardId)).collect(), ..self }
+        Self { classes: groups.into_iter().zip((self.shards_count..).map(ShardId)).collect(), ..self }
     }
 
     /// Returns the routes used inside a class shard, whose single group owns all slots.
     #[must_use]
     pub fn for_class(group: GroupId) -> Self {
-        let (groups, shards) = ((0..SLOTS_COUNT).map(|_| group).collect(), [(group, ShardId(0))].into());
-        Self { groups, data_groups: [group].into(), shards: Arc::new(shards), shards_count: 1, classes: [].into() }
+        let groups = (0..SLOTS_COUNT).map(|_| group).collect();
+        Self { groups, data_groups: [group].into(), shards_count: 1, classes: [].into() }
     }
 
     /// Returns the storage-class groups and their shards, sorted. [`Routes::data_groups`] and [`Routes::shards`]
@@ -152,16 +141,29 @@ impl Routes {
         self.groups[usize::from(slot.0)]
     }
 
-    /// Returns the local shard that hosts `group`, or `None` if the group is not on this node.
+    /// Returns the shard of a storage-class group, or `None` for any other group.
     #[must_use]
-    pub fn shard(&self, group: GroupId) -> Option<ShardId> {
-        let class_shard = || self.classes.iter().find(|(class, _)| *class == group).map(|(_, shard)| *shard);
-        self.shards.get(&group).copied().or_else(class_shard)
+    pub fn class_shard(&self, group: GroupId) -> Option<ShardId> {
+        self.classes.iter().find(|(class, _)| *class == group).map(|(_, shard)| *shard)
     }
 
-    /// Returns the groups on `shard`, sorted.
-    pub fn groups_of(&self, shard: ShardId) -> impl Iterator<Item = GroupId> + '_ {
-        self.shards.iter().filter(move |(_, on)| **on == shard).map(|(group, _)| *group)
+    /// Returns the shard on which a founder starts with its replica of `group`, or `None` if there is no such group.
+    ///
+    /// Data groups are assigned to shards round-robin. The metadata group is on the first shard, unless that belongs to
+    /// a storage class.
+    #[must_use]
+    pub fn initial_shard(&self, group: GroupId) -> Option<ShardId> {
+        if group == GroupId::METADATA {
+            return self.data_groups.first().is_some_and(|first| !first.is_class_group()).then_some(ShardId(0));
+        }
+        let position = self.data_groups.binary_search(&group).ok()?;
+        u16::try_from(position % usize::from(self.shards_count)).ok().map(ShardId)
+    }
+
+    /// Returns the groups with which `shard` starts on a founder, sorted.
+    pub fn initial_groups_of(&self, shard: ShardId) -> impl Iterator<Item = GroupId> + '_ {
+        let groups = std::iter::once(GroupId::METADATA).chain(self.data_groups.iter().copied());
+        groups.filter(move |group| self.initial_shard(*group) == Some(shard))
     }
 
     /// Returns all groups that own slots, on any node, sorted.
@@ -179,13 +181,16 @@ impl Routes {
     /// Returns the shards of this node.
     #[must_use]
     pub fn shards(&self) -> BTreeSet<ShardId> {
-        self.shards.values().copied().collect()
+        (0..self.shards_count).map(ShardId).collect()
     }
 }
 
 impl fmt::Debug for Routes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Routes").field("shards", &self.shards).finish_non_exhaustive()
+        f.debug_struct("Routes")
+            .field("groups_count", &self.data_groups.len())
+            .field("shards_count", &self.shards_count)
+            .finish_non_exhaustive()
     }
 }
 
@@ -195,15 +200,15 @@ mod tests {
 
     #[test]
     fn every_slot_has_a_group_and_every_group_a_shard() {
-        for (groups_count, shards_count) in [(1, 1), (8, 1), (8, 2), (9, 4)] {
+        for (groups_count, shards_count) in [(1, 1), (8, 1), (8, 2), (9, 4), (2, 4)] {
             let routes = Routes::for_single_node(Placement { groups_count, shards_count });
             let data: Vec<GroupId> = (1..=groups_count).map(GroupId).collect();
             assert_eq!(routes.data_groups(), data);
             assert!(routes.shards().into_iter().eq((0..shards_count).map(ShardId)));
-            assert_eq!(routes.shard(GroupId::METADATA), Some(ShardId(0)));
-            assert_eq!(routes.shard(GroupId(groups_count + 1)), None);
+            assert_eq!(routes.initial_shard(GroupId::METADATA), Some(ShardId(0)));
+            assert_eq!(routes.initial_shard(GroupId(groups_count + 1)), None);
             let by_shard: BTreeSet<GroupId> =
-                routes.shards().into_iter().flat_map(|shard| routes.groups_of(shard).collect::<Vec<_>>()).collect();
+                routes.shards().into_iter().flat_map(|shard| routes.initial_groups_of(shard)).collect();
             assert!(by_shard.into_iter().eq(std::iter::once(GroupId::METADATA).chain(data)));
         }
     }
@@ -213,7 +218,15 @@ mod tests {
         let slot = Slot::of(&BasinName::try_from("some-basin").unwrap(), &StreamName::try_from("a/stream").unwrap());
         let routes = Routes::for_single_node(Placement { groups_count: 16, shards_count: 2 });
         let group = routes.group(slot);
-        assert_eq!((slot, group, routes.shard(group)), SOME_STREAM);
+        assert_eq!((slot, group, routes.initial_shard(group)), SOME_STREAM);
+    }
+
+    #[test]
+    fn class_shards_follow_all_regular_shards_and_have_no_metadata_group() {
+        let class = GroupId::EXPRESS;
+        let routes = Routes::for_single_node(Placement { groups_count: 2, shards_count: 4 }).with_classes(&[class]);
+        assert_eq!((routes.class_shard(class), routes.initial_shard(class)), (Some(ShardId(4)), None));
+        assert!(Routes::for_class(class).initial_groups_of(ShardId(0)).eq([class]));
     }
 
     #[test]

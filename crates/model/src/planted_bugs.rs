@@ -51,16 +51,41 @@ macro_rules! mutations {
                         | Self::SnapshotNotCheckpointed
                         | Self::SnapshotRowReapplied
                         | Self::DeposedLeaderReads
-                        | Self::ReplacementVotesEarly
                         | Self::CorruptReplicaVotes
+                        | Self::OldHalfIgnored
+                        | Self::RecoveryTwoConfigurationsBehind
+                        | Self::SoleVoterCommitsPastChange
+                        | Self::TermUsedBeforeDurable
+                        | Self::SnapshotLowersVote
+                        | Self::MemberIdReused
+                        | Self::OldTargetFollowed
+                        | Self::ConfigurationNotInCheckpoint
+                        | Self::RemovalDeletesChunks
+                        | Self::DroppedBasinsInherited
+                        | Self::EarlierReplicaRowsLive
+                        | Self::LateRelocationReachesSuccessor
+                        | Self::DemotedLeaderStays
+                        | Self::HandOverSkipped
+                        | Self::MapSkipsSnapshot
                         | Self::SessionOutlivesLeader
                         | Self::LeaseEndsWithLeader
                         | Self::TokenPublishedOnLeaderOnly
                         | Self::ReadBeforeQuorum
                         | Self::EarlyAckIgnoredByReads
                         | Self::ForwardedAppendFailedEarly
+                        | Self::IncompleteCacheReportsAbsence
+                        | Self::DownNodeRenewsLease
+                        | Self::FollowerSkipsBarrier
                         | Self::OtherTermAccepted
                         | Self::FollowerFillsLog
+                        | Self::AgentCreatesVoter
+                        | Self::AgentActsOnTarget
+                        | Self::AgentActsOnOldReport
+                        | Self::AgentForgetsShard
+                        | Self::OldReportAccepted
+                        | Self::NodeRemovedEarly
+                        | Self::OutageIgnored
+                        | Self::NoDeadBand
                         | Self::ZombieChunkCounted
                         | Self::StaleListTrusted
                         | Self::DuplicateAfterFailover
@@ -75,6 +100,7 @@ macro_rules! mutations {
                     self,
                     Self::RecycledBeforeStored
                         | Self::EvictionWaitsForGroup
+                        | Self::RemovalDeletesChunks
                         | Self::ChunkOmitsFrame
                         | Self::AckBeforeWriteThrough
                         | Self::ZombieChunkCounted
@@ -305,19 +331,37 @@ mutations! {
     TableBeforeApplied, "table-before-applied", "engine/src/shard/groups.rs", "The table of a segment is built while the segment has unapplied entries (found by seed 3)";
     SnapshotNotCheckpointed, "snapshot-not-checkpointed", "engine/src/shard/raft/snapshot.rs", "A replica resumes replication from a snapshot that is not yet in a checkpoint";
     SnapshotRowReapplied, "snapshot-row-reapplied", "engine/src/shard/groups.rs", "Entries are applied to a snapshot row that already includes them";
-    ReplacementVotesEarly, "replacement-votes-early", "engine/src/shard/recovery/recover.rs", "A replacement node votes before it has caught up with the node that it replaces";
-    CorruptReplicaVotes, "corrupt-replica-votes", "engine/src/shard/recovery/replay.rs", "A node with a corrupt log votes and counts toward quorums as if its log were complete";
-    RemovedNodeNotFenced, "removed-node-not-fenced", "replication/src/configuration.rs", "A node accepts every member of its active configuration";
-    ConfigurationsNotCompared, "configurations-not-compared", "replication/src/configuration.rs", "A removed node is fenced, but votes are counted across conflicting configurations";
+    CorruptReplicaVotes, "corrupt-replica-votes", "replication/src/replica.rs", "A replica that has lost state votes and counts toward quorums as if its log were complete";
+    OldHalfIgnored, "old-half-ignored", "replication/src/replica/reconfigure.rs", "Only the new half of a joint configuration counts";
+    RecoveryTwoConfigurationsBehind, "recovery-two-configurations-behind", "replication/src/membership/state.rs", "Recovery does not infer from a configuration entry that the previous one is committed";
+    SoleVoterCommitsPastChange, "sole-voter-commits-past-change", "replication/src/membership/state.rs", "A sole voter commits its whole recovered log, even after an entry that adds voters";
+    TermUsedBeforeDurable, "term-used-before-durable", "replication/src/replica.rs", "A sole voter sends entries to its learners before their term is durable";
+    SnapshotLowersVote, "snapshot-lowers-vote", "replication/src/replica/snapshot.rs", "A replica votes as if it had never acknowledged the entries that a snapshot discarded";
+    MemberIdReused, "member-id-reused", "replication/src/membership/step.rs", "A replica that has lost state returns with its old ID";
+    OldTargetFollowed, "old-target-followed", "replication/src/membership/step.rs", "A leader follows a target that is older than its configuration";
+    DemotedLeaderStays, "demoted-leader-stays", "replication/src/replica/reconfigure.rs", "A leader that is no longer a voter keeps leading";
     HeartbeatCommitClamped, "heartbeat-commit-clamped", "replication/src/replica/heartbeat.rs", "A follower clamps a heartbeat's commit index to its log";
     DeposedLeaderReads, "deposed-leader-reads", "engine/src/shard/raft/read_index.rs", "A leader serves reads without confirming its leadership (ReadIndex)";
     SessionOutlivesLeader, "session-outlives-leader", "engine/src/shard/dispatch/raft.rs", "A session continues on a node that lost and then regained leadership";
     LeaseEndsWithLeader, "lease-ends-with-leader", "engine/src/shard/groups/group.rs", "Leases are treated as expired after a leader change";
     TokenPublishedOnLeaderOnly, "token-published-on-leader-only", "engine/src/shard/dispatch/commit.rs", "Workers on follower nodes do not see changes to access tokens";
     ForwardedAppendFailedEarly, "forwarded-append-failed-early", "engine/src/shard/raft/forwarded_appends.rs", "An append forwarded to a lost leader is reported as failed before a new leader has decided its outcome";
+    IncompleteCacheReportsAbsence, "incomplete-cache-reports-absence", "engine/src/forwarding/resolution.rs", "A forwarded append is repeated although the replica that lacks its outcome has restarted, installed a snapshot or evicted outcomes since it was sent";
+    DownNodeRenewsLease, "down-node-renews-lease", "engine/src/metadata/token_lease.rs", "A node that is marked as down renews its token lease, although revocations no longer wait for it";
+    FollowerSkipsBarrier, "follower-skips-barrier", "engine/src/shard/dispatch/follower_read.rs", "A follower serves a read before it has applied the leader's read index";
     OtherTermAccepted, "other-term-accepted", "engine/src/shard/dispatch/raft.rs", "A leader accepts a request that was addressed to the leader of another term";
     FollowerFillsLog, "follower-fills-log", "engine/src/shard/raft/disk_pressure.rs", "A follower accepts frames until its log has no space for any write";
+    AgentCreatesVoter, "agent-creates-voter", "replication/src/control/agent/reconciler.rs", "An agent creates an empty replica for a voter that its node has forgotten";
+    AgentActsOnTarget, "agent-acts-on-target", "replication/src/control/agent/reconciler.rs", "An agent removes a replica as soon as the target lacks it";
+    AgentActsOnOldReport, "agent-acts-on-old-report", "replication/src/control/agent/reconciler.rs", "An agent removes a replica because of a report from before the replica was added";
+    AgentForgetsShard, "agent-forgets-shard", "replication/src/control/agent/reconciler.rs", "An agent repeats the creation of a replica on another shard";
+    OldReportAccepted, "old-report-accepted", "replication/src/control/controller/heartbeat.rs", "The controller replaces a report with an older one";
+    NodeRemovedEarly, "node-removed-early", "replication/src/control/controller/nodes.rs", "A leaving node is removed as soon as no target has it";
+    OutageIgnored, "outage-ignored", "replication/src/control/controller/survey.rs", "The controller rebuilds the replicas of a whole zone on the other nodes";
+    NoDeadBand, "no-dead-band", "replication/src/control/controller/survey.rs", "Balancing follows every fluctuation of the load";
     BucketHealthIgnored, "bucket-health-ignored", "engine/src/shard/raft/health.rs", "A node that cannot reach its bucket keeps its groups";
+    HandOverSkipped, "hand-over-skipped", "engine/src/shard/raft/leader_transfer.rs", "A leader that must be demoted never transfers its group, so its move never ends";
+    MapSkipsSnapshot, "map-skips-snapshot", "engine/src/shard/groups/keyed_rows.rs", "The rows of the cluster map that arrive in a snapshot are never published";
     LinkHealthIgnored, "link-health-ignored", "engine/src/shard/raft/health.rs", "Both ends of a broken link keep their groups";
     EntriesNotRelocated, "entries-not-relocated", "engine/src/shard/raft/relocation.rs", "The undecided entries of a group without a quorum stay in place, so the log fills for all groups";
     ReplayTruncatesAtCopy, "replay-truncates-at-copy", "engine/src/shard/recovery/replay.rs", "Replay treats a relocated entry as an overwrite, so a crash during a relocation loses the later entries";
@@ -347,6 +391,11 @@ mutations! {
     CommittedOffsetRegresses, "committed-offset-regresses", "crates/kafka-coordinators/src/consumer_groups/classic/session.rs", "A member of an earlier generation can commit, which moves the offsets of its successor back";
     CoordinatorRespondsEarly, "coordinator-responds-early", "engine/src/shard/groups/coordinator_host.rs", "A coordinator's response is sent before its writes are committed";
     KeyedRowsNotInCheckpoint, "keyed-rows-not-in-checkpoint", "engine/src/shard/checkpoint.rs", "A checkpoint omits keyed rows";
+    ConfigurationNotInCheckpoint, "configuration-not-in-checkpoint", "engine/src/shard/checkpoint.rs", "A checkpoint stores the founders as the configuration of every group";
+    RemovalDeletesChunks, "removal-deletes-chunks", "engine/src/shard/dispatch/replicas.rs", "The removal of a replica deletes the chunks of its group";
+    DroppedBasinsInherited, "dropped-basins-inherited", "engine/src/shard/dispatch/replicas.rs", "A new replica inherits the basins that the other groups of its shard have dropped";
+    EarlierReplicaRowsLive, "earlier-replica-rows-live", "engine/src/log/index_job/first_segments.rs", "The index rows of a removed replica count as live when its group returns";
+    LateRelocationReachesSuccessor, "late-relocation-reaches-successor", "engine/src/shard/index/tables/liveness.rs", "Rows that the cleaner has relocated for a removed replica reach the next replica of its group";
     KeyedRowsNotInSnapshot, "keyed-rows-not-in-snapshot", "engine/src/shard/raft/snapshot.rs", "A snapshot install ignores the keyed rows that it receives";
     RowsOutliveBasin, "rows-outlive-basin", "engine/src/shard/groups/keyed_rows.rs", "A coordinator accepts a request for a deleted basin, whose rows then stay forever";
     CompactionDropsUnmappedKey, "compaction-drops-unmapped-key", "engine/src/compaction/rewrite.rs", "Compaction removes the last value of a key that has no newer record";

@@ -5,29 +5,29 @@
 //! acknowledged: its log is shorter, or holds entries of a deposed leader at those indexes.
 //!
 //! The leader therefore adds the term of the entry at the commit index. A follower without that entry has lost state,
-//! and rejoins as it does after log corruption. The leader omits the term for a follower to which it has sent
-//! SnapshotNeeded, because that follower discards its log on purpose. Without the term, the follower commits only if
-//! its log is known to match the leader's. See ADR 0036.
+//! and becomes silent. The leader omits the term for a follower to which it has sent SnapshotNeeded, because that
+//! follower discards its log on purpose. Without the term, the follower commits only if its log is known to match the
+//! leader's. See ADR 0036.
 
 use model::planted_bugs::planted;
 
-use super::rejoin::Rejoin;
-use super::{Replica, ReplicaId};
+use super::Replica;
+use crate::membership::MemberId;
 use crate::message::Message;
 
 impl Replica {
     /// Returns whether a heartbeat has shown, since this process started, that this replica lost acknowledged entries.
     ///
-    /// The replica stops voting until it has caught up, but it cannot make that durable, and the node's other replicas
-    /// are suspect too. The caller must restart the node with [`crate::ReplicaConfig::has_lost_state`].
+    /// The replica is silent from then on, but it cannot make that durable, and the node's other replicas are suspect
+    /// too. The caller must restart the node with a higher [`Store::epoch`](crate::membership::Store::epoch).
     #[must_use]
     pub const fn has_detected_lost_state(&self) -> bool {
         self.has_detected_lost_state
     }
 
     /// Returns the term to send with the commit index of a heartbeat, or 0 if the follower may lack that entry.
-    pub(super) fn heartbeat_commit_term(&self, to: ReplicaId, commit: u64) -> u64 {
-        if self.snapshot_indexes.get(&to).is_some_and(|index| commit < *index) {
+    pub(super) fn heartbeat_commit_term(&self, to: MemberId, commit: u64) -> u64 {
+        if self.peers.get(&to).is_some_and(|peer| commit < peer.snapshot_index) {
             return 0;
         }
         self.node.raft.raft_log.term(commit).unwrap_or(0)
@@ -48,46 +48,27 @@ impl Replica {
         }
     }
 
-    /// Stops voting and starts to rejoin, after a heartbeat of `leader_term` has revealed lost state.
-    pub(super) fn rejoin_after_lost_state(&mut self, leader_term: u64) {
+    /// Makes the replica silent, after a heartbeat has revealed lost state.
+    pub(super) fn fall_silent(&mut self) {
         self.has_detected_lost_state = true;
-        self.is_non_voting = true;
-        self.rejoin = Some(Rejoin::default());
-        self.node.raft.become_follower(leader_term, raft::INVALID_ID);
-        self.reset_election_timeout();
+        self.step_down();
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::{
-        EntryHeader, HardState, Message, MessageKind, Output, RecoveredRaftState, Replica, ReplicaConfig, ReplicaId,
-    };
+    use model::NodeId;
 
-    const LEADER: ReplicaId = ReplicaId(2);
+    use crate::replica::tests::{drain, founder};
+    use crate::{EntryHeader, HardState, Message, MessageKind, RecoveredRaftState, Replica};
 
-    fn voters() -> ReplicaConfig {
-        ReplicaConfig::new(ReplicaId(1), (1..=3).map(ReplicaId).collect())
-    }
+    const LEADER: NodeId = NodeId(2);
 
     /// A follower that has committed entry 1 and holds the uncommitted entries 2 to 4, all of term 1.
     fn follower() -> Replica {
         let entries = (2..=4).map(|index| EntryHeader { term: 1, index, descriptor: None }).collect();
         let hard_state = HardState { term: 1, vote: 1, commit: 1 };
-        Replica::new(&voters(), RecoveredRaftState { hard_state, applied_index: 1, applied_term: 1, entries })
-    }
-
-    fn drain(replica: &mut Replica) -> Vec<Message> {
-        let mut sent = Vec::new();
-        while let Some(output) = replica.poll() {
-            match output {
-                Output::Persist(persist) => replica.on_persisted(persist.number),
-                Output::Send(_, message) => sent.push(message),
-                Output::Committed(index) => replica.on_applied(index),
-                Output::LeadershipConfirmed(_) | Output::SnapshotNeeded(_) => {}
-            }
-        }
-        sent
+        founder(3, RecoveredRaftState { hard_state, applied_index: 1, applied_term: 1, entries, is_partial: false })
     }
 
     /// Returns the follower's commit index after a heartbeat, and whether the follower detected lost state.
@@ -95,7 +76,7 @@ mod tests {
         let mut replica = follower();
         let heartbeat = Message { commit, index_term, ..Message::new(MessageKind::Heartbeat, term) };
         replica.step(1, LEADER, heartbeat).expect("the heartbeat is valid");
-        assert_eq!(replica.is_non_voting(), replica.has_detected_lost_state());
+        assert_eq!(replica.is_silent(), replica.has_detected_lost_state());
         (replica.hard_state().commit, replica.has_detected_lost_state())
     }
 
@@ -123,11 +104,9 @@ mod tests {
         let heartbeat = Message { commit: 9, index_term: 2, ..Message::new(MessageKind::Heartbeat, 2) };
         replica.step(1, LEADER, heartbeat).expect("the heartbeat is valid");
         drain(&mut replica);
-        let hard_state = HardState { commit: 5, ..replica.hard_state() };
-        let restored = RecoveredRaftState { hard_state, applied_index: 5, applied_term: 2, entries: Vec::new() };
-        let mut replica = replica.after_snapshot(&voters(), restored);
+        let mut replica = replica.after_snapshot(5, 1);
         let request = Message { index: 9, index_term: 2, ..Message::new(MessageKind::RequestVote, 3) };
-        replica.step(2, ReplicaId(3), request).expect("the request is valid");
+        replica.step(2, NodeId(3), request).expect("the request is valid");
         assert_eq!(drain(&mut replica), []);
         assert!(replica.has_detected_lost_state());
     }
@@ -138,7 +117,7 @@ mod tests {
         leader.campaign();
         let respond = |leader: &mut Replica, from, kind, index| {
             drain(leader);
-            leader.step(1, ReplicaId(from), Message { index, ..Message::new(kind, 2) }).expect("valid");
+            leader.step(1, NodeId(from), Message { index, ..Message::new(kind, 2) }).expect("valid");
             drain(leader);
         };
         respond(&mut leader, 2, MessageKind::PreVoteResponse, 0);
@@ -147,13 +126,14 @@ mod tests {
         respond(&mut leader, 3, MessageKind::AppendEntriesResponse, 4);
         let heartbeats = |leader: &mut Replica, number| {
             leader.read_index(number);
-            let heartbeats = drain(leader).into_iter().filter(|message| message.kind == MessageKind::Heartbeat);
+            let heartbeats = drain(leader).into_iter().map(|(_, message)| message);
+            let heartbeats = heartbeats.filter(|message| message.kind == MessageKind::Heartbeat);
             let mut commits: Vec<_> = heartbeats.map(|message| (message.commit, message.index_term)).collect();
             commits.sort_unstable();
             commits
         };
         assert_eq!(heartbeats(&mut leader, 1), [(4, 1), (5, 2)]);
-        leader.force_snapshot(ReplicaId(3));
+        leader.force_snapshot(NodeId(3));
         assert_eq!(heartbeats(&mut leader, 2), [(4, 0), (5, 2)]);
     }
 }

@@ -1,10 +1,43 @@
 //! Tests of a single replica: persistence order and restart.
 
-use super::config::SINGLE_NODE_ID;
-use super::*;
+use model::planted_bugs::{Mutation, choose};
 
-fn descriptor(frames_crc: u32) -> Descriptor {
-    Descriptor { frames_count: 3, frames_bytes: 300, frames_crc }
+use super::*;
+use crate::membership::tests::store;
+
+pub(crate) const fn descriptor(frames_crc: u32) -> Descriptor {
+    Descriptor { frames_count: 3, frames_bytes: 300, frames_crc, is_configuration: false }
+}
+
+pub(crate) const fn entry(term: u64, index: u64, is_configuration: bool) -> EntryHeader {
+    EntryHeader { term, index, descriptor: Some(Descriptor { is_configuration, ..descriptor(0) }) }
+}
+
+/// Returns the replica on node 1 of a group with `count` founders.
+pub(crate) fn founder(count: u64, restored: RecoveredRaftState) -> Replica {
+    let founders: Vec<_> = (1..=count).map(NodeId).collect();
+    Replica::new(&ReplicaConfig::new(store(1)), MemberState::of_founder(NodeId(1), &founders), restored)
+}
+
+/// Executes all outputs and returns the messages.
+pub(crate) fn drain(replica: &mut Replica) -> Vec<(NodeId, Message)> {
+    let mut sent = Vec::new();
+    while let Some(output) = replica.poll() {
+        match output {
+            Output::Persist(persist) => replica.on_persisted(persist.number),
+            Output::Send(to, message) => sent.push((to, message)),
+            Output::Committed(index) => replica.on_applied(index),
+            Output::LeadershipConfirmed(_) | Output::SnapshotNeeded(_) => {}
+        }
+    }
+    sent
+}
+
+pub(crate) fn with_bug<T>(bug: Mutation, run: impl FnOnce() -> T) -> T {
+    choose(Some(bug));
+    let result = run();
+    choose(None);
+    result
 }
 
 fn persist(replica: &mut Replica) -> Persist {
@@ -69,15 +102,14 @@ fn a_restarted_replica_continues_in_a_later_term() {
 /// Returns a log that is applied up to entry 3 and also holds entries 4 and 5.
 fn with_a_suffix(commit: u64) -> RecoveredRaftState {
     let entry = |index: u32| EntryHeader { term: 2, index: index.into(), descriptor: Some(descriptor(index)) };
-    let hard_state = HardState { term: 2, vote: SINGLE_NODE_ID.0, commit };
-    RecoveredRaftState { hard_state, applied_index: 3, applied_term: 1, entries: vec![entry(4), entry(5)] }
+    let hard_state = HardState { term: 2, vote: 1, commit };
+    let entries = vec![entry(4), entry(5)];
+    RecoveredRaftState { hard_state, applied_index: 3, applied_term: 1, entries, is_partial: false }
 }
 
 #[test]
-fn a_sole_voter_commits_recovered_entries_once_they_are_durable() {
+fn a_sole_voter_commits_its_recovered_entries() {
     let mut replica = Replica::single_node(with_a_suffix(3));
-    assert_eq!(replica.poll(), None, "recovery alone commits nothing");
-    replica.on_recovered_log_durable();
     assert_eq!(settle(&mut replica), 5);
     replica.campaign();
     assert_eq!((replica.is_leader(), settle(&mut replica)), (true, 6));
@@ -86,11 +118,7 @@ fn a_sole_voter_commits_recovered_entries_once_they_are_durable() {
 #[test]
 fn one_of_several_voters_commits_only_up_to_its_persisted_commit_index() {
     for (commit, expected) in [(0, 3), (4, 4), (9, 5)] {
-        let mut replica = Replica::new(
-            &ReplicaConfig::new(SINGLE_NODE_ID, vec![SINGLE_NODE_ID, ReplicaId(2), ReplicaId(3)]),
-            with_a_suffix(commit),
-        );
-        replica.on_recovered_log_durable();
+        let mut replica = founder(3, with_a_suffix(commit));
         assert_eq!(settle(&mut replica), expected);
         replica.campaign();
         assert!(!replica.is_leader(), "winning needs the votes of other replicas");
@@ -99,10 +127,9 @@ fn one_of_several_voters_commits_only_up_to_its_persisted_commit_index() {
 
 #[test]
 fn a_follower_with_a_stalled_disk_keeps_a_bounded_number_of_responses() {
-    let voters = ReplicaConfig::new(ReplicaId(1), (1..=3).map(ReplicaId).collect());
-    let mut replica = Replica::new(&voters, RecoveredRaftState::default());
+    let mut replica = founder(3, RecoveredRaftState::default());
     let heartbeat = |replica: &mut Replica| {
-        replica.step(1, ReplicaId(2), Message::new(MessageKind::Heartbeat, 1)).expect("the heartbeat is valid");
+        replica.step(1, NodeId(2), Message::new(MessageKind::Heartbeat, 1)).expect("the heartbeat is valid");
     };
     heartbeat(&mut replica);
     let new_term = persist(&mut replica);
@@ -114,4 +141,14 @@ fn a_follower_with_a_stalled_disk_keeps_a_bounded_number_of_responses() {
     assert_eq!(std::iter::from_fn(|| replica.poll()).count(), PENDING_READIES_MAX);
     heartbeat(&mut replica);
     assert!(matches!(replica.poll(), Some(Output::Send(..))));
+}
+
+#[test]
+fn persisted_commit_index_excludes_entries_of_the_same_write() {
+    let mut deposed = founder(3, with_a_suffix(3));
+    let entries = [4, 5, 6].map(|index| entry(3, index, false)).to_vec();
+    let append = Message { index: 3, index_term: 1, commit: 6, entries, ..Message::new(MessageKind::AppendEntries, 3) };
+    deposed.step(1, NodeId(2), append).expect("the message is valid");
+    let Persist { entries, hard_state, .. } = persist(&mut deposed);
+    assert_eq!((entries.len(), hard_state.term, hard_state.commit), (3, 3, 3));
 }

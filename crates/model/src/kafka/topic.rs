@@ -4,6 +4,8 @@ use std::borrow::Borrow;
 use std::fmt;
 use std::sync::Arc;
 
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+
 use crate::{InvalidName, StreamName};
 
 /// A valid topic name: 1 to 249 ASCII letters, digits, `.`, `_` and `-`, and neither `.` nor `..`.
@@ -28,6 +30,18 @@ impl TopicName {
     #[must_use]
     pub fn partition_stream(&self, partition: u32) -> StreamName {
         StreamName::try_from(format!("{self}/{partition}").as_str()).expect("a topic name is a valid stream name")
+    }
+}
+
+impl Serialize for TopicName {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.as_str())
+    }
+}
+
+impl<'de> Deserialize<'de> for TopicName {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Self::try_from(String::deserialize(deserializer)?.as_str()).map_err(|invalid| de::Error::custom(invalid.0))
     }
 }
 
