@@ -13,8 +13,8 @@
 //! ([`EXIT_PANIC`]).
 //!
 //! The modules are layered, from the bottom: clocks and disk I/O (`io`); queues (`mailbox`, `peers`) and shared
-//! directories (`basins`, `tokens`); the data directory (`datadir`) and background threads (`housekeeper`);
-//! `event_loop`; the drivers (`inline`, `glommio`, `class`); the [`Node`].
+//! directories (`basins`, `tokens`, `leaders`); the data directory (`datadir`) and background threads
+//! (`housekeeper`); `event_loop`; the drivers (`inline`, `glommio`, `class`); the [`Node`].
 
 mod abort;
 mod affinity;
@@ -37,6 +37,8 @@ mod index_builder;
 mod inline;
 mod io;
 mod journal;
+mod leaders;
+mod listeners;
 mod mailbox;
 mod node;
 mod peers;
@@ -56,15 +58,16 @@ pub use cluster_directory::ClusterDirectory;
 pub use config::{Driver, NodeConfig, ShardLimits, Superblock};
 pub use inline::{HostedIdleAction, HostedShard, RunningShard};
 pub use journal::{ClassShardError, CommitCallback, CreateDir, CreateJournal, FileChange, Journal, JournalHandle};
+pub use leaders::Leaders;
 pub use mailbox::{REPLIES_PER_POLL_MAX, WorkerPort};
 pub use node::{Node, SelectedDriver, choose_driver};
-pub use peers::Leaders;
 pub use snapshot_events::{SnapshotEvent, SnapshotEvents};
 pub use start_error::StartError;
 pub use startup_report::{DriverKind, MemoryBudget, NodeReport, pluralize};
 pub use tier::{TierHandle, TierRequest};
-pub use tokens::{Grant, TOKEN_LEASE_DURATION, TokenDirectory};
+pub use tokens::{Grant, TokenDirectory};
 
+pub use crate::driver::datadir::clear::clear_directory;
 pub use crate::driver::datadir::directory::{check_has_no_log, init_directory, set_groups_count};
 pub use crate::driver::datadir::inspect::{Inspection, inspect_directory};
 pub use crate::driver::datadir::lock::{DirectoryUser, directory_user, holds_directory_lock};

@@ -27,12 +27,13 @@ pub use self::producers::ProducersAction;
 pub use self::read::{Follow, Read, ReadLimits, ReadStart, Watch, WatchMode, WatchedStream};
 pub use self::reply::{AppendTimes, Appended, Provision, ReadBatch, ReadReply, Reply, StreamStatus, WholeFrames};
 pub use self::request::{
-    Append, ClassRequest, HOME_NODE, LastAdministrator, LeadershipCommand, LeaseRequest, Op, Origin, Produce,
-    ProducersRequest, ReplyTo, Request, SessionId, UsageScope,
+    Append, ClassRequest, FollowerRead, GroupQuery, HOME_NODE, LastAdministrator, LeadershipCommand, LeaseRequest, Op,
+    Origin, Produce, ProducersRequest, ReplyTo, Request, SessionId, UsageScope,
 };
 pub use self::target::{StreamSpec, Target};
 pub use crate::format::health::{Condition, Conditions, HealthReport};
 pub use crate::format::keyed_rows::RowChange;
+pub use crate::format::map_rows::apply_map_rows;
 pub use crate::format::peer::PeerMessage;
 pub use crate::log::index_job::{MergeJob, TableDone, TableJob};
 pub use crate::log::segments::PrepareFailure;

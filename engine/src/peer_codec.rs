@@ -14,7 +14,7 @@ mod read;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coordinators::producers::{Guard, ProducerStatus};
+use coordinators::producers::{AbortedList, AbortedPage, AbortedRange, Guard, ProducerStatus};
 use coordinators::registry::{PartitionAction, SettingRevisions, StreamChange};
 use coordinators::{CoordinatorRequest, CoordinatorResponse};
 use model::claim::{Claim, CreateToken, Redirect};
@@ -27,17 +27,19 @@ use model::lease::{LeaseDuration, LeaseHolder};
 use model::limits::BATCH_RECORDS_MAX;
 use model::network_policy::PolicyRef;
 use model::{
-    AccessToken, BasinId, BasinInfo, BasinName, Batch, Failure, FencingToken, GroupId, LeaseInfo, NamePrefix, Position,
-    Rejected, RetentionPolicy, StreamConfig, StreamId, StreamInfo, StreamName, TimestampingMode, TokenId, Unavailable,
+    AccessToken, BasinId, BasinInfo, BasinName, Batch, Failure, FencingToken, GroupId, LeaseInfo, NamePrefix, NodeId,
+    Position, Rejected, RetentionPolicy, StreamConfig, StreamId, StreamInfo, StreamName, TimestampingMode, TokenId,
+    Unavailable,
 };
-use replication::ReplicaId;
+use replication::control::{ClusterRequest, ClusterResponse, ReplicaCommand};
 
 pub use self::delta::DeltaCodec;
 use crate::event::{
-    Append, AppendTimes, Appended, BackupMessage, ClassRequest, CompactionRequest, Follow, GroupEnvelope, GroupMessage,
-    LastAdministrator, LeadershipCommand, LeaseRequest, Op, Origin, PeerMessage, Produce, ProducersAction,
-    ProducersRequest, Provision, Read, ReadBatch, ReadStart, ReplicaState, Reply, ScanResult, SessionId, StoredRange,
-    StreamLayout, StreamSpec, StreamStatus, Target, UsageScope, Watch, WatchMode, WatchedStream, WholeFrames,
+    Append, AppendTimes, Appended, BackupMessage, ClassRequest, CompactionRequest, Follow, FollowerRead, GroupEnvelope,
+    GroupMessage, GroupQuery, LastAdministrator, LeadershipCommand, LeaseRequest, Op, Origin, PeerMessage, Produce,
+    ProducersAction, ProducersRequest, Provision, Read, ReadBatch, ReadStart, ReplicaState, Reply, ScanResult,
+    SessionId, StoredRange, StreamLayout, StreamSpec, StreamStatus, Target, UsageScope, Watch, WatchMode,
+    WatchedStream, WholeFrames,
 };
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::peer::SnapshotMessage;
@@ -99,7 +101,7 @@ impl PeerFrame {
         let fields = all.u32()? as usize;
         let head = Reader::new(all.take(fields)?);
         let payload = bytes.slice_ref(all.rest());
-        let mut from = Decoder { head, pinned_bytes: bytes.len(), payload };
+        let mut from = Decoder { head, pinned_bytes: bytes.len(), payload, is_in_follower_read: false };
         let frame = Self::get(&mut from)?;
         if from.head.is_empty() && from.payload.is_empty() { Ok(frame) } else { Err(Malformed) }
     }
@@ -116,6 +118,8 @@ struct Decoder<'a> {
     payload: Bytes,
     /// Bytes of memory that any slice of the payload pins.
     pinned_bytes: usize,
+    /// Prevents nested follower reads, which could exhaust the stack.
+    is_in_follower_read: bool,
 }
 
 /// A type with a wire encoding.
@@ -233,7 +237,9 @@ choices!(Op {
     22 AppliedIndex { group };
     23 AwaitApplied { group, index };
     24 Leadership(order);
-    25 ResolveForwarded { origin, sent_us };
+    110 ResolveForwarded(origin);
+    111 QueryGroup { group, query };
+    112 FollowerRead(read);
     26 Class { group, request };
     27 Probe { group, needs_all };
     40 Coordinator { group, request };
@@ -241,7 +247,10 @@ choices!(Op {
     75 Producers(request);
     60 Compaction(request);
     77 Backup(request);
+    100 Cluster(request);
+    101 Replica(command);
 });
+choices!(GroupQuery { 1 Statuses { streams, aborted_from }; 2 Storage(scope); });
 choices!(ClassRequest { 1 CreateToken; 2 Streams { basin_id, names }; 3 Storage(of); });
 choices!(LeadershipCommand { 1 Drain(is_drained); 2 Transfer(group, to); 3 LackKafkaListener(is_lacking); });
 fields!(Append { target, batch, match_seq_num, fencing_token, create, session, origin });
@@ -259,8 +268,8 @@ macro_rules! local_only {
     )+};
 }
 
-// Kafka clients connect to the leader, and the compactor runs on it.
-local_only!(Produce, CompactionRequest, ScanResult);
+// Kafka clients connect to the leader, and the compactor runs on it. Only a node's own agent commands its shards.
+local_only!(Produce, CompactionRequest, ScanResult, ReplicaCommand);
 
 fields!(ProducersRequest { target, topic_id, action });
 choices!(ProducersAction {
@@ -285,8 +294,20 @@ fields!(Watch { streams, mode });
 fields!(WatchedStream { target, tail_seq_num });
 choices!(WatchMode { 1 Poll; 2 Wait; 3 Measure; 4 Replica; 5 Aborted { from_seq_num }; 6 WaitStable; });
 fields!(StreamStatus {
-    stream, config, cipher, trim_point, tail, stable_seq_num, aborted_end_seq_num, first_local, stored_bytes
-} without aborted);
+    stream,
+    config,
+    cipher,
+    trim_point,
+    tail,
+    stable_seq_num,
+    aborted_end_seq_num,
+    aborted,
+    first_local,
+    stored_bytes
+});
+fields!(AbortedList { ranges, pages });
+fields!(AbortedRange { producer_id, first_offset, last_offset });
+fields!(AbortedPage { offset, first_offset, last_offset, entry_index });
 fields!(WholeFrames { from_seq_num, list, key_header });
 choices!(LeaseRequest {
     1 Acquire { holder, duration, token };
@@ -299,6 +320,7 @@ choices!(LastAdministrator { 1 Protected; 2 Revocable; });
 
 choices!(Reply {
     1 Appended(appended);
+    110 NotAppended { complete_for_us };
     2 SessionOpened(stream, cipher);
     3 CipherMismatch(stream, cipher);
     4 Tail(tail);
@@ -323,6 +345,7 @@ choices!(Reply {
     60 Compaction(result);
     77 Backup(response);
     40 Coordinator(response);
+    100 Cluster(response);
 });
 fields!(Appended { start, end, tail, stream, class, times } without trim_point);
 fields!(AppendTimes { arrived_us, admitted_us, submitted_us, durable_us });
@@ -382,7 +405,7 @@ fields!(StreamChange { settings, revisions, is_default_age });
 fields!(SettingRevisions { age, size, compaction, timestamps });
 choices!(RetentionPolicy { 1 AgeSecs(secs); 2 Infinite; });
 choices!(TimestampingMode { 1 ClientPrefer; 2 ClientRequire; 3 Arrival; });
-numbers!(GroupId(u32), BasinId(u64), StreamId(u64), ReplicaId(u64), CreateToken(u64), TopicId(u128));
+numbers!(GroupId(u32), BasinId(u64), StreamId(u64), NodeId(u64), CreateToken(u64), TopicId(u128));
 names!(BasinName, StreamName, FencingToken, TokenId, LeaseHolder);
 
 impl Wire for Target {
@@ -402,6 +425,20 @@ impl Wire for Target {
         let (group, (basin_id, (basin, (stream, stream_id)))): (GroupId, _) = Wire::get(from)?;
         let create_token = if group.is_class_group() { Wire::get(from)? } else { CreateToken::default() };
         Ok(Self { group, basin_id, basin, stream, stream_id, create_token })
+    }
+}
+
+impl Wire for FollowerRead {
+    fn put(&self, out: &mut Encoder) {
+        self.min_index.put(out);
+        self.op.put(out);
+    }
+
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
+        if std::mem::replace(&mut from.is_in_follower_read, true) {
+            return Err(Malformed);
+        }
+        Ok(Self { min_index: Wire::get(from)?, op: Wire::get(from)? })
     }
 }
 
@@ -537,6 +574,10 @@ plain! {
     CoordinatorResponse: |value, w| w.bytes(&value.encode()), |r| {
         CoordinatorResponse::decode(r.bytes()?).ok_or(Malformed)
     };
+    ClusterRequest: |value, w| w.bytes(&value.encode()), |r| ClusterRequest::decode(r.bytes()?).map_err(|_| Malformed);
+    ClusterResponse: |value, w| w.bytes(&value.encode()), |r| {
+        ClusterResponse::decode(r.bytes()?).map_err(|_| Malformed)
+    };
     PeerMessage: |value, w| w.bytes(&value.encode()), |r| PeerMessage::decode(&Bytes::copy_from_slice(r.bytes()?));
 }
 
@@ -575,10 +616,14 @@ impl Wire for GroupEnvelope {
                 out.head.u32(u32::try_from(self.frames_bytes()).expect("frames are a few MiB"));
                 out.payload.extend_from_slice(frames);
             }
-            Self::Group(group, message) => {
-                out.head.u8(2);
-                group.put(out);
-                message.put(out);
+            Self::Groups(messages) => {
+                if let [message] = &messages[..] {
+                    out.head.u8(2);
+                    message.put(out);
+                } else {
+                    out.head.u8(5);
+                    messages.put(out);
+                }
             }
             Self::Batch(messages) => {
                 if let Some(report) = shared_report(messages) {
@@ -596,7 +641,7 @@ impl Wire for GroupEnvelope {
     fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
         Ok(match from.head.u8()? {
             1 => Self::Replica(Wire::get(from)?, Wire::get(from)?, vec![Wire::get(from)?]),
-            2 => Self::Group(Wire::get(from)?, Wire::get(from)?),
+            2 => Self::Groups(vec![Wire::get(from)?]),
             3 => Self::Batch(Wire::get(from)?),
             4 => {
                 let (report, groups) = <(PeerMessage, Vec<GroupId>)>::get(from)?;
@@ -605,12 +650,14 @@ impl Wire for GroupEnvelope {
                 }
                 Self::Batch(groups.into_iter().map(|group| (group, report.clone())).collect())
             }
+            5 => Self::Groups(Wire::get(from)?),
             _ => return Err(Malformed),
         })
     }
 }
 
-/// Returns the health report if every message is that same report. A shard sends one copy for each of its groups.
+/// Returns the health report if every message is that same report. A shard emits one copy for each group that it
+/// shares with the peer.
 fn shared_report(messages: &[(GroupId, PeerMessage)]) -> Option<&PeerMessage> {
     let (_, first) = messages.first().filter(|(_, first)| matches!(first, PeerMessage::Health(_)))?;
     (messages.len() <= REPORTED_GROUPS_MAX && messages.iter().all(|(_, message)| message == first)).then_some(first)

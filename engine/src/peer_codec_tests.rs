@@ -4,12 +4,16 @@ use coordinators::registry::{RegistryRequest, RegistryResponse};
 use model::record::Span;
 use model::{BatchBuilder, Scope, SecretHash, ShardId};
 use proptest::prelude::*;
+use replication::control::{ClusterMap, Founder};
+use replication::membership::MemberId;
+use replication::{MemberIds, Message, MessageKind};
 
 use super::*;
 use crate::event::{ReadLimits, ReadReply};
 use crate::format::frame::{FrameHeader, FrameKind};
 use crate::format::peer::SnapshotCursor;
 
+const MEMBER_IDS: MemberIds = MemberIds { from: MemberId(5), to: MemberId(6) };
 const PRODUCER: ProducerEpoch = ProducerEpoch { id: 1 << 50, epoch: 2 };
 
 fn target() -> Target {
@@ -72,7 +76,7 @@ fn ops() -> Vec<Op> {
     };
     let config = || BasinConfig { create_stream_on_read: true, ..BasinConfig::default() };
     let prefix = |text: &str| NamePrefix::of_stream(text).expect("valid");
-    let origin = Origin { node: ReplicaId(4), number: 78, group: GroupId(3), term: 5 };
+    let origin = Origin { node: NodeId(4), number: 78, group: GroupId(3), term: 5 };
     vec![
         Op::Append(Append {
             target: target(),
@@ -180,10 +184,17 @@ fn ops() -> Vec<Op> {
         Op::Probe { group: GroupId(3), needs_all: true },
         Op::AwaitApplied { group: GroupId(0), index: 6 },
         Op::Leadership(LeadershipCommand::Drain(true)),
-        Op::Leadership(LeadershipCommand::Transfer(GroupId(3), ReplicaId(4))),
-        Op::ResolveForwarded { origin, sent_us: 9 },
+        Op::Leadership(LeadershipCommand::Transfer(GroupId(3), NodeId(4))),
+        Op::ResolveForwarded(origin),
+        Op::QueryGroup { group: GroupId(3), query: GroupQuery::Storage(UsageScope::Basin(BasinId(1))) },
+        Op::QueryGroup {
+            group: GroupId(3),
+            query: GroupQuery::Statuses { streams: vec![target()], aborted_from: Some(4) },
+        },
+        Op::AppliedIndex { group: GroupId(3) }.on_follower(8),
         Op::GetStreamConfig { target: Target { group: GroupId::EXPRESS, create_token: CreateToken(8), ..target() } },
-        Op::cluster(RegistryRequest::RaiseFeatureLevel { level: 1 }),
+        Op::registry(RegistryRequest::RaiseFeatureLevel { level: 1 }),
+        Op::Cluster(Box::new(ClusterRequest::Remove(vec![NodeId(4)]))),
         Op::Class { group: GroupId::STANDARD, request: ClassRequest::CreateToken },
         Op::Class { group: GroupId::STANDARD, request: ClassRequest::Storage(UsageScope::Basin(BasinId(1))) },
         Op::Class {
@@ -237,6 +248,7 @@ fn replies() -> Vec<Reply> {
     let failures = failures.into_iter().map(Failure::from).chain(unavailable.into_iter().map(Failure::from));
     let times = AppendTimes { arrived_us: 1, admitted_us: 2, submitted_us: 3, durable_us: 4 };
     let class = MeteredClass::Standard;
+    let founder = Founder { id: NodeId(4), key: [7; 32], address: "a:1".to_owned() };
     let more = vec![
         Reply::Appended(Appended {
             start: at(1),
@@ -260,7 +272,10 @@ fn replies() -> Vec<Reply> {
                 tail: at(9),
                 stable_seq_num: 8,
                 aborted_end_seq_num: 6,
-                aborted: None,
+                aborted: Some(Box::new(AbortedList {
+                    ranges: vec![AbortedRange { producer_id: 1, first_offset: 2, last_offset: 5 }],
+                    pages: Vec::new(),
+                })),
                 first_local: 4,
                 stored_bytes: 7,
             }),
@@ -286,6 +301,8 @@ fn replies() -> Vec<Reply> {
         Reply::Applied(6),
         Reply::Backup(backup_message(SnapshotMessage::Records(StreamId(1), 2), vec![Bytes::from_static(b"frames")])),
         Reply::CreateToken(CreateToken(8)),
+        Reply::NotAppended { complete_for_us: 9 },
+        Reply::Cluster(Box::new(ClusterResponse::Joined(ClusterMap::founding(&[founder], 8)))),
         Reply::Coordinator(Box::new(CoordinatorResponse::Registry(RegistryResponse::ProducerId(7)))),
         Reply::Failed(
             Redirect::Claimed(Claim { group: GroupId::EXPRESS, row: StreamId(2), create_token: CreateToken(8) }).into(),
@@ -305,8 +322,9 @@ fn bytes_of(frame: &PeerFrame) -> Bytes {
 #[test]
 fn every_frame_type_round_trips() {
     let envelopes = [
-        GroupEnvelope::Group(GroupId(2), GroupMessage::DropBasin(BasinId(5))),
-        GroupEnvelope::Group(GroupId(2), GroupMessage::BasinDropped(BasinId(5), GroupId(4))),
+        GroupEnvelope::Groups((1..4).map(drop_request).collect()),
+        GroupEnvelope::Groups(vec![(GroupId(2), GroupMessage::BasinDropped(BasinId(5), GroupId(4)))]),
+        heartbeats(Some(MEMBER_IDS), 7),
         GroupEnvelope::Batch((0..3).map(fetch_request).collect()),
     ];
     let frames = (1..).zip(ops()).map(|(id, op)| PeerFrame::Request(id, op));
@@ -371,19 +389,52 @@ fn fetch_request(group: u32) -> (GroupId, PeerMessage) {
     (GroupId(group), PeerMessage::Snapshot(SnapshotMessage::FetchRecords(StreamId(4), 5)))
 }
 
+fn drop_request(group: u32) -> (GroupId, GroupMessage) {
+    (GroupId(group), GroupMessage::DropBasin(BasinId(5)))
+}
+
+/// Returns the heartbeats of groups 1 and 2.
+fn heartbeats(ids: Option<MemberIds>, commit: u64) -> GroupEnvelope {
+    let message = PeerMessage::Raft(Message { ids, commit, ..Message::new(MessageKind::Heartbeat, 3) });
+    GroupEnvelope::Batch(vec![(GroupId(1), message.clone()), (GroupId(2), message)])
+}
+
+#[test]
+fn single_group_messages_and_the_heartbeats_of_founders_have_the_bytes_of_protocol_9() {
+    let fields = |envelope| PeerFrame::Envelope(envelope).encode().head.split_off(4);
+    assert_eq!(fields(GroupEnvelope::Groups(vec![drop_request(2)])), [1, 2, 2, 0, 0, 0, 1, 5, 0, 0, 0, 0, 0, 0, 0]);
+    let heartbeat = |group| [group, 56, 7, 0, 3, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0].map(u32::to_le_bytes).concat();
+    assert_eq!(fields(heartbeats(None, 9)), [vec![1, 3, 2, 0, 0, 0], heartbeat(1), heartbeat(2)].concat());
+}
+
+#[test]
+fn delta_encoding_sends_member_ids_only_once() {
+    let second_bytes = |ids| {
+        let mut codec = DeltaCodec::default();
+        let mut encode = |commit| codec.encode(&PeerFrame::Envelope(heartbeats(ids, commit)).encode().head, &[]);
+        encode(7).and(encode(8)).expect("the messages are small").len()
+    };
+    assert_eq!(second_bytes(Some(MEMBER_IDS)), second_bytes(None));
+}
+
+#[test]
+fn a_peer_cannot_command_a_shard() {
+    let command = ReplicaCommand::Remove { group: GroupId(1), id: MemberId(5) };
+    assert!(PeerFrame::decode(&bytes_of(&PeerFrame::Request(1, Op::Replica(Box::new(command))))).is_err());
+}
+
 #[test]
 fn messages_for_several_groups_go_to_their_shards() {
-    let all = GroupEnvelope::Batch((0..5).map(fetch_request).collect());
+    let all = GroupEnvelope::Batch((0..6).map(fetch_request).collect());
     let shard_of = |group: GroupId| (group.0 < 5).then_some(ShardId(u16::from(group.0 == 3)));
     let rest = GroupEnvelope::Batch([0, 1, 2, 4].map(fetch_request).into());
     let (group, message) = fetch_request(3);
     let expected = vec![(ShardId(0), rest), (ShardId(1), GroupEnvelope::Replica(group, message, Vec::new()))];
-    assert_eq!(all.split_by_shard(shard_of), Some(expected));
-    assert_eq!(
-        GroupEnvelope::Batch([4, 5].map(fetch_request).into()).split_by_shard(shard_of),
-        None,
-        "no shard has group 5"
-    );
+    assert_eq!(all.split_by_shard(shard_of), expected, "no shard has group 5");
+    let drops = GroupEnvelope::Groups([3, 5].map(drop_request).into());
+    assert_eq!(drops.split_by_shard(shard_of), [(ShardId(1), GroupEnvelope::Groups(vec![drop_request(3)]))]);
+    let (group, message) = fetch_request(5);
+    assert!(GroupEnvelope::Replica(group, message, Vec::new()).split_by_shard(shard_of).is_empty());
 }
 
 #[test]
@@ -419,10 +470,16 @@ fn health_report_for_many_groups_is_encoded_once() {
         recent: crate::event::Conditions::default(),
         is_receiving: true,
         probe_age_ms: Some(7),
-        connected: vec![ReplicaId(2), ReplicaId(3)],
+        connected: vec![NodeId(2), NodeId(3)],
     });
     let envelope = GroupEnvelope::Batch((0..31).map(|group| (GroupId(group), report.clone())).collect());
     let bytes = PeerFrame::Envelope(envelope.clone()).encode().head;
     assert!(bytes.len() < 200, "{} bytes", bytes.len());
     assert!(matches!(PeerFrame::decode(&bytes.into()), Ok(PeerFrame::Envelope(decoded)) if decoded == envelope));
+}
+
+#[test]
+fn nested_follower_reads_are_rejected() {
+    let nested = Op::AppliedIndex { group: GroupId(3) }.on_follower(1).on_follower(2);
+    assert!(PeerFrame::decode(&PeerFrame::Request(1, nested).encode().head.into()).is_err());
 }

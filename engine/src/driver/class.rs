@@ -7,7 +7,8 @@
 //! ```
 //!
 //! The host group ([`model::Routes::host_of`]) only selects the node that tries to open the shard. The journal's
-//! fencing guarantees that two nodes never both acknowledge writes.
+//! fencing guarantees that two nodes never both acknowledge writes. On a node without a replica of the host group, the
+//! thread only redirects requests.
 
 mod runner;
 
@@ -19,7 +20,7 @@ use std::sync::atomic::Ordering;
 use std::thread::{self, JoinHandle};
 
 use crossbeam_channel::{Receiver, TryRecvError, bounded};
-use model::{BasinId, GroupId, ShardId, Unavailable};
+use model::{BasinId, GroupId, Unavailable};
 
 use self::runner::{ClassRunner, RunnerOutput};
 use super::abort::ExitOnPanic;
@@ -59,7 +60,8 @@ impl ClassShardSetup {
 
     /// Returns the term in which this node leads the host group, if it does. On a single node this is always 0.
     fn term(&self) -> Option<u64> {
-        self.context.shared.peers.as_ref().map_or(Some(0), |peers| peers.leaders.term_if_local(self.group))
+        let shared = &self.context.shared;
+        if shared.peers.is_some() { shared.leaders.term_if_local(self.group) } else { Some(0) }
     }
 }
 
@@ -151,9 +153,9 @@ impl ClassShardOwner {
         }
         // A correct peer sends only group messages to a class shard.
         let from_peers = std::iter::from_fn(|| inbox.peer_messages.pop()).filter_map(|(_, envelope)| {
-            if let GroupEnvelope::Group(to, message) = envelope { Some((to, message)) } else { None }
+            if let GroupEnvelope::Groups(messages) = envelope { Some(messages) } else { None }
         });
-        for (_, message) in std::iter::from_fn(|| inbox.messages.pop()).chain(from_peers) {
+        for (_, message) in std::iter::from_fn(|| inbox.messages.pop()).chain(from_peers.flatten()) {
             let GroupMessage::DropBasin(basin) = message else { continue };
             if self.drops.len() == DROPS_MAX {
                 self.drops.pop_front();
@@ -235,12 +237,13 @@ impl ClassShardOwner {
     fn send_to_metadata_group(&self, message: GroupMessage) {
         let shared = &self.setup.context.shared;
         if let Some(peers) = &shared.peers
-            && let Some(leader) = peers.leaders.remote_leader(GroupId::METADATA)
+            && let Some(leader) = shared.leaders.remote_leader(GroupId::METADATA)
         {
-            peers.send(0, leader, GroupEnvelope::Group(GroupId::METADATA, message));
+            peers.send(0, leader, GroupEnvelope::Groups(vec![(GroupId::METADATA, message)]));
             return shared.workers[0].ring();
         }
-        let inbox = &shared.inboxes[usize::from(METADATA_SHARD.0)];
+        let Some(shard) = shared.leaders.shard_of(GroupId::METADATA) else { return };
+        let inbox = &shared.inboxes[usize::from(shard.0)];
         // If the queue is full, the metadata group resends its request.
         let _ = inbox.messages.push((GroupId::METADATA, message));
         inbox.doorbell.ring();
@@ -380,8 +383,6 @@ const fn needs_shard(op: &Op) -> bool {
     op.target().is_some() || matches!(op, Op::Class { request: ClassRequest::CreateToken, .. })
 }
 
-/// The shard that holds the metadata group.
-const METADATA_SHARD: ShardId = ShardId(0);
 /// Maximum requests taken from each lane per burst.
 const BURST_REQUESTS_MAX: usize = 1024;
 const DROPS_MAX: usize = 1024;

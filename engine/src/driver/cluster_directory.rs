@@ -1,40 +1,106 @@
-//! The node's directory of committed Kafka topics and brokers, and of the feature level. Workers read it without a
-//! request to a shard.
+//! The node's directory of committed Kafka topics and brokers, of the feature level, and of the cluster map. Workers
+//! read it without a request to a shard.
 //!
 //! Guarantee: a change is visible here before any reply that the shard sends after the change.
 
 use std::fmt;
-use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 use coordinators::registry::RegistryView;
+use model::Routes;
+use model::placement::Placement;
+use replication::control::ClusterMap;
 
-use crate::event::RowChange;
+use super::leaders::Leaders;
+use super::listeners::Listeners;
+use crate::event::{RowChange, apply_map_rows};
+use crate::shard::NodeMembership;
 
 /// The decoded keyed rows of the metadata group.
-#[derive(Default)]
 pub struct ClusterDirectory {
     view: RwLock<RegistryView>,
-    listeners: Mutex<Vec<Box<dyn Fn() + Send>>>,
+    map: Mutex<ClusterMap>,
+    merges_count: AtomicU64,
+    leaders: Arc<Leaders>,
+    listeners: Listeners,
 }
 
 impl ClusterDirectory {
+    /// Returns a directory that has only `map`, and that passes every later map to `leaders`.
+    pub(super) fn new(map: ClusterMap, leaders: Arc<Leaders>) -> Self {
+        leaders.set_map(&map);
+        let (view, merges_count, listeners) = Default::default();
+        Self { view, map: Mutex::new(map), merges_count, leaders, listeners }
+    }
+
     /// Returns the current view. The guard blocks the shard, so it must never be held across an await.
     pub fn view(&self) -> RwLockReadGuard<'_, RegistryView> {
         self.view.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers a listener that is called after each change. It runs on the shard's thread, so it must only wake other
-    /// tasks.
-    pub fn subscribe(&self, listener: impl Fn() + Send + 'static) {
-        self.listeners.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(listener));
+    /// Returns the current cluster map, which shares its data with the directory. On a single server it is empty.
+    #[must_use]
+    pub fn map(&self) -> ClusterMap {
+        self.map.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Applies committed changes atomically.
+    /// Takes the rows of a peer's map that are newer than this node's.
+    pub fn merge_map(&self, other: &ClusterMap) {
+        self.merges_count.fetch_add(1, Ordering::SeqCst);
+        if self.update_map(|map| map.merge(other)) {
+            self.listeners.notify();
+        }
+    }
+
+    /// Returns the number of calls of [`Self::merge_map`] that have started. While it stays the same, the map changes
+    /// only in the order of the log.
+    #[must_use]
+    pub fn merges_count(&self) -> u64 {
+        self.merges_count.load(Ordering::SeqCst)
+    }
+
+    /// Registers a listener that is called after each change. It runs on the thread that made the change, so it must
+    /// only wake other tasks.
+    pub fn subscribe(&self, listener: impl Fn() + Send + 'static) {
+        self.listeners.add(listener);
+    }
+
+    /// Applies committed changes, atomically for the view and for the map.
     pub(super) fn apply(&self, changes: &[RowChange]) {
         let mut view = self.view.write().unwrap_or_else(PoisonError::into_inner);
         changes.iter().for_each(|(key, value)| view.apply(key, value.as_deref()));
         drop(view);
-        self.listeners.lock().unwrap_or_else(PoisonError::into_inner).iter().for_each(|listener| listener());
+        self.update_map(|map| {
+            // A single server ignores the rows that it wrote as a cluster of one, which name it by another ID.
+            if !map.founders().is_empty()
+                && let Err(error) = apply_map_rows(map, changes)
+            {
+                tracing::warn!(%error, "ignoring a row of the cluster map");
+            }
+        });
+        self.listeners.notify();
+    }
+
+    /// Returns whether `update` has changed the map.
+    fn update_map(&self, update: impl FnOnce(&mut ClusterMap)) -> bool {
+        let mut map = self.map.lock().unwrap_or_else(PoisonError::into_inner);
+        let digest = map.digest();
+        update(&mut map);
+        let has_changed = map.digest() != digest;
+        if has_changed {
+            // The lock is still held, so that the leaders receive the maps in order.
+            self.leaders.set_map(&map);
+        }
+        has_changed
+    }
+}
+
+impl Default for ClusterDirectory {
+    /// Returns the directory of a single server without any rows.
+    fn default() -> Self {
+        let routes = Routes::for_single_node(Placement { groups_count: 1, shards_count: 1 });
+        Self::new(ClusterMap::default(), Arc::new(Leaders::new(NodeMembership::standalone().store, &routes)))
     }
 }
 

@@ -6,8 +6,8 @@ use coordinators::consumer_groups::GroupConfig;
 use coordinators::transactions::TransactionConfig;
 use model::config::MeteredClass;
 use model::placement::Placement;
-use model::{GroupId, Routes, ShardId};
-use replication::{ReplicaConfig, ReplicaId};
+use model::{GroupId, NodeId, Routes, ShardId};
+use replication::control::ClusterMap;
 
 use super::journal::JournalHandle;
 use super::start_error::StartError;
@@ -15,7 +15,9 @@ use super::startup_report::MemoryBudget;
 use super::tier::TierHandle;
 use crate::grants::Resources;
 use crate::log::writer::IN_FLIGHT_MAX;
-use crate::shard::{EXTENT_BYTES_MIN, OUTCOME_CACHE_BYTES, PERSIST_QUEUE_BYTES_MAX, SEGMENT_BYTES_MIN, ShardConfig};
+use crate::shard::{
+    EXTENT_BYTES_MIN, NodeMembership, OUTCOME_CACHE_BYTES, PERSIST_QUEUE_BYTES_MAX, SEGMENT_BYTES_MIN, ShardConfig,
+};
 
 /// The driver that the operator selects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -82,7 +84,8 @@ pub struct NodeConfig {
     pub driver: Driver,
     /// Number of shards. For an existing data directory, this must be `None` or match the recorded number.
     pub shards: Option<u16>,
-    /// Number of shards of a new data directory if `shards` is `None`. It is capped at the number of groups.
+    /// Number of shards of a new data directory if `shards` is `None`. On a founder, it is capped at the number of
+    /// groups.
     pub shards_default: u16,
     /// Pin each shard that has its own thread to one CPU, after the CPUs of the workers.
     pub pin_threads: bool,
@@ -123,8 +126,10 @@ pub struct NodeConfig {
     pub default_class: MeteredClass,
     /// Truncate a corrupt log instead of refusing to start. This loses acknowledged records.
     pub accept_data_loss: bool,
-    /// The members of the cluster and this node's role.
-    pub voters: ReplicaConfig,
+    /// The identity of this node, and the founders of its cluster.
+    pub membership: NodeMembership,
+    /// The cluster map with which the node starts: the founding map, or a cached one. It is empty on a single server.
+    pub cluster_map: ClusterMap,
 }
 
 impl NodeConfig {
@@ -154,7 +159,8 @@ impl NodeConfig {
             has_express: false,
             default_class: MeteredClass::Native,
             accept_data_loss: false,
-            voters: ReplicaConfig::single_node(),
+            membership: NodeMembership::standalone(),
+            cluster_map: ClusterMap::default(),
         }
     }
 
@@ -201,8 +207,9 @@ impl NodeConfig {
         (self.index_bytes_max / usize::from(shards_count)).max(SHARD_INDEX_BYTES_MIN)
     }
 
+    /// Returns the limit of the topics. Every node has all of them, so it does not shrink with further shards.
     fn metadata_rows_bytes_max(&self, shards_count: u16) -> usize {
-        self.limits.keyed_rows_bytes_max / (usize::from(shards_count) + 1)
+        self.limits.keyed_rows_bytes_max / (usize::from(shards_count) + 1).min(4)
     }
 
     /// Returns the limits that the shards share through grants.
@@ -225,7 +232,7 @@ impl NodeConfig {
         ShardConfig {
             shard: shard_config,
             routes,
-            voters: self.voters.clone(),
+            membership: self.membership.clone(),
             directory_id: superblock.directory_id,
             segment_bytes: superblock.segment_bytes,
             segments_max: segments_max / u64::from(superblock.placement.shards_count),
@@ -266,7 +273,7 @@ impl NodeConfig {
         let placement = Placement { groups_count: 1, shards_count: 1 };
         let superblock = Superblock { directory_id: group.0.into(), placement, segment_bytes: SEGMENT_BYTES_MIN };
         ShardConfig {
-            voters: ReplicaConfig::single_node(),
+            membership: NodeMembership::standalone(),
             extent_bytes_max: EXTENT_BYTES_MIN,
             in_flight_max: CLASS_IN_FLIGHT_MAX,
             cache_bytes_max: CLASS_CACHE_BYTES,
@@ -280,7 +287,7 @@ impl NodeConfig {
 
     /// Returns the memory budget of all shards together.
     pub(super) fn memory_budget(&self, shards_count: u16) -> MemoryBudget {
-        self.estimate_memory(shards_count, self.class_groups().len(), !self.voters.is_single_node())
+        self.estimate_memory(shards_count, self.class_groups().len(), self.membership.has_peers)
     }
 
     /// Returns the memory that the shards may use, before the node's cluster and storage classes have been set up.
@@ -318,13 +325,13 @@ pub struct Superblock {
 }
 
 impl Superblock {
-    /// Returns the replica ID that this directory uses in all groups.
+    /// Returns the ID of the node that this directory belongs to.
     #[must_use]
-    pub fn replica_id(&self) -> ReplicaId {
+    pub fn replica_id(&self) -> NodeId {
         // The directory ID is random, so half of it suffices. Setting the top bit avoids 0 (no replica) and 1 (a single
         // node).
         let half = u64::try_from(self.directory_id >> 64).expect("the upper half fits in 64 bits");
-        ReplicaId(half | 1 << 63)
+        NodeId(half | 1 << 63)
     }
 }
 

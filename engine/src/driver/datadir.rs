@@ -1,5 +1,6 @@
 //! The data directory: its layout, its exclusive lock, and offline inspection and restore.
 
+pub(crate) mod clear;
 pub(crate) mod directory;
 pub(crate) mod inspect;
 pub(crate) mod lock;

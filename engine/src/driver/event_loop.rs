@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use model::{GroupId, ShardId};
-use replication::ReplicaId;
+use model::{GroupId, NodeId, ShardId};
+use replication::control::ShardReplicas;
 use tiering::TierError;
 
 use super::abort::exit_on_device_failure;
@@ -23,7 +23,6 @@ use super::io::request::{Completion, Device, ExtentWrite, LogRead};
 use super::io::segment_files::{ReadSource, SegmentFiles, is_resource_exhausted};
 use super::io::throttle::LatencyMonitor;
 use super::mailbox::ShardResponse;
-use super::peers::PeerLanes;
 use super::snapshot_events::SnapshotEvent;
 use super::tier::TierRequest;
 use crate::event::{
@@ -48,6 +47,8 @@ pub(super) trait StateMachine: Debug {
     fn is_idle(&self) -> bool;
     /// See [`Shard::stats`].
     fn stats(&self) -> ShardStats;
+    /// See [`Shard::replicas`].
+    fn replicas(&self, now: Now) -> ShardReplicas;
     /// See [`Shard::usage`].
     fn usage(&self) -> ShardUsage {
         ShardUsage::default()
@@ -81,6 +82,10 @@ impl StateMachine for Shard {
 
     fn stats(&self) -> ShardStats {
         Self::stats(self)
+    }
+
+    fn replicas(&self, now: Now) -> ShardReplicas {
+        Self::replicas(self, now)
     }
 
     fn usage(&self) -> ShardUsage {
@@ -133,9 +138,11 @@ pub(super) struct EventLoop<M, D> {
     /// Completions that have not been delivered to the state machine yet.
     completions: Vec<Completion>,
     /// Raft messages of this burst that carry no frames, batched by peer.
-    batched_messages: BTreeMap<ReplicaId, Vec<(GroupId, PeerMessage)>>,
+    batched_messages: BTreeMap<NodeId, Vec<(GroupId, PeerMessage)>>,
     /// The health reports of this burst. They are batched separately, because equal reports are encoded once.
-    health_reports: BTreeMap<ReplicaId, Vec<(GroupId, PeerMessage)>>,
+    health_reports: BTreeMap<NodeId, Vec<(GroupId, PeerMessage)>>,
+    /// The messages of this burst for groups that other nodes lead, by leader.
+    group_messages: BTreeMap<NodeId, Vec<(GroupId, GroupMessage)>>,
     /// Writes of this burst. Between bursts, holds the write deferred by [`WriteMode::AfterReplication`].
     writes: Vec<ExtentWrite>,
     /// Follow requests cancelled in this burst. The cancellations are confirmed after the burst's replies.
@@ -157,6 +164,9 @@ pub(super) struct EventLoop<M, D> {
     stats_published_us: u64,
     /// True if nothing has happened since the statistics were last published.
     are_stats_current: bool,
+    replicas_published_us: u64,
+    /// True if the shard has announced a change of its replicas in this burst.
+    have_replicas_changed: bool,
     /// Snapshot progress after the previous burst.
     snapshot: SnapshotProgress,
     /// The health conditions that were logged last.
@@ -265,6 +275,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             completions: Vec::new(),
             batched_messages: BTreeMap::new(),
             health_reports: BTreeMap::new(),
+            group_messages: BTreeMap::new(),
             writes: Vec::new(),
             cancelled: Vec::new(),
             timer_at_us: None,
@@ -277,6 +288,8 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             is_drain_delivered: false,
             stats_published_us: 0,
             are_stats_current: false,
+            replicas_published_us: 0,
+            have_replicas_changed: false,
             snapshot: SnapshotProgress::default(),
             health: Conditions::default(),
             failure_log: FailureLogLimiter::default(),
@@ -316,9 +329,9 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
         }
         self.profiler.step(&mut self.machine, now, Event::BurstEnd, &mut self.effects);
         self.execute_effects();
-        if let Some(peers) = &self.context.shared.peers {
+        if self.context.shared.peers.is_some() {
             let before = std::mem::replace(&mut self.snapshot, self.machine.snapshot_progress());
-            peers.leaders.snapshot_events.record_change(before, self.snapshot);
+            self.context.shared.leaders.snapshot_events.record_change(before, self.snapshot);
         }
         self.are_stats_current = false;
         if now.mono_us - self.stats_published_us >= STATS_INTERVAL_US {
@@ -402,9 +415,18 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             tracing::info!(shard = self.context.shard.0, ?conditions, ?previous, "health conditions changed");
         }
         self.context.published_stats().publish(stats, drained);
-        if let Some(peers) = &self.context.shared.peers {
-            peers.leaders.publish_status(self.context.shard, self.machine.replication_status());
+        if self.context.shared.peers.is_some() {
+            self.context.shared.leaders.publish_status(self.context.shard, self.machine.replication_status());
+            if now_us >= self.replicas_published_us + REPLICAS_INTERVAL_US {
+                self.publish_replicas();
+            }
         }
+    }
+
+    fn publish_replicas(&mut self) {
+        let now = self.context.shared.clock.now();
+        self.replicas_published_us = now.mono_us;
+        self.context.shared.leaders.publish_replicas(self.context.shard, self.machine.replicas(now));
     }
 
     /// Returns whether any input or completion is waiting.
@@ -465,7 +487,9 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
                 GroupEnvelope::Replica(group, message, frames) => {
                     step(Event::Peer { from, group, message, frames: frames.into_iter().next().unwrap_or_default() });
                 }
-                GroupEnvelope::Group(to, message) => step(Event::Group { to, message }),
+                GroupEnvelope::Groups(messages) => {
+                    messages.into_iter().for_each(|(to, message)| step(Event::Group { to, message }));
+                }
                 GroupEnvelope::Batch(messages) => {
                     for (group, message) in messages {
                         step(Event::Peer { from, group, message, frames: Bytes::new() });
@@ -526,9 +550,11 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             self.execute_effect(effect);
         }
         self.effects = effects;
-        while let Some((to, messages)) = self.health_reports.pop_first().or_else(|| self.batched_messages.pop_first()) {
-            self.send_to_peer(to, GroupEnvelope::from_messages(messages));
+        if std::mem::take(&mut self.have_replicas_changed) {
+            self.publish_replicas();
+            self.context.shared.leaders.notify();
         }
+        self.send_batches();
         for (worker, token) in std::mem::take(&mut self.cancelled) {
             self.respond(worker, ShardResponse::FollowCancelled(token));
         }
@@ -551,6 +577,19 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             WriteMode::Async => {
                 self.submit_writes();
                 self.wake();
+            }
+        }
+    }
+
+    /// Sends the messages that this burst has collected for each peer.
+    fn send_batches(&mut self) {
+        while let Some((to, messages)) = self.health_reports.pop_first().or_else(|| self.batched_messages.pop_first()) {
+            self.send_to_peer(to, GroupEnvelope::from_messages(messages));
+        }
+        while let Some((to, messages)) = self.group_messages.pop_first() {
+            let has_lists = self.context.shared.cluster.view().feature_level() >= LISTS_FEATURE_LEVEL;
+            for list in messages.chunks(if has_lists { messages.len() } else { 1 }) {
+                self.send_to_peer(to, GroupEnvelope::Groups(list.to_vec()));
             }
         }
     }
@@ -588,6 +627,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             Effect::PublishBasin(change) => self.context.shared.basins.apply(change),
             Effect::PublishToken(change) => self.context.shared.tokens.apply(change),
             Effect::PublishRows(changes) => self.context.shared.cluster.apply(&changes),
+            Effect::PublishReplicas => self.have_replicas_changed = true,
             Effect::WriteExtent { lsn, segment, offset, bytes } => {
                 let file = self.files.for_write(segment);
                 self.housekeeper.set_written_end(Lsn(lsn.0 + bytes.len() as u64));
@@ -635,7 +675,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             }
             Effect::SendPeer { to, group, message, frames } => {
                 if let PeerMessage::Snapshot(SnapshotMessage::Rows { next: None, .. }) = message {
-                    self.peers().leaders.snapshot_events.record(SnapshotEvent::Sent(to), group);
+                    self.context.shared.leaders.snapshot_events.record(SnapshotEvent::Sent(to), group);
                 }
                 if matches!(message, PeerMessage::Health(_)) {
                     self.health_reports.entry(to).or_default().push((group, message));
@@ -645,27 +685,25 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
                     self.send_to_peer(to, GroupEnvelope::Replica(group, message, frames));
                 }
             }
-            Effect::SendGroup { to, message } => {
-                let shard = self.context.shared.routes.shard(to).expect("every node has all groups");
-                if let Some(peers) = &self.context.shared.peers {
-                    // Broadcast the message. The node that leads the group processes it.
-                    let worker = self.peer_worker();
-                    peers.broadcast(worker, to, &message);
-                    self.wake_workers[worker] = true;
-                }
-                self.outbox[usize::from(shard.0)].push_back((to, message));
-                self.send_outbox(shard);
-            }
+            Effect::SendGroup { to, message } => self.send_to_group(to, message),
         }
     }
 
-    fn peers(&self) -> &PeerLanes {
-        self.context.shared.peers.as_ref().expect("only a node with peers emits peer effects")
+    /// Queues a message for the leader of a group. If none is known, the local replica may be about to become it.
+    fn send_to_group(&mut self, to: GroupId, message: GroupMessage) {
+        let leaders = &self.context.shared.leaders;
+        if let Some(leader) = leaders.remote_leader(to).filter(|_| self.context.shared.peers.is_some()) {
+            self.group_messages.entry(leader).or_default().push((to, message));
+        } else if let Some(shard) = leaders.shard_of(to) {
+            self.outbox[usize::from(shard.0)].push_back((to, message));
+            self.send_outbox(shard);
+        }
     }
 
-    fn send_to_peer(&mut self, to: ReplicaId, envelope: GroupEnvelope) {
+    fn send_to_peer(&mut self, to: NodeId, envelope: GroupEnvelope) {
         let worker = self.peer_worker();
-        self.peers().send(worker, to, envelope);
+        let peers = self.context.shared.peers.as_ref().expect("only a node with peers emits peer effects");
+        peers.send(worker, to, envelope);
         self.wake_workers[worker] = true;
     }
 
@@ -738,6 +776,11 @@ const BURST_REQUESTS_MAX: usize = 1024;
 const CLOCK_STEPS: usize = 64;
 /// Maximum age of a busy shard's published statistics and of its grant, in microseconds.
 pub(super) const STATS_INTERVAL_US: u64 = 50_000;
+/// The age at which a shard in a cluster publishes its replicas again, in microseconds. The health poll wakes it often
+/// enough for that.
+const REPLICAS_INTERVAL_US: u64 = 500_000;
+/// The feature level from which every peer can decode a list of [`GroupMessage`]s.
+const LISTS_FEATURE_LEVEL: u32 = 3;
 /// Number of [`RetriedOperation`] variants.
 const RETRIED_OPERATIONS_COUNT: usize = 5;
 /// Minimum interval between log lines for the same failure, in microseconds.

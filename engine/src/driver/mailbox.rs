@@ -22,8 +22,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Waker;
 
 use crossbeam_queue::{ArrayQueue, SegQueue};
-use model::{GroupId, ShardId};
-use replication::ReplicaId;
+use model::{GroupId, NodeId, ShardId};
 
 use super::clock::Clock;
 use super::doorbell::Doorbell;
@@ -232,7 +231,7 @@ impl WorkerPort {
     #[expect(clippy::result_large_err, reason = "see WorkerPort::send")]
     pub fn send_forwarded(
         &mut self,
-        forwarded_by: Option<ReplicaId>,
+        forwarded_by: Option<NodeId>,
         shard: ShardId,
         token: u64,
         arrived_us: u64,
@@ -240,7 +239,7 @@ impl WorkerPort {
     ) -> Result<(), Op> {
         let request = Request { reply_to: ReplyTo { worker: self.worker, token }, arrived_us, forwarded_by, op };
         let lane = &mut self.lanes[usize::from(shard.0)];
-        match &request.op {
+        match request.op.inner() {
             Op::CancelFollow(follow) => {
                 match lane.follows.get_mut(follow) {
                     Some(cancelled) if !*cancelled => *cancelled = true,
@@ -294,8 +293,12 @@ impl WorkerPort {
             | Op::Probe { .. }
             | Op::AwaitApplied { .. }
             | Op::Leadership(_)
-            | Op::ResolveForwarded { .. }
+            | Op::ResolveForwarded(_)
+            | Op::QueryGroup { .. }
+            | Op::FollowerRead(_)
             | Op::Coordinator { .. }
+            | Op::Cluster(_)
+            | Op::Replica(_)
             | Op::Class { .. } => lane.send_counted(request),
         }
     }
@@ -327,7 +330,7 @@ impl WorkerPort {
 
     /// Returns the next message that a shard has queued for this worker to send to a peer.
     #[must_use]
-    pub fn take_peer_message(&self) -> Option<(ReplicaId, GroupEnvelope)> {
+    pub fn take_peer_message(&self) -> Option<(NodeId, GroupEnvelope)> {
         self.peers.as_ref()?.take(self.worker)
     }
 
@@ -341,7 +344,7 @@ impl WorkerPort {
     ///
     /// If the shard does not exist.
     #[expect(clippy::result_large_err, reason = "the message is returned by value, so that a retry needs no copy")]
-    pub fn deliver(&self, shard: ShardId, from: ReplicaId, envelope: GroupEnvelope) -> Result<(), GroupEnvelope> {
+    pub fn deliver(&self, shard: ShardId, from: NodeId, envelope: GroupEnvelope) -> Result<(), GroupEnvelope> {
         let inbox = &self.lanes[usize::from(shard.0)].shard;
         inbox.peer_messages.push(envelope.frames_bytes(), (from, envelope)).map_err(|(_, envelope)| envelope)?;
         inbox.doorbell.ring();
@@ -387,6 +390,12 @@ impl WorkerPort {
     #[must_use]
     pub fn eventfd(&self) -> BorrowedFd<'_> {
         self.doorbell.as_fd()
+    }
+
+    /// Returns the clock used for arrival times.
+    #[must_use]
+    pub const fn clock(&self) -> Clock {
+        self.clock
     }
 
     /// Returns the current time in microseconds, on the clock used for arrival times.

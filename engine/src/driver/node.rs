@@ -30,8 +30,9 @@ use super::io::probe::{DeviceProbe, probe_device};
 use super::io::segment_files::{LogDir, SegmentFiles, is_out_of_space};
 use super::io::throttle::Throttle;
 use super::io::uring::LogRing;
+use super::leaders::Leaders;
 use super::mailbox::{Inbox, Lane, WorkerPort};
-use super::peers::{Leaders, PeerLanes};
+use super::peers::PeerLanes;
 use super::start_error::StartError;
 use super::startup_report::{DriverKind, NodeReport};
 use super::tokens::TokenDirectory;
@@ -176,7 +177,7 @@ impl Node {
         Arc::clone(&self.shared.basins)
     }
 
-    /// Returns the directory of committed topics and brokers.
+    /// Returns the directory of committed topics and brokers, and of the cluster map.
     #[must_use]
     pub fn cluster_directory(&self) -> Arc<ClusterDirectory> {
         Arc::clone(&self.shared.cluster)
@@ -188,16 +189,16 @@ impl Node {
         Arc::clone(&self.shared.tokens)
     }
 
-    /// Returns the mapping of groups to shards.
+    /// Returns the routing tables that never change.
     #[must_use]
     pub fn routes(&self) -> Routes {
         self.shared.routes.clone()
     }
 
-    /// Returns the leader of each group, or `None` on a single node.
+    /// Returns the leader and the local replica of each group, or `None` on a node without peers.
     #[must_use]
     pub fn leaders(&self) -> Option<Arc<Leaders>> {
-        self.shared.peers.as_ref().map(|peers| Arc::clone(&peers.leaders))
+        self.shared.peers.as_ref().map(|_| self.group_leaders())
     }
 
     /// Like [`Node::leaders`], but also on a single node, which leads every group in a new term after each start.
@@ -344,8 +345,9 @@ fn create_shared_state(
     let inboxes = shards.clone().map(|_| Ok(Arc::new(Inbox::new(lanes()).map_err(failed())?)));
     let workers = (0..config.workers).map(|_| Ok(Arc::new(Doorbell::new().map_err(failed())?)));
     let routes = Routes::for_single_node(directory.superblock.placement).with_classes(config.class_groups());
-    let leaders = Arc::new(Leaders::new(config.voters.local_id, &routes));
-    let peers = PeerLanes::new(&config.voters, &leaders, config.workers).map(Arc::new);
+    let leaders = Arc::new(Leaders::new(config.membership.store, &routes));
+    let peers = config.membership.has_peers.then(|| Arc::new(PeerLanes::new(config.workers)));
+    let cluster = Arc::new(ClusterDirectory::new(config.cluster_map.clone(), Arc::clone(&leaders)));
     let limits = config.shared_limits(shards_count, segments_max);
     let ledger = Ledger::new(limits, segments_min(directory.superblock.segment_bytes), &directory.segments_counts()?);
     let clock = Clock::start();
@@ -362,7 +364,7 @@ fn create_shared_state(
         tier: config.tier.clone(),
         basins: Arc::default(),
         tokens: Arc::default(),
-        cluster: Arc::default(),
+        cluster,
         ledger: Mutex::new(ledger),
         inboxes: inboxes.collect::<Result<_, StartError>>()?,
         workers: workers.collect::<Result<_, StartError>>()?,
@@ -480,6 +482,9 @@ fn recover_shard<M: StateMachine>(
     remove_orphan_tables(&setup.log, &report.tables);
     ensure_marker(&setup.log)?;
     setup.context.ledger().register(shard, machine.usage());
+    // Workers need to find the replicas before the shard runs.
+    let shared = &setup.context.shared;
+    shared.leaders.publish_replicas(shard, machine.replicas(shared.clock.now()));
     Ok((setup, machine, report))
 }
 

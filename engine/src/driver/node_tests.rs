@@ -264,7 +264,7 @@ fn a_log_written_with_one_driver_is_recovered_by_another() {
     let to = |node: &Node, n: u64| {
         let stream = StreamName::try_from(format!("stream-{n}").as_str()).unwrap();
         let group = node.routes().group(Slot::of(&basin(), &stream));
-        (node.routes().shard(group).unwrap(), Target { group, stream, ..target() })
+        (node.group_leaders().shard_of(group).unwrap(), Target { group, stream, ..target() })
     };
     for (round, driver) in DRIVERS.into_iter().enumerate() {
         let node = RunningNode::new(Node::start(config(dir.path(), driver)).unwrap());

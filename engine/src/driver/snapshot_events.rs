@@ -6,8 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
 
-use model::GroupId;
-use replication::ReplicaId;
+use model::{GroupId, NodeId};
 
 use crate::shard::SnapshotProgress;
 
@@ -23,7 +22,7 @@ pub enum SnapshotEvent {
     /// The install stopped because the current leader is not ahead of this node.
     Cancelled,
     /// This node sent the last page of streams to this peer.
-    Sent(ReplicaId),
+    Sent(NodeId),
 }
 
 /// Events that have not been logged yet. Repeats are merged, so the size is bounded by groups times peers.

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::{BasinId, Failure, GroupId, Position, Unavailable};
+use model::{BasinId, Failure, GroupId, NodeId, Position, Unavailable};
+use replication::control::{ReplicaPhase, ReplicaState, ReplicaStatus, ShardReplicas};
+use replication::membership::{Configuration, MemberId};
 
 use super::event_loop::StateMachine;
 use crate::event::{
@@ -135,7 +137,28 @@ impl TestMachine {
     }
 }
 
+/// Returns the status of the replica with which `node`, one of `founders`, starts.
+pub(super) fn founder_replica(group: GroupId, node: NodeId, founders: &[NodeId]) -> ReplicaStatus {
+    let state = ReplicaState {
+        group,
+        id: MemberId::of_founder(node),
+        epoch: 0,
+        phase: ReplicaPhase::Complete,
+        term: 1,
+        last_term: 1,
+        last_index: 1,
+        configuration: Configuration::of_founders(founders),
+    };
+    ReplicaStatus { state, has_leader: true, bytes: 0, written_bytes: 0, in_sync: None }
+}
+
 impl StateMachine for TestMachine {
+    fn replicas(&self, _now: Now) -> ShardReplicas {
+        let ShardConfig { routes, shard, membership, .. } = &self.config;
+        let replica = |group| founder_replica(group, membership.node(), &membership.founders);
+        ShardReplicas { replicas: routes.initial_groups_of(*shard).map(replica).collect(), ..ShardReplicas::default() }
+    }
+
     fn start(&mut self, _now: Now, effects: &mut Effects) {
         if !self.segment_ready {
             let header = Bytes::from(vec![0; 4096]);

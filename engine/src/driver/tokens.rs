@@ -13,9 +13,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use model::{AccessToken, NamePrefix, SecretHash, TokenId};
+use model::{AccessToken, NamePrefix, NodeId, SecretHash, TokenId};
+use replication::control::ClusterMap;
 
 use crate::event::TokenChange;
+use crate::metadata::token_lease::{LEASE_MS, Leaseholders};
 
 /// A lease that bounds the staleness of this node's tokens. In a cluster, a token can be revoked while this node is
 /// partitioned.
@@ -99,6 +101,7 @@ pub struct TokenDirectory {
     generation: AtomicU64,
     tokens: RwLock<TokenMaps>,
     freshness: Arc<FreshnessLease>,
+    leaseholders: Mutex<Leaseholders>,
     listeners: Mutex<Vec<Box<dyn Fn() + Send>>>,
 }
 
@@ -128,9 +131,15 @@ impl TokenDirectory {
     }
 
     /// Records that this node has all changes that were committed before `requested_at`. The lease then lasts for
-    /// [`TOKEN_LEASE_DURATION`] from that time.
+    /// [`LEASE_MS`] from that time.
     pub fn renew_lease(&self, requested_at: Instant) {
         self.freshness.until_ms.fetch_max(self.freshness.millis(requested_at + TOKEN_LEASE_DURATION), Ordering::AcqRel);
+    }
+
+    /// Returns the nodes that may hold a lease. See [`Leaseholders::update`].
+    pub fn update_leaseholders(&self, map: &ClusterMap) -> Vec<NodeId> {
+        let mut leaseholders = self.leaseholders.lock().unwrap_or_else(PoisonError::into_inner);
+        leaseholders.update(map, self.freshness.millis(Instant::now()))
     }
 
     /// Returns whether the lease is valid, so that this node would know of changes on other nodes. Also marks the lease
@@ -231,7 +240,7 @@ impl TokenDirectory {
 
 /// Duration of the freshness lease. A revocation waits longer than this for an unresponsive node, which by then rejects
 /// all tokens.
-pub const TOKEN_LEASE_DURATION: Duration = Duration::from_millis(2500);
+const TOKEN_LEASE_DURATION: Duration = Duration::from_millis(LEASE_MS);
 
 #[cfg(test)]
 mod tests {

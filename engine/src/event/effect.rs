@@ -4,8 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use model::{BasinChange, BasinId, GroupId, ShardId, TokenChange};
-use replication::ReplicaId;
+use model::{BasinChange, BasinId, GroupId, NodeId, ShardId, TokenChange};
 use table::TableId;
 
 use super::reply::Reply;
@@ -99,10 +98,11 @@ pub enum Event {
         /// The message.
         message: GroupMessage,
     },
-    /// A message from another replica of one of this shard's groups. It may be delayed, duplicated or invalid.
+    /// A message from another replica of a group. It may be delayed, duplicated or invalid, and this shard may no
+    /// longer have the group.
     Peer {
         /// The sender.
-        from: ReplicaId,
+        from: NodeId,
         /// The group.
         group: GroupId,
         /// The message.
@@ -128,17 +128,20 @@ pub enum Effect {
     PublishBasin(BasinChange),
     /// Publish an access token change to all workers, before any later reply.
     PublishToken(TokenChange),
-    /// Publish changes to the keyed rows of the metadata group to all workers, before any later reply.
+    /// Publish changes to the keyed rows of the metadata group to all workers, before any later reply. They include the
+    /// rows of the cluster map; see [`apply_map_rows`](super::apply_map_rows).
     PublishRows(Vec<RowChange>),
     /// Publish the leader of a group to all workers.
     PublishLeader {
         /// The group.
         group: GroupId,
         /// The leader, or `None` if this node knows of none.
-        leader: Option<ReplicaId>,
+        leader: Option<NodeId>,
         /// The current term.
         term: u64,
     },
+    /// Call `Shard::replicas`, and publish the result to the workers and the node's agent.
+    PublishReplicas,
     /// Write `bytes` durably, and then deliver [`Event::ExtentDurable`]. The address, length and offset are multiples
     /// of 4 KiB. Writes may overlap in time and complete in any order. A failure is fatal to the process.
     WriteExtent {
@@ -202,7 +205,7 @@ pub enum Effect {
     /// Send a message to another replica of a group. Delivery is asynchronous and unreliable.
     SendPeer {
         /// The recipient.
-        to: ReplicaId,
+        to: NodeId,
         /// The group.
         group: GroupId,
         /// The message.
@@ -210,7 +213,7 @@ pub enum Effect {
         /// The frames of the message's entries in order, or the frames that the message refers to.
         frames: Vec<Bytes>,
     },
-    /// Send a message to a group, on whichever shard and node it is.
+    /// Send a message to the leader of a group, on whichever shard and node it is. Without a known leader, it is lost.
     SendGroup {
         /// The destination group, which may be on this shard.
         to: GroupId,
@@ -284,8 +287,8 @@ pub enum GroupMessage {
 pub enum GroupEnvelope {
     /// A message and its frames, from another replica of the group.
     Replica(GroupId, PeerMessage, Vec<Bytes>),
-    /// A message from another group.
-    Group(GroupId, GroupMessage),
+    /// Messages from other groups, each with its destination. Peer protocol 9 allows only one.
+    Groups(Vec<(GroupId, GroupMessage)>),
     /// Messages without frames for several groups. A node batches the heartbeats of all groups that it leads, and their
     /// responses, in this way.
     Batch(Vec<(GroupId, PeerMessage)>),
@@ -303,18 +306,15 @@ impl GroupEnvelope {
         }
     }
 
-    /// Splits the envelope by destination shard. Returns `None` if it addresses a group that no shard holds.
+    /// Splits the envelope by destination shard. Messages for groups that are not on this node are dropped, because the
+    /// sender may not know yet that a replica has moved.
     #[must_use]
-    pub fn split_by_shard(self, shard_of: impl Fn(GroupId) -> Option<ShardId>) -> Option<Vec<(ShardId, Self)>> {
-        let messages = match self {
-            Self::Replica(group, ..) | Self::Group(group, _) => return Some(vec![(shard_of(group)?, self)]),
-            Self::Batch(messages) => messages,
-        };
-        let mut by_shard = BTreeMap::<ShardId, Vec<_>>::new();
-        for (group, message) in messages {
-            by_shard.entry(shard_of(group)?).or_default().push((group, message));
+    pub fn split_by_shard(self, shard_of: impl Fn(GroupId) -> Option<ShardId>) -> Vec<(ShardId, Self)> {
+        match self {
+            Self::Replica(group, ..) => shard_of(group).map(|shard| (shard, self)).into_iter().collect(),
+            Self::Groups(messages) => split(messages, shard_of, Self::Groups),
+            Self::Batch(messages) => split(messages, shard_of, Self::from_messages),
         }
-        Some(by_shard.into_iter().map(|(shard, messages)| (shard, Self::from_messages(messages))).collect())
     }
 
     /// Returns the total size of the frames in bytes.
@@ -322,9 +322,24 @@ impl GroupEnvelope {
     pub fn frames_bytes(&self) -> usize {
         match self {
             Self::Replica(_, _, frames) => frames.iter().map(Bytes::len).sum(),
-            Self::Group(..) | Self::Batch(_) => 0,
+            Self::Groups(_) | Self::Batch(_) => 0,
         }
     }
+}
+
+/// Sorts messages by the shard of their group, and wraps those of each shard. Drops those without a shard.
+fn split<T>(
+    messages: Vec<(GroupId, T)>,
+    shard_of: impl Fn(GroupId) -> Option<ShardId>,
+    wrap: fn(Vec<(GroupId, T)>) -> GroupEnvelope,
+) -> Vec<(ShardId, GroupEnvelope)> {
+    let mut by_shard = BTreeMap::<ShardId, Vec<_>>::new();
+    for (group, message) in messages {
+        if let Some(shard) = shard_of(group) {
+            by_shard.entry(shard).or_default().push((group, message));
+        }
+    }
+    by_shard.into_iter().map(|(shard, messages)| (shard, wrap(messages))).collect()
 }
 
 /// The ID of a log or table read.

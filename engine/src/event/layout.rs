@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use model::config::MeteredClass;
-use model::{GroupId, Position, ResolvedStreamConfig, StreamInfo};
-use replication::ReplicaId;
+use model::{GroupId, NodeId, Position, ResolvedStreamConfig, StreamInfo};
 
 /// A stream as the leader of its group sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,7 +32,7 @@ pub struct StreamLayout {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplicaState {
     /// The member.
-    pub id: ReplicaId,
+    pub id: NodeId,
     /// True for the leader itself.
     pub is_leader: bool,
     /// The number of entries that the member is not known to have persisted, or `None` if it is unreachable.

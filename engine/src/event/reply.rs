@@ -8,6 +8,7 @@ use coordinators::producers::{AbortedList, ProducerStatus};
 use model::claim::CreateToken;
 use model::config::{Cipher, MeteredClass, ResolvedStreamConfig};
 use model::{BasinId, BasinInfo, Failure, GroupId, LeaseInfo, Position, StreamId, StreamInfo};
+use replication::control::ClusterResponse;
 
 use crate::event::backup::BackupMessage;
 use crate::event::compaction::ScanResult;
@@ -19,6 +20,12 @@ use crate::format::frame::FrameHeader;
 pub enum Reply {
     /// The batch is durable.
     Appended(Appended),
+    /// The replica has applied every entry that could hold a forwarded append, and has no record of the append.
+    NotAppended {
+        /// The period up to now for which the replica would have such a record, in microseconds. An append that was
+        /// sent earlier may have taken effect.
+        complete_for_us: u64,
+    },
     /// The append session is open. Its records must be encrypted with this cipher, if there is one.
     SessionOpened(StreamId, Option<Cipher>),
     /// The batch was not appended, because the stream with this ID requires the given cipher. The only possible
@@ -70,6 +77,8 @@ pub enum Reply {
     CreateToken(CreateToken),
     /// The response of a coordinator. All state that it depends on is durable.
     Coordinator(Box<CoordinatorResponse>),
+    /// The response of the controller. All rows that it depends on are durable.
+    Cluster(Box<ClusterResponse>),
     /// The operation failed. The failure indicates whether it may have taken effect.
     Failed(Failure),
 }

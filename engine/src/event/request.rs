@@ -10,8 +10,8 @@ use coordinators::transactions::TransactionRequest;
 use model::config::{BasinConfig, BasinReconfiguration, StreamReconfiguration};
 use model::kafka::{KafkaBatch, Marker, TopicId};
 use model::lease::{LeaseDuration, LeaseHolder};
-use model::{AccessToken, BasinId, BasinName, Batch, FencingToken, GroupId, NamePrefix, StreamName, TokenId};
-use replication::ReplicaId;
+use model::{AccessToken, BasinId, BasinName, Batch, FencingToken, GroupId, NamePrefix, NodeId, StreamName, TokenId};
+use replication::control::{ClusterRequest, ReplicaCommand};
 
 use crate::event::backup::BackupMessage;
 use crate::event::compaction::CompactionRequest;
@@ -27,7 +27,7 @@ pub struct Request {
     /// Time at which the worker had received the whole request, on the clock of `Now::mono_us`.
     pub arrived_us: u64,
     /// The node that forwarded the request, if the client is connected to another node, or [`HOME_NODE`].
-    pub forwarded_by: Option<ReplicaId>,
+    pub forwarded_by: Option<NodeId>,
     /// The requested operation.
     pub op: Op,
 }
@@ -39,9 +39,9 @@ const _: () = assert!(
 
 /// The value of [`Request::forwarded_by`] for a client that connects to whichever node leads, as Kafka clients do.
 ///
-/// Such a request counts towards leadership on the group's home node. If it counted for the node that received it, a
-/// busy group would never leave its current leader. No node has this ID.
-pub const HOME_NODE: ReplicaId = ReplicaId(0);
+/// Such a request counts towards the group's home: the leader in its target. If it counted for the node that received
+/// it, a busy group would never leave its current leader. No node has this ID.
+pub const HOME_NODE: NodeId = NodeId(0);
 
 /// The address of a reply: a worker and one of its outstanding requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -245,7 +245,7 @@ pub enum Op {
     Probe {
         /// The group to check.
         group: GroupId,
-        /// If true, the probe also fails unless the leader has recently received a message from every replica.
+        /// If true, the probe also fails unless the leader has recently received a message from every voter.
         needs_all: bool,
     },
     /// Replies with `Reply::Done` once this node, leader or not, has applied an entry.
@@ -257,21 +257,32 @@ pub enum Op {
     },
     /// Executes an operator's leadership command. Replies with `Reply::Done` once the shard has accepted it.
     Leadership(LeadershipCommand),
-    /// Resolves the outcome of a forwarded append from this node's log. Replies like the append itself, or with
-    /// `Unavailable::NotLeader` if the append did not and will never take effect.
-    ResolveForwarded {
-        /// The ID of the forwarded append.
-        origin: Origin,
-        /// Time at which the append was forwarded, on the clock of `Now::mono_us`.
-        sent_us: u64,
+    /// Resolves the outcome of a forwarded append on any replica of its group. Replies with `Reply::Appended` or
+    /// `Reply::NotAppended`, or with `Unavailable::LeaderUnreachable` if this replica cannot determine the outcome.
+    ResolveForwarded(Origin),
+    /// Reads the state of one group on its leader. Unlike a watch, the reply is confirmed by a quorum.
+    QueryGroup {
+        /// The group.
+        group: GroupId,
+        /// The state to read.
+        query: GroupQuery,
     },
+    /// Executes a read on a replica that need not lead. It replies like that read, or with `Unavailable::NotLeader` if
+    /// the replica is not current.
+    FollowerRead(Box<FollowerRead>),
     /// Calls a coordinator on the leader of a group. Replies with `Reply::Coordinator`.
     Coordinator {
-        /// The metadata group for a cluster request, and otherwise the data group of the consumer group.
+        /// The metadata group for a registry request, and otherwise the data group of the consumer group.
         group: GroupId,
         /// The request.
         request: Box<CoordinatorRequest>,
     },
+    /// Calls the controller on the leader of the metadata group. Replies with `Reply::Cluster`. The sender must check
+    /// that the cluster has reached the feature level of the control plane.
+    Cluster(Box<ClusterRequest>),
+    /// Executes a command of this node's agent. Replies with `Reply::Done`, also if the shard ignores the command. It
+    /// always runs on the local node.
+    Replica(Box<ReplicaCommand>),
     /// A step of key compaction. It always runs on the local node.
     Compaction(Box<CompactionRequest>),
     /// Reads rows or records of a group for a backup. Replies with `Reply::Backup`.
@@ -283,6 +294,31 @@ pub enum Op {
         /// The class operation.
         request: ClassRequest,
     },
+}
+
+/// The state that [`Op::QueryGroup`] reads.
+#[derive(Debug, Clone)]
+pub enum GroupQuery {
+    /// The statuses of at most [`Watch::STREAMS_MAX`] streams, in `Reply::Watched`.
+    Statuses {
+        /// The streams.
+        streams: Vec<Target>,
+        /// If present, each status includes the aborted ranges that end at or after this sequence number.
+        aborted_from: Option<u64>,
+    },
+    /// The group's part of [`Op::MeterStorage`].
+    Storage(UsageScope),
+}
+
+/// A read for a replica that need not lead (Ongaro's dissertation, section 6.4).
+#[derive(Debug, Clone)]
+pub struct FollowerRead {
+    /// The index that the replica must have applied. The read is linearizable if this is the result of an
+    /// [`Op::AppliedIndex`] that was sent after the client's request had arrived.
+    pub min_index: u64,
+    /// The read. The shard rejects an operation that could write. For a watch, `min_index` refers to the group of its
+    /// first stream.
+    pub op: Op,
 }
 
 /// An operation that only a storage-class shard supports.
@@ -309,7 +345,7 @@ pub enum LeadershipCommand {
     Drain(bool),
     /// Transfers the leadership of a group from this node to the given one. It stays there for
     /// [`LeadershipCommand::PIN_MINUTES`], regardless of where the clients are.
-    Transfer(GroupId, ReplicaId),
+    Transfer(GroupId, NodeId),
     /// Sets or clears [`Condition::NoKafkaListener`](crate::event::Condition::NoKafkaListener).
     LackKafkaListener(bool),
 }
@@ -358,8 +394,12 @@ macro_rules! target_of {
             | Op::Probe { .. }
             | Op::AwaitApplied { .. }
             | Op::Leadership(_)
-            | Op::ResolveForwarded { .. }
+            | Op::ResolveForwarded(_)
+            | Op::QueryGroup { .. }
+            | Op::FollowerRead(_)
             | Op::Coordinator { .. }
+            | Op::Cluster(_)
+            | Op::Replica(_)
             | Op::Class { .. } => None,
         }
     };
@@ -368,7 +408,7 @@ macro_rules! target_of {
 impl Op {
     /// Returns the operation for a request to the registry.
     #[must_use]
-    pub fn cluster(request: RegistryRequest) -> Self {
+    pub fn registry(request: RegistryRequest) -> Self {
         Self::Coordinator { group: GroupId::METADATA, request: Box::new(CoordinatorRequest::Registry(request)) }
     }
 
@@ -435,10 +475,12 @@ impl Op {
             | Self::ReconfigureBasin { .. }
             | Self::DeleteBasin { .. }
             | Self::IssueToken { .. }
-            | Self::RevokeToken { .. } => Some(GroupId::METADATA),
+            | Self::RevokeToken { .. }
+            | Self::Cluster(_) => Some(GroupId::METADATA),
             Self::AppliedIndex { group }
             | Self::Probe { group, .. }
             | Self::ListGroupStreams { group, .. }
+            | Self::QueryGroup { group, .. }
             | Self::Coordinator { group, .. }
             | Self::Class { group, .. } => Some(*group),
             Self::EndSession(_)
@@ -449,8 +491,37 @@ impl Op {
             | Self::MeterStorage(_)
             | Self::AwaitApplied { .. }
             | Self::Leadership(_)
-            | Self::ResolveForwarded { .. } => None,
+            | Self::Replica(_)
+            | Self::ResolveForwarded(_)
+            | Self::FollowerRead(_) => None,
         }
+    }
+
+    /// Returns the group whose replica executes the operation, leader or not. It determines the shard on each node.
+    #[must_use]
+    pub fn replica_group(&self) -> Option<GroupId> {
+        let op = self.inner();
+        if let Self::AwaitApplied { group, .. } | Self::Leadership(LeadershipCommand::Transfer(group, _)) = op {
+            Some(*group)
+        } else if let Self::ResolveForwarded(origin) = op {
+            Some(origin.group)
+        } else if let Self::Watch(watch) = op {
+            watch.streams.first().map(|watched| watched.target.group)
+        } else {
+            op.group().or_else(|| op.target().map(|target| target.group))
+        }
+    }
+
+    /// Returns the read in a follower read, and any other operation itself.
+    #[must_use]
+    pub const fn inner(&self) -> &Self {
+        if let Self::FollowerRead(read) = self { &read.op } else { self }
+    }
+
+    /// Wraps a read for a replica that has applied `min_index`.
+    #[must_use]
+    pub fn on_follower(self, min_index: u64) -> Self {
+        Self::FollowerRead(Box::new(FollowerRead { min_index, op: self }))
     }
 
     /// Returns whether the operation is a mutation, so that the client needs to know whether it took effect.
@@ -466,7 +537,11 @@ impl Op {
                 )
             }
             Self::Producers(request) => request.action.is_mutation(),
-            Self::Read(_)
+            Self::Coordinator { request, .. } => !request.is_replica_read(),
+            // Every request to the controller is idempotent, so its sender can repeat it.
+            Self::Cluster(_)
+            | Self::Replica(_)
+            | Self::Read(_)
             | Self::Backup(_)
             | Self::Follow(_)
             | Self::Watch(_)
@@ -483,7 +558,9 @@ impl Op {
             | Self::Probe { .. }
             | Self::AwaitApplied { .. }
             | Self::Leadership(_)
-            | Self::ResolveForwarded { .. }
+            | Self::ResolveForwarded(_)
+            | Self::QueryGroup { .. }
+            | Self::FollowerRead(_)
             | Self::Class { .. } => false,
             Self::Append(_)
             | Self::Produce(_)
@@ -499,7 +576,6 @@ impl Op {
             | Self::ReconfigureBasin { .. }
             | Self::DeleteBasin { .. }
             | Self::IssueToken { .. }
-            | Self::Coordinator { .. }
             | Self::RevokeToken { .. } => true,
         }
     }
@@ -577,12 +653,12 @@ pub struct ProducersRequest {
     pub action: ProducersAction,
 }
 
-/// The ID of a forwarded append. If the leader becomes unreachable, the forwarding node uses it to find the append in
-/// the log.
+/// The ID of a forwarded append. If the leader becomes unreachable, the forwarding node uses it to find the append on
+/// another replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Origin {
     /// The node to which the client is connected.
-    pub node: ReplicaId,
+    pub node: NodeId,
     /// A number that the forwarding node chooses and uses only once.
     pub number: u64,
     /// The group of the stream.

@@ -266,7 +266,7 @@ impl ClassRunner {
             Effect::Checkpoint(part) => self.write_checkpoint(part)?,
             Effect::SetTimer { at_us } => self.timer_at_us = Some(at_us),
             // Requests follow the leader of the group that hosts the class.
-            Effect::PublishLeader { .. } => {}
+            Effect::PublishLeader { .. } | Effect::PublishReplicas => {}
             Effect::PublishBasin(_) | Effect::PublishToken(_) | Effect::PublishRows(_) | Effect::SendPeer { .. } => {
                 unreachable!("a storage-class shard has no metadata group and no peers")
             }

@@ -2,14 +2,14 @@
 
 use std::path::Path;
 
-use model::Routes;
-use replication::{ReplicaConfig, ReplicaId};
+use model::{NodeId, Routes};
+use replication::membership::Store;
 
 use crate::driver::config::{NodeConfig, Superblock};
 use crate::driver::datadir::directory::DataDirectory;
 use crate::driver::io::mmap::DiskImage;
 use crate::driver::start_error::StartError;
-use crate::shard::{ShardConfig, ShardReport, inspect};
+use crate::shard::{NodeMembership, ShardConfig, ShardReport, inspect};
 
 /// The contents of a data directory.
 #[derive(Debug)]
@@ -20,19 +20,19 @@ pub struct Inspection {
     pub shards: Vec<ShardReport>,
 }
 
-/// Inspects the data directory `dir`. `nodes` lists the members of its cluster, and is empty for a single node.
+/// Inspects the data directory `dir`. `founders` lists the founders of its cluster, and is empty for a single server.
 ///
 /// # Errors
 ///
 /// If the directory is missing or in use, or its files cannot be read.
-pub fn inspect_directory(dir: &Path, nodes: &[ReplicaId]) -> Result<Inspection, StartError> {
+pub fn inspect_directory(dir: &Path, founders: &[NodeId]) -> Result<Inspection, StartError> {
     let directory = DataDirectory::open_existing(dir)?;
     let mut config = NodeConfig::new(dir.to_owned());
     let superblock = directory.superblock;
-    if !nodes.is_empty() {
-        // Other replicas hold the data that is corrupt here, so corruption does not prevent startup.
-        config.voters =
-            ReplicaConfig { has_lost_state: true, ..ReplicaConfig::new(superblock.replica_id(), nodes.to_vec()) };
+    if !founders.is_empty() {
+        // Other replicas hold the data that is corrupt here, so the node would start in a higher epoch.
+        let store = Store { node: superblock.replica_id(), epoch: u64::MAX };
+        config.membership = NodeMembership::new(store, founders.to_vec());
     }
     let mut shards = Vec::new();
     let routes = Routes::for_single_node(superblock.placement);

@@ -33,7 +33,7 @@ pub fn restore_directory(
     let mut by_shard: Vec<Vec<TieredGroup>> = routes.shards().iter().map(|_| Vec::new()).collect();
     for group in groups {
         let shard = routes
-            .shard(group.id)
+            .initial_shard(group.id)
             .ok_or_else(|| reject(format!("it has no group {}, which the tier contains", group.id.0)))?;
         by_shard[usize::from(shard.0)].push(group);
     }

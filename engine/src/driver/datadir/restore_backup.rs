@@ -4,11 +4,14 @@ use std::io;
 
 use bytes::Bytes;
 use model::{Routes, ShardId};
+use replication::control::Part;
+use replication::membership::Store;
 
 use crate::driver::config::NodeConfig;
 use crate::driver::datadir::restore::{open_for_restore, write_file, write_log};
 use crate::driver::io::segment_files::LogDir;
 use crate::driver::start_error::StartError;
+use crate::shard::NodeMembership;
 use crate::shard::backup::{BackupGroup, LogFile, RestoreError, RestoreIo, restore_backup};
 
 /// The reason why a data directory cannot be restored from a backup.
@@ -23,7 +26,8 @@ pub enum RestoreBackupError {
 }
 
 /// Creates the data directory of `config` from `groups`, which are the metadata group and all data groups in order.
-/// `read` returns an object of the backup. Each stream skips `skipped` sequence numbers after its last record.
+/// The directory gets those in `part`. `read` returns an object of the backup. Each stream skips `skipped` sequence
+/// numbers after its last record.
 ///
 /// # Errors
 ///
@@ -31,6 +35,7 @@ pub enum RestoreBackupError {
 pub fn restore_directory_from_backup(
     config: &NodeConfig,
     groups: &[BackupGroup],
+    part: Part,
     skipped: u32,
     read: &mut dyn FnMut(&str) -> io::Result<Bytes>,
 ) -> Result<(), RestoreBackupError> {
@@ -41,8 +46,14 @@ pub fn restore_directory_from_backup(
     // With its marker, a shard that an interrupted restore did not reach prevents startup instead of being empty.
     shards.clone().try_for_each(|shard| directory.log_dir(shard).create_marker()).map_err(RestoreError::Write)?;
     for shard in shards {
-        let groups: Vec<_> = groups.iter().filter(|group| routes.shard(group.id) == Some(shard)).copied().collect();
-        let config = config.shard_config(shard, routes.clone(), &superblock, u64::MAX);
+        let is_here =
+            |id| routes.initial_shard(id) == Some(shard) && part.contains(id, superblock.placement.groups_count);
+        let groups: Vec<_> = groups.iter().filter(|group| is_here(group.id)).copied().collect();
+        let mut config = config.shard_config(shard, routes.clone(), &superblock, u64::MAX);
+        if part.number > 1 {
+            // The node of the first part is the only founder.
+            config.membership = NodeMembership::new(Store { node: superblock.replica_id(), epoch: 0 }, Vec::new());
+        }
         let mut files = Files { read, log: directory.log_dir(shard), segment_bytes: superblock.segment_bytes };
         let rest = restore_backup(&config, &groups, skipped, &mut files)?;
         write_log(&files.log, &rest, superblock.segment_bytes).map_err(RestoreError::Write)?;
