@@ -101,6 +101,7 @@ impl BenchShard {
                     | Effect::PublishToken(_)
                     | Effect::PublishRows(_)
                     | Effect::PublishLeader { .. }
+                    | Effect::PublishReplicas
                     | Effect::SetTimer { .. } => {}
                     // Tables are built on another thread, and this benchmark does not read.
                     Effect::Table(TableJob::Build(_) | TableJob::Merge(_)) => {

@@ -68,6 +68,11 @@ impl KeyedRows {
         self.buckets.get(&prefix_of(key))?.rows.get(key)
     }
 
+    /// Returns the rows of one kind and basin, in key order.
+    pub(crate) fn with_prefix(&self, prefix: &Prefix) -> impl Iterator<Item = (&Bytes, &Bytes)> {
+        self.buckets.get(prefix).into_iter().flat_map(|bucket| &bucket.rows)
+    }
+
     /// Returns the rows whose keys are greater than `key`, in key order.
     pub(crate) fn after<'a>(&'a self, key: Option<&'a [u8]>) -> impl Iterator<Item = (&'a Bytes, &'a Bytes)> {
         self.range(key.map_or(Bound::Unbounded, Bound::Excluded), |_| true)
@@ -113,6 +118,12 @@ impl KeyedRows {
                 self.garbage.push(bucket.rows);
             }
         }
+    }
+
+    /// Removes all rows. [`Self::free_garbage`] frees their memory.
+    pub(crate) fn clear(&mut self) {
+        self.garbage.extend(std::mem::take(&mut self.buckets).into_values().map(|bucket| bucket.rows));
+        self.memory_bytes = 0;
     }
 
     pub(crate) const fn has_garbage(&self) -> bool {

@@ -1,7 +1,7 @@
 //! The Millrace storage engine: a shard with its log, streams and reads, and the drivers that run it.
 //!
 //! The modules are layered, from the bottom: [`mod@format`] and [`grants`]; [`log`], [`stream`], [`metadata`] and
-//! [`event`]; [`storage_class`], [`read`] and [`peer_codec`]; [`shard`]; [`driver`].
+//! [`event`]; [`storage_class`], [`read`] and [`peer_codec`]; [`forwarding`] and [`shard`]; [`driver`].
 //!
 //! Code below `driver` is deterministic, and never blocks, reads a clock or touches a file. Code in `driver` makes no
 //! decisions about streams or the log.
@@ -10,6 +10,7 @@ pub mod compaction;
 pub mod driver;
 pub mod event;
 pub mod format;
+pub mod forwarding;
 pub mod grants;
 mod keyed_rows;
 pub mod log;

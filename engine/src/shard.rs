@@ -31,9 +31,11 @@ mod group_slot;
 mod groups;
 mod index;
 mod log;
+mod membership;
 mod raft;
 mod read;
 mod recovery;
+mod replica_changes;
 mod stats;
 mod step_budget;
 #[cfg(test)]
@@ -60,6 +62,7 @@ use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
 use crate::shard::log::Log;
 pub use crate::shard::log::space::segments_min;
+pub use crate::shard::membership::NodeMembership;
 pub(crate) use crate::shard::raft::PERSIST_QUEUE_BYTES_MAX;
 use crate::shard::raft::Replicator;
 pub(crate) use crate::shard::raft::forwarded_appends::OUTCOME_CACHE_BYTES;
@@ -68,12 +71,13 @@ pub use crate::shard::raft::status::{
 };
 use crate::shard::read::Reader;
 pub use crate::shard::recovery::inspect::{
-    BasinReport, ExtentReport, ReplicaReport, SegmentReport, ShardReport, StreamReport, inspect,
+    BasinReport, ExtentReport, MemberReport, ReplicaReport, SegmentReport, ShardReport, StreamReport, inspect,
 };
 pub use crate::shard::recovery::recover::RecoverySummary;
 pub use crate::shard::recovery::restore::{
     RestoredLog, RestoredStream, SKIPPED_MAX, TieredGroup, load_recent_batches, noted_basins, restore,
 };
+use crate::shard::replica_changes::ReplicaChanges;
 pub use crate::shard::stats::{GroupsStatus, ShardStats};
 pub use crate::shard::step_budget::{LongestSteps, StepKind};
 use crate::shard::tier::Tier;
@@ -104,6 +108,9 @@ struct Dispatcher {
     paused: VecDeque<Request>,
     /// Append sessions in which an append has failed. The session's worker removes the entry when the session ends.
     poisoned: BTreeSet<SessionId>,
+    changes: ReplicaChanges,
+    /// True if the leaders must compare their configurations with their targets.
+    are_targets_due: bool,
     timer: Timer,
 }
 

@@ -14,6 +14,8 @@
 //!           1 ranges of dropped basins: count u32, (first u64, last u64)*
 //!           2 uploads: uploaded_through u64, tracked_from u64, count u32, (segment u64, last entry index u64)*,
 //!             count u32, segments with records u64*
+//!           3 member: created_at u64, length u32, member state; absent while the replica has a founder's state
+//! 21 tombstones (group u32, member ID u64)*; present only if a replica has been removed
 //! 9 rows    group u32, applied_index u64, count u32, streams
 //! 8 cold    last u64, (segment u64, rows u64)*: segments up to `last` are indexed in tables; live rows per segment
 //! 4 basins  applied_index u64 (of the first such piece), last_id u64, count u32, basins
@@ -32,6 +34,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use model::{BasinId, GroupId, ShardId};
 use replication::HardState;
+use replication::membership::{MemberId, MemberState};
 
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::lsn::{LogEnd, Lsn, SegmentNo};
@@ -60,6 +63,8 @@ pub enum PieceKind {
     TieredSegments = 11,
     /// Keyed rows of a group.
     KeyedRows = 20,
+    /// The replicas that have been removed.
+    Tombstones = 21,
 }
 
 /// An encoder for a sequence of pieces.
@@ -167,6 +172,18 @@ pub struct GroupRow {
     pub valid_from: Lsn,
     /// Present only in the checkpoint of a shard with a tier, and never from version 0.4.0.
     pub uploads: Option<UploadRow>,
+    /// Present only in a checkpoint and at the start of a snapshot, and not for a founder's replica of a group that has
+    /// the founders' configuration.
+    pub member: Option<MemberRow>,
+}
+
+/// The identity of a replica, and the members of its group.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MemberRow {
+    /// The group's frames before this position, and its index rows in earlier segments, are those of a removed replica.
+    pub created_at: Lsn,
+    /// The replica's ID, store, configuration and vote floor.
+    pub state: MemberState,
 }
 
 impl GroupRow {
@@ -185,6 +202,7 @@ impl GroupRow {
             is_partial: false,
             valid_from: Lsn(0),
             uploads: None,
+            member: None,
         }
     }
 
@@ -219,6 +237,9 @@ impl GroupRow {
         if let Some(uploads) = &self.uploads {
             uploads.put(w.u8(UPLOADS));
         }
+        if let Some(MemberRow { created_at, state }) = &self.member {
+            w.u8(MEMBER).u64(created_at.0).bytes(&state.encode());
+        }
         w.finish()
     }
 
@@ -227,6 +248,10 @@ impl GroupRow {
             match p.u8()? {
                 DROPPED_RANGES => self.dropped_ranges = get_pairs(p)?,
                 UPLOADS => self.uploads = Some(UploadRow::get(p)?),
+                MEMBER => {
+                    let (created_at, state) = (Lsn(p.u64()?), MemberState::decode(p.bytes()?));
+                    self.member = Some(MemberRow { created_at, state: state.map_err(|_| Malformed)? });
+                }
                 _ => return Err(Malformed),
             }
         }
@@ -427,6 +452,32 @@ impl CheckpointEnd {
     }
 }
 
+/// The ID of the latest removed replica of each group.
+pub type Tombstones = BTreeMap<GroupId, MemberId>;
+
+/// Encodes the payload of a [`PieceKind::Tombstones`].
+#[must_use]
+pub fn encode_tombstones(tombstones: &Tombstones) -> Writer {
+    let mut w = Writer::new();
+    for (group, id) in tombstones {
+        w.u32(group.0).u64(id.0);
+    }
+    w
+}
+
+/// Decodes the payload of a [`PieceKind::Tombstones`].
+///
+/// # Errors
+///
+/// If the payload ends within a field.
+pub fn decode_tombstones(payload: &[u8]) -> Result<Tombstones, Malformed> {
+    let (mut p, mut tombstones) = (Reader::new(payload), Tombstones::new());
+    while !p.is_empty() {
+        tombstones.insert(GroupId(p.u32()?), MemberId(p.u64()?));
+    }
+    Ok(tombstones)
+}
+
 fn put_pairs(w: &mut Writer, pairs: impl ExactSizeIterator<Item = (u64, u64)>) {
     w.u32(u32::try_from(pairs.len()).expect("a piece is far below 4 GiB"));
     for (first, second) in pairs {
@@ -441,4 +492,5 @@ fn get_pairs(p: &mut Reader<'_>) -> Result<Vec<(u64, u64)>, Malformed> {
 /// The tags of the sections of a [`GroupRow`].
 const DROPPED_RANGES: u8 = 1;
 const UPLOADS: u8 = 2;
+const MEMBER: u8 = 3;
 const MAGIC: &[u8; 8] = b"MRCKPT01";

@@ -3,6 +3,7 @@
 //! ```text
 //! entry           0 term u64 | 8 index u64 | 16 frames_count u32 | 20 frames_bytes u32
 //!                 24 frames_crc u32 (over the frame headers)
+//!                 the top bit of frames_count marks a configuration entry
 //!                 the no-op entry of a new leader ends at 16
 //! hard state      0 term u64 | 8 vote u64 | 16 commit u64
 //! ```

@@ -113,6 +113,7 @@ fn format_2_entry_has_a_size_but_no_position() {
         frames_count: 1,
         frames_bytes: u32::try_from(offset - 64).expect("small"),
         frames_crc: crc32c::crc32c(&batch.encode()),
+        is_configuration: false,
     };
     let expected = EntryPayload { term: 4, index: 20, descriptor: Some(descriptor) };
     assert_eq!((EntryPayload::decode(entry), expected.encode()), (Ok(expected), entry.to_vec()));

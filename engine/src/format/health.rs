@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use replication::ReplicaId;
+use model::NodeId;
 
 use crate::format::codec::{Malformed, Reader, Writer};
 
@@ -26,7 +26,7 @@ pub enum Condition {
     /// The node cannot reach the leader of at least one group. Only version 0.4.0 reports this, because such a group
     /// stops the uploads of all its other groups (ADR 0066).
     LeaderUnreachable = 5,
-    /// The node lacks a two-way connection to at least one voter.
+    /// The node lacks a two-way connection to at least one voter of its groups.
     PeerUnreachable = 6,
     /// The node cannot write to a majority of the Express buckets.
     ExpressUnavailable = 7,
@@ -124,15 +124,18 @@ pub struct HealthReport {
     pub is_receiving: bool,
     /// Milliseconds since the start of the last bucket probe that confirmed `conditions`, if within about a minute.
     pub probe_age_ms: Option<u16>,
-    /// The voters to which the sender has a two-way connection.
-    pub connected: Vec<ReplicaId>,
+    /// The voters of the shard's groups to which the sender has a two-way connection, at most [`CONNECTED_MAX`].
+    pub connected: Vec<NodeId>,
 }
+
+/// The maximum length of [`HealthReport::connected`]. Further voters look unreachable, so the sender leads less.
+pub const CONNECTED_MAX: usize = u8::MAX as usize;
 
 impl HealthReport {
     pub(super) fn put(&self, w: &mut Writer) {
         w.u16(self.conditions.0).u16(self.recent.0).u8(u8::from(self.is_receiving));
         w.u16(self.probe_age_ms.unwrap_or(u16::MAX));
-        w.u8(u8::try_from(self.connected.len()).expect("a cluster has few voters"));
+        w.u8(u8::try_from(self.connected.len()).expect("at most CONNECTED_MAX"));
         for node in &self.connected {
             w.u64(node.0);
         }
@@ -146,7 +149,7 @@ impl HealthReport {
             _ => return Err(Malformed),
         };
         let probe_age_ms = Some(r.u16()?).filter(|age_ms| *age_ms != u16::MAX);
-        let connected = (0..r.u8()?).map(|_| r.u64().map(ReplicaId)).collect::<Result<_, _>>()?;
+        let connected = (0..r.u8()?).map(|_| r.u64().map(NodeId)).collect::<Result<_, _>>()?;
         Ok(Self { conditions, recent, is_receiving, probe_age_ms, connected })
     }
 }

@@ -10,6 +10,7 @@
 //! 21 fetch ranges     count u16, (stream u64, from_seq_num u64, end_seq_num u64)*
 //! 22 ranges           first: stream u64, from_seq_num u64; count u16, unavailable: the same pair*
 //! 32 health report    see `HealthReport`
+//! 33 readers waiting  no fields; protocol 10
 //! cursor  1 start | 2 basins, after name bytes (empty: all) | 3 tokens, after id bytes (empty: all)
 //!         | 4 streams, from slot u64 | 5 chunks, index u64, position u64
 //!         | 6 keyed rows, after key bytes (empty: all)
@@ -31,6 +32,8 @@ pub enum PeerMessage {
     Snapshot(SnapshotMessage),
     /// The health of the sender.
     Health(HealthReport),
+    /// The sender serves readers as a follower, and requests each new commit index at once for the next few seconds.
+    ReadersWaiting,
 }
 
 /// A request or response of a snapshot transfer. A response identifies its request, because it may be delayed or
@@ -144,6 +147,7 @@ impl PeerMessage {
         match self {
             Self::Raft(message) => return message.encode(),
             Self::Health(report) => report.put(w.u8(HEALTH)),
+            Self::ReadersWaiting => drop(w.u8(READERS_WAITING)),
             Self::Snapshot(SnapshotMessage::FetchRows(from)) => from.put(w.u8(FETCH_ROWS)),
             Self::Snapshot(SnapshotMessage::Rows { from, next, applied_index, pieces }) => {
                 from.put(w.u8(ROWS));
@@ -184,6 +188,7 @@ impl PeerMessage {
                 let report = HealthReport::get(&mut r)?;
                 return if r.is_empty() { Ok(Self::Health(report)) } else { Err(Malformed) };
             }
+            READERS_WAITING => return if r.is_empty() { Ok(Self::ReadersWaiting) } else { Err(Malformed) },
             FETCH_ROWS => SnapshotMessage::FetchRows(SnapshotCursor::get(&mut r)?),
             ROWS => {
                 let from = SnapshotCursor::get(&mut r)?;
@@ -221,12 +226,20 @@ const RECORDS: u8 = 19;
 const FETCH_RANGES: u8 = 21;
 const RANGES: u8 = 22;
 const HEALTH: u8 = 32;
+const READERS_WAITING: u8 = 33;
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn the_request_of_a_follower_with_readers_is_one_byte() {
+        assert_eq!(PeerMessage::ReadersWaiting.encode(), [33]);
+        assert_eq!(PeerMessage::decode(&Bytes::from_static(&[33])).ok(), Some(PeerMessage::ReadersWaiting));
+        assert!(PeerMessage::decode(&Bytes::from_static(&[33, 0])).is_err());
+    }
 
     fn arbitrary_cursor() -> impl Strategy<Value = SnapshotCursor> {
         let names = prop::option::of("[a-z]{8,12}");

@@ -5,6 +5,7 @@
 
 mod coalesce;
 mod dead_rows;
+mod first_segments;
 
 use std::sync::Arc;
 
@@ -15,6 +16,7 @@ use self::coalesce::Coalescer;
 pub use self::coalesce::TieredRows;
 pub(crate) use self::coalesce::join_rows;
 pub use self::dead_rows::DeadRows;
+pub use self::first_segments::FirstSegments;
 
 /// A job for the table builder.
 #[derive(Debug, Clone)]
@@ -44,6 +46,8 @@ pub struct MergeJob {
     pub inputs: Vec<Arc<Table>>,
     /// The files that still hold live data, in order. Rows that point into other files are dropped.
     pub files: Vec<FileId>,
+    /// Identifies the rows of removed replicas whose groups have returned, which are dropped too.
+    pub first_segments: FirstSegments,
     /// Further rows to drop, if a liveness scan has read all input tables.
     pub dead: Option<Arc<DeadRows>>,
     /// The rows to coalesce, if some of the input tables' segments are only in the tier.
@@ -100,6 +104,7 @@ impl MergeJob {
         let mut merge = Merge::new(self.inputs.iter().cloned(), builder);
         let keep = |row: &Row| {
             self.files.binary_search(&row.location.file).is_ok()
+                && self.first_segments.is_current(row)
                 && self.dead.as_ref().is_none_or(|dead| !dead.contains(row))
         };
         let mut fetched: Option<(BlockId, Block)> = None;

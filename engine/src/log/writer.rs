@@ -47,11 +47,9 @@ pub struct LogWriter {
     /// In LSN order.
     in_flight: VecDeque<InFlightExtent>,
     in_flight_max: usize,
-    /// Bytes reserved in the open extent for the entries and hard states that sealing adds.
+    /// Bytes reserved in the open extent for the entries and hard states that sealing adds. It is the same on all
+    /// nodes, whichever groups they have, so whatever fits in a leader's extent fits in a follower's.
     seal_bytes: usize,
-    /// The reservation of a shard that holds all groups. Local proposals leave this much, because a follower's shard
-    /// may hold all groups.
-    seal_bytes_all_groups: usize,
     /// Minimum size in bytes at which an extent is written concurrently with others.
     parallel_bytes_min: usize,
     /// Invariant: the log is durable up to this position, and `durable_end <= at.end`.
@@ -63,8 +61,7 @@ pub struct LogWriter {
 impl LogWriter {
     /// Returns a writer that continues the log at `at`.
     ///
-    /// An extent holds at most `extent_bytes_max`, including the sealing overhead for `groups_count` groups. Its frames
-    /// must also fit on another node, together with the overhead for `all_groups_count` groups.
+    /// An extent holds at most `extent_bytes_max`, including the sealing overhead for `groups_count` groups.
     ///
     /// # Panics
     ///
@@ -75,14 +72,10 @@ impl LogWriter {
         at: LogEnd,
         extent_bytes_max: usize,
         groups_count: usize,
-        all_groups_count: usize,
         in_flight_max: usize,
     ) -> Self {
-        let (seal_bytes, seal_bytes_all_groups) = (seal_bytes_max(groups_count), seal_bytes_max(all_groups_count));
-        assert!(
-            seal_bytes_all_groups < extent_bytes_max / 2,
-            "the sealing overhead must be less than half of an extent"
-        );
+        let seal_bytes = seal_bytes_max(groups_count);
+        assert!(seal_bytes < extent_bytes_max / 2, "the sealing overhead must be less than half of an extent");
         // The tail cache keeps large extents alive, so the pool only needs to cover the turnover.
         let pool = BufferPool::new(extent_bytes_max, in_flight_max + 2);
         let open = OpenExtent::new(&pool);
@@ -94,7 +87,6 @@ impl LogWriter {
             in_flight: VecDeque::new(),
             in_flight_max,
             seal_bytes,
-            seal_bytes_all_groups,
             parallel_bytes_min: PARALLEL_BYTES_MIN.min(extent_bytes_max),
             durable_end: at.end,
             ends_with_empty_extent: false,
@@ -106,22 +98,16 @@ impl LogWriter {
         &mut self.open
     }
 
-    /// Returns whether a locally proposed frame with this payload size fits, together with the sealing overhead.
+    /// Returns whether a frame with this payload size fits, together with the sealing overhead.
     #[must_use]
     pub const fn has_space_for(&self, payload_bytes_max: usize) -> bool {
-        self.open.has_space_for(payload_bytes_max + self.seal_bytes_all_groups)
-    }
-
-    /// Returns whether a payload replicated from another node fits, together with this shard's sealing overhead.
-    #[must_use]
-    pub const fn has_space_for_replicated(&self, payload_bytes: usize) -> bool {
-        self.open.has_space_for(payload_bytes + self.seal_bytes)
+        self.open.has_space_for(payload_bytes_max + self.seal_bytes)
     }
 
     /// Returns the bytes of frames that fit in an extent, excluding the sealing overhead.
     #[must_use]
     pub const fn frames_bytes_max(&self) -> usize {
-        self.open.frames_bytes_max() - self.seal_bytes_all_groups - FRAME_HEADER_BYTES
+        self.open.frames_bytes_max() - self.seal_bytes - FRAME_HEADER_BYTES
     }
 
     /// Returns whether the open extent is empty and no write is in flight.

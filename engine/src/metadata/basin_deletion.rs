@@ -98,8 +98,8 @@ impl BasinDeletions {
     }
 }
 
-/// Seconds after which `DropBasin` is resent to a group that has not confirmed.
-const RETRY_S: u32 = 30;
+/// Seconds after which `DropBasin` is resent to a group that has not confirmed. Every change of leader can lose one.
+const RETRY_S: u32 = 5;
 
 #[cfg(test)]
 mod tests {
@@ -139,8 +139,8 @@ mod tests {
         let mut deletions = BasinDeletions::default();
         deletions.add(&basin(1, None));
         assert_eq!(deletions.next_s(), None, "not deleted");
-        deletions.add(&basin(2, Some(19)));
-        assert_eq!(deletions.next_s(), Some(20), "a second later");
+        deletions.add(&basin(2, Some(11)));
+        assert_eq!(deletions.next_s(), Some(12), "a second later");
         deletions.add(&basin(3, Some(9)));
         assert_eq!(deletions.next_s(), Some(10));
         let all = [GroupId(1), GroupId(2)];
@@ -148,10 +148,10 @@ mod tests {
         assert_eq!(deletions.next_due(10, &all, 10), Some((BasinId(3), &all[..])));
         assert_eq!(deletions.next_due(10, &all, 10), None);
         deletions.add(&basin(3, Some(9)));
-        assert_eq!(deletions.next_s(), Some(20), "a deletion in progress is not rescheduled");
+        assert_eq!(deletions.next_s(), Some(12), "a deletion in progress is not rescheduled");
         assert_eq!(deletions.on_group_confirmed(BasinId(3), GroupId(2)), None);
         assert_eq!(deletions.on_group_confirmed(BasinId(3), GroupId(2)), None, "a duplicate confirmation is ignored");
-        assert_eq!(deletions.next_due(20, &all, 10), Some((BasinId(2), &all[..])));
+        assert_eq!(deletions.next_due(12, &all, 10), Some((BasinId(2), &all[..])));
         assert_eq!(
             deletions.next_due(10 + RETRY_S, &all, 10),
             Some((BasinId(3), &all[..1])),
@@ -159,8 +159,8 @@ mod tests {
         );
         assert_eq!(deletions.on_group_confirmed(BasinId(3), GroupId(1)), Some(basin(3, None).info.name.clone()));
         assert_eq!(deletions.on_group_confirmed(BasinId(3), GroupId(1)), None, "only once");
-        assert_eq!(deletions.next_s(), Some(20 + RETRY_S), "a finished deletion is not retried");
-        deletions.remove(&basin(2, Some(19)));
+        assert_eq!(deletions.next_s(), Some(12 + RETRY_S), "a finished deletion is not retried");
+        deletions.remove(&basin(2, Some(11)));
         deletions.remove(&basin(3, Some(9)));
         assert_eq!((deletions.next_s(), deletions.deletions.len()), (None, 0));
     }

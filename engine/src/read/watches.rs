@@ -82,6 +82,12 @@ impl Watches {
         self.by_stream.range((stream, FIRST)..=(stream, LAST)).next().is_some()
     }
 
+    /// Returns true if a watch that has not been woken waits on a stream of `group`.
+    pub(crate) fn is_group_watched(&self, group: GroupId) -> bool {
+        let (first, last) = ((group, StreamId(0)), (group, StreamId(u64::MAX)));
+        self.by_stream.range((first, FIRST)..=(last, LAST)).any(|((_, to), _)| !self.waiting[to].is_woken)
+    }
+
     /// Returns the number of waiting watches.
     pub(crate) fn len(&self) -> usize {
         self.waiting.len()

@@ -4,9 +4,11 @@
 //! piece records the entry of its group that it is current to. Recovery replays the log from where the checkpoint
 //! started, and applies an entry to a row only if the entry is newer than the row.
 //!
+//! A checkpoint also lists which replicas the shard has. They change only just before it starts.
+//!
 //! The file layout is described in `docs/reference/formats.md`.
 
-mod keyed_rows;
+pub(crate) mod keyed_rows;
 pub(crate) mod load;
 pub(crate) mod page;
 pub(crate) mod rows;
@@ -18,7 +20,7 @@ use replication::HardState;
 
 use crate::event::{CheckpointPart, Effect, Effects, Now};
 use crate::format::checkpoint::{
-    CheckpointEnd, CheckpointHeader, ColdSegments, GroupRow, PieceKind, PieceWriter, TieredSegments,
+    CheckpointEnd, CheckpointHeader, ColdSegments, GroupRow, PieceKind, PieceWriter, TieredSegments, encode_tombstones,
 };
 use crate::format::chunk_list::ChunkListEncoder;
 use crate::log::writer::LogEnd;
@@ -64,7 +66,6 @@ pub(crate) struct Checkpointer {
     /// True if the latest checkpoint may list segments that exist only in the tier. Such a checkpoint cannot be loaded
     /// without a tier.
     may_need_tier: bool,
-    corruption: SkippedCorruption,
 }
 
 /// The progress of the checkpoint that is being written.
@@ -92,27 +93,16 @@ enum CheckpointPhase {
     Committing,
 }
 
-/// The state of log corruption that recovery has skipped. Every restart must skip it again until a checkpoint that
-/// starts after it is active.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SkippedCorruption {
-    /// No corruption was skipped.
-    None,
-    /// The active checkpoint starts before the corruption.
-    InReplayRange,
-    /// A checkpoint that starts after the corruption is in progress.
-    BeingExcluded,
-}
-
 impl CheckpointPhase {
     /// Returns the phase that starts with the rows of the first group from `id` on, or ends the file if there is none.
     fn rows_from(groups: &Groups, id: GroupId) -> Self {
-        groups.first_from(id).map_or(Self::End, |slot| Self::Rows(slot, 0))
+        let mut slots = std::iter::successors(groups.first_from(id), |slot| groups.first_from(groups[*slot].next_id()));
+        slots.find(|slot| !groups.is_removed(&groups[*slot])).map_or(Self::End, |slot| Self::Rows(slot, 0))
     }
 }
 
 impl Checkpointer {
-    pub(crate) fn new(last_started: Lsn, corruption: SkippedCorruption) -> Self {
+    pub(crate) fn new(last_started: Lsn) -> Self {
         Self {
             phase: CheckpointPhase::Idle,
             chunks: ChunkListEncoder::default(),
@@ -127,7 +117,6 @@ impl Checkpointer {
             is_resource_exhausted: false,
             final_deadline_us: None,
             may_need_tier: true,
-            corruption,
         }
     }
 
@@ -160,10 +149,6 @@ impl Checkpointer {
         self.is_resource_exhausted
     }
 
-    pub(crate) const fn corruption(&self) -> SkippedCorruption {
-        self.corruption
-    }
-
     /// Returns the bytes of log between two checkpoints.
     ///
     /// The interval grows with the size of a checkpoint, so that checkpoints take a bounded share of the disk's
@@ -172,9 +157,9 @@ impl Checkpointer {
         (EXPANSION_FACTOR * self.last_bytes).min(log.half_capacity_bytes(config) / 4).max(config.checkpoint_log_bytes)
     }
 
-    /// Returns true if a checkpoint should start. `is_wanted` is true if a snapshot install waits for one, and
-    /// `is_unwanted` if an install waits for a moment without one. `can_replay_less` reports whether a checkpoint would
-    /// move the start of replay to a later segment.
+    /// Returns true if a checkpoint should start. `is_wanted` is true if a snapshot install or a change of a replica
+    /// waits for one, and `is_unwanted` if an install waits for a moment without one. `can_replay_less` reports whether
+    /// a checkpoint would move the start of replay to a later segment.
     pub(crate) fn is_checkpoint_due(
         &self,
         step: &Step<'_>,
@@ -195,20 +180,8 @@ impl Checkpointer {
         let is_routine = !yields
             && (written.max(freed_bytes) >= self.interval_bytes(&step.cx.config, step.log)
                 || indexer.tables().bytes_awaiting_checkpoint() > self.last_bytes);
-        let is_wanted = is_wanted
-            || indexer.table_waits_for_checkpoint(&step.cx.config, step.log, step.groups)
-            || self.can_checkpoint_past_corruption(step.groups);
+        let is_wanted = is_wanted || indexer.table_waits_for_checkpoint(&step.cx.config, step.log, step.groups);
         is_routine || (freed_bytes > 0 && step.log.is_space_low()) || is_wanted
-    }
-
-    /// Returns true if a new checkpoint may start after the skipped corruption. That requires every group to have
-    /// received the lost entries again from a leader of a later term. Whatever earlier leaders wrote after the
-    /// corruption is then obsolete.
-    fn can_checkpoint_past_corruption(&self, groups: &Groups) -> bool {
-        let has_recovered = |group: &Group| {
-            !group.is_partial && !group.replica.is_non_voting() && group.applied_term == group.replica.term()
-        };
-        self.corruption == SkippedCorruption::InReplayRange && groups.iter().all(has_recovered)
     }
 
     /// Requests a checkpoint before shutdown.
@@ -238,12 +211,8 @@ impl Checkpointer {
     }
 
     /// Starts a new checkpoint file.
-    pub(crate) fn start_checkpoint(&mut self, log: &Log, groups: &Groups, effects: &mut Effects) {
+    pub(crate) fn start_checkpoint(&mut self, log: &Log, effects: &mut Effects) {
         (self.phase, self.written_bytes) = (CheckpointPhase::Started, 0);
-        if self.can_checkpoint_past_corruption(groups) {
-            self.corruption = SkippedCorruption::BeingExcluded;
-        }
-
         self.last_started = (log.writer().end(), self.last_started.0);
         effects.push(Effect::Checkpoint(CheckpointPart::Begin));
     }
@@ -312,9 +281,6 @@ impl Checkpointer {
         self.is_resource_exhausted = false;
         self.retry_at_us = 0;
         self.active_replay_start = self.replay.end;
-        if self.corruption == SkippedCorruption::BeingExcluded {
-            self.corruption = SkippedCorruption::None;
-        }
     }
 
     /// Records that segments entirely before the new replay start are no longer needed for recovery.
@@ -329,9 +295,6 @@ impl Checkpointer {
         self.phase = CheckpointPhase::Idle;
         self.chunks = ChunkListEncoder::default();
         self.last_started.0 = self.last_started.1;
-        if self.corruption == SkippedCorruption::BeingExcluded {
-            self.corruption = SkippedCorruption::InReplayRange;
-        }
         self.retry_at_us = now.mono_us + RETRY_US;
         self.is_resource_exhausted = is_resource_error;
     }
@@ -350,9 +313,18 @@ impl Checkpointer {
         let cold =
             ColdSegments { last: indexer.tables().indexed_through(), rows: log.begin_checkpoint_rows().collect() };
         file.push(PieceKind::Cold, cold.encode());
-        for group in groups.iter() {
+        if !groups.tombstones.is_empty() {
+            file.push(PieceKind::Tombstones, encode_tombstones(&groups.tombstones));
+        }
+        for group in groups.iter().filter(|group| !groups.is_removed(group)) {
             let uploads = cx.config.has_tier.then(|| group.uploads.row().clone());
-            file.push(PieceKind::Group, GroupRow { uploads, ..self.full_group_row(group) }.encode());
+            let member = group.member_row(&cx.config.membership).map(|mut row| {
+                if Mutation::ConfigurationNotInCheckpoint.is_on() {
+                    row.state.configuration = cx.config.membership.founder_state().configuration;
+                }
+                row
+            });
+            file.push(PieceKind::Group, GroupRow { uploads, member, ..self.full_group_row(group) }.encode());
             self.chunks.push(group.id, group.applied.tiered.up_to, group.applied.tiered.chunks.snapshot());
         }
         self.may_need_tier = !log.segments().evicted().is_empty();
@@ -428,7 +400,8 @@ impl Checkpointer {
         let mut file = PieceWriter::default();
         let overstates_durable = Mutation::CheckpointDurableAhead.is_on();
         let durable_lsn = if overstates_durable { log.writer().end() } else { log.writer().durable_lsn() };
-        let applied = groups.iter().map(|group| (group.id, group.rows_as_of.max(group.applied_index))).collect();
+        let saved = groups.iter().filter(|group| !groups.is_removed(group));
+        let applied = saved.map(|group| (group.id, group.rows_as_of.max(group.applied_index))).collect();
         file.push(PieceKind::End, CheckpointEnd { durable_lsn, applied }.encode());
         self.phase = CheckpointPhase::Ended;
         finish_pieces(cx, file)
@@ -463,10 +436,6 @@ impl Checkpointer {
         let (end, (last, previous)) = (log.writer().end(), self.last_started);
         assert!(self.active_replay_start <= end, "replay must start within the log");
         assert!(previous <= last && last <= end, "checkpoints must start within the log, in order");
-        assert!(
-            self.corruption != SkippedCorruption::BeingExcluded || self.is_in_progress(),
-            "only a checkpoint in progress can exclude corruption"
-        );
         assert!(
             self.phase != CheckpointPhase::Chunks || !self.chunks.is_done(),
             "the chunk phase must have chunks left"

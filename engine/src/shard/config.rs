@@ -6,19 +6,19 @@ use coordinators::consumer_groups::GroupConfig;
 use coordinators::transactions::TransactionConfig;
 use model::config::{MeteredClass, ResolvedStreamConfig};
 use model::{GroupId, Routes, ShardId};
-use replication::ReplicaConfig;
 
 use crate::format::FORMAT;
 use crate::format::segment::SegmentHeader;
 use crate::log::SegmentNo;
 use crate::log::writer::seal_bytes_max;
+use crate::shard::membership::NodeMembership;
 
 /// The configuration and resource limits of a shard. All sizes are in bytes.
 #[derive(Debug, Clone)]
 pub struct ShardConfig {
     /// The ID of this shard.
     pub shard: ShardId,
-    /// The routing tables, which list the groups and assign them to shards.
+    /// The routing tables, which list the groups and assign a founder's first replicas to shards.
     pub routes: Routes,
     /// Identifies the data directory; every segment and checkpoint carries it.
     pub directory_id: u128,
@@ -31,8 +31,8 @@ pub struct ShardConfig {
     pub initial_segments_max: Option<u64>,
     /// The maximum size of an extent. At least [`EXTENT_BYTES_MIN`], so that any valid batch fits.
     pub extent_bytes_max: usize,
-    /// The replicas of every group, and the identity of the local replica.
-    pub voters: ReplicaConfig,
+    /// The identity of this node, and the founders of its cluster.
+    pub membership: NodeMembership,
     /// The maximum number of extent writes in flight.
     pub in_flight_max: usize,
     /// The capacity of the tail cache, which keeps recent extents in memory for readers.
@@ -79,7 +79,7 @@ impl ShardConfig {
         Self {
             shard: ShardId(0),
             routes,
-            voters: ReplicaConfig::single_node(),
+            membership: NodeMembership::standalone(),
             directory_id: 7,
             segment_bytes: 8 << 20,
             segments_max: 8,
@@ -137,7 +137,7 @@ impl ShardConfig {
     /// Builds a recovery error. `advice` applies only to a single node: in a cluster, a backup or a truncated log would
     /// lack votes and acknowledgements that the node has already sent.
     fn recovery_error(&self, is_skippable: bool, problem: impl Display, advice: &str) -> RecoveryError {
-        let advice = if self.voters.is_single_node() { advice } else { CLUSTER_RECOVERY_ADVICE };
+        let advice = if self.membership.has_peers { CLUSTER_RECOVERY_ADVICE } else { advice };
         let text = format!("shard {}: {problem}. Nothing was changed. {advice}", self.shard.0);
         RecoveryError { text, is_skippable, is_tier_missing: false }
     }
@@ -149,7 +149,7 @@ pub struct RecoveryError {
     /// The message for the operator. It names the file, the extent, the affected streams and the remedy.
     pub text: String,
     /// True if the shard can start without the corrupt data, either with [`ShardConfig::accept_data_loss`] or, in a
-    /// cluster, with [`ReplicaConfig::has_lost_state`].
+    /// cluster, in a higher epoch of [`NodeMembership::store`].
     pub is_skippable: bool,
     /// True if nothing is corrupt, but some records are in a tier that is not configured.
     pub is_tier_missing: bool,
@@ -172,7 +172,7 @@ impl ShardConfig {
     /// Returns the first group of the storage class that a new stream with this configuration belongs to, if that class
     /// has a shard.
     pub(crate) fn class_group_for(&self, config: &ResolvedStreamConfig) -> Option<GroupId> {
-        GroupId::for_class(self.class_of(config)).filter(|group| self.routes.shard(*group).is_some())
+        GroupId::for_class(self.class_of(config)).filter(|group| self.routes.class_shard(*group).is_some())
     }
 }
 
@@ -222,6 +222,8 @@ pub const EXTENT_BYTES_MIN: usize = 5 << 19;
 pub const GROUPS_MAX: u16 = 512;
 const _: () = assert!(seal_bytes_max(GROUPS_MAX as usize + 1) + (9 << 18) <= EXTENT_BYTES_MIN);
 /// The advice for a node that cannot start while other nodes still have its data.
-const CLUSTER_RECOVERY_ADVICE: &str = "The other nodes of the cluster have all acknowledged data. Start a new node \
-     with an empty data directory and run `millrace cluster replace`. Do not reuse a backup or any part of this \
-     directory";
+const CLUSTER_RECOVERY_ADVICE: &str = "If `millrace cluster status` shows a quorum for every group, start a new node \
+     with an empty data directory, and run `millrace cluster remove` for this one. Do not reuse a backup or any part \
+     of this directory. Otherwise keep the directory, which may have the only copy of some records, and see \
+     `millrace cluster recover`. A server that has never had another node can start once without --peer-listen, and \
+     then shows the options of a single server";

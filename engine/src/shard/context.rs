@@ -1,5 +1,7 @@
 //! The configuration and accounting that every component of a shard may use.
 
+use replication::control::ClusterMap;
+
 use crate::shard::config::ShardConfig;
 use crate::shard::stats::ShardStats;
 use crate::shard::step_budget::StepBudget;
@@ -8,6 +10,8 @@ use crate::shard::step_budget::StepBudget;
 #[derive(Debug)]
 pub(crate) struct Context {
     pub(crate) config: ShardConfig,
+    /// The cluster map that the agent sent last. A server without peers has none.
+    pub(crate) map: Option<ClusterMap>,
     /// The granted number of streams.
     pub(crate) streams_max: u64,
     /// The granted memory for the keyed rows of all data groups, in bytes.
@@ -16,6 +20,8 @@ pub(crate) struct Context {
     pub(crate) work: StepBudget,
     /// True once the shard has started to shut down.
     pub(crate) is_draining: bool,
+    /// True if the status of the replicas must be published at the end of the burst.
+    pub(crate) has_replica_news: bool,
 }
 
 impl Context {
@@ -24,9 +30,11 @@ impl Context {
             streams_max: config.streams_max as u64,
             data_rows_bytes_max: config.keyed_rows_bytes_max,
             config,
+            map: None,
             stats: ShardStats::default(),
             work: StepBudget::default(),
             is_draining: false,
+            has_replica_news: false,
         }
     }
 }

@@ -15,7 +15,9 @@ pub(crate) mod keyed_rows;
 pub(crate) mod lookup;
 mod passes;
 mod reapply;
+mod replicas;
 pub(crate) mod retained_entries;
+pub(crate) mod sizes;
 mod stage;
 pub(crate) mod step;
 pub(crate) mod tasks;
@@ -30,11 +32,11 @@ use std::sync::Arc;
 use model::config::ResolvedStreamConfig;
 use model::planted_bugs::planted;
 use model::{BasinId, BasinName, GroupId, StreamId};
-use replication::Replica;
 use slotmap::SlotMap;
 use smallvec::SmallVec;
 
 use crate::event::{BasinChange, Effect, Effects, Now, Reply, ReplyTo, SessionId, TokenChange};
+use crate::format::checkpoint::Tombstones;
 use crate::log::{Geometry, Lsn, SegmentNo};
 use crate::metadata::Basin;
 use crate::read::trim_grace::Trim;
@@ -59,6 +61,8 @@ pub(crate) struct Groups {
     groups: SlotMap<GroupSlot, Group>,
     /// The slot of each group, ordered by ID. It is shared so that [`Groups::slots`] neither borrows nor allocates.
     by_id: Arc<[(GroupId, GroupSlot)]>,
+    /// The removed replicas, including those that are still in `groups`. See [`Groups::is_removed`].
+    pub(crate) tombstones: Tombstones,
     /// Dropped basins whose streams still have to be removed, each with its group.
     pending_removals: VecDeque<(GroupSlot, BasinId)>,
     /// False without a tier, in which case the groups record no upload progress.
@@ -204,7 +208,8 @@ impl Group {
             | ControlOp::ChangeChunks { .. }
             | ControlOp::ChangeRows(_)
             | ControlOp::DropRows { .. }
-            | ControlOp::Origin { .. } => {
+            | ControlOp::Origin { .. }
+            | ControlOp::Reconfigure(_) => {
                 unreachable!("operations on basins and tokens are applied elsewhere")
             }
         }
@@ -260,15 +265,14 @@ impl Group {
 }
 
 impl Groups {
-    /// Adds an empty group, in the slot of a removed one if there is any.
+    /// Adds an empty group, in the slot of a removed one if there is any. It has nothing to upload from the segments up
+    /// to `indexed_through`.
     ///
     /// # Panics
     /// Panics if the group is already on this shard.
-    pub(crate) fn insert(&mut self, id: GroupId, replica: Replica) -> GroupSlot {
+    pub(crate) fn insert(&mut self, id: GroupId, indexed_through: SegmentNo) -> GroupSlot {
         let position = self.position(id).expect_err("a shard has at most one replica of a group");
-        let uploaded_through = self.iter().map(|group| group.uploads.uploaded_through()).max();
-        let uploads = UploadProgress::new(uploaded_through.unwrap_or(SegmentNo(0)));
-        let slot = self.groups.insert_with_key(|slot| Group::new(id, slot, replica, uploads));
+        let slot = self.groups.insert_with_key(|slot| Group::new(id, slot, UploadProgress::new(indexed_through)));
         let (before, after) = self.by_id.split_at(position);
         self.by_id = [before, &[(id, slot)], after].concat().into();
         slot
@@ -280,6 +284,7 @@ impl Groups {
         let Self {
             groups,
             by_id,
+            tombstones: _,
             pending_removals,
             tracks_uploads: _,
             create_tokens: _,
@@ -387,7 +392,8 @@ impl Groups {
         indexing: IndexingParams,
     ) -> ApplyEffects {
         let mut change = ApplyEffects::default();
-        let Group { applied, leader_state, overwritten_to, .. } = &mut self.groups[slot];
+        let Group { applied, leader_state, overwritten_to, sizes, .. } = &mut self.groups[slot];
+        sizes.add_batch(op);
         let streams = &mut applied.streams;
         if let Some(event) =
             op.producer.as_ref().filter(|_| planted!(true, DuplicateAfterFailover => leader_state.is_some()))
@@ -456,6 +462,10 @@ impl Groups {
             }
             // An origin changes no state. It only identifies a forwarded append.
             ControlOp::Origin { .. } => ApplyEffects::default(),
+            ControlOp::Reconfigure(configuration) => {
+                self.groups[slot].replica.apply_configuration(index, configuration);
+                ApplyEffects::default()
+            }
             ControlOp::CreateStream { id, .. }
             | ControlOp::ConfigureStream { id, .. }
             | ControlOp::DeleteStream { id, .. }
@@ -534,7 +544,7 @@ impl Groups {
             for token in group.applied.tokens.iter() {
                 effects.push(Effect::PublishToken(TokenChange::Put(token.clone())));
             }
-            if config.voters.is_single_node() {
+            if !config.membership.has_peers {
                 group.lead_alone(now, effects);
             }
         }
@@ -578,7 +588,7 @@ impl Groups {
 
     /// Forgets a session that has ended.
     pub(crate) fn forget_session(&mut self, config: &ShardConfig, session: SessionId) {
-        if !config.voters.is_single_node() {
+        if config.membership.has_peers {
             self.groups.values_mut().flat_map(|group| &mut group.leader_state).for_each(|leader_state| {
                 leader_state.sessions.remove(&session);
             });
@@ -587,7 +597,7 @@ impl Groups {
 
     /// Returns the LSN before which every entry is applied or never will be.
     pub(crate) fn applied_to(&self, config: &ShardConfig, log: &Log) -> Lsn {
-        if planted!(config.voters.is_single_node(), TableBeforeApplied => true) {
+        if planted!(!config.membership.has_peers, TableBeforeApplied => true) {
             return log.applied_end();
         }
         let waiting = self.groups.values().filter_map(Group::settled_to);

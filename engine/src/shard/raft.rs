@@ -19,7 +19,8 @@ pub(crate) mod status;
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use replication::{Message, ReplicaConfig, ReplicaId};
+use model::NodeId;
+use replication::Message;
 
 use crate::event::{BucketAccess, Effects, LogReadId, Now, ReadFailure, ReplyTo};
 use crate::format::health::HealthReport;
@@ -35,7 +36,6 @@ use crate::shard::raft::forwarded_appends::ForwardedAppends;
 use crate::shard::raft::health::{GroupHealth, Health};
 use crate::shard::raft::leader_transfer::LeaderTransfer;
 use crate::shard::raft::log_retention::{LogRetention, RetainedFollower};
-use crate::shard::raft::outcome_cache::GroupOutcomes;
 use crate::shard::raft::read_index::{GroupReadIndex, ReadIndexTracker};
 use crate::shard::raft::read_repair::RepairFetches;
 use crate::shard::raft::relocation::Relocation;
@@ -56,15 +56,16 @@ struct GroupReplication {
     read_index: GroupReadIndex,
     health: GroupHealth,
     disk_pressure: GroupDiskPressure,
-    outcomes: GroupOutcomes,
     /// The applied term at which the queries for the outcomes of forwarded appends were last examined.
     queries_checked_term: Option<u64>,
     /// The time until which the operator has pinned the group's leadership to this node.
     pinned_until_us: u64,
     /// The followers for which this leader retains its log.
-    retained_followers: BTreeMap<ReplicaId, RetainedFollower>,
+    retained_followers: BTreeMap<NodeId, RetainedFollower>,
     /// The snapshot head that each follower is paging through.
-    snapshot_heads: BTreeMap<ReplicaId, SnapshotHead>,
+    snapshot_heads: BTreeMap<NodeId, SnapshotHead>,
+    /// The size of the snapshot responses that this replica has received.
+    copied_bytes: u64,
 }
 
 /// The replication state of a shard.
@@ -78,7 +79,7 @@ pub(crate) struct Replicator {
     /// The total size of the frames in `persist_queue`.
     persist_queue_bytes: u64,
     /// Messages waiting to be sent to peers.
-    outbox: VecDeque<(GroupSlot, ReplicaId, Message)>,
+    outbox: VecDeque<(GroupSlot, NodeId, Message)>,
     /// The time at which the replicas next need a tick. `last_tick_us` is the time of the previous one.
     next_tick_us: Option<u64>,
     last_tick_us: u64,
@@ -92,7 +93,7 @@ pub(crate) struct Replicator {
     read_index: ReadIndexTracker,
     catch_up: CatchUp,
     /// The reads of the log in flight for follower catch-up, each with its follower and first LSN.
-    peer_reads: BTreeMap<LogReadId, (ReplicaId, Lsn)>,
+    peer_reads: BTreeMap<LogReadId, (NodeId, Lsn)>,
     repair_fetches: RepairFetches,
     snapshots: Snapshots,
     forwarded: ForwardedAppends,
@@ -131,8 +132,17 @@ impl Replicator {
 
     pub(crate) fn add_group(&mut self, slot: GroupSlot) {
         self.per_group.insert(slot, GroupReplication::default());
-        // The new replica has no deadline until its first tick.
-        self.next_tick_us = None;
+        self.forwarded.outcomes.mark_gap(slot, self.step_us);
+    }
+
+    /// Makes a tick due, because a replica is new or has other members, so that its deadline is unknown.
+    pub(crate) const fn request_tick(&mut self) {
+        self.next_tick_us = Some(self.step_us);
+    }
+
+    /// Returns the size of the snapshot responses that the replica of a group has received.
+    pub(crate) fn copied_bytes(&self, slot: GroupSlot) -> u64 {
+        self.per_group[slot].copied_bytes
     }
 
     /// Drops the state and the queued work of a group that this node does not lead, and fails the requests that wait
@@ -165,8 +175,8 @@ impl Replicator {
             peer_reads: _,
             health: _,
         } = self;
-        let removed = per_group.remove(slot).expect("a group is removed only once");
-        forwarded.outcomes.remove_group(removed.outcomes);
+        per_group.remove(slot).expect("a group is removed only once");
+        forwarded.outcomes.remove_group(slot);
         let dropped = persist_queue.iter().filter(|request| request.slot == slot).flat_map(|request| &request.entries);
         *persist_queue_bytes -= dropped.map(|entry| entry.frames.len() as u64).sum::<u64>();
         persist_queue.retain(|request| request.slot != slot);
@@ -214,12 +224,12 @@ impl Replicator {
     pub(crate) fn record_health_report(
         &mut self,
         now_us: u64,
-        voters: &ReplicaConfig,
+        local: NodeId,
         slot: GroupSlot,
-        peer: ReplicaId,
+        peer: NodeId,
         report: &HealthReport,
     ) {
-        self.health.record_report(now_us, voters, &mut self.per_group[slot].health, peer, report);
+        self.health.record_report(now_us, local, &mut self.per_group[slot].health, peer, report);
     }
 
     pub(crate) fn record_install_progress(&mut self) {
@@ -228,7 +238,7 @@ impl Replicator {
 
     /// Handles a completed log read. After a transient failure, the range is read again when Raft resends its entries.
     /// A device error is treated like corruption, so the follower will need a snapshot.
-    pub(crate) fn on_catch_up_read(&mut self, to: ReplicaId, base: Lsn, result: Result<Bytes, ReadFailure>) {
+    pub(crate) fn on_catch_up_read(&mut self, to: NodeId, base: Lsn, result: Result<Bytes, ReadFailure>) {
         self.catch_up.on_log_read(to, base, result);
     }
 

@@ -12,7 +12,7 @@ mod tailing;
 mod tier;
 mod watch;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use model::planted_bugs::planted;
@@ -47,6 +47,8 @@ use crate::stream::state::Stream;
 pub(crate) struct Reader {
     waiters: Waiters,
     watches: Watches,
+    /// The watches that a follower may serve.
+    follower_watches: BTreeSet<ReplyTo>,
     /// Readers whose records have arrived but that have not been served yet. They no longer count as waiting.
     woken: VecDeque<Waiter>,
     /// The reads that wait for a device or the tier, by the ID of their first request.

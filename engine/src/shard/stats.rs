@@ -150,16 +150,16 @@ pub struct ShardStats {
 /// A summary of the replication state of a shard's groups.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct GroupsStatus {
-    /// The number of groups in which this node votes. This is all of them, unless the node has replaced another or lost
-    /// data to corruption. 0 until the shard first publishes its statistics.
+    /// The number of groups in which this shard votes. That excludes learners, and replicas that have lost state.
+    /// 0 until the shard first publishes its statistics.
     pub voting_count: u64,
     /// The number of groups that this node leads.
     pub leading_count: u64,
     /// True if a leader has detected that this node lost entries that it had acknowledged.
     pub has_lost_state: bool,
-    /// The number of unreachable replicas of the groups that this node leads.
+    /// The number of unreachable voters of the groups that this node leads.
     pub unreachable_count: u64,
-    /// The largest number of entries that a reachable follower is not known to have persisted.
+    /// The largest number of entries that a reachable voter is not known to have persisted.
     pub lag_entries_max: u64,
     /// True if the operator has drained this node. See `LeadershipCommand::Drain`.
     pub is_drained: bool,

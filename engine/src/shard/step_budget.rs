@@ -8,7 +8,7 @@
 //! limits each kind of step. The simulator checks every step against that limit. `/metrics` reports the longest steps,
 //! with the CPU time that the driver measures.
 
-use crate::event::{Event, Op, TierDone};
+use crate::event::{Event, GroupQuery, Op, TierDone};
 
 macro_rules! kinds {
     ($($variant:ident, $name:literal, $doc:literal;)*) => {
@@ -53,7 +53,7 @@ impl StepKind {
     #[must_use]
     pub const fn of(event: &Event) -> Self {
         match event {
-            Event::Request(request) => match &request.op {
+            Event::Request(request) => match request.op.inner() {
                 Op::Append(_) | Op::Produce(_) | Op::Producers(_) | Op::Compaction(_) => Self::Append,
                 Op::Read(_)
                 | Op::Follow(_)
@@ -64,11 +64,14 @@ impl StepKind {
                 | Op::Probe { .. }
                 | Op::AwaitApplied { .. }
                 | Op::Leadership(_)
-                | Op::ResolveForwarded { .. } => Self::Read,
+                | Op::QueryGroup { query: GroupQuery::Statuses { .. }, .. }
+                | Op::FollowerRead(_)
+                | Op::ResolveForwarded(_) => Self::Read,
                 Op::ListStreams { .. }
                 | Op::ListGroupStreams { .. }
                 | Op::DescribeStream { .. }
                 | Op::MeterStorage(_)
+                | Op::QueryGroup { query: GroupQuery::Storage(_), .. }
                 | Op::Backup(_)
                 | Op::Class { .. } => Self::List,
                 Op::OpenSession { .. }
@@ -87,6 +90,8 @@ impl StepKind {
                 | Op::DeleteBasin { .. }
                 | Op::IssueToken { .. }
                 | Op::Coordinator { .. }
+                | Op::Cluster(_)
+                | Op::Replica(_)
                 | Op::RevokeToken { .. } => Self::Change,
             },
             Event::BurstEnd => Self::Seal,

@@ -8,17 +8,21 @@ use model::config::BasinConfig;
 use model::placement::Placement;
 use model::record::{BatchBuilder, Span};
 use model::stored::StoredRecords;
-use model::{BasinId, BasinName, Batch, FencingToken, GroupId, Position, Routes, Slot, StreamName};
-use replication::ReplicaId;
+use model::{BasinId, BasinName, Batch, FencingToken, GroupId, NodeId, Position, Routes, Slot, StreamName};
+use replication::membership::{Role, Store};
 use table::{BlockId, BuiltTable, Row, Table, TableId, TableInfo};
 use tiering::TierError;
 
 use crate::event::*;
+use crate::format::checkpoint::{CheckpointEnd, CheckpointHeader, GroupRow, MemberRow, PieceKind, PieceWriter};
 use crate::log::index_job::build;
-use crate::log::{Lsn, SegmentNo};
+use crate::log::{Geometry, Lsn, SegmentNo};
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::step::Step;
-use crate::shard::{CheckpointCopy, Dispatcher, LogImage, RecoveryError, RecoverySummary, Shard, ShardConfig};
+use crate::shard::recovery::recover::first_extent;
+use crate::shard::{
+    CheckpointCopy, Dispatcher, LogImage, NodeMembership, RecoveryError, RecoverySummary, Shard, ShardConfig,
+};
 
 /// The contents of stable storage.
 #[derive(Debug, Clone, Default)]
@@ -143,9 +147,11 @@ pub(crate) struct Rig {
     /// Log bytes read for all other purposes.
     pub(crate) read_bytes: u64,
     /// The messages sent to other replicas.
-    pub(crate) to_peers: Vec<(ReplicaId, GroupId, PeerMessage, Vec<u8>)>,
+    pub(crate) to_peers: Vec<(NodeId, GroupId, PeerMessage, Vec<u8>)>,
     /// The rows of the metadata group, as published to the workers.
     pub(crate) view: coordinators::registry::RegistryView,
+    /// The rows of the cluster map among them.
+    pub(crate) published_map: replication::control::ClusterMap,
     known: tiering::ChunkRegistry,
     partial_checkpoint: Option<Vec<u8>>,
     rows: Vec<Row>,
@@ -155,6 +161,11 @@ pub(crate) struct Rig {
 
 pub(crate) fn config() -> ShardConfig {
     ShardConfig::for_tests(Routes::for_single_node(Placement { groups_count: 2, shards_count: 1 }))
+}
+
+/// Returns the membership of a node in a cluster that the nodes 1 to `founders_count` have founded.
+pub(crate) fn membership(node: u64, founders_count: u64) -> NodeMembership {
+    NodeMembership::new(Store { node: NodeId(node), epoch: 0 }, (1..=founders_count).map(NodeId).collect())
 }
 
 pub(crate) fn basin() -> BasinName {
@@ -211,6 +222,24 @@ impl Rig {
         rig
     }
 
+    /// Returns an empty founder of a cluster in which the nodes in `learners` do not vote.
+    pub(crate) fn with_learners(config: ShardConfig, learners: &[u64]) -> Self {
+        let mut state = config.membership.founder_state();
+        for member in state.configuration.members.iter_mut().filter(|it| learners.contains(&it.store.node.0)) {
+            member.role = Role::Learner;
+        }
+        let (mut file, replay) = (PieceWriter::begin(), first_extent(Geometry { segment_bytes: config.segment_bytes }));
+        let identity = (config.directory_id, config.shard, config.segment_bytes);
+        file.push(PieceKind::Header, CheckpointHeader { identity, replay }.encode());
+        for id in config.routes.initial_groups_of(config.shard) {
+            let member = Some(MemberRow { created_at: Lsn(0), state: state.clone() });
+            file.push(PieceKind::Group, GroupRow { member, ..GroupRow::new(id) }.encode());
+        }
+        file.push(PieceKind::End, CheckpointEnd { durable_lsn: Lsn(0), applied: Vec::new() }.encode());
+        let checkpoint = (!learners.is_empty()).then(|| file.finish().to_vec());
+        Self::recover_with(config, MemoryDisk { checkpoint, ..MemoryDisk::default() }).expect("an empty log").0
+    }
+
     pub(crate) fn recover(disk: MemoryDisk) -> Result<(Self, RecoverySummary), RecoveryError> {
         Self::recover_with(config(), disk)
     }
@@ -244,6 +273,7 @@ impl Rig {
             read_bytes: 0,
             to_peers: vec![],
             view: coordinators::registry::RegistryView::default(),
+            published_map: Default::default(),
             known: tiering::ChunkRegistry::default(),
             partial_checkpoint: None,
             rows: vec![],
@@ -301,9 +331,13 @@ impl Rig {
                 Effect::Reply { to, reply } => {
                     assert!(self.replies.insert(to.token, reply).is_none(), "a request gets one reply")
                 }
-                Effect::PublishBasin(_) | Effect::PublishToken(_) | Effect::PublishLeader { .. } => {}
+                Effect::PublishBasin(_)
+                | Effect::PublishToken(_)
+                | Effect::PublishLeader { .. }
+                | Effect::PublishReplicas => {}
                 Effect::PublishRows(changes) => {
                     changes.iter().for_each(|(key, value)| self.view.apply(key, value.as_deref()));
+                    apply_map_rows(&mut self.published_map, &changes).expect("valid rows");
                 }
                 Effect::WriteExtent { lsn, segment, offset, bytes } => {
                     assert!(offset.is_multiple_of(4096) && bytes.len().is_multiple_of(4096));

@@ -448,7 +448,8 @@ impl Tier {
             leader_state.uploaded_through = leader_state.uploaded_through.max(group.uploads.uploaded_through());
             while leader_state.uploaded_through < indexer.tables().indexed_through() {
                 let segment = SegmentNo(leader_state.uploaded_through.0 + 1);
-                let needs_upload = !group.uploads.is_covered(segment, group.applied.tiered.up_to);
+                let needs_upload = segment >= log.geometry().segment(group.created_at)
+                    && !group.uploads.is_covered(segment, group.applied.tiered.up_to);
                 // A segment that is recycled or evicted has no live records of the group that the tier lacks.
                 if needs_upload && log.segments().contains(segment) && !log.segments().evicted().contains_key(&segment)
                 {
@@ -618,7 +619,10 @@ impl Tier {
         }
         let is_due = step.now.mono_us >= *self.retry_blocked_us.get_or_insert(step.now.mono_us + BLOCKED_RETRY_US);
         let is_short = |segment| is_overdue(&step.cx.config, step.log, segment);
-        let should_retry = |upload: &UploadState| matches!(upload, UploadState::Blocked(info, _, lost) if is_due || (lost.is_some() && is_short(info.segment)));
+        let should_retry = |upload: &UploadState| {
+            let UploadState::Blocked(info, _, lost) = upload else { return false };
+            is_due || (lost.is_some() && is_short(info.segment))
+        };
         if is_due {
             self.retry_blocked_us = None;
         }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use coordinators::producers::ProducerEvent;
 use model::config::{BasinConfig, Cipher, ResolvedStreamConfig, StreamConfig};
-use model::{BasinId, BasinName, Command, Position, StreamId, StreamName, TokenId};
-use replication::ReplicaId;
+use model::{BasinId, BasinName, Command, NodeId, Position, StreamId, StreamName, TokenId};
+use replication::membership::Configuration;
 use tiering::{Chunk, ChunkId};
 
 use crate::event::{BasinInfo, TokenChange};
@@ -144,10 +144,12 @@ pub enum ControlOp {
     /// Marks the preceding batch as forwarded by another node.
     Origin {
         /// The forwarding node.
-        node: ReplicaId,
+        node: NodeId,
         /// See [`Origin`](crate::event::Origin).
         number: u64,
     },
+    /// Replaces the members of the group. The descriptor of its entry is marked as a configuration.
+    Reconfigure(Configuration),
 }
 
 impl ControlOp {
@@ -170,7 +172,8 @@ impl ControlOp {
             | Self::ChangeChunks { .. }
             | Self::ChangeRows(_)
             | Self::DropRows { .. }
-            | Self::Origin { .. } => None,
+            | Self::Origin { .. }
+            | Self::Reconfigure(_) => None,
         }
     }
 
@@ -238,6 +241,9 @@ impl ControlOp {
             Self::Origin { node, number } => {
                 w.u8(14).u64(node.0).u64(*number);
             }
+            Self::Reconfigure(configuration) => {
+                w.u8(40).bytes(&configuration.encode());
+            }
         }
         w.finish()
     }
@@ -279,13 +285,14 @@ impl ControlOp {
                     removed: (0..r.u32()?).map(|_| name(&mut r)).collect::<Result<_, _>>()?,
                 }
             }
-            14 => Self::Origin { node: ReplicaId(r.u64()?), number: r.u64()? },
+            14 => Self::Origin { node: NodeId(r.u64()?), number: r.u64()? },
             30 => Self::CreateBase(NewBase::decode(&mut r)?),
             kind @ (31 | 32) => {
                 Self::SwitchBase { id: StreamId(r.u64()?), link: Box::new(BaseLink::decode(&mut r, kind == 32)?) }
             }
             20 => Self::ChangeRows(get_row_changes(&mut r)?),
             21 => Self::DropRows { basin: BasinId(r.u64()?) },
+            40 => Self::Reconfigure(Configuration::decode(r.bytes()?).map_err(|_| Malformed)?),
             _ => return Err(Malformed),
         };
         if r.is_empty() { Ok(op) } else { Err(Malformed) }

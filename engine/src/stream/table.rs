@@ -68,6 +68,11 @@ impl BasinUsage {
         self.0.range((Bound::Excluded(basin), Bound::Unbounded)).map(|(basin, stored)| (*basin, *stored))
     }
 
+    /// Returns the usage of all basins in metered bytes.
+    pub(crate) fn total(&self) -> u64 {
+        self.0.values().sum()
+    }
+
     /// Returns a basin's usage in metered bytes.
     #[must_use]
     pub(crate) fn get(&self, basin: BasinId) -> u64 {

@@ -1,4 +1,4 @@
-//! The backup job, which copies the groups of a running server one request at a time.
+//! The backup job, which copies the groups of a running server.
 //!
 //! The groups keep changing, so the order of the phases decides which references hold in the backup:
 //!
@@ -6,10 +6,12 @@
 //! 2. The generation of each group's newest stream. This includes the partition of every offset from phase 1.
 //! 3. The metadata group. It has the basin of every stream from phase 2, unless that basin has been deleted.
 //! 4. The streams that existed in phase 2. One that joined a topic after phase 3 is stored without its binding.
+//!    Only this phase copies several groups at once.
 //!
 //! A stream is stored as its row and exactly the records that this row describes. The server pins nothing, so a trim or
 //! a compaction may remove some of them first. The job then takes the stream's current row and continues from there.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::ops::Range;
@@ -17,6 +19,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coordinators::registry::RegistryView;
+use futures_util::future::try_join_all;
 use model::{GroupId, StreamId};
 use tiering::ChunkOptions;
 
@@ -87,17 +90,23 @@ impl From<Malformed> for BackupError {
     }
 }
 
-/// Copies all groups. It holds the topics in memory, and one page of rows, one catalog and one chunk at a time.
+/// Copies all groups. Each of `ios` copies the streams of one group at a time, and the first also copies the rest.
+///
+/// The job holds the topics in memory, and one page of rows, one catalog and one chunk for each of `ios`.
 ///
 /// # Errors
 ///
-/// Fails with the first error of `io`, or with a [`BackupError`].
-pub async fn back_up<I: BackupIo>(io: &mut I, options: ChunkOptions) -> Result<Backup, I::Error> {
-    let mut job = Job { io, options, groups_count: 1, segment_bytes: 0, cluster: RegistryView::default() };
+/// Fails with the first error of any of `ios`, or with a [`BackupError`].
+///
+/// # Panics
+///
+/// If `ios` is empty.
+pub async fn back_up<I: BackupIo>(ios: &mut [I], options: ChunkOptions) -> Result<Backup, I::Error> {
+    let mut job = Job { io: &mut ios[0], options, groups_count: 1, segment_bytes: 0 };
     // Every server has the data group 1, whose response has the number of groups.
-    let (mut heads, mut id) = (Vec::new(), 1);
+    let (mut heads, mut id, mut registry) = (Vec::new(), 1, RegistryView::default());
     while id <= job.groups_count {
-        heads.push(job.copy_head(GroupId(id)).await?);
+        heads.push(job.copy_head(GroupId(id), &mut registry).await?);
         id += 1;
     }
     let mut data_groups = Vec::new();
@@ -105,12 +114,20 @@ pub async fn back_up<I: BackupIo>(io: &mut I, options: ChunkOptions) -> Result<B
         let page = job.fetch_page(objects.group.id, SnapshotCursor::Start).await?;
         data_groups.push((objects, page.contents.group.ok_or(BackupError::InvalidResponse)?.generation));
     }
-    let mut groups = vec![job.copy_head(GroupId::METADATA).await?.group];
-    for (mut objects, generation) in data_groups {
-        job.copy_streams(&mut objects, generation).await?;
-        groups.push(objects.group);
-    }
-    Ok(Backup { segment_bytes: job.segment_bytes, groups })
+    let mut groups = vec![job.copy_head(GroupId::METADATA, &mut registry).await?.group];
+    let Job { groups_count, segment_bytes, .. } = job;
+    let (registry, remaining) = (&registry, RefCell::new(data_groups.iter_mut()));
+    let take_group = || remaining.borrow_mut().next();
+    let copies = ios.iter_mut().map(|io| async move {
+        let mut job = Job { io, options, groups_count, segment_bytes };
+        while let Some((objects, generation)) = take_group() {
+            job.copy_streams(objects, *generation, registry).await?;
+        }
+        Ok::<(), I::Error>(())
+    });
+    try_join_all(copies).await?;
+    groups.extend(data_groups.iter().map(|(objects, _)| objects.group));
+    Ok(Backup { segment_bytes, groups })
 }
 
 struct Job<'a, I> {
@@ -119,8 +136,6 @@ struct Job<'a, I> {
     /// The number of data groups and the segment size, from the latest page.
     groups_count: u32,
     segment_bytes: u64,
-    /// The topics that the backup contains.
-    cluster: RegistryView,
 }
 
 /// A page of a group's rows.
@@ -135,14 +150,14 @@ struct Page {
 type Progress = BTreeMap<StreamId, u64>;
 
 impl<I: BackupIo> Job<'_, I> {
-    /// Copies everything except the streams.
-    async fn copy_head(&mut self, group: GroupId) -> Result<ObjectWriter, I::Error> {
+    /// Copies everything except the streams. The rows of the metadata group are also applied to `registry`.
+    async fn copy_head(&mut self, group: GroupId, registry: &mut RegistryView) -> Result<ObjectWriter, I::Error> {
         let (mut objects, mut next) = (ObjectWriter::new(group), Some(SnapshotCursor::Start));
         while let Some(cursor) = next.filter(|cursor| !matches!(cursor, SnapshotCursor::Streams(_))) {
             let page = self.fetch_page(group, cursor).await?;
             next = page.next;
             if group == GroupId::METADATA {
-                page.contents.keyed_rows.iter().for_each(|(key, value)| self.cluster.apply(key, value.as_deref()));
+                page.contents.keyed_rows.iter().for_each(|(key, value)| registry.apply(key, value.as_deref()));
             }
             if objects.add_pieces(&page.pieces) {
                 self.store_catalog(&mut objects).await?;
@@ -153,7 +168,12 @@ impl<I: BackupIo> Job<'_, I> {
     }
 
     /// Copies the streams up to `generation`. The restore derives the row of a base from the link in its owner.
-    async fn copy_streams(&mut self, objects: &mut ObjectWriter, generation: u32) -> Result<(), I::Error> {
+    async fn copy_streams(
+        &mut self,
+        objects: &mut ObjectWriter,
+        generation: u32,
+        registry: &RegistryView,
+    ) -> Result<(), I::Error> {
         let (group, mut next) = (objects.group.id, Some(SnapshotCursor::Streams(0)));
         while let Some(cursor) = next {
             let page = self.fetch_page(group, cursor).await?;
@@ -164,7 +184,7 @@ impl<I: BackupIo> Job<'_, I> {
             let (mut encoder, mut pieces) = (RowEncoder::new(group, page.applied_index), PieceWriter::default());
             for row in rows {
                 if let Some(mut row) = self.complete_stream(objects, row, &mut progress).await? {
-                    self.unbind_from_missing_topic(&mut row);
+                    unbind_from_missing_topic(&mut row, registry);
                     encoder.push(&row, &mut pieces);
                     objects.group.streams_count += 1;
                 }
@@ -177,13 +197,6 @@ impl<I: BackupIo> Job<'_, I> {
         }
         self.store_chunk(objects).await?;
         self.store_catalog(objects).await
-    }
-
-    /// Removes the binding to a topic that is not in the backup. Only deleting that topic could otherwise remove it.
-    fn unbind_from_missing_topic(&self, row: &mut Stream) {
-        if row.config.partition.is_some_and(|it| self.cluster.topic_by_id(row.basin, it.topic_id).is_none()) {
-            Arc::make_mut(&mut row.config).partition = None;
-        }
     }
 
     /// Follows a stream whose records were unavailable to its current row, until a row's records are all stored.
@@ -289,6 +302,13 @@ impl<I: BackupIo> Job<'_, I> {
     async fn store(&mut self, object: Option<Object>) -> Result<(), I::Error> {
         let Some((name, object)) = object else { return Ok(()) };
         self.io.store(name, object).await
+    }
+}
+
+/// Removes the binding to a topic that is not in the backup. Only deleting that topic could otherwise remove it.
+fn unbind_from_missing_topic(row: &mut Stream, registry: &RegistryView) {
+    if row.config.partition.is_some_and(|it| registry.topic_by_id(row.basin, it.topic_id).is_none()) {
+        Arc::make_mut(&mut row.config).partition = None;
     }
 }
 

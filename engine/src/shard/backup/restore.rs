@@ -10,12 +10,14 @@ use bytes::Bytes;
 use model::lineage::RESTORE_TERM_STEP;
 use model::{GroupId, Position, StreamId};
 use replication::HardState;
+use replication::membership::MemberState;
 use tiering::{MemoryChunkStore, OpenChunk, chunk_name};
 
 use crate::format::catalog;
-use crate::format::checkpoint::{CheckpointEnd, CheckpointHeader, GroupRow, PieceKind, PieceWriter};
+use crate::format::checkpoint::{CheckpointEnd, CheckpointHeader, GroupRow, MemberRow, PieceKind, PieceWriter};
 use crate::format::extent::verify_frames_from;
 use crate::format::frame::FrameHeader;
+use crate::log::Lsn;
 use crate::shard::backup::log_writer::{RecordWriter, RestoreIo, WrittenLog};
 use crate::shard::backup::objects::{BackupGroup, catalog_name, chunk_id};
 use crate::shard::checkpoint::page::SnapshotPage;
@@ -47,6 +49,8 @@ pub enum RestoreError {
 /// Writes the records of `groups`, which must be all groups of the shard in order, and returns the remaining files of
 /// the log. Each stream continues `skipped` sequence numbers after its tail.
 ///
+/// Unless the node is a founder, the checkpoint records that it is the only voter of these groups.
+///
 /// # Errors
 ///
 /// See [`RestoreError`].
@@ -57,12 +61,14 @@ pub fn restore_backup(
     io: &mut dyn RestoreIo,
 ) -> Result<RestoredLog, RestoreError> {
     let (mut writer, mut pieces, mut restored) = (RecordWriter::new(config), PieceWriter::default(), Vec::new());
+    let member = (!config.membership.is_founder())
+        .then(|| MemberRow { created_at: Lsn(0), state: MemberState::of_restored(config.membership.node()) });
     for group in groups {
         let (row, streams) = read_catalogs(io, group, &mut pieces)?;
         let (row, mut streams) = add_bases(row, streams);
         copy_records(io, &mut writer, group, &mut streams)?;
         let final_frames = encode_streams(&row, streams, skipped, &mut pieces);
-        restored.push((row, final_frames));
+        restored.push((GroupRow { member: member.clone(), ..row }, final_frames));
     }
     let WrittenLog { mut log, cold, tables } = writer.finish(io)?;
     let (mut head, replay) = (PieceWriter::begin(), log.end());

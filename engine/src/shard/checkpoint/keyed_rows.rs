@@ -38,7 +38,7 @@ pub(super) fn put_keyed_rows(
 }
 
 /// Decodes the payload of a piece that [`put_keyed_rows`] wrote.
-pub(super) fn get_keyed_rows(p: &mut Reader<'_>) -> Result<(GroupId, Vec<RowChange>), Malformed> {
+pub(crate) fn get_keyed_rows(p: &mut Reader<'_>) -> Result<(GroupId, Vec<RowChange>), Malformed> {
     Ok((GroupId(p.u32()?), get_row_changes(p)?))
 }
 

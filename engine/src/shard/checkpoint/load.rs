@@ -8,7 +8,8 @@ use tiering::Chunk;
 
 use crate::event::{BasinInfo, TokenChange};
 use crate::format::checkpoint::{
-    CheckpointEnd, CheckpointHeader, ColdSegments, GroupRow, PieceKind, TieredSegments, UploadRow, next_piece, open,
+    CheckpointEnd, CheckpointHeader, ColdSegments, GroupRow, PieceKind, TieredSegments, Tombstones, UploadRow,
+    decode_tombstones, next_piece, open,
 };
 use crate::format::chunk::get_chunks;
 use crate::format::codec::{Malformed, Reader};
@@ -28,6 +29,7 @@ pub(crate) struct LoadedCheckpoint {
     pub(crate) replay: LogEnd,
     pub(crate) durable_lsn: Lsn,
     pub(crate) groups: Vec<GroupRow>,
+    pub(crate) tombstones: Tombstones,
     pub(crate) cold: ColdSegments,
     /// The streams, each with its group and the entry that it is current to. They are boxed individually, because
     /// zeroing one contiguous allocation for a million streams would dominate startup time.
@@ -74,6 +76,7 @@ pub(crate) fn load(bytes: &[u8], expected: (u128, ShardId, u64)) -> Result<Loade
         durable_lsn: Lsn(0),
         cold: ColdSegments { last: SegmentNo(0), rows: BTreeMap::new() },
         groups: Vec::new(),
+        tombstones: Tombstones::new(),
         streams: Vec::new(),
         basins: Vec::new(),
         basins_index: 0,
@@ -113,6 +116,7 @@ pub(crate) fn load(bytes: &[u8], expected: (u128, ShardId, u64)) -> Result<Loade
                 let (group, rows) = get_keyed_rows(&mut p).map_err(corrupt)?;
                 loaded.keyed_rows.entry(group).or_default().apply(&rows);
             }
+            21 => loaded.tombstones = decode_tombstones(payload).map_err(corrupt)?,
             _ => return Err("the checkpoint was written by a newer version of Millrace".into()),
         }
     }

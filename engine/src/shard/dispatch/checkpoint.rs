@@ -9,7 +9,8 @@ impl Dispatcher {
     /// urgently needed segments, or if another component is waiting for one.
     pub(super) fn consider_checkpoint(&mut self, step: &mut Step<'_>) {
         let snapshots = self.replicator.snapshots();
-        let (is_wanted, is_unwanted) = (snapshots.wants_checkpoint(), snapshots.is_starting());
+        let is_wanted = snapshots.wants_checkpoint() || self.changes.wants_checkpoint(step.groups);
+        let is_unwanted = snapshots.is_starting();
         if self.checkpointer.is_checkpoint_due(step, &self.indexer, is_wanted, is_unwanted, || {
             self.replicator.can_replay_less(&step.cx.config, step.log, step.groups, &self.checkpointer)
         }) {
@@ -34,10 +35,14 @@ impl Dispatcher {
     }
 
     pub(crate) fn begin_checkpoint(&mut self, step: &mut Step<'_>) {
+        if self.changes.is_forcing_metadata(step.groups) {
+            return;
+        }
+        self.make_replica_changes(step);
         self.replicator.transition_install(InstallPhase::Complete, InstallPhase::Checkpointing);
         self.replicator.begin_saving_snapshots();
         self.indexer.on_checkpoint_started();
-        self.checkpointer.start_checkpoint(step.log, step.groups, step.effects);
+        self.checkpointer.start_checkpoint(step.log, step.effects);
     }
 
     /// Writes the next piece of the checkpoint, or commits it.
@@ -48,6 +53,7 @@ impl Dispatcher {
             step.cx.stats.checkpoints_total += 1;
             self.replicator.transition_install(InstallPhase::Checkpointing, InstallPhase::Durable);
             self.checkpointer.advance_replay_start(step.log);
+            self.on_replica_changes_saved(step);
             return self.retry_deferred(step);
         }
         if self.checkpointer.needs_replay_start() {

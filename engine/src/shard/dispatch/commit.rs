@@ -44,7 +44,7 @@ impl Dispatcher {
         while step.cx.work.units() < APPLY_WORK_MAX {
             let Some((before, extent)) = step.log.pop_durable_extent() else { break };
             let lsn = extent.lsn;
-            if !step.cx.config.voters.is_single_node() {
+            if step.cx.config.membership.has_peers {
                 self.replicator.record_extent(before);
             }
 
@@ -110,14 +110,15 @@ impl Dispatcher {
         if self.replicator.is_awaiting_snapshot(step.groups, slot) {
             return;
         }
-        let (commit, is_single_node) = (step.groups[slot].committed, step.cx.config.voters.is_single_node());
+        let (commit, has_peers) = (step.groups[slot].committed, step.cx.config.membership.has_peers);
+        let configuration_index = step.groups[slot].replica.configuration().index;
         while let Some(entry) = step.groups[slot].log.pop_committed(commit) {
             let group = &step.groups[slot];
             assert!(
                 group.replica.is_committed(entry.index, entry.term),
                 "only the entry that Raft committed is applied"
             );
-            if !is_single_node {
+            if has_peers {
                 let group = &mut step.groups[slot];
                 group.log.retain_applied(&entry, group.replica.retained_count(entry.index));
             }
@@ -130,10 +131,13 @@ impl Dispatcher {
         let group = &mut step.groups[slot];
         group.replica.on_applied(group.applied_index);
         step.cx.work.add(group.release_replies(step.effects));
-        if !is_single_node {
+        if has_peers {
             self.on_role_change(step, slot);
             self.ack_committed_early(step, slot);
             self.replicator.fail_stale_outcome_queries(step.groups, slot, step.effects);
+        }
+        if step.groups[slot].replica.configuration().index != configuration_index {
+            self.on_reconfigured(step, slot, woken);
         }
     }
 
@@ -202,19 +206,12 @@ impl Dispatcher {
                     }
                     self.on_control_applied(step, slot, &op);
                     self.on_rows_changed(step, slot, &op);
-                    if let ControlOp::Origin { node, number } = op
-                        && node == step.cx.config.voters.local_id
-                    {
+                    if let ControlOp::Origin { node, number } = op {
                         let appended = last.take().filter(|(stream, _)| {
                             !step.groups.is_write_through(&step.cx.config, StreamRef { slot, id: *stream })
                         });
-                        self.replicator.on_forwarded_append_applied(
-                            step.now,
-                            slot,
-                            number,
-                            appended.map(|(_, appended)| appended),
-                            step.effects,
-                        );
+                        let appended = appended.map(|(_, appended)| appended);
+                        self.replicator.on_forwarded_append_applied(step, slot, node, number, appended);
                     }
                     let ack_timing =
                         self.tier.buffer_write_through_change(&step.cx.config, step.groups, slot, index, &op);
@@ -242,7 +239,9 @@ impl Dispatcher {
         };
         let change = step.groups.apply_batch(slot, index, op, lsn, indexing);
         let (id, stream) = (step.groups[slot].id, step.groups[slot].applied.streams.get(op.stream));
-        if stream.is_none_or(|stream| !stream.is_base) {
+        // Only the leader counts, so that the sum over all nodes has each append once.
+        let is_leader = !step.cx.config.membership.has_peers || step.groups[slot].leader_state.is_some();
+        if is_leader && stream.is_none_or(|stream| !stream.is_base) {
             step.cx.stats.appends_total += 1;
             step.cx.stats.records_total += op.end.seq_num - op.first.seq_num;
             step.cx.stats.append_metered_bytes_total += u64::from(op.metered_bytes);

@@ -3,7 +3,7 @@
 
 use model::planted_bugs::planted;
 
-use crate::event::{Effects, Event, LeaseRequest, Now, Op, Reply, ReplyTo, Request};
+use crate::event::{Effect, Effects, Event, LeaseRequest, Now, Op, Reply, ReplyTo, Request};
 use crate::shard::config::CONTROL_BYTES_MAX;
 use crate::shard::dispatch::compaction::compaction_bytes_max;
 use crate::shard::groups::Groups;
@@ -55,8 +55,7 @@ impl Shard {
     pub fn is_idle(&self) -> bool {
         self.dispatcher.has_no_pending_requests(&self.log, &self.groups)
             && !self.dispatcher.checkpointer.is_final_due()
-            && !(self.cx.is_draining
-                && self.dispatcher.replicator.has_transferable_groups(&self.cx.config, &self.groups))
+            && !(self.cx.is_draining && self.dispatcher.replicator.has_transferable_groups(&self.groups))
     }
 }
 
@@ -137,12 +136,16 @@ impl Dispatcher {
         self.relocate_entries(step);
         self.replicator.poll_read_index(step);
         self.replicator.flush_peer_messages(step);
+        if std::mem::take(&mut step.cx.has_replica_news) {
+            step.effects.push(Effect::PublishReplicas);
+        }
         self.arm_timer(step);
     }
 
     fn start(&mut self, step: &mut Step<'_>) {
         step.groups.start_groups(&step.cx.config, step.now, step.effects);
         step.groups.start_keyed_rows(step.effects);
+        self.replicator.start_outcome_cache(step);
         step.groups.publish_all_chunks(&step.cx.config, step.effects);
         self.tick_replicas(step);
         step.log.request_seal();
@@ -177,8 +180,7 @@ impl Dispatcher {
 
     fn serve(&mut self, step: &mut Step<'_>, request: Request) {
         // A probe checks leadership itself, and needs no ReadIndex round.
-        let is_replica_read = matches!(&request.op, Op::Coordinator { request, .. } if request.is_replica_read());
-        if matches!(request.op, Op::Probe { .. }) || is_replica_read || !self.reject_if_not_leader(step, &request) {
+        if matches!(request.op, Op::Probe { .. }) || !self.reject_if_not_leader(step, &request) {
             self.dispatch_request(step, request);
         }
     }
@@ -231,7 +233,7 @@ impl Dispatcher {
                 let claims: Vec<_> = page.iter().map(|stream| stream.claimed_by).collect();
                 step.effects.reply(to, Reply::GroupStreams(page.into_iter().zip(claims).collect(), has_more));
             }
-            Op::MeterStorage(scope) => step.meter_storage(to, scope),
+            Op::MeterStorage(scope) => step.meter_storage(to, scope, None),
             Op::CreateBasin { basin, config, request_key } => self.create_basin(step, to, basin, config, request_key),
             Op::EnsureBasin { basin, config } => self.ensure_basin(step, to, basin, config),
             Op::ReconfigureBasin { basin, change } => self.reconfigure_basin(step, to, &basin, change),
@@ -242,10 +244,12 @@ impl Dispatcher {
             Op::Probe { group, needs_all } => step.effects.reply(to, self.replicator.probe(step, group, needs_all)),
             Op::AwaitApplied { group, index } => step.groups.await_applied(step.now, to, group, index, step.effects),
             Op::Leadership(command) => self.replicator.handle_leadership_command(step, to, command),
-            Op::ResolveForwarded { origin, sent_us } => {
-                self.replicator.resolve_forwarded_append(step, to, origin, sent_us)
-            }
+            Op::ResolveForwarded(origin) => self.replicator.resolve_forwarded_append(step, to, origin),
+            Op::QueryGroup { group, query } => self.query_group(step, to, group, query),
+            Op::FollowerRead(read) => self.follower_read(step, to, arrived_us, *read),
             Op::Coordinator { group, request } => self.call_coordinator(step, to, group, *request),
+            Op::Cluster(request) => self.call_controller(step, to, *request),
+            Op::Replica(command) => self.on_replica_command(step, to, *command),
             Op::Class { request, .. } => step.handle_class_request(to, request),
         }
     }
@@ -253,6 +257,7 @@ impl Dispatcher {
     /// Retries work that was waiting for space in the open extent, as far as space allows.
     pub(super) fn retry_deferred(&mut self, step: &mut Step<'_>) {
         self.write_persist_queue(step);
+        self.step_towards_targets(step);
         self.write_snapshot_frames(step);
         self.run_background_tasks(step);
         while let Some(request) = self.deferred.pop_front() {
@@ -272,7 +277,7 @@ impl Dispatcher {
     fn prepare_segment(&mut self, step: &mut Step<'_>) {
         // Votes must always be persisted: a replica that cannot write them blocks the other replicas.
         let is_stuck = (self.indexer.cleaner_lacks_space(&step.cx.config, step.log) && !self.is_reclaiming_space(step))
-            || (step.log.segments().is_awaited() && !step.cx.config.voters.is_single_node());
+            || (step.log.segments().is_awaited() && step.cx.config.membership.has_peers);
         step.log.prepare_next_segment(&step.cx.config, step.now, is_stuck, step.effects);
     }
 
@@ -334,12 +339,15 @@ pub(super) fn log_bytes_max(op: &Op) -> usize {
         | Op::Probe { .. }
         | Op::AwaitApplied { .. }
         | Op::Leadership(_)
-        | Op::ResolveForwarded { .. }
+        | Op::Replica(_)
+        | Op::ResolveForwarded(_)
+        | Op::QueryGroup { .. }
+        | Op::FollowerRead(_)
         | Op::MeterStorage(_)
         | Op::Class { .. }
         | Op::ListGroupStreams { .. }
         | Op::ListStreams { .. } => 0,
         // The writes of coordinators have their own queue.
-        Op::Coordinator { .. } => 0,
+        Op::Coordinator { .. } | Op::Cluster(_) => 0,
     }
 }

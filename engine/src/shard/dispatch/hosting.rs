@@ -1,5 +1,5 @@
-//! Runs Kafka's coordinators for topics, consumer groups and transactions on the leader of a Raft group. It admits
-//! their requests, runs their timers, stages their writes and sends their responses.
+//! Runs Kafka's coordinators and the cluster's controller on the leader of a Raft group. It admits their requests, runs
+//! their timers, stages their writes and sends their responses.
 
 use coordinators::consumer_groups::{self, GroupRequest};
 use coordinators::registry::{RegistryRequest, shortens_retention};
@@ -7,6 +7,7 @@ use coordinators::store::RowStore;
 use coordinators::transactions::{self, TransactionOp, TransactionRequest};
 use coordinators::{CoordinatorRequest, CoordinatorResponse, Time};
 use model::{GroupId, Rejected, Unavailable};
+use replication::control::{ClusterRequest, ClusterResponse, Refusal};
 
 use crate::event::{Now, Reply, ReplyTo};
 use crate::format::keyed_rows::encoded_bytes_max;
@@ -63,6 +64,31 @@ impl Dispatcher {
         self.finish_coordinator_call(step, slot, work);
         let deadline_ms = step.groups[slot].coordinator_deadline_ms();
         step.groups.row_schedule.tick_by(deadline_ms);
+    }
+
+    /// Passes a request to the controller.
+    ///
+    /// Moving replicas is how a full node gets space, so the controller's rows may use all of the log, and ignore the
+    /// limits on keyed rows. It writes only on changes, and a checkpoint frees the log that they took.
+    pub(super) fn call_controller(&mut self, step: &mut Step<'_>, to: ReplyTo, request: ClusterRequest) {
+        if step.cx.is_draining {
+            return step.effects.reply(to, Reply::Failed(Unavailable::Draining.into()));
+        }
+        if !self.may_use_space(step, GroupId::METADATA, WritePurpose::Reclaim, to) {
+            return;
+        }
+        let Some(map) = step.cx.map.as_ref().filter(|map| !map.founders().is_empty()) else {
+            return step.effects.reply(to, Reply::Cluster(Box::new(ClusterResponse::Refused(Refusal::NotReady))));
+        };
+        if matches!(request, ClusterRequest::Heartbeat(_)) {
+            // A deposed leader's response misleads no agent, and an idle cluster saves a round per node and second.
+            self.replicator.skip_confirmation(to);
+        }
+        let slot = step.groups.metadata_slot();
+        let time = time_of(step.now, &step.groups[slot]);
+        let (host, applied) = host_of(&mut step.groups[slot]);
+        let work = host.call_controller(applied, time, map, to, request);
+        self.finish_coordinator_call(step, slot, work);
     }
 
     /// Passes a request to the transaction coordinator, which decides what it may write to a full log.
@@ -249,14 +275,13 @@ impl Dispatcher {
     pub(super) fn on_rows_changed(&mut self, step: &mut Step<'_>, slot: GroupSlot, op: &ControlOp) {
         let ControlOp::ChangeRows(changes) = op else { return };
         step.cx.work.add(changes.len() as u64 * ROW_COST);
-        publish_rows(step.groups[slot].id, changes.iter().cloned(), step.effects);
+        publish_rows(&step.groups[slot], changes.iter().cloned(), step.effects);
         self.send_ready_responses(step, slot);
     }
 
     fn send_ready_responses(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
         let Some(leader_state) = &mut step.groups[slot].leader_state else { return };
-        while let Some(HeldResponse { to, response, own_write, .. }) = leader_state.coordinators.pop_ready() {
-            let reply = Reply::Coordinator(Box::new(response));
+        while let Some(HeldResponse { to, reply, own_write, .. }) = leader_state.coordinators.pop_ready() {
             // A write that was made after the request arrived, and has committed, confirms the leadership.
             if own_write.is_some() {
                 self.replicator.reply_committed(&step.cx.config, to, reply, step.effects);

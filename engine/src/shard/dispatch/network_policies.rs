@@ -66,11 +66,11 @@ mod tests {
     }
 
     fn create() -> Op {
-        Op::cluster(RegistryRequest::CreatePolicy { id: office(), cidrs: "10.0.0.0/8".parse().expect("valid") })
+        Op::registry(RegistryRequest::CreatePolicy { id: office(), cidrs: "10.0.0.0/8".parse().expect("valid") })
     }
 
     fn delete() -> Op {
-        Op::cluster(RegistryRequest::DeletePolicy { id: office() })
+        Op::registry(RegistryRequest::DeletePolicy { id: office() })
     }
 
     fn token(id: &str, network_policy: Option<PolicyId>) -> Arc<AccessToken> {

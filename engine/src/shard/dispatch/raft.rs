@@ -1,9 +1,9 @@
 //! Handles peer messages, ticks and role changes, and writes replicated entries as space in the log allows.
 
 use bytes::Bytes;
-use model::GroupId;
 use model::planted_bugs::{Mutation, planted};
-use replication::{Message, MessageKind, ReplicaId};
+use model::{GroupId, NodeId};
+use replication::{Message, MessageKind};
 
 use crate::event::{Effect, Op, PeerMessage, Request};
 use crate::format::entry::HARD_STATE_BYTES;
@@ -21,7 +21,7 @@ use crate::shard::step_budget::StepKind;
 impl Dispatcher {
     /// Serves the waiting requests whose entries are now applied.
     pub(super) fn serve_early_ack_waiters(&mut self, step: &mut Step<'_>) {
-        if step.cx.config.voters.is_single_node() {
+        if !step.cx.config.membership.has_peers {
             return;
         }
         for slot in step.groups.slots() {
@@ -43,47 +43,37 @@ impl Dispatcher {
     pub(super) fn on_peer_message(
         &mut self,
         step: &mut Step<'_>,
-        from: ReplicaId,
+        from: NodeId,
         group: GroupId,
         message: PeerMessage,
         frames: Bytes,
     ) {
         self.replicator.record_message(step.now, from);
-        let message = match (message, step.groups.slot(group)) {
-            (PeerMessage::Snapshot(snapshot_message), Some(slot)) if step.cx.config.voters.members.contains(&from) => {
-                return self.on_snapshot_message(step, from, slot, snapshot_message, &frames);
+        // The sender may not know yet that this replica has been removed.
+        let Some(slot) = step.groups.slot(group) else { return };
+        let message = match message {
+            PeerMessage::Snapshot(message) => return self.on_snapshot_message(step, from, slot, message, &frames),
+            PeerMessage::Health(report) => {
+                let local = step.cx.config.membership.node();
+                return self.replicator.record_health_report(step.now.mono_us, local, slot, from, &report);
             }
-            (PeerMessage::Health(report), Some(slot)) if step.cx.config.voters.members.contains(&from) => {
-                return self.replicator.record_health_report(
-                    step.now.mono_us,
-                    &step.cx.config.voters,
-                    slot,
-                    from,
-                    &report,
-                );
-            }
-            (PeerMessage::Snapshot(_) | PeerMessage::Health(_), _) => {
-                step.cx.stats.invalid_peer_messages_total += 1;
-                return;
-            }
+            PeerMessage::ReadersWaiting => return step.groups[slot].on_readers_waiting(step.now.mono_us),
             // These messages extend a log that this replica does not have yet.
-            (
-                PeerMessage::Raft(Message { kind: MessageKind::AppendEntries | MessageKind::SnapshotNeeded, .. }),
-                Some(slot),
-            ) if self.replicator.is_awaiting_snapshot(step.groups, slot) => {
+            PeerMessage::Raft(Message { kind: MessageKind::AppendEntries | MessageKind::SnapshotNeeded, .. })
+                if self.replicator.is_awaiting_snapshot(step.groups, slot) =>
+            {
                 return;
             }
-            (PeerMessage::Raft(Message { kind: MessageKind::TimeoutNow, .. }), _) if step.cx.is_draining => return,
-            (PeerMessage::Raft(message), _) => message,
+            PeerMessage::Raft(Message { kind: MessageKind::TimeoutNow, .. }) if step.cx.is_draining => return,
+            PeerMessage::Raft(message) => message,
         };
-        if let (MessageKind::TimeoutNow, Some(slot)) = (message.kind, step.groups.slot(group)) {
+        if message.kind == MessageKind::TimeoutNow {
             self.replicator.note_transfer_request(step.now, slot, from, message.hint);
             if self.replicator.decline_transfer(step, slot, from, message.hint) {
                 return;
             }
         }
-        let received = split_received_entries(group, &message, frames);
-        let (Some(slot), Some(mut received)) = (step.groups.slot(group), received) else {
+        let Some(mut received) = split_received_entries(group, &message, frames) else {
             step.cx.stats.invalid_peer_messages_total += 1;
             return;
         };
@@ -101,16 +91,18 @@ impl Dispatcher {
 
     /// Ticks the Raft replicas and polls replication timeouts, if due.
     pub(super) fn tick_replicas(&mut self, step: &mut Step<'_>) {
-        if step.cx.config.voters.is_single_node()
+        if !step.cx.config.membership.has_peers
             || self.replicator.next_tick_us(step.cx).is_some_and(|at_us| step.now.mono_us < at_us)
         {
             return;
         }
         self.replicator.tick(step);
+        self.are_targets_due = true;
         for slot in step.groups.slots() {
             self.on_role_change(step, slot);
             self.replicator.handle_ready(step, slot, &mut Vec::new());
             step.groups[slot].time_out_awaited(step.now.mono_us, step.effects);
+            self.poll_follower_reads(step, slot);
         }
         self.apply_and_persist(step, step.groups.slots());
         self.poll_snapshot_install(step);
@@ -142,13 +134,13 @@ impl Dispatcher {
 
     fn write_persist_request(&mut self, step: &mut Step<'_>, next: &mut PersistRequest) -> bool {
         if self.replicator.needs_hard_state(step.groups, next) {
-            if !self.ensure_replicated_space(step, HARD_STATE_BYTES) {
+            if !self.ensure_extent_space(step, HARD_STATE_BYTES) {
                 return false;
             }
             write_hard_state(step.log, step.groups, next);
         }
         while let Some(bytes) = next.next_entry_bytes() {
-            if !self.ensure_replicated_space(step, bytes) {
+            if !self.ensure_extent_space(step, bytes) {
                 return false;
             }
             self.replicator.write_next_entry(step, next);
@@ -160,13 +152,13 @@ impl Dispatcher {
     /// Copies old unapplied entries to the end of the log, as far as space and the step's budget allow.
     pub(super) fn relocate_entries(&mut self, step: &mut Step<'_>) {
         // The budget of a checkpoint step has no room for a copy.
-        if step.cx.config.voters.is_single_node() || step.cx.work.last().0 == StepKind::Checkpoint {
+        if !step.cx.config.membership.has_peers || step.cx.work.last().0 == StepKind::Checkpoint {
             return;
         }
         let mut has_copied = false;
         while step.cx.work.units() < RELOCATION_WORK_MAX
             && let Some(bytes) = self.replicator.poll_relocation(step)
-            && self.ensure_replicated_space(step, bytes)
+            && self.ensure_extent_space(step, bytes)
         {
             self.replicator.relocate_next_entry(step);
             has_copied = true;
@@ -183,6 +175,7 @@ impl Dispatcher {
         if !was_leader && step.groups[slot].leader_state.is_some() {
             // The previous leader may have left data to upload, and no further write may come to trigger that.
             self.tier.request_check();
+            (step.cx.has_replica_news, self.are_targets_due) = (true, true);
             let deadline_ms = step.groups[slot].coordinator_deadline_ms();
             step.groups.row_schedule.tick_by(deadline_ms);
         }
@@ -192,6 +185,7 @@ impl Dispatcher {
         if published != (leader, term) {
             step.effects.push(Effect::PublishLeader { group: group.id, leader, term });
             step.cx.stats.leaders_changed_total += u64::from(published.0 != leader);
+            step.cx.has_replica_news = true;
         }
         if let Some(leader_state) = lost {
             self.step_down(step, slot, leader_state);
@@ -227,7 +221,7 @@ impl Dispatcher {
     pub(crate) fn reject_if_not_leader(&mut self, step: &mut Step<'_>, request: &Request) -> bool {
         let Some(id) = request.op.group() else { return false };
         let slot = step.groups.slot(id);
-        if slot.is_some() && step.cx.config.voters.is_single_node() {
+        if slot.is_some() && !step.cx.config.membership.has_peers {
             return false;
         }
         let append = if let Op::Append(append) = &request.op { Some(append) } else { None };
@@ -242,7 +236,7 @@ impl Dispatcher {
             if counts_as_load(&request.op) {
                 leader_state
                     .client_locality
-                    .record_request(request.forwarded_by.unwrap_or(step.cx.config.voters.local_id));
+                    .record_request(request.forwarded_by.unwrap_or(step.cx.config.membership.node()));
             }
             self.replicator.register_request(group.slot, request.reply_to);
             return leader_state.early_acks.defer_if_ahead(request, group.applied_index);

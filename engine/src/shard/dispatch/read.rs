@@ -147,8 +147,10 @@ impl Dispatcher {
                 continue;
             }
             let Some(Waiter { to, follow }) = self.reader.pop_woken() else { continue };
-            let group = step.groups.slot(follow.target.group);
-            if group.is_some_and(|slot| step.groups[slot].leader_state.is_some()) {
+            let group = step.groups.slot(follow.target.group).map(|slot| &step.groups[slot]);
+            if group.is_some_and(|group| {
+                group.leader_state.is_some() || (self.replicator.is_follower_read(to) && group.may_serve_records())
+            }) {
                 self.follow(step, to, follow);
             } else {
                 step.cx.work.add(1);

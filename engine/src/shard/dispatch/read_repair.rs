@@ -10,7 +10,7 @@ use crate::log::SegmentNo;
 use crate::shard::Dispatcher;
 use crate::shard::groups::lookup::StreamRef;
 use crate::shard::groups::step::Step;
-use crate::shard::raft::read_repair::{FetchedRow, RepairOutcome, RowRewriter, WantedRecords, other_voters_count};
+use crate::shard::raft::read_repair::{FetchedRow, RepairOutcome, RowRewriter, WantedRecords};
 use crate::shard::read::{PendingRead, continue_read_with, is_peer_read};
 
 impl Dispatcher {
@@ -30,8 +30,8 @@ impl Dispatcher {
         }
         let stream_ref = step.groups.find_stream(step.cx, read.target()).ok().flatten();
         // A read on behalf of another replica fails here. That replica then tries the next one itself.
-        let Some(StreamRef { slot, .. }) =
-            stream_ref.filter(|_| other_voters_count(&step.cx.config) > 0 && !is_peer_read(read.to()))
+        let has_other_voter = |stream: &StreamRef| step.groups[stream.slot].other_voters().next().is_some();
+        let Some(StreamRef { slot, .. }) = stream_ref.filter(|it| has_other_voter(it) && !is_peer_read(read.to()))
         else {
             return step.effects.reply(read.to(), Reply::Failed(Failure::Corrupt(problem)));
         };

@@ -1,60 +1,254 @@
-//! Adds the replica of a Raft group to a running shard, and removes it.
+//! Executes the agent's commands, which create, remove and force the replicas of a running shard (ADR 0068).
 //!
-//! Both change only the memory of the shard. Recovery still takes the groups from the routing tables, so no request or
-//! event leads here yet.
+//! ```text
+//! command -> the replica is paused -> a checkpoint starts: its state changes -> the checkpoint is committed
+//!   -> create, force: the replica resumes
+//!   -> remove: its streams are purged in short steps -> its tombstone is published
+//! ```
+//!
+//! No command writes to the log, so all of them work when it is full. The commands that arrive before a checkpoint
+//! starts share it. A removed replica keeps its state until that checkpoint is committed, because a crash would bring
+//! it back.
 
 use model::GroupId;
-use replication::{RecoveredRaftState, Replica};
+use model::planted_bugs::Mutation;
+use replication::HardState;
+use replication::control::{ClusterMap, Recovery, ReplicaCommand};
+use replication::membership::{Member, MemberId, MemberState, Role};
 
-use crate::event::Effect;
+use crate::event::{Effect, Reply, ReplyTo, TierJob};
 use crate::shard::Dispatcher;
+use crate::shard::config::GROUPS_MAX;
+use crate::shard::dispatch::commit::WokenStreams;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::outcome_unknown;
 use crate::shard::groups::step::Step;
-use crate::shard::log::stage::StagedOp;
+use crate::shard::recovery::restore::{BASIN_IDS_SKIPPED, GENERATIONS_SKIPPED};
+use crate::shard::replica_changes::Change;
 
-#[cfg_attr(not(test), expect(dead_code, reason = "the groups of a shard are still fixed"))]
 impl Dispatcher {
-    /// Adds an empty replica of a group, and returns its slot.
-    ///
-    /// The names of chunks contain the term, so the replica must not lead in a term in which a removed one has led.
-    ///
-    /// # Panics
-    /// Panics if the shard already has the group, or if a checkpoint is in progress.
-    pub(crate) fn add_group(&mut self, step: &mut Step<'_>, id: GroupId) -> GroupSlot {
-        assert!(!self.checkpointer.is_in_progress(), "a checkpoint must end with the groups that it started with");
-        let slot = step.groups.insert(id, Replica::new(&step.cx.config.voters, RecoveredRaftState::default()));
-        self.replicator.add_group(slot);
-        self.tier.add_group(slot);
-        if step.cx.config.voters.is_single_node() {
-            step.groups[slot].lead_alone(step.now, step.effects);
-            step.log.request_seal();
+    /// Starts a command, or ignores it if it does not fit the state of the shard. The agent learns the outcome from
+    /// the published status, and repeats a command until then.
+    pub(super) fn on_replica_command(&mut self, step: &mut Step<'_>, to: ReplyTo, command: ReplicaCommand) {
+        step.effects.reply(to, Reply::Done);
+        if !step.cx.config.membership.has_peers || step.cx.is_draining {
+            return;
         }
-        slot
+        let (id, change) = match command {
+            ReplicaCommand::SetMap(map) => return self.set_map(step, map),
+            ReplicaCommand::Create { group, member } => (group, check_create(step, group, member)),
+            ReplicaCommand::Remove { group, id } => (group, check_remove(step, group, id)),
+            ReplicaCommand::Force { group, recovery } => (group, check_force(step, group, recovery)),
+        };
+        let Some(change) = change.filter(|change| self.may_start(step, id, change)) else { return };
+        if let Some(slot) = step.groups.slot(id) {
+            self.pause_replica(step, slot, matches!(change, Change::Force(_)));
+        }
+        self.changes.pending.insert(id, change);
+        step.cx.has_replica_news = true;
     }
 
-    /// Removes a replica, and fails the requests that wait for it. Its I/O in flight is ignored when it completes.
-    ///
-    /// # Panics
-    /// Panics if the group still has streams, or if a checkpoint is in progress.
-    pub(crate) fn remove_group(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
-        assert!(!self.checkpointer.is_in_progress(), "a checkpoint must end with the groups that it started with");
-        assert_eq!(
-            step.groups[slot].applied.streams.len(),
-            0,
-            "streams must be purged first, to release their segments"
-        );
+    fn set_map(&mut self, step: &mut Step<'_>, map: ClusterMap) {
+        let (node, shards_count) = (step.cx.config.membership.node(), step.cx.config.routes.shards().len());
+        let data_groups = map.groups_of(node).filter(|group| group.id != GroupId::METADATA);
+        let members = data_groups.filter_map(|group| group.configuration().member(node));
+        // The rate is that of the node. Each of its shards installs one snapshot at a time.
+        let installs_count = members.filter(|member| member.role == Role::Learner).count().clamp(1, shards_count);
+        self.replicator.set_move_rate(map.settings().move_bytes_per_sec.div_ceil(installs_count as u64));
+        (step.cx.map, step.cx.has_replica_news, self.are_targets_due) = (Some(map), true, true);
+        self.retry_deferred(step);
+    }
+
+    /// Returns false if a valid command has to wait for other work.
+    fn may_start(&self, step: &Step<'_>, id: GroupId, change: &Change) -> bool {
+        if self.changes.pending.contains_key(&id) {
+            return false;
+        }
+        let Some(slot) = step.groups.slot(id) else {
+            let created_count = self.changes.pending.keys().filter(|id| step.groups.slot(**id).is_none()).count();
+            let is_log_clear = step.log.applied_end() >= self.changes.removed_to || step.log.writer().is_idle();
+            return is_log_clear && step.groups.len() + created_count <= usize::from(GROUPS_MAX);
+        };
+        // The completion of a write must not reach a replica that has not requested it.
+        let is_writing = self.replicator.has_queued_persist(slot) || step.log.has_pending_persist(slot);
+        (!is_writing || matches!(change, Change::Remove))
+            && self.replicator.snapshots().completed_group() != Some(slot)
+            && !step.groups[slot].replica.has_detected_lost_state()
+    }
+
+    /// Makes a replica silent, and fails the requests that wait for it. With `commits_all`, it may apply its whole log.
+    fn pause_replica(&mut self, step: &mut Step<'_>, slot: GroupSlot, commits_all: bool) {
         if let Some(leader_state) = step.groups[slot].leader_state.take() {
             self.step_down(step, slot, leader_state);
         }
         self.replicator.remove_group(step.now, &step.groups[slot], step.effects);
-        let mut group = step.groups.remove(slot);
-        self.indexer.remove_group(group.id);
-        group.time_out_awaited(u64::MAX, step.effects);
-        step.effects.push(Effect::PublishLeader { group: group.id, leader: None, term: group.replica.term() });
+        self.replicator.add_group(slot);
+        let group = &mut step.groups[slot];
         // The other replicas may still commit the unapplied entries.
-        let awaiting_upload = self.tier.remove_group(&group);
-        let unapplied = group.log.into_unapplied().flat_map(|entry| entry.ops).filter_map(StagedOp::into_requester);
-        awaiting_upload.into_iter().chain(unapplied).for_each(|to| step.effects.reply(to, outcome_unknown()));
+        group.log.take_requesters().for_each(|to| step.effects.reply(to, outcome_unknown()));
+        group.time_out_awaited(u64::MAX, step.effects);
+        let commit = if commits_all { group.last().0 } else { group.applied_index };
+        group.pause(group.replica.member_state().clone(), HardState { commit, ..group.replica.hard_state() });
+        self.reader.redirect_readers(group.id);
+        self.on_role_change(step, slot);
+    }
+
+    /// Makes the changes that the checkpoint which is about to start will record.
+    pub(super) fn make_replica_changes(&mut self, step: &mut Step<'_>) {
+        for (id, change) in std::mem::take(&mut self.changes.pending) {
+            let next = match change {
+                Change::Create(state) => self.create_replica(step, id, state),
+                Change::Force(recovery) if !change.has_work(id, step.groups) => self.force_replica(step, id, &recovery),
+                Change::Remove => {
+                    let slot = step.groups.slot(id).expect("a replica stays until it has been purged");
+                    let member = step.groups[slot].replica.member_state().id;
+                    step.groups.tombstones.insert(id, member);
+                    Change::Saving
+                }
+                Change::Force(_) | Change::Saving | Change::Purging(_) => change,
+            };
+            self.changes.pending.insert(id, next);
+        }
+    }
+
+    /// Adds a partial replica, or turns the existing one into it. That one keeps its applied state, so its snapshot is
+    /// incremental.
+    fn create_replica(&mut self, step: &mut Step<'_>, id: GroupId, state: MemberState) -> Change {
+        let slot = self.slot_or_new(step, id);
+        self.replicator.discard_unapplied(step, slot);
+        let group = &mut step.groups[slot];
+        group.is_partial = true;
+        group.pause(state, group.replica.hard_state());
+        Change::Saving
+    }
+
+    fn force_replica(&mut self, step: &mut Step<'_>, id: GroupId, recovery: &Recovery) -> Change {
+        let slot = self.slot_or_new(step, id);
+        let group = &mut step.groups[slot];
+        group.force(recovery, step.log.applied_end());
+        // As after a restore, clients and chunks may have IDs that only the lost replicas knew.
+        let (streams, metadata) = (&mut group.applied.streams, &mut group.applied.metadata);
+        streams.skip_generations(streams.generation().saturating_add(GENERATIONS_SKIPPED));
+        if id == GroupId::METADATA {
+            metadata.skip_ids(metadata.last_id() + BASIN_IDS_SKIPPED);
+        }
+        Change::Saving
+    }
+
+    /// Returns the slot of a group, after adding it with an empty state if the shard lacks it.
+    fn slot_or_new(&mut self, step: &mut Step<'_>, id: GroupId) -> GroupSlot {
+        step.cx.has_replica_news = true;
+        if let Some(slot) = step.groups.slot(id) {
+            return slot;
+        }
+        let others = step.groups.iter().filter(|_| Mutation::DroppedBasinsInherited.is_on());
+        let inherited: Vec<_> = others.flat_map(|group| group.applied.streams.dropped_ranges()).collect();
+        // After a crash, the log continues no earlier than this.
+        let created_at = step.log.applied_end();
+        let slot = step.groups.insert(id, self.indexer.tables().indexed_through());
+        let group = &mut step.groups[slot];
+        (group.created_at, group.overwritten_to) = (created_at, created_at);
+        group.applied.streams.merge_dropped(&[], &inherited);
+        self.indexer.add_group(id, step.log.geometry().segment(created_at));
+        self.replicator.add_group(slot);
+        self.tier.add_group(slot);
+        slot
+    }
+
+    /// Continues the commands whose checkpoint has been committed.
+    pub(super) fn on_replica_changes_saved(&mut self, step: &mut Step<'_>) {
+        let saved: Vec<_> = self.changes.pending.extract_if(.., |_, it| matches!(it, Change::Saving)).collect();
+        for (id, _) in saved {
+            let slot = step.groups.slot(id).expect("a replica stays until it has been purged");
+            if step.groups.is_removed(&step.groups[slot]) {
+                self.changes.pending.insert(id, Change::Purging(0));
+            } else {
+                step.groups[slot].resume(&step.cx.config.membership);
+                self.replicator.request_tick();
+            }
+        }
+    }
+
+    /// Performs the next step of one command: purges some streams, or applies some entries of a survivor.
+    pub(super) fn advance_replica_changes(&mut self, step: &mut Step<'_>) {
+        let Some(id) = self.changes.next_with_work(step.groups) else { return };
+        if self.changes.is_forcing_metadata(step.groups) && self.checkpointer.is_in_progress() {
+            return;
+        }
+        let slot = step.groups.slot(id).expect("a replica stays until it has been purged");
+        let Some(Change::Purging(next)) = self.changes.pending.get_mut(&id) else {
+            return self.apply_uncommitted(step, slot);
+        };
+        match step.groups[slot].purge(next, PURGED_STREAMS_MAX) {
+            Some(change) => self.propagate_change(step, id, change),
+            None => self.drop_replica(step, slot),
+        }
+    }
+
+    fn apply_uncommitted(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
+        let (mut woken, units_max) = (WokenStreams::new(), step.cx.work.units() + FORCED_WORK_MAX);
+        for index in step.groups[slot].applied_index + 1..=step.groups[slot].last().0 {
+            step.groups[slot].committed = index;
+            self.apply_committed(step, slot, &mut woken);
+            step.cx.work.add(1);
+            if step.cx.work.units() >= units_max {
+                break;
+            }
+        }
+        self.wake_all(step, woken);
+    }
+
+    /// Forgets a purged replica. Its I/O in flight is ignored when it completes. Its chunks belong to the group.
+    fn drop_replica(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
+        let (id, tiered) = (step.groups[slot].id, std::mem::take(&mut step.groups[slot].applied.tiered));
+        if Mutation::RemovalDeletesChunks.is_on() && step.cx.config.has_tier {
+            step.effects.push(Effect::Tier(TierJob::Delete(id, tiered.chunks.iter().map(|chunk| chunk.id).collect())));
+        }
+        step.groups.publish_chunks(&step.cx.config, slot, step.effects);
+        self.replicator.remove_group(step.now, &step.groups[slot], step.effects);
+        let mut group = step.groups.remove(slot);
+        group.time_out_awaited(u64::MAX, step.effects);
+        self.indexer.remove_group(id);
+        self.tier.remove_group(&group).into_iter().for_each(|to| step.effects.reply(to, outcome_unknown()));
+        self.tier.request_check();
+        step.effects.push(Effect::PublishLeader { group: id, leader: None, term: 0 });
+        self.changes.removed_to = step.log.writer().end().plus(u64::from(step.log.writer().has_frames()));
+        self.changes.pending.remove(&id);
+        step.cx.has_replica_news = true;
     }
 }
+
+/// Accepts a learner that the map reports on this store, with an ID that this shard has never had.
+fn check_create(step: &Step<'_>, id: GroupId, member: Member) -> Option<Change> {
+    let configuration = step.cx.map.as_ref()?.group(id)?.configuration();
+    let state = MemberState::of_learner(step.cx.config.membership.store, configuration)?;
+    (state.id == member.id && is_new(step, id, member.id.added_at())).then_some(Change::Create(state))
+}
+
+/// Accepts the removal of the current replica of a data group. A node has group 0 for as long as it is a member.
+fn check_remove(step: &Step<'_>, id: GroupId, member: MemberId) -> Option<Change> {
+    let current = step.groups[step.groups.slot(id)?].replica.member_state().id;
+    (current == member && id != GroupId::METADATA).then_some(Change::Remove)
+}
+
+/// Accepts an order for this store that names its complete replica, or no replica if it has none.
+fn check_force(step: &Step<'_>, id: GroupId, recovery: Recovery) -> Option<Change> {
+    let group = step.groups.slot(id).map(|slot| &step.groups[slot]);
+    let is_valid = recovery.store == step.cx.config.membership.store
+        && recovery.survivor == group.map(|group| group.replica.member_state().id)
+        && recovery.configuration().is_valid()
+        && is_new(step, id, recovery.index)
+        && group.is_none_or(|it| it.is_complete() && it.last().0 < recovery.index && it.replica.term() < recovery.term);
+    is_valid.then_some(Change::Force(recovery))
+}
+
+/// Returns true if `index` is above the entries that added the shard's replica of a group, and its removed one.
+fn is_new(step: &Step<'_>, id: GroupId, index: u64) -> bool {
+    let current = step.groups.slot(id).map(|slot| step.groups[slot].replica.member_state().id);
+    current.iter().chain(step.groups.tombstones.get(&id)).all(|earlier| earlier.added_at() < index)
+}
+
+/// The maximum number of streams, or of keyed rows, that one step purges.
+const PURGED_STREAMS_MAX: usize = 64;
+/// A step applies another entry of a survivor only while its work for them is below this.
+const FORCED_WORK_MAX: u64 = 1024;

@@ -5,7 +5,6 @@
 
 use model::planted_bugs::Mutation;
 
-use crate::log::writer::LogWriter;
 use crate::shard::Dispatcher;
 use crate::shard::groups::step::Step;
 
@@ -13,17 +12,8 @@ impl Dispatcher {
     /// Ensures that `bytes` fit in the open extent, sealing it first if necessary. Returns false if the caller must
     /// wait.
     pub(super) fn ensure_extent_space(&mut self, step: &mut Step<'_>, bytes: usize) -> bool {
-        self.ensure_extent_fits(step, |writer| writer.has_space_for(bytes))
-    }
-
-    /// Like [`Self::ensure_extent_space`], for data that fitted in another node's extent.
-    pub(super) fn ensure_replicated_space(&mut self, step: &mut Step<'_>, bytes: usize) -> bool {
-        self.ensure_extent_fits(step, |writer| writer.has_space_for_replicated(bytes))
-    }
-
-    fn ensure_extent_fits(&mut self, step: &mut Step<'_>, fits: impl Fn(&LogWriter) -> bool) -> bool {
-        step.log.has_extent_capacity(&fits)
-            || (step.log.writer().has_slot() && self.seal(step) && step.log.has_extent_capacity(&fits))
+        step.log.has_extent_capacity(bytes)
+            || (step.log.writer().has_slot() && self.seal(step) && step.log.has_extent_capacity(bytes))
     }
 
     /// Seals and writes the open extent if it has content and the limit on writes in flight allows.
@@ -52,7 +42,9 @@ impl Dispatcher {
         step.cx.work.add(step.groups.len() as u64);
         let (parts, mut persists) = step.log.take_staged();
         for part in &parts {
-            let proposed = step.groups[part.slot].replica.propose(part.frames);
+            let (replica, frames) = (&mut step.groups[part.slot].replica, part.frames);
+            let proposed =
+                if frames.is_configuration { replica.propose_configuration(frames) } else { replica.propose(frames) };
             proposed.expect("only a leader stages");
         }
 
@@ -63,7 +55,7 @@ impl Dispatcher {
             step.now,
             self.replicator.snapshots().completed_group(),
         );
-        if !step.cx.config.voters.is_single_node() {
+        if step.cx.config.membership.has_peers {
             // Replicate in parallel with the local write.
             proposed.iter().for_each(|persist| self.replicator.handle_ready(step, persist.slot, &mut Vec::new()));
         }

@@ -4,8 +4,7 @@
 //! starts the reads for those records.
 
 use bytes::Bytes;
-use model::Position;
-use replication::ReplicaId;
+use model::{NodeId, Position};
 
 use crate::format::peer::{RecordRange, SnapshotCursor, SnapshotMessage};
 use crate::log::Lsn;
@@ -101,23 +100,18 @@ impl Dispatcher {
     }
 
     /// Applies a response of the snapshot's source, and advances the install.
-    fn on_snapshot_response(
-        &mut self,
-        step: &mut Step<'_>,
-        sender: ReplicaId,
-        message: SnapshotMessage,
-        frames: &Bytes,
-    ) {
+    fn on_snapshot_response(&mut self, step: &mut Step<'_>, sender: NodeId, message: SnapshotMessage, frames: &Bytes) {
         let Some(response) =
             self.replicator.accept_snapshot_response(step, &self.checkpointer, sender, message, frames)
         else {
             return;
         };
         if let SnapshotResponse::Page { slot, from, as_of, page } = response
-            && let Some(ops) = self.replicator.apply_snapshot_page(step.log, step.groups, slot, &from, as_of, page)
+            && let Some(ops) = self.replicator.apply_snapshot_page(step, slot, &from, as_of, page)
         {
             if from == SnapshotCursor::Start {
                 step.groups.publish_chunks(&step.cx.config, slot, step.effects);
+                self.on_role_change(step, slot);
             }
             for op in ops {
                 self.apply_snapshot_op(step, slot, &op);
@@ -200,20 +194,25 @@ impl Dispatcher {
     pub(super) fn on_snapshot_message(
         &mut self,
         step: &mut Step<'_>,
-        from: ReplicaId,
+        from: NodeId,
         slot: GroupSlot,
         message: SnapshotMessage,
         frames: &Bytes,
     ) {
-        let is_exact = step.groups[slot].is_exact();
+        let replica = &step.groups[slot].replica;
+        // A replica that is behind may have a leader that its configuration does not list yet.
+        if replica.configuration().member(from).is_none() && replica.leader() != Some(from) {
+            return;
+        }
+        let may_serve = step.groups[slot].is_exact() && !replica.is_silent();
         match message {
-            SnapshotMessage::FetchRows(cursor) if is_exact => {
+            SnapshotMessage::FetchRows(cursor) if may_serve => {
                 self.replicator.send_snapshot_rows(step, &self.checkpointer, from, slot, cursor)
             }
-            SnapshotMessage::FetchRanges(ranges) if is_exact => {
+            SnapshotMessage::FetchRanges(ranges) if may_serve => {
                 self.replicator.begin_response(step.groups, step.now, from, slot, RequestKind::Ranges, ranges)
             }
-            SnapshotMessage::FetchRecords(stream, first) if is_exact => {
+            SnapshotMessage::FetchRecords(stream, first) if may_serve => {
                 let ranges = vec![RecordRange { stream, from: first, end: u64::MAX }];
                 self.replicator.begin_response(step.groups, step.now, from, slot, RequestKind::Records, ranges);
             }

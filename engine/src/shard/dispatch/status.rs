@@ -28,7 +28,7 @@ impl Shard {
     /// Returns the current counters and gauges.
     #[must_use]
     pub fn stats(&self) -> ShardStats {
-        let Dispatcher { reader, replicator, checkpointer, indexer, deferred, paused, tier, .. } = &self.dispatcher;
+        let Dispatcher { reader, replicator, indexer, deferred, paused, tier, .. } = &self.dispatcher;
         let usage = self.log.segments().usage(self.log.writer().end());
         // The cleaner's reserve is not available for data.
         let cleaner_reserve_bytes = cleaner_reserve_bytes(self.log.geometry().segment_bytes);
@@ -43,7 +43,7 @@ impl Shard {
             streams_count: self.groups.streams_count() as u64,
             keyed_rows_bytes: self.groups.keyed_rows_bytes() as u64,
             readers_count: reader.waiting_count() as u64,
-            groups: replicator.groups_status(&self.cx.config, &self.groups, checkpointer),
+            groups: replicator.groups_status(&self.cx.config, &self.groups),
             health: replicator.health().conditions(),
             cache_bytes: self.log.cache().bytes() as u64,
             index_bytes: (indexer.index_bytes() + indexer.cleaner().memory_bytes()) as u64,

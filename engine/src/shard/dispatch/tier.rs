@@ -125,8 +125,7 @@ impl Dispatcher {
     /// so it is sealed immediately or withdrawn.
     fn mark_fully_tiered(&mut self, step: &mut Step<'_>, mut slots: Vec<GroupSlot>) {
         slots.retain(|slot| {
-            let has_capacity = step.log.writer().has_slot()
-                && step.log.has_extent_capacity(|writer| writer.has_space_for(CONTROL_BYTES_MAX));
+            let has_capacity = step.log.writer().has_slot() && step.log.has_extent_capacity(CONTROL_BYTES_MAX);
             let (applied_index, up_to) = (step.groups[*slot].applied_index, step.groups[*slot].next_index());
             let is_staged = has_capacity && up_to == applied_index + 1 && !step.log.stage().has_part(*slot);
             if is_staged {

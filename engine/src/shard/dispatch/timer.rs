@@ -32,6 +32,7 @@ impl Dispatcher {
         self.indexer.expire_trim_grace(step);
         step.groups.drop_basins(step.cx, step.now, step.effects);
         self.remove_dropped_streams(step);
+        self.advance_replica_changes(step);
         self.process_due_streams(step);
         self.tick_coordinators(step);
         self.write_cleaner_extent(step);
@@ -186,7 +187,8 @@ impl Dispatcher {
             let wait_ms = (u64::from(at_s) * 1000).saturating_sub(step.now.wall_ms);
             step.now.mono_us + wait_ms.clamp(DUE_PAUSE_MS, CLOCK_CHECK_MS) * 1000
         });
-        let removal_us = step.groups.has_pending_removals().then_some(step.now.mono_us + REMOVAL_PAUSE_US);
+        let has_removals = step.groups.has_pending_removals() || self.changes.next_with_work(step.groups).is_some();
+        let removal_us = has_removals.then_some(step.now.mono_us + REMOVAL_PAUSE_US);
         let Some(at_us) = earliest(&[
             idle_at_us,
             deadline_us,
@@ -221,7 +223,7 @@ const DUE_MAX: usize = 256;
 const DUE_PAUSE_MS: u64 = 10;
 /// Seconds between two checks whether a partition can still wait for its next round of retention.
 const PAUSED_RECHECK_S: u32 = 5;
-/// The pause between two batches of stream removals for a deleted basin.
+/// The pause between two batches of stream removals for a deleted basin or a removed replica.
 const REMOVAL_PAUSE_US: u64 = 500;
 /// The maximum interval between deadline checks, because the wall clock may jump.
 const CLOCK_CHECK_MS: u64 = 60_000;

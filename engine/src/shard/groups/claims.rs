@@ -116,7 +116,7 @@ impl Step<'_> {
                 let found = names.iter().filter_map(|name| streams.get(streams.find(basin_id, name)?));
                 self.effects.reply(to, Reply::Streams(found.map(|stream| stream.info()).collect(), false));
             }
-            ClassRequest::Storage(scope) => self.meter_storage(to, scope),
+            ClassRequest::Storage(scope) => self.meter_storage(to, scope, None),
         }
     }
 }

@@ -32,6 +32,10 @@ impl Groups {
         leader_state.early_acks.unapplied_streams.retain(|_, last| *last > *applied_index);
         let (mut acks, acked_up_to) = (Vec::new(), leader_state.early_acks.up_to);
         for entry in log.committed_mut(*committed).filter(|entry| entry.index > acked_up_to) {
+            if *id != GroupId::METADATA {
+                // A follower may apply the entry first, and serve it to a reader.
+                leader_state.early_acks.up_to = entry.index;
+            }
             for op in &mut entry.ops {
                 // Other operations get their reply when they are applied, and so do appends to a stream that is not
                 // applied yet.
@@ -68,7 +72,7 @@ impl Groups {
 
     /// Removes a waiting request whose client no longer waits for the reply.
     pub(crate) fn cancel_early_ack_waiter(&mut self, config: &ShardConfig, to: ReplyTo) {
-        if config.voters.is_single_node() {
+        if !config.membership.has_peers {
             return;
         }
         for leader_state in self.groups.values_mut().filter_map(|group| group.leader_state.as_mut()) {
@@ -82,6 +86,6 @@ impl Groups {
         let is_committed = |group: &Group| {
             group.log.last().is_none_or(|(index, _)| index <= group.committed || group.log.is_durable(index))
         };
-        !config.voters.is_single_node() && self.groups.values().all(is_committed)
+        config.membership.has_peers && self.groups.values().all(is_committed)
     }
 }

@@ -1,5 +1,5 @@
-//! The Kafka coordinators of one Raft group, on its leader. They manage topics, consumer groups and transactions, and
-//! store their state in the group's keyed rows.
+//! The coordinators of one Raft group, on its leader: Kafka's for topics, consumer groups and transactions, and the
+//! cluster's controller (ADR 0069). They store their state in the group's keyed rows.
 //!
 //! A coordinator sees the pending rows, so its responses may depend on writes that a failover would undo. Every
 //! response is therefore held until all writes up to the end of its call are applied. A deposed leader drops the host,
@@ -14,9 +14,11 @@ use coordinators::store::{RowKind, RowStore};
 use coordinators::transactions::{TransactionConfig, TransactionCoordinator, TransactionResponse};
 use coordinators::{CoordinatorResponse, Time};
 use model::planted_bugs::planted;
-use model::{BasinId, Unavailable};
+use model::{BasinId, NodeId, Unavailable};
+use replication::control::{self, ClusterMap, ClusterRequest, Controller, Handled};
 
 use crate::event::{Reply, ReplyTo, RowChange};
+use crate::format::map_rows::{MAP_PREFIX, to_keyed_row};
 use crate::keyed_rows::KeyedRows;
 use crate::keyed_rows::pending::PendingRows;
 
@@ -30,13 +32,17 @@ pub(crate) struct CoordinatorHost {
     consumer_groups: Option<Box<GroupCoordinator<ReplyTo>>>,
     /// Also created on first use.
     transactions: Option<Box<TransactionCoordinator<ReplyTo>>>,
+    /// Also created on first use, and only in the metadata group.
+    controller: Option<Box<Controller>>,
+    /// The digest of the map whose removed nodes are known to have no broker rows.
+    swept_digest: u64,
 }
 
 /// A response that waits for writes to be applied.
 #[derive(Debug)]
 pub(crate) struct HeldResponse {
     pub(crate) to: ReplyTo,
-    pub(crate) response: CoordinatorResponse,
+    pub(crate) reply: Reply,
     /// The number of the first write of the call that produced the response, if that call wrote anything.
     pub(crate) own_write: Option<u64>,
     /// The number of the last write that the response may depend on.
@@ -71,6 +77,38 @@ impl CoordinatorHost {
         let (accessed_count, changes) = (rows.accessed_count(), rows.finish());
         self.finish_call(changes, [(to, response)], CoordinatorResponse::Registry);
         accessed_count
+    }
+
+    /// Calls the controller, whose rows no limit refuses. Returns the units of work.
+    ///
+    /// `map` is the node's latest map. It supplies the founding rows, which were never written, and the removed nodes.
+    pub(crate) fn call_controller(
+        &mut self,
+        applied: &KeyedRows,
+        time: Time,
+        map: &ClusterMap,
+        to: ReplyTo,
+        request: ClusterRequest,
+    ) -> u64 {
+        let (now, mut work) = (control::Now { mono_ms: time.mono_ms, wall_ms: time.wall_ms }, 0);
+        let controller = self.controller.get_or_insert_with(|| {
+            let mut map = map.clone();
+            for (key, value) in applied.with_prefix(&MAP_PREFIX) {
+                // The driver logs a row that cannot be decoded. An assertion would stop every future leader.
+                let _ = map.apply(&key[MAP_PREFIX.len()..], value);
+                work += 1;
+            }
+            Box::new(Controller::new(now, time.term, map))
+        });
+        let Handled { response, rows: written, work: call_work } = controller.handle(now, request);
+        let mut rows = self.rows.begin(applied, false);
+        written.into_iter().map(to_keyed_row).for_each(|(key, value)| rows.put(key, value));
+        if std::mem::replace(&mut self.swept_digest, map.digest()) != map.digest() {
+            registry::remove_brokers(&mut rows, |node| map.removal(NodeId(node)).is_some());
+        }
+        let (accessed_count, changes) = (rows.accessed_count(), rows.finish());
+        self.hold(changes, [(to, Reply::Cluster(Box::new(response)))]);
+        work + call_work + accessed_count
     }
 
     /// Calls the group coordinator. Returns the number of rows, responses and items in memory that it processed.
@@ -182,15 +220,16 @@ impl CoordinatorHost {
         responses: impl IntoIterator<Item = (ReplyTo, R)>,
         wrap: fn(R) -> CoordinatorResponse,
     ) {
+        let reply = |(to, response)| (to, Reply::Coordinator(Box::new(wrap(response))));
+        self.hold(changes, responses.into_iter().map(reply));
+    }
+
+    /// Queues the changes of a call, and holds its replies until they and all earlier changes are applied.
+    fn hold(&mut self, changes: Vec<RowChange>, replies: impl IntoIterator<Item = (ReplyTo, Reply)>) {
         let own_write = (!changes.is_empty()).then(|| self.rows.last_write() + 1);
         self.rows.push(changes);
         let last_write = self.rows.last_write();
-        self.held.extend(responses.into_iter().map(|(to, response)| HeldResponse {
-            to,
-            response: wrap(response),
-            own_write,
-            last_write,
-        }));
+        self.held.extend(replies.into_iter().map(|(to, reply)| HeldResponse { to, reply, own_write, last_write }));
     }
 }
 

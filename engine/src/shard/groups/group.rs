@@ -6,14 +6,15 @@
 //!
 //! Each stream's index and the usage totals are local to a replica, so index maintenance also changes them.
 
+mod follower_reads;
 mod relocation;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use model::planted_bugs::{Mutation, planted};
-use model::{BasinId, BasinName, GroupId, StreamId, StreamName, Unavailable};
-use replication::{Descriptor, EntryHeader, HardState, Replica, ReplicaId};
+use model::{BasinId, BasinName, GroupId, NodeId, StreamId, StreamName, Unavailable};
+use replication::{Descriptor, EntryHeader, HardState, RecoveredRaftState, Replica};
 use table::Key;
 use tiering::{Chunk, ChunkId};
 
@@ -28,9 +29,11 @@ use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::client_locality::ClientLocality;
 use crate::shard::groups::coordinator_host::CoordinatorHost;
 use crate::shard::groups::early_ack::EarlyAcks;
+use crate::shard::groups::group::follower_reads::FollowerReads;
 use crate::shard::groups::group::relocation::EntryCopy;
 use crate::shard::groups::passes::Passes;
 use crate::shard::groups::retained_entries::{RetainedEntries, RetainedEntry};
+use crate::shard::groups::sizes::GroupSizes;
 use crate::shard::groups::tiered::{TieredState, WriteThroughStreams};
 use crate::shard::groups::uploads::UploadProgress;
 use crate::shard::log::stage::{Spans, StagedOp};
@@ -63,6 +66,10 @@ pub(crate) struct Group {
     /// True while a snapshot install is incomplete and some streams lack records. The replica then applies nothing and
     /// cannot lead.
     pub(crate) is_partial: bool,
+    /// True from a command that creates, removes or forces the replica until that is durable. The replica is silent.
+    pub(crate) is_paused: bool,
+    /// The group's frames before this LSN, and its index rows in earlier segments, are those of a removed replica.
+    pub(crate) created_at: Lsn,
     /// The group's entries in extents before this LSN are obsolete: a snapshot or a relocation has replaced them.
     pub(crate) log_start: Lsn,
     /// The entries that are not applied yet.
@@ -77,12 +84,14 @@ pub(crate) struct Group {
     /// not be durable yet. The LSN is that of their first extent.
     pub(crate) revivable: Option<(u64, Lsn)>,
     pub(crate) uploads: UploadProgress,
+    pub(crate) sizes: GroupSizes,
     /// Present only while this replica is the serving leader.
     pub(crate) leader_state: Option<LeaderState>,
     /// The leader and term last published to the workers.
-    pub(crate) published_leader: (Option<ReplicaId>, u64),
+    pub(crate) published_leader: (Option<NodeId>, u64),
     /// Requests that wait for an entry to be applied locally, by entry index, each with its deadline.
     pub(crate) awaited: BTreeMap<u64, Vec<(ReplyTo, u64)>>,
+    follower_reads: FollowerReads,
 }
 
 /// The replicated state machine of a group. Only the group's entries change it, in order, and through the same code in
@@ -236,8 +245,9 @@ impl GroupLog {
         self.unapplied.iter()
     }
 
-    pub(crate) fn into_unapplied(self) -> impl Iterator<Item = LogEntry> {
-        self.unapplied.into_iter()
+    /// Detaches and returns the requesters that wait for the unapplied entries.
+    pub(crate) fn take_requesters(&mut self) -> impl Iterator<Item = ReplyTo> {
+        self.unapplied.iter_mut().flat_map(|entry| &mut entry.ops).filter_map(StagedOp::take_requester)
     }
 
     /// Returns true if the entry with this index is present and durable.
@@ -347,12 +357,12 @@ impl LogEntry {
 }
 
 impl Group {
-    /// Creates an empty group with the given replica.
-    pub(super) fn new(id: GroupId, slot: GroupSlot, replica: Replica, uploads: UploadProgress) -> Self {
+    /// Creates an empty group with a placeholder for its Raft replica.
+    pub(super) fn new(id: GroupId, slot: GroupSlot, uploads: UploadProgress) -> Self {
         Self {
             id,
             slot,
-            replica,
+            replica: Replica::single_node(RecoveredRaftState::default()),
             applied_index: 0,
             applied_term: 0,
             committed: 0,
@@ -361,15 +371,19 @@ impl Group {
             rows_as_of: 0,
             basins_as_of: 0,
             is_partial: false,
+            is_paused: false,
+            created_at: Lsn(0),
             log_start: Lsn(0),
             log: GroupLog::default(),
             overwritten_to: Lsn(0),
             overwritten_range: None,
             revivable: None,
             uploads,
+            sizes: GroupSizes::default(),
             leader_state: None,
             published_leader: (None, 0),
             awaited: BTreeMap::new(),
+            follower_reads: FollowerReads::default(),
         }
     }
 
@@ -377,6 +391,19 @@ impl Group {
     pub(crate) fn is_commit_stalled(&self, now_us: u64) -> bool {
         let oldest = self.log.iter().find(|entry| entry.index > self.committed);
         oldest.is_some_and(|entry| entry.is_durable && entry.submitted_us + UNCOMMITTED_TIMEOUT_US <= now_us)
+    }
+
+    /// Returns true if this replica votes in either half of its configuration.
+    pub(crate) fn is_voter(&self) -> bool {
+        let state = self.replica.member_state();
+        let member = state.configuration.member(state.store.node).filter(|member| member.id == state.id);
+        !self.replica.is_silent() && member.is_some_and(|member| member.role != replication::membership::Role::Learner)
+    }
+
+    /// Returns the voters on other nodes, in either half of the configuration.
+    pub(crate) fn other_voters(&self) -> impl Iterator<Item = NodeId> + Clone + '_ {
+        let local = self.replica.member_state().store.node;
+        self.replica.configuration().voters().filter(move |node| *node != local)
     }
 
     /// Returns the ID from which a cursor over all groups continues after this one.
@@ -399,9 +426,9 @@ impl Group {
     }
 
     /// Returns true if the state is exactly that at the applied index, with nothing newer from a fuzzy checkpoint or
-    /// snapshot.
+    /// snapshot. The state of a paused replica may be incomplete or uncommitted.
     pub(crate) fn is_exact(&self) -> bool {
-        !self.is_partial && self.rows_as_of.max(self.basins_as_of) <= self.applied_index
+        !self.is_partial && !self.is_paused && self.rows_as_of.max(self.basins_as_of) <= self.applied_index
     }
 
     /// Returns the index of the last entry that the basins and access tokens reflect.
@@ -502,7 +529,10 @@ impl Group {
     /// Returns the hard state with the applied index as its commit index, if the log has an older one.
     pub(crate) fn applied_hard_state(&self) -> Option<HardState> {
         let is_newer = self.written_hard_state.commit < self.applied_index;
-        is_newer.then(|| HardState { commit: self.applied_index, ..self.replica.hard_state() })
+        // A survivor applies uncommitted entries, and that of group 0 may resume under its old ID after a crash. The
+        // group has no records, so no table depends on its commit index.
+        let may_be_uncommitted = self.is_paused && self.id == GroupId::METADATA;
+        (is_newer && !may_be_uncommitted).then(|| HardState { commit: self.applied_index, ..self.replica.hard_state() })
     }
 
     /// Advances the applied index.

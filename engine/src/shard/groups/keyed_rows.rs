@@ -1,4 +1,4 @@
-//! Keyed rows, in which Kafka's coordinators store their state: applies changes to them, limits their size, and tracks
+//! Keyed rows, in which the coordinators store their state: applies changes to them, limits their size, and tracks
 //! which groups have work for them.
 
 use std::collections::BTreeSet;
@@ -10,6 +10,7 @@ use model::planted_bugs::planted;
 use model::{BasinId, GroupId, Rejected};
 
 use crate::event::{Effect, Effects, RowChange};
+use crate::format::map_rows::MAP_PREFIX;
 use crate::shard::context::Context;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
@@ -55,6 +56,13 @@ impl Group {
         host.consumer_groups_deadline_ms(rows).into_iter().chain(host.transactions_deadline_ms(rows)).min()
     }
 
+    /// Publishes the rows of the cluster map, which [`publish_rows`] has withheld during a snapshot install.
+    pub(crate) fn publish_map(&self, effects: &mut Effects) {
+        let rows =
+            self.applied.keyed_rows.with_prefix(&MAP_PREFIX).filter(|_| planted!(true, MapSkipsSnapshot => false));
+        publish_rows(self, rows.map(|(key, value)| (key.clone(), Some(value.clone()))), effects);
+    }
+
     fn members_usage(&self) -> Option<&BasinUsage> {
         self.leader_state.as_ref()?.coordinators.members_usage()
     }
@@ -89,13 +97,13 @@ impl Groups {
     /// Frees a slice of the rows of dropped basins, and publishes their removal.
     pub(crate) fn free_dropped_rows(&mut self, cx: &mut Context, effects: &mut Effects) {
         let Some(slot) = self.row_schedule.garbage.first().copied() else { return };
-        let Group { id, applied, .. } = &mut self.groups[slot];
-        let keys = applied.keyed_rows.free_garbage(FREED_ROWS_MAX);
+        let group = &mut self.groups[slot];
+        let keys = group.applied.keyed_rows.free_garbage(FREED_ROWS_MAX);
         cx.work.add(keys.len() as u64 * ROW_COST);
         // A snapshot from a replica that is less far along may have brought a row back.
-        let current = keys.into_iter().map(|key| (key.clone(), applied.keyed_rows.get(&key).cloned()));
-        publish_rows(*id, current, effects);
-        if !applied.keyed_rows.has_garbage() {
+        let current = keys.into_iter().map(|key| (key.clone(), group.applied.keyed_rows.get(&key).cloned()));
+        publish_rows(group, current, effects);
+        if !group.applied.keyed_rows.has_garbage() {
             self.row_schedule.garbage.remove(&slot);
         }
     }
@@ -104,7 +112,7 @@ impl Groups {
     pub(crate) fn start_keyed_rows(&mut self, effects: &mut Effects) {
         for group in self.groups.values() {
             let rows = group.applied.keyed_rows.after(None).map(|(key, value)| (key.clone(), Some(value.clone())));
-            publish_rows(group.id, rows, effects);
+            publish_rows(group, rows, effects);
             self.row_schedule.tick_by(group.coordinator_deadline_ms());
         }
     }
@@ -187,8 +195,12 @@ impl Groups {
 }
 
 /// Publishes changes to the workers, if they belong to the metadata group.
-pub(crate) fn publish_rows(group: GroupId, changes: impl Iterator<Item = RowChange>, effects: &mut Effects) {
-    let changes: Vec<_> = if group == GroupId::METADATA { changes.collect() } else { Vec::new() };
+///
+/// A partial replica withholds the rows of the cluster map. Its pages arrive in key order, so the agent would see the
+/// targets of one time with the reports of a much earlier one. The agent fetches the map from a peer meanwhile.
+pub(crate) fn publish_rows(group: &Group, changes: impl Iterator<Item = RowChange>, effects: &mut Effects) {
+    let changes = changes.filter(|(key, _)| !group.is_partial || !key.starts_with(&MAP_PREFIX));
+    let changes: Vec<_> = if group.id == GroupId::METADATA { changes.collect() } else { Vec::new() };
     if !changes.is_empty() {
         effects.push(Effect::PublishRows(changes));
     }

@@ -91,6 +91,11 @@ impl Passes {
         Some(pass)
     }
 
+    /// Returns true if any pass has begun and not ended.
+    pub(crate) fn is_any_running(&self) -> bool {
+        self.streams.values().any(|progress| progress.pass.is_some())
+    }
+
     /// Forgets a stream that has been removed.
     pub(crate) fn forget(&mut self, stream: StreamId) {
         self.streams.remove(&stream);

@@ -19,8 +19,13 @@ impl Group {
     /// Fails if the operation is inconsistent with the current state.
     pub(crate) fn should_apply(&self, index: u64, op: &StagedOp) -> Result<bool, String> {
         let stream = match op {
-            // The chunk list is exact at the applied index, and an origin changes no state.
-            StagedOp::Control(ControlOp::ChangeChunks { .. } | ControlOp::Origin { .. }, _) => return Ok(true),
+            // The chunk list and the configuration are exact at the applied index, and an origin changes no state.
+            StagedOp::Control(
+                ControlOp::ChangeChunks { .. } | ControlOp::Reconfigure(_) | ControlOp::Origin { .. },
+                _,
+            ) => {
+                return Ok(true);
+            }
             // Keyed rows converge if every change since the start of the checkpoint or snapshot is applied again.
             StagedOp::Control(ControlOp::ChangeRows(_) | ControlOp::DropRows { .. }, _) => return Ok(true),
             StagedOp::Batch(op, ..) => Some(op.stream),

@@ -135,7 +135,7 @@ mod tests {
         let (first, last) = (frame(FrameKind::Control, 1), frame(FrameKind::Batch, 1));
         let others = [frame(FrameKind::Batch, 2), frame(FrameKind::Moved, 1), frame(FrameKind::HardState, 1)];
         let mut log = [&first[..], &others.concat(), &last].concat();
-        let descriptor = Descriptor { frames_count: 2, frames_bytes: 146, frames_crc: 0 };
+        let descriptor = Descriptor { frames_count: 2, frames_bytes: 146, frames_crc: 0, is_configuration: false };
         let extracted = |log: &[u8], piece_bytes| {
             let pieces = log.chunks(piece_bytes).map(Bytes::copy_from_slice).collect();
             extract_entry_frames(pieces, GroupId(1), descriptor).map(|own| own.concat())

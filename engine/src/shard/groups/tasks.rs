@@ -44,9 +44,7 @@ impl Groups {
         let routes = &cx.config.routes;
         let all: Vec<_> =
             routes.data_groups().iter().chain(routes.classes().iter().map(|(it, _)| it)).copied().collect();
-        // The driver sends each message to every peer.
-        let window_max = DROP_MESSAGES_MAX / (cx.config.voters.members.len() - 1).max(1);
-        while let Some((basin, groups)) = leader_state.basin_deletions.next_due(now_s, &all, window_max) {
+        while let Some((basin, groups)) = leader_state.basin_deletions.next_due(now_s, &all, DROP_MESSAGES_MAX) {
             cx.work.add(groups.len() as u64);
             for to in groups {
                 effects.push(Effect::SendGroup { to: *to, message: GroupMessage::DropBasin(basin) });
@@ -157,6 +155,6 @@ impl Step<'_> {
     }
 }
 
-/// The maximum number of unconfirmed `DropBasin` messages to all peers together, exceeded by at most one basin. A queue
-/// to the peers holds 1,024 messages, and must also have room for those of Raft.
+/// The maximum number of unconfirmed `DropBasin` messages, exceeded by at most one basin. Before feature level 3, each
+/// takes a place in a queue to the peers, which must also have room for the messages of Raft.
 const DROP_MESSAGES_MAX: usize = 384;

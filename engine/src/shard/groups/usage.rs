@@ -2,15 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use model::BasinId;
+use model::{BasinId, GroupId};
 
 use crate::event::{Reply, ReplyTo, UsageScope};
 use crate::shard::groups::step::Step;
 
 impl Step<'_> {
-    /// Replies with the stored metered bytes. Only applied records count.
-    pub(crate) fn meter_storage(&mut self, to: ReplyTo, scope: UsageScope) {
-        let usages = || self.groups.iter().map(|group| &group.applied.streams.usage);
+    /// Replies with the stored metered bytes. Only applied records count, of all groups or `only` of one.
+    pub(crate) fn meter_storage(&mut self, to: ReplyTo, scope: UsageScope, only: Option<GroupId>) {
+        let groups = || self.groups.iter().filter(move |group| only.is_none_or(|id| id == group.id));
+        let usages = || groups().map(|group| &group.applied.streams.usage);
         let stored = match scope {
             UsageScope::BasinsAfter(basin) => {
                 let mut sums = BTreeMap::<BasinId, u64>::new();

@@ -16,6 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use model::GroupId;
 use table::{FileOffset, Key, Row};
 
 use crate::event::{Effect, Now, ReadFailure};
@@ -271,6 +272,14 @@ impl Cleaner {
     /// Removes the matching rows from the queue.
     pub(super) fn forget_rows(&mut self, is_forgotten: impl Fn(&Row) -> bool) {
         self.queue.retain(|row| !is_forgotten(row));
+    }
+
+    /// Forgets the rows of a group that were relocated to the segments from `first` on. No table of these segments may
+    /// be in progress.
+    pub(super) fn forget_relocated(&mut self, group: GroupId, first: SegmentNo) {
+        for (_, moved) in self.moved.range_mut(first..) {
+            self.moved_count -= moved.rows.extract_if(.., |row| row.key.group == group).count();
+        }
     }
 
     /// Returns the rows that were relocated to a segment.

@@ -13,6 +13,7 @@
 
 mod liveness;
 mod rewrite;
+mod stream_list;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -26,7 +27,7 @@ use table::{
 };
 
 use crate::event::{Effect, Effects, MergeJob, TableDone, TableJob};
-use crate::log::index_job::{DeadRows, TieredRows};
+use crate::log::index_job::{DeadRows, FirstSegments, TieredRows};
 use crate::log::{BLOCK_BYTES, Lsn, SegmentNo};
 use crate::shard::config::ShardConfig;
 use crate::shard::groups::step::Step;
@@ -35,6 +36,7 @@ use crate::shard::index::Indexer;
 use crate::shard::index::compaction_reserve::CompactedBytes;
 use crate::shard::index::tables::liveness::LivenessScan;
 use crate::shard::index::tables::rewrite::RewritePlan;
+use crate::shard::index::tables::stream_list::StreamList;
 use crate::shard::log::Log;
 use crate::shard::step_budget::{FLUSH_COST, StepKind};
 use crate::stream::StreamKey;
@@ -47,6 +49,7 @@ pub(crate) struct Tables {
     pub(crate) cache: BlockCache,
     /// For each unflushed segment, the streams with index entries in it. A stream may be listed twice.
     unflushed: BTreeMap<SegmentNo, StreamList>,
+    pub(crate) first_segments: FirstSegments,
     /// The last segment whose index entries are in tables.
     indexed_through: SegmentNo,
     job: TableJobState,
@@ -92,29 +95,6 @@ pub(crate) struct Tables {
     relocation_epoch: u64,
 }
 
-/// A list of streams in insertion order. It is stored in chunks, because growing one long vector would copy it in a
-/// single step.
-#[derive(Debug, Default)]
-struct StreamList(Vec<Vec<StreamKey>>);
-
-impl StreamList {
-    fn push(&mut self, stream_key: StreamKey) {
-        match self.0.last_mut().filter(|chunk| chunk.len() < ROWS_MAX) {
-            Some(chunk) => chunk.push(stream_key),
-            None => self.0.push(vec![stream_key]),
-        }
-    }
-
-    fn len(&self) -> usize {
-        self.0.last().map_or(0, |last| (self.0.len() - 1) * ROWS_MAX + last.len())
-    }
-
-    /// Returns the streams from position `at` on.
-    fn iter_from(&self, at: usize) -> impl Iterator<Item = &StreamKey> {
-        self.0.iter().skip(at / ROWS_MAX).flatten().skip(at % ROWS_MAX)
-    }
-}
-
 /// The table job in progress.
 #[derive(Debug)]
 enum TableJobState {
@@ -144,6 +124,7 @@ impl Tables {
             set,
             cache: BlockCache::new(cache_bytes_max),
             unflushed: BTreeMap::new(),
+            first_segments: FirstSegments::default(),
             indexed_through,
             job: TableJobState::None,
             retry_at_us: None,
@@ -641,7 +622,7 @@ impl Indexer {
             next += 1;
 
             let Some(stream) = step.groups.applied_stream_mut(*group, *id) else { continue };
-            if let Some(scan) = self.tables.scan.as_mut().filter(|_| !step.cx.config.voters.is_single_node()) {
+            if let Some(scan) = self.tables.scan.as_mut().filter(|_| step.cx.config.membership.has_peers) {
                 scan.on_entries_flushed((*group, *id), stream.index.first_hot(stream.tail.seq_num));
             }
             for entry in stream.index.evict_through(segment, step.log.geometry()) {
@@ -708,7 +689,8 @@ impl Indexer {
         let open = |id: &TableId| self.tables.set.table(*id).cloned().expect("listed tables are open");
         let tables: Vec<_> = inputs.iter().map(open).collect();
         let tiered = tiered_rows(step, &tables);
-        let job = MergeJob { id: manifest.next_id(), level, inputs: tables, files, dead, tiered };
+        let first_segments = self.tables.first_segments.clone();
+        let job = MergeJob { id: manifest.next_id(), level, inputs: tables, files, first_segments, dead, tiered };
         self.tables.anchor = job.tiered.as_ref().map(|tiered| SegmentNo(tiered.anchor().0));
         if let Some((scan, anchor)) = self.tables.scan.as_mut().zip(self.tables.anchor) {
             scan.skip_recount(anchor);
@@ -747,9 +729,14 @@ impl Indexer {
             Some((fetched_at, block)) if *fetched_at == at => Some(block.clone()),
             Some(_) | None => self.tables.cache.get(at),
         };
-        let keep = |row: &Row| log.segments().is_local_or_evicted(SegmentNo(row.location.file.0));
+        let keep = |row: &Row| is_usable(log, &self.tables.first_segments, row);
         lookup.step(blocks, keep, scan_budget)
     }
+}
+
+/// Returns false if a row points into a forgotten segment, or belongs to an earlier replica of its group.
+fn is_usable(log: &Log, first_segments: &FirstSegments, row: &Row) -> bool {
+    log.segments().is_local_or_evicted(SegmentNo(row.location.file.0)) && first_segments.is_current(row)
 }
 
 /// Returns the segments that table rows refer to, now or in the active checkpoint. Recovery needs their tables.

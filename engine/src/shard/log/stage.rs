@@ -14,7 +14,6 @@ use crate::event::{AppendTimes, Effect, Effects, Now, Reply, ReplyTo};
 use crate::format::frame::FrameHeader;
 use crate::log::Lsn;
 use crate::log::extent::StagedFrame;
-use crate::log::writer::LogWriter;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::log::Log;
 use crate::stream::op::{BatchOp, ControlOp};
@@ -53,6 +52,11 @@ pub(crate) enum StagedOp {
 }
 
 impl StagedOp {
+    /// Returns true if the operation replaces the members of its group.
+    pub(crate) const fn is_configuration(&self) -> bool {
+        matches!(self, Self::Control(ControlOp::Reconfigure(_), _))
+    }
+
     /// Consumes the operation and returns the requester that waits for it.
     pub(crate) fn into_requester(mut self) -> Option<ReplyTo> {
         self.take_requester()
@@ -146,12 +150,13 @@ impl StagingArea {
         let part = match self.parts.iter().position(|p| p.slot == slot) {
             Some(position) => &mut self.parts[position],
             None => {
-                let frames = Descriptor { frames_count: 0, frames_bytes: 0, frames_crc: 0 };
+                let frames = Descriptor { frames_count: 0, frames_bytes: 0, frames_crc: 0, is_configuration: false };
                 self.parts.push(GroupPart { slot, ops: Vec::new(), frames, spans: Spans::default() });
                 self.parts.last_mut().expect("just added")
             }
         };
         let frame_bytes = frame.add_to_descriptor(&mut part.frames);
+        part.frames.is_configuration |= op.is_configuration();
         part.spans.add(frame.offset, frame_bytes);
         part.ops.push(op);
     }
@@ -216,6 +221,13 @@ impl Log {
         self.stage.ops_count += count;
     }
 
+    /// Makes further operations wait for the next extent if a configuration is staged, so that none shares its entry.
+    pub(crate) fn isolate_configurations(&mut self) {
+        if self.stage.parts.iter().any(|part| part.frames.is_configuration) {
+            self.stage.ops_count += OPS_MAX;
+        }
+    }
+
     /// Records that the open extent may hold frames of a group that no entry covers.
     pub(crate) fn mark_orphaned(&mut self, slot: GroupSlot) {
         self.stage.orphaned_groups.insert(slot);
@@ -230,9 +242,9 @@ impl Log {
         self.stage.replicated_persists.push(PersistId { slot, number });
     }
 
-    /// Returns true if the open extent can take another operation, and `fits` accepts its size.
-    pub(crate) fn has_extent_capacity(&self, fits: impl Fn(&LogWriter) -> bool) -> bool {
-        fits(&self.writer) && self.stage.has_capacity()
+    /// Returns true if the open extent can take another operation of this size.
+    pub(crate) const fn has_extent_capacity(&self, bytes: usize) -> bool {
+        self.writer.has_space_for(bytes) && self.stage.has_capacity()
     }
 
     pub(crate) fn has_staged_ops(&self) -> bool {

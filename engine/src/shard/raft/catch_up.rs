@@ -10,7 +10,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use bytes::Bytes;
-use replication::{Message, MessageKind, ReplicaId};
+use model::NodeId;
+use replication::{Message, MessageKind};
 
 use crate::event::{Now, ReadFailure};
 use crate::log::Lsn;
@@ -18,7 +19,7 @@ use crate::shard::group_slot::GroupSlot;
 
 /// The catch-up state of each lagging follower.
 #[derive(Debug, Default)]
-pub(crate) struct CatchUp(BTreeMap<ReplicaId, FollowerCatchUp>);
+pub(crate) struct CatchUp(BTreeMap<NodeId, FollowerCatchUp>);
 
 #[derive(Debug, Default)]
 struct FollowerCatchUp {
@@ -56,7 +57,7 @@ struct InFlightMessage {
 
 impl CatchUp {
     /// Queues a message that must wait, or returns the message if it can be sent immediately.
-    pub(crate) fn hold(&mut self, to: ReplicaId, slot: GroupSlot, message: Message, committed: u64) -> Option<Message> {
+    pub(crate) fn hold(&mut self, to: NodeId, slot: GroupSlot, message: Message, committed: u64) -> Option<Message> {
         if message.kind != MessageKind::AppendEntries {
             return Some(message);
         }
@@ -77,7 +78,7 @@ impl CatchUp {
     }
 
     /// Puts a message, or its unsent remainder, back at the head of its group's queue.
-    pub(crate) fn requeue(&mut self, to: ReplicaId, slot: GroupSlot, message: Message) {
+    pub(crate) fn requeue(&mut self, to: NodeId, slot: GroupSlot, message: Message) {
         self.0.entry(to).or_default().held.entry(slot).or_default().push_front(message);
     }
 
@@ -100,7 +101,7 @@ impl CatchUp {
         now: Now,
         end: Lsn,
         lsn_of: impl Fn(GroupSlot, &Message) -> Option<Lsn>,
-    ) -> Option<(ReplicaId, GroupSlot, Message)> {
+    ) -> Option<(NodeId, GroupSlot, Message)> {
         for follower in self.0.values_mut() {
             follower.held.retain(|_, held| !held.is_empty());
             follower.in_flight.retain(|sent| now.mono_us < sent.sent_us + IN_FLIGHT_TIMEOUT_US);
@@ -122,12 +123,12 @@ impl CatchUp {
     }
 
     /// Records that a message with entries up to `last` was sent.
-    pub(crate) fn record_sent(&mut self, now: Now, to: ReplicaId, slot: GroupSlot, last: u64) {
+    pub(crate) fn record_sent(&mut self, now: Now, to: NodeId, slot: GroupSlot, last: u64) {
         self.0.entry(to).or_default().in_flight.push(InFlightMessage { slot, last, sent_us: now.mono_us });
     }
 
     /// Handles a follower's acknowledgement or rejection of entries.
-    pub(crate) fn on_response(&mut self, from: ReplicaId, slot: GroupSlot, message: &Message) {
+    pub(crate) fn on_response(&mut self, from: NodeId, slot: GroupSlot, message: &Message) {
         let Some(follower) = self.0.get_mut(&from).filter(|_| message.kind == MessageKind::AppendEntriesResponse)
         else {
             return;
@@ -138,7 +139,7 @@ impl CatchUp {
 
     /// Appends the given part of the log to `frames`. Returns false if it has not been read completely for this
     /// follower.
-    pub(crate) fn collect_frames(&self, to: ReplicaId, range: Range<Lsn>, frames: &mut Vec<Bytes>) -> bool {
+    pub(crate) fn collect_frames(&self, to: NodeId, range: Range<Lsn>, frames: &mut Vec<Bytes>) -> bool {
         let Range { start: mut from, end } = range;
         let Some(follower) = self.0.get(&to) else { return false };
         while from < end {
@@ -156,7 +157,7 @@ impl CatchUp {
     /// grown. `range_end` returns the end of a range that starts at the given LSN.
     pub(crate) fn plan_reads(
         &mut self,
-        to: ReplicaId,
+        to: NodeId,
         from: Lsn,
         end: Lsn,
         range_end: impl Fn(Lsn) -> Lsn,
@@ -186,7 +187,7 @@ impl CatchUp {
 
     /// Handles a completed log read. After a transient failure, the range is read again when Raft resends its entries.
     /// A device error is treated like corruption, so the follower will need a snapshot.
-    pub(crate) fn on_log_read(&mut self, to: ReplicaId, base: Lsn, result: Result<Bytes, ReadFailure>) {
+    pub(crate) fn on_log_read(&mut self, to: NodeId, base: Lsn, result: Result<Bytes, ReadFailure>) {
         let Some(follower) = self.0.get_mut(&to) else { return };
         match (follower.ranges.get_mut(&base), result) {
             (Some(range), Ok(bytes)) if distance(base, range.end) == bytes.len() => range.bytes = Some(bytes),
@@ -248,7 +249,7 @@ fn pop_merged(held: &mut VecDeque<Message>) -> Option<Message> {
         let is_consecutive =
             first.entries.last().is_some_and(|last| (last.index, last.term) == (next.index, next.index_term));
         bytes += bytes_of(next);
-        if !is_consecutive || next.term != first.term || bytes > MERGED_BYTES_MAX {
+        if !is_consecutive || (next.term, next.ids) != (first.term, first.ids) || bytes > MERGED_BYTES_MAX {
             break;
         }
         first.commit = next.commit;
@@ -283,7 +284,7 @@ mod tests {
 
     use super::*;
 
-    const TO: ReplicaId = ReplicaId(2);
+    const TO: NodeId = NodeId(2);
 
     /// Reads the missing ranges, 100 bytes each, from a log of 1,000 bytes. Each byte encodes its position.
     fn read(catch_up: &mut CatchUp, from: u64, end: u64) -> Vec<(Lsn, Lsn)> {
@@ -327,7 +328,7 @@ mod tests {
             entries: vec![EntryHeader {
                 term: 3,
                 index: index + 1,
-                descriptor: Some(Descriptor { frames_count: 1, frames_bytes, frames_crc: 0 }),
+                descriptor: Some(Descriptor { frames_count: 1, frames_bytes, frames_crc: 0, is_configuration: false }),
             }],
             ..Message::new(MessageKind::AppendEntries, 3)
         };

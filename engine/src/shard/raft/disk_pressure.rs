@@ -4,7 +4,8 @@
 //! such as a trim or a chunk upload, which must follow all the entries that consumed it. Therefore:
 //!
 //! - A follower reports its disk pressure in every response to its leader.
-//! - A leader rejects writes that no quorum of their group has space for, which leaves space for the trim.
+//! - A leader rejects writes that no quorum of their group has space for, which leaves space for the trim. Learners
+//!   are no part of a quorum, so a full one throttles no writes.
 //! - A follower keeps the last of its log for votes. It accepts frames there only if no quorum can commit them without
 //!   it.
 //! - A follower that stays behind for lack of space is sent a snapshot, which conveys deletions without using the log.
@@ -13,8 +14,9 @@
 
 use std::collections::BTreeMap;
 
+use model::NodeId;
 use model::planted_bugs::planted;
-use replication::{Message, MessageKind, ReplicaId};
+use replication::{EntryHeader, Message, MessageKind};
 
 use crate::event::Now;
 use crate::shard::config::ShardConfig;
@@ -44,24 +46,25 @@ pub(crate) enum DiskPressure {
 #[derive(Debug, Default)]
 pub(super) struct GroupDiskPressure {
     /// The pressure that each follower has reported, and the time of the change. Omits followers without pressure.
-    reported: BTreeMap<ReplicaId, (DiskPressure, u64)>,
-    /// While any follower reports pressure, the time since which each lagging replica has been far behind.
-    lagging: BTreeMap<ReplicaId, u64>,
+    reported: BTreeMap<NodeId, (DiskPressure, u64)>,
+    /// While any follower reports pressure, the time since which each lagging voter has been far behind.
+    lagging: BTreeMap<NodeId, u64>,
     /// The pressure that limits the group's writes. See [`Replicator::quorum_disk_pressure`].
     of_quorum: DiskPressure,
 }
 
 impl GroupDiskPressure {
-    fn of(&self, replica: ReplicaId) -> DiskPressure {
+    fn of(&self, replica: NodeId) -> DiskPressure {
         self.reported.get(&replica).map_or(DiskPressure::None, |(pressure, _)| *pressure)
     }
 
     /// Drops obsolete reports, and finds the lagging replicas.
-    fn refresh(&mut self, config: &ShardConfig, now: Now, group: &Group) {
+    fn refresh(&mut self, now: Now, group: &Group) {
+        let configuration = group.replica.configuration();
         self.reported.retain(|from, (pressure, _)| {
-            *pressure != DiskPressure::None && group.replica.is_leader() && config.voters.members.contains(from)
+            *pressure != DiskPressure::None && group.replica.is_leader() && configuration.member(*from).is_some()
         });
-        let lagging = config.voters.voter_ids().filter(|id| !self.reported.is_empty() && is_lagging(now, group, *id));
+        let lagging = configuration.voters().filter(|id| !self.reported.is_empty() && is_lagging(now, group, *id));
         self.lagging = lagging.map(|id| (id, self.lagging.get(&id).copied().unwrap_or(now.mono_us))).collect();
     }
 }
@@ -88,7 +91,7 @@ impl Replicator {
         let has_memory = waiting_bytes < (PERSIST_QUEUE_BYTES_MAX - PERSIST_QUEUE_RESERVE_BYTES) as u64
             || (waiting_bytes < PERSIST_QUEUE_BYTES_MAX as u64 && !self.has_queued_persist(slot));
         let taken = message.entries.iter().take_while(|head| {
-            let Some(descriptor) = head.descriptor else { return true };
+            let Some(descriptor) = head.descriptor.filter(|_| needs_space(head)) else { return true };
             let fits =
                 has_space_to_replicate(log, waiting_bytes) || (is_needed && has_space_for_quorum(log, waiting_bytes));
             waiting_bytes += u64::from(descriptor.frames_bytes);
@@ -103,18 +106,18 @@ impl Replicator {
         &self,
         step: &Step<'_>,
         slot: GroupSlot,
-        to: ReplicaId,
+        to: NodeId,
         mut message: Message,
     ) -> Option<Message> {
         if is_response(&message) {
             message.commit_term = self.local_disk_pressure(step.log) as u64;
         } else if self.per_group[slot].disk_pressure.of(to) == DiskPressure::Frames
-            && let Some(first) = message.entries.iter().position(|head| head.descriptor.is_some())
+            && let Some(first) = message.entries.iter().position(needs_space)
         {
             // Use the follower's reserve only for uncommitted entries. A follower that lacks committed ones may lack
             // any amount.
             if message.index >= step.groups[slot].committed
-                && self.quorum_disk_pressure(&step.cx.config, step.now, slot) == DiskPressure::Frames
+                && self.quorum_disk_pressure(&step.cx.config, step.now, &step.groups[slot]) == DiskPressure::Frames
             {
                 return Some(Message { commit_term: QUORUM_CRITICAL, ..message });
             }
@@ -138,13 +141,7 @@ impl Replicator {
     }
 
     /// Records the disk pressure that a follower's response reports.
-    pub(super) fn record_peer_pressure(
-        &mut self,
-        step: &Step<'_>,
-        slot: GroupSlot,
-        from: ReplicaId,
-        message: &Message,
-    ) {
+    pub(super) fn record_peer_pressure(&mut self, step: &Step<'_>, slot: GroupSlot, from: NodeId, message: &Message) {
         let pressure = match message.commit_term {
             0 => DiskPressure::None,
             1 => DiskPressure::Data,
@@ -173,30 +170,28 @@ impl Replicator {
     fn update_quorum_pressure(&mut self, config: &ShardConfig, now: Now, group: &Group) {
         let pressure = &mut self.per_group[group.slot].disk_pressure;
         if !pressure.reported.is_empty() {
-            pressure.refresh(config, now, group);
-            self.per_group[group.slot].disk_pressure.of_quorum = self.quorum_disk_pressure(config, now, group.slot);
+            pressure.refresh(now, group);
+            self.per_group[group.slot].disk_pressure.of_quorum = self.quorum_disk_pressure(config, now, group);
         }
     }
 
-    /// Returns the lowest pressure at which a quorum can still write.
+    /// Returns the lowest pressure at which a quorum can still write. In a joint configuration, that takes both halves.
     ///
     /// The free space of an unreachable or lagging replica is of no use, but its absence alone is not pressure. It
-    /// therefore counts as the highest pressure that any replica has reported.
-    fn quorum_disk_pressure(&self, config: &ShardConfig, now: Now, slot: GroupSlot) -> DiskPressure {
-        let (voters, pressure) = (&config.voters, &self.per_group[slot].disk_pressure);
-        let is_responsive = |id: &ReplicaId| self.health.links.is_responsive(now.mono_us, *id);
+    /// therefore counts as the highest pressure that any voter has reported.
+    fn quorum_disk_pressure(&self, config: &ShardConfig, now: Now, group: &Group) -> DiskPressure {
+        let (configuration, pressure) = (group.replica.configuration(), &self.per_group[group.slot].disk_pressure);
+        let is_responsive = |id: &NodeId| self.health.links.is_responsive(now.mono_us, *id);
         let reported = |id| pressure.of(id);
-        let worst = voters.voter_ids().map(reported).max().unwrap_or_default();
+        let worst = configuration.voters().map(reported).max().unwrap_or_default();
         // Writes accepted during the grace period add up over successive leaders, so there is none once the reserve for
         // trims is in use.
         let grace_us = if worst == DiskPressure::Changes { 0 } else { LAG_GRACE_US };
         let keeps_up = |id| {
             is_responsive(&id) && pressure.lagging.get(&id).is_none_or(|since_us| now.mono_us < since_us + grace_us)
         };
-        let effective = |id| if id == voters.local_id || keeps_up(id) { reported(id) } else { worst };
-        let mut all: Vec<_> = voters.voter_ids().map(effective).collect();
-        all.sort_unstable();
-        all[all.len() / 2]
+        let effective = |id| if id == config.membership.node() || keeps_up(id) { reported(id) } else { worst };
+        configuration.quorum_bound(effective).unwrap_or_default()
     }
 }
 
@@ -213,11 +208,16 @@ fn has_space_for_quorum(log: &Log, waiting_bytes: u64) -> bool {
 
 /// Returns true if a replica lacks many entries or an old one. A replica that is installing a snapshot accepts no
 /// entries, however much space it has.
-fn is_lagging(now: Now, Group { replica, log, .. }: &Group, id: ReplicaId) -> bool {
+fn is_lagging(now: Now, Group { replica, log, .. }: &Group, id: NodeId) -> bool {
     replica.lag(id).is_some_and(|lag| {
         let since_us = log.submitted_us(replica.last_index() + 1 - lag);
         lag > LAG_MAX || since_us.is_some_and(|since_us| now.mono_us >= since_us + STALE_ENTRY_US)
     })
+}
+
+/// Returns false for an entry that may use the space for votes. A configuration may be what relieves a full node.
+fn needs_space(head: &EntryHeader) -> bool {
+    head.descriptor.is_some() && !head.is_configuration()
 }
 
 const fn is_response(message: &Message) -> bool {

@@ -1,18 +1,19 @@
 //! Resolves the outcome of a forwarded append whose leader has become unreachable.
 //!
-//! This node has a replica of the group's log, so it can find the outcome there. A leader accepts a forwarded append
-//! only if it was addressed to that leader's term, and logs the append's origin right after it. Once an entry of a
-//! later term is applied here, every entry of the earlier term that will ever commit has been applied. An append that
-//! has not appeared by then never took effect.
+//! Any replica of the group can do that. A leader accepts a forwarded append only if it was addressed to that leader's
+//! term, and logs the append's origin right after it. Once an entry of a later term is applied here, every entry of the
+//! earlier term that will ever commit has been applied. An append that has not appeared by then never took effect,
+//! unless the cache has missed it. Only the forwarding node can judge that, because it knows the age of the append.
 //!
-//! See ADR 0025.
+//! See ADRs 0025 and 0071.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
+use model::NodeId;
 use model::planted_bugs::planted;
 
-use crate::event::{AppendTimes, Appended, Effects, Now, Origin, Reply, ReplyTo};
+use crate::event::{Appended, Effects, Now, Origin, Reply, ReplyTo};
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::{Group, LogEntry, UNCOMMITTED_TIMEOUT_US, not_leader_reply, outcome_unknown};
@@ -25,8 +26,8 @@ use crate::shard::raft::outcome_cache::{OUTCOMES_MAX, OutcomeCache};
 #[derive(Debug, Default)]
 pub(crate) struct ForwardedAppends {
     pub(super) outcomes: OutcomeCache,
-    /// Queries whose outcome is not known yet, by group and `Origin::number`.
-    queries: BTreeMap<(GroupSlot, u64), OutcomeQuery>,
+    /// Queries whose outcome is not known yet, by group, `Origin::node` and `Origin::number`.
+    queries: BTreeMap<(GroupSlot, NodeId, u64), OutcomeQuery>,
 
     /// Requests whose entries this node proposed as leader and another leader overwrote. The entries may survive on
     /// another node, which may become the next leader.
@@ -47,8 +48,15 @@ struct OverwrittenRequest {
 struct OutcomeQuery {
     term: u64,
     to: ReplyTo,
-    requested_us: u64,
+    /// The time since which the cache was complete when the query arrived. Later appends are matched as they apply.
+    complete_since_us: u64,
     until_us: u64,
+}
+
+impl OutcomeQuery {
+    fn reply_not_appended(&self, now_us: u64, effects: &mut Effects) {
+        effects.reply(self.to, Reply::NotAppended { complete_for_us: now_us.saturating_sub(self.complete_since_us) });
+    }
 }
 
 impl ForwardedAppends {
@@ -76,49 +84,47 @@ impl ForwardedAppends {
 }
 
 impl Replicator {
-    /// Replies with the outcome of a forwarded append as soon as it is certain.
-    pub(crate) fn resolve_forwarded_append(
-        &mut self,
-        step: &mut Step<'_>,
-        to: ReplyTo,
-        origin: Origin,
-        requested_us: u64,
-    ) {
-        let forwarded = &mut self.forwarded;
-        if let Some(outcome) = forwarded.outcomes.get(origin.number) {
-            return step.effects.reply(to, outcome_reply(*outcome, requested_us));
-        }
-        let Some(slot) = step
-            .groups
-            .slot(origin.group)
-            .filter(|slot| self.per_group[*slot].outcomes.is_complete_since(requested_us))
-        else {
-            return step.effects.reply(to, outcome_unknown());
-        };
-        let applied_term = step.groups[slot].applied_term;
-        if planted!(origin.term < applied_term, ForwardedAppendFailedEarly => true) {
-            return step.effects.reply(to, not_leader_reply());
-        }
-        let until_us = step.now.mono_us + QUERY_TIMEOUT_US;
-        forwarded.queries.insert((slot, origin.number), OutcomeQuery { term: origin.term, to, requested_us, until_us });
+    /// Records that the cache lacks the appends that recovery has replayed.
+    pub(crate) fn start_outcome_cache(&mut self, step: &Step<'_>) {
+        step.groups.slots().for_each(|slot| self.forwarded.outcomes.mark_gap(slot, step.now.mono_us));
     }
 
-    /// Records that an append forwarded by this node has been applied. `appended` is `None` if applying it is not
-    /// enough to acknowledge it, because its stream is written through to the tier.
+    /// Replies with the outcome of a forwarded append as soon as it is certain.
+    pub(crate) fn resolve_forwarded_append(&mut self, step: &mut Step<'_>, to: ReplyTo, origin: Origin) {
+        let Origin { node, number, group, term } = origin;
+        if let Some(outcome) = self.forwarded.outcomes.get(node, number) {
+            return step.effects.reply(to, outcome_reply(outcome));
+        }
+        let is_applying = |slot: &GroupSlot| {
+            !self.is_awaiting_snapshot(step.groups, *slot) && !step.groups[*slot].replica.is_silent()
+        };
+        let Some(slot) = step.groups.slot(group).filter(is_applying) else {
+            return step.effects.reply(to, outcome_unknown());
+        };
+        let complete_since_us = self.forwarded.outcomes.complete_since_us(slot, node);
+        let query = OutcomeQuery { term, to, complete_since_us, until_us: step.now.mono_us + QUERY_TIMEOUT_US };
+        if planted!(term < step.groups[slot].applied_term, ForwardedAppendFailedEarly => true) {
+            query.reply_not_appended(step.now.mono_us, step.effects);
+        } else if let Some(repeated) = self.forwarded.queries.insert((slot, node, number), query) {
+            step.effects.reply(repeated.to, not_leader_reply());
+        }
+    }
+
+    /// Records that an append forwarded by `node` has been applied. `appended` is `None` if applying it is not enough
+    /// to acknowledge it, because its stream is written through to the tier.
     pub(crate) fn on_forwarded_append_applied(
         &mut self,
-        now: Now,
+        step: &mut Step<'_>,
         slot: GroupSlot,
+        node: NodeId,
         number: u64,
         appended: Option<Appended>,
-        effects: &mut Effects,
     ) {
-        let forwarded = &mut self.forwarded;
-        if let Some(query) = forwarded.queries.remove(&(slot, number)) {
-            return effects.reply(query.to, outcome_reply(appended, query.requested_us));
+        if let Some(query) = self.forwarded.queries.remove(&(slot, node, number)) {
+            step.effects.reply(query.to, outcome_reply(appended));
         }
-        forwarded.outcomes.make_room(self.per_group.values_mut().map(|state| &mut state.outcomes));
-        forwarded.outcomes.insert(now.mono_us, &mut self.per_group[slot].outcomes, number, appended);
+        // The query may be repeated, if its reply is lost.
+        self.forwarded.outcomes.insert(step.now.mono_us, slot, node, number, appended);
     }
 
     /// Fails the queries for appends that were sent to an earlier term's leader and have not been applied, because they
@@ -130,14 +136,14 @@ impl Replicator {
             return;
         }
         for (_, query) in self.forwarded.queries.extract_if(of_group(slot), |_, query| query.term < applied_term) {
-            effects.reply(query.to, not_leader_reply());
+            query.reply_not_appended(self.step_us, effects);
         }
     }
 
     /// Fails a group's queries with "outcome unknown", because the entries that might contain the appends have been
     /// discarded.
     pub(super) fn abandon_outcome_queries(&mut self, now: Now, slot: GroupSlot, effects: &mut Effects) {
-        self.per_group[slot].outcomes.mark_gap(now.mono_us);
+        self.forwarded.outcomes.mark_gap(slot, now.mono_us);
         for (_, query) in self.forwarded.queries.extract_if(of_group(slot), |_, _| true) {
             effects.reply(query.to, outcome_unknown());
         }
@@ -175,14 +181,12 @@ fn time_out_uncommitted(now: Now, Group { log, leader_state, committed, .. }: &m
     }
 }
 
-fn of_group(slot: GroupSlot) -> RangeInclusive<(GroupSlot, u64)> {
-    (slot, 0)..=(slot, u64::MAX)
+fn of_group(slot: GroupSlot) -> RangeInclusive<(GroupSlot, NodeId, u64)> {
+    (slot, NodeId(0), 0)..=(slot, NodeId(u64::MAX), u64::MAX)
 }
 
-fn outcome_reply(outcome: Option<Appended>, arrived_us: u64) -> Reply {
-    outcome.map_or_else(outcome_unknown, |appended| {
-        Reply::Appended(Appended { times: AppendTimes { arrived_us, ..appended.times }, ..appended })
-    })
+fn outcome_reply(outcome: Option<Appended>) -> Reply {
+    outcome.map_or_else(outcome_unknown, Reply::Appended)
 }
 
 /// Memory of the outcome cache when it is full, in bytes.

@@ -1,15 +1,16 @@
 //! The health model, which decides where each group is led and therefore which node owns a storage-class shard.
 //!
 //! Four times a second, a shard derives its [`Condition`]s from its disk, free space, buckets and peer connections, and
-//! reports them to the other replicas of its groups. Nodes are ranked by their conditions, the most severe first, so a
-//! fault that two nodes share cancels out. A leader transfers a group in two cases:
+//! reports them to the other voters of its groups. Nodes are ranked by their conditions, the most severe first, so a
+//! fault that two nodes share cancels out. A broken link counts only for the groups that have a voter at each end. A
+//! leader transfers a group in two cases:
 //!
 //! - **Evacuation:** another replica has a strictly better rank, and the difference is confirmed. Nodes notice a shared
 //!   fault at different times; without confirmation, the first to notice would transfer all its groups.
 //! - **Balancing:** the preferred node (near the clients, or the group's home) is healthy and has been for a while.
 //!
-//! The model only chooses. `Replicator::rebalance_leaders` performs the transfer, and
-//! Raft keeps it safe. See ADR 0037.
+//! The model only chooses. `Replicator::rebalance_leaders` performs the transfer, and Raft keeps it safe. See ADRs 0037
+//! and 0069.
 
 mod bucket;
 mod disk;
@@ -17,13 +18,13 @@ mod links;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use model::planted_bugs::{Mutation, planted};
-use replication::{ReplicaConfig, ReplicaId};
+use model::NodeId;
+use model::planted_bugs::planted;
 
 use crate::event::BucketAccess;
-use crate::format::health::{Condition, Conditions, HealthReport};
+use crate::format::health::{CONNECTED_MAX, Condition, Conditions, HealthReport};
 use crate::shard::raft::health::bucket::BucketMonitor;
 use crate::shard::raft::health::disk::DiskMonitor;
 use crate::shard::raft::health::links::PeerConnections;
@@ -38,19 +39,24 @@ pub(crate) struct Health {
     /// See [`Condition::NoKafkaListener`].
     pub(crate) lacks_kafka_listener: bool,
     full_since_us: Option<u64>,
-    /// The state of this shard at the last poll.
+    /// The state of this shard at the last poll. See [`Health::own_in`].
     own: HealthStatus,
+    /// The other voters of all groups to which this shard had a two-way connection at the last poll.
+    connected: Vec<NodeId>,
     /// Indexed by [`Condition`].
     probations: [Probation; Condition::ALL.len()],
 
     next_poll_us: u64,
 }
 
-/// The health of the other replicas of one group. Nodes may have different shard counts, so each group has its own
-/// reports.
+/// The health of the other voters of one group. A peer may have each group on a different shard, so each group has its
+/// own reports.
 #[derive(Debug, Default)]
 pub(crate) struct GroupHealth {
-    replicas: BTreeMap<ReplicaId, ReplicaHealth>,
+    /// Exactly the nodes of the last [`GroupHealth::set_peers`].
+    replicas: BTreeMap<NodeId, ReplicaHealth>,
+    /// The number of them without a two-way connection at the last poll.
+    unreachable_count: usize,
 }
 
 /// The inputs of a poll that the shard measures.
@@ -66,7 +72,7 @@ pub(crate) struct Readings {
 /// A decision to transfer the leadership of a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Transfer {
-    pub(crate) to: ReplicaId,
+    pub(crate) to: NodeId,
     /// The condition that forces an evacuation, or `None` for balancing.
     pub(crate) cause: Option<Condition>,
 }
@@ -77,14 +83,14 @@ struct HealthStatus {
     conditions: Conditions,
     /// See [`HealthReport::recent`].
     recent: Conditions,
-    /// One bit for each voter without a two-way connection, in the order of their ids.
-    unreachable: u32,
+    /// The number of a group's voters without a two-way connection.
+    unreachable_count: usize,
     /// The start of the last bucket probe that confirmed `conditions`.
     probed_us: Option<u64>,
 }
 
 /// The severity of each of [`Condition::ALL`]. Ranks compare lexicographically, and the lower one is healthier.
-type Rank = [u64; Condition::ALL.len()];
+type Rank = [usize; Condition::ALL.len()];
 
 /// Another node's replica of a group.
 #[derive(Debug, Default)]
@@ -139,52 +145,58 @@ impl Health {
         self.bucket.record_probe(access);
     }
 
-    /// Records a report of `peer` about its replica of `group`.
+    /// Records a report of `peer` about its replica of `group`, unless either of them is not a voter.
+    ///
+    /// A removed replica may not know it yet. It receives no reports, and would present that as a one-way partition.
     pub(crate) fn record_report(
         &mut self,
         now_us: u64,
-        voters: &ReplicaConfig,
+        local: NodeId,
         group: &mut GroupHealth,
-        peer: ReplicaId,
+        peer: NodeId,
         report: &HealthReport,
     ) {
-        self.links.record_echo(now_us, peer, report.is_receiving);
+        let is_unreachable = |voter: &NodeId| *voter != peer && !report.connected.contains(voter);
         let status = HealthStatus {
             conditions: report.conditions,
             recent: report.recent,
-            unreachable: unreachable_bits(voters, peer, |voter| report.connected.contains(&voter)),
+            unreachable_count: group.peers().chain([local]).filter(is_unreachable).count(),
             probed_us: report.probe_age_ms.map(|age_ms| now_us.saturating_sub(u64::from(age_ms) * 1000)),
         };
-        group.replicas.entry(peer).or_default().report = Some((status, now_us));
+        if let Some(replica) = group.replicas.get_mut(&peer) {
+            replica.report = Some((status, now_us));
+            self.links.record_echo(now_us, peer, report.is_receiving);
+        }
     }
 
     /// Returns whether `peer` has reported its health recently.
-    pub(crate) fn has_report(&self, now_us: u64, group: &GroupHealth, peer: ReplicaId) -> bool {
+    pub(crate) fn has_report(&self, now_us: u64, group: &GroupHealth, peer: NodeId) -> bool {
         group.reported(now_us, peer).is_some()
     }
 
     /// Updates the conditions of this shard and compares them with those of its peers.
-    pub(crate) fn poll<'a>(
-        &mut self,
-        now_us: u64,
-        voters: &ReplicaConfig,
-        readings: Readings,
-        groups: impl Iterator<Item = &'a mut GroupHealth>,
-    ) {
+    pub(crate) fn poll(&mut self, now_us: u64, readings: Readings, groups: Vec<&mut GroupHealth>) {
         // Multiples of the interval coincide with heartbeats, so an idle node wakes once for both.
         self.next_poll_us = (now_us / POLL_US + 1) * POLL_US;
-        self.links.start(now_us);
+        let peers: BTreeSet<_> = groups.iter().flat_map(|group| group.peers()).collect();
+        self.links.watch(now_us, &peers);
+        self.connected = peers.iter().copied().filter(|peer| self.links.is_connected(now_us, *peer)).collect();
         self.disk.poll(now_us, readings.pending_write_us);
         self.full_since_us = readings.is_log_full.then(|| self.full_since_us.unwrap_or(now_us));
-        self.own = self.assess(now_us, voters, readings);
-        for group in groups {
-            for peer in voters.voter_ids().filter(|peer| *peer != voters.local_id) {
-                let cause = deciding_condition(self.own.rank(), self.status(now_us, group, peer).rank());
-                let cause = cause.filter(|_| self.links.is_connected(now_us, peer));
-                let advantage = &mut group.replicas.entry(peer).or_default().advantage;
-                if advantage.map(|(condition, _)| condition) != cause {
-                    *advantage = cause.map(|condition| (condition, now_us));
-                }
+        self.own = self.assess(now_us, readings, peers.len() - self.connected.len());
+        groups.into_iter().for_each(|group| self.compare(now_us, group));
+    }
+
+    /// Records which voters of a group outrank this shard.
+    fn compare(&self, now_us: u64, group: &mut GroupHealth) {
+        let is_connected = |peer: &NodeId| self.connected.binary_search(peer).is_ok();
+        group.unreachable_count = group.peers().filter(|peer| !is_connected(peer)).count();
+        let (own, unreachable_count) = (self.own_in(group).rank(), group.unreachable_count);
+        for (peer, replica) in &mut group.replicas {
+            let status = replica.current(now_us).unwrap_or(HealthStatus::unreported(unreachable_count));
+            let cause = deciding_condition(own, status.rank()).filter(|_| is_connected(peer));
+            if replica.advantage.map(|(condition, _)| condition) != cause {
+                replica.advantage = cause.map(|condition| (condition, now_us));
             }
         }
     }
@@ -201,14 +213,13 @@ impl Health {
     }
 
     /// Returns the report for `peer`.
-    pub(crate) fn report(&self, now_us: u64, voters: &ReplicaConfig, peer: ReplicaId) -> HealthReport {
-        let is_connected = |voter: &ReplicaId| *voter != voters.local_id && self.links.is_connected(now_us, *voter);
+    pub(crate) fn report(&self, now_us: u64, peer: NodeId) -> HealthReport {
         HealthReport {
             conditions: self.own.conditions,
             recent: self.own.recent,
             is_receiving: self.links.receives_from(now_us, peer),
             probe_age_ms: self.own.probed_us.and_then(|at_us| u16::try_from((now_us - at_us).div_ceil(1000)).ok()),
-            connected: voters.voter_ids().filter(is_connected).collect(),
+            connected: self.connected.iter().copied().take(CONNECTED_MAX).collect(),
         }
     }
 
@@ -218,8 +229,8 @@ impl Health {
         &self,
         now_us: u64,
         group: &GroupHealth,
-        candidates: &[ReplicaId],
-        preferred: Option<ReplicaId>,
+        candidates: &[NodeId],
+        preferred: Option<NodeId>,
     ) -> Option<Transfer> {
         let evacuations =
             candidates.iter().copied().filter_map(|to| Some((to, self.confirmed_advantage(now_us, group, to)?)));
@@ -229,11 +240,11 @@ impl Health {
             return Some(Transfer { to, cause: Some(cause) });
         }
         let to = preferred.filter(|to| candidates.contains(to) && self.links.is_steady(now_us, *to))?;
-        let peer = self.status(now_us, group, to);
-        // An unreachable voter does not stop balancing among the nodes that reach the same voters.
+        let peer = group.status(now_us, to);
+        // An unreachable voter does not stop balancing among the nodes that reach as many.
         let is_healthy = peer.conditions.without(Condition::PeerUnreachable).is_empty()
             && peer.recent.is_empty()
-            && link_severity(peer.unreachable) <= link_severity(self.own.unreachable);
+            && peer.link_rank() <= self.own_in(group).link_rank();
         planted!(is_healthy, BalancingIgnoresHealth => true).then_some(Transfer { to, cause: None })
     }
 
@@ -242,25 +253,32 @@ impl Health {
         &self,
         now_us: u64,
         group: &GroupHealth,
-        candidates: impl Iterator<Item = ReplicaId>,
-    ) -> Option<ReplicaId> {
+        candidates: impl Iterator<Item = NodeId>,
+    ) -> Option<NodeId> {
         let responsive = candidates.filter(|peer| self.links.is_responsive(now_us, *peer));
-        responsive.min_by_key(|peer| self.fitness(now_us, group, *peer))
+        responsive.min_by_key(|peer| (!self.has_report(now_us, group, *peer), self.fitness(now_us, group, *peer)))
+    }
+
+    /// Returns the first of the healthiest `candidates` to take over a group from a leader that is being demoted.
+    ///
+    /// Unlike [`Self::choose_successor`], this does not prefer steady links, because a new member's link is young.
+    pub(crate) fn choose_healthiest(&self, now_us: u64, group: &GroupHealth, candidates: &[NodeId]) -> Option<NodeId> {
+        let responsive = candidates.iter().copied().filter(|peer| self.links.is_responsive(now_us, *peer));
+        responsive.min_by_key(|peer| group.status(now_us, *peer).rank())
     }
 
     /// Returns whether this shard would be a worse leader than `leader`, which decided on an outdated report or none.
     ///
     /// Links and lesser conditions are left out: two nodes may briefly see them differently.
-    pub(crate) fn is_worse_than(&self, now_us: u64, group: &GroupHealth, leader: ReplicaId) -> bool {
-        let cause = deciding_condition(self.own.rank(), self.status(now_us, group, leader).rank());
+    pub(crate) fn is_worse_than(&self, now_us: u64, group: &GroupHealth, leader: NodeId) -> bool {
+        let cause = deciding_condition(self.own_in(group).rank(), group.status(now_us, leader).rank());
         let is_worse =
             matches!(cause, Some(Condition::DiskStalled | Condition::BucketUnavailable | Condition::LogFull));
         planted!(is_worse, BalancingIgnoresHealth => false)
     }
 
-    fn assess(&mut self, now_us: u64, voters: &ReplicaConfig, readings: Readings) -> HealthStatus {
+    fn assess(&mut self, now_us: u64, readings: Readings, unreachable_count: usize) -> HealthStatus {
         let access = planted!(self.bucket.access(now_us), BucketHealthIgnored => BucketAccess::FULL);
-        let unreachable = unreachable_bits(voters, voters.local_id, |voter| self.links.is_connected(now_us, voter));
         let holds = |condition: &Condition| match condition {
             Condition::Stopping => readings.is_stopping,
             Condition::Drained => self.is_drained,
@@ -268,7 +286,7 @@ impl Health {
             Condition::BucketUnavailable => !access.tier,
             Condition::LogFull => self.full_since_us.is_some_and(|since_us| now_us - since_us >= FULL_US),
             Condition::LeaderUnreachable => false,
-            Condition::PeerUnreachable => unreachable != 0,
+            Condition::PeerUnreachable => unreachable_count > 0,
             Condition::ExpressUnavailable => !access.express,
             Condition::DiskSlow => self.disk.is_slow(now_us),
             Condition::NoKafkaListener => self.lacks_kafka_listener,
@@ -283,13 +301,13 @@ impl Health {
         });
         let unverified = (readings.has_tier && !self.bucket.is_settled()).then_some(Condition::BucketUnavailable);
         let recent = on_probation.chain(unverified).collect();
-        HealthStatus { conditions, recent, unreachable, probed_us: self.bucket.confirmed_us() }
+        HealthStatus { conditions, recent, unreachable_count, probed_us: self.bucket.confirmed_us() }
     }
 
     /// Returns the condition by which `peer` outranks this shard, if the difference justifies an evacuation now.
-    fn confirmed_advantage(&self, now_us: u64, group: &GroupHealth, peer: ReplicaId) -> Option<Condition> {
+    fn confirmed_advantage(&self, now_us: u64, group: &GroupHealth, peer: NodeId) -> Option<Condition> {
         let (cause, since_us) = group.replicas.get(&peer)?.advantage?;
-        let status = self.status(now_us, group, peer);
+        let status = group.status(now_us, peer);
         let has_lasted = |duration_us: u64| now_us >= since_us + duration_us;
         let is_relapsing = status.recent.contains(cause);
         let is_confirmed = match cause {
@@ -310,40 +328,63 @@ impl Health {
         } else {
             self.links.is_steady(now_us, peer)
         };
-        let still_holds = deciding_condition(self.own.rank(), status.rank()) == Some(cause);
+        let still_holds = deciding_condition(self.own_in(group).rank(), status.rank()) == Some(cause);
         (is_confirmed && is_ready && still_holds).then_some(cause)
     }
 
     /// Returns a sort key by which the best leader comes first.
-    fn fitness(&self, now_us: u64, group: &GroupHealth, peer: ReplicaId) -> (Rank, Option<u64>, bool) {
-        let status = self.status(now_us, group, peer);
+    fn fitness(&self, now_us: u64, group: &GroupHealth, peer: NodeId) -> (Rank, Option<u64>, bool) {
+        let status = group.status(now_us, peer);
         let unsteady_from_us = (!self.links.is_steady(now_us, peer)).then(|| self.links.steady_from_us(peer));
         (status.rank(), unsteady_from_us, !status.recent.is_empty())
     }
 
-    /// Returns the health of a replica. Without a report, it counts as healthy and as connected as this shard.
-    fn status(&self, now_us: u64, group: &GroupHealth, peer: ReplicaId) -> HealthStatus {
-        group
-            .reported(now_us, peer)
-            .unwrap_or(HealthStatus { unreachable: self.own.unreachable, ..HealthStatus::default() })
+    /// Returns the state of this shard, in which only the links to the voters of `group` count.
+    const fn own_in(&self, group: &GroupHealth) -> HealthStatus {
+        HealthStatus { unreachable_count: group.unreachable_count, ..self.own }
     }
 }
 
 impl GroupHealth {
-    fn reported(&self, now_us: u64, peer: ReplicaId) -> Option<HealthStatus> {
+    /// Sets the nodes with which this replica exchanges reports, and forgets all others.
+    pub(crate) fn set_peers(&mut self, peers: impl Iterator<Item = NodeId> + Clone) {
+        self.replicas.retain(|known, _| peers.clone().any(|peer| peer == *known));
+        for peer in peers {
+            self.replicas.entry(peer).or_default();
+        }
+    }
+
+    pub(crate) fn peers(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.replicas.keys().copied()
+    }
+
+    fn reported(&self, now_us: u64, peer: NodeId) -> Option<HealthStatus> {
         self.replicas.get(&peer)?.current(now_us)
+    }
+
+    fn status(&self, now_us: u64, peer: NodeId) -> HealthStatus {
+        self.reported(now_us, peer).unwrap_or(HealthStatus::unreported(self.unreachable_count))
     }
 }
 
 impl HealthStatus {
+    /// Returns the state of a replica without a report. It counts as healthy, and as connected as this shard.
+    fn unreported(unreachable_count: usize) -> Self {
+        Self { unreachable_count, ..Self::default() }
+    }
+
     fn rank(&self) -> Rank {
         Condition::ALL.map(|condition| {
             if condition == Condition::PeerUnreachable {
-                link_severity(self.unreachable)
+                self.link_rank()
             } else {
-                u64::from(self.conditions.contains(condition))
+                usize::from(self.conditions.contains(condition))
             }
         })
+    }
+
+    fn link_rank(&self) -> usize {
+        planted!(self.unreachable_count, LinkHealthIgnored => 0)
     }
 }
 
@@ -384,23 +425,6 @@ impl Probation {
 fn deciding_condition(own: Rank, other: Rank) -> Option<Condition> {
     let at = own.iter().zip(&other).position(|(own, other)| own != other)?;
     (own[at] > other[at]).then_some(Condition::ALL[at])
-}
-
-/// Orders nodes by the number of voters that they cannot reach, and then by which voters those are.
-///
-/// With this order, all groups gather on nodes that miss the same voters, so that the other replicas receive the
-/// entries of every group.
-fn link_severity(unreachable: u32) -> u64 {
-    if Mutation::LinkHealthIgnored.is_on() {
-        return 0;
-    }
-    (u64::from(unreachable.count_ones()) << u32::BITS) | u64::from(unreachable)
-}
-
-/// Returns [`HealthStatus::unreachable`] for `node`.
-fn unreachable_bits(voters: &ReplicaConfig, node: ReplicaId, is_connected: impl Fn(ReplicaId) -> bool) -> u32 {
-    let bit = |voter: ReplicaId| 1_u32 << voters.voter_ids().filter(|other| *other < voter).count().min(31);
-    voters.voter_ids().filter(|voter| *voter != node && !is_connected(*voter)).fold(0, |bits, voter| bits | bit(voter))
 }
 
 const POLL_US: u64 = 250_000;

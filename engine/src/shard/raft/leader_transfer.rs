@@ -1,8 +1,8 @@
 //! Leadership transfer (Ongaro's dissertation, section 3.10).
 //!
-//! A node that shuts down transfers its groups so that no election timeout is needed. Otherwise the health model
-//! ([`Health`](super::health::Health)) decides which groups move, given each group's preferred node: the one that its
-//! clients use, or its home.
+//! A node that shuts down transfers its groups so that no election timeout is needed, and so does a leader that is
+//! about to lose its vote. Otherwise the health model ([`Health`](super::health::Health)) decides which groups move,
+//! given each group's preferred node: the voter nearest to its clients, or its home, which is the leader in its target.
 //!
 //! A group can be transferred under load. The transferee wins its election only if it has all entries, so the leader
 //! pauses the writes of that group. A transfer has two phases:
@@ -15,12 +15,14 @@
 
 use std::collections::BTreeMap;
 
-use model::GroupId;
-use replication::{ReplicaConfig, ReplicaId};
+use model::planted_bugs::planted;
+use model::{GroupId, NodeId};
+use replication::control::ClusterMap;
+use replication::membership::Role;
 
-use crate::event::{Condition, Effect, LeadershipCommand, Now, PeerMessage, Reply, ReplyTo, TierJob};
-use crate::shard::checkpoint::{Checkpointer, SkippedCorruption};
+use crate::event::{Condition, Effect, HOME_NODE, LeadershipCommand, Now, PeerMessage, Reply, ReplyTo, TierJob};
 use crate::shard::config::ShardConfig;
+use crate::shard::context::Context;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::{Group, not_leader_reply};
@@ -28,7 +30,6 @@ use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
 use crate::shard::raft::Replicator;
 use crate::shard::raft::health::{Readings, Transfer};
-use crate::shard::stats::GroupsStatus;
 
 /// The leadership transfer state of a shard.
 #[derive(Debug, Default)]
@@ -37,11 +38,11 @@ pub(crate) struct LeaderTransfer {
     /// A health poll or a transfer has ended, so another group may have to move.
     is_review_due: bool,
 
-    /// The nodes to which the latest transfer timed out.
-    backoffs: BTreeMap<ReplicaId, Backoff>,
+    /// The nodes to which the latest transfer failed. A node is forgotten together with its link.
+    backoffs: BTreeMap<NodeId, Backoff>,
 }
 
-/// The time for which load balancing moves no group to a node. It doubles with each transfer that times out.
+/// The time for which only an evacuation moves a group to a node. It doubles with each transfer that fails.
 #[derive(Debug, Default)]
 struct Backoff {
     until_us: u64,
@@ -52,7 +53,7 @@ struct Backoff {
 #[derive(Debug)]
 struct PendingTransfer {
     slot: GroupSlot,
-    to: ReplicaId,
+    to: NodeId,
     /// The deadline of the current phase.
     until_us: u64,
     /// True once `TimeoutNow` has been sent.
@@ -71,26 +72,26 @@ impl LeaderTransfer {
     }
 
     /// Returns the node to which a group is being transferred.
-    pub(crate) fn transferee_of(&self, slot: GroupSlot) -> Option<ReplicaId> {
+    pub(crate) fn transferee_of(&self, slot: GroupSlot) -> Option<NodeId> {
         self.pending_transfer
             .as_ref()
             .filter(|pending_transfer| pending_transfer.slot == slot)
             .map(|pending_transfer| pending_transfer.to)
     }
 
-    fn back_off(&mut self, now: Now, node: ReplicaId) {
+    fn back_off(&mut self, now: Now, node: NodeId) {
         let backoff = self.backoffs.entry(node).or_default();
         backoff.length_us = (2 * backoff.length_us).clamp(BACKOFF_US_MIN, BACKOFF_US_MAX);
         backoff.until_us = now.mono_us + backoff.length_us;
     }
 
-    fn is_backing_off(&self, now: Now, node: ReplicaId) -> bool {
+    fn is_backing_off(&self, now: Now, node: NodeId) -> bool {
         self.backoffs.get(&node).is_some_and(|backoff| now.mono_us < backoff.until_us)
     }
 }
 
 impl PendingTransfer {
-    const fn new(until_us: u64, slot: GroupSlot, to: ReplicaId, hint: u64) -> Self {
+    const fn new(until_us: u64, slot: GroupSlot, to: NodeId, hint: u64) -> Self {
         Self { slot, to, until_us, is_requested: false, is_rejected: false, hint }
     }
 }
@@ -103,61 +104,47 @@ impl Replicator {
 
     /// Transfers the leadership of one group for shutdown, if a follower is up to date.
     pub(crate) fn transfer_leadership(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
-        if let Some(transferee) = self.choose_transferee(&step.cx.config, step.groups, slot) {
+        if let Some(transferee) = self.choose_transferee(&step.groups[slot]) {
             self.send_timeout_now(step, slot, transferee, HINT_STOPPING);
         }
     }
 
+    /// Starts to transfer a group because its next configuration demotes this leader. `successor` is the first choice.
+    ///
+    /// The caller repeats this until the group has moved. The first attempt gives the transferee little time to catch
+    /// up, so that the writes barely pause. After a failure, other voters come first, and a retry gets more time.
+    pub(crate) fn hand_over(&mut self, step: &mut Step<'_>, slot: GroupSlot, successor: NodeId) {
+        let (now, group, transfer) = (step.now, &step.groups[slot], &mut self.leader_transfer);
+        if planted!(transfer.is_in_progress() || step.cx.is_draining, HandOverSkipped => true) {
+            return;
+        }
+        let health = &self.per_group[slot].health;
+        let mut candidates: Vec<_> = near_voters(group).filter(|node| !transfer.is_backing_off(now, *node)).collect();
+        // A voter that has just been promoted has not reported yet.
+        candidates.retain(|node| *node == successor || self.health.has_report(now.mono_us, health, *node));
+        let has_failed = |node: NodeId| transfer.backoffs.contains_key(&node);
+        candidates.sort_by_key(|node| (has_failed(*node), is_slow_follower(now, group, *node), *node != successor));
+        if let Some(to) = self.health.choose_healthiest(now.mono_us, health, &candidates) {
+            let timeout_us = if has_failed(to) { CATCH_UP_US_MAX } else { BALANCING_CATCH_UP_US_MAX };
+            transfer.pending_transfer = Some(PendingTransfer::new(now.mono_us + timeout_us, slot, to, HINT_STOPPING));
+        }
+    }
+
     /// Sends `TimeoutNow` to `to`. See [`PendingTransfer::hint`].
-    fn send_timeout_now(&mut self, step: &mut Step<'_>, slot: GroupSlot, to: ReplicaId, hint: u64) {
+    fn send_timeout_now(&mut self, step: &mut Step<'_>, slot: GroupSlot, to: NodeId, hint: u64) {
         step.groups[slot].replica.transfer_leadership(to, hint);
         self.handle_ready(step, slot, &mut Vec::new());
     }
 
     /// Returns true if this node leads a group that another node could take over.
-    pub(crate) fn has_transferable_groups(&self, config: &ShardConfig, groups: &Groups) -> bool {
-        groups.slots().any(|slot| self.choose_transferee(config, groups, slot).is_some())
+    pub(crate) fn has_transferable_groups(&self, groups: &Groups) -> bool {
+        groups.iter().any(|group| self.choose_transferee(group).is_some())
     }
 
-    /// Returns a summary of the groups' replication state.
-    pub(crate) fn groups_status(
-        &self,
-        config: &ShardConfig,
-        groups: &Groups,
-        checkpointer: &Checkpointer,
-    ) -> GroupsStatus {
-        let ReplicaConfig { local_id, members, .. } = &config.voters;
-        if config.voters.is_single_node() {
-            let count = groups.len() as u64;
-            return GroupsStatus { voting_count: count, leading_count: count, ..GroupsStatus::default() };
-        }
-        let leading = || groups.iter().filter(|group| group.leader_state.is_some()).map(|group| &group.replica);
-        // The node does not count as a voter while its next recovery would encounter corruption.
-        let is_voting =
-            |group: &&Group| checkpointer.corruption() == SkippedCorruption::None && !group.replica.is_non_voting();
-        let mut status = GroupsStatus {
-            voting_count: groups.iter().filter(is_voting).count() as u64,
-            leading_count: leading().count() as u64,
-            has_lost_state: groups.iter().any(|group| group.replica.has_detected_lost_state()),
-            is_drained: self.health.is_drained(),
-            ..GroupsStatus::default()
-        };
-        for id in members.iter().filter(|id| *id != local_id) {
-            if self.health.links.is_responsive(self.step_us, *id) {
-                let furthest = leading().filter_map(|replica| replica.lag(*id)).max();
-                status.lag_entries_max = status.lag_entries_max.max(furthest.unwrap_or(0));
-            } else {
-                status.unreachable_count += status.leading_count;
-            }
-        }
-        status
-    }
-
-    /// Returns the best follower that has all entries of a group that this node leads.
-    fn choose_transferee(&self, config: &ShardConfig, groups: &Groups, slot: GroupSlot) -> Option<ReplicaId> {
-        let others = config.voters.voter_ids().filter(|id| *id != config.voters.local_id);
-        let has_all = |id: &ReplicaId| groups[slot].replica.lag(*id) == Some(0);
-        self.health.choose_successor(self.last_tick_us, &self.per_group[slot].health, others.filter(has_all))
+    /// Returns the best voter that has all entries of a group that this node leads.
+    fn choose_transferee(&self, group: &Group) -> Option<NodeId> {
+        let complete = near_voters(group).filter(|node| group.replica.lag(*node) == Some(0));
+        self.health.choose_successor(self.last_tick_us, &self.per_group[group.slot].health, complete)
     }
 
     /// Handles an operator's command to drain this node or to move a group's leadership.
@@ -171,14 +158,12 @@ impl Replicator {
             }
             LeadershipCommand::Transfer(group, node) => {
                 let slot = step.groups.slot(group).filter(|slot| step.groups[*slot].leader_state.is_some());
-                if let (Some(slot), true) = (slot, node == step.cx.config.voters.local_id) {
+                if let (Some(slot), true) = (slot, node == step.cx.config.membership.node()) {
                     self.pin_leadership(step.now, slot);
                     return step.effects.reply(to, Reply::Done);
                 }
                 let is_eligible = |slot: &GroupSlot| {
-                    let lag = step.groups[*slot].replica.lag(node);
-                    step.cx.config.voters.voter_ids().any(|id| id == node)
-                        && lag.is_some_and(|lag| lag <= LAG_MAX)
+                    near_voters(&step.groups[*slot]).any(|voter| voter == node)
                         && self.health.links.is_responsive(step.now.mono_us, node)
                 };
                 let Some(slot) = slot.filter(is_eligible) else { return step.effects.reply(to, not_leader_reply()) };
@@ -195,7 +180,7 @@ impl Replicator {
     }
 
     /// Records that `from` has requested this node to lead a group, or has refused such a request.
-    pub(crate) fn note_transfer_request(&mut self, now: Now, slot: GroupSlot, from: ReplicaId, hint: u64) {
+    pub(crate) fn note_transfer_request(&mut self, now: Now, slot: GroupSlot, from: NodeId, hint: u64) {
         if hint == HINT_PINNED {
             return self.pin_leadership(now, slot);
         }
@@ -214,13 +199,7 @@ impl Replicator {
     }
 
     /// Returns true if this node declines a request to take over a group. The current leader is notified.
-    pub(crate) fn decline_transfer(
-        &mut self,
-        step: &mut Step<'_>,
-        slot: GroupSlot,
-        from: ReplicaId,
-        hint: u64,
-    ) -> bool {
+    pub(crate) fn decline_transfer(&mut self, step: &mut Step<'_>, slot: GroupSlot, from: NodeId, hint: u64) -> bool {
         // A full log still serves reads, where the other node would serve nothing.
         let is_no_better = !matches!(hint, HINT_PINNED | HINT_STOPPING | HINT_DRAINED)
             && self.health.is_worse_than(step.now.mono_us, &self.per_group[slot].health, from);
@@ -242,7 +221,7 @@ impl Replicator {
     ///
     /// Returns true if a transfer has ended, so that the paused writes can continue.
     pub(crate) fn rebalance_leaders(&mut self, step: &mut Step<'_>, indexer: &Indexer) -> bool {
-        if step.cx.config.voters.is_single_node() {
+        if !step.cx.config.membership.has_peers {
             return false;
         }
         if step.now.mono_us >= self.health.next_poll_us() {
@@ -258,14 +237,14 @@ impl Replicator {
         let is_timed_out = step.now.mono_us >= pending_transfer.until_us;
         if !is_leading || is_rejected || is_timed_out {
             self.leader_transfer.pending_transfer = None;
-            if is_timed_out && !is_rejected && is_leading {
-                // The transferee did not respond in time, so it must show again that it is reachable.
+            if is_leading {
+                // The transferee has declined or did not respond in time, so it must show again that it is reachable.
                 self.health.links.back_off(to, step.now.mono_us);
                 self.leader_transfer.back_off(step.now, to);
             } else {
                 self.leader_transfer.backoffs.remove(&to);
-                self.leader_transfer.is_review_due = true;
             }
+            self.leader_transfer.is_review_due |= is_rejected || !is_leading;
             return true;
         } else if !pending_transfer.is_requested
             && step.groups[slot].replica.lag(to) == Some(0)
@@ -281,7 +260,7 @@ impl Replicator {
 
     /// Returns when the next health poll is due. A node without peers has none.
     pub(crate) fn next_health_poll_us(&self, config: &ShardConfig) -> Option<u64> {
-        (!config.voters.is_single_node()).then(|| self.health.next_poll_us())
+        config.membership.has_peers.then(|| self.health.next_poll_us())
     }
 
     /// Feeds the health model, starts a bucket probe if one is due, and sends the reports.
@@ -301,20 +280,29 @@ impl Replicator {
                 .max()
                 .unwrap_or(0),
         };
-        let (health, voters) = (&mut self.health, &step.cx.config.voters);
-        health.poll(step.now.mono_us, voters, readings, self.per_group.values_mut().map(|state| &mut state.health));
+        for group in step.groups.iter() {
+            let is_voter = group.is_voter();
+            self.per_group[group.slot].health.set_peers(group.other_voters().filter(move |_| is_voter));
+        }
+        let health = &mut self.health;
+        health.poll(step.now.mono_us, readings, self.per_group.values_mut().map(|state| &mut state.health).collect());
         let of_groups = self.per_group.values().map(|state| &state.health);
         if readings.has_tier && !readings.is_stopping && health.start_probe(step.now.mono_us, of_groups) {
             step.effects.push(Effect::Tier(TierJob::Probe));
         }
-        for to in voters.members.iter().copied().filter(|to| *to != voters.local_id) {
-            let report = health.report(step.now.mono_us, voters, to);
-            for group in step.groups.iter() {
-                let message = PeerMessage::Health(report.clone());
+        self.leader_transfer.backoffs.retain(|node, _| health.links.knows(*node));
+        self.leader_transfer.is_review_due = true;
+        self.send_health_reports(step);
+    }
+
+    /// Reports to the other voters of each group. The driver sends one message per peer, which lists the groups.
+    fn send_health_reports(&self, step: &mut Step<'_>) {
+        for group in step.groups.iter() {
+            for to in self.per_group[group.slot].health.peers() {
+                let message = PeerMessage::Health(self.health.report(step.now.mono_us, to));
                 step.effects.push(Effect::SendPeer { to, group: group.id, message, frames: Vec::new() });
             }
         }
-        self.leader_transfer.is_review_due = true;
     }
 
     fn start_next_transfer(&mut self, step: &mut Step<'_>) {
@@ -324,7 +312,7 @@ impl Replicator {
         let next_transfer = step
             .groups
             .slots()
-            .find_map(|slot| Some((slot, self.better_leader(&step.cx.config, step.groups, step.now, slot)?)));
+            .find_map(|slot| Some((slot, self.better_leader(step.cx, step.now, &mut step.groups[slot])?)));
         let Some((slot, Transfer { to, cause })) = next_transfer else { return };
         let timeout_us = if cause.is_some() { CATCH_UP_US_MAX } else { BALANCING_CATCH_UP_US_MAX };
         let hint = match cause {
@@ -345,57 +333,68 @@ impl Replicator {
     }
 
     /// Returns the transfer to make if another node should and can lead a group.
-    fn better_leader(&self, config: &ShardConfig, groups: &mut Groups, now: Now, slot: GroupSlot) -> Option<Transfer> {
-        let home = home_node(config, groups[slot].id);
-        let is_pinned = now.mono_us < self.per_group[slot].pinned_until_us;
-        let Group { id, replica, leader_state, .. } = &mut groups[slot];
-        // Storage-class shards move with their host group, which takes seconds, so such a group does not follow its
-        // clients.
-        let routes = &config.routes;
-        let has_classes = routes.classes().iter().any(|(class, _)| routes.host_of(*class) == *id);
-        let wanted = leader_state
-            .as_mut()?
-            .client_locality
-            .preferred_leader(now.mono_us, home)
-            .map(|it| if has_classes { home } else { it });
-        let voters = &config.voters;
-        let is_voter = |node: ReplicaId| voters.voter_ids().any(|id| id == node);
-        // `HOME_NODE` is not a voter either.
-        let preferred = wanted.filter(|_| !is_pinned).map(|wanted| if is_voter(wanted) { wanted } else { home });
-        let preferred = preferred.filter(|node| !self.leader_transfer.is_backing_off(now, *node));
-        let is_near = |id: &ReplicaId| *id != voters.local_id && replica.lag(*id).is_some_and(|lag| lag <= LAG_MAX);
-        let mut candidates: Vec<_> = voters.voter_ids().filter(is_near).collect();
-        let mut prompt: Vec<_> =
-            candidates.iter().copied().filter(|id| !is_slow_follower(now, &groups[slot], *id)).collect();
+    fn better_leader(&self, cx: &Context, now: Now, group: &mut Group) -> Option<Transfer> {
+        let state = &self.per_group[group.slot];
+        let preferred = preferred_leader(cx, now, group)
+            .filter(|node| now.mono_us >= state.pinned_until_us && !self.leader_transfer.is_backing_off(now, *node));
+        let passes = &group.leader_state.as_ref()?.passes;
+        // A replica that has lost state sends no reports, although its node may respond for other groups.
+        let has_report = |node: &NodeId| self.health.has_report(now.mono_us, &state.health, *node);
+        let mut candidates: Vec<_> = near_voters(group).filter(has_report).collect();
+        let mut prompt: Vec<_> = candidates.iter().copied().filter(|id| !is_slow_follower(now, group, *id)).collect();
         // Starting at a different candidate for each group spreads the groups over equally healthy nodes.
-        let position = groups.position(groups[slot].id).unwrap_or_default();
         for nodes in [&mut candidates, &mut prompt] {
-            let first = position % nodes.len().max(1);
+            let first = group.id.0 as usize % nodes.len().max(1);
             nodes.rotate_left(first);
         }
-        let group_health = &self.per_group[slot].health;
         // A slow follower receives a group only if the leader must give it up and no other node can take it.
-        let transfer = self.health.choose_transfer(now.mono_us, group_health, &prompt, preferred);
-        transfer.or_else(|| self.health.choose_transfer(now.mono_us, group_health, &candidates, None))
+        let transfer = self.health.choose_transfer(now.mono_us, &state.health, &prompt, preferred);
+        // A new leader would have to repeat the unsaved work of a compaction pass.
+        let transfer = transfer.filter(|transfer| transfer.cause.is_some() || !passes.is_any_running());
+        transfer.or_else(|| self.health.choose_transfer(now.mono_us, &state.health, &candidates, None))
     }
+}
+
+/// Returns the other voters that keep their vote and lack few entries, if this node leads the group.
+fn near_voters(group: &Group) -> impl Iterator<Item = NodeId> + '_ {
+    let keeps_vote = move |node| group.replica.configuration().member(node).is_some_and(|it| it.role.is_new_voter());
+    let is_near = move |node| group.replica.lag(node).is_some_and(|lag| lag <= LAG_MAX);
+    group.other_voters().filter(move |node| keeps_vote(*node) && is_near(*node))
+}
+
+/// Returns the node that should lead a group of this leader when all nodes are healthy, if that is known.
+fn preferred_leader(cx: &Context, now: Now, group: &mut Group) -> Option<NodeId> {
+    let Group { id, replica, leader_state, .. } = group;
+    let (locality, map) = (&mut leader_state.as_mut()?.client_locality, cx.map.as_ref()?);
+    let target = map.group(*id)?.target();
+    let votes = |node| replica.configuration().member(node).is_some_and(|member| member.role == Role::Voter);
+    let staying = target.voters.iter().map(|store| store.node).filter(|node| votes(*node));
+    let wanted =
+        locality.preferred_leader(now.mono_us, |node| nearest_voter(map, target.leader, staying.clone(), node))?;
+    let follows_clients = !hosts_class(&cx.config, *id) && staying.clone().any(|node| node == wanted);
+    Some(if follows_clients { wanted } else { target.leader }).filter(|node| votes(*node))
+}
+
+/// Returns the one of `voters` that is nearest to the clients of `node`: that node, or else a voter in its zone.
+/// Returns [`HOME_NODE`] if that is the group's `home`, or if no voter is nearer.
+fn nearest_voter(map: &ClusterMap, home: NodeId, voters: impl Iterator<Item = NodeId>, node: NodeId) -> NodeId {
+    let zone = |node| map.node(node).map(|node| &node.facts.zone);
+    let near = voters.filter(|voter| *voter == node || zone(node).is_some_and(|own| zone(*voter) == Some(own)));
+    near.min_by_key(|voter| (*voter != node, *voter != home)).filter(|voter| *voter != home).unwrap_or(HOME_NODE)
+}
+
+/// Returns true if a storage-class shard moves with `group`. That takes seconds, so the group does not follow its
+/// clients.
+fn hosts_class(config: &ShardConfig, group: GroupId) -> bool {
+    config.routes.classes().iter().any(|(class, _)| config.routes.host_of(*class) == group)
 }
 
 /// Returns true if a follower lacks an entry that is not new and that a quorum has committed without it. If all nodes
 /// are equally slow, this is rare.
-fn is_slow_follower(now: Now, Group { replica, log, committed, .. }: &Group, id: ReplicaId) -> bool {
+fn is_slow_follower(now: Now, Group { replica, log, committed, .. }: &Group, id: NodeId) -> bool {
     let first_missing = replica.lag(id).map(|lag| replica.last_index() + 1 - lag);
     let submitted_us = first_missing.filter(|index| index <= committed).and_then(|index| log.submitted_us(index));
     submitted_us.is_some_and(|submitted_us| now.mono_us >= submitted_us + SLOW_FOLLOWER_US)
-}
-
-/// Returns a group's home: the node that leads it when all nodes are healthy and its clients favor no other node.
-///
-/// All nodes compute the same home. Groups are assigned to shards round robin, so every node leads an equal share
-/// of each shard's groups.
-fn home_node(config: &ShardConfig, group: GroupId) -> ReplicaId {
-    let (all, groups_count) = (config.voters.voter_ids(), config.routes.data_groups().len());
-    let (all, position): (Vec<_>, _) = (all.collect(), (group.0 as usize).saturating_sub(1));
-    all[(position * all.len() / groups_count).min(all.len() - 1)]
 }
 
 /// The maximum lag, in entries, of a transferee.
@@ -403,13 +402,13 @@ pub(super) const LAG_MAX: u64 = 256;
 /// The hint in [`MessageKind::TimeoutNow`](replication::MessageKind) for a transfer that the operator requested. Any
 /// other hint is the number of seconds for which the sender wants to lead nothing.
 const HINT_PINNED: u64 = u64::MAX;
-/// The hint of a node that is shutting down. `HINT_DRAINED` is that of a drained node.
+/// The hint of a node that is shutting down or losing its vote. `HINT_DRAINED` is that of a drained node.
 const HINT_STOPPING: u64 = 1;
 const HINT_DRAINED: u64 = LONG_BACKOFF_SECONDS + 1;
 /// The time for which a group stays where the operator moved it.
 const PIN_US: u64 = LeadershipCommand::PIN_MINUTES * 60_000_000;
 /// The maximum time for which a group's writes wait for the transferee to catch up, if the group moves for load
-/// balancing.
+/// balancing or its leader is being demoted.
 const BALANCING_CATCH_UP_US_MAX: u64 = 50_000;
 /// The same limit for an evacuation or an operator's command, which must also complete under heavy load.
 const CATCH_UP_US_MAX: u64 = 250_000;
@@ -425,3 +424,34 @@ const BACKOFF_US_MAX: u64 = 30_000_000;
 /// faults.
 const SHORT_BACKOFF_SECONDS: u64 = 5;
 const LONG_BACKOFF_SECONDS: u64 = 60;
+
+#[cfg(test)]
+mod tests {
+    use replication::control::{self, ClusterRequest, ClusterResponse, Controller, Founder, NodeFacts};
+
+    use super::*;
+
+    /// Returns a map in which node `n + 1` is in `zones[n]`.
+    fn map_with_zones(zones: &[&str]) -> ClusterMap {
+        let (now, key) = (control::Now { mono_ms: 0, wall_ms: 0 }, [0; 32]);
+        let mut map = ClusterMap::founding(&[Founder { id: NodeId(1), key, address: NodeId(1).to_string() }], 1);
+        let mut controller = Controller::new(now, 1, map.clone());
+        for (id, zone) in (1..).map(NodeId).zip(zones) {
+            let (address, zone) = (id.to_string(), (*zone).to_owned());
+            let facts = NodeFacts { id, key, address, zone, shards_count: 1, capacity_bytes: 1 << 30, epoch: 0 };
+            let response = controller.handle(now, ClusterRequest::Join(facts)).response;
+            let ClusterResponse::Joined(joined) = response else { panic!("{response:?}") };
+            map = joined;
+        }
+        map
+    }
+
+    #[test]
+    fn clients_of_a_node_without_a_replica_count_for_a_voter_in_its_zone() {
+        let map = map_with_zones(&["a", "a", "b", "a", "b", "c"]);
+        let nearest = |node| nearest_voter(&map, NodeId(2), (1..=3).map(NodeId), NodeId(node));
+        assert_eq!([1, 2, 3].map(nearest), [NodeId(1), HOME_NODE, NodeId(3)]);
+        assert_eq!([4, 5, 6].map(nearest), [HOME_NODE, NodeId(3), HOME_NODE]);
+        assert_eq!([HOME_NODE.0, 7].map(nearest), [HOME_NODE; 2]);
+    }
+}

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 
-use replication::ReplicaId;
+use model::NodeId;
 
 use crate::log::SegmentNo;
 use crate::shard::group_slot::GroupSlot;
@@ -52,7 +52,7 @@ impl Replicator {
     }
 
     /// Starts to retain the log of a group that this node leads, from its applied index on.
-    pub(super) fn retain_log_for(&mut self, step: &mut Step<'_>, slot: GroupSlot, follower: ReplicaId) {
+    pub(super) fn retain_log_for(&mut self, step: &mut Step<'_>, slot: GroupSlot, follower: NodeId) {
         let (followers, now_us) = (&mut self.per_group[slot].retained_followers, self.step_us);
         // A follower that repeats its request may still receive the first response, with the earlier index.
         if followers.get(&follower).is_some_and(|earlier| now_us < earlier.requested_us + REPEATED_US) {

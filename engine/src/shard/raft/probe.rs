@@ -4,8 +4,7 @@
 //! heartbeats but cannot acknowledge entries, so leadership alone does not show that appends succeed. This module
 //! checks the commit quorum without writing an entry. See ADR 0039.
 
-use model::GroupId;
-use replication::ReplicaId;
+use model::{GroupId, NodeId};
 
 use crate::event::{Now, Reply};
 use crate::shard::config::ShardConfig;
@@ -16,14 +15,18 @@ use crate::shard::raft::Replicator;
 impl Replicator {
     /// Returns the reply to [`Op::Probe`](crate::event::Op::Probe).
     pub(crate) fn probe(&self, step: &Step<'_>, group: GroupId, needs_all: bool) -> Reply {
-        if needs_all
-            && !step.cx.config.voters.members.iter().all(|id| self.is_reachable(&step.cx.config, step.now, *id))
-        {
-            return not_leader_reply();
-        }
-        let group = step.groups.slot(group).map(|slot| &step.groups[slot]);
-        let group =
-            group.filter(|group| group.leader_state.is_some() && self.can_commit(&step.cx.config, step.now, group));
+        let reaches_all = |group: &Group| {
+            group
+                .replica
+                .configuration()
+                .voters()
+                .all(|node| self.is_reachable(&step.cx.config, step.now.mono_us, node))
+        };
+        let group = step.groups.slot(group).map(|slot| &step.groups[slot]).filter(|group| {
+            group.leader_state.is_some()
+                && self.can_commit(&step.cx.config, step.now, group)
+                && (!needs_all || reaches_all(group))
+        });
         group.map_or_else(not_leader_reply, |group| Reply::Applied(group.committed))
     }
 
@@ -31,20 +34,19 @@ impl Replicator {
     ///
     /// Some quorum holds the commit index at all times, so ordinary replication lag never makes this false.
     fn can_commit(&self, config: &ShardConfig, now: Now, group: &Group) -> bool {
-        let voters = &config.voters;
         let uncommitted_count = group.replica.last_index().saturating_sub(group.committed);
-        let current_count = voters
-            .voter_ids()
-            .filter(|id| self.is_reachable(config, now, *id))
-            .filter(|id| group.replica.lag(*id).is_some_and(|lag| lag <= uncommitted_count))
-            .count();
+        let is_current = |node| {
+            self.is_reachable(config, now.mono_us, node)
+                && group.replica.lag(node).is_some_and(|lag| lag <= uncommitted_count)
+        };
         let pending_since_us = group.log.submitted_us(group.committed + 1).filter(|_| uncommitted_count > 0);
         let is_stalled = pending_since_us.is_some_and(|since_us| now.mono_us.saturating_sub(since_us) > STALL_US);
-        2 * current_count > voters.voter_ids().count() && !is_stalled
+        group.replica.configuration().has_quorum(is_current) && !is_stalled
     }
 
-    fn is_reachable(&self, config: &ShardConfig, now: Now, replica: ReplicaId) -> bool {
-        replica == config.voters.local_id || self.health.links.is_responsive(now.mono_us, replica)
+    /// Returns true if `node` is this node, or can be expected to respond right now.
+    pub(super) fn is_reachable(&self, config: &ShardConfig, now_us: u64, node: NodeId) -> bool {
+        node == config.membership.node() || self.health.links.is_responsive(now_us, node)
     }
 }
 

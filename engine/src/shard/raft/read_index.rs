@@ -17,6 +17,7 @@ use model::planted_bugs::planted;
 use crate::event::{Effects, Reply, ReplyTo};
 use crate::shard::config::ShardConfig;
 use crate::shard::group_slot::{GroupSlot, PerGroup};
+use crate::shard::groups::Groups;
 use crate::shard::groups::group::not_leader_reply;
 use crate::shard::groups::step::Step;
 use crate::shard::raft::{GroupReplication, Replicator};
@@ -24,7 +25,8 @@ use crate::shard::raft::{GroupReplication, Replicator};
 /// The requests that may need a ReadIndex round.
 #[derive(Debug, Default)]
 pub(crate) struct ReadIndexTracker {
-    /// Requests without a reply, each with its group and the round that must be confirmed first.
+    /// Requests without a reply, each with its group and the round that must be confirmed first, or
+    /// [`NO_ROUND`].
     requests: BTreeMap<ReplyTo, (GroupSlot, u64)>,
     /// Groups with replies that wait for a round that has not started.
     needs_round: BTreeSet<GroupSlot>,
@@ -63,13 +65,25 @@ impl ReadIndexTracker {
     /// The request stays registered, so that it is redirected if this node steps down while it reads from disk.
     pub(crate) fn skip_confirmation(&mut self, to: ReplyTo) {
         if let Some((_, round)) = self.requests.get_mut(&to).filter(|(_, round)| *round != DEPOSED_ROUND) {
-            *round = 0;
+            *round = NO_ROUND;
         }
     }
 
     /// Returns true if the reply must wait for a round. Otherwise, unregisters the request.
-    fn must_hold(&mut self, per_group: &PerGroup<GroupReplication>, to: ReplyTo, reply: &Reply) -> bool {
-        let Some((slot, round)) = self.requests.get(&to) else { return false };
+    fn must_hold(
+        &mut self,
+        groups: &Groups,
+        per_group: &PerGroup<GroupReplication>,
+        to: ReplyTo,
+        reply: &Reply,
+    ) -> bool {
+        let Some((slot, round)) = self.requests.get_mut(&to) else { return false };
+        // A follower may have started a snapshot or been removed while it read from a device.
+        let is_usable =
+            |slot| groups.contains(slot) && (groups[slot].leader_state.is_some() || groups[slot].is_exact());
+        if *round == NO_ROUND && !is_usable(*slot) {
+            *round = DEPOSED_ROUND;
+        }
         let needs_no_confirmation = matches!(reply, Reply::Failed(Failure::Unavailable(_)));
         let rounds = per_group.get(*slot).and_then(|state| state.read_index.rounds.as_ref());
         let confirmed = rounds.map_or(0, |rounds| rounds.confirmed);
@@ -91,6 +105,16 @@ impl Replicator {
         self.read_index.requests.insert(to, (slot, next));
     }
 
+    /// Registers a read that this replica may serve without leading. It needs no round.
+    pub(crate) fn register_follower_read(&mut self, slot: GroupSlot, to: ReplyTo) {
+        self.read_index.requests.insert(to, (slot, NO_ROUND));
+    }
+
+    /// Returns true if a waiting request was registered with [`Self::register_follower_read`].
+    pub(crate) fn is_follower_read(&self, to: ReplyTo) -> bool {
+        self.read_index.requests.get(&to).is_some_and(|(_, round)| *round == NO_ROUND)
+    }
+
     /// Forgets a request whose client no longer waits for the reply.
     pub(crate) fn forget_request(&mut self, to: ReplyTo) {
         if let Some((slot, _)) = self.read_index.requests.remove(&to)
@@ -102,11 +126,12 @@ impl Replicator {
 
     /// Holds back the replies of this step that need confirmation, and starts the rounds that they wait for.
     pub(crate) fn poll_read_index(&mut self, step: &mut Step<'_>) {
-        if step.cx.config.voters.is_single_node() {
+        if !step.cx.config.membership.has_peers {
             return;
         }
-        let read_index = &mut self.read_index;
-        for (to, reply) in step.effects.extract_replies(|to, reply| read_index.must_hold(&self.per_group, to, reply)) {
+        let (read_index, groups, per_group) = (&mut self.read_index, &*step.groups, &self.per_group);
+        let held = step.effects.extract_replies(|to, reply| read_index.must_hold(groups, per_group, to, reply));
+        for (to, reply) in held {
             let (slot, round) = *read_index.requests.get(&to).expect("only replies to registered requests are held");
             if round == DEPOSED_ROUND {
                 read_index.requests.remove(&to);
@@ -150,7 +175,7 @@ impl Replicator {
 
     /// Sends the reply for an applied entry. It is valid regardless of who leads, so it needs no ReadIndex round.
     pub(crate) fn reply_committed(&mut self, config: &ShardConfig, to: ReplyTo, reply: Reply, effects: &mut Effects) {
-        if !config.voters.is_single_node() {
+        if config.membership.has_peers {
             // The reply cannot be in `held`, because this is the first reply to the request.
             self.read_index.requests.remove(&to);
         }
@@ -158,5 +183,7 @@ impl Replicator {
     }
 }
 
+/// The round of a request whose reply needs no confirmation.
+const NO_ROUND: u64 = 0;
 /// The round that marks requests that were outstanding when this node lost leadership.
 const DEPOSED_ROUND: u64 = u64::MAX;

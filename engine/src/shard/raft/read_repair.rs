@@ -3,9 +3,10 @@
 //! The read continues with the fetched records. The log cleaner then rewrites them, so that later reads succeed
 //! locally.
 
+use std::cmp::Reverse;
+
 use bytes::{Bytes, BytesMut};
-use model::{Failure, Position, Unavailable};
-use replication::ReplicaId;
+use model::{Failure, NodeId, Position, Unavailable};
 use table::Row;
 
 use crate::event::{Effect, Now, PeerMessage, ReadLimits, Reply, ReplyTo};
@@ -13,7 +14,7 @@ use crate::format::frame::FrameHeader;
 use crate::format::peer::SnapshotMessage;
 use crate::read::collect::Collector;
 use crate::read::raw_frames::batches_to_frames;
-use crate::shard::config::ShardConfig;
+use crate::shard::groups::group::Group;
 use crate::shard::groups::lookup::StreamRef;
 use crate::shard::groups::step::Step;
 use crate::shard::raft::Replicator;
@@ -29,9 +30,8 @@ pub(crate) struct RepairFetch {
     consumer: RepairConsumer,
 
     wanted: WantedRecords,
-    peer: ReplicaId,
-    /// The number of replicas that have not been tried yet.
-    peers_left: usize,
+    /// The other voters at the start of the fetch that have not been tried yet. The last one is next.
+    peers_left: Vec<NodeId>,
     /// The start of the timeout. `None` until the first poll after the request.
     requested_us: Option<u64>,
     /// True if some replica did not respond, and so may still have the records.
@@ -86,7 +86,7 @@ pub(crate) enum RepairOutcome {
 }
 
 impl Replicator {
-    /// Requests the records of a read from another replica, of which there must be at least one.
+    /// Requests the records of a read from another voter, of which there must be at least one.
     pub(crate) fn fetch_for_read(
         &mut self,
         step: &mut Step<'_>,
@@ -116,17 +116,20 @@ impl Replicator {
         consumer: RepairConsumer,
         wanted: WantedRecords,
     ) -> Option<FetchedRow> {
-        let (peer, peers_left) = (step.cx.config.voters.local_id, other_voters_count(&step.cx.config));
+        let (local, group) = (step.cx.config.membership.node(), step.groups.get(wanted.stream.slot));
+        let mut peers_left: Vec<_> = group.into_iter().flat_map(Group::other_voters).collect();
+        // Each node starts with its successor, which spreads the requests.
+        peers_left.sort_by_key(|peer| Reverse((*peer < local, *peer)));
         self.fetch_from_next_peer(
             step,
-            RepairFetch { consumer, wanted, peer, peers_left, requested_us: None, has_timed_out: false },
+            RepairFetch { consumer, wanted, peers_left, requested_us: None, has_timed_out: false },
         )
     }
 
     /// Returns the result if the fetch was for a row, and no peer is left or the group has been removed.
-    pub(crate) fn fetch_from_next_peer(&mut self, step: &mut Step<'_>, fetch: RepairFetch) -> Option<FetchedRow> {
+    pub(crate) fn fetch_from_next_peer(&mut self, step: &mut Step<'_>, mut fetch: RepairFetch) -> Option<FetchedRow> {
         let WantedRecords { stream, from_seq_num } = fetch.wanted;
-        let (Some(group), Some(peers_left)) = (step.groups.get(stream.slot), fetch.peers_left.checked_sub(1)) else {
+        let (Some(group), Some(to)) = (step.groups.get(stream.slot), fetch.peers_left.pop()) else {
             return match fetch.consumer {
                 RepairConsumer::Read(read, problem) => {
                     let is_removed = step.groups.get(stream.slot).is_none();
@@ -134,13 +137,15 @@ impl Replicator {
                     step.effects.reply(read.to(), Reply::Failed(failure));
                     None
                 }
-                RepairConsumer::Rewrite(writer, row, _) => Some((writer, row, (!fetch.has_timed_out).then(Vec::new))),
+                RepairConsumer::Rewrite(writer, row, _) => {
+                    let is_lost = !fetch.has_timed_out && step.groups.contains(stream.slot);
+                    Some((writer, row, is_lost.then(Vec::new)))
+                }
             };
         };
-        let to = step.cx.config.voters.next_voter(fetch.peer);
         let message = PeerMessage::Snapshot(SnapshotMessage::FetchRecords(stream.id, from_seq_num));
         step.effects.push(Effect::SendPeer { to, group: group.id, message, frames: Vec::new() });
-        self.repair_fetches.0.push(RepairFetch { peer: to, peers_left, requested_us: None, ..fetch });
+        self.repair_fetches.0.push(RepairFetch { requested_us: None, ..fetch });
         None
     }
 
@@ -189,11 +194,6 @@ impl Replicator {
         };
         fetched.map(RepairOutcome::Row)
     }
-}
-
-pub(crate) fn other_voters_count(config: &ShardConfig) -> usize {
-    let local_id = config.voters.local_id;
-    config.voters.voter_ids().filter(|voter| *voter != local_id).count()
 }
 
 /// Appends the fetched records that belong to `row` to `collected_frames`. Returns the next sequence number, or `None`

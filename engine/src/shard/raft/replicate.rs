@@ -15,9 +15,9 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use model::GroupId;
 use model::planted_bugs::{Mutation, planted};
-use replication::{Descriptor, EntryHeader, HardState, Message, Output, Persist, ReplicaId};
+use model::{GroupId, NodeId};
+use replication::{Descriptor, EntryHeader, HardState, Message, Output, Persist};
 
 use crate::event::Now;
 use crate::format::entry::{ENTRY_BYTES, EntryPayload, encode_hard_state};
@@ -72,7 +72,7 @@ impl Replicator {
         &mut self,
         step: &mut Step<'_>,
         slot: GroupSlot,
-        from: ReplicaId,
+        from: NodeId,
         mut message: Message,
     ) -> bool {
         self.truncate_to_free_space(step.log, slot, &mut message);
@@ -89,7 +89,7 @@ impl Replicator {
     }
 
     /// Records that a peer is reachable.
-    pub(crate) fn record_message(&mut self, now: Now, from: ReplicaId) {
+    pub(crate) fn record_message(&mut self, now: Now, from: NodeId) {
         self.health.links.record_message(now.mono_us, from);
     }
 
@@ -113,7 +113,7 @@ impl Replicator {
         let has_outstanding_requests =
             cx.is_draining || snapshots.is_installing() || leader_transfer.is_in_progress() || is_waiting;
         let retry_at_us = has_outstanding_requests.then_some(self.last_tick_us + RETRY_TICK_US);
-        earliest(&[self.next_tick_us, retry_at_us]).filter(|_| !cx.config.voters.is_single_node())
+        earliest(&[self.next_tick_us, retry_at_us]).filter(|_| cx.config.membership.has_peers)
     }
 
     /// Handles all pending outputs of a group's replica. `received` holds the entries of the message just delivered,
@@ -141,7 +141,7 @@ impl Replicator {
                 Output::Send(to, message) => self.outbox.push_back((slot, to, message)),
                 Output::Committed(index) => self.on_committed(&step.cx.config, step.groups, slot, index),
                 Output::LeadershipConfirmed(round) => self.on_leadership_confirmed(slot, round, step.effects),
-                Output::SnapshotNeeded(leader) => self.start_snapshot_install(slot, leader),
+                Output::SnapshotNeeded(leader) => self.start_snapshot_install(step, slot, leader),
             }
         }
     }
@@ -150,7 +150,7 @@ impl Replicator {
     ///
     /// This must happen immediately, since the new entry may be committed before it is written here. Requests that wait
     /// for a truncated entry get their reply once its outcome is certain.
-    pub(super) fn truncate_group_log(&mut self, log: &mut Log, groups: &mut Groups, slot: GroupSlot, index: u64) {
+    fn truncate_group_log(&mut self, log: &mut Log, groups: &mut Groups, slot: GroupSlot, index: u64) {
         for waiting in self.persist_queue.iter_mut().filter(|waiting| waiting.slot == slot) {
             let kept_count = waiting.entries.partition_point(|received| received.head.index < index);
             self.persist_queue_bytes -=
@@ -161,6 +161,12 @@ impl Replicator {
             log.mark_orphaned(slot);
             self.forwarded.record_overwritten(slot, overwritten);
         }
+    }
+
+    /// Discards the unapplied entries of a group, which a snapshot will replace.
+    pub(crate) fn discard_unapplied(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
+        let first = step.groups[slot].applied_index + 1;
+        self.truncate_group_log(step.log, step.groups, slot, first);
     }
 
     /// Takes the oldest request to write entries or a hard state.
@@ -195,7 +201,7 @@ impl Replicator {
     /// followers.
     pub(crate) fn choose_replay_start(&mut self, config: &ShardConfig, log: &Log, groups: &mut Groups) -> LogEnd {
         let now = log.writer().replay_from();
-        if config.voters.is_single_node() {
+        if !config.membership.has_peers {
             return now;
         }
         let from = self.oldest_needed_lsn(groups);
@@ -219,11 +225,8 @@ impl Replicator {
         groups: &Groups,
         checkpointer: &Checkpointer,
     ) -> bool {
-        let from = if config.voters.is_single_node() {
-            log.writer().replay_from().end
-        } else {
-            self.oldest_needed_lsn(groups)
-        };
+        let from =
+            if config.membership.has_peers { self.oldest_needed_lsn(groups) } else { log.writer().replay_from().end };
         log.geometry().segment(from) > log.geometry().segment(checkpointer.active_replay_start())
     }
 
@@ -308,7 +311,8 @@ fn verify_frames(group: GroupId, descriptor: Descriptor, frames: &[u8]) -> Optio
     let (frames, crc) = verify_frames_from(frames, 0).ok()?;
     let is_covered = frames.len() == descriptor.frames_count as usize && crc == descriptor.frames_crc;
     let op = |(frame, payload, at): &VerifiedFrame<'_>| decode_op(frame, payload, *at).filter(|_| frame.group == group);
-    frames.iter().map(op).collect::<Option<_>>().filter(|_| is_covered)
+    let ops: Vec<_> = frames.iter().map(op).collect::<Option<_>>()?;
+    (is_covered && descriptor.is_configuration == ops.iter().any(StagedOp::is_configuration)).then_some(ops)
 }
 
 /// The tick interval while requests to peers are outstanding.

@@ -3,7 +3,8 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use replication::{Descriptor, EntryHeader, Message, ReplicaId};
+use model::{GroupId, NodeId};
+use replication::{Descriptor, EntryHeader, Message};
 
 use crate::event::{Effect, Effects, LogReadId, PeerMessage};
 use crate::format::extent::verify_frames_from;
@@ -36,7 +37,9 @@ impl Replicator {
             let Some(message) = self.adjust_for_disk_pressure(step, slot, to, message) else {
                 continue;
             };
-            let committed = step.groups[slot].committed;
+            // The metadata group is not paced. Its learners receive only committed entries, for which requests wait.
+            let group = &step.groups[slot];
+            let committed = if group.id == GroupId::METADATA { 0 } else { group.committed };
             if let Some(message) = self.catch_up.hold(to, slot, message, committed) {
                 self.send_raft_message(step, to, slot, message);
             }
@@ -46,7 +49,8 @@ impl Replicator {
             let Some((to, slot, message)) = self.catch_up.next(step.now, step.log.applied_end(), locate) else {
                 return;
             };
-            if step.groups[slot].replica.term() != message.term {
+            let replica = &step.groups[slot].replica;
+            if replica.term() != message.term || replica.configuration().member(to).is_none() {
                 continue;
             }
             let Some(message) = self.adjust_for_disk_pressure(step, slot, to, message) else {
@@ -63,7 +67,7 @@ impl Replicator {
     fn send_raft_message(
         &mut self,
         step: &mut Step<'_>,
-        to: ReplicaId,
+        to: NodeId,
         slot: GroupSlot,
         mut message: Message,
     ) -> Option<u64> {
@@ -97,7 +101,7 @@ impl Replicator {
         &self,
         log: &Log,
         groups: &Groups,
-        to: ReplicaId,
+        to: NodeId,
         slot: GroupSlot,
         entries: &[EntryHeader],
     ) -> (Vec<Bytes>, usize, StopReason) {
@@ -122,7 +126,7 @@ impl Replicator {
         &self,
         log: &Log,
         groups: &Groups,
-        to: ReplicaId,
+        to: NodeId,
         slot: GroupSlot,
         head: &EntryHeader,
         descriptor: Descriptor,
@@ -151,7 +155,7 @@ impl Replicator {
     }
 
     /// Starts reading this part of the log for a lagging follower.
-    fn fetch_frames(&mut self, log: &mut Log, to: ReplicaId, from: Lsn, end: Lsn, effects: &mut Effects) {
+    fn fetch_frames(&mut self, log: &mut Log, to: NodeId, from: Lsn, end: Lsn, effects: &mut Effects) {
         // Read only the applied log. Bytes beyond it may change while the read is in flight.
         let written = log.applied_end();
         let range_end = |at: Lsn| {
@@ -173,7 +177,7 @@ impl Replicator {
     }
 
     /// Returns the follower and the start of a completed read, if it was made for follower catch-up.
-    pub(crate) fn take_peer_read(&mut self, id: LogReadId) -> Option<(ReplicaId, Lsn)> {
+    pub(crate) fn take_peer_read(&mut self, id: LogReadId) -> Option<(NodeId, Lsn)> {
         self.peer_reads.remove(&id)
     }
 }

@@ -18,10 +18,11 @@
 //! source's trims and deletions. It then suspends the group in the state that a crash would leave, and continues with
 //! the next group, whose dead records may be what fills the log. An install without a source is suspended too.
 //!
-//! See ADR 0016 and ADR 0040.
+//! A new replica starts in that state too, with nothing. See ADR 0016, ADR 0040 and ADR 0068.
 
 pub(crate) mod fetcher;
 pub(crate) mod response;
+mod schedule;
 pub(super) mod source;
 mod suspend;
 
@@ -30,8 +31,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use model::planted_bugs::planted;
-use model::{GroupId, StreamId};
-use replication::{HardState, RecoveredRaftState, ReplicaId};
+use model::{GroupId, NodeId, StreamId};
+use replication::membership::Configuration;
 use tiering::IndexedChunkList;
 
 use crate::event::{Effect, Effects, Now, PeerMessage, TokenChange};
@@ -42,7 +43,6 @@ use crate::log::{Lsn, SegmentNo};
 use crate::shard::checkpoint::Checkpointer;
 use crate::shard::checkpoint::page::SnapshotPage;
 use crate::shard::checkpoint::rows::PAGE_SLOTS;
-use crate::shard::config::ShardConfig;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::{Group, GroupLog, UNPLACED};
 use crate::shard::groups::step::Step;
@@ -54,6 +54,7 @@ use crate::shard::log::decode::batch_op;
 use crate::shard::raft::Replicator;
 use crate::shard::raft::disk_pressure::has_space_to_replicate;
 use crate::shard::raft::snapshot::fetcher::{Fetcher, MissingRecords};
+use crate::shard::raft::snapshot::schedule::MovePace;
 use crate::shard::raft::snapshot::source::SnapshotSource;
 use crate::shard::raft::snapshot::suspend::Suspension;
 use crate::shard::step_budget::APPLY_COST;
@@ -75,6 +76,7 @@ pub(crate) struct Snapshots {
     needs_checkpoint: bool,
     /// The last install that was suspended. Cleared once no incomplete group has a leader.
     suspended: Option<Suspension>,
+    pace: MovePace,
 }
 
 /// A snapshot install in progress. A shard installs one group at a time.
@@ -82,7 +84,7 @@ pub(crate) struct Snapshots {
 struct SnapshotInstall {
     slot: GroupSlot,
     /// The replica that requests are sent to.
-    source: ReplicaId,
+    source: NodeId,
     /// The rows that were requested, if any.
     requested: Option<SnapshotCursor>,
     /// When to repeat the outstanding requests, unless a response arrives first.
@@ -237,7 +239,7 @@ impl Snapshots {
 }
 
 impl SnapshotInstall {
-    fn new(slot: GroupSlot, source: ReplicaId) -> Self {
+    fn new(slot: GroupSlot, source: NodeId) -> Self {
         Self {
             slot,
             source,
@@ -282,7 +284,7 @@ impl SnapshotInstall {
     }
 
     /// Prepares to repeat the outstanding requests, at the replica `next` where possible.
-    fn time_out(&mut self, next: ReplicaId) {
+    fn time_out(&mut self, next: NodeId) {
         if matches!(self.requested, Some(SnapshotCursor::Chunks { position: 1.., .. })) {
             // Only the sender of the first page has this version of the chunk list.
             self.page_timeouts += 1;
@@ -318,43 +320,6 @@ pub(crate) enum SnapshotResponse {
 }
 
 impl Replicator {
-    /// Starts installing a snapshot of a group whose leader no longer has the entries that this replica needs.
-    pub(super) fn start_snapshot_install(&mut self, slot: GroupSlot, leader: ReplicaId) {
-        if self.snapshots.install.is_none() {
-            self.snapshots.install = Some(SnapshotInstall::new(slot, leader));
-        }
-    }
-
-    /// Resumes an interrupted install, and repeats requests that have timed out.
-    pub(crate) fn retry_snapshot_requests(&mut self, step: &mut Step<'_>) {
-        if self.snapshots.install.is_none() {
-            self.resume_partial_install(&step.cx.config, step.groups, step.now);
-        }
-        let Some(install) = &mut self.snapshots.install else { return };
-        if step.now.mono_us >= install.retry_at_us && (install.requested.is_some() || install.fetcher.is_waiting()) {
-            install.time_out(step.cx.config.voters.next_voter(install.source));
-            if let Some(requested) = install.requested.clone() {
-                self.request_snapshot_rows(step, requested);
-            }
-        }
-    }
-
-    /// Starts the install of the next incomplete group, once any pause has elapsed.
-    fn resume_partial_install(&mut self, config: &ShardConfig, groups: &Groups, now: Now) {
-        let voters = &config.voters;
-        let (last, from_us) = self.snapshots.suspended.map(|it| (it.group, it.until_us)).unzip();
-        // Only a leader serves the first page. Groups take turns, starting after the one that was suspended last.
-        let resumable = groups.iter().filter(|group| group.is_partial && group.replica.leader().is_some());
-        match resumable.min_by_key(|group| (Some(group.id) <= last, group.id)) {
-            Some(group) if Some(now.mono_us) >= from_us => {
-                let leader = group.replica.leader().filter(|leader| *leader != voters.local_id);
-                self.start_snapshot_install(group.slot, leader.unwrap_or_else(|| voters.next_voter(voters.local_id)));
-            }
-            Some(_) => {}
-            None => self.snapshots.suspended = None,
-        }
-    }
-
     /// Handles the commit of a checkpoint, which includes everything installed before it started.
     pub(crate) fn on_snapshot_checkpointed(&mut self, log: &mut Log, groups: &mut Groups, indexer: &mut Indexer) {
         indexer.on_checkpoint_saved();
@@ -383,6 +348,7 @@ impl Replicator {
     /// Fills the window of requests for records. Frames that wait for the disk hold it back (backpressure).
     pub(crate) fn request_records(&mut self, step: &mut Step<'_>) {
         while let Some(install) = self.snapshots.install.as_mut().filter(|install| install.frames.is_empty())
+            && self.snapshots.pace.allows(&step.groups[install.slot], step.now)
             && let Some(ranges) = install.fetcher.next_request(step.now.mono_us)
         {
             install.retry_at_us = step.now.mono_us + REQUEST_TIMEOUT_US;
@@ -469,17 +435,20 @@ impl Replicator {
         &mut self,
         step: &mut Step<'_>,
         checkpointer: &Checkpointer,
-        sender: ReplicaId,
+        sender: NodeId,
         message: SnapshotMessage,
         frames: &Bytes,
     ) -> Option<SnapshotResponse> {
         let install = self.snapshots.install.as_mut()?;
         let slot = install.slot;
         install.silent_since_us = None;
+        self.per_group[slot].copied_bytes += frames.len() as u64;
+        self.snapshots.pace.charge(&step.groups[slot], step.now, frames.len());
         match message {
             SnapshotMessage::Rows { from, next, applied_index, pieces } if install.awaits(&from) => {
                 let page = SnapshotPage::decode(&pieces, step.groups[slot].id).ok()?;
                 install.page_timeouts = 0;
+                self.per_group[slot].copied_bytes += pieces.len() as u64;
                 if let Some(next @ SnapshotCursor::Chunks { .. }) = next {
                     install.chunks.extend(page.chunks);
                     install.source = sender;
@@ -488,10 +457,13 @@ impl Replicator {
                 }
                 // The snapshot starts when the last page of the chunk list arrives.
                 let from = if matches!(from, SnapshotCursor::Chunks { .. }) { SnapshotCursor::Start } else { from };
-                // Reject the page if its sender is behind the previous source, or if a running checkpoint treats the
-                // group as complete.
+                // Reject the page if its sender is behind the previous source or the entry that added this replica, or
+                // if a running checkpoint treats the group as complete.
+                let added_at = step.groups[slot].replica.member_state().id.added_at();
                 let is_stale = match from {
-                    SnapshotCursor::Start | SnapshotCursor::Chunks { .. } => checkpointer.is_in_progress(),
+                    SnapshotCursor::Start | SnapshotCursor::Chunks { .. } => {
+                        checkpointer.is_in_progress() || applied_index < added_at
+                    }
                     SnapshotCursor::Basins(Some(_)) | SnapshotCursor::Tokens(_) => {
                         applied_index < step.groups[slot].basins_as_of
                     }
@@ -551,15 +523,14 @@ impl Replicator {
     /// Returns the operations that the caller must apply, or `None` if the snapshot is not needed.
     pub(crate) fn apply_snapshot_page(
         &mut self,
-        log: &mut Log,
-        groups: &mut Groups,
+        step: &mut Step<'_>,
         slot: GroupSlot,
         from: &SnapshotCursor,
         as_of: u64,
         page: SnapshotPage,
     ) -> Option<Vec<ControlOp>> {
         let mut ops = Vec::new();
-        let applied_index = groups[slot].applied_index;
+        let applied_index = step.groups[slot].applied_index;
         if *from == SnapshotCursor::Start
             && page.group.as_ref().is_some_and(|group| group.applied_index > applied_index)
         {
@@ -567,10 +538,11 @@ impl Replicator {
             // vote for a candidate that lacks them. This cannot happen earlier, because a checkpoint that treats the
             // group as complete needs the entries. Some of them may be committed, but this replica will never learn
             // that.
-            self.truncate_group_log(log, groups, slot, applied_index + 1);
+            self.discard_unapplied(step, slot);
         }
         let install = self.snapshots.install.as_mut().expect("the rows were requested by the current install");
-        let Group { applied, applied_index, rows_as_of, basins_as_of, is_partial, .. } = &mut groups[slot];
+        let Group { replica, applied, applied_index, rows_as_of, basins_as_of, is_partial, .. } =
+            &mut step.groups[slot];
         if *from != SnapshotCursor::Start {
             // The next source may be less far along.
             *rows_as_of = (*rows_as_of).max(as_of);
@@ -586,8 +558,10 @@ impl Replicator {
                     self.snapshots.install = None;
                     return None;
                 };
-                *is_partial = true;
-                install.log_start = if log.writer().has_frames() { UNPLACED } else { log.writer().end() };
+                let founders = || Configuration::of_founders(&step.cx.config.membership.founders);
+                replica.begin_snapshot(group.member.map_or_else(founders, |source| source.state.configuration));
+                (*is_partial, step.cx.has_replica_news) = (true, true);
+                install.log_start = if step.log.writer().has_frames() { UNPLACED } else { step.log.writer().end() };
                 install.snapshot_point = (group.applied_index, group.applied_term);
                 install.chunks.extend(page.chunks);
                 applied.tiered = TieredState { up_to: page.tiered_up_to, chunks: std::mem::take(&mut install.chunks) };
@@ -714,8 +688,10 @@ impl Replicator {
     fn finish_snapshot_transfer(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
         let Some(install) = &mut self.snapshots.install else { return };
         let group = &mut step.groups[slot];
+        // After a crash, the log must not continue before `log_start`, where replay would ignore the new entries.
+        let awaits_log = install.log_start > step.log.applied_end() && !step.log.writer().is_idle();
         // A term must be in the hard state before its entries are applied. The leader's next message will advance it.
-        if group.replica.term() < install.snapshot_point.1 || install.log_start == UNPLACED {
+        if group.replica.term() < install.snapshot_point.1 || awaits_log {
             return;
         }
         assert!(group.is_partial, "only a snapshot whose first page has arrived can complete");
@@ -723,6 +699,7 @@ impl Replicator {
         (group.applied_index, group.applied_term, group.log_start) =
             (install.snapshot_point.0, install.snapshot_point.1, install.log_start);
         group.is_partial = false;
+        group.publish_map(step.effects);
         group.log = GroupLog::default();
         // The group's existing log entries are obsolete.
         step.log.mark_orphaned(slot);
@@ -739,18 +716,17 @@ impl Replicator {
         let (applied_index, applied_term) = (group.applied_index, group.applied_term);
         let snapshot_point = self.snapshots.install.as_ref().map(|install| install.snapshot_point);
         assert_eq!(snapshot_point, Some((applied_index, applied_term)), "Raft resumes exactly where the snapshot ends");
-        let hard_state = HardState { commit: applied_index, ..group.replica.hard_state() };
-        let restored = RecoveredRaftState { hard_state, applied_index, applied_term, entries: Vec::new() };
-        group.set_replica(group.replica.after_snapshot(&step.cx.config.voters, restored));
+        group.set_replica(group.replica.after_snapshot(applied_index, applied_term));
         group.committed = applied_index;
         step.cx.stats.snapshots_installed_total += 1;
+        step.cx.has_replica_news = true;
         self.snapshots.install = None;
     }
 }
 
 fn send_snapshot_message(
     groups: &Groups,
-    to: ReplicaId,
+    to: NodeId,
     slot: GroupSlot,
     message: SnapshotMessage,
     frames: Vec<Bytes>,

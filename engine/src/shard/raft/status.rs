@@ -3,8 +3,7 @@
 //! The code that records these latencies also advances each group's commit index, and reports the latency of local
 //! syncs to the health model.
 
-use model::GroupId;
-use replication::ReplicaId;
+use model::{GroupId, NodeId};
 
 use crate::event::{Now, ReplicaState};
 use crate::shard::config::ShardConfig;
@@ -12,6 +11,7 @@ use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
 use crate::shard::raft::Replicator;
+use crate::shard::stats::GroupsStatus;
 
 /// The replication status of one shard.
 #[derive(Debug, Clone, Default)]
@@ -42,14 +42,14 @@ pub struct LedGroupStatus {
     pub id: GroupId,
     /// The leader's term.
     pub term: u64,
-    /// The largest number of entries that a reachable replica is not known to have persisted.
+    /// The largest number of entries that a reachable voter is not known to have persisted.
     pub lag_entries: u64,
     /// A lower bound on the age of the oldest such entry, in microseconds.
     pub lag_us: u64,
-    /// The number of reachable replicas that keep up, including the leader.
+    /// The number of reachable voters that keep up, including the leader.
     pub in_sync_count: u64,
     /// The transferee, if a leadership transfer is in progress.
-    pub transferring_to: Option<ReplicaId>,
+    pub transferring_to: Option<NodeId>,
 }
 
 /// The latencies of the replication stages that a leader waits for.
@@ -93,7 +93,7 @@ impl LatencyHistogram {
 
 impl Replicator {
     pub(crate) fn led_group_status(&self, config: &ShardConfig, groups: &Groups, slot: GroupSlot) -> LedGroupStatus {
-        let (Group { id, replica, log, .. }, voters) = (&groups[slot], &config.voters);
+        let Group { id, replica, log, .. } = &groups[slot];
         let (leader_transfer, now_us) = (&self.leader_transfer, self.step_us);
         let transferring_to = leader_transfer.transferee_of(slot);
         let mut led = LedGroupStatus {
@@ -104,10 +104,8 @@ impl Replicator {
             in_sync_count: 0,
             transferring_to,
         };
-        let links = &self.health.links;
-        let reachable =
-            voters.members.iter().filter(|node| **node == voters.local_id || links.is_responsive(now_us, **node));
-        for lag_entries in reachable.filter_map(|node| replica.lag(*node)) {
+        let reachable = replica.configuration().voters().filter(|node| self.is_reachable(config, now_us, *node));
+        for lag_entries in reachable.filter_map(|node| replica.lag(node)) {
             let since_us = log.submitted_us(replica.last_index() + 1 - lag_entries);
             let lag_us = since_us.map_or(0, |since_us| now_us.saturating_sub(since_us));
             (led.lag_entries, led.lag_us) = (led.lag_entries.max(lag_entries), led.lag_us.max(lag_us));
@@ -118,20 +116,43 @@ impl Replicator {
 
     /// Returns the state of each member of a group that this node leads, or nothing on a single node.
     pub(crate) fn replica_states(&self, config: &ShardConfig, group: &Group) -> Vec<ReplicaState> {
-        let voters = &config.voters;
-        let state = |id: &ReplicaId| {
-            let is_leader = *id == voters.local_id;
-            let is_reachable = is_leader || self.health.links.is_responsive(self.step_us, *id);
-            ReplicaState { id: *id, is_leader, lag_entries: group.replica.lag(*id).filter(|_| is_reachable) }
+        let state = |id: NodeId| {
+            let lag_entries = group.replica.lag(id).filter(|_| self.is_reachable(config, self.step_us, id));
+            ReplicaState { id, is_leader: id == config.membership.node(), lag_entries }
         };
-        if voters.is_single_node() { Vec::new() } else { voters.members.iter().map(state).collect() }
+        let members = group.replica.configuration().members.iter().filter(|_| config.membership.has_peers);
+        members.map(|member| state(member.store.node)).collect()
+    }
+
+    /// Returns a summary of the groups' replication state.
+    pub(crate) fn groups_status(&self, config: &ShardConfig, groups: &Groups) -> GroupsStatus {
+        if !config.membership.has_peers {
+            let count = groups.len() as u64;
+            return GroupsStatus { voting_count: count, leading_count: count, ..GroupsStatus::default() };
+        }
+        let mut status = GroupsStatus { is_drained: self.health.is_drained(), ..GroupsStatus::default() };
+        for group in groups.iter() {
+            status.voting_count += u64::from(group.is_voter());
+            status.has_lost_state |= group.replica.has_detected_lost_state();
+        }
+        for group in groups.iter().filter(|group| group.leader_state.is_some()) {
+            status.leading_count += 1;
+            for node in group.other_voters() {
+                if self.health.links.is_responsive(self.step_us, node) {
+                    status.lag_entries_max = status.lag_entries_max.max(group.replica.lag(node).unwrap_or(0));
+                } else {
+                    status.unreachable_count += 1;
+                }
+            }
+        }
+        status
     }
 
     /// Advances a group's commit index and records the commit latency of the new entries.
     pub(super) fn on_committed(&mut self, config: &ShardConfig, groups: &mut Groups, slot: GroupSlot, index: u64) {
         let Group { log, leader_state, committed, .. } = &mut groups[slot];
         let before = std::mem::replace(committed, index);
-        if leader_state.is_some() && !config.voters.is_single_node() {
+        if leader_state.is_some() && config.membership.has_peers {
             for since_us in (before + 1..=index).filter_map(|index| log.submitted_us(index)) {
                 self.latencies.quorum.record(self.step_us.saturating_sub(since_us));
             }
@@ -141,7 +162,7 @@ impl Replicator {
     /// Records how long the local disk took to sync the oldest pending entry of a group that this node leads.
     pub(crate) fn record_local_sync(&mut self, config: &ShardConfig, groups: &Groups, now: Now, slot: GroupSlot) {
         let group = &groups[slot];
-        if !config.voters.is_single_node()
+        if config.membership.has_peers
             && group.leader_state.is_some()
             && let Some(entry) = group.log.iter().find(|entry| !entry.is_durable)
         {

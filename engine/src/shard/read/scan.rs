@@ -14,7 +14,7 @@ use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
 use crate::shard::read::disk::{LogRanges, plan_log_read};
 use crate::shard::read::reply::{read_reply, reply_at_tail};
-use crate::shard::read::{PendingRead, TableRows};
+use crate::shard::read::{PendingRead, TableRows, is_peer_read};
 use crate::stream::index::IndexEntry;
 use crate::stream::pending::StreamView;
 use crate::stream::state::Stream;
@@ -95,7 +95,10 @@ fn scan_entries(
     // rest is read from disk, which lets other requests run.
     let disk = buffers.map(LogSource::Disk).filter(|disk| disk.contains(from));
     // A coalesced row points to the header of an evicted segment, whose extents may still be in the cache.
-    let may_be_cached = || *scan_budget > 0 && step.log.geometry().offset(from) > 0;
+    let is_coalesced = || step.log.geometry().offset(from) == 0;
+    // A snapshot sends placeholders for tiered records, which it would copy if it found them in the cache.
+    let is_tiered = || step.log.geometry().segment(from) <= step.groups.uploaded_through(read.target.group);
+    let may_be_cached = || *scan_budget > 0 && !is_coalesced() && !(is_peer_read(read.to) && is_tiered());
     let memory = || Some(LogSource::Memory(step.log.cache())).filter(|memory| may_be_cached() && memory.contains(from));
     let Some(source) = disk.or_else(memory) else {
         (read.entry_seq_num, read.resume_at) = (entry.first_seq_num, from);

@@ -101,7 +101,12 @@ impl Reader {
         self.woken.pop_front()
     }
 
-    /// Wakes all readers of a group that this node no longer leads, so that they are redirected. They would miss new
+    /// Returns true if a follow or a watch waits for records of this group.
+    pub(crate) fn has_readers_of(&self, group: GroupId) -> bool {
+        self.waiters.streams_of(group).next().is_some() || self.watches.is_group_watched(group)
+    }
+
+    /// Wakes all readers of a group that this node no longer serves, so that they are redirected. They would miss new
     /// records if this node were partitioned or installed a snapshot.
     pub(crate) fn redirect_readers(&mut self, group: GroupId) {
         self.woken.extend(self.waiters.take_group(group));

@@ -7,8 +7,8 @@ use model::{Failure, Rejected, Unavailable};
 
 use crate::event::{Reply, ReplyTo, StreamStatus, Target, Watch, WatchMode, WatchedStream};
 use crate::shard::context::Context;
-use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
+use crate::shard::groups::group::Group;
 use crate::shard::groups::lookup::{not_found, stream_deleting};
 use crate::shard::groups::step::Step;
 use crate::shard::read::Reader;
@@ -18,11 +18,20 @@ use crate::stream::pending::PendingStatus;
 impl Reader {
     /// Replies to a watch, or registers it if it has to wait.
     pub(crate) fn watch(&mut self, step: &mut Step<'_>, to: ReplyTo, watch: Watch) {
+        self.start_watch(step, to, watch, false);
+    }
+
+    /// Like [`Reader::watch`], but the replicas need not lead.
+    pub(crate) fn watch_on_follower(&mut self, step: &mut Step<'_>, to: ReplyTo, watch: Watch) {
+        self.start_watch(step, to, watch, true);
+    }
+
+    fn start_watch(&mut self, step: &mut Step<'_>, to: ReplyTo, watch: Watch, allows_follower: bool) {
         if watch.streams.len() > Watch::STREAMS_MAX {
             let reason = format!("a watch must not have more than {} streams", Watch::STREAMS_MAX);
             return step.effects.reply(to, Reply::Failed(Rejected::Invalid(reason).into()));
         }
-        let statuses = statuses_of(step.cx, step.groups, &watch);
+        let statuses = statuses_of(step.cx, step.groups, &watch, allows_follower);
         let waits_for_stable = watch.mode == WatchMode::WaitStable;
         let end_of = |status: &StreamStatus| if waits_for_stable { status.stable_seq_num } else { status.tail.seq_num };
         let unchanged = |(watched, status): (&WatchedStream, &Result<StreamStatus, Failure>)| {
@@ -41,38 +50,54 @@ impl Reader {
         }
         step.cx.work.add(streams.len() as u64 * INDEX_COST);
         self.watches.add(to, watch, streams);
+        self.follower_watches.extend(allows_follower.then_some(to));
     }
 
     /// Replies to the watch that was woken first. Returns false if there is none.
     pub(crate) fn serve_woken_watch(&mut self, step: &mut Step<'_>) -> bool {
         let Some((to, watch)) = self.watches.pop_woken() else { return false };
         step.cx.work.add(watch.streams.len() as u64 * INDEX_COST);
-        step.effects.reply(to, Reply::Watched(statuses_of(step.cx, step.groups, &watch)));
+        let allows_follower = self.follower_watches.remove(&to);
+        step.effects.reply(to, Reply::Watched(statuses_of(step.cx, step.groups, &watch, allows_follower)));
         true
     }
 
     pub(super) fn cancel_watch(&mut self, cx: &mut Context, to: ReplyTo) {
+        self.follower_watches.remove(&to);
         cx.work.add(self.watches.remove(to).map_or(0, |watch| watch.streams.len() as u64 * INDEX_COST));
     }
 }
 
-fn statuses_of(cx: &mut Context, groups: &Groups, watch: &Watch) -> Vec<Result<StreamStatus, Failure>> {
+fn statuses_of(
+    cx: &mut Context,
+    groups: &Groups,
+    watch: &Watch,
+    allows_follower: bool,
+) -> Vec<Result<StreamStatus, Failure>> {
     cx.work.add(watch.streams.len() as u64 * STATUS_COST);
-    watch.streams.iter().map(|watched| status_of(cx, groups, &watched.target, watch.mode)).collect()
+    let status = |watched: &WatchedStream| {
+        let group = groups.slot(watched.target.group).map(|slot| &groups[slot]);
+        if group.is_some_and(|group| may_serve(group, watch.mode, allows_follower)) {
+            status_of(cx, groups, &watched.target, watch.mode)
+        } else {
+            Err(Unavailable::NotLeader.into())
+        }
+    };
+    watch.streams.iter().map(status).collect()
+}
+
+fn may_serve(group: &Group, mode: WatchMode, allows_follower: bool) -> bool {
+    match mode {
+        WatchMode::Replica => true,
+        // During a snapshot install, a missing range does not mean that the records are committed.
+        WatchMode::Aborted { .. } => group.leader_state.is_some() || group.is_exact(),
+        WatchMode::Poll | WatchMode::Wait | WatchMode::WaitStable | WatchMode::Measure => {
+            group.leader_state.is_some() || (allows_follower && group.may_serve_records())
+        }
+    }
 }
 
 fn status_of(cx: &mut Context, groups: &Groups, target: &Target, mode: WatchMode) -> Result<StreamStatus, Failure> {
-    let may_serve = |slot: GroupSlot| match mode {
-        WatchMode::Replica => true,
-        // During a snapshot install, a missing range does not mean that the records are committed.
-        WatchMode::Aborted { .. } => groups[slot].leader_state.is_some() || groups[slot].is_exact(),
-        WatchMode::Poll | WatchMode::Wait | WatchMode::WaitStable | WatchMode::Measure => {
-            groups[slot].leader_state.is_some()
-        }
-    };
-    if !groups.slot(target.group).is_some_and(may_serve) {
-        return Err(Unavailable::NotLeader.into());
-    }
     let found = groups.find_stream(cx, target).map_err(|(failure, _)| failure)?;
     let stream_ref = found.ok_or_else(|| not_found(target))?;
     let view = groups.stream(stream_ref);

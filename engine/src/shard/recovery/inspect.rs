@@ -3,6 +3,7 @@
 
 use coordinators::store::RowKind;
 use model::{GroupId, ShardId};
+use replication::membership::MemberState;
 
 use crate::format::FORMAT;
 use crate::format::extent::{ExtentHeader, verify_frames};
@@ -10,7 +11,7 @@ use crate::log::recovery::{CheckpointCopy, LogImage, is_segment_of};
 use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
 use crate::shard::Shard;
 use crate::shard::config::{RecoveryError, ShardConfig, segment_header};
-use crate::shard::groups::group::AppliedState;
+use crate::shard::groups::group::{AppliedState, Group};
 use crate::shard::recovery::recover::RecoverySummary;
 use crate::stream::state::Lifecycle;
 
@@ -60,6 +61,21 @@ pub struct BasinReport {
     pub name: String,
 }
 
+/// A replica as recovery would find it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MemberReport {
+    /// The group.
+    pub group: GroupId,
+    /// The replica's identity and configuration.
+    pub state: MemberState,
+    /// True if it needs a snapshot, or the entries that were committed during one.
+    pub is_partial: bool,
+    /// The index of its last entry.
+    pub last_index: u64,
+    /// The term of that entry.
+    pub last_term: u64,
+}
+
 /// The contents of a shard's log.
 #[derive(Debug, Clone)]
 pub struct ShardReport {
@@ -71,6 +87,8 @@ pub struct ShardReport {
     pub segments: Vec<SegmentReport>,
     /// The result that recovery would produce.
     pub recovery: Result<RecoverySummary, RecoveryError>,
+    /// The replicas, ordered by group.
+    pub replicas: Vec<MemberReport>,
     /// The basins. Empty unless the shard hosts the metadata group.
     pub basins: Vec<BasinReport>,
     /// The streams, ordered by group and then by stream table slot.
@@ -100,7 +118,7 @@ pub struct ReplicaReport {
 
 impl Shard {
     /// Returns the state of each replica on this shard.
-    pub fn replicas(&self) -> impl Iterator<Item = ReplicaReport> + '_ {
+    pub fn replica_reports(&self) -> impl Iterator<Item = ReplicaReport> + '_ {
         self.groups.iter().map(|group| ReplicaReport {
             group: group.id,
             term: group.replica.term(),
@@ -128,7 +146,7 @@ impl Shard {
         }
         metadata.iter().for_each(|basin| add(format!("{basin:?}")));
         tokens.iter().for_each(|token| add(format!("{token:?}")));
-        add(format!("{tiered:?}"));
+        add(format!("{tiered:?} {:?}", self.groups[slot].replica.configuration()));
         let row_parts = keyed_rows.after(None).flat_map(|(key, value)| [key, value]);
         row_parts.fold(sum, |sum, part| crc32c::crc32c_append(sum, part))
     }
@@ -145,6 +163,7 @@ pub fn inspect(config: &ShardConfig, image: &dyn LogImage) -> ShardReport {
         checkpoint_bytes: CheckpointCopy::ALL.into_iter().find_map(|copy| image.checkpoint(copy)).map(<[u8]>::len),
         segments,
         recovery: Ok(RecoverySummary::default()),
+        replicas: Vec::new(),
         basins: Vec::new(),
         streams: Vec::new(),
         keyed_rows: Vec::new(),
@@ -153,6 +172,14 @@ pub fn inspect(config: &ShardConfig, image: &dyn LogImage) -> ShardReport {
         Err(error) => report.recovery = Err(error),
         Ok((shard, recovered)) => {
             report.recovery = Ok(recovered);
+            let member_report = |group: &Group| MemberReport {
+                group: group.id,
+                state: group.replica.member_state().clone(),
+                is_partial: !group.is_complete(),
+                last_index: group.last().0,
+                last_term: group.last().1,
+            };
+            report.replicas = shard.groups.slots().map(|slot| member_report(&shard.groups[slot])).collect();
             let basins = shard.groups.iter().flat_map(|group| group.applied.metadata.iter());
             report.basins = basins.map(|b| BasinReport { id: b.info.id.0, name: b.info.name.to_string() }).collect();
             let rows = || shard.groups.iter().flat_map(|group| group.applied.keyed_rows.after(None));

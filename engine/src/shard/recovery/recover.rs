@@ -12,8 +12,8 @@ use crate::log::recovery::{CheckpointCopy, LogImage, is_segment_of, resume, scan
 use crate::log::segments::SegmentManager;
 use crate::log::writer::{LogEnd, LogWriter};
 use crate::log::{Geometry, Lsn, SegmentNo};
+use crate::shard::checkpoint::Checkpointer;
 use crate::shard::checkpoint::load::{LoadedCheckpoint, load, replay_end};
-use crate::shard::checkpoint::{Checkpointer, SkippedCorruption};
 use crate::shard::config::{GROUPS_MAX, RecoveryError, ShardConfig, segment_header};
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
@@ -26,6 +26,7 @@ use crate::shard::log::Log;
 use crate::shard::raft::Replicator;
 use crate::shard::read::Reader;
 use crate::shard::recovery::replay::{EPOCHS_SKIPPED_AT_TRUNCATION, Replayer};
+use crate::shard::replica_changes::ReplicaChanges;
 use crate::shard::tier::Tier;
 use crate::stream::index::ENTRY_BYTES;
 
@@ -80,13 +81,23 @@ impl Shard {
         Self::recover_with(config, image, None)
     }
 
+    /// Recovers a shard with a shorter table list, which the driver must install.
+    fn recover_with_tables(
+        config: ShardConfig,
+        image: &dyn LogImage,
+        manifest: Manifest,
+    ) -> Result<(Self, RecoverySummary), RecoveryError> {
+        let new_table_list = Some(manifest.encode());
+        let (shard, recovered) = Self::recover_with(config, image, Some(manifest))?;
+        Ok((shard, RecoverySummary { new_table_list, ..recovered }))
+    }
+
     /// Recovers a shard, using `manifest_override` if given instead of the table list on disk.
     fn recover_with(
-        mut config: ShardConfig,
+        config: ShardConfig,
         image: &dyn LogImage,
         manifest_override: Option<Manifest>,
     ) -> Result<(Self, RecoverySummary), RecoveryError> {
-        config.voters.is_replacement &= planted!(true, ReplacementVotesEarly => false);
         let geometry = Geometry { segment_bytes: config.segment_bytes };
         let header = segment_header(&config);
         let mut segments: BTreeSet<SegmentNo> = image.segments().into_iter().collect();
@@ -102,6 +113,9 @@ impl Shard {
         let set = open_tables(&config, image, manifest, &listed)?;
         let last_file = set.manifest().tables().last().map_or(SegmentNo(0), |table| SegmentNo(table.last_file.0));
         let indexed_through = listed_to.max(last_file);
+        // A table that was built during the checkpoint has the index entries that the later stream rows lack.
+        let mut cold_ranges = loaded.iter().flat_map(|l| &l.streams).filter_map(|(_, _, stream)| stream.index.cold());
+        let needs_later_tables = cold_ranges.any(|cold| cold.last > listed_to);
         let uploads = loaded.as_ref().map_or_else(Vec::new, |l| l.upload_rows(geometry));
         let was_untiered = loaded.as_ref().is_some_and(|l| l.tiered_segments == TieredSegments::default());
         let TieredSegments { through, evicted, .. } =
@@ -113,7 +127,7 @@ impl Shard {
         if config.has_tier {
             replayer.state.track_uploads(uploads);
         }
-        if !config.voters.is_single_node() {
+        if config.membership.has_peers {
             // It is unknown which earlier parts of the log were overwritten, so assume that any may have been.
             replayer.state.iter_mut().for_each(|group| group.overwritten_to = from.end);
         }
@@ -130,15 +144,13 @@ impl Shard {
                 Ok(end) => break end,
                 Err(corruption) => corruption,
             };
-            if config.voters.is_single_node() {
+            if !config.membership.has_peers {
                 let truncated_segment = geometry.segment(corruption.valid_end);
                 let is_covered_by_table =
                     config.accept_data_loss && truncated_segment > listed_to && truncated_segment <= indexed_through;
                 if let Some(manifest) = tables_before(set.manifest(), truncated_segment).filter(|_| is_covered_by_table)
                 {
-                    let new_table_list = Some(manifest.encode());
-                    let (shard, recovered) = Self::recover_with(config, image, Some(manifest))?;
-                    return Ok((shard, RecoverySummary { new_table_list, ..recovered }));
+                    return Self::recover_with_tables(config, image, manifest);
                 }
                 let (end, problem) = replayer.truncate_at_corruption(&config, corruption, image, geometry, from)?;
                 discarded = Some(problem);
@@ -146,25 +158,34 @@ impl Shard {
             }
             // If the log continues after the corruption, other replicas have the corrupt entries.
             let Some(next) = resume(image, geometry, &corruption) else { return Err(config.fatal_error(corruption)) };
-            if !config.voters.has_lost_state {
+            if !replayer.are_all_silent() {
                 return Err(config.truncatable_error(corruption));
             }
             discarded.get_or_insert_with(|| format!("shard {}: {corruption}", config.shard.0));
-            replayer.discard_after_checkpoint();
+            replayer.discard_after_checkpoint(corruption.valid_end >= durable_lsn);
+            // Later tables have rows of discarded records, whose sequence numbers a forced survivor would reissue.
+            if indexed_through > listed_to {
+                if !needs_later_tables
+                    && let Some(manifest) = tables_before(set.manifest(), SegmentNo(listed_to.0 + 1))
+                    && let Ok(recovered) = Self::recover_with_tables(config.clone(), image, manifest)
+                {
+                    return Ok(recovered);
+                }
+                replayer.require_snapshots();
+            }
             // The checkpoint may have rows that point into the corrupt range.
             let (first, last) = (geometry.segment(corruption.valid_end), geometry.segment(next.end));
             (first.0..=last.0).for_each(|segment| cleaner.mark_corrupt(SegmentNo(segment), indexed_through));
             at = next;
         };
         replayer.restore_replicas(&segments);
-        let skipped = if at == from { SkippedCorruption::None } else { SkippedCorruption::InReplayRange };
-        if skipped == SkippedCorruption::InReplayRange {
-            // Later recoveries must ignore everything written so far, too.
+        if at != from {
+            // Every later checkpoint starts after the corruption, and a replica leaves its silence only through one.
             at = end.log;
             replayer.state.iter_mut().for_each(|group| group.overwritten_to = at.end);
         }
         let replicator = Replicator::new(&replayer.state, std::mem::take(&mut replayer.extents), at);
-        replayer.check_group_layout();
+        replayer.check_group_layout(&config);
         if let Some(contradiction) = replayer.inconsistency.take() {
             return Err(config.fatal_error(contradiction));
         }
@@ -173,9 +194,11 @@ impl Shard {
         let last = geometry.segment(Lsn(end.log.end.0.saturating_sub(1)));
         let corrupt = [last, SegmentNo(last.0 + 1)].into_iter().find(|s| named.contains(s) && !segments.contains(s));
         if let Some(SegmentNo(no)) = corrupt.filter(|_| !config.accept_data_loss) {
-            return Err(config.truncatable_error(format_args!(
-                "segment {no:016x}.seg does not begin with a valid header, and the log may continue in it"
-            )));
+            let problem =
+                format!("segment {no:016x}.seg does not begin with a valid header, and the log may continue in it");
+            // A cluster node skips only corrupt extents, so a new epoch would not help.
+            let has_peers = config.membership.has_peers;
+            return Err(if has_peers { config.fatal_error(problem) } else { config.truncatable_error(problem) });
         }
         // A segment gets its table only after a later extent is durable.
         let end_segment = geometry.segment(end.log.end);
@@ -196,6 +219,7 @@ impl Shard {
         let streams_count = state.streams_count() as u64;
         let replay_from = geometry.segment(from.end).max(SegmentNo(1));
         let mut tables = Tables::new(set, indexed_through, config.index_bytes_max / TABLE_CACHE_DIVISOR);
+        state.iter().for_each(|group| tables.first_segments.insert(group.id, geometry.segment(group.created_at)));
         let mut space = build_segment_manager(&config, geometry, &segments, replay_from, end.log.end);
         let index_bytes = retain_entries(&config, &state, &mut space, &mut tables)?;
         retain_rows(&config, &tables, &mut space, listed_to, &listed)?;
@@ -217,20 +241,21 @@ impl Shard {
 
         let all_groups = config.routes.data_groups().len().min(GROUPS_MAX.into()) + 1;
 
-        let writer =
-            LogWriter::new(geometry, end.log, config.extent_bytes_max, state.len(), all_groups, config.in_flight_max);
+        let writer = LogWriter::new(geometry, end.log, config.extent_bytes_max, all_groups, config.in_flight_max);
         let shard = Self {
             log: Log::new(&config, writer, space, end.log.end),
             dispatcher: Dispatcher {
                 tier: Tier::new(&state, SegmentNo(through)),
                 indexer: Indexer::new(tables, cleaner, index_bytes),
-                checkpointer: Checkpointer::new(at.end, skipped),
+                checkpointer: Checkpointer::new(at.end),
                 reader: Reader::default(),
                 replicator,
 
                 deferred: VecDeque::new(),
                 paused: VecDeque::new(),
                 poisoned: BTreeSet::new(),
+                changes: ReplicaChanges::default(),
+                are_targets_due: false,
                 timer: Timer::default(),
             },
             groups: state,

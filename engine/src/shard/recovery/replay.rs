@@ -5,7 +5,8 @@ use std::fmt::Write as _;
 
 use model::planted_bugs::{Mutation, planted};
 use model::{GroupId, StreamId};
-use replication::{Descriptor, HardState, Output, RecoveredRaftState, Replica, ReplicaConfig};
+use replication::membership::MemberState;
+use replication::{Descriptor, HardState, RecoveredRaftState, Replica};
 use table::TableInfo;
 
 use crate::format::checkpoint::GroupRow;
@@ -19,15 +20,17 @@ use crate::metadata::Basin;
 use crate::shard::checkpoint::load::LoadedCheckpoint;
 use crate::shard::config::{RecoveryError, ShardConfig};
 use crate::shard::group_slot::{GroupSlot, PerGroup};
-use crate::shard::groups::group::{GroupLog, LogEntry};
+use crate::shard::groups::group::{Group, GroupLog, LogEntry};
 use crate::shard::groups::{Groups, IndexingParams};
 use crate::shard::log::decode::decode_op;
 use crate::shard::log::stage::{Spans, StagedOp};
+use crate::shard::membership::NodeMembership;
+use crate::stream::op::ControlOp;
 use crate::stream::state::Stream;
 
 /// The replay state of one group. The rest of its state is in its [`Group`].
-#[derive(Default)]
 struct GroupReplay {
+    member: MemberState,
     hard_state: HardState,
     /// Operations that no entry covers yet, each with the offset and length of its frame.
     pending: Vec<(StagedOp, u32, u32)>,
@@ -40,7 +43,7 @@ struct GroupReplay {
 
 /// Replays the log of a shard.
 pub(crate) struct Replayer {
-    voters: ReplicaConfig,
+    membership: NodeMembership,
     /// The positions of the replayed extents. Recorded only in a cluster.
     pub(crate) extents: VecDeque<LogEnd>,
     groups: PerGroup<GroupReplay>,
@@ -53,58 +56,75 @@ pub(crate) struct Replayer {
 }
 
 impl Replayer {
+    /// Starts from a checkpoint, which lists the groups of the shard. Without one, a founder has its initial groups.
     pub(crate) fn new(
         config: &ShardConfig,
         geometry: Geometry,
         indexed_through: SegmentNo,
         loaded: Option<LoadedCheckpoint>,
     ) -> Self {
-        let mut state = Groups::default();
-        let add_group =
-            |id| (state.insert(id, Replica::single_node(RecoveredRaftState::default())), GroupReplay::default());
         let mut replayer = Self {
-            groups: config.routes.groups_of(config.shard).map(add_group).collect(),
-            voters: ReplicaConfig {
-                has_lost_state: planted!(config.voters.has_lost_state, CorruptReplicaVotes => false),
-                ..config.voters.clone()
-            },
+            membership: config.membership.clone(),
             extents: VecDeque::new(),
-            state,
+            groups: PerGroup::new(),
+            state: Groups::default(),
             indexing: IndexingParams { geometry, window_bytes: REPLAY_WINDOW_BYTES, indexed_through },
             inconsistency: None,
             is_corrupt: false,
         };
-        let Some(loaded) = loaded else { return replayer };
-        for row in loaded.groups {
-            match replayer.state.slot(row.id) {
-                Some(slot) => {
-                    let streams = &mut replayer.state[slot].applied.streams;
-                    streams.skip_generations(row.generation);
-                    streams.merge_dropped(&row.dropped, &row.dropped_ranges);
-                    replayer.groups[slot] = GroupReplay::from_row(&row);
-                    let group = &mut replayer.state[slot];
-                    (group.applied_index, group.applied_term) = (row.applied_index, row.applied_term);
-                    (group.rows_as_of, group.is_partial, group.log_start) =
-                        (row.end_index, row.is_partial, row.valid_from);
-                }
-                None => replayer.record_inconsistency(format!(
-                    "the checkpoint contains group {}, which is not on this shard: it was written with a \
-                     different number of shards",
-                    row.id.0
-                )),
+        match loaded {
+            Some(mut loaded) => {
+                std::mem::take(&mut loaded.groups).into_iter().for_each(|row| replayer.load_group(config, row));
+                replayer.load_state(loaded);
+            }
+            None => {
+                let initial = config.routes.initial_groups_of(config.shard).filter(|_| config.membership.is_founder());
+                initial.for_each(|id| replayer.load_group(config, GroupRow::new(id)));
             }
         }
+        replayer
+    }
+
+    fn load_group(&mut self, config: &ShardConfig, row: GroupRow) {
+        if self.state.slot(row.id).is_some() {
+            return self.record_inconsistency(format!("the checkpoint contains group {} twice", row.id.0));
+        } else if row.member.is_some() && !self.membership.has_peers {
+            self.record_inconsistency(HAS_MEMBERS.to_owned());
+        } else if row.member.is_none() && !self.membership.is_founder() {
+            self.record_inconsistency("the log has data from before this node joined its cluster".to_owned());
+        } else if row.member.is_none() && config.routes.initial_shard(row.id) != Some(config.shard) {
+            self.record_inconsistency(format!(
+                "the checkpoint contains group {}, which is not on this shard: it was written with a different number \
+                 of shards",
+                row.id.0
+            ));
+        }
+        let slot = self.state.insert(row.id, SegmentNo(0));
+        let group = &mut self.state[slot];
+        group.applied.streams.skip_generations(row.generation);
+        group.applied.streams.merge_dropped(&row.dropped, &row.dropped_ranges);
+        (group.applied_index, group.applied_term) = (row.applied_index, row.applied_term);
+        (group.rows_as_of, group.is_partial, group.log_start) = (row.end_index, row.is_partial, row.valid_from);
+        group.created_at = row.member.as_ref().map_or(Lsn(0), |member| member.created_at);
+        let member = row.member.map_or_else(|| self.membership.founder_state(), |member| member.state);
+        let (hard_state, commit) = (row.hard_state, row.applied_index.max(row.end_index).max(row.hard_state.commit));
+        self.groups.insert(slot, GroupReplay { member, hard_state, pending: Vec::new(), copies: Vec::new(), commit });
+    }
+
+    fn load_state(&mut self, loaded: LoadedCheckpoint) {
+        let (state, IndexingParams { geometry, indexed_through, .. }) = (&mut self.state, self.indexing);
+        state.tombstones = loaded.tombstones;
         for (group, applied_index, mut stream) in loaded.streams {
             stream.as_of = applied_index;
             // A segment's table may be newer than this row.
             stream.index.evict_through(indexed_through, geometry);
-            if let Some(slot) = replayer.state.slot(group) {
-                replayer.state[slot].applied.streams.load(stream);
+            if let Some(slot) = state.slot(group) {
+                state[slot].applied.streams.load(stream);
             }
         }
-        replayer.state.iter_mut().for_each(|group| group.applied.streams.finish_load());
-        if let Some(slot) = replayer.state.slot(GroupId::METADATA) {
-            let applied = &mut replayer.state[slot].applied;
+        state.iter_mut().for_each(|group| group.applied.streams.finish_load());
+        if let Some(slot) = state.slot(GroupId::METADATA) {
+            let Group { applied, basins_as_of, .. } = &mut state[slot];
             for (info, request_key) in loaded.basins {
                 applied.metadata.put(Basin { info: info.into(), request_key });
             }
@@ -112,35 +132,42 @@ impl Replayer {
                 applied.tokens.apply(token);
             }
             applied.metadata.skip_ids(loaded.last_basin_id);
+            *basins_as_of = loaded.basins_index;
         }
         for (id, tiered) in loaded.tiered {
-            if let Some(slot) = replayer.state.slot(id) {
-                replayer.state[slot].applied.tiered = tiered;
+            if let Some(slot) = state.slot(id) {
+                state[slot].applied.tiered = tiered;
             }
         }
         for (id, rows) in loaded.keyed_rows {
-            if let Some(slot) = replayer.state.slot(id) {
-                replayer.state[slot].applied.keyed_rows = rows;
+            if let Some(slot) = state.slot(id) {
+                state[slot].applied.keyed_rows = rows;
             }
         }
-        if let Some(metadata) = replayer.state.slot(GroupId::METADATA) {
-            replayer.state[metadata].basins_as_of = loaded.basins_index;
-        }
-        replayer
     }
 
-    /// Detects a log that was written with a different number of shards.
+    /// Returns true if every replica is from an earlier epoch of this node, so that none can use what the log has lost.
+    pub(crate) fn are_all_silent(&self) -> bool {
+        self.groups.values().all(|group| group.member.store != self.membership.store)
+    }
+
+    /// Detects a single server's log that was written with a different number of shards, or in a cluster.
     ///
     /// Every group of a shard writes its hard state in the first extent, so a log with hard states for only some of the
     /// expected groups has a different layout.
-    pub(crate) fn check_group_layout(&mut self) {
+    pub(crate) fn check_group_layout(&mut self, config: &ShardConfig) {
         // In a cluster, a follower writes no hard state until it receives a message.
-        if !self.voters.is_single_node() {
+        if self.membership.has_peers {
             return;
         }
-        let (new, old): (Vec<_>, Vec<_>) = self.groups.iter().partition(|(_, g)| g.hard_state.term == 0);
-        if let (Some((new, _)), Some(_), false) = (new.first(), old.first(), Mutation::ForeignGroupsAccepted.is_on()) {
-            let id = self.state[*new].id.0;
+        if !self.state.tombstones.is_empty() {
+            return self.record_inconsistency(HAS_MEMBERS.to_owned());
+        }
+        let has_terms = self.groups.values().any(|group| group.hard_state.term > 0);
+        let is_missing =
+            |id: &GroupId| self.state.slot(*id).is_none_or(|slot| has_terms && self.groups[slot].hard_state.term == 0);
+        let missing = config.routes.initial_groups_of(config.shard).find(is_missing);
+        if let Some(GroupId(id)) = missing.filter(|_| !Mutation::ForeignGroupsAccepted.is_on()) {
             self.record_inconsistency(format!(
                 "the log contains nothing for group {id}: it was written with a different number of shards"
             ));
@@ -156,13 +183,14 @@ impl Replayer {
             return;
         }
         for (frame, payload, offset) in &extent.frames {
-            let Some(slot) = self.state.slot(frame.group) else {
-                self.record_inconsistency(format!(
-                    "the log has a frame of group {}, which is not on this shard",
-                    frame.group.0
-                ));
-                return;
-            };
+            let slot = self.state.slot(frame.group);
+            if slot.is_none() && !self.state.tombstones.contains_key(&frame.group) {
+                let id = frame.group.0;
+                return self
+                    .record_inconsistency(format!("the log has a frame of group {id}, which is not on this shard"));
+            }
+            // The other frames belong to removed replicas.
+            let Some(slot) = slot.filter(|slot| extent.header.lsn >= self.state[*slot].created_at) else { continue };
             let lsn = extent.header.lsn.plus(*offset as u64);
             if self.replay_frame(slot, frame, payload, *offset, lsn).is_none() {
                 self.record_inconsistency(format!("the frame at lsn {} is intact, but {UNKNOWN_FRAME}", lsn.0));
@@ -174,24 +202,42 @@ impl Replayer {
             replayed.pending.clear();
             self.state[slot].overwritten_to = end;
         }
-        if !self.voters.is_single_node() {
+        if self.membership.has_peers {
             let ExtentHeader { lsn, prev_lsn, prev_header_crc, epoch, .. } = extent.header;
             self.extents.push_back(LogEnd { end: lsn, prev_lsn, prev_header_crc, epoch });
         }
         // Apply only after the whole extent, because a commit index may refer to later entries in the extent that
         // overwrite others. In a cluster those entries may come much later, so everything is applied at the end.
-        if self.voters.is_single_node() {
+        if !self.membership.has_peers {
             self.state.slots().for_each(|slot| self.apply_committed(slot));
         }
     }
 
     /// Discards everything after the checkpoint, because the log is corrupt and other replicas have the data. Unapplied
     /// entries may have been overwritten within the corrupt range.
-    pub(crate) fn discard_after_checkpoint(&mut self) {
+    ///
+    /// `is_after_checkpoint` is true if the log is intact up to the end of the checkpoint. The entries that were
+    /// applied while it was written are then kept, which makes its rows exact.
+    pub(crate) fn discard_after_checkpoint(&mut self, is_after_checkpoint: bool) {
         self.is_corrupt = true;
+        if is_after_checkpoint {
+            for slot in self.state.slots() {
+                self.groups[slot].commit = self.state[slot].rows_as_of;
+                self.apply_committed(slot);
+            }
+        }
         self.extents.clear();
         for group in self.state.iter_mut() {
             (group.log, group.overwritten_range, group.revivable) = (GroupLog::default(), None, None);
+        }
+    }
+
+    /// Makes the replicas with streams partial, because the tables have rows beyond the tails of those streams. A
+    /// snapshot brings the same records again, but a new history must not continue from this state.
+    pub(crate) fn require_snapshots(&mut self) {
+        for group in self.state.iter_mut() {
+            let has_streams = group.applied.streams.streams_from_slot(0).next().is_some();
+            group.is_partial |= has_streams;
         }
     }
 
@@ -287,19 +333,20 @@ impl Replayer {
         let group = &mut self.state[slot];
         let id = group.id.0;
         let ((last_index, last_term), applied_index) = (group.last(), group.applied_index);
-        if !self.voters.is_single_node() && entry.index <= applied_index && group.log.is_empty() {
-            // The checkpoint includes this entry or its replacement, but a follower may still need it.
+        if entry.index <= applied_index && group.log.is_empty() {
+            // The checkpoint includes this entry or its replacement, but a follower may still need it. A single server
+            // finds such entries if it last ran as a cluster of one.
             group.overwritten_to = lsn;
-            return group.log.retain_applied(&entry, self.voters.retained_entries_max);
+            return group.log.retain_applied(&entry, self.membership.retained_entries_max);
         }
-        if !self.voters.is_single_node() && entry.term < group.applied_term {
+        if self.membership.has_peers && entry.term < group.applied_term {
             // Another leader had overwritten this entry before the checkpoint.
             group.overwritten_to = lsn;
             return;
         }
         // In a cluster, an overwriting entry may have an older term: a new leader can resend an entry from an earlier
         // one.
-        let is_later = entry.term > last_term || !self.voters.is_single_node();
+        let is_later = entry.term > last_term || self.membership.has_peers;
         if entry.index <= last_index && is_later && entry.index > applied_index {
             group.overwrite(entry.index, lsn);
         } else if entry.index != last_index + 1 || entry.term < last_term {
@@ -317,12 +364,12 @@ impl Replayer {
     fn apply_committed(&mut self, slot: GroupSlot) {
         let commit = planted!(self.groups[slot].commit, SuffixCommittedByRecovery => u64::MAX);
         while let Some(entry) = self.state[slot].log.pop_committed(commit) {
-            if !self.voters.is_single_node() {
-                self.state[slot].log.retain_applied(&entry, self.voters.retained_entries_max);
+            if self.membership.has_peers {
+                self.state[slot].log.retain_applied(&entry, self.membership.retained_entries_max);
             }
             self.state[slot].advance(entry.index, entry.term);
             // After a snapshot, the rows may be newer than the entries.
-            let is_exact = self.voters.is_single_node() || self.state[slot].is_exact();
+            let is_exact = !self.membership.has_peers || self.state[slot].is_exact();
             self.state.record_applied(self.indexing.geometry, slot, &entry, is_exact);
             for op in &entry.ops {
                 self.apply(slot, entry.index, entry.lsn, op);
@@ -330,34 +377,35 @@ impl Replayer {
         }
     }
 
-    /// Creates each group's Raft replica from the replayed log, and applies the entries that it considers committed.
+    /// Applies the entries that must be committed, and creates each group's Raft replica from the replayed log.
     /// Nothing is visible externally before the driver has synced the replayed segments (`RecoverySummary::replayed`).
     pub(crate) fn restore_replicas(&mut self, segments: &BTreeSet<SegmentNo>) {
         for slot in self.state.slots() {
-            if !self.voters.is_single_node() {
+            if self.membership.has_peers {
                 self.apply_committed(slot);
                 self.infer_commits_from_recycled_segments(slot, segments);
             }
-            let (group, hard_state) = (&mut self.state[slot], self.groups[slot].hard_state);
-            let (applied_index, applied_term) = (group.applied_index, group.applied_term);
+            self.infer_commits_from_members(slot);
+            let (group, replayed) = (&mut self.state[slot], &self.groups[slot]);
+            let (applied_index, applied_term, is_partial) = (group.applied_index, group.applied_term, group.is_partial);
             group.log.reset_retained_unless_at((applied_index, applied_term));
             let entries = group.log.retained().chain(group.log.iter().map(LogEntry::head)).collect();
-            let commit = self.groups[slot].commit.max(hard_state.commit);
-            let hard_state = HardState { commit, ..hard_state };
-            let restored = RecoveredRaftState { hard_state, applied_index, applied_term, entries };
-            let mut replica = Replica::new(&self.voters, restored);
-            replica.on_recovered_log_durable();
-            while let Some(output) = replica.poll() {
-                let Output::Committed(commit) = output else {
-                    unreachable!("unexpected {output:?} from a replica that does not lead")
-                };
-                self.groups[slot].commit = self.groups[slot].commit.max(commit);
-            }
-            self.apply_committed(slot);
-            let group = &mut self.state[slot];
-            replica.on_applied(group.applied_index);
-            group.written_hard_state = self.groups[slot].hard_state;
+            let hard_state = HardState { commit: applied_index, ..replayed.hard_state };
+            let restored = RecoveredRaftState { hard_state, applied_index, applied_term, entries, is_partial };
+            let mut replica = Replica::new(&self.membership.replica_config(), replayed.member.clone(), restored);
+            replica.on_applied(applied_index);
+            group.written_hard_state = replayed.hard_state;
             group.set_replica(replica);
+        }
+    }
+
+    /// Applies the entries that a sole voter has persisted, and those that a later configuration entry depends on.
+    fn infer_commits_from_members(&mut self, slot: GroupSlot) {
+        loop {
+            self.apply_committed(slot);
+            let (unapplied, replayed) = (self.state[slot].log.iter().map(LogEntry::head), &mut self.groups[slot]);
+            let Some(commit) = replayed.member.infer_commit(self.membership.store, unapplied) else { return };
+            replayed.commit = replayed.commit.max(commit);
         }
     }
 
@@ -394,6 +442,12 @@ impl Replayer {
             StagedOp::Batch(op, ..) => {
                 let lsn = extent.plus(u64::from(op.offset));
                 drop(self.state.apply_batch(slot, index, op, lsn, self.indexing));
+            }
+            StagedOp::Control(ControlOp::Reconfigure(_), _) if !self.membership.has_peers => {
+                self.record_inconsistency(HAS_MEMBERS.to_owned());
+            }
+            StagedOp::Control(ControlOp::Reconfigure(configuration), _) => {
+                self.groups[slot].member.apply(index, configuration);
             }
             StagedOp::Control(op, _) => drop(self.state.apply_control(slot, index, op)),
         }
@@ -441,23 +495,12 @@ impl Replayer {
         for group in self.state.iter_mut() {
             // Forget the rows' indexes, because nothing is replayed again and entry indexes may be reused after a
             // truncation. Keep them if peers may still send entries that a snapshot row already reflects.
-            if self.voters.is_single_node() || group.rows_as_of.max(group.basins_as_of) <= group.applied_index {
+            if !self.membership.has_peers || group.rows_as_of.max(group.basins_as_of) <= group.applied_index {
                 group.applied.streams.reset_as_of();
                 (group.rows_as_of, group.basins_as_of) = (0, 0);
             }
         }
         self.state
-    }
-}
-
-impl GroupReplay {
-    fn from_row(row: &GroupRow) -> Self {
-        Self {
-            hard_state: row.hard_state,
-            pending: vec![],
-            copies: vec![],
-            commit: row.applied_index.max(row.end_index).max(row.hard_state.commit),
-        }
     }
 }
 
@@ -499,6 +542,9 @@ impl LogImage for TruncatedImage<'_> {
 /// The message for an intact frame that this version cannot interpret.
 const UNKNOWN_FRAME: &str =
     "this version does not know how to read it: a newer version of Millrace wrote it, so run that version";
+/// The message for a log with configurations, on a server without peers.
+const HAS_MEMBERS: &str =
+    "the log belongs to a cluster whose members have changed, but this server has no peer listener";
 /// The span of an index entry during replay. It equals the initial span in normal operation.
 const REPLAY_WINDOW_BYTES: u32 = 256 << 10;
 /// The number of epochs skipped at a truncation, so that no discarded extent can pass as a continuation of the log.
@@ -514,8 +560,6 @@ mod tests {
     use super::*;
     use crate::format::checkpoint::{ColdSegments, TieredSegments};
     use crate::shard::test_harness::config;
-    use crate::stream::op::ControlOp;
-    use crate::stream::state::Stream;
 
     fn stream(generation: u64, slot: u64, name: &str) -> Stream {
         let id = StreamId(generation << 32 | slot);
@@ -538,6 +582,7 @@ mod tests {
             durable_lsn: Lsn(0),
             cold: ColdSegments { last: SegmentNo(0), rows: BTreeMap::new() },
             groups: vec![row.expect("the row round-trips")],
+            tombstones: BTreeMap::new(),
             streams,
             basins: vec![],
             basins_index: 0,
@@ -591,6 +636,22 @@ mod tests {
         let mut next = stream(4, 5, "c");
         next.basin = BasinId(2);
         assert_eq!(replayer.state[slot].should_apply(120, &creation(&next)), Ok(true));
+    }
+
+    #[test]
+    fn corruption_after_a_fuzzy_checkpoint_keeps_the_entries_that_make_it_exact() {
+        for (is_after_checkpoint, expected) in [(true, (200, true)), (false, (100, false))] {
+            let mut replayer = replayer(vec![]);
+            let slot = replayer.state.slot(GroupId(1)).expect("the group is on this shard");
+            for index in 101..=210 {
+                let (lsn, spans, ops) = (Lsn(8192), Spans::default(), Vec::new());
+                let entry =
+                    LogEntry { index, term: 1, descriptor: None, lsn, spans, is_durable: true, submitted_us: 0, ops };
+                replayer.replay_entry(slot, entry, lsn);
+            }
+            replayer.discard_after_checkpoint(is_after_checkpoint);
+            assert_eq!((replayer.state[slot].last().0, replayer.state[slot].is_complete()), expected);
+        }
     }
 
     #[test]

@@ -28,8 +28,11 @@ use crate::format::checkpoint::{
     CheckpointEnd, CheckpointHeader, ColdSegments, GroupRow, PieceKind, PieceWriter, TieredSegments, next_piece,
 };
 use crate::format::codec::{Reader, Writer};
+use crate::format::keyed_rows::put_row_changes;
+use crate::format::map_rows::MAP_PREFIX;
 use crate::log::writer::LogEnd;
 use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
+use crate::shard::checkpoint::keyed_rows::get_keyed_rows;
 use crate::shard::checkpoint::page::SnapshotPage;
 use crate::shard::checkpoint::rows::put_tiered;
 use crate::shard::config::ShardConfig;
@@ -298,16 +301,23 @@ fn keep_newest(rows: &mut Vec<(u64, Box<Stream>)>) {
     rows.sort_unstable_by_key(|(_, stream)| stream.id);
 }
 
-/// Copies the pieces with basins, access tokens and keyed rows.
+/// Copies the pieces with basins, access tokens and keyed rows. The rows of the cluster map describe the lost cluster,
+/// and are dropped.
 pub(crate) fn copy_unchanged_pieces(pieces: &[u8], to: &mut PieceWriter) {
     let mut r = Reader::new(pieces);
     while let Ok((kind, payload)) = next_piece(&mut r) {
         let kinds = [PieceKind::Basins, PieceKind::Tokens, PieceKind::KeyedRows];
-        for wanted in kinds.into_iter().filter(|wanted| *wanted as u8 == kind) {
-            let mut w = Writer::new();
+        let Some(kind) = kinds.into_iter().find(|wanted| *wanted as u8 == kind) else { continue };
+        let mut w = Writer::new();
+        if kind == PieceKind::KeyedRows
+            && let Ok((group, mut rows)) = get_keyed_rows(&mut Reader::new(payload))
+        {
+            rows.retain(|(key, _)| !key.starts_with(&MAP_PREFIX));
+            put_row_changes(w.u32(group.0), &rows);
+        } else {
             w.raw(payload);
-            to.push(wanted, w);
         }
+        to.push(kind, w);
     }
 }
 

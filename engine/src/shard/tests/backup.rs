@@ -5,8 +5,10 @@ use std::io;
 
 use bytes::Bytes;
 use coordinators::registry::{RegistryRequest, TopicChange, TopicRequest};
+use futures_util::FutureExt as _;
 use model::{Failure, GroupId, Rejected, Unavailable};
-use tiering::{ChunkOptions, expect_ready};
+use replication::membership::MemberState;
+use tiering::{ChunkId, ChunkOptions, chunk_name, expect_ready};
 
 use super::keyed_rows::commit;
 use super::produce::{TOPIC, create_partition, numbered, producers_of};
@@ -16,8 +18,10 @@ use crate::event::{BackupMessage, Op, Reply};
 use crate::format::codec::Writer;
 use crate::format::peer::{RecordRange, SnapshotCursor, SnapshotMessage};
 use crate::shard::ShardConfig;
-use crate::shard::backup::{Backup, BackupError, BackupIo, LogFile, RestoreError, RestoreIo, back_up, restore_backup};
-use crate::shard::test_harness::{MemoryDisk, Rig, append_op, command, config, find_body, target};
+use crate::shard::backup::{
+    Backup, BackupError, BackupGroup, BackupIo, LogFile, RestoreError, RestoreIo, back_up, restore_backup,
+};
+use crate::shard::test_harness::{MemoryDisk, Rig, append_op, command, config, find_body, membership, target};
 use crate::stream::checkpoint_row::put_row_without_index;
 use crate::stream::state::Stream;
 
@@ -82,7 +86,8 @@ pub(super) fn back_up_while(
     interfere: impl FnMut(&mut Rig, &SnapshotMessage),
 ) -> Result<Stored, BackupError> {
     let mut source = Source { rig, interfere, objects: BTreeMap::new() };
-    let backup = expect_ready(back_up(&mut source, ChunkOptions { chunk_bytes: 1 << 20, ..ChunkOptions::default() }))?;
+    let options = ChunkOptions { chunk_bytes: 1 << 20, ..ChunkOptions::default() };
+    let backup = expect_ready(back_up(std::slice::from_mut(&mut source), options))?;
     Ok(Stored { backup, objects: source.objects })
 }
 
@@ -92,8 +97,12 @@ fn back_up_idle(rig: &mut Rig) -> Stored {
 
 impl Stored {
     fn disk(&self, skipped: u32) -> Result<MemoryDisk, RestoreError> {
+        self.disk_of(&config(), &self.backup.groups, skipped)
+    }
+
+    fn disk_of(&self, config: &ShardConfig, groups: &[BackupGroup], skipped: u32) -> Result<MemoryDisk, RestoreError> {
         let mut destination = Destination(self, MemoryDisk::default());
-        let log = restore_backup(&config(), &self.backup.groups, skipped, &mut destination)?;
+        let log = restore_backup(config, groups, skipped, &mut destination)?;
         for (segment, bytes) in log.segments {
             destination.write(LogFile::Segment(segment), &bytes)?;
         }
@@ -128,7 +137,7 @@ pub(super) fn create_topic(rig: &mut Rig) {
     let change =
         TopicChange::Create { partitions_count: 1, settings: Vec::new(), may_adopt: true, replication_factor: None };
     let (basin, name) = (target("p").basin_id, "t".try_into().unwrap());
-    rig.request(Op::cluster(RegistryRequest::Topic(TopicRequest {
+    rig.request(Op::registry(RegistryRequest::Topic(TopicRequest {
         basin,
         name,
         id: TOPIC,
@@ -181,6 +190,53 @@ fn a_restore_has_the_same_rows_and_records_and_accepts_appends() {
     assert_eq!(appended(restored.request(numbered(2))).start.seq_num, 2, "a retry is recognized");
     assert_eq!(appended(restored.append_if("large", None, Some("writer"))).start.seq_num, 21);
     assert_eq!(Rig::recover(restored.disk).unwrap().0.read_all("large", 0).len(), 22);
+}
+
+/// A source whose destination never accepts a chunk.
+struct Stalled<I>(I);
+
+impl<I: BackupIo> BackupIo for Stalled<I> {
+    type Error = I::Error;
+
+    async fn fetch(&mut self, request: BackupMessage) -> Result<BackupMessage, I::Error> {
+        self.0.fetch(request).await
+    }
+
+    async fn store(&mut self, name: String, object: Bytes) -> Result<(), I::Error> {
+        let is_chunk = !name.ends_with(".catalog");
+        self.0.store(name, object).await?;
+        if is_chunk { std::future::pending().await } else { Ok(()) }
+    }
+}
+
+#[test]
+fn a_group_is_copied_while_another_waits_for_the_destination() {
+    let mut rigs = [Rig::new(), Rig::new()];
+    for rig in &mut rigs {
+        for number in 0..16 {
+            appended(rig.append(&format!("s{number}"), &[b"record"]));
+        }
+    }
+    let interfere = |_: &mut Rig, _: &SnapshotMessage| {};
+    let mut ios = rigs.each_mut().map(|rig| Stalled(Source { rig, interfere, objects: BTreeMap::new() }));
+    assert!(back_up(&mut ios, ChunkOptions::default()).now_or_never().is_none());
+    for (Stalled(source), group) in ios.iter().zip([1, 2]) {
+        assert!(source.objects.contains_key(&chunk_name(GroupId(group), ChunkId { term: 0, number: 0 })));
+    }
+}
+
+#[test]
+fn a_later_part_has_only_its_groups_and_commits_their_final_frames_alone() {
+    let mut rig = Rig::new();
+    appended(rig.append("s", &[b"record"]));
+    let (stored, id) = (back_up_idle(&mut rig), target("s").group);
+    let joiner = || ShardConfig { membership: membership(2, 1), ..config() };
+    let disk = stored.disk_of(&joiner(), &[stored.backup.groups[id.0 as usize]], 100).unwrap();
+    let (part, _) = Rig::recover_with(joiner(), disk).unwrap();
+    let members: Vec<_> = part.shard.groups.iter().map(|group| (group.id, group.replica.member_state())).collect();
+    assert_eq!(members, [(id, &MemberState::of_restored(joiner().membership.node()))]);
+    assert_eq!(stream(&part, "s").unwrap().tail.seq_num, 101);
+    assert!(Rig::recover(part.disk).is_err(), "a part is no single server");
 }
 
 #[test]

@@ -1,8 +1,7 @@
 //! Tests of Kafka frames and sparse frames in tables, the cleaner and read repair, and helpers for other tests.
 
-use model::Position;
 use model::kafka::Compression;
-use replication::ReplicaId;
+use model::{NodeId, Position};
 
 use super::replication::Pair;
 use crate::event::{
@@ -151,7 +150,7 @@ fn many_tiny_frames_take_one_read_of_the_log() {
 #[test]
 fn corrupt_frames_are_read_and_repaired_whole_from_another_replica() {
     let mut pair = Pair::new();
-    pair.0[0].request(Op::Leadership(LeadershipCommand::Transfer(target("s").group, ReplicaId(1))));
+    pair.0[0].request(Op::Leadership(LeadershipCommand::Transfer(target("s").group, NodeId(1))));
     pair.request(Op::CreateStream { target: target("s"), spec: spec(), request_key: None });
     let frames: Vec<_> =
         (0..40).map(|number| kafka(number * 300..(number + 1) * 300, 1000, Compression::None)).collect();

@@ -40,7 +40,7 @@ pub(super) fn commit_op(name: &str, count: u32, offset: i64) -> Op {
 
 pub(super) fn topic_op(name: &str, change: TopicChange) -> Op {
     let (id, name) = (TopicId(crc32c::crc32c(name.as_bytes()).into()), TopicName::try_from(name).unwrap());
-    Op::cluster(RegistryRequest::Topic(TopicRequest { basin: BASIN, name, id, validate_only: false, change }))
+    Op::registry(RegistryRequest::Topic(TopicRequest { basin: BASIN, name, id, validate_only: false, change }))
 }
 
 pub(super) fn create_topic_op(name: &str) -> Op {
@@ -217,7 +217,7 @@ fn draining_fails_the_members_that_wait_for_a_rebalance() {
 #[test]
 fn deleting_a_basin_removes_its_rows_for_good() {
     let mut rig = Rig::new();
-    rig.request(Op::cluster(RegistryRequest::RaiseFeatureLevel { level: 1 }));
+    rig.request(Op::registry(RegistryRequest::RaiseFeatureLevel { level: 1 }));
     let other_bytes = rig.shard.stats().keyed_rows_bytes;
     rig.request(create_topic_op("t"));
     (0..30).for_each(|number| commit(&mut rig, &format!("g{number}"), 1024, 0));

@@ -56,7 +56,7 @@ fn overwrite(disk: &mut MemoryDisk, body: &[u8], commit: u64) {
     });
     let hard_state = HardState { term: term + 1, vote: 2, commit };
     open.put_bytes(FrameHeader::new(FrameKind::HardState, old_batch.group), &encode_hard_state(hard_state));
-    let descriptor = Some(Descriptor { frames_count: 1, frames_bytes: 0, frames_crc: 0 });
+    let descriptor = Some(Descriptor { frames_count: 1, frames_bytes: 0, frames_crc: 0, is_configuration: false });
     let entry = EntryPayload { term: term + 1, index, descriptor };
     open.put_bytes(FrameHeader::new(FrameKind::Entry, old_batch.group), &entry.encode());
     let (bytes, _) = open.seal(ExtentHeader::at(end, Lsn(0), 0));
@@ -142,7 +142,7 @@ fn new_term_starts_without_pending_state() {
     let hard_state = group.replica.hard_state();
     group.leader_state = None;
     assert_eq!(seen(group), (Some(1), false), "a follower sees only applied state");
-    let restored = RecoveredRaftState { hard_state, applied_index, applied_term, entries: vec![] };
+    let restored = RecoveredRaftState { hard_state, applied_index, applied_term, entries: vec![], is_partial: false };
     group.replica = Replica::single_node(restored);
     group.overwrite(applied_index + 1, lsn);
     group.campaign(2);

@@ -4,14 +4,16 @@
 use model::config::MeteredClass;
 use model::placement::Placement;
 use model::stored::StoredRecords;
-use model::{Failure, GroupId, Routes, Unavailable};
-use replication::{Message, MessageKind, ReplicaConfig, ReplicaId};
+use model::{Failure, GroupId, NodeId, Routes, Unavailable};
+use replication::control::ReplicaCommand;
+use replication::{Message, MessageKind};
 
 use crate::event::*;
 use crate::event::{Event, Op, Reply, ReplyTo};
 use crate::log::SegmentNo;
 use crate::shard::raft::disk_pressure::{DiskPressure, has_space_to_replicate};
 use crate::shard::test_harness::*;
+use crate::shard::tests::slow_follower::founding_map;
 use crate::shard::*;
 
 /// A leader of all groups and a follower.
@@ -33,13 +35,10 @@ impl Pair {
 
     fn with_configs([first, second]: [&ShardConfig; 2], learners: &[u64]) -> Self {
         let rig = |me, config: &ShardConfig| {
-            let learners = learners.iter().copied().map(ReplicaId).collect();
-            let voters =
-                ReplicaConfig { learners, ..ReplicaConfig::new(ReplicaId(me), (1..=3).map(ReplicaId).collect()) };
-            Rig::recover_with(ShardConfig { voters, ..config.clone() }, MemoryDisk::default()).expect("an empty log").0
+            Rig::with_learners(ShardConfig { membership: membership(me, 3), ..config.clone() }, learners)
         };
         let mut pair = Self([rig(1, first), rig(2, second)]);
-        while !pair.0.iter().any(|rig| rig.shard.replicas().all(|replica| replica.is_serving)) {
+        while !pair.0.iter().any(|rig| rig.shard.replica_reports().all(|replica| replica.is_serving)) {
             pair.0[0].advance_time(25);
             pair.deliver_messages();
             assert!(pair.0[0].now.mono_us < 10_000_000, "no leader was elected in time");
@@ -67,7 +66,7 @@ impl Pair {
             for (from, outgoing) in (1..).zip(outgoing) {
                 let delivered = outgoing.into_iter().filter(|(to, group, ..)| to.0 < 3 && Some(*group) != isolated);
                 for (to, group, message, frames) in delivered {
-                    let event = Event::Peer { from: ReplicaId(from), group, message, frames: frames.into() };
+                    let event = Event::Peer { from: NodeId(from), group, message, frames: frames.into() };
                     self.0[to.0 as usize - 1].step(event);
                 }
             }
@@ -114,7 +113,8 @@ impl Pair {
     }
 
     fn has_caught_up(&self) -> bool {
-        let [leader, follower] = self.0.each_ref().map(|rig| rig.shard.replicas().map(|replica| replica.applied_index));
+        let [leader, follower] =
+            self.0.each_ref().map(|rig| rig.shard.replica_reports().map(|replica| replica.applied_index));
         leader.eq(follower)
     }
 
@@ -131,7 +131,7 @@ fn find_sent(rig: &Rig, kind: MessageKind) -> (GroupId, Message, Vec<u8>) {
     let outgoing = rig.to_peers.iter().filter(|(to, ..)| to.0 < 3);
     let mut outgoing = outgoing.filter_map(|(_, group, message, frames)| match message {
         PeerMessage::Raft(message) if message.kind == kind => Some((*group, message.clone(), frames.clone())),
-        PeerMessage::Raft(_) | PeerMessage::Snapshot(_) | PeerMessage::Health(_) => None,
+        PeerMessage::Raft(_) | PeerMessage::Snapshot(_) | PeerMessage::Health(_) | PeerMessage::ReadersWaiting => None,
     });
     outgoing.next().expect("a message of this kind was sent")
 }
@@ -142,7 +142,7 @@ fn passes_probe(rig: &mut Rig) -> bool {
 }
 
 /// Lets time pass at the leader while `follower` responds to heartbeats and acknowledges no entry.
-fn respond_only_to_heartbeats(leader: &mut Rig, follower: ReplicaId, ms: u64) {
+fn respond_only_to_heartbeats(leader: &mut Rig, follower: NodeId, ms: u64) {
     for _ in 0..ms / 100 {
         leader.advance_time(100);
         for (to, group, message, _) in std::mem::take(&mut leader.to_peers) {
@@ -154,14 +154,14 @@ fn respond_only_to_heartbeats(leader: &mut Rig, follower: ReplicaId, ms: u64) {
             }
         }
     }
-    assert!(leader.shard.replicas().all(|replica| replica.is_serving), "heartbeat responses keep it the leader");
+    assert!(leader.shard.replica_reports().all(|replica| replica.is_serving), "heartbeat responses keep it the leader");
 }
 
 #[test]
 fn probe_fails_while_the_only_reachable_follower_lacks_committed_entries() {
     let Pair([leader, follower]) = &mut Pair::new();
     assert!(passes_probe(leader) && !passes_probe(follower));
-    respond_only_to_heartbeats(leader, ReplicaId(3), 1000);
+    respond_only_to_heartbeats(leader, NodeId(3), 1000);
     assert!(!passes_probe(leader));
 }
 
@@ -170,9 +170,9 @@ fn probe_fails_once_an_entry_stays_uncommitted() {
     let Pair([leader, _]) = &mut Pair::new();
     leader.send(Op::DeleteBasin { basin: basin() });
     leader.settle();
-    respond_only_to_heartbeats(leader, ReplicaId(2), 1000);
+    respond_only_to_heartbeats(leader, NodeId(2), 1000);
     assert!(passes_probe(leader), "a short delay is ordinary replication lag");
-    respond_only_to_heartbeats(leader, ReplicaId(2), 2000);
+    respond_only_to_heartbeats(leader, NodeId(2), 2000);
     assert!(!passes_probe(leader));
 }
 
@@ -182,7 +182,7 @@ fn leader_whose_entries_do_not_commit_rejects_the_writes_of_that_group_only() {
     let append = |stream| Op::Append(append_op(stream, batch(&[b"x"])));
     leader.send(append("s"));
     leader.settle();
-    respond_only_to_heartbeats(leader, ReplicaId(3), 10_500);
+    respond_only_to_heartbeats(leader, NodeId(3), 10_500);
     let tokens = ["s", "bulk"].map(|stream| leader.send(append(stream)));
     let replies = tokens.map(|token| leader.replies.remove(&token));
     let is_busy = matches!(replies[0], Some(Reply::Failed(Failure::Unavailable(Unavailable::Busy { .. }))));
@@ -193,7 +193,7 @@ fn leader_whose_entries_do_not_commit_rejects_the_writes_of_that_group_only() {
 fn leadership_moves_only_to_a_reachable_node() {
     let Pair([leader, _]) = &mut Pair::new();
     let mut move_to = |to| {
-        let token = leader.send(Op::Leadership(LeadershipCommand::Transfer(GroupId(0), ReplicaId(to))));
+        let token = leader.send(Op::Leadership(LeadershipCommand::Transfer(GroupId(0), NodeId(to))));
         leader.replies.remove(&token)
     };
     assert!(matches!(move_to(1), Some(Reply::Done)), "the node already leads the group and keeps it");
@@ -209,7 +209,7 @@ fn append_on_others(leader: &mut Rig) {
     leader.step(Event::BurstEnd);
     let (group, sent, _) = find_sent(leader, MessageKind::AppendEntries);
     let ack = Message { index: sent.index + 1, ..Message::new(MessageKind::AppendEntriesResponse, sent.term) };
-    for from in [2, 3].map(ReplicaId) {
+    for from in [2, 3].map(NodeId) {
         let message = PeerMessage::Raft(ack.clone());
         leader.step(Event::Peer { from, group, message, frames: Vec::new().into() });
     }
@@ -255,16 +255,16 @@ fn crash_loses_no_snapshot_record_that_is_in_a_table() {
     }
     let leader = &mut pair.0[0];
     for group in leader.shard.groups.iter_mut() {
-        group.replica.on_entry_unavailable(group.applied_index, ReplicaId(3));
+        group.replica.on_entry_unavailable(group.applied_index, NodeId(3));
     }
-    let config = ShardConfig { voters: ReplicaConfig::new(ReplicaId(3), (1..=3).map(ReplicaId).collect()), ..config };
+    let config = ShardConfig { membership: membership(3, 3), ..config };
     let mut third = Rig::recover_with(config.clone(), MemoryDisk::default()).expect("an empty log").0;
     let deliver = |from: &mut Rig, to: &mut Rig| {
         from.advance_time(5);
         for (recipient, group, message, frames) in std::mem::take(&mut from.to_peers) {
-            if recipient == to.shard.cx.config.voters.local_id {
+            if recipient == to.shard.cx.config.membership.node() {
                 to.step(Event::Peer {
-                    from: from.shard.cx.config.voters.local_id,
+                    from: from.shard.cx.config.membership.node(),
                     group,
                     message,
                     frames: frames.into(),
@@ -333,7 +333,7 @@ fn waiting_readers_do_not_attract_leadership() {
     let follow = follow_at_tail(&mut pair);
     let at_tail = Read::continuation(target("s"), 1, ReadLimits::default());
     let open = Op::Read(Read { is_continuation: false, ..at_tail.clone() });
-    let (leader, home, other) = (&mut pair.0[0], ReplicaId(1), ReplicaId(2));
+    let (leader, home, other) = (&mut pair.0[0], HOME_NODE, NodeId(2));
     let slot = leader.shard.groups.slot(target("s").group).expect("the shard has all groups");
     let mut now_us = leader.now.mono_us;
     let mut preferred_after = |op: &Op| {
@@ -344,9 +344,9 @@ fn waiting_readers_do_not_attract_leadership() {
             leader.with_step(|dispatcher, step| _ = dispatcher.reject_if_not_leader(step, &request));
         }
         let locality = &mut leader.shard.groups[slot].leader_state.as_mut().expect("it is the leader").client_locality;
-        locality.preferred_leader(now_us, home);
+        locality.preferred_leader(now_us, |node| node);
         now_us += 2_000_000;
-        locality.preferred_leader(now_us, home)
+        locality.preferred_leader(now_us, |node| node)
     };
     assert_eq!([preferred_after(&open), preferred_after(&follow)], [Some(home); 2]);
     assert_eq!(preferred_after(&Op::Read(at_tail)), Some(other), "catch-up reads are load");
@@ -368,7 +368,7 @@ fn disk_pressure_of_a_quorum_rejects_only_the_appends_of_its_group() {
     let (leader, group) = (&mut pair.0[0], target("s").group);
     let term = leader.shard.groups[leader.slot(group.0)].replica.term();
     let full = Message { commit_term: DiskPressure::Data as u64, ..Message::new(MessageKind::HeartbeatResponse, term) };
-    leader.step(Event::Peer { from: ReplicaId(2), group, message: PeerMessage::Raft(full), frames: Vec::new().into() });
+    leader.step(Event::Peer { from: NodeId(2), group, message: PeerMessage::Raft(full), frames: Vec::new().into() });
     let tokens = ["s", "bulk"].map(|stream| leader.send(Op::Append(append_op(stream, batch(&[b"x"])))));
     pair.deliver_messages();
     let replies = tokens.map(|token| pair.0[0].replies.remove(&token));
@@ -389,7 +389,7 @@ fn full_replica_accepts_a_deletion_when_the_replica_with_space_is_lost() {
                 ..Message::new(MessageKind::AppendEntriesResponse, group.applied_term)
             };
             let (group, message) = (group.id, PeerMessage::Raft(ack));
-            pair.0[0].step(Event::Peer { from: ReplicaId(3), group, message, frames: Vec::new().into() });
+            pair.0[0].step(Event::Peer { from: NodeId(3), group, message, frames: Vec::new().into() });
         }
     }
     let in_flight = [(); 2].map(|()| pair.0[0].send(append()));
@@ -425,7 +425,7 @@ fn commit_index_in_the_log_excludes_a_snapshot_that_is_not_checkpointed() {
     pair.0[0].append("s", &[b"never replicated"]);
     pair.0[0].to_peers.clear();
     let group = &mut pair.0[0].shard.groups[slot];
-    group.replica.on_entry_unavailable(group.applied_index, ReplicaId(2));
+    group.replica.on_entry_unavailable(group.applied_index, NodeId(2));
     pair.0[1].no_checkpoints = true;
     pair.advance_time(20);
     let Pair([_, mut installer]) = pair;
@@ -476,8 +476,11 @@ fn only_a_confirmed_leader_deletes_an_orphan() {
 fn trickle_of_appends_fills_no_log_while_the_bucket_is_unavailable() {
     let mut pair = Pair::with_config(&ShardConfig { has_tier: true, tier_flush_us: 1_000_000, ..config() });
     // Once leadership is balanced, one node leads only idle groups and so never attempts an upload.
+    for rig in &mut pair.0 {
+        rig.send(Op::Replica(Box::new(ReplicaCommand::SetMap(founding_map()))));
+    }
     pair.advance_time(100);
-    assert!(pair.0.iter().all(|rig| rig.shard.replicas().any(|replica| replica.is_serving)));
+    assert!(pair.0.iter().all(|rig| rig.shard.replica_reports().any(|replica| replica.is_serving)));
     pair.0.iter_mut().for_each(|rig| rig.is_tier_down = true);
     for n in 0..40 {
         let tokens = pair.0.each_mut().map(|rig| rig.send(Op::Append(append_op("s", batch(&[b"hello"])))));
@@ -546,12 +549,12 @@ fn an_append_is_acknowledged_once_another_disk_has_it() {
     assert!(!frames.is_empty());
     follower.to_peers.clear();
     let message = PeerMessage::Raft(message);
-    follower.step(Event::Peer { from: ReplicaId(1), group, message, frames: frames.into() });
+    follower.step(Event::Peer { from: NodeId(1), group, message, frames: frames.into() });
     assert!(follower.to_peers.is_empty(), "the entry is not durable on the follower yet");
     follower.settle();
     let (group, message, frames) = find_sent(follower, MessageKind::AppendEntriesResponse);
     let message = PeerMessage::Raft(message);
-    leader.step(Event::Peer { from: ReplicaId(2), group, message, frames: frames.into() });
+    leader.step(Event::Peer { from: NodeId(2), group, message, frames: frames.into() });
     assert!(matches!(leader.replies.remove(&token), Some(Reply::Appended(_))));
 }
 
@@ -567,10 +570,10 @@ fn on_other_disks(config: &ShardConfig) -> (Pair, u64) {
     let (group, message, frames) = find_sent(leader, MessageKind::AppendEntries);
     follower.to_peers.clear();
     let message = PeerMessage::Raft(message);
-    follower.step(Event::Peer { from: ReplicaId(1), group, message, frames: frames.into() });
+    follower.step(Event::Peer { from: NodeId(1), group, message, frames: frames.into() });
     follower.settle();
     let (group, message, _) = find_sent(follower, MessageKind::AppendEntriesResponse);
-    for from in [2, 3].map(ReplicaId) {
+    for from in [2, 3].map(NodeId) {
         assert!(leader.replies.is_empty());
         let message = PeerMessage::Raft(message.clone());
         leader.step(Event::Peer { from, group, message, frames: bytes::Bytes::new() });
@@ -601,11 +604,7 @@ fn an_append_to_a_standard_stream_waits_for_the_tier_though_other_disks_have_it(
 /// Returns the number of snapshots that a replica installs after missing `count` large appends and their trims. `lost`
 /// is a segment that the leader can no longer read.
 fn snapshots_after(count: u64, lost: Option<SegmentNo>) -> u64 {
-    let rig = |me| {
-        let (all, learners) = ([1, 2].map(ReplicaId).to_vec(), vec![ReplicaId(2)]);
-        let voters = ReplicaConfig { learners, ..ReplicaConfig::new(ReplicaId(me), all) };
-        Rig::recover_with(ShardConfig { voters, ..config() }, MemoryDisk::default()).expect("an empty log").0
-    };
+    let rig = |me| Rig::with_learners(ShardConfig { membership: membership(me, 2), ..config() }, &[2]);
     let mut pair = Pair([rig(1), rig(2)]);
     let advance_time = |pair: &mut Pair| {
         pair.0.iter_mut().for_each(|rig| rig.advance_time(100));
@@ -628,8 +627,10 @@ fn snapshots_after(count: u64, lost: Option<SegmentNo>) -> u64 {
     for _ in 0..100 {
         advance_time(&mut pair);
     }
-    let applied =
-        pair.0.each_ref().map(|rig| rig.shard.replicas().map(|replica| replica.applied_index).collect::<Vec<_>>());
+    let applied = pair
+        .0
+        .each_ref()
+        .map(|rig| rig.shard.replica_reports().map(|replica| replica.applied_index).collect::<Vec<_>>());
     assert_eq!(applied[0], applied[1]);
     pair.0[1].shard.cx.stats.snapshots_installed_total
 }
@@ -678,7 +679,7 @@ fn corrupt_records_are_read_from_another_replica() {
 fn corrupt_records_are_repaired_from_another_replica() {
     let mut pair = Pair::new();
     // Pin the leadership to the first node.
-    pair.0[0].request(Op::Leadership(LeadershipCommand::Transfer(target("s").group, ReplicaId(1))));
+    pair.0[0].request(Op::Leadership(LeadershipCommand::Transfer(target("s").group, NodeId(1))));
     for number in 0..40 {
         let appended = pair.request(Op::Append(append_op("s", batch(&[&vec![number; 300 << 10]]))));
         assert!(matches!(appended, Some(Reply::Appended(_))));
@@ -732,12 +733,8 @@ fn frames_that_do_not_match_their_entry_are_rejected() {
         bytes
     });
     for wrong in flipped.chain([frames[1..].to_vec(), [&frames[..], &[0]].concat(), Vec::new()]) {
-        let event = Event::Peer {
-            from: ReplicaId(1),
-            group,
-            message: PeerMessage::Raft(message.clone()),
-            frames: wrong.into(),
-        };
+        let event =
+            Event::Peer { from: NodeId(1), group, message: PeerMessage::Raft(message.clone()), frames: wrong.into() };
         follower.step(event);
         rejected += 1;
         assert_eq!(follower.shard.stats().invalid_peer_messages_total, rejected);
@@ -761,8 +758,8 @@ fn single_node_that_joins_a_cluster_recovers_all_entries_that_its_tables_cover()
         before = applied(&rig.shard);
     }
     assert!(rig.disk.list.is_some() && before.iter().any(|index| *index > 50), "a segment has its table: {before:?}");
-    let voters = ReplicaConfig::new(ReplicaId(1), (1..=3).map(ReplicaId).collect());
-    let (shard, _) = Shard::recover(ShardConfig { voters, ..config }, &rig.disk).expect("the log is intact");
+    let config = ShardConfig { membership: membership(1, 3), ..config };
+    let (shard, _) = Shard::recover(config, &rig.disk).expect("the log is intact");
     assert!(
         applied(&shard).iter().zip(&before).all(|(now, before)| now >= before),
         "the node recovers its applied index without its peers"

@@ -1,35 +1,53 @@
 //! Three replicas, one of which receives its messages late or has a stalled disk.
 
 use model::config::BasinConfig;
-use model::{BasinId, GroupId};
-use replication::{ReplicaConfig, ReplicaId};
+use model::{BasinId, GroupId, NodeId};
+use replication::control::{ClusterMap, Founder, ReplicaCommand};
+use replication::membership::Store;
 
 use crate::event::{Event, GroupMessage, HOME_NODE, LeadershipCommand, Op, Reply, ReplyTo, Request};
 use crate::shard::raft::PERSIST_QUEUE_RESERVE_BYTES;
 use crate::shard::test_harness::{MemoryDisk, Rig, append_op, basin, batch, config, target};
-use crate::shard::{PERSIST_QUEUE_BYTES_MAX, ShardConfig};
+use crate::shard::{NodeMembership, PERSIST_QUEUE_BYTES_MAX, ShardConfig};
 
 /// Three nodes, in the order of their IDs. The first is the home of groups 0 and 1, and the second that of group 2.
-struct Trio {
-    rigs: [Rig; 3],
+pub(super) struct Trio {
+    pub(super) rigs: [Rig; 3],
     /// The delay of the messages to each node, in milliseconds.
     delays_ms: [u64; 3],
     /// The node whose writes do not complete.
     stalled: Option<usize>,
+    /// The node whose messages are lost, in both directions.
+    pub(super) isolated: Option<usize>,
     /// The messages in flight, each with its time of arrival and its recipient.
     network: Vec<(u64, usize, Event)>,
     now_ms: u64,
 }
 
+/// Returns the map with which a [`Trio`] starts.
+pub(super) fn founding_map() -> ClusterMap {
+    ClusterMap::founding(&NODES.map(|id| Founder { id, key: [0; 32], address: id.to_string() }), 2)
+}
+
+const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+
 impl Trio {
     /// Returns a cluster with one basin, in which every group is led by its home.
     fn new() -> Self {
-        let rigs = [1, 2, 3].map(|id| {
-            let voters = ReplicaConfig::new(ReplicaId(id), (1..=3).map(ReplicaId).collect());
-            let config = ShardConfig { voters, segments_max: 32, ..config() };
-            Rig::recover_with(config, MemoryDisk::default()).expect("an empty log").0
+        Self::with(|_| {})
+    }
+
+    /// Like [`Trio::new`], with a change to the configuration of every node.
+    pub(super) fn with(change: fn(&mut ShardConfig)) -> Self {
+        let rigs = NODES.map(|node| {
+            let membership = NodeMembership::new(Store { node, epoch: 0 }, NODES.to_vec());
+            let mut config = ShardConfig { membership, segments_max: 32, ..config() };
+            change(&mut config);
+            let mut rig = Rig::recover_with(config, MemoryDisk::default()).expect("an empty log").0;
+            rig.send(Op::Replica(Box::new(ReplicaCommand::SetMap(founding_map()))));
+            rig
         });
-        let mut trio = Self { rigs, delays_ms: [0; 3], stalled: None, network: Vec::new(), now_ms: 0 };
+        let mut trio = Self { rigs, delays_ms: [0; 3], stalled: None, isolated: None, network: Vec::new(), now_ms: 0 };
         trio.run(10_000);
         assert_eq!([0, 1, 2].map(|group| trio.leader(GroupId(group))), [0, 0, 1]);
         trio.rigs[0].send(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
@@ -37,7 +55,7 @@ impl Trio {
         trio
     }
 
-    fn run(&mut self, duration_ms: u64) {
+    pub(super) fn run(&mut self, duration_ms: u64) {
         for _ in 0..duration_ms {
             self.now_ms += 1;
             for (node, rig) in self.rigs.iter_mut().enumerate() {
@@ -55,11 +73,13 @@ impl Trio {
             if self.stalled != Some(node) {
                 rig.settle();
             }
-            let from = rig.shard.cx.config.voters.local_id;
+            let from = rig.shard.cx.config.membership.node();
             for (to, group, message, frames) in rig.to_peers.drain(..) {
                 let to = usize::try_from(to.0 - 1).expect("a small ID");
                 let event = Event::Peer { from, group, message, frames: frames.into() };
-                self.network.push((self.now_ms + self.delays_ms[to], to, event));
+                if self.isolated.is_none_or(|isolated| isolated != node && isolated != to) {
+                    self.network.push((self.now_ms + self.delays_ms[to], to, event));
+                }
             }
         }
         let now_ms = self.now_ms;
@@ -70,7 +90,7 @@ impl Trio {
     }
 
     /// Returns the leader of a group, or the first node during an election.
-    fn leader(&self, group: GroupId) -> usize {
+    pub(super) fn leader(&self, group: GroupId) -> usize {
         let leads = |rig: &Rig| rig.shard.groups.iter().any(|it| it.id == group && it.leader_state.is_some());
         self.rigs.iter().position(leads).unwrap_or(0)
     }
@@ -103,7 +123,7 @@ impl Trio {
 
     /// Requests the first node to transfer group 1 to the second.
     fn start_transfer(&mut self) {
-        let token = self.rigs[0].send(Op::Leadership(LeadershipCommand::Transfer(GroupId(1), ReplicaId(2))));
+        let token = self.rigs[0].send(Op::Leadership(LeadershipCommand::Transfer(GroupId(1), NodeId(2))));
         assert!(matches!(self.rigs[0].replies.remove(&token), Some(Reply::Done)));
     }
 }
@@ -136,6 +156,21 @@ fn a_transfer_to_a_slow_follower_takes_one_term() {
 }
 
 #[test]
+fn a_demoted_leader_transfers_in_one_term_to_its_successor_unless_that_is_slow_or_drained() {
+    for (delay_ms, is_drained, expected) in [(0, false, 1), (100, false, 2), (0, true, 2)] {
+        let (mut trio, group) = (Trio::new(), GroupId(1));
+        trio.delays_ms[1] = delay_ms;
+        trio.rigs[1].send(Op::Leadership(LeadershipCommand::Drain(is_drained)));
+        trio.count_late_appends(group, 500);
+        let (term, slot) = (trio.term(group), trio.rigs[0].slot(group.0));
+        trio.rigs[0].with_step(|dispatcher, step| dispatcher.replicator.hand_over(step, slot, NodeId(2)));
+        let late_count = trio.count_late_appends(group, 50);
+        assert_eq!((trio.leader(group), trio.term(group)), (expected, term + 1), "{delay_ms} ms, {is_drained}");
+        assert!(late_count <= 1, "{late_count} appends were late");
+    }
+}
+
+#[test]
 fn a_transfer_pauses_only_its_own_group_and_keeps_the_order_of_appends() {
     let (mut trio, group) = (Trio::new(), GroupId(1));
     trio.delays_ms[1] = 300;
@@ -164,7 +199,7 @@ fn a_transfer_pauses_only_the_background_tasks_of_its_own_group() {
     let name = "other-basin".try_into().expect("valid");
     trio.rigs[0].send(Op::CreateBasin { basin: name, config: BasinConfig::default(), request_key: None });
     trio.run(1);
-    trio.rigs[0].send(Op::Leadership(LeadershipCommand::Transfer(GroupId::METADATA, ReplicaId(2))));
+    trio.rigs[0].send(Op::Leadership(LeadershipCommand::Transfer(GroupId::METADATA, NodeId(2))));
     trio.rigs[0].step(Event::Group { to: GroupId(1), message: GroupMessage::DropBasin(BasinId(9)) });
     trio.run(1);
     let rig = &trio.rigs[0];

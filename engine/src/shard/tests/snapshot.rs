@@ -5,8 +5,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use coordinators::consumer_groups::GroupOp;
 use model::config::BasinConfig;
-use model::{BasinId, GroupId};
-use replication::{ReplicaConfig, ReplicaId};
+use model::{BasinId, GroupId, NodeId};
 use tiering::{Chunk, ChunkId};
 
 use super::indivisible::{assert_frames, frames_read, mixed_frames, read_locally, stage_frame};
@@ -14,9 +13,9 @@ use crate::event::{Append, Event, Op, PeerMessage, Read, ReadLimits, ReadStart, 
 use crate::format::catalog;
 use crate::format::peer::SnapshotMessage;
 use crate::shard::groups::lookup::StreamRef;
-use crate::shard::test_harness::{MemoryDisk, Rig, append_op, basin, batch, command, config, records_of, spec};
+use crate::shard::test_harness::{Rig, append_op, basin, batch, command, config, membership, records_of, spec};
 use crate::shard::tests::keyed_rows::{commit, create_topic_op, group_op};
-use crate::shard::{Shard, ShardConfig};
+use crate::shard::{NodeMembership, Shard, ShardConfig};
 use crate::stream::op::ControlOp;
 
 const GROUP: GroupId = GroupId(1);
@@ -27,7 +26,7 @@ struct Pair {
     learner: Rig,
     latency_ms: u64,
     /// Messages on the link, each with its time of arrival in microseconds and its recipient.
-    in_transit: VecDeque<(u64, ReplicaId, Event)>,
+    in_transit: VecDeque<(u64, NodeId, Event)>,
     /// Applied to each message that is sent. `None` drops the message.
     link: fn(PeerMessage) -> Option<PeerMessage>,
     /// A group whose messages are all dropped.
@@ -41,9 +40,8 @@ impl Pair {
     /// Creates a pair whose leader keeps only 20 applied entries per group.
     fn new(config: &ShardConfig, streams_count: usize) -> Self {
         let rig = |me| {
-            let (all, learners) = ([1, 2].map(ReplicaId).to_vec(), vec![ReplicaId(2)]);
-            let voters = ReplicaConfig { learners, retained_entries_max: 20, ..ReplicaConfig::new(ReplicaId(me), all) };
-            Rig::recover_with(ShardConfig { voters, ..config.clone() }, MemoryDisk::default()).expect("an empty log").0
+            let membership = NodeMembership { retained_entries_max: 20, ..membership(me, 2) };
+            Rig::with_learners(ShardConfig { membership, ..config.clone() }, &[2])
         };
         let first = append_op("s", batch(&[b"0"]));
         let append = |number| {
@@ -110,7 +108,7 @@ impl Pair {
         for rig in [&mut self.leader, &mut self.learner] {
             rig.advance_time(1);
             rig.settle();
-            let (from, due_us) = (rig.shard.cx.config.voters.local_id, rig.now.mono_us + self.latency_ms * 1000);
+            let (from, due_us) = (rig.shard.cx.config.membership.node(), rig.now.mono_us + self.latency_ms * 1000);
             for (to, group, message, frames) in std::mem::take(&mut rig.to_peers) {
                 let Some(message) = (self.link)(message).filter(|_| Some(group) != self.isolated) else { continue };
                 let bytes = Bytes::from(message.encode());
@@ -183,7 +181,7 @@ fn cold() -> ShardConfig {
 }
 
 /// Runs a test on a large stack. The rig completes I/O recursively, so long chains of reads or writes nest deeply.
-fn with_large_stack(test: fn()) {
+pub(super) fn with_large_stack(test: fn()) {
     let thread = std::thread::Builder::new().stack_size(256 << 20).spawn(test).expect("a thread");
     thread.join().expect("the test passes");
 }
@@ -289,13 +287,32 @@ fn an_install_without_a_source_lets_another_group_install_and_continues_later() 
     let mut pair = Pair::new(&config(), 8);
     pair.stall_snapshot(0);
     pair.isolated = Some(GROUP);
+    let other = Append { target: Target { group: GroupId(2), ..pair.load[0].target.clone() }, ..pair.load[0].clone() };
+    (0..50).for_each(|_| drop(pair.leader.request(Op::Append(other.clone()))));
+    pair.leader.to_peers.clear();
+    (0..7000).for_each(|_| pair.tick());
+    assert_eq!(
+        (pair.snapshots_count(), pair.learner.shard.digest(GroupId(2))),
+        (1, pair.leader.shard.digest(GroupId(2)))
+    );
+    assert!(pair.learner.shard.groups[pair.learner.slot(GROUP.0)].is_partial);
+    assert!(!pair.learner.shard.snapshot_progress().is_log_full, "the leaders must keep accepting appends");
+    pair.isolated = None;
+    (0..3000).for_each(|_| pair.tick());
+    pair.assert_replicas_match();
+}
+
+#[test]
+fn the_install_of_a_data_group_yields_to_the_metadata_group() {
+    let mut pair = Pair::new(&config(), 8);
+    pair.stall_snapshot(0);
+    pair.isolated = Some(GROUP);
     pair.leader.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
     (0..50).for_each(|number| drop(pair.leader.request(create_topic_op(&format!("t{number}")))));
     pair.leader.to_peers.clear();
-    (0..7000).for_each(|_| pair.tick());
+    // The first install would be suspended for its silence only after 5 s.
+    (0..2000).for_each(|_| pair.tick());
     assert_eq!((pair.snapshots_count(), pair.learner.view.topics(BasinId(1)).count()), (1, 50));
-    assert!(pair.learner.shard.groups[pair.learner.slot(GROUP.0)].is_partial);
-    assert!(!pair.learner.shard.snapshot_progress().is_log_full, "the leaders must keep accepting appends");
     pair.isolated = None;
     (0..3000).for_each(|_| pair.tick());
     pair.assert_replicas_match();

@@ -1,7 +1,7 @@
 //! Two of three replicas, on which one group has lost its quorum while the others keep writing to the same log.
 
-use model::GroupId;
-use replication::{EntryHeader, Message, MessageKind, ReplicaId};
+use model::{GroupId, NodeId};
+use replication::{EntryHeader, Message, MessageKind};
 
 use super::replication::Pair;
 use crate::event::{Effect, Event, LeadershipCommand, Op, PeerMessage, Read, ReadLimits, ReadStart, Reply};
@@ -42,7 +42,7 @@ fn body(number: u8) -> Vec<u8> {
 fn stalled_pair(has_tier: bool) -> (Pair, Vec<u64>) {
     let mut pair = Pair::with_config(&ShardConfig { has_tier, segments_max: 12, ..config() });
     for group in (0..=2).map(GroupId) {
-        pair.request(Op::Leadership(LeadershipCommand::Transfer(group, ReplicaId(1))));
+        pair.request(Op::Leadership(LeadershipCommand::Transfer(group, NodeId(1))));
     }
     assert!(matches!(pair.request(Op::Append(append_op(STALLED, batch(&[&body(0)])))), Some(Reply::Appended(_))));
     let append = |number| {
@@ -102,7 +102,7 @@ fn overwrite(rig: &mut Rig, index: u64) {
         ..Message::new(MessageKind::AppendEntries, term)
     };
     let (group, message) = (stalled_id(), PeerMessage::Raft(message));
-    rig.step(Event::Peer { from: ReplicaId(2), group, message, frames: Vec::new().into() });
+    rig.step(Event::Peer { from: NodeId(2), group, message, frames: Vec::new().into() });
 }
 
 fn checkpoint(rig: &mut Rig) {

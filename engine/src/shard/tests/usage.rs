@@ -85,7 +85,7 @@ fn basin_usage_is_paged_without_duplicates() {
     loop {
         // Call the method directly, because a step would check invariants and these basins have no streams.
         let to = ReplyTo { worker: 0, token: 1 };
-        let mut effects = rig.with_step(|_, step| step.meter_storage(to, UsageScope::BasinsAfter(after)));
+        let mut effects = rig.with_step(|_, step| step.meter_storage(to, UsageScope::BasinsAfter(after), None));
         let page = effects.drain().find_map(|effect| match effect {
             Effect::Reply { reply: Reply::StorageUsage(page), .. } => Some(page),
             _ => None,

@@ -207,7 +207,7 @@ pub(crate) fn needs_prompt_catalog(op: &ControlOp, is_requested: bool, is_upload
         // Expired records expire again after a restore, but those that were never uploaded leave a gap.
         is_requested || !is_uploaded
     } else {
-        !matches!(op, ControlOp::Origin { .. })
+        !matches!(op, ControlOp::Origin { .. } | ControlOp::Reconfigure(_))
     }
 }
 

@@ -27,7 +27,7 @@ impl Tier {
             is_log_idle && needs_idle_entry(&step.groups[*slot], indexer.tables().indexed_through().0, &self.uploads)
         };
         let mut idle_groups = step.groups.slots().filter(is_idle).peekable();
-        if step.cx.config.voters.is_single_node() || idle_groups.peek().is_none() {
+        if !step.cx.config.membership.has_peers || idle_groups.peek().is_none() {
             self.idle_check_us = None;
             return Vec::new();
         }

@@ -19,7 +19,7 @@ use crate::shard::groups::step::Step;
 use crate::shard::index::cleaner::{RETRY_US, RelocationBatch, SegmentLiveness};
 use crate::shard::index::compaction_reserve::CompactedBytes;
 use crate::shard::index::tables::rewrite::{RewritePlan, RewritePlanner};
-use crate::shard::index::tables::{SCAN_BATCH_ROWS, TABLE_BLOCK_BYTES};
+use crate::shard::index::tables::{SCAN_BATCH_ROWS, TABLE_BLOCK_BYTES, is_usable};
 use crate::shard::index::{IndexRead, Indexer};
 use crate::shard::log::Log;
 use crate::stream::StreamKey;
@@ -127,6 +127,16 @@ impl Indexer {
     pub(crate) fn remove_group(&mut self, group: GroupId) {
         self.discard_collected_rows(|row| row.key.group == group);
         self.tables.relocation_epoch += 1;
+        // The group may have moved away because this node is short of space.
+        self.tables.request_urgent_scan();
+    }
+
+    /// Records that a replica was created in `segment`, which has no table yet.
+    pub(crate) fn add_group(&mut self, group: GroupId, segment: SegmentNo) {
+        self.tables.first_segments.insert(group, segment);
+        if !Mutation::LateRelocationReachesSuccessor.is_on() {
+            self.cleaner.forget_relocated(group, segment);
+        }
     }
 
     pub(super) fn start_liveness_scan(&mut self, now: Now, effects: &mut Effects) {
@@ -167,10 +177,8 @@ impl Indexer {
         step.cx.work.add(u64::from(SCAN_BATCH_ROWS));
         loop {
             let LivenessScan { rows, readahead, .. } = &mut *scan;
-            // A coalesced row of a forgotten segment is dead, and must not supersede a newer row.
-            let keep = |row: &Row| {
-                !row.is_coalesced() || step.log.segments().is_local_or_evicted(SegmentNo(row.location.file.0))
-            };
+            // A dead coalesced row must not supersede a newer row.
+            let keep = |row: &Row| !row.is_coalesced() || is_usable(step.log, &self.tables.first_segments, row);
             match rows.step(|at| readahead.get(&at).cloned(), keep, &mut scan_budget) {
                 CursorStep::Found(row) => self.scan_row(&step.cx.config, step.log, step.groups, &mut scan, &row),
                 CursorStep::Done => {
@@ -206,10 +214,10 @@ impl Indexer {
             let trim_point = stream.map_or(0, |stream| stream.trim_point);
             let live_from = stream.map(|stream| self.trim_grace.first_readable_seq_num(stream_key, stream.trim_point));
             let first_hot = stream.map_or(0, |stream| stream.index.first_hot(stream.tail.seq_num));
-            let ceiling = if config.voters.is_single_node() {
-                u64::MAX
-            } else {
+            let ceiling = if config.membership.has_peers {
                 scan.ceilings.remove(&stream_key).unwrap_or(first_hot)
+            } else {
+                u64::MAX
             };
             scan.rewrites.add_stream(stream_key, live_from);
             scan.current = Some(ScannedStream {
@@ -225,7 +233,7 @@ impl Indexer {
         let Some(current) = &mut scan.current else { return };
         let segment = SegmentNo(row.location.file.0);
         let is_live = current.live_from.is_some_and(|live_from| row.end_seq_num > live_from)
-            && log.segments().is_local_or_evicted(segment);
+            && is_usable(log, &self.tables.first_segments, row);
         if is_live && (!Mutation::LivenessScanMissesRow.is_on() || scan.live.contains_key(&segment)) {
             let live = scan.live.entry(segment).or_default();
             live.rows_count += 1;
@@ -332,6 +340,7 @@ impl Indexer {
 fn finish_scanned_stream(groups: &mut Groups, scan: &mut LivenessScan) {
     let Some(ScannedStream { stream_key, metered_bytes, frames_bytes, last, .. }) = scan.current.take() else { return };
     let Some(slot) = groups.slot(stream_key.0) else { return };
+    groups[slot].sizes.add_sample(frames_bytes, metered_bytes);
     let streams = &mut groups[slot].applied.streams;
     if let Some(stream) = streams.get(stream_key.1) {
         scan.compacted_bytes.add(streams, stream, frames_bytes);

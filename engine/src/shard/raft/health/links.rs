@@ -1,48 +1,68 @@
 //! Failure detection for the connections to other nodes.
 //!
-//! Nodes exchange health reports whether or not they lead a group, so silence means a fault. Each report also states
-//! whether its sender receives messages from this node, which reveals a one-way partition.
+//! The voters of a group exchange health reports whether or not they lead it, so silence means a fault. Each report
+//! also states whether its sender receives messages from this node, which reveals a one-way partition.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use model::NodeId;
 use model::planted_bugs::planted;
-use replication::ReplicaId;
 
-/// The state of the connections, by peer. Bounded by the cluster's membership.
+/// The state of the connections to the voters of this shard's groups, and to other nodes that have sent a message
+/// lately.
 #[derive(Debug, Default)]
 pub(crate) struct PeerConnections {
-    links: BTreeMap<ReplicaId, PeerConnection>,
-    /// The time of the first poll. Peers have [`TIMEOUT_US`] from then on to send their first message.
-    started_us: Option<u64>,
+    links: BTreeMap<NodeId, PeerConnection>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct PeerConnection {
+    /// The time of the last message. Before the first one, this is the time from which messages are expected.
     received_us: u64,
+    has_received: bool,
     /// The start of the current period without an interruption. A back-off moves it into the future.
     steady_from_us: u64,
     /// Until this time, the peer is known to receive nothing from this node.
     one_way_until_us: u64,
 }
 
+impl PeerConnection {
+    const fn new(now_us: u64) -> Self {
+        Self { received_us: now_us, has_received: false, steady_from_us: u64::MAX, one_way_until_us: 0 }
+    }
+
+    const fn is_recent(&self, now_us: u64) -> bool {
+        self.has_received && now_us.saturating_sub(self.received_us) <= SILENCE_US_MAX
+    }
+}
+
 impl PeerConnections {
-    pub(super) fn start(&mut self, now_us: u64) {
-        self.started_us.get_or_insert(now_us);
+    /// Expects messages from `voters`, and forgets the other nodes that have fallen silent. A new voter has
+    /// [`TIMEOUT_US`] to send its first message.
+    pub(super) fn watch(&mut self, now_us: u64, voters: &BTreeSet<NodeId>) {
+        self.links.retain(|peer, link| voters.contains(peer) || link.is_recent(now_us));
+        for voter in voters {
+            self.links.entry(*voter).or_insert(PeerConnection::new(now_us));
+        }
+    }
+
+    /// Returns whether `peer` has not been forgotten.
+    pub(crate) fn knows(&self, peer: NodeId) -> bool {
+        self.links.contains_key(&peer)
     }
 
     /// Records a message of any kind from `peer`.
-    pub(crate) fn record_message(&mut self, now_us: u64, peer: ReplicaId) {
-        let new = PeerConnection { received_us: now_us, steady_from_us: now_us, one_way_until_us: 0 };
-        let link = self.links.entry(peer).or_insert(new);
-        if now_us - link.received_us > SILENCE_US_MAX {
+    pub(crate) fn record_message(&mut self, now_us: u64, peer: NodeId) {
+        let link = self.links.entry(peer).or_insert(PeerConnection::new(now_us));
+        if !link.is_recent(now_us) {
             // The peer may have restarted, which ends any back-off.
             link.steady_from_us = now_us;
         }
-        link.received_us = now_us;
+        (link.received_us, link.has_received) = (now_us, true);
     }
 
     /// Records whether `peer` receives the messages of this node.
-    pub(super) fn record_echo(&mut self, now_us: u64, peer: ReplicaId, is_received: bool) {
+    pub(super) fn record_echo(&mut self, now_us: u64, peer: NodeId, is_received: bool) {
         if let Some(link) = self.links.get_mut(&peer) {
             let is_received = planted!(is_received, OneWayLinkTrusted => true);
             link.one_way_until_us = if is_received { 0 } else { now_us + TIMEOUT_US };
@@ -51,39 +71,37 @@ impl PeerConnections {
 
     /// Restarts the period for which `peer` must stay responsive before it counts as steady. The period starts at
     /// `from_us`.
-    pub(crate) fn back_off(&mut self, peer: ReplicaId, from_us: u64) {
+    pub(crate) fn back_off(&mut self, peer: NodeId, from_us: u64) {
         if let Some(link) = self.links.get_mut(&peer) {
             link.steady_from_us = link.steady_from_us.max(from_us);
         }
     }
 
     /// Returns whether `peer` can be expected to respond right now.
-    pub(crate) fn is_responsive(&self, now_us: u64, peer: ReplicaId) -> bool {
-        let is_recent = |link: &PeerConnection| now_us.saturating_sub(link.received_us) <= SILENCE_US_MAX;
-        self.links.get(&peer).is_some_and(is_recent) && !self.is_one_way(now_us, peer)
+    pub(crate) fn is_responsive(&self, now_us: u64, peer: NodeId) -> bool {
+        self.links.get(&peer).is_some_and(|link| link.is_recent(now_us)) && !self.is_one_way(now_us, peer)
     }
 
     /// Returns whether `peer` has been responsive for a while. A node that has just returned may fail again.
-    pub(super) fn is_steady(&self, now_us: u64, peer: ReplicaId) -> bool {
+    pub(super) fn is_steady(&self, now_us: u64, peer: NodeId) -> bool {
         self.is_responsive(now_us, peer) && now_us.saturating_sub(self.steady_from_us(peer)) >= STEADY_US
     }
 
-    pub(super) fn steady_from_us(&self, peer: ReplicaId) -> u64 {
+    pub(super) fn steady_from_us(&self, peer: NodeId) -> u64 {
         self.links.get(&peer).map_or(u64::MAX, |link| link.steady_from_us)
     }
 
     /// Returns whether the direction from `peer` to this node works. A short pause is not a fault.
-    pub(super) fn receives_from(&self, now_us: u64, peer: ReplicaId) -> bool {
-        let received_us = self.links.get(&peer).map(|link| link.received_us).or(self.started_us);
-        received_us.is_none_or(|received_us| now_us.saturating_sub(received_us) <= TIMEOUT_US)
+    pub(super) fn receives_from(&self, now_us: u64, peer: NodeId) -> bool {
+        self.links.get(&peer).is_none_or(|link| now_us.saturating_sub(link.received_us) <= TIMEOUT_US)
     }
 
     /// Returns whether both directions work.
-    pub(crate) fn is_connected(&self, now_us: u64, peer: ReplicaId) -> bool {
+    pub(crate) fn is_connected(&self, now_us: u64, peer: NodeId) -> bool {
         self.receives_from(now_us, peer) && !self.is_one_way(now_us, peer)
     }
 
-    fn is_one_way(&self, now_us: u64, peer: ReplicaId) -> bool {
+    fn is_one_way(&self, now_us: u64, peer: NodeId) -> bool {
         self.links.get(&peer).is_some_and(|link| now_us < link.one_way_until_us)
     }
 }

@@ -12,13 +12,16 @@ struct Nodes {
     access: Vec<BucketAccess>,
     /// Directions that carry no messages, as sender and receiver.
     cuts: Vec<(usize, usize)>,
+    /// The first so many nodes are the voters. Each also has a second group, with all nodes.
+    voters_count: usize,
+    second_groups: Vec<GroupHealth>,
 }
 
 const NO_TIER: BucketAccess = BucketAccess { tier: false, express: true };
 const NO_EXPRESS: BucketAccess = BucketAccess { tier: true, express: false };
 
-fn id(node: usize) -> ReplicaId {
-    ReplicaId(node as u64 + 1)
+fn id(node: usize) -> NodeId {
+    NodeId(node as u64 + 1)
 }
 
 impl Nodes {
@@ -30,13 +33,11 @@ impl Nodes {
             readings: vec![Readings { has_tier: true, ..Readings::default() }; count],
             access: vec![BucketAccess::FULL; count],
             cuts: Vec::new(),
+            voters_count: count,
+            second_groups: (0..count).map(|_| GroupHealth::default()).collect(),
         };
         nodes.run(5);
         nodes
-    }
-
-    fn voters(&self, node: usize) -> ReplicaConfig {
-        ReplicaConfig::new(id(node), (0..self.health.len()).map(id).collect())
     }
 
     fn cut(&mut self, a: usize, b: usize) {
@@ -47,17 +48,22 @@ impl Nodes {
         self.now_us += POLL_US;
         let (now_us, count) = (self.now_us, self.health.len());
         for from in 0..count {
-            let voters = self.voters(from);
-            self.health[from].poll(now_us, &voters, self.readings[from], [&mut self.groups[from]].into_iter());
+            let others = |count| (0..count).filter(move |node| *node != from && from < count).map(id);
+            self.groups[from].set_peers(others(self.voters_count));
+            self.second_groups[from].set_peers(others(count));
+            self.health[from].poll(
+                now_us,
+                self.readings[from],
+                vec![&mut self.groups[from], &mut self.second_groups[from]],
+            );
             if self.health[from].start_probe(now_us, [&self.groups[from]].into_iter()) {
                 self.health[from].record_probe(self.access[from]);
             }
             for to in (0..count).filter(|to| *to != from && !self.cuts.contains(&(from, *to))) {
-                let sent = PeerMessage::Health(self.health[from].report(now_us, &voters, id(to))).encode();
+                let sent = PeerMessage::Health(self.health[from].report(now_us, id(to))).encode();
                 let Ok(PeerMessage::Health(report)) = PeerMessage::decode(&sent.into()) else { panic!("malformed") };
-                let voters = self.voters(to);
                 self.health[to].links.record_message(now_us, id(from));
-                self.health[to].record_report(now_us, &voters, &mut self.groups[to], id(from), &report);
+                self.health[to].record_report(now_us, id(to), &mut self.groups[to], id(from), &report);
             }
         }
     }
@@ -68,7 +74,7 @@ impl Nodes {
 
     /// Returns the node to which `leader` would transfer the group now.
     fn target(&self, leader: usize, preferred: Option<usize>) -> Option<usize> {
-        let others = || (0..self.health.len()).filter(|node| *node != leader);
+        let others = || (0..self.voters_count).filter(|node| *node != leader);
         let candidates: Vec<_> = others().map(id).collect();
         let transfer =
             self.health[leader].choose_transfer(self.now_us, &self.groups[leader], &candidates, preferred.map(id))?;
@@ -158,12 +164,37 @@ fn groups_gather_on_the_node_that_reaches_all_others() {
 }
 
 #[test]
-fn groups_gather_on_nodes_that_miss_the_same_voter() {
+fn leader_stays_if_no_voter_reaches_more() {
     let mut nodes = Nodes::new(5);
     [(0, 1), (2, 3), (4, 0)].into_iter().for_each(|(a, b)| nodes.cut(a, b));
     nodes.run(6);
     let staying: Vec<_> = (0..5).filter(|leader| nodes.target(*leader, None).is_none()).collect();
-    assert_eq!(staying, [1, 4]);
+    assert_eq!(staying, [1, 2, 3, 4]);
+}
+
+#[test]
+fn broken_link_to_a_voter_of_another_group_moves_nothing() {
+    let mut nodes = Nodes::new(4);
+    nodes.voters_count = 3;
+    nodes.cut(0, 3);
+    nodes.assert_stable(10, &[0, 1, 2]);
+    assert!(nodes.health[0].conditions().contains(Condition::PeerUnreachable));
+    assert_eq!(nodes.target(1, Some(0)), Some(0));
+}
+
+#[test]
+fn new_voter_has_time_for_its_first_report_and_a_former_one_is_forgotten() {
+    let (mut health, mut group) = (Health::default(), GroupHealth::default());
+    let mut is_healthy = |now_us, peers: &[NodeId]| {
+        group.set_peers(peers.iter().copied());
+        health.poll(now_us, Readings::default(), vec![&mut group]);
+        assert_eq!(health.links.knows(id(1)), !peers.is_empty());
+        health.conditions().is_empty()
+    };
+    assert!(is_healthy(0, &[]));
+    assert!(is_healthy(10_000_000, &[id(1)]));
+    assert!(!is_healthy(12_000_000, &[id(1)]));
+    assert!(is_healthy(12_250_000, &[]));
 }
 
 #[test]

@@ -4,8 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use model::BasinName;
-use replication::ReplicaId;
+use model::{BasinName, NodeId};
 use tiering::{Chunk, ChunkList};
 
 use crate::event::{BackupMessage, Effects, Now, Read, ReadLimits, ReadStart, Reply, ReplyTo, Target};
@@ -42,7 +41,7 @@ pub(super) struct SnapshotSource {
 /// The sender of a request for records.
 #[derive(Debug, Clone, Copy)]
 enum Recipient {
-    Replica(ReplicaId),
+    Replica(NodeId),
     Backup(ReplyTo),
 }
 
@@ -89,7 +88,7 @@ impl Replicator {
         &mut self,
         step: &mut Step<'_>,
         checkpointer: &Checkpointer,
-        to: ReplicaId,
+        to: NodeId,
         slot: GroupSlot,
         from: SnapshotCursor,
     ) {
@@ -118,7 +117,7 @@ impl Replicator {
         &mut self,
         step: &mut Step<'_>,
         checkpointer: &Checkpointer,
-        to: ReplicaId,
+        to: NodeId,
         slot: GroupSlot,
         from: SnapshotCursor,
     ) {
@@ -133,7 +132,10 @@ impl Replicator {
         let (id, tiered) = (group.id, &group.applied.tiered);
         if position == 0 {
             let head = SnapshotHead {
-                row: checkpointer.full_group_row(group),
+                row: GroupRow {
+                    member: group.member_row(&step.cx.config.membership),
+                    ..checkpointer.full_group_row(group)
+                },
                 tiered_up_to: tiered.up_to,
                 chunks: tiered.chunks.snapshot(),
                 has_keyed_rows: !group.applied.keyed_rows.is_empty(),
@@ -169,7 +171,7 @@ impl Replicator {
         &mut self,
         groups: &Groups,
         now: Now,
-        to: ReplicaId,
+        to: NodeId,
         slot: GroupSlot,
         kind: RequestKind,
         ranges: Vec<RecordRange>,

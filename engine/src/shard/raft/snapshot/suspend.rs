@@ -43,9 +43,15 @@ impl Replicator {
     }
 
     fn suspend_install(&mut self, step: &mut Step<'_>, slot: GroupSlot, pause_us: u64, lacks_space: bool) {
+        let (group, until_us) = (step.groups[slot].id, step.now.mono_us + pause_us);
+        self.snapshots.suspended = Some(Suspension { group, until_us, lacks_space });
+        self.interrupt_install(step, slot);
+    }
+
+    /// Ends the install of a group before its transfer is complete.
+    pub(super) fn interrupt_install(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
         let (snapshots, group) = (&mut self.snapshots, &step.groups[slot]);
         snapshots.install = None;
-        snapshots.suspended = Some(Suspension { group: group.id, until_us: step.now.mono_us + pause_us, lacks_space });
         if !group.is_partial {
             return;
         }

@@ -45,7 +45,7 @@ impl LogBuilder {
         let group = final_frames.group;
         for (extent_frames, index) in final_frames.frames.chunks(FRAMES_PER_EXTENT).zip(index + 1..) {
             let mut open = self.open_extent();
-            let mut frames = Descriptor { frames_count: 0, frames_bytes: 0, frames_crc: 0 };
+            let mut frames = Descriptor { frames_count: 0, frames_bytes: 0, frames_crc: 0, is_configuration: false };
             for (header, payload) in extent_frames {
                 open.put_bytes(*header, payload).add_to_descriptor(&mut frames);
             }
