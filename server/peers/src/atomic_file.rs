@@ -1,6 +1,6 @@
 //! Atomic replacement of small files in the data directory.
 
-use std::fs::{File, OpenOptions, rename};
+use std::fs::{File, OpenOptions, remove_file, rename};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
@@ -19,4 +19,16 @@ pub fn write_atomically(dir: &Path, name: &str, text: &str) -> io::Result<()> {
     file.sync_all()?;
     rename(&tmp, dir.join(name))?;
     File::open(dir)?.sync_all()
+}
+
+/// Durably removes a file, unless it is absent.
+///
+/// # Errors
+///
+/// If removing or syncing fails.
+pub fn remove_durably(dir: &Path, name: &str) -> io::Result<()> {
+    match remove_file(dir.join(name)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        Ok(()) | Err(_) => File::open(dir)?.sync_all(),
+    }
 }

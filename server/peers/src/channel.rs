@@ -86,7 +86,7 @@ async fn start_tls(stream: TcpStream, address: &str, me: Option<&Identity>) -> i
 
 /// Opens a TLS connection to the node with the given key.
 ///
-/// If a host name does not lead to the node quickly, its [source address](source_addresses) is tried in parallel, as in
+/// If `address` does not lead to the node quickly, its [source address](source_addresses) is tried in parallel, as in
 /// Happy Eyeballs (RFC 8305).
 ///
 /// # Errors

@@ -1,23 +1,24 @@
 //! Clock synchronization: tracks each peer's clock offset and round-trip time.
 //!
-//! The node uses the time on which a majority of the nodes agree ([`engine::driver::cluster_clock`]). See ADR 0026.
+//! The node uses the time on which a majority of group 0's voters agree ([`engine::driver::cluster_clock`]). See ADR
+//! 0026.
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use engine::driver::cluster_clock::{self, SKEW_MS_MAX};
+use model::{GroupId, NodeId};
+use replication::control::ClusterMap;
 use serde::{Deserialize, Serialize};
 use telemetry::metrics::catalog;
 use telemetry::metrics::page::MetricsPage;
 
-use super::membership::NodeId;
-
 /// The latest clock sample from each peer. The clock of an unreachable peer is assumed to keep its offset.
 #[derive(Debug)]
 pub struct PeerClocks {
-    nodes_count: usize,
+    me: NodeId,
     samples: Mutex<BTreeMap<NodeId, ClockSample>>,
 }
 
@@ -53,10 +54,10 @@ impl ClockReading {
 }
 
 impl PeerClocks {
-    /// Creates the state for a cluster of `nodes_count` nodes, including this one.
+    /// Creates the state of the node `me`.
     #[must_use]
-    pub fn new(nodes_count: usize) -> Self {
-        Self { nodes_count, samples: Mutex::default() }
+    pub fn new(me: NodeId) -> Self {
+        Self { me, samples: Mutex::default() }
     }
 
     /// Records the time from a peer's handshake response, which arrived after `round_trip`.
@@ -66,11 +67,18 @@ impl PeerClocks {
     /// If the two clocks are far apart and no majority shows which is right. The two nodes must then not form a quorum.
     pub(crate) fn record_and_check(
         &self,
+        map: &ClusterMap,
         node: NodeId,
         time: ClockReading,
         round_trip: Duration,
     ) -> Result<(), ClockSkew> {
-        self.record_sample(node, time, round_trip);
+        if self.record_sample(node, time, round_trip) {
+            self.agree(map);
+            // A node that has no cluster time yet adopts that of a peer, which has sampled more nodes.
+            if let (None, Some(agreed_ms)) = (cluster_clock::cluster_ms(), time.agreed_ms) {
+                cluster_clock::set_cluster_origin(cluster_clock::origin_ms(agreed_ms));
+            }
+        }
         let skew_ms = time.machine_ms.abs_diff(cluster_clock::system_ms());
         if cluster_clock::cluster_ms().is_some() || skew_ms <= UNCONFIRMED_SKEW_MS_MAX {
             return Ok(());
@@ -78,26 +86,36 @@ impl PeerClocks {
         Err(ClockSkew { seconds: skew_ms / 1000 })
     }
 
-    fn record_sample(&self, node: NodeId, time: ClockReading, round_trip: Duration) {
-        let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
-        // A slow response is imprecise, so it is used only if there is no other sample.
-        if round_trip > ROUND_TRIP_MAX && samples.contains_key(&node) {
-            return;
+    /// Sets the cluster's time to that of a majority of group 0's voters, if their samples agree.
+    pub(crate) fn agree(&self, map: &ClusterMap) {
+        let (samples, voters) = (self.lock(), metadata_voters(map));
+        let sampled = |voter: &NodeId| samples.get(voter).map(|sample| sample.origin_ms);
+        let origins = voters.iter().filter_map(|id| if *id == self.me { Some(own_origin_ms()) } else { sampled(id) });
+        majority_origin(origins.collect(), voters.len()).into_iter().for_each(cluster_clock::set_cluster_origin);
+    }
+
+    /// Forgets the samples of all peers but those that `keep` accepts.
+    pub(crate) fn retain(&self, keep: impl Fn(NodeId) -> bool) {
+        self.lock().retain(|node, _| keep(*node));
+    }
+
+    /// Returns whether the sample was used. A slow response is imprecise, so it is used only if there is no other.
+    fn record_sample(&self, node: NodeId, time: ClockReading, round_trip: Duration) -> bool {
+        let mut samples = self.lock();
+        let is_used = round_trip <= ROUND_TRIP_MAX || !samples.contains_key(&node);
+        if is_used {
+            samples.insert(node, ClockSample { origin_ms: cluster_clock::origin_ms(time.machine_ms), round_trip });
         }
-        samples.insert(node, ClockSample { origin_ms: cluster_clock::origin_ms(time.machine_ms), round_trip });
-        let origins: Vec<_> = samples.values().map(|sample| sample.origin_ms).chain([own_origin_ms()]).collect();
-        // A node that has no cluster time yet adopts that of a peer, which has sampled more nodes.
-        let peer_cluster_origin =
-            time.agreed_ms.filter(|_| cluster_clock::cluster_ms().is_none()).map(cluster_clock::origin_ms);
-        majority_origin(origins, self.nodes_count)
-            .or(peer_cluster_origin)
-            .into_iter()
-            .for_each(cluster_clock::set_cluster_origin);
+        is_used
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, ClockSample>> {
+        self.samples.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Writes the clock metrics.
     pub fn collect(&self, page: &mut MetricsPage<'_>) -> fmt::Result {
-        let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let samples = self.lock();
         let round_trips = samples.iter().map(|(node, sample)| ([node], sample.round_trip.as_secs_f64()));
         page.family(&catalog::PEER_ROUND_TRIP_SECONDS, round_trips)?;
         let offset_secs = |sample: &ClockSample| sample.origin_ms.saturating_sub(own_origin_ms()) as f64 / 1000.0;
@@ -106,6 +124,12 @@ impl PeerClocks {
             samples.iter().map(|(node, sample)| ([node], offset_secs(sample))),
         )
     }
+}
+
+/// Returns the voters of group 0.
+#[must_use]
+pub fn metadata_voters(map: &ClusterMap) -> Vec<NodeId> {
+    map.group(GroupId::METADATA).map(|group| group.configuration().voters().collect()).unwrap_or_default()
 }
 
 fn own_origin_ms() -> i64 {

@@ -1,94 +1,141 @@
 //! State of this node's outgoing peer connections, combined over all workers.
 //!
-//! Each worker opens three connections to each peer. A peer counts as connected only while all of them are open,
-//! because one missing connection already fails some requests. The state describes one direction: a peer may be able to
-//! connect to this node while this node cannot connect to the peer.
+//! A peer is unreachable from the failure of any connection to it, because one missing connection already fails some
+//! requests. It is reachable again once a connection opens and none is failing. A peer that this node has never needed
+//! has no state. The state describes one direction: a peer may be able to connect to this node, but not the reverse.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use replication::ReplicaId;
+use model::NodeId;
 use telemetry::metrics::catalog;
 use telemetry::metrics::page::MetricsPage;
 
-use super::membership::NodeId;
-
-/// Open connections by peer.
-#[derive(Debug)]
+/// The state of the connections to each peer.
+#[derive(Debug, Default)]
 pub struct Connectivity {
-    /// Number of connections to one peer when all are open.
-    expected_count: usize,
-    peers: Mutex<BTreeMap<ReplicaId, PeerConnections>>,
+    peers: Mutex<BTreeMap<NodeId, PeerConnections>>,
 }
 
 #[derive(Debug, Default)]
 struct PeerConnections {
-    open_count: usize,
-    /// Time of the latest disconnection. `None` if the peer has never been disconnected.
-    lost_at: Option<Instant>,
+    /// Number of connections that have failed and are being retried.
+    failing_count: usize,
+    reachability: Reachability,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Reachability {
+    #[default]
+    NeverReached,
+    Reachable,
+    LostAt(Instant),
 }
 
 impl Connectivity {
-    /// Creates the state with every peer disconnected.
-    pub fn new(peers: impl Iterator<Item = ReplicaId>, workers_count: u16) -> Self {
-        let peers = peers.map(|peer| (peer, PeerConnections::default())).collect();
-        Self { expected_count: LANES_COUNT * usize::from(workers_count), peers: Mutex::new(peers) }
-    }
-
-    /// Records an opened connection, and logs one line when the last missing connection to `peer` opens.
-    pub(crate) fn opened(&self, peer: ReplicaId) {
+    /// Records an opened connection, and logs one line when that makes `peer` reachable. `was_failing` is true if the
+    /// connection was reported to [`Self::failed`].
+    pub(crate) fn opened(&self, peer: NodeId, was_failing: bool) {
         let mut peers = self.lock();
         let connections = peers.entry(peer).or_default();
-        connections.open_count += 1;
-        if connections.open_count != self.expected_count {
+        connections.failing_count = connections.failing_count.saturating_sub(was_failing.into());
+        if connections.failing_count > 0 {
             return;
         }
-        let peer = NodeId(peer.0);
-        match connections.lost_at {
-            Some(lost_at) => tracing::info!(%peer, down_ms = lost_at.elapsed().as_millis(), "peer connection restored"),
-            None => tracing::info!(%peer, "peer connection established"),
+        match std::mem::replace(&mut connections.reachability, Reachability::Reachable) {
+            Reachability::NeverReached => tracing::info!(%peer, "peer connection established"),
+            Reachability::Reachable => {}
+            Reachability::LostAt(lost_at) => {
+                tracing::info!(%peer, down_ms = lost_at.elapsed().as_millis(), "peer connection restored");
+            }
         }
     }
 
-    /// Records the end of a connection that was reported to [`Connectivity::opened`].
-    pub(crate) fn closed(&self, peer: ReplicaId) {
+    /// Records that a connection has failed, or could not be opened at the first attempt.
+    pub(crate) fn failed(&self, peer: NodeId) {
         let mut peers = self.lock();
         let connections = peers.entry(peer).or_default();
-        if connections.open_count == self.expected_count {
-            connections.lost_at = Some(Instant::now());
+        connections.failing_count += 1;
+        if connections.reachability == Reachability::Reachable {
+            connections.reachability = Reachability::LostAt(Instant::now());
         }
-        connections.open_count -= 1;
     }
 
-    /// Returns the peers to which at least one connection is missing.
+    /// Records that a failing connection is no longer retried. The peer stays unreachable.
+    pub(crate) fn abandoned(&self, peer: NodeId) {
+        if let Some(connections) = self.lock().get_mut(&peer) {
+            connections.failing_count = connections.failing_count.saturating_sub(1);
+        }
+    }
+
+    /// Forgets all peers but those that `keep` accepts.
+    pub(crate) fn retain(&self, keep: impl Fn(NodeId) -> bool) {
+        self.lock().retain(|peer, _| keep(*peer));
+    }
+
+    /// Returns true if `peer` is known to be unreachable.
+    pub fn is_unreachable(&self, peer: NodeId) -> bool {
+        self.lock().get(&peer).is_some_and(|connections| !connections.is_reachable())
+    }
+
+    /// Returns the peers that are known to be unreachable.
     pub fn unreachable(&self) -> Vec<NodeId> {
-        let peers = self.lock();
-        let unreachable = peers.iter().filter(|(_, connections)| connections.open_count < self.expected_count);
-        unreachable.map(|(peer, _)| NodeId(peer.0)).collect()
+        self.lock().iter().filter(|(_, connections)| !connections.is_reachable()).map(|(peer, _)| *peer).collect()
     }
 
     /// Returns each unreachable peer with the seconds since its disconnection. Omits peers that were never connected.
     pub fn unreachable_secs(&self) -> Vec<(NodeId, u64)> {
-        let peers = self.lock();
-        let unreachable = peers.iter().filter(|(_, connections)| connections.open_count < self.expected_count);
-        unreachable
-            .filter_map(|(peer, connections)| Some((NodeId(peer.0), connections.lost_at?.elapsed().as_secs())))
-            .collect()
+        let secs = |(peer, connections): (&NodeId, &PeerConnections)| match connections.reachability {
+            Reachability::LostAt(lost_at) => Some((*peer, lost_at.elapsed().as_secs())),
+            Reachability::NeverReached | Reachability::Reachable => None,
+        };
+        self.lock().iter().filter_map(secs).collect()
     }
 
     /// Writes the connection state of each peer.
     pub fn collect(&self, page: &mut MetricsPage<'_>) -> fmt::Result {
         let peers = self.lock();
-        let states = peers.iter().map(|(peer, state)| ([NodeId(peer.0)], state.open_count >= self.expected_count));
-        page.family(&catalog::PEER_CONNECTED, states)
+        page.family(&catalog::PEER_CONNECTED, peers.iter().map(|(peer, state)| ([peer], state.is_reachable())))
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<ReplicaId, PeerConnections>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, PeerConnections>> {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Connections per worker and peer: for Raft messages, for forwarded reads, and for other forwarded requests.
-const LANES_COUNT: usize = 3;
+impl PeerConnections {
+    fn is_reachable(&self) -> bool {
+        self.reachability == Reachability::Reachable
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PEER: NodeId = NodeId(7);
+
+    #[test]
+    fn a_peer_is_unreachable_until_its_last_failed_connection_has_reopened() {
+        let connectivity = Connectivity::default();
+        assert!(!connectivity.is_unreachable(PEER), "it was never needed");
+        connectivity.opened(PEER, false);
+        (0..2).for_each(|_| connectivity.failed(PEER));
+        connectivity.opened(PEER, true);
+        assert_eq!((connectivity.unreachable(), connectivity.unreachable_secs().len()), (vec![PEER], 1));
+        connectivity.opened(PEER, true);
+        assert!(!connectivity.is_unreachable(PEER));
+    }
+
+    #[test]
+    fn giving_up_on_a_peer_does_not_make_it_reachable() {
+        let connectivity = Connectivity::default();
+        connectivity.failed(PEER);
+        connectivity.abandoned(PEER);
+        assert!(connectivity.is_unreachable(PEER) && connectivity.unreachable_secs().is_empty());
+        connectivity.opened(PEER, false);
+        assert!(!connectivity.is_unreachable(PEER));
+    }
+}

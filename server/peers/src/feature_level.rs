@@ -4,9 +4,9 @@
 //! [`FeatureLevel`] lists the later ones. A node shows its support through the peer protocol version of its handshake.
 
 use anyhow::bail;
+use model::NodeId;
 
 use super::handshake::{NodeStatus, ProtocolVersions};
-use super::membership::NodeId;
 
 /// The highest feature level that this version supports.
 pub const FEATURE_LEVEL: u32 = ProtocolVersions::SUPPORTED.feature_level();
@@ -18,7 +18,7 @@ pub enum FeatureLevel {
     Kafka = 1,
     /// Kafka transactions and the `consumer` group protocol.
     Transactions = 2,
-    /// The formats of version 0.5.0 that bound the cost of large and old streams.
+    /// The formats of version 0.5.0: those that bound the cost of large and old streams, and the cluster map.
     Scale = 3,
 }
 

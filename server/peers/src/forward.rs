@@ -1,287 +1,216 @@
-//! Request forwarding: requests for a group that another node leads are sent to that node.
-//!
-//! Every forwarded request gets exactly one reply. If the connection is lost or the node stops leading, the outcome of
-//! a forwarded append is resolved from this node's own log (ADR 0025). Other writes fail with an indeterminate result.
+//! Connects a worker's [forwarding state machine](engine::forwarding) to its peer connections and its clock.
 
-use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::cell::{OnceCell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
-use engine::driver::Leaders;
-use engine::event::{Append, AppendTimes, Op, Origin, Reply, SessionId};
+use engine::driver::{Clock, ClusterDirectory, Leaders};
+use engine::event::{Now, Op, Reply, SessionId};
+use engine::forwarding::{self, Disconnect, Output, RequestKind, TICK_US, Topology};
 use engine::peer_codec::PeerFrame;
 use model::claim::Redirect;
-use model::{Failure, GroupId, Unavailable};
-use replication::ReplicaId;
+use model::{Failure, GroupId, NodeId, Unavailable};
+use replication::control::ClusterMap;
 use tokio::sync::Notify;
 
 use super::handshake::ProtocolVersions;
-use super::outbox::Outbox;
+use super::outbox::{Lane, Outbox, Outboxes};
 
 /// The forwarded requests of one worker.
 pub struct Forwarder {
-    me: ReplicaId,
-    leaders: Arc<Leaders>,
-    /// The outbox of the connection to each peer for [`RequestKind::Other`].
-    outboxes: BTreeMap<ReplicaId, Rc<Outbox>>,
-    /// The same for [`RequestKind::Read`].
-    read_outboxes: BTreeMap<ReplicaId, Rc<Outbox>>,
-    in_flight: RefCell<BTreeMap<u64, ForwardedRequest>>,
-    /// Number of follows in `in_flight`.
-    follows_count: Cell<usize>,
-    /// Notified when `in_flight` stops being empty.
+    state: RefCell<forwarding::Forwarder>,
+    view: ClusterView,
+    outboxes: Rc<Outboxes>,
+    client: OnceCell<Client>,
+    /// Notified when the state machine stops being idle.
     request_started: Notify,
-    /// The node to which each session's appends go, or `None` for this node. A session keeps one route, because appends
-    /// on different routes could be reordered.
-    session_routes: RefCell<BTreeMap<SessionId, Option<ReplicaId>>>,
-    /// Sessions that lost appends when their connection failed. Their later appends must be rejected.
-    poisoned_sessions: RefCell<BTreeSet<SessionId>>,
-    /// The number for the next forwarded append.
-    next_number: Cell<u64>,
 }
 
-/// Selects the connection of a request. Reads have their own, because an acknowledgement would otherwise wait behind
-/// megabytes of records (head-of-line blocking). The peer serves both connections in the same way.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RequestKind {
-    Read,
-    Other,
+/// An action that the forwarder leaves to the client for which it forwards. See [`Output`].
+pub enum ForwardEvent {
+    /// The request with this token is complete.
+    Reply(u64, Reply),
+    /// The client must pass the operation to a local shard, and the reply to [`Forwarder::on_response`].
+    Query(u64, Op),
 }
 
-struct ForwardedRequest {
-    to: ReplicaId,
-    kind: RequestKind,
-    group: Option<GroupId>,
-    sent_us: u64,
-    /// True if the request may have changed state.
-    is_write: bool,
-    /// Identifies an append in the log. `None` for other requests.
-    origin: Option<Origin>,
-    is_follow: bool,
-    /// True if the target was not the group's leader at the previous check.
-    has_lost_leadership: bool,
+struct Client {
+    clock: Clock,
+    on_event: Box<dyn Fn(ForwardEvent)>,
 }
 
-/// The result of trying to forward a request.
-pub enum ForwardResult {
-    /// The request is queued for sending.
-    Queued,
-    /// The request was not sent, and fails with this reply.
-    Replied(Reply),
-    /// Backpressure: the peer is not keeping up, so the caller must retry later.
-    Full(Op),
+struct ClusterView {
+    leaders: Arc<Leaders>,
+    directory: Arc<ClusterDirectory>,
 }
 
-/// The outcome of a forwarded request.
-pub enum ForwardOutcome {
-    /// The reply to the request.
-    Replied(Reply),
-    /// An append with an unknown outcome, and the time in microseconds at which it was sent. See [`Op::ResolveForwarded`].
-    Unresolved(Origin, u64),
+impl Topology for ClusterView {
+    fn leader_of(&self, group: GroupId) -> Option<NodeId> {
+        self.leaders.leader_of(group)
+    }
+
+    fn term(&self, group: GroupId) -> u64 {
+        self.leaders.term(group)
+    }
+
+    fn has_replica(&self, group: GroupId) -> bool {
+        self.leaders.shard_of(group).is_some()
+    }
+
+    fn map(&self) -> ClusterMap {
+        self.directory.map()
+    }
 }
 
 impl Forwarder {
-    /// Creates the forwarder. `first_number` must be far from the append numbers of every other worker of this node,
-    /// including those of earlier incarnations.
+    /// Creates the forwarder. See [`forwarding::Forwarder::new`] for `first_number`.
     pub(crate) fn new(
-        me: ReplicaId,
         leaders: Arc<Leaders>,
-        new_outboxes: impl Fn() -> BTreeMap<ReplicaId, Rc<Outbox>>,
+        directory: Arc<ClusterDirectory>,
+        outboxes: Rc<Outboxes>,
         first_number: u64,
     ) -> Self {
-        Self {
-            me,
-            leaders,
-            outboxes: new_outboxes(),
-            read_outboxes: new_outboxes(),
-            in_flight: RefCell::default(),
-            follows_count: Cell::new(0),
-            request_started: Notify::new(),
-            session_routes: RefCell::default(),
-            poisoned_sessions: RefCell::default(),
-            next_number: Cell::new(first_number),
-        }
+        let state = RefCell::new(forwarding::Forwarder::new(leaders.local_id(), first_number));
+        let (view, client, request_started) = (ClusterView { leaders, directory }, OnceCell::new(), Notify::new());
+        Self { state, view, outboxes, client, request_started }
     }
 
-    /// Waits until at least one request is in flight.
-    pub(crate) async fn wait_for_request(&self) {
-        while self.in_flight.borrow().is_empty() {
-            self.request_started.notified().await;
-        }
-    }
-
-    /// Returns the outbox for each peer.
-    pub fn outboxes(&self) -> impl Iterator<Item = (ReplicaId, Rc<Outbox>)> + '_ {
-        self.outboxes.iter().map(|(id, outbox)| (*id, Rc::clone(outbox)))
-    }
-
-    /// Returns the outbox of each peer's connection for one kind of request.
-    pub(crate) const fn outboxes_for(&self, kind: RequestKind) -> &BTreeMap<ReplicaId, Rc<Outbox>> {
-        match kind {
-            RequestKind::Read => &self.read_outboxes,
-            RequestKind::Other => &self.outboxes,
-        }
-    }
-
-    /// Returns true if every connected peer can serve [`Op::ListGroupStreams`].
-    pub fn can_forward_listings(&self) -> bool {
-        let mut connected = self.outboxes.values().filter(|outbox| outbox.is_connected());
-        connected.all(|outbox| outbox.protocol.get() >= ProtocolVersions::GROUP_LISTINGS)
+    /// Sets the clock of the replies' times, and the recipient of all events. It must precede the first request.
+    ///
+    /// # Panics
+    ///
+    /// If it is called twice.
+    pub fn attach(&self, clock: Clock, on_event: impl Fn(ForwardEvent) + 'static) {
+        let attached = self.client.set(Client { clock, on_event: Box::new(on_event) });
+        assert!(attached.is_ok(), "a worker has one shard client");
     }
 
     /// Returns the node that must handle `op`, or `None` if this node handles it.
-    pub fn route(&self, op: &Op) -> Option<ReplicaId> {
-        let leader = || op.group().and_then(|group| self.leaders.remote_leader(group));
-        if matches!(op, Op::Coordinator { request, .. } if !request.may_be_forwarded()) {
-            return None;
-        }
-        if let Op::Append(Append { session: Some(session), .. }) = op {
-            return *self.session_routes.borrow_mut().entry(*session).or_insert_with(leader);
-        }
-        leader()
+    pub fn route(&self, op: &Op) -> Option<NodeId> {
+        self.state.borrow_mut().route(&self.view, op)
     }
 
-    /// Forwards a request. The peer's response carries the same `token`.
-    pub fn send(&self, to: ReplicaId, token: u64, now_us: u64, mut op: Op) -> ForwardResult {
-        let kind = if matches!(op, Op::Read(_) | Op::Follow(_)) { RequestKind::Read } else { RequestKind::Other };
-        let outbox = self.outboxes_for(kind).get(&to).filter(|outbox| outbox.is_connected());
-        let Some(outbox) = outbox else { return ForwardResult::Replied(Reply::Failed(Unavailable::NotLeader.into())) };
-        if matches!(op, Op::ListGroupStreams { .. }) && outbox.protocol.get() < ProtocolVersions::GROUP_LISTINGS {
-            return ForwardResult::Replied(Reply::Failed(Unavailable::NotLeader.into()));
-        }
-        let group = op.group();
-        if let Some(missing_group) = group.filter(|group| outbox.is_unknown_group(*group)) {
-            return ForwardResult::Replied(Reply::Failed(Redirect::Unclaimed(missing_group).into()));
-        }
-        if let Op::Append(Append { session: Some(session), .. }) = &op
-            && self.poisoned_sessions.borrow().contains(session)
-        {
-            return ForwardResult::Replied(Reply::Failed(Unavailable::SessionPoisoned.into()));
-        }
-        let (is_write, is_follow) = (op.is_mutation(), matches!(op, Op::Follow(_)));
-        if !outbox.has_capacity()
-            || (!is_follow && self.in_flight.borrow().len() - self.follows_count.get() >= IN_FLIGHT_MAX)
-        {
-            return ForwardResult::Full(op);
-        }
-        let origin = self.tag_origin(&mut op);
-        let request = ForwardedRequest {
-            to,
-            kind,
-            group,
-            sent_us: now_us,
-            is_write,
-            origin,
-            is_follow,
-            has_lost_leadership: false,
-        };
-        if self.in_flight.borrow().is_empty() {
+    /// Forwards a request. Its reply is a [`ForwardEvent`] with the same `token`, possibly before this returns.
+    ///
+    /// # Errors
+    ///
+    /// Returns the request if the peer is not keeping up. The caller must retry later.
+    #[expect(clippy::result_large_err, reason = "the rejected op is returned by value, so that a retry needs no copy")]
+    pub fn send(&self, to: NodeId, token: u64, op: Op) -> Result<(), Op> {
+        let outbox = self.outboxes.get(to, lane_of(RequestKind::of(&op)));
+        if self.state.borrow().is_idle() {
             self.request_started.notify_one();
         }
-        self.in_flight.borrow_mut().insert(token, request);
-        self.follows_count.set(self.follows_count.get() + usize::from(is_follow));
-        outbox.enqueue(PeerFrame::Request(token, op).encode());
-        ForwardResult::Queued
-    }
-
-    /// Tags an append with its origin, so that it can be found in the log later.
-    fn tag_origin(&self, op: &mut Op) -> Option<Origin> {
-        let Op::Append(append) = op else { return None };
-        let (group, number) = (append.target.group, self.next_number.get());
-        if group.is_class_group() {
-            // A storage-class append never appears in this node's log.
-            return None;
+        match refusal(&outbox, &op) {
+            Some(failure) => self.state.borrow_mut().refuse(token, &op, failure),
+            None if outbox.has_capacity() => self.state.borrow_mut().send(self.now(), &self.view, to, token, op)?,
+            None => return Err(op),
         }
-        self.next_number.set(number.wrapping_add(1));
-        let origin = Origin { node: self.me, number, group, term: self.leaders.term(group) };
-        append.origin = Some(Box::new(origin));
-        Some(origin)
+        self.flush();
+        Ok(())
     }
 
     /// Cancels a request whose client no longer waits for the reply.
     pub fn cancel(&self, token: u64) {
-        let Some(request) = self.remove(token) else { return };
-        if request.is_follow {
-            self.outboxes_for(request.kind)[&request.to].enqueue(PeerFrame::Cancel(token).encode());
-        }
+        self.state.borrow_mut().cancel(token);
+        self.flush();
     }
 
     /// Ends a session. Returns true if its appends were forwarded to another node.
     pub fn end_session(&self, session: SessionId) -> bool {
-        self.poisoned_sessions.borrow_mut().remove(&session);
-        let Some(Some(to)) = self.session_routes.borrow_mut().remove(&session) else { return false };
-        self.outboxes[&to].enqueue(PeerFrame::Request(0, Op::EndSession(session)).encode());
-        true
+        let was_forwarded = self.state.borrow_mut().end_session(session);
+        self.flush();
+        was_forwarded
     }
 
-    /// Completes a request, and converts the times in its reply to the local clock. Returns `None` if it was cancelled.
-    pub(crate) fn complete(&self, token: u64, mut reply: Reply) -> Option<Reply> {
-        let request = self.remove(token)?;
-        if let Reply::Appended(appended) = &mut reply {
-            appended.times = map_times(appended.times, |us| us + request.sent_us);
+    /// Handles a response from a peer, or the reply to a [`ForwardEvent::Query`] from this node.
+    pub fn on_response(&self, from: NodeId, token: u64, reply: Reply) {
+        self.state.borrow_mut().on_response(self.now(), &self.view, from, token, reply);
+        self.flush();
+    }
+
+    /// Handles the end of a connection. Nothing was sent on it unless it `was_open`.
+    pub(crate) fn on_disconnect(&self, node: NodeId, lane: Lane, was_open: bool) {
+        let Some(kind) = kind_of(lane) else { return };
+        let disconnect = if was_open { Disconnect::Lost } else { Disconnect::NeverOpened };
+        self.state.borrow_mut().on_disconnect(self.now(), &self.view, node, kind, disconnect);
+        self.flush();
+    }
+
+    /// Returns true if a connection must not be closed for being idle.
+    pub(crate) fn is_using(&self, node: NodeId, lane: Lane) -> bool {
+        kind_of(lane).is_some_and(|kind| self.state.borrow().uses_connection(node, kind))
+    }
+
+    /// Runs the timer of the state machine while it has open requests. Never returns.
+    pub(crate) async fn run_timer(&self) {
+        loop {
+            while self.state.borrow().is_idle() {
+                self.request_started.notified().await;
+            }
+            tokio::time::sleep(Duration::from_micros(TICK_US)).await;
+            self.state.borrow_mut().tick(self.now(), &self.view);
+            self.flush();
         }
-        // The peer is draining, not this node, so another leader is about to take over.
-        let is_draining = matches!(reply, Reply::Failed(Failure::Unavailable(Unavailable::Draining)));
-        Some(if is_draining { Reply::Failed(Unavailable::NotLeader.into()) } else { reply })
     }
 
-    /// Handles the loss of a connection to `node`, and returns the outcome of each request in flight on it.
-    pub(crate) fn on_disconnect(&self, node: ReplicaId, kind: RequestKind) -> Vec<(u64, ForwardOutcome)> {
-        if kind == RequestKind::Other {
-            let sessions = self.session_routes.borrow();
-            self.poisoned_sessions
-                .borrow_mut()
-                .extend(sessions.iter().filter(|(_, to)| **to == Some(node)).map(|(session, _)| *session));
+    fn flush(&self) {
+        loop {
+            let Some(output) = self.state.borrow_mut().poll() else { return };
+            match output {
+                Output::Send(to, kind, frame) => self.send_frame(to, lane_of(kind), &frame),
+                Output::Query(token, op) => (self.client().on_event)(ForwardEvent::Query(token, op)),
+                Output::Reply(token, reply) => (self.client().on_event)(ForwardEvent::Reply(token, reply)),
+            }
         }
-        self.abandon(|request| (request.to, request.kind) == (node, kind))
     }
 
-    /// Abandons the requests whose target was not the leader in two consecutive calls, and returns their outcomes.
-    ///
-    /// Called periodically.
-    pub(crate) fn abandon_stale(&self) -> Vec<(u64, ForwardOutcome)> {
-        self.abandon(|request| {
-            let leads = request.group.is_none_or(|group| self.leaders.leader_of(group) == Some(request.to));
-            !leads && std::mem::replace(&mut request.has_lost_leadership, true)
-        })
+    fn send_frame(&self, to: NodeId, lane: Lane, frame: &PeerFrame) {
+        if let PeerFrame::Request(token, op @ Op::ResolveForwarded(_)) = frame
+            && let Some(failure) = refusal(&self.outboxes.get(to, lane), op)
+        {
+            return self.state.borrow_mut().on_response(self.now(), &self.view, to, *token, Reply::Failed(failure));
+        }
+        // The end of a connection has ended its follows and sessions too, so their last messages open no new one.
+        if let Some(outbox) = self.outboxes.existing(to, lane) {
+            outbox.enqueue(frame.encode());
+        }
     }
 
-    fn remove(&self, token: u64) -> Option<ForwardedRequest> {
-        let request = self.in_flight.borrow_mut().remove(&token)?;
-        self.follows_count.set(self.follows_count.get() - usize::from(request.is_follow));
-        Some(request)
+    fn now(&self) -> Now {
+        self.client().clock.now()
     }
 
-    fn abandon(&self, should_abandon: impl Fn(&mut ForwardedRequest) -> bool) -> Vec<(u64, ForwardOutcome)> {
-        let abandoned =
-            self.in_flight.borrow_mut().extract_if(.., |_, request| should_abandon(request)).collect::<Vec<_>>();
-        let follows_count = abandoned.iter().filter(|(_, request)| request.is_follow).count();
-        self.follows_count.set(self.follows_count.get() - follows_count);
-        let outcome = |request: ForwardedRequest| match request.origin {
-            Some(origin) => ForwardOutcome::Unresolved(origin, request.sent_us),
-            None if request.is_write => ForwardOutcome::Replied(Reply::Failed(Unavailable::LeaderUnreachable.into())),
-            None => ForwardOutcome::Replied(Reply::Failed(Unavailable::NotLeader.into())),
-        };
-        abandoned.into_iter().map(|(token, request)| (token, outcome(request))).collect()
+    fn client(&self) -> &Client {
+        self.client.get().expect("the shard client is created before the worker runs")
     }
 }
 
-/// Makes an append's times relative to its arrival at the leader, which is the form that is sent between nodes.
-pub fn relative_times(times: AppendTimes) -> AppendTimes {
-    map_times(times, |us| us.saturating_sub(times.arrived_us))
+/// Returns the reason why a request cannot be sent on a connection, if there is one.
+fn refusal(outbox: &Outbox, op: &Op) -> Option<Failure> {
+    let is_new = matches!(op, Op::Coordinator { request, .. } if request.is_replica_read())
+        || matches!(
+            op,
+            Op::ListGroupStreams { .. } | Op::QueryGroup { .. } | Op::FollowerRead(_) | Op::ResolveForwarded(_)
+        );
+    if outbox.is_failed() || (is_new && outbox.protocol() < ProtocolVersions::GROUP_READS) {
+        return Some(Unavailable::NotLeader.into());
+    }
+    op.group().filter(|group| outbox.is_unknown_group(*group)).map(|group| Redirect::Unclaimed(group).into())
 }
 
-fn map_times(times: AppendTimes, shift: impl Fn(u64) -> u64) -> AppendTimes {
-    let AppendTimes { arrived_us, admitted_us, submitted_us, durable_us } = times;
-    AppendTimes {
-        arrived_us: shift(arrived_us),
-        admitted_us: shift(admitted_us),
-        submitted_us: shift(submitted_us),
-        durable_us: shift(durable_us),
+const fn lane_of(kind: RequestKind) -> Lane {
+    match kind {
+        RequestKind::Read => Lane::Reads,
+        RequestKind::Other => Lane::Requests,
     }
 }
 
-/// Requests of one worker that may be open at other nodes. Follows do not count, because idle readers hold them
-/// indefinitely. The leader bounds follows instead: it rejects those that exceed `readers-max`.
-const IN_FLIGHT_MAX: usize = 16_384;
+const fn kind_of(lane: Lane) -> Option<RequestKind> {
+    match lane {
+        Lane::Reads => Some(RequestKind::Read),
+        Lane::Requests => Some(RequestKind::Other),
+        Lane::Replication => None,
+    }
+}

@@ -11,17 +11,19 @@ use std::time::Duration;
 use api::admin::{ClusterEvent, DiskUsage, TierBacklog};
 use engine::peer_codec::EncodedFrame;
 use engine::shard::LedGroupStatus;
-use replication::{AcceptedConfigurations, ConfigurationId};
+use model::NodeId;
+use replication::control::{ClusterMap, ClusterRequest, ClusterResponse, ControllerStatus};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use telemetry::version;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 
 use super::clock_sync::ClockReading;
+use super::founding::{ClusterId, Configurations, Founding};
 use super::frame;
 use super::identity::Fingerprint;
 use super::incarnation::Incarnation;
-use super::membership::{ClusterId, Membership, NodeId};
+use super::restored_part::RestoredPart;
 
 /// The first message from the side that opened the connection.
 #[derive(Debug, Serialize, Deserialize)]
@@ -29,11 +31,19 @@ use super::membership::{ClusterId, Membership, NodeId};
 pub enum HandshakeRequest {
     /// Requests the node's status.
     #[serde(rename = "who")]
-    Status,
-    /// Admits a waiting node to this cluster.
+    Status {
+        /// Requests [`NodeStatus::map`] too, unless it has this digest. Version 0.4.0 ignores the field.
+        #[serde(default)]
+        map_digest: Option<u64>,
+    },
+    /// Notifies a waiting node that it is a member of this cluster.
     Join {
-        /// The members of the cluster, including the new node.
-        membership: Membership,
+        /// The cluster's ID and founders.
+        #[serde(rename = "membership")]
+        founding: Founding,
+        /// The cache of a map that has the node, unless the node is a founder. Sent since version 0.5.0.
+        #[serde(default, with = "super::map_text")]
+        map: Option<ClusterMap>,
         /// The join code that the node printed, if it printed one.
         code: Option<String>,
         /// The feature level at which a new cluster starts, or 0 if the cluster exists. Sent since version 0.5.0.
@@ -43,15 +53,22 @@ pub enum HandshakeRequest {
         #[serde(default = "groups_count_before_0_5")]
         groups_count: u32,
     },
-    /// Records the membership for the node's next start. Members only.
-    #[serde(rename = "change")]
-    RecordMembership {
-        /// The new membership.
-        membership: Membership,
+    /// Requests that a member add a waiting node to its cluster.
+    Admit {
+        /// The address at which the other nodes must reach the waiting node.
+        address: String,
+        /// The waiting node's key.
+        key: Fingerprint,
+        /// The caller's proof of the join secret, if the caller is the waiting node.
+        proof: Option<String>,
+        /// The join code that the member printed, if the caller is `millrace cluster init`.
+        code: Option<String>,
     },
-    /// Restarts the node, which activates the recorded membership. Members only.
-    #[serde(rename = "begin-again")]
-    Restart,
+    /// Passes an operator's request to the controller. Members only.
+    Control {
+        /// The request.
+        request: ClusterRequest,
+    },
     /// Drains the node, so that it leads no group that another node can lead, or undoes that. Members only.
     #[serde(rename = "rest")]
     Drain {
@@ -70,52 +87,44 @@ pub enum HandshakeRequest {
     /// Requests the node's usage counts. The query follows in a separate message. Members only.
     #[serde(rename = "count")]
     UsageQuery,
+    /// Transfers one file of a leaving node's usage counts, which follows the response. Members only.
+    UsageTransfer,
     /// Requests the node's metric history, which follows the response. Members only.
-    History,
+    History {
+        /// Selects the samples after this time, in Unix milliseconds. Version 0.4.0 ignores the field.
+        #[serde(default)]
+        since_ms: u64,
+    },
     /// Opens a peer connection between two members.
     #[serde(rename = "link")]
-    Connect {
-        /// The kind of traffic that the connection carries.
-        lane: ConnectionKind,
-        /// The caller's cluster.
-        cluster: ClusterId,
-        /// The caller.
-        from: NodeId,
-        /// The node that the caller expects to reach.
-        to: NodeId,
-        /// The protocol versions that the caller supports.
-        protocol: ProtocolVersions,
-        /// The version of the caller's binary, for error messages.
-        version: String,
-        /// The caller's own incarnations. This field and the next have defaults, so that a node that is too old gets a
-        /// clear rejection.
-        #[serde(default, rename = "lives")]
-        incarnations: Vec<Incarnation>,
-        /// The Raft configurations that the caller accepts.
-        #[serde(default)]
-        configurations: Configurations,
-    },
+    Connect(ConnectRequest),
+    /// A request that only another version knows.
+    #[serde(other)]
+    Unknown,
 }
 
-/// The wire form of [`AcceptedConfigurations`]. Each configuration is a number and a hash.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-pub struct Configurations {
-    active: (u32, u64),
-    next: Option<(u32, u64)>,
-}
-
-impl From<AcceptedConfigurations> for Configurations {
-    fn from(AcceptedConfigurations { active, next }: AcceptedConfigurations) -> Self {
-        let pair = |id: ConfigurationId| (id.number, id.hash);
-        Self { active: pair(active), next: next.map(pair) }
-    }
-}
-
-impl From<Configurations> for AcceptedConfigurations {
-    fn from(Configurations { active, next }: Configurations) -> Self {
-        let id = |(number, hash)| ConfigurationId { number, hash };
-        Self { active: id(active), next: next.map(id) }
-    }
+/// The request that opens a peer connection.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ConnectRequest {
+    /// The kind of traffic that the connection carries.
+    pub lane: ConnectionKind,
+    /// The caller's cluster.
+    pub cluster: ClusterId,
+    /// The caller.
+    pub from: NodeId,
+    /// The node that the caller expects to reach.
+    pub to: NodeId,
+    /// The protocol versions that the caller supports.
+    pub protocol: ProtocolVersions,
+    /// The version of the caller's binary, for error messages.
+    pub version: String,
+    /// The caller's own incarnations. This field and the next have defaults, so that a node that is too old gets a
+    /// clear rejection.
+    #[serde(default, rename = "lives")]
+    pub incarnations: Vec<Incarnation>,
+    /// Identifies the caller's founders.
+    #[serde(default)]
+    pub configurations: Configurations,
 }
 
 /// The kind of traffic on a peer connection.
@@ -133,7 +142,8 @@ pub enum ConnectionKind {
 /// The range of peer protocol versions that a node supports. A version covers `engine::peer_codec` and the framing.
 ///
 /// - 9: Millrace 0.4.0.
-/// - 10: listings can be forwarded, and feature level 3.
+/// - 10: reads of whole groups and queries for outcomes can be forwarded, and feature level 3, which includes the
+///   control plane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProtocolVersions {
     min: u16,
@@ -143,8 +153,8 @@ pub struct ProtocolVersions {
 impl ProtocolVersions {
     /// The versions that this build supports.
     pub const SUPPORTED: Self = Self { min: 9, max: 10 };
-    /// The first version with [`engine::event::Op::ListGroupStreams`].
-    pub(crate) const GROUP_LISTINGS: u16 = 10;
+    /// The first version with the requests that a node without a replica needs, such as reads of whole groups.
+    pub(crate) const GROUP_READS: u16 = 10;
 
     /// The first version whose nodes can read the formats of feature level 2.
     pub(crate) const FEATURE_LEVEL_2: u16 = 9;
@@ -167,11 +177,45 @@ impl ProtocolVersions {
         }
     }
 
+    /// Returns the lowest version that any member of a cluster at this feature level speaks.
+    #[must_use]
+    pub(crate) const fn min_at(feature_level: u32) -> u16 {
+        if feature_level >= 3 { Self::FEATURE_LEVEL_3 } else { Self::SUPPORTED.min }
+    }
+
     /// Returns the highest version that both sides support.
     #[must_use]
     pub fn negotiate(self, other: Self) -> Option<u16> {
         let latest = self.max.min(other.max);
         (latest >= self.min.max(other.min)).then_some(latest)
+    }
+}
+
+impl HandshakeResponse {
+    /// Checks that this is [`Self::Done`].
+    ///
+    /// # Errors
+    ///
+    /// See [`Self::into_error`].
+    pub fn into_done(self) -> io::Result<()> {
+        if matches!(self, Self::Done) { Ok(()) } else { Err(self.into_error()) }
+    }
+
+    /// Returns the error for a response that the caller did not request. Its kind is `PermissionDenied` for a
+    /// rejection, which a retry does not resolve.
+    #[must_use]
+    pub fn into_error(self) -> io::Error {
+        match self {
+            Self::Rejected { reason } => io::Error::new(io::ErrorKind::PermissionDenied, reason),
+            Self::Unavailable { reason } => io::Error::other(reason),
+            Self::Node(_)
+            | Self::Joined
+            | Self::Admitted { .. }
+            | Self::Control { .. }
+            | Self::Done
+            | Self::Connected { .. }
+            | Self::StaleDirectory { .. } => io::Error::other("the node sent an unexpected response"),
+        }
     }
 }
 
@@ -189,6 +233,22 @@ pub enum HandshakeResponse {
     Node(Box<NodeStatus>),
     /// The node has durably joined the cluster.
     Joined,
+    /// The cluster has added the node in [`HandshakeRequest::Admit`].
+    Admitted {
+        /// The cache of a map that has the node.
+        #[serde(with = "super::map_text")]
+        map: Option<ClusterMap>,
+    },
+    /// The response to [`HandshakeRequest::Control`].
+    Control {
+        /// The controller's response.
+        response: ClusterResponse,
+    },
+    /// The cluster cannot handle the request now, but may in a few seconds.
+    Unavailable {
+        /// A message for the operator.
+        reason: String,
+    },
     /// The request has been carried out or is under way.
     Done,
     /// The peer connection is accepted.
@@ -231,15 +291,24 @@ pub struct NodeStatus {
     /// The node's availability zone, or empty if none is configured.
     #[serde(default)]
     pub zone: String,
-    /// The active membership. `None` until the node has joined a cluster.
-    pub cluster: Option<Membership>,
-    /// The membership that the node has recorded for its next start, if it differs from `cluster`.
-    #[serde(default)]
-    pub next_cluster: Option<Membership>,
-    /// True if the node serves standalone while it waits to join. The other nodes will replicate its data.
+    /// The cluster's ID and founders. `None` until the node has joined a cluster.
+    pub cluster: Option<Founding>,
+    /// The node's cluster map, if the caller requested it. Not sent before version 0.5.0.
+    #[serde(default, with = "super::map_text")]
+    pub map: Option<ClusterMap>,
+    /// True if a waiting node of version 0.4.0 has data. A later version is then a cluster of one.
     #[serde(default)]
     pub has_data: bool,
-    /// Number of groups in which the node does not vote yet, because it replaces another node or has lost data.
+    /// The part of a restore that a waiting node has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub part: Option<RestoredPart>,
+    /// True if the node waits to join, and a member of some cluster has lately looked for another node at its address.
+    #[serde(default)]
+    pub is_at_member_address: bool,
+    /// The term and index of the last entry in the node's replica of group 0, if that replica is complete.
+    #[serde(default)]
+    pub metadata_position: Option<(u64, u64)>,
+    /// Number of groups in which the node should vote but cannot, because it has lost state or lacks a snapshot.
     #[serde(default)]
     #[serde(rename = "mute_count")]
     pub non_voting_count: u64,
@@ -264,7 +333,7 @@ pub struct NodeStatus {
     /// Seconds since the node stopped being ready. `None` if it is ready or has never been.
     #[serde(default)]
     pub not_ready_secs: Option<u64>,
-    /// Peers to which this node has no working connection.
+    /// Peers to which a connection of this node has failed.
     #[serde(default)]
     pub unreachable: Vec<NodeId>,
     /// Seconds since each unreachable peer was disconnected, if it was ever connected.
@@ -305,6 +374,9 @@ pub struct NodeStatus {
     /// The node's latest events, newest first.
     #[serde(default)]
     pub events: Vec<ClusterEvent>,
+    /// The controller's volatile state, if this node leads group 0. Not sent before version 0.5.0.
+    #[serde(default)]
+    pub controller: Option<ControllerStatus>,
     /// Proof that the node knows the join secret.
     pub proof: Option<String>,
 }
@@ -333,18 +405,11 @@ impl From<&LedGroupStatus> for LedGroup {
     fn from(
         &LedGroupStatus { id, term, lag_entries, lag_us, in_sync_count, transferring_to }: &LedGroupStatus,
     ) -> Self {
-        let transferring_to = transferring_to.map(|node| NodeId(node.0));
         Self { group: id.0, term, lag_entries, lag_ms: lag_us / 1000, in_sync_replicas: in_sync_count, transferring_to }
     }
 }
 
 impl NodeStatus {
-    /// Returns the latest membership that the node has recorded, whether it is active or not.
-    #[must_use]
-    pub fn recorded(&self) -> Option<&Membership> {
-        self.next_cluster.as_ref().or(self.cluster.as_ref())
-    }
-
     /// Returns the status of a node of this version that has no cluster and leads no groups.
     #[must_use]
     pub fn new(id: NodeId, key: Fingerprint, groups_count: u32) -> Self {
@@ -355,8 +420,11 @@ impl NodeStatus {
             groups_count,
             zone: String::new(),
             cluster: None,
-            next_cluster: None,
+            map: None,
             has_data: false,
+            part: None,
+            is_at_member_address: false,
+            metadata_position: None,
             non_voting_count: 0,
             leaders: Vec::new(),
             serving_count: 0,
@@ -378,6 +446,7 @@ impl NodeStatus {
             disk: None,
             tier_backlog: None,
             events: Vec::new(),
+            controller: None,
             proof: None,
         }
     }
@@ -389,31 +458,79 @@ impl NodeStatus {
 ///
 /// If the connection is closed.
 pub async fn send_handshake(to: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
-    let encoded = EncodedFrame { head: serde_json::to_vec(message)?, payload: Vec::new() };
-    frame::write(to, &encoded).await?;
+    send_encoded(to, &encode_handshake(message)?).await
+}
+
+/// Encodes a handshake message as JSON.
+///
+/// # Errors
+///
+/// If the message has no form in JSON.
+pub fn encode_handshake(message: &impl Serialize) -> io::Result<EncodedFrame> {
+    Ok(EncodedFrame { head: serde_json::to_vec(message)?, payload: Vec::new() })
+}
+
+/// Sends the result of [`encode_handshake`], and flushes it.
+///
+/// # Errors
+///
+/// If the connection is closed.
+pub async fn send_encoded(to: &mut (impl AsyncWrite + Unpin), message: &EncodedFrame) -> io::Result<()> {
+    frame::write(to, message).await?;
     to.flush().await
 }
 
-/// Receives a handshake message.
+/// Receives a small handshake message.
 ///
 /// # Errors
 ///
 /// If no message arrives in time, or the message is invalid.
 pub async fn receive_handshake<T: DeserializeOwned>(from: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
-    receive(from, HANDSHAKE_BYTES_MAX).await
+    receive(from, HANDSHAKE_BYTES_MAX, HANDSHAKE_TIMEOUT).await
 }
 
-/// Receives the response to [`HandshakeRequest::Status`], which grows with the number of groups.
+/// Receives a request on a node that waits to join a cluster. [`HandshakeRequest::Join`] grows with that cluster.
 ///
 /// # Errors
 ///
 /// If no message arrives in time, or the message is invalid.
-pub async fn receive_status(from: &mut (impl AsyncRead + Unpin)) -> io::Result<HandshakeResponse> {
-    receive(from, STATUS_BYTES_MAX).await
+pub async fn receive_while_waiting(from: &mut (impl AsyncRead + Unpin)) -> io::Result<HandshakeRequest> {
+    receive(from, JOIN_BYTES_MAX, HANDSHAKE_TIMEOUT).await
 }
 
-async fn receive<T: DeserializeOwned>(from: &mut (impl AsyncRead + Unpin), bytes_max: usize) -> io::Result<T> {
-    let received = tokio::time::timeout(HANDSHAKE_TIMEOUT, frame::read(from, bytes_max)).await;
+/// Sends a request, and receives its response.
+///
+/// # Errors
+///
+/// If no response arrives in time, or the response is invalid.
+pub async fn exchange(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    request: &HandshakeRequest,
+) -> io::Result<HandshakeResponse> {
+    let needs_controller = matches!(request, HandshakeRequest::Admit { .. } | HandshakeRequest::Control { .. });
+    send_handshake(stream, request).await?;
+    receive(stream, RESPONSE_BYTES_MAX, if needs_controller { CONTROL_TIMEOUT } else { HANDSHAKE_TIMEOUT }).await
+}
+
+/// Sends [`HandshakeRequest::Status`], and receives the status.
+///
+/// # Errors
+///
+/// If no status arrives in time.
+pub async fn request_status(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    map_digest: Option<u64>,
+) -> io::Result<NodeStatus> {
+    let response = exchange(stream, &HandshakeRequest::Status { map_digest }).await?;
+    if let HandshakeResponse::Node(status) = response { Ok(*status) } else { Err(response.into_error()) }
+}
+
+async fn receive<T: DeserializeOwned>(
+    from: &mut (impl AsyncRead + Unpin),
+    bytes_max: usize,
+    timeout: Duration,
+) -> io::Result<T> {
+    let received = tokio::time::timeout(timeout, frame::read(from, bytes_max)).await;
     let text = received.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
     Ok(serde_json::from_slice(&text.ok_or(io::ErrorKind::UnexpectedEof)?)?)
 }
@@ -425,10 +542,14 @@ const fn groups_count_before_0_5() -> u32 {
 
 /// Time to wait for a handshake message. A working node responds immediately.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum size of a handshake message, in bytes. Ample, because a cluster has few nodes.
+/// The same for a response that needs the controller, and perhaps a connection to a new node before that.
+const CONTROL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum size of a request to a member, in bytes. The largest one lists 512 nodes to remove, in 10 KiB.
 const HANDSHAKE_BYTES_MAX: usize = 64 << 10;
-/// The same for a status, which has less than 256 bytes for each group.
-const STATUS_BYTES_MAX: usize = HANDSHAKE_BYTES_MAX + 256 * model::placement::GROUPS_COUNT_MAX as usize;
+/// The same for a waiting node. The cache of a map takes about 300 bytes for each node, and 50 for each removed one.
+const JOIN_BYTES_MAX: usize = 1 << 20;
+/// Maximum size of a response. A status with the map of 4,096 groups and 512 nodes takes about 3 MiB.
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 #[cfg(test)]
 mod tests {
@@ -451,10 +572,41 @@ mod tests {
                 "hello": "link", "lane": "mail", "cluster": ClusterId(1), "from": NodeId(2), "to": NodeId(3),
                 "protocol": { "min": 3, "max": max }, "version": "",
             });
-            let Ok(HandshakeRequest::Connect { protocol, .. }) = serde_json::from_value(request) else { panic!() };
-            ProtocolVersions::SUPPORTED.negotiate(protocol)
+            let Ok(HandshakeRequest::Connect(request)) = serde_json::from_value(request) else { panic!() };
+            ProtocolVersions::SUPPORTED.negotiate(request.protocol)
         };
         assert_eq!([6, 8, 9].map(connect), [None, None, Some(9)]);
+    }
+
+    #[test]
+    fn the_requests_of_version_0_4_are_understood_or_unknown() {
+        let parse = |text| serde_json::from_str::<HandshakeRequest>(text).unwrap();
+        assert!(matches!(parse(r#"{"hello":"who"}"#), HandshakeRequest::Status { map_digest: None }));
+        assert!(matches!(parse(r#"{"hello":"begin-again"}"#), HandshakeRequest::Unknown));
+        assert!(matches!(parse(r#"{"hello":"change","membership":{}}"#), HandshakeRequest::Unknown));
+    }
+
+    #[test]
+    fn version_0_4_understands_a_request_for_the_status_with_the_map() {
+        #[derive(Deserialize)]
+        #[serde(tag = "hello")]
+        enum OldRequest {
+            #[serde(rename = "who")]
+            Status,
+        }
+        let request = serde_json::to_string(&HandshakeRequest::Status { map_digest: Some(u64::MAX) }).unwrap();
+        assert!(matches!(serde_json::from_str(&request), Ok(OldRequest::Status)));
+    }
+
+    #[test]
+    fn a_map_and_a_control_request_survive_the_handshake() {
+        let map = crate::founding::tests::founding(3).map(8);
+        let status = NodeStatus { map: map.clone(), ..NodeStatus::new(NodeId(1), Fingerprint([1; 32]), 8) };
+        let text = serde_json::to_string(&HandshakeResponse::Node(Box::new(status))).unwrap();
+        assert!(matches!(serde_json::from_str(&text), Ok(HandshakeResponse::Node(status)) if status.map == map));
+        let sent = ClusterRequest::MoveReplica { group: model::GroupId(2), from: NodeId(u64::MAX), to: NodeId(3) };
+        let text = serde_json::to_string(&HandshakeRequest::Control { request: sent.clone() }).unwrap();
+        assert!(matches!(serde_json::from_str(&text), Ok(HandshakeRequest::Control { request }) if request == sent));
     }
 
     #[tokio::test]

@@ -1,4 +1,4 @@
-//! Node identity: a self-signed key pair, created with the data directory and pinned in the membership (ADR 0017).
+//! Node identity: a self-signed key pair, created with the data directory and pinned in the cluster map (ADR 0017).
 //!
 //! There is no certificate authority, and nothing expires.
 
@@ -30,7 +30,7 @@ pub struct Identity {
 /// The SHA-256 hash of a node's certificate, by which other nodes identify it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Fingerprint([u8; 32]);
+pub struct Fingerprint(pub [u8; 32]);
 
 /// The code that a waiting node prints for its operator only: half of its fingerprint, which authenticates the node,
 /// and a secret, which authorizes the join request.
@@ -40,11 +40,23 @@ pub struct JoinCode {
     secret: [u8; 16],
 }
 
-/// The shared secret of nodes that form a cluster automatically (`millrace serve --join`).
+/// The shared secret with which nodes form a cluster or join one (`millrace serve --join`).
 #[derive(Clone)]
 pub struct JoinSecret(hmac::Key);
 
+impl fmt::Debug for JoinSecret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("JoinSecret").finish_non_exhaustive()
+    }
+}
+
 impl JoinSecret {
+    /// Returns the secret with these bytes.
+    #[must_use]
+    pub fn new(secret: &[u8]) -> Self {
+        Self(hmac::Key::new(hmac::HMAC_SHA256, secret))
+    }
+
     /// Reads the secret from `file`. Returns `None` if the path is empty.
     ///
     /// # Errors
@@ -63,7 +75,7 @@ impl JoinSecret {
                 setting()
             );
         }
-        Ok(Some(Self(hmac::Key::new(hmac::HMAC_SHA256, secret.trim_ascii()))))
+        Ok(Some(Self::new(secret.trim_ascii())))
     }
 
     /// Derives the join code of the node with this fingerprint.
@@ -77,6 +89,13 @@ impl JoinSecret {
     #[must_use]
     pub fn proof(&self, fingerprint: Fingerprint) -> String {
         URL_SAFE_NO_PAD.encode(self.sign(b"proof", fingerprint))
+    }
+
+    /// Returns whether `proof` shows that the node with this fingerprint knows the secret. The comparison takes
+    /// constant time.
+    #[must_use]
+    pub fn verifies(&self, fingerprint: Fingerprint, proof: Option<&str>) -> bool {
+        proof.is_some_and(|proof| proof.as_bytes().ct_eq(self.proof(fingerprint).as_bytes()).into())
     }
 
     fn sign(&self, purpose: &[u8], node: Fingerprint) -> [u8; 16] {
@@ -101,6 +120,15 @@ impl Identity {
         let certificate = CertificateDer::from_pem_file(&path).with_context(failed)?;
         let key = PrivateKeyDer::from_pem_file(&path).with_context(failed)?;
         Ok(Arc::new(Self { certificate, key }))
+    }
+
+    /// Deletes the identity in a data directory.
+    ///
+    /// # Errors
+    ///
+    /// If the key file cannot be deleted.
+    pub fn delete(data: &Path) -> io::Result<()> {
+        atomic_file::remove_durably(data, FILE)
     }
 
     /// Returns the fingerprint of the node's certificate.
@@ -244,6 +272,15 @@ mod tests {
         assert!(code.matches(&code.to_string()));
         assert!(!code.matches(&JoinCode::new(node).expect("randomness").to_string()));
         assert!(!code.matches("") && "abc".parse::<JoinCode>().is_err());
+    }
+
+    #[test]
+    fn a_proof_holds_for_one_secret_and_one_key() {
+        let [secret, other] = [b"one", b"two"].map(|text| JoinSecret::new(text));
+        let (key, other_key) = (Fingerprint([1; 32]), Fingerprint([2; 32]));
+        let proof = secret.proof(key);
+        assert!(secret.verifies(key, Some(&proof)) && !secret.verifies(key, None) && !secret.verifies(key, Some("")));
+        assert!(!other.verifies(key, Some(&proof)) && !secret.verifies(other_key, Some(&proof)));
     }
 
     #[test]

@@ -14,11 +14,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use model::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::atomic_file;
 use super::identity::random;
-use super::membership::{MarkerFile, NodeId};
 
 /// One run of a process on a data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,6 +60,15 @@ pub(crate) enum IncarnationCheck {
 }
 
 impl Incarnations {
+    /// Deletes the history in a data directory.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be deleted.
+    pub fn delete(data: &Path) -> io::Result<()> {
+        atomic_file::remove_durably(data, FILE)
+    }
+
     /// Starts a new incarnation. If it cannot be written, as on a full disk, the previous incarnation continues.
     ///
     /// # Errors
@@ -118,6 +127,11 @@ impl Incarnations {
         }
     }
 
+    /// Forgets the incarnations of all peers but those that `keep` accepts.
+    pub(crate) fn retain(&self, keep: impl Fn(NodeId) -> bool) {
+        lock(&self.state).others.retain(|node, _| keep(*node));
+    }
+
     /// Returns whether this directory has had the incarnation. A peer's rejection may refer to an outdated handshake.
     #[must_use]
     pub(crate) fn contains(&self, incarnation: Incarnation) -> bool {
@@ -126,17 +140,22 @@ impl Incarnations {
 
     /// Records that this directory is a stale copy. Returns false if that was already recorded. Blocks on disk I/O.
     ///
-    /// From its next start the node is non-voting until it has caught up, so its peers can safely accept it again.
+    /// `advance_epoch` must durably silence the node's replicas from its next start. Only then is the history changed,
+    /// so that the peers accept the node again.
     ///
     /// # Errors
     ///
-    /// If the marker or the file cannot be written.
-    pub(crate) fn mark_stale(&self, forgotten: Incarnation) -> io::Result<bool> {
+    /// If `advance_epoch` fails, or the file cannot be written.
+    pub(crate) fn mark_stale(
+        &self,
+        forgotten: Incarnation,
+        advance_epoch: impl FnOnce() -> io::Result<()>,
+    ) -> io::Result<bool> {
         let mut is_stale = lock(&self.is_stale);
         if *is_stale {
             return Ok(false);
         }
-        MarkerFile::corruption(&self.data).create()?;
+        advance_epoch()?;
         let mut state = lock(&self.state).clone();
         let last = state.own.last().map_or(0, |last| last.number).max(forgotten.number);
         // Skip ahead, because a third node may remember later incarnations.
@@ -212,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_copy_is_rejected_until_it_restarts_as_non_voting() {
+    fn stale_copy_is_rejected_until_it_restarts_in_a_new_epoch() {
         let [node, copy_dir, other_dir] = dirs();
         let (incarnations, other) = (start(&node), start(&other_dir));
         std::fs::copy(node.path().join(FILE), copy_dir.path().join(FILE)).expect("copied");
@@ -224,7 +243,10 @@ mod tests {
             panic!("the copy is stale")
         };
         assert!(incarnations.contains(forgotten) && !copy.contains(forgotten));
-        assert!(copy.mark_stale(forgotten).expect("recorded") && MarkerFile::corruption(copy_dir.path()).exists());
+        assert!(copy.mark_stale(forgotten, || Err(io::ErrorKind::StorageFull.into())).is_err());
+        let restarted = start(&copy_dir).own_history();
+        assert_eq!(other.check_peer(NODE, &restarted), IncarnationCheck::Stale(forgotten), "the epoch is unchanged");
+        assert!(copy.mark_stale(forgotten, || Ok(())).expect("recorded"));
         copy.advance().expect("nothing is written");
         assert_eq!(
             other.check_peer(NODE, &copy.own_history()),

@@ -31,10 +31,13 @@ impl Keepalive {
         WatchedReader { reader, keepalive: self }
     }
 
-    /// Sends keepalives through `outbox` until the connection is dead, and returns the reason.
-    pub async fn run(&self, outbox: &Outbox) -> io::Error {
+    /// Sends keepalives through `outbox` until the connection is dead or `is_needed` fails, and returns the reason.
+    pub async fn run(&self, outbox: &Outbox, is_needed: impl Fn() -> bool) -> io::Error {
         while self.silent_ticks.get().is_none_or(|ticks| ticks < SILENT_TICKS_MAX) {
             tokio::time::sleep(TICK).await;
+            if !is_needed() {
+                return io::Error::other("the connection is idle, or the peer was removed");
+            }
             outbox.enqueue(EncodedFrame::default());
             self.silent_ticks.set(self.silent_ticks.get().map(|ticks| ticks + 1));
         }
@@ -74,12 +77,12 @@ mod tests {
     const MINUTE: Duration = Duration::from_secs(60);
 
     async fn idle_end(stream: DuplexStream) -> io::Error {
-        let (keepalive, outbox) = (Keepalive::default(), Outbox::new(PeerCompression::Never, Arc::default()));
-        outbox.set_connected(true);
+        let keepalive = Keepalive::default();
+        let outbox = Outbox::new(PeerCompression::Never, Arc::default(), Arc::default(), 10);
         let (read, write) = split(stream);
         let mut inbox = Inbox::new(keepalive.watch(read));
         tokio::select! {
-            error = keepalive.run(&outbox) => error,
+            error = keepalive.run(&outbox, || true) => error,
             written = outbox.write_to(write, None) => panic!("the writer ended: {written:?}"),
             message = inbox.next() => panic!("a keepalive was delivered: {message:?}"),
         }

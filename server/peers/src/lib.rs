@@ -1,84 +1,127 @@
 //! Outgoing connections to the other nodes of a cluster, and the state that they share.
 //!
-//! Each worker has three connections to every peer: for Raft messages, for forwarded reads, and for other forwarded
-//! requests. No kind of traffic thus blocks another. The node that opens a connection sends on it, and the other end
-//! (`PeerServer`) only responds. See docs/concepts/replication.md.
+//! Each worker has up to three connections to a peer, which it opens on demand: for Raft messages, for forwarded reads,
+//! and for other forwarded requests. The node that opens a connection sends on it, and the other end (`PeerServer`)
+//! only responds. See docs/concepts/replication.md and ADR 0070.
 
 pub mod atomic_file;
 pub mod channel;
 pub mod clock_sync;
+pub mod cluster_file;
 pub mod compression;
-mod connection;
 pub mod connectivity;
 pub mod feature_level;
 pub mod forward;
+pub mod founding;
 pub mod frame;
 pub mod handshake;
 pub mod identity;
 pub mod inbox;
 pub mod incarnation;
 pub mod keepalive;
-pub mod membership;
+mod map_text;
 pub mod mtls;
+pub mod neighbors;
 pub mod outbox;
-pub mod reconfig;
+mod pool;
+pub mod restored_part;
 pub mod source_addresses;
 pub mod traffic;
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use engine::driver::Leaders;
-use replication::ReplicaId;
-use telemetry::process;
+use engine::driver::{ClusterDirectory, Leaders};
+use model::NodeId;
+use replication::control::{ClusterMap, ControllerStatus, NodeFacts};
+use telemetry::{process, version};
+use tokio::sync::watch;
 
 use self::channel::Channel;
 use self::clock_sync::PeerClocks;
+use self::cluster_file::SharedClusterFile;
 use self::compression::PeerCompression;
-pub use self::connection::PeerConnectionPool;
 use self::connectivity::Connectivity;
-use self::identity::Identity;
+use self::feature_level::{FeatureLevel, rejection_reason};
+use self::founding::Founding;
+use self::handshake::{
+    ConnectRequest, ConnectionKind, HandshakeRequest, HandshakeResponse, NodeStatus, ProtocolVersions, exchange,
+    request_status,
+};
+use self::identity::{Fingerprint, Identity};
 use self::incarnation::{Incarnation, IncarnationCheck, Incarnations};
-use self::membership::{Member, Membership, NodeId};
-use self::outbox::Outbox;
-use self::reconfig::Reconfiguration;
+use self::mtls::PeerCertificates;
+use self::outbox::{Outbox, SendBudget};
+pub use self::pool::PeerConnectionPool;
 use self::traffic::Traffic;
 
 /// A worker's view of its cluster.
 #[derive(Clone)]
 pub struct Peers {
     /// This node's ID.
-    pub me: ReplicaId,
+    pub me: NodeId,
     /// The key with which this node authenticates itself.
     pub identity: Arc<Identity>,
-    /// The members with which this process started.
-    pub membership: Arc<Membership>,
+    /// The cluster's ID and founders.
+    pub founding: Arc<Founding>,
+    /// The [`ClusterMap::digest`] of the founding map.
+    pub founding_digest: u64,
+    /// The source of the cluster map and the feature level.
+    pub directory: Arc<ClusterDirectory>,
     /// The leader of each group, as far as this node knows.
     pub leaders: Arc<Leaders>,
-    /// Records changes of the membership.
-    pub reconfiguration: Arc<Reconfiguration>,
+    /// This node's `cluster.toml`.
+    pub file: Arc<SharedClusterFile>,
     /// The known runs of each node.
     pub incarnations: Arc<Incarnations>,
     /// The offsets of the other nodes' clocks.
     pub clocks: Arc<PeerClocks>,
     /// State of the outgoing connections of all workers.
     pub connectivity: Arc<Connectivity>,
+    /// The counters of the traffic that all workers have sent.
+    pub traffic: Arc<Traffic>,
+    /// The controller's volatile state, while this node leads group 0.
+    pub controller_status: watch::Sender<Option<ControllerStatus>>,
     /// See [`identity::JoinSecret::proof`].
     pub join_proof: Option<String>,
     /// This node's availability zone, or empty if none is configured.
     pub zone: Arc<str>,
     /// The compression of messages to other nodes.
     pub compression: PeerCompression,
-    /// This worker's counters of sent traffic.
-    pub traffic: Arc<Traffic>,
+    /// The number of this worker.
+    pub worker: u16,
+    /// The memory of this worker's outboxes.
+    pub send_budget: Arc<SendBudget>,
 }
 
 impl Peers {
+    /// Returns this node's current cluster map.
+    #[must_use]
+    pub fn map(&self) -> ClusterMap {
+        self.directory.map()
+    }
+
+    /// Returns the feature level that the cluster is known to have reached.
+    ///
+    /// A node whose replica of group 0 is missing or silent learns it from the map, whose rows need level 3.
+    #[must_use]
+    pub fn feature_level(&self) -> u32 {
+        let by_map = if self.map().digest() == self.founding_digest { 0 } else { FeatureLevel::Scale as u32 };
+        self.directory.view().feature_level().max(by_map)
+    }
+
+    /// Returns true if the cluster has reached feature level 3, and so accepts requests to its controller.
+    #[must_use]
+    pub fn has_controller(&self) -> bool {
+        self.feature_level() >= FeatureLevel::Scale as u32
+    }
+
     /// Creates the outbox for a connection to or from a peer.
     #[must_use]
-    pub fn outbox(&self, to: ReplicaId) -> Outbox {
-        Outbox::new(self.compression, self.traffic.counters(to))
+    pub fn outbox(&self, to: NodeId) -> Outbox {
+        let (sent, protocol) = (self.traffic.counters(to, self.worker), ProtocolVersions::min_at(self.feature_level()));
+        Outbox::new(self.compression, sent, Arc::clone(&self.send_budget), protocol)
     }
 
     /// Opens a TLS connection to a member. Both ends are authenticated by their keys.
@@ -86,8 +129,32 @@ impl Peers {
     /// # Errors
     ///
     /// If the member is unreachable, or a different node responds at its address.
-    pub async fn connect_to(&self, node: &Member) -> io::Result<Channel> {
-        channel::open_to(&node.address, node.key, Some(&self.identity)).await
+    pub async fn connect_to(&self, node: &NodeFacts) -> io::Result<Channel> {
+        channel::open_to(&node.address, Fingerprint(node.key), Some(&self.identity)).await
+    }
+
+    /// Fetches a member's map, and merges it into this node's.
+    ///
+    /// # Errors
+    ///
+    /// If the member is unknown or unreachable.
+    pub async fn fetch_map(&self, node: NodeId) -> io::Result<()> {
+        let map = self.map();
+        let mut stream = self.connect_to(find(&map, node)?).await?;
+        self.merge_map(&request_status(&mut stream, Some(map.digest())).await?)
+    }
+
+    /// Merges the map in the status of a node that has been authenticated.
+    ///
+    /// # Errors
+    ///
+    /// If that node does not belong to this cluster.
+    pub fn merge_map(&self, status: &NodeStatus) -> io::Result<()> {
+        if status.cluster.as_ref().is_none_or(|theirs| theirs.cluster != self.founding.cluster) {
+            return Err(io::Error::other(format!("node {} does not belong to this node's cluster", status.id)));
+        }
+        status.map.iter().for_each(|map| self.directory.merge_map(map));
+        Ok(())
     }
 
     /// Checks the incarnations in a peer's handshake. Returns an incarnation that the peer has forgotten, if any.
@@ -101,6 +168,57 @@ impl Peers {
         None
     }
 
+    /// Opens a connection and performs the handshake.
+    ///
+    /// Also returns the negotiated protocol version, and the peer's number of shards per storage class.
+    async fn open(&self, to: NodeId, kind: ConnectionKind) -> io::Result<(Channel, u16, u8)> {
+        let map = self.map();
+        let node = find(&map, to)?;
+        let mut stream = if self.founding.is_encrypted || PeerCertificates::active().is_some() {
+            self.connect_to(node).await?
+        } else {
+            channel::open_plaintext(&node.address).await?
+        };
+        let (request, sent_at, address) = (self.connect_request(to, kind), Instant::now(), &node.address);
+        let rejected = |reason: String| io::Error::new(io::ErrorKind::PermissionDenied, reason);
+        match exchange(&mut stream, &request).await? {
+            HandshakeResponse::Connected { time, protocol, class_shards } => {
+                let clock_check = self.clocks.record_and_check(&map, to, time, sent_at.elapsed());
+                clock_check.map_err(|skew| rejected(skew.to_string()))?;
+                match rejection_reason(to, ProtocolVersions::feature_level_of(protocol), self.feature_level()) {
+                    Some(reason) => Err(rejected(reason)),
+                    None => Ok((stream, protocol, class_shards)),
+                }
+            }
+            HandshakeResponse::StaleDirectory { incarnation } => {
+                self.handle_stale_report(to, incarnation).await?;
+                Err(io::Error::other(format!("{address} has seen a later incarnation of this node")))
+            }
+            HandshakeResponse::Rejected { reason } => {
+                Err(rejected(format!("{address} rejected the connection: {reason}")))
+            }
+            HandshakeResponse::Node(_)
+            | HandshakeResponse::Joined
+            | HandshakeResponse::Admitted { .. }
+            | HandshakeResponse::Control { .. }
+            | HandshakeResponse::Unavailable { .. }
+            | HandshakeResponse::Done => Err(io::Error::other(format!("{address} sent an unexpected response"))),
+        }
+    }
+
+    fn connect_request(&self, to: NodeId, lane: ConnectionKind) -> HandshakeRequest {
+        HandshakeRequest::Connect(ConnectRequest {
+            lane,
+            cluster: self.founding.cluster,
+            from: self.me,
+            to,
+            protocol: ProtocolVersions::SUPPORTED,
+            version: version::full().to_owned(),
+            incarnations: self.incarnations.own_history(),
+            configurations: self.founding.configurations(),
+        })
+    }
+
     /// See [`Incarnations::advance`]. After a failure, the next call records the state.
     async fn advance_incarnation(&self) {
         let incarnations = Arc::clone(&self.incarnations);
@@ -110,28 +228,27 @@ impl Peers {
     }
 
     /// Handles a peer's report that this node has forgotten an incarnation. If the report is correct, the data
-    /// directory is stale, and the node restarts as non-voting.
+    /// directory is stale, and the node restarts in a new epoch.
     async fn handle_stale_report(&self, node: NodeId, forgotten: Incarnation) -> io::Result<()> {
         if self.incarnations.contains(forgotten) {
             return Ok(());
         }
-        if self.reconfiguration.origin_marker().exists() {
-            return Err(io::Error::other(
-                "this data directory is a stale copy from before the other nodes became voters. Put the current \
-                 directory back, or replace the node with `millrace cluster replace`",
-            ));
-        }
-        let incarnations = Arc::clone(&self.incarnations);
-        if tokio::task::spawn_blocking(move || incarnations.mark_stale(forgotten)).await?? {
+        let (incarnations, file) = (Arc::clone(&self.incarnations), Arc::clone(&self.file));
+        if tokio::task::spawn_blocking(move || incarnations.mark_stale(forgotten, || file.advance_epoch(0))).await?? {
             tracing::error!(
                 reported_by = %node,
-                "stale data directory: a peer has seen a later state of this node; restarting as non-voting until \
-                 caught up. Start all other nodes, and check `millrace cluster status`"
+                "stale data directory: a peer has seen a later state of this node; restarting to replace its \
+                 replicas. Start all other nodes, and check `millrace cluster status`"
             );
             process::request_restart()?;
         }
         Ok(())
     }
+}
+
+fn find(map: &ClusterMap, node: NodeId) -> io::Result<&NodeFacts> {
+    let unknown = || io::Error::other(format!("this node's cluster map has no node {node}"));
+    map.node(node).map(|node| &node.facts).ok_or_else(unknown)
 }
 
 /// Maximum time that a handshake waits for a peer's new incarnation to be written to disk.

@@ -1,89 +1,203 @@
-//! The send queue of a peer connection.
+//! The send queues of a worker's peer connections, and their memory budget.
+//!
+//! A queue may grow while it is smaller than the unused part of the budget. This is the dynamic threshold of
+//! shared-memory switches (Choudhury and Hahne, 1998): N stalled peers each get one part in N + 1, and one part stays
+//! free for the other peers.
 
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 
 use engine::peer_codec::{DeltaCodec, EncodedFrame};
-use model::GroupId;
+use model::{GroupId, NodeId};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _, BufWriter};
 use tokio::sync::Notify;
 
 use super::compression::{FrameWriter, PeerCompression};
 use super::traffic::SentCounters;
 
-/// Queued messages for one peer, in sending order.
+/// One of a worker's connections to a peer. No kind of traffic waits behind another (head-of-line blocking).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Lane {
+    /// Raft messages.
+    Replication,
+    /// Forwarded reads, whose responses are large.
+    Reads,
+    /// All other forwarded requests.
+    Requests,
+}
+
+/// The outboxes of one worker's outgoing connections.
+pub struct Outboxes {
+    new_outbox: Box<dyn Fn(NodeId) -> Outbox>,
+    by_lane: RefCell<BTreeMap<(NodeId, Lane), Rc<Outbox>>>,
+    /// The outboxes whose connections no task has started to open.
+    unopened: RefCell<VecDeque<(NodeId, Lane, Rc<Outbox>)>>,
+    created: Notify,
+}
+
+/// The bytes in all outboxes of one worker.
+#[derive(Debug, Default)]
+pub struct SendBudget {
+    used_bytes: AtomicUsize,
+}
+
+/// Queued messages for one connection, in sending order.
 pub struct Outbox {
     compression: PeerCompression,
     sent: Arc<SentCounters>,
+    budget: Arc<SendBudget>,
     queue: RefCell<VecDeque<EncodedFrame>>,
+    /// The bytes in `queue` and in the message that is being written.
     queued_bytes: Cell<usize>,
-    /// True while the connection is open.
-    is_connected: Cell<bool>,
+    state: Cell<State>,
     /// The peer's number of shards per storage class, once its handshake has reported it.
-    pub class_shards: Cell<Option<u8>>,
-    /// Protocol version of the latest connection; 0 before the first.
-    pub(crate) protocol: Cell<u16>,
+    pub(crate) class_shards: Cell<Option<u8>>,
+    protocol: Cell<u16>,
+    /// Set by [`Outboxes::get`], and cleared by the check for an idle connection.
+    pub(crate) is_used: Cell<bool>,
     message_queued: Notify,
     message_sent: Notify,
 }
 
-impl Outbox {
-    /// Creates a disconnected outbox.
-    #[must_use]
-    pub(crate) fn new(compression: PeerCompression, sent: Arc<SentCounters>) -> Self {
-        let (queue, message_queued, message_sent) = (RefCell::default(), Notify::new(), Notify::new());
-        Self {
-            compression,
-            sent,
-            queue,
-            queued_bytes: Cell::new(0),
-            is_connected: Cell::new(false),
-            class_shards: Cell::new(None),
-            protocol: Cell::new(0),
-            message_queued,
-            message_sent,
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    /// The first attempt to connect is in progress, and messages wait for it.
+    Opening,
+    Open,
+    /// The connection has failed, and messages are dropped until another attempt succeeds.
+    Failed,
+}
+
+impl Outboxes {
+    /// Creates an empty set, in which `new_outbox` creates each outbox.
+    pub(crate) fn new(new_outbox: impl Fn(NodeId) -> Outbox + 'static) -> Self {
+        let (by_lane, unopened) = (RefCell::default(), RefCell::default());
+        Self { new_outbox: Box::new(new_outbox), by_lane, unopened, created: Notify::new() }
+    }
+
+    /// Returns the outbox of a connection, which is opened if necessary. Do not keep it: an idle connection is closed.
+    pub fn get(&self, to: NodeId, lane: Lane) -> Rc<Outbox> {
+        let mut by_lane = self.by_lane.borrow_mut();
+        let outbox = by_lane.entry((to, lane)).or_insert_with(|| {
+            let outbox = Rc::new((self.new_outbox)(to));
+            self.unopened.borrow_mut().push_back((to, lane, Rc::clone(&outbox)));
+            self.created.notify_one();
+            outbox
+        });
+        outbox.is_used.set(true);
+        Rc::clone(outbox)
+    }
+
+    /// Returns the outbox of a connection, unless it has been closed or was never needed.
+    pub fn existing(&self, to: NodeId, lane: Lane) -> Option<Rc<Outbox>> {
+        self.by_lane.borrow().get(&(to, lane)).cloned()
+    }
+
+    /// Waits for an outbox whose connection must be opened.
+    pub(crate) async fn next_unopened(&self) -> (NodeId, Lane, Rc<Outbox>) {
+        loop {
+            let next = self.unopened.borrow_mut().pop_front();
+            match next {
+                Some(next) => return next,
+                None => self.created.notified().await,
+            }
         }
     }
 
-    /// Returns whether `group` belongs to a storage-class shard that the peer does not have.
+    /// Forgets the outbox of a connection that was closed for good.
+    pub(crate) fn remove(&self, to: NodeId, lane: Lane) {
+        self.by_lane.borrow_mut().remove(&(to, lane));
+    }
+}
+
+impl Outbox {
+    /// Creates the outbox of a connection that is being opened. The peer is known to speak `protocol`.
+    #[must_use]
+    pub(crate) fn new(
+        compression: PeerCompression,
+        sent: Arc<SentCounters>,
+        budget: Arc<SendBudget>,
+        protocol: u16,
+    ) -> Self {
+        Self {
+            compression,
+            sent,
+            budget,
+            queue: RefCell::default(),
+            queued_bytes: Cell::new(0),
+            state: Cell::new(State::Opening),
+            class_shards: Cell::new(None),
+            protocol: Cell::new(protocol),
+            is_used: Cell::new(false),
+            message_queued: Notify::new(),
+            message_sent: Notify::new(),
+        }
+    }
+
+    /// Returns whether `group` belongs to a storage-class shard that the peer is known not to have.
     ///
-    /// The peer would close the connection on receiving a message for such a group.
+    /// Version 0.4.0 closes the connection on receiving a message for such a group.
     pub fn is_unknown_group(&self, group: GroupId) -> bool {
         group.class_shard().zip(self.class_shards.get()).is_some_and(|(number, count)| number >= count)
     }
 
-    /// Records that the connection has opened or closed, and drops all queued messages.
-    pub fn set_connected(&self, is_connected: bool) {
-        self.is_connected.set(is_connected);
-        self.queue.borrow_mut().clear();
-        self.queued_bytes.set(0);
+    /// Returns the highest protocol version that the peer is known to speak.
+    #[must_use]
+    pub const fn protocol(&self) -> u16 {
+        self.protocol.get()
+    }
+
+    /// Records that the connection has opened, with this protocol version.
+    pub(crate) fn set_open(&self, protocol: u16) {
+        self.state.set(State::Open);
+        self.protocol.set(protocol);
+    }
+
+    /// Records that the connection has closed or could not be opened, and drops all queued messages.
+    pub fn set_failed(&self) {
+        self.state.set(State::Failed);
+        // This also frees the queue's own memory, which a stalled peer makes large.
+        self.queue.take();
+        self.release(self.queued_bytes.get());
     }
 
     /// Returns whether the connection is open.
     #[must_use]
-    pub(crate) const fn is_connected(&self) -> bool {
-        self.is_connected.get()
+    pub fn is_connected(&self) -> bool {
+        self.state.get() == State::Open
     }
 
-    /// Returns whether the connection is open and the queue is below its limit.
+    /// Returns whether the connection has failed and is not open again, so that messages are dropped.
+    #[must_use]
+    pub fn is_failed(&self) -> bool {
+        self.state.get() == State::Failed
+    }
+
+    /// Returns whether the connection has not failed, and the queue is below its share of the budget.
     #[must_use]
     pub fn has_capacity(&self) -> bool {
-        self.is_connected.get() && self.queued_bytes.get() < BYTES_MAX
+        let free_bytes = BUDGET_BYTES.saturating_sub(self.budget.used_bytes.load(Relaxed));
+        !self.is_failed() && self.queued_bytes.get() < free_bytes.max(SHARE_BYTES_MIN)
     }
 
-    /// Queues a message. Drops it if the connection is closed.
+    /// Queues a message. Drops it if the connection has failed.
     pub fn enqueue(&self, message: EncodedFrame) {
-        if self.is_connected.get() {
-            self.queued_bytes.set(self.queued_bytes.get() + message.bytes());
+        if !self.is_failed() {
+            let bytes = message.bytes();
+            self.queued_bytes.set(self.queued_bytes.get() + bytes);
+            self.budget.used_bytes.fetch_add(bytes, Relaxed);
             self.queue.borrow_mut().push_back(message);
             self.message_queued.notify_one();
         }
     }
 
-    /// Waits until the queue is below its limit or the connection is closed.
+    /// Waits until the queue is below its share of the budget, or the connection has failed.
     pub async fn wait_for_capacity(&self) {
-        while self.is_connected.get() && !self.has_capacity() {
+        while !self.is_failed() && !self.has_capacity() {
             self.message_sent.notified().await;
         }
     }
@@ -104,17 +218,86 @@ impl Outbox {
                 self.sent.count.add(1);
                 self.sent.uncompressed_bytes.add(uncompressed_bytes as u64);
                 self.sent.bytes.add(sent_bytes as u64);
-                self.queued_bytes.set(self.queued_bytes.get().saturating_sub(uncompressed_bytes));
-                self.message_sent.notify_one();
+                self.release(uncompressed_bytes);
             } else {
                 out.flush().await?;
                 self.message_queued.notified().await;
             }
         }
     }
+
+    fn release(&self, bytes: usize) {
+        let bytes = bytes.min(self.queued_bytes.get());
+        self.queued_bytes.set(self.queued_bytes.get() - bytes);
+        self.budget.used_bytes.fetch_sub(bytes, Relaxed);
+        self.message_sent.notify_one();
+    }
+}
+
+impl Drop for Outbox {
+    fn drop(&mut self) {
+        self.release(self.queued_bytes.get());
+    }
 }
 
 /// Size of the write buffer, which coalesces small messages.
 const BUFFER_BYTES: usize = 64 << 10;
-/// Queue size in bytes at which backpressure begins.
-const BYTES_MAX: usize = 32 << 20;
+/// The budget of one worker. Each queue can exceed its share by one message, and by the responses that are under way.
+const BUDGET_BYTES: usize = 64 << 20;
+/// The size up to which a queue accepts messages even if the budget is used up.
+const SHARE_BYTES_MIN: usize = 16 << 10;
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    fn outboxes() -> Outboxes {
+        let budget = Arc::new(SendBudget::default());
+        Outboxes::new(move |_| Outbox::new(PeerCompression::Never, Arc::default(), Arc::clone(&budget), 10))
+    }
+
+    /// Queues messages of 1 MiB for a peer that reads nothing, and returns how many fit.
+    fn fill(outboxes: &Outboxes, node: u64) -> usize {
+        let (outbox, payload) = (outboxes.get(NodeId(node), Lane::Replication), Bytes::from(vec![0; MIB]));
+        let enqueue = |_: &usize| {
+            let has_capacity = outbox.has_capacity();
+            if has_capacity {
+                outbox.enqueue(EncodedFrame { head: Vec::new(), payload: vec![payload.clone()] });
+            }
+            has_capacity
+        };
+        (0..1000).take_while(enqueue).count()
+    }
+
+    #[test]
+    fn stalled_peers_share_the_budget_and_never_block_another_peer() {
+        let outboxes = outboxes();
+        let queued: Vec<_> = (1..=9).map(|node| fill(&outboxes, node)).collect();
+        assert_eq!(queued, [32, 16, 8, 4, 2, 1, 1, 1, 1]);
+    }
+
+    #[test]
+    fn a_failed_or_closed_connection_returns_its_bytes() {
+        let outboxes = outboxes();
+        fill(&outboxes, 1);
+        outboxes.get(NodeId(1), Lane::Replication).set_failed();
+        assert_eq!((fill(&outboxes, 1), fill(&outboxes, 2)), (0, 32));
+        outboxes.unopened.take();
+        outboxes.remove(NodeId(2), Lane::Replication);
+        assert_eq!(fill(&outboxes, 3), 32);
+    }
+
+    #[tokio::test]
+    async fn a_connection_is_opened_once_and_only_on_demand() {
+        let (outboxes, node) = (outboxes(), NodeId(1));
+        assert!(outboxes.existing(node, Lane::Reads).is_none());
+        let first = outboxes.get(node, Lane::Reads);
+        assert!(Rc::ptr_eq(&first, &outboxes.get(node, Lane::Reads)));
+        assert!(Rc::ptr_eq(&first, &outboxes.next_unopened().await.2));
+        assert!(outboxes.unopened.borrow().is_empty());
+    }
+}

@@ -1,10 +1,11 @@
-//! The IP address from which each member last connected, as a fallback for stale DNS records.
+//! The IP address from which each member last connected, as a fallback for a stale address.
 //!
-//! A restarted container usually has a new IP address, and resolvers cache the old one for up to a minute. The restarted
-//! node can still reach its peers, which learn the new address from its connections. An address is only a hint: every
-//! connection verifies the member's key. Like a resolver's cache, the table belongs to the process. See ADR 0058.
+//! A restarted container usually has a new IP address, and resolvers cache the old one for up to a minute. The
+//! restarted node can still reach its peers, which learn the new address from its connections. An address is only a
+//! hint: every connection verifies the member's key. Like a resolver's cache, the table belongs to the process. See ADR
+//! 0058.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -20,15 +21,21 @@ pub fn all() -> Vec<(Fingerprint, IpAddr)> {
     lock().iter().map(|(key, source)| (*key, *source)).collect()
 }
 
-/// Returns `address` with its host name replaced by the member's source address.
+/// Forgets all source addresses but those of `members`.
+pub(crate) fn retain(members: &BTreeSet<Fingerprint>) {
+    lock().retain(|key, _| members.contains(key));
+}
+
+/// Returns `address` with its host replaced by the member's source address, unless that would be of no use.
 ///
-/// Returns `None` if the member has not connected, or if `address` has no host name and so cannot be stale.
+/// An IP address can be stale too. The map shows a new one only after group 0 has committed it, which may need the
+/// member's vote.
 pub(crate) fn substitute(address: &str, key: Fingerprint) -> Option<SocketAddr> {
-    if address.parse::<SocketAddr>().is_ok() {
+    let source = *lock().get(&key)?;
+    if address.parse::<SocketAddr>().is_ok_and(|known| known.ip().to_canonical() == source || source.is_loopback()) {
         return None;
     }
-    let port = address.rsplit_once(':')?.1.parse().ok()?;
-    lock().get(&key).map(|source| SocketAddr::new(*source, port))
+    Some(SocketAddr::new(source, address.rsplit_once(':')?.1.parse().ok()?))
 }
 
 fn lock() -> MutexGuard<'static, BTreeMap<Fingerprint, IpAddr>> {
@@ -36,3 +43,18 @@ fn lock() -> MutexGuard<'static, BTreeMap<Fingerprint, IpAddr>> {
 }
 
 static SOURCES: Mutex<BTreeMap<Fingerprint, IpAddr>> = Mutex::new(BTreeMap::new());
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_name_or_another_ip_address_is_replaced() {
+        let key = Fingerprint([0xa5; 32]);
+        assert_eq!(substitute("node:7070", key), None);
+        record(key, [10, 0, 0, 2].into());
+        let source = Some(SocketAddr::from(([10, 0, 0, 2], 7070)));
+        let addresses = ["node:7070", "10.0.0.1:7070", "10.0.0.2:7070"];
+        assert_eq!(addresses.map(|address| substitute(address, key)), [source, source, None]);
+    }
+}

@@ -2,17 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use replication::ReplicaId;
+use model::NodeId;
 use telemetry::metrics::page::MetricsPage;
 use telemetry::metrics::{Counter, catalog};
 
-use super::membership::NodeId;
-
-/// One worker's traffic counters, by peer.
+/// The traffic counters, by peer and worker.
 #[derive(Debug, Default)]
-pub struct Traffic(BTreeMap<ReplicaId, Arc<SentCounters>>);
+pub struct Traffic(Mutex<BTreeMap<NodeId, ByWorker>>);
+
+type ByWorker = BTreeMap<u16, Arc<SentCounters>>;
 
 /// Counters of the messages sent to one peer.
 #[derive(Debug, Default)]
@@ -26,31 +26,30 @@ pub(crate) struct SentCounters {
 }
 
 impl Traffic {
-    /// Creates zeroed counters for these peers.
-    #[must_use]
-    pub fn new(nodes: impl Iterator<Item = ReplicaId>) -> Self {
-        Self(nodes.map(|node| (node, Arc::default())).collect())
+    /// Returns a worker's counters for a peer.
+    pub(crate) fn counters(&self, node: NodeId, worker: u16) -> Arc<SentCounters> {
+        Arc::clone(self.lock().entry(node).or_default().entry(worker).or_default())
     }
 
-    /// Returns the counters for a peer.
-    #[must_use]
-    pub(crate) fn counters(&self, node: ReplicaId) -> Arc<SentCounters> {
-        self.0.get(&node).cloned().unwrap_or_default()
+    /// Forgets the counters of all peers but those that `keep` accepts, and those with a connection.
+    pub(crate) fn retain(&self, keep: impl Fn(NodeId) -> bool) {
+        self.lock().retain(|node, workers| keep(*node) || workers.values().any(|sent| Arc::strong_count(sent) > 1));
     }
-}
 
-/// Writes the totals of all workers. Writes nothing on a standalone node.
-pub fn collect(page: &mut MetricsPage<'_>, workers: &[Arc<Traffic>]) -> fmt::Result {
-    let Some(first) = workers.first() else { return Ok(()) };
-    let totals = |get: fn(&SentCounters) -> &Counter| {
-        first.0.keys().map(move |node| {
-            let counters = workers.iter().filter_map(|worker| worker.0.get(node));
-            ([NodeId(node.0)], counters.map(|sent| get(sent).get()).sum::<u64>())
-        })
-    };
-    page.family(&catalog::PEER_SENT_MESSAGES_TOTAL, totals(|sent| &sent.count))?;
-    page.family(&catalog::PEER_SENT_BYTES_TOTAL, totals(|sent| &sent.bytes))?;
-    page.family(&catalog::PEER_UNCOMPRESSED_BYTES_TOTAL, totals(|sent| &sent.uncompressed_bytes))
+    /// Writes the totals of all workers.
+    pub fn collect(&self, page: &mut MetricsPage<'_>) -> fmt::Result {
+        let peers = self.lock();
+        let totals = |get: fn(&SentCounters) -> &Counter| {
+            peers.iter().map(move |(node, workers)| ([node], workers.values().map(|sent| get(sent).get()).sum::<u64>()))
+        };
+        page.family(&catalog::PEER_SENT_MESSAGES_TOTAL, totals(|sent| &sent.count))?;
+        page.family(&catalog::PEER_SENT_BYTES_TOTAL, totals(|sent| &sent.bytes))?;
+        page.family(&catalog::PEER_UNCOMPRESSED_BYTES_TOTAL, totals(|sent| &sent.uncompressed_bytes))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, ByWorker>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 #[cfg(test)]
@@ -60,12 +59,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn page_sums_the_traffic_of_all_workers() {
-        let workers = [(); 2].map(|()| Arc::new(Traffic::new([ReplicaId(10), ReplicaId(11)].into_iter())));
-        workers[0].counters(ReplicaId(10)).bytes.add(3);
-        workers[1].counters(ReplicaId(10)).bytes.add(4);
-        workers[1].counters(ReplicaId(11)).uncompressed_bytes.add(5);
-        let page = Exporter::new(move |page| collect(page, &workers)).render();
+    fn page_sums_the_traffic_of_all_workers_to_the_current_peers() {
+        let traffic = Traffic::default();
+        traffic.counters(NodeId(10), 0).bytes.add(3);
+        traffic.counters(NodeId(10), 1).bytes.add(4);
+        traffic.counters(NodeId(11), 1).uncompressed_bytes.add(5);
+        traffic.counters(NodeId(12), 0).bytes.add(6);
+        traffic.retain(|node| node != NodeId(12));
+        let page = Exporter::new(move |page| traffic.collect(page)).render();
         for line in [
             "# TYPE millrace_peer_sent_bytes counter",
             "millrace_peer_sent_bytes_total{node=\"000000000000000a\"} 7",
@@ -73,6 +74,6 @@ mod tests {
         ] {
             assert!(page.lines().any(|found| found == line), "{page}");
         }
-        assert_eq!(Exporter::new(|page| collect(page, &[])).render(), "# EOF\n", "a standalone node");
+        assert!(!page.contains("000000000000000c"), "{page}");
     }
 }

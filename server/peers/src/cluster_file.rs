@@ -1,0 +1,265 @@
+//! `cluster.toml`, the file that makes a data directory a member of a cluster.
+//!
+//! Every field that version 0.4.0 does not know is omitted while it has its default. That version can therefore read
+//! the file until the cluster reaches feature level 3 or the node loses state, and rejects the file afterwards.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::{fs, io};
+
+use anyhow::{Context as _, anyhow, bail};
+use engine::driver::cluster_clock;
+use engine::shard::NodeMembership;
+use model::{GroupId, NodeId};
+use replication::control::{ClusterMap, next_epoch};
+use replication::membership::Store;
+use serde::{Deserialize, Serialize};
+
+use super::atomic_file;
+use super::founding::Founding;
+
+/// The contents of `cluster.toml`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ClusterFile {
+    /// This node's [`Store::epoch`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub epoch: u64,
+    /// The part of the map that the node needs to find its cluster. `None` until the cluster has stored a map.
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "super::map_text")]
+    pub map: Option<ClusterMap>,
+    /// True if the operator has ordered this node to become the only voter of group 0 at its next start.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub recovers_metadata: bool,
+    /// True if the cluster has confirmed this node's removal, and the directory is being cleared.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_clearing: bool,
+    /// The part that is the same on all nodes.
+    #[serde(flatten)]
+    pub founding: Founding,
+}
+
+/// The `cluster.toml` of a running node. All methods block while a change is being written.
+#[derive(Debug)]
+pub struct SharedClusterFile {
+    data: PathBuf,
+    contents: Mutex<ClusterFile>,
+}
+
+impl ClusterFile {
+    /// Returns the file of a node that has just joined.
+    #[must_use]
+    pub const fn new(founding: Founding, map: Option<ClusterMap>) -> Self {
+        Self { epoch: 0, map, recovers_metadata: false, is_clearing: false, founding }
+    }
+
+    /// Reads the file in a data directory. Returns `None` if the node is not a cluster member.
+    ///
+    /// # Errors
+    ///
+    /// A message for the operator, if the file cannot be read or is corrupt.
+    pub fn load(data: &Path) -> anyhow::Result<Option<Self>> {
+        let path = data.join(FILE);
+        let text = match fs::read_to_string(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            read => read.with_context(|| format!("cannot read {}", path.display()))?,
+        };
+        let corrupt = || {
+            anyhow!(
+                "{} is corrupt. Do not copy it from another node. Start this node with an empty data directory, so \
+                 that it joins as a new node",
+                path.display()
+            )
+        };
+        let (covered, checksum) = text.rsplit_once(CHECKSUM).ok_or_else(corrupt)?;
+        if checksum.trim() != format!("{:08x}", crc32c::crc32c(covered.as_bytes())) {
+            return Err(corrupt());
+        }
+        let too_new = || format!("{} is from a later version of Millrace. Run that version", path.display());
+        toml::from_str(covered).map(Some).with_context(too_new)
+    }
+
+    /// Writes the file to a data directory atomically.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be written.
+    pub fn record(&self, data: &Path) -> io::Result<()> {
+        let fields = toml::to_string(self).map_err(io::Error::other)?;
+        let covered =
+            format!("# This node's place in its cluster. Do not edit it, or copy it to another node.\n{fields}");
+        let checksum = crc32c::crc32c(covered.as_bytes());
+        atomic_file::write_atomically(data, FILE, &format!("{covered}{CHECKSUM}{checksum:08x}\n"))
+    }
+
+    /// Durably deletes the file in a data directory.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be deleted.
+    pub fn delete(data: &Path) -> io::Result<()> {
+        atomic_file::remove_durably(data, FILE)
+    }
+
+    /// Checks that version 0.4.0 has left no membership change or recovery unfinished in the directory `data`.
+    ///
+    /// # Errors
+    ///
+    /// A message for the operator, if it has.
+    pub fn check_upgradable(&self, data: &Path) -> anyhow::Result<()> {
+        let has_marker = |name: &str| data.join(name).exists();
+        let (problem, remedy) = if self.founding.is_unfinished() || has_marker("first") {
+            ("an unfinished membership change", "run the interrupted `millrace cluster` command again, ")
+        } else if has_marker("newcomer") || has_marker("damaged") {
+            ("an unfinished recovery", "")
+        } else {
+            return Ok(());
+        };
+        bail!(
+            "data directory {} has {problem} of version 0.4.0. Nothing was changed. Start this node with version \
+             0.4.0, {remedy}and upgrade it when `millrace cluster status` reports HEALTHY",
+            data.display()
+        )
+    }
+
+    /// Returns the engine's view of the file, on the node `me`.
+    #[must_use]
+    pub fn membership(&self, me: NodeId) -> NodeMembership {
+        NodeMembership::new(Store { node: me, epoch: self.epoch }, self.founding.ids().collect())
+    }
+
+    /// Returns true if this node is a cluster of one that has never had another node, and waits for no part.
+    #[must_use]
+    pub fn was_always_alone(&self) -> bool {
+        let is_unchanged = |map: &ClusterMap| {
+            map.nodes().len() == 1 && map.group(GroupId::METADATA).is_some_and(|group| group.configuration().index == 0)
+        };
+        self.founding.nodes.len() == 1
+            && self.founding.restore.is_none()
+            && self.epoch == 0
+            && self.map.as_ref().is_none_or(is_unchanged)
+    }
+}
+
+impl SharedClusterFile {
+    /// Returns the file in the directory `data`, which has these contents.
+    #[must_use]
+    pub fn new(data: &Path, contents: ClusterFile) -> Self {
+        Self { data: data.to_owned(), contents: Mutex::new(contents) }
+    }
+
+    /// Returns the durable contents.
+    #[must_use]
+    pub fn contents(&self) -> ClusterFile {
+        self.lock().clone()
+    }
+
+    /// Changes the file durably.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be written.
+    pub fn update(&self, change: impl FnOnce(&mut ClusterFile)) -> io::Result<()> {
+        let mut contents = self.lock();
+        let mut next = contents.clone();
+        change(&mut next);
+        next.record(&self.data)?;
+        *contents = next;
+        Ok(())
+    }
+
+    /// Records that this node has lost state, by moving to a new epoch of at least `epoch_min`. From its next start,
+    /// its replicas are silent until their groups have replaced them.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be written.
+    pub fn advance_epoch(&self, epoch_min: u64) -> io::Result<()> {
+        self.update(|file| file.epoch = next_epoch(file.epoch, cluster_clock::now_ms()).max(epoch_min))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, ClusterFile> {
+        self.contents.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns the part of `map` that belongs in [`ClusterFile::map`].
+#[must_use]
+pub fn cache_of(map: &ClusterMap) -> ClusterMap {
+    ClusterMap::decode(&map.encode_cache()).expect("a map decodes its own encoding")
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+const FILE: &str = "cluster.toml";
+/// The prefix of the file's last line.
+const CHECKSUM: &str = "# crc32c ";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::founding::OriginNode;
+    use crate::founding::tests::founding;
+
+    fn keys(data: &Path) -> Vec<String> {
+        let table: toml::Table = toml::from_str(&fs::read_to_string(data.join(FILE)).unwrap()).unwrap();
+        let mut keys: Vec<_> = table.keys().cloned().collect();
+        keys.sort();
+        keys
+    }
+
+    #[test]
+    fn the_file_has_only_the_fields_of_version_0_4_until_a_new_one_is_needed() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(ClusterFile::load(dir.path()).unwrap(), None);
+        let origin = Some(OriginNode { node: NodeId(1), groups_count: 8, is_alone: false });
+        let file = SharedClusterFile::new(dir.path(), ClusterFile::new(Founding { origin, ..founding(3) }, None));
+        file.update(|_| {}).unwrap();
+        assert_eq!(keys(dir.path()), ["changes", "cluster", "is_encrypted", "nodes", "origin"]);
+        assert_eq!(ClusterFile::load(dir.path()).unwrap(), Some(file.contents()));
+
+        file.update(|file| file.map = file.founding.map(8).as_ref().map(cache_of)).unwrap();
+        file.advance_epoch(0).unwrap();
+        assert_eq!(keys(dir.path()), ["changes", "cluster", "epoch", "is_encrypted", "map", "nodes", "origin"]);
+        assert_eq!(ClusterFile::load(dir.path()).unwrap(), Some(file.contents()));
+    }
+
+    #[test]
+    fn an_epoch_never_repeats() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = SharedClusterFile::new(dir.path(), ClusterFile::new(founding(3), None));
+        file.advance_epoch(1 << 60).unwrap();
+        file.advance_epoch(0).unwrap();
+        assert_eq!(file.contents().epoch, (1 << 60) + 1);
+    }
+
+    #[test]
+    fn corruption_is_detected() {
+        let dir = tempfile::tempdir().unwrap();
+        ClusterFile::new(founding(3), None).record(dir.path()).unwrap();
+        let path = dir.path().join(FILE);
+        fs::write(&path, fs::read_to_string(&path).unwrap().replace("node-2", "node-9")).unwrap();
+        assert!(ClusterFile::load(dir.path()).unwrap_err().to_string().contains("is corrupt"));
+    }
+
+    #[test]
+    fn unfinished_work_of_version_0_4_prevents_the_upgrade() {
+        let (dir, mut file) = (tempfile::tempdir().unwrap(), ClusterFile::new(founding(3), None));
+        file.check_upgradable(dir.path()).unwrap();
+        for (marker, problem) in [("first", "membership change"), ("newcomer", "recovery"), ("damaged", "recovery")] {
+            fs::write(dir.path().join(marker), "").unwrap();
+            assert!(file.check_upgradable(dir.path()).unwrap_err().to_string().contains(problem));
+            fs::remove_file(dir.path().join(marker)).unwrap();
+        }
+        file.founding.nodes[2].is_learner = true;
+        assert!(file.check_upgradable(dir.path()).is_err());
+    }
+
+    #[test]
+    fn only_a_cluster_of_one_without_other_nodes_was_always_alone() {
+        let file = |founders, nodes| ClusterFile::new(founding(founders), founding(nodes).map(8));
+        assert_eq!([file(1, 1), file(1, 2), file(3, 3)].map(|file| file.was_always_alone()), [true, false, false]);
+    }
+}

@@ -1,0 +1,204 @@
+//! The founding of a cluster: its ID, and the nodes with which it started.
+//!
+//! The founding never changes, and is the same on all nodes. Every later change is in the cluster map. In version
+//! 0.4.0, this type was the whole membership. Its serialized form must stay as it was, because that version rejects
+//! unknown fields. The members of an upgraded cluster become its founders. See ADR 0070.
+
+use std::{fmt, io};
+
+use model::NodeId;
+use replication::control::{self, ClusterMap, GROUPS_MAX, Part};
+use serde::{Deserialize, Serialize};
+
+use super::identity::{Fingerprint, random};
+use super::restored_part::Restore;
+
+/// The facts with which a cluster starts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Founding {
+    /// The cluster's ID.
+    pub cluster: ClusterId,
+    /// True if peer connections use TLS. May be false only if all nodes are on one machine.
+    pub is_encrypted: bool,
+    /// The number of membership changes that the cluster had with version 0.4.0.
+    #[serde(default)]
+    pub changes: u32,
+    /// Set if the cluster started as a single server with data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<OriginNode>,
+    /// Set if that server had only the first part of this restore.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore: Option<Restore>,
+    /// The founders. Each started with every group, or with the first part, and may have been removed since.
+    pub nodes: Vec<Founder>,
+}
+
+/// The ID of a cluster. In text, it has 32 hexadecimal digits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct ClusterId(pub u128);
+
+/// The single server whose data a cluster started with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OriginNode {
+    /// The server's ID, under which it may own a tier.
+    pub node: NodeId,
+    /// Its number of data groups.
+    pub groups_count: u32,
+    /// True while version 0.4.0 has yet to make the other nodes voters.
+    pub is_alone: bool,
+}
+
+/// A node with which a cluster starts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Founder {
+    /// The node's ID.
+    pub id: NodeId,
+    /// Its first peer address: an IP address or host name, and a port.
+    pub address: String,
+    /// The fingerprint that authenticates it.
+    pub key: Fingerprint,
+    /// True while version 0.4.0 has yet to make the node a voter.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_learner: bool,
+}
+
+/// The memberships that a node of version 0.4.0 accepts, each as its number of changes and a hash.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Configurations {
+    active: (u32, u64),
+    /// The membership that such a node has recorded for its next start.
+    next: Option<(u32, u64)>,
+}
+
+impl Founding {
+    /// Returns the founding of a new cluster, with a random ID.
+    ///
+    /// # Errors
+    ///
+    /// If the system's random number generator fails.
+    pub fn new(nodes: Vec<Founder>, is_encrypted: bool) -> io::Result<Self> {
+        Ok(Self {
+            cluster: ClusterId(u128::from_le_bytes(random()?)),
+            is_encrypted,
+            changes: 0,
+            origin: None,
+            restore: None,
+            nodes,
+        })
+    }
+
+    /// Returns the IDs of the founders, in order.
+    pub fn ids(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.nodes.iter().map(|node| node.id)
+    }
+
+    /// Returns true if a founder has this ID and this key.
+    #[must_use]
+    pub fn has_founder(&self, id: NodeId, key: Fingerprint) -> bool {
+        self.nodes.iter().any(|node| node.id == id && node.key == key)
+    }
+
+    /// Returns the map that applies until group 0 has stored one, or `None` if no cluster can start like this.
+    #[must_use]
+    pub fn map(&self, groups_count: u32) -> Option<ClusterMap> {
+        let founder = |node: &Founder| control::Founder { id: node.id, key: node.key.0, address: node.address.clone() };
+        let founders: Vec<_> = self.nodes.iter().map(founder).collect();
+        let parts_count = self.restore.as_ref().map_or(1, |restore| restore.parts_count);
+        let is_valid = (1..=FOUNDERS_MAX).contains(&founders.len())
+            && (1..=Part::COUNT_MAX).contains(&parts_count)
+            && (1..=GROUPS_MAX).contains(&groups_count);
+        is_valid.then(|| ClusterMap::founding_in_parts(&founders, groups_count, parts_count))
+    }
+
+    /// Returns true if version 0.4.0 has begun a membership change that only it can finish.
+    #[must_use]
+    pub fn is_unfinished(&self) -> bool {
+        self.origin.is_some_and(|origin| origin.is_alone) || self.nodes.iter().any(|node| node.is_learner)
+    }
+
+    /// Returns the value for the handshake. The hash is FNV-1a over each founder's ID and a zero byte, as in 0.4.0.
+    #[must_use]
+    pub fn configurations(&self) -> Configurations {
+        let bytes = self.ids().flat_map(|id| id.0.to_le_bytes().into_iter().chain([0]));
+        let hash = bytes.fold(FNV_OFFSET_BASIS, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME));
+        Configurations { active: (self.changes, hash), next: None }
+    }
+
+    /// Returns true if a peer has the same founders, or will have them after its next start.
+    #[must_use]
+    pub fn agrees_with(&self, peer: Configurations) -> bool {
+        let own = self.configurations().active;
+        peer.active == own || peer.next == Some(own)
+    }
+}
+
+impl fmt::Display for ClusterId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032x}", self.0)
+    }
+}
+
+impl TryFrom<String> for ClusterId {
+    type Error = std::num::ParseIntError;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        u128::from_str_radix(&text, 16).map(Self)
+    }
+}
+
+impl From<ClusterId> for String {
+    fn from(id: ClusterId) -> Self {
+        id.to_string()
+    }
+}
+
+const FOUNDERS_MAX: usize = 5;
+const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+const FNV_PRIME: u64 = 0x0100_0000_01b3;
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Returns a founding whose nodes have the IDs 1 to `count`.
+    pub(crate) fn founding(count: u8) -> Founding {
+        let founder = |number: u8| Founder {
+            id: NodeId(number.into()),
+            address: format!("node-{number}:7070"),
+            key: Fingerprint([number; 32]),
+            is_learner: false,
+        };
+        let nodes = (1..=count).map(founder).collect();
+        Founding { cluster: ClusterId(0xc1), is_encrypted: true, changes: 2, origin: None, restore: None, nodes }
+    }
+
+    #[test]
+    fn the_wire_forms_are_those_of_version_0_4() {
+        let key = Fingerprint([1; 32]).to_string();
+        let expected = json!({
+            "cluster": "000000000000000000000000000000c1", "is_encrypted": true, "changes": 2,
+            "nodes": [{ "id": "0000000000000001", "address": "node-1:7070", "key": key }],
+        });
+        assert_eq!(json!(founding(1)), expected);
+        assert_eq!(
+            json!(founding(3).configurations()),
+            json!({ "active": [2, 0x0c13_957a_34c8_a24b_u64], "next": null })
+        );
+    }
+
+    #[test]
+    fn a_peer_that_has_other_founders_disagrees_until_it_records_these() {
+        let (ours, theirs) = (founding(3), founding(5).configurations());
+        assert!(ours.agrees_with(ours.configurations()) && !ours.agrees_with(theirs));
+        assert!(ours.agrees_with(Configurations { next: Some(ours.configurations().active), ..theirs }));
+    }
+
+    #[test]
+    fn an_impossible_founding_has_no_map() {
+        assert_eq!(founding(3).map(30).map(|map| (map.nodes().len(), map.groups_count())), Some((3, 30)));
+        assert_eq!([founding(0).map(30), founding(3).map(0), founding(3).map(GROUPS_MAX + 1)], [None, None, None]);
+    }
+}
