@@ -61,7 +61,7 @@ async fn serve(
         AdminRoute::Identity => encode(&identity(admin, worker, connection, parts).await?),
         AdminRoute::Cluster => {
             authorize().await?;
-            admin.cluster_status.get(cluster_status(Rc::clone(worker), admin.address)).await?
+            admin.cluster_status.get(cluster_status(Rc::clone(worker), admin.address)).await
         }
         AdminRoute::History => {
             authorize().await?;
@@ -109,18 +109,18 @@ async fn identity(
     })
 }
 
-async fn cluster_status(worker: Rc<Worker>, address: SocketAddr) -> Result<Bytes, ApiError> {
+async fn cluster_status(worker: Rc<Worker>, address: SocketAddr) -> Bytes {
     let (health, router) = (&worker.health, &worker.services.router);
-    let status = match worker.services.shard_client.peers() {
-        None => Ok(report_standalone(address.to_string(), health, router)),
+    encode(&match worker.services.shard_client.peers() {
+        None => report_standalone(address.to_string(), health, router),
         Some(peers) => report_as_member(peers, health, router).await,
-    };
-    status.map(|status| encode(&status)).map_err(|error| ApiError::new(Code::Unavailable, error.to_string()))
+    })
 }
 
 async fn history(admin: &AdminState, worker: &Worker, query: HistoryQuery) -> History {
     let (local, peers) = (Arc::clone(&admin.history), worker.services.shard_client.peers().cloned());
-    let merged = async move { Arc::new(cluster_history(&local, peers.as_ref()).await) };
+    let previous = admin.cluster_history.latest().await;
+    let merged = async move { Arc::new(cluster_history(&local, peers.as_ref(), previous.as_deref()).await) };
     let mut history = History::clone(&*admin.cluster_history.get(merged).await);
     history.points.retain(|point| point.time_ms > query.since_ms);
     history

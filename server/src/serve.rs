@@ -30,7 +30,6 @@ use node::tls::Tls;
 use node::usage::UsageAggregator;
 use peers::Peers;
 use peers::mtls::PeerCertificates;
-use peers::traffic::{self, Traffic};
 use telemetry::certificates::{CertificateWatcher, Certificates};
 use telemetry::fd_limit::{DescriptorLimit, DescriptorUsers};
 use telemetry::limit_exceeded::SCOPES;
@@ -113,12 +112,13 @@ fn run(loaded: &LoadedSettings) -> Result<ExitCode, ExitCode> {
     }
     startup.set_stage("waiting to join a cluster");
     // A new cluster node serves no requests until it has joined its cluster.
-    let mode = ClusterMode::resolve(settings, &mut config, tier_health.bucket_identity().as_deref())
+    let listen_name = loaded.settings.peer_listen.name();
+    let mode = ClusterMode::resolve(settings, listen_name, &mut config, tier_health.bucket_identity().as_deref())
         .map_err(exit(EXIT_SYSTEM))?;
     startup.set_stage("opening the data directory and the tier");
     if let Some(tier) = tier {
-        let claim = mode.tier_claim(&config).map_err(exit(EXIT_SYSTEM))?;
-        let (handle, journals) = tier.start_service(settings, claim, mode.cluster.is_none()).map_err(bad_settings)?;
+        let claim = cluster::tier_claim(&config).map_err(exit(EXIT_SYSTEM))?;
+        let (handle, journals) = tier.start_service(settings, claim, mode.is_alone()).map_err(bad_settings)?;
         (config.tier, config.journals) = (Some(handle), Some(journals));
     }
     startup.set_stage("recovering the log");
@@ -131,7 +131,7 @@ fn run(loaded: &LoadedSettings) -> Result<ExitCode, ExitCode> {
     if let Some(tls) = &tls {
         certificates.add(tls.certificates()).map_err(exit(EXIT_SYSTEM))?;
     }
-    let fitted = fit_to_descriptor_limit(settings, descriptors, &node);
+    let fitted = fit_to_descriptor_limit(settings, descriptors, &node, mode.cluster.as_ref());
     let settings = &fitted.settings;
     let aggregator = UsageAggregator::start(&settings.data)
         .context("cannot start the usage metering thread")
@@ -305,11 +305,17 @@ struct FittedSettings {
     description: String,
 }
 
-fn fit_to_descriptor_limit(settings: &Settings, descriptors: DescriptorLimit, node: &Node) -> FittedSettings {
+fn fit_to_descriptor_limit(
+    settings: &Settings,
+    descriptors: DescriptorLimit,
+    node: &Node,
+    cluster: Option<&Cluster>,
+) -> FittedSettings {
     let report = node.report();
     let shards = report.placement.shards_count;
     let segments_max = report.segments_max.div_ceil(shards.into());
-    let users = DescriptorUsers { workers: settings.workers, shards, segments_max };
+    let nodes = cluster.map_or(0, Cluster::nodes_count);
+    let users = DescriptorUsers { workers: settings.workers, shards, segments_max, nodes };
     let requested = settings.connections_max;
     let description = descriptors.describe(requested, users);
     let connections_max = descriptors.connections_max(requested, users);
@@ -349,7 +355,7 @@ fn start_node(mut config: NodeConfig, cluster: Option<&Cluster>) -> Result<Node,
         Ok(true) => Node::start(config),
         Ok(false) => started,
         Err(source) => {
-            let (operation, path) = ("write the corruption marker in".to_owned(), config.dir);
+            let (operation, path) = ("record the new epoch in".to_owned(), config.dir);
             Err(StartError::Io { operation, path, source })
         }
     }
@@ -514,14 +520,11 @@ fn start_workers(
     let metrics: Vec<Arc<WorkerMetrics>> = (0..listeners.len()).map(|_| Arc::default()).collect();
     let (sender, receiver) = watch::channel(ShutdownPhase::Serving);
     let recovery_time = node.report().recovery_duration;
-    let contexts = match (shared.cluster, node.leaders()) {
-        (Some(cluster), Some(leaders)) => cluster.worker_contexts(settings.workers, &leaders)?,
-        (Some(_), None) | (None, _) => Vec::new(),
-    };
-    let traffic: Vec<Arc<Traffic>> = contexts.iter().map(|context| Arc::clone(&context.peers.traffic)).collect();
+    let contexts = shared.cluster.map(|cluster| cluster.worker_contexts(settings.workers, node)).transpose()?;
+    let contexts = contexts.unwrap_or_default();
     let peers = contexts.first().map(|context| context.peers.clone());
     let health = Health::new(node, Arc::clone(&shared.tier_health), shared.certificates.clone());
-    let exporter = Arc::new(exporter(health.clone(), metrics.clone(), traffic, peers, recovery_time));
+    let exporter = Arc::new(exporter(health.clone(), metrics.clone(), peers, recovery_time));
     let admin = Arc::new(AdminState::new(
         shared.address,
         shared.resolved_settings.iter().map(ResolvedSetting::redacted).collect(),
@@ -561,11 +564,10 @@ fn start_workers(
     Ok((ShutdownControl { sender, metrics }, workers))
 }
 
-/// Returns the exporter of all metrics. `traffic` is empty and `peers` is `None` on a standalone node.
+/// Returns the exporter of all metrics. `peers` is `None` on a standalone node.
 fn exporter(
     health: Health,
     workers: Vec<Arc<WorkerMetrics>>,
-    traffic: Vec<Arc<Traffic>>,
     peers: Option<Peers>,
     recovery_time: Duration,
 ) -> Exporter {
@@ -577,8 +579,9 @@ fn exporter(
         collect::workers(page, &workers)?;
         collect::shards(page, &health.shards(), &health.classes())?;
         health.collect(page)?;
-        traffic::collect(page, &traffic)?;
         let Some(peers) = &peers else { return Ok(()) };
+        peers.traffic.collect(page)?;
+        cluster::metrics::collect(page, peers)?;
         peers.clocks.collect(page)?;
         peers.connectivity.collect(page)?;
         collect::replication(page, &peers.leaders.replication_statuses())

@@ -136,13 +136,8 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
         affinity.pin(port.worker().into());
     }
     let listener = TcpListener::from_std(listener)?;
-    let peer_connections = cluster
-        .as_ref()
-        .map(|cluster_context| {
-            PeerConnectionPool::new(cluster_context.peers.clone(), Arc::clone(router.cluster_directory()))
-        })
-        .transpose()?
-        .map(Rc::new);
+    let peer_connections = cluster.as_ref().map(|context| PeerConnectionPool::new(context.peers.clone()));
+    let peer_connections = peer_connections.transpose()?.map(Rc::new);
     let (is_first, storage_totals) = (ready.is_first(), Arc::clone(&totals));
     let memory_budget = WorkerMemoryBudget::new(settings.worker_bytes_max.as_usize(), Arc::clone(&metrics));
     let tonic_services = Rc::new(TonicServices::new().await.map_err(std::io::Error::other)?);
@@ -178,11 +173,8 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
     let shard_client = worker.services.shard_client.clone();
     spawn_essential("shard reply pump", async move { shard_client.pump().await });
     if let (Some(cluster_context), Some(peer_connections)) = (cluster, peer_connections) {
-        if is_first {
-            cluster::tasks::start_monitoring(&worker, cluster_context.peers.clone());
-        }
         spawn_essential("gRPC health status", report_grpc_health(Rc::clone(&worker), Rc::clone(&tonic_services)));
-        cluster::tasks::start_peer_tasks(&worker, cluster_context, peer_connections, &admin.history, is_first)?;
+        cluster::tasks::start_peer_tasks(&worker, cluster_context, peer_connections, &admin.history)?;
     }
     let _disk_monitor = is_first.then(|| start_sampling(&worker, Arc::clone(&admin.history)));
     let scan_worker = Rc::clone(&worker);
@@ -228,9 +220,7 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
         kafka::tasks::start_for_node(&worker);
         let worker = Rc::clone(&worker);
         if !worker.services.shard_client.classes().is_empty() {
-            spawn_essential("claim cleanup", async move {
-                worker.services.release_orphaned_claims(|| !worker.health.classes().is_empty()).await
-            });
+            spawn_essential("claim cleanup", async move { worker.services.release_orphaned_claims().await });
         }
     }
     if let Some(listener) = kafka_listener {

@@ -1,244 +1,143 @@
-//! Cluster bootstrap: a node listens on its peer address until `millrace cluster init`, `add` or `replace` admits it.
+//! Cluster bootstrap: a node with an empty data directory listens on its peer address until it has a cluster.
 //!
-//! A node with an empty data directory does nothing else in the meantime. A node that has data serves standalone.
+//! Either `millrace cluster init` or `add` assigns the node to a cluster, or the node finds one through `--join`.
 
+use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::rc::Rc;
 
-use anyhow::Context as _;
-use engine::driver::{NodeConfig, Superblock, set_groups_count};
-use node::settings::Settings;
+use anyhow::{Context as _, bail};
 use node::settings::listen_address::bind;
-use peers::channel;
-use peers::feature_level::FEATURE_LEVEL;
-use peers::handshake::{HandshakeRequest, HandshakeResponse, NodeStatus, receive_handshake, send_handshake};
-use peers::identity::{Identity, JoinCode};
-use peers::membership::{MarkerFile, Membership, NodeId};
-use peers::mtls::PeerCertificates;
-use telemetry::log;
+use peers::channel::{self, Caller, Channel};
+use peers::cluster_file::ClusterFile;
+use peers::handshake::{HandshakeRequest, HandshakeResponse, receive_while_waiting, send_handshake};
+use telemetry::{log, systemd};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
-use super::join::AutoJoin;
-use super::peer_server::ACCEPT_RETRY_DELAY;
-use super::tier_owner::check_tier_owner;
-use super::unauthenticated::UnauthenticatedConnections;
+use crate::join::AutoJoin;
+use crate::join_policy::JoinPolicy;
+use crate::unauthenticated::UnauthenticatedConnections;
+use crate::waiting_node::{Admission, WaitingNode};
 
-/// A node that has bound its peer address and waits to join a cluster.
-pub(crate) struct Bootstrap {
-    state: BootstrapState,
+/// The listener of a waiting node.
+struct Bootstrap {
+    node: Rc<WaitingNode>,
+    policy: JoinPolicy,
+    joined: mpsc::Sender<Admission>,
+}
+
+/// Listens on `address`, prints the instructions for joining, and waits until the node has joined a cluster.
+///
+/// # Errors
+///
+/// A message for the operator, if the address cannot be bound.
+pub(crate) async fn wait_for_membership(
+    node: &Rc<WaitingNode>,
     address: SocketAddr,
-    listener: std::net::TcpListener,
+    policy: JoinPolicy,
+    auto_join: Option<AutoJoin<'_>>,
+) -> anyhow::Result<Admission> {
+    let failed = || format!("cannot listen for cluster bootstrap on {address}");
+    let (address, mut listeners) = bind(address, 1).with_context(failed)?;
+    let listener = TcpListener::from_std(listeners.pop().expect("one listener was requested")).with_context(failed)?;
+    print_instructions(node, address, &policy, auto_join.is_some());
+    // The operator must be able to start the other nodes and run `millrace cluster init`.
+    systemd::report_started();
+    let (joined, mut admissions) = mpsc::channel(1);
+    let bootstrap = Rc::new(Bootstrap { node: Rc::clone(node), policy, joined });
+    let connections = Rc::new(UnauthenticatedConnections::default());
+    let serve = |_, stream| Rc::clone(&bootstrap).serve(stream);
+    let find_cluster = async {
+        match auto_join {
+            Some(auto_join) => auto_join.run(node).await,
+            None => std::future::pending().await,
+        }
+    };
+    let admission = tokio::select! {
+        admission = admissions.recv() => admission.expect("the listener owns the sender"),
+        admission = find_cluster => admission,
+        never = connections.accept(&listener, serve) => match never {},
+    };
+    tracing::info!(cluster = %admission.file.founding.cluster, node = %node.status().id, "joined the cluster");
+    Ok(admission)
 }
 
-/// The result of a successful join request.
-pub(crate) struct Admission {
-    /// The recorded membership.
-    pub(crate) membership: Membership,
-    /// The feature level at which a new cluster starts, or 0 if the cluster exists.
-    pub(crate) feature_level: u32,
-}
-
-struct BootstrapState {
-    status: NodeStatus,
-    config: NodeConfig,
-    data: PathBuf,
-    /// The value of `--tier`.
-    tier_url: String,
-    identity: Arc<Identity>,
-    /// The code that a join request must present. `None` if the node listens on loopback and has no join secret.
-    code: Option<JoinCode>,
+fn print_instructions(node: &WaitingNode, address: SocketAddr, policy: &JoinPolicy, has_seeds: bool) {
+    let (id, argument) = (node.status().id, policy.argument(&address.to_string()));
+    tracing::info!(%address, node = %id, "waiting to join a cluster");
+    let text = if has_seeds {
+        format!(
+            "node {id} is waiting on {address} for the other nodes in --join\nto use `millrace cluster add` instead, \
+             pass {argument}\n"
+        )
+    } else {
+        format!(
+            "node {id} is waiting on {address} to join a cluster. Start the other nodes, then run:\nmillrace cluster \
+             init {argument} …\nto join an existing cluster, use `millrace cluster add` or --join\n"
+        )
+    };
+    let hint = format!("replace {} with a host name or address that the other nodes can reach\n", address.ip());
+    log::print(text + if address.ip().is_unspecified() { hint.as_str() } else { "" });
 }
 
 impl Bootstrap {
-    /// Binds the peer address and prints the instructions for creating the cluster.
-    ///
-    /// # Errors
-    ///
-    /// A message for the operator, if the address cannot be bound.
-    pub(crate) fn new(
-        address: SocketAddr,
-        directory: &Superblock,
-        identity: &Arc<Identity>,
-        settings: &Settings,
-        config: &NodeConfig,
-        tier: Option<&str>,
-        has_data: bool,
-    ) -> anyhow::Result<Self> {
-        let Settings { data, zone, .. } = settings;
-        let failed = || format!("cannot listen for cluster bootstrap on {address}");
-        let (id, key) = (NodeId(directory.replica_id().0), identity.fingerprint());
-        let (zone, tier) = (zone.to_owned(), tier.map(str::to_owned));
-        let join = AutoJoin::from_settings(settings)?;
-        let secret = join.as_ref().and_then(|join| join.secret.as_ref());
-        let proof = secret.map(|secret| secret.proof(key));
-        // A standalone node can raise its level at any time until it joins.
-        let feature_level = if has_data { FEATURE_LEVEL } else { 0 };
-        let status = NodeStatus {
-            has_data,
-            feature_level,
-            proof,
-            zone,
-            tier,
-            ..NodeStatus::new(id, key, directory.placement.groups_count)
-        };
-        let code = match secret {
-            Some(secret) => Some(secret.code(key)),
-            None if address.ip().is_loopback() => None,
-            None => Some(JoinCode::new(key).with_context(failed)?),
-        };
-        let (config, data, tier_url) = (config.clone(), data.clone(), settings.tier.clone());
-        let state = BootstrapState { status, config, data, tier_url, identity: Arc::clone(identity), code };
-        let (address, mut listeners) = bind(address, 1).with_context(failed)?;
-        let listener = listeners.pop().expect("one listener was requested");
-        tracing::info!(%address, node = %id, "waiting to join a cluster");
-        let code = code.map(|code| format!("{}@", code.to_argument())).unwrap_or_default();
-        let hint = if address.ip().is_unspecified() {
-            format!("replace {} with a host name or address that the other nodes can reach\n", address.ip())
-        } else {
-            String::new()
-        };
-        if let Some(join) = join {
-            join.spawn(id).with_context(failed)?;
-            log::print(format!(
-                "node {id} is waiting on {address} for the other nodes in --join\nto use `millrace cluster add` \
-                 or `replace` instead, pass {code}{address}\n{hint}"
-            ));
-            return Ok(Self { state, address, listener });
+    async fn serve(self: Rc<Self>, stream: TcpStream) -> io::Result<()> {
+        let (mut stream, caller) = channel::accept(stream, &self.node.identity).await?;
+        let request = receive_while_waiting(&mut stream).await;
+        // A member hangs up when it sees a key other than the one that it expects at this address.
+        if matches!((&request, caller), (Ok(HandshakeRequest::Connect(_)), _) | (Err(_), Caller::Authenticated(_))) {
+            self.node.record_sought();
         }
-        let text = if has_data {
-            format!(
-                "is serving standalone and waiting on {address} to join a cluster. Start the other nodes with empty \
-             data directories, then run:"
-            )
-        } else {
-            format!("is waiting on {address} to join a cluster. Start the other nodes, then run:")
+        let reason = "the node has not joined a cluster yet".to_owned();
+        let response = match request {
+            Ok(HandshakeRequest::Status { .. }) => HandshakeResponse::Node(Box::new(self.node.status())),
+            Ok(HandshakeRequest::Join { founding, map, code, feature_level, groups_count }) => {
+                let admission = Admission { file: ClusterFile::new(founding, map), feature_level };
+                return self.join(&mut stream, admission, code.as_deref(), groups_count).await;
+            }
+            // The node may be a founder that is about to start.
+            Ok(HandshakeRequest::Admit { .. }) => HandshakeResponse::Unavailable { reason },
+            Ok(
+                HandshakeRequest::Connect(_)
+                | HandshakeRequest::Control { .. }
+                | HandshakeRequest::Drain { .. }
+                | HandshakeRequest::TransferLeadership { .. }
+                | HandshakeRequest::History { .. }
+                | HandshakeRequest::UsageQuery
+                | HandshakeRequest::UsageTransfer
+                | HandshakeRequest::Unknown,
+            ) => HandshakeResponse::Rejected { reason },
+            // Members that look for an earlier node would fill the log.
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
+            Err(error) => return Err(error),
         };
-        log::print(format!(
-            "node {id} {text}\nmillrace cluster init {code}{address} …\nto join an existing cluster, use \
-             `millrace cluster add` or `replace`\n{hint}"
-        ));
-        Ok(Self { state, address, listener })
+        send_handshake(&mut stream, &response).await
     }
 
-    /// Blocks until the node has joined a cluster.
-    ///
-    /// # Errors
-    ///
-    /// A message for the operator, if the runtime or the listener cannot be set up.
-    pub(crate) fn wait_for_membership(self) -> anyhow::Result<Admission> {
-        let Self { state, address, listener } = self;
-        let failed = || format!("cannot listen for cluster bootstrap on {address}");
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().with_context(failed)?;
-        let (joined, mut admission) = mpsc::channel(1);
-        let state = Arc::new(state);
-        runtime.block_on(async {
-            let listener = TcpListener::from_std(listener).with_context(failed)?;
-            let unauthenticated = UnauthenticatedConnections::default();
-            loop {
-                tokio::select! {
-                    Some(admission) = admission.recv() => return Ok(admission),
-                    accepted = listener.accept() => match accepted {
-                        Ok((stream, _)) => {
-                            let task = tokio::spawn(handle_connection(Arc::clone(&state), stream, joined.clone()));
-                            unauthenticated.register(unauthenticated.next_id(), task.abort_handle());
-                        }
-                        Err(error) => {
-                            tracing::warn!(%error, "failed to accept a peer connection; retrying");
-                            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-                        }
-                    },
-                }
+    async fn join(
+        &self,
+        stream: &mut Channel,
+        admission: Admission,
+        code: Option<&str>,
+        groups_count: u32,
+    ) -> io::Result<()> {
+        let joining = async {
+            if !self.policy.accepts_code(code) {
+                let id = self.node.status().id;
+                bail!(
+                    "the join code is missing or wrong. Pass CODE@ADDRESS with the code that node {id} \
+                     printed at start-up"
+                );
             }
-        })
-    }
-}
-
-impl BootstrapState {
-    /// Returns the reason for rejecting a join request, if there is one.
-    fn rejection_reason(&self, membership: &Membership, code: Option<&str>) -> Option<String> {
-        let Self { status, code: expected_code, .. } = self;
-        if expected_code.is_some_and(|expected_code| !code.is_some_and(|code| expected_code.matches(code))) {
-            return Some(format!(
-                "the join code is missing or wrong. Pass CODE@ADDRESS with the code that node {} printed at start-up",
-                status.id
-            ));
-        }
-        let Some(me) = membership.member(status.id.into()).filter(|me| me.key == status.key) else {
-            return Some(format!("this is node {}, which is not in the proposed membership", status.id));
+            self.node.join(&admission.file, groups_count).await
         };
-        if let Some(Err(reason)) = PeerCertificates::active().map(|certified| certified.verify_address(&me.address)) {
-            return Some(format!("the node's --peer-cert is not valid for that address: {reason}"));
+        if let Err(error) = joining.await {
+            return send_handshake(stream, &HandshakeResponse::Rejected { reason: format!("{error:#}") }).await;
         }
-        if status.has_data && membership.origin.is_none_or(|origin| origin.node != status.id) {
-            return Some(
-                "the node has data that the cluster would not replicate. Run `millrace cluster init` with the \
-                 same version as the node"
-                    .to_owned(),
-            );
-        }
-        None
-    }
-
-    /// Gives an empty data directory the cluster's number of groups. Returns the reason if that is impossible.
-    fn adopt_groups(&self, membership: &Membership, groups_count: u32) -> Option<String> {
-        if self.status.has_data {
-            return None;
-        }
-        let groups_count = membership.origin.map_or(groups_count, |origin| origin.groups_count);
-        set_groups_count(&self.config, groups_count).err().map(|error| error.to_string())
-    }
-}
-
-async fn handle_connection(state: Arc<BootstrapState>, stream: TcpStream, joined: mpsc::Sender<Admission>) {
-    let handshake = async {
-        let (mut stream, _) = channel::accept(stream, &state.identity).await?;
-        match receive_handshake(&mut stream).await? {
-            HandshakeRequest::Status => {
-                send_handshake(&mut stream, &HandshakeResponse::Node(Box::new(state.status.clone()))).await
-            }
-            HandshakeRequest::Join { membership, code, feature_level, groups_count } => {
-                // If two join requests arrive concurrently, the first one wins.
-                let permit = joined.try_reserve();
-                let busy_reason = permit.is_err().then(|| "the node is already joining a cluster".to_owned());
-                if let Some(reason) = busy_reason.or_else(|| state.rejection_reason(&membership, code.as_deref())) {
-                    return send_handshake(&mut stream, &HandshakeResponse::Rejected { reason }).await;
-                }
-                if let Err(error) = check_tier_owner(&state.tier_url, &membership).await {
-                    let reason = format!("{error:#}");
-                    return send_handshake(&mut stream, &HandshakeResponse::Rejected { reason }).await;
-                }
-                // This precedes recording the membership, so that a member never has the wrong number after a crash.
-                if let Some(reason) = state.adopt_groups(&membership, groups_count) {
-                    return send_handshake(&mut stream, &HandshakeResponse::Rejected { reason }).await;
-                }
-                if state.status.has_data {
-                    MarkerFile::origin(&state.data).create()?;
-                } else if membership.changes > 0 && !membership.learners().any(|id| id == state.status.id.into()) {
-                    MarkerFile::replacement(&state.data).create()?;
-                }
-                membership.record(&state.data)?;
-                // If this response is lost, a retry finds the node serving as a member.
-                let responded = send_handshake(&mut stream, &HandshakeResponse::Joined).await;
-                permit
-                    .into_iter()
-                    .for_each(|permit| permit.send(Admission { membership: membership.clone(), feature_level }));
-                responded
-            }
-            HandshakeRequest::Connect { .. }
-            | HandshakeRequest::RecordMembership { .. }
-            | HandshakeRequest::Restart
-            | HandshakeRequest::Drain { .. }
-            | HandshakeRequest::TransferLeadership { .. }
-            | HandshakeRequest::History
-            | HandshakeRequest::UsageQuery => {
-                let reason = "the node has not joined a cluster yet".to_owned();
-                send_handshake(&mut stream, &HandshakeResponse::Rejected { reason }).await
-            }
-        }
-    };
-    if let Err(error) = handshake.await {
-        tracing::info!(%error, "handshake failed on the peer port");
+        // This task may be aborted while it responds, so the admission comes first. A small write does not yield, so
+        // the response precedes the end of the bootstrap. If it is lost, a retry finds the node serving as a member.
+        let _ = self.joined.try_send(admission);
+        send_handshake(stream, &HandshakeResponse::Joined).await
     }
 }

@@ -1,191 +1,196 @@
 //! Derives the health of a cluster and its conditions from a survey.
 //!
-//! - Healthy: all nodes are up and caught up, and none reports a condition.
+//! - Healthy: all nodes are up, all replicas are in sync, and there is no condition. Replicas may be moving.
 //! - Unavailable: a group has no leader, or no node is ready.
 //! - Degraded: anything else.
 
-use api::admin::{ClusterCondition, ClusterHealth};
-use peers::handshake::{LedGroup, NodeStatus};
-use peers::membership::NodeId;
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::survey::SurveyedNode;
+use api::admin::{ClusterCondition, ClusterHealth, ReplicaPlacement};
+use commands::output::format_count;
+use model::NodeId;
+use peers::handshake::NodeStatus;
+use replication::control::Node;
+use telemetry::clock::now_ms;
+
+use crate::moves::describe_blocked;
+use crate::survey::{Contact, Survey};
 use crate::tier_check::find_tier_mismatch;
 
 /// The facts from which the health follows.
 pub(crate) struct Findings<'a> {
-    /// The node whose membership was surveyed.
-    pub(crate) reporter: &'a NodeStatus,
-    pub(crate) nodes: &'a [SurveyedNode<'a>],
-    /// The members that responded as nodes of another cluster. They have no status in `nodes`.
-    pub(crate) foreign_nodes: &'a [NodeId],
-    /// The number of groups that have a leader.
-    pub(crate) leaders_count: usize,
+    pub(crate) survey: &'a Survey,
+    pub(crate) placement: &'a ReplicaPlacement,
+    /// The number of groups that have no leader.
+    pub(crate) leaderless_count: usize,
 }
 
 impl Findings<'_> {
     /// Returns the health, and the line that explains it.
     pub(crate) fn health(&self, conditions: &[ClusterCondition]) -> (ClusterHealth, String) {
-        let reason = self.identity_problem().unwrap_or_else(|| self.service_level(!conditions.is_empty()));
-        if self.are_all_up() && self.leaderless_count() == 0 && self.is_caught_up() && conditions.is_empty() {
-            let warning = self.quorum_critical_zone().map_or_else(String::new, |(zone, count)| {
-                format!(", but losing zone {zone} ({count} of {} nodes) would lose the quorum", self.nodes.len())
-            });
-            return (ClusterHealth::Healthy, format!("HEALTHY: {reason}{warning}"));
-        }
         // A node that cannot be queried may be ready, and may lead the groups that seem to have no leader.
-        if !self.has_certificate_error() && (self.leaderless_count() > 0 || self.is_none_ready()) {
-            (ClusterHealth::Unavailable, format!("UNAVAILABLE: {reason}"))
-        } else {
+        if self.survey.contacts.values().any(|contact| contact.certificate_error().is_some()) {
+            let reason = "a node cannot be queried because of a certificate error, but may be serving";
             (ClusterHealth::Degraded, format!("DEGRADED: {reason}"))
+        } else if let Some(reason) = self.describe_outage() {
+            (ClusterHealth::Unavailable, format!("UNAVAILABLE: {reason}"))
+        } else if let Some(reason) = self.describe_degradation(!conditions.is_empty()) {
+            (ClusterHealth::Degraded, format!("DEGRADED: {reason}"))
+        } else {
+            (ClusterHealth::Healthy, format!("HEALTHY: {}", self.describe_good_health()))
         }
     }
 
-    /// Returns the conditions of the nodes, followed by those of their links, their readiness and their tiers.
+    /// Returns the conditions of the groups, followed by those of the nodes, their links, readiness and tiers.
     pub(crate) fn conditions(&self) -> Vec<ClusterCondition> {
         let on = |node: NodeId, message| ClusterCondition { node: Some(node.to_string()), message };
-        let mut conditions = Vec::new();
-        for node in self.nodes {
-            conditions.extend(self.node_conditions(node).map(|message| on(node.member.id, message)));
+        let of_groups = self.group_conditions().map(|message| ClusterCondition { node: None, message });
+        let mut conditions: Vec<_> = of_groups.collect();
+        for node in self.survey.map.nodes() {
+            conditions.extend(self.node_conditions(node).into_iter().map(|message| on(node.facts.id, message)));
         }
         conditions.extend(self.broken_links().map(|(from, to)| {
             let since = format_since(outage_secs([from].into_iter(), to));
             on(from.id, format!("broken link: node {} cannot connect to node {to}{since}", from.id))
         }));
-        conditions.extend(self.statuses().filter_map(|node| {
+        conditions.extend(self.survey.statuses().filter_map(|node| {
             let (reason, since) = (node.not_ready.as_ref()?, format_since(node.not_ready_secs));
             Some(on(node.id, format!("node {} is not ready: {reason}{since}", node.id)))
         }));
         // The nodes report a tier mismatch themselves once they have detected it.
-        let unreported = find_tier_mismatch(self.statuses())
+        let unreported = find_tier_mismatch(self.survey.statuses())
             .filter(|mismatch| !conditions.iter().any(|condition| condition.message.contains(&mismatch.text)));
         conditions.extend(unreported.map(|mismatch| ClusterCondition { node: None, message: mismatch.text }));
         conditions
     }
 
-    /// Returns the statuses of the nodes that are up.
-    pub(crate) fn statuses(&self) -> impl Iterator<Item = &NodeStatus> {
-        self.nodes.iter().filter_map(|node| node.status.as_ref())
+    fn group_conditions(&self) -> impl Iterator<Item = String> {
+        let lines = [
+            list_groups("without a quorum", &self.placement.without_quorum),
+            list_groups("with too few in-sync replicas", &self.placement.under_replicated),
+            describe_blocked(self.survey.controller.as_ref()),
+        ];
+        lines.into_iter().flatten()
     }
 
-    /// Returns a line if the node is down or non-voting, and one for each condition that it reports.
-    fn node_conditions(&self, node: &SurveyedNode<'_>) -> impl Iterator<Item = String> {
-        let id = node.member.id;
-        let state = match &node.status {
-            None if node.error.is_none() && !self.foreign_nodes.contains(&id) => {
-                Some(format!("node {id} is unreachable{}", format_since(outage_secs(self.statuses(), id))))
+    /// Returns a line if the node is down or has lost data, and one for each condition that it reports.
+    fn node_conditions(&self, node: &Node) -> Vec<String> {
+        let id = node.facts.id;
+        match self.survey.contacts.get(&id) {
+            Some(Contact::Responded(status)) => {
+                let count = status.non_voting_count;
+                let silent =
+                    (count > 0).then(|| format!("node {id} is non-voting in {count} groups until it has caught up"));
+                silent.into_iter().chain(status.conditions.iter().map(|line| format!("node {id}: {line}"))).collect()
             }
-            Some(NodeStatus { non_voting_count: count @ 1.., .. }) => {
-                Some(format!("node {id} is non-voting in {count} groups until it has caught up"))
+            Some(Contact::CertificateRejected(reason)) => vec![format!("node {id}: {reason}")],
+            Some(Contact::Foreign) => {
+                vec![format!("node {id} belongs to another cluster; remove it with `millrace cluster remove`")]
             }
-            Some(_) | None => None,
+            None if !node.is_down() => Vec::new(),
+            None | Some(Contact::Unreachable) => {
+                let marked_secs = node.down_since_ms.map(|since_ms| now_ms().saturating_sub(since_ms) / 1000);
+                let since = format_since(outage_secs(self.survey.statuses(), id).or(marked_secs));
+                vec![format!("node {id} is unreachable{since}")]
+            }
+        }
+    }
+
+    fn describe_outage(&self) -> Option<String> {
+        let missing: Vec<_> = self.survey.map.missing_parts().map(|part| format!("part {part}")).collect();
+        if !missing.is_empty() {
+            return Some(format!("the restore is missing {}; start each part with --join", missing.join(", ")));
+        }
+        if self.leaderless_count == 0 {
+            let is_none_ready = self.survey.statuses().all(|node| node.not_ready.is_some());
+            return is_none_ready.then(|| "every group has a leader, but no node is ready".to_owned());
+        }
+        let advice = match self.placement.without_quorum.first() {
+            None => "an election normally completes within a second",
+            Some(_) if self.down_count() > 0 => {
+                "an election needs most of a group's replicas. Start the nodes that are down, or if they are lost, \
+                 see `millrace cluster recover --help`"
+            }
+            Some(_) => "too many replicas have lost data for a quorum. See `millrace cluster recover --help`",
         };
-        state.into_iter().chain(node.conditions().iter().map(move |condition| format!("node {id}: {condition}")))
+        Some(format!(
+            "{} of {} groups have no leader; {advice}",
+            self.leaderless_count,
+            self.survey.map.groups_count() + 1
+        ))
     }
 
-    /// Describes a node that could not be authenticated, or that belongs to another cluster.
-    fn identity_problem(&self) -> Option<String> {
-        if self.has_certificate_error() {
-            return Some("a node cannot be queried because of a certificate error, but may be serving".to_owned());
-        }
-        if 2 * self.foreign_nodes.len() > self.nodes.len() {
-            let id = self.reporter.id;
-            return Some(format!(
-                "node {id} belongs to a different cluster than most of these nodes; query one of them"
-            ));
-        }
-        let ids = self.foreign_nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(" and ");
-        (!ids.is_empty())
-            .then(|| format!("node {ids} belongs to another cluster; replace it with `millrace cluster replace`"))
-    }
-
-    fn service_level(&self, has_conditions: bool) -> String {
-        let (up, nodes) = (self.statuses().count(), self.nodes.len());
-        if self.leaderless_count() > 0 {
-            self.describe_missing_leaders()
-        } else if self.is_none_ready() {
-            "every group has a leader, but no node is ready".to_owned()
-        } else if up < nodes {
-            format!("serving with {up} of {nodes} nodes; bring the other nodes back")
+    fn describe_degradation(&self, has_conditions: bool) -> Option<String> {
+        let (nodes_count, mut statuses) = (self.survey.map.nodes().len(), self.survey.statuses());
+        Some(if self.down_count() > 0 {
+            let up_count = nodes_count - self.down_count();
+            format!("serving with {up_count} of {nodes_count} nodes; bring the other nodes back, or remove them")
         } else if self.broken_links().next().is_some() {
             "a link between nodes is broken".to_owned()
-        } else if let Some(node) = self.statuses().find(|node| node.disk.is_some_and(|disk| disk.is_stalled)) {
+        } else if let Some(node) = statuses.find(|node| node.disk.is_some_and(|disk| disk.is_stalled)) {
             format!("the disk of node {} is stalled", node.id)
         } else if !self.is_caught_up() {
-            self.describe_catch_up()
+            "serving; a node is catching up".to_owned()
         } else if has_conditions {
             "serving; see the conditions below".to_owned()
-        } else if nodes == 1 {
-            "the server is up".to_owned()
         } else {
-            format!("all {nodes} nodes are up and in sync")
-        }
-    }
-
-    fn describe_catch_up(&self) -> String {
-        match self.nodes.iter().find(|node| node.member.is_learner) {
-            Some(learner) => format!(
-                "serving; a node is catching up. Node {} is still a learner: if `millrace cluster add` was \
-                 interrupted, run it again",
-                learner.member.id
-            ),
-            None => "serving; a node is catching up".to_owned(),
-        }
-    }
-
-    fn describe_missing_leaders(&self) -> String {
-        let voters_count = self.statuses().filter(|node| node.non_voting_count == 0).count();
-        let has_learners = self.reporter.cluster.as_ref().is_some_and(|cluster| cluster.learners().count() > 0);
-        if self.are_all_up() && 2 * voters_count <= self.nodes.len() && !has_learners {
-            return "no quorum: too few voters to elect leaders. If this persists, a majority of the nodes have lost \
-                    data; see docs/guides/restore.md"
-                .to_owned();
-        }
-        let hint = if 2 * self.statuses().count() > self.nodes.len() {
-            "an election normally completes within a second"
-        } else {
-            "an election needs a majority of the nodes"
-        };
-        format!("{} of {} groups have no leader; {hint}", self.leaderless_count(), self.reporter.groups_count + 1)
-    }
-
-    fn are_all_up(&self) -> bool {
-        self.nodes.iter().all(|node| node.status.is_some())
-    }
-
-    fn leaderless_count(&self) -> usize {
-        self.reporter.groups_count as usize + 1 - self.leaders_count
-    }
-
-    /// Returns true if every replica is in sync and votes. Meaningful only if all nodes are up.
-    fn is_caught_up(&self) -> bool {
-        let is_in_sync = |led: &LedGroup| led.in_sync_replicas >= self.nodes.len() as u64;
-        self.statuses().all(|node| {
-            node.led_groups.iter().all(is_in_sync)
-                && node.non_voting_count == 0
-                && node.lag_entries.is_some_and(|lag| lag <= HEALTHY_LAG_ENTRIES_MAX)
+            return None;
         })
     }
 
-    fn is_none_ready(&self) -> bool {
-        self.statuses().all(|node| node.not_ready.is_some())
+    fn describe_good_health(&self) -> String {
+        let nodes_count = self.survey.map.nodes().len();
+        let mut text = match nodes_count {
+            1 => "the server is up".to_owned(),
+            _ => format!("all {nodes_count} nodes are up and in sync"),
+        };
+        let moving_count = (self.placement.moves.len() + self.placement.queued_count) as u64;
+        if moving_count > 0 {
+            text += &format!("; moving {}", format_count(moving_count, "replica"));
+        } else if let Some((zone, groups_count)) = self.quorum_critical_zone().filter(|_| nodes_count > 2) {
+            text +=
+                &format!(", but losing zone {zone} would lose the quorum of {}", format_count(groups_count, "group"));
+        }
+        text
     }
 
-    fn has_certificate_error(&self) -> bool {
-        self.nodes.iter().any(|node| node.error.is_some())
+    fn down_count(&self) -> usize {
+        self.survey.map.nodes().filter(|node| !self.survey.is_up(node.facts.id)).count()
+    }
+
+    /// Returns true if every replica is in sync and votes.
+    fn is_caught_up(&self) -> bool {
+        let keeps_up = |node: &NodeStatus| node.lag_entries.is_some_and(|lag| lag <= HEALTHY_LAG_ENTRIES_MAX);
+        self.placement.under_replicated.is_empty()
+            && self.survey.statuses().all(|node| node.non_voting_count == 0 && keeps_up(node))
     }
 
     /// Returns each pair of running nodes in which the first cannot connect to the second.
     fn broken_links(&self) -> impl Iterator<Item = (&NodeStatus, NodeId)> {
-        let links = self.statuses().flat_map(|from| from.unreachable.iter().map(move |to| (from, *to)));
-        links.filter(|(_, to)| self.statuses().any(|node| node.id == *to))
+        let links = self.survey.statuses().flat_map(|from| from.unreachable.iter().map(move |to| (from, *to)));
+        links.filter(|(_, to)| self.survey.is_up(*to))
     }
 
-    /// Returns the zone whose loss would cost the quorum, with its number of nodes, if there is one.
-    fn quorum_critical_zone(&self) -> Option<(&str, usize)> {
-        let zones = self.statuses().map(|node| node.zone.as_str()).filter(|zone| !zone.is_empty());
-        let mut sizes = zones.map(|zone| (zone, self.statuses().filter(|node| node.zone == zone).count()));
-        sizes.find(|(_, count)| 2 * count >= self.nodes.len())
+    /// Returns the zone whose loss would cost the most groups their quorum, with the number of those groups.
+    fn quorum_critical_zone(&self) -> Option<(&str, u64)> {
+        let mut counts = BTreeMap::<&str, u64>::new();
+        for configuration in self.survey.map.groups().map(|group| group.configuration()) {
+            let zones: BTreeSet<_> = configuration.voters().filter_map(|node| self.survey.zone(node)).collect();
+            for zone in zones.into_iter().filter(|zone| !zone.is_empty()) {
+                let is_critical = !configuration.has_quorum(|node| self.survey.zone(node) != Some(zone));
+                *counts.entry(zone).or_default() += u64::from(is_critical);
+            }
+        }
+        counts.into_iter().filter(|(_, count)| *count > 0).max_by_key(|(_, count)| *count)
     }
+}
+
+/// Returns a line such as "12 groups without a quorum: 1, 5, ...", unless there are no groups.
+fn list_groups(problem: &str, groups: &[u32]) -> Option<String> {
+    let mut listed: Vec<_> = groups.iter().take(LISTED_GROUPS_MAX).map(u32::to_string).collect();
+    listed.extend((groups.len() > LISTED_GROUPS_MAX).then(|| "...".to_owned()));
+    (!groups.is_empty())
+        .then(|| format!("{} {problem}: {}", format_count(groups.len() as u64, "group"), listed.join(", ")))
 }
 
 /// Returns the seconds since the last of the `observers` lost its connection to `peer`, if any of them knows.
@@ -201,3 +206,5 @@ fn format_since(age_secs: Option<u64>) -> String {
 
 /// Replication lag, in entries, up to which the cluster still counts as healthy.
 const HEALTHY_LAG_ENTRIES_MAX: u64 = 1000;
+/// The number of groups that a condition names.
+const LISTED_GROUPS_MAX: usize = 10;

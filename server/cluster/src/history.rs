@@ -1,53 +1,103 @@
 //! The metric history of the whole cluster: each node serves its samples to the other members, which merge them.
+//!
+//! An hour of samples from 300 nodes is about 35 MiB. Each merge therefore keeps the points of the previous one, and
+//! fetches only the latest samples.
 
 use std::io;
 use std::time::Duration;
 
-use api::admin::History;
+use api::admin::{History, HistoryPoint};
 use engine::peer_codec::EncodedFrame;
-use futures_util::future::join_all;
+use futures_util::{StreamExt as _, stream};
 use peers::channel::Channel;
-use peers::handshake::{HandshakeRequest, HandshakeResponse, receive_handshake, send_handshake};
-use peers::membership::Member;
+use peers::handshake::{HandshakeRequest, exchange};
 use peers::{Peers, frame};
+use replication::control::Node;
 use telemetry::clock::now_ms;
-use telemetry::metrics::history::{self, INTERVAL_MS, MetricHistory, Sample};
+use telemetry::metrics::history::{self, INTERVAL_MS, MetricHistory, RETENTION_MS, Sample};
 use tokio::io::AsyncWriteExt as _;
+use tokio::time::timeout;
 
-/// Merges the samples of this node with those of its `peers`.
-pub async fn cluster_history(local: &MetricHistory, peers: Option<&Peers>) -> History {
-    let requested_at_ms = now_ms();
-    let (mut samples, mut missing_nodes) = (local.samples(), Vec::new());
+/// Merges the samples of this node with those of its `peers`. `previous` is the result of an earlier call.
+pub async fn cluster_history(local: &MetricHistory, peers: Option<&Peers>, previous: Option<&History>) -> History {
+    let (requested_at_ms, map) = (now_ms(), peers.map(Peers::map).unwrap_or_default());
+    let is_up = |id: &str| id.parse().ok().and_then(|id| map.node(id)).is_some_and(|node| !node.is_down());
+    let mut points = previous.map(|previous| final_points(previous, requested_at_ms, is_up)).unwrap_or_default();
+    let since_ms = points.last().map_or(0, |point| point.time_ms);
+    let (mut samples, mut missing_nodes) = (local.samples(since_ms), Vec::new());
     if let Some(peers) = peers {
-        let others = || peers.membership.nodes.iter().filter(|node| node.id.0 != peers.me.0);
-        let requests = others().map(|node| tokio::time::timeout(FETCH_TIMEOUT, fetch_samples(peers, node)));
-        for (node, result) in others().zip(join_all(requests).await) {
+        let others = map.nodes().filter(|node| node.facts.id != peers.me);
+        let fetches = others
+            .map(|node| async move { (node, timeout(FETCH_TIMEOUT, fetch_samples(peers, node, since_ms)).await) });
+        let mut results = stream::iter(fetches).buffer_unordered(FETCHES_MAX);
+        while let Some((node, result)) = results.next().await {
             match result {
                 Ok(Ok(theirs)) => samples.extend(theirs),
-                Ok(Err(_)) | Err(_) => missing_nodes.push(node.id.to_string()),
+                Ok(Err(_)) | Err(_) => missing_nodes.push(node.facts.id.to_string()),
             }
         }
+        missing_nodes.sort();
     }
-    History { interval_ms: INTERVAL_MS, missing_nodes, points: history::merge(&samples, requested_at_ms) }
+    points.extend(history::merge(&samples, requested_at_ms).into_iter().filter(|point| point.time_ms > since_ms));
+    History { interval_ms: INTERVAL_MS, missing_nodes, points }
 }
 
-/// Sends this node's samples to a member that has requested them.
-pub(crate) async fn send_samples(local: &MetricHistory, stream: &mut Channel) -> io::Result<()> {
-    frame::write(stream, &EncodedFrame { head: serde_json::to_vec(&local.samples())?, payload: Vec::new() }).await?;
+/// Sends this node's samples after `since_ms` to a member that has requested them.
+pub(crate) async fn send_samples(local: &MetricHistory, since_ms: u64, stream: &mut Channel) -> io::Result<()> {
+    frame::write(stream, &EncodedFrame { head: serde_json::to_vec(&local.samples(since_ms))?, payload: Vec::new() })
+        .await?;
     stream.flush().await
 }
 
-async fn fetch_samples(peers: &Peers, node: &Member) -> io::Result<Vec<Sample>> {
-    let mut stream = peers.connect_to(node).await?;
-    send_handshake(&mut stream, &HandshakeRequest::History).await?;
-    let HandshakeResponse::Done = receive_handshake(&mut stream).await? else {
-        return Err(io::ErrorKind::PermissionDenied.into());
-    };
+/// Returns the points of `previous` that a new merge would not improve, and that have not expired at `now_ms`.
+fn final_points(previous: &History, now_ms: u64, is_up: impl Fn(&str) -> bool) -> Vec<HistoryPoint> {
+    if previous.missing_nodes.iter().any(|node| is_up(node)) {
+        return Vec::new();
+    }
+    let end_ms = previous.points.last().map_or(0, |point| point.time_ms).min(now_ms).saturating_sub(LATENESS_MS_MAX);
+    let times_ms = now_ms.saturating_sub(RETENTION_MS) + 1..=end_ms;
+    previous.points.iter().filter(|point| times_ms.contains(&point.time_ms)).cloned().collect()
+}
+
+async fn fetch_samples(peers: &Peers, node: &Node, since_ms: u64) -> io::Result<Vec<Sample>> {
+    if node.is_down() {
+        return Err(io::ErrorKind::HostUnreachable.into());
+    }
+    let mut stream = peers.connect_to(&node.facts).await?;
+    exchange(&mut stream, &HandshakeRequest::History { since_ms }).await?.into_done()?;
     let samples = frame::read(&mut stream, SAMPLES_BYTES_MAX).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
     Ok(serde_json::from_slice(&samples)?)
 }
 
+/// The time by which a stalled node may record a sample late.
+const LATENESS_MS_MAX: u64 = 30_000;
 /// Time after which a node is reported as missing.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
+/// The number of nodes that are queried at once.
+const FETCHES_MAX: usize = 16;
 /// Maximum size of one node's samples. They need about 120 KiB.
 const SAMPLES_BYTES_MAX: usize = 1 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn old_points_are_kept_unless_they_lack_a_node_that_is_up() {
+        let point = |time_ms| HistoryPoint {
+            time_ms,
+            appends_per_sec: 0.0,
+            append_records_per_sec: 0.0,
+            append_bytes_per_sec: 0.0,
+            read_bytes_per_sec: 0.0,
+            requests_per_sec: 0.0,
+            errors_per_sec: 0.0,
+            append_latency: None,
+            read_latency: None,
+        };
+        let points = [10_000, 20_000, 90_000, 100_000].map(point).to_vec();
+        let previous = History { interval_ms: INTERVAL_MS, missing_nodes: vec!["a".to_owned()], points };
+        assert_eq!(final_points(&previous, RETENTION_MS + 10_000, |_| false), [point(20_000)]);
+        assert_eq!(final_points(&previous, 110_000, |_| true), []);
+    }
+}

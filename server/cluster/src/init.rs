@@ -1,125 +1,156 @@
 //! `millrace cluster init`: creates a cluster from nodes that are waiting to join one.
 
 use std::collections::BTreeSet;
-use std::fmt::Write as _;
 
-use anyhow::bail;
+use anyhow::{Context as _, anyhow, bail};
 use commands::progress;
+use engine::driver::pluralize;
 use peers::feature_level::require_feature_support;
-use peers::handshake::NodeStatus;
-use peers::identity::random;
-use peers::membership::{ClusterId, Member, Membership, OriginNode};
+use peers::founding::{Founder, Founding};
+use peers::handshake::HandshakeRequest;
 
-use crate::node_address::{NodeAddress, join, verify_join_target};
+use crate::node_address::{Candidate, NodeAddress, request_admission, retry_while_unavailable};
 use crate::outcome::Outcome;
 use crate::tier_check::require_same_tier;
 
 /// Creates the cluster, or completes an interrupted attempt.
 ///
-/// The nodes join in reverse order, except that a node with data joins last.
+/// `replication_factor` of the nodes found it, and the others join. One or two nodes start as a cluster of one. If a
+/// node has data, it is such a cluster already.
 ///
 /// # Errors
 ///
 /// A message for the operator, if a node is unreachable or cannot join.
-pub async fn init(addresses: &[NodeAddress], encrypt: bool) -> anyhow::Result<Outcome> {
-    if !matches!(addresses.len(), 3 | 5) {
-        bail!(
-            "a cluster needs three nodes (tolerates one failure) or five (tolerates two), but the number of \
-             addresses is {}",
-            addresses.len()
-        );
-    }
+pub async fn init(addresses: &[NodeAddress], replication_factor: u8, encrypt: bool) -> anyhow::Result<Outcome> {
     let progress = progress::spinner("checking the nodes");
-    let mut statuses = Vec::new();
+    let mut nodes = Vec::new();
     for target in addresses {
-        statuses.push(verify_join_target(target).await?);
+        nodes.push(Candidate::verify(target).await?);
     }
-    let ids: BTreeSet<_> = statuses.iter().map(|status| status.id).collect();
-    if ids.len() < statuses.len() {
-        bail!("two of the addresses belong to the same node");
+    let founding = found(&nodes, replication_factor, encrypt).await?;
+    let is_member =
+        |node: &&Candidate| node.status.cluster.is_some() || founding.has_founder(node.status.id, node.status.key);
+    let sponsor = nodes.iter().find(is_member).context("none of the nodes is a member")?;
+    let mut map = sponsor.status.map.clone().or_else(|| founding.map(sponsor.status.groups_count)).unwrap_or_default();
+    for node in nodes.iter().filter(|node| !is_member(node)) {
+        let (address, key) = (&node.target.address, node.status.key);
+        progress.set_message(format!("admitting node {} at {address}", node.status.id));
+        let code = sponsor.target.code.map(|code| code.to_string());
+        let request = HandshakeRequest::Admit { address: address.clone(), key, proof: None, code };
+        let admit = async || request_admission(&sponsor.target.address, sponsor.status.key, None, &request).await;
+        map = retry_while_unavailable(admit)
+            .await
+            .map_err(|error| anyhow!("cannot add the node at {address}: {error}"))?;
+        node.join(&founding, Some(&map), 0, map.groups_count()).await?;
     }
-    let clusters: BTreeSet<_> = statuses.iter().filter_map(|status| Some(status.cluster.as_ref()?.cluster)).collect();
-    if clusters.len() > 1 {
-        let describe =
-            |status: &NodeStatus| Some(format!("node {} in cluster {}", status.id, status.cluster.as_ref()?.cluster));
-        let descriptions: Vec<_> = statuses.iter().filter_map(describe).collect();
-        bail!(
-            "the nodes belong to different clusters, which concurrent runs of `init` can cause: {}. Restart the \
-             nodes that have no data with empty data directories, and run this command once",
-            descriptions.join(", ")
+    let count = pluralize(map.nodes().len() as u64, "node");
+    let mut text = format!("cluster {} has {count}; clients can connect to any of them", founding.cluster);
+    if let Some(origin) = founding.origin {
+        text += &format!(
+            "\nThe other nodes are replicating the data of node {}. Until `millrace cluster status {}` reports \
+             HEALTHY, losing that node loses data",
+            origin.node, sponsor.target.address
         );
     }
-    require_same_tier(&statuses)?;
-    require_feature_support(&statuses)?;
-    let origin = find_origin(&statuses)?;
-    let nodes: Vec<Member> = statuses.iter().zip(addresses).map(|(status, target)| target.to_member(status)).collect();
-    let is_encrypted = encrypt || !addresses.iter().all(NodeAddress::is_local);
-    let membership = match statuses.iter().find_map(|status| status.cluster.clone()) {
-        None => Membership { cluster: new_id()?, is_encrypted, changes: 0, origin, nodes },
-        Some(existing) if existing.nodes == nodes => existing,
-        Some(other) => {
-            let known: Vec<_> = other.nodes.iter().map(|node| format!("{} at {}", node.id, node.address)).collect();
-            bail!(
-                "some of the nodes already belong to cluster {}, whose members are {}. To replace a lost \
-                 member, run `millrace cluster replace`. To add nodes, run `millrace cluster add`. To start \
-                 over, give the nodes that have no data empty data directories",
-                other.cluster,
-                known.join(", ")
-            );
-        }
-    };
-    let mut to_join: Vec<_> =
-        statuses.iter().zip(addresses).filter(|(status, _)| status.cluster.is_none()).rev().collect();
-    // A node with data stays standalone until all other nodes have joined.
-    to_join.sort_by_key(|(status, _)| status.has_data);
-    let feature_level = statuses.iter().map(|status| status.feature_level_max).min().unwrap_or(0);
-    let groups_count = statuses.iter().find(|status| status.cluster.is_some()).unwrap_or(&statuses[0]).groups_count;
-    for (status, target) in to_join {
-        progress.set_message(format!("admitting node {} at {}", status.id, target.address));
-        join(target, status, &membership, feature_level, groups_count).await?;
+    if map.settings().replication_factor < replication_factor {
+        text +=
+            "\nThe cluster existed already. To give it five replicas, run `millrace cluster set replication-factor 5`";
     }
-    let mut text =
-        format!("cluster {} has {} nodes; clients can connect to any of them", membership.cluster, addresses.len());
-    if let (Some(OriginNode { node, .. }), Some(target)) = (membership.origin, addresses.first()) {
-        let _ = write!(
-            text,
-            "\nThe other nodes are replicating the data of node {node}. Until `millrace cluster status {}` \
-             reports HEALTHY, losing that node loses all data",
-            target.address
-        );
-    }
-    Ok(Outcome::new(text, membership))
+    Ok(Outcome::new(text, founding.cluster, &map))
 }
 
-/// Returns the node whose data the other nodes will replicate, if any node has data.
-fn find_origin(statuses: &[NodeStatus]) -> anyhow::Result<Option<OriginNode>> {
-    let mut with_data = statuses.iter().filter(|status| status.has_data);
-    let first = with_data.next();
-    if let (Some(first), Some(second)) = (first, with_data.next()) {
+/// Returns the founding of the cluster that some of `nodes` have, or else a new one, once all founders among them have
+/// recorded it. They do so in reverse order, so the first node is the last to stop waiting.
+///
+/// # Errors
+///
+/// A message for the operator, if the nodes cannot form one cluster.
+pub(crate) async fn found(nodes: &[Candidate], replication_factor: u8, encrypt: bool) -> anyhow::Result<Founding> {
+    check_compatible(nodes)?;
+    let member = nodes.iter().find(|node| node.status.cluster.is_some());
+    let founding = match member.and_then(|node| node.status.cluster.clone()) {
+        Some(existing) => existing,
+        None => new_founding(nodes, replication_factor, encrypt)?,
+    };
+    let level_of = |id| nodes.iter().find(|node| node.status.id == id).map_or(0, |node| node.status.feature_level_max);
+    let feature_level = founding.ids().map(level_of).min().unwrap_or(0);
+    let groups_count = member.or(nodes.first()).map_or(0, |node| node.status.groups_count);
+    for node in nodes.iter().rev() {
+        if node.status.cluster.is_none() && founding.has_founder(node.status.id, node.status.key) {
+            node.join(&founding, None, feature_level, groups_count).await?;
+        }
+    }
+    Ok(founding)
+}
+
+fn check_compatible(nodes: &[Candidate]) -> anyhow::Result<()> {
+    let statuses = || nodes.iter().map(|node| &node.status);
+    if statuses().map(|status| status.id).collect::<BTreeSet<_>>().len() < nodes.len() {
+        bail!("two of the addresses belong to the same node");
+    }
+    let members: Vec<_> = statuses().filter_map(|it| Some((it.id, it.cluster.as_ref()?.cluster))).collect();
+    if members.iter().any(|(_, cluster)| *cluster != members[0].1) {
+        let members: Vec<_> = members.iter().map(|(id, cluster)| format!("node {id} in cluster {cluster}")).collect();
         bail!(
-            "nodes {} and {} both have data, but a cluster can start from only one. Start one of them with an \
-             empty data directory, and copy its streams with a client",
-            first.id,
-            second.id
+            "the nodes belong to different clusters: {}. A cluster can start from the data of only one node. Restart \
+             the others with empty data directories, and run this command once",
+            members.join(", ")
         );
     }
-    let has_cluster = statuses.iter().any(|status| status.cluster.is_some());
-    if let Some(other) = statuses.iter().find(|status| status.groups_count != statuses[0].groups_count)
-        && first.is_none()
-        && !has_cluster
-    {
+    if let Some(old) = statuses().find(|status| status.has_data) {
+        bail!("node {} has data and runs version {}. Upgrade that node first", old.id, old.version);
+    }
+    require_same_tier(statuses())?;
+    require_feature_support(statuses())
+}
+
+fn new_founding(nodes: &[Candidate], replication_factor: u8, encrypt: bool) -> anyhow::Result<Founding> {
+    if let Some(part) = nodes.iter().find_map(|node| node.status.part.as_ref()) {
+        bail!("a node has part {} of a restore. Start part 1, which founds the cluster, and join that", part.part());
+    }
+    let founders_count = match (nodes.len(), replication_factor) {
+        (1 | 2, 3) => 1,
+        (3.., 3) | (5.., 5) => usize::from(replication_factor),
+        (count, 3 | 5) => {
+            bail!("a replication factor of {replication_factor} needs as many nodes, but there are {count}")
+        }
+        _ => bail!("the replication factor must be 3 or 5, not {replication_factor}"),
+    };
+    let first = &nodes[0].status;
+    if let Some(other) = nodes.iter().map(|node| &node.status).find(|it| it.groups_count != first.groups_count) {
         bail!(
-            "node {} has {} groups and node {} has {}, but all nodes must have the same number. Start them \
-             with the same --groups and empty data directories",
-            statuses[0].id,
-            statuses[0].groups_count,
+            "node {} has {} groups and node {} has {}, but all nodes must have the same number. Start them with the \
+             same --groups and empty data directories",
+            first.id,
+            first.groups_count,
             other.id,
             other.groups_count
         );
     }
-    Ok(first.map(|status| OriginNode { node: status.id, groups_count: status.groups_count, is_alone: true }))
+    let zones: Vec<_> = nodes.iter().map(|node| node.status.zone.as_str()).collect();
+    let founder = |position: usize| {
+        let Candidate { target, status } = &nodes[position];
+        Founder { id: status.id, address: target.address.clone(), key: status.key, is_learner: false }
+    };
+    let is_encrypted = encrypt || !nodes.iter().all(|node| node.target.is_local());
+    Ok(Founding::new(spread_over_zones(&zones, founders_count).into_iter().map(founder).collect(), is_encrypted)?)
 }
 
-fn new_id() -> anyhow::Result<ClusterId> {
-    Ok(ClusterId(u128::from_le_bytes(random()?)))
+/// Returns the positions of `count` nodes in as many zones as possible. Earlier nodes are preferred.
+fn spread_over_zones(zones: &[&str], count: usize) -> BTreeSet<usize> {
+    let mut positions: Vec<_> = (0..zones.len()).collect();
+    positions.sort_by_key(|position| zones[..*position].iter().filter(|zone| **zone == zones[*position]).count());
+    positions.into_iter().take(count).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_founders_are_the_first_nodes_of_each_zone() {
+        assert_eq!(spread_over_zones(&["", "", "", ""], 3), [0, 1, 2].into());
+        assert_eq!(spread_over_zones(&["a", "a", "b", "b", "c", "c"], 3), [0, 2, 4].into());
+        assert_eq!(spread_over_zones(&["a", "a", "a", "b", "b", "c"], 5), [0, 1, 3, 4, 5].into());
+    }
 }

@@ -1,87 +1,211 @@
-//! Automatic cluster bootstrap with `millrace serve --join`.
+//! `millrace serve --join`: a waiting node joins the cluster of its seeds, or founds one with them.
 //!
-//! All nodes are started with the same list of addresses. Once they are all up, the node at the first address runs the
-//! equivalent of `millrace cluster init`. A shared secret replaces the join codes that an operator would pass.
+//! An emptied node looks like a new one, and must never found a second cluster. The first seed therefore needs positive
+//! evidence: there are at least three seeds, every one of them responds and has no cluster, and no member of any
+//! cluster is looking for an earlier node at their addresses. Anything else is a reason to wait.
 
-use std::time::Duration;
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail};
-use node::settings::Settings;
-use peers::identity::JoinSecret;
-use peers::membership::NodeId;
+use futures_util::future::join_all;
+use peers::cluster_file::ClusterFile;
+use peers::feature_level::FeatureLevel;
+use peers::founding::Founding;
+use peers::handshake::{HandshakeRequest, NodeStatus};
 
-use super::node_address::{NodeAddress, fetch_status};
-use crate::init::init;
+use crate::init::found;
+use crate::node_address::{Candidate, NodeAddress, request_admission};
+use crate::own_address::OwnAddress;
+use crate::seeds::Seeds;
+use crate::waiting_node::{Admission, WaitingNode};
 
-/// The settings for automatic bootstrap.
-pub(crate) struct AutoJoin {
-    addresses: Vec<String>,
-    /// `None` if all nodes are on this machine.
-    pub(crate) secret: Option<JoinSecret>,
+/// The search for a cluster.
+pub(crate) struct AutoJoin<'a> {
+    seeds: &'a Seeds,
+    own_address: &'a OwnAddress,
+    replication_factor: u8,
+    attempts_count: usize,
+    /// The time since which a new cluster could have been founded.
+    foundable_since: Option<Instant>,
 }
 
-impl AutoJoin {
+/// A seed's address, and its status or the reason why it has none.
+type Response<'a> = (&'a str, anyhow::Result<NodeStatus>);
+
+impl<'a> AutoJoin<'a> {
     /// Returns `None` unless `--join` is set.
-    ///
-    /// # Errors
-    ///
-    /// A message for the operator, if the join secret cannot be read.
-    pub(crate) fn from_settings(settings: &Settings) -> anyhow::Result<Option<Self>> {
-        let (addresses, secret) = (settings.join_addresses(), JoinSecret::read(&settings.join_secret_file)?);
-        Ok((!addresses.is_empty()).then_some(Self { addresses, secret }))
+    pub(crate) fn new(seeds: &'a Seeds, own_address: &'a OwnAddress, replication_factor: u8) -> Option<Self> {
+        let auto_join = Self { seeds, own_address, replication_factor, attempts_count: 0, foundable_since: None };
+        (!seeds.addresses.is_empty()).then_some(auto_join)
     }
 
-    /// Starts the bootstrap on a thread, which exits once the cluster exists or another node is responsible for
-    /// creating it.
-    ///
-    /// # Errors
-    ///
-    /// If the runtime or the thread cannot be created.
-    pub(crate) fn spawn(self, me: NodeId) -> std::io::Result<()> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        std::thread::Builder::new()
-            .name("join".to_owned())
-            .spawn(move || runtime.block_on(self.bootstrap_until_done(me)))
-            .map(drop)
-    }
-
-    async fn bootstrap_until_done(self, me: NodeId) {
+    /// Retries until the node has joined. The first seed of a new cluster joins through its own listener instead.
+    pub(crate) async fn run(mut self, node: &WaitingNode) -> Admission {
         let mut last_logged = String::new();
-        while let Err(error) = self.try_bootstrap(me).await {
-            let reason = format!("{error:#}");
-            if reason != last_logged {
-                tracing::warn!(reason = %reason, "cluster not formed yet; retrying");
-                last_logged = reason;
+        loop {
+            let seeds = self.seeds;
+            let fetches =
+                seeds.addresses.iter().map(|it| async move { (it.as_str(), seeds.fetch_status(it, None).await) });
+            let responses = join_all(fetches).await;
+            let has_cluster = members(&responses).next().is_some();
+            let result = if has_cluster {
+                self.join(node, &responses).await.map(Some)
+            } else {
+                self.found(node, responses).await.map(|()| None)
+            };
+            match result.map_err(|error| format!("{error:#}")) {
+                Ok(Some(file)) => return Admission { file, feature_level: 0 },
+                Err(reason) if reason != last_logged => {
+                    if has_cluster {
+                        tracing::warn!(%reason, "cannot join the cluster; retrying");
+                    } else {
+                        tracing::warn!(%reason, "cluster not formed yet; retrying");
+                    }
+                    last_logged = reason;
+                }
+                Ok(None) | Err(_) => {}
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
-    async fn try_bootstrap(&self, me: NodeId) -> anyhow::Result<()> {
-        let first = fetch_status(&self.addresses[0]).await?;
-        if first.id != me || first.cluster.is_some() {
-            return match first.cluster {
-                Some(cluster) if cluster.member(me.into()).is_none() => Err(anyhow!(
-                    "cluster {} already exists without this node. Run `millrace cluster replace` if it takes the \
-                     place of a lost node, or `millrace cluster add` if it is an additional node",
-                    cluster.cluster
-                )),
-                Some(_) | None => Ok(()),
+    /// Joins the cluster that some of the seeds have.
+    async fn join(&mut self, node: &WaitingNode, responses: &[Response<'_>]) -> anyhow::Result<ClusterFile> {
+        (self.attempts_count, self.foundable_since) = (self.attempts_count + 1, None);
+        let (me, (member_address, member, founding)) = (node.status(), choose_member(responses, self.attempts_count)?);
+        let mut file = ClusterFile::new(founding.clone(), None);
+        // A founder that has missed the request of the first seed needs no admission.
+        if !founding.has_founder(me.id, me.key) {
+            require_joinable(member_address, member)?;
+            let listed = responses.iter().find(|(_, status)| status.as_ref().is_ok_and(|status| status.id == me.id));
+            let address = match listed.filter(|_| self.own_address.configured.is_none()) {
+                Some((address, _)) => (*address).to_owned(),
+                None => self.own_address.towards(Some(member_address)).await,
             };
+            node.prepare(&file, &address, member.groups_count).await?;
+            let request = HandshakeRequest::Admit { address, key: me.key, proof: me.proof, code: None };
+            let admitted = request_admission(member_address, member.key, Some(&node.identity), &request).await;
+            file.map = Some(
+                admitted.map_err(|error| anyhow!("the member at {member_address} did not admit this node: {error}"))?,
+            );
         }
-        let mut nodes = Vec::new();
-        for address in &self.addresses {
-            let status = fetch_status(address).await?;
-            nodes.push(NodeAddress::from_secret(address, &status, self.secret.as_ref())?);
-            if status.has_data && status.id != me {
-                bail!("the node at {address} has data. List it first in --join on all nodes");
-            }
+        node.join(&file, member.groups_count).await?;
+        Ok(file)
+    }
+
+    /// Founds a cluster, if this node is the first seed and has been able to for a while.
+    async fn found(&mut self, node: &WaitingNode, responses: Vec<Response<'_>>) -> anyhow::Result<()> {
+        let since = self.foundable_since.take().unwrap_or_else(Instant::now);
+        let seeds = check_foundable(responses, self.replication_factor)?;
+        self.foundable_since = Some(since);
+        let is_first = seeds[0].1.id == node.status().id;
+        if !is_first && since.elapsed() >= 10 * FOUNDING_DELAY {
+            bail!("the first node in --join has not created the cluster. Its log has the reason");
         }
-        // This node joins last, so if it stops earlier, its next start resumes the bootstrap.
-        let summary = init(&nodes, false).await?;
-        tracing::info!(%summary, "cluster formed");
+        if is_first && since.elapsed() >= FOUNDING_DELAY {
+            let candidate = |(address, status): (&str, NodeStatus)| {
+                let code = self.seeds.secret.as_ref().map(|secret| secret.code(status.key));
+                Candidate { target: NodeAddress { code, address: address.to_owned() }, status }
+            };
+            found(&seeds.into_iter().map(candidate).collect::<Vec<_>>(), self.replication_factor, false).await?;
+        }
         Ok(())
     }
 }
 
+/// Returns the seeds that belong to a cluster.
+fn members<'a>(responses: &'a [Response<'_>]) -> impl Iterator<Item = (&'a str, &'a NodeStatus, &'a Founding)> {
+    responses.iter().filter_map(|(address, status)| {
+        let status = status.as_ref().ok()?;
+        Some((*address, status, status.cluster.as_ref()?))
+    })
+}
+
+/// Returns the member to contact. Each attempt takes the next one, because a member may be cut off from its cluster.
+fn choose_member<'a>(
+    responses: &'a [Response<'_>],
+    attempt: usize,
+) -> anyhow::Result<(&'a str, &'a NodeStatus, &'a Founding)> {
+    let members: Vec<_> = members(responses).collect();
+    if members.iter().map(|(.., founding)| founding.cluster).collect::<BTreeSet<_>>().len() != 1 {
+        let clusters: Vec<_> = members.iter().map(|(address, _, it)| format!("{address} in {}", it.cluster)).collect();
+        bail!("the nodes in --join belong to different clusters: {}. Correct --join", clusters.join(", "));
+    }
+    Ok(members[attempt % members.len()])
+}
+
+fn require_joinable(address: &str, member: &NodeStatus) -> anyhow::Result<()> {
+    if member.feature_level_max < FeatureLevel::Scale as u32 {
+        bail!(
+            "the member at {address} runs version {}, which cannot admit this node. Upgrade the cluster first",
+            member.version
+        );
+    }
+    Ok(())
+}
+
+/// Returns the statuses of seeds that have no cluster, if it is certain that they may create one.
+fn check_foundable(responses: Vec<Response<'_>>, replication_factor: u8) -> anyhow::Result<Vec<(&str, NodeStatus)>> {
+    let statuses = responses.into_iter().map(|(address, status)| Ok((address, status?)));
+    let seeds = statuses.collect::<anyhow::Result<Vec<_>>>()?;
+    if seeds.len() < usize::from(replication_factor) {
+        bail!(
+            "no node in --join has a cluster, and creating one needs at least {replication_factor} addresses. List \
+             more nodes, or run `millrace cluster init`"
+        );
+    }
+    if let Some((address, _)) = seeds.iter().find(|(_, status)| status.is_at_member_address) {
+        bail!(
+            "all nodes in --join are empty, but the members of an existing cluster are looking for a node at \
+             {address}. Add one of those members to --join. To start a new cluster, stop them first"
+        );
+    }
+    Ok(seeds)
+}
+
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The time that the members of an existing cluster get to show themselves. They retry a connection twice a second.
+const FOUNDING_DELAY: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use model::NodeId;
+    use peers::founding::ClusterId;
+    use peers::identity::Fingerprint;
+
+    use super::*;
+
+    fn empty() -> NodeStatus {
+        NodeStatus::new(NodeId(1), Fingerprint([1; 32]), 8)
+    }
+
+    fn member_of(cluster: u128) -> NodeStatus {
+        let founding = Founding { cluster: ClusterId(cluster), ..Founding::new(Vec::new(), true).unwrap() };
+        NodeStatus { cluster: Some(founding), ..empty() }
+    }
+
+    fn refusal(third: anyhow::Result<NodeStatus>, replication_factor: u8) -> Option<String> {
+        let responses = vec![("a", Ok(empty())), ("b", Ok(empty())), ("c", third)];
+        check_foundable(responses, replication_factor).err().map(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_cluster_is_founded_only_if_every_seed_is_known_to_be_new() {
+        assert_eq!(refusal(Ok(empty()), 3), None);
+        assert_eq!(refusal(Err(anyhow!("unreachable")), 3).unwrap(), "unreachable");
+        assert!(refusal(Ok(NodeStatus { is_at_member_address: true, ..empty() }), 3).unwrap().contains("looking for"));
+        assert!(refusal(Ok(empty()), 5).unwrap().contains("at least 5"));
+        assert!(check_foundable(vec![("a", Ok(empty()))], 3).is_err(), "a node that lists only itself may be emptied");
+    }
+
+    #[test]
+    fn members_are_asked_in_turn_unless_their_clusters_differ() {
+        let responses = |other| {
+            [("a", Ok(empty())), ("b", Ok(member_of(1))), ("c", Err(anyhow!("down"))), ("d", Ok(member_of(other)))]
+        };
+        let same = responses(1);
+        assert_eq!([0, 1, 2].map(|attempt| choose_member(&same, attempt).unwrap().0), ["b", "d", "b"]);
+        assert!(choose_member(&responses(2), 0).unwrap_err().to_string().contains("different clusters"));
+    }
+}

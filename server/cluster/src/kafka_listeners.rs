@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use coordinators::registry::{Broker, RegistryRequest, RegistryResponse};
 use engine::event::{LeadershipCommand, Op};
+use model::NodeId;
 use node::service::Services;
 use node::shard_client::router::Router;
 use peers::Peers;
-use peers::membership::NodeId;
+use replication::control::Lifecycle;
 
 /// Follows the registered brokers, and reacts to a missing listener or a shared address. Never returns.
 pub(crate) async fn watch_kafka_listeners(services: &Services, peers: &Peers) {
@@ -56,9 +57,12 @@ pub(crate) fn address_conflict(peers: &Peers, router: &Router) -> Option<String>
 
 /// Returns the registered listener of this node, and those of the other members.
 fn listeners(peers: &Peers, router: &Router) -> (Option<Arc<Broker>>, Vec<Arc<Broker>>) {
+    let map = peers.map();
     let view = router.registry_view();
     let listener = |node: u64| view.broker(node).filter(|broker| broker.has_listener()).cloned();
-    let others = peers.membership.ids().filter(|id| *id != peers.me).filter_map(|id| listener(id.0)).collect();
+    // A node that has replaced a lost one has its address too.
+    let members = map.nodes().filter(|node| node.facts.id != peers.me && node.lifecycle != Lifecycle::Superseded);
+    let others = members.filter_map(|node| listener(node.facts.id.0)).collect();
     (listener(peers.me.0), others)
 }
 

@@ -1,99 +1,42 @@
 //! Manual leadership transfer: `millrace cluster drain` and `millrace cluster move-leader`.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail};
 use commands::progress;
 use engine::event::LeadershipCommand;
-use peers::handshake::HandshakeRequest;
-use peers::membership::{Membership, NodeId};
+use futures_util::future::join_all;
+use model::{GroupId, NodeId};
+use peers::handshake::{HandshakeRequest, NodeStatus};
+use peers::neighbors::neighbors;
+use replication::control::{ClusterMap, Group, NodeFacts};
 
-use crate::node_address::fetch_status;
-use crate::peer_server::CAUGHT_UP_LAG_ENTRIES;
-use crate::replace::{find_member, load_member, send_admin_request};
-use crate::survey::{SurveyedNode, confirmed_leaders, survey_nodes};
+use crate::control::ControlClient;
+use crate::outcome::Outcome;
+
+/// The statuses of the nodes that have responded.
+type Statuses = BTreeMap<NodeId, NodeStatus>;
 
 /// Transfers all leadership away from a node, or undoes that. `data` is the data directory of any member.
 ///
 /// # Errors
 ///
-/// A message for the operator, if the cluster needs the node for a quorum or the transfer times out.
-pub async fn drain(data: &Path, node: &str, is_undone: bool) -> anyhow::Result<String> {
-    let (me, cluster) = load_member(data)?;
-    let node = find_member(&cluster, node)?;
+/// A message for the operator, if a group needs the node for a quorum or the transfer times out.
+pub async fn drain(data: &Path, node: &str, is_undone: bool) -> anyhow::Result<Outcome> {
+    let mut client = ControlClient::connect(data).await?;
+    let node = client.find_node(node)?.facts.clone();
     if !is_undone {
-        check_quorum_without(&cluster, node.id).await?;
+        check_quorums_without(client.map(), node.id, &survey_neighbors(&client, node.id).await)?;
     }
-    send_admin_request(node, &me, &HandshakeRequest::Drain { is_drained: !is_undone }).await?;
-    if is_undone {
-        return Ok(format!("node {} is no longer drained and can lead groups again", node.id));
-    }
-    let (started, progress) = (Instant::now(), progress::spinner(&format!("draining node {}", node.id)));
-    loop {
-        let still_leading = fetch_status(&node.address).await?.serving_count;
-        progress.set_message(format!("draining node {}; groups left: {still_leading}", node.id));
-        let lag_warning = if still_leading == 0 { check_quorum_without(&cluster, node.id).await? } else { None };
-        if still_leading == 0 && lag_warning.is_none() {
-            return Ok(format!(
-                "node {} is drained and safe to stop. It leads no groups and still serves its clients. It can \
-                 lead again after a restart or --undo",
-                node.id
-            ));
-        }
-        if let (true, Some(reason)) = (started.elapsed() > DRAIN_TIMEOUT, lag_warning) {
-            return Ok(format!(
-                "node {} is drained, but {reason}. If another node is affected, requests stall once this node \
-                 stops. Wait until `millrace cluster status` reports HEALTHY",
-                node.id
-            ));
-        }
-        if started.elapsed() > DRAIN_TIMEOUT {
-            bail!(
-                "node {} still leads {still_leading} groups, because the other nodes are behind or also drained (see \
-                 `millrace cluster status {}`). The drain continues in the background; cancel it with --undo",
-                node.id,
-                node.address
-            );
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Checks that `node` is up and that a quorum of voters is available without it.
-///
-/// If that quorum needs every remaining node and one of them has not caught up, returns a description of the lag.
-async fn check_quorum_without(cluster: &Membership, node: NodeId) -> anyhow::Result<Option<String>> {
-    let (surveyed, nodes) = (survey_nodes(&cluster.nodes).await, cluster.voters().count());
-    if surveyed.iter().all(|surveyed| surveyed.member.id != node || surveyed.status.is_none()) {
-        return Err(node_down_error(node));
-    }
-    let is_non_voting =
-        |surveyed: &SurveyedNode<'_>| surveyed.status.as_ref().is_none_or(|status| status.non_voting_count > 0);
-    let up: Vec<_> =
-        surveyed.iter().filter(|surveyed| cluster.has_vote(surveyed.member) && !is_non_voting(surveyed)).collect();
-    let others = up.iter().filter(|surveyed| surveyed.member.id != node).count();
-    let up = up.len();
-    if 2 * others > nodes {
-        if 2 * (others - 1) > nodes {
-            return Ok(None);
-        }
-        let lag = surveyed.iter().try_fold(0, |max, surveyed| Some(surveyed.status.as_ref()?.lag_entries?.max(max)));
-        return Ok(match lag {
-            None => Some("some nodes cannot reach each other".to_owned()),
-            Some(lag) => (lag > CAUGHT_UP_LAG_ENTRIES).then(|| format!("a replica is {lag} entries behind its leader")),
-        });
-    }
-    let reason = if 2 * up > nodes {
-        format!("without it only {others} of {nodes} voters are available, which is not a quorum")
+    client.command(&node, &HandshakeRequest::Drain { is_drained: !is_undone }).await?;
+    let message = if is_undone {
+        format!("node {} is no longer drained and can lead groups again", node.id)
     } else {
-        format!("only {up} of {nodes} voters are available, so the cluster already has no quorum")
+        wait_until_drained(&mut client, &node).await?
     };
-    Err(anyhow!("do not stop node {node}: {reason}. Bring the other nodes back first"))
-}
-
-fn node_down_error(node: NodeId) -> anyhow::Error {
-    anyhow!("node {node} is unreachable, so it leads no groups")
+    Ok(Outcome::new(message, client.cluster_id(), client.map()))
 }
 
 /// Transfers the leadership of `group` to a node and pins it there for some minutes. `data` is the data directory of
@@ -101,41 +44,165 @@ fn node_down_error(node: NodeId) -> anyhow::Error {
 ///
 /// # Errors
 ///
-/// A message for the operator, if the group or the node does not exist or the transfer times out.
-pub async fn move_leader(data: &Path, group: u32, node: &str) -> anyhow::Result<String> {
-    let (me, cluster) = load_member(data)?;
-    let to = find_member(&cluster, node)?;
-    let groups_count = fetch_status(&to.address).await.map_err(|_| node_down_error(to.id))?.groups_count;
-    if group > groups_count {
-        bail!("group {group} does not exist: groups are numbered 0 to {groups_count}");
+/// A message for the operator, if the node does not vote in the group or the transfer times out.
+pub async fn move_leader(data: &Path, group: u32, node: &str) -> anyhow::Result<Outcome> {
+    let client = ControlClient::connect(data).await?;
+    let (map, to) = (client.map(), &client.find_node(node)?.facts);
+    let Some(members) = map.group(GroupId(group)).map(Group::configuration) else {
+        bail!("group {group} does not exist: groups are numbered 0 to {}", map.groups_count());
+    };
+    if members.voters().all(|voter| voter != to.id) {
+        bail!("node {} does not vote in group {group}. `millrace cluster status --groups` lists the replicas", to.id);
     }
     let (started, _progress) = (Instant::now(), progress::spinner(&format!("moving group {group} to node {}", to.id)));
     loop {
-        let leader = confirmed_leaders(&survey_nodes(&cluster.nodes).await, groups_count).get(&group).copied();
+        let leaders = client.status_of(to).await.map_err(|_| node_down_error(to.id))?.leaders;
+        let leader = leaders.into_iter().find(|(id, _)| *id == group).map(|(_, leader)| leader);
         // Send the request even if the target already leads the group, because the request also pins the leadership.
-        let result = match leader.and_then(|leader| cluster.member(leader.into())) {
+        let result = match leader.and_then(|leader| map.node(leader)) {
             Some(leader) => {
-                send_admin_request(leader, &me, &HandshakeRequest::TransferLeadership { group, to: to.id }).await
+                client.command(&leader.facts, &HandshakeRequest::TransferLeadership { group, to: to.id }).await
             }
             None => Err(anyhow!("group {group} currently has no leader. Run this command again after the election")),
         };
         if leader == Some(to.id) && result.is_ok() {
-            return Ok(format!(
-                "node {} now leads group {group}. Automatic leader placement resumes in {} minutes",
-                to.id,
-                LeadershipCommand::PIN_MINUTES
-            ));
+            let minutes = LeadershipCommand::PIN_MINUTES;
+            let message = format!(
+                "node {} now leads group {group}. Automatic leader placement resumes in {minutes} minutes",
+                to.id
+            );
+            return Ok(Outcome::new(message, client.cluster_id(), map));
         }
         if started.elapsed() > TRANSFER_TIMEOUT {
-            return Err(result
-                .err()
-                .unwrap_or_else(|| anyhow!("timed out waiting for node {} to take over leadership", to.id)));
+            result?;
+            bail!("timed out waiting for node {} to take over leadership", to.id);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+async fn wait_until_drained(client: &mut ControlClient, node: &NodeFacts) -> anyhow::Result<String> {
+    let NodeFacts { id, address, .. } = node;
+    let (started, progress) = (Instant::now(), progress::spinner(&format!("draining node {id}")));
+    loop {
+        let (still_leading, is_late) = (client.status_of(node).await?.serving_count, started.elapsed() > DRAIN_TIMEOUT);
+        progress.set_message(format!("draining node {id}; groups left: {still_leading}"));
+        if still_leading == 0 {
+            client.refresh().await?;
+            let Some(reason) = check_quorums_without(client.map(), *id, &survey_neighbors(client, *id).await)? else {
+                return Ok(format!(
+                    "node {id} is drained and safe to stop. It leads no groups and still serves its clients. It can \
+                     lead again after a restart or --undo"
+                ));
+            };
+            if is_late {
+                return Ok(format!(
+                    "node {id} is drained, but {reason}. If another node is affected, requests stall once this node \
+                     stops. Wait until `millrace cluster status` reports HEALTHY"
+                ));
+            }
+        } else if is_late {
+            bail!(
+                "node {id} still leads {still_leading} groups, because the other nodes are behind or also drained (see \
+                 `millrace cluster status {address}`). The drain continues in the background; cancel it with --undo"
+            );
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Queries the nodes directly, because the map takes seconds to show a failure, and shows none during an upgrade.
+async fn survey_neighbors(client: &ControlClient, node: NodeId) -> Statuses {
+    let ids = neighbors(client.map(), node).into_iter().chain([node]);
+    let fetches = ids.filter_map(|id| client.map().node(id)).map(|node| client.status_of(&node.facts));
+    join_all(fetches).await.into_iter().flatten().map(|status| (status.id, status)).collect()
+}
+
+/// Checks that `node` is up, and that each group in which it votes has a quorum without it.
+///
+/// If such a quorum needs every remaining voter and one of them has not caught up, returns a description of the lag.
+fn check_quorums_without(map: &ClusterMap, node: NodeId, statuses: &Statuses) -> anyhow::Result<Option<String>> {
+    if !statuses.contains_key(&node) {
+        return Err(node_down_error(node));
+    }
+    let votes = |id: NodeId| statuses.get(&id).is_some_and(|status| status.non_voting_count == 0);
+    let mut warning = None;
+    for group in map.groups_of(node).filter(|group| group.configuration().voters().any(|voter| voter == node)) {
+        let (members, number) = (group.configuration(), group.id.0);
+        let has_quorum_without = |other: NodeId| members.has_quorum(|id| id != node && id != other && votes(id));
+        if !has_quorum_without(node) {
+            let (count, others) =
+                (members.voters().count(), members.voters().filter(|id| *id != node && votes(*id)).count());
+            let reason = if members.has_quorum(votes) {
+                format!(
+                    "without it only {others} of {count} voters are available in group {number}, which is not a quorum"
+                )
+            } else {
+                format!("group {number} already has no quorum")
+            };
+            bail!("do not stop node {node}: {reason}. Bring the other nodes back first");
+        }
+        if warning.is_none() && !members.voters().all(has_quorum_without) {
+            warning = describe_lag(group, statuses, members.voters().filter(|id| votes(*id)).count());
+        }
+    }
+    Ok(warning)
+}
+
+/// Describes the problem of a group in which fewer than `voters_count` replicas keep up with the leader.
+fn describe_lag(group: &Group, statuses: &Statuses, voters_count: usize) -> Option<String> {
+    let number = group.id.0;
+    let mut led = statuses.values().flat_map(|status| &status.led_groups);
+    match led.find(|led| led.group == number) {
+        None => Some(format!("group {number} has no leader")),
+        Some(led) if led.in_sync_replicas < voters_count as u64 => {
+            Some(format!("a replica of group {number} is behind, or cannot reach its leader"))
+        }
+        Some(_) => None,
+    }
+}
+
+fn node_down_error(node: NodeId) -> anyhow::Error {
+    anyhow!("node {node} is unreachable, so it leads no groups")
 }
 
 /// Allows for groups whose followers must first catch up.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+#[cfg(test)]
+mod tests {
+    use peers::handshake::LedGroup;
+    use peers::identity::Fingerprint;
+    use replication::control::Founder;
+
+    use super::*;
+
+    /// Checks the stop of node 1, of `count` nodes. The nodes 1 to `up_count` respond, and node 2 leads.
+    fn check(count: u64, up_count: u64, in_sync_replicas: u64) -> Result<Option<String>, String> {
+        let founder = |id| Founder { id: NodeId(id), key: [0; 32], address: String::new() };
+        let map = ClusterMap::founding(&(1..=count).map(founder).collect::<Vec<_>>(), 1);
+        let led =
+            |group| LedGroup { group, term: 1, lag_entries: 0, lag_ms: 0, in_sync_replicas, transferring_to: None };
+        let status = |id| NodeStatus {
+            led_groups: if id == 2 { vec![led(0), led(1)] } else { Vec::new() },
+            ..NodeStatus::new(NodeId(id), Fingerprint([0; 32]), 1)
+        };
+        let statuses = (1..=up_count).map(|id| (NodeId(id), status(id))).collect();
+        check_quorums_without(&map, NodeId(1), &statuses).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_node_may_stop_only_if_its_groups_keep_a_quorum() {
+        assert_eq!([check(3, 3, 3), check(5, 4, 4)], [Ok(None), Ok(None)]);
+        assert!(check(3, 2, 2).unwrap_err().contains("only 1 of 3 voters"));
+        assert!(check(3, 1, 1).unwrap_err().contains("already has no quorum"));
+    }
+
+    #[test]
+    fn a_lagging_replica_matters_only_if_the_quorum_needs_it() {
+        assert!(check(3, 3, 2).unwrap().is_some());
+        assert_eq!(check(5, 5, 4), Ok(None));
+    }
+}

@@ -7,30 +7,29 @@ use node::health::Health;
 use node::shard_client::router::Router;
 use peers::handshake::{LedGroup, NodeStatus};
 use peers::identity::Fingerprint;
-use peers::membership::NodeId;
 use peers::{Peers, source_addresses};
 use telemetry::process;
 
 use super::kafka_listeners::address_conflict;
+use super::recover::metadata_replica;
 
 /// Returns the status of a cluster member.
 pub(crate) fn member_status(peers: &Peers, health: &Health, router: &Router) -> NodeStatus {
     let published = peers.leaders.replication_statuses();
     let mut local = local_status(peers.identity.fingerprint(), health, router);
-    local.conditions.extend(peers.reconfiguration.has_started_as_origin().then(|| PROMOTION_CONDITION.to_owned()));
     local.conditions.extend(address_conflict(peers, router));
     NodeStatus {
-        cluster: Some((*peers.membership).clone()),
-        next_cluster: peers.reconfiguration.next().cloned(),
+        cluster: Some((*peers.founding).clone()),
         zone: peers.zone.to_string(),
-        non_voting_count: health
-            .non_voting_count()
-            .max(u64::from(!peers.reconfiguration.recovery_markers().is_empty())),
+        non_voting_count: health.non_voting_count(),
+        metadata_position: metadata_replica(&peers.leaders).map(|it| (it.state.last_term, it.state.last_index)),
+        feature_level: peers.feature_level(),
         unreachable: peers.connectivity.unreachable(),
         unreachable_secs: peers.connectivity.unreachable_secs(),
         source_addresses: source_addresses::all(),
         led_groups: published.iter().flat_map(|shard| &shard.led).map(LedGroup::from).collect(),
         installing_snapshots: published.iter().filter_map(|shard| Some(shard.installing?.0)).collect(),
+        controller: peers.controller_status.borrow().clone(),
         proof: peers.join_proof.clone(),
         ..local
     }
@@ -53,12 +52,12 @@ pub(crate) fn standalone_status(health: &Health, router: &Router) -> NodeStatus 
 }
 
 /// Returns the number of groups that the shards lead and serve.
-pub(crate) fn leading_count(shards: &[ShardStats]) -> u64 {
+fn leading_count(shards: &[ShardStats]) -> u64 {
     shards.iter().map(|shard| shard.groups.leading_count).sum()
 }
 
 /// See [`NodeStatus::lag_entries`].
-pub(crate) fn lag_entries(shards: &[ShardStats]) -> Option<u64> {
+fn lag_entries(shards: &[ShardStats]) -> Option<u64> {
     let lag = |groups: GroupsStatus| (groups.unreachable_count == 0).then_some(groups.lag_entries_max);
     shards.iter().try_fold(0, |max, shard| Some(lag(shard.groups)?.max(max)))
 }
@@ -68,7 +67,7 @@ fn local_status(key: Fingerprint, health: &Health, router: &Router) -> NodeStatu
     let (leaders, shards) = (router.leaders(), health.shards());
     let groups_count = u32::try_from(leaders.groups().count() - 1).expect("group IDs have 32 bits");
     NodeStatus {
-        leaders: leaders.groups().filter_map(|group| Some((group.0, NodeId(leaders.leader_of(group)?.0)))).collect(),
+        leaders: leaders.groups().filter_map(|group| Some((group.0, leaders.leader_of(group)?))).collect(),
         serving_count: leading_count(&shards),
         lag_entries: lag_entries(&shards),
         is_drained: shards.iter().any(|shard| shard.groups.is_drained),
@@ -82,7 +81,7 @@ fn local_status(key: Fingerprint, health: &Health, router: &Router) -> NodeStatu
         disk: Some(disk_usage(&shards, health.is_disk_stalled())),
         tier_backlog: tier_backlog(&shards),
         events: health.events.latest(),
-        ..NodeStatus::new(NodeId(leaders.local_id().0), key, groups_count)
+        ..NodeStatus::new(leaders.local_id(), key, groups_count)
     }
 }
 
@@ -102,6 +101,3 @@ fn tier_backlog(shards: &[ShardStats]) -> Option<TierBacklog> {
         lag_secs: shards.iter().map(|shard| shard.tier_lag_seconds).max().unwrap_or(0),
     })
 }
-
-const PROMOTION_CONDITION: &str =
-    "the new nodes are being promoted to voters; this node will restart itself to complete the change";

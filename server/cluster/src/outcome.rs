@@ -2,7 +2,9 @@
 
 use std::fmt;
 
-use peers::membership::{ClusterId, Membership, NodeId};
+use model::NodeId;
+use peers::founding::ClusterId;
+use replication::control::{ClusterMap, Node};
 use serde::Serialize;
 
 /// The message for the operator, and the members after the change. Displays as the message.
@@ -17,15 +19,21 @@ pub struct Outcome {
 struct OutcomeNode {
     id: NodeId,
     address: String,
-    is_learner: bool,
+    is_leaving: bool,
 }
 
 impl Outcome {
-    /// Creates the outcome of a change that has resulted in `membership`.
-    pub fn new(message: String, membership: Membership) -> Self {
-        let nodes = membership.nodes.into_iter();
-        let nodes = nodes.map(|node| OutcomeNode { id: node.id, address: node.address, is_learner: node.is_learner });
-        Self { message, cluster: membership.cluster, nodes: nodes.collect() }
+    /// Creates the outcome of a change that has resulted in `map`. The founders come first, in their order.
+    pub fn new(message: String, cluster: ClusterId, map: &ClusterMap) -> Self {
+        let mut nodes: Vec<_> = map.nodes().collect();
+        let position = |node: &Node| map.founders().iter().position(|founder| *founder == node.facts.id);
+        nodes.sort_by_key(|node| position(node).unwrap_or(usize::MAX));
+        let describe = |node: &Node| OutcomeNode {
+            id: node.facts.id,
+            address: node.facts.address.clone(),
+            is_leaving: !node.is_active(),
+        };
+        Self { message, cluster, nodes: nodes.into_iter().map(describe).collect() }
     }
 }
 

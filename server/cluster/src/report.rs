@@ -1,100 +1,118 @@
-//! Builds the [`ClusterStatus`] from a survey of the nodes. The admin API and `millrace cluster status` both use it.
+//! Builds the [`ClusterStatus`] from a survey. The admin API and `millrace cluster status` both use it.
+
+mod groups;
+#[cfg(test)]
+mod tests;
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
-use std::time::Duration;
 
-use api::admin::{ClusterNode, ClusterStatus, RaftGroup};
-use futures_util::future::join_all;
+use anyhow::bail;
+use api::admin::{ClusterNode, ClusterStatus, DiskUsage, RaftGroup};
+use model::{GroupId, NodeId};
 use node::health::Health;
 use node::shard_client::router::Router;
-use peers::Peers;
-use peers::handshake::NodeStatus;
-use peers::membership::{Member, Membership, NodeId};
+use peers::identity::Fingerprint;
+use peers::{Peers, source_addresses};
+use replication::control::{ClusterMap, Founder, Group, Node};
+use replication::membership::Role;
 use telemetry::clock::now_ms;
 
-use crate::configurations::report_differences;
+use self::groups::{describe_groups, describe_placement};
 use crate::diagnosis::Findings;
+use crate::node_address::fetch_status;
 use crate::node_status::{member_status, standalone_status};
-use crate::survey::{SurveyedNode, confirmed_leaders, survey_node};
+use crate::survey::{Contact, Survey};
 
-/// Surveys the other members of this node's cluster, and returns the report.
+/// The number of nodes that a report queries, unless the cluster has no controller.
+pub const QUERIED_NODES_MAX: usize = 32;
+
+/// Surveys this node's cluster, and returns the report.
+pub async fn report_as_member(peers: &Peers, health: &Health, router: &Router) -> ClusterStatus {
+    let mut survey = Survey::new(member_status(peers, health, router), peers.map());
+    survey.query_nodes(QUERIED_NODES_MAX, Some(&peers.identity)).await;
+    build(&survey)
+}
+
+/// Surveys the cluster of the node whose peer port is at `address`, without any credentials.
 ///
 /// # Errors
 ///
-/// A message for the operator, if this node is no longer a member.
-pub async fn report_as_member(peers: &Peers, health: &Health, router: &Router) -> anyhow::Result<ClusterStatus> {
-    let own = member_status(peers, health, router);
-    let surveys = peers.membership.nodes.iter().map(|member| survey_from(&own, member));
-    report_cluster(&own, &peers.membership, join_all(surveys).await)
+/// A message for the operator, if that node is unreachable or is not a cluster member.
+pub async fn report_from_address(address: &str, queried_max: usize) -> anyhow::Result<ClusterStatus> {
+    let mut reporter = fetch_status(address).await?;
+    let Some(map) = reporter.map.take() else {
+        bail!("node {} has not joined a cluster yet. Create one with `millrace cluster init`", reporter.id);
+    };
+    // Otherwise a member whose DNS record is stale would be reported as down.
+    for (key, source) in &reporter.source_addresses {
+        if map.nodes().any(|node| Fingerprint(node.facts.key) == *key) {
+            source_addresses::record(*key, *source);
+        }
+    }
+    let mut survey = Survey::new(reporter, map);
+    survey.query_nodes(queried_max, None).await;
+    Ok(build(&survey))
 }
 
 /// Returns the report of a single server that listens on `address`.
 pub fn report_standalone(address: String, health: &Health, router: &Router) -> ClusterStatus {
     let status = standalone_status(health, router);
-    let member = Member { id: status.id, address, key: status.key, is_learner: false };
-    build(&status, &[SurveyedNode { member: &member, status: Some(status.clone()), error: None }], &[])
+    let map = ClusterMap::founding(&[Founder { id: status.id, key: status.key.0, address }], status.groups_count);
+    build(&Survey::new(status, map))
 }
 
-/// Returns the report for a survey of `membership`, which is the active membership of `reporter`.
-///
-/// # Errors
-///
-/// A message for the operator, if `reporter` is no longer a member.
-pub fn report_cluster(
-    reporter: &NodeStatus,
-    membership: &Membership,
-    mut surveyed: Vec<SurveyedNode<'_>>,
-) -> anyhow::Result<ClusterStatus> {
-    let is_foreign =
-        |status: &mut NodeStatus| status.cluster.as_ref().is_some_and(|it| it.cluster != membership.cluster);
-    let foreign_nodes: Vec<_> = surveyed.iter_mut().filter_map(|it| Some(it.status.take_if(is_foreign)?.id)).collect();
-    report_differences(&mut surveyed, reporter.id, membership)?;
-    Ok(build(reporter, &surveyed, &foreign_nodes))
-}
-
-async fn survey_from<'a>(own: &NodeStatus, member: &'a Member) -> SurveyedNode<'a> {
-    // A node cannot always connect to its own address.
-    if member.id == own.id {
-        return SurveyedNode { member, status: Some(own.clone()), error: None };
-    }
-    let surveyed = tokio::time::timeout(SURVEY_TIMEOUT, survey_node(member)).await;
-    surveyed.unwrap_or(SurveyedNode { member, status: None, error: None })
-}
-
-fn build(reporter: &NodeStatus, nodes: &[SurveyedNode<'_>], foreign_nodes: &[NodeId]) -> ClusterStatus {
-    let leaders = confirmed_leaders(nodes, reporter.groups_count);
-    let findings = Findings { reporter, nodes, foreign_nodes, leaders_count: leaders.len() };
+fn build(survey: &Survey) -> ClusterStatus {
+    let time_ms = now_ms();
+    let groups = describe_groups(survey);
+    let placement = describe_placement(survey, &groups, time_ms);
+    let nodes: Vec<_> =
+        ordered_nodes(&survey.map).into_iter().map(|node| describe_node(survey, node, &groups)).collect();
+    let leaders_count = groups.iter().filter(|group| group.leader.is_some()).count();
+    let findings = Findings { survey, placement: &placement, leaderless_count: groups.len() - leaders_count };
     let conditions = findings.conditions();
     let (health, summary) = findings.health(&conditions);
-    let mut events: Vec<_> = findings.statuses().flat_map(|node| &node.events).cloned().collect();
+    let mut events: Vec<_> = survey.statuses().flat_map(|node| &node.events).cloned().collect();
     events.sort_by_key(|event| Reverse(event.time_ms));
     events.truncate(EVENTS_MAX);
-    let groups = (0..=reporter.groups_count).map(|group| raft_group(group, leaders.get(&group).copied(), &findings));
     ClusterStatus {
         health,
         summary,
-        cluster: reporter.cluster.as_ref().map(|membership| membership.cluster.to_string()),
-        reported_by: reporter.id.to_string(),
-        time_ms: now_ms(),
+        cluster: survey.cluster.map(|cluster| cluster.to_string()),
+        reported_by: survey.reporter.to_string(),
+        time_ms,
         conditions,
-        nodes: nodes.iter().map(|node| cluster_node(node, &leaders)).collect(),
-        groups_count: reporter.groups_count + 1,
-        leaders_count: u32::try_from(leaders.len()).expect("group IDs have 32 bits"),
-        groups: groups.collect(),
+        nodes,
+        queried_count: u32::try_from(survey.contacts.len()).ok(),
+        placement: survey.cluster.is_some().then_some(placement),
+        groups_count: survey.map.groups_count() + 1,
+        leaders_count: u32::try_from(leaders_count).expect("group IDs have 32 bits"),
+        groups,
         events,
     }
 }
 
-fn cluster_node(node: &SurveyedNode<'_>, leaders: &BTreeMap<u32, NodeId>) -> ClusterNode {
-    let (member, status) = (node.member, node.status.as_ref());
+fn ordered_nodes(map: &ClusterMap) -> Vec<&Node> {
+    let position = |node: NodeId| map.founders().iter().position(|founder| *founder == node).unwrap_or(usize::MAX);
+    let mut nodes: Vec<_> = map.nodes().collect();
+    nodes.sort_by_cached_key(|node| (position(node.facts.id), node.facts.zone.clone(), node.facts.address.clone()));
+    nodes
+}
+
+fn describe_node(survey: &Survey, node: &Node, groups: &[RaftGroup]) -> ClusterNode {
+    let (id, name) = (node.facts.id, node.facts.id.to_string());
+    let status = survey.status(id);
+    let role = |group: &Group| group.configuration().member(id).map(|member| member.role);
+    let votes = |group: &Group| role(group).is_some_and(|role| role != Role::Learner);
+    let is_listed = |group: &Group| if group.id == GroupId::METADATA { votes(group) } else { role(group).is_some() };
+    let error = survey.contacts.get(&id).and_then(Contact::certificate_error);
     ClusterNode {
-        id: member.id.to_string(),
-        address: member.address.clone(),
-        is_up: status.is_some(),
-        is_learner: member.is_learner,
-        error: node.error.clone(),
-        zone: status.map(|status| status.zone.clone()),
+        address: node.facts.address.clone(),
+        is_up: survey.is_up(id),
+        down_since_ms: node.down_since_ms,
+        is_learner: !survey.map.groups_of(id).any(votes),
+        is_leaving: !node.is_active(),
+        error: error.map(str::to_owned),
+        zone: survey.zone(id).map(str::to_owned),
         version: status.map(|status| status.version.clone()),
         is_drained: status.map(|status| status.is_drained),
         recovering_groups: status.map(|status| status.non_voting_count),
@@ -102,31 +120,22 @@ fn cluster_node(node: &SurveyedNode<'_>, leaders: &BTreeMap<u32, NodeId>) -> Clu
         not_ready: status.and_then(|status| status.not_ready.clone()),
         unreachable: status.map(|status| status.unreachable.iter().map(NodeId::to_string).collect()),
         conditions: status.map(|status| status.conditions.clone()),
-        leads: leaders.iter().filter(|(_, leader)| **leader == member.id).map(|(group, _)| *group).collect(),
+        replicas: survey.map.groups_of(id).filter(|group| is_listed(group)).map(|group| group.id.0).collect(),
+        leads: groups.iter().filter(|group| group.leader.as_ref() == Some(&name)).map(|group| group.group).collect(),
         started_at_ms: status.and_then(|status| status.started_at_ms),
         streams_count: status.and_then(|status| status.streams_count),
-        disk: status.and_then(|status| status.disk),
+        disk: status.map_or_else(|| disk_from_heartbeat(survey, node), |status| status.disk),
         tier: status.and_then(|status| status.tier_backlog),
+        id: name,
     }
 }
 
-fn raft_group(group: u32, leader: Option<NodeId>, findings: &Findings<'_>) -> RaftGroup {
-    let mut led = findings.statuses().filter(|node| Some(node.id) == leader).flat_map(|node| &node.led_groups);
-    let led = led.find(|led| led.group == group);
-    let receivers = findings.statuses().filter(|node| node.installing_snapshots.contains(&group));
-    RaftGroup {
-        group,
-        leader: leader.map(String::from),
-        term: led.map(|led| led.term),
-        lag_entries: led.map(|led| led.lag_entries),
-        lag_ms: led.map(|led| led.lag_ms),
-        in_sync_replicas: led.map(|led| led.in_sync_replicas),
-        transferring_to: led.and_then(|led| led.transferring_to).map(String::from),
-        snapshot_receivers: receivers.map(|node| node.id.to_string()).collect(),
-    }
+/// A heartbeat omits the segments that could be evicted, and the faults of the disk.
+fn disk_from_heartbeat(survey: &Survey, node: &Node) -> Option<DiskUsage> {
+    let used_bytes = survey.heartbeats.get(&node.facts.id).filter(|_| survey.is_up(node.facts.id))?.used_bytes;
+    let capacity_bytes = node.facts.capacity_bytes;
+    Some(DiskUsage { used_bytes, capacity_bytes, is_full: false, is_slow: false, is_stalled: false })
 }
 
-/// Time after which the admin API reports a node as unreachable.
-const SURVEY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of events in a report. Older events are left out.
 const EVENTS_MAX: usize = 100;

@@ -1,55 +1,159 @@
-//! A survey of the cluster: the status of every member, fetched from the member itself.
+//! A survey of the cluster: its map, the status of its controller, and the statuses of its nodes.
+//!
+//! A node's own status is fresher and more detailed than the map, and needs no quorum. But each costs a connection, so
+//! in a large cluster only some nodes are queried, and the controller's heartbeats cover the rest. Without a
+//! controller the map is stale, and every node is queried.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::{StreamExt as _, stream};
+use model::{GroupId, NodeId};
+use peers::founding::ClusterId;
 use peers::handshake::NodeStatus;
-use peers::membership::{Member, Membership, NodeId};
+use peers::identity::Identity;
+use replication::control::{ClusterMap, ControllerStatus, Node, NodeFacts, NodeUsage};
 
 use crate::node_address::{StatusError, fetch_member_status};
 
-/// The survey result for one member. `status` is `None` if the member did not respond.
-pub struct SurveyedNode<'a> {
-    pub(crate) member: &'a Member,
-    pub(crate) status: Option<NodeStatus>,
-    /// The certificate error that prevented the request. See [`StatusError::CertificateRejected`].
-    pub(crate) error: Option<String>,
+/// Everything that is known about a cluster.
+pub(crate) struct Survey {
+    /// The node whose map this is.
+    pub(crate) reporter: NodeId,
+    pub(crate) map: ClusterMap,
+    /// `None` for a single server.
+    pub(crate) cluster: Option<ClusterId>,
+    /// The result for each node that was queried.
+    pub(crate) contacts: BTreeMap<NodeId, Contact>,
+    pub(crate) controller: Option<ControllerStatus>,
+    /// The controller's latest heartbeat from each node.
+    pub(crate) heartbeats: BTreeMap<NodeId, NodeUsage>,
 }
 
-impl SurveyedNode<'_> {
-    /// Returns the node's health conditions, or its certificate error.
-    pub(crate) fn conditions(&self) -> &[String] {
-        self.status.as_ref().map_or(self.error.as_slice(), |status| &status.conditions)
+/// The result of querying one node.
+pub(crate) enum Contact {
+    Responded(Box<NodeStatus>),
+    Unreachable,
+    /// See [`StatusError::CertificateRejected`].
+    CertificateRejected(String),
+    /// The node responded as a member of another cluster.
+    Foreign,
+}
+
+impl Contact {
+    fn status(&self) -> Option<&NodeStatus> {
+        if let Self::Responded(status) = self { Some(status) } else { None }
     }
 
-    /// Returns whether `cluster` is the node's active membership, rather than only recorded.
-    pub(crate) fn has_activated(&self, cluster: &Membership) -> bool {
-        self.status.as_ref().is_some_and(|status| status.cluster.as_ref() == Some(cluster))
+    /// Returns the certificate error that prevented the query, if there was one.
+    pub(crate) fn certificate_error(&self) -> Option<&str> {
+        if let Self::CertificateRejected(reason) = self { Some(reason) } else { None }
     }
 }
 
-/// Fetches the status of all nodes concurrently.
-pub async fn survey_nodes(nodes: &[Member]) -> Vec<SurveyedNode<'_>> {
-    join_all(nodes.iter().map(survey_node)).await
+impl Survey {
+    /// Starts a survey with the status and the map of one node.
+    pub(crate) fn new(reporter: NodeStatus, map: ClusterMap) -> Self {
+        let cluster = reporter.cluster.as_ref().map(|founding| founding.cluster);
+        let (contacts, heartbeats) = (BTreeMap::new(), BTreeMap::new());
+        let mut survey = Self { reporter: reporter.id, map, cluster, contacts, controller: None, heartbeats };
+        survey.record(reporter.id, Ok(reporter));
+        survey
+    }
+
+    /// Queries the other nodes. While the controller responds, at most `count_max` nodes are queried in total.
+    pub(crate) async fn query_nodes(&mut self, count_max: usize, identity: Option<&Identity>) {
+        if self.map.nodes().len() > count_max {
+            let leaders = self.status(self.reporter).into_iter().flat_map(|status| &status.leaders);
+            let leader = leaders.filter(|(group, _)| *group == GroupId::METADATA.0).map(|(_, node)| *node).collect();
+            self.query(leader, identity).await;
+        }
+        self.query(self.choose_nodes(count_max), identity).await;
+    }
+
+    /// Records the result of a query.
+    pub(crate) fn record(&mut self, node: NodeId, result: Result<NodeStatus, StatusError>) {
+        let contact = match result {
+            Ok(NodeStatus { cluster: Some(other), .. }) if Some(other.cluster) != self.cluster => Contact::Foreign,
+            Ok(mut status) => {
+                if let Some(controller) = status.controller.take() {
+                    self.heartbeats = controller.nodes.iter().map(|usage| (usage.node, *usage)).collect();
+                    self.controller = Some(controller);
+                }
+                Contact::Responded(Box::new(status))
+            }
+            Err(StatusError::Unreachable(_)) => Contact::Unreachable,
+            Err(StatusError::CertificateRejected(reason)) => Contact::CertificateRejected(reason),
+        };
+        self.contacts.insert(node, contact);
+    }
+
+    /// Returns the status of a node, if it has responded.
+    pub(crate) fn status(&self, node: NodeId) -> Option<&NodeStatus> {
+        self.contacts.get(&node)?.status()
+    }
+
+    /// Returns the statuses of the nodes that have responded.
+    pub(crate) fn statuses(&self) -> impl Iterator<Item = &NodeStatus> {
+        self.contacts.values().filter_map(Contact::status)
+    }
+
+    /// Returns true if a node has responded, or was not queried and is not marked as down.
+    pub(crate) fn is_up(&self, node: NodeId) -> bool {
+        match self.contacts.get(&node) {
+            Some(contact) => contact.status().is_some(),
+            None => self.map.node(node).is_some_and(|node| !node.is_down()),
+        }
+    }
+
+    /// Returns the zone of a node. The map has none for a founder until the cluster has a controller.
+    pub(crate) fn zone(&self, node: NodeId) -> Option<&str> {
+        let recorded = self.map.node(node).filter(|node| node.facts.shards_count > 0).map(|node| &node.facts.zone);
+        self.status(node).map(|status| &status.zone).or(recorded).map(String::as_str)
+    }
+
+    /// Returns the nodes that remain to be queried. If there are too many, it prefers those that may have a problem.
+    pub(crate) fn choose_nodes(&self, count_max: usize) -> Vec<NodeId> {
+        let mut nodes: Vec<_> = self.map.nodes().filter(|node| !self.contacts.contains_key(&node.facts.id)).collect();
+        if self.controller.is_some() && self.map.nodes().len() > count_max {
+            let lagging = self.lagging_nodes();
+            let suspicion = |node: &Node| {
+                let heartbeat = self.heartbeats.get(&node.facts.id);
+                let is_silent = heartbeat.is_none_or(|it| it.age_ms > HEARTBEAT_AGE_MS_MAX);
+                let used_per_mille =
+                    heartbeat.map_or(0, |it| it.used_bytes / (node.facts.capacity_bytes / 1000).max(1));
+                (is_silent, lagging.contains(&node.facts.id), used_per_mille)
+            };
+            nodes.retain(|node| !node.is_down());
+            nodes.sort_by_key(|node| Reverse(suspicion(node)));
+            nodes.truncate(count_max.saturating_sub(self.contacts.len()));
+        }
+        nodes.iter().map(|node| node.facts.id).collect()
+    }
+
+    /// Returns the nodes that are not in sync in some group in which they vote.
+    fn lagging_nodes(&self) -> BTreeSet<NodeId> {
+        let reports = self.map.groups().map(|group| &group.report);
+        reports.flat_map(|it| it.configuration.voters().filter(move |node| !it.in_sync.contains(node))).collect()
+    }
+
+    async fn query(&mut self, nodes: Vec<NodeId>, identity: Option<&Identity>) {
+        let unknown = nodes.into_iter().filter(|node| !self.contacts.contains_key(node));
+        let requests = unknown.filter_map(|node| self.map.node(node)).map(|node| fetch(&node.facts, identity));
+        let results: Vec<_> = stream::iter(requests).buffer_unordered(CONCURRENCY_MAX).collect().await;
+        results.into_iter().for_each(|(node, result)| self.record(node, result));
+    }
 }
 
-/// Fetches the status of one node.
-pub(crate) async fn survey_node(member: &Member) -> SurveyedNode<'_> {
-    let (status, error) = match fetch_member_status(member).await {
-        Ok(status) => (Some(status), None),
-        Err(StatusError::Unreachable(_)) => (None, None),
-        Err(StatusError::CertificateRejected(reason)) => (None, Some(reason)),
-    };
-    SurveyedNode { member, status, error }
+async fn fetch(node: &NodeFacts, identity: Option<&Identity>) -> (NodeId, Result<NodeStatus, StatusError>) {
+    let fetched = tokio::time::timeout(QUERY_TIMEOUT, fetch_member_status(node, identity)).await;
+    (node.id, fetched.unwrap_or_else(|elapsed| Err(StatusError::Unreachable(elapsed.to_string()))))
 }
 
-/// Returns the leader of each group, counting only nodes that report themselves as the leader.
-pub(crate) fn confirmed_leaders(surveyed: &[SurveyedNode<'_>], groups_count: u32) -> BTreeMap<u32, NodeId> {
-    let claimant = |group: u32| {
-        surveyed
-            .iter()
-            .filter_map(|node| node.status.as_ref())
-            .find(|status| status.leaders.contains(&(group, status.id)))
-    };
-    (0..=groups_count).filter_map(|group| Some((group, claimant(group)?.id))).collect()
-}
+/// Time after which a node is reported as unreachable.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum number of concurrent queries. The others wait.
+const CONCURRENCY_MAX: usize = 64;
+/// A node sends a heartbeat every second, so an older one suggests that it has stopped.
+const HEARTBEAT_AGE_MS_MAX: u64 = 2_000;

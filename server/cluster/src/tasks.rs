@@ -4,69 +4,85 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use node::health::events;
+use node::usage::transfer::UsageTransfer;
 use node::worker::{Worker, spawn_essential};
+use peers::neighbors::refresh_handshakes;
 use peers::{PeerConnectionPool, Peers};
+use telemetry::log;
 use telemetry::metrics::history::MetricHistory;
 use tokio::net::TcpListener;
 
-use crate::WorkerClusterContext;
+use crate::agent::{AgentTask, cache_map};
+use crate::controller_watch::watch_controller;
 use crate::kafka_listeners::watch_kafka_listeners;
-use crate::lost_state::restart_on_lost_state;
+use crate::mode::WorkerClusterContext;
 use crate::peer_server::PeerServer;
-use crate::promote_learners::promote_learners;
 use crate::tier_check::compare_tiers_periodically;
 
-/// Connects to the other nodes and starts accepting their connections.
+/// Starts the worker's connections to and from the other nodes. The first worker also runs the tasks of the whole node.
+///
+/// # Errors
+///
+/// If the listener cannot be registered with the runtime.
 pub fn start_peer_tasks(
     worker: &Rc<Worker>,
-    cluster_context: WorkerClusterContext,
+    context: WorkerClusterContext,
     peer_connections: Rc<PeerConnectionPool>,
     history: &Arc<MetricHistory>,
-    is_first: bool,
 ) -> std::io::Result<()> {
-    let (shard_client, router) = (worker.services.shard_client.clone(), worker.services.router.clone());
-    let peer_server = PeerServer::new(
-        cluster_context.peers,
-        shard_client.clone(),
-        router.clone(),
-        worker.health.clone(),
-        worker.services.usage_client.local().clone(),
-        Arc::clone(history),
-    );
-    let peer_server = Rc::new(peer_server);
-    if !cluster_context.recovery_markers.is_empty() {
-        tokio::task::spawn_local(
-            Rc::clone(&peer_server).clear_markers_when_caught_up(cluster_context.recovery_markers),
-        );
+    if context.peers.worker == 0 {
+        start_monitoring(worker, &context.peers);
+        start_control_plane(worker, &context);
+        print_invitation(&context);
     }
-    if is_first {
-        tokio::task::spawn_local(promote_learners(Rc::clone(&peer_server)));
-        tokio::task::spawn_local(restart_on_lost_state(Rc::clone(&peer_server)));
-        tokio::task::spawn_local(compare_tiers_periodically(Rc::clone(&peer_server)));
-        spawn_essential("peer handshakes", Rc::clone(&peer_connections).refresh_handshakes());
-        let worker = Rc::clone(worker);
-        spawn_essential("metadata refresh", async move { worker.services.run_metadata_refresh().await });
-    }
-    let listener = TcpListener::from_std(cluster_context.listener)?;
-    spawn_essential(
-        "peer connections",
-        peer_connections.maintain(move |token, outcome| shard_client.on_forward_outcome(&router, token, outcome)),
-    );
-    spawn_essential("peer listener", peer_server.accept(listener));
+    let WorkerClusterContext { peers, listener, join_policy, .. } = context;
+    let server = Rc::new(PeerServer::new(Rc::clone(worker), peers, join_policy, Arc::clone(history)));
+    spawn_essential("peer connections", peer_connections.maintain());
+    spawn_essential("peer listener", server.accept(TcpListener::from_std(listener)?));
     Ok(())
 }
 
-/// Starts the check of the Kafka listeners, the readiness probes and the event log of a cluster node.
-pub fn start_monitoring(worker: &Rc<Worker>, peers: Peers) {
-    let (watching, members) = (Rc::clone(worker), peers.clone());
-    spawn_essential("Kafka listener check", async move { watch_kafka_listeners(&watching.services, &members).await });
-    let observed_peers = peers.clone();
-    let (health, shard_client, router) =
-        (worker.health.clone(), worker.services.shard_client.clone(), worker.services.router.clone());
-    spawn_essential(
-        "readiness probes",
-        async move { health.readiness.probe_groups(&shard_client, &router, &peers).await },
-    );
-    let health = worker.health.clone();
-    spawn_essential("event log", async move { events::log_events(&observed_peers, &health).await });
+fn start_control_plane(worker: &Rc<Worker>, WorkerClusterContext { peers, seeds, facts, .. }: &WorkerClusterContext) {
+    let transfer = Rc::new(UsageTransfer::default());
+    let agent =
+        AgentTask::run(Rc::clone(worker), peers.clone(), Arc::clone(seeds), Rc::clone(&transfer), facts.clone());
+    spawn_essential("agent", agent);
+    spawn("usage transfer", worker, peers, async move |worker, peers| {
+        transfer.run(worker.services.usage_client.local(), peers).await;
+    });
+    spawn_essential("cluster map cache", cache_map(peers.clone(), worker.services.router.cluster_changes()));
+    spawn_essential("peer handshakes", refresh_handshakes(peers.clone()));
+    spawn("metadata refresh", worker, peers, async |worker, _| worker.services.run_metadata_refresh().await);
+    let worker = Rc::clone(worker);
+    tokio::task::spawn_local(async move { worker.services.enable_controller().await });
+}
+
+fn start_monitoring(worker: &Rc<Worker>, peers: &Peers) {
+    spawn("Kafka listener check", worker, peers, async |worker, peers| {
+        watch_kafka_listeners(&worker.services, peers).await
+    });
+    spawn("readiness probes", worker, peers, async |worker, peers| {
+        worker.health.readiness.probe(&worker.services.shard_client, peers).await;
+    });
+    spawn("controller watch", worker, peers, async |worker, peers| watch_controller(&worker.services, peers).await);
+    spawn("event log", worker, peers, async |worker, peers| events::log_events(peers, &worker.health).await);
+    spawn("tier check", worker, peers, async |worker, peers| compare_tiers_periodically(peers, &worker.health).await);
+}
+
+/// Spawns an essential task that borrows the worker and its view of the cluster.
+fn spawn(name: &'static str, worker: &Rc<Worker>, peers: &Peers, task: impl AsyncFnOnce(&Worker, &Peers) + 'static) {
+    let (worker, peers) = (Rc::clone(worker), peers.clone());
+    spawn_essential(name, async move { task(&worker, &peers).await });
+}
+
+/// Shows the operator of a cluster of one how to add nodes.
+fn print_invitation(WorkerClusterContext { peers, facts, join_policy, .. }: &WorkerClusterContext) {
+    if peers.file.contents().was_always_alone() {
+        let (id, address, argument) = (facts.id, &facts.address, join_policy.argument(&facts.address));
+        log::print(format!(
+            "node {id} is a cluster of one, and is waiting on {address} for more nodes. Start them with empty data \
+             directories and --join {address}, or start them without --join and run:\nmillrace cluster \
+             init {argument} …\n"
+        ));
+    }
 }

@@ -3,39 +3,45 @@
 //! A node evicts local records once any node has uploaded them. If that node used a different bucket, the records could
 //! no longer be read.
 
-use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use futures_util::future::join_all;
+use model::NodeId;
+use node::health::Health;
+use peers::Peers;
+use peers::clock_sync::metadata_voters;
 use peers::handshake::NodeStatus;
-use peers::membership::NodeId;
+use peers::neighbors::neighbors;
 use telemetry::tier_health::TierMismatch;
 
-use crate::peer_server::PeerServer;
-use crate::survey::survey_nodes;
+use crate::node_address::fetch_member_status;
 
-/// Compares the tiers of all nodes periodically. A mismatch is logged and reported as a health condition, and different
-/// buckets stop this node's uploads.
+/// Compares this node's tier with those of its neighbors periodically. A mismatch is logged and reported as a health
+/// condition, and different buckets stop this node's uploads.
 ///
-/// Also confirms this node's bucket once a majority of the nodes know their tiers and none has a different bucket. Each
-/// node publishes its bucket's identity before it compares, so at most one of two connected nodes with different
-/// buckets confirms its own.
-pub(crate) async fn compare_tiers_periodically(server: Rc<PeerServer>) {
-    let (nodes, tier_health) = (&server.peers.membership.nodes, server.health.tier());
-    let (mut pause, mut is_confirmed) = (RETRY_MIN, false);
+/// Also confirms this node's bucket once a majority of group 0's voters know their tiers and no neighbor has a
+/// different bucket. Each node publishes its bucket's identity before it compares, so at most one of two connected
+/// neighbors with different buckets confirms its own.
+pub(crate) async fn compare_tiers_periodically(peers: &Peers, health: &Health) {
+    let (tier_health, mut pause, mut is_confirmed) = (health.tier(), RETRY_MIN, false);
     loop {
-        // A node cannot always connect to its own address.
-        let own = server.node_status();
-        let surveyed = survey_nodes(nodes).await;
-        let statuses =
-            surveyed.iter().filter_map(|node| if node.member.id == own.id { Some(&own) } else { node.status.as_ref() });
-        let mismatch = find_tier_mismatch(statuses.clone());
+        let (map, tier) = (peers.map(), tier_health.bucket_identity());
+        let own = NodeStatus { tier, ..NodeStatus::new(peers.me, peers.identity.fingerprint(), map.groups_count()) };
+        let others = neighbors(&map, peers.me).into_iter().filter_map(|id| map.node(id));
+        let fetched = join_all(others.map(|node| fetch_member_status(&node.facts, Some(&*peers.identity)))).await;
+        // The order is the same on every node, and so is the text of a mismatch.
+        let mut statuses: Vec<_> = fetched.iter().flatten().chain([&own]).collect();
+        statuses.sort_by_key(|status| status.id);
+        let mismatch = find_tier_mismatch(statuses.iter().copied());
         if tier_health.set_mismatch(mismatch.clone())
             && let Some(TierMismatch { text, .. }) = mismatch
         {
             tracing::error!(reason = %text, "tier configuration differs between nodes");
         }
-        let has_majority = 2 * statuses.filter(|status| status.tier.is_some()).count() > nodes.len();
+        let voters = metadata_voters(&map);
+        let known_count = statuses.iter().filter(|status| status.tier.is_some() && voters.contains(&status.id)).count();
+        let has_majority = 2 * known_count > voters.len();
         if own.tier.is_some() && has_majority && !tier_health.has_bucket_mismatch() {
             tier_health.confirm_bucket();
             is_confirmed = true;

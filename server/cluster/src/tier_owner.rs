@@ -2,22 +2,21 @@
 //!
 //! Nodes that have lost all their disks look like new nodes. If they formed a cluster on the old bucket, they would
 //! issue sequence numbers again that clients already know. Only the bucket can distinguish the two situations, so a
-//! node reads the bucket's owner when it receives a join request, and rejects the request if it cannot.
+//! node reads the bucket's owner before it becomes a founder, and refuses if it cannot.
 
 use std::time::Duration;
 
 use anyhow::anyhow;
-use peers::membership::Membership;
+use peers::founding::ClusterId;
 use tiering::bucket::Bucket;
 
-/// Checks that a node whose `--tier` is `url` may join `membership`. An empty `url` means no tier.
+/// Checks that a node whose `--tier` is `url` may found the empty `cluster`. An empty `url` means no tier.
 ///
 /// # Errors
 ///
-/// A message for the operator, if the cluster is new and empty, and the tier has another owner or is unreachable.
-pub(crate) async fn check_tier_owner(url: &str, membership: &Membership) -> anyhow::Result<()> {
-    // An existing cluster has claimed its tier already, and an origin claims the tier when it starts.
-    if url.is_empty() || membership.changes > 0 || membership.origin.is_some() {
+/// A message for the operator, if the tier has another owner or is unreachable.
+pub(crate) async fn check_tier_owner(url: &str, cluster: ClusterId) -> anyhow::Result<()> {
+    if url.is_empty() {
         return Ok(());
     }
     let bucket = Bucket::open(url)?;
@@ -26,7 +25,7 @@ pub(crate) async fn check_tier_owner(url: &str, membership: &Membership) -> anyh
         Err(_) => Err(anyhow!("no response within {} s", TIMEOUT.as_secs())),
     };
     match owner {
-        Ok(Some((_, owner))) if owner != membership.cluster.to_string() => Err(anyhow!(
+        Ok(Some((_, owner))) if owner != cluster.to_string() => Err(anyhow!(
             "its tier `{url}` belongs to another server or cluster, {owner}, and an empty cluster would issue the same \
              sequence numbers again. To recover that data, run `millrace restore` into a new data directory for the \
              first node. To start empty, use another bucket or prefix"

@@ -1,25 +1,56 @@
-//! A bound on the connections to the peer port that have not authenticated yet.
+//! The accept loop of the peer port, and its bound on the connections that have not authenticated yet.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::io;
+use std::rc::Rc;
+use std::time::Duration;
 
+use tokio::net::{TcpListener, TcpStream};
 use tokio::task::AbortHandle;
 
 /// The unauthenticated connections. At the limit the oldest is closed, because a real peer authenticates immediately.
 #[derive(Default)]
 pub(crate) struct UnauthenticatedConnections {
-    next: Cell<u64>,
     open: RefCell<BTreeMap<u64, AbortHandle>>,
 }
 
 impl UnauthenticatedConnections {
-    /// Allocates the ID of a new connection.
-    pub(crate) fn next_id(&self) -> u64 {
-        self.next.replace(self.next.get() + 1)
+    /// Accepts connections, and runs `serve` for each in its own task. `serve` also receives the connection's ID.
+    pub(crate) async fn accept<F: Future<Output = io::Result<()>> + 'static>(
+        self: &Rc<Self>,
+        listener: &TcpListener,
+        serve: impl Fn(u64, TcpStream) -> F,
+    ) -> Infallible {
+        let mut connection_id = 0;
+        loop {
+            match listener.accept().await {
+                Ok((stream, peer)) => {
+                    connection_id += 1;
+                    let (connections, serving) = (Rc::clone(self), serve(connection_id, stream));
+                    let task = tokio::task::spawn_local(async move {
+                        if let Err(error) = serving.await {
+                            tracing::info!(%peer, %error, "incoming peer connection closed");
+                        }
+                        connections.unregister(connection_id);
+                    });
+                    self.register(connection_id, task.abort_handle());
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "failed to accept a peer connection; retrying");
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                }
+            }
+        }
     }
 
-    /// Registers a connection with the task that serves it.
-    pub(crate) fn register(&self, connection_id: u64, task: AbortHandle) {
+    /// Unregisters a connection that has authenticated or closed.
+    pub(crate) fn unregister(&self, connection_id: u64) {
+        self.open.borrow_mut().remove(&connection_id);
+    }
+
+    fn register(&self, connection_id: u64, task: AbortHandle) {
         let mut open = self.open.borrow_mut();
         open.insert(connection_id, task);
         if open.len() > UNAUTHENTICATED_MAX
@@ -28,12 +59,9 @@ impl UnauthenticatedConnections {
             oldest.abort();
         }
     }
-
-    /// Unregisters a connection that has authenticated or closed.
-    pub(crate) fn unregister(&self, connection_id: u64) {
-        self.open.borrow_mut().remove(&connection_id);
-    }
 }
 
 /// Maximum number of unauthenticated connections for each listener.
 const UNAUTHENTICATED_MAX: usize = 64;
+/// Delay after a failed accept, which gives file descriptors time to be released.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);

@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::ApiError;
 use api::admin::{History, Setting};
 use bytes::Bytes;
 use model::BasinName;
@@ -22,7 +21,7 @@ pub(crate) struct AdminState {
     /// This node's samples.
     pub(crate) history: Arc<MetricHistory>,
     /// The encoded cluster status.
-    pub(crate) cluster_status: SharedResult<Result<Bytes, ApiError>>,
+    pub(crate) cluster_status: SharedResult<Bytes>,
     /// The merged history of all nodes.
     pub(crate) cluster_history: SharedResult<Arc<History>>,
     /// Limits the concurrent requests for Kafka topics and groups. Further requests wait.
@@ -59,6 +58,11 @@ pub(crate) struct SharedResult<T> {
 impl<T: Clone + 'static> SharedResult<T> {
     fn new(age_max: Duration) -> Self {
         Self { age_max, latest: Arc::default() }
+    }
+
+    /// Returns the latest result, however old it is.
+    pub(crate) async fn latest(&self) -> Option<T> {
+        self.latest.lock().await.as_ref().map(|(_, result)| result.clone())
     }
 
     /// Returns the latest result if it is recent, and otherwise the result of `query`.

@@ -90,7 +90,7 @@ fn lock(stage: &Mutex<Stage>) -> MutexGuard<'_, Stage> {
 fn on_stop_signal(stage: &Mutex<Stage>, name: &str) {
     let mut stage = lock(stage);
     let is_self_sent = process::take_own_signal();
-    // An external stop signal cancels a restart that another node has requested.
+    // An external stop signal cancels a restart that this node has requested.
     let restart_cancelled = (!is_self_sent || matches!(*stage, Stage::Draining { .. })) && process::cancel_restart();
     if !is_self_sent {
         systemd::report_stopping();
@@ -101,21 +101,13 @@ fn on_stop_signal(stage: &Mutex<Stage>, name: &str) {
             tracing::info!(signal = name, "already draining; pending restart cancelled");
             *stage = Stage::Draining { since: Instant::now() };
         }
-        Stage::Starting { .. } if is_self_sent => {
-            // The node joined a cluster before its start-up had finished.
-            tracing::info!("restarting to apply a cluster change");
-            log::flush();
-            let error = process::exec_self();
-            tracing::error!(status = EXIT_ABORTED, %error, "failed to restart; start the server manually");
-            log::exit(EXIT_ABORTED);
-        }
         Stage::Starting { .. } => {
             tracing::info!(signal = name, "stopped during start-up; no writes had been accepted");
             log::exit(0);
         }
         Stage::Serving { shutdown, .. } => {
             if is_self_sent {
-                tracing::info!("restarting to apply a cluster change: draining");
+                tracing::info!("restarting in a new epoch: draining");
             } else {
                 tracing::info!(
                     signal = name,

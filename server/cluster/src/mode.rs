@@ -1,0 +1,364 @@
+//! The first step of a server's start: finding out whether it is standalone or a member, and of which cluster.
+//!
+//! | `--peer-listen` | `cluster.toml` | Log | Result |
+//! |---|---|---|---|
+//! | No | No, or always alone | Any | Standalone |
+//! | Yes | Yes | Any | A member, unless it was removed |
+//! | Yes | No | Yes | Founds a cluster of one |
+//! | Yes | No | No | Waits until it has joined or founded a cluster |
+//!
+//! The first part of a restore founds a cluster of one, and each other part waits until it has joined (ADR 0073).
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use anyhow::{Context as _, bail};
+use engine::driver::{Node, NodeConfig, Superblock, check_has_no_log, init_directory, pluralize};
+use model::NodeId;
+use node::settings::Settings;
+use node::settings::listen_address::bind;
+use peers::Peers;
+use peers::clock_sync::{PeerClocks, metadata_voters};
+use peers::cluster_file::{ClusterFile, SharedClusterFile};
+use peers::compression::PeerCompression;
+use peers::feature_level::FEATURE_LEVEL;
+use peers::founding::{Founder, Founding, OriginNode};
+use peers::handshake::NodeStatus;
+use peers::identity::Identity;
+use peers::incarnation::Incarnations;
+use peers::mtls::PeerCertificates;
+use peers::restored_part::{Restore, RestoredPart};
+use replication::control::{ClusterMap, NodeFacts};
+use tier::TierClaim;
+use tokio::runtime::{Builder, LocalOptions};
+use tokio::sync::watch;
+
+use crate::bootstrap::wait_for_membership;
+use crate::join::AutoJoin;
+use crate::join_policy::JoinPolicy;
+use crate::own_address::OwnAddress;
+use crate::returning::resume_membership;
+use crate::seeds::Seeds;
+use crate::waiting_node::{Admission, WaitingNode};
+
+/// The mode in which this process runs: standalone, or as a member of a cluster.
+pub struct ClusterMode {
+    /// `None` for a standalone node.
+    pub cluster: Option<Cluster>,
+    /// The feature level at which a new data directory or a new cluster starts. It is 0 at any later start.
+    pub initial_feature_level: u32,
+}
+
+/// This node's identity, and its cluster as of its start.
+pub struct Cluster {
+    me: NodeId,
+    identity: Arc<Identity>,
+    file: Arc<SharedClusterFile>,
+    map: ClusterMap,
+    founding_digest: u64,
+    incarnations: Arc<Incarnations>,
+    seeds: Arc<Seeds>,
+    join_policy: Arc<JoinPolicy>,
+    listen_address: SocketAddr,
+    /// The address at which the other nodes reach this one.
+    address: String,
+    zone: Arc<str>,
+    compression: PeerCompression,
+}
+
+/// The cluster resources of one worker.
+pub struct WorkerClusterContext {
+    /// The worker's view of the cluster.
+    pub peers: Peers,
+    /// Accepts connections from peers.
+    pub(crate) listener: std::net::TcpListener,
+    pub(crate) facts: NodeFacts,
+    pub(crate) seeds: Arc<Seeds>,
+    pub(crate) join_policy: Arc<JoinPolicy>,
+}
+
+impl ClusterMode {
+    /// Determines the mode from the settings and the data directory, and updates `config` to match.
+    ///
+    /// A new node with `--peer-listen` blocks until it has joined a cluster. `listen_name` is the host name that this
+    /// setting had before it was resolved. `tier` is the tier's location.
+    ///
+    /// # Errors
+    ///
+    /// A message for the operator, if the data directory cannot be used with these settings.
+    pub fn resolve(
+        settings: &Settings,
+        listen_name: Option<&str>,
+        config: &mut NodeConfig,
+        tier: Option<&str>,
+    ) -> anyhow::Result<Self> {
+        let Some(listen_address) = settings.peer_listen.get() else { return Self::standalone(settings) };
+        config.groups_default = Some(GROUPS_DEFAULT);
+        let own_address = OwnAddress::new(listen_address, listen_name, &settings.peer_advertise);
+        let runtime = Builder::new_current_thread().enable_all().build_local(LocalOptions::default())?;
+        let mode = runtime.block_on(Self::member(settings, &own_address, config, tier));
+        // A slow DNS look-up must not delay the start.
+        runtime.shutdown_background();
+        mode
+    }
+
+    /// Returns true if this server has the only copy of its data, and no other node uses its tier.
+    #[must_use]
+    pub fn is_alone(&self) -> bool {
+        self.cluster.as_ref().is_none_or(|cluster| cluster.file.contents().was_always_alone())
+    }
+
+    fn standalone(settings: &Settings) -> anyhow::Result<Self> {
+        if ClusterFile::load(&settings.data)?.is_some_and(|file| !file.was_always_alone()) {
+            bail!(
+                "data directory {} belongs to a cluster member and cannot be used standalone. Set --peer-listen to \
+                 the node's address in the cluster",
+                settings.data.display()
+            );
+        }
+        if let Some(restored) = RestoredPart::load(&settings.data)? {
+            bail!(
+                "data directory {} has only part {} of a restore, and cannot be used standalone. Set --peer-listen",
+                settings.data.display(),
+                restored.part()
+            );
+        }
+        let is_new = check_has_no_log(&settings.data).is_ok();
+        Ok(Self { cluster: None, initial_feature_level: if is_new { FEATURE_LEVEL } else { 0 } })
+    }
+
+    async fn member(
+        settings: &Settings,
+        own_address: &OwnAddress,
+        config: &mut NodeConfig,
+        tier: Option<&str>,
+    ) -> anyhow::Result<Self> {
+        let seeds = Seeds::from_settings(settings)?;
+        let (file, known_map) = resume_membership(config, &seeds).await?.unzip();
+        let (directory, is_unused) = init_directory(config)?;
+        let (me, identity) = (directory.replica_id(), Identity::load_or_create(&settings.data)?);
+        let (key, is_new) = (identity.fingerprint(), file.is_none() && is_unused);
+        let mut join_policy = JoinPolicy::new(seeds.secret.clone(), own_address.listen, key)?;
+        let part = load_part(&settings.data, is_unused)?;
+        let Admission { file, feature_level } = match file {
+            Some(file) => Admission { file, feature_level: 0 },
+            None if is_unused || part.as_ref().is_some_and(|part| part.number > 1) => {
+                let (proof, zone, tier) = (join_policy.proof(key), settings.zone.clone(), tier.map(str::to_owned));
+                let status = NodeStatus {
+                    proof,
+                    zone,
+                    tier,
+                    part: part.clone(),
+                    ..NodeStatus::new(me, key, directory.placement.groups_count)
+                };
+                let node =
+                    Rc::new(WaitingNode::new(status, Arc::clone(&identity), config.clone(), settings.tier.clone()));
+                let auto_join = AutoJoin::new(&seeds, own_address, settings.replication_factor);
+                wait_for_membership(&node, own_address.listen, join_policy.clone(), auto_join).await?
+            }
+            None => {
+                let restore = part.as_ref().map(|part| part.restore.clone());
+                let file = found_alone(settings, &directory, &identity, own_address, &seeds, restore).await?;
+                Admission { file, feature_level: 0 }
+            }
+        };
+        if part.is_some() {
+            RestoredPart::delete(&settings.data).context("cannot delete part.json")?;
+        }
+        join_policy.start_serving(file.was_always_alone(), is_new && file.founding.has_founder(me, key));
+        let founding_digest = configure_engine(config, &file, known_map.as_ref())?;
+        let recorded = config.cluster_map.node(me).context("the cluster map does not have this node")?;
+        let is_alone = file.was_always_alone() && file.founding.origin.is_some();
+        let address = own_address.of_member(&recorded.facts.address, is_alone).await;
+        PeerCertificates::require_valid_for(&address)?;
+        let incarnations = Incarnations::start(&settings.data)
+            .with_context(|| format!("cannot read this node's incarnation history in {}", settings.data.display()))?;
+        let cluster = Cluster {
+            me,
+            identity,
+            file: Arc::new(SharedClusterFile::new(&settings.data, file)),
+            map: config.cluster_map.clone(),
+            founding_digest,
+            incarnations: Arc::new(incarnations),
+            seeds: Arc::new(seeds),
+            join_policy: Arc::new(join_policy),
+            listen_address: own_address.listen,
+            address,
+            zone: settings.zone.as_str().into(),
+            compression: settings.peer_compression,
+        };
+        Ok(Self { cluster: Some(cluster), initial_feature_level: feature_level })
+    }
+}
+
+/// Returns the claim with which this server or its cluster takes ownership of a tier.
+///
+/// A cluster of one that is standalone again keeps its cluster's ID, because that ID has taken the tier over.
+///
+/// # Errors
+///
+/// If the data directory does not exist and cannot be created.
+pub fn tier_claim(config: &NodeConfig) -> anyhow::Result<TierClaim> {
+    let (id, previous_owner) = match ClusterFile::load(&config.dir)? {
+        Some(ClusterFile { founding, .. }) => {
+            (founding.cluster.to_string(), founding.origin.map(|origin| origin.node.to_string()))
+        }
+        None => (init_directory(config)?.0.replica_id().to_string(), None),
+    };
+    TierClaim::new(id, previous_owner.into_iter().collect(), &config.dir)
+}
+
+impl Cluster {
+    /// Binds the peer listeners and returns one context for each worker.
+    ///
+    /// # Errors
+    ///
+    /// If the peer address cannot be bound.
+    pub fn worker_contexts(&self, workers_count: u16, node: &Node) -> std::io::Result<Vec<WorkerClusterContext>> {
+        let (_, listeners) = bind(self.listen_address, workers_count)?;
+        let (ClusterFile { founding, epoch, .. }, report) = (self.file.contents(), node.report());
+        let facts = NodeFacts {
+            id: self.me,
+            key: self.identity.fingerprint().0,
+            address: self.address.clone(),
+            zone: self.zone.to_string(),
+            shards_count: report.placement.shards_count,
+            capacity_bytes: report.segments_max.saturating_mul(report.segment_bytes),
+            epoch,
+        };
+        let peers = self.first_worker_peers(founding, node);
+        let new_context = |(listener, worker)| WorkerClusterContext {
+            peers: Peers { worker, send_budget: Arc::default(), ..peers.clone() },
+            listener,
+            facts: facts.clone(),
+            seeds: Arc::clone(&self.seeds),
+            join_policy: Arc::clone(&self.join_policy),
+        };
+        Ok(listeners.into_iter().zip(0..).map(new_context).collect())
+    }
+
+    /// Returns whether this node may skip a corrupt part of its log, because other replicas have the data.
+    ///
+    /// If so, moves the node to a new epoch, in which its groups replace its replicas.
+    ///
+    /// # Errors
+    ///
+    /// If `cluster.toml` cannot be written.
+    pub fn accept_log_corruption(&self, config: &mut NodeConfig) -> std::io::Result<bool> {
+        let has_other_voters = metadata_voters(&self.map).into_iter().any(|voter| voter != self.me);
+        if has_other_voters {
+            self.file.advance_epoch(0)?;
+            config.membership = self.file.contents().membership(self.me);
+        }
+        Ok(has_other_voters)
+    }
+
+    /// Returns the number of nodes, including this one.
+    #[must_use]
+    pub fn nodes_count(&self) -> u64 {
+        self.map.nodes().len() as u64
+    }
+
+    /// Describes the node and its cluster for the start-up banner.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        let (nodes, cluster) = (pluralize(self.nodes_count(), "node"), self.file.contents().founding.cluster);
+        format!("node {} at {} in cluster {cluster} of {nodes}", self.me, self.address)
+    }
+
+    fn first_worker_peers(&self, founding: Founding, node: &Node) -> Peers {
+        Peers {
+            me: self.me,
+            identity: Arc::clone(&self.identity),
+            founding: Arc::new(founding),
+            founding_digest: self.founding_digest,
+            directory: node.cluster_directory(),
+            leaders: node.group_leaders(),
+            file: Arc::clone(&self.file),
+            incarnations: Arc::clone(&self.incarnations),
+            clocks: Arc::new(PeerClocks::new(self.me)),
+            connectivity: Arc::default(),
+            traffic: Arc::default(),
+            controller_status: watch::Sender::new(None),
+            join_proof: self.join_policy.proof(self.identity.fingerprint()),
+            zone: Arc::clone(&self.zone),
+            compression: self.compression,
+            worker: 0,
+            send_budget: Arc::default(),
+        }
+    }
+}
+
+/// Returns the part of a restore that the directory `data` has. `is_unused` is true if it has no log.
+fn load_part(data: &Path, is_unused: bool) -> anyhow::Result<Option<RestoredPart>> {
+    let part = RestoredPart::load(data)?;
+    if part.is_some() && is_unused {
+        bail!("the restore into {} did not finish. Delete the directory, and restore the part again", data.display());
+    }
+    Ok(part)
+}
+
+/// Makes a server with data a cluster of one, unless `--join` leads to another cluster. With `restore`, the data is
+/// only the first part of that.
+async fn found_alone(
+    settings: &Settings,
+    directory: &Superblock,
+    identity: &Identity,
+    own_address: &OwnAddress,
+    seeds: &Seeds,
+    restore: Option<Restore>,
+) -> anyhow::Result<ClusterFile> {
+    if let Some((address, cluster)) = seeds.probe(None).await.other_cluster {
+        if restore.is_some() {
+            bail!("part 1 of a restore founds its own cluster, but {address} in --join belongs to cluster {cluster}");
+        }
+        bail!(
+            "data directory {} has the data of a single server, but the node at {address} in --join belongs to \
+             cluster {cluster}. Only an empty data directory can join a cluster. To serve this data, remove --join",
+            settings.data.display()
+        );
+    }
+    let (id, groups_count) = (directory.replica_id(), directory.placement.groups_count);
+    let founder =
+        Founder { id, address: own_address.towards(None).await, key: identity.fingerprint(), is_learner: false };
+    let origin = Some(OriginNode { node: id, groups_count, is_alone: false });
+    // Nodes on other machines may join later, so the cluster is encrypted even on loopback.
+    let file = ClusterFile::new(Founding { origin, restore, ..Founding::new(vec![founder], true)? }, None);
+    file.record(&settings.data).with_context(|| format!("cannot write cluster.toml in {}", settings.data.display()))?;
+    tracing::info!(cluster = %file.founding.cluster, node = %id, "created a cluster of one");
+    Ok(file)
+}
+
+/// Gives `config` the membership, and the newest of the known maps. Returns the digest of the founding map.
+fn configure_engine(config: &mut NodeConfig, file: &ClusterFile, known: Option<&ClusterMap>) -> anyhow::Result<u64> {
+    reject_data_loss(config, file)?;
+    // Joining may have changed the number of groups.
+    let (directory, _) = init_directory(config)?;
+    let map = file.founding.map(directory.placement.groups_count);
+    let mut map = map.context("cluster.toml lists an impossible number of founders")?;
+    let founding_digest = map.digest();
+    file.map.iter().chain(known).for_each(|newer| map.merge(newer));
+    (config.membership, config.cluster_map) = (file.membership(directory.replica_id()), map);
+    Ok(founding_digest)
+}
+
+fn reject_data_loss(config: &NodeConfig, file: &ClusterFile) -> anyhow::Result<()> {
+    let remedy = if file.was_always_alone() {
+        "This node is a cluster of one, so start it once with --accept-data-loss and without --peer-listen"
+    } else {
+        "The other nodes have all acknowledged records: start this node with an empty data directory and --join"
+    };
+    if config.accept_data_loss {
+        bail!(
+            "--accept-data-loss cannot be used on a cluster member, because Raft relies on each node keeping its log. \
+             {remedy}"
+        );
+    }
+    Ok(())
+}
+
+/// Number of data groups in a new cluster without `--groups`. It does not depend on the machine, so that all nodes
+/// agree on it. See ADR 0067.
+const GROUPS_DEFAULT: u32 = 120;

@@ -1,0 +1,90 @@
+//! A member's part in a join: it checks the new node, and requests a row for it from the controller.
+
+use anyhow::{anyhow, bail};
+use model::Failure;
+use node::service::Services;
+use peers::Peers;
+use peers::cluster_file::cache_of;
+use peers::feature_level::require_feature_support;
+use peers::handshake::{HandshakeResponse, NodeStatus};
+use peers::identity::Fingerprint;
+use replication::control::{ClusterRequest, ClusterResponse, NodeFacts};
+
+use crate::node_address::{fetch_status_of, is_loopback};
+use crate::tier_check::require_same_tier;
+
+/// Adds the waiting node with this address and key. The caller must have authorized the request. `own` is the status of
+/// this node.
+pub(super) async fn admit(
+    services: &Services,
+    peers: &Peers,
+    own: &NodeStatus,
+    address: String,
+    key: Fingerprint,
+) -> HandshakeResponse {
+    if !peers.has_controller() {
+        let reason = "the cluster is still starting, or not all of its nodes are up and run version 0.5.0".to_owned();
+        return HandshakeResponse::Unavailable { reason };
+    }
+    let NodeStatus { id, zone, part, .. } = match check_new_node(peers, own, &address, key).await {
+        Ok(status) => status,
+        Err(error) => return HandshakeResponse::Rejected { reason: format!("{error:#}") },
+    };
+    // The node knows its size only once it has started. Until its first heartbeat, it has no room for a replica.
+    let facts =
+        NodeFacts { id, key: key.0, address: address.clone(), zone, shards_count: 1, capacity_bytes: 1, epoch: 0 };
+    let request = match part {
+        Some(restored) => ClusterRequest::JoinWithPart(facts, restored.part()),
+        None => ClusterRequest::Join(facts),
+    };
+    let response = ask_controller(services, request).await;
+    if let HandshakeResponse::Control { response: ClusterResponse::Joined(map) } = &response {
+        tracing::info!(node = %id, %address, "admitted a new node");
+        HandshakeResponse::Admitted { map: Some(cache_of(map)) }
+    } else if let HandshakeResponse::Control { response: ClusterResponse::Refused(refusal) } = &response {
+        HandshakeResponse::Rejected { reason: refusal.to_string() }
+    } else {
+        response
+    }
+}
+
+/// Passes a request to the controller. Everything that a retry may resolve is [`HandshakeResponse::Unavailable`].
+pub(super) async fn ask_controller(services: &Services, request: ClusterRequest) -> HandshakeResponse {
+    match services.cluster_request(request).await {
+        Ok(ClusterResponse::Refused(refusal)) if refusal.is_transient() => {
+            HandshakeResponse::Unavailable { reason: refusal.to_string() }
+        }
+        Ok(response) => HandshakeResponse::Control { response },
+        Err(Failure::Rejected(reason)) => HandshakeResponse::Rejected { reason: reason.to_string() },
+        Err(failure) => HandshakeResponse::Unavailable {
+            reason: format!("the controller is unavailable ({failure}). Check that group 0 has a quorum"),
+        },
+    }
+}
+
+/// Connects back to the new node to verify its address, and returns its status.
+async fn check_new_node(
+    peers: &Peers,
+    own: &NodeStatus,
+    address: &str,
+    key: Fingerprint,
+) -> anyhow::Result<NodeStatus> {
+    if !peers.founding.is_encrypted && !is_loopback(address) {
+        bail!("the cluster was created on one machine without encryption, so it cannot add a node at {address}");
+    }
+    let status = fetch_status_of(address, Some(key), None, None).await.map_err(|error| {
+        anyhow!(
+            "the cluster cannot reach the new node at {address}. Set --peer-advertise on that node, \
+             or open its port: {error}"
+        )
+    })?;
+    if status.cluster.is_some() || status.has_data {
+        bail!("node {} has data or belongs to a cluster. Start it with an empty data directory", status.id);
+    }
+    if let Some(part) = &status.part {
+        part.require_restore(peers.founding.restore.as_ref())?;
+    }
+    require_feature_support([own, &status])?;
+    require_same_tier([own, &status])?;
+    Ok(status)
+}

@@ -1,0 +1,76 @@
+//! The seeds: the addresses in `--join`, through which a node finds its cluster when it knows no member.
+//!
+//! A node has no key for a seed. It trusts a seed that authenticates its TLS key with the join secret.
+
+use std::time::Duration;
+
+use anyhow::bail;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use node::settings::Settings;
+use peers::founding::ClusterId;
+use peers::handshake::NodeStatus;
+use peers::identity::JoinSecret;
+use replication::control::ClusterMap;
+
+use crate::node_address::{check_secret, fetch_status_of};
+
+/// The settings `--join` and `--join-secret-file`.
+pub(crate) struct Seeds {
+    /// Empty without `--join`.
+    pub(crate) addresses: Vec<String>,
+    /// With `--join`, this is `None` only if the node listens on loopback.
+    pub(crate) secret: Option<JoinSecret>,
+}
+
+/// The result of [`Seeds::probe`].
+#[derive(Default)]
+pub(crate) struct Probe {
+    /// The map of a seed in the expected cluster.
+    pub(crate) map: Option<ClusterMap>,
+    /// The address and cluster of a seed in another cluster, if no seed in the expected one has responded.
+    pub(crate) other_cluster: Option<(String, ClusterId)>,
+}
+
+impl Seeds {
+    /// Reads the settings.
+    ///
+    /// # Errors
+    ///
+    /// A message for the operator, if the join secret cannot be read.
+    pub(crate) fn from_settings(settings: &Settings) -> anyhow::Result<Self> {
+        Ok(Self { addresses: settings.join_addresses(), secret: JoinSecret::read(&settings.join_secret_file)? })
+    }
+
+    /// Fetches the status of a seed, with its map unless that has the digest `map_digest`.
+    ///
+    /// # Errors
+    ///
+    /// A message for the operator, if the seed is unreachable or has another secret.
+    pub(crate) async fn fetch_status(&self, address: &str, map_digest: Option<u64>) -> anyhow::Result<NodeStatus> {
+        let status = fetch_status_of(address, None, None, map_digest).await?;
+        check_secret(address, &status, self.secret.as_ref())?;
+        if self.secret.is_none() && status.proof.is_some() {
+            bail!("the node at {address} has a join secret. Use the same --join-secret-file on all nodes");
+        }
+        Ok(status)
+    }
+
+    /// Queries all seeds at once, until one belongs to `cluster` or [`PROBE_TIMEOUT`] has passed.
+    pub(crate) async fn probe(&self, cluster: Option<ClusterId>) -> Probe {
+        let fetches = self.addresses.iter().map(|it| async move { (it, self.fetch_status(it, Some(0)).await) });
+        let (mut responses, mut probe) = (fetches.collect::<FuturesUnordered<_>>(), Probe::default());
+        let deadline = tokio::time::Instant::now() + PROBE_TIMEOUT;
+        while let Ok(Some((address, status))) = tokio::time::timeout_at(deadline, responses.next()).await {
+            let Ok(NodeStatus { cluster: Some(founding), map, .. }) = status else { continue };
+            if Some(founding.cluster) == cluster {
+                return Probe { map, other_cluster: None };
+            }
+            probe.other_cluster = Some((address.clone(), founding.cluster));
+        }
+        probe
+    }
+}
+
+/// The longest time by which unreachable seeds delay the start of a member.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
