@@ -31,7 +31,7 @@ pub use self::refusal::Refusal;
 use self::restore::detect_restore;
 pub use self::restore::orphaned_producers;
 pub use self::rows::Broker;
-use self::rows::{broker_key, broker_prefix, feature_level_key, next_counter, read};
+use self::rows::{broker_key, broker_prefix, feature_level_key, next_counter, read, removed_broker_id_key};
 pub use self::s2_change::check_s2_change;
 pub use self::settings::{EXPOSED_STREAM, MESSAGE_BYTES_MAX, STORAGE_CLASS, Setting, SettingKind, TOPIC_SETTINGS};
 pub use self::stream_change::{SettingRevisions, StreamChange};
@@ -73,14 +73,14 @@ fn raise_feature_level(store: &mut dyn RowStore, level: u32) -> Result<RegistryR
 
 /// Stores a node's address. A node keeps its broker ID, and a new node gets one that was never used.
 fn register_broker(store: &mut dyn RowStore, broker: Broker) -> Result<RegistryResponse, Refusal> {
-    let rows = store.scan(&broker_prefix(), None, BROKERS_MAX);
-    let known: Option<Vec<_>> = rows.iter().map(|(_, value)| Broker::decode(value)).collect();
-    let known = known.ok_or_else(Refusal::undecodable_row)?;
+    let known = brokers(store)?;
     let id = match known.iter().find(|other| other.node == broker.node) {
         Some(before) => before.id,
-        None if known.len() < BROKERS_MAX => known.iter().map(|other| other.id).max().unwrap_or(0) + 1,
+        None if known.len() < BROKERS_MAX => {
+            known.iter().map(|other| other.id).fold(removed_broker_id(store)?, i32::max) + 1
+        }
         None => {
-            let message = format!("the cluster has already registered {BROKERS_MAX} nodes as brokers");
+            let message = format!("the cluster already has {BROKERS_MAX} brokers");
             return Err(Refusal::new(ErrorCode::PolicyViolation, message));
         }
     };
@@ -91,7 +91,29 @@ fn register_broker(store: &mut dyn RowStore, broker: Broker) -> Result<RegistryR
     Ok(RegistryResponse::Done)
 }
 
-/// The maximum number of nodes that can register during the life of a cluster, including replaced ones.
+/// Deletes the brokers of the nodes that have been removed from the cluster. Their IDs are never used again.
+pub fn remove_brokers(store: &mut dyn RowStore, is_removed: impl Fn(u64) -> bool) {
+    let (Ok(known), Ok(id_before)) = (brokers(store), removed_broker_id(store)) else { return };
+    let mut id_max = id_before;
+    for broker in known.into_iter().filter(|broker| is_removed(broker.node)) {
+        id_max = id_max.max(broker.id);
+        store.remove(broker_key(broker.node));
+    }
+    if id_max > id_before {
+        store.put(removed_broker_id_key(), id_max.encode_to_vec().into());
+    }
+}
+
+fn brokers(store: &dyn RowStore) -> Result<Vec<Broker>, Refusal> {
+    let rows = store.scan(&broker_prefix(), None, BROKERS_MAX);
+    rows.iter().map(|(_, value)| Broker::decode(value).ok_or_else(Refusal::undecodable_row)).collect()
+}
+
+fn removed_broker_id(store: &dyn RowStore) -> Result<i32, Refusal> {
+    Ok(read::<i32>(store, &removed_broker_id_key())?.unwrap_or(0))
+}
+
+/// The maximum number of brokers. It includes the nodes that version 0.4.0 has replaced, whose rows stay.
 const BROKERS_MAX: usize = 4096;
 
 #[cfg(test)]

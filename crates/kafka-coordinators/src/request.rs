@@ -84,7 +84,7 @@ impl CoordinatorRequest {
         matches!(self, Self::Groups(GroupRequest::Group(_, GroupOp::Join(_) | GroupOp::Sync(_))))
     }
 
-    /// Returns true if a follower serves the request too.
+    /// Returns true if the request only reads applied rows, so that a follower could serve it too.
     #[must_use]
     pub const fn is_replica_read(&self) -> bool {
         matches!(
@@ -99,9 +99,10 @@ impl CoordinatorRequest {
     pub const fn counts_as_load(&self) -> bool {
         match self {
             Self::Registry(_) => true,
-            Self::Groups(request) => {
-                !matches!(request, GroupRequest::WriteMarker(..) | GroupRequest::ListTokens { .. })
-            }
+            Self::Groups(request) => !matches!(
+                request,
+                GroupRequest::WriteMarker(..) | GroupRequest::ListTokens { .. } | GroupRequest::ReadReplica(_)
+            ),
             Self::Transactions(request) => {
                 matches!(request.op(), Some(TransactionOp::End { .. }))
             }
@@ -113,7 +114,7 @@ impl CoordinatorRequest {
     pub const fn may_be_forwarded(&self) -> bool {
         match self {
             Self::Registry(_) => true,
-            Self::Groups(request) => matches!(request, GroupRequest::WriteMarker(..)),
+            Self::Groups(request) => matches!(request, GroupRequest::WriteMarker(..) | GroupRequest::ReadReplica(_)),
             Self::Transactions(request) => request.may_be_forwarded(),
         }
     }
@@ -123,6 +124,9 @@ impl CoordinatorRequest {
     pub fn encode(&self) -> Vec<u8> {
         match self {
             Self::Registry(request) => [vec![CLUSTER_TAG], request.encode()].concat(),
+            Self::Groups(GroupRequest::ReadReplica(read)) => {
+                postcard::to_extend(read, vec![GROUP_READ_TAG]).unwrap_or_default()
+            }
             Self::Groups(request) => [vec![GROUPS_TAG], request.encode()].concat(),
             Self::Transactions(request) => postcard::to_extend(request, vec![TRANSACTIONS_TAG]).unwrap_or_default(),
         }
@@ -133,6 +137,7 @@ impl CoordinatorRequest {
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         match bytes.split_first()? {
             (&CLUSTER_TAG, body) => RegistryRequest::decode(body).map(Self::Registry),
+            (&GROUP_READ_TAG, body) => postcard::from_bytes(body).ok().map(GroupRequest::ReadReplica).map(Self::Groups),
             (&GROUPS_TAG, body) => GroupRequest::decode(body).map(Self::Groups),
             (&TRANSACTIONS_TAG, body) => postcard::from_bytes(body).ok().map(Self::Transactions),
             _ => None,
@@ -169,3 +174,5 @@ const CLUSTER_TAG: u8 = 1;
 const TRANSACTIONS_TAG: u8 = 70;
 /// The first byte of a message of the group coordinator.
 const GROUPS_TAG: u8 = 80;
+/// The first byte of a read of the rows of consumer groups.
+const GROUP_READ_TAG: u8 = 81;

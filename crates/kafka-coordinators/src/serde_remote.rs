@@ -1,4 +1,4 @@
-//! Serde definitions for the types of `model` that appear in forwarded requests and their responses.
+//! Serde definitions for the foreign types that appear in forwarded requests and their responses.
 
 use model::BasinId;
 use model::kafka::{ProducerEpoch, TopicId};
@@ -17,6 +17,19 @@ pub(crate) struct TopicIdDef(u128);
 pub(crate) struct ProducerEpochDef {
     id: u64,
     epoch: u16,
+}
+
+pub(crate) mod byte_string {
+    use bytes::Bytes;
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    pub(crate) fn serialize<S: Serializer>(bytes: &Bytes, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_bytes(bytes)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
+        <&[u8]>::deserialize(from).map(Bytes::copy_from_slice)
+    }
 }
 
 pub(crate) mod error_code {

@@ -59,11 +59,13 @@ pub enum RowKind {
     GroupTransaction = 11,
     /// Data groups: an offset that was committed in an open transaction.
     PendingOffset = 12,
+    /// Metadata group: a row of the cluster map, which the engine's controller writes.
+    ClusterMap = 13,
 }
 
 impl RowKind {
     /// All kinds, in key order.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::Cluster,
         Self::Broker,
         Self::Topic,
@@ -76,6 +78,7 @@ impl RowKind {
         Self::UnfinishedTransaction,
         Self::GroupTransaction,
         Self::PendingOffset,
+        Self::ClusterMap,
     ];
 
     /// Returns the prefix of the keys of this kind that belong to `basin`. Deleting a basin removes its rows.

@@ -5,11 +5,11 @@
 
 use api::admin::{AbortedQuery, AbortedRecords, SeqNumRange};
 use api::{ApiError, Code};
-use engine::event::{Op, ReadLimits, Reply, StreamStatus, Target, WholeFrames};
+use engine::event::{GroupQuery, Op, ReadLimits, Reply, StreamStatus, Target, WholeFrames};
 use engine::format::batch::BatchPayload;
 use engine::read::committed::{AbortedLookup, BatchRole, LookupError, LookupStep, PageCache};
 use model::StreamName;
-use node::shard_client::unexpected_reply;
+use node::shard_client::{AuthorizedClient, unexpected_reply};
 
 use super::inspect::Inspector;
 
@@ -30,14 +30,12 @@ pub async fn list_aborted(
     query: AbortedQuery,
 ) -> Result<AbortedRecords, ApiError> {
     let Inspector { services, access, basin } = inspector;
-    let (shard, target) = services.router.target(basin, stream);
+    let target = services.router.target(basin, stream);
     let client = services.shard_client.authorized(access);
     let check_tail = Op::CheckTail { target: target.clone(), create: None };
-    let (shard, target) = client.request_and_locate(shard, check_tail).await?.1.redirect(shard, target);
-    // The aborted ranges come from this node's replica, and the batches from the leader.
-    services.read_barrier([target.group].into_iter()).await?;
+    let target = client.request_and_locate(check_tail).await?.1.redirect(target);
     let limits = ReadLimits { bytes: Some(READ_BYTES), batches: 1, whole_frames: true, ..ReadLimits::default() };
-    let status = status_in(client.request(shard, LookupStep::Query.op(target.clone(), query.seq_num, limits)).await?)?;
+    let status = status_of(client, &target, query.seq_num).await?;
     let (last_stable_offset, target) = (status.stable_seq_num, Target { stream_id: Some(status.stream), ..target });
     let end = query.end_seq_num.min(last_stable_offset).min(status.aborted_end_seq_num);
     let mut next = query.seq_num.max(status.trim_point);
@@ -49,13 +47,14 @@ pub async fn list_aborted(
         }
         let step = match lookup.next_step(next, &pages) {
             LookupStep::Read { end_seq_num } => LookupStep::Read { end_seq_num: end_seq_num.min(end) },
-            step @ (LookupStep::Query | LookupStep::ReadPage { .. }) => step,
+            step @ LookupStep::ReadPage { .. } => step,
+            LookupStep::Query => {
+                lookup.on_status(next, status_of(client, &target, next).await?).map_err(lookup_error)?;
+                continue;
+            }
         };
-        let reply = client.request(shard, step.op(target.clone(), next, limits)).await?;
-        let Reply::Read(read) = &reply else {
-            lookup.on_status(next, status_in(reply)?).map_err(lookup_error)?;
-            continue;
-        };
+        let reply = client.request(step.op(target.clone(), next, limits)).await?;
+        let Reply::Read(read) = &reply else { unexpected_reply("a read", &reply) };
         if let LookupStep::Read { end_seq_num } = step {
             add_aborted(&mut ranges, &lookup, &read.frames, end_seq_num);
             next = read.next_seq_num;
@@ -80,7 +79,10 @@ fn add_aborted(ranges: &mut Vec<SeqNumRange>, lookup: &AbortedLookup, frames: &W
     }
 }
 
-fn status_in(reply: Reply) -> Result<StreamStatus, ApiError> {
+/// Returns the status of a stream, with the aborted ranges from `from_seq_num` on.
+async fn status_of(client: AuthorizedClient<'_>, target: &Target, from_seq_num: u64) -> Result<StreamStatus, ApiError> {
+    let query = GroupQuery::Statuses { streams: vec![target.clone()], aborted_from: Some(from_seq_num) };
+    let reply = client.query_group(Op::QueryGroup { group: target.group, query }).await?;
     let Reply::Watched(mut statuses) = reply else { unexpected_reply("a watch", &reply) };
     Ok(statuses.pop().expect("the watch had one stream")?)
 }

@@ -1,16 +1,18 @@
-//! Brokers: the registration of this node's listener, and the list of brokers that clients receive.
+//! Brokers: the registration of this node's listener, and the brokers and replicas that clients receive.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use coordinators::registry::{Broker, RegistryRequest, RegistryResponse, Topic};
 use kafka_protocol::messages::BrokerId;
 use model::kafka::ErrorCode;
-use model::{Failure, GroupId, Rejected};
+use model::{Failure, GroupId, NodeId, Rejected};
 use node::service::Services;
 use peers::feature_level::FeatureLevel;
-use replication::ReplicaId;
+use replication::control::{ClusterMap, Group};
+use replication::membership::Member;
+use telemetry::clock::now_ms;
 
 use super::context::{KafkaWorker, RequestContext};
 use super::topics::{group_leader, leader_epoch, partition_group};
@@ -19,15 +21,18 @@ use super::topics::{group_leader, leader_epoch, partition_group};
 pub(crate) struct Brokers {
     /// The brokers that clients should use, by ID.
     pub(crate) online: Vec<Arc<Broker>>,
-    /// The members that this node cannot reach, or that no longer have a Kafka listener.
+    /// The members that are down, that this node cannot reach, or that no longer have a Kafka listener.
     pub(crate) offline: Vec<Arc<Broker>>,
     /// The offline members that became unreachable only seconds ago.
     recently_lost: Vec<Arc<Broker>>,
+    /// The broker ID of each of these nodes, and whether it is online.
+    by_node: BTreeMap<NodeId, (BrokerId, bool)>,
     /// The leader and the leader epoch of each group.
-    leaders: BTreeMap<GroupId, (Option<i32>, i32)>,
+    leaders: BTreeMap<GroupId, (Option<NodeId>, i32)>,
+    map: ClusterMap,
 }
 
-/// The brokers that hold one partition. Every node has a replica of every group.
+/// The brokers that hold one partition.
 pub(crate) struct Replicas {
     pub(crate) leader: Option<BrokerId>,
     pub(crate) leader_epoch: i32,
@@ -52,18 +57,20 @@ impl Brokers {
         let _ = tokio::time::timeout(REGISTRATION_WAIT_MAX, registered).await;
         let classes = router.classes().iter().map(|(group, _)| *group);
         let leaders = router.leaders().groups().chain(classes).map(|group| match group_leader(router, group) {
-            Some(leader) => (group, (Some(leader.broker.id), leader.epoch)),
+            Some(leader) => (group, (Some(NodeId(leader.broker.node)), leader.epoch)),
             None => (group, (None, leader_epoch(router.leaders().term(group)))),
         });
-        let (online, offline, recently_lost) = Default::default();
-        let mut brokers = Self { online, offline, recently_lost, leaders: leaders.collect() };
-        for (node, is_reachable) in members(cx.services()) {
+        let (online, offline, recently_lost, by_node) = Default::default();
+        let mut brokers =
+            Self { online, offline, recently_lost, by_node, leaders: leaders.collect(), map: router.map() };
+        let leading: BTreeSet<_> = brokers.leaders.values().filter_map(|(leader, _)| *leader).collect();
+        for (node, liveness) in members(cx.services(), &brokers.map) {
             let Some(broker) = router.registry_view().broker(node.0).cloned() else { continue };
-            let leads = brokers.leaders.values().any(|(leader, _)| *leader == Some(broker.id));
-            let is_online = broker.has_listener() && (is_reachable || leads);
-            if !is_online && broker.has_listener() && is_recently_lost(cx.services(), node) {
+            let is_online = broker.has_listener() && (liveness == Liveness::Up || leading.contains(&node));
+            if !is_online && broker.has_listener() && liveness == Liveness::RecentlyLost {
                 brokers.recently_lost.push(Arc::clone(&broker));
             }
+            brokers.by_node.insert(node, (BrokerId(broker.id), is_online));
             if is_online { &mut brokers.online } else { &mut brokers.offline }.push(broker);
         }
         brokers.online.sort_by_key(|broker| broker.id);
@@ -84,7 +91,8 @@ impl Brokers {
     /// Returns the broker to which clients should send administrative requests. Any broker would forward them.
     pub(crate) fn controller(&self) -> BrokerId {
         let leader = self.leaders.get(&GroupId::METADATA).and_then(|(leader, _)| *leader);
-        BrokerId(leader.or_else(|| Some(self.online.first()?.id)).unwrap_or(-1))
+        let first = || self.online.first().map(|broker| BrokerId(broker.id));
+        leader.and_then(|node| self.online_id(node)).or_else(first).unwrap_or(BrokerId(-1))
     }
 
     /// Returns the member with this broker ID.
@@ -92,9 +100,10 @@ impl Brokers {
         self.online.iter().chain(&self.offline).find(|broker| broker.id == id)
     }
 
-    /// Returns the number of replicas that every partition really has.
+    /// Returns the cluster's replication factor, or the number of brokers if that is less.
     pub(crate) fn replicas_count(&self) -> u32 {
-        u32::try_from(self.online.len() + self.offline.len()).unwrap_or(u32::MAX).max(1)
+        let brokers_count = u32::try_from(self.by_node.len()).unwrap_or(u32::MAX);
+        brokers_count.min(self.map.settings().replication_factor.into()).max(1)
     }
 
     /// Returns the number of replicas that clients see for a topic that was created with the factor `requested`.
@@ -106,16 +115,61 @@ impl Brokers {
     pub(crate) fn replicas(&self, cx: &RequestContext, topic: &Topic, partition: u32) -> Replicas {
         let group = partition_group(cx, topic, partition);
         let (leader, leader_epoch) = self.leaders.get(&group).copied().unwrap_or((None, -1));
-        let ids = |brokers: &[Arc<Broker>]| brokers.iter().map(|broker| BrokerId(broker.id)).collect::<Vec<_>>();
-        let (mut in_sync, mut offline) = (ids(&self.online), ids(&self.offline));
-        let position = in_sync.iter().position(|id| Some(id.0) == leader);
-        in_sync.rotate_left(position.unwrap_or(0));
-        let count = self.replication_factor(topic.replication_factor) as usize;
-        in_sync.truncate(count);
-        offline.truncate(count - in_sync.len());
-        let all = [&in_sync[..], &offline].concat();
-        Replicas { leader: position.map(|_| all[0]), leader_epoch, all, in_sync, offline }
+        let leader = leader.filter(|node| self.online_id(*node).is_some());
+        let hosting = self.map.group(cx.services().router.host_of(group));
+        let in_sync: Vec<_> = hosting.into_iter().flat_map(|it| self.map.in_sync_voters(it)).collect();
+        let nodes = ranked_replicas(leader, &in_sync, hosting);
+        let known = nodes.into_iter().filter_map(|node| Some((node, *self.by_node.get(&node)?)));
+        let (all, in_sync_ids, offline) = Default::default();
+        let leader_id = leader.and_then(|node| self.online_id(node));
+        let mut replicas = Replicas { leader: leader_id, leader_epoch, all, in_sync: in_sync_ids, offline };
+        for (node, (id, is_online)) in known.take(self.replication_factor(topic.replication_factor) as usize) {
+            replicas.all.push(id);
+            if !is_online {
+                replicas.offline.push(id);
+            } else if Some(node) == leader || in_sync.contains(&node) {
+                replicas.in_sync.push(id);
+            }
+        }
+        replicas
     }
+
+    fn online_id(&self, node: NodeId) -> Option<BrokerId> {
+        self.by_node.get(&node).filter(|(_, is_online)| *is_online).map(|(id, _)| *id)
+    }
+}
+
+/// Returns the broker ID of `node` if this leader may direct the consumers of a partition in `group` to it.
+///
+/// The Java client ignores a preferred replica that Metadata does not list for the partition.
+pub(crate) fn read_replica(
+    services: &Services,
+    map: &ClusterMap,
+    topic: &Topic,
+    group: GroupId,
+    node: NodeId,
+) -> Option<BrokerId> {
+    let (peers, leader) = (services.shard_client.peers()?, services.router.leaders().local_id());
+    let hosting = map.group(group).filter(|_| node != leader && !peers.connectivity.is_unreachable(node))?;
+    let in_sync: Vec<_> = map.in_sync_voters(hosting).collect();
+    let listed_count = topic.replication_factor.unwrap_or(u32::MAX).min(map.settings().replication_factor.into());
+    let ranked = ranked_replicas(Some(leader), &in_sync, Some(hosting));
+    let is_listed = ranked.into_iter().take(listed_count as usize).any(|listed| listed == node);
+    let view = services.router.registry_view();
+    view.broker(node.0).filter(|broker| is_listed && broker.has_listener()).map(|broker| BrokerId(broker.id))
+}
+
+/// Returns the nodes that have or will have a replica of a group, the most useful first.
+///
+/// A group has more replicas than its replication factor during a move, and fewer voters while one is replaced. Clients
+/// see the first of these nodes, so that the factor stays the same. The leader may be newer than the group's report.
+fn ranked_replicas(leader: Option<NodeId>, in_sync: &[NodeId], group: Option<&Group>) -> Vec<NodeId> {
+    let mut members: Vec<&Member> = group.into_iter().flat_map(|it| &it.configuration().members).collect();
+    members.sort_by_key(|member| (!in_sync.contains(&member.store.node), !member.role.is_new_voter()));
+    let targets = group.into_iter().flat_map(|it| &it.target().voters);
+    let others = members.into_iter().map(|member| &member.store).chain(targets).map(|store| store.node);
+    let mut seen = BTreeSet::new();
+    leader.into_iter().chain(others).filter(|node| seen.insert(*node)).collect()
 }
 
 /// Keeps this node's address registered, which also raises the feature level. Never returns.
@@ -159,18 +213,35 @@ fn rack(kafka: &KafkaWorker) -> Option<&str> {
     Some(kafka.settings.zone.as_str()).filter(|zone| !zone.is_empty())
 }
 
-/// Returns the members of the cluster, and whether each counts as reachable.
-fn members(services: &Services) -> Vec<(ReplicaId, bool)> {
-    let Some(peers) = services.shard_client.peers() else { return vec![(services.router.leaders().local_id(), true)] };
-    let unreachable = peers.connectivity.unreachable();
-    // A node without a majority is probably the one that is cut off. Its clients must learn of the other nodes.
-    let is_isolated = 2 * unreachable.len() >= peers.membership.nodes.len();
-    peers.membership.nodes.iter().map(|node| (node.id.into(), is_isolated || !unreachable.contains(&node.id))).collect()
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Liveness {
+    Up,
+    RecentlyLost,
+    Lost,
 }
 
-fn is_recently_lost(services: &Services, node: ReplicaId) -> bool {
-    let lost = services.shard_client.peers().map(|peers| peers.connectivity.unreachable_secs()).unwrap_or_default();
-    lost.into_iter().any(|(id, secs)| ReplicaId::from(id) == node && secs < LOST_BROKER_LISTED_SECS)
+/// Returns the members of the cluster. One is lost if it is marked as down, or if this node cannot reach it.
+fn members(services: &Services, map: &ClusterMap) -> Vec<(NodeId, Liveness)> {
+    let Some(peers) = services.shard_client.peers() else {
+        return vec![(services.router.leaders().local_id(), Liveness::Up)];
+    };
+    let (unreachable, lost_secs) = (peers.connectivity.unreachable(), peers.connectivity.unreachable_secs());
+    // A node without a majority is probably the one that is cut off. Its clients must learn of the other nodes.
+    let reaches_quorum = |group: &Group| group.configuration().has_quorum(|node| !unreachable.contains(&node));
+    let is_isolated = !map.group(GroupId::METADATA).is_some_and(reaches_quorum);
+    let members = map.nodes().map(|node| {
+        let id = node.facts.id;
+        let down_secs = node.down_since_ms.map(|since_ms| now_ms().saturating_sub(since_ms) / 1000);
+        let secs = lost_secs.iter().find(|(lost, _)| *lost == id).map(|(_, secs)| *secs).max(down_secs);
+        if is_isolated || !(node.is_down() || unreachable.contains(&id)) {
+            (id, Liveness::Up)
+        } else if secs.is_some_and(|secs| secs < LOST_BROKER_LISTED_SECS) {
+            (id, Liveness::RecentlyLost)
+        } else {
+            (id, Liveness::Lost)
+        }
+    });
+    members.collect()
 }
 
 /// The time for which an unreachable broker stays in Metadata responses.
@@ -178,3 +249,42 @@ const LOST_BROKER_LISTED_SECS: u64 = 5;
 /// The time for which a request waits for this node's registration.
 const REGISTRATION_WAIT_MAX: Duration = Duration::from_secs(1);
 const REGISTRATION_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+#[cfg(test)]
+mod tests {
+    use replication::control::Founder;
+    use replication::membership::Role::{self, Incoming, Learner, Outgoing, Voter};
+    use replication::membership::{MemberId, Store};
+
+    use super::*;
+
+    /// Returns the three replicas that clients see, for a group whose target is the nodes 1, 2 and 4.
+    fn listed(leader: u64, members: &[(u64, Role)], in_sync: &[u64]) -> Vec<u64> {
+        let founders = [1, 2, 4].map(|id| Founder { id: NodeId(id), key: [0; 32], address: String::new() });
+        let mut group = ClusterMap::founding(&founders, 1).group(GroupId(1)).cloned().expect("a data group");
+        let member =
+            |&(id, role): &(u64, Role)| Member { id: MemberId(id), store: Store { node: NodeId(id), epoch: 0 }, role };
+        group.report.configuration.members = members.iter().map(member).collect();
+        let in_sync: Vec<_> = in_sync.iter().copied().map(NodeId).collect();
+        ranked_replicas(Some(NodeId(leader)), &in_sync, Some(&group)).iter().take(3).map(|node| node.0).collect()
+    }
+
+    #[test]
+    fn every_phase_of_a_move_lists_three_replicas_that_are_in_sync() {
+        let with = |third, fourth| [(1, Voter), (2, Voter), (3, third), (4, fourth)];
+        assert_eq!(listed(2, &with(Voter, Learner), &[1, 2, 3]), [2, 1, 3]);
+        assert_eq!(listed(2, &with(Outgoing, Incoming), &[1, 2, 3, 4]), [2, 1, 4]);
+        assert_eq!(listed(3, &with(Outgoing, Incoming), &[1, 2, 3, 4]), [3, 1, 2]);
+        assert_eq!(listed(2, &with(Learner, Voter), &[1, 2, 4]), [2, 1, 4]);
+    }
+
+    #[test]
+    fn the_target_fills_in_for_a_member_that_is_being_replaced() {
+        assert_eq!(listed(1, &[(1, Voter), (2, Voter)], &[1, 2]), [1, 2, 4]);
+    }
+
+    #[test]
+    fn a_leader_that_the_report_lacks_is_listed() {
+        assert_eq!(listed(4, &[(1, Voter), (2, Voter), (3, Voter)], &[1, 2, 3]), [4, 1, 2]);
+    }
+}

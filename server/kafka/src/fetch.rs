@@ -6,13 +6,15 @@
 //! ```
 //!
 //! Only durable records are returned, so a fetch needs no quorum round. The exception is OFFSET_OUT_OF_RANGE beyond
-//! the tail: it makes the consumer reset its position, so a deposed leader must not report it.
+//! the tail: it makes the consumer reset its position, so a deposed leader or a follower must not report it before
+//! it has passed a read barrier.
 
 mod committed;
 mod convert;
 mod gather;
 mod idle;
 mod pacing;
+mod rack;
 mod read_ahead;
 mod reader;
 mod session;
@@ -33,6 +35,7 @@ use self::committed::CommittedView;
 use self::gather::{FetchGoal, Slot, gather};
 use self::idle::{IdleWatch, OpenPartitions};
 use self::pacing::{Pacing, is_throttled};
+use self::rack::{ConsumerRack, Redirects};
 use self::read_ahead::ReadAhead;
 use self::reader::{PartitionReader, ReadBuffer, TakenRecords};
 use self::session::{FetchSession, PartitionKey, SessionPartition, SessionSlot};
@@ -52,6 +55,7 @@ struct Consumer {
     read_ahead: Rc<ReadAhead>,
     idle: Rc<IdleWatch>,
     pacing: RefCell<Pacing>,
+    redirects: Redirects,
     /// The first partition that was behind but got no records in the last response.
     left_out: RefCell<Option<PartitionKey>>,
 }
@@ -68,10 +72,10 @@ pub(crate) async fn fetch(cx: &RequestContext, mut request: FetchRequest) -> Fet
     if !overlong_topics.is_empty() {
         goal.deadline = Instant::now();
     }
-    let order = consumer.priority_order(&session, &request);
+    let (order, rack) = (consumer.priority_order(&session, &request), ConsumerRack::new(cx, &request.rack_id));
     drop(request);
     let throttle = consumer.pacing.borrow_mut().admit(cx).err();
-    let mut open = consumer.open_all(cx, &session.partitions, &goal).await;
+    let mut open = consumer.open_all(cx, &session.partitions, &rack, &mut goal).await;
     consumer.pause(&mut open, throttle.is_some(), &mut goal);
     open.watch = gather(cx, &mut open.slots, &order, goal, open.watch).await;
     let is_idle = open.is_idle();
@@ -131,14 +135,28 @@ impl Consumer {
         (first..session.partitions.len()).chain(0..first).collect()
     }
 
-    async fn open_all(&self, cx: &RequestContext, partitions: &[SessionPartition], goal: &FetchGoal) -> OpenPartitions {
-        if let Some(open) = self.idle.resume(partitions, goal) {
-            return open;
+    /// Opens the partitions of a fetch. If any has a replica in the consumer's rack, the fetch does not wait.
+    async fn open_all(
+        &self,
+        cx: &RequestContext,
+        partitions: &[SessionPartition],
+        rack: &ConsumerRack,
+        goal: &mut FetchGoal,
+    ) -> OpenPartitions {
+        let mut open = if let Some(open) = self.idle.resume(partitions, goal) {
+            open
+        } else {
+            let statuses = statuses_of(cx, partitions, *rack == ConsumerRack::Same).await;
+            let open = |(wanted, status)| self.open(cx, wanted, status, goal.isolation);
+            let slots = collect_paced(partitions.iter().zip(statuses).map(open)).await;
+            OpenPartitions { slots, watch: None, opened_at: Instant::now() }
+        };
+        if let ConsumerRack::Other(rack) = rack
+            && self.redirects.apply(cx, rack, partitions, &mut open.slots).await
+        {
+            goal.deadline = Instant::now();
         }
-        let statuses = statuses_of(cx, partitions).await;
-        let open = |(wanted, status)| self.open(cx, wanted, status, goal.isolation);
-        let slots = collect_paced(partitions.iter().zip(statuses).map(open)).await;
-        OpenPartitions { slots, watch: None, opened_at: Instant::now() }
+        open
     }
 
     /// Returns the reader of a partition, with the buffer from the last fetch if the consumer continues there.
@@ -159,7 +177,15 @@ impl Consumer {
             ReadBuffer::new(&cx.budget, offset, committed)
         });
         let bytes_max = usize::try_from(wanted.demand.bytes_max).unwrap_or(0).clamp(1, RESPONSE_BYTES_MAX);
-        Ok(PartitionReader { partition, status, bytes_max, buffer, is_stopped: false, is_overdue })
+        Ok(PartitionReader {
+            partition,
+            status,
+            bytes_max,
+            buffer,
+            is_stopped: false,
+            is_overdue,
+            preferred_replica: None,
+        })
     }
 
     /// Stops the readers that a limit holds back, and ends the fetch in time for the first of them to resume.
@@ -167,7 +193,7 @@ impl Consumer {
         let pacing = self.pacing.borrow();
         for reader in open.slots.iter_mut().flatten() {
             let resume_at = pacing.paused_until(reader.stream_key());
-            reader.is_stopped = pauses_all || resume_at.is_some();
+            reader.is_stopped = pauses_all || resume_at.is_some() || reader.preferred_replica.is_some();
             goal.deadline = resume_at.map_or(goal.deadline, |resume_at| resume_at.min(goal.deadline));
         }
     }
@@ -222,13 +248,22 @@ fn goal_of(request: &FetchRequest) -> FetchGoal {
 }
 
 /// Returns the status of each partition. It is confirmed by a quorum if any offset is beyond its tail.
-async fn statuses_of(cx: &RequestContext, partitions: &[SessionPartition]) -> Vec<PartitionStatus> {
+async fn statuses_of(
+    cx: &RequestContext,
+    partitions: &[SessionPartition],
+    allows_follower: bool,
+) -> Vec<PartitionStatus> {
     let mut resolved = Vec::with_capacity(partitions.len());
     for of_topic in partitions.chunk_by(|a, b| a.key.0 == b.key.0) {
         let topic = resolve_topic(cx, topic_key(&of_topic[0].key.0));
-        let led = of_topic
-            .iter()
-            .map(|wanted| LedPartition::resolve(cx, &topic, wanted.key.1, wanted.demand.leader_epoch, Operation::Read));
+        let led = of_topic.iter().map(|wanted| {
+            let (partition, known_epoch) = (wanted.key.1, wanted.demand.leader_epoch);
+            if allows_follower {
+                LedPartition::resolve_on_any_replica(cx, &topic, partition, known_epoch)
+            } else {
+                LedPartition::resolve(cx, &topic, partition, known_epoch, Operation::Read)
+            }
+        });
         extend_paced(&mut resolved, led).await;
     }
     let statuses = poll_statuses(cx, resolved).await;
@@ -275,7 +310,8 @@ async fn respond(
     let mut response = ResponseBuilder::default();
     for ((wanted, slot), taken) in session.partitions.iter_mut().zip(slots).zip(records) {
         pace().await;
-        if !wanted.report(slot.as_ref().ok().map(PartitionReader::watermarks), taken.is_some()) {
+        let is_redirected = slot.as_ref().is_ok_and(|reader| reader.preferred_replica.is_some());
+        if !wanted.report(slot.as_ref().ok().map(PartitionReader::watermarks), taken.is_some()) && !is_redirected {
             continue;
         }
         match slot {

@@ -46,7 +46,7 @@ impl Identity {
         services.refresh_metadata(Some(&self.basin)).await?;
         if may_create && services.router.basins().get(&self.basin).is_none() {
             let client = services.shard_client.authorized(&Access::INTERNAL);
-            auto_create_basin(client, &services.router, self.basin.clone()).await?;
+            auto_create_basin(client, self.basin.clone()).await?;
             services.refresh_metadata(None).await?;
         }
         Ok(self.live_basin(services))

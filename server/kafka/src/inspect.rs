@@ -1,8 +1,6 @@
-//! Topics and their partitions for the admin API. Any node serves them from its own replicas.
+//! Topics and their partitions for the admin API. Any node serves them.
 //!
 //! As for a Kafka client, a topic is visible if the token's scope includes the stream of its first partition.
-
-use std::collections::BTreeSet;
 
 use api::admin::{PartitionQuery, TopicDescription, TopicList, TopicPartition, TopicSummary};
 use api::query::ListQuery;
@@ -13,7 +11,6 @@ use model::limits::LIST_ITEMS_MAX;
 use model::token::ResourceSet;
 use node::auth::Access;
 use node::service::Services;
-use peers::membership::NodeId;
 
 use super::offset_range::offset_ranges;
 use super::topics::locate_partition;
@@ -84,15 +81,13 @@ pub async fn describe_topic(
     let visible_count = if inspector.sees_partition(&topic, 1) { topic.ready_count } else { 1 };
     let indexes: Vec<_> = (0..visible_count).skip(query.offset).take(query.limit).collect();
     let locations: Vec<_> = indexes.iter().map(|index| locate_partition(router, basin, &topic, *index)).collect();
-    let groups = locations.iter().flatten().map(|(_, target)| target.group).filter(|group| !group.is_class_group());
-    services.read_barrier(groups.collect::<BTreeSet<_>>().into_iter()).await?;
     let ranges = offset_ranges(services, basin, &locations).await;
     let partitions = indexes.iter().zip(locations).zip(ranges).map(|((&partition, location), range)| {
-        let leader = location.and_then(|(_, target)| router.leaders().leader_of(target.group));
+        let leader = location.and_then(|target| router.leaders().leader_of(target.group));
         TopicPartition {
             partition,
             stream: topic.stream(partition).to_string(),
-            leader: leader.map(|leader| NodeId(leader.0).to_string()),
+            leader: leader.map(|leader| leader.to_string()),
             start_offset: range.start,
             end_offset: range.end,
         }

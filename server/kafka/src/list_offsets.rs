@@ -148,7 +148,7 @@ async fn run_search(
     while let Some((start, bytes)) = search.next_read() {
         let mut charge = cx.budget.charge(MemoryCategory::Reads, RESERVED_BYTES).await;
         let target = Target { stream_id: Some(status.stream), ..partition.route.target.clone() };
-        let reply = read(cx, partition, target, start, bytes).await?;
+        let reply = read(cx, target, start, bytes).await?;
         charge.resize(reply.pinned_bytes);
         let is_compressed = search::has_compressed_batch(&reply.frames);
         let scan = move || search.scan(&reply).map(|()| search);
@@ -161,16 +161,10 @@ async fn run_search(
     Ok(search.result())
 }
 
-async fn read(
-    cx: &RequestContext,
-    partition: &LedPartition,
-    target: Target,
-    start: ReadStart,
-    bytes: u64,
-) -> Result<ReadReply, ErrorCode> {
+async fn read(cx: &RequestContext, target: Target, start: ReadStart, bytes: u64) -> Result<ReadReply, ErrorCode> {
     let limits = ReadLimits { bytes: Some(bytes), batches: 1, whole_frames: true, ..ReadLimits::default() };
     let read = Read::new(target, start, limits);
-    match cx.shard_client().request_here(partition.route.shard, Op::Read(read)).await {
+    match cx.shard_client().request_here(Op::Read(read)).await {
         Ok(Reply::Read(reply)) => Ok(reply),
         Ok(reply) => unexpected_reply("a read", &reply),
         Err(failure) => Err(ErrorCode::for_partition(&failure)),

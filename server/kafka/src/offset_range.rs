@@ -1,24 +1,23 @@
-//! The first and next offsets of partitions, read from this node's replicas whether or not it leads them.
+//! The first and next offsets of partitions, from the leaders of their groups.
 //!
-//! That needs no request to another node, and does not attract leadership as a client's requests do. A caller that
-//! needs current values must pass a read barrier first.
+//! That takes one request for each group, and does not attract leadership as a client's requests do.
 
 use std::collections::BTreeMap;
 
-use engine::event::{BasinInfo, Op, Reply, Target, Watch, WatchMode, WatchedStream};
+use engine::event::{BasinInfo, GroupQuery, Op, Reply, StreamStatus, Target};
 use futures_util::future::join_all;
-use model::ShardId;
+use model::{Failure, GroupId};
 use node::auth::Access;
 use node::service::Services;
 
 /// The offsets of a partition.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct OffsetRange {
-    /// The offset of the first record, if this node has a replica.
+    /// The offset of the first record, if it is known.
     pub(crate) start: Option<u64>,
     /// The offset of the next record, unless the partition is unavailable.
     pub(crate) end: Option<u64>,
-    /// The last stable offset, if this node has a replica.
+    /// The last stable offset, if it is known.
     pub(crate) last_stable: Option<u64>,
 }
 
@@ -32,46 +31,68 @@ impl OffsetRange {
     }
 }
 
-/// Returns the range of each of at most [`Watch::STREAMS_MAX`] partitions, given by the results of `locate_partition`.
+/// Returns the range of each of at most `Watch::STREAMS_MAX` partitions, given by the results of `locate_partition`.
 pub(crate) async fn offset_ranges(
     services: &Services,
     basin: &BasinInfo,
-    partitions: &[Option<(ShardId, Target)>],
+    partitions: &[Option<Target>],
 ) -> Vec<OffsetRange> {
-    let client = services.shard_client.authorized(&Access::INTERNAL);
-    let located = || partitions.iter().enumerate().filter_map(|(index, location)| Some((index, location.as_ref()?)));
-    let mut ranges = vec![OffsetRange::default(); partitions.len()];
-    let mut by_shard = BTreeMap::<_, (Vec<_>, Vec<_>)>::new();
-    for (index, (shard, target)) in located() {
-        let (indexes, streams) = by_shard.entry(*shard).or_default();
+    let mut by_group = BTreeMap::<GroupId, (Vec<_>, Vec<_>)>::new();
+    for (index, target) in partitions.iter().enumerate().filter_map(|(index, it)| Some((index, it.as_ref()?))) {
+        let (indexes, streams) = by_group.entry(target.group).or_default();
         indexes.push(index);
-        streams.push(WatchedStream { target: target.clone(), tail_seq_num: 0 });
+        streams.push(target.clone());
     }
-    for (shard, (indexes, streams)) in by_shard {
-        let reply = client.request_here(shard, Op::Watch(Watch { streams, mode: WatchMode::Replica })).await;
-        let Ok(Reply::Watched(statuses)) = reply else { continue };
-        for (index, status) in indexes.into_iter().zip(statuses) {
-            if let Ok(status) = status {
-                let (start, end) = (Some(status.trim_point), Some(status.tail.seq_num));
-                ranges[index] = OffsetRange { start, end, last_stable: Some(status.stable_seq_num) };
-            }
-        }
+    // Every request for such a group would wait for a leader.
+    for group in services.router.map().without_quorum() {
+        by_group.remove(&group.id);
     }
-    // Only the owner of a class shard has its streams. A replica also lacks streams while it installs a snapshot.
-    let remote: Vec<_> = located().filter(|(index, _)| ranges[*index].end.is_none()).collect();
-    for part in remote.chunks(REMOTE_REQUESTS_MAX) {
-        let requests = part.iter().map(|(_, (_, target))| {
-            let (shard, target) = services.router.target(basin, target.stream.clone());
-            client.request(shard, Op::CheckTail { target, create: None })
-        });
-        for ((index, _), reply) in part.iter().zip(join_all(requests).await) {
-            if let Ok(Reply::Tail(tail)) = reply {
-                ranges[*index].end = Some(tail.seq_num);
-            }
+    let (mut ranges, groups) = (vec![OffsetRange::default(); partitions.len()], Vec::from_iter(by_group));
+    for part in groups.chunks(CONCURRENT_REQUESTS_MAX) {
+        let requests = part.iter().map(|(group, (_, streams))| ranges_in_group(services, basin, *group, streams));
+        for ((_, (indexes, _)), of_group) in part.iter().zip(join_all(requests).await) {
+            indexes.iter().zip(of_group).for_each(|(index, range)| ranges[*index] = range);
         }
     }
     ranges
 }
 
-/// The number of concurrent requests for the ends of partitions that have no replica on this node.
-const REMOTE_REQUESTS_MAX: usize = 64;
+/// Returns the range of each stream, or none if the group is unavailable.
+async fn ranges_in_group(
+    services: &Services,
+    basin: &BasinInfo,
+    group: GroupId,
+    streams: &[Target],
+) -> Vec<OffsetRange> {
+    let client = services.shard_client.authorized(&Access::INTERNAL);
+    if group.is_class_group() && client.may_have_old_peers() {
+        return tails_of(services, basin, streams).await;
+    }
+    let query = GroupQuery::Statuses { streams: streams.to_vec(), aborted_from: None };
+    let Ok(Reply::Watched(statuses)) = client.query_group(Op::QueryGroup { group, query }).await else {
+        return Vec::new();
+    };
+    let range_of = |StreamStatus { trim_point, tail, stable_seq_num, .. }| OffsetRange {
+        start: Some(trim_point),
+        end: Some(tail.seq_num),
+        last_stable: Some(stable_seq_num),
+    };
+    statuses.into_iter().map(|status| status.map(range_of).unwrap_or_default()).collect()
+}
+
+/// Returns only the ends of streams, which is all that the owner of a class shard reports in version 0.4.0.
+async fn tails_of(services: &Services, basin: &BasinInfo, streams: &[Target]) -> Vec<OffsetRange> {
+    let (client, mut ranges) = (services.shard_client.authorized(&Access::INTERNAL), Vec::new());
+    let range_of = |reply: Result<Reply, Failure>| {
+        let end = if let Ok(Reply::Tail(tail)) = reply { Some(tail.seq_num) } else { None };
+        OffsetRange { end, ..OffsetRange::default() }
+    };
+    for part in streams.chunks(CONCURRENT_REQUESTS_MAX) {
+        let by_name = part.iter().map(|target| services.router.target(basin, target.stream.clone()));
+        let replies = join_all(by_name.map(|target| client.request(Op::CheckTail { target, create: None }))).await;
+        ranges.extend(replies.into_iter().map(range_of));
+    }
+    ranges
+}
+
+const CONCURRENT_REQUESTS_MAX: usize = 64;

@@ -12,18 +12,19 @@ use coordinators::registry::Topic;
 use engine::event::{Op, Reply, StreamStatus, Watch, WatchMode, WatchedStream};
 use futures_util::future::join_all;
 use model::kafka::{ErrorCode, TopicId};
-use model::{Failure, Operation, ShardId, Unavailable};
+use model::{Failure, GroupId, Operation, ShardId, Unavailable};
 use node::shard_client::{AuthorizedClient, unexpected_reply};
 
 use super::context::RequestContext;
 use super::isolation::Isolation;
 use super::time_slice::{collect_paced, extend_paced, pace};
-use super::topics::{PartitionRoute, resolve_partition};
+use super::topics::{PartitionRoute, resolve_partition, resolve_replica};
 
-/// A partition that this node leads and the client may use.
+/// A partition that the client may use on this node. This node leads it, except in a fetch from a follower.
 pub(crate) struct LedPartition {
     pub(crate) topic_id: TopicId,
     pub(crate) route: PartitionRoute,
+    is_on_follower: bool,
 }
 
 /// A partition together with its status, or the error to report for it.
@@ -46,11 +47,35 @@ impl LedPartition {
     ) -> Result<Self, ErrorCode> {
         let topic = topic.as_ref().map_err(|code| *code)?;
         let route = resolve_partition(cx, topic, partition, operation)?;
-        match known_epoch {
-            epoch if epoch > route.leader_epoch => Err(ErrorCode::UnknownLeaderEpoch),
-            epoch if (0..route.leader_epoch).contains(&epoch) => Err(ErrorCode::FencedLeaderEpoch),
-            _ => Ok(Self { topic_id: topic.id, route }),
+        Self { topic_id: topic.id, route, is_on_follower: false }.check_epoch(known_epoch)
+    }
+
+    /// Like [`Self::resolve`], for a fetch that this node may serve as a follower.
+    pub(crate) fn resolve_on_any_replica(
+        cx: &RequestContext,
+        topic: &Result<Arc<Topic>, ErrorCode>,
+        partition: i32,
+        known_epoch: i32,
+    ) -> Result<Self, ErrorCode> {
+        match (Self::resolve(cx, topic, partition, known_epoch, Operation::Read), topic) {
+            (Err(ErrorCode::NotLeaderOrFollower), Ok(topic)) => {
+                let route = resolve_replica(cx, topic, partition)?;
+                Self { topic_id: topic.id, route, is_on_follower: true }.check_epoch(known_epoch)
+            }
+            (resolved, _) => resolved,
         }
+    }
+
+    fn check_epoch(self, known_epoch: i32) -> Result<Self, ErrorCode> {
+        match known_epoch {
+            epoch if epoch > self.route.leader_epoch => Err(ErrorCode::UnknownLeaderEpoch),
+            epoch if (0..self.route.leader_epoch).contains(&epoch) => Err(ErrorCode::FencedLeaderEpoch),
+            _ => Ok(self),
+        }
+    }
+
+    pub(crate) const fn is_on_follower(&self) -> bool {
+        self.is_on_follower
     }
 
     /// Like [`Self::resolve`], for a request that reveals only offsets. Permission to check the tail is enough.
@@ -69,7 +94,7 @@ impl LedPartition {
     }
 }
 
-/// Returns the current status of each partition. It may be stale if this node has been deposed without knowing it.
+/// Returns the current status of each partition. It may be stale on a follower, or on a deposed leader.
 pub(crate) async fn poll_statuses(
     cx: &RequestContext,
     partitions: Vec<Result<LedPartition, ErrorCode>>,
@@ -84,7 +109,8 @@ pub(crate) async fn poll_statuses(
 
 async fn poll_together(cx: &RequestContext, partitions: Vec<Result<LedPartition, ErrorCode>>) -> Vec<PartitionStatus> {
     let led = partitions.iter().enumerate().filter_map(|(at, partition)| Some((at, partition.as_ref().ok()?, 0)));
-    let polls = WatchRequest::split(led).into_iter().map(|request| request.send(cx.shard_client(), WatchMode::Poll));
+    let polls =
+        WatchRequest::split(cx, led).into_iter().map(|request| request.send(cx.shard_client(), WatchMode::Poll));
     let mut statuses: StatusChanges = join_all(polls).await.into_iter().flatten().collect();
     statuses.sort_by_key(|(at, _)| *at);
     let mut statuses = statuses.into_iter();
@@ -100,17 +126,23 @@ pub(crate) async fn confirmed_statuses(
     cx: &RequestContext,
     partitions: Vec<Result<LedPartition, ErrorCode>>,
 ) -> Vec<PartitionStatus> {
+    let key_of = |led: &LedPartition| (led.route.target.group, led.is_on_follower);
     let mut groups = BTreeSet::new();
-    extend_paced(&mut groups, partitions.iter().flatten().map(|led| (led.route.target.group, led.route.shard))).await;
-    let confirm = |(group, shard)| async move {
-        let applied = cx.shard_client().request_here(shard, Op::AppliedIndex { group });
+    extend_paced(&mut groups, partitions.iter().flatten().map(key_of)).await;
+    let confirm = |key: (GroupId, bool)| async move {
+        let (group, is_on_follower) = key;
+        if is_on_follower {
+            let is_current = cx.shard_client().sync_local_replica(group).await;
+            return (!is_current).then_some((key, ErrorCode::OffsetNotAvailable));
+        }
+        let applied = cx.shard_client().request_here(Op::AppliedIndex { group });
         let result =
             tokio::time::timeout(CONFIRM_TIME_MAX, applied).await.unwrap_or(Err(Unavailable::NotLeader.into()));
-        result.err().map(|failure| (group, ErrorCode::for_partition(&failure)))
+        result.err().map(|failure| (key, ErrorCode::for_partition(&failure)))
     };
     let confirmations = join_all(groups.into_iter().map(confirm)).await;
     let failed: BTreeMap<_, _> = confirmations.into_iter().flatten().collect();
-    let unless_failed = |led: LedPartition| failed.get(&led.route.target.group).map_or(Ok(led), |code| Err(*code));
+    let unless_failed = |led: LedPartition| failed.get(&key_of(&led)).map_or(Ok(led), |code| Err(*code));
     let partitions = collect_paced(partitions.into_iter().map(|partition| partition.and_then(unless_failed))).await;
     poll_statuses(cx, partitions).await
 }
@@ -130,7 +162,7 @@ pub(crate) fn wait_for_change(
         let (client, access) = (cx.services().shard_client.clone(), cx.access.clone());
         Box::pin(async move { request.send(client.authorized(&access), mode).await })
     };
-    let mut watches: Vec<_> = WatchRequest::split(partitions).into_iter().map(wait).collect();
+    let mut watches: Vec<_> = WatchRequest::split(cx, partitions).into_iter().map(wait).collect();
     poll_fn(move |task| {
         let mut polls = watches.iter_mut().map(|watch| watch.as_mut().poll(task));
         polls.find(Poll::is_ready).unwrap_or(Poll::Pending)
@@ -140,18 +172,23 @@ pub(crate) fn wait_for_change(
 /// The partitions of one shard that fit into one watch.
 struct WatchRequest {
     shard: ShardId,
+    is_on_follower: bool,
     streams: Vec<WatchedStream>,
     /// For each stream, the caller's number for it and the topic that it must belong to.
     partitions: Vec<(usize, TopicId)>,
 }
 
 impl WatchRequest {
-    fn split<'p>(partitions: impl Iterator<Item = (usize, &'p LedPartition, u64)>) -> Vec<Self> {
+    fn split<'p>(cx: &RequestContext, partitions: impl Iterator<Item = (usize, &'p LedPartition, u64)>) -> Vec<Self> {
         let mut requests: Vec<Self> = Vec::new();
-        for (at, LedPartition { topic_id, route }, tail_seq_num) in partitions {
-            let has_room = |request: &Self| request.shard == route.shard && request.streams.len() < Watch::STREAMS_MAX;
+        for (at, LedPartition { topic_id, route, is_on_follower }, tail_seq_num) in partitions {
+            let (shard, is_on_follower) = (cx.services().router.shard(route.target.group), *is_on_follower);
+            let has_room = |request: &Self| {
+                (request.shard, request.is_on_follower) == (shard, is_on_follower)
+                    && request.streams.len() < Watch::STREAMS_MAX
+            };
             let position = requests.iter().rposition(has_room).unwrap_or_else(|| {
-                requests.push(Self { shard: route.shard, streams: Vec::new(), partitions: Vec::new() });
+                requests.push(Self { shard, is_on_follower, streams: Vec::new(), partitions: Vec::new() });
                 requests.len() - 1
             });
             requests[position].streams.push(WatchedStream { target: route.target.clone(), tail_seq_num });
@@ -161,8 +198,9 @@ impl WatchRequest {
     }
 
     async fn send(self, client: AuthorizedClient<'_>, mode: WatchMode) -> StatusChanges {
-        let Self { shard, streams, partitions } = self;
-        let statuses = match client.request_here(shard, Op::Watch(Watch { streams, mode })).await {
+        let Self { shard: _, is_on_follower, streams, partitions } = self;
+        let op = Op::Watch(Watch { streams, mode });
+        let statuses = match client.request_here(if is_on_follower { op.on_follower(0) } else { op }).await {
             Ok(Reply::Watched(statuses)) => statuses,
             Ok(reply) => unexpected_reply("a watch", &reply),
             // The shard has too many waiting readers, so this one polls instead.

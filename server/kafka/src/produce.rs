@@ -20,7 +20,7 @@ use engine::event::{Op, Produce, Reply};
 use kafka_protocol::messages::ProduceRequest;
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use model::kafka::{BatchHeader, ErrorCode, TopicId};
-use model::{Operation, ShardId, StreamName};
+use model::{Operation, StreamName};
 use node::rate_limit::append_throttle::AppendThrottle;
 use node::shard_client::{PendingReply, RESERVED_QUEUE_SLOTS, SubmitError, unexpected_reply};
 use node::usage::worker::MeteredStream;
@@ -117,7 +117,7 @@ impl Progress {
         received: Option<Received>,
     ) -> Result<Submitted, InvalidBatch> {
         let route = resolve_partition(&self.cx, topic, data.index, Operation::Append).map_err(refused)?;
-        let PartitionRoute { shard, target, leader_epoch } = route;
+        let PartitionRoute { target, leader_epoch } = route;
         let batch = validate_batch(&self.cx, &topic.config, data.records.unwrap_or_default()).await?;
         let guard = self.verification.guard_for((topic.id, data.index), &batch.header())?;
         let metered_bytes = batch.metered_bytes().into();
@@ -133,7 +133,7 @@ impl Progress {
             guard,
             follows_unacknowledged,
         }));
-        let reply = submit_when_ready(&self.cx, shard, op).await?;
+        let reply = submit_when_ready(&self.cx, op).await?;
         Ok(Submitted { reply, stream, received, metered_bytes, append_time_ms })
     }
 
@@ -201,19 +201,20 @@ fn requested_topic(cx: &RequestContext, acks: i16, data: &TopicProduceData) -> R
 }
 
 /// Submits a request to a local shard. Waits while its queue is full, because a refusal could reorder batches.
-async fn submit_when_ready(cx: &RequestContext, shard: ShardId, op: Op) -> Result<PendingReply, InvalidBatch> {
+async fn submit_when_ready(cx: &RequestContext, op: Op) -> Result<PendingReply, InvalidBatch> {
     let client = &cx.services().shard_client;
     poll_fn(|task| {
-        if client.free_queue_slots(shard) > RESERVED_QUEUE_SLOTS {
+        if client.free_queue_slots(cx.services().router.shard_for(&op)) > RESERVED_QUEUE_SLOTS {
             return Poll::Ready(());
         }
         client.wait_for_queue_space(task);
         Poll::Pending
     })
     .await;
-    cx.shard_client().submit_here(shard, op).map_err(|error| match error {
+    cx.shard_client().submit_here(op).map_err(|error| match error {
         SubmitError::Unauthorized(failure) => failed(&failure),
-        SubmitError::QueueFull(_) => unreachable!("the queue has free slots"),
+        // The replica has just left the shard that had free slots.
+        SubmitError::QueueFull(_) => refused(ErrorCode::NotLeaderOrFollower),
     })
 }
 

@@ -159,14 +159,14 @@ async fn sync_partition(
     action: &PartitionAction,
     term: u64,
 ) -> Result<GroupId, Failure> {
-    let (shard, target) = services.router.target(basin, topic.stream(partition));
+    let target = services.router.target(basin, topic.stream(partition));
     let deadline = Instant::now() + PARTITION_RETRY_TIME;
     while leader_term(services) == Some(term) {
         let op = Op::SyncPartition { target: target.clone(), action: Box::new(action.clone()) };
-        let reply = services.shard_client.authorized(&Access::INTERNAL).request_and_locate(shard, op);
+        let reply = services.shard_client.authorized(&Access::INTERNAL).request_and_locate(op);
         match tokio::time::timeout(REQUEST_TIME_MAX, reply).await.unwrap_or(Err(Unavailable::LeaderUnreachable.into()))
         {
-            Ok((_, location)) => return Ok(location.redirect(shard, target).1.group),
+            Ok((_, location)) => return Ok(location.redirect(target).group),
             Err(Failure::Rejected(Rejected::StreamNotFound(..) | Rejected::StreamDeleting(..)))
                 if topic.is_deleting =>
             {
@@ -217,9 +217,9 @@ async fn abort_transactions(
     producer_id_min: u64,
 ) -> Result<(), Failure> {
     let request = async |action| {
-        let (shard, target) = services.router.target(basin, topic.stream(partition));
+        let target = services.router.target(basin, topic.stream(partition));
         let client = services.shard_client.authorized(&Access::INTERNAL);
-        let reply = client.request(shard, Op::producers(target, topic.id, action));
+        let reply = client.request(Op::producers(target, topic.id, action));
         tokio::time::timeout(REQUEST_TIME_MAX, reply).await.unwrap_or(Err(Unavailable::LeaderUnreachable.into()))
     };
     let reply = request(ProducersAction::Describe).await?;

@@ -7,10 +7,12 @@ use std::sync::Arc;
 
 use coordinators::registry::{Broker, Topic};
 use engine::event::{BasinInfo, Target};
+use futures_util::future::try_join_all;
 use model::kafka::{ErrorCode, TopicId, TopicName};
-use model::{GroupId, Operation, ShardId, Slot, StreamName};
+use model::{GroupId, Operation, Slot, StreamName};
 use node::service::Services;
 use node::shard_client::router::Router;
+use replication::control::Node;
 
 use super::context::RequestContext;
 use super::time_slice::pace;
@@ -22,9 +24,8 @@ pub(crate) enum TopicKey<'a> {
     Id(TopicId),
 }
 
-/// The address of a partition that this node leads.
+/// The address of a partition that this node serves.
 pub(crate) struct PartitionRoute {
-    pub(crate) shard: ShardId,
     pub(crate) target: Target,
     pub(crate) leader_epoch: i32,
 }
@@ -57,9 +58,23 @@ pub(crate) fn resolve_partition(
     let router = &cx.services().router;
     let stream = authorized_stream(cx, topic, partition, operation)?;
     let class_group = topic.class_group(partition.cast_unsigned());
-    let (shard, target) = locate(router, &cx.basin, stream, class_group).ok_or(ErrorCode::KafkaStorageError)?;
+    let target = locate(router, &cx.basin, stream, class_group).ok_or(ErrorCode::KafkaStorageError)?;
     let term = router.leaders().term_if_local(target.group).ok_or(ErrorCode::NotLeaderOrFollower)?;
-    Ok(PartitionRoute { shard, target, leader_epoch: leader_epoch(term) })
+    Ok(PartitionRoute { target, leader_epoch: leader_epoch(term) })
+}
+
+/// Like [`resolve_partition`], for a read from this node's replica, which need not lead (KIP-392).
+///
+/// # Errors
+/// The errors of [`authorize_partition`], and NOT_LEADER_OR_FOLLOWER.
+pub(crate) fn resolve_replica(cx: &RequestContext, topic: &Topic, partition: i32) -> Result<PartitionRoute, ErrorCode> {
+    let router = &cx.services().router;
+    let target = router.target(&cx.basin, authorized_stream(cx, topic, partition, Operation::Read)?);
+    // A storage class has no followers.
+    if topic.class_group(partition.cast_unsigned()).is_some() || router.try_shard(target.group).is_none() {
+        return Err(ErrorCode::NotLeaderOrFollower);
+    }
+    Ok(PartitionRoute { leader_epoch: leader_epoch(router.leaders().term(target.group)), target })
 }
 
 /// Checks that a partition exists, and that the client may perform an operation on it.
@@ -81,30 +96,34 @@ pub(crate) fn current_leader(cx: &RequestContext, topic: &Topic, partition: i32)
     group_leader(&cx.services().router, partition_group(cx, topic, partition))
 }
 
-/// Returns the shard and the Raft group that coordinate a consumer group or a transactional ID. It does not authorize
-/// the client.
+/// Returns the Raft group that coordinates a consumer group or a transactional ID. It does not authorize the client.
 ///
 /// # Errors
 /// NOT_COORDINATOR if this node does not lead that Raft group.
-pub(crate) fn resolve_coordinator(cx: &RequestContext, group_id: &str) -> Result<(ShardId, GroupId), ErrorCode> {
+pub(crate) fn resolve_coordinator(cx: &RequestContext, group_id: &str) -> Result<GroupId, ErrorCode> {
     let (router, group) = (&cx.services().router, coordinator_group(cx, group_id));
-    router.leaders().term_if_local(group).map(|_| (router.shard(group), group)).ok_or(ErrorCode::NotCoordinator)
+    router.leaders().term_if_local(group).map(|_| group).ok_or(ErrorCode::NotCoordinator)
 }
 
-/// Returns the data groups that this node leads, each with its shard.
-pub(crate) fn led_groups(services: &Services) -> Vec<(ShardId, GroupId)> {
+/// Returns the data groups that this node leads.
+pub(crate) fn led_groups(services: &Services) -> Vec<GroupId> {
     let router = &services.router;
-    let led = router.data_groups().filter(|group| router.leaders().term_if_local(*group).is_some());
-    led.map(|group| (router.shard(group), group)).collect()
+    router.data_groups().filter(|group| router.leaders().term_if_local(*group).is_some()).collect()
+}
+
+/// Calls `visit` for every data group of the cluster, several at a time, until one fails.
+pub(crate) async fn visit_data_groups<F: Future<Output = Result<(), ErrorCode>>>(
+    services: &Services,
+    visit: impl Fn(GroupId) -> F,
+) -> Result<(), ErrorCode> {
+    for groups in services.router.data_groups().collect::<Vec<_>>().chunks(CONCURRENT_GROUPS_MAX) {
+        try_join_all(groups.iter().copied().map(&visit)).await?;
+    }
+    Ok(())
 }
 
 /// Returns the address of a partition without any checks, or `None` if its storage class is not configured here.
-pub(crate) fn locate_partition(
-    router: &Router,
-    basin: &BasinInfo,
-    topic: &Topic,
-    partition: u32,
-) -> Option<(ShardId, Target)> {
+pub(crate) fn locate_partition(router: &Router, basin: &BasinInfo, topic: &Topic, partition: u32) -> Option<Target> {
     locate(router, basin, topic.stream(partition), topic.class_group(partition))
 }
 
@@ -166,11 +185,15 @@ pub(crate) fn coordinator_group(cx: &RequestContext, group_id: &str) -> GroupId 
     cx.services().router.group(Slot::of_consumer_group(&cx.basin.name, group_id))
 }
 
-/// Returns the leader of a group, if this node knows one that has a Kafka listener.
+/// Returns the leader of a group, if this node knows one that is up and has a Kafka listener.
 pub(crate) fn group_leader(router: &Router, group: GroupId) -> Option<PartitionLeader> {
     // The term is read first. A leader that has just changed then gets too low an epoch, which clients correct.
     let epoch = leader_epoch(router.leaders().term(group));
     let node = router.leaders().leader_of(group)?;
+    // The report of a group without a quorum still names its last leader.
+    if router.map().node(node).is_some_and(Node::is_down) {
+        return None;
+    }
     let broker = router.registry_view().broker(node.0).filter(|broker| broker.has_listener()).cloned()?;
     Some(PartitionLeader { broker, epoch })
 }
@@ -193,15 +216,13 @@ fn authorized_stream(
     if topic.has_partition(partition) { Ok(stream) } else { Err(ErrorCode::UnknownTopicOrPartition) }
 }
 
-fn locate(
-    router: &Router,
-    basin: &BasinInfo,
-    stream: StreamName,
-    class_group: Option<GroupId>,
-) -> Option<(ShardId, Target)> {
-    let (shard, target) = router.target(basin, stream);
+fn locate(router: &Router, basin: &BasinInfo, stream: StreamName, class_group: Option<GroupId>) -> Option<Target> {
+    let target = router.target(basin, stream);
     match class_group {
-        Some(group) => Some((router.try_shard(group)?, Target { group, ..target })),
-        None => Some((shard, target)),
+        Some(group) => router.try_shard(group).map(|_| Target { group, ..target }),
+        None => Some(target),
     }
 }
+
+/// The number of data groups that one request reads at a time. Each can return a page of several MiB.
+const CONCURRENT_GROUPS_MAX: usize = 16;

@@ -7,6 +7,7 @@ pub mod events;
 mod log_usage;
 pub(crate) mod readiness;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -15,7 +16,9 @@ use std::time::Instant;
 
 use engine::driver::Node;
 use engine::shard::ShardStats;
-use peers::membership::NodeId;
+use model::NodeId;
+use replication::control::{Group, Reason, ReplicaPhase, ReplicaState};
+use replication::membership::Configuration;
 use telemetry::certificates::CertificateWatcher;
 use telemetry::metrics::catalog;
 use telemetry::metrics::page::MetricsPage;
@@ -45,10 +48,9 @@ pub struct Health {
 impl Health {
     /// Creates the health state of a node that has just started.
     pub fn new(node: &Arc<Node>, tier: Arc<TierHealth>, certificates: CertificateWatcher) -> Self {
-        let groups: Vec<_> = node.leaders().map(|leaders| leaders.groups().collect()).unwrap_or_default();
         let events = Arc::new(EventLog::new(NodeId(node.group_leaders().local_id().0)));
         events.info("started", format!("started with version {}", version::VERSION));
-        let readiness = Arc::new(Readiness::new(groups));
+        let readiness = Arc::new(Readiness::new(node.leaders().is_some()));
         Self { node: Arc::downgrade(node), readiness, tier, certificates, events, is_disk_stalled: Arc::default() }
     }
 
@@ -101,12 +103,23 @@ impl Health {
         self.node.upgrade().map(|node| node.unavailable_classes()).unwrap_or_default()
     }
 
-    /// Returns the number of groups in which this node cannot vote, because it is new or has lost data.
-    ///
-    /// Derived from the voting groups, so that a shard that has not started counts as non-voting in all of its groups.
+    /// Returns the number of groups that lack this node's vote, because its replica installs a snapshot or has lost
+    /// state. A replica that is moving to this node does not count, because the old one still votes.
     pub fn non_voting_count(&self) -> u64 {
-        let voting_count = self.shards().iter().map(|shard| shard.groups.voting_count).sum();
-        (self.readiness.groups().len() as u64).saturating_sub(voting_count)
+        let Some(node) = self.node.upgrade() else { return 0 };
+        let (leaders, map) = (node.group_leaders(), node.cluster_directory().map());
+        let (store, shards) = (leaders.local_store(), leaders.shard_replicas());
+        let has_vote = |configuration: &Configuration| configuration.voters().any(|voter| voter == store.node);
+        let votes = |replica: &&ReplicaState| {
+            replica.phase == ReplicaPhase::Complete && replica.epoch == store.epoch && has_vote(&replica.configuration)
+        };
+        let replicas = shards.iter().flat_map(|shard| &shard.replicas).map(|replica| &replica.state);
+        let voting: BTreeSet<_> = replicas.filter(votes).map(|replica| replica.group).collect();
+        let is_expected = |group: &&Group| {
+            group.target().voters.iter().any(|voter| voter.node == store.node)
+                && (has_vote(group.configuration()) || group.assignment.reason == Reason::LostState)
+        };
+        map.groups_of(store.node).filter(is_expected).filter(|group| !voting.contains(&group.id)).count() as u64
     }
 
     /// Writes the health metrics.

@@ -112,7 +112,7 @@ async fn apply_basin(
     summary: &mut InitSummary,
 ) -> Result<(), ApplyError> {
     let BasinResource { name, config, streams } = basin;
-    let ensured = with_retries(|| ensure_basin(client, router, name.clone(), config.clone())).await;
+    let ensured = with_retries(|| ensure_basin(client, name.clone(), config.clone())).await;
     let (basin, provision) = ensured.map_err(|error| (format!("basin `{name}`"), error))?;
     summary.count(provision);
     for batch in streams.chunks(CONCURRENT_STREAMS_MAX) {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use anyhow::anyhow;
 use engine::event::{LastAdministrator, Op};
-use model::{AccessToken, BasinId, Failure, NamePrefix, Scope, SecretHash, TokenId};
+use model::{AccessToken, BasinId, Failure, GroupId, NamePrefix, Scope, SecretHash, TokenId};
 use telemetry::clock::now_ms;
 
 use super::root_token_output::{self, RootTokenOutput, SavedRootToken};
@@ -14,7 +14,6 @@ use crate::auth::secret::{self, Secret};
 use crate::auth::{Access, Authenticator, ROOT_ID, scram};
 use crate::service::Services;
 use crate::shard_client::AuthorizedClient;
-use crate::shard_client::router::Router;
 
 /// Returns a token that has every permission and never expires.
 #[must_use]
@@ -60,12 +59,12 @@ pub async fn reconcile(services: &Services, output: &RootTokenOutput) -> anyhow:
     let (prefix, start_after) = (NamePrefix::empty(), NamePrefix::empty());
     let barrier = Op::ListStreams { basin_id: BasinId(0), prefix, start_after, limit: 1 };
     client
-        .request(router.metadata_shard(), barrier)
+        .request_shard(router.shard(GroupId::METADATA), barrier)
         .await
         .map_err(|failure| anyhow!("cannot load the access tokens from shard 0: {failure}"))?;
     let now_ms = now_ms();
     if let Some(root) = authenticator.root() {
-        return Ok(revoke(client, router, authenticator, root).await);
+        return Ok(revoke(client, authenticator, root).await);
     }
     let has_root = authenticator.tokens().any(|token| token.is_administrator() && !token.is_expired(now_ms));
     if has_root || !authenticator.is_required() {
@@ -76,7 +75,7 @@ pub async fn reconcile(services: &Services, output: &RootTokenOutput) -> anyhow:
     let token = Arc::new(AccessToken { scram, ..root_token(secret.hash(), now_ms) });
     // Save the secret before activating the token. In the other order, a crash could leave a token with a lost secret.
     let saved = output.save(secret)?;
-    match client.request(router.metadata_shard(), Op::IssueToken { token, issuer: None }).await {
+    match client.request(Op::IssueToken { token, issuer: None }).await {
         Ok(_) => Ok(RootTokenOutcome::Generated(saved)),
         Err(error) => {
             saved.discard();
@@ -96,19 +95,14 @@ pub fn remove_stale_file(authenticator: &Authenticator, root: &RootTokenOutcome,
     }
 }
 
-async fn revoke(
-    client: AuthorizedClient<'_>,
-    router: &Router,
-    authenticator: &Authenticator,
-    root: &AccessToken,
-) -> RootTokenOutcome {
+async fn revoke(client: AuthorizedClient<'_>, authenticator: &Authenticator, root: &AccessToken) -> RootTokenOutcome {
     match authenticator.tokens().get_by_id(&root.id) {
         // If the settings have the same secret, the stored token stays valid.
         Some(stored) if stored.secret != root.secret => {}
         Some(_) | None => return RootTokenOutcome::Unchanged,
     }
     let op = Op::RevokeToken { id: root.id.clone(), last_administrator: LastAdministrator::Revocable };
-    match client.request(router.metadata_shard(), op).await {
+    match client.request(op).await {
         Ok(_) => {
             tracing::warn!("revoked the generated root token, because the settings specify another");
             RootTokenOutcome::Revoked

@@ -3,6 +3,7 @@
 
 pub mod basins;
 mod claims;
+mod control;
 mod description;
 pub mod encryption;
 mod feature_level;
@@ -16,17 +17,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::{ApiError, Code};
-use engine::driver::TOKEN_LEASE_DURATION;
-use engine::event::{Op, Reply};
+use engine::event::Op;
+use engine::metadata::token_lease::{LEASE_WAIT_MS, may_renew};
 use futures_util::future::join_all;
 use http::{HeaderMap, HeaderValue};
 use model::limits::REQUEST_TOKEN_BYTES_MAX;
-use model::{BasinName, Failure, GroupId, Unavailable};
+use model::{BasinName, Failure, GroupId, NodeId, Unavailable};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::auth::{Access, Authenticator, TokenCache};
 use crate::shard_client::router::Router;
-use crate::shard_client::{AuthorizedClient, ShardClient, unexpected_reply};
+use crate::shard_client::{AuthorizedClient, ShardClient};
 use crate::shutdown_phase::ShutdownState;
 use crate::usage::WorkerMeters;
 use crate::usage::cluster::ClusterUsageClient;
@@ -56,19 +57,6 @@ pub struct Services {
 }
 
 impl Services {
-    /// Waits until this node has applied everything that has been acknowledged in `groups`, so that a local read is
-    /// linearizable. Returns immediately on a single node.
-    ///
-    /// # Errors
-    /// Fails if a group has no leader or this node lags too far behind.
-    pub async fn read_barrier(&self, groups: impl Iterator<Item = GroupId>) -> Result<(), Failure> {
-        if !self.shard_client.has_peers() {
-            return Ok(());
-        }
-        let futures = groups.map(|group| self.group_read_barrier(group));
-        join_all(futures).await.into_iter().collect()
-    }
-
     /// Catches up with the metadata group, unless the local metadata is fresh and contains `name` as a live basin.
     ///
     /// A basin that is being deleted needs a refresh, because it may have been recreated. Fresh metadata can be
@@ -76,7 +64,7 @@ impl Services {
     /// ([`Self::propagate_metadata`]).
     ///
     /// # Errors
-    /// See [`Self::read_barrier`].
+    /// Fails if the metadata group has no leader, or this node lags too far behind.
     pub async fn refresh_metadata(&self, name: Option<&BasinName>) -> Result<(), Failure> {
         match name {
             Some(name)
@@ -85,7 +73,8 @@ impl Services {
             {
                 Ok(())
             }
-            Some(_) | None => self.read_barrier([GroupId::METADATA].into_iter()).await,
+            Some(_) | None if self.shard_client.has_peers() => self.metadata_barrier().await.map(drop),
+            Some(_) | None => Ok(()),
         }
     }
 
@@ -113,22 +102,23 @@ impl Services {
             {
                 tracing::debug!(error = %reason, "cannot refresh basins and access tokens from the metadata group");
             }
+            self.authenticator.tokens().update_leaseholders(&self.router.map());
             tokio::time::sleep(METADATA_REFRESH_INTERVAL).await;
         }
     }
 
-    async fn group_read_barrier(&self, group: GroupId) -> Result<(), Failure> {
-        let requested_at = Instant::now();
-        let index = self.applied_index(group).await?;
-        let applied = self
-            .shard_client
-            .authorized(&Access::INTERNAL)
-            .request(self.router.shard(group), Op::AwaitApplied { group, index });
+    /// Waits until this node has applied everything that has been acknowledged in the metadata group, and renews the
+    /// token lease. Returns the index that it has waited for.
+    async fn metadata_barrier(&self) -> Result<u64, Failure> {
+        let (client, directory) = (self.shard_client.authorized(&Access::INTERNAL), self.router.cluster_directory());
+        let (requested_at, merges_count) = (Instant::now(), directory.merges_count());
+        let (group, index) = (GroupId::METADATA, client.applied_index(GroupId::METADATA).await?);
+        let applied = client.request(Op::AwaitApplied { group, index });
         tokio::time::timeout(LAG_MAX, applied).await.unwrap_or(Err(Unavailable::NotLeader.into()))?;
-        if group == GroupId::METADATA {
+        if may_renew(&directory.map(), self.router.leaders().local_id()) && directory.merges_count() == merges_count {
             self.authenticator.tokens().renew_lease(requested_at);
         }
-        Ok(())
+        Ok(index)
     }
 
     /// Waits until every node has applied the changes to basins and access tokens, or has metadata so stale that it
@@ -145,8 +135,10 @@ impl Services {
     /// [`Self::propagate_metadata`], it guarantees nothing, but a failed node does not delay it.
     pub async fn propagate_to_reachable_nodes(&self) {
         let propagate = async {
-            let (group, index) = (GroupId::METADATA, self.applied_index(GroupId::METADATA).await.ok()?);
-            Some(join_all(self.shard_client.broadcast(&Op::AwaitApplied { group, index })?).await)
+            let index = self.shard_client.authorized(&Access::INTERNAL).applied_index(GroupId::METADATA).await.ok()?;
+            let (map, me) = (self.router.map(), self.router.leaders().local_id());
+            let others = map.nodes().filter(|node| !node.is_down() && node.facts.id != me).map(|node| node.facts.id);
+            Some(self.have_applied_metadata(others, index).await)
         };
         if self.shard_client.has_peers() {
             let _ = tokio::time::timeout(BRIEF_PROPAGATION_MAX, propagate).await;
@@ -154,34 +146,24 @@ impl Services {
     }
 
     async fn await_applied_on_all_nodes(&self) -> Result<(), Failure> {
-        let (group, index) = (GroupId::METADATA, self.applied_index(GroupId::METADATA).await?);
-        let since = tokio::time::Instant::now();
-        let others = self.shard_client.broadcast(&Op::AwaitApplied { group, index });
-        let all_applied = async {
-            let Some(others) = others else { return false };
-            join_all(others).await.iter().all(|reply| matches!(reply, Reply::Done))
-        };
-        if !tokio::time::timeout(LAG_MAX, all_applied).await.unwrap_or(false) {
-            tokio::time::sleep_until(since + LAG_MAX).await;
+        let index = self.metadata_barrier().await?;
+        let leases_end = tokio::time::Instant::now() + Duration::from_millis(LEASE_WAIT_MS);
+        let holders = self.authenticator.tokens().update_leaseholders(&self.router.map());
+        let all_applied = self.have_applied_metadata(holders.into_iter(), index);
+        if !tokio::time::timeout_at(leases_end, all_applied).await.unwrap_or(false) {
+            tokio::time::sleep_until(leases_end).await;
         }
-        self.group_read_barrier(group).await
+        Ok(())
     }
 
-    /// Returns the applied index of the group's leader.
-    async fn applied_index(&self, group: GroupId) -> Result<u64, Failure> {
-        let reply = self
-            .shard_client
-            .authorized(&Access::INTERNAL)
-            .request(self.router.shard(group), Op::AppliedIndex { group })
-            .await?;
-        let Reply::Applied(index) = reply else { unexpected_reply("an applied-index request", &reply) };
-        Ok(index)
+    async fn have_applied_metadata(&self, nodes: impl Iterator<Item = NodeId>, index: u64) -> bool {
+        let results = join_all(nodes.map(|node| self.shard_client.has_applied(node, GroupId::METADATA, index))).await;
+        results.into_iter().all(|has_applied| has_applied)
     }
 }
 
-/// Time to wait for a lagging node before giving up on it.
+/// Time to wait for this node's replica of the metadata group.
 const LAG_MAX: Duration = Duration::from_secs(3);
-const _: () = assert!(LAG_MAX.as_millis() > TOKEN_LEASE_DURATION.as_millis());
 const BRIEF_PROPAGATION_MAX: Duration = Duration::from_millis(500);
 /// Interval between metadata refreshes. It leaves time for a leader election before the metadata becomes stale.
 const METADATA_REFRESH_INTERVAL: Duration = Duration::from_millis(800);

@@ -130,17 +130,22 @@ settings! {
     /// selects a free port, which the server prints at start-up. An address other than loopback requires TLS or
     /// --insecure
     listen: ListenAddress = ListenAddress::loopback(8080), "listen", "MILLRACE_LISTEN";
-    /// Address for connections from other nodes, in the same forms as --listen. Enables cluster mode: the node waits to
-    /// join a cluster through `millrace cluster init` or --join
+    /// Address for connections from other nodes, in the same forms as --listen. Enables cluster mode. A new node waits
+    /// to join a cluster through --join or `millrace cluster init`. A server with data becomes a cluster of one
     peer_listen: OptionalListen = OptionalListen::none(), "peer-listen", "MILLRACE_PEER_LISTEN";
-    /// Comma-separated peer addresses of the three or five nodes that form a new cluster automatically once all are up.
-    /// Use the same list on all nodes. Ignored once the node belongs to a cluster
+    /// HOST:PORT at which other nodes reach this node. A member keeps its address unless this is set. A new node
+    /// defaults to its entry in --join, or else to --peer-listen, with this machine's IP address for a wildcard
+    peer_advertise: String = String::new(), "peer-advertise", "MILLRACE_PEER_ADVERTISE";
+    /// Comma-separated peer addresses through which this node finds its cluster. Any member will do. If three or more
+    /// are listed, all are up and none has a cluster, they create one; use the same list on all of them
     join: String = String::new(), "join", "MILLRACE_JOIN";
-    /// File with a shared secret of at least 32 characters, which authenticates the nodes in --join. Not required on
-    /// loopback
+    /// File with a shared secret of at least 32 characters, with which a new node and its cluster authenticate each
+    /// other. Required with --join, except on loopback
     join_secret_file: PathBuf = PathBuf::new(), "join-secret-file", "MILLRACE_JOIN_SECRET_FILE";
-    /// Availability zone of this cluster node. `millrace cluster status` shows it, and warns if the loss of one zone
-    /// would cost the quorum
+    /// Number of replicas of each group, 3 or 5, in a cluster that the nodes in --join create. To change it later, use
+    /// `millrace cluster set`
+    replication_factor: u8 = 3, "replication-factor", "MILLRACE_REPLICATION_FACTOR";
+    /// Availability zone of this cluster node. The replicas of each group are spread over as many zones as possible
     zone: String = String::new(), "zone", "MILLRACE_ZONE";
     /// When to compress messages to other nodes. `auto` compresses only on connections that are too slow. Messages
     /// below 4KiB are never compressed

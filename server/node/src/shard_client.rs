@@ -1,5 +1,6 @@
 //! The asynchronous client for the shards: a worker sends an [`Op`] and awaits the [`Reply`]. In a cluster, the client
-//! forwards a request to the node that leads its group.
+//! forwards a request to the node that leads its group. Replicas move, so it finds the node and the shard for each
+//! request again.
 //!
 //! Every request is made on behalf of an API client ([`ShardClient::authorized`]), and none is sent once that client's
 //! token has ended. Permissions are thus checked when an operation starts, not only when the request head is read.
@@ -9,8 +10,10 @@
 //! the slab.
 
 pub(crate) mod class;
+mod group_reads;
 pub mod leader_wait;
 pub mod router;
+pub mod zone_reads;
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -21,11 +24,10 @@ use std::time::Duration;
 
 use engine::driver::WorkerPort;
 use engine::event::{GroupEnvelope, HOME_NODE, Op, Reply, SessionId};
-use model::{Failure, GroupId, ShardId, Unavailable};
+use model::{Failure, GroupId, NodeId, ShardId, Unavailable};
 use peers::feature_level::{FeatureLevel, UnsupportedPeer};
-use peers::forward::{ForwardOutcome, ForwardResult};
+use peers::forward::ForwardEvent;
 use peers::{PeerConnectionPool, Peers};
-use replication::ReplicaId;
 use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
 
 use self::class::{LocationCache, StreamLocation};
@@ -48,8 +50,7 @@ struct ShardClientState {
     next_session_number: Cell<u64>,
     /// Connections to the other nodes, in a cluster.
     peer_connections: Option<Rc<PeerConnectionPool>>,
-    /// The storage classes that have shards.
-    classes: Box<[(GroupId, ShardId)]>,
+    router: Router,
     hints: LocationCache,
 }
 
@@ -86,14 +87,43 @@ pub enum SubmitError {
     Unauthorized(Failure),
 }
 
+impl SubmitError {
+    fn queue_full(op: Op) -> Self {
+        Self::QueueFull(Box::new(op))
+    }
+}
+
+impl From<SubmitError> for Failure {
+    fn from(error: SubmitError) -> Self {
+        match error {
+            SubmitError::QueueFull(_) => Unavailable::Busy { retry_after_ms: RETRY_AFTER_MS }.into(),
+            SubmitError::Unauthorized(failure) => failure,
+        }
+    }
+}
+
 impl AuthorizedClient<'_> {
     /// Submits a request. It is flushed together with all other requests of this runtime iteration.
     ///
     /// # Errors
     /// Fails if the shard queue is full or the client's token is no longer valid.
-    pub fn submit(self, shard: ShardId, op: Op) -> Result<PendingReply, SubmitError> {
+    pub fn submit(self, op: Op) -> Result<PendingReply, SubmitError> {
+        self.submit_in_session(self.client.0.router.shard_for(&op), op)
+    }
+
+    /// Like [`AuthorizedClient::submit`], for an append of a session that this node would execute on `shard`. A session
+    /// must keep its shard even if the replica moves, because only that shard knows whether an earlier append failed.
+    ///
+    /// # Errors
+    /// See [`AuthorizedClient::submit`].
+    pub fn submit_in_session(self, shard: ShardId, op: Op) -> Result<PendingReply, SubmitError> {
         self.access.check().map_err(SubmitError::Unauthorized)?;
-        self.client.send(shard, op).map_err(|op| SubmitError::QueueFull(Box::new(op)))
+        let node = self.client.0.peer_connections.as_ref().and_then(|pool| pool.forwarder.route(&op));
+        let sent = match node {
+            Some(node) => self.client.forward(node, op),
+            None => self.client.send_local(None, shard, op),
+        };
+        sent.map_err(SubmitError::queue_full)
     }
 
     /// Sends a request and awaits the reply. A request for a stream in a storage class is redirected to the shard of
@@ -101,11 +131,11 @@ impl AuthorizedClient<'_> {
     ///
     /// # Errors
     /// Returns the shard's failure, `Busy` if the queue is full, or the failure for an ended token.
-    pub async fn request(self, shard: ShardId, op: Op) -> Result<Reply, Failure> {
+    pub async fn request(self, op: Op) -> Result<Reply, Failure> {
         if self.is_direct(&op) {
-            return into_result(self.submit_or_busy(shard, op)?.await);
+            return into_result(self.submit(op)?.await);
         }
-        self.request_routed(shard, op).await.map(|(reply, _)| reply)
+        self.request_routed(op).await.map(|(reply, _)| reply)
     }
 
     /// Like [`AuthorizedClient::submit`], for a client that finds the leader itself, as a Kafka client does. The
@@ -113,21 +143,25 @@ impl AuthorizedClient<'_> {
     ///
     /// # Errors
     /// Fails if the shard queue is full or the client's token is no longer valid.
-    pub fn submit_here(self, shard: ShardId, op: Op) -> Result<PendingReply, SubmitError> {
+    pub fn submit_here(self, op: Op) -> Result<PendingReply, SubmitError> {
         self.access.check().map_err(SubmitError::Unauthorized)?;
-        self.client.send_local(Some(HOME_NODE), shard, op).map_err(|op| SubmitError::QueueFull(Box::new(op)))
+        self.client
+            .send_local(Some(HOME_NODE), self.client.0.router.shard_for(&op), op)
+            .map_err(SubmitError::queue_full)
     }
 
     /// Submits a request with [`AuthorizedClient::submit_here`] and awaits the reply.
     ///
     /// # Errors
     /// Returns the shard's failure, `Busy` if the queue is full, or the failure for an ended token.
-    pub async fn request_here(self, shard: ShardId, op: Op) -> Result<Reply, Failure> {
-        match self.submit_here(shard, op) {
-            Ok(pending) => into_result(pending.await),
-            Err(SubmitError::QueueFull(_)) => Err(Unavailable::Busy { retry_after_ms: RETRY_AFTER_MS }.into()),
-            Err(SubmitError::Unauthorized(failure)) => Err(failure),
-        }
+    pub async fn request_here(self, op: Op) -> Result<Reply, Failure> {
+        into_result(self.submit_here(op)?.await)
+    }
+
+    /// Sends a request that concerns all replicas of a local shard, and awaits the reply.
+    pub(crate) async fn request_shard(self, shard: ShardId, op: Op) -> Result<Reply, Failure> {
+        self.access.check()?;
+        into_result(self.client.send_local(None, shard, op).map_err(SubmitError::queue_full)?.await)
     }
 
     /// Returns true if a request goes to a local shard exactly once, without retries or redirects.
@@ -137,27 +171,23 @@ impl AuthorizedClient<'_> {
 
     /// Sends a request that may need retries or redirects. The future is boxed, because its full size would otherwise
     /// be copied several times for every request.
-    fn request_routed(
-        self,
-        shard: ShardId,
-        op: Op,
-    ) -> Pin<Box<impl Future<Output = Result<(Reply, StreamLocation), Failure>>>> {
+    fn request_routed(self, op: Op) -> Pin<Box<impl Future<Output = Result<(Reply, StreamLocation), Failure>>>> {
         Box::pin(async move {
             if self.may_be_in_class(&op) {
-                return self.search(shard, op).await;
+                return self.search(op).await;
             }
-            self.request_leader(shard, op).await.map(|reply| (reply, StreamLocation::BY_NAME))
+            self.request_leader(op).await.map(|reply| (reply, StreamLocation::BY_NAME))
         })
     }
 
     /// Sends a request to one group. In a cluster, retries for a limited time while the group has no leader.
-    async fn request_leader(self, shard: ShardId, op: Op) -> Result<Reply, Failure> {
+    async fn request_leader(self, op: Op) -> Result<Reply, Failure> {
         if self.client.0.peer_connections.is_none() {
-            return into_result(self.submit_or_busy(shard, op)?.await);
+            return into_result(self.submit(op)?.await);
         }
         let (mut wait, is_follow) = (LeaderWait::new(ELECTION_TIME_MAX), matches!(op, Op::Follow(_)));
         loop {
-            match into_result(self.submit_or_busy(shard, op.clone())?.await) {
+            match into_result(self.submit(op.clone())?.await) {
                 Err(Failure::Unavailable(Unavailable::NotLeader))
                     if wait.should_retry(tokio::time::Instant::now(), is_follow) =>
                 {
@@ -166,12 +196,6 @@ impl AuthorizedClient<'_> {
                 result => return result,
             }
         }
-    }
-
-    /// Like [`AuthorizedClient::submit`], but turns a full queue into a `Busy` failure.
-    fn submit_or_busy(self, shard: ShardId, op: Op) -> Result<PendingReply, Failure> {
-        self.access.check()?;
-        self.client.send(shard, op).map_err(|_| Unavailable::Busy { retry_after_ms: RETRY_AFTER_MS }.into())
     }
 }
 
@@ -183,7 +207,8 @@ impl ShardClient {
     /// Creates a client over `port` and the connections to other nodes. The caller must run [`ShardClient::pump`].
     #[must_use]
     pub fn new(port: WorkerPort, peer_connections: Option<Rc<PeerConnectionPool>>, router: &Router) -> Self {
-        Self(Rc::new(ShardClientState {
+        let clock = port.clock();
+        let state = Rc::new(ShardClientState {
             worker: port.worker(),
             port: RefCell::new(port),
             slots: RefCell::default(),
@@ -191,9 +216,18 @@ impl ShardClient {
             queue_waiters: RefCell::default(),
             next_session_number: Cell::new(0),
             peer_connections,
-            classes: router.classes().into(),
+            router: router.clone(),
             hints: LocationCache::default(),
-        }))
+        });
+        if let Some(pool) = &state.peer_connections {
+            let state = Rc::downgrade(&state);
+            pool.forwarder.attach(clock, move |event| {
+                if let Some(state) = state.upgrade() {
+                    Self(state).on_forward_event(event);
+                }
+            });
+        }
+        Self(state)
     }
 
     /// Returns a client that acts with the permissions of `access`.
@@ -206,12 +240,6 @@ impl ShardClient {
     #[must_use]
     pub fn has_peers(&self) -> bool {
         self.0.peer_connections.is_some()
-    }
-
-    /// Returns true if this node is part of a cluster whose leaders can list the streams of their groups.
-    #[must_use]
-    pub(crate) fn can_forward_listings(&self) -> bool {
-        self.0.peer_connections.as_ref().is_some_and(|connections| connections.forwarder.can_forward_listings())
     }
 
     /// Returns a member that has not shown support for `level`, if there is one.
@@ -229,67 +257,51 @@ impl ShardClient {
     /// Returns the storage-class groups and their shards.
     #[must_use]
     pub fn classes(&self) -> &[(GroupId, ShardId)] {
-        &self.0.classes
+        self.0.router.classes()
     }
 
     /// Returns the number of shards per storage class on this node.
     #[must_use]
     pub fn class_shards_count(&self) -> u8 {
-        GroupId::shards_count(self.0.classes.iter().map(|(group, _)| *group))
+        GroupId::shards_count(self.classes().iter().map(|(group, _)| *group))
     }
 
-    #[expect(clippy::result_large_err, reason = "the rejected op is returned by value, so that a retry needs no copy")]
-    fn send(&self, shard: ShardId, op: Op) -> Result<PendingReply, Op> {
-        match self
-            .0
-            .peer_connections
-            .as_ref()
-            .and_then(|peer_connections| Some((peer_connections, peer_connections.forwarder.route(&op)?)))
-        {
-            Some((peer_connections, node)) => self.forward(peer_connections, node, op),
-            None => self.send_local(None, shard, op),
-        }
+    /// Sends a request to one node, leader or not, which may be this one. An unreachable node yields a failure reply.
+    pub(crate) fn send_to(&self, node: NodeId, op: Op) -> Result<PendingReply, SubmitError> {
+        let router = &self.0.router;
+        let is_local = node == router.leaders().local_id();
+        let sent = if is_local { self.send_local(None, router.shard_for(&op), op) } else { self.forward(node, op) };
+        sent.map_err(SubmitError::queue_full)
+    }
+
+    /// Returns true once the replica of `group` on `node` has applied entry `index`, or false if that is not certain.
+    pub(crate) async fn has_applied(&self, node: NodeId, group: GroupId, index: u64) -> bool {
+        let Ok(pending) = self.send_to(node, Op::AwaitApplied { group, index }) else { return false };
+        matches!(pending.await, Reply::Done)
     }
 
     /// Forwards a request to another node.
-    #[expect(clippy::result_large_err, reason = "as above")]
-    fn forward(&self, peer_connections: &PeerConnectionPool, node: ReplicaId, op: Op) -> Result<PendingReply, Op> {
+    #[expect(clippy::result_large_err, reason = "the rejected op is returned by value, so that a retry needs no copy")]
+    fn forward(&self, node: NodeId, op: Op) -> Result<PendingReply, Op> {
+        let pool = self.0.peer_connections.as_ref().expect("only a node of a cluster knows other nodes");
         let token = self.0.slots.borrow_mut().allocate();
-        match peer_connections.forwarder.send(node, token, self.now_us(), op) {
-            ForwardResult::Queued => {}
-            ForwardResult::Replied(reply) => self.complete(token, reply),
-            ForwardResult::Full(op) => {
-                self.0.slots.borrow_mut().release(token);
-                return Err(op);
-            }
+        if let Err(op) = pool.forwarder.send(node, token, op) {
+            self.0.slots.borrow_mut().release(token);
+            return Err(op);
         }
         Ok(PendingReply { client: self.clone(), token, destination: RequestDestination::Node, is_complete: false })
     }
 
-    /// Sends a request to every other node, leader or not. An unreachable node yields a failure reply. Returns `None`
-    /// if a peer queue is full.
-    pub(crate) fn broadcast(&self, op: &Op) -> Option<Vec<PendingReply>> {
-        let Some(peer_connections) = &self.0.peer_connections else { return Some(Vec::new()) };
-        peer_connections
-            .forwarder
-            .outboxes()
-            .map(|(node, _)| self.forward(peer_connections, node, op.clone()).ok())
-            .collect()
-    }
-
-    /// Handles the outcome of a forwarded request. An unknown outcome is resolved by the local shard.
-    pub fn on_forward_outcome(&self, router: &Router, token: u64, outcome: ForwardOutcome) {
-        let (origin, requested_us) = match outcome {
-            ForwardOutcome::Replied(reply) => return self.complete(token, reply),
-            ForwardOutcome::Unresolved(origin, requested_us) => (origin, requested_us),
+    fn on_forward_event(self, event: ForwardEvent) {
+        let (token, op) = match event {
+            ForwardEvent::Reply(token, reply) => return self.complete(token, reply),
+            ForwardEvent::Query(token, op) => (token, op),
         };
-        let (client, shard) = (self.clone(), router.shard(origin.group));
         tokio::task::spawn_local(async move {
-            let reply = client
-                .send_local_when_ready(None, shard, Op::ResolveForwarded { origin, sent_us: requested_us })
-                .await
-                .await;
-            client.complete(token, reply);
+            let reply = self.send_local_when_ready(None, self.0.router.shard_for(&op), op).await.await;
+            if let Some(pool) = &self.0.peer_connections {
+                pool.forwarder.on_response(self.0.router.leaders().local_id(), token, reply);
+            }
         });
     }
 
@@ -303,7 +315,7 @@ impl ShardClient {
     /// # Errors
     /// Returns the message if the shard's queue for peer messages is full.
     #[expect(clippy::result_large_err, reason = "the message is returned by value, so that a retry needs no copy")]
-    pub fn deliver(&self, shard: ShardId, from: ReplicaId, envelope: GroupEnvelope) -> Result<(), GroupEnvelope> {
+    pub fn deliver(&self, shard: ShardId, from: NodeId, envelope: GroupEnvelope) -> Result<(), GroupEnvelope> {
         self.0.port.borrow().deliver(shard, from, envelope)
     }
 
@@ -311,9 +323,9 @@ impl ShardClient {
     ///
     /// # Errors
     /// Returns the request if the shard queue is full.
-    #[expect(clippy::result_large_err, reason = "as above")]
-    pub fn send_local(&self, via_node: Option<ReplicaId>, shard: ShardId, op: Op) -> Result<PendingReply, Op> {
-        let destination = if matches!(op, Op::Follow(_) | Op::Watch(_)) {
+    #[expect(clippy::result_large_err, reason = "the rejected op is returned by value, so that a retry needs no copy")]
+    pub fn send_local(&self, via_node: Option<NodeId>, shard: ShardId, op: Op) -> Result<PendingReply, Op> {
+        let destination = if matches!(op.inner(), Op::Follow(_) | Op::Watch(_)) {
             RequestDestination::Follow(shard)
         } else {
             RequestDestination::Shard
@@ -337,7 +349,7 @@ impl ShardClient {
     }
 
     /// Like `send_local`, but waits for space in the shard queue.
-    pub async fn send_local_when_ready(&self, via_node: Option<ReplicaId>, shard: ShardId, mut op: Op) -> PendingReply {
+    pub async fn send_local_when_ready(&self, via_node: Option<NodeId>, shard: ShardId, mut op: Op) -> PendingReply {
         loop {
             match self.send_local(via_node, shard, op) {
                 Ok(pending) => return pending,

@@ -5,7 +5,7 @@
 //! a graceful shutdown loses nothing.
 //!
 //! Stored bytes are sampled from the shards instead of counted. In a cluster, each node counts its own requests, and a
-//! query sums all nodes.
+//! query sums all nodes. A node that leaves hands its counts over to another.
 
 pub mod aggregator;
 pub mod cluster;
@@ -13,6 +13,7 @@ pub(crate) mod file;
 pub mod meter;
 pub mod query;
 pub mod storage;
+pub mod transfer;
 pub mod worker;
 
 pub use aggregator::UsageAggregator;

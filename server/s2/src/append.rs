@@ -8,7 +8,7 @@ use std::rc::Rc;
 use api::{ApiError, AppendConditions, Code, json};
 use engine::event::{Append, Appended, BasinInfo, Op, Reply, StreamSpec, Target};
 use http::{HeaderMap, HeaderName, HeaderValue};
-use model::{Batch, Failure, Operation, Rejected, ShardId, StreamConfig, StreamName, Unavailable};
+use model::{Batch, Failure, Operation, Rejected, StreamConfig, StreamName, Unavailable};
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
 use node::service::{Caller, encryption};
@@ -72,11 +72,10 @@ pub(crate) async fn append_batch(
         .admit(&worker.rate_limiter.keys(options.access.token_id(), &basin.name, stream), metered_bytes)?;
     worker.services.require_feature_level_if(options.config.needs_feature_level()).await?;
     let create = should_create_stream(basin, options.access).then(|| stream_spec(basin, &options.config));
-    let (shard, target) = worker.services.router.target(basin, stream.clone());
+    let target = worker.services.router.target(basin, stream.clone());
     let appended = append_with_cipher(
         Caller { services: &worker.services, access: options.access },
         options.headers,
-        shard,
         target,
         batch,
         conditions,
@@ -111,7 +110,6 @@ fn should_create_stream(basin: &BasinInfo, access: &Access) -> bool {
 pub(crate) async fn append_with_cipher(
     caller: Caller<'_>,
     headers: &HeaderMap,
-    shard: ShardId,
     target: Target,
     batch: Batch,
     conditions: AppendConditions,
@@ -124,7 +122,7 @@ pub(crate) async fn append_with_cipher(
         // Without a key there is only one attempt, so the batch need not be cloned.
         let append =
             Append { target: target.clone(), batch, match_seq_num, fencing_token, create, session: None, origin: None };
-        let reply = caller.shard_client().request(shard, Op::Append(append)).await?;
+        let reply = caller.shard_client().request(Op::Append(append)).await?;
         if let Reply::CipherMismatch(stream, cipher) = reply {
             encryption::record_cipher(headers, cipher, &target, stream)?;
             unreachable!("only an encrypted stream rejects a plaintext batch, and the request has no key");
@@ -138,7 +136,7 @@ pub(crate) async fn append_with_cipher(
             Some(known) => known,
             None => {
                 let op = Op::OpenSession { target: target.clone(), create: create.clone() };
-                let (reply, location) = caller.shard_client().request_and_locate(shard, op).await?;
+                let (reply, location) = caller.shard_client().request_and_locate(op).await?;
                 let Reply::SessionOpened(stream, cipher) = reply else {
                     unexpected_reply("an open-session request", &reply)
                 };
@@ -151,10 +149,10 @@ pub(crate) async fn append_with_cipher(
         // An encrypted batch is bound to this stream's ID. A plaintext batch may go to any stream with the name.
         let stream_id = cipher.map(|_| stream);
         let target = Target { stream_id, ..target.clone() };
-        let (shard, target) = if stream_id.is_some() { location.redirect(shard, target) } else { (shard, target) };
+        let target = if stream_id.is_some() { location.redirect(target) } else { target };
         let (fencing_token, create) = (fencing_token.clone(), create.clone());
         let append = Append { target, batch, match_seq_num, fencing_token, create, session: None, origin: None };
-        match caller.shard_client().request_and_locate(shard, Op::Append(append)).await {
+        match caller.shard_client().request_and_locate(Op::Append(append)).await {
             Ok((Reply::Appended(appended), _)) => return Ok(appended),
             Ok((Reply::CipherMismatch(stream, cipher), new_location)) => {
                 resolved = Some((stream, cipher, if stream_id.is_some() { location } else { new_location }));
@@ -181,17 +179,17 @@ pub(crate) async fn resolve_session_stream(
     check_not_deleting(basin)?;
     worker.services.require_feature_level_if(options.config.needs_feature_level()).await?;
     let create = should_create_stream(basin, options.access).then(|| stream_spec(basin, &options.config));
-    let (shard, target) = worker.services.router.target(basin, stream);
+    let target = worker.services.router.target(basin, stream);
     let (reply, location) = worker
         .services
         .shard_client
         .authorized(options.access)
-        .request_and_locate(shard, Op::OpenSession { target: target.clone(), create })
+        .request_and_locate(Op::OpenSession { target: target.clone(), create })
         .await?;
     let Reply::SessionOpened(stream_id, cipher) = reply else { unexpected_reply("an open-session request", &reply) };
     let record_cipher = encryption::record_cipher(options.headers, cipher, &target, stream_id)?;
-    let (shard, target) = location.redirect(shard, Target { stream_id: Some(stream_id), ..target });
-    Ok(SessionStream { shard, target, record_cipher })
+    let target = location.redirect(Target { stream_id: Some(stream_id), ..target });
+    Ok(SessionStream { target, record_cipher })
 }
 
 /// Parses `s2-stream-config`, the configuration for a stream that this request creates.

@@ -13,7 +13,7 @@ use api::ApiError;
 use api::query::{self, ReadQuery};
 use engine::event::{BasinInfo, Follow, Op, Read, ReadBatch, ReadLimits, ReadReply, ReadStart, Reply, Target};
 use http::HeaderMap;
-use model::{Failure, Position, Rejected, ShardId, StreamName, Unavailable};
+use model::{Failure, Position, Rejected, StreamName, Unavailable};
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
 use node::memory::{BudgetClient, Charge, MemoryCategory};
@@ -79,7 +79,7 @@ pub(crate) async fn open_read(
     check_not_deleting(basin)?;
     caller.services.require_feature_level_if(config.needs_feature_level()).await?;
     let create = basin.config.create_stream_on_read.then(|| stream_spec(basin, &config));
-    let (shard, target) = caller.services.router.target(basin, stream);
+    let target = caller.services.router.target(basin, stream);
     // A session begins with one batch if memory is short or reads are throttled.
     let should_prefetch = category == MemoryCategory::Sessions && !caller.services.shard_client.is_throttled();
     let prefetch_charge =
@@ -99,24 +99,23 @@ pub(crate) async fn open_read(
     let clamp = query.clamp || query.has_zero_limit();
     let may_follow = query.may_follow() || query.has_zero_limit();
     let read = Read { target: target.clone(), create, start, clamp, may_follow, is_continuation: false, limits };
-    let (first, location) = match caller.shard_client().request_and_locate(shard, Op::Read(read)).await {
+    let (first, location) = match caller.shard_client().start_read(read).await {
         Ok((reply, location)) => (read_reply(reply), location),
         Err(failure) => {
-            check_key_before_revealing_tail(caller, headers, shard, &target, &failure).await?;
+            check_key_before_revealing_tail(caller, headers, &target, &failure).await?;
             return Err(failure.into());
         }
     };
     let record_cipher = encryption::record_cipher(headers, first.cipher, &target, first.stream)?;
-    let (shard, target) = location.redirect(shard, Target { stream_id: Some(first.stream), ..target });
+    let target = location.redirect(Target { stream_id: Some(first.stream), ..target });
     let unpacked = unpack(first, start, limits).await?;
-    Ok(OpenedRead { query, record_cipher, first: FirstReply { shard, target, limits, unpacked, charge } })
+    Ok(OpenedRead { query, record_cipher, first: FirstReply { target, limits, unpacked, charge } })
 }
 
 /// Checks the encryption key before an error reveals the tail of an encrypted stream.
 async fn check_key_before_revealing_tail(
     caller: Caller<'_>,
     headers: &HeaderMap,
-    shard: ShardId,
     target: &Target,
     failure: &Failure,
 ) -> Result<(), ApiError> {
@@ -124,7 +123,7 @@ async fn check_key_before_revealing_tail(
         return Ok(());
     }
     let op = Op::OpenSession { target: target.clone(), create: None };
-    if let Ok(Reply::SessionOpened(stream, cipher)) = caller.shard_client().request(shard, op).await {
+    if let Ok(Reply::SessionOpened(stream, cipher)) = caller.shard_client().request(op).await {
         encryption::record_cipher(headers, cipher, target, stream)?;
     }
     Ok(())
@@ -154,7 +153,7 @@ pub(crate) struct UnaryRead {
 pub(crate) async fn read_unary_batch(caller: Caller<'_>, opened: OpenedRead) -> Result<UnaryRead, ApiError> {
     let services = caller.services;
     let OpenedRead { query, record_cipher, first } = opened;
-    let FirstReply { shard, target, limits, unpacked: (first, rest), mut charge } = first;
+    let FirstReply { target, limits, unpacked: (first, rest), mut charge } = first;
     drop(rest);
     let wait = Duration::from_secs(query.wait_secs.unwrap_or(0).into());
     // Release the unused reservation, which a waiting read does not need.
@@ -170,7 +169,7 @@ pub(crate) async fn read_unary_batch(caller: Caller<'_>, opened: OpenedRead) -> 
             }
             if is_at_tail {
                 let follow = Follow { target: target.clone(), from_seq_num: seq_num, limits };
-                reply = read_reply(caller.shard_client().request(shard, Op::Follow(follow)).await?);
+                reply = read_reply(caller.shard_client().continue_read(Op::Follow(follow), reply.tail.seq_num).await?);
                 has_waited = true;
                 if charge.try_grow(reply_bytes(&reply)) {
                     reply = unpack_once(reply, seq_num, limits, &mut charge).await?;
@@ -181,7 +180,7 @@ pub(crate) async fn read_unary_batch(caller: Caller<'_>, opened: OpenedRead) -> 
             let budget_client = Rc::clone(charge.budget_client());
             charge.merge(budget_client.charge_or_wait(charge.category(), BATCH_BYTES_MAX).await?);
             let read = Read::continuation(target.clone(), seq_num, limits);
-            reply = read_reply(caller.shard_client().request(shard, Op::Read(read)).await?);
+            reply = read_reply(caller.shard_client().continue_read(Op::Read(read), reply.tail.seq_num).await?);
             reply = unpack_once(reply, seq_num, limits, &mut charge).await?;
             has_waited = is_at_tail;
         }
@@ -198,7 +197,7 @@ pub(crate) async fn read_unary_batch(caller: Caller<'_>, opened: OpenedRead) -> 
         }
     };
     let filled = match reply {
-        Some(reply) => fill_batch(caller, shard, &target, limits, reply, &mut charge).await,
+        Some(reply) => fill_batch(caller, &target, limits, reply, &mut charge).await,
         None => None,
     };
     let (batch, tail) = filled.unzip();
@@ -231,7 +230,6 @@ async fn unpack_once(
 /// `FILL_TIME_MAX`, or that follow a concurrent trim, are left for the next read.
 async fn fill_batch(
     caller: Caller<'_>,
-    shard: ShardId,
     target: &Target,
     mut limits: ReadLimits,
     mut reply: ReadReply,
@@ -247,8 +245,8 @@ async fn fill_batch(
         charge.merge(more);
         let seq_num = reply.next_seq_num;
         let read = Read::continuation(target.clone(), seq_num, limits);
-        let next_reply = tokio::time::timeout_at(until, caller.shard_client().request(shard, Op::Read(read)));
-        let Ok(Ok(Reply::Read(next))) = next_reply.await else { break };
+        let next_reply = caller.shard_client().continue_read(Op::Read(read), reply.tail.seq_num);
+        let Ok(Ok(Reply::Read(next))) = tokio::time::timeout_at(until, next_reply).await else { break };
         let has_frames = next.batches.is_empty() && !next.frames.list.is_empty();
         if has_frames && next.frames.from_seq_num != seq_num {
             break;

@@ -5,7 +5,7 @@
 //! delete.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Mutex, PoisonError};
@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use peers::atomic_file;
-use peers::membership::MarkerFile;
 use tiering::TierError;
 use tiering::bucket::Bucket;
 use tiering::failures::Operation;
@@ -26,8 +25,9 @@ pub struct TierClaim {
     predecessors: Vec<String>,
     /// Time at which ownership was last confirmed.
     checked_at: Mutex<Option<Instant>>,
-    used_marker: MarkerFile,
-    /// True if `used_marker` exists. Cached to avoid disk access.
+    /// The data directory.
+    data: PathBuf,
+    /// True if [`USED_FILE`] exists. Cached to avoid disk access.
     is_used: AtomicBool,
 }
 
@@ -44,8 +44,17 @@ impl TierClaim {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => bail!("cannot read {}: {error}", path.display()),
         }
-        let used_marker = MarkerFile::tier_used(data);
-        Ok(Self { id, predecessors, checked_at: Mutex::default(), is_used: used_marker.exists().into(), used_marker })
+        let is_used = data.join(USED_FILE).exists().into();
+        Ok(Self { id, predecessors, checked_at: Mutex::default(), data: data.to_owned(), is_used })
+    }
+
+    /// Deletes what a data directory has recorded about its tier.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be deleted.
+    pub fn delete(data: &Path) -> std::io::Result<()> {
+        [USED_FILE, PREDECESSOR_FILE].into_iter().try_for_each(|name| atomic_file::remove_durably(data, name))
     }
 
     /// Records in a restored data directory that its tier belonged to `owner`.
@@ -66,7 +75,7 @@ impl TierClaim {
     /// Records that this server has records in the tier.
     pub(crate) fn mark_used(&self) {
         if !self.is_used.swap(true, Relaxed)
-            && let Err(error) = self.used_marker.create()
+            && let Err(error) = atomic_file::write_atomically(&self.data, USED_FILE, "")
         {
             tracing::warn!(%error, "failed to record in the data directory that the tier is in use");
         }
@@ -138,6 +147,8 @@ impl TierClaim {
     }
 }
 
+/// An empty file that exists if the server has records in a tier. An unowned bucket therefore cannot be its tier.
+const USED_FILE: &str = "tier-used";
 const PREDECESSOR_FILE: &str = "tier-taken-from";
 /// The error for an empty bucket that should hold this server's records.
 const WRONG_BUCKET_MESSAGE: &str = "the bucket is empty, but this server has records in its tier. Check that the directory is mounted and that \

@@ -7,11 +7,12 @@ mod uniform;
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::kafka::TopicId;
+use serde::{Deserialize, Serialize};
 
 use super::topics::PartitionId;
 
 /// A strategy for distributing partitions.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Assignor {
     /// Balances the number of partitions per member, and moves few of them.
     #[default]

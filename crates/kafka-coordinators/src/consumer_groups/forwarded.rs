@@ -1,12 +1,13 @@
-//! The encoding of the only group request that nodes forward, the marker of a transaction, and of its response.
+//! The encoding of the marker of a transaction, and of the responses to the group requests that nodes forward.
 
 use bytes::{Buf as _, BufMut as _};
 use model::BasinId;
 use model::kafka::{ErrorCode, Marker, ProducerEpoch, TransactionOutcome};
+use serde::{Deserialize, Serialize};
 
-use super::key::GroupKey;
-use super::request::GroupRequest;
-use super::response::GroupResponse;
+use super::key::{GroupKey, TopicPartition};
+use super::request::{CommittedOffset, GroupRequest};
+use super::response::{ConsumerGroupDescription, GroupDescription, GroupListing, GroupResponse, Page};
 
 impl GroupRequest {
     /// Encodes `WriteMarker`. The result is empty for other requests.
@@ -33,17 +34,51 @@ impl GroupRequest {
     }
 }
 
+/// A response in postcard encoding, which numbers variants and fields by position. Version 0.4.0 knows the first two.
+#[derive(Serialize, Deserialize)]
+enum ForwardedResponse {
+    /// The sender retries after any other failure, so it needs no error code.
+    Failed,
+    Done,
+    NotFound,
+    Offsets(Page<CommittedOffset>, Vec<TopicPartition>),
+    Described(GroupDescription),
+    DescribedConsumerGroup(ConsumerGroupDescription),
+    Groups(Page<GroupListing>),
+}
+
 impl GroupResponse {
-    /// Encodes the response to `WriteMarker`. The sender retries after any failure, so it needs no error code.
+    /// Encodes the response to `WriteMarker` or `ReadReplica`.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        vec![(*self == Self::Done).into()]
+        let response = match self.clone() {
+            Self::Done => ForwardedResponse::Done,
+            Self::Failed(ErrorCode::GroupIdNotFound) => ForwardedResponse::NotFound,
+            Self::Offsets { page, unstable } => ForwardedResponse::Offsets(page, unstable),
+            Self::Described(group) => ForwardedResponse::Described(group),
+            Self::DescribedConsumerGroup(group) => ForwardedResponse::DescribedConsumerGroup(group),
+            Self::Groups(page) => ForwardedResponse::Groups(page),
+            Self::Failed(_)
+            | Self::PerItem(_)
+            | Self::MemberIdRequired(_)
+            | Self::Joined(_)
+            | Self::Synced(_)
+            | Self::Reconciled(_)
+            | Self::TopicsRequired(_)
+            | Self::Unverified(_)
+            | Self::MemberTokens(_) => ForwardedResponse::Failed,
+        };
+        postcard::to_allocvec(&response).expect("postcard supports all field types")
     }
 
-    pub(crate) const fn decode(bytes: &[u8]) -> Option<Self> {
-        match bytes {
-            [0] => Some(Self::Failed(ErrorCode::UnknownServerError)),
-            [1] => Some(Self::Done),
-            _ => None,
-        }
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        Some(match postcard::from_bytes(bytes).ok()? {
+            ForwardedResponse::Failed => Self::Failed(ErrorCode::UnknownServerError),
+            ForwardedResponse::Done => Self::Done,
+            ForwardedResponse::NotFound => Self::Failed(ErrorCode::GroupIdNotFound),
+            ForwardedResponse::Offsets(page, unstable) => Self::Offsets { page, unstable },
+            ForwardedResponse::Described(group) => Self::Described(group),
+            ForwardedResponse::DescribedConsumerGroup(group) => Self::DescribedConsumerGroup(group),
+            ForwardedResponse::Groups(page) => Self::Groups(page),
+        })
     }
 }

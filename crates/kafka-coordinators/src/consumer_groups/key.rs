@@ -5,24 +5,44 @@ use std::sync::Arc;
 use bytes::Bytes;
 use model::BasinId;
 use model::kafka::{ErrorCode, TopicName};
+use serde::{Deserialize, Serialize};
 
 use super::limits::{GROUP_ID_BYTES_MAX, MEMBERS_MAX};
+use crate::serde_remote::BasinIdDef;
 use crate::store::{RowKind, RowStore};
 
 /// The identity of a consumer group: its basin, and the group ID that clients use.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(into = "ForwardedKey", try_from = "ForwardedKey")]
 pub struct GroupKey {
     basin: BasinId,
     id: Arc<str>,
 }
 
 /// A partition of a topic.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TopicPartition {
     /// The name of the topic.
     pub topic: TopicName,
     /// The zero-based index of the partition.
     pub index: u32,
+}
+
+#[derive(Serialize, Deserialize)]
+struct ForwardedKey(#[serde(with = "BasinIdDef")] BasinId, String);
+
+impl From<GroupKey> for ForwardedKey {
+    fn from(key: GroupKey) -> Self {
+        Self(key.basin, key.id().to_owned())
+    }
+}
+
+impl TryFrom<ForwardedKey> for GroupKey {
+    type Error = ErrorCode;
+
+    fn try_from(ForwardedKey(basin, id): ForwardedKey) -> Result<Self, ErrorCode> {
+        Self::new(basin, &id)
+    }
 }
 
 impl TopicPartition {

@@ -7,11 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use model::kafka::{ErrorCode, Marker, ProducerEpoch, TopicId, TopicName};
 use model::{BasinId, SecretHash};
+use serde::{Deserialize, Serialize};
 
 use super::assignors::Assignor;
 use super::key::{GroupKey, TopicPartition};
 use super::topics::{PartitionId, ResolvedTopics};
 use super::verification::Verification;
+use crate::serde_remote::{BasinIdDef, TopicIdDef, byte_string};
 
 /// The member epoch with which a member of the `consumer` protocol joins.
 pub const JOIN_EPOCH: i32 = 0;
@@ -26,10 +28,8 @@ pub enum GroupRequest {
     /// An operation on one group.
     Group(GroupKey, GroupOp),
     /// Ends a transaction that may have committed offsets of the group. The response is `Done`, also for a duplicate.
-    /// This is the only group request that nodes forward.
     WriteMarker(GroupKey, Marker),
-    /// A read that any replica serves from its applied rows. The caller must first wait until the replica has caught
-    /// up.
+    /// A read of the applied rows. Besides `WriteMarker`, this is the only group request that nodes forward.
     ReadReplica(ReplicaRead),
     /// Lists a page of the coordinator's groups. The response is `Groups`.
     List {
@@ -46,7 +46,7 @@ pub enum GroupRequest {
 }
 
 /// A read that needs no coordinator.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicaRead {
     /// Like [`GroupOp::FetchOffsets`].
     Offsets(GroupKey, Vec<TopicPartition>),
@@ -62,6 +62,7 @@ pub enum ReplicaRead {
     /// Like [`GroupRequest::List`], without the numbers of members.
     List {
         /// The basin whose groups are listed.
+        #[serde(with = "BasinIdDef")]
         basin: BasinId,
         /// The last group of the previous page.
         after: Option<GroupKey>,
@@ -103,7 +104,7 @@ pub enum GroupOp {
 }
 
 /// The IDs by which a request names a member.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberIdentity {
     /// The ID that the coordinator issued, or an empty string.
     pub member_id: String,
@@ -225,17 +226,19 @@ pub struct TransactionalCommit {
 }
 
 /// A group's position in a partition.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommittedOffset {
     /// The partition.
     pub partition: TopicPartition,
     /// The ID that the topic had at the commit. The offset does not apply to a later topic of the same name.
+    #[serde(with = "TopicIdDef")]
     pub topic_id: TopicId,
     /// The offset of the next record to consume.
     pub offset: i64,
     /// The leader epoch of the last consumed record, or -1.
     pub leader_epoch: i32,
     /// Text that the client stores with the offset.
+    #[serde(with = "byte_string")]
     pub metadata: Bytes,
 }
 

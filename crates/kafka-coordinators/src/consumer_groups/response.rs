@@ -5,12 +5,14 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use model::SecretHash;
 use model::kafka::{ErrorCode, TopicName};
+use serde::{Deserialize, Serialize};
 
 use super::assignors::Assignor;
 use super::key::{GroupKey, TopicPartition};
 use super::request::{CommittedOffset, MemberIdentity};
 use super::topics::{PartitionId, TopicQuery};
 use super::verification::VerificationGuard;
+use crate::serde_remote::byte_string;
 
 /// The response to a `GroupRequest`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,7 +62,7 @@ pub struct MemberTokens {
 }
 
 /// A part of a result that may be too large for one response.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page<T> {
     /// The items.
     pub items: Vec<T>,
@@ -110,7 +112,7 @@ pub struct Reconciled {
 }
 
 /// The protocol that a group uses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GroupType {
     /// A member computes the assignment, in a rebalance that all members take part in.
     Classic,
@@ -119,7 +121,7 @@ pub enum GroupType {
 }
 
 /// The state of a group.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum GroupState {
     /// The group has no members. It may have offsets.
     Empty,
@@ -138,7 +140,7 @@ pub enum GroupState {
 }
 
 /// A group in a listing.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupListing {
     /// The group.
     pub key: GroupKey,
@@ -153,7 +155,7 @@ pub struct GroupListing {
 }
 
 /// A classic group with its members.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupDescription {
     /// The state.
     pub state: GroupState,
@@ -166,7 +168,7 @@ pub struct GroupDescription {
 }
 
 /// A member in the description of a group.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberDescription {
     /// The member's IDs.
     pub identity: MemberIdentity,
@@ -175,13 +177,15 @@ pub struct MemberDescription {
     /// The address from which the member joined.
     pub client_host: String,
     /// The metadata for the selected protocol, which is empty unless the group is stable.
+    #[serde(with = "byte_string")]
     pub metadata: Bytes,
     /// The assignment, which is empty unless the group is stable.
+    #[serde(with = "byte_string")]
     pub assignment: Bytes,
 }
 
 /// A group of the `consumer` protocol with its members.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConsumerGroupDescription {
     /// The state.
     pub state: GroupState,
@@ -196,7 +200,7 @@ pub struct ConsumerGroupDescription {
 }
 
 /// A member in the description of a group of the `consumer` protocol.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConsumerMemberDescription {
     /// The member's IDs.
     pub identity: MemberIdentity,

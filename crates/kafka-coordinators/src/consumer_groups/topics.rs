@@ -8,13 +8,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::kafka::{ErrorCode, TopicId, TopicName};
 use regex_lite::Regex;
+use serde::{Deserialize, Serialize};
 
 use super::limits::REGEX_PROGRAM_BYTES_MAX;
+use crate::serde_remote::TopicIdDef;
 
 /// A partition of the topic with a given ID.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PartitionId {
     /// The ID of the topic.
+    #[serde(with = "TopicIdDef")]
     pub topic_id: TopicId,
     /// The zero-based index of the partition.
     pub index: u32,

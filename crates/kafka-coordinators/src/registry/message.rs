@@ -59,7 +59,6 @@ pub struct TopicRequest {
     #[serde(with = "BasinIdDef")]
     pub basin: BasinId,
     /// The topic's name.
-    #[serde(with = "topic_name")]
     pub name: TopicName,
     /// The topic's ID. For a creation, the caller chooses it at random.
     #[serde(with = "TopicIdDef")]
@@ -228,19 +227,5 @@ mod text {
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>, T: FromStr<Err: Display>>(from: D) -> Result<T, D::Error> {
         String::deserialize(from)?.parse().map_err(D::Error::custom)
-    }
-}
-
-mod topic_name {
-    use model::kafka::TopicName;
-    use serde::de::Error as _;
-    use serde::{Deserialize as _, Deserializer, Serializer};
-
-    pub(super) fn serialize<S: Serializer>(name: &TopicName, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_str(name.as_str())
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<TopicName, D::Error> {
-        TopicName::try_from(String::deserialize(from)?.as_str()).map_err(|invalid| D::Error::custom(invalid.0))
     }
 }

@@ -70,6 +70,11 @@ pub(super) fn feature_level_key() -> Bytes {
     key(RowKind::Cluster, NO_BASIN, &[1])
 }
 
+/// Returns the key of the highest ID of any broker whose row was deleted.
+pub(super) fn removed_broker_id_key() -> Bytes {
+    key(RowKind::Cluster, NO_BASIN, &[4])
+}
+
 pub(super) fn broker_prefix() -> Vec<u8> {
     RowKind::Broker.prefix(NO_BASIN)
 }

@@ -13,6 +13,7 @@ use model::lineage::RESTORE_TERM_STEP;
 use model::{BasinId, GroupId, ResolvedStreamConfig, StreamConfig};
 
 use super::*;
+use crate::store::RowKind;
 
 #[derive(Default)]
 struct Registry(BTreeMap<Bytes, Bytes>);
@@ -298,6 +299,36 @@ fn a_node_keeps_its_broker_id_when_its_address_changes() {
     }
     let view = cluster.view();
     assert_eq!([90, 40].map(|node| view.broker(node).map(|it| (it.id, it.port))), [Some((1, 3)), Some((2, 2))]);
+}
+
+#[test]
+fn the_id_of_a_removed_broker_is_not_used_again() {
+    let mut cluster = Registry::default();
+    let register = |cluster: &mut Registry, node| {
+        cluster.request(RegistryRequest::RegisterBroker { node, host: "h".to_owned(), port: 1, rack: None });
+    };
+    register(&mut cluster, 90);
+    register(&mut cluster, 40);
+    remove_brokers(&mut cluster.0, |node| node == 40);
+    remove_brokers(&mut cluster.0, |node| node == 90);
+    assert!(cluster.view().has_brokers(), "the markers of open transactions must still be delivered");
+    register(&mut cluster, 70);
+    let view = cluster.view();
+    assert_eq!([90, 40, 70].map(|node| view.broker(node).map(|it| it.id)), [None, None, Some(3)]);
+}
+
+#[test]
+fn the_topics_version_of_a_basin_ignores_other_basins_and_never_falls() {
+    let mut cluster = Registry::default();
+    cluster.create("a", 1, 1, &[]);
+    let (key, value) = cluster.0.iter().find(|(key, _)| key[0] == RowKind::Topic as u8).expect("a topic row");
+    let mut view = cluster.view();
+    let (basin, other) = (view.all_topics().next().expect("a topic").basin, BasinId(u64::MAX));
+    let created = view.topics_version(basin);
+    view.apply(&rows::key(RowKind::Topic, other, b"a"), Some(value));
+    assert_eq!(view.topics_version(basin), created);
+    view.apply(key, None);
+    assert!(view.topics_version(basin) > created);
 }
 
 #[test]

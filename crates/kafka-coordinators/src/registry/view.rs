@@ -10,7 +10,7 @@ use prost::Message as _;
 
 use super::network_policies;
 use super::restore::{RestoreRow, restore_key};
-use super::rows::{Broker, feature_level_key, split_key};
+use super::rows::{Broker, feature_level_key, removed_broker_id_key, split_key};
 use super::topic::Topic;
 use crate::store::RowKind;
 
@@ -21,7 +21,13 @@ use crate::store::RowKind;
 pub struct RegistryView {
     feature_level: u32,
     restored_producer_id_min: u64,
-    topics_version: u64,
+    /// The number of changes to any topic.
+    topic_changes_count: u64,
+    /// That number at the latest change in each basin that has topics.
+    topics_versions: BTreeMap<BasinId, u64>,
+    /// That number when a basin last lost its only topic.
+    emptied_version: u64,
+    has_removed_brokers: bool,
     brokers: BTreeMap<u64, Arc<Broker>>,
     policies: BTreeMap<PolicySlug, Arc<NetworkPolicy>>,
     by_name: BTreeMap<BasinId, BTreeMap<TopicName, Arc<Topic>>>,
@@ -38,11 +44,11 @@ impl RegistryView {
             let Some(name) = str::from_utf8(suffix).ok().and_then(|name| TopicName::try_from(name).ok()) else {
                 return;
             };
-            self.topics_version += 1;
             self.remove_topic(basin, &name);
             if let Some(topic) = value.and_then(|value| Topic::decode(basin, name, value)) {
                 self.insert_topic(Arc::new(topic));
             }
+            self.advance_topics_version(basin);
         } else if kind == RowKind::Broker as u8 {
             let Ok(node) = suffix.try_into().map(u64::from_be_bytes) else { return };
             match value.and_then(Broker::decode) {
@@ -59,6 +65,8 @@ impl RegistryView {
             };
         } else if *key == *feature_level_key() {
             self.feature_level = value.and_then(|value| u32::decode(value).ok()).unwrap_or(0);
+        } else if *key == *removed_broker_id_key() {
+            self.has_removed_brokers = value.is_some();
         } else if *key == *restore_key() {
             let row = value.and_then(|value| RestoreRow::decode(value).ok());
             self.restored_producer_id_min = row.map_or(0, |row| row.producer_id_min);
@@ -77,10 +85,10 @@ impl RegistryView {
         self.restored_producer_id_min
     }
 
-    /// Returns a number that increases whenever a topic changes. It has no meaning on another node.
+    /// Returns a number that increases whenever a topic of `basin` changes. It has no meaning on another node.
     #[must_use]
-    pub const fn topics_version(&self) -> u64 {
-        self.topics_version
+    pub fn topics_version(&self, basin: BasinId) -> u64 {
+        self.topics_versions.get(&basin).copied().unwrap_or(self.emptied_version)
     }
 
     /// Returns the broker of a node, if the node has registered.
@@ -92,7 +100,7 @@ impl RegistryView {
     /// Returns true if any node has ever registered as a broker.
     #[must_use]
     pub fn has_brokers(&self) -> bool {
-        !self.brokers.is_empty()
+        !self.brokers.is_empty() || self.has_removed_brokers
     }
 
     /// Returns the network policy with this slug, if it has `nonce` or none is given.
@@ -131,6 +139,16 @@ impl RegistryView {
     /// Returns the topics of all basins whose partitions are not up to date, the oldest change first.
     pub fn unsynced_topics(&self) -> impl Iterator<Item = &Arc<Topic>> {
         self.unsynced.values()
+    }
+
+    fn advance_topics_version(&mut self, basin: BasinId) {
+        self.topic_changes_count += 1;
+        if self.by_name.contains_key(&basin) {
+            self.topics_versions.insert(basin, self.topic_changes_count);
+        } else {
+            self.topics_versions.remove(&basin);
+            self.emptied_version = self.topic_changes_count;
+        }
     }
 
     fn insert_topic(&mut self, topic: Arc<Topic>) {

@@ -1,7 +1,7 @@
 //! The requests and responses of the transaction coordinator.
 //!
-//! Nodes forward `Add`, `Verify` and `TimeOut` in postcard encoding, which numbers variants and fields by position. The
-//! forwarded variants must therefore precede the skipped ones, and must not change.
+//! Nodes forward `Add`, `Verify`, `TimeOut` and `ReadReplica` in postcard encoding, which numbers variants and fields
+//! by position. The forwarded variants must therefore precede the skipped ones, and must not change.
 
 use std::collections::BTreeSet;
 
@@ -11,13 +11,15 @@ use serde::{Deserialize, Serialize};
 
 use super::key::TransactionKey;
 use super::limits::{FENCING_EPOCH, PARTICIPANT_BYTES};
-use crate::serde_remote::{ProducerEpochDef, TopicIdDef, error_code};
+use crate::serde_remote::{BasinIdDef, ProducerEpochDef, TopicIdDef, error_code};
 
 /// A request to the transaction coordinator.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TransactionRequest {
     /// Operates on one transactional ID.
     Transaction(TransactionKey, TransactionOp),
+    /// Like `List`, but reads only the applied rows.
+    ReadReplica(ListRequest),
     /// Like `Transaction`, for a client that may use only some participants. The response is `NeedsPermission` if the
     /// unfinished transaction has one outside this set.
     #[serde(skip)]
@@ -25,9 +27,6 @@ pub enum TransactionRequest {
     /// Returns a page of transactional IDs, in `Listed`.
     #[serde(skip)]
     List(ListRequest),
-    /// Like `List`, but reads the applied rows of any replica, which may lag.
-    #[serde(skip)]
-    ReadReplica(ListRequest),
     /// Waits until markers are due, and returns them in `Markers`. A later request ends the wait with an empty list.
     #[serde(skip)]
     TakeMarkers,
@@ -105,6 +104,13 @@ pub enum TransactionResponse {
         /// The number of the latest decided transaction, or 0. The open transaction will get a higher one.
         last_transaction_number: u64,
     },
+    /// A page of transactional IDs.
+    Listed {
+        /// The IDs in ascending order.
+        items: Vec<TransactionDescription>,
+        /// The `after` of the next page, or `None` on the last page.
+        resume_after: Option<TransactionKey>,
+    },
     /// The request succeeded.
     #[serde(skip)]
     Done,
@@ -120,14 +126,6 @@ pub enum TransactionResponse {
     /// The state of one transactional ID.
     #[serde(skip)]
     Described(TransactionDescription),
-    /// A page of transactional IDs.
-    #[serde(skip)]
-    Listed {
-        /// The IDs in ascending order.
-        items: Vec<TransactionDescription>,
-        /// The `after` of the next page, or `None` on the last page.
-        resume_after: Option<TransactionKey>,
-    },
     /// The markers that the caller must deliver and report. Their decisions are committed.
     #[serde(skip)]
     Markers(Vec<MarkerDelivery>),
@@ -158,9 +156,10 @@ pub enum TransactionVersion {
 }
 
 /// The position and the scope of a listing.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListRequest {
     /// The basin whose IDs are listed.
+    #[serde(with = "BasinIdDef")]
     pub basin: BasinId,
     /// The ID after which the page starts.
     pub after: Option<TransactionKey>,
@@ -198,13 +197,14 @@ pub enum AbortReason {
 }
 
 /// A transactional ID and its latest transaction.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransactionDescription {
     /// The transactional ID.
     pub key: TransactionKey,
     /// The state of the transaction.
     pub state: TransactionState,
     /// The current producer.
+    #[serde(with = "ProducerEpochDef")]
     pub producer: ProducerEpoch,
     /// The timeout of the producer's transactions, in milliseconds.
     pub timeout_ms: u32,
@@ -215,7 +215,7 @@ pub struct TransactionDescription {
 }
 
 /// The state of the latest transaction of an ID. The numbers are stored, so they must never change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, prost::Enumeration)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, prost::Enumeration, Serialize, Deserialize)]
 #[repr(i32)]
 pub enum TransactionState {
     /// The producer has not started a transaction yet.
@@ -266,11 +266,11 @@ impl TransactionRequest {
         matches!(self, Self::ReportMarker { is_done: true, .. })
     }
 
-    /// Returns true for the requests that the leader of a participant sends on behalf of a client.
+    /// Returns true for the requests that the leader of a participant sends on behalf of a client, and for reads.
     #[must_use]
     pub const fn may_be_forwarded(&self) -> bool {
         use TransactionOp::{Add, TimeOut, Verify};
-        matches!(self, Self::Transaction(_, Add { .. } | Verify { .. } | TimeOut { .. }))
+        matches!(self, Self::Transaction(_, Add { .. } | Verify { .. } | TimeOut { .. }) | Self::ReadReplica(_))
     }
 }
 

@@ -70,7 +70,7 @@ async fn abort(cx: &RequestContext, marker: &WritableTxnMarker, topic: &str, ind
     // This has no effect if the coordinator has ended the transaction.
     let op =
         Op::producers(route.target, topic.id, ProducersAction::Abort { producer, opened_before: first_offset + 1 });
-    cx.shard_client().request_here(route.shard, op).await.map_err(|failure| ErrorCode::for_partition(&failure))?;
+    cx.shard_client().request_here(op).await.map_err(|failure| ErrorCode::for_partition(&failure))?;
     tracing::info!(basin = %cx.basin.name, topic = %topic.name, partition = index, producer_id = producer.id,
         first_offset, "an operator aborted a transaction");
     Ok(())

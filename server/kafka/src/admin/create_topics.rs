@@ -160,7 +160,7 @@ fn replication_factor(topic: &CreatableTopic, brokers: &Brokers) -> Result<Optio
     let (factor, factor_max) = (u32::try_from(topic.replication_factor).ok(), brokers.replicas_count());
     if topic.replication_factor != -1 && !factor.is_some_and(|factor| (1..=factor_max).contains(&factor)) {
         let message = format!(
-            "the replication factor must be from 1 to {factor_max}, which is the number of brokers, or -1 for all brokers"
+            "the replication factor must be from 1 to {factor_max}, the number of replicas in this cluster, or -1"
         );
         return Err(Refusal::new(ErrorCode::InvalidReplicationFactor, message));
     }
@@ -235,8 +235,8 @@ fn inherited_class(cx: &RequestContext, config: &TopicConfig) -> Option<ConfigEd
 
 /// Checks that a stream exists and is not encrypted, so that the topic is not created in vain.
 async fn check_exposable(cx: &RequestContext, stream: StreamName) -> Result<(), Refusal> {
-    let (shard, target) = cx.services().router.target(&cx.basin, stream);
-    match cx.shard_client().request(shard, Op::OpenSession { target, create: None }).await {
+    let target = cx.services().router.target(&cx.basin, stream);
+    match cx.shard_client().request(Op::OpenSession { target, create: None }).await {
         Ok(Reply::SessionOpened(_, None)) => Ok(()),
         Ok(_) => Err(Refusal::new(ErrorCode::InvalidConfig, "an encrypted stream cannot be exposed as a topic")),
         Err(Failure::Rejected(reason @ (Rejected::StreamNotFound(..) | Rejected::StreamDeleting(..)))) => {

@@ -131,8 +131,8 @@ async fn find<'a>(
 /// Returns a topic's configuration. An exposed stream has its own retention and compaction, which are looked up.
 async fn effective_config(cx: &RequestContext, topic: &Topic, deadline: Deadline) -> Result<TopicConfig, Refusal> {
     let Some(stream) = topic.config.exposed_stream.clone() else { return Ok(topic.config.clone()) };
-    let (shard, target) = cx.services().router.target(&cx.basin, stream);
-    let reply = deadline.run(cx.shard_client().request(shard, Op::GetStreamConfig { target })).await??;
+    let target = cx.services().router.target(&cx.basin, stream);
+    let reply = deadline.run(cx.shard_client().request(Op::GetStreamConfig { target })).await??;
     let Reply::StreamConfig(stream) = reply else { unexpected_reply("a stream config request", &reply) };
     Ok(topic.config.with_values_of(&stream))
 }

@@ -72,23 +72,22 @@ async fn trim(
     deadline: Deadline,
 ) -> Result<u64, ErrorCode> {
     let topic = resolve_topic(cx, TopicKey::Name(topic))?;
-    let PartitionRoute { shard, target, .. } = resolve_partition(cx, &topic, request.partition_index, Operation::Trim)?;
+    let PartitionRoute { target, .. } = resolve_partition(cx, &topic, request.partition_index, Operation::Trim)?;
     if topic.config.compacts && !topic.config.deletes {
         return Err(ErrorCode::PolicyViolation);
     }
     let up_to = (request.offset != HIGH_WATERMARK).then(|| u64::try_from(request.offset));
     let up_to = up_to.transpose().map_err(|_| ErrorCode::OffsetOutOfRange)?;
     let op = Op::TrimStream { target, topic_id: Box::new(topic.id), up_to };
-    let reply = deadline.run(cx.shard_client().request_here(shard, op)).await.map_err(|refusal| refusal.code)?;
+    let reply = deadline.run(cx.shard_client().request_here(op)).await.map_err(|refusal| refusal.code)?;
     let reply = reply.map_err(|failure| ErrorCode::for_partition(&failure))?;
     let Reply::Trimmed(start_offset) = reply else { unexpected_reply("a trim", &reply) };
     Ok(start_offset)
 }
 
 async fn measure(cx: &RequestContext, topic: &Topic, partition: i32, deadline: Deadline) -> Option<u64> {
-    let PartitionRoute { shard, target, .. } =
-        resolve_partition(cx, topic, partition, Operation::StreamMetrics).ok()?;
-    let request = cx.shard_client().request_here(shard, Op::MeterStorage(UsageScope::Stream(target)));
+    let PartitionRoute { target, .. } = resolve_partition(cx, topic, partition, Operation::StreamMetrics).ok()?;
+    let request = cx.shard_client().request_here(Op::MeterStorage(UsageScope::Stream(target)));
     let reply = deadline.run(request).await.ok()?.ok()?;
     let Reply::StorageUsage(usage) = reply else { unexpected_reply("a usage request", &reply) };
     Some(usage.iter().map(|(_, bytes)| bytes).sum())

@@ -44,7 +44,7 @@ pub(super) async fn producers_of(
     route: &PartitionRoute,
 ) -> Result<Vec<ProducerStatus>, ErrorCode> {
     let op = Op::producers(route.target.clone(), topic_id, ProducersAction::Describe);
-    let reply = cx.shard_client().request_here(route.shard, op).await;
+    let reply = cx.shard_client().request_here(op).await;
     let reply = reply.map_err(|failure| ErrorCode::for_partition(&failure))?;
     let Reply::Producers(producers) = reply else { unexpected_reply("a request for producers", &reply) };
     Ok(producers)

@@ -33,7 +33,7 @@ pub(crate) async fn list_groups(cx: &RequestContext, request: ListGroupsRequest)
     let states = select(&GroupState::ALL, GroupState::name, &request.states_filter).await;
     let types = select(&[GroupType::Classic, GroupType::Consumer], GroupType::name, &request.types_filter).await;
     let (mut groups, mut memory) = (Vec::new(), ResponseMemory::new(cx));
-    for (shard, data_group) in led_groups(cx.services()) {
+    for data_group in led_groups(cx.services()) {
         let keep = |mut page: Vec<GroupListing>| {
             page.retain(|group| {
                 group.state != GroupState::Dead && states.contains(&group.state) && types.contains(&group.group_type)
@@ -42,8 +42,8 @@ pub(crate) async fn list_groups(cx: &RequestContext, request: ListGroupsRequest)
             groups.extend(page.into_iter().map(listed));
             Ok(())
         };
-        let coordinator = Coordinator { client: cx.shard_client(), shard, data_group };
-        // The groups of a coordinator that has just moved belong in the listing of its new node.
+        let coordinator = Coordinator { client: cx.shard_client(), data_group };
+        // A coordinator without a leader is in no listing, as in Kafka.
         if let Err(error) = coordinator.visit_groups(Some(cx.basin.id), keep).await
             && error != ErrorCode::NotCoordinator
         {

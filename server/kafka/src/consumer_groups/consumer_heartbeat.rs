@@ -154,7 +154,7 @@ fn entry(topic: &Topic) -> (TopicName, TopicInfo) {
 }
 
 fn topics_version(cx: &RequestContext) -> u64 {
-    cx.services().router.registry_view().topics_version()
+    cx.services().router.registry_view().topics_version(cx.basin.id)
 }
 
 /// Hashes the token's stream scope. Its operations do not matter, because every member has `read` in the basin.

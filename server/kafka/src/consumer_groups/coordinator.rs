@@ -1,4 +1,4 @@
-//! A worker's client for the group coordinators on its own node.
+//! A worker's client for the group coordinators on its own node, and for the rows of those on other nodes.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use coordinators::consumer_groups::{
 };
 use engine::event::{Op, Reply};
 use model::kafka::ErrorCode;
-use model::{BasinId, GroupId, Operation, SecretHash, ShardId};
+use model::{BasinId, GroupId, Operation, SecretHash};
 use node::shard_client::{AuthorizedClient, PendingReply, SubmitError, unexpected_reply};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
@@ -24,11 +24,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Committed offsets, and the partitions whose offsets an open transaction may still change.
 pub(super) type OffsetsPage = (Page<CommittedOffset>, Vec<TopicPartition>);
 
-/// The coordinator of one data group that this node leads.
+/// The coordinator of one data group. Only [`Self::read_replica`] works unless this node leads that group.
 #[derive(Clone, Copy)]
 pub(super) struct Coordinator<'a> {
     pub(super) client: AuthorizedClient<'a>,
-    pub(super) shard: ShardId,
     pub(super) data_group: GroupId,
 }
 
@@ -47,7 +46,13 @@ impl Coordinator<'_> {
     ) -> Result<(), ErrorCode> {
         let mut after = None;
         loop {
-            let response = self.call(GroupRequest::List { basin, after }).await?;
+            let response = match (self.call(GroupRequest::List { basin, after: after.clone() }).await, basin) {
+                // The coordinator is moving, and its next node may already have sent a listing without these groups.
+                (Err(ErrorCode::NotCoordinator), Some(basin)) => {
+                    self.read_replica(ReplicaRead::List { basin, after }).await?
+                }
+                (result, _) => result?,
+            };
             let GroupResponse::Groups(Page { items, has_more }) = response else { unexpected(&response) };
             after = items.last().map(|last| last.key.clone());
             visit(items)?;
@@ -57,9 +62,11 @@ impl Coordinator<'_> {
         }
     }
 
-    /// Reads from this node's replica, which need not be the leader and may lag.
+    /// Reads the committed rows, on whichever node coordinates them.
     pub(super) async fn read_replica(self, read: ReplicaRead) -> Result<GroupResponse, ErrorCode> {
-        self.call(GroupRequest::ReadReplica(read)).await
+        let reply = self.client.query_group(Op::consumer_group(self.data_group, GroupRequest::ReadReplica(read)));
+        let reply = tokio::time::timeout(REQUEST_TIMEOUT, reply).await;
+        response_of(reply.map_err(|_| ErrorCode::CoordinatorNotAvailable)?.unwrap_or_else(Reply::Failed))
     }
 
     /// Sends a request, within a timeout.
@@ -69,7 +76,7 @@ impl Coordinator<'_> {
     }
 
     fn submit(self, request: GroupRequest) -> Result<PendingReply, ErrorCode> {
-        self.client.submit_here(self.shard, Op::consumer_group(self.data_group, request)).map_err(|error| match error {
+        self.client.submit_here(Op::consumer_group(self.data_group, request)).map_err(|error| match error {
             SubmitError::QueueFull(_) => ErrorCode::CoordinatorNotAvailable,
             SubmitError::Unauthorized(failure) => ErrorCode::for_coordinator(&failure),
         })
@@ -87,18 +94,11 @@ impl<'a> Group<'a> {
     pub(super) fn resolve_replica(cx: &'a RequestContext, id: &str) -> Result<Self, ErrorCode> {
         authorize(cx)?;
         let (key, data_group) = (GroupKey::new(cx.basin.id, id)?, coordinator_group(cx, id));
-        let shard = cx.services().router.shard(data_group);
-        Ok(Self { coordinator: Coordinator { client: cx.shard_client(), shard, data_group }, key })
+        Ok(Self { coordinator: Coordinator { client: cx.shard_client(), data_group }, key })
     }
 
-    /// Returns the offsets of `partitions` from this node's replica, once that has all acknowledged commits.
-    pub(super) async fn read_replica(
-        &self,
-        cx: &RequestContext,
-        partitions: Vec<TopicPartition>,
-    ) -> Result<OffsetsPage, ErrorCode> {
-        let barrier = cx.services().read_barrier([self.coordinator.data_group].into_iter());
-        barrier.await.map_err(|_| ErrorCode::NotCoordinator)?;
+    /// Returns the offsets of `partitions`, on whichever node coordinates the group.
+    pub(super) async fn read_replica(&self, partitions: Vec<TopicPartition>) -> Result<OffsetsPage, ErrorCode> {
         let response = self.coordinator.read_replica(ReplicaRead::Offsets(self.key.clone(), partitions)).await?;
         Ok(offsets_of(response))
     }

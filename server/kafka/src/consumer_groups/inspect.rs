@@ -1,9 +1,9 @@
 //! Consumer groups and their lag for the admin API.
 //!
-//! Requests are never forwarded to a group coordinator. Every node has a replica of all rows, though, so it passes a
-//! read barrier and reads them locally. A token that is limited to some streams sees only their offsets, and only the
-//! groups that have such an offset.
+//! Any node serves them, by reading the rows of each Raft group on its leader. A token that is limited to some streams
+//! sees only their offsets, and only the groups that have such an offset.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -25,6 +25,7 @@ use model::{GroupId, Slot};
 use super::coordinator::{Coordinator, unexpected};
 use super::lag::{Position, partition_lags};
 use crate::inspect::{Inspector, is_in_page};
+use crate::topics::visit_data_groups;
 
 /// The maximum number of groups in a page. Each costs a scan of its offsets.
 const PAGE_GROUPS_MAX: usize = 100;
@@ -36,9 +37,8 @@ const TOPICS_MAX: usize = 100;
 /// Lists a page of the groups that the client may see.
 ///
 /// # Errors
-/// Fails if a Raft group has no leader, or this node's replica is not current.
+/// Fails if a Raft group has no leader.
 pub async fn list_groups(inspector: Inspector<'_>, query: &ListQuery) -> Result<ConsumerGroupList, ApiError> {
-    inspector.services.read_barrier(inspector.services.router.data_groups()).await?;
     let (mut groups, mut after) = (Vec::new(), None);
     loop {
         let mut candidates = select_candidates(inspector, query, after.as_ref()).await.map_err(replica_error)?;
@@ -70,7 +70,6 @@ pub async fn describe_group(
         ApiError::new(Code::ConsumerGroupNotFound, message)
     };
     let key = GroupKey::new(inspector.basin.id, id).map_err(|_| not_found())?;
-    inspector.services.read_barrier(inspector.services.router.data_groups()).await?;
     let page = query.offset..query.offset.saturating_add(query.limit);
     read_group(inspector, &key, page).await.map_err(replica_error)?.ok_or_else(not_found)
 }
@@ -82,8 +81,8 @@ async fn select_candidates(
     query: &ListQuery,
     after: Option<&GroupKey>,
 ) -> Result<BTreeSet<GroupKey>, ErrorCode> {
-    let mut candidates = BTreeSet::new();
-    for data_group in inspector.services.router.data_groups() {
+    let selected = &RefCell::new(BTreeSet::new());
+    let scan = |data_group| async move {
         let (mut cursor, mut has_more) = (None, true);
         while has_more {
             let read = ReplicaRead::List { basin: inspector.basin.id, after: cursor };
@@ -91,13 +90,16 @@ async fn select_candidates(
             let GroupResponse::Groups(page) = response else { unexpected(&response) };
             (cursor, has_more) = (page.items.last().map(|last| last.key.clone()), page.has_more);
             let keys = page.items.into_iter().map(|listing| listing.key);
+            let mut candidates = selected.borrow_mut();
             candidates.extend(keys.filter(|key| is_in_page(query, key.id()) && Some(key) > after));
             while candidates.len() > CANDIDATES_MAX {
                 candidates.pop_last();
             }
         }
-    }
-    Ok(candidates)
+        Ok(())
+    };
+    visit_data_groups(inspector.services, scan).await?;
+    Ok(selected.take())
 }
 
 /// Returns a group with the partitions at the positions in `page`, or `None` if it is missing or hidden.
@@ -284,12 +286,7 @@ fn member(identity: MemberIdentity, client_id: String, client_host: String) -> C
 }
 
 fn replica(inspector: Inspector<'_>, data_group: GroupId) -> Coordinator<'_> {
-    let Inspector { services, access, .. } = inspector;
-    Coordinator {
-        client: services.shard_client.authorized(access),
-        shard: services.router.shard(data_group),
-        data_group,
-    }
+    Coordinator { client: inspector.services.shard_client.authorized(inspector.access), data_group }
 }
 
 fn replica_error(error: ErrorCode) -> ApiError {

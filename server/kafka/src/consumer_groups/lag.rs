@@ -69,9 +69,8 @@ async fn sample(services: &Services) -> GroupsSample {
 /// Counts all groups by state, and returns those whose lag is sampled.
 async fn select_groups<'a>(services: &'a Services, sample: &mut GroupsSample) -> Vec<(Coordinator<'a>, GroupListing)> {
     let (mut active, mut empty) = (Vec::new(), Vec::new());
-    for (shard, data_group) in led_groups(services) {
-        let coordinator =
-            Coordinator { client: services.shard_client.authorized(&Access::INTERNAL), shard, data_group };
+    for data_group in led_groups(services) {
+        let coordinator = Coordinator { client: services.shard_client.authorized(&Access::INTERNAL), data_group };
         let visit = |page: Vec<GroupListing>| {
             for listing in page.into_iter().filter(|listing| listing.state != GroupState::Dead) {
                 *sample.counts.entry(listing.state).or_default() += 1;

@@ -136,7 +136,7 @@ async fn load(
         let partitions = collect_paced(partitions.into_iter()).await;
         for part in partitions.chunks(PAGE_ITEMS_MAX) {
             let page = match group.call_for_offsets(GroupOp::FetchOffsets(part.to_vec())).await {
-                Err(ErrorCode::NotCoordinator) => group.read_replica(cx, part.to_vec()).await,
+                Err(ErrorCode::NotCoordinator) => group.read_replica(part.to_vec()).await,
                 result => result,
             };
             keep(page?)?;

@@ -28,8 +28,8 @@ pub(crate) async fn remove_revoked_members(worker: Rc<Worker>) {
     let client = services.shard_client.authorized(&Access::INTERNAL);
     loop {
         let generation = tokens.generation();
-        for (shard, data_group) in led_groups(services) {
-            if let Err(error) = check_members(services, Coordinator { client, shard, data_group }).await {
+        for data_group in led_groups(services) {
+            if let Err(error) = check_members(services, Coordinator { client, data_group }).await {
                 tracing::debug!(%error, "cannot check the access tokens of group members; will retry");
             }
         }

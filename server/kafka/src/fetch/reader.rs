@@ -9,6 +9,7 @@ use bytes::Bytes;
 use engine::event::{Follow, Op, ReadLimits, ReadReply, Reply, StreamStatus, Target};
 use engine::read::committed::AbortedTransactions;
 use engine::stream::StreamKey;
+use kafka_protocol::messages::BrokerId;
 use model::kafka::ErrorCode;
 use node::memory::{BudgetClient, Charge, MemoryCategory};
 use node::shard_client::{PendingReply, SubmitError, unexpected_reply};
@@ -31,6 +32,8 @@ pub(super) struct PartitionReader {
     pub(super) is_stopped: bool,
     /// True if the partition's last buffer was dropped before a fetch claimed it. This fetch then waits for its read.
     pub(super) is_overdue: bool,
+    /// The broker from which the consumer should fetch the partition instead (KIP-392).
+    pub(super) preferred_replica: Option<BrokerId>,
 }
 
 /// The batches that follow a consumer's offset, and the read that continues them. It can outlive a fetch.
@@ -119,6 +122,14 @@ impl PartitionReader {
         Watermarks { log_start: *trim_point, last_stable: *stable_seq_num, high: tail.seq_num }
     }
 
+    /// Ends the fetch of this partition without records, and directs the consumer to `broker`.
+    pub(super) fn redirect(&mut self, broker: BrokerId) {
+        let buffer = &mut self.buffer;
+        (buffer.batches, buffer.bytes, buffer.read) = (VecDeque::new(), 0, None);
+        buffer.charge.resize(0);
+        (self.preferred_replica, self.is_stopped) = (Some(broker), true);
+    }
+
     /// Returns whether the consumer's offset is below the end that its isolation level allows.
     pub(super) const fn is_behind(&self) -> bool {
         self.buffer.offset < self.buffer.isolation().end_offset(&self.status)
@@ -159,7 +170,8 @@ impl PartitionReader {
             Some(committed) => committed.next_step(from_seq_num, &self.status).op(target, from_seq_num, limits),
             None => Op::Follow(Follow { target, from_seq_num, limits }),
         };
-        let pending = cx.shard_client().submit_here(route.shard, op).map_err(|error| match error {
+        let op = if self.partition.is_on_follower() { op.on_follower(0) } else { op };
+        let pending = cx.shard_client().submit_here(op).map_err(|error| match error {
             SubmitError::QueueFull(_) => ErrorCode::KafkaStorageError,
             SubmitError::Unauthorized(failure) => ErrorCode::for_partition(&failure),
         })?;

@@ -7,7 +7,7 @@ use kafka_protocol::messages::fetch_request::FetchTopic;
 use kafka_protocol::messages::fetch_response::{
     AbortedTransaction, FetchableTopicResponse, LeaderIdAndEpoch, NodeEndpoint, PartitionData,
 };
-use kafka_protocol::messages::{FetchRequest, FetchResponse, TopicName};
+use kafka_protocol::messages::{BrokerId, FetchRequest, FetchResponse, TopicName};
 use kafka_protocol::protocol::StrBytes;
 use model::kafka::{ErrorCode, TopicId};
 use node::memory::Charge;
@@ -94,6 +94,7 @@ impl ResponseBuilder {
             .with_high_watermark(kafka_offset(watermarks.high))
             .with_last_stable_offset(kafka_offset(watermarks.last_stable))
             .with_log_start_offset(kafka_offset(watermarks.log_start))
+            .with_preferred_read_replica(reader.preferred_replica.unwrap_or(BrokerId(-1)))
             .with_aborted_transactions(is_committed.then(|| aborted.collect()));
         self.push(key, partition, slices);
     }

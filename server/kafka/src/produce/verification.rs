@@ -102,7 +102,7 @@ impl Verification {
             pace().await;
             let Candidate { partition: (topic_id, _), ref route, guard } = candidate;
             let op = Op::producers(route.target.clone(), topic_id, ProducersAction::Check { producer, guard });
-            match submit_when_ready(cx, route.shard, op).await {
+            match submit_when_ready(cx, op).await {
                 Ok(reply) => submitted.push((candidate, reply)),
                 Err(refusal) => drop(self.results.insert(candidate.partition, Err(refusal))),
             }

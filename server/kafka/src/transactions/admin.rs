@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 
 use coordinators::transactions::{
-    ListFilter, Participant, TransactionDescription, TransactionOp, TransactionRequest, TransactionResponse,
-    TransactionState,
+    ListFilter, Participant, TransactionDescription, TransactionOp, TransactionResponse, TransactionState,
 };
 use kafka_protocol::messages::describe_transactions_response::{TopicData, TransactionState as DescribedTransaction};
 use kafka_protocol::messages::list_transactions_response::TransactionState as ListedTransaction;
@@ -106,7 +105,7 @@ async fn list(cx: &RequestContext, request: &ListTransactionsRequest) -> Result<
         return Ok(Vec::new());
     }
     let (filter, mut listed, mut memory) = (filter_of(request).await?, Vec::new(), ResponseMemory::new(cx));
-    for (_, data_group) in led_groups(cx.services()) {
+    for data_group in led_groups(cx.services()) {
         let keep = async |page: Vec<TransactionDescription>| {
             for item in page {
                 pace().await;
@@ -123,8 +122,8 @@ async fn list(cx: &RequestContext, request: &ListTransactionsRequest) -> Result<
             Ok(())
         };
         let coordinator = Coordinator::new(cx.services(), &cx.access, data_group);
-        match coordinator.visit(TransactionRequest::List, cx.basin.id, filter.is_only_unfinished(), keep).await {
-            // The IDs of a coordinator that has just moved belong in the listing of its new node.
+        match coordinator.visit(cx.basin.id, filter.is_only_unfinished(), keep).await {
+            // A coordinator without a leader is in no listing, as in Kafka.
             Ok(()) | Err(ErrorCode::NotCoordinator) => {}
             Err(code) => return Err(code),
         }

@@ -1,5 +1,6 @@
 //! A worker's client for the transaction coordinators.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use coordinators::transactions::{
 };
 use engine::event::{Op, Reply};
 use model::kafka::{ErrorCode, ProducerEpoch};
-use model::{BasinId, Failure, GroupId, Operation, Rejected, ShardId};
+use model::{BasinId, Failure, GroupId, Operation, Rejected};
 use node::auth::Access;
 use node::service::Services;
 use node::shard_client::{AuthorizedClient, unexpected_reply};
@@ -19,7 +20,7 @@ use peers::feature_level::FeatureLevel;
 
 use super::permissions::{authorize_end, may_end_all};
 use crate::context::RequestContext;
-use crate::topics::{coordinator_group, resolve_coordinator};
+use crate::topics::{coordinator_group, resolve_coordinator, visit_data_groups};
 
 /// The time after which a request fails with `COORDINATOR_NOT_AVAILABLE`.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
@@ -30,50 +31,58 @@ const END_ATTEMPTS_MAX: usize = 3;
 #[derive(Clone, Copy)]
 pub(crate) struct Coordinator<'a> {
     client: AuthorizedClient<'a>,
-    shard: ShardId,
     data_group: GroupId,
 }
 
 impl<'a> Coordinator<'a> {
     /// Returns the coordinator of a data group, for requests with the permissions of `access`.
     pub(crate) fn new(services: &'a Services, access: &'a Access, data_group: GroupId) -> Self {
-        Self { client: services.shard_client.authorized(access), shard: services.router.shard(data_group), data_group }
+        Self { client: services.shard_client.authorized(access), data_group }
     }
 
     /// Sends a request to this node's replica, within a timeout.
     ///
     /// # Errors
-    /// The coordinator's refusal, or `NOT_COORDINATOR` if the request needs the leader and this node is not the leader.
+    /// The coordinator's refusal, or `NOT_COORDINATOR` if this node is not the leader.
     pub(crate) async fn call(self, request: TransactionRequest) -> Result<TransactionResponse, ErrorCode> {
         within_timeout(self.call_and_wait(request)).await
     }
 
     /// Like [`Self::call`], without a timeout.
     pub(super) async fn call_and_wait(self, request: TransactionRequest) -> Result<TransactionResponse, ErrorCode> {
-        response_of(self.client.request_here(self.shard, Op::transaction(self.data_group, request)).await)
+        response_of(self.client.request_here(Op::transaction(self.data_group, request)).await)
     }
 
-    /// Passes each page of a basin's transactional IDs to `visit`. `request` is `TransactionRequest::List` or
-    /// `TransactionRequest::ReadReplica`.
+    /// Passes each page of a basin's transactional IDs to `visit`. They come from the coordinator if it is on this
+    /// node, and otherwise from its committed rows.
     ///
     /// # Errors
-    /// The errors of [`Self::call`] and of `visit`.
+    /// `NOT_COORDINATOR` if the group has no leader, and the errors of `visit`.
     pub(crate) async fn visit(
         self,
-        request: fn(ListRequest) -> TransactionRequest,
         basin: BasinId,
         only_unfinished: bool,
         mut visit: impl AsyncFnMut(Vec<TransactionDescription>) -> Result<(), ErrorCode>,
     ) -> Result<(), ErrorCode> {
         let mut after = None;
         loop {
-            let response = self.call(request(ListRequest { basin, after, only_unfinished })).await?;
+            let response = self.list(ListRequest { basin, after, only_unfinished }).await?;
             let TransactionResponse::Listed { items, resume_after } = response else { unexpected(&response) };
             visit(items).await?;
             if resume_after.is_none() {
                 return Ok(());
             }
             after = resume_after;
+        }
+    }
+
+    async fn list(self, list: ListRequest) -> Result<TransactionResponse, ErrorCode> {
+        match self.call(TransactionRequest::List(list.clone())).await {
+            Err(ErrorCode::NotCoordinator) => {
+                let read = Op::transaction(self.data_group, TransactionRequest::ReadReplica(list));
+                within_timeout(async { response_of(self.client.query_group(read).await) }).await
+            }
+            result => result,
         }
     }
 }
@@ -85,7 +94,7 @@ pub(super) async fn call_here(
     op: TransactionOp,
 ) -> Result<TransactionResponse, ErrorCode> {
     let request = TransactionRequest::Transaction(TransactionKey::new(cx.basin.id, id)?, op);
-    let (_, data_group) = resolve_coordinator(cx, id)?;
+    let data_group = resolve_coordinator(cx, id)?;
     Coordinator::new(cx.services(), &cx.access, data_group).call(request).await
 }
 
@@ -101,7 +110,7 @@ pub(super) async fn call_to_end(
     if may_end_all(cx) {
         return call_here(cx, id, op).await;
     }
-    let (key, (_, data_group)) = (TransactionKey::new(cx.basin.id, id)?, resolve_coordinator(cx, id)?);
+    let (key, data_group) = (TransactionKey::new(cx.basin.id, id)?, resolve_coordinator(cx, id)?);
     let mut permitted = BTreeSet::new();
     for _ in 0..END_ATTEMPTS_MAX {
         let request = TransactionRequest::Restricted(key.clone(), op.clone(), permitted);
@@ -122,7 +131,7 @@ pub(crate) async fn call_leader(
     let request = TransactionRequest::Transaction(TransactionKey::new(cx.basin.id, id)?, op);
     require_feature_level(cx).await?;
     let data_group = coordinator_group(cx, id);
-    let reply = cx.shard_client().request(cx.services().router.shard(data_group), Op::transaction(data_group, request));
+    let reply = cx.shard_client().request(Op::transaction(data_group, request));
     within_timeout(async { response_of(reply.await) }).await
 }
 
@@ -136,19 +145,16 @@ pub(crate) async fn find_unfinished(
     producer: ProducerEpoch,
     partition: &Participant,
 ) -> Result<Option<TransactionDescription>, ErrorCode> {
-    let barrier = services.read_barrier(services.router.data_groups()).await;
-    barrier.map_err(|failure| ErrorCode::for_coordinator(&failure))?;
-    let is_wanted = |item: &TransactionDescription| item.may_end(producer) && item.participants.contains(partition);
-    let mut found = None;
-    for data_group in services.router.data_groups() {
-        let visit = async |page: Vec<_>| {
-            found = found.take().or_else(|| page.into_iter().find(is_wanted));
+    let is_wanted = &|item: &TransactionDescription| item.may_end(producer) && item.participants.contains(partition);
+    let found = &Cell::new(None);
+    let search = |data_group| {
+        Coordinator::new(services, access, data_group).visit(basin, true, async move |page: Vec<_>| {
+            found.set(found.take().or_else(|| page.into_iter().find(is_wanted)));
             Ok(())
-        };
-        let coordinator = Coordinator::new(services, access, data_group);
-        coordinator.visit(TransactionRequest::ReadReplica, basin, true, visit).await?;
-    }
-    Ok(found)
+        })
+    };
+    visit_data_groups(services, search).await?;
+    Ok(found.take())
 }
 
 /// Checks that the client may use the transactional IDs of its basin.

@@ -1,16 +1,18 @@
-//! Open transactions for the admin API. Any node serves them from its own replicas, after a read barrier.
+//! Open transactions for the admin API. Any node serves them, by reading each Raft group on its leader.
 //!
 //! A token that is limited to some streams sees only the transactions that have partitions, all within its scope.
 
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::admin::{OpenTransaction, TransactionList};
 use api::query::ListQuery;
 use api::{ApiError, Code};
-use coordinators::transactions::{Participant, TransactionDescription, TransactionRequest};
+use coordinators::transactions::{Participant, TransactionDescription};
 
 use super::coordinator::Coordinator;
 use crate::inspect::{Inspector, is_in_page};
+use crate::topics::visit_data_groups;
 
 /// The maximum number of transactions in a page.
 const PAGE_TRANSACTIONS_MAX: usize = 100;
@@ -20,27 +22,32 @@ const NAMES_MAX: usize = 100;
 /// Lists a page of the unfinished transactions that the client may see.
 ///
 /// # Errors
-/// Fails if a Raft group has no leader, or this node's replica is not current.
+/// Fails if a Raft group has no leader.
 pub async fn list_transactions(inspector: Inspector<'_>, query: &ListQuery) -> Result<TransactionList, ApiError> {
     let Inspector { services, access, basin } = inspector;
-    services.read_barrier(services.router.data_groups()).await?;
-    let (mut page, limit, mut has_more) = (BTreeMap::new(), query.limit.min(PAGE_TRANSACTIONS_MAX), false);
+    let limit = query.limit.min(PAGE_TRANSACTIONS_MAX);
+    let (lowest, has_more) = (&RefCell::new(BTreeMap::new()), &Cell::new(false));
     // The IDs are spread over all groups, so this keeps the lowest ones of a complete scan.
-    let mut keep_lowest = async |items: Vec<TransactionDescription>| {
-        let matching = items.iter().filter(|item| is_in_page(query, item.key.id()));
+    let keep_lowest = &|items: Vec<TransactionDescription>| {
+        let (mut page, matching) = (lowest.borrow_mut(), items.iter().filter(|item| is_in_page(query, item.key.id())));
         for transaction in matching.filter_map(|item| summarize(inspector, item)) {
             page.insert(transaction.id.clone(), transaction);
-            has_more |= page.len() > limit && page.pop_last().is_some();
+            if page.len() > limit {
+                page.pop_last();
+                has_more.set(true);
+            }
         }
-        Ok(())
     };
-    for data_group in services.router.data_groups() {
-        let replica = Coordinator::new(services, access, data_group);
-        replica.visit(TransactionRequest::ReadReplica, basin.id, true, &mut keep_lowest).await.map_err(|error| {
-            ApiError::new(Code::HotServer, format!("this node cannot read the transactions now ({error}); retry"))
-        })?;
-    }
-    Ok(TransactionList { transactions: page.into_values().collect(), has_more })
+    let scan = |data_group| {
+        Coordinator::new(services, access, data_group).visit(basin.id, true, async move |items: Vec<_>| {
+            keep_lowest(items);
+            Ok(())
+        })
+    };
+    visit_data_groups(services, scan).await.map_err(|error| {
+        ApiError::new(Code::HotServer, format!("this node cannot read the transactions now ({error}); retry"))
+    })?;
+    Ok(TransactionList { transactions: lowest.take().into_values().collect(), has_more: has_more.get() })
 }
 
 /// Returns the summary of a transaction, or `None` if it is hidden from the client.

@@ -49,7 +49,7 @@ pub(crate) async fn run_marker_delivery(worker: Rc<Worker>) {
         capacity_freed: Notify::new(),
     });
     loop {
-        for (_, group) in led_groups(services) {
+        for group in led_groups(services) {
             if sender.polled_groups.borrow_mut().insert(group) {
                 tokio::task::spawn_local(Rc::clone(&sender).poll_coordinator(group));
             }
@@ -131,10 +131,9 @@ async fn write(
     match participant {
         Participant::Partition { topic_id, index } => {
             let Some(topic) = live_topic(services, &basin, *topic_id, *index).await? else { return Ok(()) };
-            let (shard, target) =
-                locate_partition(&services.router, &basin, &topic, *index).ok_or(Unavailable::Storage)?;
+            let target = locate_partition(&services.router, &basin, &topic, *index).ok_or(Unavailable::Storage)?;
             let client = services.shard_client.authorized(&Access::INTERNAL);
-            client.request(shard, Op::write_marker(target, *topic_id, *marker)).await.map(drop)
+            client.request(Op::write_marker(target, *topic_id, *marker)).await.map(drop)
         }
         Participant::Group(id) => write_to_group(services, &basin, id, *marker).await,
     }
@@ -165,7 +164,7 @@ async fn write_to_group(services: &Services, basin: &BasinInfo, id: &str, marker
     let Ok(key) = GroupKey::new(basin.id, id) else { return Ok(()) };
     let group = services.router.group(Slot::of_consumer_group(&basin.name, id));
     let op = Op::consumer_group(group, GroupRequest::WriteMarker(key, marker));
-    let reply = services.shard_client.authorized(&Access::INTERNAL).request(services.router.shard(group), op).await?;
+    let reply = services.shard_client.authorized(&Access::INTERNAL).request(op).await?;
     let is_done = matches!(reply, Reply::Coordinator(it) if *it == CoordinatorResponse::Groups(GroupResponse::Done));
     if is_done { Ok(()) } else { Err(Unavailable::Conflict.into()) }
 }

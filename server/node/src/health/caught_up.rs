@@ -1,22 +1,23 @@
 //! The check behind `/caughtupz`: all replicas are caught up, so the next node may be stopped.
 //!
-//! A stale success could cost the cluster its quorum, so nothing is cached. Each check fetches the commit index of
-//! every group from its leader, then waits for every node to apply that entry. See ADR 0039.
+//! The leaders' reports name the voters of each group, and show whether it has enough of them. A stale success could
+//! cost a group its quorum, though, and a report can be seconds old. Each check therefore also fetches the commit index
+//! of every group from its leader, and waits for each voter to apply that entry. See ADRs 0039 and 0071.
 //!
-//! With `?scope=node`, it waits only for this node. Kubernetes uses that as a startup probe (ADR 0048).
+//! With `?scope=node`, it waits only for this node's replicas. Kubernetes uses that as a startup probe (ADR 0048).
 
 use std::fmt;
 use std::time::Duration;
 
 use api::{ApiError, Code};
-use engine::event::{Op, Reply};
 use futures_util::future::join_all;
-use model::GroupId;
+use model::{GroupId, NodeId};
+use replication::control::Group;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::Health;
-use super::readiness::{NotReady, commit_index, has_applied};
+use super::readiness::{NotReady, commit_index};
 use crate::shard_client::ShardClient;
 use crate::shard_client::router::Router;
 
@@ -60,7 +61,7 @@ pub enum NotCaughtUp {
     NotReady(NotReady),
     /// This node cannot vote in this many groups.
     NonVoting(u64),
-    /// In this many groups, a replica is unreachable or lacks committed entries.
+    /// In this many groups, a replica is missing, is unreachable, or lacks committed entries.
     Lagging(usize),
 }
 
@@ -95,7 +96,8 @@ impl CaughtUpCheck {
             if started_at > requested_at {
                 return result;
             }
-            sleep_until(started_at + CHECK_INTERVAL_MIN).await;
+            let interval = CHECK_INTERVAL_MIN.max(INTERVAL_PER_GROUP * router.map().groups_count());
+            sleep_until(started_at + interval).await;
         }
         let started_at = Instant::now();
         let result = check_groups(scope, client, router, health).await;
@@ -115,29 +117,52 @@ async fn check_groups(
     if non_voting_count > 0 {
         return Err(NotCaughtUp::NonVoting(non_voting_count));
     }
-    let groups = health.readiness.groups().into_iter();
-    let checks = groups.map(|group| timeout(LAG_MAX, is_replicated(scope, client, router, group)));
-    let results = join_all(checks).await;
-    match results.iter().filter(|result| !matches!(result, Ok(true))).count() {
-        0 => Ok(()),
-        count => Err(NotCaughtUp::Lagging(count)),
+    let me = router.leaders().local_id();
+    // The reports must be current.
+    if client.has_peers() && !is_replicated(client, GroupId::METADATA, false, [me]).await {
+        return Err(NotCaughtUp::Lagging(1));
     }
+    let (map, is_cluster) = (router.map(), scope == CaughtUpScope::Cluster);
+    let under_replicated_count = if is_cluster { map.under_replicated().count() } else { 0 };
+    if under_replicated_count > 0 {
+        return Err(NotCaughtUp::Lagging(under_replicated_count));
+    }
+    let in_scope = |group: &Group| -> Vec<_> {
+        group.configuration().voters().filter(|voter| is_cluster || *voter == me).collect()
+    };
+    let groups: Vec<_> = map.groups().map(|it| (it.id, in_scope(it))).filter(|(_, nodes)| !nodes.is_empty()).collect();
+    for batch in groups.chunks(CONCURRENT_GROUPS_MAX) {
+        // A replica that receives entries but cannot send acknowledgements applies them too, and is of no use to a
+        // quorum. The leader must therefore have messages from all voters.
+        let checks = batch.iter().map(|(group, nodes)| is_replicated(client, *group, is_cluster, nodes.clone()));
+        let lagging_count = join_all(checks).await.into_iter().filter(|is_replicated| !is_replicated).count();
+        if lagging_count > 0 {
+            return Err(NotCaughtUp::Lagging(lagging_count));
+        }
+    }
+    Ok(())
 }
 
-/// Waits until every node in `scope` has applied the entries of `group` that are committed now.
-async fn is_replicated(scope: CaughtUpScope, client: &ShardClient, router: &Router, group: GroupId) -> bool {
-    if scope == CaughtUpScope::Node {
-        let Some(index) = commit_index(client, router, group, false).await else { return false };
-        return has_applied(client, router, group, index).await;
-    }
-    // A replica that receives entries but cannot send acknowledgements applies them too, and is of no use to a quorum.
-    let Some(index) = commit_index(client, router, group, true).await else { return false };
-    let Some(peers) = client.broadcast(&Op::AwaitApplied { group, index }) else { return false };
-    has_applied(client, router, group, index).await
-        && join_all(peers).await.iter().all(|reply| matches!(reply, Reply::Done))
+/// Returns true if `nodes` soon apply the entries of `group` that are committed now.
+async fn is_replicated(
+    client: &ShardClient,
+    group: GroupId,
+    needs_all: bool,
+    nodes: impl IntoIterator<Item = NodeId>,
+) -> bool {
+    let check = async {
+        let Some(index) = commit_index(client, group, needs_all).await else { return false };
+        let results = join_all(nodes.into_iter().map(|node| client.has_applied(node, group, index))).await;
+        results.into_iter().all(|has_applied| has_applied)
+    };
+    timeout(LAG_MAX, check).await.unwrap_or(false)
 }
 
+/// The number of groups that a check queries at a time, which leaves space in the queues for clients.
+const CONCURRENT_GROUPS_MAX: usize = 256;
 /// A replica that needs longer to apply a committed entry counts as behind.
 const LAG_MAX: Duration = Duration::from_secs(2);
 /// Minimum time between the starts of two checks on one worker.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// The same for each group of the cluster, because a check costs four requests per group.
+const INTERVAL_PER_GROUP: Duration = Duration::from_millis(1);

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 
 use api::admin::ClusterEvent;
-use peers::membership::NodeId;
+use model::NodeId;
 use telemetry::clock::now_ms;
 
 /// A bounded list of events in memory. At [`EVENTS_MAX`], each new event replaces the oldest.

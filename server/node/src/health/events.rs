@@ -9,9 +9,8 @@ use std::time::Duration;
 
 use commands::output::format_count;
 use engine::driver::SnapshotEvent;
-use model::GroupId;
+use model::{GroupId, NodeId};
 use peers::Peers;
-use peers::membership::NodeId;
 
 use super::Health;
 use super::event_log::EventLog;
@@ -26,7 +25,7 @@ pub async fn log_events(peers: &Peers, health: &Health) {
         if sample_number.is_multiple_of(SNAPSHOT_SAMPLES) {
             leaders.snapshot_events.take().iter().for_each(|(event, groups)| log_snapshots(*event, groups, events));
         }
-        let sample = |group| (group, leaders.leader_of(group).map(|leader| NodeId(leader.0)), leaders.term(group));
+        let sample = |group| (group, leaders.leader_of(group), leaders.term(group));
         for (change, terms) in history.update(leaders.groups().map(sample)) {
             change.log(&terms);
             change.record(terms.len(), events);
@@ -75,7 +74,7 @@ fn log_snapshots(event: SnapshotEvent, groups: &BTreeSet<GroupId>, events: &Even
         SnapshotEvent::Cancelled => {
             tracing::info!(groups, %group_ids, reason = "the leader is not ahead", "snapshot install cancelled");
         }
-        SnapshotEvent::Sent(peer) => tracing::info!(peer = %NodeId(peer.0), groups, %group_ids, "snapshot sent"),
+        SnapshotEvent::Sent(peer) => tracing::info!(%peer, groups, %group_ids, "snapshot sent"),
     }
 }
 

@@ -13,7 +13,7 @@ use model::{BasinConfig, BasinName, Failure, NamePrefix, Rejected};
 use super::{Caller, request_key};
 use crate::auth::Access;
 use crate::auth::list_filter::{VisibleListing, narrow};
-use crate::shard_client::router::{Router, check_not_deleting};
+use crate::shard_client::router::check_not_deleting;
 use crate::shard_client::{AuthorizedClient, unexpected_reply};
 
 impl Caller<'_> {
@@ -56,7 +56,7 @@ impl Caller<'_> {
     pub async fn ensure_basin(&self, basin: BasinName, spec: EnsureBasin) -> Result<(BasinInfo, Provision), ApiError> {
         self.check_location(spec.location.as_deref())?;
         self.services.require_feature_level_if(spec.config.needs_feature_level()).await?;
-        let ensured = ensure_basin(self.shard_client(), &self.services.router, basin, spec.config).await?;
+        let ensured = ensure_basin(self.shard_client(), basin, spec.config).await?;
         if ensured.1 == Provision::Updated {
             self.services.propagate_metadata().await?;
         }
@@ -85,7 +85,7 @@ impl Caller<'_> {
 
     /// Starts deleting a basin.
     pub async fn delete_basin(&self, basin: BasinName) -> Result<(), ApiError> {
-        self.shard_client().request(self.services.router.metadata_shard(), Op::DeleteBasin { basin }).await?;
+        self.shard_client().request(Op::DeleteBasin { basin }).await?;
         Ok(self.services.propagate_metadata().await?)
     }
 
@@ -104,7 +104,7 @@ impl Caller<'_> {
     }
 
     async fn basin_request(&self, op: Op) -> Result<(BasinInfo, Provision), ApiError> {
-        Ok(expect_basin(self.shard_client().request(self.services.router.metadata_shard(), op).await?))
+        Ok(expect_basin(self.shard_client().request(op).await?))
     }
 }
 
@@ -114,20 +114,19 @@ impl Caller<'_> {
 /// Returns the shard's failure.
 pub(crate) async fn ensure_basin(
     client: AuthorizedClient<'_>,
-    router: &Router,
     basin: BasinName,
     config: BasinConfig,
 ) -> Result<(BasinInfo, Provision), Failure> {
-    Ok(expect_basin(client.request(router.metadata_shard(), Op::EnsureBasin { basin, config }).await?))
+    Ok(expect_basin(client.request(Op::EnsureBasin { basin, config }).await?))
 }
 
 /// Creates a basin with `create_stream_on_append`, unless it already exists.
 ///
 /// # Errors
 /// Returns the shard's failure.
-pub async fn auto_create_basin(client: AuthorizedClient<'_>, router: &Router, basin: BasinName) -> Result<(), Failure> {
+pub async fn auto_create_basin(client: AuthorizedClient<'_>, basin: BasinName) -> Result<(), Failure> {
     let config = BasinConfig { create_stream_on_append: true, ..BasinConfig::default() };
-    match client.request(router.metadata_shard(), Op::CreateBasin { basin, config, request_key: None }).await {
+    match client.request(Op::CreateBasin { basin, config, request_key: None }).await {
         Ok(_) | Err(Failure::Rejected(Rejected::BasinExists(_))) => Ok(()),
         Err(failure) => Err(failure),
     }

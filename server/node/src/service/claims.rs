@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use model::{Failure, GroupId, NamePrefix, StreamName};
 
 use super::Services;
-use super::listing::{ListingSource, PageRange};
+use super::listing::{ListingSource, PageRange, cursor_after};
 use crate::auth::Access;
 use crate::shard_client::AuthorizedClient;
 
@@ -33,7 +33,6 @@ impl Services {
         range: PageRange<'_>,
     ) -> Result<StreamPage, Failure> {
         let (rows, has_more) = self.list_rows(client, source, basin.id, range).await?;
-        let cursor_after = |last: &StreamInfo| NamePrefix::of_stream(last.name.as_str()).expect("a name is a prefix");
         let mut page = StreamPage { next: rows.last().filter(|_| has_more).map(cursor_after), ..StreamPage::default() };
         let mut claimed = self.resolve_claims(client, basin, &rows).await;
         for row in rows {
@@ -68,16 +67,16 @@ impl Services {
         join_all(names.into_iter().map(request)).await.into_iter().flatten().collect()
     }
 
-    /// Periodically releases claims without a stream, while `owns_class` returns true. Never returns.
+    /// Periodically releases claims without a stream, in the groups of which this node has a replica. Never returns.
     ///
     /// Without this scan, a claim would remain forever if its stream is deleted on empty and the name is never
     /// requested again.
-    pub async fn release_orphaned_claims(&self, owns_class: impl Fn() -> bool) {
+    pub async fn release_orphaned_claims(&self) {
         let mut scan_duration = Duration::ZERO;
         loop {
             tokio::time::sleep(SCAN_PAUSE + 10 * scan_duration).await;
             let started = Instant::now();
-            let (mut after, mut has_more) = (NamePrefix::empty(), owns_class());
+            let (mut after, mut has_more) = (NamePrefix::empty(), true);
             while has_more {
                 let basins;
                 (basins, has_more) = self.router.basins().list(&NamePrefix::empty(), &after, PAGE_NAMES);
@@ -101,8 +100,8 @@ impl Services {
             let page = self.list_stream_page(client, ListingSource::Local, basin, range).await?;
             // Any request for such a stream releases its claim as a side effect.
             let request = |name: &StreamName| {
-                let (shard, target) = self.router.target(basin, name.clone());
-                client.request(shard, Op::GetStreamConfig { target })
+                let target = self.router.target(basin, name.clone());
+                client.request(Op::GetStreamConfig { target })
             };
             for names in page.orphaned_claims.chunks(RELEASES_MAX) {
                 join_all(names.iter().map(request)).await;

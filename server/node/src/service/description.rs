@@ -6,6 +6,7 @@ use engine::event::{BasinInfo, Op, ReplicaState, Reply, StoredRange, StreamLayou
 use model::StreamName;
 use model::config::MeteredClass;
 use peers::Peers;
+use replication::membership;
 
 use super::Caller;
 use crate::shard_client::unexpected_reply;
@@ -16,8 +17,8 @@ impl Caller<'_> {
     /// # Errors
     /// The same errors as for the stream's configuration.
     pub async fn describe_stream(&self, basin: &BasinInfo, name: StreamName) -> Result<StreamDescription, ApiError> {
-        let (shard, target) = self.services.router.target(basin, name);
-        let reply = self.shard_client().request(shard, Op::DescribeStream { target }).await?;
+        let target = self.services.router.target(basin, name);
+        let reply = self.shard_client().request(Op::DescribeStream { target }).await?;
         let Reply::Layout(layout) = reply else { unexpected_reply("a stream description", &reply) };
         let replicas = match self.services.shard_client.peers() {
             Some(peers) => cluster_replicas(peers, &layout),
@@ -57,15 +58,16 @@ fn cluster_replicas(peers: &Peers, layout: &StreamLayout) -> Vec<Replica> {
     let owner = peers.leaders.remote_leader(layout.group).unwrap_or(peers.me);
     let owner = [ReplicaState { id: owner, is_leader: true, lag_entries: Some(0) }];
     let states = if layout.replicas.is_empty() { &owner[..] } else { &layout.replicas };
+    let map = peers.map();
     let describe = |state: &ReplicaState| {
-        // During a membership change, the leader can know a node that this one does not.
-        let member = peers.membership.member(state.id);
-        let role = match (state.is_leader, member.is_some_and(|member| peers.membership.has_vote(member))) {
+        // During a move, the leader can know a member that this node's map does not have yet.
+        let member = map.group(layout.group).and_then(|group| group.configuration().member(state.id));
+        let role = match (state.is_leader, member.is_some_and(|member| member.role != membership::Role::Learner)) {
             (true, _) => Role::Leader,
             (false, true) => Role::Follower,
             (false, false) => Role::Learner,
         };
-        let node = member.map_or_else(|| format!("{:016x}", state.id.0), |member| member.address.clone());
+        let node = map.node(state.id).map_or_else(|| state.id.to_string(), |node| node.facts.address.clone());
         Replica { node, role, reachable: state.lag_entries.is_some(), lag_entries: state.lag_entries }
     };
     states.iter().map(describe).collect()

@@ -1,8 +1,8 @@
 //! The cluster's feature level, which keeps new formats out of the log until every node can read them.
 //!
 //! An older follower cannot decode the formats of a later version, and would stop replicating. After an upgrade, the
-//! level is therefore raised only on first use, and only once every member has shown support in a handshake. A new
-//! cluster starts at the highest level that all of its nodes support.
+//! level is therefore raised only once every member has shown support in a handshake: to level 3 at once, and to a
+//! lower one on first use. A new cluster starts at the highest level that all of its nodes support.
 //!
 //! The level is stored in the metadata group and never falls. The nodes reject a peer that does not support it.
 
@@ -68,7 +68,7 @@ impl Services {
     /// Fails if the group has no leader, or has no space for the change.
     pub async fn registry_request(&self, request: RegistryRequest) -> Result<RegistryResponse, Failure> {
         let client = self.shard_client.authorized(&Access::INTERNAL);
-        let reply = client.request(self.router.metadata_shard(), Op::cluster(request)).await?;
+        let reply = client.request(Op::registry(request)).await?;
         let Reply::Coordinator(response) = reply else { unexpected_reply("a cluster request", &reply) };
         match *response {
             CoordinatorResponse::Registry(response) => Ok(response),

@@ -10,7 +10,7 @@ use std::time::Duration;
 use api::{ApiError, Code};
 use engine::event::{BasinInfo, LeaseInfo, LeaseRequest, Op, Reply, Target};
 use model::lease::{LeaseDuration, LeaseHolder};
-use model::{Failure, FencingToken, ShardId, StreamName, Unavailable};
+use model::{Failure, FencingToken, StreamName, Unavailable};
 use ring::rand::{SecureRandom, SystemRandom};
 use tokio::time::Instant;
 
@@ -129,21 +129,21 @@ pub async fn execute_lease_command(
     command: LeaseCommand,
 ) -> Result<LeaseOutcome, ApiError> {
     check_not_deleting(basin)?;
-    let (shard, target) = caller.services.router.target(basin, stream);
+    let target = caller.services.router.target(basin, stream);
     let (reply, token) = match command {
         LeaseCommand::Acquire(holder, duration, wait) => {
             let token = new_token()?;
             let request = LeaseRequest::Acquire { holder, duration, token: token.clone() };
-            (acquire(caller, shard, &target, request, wait).await?, Some(token))
+            (acquire(caller, &target, request, wait).await?, Some(token))
         }
         LeaseCommand::Renew(token, duration) => {
-            (send_lease_request(caller, shard, &target, LeaseRequest::Renew { token, duration }).await?, None)
+            (send_lease_request(caller, &target, LeaseRequest::Renew { token, duration }).await?, None)
         }
         LeaseCommand::Release(token) => {
-            (send_lease_request(caller, shard, &target, LeaseRequest::Release { token }).await?, None)
+            (send_lease_request(caller, &target, LeaseRequest::Release { token }).await?, None)
         }
         LeaseCommand::Inspect => {
-            let reply = send_lease_request(caller, shard, &target, LeaseRequest::Inspect).await?;
+            let reply = send_lease_request(caller, &target, LeaseRequest::Inspect).await?;
             let Reply::Lease(lease) = reply else { unexpected_reply("a lease inspection", &reply) };
             return Ok(LeaseOutcome::Inspected(lease));
         }
@@ -158,19 +158,13 @@ pub async fn execute_lease_command(
     })
 }
 
-async fn send_lease_request(
-    caller: Caller<'_>,
-    shard: ShardId,
-    target: &Target,
-    request: LeaseRequest,
-) -> Result<Reply, Failure> {
-    caller.shard_client().request(shard, Op::Lease { target: target.clone(), request }).await
+async fn send_lease_request(caller: Caller<'_>, target: &Target, request: LeaseRequest) -> Result<Reply, Failure> {
+    caller.shard_client().request(Op::Lease { target: target.clone(), request }).await
 }
 
 /// Retries until the lease is granted or the wait expires. Waiters are not queued: the first to retry gets the lease.
 async fn acquire(
     caller: Caller<'_>,
-    shard: ShardId,
     target: &Target,
     request: LeaseRequest,
     wait: Duration,
@@ -178,7 +172,7 @@ async fn acquire(
     let until = Instant::now() + wait;
     let mut waiting = None;
     loop {
-        let reply = send_lease_request(caller, shard, target, request.clone()).await?;
+        let reply = send_lease_request(caller, target, request.clone()).await?;
         let Reply::LeaseHeld(lease) = &reply else { return Ok(reply) };
         let remaining = until.saturating_duration_since(Instant::now());
         if remaining.is_zero() {

@@ -1,13 +1,11 @@
-//! The sources of a stream listing.
+//! The rows of a stream listing.
 //!
-//! A node normally lists its own replicas after a read barrier, which takes one request for each shard. A node that is
-//! catching up would wait for a long time, so it requests each group's streams from that group's leader instead.
-
-use std::time::Duration;
+//! A single server merges one page from each shard. In a cluster, each group's leader supplies the names of its group.
+//! Names hash evenly, so a page needs only a few from each. A group that has more of them is queried again.
 
 use engine::event::{Op, Reply, StreamInfo};
 use futures_util::future::join_all;
-use model::{BasinId, Failure, NamePrefix};
+use model::{BasinId, Failure, GroupId, NamePrefix};
 
 use super::Services;
 use crate::shard_client::{AuthorizedClient, unexpected_reply};
@@ -15,7 +13,7 @@ use crate::shard_client::{AuthorizedClient, unexpected_reply};
 /// The replicas that serve a listing.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum ListingSource {
-    /// The replicas of this node.
+    /// The replicas of this node. In a cluster, they have only some groups, and may lag.
     Local,
     /// The leader of each group.
     Leaders,
@@ -30,54 +28,88 @@ pub(super) struct PageRange<'a> {
     pub(super) limit: usize,
 }
 
+/// Streams and claims in name order, and true if there are more.
+type Rows = (Vec<StreamInfo>, bool);
+
 impl Services {
     /// Returns a source that has every stream whose creation has been acknowledged.
-    pub(super) async fn linearizable_listing_source(&self) -> Result<ListingSource, Failure> {
-        let barrier = self.read_barrier(self.router.data_groups());
-        if !self.shard_client.can_forward_listings() {
-            return barrier.await.map(|()| ListingSource::Local);
-        }
-        let has_caught_up = matches!(tokio::time::timeout(BARRIER_TIME_MAX, barrier).await, Ok(Ok(())));
-        Ok(if has_caught_up { ListingSource::Local } else { ListingSource::Leaders })
+    pub(super) fn linearizable_listing_source(&self) -> ListingSource {
+        if self.shard_client.has_peers() { ListingSource::Leaders } else { ListingSource::Local }
     }
 
-    /// Returns the streams and claims of a page in name order, and true if there are more.
+    /// Returns the rows of a page.
     pub(super) async fn list_rows(
         &self,
         client: AuthorizedClient<'_>,
         source: ListingSource,
         basin_id: BasinId,
         range: PageRange<'_>,
-    ) -> Result<(Vec<StreamInfo>, bool), Failure> {
-        let limit = range.limit;
-        let request = |shard, group| {
-            let (prefix, start_after) = (range.prefix.clone(), range.start_after.clone());
-            let op = match group {
-                Some(group) => Op::ListGroupStreams { group, basin_id, prefix, start_after, limit },
-                None => Op::ListStreams { basin_id, prefix, start_after, limit },
-            };
-            client.request(shard, op)
-        };
-        let requests: Vec<_> = match source {
-            ListingSource::Local => self.router.shards().map(|shard| request(shard, None)).collect(),
-            ListingSource::Leaders => {
-                self.router.data_groups().map(|group| request(self.router.shard(group), Some(group))).collect()
+    ) -> Result<Rows, Failure> {
+        match source {
+            ListingSource::Local => {
+                let (prefix, start_after) = (range.prefix.clone(), range.start_after.clone());
+                let op = Op::ListStreams { basin_id, prefix, start_after, limit: range.limit };
+                let mut page = Rows::default();
+                for reply in join_all(self.router.shards().map(|shard| client.request_shard(shard, op.clone()))).await {
+                    let (rows, has_more) = rows_of(reply?);
+                    page.0.extend(rows);
+                    page.1 |= has_more;
+                }
+                keep_first(&mut page, range.limit);
+                Ok(page)
             }
-        };
-        let (mut rows, mut has_more) = (Vec::new(), false);
-        for reply in join_all(requests).await {
-            let (part, more) = rows_of(reply?);
-            rows.extend(part);
-            has_more |= more;
+            ListingSource::Leaders => {
+                let list = |group, start_after, limit| {
+                    let op = Op::ListGroupStreams { group, basin_id, prefix: range.prefix.clone(), start_after, limit };
+                    async move { client.query_group(op).await.map(rows_of) }
+                };
+                merge_groups(self.router.data_groups(), range, list).await
+            }
         }
-        rows.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        has_more |= rows.len() > limit;
-        rows.truncate(limit);
-        Ok((rows, has_more))
     }
 }
 
-fn rows_of(reply: Reply) -> (Vec<StreamInfo>, bool) {
+/// Returns the first rows of all groups. `list` returns a number of rows of one group that follow a name.
+async fn merge_groups<F: Future<Output = Result<Rows, Failure>>>(
+    groups: impl Iterator<Item = GroupId>,
+    range: PageRange<'_>,
+    list: impl Fn(GroupId, NamePrefix, usize) -> F,
+) -> Result<Rows, Failure> {
+    let mut cursors: Vec<_> = groups.map(|group| (group, range.start_after.clone())).collect();
+    let (mut page, mut quota_min) = (Rows::default(), GROUP_ROWS_MIN);
+    while !cursors.is_empty() {
+        let quota = (2 * range.limit / cursors.len() + quota_min).min(range.limit);
+        let mut unfinished = Vec::new();
+        for batch in cursors.chunks(CONCURRENT_GROUPS_MAX) {
+            let parts = join_all(batch.iter().map(|(group, after)| list(*group, after.clone(), quota))).await;
+            for ((group, _), part) in batch.iter().zip(parts) {
+                let (rows, has_more) = part?;
+                unfinished.extend(rows.last().filter(|_| has_more).map(|last| (*group, cursor_after(last))));
+                page.0.extend(rows);
+            }
+            keep_first(&mut page, range.limit);
+        }
+        let last = page.0.last().filter(|_| page.0.len() == range.limit).map(|last| last.name.as_str());
+        let is_beyond_page = |(_, after): &(GroupId, NamePrefix)| last.is_some_and(|last| last <= after.as_str());
+        page.1 |= unfinished.iter().any(is_beyond_page);
+        cursors = unfinished.into_iter().filter(|cursor| !is_beyond_page(cursor)).collect();
+        quota_min *= 2;
+    }
+    Ok(page)
+}
+
+/// Returns the cursor for the names that follow a row.
+pub(super) fn cursor_after(row: &StreamInfo) -> NamePrefix {
+    NamePrefix::of_stream(row.name.as_str()).expect("a name is a prefix")
+}
+
+fn keep_first((rows, has_more): &mut Rows, limit: usize) {
+    rows.sort_by(|a, b| a.name.cmp(&b.name));
+    *has_more |= rows.len() > limit;
+    rows.truncate(limit);
+}
+
+fn rows_of(reply: Reply) -> Rows {
     if let Reply::GroupStreams(rows, has_more) = reply {
         return (rows.into_iter().map(|(row, claimed_by)| StreamInfo { claimed_by, ..row }).collect(), has_more);
     }
@@ -85,5 +117,54 @@ fn rows_of(reply: Reply) -> (Vec<StreamInfo>, bool) {
     (rows, has_more)
 }
 
-/// Time that a listing waits for this node's replicas. A follower learns of a commit within one heartbeat interval.
-const BARRIER_TIME_MAX: Duration = Duration::from_millis(250);
+/// The rows that a group supplies beyond twice its share of a page, so that a second query is rare.
+const GROUP_ROWS_MIN: usize = 8;
+/// The number of groups that one listing queries at a time.
+const CONCURRENT_GROUPS_MAX: usize = 128;
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    /// Lists the first names of 0 to `names_count`, which `group_of` spreads over 200 groups. Returns their number,
+    /// whether there are more, and the number of rows that the groups have sent.
+    async fn list(names_count: u32, limit: usize, group_of: fn(u32) -> u32) -> (usize, bool, usize) {
+        let row = |number: u32| {
+            let name = format!("{number:06}").as_str().try_into().expect("a name");
+            StreamInfo { name, created_at_ms: 0, deleted_at_ms: None, cipher: None, claimed_by: None }
+        };
+        let (empty, sent_count) = (NamePrefix::empty(), Cell::new(0));
+        let list_group = |group: GroupId, after: NamePrefix, limit: usize| {
+            let all = (0..names_count).filter(|number| group_of(*number) == group.0).map(row);
+            let mut rest = all.filter(|row| row.name.as_str() > after.as_str());
+            let rows: Vec<_> = rest.by_ref().take(limit).collect();
+            sent_count.set(sent_count.get() + rows.len());
+            std::future::ready(Ok((rows, rest.next().is_some())))
+        };
+        let range = PageRange { prefix: &empty, start_after: &empty, limit };
+        let (rows, has_more) = merge_groups((0..200).map(GroupId), range, list_group).await.expect("no group fails");
+        assert!(rows.iter().zip(0..).all(|(listed, number)| listed.name == row(number).name), "no name is skipped");
+        (rows.len(), has_more, sent_count.get())
+    }
+
+    #[tokio::test]
+    async fn a_page_of_evenly_spread_names_takes_a_few_rows_from_each_group() {
+        assert_eq!(list(10_000, 1000, |number| number % 200).await, (1000, true, 200 * 18));
+    }
+
+    #[tokio::test]
+    async fn a_page_is_complete_even_if_one_group_has_all_of_its_names() {
+        let (count, has_more, _) = list(3000, 1000, |number| if number < 1500 { 7 } else { number % 200 }).await;
+        assert_eq!((count, has_more), (1000, true));
+    }
+
+    #[tokio::test]
+    async fn only_a_page_with_the_last_name_has_no_more() {
+        for (names_count, expected) in [(99, (99, false)), (100, (100, false)), (101, (100, true))] {
+            let (count, has_more, _) = list(names_count, 100, |_| 7).await;
+            assert_eq!((count, has_more), expected);
+        }
+    }
+}

@@ -34,7 +34,7 @@ impl Caller<'_> {
                 (page, Some(name))
             }
         };
-        let source = self.services.linearizable_listing_source().await?;
+        let source = self.services.linearizable_listing_source();
         let (mut streams, mut next) = (Vec::new(), Some(start_after));
         // Claims without a stream can leave a page short, so continue until it is full.
         while let Some(after) = next.take_if(|_| streams.len() < limit) {
@@ -67,8 +67,8 @@ impl Caller<'_> {
         self.services.require_feature_level_if(config.needs_feature_level()).await?;
         let request_key = request_token.map(|token| request_key(token, &json::stream_config(&config)));
         let spec = stream_spec(basin, &config);
-        let (shard, target) = self.services.router.target(basin, name);
-        self.expect_stream(self.shard_client().request(shard, Op::CreateStream { target, spec, request_key }).await?)
+        let target = self.services.router.target(basin, name);
+        self.expect_stream(self.shard_client().request(Op::CreateStream { target, spec, request_key }).await?)
     }
 
     /// Creates a stream, or replaces its configuration.
@@ -91,8 +91,8 @@ impl Caller<'_> {
         basin: &BasinInfo,
         name: StreamName,
     ) -> Result<Arc<ResolvedStreamConfig>, ApiError> {
-        let (shard, target) = self.services.router.target(basin, name);
-        expect_config(self.shard_client().request(shard, Op::GetStreamConfig { target }).await?)
+        let target = self.services.router.target(basin, name);
+        expect_config(self.shard_client().request(Op::GetStreamConfig { target }).await?)
     }
 
     /// Changes a stream's configuration. Reset fields get the basin's current defaults.
@@ -104,15 +104,15 @@ impl Caller<'_> {
     ) -> Result<Arc<ResolvedStreamConfig>, ApiError> {
         self.services.require_feature_level_if(change.needs_feature_level()).await?;
         let defaults: StreamConfig = basin.config.default_stream_config.clone().unwrap_or_default();
-        let (shard, target) = self.services.router.target(basin, name);
+        let target = self.services.router.target(basin, name);
         let op = Op::ReconfigureStream { target, change: Box::new(change), defaults };
-        expect_config(self.shard_client().request(shard, op).await?)
+        expect_config(self.shard_client().request(op).await?)
     }
 
     /// Starts deleting a stream.
     pub async fn delete_stream(&self, basin: &BasinInfo, name: StreamName) -> Result<(), ApiError> {
-        let (shard, target) = self.services.router.target(basin, name);
-        self.shard_client().request(shard, Op::DeleteStream { target }).await?;
+        let target = self.services.router.target(basin, name);
+        self.shard_client().request(Op::DeleteStream { target }).await?;
         Ok(())
     }
 
@@ -120,8 +120,8 @@ impl Caller<'_> {
     pub async fn check_tail(&self, basin: &BasinInfo, name: StreamName) -> Result<Position, ApiError> {
         check_not_deleting(basin)?;
         let create = basin.config.create_stream_on_read.then(|| stream_spec(basin, &StreamConfig::default()));
-        let (shard, target) = self.services.router.target(basin, name);
-        let reply = self.shard_client().request(shard, Op::CheckTail { target, create }).await?;
+        let target = self.services.router.target(basin, name);
+        let reply = self.shard_client().request(Op::CheckTail { target, create }).await?;
         let Reply::Tail(tail) = reply else { unexpected_reply("a check-tail", &reply) };
         Ok(tail)
     }
@@ -171,9 +171,9 @@ pub(crate) async fn ensure_stream(
     name: StreamName,
     config: &StreamConfig,
 ) -> Result<(StreamInfo, Provision), Failure> {
-    let (shard, target) = router.target(basin, name);
+    let target = router.target(basin, name);
     let spec = stream_spec(basin, config);
-    let reply = client.request(shard, Op::EnsureStream { target, spec }).await?;
+    let reply = client.request(Op::EnsureStream { target, spec }).await?;
     let Reply::Stream(stream, provision) = reply else { unexpected_reply("a stream request", &reply) };
     Ok((stream, provision))
 }

@@ -69,10 +69,7 @@ impl Caller<'_> {
             network_policy,
         };
         self.shard_client()
-            .request(
-                self.services.router.metadata_shard(),
-                Op::IssueToken { token: Arc::new(token), issuer: self.services.authenticator.issuer(self.access) },
-            )
+            .request(Op::IssueToken { token: Arc::new(token), issuer: self.services.authenticator.issuer(self.access) })
             .await?;
         Ok(secret)
     }
@@ -85,9 +82,7 @@ impl Caller<'_> {
         self.access
             .authorize(Operation::RevokeAccessToken, AccessTarget { token: Some(&id), ..AccessTarget::default() })?;
         let last_administrator = self.services.authenticator.last_administrator_policy();
-        self.shard_client()
-            .request(self.services.router.metadata_shard(), Op::RevokeToken { id, last_administrator })
-            .await?;
+        self.shard_client().request(Op::RevokeToken { id, last_administrator }).await?;
         Ok(self.services.propagate_metadata().await?)
     }
 }

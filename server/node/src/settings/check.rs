@@ -2,6 +2,8 @@
 //!
 //! A message about one setting begins with `<setting> is `, so that the caller can add the value's source.
 
+use std::net::SocketAddr;
+
 use anyhow::bail;
 use commands::size::ByteSize;
 use model::claim::CLASS_SHARDS_MAX;
@@ -32,6 +34,7 @@ impl Settings {
             self.check_peer_listen()?;
         }
         self.check_join()?;
+        self.check_peer_advertise()?;
         self.check_kafka()?;
         self.check_tls()?;
         if !api::json::is_location(&self.location) {
@@ -83,6 +86,13 @@ impl Settings {
     }
 }
 
+/// Returns whether a peer address has a host and a port, and fits in a node's row of the cluster map.
+fn is_host_and_port(address: &str) -> bool {
+    let is_valid =
+        |(host, port): (&str, &str)| (1..=255).contains(&host.len()) && port.parse::<u16>().is_ok_and(|port| port > 0);
+    address.rsplit_once(':').is_some_and(is_valid)
+}
+
 impl Settings {
     /// Returns whether the client port uses TLS.
     #[must_use]
@@ -101,10 +111,15 @@ impl Settings {
     }
 
     fn check_join(&self) -> anyhow::Result<()> {
+        if !matches!(self.replication_factor, 3 | 5) {
+            bail!("replication-factor is {}, but must be 3 or 5", self.replication_factor);
+        }
         let has_secret = JoinSecret::read(&self.join_secret_file)?.is_some();
         let requirement = match self.peer_listen.get() {
             _ if self.join.is_empty() => return Ok(()),
-            _ if !matches!(self.join_addresses().len(), 3 | 5) => "must list three or five nodes, including this one",
+            _ if !self.join_addresses().iter().all(|address| is_host_and_port(address)) => {
+                "must list addresses of the form HOST:PORT, separated by commas"
+            }
             None => "requires --peer-listen with the address of this node",
             Some(address) if self.peer_listen.is_resolved() && !address.ip().is_loopback() && !has_secret => {
                 "requires --join-secret-file with the same secret on all nodes, so that no other host can pose \
@@ -113,6 +128,15 @@ impl Settings {
             Some(_) => return Ok(()),
         };
         bail!("join is `{}`, but {requirement}", self.join)
+    }
+
+    fn check_peer_advertise(&self) -> anyhow::Result<()> {
+        let address = &self.peer_advertise;
+        let is_wildcard = address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_unspecified());
+        if !address.is_empty() && (is_wildcard || !is_host_and_port(address)) {
+            bail!("peer-advertise is `{address}`, but must be the HOST:PORT at which other nodes reach this node");
+        }
+        Ok(())
     }
 
     /// Checks the engine's limits early. The engine itself would check them only after the port is bound.

@@ -150,6 +150,12 @@ impl OptionalListen {
         self.0.as_deref().copied()
     }
 
+    /// Returns the host name, if there is one and it is not resolved yet.
+    #[must_use]
+    pub fn name(&self) -> Option<&str> {
+        self.0.as_ref()?.name()
+    }
+
     /// Returns false while [`OptionalListen::get`] has a placeholder for a host name.
     #[must_use]
     pub fn is_resolved(&self) -> bool {

@@ -8,26 +8,23 @@ use std::time::Duration;
 use engine::event::{ClassRequest, Op, Reply, Target};
 use engine::storage_class::{ClassRouter, RoutingStep};
 use model::claim::Redirect;
-use model::{Failure, GroupId, ShardId, Unavailable};
+use model::{Failure, GroupId, Unavailable};
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{AuthorizedClient, into_result};
 
-/// The shard and group of a stream, if it is not in the group that its name hashes to.
+/// The group of a stream, if it is not the group that its name hashes to.
 #[derive(Debug, Clone, Copy)]
-pub struct StreamLocation(Option<(ShardId, GroupId)>);
+pub struct StreamLocation(Option<GroupId>);
 
 impl StreamLocation {
     /// The stream is in the group that its name hashes to.
     pub(super) const BY_NAME: Self = Self(None);
 
-    /// Redirects a shard and target to this location, for later requests to the same stream.
-    pub fn redirect(self, shard: ShardId, target: Target) -> (ShardId, Target) {
-        match self.0 {
-            Some((shard, group)) => (shard, Target { group, ..target }),
-            None => (shard, target),
-        }
+    /// Redirects a target to this location, for later requests to the same stream.
+    pub fn redirect(self, target: Target) -> Target {
+        Target { group: self.0.unwrap_or(target.group), ..target }
     }
 }
 
@@ -37,7 +34,7 @@ impl StreamLocation {
 pub(super) struct LocationCache(RefCell<Vec<(u64, Option<GroupId>)>>);
 
 impl LocationCache {
-    fn get(&self, target: &Target) -> Option<GroupId> {
+    pub(super) fn get(&self, target: &Target) -> Option<GroupId> {
         let hints = self.0.borrow();
         if hints.is_empty() {
             return None;
@@ -65,11 +62,11 @@ impl AuthorizedClient<'_> {
     ///
     /// # Errors
     /// See [`AuthorizedClient::request`].
-    pub async fn request_and_locate(self, shard: ShardId, op: Op) -> Result<(Reply, StreamLocation), Failure> {
+    pub async fn request_and_locate(self, op: Op) -> Result<(Reply, StreamLocation), Failure> {
         if self.is_direct(&op) {
-            return into_result(self.submit_or_busy(shard, op)?.await).map(|reply| (reply, StreamLocation::BY_NAME));
+            return into_result(self.submit(op)?.await).map(|reply| (reply, StreamLocation::BY_NAME));
         }
-        self.request_routed(shard, op).await
+        self.request_routed(op).await
     }
 
     pub(super) fn may_be_in_class(self, op: &Op) -> bool {
@@ -78,11 +75,7 @@ impl AuthorizedClient<'_> {
 
     /// Locates a stream and sends it a request. The future is boxed, so that clusters without storage classes do not
     /// pay for its size.
-    pub(super) fn search(
-        self,
-        shard: ShardId,
-        op: Op,
-    ) -> Pin<Box<impl Future<Output = Result<(Reply, StreamLocation), Failure>>>> {
+    pub(super) fn search(self, op: Op) -> Pin<Box<impl Future<Output = Result<(Reply, StreamLocation), Failure>>>> {
         Box::pin(async move {
             let hints = &self.client.0.hints;
             let hint = op.target().and_then(|target| hints.get(target));
@@ -90,8 +83,8 @@ impl AuthorizedClient<'_> {
             let mut until = None;
             let (result, found) = loop {
                 let class = op.group().filter(|group| group.is_class_group());
-                let result = match class.map_or(Ok(shard), |group| self.shard_of(group)) {
-                    Ok(shard) => self.request_leader(shard, op).await,
+                let result = match class.map_or(Ok(()), |group| self.check_class(group)) {
+                    Ok(()) => self.request_leader(op).await,
                     Err(failure) => Err(failure),
                 };
                 op = match search.on_result(result, || self.placement_shards_count()) {
@@ -109,7 +102,7 @@ impl AuthorizedClient<'_> {
             if found != hint {
                 hints.insert(search.target(), found);
             }
-            let found = found.and_then(|group| Some((self.shard_of(group).ok()?, group)));
+            let found = found.filter(|group| self.check_class(*group).is_ok());
             result.map(|reply| (reply, StreamLocation(found)))
         })
     }
@@ -119,29 +112,31 @@ impl AuthorizedClient<'_> {
     /// # Errors
     /// Fails if the class is currently unavailable.
     pub(crate) async fn request_class(self, group: GroupId, request: ClassRequest) -> Result<Reply, Failure> {
-        self.request_leader(self.shard_of(group)?, Op::Class { group, request }).await
+        self.check_class(group)?;
+        self.request_leader(Op::Class { group, request }).await
     }
 
     /// Returns the class groups that can be queried: those that no other node is known to lack.
     pub(crate) fn known_classes(self) -> Vec<GroupId> {
-        let connections =
-            || self.client.0.peer_connections.iter().flat_map(|peer_connections| peer_connections.forwarder.outboxes());
+        let count = self.peer_shards_counts().flatten().min().unwrap_or(u8::MAX);
         let groups = self.client.classes().iter().map(|(group, _)| *group);
-        groups.filter(|group| !connections().any(|(_, connection)| connection.is_unknown_group(*group))).collect()
+        groups.filter(|group| group.class_shard().is_some_and(|number| number < count)).collect()
     }
 
     /// Returns the number of class shards that a new stream may be placed on: the minimum over all nodes. A node that
     /// has not reported yet counts as one, because it may return with only one.
     fn placement_shards_count(self) -> u8 {
-        let connections =
-            self.client.0.peer_connections.iter().flat_map(|peer_connections| peer_connections.forwarder.outboxes());
-        let own = self.client.class_shards_count();
-        connections.map(|(_, connection)| connection.class_shards.get().unwrap_or(1)).fold(own, u8::min)
+        self.peer_shards_counts().map(|count| count.unwrap_or(1)).fold(self.client.class_shards_count(), u8::min)
     }
 
-    fn shard_of(self, group: GroupId) -> Result<ShardId, Failure> {
-        let shard = self.client.classes().iter().find(|(class, _)| *class == group).map(|(_, shard)| *shard);
-        shard.ok_or_else(|| Redirect::Unclaimed(group).into())
+    fn peer_shards_counts(self) -> impl Iterator<Item = Option<u8>> {
+        let pool = self.client.0.peer_connections.as_ref().filter(|_| !self.client.classes().is_empty());
+        pool.map(|pool| pool.class_shards_counts()).unwrap_or_default().into_iter()
+    }
+
+    /// Checks that this node has the shard of a class group.
+    fn check_class(self, group: GroupId) -> Result<(), Failure> {
+        self.client.0.router.try_shard(group).map(drop).ok_or_else(|| Redirect::Unclaimed(group).into())
     }
 }
 

@@ -5,10 +5,11 @@ use std::sync::{Arc, RwLockReadGuard};
 use api::{ApiError, Code};
 use coordinators::registry::RegistryView;
 use engine::driver::{BasinDirectory, ClusterDirectory, Leaders};
-use engine::event::{BasinInfo, StreamSpec, Target};
+use engine::event::{BasinInfo, Op, StreamSpec, Target};
 use http::{HeaderMap, HeaderName};
 use model::claim::CreateToken;
 use model::{BasinName, GroupId, Rejected, Routes, ShardId, Slot, StreamConfig, StreamName};
+use replication::control::ClusterMap;
 use tokio::sync::watch;
 
 /// Looks up basins and places streams.
@@ -44,6 +45,12 @@ impl Router {
     /// Returns the committed topics, brokers and feature level. The guard must never be held across an await.
     pub fn registry_view(&self) -> RwLockReadGuard<'_, RegistryView> {
         self.cluster.view()
+    }
+
+    /// Returns the cluster map, which is empty on a single server.
+    #[must_use]
+    pub fn map(&self) -> ClusterMap {
+        self.cluster.map()
     }
 
     /// Returns the directory behind [`Self::registry_view`].
@@ -83,21 +90,29 @@ impl Router {
         self.routes.shards().into_iter()
     }
 
-    /// Returns the shard of the metadata group, which holds basins and access tokens.
+    /// Returns the shard that holds this node's replica of a group now. Without a replica it is the first shard, which
+    /// rejects the group's requests with `NotLeader`.
     #[must_use]
-    pub(crate) fn metadata_shard(&self) -> ShardId {
-        self.shard(GroupId::METADATA)
-    }
-
-    /// Returns the shard that holds this node's replica of a group.
     pub fn shard(&self, group: GroupId) -> ShardId {
-        self.try_shard(group).expect("every node has a replica of every group")
+        self.try_shard(group).unwrap_or(ShardId(0))
     }
 
-    /// Returns the shard of a group, or `None` for an unknown group. Use it for group IDs from other nodes.
+    /// Returns the shard of a group, or `None` if this node has no replica of it.
     #[must_use]
     pub fn try_shard(&self, group: GroupId) -> Option<ShardId> {
-        self.routes.shard(group)
+        self.leaders.shard_of(group)
+    }
+
+    /// Returns the shard that executes an operation on this node.
+    #[must_use]
+    pub fn shard_for(&self, op: &Op) -> ShardId {
+        op.replica_group().map_or(ShardId(0), |group| self.shard(group))
+    }
+
+    /// Returns the regular group whose replicas and leader serve `group`. See [`Routes::host_of`].
+    #[must_use]
+    pub fn host_of(&self, group: GroupId) -> GroupId {
+        self.routes.host_of(group)
     }
 
     /// Returns the storage-class groups and their shards.
@@ -132,19 +147,17 @@ impl Router {
         self.basins.get(name).ok_or_else(|| Rejected::BasinNotFound(name.clone()).into())
     }
 
-    /// Returns the shard and the target that address a stream.
+    /// Returns the target that addresses a stream.
     #[must_use]
-    pub fn target(&self, basin: &BasinInfo, stream: StreamName) -> (ShardId, Target) {
-        let group = self.routes.group(Slot::of(&basin.name, &stream));
-        let target = Target {
-            group,
+    pub fn target(&self, basin: &BasinInfo, stream: StreamName) -> Target {
+        Target {
+            group: self.routes.group(Slot::of(&basin.name, &stream)),
             basin_id: basin.id,
             basin: basin.name.clone(),
             stream,
             stream_id: None,
             create_token: CreateToken::default(),
-        };
-        (self.shard(group), target)
+        }
     }
 }
 

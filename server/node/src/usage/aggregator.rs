@@ -1,6 +1,7 @@
 //! The usage aggregator: one thread that writes completed minutes to disk and serves usage queries.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -21,16 +22,20 @@ pub struct UsageTotals(Mutex<BTreeMap<UsageKey, u64>>);
 /// Handle to the aggregator thread.
 pub struct UsageAggregator {
     totals: Arc<UsageTotals>,
-    jobs: SyncSender<AggregatorJob>,
+    client: LocalUsageClient,
     thread: Option<JoinHandle<()>>,
 }
 
 /// Client for usage queries to this node's aggregator.
 #[derive(Clone)]
-pub struct LocalUsageClient(SyncSender<AggregatorJob>);
+pub struct LocalUsageClient {
+    jobs: SyncSender<AggregatorJob>,
+    files: UsageFiles,
+}
 
 enum AggregatorJob {
     Query(MeterQuery, oneshot::Sender<Result<UsageSeries, ApiError>>),
+    Seal(String, oneshot::Sender<io::Result<Vec<String>>>),
     Stop,
 }
 
@@ -72,14 +77,15 @@ impl UsageAggregator {
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
-    pub fn start(data: &Path) -> std::io::Result<Self> {
+    pub fn start(data: &Path) -> io::Result<Self> {
         let totals = Arc::<UsageTotals>::default();
         let (jobs, inbox) = sync_channel(JOBS_MAX);
         let (files, thread_totals) = (UsageFiles::new(data), Arc::clone(&totals));
+        let client = LocalUsageClient { jobs, files: files.clone() };
         let thread = std::thread::Builder::new()
             .name("meters".to_owned())
             .spawn(move || run_aggregator(&files, &thread_totals, &inbox))?;
-        Ok(Self { totals, jobs, thread: Some(thread) })
+        Ok(Self { totals, client, thread: Some(thread) })
     }
 
     /// Returns the totals that workers flush into.
@@ -91,12 +97,12 @@ impl UsageAggregator {
     /// Returns a client for usage queries.
     #[must_use]
     pub fn client(&self) -> LocalUsageClient {
-        LocalUsageClient(self.jobs.clone())
+        self.client.clone()
     }
 
     /// Writes all remaining counts and stops the thread.
     pub fn stop(mut self) {
-        if self.jobs.send(AggregatorJob::Stop).is_ok()
+        if self.client.jobs.send(AggregatorJob::Stop).is_ok()
             && let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
@@ -112,7 +118,7 @@ impl LocalUsageClient {
     /// 422 if the result has too many points, 429 if too many queries are waiting, and 500 if the files cannot be read.
     pub(crate) async fn run_query(&self, query: MeterQuery) -> Result<UsageSeries, ApiError> {
         let (sender, receiver) = oneshot::channel();
-        match self.0.try_send(AggregatorJob::Query(query, sender)) {
+        match self.jobs.try_send(AggregatorJob::Query(query, sender)) {
             Ok(()) => {}
             Err(TrySendError::Full(_)) => {
                 let error = ApiError::new(Code::RateLimited, "too many concurrent metrics requests; retry later");
@@ -121,6 +127,17 @@ impl LocalUsageClient {
             Err(TrySendError::Disconnected(_)) => return Err(aggregator_stopped_error()),
         }
         receiver.await.map_err(|_| aggregator_stopped_error())?
+    }
+
+    /// Writes all counts, and then calls [`UsageFiles::seal`].
+    pub(super) async fn seal_files(&self, id: String) -> io::Result<Vec<String>> {
+        let (sender, receiver) = oneshot::channel();
+        self.jobs.try_send(AggregatorJob::Seal(id, sender)).map_err(|_| io::Error::other("usage metering is busy"))?;
+        receiver.await.map_err(io::Error::other)?
+    }
+
+    pub(super) const fn files(&self) -> &UsageFiles {
+        &self.files
     }
 }
 
@@ -148,6 +165,10 @@ fn run_aggregator(files: &UsageFiles, totals: &UsageTotals, inbox: &Receiver<Agg
             Ok(AggregatorJob::Query(query, sender)) => {
                 // Ignore the error if the requester has gone.
                 let _ = sender.send(execute_query(files, totals, &query));
+            }
+            Ok(AggregatorJob::Seal(id, sender)) => {
+                write_totals(files, totals, u32::MAX);
+                let _ = sender.send(files.seal(&id));
             }
             Ok(AggregatorJob::Stop) | Err(RecvTimeoutError::Disconnected) => {
                 write_totals(files, totals, u32::MAX);

@@ -3,7 +3,7 @@
 //! Each node counts only its own clients' requests, so the node that receives a query forwards it to all other nodes
 //! and merges their results. They respond with local data only, so queries never loop.
 //!
-//! A node that does not respond is omitted, and delays the query by at most [`WAIT_MAX`].
+//! A node that is down or does not respond is omitted, and delays the query by at most [`WAIT_MAX`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -14,10 +14,11 @@ use api::status::ErrorBody;
 use api::{ApiError, Code};
 use bytes::Bytes;
 use engine::peer_codec::EncodedFrame;
+use model::NodeId;
 use peers::channel::Channel;
 use peers::handshake::{HandshakeRequest, HandshakeResponse, receive_handshake, send_handshake};
-use peers::membership::{Member, NodeId};
 use peers::{Peers, frame};
+use replication::control::NodeFacts;
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -95,17 +96,15 @@ impl RemoteNodes {
     /// Sends the query to all other nodes concurrently. Returns the tasks and the queried nodes. Dropping the set
     /// cancels the tasks.
     fn scatter(&self, query: &MeterQuery) -> (JoinSet<(NodeId, io::Result<Bytes>)>, MissingNodes) {
-        let Peers { me, membership, reconfiguration, .. } = &self.peers;
         let now = Instant::now();
         self.backoff_until.borrow_mut().retain(|_, until| *until > now);
         let (mut tasks, mut missing) = (JoinSet::new(), MissingNodes::new());
-        for node in &membership.nodes {
-            let is_available = reconfiguration.filter().is_member(node.id.into())
-                && !self.backoff_until.borrow().contains_key(&node.id);
-            if node.id.0 != me.0 && is_available {
-                missing.insert(node.id, None);
-                let (peers, node, query) = (self.peers.clone(), node.clone(), query.clone());
-                tasks.spawn_local(async move { (node.id, query_node(&peers, &node, &query).await) });
+        for node in self.peers.map().nodes() {
+            let id = node.facts.id;
+            if id != self.peers.me && !node.is_down() && !self.backoff_until.borrow().contains_key(&id) {
+                missing.insert(id, None);
+                let (peers, node, query) = (self.peers.clone(), node.facts.clone(), query.clone());
+                tasks.spawn_local(async move { (id, query_node(&peers, &node, &query).await) });
             }
         }
         (tasks, missing)
@@ -128,20 +127,12 @@ impl RemoteNodes {
 }
 
 /// Queries another node and returns its result as usage file lines.
-async fn query_node(peers: &Peers, node: &Member, query: &MeterQuery) -> io::Result<Bytes> {
+async fn query_node(peers: &Peers, node: &NodeFacts, query: &MeterQuery) -> io::Result<Bytes> {
     let mut stream = peers.connect_to(node).await?;
     send_handshake(&mut stream, &HandshakeRequest::UsageQuery).await?;
     send_handshake(&mut stream, query).await?;
-    match receive_handshake(&mut stream).await? {
-        HandshakeResponse::Done => {}
-        HandshakeResponse::Rejected { reason } => return Err(io::Error::other(reason)),
-        HandshakeResponse::Node(_)
-        | HandshakeResponse::Joined
-        | HandshakeResponse::Connected { .. }
-        | HandshakeResponse::StaleDirectory { .. } => {
-            return Err(io::Error::other("unexpected handshake response"));
-        }
-    }
+    let response: HandshakeResponse = receive_handshake(&mut stream).await?;
+    response.into_done()?;
     frame::read(&mut stream, RESULT_BYTES_MAX).await?.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }
 

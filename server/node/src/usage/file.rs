@@ -7,8 +7,9 @@
 //!
 //! Lines with the same minute, basin and meter are summed, except for stored bytes, where the maximum applies. A line
 //! without its last field was torn by a crash and is ignored.
+//!
+//! A day can also have *sealed* files, `DAY.ID.tsv`, which never change. They come from nodes that have left.
 
-use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::ops::Range;
@@ -23,9 +24,11 @@ const DAY_MINUTES: u32 = 24 * 60;
 const DAYS_MAX: u32 = 91;
 /// Maximum line length that is parsed. Basin names are far shorter.
 const LINE_BYTES_MAX: u64 = 256;
+/// The extension of a sealed file that is being received.
+const PARTIAL_EXTENSION: &str = "part";
 
 /// The directory of usage files.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct UsageFiles(PathBuf);
 
 impl UsageFiles {
@@ -74,8 +77,8 @@ impl UsageFiles {
     ) -> io::Result<()> {
         let scope = scope.map(MeterScope::to_string);
         let days = minutes.start / DAY_MINUTES..=minutes.end.saturating_sub(1) / DAY_MINUTES;
-        for day in days {
-            let file = match File::open(self.path(day)) {
+        for (_, path) in self.list()?.into_iter().filter(|(day, path)| days.contains(day) && is_complete(path)) {
+            let file = match File::open(path) {
                 Ok(file) => file,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(error) => return Err(error),
@@ -102,23 +105,10 @@ impl UsageFiles {
     /// # Errors
     /// Fails if the directory cannot be read or a file cannot be deleted.
     pub(crate) fn prune(&self, today: u32, bytes_max: u64) -> io::Result<()> {
-        let entries = match fs::read_dir(&self.0) {
-            Ok(entries) => entries,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            Err(error) => return Err(error),
-        };
-        let mut days = BTreeMap::new();
-        for entry in entries {
-            let entry = entry?;
-            let path = entry.path();
-            let is_usage_file = path.extension().is_some_and(|extension| extension == "tsv");
-            let day = path.file_stem().and_then(|stem| stem.to_str()?.parse::<u32>().ok());
-            if let Some(day) = day.filter(|_| is_usage_file) {
-                days.insert(day, entry.metadata()?.len());
-            }
-        }
-        let mut bytes: u64 = days.values().sum();
-        for (day, day_bytes) in days {
+        let with_size = |(day, path): (u32, PathBuf)| Ok((day, fs::metadata(&path)?.len(), path));
+        let files = self.list()?.into_iter().map(with_size).collect::<io::Result<Vec<_>>>()?;
+        let mut bytes: u64 = files.iter().map(|(_, bytes, _)| bytes).sum();
+        for (day, file_bytes, path) in files {
             let is_old = day.saturating_add(DAYS_MAX) < today;
             if !is_old && (bytes <= bytes_max || day >= today) {
                 break;
@@ -126,11 +116,73 @@ impl UsageFiles {
             if !is_old {
                 tracing::warn!(day, bytes_max, "usage files exceed their size limit; deleting the oldest day");
             }
-            fs::remove_file(self.path(day))?;
-            bytes -= day_bytes;
+            fs::remove_file(path)?;
+            bytes -= file_bytes;
         }
         Ok(())
     }
+
+    /// Seals the files to which this node appends, with an ID that no node has used. Returns the names of all sealed
+    /// files, without their extension.
+    pub(super) fn seal(&self, id: &str) -> io::Result<Vec<String>> {
+        let mut names = Vec::new();
+        for (day, path) in self.list()?.into_iter().filter(|(_, path)| is_complete(path)) {
+            if path == self.path(day) {
+                let name = format!("{day}.{id}");
+                fs::rename(&path, self.sealed_path(&name)?)?;
+                // After a crash, the file must not be sent again under another name.
+                File::open(&self.0)?.sync_all()?;
+                names.push(name);
+            } else {
+                names.extend(path.file_stem().and_then(|stem| stem.to_str()).map(str::to_owned));
+            }
+        }
+        Ok(names)
+    }
+
+    /// Returns the path of a sealed file. Fails for any other name, because names come from other nodes.
+    pub(super) fn sealed_path(&self, name: &str) -> io::Result<PathBuf> {
+        let is_id = |id: &str| !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
+        let is_valid = name.split_once('.').is_some_and(|(day, id)| day.parse::<u32>().is_ok() && is_id(id));
+        is_valid.then(|| self.0.join(format!("{name}.tsv"))).ok_or_else(|| io::Error::other("invalid usage file name"))
+    }
+
+    /// Creates a sealed file that does not count until [`Self::complete_partial`].
+    pub(super) fn create_partial(&self, name: &str) -> io::Result<File> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
+        let path = self.sealed_path(name)?.with_extension(PARTIAL_EXTENSION);
+        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
+    }
+
+    /// Makes a partial file count, durably.
+    pub(super) fn complete_partial(&self, name: &str, file: &File) -> io::Result<()> {
+        let path = self.sealed_path(name)?;
+        file.sync_all()?;
+        fs::rename(path.with_extension(PARTIAL_EXTENSION), path)?;
+        File::open(&self.0)?.sync_all()
+    }
+
+    /// Returns the day and the path of every usage file, complete or not, oldest first.
+    fn list(&self) -> io::Result<Vec<(u32, PathBuf)>> {
+        let entries = match fs::read_dir(&self.0) {
+            Ok(entries) => entries,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            Err(error) => return Err(error),
+        };
+        let mut files = Vec::new();
+        for entry in entries {
+            let path = entry?.path();
+            let is_usage_file = is_complete(&path) || path.extension().is_some_and(|it| it == PARTIAL_EXTENSION);
+            let day = path.file_name().and_then(|name| name.to_str()?.split('.').next()?.parse().ok());
+            files.extend(day.filter(|_| is_usage_file).map(|day| (day, path)));
+        }
+        files.sort();
+        Ok(files)
+    }
+}
+
+fn is_complete(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "tsv")
 }
 
 /// Returns the day that contains `minute`.
@@ -215,6 +267,28 @@ mod tests {
         files.append(1, &"x".repeat(10_000)).expect("written");
         assert_eq!(all(&files, 1..3 * DAY_MINUTES), [(DAY_MINUTES - 1, 1), (DAY_MINUTES, 1)]);
         assert_eq!(all(&files, 0..3 * DAY_MINUTES + 1).len(), 4);
+    }
+
+    #[test]
+    fn a_handed_over_file_counts_once_and_only_when_it_is_complete() {
+        let dirs = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+        let [leaving, staying] = dirs.each_ref().map(|dir| UsageFiles::new(dir.path()));
+        for (files, value) in [(&leaving, 5), (&staying, 6)] {
+            let mut line = String::new();
+            write_line(&mut line, &key(10), value);
+            files.append(0, &line).expect("written");
+        }
+        assert_eq!(leaving.seal("a-1").expect("sealed"), ["0.a-1"]);
+        assert_eq!(leaving.seal("a-2").expect("sealed"), ["0.a-1"], "a retry keeps the name");
+        let contents = fs::read(leaving.sealed_path("0.a-1").expect("valid")).expect("readable");
+        for expected_before in [1, 2] {
+            let mut file = staying.create_partial("0.a-1").expect("created");
+            file.write_all(&contents).expect("written");
+            assert_eq!(all(&staying, 0..100).len(), expected_before);
+            staying.complete_partial("0.a-1", &file).expect("renamed");
+            assert_eq!(all(&staying, 0..100), [(10, 5), (10, 6)]);
+        }
+        assert!(["0", "0.", "0.a/../b", "../0.a"].iter().all(|name| staying.sealed_path(name).is_err()));
     }
 
     #[test]

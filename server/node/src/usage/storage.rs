@@ -1,10 +1,13 @@
 //! Storage usage: queries the shards for stored bytes, and records each basin's total once per hour.
+//!
+//! In a cluster, each group is queried on its leader, so that it counts once wherever its replicas are.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::event::{BasinInfo, ClassRequest, Op, Reply, UsageScope};
+use engine::event::{BasinInfo, ClassRequest, GroupQuery, Op, Reply, UsageScope};
+use futures_util::future::join_all;
 use model::{BasinId, Failure, GroupId, NamePrefix, ShardId, StreamName};
 
 use super::aggregator::UsageTotals;
@@ -16,11 +19,13 @@ use crate::shard_client::{AuthorizedClient, ShardClient, unexpected_reply};
 /// Returns the stored metered bytes of a basin.
 ///
 /// # Errors
-/// Fails if a shard is busy or shutting down.
+/// Fails if a group has no leader, or a shard is busy or shutting down.
 pub async fn basin_bytes(client: AuthorizedClient<'_>, router: &Router, basin: BasinId) -> Result<u64, Failure> {
     let mut sum = 0;
-    for source in storage_sources(client, router) {
-        sum += total(&source.query_bytes(client, UsageScope::Basin(basin)).await?);
+    for sources in storage_sources(client, router).chunks(CONCURRENT_SOURCES_MAX) {
+        for stored in join_all(sources.iter().map(|it| it.query_bytes(client, UsageScope::Basin(basin)))).await {
+            sum += total(&stored?);
+        }
     }
     Ok(sum)
 }
@@ -35,11 +40,13 @@ pub async fn stream_bytes(
     basin: &BasinInfo,
     stream: StreamName,
 ) -> Result<u64, Failure> {
-    let (shard, target) = router.target(basin, stream);
-    Ok(total(&expect_stored(client.request(shard, Op::MeterStorage(UsageScope::Stream(target))).await?)))
+    let target = router.target(basin, stream);
+    Ok(total(&expect_stored(client.request(Op::MeterStorage(UsageScope::Stream(target))).await?)))
 }
 
 /// Records the stored bytes of every basin now and at the start of each hour. Never returns.
+///
+/// In a cluster, only the voters of the metadata group do so. A query takes the greatest value of any node.
 pub async fn record_hourly(client: ShardClient, router: Router, totals: Arc<UsageTotals>) {
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
     let mut recorded_hour = None;
@@ -47,7 +54,9 @@ pub async fn record_hourly(client: ShardClient, router: Router, totals: Arc<Usag
         ticker.tick().await;
         let minute = minute_now();
         let hour = minute / 60;
-        if recorded_hour == Some(hour) {
+        let (map, me) = (router.map(), router.leaders().local_id());
+        let is_recorder = map.group(GroupId::METADATA).is_none_or(|it| it.configuration().voters().any(|id| id == me));
+        if recorded_hour == Some(hour) || !is_recorder {
             continue;
         }
         match bytes_by_basin(client.authorized(&Access::INTERNAL), &router).await {
@@ -76,17 +85,24 @@ async fn bytes_by_basin(client: AuthorizedClient<'_>, router: &Router) -> Result
     Ok(sums)
 }
 
-/// A shard that stores records.
+/// A part of the stored records.
 #[derive(Clone, Copy)]
 enum StorageSource {
-    /// A shard on this node.
+    /// A shard of a single server.
     Shard(ShardId),
+    /// A data group of a cluster.
+    Group(GroupId),
     /// A storage-class shard, on whichever node owns it.
     Class(GroupId),
 }
 
-fn storage_sources(client: AuthorizedClient<'_>, router: &Router) -> impl Iterator<Item = StorageSource> + use<> {
-    router.shards().map(StorageSource::Shard).chain(client.known_classes().into_iter().map(StorageSource::Class))
+fn storage_sources(client: AuthorizedClient<'_>, router: &Router) -> Vec<StorageSource> {
+    let classes = client.known_classes().into_iter().map(StorageSource::Class);
+    if client.has_peers() {
+        router.data_groups().map(StorageSource::Group).chain(classes).collect()
+    } else {
+        router.shards().map(StorageSource::Shard).chain(classes).collect()
+    }
 }
 
 impl StorageSource {
@@ -96,7 +112,10 @@ impl StorageSource {
         subject: UsageScope,
     ) -> Result<Vec<(BasinId, u64)>, Failure> {
         let reply = match self {
-            Self::Shard(shard) => client.request(shard, Op::MeterStorage(subject)).await,
+            Self::Shard(shard) => client.request_shard(shard, Op::MeterStorage(subject)).await,
+            Self::Group(group) => {
+                client.query_group(Op::QueryGroup { group, query: GroupQuery::Storage(subject) }).await
+            }
             Self::Class(group) => client.request_class(group, ClassRequest::Storage(subject)).await,
         };
         reply.map(expect_stored)
@@ -131,5 +150,7 @@ fn total(stored: &[(BasinId, u64)]) -> u64 {
 
 /// Interval between checks for the start of a new hour.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// Number of sources that one request queries at a time.
+const CONCURRENT_SOURCES_MAX: usize = 128;
 /// Number of basins that are listed per lock acquisition.
 const PAGE_BASINS: usize = 1000;

@@ -9,7 +9,7 @@
 //! - The first failure follows all earlier acks, and no later input is applied, because the shard poisons the session.
 //! - Dropping the session notifies the shard.
 //!
-//! In a cluster, leadership may move during a session. An input that the old leader rejected for that reason was not
+//! In a cluster, leaders and replicas may move during a session. An input that was rejected for that reason was not
 //! applied, and neither was any later input. The session resends them all in order, and the client sees only a pause.
 
 use std::collections::VecDeque;
@@ -54,7 +54,6 @@ const ACKS_BYTES_MAX: usize = 32 << 10;
 
 /// The stream to which a session appends.
 pub(crate) struct SessionStream {
-    pub(crate) shard: ShardId,
     /// Includes the stream's ID, so that the session never continues in a new stream of the same name.
     pub(crate) target: Target,
     /// Set if the stream is encrypted.
@@ -69,6 +68,7 @@ pub(crate) struct AppendSession {
     access: Access,
     limit_keys: LimitKeys,
     id: SessionId,
+    /// The shard that gets the appends with `id`, unless they are forwarded.
     shard: ShardId,
     target: Target,
     record_cipher: Option<RecordCipher>,
@@ -129,7 +129,7 @@ impl AppendSession {
         body: RequestBody,
         wire: AppendWire,
     ) -> Self {
-        let SessionStream { shard, target, record_cipher } = stream;
+        let SessionStream { target, record_cipher } = stream;
         let budget_client = connection.budget_client_for(access, Some(target.basin_id));
         Self {
             appends_charge: Charge::new(&budget_client, MemoryCategory::Appends),
@@ -141,7 +141,7 @@ impl AppendSession {
             slot,
             access: access.clone(),
             id: worker.services.shard_client.new_session(),
-            shard,
+            shard: worker.services.router.shard(target.group),
             target,
             record_cipher,
             input: RequestBodyState::Open(body),
@@ -343,7 +343,7 @@ impl AppendSession {
             }
             cost.retry_op = Some(Box::new(op.clone()));
         }
-        match self.worker.services.shard_client.authorized(&self.access).submit(self.shard, op) {
+        match self.worker.services.shard_client.authorized(&self.access).submit_in_session(self.shard, op) {
             Ok(pending) => {
                 self.in_flight_bytes += cost.metered_bytes;
                 self.in_flight.push_back((pending, cost));
@@ -421,6 +421,7 @@ impl AppendSession {
         self.leader_wait = Some(LeaderElectionWait { deadline, retry_timer });
         self.worker.services.shard_client.end_session(self.shard, self.id);
         self.id = self.worker.services.shard_client.new_session();
+        self.shard = self.worker.services.router.shard(self.target.group);
         let rejected = self.in_flight.drain(..).map(|(_, mut cost)| {
             let op = cost.retry_op.take().expect("inputs are copied in a cluster");
             (*op, cost)

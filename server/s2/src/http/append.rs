@@ -116,7 +116,7 @@ pub(crate) async fn legacy_append(
     if let Some(basin) = missing {
         input.as_ref().map_err(Clone::clone)?;
         worker.services.meters.record_account(Meter::operation(Operation::CreateBasin));
-        auto_create_basin(worker.services.shard_client.authorized(access), &worker.services.router, basin).await?;
+        auto_create_basin(worker.services.shard_client.authorized(access), basin).await?;
         // Refresh the metadata, because another node may have created the basin.
         worker.services.refresh_metadata(None).await?;
     }

@@ -42,9 +42,11 @@ pub(crate) async fn serve(
     let body = read_body(worker, connection, &budget_client, body, Compression::None, limit).await?;
     let invalid = || ApiError::new(Code::Invalid, "the body is not a request of this version of `millrace backup`");
     let request = BackupMessage::decode(&body.bytes).map_err(|_| invalid())?;
-    let shard = services.router.try_shard(request.group).filter(|_| !request.group.is_class_group());
+    if !services.router.leaders().groups().any(|group| group == request.group) {
+        return Err(invalid());
+    }
     let client = services.shard_client.authorized(&access);
-    let reply = client.request(shard.ok_or_else(invalid)?, Op::Backup(Box::new(request))).await?;
+    let reply = client.request(Op::Backup(Box::new(request))).await?;
     let Reply::Backup(message) = reply else { unexpected_reply("a backup request", &reply) };
     yield_to_appends(worker, message.frames.iter().map(Bytes::len).sum()).await;
     Ok(response::full(StatusCode::OK, CONTENT_TYPE, message.encode()))

@@ -12,12 +12,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use engine::event::{Follow, Op, Read, ReadBatch, ReadLimits, ReadReply, ReadStart, Reply, Target};
-use model::{Failure, Position, ShardId, Unavailable};
+use model::{Failure, Position, Unavailable};
 use node::auth::Access;
 use node::memory::{BudgetClient, Charge, MemoryCategory, MemoryWaiter};
 use node::rate_limit::catch_up::{CatchUp, CatchUpProgress};
 use node::shard_client::leader_wait::LeaderWait;
-use node::shard_client::{ELECTION_RETRY_INTERVAL, PendingReply, ShardClient, SubmitError, unexpected_reply};
+use node::shard_client::zone_reads::PendingRead;
+use node::shard_client::{ELECTION_RETRY_INTERVAL, ShardClient, SubmitError, unexpected_reply};
 use node::worker::Worker;
 use tokio::time::{Instant, Sleep};
 
@@ -66,7 +67,6 @@ pub(crate) enum ReadStep {
 
 /// The first reply of a read, and the address and limits with which the read continues.
 pub(crate) struct FirstReply {
-    pub(crate) shard: ShardId,
     /// Includes the stream's ID, so that the read never continues in a new stream of the same name.
     pub(crate) target: Target,
     pub(crate) limits: ReadLimits,
@@ -81,7 +81,6 @@ pub(crate) struct ReadCursor {
     /// The client's permissions.
     access: Access,
     budget_client: Rc<BudgetClient>,
-    shard: ShardId,
     target: Target,
     limits: ReadLimits,
     wait: TailWait,
@@ -102,6 +101,8 @@ pub(crate) struct ReadCursor {
     /// Offset of this session's heartbeats within the period.
     heartbeat_phase_us: u64,
     leader_wait: LeaderWait,
+    /// Until this time only the leader is used, because a follower could not serve a request.
+    leader_only_until: Option<Instant>,
     /// Catch-up rate limit, if configured. Cleared at the tail.
     catch_up: Option<CatchUp>,
     /// Whole frames that continue at `next_seq_num`.
@@ -110,7 +111,7 @@ pub(crate) struct ReadCursor {
     /// numbers are a poor measure of the size of such frames.
     reads_frames: bool,
     /// Fetches that follow the current one, each with its memory reserved.
-    read_ahead: ReadAhead<(PendingReply, Charge)>,
+    read_ahead: ReadAhead<(PendingRead, Charge)>,
     /// True if the client had to wait for the current fetch. A slower client gains nothing from read-ahead.
     is_starved: bool,
 }
@@ -119,7 +120,7 @@ enum ReadCursorState {
     /// Waiting for memory before the next fetch.
     AwaitingMemory,
     /// A fetch is in flight, with its memory reserved.
-    Fetching(PendingReply, Charge),
+    Fetching(PendingRead, Charge),
     /// Whole frames are being turned into batches. The memory for those is reserved unless the frames came from
     /// following.
     Unpacking(Pin<Box<dyn Future<Output = Result<Unpacked, Failure>>>>, Option<Charge>),
@@ -131,7 +132,7 @@ enum ReadCursorState {
     /// here without being charged to the memory budget.
     AtTail,
     /// A follow request is waiting for new records.
-    Following(PendingReply),
+    Following(PendingRead),
     /// The access token was revoked or has expired, or may have been revoked.
     Unauthorized(Failure),
     Finished,
@@ -142,13 +143,12 @@ impl ReadCursor {
     #[must_use]
     pub(crate) fn new(worker: &Worker, access: &Access, first: FirstReply, wait: TailWait, connection_id: u64) -> Self {
         let now = Instant::now();
-        let FirstReply { shard, target, limits, unpacked: (first, rest), charge } = first;
+        let FirstReply { target, limits, unpacked: (first, rest), charge } = first;
         let budget_client = charge.budget_client();
         let mut cursor = Self {
             shard_client: worker.services.shard_client.clone(),
             access: access.clone(),
             budget_client: Rc::clone(budget_client),
-            shard,
             target,
             limits,
             wait,
@@ -164,6 +164,7 @@ impl ReadCursor {
             wait_until: None,
             heartbeat_phase_us: connection_id % HEARTBEAT_SLOTS * (HEARTBEAT_PERIOD_US / HEARTBEAT_SLOTS),
             leader_wait: LeaderWait::new(LEADERLESS_TIME_MAX),
+            leader_only_until: None,
             catch_up: worker.catch_up_rate.clone().map(|rate| CatchUp::new(rate, progress(&first))),
             kept_frames: KeptFrames::new(rest, budget_client),
             reads_frames: false,
@@ -311,7 +312,14 @@ impl ReadCursor {
         }
     }
 
-    fn handle_reply(&mut self, reply: Reply, charge: Option<Charge>) -> Option<Failure> {
+    fn handle_reply(&mut self, reply: Option<Reply>, charge: Option<Charge>) -> Option<Failure> {
+        let Some(reply) = reply else {
+            drop(charge);
+            self.leader_only_until = Some(Instant::now() + LEADER_ONLY_TIME);
+            self.read_ahead = ReadAhead::new();
+            self.state = if self.at_tail() { ReadCursorState::AtTail } else { ReadCursorState::AwaitingMemory };
+            return None;
+        };
         let is_follow = matches!(self.state, ReadCursorState::Following(_));
         if matches!(reply, Reply::Failed(Failure::Unavailable(Unavailable::NotLeader)))
             && self.leader_wait.should_retry(Instant::now(), is_follow)
@@ -480,19 +488,29 @@ impl ReadCursor {
         if self.limits.bytes.is_some() || self.reads_frames || self.shard_client.is_throttled() {
             return;
         }
+        let seen_tail = self.tail_for_follower();
         self.read_ahead.extend(current, self.tail.seq_num, |ReadPosition { seq_num, count }| {
             let has_spare = self.budget_client.can_charge(MemoryCategory::Sessions, READ_AHEAD_SPARE_BYTES);
             let budget_client = has_spare.then_some(&self.budget_client)?;
             let charge = budget_client.try_charge_optional(MemoryCategory::Sessions, READ_BYTES_MAX)?;
             let limits = ReadLimits { count, batches: READ_BATCHES, ..self.limits };
             let read = Op::Read(Read::continuation(self.target.clone(), seq_num, limits));
-            Some((self.shard_client.authorized(&self.access).submit(self.shard, read).ok()?, charge))
+            Some((self.shard_client.authorized(&self.access).submit_continuation(read, seen_tail).ok()?, charge))
         });
+    }
+
+    /// Returns the tail that a follower must have reached, or `None` while only the leader may be used.
+    fn tail_for_follower(&self) -> Option<u64> {
+        self.leader_only_until.is_none_or(|until| until <= Instant::now()).then_some(self.tail.seq_num)
+    }
+
+    fn submit(&self, op: Op) -> Result<PendingRead, SubmitError> {
+        self.shard_client.authorized(&self.access).submit_continuation(op, self.tail_for_follower())
     }
 
     fn follow(&mut self) {
         let follow = Follow { target: self.target.clone(), from_seq_num: self.next_seq_num, limits: self.limits };
-        self.state = match self.shard_client.authorized(&self.access).submit(self.shard, Op::Follow(follow)) {
+        self.state = match self.submit(Op::Follow(follow)) {
             Ok(pending) => ReadCursorState::Following(pending),
             Err(SubmitError::QueueFull(_)) => ReadCursorState::QueueFull,
             Err(SubmitError::Unauthorized(denial)) => ReadCursorState::Unauthorized(denial),
@@ -506,7 +524,7 @@ impl ReadCursor {
             return;
         }
         let read = Read::continuation(self.target.clone(), self.next_seq_num, limits);
-        self.state = match self.shard_client.authorized(&self.access).submit(self.shard, Op::Read(read)) {
+        self.state = match self.submit(Op::Read(read)) {
             Ok(pending) => ReadCursorState::Fetching(pending, charge),
             Err(SubmitError::QueueFull(_)) => ReadCursorState::QueueFull,
             Err(SubmitError::Unauthorized(denial)) => ReadCursorState::Unauthorized(denial),
@@ -516,6 +534,8 @@ impl ReadCursor {
 
 /// Maximum time that a reader waits for a leader.
 const LEADERLESS_TIME_MAX: Duration = Duration::from_secs(10);
+/// The time for which a session avoids followers after one has failed it.
+const LEADER_ONLY_TIME: Duration = Duration::from_secs(1);
 
 const fn progress(reply: &ReadReply) -> CatchUpProgress {
     CatchUpProgress { next_seq_num: reply.next_seq_num, tail_seq_num: reply.tail.seq_num }

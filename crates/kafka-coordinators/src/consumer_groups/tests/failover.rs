@@ -10,6 +10,7 @@ use super::harness::*;
 use crate::consumer_groups::GroupState::{Empty, PreparingRebalance, Stable};
 use crate::consumer_groups::*;
 use crate::store::RowKind;
+use crate::{CoordinatorRequest, CoordinatorResponse};
 
 #[test]
 fn stable_group_continues_with_fresh_sessions() {
@@ -181,4 +182,25 @@ fn replica_reports_a_stable_group_as_its_coordinator_does() {
     assert_eq!(offsets, host.call(GroupOp::FetchAllOffsets { after: None }));
     let other_basin = read_replica(&host.store, ReplicaRead::List { basin: BasinId(8), after: None });
     assert_eq!(other_basin, GroupResponse::Groups(Page { items: Vec::new(), has_more: false }));
+}
+
+#[test]
+fn reads_of_rows_and_their_responses_can_be_forwarded() {
+    let mut host = Host::new();
+    let members = host.form([consumer(), static_consumer("a")]);
+    assert_eq!(host.commit(&members[0], vec![offset("t", 0, 1)]), ErrorCode::None);
+    let (key, basin) = (host.key.clone(), host.key.basin());
+    for read in [
+        ReplicaRead::Describe(key.clone()),
+        ReplicaRead::Describe(GroupKey::new(basin, "missing").unwrap()),
+        ReplicaRead::Offsets(key.clone(), vec![offset("t", 0, 1).partition]),
+        ReplicaRead::AllOffsets { key, after: None },
+        ReplicaRead::List { basin, after: None },
+    ] {
+        let request = CoordinatorRequest::Groups(GroupRequest::ReadReplica(read.clone()));
+        assert!(request.may_be_forwarded());
+        assert_eq!(CoordinatorRequest::decode(&request.encode()), Some(request));
+        let response = CoordinatorResponse::Groups(read_replica(&host.store, read));
+        assert_eq!(CoordinatorResponse::decode(&response.encode()), Some(response));
+    }
 }

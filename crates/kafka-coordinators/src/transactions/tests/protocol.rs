@@ -1,6 +1,7 @@
 //! Tests of epochs, retries and fencing.
 
 use super::harness::*;
+use crate::transactions::{ListRequest, read_replica};
 use crate::{CoordinatorRequest, CoordinatorResponse};
 
 #[test]
@@ -127,7 +128,12 @@ fn verification_is_forwardable_and_reports_each_participant() {
         confirmed,
         TransactionResponse::Confirmed { included: vec![false, true, true], last_transaction_number }
     );
-    for response in [confirmed, TransactionResponse::Failed(ErrorCode::ProducerFenced)] {
+    let list = ListRequest { basin: host.key.basin(), after: None, only_unfinished: true };
+    let listed = read_replica(&host.rows, &list);
+    assert!(matches!(&listed, TransactionResponse::Listed { items, .. } if items.len() == 1));
+    let request = CoordinatorRequest::Transactions(TransactionRequest::ReadReplica(list));
+    assert_eq!(CoordinatorRequest::decode(&request.encode()), Some(request));
+    for response in [confirmed, listed, TransactionResponse::Failed(ErrorCode::ProducerFenced)] {
         let response = CoordinatorResponse::Transactions(response);
         assert_eq!(CoordinatorResponse::decode(&response.encode()), Some(response));
     }

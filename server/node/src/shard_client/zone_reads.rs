@@ -1,0 +1,122 @@
+//! Reads from a replica in this node's zone, so that their records need not cross zones.
+//!
+//! The first request of a read passes a read barrier. Later ones need none: a reply is accepted only if its tail is not
+//! below the tail that the read has already seen. The leader decides whenever a follower fails. See ADR 0072.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use engine::event::{Op, Read, Reply};
+use model::{Failure, GroupId, NodeId, Rejected, Unavailable};
+
+use super::class::StreamLocation;
+use super::{AuthorizedClient, PendingReply, ShardClient, SubmitError, into_result};
+
+/// A request that continues a read. It yields `None` if a follower could not serve it, so that the leader has to.
+pub struct PendingRead {
+    reply: PendingReply,
+    /// The lowest acceptable tail, if the request went to a follower.
+    tail_min: Option<u64>,
+}
+
+impl Future for PendingRead {
+    type Output = Option<Reply>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Reply>> {
+        let reply = ready!(Pin::new(&mut self.reply).poll(cx));
+        let is_current = |tail_min| matches!(&reply, Reply::Read(read) if read.tail.seq_num >= tail_min);
+        Poll::Ready(self.tail_min.is_none_or(is_current).then_some(reply))
+    }
+}
+
+impl ShardClient {
+    /// Returns the follower of `group` in this node's zone, if the leader is in another zone.
+    fn zone_follower(&self, group: GroupId) -> Option<NodeId> {
+        let peers = self.peers().filter(|peers| !peers.zone.is_empty() && !group.is_class_group())?;
+        let leaders = self.0.router.leaders();
+        let leader = leaders.leader_of(group).filter(|leader| *leader != leaders.local_id())?;
+        let map = self.0.router.map();
+        if map.node(leader).is_some_and(|node| node.facts.zone == *peers.zone) || !peers.has_controller() {
+            return None;
+        }
+        map.replica_in_zone(group, &peers.zone).filter(|node| !peers.connectivity.is_unreachable(*node))
+    }
+
+    /// Like [`ShardClient::has_applied`], but waits no longer than a read should.
+    async fn catches_up(&self, node: NodeId, group: GroupId, index: u64) -> bool {
+        tokio::time::timeout(CATCH_UP_TIME_MAX, self.has_applied(node, group, index)).await.unwrap_or(false)
+    }
+}
+
+impl AuthorizedClient<'_> {
+    /// Sends the first request of a linearizable read, and returns the reply and the location of the stream.
+    ///
+    /// # Errors
+    /// See [`AuthorizedClient::request`].
+    pub async fn start_read(self, read: Read) -> Result<(Reply, StreamLocation), Failure> {
+        if let Some(node) = self.client.zone_follower(read.target.group)
+            && self.client.0.hints.get(&read.target).is_none()
+            && let Some(reply) = Box::pin(self.read_on_follower(node, Read { create: None, ..read.clone() })).await?
+        {
+            return into_result(reply).map(|reply| (reply, StreamLocation::BY_NAME));
+        }
+        self.request_and_locate(Op::Read(read)).await
+    }
+
+    /// Returns `None` if the leader must serve the read, for example to create the stream or to redirect the read.
+    async fn read_on_follower(self, node: NodeId, read: Read) -> Result<Option<Reply>, Failure> {
+        let group = read.target.group;
+        let index = self.applied_index(group).await?;
+        let op = Op::Read(read).on_follower(index);
+        let mut reply = self.client.send_to(node, op.clone())?.await;
+        if matches!(reply, Reply::Failed(Failure::Unavailable(Unavailable::NotLeader)))
+            && self.client.catches_up(node, group, index).await
+        {
+            reply = self.client.send_to(node, op)?.await;
+        }
+        let is_final = matches!(reply, Reply::Read(_) | Reply::Failed(Failure::Rejected(Rejected::Unwritten(_))));
+        Ok(is_final.then_some(reply))
+    }
+
+    /// Submits a read or a follow that continues a read. A follower may serve it only if `seen_tail` is given, which is
+    /// the sequence number of the last tail that the read has received.
+    ///
+    /// # Errors
+    /// See [`AuthorizedClient::submit`].
+    pub fn submit_continuation(self, op: Op, seen_tail: Option<u64>) -> Result<PendingRead, SubmitError> {
+        let Some(node) = seen_tail.and(op.group()).and_then(|group| self.client.zone_follower(group)) else {
+            return Ok(PendingRead { reply: self.submit(op)?, tail_min: None });
+        };
+        self.access.check().map_err(SubmitError::Unauthorized)?;
+        Ok(PendingRead { reply: self.client.send_to(node, op.on_follower(0))?, tail_min: seen_tail })
+    }
+
+    /// Like [`AuthorizedClient::submit_continuation`], but awaits the reply, and falls back to the leader itself.
+    ///
+    /// # Errors
+    /// See [`AuthorizedClient::request`].
+    pub async fn continue_read(self, op: Op, seen_tail: u64) -> Result<Reply, Failure> {
+        if let Some(node) = op.group().and_then(|group| self.client.zone_follower(group)) {
+            self.access.check()?;
+            let reply = self.client.send_to(node, op.clone().on_follower(0))?;
+            if let Some(reply) = (PendingRead { reply, tail_min: Some(seen_tail) }).await {
+                return Ok(reply);
+            }
+        }
+        self.request(op).await
+    }
+
+    /// Returns true once this node's replica has everything that any client had observed before the call, or false if
+    /// that takes too long.
+    pub async fn sync_local_replica(self, group: GroupId) -> bool {
+        let Ok(Ok(index)) = tokio::time::timeout(CATCH_UP_TIME_MAX, self.applied_index(group)).await else {
+            return false;
+        };
+        self.client.catches_up(self.client.0.router.leaders().local_id(), group, index).await
+    }
+}
+
+/// The time for which a read waits for a follower. The next heartbeat, which has the commit index, arrives earlier.
+const CATCH_UP_TIME_MAX: Duration = Duration::from_millis(200);
