@@ -11,10 +11,8 @@ use std::process::ExitCode;
 use api::json::rfc3339;
 use commands::ConnectionArgs;
 use commands::output::{CommandError, EXIT_USAGE, OutputArgs, Table, format_bytes, format_count, warn};
-use engine::shard::backup::back_up;
 use serde_json::Value;
 use telemetry::clock::now_ms;
-use tiering::ChunkOptions;
 
 use self::location::{BackupLocation, new_backup_name};
 use self::manifest::Manifest;
@@ -42,7 +40,7 @@ pub fn backup(args: &BackupArgs) -> ExitCode {
 }
 
 async fn take(args: &BackupArgs) -> anyhow::Result<()> {
-    let client = args.connection.client()?;
+    let endpoint = args.connection.endpoint()?;
     let location = BackupLocation::open_or_create(&args.to).map_err(usage_error)?;
     if location.is_tier().await? {
         let error = CommandError::new(format!("{} is the tier of a server", args.to));
@@ -50,10 +48,9 @@ async fn take(args: &BackupArgs) -> anyhow::Result<()> {
     }
     let started_ms = now_ms();
     let name = new_backup_name(started_ms)?;
-    let mut transfer = Transfer::begin(client, &location, &name)?;
-    let copied =
-        async { anyhow::Ok((back_up(&mut transfer, ChunkOptions::default()).await?, transfer.flush().await?)) };
-    let (backup, bytes) = match copied.await {
+    let transfer = Transfer::begin(&location, &name)?;
+    let copied = transfer.run(&endpoint).await;
+    let (backup, bytes) = match copied {
         Ok(copied) => copied,
         Err(error) => {
             transfer.discard().await;

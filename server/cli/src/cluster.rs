@@ -2,5 +2,10 @@
 
 pub mod command;
 mod dev;
-pub(crate) mod status;
-pub(crate) mod status_text;
+mod kubernetes;
+mod placement;
+mod recover;
+mod remove;
+mod status;
+mod status_text;
+mod watch;

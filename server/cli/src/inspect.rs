@@ -9,8 +9,8 @@ use std::process::ExitCode;
 use commands::output::{self, OutputArgs};
 use commands::progress;
 use engine::driver::{Inspection, StartError, inspect_directory, pluralize};
-use engine::shard::{SegmentReport, ShardReport};
-use peers::membership::Membership;
+use engine::shard::{MemberReport, SegmentReport, ShardReport};
+use peers::cluster_file::ClusterFile;
 
 use crate::exit::{EXIT_CORRUPT, EXIT_IN_USE, EXIT_SETTINGS, exit_with_error};
 
@@ -22,6 +22,9 @@ pub struct InspectArgs {
     /// List every extent (one group commit in the log)
     #[arg(long)]
     extents: bool,
+    /// List every replica of a Raft group, with the index of its last entry and the voters of its group
+    #[arg(long)]
+    replicas: bool,
     /// List every stream with its range of sequence numbers
     #[arg(long)]
     streams: bool,
@@ -32,12 +35,12 @@ pub struct InspectArgs {
 /// Prints the contents of a data directory. Fails if a server could not start on it.
 #[must_use]
 pub fn inspect(args: &InspectArgs) -> ExitCode {
-    let nodes = match Membership::load(&args.dir) {
-        Ok(cluster) => cluster.map_or_else(Vec::new, |cluster| cluster.ids().collect()),
+    let founders = match ClusterFile::load(&args.dir) {
+        Ok(file) => file.map_or_else(Vec::new, |file| file.founding.ids().collect()),
         Err(error) => return exit_with_error(EXIT_CORRUPT, &error),
     };
     let progress = progress::spinner("reading the logs");
-    let inspected = inspect_directory(&args.dir, &nodes);
+    let inspected = inspect_directory(&args.dir, &founders);
     drop(progress);
     let inspection = match inspected {
         Ok(inspection) => inspection,
@@ -64,6 +67,9 @@ fn print_text(inspection: &Inspection, basins: &BTreeMap<u64, &str>, args: &Insp
     print_summary(inspection);
     for shard in &inspection.shards {
         print_shard(shard, args);
+        if args.replicas {
+            shard.replicas.iter().for_each(print_replica);
+        }
         if args.streams {
             print_streams(shard, basins);
         }
@@ -100,6 +106,7 @@ fn print_shard(report: &ShardReport, args: &InspectArgs) {
                 pluralize(report.basins.len() as u64, "basin"),
                 pluralize(report.streams.len() as u64, "stream")
             );
+            println!("  {}", pluralize(report.replicas.len() as u64, "replica"));
             for (kind, count) in &report.keyed_rows {
                 println!("  {} of kind {kind:?}", pluralize(*count as u64, "keyed row"));
             }
@@ -138,9 +145,16 @@ fn print_segment(report: &SegmentReport, list_extents: bool) {
     }
 }
 
+fn print_replica(MemberReport { group, state, is_partial, last_index, .. }: &MemberReport) {
+    let voters: Vec<_> = state.configuration.voters().map(|node| node.to_string()).collect();
+    let partial = if *is_partial { ", needs a snapshot" } else { "" };
+    println!("  group {}: last index {last_index}{partial}, voters {}", group.0, voters.join(" "));
+}
+
 fn print_streams(report: &ShardReport, basins: &BTreeMap<u64, &str>) {
     for stream in &report.streams {
-        let basin = basins.get(&stream.basin_id).copied().unwrap_or("(deleted basin)");
+        // The basin was deleted, or this node's replica of group 0 does not have it yet.
+        let basin = basins.get(&stream.basin_id).copied().unwrap_or("(unknown basin)");
         let deleting = if stream.is_deleting { ", being deleted" } else { "" };
         println!("  stream {basin} {:?}: records {}..{}{deleting}", stream.name, stream.trim_point, stream.tail);
     }

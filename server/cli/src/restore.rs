@@ -17,6 +17,8 @@ use engine::format::catalog;
 use engine::shard::{SKIPPED_MAX, TieredGroup, load_recent_batches};
 use model::GroupId;
 use model::config::MeteredClass;
+use peers::restored_part::RestoredPart;
+use replication::control::Part;
 use serde_json::json;
 use tier::listing::{
     BucketStore, CHUNK_READ_CONCURRENCY, GroupListing, check_not_in_use, class_groups, for_each_concurrently,
@@ -48,6 +50,10 @@ pub struct RestoreArgs {
     /// Data directory to create. It must not exist yet
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
+    /// Restore only the I-th of N equal shares of a backup's groups, for a cluster that does not fit on one machine.
+    /// Start part 1 with --peer-listen, and the others also with --join
+    #[arg(long, value_name = "I/N")]
+    part: Option<Part>,
     /// Comma-separated URLs of the Express buckets, as given to `millrace serve --tier-express`
     #[arg(long, value_name = "URLS", default_value = "")]
     from_express: String,
@@ -83,6 +89,10 @@ pub struct RestoreArgs {
 pub fn restore(args: &RestoreArgs) -> ExitCode {
     let mut config = NodeConfig::new(args.data.clone());
     config.shards = (args.shards > 0).then_some(args.shards);
+    if let Ok(Some(earlier)) = RestoredPart::load(&args.data) {
+        let reason = format!("{} has part {} of an earlier restore; delete it", args.data.display(), earlier.part());
+        return exit_with_error(EXIT_SETTINGS, &reason);
+    }
     let location = match BackupLocation::open(&args.from) {
         Ok(location) => location,
         Err(error) => return exit_with_error(EXIT_SETTINGS, &error),
@@ -99,11 +109,14 @@ pub fn restore(args: &RestoreArgs) -> ExitCode {
         Ok(Some(backup)) => {
             config.segment_bytes = args.segment_bytes.map_or(backup.manifest.segment_bytes, |size| size.0);
             config.shards_default = sizing::default_shards_count(&config, "");
-            restore_backup(&runtime, &location, &backup, config, args.skip_seq_nums, args.output)
+            restore_backup(&runtime, &location, &backup, config, args.part, args.skip_seq_nums, args.output)
         }
         Ok(None) if !location.is_url() => {
             let reason = format!("there is no backup in {0}; to restore from a tier, use `file:{0}`", args.from);
             exit_with_error(EXIT_SETTINGS, &reason)
+        }
+        Ok(None) if args.part.is_some() => {
+            exit_with_error(EXIT_SETTINGS, "--part applies only to a backup; a restore from a tier copies no records")
         }
         Ok(None) => restore_tier(args, config),
         Err(error) => exit_with_error(EXIT_CORRUPT, &error),

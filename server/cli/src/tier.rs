@@ -6,6 +6,7 @@ mod list;
 mod report;
 mod verify;
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -18,8 +19,10 @@ use engine::shard::{RestoredStream, SKIPPED_MAX};
 use model::GroupId;
 use model::lineage::restores_between;
 use serde_json::json;
+use tier::listing::GroupListing;
 use tier::open_express;
 use tier::rebuild::rebuild;
+use tiering::ChunkId;
 use tiering::bucket::Bucket;
 use tokio::runtime::{Builder, Runtime};
 use tokio_rustls::rustls::crypto::ring::default_provider;
@@ -54,7 +57,7 @@ enum TierCommand {
     /// Stop all servers first
     Rebuild(RebuildArgs),
     /// Allow a restored server to delete the objects that the restore or rebuild did not adopt. This cannot be undone
-    ConfirmRestore(TierUrl),
+    ConfirmRestore(ConfirmArgs),
 }
 
 #[derive(Debug, clap::Args)]
@@ -95,6 +98,15 @@ struct RebuildArgs {
 }
 
 #[derive(Debug, clap::Args)]
+struct ConfirmArgs {
+    #[command(flatten)]
+    tier_url: TierUrl,
+    /// Confirm even if listed chunks are missing. The deleted objects may hold the only copy of their records
+    #[arg(long)]
+    accept_data_loss: bool,
+}
+
+#[derive(Debug, clap::Args)]
 struct CostArgs {
     #[command(flatten)]
     tier_url: TierUrl,
@@ -107,7 +119,7 @@ struct CostArgs {
 pub fn tier(args: &TierArgs) -> ExitCode {
     let (TierCommand::Ls(tier_url)
     | TierCommand::Verify(tier_url)
-    | TierCommand::ConfirmRestore(tier_url)
+    | TierCommand::ConfirmRestore(ConfirmArgs { tier_url, .. })
     | TierCommand::Gc(GcArgs { tier_url, .. })
     | TierCommand::Cost(CostArgs { tier_url, .. })
     | TierCommand::Rebuild(RebuildArgs { tier_url, .. })) = &args.command;
@@ -126,7 +138,7 @@ pub fn tier(args: &TierArgs) -> ExitCode {
         match &args.command {
             TierCommand::Ls(_) => list::list(&bucket).await,
             TierCommand::Verify(_) => verify::verify(&bucket).await,
-            TierCommand::ConfirmRestore(_) => confirm_restore(&bucket).await,
+            TierCommand::ConfirmRestore(args) => confirm_restore(&bucket, args).await,
             TierCommand::Gc(_) => list::list_orphans(&bucket).await,
             TierCommand::Cost(args) => cost::estimate(&bucket, &args.prices).await,
             TierCommand::Rebuild(args) => rebuild_journal(&bucket, args).await,
@@ -159,14 +171,22 @@ pub(crate) fn open_tier(url: &str) -> Result<(Arc<Bucket>, Runtime), ExitCode> {
 }
 
 /// Releases the objects from before the restore that each group's newest catalog descends from.
-async fn confirm_restore(bucket: &Bucket) -> anyhow::Result<Report> {
-    let mut restored_count = 0;
+async fn confirm_restore(bucket: &Bucket, args: &ConfirmArgs) -> anyhow::Result<Report> {
+    let mut restored = Vec::new();
     for id in bucket.list_groups().await? {
         let (catalogs, _) = bucket.list_catalogs(id).await?;
         if let Some(newest) = catalogs.first().filter(|newest| restores_between(0, newest.term) > 0) {
-            bucket.confirm_restore(id, newest.term).await?;
-            restored_count += 1;
+            if !args.accept_data_loss {
+                let listing = GroupListing::read(bucket, id).await?;
+                let listed: Vec<_> = listing.listed().iter().map(|chunk| chunk.id).collect();
+                check_adopted_chunks(id, newest.term, &listed, &listing.objects)?;
+            }
+            restored.push((id, newest.term));
         }
+    }
+    let restored_count = restored.len();
+    for (id, term) in restored {
+        bucket.confirm_restore(id, term).await?;
     }
     if restored_count == 0 {
         bail!("no restored server has written to this tier: start the restored server and check its data first");
@@ -175,6 +195,26 @@ async fn confirm_restore(bucket: &Bucket) -> anyhow::Result<Report> {
         "confirmed the restore of {restored_count} groups: servers now delete the objects that it did not adopt"
     );
     Ok(Report::new(json!({ "groups_count": restored_count }), text))
+}
+
+/// Fails if a group in `term` lists a chunk from before its restore that is not among the `objects` of the bucket.
+///
+/// The survivor of `cluster recover` may have missed the merge of that chunk. An unlisted object then has its records.
+fn check_adopted_chunks(
+    group: GroupId,
+    term: u64,
+    listed: &[ChunkId],
+    objects: &[(ChunkId, u64)],
+) -> anyhow::Result<()> {
+    let present: BTreeSet<_> = objects.iter().map(|(id, _)| *id).collect();
+    if listed.iter().any(|id| restores_between(id.term, term) > 0 && !present.contains(id)) {
+        bail!(
+            "nothing was confirmed: group {} lists missing chunks, and the retained objects may hold the only copy of \
+             their records. `millrace tier verify` names them. To delete the objects anyway, pass --accept-data-loss",
+            group.0
+        );
+    }
+    Ok(())
 }
 
 async fn rebuild_journal(bucket: &Arc<Bucket>, args: &RebuildArgs) -> anyhow::Result<Report> {
@@ -203,4 +243,20 @@ async fn rebuild_journal(bucket: &Arc<Bucket>, args: &RebuildArgs) -> anyhow::Re
     let objects = pluralize(losses.len() as u64, "object");
     let failure = (!losses.is_empty()).then(|| anyhow!("the rebuild is incomplete: {objects} missing or corrupt"));
     Ok(Report { json: json!({ "streams": rows, "losses": losses }), text, failure })
+}
+
+#[cfg(test)]
+mod tests {
+    use model::lineage::RESTORE_TERM_STEP;
+
+    use super::*;
+
+    #[test]
+    fn a_restore_is_not_confirmed_while_an_adopted_chunk_is_missing() {
+        let term = RESTORE_TERM_STEP + 3;
+        let [adopted, merged, recent] = [(2, 1), (2, 9), (term, 1)].map(|(term, number)| ChunkId { term, number });
+        let check = |present| check_adopted_chunks(GroupId(1), term, &[adopted, recent], &[(present, 100)]);
+        assert!(check(adopted).is_ok(), "a running server may have merged its own chunks since the catalog");
+        assert!(check(merged).is_err());
+    }
 }

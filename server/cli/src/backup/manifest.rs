@@ -63,6 +63,15 @@ impl Manifest {
         (0..).zip(&self.groups).map(group).collect()
     }
 
+    pub(crate) fn data_groups_count(&self) -> u32 {
+        u32::try_from(self.groups.len() - 1).unwrap_or(u32::MAX)
+    }
+
+    /// Returns the start and the end of the backup, as an ISO 8601 interval.
+    pub(crate) fn interval(&self) -> String {
+        format!("{}/{}", self.started_at, self.finished_at)
+    }
+
     pub(crate) fn streams_count(&self) -> u64 {
         self.groups.iter().fold(0, |sum, group| sum.saturating_add(group.streams))
     }

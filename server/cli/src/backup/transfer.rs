@@ -1,59 +1,76 @@
-//! The I/O of a backup: one request to the server at a time, while earlier objects are still being written.
+//! The I/O of a backup: requests on several connections, while earlier objects are still being written.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use api::backup::{BACKUP_PATH, CONTENT_TYPE};
 use bytes::Bytes;
-use client::{Backoff, Client, ClientError, Request, Response};
+use client::{Backoff, Client, ClientError, Endpoint, Request, Response};
 use commands::output::{CommandError, warn};
 use commands::progress::{self, Progress};
 use engine::event::BackupMessage;
-use engine::shard::backup::{BackupError, BackupIo};
-use tiering::TierError;
+use engine::shard::backup::{Backup, BackupError, BackupIo, back_up};
+use tiering::{ChunkOptions, TierError};
+use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
 use super::location::BackupLocation;
 
 /// A backup in progress.
 pub(super) struct Transfer<'a> {
-    client: Client,
     /// True once the server has sent a valid response, which shows that the endpoint is right.
-    has_responded: bool,
+    has_responded: Cell<bool>,
     location: &'a BackupLocation,
     folder: &'a str,
-    writes: JoinSet<Result<(), TierError>>,
-    /// The objects that may exist, and their total size.
-    objects: Vec<String>,
-    bytes: u64,
+    writes: Mutex<Writes>,
     progress: Progress,
 }
 
+#[derive(Default)]
+struct Writes {
+    running: JoinSet<Result<(), TierError>>,
+    /// The objects that may exist, and their total size.
+    objects: Vec<String>,
+    bytes: u64,
+}
+
+/// One connection of a backup to the server.
+struct Connection<'a> {
+    client: Client,
+    transfer: &'a Transfer<'a>,
+}
+
 impl<'a> Transfer<'a> {
-    pub(super) fn begin(client: Client, location: &'a BackupLocation, folder: &'a str) -> anyhow::Result<Self> {
+    pub(super) fn begin(location: &'a BackupLocation, folder: &'a str) -> anyhow::Result<Self> {
         location.create_folder(folder)?;
-        let (writes, progress) = (JoinSet::new(), progress::bytes("backing up", None));
-        Ok(Self { client, has_responded: false, location, folder, writes, objects: Vec::new(), bytes: 0, progress })
+        let progress = progress::bytes("backing up", None);
+        Ok(Self { has_responded: Cell::new(false), location, folder, writes: Mutex::default(), progress })
     }
 
-    /// Waits until all objects are durable, and returns their total size.
-    pub(super) async fn flush(&mut self) -> anyhow::Result<u64> {
-        self.await_writes(0).await?;
-        Ok(self.bytes)
+    /// Copies all groups, and waits until their objects are durable. Also returns the total size of the objects.
+    pub(super) async fn run(&self, endpoint: &Endpoint) -> anyhow::Result<(Backup, u64)> {
+        let connect = |_| Connection { client: Client::new(endpoint.clone()), transfer: self };
+        let mut connections: [_; CONNECTIONS_COUNT] = std::array::from_fn(connect);
+        let backup = back_up(&mut connections, ChunkOptions::default()).await?;
+        let mut writes = self.writes.lock().await;
+        self.await_writes(&mut writes, 0).await?;
+        Ok((backup, writes.bytes))
     }
 
     /// Removes the objects of a backup that has failed, so that they do not fill the destination.
-    pub(super) async fn discard(mut self) {
-        while self.writes.join_next().await.is_some() {}
+    pub(super) async fn discard(self) {
+        let mut writes = self.writes.into_inner();
+        while writes.running.join_next().await.is_some() {}
         self.progress.finish_and_clear();
-        if let Err(error) = self.location.remove(self.folder, &self.objects).await {
+        if let Err(error) = self.location.remove(self.folder, &writes.objects).await {
             warn(&format!("cannot remove the incomplete backup {}: {error:#}", self.location.describe(self.folder)));
         }
     }
 
-    async fn await_writes(&mut self, remaining_max: usize) -> anyhow::Result<()> {
-        while self.writes.len() > remaining_max
-            && let Some(written) = self.writes.join_next().await
+    async fn await_writes(&self, writes: &mut Writes, remaining_max: usize) -> anyhow::Result<()> {
+        while writes.running.len() > remaining_max
+            && let Some(written) = writes.running.join_next().await
         {
             written?.with_context(|| {
                 CommandError::new(format!("cannot write backup {}", self.location.describe(self.folder)))
@@ -62,7 +79,9 @@ impl<'a> Transfer<'a> {
         }
         Ok(())
     }
+}
 
+impl Connection<'_> {
     /// Sends a request, and repeats it across elections and restarts.
     async fn call(&mut self, request: &Request) -> Result<Response, ClientError> {
         let (mut backoff, mut has_warned) = (Backoff::new(OUTAGE_MAX), false);
@@ -71,7 +90,7 @@ impl<'a> Transfer<'a> {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
-            let is_server_known = self.has_responded || error.response().is_some();
+            let is_server_known = self.transfer.has_responded.get() || error.response().is_some();
             if !(error.is_transient() && is_server_known && backoff.wait().await) {
                 return Err(error);
             }
@@ -82,27 +101,31 @@ impl<'a> Transfer<'a> {
     }
 }
 
-impl BackupIo for Transfer<'_> {
+impl BackupIo for Connection<'_> {
     type Error = anyhow::Error;
 
     async fn fetch(&mut self, request: BackupMessage) -> anyhow::Result<BackupMessage> {
         let response = self.call(&Request::post(BACKUP_PATH).body(CONTENT_TYPE, request.encode())).await;
         let response = response.with_context(|| CommandError::new("cannot back up the server"))?;
-        self.has_responded = true;
-        self.progress.inc(response.body.len() as u64);
+        self.transfer.has_responded.set(true);
+        self.transfer.progress.inc(response.body.len() as u64);
         Ok(BackupMessage::decode(&response.body).map_err(BackupError::from)?)
     }
 
     async fn store(&mut self, name: String, object: Bytes) -> anyhow::Result<()> {
-        self.await_writes(WRITES_MAX - 1).await?;
-        self.objects.push(name.clone());
-        self.bytes += object.len() as u64;
-        let (location, folder) = (self.location.clone(), self.folder.to_owned());
-        self.writes.spawn(async move { location.write(&folder, &name, object).await });
+        let transfer = self.transfer;
+        let mut writes = transfer.writes.lock().await;
+        transfer.await_writes(&mut writes, WRITES_MAX - 1).await?;
+        writes.objects.push(name.clone());
+        writes.bytes += object.len() as u64;
+        let (location, folder) = (transfer.location.clone(), transfer.folder.to_owned());
+        writes.running.spawn(async move { location.write(&folder, &name, object).await });
         Ok(())
     }
 }
 
+/// Groups that are copied at a time. Each builds a chunk in memory. A shard serves eight requests of backups at once.
+const CONNECTIONS_COUNT: usize = 4;
 /// Objects that are written at a time. Each is in memory until its write completes.
 const WRITES_MAX: usize = 4;
 /// The time for which one request may keep failing before the backup fails.

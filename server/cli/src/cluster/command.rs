@@ -3,17 +3,23 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, Subcommand};
+use cluster::add::add;
 use cluster::init::init;
 use cluster::leadership::{drain, move_leader};
+use cluster::leave::leave;
 use cluster::node_address::NodeAddress;
 use cluster::outcome::Outcome;
-use cluster::replace::{load_member, replace};
-use cluster::resize::{add, remove};
 use commands::output::{self, EXIT_PIPE, EXIT_USAGE, OutputArgs};
 use peers::mtls::PeerCertificates;
+use serde_json::json;
 
 use crate::cluster::dev::{self, DevArgs};
+use crate::cluster::kubernetes;
+use crate::cluster::placement::{self, Balancing, MoveReplicaArgs, SettingName};
+use crate::cluster::recover::{RecoverArgs, recover};
+use crate::cluster::remove::{self, RemoveArgs};
 use crate::cluster::status::{StatusArgs, status};
 
 /// Arguments of `millrace cluster`.
@@ -34,82 +40,131 @@ pub struct ClusterArgs {
     peer_ca: Option<PathBuf>,
 }
 
+/// The flag that gives a command the key of a member.
+#[derive(Debug, Args)]
+struct MemberArgs {
+    /// Data directory of any cluster member on this machine
+    #[arg(long, env = "MILLRACE_DATA", value_name = "DIRECTORY")]
+    data: PathBuf,
+}
+
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run a cluster on this machine, to evaluate Millrace or to try a failover
     ///
-    /// Starts three nodes and a load balancer, and runs until Ctrl-C. The load balancer listens on 127.0.0.1, and node
-    /// N on 127.0.0.1N. Run the command again to continue with the same data. The subcommands control the running
-    /// cluster from another terminal.
+    /// Starts the nodes in three zones behind a load balancer, and runs until Ctrl-C. The load balancer listens on
+    /// 127.0.0.1, and node N on 127.0.0.1N. Run the command again to continue with the same data. The subcommands
+    /// control the running cluster from another terminal.
     Dev(Box<DevArgs>),
     /// Create a cluster from nodes that were started with `millrace serve --peer-listen`
     ///
-    /// At most one node may already have data. That node keeps serving, and the others become voters once they have
-    /// replicated its data. Safe to rerun if interrupted.
+    /// At most one node may already have data. That node keeps serving while the others replicate its data. Safe to
+    /// rerun if interrupted.
     Init {
-        /// Peer addresses of the three or five nodes, as the other nodes reach them. Prefix each address with the join
-        /// code that the node prints, unless the node listens on loopback
+        /// Peer addresses of three or more nodes, as the other nodes reach them. Prefix each address with the join code
+        /// that the node prints, unless the node listens on loopback
         #[arg(required = true, num_args = 1.., value_name = "[CODE@]ADDRESS:PORT")]
         nodes: Vec<NodeAddress>,
+        /// Number of replicas of each group
+        #[arg(long, value_name = "N", default_value = "3")]
+        #[arg(value_parser = PossibleValuesParser::new(["3", "5"]).try_map(|n| n.parse::<u8>()))]
+        replication_factor: u8,
         /// Encrypt peer connections even if all nodes are on this machine
         #[arg(long)]
         encrypt: bool,
     },
-    /// Replace a permanently lost node with a new one
+    /// Add nodes that were started with --peer-listen but without --join
     ///
-    /// Run this command on the machine of a surviving node. All surviving nodes must be up, and they restart one at a
-    /// time. Safe to rerun if interrupted.
-    Replace {
-        /// Data directory of a surviving node on this machine
-        #[arg(long, value_name = "DIRECTORY")]
-        data: PathBuf,
-        /// ID or address of the lost node, as shown by `millrace cluster status`
-        lost: String,
-        /// ID or address of another permanently lost node, which cannot take part in the change. Replace it next
-        #[arg(long, value_name = "NODE")]
-        also_lost: Vec<String>,
-        /// Peer address of the new node, prefixed with the join code that it prints
-        #[arg(value_name = "[CODE@]ADDRESS:PORT")]
-        successor: NodeAddress,
-        /// File with the join secret of a new node that runs with --join. Makes the join code unnecessary
-        #[arg(long, env = "MILLRACE_JOIN_SECRET_FILE", value_name = "FILE")]
-        join_secret_file: Option<PathBuf>,
-    },
-    /// Add nodes to a running cluster, for example to grow from three to five
-    ///
-    /// The new nodes join as learners and become voters once they have caught up. Run this command on the machine of an
-    /// existing node. All existing nodes must be up, and they restart one at a time. Safe to rerun if interrupted.
+    /// A node with --join adds itself. The command returns once the nodes are members, and replicas then move to them
+    /// in the background. Safe to rerun if interrupted.
     Add {
-        /// Data directory of a cluster member on this machine
-        #[arg(long, value_name = "DIRECTORY")]
-        data: PathBuf,
+        #[command(flatten)]
+        member: MemberArgs,
         /// Peer addresses of the new nodes, each prefixed with the join code that the node prints
         #[arg(required = true, num_args = 1.., value_name = "[CODE@]ADDRESS:PORT")]
         nodes: Vec<NodeAddress>,
+        /// File with the join secret of the new nodes. Makes the join codes unnecessary
+        #[arg(long, env = "MILLRACE_JOIN_SECRET_FILE", value_name = "FILE")]
+        join_secret_file: Option<PathBuf>,
     },
-    /// Permanently remove a node from the cluster, whether it is up or down
+    /// Move all replicas off some nodes, and remove the nodes from the cluster
     ///
-    /// Run this command on the machine of another node. All remaining nodes must be up, and they restart one at a time.
-    /// Safe to rerun if interrupted.
+    /// The nodes may be up or down. One that is up serves until it is empty, and then exits. It clears its data
+    /// directory only at a later start with --join. The removal is refused if the other nodes are too few or too small.
+    /// It continues if this command is interrupted; run the command again to watch it, or with --cancel to stop it.
     Remove {
-        /// Data directory of a remaining node on this machine
-        #[arg(long, value_name = "DIRECTORY")]
+        #[command(flatten)]
+        member: MemberArgs,
+        #[command(flatten)]
+        args: RemoveArgs,
+    },
+    /// Remove the node on this machine from its cluster, as a hook before it is shut down
+    ///
+    /// The command waits until the node is empty. Unlike `remove`, it succeeds without a change if too few nodes would
+    /// remain, so that the whole cluster can be stopped.
+    Leave {
+        /// Data directory of the node
+        #[arg(long, env = "MILLRACE_DATA", value_name = "DIRECTORY")]
         data: PathBuf,
-        /// ID or address of the node to remove, as shown by `millrace cluster status`
-        node: String,
-        /// ID or address of another permanently lost node, which cannot take part in the change. Replace or remove it
-        /// next
-        #[arg(long, value_name = "NODE")]
-        also_lost: Vec<String>,
+        /// Number of nodes that will remain, if others are being stopped too
+        #[arg(long, value_name = "N")]
+        remaining: Option<usize>,
+        /// For a Kubernetes `preStop` hook: leave only if the StatefulSet has been scaled to a size without this pod.
+        /// The pod's service account must be allowed to get `statefulsets/scale`, and the ordinals must start at 0
+        #[arg(long, conflicts_with = "remaining")]
+        if_scaled_down: bool,
+    },
+    /// Move one replica of a group to another node
+    ///
+    /// Balancing then leaves the group's replicas alone for an hour. The move continues if this command is interrupted.
+    MoveReplica {
+        #[command(flatten)]
+        member: MemberArgs,
+        #[command(flatten)]
+        args: MoveReplicaArgs,
+    },
+    /// Pause or resume the moves that balance the load of the nodes
+    ///
+    /// Moves that have started finish. Repairs and removals are never paused.
+    Balance {
+        #[command(flatten)]
+        member: MemberArgs,
+        /// Whether to pause or resume balancing
+        action: Balancing,
+    },
+    /// Change a setting of the whole cluster
+    ///
+    /// `millrace cluster status` shows the current values.
+    Set {
+        #[command(flatten)]
+        member: MemberArgs,
+        /// Name of the setting
+        name: SettingName,
+        /// New value
+        value: String,
+    },
+    /// Make groups that have lost their quorum for good available again, at the risk of losing data
+    ///
+    /// Use this command only if most replicas of a group can never return. It removes the lost nodes, which can never
+    /// rejoin, and continues each group from its newest surviving replica. Acknowledged records that this replica lacks
+    /// are lost, and their sequence numbers are used again. The command first prints what it would do, and prompts for
+    /// confirmation. Safe to rerun if interrupted.
+    ///
+    /// If group 0 has no quorum either, recover it first: stop one surviving node, run this command with --metadata on
+    /// its data directory, and start it again.
+    Recover {
+        #[command(flatten)]
+        member: MemberArgs,
+        #[command(flatten)]
+        args: RecoverArgs,
     },
     /// Transfer all leadership away from a node, so that it can stop without disruption
     ///
     /// The node forwards its clients' requests to the new leaders. It stays drained until it restarts or you pass
     /// --undo.
     Drain {
-        /// Data directory of any cluster member on this machine
-        #[arg(long, value_name = "DIRECTORY")]
-        data: PathBuf,
+        #[command(flatten)]
+        member: MemberArgs,
         /// ID or address of the node to drain, as shown by `millrace cluster status`
         node: String,
         /// Undo the drain, so that the node can lead groups again
@@ -120,15 +175,14 @@ enum Command {
     ///
     /// After ten minutes, automatic placement resumes and leadership follows the group's clients.
     MoveLeader {
-        /// Data directory of any cluster member on this machine
-        #[arg(long, value_name = "DIRECTORY")]
-        data: PathBuf,
+        #[command(flatten)]
+        member: MemberArgs,
         /// Group number, as shown by `millrace cluster status` with --groups or --stream
         group: u32,
-        /// ID or address of the new leader
+        /// ID or address of the new leader, which must have a replica of the group
         node: String,
     },
-    /// Show the health of the cluster, its nodes and the groups that they lead
+    /// Show the health of the cluster, its nodes, and the replicas that are moving
     ///
     /// Without an address, the command requests the status from the server at --endpoint, which may be a single server.
     /// The output begins with HEALTHY, DEGRADED or UNAVAILABLE. The exit status is 0 if the cluster is healthy, 1 if it
@@ -152,23 +206,51 @@ pub fn run(args: &ClusterArgs) -> ExitCode {
 async fn execute(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     let files = [&args.peer_cert, &args.peer_key, &args.peer_ca].map(|file| file.as_deref().unwrap_or(Path::new("")));
     PeerCertificates::load(files)?;
-    let outcome = |message, data: &Path| load_member(data).map(|(_, membership)| Outcome::new(message, membership));
     let outcome = match &args.command {
         Command::Dev(_) => unreachable!("`dev` has its own runtime"),
-        Command::Init { nodes, encrypt } => init(nodes, *encrypt).await?,
-        Command::Replace { data, lost, also_lost, successor, join_secret_file } => {
-            successor.wait_for_dns().await;
-            let successor = &successor.with_secret_file(join_secret_file.as_deref()).await?;
-            outcome(replace(data, lost, also_lost, successor).await?, data)?
+        Command::Init { nodes, replication_factor, encrypt } => {
+            anyhow::ensure!(nodes.len() >= 3, "a new cluster needs three or more nodes, but got {}", nodes.len());
+            init(nodes, *replication_factor, *encrypt).await?
         }
-        Command::Add { data, nodes } => outcome(add(data, nodes).await?, data)?,
-        Command::Remove { data, node, also_lost } => outcome(remove(data, node, also_lost).await?, data)?,
-        Command::Drain { data, node, undo } => outcome(drain(data, node, *undo).await?, data)?,
-        Command::MoveLeader { data, group, node } => outcome(move_leader(data, *group, node).await?, data)?,
+        Command::Add { member, nodes, join_secret_file } => {
+            add_nodes(&member.data, nodes, join_secret_file.as_deref()).await?
+        }
+        Command::Remove { member, args } => remove::run(&member.data, args).await?,
+        Command::MoveReplica { member, args } => placement::move_replica(&member.data, args).await?,
+        Command::Balance { member, action } => placement::balance(&member.data, *action).await?,
+        Command::Set { member, name, value } => placement::set(&member.data, *name, value).await?,
+        Command::Drain { member, node, undo } => drain(&member.data, node, *undo).await?,
+        Command::MoveLeader { member, group, node } => move_leader(&member.data, *group, node).await?,
+        Command::Leave { data, remaining, if_scaled_down } => {
+            let message =
+                if *if_scaled_down { leave_if_scaled_down(data).await? } else { leave(data, *remaining).await? };
+            return args.output.print(&json!({ "message": message }), || message.clone()).map(|()| ExitCode::SUCCESS);
+        }
+        Command::Recover { member, args: recover_args } => {
+            return recover(&member.data, recover_args, args.output).await.map(|()| ExitCode::SUCCESS);
+        }
         Command::Status(status_args) => {
             return Ok(if status(status_args, args.output).await? { ExitCode::SUCCESS } else { ExitCode::FAILURE });
         }
     };
     args.output.print(&outcome, || outcome.to_string())?;
     Ok(ExitCode::SUCCESS)
+}
+
+async fn add_nodes(data: &Path, nodes: &[NodeAddress], secret_file: Option<&Path>) -> anyhow::Result<Outcome> {
+    let mut with_codes = Vec::new();
+    for node in nodes {
+        node.wait_for_dns().await;
+        with_codes.push(node.with_secret_file(secret_file).await?);
+    }
+    add(data, &with_codes).await
+}
+
+async fn leave_if_scaled_down(data: &Path) -> anyhow::Result<String> {
+    match kubernetes::scale_without_this_pod().await? {
+        Some(remaining_count) => leave(data, Some(remaining_count)).await,
+        None => {
+            Ok("the StatefulSet was not scaled down to exclude this pod, so the node stays in its cluster".to_owned())
+        }
+    }
 }

@@ -20,13 +20,15 @@ use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
-use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, Subcommand, value_parser};
-use commands::output::{self, EXIT_USAGE, OutputArgs};
+use cluster::control::ControlClient;
+use commands::output::{self, EXIT_USAGE, OutputArgs, format_count};
 
 use self::balancer::Balancer;
-use self::control::{Description, NodeDescription, NodeState, Request};
+use self::control::{Description, NodeDescription, NodeState, Request, Target};
+use self::directory::NODES_MAX;
 use self::node::own_program;
+use super::remove::remove_and_wait;
 
 /// Arguments of `millrace cluster dev`.
 #[derive(Debug, Args)]
@@ -54,8 +56,8 @@ const DIR_DEFAULT: &str = "./millrace-cluster";
 /// The options with which the supervisor starts.
 #[derive(Debug, Args)]
 struct StartOptions {
-    /// Number of nodes. Fixed when the cluster is created, where the default is 3
-    #[arg(long, value_name = "N", value_parser = PossibleValuesParser::new(["3", "5"]).try_map(|n| n.parse::<u8>()))]
+    /// Number of nodes of a new cluster, from 1 to 9, by default 3. To change it later, use `add` and `remove`
+    #[arg(long, value_name = "N", value_parser = value_parser!(u8).range(1..=i64::from(NODES_MAX)))]
     nodes: Option<u8>,
     /// HTTP port of the load balancer and the nodes. 0 selects a free port
     #[arg(long, default_value_t = 8080)]
@@ -79,6 +81,8 @@ struct StartOptions {
 enum DevCommand {
     #[command(flatten)]
     Control(Request),
+    /// Move all replicas off a node, remove it from the cluster, and delete its data
+    Remove(Target),
     /// Run only the load balancer, in front of any nodes. The system tests use this command
     #[command(hide = true)]
     Balancer {
@@ -101,6 +105,7 @@ pub(crate) fn run(args: &DevArgs) -> ExitCode {
             None if args.detach => announce(&detach(&args.dir).await?),
             None => supervisor::supervise(&args.dir, &args.options, &announce).await,
             Some(DevCommand::Control(request)) => send(&args.dir, *request, args.output).await,
+            Some(DevCommand::Remove(target)) => remove(&args.dir, *target, args.output).await,
             Some(DevCommand::Balancer { listen, nodes }) => balance(*listen, nodes).await,
             Some(DevCommand::Watchdog) => watchdog::watch(),
         }
@@ -113,20 +118,22 @@ pub(crate) fn run(args: &DevArgs) -> ExitCode {
 /// Describes how to connect to the cluster, and what to try.
 fn banner(cluster: &Description, args: &DevArgs) -> String {
     let Description { endpoint, kafka, console, nodes, .. } = cluster;
-    let (count, dir) = (nodes.len(), args.dir.display());
+    let (count, dir) = (format_count(nodes.len() as u64, "node"), args.dir.display());
     let row = |node: &NodeDescription| {
-        format!("  node {}   {}   Kafka {}   peers {}\n", node.number, node.endpoint, node.kafka, node.peer)
+        let NodeDescription { number, zone, endpoint, kafka, peer, .. } = node;
+        format!("  node {number}   {zone}   {endpoint}   Kafka {kafka}   peers {peer}\n")
     };
     let rows: String = nodes.iter().map(row).collect();
     let token = if args.options.has_serve_flag("--root-token") { "  # the root token" } else { "any" };
     let flag = if args.dir == Path::new(DIR_DEFAULT) { String::new() } else { format!(" --dir {dir}") };
     let stop = if args.detach { format!("run `millrace cluster dev down{flag}`") } else { "press Ctrl-C".to_owned() };
     format!(
-        "A cluster of {count} nodes is ready. Its data and logs are in {dir}.\n\n  \
+        "A cluster of {count} is ready. Its data and logs are in {dir}.\n\n  \
          HTTP     {endpoint}\n  Kafka    {kafka}\n  Console  {console}\n\n\
          These addresses belong to a load balancer. The nodes are at:\n\n{rows}\n\
          export S2_ACCOUNT_ENDPOINT={endpoint} S2_BASIN_ENDPOINT={endpoint} S2_ACCESS_TOKEN={token}\n\n\
          To try a failover, run `millrace cluster dev kill 1{flag}`, and then the same with `start`.\n\
+         To watch it grow, run `millrace cluster dev add{flag}`.\n\
          To stop the cluster, {stop}."
     )
 }
@@ -145,6 +152,22 @@ async fn send(dir: &Path, request: Request, output: OutputArgs) -> anyhow::Resul
         return Err(exec_status(&reply.cluster, output.json));
     }
     output.print(&reply.cluster, || reply.message.clone())
+}
+
+/// Removes a node. This process waits for the cluster, so that the supervisor can serve other requests meanwhile.
+async fn remove(dir: &Path, target: Target, output: OutputArgs) -> anyhow::Result<()> {
+    let Description { nodes, .. } = control::send(dir, Request::Status).await?.cluster;
+    let leaving = nodes.iter().find(|node| node.number == target.node).ok_or_else(|| target.not_found())?;
+    let others = nodes.iter().filter(|node| node.number != target.node && node.state == NodeState::Running);
+    let other = others.min_by_key(|node| node.faults.len()).context("no other node is running")?;
+    let mut client = ControlClient::connect(&other.data).await?;
+    // The cluster has no node at the address if an interrupted command has removed it.
+    let at_address = client.map().nodes().filter(|node| node.facts.address == leaving.peer.to_string());
+    let ids: Vec<_> = at_address.map(|node| node.facts.id).collect();
+    if !ids.is_empty() {
+        remove_and_wait(&mut client, &ids).await?;
+    }
+    send(dir, Request::Forget(target), output).await
 }
 
 /// Replaces this process with `millrace cluster status` for a running node. Returns only on failure.
@@ -185,8 +208,9 @@ async fn run_detached(args: &DevArgs) -> anyhow::Result<()> {
 
 async fn balance(listen: SocketAddr, nodes: &[SocketAddr]) -> anyhow::Result<()> {
     let listener = tokio::net::TcpListener::bind(listen).await.with_context(|| format!("cannot listen on {listen}"))?;
-    let mut balancer = Balancer::new(nodes.to_vec());
-    balancer.forward(listener, nodes.to_vec());
+    let mut balancer = Balancer::new();
+    nodes.iter().for_each(|node| balancer.add(*node));
+    balancer.forward(listener, None);
     output::print(&format!("listening on {listen}"))?;
     std::future::pending().await
 }

@@ -3,20 +3,17 @@
 //! The survey needs neither a token nor a client listener, so it also works while the nodes wait for a quorum at
 //! start-up.
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use api::admin::{CLUSTER_PATH, ClusterHealth, ClusterStatus};
 use clap::Args;
 use client::Request;
-use cluster::node_address::fetch_status;
-use cluster::report::report_cluster;
-use cluster::survey::survey_nodes;
+use cluster::report::{QUERIED_NODES_MAX, report_from_address};
 use commands::ConnectionArgs;
 use commands::output::{CommandError, OutputArgs};
 use model::placement::Placement;
 use model::{BasinName, Routes, Slot, StreamName};
-use peers::source_addresses;
 
-use crate::cluster::status_text::{render, render_events};
+use crate::cluster::status_text::{render, render_events, render_groups};
 
 /// Arguments of `millrace cluster status`.
 #[derive(Debug, Args)]
@@ -25,7 +22,11 @@ pub(crate) struct StatusArgs {
     /// and needs no access token
     #[arg(value_name = "ADDRESS:PORT", conflicts_with = "endpoint")]
     node: Option<String>,
-    /// Also list every group with its leader, term, the lag of its slowest replica, and its number of in-sync replicas
+    /// Query and list every node. By default, a cluster of more than 32 nodes is judged by its heartbeats and by the
+    /// nodes that may have a problem, and only the nodes that need attention are listed
+    #[arg(long, requires = "node")]
+    all_nodes: bool,
+    /// Also list every group with its leader, term, the lag of its slowest replica, and its replicas
     #[arg(long)]
     groups: bool,
     /// Also list the group that holds this stream, with the same columns as --groups
@@ -45,7 +46,9 @@ pub(crate) struct StatusArgs {
 /// A message for the operator, if the status cannot be determined.
 pub(crate) async fn status(args: &StatusArgs, output: OutputArgs) -> anyhow::Result<bool> {
     let mut status = match &args.node {
-        Some(address) => survey_cluster(address).await?,
+        Some(address) => {
+            report_from_address(address, if args.all_nodes { usize::MAX } else { QUERIED_NODES_MAX }).await?
+        }
         None => request_status(&args.connection).await?,
     };
     if let Some(slot) = args.stream {
@@ -55,28 +58,10 @@ pub(crate) async fn status(args: &StatusArgs, output: OutputArgs) -> anyhow::Res
     }
     output.print(&status, || {
         let events = if args.events { render_events(&status) } else { String::new() };
-        render(&status, args.groups || args.stream.is_some()) + &events
+        let groups = if args.groups || args.stream.is_some() { render_groups(&status) } else { String::new() };
+        render(&status, args.all_nodes) + &groups + &events
     })?;
     Ok(status.health == ClusterHealth::Healthy)
-}
-
-/// Surveys the cluster of the node whose peer port is at `address`.
-///
-/// # Errors
-///
-/// A message for the operator, if that node is unreachable or is not a cluster member.
-pub(crate) async fn survey_cluster(address: &str) -> anyhow::Result<ClusterStatus> {
-    let reporter = fetch_status(address).await?;
-    let Some(membership) = &reporter.cluster else {
-        bail!("node {} has not joined a cluster yet. Create one with `millrace cluster init`", reporter.id);
-    };
-    // Otherwise a member whose DNS record is stale would be reported as down.
-    for (key, source) in &reporter.source_addresses {
-        if membership.nodes.iter().any(|member| member.key == *key) {
-            source_addresses::record(*key, *source);
-        }
-    }
-    report_cluster(&reporter, membership, survey_nodes(&membership.nodes).await)
 }
 
 async fn request_status(connection: &ConnectionArgs) -> anyhow::Result<ClusterStatus> {

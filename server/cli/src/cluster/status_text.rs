@@ -1,20 +1,43 @@
 //! The text form of a [`ClusterStatus`]: the summary, one line for each condition, and then the tables.
+//!
+//! The report of a large cluster must still fit on a screen or two, so long lists are cut.
 
-use api::admin::{ClusterNode, ClusterStatus, DiskUsage, RaftGroup};
+use std::collections::BTreeMap;
+
+use api::admin::{ClusterNode, ClusterStatus, DiskUsage, GroupReplica, RaftGroup, ReplicaPlacement};
+use cluster::report::QUERIED_NODES_MAX;
 use commands::output::{Table, escape, format_bytes, format_count, format_timestamp};
 
-/// Renders the report without its events.
-pub(crate) fn render(status: &ClusterStatus, with_groups: bool) -> String {
+use super::watch::describe_progress;
+
+/// Renders the report without its groups and events. With `is_complete`, no list is cut.
+pub(super) fn render(status: &ClusterStatus, is_complete: bool) -> String {
+    let lines_max = if is_complete { usize::MAX } else { LINES_MAX };
     let mut text = escape(&status.summary) + "\n";
-    text.extend(status.conditions.iter().map(|condition| format!("- {}\n", escape(&condition.message))));
+    text.extend(
+        status.conditions.iter().take(lines_max).map(|condition| format!("- {}\n", escape(&condition.message))),
+    );
+    text += &describe_omitted(status.conditions.len().saturating_sub(lines_max), "condition");
     text.extend(status.cluster.iter().map(|cluster| format!("\ncluster {}\n", escape(cluster))));
-    text += "\n";
-    text += &render_nodes(&status.nodes);
-    if with_groups {
-        text += "\ngroup  leader                term  lag entries  lag ms  in sync\n";
-        text.extend(status.groups.iter().map(group_row));
+    text.extend(status.placement.iter().map(|placement| render_settings(status, placement)));
+    text += &render_zones(&status.nodes);
+    let mut nodes: Vec<_> = status.nodes.iter().collect();
+    nodes.sort_by(|a, b| a.zone.cmp(&b.zone));
+    if !is_complete && nodes.len() > QUERIED_NODES_MAX {
+        nodes.retain(|node| needs_attention(node));
+        nodes.truncate(LINES_MAX);
     }
+    text += "\n";
+    text += &render_nodes(&nodes);
+    text += &describe_omitted(status.nodes.len() - nodes.len(), "node");
+    text.extend(status.placement.iter().map(|placement| render_moves(placement, status.time_ms, lines_max)));
     text
+}
+
+/// Renders the groups after an empty line.
+pub(super) fn render_groups(status: &ClusterStatus) -> String {
+    let header = "\ngroup  leader                term  lag entries  lag ms  in sync  replicas\n".to_owned();
+    header + &status.groups.iter().map(group_row).collect::<String>()
 }
 
 /// Renders the events after an empty line, oldest first.
@@ -26,21 +49,100 @@ pub(super) fn render_events(status: &ClusterStatus) -> String {
     format!("\n{}", table.render())
 }
 
+fn render_settings(status: &ClusterStatus, placement: &ReplicaPlacement) -> String {
+    let ReplicaPlacement { replication_factor, repair_delay_secs, .. } = placement;
+    let note = if status.nodes.len() < 3 { " (1 until there are three nodes)" } else { "" };
+    let balancing = if placement.is_balancing_paused { "paused" } else { "on" };
+    format!(
+        "{}, replication factor {replication_factor}{note}, balancing {balancing}, move rate {}/s, repair delay \
+         {repair_delay_secs} s\n",
+        format_count(status.groups_count.into(), "group"),
+        format_bytes(placement.move_bytes_per_sec)
+    )
+}
+
+/// Renders the totals of each zone after an empty line, unless the table of the nodes already shows them.
+fn render_zones(nodes: &[ClusterNode]) -> String {
+    let mut zones = BTreeMap::<_, Vec<_>>::new();
+    nodes.iter().for_each(|node| zones.entry(zone_of(node)).or_default().push(node));
+    if zones.len() == nodes.len() || nodes.len() <= 3 {
+        return String::new();
+    }
+    let mut table = Table::new(&["zone", "nodes up", "replicas", "leaders", "log"]);
+    for (zone, nodes) in zones {
+        let count = |of: fn(&ClusterNode) -> usize| nodes.iter().map(|node| of(node)).sum::<usize>();
+        let bytes = |of: fn(DiskUsage) -> u64| format_bytes(nodes.iter().filter_map(|node| node.disk).map(of).sum());
+        table.row(vec![
+            or_dash(zone),
+            format!("{} of {}", count(|node| node.is_up.into()), nodes.len()),
+            count(|node| node.replicas.len()).to_string(),
+            count(|node| node.leads.len()).to_string(),
+            format!("{} of {}", bytes(|disk| disk.used_bytes), bytes(|disk| disk.capacity_bytes)),
+        ]);
+    }
+    format!("\n{}", table.render())
+}
+
+/// Renders the moves and the reason why others wait, after an empty line. `now_ms` is in Unix milliseconds.
+fn render_moves(placement: &ReplicaPlacement, now_ms: u64, lines_max: usize) -> String {
+    let mut table = Table::new(&["moving group", "reason", "from", "to", "age", "progress"]);
+    let list = |nodes: &[String]| or_dash((!nodes.is_empty()).then(|| nodes.join(",")));
+    for it in placement.moves.iter().take(lines_max) {
+        let age = format!("{} s", now_ms.saturating_sub(it.started_at_ms) / 1000);
+        table.row(vec![
+            it.group.to_string(),
+            it.reason.clone(),
+            list(&it.from),
+            list(&it.to),
+            age,
+            describe_progress(it),
+        ]);
+    }
+    let mut text = if placement.moves.is_empty() { String::new() } else { table.render() };
+    text += &describe_omitted(placement.moves.len().saturating_sub(lines_max), "move");
+    if placement.queued_count > 0 {
+        text += &format!("queued: {}\n", format_count(placement.queued_count as u64, "move"));
+    }
+    text.extend(placement.waiting.iter().map(|reason| format!("waiting: {}\n", escape(reason))));
+    if text.is_empty() { text } else { format!("\n{text}") }
+}
+
+fn describe_omitted(count: usize, noun: &str) -> String {
+    if count == 0 {
+        return String::new();
+    }
+    format!("({} not shown; see --json or --all-nodes)\n", format_count(count as u64, noun))
+}
+
+fn needs_attention(node: &ClusterNode) -> bool {
+    let has_conditions = node.conditions.as_ref().is_some_and(|conditions| !conditions.is_empty());
+    let is_recovering = node.recovering_groups > Some(0) || node.not_ready.is_some();
+    !node.is_up || node.is_leaving || node.is_drained == Some(true) || is_recovering || has_conditions
+}
+
+fn zone_of(node: &ClusterNode) -> Option<String> {
+    node.zone.clone().filter(|zone| !zone.is_empty())
+}
+
 /// A column's title, and its cell for a node.
 type Column = (&'static str, fn(&ClusterNode) -> Option<String>);
 
-const NODE_COLUMNS: [Column; 7] = [
+const NODE_COLUMNS: [Column; 8] = [
     ("node", |node| Some(node.id.clone())),
     ("address", |node| Some(node.address.clone())),
-    ("zone", |node| node.zone.clone().filter(|zone| !zone.is_empty())),
+    ("zone", zone_of),
     ("version", |node| node.version.clone()),
     ("log", |node| node.disk.map(describe_disk)),
     ("tier backlog", |node| node.tier.map(|tier| format!("{}, {} s", format_bytes(tier.pending_bytes), tier.lag_secs))),
+    ("replicas", |node| Some(node.replicas.len().to_string() + if node.is_leaving { " (leaving)" } else { "" })),
     ("leads", |node| Some(describe_leadership(node))),
 ];
 
 /// Renders the nodes. A column appears only if some node has a value for it.
-fn render_nodes(nodes: &[ClusterNode]) -> String {
+fn render_nodes(nodes: &[&ClusterNode]) -> String {
+    if nodes.is_empty() {
+        return String::new();
+    }
     let columns = || NODE_COLUMNS.iter().filter(|(_, cell)| nodes.iter().any(|node| cell(node).is_some()));
     let mut table = Table::new(&columns().map(|(title, _)| *title).collect::<Vec<_>>());
     for node in nodes {
@@ -71,6 +173,13 @@ fn group_row(group: &RaftGroup) -> String {
         [group.term, group.lag_entries, group.lag_ms, group.in_sync_replicas].map(or_dash);
     let leader = or_dash(group.leader.as_ref());
     let mut line = format!("{:>5}  {leader:16}  {term:>8}  {entries:>11}  {ms:>6}  {in_sync:>7}", group.group);
+    line.extend(group.replicas.iter().map(|GroupReplica { node, is_voter, is_in_sync }| {
+        match (is_voter, is_in_sync) {
+            (false, _) => format!("  {node} (learner)"),
+            (true, false) => format!("  {node} (not in sync)"),
+            (true, true) => format!("  {node}"),
+        }
+    }));
     line.extend(group.transferring_to.iter().map(|node| format!("  transferring to {node}")));
     line.extend(group.snapshot_receivers.iter().map(|node| format!("  sending snapshot to {node}")));
     escape(&line) + "\n"
@@ -78,4 +187,34 @@ fn group_row(group: &RaftGroup) -> String {
 
 fn or_dash(known: Option<impl ToString>) -> String {
     known.map_or_else(|| "-".to_owned(), |known| known.to_string())
+}
+
+/// The number of conditions, nodes or moves after which a list is cut.
+const LINES_MAX: usize = 20;
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_outage_of_a_large_cluster_fits_in_a_few_screens() {
+        let node = |n: usize| {
+            json!({
+                "id": format!("{n:016x}"), "address": format!("node-{n}:7070"), "zone": format!("zone-{}", n % 3),
+                "is_up": !n.is_multiple_of(3), "is_learner": false, "replicas": [1, 2], "leads": [],
+            })
+        };
+        let status = json!({
+            "health": "degraded", "summary": "DEGRADED", "reported_by": "", "time_ms": 0, "groups_count": 3,
+            "leaders_count": 3, "groups": [], "events": [], "nodes": (0..300).map(node).collect::<Vec<_>>(),
+            "conditions": vec![json!({ "message": "a node is unreachable" }); 100],
+        });
+        let status: ClusterStatus = serde_json::from_value(status).unwrap();
+        let text = render(&status, false);
+        assert!(text.lines().count() < 60 && text.contains("zone-0  0 of 100    200"), "{text}");
+        assert!(text.contains("node-3:7070") && !text.contains("node-1:7070") && text.contains("280 nodes not shown"));
+        assert!(render(&status, true).contains("node-299:7070"));
+    }
 }

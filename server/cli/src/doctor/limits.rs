@@ -28,8 +28,12 @@ fn descriptors(subject: &Subject) -> Outcome {
         let (found, fix) = split_advice(&message, "raise the limit");
         return Outcome::fail(found, fix);
     }
-    let users =
-        DescriptorUsers { workers: settings.workers, shards: subject.loaded.shards_count, segments_max: u64::MAX };
+    let users = DescriptorUsers {
+        workers: settings.workers,
+        shards: subject.loaded.shards_count,
+        segments_max: u64::MAX,
+        nodes: settings.peer_listen.get().is_some().into(),
+    };
     let description = limit.describe(settings.connections_max, users);
     let (found, requirement) = split_advice(&description, "");
     if limit.limits_connections(settings.connections_max, users) {

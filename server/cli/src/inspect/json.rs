@@ -1,9 +1,9 @@
-//! The output of `millrace inspect --json`. The lists of extents and streams are null unless they were requested.
+//! The output of `millrace inspect --json`. The lists of extents, replicas and streams are null unless requested.
 
 use std::collections::BTreeMap;
 
 use engine::driver::Inspection;
-use engine::shard::{ExtentReport, RecoverySummary, SegmentReport, ShardReport, StreamReport};
+use engine::shard::{ExtentReport, MemberReport, RecoverySummary, SegmentReport, ShardReport, StreamReport};
 use serde_json::{Value, json};
 
 use super::InspectArgs;
@@ -33,6 +33,7 @@ fn shard(report: &ShardReport, basins: &BTreeMap<u64, &str>, args: &InspectArgs)
             "replayed_bytes": recovered.replayed_bytes,
             "torn_extents": recovered.torn_count,
             "basins_count": report.basins.len(),
+            "replicas_count": report.replicas.len(),
             "streams_count": report.streams.len(),
             "keyed_rows": keyed_rows,
         })
@@ -52,7 +53,17 @@ fn shard(report: &ShardReport, basins: &BTreeMap<u64, &str>, args: &InspectArgs)
         "segments": report.segments.iter().map(|report| segment(report, args.extents)).collect::<Value>(),
         "recovery": report.recovery.as_ref().ok().map(recovery),
         "error": report.recovery.as_ref().err().map(ToString::to_string),
+        "replicas": args.replicas.then(|| report.replicas.iter().map(replica).collect::<Value>()),
         "streams": args.streams.then(|| report.streams.iter().map(stream).collect::<Value>()),
+    })
+}
+
+fn replica(MemberReport { group, state, is_partial, last_index, .. }: &MemberReport) -> Value {
+    json!({
+        "group": group.0,
+        "is_partial": is_partial,
+        "last_index": last_index,
+        "voters": state.configuration.voters().collect::<Vec<_>>(),
     })
 }
 

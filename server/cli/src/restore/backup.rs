@@ -1,26 +1,34 @@
-//! `millrace restore` from a backup. The data directory gets all records, and the backup is only read.
+//! `millrace restore` from a backup. The data directory gets all records of its groups, and the backup is only read.
 
+use std::fs::DirBuilder;
 use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::Path;
 use std::process::ExitCode;
 
 use commands::output::{OutputArgs, format_count};
 use commands::progress;
 use engine::driver::{NodeConfig, RestoreBackupError, check_has_no_log, restore_directory_from_backup};
 use engine::shard::backup::RestoreError;
+use peers::restored_part::{Restore, RestoredPart};
+use replication::control::Part;
 use serde_json::json;
 use tiering::TierError;
 use tokio::runtime::Runtime;
 
 use super::report::{exit_with_start_error, print_result};
 use crate::backup::location::{BackupLocation, FoundBackup};
-use crate::exit::{EXIT_CORRUPT, EXIT_SYSTEM, exit_with_error};
+use crate::backup::manifest::Manifest;
+use crate::exit::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 
-/// Creates the data directory of `config`. Each stream skips `skipped` sequence numbers.
+/// Creates the data directory of `config`, with all groups or with `part`. Each stream skips `skipped` sequence
+/// numbers.
 pub(super) fn restore_backup(
     runtime: &Runtime,
     location: &BackupLocation,
     backup: &FoundBackup,
     mut config: NodeConfig,
+    part: Option<Part>,
     skipped: u32,
     output: OutputArgs,
 ) -> ExitCode {
@@ -28,8 +36,12 @@ pub(super) fn restore_backup(
         return exit_with_start_error(&error);
     }
     let FoundBackup { name, folder, manifest } = backup;
-    let (groups, progress) = (manifest.groups(), progress::bytes("restoring", Some(manifest.bytes)));
-    config.groups_default = u32::try_from(groups.len() - 1).ok();
+    if let Some(Err(status)) = part.map(|part| mark_as_part(&config.dir, manifest, part, skipped)) {
+        return status;
+    }
+    let (groups, share) = (manifest.groups(), part.unwrap_or(Part::WHOLE));
+    let progress = progress::bytes("restoring", part.is_none().then_some(manifest.bytes));
+    config.groups_default = Some(manifest.data_groups_count());
     let mut read = |object: &str| {
         let bytes = runtime.block_on(location.read(folder, object)).map_err(|error| match error {
             TierError::Lost(_) => io::ErrorKind::NotFound.into(),
@@ -37,21 +49,43 @@ pub(super) fn restore_backup(
         });
         bytes.inspect(|bytes| progress.inc(bytes.len() as u64))
     };
-    let restored = restore_directory_from_backup(&config, &groups, skipped, &mut read);
+    let restored = restore_directory_from_backup(&config, &groups, share, skipped, &mut read);
     progress.finish_and_clear();
     let dir = config.dir.display().to_string();
     if let Err(error) = restored {
         return exit_with_restore_error(error, name, &dir);
     }
-    let result = json!({ "data": dir, "backup": manifest.summary(name), "skipped_seq_nums": skipped });
-    let text = format!(
-        "restored {} from backup {name} into {dir}\nrecovery point: {}\nwarning: access tokens that were revoked after \
-         the recovery point are valid again; repeat recent revocations\n\
-         start the server with `millrace serve --data {dir}`",
-        format_count(manifest.streams_count(), "stream"),
+    let label = part.map(|part| part.to_string());
+    let result = json!({ "data": dir, "backup": manifest.summary(name), "part": label, "skipped_seq_nums": skipped });
+    print_result(output, &result, describe(backup, part, &dir), ExitCode::SUCCESS)
+}
+
+/// Writes `part.json`. It precedes the log, so that no crash leaves a part that passes for a whole server.
+fn mark_as_part(dir: &Path, manifest: &Manifest, part: Part, skipped_seq_nums: u32) -> Result<(), ExitCode> {
+    let groups_count = manifest.data_groups_count();
+    if part.count > groups_count {
+        let reason = format!("the backup has {groups_count} groups, so it cannot have {} parts", part.count);
+        return Err(exit_with_error(EXIT_SETTINGS, &reason));
+    }
+    let restore = Restore { backup: manifest.interval(), parts_count: part.count, skipped_seq_nums };
+    let marker = RestoredPart { number: part.number, restore };
+    let written = DirBuilder::new().recursive(true).mode(0o700).create(dir).and_then(|()| marker.record(dir));
+    written.map_err(|error| exit_with_error(EXIT_SYSTEM, &format!("cannot write to {}: {error}", dir.display())))
+}
+
+fn describe(FoundBackup { name, manifest, .. }: &FoundBackup, part: Option<Part>, dir: &str) -> String {
+    let streams = format_count(manifest.streams_count(), "stream");
+    let (restored, flags) = match part {
+        None => (streams, ""),
+        Some(part) if part.number == 1 => (format!("part {part} of {streams}"), " --peer-listen ADDRESS"),
+        Some(part) => (format!("part {part} of {streams}"), " --peer-listen ADDRESS --join ADDRESS_OF_PART_1"),
+    };
+    format!(
+        "restored {restored} from backup {name} into {dir}\nrecovery point: {}\nwarning: access tokens that were \
+         revoked after the recovery point are valid again; repeat recent revocations\n\
+         start the server with `millrace serve --data {dir}{flags}`",
         manifest.started_at
-    );
-    print_result(output, &result, text, ExitCode::SUCCESS)
+    )
 }
 
 fn exit_with_restore_error(error: RestoreBackupError, name: &str, dir: &str) -> ExitCode {

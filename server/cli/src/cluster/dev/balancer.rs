@@ -14,13 +14,15 @@ use tokio::time::{sleep, timeout};
 
 /// The tasks of a load balancer, which end when it is dropped.
 pub(super) struct Balancer {
-    backends: watch::Receiver<Vec<Backend>>,
+    /// A removed node stays in the list, as unreachable.
+    backends: watch::Sender<Vec<Backend>>,
     tasks: JoinSet<()>,
 }
 
 /// The result of a node's health checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Backend {
+    address: SocketAddr,
     health: Health,
     /// True if the node's clients should reconnect to another node.
     is_evicted: bool,
@@ -36,25 +38,29 @@ enum Health {
 }
 
 impl Balancer {
-    /// Starts health checks of the nodes with these HTTP addresses.
-    pub(super) fn new(nodes: Vec<SocketAddr>) -> Self {
-        let unknown = Backend { health: Health::Unreachable, is_evicted: false };
-        let (sender, backends) = watch::channel(vec![unknown; nodes.len()]);
-        let mut tasks = JoinSet::new();
-        for (index, address) in nodes.into_iter().enumerate() {
-            tasks.spawn(monitor(index, address, sender.clone()));
+    /// Returns a balancer without nodes.
+    pub(super) fn new() -> Self {
+        Self { backends: watch::Sender::new(Vec::new()), tasks: JoinSet::new() }
+    }
+
+    /// Starts health checks of the node with this HTTP address, unless an earlier node had the address.
+    pub(super) fn add(&mut self, address: SocketAddr) {
+        if self.backends.borrow().iter().any(|backend| backend.address == address) {
+            return;
         }
-        Self { backends, tasks }
+        let index = self.backends.borrow().len();
+        self.backends.send_modify(|all| all.push(Backend { address, health: Health::Unreachable, is_evicted: false }));
+        self.tasks.spawn(monitor(index, address, self.backends.clone()));
     }
 
-    /// Forwards the connections of `listener` to `targets`, which has one address for each node.
-    pub(super) fn forward(&mut self, listener: TcpListener, targets: Vec<SocketAddr>) {
-        self.tasks.spawn(accept(listener, targets, self.backends.clone()));
+    /// Forwards the connections of `listener` to `port` of the nodes, or else to their HTTP ports.
+    pub(super) fn forward(&mut self, listener: TcpListener, port: Option<u16>) {
+        self.tasks.spawn(accept(listener, port, self.backends.subscribe()));
     }
 
-    /// Returns the index of the first node that is not ready.
-    pub(super) fn first_unready(&self) -> Option<usize> {
-        self.backends.borrow().iter().position(|backend| backend.health != Health::Ready)
+    /// Returns true if the node with this HTTP address is ready.
+    pub(super) fn is_ready(&self, address: SocketAddr) -> bool {
+        self.backends.borrow().iter().any(|backend| backend.address == address && backend.health == Health::Ready)
     }
 
     /// Closes the listeners and all connections.
@@ -93,13 +99,13 @@ async fn check_health(address: SocketAddr) -> std::io::Result<Health> {
     })
 }
 
-async fn accept(listener: TcpListener, targets: Vec<SocketAddr>, backends: watch::Receiver<Vec<Backend>>) {
+async fn accept(listener: TcpListener, port: Option<u16>, backends: watch::Receiver<Vec<Backend>>) {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             Some(_) = connections.join_next() => {}
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
-                Ok((client, _)) => drop(connections.spawn(proxy(client, targets.clone(), backends.clone()))),
+                Ok((client, _)) => drop(connections.spawn(proxy(client, port, backends.clone()))),
                 // The process may be out of file descriptors.
                 Err(_) => sleep(CHECK_INTERVAL).await,
             },
@@ -107,11 +113,12 @@ async fn accept(listener: TcpListener, targets: Vec<SocketAddr>, backends: watch
     }
 }
 
-async fn proxy(mut client: TcpStream, targets: Vec<SocketAddr>, mut backends: watch::Receiver<Vec<Backend>>) {
-    let mut order: Vec<usize> = (0..targets.len()).collect();
-    order.sort_by_key(|index| backends.borrow()[*index].health);
-    for index in order {
-        let Ok(Ok(mut node)) = timeout(UNREADY_TIME_MAX, TcpStream::connect(targets[index])).await else { continue };
+async fn proxy(mut client: TcpStream, port: Option<u16>, mut backends: watch::Receiver<Vec<Backend>>) {
+    let mut order: Vec<_> = backends.borrow().iter().copied().enumerate().collect();
+    order.sort_by_key(|(_, backend)| backend.health);
+    for (index, Backend { address, .. }) in order {
+        let target = SocketAddr::new(address.ip(), port.unwrap_or(address.port()));
+        let Ok(Ok(mut node)) = timeout(UNREADY_TIME_MAX, TcpStream::connect(target)).await else { continue };
         let _ = client.set_nodelay(true).and_then(|()| node.set_nodelay(true));
         tokio::select! {
             _ = copy_bidirectional_with_sizes(&mut client, &mut node, BUFFER_BYTES, BUFFER_BYTES) => {}

@@ -21,6 +21,11 @@ use super::directory::Directory;
 pub(super) enum Request {
     /// Show the health of the cluster, as `millrace cluster status` does
     Status,
+    /// Start another node, which joins the cluster and receives its share of the replicas
+    Add,
+    /// Stop a node that the cluster has removed, and delete its data. `remove` sends this request
+    #[command(skip)]
+    Forget(Target),
     /// Kill a node with SIGKILL, to simulate a crash
     Kill(Target),
     /// Shut a node down gracefully, as for an upgrade
@@ -48,6 +53,13 @@ pub(super) struct Target {
     pub(super) node: u8,
 }
 
+impl Target {
+    /// Returns the error for a number that no node has.
+    pub(super) fn not_found(self) -> anyhow::Error {
+        anyhow!("there is no node {}; `millrace cluster dev status` lists the nodes, at 127.0.0.1N", self.node)
+    }
+}
+
 /// The result of a successful request.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Reply {
@@ -71,6 +83,7 @@ pub(super) struct Description {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct NodeDescription {
     pub(super) number: u8,
+    pub(super) zone: String,
     pub(super) state: NodeState,
     pub(super) pid: Option<u32>,
     /// Names of the active faults.

@@ -1,13 +1,14 @@
 //! The directory of a development cluster.
 //!
 //! ```text
-//! DIR/dev-cluster.json    the parameters that are fixed when the cluster is created
+//! DIR/dev-cluster.json    the numbers of the nodes, and their peer port
 //! DIR/control.sock        the supervisor's socket
 //! DIR/node-N/             the data directory of node N
 //! DIR/node-N.log          its output
 //! DIR/node-N.FAULT        enables an injected fault while it exists
 //! ```
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd as _;
@@ -24,11 +25,52 @@ pub(super) struct Directory {
     handle: File,
 }
 
-/// The parameters that the nodes record in their membership, and that therefore cannot change.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+/// The nodes of the cluster.
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Layout {
-    pub(super) nodes: u8,
+    /// The highest number that a node has had.
+    nodes: u8,
+    /// The lower numbers that are free, because their nodes were removed.
+    #[serde(default)]
+    removed: BTreeSet<u8>,
+    /// The port of the nodes' peer addresses. The cluster records these, so it cannot change.
     pub(super) peer_port: u16,
+    /// True until the first nodes have formed the cluster.
+    #[serde(default)]
+    pub(super) is_forming: bool,
+}
+
+/// The maximum number of nodes. Node N has the address 127.0.0.1N.
+pub(super) const NODES_MAX: u8 = 9;
+
+impl Layout {
+    /// Returns the layout of a cluster that does not exist yet.
+    pub(super) const fn new(nodes: u8, peer_port: u16) -> Self {
+        Self { nodes, removed: BTreeSet::new(), peer_port, is_forming: true }
+    }
+
+    /// Returns the numbers of the nodes, in order.
+    pub(super) fn numbers(&self) -> Vec<u8> {
+        (1..=self.nodes).filter(|number| !self.removed.contains(number)).collect()
+    }
+
+    /// Returns the numbers of the nodes that have yet to form the cluster. The others join it.
+    pub(super) fn founders(&self) -> Vec<u8> {
+        let count = if self.nodes < 3 { 1 } else { 3 };
+        if self.is_forming { (1..=count).collect() } else { Vec::new() }
+    }
+
+    /// Adds a node with the lowest free number, and returns that number. Returns `None` if there is none.
+    pub(super) fn add(&mut self) -> Option<u8> {
+        let number = self.removed.pop_first().or(Some(self.nodes + 1).filter(|next| *next <= NODES_MAX))?;
+        self.nodes = self.nodes.max(number);
+        Some(number)
+    }
+
+    /// Removes a node.
+    pub(super) fn remove(&mut self, number: u8) {
+        self.removed.insert(number);
+    }
 }
 
 impl Directory {
@@ -70,7 +112,7 @@ impl Directory {
         match fs::read(&file) {
             Ok(bytes) => {
                 let layout: Layout = serde_json::from_slice(&bytes).with_context(context)?;
-                anyhow::ensure!(matches!(layout.nodes, 3 | 5), "{}: the number of nodes must be 3 or 5", context());
+                anyhow::ensure!((1..=NODES_MAX).contains(&layout.nodes), "{}: invalid number of nodes", context());
                 Ok(Some(layout))
             }
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error).with_context(context),
@@ -82,11 +124,25 @@ impl Directory {
         }
     }
 
-    /// Records the layout of a new cluster.
-    pub(super) fn set_layout(&self, layout: Layout) -> anyhow::Result<()> {
-        write_atomically(&self.path, LAYOUT_FILE, &serde_json::to_string(&layout)?)
+    /// Records the layout.
+    pub(super) fn set_layout(&self, layout: &Layout) -> anyhow::Result<()> {
+        write_atomically(&self.path, LAYOUT_FILE, &serde_json::to_string(layout)?)
             .with_context(|| format!("cannot write to {}", self.path.display()))
     }
 }
 
 const LAYOUT_FILE: &str = "dev-cluster.json";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_layout_of_version_0_4_grows_and_reuses_numbers() {
+        let mut layout: Layout = serde_json::from_str(r#"{"nodes":5,"peer_port":7070}"#).unwrap();
+        assert!(layout.founders().is_empty(), "the cluster exists");
+        layout.remove(2);
+        assert_eq!(layout.numbers(), [1, 3, 4, 5]);
+        assert_eq!(std::iter::from_fn(|| layout.add()).collect::<Vec<_>>(), [2, 6, 7, 8, 9]);
+    }
+}

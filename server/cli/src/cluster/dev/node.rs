@@ -13,15 +13,15 @@ use rustix::process::{Pid, Signal, kill_process};
 use telemetry::log_tail;
 
 use super::control::{NodeDescription, NodeState};
+use super::directory::Layout;
 
 /// The settings that all nodes share.
 pub(super) struct NodeSettings {
-    pub(super) nodes: u8,
+    pub(super) layout: Layout,
     pub(super) port: u16,
     pub(super) kafka_port: u16,
-    pub(super) peer_port: u16,
-    /// True if a delay proxy listens on each node's peer address.
-    pub(super) has_lag: bool,
+    /// The delay in microseconds, if a proxy listens on each node's peer address.
+    pub(super) lag_us: Option<u32>,
     pub(super) serve_flags: Vec<OsString>,
 }
 
@@ -57,13 +57,13 @@ pub(super) struct Node {
 impl Node {
     /// Returns a node that is not running yet. `dir` is the cluster's directory.
     pub(super) fn new(number: u8, dir: &Path, settings: &NodeSettings) -> Self {
-        let peer_host = if settings.has_lag { Ipv4Addr::new(127, 0, 0, 20 + number) } else { host(number) };
+        let peer_host = if settings.lag_us.is_some() { Ipv4Addr::new(127, 0, 0, 20 + number) } else { host(number) };
         Self {
             number,
             http: (host(number), settings.port).into(),
             kafka: (host(number), settings.kafka_port).into(),
-            peer: (host(number), settings.peer_port).into(),
-            peer_listen: (peer_host, settings.peer_port).into(),
+            peer: (host(number), settings.layout.peer_port).into(),
+            peer_listen: (peer_host, settings.layout.peer_port).into(),
             data: dir.join(format!("node-{number}")),
             process: None,
             is_paused: false,
@@ -84,16 +84,21 @@ impl Node {
     }
 
     fn command(&self, settings: &NodeSettings) -> Command {
-        let peers = (1..=settings.nodes).map(|number| format!("{}:{}", host(number), settings.peer_port));
         let mut command = own_program();
         command.arg("serve").arg("--data").arg(&self.data);
         command.args([
             format!("--listen={}", self.http),
             format!("--kafka-listen={}", self.kafka),
             format!("--peer-listen={}", self.peer_listen),
-            format!("--join={}", peers.collect::<Vec<_>>().join(",")),
-            format!("--zone=zone-{}", self.number),
+            format!("--peer-advertise={}", self.peer),
+            format!("--zone={}", self.zone()),
         ]);
+        // A node that is not in its own list never creates a cluster. The supervisor does that with the founders.
+        let others = settings.layout.numbers().into_iter().filter(|number| *number != self.number);
+        let others: Vec<_> = others.map(|number| format!("{}:{}", host(number), self.peer.port())).collect();
+        if !others.is_empty() && !settings.layout.founders().contains(&self.number) {
+            command.arg(format!("--join={}", others.join(",")));
+        }
         command.args(&settings.serve_flags);
         // The variables may describe a real deployment, whose tier this cluster must not use.
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"MILLRACE_")) {
@@ -130,6 +135,7 @@ impl Node {
     /// Fails with the end of the node's log if its process has exited.
     pub(super) fn check_alive(&mut self) -> anyhow::Result<()> {
         match self.take_exit_status() {
+            Some(status) if status.success() => bail!("node {} has shut down", self.number),
             Some(status) => bail!("node {} exited ({status}). {}", self.number, self.log_end()),
             None => Ok(()),
         }
@@ -149,6 +155,19 @@ impl Node {
         if let Some(mut process) = self.process.take() {
             let _ = process.kill().and_then(|()| process.wait());
         }
+    }
+
+    /// Kills the node, and deletes its data. Its log stays.
+    pub(super) fn delete(&mut self) -> anyhow::Result<()> {
+        self.kill();
+        if self.data.exists() {
+            fs::remove_dir_all(&self.data).with_context(|| format!("cannot delete {}", self.data.display()))?;
+        }
+        self.heal()
+    }
+
+    fn zone(&self) -> String {
+        format!("zone-{}", (self.number - 1) % 3 + 1)
     }
 
     /// Enables a fault until [`Node::heal`].
@@ -189,6 +208,7 @@ impl Node {
     pub(super) fn describe(&self) -> NodeDescription {
         NodeDescription {
             number: self.number,
+            zone: self.zone(),
             state: match (&self.process, self.is_paused) {
                 (None, _) => NodeState::Stopped,
                 (Some(_), true) => NodeState::Paused,

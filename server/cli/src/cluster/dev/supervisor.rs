@@ -2,13 +2,16 @@
 //!
 //! It never restarts a node by itself, so that a failure stays visible.
 
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
-use commands::output::note;
+use cluster::init::init;
+use cluster::node_address::NodeAddress;
+use commands::output::{format_count, note};
 use commands::signals::StopSignals;
 use rustix::process::Signal;
 use telemetry::fd_limit::DescriptorLimit;
@@ -17,7 +20,7 @@ use tokio::time::sleep;
 
 use super::balancer::Balancer;
 use super::control::{self, Description, Reply, Request, Target};
-use super::directory::{Directory, Layout};
+use super::directory::{Directory, Layout, NODES_MAX};
 use super::node::{Fault, Node, NodeSettings, POLL_INTERVAL, host};
 use super::watchdog::Watchdog;
 use super::{StartOptions, delay};
@@ -56,10 +59,13 @@ pub(super) async fn supervise(
 struct Supervisor {
     settings: NodeSettings,
     balancer: Balancer,
+    /// Ordered by number.
     nodes: Vec<Node>,
+    /// See [`prepare_node`].
+    proxied: BTreeSet<u8>,
     watchdog: Watchdog,
     control: UnixListener,
-    _directory: Directory,
+    directory: Directory,
 }
 
 impl Supervisor {
@@ -74,34 +80,39 @@ impl Supervisor {
         let http = listen((Ipv4Addr::LOCALHOST, options.port).into(), "--port").await?;
         let kafka = listen((Ipv4Addr::LOCALHOST, options.kafka_port).into(), "--kafka-port").await?;
         let settings = NodeSettings {
-            nodes: layout.nodes,
+            layout,
             port: http.local_addr()?.port(),
             kafka_port: kafka.local_addr()?.port(),
-            peer_port: layout.peer_port,
-            has_lag: options.lag.is_some(),
+            lag_us: options.lag,
             serve_flags: options.serve_flags.clone(),
         };
-        let nodes: Vec<_> = (1..=layout.nodes).map(|number| Node::new(number, directory.path(), &settings)).collect();
-        for node in &nodes {
-            prepare_node(node, options.lag).await?;
+        let mut balancer = Balancer::new();
+        balancer.forward(http, None);
+        balancer.forward(kafka, Some(settings.kafka_port));
+        let (mut nodes, mut proxied) = (Vec::new(), BTreeSet::new());
+        for number in settings.layout.numbers() {
+            let node = Node::new(number, directory.path(), &settings);
+            prepare_node(&node, settings.lag_us, &mut proxied).await?;
+            balancer.add(node.http);
+            nodes.push(node);
         }
-        directory.set_layout(layout)?;
-        let mut balancer = Balancer::new(nodes.iter().map(|node| node.http).collect());
-        balancer.forward(http, nodes.iter().map(|node| node.http).collect());
-        balancer.forward(kafka, nodes.iter().map(|node| node.kafka).collect());
+        directory.set_layout(&settings.layout)?;
         // The directory is locked, so any socket file is left over from an earlier run.
         let _ = std::fs::remove_file(directory.control_socket());
         let control = UnixListener::bind(directory.control_socket()).context("cannot create the control socket")?;
-        Ok(Self { settings, balancer, nodes, watchdog: Watchdog::start()?, control, _directory: directory })
+        Ok(Self { settings, balancer, nodes, proxied, watchdog: Watchdog::start()?, control, directory })
     }
 
     /// Starts the nodes, and executes requests. Returns the connection of the client that has requested the shutdown.
     async fn run(&mut self, announce: &dyn Fn(&Description) -> anyhow::Result<()>) -> anyhow::Result<UnixStream> {
-        note(&format!("starting {} nodes", self.nodes.len()));
+        note(&format!("starting {}", format_count(self.nodes.len() as u64, "node")));
         for node in &mut self.nodes {
             node.start(&self.settings, self.watchdog.process_group())?;
         }
-        self.wait_until_ready().await?;
+        if self.settings.layout.is_forming {
+            self.form_cluster().await?;
+        }
+        self.wait_until_ready(&self.settings.layout.numbers()).await?;
         announce(&self.describe())?;
         loop {
             let accepted = tokio::time::timeout(REAP_INTERVAL, self.control.accept()).await;
@@ -119,23 +130,45 @@ impl Supervisor {
         }
     }
 
-    async fn wait_until_ready(&mut self) -> anyhow::Result<()> {
+    /// Creates the cluster from its founders, as `millrace cluster init` does.
+    async fn form_cluster(&mut self) -> anyhow::Result<()> {
+        let Layout { peer_port, .. } = self.settings.layout;
+        let founders =
+            self.settings.layout.founders().into_iter().map(|number| format!("{}:{peer_port}", host(number)));
+        let founders = founders.map(|address| address.parse()).collect::<Result<Vec<NodeAddress>, _>>()?;
         let deadline = Instant::now() + START_TIME_MAX;
-        while let Some(index) = self.balancer.first_unready() {
+        // The nodes may not be listening yet.
+        while let Err(error) = init(&founders, 3, false).await {
             self.nodes.iter_mut().try_for_each(Node::check_alive)?;
             if Instant::now() >= deadline {
-                let node = &self.nodes[index];
+                return Err(error.context("cannot create the cluster"));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        self.settings.layout.is_forming = false;
+        self.directory.set_layout(&self.settings.layout)
+    }
+
+    async fn wait_until_ready(&mut self, numbers: &[u8]) -> anyhow::Result<()> {
+        let deadline = Instant::now() + START_TIME_MAX;
+        let is_awaited = |node: &Node| numbers.contains(&node.number);
+        loop {
+            self.nodes.iter_mut().filter(|node| is_awaited(node)).try_for_each(Node::check_alive)?;
+            let unready = self.nodes.iter().find(|node| is_awaited(node) && !self.balancer.is_ready(node.http));
+            let Some(node) = unready else { return Ok(()) };
+            if Instant::now() >= deadline {
                 bail!("node {} is not ready after {START_TIME_MAX:?}. {}", node.number, node.log_end());
             }
             sleep(POLL_INTERVAL).await;
         }
-        Ok(())
     }
 
     /// Executes a request, and returns a message that describes its effect.
     async fn execute(&mut self, request: Request) -> anyhow::Result<String> {
         match request {
             Request::Status | Request::Down => Ok(String::new()),
+            Request::Add => self.add_node().await,
+            Request::Forget(target) => self.forget_node(target).await,
             Request::Kill(target) => self.end_node(target, Signal::KILL, "killed").await,
             Request::Stop(target) => self.end_node(target, Signal::TERM, "stopped").await,
             Request::Pause(target) => {
@@ -148,6 +181,32 @@ impl Supervisor {
             Request::StallDisk(target) => self.inject(target, Fault::STALL_DISK),
             Request::Heal => self.nodes.iter().try_for_each(Node::heal).map(|()| "removed all faults".to_owned()),
         }
+    }
+
+    async fn add_node(&mut self) -> anyhow::Result<String> {
+        let mut layout = self.settings.layout.clone();
+        let number = layout.add().with_context(|| format!("a development cluster has at most {NODES_MAX} nodes"))?;
+        let node = Node::new(number, self.directory.path(), &self.settings);
+        prepare_node(&node, self.settings.lag_us, &mut self.proxied).await?;
+        self.directory.set_layout(&layout)?;
+        self.settings.layout = layout;
+        self.balancer.add(node.http);
+        self.nodes.push(node);
+        self.nodes.sort_by_key(|node| node.number);
+        self.start_node(Target { node: number }).await?;
+        self.wait_until_ready(&[number]).await?;
+        Ok(format!("added node {number}; `millrace cluster dev status` shows the replicas that move to it"))
+    }
+
+    async fn forget_node(&mut self, target: Target) -> anyhow::Result<String> {
+        let node = find(&mut self.nodes, target)?;
+        // A node that is running exits by itself, once it has responded to its clients.
+        node.wait_for_exit(Instant::now() + NODE_STOP_TIME_MAX).await;
+        node.delete()?;
+        self.nodes.retain(|node| node.number != target.node);
+        self.settings.layout.remove(target.node);
+        self.directory.set_layout(&self.settings.layout)?;
+        Ok(format!("removed node {}", target.node))
     }
 
     async fn end_node(&mut self, target: Target, signal: Signal, verb: &str) -> anyhow::Result<String> {
@@ -208,25 +267,24 @@ impl Supervisor {
 }
 
 fn find(nodes: &mut [Node], target: Target) -> anyhow::Result<&mut Node> {
-    let count = nodes.len();
-    let found = nodes.iter_mut().find(|node| node.number == target.node);
-    found.with_context(|| format!("there is no node {}: the nodes are numbered from 1 to {count}", target.node))
+    nodes.iter_mut().find(|node| node.number == target.node).ok_or_else(|| target.not_found())
 }
 
 /// Returns the layout of the existing cluster if the options agree with it, or else that of a new cluster.
 async fn choose_layout(directory: &Directory, options: &StartOptions) -> anyhow::Result<Layout> {
     let Some(layout) = directory.layout()? else {
         let listener = listen((host(1), options.peer_port.unwrap_or(PEER_PORT_DEFAULT)).into(), "--peer-port").await?;
-        return Ok(Layout { nodes: options.nodes.unwrap_or(3), peer_port: listener.local_addr()?.port() });
+        return Ok(Layout::new(options.nodes.unwrap_or(3), listener.local_addr()?.port()));
     };
-    if options.nodes.is_some_and(|nodes| nodes != layout.nodes)
+    let nodes_count = layout.numbers().len();
+    if options.nodes.is_some_and(|nodes| usize::from(nodes) != nodes_count)
         || options.peer_port.is_some_and(|port| port != 0 && port != layout.peer_port)
     {
         bail!(
-            "{} holds a cluster with {} nodes and peer port {}, which cannot be changed. Omit --nodes and \
-             --peer-port, or choose another directory with --dir",
+            "{} holds a cluster with {} and peer port {}, which cannot be changed by flags. Omit --nodes and \
+             --peer-port, and then use `millrace cluster dev add` or `remove`, or choose another directory with --dir",
             directory.path().display(),
-            layout.nodes,
+            format_count(nodes_count as u64, "node"),
             layout.peer_port
         );
     }
@@ -234,12 +292,17 @@ async fn choose_layout(directory: &Directory, options: &StartOptions) -> anyhow:
 }
 
 /// Checks that a node's ports are free, starts its delay proxy, and removes the faults of an earlier run.
-async fn prepare_node(node: &Node, lag_us: Option<u32>) -> anyhow::Result<()> {
+///
+/// `proxied` has the numbers whose proxy is running. A proxy outlives its node, and serves the next one.
+async fn prepare_node(node: &Node, lag_us: Option<u32>, proxied: &mut BTreeSet<u8>) -> anyhow::Result<()> {
     listen(node.http, "--port").await?;
     listen(node.kafka, "--kafka-port").await?;
-    let peer = listen(node.peer, "--peer-port and a new --dir").await?;
-    if let Some(lag_us) = lag_us {
-        delay::start(peer.into_std()?, node.peer_listen, lag_us).context("cannot start the delay proxy")?;
+    if !proxied.contains(&node.number) {
+        let peer = listen(node.peer, "--peer-port and a new --dir").await?;
+        if let Some(lag_us) = lag_us {
+            delay::start(peer.into_std()?, node.peer_listen, lag_us).context("cannot start the delay proxy")?;
+            proxied.insert(node.number);
+        }
     }
     node.heal()
 }

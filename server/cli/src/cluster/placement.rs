@@ -1,0 +1,128 @@
+//! The commands that steer the controller: `millrace cluster move-replica`, `balance` and `set`.
+
+use std::path::Path;
+
+use anyhow::{Context as _, bail};
+use cluster::control::ControlClient;
+use cluster::moves::describe_moves;
+use cluster::outcome::Outcome;
+use commands::duration::parse_duration;
+use commands::output::format_bytes;
+use commands::size::ByteSize;
+use model::{GroupId, NodeId};
+use replication::control::{ClusterRequest, Setting};
+
+use super::watch::{Watch, controller_status, describe_progress};
+
+/// Arguments of `millrace cluster move-replica`.
+#[derive(Debug, clap::Args)]
+pub(super) struct MoveReplicaArgs {
+    /// Group number, as shown by `millrace cluster status` with --groups or --stream
+    group: u32,
+    /// ID or address of the node that has the replica
+    from: String,
+    /// ID or address of the node that should have it
+    to: String,
+    /// Return as soon as the move has started
+    #[arg(long)]
+    no_wait: bool,
+}
+
+/// The argument of `millrace cluster balance`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum Balancing {
+    Pause,
+    Resume,
+}
+
+/// A setting that `millrace cluster set` changes.
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+pub(super) enum SettingName {
+    /// Number of replicas of each group: 3 or 5
+    ReplicationFactor,
+    /// Data that one node may receive per second for new replicas, such as 64MiB
+    MoveRate,
+    /// Time for which a node must be down before its replicas are rebuilt elsewhere, such as 10m
+    RepairDelay,
+}
+
+/// Moves one replica. `data` is the data directory of any member, as in the other functions.
+pub(super) async fn move_replica(data: &Path, args: &MoveReplicaArgs) -> anyhow::Result<Outcome> {
+    let mut client = ControlClient::connect(data).await?;
+    let (from, to) = (client.find_node(&args.from)?.facts.id, client.find_node(&args.to)?.facts.id);
+    let group = GroupId(args.group);
+    let revision = client.map().group(group).map_or(0, |group| group.target().revision);
+    client.request(ClusterRequest::MoveReplica { group, from, to }).await?;
+    if !args.no_wait {
+        await_move(&mut client, group, to, revision).await?;
+    }
+    let verb = if args.no_wait { "started to move" } else { "moved" };
+    let message = format!("{verb} the replica of group {} from node {from} to node {to}", args.group);
+    Ok(Outcome::new(message, client.cluster_id(), client.map()))
+}
+
+/// Pauses or resumes balancing.
+pub(super) async fn balance(data: &Path, action: Balancing) -> anyhow::Result<Outcome> {
+    apply(data, Setting::BalancingPaused(action == Balancing::Pause)).await
+}
+
+/// Changes a setting.
+pub(super) async fn set(data: &Path, name: SettingName, value: &str) -> anyhow::Result<Outcome> {
+    apply(data, parse_setting(name, value).with_context(|| format!("invalid value `{value}`"))?).await
+}
+
+/// Waits until a group has settled with a voter on `to`. Its target had `revision` before the request.
+async fn await_move(client: &mut ControlClient, id: GroupId, to: NodeId, revision: u64) -> anyhow::Result<()> {
+    let mut watch = Watch::new();
+    loop {
+        let group = client.map().group(id).context("the cluster map does not have the group")?;
+        let is_wanted = group.target().voters.iter().any(|store| store.node == to);
+        if is_wanted && group.is_settled() {
+            return Ok(());
+        } else if !is_wanted && group.target().revision > revision {
+            bail!("the move was abandoned, because it made no progress or node {to} is down or leaving");
+        }
+        let controller = controller_status(client).await;
+        let current = describe_moves(client.map(), controller.as_ref()).into_iter().find(|it| it.group == id.0);
+        let progress = current.as_ref().map_or_else(|| "starting".to_owned(), describe_progress);
+        watch.poll(client, format!("moving group {} to node {to}: {progress}", id.0)).await?;
+    }
+}
+
+fn parse_setting(name: SettingName, value: &str) -> anyhow::Result<Setting> {
+    Ok(match name {
+        SettingName::ReplicationFactor => Setting::ReplicationFactor(value.parse()?),
+        SettingName::MoveRate => Setting::MoveBytesPerSec(value.trim_end_matches("/s").parse::<ByteSize>()?.0),
+        SettingName::RepairDelay => Setting::RepairDelaySecs(parse_duration(value)?.as_secs().try_into()?),
+    })
+}
+
+async fn apply(data: &Path, setting: Setting) -> anyhow::Result<Outcome> {
+    let client = ControlClient::connect(data).await?;
+    client.request(ClusterRequest::Set(setting)).await?;
+    let message = match setting {
+        Setting::ReplicationFactor(factor) if client.map().active_count() < usize::from(factor) => {
+            format!("the replication factor is {factor}; the groups reach it once the cluster has {factor} nodes")
+        }
+        Setting::ReplicationFactor(factor) => {
+            format!("the replication factor is {factor}; `millrace cluster status` shows the replicas that move")
+        }
+        Setting::BalancingPaused(true) => "balancing is paused; repairs and removals continue".to_owned(),
+        Setting::BalancingPaused(false) => "balancing is resumed".to_owned(),
+        Setting::MoveBytesPerSec(rate) => format!("each node receives new replicas at up to {}/s", format_bytes(rate)),
+        Setting::RepairDelaySecs(secs) => format!("a node's replicas are rebuilt once it has been down for {secs} s"),
+    };
+    Ok(Outcome::new(message, client.cluster_id(), client.map()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_are_parsed_with_their_units() {
+        assert_eq!(parse_setting(SettingName::MoveRate, "8MiB/s").unwrap(), Setting::MoveBytesPerSec(8 << 20));
+        assert_eq!(parse_setting(SettingName::RepairDelay, "2m").unwrap(), Setting::RepairDelaySecs(120));
+        assert!(parse_setting(SettingName::RepairDelay, "200years").is_err(), "it must not wrap to a short delay");
+    }
+}

@@ -1,0 +1,250 @@
+//! `millrace cluster recover`: shows what a recovery from a lost quorum may lose, and executes it after confirmation.
+//!
+//! The controller plans and executes the recovery of data groups. It runs on the leader of group 0, so group 0 itself
+//! is recovered offline, in the directory of one stopped node.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail};
+use cluster::control::ControlClient;
+use cluster::recover::MetadataRecovery;
+use commands::output::{self, CommandError, OutputArgs, Table, format_count};
+use commands::progress;
+use model::NodeId;
+use replication::control::{
+    ClusterMap, ClusterRequest, ClusterResponse, Group, GroupRecovery, RecoveryMode, RecoveryPlan, Refusal, Survivor,
+};
+use serde_json::json;
+
+use super::remove::{find_nodes, name_nodes};
+use super::watch::Watch;
+
+/// Arguments of `millrace cluster recover`.
+#[derive(Debug, clap::Args)]
+pub(super) struct RecoverArgs {
+    /// IDs or addresses of the nodes that are lost for good. Name none if too many replicas have lost their data on
+    /// nodes that still run
+    #[arg(value_name = "LOST_NODE")]
+    lost: Vec<String>,
+    /// Recover group 0 from the replica in --data. That node must be stopped, and completes the recovery when it starts
+    #[arg(long, conflicts_with_all = ["lost", "allow_empty_groups"])]
+    metadata: bool,
+    /// Restart the groups that have no surviving replica without any streams
+    #[arg(long)]
+    allow_empty_groups: bool,
+    /// Only print what the recovery would do
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not prompt for confirmation. Required if standard input is not a terminal
+    #[arg(long, short)]
+    yes: bool,
+}
+
+/// Runs the command. `data` is the data directory of a surviving member.
+pub(super) async fn recover(data: &Path, args: &RecoverArgs, output: OutputArgs) -> anyhow::Result<()> {
+    if args.metadata { recover_metadata(data, args, output).await } else { recover_data(data, args, output).await }
+}
+
+async fn recover_metadata(data: &Path, args: &RecoverArgs, output: OutputArgs) -> anyhow::Result<()> {
+    let recovery = MetadataRecovery::plan(data).await?;
+    let unreachable: Vec<_> = recovery.unreachable.iter().map(|node| node.id).collect();
+    let mut text = format!("Group 0 will continue from the replica in {}.\n", data.display());
+    if !unreachable.is_empty() {
+        text += "These nodes did not respond, and may have newer data. If one of them can start, start it instead:\n";
+        text.extend(
+            recovery.unreachable.iter().map(|node| format!("  {}  {}\n", node.id, output::escape(&node.address))),
+        );
+    }
+    show(output, &(text + METADATA_WARNING))?;
+    let message = if args.dry_run {
+        DRY_RUN_MESSAGE
+    } else {
+        output::confirm("Recover group 0?", args.yes)?;
+        recovery.record()?;
+        "start this node now. Once it is ready, run `millrace cluster recover` again, with the lost nodes and without \
+         --metadata"
+    };
+    let result = json!({ "message": message, "is_executed": !args.dry_run, "unreachable": unreachable });
+    output.print(&result, || message.to_owned())
+}
+
+async fn recover_data(data: &Path, args: &RecoverArgs, output: OutputArgs) -> anyhow::Result<()> {
+    let mut client = ControlClient::connect(data).await?;
+    let lost = find_nodes(&client, &args.lost)?;
+    let groups = plan(&client, &lost).await?;
+    let to_remove: Vec<_> = lost.iter().copied().filter(|node| client.map().removal(*node).is_none()).collect();
+    let has_work = !(groups.is_empty() && to_remove.is_empty());
+    if has_work {
+        show(output, &describe_plan(&groups, &to_remove))?;
+    }
+    let message = if args.dry_run {
+        String::from(if has_work { DRY_RUN_MESSAGE } else { NO_WORK_MESSAGE })
+    } else if has_work {
+        confirm_and_execute(&mut client, &lost, &groups, args).await?;
+        let count = format_count(groups.len() as u64, "group");
+        format!("recovered {count}; `millrace cluster status` shows how the replicas are rebuilt")
+    } else {
+        // An earlier run may have been interrupted.
+        await_recovery(&mut client, &ClusterMap::default(), &[]).await?;
+        NO_WORK_MESSAGE.to_owned()
+    };
+    let is_executed = has_work && !args.dry_run;
+    let result = json!({ "message": message, "is_executed": is_executed, "lost": lost, "groups": groups });
+    output.print(&result, || message.clone())
+}
+
+/// Returns the groups that a recovery would affect. It waits until the controller has marked `lost` as down.
+async fn plan(client: &ControlClient, lost: &[NodeId]) -> anyhow::Result<Vec<GroupRecovery>> {
+    let (started, _progress) = (Instant::now(), progress::spinner("planning the recovery"));
+    loop {
+        let error = match request(client, lost, RecoveryMode::DryRun).await {
+            Ok(plan) => return Ok(plan.groups),
+            Err(error) => error,
+        };
+        let node = match error.downcast_ref::<Refusal>() {
+            Some(Refusal::NotLost(node)) => client.map().node(*node),
+            Some(_) => None,
+            None => return Err(error.context(CommandError::new("cannot plan the recovery").hint(METADATA_HINT))),
+        };
+        match node {
+            Some(node) if started.elapsed() < DOWN_WAIT_MAX && client.status_of(&node.facts).await.is_err() => {}
+            Some(_) | None => return Err(error),
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+async fn confirm_and_execute(
+    client: &mut ControlClient,
+    lost: &[NodeId],
+    groups: &[GroupRecovery],
+    args: &RecoverArgs,
+) -> anyhow::Result<()> {
+    if !args.allow_empty_groups && groups.iter().any(|group| group.survivor.is_none()) {
+        let hint = "a replica cannot survive if it needs a snapshot, as it may after log corruption. Start one of the \
+                    lost nodes, restore from the tier or a backup, or pass --allow-empty-groups to lose those streams";
+        return Err(CommandError::new("some groups have no surviving replica; nothing was changed").hint(hint).into());
+    }
+    output::confirm("Recover the cluster?", args.yes)?;
+    // The operator may have taken long to confirm.
+    if !plan(client, lost).await?.iter().all(|group| groups.contains(group)) {
+        bail!("the state of the cluster has changed, so nothing was recovered. Run this command again");
+    }
+    let before = client.map().clone();
+    let mode = if args.allow_empty_groups { RecoveryMode::ExecuteWithEmptyGroups } else { RecoveryMode::Execute };
+    let mut started = Vec::new();
+    loop {
+        let batch = request(client, lost, mode).await.context("the recovery is incomplete; run this command again")?;
+        started.extend(batch.groups);
+        if batch.remaining_count == 0 {
+            return await_recovery(client, &before, &started).await;
+        }
+    }
+}
+
+/// Waits until every order to recover a group has been executed. `before` is a map without the orders for `started`.
+async fn await_recovery(
+    client: &mut ControlClient,
+    before: &ClusterMap,
+    started: &[GroupRecovery],
+) -> anyhow::Result<()> {
+    let is_pending = |group: &&Group| {
+        let has_same_order =
+            before.group(group.id).is_some_and(|old| old.assignment.recovery == group.assignment.recovery);
+        group.pending_recovery().is_some() || (has_same_order && started.iter().any(|it| it.group == group.id))
+    };
+    let mut watch = Watch::new();
+    while let count @ 1.. = client.map().groups().filter(is_pending).count() {
+        watch.poll(client, format!("waiting for {} to serve again", format_count(count as u64, "group"))).await?;
+    }
+    Ok(())
+}
+
+async fn request(client: &ControlClient, lost: &[NodeId], mode: RecoveryMode) -> anyhow::Result<RecoveryPlan> {
+    let response = client.request(ClusterRequest::Recover { lost: lost.to_vec(), mode }).await?;
+    let ClusterResponse::Recovery(plan) = response else { bail!("the controller sent an unexpected response") };
+    Ok(plan)
+}
+
+fn describe_plan(groups: &[GroupRecovery], lost: &[NodeId]) -> String {
+    let mut text = String::new();
+    if !lost.is_empty() {
+        text += &format!("The recovery removes {}, which can never rejoin.\n", name_nodes(lost));
+    }
+    if groups.is_empty() {
+        return text + "Every group keeps its quorum, so no data is lost. `millrace cluster remove` would suffice.\n";
+    }
+    let mut table = Table::new(&["group", "survivor", "may lose"]).align_right(vec![0]);
+    for GroupRecovery { group, survivor } in groups {
+        let loss = match survivor {
+            None => "ALL STREAMS",
+            Some(Survivor { has_lost_state: true, .. }) => {
+                "any writes, because the survivor's data is corrupt or stale"
+            }
+            Some(Survivor { was_in_sync: false, .. }) => "all writes since the survivor fell behind",
+            Some(_) => "the last writes before the failure",
+        };
+        let node = survivor.map_or_else(|| "none".to_owned(), |survivor| survivor.node.to_string());
+        table.row(vec![group.0.to_string(), node, loss.to_owned()]);
+    }
+    let count = format_count(groups.len() as u64, "group");
+    format!("{text}It continues {count} without a quorum:\n\n{}\n{DATA_WARNING}", table.render())
+}
+
+/// Prints a plan to standard output, or to standard error if `--json` has reserved that.
+fn show(output: OutputArgs, plan: &str) -> anyhow::Result<()> {
+    if output.json {
+        output::note(plan);
+        return Ok(());
+    }
+    output::print(plan)
+}
+
+const DATA_WARNING: &str = "\
+Acknowledged records that a survivor lacks are lost, and their sequence numbers are used again. The same holds for
+fencing tokens, trims, Kafka offsets and transaction markers. To find the group of a stream, run
+`millrace cluster status --stream BASIN/STREAM`.
+Kafka transactions may stay open and block read_committed consumers. Afterwards, find them with
+`kafka-transactions.sh find-hanging`, and abort them.
+With a tier, a survivor that fell behind may also fail to read older records, whose chunks the lost nodes had merged.
+Only `millrace restore` finds those records, and only before this recovery or from an earlier copy of the bucket.
+";
+const METADATA_WARNING: &str = "\
+Changes that this replica lacks are lost: basins, topics and access tokens may disappear or return, and revoked tokens
+may be valid again. Recover only this one node, and keep the lost nodes switched off until the recovery is complete.
+The streams of a basin that disappears cannot be read or deleted, and keep their space. A deleted basin that returns
+rejects requests for streams: delete it again.
+";
+const METADATA_HINT: &str = "if `millrace cluster status` shows that group 0 has no quorum, recover it first: stop one \
+                             surviving node, and run this command with --metadata on its data directory";
+const DRY_RUN_MESSAGE: &str = "this was a dry run; nothing was changed";
+const NO_WORK_MESSAGE: &str = "no group needs a recovery";
+/// Longer than the silence after which the controller marks a node as down.
+const DOWN_WAIT_MAX: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+#[cfg(test)]
+mod tests {
+    use model::GroupId;
+
+    use super::*;
+
+    #[test]
+    fn the_plan_states_what_each_group_may_lose() {
+        let survivor = |was_in_sync, has_lost_state| {
+            Some(Survivor { node: NodeId(1), last_index: 9, was_in_sync, has_lost_state })
+        };
+        let survivors = [survivor(true, false), survivor(false, false), survivor(true, true), None];
+        let groups: Vec<_> =
+            (1..).zip(survivors).map(|(id, survivor)| GroupRecovery { group: GroupId(id), survivor }).collect();
+        let text = describe_plan(&groups, &[NodeId(2), NodeId(3)]);
+        assert!(text.starts_with("The recovery removes nodes 0000000000000002, 0000000000000003, which"), "{text}");
+        for (row, loss) in
+            text.lines().skip(4).zip(["the last writes", "fell behind", "corrupt or stale", "ALL STREAMS"])
+        {
+            assert!(row.contains(loss), "{text}");
+        }
+        assert!(text.contains("find-hanging"), "{text}");
+    }
+}
