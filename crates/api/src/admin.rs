@@ -7,9 +7,11 @@ mod cluster;
 mod history;
 mod kafka;
 mod node;
+mod placement;
 
 pub use cluster::{
-    ClusterCondition, ClusterEvent, ClusterHealth, ClusterNode, ClusterStatus, DiskUsage, RaftGroup, TierBacklog,
+    ClusterCondition, ClusterEvent, ClusterHealth, ClusterNode, ClusterStatus, DiskUsage, GroupReplica, RaftGroup,
+    TierBacklog,
 };
 pub use history::{History, HistoryPoint, HistoryQuery, LatencyPercentiles};
 pub use kafka::{
@@ -18,6 +20,7 @@ pub use kafka::{
     TopicSummary, TransactionList,
 };
 pub use node::{Identity, NodeSettings, Setting};
+pub use placement::{ReplicaMove, ReplicaPlacement};
 use schemars::SchemaGenerator;
 
 /// The path of [`Identity`].

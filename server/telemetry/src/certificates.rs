@@ -153,14 +153,6 @@ impl CertificateWatcher {
         self.0.iter().for_each(|certificates| reload(&**certificates));
     }
 
-    /// Verifies that a restart would accept the current files, by reloading them.
-    ///
-    /// # Errors
-    /// Fails if a file is unreadable or invalid.
-    pub fn check_restart(&self) -> anyhow::Result<()> {
-        self.0.iter().try_for_each(|certificates| certificates.try_reload().context(RESTART_WOULD_FAIL))
-    }
-
     /// Returns one status line for each certificate that is overdue for renewal or failed to reload.
     pub fn conditions(&self) -> impl Iterator<Item = String> {
         let now_s = (clock::now_ms() / 1000).cast_signed();

@@ -23,6 +23,8 @@ pub struct DescriptorUsers {
     pub shards: u16,
     /// Maximum number of segments, divided by the number of shards.
     pub segments_max: u64,
+    /// Number of nodes in the cluster, or 0 for a single server.
+    pub nodes: u64,
 }
 
 impl DescriptorLimit {
@@ -106,7 +108,9 @@ impl DescriptorUsers {
     /// Returns the number of descriptors reserved for the server itself.
     fn reserved(self) -> u64 {
         let per_shard = PER_SHARD + self.segments_max.min(SEGMENTS_OPEN_MAX);
-        BASE_RESERVE + PER_WORKER * u64::from(self.workers) + per_shard * u64::from(self.shards)
+        // The cluster can grow while this process runs.
+        let peers = if self.nodes == 0 { 0 } else { (2 * self.nodes).max(PEERS_MIN) };
+        BASE_RESERVE + (PER_WORKER + PER_PEER * peers) * u64::from(self.workers) + per_shard * u64::from(self.shards)
     }
 }
 
@@ -115,6 +119,10 @@ impl DescriptorUsers {
 const BASE_RESERVE: u64 = 24;
 /// Descriptors for a listener, epoll and its wake-ups, and connections that are being rejected.
 const PER_WORKER: u64 = 24;
+/// Descriptors for a worker's three connections to a peer, and for three from a worker of that peer.
+const PER_PEER: u64 = 6;
+/// The smallest number of peers for which a cluster node reserves descriptors.
+const PEERS_MIN: u64 = 8;
 /// Descriptors for io_uring or helper threads, wake-ups, a checkpoint and segments in preparation.
 const PER_SHARD: u64 = 16;
 /// Maximum number of segment files that the engine keeps open for each shard.
@@ -124,7 +132,7 @@ const SEGMENTS_OPEN_MAX: u64 = 128;
 mod tests {
     use super::*;
 
-    const USERS: DescriptorUsers = DescriptorUsers { workers: 2, shards: 2, segments_max: 1000 };
+    const USERS: DescriptorUsers = DescriptorUsers { workers: 2, shards: 2, segments_max: 1000, nodes: 0 };
 
     fn connections_max(limit: Option<u64>, requested: usize) -> usize {
         DescriptorLimit { limit }.connections_max(requested, USERS)
@@ -138,6 +146,12 @@ mod tests {
         assert_eq!(connections_max(None, 16_384), 16_384);
         assert_eq!(connections_max(Some(64), 16_384), 8, "the limit is below the server's own needs");
         assert_eq!(connections_max(Some(1), 16_384), 1);
+    }
+
+    #[test]
+    fn a_cluster_node_reserves_connections_for_twice_as_many_nodes() {
+        let for_peers = |nodes| DescriptorUsers { nodes, ..USERS }.reserved() - USERS.reserved();
+        assert_eq!([1, 3, 300].map(for_peers), [2 * 6 * 8, 2 * 6 * 8, 2 * 6 * 600]);
     }
 
     #[test]

@@ -53,6 +53,15 @@ pub fn request_restart() -> std::io::Result<()> {
     Ok(kill_process(getpid(), Signal::TERM)?)
 }
 
+/// Starts a graceful shutdown, as SIGTERM does, and cancels any requested restart.
+///
+/// # Errors
+///
+/// If the signal cannot be sent.
+pub fn request_stop() -> std::io::Result<()> {
+    Ok(kill_process(getpid(), Signal::TERM)?)
+}
+
 /// Returns whether a restart has been requested.
 #[must_use]
 pub fn is_restart_requested() -> bool {

@@ -1,10 +1,12 @@
 //! The status of a cluster or of a single server.
 //!
 //! [`DiskUsage`], [`TierBacklog`] and [`ClusterEvent`] are also part of the peer handshake, so a new field in them
-//! needs a default.
+//! needs a default. So do the fields that a server of version 0.4.0 does not send.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+
+use super::placement::ReplicaPlacement;
 
 /// The health, nodes, Raft groups and recent events of a cluster. A single server is reported as one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -15,21 +17,25 @@ pub struct ClusterStatus {
     pub summary: String,
     /// The ID of the cluster, or null on a single server.
     pub cluster: Option<String>,
-    /// The ID of the node whose membership the report follows.
+    /// The ID of the node whose cluster map the report follows.
     pub reported_by: String,
     /// The time of the report, in Unix milliseconds.
     pub time_ms: u64,
     /// The conditions that need an operator's attention.
     pub conditions: Vec<ClusterCondition>,
-    /// The members of the cluster.
+    /// The members of the cluster: its first nodes in their original order, and then the others by zone and address.
     pub nodes: Vec<ClusterNode>,
+    /// The number of nodes that were queried. In a large cluster, the others are known only from their heartbeats.
+    pub queried_count: Option<u32>,
+    /// The placement of the replicas, or null on a single server.
+    pub placement: Option<ReplicaPlacement>,
     /// The number of Raft groups, including the metadata group.
     pub groups_count: u32,
     /// The number of groups that have a leader.
     pub leaders_count: u32,
     /// The Raft groups, in the order of their numbers.
     pub groups: Vec<RaftGroup>,
-    /// The latest events of the reachable nodes, newest first. A node forgets its events when it restarts.
+    /// The latest events of the nodes that responded, newest first. A node forgets its events when it restarts.
     pub events: Vec<ClusterEvent>,
 }
 
@@ -37,7 +43,7 @@ pub struct ClusterStatus {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ClusterHealth {
-    /// All nodes are up and caught up, and none reports a condition.
+    /// All nodes are up, every group has all its replicas in sync, and there is no condition. Replicas may be moving.
     Healthy,
     /// The cluster serves requests, but needs attention.
     Degraded,
@@ -54,17 +60,22 @@ pub struct ClusterCondition {
     pub message: String,
 }
 
-/// A member of the cluster. The values that the node reports itself are null unless it is up.
+/// A member of the cluster. The values that the node reports itself are null unless it responded to a query.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ClusterNode {
     /// The ID of the node.
     pub id: String,
     /// The peer address of the node, or the client address of a single server.
     pub address: String,
-    /// True if the node responded as a member of this cluster.
+    /// True if the node responded as a member of this cluster. One that was not queried is up if it sends heartbeats.
     pub is_up: bool,
-    /// True if the node replicates data but has not been promoted to a voter.
+    /// The time at which the controller marked the node as down, in Unix milliseconds, or null.
+    pub down_since_ms: Option<u64>,
+    /// True if the node votes in no group, as when it has just joined.
     pub is_learner: bool,
+    /// True if the node is being removed.
+    #[serde(default)]
+    pub is_leaving: bool,
     /// The certificate error that prevented the query. The node may still be serving.
     pub error: Option<String>,
     /// The availability zone, which is empty if none is configured.
@@ -83,6 +94,9 @@ pub struct ClusterNode {
     pub unreachable: Option<Vec<String>>,
     /// The conditions that the node reports.
     pub conditions: Option<Vec<String>>,
+    /// The numbers of the groups of which the node has a replica. Group 0 is listed only if the node votes in it.
+    #[serde(default)]
+    pub replicas: Vec<u32>,
     /// The numbers of the groups that the node leads.
     pub leads: Vec<u32>,
     /// The start time of the process, in Unix milliseconds.
@@ -119,7 +133,7 @@ pub struct TierBacklog {
     pub lag_secs: u64,
 }
 
-/// A Raft group, as its leader reports it. Without a leader, the values are null.
+/// A Raft group, as its leader reports it. The lag is null unless the leader responded to a query.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RaftGroup {
     /// The number of the group. Group 0 holds the basins and access tokens.
@@ -138,6 +152,22 @@ pub struct RaftGroup {
     pub transferring_to: Option<String>,
     /// The IDs of the nodes that are installing a snapshot of the group.
     pub snapshot_receivers: Vec<String>,
+    /// The replicas. Every node has a replica of group 0, but only its voters are listed.
+    #[serde(default)]
+    pub replicas: Vec<GroupReplica>,
+    /// The bytes that one replica occupies and cannot evict to the tier, or null if the controller does not know them.
+    pub bytes: Option<u64>,
+}
+
+/// One replica of a Raft group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct GroupReplica {
+    /// The ID of its node.
+    pub node: String,
+    /// False for a learner, which receives the group's data before it votes.
+    pub is_voter: bool,
+    /// True if it votes, its node is up, and the leader's latest report lists it as in sync.
+    pub is_in_sync: bool,
 }
 
 /// An event on one node.

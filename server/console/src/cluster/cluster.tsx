@@ -1,27 +1,30 @@
-// The cluster page: nodes, Raft groups, events and settings.
+// The cluster page: placement, nodes, Raft groups, events and settings.
 
 import { History } from "lucide-preact";
 import { send } from "../api/http";
 import { usePermissions } from "../api/identity";
-import { MISSING, formatBytes, formatCount, formatDuration, formatMicroseconds, formatNumber } from "../lib/format";
+import { MISSING, formatBytes, formatCount, formatDuration, formatNumber } from "../lib/format";
 import { useLoad } from "../lib/load";
 import { useParameter } from "../lib/router";
 import { Await, Empty, NotPermitted } from "../ui/feedback";
 import { Age, Badge, Card, Meter, Name, Page, Stat, Tabs } from "../ui/layout";
 import { SearchBox } from "../ui/listing";
-import { Table, type Column } from "../ui/table";
+import { LongTable, Table, type Column } from "../ui/table";
+import { Groups, formatLag } from "./groups";
+import { Placement } from "./placement";
 import { Conditions, HealthStat, nodeName, useClusterStatus, withNodeNames } from "./status";
-import type { ClusterEvent, ClusterNode, ClusterStatus, RaftGroup } from "./status";
+import type { ClusterEvent, ClusterNode, ClusterStatus } from "./status";
 
 export function ClusterPage() {
   const loaded = useClusterStatus();
   const tabs = (status: ClusterStatus) => ({
+    ...(status.placement && { Placement: <Placement status={status} placement={status.placement} /> }),
     Nodes: <Nodes status={status} />,
     "Raft groups": <Groups status={status} />,
     Settings: <NodeSettings />,
   });
   return (
-    <Page title="Cluster" description="Nodes, replication, storage and recent events.">
+    <Page title="Cluster" description="Nodes, replicas, storage and recent events.">
       {usePermissions()("account-metrics") ? (
         <Await loaded={loaded}>{(status) => [<Conditions status={status} />, <Tabs tabs={tabs(status)} />]}</Await>
       ) : (
@@ -35,6 +38,7 @@ const NODE_COLUMNS: Column<ClusterNode>[] = [
   { title: "Node", cell: ({ id, address }) => [<Name name={address ?? id} />, <small class="mono">{id}</small>] },
   { title: "State", cell: (node) => <NodeState {...node} /> },
   { title: "Zone", cell: (node) => node.zone || MISSING },
+  { title: "Replicas", kind: "number", cell: (node) => formatNumber(node.replicas.length) },
   { title: "Leads", kind: "number", cell: (node) => formatCount(node.leads.length, "group") },
   { title: "Streams", kind: "number", cell: (node) => formatNumber(node.streams_count) },
   { title: "Disk", cell: ({ disk }) => (disk ? <Disk {...disk} /> : MISSING) },
@@ -55,6 +59,8 @@ const NODE_COLUMNS: Column<ClusterNode>[] = [
 function Nodes({ status }: { status: ClusterStatus }) {
   const tiers = status.nodes.flatMap((node) => node.tier ?? []);
   const backlogBytes = tiers.reduce((sum, tier) => sum + tier.pending_bytes, 0);
+  const isPartial = status.queried_count < status.nodes.length;
+  const nodes = status.nodes.toSorted((a, b) => Number(a.is_up) - Number(b.is_up));
   return (
     <>
       <div class="stats">
@@ -67,20 +73,20 @@ function Nodes({ status }: { status: ClusterStatus }) {
           {tiers.length > 0 ? formatBytes(backlogBytes) : MISSING}
         </Stat>
       </div>
-      <Card title="Nodes">
-        <Table columns={NODE_COLUMNS} rows={status.nodes} />
+      <Card title="Nodes" note={isPartial && `Details are from ${formatCount(status.queried_count, "node")}`}>
+        <LongTable columns={NODE_COLUMNS} rows={nodes} limit={50} />
       </Card>
       <Events status={status} />
     </>
   );
 }
 
-function NodeState({ is_up, is_learner, is_drained, recovering_groups, not_ready, error }: ClusterNode) {
+function NodeState({ is_up, is_learner, is_leaving, is_drained, recovering_groups, not_ready, error }: ClusterNode) {
   return (
     <>
       <div class="row">
         {is_up ? <Badge tone="good">Up</Badge> : <Badge tone="bad">Down</Badge>}
-        {is_learner && <Badge>Learner</Badge>}
+        {is_leaving ? <Badge tone="warning">Leaving</Badge> : is_up && is_learner && <Badge>Learner</Badge>}
         {is_drained && <Badge tone="warning">Drained</Badge>}
         {Boolean(recovering_groups) && <Badge tone="warning">Recovering</Badge>}
       </div>
@@ -129,27 +135,6 @@ function Events({ status }: { status: ClusterStatus }) {
   );
 }
 
-function Groups({ status }: { status: ClusterStatus }) {
-  const activity = ({ transferring_to, snapshot_receivers }: RaftGroup) => [
-    ...(transferring_to ? [`Transferring leadership to ${nodeName(status, transferring_to)}`] : []),
-    ...(snapshot_receivers ?? []).map((id) => `Sending a snapshot to ${nodeName(status, id)}`),
-  ];
-  const columns: Column<RaftGroup>[] = [
-    { title: "Group", cell: ({ group }) => group },
-    { title: "Leader", cell: ({ leader }) => (leader ? nodeName(status, leader) : <Badge tone="bad">None</Badge>) },
-    { title: "Term", kind: "number", cell: (group) => formatNumber(group.term) },
-    { title: "In-sync replicas", kind: "number", cell: (group) => formatNumber(group.in_sync_replicas) },
-    { title: "Lag in entries", kind: "number", cell: (group) => formatNumber(group.lag_entries) },
-    { title: "Lag in time", kind: "number", cell: ({ lag_ms }) => (lag_ms === null ? MISSING : formatLag(lag_ms)) },
-    { title: "Activity", cell: (group) => activity(group).join("; ") || MISSING },
-  ];
-  return (
-    <Card title="Raft groups" note="Each stream belongs to one group. Group 0 holds the basins and tokens.">
-      <Table columns={columns} rows={status.groups} />
-    </Card>
-  );
-}
-
 /** Leaders measure only the replicas that they can reach, so the lag of a node that is down is unknown. */
 function LagStat({ status }: { status: ClusterStatus }) {
   const largest = (field: "lag_entries" | "lag_ms") => Math.max(0, ...status.groups.map((group) => group[field] ?? 0));
@@ -164,10 +149,6 @@ function LagStat({ status }: { status: ClusterStatus }) {
       {value}
     </Stat>
   );
-}
-
-function formatLag(ms: number): string {
-  return ms === 0 ? "0 ms" : formatMicroseconds(ms * 1000);
 }
 
 interface Setting {

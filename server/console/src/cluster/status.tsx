@@ -11,12 +11,14 @@ export interface ClusterNode {
   address: string | null;
   is_up: boolean;
   is_learner: boolean;
+  is_leaving: boolean;
   is_drained: boolean | null;
   error: string | null;
   not_ready: string | null;
   zone: string | null;
   version: string | null;
   recovering_groups: number | null;
+  replicas: number[];
   leads: number[];
   started_at_ms: number | null;
   streams_count: number | null;
@@ -33,6 +35,29 @@ export interface RaftGroup {
   in_sync_replicas: number | null;
   transferring_to: string | null;
   snapshot_receivers: string[] | null;
+  replicas: { node: string; is_voter: boolean; is_in_sync: boolean }[];
+  bytes: number | null;
+}
+
+export interface ReplicaMove {
+  group: number;
+  reason: string;
+  phase: string;
+  from: string[];
+  to: string[];
+  started_at_ms: number;
+  copied_bytes: number | null;
+  total_bytes: number | null;
+}
+
+export interface ReplicaPlacement {
+  replication_factor: number;
+  move_bytes_per_sec: number;
+  under_replicated: number[];
+  without_quorum: number[];
+  moves: ReplicaMove[];
+  queued_count: number;
+  waiting: string | null;
 }
 
 export interface ClusterEvent {
@@ -49,6 +74,8 @@ export interface ClusterStatus {
   cluster: string | null;
   conditions: { message: string }[];
   nodes: ClusterNode[];
+  queried_count: number;
+  placement: ReplicaPlacement | null;
   groups_count: number;
   leaders_count: number;
   groups: RaftGroup[];
@@ -56,9 +83,15 @@ export interface ClusterStatus {
 }
 
 const REFRESH_MS = 3000;
+const CONDITIONS_MAX = 6;
 
 export function useClusterStatus(): Loaded<ClusterStatus> {
-  const load = (signal: AbortSignal) => send<ClusterStatus>({ path: ["admin", "cluster"] }, signal);
+  const load = async (signal: AbortSignal) => {
+    const status = await send<ClusterStatus>({ path: ["admin", "cluster"] }, signal);
+    // During an upgrade, a load balancer may send the request to a node of version 0.4.0.
+    for (const item of [...status.nodes, ...status.groups]) item.replicas ??= [];
+    return status;
+  };
   return useLoad(usePermissions()("account-metrics") && load, [], REFRESH_MS);
 }
 
@@ -85,15 +118,18 @@ export function HealthStat({ status: { health, cluster, nodes } }: { status: Clu
 export function Conditions({ status }: { status: ClusterStatus }) {
   const { health, summary, conditions } = status;
   if (health === "healthy" && conditions.length === 0) return null;
+  const messages = conditions.map(({ message }) => <li>{withNodeNames(status, message)}</li>);
   return (
     <Notice tone={health === "unavailable" ? "bad" : "warning"}>
       <div>
         <strong>{withNodeNames(status, summary)}</strong>
-        <ul>
-          {conditions.map(({ message }) => (
-            <li>{withNodeNames(status, message)}</li>
-          ))}
-        </ul>
+        <ul>{messages.slice(0, CONDITIONS_MAX)}</ul>
+        {messages.length > CONDITIONS_MAX && (
+          <details>
+            <summary>{messages.length - CONDITIONS_MAX} more</summary>
+            <ul>{messages.slice(CONDITIONS_MAX)}</ul>
+          </details>
+        )}
       </div>
     </Notice>
   );

@@ -1,6 +1,9 @@
 // Tables.
 
 import type { ComponentChildren } from "preact";
+import { useState } from "preact/hooks";
+import { formatNumber } from "../lib/format";
+import { Button } from "./button";
 
 export interface Column<T> {
   title: string;
@@ -40,5 +43,21 @@ export function Table<T>({ columns, rows, rowKey }: TableProps<T>) {
         </tbody>
       </table>
     </div>
+  );
+}
+
+/** A table that shows only its first `limit` rows until the user expands it. */
+export function LongTable<T>({ limit, rows, ...table }: TableProps<T> & { limit: number }) {
+  const [isExpanded, setExpanded] = useState(false);
+  const isCut = !isExpanded && rows.length > limit;
+  return (
+    <>
+      <Table {...table} rows={isCut ? rows.slice(0, limit) : rows} />
+      {isCut && (
+        <div class="padded">
+          <Button onClick={() => setExpanded(true)}>Show all {formatNumber(rows.length)}</Button>
+        </div>
+      )}
+    </>
   );
 }

@@ -171,9 +171,42 @@ catalog! {
     SNAPSHOTS_INSTALLING: Gauge "millrace_snapshots_installing" []
         "Groups for which this node is currently installing a snapshot.";
 
+    ["Placement", "Only cluster members have these metrics. Those that begin with `millrace_cluster` describe the \
+        whole cluster, and exist only on the node where `millrace_controller_active` is 1."]
+    REPLICAS: Gauge "millrace_replicas" ["phase"]
+        "Replicas on this node, including that of group 0, by phase.";
+    CONTROLLER_ACTIVE: Gauge "millrace_controller_active" []
+        "1 while this node leads group 0 and runs the controller, else 0.";
+    CLUSTER_NODES: Gauge "millrace_cluster_nodes" ["zone", "state"]
+        "Nodes of the cluster, by zone and state. A node is down after 10 s without a heartbeat.";
+    CLUSTER_REPLICATION_FACTOR: Gauge "millrace_cluster_replication_factor" []
+        "Replicas that each data group should have, given enough nodes.";
+    CLUSTER_GROUPS: Gauge "millrace_cluster_groups" []
+        "Raft groups of the cluster, including group 0.";
+    CLUSTER_GROUPS_UNDER_REPLICATED: Gauge "millrace_cluster_groups_under_replicated" []
+        "Groups that have fewer in-sync replicas than they should have.";
+    CLUSTER_GROUPS_WITHOUT_QUORUM: Gauge "millrace_cluster_groups_without_quorum" []
+        "Groups that have too few working voters to elect a leader. Their streams are unavailable.";
+    CLUSTER_GROUPS_ZONE_VIOLATIONS: Gauge "millrace_cluster_groups_zone_violations" []
+        "Groups whose replicas could be spread over more zones.";
+    CLUSTER_MOVES: Gauge "millrace_cluster_moves" ["reason"]
+        "Groups whose replicas are moving, by reason.";
+    CLUSTER_MOVES_QUEUED: Gauge "millrace_cluster_moves_queued" []
+        "Groups that need a move which has not started. Moves for balance are never queued.";
+    CLUSTER_MOVES_BLOCKED: Gauge "millrace_cluster_moves_blocked" []
+        "Groups that need a move, but for which no node can take a replica.";
+    CLUSTER_MOVE_REMAINING_BYTES: Gauge "millrace_cluster_move_remaining_bytes" []
+        "Estimate of the data that the moves in progress have yet to copy, in bytes.";
+    CLUSTER_MOVE_OLDEST_SECONDS: Gauge "millrace_cluster_move_oldest_seconds" []
+        "Age of the oldest move in progress in seconds, or 0.";
+    CLUSTER_REPAIRS_SUSPENDED: Gauge "millrace_cluster_repairs_suspended" []
+        "1 while the controller rebuilds no replicas because a zone or a third of the nodes is down, else 0.";
+    CLUSTER_BALANCING_PAUSED: Gauge "millrace_cluster_balancing_paused" []
+        "1 while an operator has paused balancing, else 0.";
+
     ["Peers", "Only cluster members have these metrics."]
     PEER_CONNECTED: Gauge "millrace_peer_connected" ["node"]
-        "1 while all connections from this node to the peer are open, else 0.";
+        "0 after a connection from this node to the peer has failed, until it is restored. Else 1.";
     PEER_ROUND_TRIP_SECONDS: Gauge "millrace_peer_round_trip_seconds" ["node"]
         "Round-trip time of the latest handshake with the peer, in seconds.";
     PEER_CLOCK_OFFSET_SECONDS: Gauge "millrace_peer_clock_offset_seconds" ["node"]

@@ -19,7 +19,7 @@ use crate::metrics::routes::{READ_ROW, ROUTE_NAMES};
 /// The length of the interval that one sample covers, in milliseconds.
 pub const INTERVAL_MS: u64 = 10_000;
 /// The age at which a sample is dropped, in milliseconds. This bounds the history to 360 samples, about 160 KiB.
-const RETENTION_MS: u64 = 3_600_000;
+pub const RETENTION_MS: u64 = 3_600_000;
 /// The routes whose requests come from monitoring systems or browsers, and are not counted.
 const UNCOUNTED_ROUTES: [&str; 10] =
     ["health", "livez", "readyz", "caughtupz", "metrics", "admin", "console", "about", "openapi", "grpc_other"];
@@ -45,9 +45,10 @@ pub struct Sample {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Counts {
-    /// Batches, records and bytes of Native streams. Every replica counts them.
+    /// Batches, records and bytes of all Native streams. Only version 0.4.0, which has every replica, sends them.
+    #[serde(skip_serializing)]
     replicated: [u64; 3],
-    /// Batches, records and bytes of the other storage classes. Only the owner of a class shard counts them.
+    /// Batches, records and bytes of the groups and class shards that the node leads.
     owned: [u64; 3],
     read_bytes: u64,
     requests: u64,
@@ -81,9 +82,9 @@ impl MetricHistory {
         }
     }
 
-    /// Returns all samples.
-    pub fn samples(&self) -> Vec<Sample> {
-        self.lock().iter().cloned().collect()
+    /// Returns the samples after `since_ms`, in Unix milliseconds.
+    pub fn samples(&self, since_ms: u64) -> Vec<Sample> {
+        self.lock().iter().filter(|sample| sample.time_ms > since_ms).cloned().collect()
     }
 
     /// Appends a sample. Drops the samples that are too old, and those that a clock correction has put in the future.
@@ -96,8 +97,8 @@ impl MetricHistory {
     fn read_counters(&self, (native, classes): &AllShardStats) -> Counts {
         let appends = |it: &ShardStats| [it.appends_total, it.records_total, it.append_metered_bytes_total];
         let mut counts = Counts {
-            replicated: sum_arrays(native.iter().map(appends)),
-            owned: sum_arrays(classes.iter().map(appends)),
+            replicated: [0; 3],
+            owned: sum_arrays(native.iter().chain(classes).map(appends)),
             read_bytes: native.iter().chain(classes).map(|shard| shard.read_metered_bytes_total).sum(),
             requests: self.workers.iter().map(|worker| worker.kafka.requests_total()).sum(),
             errors: 0,
@@ -123,7 +124,7 @@ impl Counts {
     /// Returns the increase since `earlier`. The counters of a class shard fall when it moves to another node.
     fn since(&self, earlier: &Self) -> Self {
         Self {
-            replicated: increase(self.replicated, earlier.replicated),
+            replicated: [0; 3],
             owned: increase(self.owned, earlier.owned),
             read_bytes: self.read_bytes.saturating_sub(earlier.read_bytes),
             requests: self.requests.saturating_sub(earlier.requests),
@@ -153,11 +154,9 @@ fn merge_interval(time_ms: u64, nodes: &[&Sample]) -> HistoryPoint {
         nodes.iter().map(|node| count(&node.counts) as f64 * 1000.0 / node.elapsed_ms.max(1) as f64).collect()
     };
     let total = |count: &dyn Fn(&Counts) -> u64| rates(count).into_iter().sum::<f64>();
-    // The median ignores a replica that is stalled or is catching up.
+    // During an upgrade, an old node has counted the appends of all leaders.
     let appended = |index: usize| {
-        let mut replicas = rates(&|counts| counts.replicated[index]);
-        replicas.sort_by(f64::total_cmp);
-        replicas[replicas.len() / 2] + total(&|counts| counts.owned[index])
+        rates(&|counts| counts.replicated[index]).into_iter().fold(total(&|counts| counts.owned[index]), f64::max)
     };
     let rounded = |rate: f64| (rate * 100.0).round() / 100.0;
     HistoryPoint {
@@ -215,12 +214,19 @@ mod tests {
     }
 
     #[test]
-    fn replicated_appends_count_once_and_requests_add_up() {
-        let node = |batches| sample(10_000, Counts { replicated: [batches, 0, 0], requests: 10, ..Counts::default() });
-        let points = merge(&[node(100), node(90_000), node(100)], 15_000);
-        assert_eq!((points.len(), points[0].appends_per_sec, points[0].requests_per_sec), (1, 10.0, 3.0));
+    fn appends_and_requests_of_all_nodes_add_up() {
+        let node = |batches| sample(10_000, Counts { owned: [batches, 0, 0], requests: 10, ..Counts::default() });
+        let points = merge(&[node(100), node(0), node(50)], 15_000);
+        assert_eq!((points.len(), points[0].appends_per_sec, points[0].requests_per_sec), (1, 15.0, 3.0));
         assert_eq!(points[0].append_latency, None);
         assert_eq!(merge(&[node(100)], 10_001), [], "another node's sample may be missing");
+    }
+
+    #[test]
+    fn appends_count_once_during_an_upgrade() {
+        let old = sample(10_000, Counts { replicated: [150, 0, 0], ..Counts::default() });
+        let new = sample(10_000, Counts { owned: [50, 0, 0], ..Counts::default() });
+        assert_eq!(merge(&[old.clone(), old, new], 15_000)[0].appends_per_sec, 15.0);
     }
 
     #[test]
@@ -234,9 +240,9 @@ mod tests {
     fn history_is_bounded_and_ordered_when_the_clock_jumps() {
         let history = MetricHistory::new(Vec::new());
         (1..=1000).for_each(|number| history.push(sample(number * INTERVAL_MS, Counts::default())));
-        assert_eq!(history.samples().len(), 360);
+        assert_eq!(history.samples(0).len(), 360);
         history.push(sample(900 * INTERVAL_MS, Counts::default()));
-        let times: Vec<_> = history.samples().iter().map(|sample| sample.time_ms / INTERVAL_MS).collect();
+        let times: Vec<_> = history.samples(0).iter().map(|sample| sample.time_ms / INTERVAL_MS).collect();
         assert_eq!(times, (641..=900).collect::<Vec<_>>());
     }
 }

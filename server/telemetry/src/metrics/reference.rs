@@ -100,6 +100,8 @@ fn label_values(metric: &str, label: &str) -> String {
         ("kind", _) => format!("For shard steps: {}", code_list(StepKind::ALL.map(|kind| kind.name()))),
         ("node", _) => "The ID of the peer, as `millrace cluster status` shows it".to_owned(),
         ("operation", _) => code_list(Operation::ALL.map(|operation| operation.label())),
+        ("phase", _) => "`complete`, `partial` (waits for a snapshot, or installs one) or `removing`".to_owned(),
+        ("reason", _) => "The [reason for a move](admin-api.md#placement), such as `repair`".to_owned(),
         ("route", _) => code_list(ROUTE_NAMES),
         ("scope", _) => code_list(SCOPES.map(|scope| scope.as_str())),
         ("setting", _) => {
@@ -110,10 +112,14 @@ fn label_values(metric: &str, label: &str) -> String {
         }
         ("stage", "millrace_append_seconds") => format!("For appends: {}", code_list(STAGES)),
         ("stage", _) => format!("For replication: {}", code_list(REPLICATION_STAGES.map(|(stage, _)| stage))),
-        ("state", _) => code_list(STATES.map(|state| state.name())),
+        ("state", "millrace_cluster_nodes") => {
+            "For nodes: `up`, `down`, or `leaving` (up, and being removed)".to_owned()
+        }
+        ("state", _) => format!("For consumer groups: {}", code_list(STATES.map(|state| state.name()))),
         ("status", _) => code_list(STATUSES),
         ("topic", _) => "The name of a Kafka topic".to_owned(),
         ("version", _) => "The version of the binary".to_owned(),
+        ("zone", _) => "The `--zone` of a node, which may be empty".to_owned(),
         _ => panic!("describe the values of the label `{label}` of {metric} here"),
     }
 }

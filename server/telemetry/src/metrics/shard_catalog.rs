@@ -36,13 +36,20 @@ const TRAFFIC: &[ShardMetric] = &[
     metric("millrace_shard_readers", Gauge, "Readers waiting for new records at the tail of a stream.", |s| {
         s.readers_count
     }),
-    metric("millrace_shard_appends_total", Counter, "Append batches acknowledged.", |s| s.appends_total),
-    metric("millrace_shard_records_total", Counter, "Appended records acknowledged.", |s| s.records_total),
+    metric("millrace_shard_appends_total", Counter, "Append batches acknowledged. Only the leader counts them.", |s| {
+        s.appends_total
+    }),
+    metric(
+        "millrace_shard_records_total",
+        Counter,
+        "Appended records acknowledged. Only the leader counts them.",
+        |s| s.records_total,
+    ),
     metric(
         "millrace_shard_append_metered_bytes_total",
         Counter,
-        "Metered size of the acknowledged records, in bytes. A record counts as 8 bytes, plus 2 per header, \
-         plus its header names, header values and body.",
+        "Metered size of the acknowledged records, in bytes. Only the leader counts them. A record counts as 8 bytes, \
+         plus 2 per header, plus its header names, header values and body.",
         |s| s.append_metered_bytes_total,
     ),
     metric(
