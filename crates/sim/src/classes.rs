@@ -109,7 +109,7 @@ pub(crate) fn run(seed: u64, minutes: u64, trace: Option<File>) -> ClassRunResul
 
 /// Runs many seeds. `init_thread` is called on each thread first. The first seed is traced if `trace` is set.
 pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl Fn() + Sync) -> ExitCode {
-    let (results, minutes) = (Mutex::new(Vec::new()), all.minutes);
+    let (results, minutes) = (Mutex::new(Vec::new()), all.scenario.minutes);
     let code = all.for_each(trace, init_thread, |seed, trace| {
         let result = run(seed, minutes, trace);
         let differs = || (all.twice && run(seed, minutes, None) != result).then(|| violation!("two runs differ"));

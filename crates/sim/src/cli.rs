@@ -8,10 +8,10 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, anyhow, ensure};
 use clap::Args;
 
-use crate::cluster::operator::Procedure;
+use crate::cluster::scenario::{Procedure, Scenario, ScenarioKind};
 use crate::cluster::{SeedRange, run_seeds};
 use crate::coverage::{Coverage, Fault};
 use crate::history::write_jsonl;
@@ -29,8 +29,8 @@ pub struct SimArgs {
     /// Range of seeds to run, from A up to but excluding B
     #[arg(long, value_name = "A..B", value_parser = parse_seeds)]
     pub seeds: Option<(u64, u64)>,
-    /// Number of nodes. With more than one, every node has a replica of every group
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=5))]
+    /// Number of nodes, in three zones. Up to five create the cluster; of more, three do and the others join
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=30))]
     pub nodes: u16,
     /// Simulated minutes of fault injection per seed
     #[arg(long, value_name = "N", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=100_000))]
@@ -44,8 +44,8 @@ pub struct SimArgs {
     /// Simulate ownership changes of Standard and Express class shards, and the claims on their stream names
     #[arg(long, conflicts_with_all = ["nodes", "tier", "list"])]
     pub classes: bool,
-    /// A procedure that an operator repeats on a cluster while faults continue. Use `membership` with 4 or 5 nodes
-    #[arg(long, value_name = "PROCEDURE", requires = "nodes", conflicts_with = "multi_shard")]
+    /// The work that an operator does on a cluster while faults continue
+    #[arg(long, value_name = "PROCEDURE", conflicts_with_all = ["classes", "restore", "list"])]
     pub operator: Option<Procedure>,
     /// Apply one lasting bucket or network fault to a cluster with a tier, and check that appends continue meanwhile
     #[arg(long, conflicts_with_all = ["classes", "multi_shard", "operator", "list"])]
@@ -83,7 +83,7 @@ pub struct SimArgs {
     /// Run each seed twice and check that the runs are identical
     #[arg(long)]
     pub twice: bool,
-    /// Fail if any named coverage point is not reached
+    /// Fail if any named coverage point is not reached. In a cluster, these are crashes at each step of a move
     #[arg(long)]
     pub need_coverage: bool,
 }
@@ -110,29 +110,10 @@ pub fn run_command(args: &SimArgs) -> ExitCode {
 fn run_all(args: &SimArgs) -> anyhow::Result<ExitCode> {
     let Some(faults) = parse_faults(&args.faults)? else { return Ok(ExitCode::SUCCESS) };
     catch_panics();
-    let is_cluster = args.nodes > 1 || args.multi_shard || args.lasting || args.stalled_group;
+    let is_cluster =
+        args.nodes > 1 || args.multi_shard || args.lasting || args.stalled_group || args.operator.is_some();
     if is_cluster || args.classes || args.restore || args.kafka {
-        let seed = args.seed.unwrap_or(1);
-        let seeds = SeedRange {
-            seeds: args.seeds.unwrap_or((seed, seed + 1)),
-            nodes: args.nodes,
-            minutes: args.minutes,
-            jobs: args.jobs.max(1),
-            within: args.within.map(Duration::from_secs),
-            twice: args.twice,
-            has_tier: args.tier,
-            has_kafka: args.kafka,
-            procedure: args.operator,
-        };
-        let run_seeds = if args.classes { crate::classes::run_seeds } else { run_seeds };
-        let run_seeds = if args.multi_shard { crate::cluster::multi_shard::run_seeds } else { run_seeds };
-        let run_seeds = if args.lasting { crate::cluster::lasting::run_seeds } else { run_seeds };
-        let run_seeds = if args.stalled_group { crate::cluster::stalled_group::run_seeds } else { run_seeds };
-        let run_seeds = if args.restore { crate::restore::run_seeds } else { run_seeds };
-        return Ok(run_seeds(&seeds, trace_file(args)?, || {
-            #[cfg(feature = "mutations")]
-            crate::mutants::plant();
-        }));
+        return run_scenario(args);
     }
     let started = Instant::now();
     let plans: Box<dyn Iterator<Item = Plan> + Send> = match &args.list {
@@ -170,6 +151,37 @@ fn run_all(args: &SimArgs) -> anyhow::Result<ExitCode> {
     let misses_coverage = args.need_coverage && !total.coverage.summary().2.is_empty();
     let has_failed = should_stop.into_inner() || misses_coverage;
     Ok(if has_failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+/// Runs any scenario other than that of a single node.
+fn run_scenario(args: &SimArgs) -> anyhow::Result<ExitCode> {
+    ensure!(
+        !args.kafka || args.operator != Some(Procedure::Recover),
+        "--kafka cannot be used with `--operator recover`, because the Kafka clients accept no loss of records"
+    );
+    let kind = match args.operator {
+        Some(procedure) => ScenarioKind::Operator(procedure),
+        None if args.lasting => ScenarioKind::Lasting,
+        None if args.stalled_group => ScenarioKind::StalledGroup,
+        None => ScenarioKind::Faults,
+    };
+    let SimArgs { nodes: nodes_count, minutes, tier: has_tier, kafka: has_kafka, multi_shard: is_multi_shard, .. } =
+        *args;
+    let seed = args.seed.unwrap_or(1);
+    let seeds = SeedRange {
+        seeds: args.seeds.unwrap_or((seed, seed + 1)),
+        scenario: Scenario { kind, nodes_count, minutes, has_tier, has_kafka, is_multi_shard },
+        jobs: args.jobs.max(1),
+        within: args.within.map(Duration::from_secs),
+        twice: args.twice,
+        needs_coverage: args.need_coverage,
+    };
+    let run_seeds = if args.classes { crate::classes::run_seeds } else { run_seeds };
+    let run_seeds = if args.restore { crate::restore::run_seeds } else { run_seeds };
+    Ok(run_seeds(&seeds, trace_file(args)?, || {
+        #[cfg(feature = "mutations")]
+        crate::mutants::plant();
+    }))
 }
 
 fn trace_file(args: &SimArgs) -> anyhow::Result<Option<File>> {

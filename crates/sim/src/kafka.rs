@@ -184,10 +184,6 @@ impl KafkaWorkload {
         self.consumers.iter_mut().for_each(Consumer::forget_confirmation);
     }
 
-    pub(crate) fn is_settling(&self) -> bool {
-        self.phase == WorkloadPhase::Settling
-    }
-
     /// Describes the work that the clients have not finished in the settling phase, if there is any.
     pub(crate) fn unfinished_work(&self) -> Option<&'static str> {
         let conditions = [

@@ -16,12 +16,12 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use model::planted_bugs::{Mutation, choose};
 
-use crate::cluster::operator::Procedure;
+use crate::cluster::scenario::{Procedure, Scenario, ScenarioKind};
 use crate::coverage::Fault;
 use crate::plan::Plan;
 use crate::run::{RunResult, catch_panics, run};
 use crate::violation::{Rule, Violation};
-use crate::{classes, cluster, restore};
+use crate::{classes, restore};
 
 /// Options of `millrace-sim` that require the `mutations` feature.
 #[derive(Debug, Clone, Args)]
@@ -133,35 +133,36 @@ type ScenarioSeed = (u64, MutantScenario);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum MutantScenario {
     SingleNode { has_tier: bool },
-    Cluster { has_tier: bool },
+    Cluster(Scenario),
     Classes,
-    Operator(Procedure),
-    Lasting,
-    StalledGroup { has_tier: bool },
     Restore { has_kafka: bool },
-    Kafka { nodes_count: u16 },
 }
 
 impl MutantScenario {
     /// Returns the scenario that can reveal the bug.
-    const fn for_mutation(mutation: Mutation) -> Self {
-        let has_tier = mutation.needs_tier();
-        if matches!(mutation, Mutation::RemovedNodeNotFenced | Mutation::ConfigurationsNotCompared) {
-            Self::Operator(Procedure::Membership)
-        } else if matches!(mutation, Mutation::HeartbeatCommitClamped) {
-            Self::Operator(Procedure::Backups)
+    fn for_mutation(mutation: Mutation) -> Self {
+        let (has_tier, has_kafka) = (mutation.needs_tier(), mutation.needs_kafka());
+        let kind = ScenarioKind::Faults;
+        let cluster = Scenario { kind, nodes_count: 3, minutes: 1, has_tier, has_kafka, is_multi_shard: false };
+        let operated = |procedure| Scenario { kind: ScenarioKind::Operator(procedure), ..cluster };
+        if SCALE_BUGS.contains(&mutation) {
+            Self::Cluster(Scenario { nodes_count: 12, minutes: 2, is_multi_shard: true, ..operated(Procedure::Scale) })
+        } else if SOLE_VOTER_BUGS.contains(&mutation) {
+            Self::Cluster(operated(Procedure::Grow))
+        } else if mutation == Mutation::HeartbeatCommitClamped {
+            Self::Cluster(operated(Procedure::Backups))
         } else if mutation.needs_class_shards() {
             Self::Classes
         } else if mutation.needs_lasting_fault() {
-            Self::Lasting
+            Self::Cluster(Scenario { kind: ScenarioKind::Lasting, ..cluster })
         } else if mutation.needs_stalled_group() {
-            Self::StalledGroup { has_tier }
+            Self::Cluster(Scenario { kind: ScenarioKind::StalledGroup, ..cluster })
         } else if mutation.needs_restore() {
-            Self::Restore { has_kafka: mutation.needs_kafka() }
-        } else if mutation.needs_kafka() {
-            Self::Kafka { nodes_count: if mutation.needs_cluster() { CLUSTER_NODES } else { 1 } }
+            Self::Restore { has_kafka }
         } else if mutation.needs_cluster() {
-            Self::Cluster { has_tier }
+            Self::Cluster(cluster)
+        } else if has_kafka {
+            Self::Cluster(Scenario { nodes_count: 1, ..cluster })
         } else {
             Self::SingleNode { has_tier }
         }
@@ -190,27 +191,10 @@ impl MutantRunner {
                 let RunResult { simulated_us, violation, .. } = run(&plan, None);
                 (simulated_us, violation.map(|(violation, _)| violation))
             }
-            MutantScenario::Cluster { has_tier } => {
-                let result = cluster::seeds::run(seed, CLUSTER_NODES, 1, has_tier, false, None, None);
-                (result.simulated_us, result.violation.map(|violation| violation.with_rule(Rule::Replicated)))
-            }
-            MutantScenario::Operator(procedure) => {
-                // Four nodes are the fewest from which one can be removed.
-                let nodes = if procedure == Procedure::Membership { 4 } else { CLUSTER_NODES };
-                let result = cluster::seeds::run(seed, nodes, 1, false, false, Some(procedure), None);
-                (result.simulated_us, result.violation.map(|violation| violation.with_rule(Rule::Replicated)))
-            }
-            MutantScenario::Lasting => {
-                let result = cluster::lasting::run(seed, CLUSTER_NODES, None);
-                (result.simulated_us, result.violation.map(|violation| violation.with_rule(Rule::Replicated)))
-            }
-            MutantScenario::StalledGroup { has_tier } => {
-                let result = cluster::stalled_group::run(seed, CLUSTER_NODES, has_tier, None);
-                (result.simulated_us, result.violation.map(|violation| violation.with_rule(Rule::Replicated)))
-            }
-            MutantScenario::Kafka { nodes_count } => {
-                let result = cluster::seeds::run(seed, nodes_count, 1, false, true, None, None);
-                (result.simulated_us, result.violation.map(|violation| violation.with_rule(Rule::Kafka)))
+            MutantScenario::Cluster(scenario) => {
+                let result = scenario.run(seed, None);
+                let rule = if scenario.has_kafka { Rule::Kafka } else { Rule::Replicated };
+                (result.simulated_us, result.violation.map(|violation| violation.with_rule(rule)))
             }
             MutantScenario::Restore { has_kafka } => {
                 let outcome = restore::run(seed, 1, has_kafka);
@@ -410,8 +394,33 @@ fn run_quick(args: &MutantArgs, file: &Path, within: Option<u64>) -> ExitCode {
 
 const BEGIN: &str = "<!-- mutants: begin -->";
 const END: &str = "<!-- mutants: end -->";
-/// Cluster size for planted bugs that need a cluster.
-const CLUSTER_NODES: u16 = 3;
+/// The bugs that need a group with a single voter and a learner.
+const SOLE_VOTER_BUGS: [Mutation; 2] = [Mutation::SoleVoterCommitsPastChange, Mutation::TermUsedBeforeDurable];
+/// The bugs that need replicas to move, or nodes to be down for long.
+const SCALE_BUGS: [Mutation; 22] = [
+    Mutation::OldHalfIgnored,
+    Mutation::RecoveryTwoConfigurationsBehind,
+    Mutation::SnapshotLowersVote,
+    Mutation::ConfigurationNotInCheckpoint,
+    Mutation::MemberIdReused,
+    Mutation::AgentCreatesVoter,
+    Mutation::AgentActsOnTarget,
+    Mutation::AgentActsOnOldReport,
+    Mutation::AgentForgetsShard,
+    Mutation::RemovalDeletesChunks,
+    Mutation::EarlierReplicaRowsLive,
+    Mutation::LateRelocationReachesSuccessor,
+    Mutation::DroppedBasinsInherited,
+    Mutation::MapSkipsSnapshot,
+    Mutation::DownNodeRenewsLease,
+    Mutation::OldTargetFollowed,
+    Mutation::OldReportAccepted,
+    Mutation::NodeRemovedEarly,
+    Mutation::OutageIgnored,
+    Mutation::NoDeadBand,
+    Mutation::DemotedLeaderStays,
+    Mutation::HandOverSkipped,
+];
 /// Maximum number of characters printed of a violation message.
 const MESSAGE_CHARS_MAX: usize = 140;
 /// Minimum number of seeds per bug in the quick run, because any code change alters what a seed does.

@@ -68,7 +68,7 @@ impl ShardOracle {
     pub(crate) fn new(shard: ShardId, routes: &Routes, segment_bytes: u64) -> Self {
         Self {
             chain: ExtentChain::new(Geometry { segment_bytes }),
-            groups: routes.groups_of(shard).map(|id| (id, GroupOracle::new(id))).collect(),
+            groups: routes.initial_groups_of(shard).map(|id| (id, GroupOracle::new(id))).collect(),
             incarnation: ShardIncarnation::default(),
             written_us: BTreeMap::new(),
             basins: MetadataOracle::default(),

@@ -76,6 +76,7 @@ impl RecoveredShard {
                     | Effect::PublishToken(_)
                     | Effect::PublishRows(_)
                     | Effect::PublishLeader { .. }
+                    | Effect::PublishReplicas
                     | Effect::WriteExtent { .. }
                     | Effect::PrepareSegment { .. }
                     | Effect::RemoveSegment(_)

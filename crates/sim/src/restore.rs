@@ -101,18 +101,19 @@ pub(crate) fn run(seed: u64, minutes: u64, has_kafka: bool) -> RestoreRunResult 
 
 /// Runs many seeds and prints a summary. Each thread calls `init_thread` first. The scenario writes no trace.
 pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl Fn() + Sync) -> ExitCode {
-    let (outcomes, minutes) = (Mutex::new(Vec::new()), all.minutes);
+    let (outcomes, minutes) = (Mutex::new(Vec::new()), all.scenario.minutes);
     let code = all.for_each(trace, init_thread, |seed, _| {
-        let outcome = run(seed, minutes, all.has_kafka);
-        let differs =
-            || (all.twice && run(seed, minutes, all.has_kafka) != outcome).then(|| violation!("two runs differ"));
+        let outcome = run(seed, minutes, all.scenario.has_kafka);
+        let differs = || {
+            (all.twice && run(seed, minutes, all.scenario.has_kafka) != outcome).then(|| violation!("two runs differ"))
+        };
         let violation = outcome.violation.clone().or_else(differs);
         if let Some(message) = &violation {
             println!(
                 "seed {seed} of restore, after {} ms: INVARIANT VIOLATED\n  {message}",
                 outcome.simulated_us / 1000
             );
-            let kafka = if all.has_kafka { " --kafka" } else { "" };
+            let kafka = if all.scenario.has_kafka { " --kafka" } else { "" };
             println!("\nto reproduce:\n  millrace sim --restore --seed {seed} --minutes {minutes}{kafka}\n");
         }
         outcomes.lock().expect("the lock is not poisoned").push(outcome.counts);
@@ -128,7 +129,7 @@ pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl 
         sum(|counts| counts.unfinished),
         sum(|counts| counts.records)
     );
-    if all.has_kafka {
+    if all.scenario.has_kafka {
         let mut transactions = TransactionCounts::default();
         counts.iter().for_each(|counts| transactions.add(counts.transactions));
         println!("{transactions}");

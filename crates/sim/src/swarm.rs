@@ -149,7 +149,7 @@ impl Swarm {
 
     /// Returns the shard that hosts a group.
     pub(crate) fn shard_of(&self, group: GroupId) -> ShardId {
-        self.routes.shard(group).expect("one node has all groups")
+        self.routes.initial_shard(group).expect("one node has all groups")
     }
 
     /// Returns the configuration of one shard.

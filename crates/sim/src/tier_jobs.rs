@@ -35,6 +35,7 @@ impl DiskJob {
             Effect::Reply { .. }
             | Effect::PublishBasin(_)
             | Effect::PublishLeader { .. }
+            | Effect::PublishReplicas
             | Effect::PublishToken(_)
             | Effect::PublishRows(_)
             | Effect::Pause

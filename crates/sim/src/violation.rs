@@ -3,6 +3,7 @@
 use std::fmt;
 
 use engine::shard::RecoveryError;
+use replication::control::Undecodable;
 use tiering::TierError;
 
 /// A violated invariant. The first violation ends the run, because later ones would only be noise.
@@ -47,6 +48,12 @@ impl ScenarioViolation {
 
 impl From<RecoveryError> for ScenarioViolation {
     fn from(error: RecoveryError) -> Self {
+        Self(error.to_string())
+    }
+}
+
+impl From<Undecodable> for ScenarioViolation {
+    fn from(error: Undecodable) -> Self {
         Self(error.to_string())
     }
 }

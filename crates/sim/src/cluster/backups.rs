@@ -2,79 +2,57 @@
 //!
 //! Most backups are taken from a leader that was cut off, so they end with entries that are never committed. After the
 //! restore, peers reject the node's connections because they remember a later incarnation (ADR 0026). The node still
-//! receives their messages until it has restarted as non-voting, and must not commit the stale entries meanwhile.
+//! receives their messages until it has moved to a new epoch, and must not commit the stale entries meanwhile.
 
-use super::clients::STREAMS;
-use super::durable_log::DurableLog;
-use super::{Cluster, ClusterEvent};
-use crate::disk::Disk;
+use super::Cluster;
+use super::node::Directory;
 
-/// The progress of one backup and restore. The numbers are node positions.
+/// The progress of one backup and restore. The numbers are machines.
 pub(super) enum BackupStep {
     Idle,
     /// The node is about to be stopped and backed up.
     Chosen(usize),
     /// The node continues, and the backup ages.
-    Taken(usize, Box<(Disk, DurableLog)>),
-    /// The node runs on the backup.
-    Restored(usize),
+    Taken(usize, Box<Directory>),
 }
 
 impl Cluster {
-    /// Performs one step. Returns the next step and the delay before it, in microseconds.
-    pub(super) fn continue_backup(&mut self, step: BackupStep) -> (BackupStep, u64) {
-        match step {
-            BackupStep::Restored(node) => {
-                self.stop_if_running(node);
-                self.nodes[node].config.voters.has_lost_state = true;
-                (BackupStep::Idle, POLL_US)
-            }
-            BackupStep::Idle | BackupStep::Chosen(_) | BackupStep::Taken(..) if !self.has_faults => {
-                (BackupStep::Idle, POLL_US)
-            }
+    /// Performs one step. Returns the delay before the next one, in microseconds.
+    pub(super) fn continue_backup(&mut self) -> Option<u64> {
+        // A large cluster needs time to move replicas to and from the node, and to suffer other losses.
+        let pause_us_max = if self.scenario.is_large() { 30_000_000 } else { 8_000_000 };
+        let (next, after_us) = match std::mem::replace(&mut self.backup, BackupStep::Idle) {
+            BackupStep::Idle | BackupStep::Chosen(_) | BackupStep::Taken(..) if !self.has_faults => return None,
             BackupStep::Idle => self.choose_backup_node(),
             BackupStep::Chosen(node) => {
-                self.stop_if_running(node);
-                let backup = Box::new((self.nodes[node].disk.clone(), self.nodes[node].durable_log.clone()));
-                (BackupStep::Taken(node, backup), self.rng.between(2_000_000, 8_000_000))
+                self.kill(node);
+                self.note(node, format_args!("is backed up"));
+                let backup = Box::new(self.nodes[node].directory.clone());
+                (BackupStep::Taken(node, backup), self.rng.between(2_000_000, pause_us_max))
             }
-            BackupStep::Taken(node, backup) if self.can_lose(node) => {
-                let (disk, holds) = *backup;
-                self.restore_backup(node, disk, holds);
-                (BackupStep::Restored(node), self.rng.between(100_000, 2_000_000))
+            BackupStep::Taken(node, backup)
+                if backup.cached_map.is_none() || backup.store.node != self.nodes[node].id() =>
+            {
+                (BackupStep::Idle, POLL_US)
+            }
+            BackupStep::Taken(node, backup) if self.claim_loss(node) => {
+                self.note(node, format_args!("is restored from its backup"));
+                self.counts.backups_restored += 1;
+                self.replace_directory(node, Directory { restored_epoch: Some(backup.store.epoch), ..*backup });
+                (BackupStep::Idle, self.rng.between(POLL_US, pause_us_max / 2))
             }
             step @ BackupStep::Taken(..) => (step, POLL_US),
-        }
+        };
+        self.backup = next;
+        Some(after_us)
     }
 
     fn choose_backup_node(&mut self) -> (BackupStep, u64) {
-        let stream = self.rng.index(STREAMS);
-        let node = self.presumed_leader(stream);
-        if !self.can_lose(node) {
-            return (BackupStep::Idle, POLL_US);
-        }
+        let stream = self.rng.index(self.streams.len());
+        let node = self.presumed_leader(self.target(stream).group);
         // Long enough for the others to elect a leader, which overwrites what this node appends from now on.
-        let until_us = self.now_us + 1_500_000;
-        for peer in 0..self.nodes.len() {
-            self.partitions.extend([((node, peer), until_us), ((peer, node), until_us)]);
-        }
+        self.partition(node, 1_500_000);
         (BackupStep::Chosen(node), self.rng.between(1_000, 400_000))
-    }
-
-    fn restore_backup(&mut self, at: usize, disk: Disk, holds: DurableLog) {
-        self.stop_if_running(at);
-        self.counts.backups_restored += 1;
-        let node = &mut self.nodes[at];
-        node.disk = disk;
-        node.lost_disk = Some((node.config.voters.local_id, std::mem::replace(&mut node.durable_log, holds)));
-        let after_us = self.rng.between(1_000, 300_000);
-        self.schedule(after_us, at, ClusterEvent::Restart);
-    }
-
-    fn stop_if_running(&mut self, node: usize) {
-        if self.nodes[node].shard.is_some() {
-            self.kill(node);
-        }
     }
 }
 

@@ -1,18 +1,18 @@
 //! Basic clients of the cluster simulation.
 //!
-//! They append, trim and check tails at the node that they believe to be the leader, and check each reply against
-//! earlier acknowledgements.
+//! They append, trim and check tails through any node, and check each reply against earlier acknowledgements.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use engine::event::{Append, Event, Op, Reply, ReplyTo, Request, StreamSpec, Target};
-use engine::shard::Shard;
+use engine::event::{Append, Op, Reply, StreamSpec, Target};
 use model::config::{BasinConfig, ResolvedStreamConfig};
 use model::{BasinId, BasinName, Failure, FencingToken, GroupId, Slot, StreamConfig, StreamName, Unavailable};
 
-use super::{Actor, Cluster, ClusterEvent, PendingClusterRequest, to_usize};
-use crate::kafka::{KafkaWorkload, transient_failure};
+use super::scenario::{Procedure, STREAMS};
+use super::worker::Destination;
+use super::{Actor, Cluster, PendingClusterRequest, to_usize};
+use crate::kafka::transient_failure;
 use crate::payload::{self, Attempt, BODY_BYTES_MIN, RecordSpec};
 use crate::violation::{ScenarioViolation, violation};
 
@@ -64,88 +64,48 @@ pub(super) struct StreamOutcomes {
 
 impl Cluster {
     pub(super) fn start_clients(&mut self) {
+        // A group that is recovered from a lost quorum may forget a lease.
+        let leases_count = if self.scenario.procedure() == Some(Procedure::Recover) { 0 } else { LEASE_CLIENTS };
         self.sessions = (0..SESSIONS).map(|_| self.new_session()).collect();
         self.readers = (0..READERS).map(|at| self.new_reader(at)).collect();
-        self.lease_clients = (0..LEASE_CLIENTS).map(|at| self.new_lease_client(at)).collect();
+        self.lease_clients = (0..leases_count).map(|at| self.new_lease_client(at)).collect();
         let clients = (0..CLIENTS).map(Actor::Client).chain((0..SESSIONS).map(Actor::Session));
-        let clients = clients.chain((0..LEASE_CLIENTS).map(Actor::LeaseClient)).chain((0..READERS).map(Actor::Reader));
+        let clients = clients.chain((0..leases_count).map(Actor::LeaseClient)).chain((0..READERS).map(Actor::Reader));
         clients
             .chain([Actor::TokenIssuer, Actor::StreamChurner, Actor::LogFiller])
             .for_each(|actor| self.schedule_actor(actor, 1_000));
     }
 
-    pub(super) fn act(&mut self, actor: Actor) {
-        match actor {
-            Actor::Client(at) => self.drive_client(at),
-            Actor::Session(at) => self.drive_session(at),
-            Actor::LeaseClient(at) => self.drive_lease_client(at),
-            Actor::Reader(at) => self.drive_reader(at),
-            Actor::TokenIssuer => self.drive_tokens(),
-            Actor::StreamChurner => self.drive_churner(),
-            Actor::LogFiller => self.drive_log_filler(),
-            Actor::Kafka => self.drive_kafka(),
+    /// Returns a random pause of a client, whose mean is `factor` times the think time.
+    pub(super) fn think_us(&mut self, factor: u64) -> u64 {
+        self.rng.delay_us(factor * if self.scenario.is_large() { 3 * THINK_US } else { THINK_US })
+    }
+
+    pub(super) fn drive_client(&mut self, client: usize) {
+        if !self.has_faults {
+            return;
         }
-    }
-
-    pub(super) fn schedule_actor(&mut self, actor: Actor, after_us: u64) {
-        self.schedule(after_us, 0, ClusterEvent::Act(actor));
-    }
-
-    fn drive_client(&mut self, client: usize) {
-        let after_us = self.rng.delay_us(THINK_US);
+        let after_us = self.think_us(1);
         self.schedule_actor(Actor::Client(client), after_us);
-        let is_own = |pending_request: &&PendingClusterRequest| match pending_request {
-            PendingClusterRequest::Append(context) | PendingClusterRequest::Tail(context) => context.client == client,
-            PendingClusterRequest::Input(_)
-            | PendingClusterRequest::OutcomeQuery(..)
-            | PendingClusterRequest::Fenced(..)
-            | PendingClusterRequest::Lease(_)
-            | PendingClusterRequest::Read(_)
-            | PendingClusterRequest::Kafka(_)
-            | PendingClusterRequest::Token(_) => false,
+        let is_own = |request: &&PendingClusterRequest| {
+            use PendingClusterRequest::{Append, Tail};
+            matches!(request, Append(context) | Tail(context) if context.client == client)
         };
-        if !self.has_faults || self.pending.values().filter(is_own).count() >= IN_FLIGHT_MAX {
+        if self.pending.values().filter(is_own).count() >= IN_FLIGHT_MAX {
             return;
         }
-        if self.rng.one_in(100) {
-            self.break_connection(client);
-        }
-        let (node, stream) = (self.clients[client], self.rng.index(STREAMS));
-        if self.nodes[node].shard.is_none() {
-            self.switch_node(client);
-            return;
+        let (node, stream) = (self.clients[client], self.rng.index(self.streams.len()));
+        if !self.is_running(node) || self.rng.one_in(100) {
+            return self.switch_node(client);
         }
         let (attempt, context) = (self.next_token(node), self.request_context(client, stream));
-        if self.rng.one_in(8) {
-            self.pending.insert(attempt, PendingClusterRequest::Tail(context));
-            self.send_request(node, attempt, Op::CheckTail { target: self.target(stream), create: None });
+        let (pending_request, op) = if self.rng.one_in(8) {
+            (PendingClusterRequest::Tail(context), Op::CheckTail { target: self.target(stream), create: None })
         } else {
-            let (mut append, entry_node) = (self.batch(attempt, stream), self.choose_forwarder());
-            self.mark_forwarded(entry_node, attempt, &mut append);
-            if self.rng.one_in(30) && self.query_outcome(attempt, context, false) {
-                // The connection broke with the request in flight. It still arrives, possibly after a leader change.
-                let node = self.shard_with(node, append.target.group);
-                let request = self.request(node, attempt, Op::Append(append));
-                let after_us = self.rng.delay_us(LATE_US);
-                self.schedule(after_us, node, ClusterEvent::Event(Box::new(Event::Request(request))));
-                return;
-            }
-            self.pending.insert(attempt, PendingClusterRequest::Append(context));
-            self.send_request(node, attempt, Op::Append(append));
-        }
-    }
-
-    /// Breaks the connection that carried a forwarded append, while both nodes keep running.
-    fn break_connection(&mut self, client: usize) {
-        let is_forwarded = |(token, pending_request): (&u64, &PendingClusterRequest)| {
-            let PendingClusterRequest::Append(context) = pending_request else { return None };
-            (context.client == client && self.forwarded.contains_key(token)).then_some((*token, *context))
+            (PendingClusterRequest::Append(context), Op::Append(self.batch(attempt, stream)))
         };
-        if let Some((attempt, context)) = self.pending.iter().find_map(is_forwarded)
-            && self.query_outcome(attempt, context, false)
-        {
-            self.pending.remove(&attempt);
-        }
+        self.pending.insert(attempt, pending_request);
+        self.submit(node, attempt, op);
     }
 
     pub(super) fn request_context(&self, client: usize, stream: usize) -> RequestContext {
@@ -174,8 +134,8 @@ impl Cluster {
     }
 
     /// Returns true for write-through streams: every second stream, if there is a tier.
-    pub(super) fn is_write_through(&self, stream: usize) -> bool {
-        self.nodes[0].config.has_tier && stream % 2 == 1
+    pub(super) const fn is_write_through(&self, stream: usize) -> bool {
+        self.scenario.has_tier && stream % 2 == 1
     }
 
     fn config_of(&self, stream: usize) -> Arc<ResolvedStreamConfig> {
@@ -184,105 +144,79 @@ impl Cluster {
         Arc::new(StreamConfig { storage_class, ..StreamConfig::default() }.resolve(&StreamConfig::default()))
     }
 
-    /// Sends a request. Requests arrive in order, as they do on the queue from a worker to a shard.
-    pub(super) fn send_request(&mut self, node: usize, token: u64, op: Op) {
-        for shard in self.route(node, &op) {
-            let request = self.request(shard, token, op.clone());
-            let after_us = self.rng.between(5, 300);
-            self.nodes[shard].lane.push_back(request);
-            self.schedule(after_us, shard, ClusterEvent::Request);
+    pub(super) fn any_running_node(&mut self) -> Option<usize> {
+        let running = self.running_nodes();
+        (!running.is_empty()).then(|| self.rng.pick(&running))
+    }
+
+    /// Returns the node for a new connection, with or without a replica. Most clients prefer the same node, which
+    /// changes every few seconds during the faults, so that the leaders follow them.
+    pub(super) fn entry_node(&mut self) -> usize {
+        let preferred = to_usize(self.now_us / 7_000_000) % self.nodes.len();
+        if self.has_faults && self.is_running(preferred) && !self.rng.one_in(3) {
+            return preferred;
         }
+        self.any_running_node().unwrap_or(preferred)
     }
 
-    pub(super) fn request(&self, node: usize, token: u64, op: Op) -> Request {
-        // Clients switch to another entry node every few seconds, and all groups follow them. They stay while the
-        // Kafka clients settle, because a compaction pass over records in the tier can take longer than that.
-        let is_settling = self.kafka.as_ref().is_some_and(KafkaWorkload::is_settling);
-        let turn = if is_settling { 0 } else { to_usize(self.now_us / 7_000_000) };
-        let entry_node = Some(self.nodes[turn % self.nodes.len()].config.voters.local_id);
-        Request {
-            reply_to: ReplyTo { worker: 0, token },
-            arrived_us: self.now(node).mono_us,
-            forwarded_by: entry_node,
-            op,
-        }
+    /// Returns the group's leader most of the time, and a random node otherwise.
+    pub(super) fn presumed_leader(&mut self, group: GroupId) -> usize {
+        self.leader_of(group).filter(|_| !self.rng.one_in(4)).unwrap_or_else(|| self.rng.index(self.nodes.len()))
     }
 
-    pub(super) fn leads(&self, node: usize, stream: usize) -> bool {
-        self.leads_group(node, self.target(stream).group)
+    fn switch_node(&mut self, client: usize) {
+        self.clients[client] = self.entry_node();
     }
 
-    pub(super) fn leads_group(&self, node: usize, group: GroupId) -> bool {
-        let mut replicas = self.nodes[self.shard_with(node, group)].shard.iter().flat_map(Shard::replicas);
-        replicas.any(|replica| replica.group == group && replica.is_leader)
-    }
-
-    /// Returns the stream's leader most of the time, as leader hints would, and a random node otherwise.
-    pub(super) fn presumed_leader(&mut self, stream: usize) -> usize {
-        let leader = (0..self.nodes.len()).find(|node| self.leads(*node, stream));
-        leader.filter(|_| !self.rng.one_in(4)).unwrap_or_else(|| self.rng.index(self.nodes.len()))
-    }
-
-    pub(super) fn switch_node(&mut self, client: usize) {
-        self.clients[client] = self.rng.index(self.nodes.len());
-    }
-
-    pub(super) fn on_reply(&mut self, node: usize, to: ReplyTo, on_reply: Reply) -> Result<(), ScenarioViolation> {
-        self.forwarded.remove(&to.token);
-        let Some(pending_request) = self.pending.remove(&to.token) else {
-            self.replies.insert(to.token, on_reply);
+    /// Passes a reply to the client of a node's worker.
+    pub(super) fn on_reply(&mut self, node: usize, token: u64, reply: Reply) -> Result<(), ScenarioViolation> {
+        let Some(pending_request) = self.pending.remove(&token) else {
+            if !self.on_agent_reply(node, token, &reply) {
+                self.replies.insert(token, reply);
+            }
             return Ok(());
         };
         match pending_request {
-            PendingClusterRequest::OutcomeQuery(context, attempt, is_input) => {
-                self.counts.outcomes_resolved +=
-                    u64::from(!matches!(on_reply, Reply::Failed(Failure::Unavailable(Unavailable::LeaderUnreachable))));
-                let outcome = self.settle(node, attempt, context, on_reply)?;
-                if is_input { self.on_input_reply(context.client, attempt, outcome) } else { Ok(()) }
-            }
             PendingClusterRequest::Append(context) => {
-                if self.settle(node, to.token, context, on_reply)? != AppendOutcome::Appended {
+                if self.settle(token, context, reply)? != AppendOutcome::Appended {
                     self.switch_node(context.client);
                 }
                 Ok(())
             }
             PendingClusterRequest::Input(context) => {
-                let outcome = self.settle(node, to.token, context, on_reply)?;
-                self.on_input_reply(context.client, to.token, outcome)
+                let outcome = self.settle(token, context, reply)?;
+                self.on_input_reply(context.client, token, outcome)
             }
             PendingClusterRequest::Fenced(context, fence) => {
-                let outcome = self.settle(node, to.token, context, on_reply)?;
+                let outcome = self.settle(token, context, reply)?;
                 self.on_fenced_append_reply(context, fence, &outcome)
             }
-            PendingClusterRequest::Lease(lease_or_token_op) => self.on_lease_reply(lease_or_token_op, on_reply),
-            PendingClusterRequest::Read(context) => self.on_read_reply(context, on_reply),
-            PendingClusterRequest::Token(lease_or_token_op) => self.on_token_reply(node, lease_or_token_op, on_reply),
-            PendingClusterRequest::Tail(context) => self.on_tail_reply(node, context, &on_reply),
-            PendingClusterRequest::Kafka(call) => self.on_kafka_reply(call, on_reply),
+            PendingClusterRequest::Lease(pending_op) => self.on_lease_reply(pending_op, reply),
+            PendingClusterRequest::Read(context) => self.on_read_reply(context, reply),
+            PendingClusterRequest::ReadIndex(read_token, op) => self.on_read_index(node, read_token, *op, reply),
+            PendingClusterRequest::Token(pending_op) => self.on_token_reply(node, pending_op, reply),
+            PendingClusterRequest::Tail(context) => self.on_tail_reply(node, context, &reply),
+            PendingClusterRequest::Kafka(call) => self.on_kafka_reply(call, reply),
+            PendingClusterRequest::Command(request) => self.on_command_reply(node, &request, reply),
         }
     }
 
-    /// Handles the death of a node: the outcomes of its outstanding requests are unknown.
+    /// Handles the death of a node: the outcomes of its clients' requests are unknown.
     pub(super) fn fail_requests_to(&mut self, node: usize) {
         let is_lost = |token: &u64, _: &mut PendingClusterRequest| to_usize(token >> 48) == node;
         for (token, pending_request) in self.pending.extract_if(.., is_lost).collect::<Vec<_>>() {
             match pending_request {
-                PendingClusterRequest::Append(context) => {
-                    self.query_outcome(token, context, false);
+                PendingClusterRequest::Append(context) | PendingClusterRequest::Tail(context) => {
                     self.switch_node(context.client);
                 }
-                PendingClusterRequest::Tail(context) => self.switch_node(context.client),
-                PendingClusterRequest::Input(context) if self.query_outcome(token, context, true) => {}
                 PendingClusterRequest::Input(context) => self.on_input_lost(context.client, token),
-                PendingClusterRequest::OutcomeQuery(context, attempt, true) => {
-                    self.on_input_lost(context.client, attempt)
-                }
-                PendingClusterRequest::OutcomeQuery(..) => {}
-                PendingClusterRequest::Fenced(..) => {}
-                PendingClusterRequest::Lease(lease_or_token_op) => self.on_lease_reply_lost(&lease_or_token_op),
+                PendingClusterRequest::Lease(pending_op) => self.on_lease_reply_lost(&pending_op),
                 PendingClusterRequest::Read(context) => self.reconnect_reader(context.client),
-                PendingClusterRequest::Token(_) => self.on_token_reply_lost(),
                 PendingClusterRequest::Kafka(call) => self.on_kafka_reply_lost(call),
+                PendingClusterRequest::Fenced(..)
+                | PendingClusterRequest::ReadIndex(..)
+                | PendingClusterRequest::Token(_)
+                | PendingClusterRequest::Command(_) => {}
             }
         }
     }
@@ -303,10 +237,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// Records the outcome of a batch. For an acknowledged batch, verifies its position and its durability on a quorum.
+    /// Records the outcome of a batch. For an acknowledged batch, verifies its position.
     fn settle(
         &mut self,
-        node: usize,
         attempt: Attempt,
         context: RequestContext,
         reply: Reply,
@@ -328,13 +261,6 @@ impl Cluster {
         if first < acked_before {
             return Err(violation!(
                 "s{stream} assigned {first} to an append sent after records up to {acked_before} were acknowledged"
-            ));
-        }
-        // During a membership change, the committing leader may have used another configuration than this node.
-        if !self.nodes.iter().any(|node| self.is_on_majority(&node.active_voters, attempt, first)) {
-            return Err(violation!(
-                "node {node} acknowledged attempt {attempt} at {first} of s{stream}, but it is not durable on a \
-                 quorum"
             ));
         }
         let history = &mut self.streams[stream];
@@ -364,35 +290,40 @@ impl Cluster {
         }
     }
 
-    pub(super) fn next_token(&mut self, node: usize) -> u64 {
-        self.last_token += 1;
-        (node as u64) << 48 | self.last_token
-    }
-
-    /// Tries each node in turn until one serves the request.
+    /// Repeats a request at the leader of its group until that serves it.
     pub(super) fn send_with_retries(&mut self, op: &Op) -> Result<Reply, ScenarioViolation> {
-        self.try_send_with_retries(op)?
+        let group = op.replica_group().expect("the request belongs to a group");
+        self.retry(Destination::Local(None), op, |cluster| cluster.leader_of(group))
     }
 
-    /// Like `send_with_retries`, but separates the errors. The inner error means that no node served the request, and
-    /// the outer error that an invariant was violated meanwhile.
-    pub(super) fn try_send_with_retries(
+    /// Repeats a request at the node that `choose` returns, until it gets a reply that is no transient failure.
+    pub(super) fn retry(
         &mut self,
+        destination: Destination,
         op: &Op,
-    ) -> Result<Result<Reply, ScenarioViolation>, ScenarioViolation> {
-        let mut errors = vec![None; self.nodes.len()];
-        for attempt in 0..200 {
-            let node = attempt % self.nodes.len();
-            let token = self.next_token(node);
-            self.send_request(node, token, op.clone());
-            self.run_for(50_000)?;
-            match self.replies.remove(&token) {
-                None => errors[node] = None,
-                Some(reply) if transient_failure(&reply).is_some() => errors[node] = transient_failure(&reply).cloned(),
-                Some(reply) => return Ok(Ok(reply)),
+        choose: impl Fn(&Self) -> Option<usize>,
+    ) -> Result<Reply, ScenarioViolation> {
+        let (until_us, mut last) = (self.now_us + RETRY_US_MAX, None);
+        while self.now_us < until_us {
+            if let Some(node) = choose(self).filter(|node| self.is_running(*node)) {
+                match self.call(node, destination, op.clone())? {
+                    Some(reply) if transient_failure(&reply).is_none() => return Ok(reply),
+                    reply => last = Some((node, reply)),
+                }
             }
+            self.run_for(50_000)?;
         }
-        Ok(Err(violation!("no node served {op:?} within ten seconds: {errors:?}\n{}", self.debug_state())))
+        Err(violation!("no node served {op:?} within ten seconds; the last node and its reply: {last:?}"))
+    }
+
+    /// Sends a request, and runs until its reply arrives or [`CALL_US_MAX`] have passed.
+    fn call(&mut self, node: usize, destination: Destination, op: Op) -> Result<Option<Reply>, ScenarioViolation> {
+        let (token, until_us) = (self.next_token(node), self.now_us + CALL_US_MAX);
+        self.submit_to(node, destination, token, op);
+        while self.now_us < until_us && !self.replies.contains_key(&token) {
+            self.run_for(2_000)?;
+        }
+        Ok(self.replies.remove(&token))
     }
 
     pub(super) fn create_basin(&mut self) -> Result<(), ScenarioViolation> {
@@ -413,10 +344,9 @@ const SESSIONS: usize = 6;
 const LEASE_CLIENTS: usize = 4;
 const READERS: usize = 3;
 const IN_FLIGHT_MAX: usize = 8;
-pub(super) const STREAMS: usize = 6;
 /// The stream whose trims always retain `LONG_STREAM_RETAINED` records.
 const LONG_STREAM: usize = STREAMS - 1;
 const LONG_STREAM_RETAINED: u64 = 20_000;
-pub(super) const THINK_US: u64 = 20_000;
-/// Mean delivery delay of a request on a broken connection.
-const LATE_US: u64 = 500_000;
+const THINK_US: u64 = 20_000;
+const CALL_US_MAX: u64 = 2_000_000;
+const RETRY_US_MAX: u64 = 10_000_000;

@@ -1,29 +1,29 @@
 //! Log corruption: a bit flips in the log of a stopped node.
 //!
-//! The next recovery detects and skips the corrupt extent, and the node fetches the lost entries from its peers.
+//! The next recovery detects the corrupt extent. The node moves to a new epoch, and its groups replace its replicas.
 
 use engine::log::Geometry;
-use engine::shard::{RecoverySummary, Shard};
+use engine::shard::{Shard, ShardConfig};
 
-use super::{Cluster, ClusterNode, to_usize};
+use super::node::ShardFiles;
+use super::{Cluster, to_usize};
 use crate::rng::Rng;
-use crate::violation::ScenarioViolation;
 
-impl ClusterNode {
+impl ShardFiles {
     /// Corrupts an extent that is followed by others, so that it cannot be mistaken for a torn write.
     ///
     /// Returns `Some(true)` if recovery must skip the extent. Returns `Some(false)` if only a later read can detect it,
     /// which `allow_latent` permits. Otherwise undoes the flip and returns `None`.
-    fn flip_bit(&mut self, allow_latent: bool, rng: &mut Rng) -> Option<bool> {
-        let geometry = Geometry { segment_bytes: self.config.segment_bytes };
+    fn flip_bit(&mut self, config: &ShardConfig, allow_latent: bool, rng: &mut Rng) -> Option<bool> {
+        let geometry = Geometry { segment_bytes: config.segment_bytes };
         let lsn = self.durable_log.random_inner_extent(rng)?;
         let (segment, offset) = (geometry.segment(lsn), to_usize(geometry.offset(lsn)) + rng.index(EXTENT_BYTES));
-        let flip = |node: &mut Self| {
-            if let Some(byte) = node.disk.bytes_mut(segment).and_then(|bytes| bytes.get_mut(offset)) {
+        let flip = |files: &mut Self| {
+            if let Some(byte) = files.disk.bytes_mut(segment).and_then(|bytes| bytes.get_mut(offset)) {
                 *byte ^= 1;
             }
         };
-        let end = |node: &Self| Shard::recover(node.config.clone(), &node.disk).map(|(_, recovered)| recovered.end);
+        let end = |files: &Self| Shard::recover(config.clone(), &files.disk).map(|(_, recovered)| recovered.end);
         let before = end(self);
         flip(self);
         let affects_recovery = match end(self) {
@@ -47,32 +47,24 @@ impl ClusterNode {
             byte.into_iter().filter(|byte| **byte == flipped).for_each(|byte| *byte ^= 1);
         }
     }
-
-    /// Recovers as a server does, skipping corrupt extents if necessary.
-    pub(super) fn recover(&mut self) -> Result<(Shard, RecoverySummary), ScenarioViolation> {
-        let recovery = Shard::recover(self.config.clone(), &self.disk);
-        if !self.is_corrupt || !recovery.as_ref().is_err_and(|recovery_error| recovery_error.is_skippable) {
-            return recovery.map_err(ScenarioViolation::from);
-        }
-        self.config.voters.has_lost_state = true;
-        Shard::recover(self.config.clone(), &self.disk).map_err(ScenarioViolation::from)
-    }
 }
 
 impl Cluster {
-    /// Corrupts a node's log, unless another node is missing data: an entry stored on only those two would be lost.
+    /// Kills a node, and corrupts the log of one of its shards.
     pub(super) fn corrupt_log(&mut self, node: usize) {
-        if !self.can_lose(node) {
-            return;
-        }
         self.kill(node);
-        let Self { nodes, rng, corrupt_node, .. } = self;
-        let allow_latent = corrupt_node.is_some() || rng.below(8) == 0;
-        let Some(affects_recovery) = nodes[node].flip_bit(allow_latent, rng) else { return };
-        nodes[node].is_corrupt |= affects_recovery;
+        let shard = self.rng.index(self.nodes[node].directory.shards.len());
+        let (config, allow_latent) =
+            (self.shard_config(node, shard), self.corrupt_node.is_some() || self.rng.one_in(8));
+        let directory = &mut self.nodes[node].directory;
+        let Some(affects_recovery) = directory.shards[shard].flip_bit(&config, allow_latent, &mut self.rng) else {
+            return;
+        };
+        directory.is_corrupt |= affects_recovery;
         // Mark the node even if recovery skips the extent, because checkpoint rows may still point into it.
-        *corrupt_node = Some(node);
+        self.corrupt_node = Some(node);
         self.counts.corruptions += 1;
+        self.note(node, format_args!("has a flipped bit on shard {shard}, which affects recovery: {affects_recovery}"));
     }
 }
 

@@ -1,13 +1,14 @@
 //! Disk-full scenario: a client appends until the logs, which differ in size, are full, and trims everything a while
 //! later.
 //!
-//! It then repeats with another stream. A tier, if present, rejects uploads during the fill. Unless a node is lost, the
-//! cluster must recover without being given more space.
+//! It then repeats with another stream. A tier, if present, rejects uploads during the fill. The cluster must
+//! recover without being given more space.
 
 use engine::event::Op;
 
-use super::clients::STREAMS;
-use super::{Actor, Cluster, ClusterNode};
+use super::scenario::STREAMS;
+use super::worker::Destination;
+use super::{Actor, Cluster};
 use crate::payload::RecordSpec;
 use crate::violation::ScenarioViolation;
 
@@ -41,10 +42,11 @@ impl Cluster {
         }
         let (stream, part) =
             filler.filled.map_or((any, TRIM_ALL), |filled| (filled, RecordSpec::Data(BODY_BYTES, None)));
-        let node = self.presumed_leader(stream);
-        if self.nodes[node].shard.is_some() {
+        let node = self.presumed_leader(self.target(stream).group);
+        if self.is_running(node) {
             let attempt = self.next_token(node);
-            self.send_request(node, attempt, Op::Append(self.build_append(attempt, stream, &[part])));
+            let append = self.build_append(attempt, stream, &[part]);
+            self.submit_to(node, Destination::Local(None), attempt, Op::Append(append));
         }
         self.schedule_actor(Actor::LogFiller, INTERVAL_US);
     }
@@ -56,35 +58,9 @@ impl Cluster {
         }
         self.run_for(RECLAIM_US)?;
         for stream in FILLER_STREAMS {
-            let delete = Op::DeleteStream { target: self.target(stream) };
-            if let Err(stall) = self.try_send_with_retries(&delete)? {
-                self.enlarge_logs(stream).ok_or(stall)?;
-                self.run_for(RECLAIM_US)?;
-                self.send_with_retries(&delete)?;
-            }
+            self.send_with_retries(&Op::DeleteStream { target: self.target(stream) })?;
         }
         self.run_for(RECLAIM_US)
-    }
-
-    /// Enlarges logs, as the documentation instructs an operator to do after a node loss if a stream's group no longer
-    /// fits on a majority of the logs. Returns `None` if that situation does not apply.
-    fn enlarge_logs(&mut self, stream: usize) -> Option<()> {
-        let group = self.target(stream).group;
-        let is_full = |at: &usize| {
-            let ClusterNode { shard: Some(shard), .. } = &self.nodes[*at] else { return false };
-            let (stats, is_incomplete) =
-                (shard.stats(), shard.replicas().any(|replica| replica.group == group && !replica.is_exact));
-            // A replica that has all committed entries counts as full only if it has entered a spare segment.
-            stats.segments_count - stats.segments_free_count + u64::from(is_incomplete) > stats.segments_max
-        };
-        let full_nodes: Vec<_> = (0..self.nodes.len()).filter(is_full).collect();
-        let needed =
-            full_nodes.get(self.nodes.len() / 2..).filter(|needed| !needed.is_empty() && self.counts.replaced > 0)?;
-        for node in needed {
-            self.nodes[*node].config.segments_max *= 3;
-            self.kill(*node);
-        }
-        Some(())
     }
 }
 

@@ -4,119 +4,163 @@
 use std::collections::BTreeMap;
 
 use engine::event::{LeadershipCommand, Op, Read, ReadLimits, ReadStart, Reply};
-use engine::shard::{ShardConfig, noted_basins, restore};
-use model::ShardId;
+use engine::shard::{NodeMembership, ShardConfig, noted_basins, restore};
+use model::GroupId;
 use model::record::Command;
 use model::stored::StoredRecords;
-use replication::ReplicaConfig;
+use replication::control::{ClusterRequest, Setting};
 
-use super::clients::{STREAMS, StreamOutcomes};
-use super::{Cluster, ClusterNode, PendingClusterRequest};
+use super::clients::StreamOutcomes;
+use super::node::ShardFiles;
+use super::worker::Destination;
+use super::{Cluster, PendingClusterRequest};
 use crate::disk::Disk;
 use crate::payload::{self, Attempt};
 use crate::recovered_shard::RecoveredShard;
 use crate::violation::{ScenarioViolation, violation};
 
 impl Cluster {
-    /// Ends all faults and verifies that groups serve, replicas converge and acknowledged records are readable. Then
-    /// restarts all nodes and verifies the same from their disks alone.
+    /// Ends all faults and verifies that groups serve, placement and replicas converge, and acknowledged records are
+    /// readable. Then restarts all nodes and verifies the same from their disks alone.
     pub(super) fn heal_and_verify(&mut self) -> Result<(), ScenarioViolation> {
-        self.has_faults = false;
-        self.partitions.clear();
-        for node in &mut self.nodes {
-            (node.paused_until_us, node.slow_until_us, node.full_until_us) = (0, 0, 0);
-        }
+        self.end_faults();
         self.stop_log_filler()?;
-        self.finish_growing()?;
         self.finish_operating()?;
-        self.finish_resizing()?;
         self.finish_kafka()?;
+        if self.has_controller() {
+            self.verify_convergence()?;
+            // The remaining checks need every replica to stay where it is.
+            self.send_with_retries(&Op::Cluster(Box::new(ClusterRequest::Set(Setting::BalancingPaused(true)))))?;
+        }
         // Leave time for requests that wait for the tier to get their replies.
-        self.run_for(if self.nodes[0].config.has_tier { 3 * HEAL_US } else { HEAL_US })?;
+        self.run_for(if self.scenario.has_tier { 3 * HEAL_US } else { HEAL_US })?;
         self.verify_cluster()?;
         self.verify_leases_expire()?;
-        for node in self.members() {
-            self.kill(node);
-        }
+        self.running_nodes().into_iter().for_each(|node| self.kill(node));
         self.run_for(HEAL_US)?;
         self.verify_cluster()?;
         self.verify_each_replica()?;
         self.verify_restore()
     }
 
-    /// Makes each replica the leader in turn, and verifies that it serves all records without read repair once the bit
+    fn end_faults(&mut self) {
+        self.note(0, format_args!("gets no more faults, and neither do the others"));
+        self.has_faults = false;
+        self.partitions.clear();
+        for node in 0..self.nodes.len() {
+            (self.nodes[node].slow_until_us, self.nodes[node].full_until_us) = (0, 0);
+            let agent = self.nodes[node].process.as_mut().and_then(|process| process.agent.as_mut());
+            agent.into_iter().for_each(|task| task.stalled_until_us = 0);
+            self.submit_and_forget(node, Op::Leadership(LeadershipCommand::Drain(false)));
+        }
+    }
+
+    /// Makes each voter the leader in turn, and verifies that it serves all records without read repair once the bit
     /// flips are reverted.
     fn verify_each_replica(&mut self) -> Result<(), ScenarioViolation> {
-        let misses = |node: &ClusterNode| node.shard.as_ref().map_or(0, |shard| shard.stats().corrupt_reads_total);
-        self.nodes.iter_mut().for_each(ClusterNode::revert_bit_flips);
-        for node in self.members() {
-            let excused = if self.counts.corruptions > 0 { misses(&self.nodes[node]) } else { 0 };
-            for group in self.routes.groups_of(ShardId(0)).collect::<Vec<_>>() {
-                let me = self.nodes[node].config.voters.local_id;
-                self.send_with_retries(&Op::Leadership(LeadershipCommand::Transfer(group, me)))?;
-            }
-            self.run_for(HEAL_US / 5)?;
-            if let Some(stream) = (0..STREAMS).find(|stream| !self.leads(node, *stream)) {
-                return Err(violation!("node {node} did not become the leader of s{stream}\n{}", self.debug_state()));
-            }
-            (0..STREAMS).try_for_each(|stream| self.verify_stream(stream))?;
+        self.nodes.iter_mut().flat_map(|node| &mut node.directory.shards).for_each(ShardFiles::revert_bit_flips);
+        let excused = if self.counts.corruptions > 0 { self.failed_reads() } else { vec![0; self.nodes.len()] };
+        let turns_count = self.groups().map(|group| self.oracle.configuration(group).voters().count()).max();
+        for turn in 0..turns_count.unwrap_or(0) {
+            self.groups().try_for_each(|group| self.transfer_to_voter(group, turn))?;
+            (0..self.streams.len()).try_for_each(|stream| self.verify_stream(stream))?;
             self.verify_kafka()?;
-            let failed_reads = misses(&self.nodes[node]) - excused;
-            if failed_reads > 0 {
-                return Err(violation!(
-                    "node {node} failed {failed_reads} reads of records that it should have locally"
-                ));
+        }
+        let failed_reads = self.failed_reads();
+        match failed_reads.iter().zip(excused).position(|(failed, excused)| *failed > excused) {
+            Some(node) => Err(violation!("node {node} failed reads of records that it should have: {failed_reads:?}")),
+            None => Ok(()),
+        }
+    }
+
+    fn failed_reads(&self) -> Vec<u64> {
+        let of_node = |node| self.machines(node).map(|shard| shard.stats().corrupt_reads_total).sum::<u64>();
+        (0..self.nodes.len()).map(of_node).collect()
+    }
+
+    /// Makes the voter at `position` lead a group, if the group has that many.
+    fn transfer_to_voter(&mut self, group: GroupId, position: usize) -> Result<(), ScenarioViolation> {
+        let Some(voter) = self.oracle.configuration(group).voters().nth(position) else { return Ok(()) };
+        for _ in 0..TRANSFER_ATTEMPTS_MAX {
+            self.send_with_retries(&Op::Leadership(LeadershipCommand::Transfer(group, voter)))?;
+            self.run_for(HEAL_US / 20)?;
+            if self.leader_of(group).is_some_and(|node| self.nodes[node].id() == voter) {
+                return Ok(());
             }
         }
-        Ok(())
+        Err(violation!("the node with ID {} did not become the leader of {group:?}", voter.0))
     }
 
     fn verify_cluster(&mut self) -> Result<(), ScenarioViolation> {
         self.check_readers()?;
         // Readers legitimately wait at the tail, and marker tasks for the next transaction.
         let mut open = self.pending.iter().filter(|(_, pending_request)| {
-            !matches!(pending_request, PendingClusterRequest::Read(_))
+            !matches!(pending_request, PendingClusterRequest::Read(_) | PendingClusterRequest::ReadIndex(..))
                 && !matches!(pending_request, PendingClusterRequest::Kafka(call) if call.is_long_poll())
         });
         if let Some((token, pending_request)) = open.next() {
-            return Err(violation!("request {token} ({pending_request:?}) never got a reply"));
+            return Err(violation!("request {token} to node {} never got a reply: {pending_request:?}", token >> 48));
         }
-        for group in self.routes.groups_of(ShardId(0)).collect::<Vec<_>>() {
-            let members: Vec<_> = self.members().into_iter().filter(|node| self.nodes[*node].hosts(group)).collect();
-            let applied = |nodes: &[ClusterNode]| {
-                members.iter().map(|node| nodes[*node].applied.get(&group).copied()).collect::<Vec<_>>()
-            };
-            // Leaders keep proposing entries, for a transfer to the home node and for each unused chunk. So only
-            // require all replicas to reach the highest index that is applied now.
-            let last = applied(&self.nodes).into_iter().max().flatten();
-            for _ in 0..5 {
-                if applied(&self.nodes).iter().any(|index| *index < last) {
-                    self.run_for(HEAL_US / 50)?;
-                }
-            }
-            let applied = applied(&self.nodes);
-            if applied.iter().any(|index| *index < last) {
-                return Err(violation!(
-                    "replicas of {group:?} have not caught up: {applied:?}\n{}",
-                    self.debug_state()
-                ));
-            }
-        }
+        self.groups().try_for_each(|group| self.verify_caught_up(group))?;
+        self.verify_published_rows()?;
         self.verify_chunk_lists()?;
+        self.verify_routes()?;
         self.verify_kafka()?;
-        (0..STREAMS).try_for_each(|stream| self.verify_stream(stream))
+        (0..self.streams.len()).try_for_each(|stream| self.verify_stream(stream))
+    }
+
+    /// Leaders keep proposing entries, for a transfer to the home node and for each unused chunk. So this only requires
+    /// all running members to reach the highest index that is applied now.
+    fn verify_caught_up(&mut self, group: GroupId) -> Result<(), ScenarioViolation> {
+        let members: Vec<_> = self.member_nodes(group).into_iter().filter(|node| self.is_running(*node)).collect();
+        let applied = |cluster: &Self| -> Vec<_> {
+            members.iter().map(|node| cluster.replica(*node, group).map(|replica| replica.applied_index)).collect()
+        };
+        let last = applied(self).into_iter().max().flatten();
+        for _ in 0..10 {
+            if applied(self).iter().all(|index| *index >= last) {
+                return Ok(());
+            }
+            self.run_for(HEAL_US / 50)?;
+        }
+        Err(violation!("the replicas of {group:?} on nodes {members:?} have not caught up: {:?}", applied(self)))
+    }
+
+    /// Verifies that nodes which have applied the same entry of group 0 have published the same topics and map.
+    fn verify_published_rows(&self) -> Result<(), ScenarioViolation> {
+        let mut by_index = BTreeMap::new();
+        for (node, machine) in self.nodes.iter().enumerate() {
+            let (Some(process), Some(replica)) = (&machine.process, self.replica(node, GroupId::METADATA)) else {
+                continue;
+            };
+            let (first, rows) = *by_index.entry(replica.applied_index).or_insert((node, &process.published_rows));
+            if *rows != process.published_rows {
+                return Err(violation!("the workers of nodes {first} and {node} see different rows of group 0"));
+            }
+        }
+        Ok(())
     }
 
     /// Verifies that every chunk in a replica's chunk list exists in the bucket.
     fn verify_chunk_lists(&self) -> Result<(), ScenarioViolation> {
-        for node in self.members() {
-            let known = &self.nodes[node].disk.known_chunks;
-            for group in self.routes.groups_of(ShardId(0)) {
-                if let Some(chunk) =
-                    known.chunks(group).iter().find(|chunk| !self.tier.chunks.contains(group, chunk.id))
-                {
-                    return Err(violation!("node {node} lists chunk {:?} of {group:?}, which was deleted", chunk.id));
+        for node in self.running_nodes() {
+            for (shard, files) in self.machines(node).zip(&self.nodes[node].directory.shards) {
+                for group in shard.replica_reports().map(|replica| replica.group) {
+                    let chunks = files.disk.known_chunks.chunks(group);
+                    if let Some(chunk) = chunks.iter().find(|chunk| !self.tier.chunks.contains(group, chunk.id)) {
+                        return Err(violation!("node {node} lists the deleted chunk {:?} of {group:?}", chunk.id));
+                    }
                 }
+            }
+        }
+        Ok(())
+    }
+
+    /// Verifies that every node reaches the leader of every group, with or without a replica.
+    fn verify_routes(&mut self) -> Result<(), ScenarioViolation> {
+        for node in self.running_nodes() {
+            for group in self.groups() {
+                self.retry(Destination::Leader, &Op::AppliedIndex { group }, |_| Some(node))?;
             }
         }
         Ok(())
@@ -126,7 +170,7 @@ impl Cluster {
     /// streams.
     fn verify_restore(&mut self) -> Result<(), ScenarioViolation> {
         let config = ShardConfig {
-            voters: ReplicaConfig::single_node(),
+            membership: NodeMembership::standalone(),
             routes: self.routes.clone(),
             ..self.nodes[0].config.clone()
         };
@@ -134,12 +178,12 @@ impl Cluster {
             return Ok(());
         }
         let tier = self.tier.without_zone(self.last_event_id);
-        let groups: Vec<_> = self.routes.groups_of(ShardId(0)).map(|id| tier.group(id)).collect();
+        let groups: Vec<_> = self.groups().map(|id| tier.group(id)).collect();
         let (log, _) =
             noted_basins(&groups).and_then(|basins| restore(&config, groups, &basins, 0)).map_err(ScenarioViolation)?;
         let disk = Disk::restored(config.segment_bytes, tier, log);
         let mut scratch = RecoveredShard::recover(config, &disk, self.now(0))?;
-        for stream in (0..STREAMS).filter(|stream| self.is_write_through(*stream)).collect::<Vec<_>>() {
+        for stream in (0..self.streams.len()).filter(|stream| self.is_write_through(*stream)).collect::<Vec<_>>() {
             let send =
                 |_: &mut Self, op| scratch.execute(&disk, op).ok_or_else(|| violation!("a read is blocked on a write"));
             let found = self.read_all(stream, send)?.unwrap_or_default();
@@ -234,3 +278,4 @@ impl StreamOutcomes {
 
 /// Time allowed for recovery after the last fault.
 const HEAL_US: u64 = 5_000_000;
+const TRANSFER_ATTEMPTS_MAX: usize = 8;

@@ -1,24 +1,25 @@
 //! Connects the Kafka workload to a cluster (`millrace sim --kafka`). Without that option, nothing here has any effect.
 
-use engine::event::{Event, Op, Reply, RowChange};
+use engine::event::{HOME_NODE, Op, Reply};
 use model::config::BasinConfig;
 use model::{BasinName, GroupId, Unavailable};
 
-use super::multi_shard::group_of;
-use super::{Actor, Cluster, ClusterEvent, PendingClusterRequest};
+use super::node::SHARDS_MAX;
+use super::worker::{ClientRequest, Destination};
+use super::{Actor, Cluster, NodeEvent, PendingClusterRequest};
 use crate::kafka::{Call, Connection, KafkaWorkload, POLL_US, WorkloadPhase};
 use crate::violation::{ScenarioViolation, violation};
 
 impl Cluster {
     /// Creates the topic and starts the Kafka clients, if the run has any.
     pub(super) fn start_kafka(&mut self) -> Result<(), ScenarioViolation> {
-        if !self.has_kafka {
+        if !self.scenario.has_kafka {
             return Ok(());
         }
         let basin = BasinName::try_from("kafka-basin").expect("valid");
         let reply = self.send_with_retries(&Op::EnsureBasin { basin, config: BasinConfig::default() })?;
         let Reply::Basin(info, _) = reply else { return Err(violation!("unexpected reply to EnsureBasin: {reply:?}")) };
-        let workload = KafkaWorkload::new(self.rng.below(u64::MAX), &self.routes, &info, self.nodes[0].config.has_tier);
+        let workload = KafkaWorkload::new(self.rng.below(u64::MAX), &self.routes, &info, self.scenario.has_tier);
         for op in workload.setup_ops() {
             self.send_with_retries(&op)?;
         }
@@ -32,19 +33,19 @@ impl Cluster {
         self.drive_compactors();
         let Some(workload) = &mut self.kafka else { return };
         for (call, op) in workload.poll(self.now_us) {
-            let node = self.connect(call.connection(), group_of(&op).expect("a Kafka request belongs to a group"));
-            if self.nodes[node].shard.is_none() {
+            let node = self.connect(call.connection(), op.replica_group().expect("a Kafka request belongs to a group"));
+            if !self.is_running(node) {
                 self.on_kafka_reply_lost(call);
                 continue;
             }
-            let token = self.next_token(node);
+            let (token, destination) = (self.next_token(node), Destination::Local(Some(HOME_NODE)));
             self.pending.insert(token, PendingClusterRequest::Kafka(call));
             if self.has_faults && self.rng.one_in(50) {
                 // The client gives up on a slow connection, whose request still arrives.
-                let (request, after_us) = (self.request(node, token, op), self.rng.delay_us(LATE_US));
-                self.schedule(after_us, node, ClusterEvent::Event(Box::new(Event::Request(request))));
+                let (request, after_us) = (ClientRequest { token, destination, op }, self.rng.delay_us(LATE_US));
+                self.schedule_on(node, after_us, NodeEvent::LateRequest(Box::new(request)));
             } else {
-                self.send_request(node, token, op);
+                self.submit_to(node, destination, token, op);
             }
         }
     }
@@ -52,15 +53,14 @@ impl Cluster {
     /// Delivers the requests of each shard's compactor, which runs in the same process.
     fn drive_compactors(&mut self) {
         for node in 0..self.nodes.len() {
-            let workload = self.kafka.as_mut().filter(|_| self.nodes[node].shard.is_some());
-            let Some((call, op)) = workload.and_then(|workload| workload.poll_compactor(self.now_us, node)) else {
-                continue;
-            };
-            let token = self.next_token(node);
-            self.pending.insert(token, PendingClusterRequest::Kafka(call));
-            let request = self.request(node, token, op);
-            self.nodes[node].lane.push_back(request);
-            self.schedule(1, node, ClusterEvent::Request);
+            for shard in 0..self.machines(node).count() {
+                let compactor = node * usize::from(SHARDS_MAX) + shard;
+                let request = self.kafka.as_mut().and_then(|workload| workload.poll_compactor(self.now_us, compactor));
+                let Some((call, op)) = request else { continue };
+                let token = self.next_token(node);
+                self.pending.insert(token, PendingClusterRequest::Kafka(call));
+                self.send_to_shard(node, shard, token, None, op);
+            }
         }
     }
 
@@ -73,17 +73,6 @@ impl Cluster {
         self.on_kafka_reply(call, reply).expect("an unknown outcome violates no rule");
     }
 
-    /// Applies changes to the rows that a node's workers see.
-    pub(super) fn publish_rows(&mut self, node: usize, changes: Vec<RowChange>) {
-        let rows = &mut self.nodes[node].published_rows;
-        for (key, value) in changes {
-            match value {
-                Some(value) => rows.insert(key, value),
-                None => rows.remove(&key),
-            };
-        }
-    }
-
     /// Verifies that the clients finish their work once the faults have ended, and then stops them.
     pub(super) fn finish_kafka(&mut self) -> Result<(), ScenarioViolation> {
         let Some(workload) = &mut self.kafka else { return Ok(()) };
@@ -91,7 +80,7 @@ impl Cluster {
         let until_us = self.now_us + SETTLE_US_MAX;
         while let Some(work) = self.kafka.as_ref().and_then(KafkaWorkload::unfinished_work) {
             if self.now_us >= until_us {
-                return Err(violation!("after the faults have ended, {work}\n{}", self.debug_state()));
+                return Err(violation!("after the faults have ended, {work}"));
             }
             self.run_for(100_000)?;
         }
@@ -99,20 +88,12 @@ impl Cluster {
         self.run_for(SESSIONS_END_US)
     }
 
-    /// Verifies the partitions and offsets through their leaders, and the rows that the nodes have published.
+    /// Verifies the partitions and offsets through their leaders.
     pub(super) fn verify_kafka(&mut self) -> Result<(), ScenarioViolation> {
         let Some(mut workload) = self.kafka.take() else { return Ok(()) };
         let result = workload.verify(|op| self.send_with_retries(&op));
         self.kafka = Some(workload);
-        result?;
-        let index_of = |node: usize| self.nodes[node].applied.get(&GroupId::METADATA);
-        let mut hosts = self.members().into_iter().filter(|node| self.nodes[*node].hosts(GroupId::METADATA));
-        let Some(first) = hosts.next() else { return Ok(()) };
-        let rows = &self.nodes[first].published_rows;
-        match hosts.find(|node| index_of(*node) == index_of(first) && self.nodes[*node].published_rows != *rows) {
-            Some(node) => Err(violation!("the workers of nodes {first} and {node} see different topics")),
-            None => Ok(()),
-        }
+        result
     }
 
     /// Returns the node for a request to `group`, which is the same for all requests of a connection.
@@ -127,12 +108,14 @@ impl Cluster {
         node
     }
 
-    /// Returns a shard that considers itself the leader of `group`, which may be a deposed one, or rarely any replica.
+    /// Returns a node that considers itself the leader of `group`, which may be a deposed one, or rarely any node.
     fn choose_broker(&mut self, group: GroupId) -> usize {
-        let replicas: Vec<_> = (0..self.nodes.len()).filter(|node| self.nodes[*node].hosts(group)).collect();
-        let leaders: Vec<_> = replicas.iter().copied().filter(|node| self.leads_group(*node, group)).collect();
-        let candidates = if leaders.is_empty() || self.rng.one_in(20) { replicas } else { leaders };
-        self.rng.pick(&candidates)
+        let leaders: Vec<_> = (0..self.nodes.len()).filter(|node| self.leads(*node, group)).collect();
+        if leaders.is_empty() || self.rng.one_in(20) {
+            self.rng.index(self.nodes.len())
+        } else {
+            self.rng.pick(&leaders)
+        }
     }
 }
 

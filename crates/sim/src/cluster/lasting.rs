@@ -9,23 +9,17 @@
 //! - after the fault, groups return to their home nodes, and all acknowledged records are readable.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::BufWriter;
-use std::process::ExitCode;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use engine::event::{BucketAccess, Event, Op, TierDone, TierJob};
+use model::GroupId;
 use model::config::MeteredClass;
-use model::placement::Placement;
-use model::{GroupId, Routes, ShardId};
 
 use super::clients::StreamOutcomes;
-use super::seeds::ClusterRunResult;
-use super::{Cluster, ClusterEvent, PendingClusterRequest, SeedRange, to_usize};
+use super::worker::Destination;
+use super::{Cluster, PendingClusterRequest, to_usize};
 use crate::bucket::slow_down_error;
 use crate::disk::DiskJob;
 use crate::payload::RecordSpec;
-use crate::run::catch;
 use crate::violation::{ScenarioViolation, violation};
 
 /// One node's loss of bucket access.
@@ -69,8 +63,8 @@ struct StreamWriter {
 }
 
 /// One run.
-struct LastingScenario {
-    cluster: Cluster,
+struct LastingScenario<'a> {
+    cluster: &'a mut Cluster,
     fault: LastingFault,
     writers: Vec<StreamWriter>,
     /// The node through which all clients connect, which attracts their groups. `None` spreads the clients.
@@ -79,40 +73,19 @@ struct LastingScenario {
     unhealthy: BTreeSet<usize>,
 }
 
-/// Runs one seed. Call [`crate::run::catch_panics`] first.
-pub(crate) fn run(seed: u64, nodes_count: u16, trace: Option<File>) -> ClusterRunResult {
-    let cluster = Cluster { trace: trace.map(BufWriter::new), ..Cluster::new(seed, nodes_count, true) };
-    let mut scenario = LastingScenario::new(cluster, FAULTS[to_usize(seed % FAULTS.len() as u64)]);
-    let violation = catch(|| scenario.run()).err().map(|message| violation!("{:?}: {message}", scenario.fault));
-    let Cluster { now_us: simulated_us, counts, digests, .. } = scenario.cluster;
-    ClusterRunResult { simulated_us, violation, counts, digests }
-}
-
-/// Runs many seeds, with at least three nodes; see [`SeedRange::for_each`].
-pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl Fn() + Sync) -> ExitCode {
-    let (nodes, runs, acks) = (all.nodes.max(3), AtomicU64::new(0), AtomicU64::new(0));
-    let code = all.for_each(trace, init_thread, |seed, trace| {
-        let result = run(seed, nodes, trace);
-        let differs = || all.twice && run(seed, nodes, None).digests != result.digests;
-        let violation = result.violation.clone().or_else(|| differs().then(|| violation!("two runs differ")));
-        if let Some(message) = &violation {
-            println!(
-                "seed {seed} of {nodes} nodes, after {} ms: INVARIANT VIOLATED\n  {message}",
-                result.simulated_us / 1000
-            );
-            println!("\nto reproduce:\n  millrace sim --lasting --nodes {nodes} --seed {seed}\n");
-        }
-        runs.fetch_add(1, Ordering::Relaxed);
-        acks.fetch_add(result.counts.acks, Ordering::Relaxed);
-        violation.is_none()
-    });
-    println!("{} lasting faults on {nodes} nodes, {} appends acknowledged", runs.into_inner(), acks.into_inner());
-    code
+/// Runs one seed on a cluster that has not started yet.
+pub(super) fn run(cluster: &mut Cluster, seed: u64) -> Result<(), ScenarioViolation> {
+    cluster.nodes.iter_mut().for_each(|node| node.config.segments_max = SEGMENTS_MAX);
+    cluster.has_faults = false;
+    let fault = FAULTS[to_usize(seed % FAULTS.len() as u64)];
+    let mut scenario =
+        LastingScenario { cluster, fault, writers: Vec::new(), entry_node: None, unhealthy: BTreeSet::new() };
+    scenario.run().map_err(|message| violation!("{fault:?}: {message}"))
 }
 
 impl Cluster {
     /// Fails a tier job if the node's bucket is unavailable. Returns false if the job is unaffected.
-    pub(super) fn fail_in_outage(&mut self, node: usize, work: &DiskJob) -> bool {
+    pub(super) fn fail_in_outage(&mut self, node: usize, shard: usize, work: &DiskJob) -> bool {
         let (DiskJob::Tier(job), Some(&Outage { access, delay_us })) = (work, self.outages.get(&node)) else {
             return false;
         };
@@ -133,30 +106,14 @@ impl Cluster {
             TierJob::Merge(_) => TierDone::Merged(Err(slow_down_error())),
             TierJob::UpdateChunks(..) | TierJob::Delete(..) => return true,
         };
-        self.schedule(delay_us, node, ClusterEvent::Event(Box::new(Event::Tier(done))));
+        self.deliver(node, shard, delay_us, Event::Tier(done));
         true
     }
 }
 
-impl LastingScenario {
-    fn new(mut cluster: Cluster, fault: LastingFault) -> Self {
-        // Each node is the home of one data group.
-        let groups_count = cluster.nodes.len().try_into().expect("a cluster has few nodes");
-        cluster.routes = Routes::for_single_node(Placement { groups_count, shards_count: 1 });
-        for node in &mut cluster.nodes {
-            node.config.routes = cluster.routes.clone();
-            node.config.segments_max = SEGMENTS_MAX;
-        }
-        cluster.has_faults = false;
-        Self { cluster, fault, writers: Vec::new(), entry_node: None, unhealthy: BTreeSet::new() }
-    }
-
+impl LastingScenario<'_> {
     fn run(&mut self) -> Result<(), ScenarioViolation> {
-        for node in 0..self.cluster.nodes.len() {
-            self.cluster.schedule(1, node, ClusterEvent::Restart);
-        }
-        self.cluster.run_for(2_000_000)?;
-        self.cluster.create_basin()?;
+        self.cluster.start_founders()?;
         self.add_writers();
         let warm_up_us = self.cluster.rng.between(10_000_000, 20_000_000);
         self.apply_load(warm_up_us, Load::Light)?;
@@ -191,7 +148,7 @@ impl LastingScenario {
     }
 
     fn inject(&mut self) {
-        let Cluster { rng, nodes, partitions: cuts, outages, .. } = &mut self.cluster;
+        let Cluster { rng, nodes, partitions: cuts, outages, .. } = &mut *self.cluster;
         let count = nodes.len();
         let victim = rng.index(count);
         let other = (victim + 1 + rng.index(count - 1)) % count;
@@ -234,7 +191,7 @@ impl LastingScenario {
         self.apply_load(SETTLING_US, Load::Bulk)?;
         let settled_terms = self.terms();
         self.apply_load(STEADY_US, Load::Bulk)?;
-        let later = self.cluster.leaders.iter().filter(|(term, _)| !terms_before.contains(*term));
+        let later = self.cluster.oracle.leaders.iter().filter(|(term, _)| !terms_before.contains(*term));
         let mut leaders = evacuated.iter().copied().chain(later.map(|((group, _), node)| (*group, *node)));
         if let Some((group, node)) = leaders.find(|(_, node)| self.unhealthy.contains(node)) {
             return Err(violation!("unhealthy node {node} leads {group:?}"));
@@ -252,7 +209,7 @@ impl LastingScenario {
     }
 
     fn check_no_leader_change(&self, before: &BTreeSet<(GroupId, u64)>) -> Result<(), ScenarioViolation> {
-        let changes: Vec<_> = self.cluster.leaders.iter().filter(|(term, _)| !before.contains(*term)).collect();
+        let changes: Vec<_> = self.cluster.oracle.leaders.iter().filter(|(term, _)| !before.contains(*term)).collect();
         if changes.is_empty() { Ok(()) } else { Err(violation!("leadership changed without need: {changes:?}")) }
     }
 
@@ -263,8 +220,7 @@ impl LastingScenario {
         let deadline_us = self.cluster.now_us + RECOVERY_US_MAX;
         while self.leaders() != homes {
             if self.cluster.now_us > deadline_us {
-                let (leaders, state) = (self.leaders(), self.cluster.debug_state());
-                return Err(violation!("leaders are {leaders:?} after the fault, not {homes:?}\n{state}"));
+                return Err(violation!("leaders are {:?} after the fault, not {homes:?}", self.leaders()));
             }
             self.apply_load(1_000_000, Load::Light)?;
         }
@@ -285,9 +241,11 @@ impl LastingScenario {
                 }
                 let stall_us_max = if needs_bucket { DETECTION_US } else { NATIVE_STALL_US_MAX };
                 if now_us - writer.acked_us > stall_us_max {
-                    let (stream, seconds, state) =
-                        (writer.stream, stall_us_max / 1_000_000, self.cluster.debug_state());
-                    return Err(violation!("s{stream} had no acknowledgement for {seconds} s\n{state}"));
+                    return Err(violation!(
+                        "s{} had no acknowledgement for {} s",
+                        writer.stream,
+                        stall_us_max / 1_000_000
+                    ));
                 }
             }
         }
@@ -295,33 +253,31 @@ impl LastingScenario {
     }
 
     fn append(&mut self, at: usize, load: Load) {
-        let (cluster, writer) = (&mut self.cluster, &mut self.writers[at]);
+        let (cluster, writer) = (&mut *self.cluster, &mut self.writers[at]);
         let is_waiting = writer.attempt.is_some_and(|attempt| cluster.pending.contains_key(&attempt));
         let is_bulk = load == Load::Bulk && !cluster.is_write_through(writer.stream);
         if is_waiting || !(is_bulk || cluster.rng.one_in(LIGHT_ROUNDS)) {
             return;
         }
-        let Some(leader) = (0..cluster.nodes.len()).find(|node| cluster.leads(*node, writer.stream)) else { return };
+        let Some(leader) = cluster.leader_of(cluster.target(writer.stream).group) else { return };
         let (attempt, context) = (cluster.next_token(leader), cluster.request_context(0, writer.stream));
         let body = RecordSpec::Data(if is_bulk { writer.body_bytes } else { SMALL_BYTES }, None);
         cluster.pending.insert(attempt, PendingClusterRequest::Append(context));
-        cluster.send_request(leader, attempt, Op::Append(cluster.build_append(attempt, writer.stream, &[body])));
         // Clients that are spread take the nodes in turn, so that no node attracts a group by chance.
         let entry_node = self.entry_node.unwrap_or(to_usize(writer.acked_end) % cluster.nodes.len());
-        let through = Some(cluster.nodes[entry_node].config.voters.local_id);
-        cluster.nodes[leader].lane.back_mut().expect("the request is queued").forwarded_by = through;
+        let (via, append) = (cluster.nodes[entry_node].id(), cluster.build_append(attempt, writer.stream, &[body]));
+        cluster.submit_to(leader, Destination::Local(Some(via)), attempt, Op::Append(append));
         writer.attempt = Some(attempt);
     }
 
     /// Returns each group that has a leader, with that node.
     fn leaders(&self) -> Vec<(GroupId, usize)> {
-        let leader = |group| (0..self.cluster.nodes.len()).find(|node| self.cluster.leads_group(*node, group));
-        self.cluster.routes.groups_of(ShardId(0)).filter_map(|group| Some((group, leader(group)?))).collect()
+        self.cluster.groups().filter_map(|group| Some((group, self.cluster.leader_of(group)?))).collect()
     }
 
     /// Returns all terms that have had a leader so far.
     fn terms(&self) -> BTreeSet<(GroupId, u64)> {
-        self.cluster.leaders.keys().copied().collect()
+        self.cluster.oracle.leaders.keys().copied().collect()
     }
 }
 

@@ -8,9 +8,9 @@
 
 use engine::event::{LeaseInfo, LeaseRequest, Op, Reply};
 use model::lease::{LeaseDuration, LeaseHolder};
-use model::{Failure, FencingToken, Rejected};
+use model::{Failure, FencingToken, Rejected, Unavailable};
 
-use super::clients::{AppendOutcome, KnownLease, RequestContext, StreamOutcomes, THINK_US};
+use super::clients::{AppendOutcome, KnownLease, RequestContext, StreamOutcomes};
 use super::{Actor, Cluster, PendingClusterRequest};
 use crate::violation::{ScenarioViolation, violation};
 
@@ -54,23 +54,18 @@ pub(super) struct FenceContext {
 
 impl Cluster {
     pub(super) fn new_lease_client(&mut self, at: usize) -> LeaseClient {
-        LeaseClient {
-            stream: at % LEASES,
-            node: self.rng.index(self.nodes.len()),
-            is_request_in_flight: false,
-            held: None,
-        }
+        LeaseClient { stream: at % LEASES, node: self.entry_node(), is_request_in_flight: false, held: None }
     }
 
     pub(super) fn drive_lease_client(&mut self, at: usize) {
-        let after_us = self.rng.delay_us(3 * THINK_US);
+        let after_us = self.think_us(3);
         self.schedule_actor(Actor::LeaseClient(at), after_us);
-        let LeaseClient { stream, node, is_request_in_flight, .. } = self.lease_clients[at];
+        let LeaseClient { node, is_request_in_flight, .. } = self.lease_clients[at];
         if !self.has_faults {
             return;
         }
-        if self.nodes[node].shard.is_none() {
-            self.lease_clients[at].node = self.presumed_leader(stream);
+        if !self.is_running(node) {
+            self.lease_clients[at].node = self.entry_node();
             return;
         }
         // A client that lost its lease does not always notice or stop.
@@ -122,7 +117,7 @@ impl Cluster {
         };
         self.streams[stream].fenced.insert(attempt, held.token);
         self.pending.insert(attempt, PendingClusterRequest::Fenced(context, fence));
-        self.send_request(node, attempt, Op::Append(append));
+        self.submit(node, attempt, Op::Append(append));
     }
 
     /// Checks the outcome of a batch that was sent with a fencing token.
@@ -145,7 +140,7 @@ impl Cluster {
             AppendOutcome::Rejected(_) => false,
         };
         if !is_fenced_out {
-            self.lease_clients[context.client].node = self.presumed_leader(stream);
+            self.lease_clients[context.client].node = self.entry_node();
             return Ok(());
         }
         match held.as_ref().filter(|held| held.generation == generation && held.until_us > self.now_us) {
@@ -174,21 +169,29 @@ impl Cluster {
             PendingLeaseOp { client: at, request: request.clone(), sent_us: self.now_us, known_lease, acked_before };
         let token = self.next_token(node);
         self.pending.insert(token, PendingClusterRequest::Lease(pending_op));
-        self.send_request(node, token, Op::Lease { target: self.target(stream), request });
+        self.submit(node, token, Op::Lease { target: self.target(stream), request });
     }
 
-    /// Handles a lost reply.
+    /// Handles an unknown outcome. A forwarded request can still take effect after later ones, so a holder gives up its
+    /// lease if that request could shorten it.
     pub(super) fn on_lease_reply_lost(&mut self, pending_op: &PendingLeaseOp) {
-        self.lease_clients[pending_op.client].is_request_in_flight = false;
+        let client = &mut self.lease_clients[pending_op.client];
+        client.is_request_in_flight = false;
+        if matches!(pending_op.request, LeaseRequest::Release { .. } | LeaseRequest::Renew { duration: Some(_), .. }) {
+            client.held = None;
+        }
     }
 
     pub(super) fn on_lease_reply(&mut self, pending_op: PendingLeaseOp, reply: Reply) -> Result<(), ScenarioViolation> {
+        if matches!(reply, Reply::Failed(Failure::Unavailable(Unavailable::LeaderUnreachable))) {
+            self.on_lease_reply_lost(&pending_op);
+        }
         let PendingLeaseOp { client: at, request, sent_us, known_lease, acked_before } = pending_op;
         self.lease_clients[at].is_request_in_flight = false;
         let stream = self.lease_clients[at].stream;
         match (request, reply) {
             (_, Reply::Failed(Failure::Unavailable(_))) => {
-                self.lease_clients[at].node = self.presumed_leader(stream);
+                self.lease_clients[at].node = self.entry_node();
                 Ok(())
             }
             // The stream has not been created yet.

@@ -9,7 +9,6 @@ use engine::event::{Append, Op, Reply, StreamSpec, Target};
 use model::config::{BasinConfig, Patch, StreamReconfiguration};
 use model::{BasinId, BasinName, RetentionPolicy, Slot, StreamConfig, StreamName};
 
-use super::clients::THINK_US;
 use super::{Actor, Cluster};
 use crate::payload::{self, BODY_BYTES_MIN, RecordSpec};
 
@@ -22,7 +21,7 @@ pub(super) struct StreamChurner {
 
 impl Cluster {
     pub(super) fn drive_churner(&mut self) {
-        let after_us = self.rng.delay_us(2 * THINK_US);
+        let after_us = self.think_us(2);
         self.schedule_actor(Actor::StreamChurner, after_us);
         if !self.has_faults {
             return;
@@ -32,12 +31,10 @@ impl Cluster {
         {
             self.churner.basin = Some(info.id);
         }
-        let op = self.next_change();
-        let leader = op.group().and_then(|group| (0..self.nodes.len()).find(|node| self.leads_group(*node, group)));
-        let Some(node) = leader else { return };
+        let (op, Some(node)) = (self.next_change(), self.any_running_node()) else { return };
         let token = self.next_token(node);
         self.churner.pending_token = Some(token);
-        self.send_request(node, token, op);
+        self.submit(node, token, op);
     }
 
     fn next_change(&mut self) -> Op {

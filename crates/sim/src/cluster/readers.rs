@@ -1,13 +1,15 @@
-//! Tailing readers that follow a stream across leader changes.
+//! Tailing readers that follow a stream across leader changes and moves, at its leader or at followers.
 //!
-//! They must receive records in order, each sequence number once, and never a record that is later lost.
+//! They must receive records in order, each sequence number once, and never a record that is later lost. A read
+//! returns everything that was acknowledged before it began.
 
 use engine::event::{Follow, Op, Read, ReadLimits, ReadReply, ReadStart, Reply, Target};
 use model::stored::StoredRecords;
 use model::{Failure, Rejected, StreamId};
 
-use super::clients::{RequestContext, STREAMS, THINK_US};
-use super::{Actor, Cluster, PendingClusterRequest};
+use super::clients::RequestContext;
+use super::worker::{ClientRequest, Destination};
+use super::{Actor, Cluster, NodeEvent, PendingClusterRequest};
 use crate::payload;
 use crate::violation::{ScenarioViolation, violation};
 
@@ -23,40 +25,38 @@ pub(super) struct TailingReader {
     follows: Option<StreamId>,
     /// End of the acknowledged records when the read that the follows continue was sent.
     acked_at_open: u64,
+    /// True if each request goes to a replica that need not lead, with an index from the leader.
+    uses_followers: bool,
 }
 
 impl Cluster {
-    pub(super) fn new_reader(&mut self, at: usize) -> TailingReader {
+    pub(super) fn new_reader(&mut self, stream: usize) -> TailingReader {
+        let node = self.entry_node();
         TailingReader {
-            stream: at % STREAMS,
-            node: self.rng.index(self.nodes.len()),
+            stream,
+            node,
             pending_token: None,
             next: 0,
             follows: None,
             acked_at_open: 0,
+            uses_followers: false,
         }
     }
 
     /// Readers continue after faults end, because they must reach the tails of their streams.
     pub(super) fn drive_reader(&mut self, at: usize) {
-        let after_us = self.rng.delay_us(4 * THINK_US);
+        let after_us = self.think_us(4);
         self.schedule_actor(Actor::Reader(at), after_us);
-        let TailingReader { stream, node, pending_token, .. } = self.readers[at];
-        if let Some(token) = pending_token {
-            // Occasionally cancel the request.
-            if self.has_faults && self.rng.one_in(200) {
-                self.pending.remove(&token);
-                let other = self.next_token(node);
-                self.send_request(node, other, Op::CancelFollow(token));
-                self.reconnect_reader(at);
-            }
+        let TailingReader { stream, node, pending_token, follows, uses_followers, .. } = self.readers[at];
+        let is_cancelled = self.has_faults && self.rng.one_in(100);
+        if is_cancelled || !self.is_running(node) {
+            self.cancel_read(at);
+            return self.reconnect_reader(at);
+        } else if pending_token.is_some() {
             return;
         }
-        if self.nodes[node].shard.is_none() {
-            return self.reconnect_reader(at);
-        }
         let (token, mut context) = (self.next_token(node), self.request_context(at, stream));
-        if self.readers[at].follows.is_none() {
+        if follows.is_none() || uses_followers {
             self.readers[at].acked_at_open = context.acked_before;
         }
         // A follow is part of the client's read, so its tail must cover what was acknowledged before that read began.
@@ -64,7 +64,53 @@ impl Cluster {
         let op = self.next_read(at);
         self.readers[at].pending_token = Some(token);
         self.pending.insert(token, PendingClusterRequest::Read(context));
-        self.send_request(node, token, op);
+        if uses_followers {
+            let (query, group) = (self.next_token(node), self.target(stream).group);
+            self.pending.insert(query, PendingClusterRequest::ReadIndex(token, Box::new(op)));
+            self.submit(node, query, Op::AppliedIndex { group });
+        } else {
+            self.submit(node, token, op);
+        }
+    }
+
+    /// Sends a read to a replica in the node's zone, or sometimes to any member, now that the leader's index is known.
+    pub(super) fn on_read_index(
+        &mut self,
+        node: usize,
+        token: u64,
+        op: Op,
+        reply: Reply,
+    ) -> Result<(), ScenarioViolation> {
+        let (Reply::Applied(index), Some(group)) = (&reply, op.group()) else {
+            return self.on_reply(node, token, reply);
+        };
+        let members = &self.oracle.configuration(group).members;
+        let any = members[self.rng.index(members.len())].store.node;
+        let zone = self.facts(node).zone;
+        let near = self.process(node).worker.routing.map.replica_in_zone(group, &zone);
+        let destination = Destination::Node(near.filter(|_| self.rng.one_in(2)).unwrap_or(any));
+        // Without a delay, the follower has mostly not applied the index yet.
+        let after_us = self.rng.pick(&[1, 20_000, 150_000]);
+        let request = ClientRequest { token, destination, op: op.on_follower(*index) };
+        self.schedule_on(node, after_us, NodeEvent::LateRequest(Box::new(request)));
+        Ok(())
+    }
+
+    /// Makes the readers of a stream start again at its beginning.
+    pub(super) fn restart_readers(&mut self, stream: usize) {
+        for at in 0..self.readers.len() {
+            if self.readers[at].stream == stream {
+                self.cancel_read(at);
+                self.readers[at] = self.new_reader(stream);
+            }
+        }
+    }
+
+    fn cancel_read(&mut self, at: usize) {
+        if let Some(token) = self.readers[at].pending_token.take() {
+            self.pending.remove(&token);
+            self.submit_and_forget(self.readers[at].node, Op::CancelFollow(token));
+        }
     }
 
     fn next_read(&mut self, at: usize) -> Op {
@@ -81,9 +127,9 @@ impl Cluster {
 
     /// Moves the reader to another node after a lost or failed request.
     pub(super) fn reconnect_reader(&mut self, at: usize) {
-        let node = self.presumed_leader(self.readers[at].stream);
+        let (node, uses_followers) = (self.entry_node(), self.has_controller() && self.rng.one_in(2));
         let reader = &mut self.readers[at];
-        (reader.pending_token, reader.follows, reader.node) = (None, None, node);
+        (reader.pending_token, reader.follows, reader.node, reader.uses_followers) = (None, None, node, uses_followers);
     }
 
     pub(super) fn on_read_reply(&mut self, context: RequestContext, reply: Reply) -> Result<(), ScenarioViolation> {
@@ -98,9 +144,12 @@ impl Cluster {
                      acknowledged"
                 ));
             }
+            self.counts.follower_reads += u64::from(self.readers[at].uses_followers);
             return self.check_records(at, &read);
         }
-        if matches!(reply, Reply::Failed(Failure::Unavailable(_))) {
+        // The server repeats a read at the leader if the follower's copy is corrupt.
+        let is_corrupt_copy = self.readers[at].uses_followers && matches!(reply, Reply::Failed(Failure::Corrupt(_)));
+        if is_corrupt_copy || matches!(reply, Reply::Failed(Failure::Unavailable(_))) {
             self.reconnect_reader(at);
             return Ok(());
         }

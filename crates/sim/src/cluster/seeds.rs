@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 
 use model::GroupId;
 
-use super::operator::Procedure;
-use super::{Cluster, ClusterCounts};
+use super::move_steps::MoveStep;
+use super::scenario::{Scenario, ScenarioKind};
+use super::{Cluster, lasting, stalled_group};
 use crate::bucket::TierCounts;
 use crate::kafka::{KafkaCounts, KafkaWorkload};
 use crate::run::catch;
@@ -22,63 +23,114 @@ use crate::violation::{ScenarioViolation, violation};
 pub(crate) struct ClusterRunResult {
     pub(crate) simulated_us: u64,
     pub(crate) violation: Option<ScenarioViolation>,
-    pub(super) counts: ClusterCounts,
+    /// The recent history and the state of the cluster, if there is a violation.
+    report: String,
+    counts: ClusterCounts,
     /// Digest of each group's state after each applied entry.
-    pub(super) digests: BTreeMap<(GroupId, u64), u32>,
+    digests: BTreeMap<(GroupId, u64), u32>,
 }
 
-/// Runs one seed. Call [`crate::run::catch_panics`] first.
-pub(crate) fn run(
-    seed: u64,
-    nodes_count: u16,
-    minutes: u64,
-    has_tier: bool,
-    has_kafka: bool,
-    procedure: Option<Procedure>,
-    trace: Option<File>,
-) -> ClusterRunResult {
-    let mut cluster =
-        Cluster { trace: trace.map(BufWriter::new), has_kafka, ..Cluster::new(seed, nodes_count, has_tier) };
-    procedure.into_iter().for_each(|procedure| cluster.start_operator(procedure));
-    match seed % MEMBERSHIP_SEED_PERIOD {
-        _ if procedure.is_some() => {}
-        0 if nodes_count > 1 => cluster.start_as_single_node(),
-        1 if nodes_count > 2 => cluster.start_with_spare_node(),
-        _ if seed.is_multiple_of(DISK_FULL_SEED_PERIOD) => cluster.start_log_filler(),
-        _ => {}
+macro_rules! counts {
+    ($($(#[$doc:meta])* $field:ident,)*) => {
+        /// Statistics of one or more runs.
+        #[derive(Debug, Clone, Copy, Default)]
+        pub(super) struct ClusterCounts {
+            $($(#[$doc])* pub(super) $field: u64,)*
+            /// The crashes that each of [`MoveStep::ALL`] has triggered.
+            pub(super) step_crashes: [u64; MoveStep::ALL.len()],
+            kafka: KafkaCounts,
+        }
+
+        impl ClusterCounts {
+            fn add(&mut self, other: &Self) {
+                $(self.$field += other.$field;)*
+                self.step_crashes.iter_mut().zip(other.step_crashes).for_each(|(sum, count)| *sum += count);
+                self.kafka.add(other.kafka);
+            }
+        }
+    };
+}
+
+counts! {
+    acks,
+    rejections,
+    /// Leases granted.
+    leases,
+    /// Sessions that resumed after a failure.
+    resumed,
+    forwarded,
+    /// Queries for the outcomes of forwarded appends.
+    outcome_queries,
+    /// Reads that were served after a query for the leader's index.
+    follower_reads,
+    messages,
+    terms,
+    /// Snapshots installed.
+    snapshots,
+    /// Configuration entries committed.
+    configurations,
+    joins,
+    removals,
+    /// Groups that were recovered from a lost quorum.
+    recoveries,
+    kills,
+    partitions,
+    pauses,
+    zone_outages,
+    disks_lost,
+    backups_restored,
+    corruptions,
+    /// Chunks stored in the tier.
+    chunks,
+    tier_reads,
+    /// Objects deleted from the tier.
+    deleted,
+    /// Merges of chunks.
+    merged,
+}
+
+impl Scenario {
+    /// Runs one seed. Call [`crate::run::catch_panics`] first.
+    pub(crate) fn run(self, seed: u64, trace: Option<File>) -> ClusterRunResult {
+        let scenario = self.resolve(seed);
+        let mut cluster = Cluster::new(seed, scenario, trace.map(BufWriter::new));
+        if scenario.fills_logs(seed) {
+            cluster.start_log_filler();
+        }
+        let violation = catch(|| match scenario.kind {
+            ScenarioKind::Faults | ScenarioKind::Operator(_) => cluster.run(),
+            ScenarioKind::Lasting => lasting::run(&mut cluster, seed),
+            ScenarioKind::StalledGroup => stalled_group::run(&mut cluster),
+        })
+        .err();
+        let mut report = String::new();
+        if violation.is_some() {
+            // A shard that has panicked may do so again. The report then ends there.
+            drop(catch(|| cluster.write_report(&mut report).map_err(|error| violation!("{error}"))));
+        }
+        let Cluster { now_us: simulated_us, counts, oracle, tier, kafka, .. } = cluster;
+        let (kafka, terms) =
+            (kafka.as_ref().map(KafkaWorkload::counts).unwrap_or_default(), oracle.leaders.len() as u64);
+        let TierCounts { chunks, reads: tier_reads, deleted, merged, uploaded_bytes: _ } = tier.counts;
+        let counts = ClusterCounts { terms, chunks, tier_reads, deleted, merged, kafka, ..counts };
+        ClusterRunResult { simulated_us, violation, report, counts, digests: oracle.digests }
     }
-    let violation = catch(|| cluster.run(minutes)).err();
-    let Cluster { now_us: simulated_us, counts, digests, tier, kafka, .. } = cluster;
-    let kafka = kafka.as_ref().map(KafkaWorkload::counts).unwrap_or_default();
-    let TierCounts { chunks, reads: tier_reads, deleted, merged, uploaded_bytes: _ } = tier.counts;
-    let counts = ClusterCounts { chunks, tier_reads, deleted, merged, kafka, ..counts };
-    ClusterRunResult { simulated_us, violation, counts, digests }
 }
-
-/// One seed in this many grows a cluster from a single node, and another adds and removes nodes.
-const MEMBERSHIP_SEED_PERIOD: u64 = 5;
-/// One in this many of the remaining seeds fills the logs. Membership runs are excluded because the simulated operator
-/// does not wait for a new node to catch up before promoting it.
-const DISK_FULL_SEED_PERIOD: u64 = 3;
 
 /// Parameters of a range of runs.
 #[derive(Debug)]
 pub(crate) struct SeedRange {
     /// Half-open range of seeds.
     pub(crate) seeds: (u64, u64),
-    pub(crate) nodes: u16,
-    /// Simulated minutes of fault injection.
-    pub(crate) minutes: u64,
+    pub(crate) scenario: Scenario,
     /// Number of threads.
     pub(crate) jobs: usize,
     /// Wall-clock time after which no new seed starts.
     pub(crate) within: Option<Duration>,
     /// Runs each seed twice to check determinism.
     pub(crate) twice: bool,
-    pub(crate) has_tier: bool,
-    /// Adds Kafka clients.
-    pub(crate) has_kafka: bool,
-    pub(crate) procedure: Option<Procedure>,
+    /// Fails unless every step of a move has triggered a crash.
+    pub(crate) needs_coverage: bool,
 }
 
 impl SeedRange {
@@ -108,113 +160,64 @@ impl SeedRange {
     }
 }
 
-/// Runs the cluster simulation for each seed; see [`SeedRange::for_each_concurrently`].
+/// Runs the cluster simulation for each seed; see [`SeedRange::for_each`].
 pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl Fn() + Sync) -> ExitCode {
-    let &SeedRange { nodes, minutes, jobs, twice, has_tier, has_kafka, procedure, .. } = all;
-    let (started, total) = (Instant::now(), Mutex::new((0, ClusterCounts::default())));
+    let (scenario, started, total) = (all.scenario, Instant::now(), Mutex::new((0, ClusterCounts::default())));
     let code = all.for_each(trace, init_thread, |seed, trace| {
-        let result = run(seed, nodes, minutes, has_tier, has_kafka, procedure, trace);
-        let differs =
-            || twice && run(seed, nodes, minutes, has_tier, has_kafka, procedure, None).digests != result.digests;
+        let result = scenario.run(seed, trace);
+        let differs = || all.twice && scenario.run(seed, None).digests != result.digests;
         let violation = result.violation.clone().or_else(|| differs().then(|| violation!("two runs differ")));
         if let Some(message) = &violation {
+            let (report, after_ms) = (&result.report, result.simulated_us / 1000);
             println!(
-                "seed {seed} of {nodes} nodes, after {} ms: INVARIANT VIOLATED\n  {message}",
-                result.simulated_us / 1000
-            );
-            println!(
-                "\nto reproduce:\n  millrace sim --nodes {nodes} --seed {seed} --minutes {minutes}{}{}{}\n",
-                if has_tier { " --tier" } else { "" },
-                if has_kafka { " --kafka" } else { "" },
-                procedure.map(|procedure| format!(" --operator {procedure:?}").to_lowercase()).unwrap_or_default()
+                "{report}\nseed {seed}, after {after_ms} ms: INVARIANT VIOLATED\n  {message}\n\nto reproduce:\n  \
+                 millrace sim --seed {seed} {scenario}\n"
             );
         }
         let mut total = total.lock().expect("lock is not poisoned");
         total.0 += result.simulated_us;
-        total.1.add(result.counts);
+        total.1.add(&result.counts);
         violation.is_none()
     });
-    let (
-        simulated_us,
-        ClusterCounts {
-            acks,
-            rejections,
-            leases,
-            resumed,
-            outcome_queries,
-            outcomes_resolved,
-            kills,
-            partitions,
-            pauses,
-            messages,
-            terms,
-            snapshots,
-            replaced,
-            steps_interrupted,
-            backups_restored,
-            corruptions,
-            chunks,
-            tier_reads,
-            deleted,
-            merged,
-            kafka,
-        },
-    ) = total.into_inner().expect("lock is not poisoned");
+    let (simulated_us, counts) = total.into_inner().expect("lock is not poisoned");
     let (hours, seconds) = (simulated_us as f64 / 3.6e9, started.elapsed().as_secs_f64().max(0.001));
-    let speed = hours * 3600.0 / seconds / jobs as f64;
-    println!("{hours:.1} simulated hours of {nodes} nodes in {seconds:.1} s: {speed:.0} times real time per thread");
-    println!(
-        "{acks} appends acknowledged, {rejections} rejected, {messages} messages, {terms} terms, {snapshots} \
-         snapshots installed"
-    );
-    if has_tier {
-        println!("{chunks} chunks stored in the tier, {tier_reads} reads from it, {merged} merges, {deleted} deleted");
-    }
-    if has_kafka {
-        let KafkaCounts { batches, retries, commits, generations, compaction_passes, removals, .. } = kafka;
-        println!(
-            "{batches} Kafka batches acknowledged, {retries} repeatedly; {commits} commits; {generations} assignments"
-        );
-        println!("{compaction_passes} compaction passes; {removals} removed records verified");
-        println!("{}; {} partitions assigned to members", kafka.transactions, kafka.assigned_partitions);
-    }
-    if procedure.is_some() {
-        println!("{steps_interrupted} membership commands interrupted, {backups_restored} backups restored");
-    }
-    println!("{leases} leases granted; {resumed} sessions resumed on another node");
-    println!(
-        "{outcome_queries} forwarded appends lost contact with the leader; {outcomes_resolved} outcomes resolved from the log"
-    );
-    println!(
-        "{} faults: {kills} kills, {partitions} partitions, {pauses} pauses, {replaced} disks lost, {corruptions} logs \
-         corrupted",
-        kills + partitions + pauses + replaced + corruptions
-    );
-    code
+    let speed = hours * 3600.0 / seconds / all.jobs as f64;
+    println!("{hours:.1} simulated hours in {seconds:.1} s: {speed:.0} times real time per thread");
+    counts.print_workload(&scenario);
+    counts.print_faults();
+    if all.needs_coverage && counts.step_crashes.contains(&0) { ExitCode::FAILURE } else { code }
 }
 
 impl ClusterCounts {
-    fn add(&mut self, other: Self) {
-        self.acks += other.acks;
-        self.rejections += other.rejections;
-        self.leases += other.leases;
-        self.resumed += other.resumed;
-        self.outcome_queries += other.outcome_queries;
-        self.outcomes_resolved += other.outcomes_resolved;
-        self.kills += other.kills;
-        self.chunks += other.chunks;
-        self.merged += other.merged;
-        self.deleted += other.deleted;
-        self.tier_reads += other.tier_reads;
-        self.partitions += other.partitions;
-        self.pauses += other.pauses;
-        self.messages += other.messages;
-        self.terms += other.terms;
-        self.snapshots += other.snapshots;
-        self.replaced += other.replaced;
-        self.steps_interrupted += other.steps_interrupted;
-        self.backups_restored += other.backups_restored;
-        self.corruptions += other.corruptions;
-        self.kafka.add(other.kafka);
+    fn print_workload(&self, scenario: &Scenario) {
+        let Self { acks, rejections, messages, terms, snapshots, leases, resumed, .. } = self;
+        println!("{acks} appends acknowledged, {rejections} rejected; {leases} leases, {resumed} sessions resumed");
+        println!("{messages} messages, {terms} terms, {snapshots} snapshots installed");
+        let Self { forwarded, outcome_queries, follower_reads, configurations, joins, removals, recoveries, .. } = self;
+        println!("{forwarded} requests forwarded, {outcome_queries} outcome queries, {follower_reads} follower reads");
+        println!("{configurations} configurations, {joins} nodes joined, {removals} removed, {recoveries} recoveries");
+        if scenario.has_tier {
+            let Self { chunks, tier_reads, merged, deleted, .. } = self;
+            println!("{chunks} chunks stored in the tier, {tier_reads} reads, {merged} merges, {deleted} deleted");
+        }
+        if scenario.has_kafka {
+            let KafkaCounts { batches, retries, commits, generations, compaction_passes, removals, .. } = self.kafka;
+            println!("{batches} Kafka batches acknowledged, {retries} repeatedly; {commits} commits");
+            println!("{compaction_passes} compaction passes; {removals} removed records verified");
+            let KafkaCounts { transactions, assigned_partitions, .. } = self.kafka;
+            println!("{transactions}; {generations} assignments, {assigned_partitions} partitions assigned to members");
+        }
+    }
+
+    fn print_faults(&self) {
+        let Self { kills, partitions, pauses, zone_outages, disks_lost, backups_restored, corruptions, .. } = self;
+        println!(
+            "faults: {kills} kills, {partitions} partitions, {pauses} pauses, {zone_outages} zone outages, \
+             {disks_lost} disks lost, {backups_restored} backups restored, {corruptions} logs corrupted"
+        );
+        if self.configurations > 0 {
+            println!("crashes at the steps of a move:");
+            MoveStep::ALL.iter().zip(self.step_crashes).for_each(|(step, count)| println!("  {count:>8}  {step:?}"));
+        }
     }
 }

@@ -2,7 +2,7 @@
 //! periodically in the same order.
 //!
 //! If the first unacknowledged input is rejected because of a leader change, no later input was applied either. All of
-//! them are resent to another node in a new session. In every case, a session's inputs must be stored in order, each
+//! them are resent in a new session. In every case, a session's inputs must be stored in order, each
 //! once, and none after a missing one.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -10,8 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use engine::event::{Op, SessionId};
 use model::{Failure, Unavailable};
 
-use super::clients::{AppendOutcome, STREAMS, SessionInputId, StreamOutcomes, THINK_US};
-use super::forwarded::NodeIncarnation;
+use super::clients::{AppendOutcome, SessionInputId, StreamOutcomes};
 use super::{Actor, Cluster, PendingClusterRequest};
 use crate::payload::Attempt;
 use crate::violation::{ScenarioViolation, violation};
@@ -21,9 +20,8 @@ pub(super) struct ClusterSession {
     /// Unique number of the session within the run.
     number: u64,
     stream: usize,
+    /// The node to which the client is connected.
     node: usize,
-    /// The node that forwards the session, if any.
-    forwarder: Option<NodeIncarnation>,
     /// Incarnation of `node` when the session started.
     incarnation: u32,
     /// Session ID as known to `node`.
@@ -42,19 +40,18 @@ struct SessionInput {
 
 impl Cluster {
     pub(super) fn new_session(&mut self) -> ClusterSession {
-        let stream = self.rng.index(STREAMS);
-        let node = self.presumed_leader(stream);
-        let id = self.session_id();
-        let (incarnation, forwarder) = (self.nodes[node].incarnation, self.choose_forwarder());
-        ClusterSession {
-            number: id.number,
-            stream,
-            node,
-            forwarder,
-            incarnation,
-            id,
-            inputs: VecDeque::new(),
-            inputs_count: 0,
+        let (stream, node, id) = (self.rng.index(self.streams.len()), self.entry_node(), self.session_id());
+        let incarnation = self.nodes[node].incarnation;
+        ClusterSession { number: id.number, stream, node, incarnation, id, inputs: VecDeque::new(), inputs_count: 0 }
+    }
+
+    /// Replaces the sessions of a stream with new ones.
+    pub(super) fn restart_sessions(&mut self, stream: usize) {
+        for at in 0..self.sessions.len() {
+            if self.sessions[at].stream == stream {
+                self.end_session(at);
+                self.sessions[at] = self.new_session();
+            }
         }
     }
 
@@ -66,14 +63,13 @@ impl Cluster {
     /// Submits more inputs and then processes replies, so inputs can be sent after a failure that is not yet noticed.
     pub(super) fn drive_session(&mut self, at: usize) {
         let is_slow = self.rng.one_in(10);
-        let after_us = if is_slow { self.rng.between(100_000, 6_000_000) } else { self.rng.delay_us(2 * THINK_US) };
+        let after_us = if is_slow { self.rng.between(100_000, 6_000_000) } else { self.think_us(2) };
         self.schedule_actor(Actor::Session(at), after_us);
         if !self.has_faults {
             return;
         }
         let session = &self.sessions[at];
-        let is_connected =
-            self.nodes[session.node].shard.is_some() && self.nodes[session.node].incarnation == session.incarnation;
+        let is_connected = self.is_running(session.node) && self.nodes[session.node].incarnation == session.incarnation;
         if !is_connected && session.inputs.is_empty() {
             self.resume_session(at);
         } else if is_connected {
@@ -86,36 +82,14 @@ impl Cluster {
                 }
             }
         }
-        if is_connected && self.rng.one_in(100) {
-            self.break_session(at);
-        }
         self.process_replies(at);
     }
 
-    /// Breaks the connection that carries a forwarded session, while both nodes keep running.
-    fn break_session(&mut self, at: usize) {
-        let session = &self.sessions[at];
-        if session.forwarder.is_none_or(|forwarder| !self.is_alive(forwarder)) {
-            return;
-        }
-        let waiting = session.inputs.iter().filter(|input| input.outcome.is_none()).map(|input| input.attempt);
-        for attempt in waiting.collect::<Vec<_>>() {
-            if let Some(PendingClusterRequest::Input(context)) = self.pending.remove(&attempt)
-                && !self.query_outcome(attempt, context, true)
-            {
-                self.on_input_lost(at, attempt);
-            }
-        }
-        self.end_session(at);
-        self.sessions[at].incarnation = u32::MAX;
-    }
-
     fn send_input(&mut self, at: usize, input_id: SessionInputId) {
-        let ClusterSession { stream, node, forwarder, id, .. } = self.sessions[at];
+        let ClusterSession { stream, node, id, .. } = self.sessions[at];
         let (attempt, context) = (self.next_token(node), self.request_context(at, stream));
         let mut append = self.batch(attempt, stream);
         append.session = Some(id);
-        self.mark_forwarded(forwarder, attempt, &mut append);
         if self.rng.one_in(100) {
             // This condition fails unless the stream is empty.
             append.match_seq_num = Some(0);
@@ -123,7 +97,7 @@ impl Cluster {
         self.streams[stream].inputs.insert(attempt, input_id);
         self.sessions[at].inputs.push_back(SessionInput { input_id, attempt, outcome: None });
         self.pending.insert(attempt, PendingClusterRequest::Input(context));
-        self.send_request(node, attempt, Op::Append(append));
+        self.submit(node, attempt, Op::Append(append));
     }
 
     /// Records the outcome of an input. Replies to inputs that were already resent are ignored.
@@ -135,19 +109,17 @@ impl Cluster {
     ) -> Result<(), ScenarioViolation> {
         let inputs = &mut self.sessions[at].inputs;
         let Some(input_index) = inputs.iter().position(|input| input.attempt == attempt) else { return Ok(()) };
-        // The outcome of an earlier input can be unknown if a replica installed a snapshot meanwhile.
-        let is_pending_or_rejected =
-            |input: &&SessionInput| !matches!(input.outcome, Some(AppendOutcome::Appended | AppendOutcome::Unknown));
-        let before = inputs.range(..input_index).find(is_pending_or_rejected);
-        if let Some(SessionInput { attempt: before, outcome: other, .. }) =
-            before.filter(|_| outcome == AppendOutcome::Appended)
-        {
-            return Err(violation!(
-                "a session acknowledged attempt {attempt} after attempt {before}, whose outcome is {other:?}"
-            ));
-        }
         inputs[input_index].outcome = Some(outcome);
-        Ok(())
+        // The outcomes of forwarded inputs can be resolved in any order.
+        let mut rest = inputs.iter().skip_while(|input| !matches!(input.outcome, Some(AppendOutcome::Rejected(_))));
+        match (rest.next(), rest.find(|input| input.outcome == Some(AppendOutcome::Appended))) {
+            (Some(SessionInput { attempt: before, outcome, .. }), Some(SessionInput { attempt, .. })) => {
+                Err(violation!(
+                    "a session acknowledged attempt {attempt} after attempt {before}, whose outcome is {outcome:?}"
+                ))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Marks the outcome of an input as unknown.
@@ -188,15 +160,15 @@ impl Cluster {
 
     /// Resends all unacknowledged inputs in a new session.
     fn resume_session(&mut self, at: usize) {
-        let node = self.presumed_leader(self.sessions[at].stream);
-        if self.nodes[node].shard.is_none() {
+        let node = self.entry_node();
+        if !self.is_running(node) {
             return;
         }
         self.end_session(at);
         self.counts.resumed += 1;
-        let (incarnation, id, forwarder) = (self.nodes[node].incarnation, self.session_id(), self.choose_forwarder());
+        let (incarnation, id) = (self.nodes[node].incarnation, self.session_id());
         let session = &mut self.sessions[at];
-        (session.node, session.forwarder, session.incarnation, session.id) = (node, forwarder, incarnation, id);
+        (session.node, session.incarnation, session.id) = (node, incarnation, id);
         let unacked = std::mem::take(&mut session.inputs);
         unacked.into_iter().for_each(|input| self.send_input(at, input.input_id));
     }
@@ -204,8 +176,7 @@ impl Cluster {
     fn end_session(&mut self, at: usize) {
         let ClusterSession { node, incarnation, id, .. } = self.sessions[at];
         if self.nodes[node].incarnation == incarnation {
-            let token = self.next_token(node);
-            self.send_request(node, token, Op::EndSession(id));
+            self.submit_and_forget(node, Op::EndSession(id));
         }
     }
 }

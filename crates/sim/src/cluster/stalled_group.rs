@@ -7,20 +7,12 @@
 //! - no replica of the stalled group loses an entry, even if it crashes during a relocation;
 //! - afterwards, the stalled group serves again, and all acknowledged records are readable, also after a restart.
 
-use std::fs::File;
-use std::io::BufWriter;
-use std::process::ExitCode;
-use std::sync::atomic::{AtomicU64, Ordering};
-
 use engine::event::Op;
-use model::placement::Placement;
-use model::{GroupId, Routes};
+use model::GroupId;
 
 use super::clients::StreamOutcomes;
-use super::seeds::ClusterRunResult;
-use super::{Cluster, ClusterEvent, PendingClusterRequest, SEGMENT_BYTES, SeedRange, to_usize};
+use super::{Cluster, PendingClusterRequest, SEGMENT_BYTES, to_usize};
 use crate::payload::{Attempt, RecordSpec};
-use crate::run::catch;
 use crate::violation::{ScenarioViolation, violation};
 
 /// The loss of one group's messages.
@@ -49,69 +41,31 @@ struct StreamWriter {
 }
 
 /// One run.
-struct StalledGroupScenario {
-    cluster: Cluster,
+struct StalledGroupScenario<'a> {
+    cluster: &'a mut Cluster,
     writers: Vec<StreamWriter>,
     /// The earliest time of the next crash.
     next_crash_us: u64,
 }
 
-/// Runs one seed. Call [`crate::run::catch_panics`] first.
-pub(crate) fn run(seed: u64, nodes_count: u16, has_tier: bool, trace: Option<File>) -> ClusterRunResult {
-    let cluster = Cluster { trace: trace.map(BufWriter::new), ..Cluster::new(seed, nodes_count, has_tier) };
-    let mut scenario = StalledGroupScenario::new(cluster);
-    let violation = catch(|| scenario.run()).err();
-    let Cluster { now_us: simulated_us, counts, digests, .. } = scenario.cluster;
-    ClusterRunResult { simulated_us, violation, counts, digests }
+/// Runs one seed on a cluster that has not started yet.
+pub(super) fn run(cluster: &mut Cluster) -> Result<(), ScenarioViolation> {
+    cluster.nodes.iter_mut().for_each(|node| node.config.segments_max = SEGMENTS_MAX);
+    cluster.has_faults = false;
+    let writer = |group: &GroupId| {
+        // Streams with an even number are Native.
+        let stream = (0..10_000).step_by(2).find(|at| cluster.target(*at).group == *group);
+        StreamWriter { stream: stream.expect("names hash evenly"), attempt: None, acks_count: 0, acked_us: 0 }
+    };
+    let writers: Vec<_> = cluster.routes.data_groups().iter().map(writer).collect();
+    let streams_count = writers.iter().map(|writer| writer.stream + 1).max().unwrap_or(0);
+    cluster.streams.resize_with(streams_count, StreamOutcomes::default);
+    StalledGroupScenario { cluster, writers, next_crash_us: 0 }.run()
 }
 
-/// Runs many seeds, with at least three nodes; see [`SeedRange::for_each`].
-pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl Fn() + Sync) -> ExitCode {
-    let (nodes, [runs, acks, kills]) = (all.nodes.max(3), [0; 3].map(AtomicU64::new));
-    let code = all.for_each(trace, init_thread, |seed, trace| {
-        let result = run(seed, nodes, all.has_tier, trace);
-        let differs = || all.twice && run(seed, nodes, all.has_tier, None).digests != result.digests;
-        let violation = result.violation.clone().or_else(|| differs().then(|| violation!("two runs differ")));
-        if let Some(message) = &violation {
-            let (after_ms, tier) = (result.simulated_us / 1000, if all.has_tier { " --tier" } else { "" });
-            println!("seed {seed} of {nodes} nodes, after {after_ms} ms: INVARIANT VIOLATED\n  {message}");
-            println!("\nto reproduce:\n  millrace sim --stalled-group --nodes {nodes} --seed {seed}{tier}\n");
-        }
-        runs.fetch_add(1, Ordering::Relaxed);
-        acks.fetch_add(result.counts.acks, Ordering::Relaxed);
-        kills.fetch_add(result.counts.kills, Ordering::Relaxed);
-        violation.is_none()
-    });
-    let [runs, acks, kills] = [runs, acks, kills].map(AtomicU64::into_inner);
-    println!("{runs} stalled groups on {nodes} nodes, {acks} appends acknowledged, {kills} kills");
-    code
-}
-
-impl StalledGroupScenario {
-    fn new(mut cluster: Cluster) -> Self {
-        cluster.routes = Routes::for_single_node(Placement { groups_count: 3, shards_count: 1 });
-        for node in &mut cluster.nodes {
-            node.config.routes = cluster.routes.clone();
-            node.config.segments_max = SEGMENTS_MAX;
-        }
-        cluster.has_faults = false;
-        let writer = |group: &GroupId| {
-            // Streams with an even number are Native.
-            let stream = (0..10_000).step_by(2).find(|at| cluster.target(*at).group == *group);
-            StreamWriter { stream: stream.expect("names hash evenly"), attempt: None, acks_count: 0, acked_us: 0 }
-        };
-        let writers: Vec<_> = cluster.routes.data_groups().iter().map(writer).collect();
-        let streams_count = writers.iter().map(|writer| writer.stream + 1).max().unwrap_or(0);
-        cluster.streams.resize_with(streams_count, StreamOutcomes::default);
-        Self { cluster, writers, next_crash_us: 0 }
-    }
-
+impl StalledGroupScenario<'_> {
     fn run(&mut self) -> Result<(), ScenarioViolation> {
-        for node in 0..self.cluster.nodes.len() {
-            self.cluster.schedule(1, node, ClusterEvent::Restart);
-        }
-        self.cluster.run_for(2_000_000)?;
-        self.cluster.create_basin()?;
+        self.cluster.start_founders()?;
         let warm_up_bytes = self.cluster.rng.between(SEGMENT_BYTES / 8, 2 * SEGMENT_BYTES);
         self.write(warm_up_bytes, |_| Ok(()))?;
 
@@ -168,14 +122,13 @@ impl StalledGroupScenario {
 
     /// Sends the next append of a writer, and fails if it has made no progress for too long.
     fn drive_writer(&mut self, at: usize) -> Result<(), ScenarioViolation> {
-        let (cluster, writer) = (&self.cluster, &mut self.writers[at]);
+        let (cluster, writer) = (&*self.cluster, &mut self.writers[at]);
         let (stream, acks_count) = (writer.stream, cluster.streams[writer.stream].acked.len());
         if std::mem::replace(&mut writer.acks_count, acks_count) < acks_count {
             writer.acked_us = cluster.now_us;
         }
         if cluster.now_us - writer.acked_us > STALL_US_MAX {
-            let (seconds, state) = (STALL_US_MAX / 1_000_000, cluster.debug_state());
-            return Err(violation!("s{stream} had no acknowledgement for {seconds} s\n{state}"));
+            return Err(violation!("s{stream} had no acknowledgement for {} s", STALL_US_MAX / 1_000_000));
         }
         if writer.attempt.is_none_or(|attempt| !cluster.pending.contains_key(&attempt)) {
             self.writers[at].attempt = self.append(stream, BODY_BYTES);
@@ -186,27 +139,28 @@ impl StalledGroupScenario {
     /// Sends an append to the stream's leader, if there is one. Without a tier, it also trims all older records but a
     /// few.
     fn append(&mut self, stream: usize, body_bytes: usize) -> Option<Attempt> {
-        let (leader, cluster) = (self.leader(stream)?, &mut self.cluster);
+        let (leader, cluster) = (self.leader(stream)?, &mut *self.cluster);
         let mut parts = vec![RecordSpec::Data(body_bytes, None)];
-        if !cluster.nodes[leader].config.has_tier {
+        if !cluster.scenario.has_tier {
             let outcomes = &mut cluster.streams[stream];
             outcomes.trimmed = outcomes.acked_end.saturating_sub(RETAINED_RECORDS);
             parts.push(RecordSpec::Trim(outcomes.trimmed));
         }
         let (attempt, context) = (cluster.next_token(leader), cluster.request_context(0, stream));
         cluster.pending.insert(attempt, PendingClusterRequest::Append(context));
-        cluster.send_request(leader, attempt, Op::Append(cluster.build_append(attempt, stream, &parts)));
+        cluster.submit(leader, attempt, Op::Append(cluster.build_append(attempt, stream, &parts)));
         Some(attempt)
     }
 
     /// Kills a node in the middle of a relocation, or at a random time. The others keep a quorum.
     fn maybe_crash(&mut self) {
-        let Cluster { nodes, rng, now_us, .. } = &mut self.cluster;
+        let Cluster { nodes, rng, now_us, .. } = &mut *self.cluster;
         if *now_us < self.next_crash_us {
             return;
         }
         let node = rng.index(nodes.len());
-        if rng.one_in(if nodes[node].durable_log.has_unfinished_relocation { 2 } else { CRASH_US / POLL_US }) {
+        let is_relocating = nodes[node].directory.shards.iter().any(|it| it.durable_log.has_unfinished_relocation);
+        if rng.one_in(if is_relocating { 2 } else { CRASH_US / POLL_US }) {
             self.next_crash_us = *now_us + CRASH_US;
             self.cluster.kill(node);
         }
@@ -229,12 +183,12 @@ impl StalledGroupScenario {
     }
 
     fn leader(&self, stream: usize) -> Option<usize> {
-        (0..self.cluster.nodes.len()).find(|node| self.cluster.leads(*node, stream))
+        self.cluster.leader_of(self.cluster.target(stream).group)
     }
 
     /// Returns the index of a replica's last entry, unless its node is down or it is installing a snapshot.
     fn last_index(&self, node: usize, group: GroupId) -> Option<u64> {
-        let replica = self.cluster.nodes[node].shard.as_ref()?.replicas().find(|replica| replica.group == group)?;
+        let replica = self.cluster.replica(node, group)?;
         replica.is_exact.then_some(replica.last_index)
     }
 }

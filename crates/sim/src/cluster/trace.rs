@@ -10,9 +10,11 @@ use super::Cluster;
 pub(crate) type TraceFile = BufWriter<File>;
 
 impl Cluster {
-    /// Traces an event or effect of a node, if tracing is enabled.
-    pub(super) fn trace(&mut self, node: usize, verb: &str, detail: &dyn Debug) {
-        self.trace.iter_mut().for_each(|trace| write_line(trace, self.now_us, format_args!("n{node} {verb}"), detail));
+    /// Traces an event or effect of a shard, if tracing is enabled.
+    pub(super) fn trace(&mut self, node: usize, shard: usize, verb: &str, detail: &dyn Debug) {
+        if let Some(trace) = &mut self.trace {
+            write_line(trace, self.now_us, format_args!("n{node}s{shard} {verb}"), detail);
+        }
     }
 }
 

@@ -47,7 +47,7 @@ impl Admin {
                 let op = Op::consumer_group(group, GroupRequest::List { basin: None, after: None });
                 return (AdminCall::ListGroups(self.basins.len()), op);
             }
-            8..30 => Op::cluster(RegistryRequest::Topic(topic_request(basin, rng))),
+            8..30 => Op::registry(RegistryRequest::Topic(topic_request(basin, rng))),
             _ => Op::consumer_group(group, group_request(basin, rng)),
         };
         (AdminCall::Change, op)

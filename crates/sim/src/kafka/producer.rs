@@ -61,7 +61,7 @@ impl Producer {
     ) -> Vec<(ProducerCall, Op)> {
         if is_running && rng.one_in(15) {
             if self.next.is_none() {
-                return vec![(ProducerCall::AllocateId, Op::cluster(RegistryRequest::AllocateProducerId))];
+                return vec![(ProducerCall::AllocateId, Op::registry(RegistryRequest::AllocateProducerId))];
             }
             self.start_batches(&mut partitions[self.partition], rng);
         }

@@ -103,7 +103,7 @@ impl TransactionWorkload {
 
     /// Returns the idempotent operations that must succeed before the first poll.
     pub(crate) fn setup_ops(&self) -> impl Iterator<Item = Op> {
-        let raise = Op::cluster(RegistryRequest::RaiseFeatureLevel { level: FEATURE_LEVEL });
+        let raise = Op::registry(RegistryRequest::RaiseFeatureLevel { level: FEATURE_LEVEL });
         self.histories.partitions.iter().map(|partition| partition.history.create_op()).chain([raise])
     }
 

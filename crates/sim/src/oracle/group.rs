@@ -207,7 +207,8 @@ impl GroupOracle {
         let frames_count = u32::try_from(self.pending.len()).expect("an extent has few frames");
         let frames_bytes = self.pending.iter().map(|(frame, ..)| frame.frame_bytes()).sum::<usize>();
         let frames_bytes = u32::try_from(frames_bytes).expect("an extent is a few MiB");
-        let actual = Descriptor { frames_count, frames_bytes, frames_crc: std::mem::take(&mut self.pending_crc) };
+        let frames_crc = std::mem::take(&mut self.pending_crc);
+        let actual = Descriptor { frames_count, frames_bytes, frames_crc, is_configuration: false };
         if Descriptor::decode(descriptor) != Ok(actual) {
             return violated(
                 Rule::Consensus,
@@ -395,6 +396,7 @@ impl GroupOracle {
             ControlOp::Origin { .. } => {
                 violated(Rule::SentOnce, "found a forwarded append in a single-node run".to_owned())
             }
+            ControlOp::Reconfigure(_) => violated(Rule::Consensus, "found a configuration entry in a single-node run"),
             ControlOp::ChangeToken(change) => basins.tokens.change(&change, context.now_us, context.wall_ms_max),
         }
     }

@@ -128,6 +128,8 @@ impl SingleNodeSim {
             | Reply::Backup(_)
             | Reply::Producers(_)
             | Reply::Coordinator(_)
+            | Reply::Cluster(_)
+            | Reply::NotAppended { .. }
             | Reply::Done => self.check_success(node, token, pending, reply),
         }
     }
@@ -670,6 +672,8 @@ const fn reply_label(reply: &Reply) -> &'static str {
         Reply::Backup(_) => "backup",
         Reply::Producers(_) => "producers",
         Reply::Coordinator(_) => "coordinator",
+        Reply::Cluster(_) => "cluster",
+        Reply::NotAppended { .. } => "not appended",
         Reply::Failed(Failure::Redirect(_)) => "elsewhere",
         Reply::Failed(Failure::Rejected(_)) => "rejected",
         Reply::Failed(Failure::Unavailable(_)) => "unavailable",
@@ -695,6 +699,7 @@ fn reply_details(token: u64, reply: &Reply) -> [u64; 3] {
         Reply::Applied(index) | Reply::Trimmed(index) => [token, *index, 0],
         Reply::LeaseLost | Reply::CreateToken(_) | Reply::Coordinator(_) | Reply::Compaction(_) => [token, 0, 0],
         Reply::Stream(..) | Reply::StreamConfig(_) | Reply::Basin(..) | Reply::Done | Reply::Failed(_) => [token, 0, 0],
+        Reply::Cluster(_) | Reply::NotAppended { .. } => [token, 0, 0],
     }
 }
 

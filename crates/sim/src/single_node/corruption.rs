@@ -165,7 +165,7 @@ impl SingleNodeSim {
             let shards_count = if before.shards_count == 1 { 2 } else { before.shards_count - 1 };
             let after = Placement { groups_count: before.groups_count.max(2), shards_count };
             config.routes = Routes::for_single_node(after);
-            let is_same = sim_shard.config.routes.groups_of(shard).eq(config.routes.groups_of(shard));
+            let is_same = sim_shard.config.routes.initial_groups_of(shard).eq(config.routes.initial_groups_of(shard));
             if is_same || sim_shard.oracle.end() == sim_shard.oracle.geometry().start(SegmentNo(1)) {
                 return Ok(());
             }

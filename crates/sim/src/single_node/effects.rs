@@ -300,7 +300,7 @@ impl SingleNodeSim {
                 self.schedule_after(true_us - self.now_us, node, NodeEvent::Timer(shard, at_us));
                 Ok(())
             }
-            Effect::PublishLeader { .. } => Ok(()),
+            Effect::PublishLeader { .. } | Effect::PublishReplicas => Ok(()),
             Effect::SendPeer { .. } => unreachable!("a single node has no peers"),
             Effect::SendGroup { to, message } => {
                 if let GroupMessage::DropBasin(basin) = message
@@ -311,7 +311,7 @@ impl SingleNodeSim {
                         format!("basin {} is dropped before its deletion is durable", basin.0),
                     );
                 }
-                let shard = self.swarm.routes.shard(to).expect("one node has all groups");
+                let shard = self.swarm.routes.initial_shard(to).expect("one node has all groups");
                 // Occasionally drop or duplicate the message.
                 let delay_us = self.rng.below(200);
                 if delay_us > 0 {

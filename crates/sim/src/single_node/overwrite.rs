@@ -116,7 +116,7 @@ fn build_new_leader_extent(
     let (term, index) = (last.term + 1, last.index);
     let hard_state = HardState { term, vote: 2, commit: if is_committed { index } else { 0 } };
     open.put_bytes(FrameHeader::new(FrameKind::HardState, group.id()), &encode_hard_state(hard_state));
-    let descriptor = Some(Descriptor { frames_count: 1, frames_bytes: 0, frames_crc: 0 });
+    let descriptor = Some(Descriptor { frames_count: 1, frames_bytes: 0, frames_crc: 0, is_configuration: false });
     let entry = EntryPayload { term, index, descriptor };
     open.put_bytes(FrameHeader::new(FrameKind::Entry, group.id()), &entry.encode());
     open.seal(ExtentHeader::at(end, Lsn(0), 0)).0

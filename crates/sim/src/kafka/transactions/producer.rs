@@ -168,7 +168,7 @@ impl TransactionalProducer {
         let current = self.session.as_ref().map(|session| session.numbering.producer);
         let op = match step {
             Step::Abandon => return None,
-            Step::AllocateId => return Some(Op::cluster(RegistryRequest::AllocateProducerId)),
+            Step::AllocateId => return Some(Op::registry(RegistryRequest::AllocateProducerId)),
             Step::Check(write) => {
                 let target = histories.partitions[write.partition].history.target().clone();
                 let action = ProducersAction::Check { producer: current?, guard: write.guard };

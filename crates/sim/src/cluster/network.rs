@@ -1,0 +1,88 @@
+//! The network between replicas, which drops, duplicates, delays and partitions messages.
+
+use bytes::Bytes;
+use engine::event::{Event, GroupMessage, PeerMessage};
+use model::{GroupId, NodeId};
+
+use super::shards::ShardEvent;
+use super::{Cluster, ClusterEvent, NodeEvent};
+use crate::violation::{ScenarioViolation, violation};
+
+/// A message in flight. It names node IDs, so a new node never receives what was sent to its machine's earlier one.
+#[derive(Clone)]
+pub(super) struct Delivery {
+    from: NodeId,
+    to: NodeId,
+    group: GroupId,
+    message: Bytes,
+    frames: Bytes,
+}
+
+impl Cluster {
+    pub(super) fn is_partitioned(&self, from: usize, to: usize) -> bool {
+        self.partitions.get(&(from, to)).is_some_and(|until_us| *until_us > self.now_us)
+    }
+
+    /// Cuts a node off from all others.
+    pub(super) fn partition(&mut self, node: usize, for_us: u64) {
+        self.note(node, format_args!("is cut off for {} ms", for_us / 1000));
+        self.counts.partitions += 1;
+        let until_us = self.now_us + for_us;
+        for peer in 0..self.nodes.len() {
+            self.partitions.extend([((node, peer), until_us), ((peer, node), until_us)]);
+        }
+    }
+
+    /// Returns true if a running node has `peer` in its map. It has no connections with unknown or removed nodes.
+    pub(super) fn knows(&self, node: usize, peer: NodeId) -> bool {
+        self.nodes[node].process.as_ref().is_some_and(|process| process.worker.routing.map.node(peer).is_some())
+    }
+
+    /// Returns true if a running node can send to another. Peers reject a node that runs on an old backup.
+    pub(super) fn can_send(&self, from: usize, to: usize) -> bool {
+        !self.is_partitioned(from, to)
+            && !self.nodes[from].directory.is_stale()
+            && self.knows(from, self.nodes[to].id())
+    }
+
+    pub(super) fn send(&mut self, from: usize, to: NodeId, group: GroupId, message: &PeerMessage, frames: Bytes) {
+        self.counts.messages += 1;
+        let is_isolated = |to: usize| self.isolation.is_some_and(|isolation| isolation.drops(group, to));
+        if self.find_node(to).is_none_or(|to| is_isolated(to) || !self.can_send(from, to)) {
+            return;
+        }
+        let delivery = Delivery { from: self.nodes[from].id(), to, group, message: message.encode().into(), frames };
+        let copies_count = if self.has_faults { self.rng.pick(&DELIVERY_COUNTS) } else { 1 };
+        for delivery in std::iter::repeat_n(delivery, copies_count) {
+            let is_late = self.has_faults && self.rng.one_in(50);
+            let after_us = self.rng.between(100, if is_late { 300_000 } else { 900 });
+            self.schedule(after_us, ClusterEvent::Peer(delivery));
+        }
+    }
+
+    /// Passes a message to the shard of its group. A node without a replica drops it.
+    pub(super) fn receive(&mut self, delivery: Delivery) -> Result<(), ScenarioViolation> {
+        let Delivery { from, to, group, message, frames } = delivery;
+        let Some(node) = self.find_node(to).filter(|node| self.knows(*node, from)) else { return Ok(()) };
+        let Some(shard) = self.process(node).worker.routing.shard_of(group) else { return Ok(()) };
+        let message = PeerMessage::decode(&message).map_err(|_| violation!("failed to decode a peer message"))?;
+        let event = ShardEvent::Deliver(Box::new(Event::Peer { from, group, message, frames }));
+        self.on_node_event(node, NodeEvent::Shard(shard, event))
+    }
+
+    /// Sends a message to the node that the sender believes to lead a group.
+    pub(super) fn send_to_group(&mut self, from: usize, to: GroupId, message: GroupMessage) {
+        let leader = self.process(from).worker.routing.leaders.leader_of(to).and_then(|id| self.find_node(id));
+        let is_reachable = |node: &usize| self.can_send(from, *node) && self.knows(*node, self.nodes[from].id());
+        let node = if self.is_standalone { Some(from) } else { leader.filter(|it| *it == from || is_reachable(it)) };
+        if let Some(node) = node
+            && let Some(shard) = self.process(node).worker.routing.shard_of(to)
+        {
+            let after_us = self.rng.between(10, 900);
+            self.deliver(node, shard, after_us, Event::Group { to, message });
+        }
+    }
+}
+
+/// Distribution of the number of times that a message is delivered.
+const DELIVERY_COUNTS: [usize; 20] = [1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 0, 2];

@@ -1,0 +1,316 @@
+//! A node of the cluster simulation: its machine, its data directory, and the start and end of its process.
+
+use engine::event::{Effects, Now};
+use engine::forwarding::TICK_US;
+use engine::grants::Ledger;
+use engine::log::{Geometry, SegmentNo};
+use engine::shard::{NodeMembership, RecoveryError, RecoverySummary, Shard, ShardConfig};
+use model::placement::Placement;
+use model::{NodeId, Routes, ShardId};
+use replication::control::{ClusterMap, Founder, NodeFacts, next_epoch};
+use replication::membership::Store;
+
+use super::durable_log::DurableLog;
+use super::process::Process;
+use super::scenario::Scenario;
+use super::worker::Worker;
+use super::{Cluster, ClusterEvent, NEVER, NodeEvent, SEGMENT_BYTES, small_shard, to_usize};
+use crate::disk::{Disk, TearMode};
+use crate::node::new_ledger;
+use crate::rng::Rng;
+use crate::violation::ScenarioViolation;
+
+/// A machine. It keeps its zone and its address when it gets a new directory, and with that a new node ID.
+pub(super) struct ClusterNode {
+    /// The settings that all its shards share.
+    pub(super) config: ShardConfig,
+    pub(super) directory: Directory,
+    pub(super) process: Option<Process>,
+    /// True if the process restarts whenever it ends.
+    pub(super) is_powered: bool,
+    /// Changes with each start and end of the process.
+    pub(super) incarnation: u32,
+    pub(super) slow_until_us: u64,
+    /// New disk allocations fail until this time.
+    pub(super) full_until_us: u64,
+    /// Offset of the wall clock, in milliseconds.
+    pub(super) wall_offset_ms: u64,
+    /// Offset of the monotonic clock, in microseconds. It differs in each incarnation.
+    mono_offset_us: u64,
+}
+
+/// Everything that survives the end of a process.
+#[derive(Clone)]
+pub(super) struct Directory {
+    pub(super) store: Store,
+    /// The cached part of the map, or `None` until the node has joined.
+    pub(super) cached_map: Option<ClusterMap>,
+    pub(super) shards: Vec<ShardFiles>,
+    /// True if a flipped bit in a log affects recovery.
+    pub(super) is_corrupt: bool,
+    /// The epoch in the backup from which the directory was restored, if it was.
+    pub(super) restored_epoch: Option<u64>,
+}
+
+#[derive(Clone)]
+pub(super) struct ShardFiles {
+    pub(super) disk: Disk,
+    /// The entries that are durable on `disk`.
+    pub(super) durable_log: DurableLog,
+    /// Segment, offset and resulting byte of each bit flip.
+    pub(super) bit_flips: Vec<(SegmentNo, usize, u8)>,
+}
+
+/// Returns the machines of a scenario, the IDs of its founders, and their map.
+pub(super) fn provision(scenario: &Scenario, rng: &mut Rng) -> (Vec<ClusterNode>, Vec<NodeId>, ClusterMap) {
+    let (checkpoint_log_bytes, groups_count) = (rng.pick(&[1 << 20, NEVER, NEVER]), scenario.groups_count());
+    let cache_bytes_max = rng.pick(&[64 << 10, 1 << 20, 64 << 20]);
+    let retained_entries_max = rng.pick(&[3, 50, 500, 5000]);
+    let founders: Vec<_> = (1..).map(NodeId).take(scenario.founders_count()).collect();
+    let founder = |id: &NodeId| Founder { id: *id, key: key_of(*id), address: address_of(to_usize(id.0 - 1)) };
+    let map = ClusterMap::founding(&founders.iter().map(founder).collect::<Vec<_>>(), groups_count);
+    let machine = |id: NodeId| {
+        let shards_count = if scenario.is_multi_shard { rng.pick(&[1, 2, 2, SHARDS_MAX]) } else { 1 };
+        let shards_count = shards_count.max(1 + u16::from(scenario.is_multi_shard && id.0 == 1));
+        let base = small_shard(Routes::for_single_node(Placement { groups_count, shards_count }), scenario.has_tier);
+        let mut directory = Directory::empty(id, usize::from(shards_count));
+        directory.cached_map = founders.contains(&id).then(|| map.clone());
+        let membership = NodeMembership::new(directory.store, founders.clone());
+        let membership = NodeMembership { retained_entries_max, ..membership };
+        ClusterNode::new(ShardConfig { membership, cache_bytes_max, checkpoint_log_bytes, ..base }, directory)
+    };
+    let nodes = (1..=u64::from(scenario.nodes_count)).map(NodeId).map(machine).collect();
+    (nodes, founders, map)
+}
+
+impl ClusterNode {
+    const fn new(config: ShardConfig, directory: Directory) -> Self {
+        Self {
+            wall_offset_ms: directory.store.node.0 * 37,
+            config,
+            directory,
+            process: None,
+            is_powered: false,
+            incarnation: 0,
+            slow_until_us: 0,
+            full_until_us: 0,
+            mono_offset_us: 0,
+        }
+    }
+
+    pub(super) const fn id(&self) -> NodeId {
+        self.directory.store.node
+    }
+}
+
+impl Directory {
+    fn empty(node: NodeId, shards_count: usize) -> Self {
+        let durable_log = DurableLog::new(Geometry { segment_bytes: SEGMENT_BYTES });
+        let shards =
+            vec![ShardFiles { disk: Disk::new(SEGMENT_BYTES), durable_log, bit_flips: Vec::new() }; shards_count];
+        Self { store: Store { node, epoch: 0 }, cached_map: None, shards, is_corrupt: false, restored_epoch: None }
+    }
+
+    /// Returns true if this is a backup whose node has not moved to a new epoch yet.
+    pub(super) fn is_stale(&self) -> bool {
+        self.restored_epoch == Some(self.store.epoch)
+    }
+}
+
+impl Cluster {
+    pub(super) fn now(&self, node: usize) -> Now {
+        let ClusterNode { wall_offset_ms, mono_offset_us, .. } = self.nodes[node];
+        Now { mono_us: self.now_us + mono_offset_us, wall_ms: EPOCH_MS + self.now_us / 1000 + wall_offset_ms }
+    }
+
+    pub(super) fn is_running(&self, node: usize) -> bool {
+        self.nodes[node].process.is_some()
+    }
+
+    pub(super) fn running_nodes(&self) -> Vec<usize> {
+        (0..self.nodes.len()).filter(|node| self.is_running(*node)).collect()
+    }
+
+    /// Returns the process of a node that is known to run.
+    pub(super) fn process(&mut self, node: usize) -> &mut Process {
+        self.nodes[node].process.as_mut().expect("the node runs")
+    }
+
+    /// Returns the machine that has a node's directory, unless that directory is gone.
+    pub(super) fn find_node(&self, id: NodeId) -> Option<usize> {
+        self.nodes.iter().position(|node| node.id() == id)
+    }
+
+    pub(super) fn facts(&self, node: usize) -> NodeFacts {
+        let ClusterNode { config, directory: Directory { store, shards, .. }, .. } = &self.nodes[node];
+        NodeFacts {
+            id: store.node,
+            key: key_of(store.node),
+            address: address_of(node),
+            zone: format!("zone-{}", zone_of(node)),
+            shards_count: shard_id(shards.len()).0,
+            capacity_bytes: shards.len() as u64 * config.segments_max * config.segment_bytes,
+            epoch: store.epoch,
+        }
+    }
+
+    pub(super) fn shard_config(&self, node: usize, shard: usize) -> ShardConfig {
+        let ClusterNode { config, directory: Directory { store, .. }, .. } = &self.nodes[node];
+        let in_cluster = NodeMembership { store: *store, ..config.membership.clone() };
+        let membership = if self.is_standalone { NodeMembership::standalone() } else { in_cluster };
+        ShardConfig { shard: shard_id(shard), directory_id: store.node.0.into(), membership, ..config.clone() }
+    }
+
+    pub(super) fn power_on(&mut self, node: usize) {
+        self.note(node, format_args!("is powered on"));
+        self.nodes[node].is_powered = true;
+        self.schedule(1, ClusterEvent::Start(node));
+    }
+
+    pub(super) fn power_off(&mut self, node: usize) {
+        self.note(node, format_args!("is powered off"));
+        self.nodes[node].is_powered = false;
+        self.kill(node);
+    }
+
+    /// Starts a machine with an empty directory, which makes it a new node at the old address.
+    pub(super) fn wipe(&mut self, node: usize) {
+        let (id, shards_count) = (NodeId(self.nodes[node].id().0 + 100), self.nodes[node].directory.shards.len());
+        self.replace_directory(node, Directory::empty(id, shards_count));
+        self.corrupt_node.take_if(|corrupt_node| *corrupt_node == node);
+        self.note(node, format_args!("gets an empty directory"));
+        self.power_on(node);
+    }
+
+    pub(super) fn replace_directory(&mut self, node: usize, directory: Directory) {
+        self.kill(node);
+        let old = std::mem::replace(&mut self.nodes[node].directory, directory);
+        self.oracle.lost_logs.extend(old.shards.into_iter().map(|files| (old.store.node, files.durable_log)));
+    }
+
+    pub(super) fn move_to_next_epoch(&mut self, node: usize) {
+        self.move_to_epoch(node, next_epoch(self.nodes[node].directory.store.epoch, self.now(node).wall_ms));
+    }
+
+    /// Durably moves a node to another epoch, and restarts it.
+    pub(super) fn move_to_epoch(&mut self, node: usize, epoch: u64) {
+        self.note(node, format_args!("moves to epoch {epoch}"));
+        self.kill(node);
+        self.nodes[node].directory.store.epoch = epoch;
+    }
+
+    /// Ends a node's process, if it has one, and schedules the next start.
+    pub(super) fn kill(&mut self, node: usize) {
+        if self.nodes[node].process.take().is_none() {
+            return;
+        }
+        let tear = self.rng.pick(&TearMode::ALL);
+        self.note(node, format_args!("dies, and keeps these sectors in flight: {tear:?}"));
+        self.counts.kills += 1;
+        self.nodes[node].incarnation += 1;
+        for ShardFiles { disk, durable_log, .. } in &mut self.nodes[node].directory.shards {
+            disk.crash(tear, &mut self.rng);
+            durable_log.on_crash(&*disk);
+        }
+        self.break_connections_of(node);
+        self.fail_requests_to(node);
+        let down_us = self.rng.between(10_000, 1_500_000);
+        self.schedule(down_us, ClusterEvent::Start(node));
+    }
+
+    /// Starts the process of a powered node. A node that is not a member yet tries to join instead.
+    pub(super) fn start(&mut self, node: usize) -> Result<(), ScenarioViolation> {
+        if self.is_running(node) || !self.nodes[node].is_powered {
+            return Ok(());
+        }
+        let Some(map) = self.nodes[node].directory.cached_map.clone() else {
+            self.request_join(node);
+            return Ok(());
+        };
+        self.nodes[node].incarnation += 1;
+        self.nodes[node].mono_offset_us = self.rng.below(3_600_000_000);
+        let (shards, ledger) = self.recover_shards(node)?;
+        self.last_token += 1;
+        let ClusterNode { config, directory, .. } = &self.nodes[node];
+        let worker = Worker::new(directory.store, &config.routes, map, self.last_token << 32);
+        let facts = (!self.is_standalone).then(|| self.facts(node));
+        self.nodes[node].process = Some(Process::new(shards, ledger, worker, facts));
+        self.note(node, format_args!("starts"));
+        (0..self.nodes[node].directory.shards.len()).try_for_each(|shard| self.start_shard(node, shard))?;
+        self.schedule_on(node, TICK_US, NodeEvent::Tick);
+        if self.nodes[node].directory.is_stale() {
+            // A peer's handshake shows that the cluster has seen a later incarnation (ADR 0026).
+            let after_us = self.rng.between(100_000, 2_000_000);
+            self.schedule_on(node, after_us, NodeEvent::LostState);
+        }
+        self.check_recovered_replicas(node)
+    }
+
+    fn start_shard(&mut self, node: usize, shard: usize) -> Result<(), ScenarioViolation> {
+        let (now, mut effects) = (self.now(node), Effects::default());
+        let Process { shards, statuses, .. } = self.process(node);
+        shards[shard].machine.start(now, &mut effects);
+        shards[shard].machine.check_invariants();
+        statuses[shard] = shards[shard].machine.replicas(now);
+        self.publish_replicas(node, shard)?;
+        self.execute(node, shard, effects)?;
+        self.check_applied_state(node, shard)
+    }
+
+    /// Recovers as a server does: after corruption, it moves to a new epoch and tries again.
+    fn recover_shards(&mut self, node: usize) -> Result<(Vec<Shard>, Option<Ledger>), RecoveryError> {
+        let files = &self.nodes[node].directory.shards;
+        let mut ledger = new_ledger(&files.iter().map(|it| (&self.nodes[node].config, &it.disk)).collect::<Vec<_>>());
+        let mut recovered = self.read_logs(node, ledger.as_ref());
+        if self.nodes[node].directory.is_corrupt && recovered.as_ref().is_err_and(|error| error.is_skippable) {
+            self.move_to_next_epoch(node);
+            recovered = self.read_logs(node, ledger.as_ref());
+        }
+        let mut shards = Vec::new();
+        for ((machine, summary), files) in recovered?.into_iter().zip(&mut self.nodes[node].directory.shards) {
+            summary.replayed.iter().for_each(|segment| files.disk.sync(*segment));
+            summary.checkpoint_repair_source.into_iter().for_each(|used| files.disk.repair_checkpoint(used));
+            files.disk.keep_tables(summary.new_table_list, &summary.tables);
+            ledger.iter_mut().for_each(|ledger| ledger.register(shard_id(shards.len()), machine.usage()));
+            shards.push(machine);
+        }
+        Ok((shards, ledger))
+    }
+
+    fn read_logs(&self, node: usize, ledger: Option<&Ledger>) -> Result<Vec<(Shard, RecoverySummary)>, RecoveryError> {
+        let recover = |(shard, files): (usize, &ShardFiles)| {
+            let initial_segments_max = ledger.map(|ledger| ledger.initial_segments_max(shard_id(shard)));
+            Shard::recover(ShardConfig { initial_segments_max, ..self.shard_config(node, shard) }, &files.disk)
+        };
+        self.nodes[node].directory.shards.iter().enumerate().map(recover).collect()
+    }
+
+    /// Performs the periodic work of a process.
+    pub(super) fn tick(&mut self, node: usize) -> Result<(), ScenarioViolation> {
+        self.schedule_on(node, TICK_US, NodeEvent::Tick);
+        self.tick_forwarder(node)?;
+        self.refresh_statuses(node)?;
+        self.tick_agent(node);
+        Ok(())
+    }
+}
+
+pub(super) const fn zone_of(node: usize) -> usize {
+    node % ZONES_COUNT
+}
+
+pub(super) fn shard_id(shard: usize) -> ShardId {
+    ShardId(shard.try_into().expect("a node has few shards"))
+}
+
+fn address_of(node: usize) -> String {
+    format!("machine-{node}:7000")
+}
+
+fn key_of(id: NodeId) -> [u8; 32] {
+    std::array::from_fn(|at| id.0.to_le_bytes()[at % 8])
+}
+
+pub(super) const ZONES_COUNT: usize = 3;
+pub(super) const SHARDS_MAX: u16 = 3;
+const EPOCH_MS: u64 = 1_700_000_000_000;

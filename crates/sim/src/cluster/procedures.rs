@@ -1,0 +1,72 @@
+//! The operator, who works on the cluster while the usual faults continue.
+
+use replication::control::{ClusterRequest, Setting};
+
+use super::lost_quorum::LossStep;
+use super::scenario::Procedure;
+use super::{Actor, Cluster};
+use crate::violation::{ScenarioViolation, violation};
+
+impl Cluster {
+    /// Starts the nodes that are not founders, unless the procedure does that, and schedules the operator's work.
+    pub(super) fn start_operator(&mut self) {
+        let procedure = self.scenario.procedure();
+        if procedure != Some(Procedure::Grow) {
+            (self.founders.len()..self.nodes.len()).for_each(|node| self.power_on(node));
+        }
+        let backups = (procedure == Some(Procedure::Scale)).then_some(Procedure::Backups);
+        for procedure in procedure.into_iter().chain(backups) {
+            let after_us = self.rng.between(3_000_000, 10_000_000);
+            self.schedule_actor(Actor::Operator(procedure), after_us);
+        }
+    }
+
+    pub(super) fn drive_operator(&mut self, procedure: Procedure) {
+        let after_us = match procedure {
+            Procedure::Grow => self.grow(),
+            Procedure::Scale => Some(self.scale()),
+            Procedure::Backups => self.continue_backup(),
+            Procedure::Recover => Some(self.continue_loss()),
+        };
+        if let Some(after_us) = after_us {
+            self.schedule_actor(Actor::Operator(procedure), after_us);
+        }
+    }
+
+    /// Restarts the single server with a peer listener, or starts the next node. Returns the next delay.
+    fn grow(&mut self) -> Option<u64> {
+        if self.is_standalone {
+            self.kill(0);
+            self.is_standalone = false;
+            return Some(self.rng.between(1_000, 3_000_000));
+        }
+        let Some(node) = self.nodes.iter().position(|node| !node.is_powered) else {
+            if self.has_faults && self.rng.one_in(2) {
+                self.command(ClusterRequest::Set(Setting::ReplicationFactor(5)));
+            }
+            return None;
+        };
+        self.power_on(node);
+        // The cluster stays at three nodes for a while.
+        Some(if node == 2 { self.rng.between(5_000_000, 15_000_000) } else { self.rng.between(1_000, 3_000_000) })
+    }
+
+    /// Lets the operator complete the current procedure after the faults have ended.
+    pub(super) fn finish_operating(&mut self) -> Result<(), ScenarioViolation> {
+        for _ in 0..FINISH_SECONDS_MAX {
+            let is_done = match self.scenario.procedure() {
+                None | Some(Procedure::Backups) => true,
+                Some(Procedure::Grow) => self.nodes.iter().all(|node| node.is_powered),
+                Some(Procedure::Scale) => self.zone_outage.is_none(),
+                Some(Procedure::Recover) => matches!(self.loss, LossStep::Serving),
+            };
+            if is_done {
+                return Ok(());
+            }
+            self.run_for(1_000_000)?;
+        }
+        Err(violation!("the operator cannot complete the procedure within {FINISH_SECONDS_MAX} s: {:?}", self.loss))
+    }
+}
+
+const FINISH_SECONDS_MAX: u64 = 120;

@@ -1,0 +1,89 @@
+//! The memory of a running node, all of which is lost when its process ends.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use engine::event::Request;
+use engine::grants::Ledger;
+use engine::shard::Shard;
+use model::{GroupId, TokenId};
+use replication::control::{Agent, NodeFacts, ShardReplicas};
+
+use super::worker::Worker;
+
+pub(super) struct Process {
+    pub(super) shards: Vec<RunningShard>,
+    /// The status that each shard has published last.
+    pub(super) statuses: Vec<ShardReplicas>,
+    /// The grants of the shards, if there are several.
+    pub(super) ledger: Option<Ledger>,
+    pub(super) worker: Worker,
+    /// A standalone server has no agent.
+    pub(super) agent: Option<AgentTask>,
+    /// Access tokens as published to the workers.
+    pub(super) tokens: BTreeSet<TokenId>,
+    /// The time until which the node accepts those tokens.
+    pub(super) lease_until_us: u64,
+    /// The keyed rows of the metadata group, as published to the workers.
+    pub(super) published_rows: BTreeMap<Bytes, Bytes>,
+    pub(super) paused_until_us: u64,
+}
+
+/// One shard, and the state of its driver.
+pub(super) struct RunningShard {
+    pub(super) machine: Shard,
+    /// Requests that were sent to the shard and are not yet delivered.
+    pub(super) queue: VecDeque<Request>,
+    pub(super) is_burst_scheduled: bool,
+    pub(super) timer_us: Option<u64>,
+    pub(super) paused_until_us: u64,
+    /// Applied index of each group at the last check.
+    pub(super) applied: BTreeMap<GroupId, u64>,
+    pub(super) snapshots_installed: u64,
+    /// The earliest time at which the shard renews its grant.
+    pub(super) renewal_us: u64,
+    /// The time at which it published its status.
+    pub(super) published_us: u64,
+}
+
+/// The agent, and the state of the task that runs it.
+pub(super) struct AgentTask {
+    pub(super) agent: Agent,
+    /// The token of the latest request, and the agent's ID for it.
+    pub(super) request: Option<(u64, u64)>,
+    pub(super) is_poll_scheduled: bool,
+    /// The task does nothing until this time, while the rest of its process works.
+    pub(super) stalled_until_us: u64,
+    /// The time at which a peer's map last changed the node's map.
+    pub(super) merged_us: u64,
+}
+
+impl Process {
+    /// Returns a process whose shards have not started yet. It has an agent if it has `facts`.
+    pub(super) fn new(shards: Vec<Shard>, ledger: Option<Ledger>, worker: Worker, facts: Option<NodeFacts>) -> Self {
+        let running = |machine| RunningShard {
+            machine,
+            queue: VecDeque::new(),
+            is_burst_scheduled: false,
+            timer_us: None,
+            paused_until_us: 0,
+            applied: BTreeMap::new(),
+            snapshots_installed: 0,
+            renewal_us: 0,
+            published_us: 0,
+        };
+        let task =
+            |agent| AgentTask { agent, request: None, is_poll_scheduled: false, stalled_until_us: 0, merged_us: 0 };
+        Self {
+            statuses: vec![ShardReplicas::default(); shards.len()],
+            shards: shards.into_iter().map(running).collect(),
+            ledger,
+            worker,
+            agent: facts.map(Agent::new).map(task),
+            tokens: BTreeSet::new(),
+            lease_until_us: 0,
+            published_rows: BTreeMap::new(),
+            paused_until_us: 0,
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! The scenarios of the cluster simulation, and the cluster that each of them needs.
+
+use std::fmt;
+
+use clap::ValueEnum;
+
+use crate::rng::Rng;
+
+/// The parameters that, together with a seed, determine a cluster run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Scenario {
+    pub(crate) kind: ScenarioKind,
+    /// The number of machines. Each kind raises it to the least that it needs.
+    pub(crate) nodes_count: u16,
+    /// Simulated minutes of fault injection.
+    pub(crate) minutes: u64,
+    pub(crate) has_tier: bool,
+    pub(crate) has_kafka: bool,
+    /// True if the nodes have different numbers of shards, so that groups which share a log on one node are apart on
+    /// another.
+    pub(crate) is_multi_shard: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ScenarioKind {
+    /// Random faults only. Some seeds grow from one node, run without the controller, or fill the logs.
+    Faults,
+    /// Random faults while an operator works on the cluster.
+    Operator(Procedure),
+    /// See [`lasting`](super::lasting).
+    Lasting,
+    /// See [`stalled_group`](super::stalled_group).
+    StalledGroup,
+}
+
+/// The work of an operator.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub enum Procedure {
+    /// Grow a single server with data to three nodes, and then to all
+    Grow,
+    /// Add, remove and lose nodes, move replicas, and lose zones. Needs nine nodes
+    Scale,
+    /// Start nodes from old backups of their data directories
+    Backups,
+    /// Lose the quorum of a group for good, and recover it. Needs seven nodes
+    Recover,
+}
+
+impl Scenario {
+    /// Returns the scenario that a seed runs.
+    pub(super) fn resolve(self, seed: u64) -> Self {
+        let Self { kind, nodes_count, has_tier, .. } = self;
+        let grows = kind == ScenarioKind::Faults && nodes_count >= 3 && seed.is_multiple_of(VARIANTS_COUNT);
+        let nodes_count = match kind {
+            ScenarioKind::Faults if self.is_multi_shard => nodes_count.max(3),
+            ScenarioKind::Faults => nodes_count,
+            ScenarioKind::Operator(Procedure::Grow | Procedure::Backups) => nodes_count.max(3),
+            ScenarioKind::Operator(Procedure::Scale) => nodes_count.max(9),
+            ScenarioKind::Operator(Procedure::Recover) => nodes_count.max(7),
+            ScenarioKind::Lasting | ScenarioKind::StalledGroup => nodes_count.clamp(3, FOUNDERS_MAX),
+        };
+        let kind = if grows { ScenarioKind::Operator(Procedure::Grow) } else { kind };
+        Self { kind, nodes_count, has_tier: has_tier || kind == ScenarioKind::Lasting, ..self }
+    }
+
+    pub(super) const fn procedure(&self) -> Option<Procedure> {
+        if let ScenarioKind::Operator(procedure) = self.kind { Some(procedure) } else { None }
+    }
+
+    /// Returns true if the cluster has more nodes than can found it. It then gets more groups, and less load.
+    pub(super) const fn is_large(&self) -> bool {
+        self.nodes_count > FOUNDERS_MAX
+    }
+
+    pub(super) fn founders_count(&self) -> usize {
+        match self.procedure() {
+            Some(Procedure::Grow) => 1,
+            None | Some(_) if self.is_large() => 3,
+            None | Some(_) => usize::from(self.nodes_count),
+        }
+    }
+
+    /// Returns the number of data groups.
+    pub(super) fn groups_count(&self) -> u32 {
+        match self.kind {
+            // Each node is the home of one data group.
+            ScenarioKind::Lasting => u32::from(self.nodes_count),
+            ScenarioKind::StalledGroup => 3,
+            ScenarioKind::Faults | ScenarioKind::Operator(_) if self.is_large() => 10,
+            ScenarioKind::Faults | ScenarioKind::Operator(_) if self.is_multi_shard => 4,
+            ScenarioKind::Faults | ScenarioKind::Operator(_) => 2,
+        }
+    }
+
+    pub(super) const fn streams_count(&self) -> usize {
+        if self.is_large() { 3 * STREAMS } else { STREAMS }
+    }
+
+    /// Returns the time from which the cluster has a controller. Until then it consists of its founders, and has no
+    /// configuration entries, as during a rolling upgrade from version 0.4.0.
+    pub(super) fn controller_from_us(&self, seed: u64, rng: &mut Rng) -> u64 {
+        match (self.kind, seed % VARIANTS_COUNT) {
+            _ if self.is_large() => 0,
+            (ScenarioKind::Faults, 2) | (ScenarioKind::Lasting | ScenarioKind::StalledGroup, 2 | 3) => u64::MAX,
+            (ScenarioKind::Faults, 3) => rng.between(5_000_000, 30_000_000),
+            _ => 0,
+        }
+    }
+
+    /// Returns true if a client fills the logs in this run.
+    pub(super) fn fills_logs(&self, seed: u64) -> bool {
+        let is_plain = self.kind == ScenarioKind::Faults && !self.is_large() && !self.is_multi_shard;
+        is_plain && seed.is_multiple_of(DISK_FULL_SEED_PERIOD)
+    }
+}
+
+/// Formats the options of `millrace sim` that select the scenario.
+impl fmt::Display for Scenario {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "--nodes {} --minutes {}", self.nodes_count, self.minutes)?;
+        match self.kind {
+            ScenarioKind::Faults => {}
+            ScenarioKind::Operator(procedure) => write!(f, " --operator {}", format!("{procedure:?}").to_lowercase())?,
+            ScenarioKind::Lasting => f.write_str(" --lasting")?,
+            ScenarioKind::StalledGroup => f.write_str(" --stalled-group")?,
+        }
+        let flags = [(self.has_tier, "tier"), (self.has_kafka, "kafka"), (self.is_multi_shard, "multi-shard")];
+        flags.into_iter().filter(|(is_set, _)| *is_set).try_for_each(|(_, flag)| write!(f, " --{flag}"))
+    }
+}
+
+/// The number of streams that the clients of a small cluster share.
+pub(super) const STREAMS: usize = 6;
+const FOUNDERS_MAX: u16 = 5;
+/// The remainder of a seed by this number selects how the cluster starts.
+const VARIANTS_COUNT: u64 = 5;
+/// One in this many seeds fills the logs.
+const DISK_FULL_SEED_PERIOD: u64 = 3;

@@ -1,0 +1,248 @@
+//! The driver of a simulated node's shards: it delivers their events and executes their effects.
+
+use bytes::Bytes;
+use engine::event::{Effect, Effects, Event, Op, PeerMessage, ReplyTo, Request, RowChange, TierDone, TierJob};
+use engine::shard::{ReplicaReport, Shard};
+use model::{GroupId, NodeId};
+
+use super::node::{ClusterNode, ShardFiles, shard_id};
+use super::process::{Process, RunningShard};
+use super::{Cluster, NodeEvent};
+use crate::bucket::slow_down_error;
+use crate::disk::{DiskJob, DiskJobId};
+use crate::violation::{ScenarioViolation, violation};
+
+pub(super) enum ShardEvent {
+    Deliver(Box<Event>),
+    /// The shard receives its next queued request.
+    Request,
+    IoComplete(DiskJobId),
+    Timer(u64),
+    Burst,
+}
+
+impl Cluster {
+    /// Returns a node's shards, or none if it is down.
+    pub(super) fn machines(&self, node: usize) -> impl Iterator<Item = &Shard> {
+        self.nodes[node].process.iter().flat_map(|process| &process.shards).map(|shard| &shard.machine)
+    }
+
+    /// Returns the current state of a running node's replica.
+    pub(super) fn replica(&self, node: usize, group: GroupId) -> Option<ReplicaReport> {
+        self.machines(node).flat_map(Shard::replica_reports).find(|replica| replica.group == group)
+    }
+
+    pub(super) fn leads(&self, node: usize, group: GroupId) -> bool {
+        self.replica(node, group).is_some_and(|replica| replica.is_leader)
+    }
+
+    /// Returns the node that leads a group in the highest term.
+    pub(super) fn leader_of(&self, group: GroupId) -> Option<usize> {
+        let replicas = (0..self.nodes.len()).filter_map(|node| Some((node, self.replica(node, group)?)));
+        replicas.filter(|(_, it)| it.is_leader).max_by_key(|(_, it)| it.term).map(|(node, _)| node)
+    }
+
+    pub(super) fn deliver(&mut self, node: usize, shard: usize, after_us: u64, event: Event) {
+        self.schedule_on(node, after_us, NodeEvent::Shard(shard, ShardEvent::Deliver(Box::new(event))));
+    }
+
+    /// Sends a request to a shard. Requests arrive in order, as they do on the queue from a worker.
+    pub(super) fn send_to_shard(&mut self, node: usize, shard: usize, token: u64, via: Option<NodeId>, op: Op) {
+        let (reply_to, arrived_us) = (ReplyTo { worker: 0, token }, self.now(node).mono_us);
+        self.process(node).shards[shard].queue.push_back(Request { reply_to, arrived_us, forwarded_by: via, op });
+        let after_us = self.rng.between(5, 150);
+        self.schedule_on(node, after_us, NodeEvent::Shard(shard, ShardEvent::Request));
+    }
+
+    pub(super) fn on_shard_event(
+        &mut self,
+        node: usize,
+        shard: usize,
+        event: ShardEvent,
+    ) -> Result<(), ScenarioViolation> {
+        let running = &mut self.process(node).shards[shard];
+        let event = match event {
+            ShardEvent::Deliver(event) => Some(*event),
+            ShardEvent::Request => running.queue.pop_front().map(Event::Request),
+            ShardEvent::Timer(at_us) => running.timer_us.take_if(|armed_us| *armed_us == at_us).map(|_| Event::Timer),
+            ShardEvent::Burst => {
+                running.is_burst_scheduled = false;
+                Some(Event::BurstEnd)
+            }
+            ShardEvent::IoComplete(id) => self.complete_io(node, shard, id),
+        };
+        event.map_or(Ok(()), |event| self.step(node, shard, event))
+    }
+
+    fn step(&mut self, node: usize, shard: usize, event: Event) -> Result<(), ScenarioViolation> {
+        let (now, is_end, mut effects) = (self.now(node), matches!(event, Event::BurstEnd), Effects::default());
+        if !is_end {
+            self.trace(node, shard, "receives", &event);
+        }
+        if let Event::Peer { from, group, message: PeerMessage::Raft(message), .. } = &event {
+            self.observe_vote_request(node, shard, *from, *group, message);
+        }
+        let running = &mut self.process(node).shards[shard];
+        running.machine.step(now, event, &mut effects);
+        // Check only at the end of a burst. One follows every event, and the check costs more than most events.
+        if is_end {
+            running.machine.check_invariants();
+        }
+        let needs_burst = !is_end && !std::mem::replace(&mut running.is_burst_scheduled, true);
+        self.check_stats(node, shard)?;
+        self.execute(node, shard, effects)?;
+        self.check_applied_state(node, shard)?;
+        if needs_burst {
+            self.schedule_on(node, 5, NodeEvent::Shard(shard, ShardEvent::Burst));
+        }
+        if is_end { self.renew_grant(node, shard) } else { Ok(()) }
+    }
+
+    fn check_stats(&mut self, node: usize, shard: usize) -> Result<(), ScenarioViolation> {
+        let running = &mut self.process(node).shards[shard];
+        let stats = running.machine.stats();
+        let before = std::mem::replace(&mut running.snapshots_installed, stats.snapshots_installed_total);
+        self.counts.snapshots += stats.snapshots_installed_total - before;
+        if self.nodes[node].directory.is_stale() {
+            Ok(())
+        } else if stats.invalid_peer_messages_total > 0 {
+            Err(violation!("node {node} rejected a valid peer message"))
+        } else if stats.groups.has_lost_state {
+            Err(violation!("node {node} detects lost state, but was not started from a backup"))
+        } else {
+            Ok(())
+        }
+    }
+
+    pub(super) fn execute(&mut self, node: usize, shard: usize, mut effects: Effects) -> Result<(), ScenarioViolation> {
+        for effect in effects.drain() {
+            self.trace(node, shard, "emits", &effect);
+            match DiskJob::from_effect(effect) {
+                Ok(DiskJob::Tier(TierJob::UpdateChunks(group, change))) => {
+                    self.nodes[node].directory.shards[shard].disk.known_chunks.apply(group, change);
+                }
+                // All other I/O completes asynchronously.
+                Ok(work) => self.start_io(node, shard, work),
+                Err(Effect::Reply { to, reply }) => self.on_shard_reply(node, shard, to.token, reply)?,
+                Err(Effect::PublishToken(change)) => self.publish_token(node, change),
+                Err(Effect::PublishRows(changes)) => self.publish_rows(node, changes)?,
+                Err(Effect::PublishReplicas) => self.publish_replicas(node, shard)?,
+                Err(Effect::PublishLeader { group, leader, term }) => {
+                    self.process(node).worker.routing.leaders.set_leader(group, leader, term);
+                }
+                Err(Effect::Pause) => self.deliver(node, shard, 10, Event::Resumed),
+                Err(Effect::SetTimer { at_us }) => {
+                    self.process(node).shards[shard].timer_us = Some(at_us);
+                    let after_us = at_us.saturating_sub(self.now(node).mono_us);
+                    self.schedule_on(node, after_us, NodeEvent::Shard(shard, ShardEvent::Timer(at_us)));
+                }
+                Err(Effect::SendGroup { to, message }) => self.send_to_group(node, to, message),
+                Err(Effect::SendPeer { to, group, message, frames }) => {
+                    self.check_message(node, shard, to, group, &message)?;
+                    self.send(node, to, group, &message, Bytes::from(frames.concat()));
+                }
+                // Simulated workers do not use published basins.
+                Err(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Passes a shard's status to the oracle, the routing table and the agent.
+    pub(super) fn publish_replicas(&mut self, node: usize, shard: usize) -> Result<(), ScenarioViolation> {
+        let (now, now_us) = (self.now(node), self.now_us);
+        let Process { shards, statuses, worker, .. } = self.process(node);
+        let status = shards[shard].machine.replicas(now);
+        shards[shard].published_us = now_us;
+        worker.routing.leaders.publish_replicas(shard_id(shard), status.clone());
+        let before = std::mem::replace(&mut statuses[shard], status.clone());
+        self.wake_agent(node);
+        self.check_status(node, &before, &status)
+    }
+
+    /// Publishes the statuses that are about to be a second old.
+    pub(super) fn refresh_statuses(&mut self, node: usize) -> Result<(), ScenarioViolation> {
+        let now_us = self.now_us;
+        for shard in 0..self.process(node).shards.len() {
+            let RunningShard { published_us, paused_until_us, .. } = self.process(node).shards[shard];
+            if now_us >= paused_until_us.max(published_us + STATUS_INTERVAL_US) {
+                self.publish_replicas(node, shard)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies changes to the rows that a node's workers see.
+    fn publish_rows(&mut self, node: usize, changes: Vec<RowChange>) -> Result<(), ScenarioViolation> {
+        self.observe_rows(node, &changes)?;
+        self.apply_rows_to_map(node, &changes)?;
+        let rows = &mut self.process(node).published_rows;
+        for (key, value) in changes {
+            match value {
+                Some(value) => rows.insert(key, value),
+                None => rows.remove(&key),
+            };
+        }
+        Ok(())
+    }
+
+    /// Renews the grant of a shard, at the pace of the real driver.
+    fn renew_grant(&mut self, node: usize, shard: usize) -> Result<(), ScenarioViolation> {
+        let now_us = self.now_us;
+        let Process { shards, ledger, .. } = self.process(node);
+        let running = &mut shards[shard];
+        let Some(ledger) = ledger.as_mut().filter(|_| now_us >= running.renewal_us) else { return Ok(()) };
+        running.renewal_us = now_us + RENEWAL_US;
+        let grant = ledger.renew(shard_id(shard), running.machine.usage());
+        grant.map_or(Ok(()), |grant| self.step(node, shard, Event::Granted(grant)))
+    }
+
+    fn start_io(&mut self, node: usize, shard: usize, work: DiskJob) {
+        if self.fail_in_outage(node, shard, &work) {
+            return;
+        }
+        let is_slow = self.nodes[node].slow_until_us > self.now_us;
+        let may_stall = self.has_faults && self.log_filler.is_some() && !is_slow;
+        let base_us = match &work {
+            DiskJob::Write { .. } => self.rng.between(60, 260),
+            DiskJob::Prepare { .. } | DiskJob::Remove(_) => self.rng.between(1_000, 30_000),
+            DiskJob::Read { .. } | DiskJob::ReadTable { .. } => self.rng.between(50, 400),
+            // Sometimes slow enough that checkpoints and tables overtake each other, and a crash catches that state.
+            DiskJob::Checkpoint(_) | DiskJob::Table(_) if may_stall && self.rng.one_in(20) => self.rng.below(1_000_000),
+            DiskJob::Checkpoint(_) | DiskJob::Table(_) => self.rng.between(50, 3_000),
+            // A listing is sometimes slow enough to be stale when it completes.
+            DiskJob::Tier(TierJob::ListGcCandidates(_)) => self.rng.between(1_000, 5_000_000),
+            DiskJob::Tier(_) => self.rng.between(1_000, 100_000),
+        };
+        let slow = if is_slow { 50 } else { 1 };
+        let id = self.nodes[node].directory.shards[shard].disk.submit(work);
+        self.schedule_on(node, base_us * slow, NodeEvent::Shard(shard, ShardEvent::IoComplete(id)));
+    }
+
+    fn complete_io(&mut self, node: usize, shard: usize, id: DiskJobId) -> Option<Event> {
+        let (fails, is_filling_logs) = (self.has_faults && self.rng.clone().one_in(10), self.is_filling_logs());
+        let ClusterNode { directory, full_until_us, .. } = &mut self.nodes[node];
+        let ShardFiles { disk, durable_log, .. } = &mut directory.shards[shard];
+        if *full_until_us > self.now_us
+            && let Some(event) = disk.fail_with_no_space(id)
+        {
+            return Some(event);
+        }
+        let (work, read) = disk.finish(id)?;
+        if is_filling_logs && let DiskJob::Tier(TierJob::Upload(cut)) = &work {
+            return Some(Event::Tier(TierDone::Uploaded(cut.group, Err(slow_down_error()))));
+        }
+        let proposals = if let DiskJob::Write { lsn, bytes, .. } = &work {
+            durable_log.on_extent_durable(*lsn, bytes)
+        } else {
+            vec![]
+        };
+        let event = disk.completion_event(work, read, &mut self.tier, fails.then_some(self.now_us.is_multiple_of(2)));
+        proposals.iter().for_each(|(group, configuration)| self.observe_proposal(node, *group, configuration));
+        event
+    }
+}
+
+const RENEWAL_US: u64 = 50_000;
+/// The age at which the next tick replaces a status.
+const STATUS_INTERVAL_US: u64 = 900_000;
