@@ -215,7 +215,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot serve requests"
           description: >-
-            The node is still starting, or some group has no reachable leader that can commit. /readyz gives the
+            The node is still starting, or cannot reach a leader of group 0 that can commit. /readyz gives the
             reason. Run `millrace cluster status` to find stopped nodes and broken links.
 
       - alert: MillracePeerDisconnected
@@ -227,15 +227,18 @@ groups:
           description: >-
             The peer is down, or the link is broken in this direction. The server log has the connection error.
 
-      - alert: MillraceUnderReplicated
-        expr: max by (job, instance) (millrace_shard_replicas_unreachable{job="millrace"}) > 0
+      # MillraceUnderReplicated covers this too, but only once the cluster has a controller.
+      - alert: MillraceReplicaUnreachable
+        expr: >-
+          max by (job, instance) (millrace_shard_replicas_unreachable{job="millrace"}) > 0
+          unless on (job) millrace_controller_active{job="millrace"} == 1
         for: 10m
         labels: {severity: critical}
         annotations:
           summary: "Groups led by {{ $labels.instance }} have an unreachable replica"
           description: >-
-            The cluster tolerates one failure less than it should. Restart the missing node, or replace it as described
-            in docs/guides/replace-a-node.md.
+            The groups tolerate one failure less than they should, and no controller can repair them. Start the missing
+            node. If an upgrade is in progress, finish it.
 
       - alert: MillraceReplicaLagging
         expr: >-
@@ -256,8 +259,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot vote in {{ $value }} groups"
           description: >-
-            The node is new or has lost data, and has not caught up yet. It does not count towards a quorum of these
-            groups. Check its log for snapshots that fail.
+            The node has lost data, and these replicas have not been replaced yet. They do not count towards a quorum.
+            Check `millrace cluster status` for moves, and the node's log for snapshots that fail.
 
       - alert: MillraceLeadershipUnstable
         expr: sum by (job, instance) (increase(millrace_shard_leaders_changed_total{job="millrace"}[10m])) > 20
@@ -287,6 +290,90 @@ groups:
           description: >-
             The cluster uses the time that most nodes agree on. Repair time synchronisation before a second clock
             drifts.
+
+  # Only the controller's node exports the metrics of the cluster, so these rules drop the `instance` label.
+  - name: millrace-placement
+    rules:
+      - alert: MillraceNoController
+        expr: max by (job) (millrace_controller_active{job="millrace"}) == 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster has no controller"
+          description: >-
+            Nothing is repaired or moved, and the other placement alerts cannot fire. Either group 0 has no quorum, or
+            a node still runs version 0.4.0. See "Respond to a placement alert" in docs/guides/monitor.md.
+
+      - alert: MillraceQuorumLost
+        expr: max by (job) (millrace_cluster_groups_without_quorum{job="millrace"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} groups have no quorum"
+          description: >-
+            The streams of these groups are unavailable. Start the nodes that are down. If they are lost for good, see
+            "Respond to a placement alert" in docs/guides/monitor.md.
+
+      # A repair starts after ten minutes by default. This rule leaves it another twenty.
+      - alert: MillraceUnderReplicated
+        expr: max by (job) (millrace_cluster_groups_under_replicated{job="millrace"}) > 0
+        for: 30m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} groups have too few in-sync replicas"
+          description: >-
+            These groups tolerate fewer failures than they should. `millrace cluster status` shows the repairs, or the
+            reason why they wait. See "Respond to a placement alert" in docs/guides/monitor.md.
+
+      - alert: MillraceRepairsSuspended
+        expr: max by (job) (millrace_cluster_repairs_suspended{job="millrace"}) > 0
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "A zone or a third of the nodes is down"
+          description: >-
+            The controller rebuilds no replicas, because they could fill the other nodes. Bring the nodes back, or
+            replace them. See "Respond to a placement alert" in docs/guides/monitor.md.
+
+      - alert: MillraceNodeDown
+        expr: max by (job, zone) (millrace_cluster_nodes{job="millrace",state="down"}) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} nodes are down in zone '{{ $labels.zone }}'"
+          description: >-
+            The cluster has less capacity, even if the replicas have been rebuilt. Start the nodes, or remove them with
+            `millrace cluster remove`. See docs/guides/replace-a-node.md.
+
+      - alert: MillraceMovesBlocked
+        expr: max by (job) (millrace_cluster_moves_blocked{job="millrace"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "No node can take a replica of {{ $value }} groups"
+          description: >-
+            A repair or a removal cannot continue, because the other nodes are full, down, or have a replica already.
+            Add a node, or free disk space. See "Respond to a placement alert" in docs/guides/monitor.md.
+
+      - alert: MillraceMoveSlow
+        expr: max by (job) (millrace_cluster_move_oldest_seconds{job="millrace"}) > 6 * 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A move has been running for {{ $value | humanizeDuration }}"
+          description: >-
+            Check its progress with `millrace cluster status`. The group may be written faster than the rate limit of
+            moves allows it to be copied. See "Respond to a placement alert" in docs/guides/monitor.md.
+
+      - alert: MillraceZonesUneven
+        expr: max by (job) (millrace_cluster_groups_zone_violations{job="millrace"}) > 0
+        for: 6h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} groups have too many replicas in one zone"
+          description: >-
+            The loss of that zone could cost these groups their quorum. Give each zone the same capacity. See "Respond
+            to a placement alert" in docs/guides/monitor.md.
 
   - name: millrace-tier
     rules:

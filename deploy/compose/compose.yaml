@@ -43,6 +43,7 @@ services:
     <<: *node
     environment:
       <<: *environment
+      MILLRACE_PEER_ADVERTISE: node-1:7070
       MILLRACE_ZONE: zone-1
       MILLRACE_KAFKA_ADVERTISE: 127.0.0.1:9092
     ports: ["127.0.0.1:8080:8080", "127.0.0.1:9092:9092"]
@@ -52,6 +53,7 @@ services:
     <<: *node
     environment:
       <<: *environment
+      MILLRACE_PEER_ADVERTISE: node-2:7070
       MILLRACE_ZONE: zone-2
       MILLRACE_KAFKA_ADVERTISE: 127.0.0.1:9093
     ports: ["127.0.0.1:8081:8080", "127.0.0.1:9093:9092"]
@@ -61,6 +63,7 @@ services:
     <<: *node
     environment:
       <<: *environment
+      MILLRACE_PEER_ADVERTISE: node-3:7070
       MILLRACE_ZONE: zone-3
       MILLRACE_KAFKA_ADVERTISE: 127.0.0.1:9094
     ports: ["127.0.0.1:8082:8080", "127.0.0.1:9094:9092"]

@@ -1,7 +1,12 @@
 # Values of the Millrace chart. See docs/guides/kubernetes.md.
 
-# Number of nodes: 1 or 3. A single node can grow to three later, but three nodes cannot shrink to one.
+# Number of nodes: 1 for a single server, or at least 3 for a cluster. A cluster cannot shrink below 3. After
+# `kubectl scale`, an upgrade keeps the current number unless this value changes.
 replicas: 3
+
+# Seconds in which a surplus pod must move its replicas to other nodes before Kubernetes kills it. This is the
+# termination grace period of the pods, but any other stop takes only seconds.
+scaleDownSecondsMax: 21600
 
 image:
   repository: millrace
@@ -49,7 +54,8 @@ kafka:
   # $(POD_NAME).kafka.example.org:9092. The default works only inside Kubernetes: the pod's IP address, or its DNS name
   # with TLS or IPv6.
   advertise: ""
-  # One Service for each pod, named like the pod, for clients outside Kubernetes.
+  # One Service for each pod, named like the pod, for clients outside Kubernetes. Only Helm creates them, so add nodes
+  # with `replicas`, not with `kubectl scale`.
   podServices:
     enabled: false
     type: LoadBalancer

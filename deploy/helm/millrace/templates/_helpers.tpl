@@ -16,6 +16,15 @@ app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end }}
 
+{{/* The number of pods. If the value has not changed, an upgrade keeps the result of `kubectl scale`. */}}
+{{- define "millrace.replicas" -}}
+{{- $current := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "millrace.name" .) -}}
+{{- $wanted := int .Values.replicas -}}
+{{- $scaled := int (dig "spec" "replicas" 0 $current) -}}
+{{- $isUnchanged := eq $wanted (int (dig "metadata" "annotations" "millrace/replicas-value" 0 $current)) -}}
+{{- ternary $scaled $wanted (and $isUnchanged (ge $wanted 3) (ge $scaled 3)) -}}
+{{- end }}
+
 {{- define "millrace.image" -}}
 image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
@@ -24,8 +33,7 @@ securityContext: {{ toJson .Values.securityContext }}
 
 {{/* The fields that the pods of the nodes and of the upgrade check share. */}}
 {{- define "millrace.pod" -}}
-automountServiceAccountToken: false
-{{- /* Otherwise, a Service named millrace-... would set variables that look like settings. */}}
+{{- /* Otherwise, a Service named millrace-... would set variables that look like settings. */ -}}
 enableServiceLinks: false
 securityContext: {{ toJson .Values.podSecurityContext }}
 imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
@@ -80,11 +88,13 @@ priorityClassName: {{ . | quote }}
   {{- $_ = set $flags "kafka-advertise" $advertise -}}
 {{- end -}}
 {{- if gt (int .Values.replicas) 1 -}}
+  {{- /* The list does not depend on the number of pods, so that scaling restarts none of them. */ -}}
   {{- $peers := list -}}
-  {{- range until (int .Values.replicas) -}}
+  {{- range until 3 -}}
     {{- $peers = append $peers (printf "%s-%d.%s:7070" (include "millrace.name" $) . $domain) -}}
   {{- end -}}
   {{- $_ = set $flags "peer-listen" (printf "%s:7070" $bind) -}}
+  {{- $_ = set $flags "peer-advertise" (printf "$(POD_NAME).%s:7070" $domain) -}}
   {{- $_ = set $flags "join" (join "," $peers) -}}
 {{- end -}}
 {{- range $name, $value := .Values.settings -}}
@@ -145,10 +155,13 @@ envFrom:
 
 {{/* Rejects values that would produce a broken or unsafe release. */}}
 {{- define "millrace.validate" -}}
-{{- range list "data" "listen" "peer-listen" "kafka-listen" "kafka-advertise" "join" "root-token" -}}
+{{- range list "data" "listen" "peer-listen" "peer-advertise" "kafka-listen" "kafka-advertise" "join" "root-token" -}}
   {{- if hasKey $.Values.settings . -}}
     {{- fail (printf "settings.%s is managed by the chart: remove it, and see values.yaml for alternatives" .) -}}
   {{- end -}}
+{{- end -}}
+{{- if hasKey .Values.settings "replication-factor" -}}
+  {{- fail "settings.replication-factor is not supported: run `millrace cluster set replication-factor` in a pod" -}}
 {{- end -}}
 {{- if hasKey .Values.settings "tls-client-ca" -}}
   {{- fail "settings.tls-client-ca is not supported, because Kubernetes probes have no client certificate" -}}
@@ -162,7 +175,7 @@ envFrom:
   {{- fail "/metrics needs a token: set serviceMonitor.tokenSecret, or settings.metrics-no-auth=true" -}}
 {{- end -}}
 {{- $current := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "millrace.name" .) -}}
-{{- if and $current (not $isCluster) (gt (int $current.spec.replicas) 1) -}}
-  {{- fail "replicas cannot go from 3 to 1, because one node of a cluster has no quorum" -}}
+{{- if and $current (not $isCluster) (contains "--peer-listen" (toJson $current.spec.template)) -}}
+  {{- fail "replicas cannot go back to 1, because one node of a cluster has no quorum" -}}
 {{- end -}}
 {{- end }}

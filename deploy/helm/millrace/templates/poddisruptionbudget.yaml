@@ -6,6 +6,7 @@ metadata:
   name: {{ include "millrace.name" . }}
   labels: {{- include "millrace.labels" . | nindent 4 }}
 spec:
+  # However large the cluster is, two nodes may be the quorum of a group.
   maxUnavailable: 1
   selector:
     matchLabels: {{- include "millrace.selector" . | nindent 6 }}

@@ -7,7 +7,12 @@ metadata:
   annotations: {{ toJson .Values.service.annotations }}
 spec:
   type: {{ .Values.service.type }}
-  selector: {{- include "millrace.selector" . | nindent 4 }}
+  selector:
+    {{- include "millrace.selector" . | nindent 4 }}
+    {{- if eq (int .Values.replicas) 1 }}
+    # After `kubectl scale`, the other pods of a single server would be separate servers without its data.
+    statefulset.kubernetes.io/pod-name: {{ $name }}-0
+    {{- end }}
   ports: {{- include "millrace.clientPorts" . | nindent 4 }}
 ---
 apiVersion: v1
@@ -26,7 +31,7 @@ spec:
     {{- include "millrace.clientPorts" . | nindent 4 }}
     - {name: peer, port: 7070, targetPort: peer, appProtocol: tcp}
 {{- if and .Values.kafka.enabled .Values.kafka.podServices.enabled }}
-{{- range until (int .Values.replicas) }}
+{{- range until (int (include "millrace.replicas" .)) }}
 {{- $pod := printf "%s-%d" $name . }}
 ---
 apiVersion: v1

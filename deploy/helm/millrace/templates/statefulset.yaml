@@ -2,18 +2,23 @@
 {{- $name := include "millrace.name" . -}}
 {{- $scheme := include "millrace.scheme" . | upper -}}
 {{- $selector := include "millrace.selector" . | fromYaml | toJson -}}
+{{- $isCluster := gt (int .Values.replicas) 1 -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
   labels: {{- include "millrace.labels" . | nindent 4 }}
+  annotations:
+    millrace/replicas-value: {{ int .Values.replicas | quote }}
 spec:
-  replicas: {{ .Values.replicas }}
+  replicas: {{ include "millrace.replicas" . }}
   serviceName: {{ $name }}-headless
   # No node is ready without a quorum, so the pods must start together. Updates still replace one pod at a time.
   podManagementPolicy: Parallel
   # Gives leadership and clients time to return to a restarted node before the next one stops.
   minReadySeconds: 10
+  # A surplus pod that is killed before it is empty may have replicas that a group needs for its quorum.
+  persistentVolumeClaimRetentionPolicy: {whenScaled: Retain, whenDeleted: Retain}
   selector:
     matchLabels: {{ $selector }}
   template:
@@ -23,9 +28,11 @@ spec:
     spec:
       {{- include "millrace.pod" . | nindent 6 }}
       serviceAccountName: {{ $name }}
-      # A graceful shutdown takes 20 s if clients do not disconnect.
-      terminationGracePeriodSeconds: 60
-      {{- if gt (int .Values.replicas) 1 }}
+      # The preStop hook of a cluster reads the scale of this StatefulSet.
+      automountServiceAccountToken: {{ $isCluster }}
+      # A graceful shutdown takes 20 s if clients do not disconnect. A surplus pod first moves its replicas.
+      terminationGracePeriodSeconds: {{ ternary (int (.Values.scaleDownSecondsMax | default 21600)) 60 $isCluster }}
+      {{- if $isCluster }}
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
@@ -74,9 +81,16 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
+            # A process that hangs must not get the long grace period of the pod.
+            terminationGracePeriodSeconds: 60
           lifecycle:
             # The Service needs a moment to stop sending new connections to a terminating pod.
+            {{- if $isCluster }}
+            # After scaling down, a surplus pod then leaves the cluster, and waits until it has no replicas.
+            preStop: {exec: {command: [sh, -c, "sleep 3; exec millrace cluster leave --if-scaled-down"]}}
+            {{- else }}
             preStop: {exec: {command: [sleep, "3"]}}
+            {{- end }}
           resources: {{ toJson .Values.resources }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/millrace}

@@ -32,6 +32,7 @@ spec:
   template:
     spec:
       {{- include "millrace.pod" $ | nindent 6 }}
+      automountServiceAccountToken: false
       restartPolicy: Never
       containers:
         - name: check
