@@ -27,11 +27,15 @@ class Acknowledged:
 
     def __init__(self, node, configs):
         self.basin = raw_http.unique("acknowledged")
-        self.records = {name: {} for name in configs}
+        self.records = {}
         self._numbers = itertools.count()
         self._create(raw_http.Account(node.target), "/basins", {"basin": self.basin})
         for name, config in configs.items():
-            self._create(raw_http.Basin(node.target, self.basin), "/streams", {"stream": name, "config": config})
+            self.create(node, name, config)
+
+    def create(self, node, name, config=None):
+        self._create(raw_http.Basin(node.target, self.basin), "/streams", {"stream": name, "config": config or {}})
+        self.records[name] = {}
 
     @staticmethod
     def _create(client, path, value):

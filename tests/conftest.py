@@ -3,6 +3,9 @@
 `S2_TARGET=http://host:port` selects a running server. Otherwise a `millrace` is started for the run (`MILLRACE_BIN`,
 `MILLRACE_DRIVER`). `S2_TARGET_KIND=peer` declares that the server is another S2 implementation. Tests marked
 `millrace_only` are then skipped, because they check guarantees beyond the S2 API.
+
+`--without-replicas` runs only the tests of that shared server, and makes it a cluster node that has no replica of any
+data.
 """
 
 import asyncio
@@ -20,6 +23,7 @@ sys.path[:0] = [str(HERE), str(HERE / "crash")]
 import markers  # noqa: E402
 import millrace_process  # noqa: E402
 import raw_http  # noqa: E402
+from millrace_cluster import Cluster  # noqa: E402
 
 TEST_SECONDS_MAX = 90
 LOG_BYTES_SHOWN = 2500
@@ -27,6 +31,7 @@ LOG_BYTES_SHOWN = 2500
 
 def pytest_addoption(parser):
     parser.addoption("--full", action="store_true", help="also run the tests marked `full`, and run more rounds")
+    parser.addoption("--without-replicas", action="store_true", help="test the API through a node without replicas")
     parser.addoption("--apache-kafka", action="store_true", help="run the Kafka applications on Apache Kafka")
     parser.addoption("--kubernetes-image", help="test this REPOSITORY:TAG on the cluster that KUBECONFIG names")
     parser.addoption("--seed", type=int, default=1, help="seed of the randomised tests")
@@ -35,9 +40,13 @@ def pytest_addoption(parser):
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
-    if not config.getoption("full"):
-        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("full")])
-        items[:] = [item for item in items if not item.get_closest_marker("full")]
+    def is_selected(item):
+        if config.getoption("without_replicas") and "target" not in item.fixturenames:
+            return False
+        return config.getoption("full") or not item.get_closest_marker("full")
+
+    config.hook.pytest_deselected(items=[item for item in items if not is_selected(item)])
+    items[:] = filter(is_selected, items)
     for item in items:
         if os.environ.get("S2_TARGET_KIND") == "peer" and item.get_closest_marker("millrace_only"):
             item.add_marker(pytest.mark.skip(reason="holds only for Millrace"))
@@ -98,14 +107,20 @@ def rounds(pytestconfig):
 
 
 @pytest.fixture(scope="session")
-def target(driver, tmp_path_factory):
+def target(pytestconfig, driver, tmp_path_factory):
     named = os.environ.get("S2_TARGET")
     if named:
         yield named.rstrip("/")
         return
     with tempfile.TemporaryDirectory(dir=tmp_path_factory.getbasetemp()) as folder:
-        with millrace_process.Millrace(pathlib.Path(folder) / "data", driver) as server:
-            yield server.target
+        if not pytestconfig.getoption("without_replicas"):
+            with millrace_process.Millrace(pathlib.Path(folder) / "data", driver) as server:
+                yield server.target
+            return
+        with Cluster(folder, driver, ["--segment-bytes", "16MiB", "--log-bytes-max", "2GiB"]) as cluster:
+            gateway = cluster.add_node_without_replicas()
+            yield gateway.target
+            assert not cluster.member(gateway)["replicas"]
 
 
 @pytest.fixture(scope="session")

@@ -1,5 +1,6 @@
 """Runs a cluster of real `millrace` processes on free loopback ports, and injects faults into its nodes."""
 
+import collections
 import contextlib
 import json
 import os
@@ -13,33 +14,48 @@ import millrace_process
 from millrace_process import Millrace, wait_until
 
 READY_SECONDS_MAX = 30
+MOVE_SECONDS_MAX = 300
+# Longer than the controller needs to plan the next move.
+PLANNING_SECONDS = 2
 
 
 class Cluster:
-    """A set of nodes with data directories in `folder`. Peer connections are plaintext unless `encrypt` is set."""
+    """A set of nodes with data directories in `folder`. Peer connections are plaintext unless `encrypt` is set.
+
+    With `zones`, the nodes take turns in that many zones.
+    """
 
     # The number of data groups with which `start` creates the cluster, or 0 for the server's default. Nodes that join
     # later adopt it.
     groups_count = 30
 
-    def __init__(self, folder, driver="auto", arguments=(), nodes=3, encrypt=False):
+    def __init__(self, folder, driver="auto", arguments=(), nodes=3, encrypt=False, zones=0):
         self.init_flags = ["--encrypt"] if encrypt else []
         # Flags with which `millrace cluster` commands present a client certificate.
         self.certificate_flags = []
         self.folder = pathlib.Path(folder)
-        self.driver, self.arguments = driver, arguments
+        self.driver, self.arguments, self.zones = driver, arguments, zones
+        # Every node that was created, so that none outlives the test.
+        self.created = []
         self.nodes = [self.node(number) for number in range(1, nodes + 1)]
 
-    def node(self, number):
+    def node(self, number, zone=None):
         """Returns a new node with its own data directory. The node is not started."""
         # Use an address that is never the source of outgoing connections, which could otherwise take the port.
         host = f"127.0.0.{10 + number}"
         peer = f"{host}:{millrace_process.free_port()}"
-        node = Millrace(self.folder / f"node-{number}", self.driver, ["--peer-listen", peer, *self.arguments])
-        node.host, node.peer = host, peer
-        # The client address stays the same across restarts.
-        node.port = millrace_process.free_port()
+        zone = zone or (f"zone-{(number - 1) % self.zones + 1}" if self.zones else None)
+        arguments = ["--peer-listen", peer, *(["--zone", zone] if zone else []), *self.arguments]
+        node = self.new_server(f"node-{number}", host, arguments)
+        node.number, node.peer, node.zone = number, peer, zone
+        self.created.append(node)
         return node
+
+    def new_server(self, name, host, arguments):
+        server = Millrace(self.folder / name, self.driver, arguments)
+        # The client address stays the same across restarts.
+        server.host, server.port = host, millrace_process.free_port()
+        return server
 
     def start(self):
         """Starts all nodes, bootstraps the cluster and waits until every node knows a leader for every group."""
@@ -55,25 +71,92 @@ class Cluster:
         return self.wait()
 
     def spawn_new(self, node):
-        """Starts a node and returns once it is waiting to join a cluster."""
+        """Starts a node. Returns once it waits to join a cluster, or serves because it has data."""
+        count = lambda: node.log().count("waiting on") + node.banners_count()
+        count_before, deadline = count(), time.monotonic() + READY_SECONDS_MAX
         node.spawn()
-        deadline = time.monotonic() + READY_SECONDS_MAX
-        while "waiting on" not in node.log_end():
+        while count() == count_before:
             self.sleep_and_check(deadline)
 
+    def start_standalone(self, node):
+        """Starts a node as a single server, without its peer address. Its next start has that address again."""
+        arguments = node.arguments
+        at = arguments.index("--peer-listen")
+        node.arguments = arguments[:at] + arguments[at + 2 :]
+        try:
+            return node.start()
+        finally:
+            node.arguments = arguments
+
+    def join(self, *nodes):
+        """Starts new nodes with `--join`, and returns them once they serve clients. They may have no replicas yet."""
+        seeds = ",".join(node.peer for node in self.nodes if node.alive())
+        for node in nodes:
+            node.arguments += ["--join", seeds, "--peer-advertise", node.peer]
+            node.spawn()
+        self.nodes += nodes
+        self.wait(nodes)
+        return nodes
+
+    def grow(self, count):
+        """Like `join`, for that many nodes with the next numbers."""
+        first = max(node.number for node in self.created) + 1
+        return self.join(*(self.node(number) for number in range(first, first + count)))
+
+    def add_node_without_replicas(self):
+        """Pauses balancing, and returns a new node. With four nodes, it does not vote in group 0 either."""
+        self.manage("balance", "pause")
+        return self.grow(1)[0]
+
+    def remove(self, *nodes):
+        """Removes nodes, and waits until they are no longer members and have exited."""
+        self.manage("remove", *(node.peer for node in nodes))
+        self.forget(*nodes)
+
+    def forget(self, *nodes):
+        """Waits until the running ones of these removed nodes have exited cleanly."""
+        self.nodes = [node for node in self.nodes if node not in nodes]
+        for node in nodes:
+            assert node.process.wait(MOVE_SECONDS_MAX) in (0, -signal.SIGKILL), node.log_end()
+
+    def replace(self, lost, number):
+        """Replaces the killed node `lost` with an empty node in its zone, and returns that node."""
+        (successor,) = self.join(self.node(number, lost.zone))
+        self.remove(lost)
+        self.wait_until_healthy()
+        return successor
+
     def command(self, *arguments):
+        """Runs `millrace cluster` with the binary of the first node, which may be that of the previous release."""
         return subprocess.run(
-            [millrace_process.binary(), "cluster", *arguments, *self.certificate_flags],
+            [self.nodes[0].binary or millrace_process.binary(), "cluster", *arguments, *self.certificate_flags],
+            stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            timeout=120,
+            timeout=MOVE_SECONDS_MAX,
             check=False,
         )
 
+    def try_manage(self, command, *arguments):
+        """Runs a command that needs the controller, with the data directory of a running node."""
+        wait_until(lambda: self.placement()["has_controller"], "the cluster has a controller", 60, 0.2)
+        return self.command(command, "--data", next(filter(Millrace.alive, self.nodes)).data, *map(str, arguments))
+
+    def manage(self, *arguments):
+        """Like `try_manage`, for a command that must succeed. Returns its JSON output."""
+        result = self.try_manage(*arguments, "--json")
+        assert result.returncode == 0, result
+        return json.loads(result.stdout)
+
+    def refusal(self, *arguments):
+        """Like `try_manage`, for a command that must fail. Returns its error message."""
+        result = self.try_manage(*arguments)
+        assert result.returncode == 2, result
+        return result.stderr
+
     def move_leader(self, stream, node, seconds=90):
         """Pins the group of `stream`, which is given as BASIN/STREAM, to `node`. Client locality does not move it."""
-        group = self.status("--stream", stream)["groups"][0]["group"]
-        move = ("move-leader", "--data", node.data, str(group), node.peer)
+        move = ("move-leader", "--data", node.data, str(self.group_of(stream)), node.peer)
         wait_until(lambda: self.command(*move).returncode == 0 and self.leads(node, stream), "a transfer", seconds, 0.3)
 
     def move_all_leaders_to(self, node):
@@ -91,9 +174,44 @@ class Cluster:
                 return json.loads(result.stdout)
         return {"summary": "no node responded", "nodes": []}
 
+    def placement(self):
+        return wait_until(lambda: self.status().get("placement"), "a node reports the placement")
+
+    def member(self, node):
+        """Returns the entry of `node` in the status. It fails unless exactly one member has that address."""
+        (member,) = [each for each in self.status()["nodes"] if each["address"] == node.peer]
+        return member
+
+    def group_of(self, stream):
+        """Returns the group of `stream`, which is given as BASIN/STREAM."""
+        return self.status("--stream", stream)["groups"][0]["group"]
+
+    def data_groups(self):
+        """Returns the data groups of which each node has a replica."""
+        replicas = {each["address"]: set(each["replicas"]) - {0} for each in self.status()["nodes"]}
+        return {node: replicas.get(node.peer, set()) for node in self.nodes}
+
     def is_healthy(self):
-        """Returns whether `cluster status` reports a healthy cluster without any reservation."""
+        """Returns whether `cluster status` reports a healthy cluster without any reservation, and without moves."""
         return re.fullmatch(r"HEALTHY: all \d+ nodes are up and in sync", self.status()["summary"]) is not None
+
+    def wait_until_healthy(self):
+        wait_until(self.is_healthy, "a healthy cluster", 120, 0.3)
+
+    def wait_until_settled(self, interval=0.3):
+        """Waits until the cluster is healthy, every node has a fair part of its zone's replicas, and none moves."""
+
+        def is_settled():
+            before, zones = self.data_groups(), collections.defaultdict(list)
+            for node, groups in before.items():
+                zones[node.zone].append(len(groups))
+            if any(2 * min(counts) < max(counts) for counts in zones.values()) or not self.is_healthy():
+                return False
+            time.sleep(PLANNING_SECONDS)
+            return self.is_healthy() and self.data_groups() == before
+
+        wait_until(is_settled, "the replicas are balanced", MOVE_SECONDS_MAX, interval)
+        return self
 
     def leads(self, node, stream):
         """Returns whether `node` leads the group of `stream`, which is given as BASIN/STREAM."""
@@ -103,16 +221,19 @@ class Cluster:
         )
 
     def wait(self, nodes=None):
-        """Waits until the given nodes, or all nodes, are ready."""
+        """Waits until the given nodes, or all nodes, are ready, and have caught up with the leaders of their groups."""
         deadline = time.monotonic() + READY_SECONDS_MAX
         for node in nodes or self.nodes:
-            while not self.ready(node):
+            while not (self.ready(node) and self.passes(node, "/caughtupz?scope=node")):
                 self.sleep_and_check(deadline)
         return self
 
     def ready(self, node):
+        return self.passes(node, "/readyz")
+
+    def passes(self, node, check):
         try:
-            return millrace_process.raw_http.request(node.target, "GET", "/readyz", timeout=5).status == 200
+            return millrace_process.raw_http.request(node.target, "GET", check, timeout=5).status == 200
         except (OSError, millrace_process.raw_http.http.client.HTTPException):
             return False
 
@@ -134,11 +255,11 @@ class Cluster:
         return switch
 
     @contextlib.contextmanager
-    def balancer(self):
-        """Runs a load balancer that prefers the nodes in order, and yields its URL."""
+    def balancer(self, nodes=None):
+        """Runs a load balancer that prefers the given nodes, or all nodes, in order. Yields its URL."""
         listen = f"127.0.0.10:{millrace_process.free_port()}"
-        nodes = [f"{node.host}:{node.port}" for node in self.nodes]
-        command = [millrace_process.binary(), "cluster", "dev", "balancer", listen, *nodes]
+        backends = [f"{node.host}:{node.port}" for node in nodes or self.nodes]
+        command = [millrace_process.binary(), "cluster", "dev", "balancer", listen, *backends]
         with subprocess.Popen(command, stdout=subprocess.PIPE) as balancer:
             try:
                 assert balancer.stdout.readline().startswith(b"listening")
@@ -160,6 +281,6 @@ class Cluster:
             raise
 
     def __exit__(self, *_):
-        for node in self.nodes:
+        for node in self.created:
             if node.process is not None:
                 node.kill()

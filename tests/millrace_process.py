@@ -215,6 +215,9 @@ class Millrace:
         assert values, f"no metric {name}"
         return sum(map(float, values))
 
+    def log(self):
+        return self.log_path.read_text("utf-8", "replace") if self.log_path.exists() else ""
+
     def log_end(self, bytes_max=4000):
         try:
             return self.log_path.read_bytes()[-bytes_max:].decode("utf-8", "replace")

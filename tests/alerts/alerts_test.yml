@@ -207,7 +207,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="MillraceNotReady", instance="unready"}', value: 1}
           - {labels: '{alertname="MillracePeerDisconnected", instance="cut"}', value: 1}
-          - {labels: '{alertname="MillraceUnderReplicated", instance="degraded"}', value: 1}
+          - {labels: '{alertname="MillraceReplicaUnreachable", instance="degraded"}', value: 1}
           - {labels: '{alertname="MillraceReplicaLagging", instance="slow"}', value: 1}
           - {labels: '{alertname="MillraceReplicaLagging", instance="behind"}', value: 1}
           - {labels: '{alertname="MillraceNodeNotVoting", instance="new"}', value: 1}
@@ -223,6 +223,80 @@ tests:
           - {labels: '{alertname="MillraceCertificateExpiring", instance="expiring"}', value: 1}
           - {labels: '{alertname="MillraceCertificateExpired", instance="expired"}', value: 1}
           - {labels: '{alertname="MillraceCertificateReloadFailed", instance="reload"}', value: 1}
+
+  - name: a node that is repaired and removed in time raises no alert, even if the controller moves
+    interval: 1m
+    input_series:
+      - series: 'millrace_controller_active{job="millrace",instance="a"}'
+        values: "1x15 0x45"
+      - series: 'millrace_controller_active{job="millrace",instance="b"}'
+        values: "0x16 1x44"
+      - series: 'millrace_shard_replicas_unreachable{job="millrace",instance="a",shard="0"}'
+        values: "0x4 9x20 0x35"
+      - series: 'millrace_cluster_groups_under_replicated{job="millrace",instance="a"}'
+        values: "0x4 40x10 stale"
+      - series: 'millrace_cluster_groups_under_replicated{job="millrace",instance="b"}'
+        values: "_x17 20x8 0x35"
+      - series: 'millrace_cluster_nodes{job="millrace",instance="b",zone="z",state="down"}'
+        values: "_x17 1x20 0x23"
+      - series: 'millrace_cluster_nodes{job="millrace",instance="b",zone="z",state="up"}'
+        values: "_x17 2x44"
+      - series: 'millrace_cluster_move_oldest_seconds{job="millrace",instance="b"}'
+        values: "_x17 0+60x8 0x35"
+    promql_expr_test:
+      - expr: 'count(count_over_time(ALERTS{alertstate="firing"}[60m])) or vector(0)'
+        eval_time: 60m
+        exp_samples: [{labels: "{}", value: 0}]
+
+  - name: each lasting placement fault raises its own alert, across a change of the controller
+    interval: 1m
+    input_series:
+      - series: 'millrace_controller_active{job="millrace",instance="a"}'
+        values: "1x390 0x10"
+      - series: 'millrace_controller_active{job="millrace",instance="b"}'
+        values: "0x390 1x10"
+      - series: 'millrace_shard_replicas_unreachable{job="millrace",instance="a",shard="0"}'
+        values: "9x400"
+      - series: 'millrace_cluster_groups_under_replicated{job="millrace",instance="a"}'
+        values: "40x390 stale"
+      - series: 'millrace_cluster_groups_under_replicated{job="millrace",instance="b"}'
+        values: "_x391 40x10"
+      - series: 'millrace_cluster_groups_without_quorum{job="millrace",instance="a"}'
+        values: "1x400"
+      - series: 'millrace_cluster_groups_zone_violations{job="millrace",instance="a"}'
+        values: "1x400"
+      - series: 'millrace_cluster_repairs_suspended{job="millrace",instance="a"}'
+        values: "1x400"
+      - series: 'millrace_cluster_moves_blocked{job="millrace",instance="a"}'
+        values: "1x400"
+      - series: 'millrace_cluster_nodes{job="millrace",instance="a",zone="z",state="down"}'
+        values: "3x400"
+      - series: 'millrace_cluster_move_oldest_seconds{job="millrace",instance="a"}'
+        values: "0+60x400"
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 395m
+        exp_samples:
+          - {labels: '{alertname="MillraceQuorumLost"}', value: 1}
+          - {labels: '{alertname="MillraceUnderReplicated"}', value: 1}
+          - {labels: '{alertname="MillraceRepairsSuspended"}', value: 1}
+          - {labels: '{alertname="MillraceNodeDown"}', value: 1}
+          - {labels: '{alertname="MillraceMovesBlocked"}', value: 1}
+          - {labels: '{alertname="MillraceMoveSlow"}', value: 1}
+          - {labels: '{alertname="MillraceZonesUneven"}', value: 1}
+
+  - name: a cluster without a controller raises an alert
+    interval: 1m
+    input_series:
+      - series: 'millrace_controller_active{job="millrace",instance="a"}'
+        values: "0x60"
+      - series: 'millrace_controller_active{job="millrace",instance="b"}'
+        values: "0x60"
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 35m
+        exp_samples:
+          - {labels: '{alertname="MillraceNoController"}', value: 1}
 
   - name: only a consumer group that has members and keeps falling behind raises an alert
     interval: 1m

@@ -116,8 +116,6 @@ class TestRust:
             published_suite(server.target, "reconfigure_stream_storage_class_express")
 
     @pytest.mark.millrace_only
-    def test_published_suite_through_a_node_that_leads_no_group(self, published_suite, tmp_path, driver):
+    def test_published_suite_through_a_node_without_replicas(self, published_suite, tmp_path, driver):
         with Cluster(tmp_path, driver, ["--segment-bytes", "16MiB"]) as cluster:
-            node = cluster.nodes[0]
-            cluster.command("drain", "--data", node.data, node.peer).check_returncode()
-            published_suite(node.target)
+            published_suite(cluster.add_node_without_replicas().target)

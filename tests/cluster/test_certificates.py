@@ -136,25 +136,10 @@ def test_node_with_an_expired_certificate_is_not_considered_lost(tmp_path):
         assert b"peer-cert has expired" in raw_http.request(expired.target, "GET", "/health").body
         wait_until(lambda: "open connections could not be re-established" in first.log_end(), seconds=20)
 
-        new = cluster.node(4)
-        cluster.nodes.append(new)
-        new.arguments += ca.issue(new.host)
-        cluster.spawn_new(new)
-        assert "may be running" in cluster.command("replace", "--data", first.data, expired.peer, new.peer).stderr
+        refused = cluster.command("recover", "--yes", "--data", first.data, expired.peer)
+        assert refused.returncode == 2 and "is running, so it is not lost" in refused.stderr, refused
         ca.issue(expired.host)
         wait_until(lambda: cluster.command("status", first.peer).returncode == 0, seconds=20)
-
-
-def test_node_with_corrupt_certificate_files_can_be_removed(tmp_path):
-    ca, cluster = CertificateAuthority(tmp_path, "ours"), Cluster(tmp_path, arguments=ARGUMENTS, nodes=5)
-    for node in cluster.nodes:
-        node.arguments += ca.issue(node.host)
-    with cluster:
-        first, *_, leaving = cluster.nodes
-        (tmp_path / f"{leaving.host}.pem").write_text("no certificate")
-        removed = cluster.command("remove", "--data", first.data, leaving.peer)
-        assert removed.returncode == 0 and "its 4 voters tolerate" in removed.stdout, removed
-        wait_until(lambda: not leaving.alive(), seconds=20)
 
 
 def test_command_is_not_sent_to_a_different_node_at_the_same_address(tmp_path):
@@ -176,7 +161,7 @@ def test_node_cannot_join_at_an_address_that_its_certificate_does_not_cover(tmp_
     ca, cluster = CertificateAuthority(tmp_path, "ours"), Cluster(tmp_path, arguments=ARGUMENTS)
     for node in cluster.nodes:
         node.arguments += ca.issue(node.host, subject_address="10.0.0.1")
-    with pytest.raises(RuntimeError, match="--peer-cert is not valid for that address"), cluster:
+    with pytest.raises(RuntimeError, match="--peer-cert is not valid for 127"), cluster:
         pass
 
 

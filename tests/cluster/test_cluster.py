@@ -207,7 +207,7 @@ def stop_each_under_load(cluster, client, names):
 
 
 def test_leader_crash_is_invisible_to_clients_of_other_nodes(cluster):
-    """The forwarding node resolves in-flight appends from its own log, or resends them to the next leader."""
+    """The forwarding node resolves in-flight appends with the next leader, or resends them to it."""
     first, *others = cluster.nodes
     client = basins(cluster)[0]
     client.create_basin(name=client.name)
@@ -251,10 +251,10 @@ def test_without_a_quorum_nothing_is_acknowledged_and_nothing_is_lost(cluster):
         503,
     ]
     drained = cluster.command("drain", "--data", cluster.nodes[0].data, cluster.nodes[0].peer)
-    assert drained.returncode == 2 and "the cluster already has no quorum" in drained.stderr, drained
+    assert drained.returncode == 2 and "already has no quorum" in drained.stderr, drained
     drained = cluster.command("drain", "--data", cluster.nodes[0].data, cluster.nodes[1].peer)
     assert drained.returncode == 2 and "is unreachable, so it leads no groups" in drained.stderr, drained
-    assert "an election needs a majority" in cluster.command("status", cluster.nodes[0].peer).stdout
+    assert "an election needs most of" in cluster.command("status", cluster.nodes[0].peer).stdout
     cluster.nodes[1].spawn()
     cluster.wait(cluster.nodes[:2])
     assert stream.read(seq_num=0).json()["records"][0]["body"] == "kept"
@@ -480,7 +480,9 @@ def test_status_and_metrics_report_the_replication_state_of_each_group(cluster):
     assert 0 < metric_sum("millrace_peer_round_trip_seconds") < 30
     third.kill()
     wait_until(lambda: replication_state() == [(2, 0, 0)] * 31, seconds=60)
-    group_table = cluster.command("status", "--groups", first.peer).stdout.split("in sync\n")[1].split("\n\n")[0]
+    group_table = (
+        cluster.command("status", "--groups", first.peer).stdout.split("in sync  replicas\n")[1].split("\n\n")[0]
+    )
     assert len(group_table.splitlines()) == 31
 
 
@@ -502,7 +504,6 @@ def test_nodes_with_different_tiers_are_rejected_or_reported(tmp_path):
             rejected = cluster.command("init", *peers)
             assert rejected.returncode == 2 and reported in rejected.stderr, rejected
             third.kill()
-            third.log_path.unlink()
         third.arguments = arguments
         cluster.spawn_new(third)
         assert cluster.command("init", *peers).returncode == 0

@@ -59,22 +59,15 @@ def test_init_refuses_nodes_with_different_groups(cluster):
 
 def test_a_new_node_adopts_the_groups_of_its_cluster_unless_its_setting_differs(cluster):
     cluster.groups_count = 6
-    lost = cluster.start().nodes.pop()
-    lost.kill()
-    successor = cluster.node(4)
-    cluster.nodes.append(successor)
-    replace = ("replace", "--data", cluster.nodes[0].data, lost.peer, successor.peer)
+    new = cluster.start().node(4)
+    new.environment["MILLRACE_GROUPS"] = "7"
+    cluster.spawn_new(new)
+    assert "--groups is 7, but the cluster has 6 groups" in cluster.refusal("add", new.peer)
+    new.kill()
 
-    successor.environment["MILLRACE_GROUPS"] = "7"
-    cluster.spawn_new(successor)
-    result = cluster.command(*replace)
-    assert result.returncode == 2 and "--groups is 7, but the cluster has 6 groups" in result.stderr, result
-    successor.kill()
-    successor.log_path.unlink()
-
-    del successor.environment["MILLRACE_GROUPS"]
-    cluster.spawn_new(successor)
-    result = cluster.command(*replace)
-    assert result.returncode == 0, result
-    cluster.wait()
-    assert recorded_groups(successor) == 6
+    del new.environment["MILLRACE_GROUPS"]
+    cluster.spawn_new(new)
+    for _ in range(2):
+        assert len(cluster.manage("add", new.peer)["nodes"]) == 4
+    cluster.wait([new])
+    assert recorded_groups(new) == 6

@@ -63,8 +63,7 @@ def test_node_with_a_corrupt_log_starts_and_recovers_from_its_peers(cluster):
             flip_bits(path, [offset])
             corrupted.spawn()
             wait_until_healthy(cluster)
-            assert "log is partly corrupt" in corrupted.log_end()
-            assert not (corrupted.data / "damaged").exists()
+            assert corrupted.log().count("log is partly corrupt") == attempt + 1
     # Stop each intact node in turn. The repaired node must hold every acknowledged record.
     for node in cluster.nodes[:2]:
         node.kill()

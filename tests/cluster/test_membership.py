@@ -1,4 +1,4 @@
-"""Interrupted membership commands, old backups, and new clusters on used tiers."""
+"""Nodes that must not join or vote: wrong secrets, foreign directories, old backups, and used tiers."""
 
 import base64
 import contextlib
@@ -18,7 +18,6 @@ from millrace_cluster import Cluster
 from millrace_process import free_port, wait_until
 
 ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "128MiB"]
-STREAMS = {f"s{number}": {} for number in range(8)}
 
 
 @pytest.fixture
@@ -27,10 +26,6 @@ def cluster(tmp_path, driver):
     cluster = Cluster(tmp_path, driver, ARGUMENTS)
     yield cluster
     cluster.__exit__()
-
-
-def log(node):
-    return node.log_end(1 << 24)
 
 
 def succeed(cluster, *arguments):
@@ -43,17 +38,6 @@ def fail(cluster, message, *arguments):
     assert result.returncode == 2 and message in result.stderr, result
 
 
-def wait_until_healthy(cluster):
-    wait_until(lambda: cluster.command("status", cluster.nodes[0].peer).returncode == 0, "a healthy cluster", 90, 0.3)
-
-
-def add_waiting_node(cluster, number):
-    node = cluster.node(number)
-    cluster.nodes.append(node)
-    cluster.spawn_new(node)
-    return node
-
-
 @contextlib.contextmanager
 def unwritable(node, name):
     """Makes every attempt of a node to replace the file `name` fail."""
@@ -63,97 +47,68 @@ def unwritable(node, name):
     obstacle.rmdir()
 
 
-@pytest.mark.full
-def test_two_interrupted_removals_do_not_fork_the_cluster(cluster):
-    a, b, c = cluster.start().nodes
-    d = add_waiting_node(cluster, 4)
-    succeed(cluster, "add", "--data", a.data, d.peer)
-    acknowledged = Acknowledged(a, STREAMS)
-    acknowledged.append_to_all(a)
-    with unwritable(b, "cluster.toml"):
-        fail(cluster, "cannot write the new membership", "remove", "--data", a.data, d.peer)
-    status_while_interrupted = cluster.command("status", b.peer).stdout
-    a.kill()
-    with unwritable(c, "cluster.toml"):
-        fail(cluster, "cannot write the new membership", "remove", "--data", b.data, a.peer)
-    b.kill()
-
-    # A and C would be a majority of (A, B, C), and B and D a majority of (B, C, D).
-    a.spawn()
-    b.spawn()
-    wait_until(lambda: all(cluster.command("status", node.peer).stdout for node in (a, b)), "both have restarted")
-    for name in STREAMS:
-        assert not acknowledged.try_append(a, name, timeout=1), "A counts a node that has not recorded its change"
-        acknowledged.try_append(b, name, timeout=1)
-    assert all("conflicting cluster configurations" in log(node) for node in (a, b))
-    assert "run its command again" in status_while_interrupted
-    fail(cluster, "only a cluster member", "remove", "--data", a.data, d.peer)
-
-    succeed(cluster, "remove", "--data", b.data, a.peer)
-    fail(cluster, "is no longer a member", "status", a.peer)
-    a.kill()
-    cluster.nodes.remove(a)
-    wait_until_healthy(cluster)
-    acknowledged.append_to_all(d)
-    acknowledged.check(c)
+def use_secret(node, secret, seeds):
+    path = node.data.with_suffix(".secret")
+    path.write_text(secret * 32)
+    node.arguments += ["--groups", "6", "--join", ",".join(each.peer for each in seeds), "--join-secret-file", path]
 
 
-@pytest.mark.full
-def test_an_interrupted_replacement_can_be_resumed_on_another_node(cluster):
-    first, second, lost = cluster.start().nodes
-    acknowledged = Acknowledged(first, STREAMS)
-    acknowledged.append_to_all(first)
-    lost.kill()
-    successor = add_waiting_node(cluster, 4)
-    replace = ("replace", "--data", second.data, lost.peer, successor.peer)
-    with unwritable(second, "cluster.toml"):
-        fail(cluster, "cannot write the new membership", *replace)
-    first.kill()
-    first.spawn()
-    wait_until(lambda: cluster.command("status", first.peer).stdout, "the node has restarted with the change")
-    succeed(cluster, *replace)
-    wait_until_healthy(cluster)
-    acknowledged.check(successor)
+def test_nodes_form_a_cluster_and_join_it_only_with_its_secret(cluster):
+    first, _, third = founders = cluster.nodes
+    fourth = cluster.node(4)
+    for node, secret in zip([*founders, fourth], "aabb"):
+        use_secret(node, secret, founders)
+    for node in founders:
+        node.spawn()
+    wait_until(lambda: f"{third.peer} has a different join secret" in first.log(), seconds=60)
+
+    def restart_with_the_right_secret(node):
+        node.kill()
+        node.data.with_suffix(".secret").write_text("a" * 32)
+        node.spawn()
+        cluster.wait([node])
+
+    restart_with_the_right_secret(third)
+    fourth.spawn()
+    wait_until(lambda: "has a different join secret" in fourth.log(), seconds=60)
+    assert len(cluster.status()["nodes"]) == 3
+    restart_with_the_right_secret(fourth)
+    assert cluster.member(fourth)["is_up"]
 
 
-def test_replace_does_not_report_changes_that_it_did_not_make(cluster):
-    first, second, lost = cluster.start().nodes
-    lost.kill()
-    successor = add_waiting_node(cluster, 4)
-    succeed(cluster, "replace", "--data", first.data, lost.peer, successor.peer)
-    fail(cluster, "already belongs to a cluster", "replace", "--data", first.data, second.peer, successor.peer)
+def test_a_directory_with_other_data_cannot_join_and_is_not_changed(cluster):
+    cluster.groups_count = 6
+    foreign = cluster.start().node(4)
+    acknowledged = Acknowledged(cluster.start_standalone(foreign), {"s": {}})
+    acknowledged.append(foreign, "s")
+    arguments = foreign.arguments
 
-    lost.spawn()
-    wait_until(lambda: "is no longer a member" in cluster.command("status", lost.peer).stderr, "the removal is shown")
-
-    successor.kill()
-    moved = f"{successor.host}:{free_port()}"
-    successor.arguments[1] = moved
-    successor.spawn()
-    wait_until(lambda: cluster.command("status", moved).stdout, "the node runs at its new address")
-    fail(cluster, "its address cannot be changed", "replace", "--data", first.data, successor.peer, moved)
+    # After the first refusal, the node starts without --join, and so becomes a cluster of its own.
+    for message in ("has the data of a single server", "Correct --data or --join"):
+        assert foreign.terminate() == 0
+        foreign.arguments = [*arguments, "--join", cluster.nodes[0].peer]
+        foreign.spawn()
+        assert foreign.process.wait(60) != 0 and message in foreign.log_end()
+        foreign.arguments = arguments
+        acknowledged.check(foreign.start())
+    assert "belongs to another cluster" in cluster.refusal("add", foreign.peer)
+    assert len(cluster.status()["nodes"]) == 3
 
 
 @pytest.mark.full
-def test_the_origin_can_be_replaced_once_it_has_promoted_one_node(cluster):
-    origin, learner, voter = cluster.nodes
-    arguments, origin.arguments = origin.arguments, ARGUMENTS
-    acknowledged = Acknowledged(origin.start(), STREAMS)
-    acknowledged.append_to_all(origin)
-    assert origin.terminate() == 0
-    origin.arguments = arguments
-    for node in cluster.nodes:
-        cluster.spawn_new(node)
-    succeed(cluster, "init", *(node.peer for node in cluster.nodes))
-    with unwritable(learner, "cluster.toml"):
-        wait_until(lambda: "is_alone = false" in (voter.data / "cluster.toml").read_text(), "a promotion", 90, 0.005)
-        origin.kill()
-    cluster.nodes.remove(origin)
-    successor = add_waiting_node(cluster, 4)
-    succeed(cluster, "replace", "--data", learner.data, origin.peer, successor.peer)
-    wait_until_healthy(cluster)
-    acknowledged.append_to_all(successor)
-    acknowledged.check(successor)
+def test_emptied_seeds_do_not_form_a_second_cluster_while_other_members_run(cluster):
+    seeds = list(cluster.start().nodes)
+    cluster.grow(2)
+    cluster.wait_until_settled()
+    for node in seeds:
+        node.kill()
+    for node in seeds:
+        shutil.rmtree(node.data)
+        node.arguments += ["--join", ",".join(each.peer for each in seeds)]
+        node.spawn()
+    wait_until(lambda: "the members of an existing cluster are looking for a node" in seeds[0].log(), seconds=60)
+    time.sleep(5)
+    assert not any((node.data / "cluster.toml").exists() for node in seeds)
 
 
 @pytest.mark.full
@@ -174,23 +129,26 @@ def test_a_node_from_an_old_backup_does_not_commit_its_stale_entries(cluster, tm
     third.spawn()
     acknowledged.append(leader, "s")
     restored.spawn()
-    wait_until_healthy(cluster)
+    cluster.wait_until_healthy()
     cluster.move_leader(stream, leader)
     for _ in range(20):
         acknowledged.append(leader, "s")
-    wait_until_healthy(cluster)
+    cluster.wait_until_healthy()
     restored.kill()
     if not is_recognised_by_handshake:
         shutil.copy(restored.data / "lives.json", backup)
     shutil.rmtree(restored.data)
     backup.rename(restored.data)
 
-    # The node cannot restart as non-voting before the leader's heartbeats have reached it.
-    with unwritable(restored, "damaged"):
+    # The obstacle keeps the node from restarting with silent replicas.
+    message = "stale data directory" if is_recognised_by_handshake else "that this node acknowledged are missing"
+    with unwritable(restored, "cluster.toml"):
         restored.spawn()
-        wait_until(lambda: "entries that this node acknowledged are missing" in log(restored), "lost state is detected")
-    wait_until(lambda: "node caught up" in log(restored), "the node rejoins", 90)
-    wait_until_healthy(cluster)
+        wait_until(lambda: message in restored.log(), "lost state is detected")
+        # Time for heartbeats, which must not make the node commit its entries.
+        time.sleep(1)
+    wait_until(lambda: "epoch = " in (restored.data / "cluster.toml").read_text(), "the node moves to a new epoch", 60)
+    cluster.wait_until_healthy()
     cluster.move_leader(stream, restored)
     acknowledged.check(restored)
 
@@ -214,7 +172,7 @@ def test_a_join_code_is_never_parsed_as_a_flag(cluster, tmp_path):
 
     for node in cluster.nodes:
         cluster.spawn_new(node)
-    printed = re.search(rf"\S+@{first.peer}", log(first)).group()
+    printed = re.search(rf"\S+@{first.peer}", first.log()).group()
     succeed(cluster, "init", printed, *(node.peer for node in cluster.nodes[1:]))
 
 
@@ -233,7 +191,7 @@ def test_nodes_that_lost_all_disks_reject_their_old_tier_until_it_is_restored(cl
         shutil.rmtree(node.data)
         node.spawn()
 
-    wait_until(lambda: "run `millrace restore`" in log(first), "the refusal")
+    wait_until(lambda: "run `millrace restore`" in first.log(), "the refusal")
     assert not any((node.data / "cluster.toml").exists() for node in cluster.nodes)
 
     first.kill()

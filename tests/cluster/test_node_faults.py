@@ -36,7 +36,7 @@ def status_text(cluster, node):
     return cluster.command("status", node.peer).stdout
 
 
-def test_node_with_a_stale_directory_is_non_voting_until_it_catches_up(cluster, tmp_path):
+def test_node_with_a_stale_directory_does_not_vote_until_its_replicas_are_replaced(cluster, tmp_path):
     """If the stale node voted, it could elect a leader that lacks acknowledged records."""
     first, restored, behind = cluster.start().nodes
     writer = Writer(new_basin(first))
@@ -63,6 +63,7 @@ def test_node_with_a_stale_directory_is_non_voting_until_it_catches_up(cluster, 
     writer.verify(restored)
 
 
+@pytest.mark.full
 def test_two_stale_nodes_serve_only_after_the_operator_accepts_the_loss(cluster):
     first, *restored = cluster.start().nodes
     writer = Writer(new_basin(first))
@@ -79,10 +80,13 @@ def test_two_stale_nodes_serve_only_after_the_operator_accepts_the_loss(cluster)
     for node in restored:
         node.spawn()
     wait_until(lambda: all("stale data directory" in node.log_end(20_000) for node in restored), seconds=60)
-    wait_until(lambda: "no quorum: too few voters" in status_text(cluster, first), seconds=60)
-    restored[-1].kill()
-    (restored[-1].data / "damaged").unlink()
-    restored[-1].spawn()
+    wait_until(lambda: "too many replicas have lost data" in status_text(cluster, first), seconds=60)
+    first.kill()
+    cluster.command("recover", "--metadata", "--yes", "--data", first.data).check_returncode()
+    first.spawn()
+    recovered = cluster.manage("recover", "--yes")
+    assert recovered["lost"] == []
+    assert {group["survivor"]["node"] for group in recovered["groups"]} == {cluster.member(first)["id"]}
     wait_until_healthy(cluster)
     writer.verify(restored[0])
 

@@ -38,10 +38,6 @@ def is_serving_grpc(node):
     return response.body == raw_grpc.framed(b"\x08\x01")
 
 
-def log(node):
-    return node.log_path.read_text("utf-8", "replace")
-
-
 def node_ids(cluster):
     ids = {node["address"]: node["id"] for node in cluster.status()["nodes"]}
     return [ids[node.peer] for node in cluster.nodes]
@@ -96,7 +92,7 @@ def test_node_that_cannot_connect_to_its_peers_is_not_ready(tmp_path, driver):
         to_second.rejects = to_third.rejects = lambda source: False
         wait_until(lambda: get(isolated, "/caughtupz")[0] == 200, "the node catches up", interval=0.2)
         for peer in ids[1:]:
-            wait_until(lambda: f"peer connection restored peer={peer} down_ms=" in log(isolated), "a log line")
+            wait_until(lambda: f"peer connection restored peer={peer} down_ms=" in isolated.log(), "a log line")
 
 
 def test_failover_is_logged_and_blocks_the_next_restart(tmp_path, driver):
@@ -106,7 +102,7 @@ def test_failover_is_logged_and_blocks_the_next_restart(tmp_path, driver):
         cluster.move_all_leaders_to(victim)
 
         def events(message, **fields):
-            lines = [json.loads(line) for line in log(survivor).splitlines(True) if re.fullmatch(r"{.*}\n", line)]
+            lines = [json.loads(line) for line in survivor.log().splitlines(True) if re.fullmatch(r"{.*}\n", line)]
             return [line for line in lines if {"message": message, **fields}.items() <= line.items()]
 
         def logged_leaders():
@@ -154,28 +150,14 @@ def test_bucket_outage_shows_in_status_and_does_not_affect_readiness(tmp_path, d
             wait_until(lambda: not is_reported(), "the storage class recovers", interval=0.3)
 
 
-def test_growing_cluster_logs_its_self_restarts_and_snapshots(tmp_path, driver):
-    cluster = Cluster(tmp_path, driver, ARGUMENTS)
-    first = cluster.nodes[0]
-    try:
-        with Millrace(first.data, driver, ARGUMENTS) as alone:
-            raw_http.Account(alone.target).create_basin()
-        for node in cluster.nodes:
-            cluster.spawn_new(node)
-        cluster.wait([first])
-        assert cluster.command("init", *(node.peer for node in cluster.nodes)).returncode == 0
-        wait_until(lambda: "restarting to apply a cluster change" in log(first), "the node restarts")
-        wait_until(lambda: "snapshot sent peer=" in log(first), "the first node logs a snapshot")
-        wait_until(lambda: "snapshot installed groups=" in log(cluster.nodes[1]), "a new node logs a snapshot")
-        assert "snapshot install started groups=" in log(cluster.nodes[1])
-        assert "SIGTERM" not in log(first)
-    finally:
-        cluster.__exit__()
-
-
 def test_alert_rules_use_only_metrics_that_exist(tmp_path, driver):
     with Cluster(tmp_path, driver, ARGUMENTS) as cluster:
-        pages = get(cluster.nodes[0], "/metrics")[1]
+
+        def pages_with_the_controller():
+            pages = "".join(get(node, "/metrics")[1] for node in cluster.nodes)
+            return "\nmillrace_controller_active 1" in pages and pages
+
+        pages = wait_until(pages_with_the_controller, "a node exports the metrics of the controller", interval=0.2)
     server = Millrace(tmp_path / "tls", driver, [*ARGUMENTS, "--tls-self-signed"])
     server.healthy = lambda: get(server, "/health", is_tls=True)[0] == 200
     with server:

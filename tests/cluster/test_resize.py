@@ -1,241 +1,280 @@
-"""Bootstrap of a cluster, and adding, removing and replacing nodes while it serves clients."""
+"""Adding, removing and replacing nodes while the cluster serves, and the commands that steer the controller."""
 
-import os
+import json
 import shutil
-import subprocess
+import time
 
 import pytest
 
-import millrace_process
 import raw_http
-from millrace_cluster import Cluster
+from acknowledged import Acknowledged
+from millrace_cluster import PLANNING_SECONDS, Cluster
 from millrace_process import wait_until
-from test_cluster import ARGUMENTS, STREAMS, Writer, basins, wait_until_healthy
-from test_cluster import cluster  # noqa: F401
+
+ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "256MiB"]
+GROUPS = set(range(1, 7))
+# Enough streams that most groups have some.
+STREAMS = {f"s{number}": {} for number in range(16)}
 
 
-def test_nodes_with_the_same_join_secret_bootstrap_automatically(tmp_path):
-    cluster = Cluster(tmp_path, os.environ.get("MILLRACE_DRIVER", "auto"), ARGUMENTS)
-    first, _, third = cluster.nodes
-    try:
-        for node, secret in zip(cluster.nodes, "aab"):
-            node.data.with_suffix(".secret").write_text(secret * 32)
-            node.arguments += [
-                "--join",
-                ",".join(each.peer for each in cluster.nodes),
-                "--join-secret-file",
-                node.data.with_suffix(".secret"),
-            ]
-            node.spawn()
-        wait_until(lambda: f"{third.peer} has a different join secret" in first.log_end(), seconds=60)
-        third.kill()
-        third.data.with_suffix(".secret").write_text("a" * 32)
-        third.spawn()
-        wait_until_healthy(cluster)
-        # With the same settings and an empty disk, the node must not bootstrap. Only the operator can admit it.
-        first.kill()
-        shutil.rmtree(first.data)
-        first.spawn()
-        wait_until(lambda: "some of the nodes already belong to cluster" in first.log_end(), seconds=60)
-        join_code = first.log_end().rsplit("`replace` instead, pass ", 1)[1].split()[0]
-        replaced = cluster.command("replace", "--data", third.data, first.peer, join_code)
-        assert replaced.returncode == 0, replaced
-        wait_until_healthy(cluster)
-    finally:
+@pytest.fixture
+def new_cluster(tmp_path, driver):
+    """A function that returns a cluster with few groups, which is not started yet."""
+    clusters = []
+
+    def create(**options):
+        clusters.append(Cluster(tmp_path, driver, ARGUMENTS, **options))
+        clusters[-1].groups_count = len(GROUPS)
+        return clusters[-1]
+
+    yield create
+    for cluster in clusters:
         cluster.__exit__()
 
 
-def test_a_lost_node_is_replaced_while_the_others_serve(cluster):
-    first, second, lost = cluster.nodes
-    basin_client = basins(cluster)[0]
-    basin_client.create_basin(name=basin_client.name)
-    writer = Writer(basin_client)
-    for _ in range(200):
-        writer.append()
-    rejected = cluster.command("replace", "--data", first.data, lost.peer, lost.peer)
-    assert rejected.returncode == 2 and "already belongs to a cluster" in rejected.stderr, rejected
-    lost.kill()
-    successor = cluster.node(4)
-    cluster.spawn_new(successor)
-    with writer:
-        replaced = cluster.command("replace", "--data", first.data, lost.peer, successor.peer)
-        assert replaced.returncode == 0, replaced
-        cluster.nodes = [first, second, successor]
-        wait_until_healthy(cluster)
-    assert not (successor.data / "newcomer").exists()
-    # The command is idempotent, and the replaced node is fenced.
-    assert cluster.command("replace", "--data", first.data, lost.peer, successor.peer).returncode == 0
-    lost.spawn()
-    wait_until_healthy(cluster)
-    wait_until(lambda: "A removed or replaced node must be stopped" in lost.log_end(), seconds=60)
-    lost.kill()
+def filled(node, padding=""):
+    acknowledged = Acknowledged(node, STREAMS)
+    for name in STREAMS:
+        acknowledged.append(node, name, padding)
+    return acknowledged
+
+
+def hold_moves(cluster):
+    """Makes the moves of groups with a padded record take minutes, until `release_moves`."""
+    cluster.manage("set", "move-rate", "1KiB")
+
+
+def release_moves(cluster):
+    cluster.manage("set", "move-rate", "64MiB")
+
+
+def test_a_new_node_gets_replicas_and_an_old_one_leaves_without_any_restart(new_cluster):
+    cluster = new_cluster(encrypt=True).start()
+    leaving, *staying = cluster.nodes
+    acknowledged, old_id = filled(leaving), cluster.member(leaving)["id"]
+    with acknowledged.appending(staying):
+        (new,) = cluster.grow(1)
+        wait_until(lambda: cluster.data_groups()[new] and cluster.is_healthy(), "balancing moves replicas", 60, 0.2)
+        cluster.remove(leaving)
+    assert cluster.data_groups() == dict.fromkeys([*staying, new], GROUPS)
+    assert [node.banners_count() for node in cluster.nodes] == [1] * 3
+    assert "snapshot installed groups=" in new.log()
+    assert len(cluster.manage("remove", old_id)["nodes"]) == 3, "the command can be repeated"
+    assert "each group has 3 replicas, but the number of remaining nodes would be 2" in cluster.refusal(
+        "remove", new.peer
+    )
+    assert "stays a member" in cluster.manage("leave")["message"]
+
+    # The quorum now needs the new node.
+    staying[0].kill()
+    acknowledged.append_to_all(new)
+    acknowledged.check(new)
+
+    leaving.spawn()
+    assert leaving.process.wait(60) != 0 and "was removed from cluster" in leaving.log_end()
+    cluster.join(leaving)
+    assert cluster.member(leaving)["id"] != old_id
+
+
+def test_an_operator_moves_a_replica_and_cancels_a_removal(new_cluster):
+    cluster = new_cluster(zones=3).start()
+    first, second, _ = cluster.nodes
+    acknowledged = filled(first, "x" * 200_000)
+    new = cluster.add_node_without_replicas()
+    assert (new.zone, cluster.placement()["is_balancing_paused"]) == (first.zone, True)
+    acknowledged.append_to_all(new)
+    assert len(raw_http.Basin(new.target, acknowledged.basin).send("GET", "/streams").json()["streams"]) == len(STREAMS)
+
+    group = cluster.group_of(f"{acknowledged.basin}/s0")
+    assert "Choose a node in another zone" in cluster.refusal("move-replica", group, second.peer, new.peer)
+    assert "not those of group 0" in cluster.refusal("move-replica", 0, first.peer, new.peer)
+    assert "must be 3 or 5" in cluster.refusal("set", "replication-factor", 4)
+    assert not cluster.data_groups()[new]
+    cluster.manage("move-replica", group, first.peer, new.peer)
+    wait_until(lambda: cluster.data_groups()[first] == GROUPS - {group}, "the status shows the move")
+    cluster.move_leader(f"{acknowledged.basin}/s0", new)
+    acknowledged.check(new)
+
+    hold_moves(cluster)
+    cluster.manage("remove", "--no-wait", first.peer)
+    expected = ("leaving", [cluster.member(first)["id"]], [cluster.member(new)["id"]])
+    moves = lambda: [(move["reason"], move["from"], move["to"]) for move in cluster.placement()["moves"]]
+    wait_until(lambda: expected in moves(), "the status shows a move and its reason", 60, 0.2)
+    cluster.manage("remove", "--cancel", first.peer)
+    release_moves(cluster)
+    cluster.manage("balance", "resume")
+    wait_until(lambda: cluster.is_healthy() and cluster.data_groups()[first], "the node stays", 60, 0.2)
+    assert first.alive() and not cluster.member(first)["is_leaving"]
+
+
+def test_a_dead_node_is_repaired_without_an_operator(new_cluster):
+    cluster = new_cluster().start()
+    first, second, dead = cluster.nodes
+    acknowledged, spare = filled(first), cluster.add_node_without_replicas()
+    cluster.manage("set", "repair-delay", "1s")
+    dead.kill()
+    wait_until(lambda: not cluster.member(dead)["replicas"], "the repair", 90, 0.5)
+    assert cluster.data_groups()[spare] == GROUPS
+    assert cluster.status()["summary"].startswith("DEGRADED: serving with 3 of 4 nodes")
+
+    dead.spawn()
+    cluster.wait([dead])
+    wait_until(lambda: dead.metric("millrace_replicas{") == 1, "the node keeps only its replica of group 0", 60, 0.2)
+    second.kill()
+    acknowledged.append_to_all(dead)
+    acknowledged.check(spare)
+
+
+def test_a_node_with_an_empty_disk_replaces_its_former_self(new_cluster):
+    cluster = new_cluster().start()
+    emptied, second, _ = cluster.nodes
+    acknowledged, old_id = filled(second), cluster.member(emptied)["id"]
+    emptied.kill()
+    shutil.rmtree(emptied.data)
+    # The first node in the list is the one that would form a new cluster.
+    emptied.arguments += ["--join", ",".join(node.peer for node in cluster.nodes)]
+    with acknowledged.appending([second]):
+        emptied.spawn()
+        cluster.wait_until_healthy()
+    assert cluster.member(emptied)["id"] != old_id and cluster.data_groups()[emptied] == GROUPS
+    second.kill()
+    acknowledged.check(emptied)
+
+
+@pytest.mark.parametrize("command", ["join", pytest.param("init", marks=pytest.mark.full)])
+def test_a_single_server_grows_into_a_cluster_with_its_data(new_cluster, command):
+    cluster = new_cluster(nodes=1)
+    (first,) = cluster.nodes
+    acknowledged = filled(cluster.start_standalone(first))
     first.kill()
-    cluster.wait([second, successor])
-    writer.verify(successor)
+    cluster.spawn_new(first)
+    banners_count = first.banners_count()
+    with acknowledged.appending([first]):
+        if command == "join":
+            cluster.grow(2)
+        else:
+            cluster.nodes += [cluster.node(number) for number in (2, 3)]
+            for node in cluster.nodes[1:]:
+                cluster.spawn_new(node)
+            initialized = cluster.command("init", *(node.peer for node in cluster.nodes))
+            assert "The other nodes are replicating the data of node" in initialized.stdout, initialized
+        cluster.wait_until_healthy()
+    assert first.banners_count() == banners_count and "snapshot sent peer=" in first.log()
+    first.kill()
+    acknowledged.append_to_all(cluster.nodes[1])
+    acknowledged.check(cluster.nodes[2])
 
 
-def test_standalone_node_grows_into_a_cluster_while_serving(tmp_path):
-    cluster = Cluster(tmp_path, os.environ.get("MILLRACE_DRIVER", "auto"), ARGUMENTS, encrypt=True)
-    first, second, third = cluster.nodes
-    # The node first runs standalone, without a peer address.
-    cluster_arguments, first.arguments = first.arguments, ARGUMENTS
-    first.spawn()
-    try:
-        cluster.wait([first])
-        basin_client = raw_http.Basin(first.target, "some-basin")
-        basin_client.create_basin(name=basin_client.name)
-        writer = Writer(basin_client)
-        for _ in range(500):
-            writer.append()
-        assert first.terminate() == 0
-        first.arguments = cluster_arguments
-        cluster.spawn_new(first)
-        cluster.wait([first])
-        for node in (second, third):
-            cluster.spawn_new(node)
-        with writer:
-            initialized = cluster.command("init", "--encrypt", *(node.peer for node in cluster.nodes))
-            assert (
-                initialized.returncode == 0 and "The other nodes are replicating the data of node" in initialized.stdout
-            ), initialized
-            # One learner is lost before it has any data or a vote.
-            third.kill()
-            successor = cluster.node(4)
-            cluster.spawn_new(successor)
-            replace = ("replace", "--data", first.data, third.peer, successor.peer)
-            wait_until(lambda: cluster.command(*replace).returncode == 0, seconds=60)
-            third, cluster.nodes[2] = successor, successor
-            wait_until_healthy(cluster)
-        # The cluster now tolerates the loss of the original node.
-        first.kill()
-        cluster.wait([second, third])
-        writer.verify(third)
-        assert raw_http.Basin(third.target, basin_client.name).stream(STREAMS[0]).append("after it").status == 200
-        first.spawn()
-        wait_until(cluster.is_healthy, seconds=60)
-        assert not (first.data / "first").exists(), "the status is healthy only after the last restart"
-    finally:
-        cluster.__exit__()
-
-
-def test_node_with_data_can_join_a_cluster_during_recovery(tmp_path):
-    cluster = Cluster(tmp_path, os.environ.get("MILLRACE_DRIVER", "auto"), ARGUMENTS)
-    first = cluster.nodes[0]
-    arguments, first.arguments = first.arguments, ARGUMENTS
-    try:
-        first.spawn()
-        cluster.wait([first])
-        stream = raw_http.Account(first.target).create_basin().create_stream()
-        # Write enough data that recovery takes a while.
-        for _ in range(200):
-            assert stream.append("x" * 900_000).status == 200
-        first.kill()
-        first.arguments = arguments
-        for node in cluster.nodes[1:]:
-            cluster.spawn_new(node)
-        first.spawn()
-        wait_until(lambda: cluster.command("init", *(node.peer for node in cluster.nodes)).returncode == 0, seconds=60)
-        cluster.wait()
-        assert first.alive() and stream.tail()["seq_num"] == 200
-    finally:
-        cluster.__exit__()
+def test_five_replicas_survive_the_loss_of_two_nodes(new_cluster):
+    cluster = new_cluster().start()
+    first, *lost = cluster.nodes
+    acknowledged = filled(first)
+    cluster.manage("set", "replication-factor", 5)
+    cluster.grow(2)
+    has_all = lambda: all(len(node["replicas"]) == 1 + len(GROUPS) for node in cluster.status()["nodes"])
+    wait_until(lambda: has_all() and cluster.is_healthy(), "every node votes in every group", 60, 0.2)
+    for node in lost:
+        node.kill()
+    acknowledged.append_to_all(first)
+    acknowledged.check(cluster.nodes[-1])
 
 
 @pytest.mark.full
-def test_three_nodes_become_five_and_four_while_they_serve(cluster):
-    basin_client = basins(cluster)[0]
-    basin_client.create_basin(name=basin_client.name)
-    writer = Writer(basin_client)
-    for _ in range(200):
-        writer.append()
-    data, new = cluster.nodes[0].data, [cluster.node(number) for number in (4, 5)]
-    for node in new:
-        cluster.spawn_new(node)
-    with writer:
-        added = cluster.command("add", "--data", data, *(node.peer for node in new))
-        assert added.returncode == 0 and "its 5 voters tolerate 2 failures" in added.stdout, added
-        cluster.nodes += new
-        wait_until_healthy(cluster)
-        again = cluster.command("add", "--data", data, new[0].peer)
-        assert again.returncode == 0, again
-        # Kill two of the original three nodes, so that every quorum needs the new nodes.
-        lost = cluster.nodes[1:3]
-        for node in lost:
-            node.kill()
-        cluster.wait([cluster.nodes[0], *new])
-        writer.verify(new[1])
-        lost[1].spawn()
-        removed = cluster.command("remove", "--data", data, lost[0].peer)
-        assert removed.returncode == 0 and "its 4 voters tolerate 1 failure" in removed.stdout, removed
-        unknown = cluster.command("remove", "--data", data, lost[0].peer)
-        assert unknown.returncode == 2 and "the cluster has no node" in unknown.stderr, unknown
-        cluster.nodes.remove(lost[0])
-        wait_until_healthy(cluster)
-        # A running node transfers its leadership and exits.
-        removed = cluster.command("remove", "--data", data, new[0].peer)
-        assert removed.returncode == 0 and "its 3 voters tolerate 1 failure" in removed.stdout, removed
-        cluster.nodes.remove(new[0])
-        wait_until(lambda: new[0].process.poll() not in (None, 0), seconds=60)
-        assert "can rejoin only with an empty data directory" in new[0].log_end()
-    wait_until_healthy(cluster)
-    last = cluster.command("remove", "--data", data, new[1].peer)
-    assert last.returncode == 2 and "cannot tolerate any failure" in last.stderr, last
-    # The quorum now needs the new node in place of the former leader.
-    cluster.nodes[0].kill()
-    cluster.wait(cluster.nodes[1:])
-    writer.verify(new[1])
-
-
-@pytest.mark.full
-def test_two_permanently_lost_nodes_of_five_can_be_replaced_or_removed(tmp_path):
-    with Cluster(tmp_path, os.environ.get("MILLRACE_DRIVER", "auto"), ARGUMENTS, nodes=5) as cluster:
-        basin_client = basins(cluster)[0]
-        basin_client.create_basin(name=basin_client.name)
-        writer = Writer(basin_client)
-        for _ in range(200):
-            writer.append()
-        data, lost = cluster.nodes[0].data, cluster.nodes[3:]
-        rejected = cluster.command("remove", "--data", data, lost[0].peer, "--also-lost", lost[1].peer)
-        assert rejected.returncode == 2 and "is still running. Stop it permanently" in rejected.stderr, rejected
-        for node in lost:
-            node.kill()
-        successor = cluster.node(6)
-        cluster.spawn_new(successor)
-        replaced = cluster.command("replace", "--data", data, "--also-lost", lost[1].peer, lost[0].peer, successor.peer)
-        assert replaced.returncode == 0, replaced
-        cluster.nodes = [*cluster.nodes[:3], successor]
-        wait_until(lambda: cluster.status()["summary"].startswith("DEGRADED: serving with 4 of 5 nodes"), seconds=60)
-        removed = cluster.command("remove", "--data", data, lost[1].peer)
-        assert removed.returncode == 0 and "its 4 voters tolerate 1 failure" in removed.stdout, removed
-        wait_until_healthy(cluster)
-        cluster.nodes[0].kill()
-        cluster.wait(cluster.nodes[1:])
-        writer.verify(successor)
-
-
-@pytest.mark.parametrize("command", ["remove", "replace"])
-@pytest.mark.full
-def test_node_lost_while_being_added_can_be_removed_or_replaced(cluster, command):
-    data, lost = cluster.nodes[0].data, cluster.node(4)
-    cluster.spawn_new(lost)
-    with subprocess.Popen(
-        [millrace_process.binary(), "cluster", "add", "--data", data, lost.peer], stderr=subprocess.DEVNULL
-    ) as adding:
-        # The change is recorded on every node, but not yet active on any.
-        wait_until(
-            lambda: all("changes = 1" in (node.data / "cluster.toml").read_text() for node in cluster.nodes), seconds=60
-        )
-        adding.kill()
+def test_a_cluster_with_five_replicas_shrinks_only_after_the_factor_is_lowered(new_cluster):
+    cluster = new_cluster(nodes=5)
+    cluster.init_flags = ["--replication-factor", "5"]
+    acknowledged = filled(cluster.start().nodes[0])
+    assert cluster.data_groups() == dict.fromkeys(cluster.nodes, GROUPS)
+    lost, leaving = cluster.nodes[3:]
+    assert "each group has 5 replicas" in cluster.refusal("remove", leaving.peer)
     lost.kill()
-    successor = cluster.node(5)
-    if command == "replace":
-        cluster.spawn_new(successor)
-    done = cluster.command(command, "--data", data, lost.peer, *([successor.peer] if command == "replace" else []))
-    assert done.returncode == 0, done
-    if command == "replace":
-        assert "run `millrace cluster add` to promote it" in done.stdout, done
-        cluster.nodes.append(successor)
-        added = cluster.command("add", "--data", data, successor.peer)
-        assert added.returncode == 0, added
-    wait_until_healthy(cluster)
-    assert len(cluster.status()["nodes"]) == len(cluster.nodes)
+    cluster.manage("set", "replication-factor", 3)
+    with acknowledged.appending(cluster.nodes[:3]):
+        cluster.remove(lost)
+        left = cluster.command("leave", "--json", "--data", leaving.data)
+        assert left.returncode == 0 and "was removed" in json.loads(left.stdout)["message"], left
+        cluster.forget(leaving)
+    cluster.wait_until_healthy()
+    cluster.nodes[0].kill()
+    acknowledged.check(cluster.nodes[1])
+
+
+@pytest.mark.full
+def test_a_removal_is_refused_if_the_other_nodes_lack_the_space(new_cluster):
+    cluster = new_cluster().start()
+    first, small = cluster.nodes[0], cluster.node(4)
+    small.arguments = [*small.arguments[:-1], "64MiB"]
+    cluster.manage("balance", "pause")
+    cluster.join(small)
+    stream = raw_http.Account(first.target).create_basin().create_stream()
+    for _ in range(100):
+        wait_until(lambda: stream.append("x" * 900_000).status == 200, "an acknowledgement")
+    stored_bytes = lambda: sum(group["bytes"] or 0 for group in cluster.status()["groups"])
+    wait_until(lambda: stored_bytes() > 64 << 20, "the controller knows the size of the group", 60, 0.5)
+    message = cluster.refusal("remove", first.peer)
+    assert "the replicas need" in message and "MiB with their disks below 85 %" in message
+    group = cluster.group_of(f"{stream.basin.name}/{stream.name}")
+    assert "has no room for a replica" in cluster.refusal("move-replica", group, first.peer, small.peer)
+    assert not cluster.member(first)["is_leaving"]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("victim", ["the source", "the destination", "every node"])
+def test_a_removal_completes_without_its_command_after_a_crash_of(new_cluster, victim):
+    cluster = new_cluster().start()
+    second, _, leaving = cluster.nodes
+    acknowledged, new = filled(second, "x" * 200_000), cluster.add_node_without_replicas()
+    hold_moves(cluster)
+    cluster.manage("remove", "--no-wait", leaving.peer)
+    wait_until(lambda: any(move["phase"] == "copying" for move in cluster.placement()["moves"]), "a copy", 60, 0.2)
+    victims = {"the source": [leaving], "the destination": [new], "every node": cluster.nodes}[victim]
+    for node in victims:
+        node.kill_running()
+    for node in victims:
+        node.spawn()
+    cluster.wait()
+    wait_until(lambda: cluster.member(leaving)["is_leaving"], "the node is still leaving")
+    release_moves(cluster)
+    cluster.forget(leaving)
+    cluster.wait_until_healthy()
+    second.kill()
+    acknowledged.check(new)
+
+
+@pytest.mark.full
+def test_a_node_that_is_lost_while_it_receives_replicas_can_be_removed(new_cluster):
+    cluster = new_cluster().start()
+    founders = list(cluster.nodes)
+    acknowledged = filled(founders[0], "x" * 200_000)
+    hold_moves(cluster)
+    (lost,) = cluster.grow(1)
+    wait_until(lambda: any(move["phase"] == "copying" for move in cluster.placement()["moves"]), "a copy", 60, 0.2)
+    lost.kill()
+    release_moves(cluster)
+    cluster.remove(lost)
+    cluster.wait_until_healthy()
+    assert cluster.data_groups() == dict.fromkeys(founders, GROUPS)
+    acknowledged.check(founders[1])
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("zones", "cause"), [(3, "zone zone-3 is down"), (6, "2 of 6 nodes are down")])
+def test_the_controller_waits_out_a_large_outage(new_cluster, zones, cause, repair_delay_seconds=5):
+    cluster = new_cluster(nodes=6, zones=zones).start()
+    # A node without replicas would not count towards an outage.
+    wait_until(lambda: all(cluster.data_groups().values()), "every node has a replica", 120, 0.3)
+    cluster.manage("balance", "pause")
+    cluster.manage("set", "repair-delay", repair_delay_seconds)
+    time.sleep(PLANNING_SECONDS)
+    cluster.wait_until_healthy()
+    acknowledged, before, down = filled(cluster.nodes[0]), cluster.data_groups(), cluster.nodes[2::3]
+    for node in down:
+        node.kill()
+    is_waiting = lambda: f"repairs are suspended while {cause}" in (cluster.placement()["waiting"] or "")
+    wait_until(is_waiting, "the outage is recognized", 60, 0.5)
+    time.sleep(repair_delay_seconds + PLANNING_SECONDS)
+    assert cluster.data_groups() == before
+    for node in down:
+        node.spawn()
+    cluster.wait_until_healthy()
+    acknowledged.check(down[0])

@@ -2,7 +2,6 @@
 
 import contextlib
 import itertools
-import os
 import string
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -16,8 +15,6 @@ from tcp_proxy import PeerProxy
 
 ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "1GiB"]
 BASIN = "snapshots"
-# A leader keeps 1,000 entries that all of its followers have. After more than that, a new node needs a snapshot.
-ENTRIES_KEPT = 1_000
 
 pytestmark = pytest.mark.full
 
@@ -32,15 +29,11 @@ def slot_of(name):
     return ((value ^ value >> 37) * 0x165667919E3779F9 & mask) >> 48
 
 
-def group_of(cluster, name):
-    return cluster.status("--stream", f"{BASIN}/{name}")["groups"][0]["group"]
-
-
 def names_in_one_group(cluster, count):
     data_groups_count = len(cluster.status("--groups")["groups"]) - 1
     names = map("".join, itertools.product(string.ascii_letters + string.digits, repeat=4))
     names = list(itertools.islice((name for name in names if slot_of(name) % data_groups_count == 0), count))
-    assert len({group_of(cluster, name) for name in names[:: count // 5]}) == 1
+    assert len({cluster.group_of(f"{BASIN}/{name}") for name in names[:: count // 5]}) == 1
     return names
 
 
@@ -72,7 +65,6 @@ class Load:
             if self._is_over.is_set():
                 return
             body = f"{name} {number}"
-            # `cluster replace` restarts each of the remaining nodes once.
             with contextlib.suppress(OSError, raw_http.http.client.HTTPException):
                 response = self.basin.stream(name).append(body)
                 if response.status == 200:
@@ -99,11 +91,8 @@ def replace_under_load(cluster, new, streams_count, appends_count, writers_count
     with Load(first, names, writers_count) as load:
         wait_until(lambda: load.count() >= appends_count, "the streams have records", 350, 0.5)
         lost.kill()
-        cluster.nodes[2] = new
-        cluster.spawn_new(new)
-        replaced = cluster.command("replace", "--data", first.data, lost.peer, new.peer)
-        assert replaced.returncode == 0, replaced
-        wait_until(lambda: cluster.command("status", first.peer).returncode == 0, "the new node catches up", 180, 0.5)
+        cluster.join(new)
+        cluster.remove(lost)
     assert new.metric("millrace_shard_snapshots_installed_total") > 0
     cluster.move_leader(f"{BASIN}/{names[0]}", new)
     for name in names[:: max(1, streams_count // 100)]:
@@ -118,20 +107,3 @@ def test_a_distant_replacement_catches_up_while_8000_streams_of_one_group_are_wr
     new = cluster.node(4)
     with PeerProxy(cluster, new, delay_seconds=0.001), cluster:
         replace_under_load(cluster, new, streams_count=8_000, appends_count=20_000, writers_count=3)
-
-
-@pytest.mark.parametrize("old_side", ["the senders", "the receiver"])
-def test_a_snapshot_is_transferred_between_this_version_and_the_previous_one(tmp_path, driver, old_side):
-    cluster = Cluster(tmp_path, driver, ARGUMENTS)
-    new = cluster.node(4)
-    # Only a cluster that the previous release has created is at a feature level that it supports.
-    for node in cluster.nodes:
-        node.binary = os.environ["PREVIOUS_RELEASE_BIN"]
-    with cluster:
-        if old_side == "the receiver":
-            new.binary = os.environ["PREVIOUS_RELEASE_BIN"]
-            for node in cluster.nodes:
-                assert node.terminate() == 0
-                node.binary = None
-                node.start()
-        replace_under_load(cluster, new, streams_count=50, appends_count=ENTRIES_KEPT + 500, writers_count=1)

@@ -26,8 +26,10 @@ def previous():
     return os.environ["PREVIOUS_RELEASE_BIN"]
 
 
-def wait_until_healthy(cluster):
-    wait_until(lambda: cluster.command("status", cluster.nodes[0].peer).returncode == 0, "a healthy cluster", 120, 0.3)
+def upgrade(node):
+    assert node.terminate() == 0
+    node.binary = None
+    node.spawn()
 
 
 def restore(tier, data, binary=None):
@@ -36,7 +38,7 @@ def restore(tier, data, binary=None):
     assert result.returncode == 0, result
 
 
-def test_a_rolling_upgrade_under_load_keeps_every_acknowledged_record(tmp_path, driver, previous):
+def test_a_rolling_upgrade_under_load_loses_nothing_and_the_cluster_then_grows(tmp_path, driver, previous):
     cluster = Cluster(tmp_path, driver, [*ARGUMENTS, "--tier", f"file:{tmp_path / 'tier'}"], encrypt=True)
     for node in cluster.nodes:
         node.binary = previous
@@ -44,13 +46,13 @@ def test_a_rolling_upgrade_under_load_keeps_every_acknowledged_record(tmp_path, 
         acknowledged = Acknowledged(cluster.nodes[0], STREAMS)
         with acknowledged.appending(cluster.nodes):
             for upgraded in cluster.nodes:
-                wait_until_healthy(cluster)
+                cluster.wait_until_healthy()
                 assert upgraded.terminate() == 0
                 # The upgraded node has entries to catch up on.
                 acknowledged.append_to_all(next(node for node in cluster.nodes if node is not upgraded))
                 upgraded.binary = None
                 upgraded.spawn()
-                wait_until_healthy(cluster)
+                cluster.wait_until_healthy()
                 # Each node leads some groups and forwards requests for the others, in both directions between versions.
                 for node in cluster.nodes:
                     acknowledged.append_to_all(node)
@@ -58,36 +60,76 @@ def test_a_rolling_upgrade_under_load_keeps_every_acknowledged_record(tmp_path, 
         for node in cluster.nodes:
             assert node.alive() and node.metric("millrace_shard_invalid_peer_messages_total") == 0, node.log_end()
             assert not re.search("stale copy|stale data directory", node.log_end(1 << 24))
-        cluster.nodes[0].kill()
-        acknowledged.check(cluster.nodes[1])
+
+        founders = list(cluster.nodes)
+        with acknowledged.appending(founders[1:]):
+            new = cluster.grow(3)
+            cluster.wait_until_settled()
+            cluster.remove(founders[0])
+        founders[1].kill()
+        acknowledged.append_to_all(new[0])
+        acknowledged.check(new[1])
 
 
-@pytest.mark.parametrize("origin_version", ["previous", "current"])
-def test_a_single_node_grows_only_with_learners_that_can_read_its_data(tmp_path, driver, previous, origin_version):
-    cluster = Cluster(tmp_path, driver, [*ARGUMENTS, "--tier", f"file:{tmp_path / 'tier'}"])
-    origin, *learners = cluster.nodes
-    for node in [origin] if origin_version == "previous" else learners:
+def test_a_node_joins_only_when_the_upgrade_is_complete(tmp_path, driver, previous):
+    cluster = Cluster(tmp_path, driver, ARGUMENTS)
+    for node in cluster.nodes:
         node.binary = previous
+    with cluster:
+        *upgraded, last = cluster.nodes
+        for node in upgraded:
+            upgrade(node)
+            cluster.wait_until_healthy()
+        new = cluster.node(4)
+        new.arguments += ["--join", upgraded[0].peer]
+        new.spawn()
+        wait_until(lambda: "not all of its nodes are up and run version" in new.log(), "the refusal", 60)
+        assert not cluster.placement()["has_controller"]
+        upgrade(last)
+        cluster.nodes.append(new)
+        cluster.wait([new]).wait_until_settled()
+
+
+@pytest.mark.parametrize("old_side", ["the senders", "the receiver"])
+def test_a_snapshot_is_transferred_between_this_version_and_the_previous_one(tmp_path, driver, previous, old_side):
+    # A larger cache would still have the entries that the log has dropped.
+    arguments = [*ARGUMENTS, "--cache-bytes-max", "16MiB", "--tier", f"file:{tmp_path / 'tier'}"]
+    cluster = Cluster(tmp_path, driver, arguments)
+    for node in cluster.nodes:
+        node.binary = previous
+    with cluster:
+        *senders, receiver = cluster.nodes
+        acknowledged = Acknowledged(receiver, {"s": {}})
+        for node in senders if old_side == "the receiver" else [receiver]:
+            upgrade(node)
+            cluster.wait_until_healthy()
+        assert receiver.terminate() == 0
+        # More than a log, so that the leader no longer has the entries that the receiver lacks.
+        for _ in range(600):
+            acknowledged.append(senders[0], "s", LARGE)
+        receiver.spawn()
+        cluster.wait_until_healthy()
+        wait_until(lambda: receiver.metric("millrace_shard_snapshots_installed_total"), "a snapshot is installed")
+        cluster.move_leader(f"{acknowledged.basin}/s", receiver)
+        acknowledged.check(receiver)
+
+
+def test_an_upgraded_single_server_grows_but_only_with_nodes_of_this_version(tmp_path, driver, previous):
+    cluster = Cluster(tmp_path, driver, [*ARGUMENTS, "--tier", f"file:{tmp_path / 'tier'}"], nodes=1)
+    (origin,), old = cluster.nodes, cluster.node(2)
+    origin.binary = old.binary = previous
     try:
-        arguments, origin.arguments = origin.arguments, origin.arguments[2:]
-        acknowledged = Acknowledged(origin.start(), STREAMS)
+        acknowledged = Acknowledged(cluster.start_standalone(origin), STREAMS)
         for _ in range(5):
             acknowledged.append_to_all(origin)
-        assert origin.terminate() == 0
-        origin.arguments = arguments
-        for node in cluster.nodes:
-            cluster.spawn_new(node)
-        initialized = cluster.command("init", *(node.peer for node in cluster.nodes))
-        if origin_version == "current":
-            assert initialized.returncode == 2 and "supports only feature level 2" in initialized.stderr, initialized
-            acknowledged.check(origin)
-            return
-        assert initialized.returncode == 0, initialized
-        wait_until(lambda: not (origin.data / "first").exists(), "all learners are promoted", 120)
-        wait_until_healthy(cluster)
+        upgrade(origin)
+        cluster.spawn_new(old)
+        assert "supports only feature level 2" in cluster.refusal("add", old.peer)
+        first, second = cluster.grow(2)
+        cluster.wait_until_healthy()
         origin.kill()
-        acknowledged.append_to_all(learners[0])
-        acknowledged.check(learners[1])
+        acknowledged.append_to_all(first)
+        acknowledged.check(second)
     finally:
         cluster.__exit__()
 

@@ -3,6 +3,7 @@
 The process is PID 1, has the image's user and a read-only root file system, and cannot use io_uring.
 """
 
+import contextlib
 import json
 import os
 import re
@@ -81,7 +82,9 @@ class Container:
 
     def stop(self, grace_seconds):
         """Sends SIGTERM to PID 1, checks that it exits cleanly in time, and removes the container."""
-        os.kill(child_of(child_of(self.process.pid)), signal.SIGTERM)
+        # The process may have exited already, or be exiting.
+        with contextlib.suppress(OSError, ValueError):
+            os.kill(child_of(child_of(self.process.pid)), signal.SIGTERM)
         assert self.process.wait(grace_seconds) == 0, self.log()
         self.sandbox.destroy()
 

@@ -1,15 +1,19 @@
 """Runs the pods of a rendered chart as real processes, as the kubelet and the StatefulSet controller would.
 
-Every new pod has a new IP address. Scheduling, Services and network policies are not modelled.
+Every new pod has a new IP address. The API server knows only the scale of the StatefulSet. Scheduling, Services and
+network policies are not modelled.
 """
 
 import base64
 import contextlib
 import http.client
+import http.server
 import json
 import os
 import re
 import ssl
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import yaml
 
@@ -20,6 +24,7 @@ from millrace_process import wait_until
 
 CHART = "deploy/helm/millrace"
 NAMESPACE = "streams"
+API_HOST, ACCOUNT_TOKEN = "10.0.0.1", "the-token-of-the-service-account"
 VARIABLE = re.compile(r"\$\((\w+)\)")
 
 
@@ -30,11 +35,54 @@ def render(**values):
     return {(each["kind"], each["metadata"]["name"]): each for each in objects if each}
 
 
+class ApiServer(http.server.ThreadingHTTPServer):
+    """Serves the scale of a release's StatefulSet, if its Role allows that."""
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_GET(self):
+            release = self.server.release
+            (rule,) = release.objects["Role", "millrace"]["rules"]
+            (group,), (resource,), (name,) = rule["apiGroups"], rule["resources"], rule["resourceNames"]
+            allowed = f"/apis/{group}/v1/namespaces/{NAMESPACE}/{resource.replace('/', f'/{name}/')}"
+            is_allowed = (self.path, self.headers["authorization"]) == (allowed, f"Bearer {ACCOUNT_TOKEN}")
+            # Kubernetes omits the field if it is 0.
+            body = json.dumps({"spec": {"replicas": release.replicas} if release.replicas else {}}).encode()
+            self.send_response(200 if is_allowed and "get" in rule["verbs"] else 403)
+            self.send_header("content-length", str(len(body)))
+            self.end_headers()
+            self.wfile.write(body)
+
+    def __init__(self, release):
+        super().__init__((API_HOST, 0), self.Handler)
+        self.release, folder = release, release.network.folder
+        self.certificate = folder / "api.crt"
+        key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", folder / "api.key"]
+        extensions = ["-addext", f"subjectAltName=IP:{API_HOST}", "-addext", "basicConstraints=CA:FALSE"]
+        run("openssl", "req", "-x509", *key, *extensions, "-subj", "/CN=kubernetes", "-out", self.certificate)
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(self.certificate, folder / "api.key")
+        self.socket = context.wrap_socket(self.socket, server_side=True)
+        threading.Thread(target=self.serve_forever, daemon=True).start()
+        release.network.cleanup.callback(lambda: (self.shutdown(), self.server_close()))
+
+    def give_access(self, pod):
+        folder = pod.sandbox.path("/run/secrets/kubernetes.io/serviceaccount")
+        folder.mkdir(parents=True)
+        for name, text in {
+            "token": ACCOUNT_TOKEN,
+            "namespace": NAMESPACE,
+            "ca.crt": self.certificate.read_text(),
+        }.items():
+            (folder / name).write_text(text)
+        pod.environment |= {"KUBERNETES_SERVICE_HOST": API_HOST, "KUBERNETES_SERVICE_PORT": str(self.server_port)}
+
+
 class Release:
     """`secrets` has the files of each secret that the chart does not generate."""
 
     def __init__(self, network, prefix, secrets=None, **values):
         self.network, self.prefix, self.values, self.pods = network, prefix, {}, {}
+        self.api_server = ApiServer(self)
         self.upgrade(**values)
         generated = self.objects["Secret", "millrace"]["data"]
         self.secrets = {"millrace": {key: base64.b64decode(value) for key, value in generated.items()}}
@@ -46,7 +94,7 @@ class Release:
         self.values |= values
         self.objects = render(**self.values)
         self.stateful_set = self.objects["StatefulSet", "millrace"]["spec"]
-        self.spec = self.stateful_set["template"]["spec"]
+        self.replicas, self.spec = self.stateful_set["replicas"], self.stateful_set["template"]["spec"]
         (self.container,) = self.spec["containers"]
 
     def dns_name(self, ordinal):
@@ -62,13 +110,16 @@ class Release:
 
     def start(self, name, ordinal, container):
         security = self.spec["securityContext"]
-        fields = {"metadata.name": name, "metadata.labels['topology.kubernetes.io/zone']": f"zone-{ordinal}"}
+        fields = {"metadata.name": name, "metadata.labels['topology.kubernetes.io/zone']": f"zone-{ordinal % 3}"}
         fields["requests.cpu"] = str(self.container["resources"]["requests"]["cpu"])
         mounts = {each["mountPath"]: self.mount(each["name"], ordinal) for each in container["volumeMounts"]}
         # The image has this directory, which a pod without a data volume still needs.
         (empty := self.network.folder / "empty").mkdir(exist_ok=True)
         mounts.setdefault("/var/lib/millrace", empty)
         pod = Container(self.network, self.prefix, name, mounts, {}).build(keeps_volume_owner=True)
+        pod.sandbox.shell(f"hostname {name}")
+        if self.spec["automountServiceAccountToken"]:
+            self.api_server.give_access(pod)
         fields["status.podIP"] = pod.host
         pod.environment |= {each["name"]: variable_value(each, fields) for each in container["env"]}
         pod.user = f"{security['runAsUser']}:{security['runAsGroup']}"
@@ -116,6 +167,18 @@ class Release:
         pod = self.pods.pop(ordinal)
         pod.execute(*self.container["lifecycle"]["preStop"]["exec"]["command"])
         pod.stop(self.spec["terminationGracePeriodSeconds"])
+
+    def scale(self, replicas):
+        """Like `kubectl scale`. Returns when the new pods are ready, or the surplus pods are gone."""
+        self.replicas = replicas
+        new = [ordinal for ordinal in range(replicas) if ordinal not in self.pods]
+        for ordinal in new:
+            self.create(ordinal)
+        if new:
+            self.publish(*self.pods)
+            self.wait_until_ready(*new)
+        with ThreadPoolExecutor() as threads:
+            list(threads.map(self.delete, [ordinal for ordinal in self.pods if ordinal >= replicas]))
 
     def failed_upgrade_check(self, wait):
         """Runs the hooks in order. Returns the name and the output of the first one that fails, or None."""

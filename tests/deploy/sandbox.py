@@ -18,7 +18,8 @@ from command import run
 
 CLONE_NEWNET = 0x4000_0000
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-# Runs in new mount, network and PID namespaces. When it ends, the kernel kills the sandbox's other processes.
+NAMESPACES = ["--mount", "--net", "--pid", "--uts"]
+# Runs in new namespaces. When it ends, the kernel kills the sandbox's other processes.
 INIT = """
 mount -t tmpfs -o mode=755 tmpfs "$1" && cd "$1" && mkdir upper work root
 mount -t overlay -o lowerdir=/,upperdir=upper,workdir=work overlay root
@@ -75,7 +76,7 @@ class Sandbox:
         layers = network.folder / f"sandbox-{number}"
         layers.mkdir()
         bound = [str(path) for inside, outside in (mounts or {}).items() for path in (outside, inside)]
-        command = ["unshare", "--mount", "--net", "--pid", "--fork", "sh", "-ec", INIT, "init", layers, network.hosts]
+        command = ["unshare", *NAMESPACES, "--fork", "sh", "-ec", INIT, "init", layers, network.hosts]
         self.init = subprocess.Popen([*command, *bound], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         network.cleanup.callback(self.destroy)
         assert self.init.stdout.readline() == b"started\n"
@@ -105,7 +106,7 @@ class Sandbox:
         """Returns the command line that runs `arguments` in the sandbox. `prefix` runs as root before them."""
         uid, gid = user.split(":")
         variables = [f"{name}={value}" for name, value in ({"PATH": PATH} | (environment or {})).items()]
-        enter = ["nsenter", f"--target={self.pid}", "--mount", "--net", "--pid", *prefix]
+        enter = ["nsenter", f"--target={self.pid}", *NAMESPACES, *prefix]
         return [
             *enter,
             "setpriv",

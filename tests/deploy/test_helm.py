@@ -4,7 +4,6 @@ import json
 import re
 import shutil
 import subprocess
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -19,7 +18,7 @@ pytestmark = [pytest.mark.full, pytest.mark.xdist_group("packages")]
 SMALL = {
     "persistence": {"size": "1Gi"},
     "resources": {"requests": {"cpu": 1}},
-    "settings": {"segment-bytes": "16MiB", "streams-max": 2_000_000},
+    "settings": {"segment-bytes": "16MiB", "streams-max": 2_000_000, "groups": 12},
 }
 STREAMS = {f"stream-{number}": {} for number in range(6)}
 
@@ -34,11 +33,19 @@ def install(network, prefix, monkeypatch):
     return install
 
 
-def start_all(release):
-    for ordinal in range(3):
-        release.create(ordinal)
-    release.publish(0, 1, 2)
-    release.wait_until_ready(0, 1, 2)
+def status(pod):
+    return json.loads(pod.execute("sh", "-c", documented_command("millrace cluster status") + " --json || true"))
+
+
+def wait_until_healthy(pod, nodes_count):
+    """Waits until the cluster has that many nodes, each with replicas, and no replica is moving."""
+
+    def is_healthy():
+        report = status(pod)
+        is_spread = all(any(node["replicas"]) for node in report["nodes"])
+        return is_spread and report["summary"] == f"HEALTHY: all {nodes_count} nodes are up and in sync"
+
+    wait_until(is_healthy, f"{nodes_count} healthy nodes", 180, 0.5)
 
 
 def documented_command(pattern):
@@ -47,7 +54,7 @@ def documented_command(pattern):
     return re.search(rf"kubectl exec \S+ -- ({pattern}.*)", guide)[1]
 
 
-@pytest.mark.parametrize("replicas", [1, 3])
+@pytest.mark.parametrize("replicas", [1, 3, 9])
 def test_chart_passes_the_linter(replicas):
     run("helm", "lint", "--strict", CHART, f"--set=replicas={replicas}")
 
@@ -66,6 +73,30 @@ def test_cluster_can_form_and_tolerates_one_disruption():
         assert "metadata" not in job["spec"]["template"], "no selector may match it"
         assert job["metadata"]["annotations"]["helm.sh/hook"] == "pre-upgrade", "nothing may block a rollback"
     assert ("PodDisruptionBudget", "millrace") not in render(replicas=1)
+
+
+def test_scaling_changes_no_pod_and_the_pods_may_read_only_their_scale():
+    three, nine = render(), render(replicas=9)
+    stateful_set = nine["StatefulSet", "millrace"]["spec"]
+    assert stateful_set["replicas"] == 9
+    assert stateful_set["template"] == three["StatefulSet", "millrace"]["spec"]["template"]
+    assert set(stateful_set["persistentVolumeClaimRetentionPolicy"].values()) == {"Retain"}
+    pod = stateful_set["template"]["spec"]
+    assert (
+        pod["terminationGracePeriodSeconds"]
+        >= 3600
+        > pod["containers"][0]["livenessProbe"]["terminationGracePeriodSeconds"]
+    )
+    rule = {"apiGroups": ["apps"], "resources": ["statefulsets/scale"], "resourceNames": ["millrace"], "verbs": ["get"]}
+    assert nine["Role", "millrace"]["rules"] == [rule]
+    assert [subject["name"] for subject in nine["RoleBinding", "millrace"]["subjects"]] == [pod["serviceAccountName"]]
+
+
+def test_a_single_server_has_no_permissions_and_its_service_ignores_further_pods():
+    objects = render(replicas=1)
+    assert ("Role", "millrace") not in objects
+    assert not objects["StatefulSet", "millrace"]["spec"]["template"]["spec"]["automountServiceAccountToken"]
+    assert objects["Service", "millrace"]["spec"]["selector"]["statefulset.kubernetes.io/pod-name"] == "millrace-0"
 
 
 def test_optional_objects_refer_to_the_pods():
@@ -87,6 +118,7 @@ def test_optional_objects_refer_to_the_pods():
         ("persistence.size=100G", "size"),
         ("replicaCount=3", "replicaCount"),
         ("settings.data=/tmp", "managed by the chart"),
+        ("settings.replication-factor=5", "cluster set replication-factor"),
         ("kafka.advertise=kafka.example.org:9092", "must contain $(POD_NAME)"),
         ("serviceMonitor.enabled=true", "needs a token"),
     ],
@@ -105,8 +137,7 @@ def test_pods_form_a_cluster_and_a_rolling_update_loses_nothing(install):
     release.publish(0, 1, 2)
     release.wait_until_ready(0, 1, 2)
     first = release.pods[0]
-    status = json.loads(first.execute("sh", "-c", documented_command("millrace cluster status") + " --json || true"))
-    assert [node["zone"] for node in status["nodes"]] == ["zone-0", "zone-1", "zone-2"]
+    assert [node["zone"] for node in status(first)["nodes"]] == ["zone-0", "zone-1", "zone-2"]
     assert "holds a secret" not in first.log() and "unknown environment variable" not in first.log()
 
     login = "-X security.protocol=SASL_PLAINTEXT -X sasl.mechanism=PLAIN -X sasl.username=root"
@@ -125,47 +156,62 @@ def test_pods_form_a_cluster_and_a_rolling_update_loses_nothing(install):
             release.create(ordinal)
             # The name still resolves to the old address, so the peers must use the one from which the node connects.
             release.wait_until_ready(ordinal)
-            other, status = release.pods[(ordinal + 1) % 3], documented_command("millrace cluster status").split()
-            wait_until(lambda: other.succeeds(*status), "the cluster is reported as healthy", 60)
+            wait_until_healthy(release.pods[(ordinal + 1) % 3], 3)
             release.publish(ordinal)
     acknowledged.check(release.pods[0])
     assert release.pods[0].sandbox.shell(f"{kcat} -C -t events -e -q") == "before\n"
 
 
-def test_pod_that_lost_its_volume_waits_to_be_replaced(install):
+def test_pod_that_lost_its_volume_rejoins_by_itself(install):
     release = install()
-    start_all(release)
-    acknowledged = Acknowledged(release.pods[1], STREAMS)
-    acknowledged.append_to_all(release.pods[1])
+    release.scale(3)
+    second = release.pods[1]
+    acknowledged = Acknowledged(second, STREAMS)
+    with acknowledged.appending([second]):
+        # The first pod is the one that creates a cluster.
+        release.pods.pop(0).kill()
+        shutil.rmtree(release.volume(0))
+        release.publish(1)
+        assert release.failed_upgrade_check("0s").startswith("millrace-nodes-in-sync")
 
-    # The first pod is the one that creates a cluster.
-    lost = release.pods[0]
-    lost.kill()
-    shutil.rmtree(release.volume(0))
-    new = release.create(0)
-    release.publish(1, 0)
-    wait_until(lambda: "already belong to cluster" in new.log(), "the new node finds the existing cluster", 60)
-    assert not release.passes(0, "startup") and not (release.volume(0) / "data/cluster.toml").exists()
-    assert release.failed_upgrade_check("0s").startswith("millrace-nodes-in-sync")
+        # With one node lost, another can still restart and become ready.
+        release.delete(2)
+        release.create(2)
+        release.publish(1, 2)
+        release.wait_until_ready(2)
 
-    # With one node lost, another can still restart and become ready.
-    release.delete(2)
-    release.create(2)
-    release.publish(2)
-    release.wait_until_ready(2)
-
-    replace = documented_command("millrace cluster replace")
-    script, log = f"lost={release.dns_name(0)}:7070; {replace} 2> replace.log", release.volume(1) / "replace.log"
-    release.network.publish({release.dns_name(0): lost.host})
-    with ThreadPoolExecutor() as threads:
-        replaced = threads.submit(release.pods[1].execute, "sh", "-c", script)
-        wait_until(lambda: log.exists() and "may be stale" in log.read_text(), "the command waits for DNS", 60)
+        # Its name still resolves to the address of the lost pod.
+        new = release.create(0)
+        wait_until(lambda: re.search("(cannot join|joined) the cluster", new.log()), "the node finds its cluster", 60)
         release.publish(1, 0)
-        replaced.result()
-    release.wait_until_ready(0, 1, 2)
+        wait_until_healthy(second, 3)
     release.pods.pop(1).kill()
     acknowledged.append_to_all(new)
     acknowledged.check(new)
+
+
+def test_scaling_adds_and_removes_nodes_and_scaling_to_zero_only_stops_them(install):
+    release = install()
+    release.scale(3)
+    first = release.pods[0]
+    acknowledged = Acknowledged(first, STREAMS)
+    with acknowledged.appending([first]):
+        release.scale(6)
+        wait_until_healthy(first, 6)
+        ids = {node["id"] for node in status(first)["nodes"]}
+        release.scale(3)
+        wait_until_healthy(first, 3)
+        # This pod gets the retained volume of a removed node.
+        release.scale(4)
+        wait_until_healthy(first, 4)
+    members = {node["id"] for node in status(first)["nodes"]}
+    assert len(members - ids) == 1
+
+    release.scale(0)
+    release.scale(4)
+    wait_until_healthy(release.pods[0], 4)
+    assert {node["id"] for node in status(release.pods[0])["nodes"]} == members
+    acknowledged.check(release.pods[3])
 
 
 def test_misspelt_setting_fails_the_upgrade_check(install):
@@ -193,8 +239,8 @@ def test_single_node_grows_to_three(install):
     acknowledged.append_to_all(release.pods[0])
     release.upgrade(replicas=3)
     release.delete(0)
-    start_all(release)
-    assert not release.failed_upgrade_check("120s")
+    release.scale(3)
+    wait_until_healthy(release.pods[0], 3)
     release.pods.pop(0).kill()
     acknowledged.check(release.pods[2])
 
@@ -202,6 +248,6 @@ def test_single_node_grows_to_three(install):
 def test_probes_and_upgrade_check_work_with_tls(install, certificate):
     files = {f"tls.{suffix}": (certificate / f"server.{suffix}").read_bytes() for suffix in ("crt", "key")}
     release = install(tlsSecret="certificate", secrets={"certificate": files})
-    start_all(release)
+    release.scale(3)
     assert "listening on https://" in release.pods[0].log() and "holds a secret" not in release.pods[0].log()
     assert not release.failed_upgrade_check("60s")

@@ -17,7 +17,10 @@ from millrace_process import ROOT, wait_until
 
 pytestmark = [pytest.mark.full, pytest.mark.xdist_group("kubernetes"), pytest.mark.timeout(900)]
 
-SMALL = "--set resources.requests.cpu=100m,resources.requests.memory=256Mi,resources.limits.memory=1Gi"
+SMALL = (
+    "--set resources.requests.cpu=100m,resources.requests.memory=256Mi,resources.limits.memory=1Gi "
+    "--set settings.groups=24,settings.segment-bytes=16MiB"
+)
 UPGRADE = "helm upgrade millrace deploy/helm/millrace --reset-then-reuse-values"
 # Appends ascending numbers to the stream $0, and prints those that are acknowledged.
 WRITER = 'n=0; while sleep 0.2; do n=$((n + 1)); echo $n | millrace append $0 && echo "acknowledged $n"; done'
@@ -64,10 +67,17 @@ class Namespace:
         blocks = re.findall(r"```console\n(.*?)```", section, re.S)
         return ["\n".join(re.findall(r"^ *\$ (.*)$", block, re.M)) for block in blocks]
 
-    def wait_until_healthy(self):
+    def wait_until_healthy(self, nodes_count=3):
+        """Waits until the cluster has that many nodes, each with replicas, and none is moving. Returns their IDs."""
         self.shell("kubectl rollout status statefulset/millrace --timeout 5m")
-        status = "kubectl exec millrace-0 -- millrace cluster status localhost:7070"
-        wait_until(lambda: "HEALTHY: all 3 nodes" in self.attempt(status).stdout, "the cluster is healthy", 180, 1)
+
+        def healthy_nodes():
+            result = self.attempt("kubectl exec millrace-0 -- millrace cluster status --json localhost:7070")
+            status = json.loads(result.stdout) if result.returncode == 0 else {"summary": ""}
+            is_healthy = status["summary"] == f"HEALTHY: all {nodes_count} nodes are up and in sync"
+            return is_healthy and all(any(node["replicas"]) for node in status["nodes"]) and status["nodes"]
+
+        return {node["id"] for node in wait_until(healthy_nodes, "the cluster is healthy", 300, 1)}
 
     def pod_ids(self):
         return self.shell("kubectl get pods -l app.kubernetes.io/name=millrace -o 'jsonpath={..metadata.uid}'").split()
@@ -137,13 +147,32 @@ def test_rolling_upgrade_loses_nothing(release):
     assert not set(before) & set(release.pod_ids())
 
 
-def test_node_that_lost_its_volume_is_replaced(release):
-    delete, replace = release.guide("Replace a node that lost its volume")
+def test_node_that_lost_its_volume_rejoins_by_itself(release):
+    before = release.wait_until_healthy()
     with release.writing():
-        release.shell(delete)
-        phase = "kubectl get pod millrace-0 -o 'jsonpath={.status.phase}'"
-        wait_until(lambda: release.attempt(phase).stdout == "Running", "the new pod runs", 180, 1)
-        release.shell(replace)
+        release.shell(*release.guide("Replace a node that lost its volume"))
+    assert len(release.wait_until_healthy() - before) == 1
+
+
+def test_kubectl_scale_works_in_both_directions_and_restarts_no_pod(release):
+    # Three machines must run six pods.
+    release.shell(f"{UPGRADE} --set spread=preferred")
+    members, pods = release.wait_until_healthy(), release.pod_ids()
+    scale_up, scale_down = release.guide("Scale the cluster")
+    with release.writing():
+        release.shell(scale_up.rpartition("\n")[0])
+        grown = release.wait_until_healthy(6)
+        release.shell(f"{UPGRADE} --set upgradeCheckStartSeconds=50")
+        assert release.wait_until_healthy(6) == grown, "an upgrade keeps the scale"
+        release.shell(scale_down.rpartition("\n")[0])
+        assert release.wait_until_healthy() == members
+
+        # The new pod gets the retained volume of a removed node.
+        release.shell("kubectl scale statefulset millrace --replicas 4")
+        assert len(release.wait_until_healthy(4) - grown) == 1
+        release.shell("kubectl scale statefulset millrace --replicas 3")
+        release.shell("kubectl wait --for delete pod/millrace-3 --timeout 5m")
+    assert release.pod_ids() == pods
 
 
 def test_doctor_passes_and_a_debug_bundle_has_the_status(release):

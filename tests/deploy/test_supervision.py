@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import shutil
 import socket
 import subprocess
 
@@ -58,20 +59,19 @@ def test_server_notifies_systemd_of_its_start_and_stop(tmp_path, driver):
 
 
 @pytest.mark.full
-def test_restart_for_a_cluster_change_is_not_reported_as_a_stop(tmp_path, driver):
-    cluster = Cluster(tmp_path, driver, ARGUMENTS)
-    origin = cluster.nodes[0]
-    standalone = Millrace(origin.data, driver, ARGUMENTS)
-    with standalone:
-        raw_http.Account(standalone.target).create_basin()
-    with contextlib.closing(Supervisor(origin)) as supervisor, contextlib.ExitStack() as cleanup:
-        cleanup.push(cluster)
-        for node in cluster.nodes:
-            cluster.spawn_new(node)
-        supervisor.wait_for("READY=1")
-        assert cluster.command("init", *(node.peer for node in cluster.nodes)).returncode == 0
-        received = supervisor.wait_for("READY=1")
-        assert "STATUS=draining" in received and "STOPPING=1" not in received
+def test_restart_of_a_stale_node_is_not_reported_as_a_stop(tmp_path, driver):
+    with Cluster(tmp_path, driver, ARGUMENTS) as cluster:
+        stale = cluster.nodes[0]
+        assert stale.terminate() == 0
+        copy = shutil.copytree(stale.data, tmp_path / "copy")
+        stale.spawn()
+        cluster.wait_until_healthy()
+        stale.kill()
+        shutil.rmtree(stale.data)
+        copy.rename(stale.data)
+        with contextlib.closing(Supervisor(stale)) as supervisor:
+            stale.spawn()
+            assert "STOPPING=1" not in supervisor.wait_for("STATUS=draining") + supervisor.wait_for("READY=1")
 
 
 def test_waiting_node_has_started_and_is_live_but_not_ready(tmp_path, driver):

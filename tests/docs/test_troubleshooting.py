@@ -7,12 +7,12 @@ import pytest
 
 from millrace_process import ROOT
 
-SOURCES = ("server/src", "server/*/src", "crates/api/src", "crates/model/src", "engine/src", "tiering/src")
+SOURCES = ("server", "server/*", "crates/api", "crates/model", "engine", "replication", "tiering")
 # Each page, with the least number of messages that it quotes. A lower count means that the extraction is broken.
 PAGES = {
     "guides/troubleshoot.md": 60,
     "guides/monitor.md": 12,
-    "guides/resize-a-cluster.md": 1,
+    "guides/resize-a-cluster.md": 4,
     "concepts/tiered-storage.md": 3,
 }
 # Messages that come from the operating system or from a client.
@@ -41,7 +41,7 @@ def string_literals(source):
 @functools.cache
 def source_literals():
     """Returns the string literals of the server and its libraries, without those of their tests."""
-    paths = [path for folder in SOURCES for path in ROOT.glob(f"{folder}/**/*.rs")]
+    paths = [path for folder in SOURCES for path in ROOT.glob(f"{folder}/src/**/*.rs")]
     sources = [path.read_text() for path in paths if "tests" not in str(path.relative_to(ROOT))]
     without_tests = [re.split(r"#\[cfg\(test\)\]\s*mod \w+ \{", source)[0] for source in sources]
     return [text for source in without_tests for text in string_literals(source)]

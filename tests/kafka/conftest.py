@@ -10,7 +10,8 @@ import os
 import pytest
 
 from kafka_clients import Clients, close_clients
-from kafka_servers import KafkaCluster, KafkaNode
+from kafka_servers import KafkaCluster, KafkaGateway, KafkaNode
+from markers import full_except_first
 
 
 class ExternalBroker(Clients):
@@ -44,9 +45,17 @@ def cluster(tmp_path_factory, driver):
         yield servers
 
 
-@pytest.fixture(params=["node", pytest.param("cluster", marks=pytest.mark.full)])
+@pytest.fixture(scope="session")
+def gateway(tmp_path_factory, driver):
+    """A shared cluster that clients enter through a node without replicas."""
+    with shared(KafkaGateway, tmp_path_factory, driver) as servers:
+        yield servers
+        assert isinstance(servers, ExternalBroker) or not servers.member(servers.gateway)["replicas"]
+
+
+@pytest.fixture(params=full_except_first(["node", "cluster", "gateway"]))
 def broker(request):
-    """The shared node, and in the full suite also the shared cluster."""
+    """The shared node, and in the full suite also the two shared clusters."""
     return request.getfixturevalue(request.param)
 
 

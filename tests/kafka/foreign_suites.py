@@ -74,12 +74,12 @@ class LibrdkafkaTest:
 
 
 class Librdkafka:
-    """The tests that need a broker. The 15 tests of share groups and the test of fetching from a follower are
-    omitted, because Millrace does not have these features. Tests that join a group run a second time with the protocol
-    of KIP-848, and their names then end in `/848`."""
+    """The tests that need a broker. The 15 tests of share groups are omitted, because Millrace does not have them.
+    So is the test of fetching from a follower. Tests that join a group run a second time with the protocol of KIP-848,
+    and their names then end in `/848`."""
 
     name = "librdkafka"
-    # The test of fetching from a follower would pass even though the consumer reads from the leader.
+    # The test of fetching from a follower would pass even if the consumer read from the leader.
     OMITTED = "TEST_F_LOCAL|TEST_F_MANUAL|_share_consumer_|_fetch_from_follower"
     # A test stops at its first failure, so these long ones run once per subtest.
     SPLIT = ["0081", "0113"]

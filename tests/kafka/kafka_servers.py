@@ -64,19 +64,15 @@ class KafkaNode(Millrace, Clients):
 
 
 class KafkaCluster(Cluster, Clients):
-    """Three nodes, each in its own zone."""
+    """Three nodes, each in its own zone. Further nodes take turns in those zones."""
 
-    def __init__(self, folder, driver="auto", arguments=(), tier=False, root_token=None):
+    def __init__(self, folder, driver="auto", arguments=(), tier=False, root_token=None, nodes=3):
         self.root_token = root_token
-        super().__init__(folder, driver, with_defaults(arguments, CLUSTER_DEFAULTS, pathlib.Path(folder), tier))
+        arguments = with_defaults(arguments, CLUSTER_DEFAULTS, pathlib.Path(folder), tier)
+        super().__init__(folder, driver, arguments, nodes, zones=3)
 
-    def node(self, number, zone=None):
-        host = f"127.0.0.{10 + number}"
-        peer, zone = f"{host}:{free_port()}", zone or f"zone-{number}"
-        arguments = ["--peer-listen", peer, "--zone", zone, *self.arguments]
-        node = KafkaNode(self.folder, self.driver, arguments, False, self.root_token, f"node-{number}", host)
-        node.peer, node.zone = peer, zone
-        return node
+    def new_server(self, name, host, arguments):
+        return KafkaNode(self.folder, self.driver, arguments, False, self.root_token, name, host)
 
     @property
     def bootstrap(self):
@@ -96,9 +92,6 @@ class KafkaCluster(Cluster, Clients):
             wait_until(lambda: node.is_serving(len(self.nodes)), f"{node.bootstrap} lists every broker", 60)
         return self
 
-    def wait_until_healthy(self):
-        wait_until(self.is_healthy, "a healthy cluster", 120, 0.3)
-
     def leader(self, topic, partition=0):
         """Returns the node that leads a partition."""
         return self.node_at(self.leader_address(topic, partition))
@@ -110,13 +103,19 @@ class KafkaCluster(Cluster, Clients):
     def node_at(self, address):
         return next(node for node in self.nodes if node.bootstrap == address)
 
-    def replace(self, lost, number):
-        """Replaces the stopped node `lost` with an empty node in its zone, and returns that node."""
-        self.nodes.remove(lost)
-        successor = self.node(number, lost.zone)
-        self.nodes.append(successor)
-        self.spawn_new(successor)
-        replaced = self.command("replace", "--data", self.nodes[0].data, lost.peer, successor.peer)
-        assert replaced.returncode == 0, replaced
-        self.wait_until_healthy()
-        return successor
+
+class KafkaGateway(KafkaCluster):
+    """A cluster that clients enter through a fourth node, which has no replica of any data."""
+
+    def start(self):
+        super().start()
+        self.gateway = self.add_node_without_replicas()
+        return self.wait_for_brokers()
+
+    @property
+    def bootstrap(self):
+        return self.gateway.bootstrap
+
+    @property
+    def target(self):
+        return self.gateway.target

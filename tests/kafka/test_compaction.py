@@ -242,7 +242,6 @@ def test_a_class_shard_compacts_its_streams(start_node):
 def test_a_new_node_gets_the_base_in_a_snapshot_and_continues_to_compact(start_cluster):
     cluster = start_cluster()
     stream, last = new_stream(cluster, EAGER), {}
-    # A leader keeps 1,000 entries that all of its followers have. After more than that, a new node needs a snapshot.
     expected = write_keys(stream, last, 1500, keys_count=300, records_count=2)
     wait_for_records(stream, expected)
 

@@ -141,7 +141,6 @@ def test_a_snapshot_carries_open_and_aborted_transactions(start_cluster):
     cluster = start_cluster()
     topic, other_topic = cluster.create_topic(), cluster.create_topic()
     producer = write_history(cluster, topic)
-    # A leader keeps 1,000 entries that all of its followers have. After more than that, a new node needs a snapshot.
     other = TransactionClient(cluster, timeout_ms=900_000).start()
     for _ in range(1200):
         other.write(topic, [b"filler"])

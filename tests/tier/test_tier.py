@@ -522,12 +522,7 @@ def test_new_node_needs_no_more_disk_space_than_the_others(tmp_path):
         append(stream, range(count))
         lost.kill()
         shutil.rmtree(lost.data)
-        successor = cluster.node(4)
-        cluster.nodes = [first, second, successor]
-        cluster.spawn_new(successor)
-        replaced = cluster.command("replace", "--data", first.data, lost.peer, successor.peer)
-        assert replaced.returncode == 0, replaced
-        cluster.wait()
+        successor = cluster.replace(lost, 4)
         append(stream, range(count, count + 20))
         wait_until(cluster.is_healthy, "the new node catches up", 60)
         second.kill()
@@ -545,7 +540,6 @@ def test_restored_cluster_never_reuses_a_sequence_number(tmp_path):
     restored = restore(f"file:{tmp_path}/bucket", cluster.nodes[0].data, "--force", "--skip-seq-nums", "1000")
     assert restored.returncode == 0 and "skips 1000 sequence numbers" in restored.stdout, restored
     with cluster:
-        # The first node restarts while it promotes the others, and the status is healthy only after the last time.
         wait_until(cluster.is_healthy, "the cluster has formed", 60)
         stream, resume_at = reopen(stream, cluster.nodes[0]), count + 1000
         assert stream.tail()["seq_num"] == resume_at

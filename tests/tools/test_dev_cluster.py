@@ -14,6 +14,7 @@ import time
 import pytest
 
 import raw_http
+from markers import full_except_first
 from millrace_process import binary, free_port, wait_until
 from run_tool import SMALL, millrace
 
@@ -23,9 +24,9 @@ def ports():
 
 
 @contextlib.contextmanager
-def foreground(folder, *arguments, program=None):
+def foreground(folder, *arguments, program=None, flags=()):
     """Yields the supervisor's process and its banner once the cluster is ready."""
-    command = [program or binary(), "cluster", "dev", "--dir", folder, *ports(), *arguments, "--", *SMALL]
+    command = [program or binary(), "cluster", "dev", "--dir", folder, *ports(), *arguments, "--", *SMALL, *flags]
     # The nodes must not inherit this setting.
     environment = os.environ | {"MILLRACE_TIER": "file:/missing/tier"}
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment) as supervisor:
@@ -94,6 +95,18 @@ def test_cluster_survives_a_failover_and_dies_with_its_supervisor(tmp_path):
         assert all(map(is_running, pids))
         supervisor.kill()
         wait_until(lambda: not any(map(is_running, pids)), "the nodes exit, even the paused one")
+
+
+@pytest.mark.parametrize("nodes_count", full_except_first([3, 8]))
+def test_a_node_is_added_and_the_first_one_is_removed(tmp_path, nodes_count):
+    with foreground(tmp_path, "--nodes", str(nodes_count), flags=["--groups", "6"]) as (_, banner):
+        stream = create_stream(endpoint(banner))
+        succeed(lambda: stream.append("kept"))
+        first, *others = control(tmp_path, "add")["nodes"]
+        assert [node["zone"] for node in others[:3]] == ["zone-2", "zone-3", "zone-1"] and len(others) == nodes_count
+        assert [node["pid"] for node in control(tmp_path, "remove", "1")["nodes"]] == [node["pid"] for node in others]
+        assert not is_running(first["pid"])
+        assert succeed(lambda: stream.read(seq_num=0)).json()["records"][0]["body"] == "kept"
 
 
 @pytest.mark.full

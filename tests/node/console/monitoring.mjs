@@ -110,3 +110,32 @@ browserTest("the cluster page shows nodes, conditions, events and redacted setti
   await page.getByRole("cell", { name: "Down" }).waitFor();
   await page.sees("1 node down; the others:");
 });
+
+browserTest("the cluster page draws nodes by zone, with moves and under-replicated groups", async (page) => {
+  const status = await api("GET", "/admin/cluster");
+  const [first] = status.nodes;
+  const added = { ...first, id: "9c8b7a6f5e4d3c2b", address: "10.0.3.5:7070", zone: "east", replicas: [1], leads: [] };
+  status.groups[1].replicas.push({ node: added.id, is_voter: false, is_in_sync: false });
+  const move = { group: 1, reason: "replication_factor", phase: "copying", from: [], to: [added.id] };
+  const placement = {
+    replication_factor: 3,
+    move_bytes_per_sec: 1 << 20,
+    under_replicated: [1],
+    without_quorum: [],
+    moves: [{ ...move, started_at_ms: Date.now(), copied_bytes: 1024, total_bytes: 4096 }],
+    queued_count: 0,
+    waiting: "balancing is paused",
+  };
+  const json = { ...status, cluster: "0123456789abcdef", nodes: [first, added], placement };
+  await page.route("**/admin/cluster", (route) => route.fulfill({ json }));
+  await page.open("/cluster");
+  await page.sees("1 KiB of 4 KiB");
+  await page.sees("Waiting: balancing is paused");
+  await page.sees(`${added.address} (learner)`);
+  assert.equal(await page.locator(".zones .replica.leader").count(), status.groups_count);
+  const zone = page.getByRole("region", { name: "east" });
+  assert.equal(await zone.locator(".replica.arriving").count(), 1);
+  await zone.getByRole("link").click();
+  await page.getByRole("columnheader", { name: "Term" }).waitFor();
+  assert.equal(await page.locator("tbody tr").count(), 1);
+});
