@@ -58,6 +58,8 @@ pub struct Now {
 
 /// The maximum number of data groups.
 pub const GROUPS_MAX: u32 = 4096;
+/// The maximum number of nodes with which a cluster starts.
+pub const FOUNDERS_MAX: usize = 5;
 /// The maximum number of nodes, not counting removed ones. Further nodes cannot join.
 pub const NODES_MAX: usize = 512;
 /// The number of replicas at which a shard receives no more.

@@ -347,7 +347,9 @@ impl Serialize for ClusterMap {
 impl<'de> Deserialize<'de> for ClusterMap {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut map = Self::default();
-        for (key, value) in Vec::<(Vec<u8>, Vec<u8>)>::deserialize(deserializer)? {
+        // The sender may be anyone. Each row of a group copies the group, so repeated keys would take quadratic time.
+        let rows: BTreeMap<_, _> = Vec::<(Vec<u8>, Vec<u8>)>::deserialize(deserializer)?.into_iter().collect();
+        for (key, value) in rows {
             map.apply(&key, &value).map_err(de::Error::custom)?;
         }
         Ok(map)

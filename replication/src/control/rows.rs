@@ -13,7 +13,7 @@ use super::group::{Assignment, Report};
 use super::node::{Node, Removal};
 use super::part::Part;
 use super::settings::Settings;
-use super::{GROUPS_MAX, GroupIdForm};
+use super::{FOUNDERS_MAX, GROUPS_MAX, GroupIdForm};
 
 /// The key and the value of a row. The engine prefixes the key with its own row kind.
 pub type Row = (Bytes, Bytes);
@@ -100,7 +100,9 @@ impl Record {
         let (version, record): (Version, Self) = decode(value)?;
         let is_in_range = match &record {
             Self::Origin(Origin { founders, groups_count, later_parts }) => {
-                !founders.is_empty() && *groups_count <= GROUPS_MAX && later_parts.len() < Part::COUNT_MAX as usize
+                (1..=FOUNDERS_MAX).contains(&founders.len())
+                    && *groups_count <= GROUPS_MAX
+                    && later_parts.len() < Part::COUNT_MAX as usize
             }
             Self::Assignment(group, _) | Self::Report(group, _) => group.0 <= GROUPS_MAX,
             Self::Settings(_) | Self::Node(_) | Self::Removed(..) => true,

@@ -7,7 +7,7 @@
 use std::{fmt, io};
 
 use model::NodeId;
-use replication::control::{self, ClusterMap, GROUPS_MAX, Part};
+use replication::control::{self, ClusterMap, FOUNDERS_MAX, GROUPS_MAX, Part};
 use serde::{Deserialize, Serialize};
 
 use super::identity::{Fingerprint, random};
@@ -153,7 +153,6 @@ impl From<ClusterId> for String {
     }
 }
 
-const FOUNDERS_MAX: usize = 5;
 const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
 const FNV_PRIME: u64 = 0x0100_0000_01b3;
 

@@ -29,6 +29,12 @@ fn a_map_survives_encoding() {
     }
 }
 
+/// Every group starts with every founder, so a small row could otherwise take all memory.
+#[test]
+fn a_map_with_too_many_founders_is_rejected() {
+    assert_eq!([5, 6].map(|count| ClusterMap::decode(&first_map(count, 1).encode()).is_ok()), [true, false]);
+}
+
 #[test]
 fn maps_merge_to_the_newest_rows_in_any_order() {
     let mut world = World::new(&["a", "b", "c"], 6);
