@@ -21,7 +21,7 @@ pub(crate) struct JoinPolicy {
     is_open: bool,
     /// `None` if the node is open, or is a member whose code admits no nodes.
     code: Option<JoinCode>,
-    code_used_at: OnceLock<Instant>,
+    first_admission_at: OnceLock<Instant>,
 }
 
 impl JoinPolicy {
@@ -37,16 +37,21 @@ impl JoinPolicy {
             None if is_open => None,
             None => Some(JoinCode::new(key)?),
         };
-        Ok(Self { secret, is_open, code, code_used_at: OnceLock::new() })
+        Ok(Self { secret, is_open, code, first_admission_at: OnceLock::new() })
     }
 
     /// Adapts the policy to a member. Its code stays valid only if it `is_alone`, or has just founded its cluster.
     pub(crate) fn start_serving(&mut self, is_alone: bool, has_just_founded: bool) {
         if has_just_founded {
-            self.code_used_at.get_or_init(Instant::now);
+            self.record_admission();
         } else if !is_alone {
             self.code = None;
         }
+    }
+
+    /// Starts the lifetime of the code. However a cluster of one grows, the code in its log must not stay valid.
+    pub(crate) fn record_admission(&self) {
+        self.first_admission_at.get_or_init(Instant::now);
     }
 
     /// Returns the node's proof of the join secret, if it has one.
@@ -76,9 +81,8 @@ impl JoinPolicy {
         proof: Option<&str>,
         code: Option<&str>,
     ) -> anyhow::Result<()> {
-        if self.is_open
-            || (self.accepts_code(code) && self.code_used_at.get_or_init(Instant::now).elapsed() < CODE_LIFETIME)
-        {
+        let has_expired = self.first_admission_at.get().is_some_and(|at| at.elapsed() >= CODE_LIFETIME);
+        if self.is_open || (self.accepts_code(code) && !has_expired) {
             return Ok(());
         }
         match &self.secret {
@@ -98,7 +102,7 @@ impl JoinPolicy {
     }
 }
 
-/// The time after its first use for which a member's join code admits nodes.
+/// The time for which a member's join code admits nodes, from the founding or the first admission.
 const CODE_LIFETIME: Duration = Duration::from_secs(600);
 
 #[cfg(test)]

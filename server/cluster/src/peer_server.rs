@@ -80,6 +80,7 @@ impl PeerServer {
                     rejection(&error.to_string())
                 } else {
                     self.unauthenticated.unregister(connection_id);
+                    self.join_policy.record_admission();
                     sponsor::admit(&self.worker.services, &self.peers, &self.status(), address, key).await
                 }
             }
