@@ -13,12 +13,16 @@ use anyhow::bail;
 use peers::channel::Caller;
 use peers::identity::{Fingerprint, JoinCode, JoinSecret};
 
+use crate::node_address::is_loopback;
+
 /// This node's credentials for joining.
 #[derive(Debug, Clone)]
 pub(crate) struct JoinPolicy {
     secret: Option<JoinSecret>,
-    /// True if the node listens on loopback and has no secret. It then trusts every caller.
+    /// True if the node listens on loopback and has no secret. Every caller then counts as having its code.
     is_open: bool,
+    /// True if the node is open and also advertises a loopback address. Any other address may lead through a proxy.
+    is_always_open: bool,
     /// `None` if the node is open, or is a member whose code admits no nodes.
     code: Option<JoinCode>,
     first_admission_at: OnceLock<Instant>,
@@ -37,15 +41,17 @@ impl JoinPolicy {
             None if is_open => None,
             None => Some(JoinCode::new(key)?),
         };
-        Ok(Self { secret, is_open, code, first_admission_at: OnceLock::new() })
+        Ok(Self { secret, is_open, is_always_open: is_open, code, first_admission_at: OnceLock::new() })
     }
 
-    /// Adapts the policy to a member. Its code stays valid only if it `is_alone`, or has just founded its cluster.
-    pub(crate) fn start_serving(&mut self, is_alone: bool, has_just_founded: bool) {
+    /// Adapts the policy to a member that advertises `address`. Its code stays valid only if it `is_alone`, or has just
+    /// founded its cluster.
+    pub(crate) fn start_serving(&mut self, address: &str, is_alone: bool, has_just_founded: bool) {
+        self.is_always_open &= is_loopback(address);
         if has_just_founded {
             self.record_admission();
         } else if !is_alone {
-            self.code = None;
+            (self.code, self.is_open) = (None, false);
         }
     }
 
@@ -82,7 +88,7 @@ impl JoinPolicy {
         code: Option<&str>,
     ) -> anyhow::Result<()> {
         let has_expired = self.first_admission_at.get().is_some_and(|at| at.elapsed() >= CODE_LIFETIME);
-        if self.is_open || (self.accepts_code(code) && !has_expired) {
+        if self.is_always_open || (self.accepts_code(code) && !has_expired) {
             return Ok(());
         }
         match &self.secret {
@@ -133,12 +139,23 @@ mod tests {
     }
 
     #[test]
+    fn a_member_behind_a_proxy_is_open_only_while_its_cluster_is_new() {
+        let admits = |address, has_just_founded| {
+            let mut policy = policy(None, "127.0.0.1:7070");
+            policy.start_serving(address, false, has_just_founded);
+            policy.authorize(Caller::Anonymous, NEW, None, None).is_ok()
+        };
+        assert!(admits("127.0.0.1:7070", false) && admits("10.0.0.5:7070", true));
+        assert!(!admits("10.0.0.5:7070", false));
+    }
+
+    #[test]
     fn a_members_code_admits_nodes_only_while_its_cluster_is_new() {
         for (is_alone, has_just_founded, expected) in [(true, false, true), (false, true, true), (false, false, false)]
         {
             let mut policy = policy(None, "10.0.0.5:7070");
             let code = policy.code.unwrap().to_string();
-            policy.start_serving(is_alone, has_just_founded);
+            policy.start_serving("10.0.0.5:7070", is_alone, has_just_founded);
             assert_eq!(policy.authorize(Caller::Anonymous, NEW, None, Some(&code)).is_ok(), expected);
         }
     }

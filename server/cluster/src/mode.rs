@@ -167,12 +167,12 @@ impl ClusterMode {
         if part.is_some() {
             RestoredPart::delete(&settings.data).context("cannot delete part.json")?;
         }
-        join_policy.start_serving(file.was_always_alone(), is_new && file.founding.has_founder(me, key));
         let founding_digest = configure_engine(config, &file, known_map.as_ref())?;
         let recorded = config.cluster_map.node(me).context("the cluster map does not have this node")?;
         let is_alone = file.was_always_alone() && file.founding.origin.is_some();
         let address = own_address.of_member(&recorded.facts.address, is_alone).await;
         PeerCertificates::require_valid_for(&address)?;
+        join_policy.start_serving(&address, file.was_always_alone(), is_new && file.founding.has_founder(me, key));
         let incarnations = Incarnations::start(&settings.data)
             .with_context(|| format!("cannot read this node's incarnation history in {}", settings.data.display()))?;
         let cluster = Cluster {

@@ -13,7 +13,7 @@ use peers::handshake::NodeStatus;
 use peers::identity::JoinSecret;
 use replication::control::ClusterMap;
 
-use crate::node_address::{check_secret, fetch_status_of};
+use crate::node_address::{check_secret, fetch_status_of, is_loopback};
 
 /// The settings `--join` and `--join-secret-file`.
 pub(crate) struct Seeds {
@@ -53,7 +53,9 @@ impl Seeds {
         if self.secret.is_none() && status.proof.is_some() {
             bail!("the node at {address} has a join secret. Use the same --join-secret-file on all nodes");
         }
-        Ok(status)
+        // A map can make this node delete its data, and without a secret any host can pose as a seed.
+        let is_trusted = self.secret.is_some() || is_loopback(address);
+        Ok(NodeStatus { map: status.map.filter(|_| is_trusted), ..status })
     }
 
     /// Queries all seeds at once, until one belongs to `cluster` or [`PROBE_TIMEOUT`] has passed.
