@@ -8,7 +8,7 @@ use std::io;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use engine::event::{LeadershipCommand, Op, Reply};
@@ -27,6 +27,7 @@ use replication::control::ClusterRequest;
 use telemetry::metrics::history::MetricHistory;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 
 use self::connection::PeerConnection;
 use crate::history::send_samples;
@@ -41,8 +42,8 @@ pub(crate) struct PeerServer {
     join_policy: Arc<JoinPolicy>,
     history: Arc<MetricHistory>,
     unauthenticated: Rc<UnauthenticatedConnections>,
-    /// Locked while a status for a caller who is not a member is built, and for a pause afterwards.
-    anonymous_turn: Mutex<()>,
+    /// The earliest time at which the next status for a caller who is not a member may be built.
+    anonymous_turn: Mutex<Instant>,
 }
 
 impl PeerServer {
@@ -52,7 +53,8 @@ impl PeerServer {
         join_policy: Arc<JoinPolicy>,
         history: Arc<MetricHistory>,
     ) -> Self {
-        Self { worker, peers, join_policy, history, unauthenticated: Rc::default(), anonymous_turn: Mutex::new(()) }
+        let anonymous_turn = Mutex::new(Instant::now());
+        Self { worker, peers, join_policy, history, unauthenticated: Rc::default(), anonymous_turn }
     }
 
     /// Accepts peer connections until the worker stops.
@@ -160,11 +162,12 @@ impl PeerServer {
     /// Sends the status to a caller who is not a member. A status grows with the cluster, so all such callers together
     /// get only a small share of the worker's time.
     async fn send_paced_status(&self, stream: &mut Channel, map_digest: Option<u64>) -> io::Result<()> {
-        let turn = self.anonymous_turn.lock().await;
+        let mut turn = self.anonymous_turn.lock().await;
+        tokio::time::sleep_until(*turn).await;
         let started = Instant::now();
         let response = encode_handshake(&self.status_response(map_digest))?;
-        // The pause precedes the response, so that a caller cannot end it by closing its connection.
-        tokio::time::sleep((started.elapsed() * STATUS_PAUSE_FACTOR).min(STATUS_PAUSE_MAX)).await;
+        // The next caller serves the pause, because this one can have its task aborted by opening more connections.
+        *turn = Instant::now() + (started.elapsed() * STATUS_PAUSE_FACTOR).min(STATUS_PAUSE_MAX);
         drop(turn);
         send_encoded(stream, &response).await
     }
