@@ -39,7 +39,7 @@ pub struct Outboxes {
     created: Notify,
 }
 
-/// The bytes in all outboxes of one worker.
+/// The bytes that all outboxes of one worker hold within their shares.
 #[derive(Debug, Default)]
 pub struct SendBudget {
     used_bytes: AtomicUsize,
@@ -53,6 +53,9 @@ pub struct Outbox {
     queue: RefCell<VecDeque<EncodedFrame>>,
     /// The bytes in `queue` and in the message that is being written.
     queued_bytes: Cell<usize>,
+    /// The part of `queued_bytes` that counts against the budget. Responses that arrive at a full queue do not, because
+    /// one slow peer could otherwise leave nothing for the others.
+    charged_bytes: Cell<usize>,
     state: Cell<State>,
     /// The peer's number of shards per storage class, once its handshake has reported it.
     pub(crate) class_shards: Cell<Option<u8>>,
@@ -129,6 +132,7 @@ impl Outbox {
             budget,
             queue: RefCell::default(),
             queued_bytes: Cell::new(0),
+            charged_bytes: Cell::new(0),
             state: Cell::new(State::Opening),
             class_shards: Cell::new(None),
             protocol: Cell::new(protocol),
@@ -188,8 +192,11 @@ impl Outbox {
     pub fn enqueue(&self, message: EncodedFrame) {
         if !self.is_failed() {
             let bytes = message.bytes();
+            if self.has_capacity() {
+                self.charged_bytes.set(self.charged_bytes.get() + bytes);
+                self.budget.used_bytes.fetch_add(bytes, Relaxed);
+            }
             self.queued_bytes.set(self.queued_bytes.get() + bytes);
-            self.budget.used_bytes.fetch_add(bytes, Relaxed);
             self.queue.borrow_mut().push_back(message);
             self.message_queued.notify_one();
         }
@@ -227,9 +234,10 @@ impl Outbox {
     }
 
     fn release(&self, bytes: usize) {
-        let bytes = bytes.min(self.queued_bytes.get());
-        self.queued_bytes.set(self.queued_bytes.get() - bytes);
-        self.budget.used_bytes.fetch_sub(bytes, Relaxed);
+        self.queued_bytes.set(self.queued_bytes.get().saturating_sub(bytes));
+        let freed_bytes = self.charged_bytes.get().saturating_sub(self.queued_bytes.get());
+        self.charged_bytes.set(self.charged_bytes.get() - freed_bytes);
+        self.budget.used_bytes.fetch_sub(freed_bytes, Relaxed);
         self.message_sent.notify_one();
     }
 }
@@ -278,6 +286,16 @@ mod tests {
         let outboxes = outboxes();
         let queued: Vec<_> = (1..=9).map(|node| fill(&outboxes, node)).collect();
         assert_eq!(queued, [32, 16, 8, 4, 2, 1, 1, 1, 1]);
+    }
+
+    #[test]
+    fn responses_beyond_a_slow_peers_share_take_nothing_from_the_others() {
+        let outboxes = outboxes();
+        let (slow, payload) = (outboxes.get(NodeId(1), Lane::Reads), Bytes::from(vec![0; MIB]));
+        (0..100).for_each(|_| slow.enqueue(EncodedFrame { head: Vec::new(), payload: vec![payload.clone()] }));
+        assert_eq!(fill(&outboxes, 2), 16);
+        slow.set_failed();
+        assert_eq!(fill(&outboxes, 3), 24);
     }
 
     #[test]
