@@ -333,9 +333,10 @@ impl Replayer {
         let group = &mut self.state[slot];
         let id = group.id.0;
         let ((last_index, last_term), applied_index) = (group.last(), group.applied_index);
-        if entry.index <= applied_index && group.log.is_empty() {
-            // The checkpoint includes this entry or its replacement, but a follower may still need it. A single server
-            // finds such entries if it last ran as a cluster of one.
+        // A single server finds applied entries only if it last ran as a cluster of one, which overwrites none.
+        let may_be_applied = self.membership.has_peers || entry.term <= group.applied_term;
+        if may_be_applied && entry.index <= applied_index && group.log.is_empty() {
+            // The checkpoint includes this entry or its replacement, but a follower may still need it.
             group.overwritten_to = lsn;
             return group.log.retain_applied(&entry, self.membership.retained_entries_max);
         }
