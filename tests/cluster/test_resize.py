@@ -148,7 +148,7 @@ def test_a_single_server_grows_into_a_cluster_with_its_data(new_cluster, command
     acknowledged = filled(cluster.start_standalone(first))
     first.kill()
     cluster.spawn_new(first)
-    banners_count = first.banners_count()
+    wait_until(lambda: first.banners_count() == 2, "the server serves as a cluster of one")
     with acknowledged.appending([first]):
         if command == "join":
             cluster.grow(2)
@@ -159,7 +159,7 @@ def test_a_single_server_grows_into_a_cluster_with_its_data(new_cluster, command
             initialized = cluster.command("init", *(node.peer for node in cluster.nodes))
             assert "The other nodes are replicating the data of node" in initialized.stdout, initialized
         cluster.wait_until_healthy()
-    assert first.banners_count() == banners_count and "snapshot sent peer=" in first.log()
+    assert first.banners_count() == 2 and "snapshot sent peer=" in first.log()
     first.kill()
     acknowledged.append_to_all(cluster.nodes[1])
     acknowledged.check(cluster.nodes[2])
