@@ -164,11 +164,14 @@ impl Cluster {
     }
 
     /// A configuration takes effect when it is applied, so an entry may be committed together with the latest one
-    /// before it, by the quorum of that one's predecessor.
+    /// before it, by the quorum of that one's predecessor. A recovery commits all entries of its survivor, which then
+    /// reports them to nodes that query the outcome of a forwarded append.
     fn is_on_quorum(&self, attempt: Attempt, first: u64) -> bool {
         let holders = self.holders(attempt, first);
         let Some(&(_, StoredAppend { group, index, .. })) = holders.first() else { return false };
-        let mut candidates = self.oracle.history(group).configurations.range(..index).rev().take(2);
+        let GroupHistory { configurations, forced_index, .. } = self.oracle.history(group);
+        let forced = configurations.get_key_value(forced_index).filter(|_| index < *forced_index);
+        let mut candidates = configurations.range(..index).rev().take(2).chain(forced);
         candidates.any(|(_, configuration)| is_quorum(configuration, |id| holders.iter().any(|(it, _)| *it == id)))
     }
 
