@@ -41,7 +41,8 @@ def pytest_addoption(parser):
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
     def is_selected(item):
-        if config.getoption("without_replicas") and "target" not in item.fixturenames:
+        fits_any_node = "target" in item.fixturenames and not item.get_closest_marker("standalone")
+        if config.getoption("without_replicas") and not fits_any_node:
             return False
         return config.getoption("full") or not item.get_closest_marker("full")
 
@@ -118,7 +119,8 @@ def target(pytestconfig, driver, tmp_path_factory):
                 yield server.target
             return
         with Cluster(folder, driver, ["--segment-bytes", "16MiB", "--log-bytes-max", "2GiB"]) as cluster:
-            gateway = cluster.add_node_without_replicas()
+            # Some tests reach the shared server by the name `localhost`.
+            gateway = cluster.add_node_without_replicas("127.0.0.1")
             yield gateway.target
             assert not cluster.member(gateway)["replicas"]
 

@@ -103,10 +103,12 @@ class Cluster:
         first = max(node.number for node in self.created) + 1
         return self.join(*(self.node(number) for number in range(first, first + count)))
 
-    def add_node_without_replicas(self):
+    def add_node_without_replicas(self, host=None):
         """Pauses balancing, and returns a new node. With four nodes, it does not vote in group 0 either."""
         self.manage("balance", "pause")
-        return self.grow(1)[0]
+        node = self.node(max(node.number for node in self.created) + 1)
+        node.host = host or node.host
+        return self.join(node)[0]
 
     def remove(self, *nodes):
         """Removes nodes, and waits until they are no longer members and have exited."""

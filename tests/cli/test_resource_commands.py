@@ -46,6 +46,7 @@ def test_stream_configuration_changes_only_the_given_fields(cli, basin):
     assert "cannot read" in cli.error("read", name)
 
 
+@pytest.mark.standalone
 def test_stream_description_shows_the_records_and_the_leader(cli, stream):
     stream.append("a", "b")
     lines = [" ".join(line.split()) for line in cli.text("stream", "describe", address(stream)).splitlines()]

@@ -28,6 +28,7 @@ def ranges(start, end):
     return [{"start": start, "end": end}]
 
 
+@pytest.mark.standalone
 def test_without_a_tier_all_untrimmed_records_are_on_disk(basin):
     stream = basin.create_stream({"retention_policy": {"age": 3600}}, name="a/b")
     assert (describe(stream)["on_disk"], describe(stream)["stored_bytes"]) == ([], 0)
