@@ -4,7 +4,7 @@ use coordinators::registry::{RegistryRequest, RegistryResponse};
 use model::record::Span;
 use model::{BatchBuilder, Scope, SecretHash, ShardId};
 use proptest::prelude::*;
-use replication::control::{ClusterMap, Founder};
+use replication::control::{ClusterMap, InitialMember};
 use replication::membership::MemberId;
 use replication::{MemberIds, Message, MessageKind};
 
@@ -248,7 +248,7 @@ fn replies() -> Vec<Reply> {
     let failures = failures.into_iter().map(Failure::from).chain(unavailable.into_iter().map(Failure::from));
     let times = AppendTimes { arrived_us: 1, admitted_us: 2, submitted_us: 3, durable_us: 4 };
     let class = MeteredClass::Standard;
-    let founder = Founder { id: NodeId(4), key: [7; 32], address: "a:1".to_owned() };
+    let initial_member = InitialMember { id: NodeId(4), key: [7; 32], address: "a:1".to_owned() };
     let more = vec![
         Reply::Appended(Appended {
             start: at(1),
@@ -302,7 +302,7 @@ fn replies() -> Vec<Reply> {
         Reply::Backup(backup_message(SnapshotMessage::Records(StreamId(1), 2), vec![Bytes::from_static(b"frames")])),
         Reply::CreateToken(CreateToken(8)),
         Reply::NotAppended { complete_for_us: 9 },
-        Reply::Cluster(Box::new(ClusterResponse::Joined(ClusterMap::founding(&[founder], 8)))),
+        Reply::Cluster(Box::new(ClusterResponse::Joined(ClusterMap::initial(&[initial_member], 8)))),
         Reply::Coordinator(Box::new(CoordinatorResponse::Registry(RegistryResponse::ProducerId(7)))),
         Reply::Failed(
             Redirect::Claimed(Claim { group: GroupId::EXPRESS, row: StreamId(2), create_token: CreateToken(8) }).into(),
@@ -400,7 +400,7 @@ fn heartbeats(ids: Option<MemberIds>, commit: u64) -> GroupEnvelope {
 }
 
 #[test]
-fn single_group_messages_and_the_heartbeats_of_founders_have_the_bytes_of_protocol_9() {
+fn single_group_messages_and_the_heartbeats_of_initial_members_have_the_bytes_of_protocol_9() {
     let fields = |envelope| PeerFrame::Envelope(envelope).encode().head.split_off(4);
     assert_eq!(fields(GroupEnvelope::Groups(vec![drop_request(2)])), [1, 2, 2, 0, 0, 0, 1, 5, 0, 0, 0, 0, 0, 0, 0]);
     let heartbeat = |group| [group, 56, 7, 0, 3, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0].map(u32::to_le_bytes).concat();

@@ -18,7 +18,7 @@ use proptest::prelude::*;
 use crate::membership::tests::store;
 use crate::membership::{Configuration, Member, Role, Store, Target};
 use crate::message::tests::arbitrary_message;
-use crate::replica::tests::{drain, founder, with_bug};
+use crate::replica::tests::{drain, initial_member, with_bug};
 use crate::{HardState, RecoveredRaftState};
 
 /// Runs one seed: 20 s of faults, and then the recovery from them.
@@ -175,7 +175,7 @@ fn a_survivor_serves_again_and_the_lost_voters_cannot_disturb_it() {
     let survivor = cluster.leader().expect("a leader has been elected");
     let other = (survivor + 1) % 5;
     (0..5).for_each(|at| cluster.kill(at));
-    let mut disk = cluster.nodes[survivor].disk.clone().expect("a founder has a replica");
+    let mut disk = cluster.nodes[survivor].disk.clone().expect("an initial member has a replica");
     while disk.log.pop(u64::MAX).is_some() {}
     let stores = [survivor, other, 5].map(|at| cluster.nodes[at].store);
     let (state, forced) = disk.state.force_sole_voter(stores[0], &disk.recovered()).expect("applied");
@@ -239,7 +239,7 @@ proptest! {
         let mut cluster = Cluster::new(seed, 3, 3);
         cluster.run(750);
         let running = cluster.nodes.into_iter().filter_map(|node| node.running).map(|running| running.replica);
-        for mut replica in running.chain([founder(3, RecoveredRaftState::default())]) {
+        for mut replica in running.chain([initial_member(3, RecoveredRaftState::default())]) {
             for (from, message) in &messages {
                 let _ = replica.step(cluster.now_us, NodeId(*from), message.clone());
                 drain(&mut replica);

@@ -40,7 +40,7 @@ pub use self::message::{
     ClusterRequest, ClusterResponse, ControllerStatus, GroupLoad, GroupRecovery, Heartbeat, Install, NodeUsage,
     QueuedMove, RecoveryMode, RecoveryPlan, Survivor,
 };
-pub use self::node::{Founder, Lifecycle, Node, NodeFacts, Removal, next_epoch};
+pub use self::node::{InitialMember, Lifecycle, Node, NodeFacts, Removal, next_epoch};
 pub use self::part::{InvalidPart, Part};
 pub use self::refusal::{ByteSize, Refusal};
 pub use self::rows::{Row, Undecodable};
@@ -59,7 +59,7 @@ pub struct Now {
 /// The maximum number of data groups.
 pub const GROUPS_MAX: u32 = 4096;
 /// The maximum number of nodes with which a cluster starts.
-pub const FOUNDERS_MAX: usize = 5;
+pub const INITIAL_MEMBERS_MAX: usize = 5;
 /// The maximum number of nodes, not counting removed ones. Further nodes cannot join.
 pub const NODES_MAX: usize = 512;
 /// The number of replicas at which a shard receives no more.

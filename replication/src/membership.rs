@@ -17,7 +17,8 @@ pub use state::{EntryId, MemberState};
 
 /// The ID of a replica within its group: the index of the entry that added the replica, so it is never reused.
 ///
-/// A founder's replica was added by no entry. Its ID is that of its node with the top bit set, as in version 0.4.0.
+/// An initial member's replica was added by no entry. Its ID is that of its node with the top bit set, as in version
+/// 0.4.0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct MemberId(pub u64);
 
@@ -61,7 +62,7 @@ pub struct Member {
 /// The members of a group, as of one entry of its log (Ongaro's dissertation, section 4.3).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Configuration {
-    /// The index of the entry that holds this configuration, or 0 for the configuration of the founders.
+    /// The index of the entry that holds this configuration, or 0 for the configuration of the initial members.
     pub index: u64,
     /// The [`Target::revision`] towards which the entry was a step.
     pub revision: u64,
@@ -101,26 +102,29 @@ impl Role {
 }
 
 impl MemberId {
-    /// Returns the ID of the replicas with which a founder of the cluster starts.
+    /// Returns the ID of the replicas with which an initial member of the cluster starts.
     #[must_use]
-    pub const fn of_founder(node: NodeId) -> Self {
-        Self(node.0 | FOUNDER_BIT)
+    pub const fn of_initial_member(node: NodeId) -> Self {
+        Self(node.0 | INITIAL_MEMBER_BIT)
     }
 
-    /// Returns the index of the entry that added the replica, or 0 for a founder's.
+    /// Returns the index of the entry that added the replica, or 0 for an initial member's.
     #[must_use]
     pub const fn added_at(self) -> u64 {
-        if self.0 & FOUNDER_BIT == 0 { self.0 } else { 0 }
+        if self.0 & INITIAL_MEMBER_BIT == 0 { self.0 } else { 0 }
     }
 }
 
 impl Configuration {
-    /// Returns the configuration with which every group starts: each founder is a voter.
+    /// Returns the configuration with which every group starts: each initial member is a voter.
     #[must_use]
-    pub fn of_founders(founders: &[NodeId]) -> Self {
-        let member =
-            |&node| Member { id: MemberId::of_founder(node), store: Store { node, epoch: 0 }, role: Role::Voter };
-        Self { index: 0, revision: 0, members: founders.iter().map(member).collect() }
+    pub fn of_initial_members(initial_members: &[NodeId]) -> Self {
+        let member = |&node| Member {
+            id: MemberId::of_initial_member(node),
+            store: Store { node, epoch: 0 },
+            role: Role::Voter,
+        };
+        Self { index: 0, revision: 0, members: initial_members.iter().map(member).collect() }
     }
 
     /// Returns the member on `node`, if there is one.
@@ -157,11 +161,11 @@ impl Configuration {
     #[must_use]
     pub fn is_valid(&self) -> bool {
         let has_valid_id = |Member { id, store, .. }: &Member| {
-            store.node.0 != 0 && (*id == MemberId::of_founder(store.node) || (1..=self.index).contains(&id.0))
+            store.node.0 != 0 && (*id == MemberId::of_initial_member(store.node) || (1..=self.index).contains(&id.0))
         };
         let are_distinct =
             |key: fn(&Member) -> u64| self.members.iter().map(key).collect::<BTreeSet<_>>().len() == self.members.len();
-        self.index < FOUNDER_BIT
+        self.index < INITIAL_MEMBER_BIT
             && self.members.len() <= MEMBERS_MAX
             && self.members.iter().all(has_valid_id)
             && are_distinct(|member| member.id.0)
@@ -185,7 +189,7 @@ impl Configuration {
     }
 }
 
-const FOUNDER_BIT: u64 = 1 << 63;
+const INITIAL_MEMBER_BIT: u64 = 1 << 63;
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -18,8 +18,8 @@ use crate::membership::MemberId;
 pub struct Message {
     /// The type of request or response.
     pub kind: MessageKind,
-    /// The sender and the recipient, or `None` if both are founders, whose IDs follow from their nodes. Only such
-    /// messages are valid in peer protocol 9.
+    /// The sender and the recipient, or `None` if both are initial members, whose IDs follow from their nodes. Only
+    /// such messages are valid in peer protocol 9.
     pub ids: Option<MemberIds>,
     /// True in a response that rejects the request.
     pub is_rejected: bool,
@@ -257,7 +257,10 @@ pub(crate) mod tests {
     use super::*;
 
     fn arbitrary_id() -> impl Strategy<Value = MemberId> {
-        prop_oneof![(0..99u64).prop_map(MemberId), (0..4u64).prop_map(|node| MemberId::of_founder(model::NodeId(node)))]
+        prop_oneof![
+            (0..99u64).prop_map(MemberId),
+            (0..4u64).prop_map(|node| MemberId::of_initial_member(model::NodeId(node)))
+        ]
     }
 
     prop_compose! {
@@ -299,7 +302,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_message_between_founders_has_the_bytes_of_protocol_9() {
+    fn a_message_between_initial_members_has_the_bytes_of_protocol_9() {
         let descriptor = Some(Descriptor { frames_count: 7, frames_bytes: 8, frames_crc: 9, is_configuration: false });
         let entries = vec![EntryHeader { term: 1, index: 3, descriptor }];
         let append = Message::new(MessageKind::AppendEntries, 1);

@@ -157,7 +157,7 @@ impl Replica {
     #[must_use]
     pub fn single_node(restored: RecoveredRaftState) -> Self {
         let config = ReplicaConfig::single_node();
-        Self::new(&config, MemberState::of_founder(config.store.node, &[config.store.node]), restored)
+        Self::new(&config, MemberState::of_initial_member(config.store.node, &[config.store.node]), restored)
     }
 
     /// Returns a replica that resumes from recovered state.
@@ -223,7 +223,7 @@ impl Replica {
             && !self.is_silent()
             && !self.is_partial
             && log.applied >= self.state.configuration.index
-            && !self.is_below_vote_floor(self.last_entry())
+            && !self.is_before_last_discarded(self.last_entry())
     }
 
     fn may_campaign(&self) -> bool {
@@ -383,7 +383,7 @@ impl Replica {
         let candidate_log = EntryId { term: message.index_term, index: message.index };
         match message.kind {
             MessageKind::AppendEntries | MessageKind::SnapshotNeeded if self.is_partial => {}
-            MessageKind::RequestVote | MessageKind::PreVote if self.is_below_vote_floor(candidate_log) => {}
+            MessageKind::RequestVote | MessageKind::PreVote if self.is_before_last_discarded(candidate_log) => {}
             MessageKind::TimeoutNow if !self.may_campaign() => {}
             MessageKind::RequestTermResponse => {}
             MessageKind::PreVoteResponse if message.term < self.term() => self.commit_by_rejection(&message),

@@ -54,11 +54,11 @@ def use_secret(node, secret, seeds):
 
 
 def test_nodes_form_a_cluster_and_join_it_only_with_its_secret(cluster):
-    first, _, third = founders = cluster.nodes
+    first, _, third = initial_members = cluster.nodes
     fourth = cluster.node(4)
-    for node, secret in zip([*founders, fourth], "aabb"):
-        use_secret(node, secret, founders)
-    for node in founders:
+    for node, secret in zip([*initial_members, fourth], "aabb"):
+        use_secret(node, secret, initial_members)
+    for node in initial_members:
         node.spawn()
     wait_until(lambda: f"{third.peer} has a different join secret" in first.log(), seconds=60)
 

@@ -32,13 +32,13 @@ def cluster(request, tmp_path, driver):
 
 
 def test_moves_copy_no_tiered_records_and_removals_delete_none(cluster, tmp_path, mib=320):
-    founders = list(cluster.nodes)
-    acknowledged = Acknowledged(founders[0], STREAMS)
+    initial_members = list(cluster.nodes)
+    acknowledged = Acknowledged(initial_members[0], STREAMS)
     # More than a log, so that many records are only in the tier.
     for number in range(2 * mib):
-        acknowledged.append(founders[0], f"s{number % len(STREAMS):02}", os.urandom(1 << 18).hex())
+        acknowledged.append(initial_members[0], f"s{number % len(STREAMS):02}", os.urandom(1 << 18).hex())
     new = cluster.grow(3)
-    cluster.remove(*founders)
+    cluster.remove(*initial_members)
     assert all(node.metric(WRITTEN) < (mib << 20) / 2 for node in new)
     acknowledged.append_to_all(new[0])
     acknowledged.check(new[1])
@@ -47,12 +47,12 @@ def test_moves_copy_no_tiered_records_and_removals_delete_none(cluster, tmp_path
 
 @pytest.mark.parametrize(("cluster", "storage_class"), [("standard",) * 2, ("express",) * 2], indirect=["cluster"])
 def test_a_storage_class_follows_its_group_to_new_nodes(cluster, storage_class):
-    founders = list(cluster.nodes)
-    acknowledged = Acknowledged(founders[0], {f"s{number}": {"storage_class": storage_class} for number in range(6)})
-    acknowledged.append_to_all(founders[0])
+    initial_members = list(cluster.nodes)
+    acknowledged = Acknowledged(initial_members[0], {f"s{number}": {"storage_class": storage_class} for number in range(6)})
+    acknowledged.append_to_all(initial_members[0])
     new = cluster.grow(6)
     with acknowledged.appending(new):
-        cluster.remove(*founders)
+        cluster.remove(*initial_members)
     acknowledged.create(new[0], "later", {"storage_class": storage_class})
     for node in new:
         acknowledged.append_to_all(node)

@@ -244,8 +244,8 @@ def test_a_removal_completes_without_its_command_after_a_crash_of(new_cluster, v
 @pytest.mark.full
 def test_a_node_that_is_lost_while_it_receives_replicas_can_be_removed(new_cluster):
     cluster = new_cluster().start()
-    founders = list(cluster.nodes)
-    acknowledged = filled(founders[0], "x" * 200_000)
+    initial_members = list(cluster.nodes)
+    acknowledged = filled(initial_members[0], "x" * 200_000)
     hold_moves(cluster)
     (lost,) = cluster.grow(1)
     wait_until(lambda: any(move["phase"] == "copying" for move in cluster.placement()["moves"]), "a copy", 60, 0.2)
@@ -253,8 +253,8 @@ def test_a_node_that_is_lost_while_it_receives_replicas_can_be_removed(new_clust
     release_moves(cluster)
     cluster.remove(lost)
     cluster.wait_until_healthy()
-    assert cluster.data_groups() == dict.fromkeys(founders, GROUPS)
-    acknowledged.check(founders[1])
+    assert cluster.data_groups() == dict.fromkeys(initial_members, GROUPS)
+    acknowledged.check(initial_members[1])
 
 
 @pytest.mark.full

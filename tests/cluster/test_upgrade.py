@@ -61,12 +61,12 @@ def test_a_rolling_upgrade_under_load_loses_nothing_and_the_cluster_then_grows(t
             assert node.alive() and node.metric("millrace_shard_invalid_peer_messages_total") == 0, node.log_end()
             assert not re.search("stale copy|stale data directory", node.log_end(1 << 24))
 
-        founders = list(cluster.nodes)
-        with acknowledged.appending(founders[1:]):
+        initial_members = list(cluster.nodes)
+        with acknowledged.appending(initial_members[1:]):
             new = cluster.grow(3)
             cluster.wait_until_settled()
-            cluster.remove(founders[0])
-        founders[1].kill()
+            cluster.remove(initial_members[0])
+        initial_members[1].kill()
         acknowledged.append_to_all(new[0])
         acknowledged.check(new[1])
 

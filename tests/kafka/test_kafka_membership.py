@@ -61,7 +61,7 @@ def test_metadata_names_the_nodes_that_have_each_partition(start_cluster):
 
 def test_transactions_offsets_and_compaction_continue_on_entirely_new_nodes(start_cluster):
     cluster = start_cluster()
-    founders, topic = list(cluster.nodes), cluster.create_topic()
+    initial_members, topic = list(cluster.nodes), cluster.create_topic()
     compacted, last = new_stream(cluster, EAGER), {}
     wait_for_records(compacted, write_keys(compacted, last, 20, keys_count=50))
     cluster.commit_offset("group", topic, 1)
@@ -70,7 +70,7 @@ def test_transactions_offsets_and_compaction_continue_on_entirely_new_nodes(star
     producer.abort().write(topic, [b"open"])
 
     cluster.grow(6)
-    cluster.remove(*founders)
+    cluster.remove(*initial_members)
     wait_until(lambda: len(cluster.metadata(topic).brokers) == 6, "the removed brokers are no longer listed")
     assert cluster.values(topic) == []
     producer.commit()

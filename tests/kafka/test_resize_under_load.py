@@ -188,7 +188,7 @@ def consuming(cluster, topic):
 
 def test_java_and_librdkafka_clients_get_no_error_while_all_nodes_are_exchanged(start_cluster, tmp_path):
     cluster, history = start_cluster(*ARGUMENTS), History()
-    founders, java_topic, topic = list(cluster.nodes), *map(cluster.create_topic, (JAVA_PARTITIONS, PARTITIONS))
+    initial_members, java_topic, topic = list(cluster.nodes), *map(cluster.create_topic, (JAVA_PARTITIONS, PARTITIONS))
     common = ["--bootstrap-server", cluster.bootstrap, "--topic", java_topic]
     # These are the defaults of the client, which the tool overrides.
     defaults = write_properties(tmp_path / "producer.properties", {"enable.idempotence": "true", "retries": 1 << 30})
@@ -207,7 +207,7 @@ def test_java_and_librdkafka_clients_get_no_error_while_all_nodes_are_exchanged(
             cluster.grow(3)
             cluster.wait_until_settled()
             history.wait_for_progress()
-            cluster.remove(*founders)
+            cluster.remove(*initial_members)
             history.wait_for_progress()
         last = history.acknowledged
         wait_until(lambda: all(history.fetched[at] > last[at] for at in last), "no lag", WAIT_SECONDS)

@@ -147,7 +147,8 @@ impl Routes {
         self.classes.iter().find(|(class, _)| *class == group).map(|(_, shard)| *shard)
     }
 
-    /// Returns the shard on which a founder starts with its replica of `group`, or `None` if there is no such group.
+    /// Returns the shard on which an initial member starts with its replica of `group`, or `None` if there is no such
+    /// group.
     ///
     /// Data groups are assigned to shards round-robin. The metadata group is on the first shard, unless that belongs to
     /// a storage class.
@@ -160,7 +161,7 @@ impl Routes {
         u16::try_from(position % usize::from(self.shards_count)).ok().map(ShardId)
     }
 
-    /// Returns the groups with which `shard` starts on a founder, sorted.
+    /// Returns the groups with which `shard` starts on an initial member, sorted.
     pub fn initial_groups_of(&self, shard: ShardId) -> impl Iterator<Item = GroupId> + '_ {
         let groups = std::iter::once(GroupId::METADATA).chain(self.data_groups.iter().copied());
         groups.filter(move |group| self.initial_shard(*group) == Some(shard))

@@ -65,7 +65,7 @@ macro_rules! mutations {
                         | Self::EarlierReplicaRowsLive
                         | Self::LateRelocationReachesSuccessor
                         | Self::DemotedLeaderStays
-                        | Self::HandOverSkipped
+                        | Self::TransferBeforeDemotionSkipped
                         | Self::MapSkipsSnapshot
                         | Self::SessionOutlivesLeader
                         | Self::LeaseEndsWithLeader
@@ -360,7 +360,7 @@ mutations! {
     OutageIgnored, "outage-ignored", "replication/src/control/controller/survey.rs", "The controller rebuilds the replicas of a whole zone on the other nodes";
     NoDeadBand, "no-dead-band", "replication/src/control/controller/survey.rs", "Balancing follows every fluctuation of the load";
     BucketHealthIgnored, "bucket-health-ignored", "engine/src/shard/raft/health.rs", "A node that cannot reach its bucket keeps its groups";
-    HandOverSkipped, "hand-over-skipped", "engine/src/shard/raft/leader_transfer.rs", "A leader that must be demoted never transfers its group, so its move never ends";
+    TransferBeforeDemotionSkipped, "transfer-before-demotion-skipped", "engine/src/shard/raft/leader_transfer.rs", "A leader that must be demoted never transfers its group, so its move never ends";
     MapSkipsSnapshot, "map-skips-snapshot", "engine/src/shard/groups/keyed_rows.rs", "The rows of the cluster map that arrive in a snapshot are never published";
     LinkHealthIgnored, "link-health-ignored", "engine/src/shard/raft/health.rs", "Both ends of a broken link keep their groups";
     EntriesNotRelocated, "entries-not-relocated", "engine/src/shard/raft/relocation.rs", "The undecided entries of a group without a quorum stay in place, so the log fills for all groups";
@@ -391,7 +391,7 @@ mutations! {
     CommittedOffsetRegresses, "committed-offset-regresses", "crates/kafka-coordinators/src/consumer_groups/classic/session.rs", "A member of an earlier generation can commit, which moves the offsets of its successor back";
     CoordinatorRespondsEarly, "coordinator-responds-early", "engine/src/shard/groups/coordinator_host.rs", "A coordinator's response is sent before its writes are committed";
     KeyedRowsNotInCheckpoint, "keyed-rows-not-in-checkpoint", "engine/src/shard/checkpoint.rs", "A checkpoint omits keyed rows";
-    ConfigurationNotInCheckpoint, "configuration-not-in-checkpoint", "engine/src/shard/checkpoint.rs", "A checkpoint stores the founders as the configuration of every group";
+    ConfigurationNotInCheckpoint, "configuration-not-in-checkpoint", "engine/src/shard/checkpoint.rs", "A checkpoint stores the initial members as the configuration of every group";
     RemovalDeletesChunks, "removal-deletes-chunks", "engine/src/shard/dispatch/replicas.rs", "The removal of a replica deletes the chunks of its group";
     DroppedBasinsInherited, "dropped-basins-inherited", "engine/src/shard/dispatch/replicas.rs", "A new replica inherits the basins that the other groups of its shard have dropped";
     EarlierReplicaRowsLive, "earlier-replica-rows-live", "engine/src/log/index_job/first_segments.rs", "The index rows of a removed replica count as live when its group returns";

@@ -169,7 +169,7 @@ struct Cluster {
     routes: Routes,
     /// The machines. Events and violations name them by their index.
     nodes: Vec<ClusterNode>,
-    founders: Vec<NodeId>,
+    initial_members: Vec<NodeId>,
     /// True while the only node runs without a peer listener.
     is_standalone: bool,
     /// The time at which the cluster reaches the feature level of the control plane.
@@ -223,7 +223,7 @@ struct Cluster {
 impl Cluster {
     fn new(seed: u64, scenario: Scenario, trace: Option<TraceFile>) -> Self {
         let mut rng = Rng::new(seed ^ 0x0c1a_5713);
-        let (nodes, founders, map) = node::provision(&scenario, &mut rng);
+        let (nodes, initial_members, map) = node::provision(&scenario, &mut rng);
         Self {
             scenario,
             now_us: 1_000_000,
@@ -231,7 +231,7 @@ impl Cluster {
             last_event_id: 0,
             last_token: 0,
             routes: Routes::for_single_node(Placement { groups_count: scenario.groups_count(), shards_count: 1 }),
-            is_standalone: founders.len() == 1,
+            is_standalone: initial_members.len() == 1,
             controller_from_us: scenario.controller_from_us(seed, &mut rng),
             tier: Bucket::default(),
             connections: BTreeMap::new(),
@@ -258,11 +258,11 @@ impl Cluster {
             kafka: None,
             kafka_connections: VecDeque::new(),
             streams: (0..scenario.streams_count()).map(|_| StreamOutcomes::default()).collect(),
-            oracle: ClusterOracle::new(&founders, map),
+            oracle: ClusterOracle::new(&initial_members, map),
             counts: ClusterCounts::default(),
             notes: VecDeque::new(),
             nodes,
-            founders,
+            initial_members,
             rng,
             trace,
         }
@@ -270,7 +270,7 @@ impl Cluster {
 
     /// Runs all clients under random faults.
     fn run(&mut self) -> Result<(), ScenarioViolation> {
-        self.start_founders()?;
+        self.start_initial_members()?;
         self.start_kafka()?;
         self.start_clients();
         self.start_operator();
@@ -279,8 +279,8 @@ impl Cluster {
         self.heal_and_verify()
     }
 
-    fn start_founders(&mut self) -> Result<(), ScenarioViolation> {
-        (0..self.founders.len()).for_each(|node| self.power_on(node));
+    fn start_initial_members(&mut self) -> Result<(), ScenarioViolation> {
+        (0..self.initial_members.len()).for_each(|node| self.power_on(node));
         self.run_for(2_000_000)?;
         self.create_basin()
     }

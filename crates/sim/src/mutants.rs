@@ -419,7 +419,7 @@ const SCALE_BUGS: [Mutation; 22] = [
     Mutation::OutageIgnored,
     Mutation::NoDeadBand,
     Mutation::DemotedLeaderStays,
-    Mutation::HandOverSkipped,
+    Mutation::TransferBeforeDemotionSkipped,
 ];
 /// Maximum number of characters printed of a violation message.
 const MESSAGE_CHARS_MAX: usize = 140;

@@ -73,7 +73,7 @@ impl ClusterDirectory {
         drop(view);
         self.update_map(|map| {
             // A single server ignores the rows that it wrote as a cluster of one, which name it by another ID.
-            if !map.founders().is_empty()
+            if !map.initial_members().is_empty()
                 && let Err(error) = apply_map_rows(map, changes)
             {
                 tracing::warn!(%error, "ignoring a row of the cluster map");

@@ -84,8 +84,8 @@ pub struct NodeConfig {
     pub driver: Driver,
     /// Number of shards. For an existing data directory, this must be `None` or match the recorded number.
     pub shards: Option<u16>,
-    /// Number of shards of a new data directory if `shards` is `None`. On a founder, it is capped at the number of
-    /// groups.
+    /// Number of shards of a new data directory if `shards` is `None`. On an initial member, it is capped at the number
+    /// of groups.
     pub shards_default: u16,
     /// Pin each shard that has its own thread to one CPU, after the CPUs of the workers.
     pub pin_threads: bool,
@@ -126,9 +126,9 @@ pub struct NodeConfig {
     pub default_class: MeteredClass,
     /// Truncate a corrupt log instead of refusing to start. This loses acknowledged records.
     pub accept_data_loss: bool,
-    /// The identity of this node, and the founders of its cluster.
+    /// The identity of this node, and the initial members of its cluster.
     pub membership: NodeMembership,
-    /// The cluster map with which the node starts: the founding map, or a cached one. It is empty on a single server.
+    /// The cluster map with which the node starts: the initial map, or a cached one. It is empty on a single server.
     pub cluster_map: ClusterMap,
 }
 

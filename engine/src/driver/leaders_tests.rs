@@ -4,19 +4,19 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
 use model::placement::Placement;
-use replication::control::{ClusterRequest, Controller, Founder, Heartbeat, NodeFacts, Now};
+use replication::control::{ClusterRequest, Controller, Heartbeat, InitialMember, NodeFacts, Now};
 use replication::membership::Configuration;
 
 use super::*;
 use crate::driver::cluster_directory::ClusterDirectory;
-use crate::driver::test_machine::founder_replica;
+use crate::driver::test_machine::initial_member_replica;
 use crate::format::map_rows::to_keyed_row;
 
-const FOUNDERS: [NodeId; 3] = [LOCAL, NodeId(2), NodeId(3)];
+const INITIAL_MEMBERS: [NodeId; 3] = [LOCAL, NodeId(2), NodeId(3)];
 const LOCAL: NodeId = NodeId(1);
 const GROUP: GroupId = GroupId(1);
 
-/// The first founder, which has two shards and no replicas yet, and the cluster's controller.
+/// The first initial member, which has two shards and no replicas yet, and the cluster's controller.
 struct Fixture {
     leaders: Arc<Leaders>,
     directory: ClusterDirectory,
@@ -28,14 +28,17 @@ impl Fixture {
         let routes = Routes::for_single_node(Placement { groups_count: 2, shards_count: 2 });
         let leaders =
             Arc::new(Leaders::new(Store { node: LOCAL, epoch: 0 }, &routes.with_classes(&[GroupId::EXPRESS])));
-        let map = ClusterMap::founding(&FOUNDERS.map(|id| Founder { id, key: [0; 32], address: id.to_string() }), 2);
+        let map = ClusterMap::initial(
+            &INITIAL_MEMBERS.map(|id| InitialMember { id, key: [0; 32], address: id.to_string() }),
+            2,
+        );
         let directory = ClusterDirectory::new(map.clone(), Arc::clone(&leaders));
         Self { leaders, directory, controller: Controller::new(Now { mono_ms: 0, wall_ms: 0 }, 1, map) }
     }
 
     /// Publishes the rows that follow from a leader's report.
     fn report(&mut self, leader: NodeId, term: u64, configuration: Configuration) {
-        let known = self.directory.map().node(leader).expect("a founder").facts.clone();
+        let known = self.directory.map().node(leader).expect("an initial member").facts.clone();
         let heartbeat = Heartbeat {
             facts: NodeFacts { shards_count: 1, capacity_bytes: 1 << 30, ..known },
             used_bytes: 0,
@@ -52,7 +55,7 @@ impl Fixture {
 
     fn publish(&self, shard: u16, phase: Option<ReplicaPhase>) {
         let replica = phase.map(|phase| {
-            let mut replica = founder_replica(GROUP, LOCAL, &FOUNDERS);
+            let mut replica = initial_member_replica(GROUP, LOCAL, &INITIAL_MEMBERS);
             replica.state.phase = phase;
             replica
         });
@@ -83,9 +86,9 @@ fn a_node_without_a_replica_follows_the_reports_but_never_takes_the_lead_from_th
     let counter = Arc::clone(&calls);
     node.leaders.subscribe(move || _ = counter.fetch_add(1, Ordering::Relaxed));
     assert_eq!(node.leader(), (None, 0));
-    node.report(NodeId(2), 4, Configuration::of_founders(&FOUNDERS));
+    node.report(NodeId(2), 4, Configuration::of_initial_members(&INITIAL_MEMBERS));
     assert_eq!((node.leader(), calls.load(Ordering::Relaxed)), ((Some(NodeId(2)), 4), 1));
-    node.report(LOCAL, 5, Configuration::of_founders(&FOUNDERS));
+    node.report(LOCAL, 5, Configuration::of_initial_members(&INITIAL_MEMBERS));
     assert_eq!(node.leaders.term_if_local(GROUP), None);
 }
 
@@ -95,7 +98,7 @@ fn the_higher_term_wins_and_a_usable_replica_wins_a_tie() {
     node.publish(0, Some(ReplicaPhase::Complete));
     node.leaders.set_leader(GROUP, Some(LOCAL), 3);
     assert_eq!(node.leaders.term_if_local(GROUP), Some(3));
-    node.report(NodeId(2), 4, Configuration::of_founders(&FOUNDERS));
+    node.report(NodeId(2), 4, Configuration::of_initial_members(&INITIAL_MEMBERS));
     assert_eq!(node.leader(), (Some(NodeId(2)), 4));
     node.leaders.set_leader(GROUP, None, 4);
     assert_eq!(node.leader(), (None, 4), "the replica has lost its leader");
@@ -106,12 +109,12 @@ fn the_higher_term_wins_and_a_usable_replica_wins_a_tie() {
 #[test]
 fn a_partial_or_removed_replica_does_not_hide_the_reported_leader() {
     let mut node = Fixture::new();
-    node.report(NodeId(2), 4, Configuration::of_founders(&FOUNDERS));
+    node.report(NodeId(2), 4, Configuration::of_initial_members(&INITIAL_MEMBERS));
     node.leaders.set_leader(GROUP, None, 4);
     node.publish(0, Some(ReplicaPhase::Partial { copied_bytes: 0 }));
     assert_eq!(node.leader(), (Some(NodeId(2)), 4));
     node.publish(0, Some(ReplicaPhase::Complete));
     assert_eq!(node.leader(), (None, 4));
-    node.report(NodeId(2), 4, Configuration { index: 9, ..Configuration::of_founders(&FOUNDERS[1..]) });
+    node.report(NodeId(2), 4, Configuration { index: 9, ..Configuration::of_initial_members(&INITIAL_MEMBERS[1..]) });
     assert_eq!(node.leader(), (Some(NodeId(2)), 4));
 }

@@ -137,17 +137,17 @@ impl TestMachine {
     }
 }
 
-/// Returns the status of the replica with which `node`, one of `founders`, starts.
-pub(super) fn founder_replica(group: GroupId, node: NodeId, founders: &[NodeId]) -> ReplicaStatus {
+/// Returns the status of the replica with which `node`, one of `initial_members`, starts.
+pub(super) fn initial_member_replica(group: GroupId, node: NodeId, initial_members: &[NodeId]) -> ReplicaStatus {
     let state = ReplicaState {
         group,
-        id: MemberId::of_founder(node),
+        id: MemberId::of_initial_member(node),
         epoch: 0,
         phase: ReplicaPhase::Complete,
         term: 1,
         last_term: 1,
         last_index: 1,
-        configuration: Configuration::of_founders(founders),
+        configuration: Configuration::of_initial_members(initial_members),
     };
     ReplicaStatus { state, has_leader: true, bytes: 0, written_bytes: 0, in_sync: None }
 }
@@ -155,7 +155,7 @@ pub(super) fn founder_replica(group: GroupId, node: NodeId, founders: &[NodeId])
 impl StateMachine for TestMachine {
     fn replicas(&self, _now: Now) -> ShardReplicas {
         let ShardConfig { routes, shard, membership, .. } = &self.config;
-        let replica = |group| founder_replica(group, membership.node(), &membership.founders);
+        let replica = |group| initial_member_replica(group, membership.node(), &membership.initial_members);
         ShardReplicas { replicas: routes.initial_groups_of(*shard).map(replica).collect(), ..ShardReplicas::default() }
     }
 

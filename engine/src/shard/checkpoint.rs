@@ -320,7 +320,7 @@ impl Checkpointer {
             let uploads = cx.config.has_tier.then(|| group.uploads.row().clone());
             let member = group.member_row(&cx.config.membership).map(|mut row| {
                 if Mutation::ConfigurationNotInCheckpoint.is_on() {
-                    row.state.configuration = cx.config.membership.founder_state().configuration;
+                    row.state.configuration = cx.config.membership.initial_member_state().configuration;
                 }
                 row
             });

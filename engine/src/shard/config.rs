@@ -18,7 +18,7 @@ use crate::shard::membership::NodeMembership;
 pub struct ShardConfig {
     /// The ID of this shard.
     pub shard: ShardId,
-    /// The routing tables, which list the groups and assign a founder's first replicas to shards.
+    /// The routing tables, which list the groups and assign an initial member's first replicas to shards.
     pub routes: Routes,
     /// Identifies the data directory; every segment and checkpoint carries it.
     pub directory_id: u128,
@@ -31,7 +31,7 @@ pub struct ShardConfig {
     pub initial_segments_max: Option<u64>,
     /// The maximum size of an extent. At least [`EXTENT_BYTES_MIN`], so that any valid batch fits.
     pub extent_bytes_max: usize,
-    /// The identity of this node, and the founders of its cluster.
+    /// The identity of this node, and the initial members of its cluster.
     pub membership: NodeMembership,
     /// The maximum number of extent writes in flight.
     pub in_flight_max: usize,

@@ -10,7 +10,7 @@ pub struct NodeMembership {
     /// This node and its current epoch. Its replicas of other epochs are silent.
     pub store: Store,
     /// The voters of every group that has no configuration entry yet.
-    pub founders: Vec<NodeId>,
+    pub initial_members: Vec<NodeId>,
     /// False if no other node can ever connect. It is true in a cluster of one.
     pub has_peers: bool,
     /// See [`ReplicaConfig::retained_entries_max`].
@@ -20,16 +20,16 @@ pub struct NodeMembership {
 impl NodeMembership {
     /// Returns the membership of a node in a cluster.
     #[must_use]
-    pub const fn new(store: Store, founders: Vec<NodeId>) -> Self {
+    pub const fn new(store: Store, initial_members: Vec<NodeId>) -> Self {
         let retained_entries_max = ReplicaConfig::new(store).retained_entries_max;
-        Self { store, founders, has_peers: true, retained_entries_max }
+        Self { store, initial_members, has_peers: true, retained_entries_max }
     }
 
     /// Returns the membership of a single server, or of a storage-class shard.
     #[must_use]
     pub fn standalone() -> Self {
         let ReplicaConfig { store, retained_entries_max } = ReplicaConfig::single_node();
-        Self { store, founders: vec![store.node], has_peers: false, retained_entries_max }
+        Self { store, initial_members: vec![store.node], has_peers: false, retained_entries_max }
     }
 
     /// Returns the ID of this node.
@@ -40,13 +40,13 @@ impl NodeMembership {
 
     /// Returns true if this node started with a replica of every group.
     #[must_use]
-    pub fn is_founder(&self) -> bool {
-        self.founders.contains(&self.node())
+    pub fn is_initial_member(&self) -> bool {
+        self.initial_members.contains(&self.node())
     }
 
     /// Returns the state of this node's replicas in groups without a configuration entry.
-    pub(crate) fn founder_state(&self) -> MemberState {
-        MemberState::of_founder(self.node(), &self.founders)
+    pub(crate) fn initial_member_state(&self) -> MemberState {
+        MemberState::of_initial_member(self.node(), &self.initial_members)
     }
 
     pub(crate) const fn replica_config(&self) -> ReplicaConfig {

@@ -163,9 +163,9 @@ pub(crate) fn config() -> ShardConfig {
     ShardConfig::for_tests(Routes::for_single_node(Placement { groups_count: 2, shards_count: 1 }))
 }
 
-/// Returns the membership of a node in a cluster that the nodes 1 to `founders_count` have founded.
-pub(crate) fn membership(node: u64, founders_count: u64) -> NodeMembership {
-    NodeMembership::new(Store { node: NodeId(node), epoch: 0 }, (1..=founders_count).map(NodeId).collect())
+/// Returns the membership of a node in a cluster that the nodes 1 to `initial_members_count` have bootstrapped.
+pub(crate) fn membership(node: u64, initial_members_count: u64) -> NodeMembership {
+    NodeMembership::new(Store { node: NodeId(node), epoch: 0 }, (1..=initial_members_count).map(NodeId).collect())
 }
 
 pub(crate) fn basin() -> BasinName {
@@ -222,9 +222,9 @@ impl Rig {
         rig
     }
 
-    /// Returns an empty founder of a cluster in which the nodes in `learners` do not vote.
+    /// Returns an empty initial member of a cluster in which the nodes in `learners` do not vote.
     pub(crate) fn with_learners(config: ShardConfig, learners: &[u64]) -> Self {
-        let mut state = config.membership.founder_state();
+        let mut state = config.membership.initial_member_state();
         for member in state.configuration.members.iter_mut().filter(|it| learners.contains(&it.store.node.0)) {
             member.role = Role::Learner;
         }

@@ -53,12 +53,13 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    pub(super) fn new(seed: u64, nodes_count: u64, founders_count: u64) -> Self {
-        let founders: Vec<_> = (1..=founders_count).map(NodeId).collect();
+    pub(super) fn new(seed: u64, nodes_count: u64, initial_members_count: u64) -> Self {
+        let initial_members: Vec<_> = (1..=initial_members_count).map(NodeId).collect();
         let node = |node| Node {
             store: store(node),
             is_up: false,
-            disk: (node <= founders_count).then(|| Disk::new(MemberState::of_founder(NodeId(node), &founders))),
+            disk: (node <= initial_members_count)
+                .then(|| Disk::new(MemberState::of_initial_member(NodeId(node), &initial_members))),
             running: None,
             tombstone: 0,
             write_latency_us: 2_000,
@@ -80,8 +81,8 @@ impl Cluster {
             doomed: Vec::new(),
             proposals_count: 0,
         };
-        cluster.oracle.configurations.push(Configuration::of_founders(&founders));
-        cluster.set_target((1..=founders_count).map(store).collect(), Vec::new());
+        cluster.oracle.configurations.push(Configuration::of_initial_members(&initial_members));
+        cluster.set_target((1..=initial_members_count).map(store).collect(), Vec::new());
         (0..cluster.nodes.len()).for_each(|at| cluster.start(at));
         cluster
     }
@@ -91,7 +92,7 @@ impl Cluster {
     }
 
     pub(super) fn target(&self) -> &Target {
-        self.targets.last().expect("the founders are the first target")
+        self.targets.last().expect("the initial members are the first target")
     }
 
     pub(super) fn replica(&self, at: usize) -> Option<&Replica> {

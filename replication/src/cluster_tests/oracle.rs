@@ -59,6 +59,6 @@ impl Oracle {
     }
 
     pub(super) fn latest(&self) -> &Configuration {
-        self.configurations.last().expect("the founders have a configuration")
+        self.configurations.last().expect("the initial members have a configuration")
     }
 }

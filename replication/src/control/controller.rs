@@ -50,7 +50,7 @@ impl Controller {
 
     /// Returns the controller for a new leader of group 0, which must have applied all entries of earlier terms.
     ///
-    /// `map` must have all applied rows. On a founder, it must also include [`ClusterMap::founding`].
+    /// `map` must have all applied rows. On an initial member, it must also include [`ClusterMap::initial`].
     #[must_use]
     pub fn new(now: Now, term: u64, map: ClusterMap) -> Self {
         Self { state: State::new(now, term, map), planner: Planner::default() }
@@ -59,7 +59,7 @@ impl Controller {
     /// Handles a request.
     pub fn handle(&mut self, now: Now, request: ClusterRequest) -> Handled {
         let mut response = Err(Refusal::NotReady);
-        if !self.state.map().founders().is_empty() {
+        if !self.state.map().initial_members().is_empty() {
             self.state.begin_call(now);
             response = self.execute(request);
             self.planner.run(&mut self.state);

@@ -123,15 +123,15 @@ impl Group {
         Self { id, assignment, report, is_settled }
     }
 
-    /// Returns a group as it starts. Each founder is the preferred leader of an equal range of the data groups.
-    pub(super) fn of_founders(id: GroupId, founders: &[NodeId], groups_count: u32) -> Self {
-        let position = id.0.saturating_sub(1) as usize * founders.len() / groups_count.max(1) as usize;
-        let leader = founders.get(position).copied().unwrap_or(NodeId(0));
-        let configuration = Configuration::of_founders(founders);
+    /// Returns a group as it starts. Each initial member is the preferred leader of an equal range of the data groups.
+    pub(super) fn of_initial_members(id: GroupId, initial_members: &[NodeId], groups_count: u32) -> Self {
+        let position = id.0.saturating_sub(1) as usize * initial_members.len() / groups_count.max(1) as usize;
+        let leader = initial_members.get(position).copied().unwrap_or(NodeId(0));
+        let configuration = Configuration::of_initial_members(initial_members);
         let voters = configuration.members.iter().map(|member| member.store).collect();
         let target = Target { revision: 0, voters, learners: Vec::new(), leader };
         let assignment = Assignment { target, reason: Reason::Nodes, revised_ms: 0, recovery: None };
-        Self::new(id, assignment, Report { leader, term: 0, configuration, in_sync: founders.to_vec() })
+        Self::new(id, assignment, Report { leader, term: 0, configuration, in_sync: initial_members.to_vec() })
     }
 
     /// Returns the members that the group should have.

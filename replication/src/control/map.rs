@@ -16,7 +16,7 @@ pub use self::health::Outage;
 pub(super) use self::health::ZoneSizes;
 use super::GROUPS_MAX;
 use super::group::Group;
-use super::node::{Founder, Node, Removal};
+use super::node::{InitialMember, Node, Removal};
 use super::part::Part;
 use super::rows::{self, Key, Origin, Record, Row, Undecodable, Version};
 use super::settings::Settings;
@@ -47,31 +47,40 @@ struct GroupRows {
 }
 
 impl ClusterMap {
-    /// Returns the map with which a cluster starts. All founders must pass the same arguments, in the same order.
+    /// Returns the map with which a cluster starts. All initial members must pass the same arguments, in the same
+    /// order.
     ///
     /// # Panics
     ///
-    /// If there is no founder, or if there are more than [`GROUPS_MAX`] data groups.
+    /// If there is no initial member, or if there are more than [`GROUPS_MAX`] data groups.
     #[must_use]
-    pub fn founding(founders: &[Founder], groups_count: u32) -> Self {
-        Self::founding_in_parts(founders, groups_count, 1)
+    pub fn initial(initial_members: &[InitialMember], groups_count: u32) -> Self {
+        Self::initial_in_parts(initial_members, groups_count, 1)
     }
 
-    /// Like [`Self::founding`], but the founders have only the first of `parts_count` parts of a restore. Each other
-    /// group has no members until its leader reports it.
+    /// Like [`Self::initial`], but the initial members have only the first of `parts_count` parts of a restore. Each
+    /// other group has no members until its leader reports it.
     ///
     /// # Panics
     ///
-    /// See [`Self::founding`].
+    /// See [`Self::initial`].
     #[must_use]
-    pub fn founding_in_parts(founders: &[Founder], groups_count: u32, parts_count: u32) -> Self {
-        assert!(!founders.is_empty() && groups_count <= GROUPS_MAX, "a cluster needs a founder and few enough groups");
+    pub fn initial_in_parts(initial_members: &[InitialMember], groups_count: u32, parts_count: u32) -> Self {
+        assert!(
+            !initial_members.is_empty() && groups_count <= GROUPS_MAX,
+            "a cluster needs an initial member and few enough groups"
+        );
         let mut map = Self::default();
         let later_parts = (1..parts_count).map(|_| None).collect();
-        let origin =
-            Origin { founders: founders.iter().map(|founder| founder.id).collect(), groups_count, later_parts };
+        let origin = Origin {
+            initial_members: initial_members.iter().map(|initial_member| initial_member.id).collect(),
+            groups_count,
+            later_parts,
+        };
         map.put(Version::default(), Record::Origin(origin));
-        founders.iter().for_each(|founder| map.put(Version::default(), Record::Node(Node::of_founder(founder))));
+        initial_members.iter().for_each(|initial_member| {
+            map.put(Version::default(), Record::Node(Node::of_initial_member(initial_member)))
+        });
         map
     }
 
@@ -146,8 +155,8 @@ impl ClusterMap {
 
     /// Returns the nodes with which the cluster started, including those that have been removed.
     #[must_use]
-    pub fn founders(&self) -> &[NodeId] {
-        self.origin.as_ref().map_or(&[], |(_, origin)| &origin.founders)
+    pub fn initial_members(&self) -> &[NodeId] {
+        self.origin.as_ref().map_or(&[], |(_, origin)| &origin.initial_members)
     }
 
     /// Returns the number of data groups.
@@ -288,13 +297,14 @@ impl ClusterMap {
         if self.origin.replace((version, Arc::clone(&origin))).is_some() {
             return;
         }
-        if self.settings.0 == unwritten && origin.founders.len() > 3 {
+        if self.settings.0 == unwritten && origin.initial_members.len() > 3 {
             self.settings.1.replication_factor = 5;
         }
         let first_part = Part { number: 1, count: origin.parts_count() };
         for id in (0..=origin.groups_count).map(GroupId) {
-            let founders: &[NodeId] = if first_part.contains(id, origin.groups_count) { &origin.founders } else { &[] };
-            let first = Group::of_founders(id, founders, origin.groups_count);
+            let initial_members: &[NodeId] =
+                if first_part.contains(id, origin.groups_count) { &origin.initial_members } else { &[] };
+            let first = Group::of_initial_members(id, initial_members, origin.groups_count);
             self.update_group(id, |old| {
                 let assignment = if old.assignment_version == unwritten { &first } else { &old.group };
                 let report = if old.report_version == unwritten { &first } else { &old.group };
@@ -306,7 +316,7 @@ impl ClusterMap {
     fn update_group(&mut self, id: GroupId, update: impl FnOnce(&GroupRows) -> GroupRows) {
         let groups = Arc::make_mut(&mut self.groups);
         for missing in (0..=id.0).skip(groups.len()) {
-            let (group, version) = (Group::of_founders(GroupId(missing), &[], 0), Version::default());
+            let (group, version) = (Group::of_initial_members(GroupId(missing), &[], 0), Version::default());
             groups.push(Arc::new(GroupRows { group, assignment_version: version, report_version: version }));
         }
         let rows = &mut groups[id.0 as usize];

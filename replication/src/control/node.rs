@@ -7,7 +7,7 @@ use crate::membership::Store;
 
 /// A node with which the cluster starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Founder {
+pub struct InitialMember {
     /// The node's ID.
     pub id: NodeId,
     /// The fingerprint of its certificate.
@@ -27,9 +27,9 @@ pub struct NodeFacts {
     pub address: String,
     /// Its availability zone. Nodes without a zone count as one zone.
     pub zone: String,
-    /// The number of its shards, or 0 for a founder that has sent no heartbeat yet.
+    /// The number of its shards, or 0 for an initial member that has sent no heartbeat yet.
     pub shards_count: u16,
-    /// The size of all its logs in bytes, or 0 for a founder that has sent no heartbeat yet.
+    /// The size of all its logs in bytes, or 0 for an initial member that has sent no heartbeat yet.
     pub capacity_bytes: u64,
     /// See [`Store::epoch`].
     pub epoch: u64,
@@ -95,8 +95,8 @@ impl Node {
         self.lifecycle == Lifecycle::Active
     }
 
-    pub(super) fn of_founder(founder: &Founder) -> Self {
-        let Founder { id, key, address } = founder.clone();
+    pub(super) fn of_initial_member(initial_member: &InitialMember) -> Self {
+        let InitialMember { id, key, address } = initial_member.clone();
         let facts = NodeFacts { id, key, address, zone: String::new(), shards_count: 0, capacity_bytes: 0, epoch: 0 };
         Self { facts, lifecycle: Lifecycle::Active, down_since_ms: None }
     }

@@ -13,7 +13,7 @@ use super::group::{Assignment, Report};
 use super::node::{Node, Removal};
 use super::part::Part;
 use super::settings::Settings;
-use super::{FOUNDERS_MAX, GROUPS_MAX, GroupIdForm};
+use super::{GROUPS_MAX, GroupIdForm, INITIAL_MEMBERS_MAX};
 
 /// The key and the value of a row. The engine prefixes the key with its own row kind.
 pub type Row = (Bytes, Bytes);
@@ -34,7 +34,7 @@ pub(super) struct Version {
 /// The facts from which every group's initial target and configuration follow.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Origin {
-    pub(super) founders: Vec<NodeId>,
+    pub(super) initial_members: Vec<NodeId>,
     pub(super) groups_count: u32,
     /// For each part of a restore after the first, the node that was admitted with it. Empty in any other cluster.
     pub(super) later_parts: Vec<Option<NodeId>>,
@@ -99,8 +99,8 @@ impl Record {
         }
         let (version, record): (Version, Self) = decode(value)?;
         let is_in_range = match &record {
-            Self::Origin(Origin { founders, groups_count, later_parts }) => {
-                (1..=FOUNDERS_MAX).contains(&founders.len())
+            Self::Origin(Origin { initial_members, groups_count, later_parts }) => {
+                (1..=INITIAL_MEMBERS_MAX).contains(&initial_members.len())
                     && *groups_count <= GROUPS_MAX
                     && later_parts.len() < Part::COUNT_MAX as usize
             }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// The settings of the control plane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
-    /// The number of voters in each data group: 3 or 5. It starts as 5 in a cluster with five founders.
+    /// The number of voters in each data group: 3 or 5. It starts as 5 in a cluster with five initial members.
     pub replication_factor: u8,
     /// True if no replica or preferred leader moves to balance the load. Moves for other reasons continue.
     pub is_balancing_paused: bool,

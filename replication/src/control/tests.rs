@@ -13,7 +13,7 @@ mod world;
 
 use model::NodeId;
 
-use super::{ClusterMap, Founder, NodeFacts, Now};
+use super::{ClusterMap, InitialMember, NodeFacts, Now};
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
@@ -25,11 +25,12 @@ fn facts(id: u64, zone: &str) -> NodeFacts {
     NodeFacts { id: NodeId(id), key, address, zone, shards_count: 2, capacity_bytes: 100 * GIB, epoch: 0 }
 }
 
-/// Returns the first map of a cluster whose founders have the IDs from 1.
-fn first_map(founders_count: u64, groups_count: u32) -> ClusterMap {
-    let nodes = (1..=founders_count).map(|id| facts(id, ""));
-    let founders: Vec<_> = nodes.map(|node| Founder { id: node.id, key: node.key, address: node.address }).collect();
-    ClusterMap::founding(&founders, groups_count)
+/// Returns the first map of a cluster whose initial members have the IDs from 1.
+fn first_map(initial_members_count: u64, groups_count: u32) -> ClusterMap {
+    let nodes = (1..=initial_members_count).map(|id| facts(id, ""));
+    let initial_members: Vec<_> =
+        nodes.map(|node| InitialMember { id: node.id, key: node.key, address: node.address }).collect();
+    ClusterMap::initial(&initial_members, groups_count)
 }
 
 const fn at(mono_ms: u64) -> Now {

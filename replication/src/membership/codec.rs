@@ -3,7 +3,7 @@
 //! ```text
 //! configuration  index u64 | revision u64 | members                       little endian
 //! member         id u64 | node u64 | epoch u64 | role u8                  0 voter, 1 learner, 2 incoming, 3 outgoing
-//! member state   id u64 | node u64 | epoch u64 | floor_term u64 | floor_index u64 | configuration
+//! member state   id u64 | node u64 | epoch u64 | discarded_term u64 | discarded_index u64 | configuration
 //! ```
 
 use model::NodeId;
@@ -58,9 +58,9 @@ impl MemberState {
     /// Encodes the state.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let Self { id, store, configuration, vote_floor } = self;
+        let Self { id, store, configuration, last_discarded } = self;
         let mut out =
-            [id.0, store.node.0, store.epoch, vote_floor.term, vote_floor.index].map(u64::to_le_bytes).concat();
+            [id.0, store.node.0, store.epoch, last_discarded.term, last_discarded.index].map(u64::to_le_bytes).concat();
         out.extend(configuration.encode());
         out
     }
@@ -73,7 +73,7 @@ impl MemberState {
     pub fn decode(mut bytes: &[u8]) -> Result<Self, MalformedMembership> {
         let [id, node, epoch, term, index] = take_words(&mut bytes)?;
         let (store, configuration) = (Store { node: NodeId(node), epoch }, Configuration::decode(bytes)?);
-        let state = Self { id: MemberId(id), store, configuration, vote_floor: EntryId { term, index } };
+        let state = Self { id: MemberId(id), store, configuration, last_discarded: EntryId { term, index } };
         (id != 0).then_some(state).ok_or(MalformedMembership)
     }
 }

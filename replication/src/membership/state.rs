@@ -17,7 +17,7 @@ pub struct MemberState {
     /// The last configuration that the replica has applied, or the one with which it was created.
     pub configuration: Configuration,
     /// The last entry of a log that a snapshot has discarded. A candidate with an older log gets no vote.
-    pub vote_floor: EntryId,
+    pub last_discarded: EntryId,
 }
 
 /// The term and index of a Raft entry. Their order is the one by which Raft compares logs.
@@ -30,19 +30,23 @@ pub struct EntryId {
 }
 
 impl MemberState {
-    /// Returns the state with which the replicas of the founder `node` start. A checkpoint need not store it.
+    /// Returns the state with which the replicas of the initial member `node` start. A checkpoint need not store it.
     #[must_use]
-    pub fn of_founder(node: NodeId, founders: &[NodeId]) -> Self {
-        Self::new(MemberId::of_founder(node), Store { node, epoch: 0 }, Configuration::of_founders(founders))
+    pub fn of_initial_member(node: NodeId, initial_members: &[NodeId]) -> Self {
+        Self::new(
+            MemberId::of_initial_member(node),
+            Store { node, epoch: 0 },
+            Configuration::of_initial_members(initial_members),
+        )
     }
 
-    /// Returns the state of a restored group whose only voter is `node`, which is not a founder of the cluster.
+    /// Returns the state of a restored group whose only voter is `node`, which is not an initial member of the cluster.
     ///
     /// The revision is above that of the group's first target, which has no voters. The leader therefore ignores that
     /// target, and the controller replaces it.
     #[must_use]
     pub fn of_restored(node: NodeId) -> Self {
-        let mut state = Self::of_founder(node, &[node]);
+        let mut state = Self::of_initial_member(node, &[node]);
         state.configuration.revision = 1;
         state
     }
@@ -131,7 +135,7 @@ impl MemberState {
     }
 
     fn new(id: MemberId, store: Store, configuration: Configuration) -> Self {
-        Self { id, store, configuration, vote_floor: EntryId::default() }
+        Self { id, store, configuration, last_discarded: EntryId::default() }
     }
 }
 

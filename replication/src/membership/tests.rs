@@ -8,12 +8,12 @@ use super::*;
 use crate::replica::tests::{entry, with_bug};
 use crate::{HardState, RecoveredRaftState};
 
-/// Returns a configuration at `index` whose members are founders. `roles` has a letter for each node from 1 on: `V`,
-/// `L`, `I` or `O`, or `-` for no member.
+/// Returns a configuration at `index` whose members are initial members. `roles` has a letter for each node from 1 on:
+/// `V`, `L`, `I` or `O`, or `-` for no member.
 pub(crate) fn configuration(index: u64, roles: &str) -> Configuration {
     let member = |(node, letter)| {
         let (_, role) = LETTERS.into_iter().find(|(other, _)| *other == letter)?;
-        Some(Member { id: MemberId::of_founder(NodeId(node)), store: store(node), role })
+        Some(Member { id: MemberId::of_initial_member(NodeId(node)), store: store(node), role })
     };
     Configuration { index, revision: 0, members: (1..).zip(roles.chars()).filter_map(member).collect() }
 }
@@ -36,7 +36,7 @@ const LETTERS: [(char, Role); 4] =
 
 /// Returns the configurations through which node 1 leads a group, while the nodes in `down` do not respond.
 fn path(from: &str, to: &str, down: &[u64]) -> Vec<String> {
-    let (target, leader) = (target(to), MemberId::of_founder(NodeId(1)));
+    let (target, leader) = (target(to), MemberId::of_initial_member(NodeId(1)));
     let is_up = |member: &Member| !down.contains(&member.store.node.0);
     let next = |it: &Configuration| it.step_towards(&target, it.index + 1, leader, is_up);
     let letter = |member: &Member| {
@@ -93,7 +93,7 @@ fn a_dead_learner_blocks_no_other_step() {
 fn an_old_target_is_not_followed_but_a_joint_configuration_is_left() {
     let step = |roles| {
         let current = Configuration { revision: 2, ..configuration(5, roles) };
-        current.step_towards(&target("VVV"), 6, MemberId::of_founder(NodeId(1)), |_| true)
+        current.step_towards(&target("VVV"), 6, MemberId::of_initial_member(NodeId(1)), |_| true)
     };
     assert_eq!(step("VV-V"), None);
     assert_eq!(step("VVOI"), Some(Configuration { revision: 2, ..configuration(6, "VVLV") }));
@@ -128,7 +128,7 @@ fn decoding_refuses_configurations_that_no_leader_proposes() {
 fn a_member_state_with_hundreds_of_learners_round_trips() {
     let configuration = Configuration { revision: 7, ..configuration(9, &format!("VVOI{}", "L".repeat(400))) };
     let learner = MemberState::of_learner(store(5), &configuration).expect("node 5 has a learner");
-    let state = MemberState { vote_floor: EntryId { term: 2, index: 3 }, ..learner };
+    let state = MemberState { last_discarded: EntryId { term: 2, index: 3 }, ..learner };
     let bytes = state.encode();
     assert_eq!(bytes.len(), 40 + 16 + 404 * 25);
     assert_eq!(MemberState::decode(&bytes), Ok(state));
@@ -145,7 +145,8 @@ fn only_a_learner_of_the_current_store_can_be_created() {
 
 /// Returns what node 1 infers about the entries from index 2 on, of which each `c` is a configuration entry.
 fn inferred(roles: &str, entries: &str, epoch: u64) -> Option<u64> {
-    let state = MemberState { configuration: configuration(1, roles), ..MemberState::of_founder(NodeId(1), &[]) };
+    let state =
+        MemberState { configuration: configuration(1, roles), ..MemberState::of_initial_member(NodeId(1), &[]) };
     let entries = (2..).zip(entries.chars()).map(|(index, kind)| entry(1, index, kind == 'c'));
     state.infer_commit(Store { epoch, ..store(1) }, entries)
 }
@@ -166,7 +167,7 @@ fn a_sole_voter_commits_up_to_the_first_configuration_entry_unless_it_is_silent(
 
 #[test]
 fn a_forced_configuration_has_new_ids_and_counts_as_a_restore() {
-    let state = MemberState::of_founder(NodeId(1), &[1, 2, 3].map(NodeId));
+    let state = MemberState::of_initial_member(NodeId(1), &[1, 2, 3].map(NodeId));
     let hard_state = HardState { term: 4, vote: 0, commit: 9 };
     let recovered = RecoveredRaftState { hard_state, applied_index: 9, applied_term: 3, ..Default::default() };
     let (forced, raft) = state.force_sole_voter(store(1), &recovered).expect("the log is applied");

@@ -59,7 +59,7 @@ impl Replica {
 mod tests {
     use model::NodeId;
 
-    use crate::replica::tests::{drain, founder};
+    use crate::replica::tests::{drain, initial_member};
     use crate::{EntryHeader, HardState, Message, MessageKind, RecoveredRaftState, Replica};
 
     const LEADER: NodeId = NodeId(2);
@@ -68,7 +68,10 @@ mod tests {
     fn follower() -> Replica {
         let entries = (2..=4).map(|index| EntryHeader { term: 1, index, descriptor: None }).collect();
         let hard_state = HardState { term: 1, vote: 1, commit: 1 };
-        founder(3, RecoveredRaftState { hard_state, applied_index: 1, applied_term: 1, entries, is_partial: false })
+        initial_member(
+            3,
+            RecoveredRaftState { hard_state, applied_index: 1, applied_term: 1, entries, is_partial: false },
+        )
     }
 
     /// Returns the follower's commit index after a heartbeat, and whether the follower detected lost state.

@@ -1,20 +1,21 @@
-//! Tests of a single replica whose group changes: addressing, campaigns, the vote floor and learners.
+//! Tests of a single replica whose group changes: addressing, campaigns, the last discarded entry and learners.
 
 use model::planted_bugs::Mutation;
 use proptest::prelude::*;
 
 use super::peers::UNLISTED_PEERS_MAX;
-use super::tests::{descriptor, drain, entry, founder, with_bug};
+use super::tests::{descriptor, drain, entry, initial_member, with_bug};
 use super::*;
 use crate::membership::Store;
 use crate::membership::tests::{configuration, store, target};
 use crate::message::MemberIds;
 
-const LOCAL: MemberId = MemberId::of_founder(NodeId(1));
+const LOCAL: MemberId = MemberId::of_initial_member(NodeId(1));
 
 /// Returns the replica on node 1. It has applied entry 1, which holds the configuration, and also has `entries`.
 fn replica(roles: &str, entries: Vec<EntryHeader>) -> Replica {
-    let state = MemberState { configuration: configuration(1, roles), ..MemberState::of_founder(NodeId(1), &[]) };
+    let state =
+        MemberState { configuration: configuration(1, roles), ..MemberState::of_initial_member(NodeId(1), &[]) };
     let hard_state = HardState { term: 1, vote: 0, commit: 1 };
     let restored = RecoveredRaftState { hard_state, applied_index: 1, applied_term: 1, entries, is_partial: false };
     Replica::new(&ReplicaConfig::new(store(1)), state, restored)
@@ -92,7 +93,7 @@ fn the_number_of_unlisted_peers_is_bounded() {
 #[test]
 fn a_replica_of_an_earlier_epoch_is_silent() {
     let config = ReplicaConfig::new(Store { epoch: 1, ..store(1) });
-    let state = MemberState::of_founder(NodeId(1), &[1, 2, 3].map(NodeId));
+    let state = MemberState::of_initial_member(NodeId(1), &[1, 2, 3].map(NodeId));
     let mut silent = Replica::new(&config, state, RecoveredRaftState::default());
     for kind in [MessageKind::RequestVote, MessageKind::Heartbeat, MessageKind::RequestTerm] {
         assert_eq!(deliver(&mut silent, 2, Message::new(kind, 1)), []);
@@ -105,7 +106,7 @@ fn a_replica_of_an_earlier_epoch_is_silent() {
 fn a_term_request_of_version_0_4_0_is_answered_until_the_members_change() {
     let request = Message { hint: 77, ..Message::new(MessageKind::RequestTerm, 1) };
     let hard_state = HardState { term: 6, ..HardState::default() };
-    let mut voter = founder(3, RecoveredRaftState { hard_state, ..RecoveredRaftState::default() });
+    let mut voter = initial_member(3, RecoveredRaftState { hard_state, ..RecoveredRaftState::default() });
     let response = Message { hint: 77, ..Message::new(MessageKind::RequestTermResponse, 6) };
     assert_eq!(deliver(&mut voter, 2, request.clone()), [(NodeId(2), response)]);
     assert_eq!(deliver(&mut replica("VVV", Vec::new()), 2, request), []);
@@ -151,10 +152,10 @@ fn a_partial_replica_neither_campaigns_nor_accepts_entries() {
 }
 
 #[test]
-fn a_founder_keeps_its_initial_state_through_a_snapshot_until_it_has_seen_a_change() {
+fn an_initial_member_keeps_its_initial_state_through_a_snapshot_until_it_has_seen_a_change() {
     let keeps_state = |is_configuration| {
         let (hard_state, entries) = (HardState { term: 1, vote: 0, commit: 0 }, vec![entry(1, 1, is_configuration)]);
-        let mut voter = founder(3, RecoveredRaftState { hard_state, entries, ..RecoveredRaftState::default() });
+        let mut voter = initial_member(3, RecoveredRaftState { hard_state, entries, ..RecoveredRaftState::default() });
         let initial = voter.member_state().clone();
         voter.begin_snapshot(initial.configuration.clone());
         *voter.member_state() == initial

@@ -75,7 +75,7 @@ impl Replica {
         node: NodeId,
         ids: Option<MemberIds>,
     ) -> Result<Option<MemberId>, InvalidMessage> {
-        let MemberIds { from, to } = ids.unwrap_or_else(|| self.founder_ids(node));
+        let MemberIds { from, to } = ids.unwrap_or_else(|| self.initial_member_ids(node));
         if node == self.config.store.node || from == self.state.id {
             return Err(InvalidMessage);
         }
@@ -96,8 +96,8 @@ impl Replica {
     /// Queues a message, unless its recipient has been removed in the meantime.
     pub(super) fn enqueue(&mut self, to: MemberId, message: Message) {
         let Some(node) = self.peers.get(&to).map(|peer| peer.node) else { return };
-        let (from, founders) = (self.state.id, self.founder_ids(node));
-        let ids = ((to, from) != (founders.from, founders.to)).then_some(MemberIds { from, to });
+        let (from, initial_members) = (self.state.id, self.initial_member_ids(node));
+        let ids = ((to, from) != (initial_members.from, initial_members.to)).then_some(MemberIds { from, to });
         self.outbox.push_back((node, Message { ids, ..message }));
     }
 
@@ -112,8 +112,8 @@ impl Replica {
     }
 
     /// Returns the IDs that a message from `node` implies if it carries none.
-    const fn founder_ids(&self, node: NodeId) -> MemberIds {
-        MemberIds { from: MemberId::of_founder(node), to: MemberId::of_founder(self.config.store.node) }
+    const fn initial_member_ids(&self, node: NodeId) -> MemberIds {
+        MemberIds { from: MemberId::of_initial_member(node), to: MemberId::of_initial_member(self.config.store.node) }
     }
 
     fn add_unlisted_peer(&mut self, id: MemberId, node: NodeId) {

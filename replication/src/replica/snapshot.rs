@@ -2,8 +2,8 @@
 //!
 //! A replica that installs a snapshot discards its log, including entries that it has acknowledged. If it then voted
 //! with the shorter log, it could elect a candidate that lacks a committed configuration entry, and that counts the
-//! votes of an obsolete configuration. The *vote floor* is the last entry of the discarded log. The replica votes for
-//! no candidate below it, not even for itself.
+//! votes of an obsolete configuration. The replica therefore stores the ID of the last discarded entry. It votes for no
+//! candidate with an older log, not even for itself.
 
 use model::NodeId;
 use model::planted_bugs::planted;
@@ -24,10 +24,11 @@ impl Replica {
     ///
     /// If the configuration is not valid. A decoded one always is.
     pub fn begin_snapshot(&mut self, configuration: Configuration) {
-        // Founders that have seen no change need no floor, so their checkpoints keep the format of version 0.4.0.
+        // Initial members that have seen no change store no entry, so their checkpoints keep the format of version
+        // 0.4.0.
         let has_unapplied_change = self.node.store().has_configuration_after(self.node.raft.raft_log.applied);
         if has_unapplied_change || configuration.index.max(self.configuration().index) > 0 {
-            self.state.vote_floor = self.state.vote_floor.max(self.last_entry());
+            self.state.last_discarded = self.state.last_discarded.max(self.last_entry());
         }
         (self.state.configuration, self.is_partial) = (configuration, true);
         // These responses would acknowledge entries that may now never be written.
@@ -73,8 +74,8 @@ impl Replica {
     }
 
     /// Returns whether a candidate whose log ends with `last` must not receive this replica's vote.
-    pub(super) fn is_below_vote_floor(&self, last: EntryId) -> bool {
-        planted!(last < self.state.vote_floor, SnapshotLowersVote => false)
+    pub(super) fn is_before_last_discarded(&self, last: EntryId) -> bool {
+        planted!(last < self.state.last_discarded, SnapshotLowersVote => false)
     }
 
     /// Sends SnapshotNeeded to the followers that need compacted entries.

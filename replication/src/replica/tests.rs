@@ -13,10 +13,10 @@ pub(crate) const fn entry(term: u64, index: u64, is_configuration: bool) -> Entr
     EntryHeader { term, index, descriptor: Some(Descriptor { is_configuration, ..descriptor(0) }) }
 }
 
-/// Returns the replica on node 1 of a group with `count` founders.
-pub(crate) fn founder(count: u64, restored: RecoveredRaftState) -> Replica {
-    let founders: Vec<_> = (1..=count).map(NodeId).collect();
-    Replica::new(&ReplicaConfig::new(store(1)), MemberState::of_founder(NodeId(1), &founders), restored)
+/// Returns the replica on node 1 of a group with `count` initial members.
+pub(crate) fn initial_member(count: u64, restored: RecoveredRaftState) -> Replica {
+    let initial_members: Vec<_> = (1..=count).map(NodeId).collect();
+    Replica::new(&ReplicaConfig::new(store(1)), MemberState::of_initial_member(NodeId(1), &initial_members), restored)
 }
 
 /// Executes all outputs and returns the messages.
@@ -118,7 +118,7 @@ fn a_sole_voter_commits_its_recovered_entries() {
 #[test]
 fn one_of_several_voters_commits_only_up_to_its_persisted_commit_index() {
     for (commit, expected) in [(0, 3), (4, 4), (9, 5)] {
-        let mut replica = founder(3, with_a_suffix(commit));
+        let mut replica = initial_member(3, with_a_suffix(commit));
         assert_eq!(settle(&mut replica), expected);
         replica.campaign();
         assert!(!replica.is_leader(), "winning needs the votes of other replicas");
@@ -127,7 +127,7 @@ fn one_of_several_voters_commits_only_up_to_its_persisted_commit_index() {
 
 #[test]
 fn a_follower_with_a_stalled_disk_keeps_a_bounded_number_of_responses() {
-    let mut replica = founder(3, RecoveredRaftState::default());
+    let mut replica = initial_member(3, RecoveredRaftState::default());
     let heartbeat = |replica: &mut Replica| {
         replica.step(1, NodeId(2), Message::new(MessageKind::Heartbeat, 1)).expect("the heartbeat is valid");
     };
@@ -145,7 +145,7 @@ fn a_follower_with_a_stalled_disk_keeps_a_bounded_number_of_responses() {
 
 #[test]
 fn persisted_commit_index_excludes_entries_of_the_same_write() {
-    let mut deposed = founder(3, with_a_suffix(3));
+    let mut deposed = initial_member(3, with_a_suffix(3));
     let entries = [4, 5, 6].map(|index| entry(3, index, false)).to_vec();
     let append = Message { index: 3, index_term: 1, commit: 6, entries, ..Message::new(MessageKind::AppendEntries, 3) };
     deposed.step(1, NodeId(2), append).expect("the message is valid");

@@ -35,12 +35,12 @@ pub struct InspectArgs {
 /// Prints the contents of a data directory. Fails if a server could not start on it.
 #[must_use]
 pub fn inspect(args: &InspectArgs) -> ExitCode {
-    let founders = match ClusterFile::load(&args.dir) {
-        Ok(file) => file.map_or_else(Vec::new, |file| file.founding.ids().collect()),
+    let initial_members = match ClusterFile::load(&args.dir) {
+        Ok(file) => file.map_or_else(Vec::new, |file| file.initial_cluster.ids().collect()),
         Err(error) => return exit_with_error(EXIT_CORRUPT, &error),
     };
     let progress = progress::spinner("reading the logs");
-    let inspected = inspect_directory(&args.dir, &founders);
+    let inspected = inspect_directory(&args.dir, &initial_members);
     drop(progress);
     let inspection = match inspected {
         Ok(inspection) => inspection,

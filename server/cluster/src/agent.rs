@@ -184,13 +184,13 @@ impl AgentTask {
 
 /// Keeps the map in `cluster.toml` current. Never returns.
 ///
-/// The founding map is never written, so version 0.4.0 can read the file until the cluster has reached feature level 3.
+/// The initial map is never written, so version 0.4.0 can read the file until the cluster has reached feature level 3.
 pub(crate) async fn cache_map(peers: Peers, mut changes: watch::Receiver<()>) {
     let mut cached = peers.file.contents().map;
     loop {
         changes.mark_unchanged();
         let map = peers.map();
-        if map.digest() == peers.founding_digest || cached.as_ref().is_some_and(|cached| !map.outdates_cache(cached)) {
+        if map.digest() == peers.initial_digest || cached.as_ref().is_some_and(|cached| !map.outdates_cache(cached)) {
             changes.changed().await.expect("the directory owns the sender");
         } else if write_cache(&peers, &map).await {
             cached = Some(map);

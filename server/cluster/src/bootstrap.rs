@@ -59,7 +59,7 @@ pub(crate) async fn wait_for_membership(
         admission = find_cluster => admission,
         never = connections.accept(&listener, serve) => match never {},
     };
-    tracing::info!(cluster = %admission.file.founding.cluster, node = %node.status().id, "joined the cluster");
+    tracing::info!(cluster = %admission.file.initial_cluster.cluster, node = %node.status().id, "joined the cluster");
     Ok(admission)
 }
 
@@ -92,11 +92,11 @@ impl Bootstrap {
         let reason = "the node has not joined a cluster yet".to_owned();
         let response = match request {
             Ok(HandshakeRequest::Status { .. }) => HandshakeResponse::Node(Box::new(self.node.status())),
-            Ok(HandshakeRequest::Join { founding, map, code, feature_level, groups_count }) => {
-                let admission = Admission { file: ClusterFile::new(founding, map), feature_level };
+            Ok(HandshakeRequest::Join { initial_cluster, map, code, feature_level, groups_count }) => {
+                let admission = Admission { file: ClusterFile::new(initial_cluster, map), feature_level };
                 return self.join(&mut stream, admission, code.as_deref(), groups_count).await;
             }
-            // The node may be a founder that is about to start.
+            // The node may be an initial member that is about to start.
             Ok(HandshakeRequest::Admit { .. }) => HandshakeResponse::Unavailable { reason },
             Ok(
                 HandshakeRequest::Connect(_)

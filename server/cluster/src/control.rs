@@ -12,9 +12,9 @@ use model::NodeId;
 use peers::channel;
 use peers::clock_sync::metadata_voters;
 use peers::cluster_file::ClusterFile;
-use peers::founding::{ClusterId, Founding};
 use peers::handshake::{HandshakeRequest, HandshakeResponse, NodeStatus, exchange};
 use peers::identity::{Fingerprint, Identity};
+use peers::initial_cluster::{ClusterId, InitialCluster};
 use replication::control::{ClusterMap, ClusterRequest, ClusterResponse, Node, NodeFacts};
 
 use crate::node_address::{StatusError, fetch_member_status, fetch_status_of, retry_while_unavailable};
@@ -22,7 +22,7 @@ use crate::node_address::{StatusError, fetch_member_status, fetch_status_of, ret
 /// A command's connection to a cluster.
 pub struct ControlClient {
     identity: Arc<Identity>,
-    founding: Founding,
+    initial_cluster: InitialCluster,
     local_id: Option<NodeId>,
     /// The newest known map. It is empty only until the first [`Self::refresh`].
     map: ClusterMap,
@@ -37,12 +37,12 @@ impl ControlClient {
     ///
     /// A message for the operator, if `data` is not a member's directory, or no member responds.
     pub async fn connect(data: &Path) -> anyhow::Result<Self> {
-        let (identity, ClusterFile { founding, map, .. }) = load_member(data)?;
+        let (identity, ClusterFile { initial_cluster, map, .. }) = load_member(data)?;
         // Only the nodes of this map are used, so its number of groups does not matter.
-        let known = map.or_else(|| founding.map(1)).unwrap_or_default();
+        let known = map.or_else(|| initial_cluster.map(1)).unwrap_or_default();
         let local_id = known.nodes().find(|node| node.facts.key == identity.fingerprint().0).map(|node| node.facts.id);
         let contacts = contacts(&known, local_id);
-        let mut client = Self { identity, founding, local_id, map: ClusterMap::default(), contacts };
+        let mut client = Self { identity, initial_cluster, local_id, map: ClusterMap::default(), contacts };
         client.refresh().await?;
         Ok(client)
     }
@@ -56,7 +56,7 @@ impl ControlClient {
     /// Returns the cluster's ID.
     #[must_use]
     pub const fn cluster_id(&self) -> ClusterId {
-        self.founding.cluster
+        self.initial_cluster.cluster
     }
 
     /// Returns the node whose data directory this client uses, unless that directory has recorded the node's removal.
@@ -74,7 +74,7 @@ impl ControlClient {
         let (me, digest, mut first_error) = (Some(&*self.identity), Some(self.map.digest()), None);
         for NodeFacts { id, address, key, .. } in &self.contacts {
             match fetch_status_of(address, Some(Fingerprint(*key)), me, digest).await {
-                Ok(NodeStatus { cluster: Some(theirs), map, .. }) if theirs.cluster == self.founding.cluster => {
+                Ok(NodeStatus { cluster: Some(theirs), map, .. }) if theirs.cluster == self.initial_cluster.cluster => {
                     map.iter().for_each(|map| self.map.merge(map));
                     self.contacts = contacts(&self.map, Some(*id));
                     return Ok(());
@@ -84,7 +84,7 @@ impl ControlClient {
             }
         }
         let reason = first_error.map_or_else(String::new, |error| format!(": {error}"));
-        Err(anyhow!("no member of cluster {} responds{reason}", self.founding.cluster))
+        Err(anyhow!("no member of cluster {} responds{reason}", self.initial_cluster.cluster))
     }
 
     /// Finds a node by its ID or its address.
@@ -108,8 +108,8 @@ impl ControlClient {
         if let ClusterResponse::Refused(refusal) = response { Err(refusal.into()) } else { Ok(response) }
     }
 
-    pub(crate) const fn founding(&self) -> &Founding {
-        &self.founding
+    pub(crate) const fn initial_cluster(&self) -> &InitialCluster {
+        &self.initial_cluster
     }
 
     pub(crate) fn merge_map(&mut self, map: &ClusterMap) {
@@ -195,15 +195,19 @@ const CONTACTS_MAX: usize = 12;
 
 #[cfg(test)]
 mod tests {
-    use replication::control::Founder;
+    use replication::control::InitialMember;
 
     use super::*;
 
     #[test]
     fn a_node_is_found_by_its_id_or_by_an_address_that_only_it_has() {
-        let founders = [(1, "a:1"), (2, "b:1"), (3, "b:1")];
-        let founders = founders.map(|(id, address)| Founder { id: NodeId(id), key: [0; 32], address: address.into() });
-        let map = ClusterMap::founding(&founders, 1);
+        let initial_members = [(1, "a:1"), (2, "b:1"), (3, "b:1")];
+        let initial_members = initial_members.map(|(id, address)| InitialMember {
+            id: NodeId(id),
+            key: [0; 32],
+            address: address.into(),
+        });
+        let map = ClusterMap::initial(&initial_members, 1);
         let find = |name| find_node(&map, name).map(|node| node.facts.id.0).map_err(|error| error.to_string());
         assert_eq!((find("a:1"), find("0000000000000003")), (Ok(1), Ok(3)));
         assert!(

@@ -6,8 +6,8 @@ use anyhow::{Context as _, anyhow, bail};
 use commands::progress;
 use engine::driver::pluralize;
 use peers::feature_level::require_feature_support;
-use peers::founding::{Founder, Founding};
 use peers::handshake::HandshakeRequest;
+use peers::initial_cluster::{InitialCluster, InitialMember};
 
 use crate::node_address::{Candidate, NodeAddress, request_admission, retry_while_unavailable};
 use crate::outcome::Outcome;
@@ -27,11 +27,13 @@ pub async fn init(addresses: &[NodeAddress], replication_factor: u8, encrypt: bo
     for target in addresses {
         nodes.push(Candidate::verify(target).await?);
     }
-    let founding = found(&nodes, replication_factor, encrypt).await?;
-    let is_member =
-        |node: &&Candidate| node.status.cluster.is_some() || founding.has_founder(node.status.id, node.status.key);
+    let initial_cluster = found(&nodes, replication_factor, encrypt).await?;
+    let is_member = |node: &&Candidate| {
+        node.status.cluster.is_some() || initial_cluster.has_initial_member(node.status.id, node.status.key)
+    };
     let sponsor = nodes.iter().find(is_member).context("none of the nodes is a member")?;
-    let mut map = sponsor.status.map.clone().or_else(|| founding.map(sponsor.status.groups_count)).unwrap_or_default();
+    let mut map =
+        sponsor.status.map.clone().or_else(|| initial_cluster.map(sponsor.status.groups_count)).unwrap_or_default();
     for node in nodes.iter().filter(|node| !is_member(node)) {
         let (address, key) = (&node.target.address, node.status.key);
         progress.set_message(format!("admitting node {} at {address}", node.status.id));
@@ -41,11 +43,11 @@ pub async fn init(addresses: &[NodeAddress], replication_factor: u8, encrypt: bo
         map = retry_while_unavailable(admit)
             .await
             .map_err(|error| anyhow!("cannot add the node at {address}: {error}"))?;
-        node.join(&founding, Some(&map), 0, map.groups_count()).await?;
+        node.join(&initial_cluster, Some(&map), 0, map.groups_count()).await?;
     }
     let count = pluralize(map.nodes().len() as u64, "node");
-    let mut text = format!("cluster {} has {count}; clients can connect to any of them", founding.cluster);
-    if let Some(origin) = founding.origin {
+    let mut text = format!("cluster {} has {count}; clients can connect to any of them", initial_cluster.cluster);
+    if let Some(origin) = initial_cluster.origin {
         text += &format!(
             "\nThe other nodes are replicating the data of node {}. Until `millrace cluster status {}` reports \
              HEALTHY, losing that node loses data",
@@ -56,31 +58,35 @@ pub async fn init(addresses: &[NodeAddress], replication_factor: u8, encrypt: bo
         text +=
             "\nThe cluster existed already. To give it five replicas, run `millrace cluster set replication-factor 5`";
     }
-    Ok(Outcome::new(text, founding.cluster, &map))
+    Ok(Outcome::new(text, initial_cluster.cluster, &map))
 }
 
-/// Returns the founding of the cluster that some of `nodes` have, or else a new one, once all founders among them have
-/// recorded it. They do so in reverse order, so the first node is the last to stop waiting.
+/// Returns the initial state of the cluster that some of `nodes` have, or else a new one, once all initial members
+/// among them have recorded it. They do so in reverse order, so the first node is the last to stop waiting.
 ///
 /// # Errors
 ///
 /// A message for the operator, if the nodes cannot form one cluster.
-pub(crate) async fn found(nodes: &[Candidate], replication_factor: u8, encrypt: bool) -> anyhow::Result<Founding> {
+pub(crate) async fn found(
+    nodes: &[Candidate],
+    replication_factor: u8,
+    encrypt: bool,
+) -> anyhow::Result<InitialCluster> {
     check_compatible(nodes)?;
     let member = nodes.iter().find(|node| node.status.cluster.is_some());
-    let founding = match member.and_then(|node| node.status.cluster.clone()) {
+    let initial_cluster = match member.and_then(|node| node.status.cluster.clone()) {
         Some(existing) => existing,
-        None => new_founding(nodes, replication_factor, encrypt)?,
+        None => new_initial_cluster(nodes, replication_factor, encrypt)?,
     };
     let level_of = |id| nodes.iter().find(|node| node.status.id == id).map_or(0, |node| node.status.feature_level_max);
-    let feature_level = founding.ids().map(level_of).min().unwrap_or(0);
+    let feature_level = initial_cluster.ids().map(level_of).min().unwrap_or(0);
     let groups_count = member.or(nodes.first()).map_or(0, |node| node.status.groups_count);
     for node in nodes.iter().rev() {
-        if node.status.cluster.is_none() && founding.has_founder(node.status.id, node.status.key) {
-            node.join(&founding, None, feature_level, groups_count).await?;
+        if node.status.cluster.is_none() && initial_cluster.has_initial_member(node.status.id, node.status.key) {
+            node.join(&initial_cluster, None, feature_level, groups_count).await?;
         }
     }
-    Ok(founding)
+    Ok(initial_cluster)
 }
 
 fn check_compatible(nodes: &[Candidate]) -> anyhow::Result<()> {
@@ -104,11 +110,14 @@ fn check_compatible(nodes: &[Candidate]) -> anyhow::Result<()> {
     require_feature_support(statuses())
 }
 
-fn new_founding(nodes: &[Candidate], replication_factor: u8, encrypt: bool) -> anyhow::Result<Founding> {
+fn new_initial_cluster(nodes: &[Candidate], replication_factor: u8, encrypt: bool) -> anyhow::Result<InitialCluster> {
     if let Some(part) = nodes.iter().find_map(|node| node.status.part.as_ref()) {
-        bail!("a node has part {} of a restore. Start part 1, which founds the cluster, and join that", part.part());
+        bail!(
+            "a node has part {} of a restore. Start part 1, which bootstraps the cluster, and join that",
+            part.part()
+        );
     }
-    let founders_count = match (nodes.len(), replication_factor) {
+    let initial_members_count = match (nodes.len(), replication_factor) {
         (1 | 2, 3) => 1,
         (3.., 3) | (5.., 5) => usize::from(replication_factor),
         (count, 3 | 5) => {
@@ -128,12 +137,15 @@ fn new_founding(nodes: &[Candidate], replication_factor: u8, encrypt: bool) -> a
         );
     }
     let zones: Vec<_> = nodes.iter().map(|node| node.status.zone.as_str()).collect();
-    let founder = |position: usize| {
+    let initial_member = |position: usize| {
         let Candidate { target, status } = &nodes[position];
-        Founder { id: status.id, address: target.address.clone(), key: status.key, is_learner: false }
+        InitialMember { id: status.id, address: target.address.clone(), key: status.key, is_learner: false }
     };
     let is_encrypted = encrypt || !nodes.iter().all(|node| node.target.is_local());
-    Ok(Founding::new(spread_over_zones(&zones, founders_count).into_iter().map(founder).collect(), is_encrypted)?)
+    Ok(InitialCluster::new(
+        spread_over_zones(&zones, initial_members_count).into_iter().map(initial_member).collect(),
+        is_encrypted,
+    )?)
 }
 
 /// Returns the positions of `count` nodes in as many zones as possible. Earlier nodes are preferred.
@@ -148,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_founders_are_the_first_nodes_of_each_zone() {
+    fn the_initial_members_are_the_first_nodes_of_each_zone() {
         assert_eq!(spread_over_zones(&["", "", "", ""], 3), [0, 1, 2].into());
         assert_eq!(spread_over_zones(&["a", "a", "b", "b", "c", "c"], 3), [0, 2, 4].into());
         assert_eq!(spread_over_zones(&["a", "a", "a", "b", "b", "c"], 5), [0, 1, 3, 4, 5].into());

@@ -1,8 +1,8 @@
-//! `millrace serve --join`: a waiting node joins the cluster of its seeds, or founds one with them.
+//! `millrace serve --join`: a waiting node joins the cluster of its seeds, or bootstraps one with them.
 //!
-//! An emptied node looks like a new one, and must never found a second cluster. The first seed therefore needs positive
-//! evidence: there are at least three seeds, every one of them responds and has no cluster, and no member of any
-//! cluster is looking for an earlier node at their addresses. Anything else is a reason to wait.
+//! An emptied node looks like a new one, and must never bootstrap a second cluster. The first seed therefore needs
+//! positive evidence: there are at least three seeds, every one of them responds and has no cluster, and no member of
+//! any cluster is looking for an earlier node at their addresses. Anything else is a reason to wait.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -11,8 +11,8 @@ use anyhow::{anyhow, bail};
 use futures_util::future::join_all;
 use peers::cluster_file::ClusterFile;
 use peers::feature_level::FeatureLevel;
-use peers::founding::Founding;
 use peers::handshake::{HandshakeRequest, NodeStatus};
+use peers::initial_cluster::InitialCluster;
 
 use crate::init::found;
 use crate::node_address::{Candidate, NodeAddress, request_admission};
@@ -26,7 +26,7 @@ pub(crate) struct AutoJoin<'a> {
     own_address: &'a OwnAddress,
     replication_factor: u8,
     attempts_count: usize,
-    /// The time since which a new cluster could have been founded.
+    /// The time since which a new cluster could have been bootstrapped.
     foundable_since: Option<Instant>,
 }
 
@@ -73,10 +73,11 @@ impl<'a> AutoJoin<'a> {
     /// Joins the cluster that some of the seeds have.
     async fn join(&mut self, node: &WaitingNode, responses: &[Response<'_>]) -> anyhow::Result<ClusterFile> {
         (self.attempts_count, self.foundable_since) = (self.attempts_count + 1, None);
-        let (me, (member_address, member, founding)) = (node.status(), choose_member(responses, self.attempts_count)?);
-        let mut file = ClusterFile::new(founding.clone(), None);
-        // A founder that has missed the request of the first seed needs no admission.
-        if !founding.has_founder(me.id, me.key) {
+        let (me, (member_address, member, initial_cluster)) =
+            (node.status(), choose_member(responses, self.attempts_count)?);
+        let mut file = ClusterFile::new(initial_cluster.clone(), None);
+        // An initial member that has missed the request of the first seed needs no admission.
+        if !initial_cluster.has_initial_member(me.id, me.key) {
             require_joinable(member_address, member)?;
             let listed = responses.iter().find(|(_, status)| status.as_ref().is_ok_and(|status| status.id == me.id));
             let address = match listed.filter(|_| self.own_address.configured.is_none()) {
@@ -94,16 +95,16 @@ impl<'a> AutoJoin<'a> {
         Ok(file)
     }
 
-    /// Founds a cluster, if this node is the first seed and has been able to for a while.
+    /// Bootstraps a cluster, if this node is the first seed and has been able to for a while.
     async fn found(&mut self, node: &WaitingNode, responses: Vec<Response<'_>>) -> anyhow::Result<()> {
         let since = self.foundable_since.take().unwrap_or_else(Instant::now);
         let seeds = check_foundable(responses, self.replication_factor)?;
         self.foundable_since = Some(since);
         let is_first = seeds[0].1.id == node.status().id;
-        if !is_first && since.elapsed() >= 10 * FOUNDING_DELAY {
+        if !is_first && since.elapsed() >= 10 * BOOTSTRAP_DELAY {
             bail!("the first node in --join has not created the cluster. Its log has the reason");
         }
-        if is_first && since.elapsed() >= FOUNDING_DELAY {
+        if is_first && since.elapsed() >= BOOTSTRAP_DELAY {
             let candidate = |(address, status): (&str, NodeStatus)| {
                 let code = self.seeds.secret.as_ref().map(|secret| secret.code(status.key));
                 Candidate { target: NodeAddress { code, address: address.to_owned() }, status }
@@ -115,7 +116,7 @@ impl<'a> AutoJoin<'a> {
 }
 
 /// Returns the seeds that belong to a cluster.
-fn members<'a>(responses: &'a [Response<'_>]) -> impl Iterator<Item = (&'a str, &'a NodeStatus, &'a Founding)> {
+fn members<'a>(responses: &'a [Response<'_>]) -> impl Iterator<Item = (&'a str, &'a NodeStatus, &'a InitialCluster)> {
     responses.iter().filter_map(|(address, status)| {
         let status = status.as_ref().ok()?;
         Some((*address, status, status.cluster.as_ref()?))
@@ -126,9 +127,9 @@ fn members<'a>(responses: &'a [Response<'_>]) -> impl Iterator<Item = (&'a str, 
 fn choose_member<'a>(
     responses: &'a [Response<'_>],
     attempt: usize,
-) -> anyhow::Result<(&'a str, &'a NodeStatus, &'a Founding)> {
+) -> anyhow::Result<(&'a str, &'a NodeStatus, &'a InitialCluster)> {
     let members: Vec<_> = members(responses).collect();
-    if members.iter().map(|(.., founding)| founding.cluster).collect::<BTreeSet<_>>().len() != 1 {
+    if members.iter().map(|(.., initial_cluster)| initial_cluster.cluster).collect::<BTreeSet<_>>().len() != 1 {
         let clusters: Vec<_> = members.iter().map(|(address, _, it)| format!("{address} in {}", it.cluster)).collect();
         bail!("the nodes in --join belong to different clusters: {}. Correct --join", clusters.join(", "));
     }
@@ -166,13 +167,13 @@ fn check_foundable(responses: Vec<Response<'_>>, replication_factor: u8) -> anyh
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The time that the members of an existing cluster get to show themselves. They retry a connection twice a second.
-const FOUNDING_DELAY: Duration = Duration::from_secs(1);
+const BOOTSTRAP_DELAY: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
     use model::NodeId;
-    use peers::founding::ClusterId;
     use peers::identity::Fingerprint;
+    use peers::initial_cluster::ClusterId;
 
     use super::*;
 
@@ -181,8 +182,9 @@ mod tests {
     }
 
     fn member_of(cluster: u128) -> NodeStatus {
-        let founding = Founding { cluster: ClusterId(cluster), ..Founding::new(Vec::new(), true).unwrap() };
-        NodeStatus { cluster: Some(founding), ..empty() }
+        let initial_cluster =
+            InitialCluster { cluster: ClusterId(cluster), ..InitialCluster::new(Vec::new(), true).unwrap() };
+        NodeStatus { cluster: Some(initial_cluster), ..empty() }
     }
 
     fn refusal(third: anyhow::Result<NodeStatus>, replication_factor: u8) -> Option<String> {

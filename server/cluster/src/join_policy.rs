@@ -2,7 +2,8 @@
 //!
 //! Both sides must agree. A waiting node accepts a cluster from a caller with its join code. A member accepts a new
 //! node on the strength of a member's key, of the node's proof of the join secret, or of the member's own join code.
-//! That code lets `millrace cluster init` add the nodes beyond the founders, and expires, because it is in the log.
+//! That code lets `millrace cluster init` add the nodes beyond the initial members, and expires, because it is in the
+//! log.
 
 use std::io;
 use std::net::SocketAddr;
@@ -45,10 +46,10 @@ impl JoinPolicy {
     }
 
     /// Adapts the policy to a member that advertises `address`. Its code stays valid only if it `is_alone`, or has just
-    /// founded its cluster.
-    pub(crate) fn start_serving(&mut self, address: &str, is_alone: bool, has_just_founded: bool) {
+    /// bootstrapped its cluster.
+    pub(crate) fn start_serving(&mut self, address: &str, is_alone: bool, has_just_bootstrapped: bool) {
         self.is_always_open &= is_loopback(address);
-        if has_just_founded {
+        if has_just_bootstrapped {
             self.record_admission();
         } else if !is_alone {
             (self.code, self.is_open) = (None, false);
@@ -108,7 +109,7 @@ impl JoinPolicy {
     }
 }
 
-/// The time for which a member's join code admits nodes, from the founding or the first admission.
+/// The time for which a member's join code admits nodes, from the bootstrap or the first admission.
 const CODE_LIFETIME: Duration = Duration::from_secs(600);
 
 #[cfg(test)]
@@ -140,9 +141,9 @@ mod tests {
 
     #[test]
     fn a_member_behind_a_proxy_is_open_only_while_its_cluster_is_new() {
-        let admits = |address, has_just_founded| {
+        let admits = |address, has_just_bootstrapped| {
             let mut policy = policy(None, "127.0.0.1:7070");
-            policy.start_serving(address, false, has_just_founded);
+            policy.start_serving(address, false, has_just_bootstrapped);
             policy.authorize(Caller::Anonymous, NEW, None, None).is_ok()
         };
         assert!(admits("127.0.0.1:7070", false) && admits("10.0.0.5:7070", true));
@@ -151,11 +152,12 @@ mod tests {
 
     #[test]
     fn a_members_code_admits_nodes_only_while_its_cluster_is_new() {
-        for (is_alone, has_just_founded, expected) in [(true, false, true), (false, true, true), (false, false, false)]
+        for (is_alone, has_just_bootstrapped, expected) in
+            [(true, false, true), (false, true, true), (false, false, false)]
         {
             let mut policy = policy(None, "10.0.0.5:7070");
             let code = policy.code.unwrap().to_string();
-            policy.start_serving("10.0.0.5:7070", is_alone, has_just_founded);
+            policy.start_serving("10.0.0.5:7070", is_alone, has_just_bootstrapped);
             assert_eq!(policy.authorize(Caller::Anonymous, NEW, None, Some(&code)).is_ok(), expected);
         }
     }

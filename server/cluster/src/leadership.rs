@@ -175,14 +175,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 mod tests {
     use peers::handshake::LedGroup;
     use peers::identity::Fingerprint;
-    use replication::control::Founder;
+    use replication::control::InitialMember;
 
     use super::*;
 
     /// Checks the stop of node 1, of `count` nodes. The nodes 1 to `up_count` respond, and node 2 leads.
     fn check(count: u64, up_count: u64, in_sync_replicas: u64) -> Result<Option<String>, String> {
-        let founder = |id| Founder { id: NodeId(id), key: [0; 32], address: String::new() };
-        let map = ClusterMap::founding(&(1..=count).map(founder).collect::<Vec<_>>(), 1);
+        let initial_member = |id| InitialMember { id: NodeId(id), key: [0; 32], address: String::new() };
+        let map = ClusterMap::initial(&(1..=count).map(initial_member).collect::<Vec<_>>(), 1);
         let led =
             |group| LedGroup { group, term: 1, lag_entries: 0, lag_ms: 0, in_sync_replicas, transferring_to: None };
         let status = |id| NodeStatus {

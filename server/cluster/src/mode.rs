@@ -4,10 +4,10 @@
 //! |---|---|---|---|
 //! | No | No, or always alone | Any | Standalone |
 //! | Yes | Yes | Any | A member, unless it was removed |
-//! | Yes | No | Yes | Founds a cluster of one |
-//! | Yes | No | No | Waits until it has joined or founded a cluster |
+//! | Yes | No | Yes | Bootstraps a cluster of one |
+//! | Yes | No | No | Waits until it has joined or bootstrapped a cluster |
 //!
-//! The first part of a restore founds a cluster of one, and each other part waits until it has joined (ADR 0073).
+//! The first part of a restore bootstraps a cluster of one, and each other part waits until it has joined (ADR 0073).
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -24,10 +24,10 @@ use peers::clock_sync::{PeerClocks, metadata_voters};
 use peers::cluster_file::{ClusterFile, SharedClusterFile};
 use peers::compression::PeerCompression;
 use peers::feature_level::FEATURE_LEVEL;
-use peers::founding::{Founder, Founding, OriginNode};
 use peers::handshake::NodeStatus;
 use peers::identity::Identity;
 use peers::incarnation::Incarnations;
+use peers::initial_cluster::{InitialCluster, InitialMember, OriginNode};
 use peers::mtls::PeerCertificates;
 use peers::restored_part::{Restore, RestoredPart};
 use replication::control::{ClusterMap, NodeFacts};
@@ -57,7 +57,7 @@ pub struct Cluster {
     identity: Arc<Identity>,
     file: Arc<SharedClusterFile>,
     map: ClusterMap,
-    founding_digest: u64,
+    initial_digest: u64,
     incarnations: Arc<Incarnations>,
     seeds: Arc<Seeds>,
     join_policy: Arc<JoinPolicy>,
@@ -167,12 +167,16 @@ impl ClusterMode {
         if part.is_some() {
             RestoredPart::delete(&settings.data).context("cannot delete part.json")?;
         }
-        let founding_digest = configure_engine(config, &file, known_map.as_ref())?;
+        let initial_digest = configure_engine(config, &file, known_map.as_ref())?;
         let recorded = config.cluster_map.node(me).context("the cluster map does not have this node")?;
-        let is_alone = file.was_always_alone() && file.founding.origin.is_some();
+        let is_alone = file.was_always_alone() && file.initial_cluster.origin.is_some();
         let address = own_address.of_member(&recorded.facts.address, is_alone).await;
         PeerCertificates::require_valid_for(&address)?;
-        join_policy.start_serving(&address, file.was_always_alone(), is_new && file.founding.has_founder(me, key));
+        join_policy.start_serving(
+            &address,
+            file.was_always_alone(),
+            is_new && file.initial_cluster.has_initial_member(me, key),
+        );
         let incarnations = Incarnations::start(&settings.data)
             .with_context(|| format!("cannot read this node's incarnation history in {}", settings.data.display()))?;
         let cluster = Cluster {
@@ -180,7 +184,7 @@ impl ClusterMode {
             identity,
             file: Arc::new(SharedClusterFile::new(&settings.data, file)),
             map: config.cluster_map.clone(),
-            founding_digest,
+            initial_digest,
             incarnations: Arc::new(incarnations),
             seeds: Arc::new(seeds),
             join_policy: Arc::new(join_policy),
@@ -202,8 +206,8 @@ impl ClusterMode {
 /// If the data directory does not exist and cannot be created.
 pub fn tier_claim(config: &NodeConfig) -> anyhow::Result<TierClaim> {
     let (id, previous_owner) = match ClusterFile::load(&config.dir)? {
-        Some(ClusterFile { founding, .. }) => {
-            (founding.cluster.to_string(), founding.origin.map(|origin| origin.node.to_string()))
+        Some(ClusterFile { initial_cluster, .. }) => {
+            (initial_cluster.cluster.to_string(), initial_cluster.origin.map(|origin| origin.node.to_string()))
         }
         None => (init_directory(config)?.0.replica_id().to_string(), None),
     };
@@ -218,7 +222,7 @@ impl Cluster {
     /// If the peer address cannot be bound.
     pub fn worker_contexts(&self, workers_count: u16, node: &Node) -> std::io::Result<Vec<WorkerClusterContext>> {
         let (_, listeners) = bind(self.listen_address, workers_count)?;
-        let (ClusterFile { founding, epoch, .. }, report) = (self.file.contents(), node.report());
+        let (ClusterFile { initial_cluster, epoch, .. }, report) = (self.file.contents(), node.report());
         let facts = NodeFacts {
             id: self.me,
             key: self.identity.fingerprint().0,
@@ -228,7 +232,7 @@ impl Cluster {
             capacity_bytes: report.segments_max.saturating_mul(report.segment_bytes),
             epoch,
         };
-        let peers = self.first_worker_peers(founding, node);
+        let peers = self.first_worker_peers(initial_cluster, node);
         let new_context = |(listener, worker)| WorkerClusterContext {
             peers: Peers { worker, send_budget: Arc::default(), ..peers.clone() },
             listener,
@@ -264,16 +268,16 @@ impl Cluster {
     /// Describes the node and its cluster for the start-up banner.
     #[must_use]
     pub fn describe(&self) -> String {
-        let (nodes, cluster) = (pluralize(self.nodes_count(), "node"), self.file.contents().founding.cluster);
+        let (nodes, cluster) = (pluralize(self.nodes_count(), "node"), self.file.contents().initial_cluster.cluster);
         format!("node {} at {} in cluster {cluster} of {nodes}", self.me, self.address)
     }
 
-    fn first_worker_peers(&self, founding: Founding, node: &Node) -> Peers {
+    fn first_worker_peers(&self, initial_cluster: InitialCluster, node: &Node) -> Peers {
         Peers {
             me: self.me,
             identity: Arc::clone(&self.identity),
-            founding: Arc::new(founding),
-            founding_digest: self.founding_digest,
+            initial_cluster: Arc::new(initial_cluster),
+            initial_digest: self.initial_digest,
             directory: node.cluster_directory(),
             leaders: node.group_leaders(),
             file: Arc::clone(&self.file),
@@ -312,7 +316,9 @@ async fn found_alone(
 ) -> anyhow::Result<ClusterFile> {
     if let Some((address, cluster)) = seeds.probe(None).await.other_cluster {
         if restore.is_some() {
-            bail!("part 1 of a restore founds its own cluster, but {address} in --join belongs to cluster {cluster}");
+            bail!(
+                "part 1 of a restore bootstraps its own cluster, but {address} in --join belongs to cluster {cluster}"
+            );
         }
         bail!(
             "data directory {} has the data of a single server, but the node at {address} in --join belongs to \
@@ -321,27 +327,28 @@ async fn found_alone(
         );
     }
     let (id, groups_count) = (directory.replica_id(), directory.placement.groups_count);
-    let founder =
-        Founder { id, address: own_address.towards(None).await, key: identity.fingerprint(), is_learner: false };
+    let initial_member =
+        InitialMember { id, address: own_address.towards(None).await, key: identity.fingerprint(), is_learner: false };
     let origin = Some(OriginNode { node: id, groups_count, is_alone: false });
     // Nodes on other machines may join later, so the cluster is encrypted even on loopback.
-    let file = ClusterFile::new(Founding { origin, restore, ..Founding::new(vec![founder], true)? }, None);
+    let file =
+        ClusterFile::new(InitialCluster { origin, restore, ..InitialCluster::new(vec![initial_member], true)? }, None);
     file.record(&settings.data).with_context(|| format!("cannot write cluster.toml in {}", settings.data.display()))?;
-    tracing::info!(cluster = %file.founding.cluster, node = %id, "created a cluster of one");
+    tracing::info!(cluster = %file.initial_cluster.cluster, node = %id, "created a cluster of one");
     Ok(file)
 }
 
-/// Gives `config` the membership, and the newest of the known maps. Returns the digest of the founding map.
+/// Gives `config` the membership, and the newest of the known maps. Returns the digest of the initial map.
 fn configure_engine(config: &mut NodeConfig, file: &ClusterFile, known: Option<&ClusterMap>) -> anyhow::Result<u64> {
     reject_data_loss(config, file)?;
     // Joining may have changed the number of groups.
     let (directory, _) = init_directory(config)?;
-    let map = file.founding.map(directory.placement.groups_count);
-    let mut map = map.context("cluster.toml lists an impossible number of founders")?;
-    let founding_digest = map.digest();
+    let map = file.initial_cluster.map(directory.placement.groups_count);
+    let mut map = map.context("cluster.toml lists an impossible number of initial members")?;
+    let initial_digest = map.digest();
     file.map.iter().chain(known).for_each(|newer| map.merge(newer));
     (config.membership, config.cluster_map) = (file.membership(directory.replica_id()), map);
-    Ok(founding_digest)
+    Ok(initial_digest)
 }
 
 fn reject_data_loss(config: &NodeConfig, file: &ClusterFile) -> anyhow::Result<()> {

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use anyhow::{anyhow, bail};
 use commands::output;
 use peers::channel;
-use peers::founding::Founding;
 use peers::handshake::{HandshakeRequest, HandshakeResponse, NodeStatus, exchange, request_status};
 use peers::identity::{Fingerprint, Identity, InvalidJoinCode, JoinCode, JoinSecret};
+use peers::initial_cluster::InitialCluster;
 use replication::control::{ClusterMap, NodeFacts};
 
 /// A peer address from the command line, with the node's join code if one was given.
@@ -96,21 +96,22 @@ impl Candidate {
 
     /// Assigns the waiting node to its cluster. The join code is sent only to the node whose key it matches.
     ///
-    /// A founder gets no `map`. `feature_level` is the level at which a new cluster starts, or 0 if the cluster exists.
+    /// An initial member gets no `map`. `feature_level` is the level at which a new cluster starts, or 0 if the cluster
+    /// exists.
     ///
     /// # Errors
     ///
     /// A message for the operator, if the node rejects the request or is unreachable.
     pub(crate) async fn join(
         &self,
-        founding: &Founding,
+        initial_cluster: &InitialCluster,
         map: Option<&ClusterMap>,
         feature_level: u32,
         groups_count: u32,
     ) -> anyhow::Result<()> {
         let (address, code) = (&self.target.address, self.target.code.map(|code| code.to_string()));
-        let (founding, map) = (founding.clone(), map.cloned());
-        let request = HandshakeRequest::Join { founding, map, code, feature_level, groups_count };
+        let (initial_cluster, map) = (initial_cluster.clone(), map.cloned());
+        let request = HandshakeRequest::Join { initial_cluster, map, code, feature_level, groups_count };
         let response = async { exchange(&mut channel::open_to(address, self.status.key, None).await?, &request).await };
         let response =
             response.await.map_err(|error| anyhow!("no response from {address}: {error}. Run this command again"))?;
@@ -158,7 +159,7 @@ pub(crate) async fn fetch_member_status(member: &NodeFacts, me: Option<&Identity
 
 /// Fetches the status of the node with `key`, or else of any node at `address`. The key in the status is verified.
 ///
-/// With `map_digest`, the status of a member has a map. It is the founding map if the member's has that digest, or if
+/// With `map_digest`, the status of a member has a map. It is the initial map if the member's has that digest, or if
 /// the member runs version 0.4.0.
 pub(crate) async fn fetch_status_of(
     address: &str,
@@ -181,7 +182,7 @@ pub(crate) async fn fetch_status_of(
     };
     let mut status = request.await.map_err(|error| StatusError::new(address, &error))?;
     if map_digest.is_some() && status.map.is_none() {
-        status.map = status.cluster.as_ref().and_then(|founding| founding.map(status.groups_count));
+        status.map = status.cluster.as_ref().and_then(|initial_cluster| initial_cluster.map(status.groups_count));
     }
     Ok(status)
 }

@@ -19,7 +19,7 @@ pub(crate) fn member_status(peers: &Peers, health: &Health, router: &Router) -> 
     let mut local = local_status(peers.identity.fingerprint(), health, router);
     local.conditions.extend(address_conflict(peers, router));
     NodeStatus {
-        cluster: Some((*peers.founding).clone()),
+        cluster: Some((*peers.initial_cluster).clone()),
         zone: peers.zone.to_string(),
         non_voting_count: health.non_voting_count(),
         metadata_position: metadata_replica(&peers.leaders).map(|it| (it.state.last_term, it.state.last_index)),

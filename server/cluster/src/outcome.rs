@@ -3,7 +3,7 @@
 use std::fmt;
 
 use model::NodeId;
-use peers::founding::ClusterId;
+use peers::initial_cluster::ClusterId;
 use replication::control::{ClusterMap, Node};
 use serde::Serialize;
 
@@ -23,10 +23,11 @@ struct OutcomeNode {
 }
 
 impl Outcome {
-    /// Creates the outcome of a change that has resulted in `map`. The founders come first, in their order.
+    /// Creates the outcome of a change that has resulted in `map`. The initial members come first, in their order.
     pub fn new(message: String, cluster: ClusterId, map: &ClusterMap) -> Self {
         let mut nodes: Vec<_> = map.nodes().collect();
-        let position = |node: &Node| map.founders().iter().position(|founder| *founder == node.facts.id);
+        let position =
+            |node: &Node| map.initial_members().iter().position(|initial_member| *initial_member == node.facts.id);
         nodes.sort_by_key(|node| position(node).unwrap_or(usize::MAX));
         let describe = |node: &Node| OutcomeNode {
             id: node.facts.id,

@@ -129,8 +129,8 @@ impl PeerServer {
         mut stream: Channel,
     ) -> io::Result<()> {
         let (peers, services) = (&self.peers, &self.worker.services);
-        let admitted = admission::authenticate(&request, caller, peers.me, &peers.founding, &peers.map())
-            .and_then(|()| admission::negotiate(&request, &peers.founding, peers.feature_level()));
+        let admitted = admission::authenticate(&request, caller, peers.me, &peers.initial_cluster, &peers.map())
+            .and_then(|()| admission::negotiate(&request, &peers.initial_cluster, peers.feature_level()));
         let protocol = match admitted {
             Ok(protocol) => protocol,
             Err(reason) => {

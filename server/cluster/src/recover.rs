@@ -44,8 +44,8 @@ impl MetadataRecovery {
         let map = file.map.as_ref().context(
             "the cluster has not reached feature level 3, so it cannot be recovered in place. Use `millrace restore`",
         )?;
-        let founders: Vec<_> = file.founding.ids().collect();
-        let inspection = inspect_directory(data, &founders).map_err(|error| {
+        let initial_members: Vec<_> = file.initial_cluster.ids().collect();
+        let inspection = inspect_directory(data, &initial_members).map_err(|error| {
             let is_running = matches!(error, StartError::InUse { .. });
             anyhow!("{error}{}", if is_running { ". Stop the node first" } else { "" })
         })?;

@@ -13,7 +13,7 @@ use node::health::Health;
 use node::shard_client::router::Router;
 use peers::identity::Fingerprint;
 use peers::{Peers, source_addresses};
-use replication::control::{ClusterMap, Founder, Group, Node};
+use replication::control::{ClusterMap, Group, InitialMember, Node};
 use replication::membership::Role;
 use telemetry::clock::now_ms;
 
@@ -57,7 +57,7 @@ pub async fn report_from_address(address: &str, queried_max: usize) -> anyhow::R
 /// Returns the report of a single server that listens on `address`.
 pub fn report_standalone(address: String, health: &Health, router: &Router) -> ClusterStatus {
     let status = standalone_status(health, router);
-    let map = ClusterMap::founding(&[Founder { id: status.id, key: status.key.0, address }], status.groups_count);
+    let map = ClusterMap::initial(&[InitialMember { id: status.id, key: status.key.0, address }], status.groups_count);
     build(&Survey::new(status, map))
 }
 
@@ -92,7 +92,9 @@ fn build(survey: &Survey) -> ClusterStatus {
 }
 
 fn ordered_nodes(map: &ClusterMap) -> Vec<&Node> {
-    let position = |node: NodeId| map.founders().iter().position(|founder| *founder == node).unwrap_or(usize::MAX);
+    let position = |node: NodeId| {
+        map.initial_members().iter().position(|initial_member| *initial_member == node).unwrap_or(usize::MAX)
+    };
     let mut nodes: Vec<_> = map.nodes().collect();
     nodes.sort_by_cached_key(|node| (position(node.facts.id), node.facts.zone.clone(), node.facts.address.clone()));
     nodes

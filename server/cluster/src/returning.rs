@@ -3,7 +3,7 @@
 //! Kubernetes retains the volume of a pod that was scaled away, and gives it to the next pod with that name. A removed
 //! node with `--join` therefore clears its directory. It does so only when a running member shows the tombstone of a
 //! completed removal. The cached map is not enough: the seeds themselves may have been removed, and once all of them
-//! were empty they would found a second cluster.
+//! were empty they would bootstrap a second cluster.
 
 use std::path::Path;
 use std::time::Duration;
@@ -69,8 +69,8 @@ pub(crate) fn removal_message(removal: Removal) -> &'static str {
 /// Returns the map of a node that is still a member, or `None` if its directory may be cleared.
 async fn check_member(config: &NodeConfig, file: &ClusterFile, seeds: &Seeds) -> anyhow::Result<Option<ClusterMap>> {
     let (directory, data) = (init_directory(config)?.0, config.dir.display());
-    let (me, cluster) = (directory.replica_id(), file.founding.cluster);
-    let mut map = file.founding.map(directory.placement.groups_count).unwrap_or_default();
+    let (me, cluster) = (directory.replica_id(), file.initial_cluster.cluster);
+    let mut map = file.initial_cluster.map(directory.placement.groups_count).unwrap_or_default();
     file.map.iter().for_each(|cached| map.merge(cached));
     for attempt in 0_u64.. {
         let own_facts = map.node(me).map(|node| &node.facts);

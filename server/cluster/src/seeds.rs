@@ -8,9 +8,9 @@ use anyhow::bail;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use node::settings::Settings;
-use peers::founding::ClusterId;
 use peers::handshake::NodeStatus;
 use peers::identity::JoinSecret;
+use peers::initial_cluster::ClusterId;
 use replication::control::ClusterMap;
 
 use crate::node_address::{check_secret, fetch_status_of, is_loopback};
@@ -64,11 +64,11 @@ impl Seeds {
         let (mut responses, mut probe) = (fetches.collect::<FuturesUnordered<_>>(), Probe::default());
         let deadline = tokio::time::Instant::now() + PROBE_TIMEOUT;
         while let Ok(Some((address, status))) = tokio::time::timeout_at(deadline, responses.next()).await {
-            let Ok(NodeStatus { cluster: Some(founding), map, .. }) = status else { continue };
-            if Some(founding.cluster) == cluster {
+            let Ok(NodeStatus { cluster: Some(initial_cluster), map, .. }) = status else { continue };
+            if Some(initial_cluster.cluster) == cluster {
                 return Probe { map, other_cluster: None };
             }
-            probe.other_cluster = Some((address.clone(), founding.cluster));
+            probe.other_cluster = Some((address.clone(), initial_cluster.cluster));
         }
         probe
     }

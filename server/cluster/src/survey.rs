@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use model::{GroupId, NodeId};
-use peers::founding::ClusterId;
 use peers::handshake::NodeStatus;
 use peers::identity::Identity;
+use peers::initial_cluster::ClusterId;
 use replication::control::{ClusterMap, ControllerStatus, Node, NodeFacts, NodeUsage};
 
 use crate::node_address::{StatusError, fetch_member_status};
@@ -55,7 +55,7 @@ impl Contact {
 impl Survey {
     /// Starts a survey with the status and the map of one node.
     pub(crate) fn new(reporter: NodeStatus, map: ClusterMap) -> Self {
-        let cluster = reporter.cluster.as_ref().map(|founding| founding.cluster);
+        let cluster = reporter.cluster.as_ref().map(|initial_cluster| initial_cluster.cluster);
         let (contacts, heartbeats) = (BTreeMap::new(), BTreeMap::new());
         let mut survey = Self { reporter: reporter.id, map, cluster, contacts, controller: None, heartbeats };
         survey.record(reporter.id, Ok(reporter));
@@ -107,7 +107,7 @@ impl Survey {
         }
     }
 
-    /// Returns the zone of a node. The map has none for a founder until the cluster has a controller.
+    /// Returns the zone of a node. The map has none for an initial member until the cluster has a controller.
     pub(crate) fn zone(&self, node: NodeId) -> Option<&str> {
         let recorded = self.map.node(node).filter(|node| node.facts.shards_count > 0).map(|node| &node.facts.zone);
         self.status(node).map(|status| &status.zone).or(recorded).map(String::as_str)

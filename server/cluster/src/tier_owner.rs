@@ -2,12 +2,12 @@
 //!
 //! Nodes that have lost all their disks look like new nodes. If they formed a cluster on the old bucket, they would
 //! issue sequence numbers again that clients already know. Only the bucket can distinguish the two situations, so a
-//! node reads the bucket's owner before it becomes a founder, and refuses if it cannot.
+//! node reads the bucket's owner before it becomes an initial member, and refuses if it cannot.
 
 use std::time::Duration;
 
 use anyhow::anyhow;
-use peers::founding::ClusterId;
+use peers::initial_cluster::ClusterId;
 use tiering::bucket::Bucket;
 
 /// Checks that a node whose `--tier` is `url` may found the empty `cluster`. An empty `url` means no tier.

@@ -61,7 +61,7 @@ impl WaitingNode {
         self.prepare_locked(*has_joined, file, address, groups_count)
     }
 
-    /// Durably makes the node a member of the cluster of `file`, which has no map if the node is a founder.
+    /// Durably makes the node a member of the cluster of `file`, which has no map if the node is an initial member.
     ///
     /// # Errors
     ///
@@ -70,7 +70,7 @@ impl WaitingNode {
         let mut has_joined = self.has_joined.lock().await;
         let address = self.address_in(file, groups_count)?;
         if file.map.is_none() {
-            check_tier_owner(&self.tier_url, file.founding.cluster).await?;
+            check_tier_owner(&self.tier_url, file.initial_cluster.cluster).await?;
         }
         // This precedes the file, so that a member never has the wrong number of groups after a crash.
         self.prepare_locked(*has_joined, file, &address, groups_count)?;
@@ -94,7 +94,7 @@ impl WaitingNode {
         }
         // The directory of a part has a log, and already has the groups of its cluster.
         if let Some(part) = &self.status.part {
-            return part.require_restore(file.founding.restore.as_ref());
+            return part.require_restore(file.initial_cluster.restore.as_ref());
         }
         let config = NodeConfig { membership: file.membership(self.status.id), ..self.config.clone() };
         Ok(set_groups_count(&config, groups_count).map(drop)?)
@@ -103,13 +103,17 @@ impl WaitingNode {
     /// Returns the address that the cluster of `file` has for this node.
     fn address_in(&self, file: &ClusterFile, groups_count: u32) -> anyhow::Result<String> {
         let NodeStatus { id, key, .. } = self.status;
-        let founding = &file.founding;
-        // A founder votes at once, which is safe with an empty log only in a cluster that has acknowledged nothing yet.
-        let is_founder = founding.ids().any(|founder| founder == id);
-        if founding.is_unfinished() || (is_founder && (founding.changes > 0 || founding.origin.is_some())) {
+        let initial_cluster = &file.initial_cluster;
+        // An initial member votes at once, which is safe with an empty log only in a cluster that has acknowledged
+        // nothing yet.
+        let is_initial_member = initial_cluster.ids().any(|initial_member| initial_member == id);
+        if initial_cluster.is_unfinished()
+            || (is_initial_member && (initial_cluster.changes > 0 || initial_cluster.origin.is_some()))
+        {
             bail!("a cluster of version 0.4.0 cannot add a node of this version. Upgrade all of its nodes first");
         }
-        let mut map = founding.map(groups_count).context("the cluster has an impossible number of nodes or groups")?;
+        let mut map =
+            initial_cluster.map(groups_count).context("the cluster has an impossible number of nodes or groups")?;
         file.map.iter().for_each(|cached| map.merge(cached));
         let me = map.node(id).filter(|node| node.facts.key == key.0);
         Ok(me.ok_or_else(|| anyhow!("this is node {id}, which is not in the proposed cluster"))?.facts.address.clone())

@@ -252,7 +252,7 @@ const REGISTRATION_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 #[cfg(test)]
 mod tests {
-    use replication::control::Founder;
+    use replication::control::InitialMember;
     use replication::membership::Role::{self, Incoming, Learner, Outgoing, Voter};
     use replication::membership::{MemberId, Store};
 
@@ -260,8 +260,9 @@ mod tests {
 
     /// Returns the three replicas that clients see, for a group whose target is the nodes 1, 2 and 4.
     fn listed(leader: u64, members: &[(u64, Role)], in_sync: &[u64]) -> Vec<u64> {
-        let founders = [1, 2, 4].map(|id| Founder { id: NodeId(id), key: [0; 32], address: String::new() });
-        let mut group = ClusterMap::founding(&founders, 1).group(GroupId(1)).cloned().expect("a data group");
+        let initial_members =
+            [1, 2, 4].map(|id| InitialMember { id: NodeId(id), key: [0; 32], address: String::new() });
+        let mut group = ClusterMap::initial(&initial_members, 1).group(GroupId(1)).cloned().expect("a data group");
         let member =
             |&(id, role): &(u64, Role)| Member { id: MemberId(id), store: Store { node: NodeId(id), epoch: 0 }, role };
         group.report.configuration.members = members.iter().map(member).collect();

@@ -16,7 +16,7 @@ use replication::membership::Store;
 use serde::{Deserialize, Serialize};
 
 use super::atomic_file;
-use super::founding::Founding;
+use super::initial_cluster::InitialCluster;
 
 /// The contents of `cluster.toml`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +36,7 @@ pub struct ClusterFile {
     pub is_clearing: bool,
     /// The part that is the same on all nodes.
     #[serde(flatten)]
-    pub founding: Founding,
+    pub initial_cluster: InitialCluster,
 }
 
 /// The `cluster.toml` of a running node. All methods block while a change is being written.
@@ -49,8 +49,8 @@ pub struct SharedClusterFile {
 impl ClusterFile {
     /// Returns the file of a node that has just joined.
     #[must_use]
-    pub const fn new(founding: Founding, map: Option<ClusterMap>) -> Self {
-        Self { epoch: 0, map, recovers_metadata: false, is_clearing: false, founding }
+    pub const fn new(initial_cluster: InitialCluster, map: Option<ClusterMap>) -> Self {
+        Self { epoch: 0, map, recovers_metadata: false, is_clearing: false, initial_cluster }
     }
 
     /// Reads the file in a data directory. Returns `None` if the node is not a cluster member.
@@ -108,7 +108,7 @@ impl ClusterFile {
     /// A message for the operator, if it has.
     pub fn check_upgradable(&self, data: &Path) -> anyhow::Result<()> {
         let has_marker = |name: &str| data.join(name).exists();
-        let (problem, remedy) = if self.founding.is_unfinished() || has_marker("first") {
+        let (problem, remedy) = if self.initial_cluster.is_unfinished() || has_marker("first") {
             ("an unfinished membership change", "run the interrupted `millrace cluster` command again, ")
         } else if has_marker("newcomer") || has_marker("damaged") {
             ("an unfinished recovery", "")
@@ -125,7 +125,7 @@ impl ClusterFile {
     /// Returns the engine's view of the file, on the node `me`.
     #[must_use]
     pub fn membership(&self, me: NodeId) -> NodeMembership {
-        NodeMembership::new(Store { node: me, epoch: self.epoch }, self.founding.ids().collect())
+        NodeMembership::new(Store { node: me, epoch: self.epoch }, self.initial_cluster.ids().collect())
     }
 
     /// Returns true if this node is a cluster of one that has never had another node, and waits for no part.
@@ -134,8 +134,8 @@ impl ClusterFile {
         let is_unchanged = |map: &ClusterMap| {
             map.nodes().len() == 1 && map.group(GroupId::METADATA).is_some_and(|group| group.configuration().index == 0)
         };
-        self.founding.nodes.len() == 1
-            && self.founding.restore.is_none()
+        self.initial_cluster.nodes.len() == 1
+            && self.initial_cluster.restore.is_none()
             && self.epoch == 0
             && self.map.as_ref().is_none_or(is_unchanged)
     }
@@ -200,8 +200,8 @@ const CHECKSUM: &str = "# crc32c ";
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::founding::OriginNode;
-    use crate::founding::tests::founding;
+    use crate::initial_cluster::OriginNode;
+    use crate::initial_cluster::tests::initial_cluster;
 
     fn keys(data: &Path) -> Vec<String> {
         let table: toml::Table = toml::from_str(&fs::read_to_string(data.join(FILE)).unwrap()).unwrap();
@@ -215,12 +215,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(ClusterFile::load(dir.path()).unwrap(), None);
         let origin = Some(OriginNode { node: NodeId(1), groups_count: 8, is_alone: false });
-        let file = SharedClusterFile::new(dir.path(), ClusterFile::new(Founding { origin, ..founding(3) }, None));
+        let file =
+            SharedClusterFile::new(dir.path(), ClusterFile::new(InitialCluster { origin, ..initial_cluster(3) }, None));
         file.update(|_| {}).unwrap();
         assert_eq!(keys(dir.path()), ["changes", "cluster", "is_encrypted", "nodes", "origin"]);
         assert_eq!(ClusterFile::load(dir.path()).unwrap(), Some(file.contents()));
 
-        file.update(|file| file.map = file.founding.map(8).as_ref().map(cache_of)).unwrap();
+        file.update(|file| file.map = file.initial_cluster.map(8).as_ref().map(cache_of)).unwrap();
         file.advance_epoch(0).unwrap();
         assert_eq!(keys(dir.path()), ["changes", "cluster", "epoch", "is_encrypted", "map", "nodes", "origin"]);
         assert_eq!(ClusterFile::load(dir.path()).unwrap(), Some(file.contents()));
@@ -229,7 +230,7 @@ mod tests {
     #[test]
     fn an_epoch_never_repeats() {
         let dir = tempfile::tempdir().unwrap();
-        let file = SharedClusterFile::new(dir.path(), ClusterFile::new(founding(3), None));
+        let file = SharedClusterFile::new(dir.path(), ClusterFile::new(initial_cluster(3), None));
         file.advance_epoch(1 << 60).unwrap();
         file.advance_epoch(0).unwrap();
         assert_eq!(file.contents().epoch, (1 << 60) + 1);
@@ -238,7 +239,7 @@ mod tests {
     #[test]
     fn corruption_is_detected() {
         let dir = tempfile::tempdir().unwrap();
-        ClusterFile::new(founding(3), None).record(dir.path()).unwrap();
+        ClusterFile::new(initial_cluster(3), None).record(dir.path()).unwrap();
         let path = dir.path().join(FILE);
         fs::write(&path, fs::read_to_string(&path).unwrap().replace("node-2", "node-9")).unwrap();
         assert!(ClusterFile::load(dir.path()).unwrap_err().to_string().contains("is corrupt"));
@@ -246,20 +247,21 @@ mod tests {
 
     #[test]
     fn unfinished_work_of_version_0_4_prevents_the_upgrade() {
-        let (dir, mut file) = (tempfile::tempdir().unwrap(), ClusterFile::new(founding(3), None));
+        let (dir, mut file) = (tempfile::tempdir().unwrap(), ClusterFile::new(initial_cluster(3), None));
         file.check_upgradable(dir.path()).unwrap();
         for (marker, problem) in [("first", "membership change"), ("newcomer", "recovery"), ("damaged", "recovery")] {
             fs::write(dir.path().join(marker), "").unwrap();
             assert!(file.check_upgradable(dir.path()).unwrap_err().to_string().contains(problem));
             fs::remove_file(dir.path().join(marker)).unwrap();
         }
-        file.founding.nodes[2].is_learner = true;
+        file.initial_cluster.nodes[2].is_learner = true;
         assert!(file.check_upgradable(dir.path()).is_err());
     }
 
     #[test]
     fn only_a_cluster_of_one_without_other_nodes_was_always_alone() {
-        let file = |founders, nodes| ClusterFile::new(founding(founders), founding(nodes).map(8));
+        let file =
+            |initial_members, nodes| ClusterFile::new(initial_cluster(initial_members), initial_cluster(nodes).map(8));
         assert_eq!([file(1, 1), file(1, 2), file(3, 3)].map(|file| file.was_always_alone()), [true, false, false]);
     }
 }

@@ -19,10 +19,10 @@ use telemetry::version;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 
 use super::clock_sync::ClockReading;
-use super::founding::{ClusterId, Configurations, Founding};
 use super::frame;
 use super::identity::Fingerprint;
 use super::incarnation::Incarnation;
+use super::initial_cluster::{ClusterId, Configurations, InitialCluster};
 use super::restored_part::RestoredPart;
 
 /// The first message from the side that opened the connection.
@@ -38,10 +38,10 @@ pub enum HandshakeRequest {
     },
     /// Notifies a waiting node that it is a member of this cluster.
     Join {
-        /// The cluster's ID and founders.
+        /// The cluster's ID and initial members.
         #[serde(rename = "membership")]
-        founding: Founding,
-        /// The cache of a map that has the node, unless the node is a founder. Sent since version 0.5.0.
+        initial_cluster: InitialCluster,
+        /// The cache of a map that has the node, unless the node is an initial member. Sent since version 0.5.0.
         #[serde(default, with = "super::map_text")]
         map: Option<ClusterMap>,
         /// The join code that the node printed, if it printed one.
@@ -122,7 +122,7 @@ pub struct ConnectRequest {
     /// clear rejection.
     #[serde(default, rename = "lives")]
     pub incarnations: Vec<Incarnation>,
-    /// Identifies the caller's founders.
+    /// Identifies the caller's initial members.
     #[serde(default)]
     pub configurations: Configurations,
 }
@@ -291,8 +291,8 @@ pub struct NodeStatus {
     /// The node's availability zone, or empty if none is configured.
     #[serde(default)]
     pub zone: String,
-    /// The cluster's ID and founders. `None` until the node has joined a cluster.
-    pub cluster: Option<Founding>,
+    /// The cluster's ID and initial members. `None` until the node has joined a cluster.
+    pub cluster: Option<InitialCluster>,
     /// The node's cluster map, if the caller requested it. Not sent before version 0.5.0.
     #[serde(default, with = "super::map_text")]
     pub map: Option<ClusterMap>,
@@ -600,7 +600,7 @@ mod tests {
 
     #[test]
     fn a_map_and_a_control_request_survive_the_handshake() {
-        let map = crate::founding::tests::founding(3).map(8);
+        let map = crate::initial_cluster::tests::initial_cluster(3).map(8);
         let status = NodeStatus { map: map.clone(), ..NodeStatus::new(NodeId(1), Fingerprint([1; 32]), 8) };
         let text = serde_json::to_string(&HandshakeResponse::Node(Box::new(status))).unwrap();
         assert!(matches!(serde_json::from_str(&text), Ok(HandshakeResponse::Node(status)) if status.map == map));

@@ -12,12 +12,12 @@ pub mod compression;
 pub mod connectivity;
 pub mod feature_level;
 pub mod forward;
-pub mod founding;
 pub mod frame;
 pub mod handshake;
 pub mod identity;
 pub mod inbox;
 pub mod incarnation;
+pub mod initial_cluster;
 pub mod keepalive;
 mod map_text;
 pub mod mtls;
@@ -44,13 +44,13 @@ use self::cluster_file::SharedClusterFile;
 use self::compression::PeerCompression;
 use self::connectivity::Connectivity;
 use self::feature_level::{FeatureLevel, rejection_reason};
-use self::founding::Founding;
 use self::handshake::{
     ConnectRequest, ConnectionKind, HandshakeRequest, HandshakeResponse, NodeStatus, ProtocolVersions, exchange,
     request_status,
 };
 use self::identity::{Fingerprint, Identity};
 use self::incarnation::{Incarnation, IncarnationCheck, Incarnations};
+use self::initial_cluster::InitialCluster;
 use self::mtls::PeerCertificates;
 use self::outbox::{Outbox, SendBudget};
 pub use self::pool::PeerConnectionPool;
@@ -63,10 +63,10 @@ pub struct Peers {
     pub me: NodeId,
     /// The key with which this node authenticates itself.
     pub identity: Arc<Identity>,
-    /// The cluster's ID and founders.
-    pub founding: Arc<Founding>,
-    /// The [`ClusterMap::digest`] of the founding map.
-    pub founding_digest: u64,
+    /// The cluster's ID and initial members.
+    pub initial_cluster: Arc<InitialCluster>,
+    /// The [`ClusterMap::digest`] of the initial map.
+    pub initial_digest: u64,
     /// The source of the cluster map and the feature level.
     pub directory: Arc<ClusterDirectory>,
     /// The leader of each group, as far as this node knows.
@@ -107,7 +107,7 @@ impl Peers {
     /// A node whose replica of group 0 is missing or silent learns it from the map, whose rows need level 3.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
-        let by_map = if self.map().digest() == self.founding_digest { 0 } else { FeatureLevel::Scale as u32 };
+        let by_map = if self.map().digest() == self.initial_digest { 0 } else { FeatureLevel::Scale as u32 };
         self.directory.view().feature_level().max(by_map)
     }
 
@@ -150,7 +150,7 @@ impl Peers {
     ///
     /// If that node does not belong to this cluster.
     pub fn merge_map(&self, status: &NodeStatus) -> io::Result<()> {
-        if status.cluster.as_ref().is_none_or(|theirs| theirs.cluster != self.founding.cluster) {
+        if status.cluster.as_ref().is_none_or(|theirs| theirs.cluster != self.initial_cluster.cluster) {
             return Err(io::Error::other(format!("node {} does not belong to this node's cluster", status.id)));
         }
         status.map.iter().for_each(|map| self.directory.merge_map(map));
@@ -174,7 +174,7 @@ impl Peers {
     async fn open(&self, to: NodeId, kind: ConnectionKind) -> io::Result<(Channel, u16, u8)> {
         let map = self.map();
         let node = find(&map, to)?;
-        let mut stream = if self.founding.is_encrypted || PeerCertificates::active().is_some() {
+        let mut stream = if self.initial_cluster.is_encrypted || PeerCertificates::active().is_some() {
             self.connect_to(node).await?
         } else {
             channel::open_plaintext(&node.address).await?
@@ -209,13 +209,13 @@ impl Peers {
     fn connect_request(&self, to: NodeId, lane: ConnectionKind) -> HandshakeRequest {
         HandshakeRequest::Connect(ConnectRequest {
             lane,
-            cluster: self.founding.cluster,
+            cluster: self.initial_cluster.cluster,
             from: self.me,
             to,
             protocol: ProtocolVersions::SUPPORTED,
             version: version::full().to_owned(),
             incarnations: self.incarnations.own_history(),
-            configurations: self.founding.configurations(),
+            configurations: self.initial_cluster.configurations(),
         })
     }
 

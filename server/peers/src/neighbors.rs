@@ -88,11 +88,11 @@ const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::founding::tests::founding;
+    use crate::initial_cluster::tests::initial_cluster;
 
     #[test]
     fn a_node_without_data_groups_has_only_the_voters_of_group_0_as_neighbors() {
-        let map = founding(3).map(8).unwrap();
+        let map = initial_cluster(3).map(8).unwrap();
         assert_eq!(neighbors(&map, NodeId(2)), [1, 3].map(NodeId).into());
         assert_eq!(neighbors(&map, NodeId(9)), [1, 2, 3].map(NodeId).into());
     }

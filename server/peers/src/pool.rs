@@ -64,7 +64,7 @@ impl PeerConnectionPool {
         // A node that is down may return with an older version, so only an open connection counts.
         let connected = |id| Some(self.outboxes.get(id, Lane::Replication)).filter(|outbox| outbox.is_connected());
         let protocol_of = |id| connected(id).map_or(0, |outbox| outbox.protocol());
-        self.other_founders().find_map(|id| UnsupportedPeer::of(id, protocol_of(id), level))
+        self.other_initial_members().find_map(|id| UnsupportedPeer::of(id, protocol_of(id), level))
     }
 
     /// Returns the number of shards per storage class of each other node, once a connection to it has reported that.
@@ -91,13 +91,13 @@ impl PeerConnectionPool {
 
     /// Runs all connections, and the forwarder's timer. Never returns.
     pub async fn maintain(self: Rc<Self>) {
-        tokio::join!(self.keep_founders_connected(), self.open_on_demand(), self.forwarder.run_timer());
+        tokio::join!(self.keep_initial_members_connected(), self.open_on_demand(), self.forwarder.run_timer());
     }
 
     /// Keeps all connections open until feature level 3, so that each worker knows the version of every peer.
-    async fn keep_founders_connected(&self) {
+    async fn keep_initial_members_connected(&self) {
         while !self.peers.has_controller() {
-            for to in self.other_founders() {
+            for to in self.other_initial_members() {
                 for lane in [Lane::Replication, Lane::Reads, Lane::Requests] {
                     self.outboxes.get(to, lane);
                 }
@@ -114,8 +114,8 @@ impl PeerConnectionPool {
         }
     }
 
-    fn other_founders(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.peers.founding.ids().filter(|id| *id != self.peers.me)
+    fn other_initial_members(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.peers.initial_cluster.ids().filter(|id| *id != self.peers.me)
     }
 }
 

@@ -113,7 +113,7 @@ impl Cluster {
 
 impl LastingScenario<'_> {
     fn run(&mut self) -> Result<(), ScenarioViolation> {
-        self.cluster.start_founders()?;
+        self.cluster.start_initial_members()?;
         self.add_writers();
         let warm_up_us = self.cluster.rng.between(10_000_000, 20_000_000);
         self.apply_load(warm_up_us, Load::Light)?;

@@ -7,7 +7,7 @@ use engine::log::{Geometry, SegmentNo};
 use engine::shard::{NodeMembership, RecoveryError, RecoverySummary, Shard, ShardConfig};
 use model::placement::Placement;
 use model::{NodeId, Routes, ShardId};
-use replication::control::{ClusterMap, Founder, NodeFacts, next_epoch};
+use replication::control::{ClusterMap, InitialMember, NodeFacts, next_epoch};
 use replication::membership::Store;
 
 use super::durable_log::DurableLog;
@@ -61,26 +61,27 @@ pub(super) struct ShardFiles {
     pub(super) bit_flips: Vec<(SegmentNo, usize, u8)>,
 }
 
-/// Returns the machines of a scenario, the IDs of its founders, and their map.
+/// Returns the machines of a scenario, the IDs of its initial members, and their map.
 pub(super) fn provision(scenario: &Scenario, rng: &mut Rng) -> (Vec<ClusterNode>, Vec<NodeId>, ClusterMap) {
     let (checkpoint_log_bytes, groups_count) = (rng.pick(&[1 << 20, NEVER, NEVER]), scenario.groups_count());
     let cache_bytes_max = rng.pick(&[64 << 10, 1 << 20, 64 << 20]);
     let retained_entries_max = rng.pick(&[3, 50, 500, 5000]);
-    let founders: Vec<_> = (1..).map(NodeId).take(scenario.founders_count()).collect();
-    let founder = |id: &NodeId| Founder { id: *id, key: key_of(*id), address: address_of(to_usize(id.0 - 1)) };
-    let map = ClusterMap::founding(&founders.iter().map(founder).collect::<Vec<_>>(), groups_count);
+    let initial_members: Vec<_> = (1..).map(NodeId).take(scenario.initial_members_count()).collect();
+    let initial_member =
+        |id: &NodeId| InitialMember { id: *id, key: key_of(*id), address: address_of(to_usize(id.0 - 1)) };
+    let map = ClusterMap::initial(&initial_members.iter().map(initial_member).collect::<Vec<_>>(), groups_count);
     let machine = |id: NodeId| {
         let shards_count = if scenario.is_multi_shard { rng.pick(&[1, 2, 2, SHARDS_MAX]) } else { 1 };
         let shards_count = shards_count.max(1 + u16::from(scenario.is_multi_shard && id.0 == 1));
         let base = small_shard(Routes::for_single_node(Placement { groups_count, shards_count }), scenario.has_tier);
         let mut directory = Directory::empty(id, usize::from(shards_count));
-        directory.cached_map = founders.contains(&id).then(|| map.clone());
-        let membership = NodeMembership::new(directory.store, founders.clone());
+        directory.cached_map = initial_members.contains(&id).then(|| map.clone());
+        let membership = NodeMembership::new(directory.store, initial_members.clone());
         let membership = NodeMembership { retained_entries_max, ..membership };
         ClusterNode::new(ShardConfig { membership, cache_bytes_max, checkpoint_log_bytes, ..base }, directory)
     };
     let nodes = (1..=u64::from(scenario.nodes_count)).map(NodeId).map(machine).collect();
-    (nodes, founders, map)
+    (nodes, initial_members, map)
 }
 
 impl ClusterNode {

@@ -64,15 +64,15 @@ struct MemberHistory {
 }
 
 impl ClusterOracle {
-    pub(super) fn new(founders: &[NodeId], map: ClusterMap) -> Self {
+    pub(super) fn new(initial_members: &[NodeId], map: ClusterMap) -> Self {
         let mut groups: Vec<_> = map.groups().map(|_| GroupHistory::default()).collect();
-        groups.iter_mut().for_each(|history| history.record(Configuration::of_founders(founders)));
+        groups.iter_mut().for_each(|history| history.record(Configuration::of_initial_members(initial_members)));
         Self { groups, leaders: BTreeMap::new(), digests: BTreeMap::new(), lost_logs: Vec::new(), map, changed_us: 0 }
     }
 
     /// Returns the latest configuration that any replica of a group has applied.
     pub(super) fn configuration(&self, group: GroupId) -> &Configuration {
-        self.history(group).configurations.values().next_back().expect("every group starts with its founders")
+        self.history(group).configurations.values().next_back().expect("every group starts with its initial members")
     }
 
     fn history(&self, group: GroupId) -> &GroupHistory {

@@ -8,11 +8,12 @@ use super::{Actor, Cluster};
 use crate::violation::{ScenarioViolation, violation};
 
 impl Cluster {
-    /// Starts the nodes that are not founders, unless the procedure does that, and schedules the operator's work.
+    /// Starts the nodes that are not initial members, unless the procedure does that, and schedules the operator's
+    /// work.
     pub(super) fn start_operator(&mut self) {
         let procedure = self.scenario.procedure();
         if procedure != Some(Procedure::Grow) {
-            (self.founders.len()..self.nodes.len()).for_each(|node| self.power_on(node));
+            (self.initial_members.len()..self.nodes.len()).for_each(|node| self.power_on(node));
         }
         let backups = (procedure == Some(Procedure::Scale)).then_some(Procedure::Backups);
         for procedure in procedure.into_iter().chain(backups) {

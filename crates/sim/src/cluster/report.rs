@@ -11,7 +11,8 @@ use super::Cluster;
 use super::node::{ClusterNode, zone_of};
 use super::trace::write_line;
 
-/// Displays a configuration as `index r revision [node ID # member ID, ..]`. A founder's member ID is shown as 0.
+/// Displays a configuration as `index r revision [node ID # member ID, ..]`. An initial member's member ID is shown as
+/// 0.
 pub(super) struct Members<'a>(pub(super) &'a Configuration);
 
 impl Display for Members<'_> {

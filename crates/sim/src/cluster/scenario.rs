@@ -57,7 +57,7 @@ impl Scenario {
             ScenarioKind::Operator(Procedure::Grow | Procedure::Backups) => nodes_count.max(3),
             ScenarioKind::Operator(Procedure::Scale) => nodes_count.max(9),
             ScenarioKind::Operator(Procedure::Recover) => nodes_count.max(7),
-            ScenarioKind::Lasting | ScenarioKind::StalledGroup => nodes_count.clamp(3, FOUNDERS_MAX),
+            ScenarioKind::Lasting | ScenarioKind::StalledGroup => nodes_count.clamp(3, INITIAL_MEMBERS_MAX),
         };
         let kind = if grows { ScenarioKind::Operator(Procedure::Grow) } else { kind };
         Self { kind, nodes_count, has_tier: has_tier || kind == ScenarioKind::Lasting, ..self }
@@ -69,10 +69,10 @@ impl Scenario {
 
     /// Returns true if the cluster has more nodes than can found it. It then gets more groups, and less load.
     pub(super) const fn is_large(&self) -> bool {
-        self.nodes_count > FOUNDERS_MAX
+        self.nodes_count > INITIAL_MEMBERS_MAX
     }
 
-    pub(super) fn founders_count(&self) -> usize {
+    pub(super) fn initial_members_count(&self) -> usize {
         match self.procedure() {
             Some(Procedure::Grow) => 1,
             None | Some(_) if self.is_large() => 3,
@@ -96,8 +96,8 @@ impl Scenario {
         if self.is_large() { 3 * STREAMS } else { STREAMS }
     }
 
-    /// Returns the time from which the cluster has a controller. Until then it consists of its founders, and has no
-    /// configuration entries, as during a rolling upgrade from version 0.4.0.
+    /// Returns the time from which the cluster has a controller. Until then it consists of its initial members, and has
+    /// no configuration entries, as during a rolling upgrade from version 0.4.0.
     pub(super) fn controller_from_us(&self, seed: u64, rng: &mut Rng) -> u64 {
         match (self.kind, seed % VARIANTS_COUNT) {
             _ if self.is_large() => 0,
@@ -131,7 +131,7 @@ impl fmt::Display for Scenario {
 
 /// The number of streams that the clients of a small cluster share.
 pub(super) const STREAMS: usize = 6;
-const FOUNDERS_MAX: u16 = 5;
+const INITIAL_MEMBERS_MAX: u16 = 5;
 /// The remainder of a seed by this number selects how the cluster starts.
 const VARIANTS_COUNT: u64 = 5;
 /// One in this many seeds fills the logs.

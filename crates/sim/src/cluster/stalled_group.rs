@@ -65,7 +65,7 @@ pub(super) fn run(cluster: &mut Cluster) -> Result<(), ScenarioViolation> {
 
 impl StalledGroupScenario<'_> {
     fn run(&mut self) -> Result<(), ScenarioViolation> {
-        self.cluster.start_founders()?;
+        self.cluster.start_initial_members()?;
         let warm_up_bytes = self.cluster.rng.between(SEGMENT_BYTES / 8, 2 * SEGMENT_BYTES);
         self.write(warm_up_bytes, |_| Ok(()))?;
 

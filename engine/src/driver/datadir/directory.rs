@@ -243,8 +243,8 @@ pub fn init_directory(config: &NodeConfig) -> Result<(Superblock, bool), StartEr
 }
 
 /// Changes the number of groups of a data directory to match the cluster that it joins. Its log must never have been
-/// written (see [`init_directory`]). On a founder, the number of shards is capped at the number of groups, unless
-/// `config` sets it.
+/// written (see [`init_directory`]). On an initial member, the number of shards is capped at the number of groups,
+/// unless `config` sets it.
 ///
 /// # Errors
 ///

@@ -20,19 +20,20 @@ pub struct Inspection {
     pub shards: Vec<ShardReport>,
 }
 
-/// Inspects the data directory `dir`. `founders` lists the founders of its cluster, and is empty for a single server.
+/// Inspects the data directory `dir`. `initial_members` lists the initial members of its cluster, and is empty for a
+/// single server.
 ///
 /// # Errors
 ///
 /// If the directory is missing or in use, or its files cannot be read.
-pub fn inspect_directory(dir: &Path, founders: &[NodeId]) -> Result<Inspection, StartError> {
+pub fn inspect_directory(dir: &Path, initial_members: &[NodeId]) -> Result<Inspection, StartError> {
     let directory = DataDirectory::open_existing(dir)?;
     let mut config = NodeConfig::new(dir.to_owned());
     let superblock = directory.superblock;
-    if !founders.is_empty() {
+    if !initial_members.is_empty() {
         // Other replicas hold the data that is corrupt here, so the node would start in a higher epoch.
         let store = Store { node: superblock.replica_id(), epoch: u64::MAX };
-        config.membership = NodeMembership::new(store, founders.to_vec());
+        config.membership = NodeMembership::new(store, initial_members.to_vec());
     }
     let mut shards = Vec::new();
     let routes = Routes::for_single_node(superblock.placement);

@@ -41,23 +41,23 @@ pub(super) fn check_recorded(config: &NodeConfig, recorded: Placement) -> Result
 }
 
 /// Returns a valid placement with `groups_count` groups. Unless `config` sets the number of shards, that is
-/// `shards_default`, or less if some shard of a founder would have no group.
+/// `shards_default`, or less if some shard of an initial member would have no group.
 ///
-/// Only a founder starts with every group. On any other node, the two numbers are independent.
+/// Only an initial member starts with every group. On any other node, the two numbers are independent.
 fn with_groups(config: &NodeConfig, shards_default: u16, groups_count: u32) -> Result<Placement, StartError> {
-    let is_founder = config.membership.is_founder();
-    let shards_max = u16::try_from(groups_count).ok().filter(|_| is_founder).unwrap_or(u16::MAX);
+    let is_initial_member = config.membership.is_initial_member();
+    let shards_max = u16::try_from(groups_count).ok().filter(|_| is_initial_member).unwrap_or(u16::MAX);
     let shards_count = config.shards.unwrap_or(shards_default.min(shards_max));
     let (groups, shards) = (pluralize(groups_count.into(), "group"), pluralize(shards_count.into(), "shard"));
     let shards_min = groups_count.div_ceil(GROUPS_MAX.into());
     let problem = if !(1..=GROUPS_COUNT_MAX).contains(&groups_count) {
         format!("the number of groups is {groups_count}, but must be from 1 to {GROUPS_COUNT_MAX}")
-    } else if is_founder && groups_count < shards_count.into() {
+    } else if is_initial_member && groups_count < shards_count.into() {
         format!(
             "{groups} cannot fill {shards}, because every shard needs one. Create the data directory with --shards \
              {groups_count} or fewer"
         )
-    } else if is_founder && shards_min > shards_count.into() {
+    } else if is_initial_member && shards_min > shards_count.into() {
         format!(
             "{groups} do not fit on {shards}, because a shard holds at most {GROUPS_MAX}. Create the data directory \
              with --shards {shards_min} or more"
@@ -95,7 +95,7 @@ mod tests {
     #[test]
     fn a_joining_node_keeps_its_shards_whatever_the_number_of_groups() {
         let mut joining = config(None, None);
-        joining.membership.founders = vec![model::NodeId(7)];
+        joining.membership.initial_members = vec![model::NodeId(7)];
         assert_eq!(counts(adopt(&joining, 1, 4096)), (4096, 1));
         assert_eq!(counts(adopt(&joining, 16, 8)), (8, 16));
     }

@@ -51,7 +51,7 @@ pub fn restore_directory_from_backup(
         let groups: Vec<_> = groups.iter().filter(|group| is_here(group.id)).copied().collect();
         let mut config = config.shard_config(shard, routes.clone(), &superblock, u64::MAX);
         if part.number > 1 {
-            // The node of the first part is the only founder.
+            // The node of the first part is the only initial member.
             config.membership = NodeMembership::new(Store { node: superblock.replica_id(), epoch: 0 }, Vec::new());
         }
         let mut files = Files { read, log: directory.log_dir(shard), segment_bytes: superblock.segment_bytes };

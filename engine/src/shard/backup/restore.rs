@@ -49,7 +49,7 @@ pub enum RestoreError {
 /// Writes the records of `groups`, which must be all groups of the shard in order, and returns the remaining files of
 /// the log. Each stream continues `skipped` sequence numbers after its tail.
 ///
-/// Unless the node is a founder, the checkpoint records that it is the only voter of these groups.
+/// Unless the node is an initial member, the checkpoint records that it is the only voter of these groups.
 ///
 /// # Errors
 ///
@@ -61,7 +61,7 @@ pub fn restore_backup(
     io: &mut dyn RestoreIo,
 ) -> Result<RestoredLog, RestoreError> {
     let (mut writer, mut pieces, mut restored) = (RecordWriter::new(config), PieceWriter::default(), Vec::new());
-    let member = (!config.membership.is_founder())
+    let member = (!config.membership.is_initial_member())
         .then(|| MemberRow { created_at: Lsn(0), state: MemberState::of_restored(config.membership.node()) });
     for group in groups {
         let (row, streams) = read_catalogs(io, group, &mut pieces)?;

@@ -77,7 +77,7 @@ impl Dispatcher {
         if !self.may_use_space(step, GroupId::METADATA, WritePurpose::Reclaim, to) {
             return;
         }
-        let Some(map) = step.cx.map.as_ref().filter(|map| !map.founders().is_empty()) else {
+        let Some(map) = step.cx.map.as_ref().filter(|map| !map.initial_members().is_empty()) else {
             return step.effects.reply(to, Reply::Cluster(Box::new(ClusterResponse::Refused(Refusal::NotReady))));
         };
         if matches!(request, ClusterRequest::Heartbeat(_)) {

@@ -29,7 +29,7 @@ impl Dispatcher {
             match in_map.and_then(|it| group.replica.next_membership_step(step.now.mono_us, it.target())) {
                 Some(MembershipStep::Propose(configuration)) => configuration,
                 Some(MembershipStep::TransferLeadership(to)) => {
-                    self.replicator.hand_over(step, slot, to);
+                    self.replicator.transfer_to(step, slot, to);
                     return true;
                 }
                 None => return true,

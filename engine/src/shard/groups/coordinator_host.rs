@@ -81,7 +81,7 @@ impl CoordinatorHost {
 
     /// Calls the controller, whose rows no limit refuses. Returns the units of work.
     ///
-    /// `map` is the node's latest map. It supplies the founding rows, which were never written, and the removed nodes.
+    /// `map` is the node's latest map. It supplies the initial rows, which were never written, and the removed nodes.
     pub(crate) fn call_controller(
         &mut self,
         applied: &KeyedRows,

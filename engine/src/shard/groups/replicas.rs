@@ -13,10 +13,11 @@ use crate::shard::membership::NodeMembership;
 use crate::stream::table::slot_of;
 
 impl Group {
-    /// Returns the membership that a checkpoint stores, or `None` if it follows from the founders.
+    /// Returns the membership that a checkpoint stores, or `None` if it follows from the initial members.
     pub(crate) fn member_row(&self, membership: &NodeMembership) -> Option<MemberRow> {
         let state = self.replica.member_state();
-        (*state != membership.founder_state()).then(|| MemberRow { created_at: self.created_at, state: state.clone() })
+        (*state != membership.initial_member_state())
+            .then(|| MemberRow { created_at: self.created_at, state: state.clone() })
     }
 
     /// Returns true if this is a learner of a data group. No quorum waits for its snapshot.

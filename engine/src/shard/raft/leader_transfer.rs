@@ -113,9 +113,9 @@ impl Replicator {
     ///
     /// The caller repeats this until the group has moved. The first attempt gives the transferee little time to catch
     /// up, so that the writes barely pause. After a failure, other voters come first, and a retry gets more time.
-    pub(crate) fn hand_over(&mut self, step: &mut Step<'_>, slot: GroupSlot, successor: NodeId) {
+    pub(crate) fn transfer_to(&mut self, step: &mut Step<'_>, slot: GroupSlot, successor: NodeId) {
         let (now, group, transfer) = (step.now, &step.groups[slot], &mut self.leader_transfer);
-        if planted!(transfer.is_in_progress() || step.cx.is_draining, HandOverSkipped => true) {
+        if planted!(transfer.is_in_progress() || step.cx.is_draining, TransferBeforeDemotionSkipped => true) {
             return;
         }
         let health = &self.per_group[slot].health;
@@ -427,14 +427,14 @@ const LONG_BACKOFF_SECONDS: u64 = 60;
 
 #[cfg(test)]
 mod tests {
-    use replication::control::{self, ClusterRequest, ClusterResponse, Controller, Founder, NodeFacts};
+    use replication::control::{self, ClusterRequest, ClusterResponse, Controller, InitialMember, NodeFacts};
 
     use super::*;
 
     /// Returns a map in which node `n + 1` is in `zones[n]`.
     fn map_with_zones(zones: &[&str]) -> ClusterMap {
         let (now, key) = (control::Now { mono_ms: 0, wall_ms: 0 }, [0; 32]);
-        let mut map = ClusterMap::founding(&[Founder { id: NodeId(1), key, address: NodeId(1).to_string() }], 1);
+        let mut map = ClusterMap::initial(&[InitialMember { id: NodeId(1), key, address: NodeId(1).to_string() }], 1);
         let mut controller = Controller::new(now, 1, map.clone());
         for (id, zone) in (1..).map(NodeId).zip(zones) {
             let (address, zone) = (id.to_string(), (*zone).to_owned());

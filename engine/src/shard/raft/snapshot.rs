@@ -558,8 +558,8 @@ impl Replicator {
                     self.snapshots.install = None;
                     return None;
                 };
-                let founders = || Configuration::of_founders(&step.cx.config.membership.founders);
-                replica.begin_snapshot(group.member.map_or_else(founders, |source| source.state.configuration));
+                let initial_members = || Configuration::of_initial_members(&step.cx.config.membership.initial_members);
+                replica.begin_snapshot(group.member.map_or_else(initial_members, |source| source.state.configuration));
                 (*is_partial, step.cx.has_replica_news) = (true, true);
                 install.log_start = if step.log.writer().has_frames() { UNPLACED } else { step.log.writer().end() };
                 install.snapshot_point = (group.applied_index, group.applied_term);

@@ -56,7 +56,8 @@ pub(crate) struct Replayer {
 }
 
 impl Replayer {
-    /// Starts from a checkpoint, which lists the groups of the shard. Without one, a founder has its initial groups.
+    /// Starts from a checkpoint, which lists the groups of the shard. Without one, an initial member has its initial
+    /// groups.
     pub(crate) fn new(
         config: &ShardConfig,
         geometry: Geometry,
@@ -78,7 +79,8 @@ impl Replayer {
                 replayer.load_state(loaded);
             }
             None => {
-                let initial = config.routes.initial_groups_of(config.shard).filter(|_| config.membership.is_founder());
+                let initial =
+                    config.routes.initial_groups_of(config.shard).filter(|_| config.membership.is_initial_member());
                 initial.for_each(|id| replayer.load_group(config, GroupRow::new(id)));
             }
         }
@@ -90,7 +92,7 @@ impl Replayer {
             return self.record_inconsistency(format!("the checkpoint contains group {} twice", row.id.0));
         } else if row.member.is_some() && !self.membership.has_peers {
             self.record_inconsistency(HAS_MEMBERS.to_owned());
-        } else if row.member.is_none() && !self.membership.is_founder() {
+        } else if row.member.is_none() && !self.membership.is_initial_member() {
             self.record_inconsistency("the log has data from before this node joined its cluster".to_owned());
         } else if row.member.is_none() && config.routes.initial_shard(row.id) != Some(config.shard) {
             self.record_inconsistency(format!(
@@ -106,7 +108,7 @@ impl Replayer {
         (group.applied_index, group.applied_term) = (row.applied_index, row.applied_term);
         (group.rows_as_of, group.is_partial, group.log_start) = (row.end_index, row.is_partial, row.valid_from);
         group.created_at = row.member.as_ref().map_or(Lsn(0), |member| member.created_at);
-        let member = row.member.map_or_else(|| self.membership.founder_state(), |member| member.state);
+        let member = row.member.map_or_else(|| self.membership.initial_member_state(), |member| member.state);
         let (hard_state, commit) = (row.hard_state, row.applied_index.max(row.end_index).max(row.hard_state.commit));
         self.groups.insert(slot, GroupReplay { member, hard_state, pending: Vec::new(), copies: Vec::new(), commit });
     }

@@ -4,7 +4,7 @@ use coordinators::registry::RegistryRequest;
 use model::{GroupId, NodeId};
 use replication::control::{ClusterRequest, ClusterResponse, Refusal, ReplicaCommand, Setting};
 
-use super::slow_follower::{Trio, founding_map};
+use super::slow_follower::{Trio, initial_map};
 use crate::event::{LeadershipCommand, Op, Reply};
 use crate::shard::test_harness::{Rig, append_op, batch};
 
@@ -94,7 +94,7 @@ fn a_removed_node_loses_its_broker_row() {
         trio.send_to_metadata_leader(Op::registry(request));
     }
     assert!(trio.rigs[2].view.broker(9).is_some());
-    let mut map = founding_map();
+    let mut map = initial_map();
     // The stored form of node 9's tombstone.
     map.apply(&[2, 0, 0, 0, 0, 0, 0, 0, 9], &[1, 1, 1, 3, 9, 0]).expect("a valid row");
     trio.send_to_metadata_leader(Op::Replica(Box::new(ReplicaCommand::SetMap(map))));

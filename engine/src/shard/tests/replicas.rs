@@ -21,7 +21,7 @@ use crate::shard::recovery::restore::copy_unchanged_pieces;
 use crate::shard::test_harness::{Rig, append_op, basin, batch, config, find_body, membership, target};
 use crate::shard::{Dispatcher, Shard, ShardConfig};
 
-const FOUNDER: MemberId = MemberId::of_founder(NodeId(1));
+const INITIAL_MEMBER: MemberId = MemberId::of_initial_member(NodeId(1));
 
 fn remove(id: MemberId) -> ReplicaCommand {
     ReplicaCommand::Remove { group: group(), id }
@@ -40,14 +40,14 @@ fn write_segment(nodes: &mut Nodes) {
 #[test]
 fn a_group_moves_to_a_new_node_and_stays_there_after_restarts() {
     let mut nodes = Nodes::new(&config(), 2);
-    assert_eq!(nodes.status(2).replicas, [], "only a founder starts with groups");
+    assert_eq!(nodes.status(2).replicas, [], "only an initial member starts with groups");
     assert!(nodes.append(b"before"));
     nodes.move_to(&[2]);
     assert!(nodes.append(b"after"));
-    nodes.command(1, remove(FOUNDER));
+    nodes.command(1, remove(INITIAL_MEMBER));
     nodes.restart(1);
     nodes.restart(2);
-    assert_eq!((nodes.phase(1), nodes.status(1).tombstones.get(&group())), (None, Some(&FOUNDER)));
+    assert_eq!((nodes.phase(1), nodes.status(1).tombstones.get(&group())), (None, Some(&INITIAL_MEMBER)));
     assert_eq!(nodes.bodies(), [&b"before"[..], b"after"]);
     assert_eq!((nodes.leader(), nodes.configuration().members.len()), (2, 1));
 }
@@ -82,7 +82,7 @@ fn a_replica_returns_with_its_records_if_its_removal_was_not_durable() {
     let mut nodes = Nodes::new(&config(), 1);
     write_segment(&mut nodes);
     nodes.rig(1).no_checkpoints = true;
-    nodes.command(1, remove(FOUNDER));
+    nodes.command(1, remove(INITIAL_MEMBER));
     nodes.run(5000);
     assert_eq!((nodes.phase(1), nodes.status(1).tombstones.len()), (Some(ReplicaPhase::Removing), 0));
     nodes.restart(1);
@@ -94,7 +94,7 @@ fn commands_for_another_replica_are_ignored() {
     let mut nodes = Nodes::new(&config(), 2);
     let member = nodes.add_learner(2, &[1, 2]);
     nodes.run(2000);
-    nodes.command(2, remove(FOUNDER));
+    nodes.command(2, remove(INITIAL_MEMBER));
     nodes.command(2, force(&nodes, 2, None));
     assert_eq!(nodes.status(2).replicas[0].state.id, member.id);
     nodes.command(2, remove(member.id));
@@ -112,7 +112,7 @@ fn a_group_leaves_a_full_log_and_frees_it() {
         let used_bytes = nodes.status(1).used_bytes;
         assert!(used_bytes.abs_diff(count as u64 * 1_000_000) < 100_000, "{used_bytes} B for {count} records");
         nodes.move_to(&[2]);
-        nodes.command(1, remove(FOUNDER));
+        nodes.command(1, remove(INITIAL_MEMBER));
         nodes.run(2000);
         assert_eq!((nodes.status(1).used_bytes, nodes.bodies().len()), (0, count));
         nodes.rig(1).fill_segment();
@@ -125,7 +125,7 @@ fn removal_deletes_no_chunk() {
     write_segment(&mut nodes);
     let chunks = |nodes: &Nodes| nodes.rigs[0].disk.tier.chunk_ids(group()).collect::<Vec<_>>();
     let before = chunks(&nodes);
-    nodes.command(1, remove(FOUNDER));
+    nodes.command(1, remove(INITIAL_MEMBER));
     nodes.run(10_000);
     assert!(!before.is_empty() && chunks(&nodes) == before && nodes.phase(1).is_none());
 }
@@ -138,7 +138,7 @@ fn a_returning_group_does_not_keep_the_segments_of_its_earlier_replica() {
         nodes.move_to(&[2]);
         // The scan for the dead rows ends only when their stream exists again.
         nodes.rig(1).held_reads = Some(Vec::new());
-        nodes.command(1, remove(FOUNDER));
+        nodes.command(1, remove(INITIAL_MEMBER));
         nodes.move_to(&[1]);
         let is_first_in_use =
             |nodes: &Nodes| nodes.rigs[0].shard.log.segments().next_in_use(SegmentNo(0)) == Some(SegmentNo(1));
@@ -156,7 +156,7 @@ fn a_late_write_of_a_removed_replica_is_never_acknowledged() {
     let rig = nodes.rig(1);
     let token = rig.send(Op::Append(append_op("s", batch(&[b"old"]))));
     rig.step(Event::BurstEnd);
-    nodes.command(1, remove(FOUNDER));
+    nodes.command(1, remove(INITIAL_MEMBER));
     let reply = nodes.rig(1).replies.remove(&token);
     assert!(matches!(reply, Some(Reply::Failed(Failure::Unavailable(Unavailable::LeaderUnreachable)))), "{reply:?}");
     let reply = nodes.rig(1).append("s", &[b"absent"]);
@@ -176,7 +176,7 @@ fn a_late_upload_of_a_removed_replica_does_not_reach_its_successor() {
     let has_chunk =
         |done: &TierDone| matches!(done, TierDone::Uploaded(id, Ok(all)) if *id == group() && all[0].chunk.is_some());
     assert!(held.iter().any(has_chunk), "the old replica has an upload in flight");
-    nodes.command(1, remove(FOUNDER));
+    nodes.command(1, remove(INITIAL_MEMBER));
     nodes.command(1, force(&nodes, 1, None));
     held.into_iter().for_each(|done| nodes.rig(1).step(Event::Tier(done)));
     nodes.run(10_000);
@@ -189,7 +189,7 @@ fn a_new_replica_does_not_inherit_the_basins_that_other_groups_have_dropped() {
     nodes.rig(1).request(Op::CreateBasin { basin: basin(), config: Default::default(), request_key: None });
     nodes.rig(1).request(Op::DeleteBasin { basin: basin() });
     nodes.run(5000);
-    nodes.command(1, remove(FOUNDER));
+    nodes.command(1, remove(INITIAL_MEMBER));
     nodes.command(1, force(&nodes, 1, None));
     let has_dropped = |id: GroupId| nodes.rigs[0].shard.groups.has_dropped(nodes.rigs[0].slot(id.0), BasinId(1));
     assert_eq!([group(), target("bulk").group].map(has_dropped), [false, true]);
@@ -260,7 +260,7 @@ fn force_after_corruption(nodes: &mut Nodes, segments_count: usize) {
     disk.segments.get_mut(&segment).expect("just found")[offset] ^= 1;
     shard.cx.config.membership.store.epoch = 5;
     nodes.restart(1);
-    let order = force(nodes, 1, Some(FOUNDER));
+    let order = force(nodes, 1, Some(INITIAL_MEMBER));
     nodes.command(1, order);
 }
 
@@ -292,7 +292,7 @@ fn a_replica_is_no_survivor_if_a_merged_table_has_the_records_that_it_has_discar
 fn the_objects_that_a_survivor_does_not_list_stay_until_an_operator_releases_them() {
     let mut nodes = Nodes::new(&tiered(), 1);
     nodes.rig(1).disk.tier.put(group(), tiering::ChunkId { term: 1, number: 9 }, Vec::new());
-    nodes.command(1, force(&nodes, 1, Some(FOUNDER)));
+    nodes.command(1, force(&nodes, 1, Some(INITIAL_MEMBER)));
     for (confirmed_term, objects_count) in [(0, 1), (u64::MAX, 0)] {
         nodes.rig(1).disk.confirmed_term = confirmed_term;
         // The bucket is listed soon after a start.
@@ -313,13 +313,13 @@ fn a_crash_undoes_an_unfinished_recovery_of_the_metadata_group() {
     nodes.run(100);
     let basins_count = |nodes: &Nodes| nodes.rigs[0].shard.groups.metadata().applied.metadata.len();
     let mut earlier_checkpoint = nodes.rig(1).with_step(Dispatcher::begin_checkpoint);
-    nodes.command(1, force(&nodes, 1, Some(FOUNDER)));
+    nodes.command(1, force(&nodes, 1, Some(INITIAL_MEMBER)));
     nodes.rig(1).execute(&mut earlier_checkpoint);
     nodes.rig(1).no_checkpoints = true;
     nodes.run(100);
     assert_eq!(basins_count(&nodes), 1);
     nodes.restart(1);
-    assert_eq!((nodes.status(1).replicas[0].state.id, basins_count(&nodes)), (FOUNDER, 0));
+    assert_eq!((nodes.status(1).replicas[0].state.id, basins_count(&nodes)), (INITIAL_MEMBER, 0));
 }
 
 #[test]
@@ -328,9 +328,9 @@ fn a_replica_whose_rows_are_newer_than_its_log_is_no_survivor() {
     let slot = nodes.rig(1).slot(group().0);
     let replica = &mut nodes.rig(1).shard.groups[slot];
     replica.rows_as_of = replica.last().0 + 10;
-    nodes.command(1, force(&nodes, 1, Some(FOUNDER)));
+    nodes.command(1, force(&nodes, 1, Some(INITIAL_MEMBER)));
     assert_eq!(nodes.phase(1), Some(ReplicaPhase::Partial { copied_bytes: 0 }));
-    assert_eq!(nodes.rig(1).shard.groups[slot].replica.member_state().id, FOUNDER);
+    assert_eq!(nodes.rig(1).shard.groups[slot].replica.member_state().id, INITIAL_MEMBER);
 }
 
 #[test]
@@ -367,7 +367,7 @@ fn a_snapshot_overwrites_the_metadata_that_is_ahead_of_a_forced_survivor() {
 }
 
 #[test]
-fn a_single_server_becomes_a_founder_and_keeps_its_format_until_a_group_changes() {
+fn a_single_server_becomes_an_initial_member_and_keeps_its_format_until_a_group_changes() {
     let mut single = Rig::new();
     single.append("s", &[b"kept"]);
     let mut nodes = Nodes::new(&config(), 2);

@@ -13,7 +13,7 @@ use crate::event::{Event, Op, Reply, ReplyTo};
 use crate::log::SegmentNo;
 use crate::shard::raft::disk_pressure::{DiskPressure, has_space_to_replicate};
 use crate::shard::test_harness::*;
-use crate::shard::tests::slow_follower::founding_map;
+use crate::shard::tests::slow_follower::initial_map;
 use crate::shard::*;
 
 /// A leader of all groups and a follower.
@@ -477,7 +477,7 @@ fn trickle_of_appends_fills_no_log_while_the_bucket_is_unavailable() {
     let mut pair = Pair::with_config(&ShardConfig { has_tier: true, tier_flush_us: 1_000_000, ..config() });
     // Once leadership is balanced, one node leads only idle groups and so never attempts an upload.
     for rig in &mut pair.0 {
-        rig.send(Op::Replica(Box::new(ReplicaCommand::SetMap(founding_map()))));
+        rig.send(Op::Replica(Box::new(ReplicaCommand::SetMap(initial_map()))));
     }
     pair.advance_time(100);
     assert!(pair.0.iter().all(|rig| rig.shard.replica_reports().any(|replica| replica.is_serving)));

@@ -2,7 +2,7 @@
 
 use model::config::BasinConfig;
 use model::{BasinId, GroupId, NodeId};
-use replication::control::{ClusterMap, Founder, ReplicaCommand};
+use replication::control::{ClusterMap, InitialMember, ReplicaCommand};
 use replication::membership::Store;
 
 use crate::event::{Event, GroupMessage, HOME_NODE, LeadershipCommand, Op, Reply, ReplyTo, Request};
@@ -25,8 +25,8 @@ pub(super) struct Trio {
 }
 
 /// Returns the map with which a [`Trio`] starts.
-pub(super) fn founding_map() -> ClusterMap {
-    ClusterMap::founding(&NODES.map(|id| Founder { id, key: [0; 32], address: id.to_string() }), 2)
+pub(super) fn initial_map() -> ClusterMap {
+    ClusterMap::initial(&NODES.map(|id| InitialMember { id, key: [0; 32], address: id.to_string() }), 2)
 }
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
@@ -44,7 +44,7 @@ impl Trio {
             let mut config = ShardConfig { membership, segments_max: 32, ..config() };
             change(&mut config);
             let mut rig = Rig::recover_with(config, MemoryDisk::default()).expect("an empty log").0;
-            rig.send(Op::Replica(Box::new(ReplicaCommand::SetMap(founding_map()))));
+            rig.send(Op::Replica(Box::new(ReplicaCommand::SetMap(initial_map()))));
             rig
         });
         let mut trio = Self { rigs, delays_ms: [0; 3], stalled: None, isolated: None, network: Vec::new(), now_ms: 0 };
@@ -163,7 +163,7 @@ fn a_demoted_leader_transfers_in_one_term_to_its_successor_unless_that_is_slow_o
         trio.rigs[1].send(Op::Leadership(LeadershipCommand::Drain(is_drained)));
         trio.count_late_appends(group, 500);
         let (term, slot) = (trio.term(group), trio.rigs[0].slot(group.0));
-        trio.rigs[0].with_step(|dispatcher, step| dispatcher.replicator.hand_over(step, slot, NodeId(2)));
+        trio.rigs[0].with_step(|dispatcher, step| dispatcher.replicator.transfer_to(step, slot, NodeId(2)));
         let late_count = trio.count_late_appends(group, 50);
         assert_eq!((trio.leader(group), trio.term(group)), (expected, term + 1), "{delay_ms} ms, {is_drained}");
         assert!(late_count <= 1, "{late_count} appends were late");

@@ -30,9 +30,10 @@ impl Harness {
         self.map.put(Version { term: 1, sequence: self.map.latest_version().sequence + 1 }, record);
     }
 
-    /// Reports a configuration of the founders and `member`.
+    /// Reports a configuration of the initial members and `member`.
     fn report(&mut self, group: GroupId, index: u64, member: Option<Member>) {
-        let mut configuration = Configuration { index, ..Configuration::of_founders(self.map.founders()) };
+        let mut configuration =
+            Configuration { index, ..Configuration::of_initial_members(self.map.initial_members()) };
         configuration.members.extend(member);
         self.write(Record::Report(group, Report { leader: NodeId(1), term: 1, configuration, in_sync: Vec::new() }));
     }

@@ -10,7 +10,7 @@ use crate::control::{
 };
 use crate::membership::Configuration;
 
-/// A controller for three founders, and the map of its rows.
+/// A controller for three initial members, and the map of its rows.
 struct Harness {
     controller: Controller,
     map: ClusterMap,
@@ -49,7 +49,7 @@ impl Harness {
 
 fn report(term: u64, index: u64, in_sync_count: usize) -> Report {
     let nodes = [1, 2, 3].map(NodeId);
-    let configuration = Configuration { index, ..Configuration::of_founders(&nodes) };
+    let configuration = Configuration { index, ..Configuration::of_initial_members(&nodes) };
     Report { leader: NodeId(1), term, configuration, in_sync: nodes[..in_sync_count].to_vec() }
 }
 

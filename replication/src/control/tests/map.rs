@@ -8,14 +8,14 @@ use crate::control::rows::Key;
 use crate::control::{ClusterMap, ClusterRequest, MovePhase, Reason, Setting, Undecodable};
 
 #[test]
-fn each_founder_leads_an_equal_range_of_the_groups() {
+fn each_initial_member_leads_an_equal_range_of_the_groups() {
     let leaders = |map: ClusterMap| map.groups().map(|group| group.target().leader.0).collect::<Vec<_>>();
     assert_eq!(leaders(first_map(3, 7)), [1, 1, 1, 1, 2, 2, 3, 3]);
     assert_eq!(leaders(first_map(1, 2)), [1, 1, 1]);
 }
 
 #[test]
-fn five_founders_keep_five_replicas() {
+fn five_initial_members_keep_five_replicas() {
     assert_eq!([1, 3, 5].map(|count| first_map(count, 4).settings().replication_factor), [3, 3, 5]);
 }
 
@@ -29,9 +29,9 @@ fn a_map_survives_encoding() {
     }
 }
 
-/// Every group starts with every founder, so a small row could otherwise take all memory.
+/// Every group starts with every initial member, so a small row could otherwise take all memory.
 #[test]
-fn a_map_with_too_many_founders_is_rejected() {
+fn a_map_with_too_many_initial_members_is_rejected() {
     assert_eq!([5, 6].map(|count| ClusterMap::decode(&first_map(count, 1).encode()).is_ok()), [true, false]);
 }
 

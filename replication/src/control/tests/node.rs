@@ -48,7 +48,7 @@ pub(super) struct TestShard {
 
 /// Returns a complete replica without a leader.
 pub(super) fn replica(group: GroupId, id: MemberId, epoch: u64) -> ReplicaStatus {
-    let (phase, configuration) = (ReplicaPhase::Complete, Configuration::of_founders(&[]));
+    let (phase, configuration) = (ReplicaPhase::Complete, Configuration::of_initial_members(&[]));
     let state = ReplicaState { group, id, epoch, phase, term: 0, last_term: 0, last_index: 0, configuration };
     ReplicaStatus { state, has_leader: false, bytes: 0, written_bytes: 0, in_sync: None }
 }
@@ -56,10 +56,10 @@ pub(super) fn replica(group: GroupId, id: MemberId, epoch: u64) -> ReplicaStatus
 impl TestNode {
     pub(super) fn new(facts: NodeFacts, map: ClusterMap) -> Self {
         let mut shards = vec![TestShard::default(); usize::from(facts.shards_count)];
-        if map.founders().contains(&facts.id) {
+        if map.initial_members().contains(&facts.id) {
             for id in map.groups().map(|group| group.id) {
                 let shard = &mut shards[id.0 as usize % usize::from(facts.shards_count)];
-                shard.replicas.insert(id, replica(id, MemberId::of_founder(facts.id), 0));
+                shard.replicas.insert(id, replica(id, MemberId::of_initial_member(facts.id), 0));
             }
         }
         let (agent, published) = (Agent::new(facts.clone()), shards.iter().map(TestShard::status).collect());

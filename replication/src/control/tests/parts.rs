@@ -4,12 +4,12 @@ use model::{GroupId, NodeId};
 
 use super::{at, facts};
 use crate::control::{
-    ClusterMap, ClusterRequest, ClusterResponse, Controller, Founder, Heartbeat, LoadSample, NodeFacts, Part,
+    ClusterMap, ClusterRequest, ClusterResponse, Controller, Heartbeat, InitialMember, LoadSample, NodeFacts, Part,
     RecoveryMode, Refusal, Report,
 };
 use crate::membership::MemberState;
 
-/// A cluster with three groups in three parts, which node 1 has founded.
+/// A cluster with three groups in three parts, which node 1 has bootstrapped.
 struct Cluster {
     controller: Controller,
     map: ClusterMap,
@@ -19,7 +19,7 @@ struct Cluster {
 impl Cluster {
     fn new() -> Self {
         let NodeFacts { id, key, address, .. } = facts(1, "");
-        let map = ClusterMap::founding_in_parts(&[Founder { id, key, address }], 3, 3);
+        let map = ClusterMap::initial_in_parts(&[InitialMember { id, key, address }], 3, 3);
         let mut cluster = Self { controller: Controller::new(at(0), 1, map), map: ClusterMap::default(), now_ms: 0 };
         cluster.run(1, &[1]);
         cluster
@@ -54,7 +54,8 @@ impl Cluster {
 
 fn heartbeat(number: u32) -> ClusterRequest {
     let node = NodeId(number.into());
-    let state = if number == 1 { MemberState::of_founder(node, &[node]) } else { MemberState::of_restored(node) };
+    let state =
+        if number == 1 { MemberState::of_initial_member(node, &[node]) } else { MemberState::of_restored(node) };
     let report = Report { leader: node, term: 1, configuration: state.configuration, in_sync: vec![node] };
     ClusterRequest::Heartbeat(Box::new(Heartbeat {
         facts: facts(node.0, ""),

@@ -38,11 +38,11 @@ pub(super) struct World {
 }
 
 impl World {
-    /// Returns a settled cluster with one founder in each of `zones`. They have the IDs from 1.
+    /// Returns a settled cluster with one initial member in each of `zones`. They have the IDs from 1.
     pub(super) fn new(zones: &[&str], groups_count: u32) -> Self {
         let map = first_map(zones.len() as u64, groups_count);
         let shards_count = u16::try_from(groups_count / 400).unwrap() + 2;
-        let founders = zones.iter().zip(1..).map(|(zone, id)| NodeFacts { shards_count, ..facts(id, zone) });
+        let initial_members = zones.iter().zip(1..).map(|(zone, id)| NodeFacts { shards_count, ..facts(id, zone) });
         let group = |group: &Group| TestGroup {
             leader: None,
             term: 0,
@@ -56,7 +56,7 @@ impl World {
         };
         let mut world = Self {
             now_ms: 0,
-            nodes: founders.map(|facts| (facts.id, TestNode::new(facts, map.clone()))).collect(),
+            nodes: initial_members.map(|facts| (facts.id, TestNode::new(facts, map.clone()))).collect(),
             groups: map.groups().map(group).collect(),
             map,
             controller: None,

@@ -108,14 +108,14 @@ fn describe_remaining(map: &ClusterMap, controller: Option<&ControllerStatus>, n
 
 #[cfg(test)]
 mod tests {
-    use replication::control::{Founder, GroupLoad, QueuedMove, Reason};
+    use replication::control::{GroupLoad, InitialMember, QueuedMove, Reason};
 
     use super::*;
 
     #[test]
     fn progress_has_the_remaining_replicas_and_the_obstacle() {
-        let founder = |id| Founder { id: NodeId(id), key: [0; 32], address: String::new() };
-        let map = ClusterMap::founding(&[1, 2, 3].map(founder), 2);
+        let initial_member = |id| InitialMember { id: NodeId(id), key: [0; 32], address: String::new() };
+        let map = ClusterMap::initial(&[1, 2, 3].map(initial_member), 2);
         let load = |id| GroupLoad { group: GroupId(id), bytes: 1024, write_bytes_per_sec: 0 };
         let queue = vec![QueuedMove { group: GroupId(2), reason: Reason::Leaving, lacks_destination: true }];
         let loads = [0, 1, 2].map(load).to_vec();

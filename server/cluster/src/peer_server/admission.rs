@@ -4,9 +4,9 @@ use anyhow::{anyhow, bail};
 use model::NodeId;
 use peers::channel::Caller;
 use peers::feature_level::rejection_reason;
-use peers::founding::Founding;
 use peers::handshake::{ConnectRequest, ProtocolVersions};
 use peers::identity::Fingerprint;
+use peers::initial_cluster::InitialCluster;
 use replication::control::ClusterMap;
 use telemetry::version;
 
@@ -19,12 +19,12 @@ pub(super) fn authenticate(
     request: &ConnectRequest,
     caller: Caller,
     me: NodeId,
-    founding: &Founding,
+    initial_cluster: &InitialCluster,
     map: &ClusterMap,
 ) -> anyhow::Result<()> {
     let ConnectRequest { cluster, from, to, .. } = *request;
-    if cluster != founding.cluster {
-        bail!("the node belongs to cluster {}, not to cluster {cluster}", founding.cluster);
+    if cluster != initial_cluster.cluster {
+        bail!("the node belongs to cluster {}, not to cluster {cluster}", initial_cluster.cluster);
     } else if to != me {
         bail!(
             "this address belongs to node {me}, not to node {to}. Check whether a data directory or an \
@@ -41,7 +41,7 @@ pub(super) fn authenticate(
     };
     let is_authenticated = match caller {
         Caller::Authenticated(key) => key == Fingerprint(member.facts.key),
-        Caller::Local => !founding.is_encrypted,
+        Caller::Local => !initial_cluster.is_encrypted,
         Caller::Anonymous => false,
     };
     if from == me || !is_authenticated {
@@ -55,7 +55,11 @@ pub(super) fn authenticate(
 /// # Errors
 ///
 /// A message for the operator, if the member is too old, or disagrees about the voters with which the groups started.
-pub(super) fn negotiate(request: &ConnectRequest, founding: &Founding, feature_level: u32) -> anyhow::Result<u16> {
+pub(super) fn negotiate(
+    request: &ConnectRequest,
+    initial_cluster: &InitialCluster,
+    feature_level: u32,
+) -> anyhow::Result<u16> {
     let ConnectRequest { from, to, protocol, configurations, .. } = *request;
     let negotiated = ProtocolVersions::SUPPORTED.negotiate(protocol).ok_or_else(|| {
         anyhow!(
@@ -64,7 +68,7 @@ pub(super) fn negotiate(request: &ConnectRequest, founding: &Founding, feature_l
             version::full()
         )
     })?;
-    if !founding.agrees_with(configurations) {
+    if !initial_cluster.agrees_with(configurations) {
         bail!(
             "conflicting cluster configurations: nodes {to} and {from} have different members in cluster.toml. Go back \
              to version 0.4.0, and finish the interrupted membership change"
@@ -76,15 +80,18 @@ pub(super) fn negotiate(request: &ConnectRequest, founding: &Founding, feature_l
 
 #[cfg(test)]
 mod tests {
-    use peers::founding::{ClusterId, Founder};
     use peers::handshake::ConnectionKind;
+    use peers::initial_cluster::{ClusterId, InitialMember};
 
     use super::*;
 
-    fn founding(count: u8) -> Founding {
-        let founder =
-            |id: u8| Founder { id: NodeId(id.into()), address: String::new(), key: key(id), is_learner: false };
-        Founding { cluster: ClusterId(1), ..Founding::new((1..=count).map(founder).collect(), true).unwrap() }
+    fn initial_cluster(count: u8) -> InitialCluster {
+        let initial_member =
+            |id: u8| InitialMember { id: NodeId(id.into()), address: String::new(), key: key(id), is_learner: false };
+        InitialCluster {
+            cluster: ClusterId(1),
+            ..InitialCluster::new((1..=count).map(initial_member).collect(), true).unwrap()
+        }
     }
 
     fn key(id: u8) -> Fingerprint {
@@ -100,15 +107,15 @@ mod tests {
             protocol: ProtocolVersions::SUPPORTED,
             version: String::new(),
             incarnations: Vec::new(),
-            configurations: founding(3).configurations(),
+            configurations: initial_cluster(3).configurations(),
         }
     }
 
     #[test]
     fn only_a_member_with_its_own_key_is_admitted() {
-        let (founding, member) = (founding(3), Caller::Authenticated(key(2)));
-        let map = founding.map(1).unwrap();
-        authenticate(&request(2), member, NodeId(1), &founding, &map).unwrap();
+        let (initial_cluster, member) = (initial_cluster(3), Caller::Authenticated(key(2)));
+        let map = initial_cluster.map(1).unwrap();
+        authenticate(&request(2), member, NodeId(1), &initial_cluster, &map).unwrap();
         for (request, caller, expected) in [
             (request(3), member, "did not authenticate"),
             (request(2), Caller::Local, "did not authenticate"),
@@ -117,7 +124,7 @@ mod tests {
             (ConnectRequest { cluster: ClusterId(2), ..request(2) }, member, "belongs to cluster"),
             (ConnectRequest { to: NodeId(3), ..request(2) }, member, "this address belongs to node"),
         ] {
-            let error = authenticate(&request, caller, NodeId(1), &founding, &map).unwrap_err().to_string();
+            let error = authenticate(&request, caller, NodeId(1), &initial_cluster, &map).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
     }
@@ -126,8 +133,8 @@ mod tests {
     fn version_0_4_is_admitted_with_the_same_members_and_below_level_3() {
         let protocol = serde_json::from_str(r#"{"min":3,"max":9}"#).unwrap();
         let old = ConnectRequest { protocol, ..request(2) };
-        assert_eq!(negotiate(&old, &founding(3), 2).unwrap(), 9);
-        assert!(negotiate(&old, &founding(3), 3).unwrap_err().to_string().contains("Upgrade that node"));
-        assert!(negotiate(&old, &founding(5), 2).unwrap_err().to_string().contains("conflicting"));
+        assert_eq!(negotiate(&old, &initial_cluster(3), 2).unwrap(), 9);
+        assert!(negotiate(&old, &initial_cluster(3), 3).unwrap_err().to_string().contains("Upgrade that node"));
+        assert!(negotiate(&old, &initial_cluster(5), 2).unwrap_err().to_string().contains("conflicting"));
     }
 }

@@ -69,7 +69,7 @@ async fn check_new_node(
     address: &str,
     key: Fingerprint,
 ) -> anyhow::Result<NodeStatus> {
-    if !peers.founding.is_encrypted && !is_loopback(address) {
+    if !peers.initial_cluster.is_encrypted && !is_loopback(address) {
         bail!("the cluster was created on one machine without encryption, so it cannot add a node at {address}");
     }
     let status = fetch_status_of(address, Some(key), None, None).await.map_err(|error| {
@@ -82,7 +82,7 @@ async fn check_new_node(
         bail!("node {} has data or belongs to a cluster. Start it with an empty data directory", status.id);
     }
     if let Some(part) = &status.part {
-        part.require_restore(peers.founding.restore.as_ref())?;
+        part.require_restore(peers.initial_cluster.restore.as_ref())?;
     }
     require_feature_support([own, &status])?;
     require_same_tier([own, &status])?;

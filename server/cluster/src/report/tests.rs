@@ -1,8 +1,8 @@
 //! Tests of the report, with maps that a real controller has written.
 
 use api::admin::ClusterHealth;
-use peers::founding::{ClusterId, Founding};
 use peers::handshake::NodeStatus;
+use peers::initial_cluster::{ClusterId, InitialCluster};
 use replication::control::{
     ClusterRequest, ClusterResponse, Controller, ControllerStatus, Heartbeat, Install, LoadSample, NodeFacts, Now,
     Setting,
@@ -13,7 +13,7 @@ use crate::node_address::StatusError;
 
 const GROUPS_COUNT: u32 = 6;
 
-/// A controller whose nodes only send heartbeats. Nodes 1 to 3 are the founders, and have every replica.
+/// A controller whose nodes only send heartbeats. Nodes 1 to 3 are the initial members, and have every replica.
 struct Cluster {
     controller: Controller,
     map: ClusterMap,
@@ -22,8 +22,8 @@ struct Cluster {
 
 impl Cluster {
     fn new(nodes_count: u64) -> Self {
-        let founder = |NodeFacts { id, key, address, .. }| Founder { id, key, address };
-        let map = ClusterMap::founding(&[1, 2, 3].map(facts).map(founder), GROUPS_COUNT);
+        let initial_member = |NodeFacts { id, key, address, .. }| InitialMember { id, key, address };
+        let map = ClusterMap::initial(&[1, 2, 3].map(facts).map(initial_member), GROUPS_COUNT);
         let now = Now { mono_ms: 1000, wall_ms: now_ms() };
         let mut cluster = Self { controller: Controller::new(now, 1, map.clone()), map, now };
         cluster.request(ClusterRequest::Set(Setting::BalancingPaused(true)));
@@ -68,7 +68,7 @@ impl Cluster {
 
     /// Returns the status of a node that leads the groups which the map gives it.
     fn status(&self, node: u64) -> NodeStatus {
-        let founding = Founding {
+        let initial_cluster = InitialCluster {
             cluster: ClusterId(1),
             is_encrypted: false,
             changes: 0,
@@ -77,7 +77,7 @@ impl Cluster {
             nodes: Vec::new(),
         };
         NodeStatus {
-            cluster: Some(founding),
+            cluster: Some(initial_cluster),
             zone: facts(node).zone,
             leaders: self.led_by(node).map(|group| (group.0, NodeId(node))).collect(),
             lag_entries: Some(0),
@@ -129,7 +129,7 @@ fn a_node_that_does_not_respond_overrules_the_map() {
 #[test]
 fn the_summary_names_the_missing_parts_of_a_restore() {
     let NodeFacts { id, key, address, .. } = facts(1);
-    let map = ClusterMap::founding_in_parts(&[Founder { id, key, address }], GROUPS_COUNT, 3);
+    let map = ClusterMap::initial_in_parts(&[InitialMember { id, key, address }], GROUPS_COUNT, 3);
     let report = build(&Survey::new(Cluster::new(3).status(1), map));
     assert!(report.summary.starts_with("UNAVAILABLE: the restore is missing part 2/3, part 3/3;"), "{report:?}");
 }

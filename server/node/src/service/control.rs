@@ -31,8 +31,8 @@ impl Services {
         Ok(*response)
     }
 
-    /// Raises the feature level to 3 once all founders are connected and support it. Until then, each of them can go
-    /// back to version 0.4.0.
+    /// Raises the feature level to 3 once all initial members are connected and support it. Until then, each of them
+    /// can go back to version 0.4.0.
     pub async fn enable_controller(&self) {
         while !self.has_controller() {
             let is_supported = self.shard_client.unsupported_peer(FeatureLevel::Scale).is_none();

@@ -48,7 +48,7 @@ impl Cluster {
         let (PeerMessage::Raft(message), false) = (message, directory.is_stale()) else { return Ok(()) };
         let Message { kind, term, is_rejected, ids, .. } = *message;
         let (store, history) = (directory.store, self.oracle.history_mut(group));
-        let id = ids.map_or(MemberId::of_founder(store.node), |ids| ids.from);
+        let id = ids.map_or(MemberId::of_initial_member(store.node), |ids| ids.from);
         let Some(member) = history.members.get_mut(&id).filter(|member| member.store == store) else {
             return Err(violation!("node {node} sends {kind:?} as {id:?} of {group:?}, which is not on {store:?}"));
         };

@@ -1,10 +1,10 @@
-//! Nodes with one shard each, for which a test plays the controller and the agents. Node 1 is the only founder.
+//! Nodes with one shard each, for which a test plays the controller and the agents. Node 1 is the only initial member.
 
 use std::collections::BTreeSet;
 
 use model::{GroupId, NodeId};
 use replication::control::{
-    Assignment, ClusterMap, Founder, Reason, ReplicaCommand, ReplicaPhase, Report, Settings, ShardReplicas,
+    Assignment, ClusterMap, InitialMember, Reason, ReplicaCommand, ReplicaPhase, Report, Settings, ShardReplicas,
 };
 use replication::membership::{Configuration, Member, Store, Target};
 
@@ -33,7 +33,7 @@ pub(super) fn group() -> GroupId {
 impl Nodes {
     pub(super) fn new(config: &ShardConfig, count: u64) -> Self {
         let rig = |node| Rig::with_learners(ShardConfig { membership: membership(node, 1), ..config.clone() }, &[]);
-        let map = ClusterMap::founding(&[Founder { id: NodeId(1), key: [0; 32], address: String::new() }], 2);
+        let map = ClusterMap::initial(&[InitialMember { id: NodeId(1), key: [0; 32], address: String::new() }], 2);
         let (rigs, sent_counts) = ((1..=count).map(rig).collect(), vec![0; count as usize]);
         let mut nodes = Self { rigs, group: group(), lost: Vec::new(), sent_counts, map, version: 0 };
         nodes.run(100);

@@ -55,7 +55,7 @@ impl Layout {
     }
 
     /// Returns the numbers of the nodes that have yet to form the cluster. The others join it.
-    pub(super) fn founders(&self) -> Vec<u8> {
+    pub(super) fn initial_members(&self) -> Vec<u8> {
         let count = if self.nodes < 3 { 1 } else { 3 };
         if self.is_forming { (1..=count).collect() } else { Vec::new() }
     }
@@ -140,7 +140,7 @@ mod tests {
     #[test]
     fn a_layout_of_version_0_4_grows_and_reuses_numbers() {
         let mut layout: Layout = serde_json::from_str(r#"{"nodes":5,"peer_port":7070}"#).unwrap();
-        assert!(layout.founders().is_empty(), "the cluster exists");
+        assert!(layout.initial_members().is_empty(), "the cluster exists");
         layout.remove(2);
         assert_eq!(layout.numbers(), [1, 3, 4, 5]);
         assert_eq!(std::iter::from_fn(|| layout.add()).collect::<Vec<_>>(), [2, 6, 7, 8, 9]);

@@ -93,10 +93,11 @@ impl Node {
             format!("--peer-advertise={}", self.peer),
             format!("--zone={}", self.zone()),
         ]);
-        // A node that is not in its own list never creates a cluster. The supervisor does that with the founders.
+        // A node that is not in its own list never creates a cluster. The supervisor does that with the initial
+        // members.
         let others = settings.layout.numbers().into_iter().filter(|number| *number != self.number);
         let others: Vec<_> = others.map(|number| format!("{}:{}", host(number), self.peer.port())).collect();
-        if !others.is_empty() && !settings.layout.founders().contains(&self.number) {
+        if !others.is_empty() && !settings.layout.initial_members().contains(&self.number) {
             command.arg(format!("--join={}", others.join(",")));
         }
         command.args(&settings.serve_flags);

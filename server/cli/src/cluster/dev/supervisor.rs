@@ -130,15 +130,16 @@ impl Supervisor {
         }
     }
 
-    /// Creates the cluster from its founders, as `millrace cluster init` does.
+    /// Creates the cluster from its initial members, as `millrace cluster init` does.
     async fn form_cluster(&mut self) -> anyhow::Result<()> {
         let Layout { peer_port, .. } = self.settings.layout;
-        let founders =
-            self.settings.layout.founders().into_iter().map(|number| format!("{}:{peer_port}", host(number)));
-        let founders = founders.map(|address| address.parse()).collect::<Result<Vec<NodeAddress>, _>>()?;
+        let initial_members =
+            self.settings.layout.initial_members().into_iter().map(|number| format!("{}:{peer_port}", host(number)));
+        let initial_members =
+            initial_members.map(|address| address.parse()).collect::<Result<Vec<NodeAddress>, _>>()?;
         let deadline = Instant::now() + START_TIME_MAX;
         // The nodes may not be listening yet.
-        while let Err(error) = init(&founders, 3, false).await {
+        while let Err(error) = init(&initial_members, 3, false).await {
             self.nodes.iter_mut().try_for_each(Node::check_alive)?;
             if Instant::now() >= deadline {
                 return Err(error.context("cannot create the cluster"));

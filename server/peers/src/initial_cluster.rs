@@ -1,13 +1,13 @@
-//! The founding of a cluster: its ID, and the nodes with which it started.
+//! The initial state of a cluster: its ID, and the nodes with which it started.
 //!
-//! The founding never changes, and is the same on all nodes. Every later change is in the cluster map. In version
-//! 0.4.0, this type was the whole membership. Its serialized form must stay as it was, because that version rejects
-//! unknown fields. The members of an upgraded cluster become its founders. See ADR 0070.
+//! The initial cluster never changes, and is the same on all nodes. Every later change is in the cluster map. In
+//! version 0.4.0, this type was the whole membership. Its serialized form must stay as it was, because that version
+//! rejects unknown fields. The members of an upgraded cluster become its initial members. See ADR 0070.
 
 use std::{fmt, io};
 
 use model::NodeId;
-use replication::control::{self, ClusterMap, FOUNDERS_MAX, GROUPS_MAX, Part};
+use replication::control::{self, ClusterMap, GROUPS_MAX, INITIAL_MEMBERS_MAX, Part};
 use serde::{Deserialize, Serialize};
 
 use super::identity::{Fingerprint, random};
@@ -15,7 +15,7 @@ use super::restored_part::Restore;
 
 /// The facts with which a cluster starts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Founding {
+pub struct InitialCluster {
     /// The cluster's ID.
     pub cluster: ClusterId,
     /// True if peer connections use TLS. May be false only if all nodes are on one machine.
@@ -29,8 +29,8 @@ pub struct Founding {
     /// Set if that server had only the first part of this restore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<Restore>,
-    /// The founders. Each started with every group, or with the first part, and may have been removed since.
-    pub nodes: Vec<Founder>,
+    /// The initial members. Each started with every group, or with the first part, and may have been removed since.
+    pub nodes: Vec<InitialMember>,
 }
 
 /// The ID of a cluster. In text, it has 32 hexadecimal digits.
@@ -51,7 +51,7 @@ pub struct OriginNode {
 
 /// A node with which a cluster starts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Founder {
+pub struct InitialMember {
     /// The node's ID.
     pub id: NodeId,
     /// Its first peer address: an IP address or host name, and a port.
@@ -71,13 +71,13 @@ pub struct Configurations {
     next: Option<(u32, u64)>,
 }
 
-impl Founding {
-    /// Returns the founding of a new cluster, with a random ID.
+impl InitialCluster {
+    /// Returns the initial state of a new cluster, with a random ID.
     ///
     /// # Errors
     ///
     /// If the system's random number generator fails.
-    pub fn new(nodes: Vec<Founder>, is_encrypted: bool) -> io::Result<Self> {
+    pub fn new(nodes: Vec<InitialMember>, is_encrypted: bool) -> io::Result<Self> {
         Ok(Self {
             cluster: ClusterId(u128::from_le_bytes(random()?)),
             is_encrypted,
@@ -88,27 +88,31 @@ impl Founding {
         })
     }
 
-    /// Returns the IDs of the founders, in order.
+    /// Returns the IDs of the initial members, in order.
     pub fn ids(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.nodes.iter().map(|node| node.id)
     }
 
-    /// Returns true if a founder has this ID and this key.
+    /// Returns true if an initial member has this ID and this key.
     #[must_use]
-    pub fn has_founder(&self, id: NodeId, key: Fingerprint) -> bool {
+    pub fn has_initial_member(&self, id: NodeId, key: Fingerprint) -> bool {
         self.nodes.iter().any(|node| node.id == id && node.key == key)
     }
 
     /// Returns the map that applies until group 0 has stored one, or `None` if no cluster can start like this.
     #[must_use]
     pub fn map(&self, groups_count: u32) -> Option<ClusterMap> {
-        let founder = |node: &Founder| control::Founder { id: node.id, key: node.key.0, address: node.address.clone() };
-        let founders: Vec<_> = self.nodes.iter().map(founder).collect();
+        let initial_member = |node: &InitialMember| control::InitialMember {
+            id: node.id,
+            key: node.key.0,
+            address: node.address.clone(),
+        };
+        let initial_members: Vec<_> = self.nodes.iter().map(initial_member).collect();
         let parts_count = self.restore.as_ref().map_or(1, |restore| restore.parts_count);
-        let is_valid = (1..=FOUNDERS_MAX).contains(&founders.len())
+        let is_valid = (1..=INITIAL_MEMBERS_MAX).contains(&initial_members.len())
             && (1..=Part::COUNT_MAX).contains(&parts_count)
             && (1..=GROUPS_MAX).contains(&groups_count);
-        is_valid.then(|| ClusterMap::founding_in_parts(&founders, groups_count, parts_count))
+        is_valid.then(|| ClusterMap::initial_in_parts(&initial_members, groups_count, parts_count))
     }
 
     /// Returns true if version 0.4.0 has begun a membership change that only it can finish.
@@ -117,7 +121,8 @@ impl Founding {
         self.origin.is_some_and(|origin| origin.is_alone) || self.nodes.iter().any(|node| node.is_learner)
     }
 
-    /// Returns the value for the handshake. The hash is FNV-1a over each founder's ID and a zero byte, as in 0.4.0.
+    /// Returns the value for the handshake. The hash is FNV-1a over each initial member's ID and a zero byte, as in
+    /// 0.4.0.
     #[must_use]
     pub fn configurations(&self) -> Configurations {
         let bytes = self.ids().flat_map(|id| id.0.to_le_bytes().into_iter().chain([0]));
@@ -125,7 +130,7 @@ impl Founding {
         Configurations { active: (self.changes, hash), next: None }
     }
 
-    /// Returns true if a peer has the same founders, or will have them after its next start.
+    /// Returns true if a peer has the same initial members, or will have them after its next start.
     #[must_use]
     pub fn agrees_with(&self, peer: Configurations) -> bool {
         let own = self.configurations().active;
@@ -162,16 +167,16 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// Returns a founding whose nodes have the IDs 1 to `count`.
-    pub(crate) fn founding(count: u8) -> Founding {
-        let founder = |number: u8| Founder {
+    /// Returns an initial cluster whose nodes have the IDs 1 to `count`.
+    pub(crate) fn initial_cluster(count: u8) -> InitialCluster {
+        let initial_member = |number: u8| InitialMember {
             id: NodeId(number.into()),
             address: format!("node-{number}:7070"),
             key: Fingerprint([number; 32]),
             is_learner: false,
         };
-        let nodes = (1..=count).map(founder).collect();
-        Founding { cluster: ClusterId(0xc1), is_encrypted: true, changes: 2, origin: None, restore: None, nodes }
+        let nodes = (1..=count).map(initial_member).collect();
+        InitialCluster { cluster: ClusterId(0xc1), is_encrypted: true, changes: 2, origin: None, restore: None, nodes }
     }
 
     #[test]
@@ -181,23 +186,26 @@ pub(crate) mod tests {
             "cluster": "000000000000000000000000000000c1", "is_encrypted": true, "changes": 2,
             "nodes": [{ "id": "0000000000000001", "address": "node-1:7070", "key": key }],
         });
-        assert_eq!(json!(founding(1)), expected);
+        assert_eq!(json!(initial_cluster(1)), expected);
         assert_eq!(
-            json!(founding(3).configurations()),
+            json!(initial_cluster(3).configurations()),
             json!({ "active": [2, 0x0c13_957a_34c8_a24b_u64], "next": null })
         );
     }
 
     #[test]
-    fn a_peer_that_has_other_founders_disagrees_until_it_records_these() {
-        let (ours, theirs) = (founding(3), founding(5).configurations());
+    fn a_peer_that_has_other_initial_members_disagrees_until_it_records_these() {
+        let (ours, theirs) = (initial_cluster(3), initial_cluster(5).configurations());
         assert!(ours.agrees_with(ours.configurations()) && !ours.agrees_with(theirs));
         assert!(ours.agrees_with(Configurations { next: Some(ours.configurations().active), ..theirs }));
     }
 
     #[test]
-    fn an_impossible_founding_has_no_map() {
-        assert_eq!(founding(3).map(30).map(|map| (map.nodes().len(), map.groups_count())), Some((3, 30)));
-        assert_eq!([founding(0).map(30), founding(3).map(0), founding(3).map(GROUPS_MAX + 1)], [None, None, None]);
+    fn an_impossible_initial_cluster_has_no_map() {
+        assert_eq!(initial_cluster(3).map(30).map(|map| (map.nodes().len(), map.groups_count())), Some((3, 30)));
+        assert_eq!(
+            [initial_cluster(0).map(30), initial_cluster(3).map(0), initial_cluster(3).map(GROUPS_MAX + 1)],
+            [None, None, None]
+        );
     }
 }
