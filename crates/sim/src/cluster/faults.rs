@@ -120,7 +120,11 @@ impl Cluster {
         // A dead node stays a learner of group 0 until the operator removes it.
         let mut members =
             configuration.members.iter().filter(|it| group != GroupId::METADATA || it.role != Role::Learner);
-        halves(configuration).iter().all(|half| half.len() >= 3) && members.all(|it| self.is_intact(group, it))
+        let tolerates_loss = |configuration| halves(configuration).iter().all(|half| half.len() >= 3);
+        // A voter counts votes by the configuration that it has applied, which may be an earlier one.
+        let voters = configuration.voters().filter_map(|node| self.find_status(self.find_node(node)?, group));
+        voters.map(|(_, state)| &state.configuration).chain([configuration]).all(tolerates_loss)
+            && members.all(|it| self.is_intact(group, it))
     }
 
     /// Returns true if a member is running with a complete state.
