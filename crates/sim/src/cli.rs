@@ -53,6 +53,9 @@ pub struct SimArgs {
     /// Drop all messages of one group of a cluster, and check that the other groups keep serving from the same log
     #[arg(long, conflicts_with_all = ["classes", "multi_shard", "operator", "list", "lasting", "restore", "kafka"])]
     pub stalled_group: bool,
+    /// Grow a cluster to five nodes, and aim faults at narrow races in moves, snapshots and forwarding
+    #[arg(long, conflicts_with_all = ["classes", "operator", "list", "lasting", "stalled_group", "restore", "kafka"])]
+    pub races: bool,
     /// Simulate concurrent uploads, crashes between them, incomplete listings, and repeated restores from the bucket
     #[arg(long, conflicts_with_all = ["nodes", "tier", "list", "classes", "trace", "multi_shard", "lasting"])]
     pub restore: bool,
@@ -110,8 +113,8 @@ pub fn run_command(args: &SimArgs) -> ExitCode {
 fn run_all(args: &SimArgs) -> anyhow::Result<ExitCode> {
     let Some(faults) = parse_faults(&args.faults)? else { return Ok(ExitCode::SUCCESS) };
     catch_panics();
-    let is_cluster =
-        args.nodes > 1 || args.multi_shard || args.lasting || args.stalled_group || args.operator.is_some();
+    let is_scripted = args.lasting || args.stalled_group || args.races;
+    let is_cluster = args.nodes > 1 || args.multi_shard || is_scripted || args.operator.is_some();
     if is_cluster || args.classes || args.restore || args.kafka {
         return run_scenario(args);
     }
@@ -163,6 +166,7 @@ fn run_scenario(args: &SimArgs) -> anyhow::Result<ExitCode> {
         Some(procedure) => ScenarioKind::Operator(procedure),
         None if args.lasting => ScenarioKind::Lasting,
         None if args.stalled_group => ScenarioKind::StalledGroup,
+        None if args.races => ScenarioKind::Races,
         None => ScenarioKind::Faults,
     };
     let SimArgs { nodes: nodes_count, minutes, tier: has_tier, kafka: has_kafka, multi_shard: is_multi_shard, .. } =

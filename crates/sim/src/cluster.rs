@@ -67,6 +67,7 @@ mod node;
 mod oracle;
 mod procedures;
 mod process;
+mod races;
 mod readers;
 mod report;
 mod scale;
@@ -184,6 +185,8 @@ struct Cluster {
     partitions: BTreeMap<(usize, usize), u64>,
     /// The messages of one group that are lost.
     isolation: Option<stalled_group::Isolation>,
+    /// The group that receives no messages from other groups.
+    unreachable_group: Option<GroupId>,
     /// The nodes that cannot use their buckets.
     outages: BTreeMap<usize, lasting::Outage>,
     zone_outage: Option<ZoneOutage>,
@@ -238,6 +241,7 @@ impl Cluster {
             has_faults: true,
             partitions: BTreeMap::new(),
             isolation: None,
+            unreachable_group: None,
             outages: BTreeMap::new(),
             zone_outage: None,
             corrupt_node: None,

@@ -7,11 +7,11 @@ use engine::event::{
     CheckpointPart, ChunkMergeJob, ChunkStreams, Event, LogReadId, PrepareFailure, SegmentRange, TableDone, TableJob,
     TierJob, UploadJob, UploadedChunk, VerifiedFrames,
 };
-use engine::log::index_job::build;
+use engine::log::index_job::{MergeJob, build};
 use engine::log::{BLOCK_BYTES, Lsn, SegmentNo};
 use engine::shard::{CheckpointCopy, LogImage, RestoredLog};
 use model::{GroupId, StreamId};
-use table::{BlockId, BuiltTable, Row, Table, TableId, TableInfo};
+use table::{Block, BlockId, BuiltTable, Row, Table, TableDecodeError, TableId, TableInfo};
 use tiering::{Chunk, ChunkOptions, ChunkRegistry, MemoryChunkStore, TierError, TierQuery};
 
 use crate::bucket::{Bucket, PACKING};
@@ -283,23 +283,34 @@ impl Disk {
                 return self.put_table(built, Vec::new());
             }
             TableJob::Merge(job) => {
-                let mut bytes = Vec::new();
-                let read = |table: &Table, at: BlockId| {
-                    let start = usize::try_from(table.offset(at.block)).expect("tables fit memory");
-                    let block = self.tables.get(&at.table).and_then(|file| file.get(start..start + BLOCK_BYTES));
-                    table.block(at.block, block.unwrap_or(&[]))
-                };
-                let built = job.perform(read, |more| {
-                    bytes.extend(more);
-                    Ok(())
-                });
-                let built = built.expect("tables on a fault-free disk are intact");
+                let (built, bytes) = self.merge(&job);
                 return self.put_table(built, bytes);
             }
             TableJob::ReplaceList(list) => self.list = Some(list.to_vec()),
             TableJob::Remove(ids) => ids.iter().for_each(|id| drop(self.tables.remove(id))),
         }
         TableDone::Done
+    }
+
+    /// Returns the rows that a merge would write.
+    pub(crate) fn merged_rows(&self, job: &MergeJob) -> Vec<Row> {
+        let (Some(built), mut file) = self.merge(job) else { return Vec::new() };
+        file.extend_from_slice(&built.bytes);
+        let table = Table::open(&file).expect("it was just built");
+        let rows = |number| read_block(&table, number, &file).expect("it was just built").rows();
+        (0..built.info.blocks_count).flat_map(rows).collect()
+    }
+
+    /// Returns the output of a merge, and the bytes that precede its final ones.
+    fn merge(&self, job: &MergeJob) -> (Option<BuiltTable>, Vec<u8>) {
+        let mut bytes = Vec::new();
+        let file = |id: TableId| self.tables.get(&id).map_or(&[][..], Vec::as_slice);
+        let read = |table: &Table, at: BlockId| read_block(table, at.block, file(at.table));
+        let built = job.perform(read, |more| {
+            bytes.extend(more);
+            Ok(())
+        });
+        (built.expect("tables on a fault-free disk are intact"), bytes)
     }
 
     /// Builds the chunks of an upload job and stores them.
@@ -584,6 +595,11 @@ impl LogImage for Disk {
         let offset = usize::try_from(info.tail_offset()).expect("tables fit memory");
         self.tables.get(&info.id).and_then(|bytes| bytes.get(offset..)).unwrap_or_default()
     }
+}
+
+fn read_block(table: &Table, number: u32, file: &[u8]) -> Result<Block, TableDecodeError> {
+    let start = usize::try_from(table.offset(number)).expect("tables fit memory");
+    table.block(number, file.get(start..start + BLOCK_BYTES).unwrap_or(&[]))
 }
 
 /// Lists the streams in a chunk.

@@ -147,7 +147,12 @@ impl MutantScenario {
         let operated = |procedure| Scenario { kind: ScenarioKind::Operator(procedure), ..cluster };
         if SCALE_BUGS.contains(&mutation) {
             Self::Cluster(Scenario { nodes_count: 12, minutes: 2, is_multi_shard: true, ..operated(Procedure::Scale) })
-        } else if SOLE_VOTER_BUGS.contains(&mutation) {
+        } else if RACE_BUGS.contains(&mutation) {
+            let is_multi_shard = mutation == Mutation::AgentForgetsShard;
+            // Without a tier, few tables live long enough to be merged.
+            let has_tier = mutation == Mutation::EarlierReplicaRowsLive;
+            Self::Cluster(Scenario { kind: ScenarioKind::Races, has_tier, is_multi_shard, ..cluster })
+        } else if mutation == Mutation::TermUsedBeforeDurable {
             Self::Cluster(operated(Procedure::Grow))
         } else if mutation == Mutation::HeartbeatCommitClamped {
             Self::Cluster(operated(Procedure::Backups))
@@ -394,32 +399,35 @@ fn run_quick(args: &MutantArgs, file: &Path, within: Option<u64>) -> ExitCode {
 
 const BEGIN: &str = "<!-- mutants: begin -->";
 const END: &str = "<!-- mutants: end -->";
-/// The bugs that need a group with a single voter and a learner.
-const SOLE_VOTER_BUGS: [Mutation; 2] = [Mutation::SoleVoterCommitsPastChange, Mutation::TermUsedBeforeDurable];
+/// The bugs that need aimed faults.
+const RACE_BUGS: [Mutation; 11] = [
+    Mutation::SoleVoterCommitsPastChange,
+    Mutation::IncompleteCacheReportsAbsence,
+    Mutation::SnapshotLowersVote,
+    Mutation::EarlierReplicaRowsLive,
+    Mutation::LateRelocationReachesSuccessor,
+    Mutation::DroppedBasinsInherited,
+    Mutation::DownNodeRenewsLease,
+    Mutation::NoDeadBand,
+    Mutation::AgentForgetsShard,
+    Mutation::OldReportAccepted,
+    Mutation::TransferBeforeDemotionSkipped,
+];
 /// The bugs that need replicas to move, or nodes to be down for long.
-const SCALE_BUGS: [Mutation; 22] = [
+const SCALE_BUGS: [Mutation; 13] = [
     Mutation::OldHalfIgnored,
     Mutation::RecoveryTwoConfigurationsBehind,
-    Mutation::SnapshotLowersVote,
     Mutation::ConfigurationNotInCheckpoint,
     Mutation::MemberIdReused,
     Mutation::AgentCreatesVoter,
     Mutation::AgentActsOnTarget,
     Mutation::AgentActsOnOldReport,
-    Mutation::AgentForgetsShard,
     Mutation::RemovalDeletesChunks,
-    Mutation::EarlierReplicaRowsLive,
-    Mutation::LateRelocationReachesSuccessor,
-    Mutation::DroppedBasinsInherited,
     Mutation::MapSkipsSnapshot,
-    Mutation::DownNodeRenewsLease,
     Mutation::OldTargetFollowed,
-    Mutation::OldReportAccepted,
     Mutation::NodeRemovedEarly,
     Mutation::OutageIgnored,
-    Mutation::NoDeadBand,
     Mutation::DemotedLeaderStays,
-    Mutation::TransferBeforeDemotionSkipped,
 ];
 /// Maximum number of characters printed of a violation message.
 const MESSAGE_CHARS_MAX: usize = 140;

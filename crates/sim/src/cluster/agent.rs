@@ -64,6 +64,9 @@ impl Cluster {
             // A shard's queue is sometimes full.
             AgentAction::Command(..) if self.has_faults && self.rng.one_in(30) => {}
             AgentAction::Command(shard, command) => {
+                if matches!(command, ReplicaCommand::Create { .. }) {
+                    self.race_creation(node, usize::from(shard.0));
+                }
                 let token = self.token_for(node, Requester::Nobody);
                 self.send_to_shard(node, usize::from(shard.0), token, None, Op::Replica(Box::new(command)));
             }
@@ -86,6 +89,7 @@ impl Cluster {
         if let Some((earlier, _)) = agent.as_mut().and_then(|task| task.request.replace((token, id))) {
             worker.forwarder.cancel(earlier);
         }
+        self.race_heartbeat(node, &request);
         self.submit(node, token, Op::Cluster(Box::new(request)));
     }
 

@@ -245,10 +245,14 @@ impl Cluster {
         reply: Reply,
     ) -> Result<AppendOutcome, ScenarioViolation> {
         let RequestContext { stream, acked_before, .. } = context;
+        let was_acknowledged = self.oracle.acknowledged.remove(&attempt);
         if let Reply::Failed(failure) = reply {
             self.counts.rejections += 1;
             if matches!(failure, Failure::Unavailable(Unavailable::LeaderUnreachable | Unavailable::TierTimeout)) {
                 return Ok(AppendOutcome::Unknown);
+            }
+            if was_acknowledged {
+                return Err(violation!("attempt {attempt} is committed, but its client receives {failure:?}"));
             }
             self.streams[stream].rejected.insert(attempt);
             return Ok(AppendOutcome::Rejected(failure));

@@ -19,6 +19,11 @@ use crate::violation::{ScenarioViolation, violation};
 impl Cluster {
     /// Runs a light load until placement has been at its goal for [`QUIET_US`], without any new target.
     pub(super) fn verify_convergence(&mut self) -> Result<(), ScenarioViolation> {
+        self.converge(Self::append_to_random_stream)
+    }
+
+    /// The same with any `load`, which is called once in a round.
+    pub(super) fn converge(&mut self, load: fn(&mut Self)) -> Result<(), ScenarioViolation> {
         let (deadline_us, mut settled_us) = (self.now_us + CONVERGENCE_US_MAX, self.now_us);
         while self.now_us < settled_us.max(self.oracle.changed_us) + QUIET_US {
             let defect = self.find_node_defect().or_else(|| self.groups().find_map(|it| self.find_group_defect(it)));
@@ -29,7 +34,7 @@ impl Cluster {
                 let defect = defect.unwrap_or_else(|| "targets or configurations keep changing".to_owned());
                 return Err(violation!("{} s after the last fault, {defect}", CONVERGENCE_US_MAX / 1_000_000));
             }
-            self.append_to_random_stream();
+            load(self);
             self.run_for(ROUND_US)?;
         }
         Ok(())
@@ -37,8 +42,13 @@ impl Cluster {
 
     fn append_to_random_stream(&mut self) {
         let Some(node) = self.any_running_node() else { return };
-        let (stream, attempt) = (self.rng.index(self.streams.len()), self.next_token(node));
-        let body = RecordSpec::Data(self.rng.pick(&[100, 1_000, 4_000]), None);
+        let (stream, body_bytes) = (self.rng.index(self.streams.len()), self.rng.pick(&[100, 1_000, 4_000]));
+        self.append_through(node, stream, body_bytes);
+    }
+
+    /// Sends an append of one record to a running node.
+    pub(super) fn append_through(&mut self, node: usize, stream: usize, body_bytes: usize) {
+        let (attempt, body) = (self.next_token(node), RecordSpec::Data(body_bytes, None));
         self.pending.insert(attempt, PendingClusterRequest::Append(self.request_context(0, stream)));
         self.submit(node, attempt, Op::Append(self.build_append(attempt, stream, &[body])));
     }

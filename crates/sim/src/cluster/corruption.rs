@@ -61,6 +61,8 @@ impl Cluster {
             return;
         };
         directory.is_corrupt |= affects_recovery;
+        // The log may continue before its former end.
+        directory.shards[shard].created_at.clear();
         // Mark the node even if recovery skips the extent, because checkpoint rows may still point into it.
         self.corrupt_node = Some(node);
         self.counts.corruptions += 1;

@@ -65,6 +65,10 @@ impl DurableLog {
         }
     }
 
+    pub(super) const fn end(&self) -> Lsn {
+        self.end.end
+    }
+
     pub(super) fn find_append(&self, attempt: Attempt) -> Option<StoredAppend> {
         self.appends.get(&attempt).copied()
     }

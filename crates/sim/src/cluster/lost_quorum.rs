@@ -87,6 +87,7 @@ impl Cluster {
 
     /// Releases a group from the appends after an entry. Its clients start again, because sequence numbers may repeat.
     pub(super) fn forget_appends_after(&mut self, group: GroupId, index: u64) {
+        self.oracle.acknowledged.clear();
         for stream in (0..self.streams.len()).filter(|it| self.target(*it).group == group).collect::<Vec<_>>() {
             let is_kept = |&(first, attempt): &(&u64, &Attempt)| {
                 self.holders(*attempt, *first).first().is_some_and(|(_, stored)| stored.index <= index)

@@ -80,6 +80,11 @@ impl StepTrigger {
         Self { armed: rng.index(MoveStep::ALL.len()), from_us: 0 }
     }
 
+    /// Triggers no crash before this time.
+    pub(super) const fn suspend(&mut self, until_us: u64) {
+        self.from_us = until_us;
+    }
+
     fn arm_next(&mut self, from_us: u64) {
         *self = Self { armed: (self.armed + 1) % MoveStep::ALL.len(), from_us };
     }

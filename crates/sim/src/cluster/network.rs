@@ -75,7 +75,7 @@ impl Cluster {
         let leader = self.process(from).worker.routing.leaders.leader_of(to).and_then(|id| self.find_node(id));
         let is_reachable = |node: &usize| self.can_send(from, *node) && self.knows(*node, self.nodes[from].id());
         let node = if self.is_standalone { Some(from) } else { leader.filter(|it| *it == from || is_reachable(it)) };
-        if let Some(node) = node
+        if let Some(node) = node.filter(|_| self.unreachable_group != Some(to))
             && let Some(shard) = self.process(node).worker.routing.shard_of(to)
         {
             let after_us = self.rng.between(10, 900);

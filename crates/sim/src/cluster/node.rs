@@ -1,12 +1,14 @@
 //! A node of the cluster simulation: its machine, its data directory, and the start and end of its process.
 
+use std::collections::BTreeMap;
+
 use engine::event::{Effects, Now};
 use engine::forwarding::TICK_US;
 use engine::grants::Ledger;
-use engine::log::{Geometry, SegmentNo};
+use engine::log::{Geometry, Lsn, SegmentNo};
 use engine::shard::{NodeMembership, RecoveryError, RecoverySummary, Shard, ShardConfig};
 use model::placement::Placement;
-use model::{NodeId, Routes, ShardId};
+use model::{GroupId, NodeId, Routes, ShardId};
 use replication::control::{ClusterMap, InitialMember, NodeFacts, next_epoch};
 use replication::membership::Store;
 
@@ -59,6 +61,8 @@ pub(super) struct ShardFiles {
     pub(super) durable_log: DurableLog,
     /// Segment, offset and resulting byte of each bit flip.
     pub(super) bit_flips: Vec<(SegmentNo, usize, u8)>,
+    /// The end of the log when each replica was created, except for the initial replicas.
+    pub(super) created_at: BTreeMap<GroupId, Lsn>,
 }
 
 /// Returns the machines of a scenario, the IDs of its initial members, and their map.
@@ -107,8 +111,8 @@ impl ClusterNode {
 impl Directory {
     fn empty(node: NodeId, shards_count: usize) -> Self {
         let durable_log = DurableLog::new(Geometry { segment_bytes: SEGMENT_BYTES });
-        let shards =
-            vec![ShardFiles { disk: Disk::new(SEGMENT_BYTES), durable_log, bit_flips: Vec::new() }; shards_count];
+        let (disk, bit_flips, created_at) = (Disk::new(SEGMENT_BYTES), Vec::new(), BTreeMap::new());
+        let shards = vec![ShardFiles { disk, durable_log, bit_flips, created_at }; shards_count];
         Self { store: Store { node, epoch: 0 }, cached_map: None, shards, is_corrupt: false, restored_epoch: None }
     }
 

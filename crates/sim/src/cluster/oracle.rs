@@ -7,11 +7,12 @@
 //! - an acknowledged append is on a quorum of the configuration that committed it;
 //! - a configuration is applied only when it is on a quorum of its predecessor, and is a safe step from it.
 //!
-//! [`replicas`], [`messages`] and [`map`] have the others.
+//! [`replicas`], [`messages`], [`map`] and [`tables`] have the others.
 
 mod map;
 mod messages;
 mod replicas;
+mod tables;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,6 +41,8 @@ pub(super) struct ClusterOracle {
     pub(super) lost_logs: Vec<(NodeId, DurableLog)>,
     /// All rows of the map that any node has applied.
     pub(super) map: ClusterMap,
+    /// The appends that a shard has acknowledged, until their clients receive a reply.
+    pub(super) acknowledged: BTreeSet<Attempt>,
     /// The time of the latest new target or configuration.
     pub(super) changed_us: u64,
 }
@@ -54,6 +57,8 @@ struct GroupHistory {
     forced_index: u64,
     /// The term, voter and candidate of each request for a vote that must be denied.
     forbidden_votes: BTreeSet<(u64, NodeId, NodeId)>,
+    /// The same for pre-votes, with whether all requests so far must be denied. A candidate can catch up and try again.
+    forbidden_pre_votes: BTreeMap<(u64, NodeId, NodeId), bool>,
 }
 
 struct MemberHistory {
@@ -67,7 +72,8 @@ impl ClusterOracle {
     pub(super) fn new(initial_members: &[NodeId], map: ClusterMap) -> Self {
         let mut groups: Vec<_> = map.groups().map(|_| GroupHistory::default()).collect();
         groups.iter_mut().for_each(|history| history.record(Configuration::of_initial_members(initial_members)));
-        Self { groups, leaders: BTreeMap::new(), digests: BTreeMap::new(), lost_logs: Vec::new(), map, changed_us: 0 }
+        let (leaders, digests, lost_logs, acknowledged) = Default::default();
+        Self { groups, leaders, digests, lost_logs, map, acknowledged, changed_us: 0 }
     }
 
     /// Returns the latest configuration that any replica of a group has applied.
@@ -146,6 +152,7 @@ impl Cluster {
             return Ok(());
         };
         let first = appended.start.seq_num;
+        self.oracle.acknowledged.insert(attempt);
         if !self.is_on_quorum(attempt, first) {
             // The shard may have applied a configuration in this very step.
             self.publish_replicas(node, shard)?;

@@ -67,7 +67,10 @@ impl Cluster {
                 self.command(ClusterRequest::Set(Setting::BalancingPaused(is_paused)));
             }
             32 => self.start_zone_outage(zone_of(node)),
-            33 | 34 => self.stall_agent(node),
+            33 | 34 => {
+                let for_us = self.rng.between(5_000_000, 25_000_000);
+                self.stall_agent(node, for_us);
+            }
             35..40 => self.kill_or_revive(self.corrupt_node.unwrap_or(node)),
             _ => {}
         }
@@ -109,8 +112,7 @@ impl Cluster {
     }
 
     /// Stops a node's heartbeats, so that the controller marks it as down while it keeps serving.
-    fn stall_agent(&mut self, node: usize) {
-        let for_us = self.rng.between(5_000_000, 25_000_000);
+    pub(super) fn stall_agent(&mut self, node: usize, for_us: u64) {
         if let Some(task) = self.nodes[node].process.as_mut().and_then(|process| process.agent.as_mut()) {
             task.stalled_until_us = self.now_us + for_us;
             self.note(node, format_args!("has a stalled agent for {} ms", for_us / 1000));

@@ -31,6 +31,8 @@ pub(crate) enum ScenarioKind {
     Lasting,
     /// See [`stalled_group`](super::stalled_group).
     StalledGroup,
+    /// See [`races`](super::races).
+    Races,
 }
 
 /// The work of an operator.
@@ -58,6 +60,7 @@ impl Scenario {
             ScenarioKind::Operator(Procedure::Scale) => nodes_count.max(9),
             ScenarioKind::Operator(Procedure::Recover) => nodes_count.max(7),
             ScenarioKind::Lasting | ScenarioKind::StalledGroup => nodes_count.clamp(3, INITIAL_MEMBERS_MAX),
+            ScenarioKind::Races => INITIAL_MEMBERS_MAX,
         };
         let kind = if grows { ScenarioKind::Operator(Procedure::Grow) } else { kind };
         Self { kind, nodes_count, has_tier: has_tier || kind == ScenarioKind::Lasting, ..self }
@@ -75,6 +78,7 @@ impl Scenario {
     pub(super) fn initial_members_count(&self) -> usize {
         match self.procedure() {
             Some(Procedure::Grow) => 1,
+            None if self.kind == ScenarioKind::Races => 1,
             None | Some(_) if self.is_large() => 3,
             None | Some(_) => usize::from(self.nodes_count),
         }
@@ -85,7 +89,7 @@ impl Scenario {
         match self.kind {
             // Each node is the home of one data group.
             ScenarioKind::Lasting => u32::from(self.nodes_count),
-            ScenarioKind::StalledGroup => 3,
+            ScenarioKind::StalledGroup | ScenarioKind::Races => 3,
             ScenarioKind::Faults | ScenarioKind::Operator(_) if self.is_large() => 10,
             ScenarioKind::Faults | ScenarioKind::Operator(_) if self.is_multi_shard => 4,
             ScenarioKind::Faults | ScenarioKind::Operator(_) => 2,
@@ -123,6 +127,7 @@ impl fmt::Display for Scenario {
             ScenarioKind::Operator(procedure) => write!(f, " --operator {}", format!("{procedure:?}").to_lowercase())?,
             ScenarioKind::Lasting => f.write_str(" --lasting")?,
             ScenarioKind::StalledGroup => f.write_str(" --stalled-group")?,
+            ScenarioKind::Races => f.write_str(" --races")?,
         }
         let flags = [(self.has_tier, "tier"), (self.has_kafka, "kafka"), (self.is_multi_shard, "multi-shard")];
         flags.into_iter().filter(|(is_set, _)| *is_set).try_for_each(|(_, flag)| write!(f, " --{flag}"))

@@ -12,7 +12,7 @@ use model::GroupId;
 
 use super::move_steps::MoveStep;
 use super::scenario::{Scenario, ScenarioKind};
-use super::{Cluster, lasting, stalled_group};
+use super::{Cluster, lasting, races, stalled_group};
 use crate::bucket::TierCounts;
 use crate::kafka::{KafkaCounts, KafkaWorkload};
 use crate::run::catch;
@@ -101,6 +101,7 @@ impl Scenario {
             ScenarioKind::Faults | ScenarioKind::Operator(_) => cluster.run(),
             ScenarioKind::Lasting => lasting::run(&mut cluster, seed),
             ScenarioKind::StalledGroup => stalled_group::run(&mut cluster),
+            ScenarioKind::Races => races::run(&mut cluster),
         })
         .err();
         let mut report = String::new();

@@ -122,7 +122,12 @@ impl Cluster {
                     self.nodes[node].directory.shards[shard].disk.known_chunks.apply(group, change);
                 }
                 // All other I/O completes asynchronously.
-                Ok(work) => self.start_io(node, shard, work),
+                Ok(work) => {
+                    if let DiskJob::Table(job) = &work {
+                        self.check_table_job(node, shard, job)?;
+                    }
+                    self.start_io(node, shard, work);
+                }
                 Err(Effect::Reply { to, reply }) => self.on_shard_reply(node, shard, to.token, reply)?,
                 Err(Effect::PublishToken(change)) => self.publish_token(node, change),
                 Err(Effect::PublishRows(changes)) => self.publish_rows(node, changes)?,
@@ -156,6 +161,7 @@ impl Cluster {
         shards[shard].published_us = now_us;
         worker.routing.leaders.publish_replicas(shard_id(shard), status.clone());
         let before = std::mem::replace(&mut statuses[shard], status.clone());
+        self.nodes[node].directory.shards[shard].observe_creations(&before, &status);
         self.wake_agent(node);
         self.check_status(node, &before, &status)
     }

@@ -1,7 +1,8 @@
 //! The rules for the Raft messages that a replica sends:
 //!
 //! - only the store for which an ID was committed uses it, so a replica that has lost state is silent;
-//! - a replica votes once in a term, and never for a candidate that lacks entries which it has had on disk;
+//! - a replica votes once in a term;
+//! - it grants no vote or pre-vote to a candidate that lacks entries which it has had on disk;
 //! - a leader sends entries only in a term that is durable on its own disk.
 
 use engine::event::PeerMessage;
@@ -27,11 +28,13 @@ impl Cluster {
     ) {
         let (voter, log) = (self.nodes[node].id(), &self.nodes[node].directory.shards[shard].durable_log);
         let is_ahead = |last: (u64, u64)| last.0 < request.term && last > (request.index_term, request.index);
-        if request.kind == MessageKind::RequestVote
-            && log.last_entry(group).is_some_and(is_ahead)
-            && log.configuration_indexes(group).next().is_some()
-        {
-            self.oracle.history_mut(group).forbidden_votes.insert((request.term, voter, candidate));
+        let is_forbidden =
+            || log.last_entry(group).is_some_and(is_ahead) && log.configuration_indexes(group).next().is_some();
+        let (history, key) = (self.oracle.history_mut(group), (request.term, voter, candidate));
+        if request.kind == MessageKind::PreVote {
+            *history.forbidden_pre_votes.entry(key).or_insert(true) &= is_forbidden();
+        } else if request.kind == MessageKind::RequestVote && is_forbidden() {
+            history.forbidden_votes.insert(key);
         }
     }
 
@@ -55,6 +58,10 @@ impl Cluster {
         member.has_acknowledged |= kind == MessageKind::AppendEntriesResponse && !is_rejected;
         if kind == MessageKind::AppendEntries && term > directory.shards[shard].durable_log.term(group) {
             return Err(violation!("node {node} sends entries of {group:?} before its term {term} is durable"));
+        }
+        let is_pre_vote = kind == MessageKind::PreVoteResponse && !is_rejected;
+        if is_pre_vote && history.forbidden_pre_votes.get(&(term, store.node, to)) == Some(&true) {
+            return Err(violation!("node {node} pre-votes for ID {} in {group:?}, but has had later entries", to.0));
         }
         if kind != MessageKind::RequestVoteResponse || is_rejected {
             return Ok(());
