@@ -65,10 +65,15 @@ class Cluster:
                 node.environment = {"MILLRACE_GROUPS": str(self.groups_count), **node.environment}
         for node in self.nodes:
             self.spawn_new(node)
-        result = self.command("init", *self.init_flags, *(node.peer for node in self.nodes))
+        result = self.command("init", *self.init_flags, *map(self.with_code, self.nodes))
         if result.returncode != 0:
             raise RuntimeError(f"cluster init failed: {result.stderr}")
         return self.wait()
+
+    def with_code(self, node):
+        """Returns the peer address of a waiting node, with its join code if it has printed one."""
+        codes = re.findall(r"cluster init (\S*?@?)[^\s@]+ ", node.log())
+        return "".join(codes[-1:]) + node.peer
 
     def spawn_new(self, node):
         """Starts a node. Returns once it waits to join a cluster, or serves because it has data."""

@@ -76,6 +76,17 @@ def test_nodes_form_a_cluster_and_join_it_only_with_its_secret(cluster):
     assert cluster.member(fourth)["is_up"]
 
 
+def test_a_cluster_with_access_tokens_admits_no_local_program(cluster):
+    cluster.groups_count = 6
+    for node in cluster.nodes:
+        node.arguments += ["--root-token", "root-token-of-the-test"]
+    intruder = cluster.start().node(4)
+    intruder.arguments += ["--join", cluster.nodes[0].peer]
+    intruder.spawn()
+    wait_until(lambda: "join code is missing, wrong or expired" in intruder.log(), seconds=60)
+    assert len(cluster.status()["nodes"]) == 3
+
+
 def test_a_directory_with_other_data_cannot_join_and_is_not_changed(cluster):
     cluster.groups_count = 6
     foreign = cluster.start().node(4)

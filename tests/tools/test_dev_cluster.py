@@ -109,6 +109,11 @@ def test_a_node_is_added_and_the_first_one_is_removed(tmp_path, nodes_count):
         assert succeed(lambda: stream.read(seq_num=0)).json()["records"][0]["body"] == "kept"
 
 
+def test_a_node_is_added_to_a_cluster_with_access_tokens(tmp_path):
+    with foreground(tmp_path, "--nodes", "1", flags=["--groups", "6", "--root-token", "root-token-of-the-test"]):
+        assert len(control(tmp_path, "add")["nodes"]) == 2
+
+
 @pytest.mark.full
 def test_ctrl_c_stops_the_cluster_and_a_detached_restart_keeps_the_data(tmp_path):
     with foreground(tmp_path, "--nodes", "5") as (supervisor, banner):

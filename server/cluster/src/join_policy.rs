@@ -20,7 +20,7 @@ use crate::node_address::is_loopback;
 #[derive(Debug, Clone)]
 pub(crate) struct JoinPolicy {
     secret: Option<JoinSecret>,
-    /// True if the node listens on loopback and has no secret. Every caller then counts as having its code.
+    /// True if every caller counts as having the node's code. See [`Self::new`].
     is_open: bool,
     /// True if the node is open and also advertises a loopback address. Any other address may lead through a proxy.
     is_always_open: bool,
@@ -32,11 +32,19 @@ pub(crate) struct JoinPolicy {
 impl JoinPolicy {
     /// Returns the policy of a waiting node with this key.
     ///
+    /// The node is open if it has no secret, listens on loopback, and does not authenticate its clients. Every local
+    /// program can then read all data anyway.
+    ///
     /// # Errors
     ///
     /// If the system's random number generator fails.
-    pub(crate) fn new(secret: Option<JoinSecret>, listen_address: SocketAddr, key: Fingerprint) -> io::Result<Self> {
-        let is_open = secret.is_none() && listen_address.ip().is_loopback();
+    pub(crate) fn new(
+        secret: Option<JoinSecret>,
+        listen_address: SocketAddr,
+        authenticates_clients: bool,
+        key: Fingerprint,
+    ) -> io::Result<Self> {
+        let is_open = secret.is_none() && listen_address.ip().is_loopback() && !authenticates_clients;
         let code = match &secret {
             Some(secret) => Some(secret.code(key)),
             None if is_open => None,
@@ -103,7 +111,10 @@ impl JoinPolicy {
                  `millrace cluster add`"
             ),
             Some(_) | None => {
-                bail!("the member's join code is missing, wrong or expired. Use `millrace cluster add` or --join")
+                bail!(
+                    "the member's join code is missing, wrong or expired. Use `millrace cluster add`, or --join with \
+                     the same --join-secret-file on all nodes"
+                )
             }
         }
     }
@@ -120,7 +131,7 @@ mod tests {
     const NEW: Fingerprint = Fingerprint([2; 32]);
 
     fn policy(secret: Option<JoinSecret>, listen: &str) -> JoinPolicy {
-        JoinPolicy::new(secret, listen.parse().unwrap(), MEMBER).unwrap()
+        JoinPolicy::new(secret, listen.parse().unwrap(), false, MEMBER).unwrap()
     }
 
     #[test]
@@ -137,6 +148,16 @@ mod tests {
     fn without_a_secret_only_a_member_on_loopback_is_open() {
         let admits = |listen| policy(None, listen).authorize(Caller::Anonymous, NEW, None, None).is_ok();
         assert_eq!(["127.0.0.1:7070", "0.0.0.0:7070", "10.0.0.5:7070"].map(admits), [true, false, false]);
+    }
+
+    #[test]
+    fn a_node_that_authenticates_its_clients_needs_its_code_on_loopback_too() {
+        let mut policy = JoinPolicy::new(None, "127.0.0.1:7070".parse().unwrap(), true, MEMBER).unwrap();
+        let code = policy.code.unwrap().to_string();
+        assert!(policy.accepts_code(Some(&code)) && !policy.accepts_code(None));
+        policy.start_serving("127.0.0.1:7070", false, true);
+        let admits = |code| policy.authorize(Caller::Local, NEW, None, code).is_ok();
+        assert!(admits(Some(code.as_str())) && !admits(None));
     }
 
     #[test]

@@ -140,11 +140,13 @@ impl ClusterMode {
         let (directory, is_unused) = init_directory(config)?;
         let (me, identity) = (directory.replica_id(), Identity::load_or_create(&settings.data)?);
         let (key, is_new) = (identity.fingerprint(), file.is_none() && is_unused);
-        let mut join_policy = JoinPolicy::new(seeds.secret.clone(), own_address.listen, key)?;
+        let mut join_policy =
+            JoinPolicy::new(seeds.secret.clone(), own_address.listen, settings.authenticates_clients(), key)?;
         let part = load_part(&settings.data, is_unused)?;
         let Admission { file, feature_level } = match file {
             Some(file) => Admission { file, feature_level: 0 },
             None if is_unused || part.as_ref().is_some_and(|part| part.number > 1) => {
+                seeds.require_secret(settings)?;
                 let (proof, zone, tier) = (join_policy.proof(key), settings.zone.clone(), tier.map(str::to_owned));
                 let status = NodeStatus {
                     proof,

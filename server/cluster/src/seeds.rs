@@ -42,6 +42,23 @@ impl Seeds {
         Ok(Self { addresses: settings.join_addresses(), secret: JoinSecret::read(&settings.join_secret_file)? })
     }
 
+    /// Checks that a node which has no cluster yet can use its seeds.
+    ///
+    /// A member needs no secret to start, because version 0.4.0 required none on loopback.
+    ///
+    /// # Errors
+    ///
+    /// A message for the operator, if the node needs a join secret and has none.
+    pub(crate) fn require_secret(&self, settings: &Settings) -> anyhow::Result<()> {
+        if !self.addresses.is_empty() && self.secret.is_none() && settings.authenticates_clients() {
+            bail!(
+                "with access tokens or client certificates, --join requires --join-secret-file with the same secret \
+                 on all nodes, so that no other local program can join the cluster"
+            );
+        }
+        Ok(())
+    }
+
     /// Fetches the status of a seed, with its map unless that has the digest `map_digest`.
     ///
     /// # Errors

@@ -140,7 +140,7 @@ settings! {
     /// are listed, all are up and none has a cluster, they create one; use the same list on all of them
     join: String = String::new(), "join", "MILLRACE_JOIN";
     /// File with a shared secret of at least 32 characters, with which a new node and its cluster authenticate each
-    /// other. Required with --join, except on loopback
+    /// other. Required with --join, except on loopback without access tokens or client certificates
     join_secret_file: PathBuf = PathBuf::new(), "join-secret-file", "MILLRACE_JOIN_SECRET_FILE";
     /// Number of replicas of each group, 3 or 5, in a cluster that the nodes in --join create. To change it later, use
     /// `millrace cluster set`
@@ -647,6 +647,12 @@ impl Settings {
             AuthChoice::Off => false,
             AuthChoice::Auto => self.root_token.is_some() || (self.exposed_address().is_some() && !self.insecure),
         }
+    }
+
+    /// Returns whether clients need an access token or a certificate.
+    #[must_use]
+    pub fn authenticates_clients(&self) -> bool {
+        self.requires_tokens() || !self.tls_client_ca.as_os_str().is_empty()
     }
 
     /// Returns whether `/metrics` is served without an access token.

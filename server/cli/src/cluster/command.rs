@@ -62,7 +62,7 @@ enum Command {
     /// rerun if interrupted.
     Init {
         /// Peer addresses of three or more nodes, as the other nodes reach them. Prefix each address with the join code
-        /// that the node prints, unless the node listens on loopback
+        /// that the node prints, if it prints one
         #[arg(required = true, num_args = 1.., value_name = "[CODE@]ADDRESS:PORT")]
         nodes: Vec<NodeAddress>,
         /// Number of replicas of each group

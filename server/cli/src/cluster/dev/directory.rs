@@ -3,6 +3,7 @@
 //! ```text
 //! DIR/dev-cluster.json    the numbers of the nodes, and their peer port
 //! DIR/control.sock        the supervisor's socket
+//! DIR/join-secret         the nodes' join secret
 //! DIR/node-N/             the data directory of node N
 //! DIR/node-N.log          its output
 //! DIR/node-N.FAULT        enables an injected fault while it exists
@@ -17,6 +18,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use peers::atomic_file::write_atomically;
+use peers::identity::random;
 use serde::{Deserialize, Serialize};
 
 /// An open cluster directory.
@@ -124,6 +126,17 @@ impl Directory {
         }
     }
 
+    /// Creates the join secret, unless it exists. Nodes that require access tokens cannot join without one.
+    pub(super) fn create_join_secret(&self) -> anyhow::Result<()> {
+        let file = self.path.join(JOIN_SECRET_FILE);
+        if !file.exists() {
+            let secret = format!("{:032x}\n", u128::from_le_bytes(random()?));
+            write_atomically(&self.path, JOIN_SECRET_FILE, &secret)
+                .with_context(|| format!("cannot write {}", file.display()))?;
+        }
+        Ok(())
+    }
+
     /// Records the layout.
     pub(super) fn set_layout(&self, layout: &Layout) -> anyhow::Result<()> {
         write_atomically(&self.path, LAYOUT_FILE, &serde_json::to_string(layout)?)
@@ -132,6 +145,8 @@ impl Directory {
 }
 
 const LAYOUT_FILE: &str = "dev-cluster.json";
+/// The name of the file with the join secret.
+pub(super) const JOIN_SECRET_FILE: &str = "join-secret";
 
 #[cfg(test)]
 mod tests {

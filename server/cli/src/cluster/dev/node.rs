@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use telemetry::log_tail;
 
 use super::control::{NodeDescription, NodeState};
-use super::directory::Layout;
+use super::directory::{JOIN_SECRET_FILE, Layout};
 
 /// The settings that all nodes share.
 pub(super) struct NodeSettings {
@@ -50,6 +50,7 @@ pub(super) struct Node {
     /// The address on which the node listens for them. It differs from `peer` behind a delay proxy.
     pub(super) peer_listen: SocketAddr,
     data: PathBuf,
+    join_secret_file: PathBuf,
     process: Option<Child>,
     is_paused: bool,
 }
@@ -65,6 +66,7 @@ impl Node {
             peer: (host(number), settings.layout.peer_port).into(),
             peer_listen: (peer_host, settings.layout.peer_port).into(),
             data: dir.join(format!("node-{number}")),
+            join_secret_file: dir.join(JOIN_SECRET_FILE),
             process: None,
             is_paused: false,
         }
@@ -105,6 +107,7 @@ impl Node {
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"MILLRACE_")) {
             command.env_remove(name);
         }
+        command.env("MILLRACE_JOIN_SECRET_FILE", &self.join_secret_file);
         // The defaults assume that a node has the machine to itself. Flags override these variables.
         command.env("MILLRACE_WORKERS", "2").env("MILLRACE_SEGMENT_BYTES", "32MiB");
         let rule = |fault: Fault| format!("{}:while={}", fault.rule, self.fault_switch(fault).display());

@@ -20,7 +20,7 @@ use tokio::time::sleep;
 
 use super::balancer::Balancer;
 use super::control::{self, Description, Reply, Request, Target};
-use super::directory::{Directory, Layout, NODES_MAX};
+use super::directory::{Directory, JOIN_SECRET_FILE, Layout, NODES_MAX};
 use super::node::{Fault, Node, NodeSettings, POLL_INTERVAL, host};
 use super::watchdog::Watchdog;
 use super::{StartOptions, delay};
@@ -97,6 +97,7 @@ impl Supervisor {
             nodes.push(node);
         }
         directory.set_layout(&settings.layout)?;
+        directory.create_join_secret()?;
         // The directory is locked, so any socket file is left over from an earlier run.
         let _ = std::fs::remove_file(directory.control_socket());
         let control = UnixListener::bind(directory.control_socket()).context("cannot create the control socket")?;
@@ -132,14 +133,9 @@ impl Supervisor {
 
     /// Creates the cluster from its initial members, as `millrace cluster init` does.
     async fn form_cluster(&mut self) -> anyhow::Result<()> {
-        let Layout { peer_port, .. } = self.settings.layout;
-        let initial_members =
-            self.settings.layout.initial_members().into_iter().map(|number| format!("{}:{peer_port}", host(number)));
-        let initial_members =
-            initial_members.map(|address| address.parse()).collect::<Result<Vec<NodeAddress>, _>>()?;
         let deadline = Instant::now() + START_TIME_MAX;
         // The nodes may not be listening yet.
-        while let Err(error) = init(&initial_members, 3, false).await {
+        while let Err(error) = init_cluster(&self.settings.layout, self.directory.path()).await {
             self.nodes.iter_mut().try_for_each(Node::check_alive)?;
             if Instant::now() >= deadline {
                 return Err(error.context("cannot create the cluster"));
@@ -269,6 +265,16 @@ impl Supervisor {
 
 fn find(nodes: &mut [Node], target: Target) -> anyhow::Result<&mut Node> {
     nodes.iter_mut().find(|node| node.number == target.node).ok_or_else(|| target.not_found())
+}
+
+/// Makes one attempt to create the cluster in `dir`.
+async fn init_cluster(layout: &Layout, dir: &Path) -> anyhow::Result<()> {
+    let (secret_file, mut addresses) = (dir.join(JOIN_SECRET_FILE), Vec::new());
+    for number in layout.initial_members() {
+        let address: NodeAddress = format!("{}:{}", host(number), layout.peer_port).parse()?;
+        addresses.push(address.with_secret_file(Some(secret_file.as_path())).await?);
+    }
+    init(&addresses, 3, false).await.map(drop)
 }
 
 /// Returns the layout of the existing cluster if the options agree with it, or else that of a new cluster.
