@@ -63,6 +63,9 @@ def test_a_new_node_adopts_the_groups_of_its_cluster_unless_its_setting_differs(
     new.environment["MILLRACE_GROUPS"] = "7"
     cluster.spawn_new(new)
     assert "--groups is 7, but the cluster has 6 groups" in cluster.refusal("add", new.peer)
+    result = cluster.command("init", *(node.peer for node in [*cluster.nodes, new]))
+    assert result.returncode == 2 and "--groups is 7, but the cluster has 6 groups" in result.stderr, result
+    assert len(cluster.status()["nodes"]) == 3
     new.kill()
 
     del new.environment["MILLRACE_GROUPS"]

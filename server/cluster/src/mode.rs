@@ -153,6 +153,7 @@ impl ClusterMode {
                     zone,
                     tier,
                     part: part.clone(),
+                    groups_setting: config.groups,
                     ..NodeStatus::new(me, key, directory.placement.groups_count)
                 };
                 let node =

@@ -288,6 +288,9 @@ pub struct NodeStatus {
     pub version: String,
     /// The number of data groups.
     pub groups_count: u32,
+    /// The value of `--groups` on a waiting node. Without one, the node adopts the number of its cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub groups_setting: Option<u32>,
     /// The node's availability zone, or empty if none is configured.
     #[serde(default)]
     pub zone: String,
@@ -418,6 +421,7 @@ impl NodeStatus {
             key,
             version: version::VERSION.to_owned(),
             groups_count,
+            groups_setting: None,
             zone: String::new(),
             cluster: None,
             map: None,

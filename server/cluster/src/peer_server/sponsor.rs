@@ -1,6 +1,7 @@
 //! A member's part in a join: it checks the new node, and requests a row for it from the controller.
 
 use anyhow::{anyhow, bail};
+use engine::driver::pluralize;
 use model::Failure;
 use node::service::Services;
 use peers::Peers;
@@ -83,6 +84,13 @@ async fn check_new_node(
     }
     if let Some(part) = &status.part {
         part.require_restore(peers.initial_cluster.restore.as_ref())?;
+    }
+    // The node would refuse the cluster itself, but only after it has received a row in the map.
+    if let Some(requested) = status.groups_setting.filter(|requested| *requested != own.groups_count) {
+        bail!(
+            "--groups is {requested}, but the cluster has {}. Start the node without --groups",
+            pluralize(own.groups_count.into(), "group")
+        );
     }
     require_feature_support([own, &status])?;
     require_same_tier([own, &status])?;
