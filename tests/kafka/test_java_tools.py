@@ -58,6 +58,9 @@ def test_the_transaction_tool_describes_producers_and_aborts(cluster, tool):
     partition = ["--topic", topic, "--partition", 0]
     described = tool("TransactionsCommand", "describe-producers", *partition)
     assert re.search(rf"^{producer.producer_id}\s+0\s+-1\s+0\s+\d+\s+1\s*$", described, re.M), described
+    # The search of the recovery guide must not list a transaction that its coordinator knows.
+    hanging = tool("TransactionsCommand", "find-hanging", "--topic", topic, "--max-transaction-timeout", 0)
+    assert "StartOffset" in hanging and topic not in hanging, hanging
     tool("TransactionsCommand", "abort", *partition, "--start-offset", 1)
     assert PartitionReader(cluster, topic).log() == [(0, b"plain"), (1, b"open"), (2, "abort")]
 

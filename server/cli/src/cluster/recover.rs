@@ -206,7 +206,7 @@ Acknowledged records that a survivor lacks are lost, and their sequence numbers 
 fencing tokens, trims, Kafka offsets and transaction markers. To find the group of a stream, run
 `millrace cluster status --stream BASIN/STREAM`.
 Kafka transactions may stay open and block read_committed consumers. Afterwards, find them with
-`kafka-transactions.sh find-hanging`, and abort them.
+`kafka-transactions.sh find-hanging --topic TOPIC --max-transaction-timeout 0`, and abort them.
 With a tier, a survivor that fell behind may also fail to read older records, whose chunks the lost nodes had merged.
 Only `millrace restore` finds those records, and only before this recovery or from an earlier copy of the bucket.
 ";
