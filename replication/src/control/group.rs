@@ -239,14 +239,6 @@ impl Recovery {
     }
 }
 
-/// Returns true if the members that `counts` accepts are a majority of each half of the configuration.
-pub(super) fn has_quorum(configuration: &Configuration, counts: impl Fn(&Member) -> bool) -> bool {
-    [Role::Incoming, Role::Outgoing].into_iter().all(|half| {
-        let voters = configuration.members.iter().filter(|member| member.role == Role::Voter || member.role == half);
-        2 * voters.clone().filter(|member| counts(member)).count() > voters.count()
-    })
-}
-
 /// Returns the stores that vote once the group has left any joint configuration.
 pub(super) fn future_voters(configuration: &Configuration) -> impl Iterator<Item = Store> + '_ {
     let voters = configuration.members.iter().filter(|member| matches!(member.role, Role::Voter | Role::Incoming));

@@ -9,7 +9,7 @@ use model::{GroupId, NodeId};
 
 use super::nodes::find;
 use super::state::State;
-use crate::control::group::{Assignment, Group, Reason, Recovery, has_quorum};
+use crate::control::group::{Assignment, Group, Reason, Recovery};
 use crate::control::message::{GroupRecovery, RecoveryMode, RecoveryPlan, Survivor};
 use crate::control::node::{Node, Removal};
 use crate::control::refusal::Refusal;
@@ -79,7 +79,7 @@ fn needs_order(state: &State, group: &Group, remains: &Remains<'_>, lost: &[Node
             && replica_on(member.store.node).is_none_or(|replica| replica.phase == ReplicaPhase::Complete)
     };
     let configuration = latest_configuration(group, remains);
-    if has_quorum(configuration, is_intact) {
+    if configuration.has_quorum_of(is_intact) {
         return Ok(false);
     }
     for member in &configuration.members {

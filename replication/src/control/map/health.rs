@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use model::{GroupId, NodeId};
 
 use super::ClusterMap;
-use crate::control::group::{Group, Move, future_voters, has_quorum};
+use crate::control::group::{Group, Move, future_voters};
 use crate::control::node::Node;
 use crate::membership::{Role, Store};
 
@@ -68,7 +68,7 @@ impl ClusterMap {
 
     /// Returns the groups whose available voters are too few to elect a leader.
     pub fn without_quorum(&self) -> impl Iterator<Item = &Group> {
-        self.groups().filter(|group| !has_quorum(group.configuration(), |member| self.is_available(member.store)))
+        self.groups().filter(|group| !group.configuration().has_quorum_of(|member| self.is_available(member.store)))
     }
 
     /// Returns the changes of members that are in progress.

@@ -10,12 +10,11 @@ use model::{GroupId, NodeId};
 use super::leader::{Step, next_step};
 use super::node::{TestGroup, TestNode};
 use super::{GIB, at, facts, first_map};
-use crate::control::group::has_quorum;
 use crate::control::{
     AgentAction, ClusterMap, ClusterRequest, ClusterResponse, Controller, ControllerStatus, Group, NodeFacts, Reason,
     Refusal, Removal, Setting,
 };
-use crate::membership::{Member, Role};
+use crate::membership::{Configuration, Member, Role};
 
 pub(super) struct World {
     pub(super) now_ms: u64,
@@ -321,3 +320,13 @@ const STEP_MS: u64 = 250;
 const QUIET_MS: u64 = 13_000;
 const SETTLE_MS_MAX: u64 = 1_800_000;
 const COPY_BYTES_PER_SEC: u64 = GIB;
+
+/// Returns true if the members that `counts` accepts are a majority of each half of the configuration.
+///
+/// This model must not share [`Configuration::has_quorum_of`] with the code that it checks.
+fn has_quorum(configuration: &Configuration, counts: impl Fn(&Member) -> bool) -> bool {
+    [Role::Incoming, Role::Outgoing].into_iter().all(|half| {
+        let voters = configuration.members.iter().filter(|member| member.role == Role::Voter || member.role == half);
+        2 * voters.clone().filter(|member| counts(member)).count() > voters.count()
+    })
+}
