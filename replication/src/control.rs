@@ -56,8 +56,6 @@ pub struct Now {
     pub wall_ms: u64,
 }
 
-/// The maximum number of data groups.
-pub const GROUPS_MAX: u32 = 4096;
 /// The maximum number of nodes with which a cluster starts.
 pub const INITIAL_MEMBERS_MAX: usize = 5;
 /// The maximum number of nodes, not counting removed ones. Further nodes cannot join.

@@ -9,12 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
+use model::placement::GROUPS_COUNT_MAX;
 use model::{GroupId, NodeId};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 pub use self::health::Outage;
 pub(super) use self::health::ZoneSizes;
-use super::GROUPS_MAX;
 use super::group::Group;
 use super::node::{InitialMember, Node, Removal};
 use super::part::Part;
@@ -52,7 +52,7 @@ impl ClusterMap {
     ///
     /// # Panics
     ///
-    /// If there is no initial member, or if there are more than [`GROUPS_MAX`] data groups.
+    /// If there is no initial member, or if there are more than [`GROUPS_COUNT_MAX`] data groups.
     #[must_use]
     pub fn initial(initial_members: &[InitialMember], groups_count: u32) -> Self {
         Self::initial_in_parts(initial_members, groups_count, 1)
@@ -67,7 +67,7 @@ impl ClusterMap {
     #[must_use]
     pub fn initial_in_parts(initial_members: &[InitialMember], groups_count: u32, parts_count: u32) -> Self {
         assert!(
-            !initial_members.is_empty() && groups_count <= GROUPS_MAX,
+            !initial_members.is_empty() && groups_count <= GROUPS_COUNT_MAX,
             "a cluster needs an initial member and few enough groups"
         );
         let mut map = Self::default();

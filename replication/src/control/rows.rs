@@ -5,6 +5,7 @@
 //! bytes, so a later version can add rows and append fields. Any other change needs a new format and feature level.
 
 use bytes::Bytes;
+use model::placement::GROUPS_COUNT_MAX;
 use model::{GroupId, NodeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -13,7 +14,7 @@ use super::group::{Assignment, Report};
 use super::node::{Node, Removal};
 use super::part::Part;
 use super::settings::Settings;
-use super::{GROUPS_MAX, GroupIdForm, INITIAL_MEMBERS_MAX};
+use super::{GroupIdForm, INITIAL_MEMBERS_MAX};
 
 /// The key and the value of a row. The engine prefixes the key with its own row kind.
 pub type Row = (Bytes, Bytes);
@@ -101,10 +102,10 @@ impl Record {
         let is_in_range = match &record {
             Self::Origin(Origin { initial_members, groups_count, later_parts }) => {
                 (1..=INITIAL_MEMBERS_MAX).contains(&initial_members.len())
-                    && *groups_count <= GROUPS_MAX
+                    && *groups_count <= GROUPS_COUNT_MAX
                     && later_parts.len() < Part::COUNT_MAX as usize
             }
-            Self::Assignment(group, _) | Self::Report(group, _) => group.0 <= GROUPS_MAX,
+            Self::Assignment(group, _) | Self::Report(group, _) => group.0 <= GROUPS_COUNT_MAX,
             Self::Settings(_) | Self::Node(_) | Self::Removed(..) => true,
         };
         if is_in_range && record.key().encode() == key { Ok(Some((version, record))) } else { Err(Undecodable) }

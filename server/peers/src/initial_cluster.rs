@@ -7,7 +7,8 @@
 use std::{fmt, io};
 
 use model::NodeId;
-use replication::control::{self, ClusterMap, GROUPS_MAX, INITIAL_MEMBERS_MAX, Part};
+use model::placement::GROUPS_COUNT_MAX;
+use replication::control::{self, ClusterMap, INITIAL_MEMBERS_MAX, Part};
 use serde::{Deserialize, Serialize};
 
 use super::identity::{Fingerprint, random};
@@ -111,7 +112,7 @@ impl InitialCluster {
         let parts_count = self.restore.as_ref().map_or(1, |restore| restore.parts_count);
         let is_valid = (1..=INITIAL_MEMBERS_MAX).contains(&initial_members.len())
             && (1..=Part::COUNT_MAX).contains(&parts_count)
-            && (1..=GROUPS_MAX).contains(&groups_count);
+            && (1..=GROUPS_COUNT_MAX).contains(&groups_count);
         is_valid.then(|| ClusterMap::initial_in_parts(&initial_members, groups_count, parts_count))
     }
 
@@ -204,7 +205,7 @@ pub(crate) mod tests {
     fn an_impossible_initial_cluster_has_no_map() {
         assert_eq!(initial_cluster(3).map(30).map(|map| (map.nodes().len(), map.groups_count())), Some((3, 30)));
         assert_eq!(
-            [initial_cluster(0).map(30), initial_cluster(3).map(0), initial_cluster(3).map(GROUPS_MAX + 1)],
+            [initial_cluster(0).map(30), initial_cluster(3).map(0), initial_cluster(3).map(GROUPS_COUNT_MAX + 1)],
             [None, None, None]
         );
     }
