@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use model::{Failure, GroupId, NamePrefix, StreamName};
 
 use super::Services;
-use super::listing::{ListingSource, PageRange, cursor_after};
+use super::listing::{ListingSource, PageRange, Rows, cursor_after};
 use crate::auth::Access;
 use crate::shard_client::AuthorizedClient;
 
@@ -32,7 +32,7 @@ impl Services {
         basin: &BasinInfo,
         range: PageRange<'_>,
     ) -> Result<StreamPage, Failure> {
-        let (rows, has_more) = self.list_rows(client, source, basin.id, range).await?;
+        let Rows { rows, has_more } = self.list_rows(client, source, basin.id, range).await?;
         let mut page = StreamPage { next: rows.last().filter(|_| has_more).map(cursor_after), ..StreamPage::default() };
         let mut claimed = self.resolve_claims(client, basin, &rows).await;
         for row in rows {

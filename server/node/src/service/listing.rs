@@ -28,8 +28,23 @@ pub(super) struct PageRange<'a> {
     pub(super) limit: usize,
 }
 
-/// Streams and claims in name order, and true if there are more.
-type Rows = (Vec<StreamInfo>, bool);
+/// The first rows of a listing.
+#[derive(Debug, Default)]
+pub(super) struct Rows {
+    /// Streams and claims in name order.
+    pub(super) rows: Vec<StreamInfo>,
+    /// True if further rows follow.
+    pub(super) has_more: bool,
+}
+
+impl Rows {
+    /// Sorts the rows, and keeps at most `limit`.
+    fn keep_first(&mut self, limit: usize) {
+        self.rows.sort_by(|a, b| a.name.cmp(&b.name));
+        self.has_more |= self.rows.len() > limit;
+        self.rows.truncate(limit);
+    }
+}
 
 impl Services {
     /// Returns a source that has every stream whose creation has been acknowledged.
@@ -51,11 +66,11 @@ impl Services {
                 let op = Op::ListStreams { basin_id, prefix, start_after, limit: range.limit };
                 let mut page = Rows::default();
                 for reply in join_all(self.router.shards().map(|shard| client.request_shard(shard, op.clone()))).await {
-                    let (rows, has_more) = rows_of(reply?);
-                    page.0.extend(rows);
-                    page.1 |= has_more;
+                    let Rows { rows, has_more } = rows_of(reply?);
+                    page.rows.extend(rows);
+                    page.has_more |= has_more;
                 }
-                keep_first(&mut page, range.limit);
+                page.keep_first(range.limit);
                 Ok(page)
             }
             ListingSource::Leaders => {
@@ -83,15 +98,15 @@ async fn merge_groups<F: Future<Output = Result<Rows, Failure>>>(
         for batch in cursors.chunks(CONCURRENT_GROUPS_MAX) {
             let parts = join_all(batch.iter().map(|(group, after)| list(*group, after.clone(), quota))).await;
             for ((group, _), part) in batch.iter().zip(parts) {
-                let (rows, has_more) = part?;
+                let Rows { rows, has_more } = part?;
                 unfinished.extend(rows.last().filter(|_| has_more).map(|last| (*group, cursor_after(last))));
-                page.0.extend(rows);
+                page.rows.extend(rows);
             }
-            keep_first(&mut page, range.limit);
+            page.keep_first(range.limit);
         }
-        let last = page.0.last().filter(|_| page.0.len() == range.limit).map(|last| last.name.as_str());
+        let last = page.rows.last().filter(|_| page.rows.len() == range.limit).map(|last| last.name.as_str());
         let is_beyond_page = |(_, after): &(GroupId, NamePrefix)| last.is_some_and(|last| last <= after.as_str());
-        page.1 |= unfinished.iter().any(is_beyond_page);
+        page.has_more |= unfinished.iter().any(is_beyond_page);
         cursors = unfinished.into_iter().filter(|cursor| !is_beyond_page(cursor)).collect();
         quota_min *= 2;
     }
@@ -103,18 +118,13 @@ pub(super) fn cursor_after(row: &StreamInfo) -> NamePrefix {
     NamePrefix::of_stream(row.name.as_str()).expect("a name is a prefix")
 }
 
-fn keep_first((rows, has_more): &mut Rows, limit: usize) {
-    rows.sort_by(|a, b| a.name.cmp(&b.name));
-    *has_more |= rows.len() > limit;
-    rows.truncate(limit);
-}
-
 fn rows_of(reply: Reply) -> Rows {
     if let Reply::GroupStreams(rows, has_more) = reply {
-        return (rows.into_iter().map(|(row, claimed_by)| StreamInfo { claimed_by, ..row }).collect(), has_more);
+        let rows = rows.into_iter().map(|(row, claimed_by)| StreamInfo { claimed_by, ..row }).collect();
+        return Rows { rows, has_more };
     }
     let Reply::Streams(rows, has_more) = reply else { unexpected_reply("a listing", &reply) };
-    (rows, has_more)
+    Rows { rows, has_more }
 }
 
 /// The rows that a group supplies beyond twice its share of a page, so that a second query is rare.
@@ -141,10 +151,11 @@ mod tests {
             let mut rest = all.filter(|row| row.name.as_str() > after.as_str());
             let rows: Vec<_> = rest.by_ref().take(limit).collect();
             sent_count.set(sent_count.get() + rows.len());
-            std::future::ready(Ok((rows, rest.next().is_some())))
+            std::future::ready(Ok(Rows { rows, has_more: rest.next().is_some() }))
         };
         let range = PageRange { prefix: &empty, start_after: &empty, limit };
-        let (rows, has_more) = merge_groups((0..200).map(GroupId), range, list_group).await.expect("no group fails");
+        let Rows { rows, has_more } =
+            merge_groups((0..200).map(GroupId), range, list_group).await.expect("no group fails");
         assert!(rows.iter().zip(0..).all(|(listed, number)| listed.name == row(number).name), "no name is skipped");
         (rows.len(), has_more, sent_count.get())
     }
