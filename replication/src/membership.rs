@@ -17,8 +17,8 @@ pub use state::{EntryId, MemberState};
 
 /// The ID of a replica within its group: the index of the entry that added the replica, so it is never reused.
 ///
-/// An initial member's replica was added by no entry. Its ID is that of its node with the top bit set, as in version
-/// 0.4.0.
+/// No entry adds the replica of an initial member. Its ID is therefore that of its node with the top bit set, as in
+/// version 0.4.0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct MemberId(pub u64);
 
@@ -62,7 +62,7 @@ pub struct Member {
 /// The members of a group, as of one entry of its log (Ongaro's dissertation, section 4.3).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Configuration {
-    /// The index of the entry that holds this configuration, or 0 for the configuration of the initial members.
+    /// The index of the entry that holds this configuration, or 0 for the initial configuration.
     pub index: u64,
     /// The [`Target::revision`] towards which the entry was a step.
     pub revision: u64,
@@ -108,7 +108,7 @@ impl MemberId {
         Self(node.0 | INITIAL_MEMBER_BIT)
     }
 
-    /// Returns the index of the entry that added the replica, or 0 for an initial member's.
+    /// Returns the index of the entry that added the replica, or 0 for an initial member.
     #[must_use]
     pub const fn added_at(self) -> u64 {
         if self.0 & INITIAL_MEMBER_BIT == 0 { self.0 } else { 0 }

@@ -48,7 +48,9 @@ def test_moves_copy_no_tiered_records_and_removals_delete_none(cluster, tmp_path
 @pytest.mark.parametrize(("cluster", "storage_class"), [("standard",) * 2, ("express",) * 2], indirect=["cluster"])
 def test_a_storage_class_follows_its_group_to_new_nodes(cluster, storage_class):
     initial_members = list(cluster.nodes)
-    acknowledged = Acknowledged(initial_members[0], {f"s{number}": {"storage_class": storage_class} for number in range(6)})
+    acknowledged = Acknowledged(
+        initial_members[0], {f"s{number}": {"storage_class": storage_class} for number in range(6)}
+    )
     acknowledged.append_to_all(initial_members[0])
     new = cluster.grow(6)
     with acknowledged.appending(new):

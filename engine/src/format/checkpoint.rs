@@ -14,7 +14,7 @@
 //!           1 ranges of dropped basins: count u32, (first u64, last u64)*
 //!           2 uploads: uploaded_through u64, tracked_from u64, count u32, (segment u64, last entry index u64)*,
 //!             count u32, segments with records u64*
-//!           3 member: created_at u64, length u32, member state; absent while the replica has an initial member's state
+//!           3 member: created_at u64, length u32, member state; absent while the replica has its initial state
 //! 21 tombstones (group u32, member ID u64)*; present only if a replica has been removed
 //! 9 rows    group u32, applied_index u64, count u32, streams
 //! 8 cold    last u64, (segment u64, rows u64)*: segments up to `last` are indexed in tables; live rows per segment
@@ -172,8 +172,8 @@ pub struct GroupRow {
     pub valid_from: Lsn,
     /// Present only in the checkpoint of a shard with a tier, and never from version 0.4.0.
     pub uploads: Option<UploadRow>,
-    /// Present only in a checkpoint and at the start of a snapshot, and not for an initial member's replica of a group
-    /// that has the initial members' configuration.
+    /// Present only in a checkpoint and at the start of a snapshot, and not for an initial member's replica while its
+    /// group has the initial configuration.
     pub member: Option<MemberRow>,
 }
 

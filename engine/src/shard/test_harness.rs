@@ -163,7 +163,7 @@ pub(crate) fn config() -> ShardConfig {
     ShardConfig::for_tests(Routes::for_single_node(Placement { groups_count: 2, shards_count: 1 }))
 }
 
-/// Returns the membership of a node in a cluster that the nodes 1 to `initial_members_count` have bootstrapped.
+/// Returns the membership of a node in a cluster whose initial members are the nodes 1 to `initial_members_count`.
 pub(crate) fn membership(node: u64, initial_members_count: u64) -> NodeMembership {
     NodeMembership::new(Store { node: NodeId(node), epoch: 0 }, (1..=initial_members_count).map(NodeId).collect())
 }

@@ -47,8 +47,8 @@ struct GroupRows {
 }
 
 impl ClusterMap {
-    /// Returns the map with which a cluster starts. All initial members must pass the same arguments, in the same
-    /// order.
+    /// Returns the map with which a cluster starts. All initial members must pass the same arguments, and list the
+    /// members in the same order.
     ///
     /// # Panics
     ///

@@ -15,8 +15,8 @@ use crate::tier_check::require_same_tier;
 
 /// Creates the cluster, or completes an interrupted attempt.
 ///
-/// `replication_factor` of the nodes found it, and the others join. One or two nodes start as a cluster of one. If a
-/// node has data, it is such a cluster already.
+/// `replication_factor` of the nodes become its initial members, and the others join. One or two nodes start as a
+/// cluster of one. If a node has data, it is such a cluster already.
 ///
 /// # Errors
 ///
@@ -61,8 +61,8 @@ pub async fn init(addresses: &[NodeAddress], replication_factor: u8, encrypt: bo
     Ok(Outcome::new(text, initial_cluster.cluster, &map))
 }
 
-/// Returns the initial state of the cluster that some of `nodes` have, or else a new one, once all initial members
-/// among them have recorded it. They do so in reverse order, so the first node is the last to stop waiting.
+/// Creates a cluster, unless some of `nodes` have one, and returns its ID and initial members. The initial members
+/// among `nodes` record the cluster in reverse order, so the first node is the last to stop waiting.
 ///
 /// # Errors
 ///

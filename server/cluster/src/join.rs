@@ -1,6 +1,6 @@
-//! `millrace serve --join`: a waiting node joins the cluster of its seeds, or bootstraps one with them.
+//! `millrace serve --join`: a waiting node joins the cluster of its seeds, or creates one with them.
 //!
-//! An emptied node looks like a new one, and must never bootstrap a second cluster. The first seed therefore needs
+//! An emptied node looks like a new one, and must never create a second cluster. The first seed therefore needs
 //! positive evidence: there are at least three seeds, every one of them responds and has no cluster, and no member of
 //! any cluster is looking for an earlier node at their addresses. Anything else is a reason to wait.
 
@@ -26,7 +26,7 @@ pub(crate) struct AutoJoin<'a> {
     own_address: &'a OwnAddress,
     replication_factor: u8,
     attempts_count: usize,
-    /// The time since which a new cluster could have been bootstrapped.
+    /// The time since which a new cluster could have been created.
     foundable_since: Option<Instant>,
 }
 
@@ -95,7 +95,7 @@ impl<'a> AutoJoin<'a> {
         Ok(file)
     }
 
-    /// Bootstraps a cluster, if this node is the first seed and has been able to for a while.
+    /// Creates a cluster, if this node is the first seed and has been able to for a while.
     async fn found(&mut self, node: &WaitingNode, responses: Vec<Response<'_>>) -> anyhow::Result<()> {
         let since = self.foundable_since.take().unwrap_or_else(Instant::now);
         let seeds = check_foundable(responses, self.replication_factor)?;

@@ -2,8 +2,8 @@
 //!
 //! Both sides must agree. A waiting node accepts a cluster from a caller with its join code. A member accepts a new
 //! node on the strength of a member's key, of the node's proof of the join secret, or of the member's own join code.
-//! That code lets `millrace cluster init` add the nodes beyond the initial members, and expires, because it is in the
-//! log.
+//! That code lets `millrace cluster init` add the nodes that are not initial members. It expires, because the node
+//! prints it to its log.
 
 use std::io;
 use std::net::SocketAddr;
@@ -54,7 +54,7 @@ impl JoinPolicy {
     }
 
     /// Adapts the policy to a member that advertises `address`. Its code stays valid only if it `is_alone`, or has just
-    /// bootstrapped its cluster.
+    /// created its cluster.
     pub(crate) fn start_serving(&mut self, address: &str, is_alone: bool, has_just_bootstrapped: bool) {
         self.is_always_open &= is_loopback(address);
         if has_just_bootstrapped {
@@ -120,7 +120,7 @@ impl JoinPolicy {
     }
 }
 
-/// The time for which a member's join code admits nodes, from the bootstrap or the first admission.
+/// The time for which a member's join code admits nodes, from the cluster's creation or the first admission.
 const CODE_LIFETIME: Duration = Duration::from_secs(600);
 
 #[cfg(test)]

@@ -4,10 +4,10 @@
 //! |---|---|---|---|
 //! | No | No, or always alone | Any | Standalone |
 //! | Yes | Yes | Any | A member, unless it was removed |
-//! | Yes | No | Yes | Bootstraps a cluster of one |
-//! | Yes | No | No | Waits until it has joined or bootstrapped a cluster |
+//! | Yes | No | Yes | Creates a cluster of one |
+//! | Yes | No | No | Waits until it has joined or created a cluster |
 //!
-//! The first part of a restore bootstraps a cluster of one, and each other part waits until it has joined (ADR 0073).
+//! The first part of a restore creates a cluster of one, and each other part waits until it has joined (ADR 0073).
 
 use std::net::SocketAddr;
 use std::path::Path;

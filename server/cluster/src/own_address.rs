@@ -40,7 +40,7 @@ impl OwnAddress {
         SocketAddr::new(source.unwrap_or(Ipv4Addr::LOCALHOST.into()), port).to_string()
     }
 
-    /// Returns the address of a member whose cluster has `recorded`. A single server that has bootstrapped its
+    /// Returns the address of a member whose cluster has `recorded`. A single server that has created its
     /// cluster and still `is_alone` derives its address at every start, because no other node relies on it.
     pub(crate) async fn of_member(&self, recorded: &str, is_alone: bool) -> String {
         if self.configured.is_some() || is_alone {

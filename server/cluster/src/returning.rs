@@ -3,7 +3,7 @@
 //! Kubernetes retains the volume of a pod that was scaled away, and gives it to the next pod with that name. A removed
 //! node with `--join` therefore clears its directory. It does so only when a running member shows the tombstone of a
 //! completed removal. The cached map is not enough: the seeds themselves may have been removed, and once all of them
-//! were empty they would bootstrap a second cluster.
+//! were empty they would create a second cluster.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The initial state of a cluster: its ID, and the nodes with which it started.
+//! The initial cluster: a cluster's ID, and the nodes with which it started.
 //!
 //! The initial cluster never changes, and is the same on all nodes. Every later change is in the cluster map. In
 //! version 0.4.0, this type was the whole membership. Its serialized form must stay as it was, because that version
@@ -73,7 +73,7 @@ pub struct Configurations {
 }
 
 impl InitialCluster {
-    /// Returns the initial state of a new cluster, with a random ID.
+    /// Returns a new cluster with these initial members and a random ID.
     ///
     /// # Errors
     ///
@@ -122,8 +122,8 @@ impl InitialCluster {
         self.origin.is_some_and(|origin| origin.is_alone) || self.nodes.iter().any(|node| node.is_learner)
     }
 
-    /// Returns the value for the handshake. The hash is FNV-1a over each initial member's ID and a zero byte, as in
-    /// 0.4.0.
+    /// Returns the value for the handshake. As in version 0.4.0, the hash is FNV-1a over each initial member's ID and a
+    /// zero byte.
     #[must_use]
     pub fn configurations(&self) -> Configurations {
         let bytes = self.ids().flat_map(|id| id.0.to_le_bytes().into_iter().chain([0]));

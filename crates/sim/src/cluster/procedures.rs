@@ -8,8 +8,7 @@ use super::{Actor, Cluster};
 use crate::violation::{ScenarioViolation, violation};
 
 impl Cluster {
-    /// Starts the nodes that are not initial members, unless the procedure does that, and schedules the operator's
-    /// work.
+    /// Starts the nodes that join later, unless the procedure does that, and schedules the operator's work.
     pub(super) fn start_operator(&mut self) {
         let procedure = self.scenario.procedure();
         if procedure != Some(Procedure::Grow) {

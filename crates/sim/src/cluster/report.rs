@@ -11,8 +11,7 @@ use super::Cluster;
 use super::node::{ClusterNode, zone_of};
 use super::trace::write_line;
 
-/// Displays a configuration as `index r revision [node ID # member ID, ..]`. An initial member's member ID is shown as
-/// 0.
+/// Displays a configuration as `index r revision [node ID # member ID, ..]`. Initial members show the member ID 0.
 pub(super) struct Members<'a>(pub(super) &'a Configuration);
 
 impl Display for Members<'_> {

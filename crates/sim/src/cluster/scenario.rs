@@ -70,7 +70,7 @@ impl Scenario {
         if let ScenarioKind::Operator(procedure) = self.kind { Some(procedure) } else { None }
     }
 
-    /// Returns true if the cluster has more nodes than can found it. It then gets more groups, and less load.
+    /// Returns true if the cluster has more nodes than can be initial members. It then gets more groups, and less load.
     pub(super) const fn is_large(&self) -> bool {
         self.nodes_count > INITIAL_MEMBERS_MAX
     }

@@ -20,8 +20,7 @@ pub struct Inspection {
     pub shards: Vec<ShardReport>,
 }
 
-/// Inspects the data directory `dir`. `initial_members` lists the initial members of its cluster, and is empty for a
-/// single server.
+/// Inspects the data directory `dir`. `initial_members` are those of its cluster. A single server has none.
 ///
 /// # Errors
 ///

@@ -56,8 +56,8 @@ pub(crate) struct Replayer {
 }
 
 impl Replayer {
-    /// Starts from a checkpoint, which lists the groups of the shard. Without one, an initial member has its initial
-    /// groups.
+    /// Starts from a checkpoint, which lists the groups of the shard. Without one, the shard of an initial member has
+    /// the groups that the routing tables assign to it.
     pub(crate) fn new(
         config: &ShardConfig,
         geometry: Geometry,

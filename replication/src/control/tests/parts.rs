@@ -9,7 +9,7 @@ use crate::control::{
 };
 use crate::membership::MemberState;
 
-/// A cluster with three groups in three parts, which node 1 has bootstrapped.
+/// A cluster with three groups in three parts, whose only initial member is node 1.
 struct Cluster {
     controller: Controller,
     map: ClusterMap,

@@ -95,8 +95,7 @@ impl Node {
             format!("--peer-advertise={}", self.peer),
             format!("--zone={}", self.zone()),
         ]);
-        // A node that is not in its own list never creates a cluster. The supervisor does that with the initial
-        // members.
+        // A node that is not in its own list never creates a cluster. The supervisor does that.
         let others = settings.layout.numbers().into_iter().filter(|number| *number != self.number);
         let others: Vec<_> = others.map(|number| format!("{}:{}", host(number), self.peer.port())).collect();
         if !others.is_empty() && !settings.layout.initial_members().contains(&self.number) {
