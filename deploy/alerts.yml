@@ -37,29 +37,26 @@ groups:
             retention, free space on the file system, or restart with a larger log-bytes-max. See
             docs/concepts/resource-limits.md.
 
-      # The numbered shards of a node share its log space. The shards of storage classes have names.
+      # The shards of a drive share its log space. The data directory counts as a drive.
       - alert: MillraceLogFilling
-        expr: >-
-          sum without (shard) (millrace_shard_log_bytes_used{job="millrace",shard=~"[0-9]+"})
-          / sum without (shard) (millrace_shard_log_bytes_max{job="millrace",shard=~"[0-9]+"}) > 0.8
+        expr: millrace_drive_log_bytes_used{job="millrace"} / millrace_drive_log_bytes_max{job="millrace"} > 0.8
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The log of {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
+          summary: "The log in {{ $labels.drive }} on {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
           description: >-
             Appends are rejected when the log is full. Trim or delete streams, shorten their retention, or plan a
             restart with a larger log-bytes-max.
 
       - alert: MillraceLogFullTomorrow
         expr: >-
-          sum without (shard) (predict_linear(millrace_shard_log_bytes_used{job="millrace",shard=~"[0-9]+"}[6h], 86400))
-          > sum without (shard) (millrace_shard_log_bytes_max{job="millrace",shard=~"[0-9]+"})
-          and sum without (shard) (millrace_shard_log_bytes_used{job="millrace",shard=~"[0-9]+"})
-          / sum without (shard) (millrace_shard_log_bytes_max{job="millrace",shard=~"[0-9]+"}) > 0.5
+          predict_linear(millrace_drive_log_bytes_used{job="millrace"}[6h], 86400)
+          > millrace_drive_log_bytes_max{job="millrace"}
+          and millrace_drive_log_bytes_used{job="millrace"} / millrace_drive_log_bytes_max{job="millrace"} > 0.5
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "The log of {{ $labels.instance }} will be full within a day"
+          summary: "The log in {{ $labels.drive }} on {{ $labels.instance }} will be full within a day"
           description: >-
             The log is more than half full, and will fill within 24 hours at the rate of the last 6 hours. Shorten the
             retention of streams, or plan a restart with a larger log-bytes-max.
@@ -67,8 +64,8 @@ groups:
       - alert: MillraceCompactionBehind
         expr: >-
           millrace_shard_compaction_backlog_bytes{job="millrace"} / millrace_shard_log_bytes_max{job="millrace"} > 0.1
-          and ignoring (shard) sum without (shard) (millrace_shard_log_bytes_used{job="millrace",shard=~"[0-9]+"})
-          / sum without (shard) (millrace_shard_log_bytes_max{job="millrace",shard=~"[0-9]+"}) > 0.9
+          and ignoring (drive) (millrace_shard_drive_info{job="millrace"} and ignoring (shard)
+          millrace_drive_log_bytes_used{job="millrace"} / millrace_drive_log_bytes_max{job="millrace"} > 0.9)
           and millrace_shard_compaction_reserve_bytes{job="millrace"} > 0
         for: 15m
         labels: {severity: warning}
@@ -205,6 +202,41 @@ groups:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors"
           description: >-
             Each connection uses one descriptor. Raise LimitNOFILE, or lower connections-max.
+
+  - name: millrace-drives
+    rules:
+      # The alerts about placement become critical if the replicas of the drive are not rebuilt.
+      - alert: MillraceDriveOffline
+        expr: millrace_drive_state{job="millrace",state!="online"} == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Drive {{ $labels.drive }} of {{ $labels.instance }} is offline ({{ $labels.state }})"
+          description: >-
+            The node serves without the drive, and the cluster rebuilds its replicas. `millrace cluster status` gives
+            the reason. See "Respond to a drive alert" in docs/guides/monitor.md.
+
+      - alert: MillraceDriveStalling
+        expr: avg_over_time(millrace_drive_stalled{job="millrace"}[10m]) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Drive {{ $labels.drive }} of {{ $labels.instance }} stalls repeatedly"
+          description: >-
+            Writes to the drive are pending for seconds at a time. Check the kernel log and the health of the drive.
+            See "Respond to a drive alert" in docs/guides/monitor.md.
+
+      - alert: MillraceDriveSlow
+        expr: >-
+          rate(millrace_drive_sync_seconds_total{job="millrace"}[5m])
+          / rate(millrace_drive_syncs_total{job="millrace"}[5m]) > 0.05
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Syncs of drive {{ $labels.drive }} of {{ $labels.instance }} take {{ $value | humanizeDuration }}"
+          description: >-
+            This is the mean over five minutes, including the writes of followers. See "Respond to a drive alert" in
+            docs/guides/monitor.md.
 
   - name: millrace-replication
     rules:
@@ -409,14 +441,13 @@ groups:
 
       - alert: MillraceTierBacklog
         expr: >-
-          sum without (shard) (millrace_shard_tier_pending_upload_bytes{job="millrace",shard=~"[0-9]+"})
-          / sum without (shard) (millrace_shard_log_bytes_max{job="millrace",shard=~"[0-9]+"}) > 0.5
+          millrace_drive_tier_pending_upload_bytes{job="millrace"} / millrace_drive_log_bytes_max{job="millrace"} > 0.5
           or millrace_shard_tier_pending_upload_bytes{job="millrace",shard!~"[0-9]+"}
           / millrace_shard_log_bytes_max{job="millrace"} > 0.5
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Pending uploads fill {{ $value | humanizePercentage }} of the log of {{ $labels.instance }}"
+          summary: "Pending uploads fill {{ $value | humanizePercentage }} of a log of {{ $labels.instance }}"
           description: >-
             Uploads are slower than appends. Appends are rejected when pending uploads fill the log. See
             docs/concepts/tiered-storage.md.

@@ -5,7 +5,7 @@
 `millrace_only` are then skipped, because they check guarantees beyond the S2 API.
 
 `--without-replicas` runs only the tests of that shared server, and makes it a cluster node that has no replica of any
-data.
+data. `--many-cores` runs those and the tests of the shared Kafka node, and gives both 64 workers and 64 shards.
 """
 
 import asyncio
@@ -27,15 +27,24 @@ from millrace_cluster import Cluster  # noqa: E402
 
 TEST_SECONDS_MAX = 90
 LOG_BYTES_SHOWN = 2500
+# The memory limit only sizes the buffers as on such a machine. The tests use little of it.
+MANY_CORES = ["--workers", "64", "--shards", "64", "--segment-bytes", "16MiB", "--memory-bytes-max", "128GiB"]
 
 
 def pytest_addoption(parser):
     parser.addoption("--full", action="store_true", help="also run the tests marked `full`, and run more rounds")
     parser.addoption("--without-replicas", action="store_true", help="test the API through a node without replicas")
+    parser.addoption("--many-cores", action="store_true", help="test the APIs with 64 workers and 64 shards")
     parser.addoption("--apache-kafka", action="store_true", help="run the Kafka applications on Apache Kafka")
     parser.addoption("--kubernetes-image", help="test this REPOSITORY:TAG on the cluster that KUBECONFIG names")
     parser.addoption("--seed", type=int, default=1, help="seed of the randomised tests")
     parser.addoption("--rounds", type=int, help="number of rounds of each randomised test; lifts the time limit")
+
+
+def uses_shared_single_server(item):
+    """Returns whether a test uses the fixture `target`, or the `node` of the Kafka tests."""
+    broker = item.callspec.params.get("broker") if hasattr(item, "callspec") else None
+    return "target" in item.fixturenames or "node" in item.fixturenames or broker == "node"
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -43,6 +52,8 @@ def pytest_collection_modifyitems(config, items):
     def is_selected(item):
         fits_any_node = "target" in item.fixturenames and not item.get_closest_marker("standalone")
         if config.getoption("without_replicas") and not fits_any_node:
+            return False
+        if config.getoption("many_cores") and not uses_shared_single_server(item):
             return False
         return config.getoption("full") or not item.get_closest_marker("full")
 
@@ -108,14 +119,20 @@ def rounds(pytestconfig):
 
 
 @pytest.fixture(scope="session")
-def target(pytestconfig, driver, tmp_path_factory):
+def shared_arguments(pytestconfig):
+    """Additional flags for the single servers that tests share."""
+    return MANY_CORES if pytestconfig.getoption("many_cores") else []
+
+
+@pytest.fixture(scope="session")
+def target(pytestconfig, driver, shared_arguments, tmp_path_factory):
     named = os.environ.get("S2_TARGET")
     if named:
         yield named.rstrip("/")
         return
     with tempfile.TemporaryDirectory(dir=tmp_path_factory.getbasetemp()) as folder:
         if not pytestconfig.getoption("without_replicas"):
-            with millrace_process.Millrace(pathlib.Path(folder) / "data", driver) as server:
+            with millrace_process.Millrace(pathlib.Path(folder) / "data", driver, shared_arguments) as server:
                 yield server.target
             return
         with Cluster(folder, driver, ["--segment-bytes", "16MiB", "--log-bytes-max", "2GiB"]) as cluster:

@@ -10,10 +10,10 @@
 //! Storage-class shards have a separate driver.
 //!
 //! Two failures exit the process immediately: a failed write or sync ([`EXIT_DEVICE`]), and a panic on a shard's thread
-//! ([`EXIT_PANIC`]).
+//! ([`EXIT_PANIC`]). The exception is a failed drive of a cluster node, which stops only its own shards.
 //!
-//! The modules are layered, from the bottom: clocks and disk I/O (`io`); queues (`mailbox`, `peers`) and shared
-//! directories (`basins`, `tokens`, `leaders`); the data directory (`datadir`) and background threads
+//! The modules are layered, from the bottom: clocks and disk I/O (`io`); queues (`mailbox`, `worker_port`, `peers`)
+//! and shared directories (`basins`, `tokens`, `leaders`); the data directory (`datadir`) and background threads
 //! (`housekeeper`); `event_loop`; the drivers (`inline`, `glommio`, `class`); the [`Node`].
 
 mod abort;
@@ -27,7 +27,9 @@ mod config;
 mod context;
 mod datadir;
 mod doorbell;
+mod drives;
 mod event_loop;
+mod failure_log;
 #[cfg(feature = "faults")]
 pub mod faults;
 mod glommio;
@@ -36,12 +38,15 @@ mod housekeeper;
 mod index_builder;
 mod inline;
 mod io;
+mod isolation;
 mod journal;
 mod leaders;
 mod listeners;
 mod mailbox;
 mod node;
 mod peers;
+mod shard_files;
+mod slot_pool;
 mod snapshot_events;
 mod start_error;
 mod startup_report;
@@ -49,6 +54,8 @@ mod startup_report;
 mod test_machine;
 mod tier;
 mod tokens;
+mod watchdog;
+mod worker_port;
 
 pub use abort::before_exit;
 pub use affinity::Affinity;
@@ -56,21 +63,28 @@ pub use basins::BasinDirectory;
 pub use clock::Clock;
 pub use cluster_directory::ClusterDirectory;
 pub use config::{Driver, NodeConfig, ShardLimits, Superblock};
+pub use drives::{Drive, DriveStatus, Drives};
 pub use inline::{HostedIdleAction, HostedShard, RunningShard};
 pub use journal::{ClassShardError, CommitCallback, CreateDir, CreateJournal, FileChange, Journal, JournalHandle};
 pub use leaders::Leaders;
-pub use mailbox::{REPLIES_PER_POLL_MAX, WorkerPort};
 pub use node::{Node, SelectedDriver, choose_driver};
 pub use snapshot_events::{SnapshotEvent, SnapshotEvents};
 pub use start_error::StartError;
 pub use startup_report::{DriverKind, MemoryBudget, NodeReport, pluralize};
 pub use tier::{TierHandle, TierRequest};
 pub use tokens::{Grant, TokenDirectory};
+pub use worker_port::WorkerPort;
 
+pub use crate::driver::datadir::attach::{METADATA_LOG_FACTOR, default_log_limit};
 pub use crate::driver::datadir::clear::clear_directory;
 pub use crate::driver::datadir::directory::{check_has_no_log, init_directory, set_groups_count};
 pub use crate::driver::datadir::inspect::{Inspection, inspect_directory};
+pub use crate::driver::datadir::layout::{DriveEntry, DriveId, Layout, ShardEntry, Target as DriveTarget};
 pub use crate::driver::datadir::lock::{DirectoryUser, directory_user, holds_directory_lock};
+pub use crate::driver::datadir::manage::{
+    DriveListing, DropShards, ListedState, OnMove, RecordedGroups, add_drives, added_drive_capacities, list_drives,
+    rebalance_drives, recorded_groups, remove_drive,
+};
 pub use crate::driver::datadir::restore::{RestoreClassError, restore_class, restore_directory};
 pub use crate::driver::datadir::restore_backup::{RestoreBackupError, restore_directory_from_backup};
 pub use crate::driver::io::probe::{DeviceProbe, DurabilityOp, file_system_warning, probe_device};

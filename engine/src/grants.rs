@@ -12,6 +12,8 @@
 //! is stored: after a restart, each shard holds the files that it has. See ADR 0067.
 //!
 //! The exception is the limit on streams, which N shards can exceed by N - 1.
+//!
+//! Log space is divided among the shards of each drive, so a full drive takes nothing from the others.
 
 use model::ShardId;
 use model::planted_bugs::planted;
@@ -36,10 +38,22 @@ pub struct ShardUsage {
     pub held_segments: u64,
 }
 
+/// The log space of one drive, and the shards that share it.
+#[derive(Debug, Clone)]
+pub struct DriveSpace {
+    /// The maximum number of segments on the drive.
+    pub segments_max: u64,
+    /// The shards on the drive.
+    pub shards: Vec<ShardId>,
+}
+
 /// The usage and the grants of all shards of a node.
 #[derive(Debug)]
 pub struct Ledger {
     limits: Resources,
+    drives: Vec<DriveSpace>,
+    /// The shards that have not been retired.
+    running: Vec<ShardId>,
     accounts: Vec<Account>,
 }
 
@@ -67,15 +81,34 @@ impl Ledger {
     /// Every shard starts with `segments_min`, even if the operator has lowered the limit below what the others hold.
     #[must_use]
     pub fn new(limits: Resources, segments_min: u64, files_counts: &[u64]) -> Self {
-        let counts = files_counts.iter().map(|count| segments_min.max(*count));
-        let holdings: Vec<_> = counts.map(|count| Holding { used: count, held: count }).collect();
-        let account = |count: u64| Account {
+        let shards = (0..=u16::MAX).map(ShardId).take(files_counts.len()).collect();
+        Self::for_drives(limits, segments_min, files_counts, vec![DriveSpace { segments_max: limits.segments, shards }])
+    }
+
+    /// Like [`Ledger::new`], but each of `drives` has its own limit on segments, instead of `limits.segments`.
+    #[must_use]
+    pub fn for_drives(limits: Resources, segments_min: u64, files_counts: &[u64], drives: Vec<DriveSpace>) -> Self {
+        let account = |_| Account {
             usage: ShardUsage::default(),
-            initial_segments_max: count.max(segments_min),
+            initial_segments_max: segments_min,
             grant: None,
             is_notified: false,
         };
-        Self { limits, accounts: divide(limits.segments, &holdings).into_iter().map(account).collect() }
+        let mut accounts: Vec<_> = files_counts.iter().map(account).collect();
+        for drive in &drives {
+            let counts = drive.shards.iter().map(|shard| segments_min.max(files_counts[usize::from(shard.0)]));
+            let holdings: Vec<_> = counts.map(|count| Holding { used: count, held: count }).collect();
+            for (shard, count) in drive.shards.iter().zip(divide(drive.segments_max, &holdings)) {
+                accounts[usize::from(shard.0)].initial_segments_max = count.max(segments_min);
+            }
+        }
+        let running = (0..=u16::MAX).map(ShardId).take(accounts.len()).collect();
+        Self { limits, drives, running, accounts }
+    }
+
+    /// Gives the streams and keyed rows of a shard whose drive is offline to the other shards.
+    pub fn retire(&mut self, shard: ShardId) {
+        self.running.retain(|other| *other != shard);
     }
 
     /// Returns the limit on segments that a shard has until its first grant.
@@ -105,9 +138,10 @@ impl Ledger {
     /// Returns the shards that must be notified to renew their grants. Each is returned once until it has done so.
     pub fn take_outdated(&mut self) -> Vec<ShardId> {
         let (grants, mut outdated) = (self.grants(), Vec::new());
-        for (shard, (account, grant)) in (0..).zip(self.accounts.iter_mut().zip(grants)) {
+        for &shard in &self.running {
+            let (account, grant) = (&mut self.accounts[usize::from(shard.0)], grants[usize::from(shard.0)]);
             if account.grant != Some(grant) && !std::mem::replace(&mut account.is_notified, true) {
-                outdated.push(ShardId(shard));
+                outdated.push(shard);
             }
         }
         outdated
@@ -115,28 +149,37 @@ impl Ledger {
 
     /// Returns the grant that each shard would get if it were the next to renew.
     fn grants(&self) -> Vec<Resources> {
-        let limits = Resources { streams: self.rounded_streams_limit(), ..self.limits };
-        let of = |amount: fn(Resources) -> u64, kept: fn(ShardUsage) -> u64| {
-            let holding = |account: &Account| {
+        let of = |shards: &[ShardId], limit: u64, amount: fn(Resources) -> u64, kept: fn(ShardUsage) -> u64| {
+            let holding = |shard: &ShardId| {
+                let account = &self.accounts[usize::from(shard.0)];
                 let initial = Resources { segments: account.initial_segments_max, ..Resources::default() };
                 let granted = amount(account.grant.unwrap_or(initial));
                 Holding { used: amount(account.usage.used), held: kept(account.usage).max(granted) }
             };
-            divide(amount(limits), &self.accounts.iter().map(holding).collect::<Vec<_>>())
+            divide(limit, &shards.iter().map(holding).collect::<Vec<_>>())
         };
-        let segments = of(|all| all.segments, |usage| usage.held_segments);
-        let streams = of(|all| all.streams, |usage| usage.used.streams);
-        let rows = of(|all| all.keyed_rows_bytes, |usage| usage.used.keyed_rows_bytes);
-        (0..self.accounts.len())
-            .map(|at| Resources { segments: segments[at], streams: streams[at], keyed_rows_bytes: rows[at] })
-            .collect()
+        let mut grants = vec![Resources::default(); self.accounts.len()];
+        for drive in &self.drives {
+            let segments = of(&drive.shards, drive.segments_max, |all| all.segments, |usage| usage.held_segments);
+            for (shard, segments) in drive.shards.iter().zip(segments) {
+                grants[usize::from(shard.0)].segments = segments;
+            }
+        }
+        let (shards, rows_bytes_max) = (&self.running[..], self.limits.keyed_rows_bytes);
+        let streams = of(shards, self.rounded_streams_limit(), |all| all.streams, |usage| usage.used.streams);
+        let rows = of(shards, rows_bytes_max, |all| all.keyed_rows_bytes, |usage| usage.used.keyed_rows_bytes);
+        for (at, shard) in shards.iter().enumerate() {
+            let grant = &mut grants[usize::from(shard.0)];
+            (grant.streams, grant.keyed_rows_bytes) = (streams[at], rows[at]);
+        }
+        grants
     }
 
     /// Returns the limit on streams, raised until the free ones divide evenly. A client cannot choose the shard of a
     /// stream, so each shard must be able to take the last one.
     fn rounded_streams_limit(&self) -> u64 {
-        let used: u64 = self.accounts.iter().map(|account| account.usage.used.streams).sum();
-        let (free, shards_count) = (self.limits.streams.saturating_sub(used), self.accounts.len() as u64);
+        let used: u64 = self.running.iter().map(|shard| self.accounts[usize::from(shard.0)].usage.used.streams).sum();
+        let (free, shards_count) = (self.limits.streams.saturating_sub(used), self.running.len().max(1) as u64);
         self.limits.streams.saturating_add((shards_count - free % shards_count) % shards_count)
     }
 }
@@ -210,6 +253,21 @@ mod tests {
         assert_eq!(ledger.take_outdated(), [first]);
         let grant = ledger.renew(first, usage(24, 24)).expect("the grant has changed");
         assert_eq!((grant.segments, grant.keyed_rows_bytes, ledger.take_outdated()), (60, 600, vec![]));
+    }
+
+    #[test]
+    fn a_full_drive_takes_no_segments_from_another_and_a_retired_shard_gives_up_its_rows() {
+        let drive = |segments_max, shards: &[u16]| DriveSpace {
+            segments_max,
+            shards: shards.iter().copied().map(ShardId).collect(),
+        };
+        let mut ledger = Ledger::for_drives(LIMITS, 4, &[0, 40, 0], vec![drive(60, &[0, 2]), drive(40, &[1])]);
+        ledger.register(ShardId(1), usage(40, 40));
+        let grants =
+            |ledger: &Ledger| ledger.grants().iter().map(|it| (it.segments, it.keyed_rows_bytes)).collect::<Vec<_>>();
+        assert_eq!(grants(&ledger), [(30, 200), (40, 600), (30, 200)]);
+        ledger.retire(ShardId(1));
+        assert_eq!(grants(&ledger), [(30, 500), (40, 0), (30, 500)]);
     }
 
     #[test]

@@ -81,6 +81,7 @@ use crate::shard::replica_changes::ReplicaChanges;
 pub use crate::shard::stats::{GroupsStatus, ShardStats};
 pub use crate::shard::step_budget::{LongestSteps, StepKind};
 use crate::shard::tier::Tier;
+pub use crate::shard::tier::write_through::write_through_bytes_max;
 
 /// A single-threaded engine with one log. See the [module documentation](self).
 #[derive(Debug)]

@@ -34,18 +34,20 @@ use serde::{Deserialize, Serialize};
 
 pub use self::agent::{Agent, AgentAction};
 pub use self::controller::{Controller, Handled};
-pub use self::group::{Assignment, Group, Move, MovePhase, Reason, Recovery, Report};
+pub use self::group::{Assignment, Group, LostMember, Move, MovePhase, Reason, Recovery, Report};
 pub use self::map::{ClusterMap, Outage};
 pub use self::message::{
-    ClusterRequest, ClusterResponse, ControllerStatus, GroupLoad, GroupRecovery, Heartbeat, Install, NodeUsage,
-    QueuedMove, RecoveryMode, RecoveryPlan, Survivor,
+    ClusterRequest, ClusterResponse, ControllerStatus, DriveReport, GroupLoad, GroupRecovery, Heartbeat, Install,
+    NodeUsage, QueuedMove, RecoveryMode, RecoveryPlan, Survivor,
 };
 pub use self::node::{InitialMember, Lifecycle, Node, NodeFacts, Removal, next_epoch};
 pub use self::part::{InvalidPart, Part};
 pub use self::refusal::{ByteSize, Refusal};
 pub use self::rows::{Row, Undecodable};
 pub use self::settings::{Setting, Settings};
-pub use self::shard::{LoadSample, ReplicaCommand, ReplicaPhase, ReplicaState, ReplicaStatus, ShardReplicas};
+pub use self::shard::{
+    DriveState, LoadSample, ReplicaCommand, ReplicaPhase, ReplicaState, ReplicaStatus, ShardDrive, ShardReplicas,
+};
 
 /// The current time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -27,11 +27,14 @@ pub struct MemberId(pub u64);
 /// A node that finds its directory corrupt or stale moves to a higher epoch. Its replicas of earlier epochs may have
 /// forgotten votes and entries, so they stay silent until their groups have replaced them. Kafka identifies a voter
 /// by node and directory for the same reason (KIP-853).
+///
+/// A node that may have lost a drive also moves to a higher epoch, but the replicas that it still has stay valid. See
+/// [`NodeFacts`](crate::control::NodeFacts) and ADR 0075.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Store {
     /// The node.
     pub node: NodeId,
-    /// 0 until the node first loses state.
+    /// 0 until the node first loses state or uses drives.
     pub epoch: u64,
 }
 
@@ -85,6 +88,14 @@ pub struct Target {
 
 /// The maximum number of members of a group. At the bound, the leader adds no further learner.
 pub const MEMBERS_MAX: usize = 1024;
+
+impl Store {
+    /// Returns whether `other` is on the same node, in this epoch or a later one.
+    #[must_use]
+    pub fn covers(self, other: Self) -> bool {
+        self.node == other.node && self.epoch <= other.epoch
+    }
+}
 
 impl Role {
     /// Returns whether the member votes in the old half of a joint configuration, or in one that is not joint.

@@ -98,6 +98,23 @@ pub enum MessageKind {
 pub struct MalformedMessage;
 
 impl MessageKind {
+    /// Returns true if a transport should send the message ahead of queued entries. A leader's messages stay in order,
+    /// because it takes a reordering for a loss, and sends the entries again.
+    #[must_use]
+    pub const fn is_urgent(self) -> bool {
+        match self {
+            Self::AppendEntriesResponse
+            | Self::HeartbeatResponse
+            | Self::RequestVote
+            | Self::RequestVoteResponse
+            | Self::PreVote
+            | Self::PreVoteResponse
+            | Self::RequestTerm
+            | Self::RequestTermResponse => true,
+            Self::AppendEntries | Self::Heartbeat | Self::SnapshotNeeded | Self::TimeoutNow => false,
+        }
+    }
+
     const ALL: [(Self, MessageType); 12] = [
         (Self::AppendEntries, MessageType::MsgAppend),
         (Self::AppendEntriesResponse, MessageType::MsgAppendResponse),

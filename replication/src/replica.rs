@@ -212,7 +212,8 @@ impl Replica {
     /// Returns whether this replica may have lost votes or entries. It then ignores all events and has no outputs.
     #[must_use]
     pub fn is_silent(&self) -> bool {
-        planted!(self.has_detected_lost_state || self.state.store != self.config.store, CorruptReplicaVotes => false)
+        let is_intact = self.config.store.covers(self.state.store);
+        planted!(self.has_detected_lost_state || !is_intact, CorruptReplicaVotes => false)
     }
 
     /// Returns whether this replica may become the leader: it is a voter, and has all that it has ever acknowledged.

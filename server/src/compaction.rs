@@ -1,13 +1,15 @@
 //! The tasks that run key compaction on this node (ADR 0063).
 //!
-//! Each shard has two tasks. One runs any pass, and the other only short ones, so that a long pass does not delay the
-//! small streams. The long passes of all shards share the memory for two key maps of the largest size.
+//! Each shard has two tasks on its worker. One runs any pass, and the other only short ones, so that a long pass does
+//! not delay the small streams. The long passes of all shards share the memory for their key maps. The tasks do not
+//! wake a shard that leads no compacted stream.
 //!
 //! All decisions are in [`Compactor`] and the shards. A task carries requests between them, lets a low-priority thread
 //! process the replies, and pauses while append latency suffers (ADR 0041).
 
+use std::pin::pin;
 use std::rc::Rc;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use engine::compaction::{BUFFER_BYTES, Compactor, PassError, PassReport, Progress};
@@ -22,34 +24,56 @@ use tier::low_priority::lower_thread_priority;
 use tokio::sync::{Semaphore, oneshot};
 
 /// Returns the memory that compaction may use while all of its tasks run a pass, in bytes.
-pub(crate) fn bytes_max(settings: &Settings, shards_count: u64) -> u64 {
-    let maps_bytes = settings.compaction_map_bytes_max.0.saturating_mul(shards_count.min(FULL_MAPS_MAX as u64));
-    maps_bytes.saturating_add(shards_count * (FILTERS.len() * BUFFER_BYTES) as u64)
+pub(crate) fn bytes_max(settings: &Settings, shards_count: u16) -> u64 {
+    let classes_count = (settings.storage_classes().len() - 1) * usize::from(settings.class_shards);
+    let all_count = usize::from(shards_count) + classes_count;
+    let maps_count = full_maps_max(shards_count).min(all_count);
+    let maps_bytes = settings.compaction_map_bytes_max.0.saturating_mul(maps_count as u64);
+    maps_bytes.saturating_add((all_count * FILTERS.len() * BUFFER_BYTES) as u64)
 }
 
-/// Starts the tasks that compact the streams in the groups that this node leads.
-pub(crate) fn start(worker: &Rc<Worker>, map_bytes_max: usize) {
+/// The memory for the key maps of a node's long passes. Clones share it.
+#[derive(Clone)]
+pub(crate) struct MapMemory {
+    /// The size of the largest map.
+    map_bytes_max: usize,
+    permits: Arc<Semaphore>,
+}
+
+impl MapMemory {
+    /// Creates the memory of a node with `shards_count` regular shards.
+    pub(crate) fn new(settings: &Settings, shards_count: u16) -> Self {
+        let map_bytes_max = settings.compaction_map_bytes_max.as_usize();
+        let permits = Semaphore::new(permits_for(map_bytes_max) as usize * full_maps_max(shards_count));
+        Self { map_bytes_max, permits: Arc::new(permits) }
+    }
+}
+
+/// Starts the tasks for the shards of worker number `index`. They compact the streams in the groups that this node
+/// leads.
+pub(crate) fn start(worker: &Rc<Worker>, index: u16, workers_count: u16, map_memory: &MapMemory) {
     let router = &worker.services.router;
-    let tasks_count = router.shards().count();
-    let shards: Vec<ShardId> = router.shards().chain(router.classes().iter().map(|(_, shard)| *shard)).collect();
-    let map_memory = Rc::new(Semaphore::new(permits_for(map_bytes_max) as usize * FULL_MAPS_MAX));
-    for (first, filter) in (0..tasks_count).flat_map(|first| FILTERS.map(|filter| (first, filter))) {
-        // Class shards share the tasks of the other shards, so that they need no memory of their own.
-        let shards: Vec<ShardId> = shards.iter().copied().skip(first).step_by(tasks_count).collect();
-        let (worker, map_memory) = (Rc::clone(worker), Rc::clone(&map_memory));
-        spawn_essential("key compaction", async move {
-            let hash_key: [u8; 16] = generate(&SystemRandom::new()).expect("the system provides random bytes").expose();
-            loop {
-                tokio::time::sleep(ROUND_PAUSE).await;
-                for shard in &shards {
-                    let compactor = Compactor::new(hash_key, map_bytes_max, filter);
-                    if run_round(&worker.services, *shard, compactor, &map_memory).await.is_none() {
-                        tracing::error!(shard = shard.0, "a compaction thread failed to start or panicked; will retry");
-                        tokio::time::sleep(FAILURE_PAUSE).await;
-                    }
-                }
-            }
-        });
+    let shards = router.shards().chain(router.classes().iter().map(|(_, shard)| *shard));
+    for shard in shards.filter(|shard| shard.0 % workers_count == index) {
+        for filter in FILTERS {
+            spawn_essential("key compaction", run_rounds(Rc::clone(worker), shard, filter, map_memory.clone()));
+        }
+    }
+}
+
+/// Never returns.
+async fn run_rounds(worker: Rc<Worker>, shard: ShardId, filter: PassFilter, map_memory: MapMemory) {
+    let hash_key: [u8; 16] = generate(&SystemRandom::new()).expect("the system provides random bytes").expose();
+    loop {
+        tokio::time::sleep(ROUND_PAUSE).await;
+        while worker.health.shard(shard).compacted_groups_count == 0 {
+            worker.connections.next_tick().await;
+        }
+        let compactor = Compactor::new(hash_key, map_memory.map_bytes_max, filter);
+        if run_round(&worker.services, shard, compactor, &map_memory.permits).await.is_none() {
+            tracing::error!(shard = shard.0, "a compaction thread failed to start or panicked; will retry");
+            tokio::time::sleep(FAILURE_PAUSE).await;
+        }
     }
 }
 
@@ -63,7 +87,15 @@ async fn run_round(
     let (client, mut thread, mut map_permit) = (&services.shard_client, None, None);
     let mut has_checked_level = false;
     loop {
-        let reply = client.send_local_when_ready(None, shard, compactor.request()).await.await;
+        let request = compactor.request();
+        let mut reply = pin!(async move { client.send_local_when_ready(None, shard, request).await.await });
+        let Ok(reply) = tokio::time::timeout(STALL_TIME_MAX, &mut reply).await else {
+            tracing::warn!(shard = shard.0, "the shard does not respond to key compaction; will retry");
+            // The other shards need the memory. This task waits, so that requests do not accumulate in the shard.
+            drop((compactor, map_permit));
+            drop(reply.await);
+            return Some(());
+        };
         let progress;
         if compactor.plan().is_some() {
             (compactor, progress) =
@@ -84,12 +116,18 @@ async fn run_round(
         }
         compactor.take_report().iter().for_each(log_report);
         match progress {
-            Progress::Continue if client.is_throttled() => tokio::time::sleep(THROTTLED_PAUSE).await,
+            Progress::Continue if client.is_throttled(shard) => tokio::time::sleep(THROTTLED_PAUSE).await,
             Progress::Continue => {}
             Progress::RetryAfterMs(delay_ms) => tokio::time::sleep(Duration::from_millis(delay_ms.into())).await,
             Progress::Done => return Some(()),
         }
     }
+}
+
+/// Returns the number of key maps of the largest size that a node may have. With fewer than two, one stream with many
+/// dirty records would stop the long passes of all shards.
+fn full_maps_max(shards_count: u16) -> usize {
+    usize::from(shards_count / SHARDS_PER_FULL_MAP).max(2)
 }
 
 /// Converts the size of a key map to permits of the semaphore, which are KiB.
@@ -141,8 +179,9 @@ impl CompactionThread {
 
 /// The smallest part of a base except the last, in metered bytes. Each part costs the memory of a stream.
 const PART_BYTES_MIN: u64 = 4 << 20;
-/// With fewer, one stream with many dirty records would stop the long passes of all shards.
-const FULL_MAPS_MAX: usize = 2;
+const SHARDS_PER_FULL_MAP: u16 = 4;
+/// The time without a reply after which a round ends. A stalled disk or bucket causes that.
+const STALL_TIME_MAX: Duration = Duration::from_secs(60);
 const FILTERS: [PassFilter; 2] = [PassFilter::All, PassFilter::Short];
 /// The pause between two searches for streams that are due.
 const ROUND_PAUSE: Duration = Duration::from_secs(1);

@@ -35,6 +35,11 @@ enum Command {
     Client(Box<commands::ClientCommand>),
     /// Shut a running server down gracefully, and wait until it has exited
     Drain(drain::DrainArgs),
+    /// Add, list and remove the drives of a node
+    ///
+    /// Accepts every setting of `millrace serve` as a flag, a variable or a key in the settings file. Run it as the
+    /// server's user. Except for `list`, the server must be stopped.
+    Drive(cli::drive::DriveArgs),
     /// Check that a server is live, ready or caught up
     ///
     /// The exit status is 0 if the check passes, and 1 if it fails. The check needs no access token. It works with and
@@ -93,6 +98,7 @@ fn main() -> ExitCode {
         },
         Command::Client(command) => command.run(),
         Command::Drain(args) => drain::drain(&args),
+        Command::Drive(args) => cli::drive::drive(&args),
         Command::Health(args) => cli::health::health(&args),
         Command::Inspect(args) => inspect::inspect(&args),
         Command::Backup(args) => cli::backup::backup(&args),

@@ -43,7 +43,7 @@ use tokio::sync::watch;
 use tracing_subscriber::EnvFilter;
 
 use crate::admin::state::AdminState;
-use crate::compaction;
+use crate::compaction::{self, MapMemory};
 use crate::worker::reload::Reloader;
 use crate::worker::signals::Signals;
 use crate::worker::startup::listener::StartupListener;
@@ -103,7 +103,7 @@ fn run(loaded: &LoadedSettings) -> Result<ExitCode, ExitCode> {
     let startup = start_startup_listener(&listeners, tls.as_ref(), settings).map_err(exit(EXIT_SYSTEM))?;
     let settings = &with_peer_address(settings, &startup).map_err(bad_settings)?;
     let mut config = NodeConfig { accept_data_loss: loaded.accept_data_loss, ..node_config(settings) };
-    config.shards_default = loaded.shards_count;
+    config.shards_default = settings.data_shards_count(loaded.shards_count);
     let tier_health = Arc::new(TierHealth::default());
     let tier = Tier::open(settings, &tier_health).map_err(bad_settings)?;
     let mut certificates = CertificateWatcher::default();
@@ -115,6 +115,7 @@ fn run(loaded: &LoadedSettings) -> Result<ExitCode, ExitCode> {
     let listen_name = loaded.settings.peer_listen.name();
     let mode = ClusterMode::resolve(settings, listen_name, &mut config, tier_health.bucket_identity().as_deref())
         .map_err(exit(EXIT_SYSTEM))?;
+    config.has_other_nodes = !mode.is_alone();
     startup.set_stage("opening the data directory and the tier");
     if let Some(tier) = tier {
         let claim = cluster::tier_claim(&config).map_err(exit(EXIT_SYSTEM))?;
@@ -433,6 +434,7 @@ fn node_config(settings: &Settings) -> NodeConfig {
     let shards = (settings.shards > 0).then_some(settings.shards);
     let mut config = sizing::engine_config(settings);
     config.driver = sizing::requested_driver(settings);
+    config.replace_blank_drives = settings.replace_blank_drives;
     config.shards = shards;
     config.groups = (settings.groups > 0).then_some(settings.groups);
     config.pin_threads = settings.pin_threads;
@@ -458,7 +460,7 @@ const fn start_error_status(error: &StartError) -> u8 {
     match error {
         StartError::Settings(_) | StartError::Driver(_) => EXIT_SETTINGS,
         StartError::InUse { .. } => EXIT_IN_USE,
-        StartError::Directory { .. } | StartError::Io { .. } => EXIT_SYSTEM,
+        StartError::Directory { .. } | StartError::Drive { .. } | StartError::Io { .. } => EXIT_SYSTEM,
         StartError::Recovery { .. }
         | StartError::Unreadable { .. }
         | StartError::UnsupportedVersion { .. }
@@ -480,6 +482,7 @@ fn start_error_message(error: &StartError) -> String {
         StartError::Settings(_)
         | StartError::Driver(_)
         | StartError::Directory { .. }
+        | StartError::Drive { .. }
         | StartError::UnsupportedVersion { .. }
         | StartError::Corrupt { .. }
         | StartError::Io { .. }
@@ -533,6 +536,7 @@ fn start_workers(
     ));
     let limits =
         rate_limit::SharedLimits::new([&settings.token_limits, &settings.basin_limits, &settings.stream_limits]);
+    let map_memory = MapMemory::new(settings, node.report().placement.shards_count);
     let mut contexts = contexts.into_iter();
     let mut kafka_listeners = kafka_listeners.into_iter().flatten();
     let mut workers = Vec::new();
@@ -549,6 +553,7 @@ fn start_workers(
             initial_feature_level: shared.initial_feature_level,
             ready,
             limits: limits.clone(),
+            map_memory: map_memory.clone(),
             metrics: Arc::clone(metrics),
             totals: shared.aggregator.totals(),
             usage_client: shared.aggregator.client(),
@@ -612,7 +617,7 @@ fn print_banner(
         "total memory: up to {} MiB, plus up to 48 KiB per connection",
         sizing::total_bytes(settings, node.report().placement.shards_count, node.report().memory) >> 20
     );
-    let compaction_bytes = compaction::bytes_max(settings, node.report().placement.shards_count.into());
+    let compaction_bytes = compaction::bytes_max(settings, node.report().placement.shards_count);
     outln!("key compaction: up to {} MiB more during passes", compaction_bytes.div_ceil(1 << 20));
     outln!("{}", fitted.description);
     if let Some(address) = shared.kafka_address {

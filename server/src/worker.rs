@@ -50,7 +50,7 @@ use tokio::sync::watch;
 
 use self::listen::{ClientListener, PortApi};
 use crate::admin::state::AdminState;
-use crate::compaction;
+use crate::compaction::{self, MapMemory};
 use crate::worker::startup::ready::StartupBarrier;
 
 /// The inputs from which a worker is built. Moved to the worker's thread.
@@ -77,6 +77,8 @@ pub(crate) struct WorkerConfig {
     pub(crate) ready: StartupBarrier,
     /// The rate limiter state that all workers share, if limits are configured.
     pub(crate) limits: Option<Arc<rate_limit::SharedLimits>>,
+    /// The memory for key compaction that all workers share.
+    pub(crate) map_memory: MapMemory,
     /// The worker's metrics.
     pub(crate) metrics: Arc<WorkerMetrics>,
     /// Destination of the worker's usage counts.
@@ -120,6 +122,7 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
         initial_feature_level,
         ready,
         limits,
+        map_memory,
         metrics,
         totals,
         usage_client,
@@ -132,8 +135,9 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
         let running = shard.start().map_err(|error| std::io::Error::other(error.to_string()))?;
         spawn_essential("shard", shard_task::run(running));
     }
+    let index = port.worker();
     if let Some(affinity) = affinity {
-        affinity.pin(port.worker().into());
+        affinity.pin(index.into());
     }
     let listener = TcpListener::from_std(listener)?;
     let peer_connections = cluster.as_ref().map(|context| PeerConnectionPool::new(context.peers.clone()));
@@ -210,13 +214,14 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
     if !should_serve {
         return Ok(());
     }
+    compaction::start(&worker, index, settings.workers, &map_memory);
+    kafka::tasks::start_for_worker(&worker, index, settings.workers);
     if is_first {
         if let Some(notice) = clock::pre_epoch_warning(SystemTime::now()) {
             tracing::warn!("{notice}");
         }
         let (shard_client, router) = (worker.services.shard_client.clone(), worker.services.router.clone());
         spawn_essential("storage usage recorder", storage::record_hourly(shard_client, router, storage_totals));
-        compaction::start(&worker, settings.compaction_map_bytes_max.as_usize());
         kafka::tasks::start_for_node(&worker);
         let worker = Rc::clone(&worker);
         if !worker.services.shard_client.classes().is_empty() {
@@ -310,7 +315,11 @@ async fn report_grpc_health(worker: Rc<Worker>, tonic_services: Rc<TonicServices
             tonic_services.set_serving(is_serving).await;
             was_serving = is_serving;
         }
-        tokio::time::sleep(GRPC_HEALTH_INTERVAL).await;
+        if is_serving {
+            worker.connections.next_tick().await;
+        } else {
+            tokio::time::sleep(GRPC_HEALTH_INTERVAL).await;
+        }
     }
 }
 
@@ -333,7 +342,7 @@ fn watch_tokens(worker: &Rc<Worker>) {
 
 /// Time for connections to finish after the listener closes. The remaining ones are then dropped.
 const CLOSE_TIME_MAX: Duration = Duration::from_millis(1500);
-/// Time between updates of the gRPC health status.
+/// Time between updates of the gRPC health status while the node is not ready. Otherwise it is a second.
 const GRPC_HEALTH_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between scans for sessions whose clients have stopped reading, in seconds.
 const SESSION_SCAN_INTERVAL_SECS: u32 = 5;

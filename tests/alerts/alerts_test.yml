@@ -9,10 +9,8 @@ tests:
       - {series: 'up{job="millrace",instance="a"}', values: "1x400"}
       - {series: 'process_start_time_seconds{job="millrace",instance="a"}', values: "1000x400"}
       - {series: 'millrace_shard_log_full{job="millrace",instance="a",shard="0"}', values: "0x400"}
-      - {series: 'millrace_shard_log_bytes_used{job="millrace",instance="a",shard="0"}', values: "60x400"}
-      - {series: 'millrace_shard_log_bytes_max{job="millrace",instance="a",shard="0"}', values: "100x400"}
-      - {series: 'millrace_shard_log_bytes_used{job="millrace",instance="a",shard="1"}', values: "240x400"}
-      - {series: 'millrace_shard_log_bytes_max{job="millrace",instance="a",shard="1"}', values: "280x400"}
+      - {series: 'millrace_drive_log_bytes_used{job="millrace",instance="a",drive="/data"}', values: "300x400"}
+      - {series: 'millrace_drive_log_bytes_max{job="millrace",instance="a",drive="/data"}', values: "380x400"}
       - {series: 'millrace_shard_index_bytes{job="millrace",instance="a",shard="0"}', values: "10x400"}
       - {series: 'millrace_shard_index_bytes_max{job="millrace",instance="a",shard="0"}', values: "100x400"}
       - {series: 'millrace_shard_rejected_full_total{job="millrace",instance="a",shard="0"}', values: "7x400"}
@@ -37,11 +35,13 @@ tests:
       - {series: 'up{job="millrace",instance="down"}', values: "1 1 0x400"}
       - {series: 'process_start_time_seconds{job="millrace",instance="loop"}', values: "1000+60x400"}
       - {series: 'millrace_shard_log_full{job="millrace",instance="full",shard="1"}', values: "0 1x400"}
-      - {series: 'millrace_shard_log_bytes_used{job="millrace",instance="filling",shard="0"}', values: "85x400"}
-      - {series: 'millrace_shard_log_bytes_max{job="millrace",instance="filling",shard="0"}', values: "100x400"}
-      - {series: 'millrace_shard_log_bytes_used{job="millrace",instance="growing",shard="0"}', values: "500+0.5x400"}
-      - {series: 'millrace_shard_log_bytes_max{job="millrace",instance="growing",shard="0"}', values: "1000x400"}
-      - {series: 'millrace_shard_log_bytes_used{job="millrace",instance="backlog",shard="0"}', values: "95x400"}
+      - {series: 'millrace_drive_log_bytes_used{job="millrace",instance="filling",drive="/data"}', values: "85x400"}
+      - {series: 'millrace_drive_log_bytes_max{job="millrace",instance="filling",drive="/data"}', values: "100x400"}
+      - {series: 'millrace_drive_log_bytes_used{job="millrace",instance="growing",drive="/data"}', values: "500+0.5x400"}
+      - {series: 'millrace_drive_log_bytes_max{job="millrace",instance="growing",drive="/data"}', values: "1000x400"}
+      - {series: 'millrace_drive_log_bytes_used{job="millrace",instance="backlog",drive="/data"}', values: "95x400"}
+      - {series: 'millrace_drive_log_bytes_max{job="millrace",instance="backlog",drive="/data"}', values: "100x400"}
+      - {series: 'millrace_shard_drive_info{job="millrace",instance="backlog",drive="/data",shard="0"}', values: "1x400"}
       - {series: 'millrace_shard_log_bytes_max{job="millrace",instance="backlog",shard="0"}', values: "100x400"}
       - {series: 'millrace_shard_compaction_backlog_bytes{job="millrace",instance="backlog",shard="0"}', values: "30x400"}
       - {series: 'millrace_shard_compaction_reserve_bytes{job="millrace",instance="backlog",shard="0"}', values: "45x400"}
@@ -97,18 +97,51 @@ tests:
       - eval_time: 390m
         alertname: MillraceLogFilling
         exp_alerts:
-          - exp_labels: {severity: warning, job: millrace, instance: filling}
+          - exp_labels: {severity: warning, job: millrace, instance: filling, drive: /data}
             exp_annotations:
-              summary: "The log of filling is 85% full"
+              summary: "The log in /data on filling is 85% full"
               description: >-
                 Appends are rejected when the log is full. Trim or delete streams, shorten their retention, or plan a
                 restart with a larger log-bytes-max.
-          - exp_labels: {severity: warning, job: millrace, instance: backlog}
+          - exp_labels: {severity: warning, job: millrace, instance: backlog, drive: /data}
             exp_annotations:
-              summary: "The log of backlog is 95% full"
+              summary: "The log in /data on backlog is 95% full"
               description: >-
                 Appends are rejected when the log is full. Trim or delete streams, shorten their retention, or plan a
                 restart with a larger log-bytes-max.
+
+  - name: each faulty drive raises its own alert, and the other drives of its node neither hide nor share it
+    interval: 1m
+    input_series:
+      - {series: 'millrace_drive_state{job="millrace",instance="a",drive="/well",state="online"}', values: "1x60"}
+      - {series: 'millrace_drive_state{job="millrace",instance="a",drive="/well",state="failed"}', values: "0x60"}
+      - {series: 'millrace_drive_log_bytes_used{job="millrace",instance="a",drive="/well"}', values: "100x60"}
+      - {series: 'millrace_drive_log_bytes_max{job="millrace",instance="a",drive="/well"}', values: "1000x60"}
+      - {series: 'millrace_drive_stalled{job="millrace",instance="a",drive="/well"}', values: "0x50 1 0x9"}
+      - {series: 'millrace_drive_syncs_total{job="millrace",instance="a",drive="/well"}', values: "0+60000x60"}
+      - {series: 'millrace_drive_sync_seconds_total{job="millrace",instance="a",drive="/well"}', values: "0+30x60"}
+      - {series: 'millrace_shard_drive_info{job="millrace",instance="a",drive="/well",shard="1"}', values: "1x60"}
+      - {series: 'millrace_shard_log_bytes_max{job="millrace",instance="a",shard="1"}', values: "1000x60"}
+      - {series: 'millrace_shard_compaction_backlog_bytes{job="millrace",instance="a",shard="1"}', values: "200x60"}
+      - {series: 'millrace_shard_compaction_reserve_bytes{job="millrace",instance="a",shard="1"}', values: "50x60"}
+      - {series: 'millrace_drive_syncs_total{job="millrace",instance="a",drive="/idle"}', values: "5x60"}
+      - {series: 'millrace_drive_sync_seconds_total{job="millrace",instance="a",drive="/idle"}', values: "1x60"}
+      - {series: 'millrace_drive_state{job="millrace",instance="a",drive="/failed",state="failed"}', values: "0x50 1x10"}
+      - {series: 'millrace_drive_state{job="millrace",instance="a",drive="/missing",state="missing"}', values: "1x60"}
+      - {series: 'millrace_drive_log_bytes_used{job="millrace",instance="a",drive="/full"}', values: "95x60"}
+      - {series: 'millrace_drive_log_bytes_max{job="millrace",instance="a",drive="/full"}', values: "100x60"}
+      - {series: 'millrace_drive_stalled{job="millrace",instance="a",drive="/stalls"}', values: "0 0 1 0 0 1 0 0 1 0 0 1 0 0 1 0 0 1 0 0 1 0 0 1 0 0 1 0 0 1 0 0 1 0 0 1 0 0 1 0 0 1 0 0 1 0 0 1 0 0 1 0 0 1 0 0 1 0 0 1 0 0 1"}
+      - {series: 'millrace_drive_syncs_total{job="millrace",instance="a",drive="/slow"}', values: "0+600x60"}
+      - {series: 'millrace_drive_sync_seconds_total{job="millrace",instance="a",drive="/slow"}', values: "0+60x60"}
+    promql_expr_test:
+      - expr: 'count by (alertname, drive) (ALERTS{alertstate="firing"})'
+        eval_time: 60m
+        exp_samples:
+          - {labels: '{alertname="MillraceDriveOffline", drive="/failed"}', value: 1}
+          - {labels: '{alertname="MillraceDriveOffline", drive="/missing"}', value: 1}
+          - {labels: '{alertname="MillraceLogFilling", drive="/full"}', value: 1}
+          - {labels: '{alertname="MillraceDriveStalling", drive="/stalls"}', value: 1}
+          - {labels: '{alertname="MillraceDriveSlow", drive="/slow"}', value: 1}
 
   - name: a rolling restart, brief faults and a one-day certificate raise no alert
     interval: 1m
@@ -137,9 +170,9 @@ tests:
         values: "0x20 1x180"
       - series: 'millrace_shard_tier_lag_seconds{job="millrace",instance="a",shard="0"}'
         values: "120x200"
-      - series: 'millrace_shard_tier_pending_upload_bytes{job="millrace",instance="a",shard="0"}'
+      - series: 'millrace_drive_tier_pending_upload_bytes{job="millrace",instance="a",drive="/data"}'
         values: "20x200"
-      - series: 'millrace_shard_log_bytes_max{job="millrace",instance="a",shard="0"}'
+      - series: 'millrace_drive_log_bytes_max{job="millrace",instance="a",drive="/data"}'
         values: "100x200"
       - series: 'millrace_shard_tier_lost_rows_total{job="millrace",instance="a",shard="0"}'
         values: "0x200"
@@ -183,9 +216,9 @@ tests:
         values: "0+1x200"
       - series: 'millrace_shard_tier_lag_seconds{job="millrace",instance="lagging",shard="0"}'
         values: "0+60x200"
-      - series: 'millrace_shard_tier_pending_upload_bytes{job="millrace",instance="backlog",shard="0"}'
+      - series: 'millrace_drive_tier_pending_upload_bytes{job="millrace",instance="backlog",drive="/data"}'
         values: "60x200"
-      - series: 'millrace_shard_log_bytes_max{job="millrace",instance="backlog",shard="0"}'
+      - series: 'millrace_drive_log_bytes_max{job="millrace",instance="backlog",drive="/data"}'
         values: "100x200"
       - series: 'millrace_shard_tier_lost_rows_total{job="millrace",instance="lost",shard="0"}'
         values: "0x170 1x30"

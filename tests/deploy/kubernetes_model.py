@@ -100,11 +100,14 @@ class Release:
     def dns_name(self, ordinal):
         return f"millrace-{ordinal}.{self.stateful_set['serviceName']}.{NAMESPACE}.svc.cluster.local"
 
-    def volume(self, ordinal):
-        return self.network.folder / f"data-millrace-{ordinal}"
+    def volume(self, ordinal, name="data"):
+        return self.network.folder / f"{name}-millrace-{ordinal}"
 
     def create(self, ordinal):
         """Starts a pod. Its DNS record is not updated until `publish` is called."""
+        for container in self.spec.get("initContainers", []):
+            initializer = self.start(f"millrace-{ordinal}", ordinal, container)
+            assert initializer.process.wait() == 0, initializer.log()
         self.pods[ordinal] = self.start(f"millrace-{ordinal}", ordinal, self.container)
         return self.pods[ordinal]
 
@@ -128,7 +131,7 @@ class Release:
     def mount(self, name, ordinal):
         """Returns the directory of a volume. As with `fsGroup`, root owns it and the pod's group may use it."""
         secret = next((volume["secret"] for volume in self.spec["volumes"] if volume["name"] == name), None)
-        folder = self.network.folder / f"secret-{name}" if secret else self.volume(ordinal)
+        folder = self.network.folder / f"secret-{name}" if secret else self.volume(ordinal, name)
         if not folder.exists():
             folder.mkdir()
             os.chown(folder, 0, self.spec["securityContext"]["fsGroup"])

@@ -26,7 +26,7 @@ STREAMS = {f"stream-{number}": {} for number in range(6)}
 @pytest.fixture
 def install(network, prefix, monkeypatch):
     def install(**values):
-        release = Release(network, prefix, **SMALL, **values)
+        release = Release(network, prefix, **(SMALL | values))
         monkeypatch.setattr(raw_http.Account, "token", release.token)
         return release
 
@@ -99,6 +99,24 @@ def test_a_single_server_has_no_permissions_and_its_service_ignores_further_pods
     assert objects["Service", "millrace"]["spec"]["selector"]["statefulset.kubernetes.io/pod-name"] == "millrace-0"
 
 
+def test_each_drive_has_a_claim_and_is_labelled_with_the_settings_of_the_server():
+    drives = {"count": 2, "size": "2Ti", "storageClass": "nvme"}
+    stateful_set = render(persistence={"size": "5Gi", "drives": drives})["StatefulSet", "millrace"]["spec"]
+    claims = {
+        claim["metadata"]["name"]: (claim["spec"].get("storageClassName"), claim["spec"]["resources"]["requests"])
+        for claim in stateful_set["volumeClaimTemplates"]
+    }
+    large = ("nvme", {"storage": "2Ti"})
+    assert claims == {"data": (None, {"storage": "5Gi"}), "drive-0": large, "drive-1": large}
+    (labeller,), (server,) = (stateful_set["template"]["spec"][kind] for kind in ("initContainers", "containers"))
+    assert labeller["args"] == ["drive", "add", "--if-new", *server["args"][1:]]
+    assert all(labeller[key] == server[key] for key in ("env", "resources", "volumeMounts"))
+    paths = [mount["mountPath"] for mount in server["volumeMounts"] if mount["name"].startswith("drive-")]
+    assert {"name": "MILLRACE_DRIVES", "value": ",".join(paths)} in server["env"]
+    assert "--replace-blank-drives=true" in server["args"] and "log-bytes-max" not in " ".join(server["args"])
+    assert "initContainers" not in render()["StatefulSet", "millrace"]["spec"]["template"]["spec"]
+
+
 def test_optional_objects_refer_to_the_pods():
     services = {"enabled": True, "annotations": {"dns": "$(POD_NAME).example.org"}}
     monitor = {"enabled": True, "tokenSecret": "scraper"}
@@ -118,6 +136,7 @@ def test_optional_objects_refer_to_the_pods():
         ("persistence.size=100G", "size"),
         ("replicaCount=3", "replicaCount"),
         ("settings.data=/tmp", "managed by the chart"),
+        ("settings.drives=/tmp", "managed by the chart"),
         ("settings.replication-factor=5", "cluster set replication-factor"),
         ("kafka.advertise=kafka.example.org:9092", "must contain $(POD_NAME)"),
         ("serviceMonitor.enabled=true", "needs a token"),
@@ -160,6 +179,20 @@ def test_pods_form_a_cluster_and_a_rolling_update_loses_nothing(install):
             release.publish(ordinal)
     acknowledged.check(release.pods[0])
     assert release.pods[0].sandbox.shell(f"{kcat} -C -t events -e -q") == "before\n"
+
+
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_pods_with_drives_start_unattended_and_keep_their_records(install, replicas):
+    settings = SMALL["settings"] | {"log-bytes-max": "512MiB"}
+    release = install(replicas=replicas, persistence={"size": "1Gi", "drives": {"count": 2}}, settings=settings)
+    release.scale(replicas)
+    acknowledged = Acknowledged(release.pods[0], STREAMS)
+    acknowledged.append_to_all(release.pods[0])
+    assert all(any(release.volume(0, f"drive-{number}").glob("log/*/*")) for number in range(2))
+    assert not release.failed_upgrade_check("60s")
+    release.delete(0)
+    release.scale(replicas)
+    acknowledged.check(release.pods[0])
 
 
 def test_pod_that_lost_its_volume_rejoins_by_itself(install):

@@ -1,6 +1,7 @@
 """On-disk format compatibility: a directory of 0.4.0 is readable and writable, and other formats are rejected."""
 
 import json
+import os
 import pathlib
 import re
 import subprocess
@@ -11,6 +12,7 @@ import pytest
 import make
 import millrace_process
 import raw_http
+from millrace_drives import DriveServer
 
 # The number of records that the last trim left in the stream "bulk".
 BULK_LEFT = 3
@@ -75,6 +77,22 @@ def test_old_format_is_readable_and_writable(directory):
         assert inspected.returncode == 0 and f", format {FORMAT}, checksums valid" in inspected.stdout, inspected
         server.start()
         check(server, expected)
+
+
+@pytest.mark.full
+def test_old_directory_gains_a_drive_and_the_previous_release_then_rejects_it(directory):
+    data, expected = directory
+    server = DriveServer(data, arguments=[], drives_count=1)
+    server.drive("add")
+    with server:
+        check(server, expected)
+        assert server.terminate() == 0
+    assert f"moved shard 1 to {server.drives[0]}" in server.drive("rebalance")
+    with server:
+        server.wait_until_filled()
+        check(server, expected)
+    server.binary, server.drives = os.environ["PREVIOUS_RELEASE_BIN"], []
+    assert "format 3" in server.failed_start(EXIT_CORRUPT)
 
 
 def failed_start_log(data):

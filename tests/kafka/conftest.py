@@ -25,16 +25,17 @@ class ExternalBroker(Clients):
         pytest.skip("needs the HTTP API of Millrace")
 
 
-def shared(server_class, tmp_path_factory, driver):
+def shared(server_class, tmp_path_factory, driver, arguments=()):
     if bootstrap := os.environ.get("KAFKA_TARGET"):
         return contextlib.nullcontext(ExternalBroker(bootstrap))
-    return server_class(tmp_path_factory.mktemp("kafka"), driver, ["--kafka-consumer-heartbeat-interval-ms", "100"])
+    arguments = [*arguments, "--kafka-consumer-heartbeat-interval-ms", "100"]
+    return server_class(tmp_path_factory.mktemp("kafka"), driver, arguments)
 
 
 @pytest.fixture(scope="session")
-def node(tmp_path_factory, driver):
+def node(tmp_path_factory, driver, shared_arguments):
     """A single node that tests share. Use unique names, and do not stop it."""
-    with shared(KafkaNode, tmp_path_factory, driver) as server:
+    with shared(KafkaNode, tmp_path_factory, driver, shared_arguments) as server:
         yield server
 
 

@@ -2,14 +2,11 @@
 
 import contextlib
 import os
-import signal
-import subprocess
 import time
 
 import pytest
 from confluent_kafka import KafkaException, TopicPartition
 
-import millrace_process
 from acknowledged import Acknowledged
 from apache_kafka import write_properties
 from applications import PARTITIONS, WAIT_SECONDS, feeding, feeding_topic
@@ -18,6 +15,7 @@ from kafka_servers import KafkaCluster
 from millrace_process import wait_until
 from test_verifiable_clients import GROUP, History
 from test_verifiable_clients import PARTITIONS as JAVA_PARTITIONS
+from verifying import verifying
 
 pytestmark = [pytest.mark.full, pytest.mark.exclusive, pytest.mark.timeout(1800)]
 
@@ -73,22 +71,6 @@ def retry(call, *arguments):
             return False
 
     wait_until(succeeds, call.__name__, WAIT_SECONDS)
-
-
-@contextlib.contextmanager
-def verifying(target, seed):
-    command = [millrace_process.binary(), "verify", "--endpoint", target, "--duration", "30m", "--seed", str(seed)]
-    command += ["--clients", "3", "--streams", "6", "--operations-max", "10000000"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as verify:
-        try:
-            yield
-            assert verify.poll() is None, verify.stdout.read()
-            verify.send_signal(signal.SIGINT)
-            output = verify.communicate(timeout=600)[0]
-        finally:
-            verify.kill()
-    print(output)
-    assert verify.returncode == 0 and "verdict: consistent" in output
 
 
 def add_ballast(cluster):

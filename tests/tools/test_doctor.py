@@ -60,6 +60,31 @@ def test_each_problem_fails_its_own_check(tmp_path):
     assert set(failures(rows)) == expected | {"TLS certificate"}
 
 
+def test_each_drive_is_checked_and_left_unchanged(tmp_path):
+    ours, blank, foreign, absent = paths = [tmp_path / name for name in ("ours", "blank", "foreign", "absent")]
+    for path in paths[:3]:
+        path.mkdir()
+    for data, drive in [("data", ours), ("other", foreign)]:
+        assert millrace("drive", "add", "--data", tmp_path / data, "--drives", drive).returncode == 0
+    before = sorted(tmp_path.rglob("*")), foreign.stat().st_mtime_ns
+    drives = ",".join(map(str, paths))
+    result = millrace("doctor", "--json", "--data", tmp_path / "data", "--drives", drives, "--listen", "0", *SMALL)
+    rows = {row.get("drive", row["check"]): row for row in json.loads(result.stdout)["checks"]}
+    assert set(failures(rows)) == {str(foreign), str(absent)} and result.returncode == 1
+    assert "belongs to another node" in rows[str(foreign)]["found"] and "median" in rows[str(ours)]["found"]
+    assert "drive add" in rows[str(blank)]["fix"] and "drive add" not in (rows[str(ours)]["fix"] or "")
+    assert rows["separate devices"]["status"] == "warn" and f"{ours} and {blank}" in rows["separate devices"]["found"]
+    assert (sorted(tmp_path.rglob("*")), foreign.stat().st_mtime_ns) == before
+
+
+@pytest.mark.parametrize(("nodes_count", "status"), [(3, "pass"), (4, "warn")])
+def test_too_few_groups_for_the_shards_of_a_cluster_cause_a_warning(tmp_path, nodes_count, status):
+    seeds = ",".join(f"127.0.0.1:{7070 + number}" for number in range(nodes_count))
+    cluster = ["--peer-listen", free_port(), "--join", seeds, "--groups", "4", "--shards", "4"]
+    result = millrace("doctor", "--json", "--data", tmp_path / "data", *cluster)
+    assert [row["status"] for row in json.loads(result.stdout)["checks"] if row["check"] == "groups"] == [status]
+
+
 def test_certificate_is_checked_against_its_key(tmp_path):
     for name in "ab":
         command = "openssl req -x509 -newkey ed25519 -nodes -days 2 -subj /CN=test".split()

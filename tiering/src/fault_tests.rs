@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use model::{GroupId, StreamId};
+use model::{GroupId, ShardId, StreamId};
 use table::{FileId, FileOffset, Key, Row};
 
 use crate::bucket::BucketCheckError;
@@ -108,13 +108,13 @@ async fn cache_with_one_chunk(disk: Option<DiskCache>) -> (Arc<FaultyStore>, Arc
     let (store, bucket) = FaultyStore::bucket();
     create(&bucket, &chunk_name(GROUP, id), object.into()).await.unwrap();
     let cache = Arc::new(ReadCache::new(bucket, 128 << 20, disk));
-    cache.apply(GROUP, ChunkListUpdate::Add(chunk));
+    cache.apply(ShardId(0), GROUP, ChunkListUpdate::Add(chunk));
     (store, cache)
 }
 
 async fn read(cache: &Arc<ReadCache>, seq_num: u64) -> Result<(), TierError> {
     let verify = |frames: &Bytes| frames.iter().all(|byte| u64::from(*byte) == seq_num / ROW_RECORDS).then_some(());
-    cache.read(TierQuery::single_record(GROUP, STREAM, seq_num), verify).await
+    cache.read(ShardId(0), TierQuery::single_record(GROUP, STREAM, seq_num), verify).await
 }
 
 #[tokio::test]
@@ -187,7 +187,7 @@ async fn cache_with_small_chunks(streams: impl Iterator<Item = StreamId>) -> (Ar
         chunk.push(&row, &[&[0; 64]]).unwrap();
         let (chunk, object) = chunk.finish().unwrap().unwrap();
         create(&bucket, &chunk_name(GROUP, id), object.into()).await.unwrap();
-        cache.apply(GROUP, ChunkListUpdate::Add(chunk));
+        cache.apply(ShardId(0), GROUP, ChunkListUpdate::Add(chunk));
     }
     (store, cache)
 }
@@ -198,7 +198,7 @@ async fn reading_a_short_stream_fetches_no_chunk_of_another_stream() {
     let (store, cache) = cache_with_small_chunks(streams).await;
     for (seq_num, arrived_s) in (0..).zip([1, 21, 41, 61]) {
         cache
-            .read(TierQuery { arrived_s, ..TierQuery::single_record(GROUP, STREAM, seq_num) }, |_| Some(()))
+            .read(ShardId(0), TierQuery { arrived_s, ..TierQuery::single_record(GROUP, STREAM, seq_num) }, |_| Some(()))
             .await
             .unwrap();
         // Lets read-ahead finish.
@@ -210,8 +210,9 @@ async fn reading_a_short_stream_fetches_no_chunk_of_another_stream() {
 #[tokio::test(start_paused = true)]
 async fn search_for_a_missing_record_is_bounded_and_fails_permanently() {
     let (store, cache) = cache_with_small_chunks(std::iter::repeat_n(StreamId(2), 600)).await;
-    let read =
-        cache.read(TierQuery { arrived_s: 300, ..TierQuery::single_record(GROUP, STREAM, 0) }, |_| Some(())).await;
+    let read = cache
+        .read(ShardId(0), TierQuery { arrived_s: 300, ..TierQuery::single_record(GROUP, STREAM, 0) }, |_| Some(()))
+        .await;
     assert!(matches!(read, Err(TierError::Lost(_))), "{read:?}");
     assert_eq!(store.reads_count(), 1 + 512);
 }

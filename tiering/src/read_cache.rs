@@ -4,6 +4,7 @@
 //! verified. If verification fails, the data is evicted and fetched once more, because it may have been corrupted in
 //! transit. See ADR 0030.
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::hash::Hash;
 use std::ops::Range;
@@ -11,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use model::{GroupId, StreamId};
+use model::{GroupId, ShardId, StreamId};
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
 use tokio::sync::Semaphore;
@@ -33,7 +34,8 @@ use crate::readahead::{PrefetchRequest, PrefetchRun, RUN_BYTES, ReaderHandle, Re
 #[derive(Debug)]
 pub struct ReadCache {
     bucket: Bucket,
-    registry: RwLock<ChunkRegistry>,
+    /// The chunk lists of each shard. Two shards can briefly have replicas of one group, with different lists.
+    registries: RwLock<BTreeMap<ShardId, ChunkRegistry>>,
     /// The tables and page directories of recently used chunks.
     open_chunks: Cache<(GroupId, ChunkId), OpenChunk, OpenChunkWeighter>,
     /// Pages and raw ranges of chunks. Concurrent misses for one key share a single request.
@@ -82,7 +84,7 @@ impl ReadCache {
         let pages = usize::try_from(bytes_max / PAGE_BYTES).unwrap_or(usize::MAX).max(16);
         Self {
             bucket,
-            registry: RwLock::default(),
+            registries: RwLock::default(),
             open_chunks: new_cache(1024, bytes_max / TABLES_SHARE_DIVISOR, OpenChunkWeighter),
             pages: new_cache(pages, bytes_max - bytes_max / TABLES_SHARE_DIVISOR, PageWeighter),
             disk: disk.map(Arc::new),
@@ -104,9 +106,9 @@ impl ReadCache {
         &self.progress
     }
 
-    /// Applies an update to the chunk list of a group.
-    pub fn apply(&self, group: GroupId, change: ChunkListUpdate) {
-        self.registry.write().unwrap_or_else(PoisonError::into_inner).apply(group, change);
+    /// Applies an update to the chunk list of a shard's replica of a group.
+    pub fn apply(&self, shard: ShardId, group: GroupId, change: ChunkListUpdate) {
+        self.registries.write().unwrap_or_else(PoisonError::into_inner).entry(shard).or_default().apply(group, change);
     }
 
     /// Lists the streams of a chunk. See [`list_streams`].
@@ -124,21 +126,22 @@ impl ReadCache {
         list_streams(self, group, chunk, after, streams_max).await.inspect_err(|_| self.evict_tables(group))
     }
 
-    /// Reads frames of a stream and returns the output of `verify`, which returns `None` for corrupt frames. A
-    /// sequential read also starts read-ahead.
+    /// Reads frames of a stream for `shard`, and returns the output of `verify`, which returns `None` for corrupt
+    /// frames. A sequential read also starts read-ahead.
     ///
     /// # Errors
     ///
     /// Fails if the bucket is unavailable, or if the records are missing or corrupt.
     pub async fn read<T>(
         self: &Arc<Self>,
+        shard: ShardId,
         query: TierQuery,
         verify: impl Fn(&Bytes) -> Option<T>,
     ) -> Result<T, TierError> {
-        match self.read_once(query, &verify).await {
+        match self.read_once(shard, query, &verify).await {
             Err(TierError::Lost(_)) => {
                 self.evict_tables(query.group);
-                self.read_once(query, &verify).await
+                self.read_once(shard, query, &verify).await
             }
             read @ (Ok(_) | Err(TierError::Unavailable(_))) => read,
         }
@@ -146,15 +149,16 @@ impl ReadCache {
 
     async fn read_once<T>(
         self: &Arc<Self>,
+        shard: ShardId,
         query: TierQuery,
         verify: impl Fn(&Bytes) -> Option<T>,
     ) -> Result<T, TierError> {
         let known_reader = self.readers().find_reader(query);
         let last = known_reader.as_ref().and_then(|reader| reader.state().chunk);
-        let located = self.locate(last, query).await?;
+        let located = self.locate(shard, last, query).await?;
         let FrameLocation { open, range, .. } = &located;
         self.prefetch_pages(query.group, open, page_range(range).skip(1));
-        self.track_reader(query, &located, known_reader);
+        self.track_reader(shard, query, &located, known_reader);
         let corrupt = || TierError::Lost(format!("{}: frames are corrupt", chunk_name(query.group, open.chunk().id)));
         let read = read_frames(self.as_ref(), query.group, open, range.clone()).await;
         let read = read.and_then(|frames| verify(&frames).ok_or_else(corrupt));
@@ -165,7 +169,13 @@ impl ReadCache {
     }
 
     /// Records a read, and starts read-ahead if it continues the last read of a known reader.
-    fn track_reader(self: &Arc<Self>, query: TierQuery, located: &FrameLocation, known_reader: Option<ReaderHandle>) {
+    fn track_reader(
+        self: &Arc<Self>,
+        shard: ShardId,
+        query: TierQuery,
+        located: &FrameLocation,
+        known_reader: Option<ReaderHandle>,
+    ) {
         let (is_sequential, reader, returned) =
             (known_reader.is_some(), known_reader.unwrap_or_default(), prefetch_run(located));
         let count =
@@ -175,7 +185,7 @@ impl ReadCache {
         state.chunk = Some(returned.chunk);
         state.consumed_bytes += returned.bytes;
         if is_sequential && let Some(prefetch) = state.record_read(returned, bytes_max) {
-            tokio::spawn(Arc::clone(self).read_ahead(query, prefetch, reader.clone()));
+            tokio::spawn(Arc::clone(self).read_ahead(shard, query, prefetch, reader.clone()));
         }
     }
 
@@ -197,12 +207,17 @@ impl ReadCache {
     }
 
     /// Locates records for a reader whose previous read came from the chunk `last`.
-    async fn locate(&self, last: Option<ChunkId>, query: TierQuery) -> Result<FrameLocation, TierError> {
-        let chunks = self.chunks(query.group);
+    async fn locate(
+        &self,
+        shard: ShardId,
+        last: Option<ChunkId>,
+        query: TierQuery,
+    ) -> Result<FrameLocation, TierError> {
+        let chunks = self.chunks(shard, query.group);
         let next = last.and_then(|last| chunks.starting_at(last).nth(1));
         let includes_next = next.is_some_and(|next| distance_s(next.arrived_s, query.arrived_s) == 0);
         if let Some(last) = last
-            && let Some(located) = self.locate_from(last, 1 + usize::from(includes_next), query).await?
+            && let Some(located) = self.locate_from(shard, last, 1 + usize::from(includes_next), query).await?
         {
             return Ok(located);
         }
@@ -212,11 +227,12 @@ impl ReadCache {
     /// Searches `count` consecutive chunks, starting at `first`.
     async fn locate_from(
         &self,
+        shard: ShardId,
         first: ChunkId,
         count: usize,
         query: TierQuery,
     ) -> Result<Option<FrameLocation>, TierError> {
-        let candidates: Vec<Chunk> = self.chunks(query.group).starting_at(first).take(count).copied().collect();
+        let candidates: Vec<Chunk> = self.chunks(shard, query.group).starting_at(first).take(count).copied().collect();
         for chunk in &candidates {
             match locate_in_chunk(self, chunk, query).await {
                 // A corrupt chunk is not necessarily the one that has the records.
@@ -227,8 +243,9 @@ impl ReadCache {
         Ok(None)
     }
 
-    fn chunks(&self, group: GroupId) -> Arc<ChunkIndex> {
-        self.registry.read().unwrap_or_else(PoisonError::into_inner).chunks(group)
+    fn chunks(&self, shard: ShardId, group: GroupId) -> Arc<ChunkIndex> {
+        let registries = self.registries.read().unwrap_or_else(PoisonError::into_inner);
+        registries.get(&shard).map(|registry| registry.chunks(group)).unwrap_or_default()
     }
 
     /// Runs a request to the bucket, and fails it when it stalls.
@@ -247,7 +264,13 @@ impl ReadCache {
     }
 
     /// Prefetches a range of a stream, continuing into later chunks if necessary.
-    async fn read_ahead(self: Arc<Self>, query: TierQuery, mut prefetch: PrefetchRequest, reader: ReaderHandle) {
+    async fn read_ahead(
+        self: Arc<Self>,
+        shard: ShardId,
+        query: TierQuery,
+        mut prefetch: PrefetchRequest,
+        reader: ReaderHandle,
+    ) {
         // Read-ahead is speculative: the stream may have no more records in the tier. Opening a chunk downloads
         // `RAW_RANGE_BYTES`, so a search may cost as much as this reader has consumed so far.
         let affordable = usize::try_from(reader.state().consumed_bytes / RAW_RANGE_BYTES).unwrap_or(usize::MAX);
@@ -257,7 +280,7 @@ impl ReadCache {
             let (records_max, frames_max) = (u32::MAX, u32::MAX);
             let query = TierQuery { from_seq_num: prefetch.from_seq_num, bytes_max, records_max, frames_max, ..query };
             // Stop at the end of the stream's tiered records.
-            let Ok(Some(located)) = self.locate_from(prefetch.after, chunks_max, query).await else { break };
+            let Ok(Some(located)) = self.locate_from(shard, prefetch.after, chunks_max, query).await else { break };
             if !self.prefetch_pages(query.group, &located.open, page_range(&located.range)) {
                 break;
             }

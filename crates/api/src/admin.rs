@@ -10,8 +10,8 @@ mod node;
 mod placement;
 
 pub use cluster::{
-    ClusterCondition, ClusterEvent, ClusterHealth, ClusterNode, ClusterStatus, DiskUsage, GroupReplica, RaftGroup,
-    TierBacklog,
+    ClusterCondition, ClusterEvent, ClusterHealth, ClusterNode, ClusterStatus, DiskUsage, DriveHealth, GroupReplica,
+    NodeDrive, RaftGroup, TierBacklog,
 };
 pub use history::{History, HistoryPoint, HistoryQuery, LatencyPercentiles};
 pub use kafka::{

@@ -63,7 +63,7 @@ impl Slot {
 
 /// Group and shard counts of a node, from which [`Routes`] is derived.
 ///
-/// Invariant: the counts are fixed when the data directory is created, and are recorded in it.
+/// Invariant: the counts are recorded in the data directory. Only the number of shards can change, and it only grows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Placement {
     /// Number of data groups in the cluster.
@@ -82,6 +82,8 @@ pub struct Routes {
     groups: Arc<[GroupId]>,
     /// Groups that own slots, sorted.
     data_groups: Arc<[GroupId]>,
+    /// The shard on which an initial member starts with each of `data_groups`, unless that shard has lost its log.
+    initial_shards: Arc<[Option<ShardId>]>,
     /// Number of regular shards on this node.
     shards_count: u16,
     /// Storage-class groups, sorted. Each has its own shard, numbered after the regular shards.
@@ -94,7 +96,25 @@ impl Routes {
     pub fn for_single_node(placement: Placement) -> Self {
         let Placement { groups_count, shards_count } = placement;
         let groups = (0..SLOTS_COUNT).map(|slot| GroupId(1 + slot % groups_count)).collect();
-        Self { groups, data_groups: (1..=groups_count).map(GroupId).collect(), shards_count, classes: [].into() }
+        let data_groups = (1..=groups_count).map(GroupId).collect();
+        let initial_shards = (0..shards_count).map(ShardId).map(Some).cycle().take(groups_count as usize).collect();
+        Self { groups, data_groups, initial_shards, shards_count, classes: [].into() }
+    }
+
+    /// Gives each shard as many initial data groups as `counts` lists for it. They are assigned round-robin, skipping
+    /// the shards that have enough. The counts must add up to the number of data groups.
+    #[must_use]
+    pub fn with_initial_groups(self, counts: &[u32]) -> Self {
+        let round = |round: u32| (0..=u16::MAX).zip(counts).filter(move |(_, count)| **count > round);
+        let rounds = (0..counts.iter().copied().max().unwrap_or(0)).flat_map(round);
+        Self { initial_shards: rounds.map(|(shard, _)| Some(ShardId(shard))).collect(), ..self }
+    }
+
+    /// Takes the initial data groups away from a shard that was recreated empty. No other shard gets them.
+    #[must_use]
+    pub fn without_initial_groups(self, shard: ShardId) -> Self {
+        let initial_shards = self.initial_shards.iter().map(|initial| initial.filter(|it| *it != shard)).collect();
+        Self { initial_shards, ..self }
     }
 
     /// Adds the given storage-class groups.
@@ -108,7 +128,8 @@ impl Routes {
     #[must_use]
     pub fn for_class(group: GroupId) -> Self {
         let groups = (0..SLOTS_COUNT).map(|_| group).collect();
-        Self { groups, data_groups: [group].into(), shards_count: 1, classes: [].into() }
+        let initial_shards = [Some(ShardId(0))].into();
+        Self { groups, data_groups: [group].into(), initial_shards, shards_count: 1, classes: [].into() }
     }
 
     /// Returns the storage-class groups and their shards, sorted. [`Routes::data_groups`] and [`Routes::shards`]
@@ -148,7 +169,7 @@ impl Routes {
     }
 
     /// Returns the shard on which an initial member starts with its replica of `group`, or `None` if there is no such
-    /// group.
+    /// group, or its shard was recreated.
     ///
     /// Data groups are assigned to shards round-robin. The metadata group is on the first shard, unless that belongs to
     /// a storage class.
@@ -158,7 +179,7 @@ impl Routes {
             return self.data_groups.first().is_some_and(|first| !first.is_class_group()).then_some(ShardId(0));
         }
         let position = self.data_groups.binary_search(&group).ok()?;
-        u16::try_from(position % usize::from(self.shards_count)).ok().map(ShardId)
+        *self.initial_shards.get(position)?
     }
 
     /// Returns the groups with which `shard` starts on an initial member, sorted.

@@ -123,6 +123,18 @@ macro_rules! mutations {
                 )
             }
 
+            /// Returns true if only nodes with drives reveal the bug.
+            #[must_use]
+            pub const fn needs_drives(self) -> bool {
+                matches!(
+                    self,
+                    Self::MissingDriveStartsEmpty
+                        | Self::LowerReplicaIdWins
+                        | Self::LostMemberCreated
+                        | Self::DriveLossKeepsEpoch
+                )
+            }
+
             /// Returns whether only a lasting fault under load reveals it.
             #[must_use]
             pub const fn needs_lasting_fault(self) -> bool {
@@ -416,6 +428,11 @@ mutations! {
     CompactionMapsAbortedRecords, "compaction-maps-aborted-records", "engine/src/compaction/source.rs", "Compaction lets an aborted value replace a committed one";
     CompactionKeepsMarkers, "compaction-keeps-markers", "engine/src/compaction/rewrite.rs", "Compaction never removes the markers of transactions";
     PartitionAssignedBeforeRevocation, "partition-assigned-before-revocation", "crates/kafka-coordinators/src/consumer_groups/consumer/reconcile.rs", "A member receives a partition that its previous owner has not revoked";
+    MissingDriveStartsEmpty, "missing-drive-starts-empty", "engine/src/driver/datadir/layout.rs", "The shards of a lost drive start as on a new node, with empty replicas of their initial groups";
+    FailedShardAcknowledges, "failed-shard-acknowledges", "engine/src/driver/event_loop.rs", "A shard sends the replies of the burst in which its drive has failed";
+    LowerReplicaIdWins, "lower-replica-id-wins", "replication/src/control/shard.rs", "A replica on a drive that has returned takes precedence over its successor on another drive";
+    LostMemberCreated, "lost-member-created", "replication/src/control/agent/reconciler.rs", "An agent creates a learner again whose ID a lost drive has used";
+    DriveLossKeepsEpoch, "drive-loss-keeps-epoch", "replication/src/control/agent/epoch.rs", "A node that has lost a drive stays in its epoch";
 }
 
 #[cfg(feature = "mutations")]

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use coordinators::consumer_groups::GroupConfig;
+use engine::driver::DriveId;
 use engine::event::{Op, Reply};
 use engine::shard::ShardConfig;
 use model::placement::Placement;
@@ -53,11 +54,14 @@ mod connections;
 mod convergence;
 mod corruption;
 mod disk_full;
+mod drive_faults;
+mod drives;
 mod durable_log;
 mod faults;
 mod finish;
 mod kafka;
 mod lasting;
+mod layout;
 mod leases;
 mod lifecycle;
 mod lost_quorum;
@@ -112,6 +116,12 @@ enum NodeEvent {
     MapFetched(Bytes),
     /// The process notices that its directory is stale.
     LostState,
+    /// The process notices that a drive has failed.
+    DriveFailed(DriveId),
+    /// A shard whose drive has failed informs the workers.
+    CloseShard(usize),
+    /// The epoch that the agent has requested is durable.
+    EpochDurable(u64),
     /// The process exits, even if it is paused.
     Stop,
 }
@@ -361,6 +371,9 @@ impl Cluster {
             NodeEvent::PollAgent => self.poll_agent(node)?,
             NodeEvent::MapFetched(bytes) => self.merge_fetched_map(node, &bytes)?,
             NodeEvent::LostState => self.move_to_next_epoch(node),
+            NodeEvent::DriveFailed(drive) => self.fail_drive(node, drive),
+            NodeEvent::CloseShard(shard) => self.close_shard(node, shard)?,
+            NodeEvent::EpochDurable(epoch) => self.on_epoch_durable(node, epoch),
         }
         Ok(())
     }

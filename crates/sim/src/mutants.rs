@@ -71,7 +71,7 @@ impl MutantArgs {
 pub fn mutants_command(args: &MutantArgs, within: Option<u64>) -> Option<ExitCode> {
     match (&args.mutant, &args.mutants_quick) {
         (Some(name), _) if name == "list" => {
-            Mutation::ALL.iter().for_each(|m| println!("{:28} {}", m.name(), m.bug()));
+            simulated_bugs().for_each(|m| println!("{:28} {}", m.name(), m.bug()));
             Some(ExitCode::SUCCESS)
         }
         (Some(name), _) => match find_mutation(name) {
@@ -103,7 +103,12 @@ fn usage_error(error: &(impl Display + ?Sized)) -> ExitCode {
 }
 
 fn find_mutation(name: &str) -> Option<Mutation> {
-    Mutation::ALL.iter().find(|m| m.name() == name).copied()
+    simulated_bugs().find(|m| m.name() == name)
+}
+
+/// Returns the bugs in code that the simulator runs. A unit test of the driver catches the remaining one.
+fn simulated_bugs() -> impl Iterator<Item = Mutation> {
+    Mutation::ALL.iter().copied().filter(|mutation| *mutation != Mutation::FailedShardAcknowledges)
 }
 
 /// Details of the run that caught a planted bug.
@@ -156,6 +161,8 @@ impl MutantScenario {
             Self::Cluster(operated(Procedure::Grow))
         } else if mutation == Mutation::HeartbeatCommitClamped {
             Self::Cluster(operated(Procedure::Backups))
+        } else if mutation.needs_drives() {
+            Self::Cluster(operated(Procedure::Drives))
         } else if mutation.needs_class_shards() {
             Self::Classes
         } else if mutation.needs_lasting_fault() {
@@ -269,7 +276,7 @@ fn search_all(
         bail!("unknown planted bug `{unknown}`; run with `--mutant list` to see the valid names");
     }
     let wanted = |m: &Mutation| args.only.is_empty() || args.only.iter().any(|name| name == m.name());
-    let mut mutations: Vec<Mutation> = Mutation::ALL.iter().copied().filter(wanted).collect();
+    let mut mutations: Vec<Mutation> = simulated_bugs().filter(wanted).collect();
     let first = args.first % mutations.len().max(1);
     mutations.rotate_left(first);
     let next = AtomicUsize::new(0);
@@ -391,7 +398,7 @@ fn run_quick(args: &MutantArgs, file: &Path, within: Option<u64>) -> ExitCode {
         Err(error) => return usage_error(&error),
     };
     let caught = results.iter().filter(|(_, verdict)| matches!(verdict, Verdict::Caught(_))).count();
-    let wanted = if args.only.is_empty() { Mutation::ALL.len() } else { args.only.len() };
+    let wanted = if args.only.is_empty() { simulated_bugs().count() } else { args.only.len() };
     println!("{} planted bugs were not tried within the time limit", wanted - results.len());
     println!("{caught} passed, {} failed", results.len() - caught);
     if caught == results.len() { ExitCode::SUCCESS } else { ExitCode::FAILURE }

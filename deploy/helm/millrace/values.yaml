@@ -20,12 +20,18 @@ resources:
   requests: {cpu: 2, memory: 4Gi}
   limits: {memory: 4Gi}
 
-# One volume for each node. Kubernetes does not allow changes to these values after the installation.
+# The volumes of each node. Kubernetes does not allow changes to these values after the installation.
 persistence:
   # In Gi or Ti. Three quarters are for the log, unless settings.log-bytes-max is set.
   size: 100Gi
   # Use block storage, not NFS. Empty selects the cluster's default class.
   storageClass: ""
+  # Further volumes, one for each local disk. They hold the records, and the first volume then needs only a few GiB.
+  drives:
+    count: 0
+    # The logs may fill 90 % of each, unless settings.log-bytes-max is set.
+    size: 100Gi
+    storageClass: ""
 
 # Settings of `millrace serve`, named like its flags. They override the chart's own choices. For example:
 #   tier: s3://my-bucket/millrace

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use model::{BasinId, BasinName, NamePrefix};
@@ -13,19 +14,28 @@ use crate::event::{BasinChange, BasinInfo};
 
 /// All basins by name. Shard 0 bounds their number.
 #[derive(Debug, Default)]
-pub struct BasinDirectory(RwLock<BTreeMap<BasinName, Arc<BasinInfo>>>);
+pub struct BasinDirectory {
+    by_name: RwLock<BTreeMap<BasinName, Arc<BasinInfo>>>,
+    generation: AtomicU64,
+}
 
 impl BasinDirectory {
+    /// Returns a counter that increases with each change, before the change can be read.
+    #[must_use]
+    pub fn generation(&self) -> u64 {
+        self.generation.load(Ordering::Acquire)
+    }
+
     /// Returns the basin with this name. If it is being deleted, `deleted_at_ms` is set.
     #[must_use]
     pub fn get(&self, basin: &BasinName) -> Option<Arc<BasinInfo>> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).get(basin).cloned()
+        self.by_name.read().unwrap_or_else(PoisonError::into_inner).get(basin).cloned()
     }
 
     /// Returns the basin with this ID. It scans all basins, so it is only for background work.
     #[must_use]
     pub fn get_by_id(&self, id: BasinId) -> Option<Arc<BasinInfo>> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).values().find(|basin| basin.id == id).cloned()
+        self.by_name.read().unwrap_or_else(PoisonError::into_inner).values().find(|basin| basin.id == id).cloned()
     }
 
     /// Returns, in order, up to `limit` basins whose names start with `prefix` and sort after `start_after`. The flag
@@ -34,7 +44,7 @@ impl BasinDirectory {
     pub fn list(&self, prefix: &NamePrefix, start_after: &NamePrefix, limit: usize) -> (Vec<Arc<BasinInfo>>, bool) {
         let (prefix, start_after): (&str, &str) = (prefix.as_ref(), start_after.as_ref());
         let from = if start_after < prefix { Bound::Included(prefix) } else { Bound::Excluded(start_after) };
-        let basins = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let basins = self.by_name.read().unwrap_or_else(PoisonError::into_inner);
         let mut matching = basins
             .range::<str, _>((from, Bound::Unbounded))
             .take_while(|(name, _)| AsRef::<str>::as_ref(*name).starts_with(prefix))
@@ -45,7 +55,8 @@ impl BasinDirectory {
 
     /// Applies a committed change.
     pub(super) fn apply(&self, change: BasinChange) {
-        let mut basins = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut basins = self.by_name.write().unwrap_or_else(PoisonError::into_inner);
+        self.generation.fetch_add(1, Ordering::Release);
         match change {
             BasinChange::Put(info) => {
                 basins.insert(info.name.clone(), info);
@@ -92,7 +103,9 @@ mod tests {
         let directory = directory(&["aaaaaaaa"]);
         let name = BasinName::try_from("aaaaaaaa").unwrap();
         assert!(directory.get(&name).is_some());
+        let generation = directory.generation();
         directory.apply(BasinChange::Removed(name.clone()));
         assert!(directory.get(&name).is_none());
+        assert!(directory.generation() > generation, "the workers drop their copies");
     }
 }

@@ -25,7 +25,7 @@ use model::{BasinId, GroupId, Unavailable};
 use self::runner::{ClassRunner, RunnerOutput};
 use super::abort::ExitOnPanic;
 use super::context::ShardContext;
-use super::doorbell::sleep_on;
+use super::doorbell::{IndexSet, sleep_on};
 use super::journal::{ClassShardError, CreateJournal, JournalHandle};
 use super::mailbox::ShardResponse;
 use crate::event::{ClassRequest, Event, GroupEnvelope, GroupMessage, Now, Op, Reply, ReplyTo, Request};
@@ -72,7 +72,7 @@ struct ClassShardOwner {
     term: Option<u64>,
     state: ClassShardState,
     incarnations_count: u64,
-    /// Received requests that have not been processed, in order. The lanes bound their number.
+    /// Received requests that have not been processed, in order. The workers bound their number.
     waiting: VecDeque<Request>,
     in_flight: InFlightRequests,
     /// Basins to drop once the shard is open. Only the latest [`DROPS_MAX`] are kept. The metadata group resends
@@ -148,9 +148,7 @@ impl ClassShardOwner {
     /// Processes all pending input. `term` is the term in which this node should now own the shard, if any.
     fn run_burst(&mut self, now: Now, term: Option<u64>) {
         let inbox = Arc::clone(self.setup.context.inbox());
-        for lane in &inbox.lanes {
-            self.waiting.extend(std::iter::from_fn(|| lane.pop_request()).take(BURST_REQUESTS_MAX));
-        }
+        inbox.take_requests(0, |request| self.waiting.push_back(request));
         // A correct peer sends only group messages to a class shard.
         let from_peers = std::iter::from_fn(|| inbox.peer_messages.pop()).filter_map(|(_, envelope)| {
             if let GroupEnvelope::Groups(messages) = envelope { Some(messages) } else { None }
@@ -179,21 +177,17 @@ impl ClassShardOwner {
 
     fn send_responses(&mut self) {
         let context = &self.setup.context;
-        let mut has_responses = vec![false; context.shared.workers.len()];
+        let mut to_wake = IndexSet::new(context.shared.workers.len());
         for (ReplyTo { worker, token }, response) in self.in_flight.drain_responses() {
             context.inbox().lanes[usize::from(worker)].push_response(match response {
                 ClassResponse::Reply(reply) => ShardResponse::Reply(token, reply),
                 ClassResponse::FollowCancelled => ShardResponse::FollowCancelled(token),
             });
-            has_responses[usize::from(worker)] = true;
+            to_wake.insert(usize::from(worker));
         }
-        context
-            .shared
-            .workers
-            .iter()
-            .zip(has_responses)
-            .filter(|(_, has_responses)| *has_responses)
-            .for_each(|(worker, _)| worker.ring());
+        while let Some(worker) = to_wake.pop() {
+            context.shared.workers[worker].ring_lane(usize::from(context.shard.0));
+        }
     }
 
     fn not_owner_reason(&self) -> Unavailable {
@@ -383,8 +377,6 @@ const fn needs_shard(op: &Op) -> bool {
     op.target().is_some() || matches!(op, Op::Class { request: ClassRequest::CreateToken, .. })
 }
 
-/// Maximum requests taken from each lane per burst.
-const BURST_REQUESTS_MAX: usize = 1024;
 const DROPS_MAX: usize = 1024;
 /// Maximum time that a request waits for the journal to open, in microseconds.
 const OPEN_WAIT_US: u64 = 10_000_000;

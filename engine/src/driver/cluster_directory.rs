@@ -22,6 +22,8 @@ pub struct ClusterDirectory {
     view: RwLock<RegistryView>,
     map: Mutex<ClusterMap>,
     merges_count: AtomicU64,
+    view_generation: AtomicU64,
+    map_generation: AtomicU64,
     leaders: Arc<Leaders>,
     listeners: Listeners,
 }
@@ -30,8 +32,8 @@ impl ClusterDirectory {
     /// Returns a directory that has only `map`, and that passes every later map to `leaders`.
     pub(super) fn new(map: ClusterMap, leaders: Arc<Leaders>) -> Self {
         leaders.set_map(&map);
-        let (view, merges_count, listeners) = Default::default();
-        Self { view, map: Mutex::new(map), merges_count, leaders, listeners }
+        let (view, merges_count, view_generation, map_generation, listeners) = Default::default();
+        Self { view, map: Mutex::new(map), merges_count, view_generation, map_generation, leaders, listeners }
     }
 
     /// Returns the current view. The guard blocks the shard, so it must never be held across an await.
@@ -43,6 +45,18 @@ impl ClusterDirectory {
     #[must_use]
     pub fn map(&self) -> ClusterMap {
         self.map.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns a counter that increases with each change of the view, before the change can be read.
+    #[must_use]
+    pub fn view_generation(&self) -> u64 {
+        self.view_generation.load(Ordering::Acquire)
+    }
+
+    /// Returns a counter that increases with each change of the map, before the change can be read.
+    #[must_use]
+    pub fn map_generation(&self) -> u64 {
+        self.map_generation.load(Ordering::Acquire)
     }
 
     /// Takes the rows of a peer's map that are newer than this node's.
@@ -69,6 +83,7 @@ impl ClusterDirectory {
     /// Applies committed changes, atomically for the view and for the map.
     pub(super) fn apply(&self, changes: &[RowChange]) {
         let mut view = self.view.write().unwrap_or_else(PoisonError::into_inner);
+        self.view_generation.fetch_add(1, Ordering::Release);
         changes.iter().for_each(|(key, value)| view.apply(key, value.as_deref()));
         drop(view);
         self.update_map(|map| {
@@ -89,6 +104,7 @@ impl ClusterDirectory {
         update(&mut map);
         let has_changed = map.digest() != digest;
         if has_changed {
+            self.map_generation.fetch_add(1, Ordering::Release);
             // The lock is still held, so that the leaders receive the maps in order.
             self.leaders.set_map(&map);
         }

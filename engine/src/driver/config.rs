@@ -13,6 +13,7 @@ use super::journal::JournalHandle;
 use super::start_error::StartError;
 use super::startup_report::MemoryBudget;
 use super::tier::TierHandle;
+use super::worker_port::WorkerPort;
 use crate::grants::Resources;
 use crate::log::writer::IN_FLIGHT_MAX;
 use crate::shard::{
@@ -80,12 +81,19 @@ impl Default for ShardLimits {
 pub struct NodeConfig {
     /// The data directory. It is created if it does not exist.
     pub dir: PathBuf,
+    /// The directories of the node's drives, which `add_drives` has labelled.
+    pub drives: Vec<PathBuf>,
+    /// Label a blank, mounted directory in `drives` in place of a lost drive that has been released.
+    pub replace_blank_drives: bool,
+    /// True if other nodes have replicas too. The node can then run without a drive, and add shards.
+    pub has_other_nodes: bool,
     /// The driver that runs the shards.
     pub driver: Driver,
-    /// Number of shards. For an existing data directory, this must be `None` or match the recorded number.
+    /// Number of shards, without one that holds only group 0. Each drive gets one in any case. For an existing data
+    /// directory, this must be `None` or match the recorded number, unless the node has other nodes and adds shards.
     pub shards: Option<u16>,
-    /// Number of shards of a new data directory if `shards` is `None`. On an initial member, it is capped at the number
-    /// of groups.
+    /// Number of shards if `shards` is `None`, for a new data directory and for a cluster node that has gained a drive.
+    /// On a new initial member, it is capped at the number of groups.
     pub shards_default: u16,
     /// Pin each shard that has its own thread to one CPU, after the CPUs of the workers.
     pub pin_threads: bool,
@@ -97,8 +105,8 @@ pub struct NodeConfig {
     pub groups_default: Option<u32>,
     /// Segment size of a new data directory in bytes. Must be a multiple of 4 KiB.
     pub segment_bytes: u64,
-    /// Maximum disk space for all logs together, in bytes. `None` means half of the sum of the free space and the logs'
-    /// size at startup.
+    /// Maximum disk space for the logs in the data directory, and for those on each drive, in bytes. `None` means a
+    /// part of the sum of the free space and the logs' size at startup: half, or 90 % on a drive.
     pub log_bytes_max: Option<u64>,
     /// Memory for caching recent extents, in bytes, across all shards.
     pub cache_bytes_max: usize,
@@ -109,8 +117,9 @@ pub struct NodeConfig {
     pub index_bytes_max: usize,
     /// Resource limits of each shard.
     pub limits: ShardLimits,
-    /// Maximum number of outstanding requests per shard, divided equally among the workers.
-    pub outstanding_max: usize,
+    /// Memory of each worker for appends in flight, in bytes. Sessions and producers cannot use all of it for one of
+    /// several shards.
+    pub append_bytes_max: usize,
     /// Maximum size in bytes of a lone extent that an otherwise idle shard writes synchronously on its own thread. 0
     /// disables this.
     pub blocking_write_bytes_max: usize,
@@ -138,6 +147,9 @@ impl NodeConfig {
     pub fn new(dir: PathBuf) -> Self {
         Self {
             dir,
+            drives: Vec::new(),
+            replace_blank_drives: false,
+            has_other_nodes: false,
             driver: Driver::Auto,
             shards: None,
             shards_default: 1,
@@ -151,7 +163,7 @@ impl NodeConfig {
             shard_read_bytes_max: 3 * LARGE_READ_BYTES,
             index_bytes_max: 128 << 20,
             limits: ShardLimits::default(),
-            outstanding_max: 16_384,
+            append_bytes_max: 256 << 20,
             blocking_write_bytes_max: 128 << 10,
             tier: None,
             journals: None,
@@ -186,11 +198,6 @@ impl NodeConfig {
             return reject("the limit on in-flight extents must be between 1 and 32");
         }
         Ok(())
-    }
-
-    /// Returns the maximum number of outstanding requests from one worker to one shard.
-    pub(super) fn lane_outstanding_max(&self) -> usize {
-        (self.outstanding_max / usize::from(self.workers)).max(LANE_OUTSTANDING_MIN)
     }
 
     /// Returns the number of large read buffers that a shard keeps for reuse. It is 0 on a small machine.
@@ -237,6 +244,7 @@ impl NodeConfig {
             segment_bytes: superblock.segment_bytes,
             segments_max: segments_max / u64::from(superblock.placement.shards_count),
             initial_segments_max: None,
+            drive_shards_count: None,
             extent_bytes_max: self.limits.extent_bytes_max,
             in_flight_max: self.limits.in_flight_max,
             cache_bytes_max: self.cache_bytes_max / usize::from(superblock.placement.shards_count),
@@ -294,11 +302,10 @@ impl NodeConfig {
     /// `class_shards_count` is the total over all storage classes.
     #[must_use]
     pub fn estimate_memory(&self, shards_count: u16, class_shards_count: usize, is_replicated: bool) -> MemoryBudget {
-        let lane_bytes = super::mailbox::Lane::bytes(self.lane_outstanding_max());
         let for_all_shards = |bytes_per_shard: usize| bytes_per_shard as u64 * u64::from(shards_count);
         let replication_bytes = if is_replicated { OUTCOME_CACHE_BYTES + PERSIST_QUEUE_BYTES_MAX } else { 0 };
         let for_class_shards = |bytes_per_class: usize| (bytes_per_class * class_shards_count) as u64;
-        let queues_bytes = lane_bytes * usize::from(self.workers);
+        let port_bytes = WorkerPort::bytes_max(usize::from(shards_count) + class_shards_count);
         MemoryBudget {
             cache_bytes: self.cache_bytes_max as u64 + for_class_shards(CLASS_CACHE_BYTES),
             index_bytes: for_all_shards(self.shard_index_bytes_max(shards_count)) + for_class_shards(CLASS_INDEX_BYTES),
@@ -308,12 +315,12 @@ impl NodeConfig {
                 + for_class_shards(EXTENT_BYTES_MIN * (2 * CLASS_IN_FLIGHT_MAX + 2)),
             read_bytes: for_all_shards(self.shard_read_memory_bytes())
                 + for_class_shards(self.shard_read_memory_bytes()),
-            queue_bytes: for_all_shards(queues_bytes + replication_bytes) + for_class_shards(queues_bytes),
+            queue_bytes: port_bytes as u64 * u64::from(self.workers) + for_all_shards(replication_bytes),
         }
     }
 }
 
-/// The parameters that are fixed when a data directory is created.
+/// The parameters of a data directory. Only the number of shards can change after its creation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Superblock {
     /// The random ID of the directory.
@@ -336,8 +343,8 @@ impl Superblock {
 }
 
 /// Bounds threads and file descriptors. The two decimal digits in shard directory names are only a minimum width.
-const SHARDS_MAX: u16 = 256;
-/// Bounded because a shard polls every worker's lane in each burst.
+pub(super) const SHARDS_MAX: u16 = 256;
+/// Bounded because every worker has a lane to every shard.
 const WORKERS_MAX: u16 = 256;
 /// With less memory, each index entry would cover a wide window, and reads would scan many unrelated frames.
 const SHARD_INDEX_BYTES_MIN: usize = 8 << 20;
@@ -352,5 +359,3 @@ const CLASS_FLUSH_US_MAX: u64 = 10_000_000;
 const CLASS_IN_FLIGHT_MAX: usize = 8;
 const CLASS_CACHE_BYTES: usize = 32 << 20;
 const CLASS_INDEX_BYTES: usize = 32 << 20;
-/// With a lower limit, a single busy connection could fill a lane.
-const LANE_OUTSTANDING_MIN: usize = 512;

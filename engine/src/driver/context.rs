@@ -4,14 +4,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use model::{Routes, ShardId};
+use replication::control;
 
+use super::abort::exit_on_device_failure;
 use super::basins::BasinDirectory;
 use super::clock::Clock;
 use super::cluster_directory::ClusterDirectory;
 use super::doorbell::Doorbell;
-use super::io::probe::DurabilityOp;
+use super::drives::{Drive, Drives};
 use super::io::segment_files::LogDir;
-use super::io::throttle::Throttle;
 use super::leaders::Leaders;
 use super::mailbox::Inbox;
 use super::peers::PeerLanes;
@@ -24,8 +25,7 @@ use crate::shard::{ShardConfig, ShardStats};
 #[derive(Debug)]
 pub(super) struct SharedState {
     pub(super) clock: Clock,
-    pub(super) throttle: Throttle,
-    pub(super) durability: DurabilityOp,
+    pub(super) drives: Arc<Drives>,
     pub(super) blocking_write_bytes_max: usize,
     pub(super) pin_threads: bool,
     pub(super) idle_read_buffers_max: usize,
@@ -93,6 +93,10 @@ impl ShardContext {
         &self.shared.inboxes[usize::from(self.shard.0)]
     }
 
+    pub(super) fn drive(&self) -> &Drive {
+        self.shared.drives.of_shard(self.shard)
+    }
+
     pub(super) fn ledger(&self) -> MutexGuard<'_, Ledger> {
         self.shared.ledger.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -101,12 +105,51 @@ impl ShardContext {
     pub(super) fn renew_grant(&self, usage: ShardUsage) -> Option<Resources> {
         let mut ledger = self.ledger();
         let grant = ledger.renew(self.shard, usage)?;
+        self.notify_outdated(ledger);
+        Some(grant)
+    }
+
+    fn retire_grant(&self) {
+        let mut ledger = self.ledger();
+        ledger.retire(self.shard);
+        self.notify_outdated(ledger);
+    }
+
+    fn notify_outdated(&self, mut ledger: MutexGuard<'_, Ledger>) {
         let outdated = ledger.take_outdated();
         drop(ledger);
         for inbox in outdated.into_iter().map(|shard| &self.shared.inboxes[usize::from(shard.0)]) {
             inbox.set_flag(&inbox.is_grant_outdated);
         }
-        Some(grant)
+    }
+
+    /// Reports that the shard's drive has failed. Exits the process, unless the node can continue without the drive. In
+    /// that case, each shard of the drive stops, and then calls [`ShardContext::go_offline`]. Any thread may call this.
+    pub(super) fn fail_drive(&self, reason: &str) {
+        let (drive, drives) = (self.drive(), &self.shared.drives);
+        let path = drive.path.display();
+        if drives.all().len() == 1 {
+            exit_on_device_failure(reason);
+        } else if !drives.can_lose(self.shard) {
+            exit_on_device_failure(&format!("drive {path}: {reason}"));
+        } else if drive.fail(reason.to_owned()) {
+            tracing::error!(drive = %path, error = %reason, "drive failed; stopping its shards");
+            for inbox in drive.shards.iter().map(|shard| &self.shared.inboxes[usize::from(shard.0)]) {
+                inbox.set_flag(&inbox.stop);
+            }
+        }
+    }
+
+    /// Announces that the shard does not run until the next start, because its drive is in `state`.
+    pub(super) fn go_offline(&self, state: control::DriveState) {
+        let shared = &self.shared;
+        // The routes change first, so that the retries of the failed requests go to other nodes.
+        shared.leaders.set_offline(self.shard, state);
+        self.inbox().close(self.shard, &shared.workers);
+        self.published_stats().publish(ShardStats::default(), true);
+        self.retire_grant();
+        // A storage-class shard closes when this node no longer leads its host group.
+        shared.routes.classes().iter().for_each(|(_, class)| shared.inboxes[usize::from(class.0)].doorbell.ring());
     }
 
     pub(super) fn published_stats(&self) -> &PublishedStats {

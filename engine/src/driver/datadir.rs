@@ -1,9 +1,17 @@
-//! The data directory: its layout, its exclusive lock, and offline inspection and restore.
+//! The data directory and its drives: their layout, their exclusive locks, and the offline tools.
 
+pub(crate) mod attach;
 pub(crate) mod clear;
 pub(crate) mod directory;
 pub(crate) mod inspect;
+mod label;
+pub(crate) mod label_writers;
+pub(crate) mod layout;
 pub(crate) mod lock;
+mod logs;
+pub(crate) mod manage;
 mod placement;
 pub(crate) mod restore;
 pub(crate) mod restore_backup;
+pub(crate) mod superblock;
+mod survey;

@@ -11,23 +11,25 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use model::planted_bugs::planted;
 use model::{GroupId, NodeId, ShardId};
 use replication::control::ShardReplicas;
-use tiering::TierError;
 
-use super::abort::exit_on_device_failure;
 use super::clock::Stopwatch;
 use super::context::ShardContext;
+use super::doorbell::IndexSet;
+use super::failure_log::FailureLogLimiter;
 use super::housekeeper::{Housekeeper, HousekeeperJob};
 use super::io::request::{Completion, Device, ExtentWrite, LogRead};
-use super::io::segment_files::{ReadSource, SegmentFiles, is_resource_exhausted};
+use super::io::segment_files::ReadSource;
 use super::io::throttle::LatencyMonitor;
 use super::mailbox::ShardResponse;
+use super::shard_files::{FileForRead, ReadRange, ShardFiles};
 use super::snapshot_events::SnapshotEvent;
 use super::tier::TierRequest;
 use crate::event::{
-    Conditions, Effect, Effects, Event, GroupEnvelope, GroupMessage, LogReadId, Now, Op, PeerMessage, PrepareFailure,
-    ReadFailure, Reply, ReplyTo, TableJob, TierDone,
+    Conditions, Effect, Effects, Event, GroupEnvelope, GroupMessage, Now, Op, PeerMessage, PrepareFailure, Reply,
+    ReplyTo, TableJob,
 };
 use crate::format::peer::SnapshotMessage;
 use crate::grants::ShardUsage;
@@ -118,7 +120,7 @@ enum WriteMode {
     /// Submit them to the device asynchronously.
     Async,
     /// Write synchronously on this thread, which saves two thread switches but blocks other work. Never used in a
-    /// cluster, where peers expect heartbeats however slow the device is.
+    /// cluster, where peers expect heartbeats however slow the device is, nor if other drives hold streams.
     Blocking,
     /// Submit the write at the start of the next burst, after the entry has been sent to the followers. Their
     /// acknowledgements include a network round trip, so they determine the latency of the append.
@@ -130,7 +132,7 @@ enum WriteMode {
 pub(super) struct EventLoop<M, D> {
     machine: M,
     device: D,
-    files: SegmentFiles,
+    files: ShardFiles,
     read_buffers: Option<Arc<BufferPool>>,
     housekeeper: Housekeeper,
     context: ShardContext,
@@ -148,14 +150,14 @@ pub(super) struct EventLoop<M, D> {
     /// Follow requests cancelled in this burst. The cancellations are confirmed after the burst's replies.
     cancelled: Vec<(u16, u64)>,
     timer_at_us: Option<u64>,
-    /// Messages that did not fit in the destination shard's queue, indexed by shard. There is at most one per group for
-    /// each basin that is being deleted.
-    outbox: Vec<VecDeque<(GroupId, GroupMessage)>>,
+    /// Messages that did not fit in the destination shard's queue. There is at most one per group for each basin that
+    /// is being deleted. No queue is empty.
+    outbox: BTreeMap<ShardId, VecDeque<(GroupId, GroupMessage)>>,
     /// Workers to wake at the end of the burst. `wake_shards` is the same for shards.
-    wake_workers: Vec<bool>,
-    wake_shards: Vec<bool>,
-    /// The lane to poll first. It rotates for fairness between workers.
-    first_lane: usize,
+    wake_workers: IndexSet,
+    wake_shards: IndexSet,
+    /// Counts the bursts, so that the workers take turns at being served first.
+    turn: usize,
     /// Number of requests received since the last write was issued.
     requests_since_write: usize,
     /// See [`EventLoop::choose_write_mode`].
@@ -164,6 +166,8 @@ pub(super) struct EventLoop<M, D> {
     stats_published_us: u64,
     /// True if nothing has happened since the statistics were last published.
     are_stats_current: bool,
+    /// The usage at the last renewal of the grant, or `None` if the grant is outdated.
+    renewed_usage: Option<ShardUsage>,
     replicas_published_us: u64,
     /// True if the shard has announced a change of its replicas in this burst.
     have_replicas_changed: bool,
@@ -172,6 +176,8 @@ pub(super) struct EventLoop<M, D> {
     /// The health conditions that were logged last.
     health: Conditions,
     failure_log: FailureLogLimiter,
+    /// The number of consecutive segments that the drive has failed to prepare.
+    broken_segments_count: u32,
     profiler: StepProfiler,
     latency: LatencyMonitor,
 }
@@ -194,72 +200,11 @@ impl StepProfiler {
     }
 }
 
-/// Rate limiter for log lines about retried failures, which a full log can cause on every write. Holds the last logged
-/// reason and time for each operation.
-#[derive(Debug, Default)]
-struct FailureLogLimiter([(String, u64); RETRIED_OPERATIONS_COUNT]);
-
-/// An operation that the shard retries after a failure.
-#[derive(Debug, Clone, Copy)]
-enum RetriedOperation {
-    Segment,
-    Checkpoint,
-    Read,
-    Tables,
-    Tier,
-}
-
-impl FailureLogLimiter {
-    /// Returns whether to log a failure: its reason has changed, or the interval has elapsed. Failures of reads and
-    /// uploads count as the same whichever file or object they name.
-    fn should_log(&mut self, operation: RetriedOperation, reason: &str, now_us: u64) -> bool {
-        let (last_reason, at_us) = &mut self.0[operation as usize];
-        let is_same = *last_reason == reason
-            || matches!(operation, RetriedOperation::Read | RetriedOperation::Tier) && !last_reason.is_empty();
-        if is_same && now_us < *at_us + FAILURE_LOG_INTERVAL_US {
-            return false;
-        }
-        (*last_reason, *at_us) = (reason.to_owned(), now_us);
-        true
-    }
-}
-
-/// Returns the operation and the reason if `event` reports a failure that will be retried.
-fn retried_failure(event: &Event) -> Option<(RetriedOperation, &str)> {
-    match event {
-        Event::SegmentFailed { reason, .. } | Event::SegmentRemoved(Err(reason)) => {
-            Some((RetriedOperation::Segment, reason))
-        }
-        Event::TableFailed { reason, .. } => Some((RetriedOperation::Tables, reason)),
-        Event::Tier(TierDone::Uploaded(_, Err(TierError::Unavailable(reason) | TierError::Lost(reason)))) => {
-            Some((RetriedOperation::Tier, reason))
-        }
-        Event::CheckpointFailed { reason, .. } => Some((RetriedOperation::Checkpoint, reason)),
-        Event::LogRead { result: Err(ReadFailure::Transient(reason)), .. } => Some((RetriedOperation::Read, reason)),
-        Event::Tier(TierDone::Read(_, Err(TierError::Unavailable(reason)))) => Some((RetriedOperation::Read, reason)),
-        Event::LogRead { .. }
-        | Event::Request(_)
-        | Event::BurstEnd
-        | Event::ExtentDurable { .. }
-        | Event::SegmentReady { .. }
-        | Event::SegmentRemoved(Ok(()))
-        | Event::Granted(_)
-        | Event::CheckpointWritten
-        | Event::TableDone(_)
-        | Event::Tier(_)
-        | Event::Resumed
-        | Event::Timer
-        | Event::Group { .. }
-        | Event::Peer { .. }
-        | Event::Drain => None,
-    }
-}
-
 impl<M: StateMachine, D: Device> EventLoop<M, D> {
     pub(super) fn new(
         machine: M,
         device: D,
-        files: SegmentFiles,
+        files: ShardFiles,
         housekeeper: Housekeeper,
         context: ShardContext,
     ) -> Self {
@@ -279,22 +224,24 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             writes: Vec::new(),
             cancelled: Vec::new(),
             timer_at_us: None,
-            outbox: vec![VecDeque::new(); shards_count],
-            wake_workers: vec![false; workers_count],
-            wake_shards: vec![false; shards_count],
-            first_lane: 0,
+            outbox: BTreeMap::new(),
+            wake_workers: IndexSet::new(workers_count),
+            wake_shards: IndexSet::new(shards_count),
+            turn: 0,
             requests_since_write: 0,
             blocking_write_requests_max: usize::MAX,
             is_drain_delivered: false,
             stats_published_us: 0,
             are_stats_current: false,
+            renewed_usage: None,
             replicas_published_us: 0,
             have_replicas_changed: false,
             snapshot: SnapshotProgress::default(),
             health: Conditions::default(),
             failure_log: FailureLogLimiter::default(),
+            broken_segments_count: 0,
             profiler: StepProfiler::default(),
-            latency: LatencyMonitor::new(context.shared.throttle.clone()),
+            latency: LatencyMonitor::new(context.drive().throttle.clone()),
             context,
         }
     }
@@ -320,6 +267,9 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
         }
         if !self.has_work() {
             return 0;
+        }
+        for (range, file) in self.files.take_opened() {
+            self.start_read(range, file);
         }
         let now = self.context.shared.clock.now();
         self.profiler.watch.reset();
@@ -357,8 +307,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             self.context.inbox().doorbell.cancel_sleep();
             return IdleAction::Continue;
         }
-        let retry_at_us =
-            self.outbox.iter().any(|queue| !queue.is_empty()).then(|| self.context.shared.clock.mono_us() + RETRY_US);
+        let retry_at_us = (!self.outbox.is_empty()).then(|| self.context.shared.clock.mono_us() + RETRY_US);
         IdleAction::SleepUntil([self.timer_at_us, retry_at_us, publish_at_us].into_iter().flatten().min())
     }
 
@@ -394,7 +343,12 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
 
     /// Renews the shard's grant, and delivers it in a burst of its own if anything has changed.
     fn renew_grant(&mut self) {
-        let Some(grant) = self.context.renew_grant(self.machine.usage()) else { return };
+        let usage = self.machine.usage();
+        // The ledger has one lock for all shards, and a renewal recomputes every grant.
+        if self.renewed_usage.replace(usage) == Some(usage) {
+            return;
+        }
+        let Some(grant) = self.context.renew_grant(usage) else { return };
         let now = self.context.shared.clock.now();
         self.profiler.watch.reset();
         for event in [Event::Granted(grant), Event::BurstEnd] {
@@ -406,8 +360,9 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
     /// Publishes the statistics. The grant is renewed at the same pace.
     fn publish_stats(&mut self, now_us: u64) {
         self.renew_grant();
-        (self.stats_published_us, self.are_stats_current) = (now_us, true);
-        let drained = self.is_drain_delivered && self.machine.is_idle() && self.outbox.iter().all(VecDeque::is_empty);
+        // A new grant may have changed the usage, which needs another renewal.
+        (self.stats_published_us, self.are_stats_current) = (now_us, self.renewed_usage == Some(self.machine.usage()));
+        let drained = self.is_drain_delivered && self.machine.is_idle() && self.outbox.is_empty();
         let mut stats = self.machine.stats();
         stats.longest_steps = LongestSteps { work: stats.longest_steps.work, ..self.profiler.longest };
         let (conditions, previous) = (stats.health, std::mem::replace(&mut self.health, stats.health));
@@ -433,13 +388,14 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
     fn has_input(&mut self) -> bool {
         self.context.inbox().has_input(self.is_drain_delivered)
             || self.device.has_completions()
+            || self.files.has_opened()
             || !self.completions.is_empty()
     }
 
     /// Returns whether a burst may have work to do.
     fn has_work(&mut self) -> bool {
         self.has_input()
-            || self.outbox.iter().any(|queue| !queue.is_empty())
+            || !self.outbox.is_empty()
             || self.timer_at_us.is_some_and(|at_us| at_us <= self.context.shared.clock.mono_us())
     }
 
@@ -458,22 +414,27 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
         {
             match completion {
                 Completion::Event(event) => {
-                    if let Some((operation, reason)) = retried_failure(&event)
-                        && failure_log.should_log(operation, reason, now.mono_us)
-                    {
-                        tracing::warn!(shard = context.shard.0, operation = ?operation, error = %reason, "storage operation failed; retrying");
-                    }
+                    failure_log.observe(context.shard, &event, now.mono_us);
                     if let Event::SegmentFailed { failure: PrepareFailure::Transient, .. } = event {
                         // Free a file descriptor for the retry.
                         files.evict_lru();
+                    } else if let Event::SegmentFailed { failure: PrepareFailure::Broken, reason, .. } = &event {
+                        self.broken_segments_count = self.broken_segments_count.saturating_add(1);
+                        // Without segments there may be no further write that could reveal a dead drive.
+                        if self.broken_segments_count == BROKEN_SEGMENTS_MAX
+                            && context.shared.drives.can_lose(context.shard)
+                        {
+                            context.fail_drive(reason);
+                        }
                     }
                     step(event);
                 }
                 Completion::SegmentReady(segment, file) => {
-                    files.add(segment, file);
+                    self.broken_segments_count = 0;
+                    files.open.add(segment, file);
                     step(Event::SegmentReady { segment });
                 }
-                Completion::Fatal(reason) => exit_on_device_failure(&reason),
+                Completion::Fatal(reason) => context.fail_drive(&reason),
             }
         }
         // Take only the messages that are already queued. Later ones belong to the next burst.
@@ -505,7 +466,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             self.is_drain_delivered = true;
             step(Event::Drain);
         }
-        count += usize::from(self.outbox.iter().any(|queue| !queue.is_empty()) && self.retry_outbox());
+        count += usize::from(!self.outbox.is_empty() && self.retry_outbox());
         count += usize::from(self.take_grant_notice());
         count += self.deliver_requests(now);
         // After a single event, reuse the timestamp: reading the clock costs as much as the step.
@@ -513,38 +474,40 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
     }
 
     /// Returns whether the grant is outdated. That counts as an event, so that a renewal follows the burst.
-    fn take_grant_notice(&self) -> bool {
+    fn take_grant_notice(&mut self) -> bool {
         let flag = &self.context.inbox().is_grant_outdated;
-        flag.load(Ordering::Relaxed) && flag.swap(false, Ordering::Acquire)
+        let is_outdated = flag.load(Ordering::Relaxed) && flag.swap(false, Ordering::Acquire);
+        if is_outdated {
+            self.renewed_usage = None;
+        }
+        is_outdated
     }
 
     fn deliver_requests(&mut self, mut now: Now) -> usize {
         let Self { machine, context, effects, cancelled, profiler, .. } = self;
-        let inbox = context.inbox();
-        let lanes = &inbox.lanes;
-        let mut taken = 0;
-        for n in 0..lanes.len() {
-            let lane = &lanes[(self.first_lane + n) % lanes.len()];
-            for _ in 0..BURST_REQUESTS_MAX / lanes.len() {
-                let Some(request) = lane.pop_request() else { break };
-                if let Op::CancelFollow(token) = request.op {
-                    cancelled.push((request.reply_to.worker, token));
-                }
-                profiler.step(machine, now, Event::Request(request), effects);
-                taken += 1;
-                if taken % CLOCK_STEPS == 0 {
-                    now = context.shared.clock.now();
-                    profiler.watch.reset();
-                }
+        let mut steps = 0;
+        let taken = context.inbox().take_requests(self.turn, |request| {
+            if let Op::CancelFollow(token) = request.op {
+                cancelled.push((request.reply_to.worker, token));
             }
-        }
-        self.first_lane = (self.first_lane + 1) % lanes.len().max(1);
+            profiler.step(machine, now, Event::Request(request), effects);
+            steps += 1;
+            if steps % CLOCK_STEPS == 0 {
+                now = context.shared.clock.now();
+                profiler.watch.reset();
+            }
+        });
+        self.turn = self.turn.wrapping_add(1);
         self.requests_since_write += taken;
         taken
     }
 
-    /// Executes all effects in order, and wakes the affected workers and shards.
+    /// Executes all effects in order, and wakes the affected workers and shards. After its drive has failed, the shard
+    /// has no further effects, as after a crash.
     fn execute_effects(&mut self) {
+        if planted!(!self.context.drive().is_online(), FailedShardAcknowledges => false) {
+            return;
+        }
         let mut effects = std::mem::take(&mut self.effects);
         for effect in effects.drain() {
             self.execute_effect(effect);
@@ -566,10 +529,10 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             WriteMode::Blocking => {
                 // Wake the workers first, so that finished replies do not wait for the write.
                 self.wake();
-                let published = self.context.published_stats();
+                let (published, _operation) = (self.context.published_stats(), self.context.inbox().io_watch.begin());
                 for write in self.writes.drain(..) {
                     published.set_blocking_write_bytes(write.bytes.len());
-                    self.completions.push(write.perform(self.context.shared.durability));
+                    self.completions.push(write.perform(self.context.drive().durability()));
                 }
                 published.set_blocking_write_bytes(0);
             }
@@ -603,7 +566,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             && self.device.in_flight() == 0
             && !self.context.inbox().has_requests();
         match &self.context.shared.peers {
-            None if is_lone => WriteMode::Blocking,
+            None if is_lone && !self.context.shared.drives.needs_isolation() => WriteMode::Blocking,
             Some(_) if is_lone && self.requests_since_write > 0 => WriteMode::AfterReplication,
             None | Some(_) => WriteMode::Async,
         }
@@ -629,13 +592,17 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             Effect::PublishRows(changes) => self.context.shared.cluster.apply(&changes),
             Effect::PublishReplicas => self.have_replicas_changed = true,
             Effect::WriteExtent { lsn, segment, offset, bytes } => {
-                let file = self.files.for_write(segment);
+                let file = self.files.open.for_write(segment);
                 self.housekeeper.set_written_end(Lsn(lsn.0 + bytes.len() as u64));
                 self.latency.record_write(bytes.len());
                 self.writes.push(ExtentWrite { lsn, file, offset, bytes });
             }
-            Effect::ReadLog { id, segment, offset, len } => self.read(id, ReadSource::Segment(segment), offset, len),
-            Effect::ReadTable { id, table, offset, len } => self.read(id, ReadSource::Table(table), offset, len),
+            Effect::ReadLog { id, segment, offset, len } => {
+                self.read(ReadRange { id, from: ReadSource::Segment(segment), offset, len });
+            }
+            Effect::ReadTable { id, table, offset, len } => {
+                self.read(ReadRange { id, from: ReadSource::Table(table), offset, len });
+            }
             Effect::Table(job) => {
                 if let TableJob::Remove(tables) = &job {
                     tables.iter().for_each(|table| self.files.evict(ReadSource::Table(*table)));
@@ -647,9 +614,9 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
                 let inbox = Arc::clone(self.context.inbox());
                 tier.submit(TierRequest::new(
                     self.context.shard,
-                    self.context.shared.throttle.clone(),
+                    self.context.drive().throttle.clone(),
                     job,
-                    &self.files,
+                    &self.files.open,
                     inbox,
                 ));
             }
@@ -667,10 +634,10 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             Effect::Checkpoint(part) => self.housekeeper.submit(HousekeeperJob::Checkpoint(part)),
             Effect::SetTimer { at_us } => self.timer_at_us = Some(at_us),
             Effect::PublishLeader { group, leader, term } => {
-                self.context.shared.leaders.set_leader(group, leader, term);
+                self.context.shared.leaders.set_leader(self.context.shard, group, leader, term);
                 let routes = &self.context.shared.routes;
                 for (_, class) in routes.classes().iter().filter(|(class, _)| routes.host_of(*class) == group) {
-                    self.wake_shards[usize::from(class.0)] = true;
+                    self.wake_shards.insert(usize::from(class.0));
                 }
             }
             Effect::SendPeer { to, group, message, frames } => {
@@ -695,7 +662,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
         if let Some(leader) = leaders.remote_leader(to).filter(|_| self.context.shared.peers.is_some()) {
             self.group_messages.entry(leader).or_default().push((to, message));
         } else if let Some(shard) = leaders.shard_of(to) {
-            self.outbox[usize::from(shard.0)].push_back((to, message));
+            self.outbox.entry(shard).or_default().push_back((to, message));
             self.send_outbox(shard);
         }
     }
@@ -704,7 +671,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
         let worker = self.peer_worker();
         let peers = self.context.shared.peers.as_ref().expect("only a node with peers emits peer effects");
         peers.send(worker, to, envelope);
-        self.wake_workers[worker] = true;
+        self.wake_workers.insert(worker);
     }
 
     /// Returns the worker that sends this shard's messages to peers. With the inline driver, the shard runs on that
@@ -713,65 +680,61 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
         usize::from(self.context.shard.0) % self.context.shared.workers.len()
     }
 
-    fn read(&mut self, id: LogReadId, from: ReadSource, offset: u64, len: u32) {
-        match self.files.for_read(from) {
+    fn read(&mut self, range: ReadRange) {
+        if let Some(file) = self.files.for_read(range) {
+            self.start_read(range, file);
+        }
+    }
+
+    fn start_read(&mut self, ReadRange { id, offset, len, .. }: ReadRange, file: FileForRead) {
+        match file {
             Ok(file) => {
                 let read = LogRead::new(id, file, offset, len, self.read_buffers.as_ref());
-                self.device.read(if self.context.shared.throttle.is_active() { read.in_parts() } else { read });
+                self.device.read(if self.context.drive().throttle.is_active() { read.in_parts() } else { read });
             }
-            Err(error) => {
-                let reason = format!("cannot open a log file for reading: {error}");
-                let failure = if is_resource_exhausted(&error) {
-                    ReadFailure::Transient(reason)
-                } else {
-                    ReadFailure::Device(reason)
-                };
-                self.completions.push(Completion::Event(Event::LogRead { id, result: Err(failure) }));
-            }
+            Err(failure) => self.completions.push(Completion::Event(Event::LogRead { id, result: Err(failure) })),
         }
     }
 
     fn respond(&mut self, worker: u16, response: ShardResponse) {
         self.context.inbox().lanes[usize::from(worker)].push_response(response);
-        self.wake_workers[usize::from(worker)] = true;
+        self.wake_workers.insert(usize::from(worker));
     }
 
-    /// Moves queued messages to shard `to` until its inbox is full. Returns whether any were moved.
+    /// Moves queued messages to shard `to` until its inbox is full, or drops them if it has stopped. Returns whether
+    /// any were moved.
     fn send_outbox(&mut self, to: ShardId) -> bool {
-        let queue = &mut self.outbox[usize::from(to.0)];
+        let inbox = &self.context.shared.inboxes[usize::from(to.0)];
+        let Some(mut queue) = self.outbox.remove(&to).filter(|_| !inbox.is_closed()) else { return false };
         let mut sent = false;
         while let Some(message) = queue.pop_front() {
-            if let Err(message) = self.context.shared.inboxes[usize::from(to.0)].messages.push(message) {
+            if let Err(message) = inbox.messages.push(message) {
                 queue.push_front(message);
+                self.outbox.insert(to, queue);
                 break;
             }
+            self.wake_shards.insert(usize::from(to.0));
             sent = true;
         }
-        self.wake_shards[usize::from(to.0)] |= sent;
         sent
     }
 
     fn retry_outbox(&mut self) -> bool {
-        let shards_count = u16::try_from(self.outbox.len()).expect("shards are numbered with 16 bits");
-        (0..shards_count).fold(false, |sent, to| self.send_outbox(ShardId(to)) | sent)
+        let shards: Vec<_> = self.outbox.keys().copied().collect();
+        shards.into_iter().fold(false, |sent, to| self.send_outbox(to) | sent)
     }
 
     fn wake(&mut self) {
-        for (worker, wake) in self.context.shared.workers.iter().zip(&mut self.wake_workers) {
-            if std::mem::take(wake) {
-                worker.ring();
-            }
+        let ShardContext { shard, shared } = &self.context;
+        while let Some(worker) = self.wake_workers.pop() {
+            shared.workers[worker].ring_lane(usize::from(shard.0));
         }
-        for (inbox, wake) in self.context.shared.inboxes.iter().zip(&mut self.wake_shards) {
-            if std::mem::take(wake) {
-                inbox.doorbell.ring();
-            }
+        while let Some(other) = self.wake_shards.pop() {
+            shared.inboxes[other].doorbell.ring();
         }
     }
 }
 
-/// Maximum requests per burst. They take a few hundred microseconds, so write completions are handled promptly.
-const BURST_REQUESTS_MAX: usize = 1024;
 /// Number of requests between two clock reads.
 const CLOCK_STEPS: usize = 64;
 /// Maximum age of a busy shard's published statistics and of its grant, in microseconds.
@@ -781,9 +744,7 @@ pub(super) const STATS_INTERVAL_US: u64 = 50_000;
 const REPLICAS_INTERVAL_US: u64 = 500_000;
 /// The feature level from which every peer can decode a list of [`GroupMessage`]s.
 const LISTS_FEATURE_LEVEL: u32 = 3;
-/// Number of [`RetriedOperation`] variants.
-const RETRIED_OPERATIONS_COUNT: usize = 5;
-/// Minimum interval between log lines for the same failure, in microseconds.
-const FAILURE_LOG_INTERVAL_US: u64 = 10_000_000;
+/// The number of consecutive failures to prepare a segment, a second apart, after which a cluster gives up the drive.
+const BROKEN_SEGMENTS_MAX: u32 = 5;
 /// Delay before resending messages to a shard whose queue was full, in microseconds.
 const RETRY_US: u64 = 1000;

@@ -12,31 +12,34 @@
 //!         checkpoint rename        writing part of a checkpoint; renaming a finished file into place
 //!         peers                    peer connections, in both directions
 //!         clock                    the system wall clock
+//!         watchdog                 the detection of stalled drives
 //! KIND    eio enospc emfile enfile enomem
 //!                                  the operation is performed, but reports this error
 //!         short                    the operation is performed, but reports only half of its bytes
 //!         slow=MS                  the completion is delayed by MS milliseconds
-//!         rate=BYTES               completions are delayed so that all shards together transfer at most BYTES
-//!                                  per second, as in `write:rate=10485760`
+//!         stall                    the completion is delayed for as long as the file of `while` exists, or forever
+//!         rate=BYTES               completions are delayed so that the rule's operations together transfer at most
+//!                                  BYTES per second, as in `write:rate=10485760`
 //!         cut                      for `peers`: all traffic is silently dropped
 //!         ahead=SECONDS            for `clock`: the clock runs ahead by SECONDS
+//!         limit=MS                 for `watchdog`: an operation fails its drive after MS milliseconds, not 30 s
 //! WHEN    at=N                     only the N-th operation at this point (counted across all shards, from 1)
 //!         after=N                  every operation after the N-th
 //!         p=PERCENT seed=N         at random; the same seed selects the same operations
 //!         while=FILE               while FILE exists
+//!         dir=DIR                  only operations on files under DIR, such as one drive; not for `image`
 //! ```
 //!
 //! A slow blocking operation sleeps. With io_uring the completion is delayed instead, so that the shard keeps running
 //! as it would with a slow device.
 
 use std::num::NonZeroU64;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use io_uring::IoUring;
 use io_uring::cqueue::Entry;
 use rustix::fd::OwnedFd;
 use rustix::io::Errno;
@@ -57,6 +60,7 @@ pub(super) enum FaultPoint {
     Rename,
     Peers,
     Clock,
+    Watchdog,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,7 +68,8 @@ enum FaultKind {
     Fail(Errno),
     Short,
     Cut,
-    /// Delays the completion of an operation, or advances the clock, by this duration.
+    Stall,
+    /// The delay of a completion, the offset of the clock, or the limit of the watchdog.
     Slow(Duration),
     /// Limits the operations to this many bytes per second.
     Rate(NonZeroU64),
@@ -81,6 +86,8 @@ struct FaultRule {
     percent: u64,
     seed: u64,
     while_exists: Option<PathBuf>,
+    /// The rule applies only to files under this directory. The empty path matches all.
+    dir: PathBuf,
     /// Number of operations seen so far.
     seen: AtomicU64,
     /// Number of faults injected so far.
@@ -118,61 +125,100 @@ pub fn install(plan: &str) -> Result<(), FaultPlanError> {
 }
 
 /// Sleeps for any injected delay, and then returns `result` with any injected failure applied.
-pub(super) fn inject_blocking(point: FaultPoint, result: io::Result<usize>) -> io::Result<usize> {
-    thread::sleep(delay(point, result.as_ref().map_or(0, |bytes| *bytes as u64)));
-    inject_result(point, result)
+pub(super) fn inject_blocking(point: FaultPoint, path: &Path, result: io::Result<usize>) -> io::Result<usize> {
+    Delay::of(point, path, result.as_ref().map_or(0, |bytes| *bytes as u64)).wait();
+    inject_result(point, path, result)
 }
 
 /// Returns whether this node is partitioned from its peers.
 #[must_use]
 pub fn is_partitioned() -> bool {
-    rules(FaultPoint::Peers).any(|rule| rule.kind == FaultKind::Cut && rule.hits())
+    rules(FaultPoint::Peers, Path::new("")).any(|rule| rule.kind == FaultKind::Cut && rule.hits())
 }
 
 /// Returns the injected offset of the wall clock.
 pub(super) fn clock_offset() -> Duration {
-    delay(FaultPoint::Clock, 0)
+    delay(FaultPoint::Clock, Path::new(""), 0)
+}
+
+/// Returns the injected time after which an unfinished operation fails its drive.
+pub(super) fn stall_limit() -> Option<Duration> {
+    Some(delay(FaultPoint::Watchdog, Path::new(""), 0)).filter(|limit| !limit.is_zero())
 }
 
 /// Like [`inject_blocking`], for operations that transfer no bytes.
-pub(super) fn check(point: FaultPoint) -> io::Result<()> {
-    inject_blocking(point, Ok(0)).map(drop)
+pub(super) fn check(point: FaultPoint, path: &Path) -> io::Result<()> {
+    inject_blocking(point, path, Ok(0)).map(drop)
 }
 
 /// Returns `result` with any injected failure applied.
-pub(super) fn inject_result(point: FaultPoint, result: io::Result<usize>) -> io::Result<usize> {
+pub(super) fn inject_result(point: FaultPoint, path: &Path, result: io::Result<usize>) -> io::Result<usize> {
     let mut result = result;
-    for rule in rules(point) {
+    for rule in rules(point, path) {
         match rule.kind {
             FaultKind::Fail(errno) if rule.hits() => result = Err(errno.into()),
             FaultKind::Short if rule.hits() => result = result.map(|moved| moved / 2),
-            FaultKind::Fail(_) | FaultKind::Short | FaultKind::Cut | FaultKind::Slow(_) | FaultKind::Rate(_) => {}
+            FaultKind::Fail(_)
+            | FaultKind::Short
+            | FaultKind::Cut
+            | FaultKind::Stall
+            | FaultKind::Slow(_)
+            | FaultKind::Rate(_) => {}
         }
     }
     result
 }
 
-/// Returns the delay of an operation that has transferred `bytes`.
-fn delay(point: FaultPoint, bytes: u64) -> Duration {
-    rules(point)
+/// Returns the delay of an operation that has transferred `bytes`, apart from any stall.
+fn delay(point: FaultPoint, path: &Path, bytes: u64) -> Duration {
+    rules(point, path)
         .map(|rule| match rule.kind {
             FaultKind::Slow(delay) if rule.hits() => delay,
             FaultKind::Rate(bytes_per_s) if rule.hits() => rule.throttle(Instant::now(), bytes, bytes_per_s),
-            FaultKind::Fail(_) | FaultKind::Short | FaultKind::Cut | FaultKind::Slow(_) | FaultKind::Rate(_) => {
-                Duration::ZERO
-            }
+            FaultKind::Fail(_)
+            | FaultKind::Short
+            | FaultKind::Cut
+            | FaultKind::Stall
+            | FaultKind::Slow(_)
+            | FaultKind::Rate(_) => Duration::ZERO,
         })
         .sum()
 }
 
-fn rules(point: FaultPoint) -> impl Iterator<Item = &'static FaultRule> {
-    PLAN.get().into_iter().flatten().filter(move |rule| rule.point == point)
+fn rules(point: FaultPoint, path: &Path) -> impl Iterator<Item = &'static FaultRule> {
+    PLAN.get().into_iter().flatten().filter(move |rule| rule.applies_to(point, path))
 }
 
-/// io_uring completions that are being delayed.
+/// The injected wait of one operation.
+#[derive(Debug, Clone, Copy)]
+struct Delay {
+    until: Instant,
+    /// The rule that stalls the operation for as long as it is active.
+    stall: Option<&'static FaultRule>,
+}
+
+impl Delay {
+    fn of(point: FaultPoint, path: &Path, bytes: u64) -> Self {
+        let stall = rules(point, path).find(|rule| rule.kind == FaultKind::Stall && rule.hits());
+        Self { until: Instant::now() + delay(point, path, bytes), stall }
+    }
+
+    fn is_over(self) -> bool {
+        self.until <= Instant::now() && !self.stall.is_some_and(FaultRule::is_active)
+    }
+
+    fn wait(self) {
+        thread::sleep(self.until.saturating_duration_since(Instant::now()));
+        while !self.is_over() {
+            thread::sleep(STALL_POLL_INTERVAL);
+        }
+    }
+}
+
+/// io_uring completions that have not been delivered yet.
 #[derive(Debug)]
 pub(super) struct DelayedCompletions {
-    entries: Vec<(Instant, Entry)>,
+    entries: Vec<(Option<Delay>, Entry)>,
     /// Signalled when a delayed completion is due.
     doorbell: OwnedFd,
     /// True once completions are no longer delayed.
@@ -184,29 +230,27 @@ impl DelayedCompletions {
         Self { entries: Vec::new(), doorbell, is_closed: false }
     }
 
-    /// Returns the next completion that is due. `point` maps a completion to its fault point.
-    pub(super) fn next(&mut self, ring: &mut IoUring, point: impl Fn(&Entry) -> FaultPoint) -> Option<Entry> {
-        loop {
-            if let Some(at) = self.entries.iter().position(|(due, _)| *due <= Instant::now()) {
-                return Some(self.entries.remove(at).1);
-            }
-            let entry = ring.completion().next()?;
-            let bytes = u64::try_from(entry.result()).unwrap_or(0);
-            let delay = if self.is_closed { Duration::ZERO } else { delay(point(&entry), bytes) };
-            if delay.is_zero() {
-                return Some(entry);
-            }
-            self.entries.push((Instant::now() + delay, entry));
-            let doorbell = self.doorbell.try_clone().expect("a file descriptor is available");
-            thread::spawn(move || {
-                thread::sleep(delay);
-                let _ = rustix::io::write(&doorbell, &1u64.to_ne_bytes());
-            });
-        }
+    /// Adds the completion of an operation on the file at `path`.
+    pub(super) fn push(&mut self, point: FaultPoint, path: &Path, entry: Entry) {
+        let bytes = u64::try_from(entry.result()).unwrap_or(0);
+        let delay = (!self.is_closed).then(|| Delay::of(point, path, bytes)).filter(|delay| !delay.is_over());
+        self.entries.push((delay, entry));
+        let Some(delay) = delay else { return };
+        let doorbell = self.doorbell.try_clone().expect("a file descriptor is available");
+        thread::spawn(move || {
+            delay.wait();
+            let _ = rustix::io::write(&doorbell, &1u64.to_ne_bytes());
+        });
+    }
+
+    /// Returns the next completion that is due.
+    pub(super) fn pop_due(&mut self) -> Option<Entry> {
+        let at = self.entries.iter().position(|(delay, _)| delay.is_none_or(Delay::is_over))?;
+        Some(self.entries.remove(at).1)
     }
 
     pub(super) fn has_due(&self) -> bool {
-        self.entries.iter().any(|(due, _)| *due <= Instant::now())
+        self.entries.iter().any(|(delay, _)| delay.is_none_or(Delay::is_over))
     }
 
     /// Stops delaying because the ring is being dropped, and returns one of the delayed completions.
@@ -217,12 +261,20 @@ impl DelayedCompletions {
 }
 
 impl FaultRule {
+    fn applies_to(&self, point: FaultPoint, path: &Path) -> bool {
+        self.point == point && path.starts_with(&self.dir)
+    }
+
+    fn is_active(&self) -> bool {
+        self.while_exists.as_ref().is_none_or(|file| file.exists())
+    }
+
     /// Counts an operation, and returns whether the fault applies to it.
     fn hits(&self) -> bool {
         let number = self.seen.fetch_add(1, Ordering::Relaxed) + 1;
         let is_hit = (self.first..=self.last).contains(&number)
             && (self.percent == 100 || mix(self.seed ^ number) % 100 < self.percent)
-            && self.while_exists.as_ref().is_none_or(|file| file.exists());
+            && self.is_active();
         // Log only the first injection.
         if is_hit && self.hit.fetch_add(1, Ordering::Relaxed) == 0 {
             tracing::warn!(rule = %self.text, operation = number, "fault injected");
@@ -257,6 +309,7 @@ fn parse(text: &str) -> Result<FaultRule, FaultPlanError> {
         "rename" => FaultPoint::Rename,
         "peers" => FaultPoint::Peers,
         "clock" => FaultPoint::Clock,
+        "watchdog" => FaultPoint::Watchdog,
         other => return Err(invalid(other)),
     };
     let kind = parts.next().unwrap_or_default();
@@ -269,7 +322,8 @@ fn parse(text: &str) -> Result<FaultRule, FaultPlanError> {
         None if kind == "enomem" => FaultKind::Fail(Errno::NOMEM),
         None if kind == "short" => FaultKind::Short,
         None if kind == "cut" => FaultKind::Cut,
-        Some(("slow", ms)) => FaultKind::Slow(Duration::from_millis(number(ms)?)),
+        None if kind == "stall" => FaultKind::Stall,
+        Some(("slow" | "limit", ms)) => FaultKind::Slow(Duration::from_millis(number(ms)?)),
         Some(("rate", bytes)) => FaultKind::Rate(bytes.parse().map_err(|_| invalid(bytes))?),
         Some(("ahead", seconds)) => FaultKind::Slow(Duration::from_secs(number(seconds)?)),
         None | Some(_) => return Err(invalid(kind)),
@@ -283,6 +337,7 @@ fn parse(text: &str) -> Result<FaultRule, FaultPlanError> {
         percent: 100,
         seed: 1,
         while_exists: None,
+        dir: PathBuf::new(),
         seen: AtomicU64::new(0),
         hit: AtomicU64::new(0),
         busy_until: Mutex::new(None),
@@ -294,6 +349,7 @@ fn parse(text: &str) -> Result<FaultRule, FaultPlanError> {
             Some(("p", n)) => rule.percent = number(n)?,
             Some(("seed", n)) => rule.seed = number(n)?,
             Some(("while", file)) => rule.while_exists = Some(file.into()),
+            Some(("dir", dir)) => rule.dir = dir.into(),
             None | Some(_) => return Err(invalid(when)),
         }
     }
@@ -310,6 +366,8 @@ const fn mix(number: u64) -> u64 {
 
 /// The time by which transfers may run ahead of their rate limit, so that a light load is not delayed.
 const RATE_BURST: Duration = Duration::from_millis(10);
+/// The interval at which a stalled operation checks whether it may continue.
+const STALL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[cfg(test)]
 mod tests {
@@ -329,6 +387,13 @@ mod tests {
         let some = hits("read:short:p=10:seed=7", 1000);
         assert!((50..200).contains(&some.len()), "{}", some.len());
         assert_eq!(some, hits("read:short:p=10:seed=7", 1000));
+    }
+
+    #[test]
+    fn a_rule_with_a_directory_applies_only_to_that_drive() {
+        let applies = |rule, path: &str| parse(rule).unwrap().applies_to(FaultPoint::Write, Path::new(path));
+        assert!(applies("write:stall:dir=/d1", "/d1/log/01/1.seg") && applies("write:stall", "/d1/log/01/1.seg"));
+        assert!(!applies("write:stall:dir=/d1", "/d10/log/02/1.seg"));
     }
 
     #[test]

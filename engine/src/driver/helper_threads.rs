@@ -70,6 +70,7 @@ fn start<W: Send + 'static>(
     thread::Builder::new().name(name.to_owned()).spawn(move || {
         let _guard = ExitOnPanic;
         for work in &queue {
+            let _operation = completions.inbox.io_watch.begin();
             let pushed = completions.queue.push(perform(work));
             assert!(pushed.is_ok(), "the queue holds the completions of all in-flight operations");
             completions.inbox.doorbell.ring();

@@ -34,6 +34,7 @@ use super::io::segment_files::{
     LogDir, OpenMode, SegmentFile, create_private_file, is_out_of_space, is_resource_exhausted, open_log_file,
     remove_if_exists,
 };
+use super::io::stall::WatchedOperation;
 use super::mailbox::Inbox;
 use crate::event::{CheckpointPart, Event, PrepareFailure, TableJob};
 use crate::log::buffer::AlignedBuf;
@@ -83,6 +84,7 @@ impl Housekeeper {
             written_end: Arc::clone(&written_end),
             job_queue,
             checkpoint: None,
+            operation: None,
         };
         let thread = thread::Builder::new().name("housekeeper".to_owned()).spawn(move || {
             let _guard = ExitOnPanic;
@@ -144,15 +146,19 @@ struct HousekeeperState {
     job_queue: Receiver<HousekeeperJob>,
     /// The checkpoint that is being written.
     checkpoint: Option<CheckpointFiles>,
+    /// The current job, or the current piece of a segment, which as a whole may take any time.
+    operation: Option<WatchedOperation>,
 }
 
 fn run_jobs(mut state: HousekeeperState) {
     while let Ok(job) = state.job_queue.recv() {
+        state.operation = Some(state.inbox.io_watch.begin());
         match job {
             HousekeeperJob::Prepare { segment, recycled, header } => state.handle_prepare(segment, recycled, &header),
             HousekeeperJob::Remove(segment) => state.handle_remove(segment),
             HousekeeperJob::Checkpoint(part) => state.handle_checkpoint_part(part),
         }
+        drop(state.operation.take());
     }
 }
 
@@ -215,7 +221,9 @@ impl HousekeeperState {
     /// segment, which under load is prepared as slowly as the log is written, because a checkpoint has many parts.
     fn pause(&mut self, time: Duration) {
         let until = Instant::now() + time;
-        while let Ok(job) = self.job_queue.recv_deadline(until) {
+        loop {
+            self.operation = Some(self.inbox.io_watch.begin());
+            let Ok(job) = self.job_queue.recv_deadline(until) else { return };
             match job {
                 HousekeeperJob::Checkpoint(part) => self.handle_checkpoint_part(part),
                 HousekeeperJob::Remove(segment) => self.handle_remove(segment),
@@ -227,13 +235,13 @@ impl HousekeeperState {
     fn prepare(&mut self, segment: SegmentNo, recycled: Option<SegmentNo>, header: &[u8]) -> io::Result<File> {
         assert!(header.len() as u64 <= self.segment_bytes, "the header is part of the segment");
         #[cfg(feature = "faults")]
-        faults::check(FaultPoint::Create)?;
+        faults::check(FaultPoint::Create, self.log.path())?;
         let file = match recycled {
             Some(recycled) => self.recycle(segment, recycled)?,
             None => open_log_file(&self.log.segment_tmp(segment), self.direct, OpenMode::Create)?,
         };
         #[cfg(feature = "faults")]
-        faults::check(FaultPoint::Prepare)?;
+        faults::check(FaultPoint::Prepare, self.log.path())?;
         if recycled.is_none() {
             self.write_zeros(&file, segment)?;
         }
@@ -350,11 +358,10 @@ impl HousekeeperState {
     fn write_checkpoint(&mut self, part: CheckpointPart) -> io::Result<()> {
         let not_started = || io::Error::other("an earlier part of the checkpoint failed");
         #[cfg(feature = "faults")]
-        faults::check(if matches!(part, CheckpointPart::Commit) {
-            FaultPoint::Rename
-        } else {
-            FaultPoint::Checkpoint
-        })?;
+        faults::check(
+            if matches!(part, CheckpointPart::Commit) { FaultPoint::Rename } else { FaultPoint::Checkpoint },
+            self.log.path(),
+        )?;
         match part {
             CheckpointPart::Begin => {
                 self.checkpoint = Some(CheckpointFiles::begin(&self.log)?);
@@ -502,6 +509,7 @@ mod tests {
             written_end: Arc::default(),
             job_queue: bounded(1).1,
             checkpoint: None,
+            operation: None,
         }
     }
 

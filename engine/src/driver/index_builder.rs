@@ -21,6 +21,7 @@ use super::abort::ExitOnPanic;
 use super::faults::{self, FaultPoint};
 use super::io::request::Completion;
 use super::io::segment_files::{LogDir, OpenMode, is_resource_exhausted, open_log_file};
+use super::io::stall::IoWatch;
 use super::mailbox::Inbox;
 use crate::event::{Event, MergeJob, TableDone, TableJob};
 use crate::log::BLOCK_BYTES;
@@ -87,6 +88,9 @@ impl IndexBuilderState {
     }
 
     fn perform(&mut self, job: TableJob) -> io::Result<TableDone> {
+        // A build or a merge may take any time, so only its individual disk operations are watched.
+        let is_long = matches!(job, TableJob::Build(_) | TableJob::Merge(_));
+        let _operation = (!is_long).then(|| self.inbox.io_watch.begin());
         match job {
             TableJob::AddRows(rows) => {
                 self.rows.extend(rows);
@@ -128,6 +132,7 @@ impl IndexBuilderState {
         let mut inputs = job.inputs.iter().map(open).collect::<io::Result<Vec<_>>>()?;
         let mut out = self.create(job.id)?;
         let read = |table: &Table, at: BlockId| {
+            let _operation = self.inbox.io_watch.begin();
             let reader = inputs.iter_mut().find(|(id, _)| *id == at.table).map(|(_, reader)| reader);
             reader.expect("a merge reads only its input tables").block(table, at)
         };
@@ -146,17 +151,20 @@ impl IndexBuilderState {
     }
 
     fn create(&self, id: TableId) -> io::Result<TableFileWriter> {
+        let _operation = self.inbox.io_watch.begin();
         #[cfg(feature = "faults")]
-        faults::check(FaultPoint::Table)?;
+        faults::check(FaultPoint::Table, self.log.path())?;
         let path = self.log.table_tmp(id);
         // An earlier attempt may have left a longer file.
         let _ = fs::remove_file(&path);
         let file = open_log_file(&path, self.direct, OpenMode::Create)?;
-        Ok(TableFileWriter { file, written: 0, buffer: AlignedBuf::zeroed(PIECE_BYTES), used: 0 })
+        let watch = self.inbox.io_watch.clone();
+        Ok(TableFileWriter { file, watch, written: 0, buffer: AlignedBuf::zeroed(PIECE_BYTES), used: 0 })
     }
 
     fn finish(&self, id: TableId, mut out: TableFileWriter, built: BuiltTable) -> io::Result<TableDone> {
         out.flush()?;
+        let _operation = self.inbox.io_watch.begin();
         out.file.sync_all()?;
         let table = Table::open(&built.bytes).map_err(io::Error::other)?;
         assert_eq!(table.info().image_bytes(), out.written, "the table's length matches its footer");
@@ -166,7 +174,7 @@ impl IndexBuilderState {
 
     fn rename(&self, from: &std::path::Path, to: &std::path::Path) -> io::Result<()> {
         #[cfg(feature = "faults")]
-        faults::check(FaultPoint::Rename)?;
+        faults::check(FaultPoint::Rename, to)?;
         fs::rename(from, to)?;
         self.dir_file.sync_all()
     }
@@ -175,6 +183,7 @@ impl IndexBuilderState {
 /// A table file that is being written. Writes bypass the page cache, and are split into pieces with pauses.
 struct TableFileWriter {
     file: File,
+    watch: IoWatch,
     written: u64,
     buffer: AlignedBuf,
     used: usize,
@@ -198,7 +207,7 @@ impl TableFileWriter {
         if self.used == 0 {
             return Ok(());
         }
-        let start = Instant::now();
+        let (start, _operation) = (Instant::now(), self.watch.begin());
         self.file.write_all_at(&self.buffer.as_slice()[..self.used], self.written)?;
         self.written += self.used as u64;
         self.used = 0;

@@ -21,7 +21,7 @@ use super::helper_threads::HelperThreads;
 use super::housekeeper::Housekeeper;
 use super::io::request::Device;
 use super::io::segment_files::SegmentFiles;
-use super::io::uring::LogRing;
+use super::isolation;
 use super::start_error::StartError;
 
 /// The action that a worker takes after a hosted shard has run out of work.
@@ -31,7 +31,7 @@ pub enum HostedIdleAction {
     Continue,
     /// Sleep until the eventfd is readable, or until this time on the node's clock, in microseconds.
     SleepUntil(Option<u64>),
-    /// The node is stopping. Do not call the shard again.
+    /// The node is stopping, or the shard's drive has failed. The shard need not be called again.
     Stop,
 }
 
@@ -47,7 +47,8 @@ type BuildEventLoop = dyn FnOnce() -> std::result::Result<Box<dyn DynEventLoop>,
 /// A shard that runs on the thread that started it.
 pub struct RunningShard {
     context: ShardContext,
-    event_loop: Box<dyn DynEventLoop>,
+    /// `None` once the shard's drive has failed.
+    event_loop: Option<Box<dyn DynEventLoop>>,
 }
 
 impl Debug for HostedShard {
@@ -63,14 +64,14 @@ impl Debug for RunningShard {
 }
 
 /// An [`EventLoop`] with its state machine and device types erased.
-trait DynEventLoop {
+trait DynEventLoop: Send {
     fn run_burst(&mut self) -> usize;
     fn has_deferred_write(&self) -> bool;
     fn prepare_sleep(&mut self) -> IdleAction;
     fn on_wake(&self);
 }
 
-impl<M: StateMachine, D: Device> DynEventLoop for EventLoop<M, D> {
+impl<M: StateMachine + Send, D: Device + Send> DynEventLoop for EventLoop<M, D> {
     fn run_burst(&mut self) -> usize {
         Self::run_burst(self)
     }
@@ -110,7 +111,7 @@ impl HostedShard {
     /// If its helper threads or its io_uring cannot be created.
     pub fn start(self) -> std::result::Result<RunningShard, StartError> {
         let _guard = ExitOnPanic;
-        Ok(RunningShard { context: self.context, event_loop: (self.build)()? })
+        Ok(RunningShard { context: self.context, event_loop: Some((self.build)()?) })
     }
 }
 
@@ -118,13 +119,14 @@ impl RunningShard {
     /// Processes one burst and returns the number of events in it.
     pub fn run_burst(&mut self) -> usize {
         let _guard = ExitOnPanic;
-        self.event_loop.run_burst()
+        self.stop_if_drive_failed();
+        self.event_loop.as_mut().map_or(0, |event_loop| event_loop.run_burst())
     }
 
     /// Returns whether the last burst deferred its write, so that the worker can send to peers first.
     #[must_use]
     pub fn has_deferred_write(&self) -> bool {
-        self.event_loop.has_deferred_write()
+        self.event_loop.as_ref().is_some_and(|event_loop| event_loop.has_deferred_write())
     }
 
     /// Prepares to sleep after a burst with little or no work. Unless this returns [`HostedIdleAction::Continue`], call
@@ -134,10 +136,13 @@ impl RunningShard {
     pub fn prepare_sleep(&mut self, task: &Waker) -> HostedIdleAction {
         let _guard = ExitOnPanic;
         self.context.inbox().doorbell.register_waker(task);
-        match self.event_loop.prepare_sleep() {
+        match self.event_loop.as_mut().map_or(IdleAction::Stop, |event_loop| event_loop.prepare_sleep()) {
             IdleAction::Continue => HostedIdleAction::Continue,
             IdleAction::SleepUntil(at_us) => HostedIdleAction::SleepUntil(at_us),
-            IdleAction::Stop => HostedIdleAction::Stop,
+            IdleAction::Stop => {
+                self.stop_if_drive_failed();
+                HostedIdleAction::Stop
+            }
         }
     }
 
@@ -146,7 +151,9 @@ impl RunningShard {
         if is_readable {
             self.context.inbox().doorbell.clear();
         }
-        self.event_loop.on_wake();
+        if let Some(event_loop) = &self.event_loop {
+            event_loop.on_wake();
+        }
     }
 
     /// Returns the non-blocking eventfd that becomes readable when I/O completes during sleep.
@@ -160,9 +167,27 @@ impl RunningShard {
     pub fn now_us(&self) -> u64 {
         self.context.shared.clock.mono_us()
     }
+
+    fn stop_if_drive_failed(&mut self) {
+        if !self.context.drive().is_online() {
+            self.stop();
+        }
+    }
+
+    fn stop(&mut self) {
+        if let Some(event_loop) = self.event_loop.take() {
+            isolation::stop(&self.context, event_loop);
+        }
+    }
 }
 
-fn build<M: StateMachine + 'static>(
+impl Drop for RunningShard {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+fn build<M: StateMachine + Send + 'static>(
     setup: ShardSetup,
     machine: M,
     files: SegmentFiles,
@@ -173,16 +198,16 @@ fn build<M: StateMachine + 'static>(
     let inbox = Arc::clone(context.inbox());
     let housekeeper =
         Housekeeper::start(log.clone(), config.segment_bytes, direct, Arc::clone(&inbox)).map_err(failed())?;
-    let durability = context.shared.durability;
+    let files = isolation::start_files(&context, files).map_err(failed())?;
     if has_ring {
-        let ring = LogRing::new(inbox.doorbell.as_fd(), durability).map_err(failed())?;
+        let ring = isolation::start_ring(&context).map_err(failed())?;
         return Ok(start_event_loop(EventLoop::new(machine, ring, files, housekeeper, context)));
     }
-    let helpers = HelperThreads::start(inbox, durability).map_err(failed())?;
+    let helpers = HelperThreads::start(inbox, context.drive().durability()).map_err(failed())?;
     Ok(start_event_loop(EventLoop::new(machine, helpers, files, housekeeper, context)))
 }
 
-fn start_event_loop<M: StateMachine + 'static, D: Device + 'static>(
+fn start_event_loop<M: StateMachine + Send + 'static, D: Device + Send + 'static>(
     mut event_loop: EventLoop<M, D>,
 ) -> Box<dyn DynEventLoop> {
     event_loop.set_blocking_write_requests_max(LONE_REQUESTS_MAX);

@@ -3,13 +3,15 @@
 //! There are two sources for a group's leader. A local replica is the faster one. The leader's report in the map
 //! serves the groups without a usable replica, and overrules a replica that is in an earlier term. Every change
 //! recomputes the affected groups under a lock, so that a request reads only atomic values.
+//!
+//! If two shards have a replica of one group, only the later replica receives messages and names the leader.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use model::{GroupId, NodeId, Routes, ShardId};
-use replication::control::{ClusterMap, ReplicaPhase, ReplicaState, Report, ShardReplicas};
+use replication::control::{ClusterMap, DriveState, ReplicaPhase, ReplicaState, Report, ShardReplicas};
 use replication::membership::Store;
 
 use super::listeners::Listeners;
@@ -46,10 +48,10 @@ struct Sources {
     map: ClusterMap,
     /// Indexed by shard ID.
     shards: Vec<ShardReplicas>,
-    /// The shard of each local replica, and its position in that shard's list.
-    replicas: BTreeMap<GroupId, (ShardId, usize)>,
+    /// The position of each local replica in its shard's list.
+    replicas: BTreeMap<(GroupId, ShardId), usize>,
     /// The leader and the term that each local replica has published.
-    leaders: BTreeMap<GroupId, (Option<NodeId>, u64)>,
+    leaders: BTreeMap<(GroupId, ShardId), (Option<NodeId>, u64)>,
 }
 
 impl Leaders {
@@ -74,7 +76,7 @@ impl Leaders {
         self.store.node
     }
 
-    /// Returns this node's store in its current epoch.
+    /// Returns the store that covers this node's replicas which are not silent.
     #[must_use]
     pub const fn local_store(&self) -> Store {
         self.store
@@ -124,6 +126,12 @@ impl Leaders {
         self.sources().shards.clone()
     }
 
+    /// Returns false for a regular shard that does not run, because its drive is offline.
+    #[must_use]
+    pub fn is_online(&self, shard: ShardId) -> bool {
+        self.sources().shards.get(usize::from(shard.0)).is_none_or(ShardReplicas::is_online)
+    }
+
     /// Returns the replication status that each local shard published last.
     #[must_use]
     pub fn replication_statuses(&self) -> Vec<ReplicationStatus> {
@@ -140,14 +148,26 @@ impl Leaders {
         self.statuses.lock().unwrap_or_else(PoisonError::into_inner).insert(shard, status);
     }
 
-    /// Replaces the list of a shard's replicas.
+    /// Replaces the list of a shard's replicas, unless the shard is offline.
     pub fn publish_replicas(&self, shard: ShardId, status: ShardReplicas) {
         let mut sources = self.sources();
+        if !sources.shards[usize::from(shard.0)].is_online() {
+            return;
+        }
         let current: Vec<_> = status.replicas.iter().map(|replica| replica.state.group).collect();
         let before = std::mem::replace(&mut sources.shards[usize::from(shard.0)], status);
-        sources.replicas.retain(|_, (other, _)| *other != shard);
-        sources.replicas.extend(current.iter().enumerate().map(|(position, group)| (*group, (shard, position))));
+        sources.replicas.retain(|(_, other), _| *other != shard);
+        sources.replicas.extend(current.iter().enumerate().map(|(position, group)| ((*group, shard), position)));
         self.update(sources, before.replicas.iter().map(|replica| replica.state.group).chain(current));
+    }
+
+    /// Records that a shard does not run until the next start. Its replicas no longer count for any route.
+    pub fn set_offline(&self, shard: ShardId, state: DriveState) {
+        let mut status = ShardReplicas::default();
+        status.drive.state = state;
+        self.publish_replicas(shard, status);
+        self.statuses.lock().unwrap_or_else(PoisonError::into_inner).remove(&shard);
+        self.notify();
     }
 
     /// Calls the listeners.
@@ -155,10 +175,10 @@ impl Leaders {
         self.listeners.notify();
     }
 
-    /// Records the leader that the local replica of `group` knows.
-    pub fn set_leader(&self, group: GroupId, leader: Option<NodeId>, term: u64) {
+    /// Records the leader that the replica of `group` on `shard` knows.
+    pub fn set_leader(&self, shard: ShardId, group: GroupId, leader: Option<NodeId>, term: u64) {
         let mut sources = self.sources();
-        sources.leaders.insert(group, (leader, term));
+        sources.leaders.insert((group, shard), (leader, term));
         self.update(sources, [group]);
     }
 
@@ -173,7 +193,7 @@ impl Leaders {
     fn update(&self, sources: MutexGuard<'_, Sources>, groups: impl IntoIterator<Item = GroupId>) {
         let mut has_changed = false;
         for (group, route) in groups.into_iter().filter_map(|group| Some((group, self.route(group)?))) {
-            let shard = sources.replicas.get(&group).map_or(0, |(shard, _)| u32::from(shard.0) + 1);
+            let shard = sources.replica(group).map_or(0, |(shard, _)| u32::from(shard.0) + 1);
             let (leader, term) = sources.leader(self.store, group);
             let leader = leader.map_or(0, |leader| leader.0);
             route.shard.store(shard, Ordering::Release);
@@ -198,20 +218,25 @@ impl Leaders {
 impl Sources {
     /// Returns the leader and the term of a group.
     fn leader(&self, store: Store, group: GroupId) -> (Option<NodeId>, u64) {
-        let (leader, term) = self.leaders.get(&group).copied().unwrap_or_default();
+        let replica = self.replica(group);
+        let (leader, term) =
+            replica.and_then(|(shard, _)| self.leaders.get(&(group, shard)).copied()).unwrap_or_default();
         // Only its own replica can show that this node still leads. Term 0 marks a group that has never reported.
         let report = self.map.group(group).map(|group| &group.report);
         let Some(report) = report.filter(|report| report.term > 0 && report.leader != store.node) else {
             return (leader, term);
         };
-        let is_usable = self.replica(group).is_some_and(|replica| is_usable(replica, store, report));
+        let is_usable = replica.is_some_and(|(_, replica)| is_usable(replica, store, report));
         let trusts_replica = term >= report.term && (leader.is_some() || is_usable);
         if trusts_replica { (leader, term) } else { (Some(report.leader), report.term) }
     }
 
-    fn replica(&self, group: GroupId) -> Option<&ReplicaState> {
-        let (shard, position) = self.replicas.get(&group)?;
-        Some(&self.shards[usize::from(shard.0)].replicas[*position].state)
+    /// Returns the valid local replica of a group, and its shard.
+    fn replica(&self, group: GroupId) -> Option<(ShardId, &ReplicaState)> {
+        let positions = self.replicas.range((group, ShardId(0))..=(group, ShardId(u16::MAX)));
+        let replicas =
+            positions.map(|(&(_, shard), &at)| (shard, &self.shards[usize::from(shard.0)].replicas[at].state));
+        replicas.max_by_key(|(_, replica)| replica.precedence())
     }
 }
 
@@ -219,7 +244,7 @@ impl Sources {
 fn is_usable(replica: &ReplicaState, store: Store, report: &Report) -> bool {
     let newest = std::cmp::max_by_key(&replica.configuration, &report.configuration, |it| it.index);
     replica.phase == ReplicaPhase::Complete
-        && replica.epoch == store.epoch
+        && replica.epoch >= store.epoch
         && newest.member(store.node).is_some_and(|member| member.id == replica.id)
 }
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
 use model::placement::Placement;
-use replication::control::{ClusterRequest, Controller, Heartbeat, InitialMember, NodeFacts, Now};
-use replication::membership::Configuration;
+use replication::control::{ClusterRequest, Controller, DriveReport, Heartbeat, InitialMember, NodeFacts, Now};
+use replication::membership::{Configuration, MemberId};
 
 use super::*;
 use crate::driver::cluster_directory::ClusterDirectory;
@@ -47,6 +47,7 @@ impl Fixture {
             reports: vec![(GROUP.0, Report { leader, term, configuration, in_sync: vec![leader] })],
             samples: Vec::new(),
             inactive: Vec::new(),
+            drives: DriveReport::default(),
         };
         let request = ClusterRequest::Heartbeat(Box::new(heartbeat));
         let rows = self.controller.handle(Now { mono_ms: 0, wall_ms: 0 }, request).rows.into_iter().map(to_keyed_row);
@@ -81,6 +82,23 @@ fn the_shard_of_a_group_follows_its_replica() {
 }
 
 #[test]
+fn the_later_of_two_replicas_has_the_route_until_its_shard_goes_offline() {
+    let node = Fixture::new();
+    let mut later = initial_member_replica(GROUP, LOCAL, &INITIAL_MEMBERS);
+    later.state.id = MemberId(9);
+    let status = ShardReplicas { replicas: vec![later], ..ShardReplicas::default() };
+    node.leaders.publish_replicas(ShardId(0), status.clone());
+    node.leaders.set_leader(ShardId(0), GROUP, Some(LOCAL), 7);
+    node.publish(1, Some(ReplicaPhase::Complete));
+    node.leaders.set_leader(ShardId(1), GROUP, None, 2);
+    assert_eq!((node.leaders.shard_of(GROUP), node.leader()), (Some(ShardId(0)), (Some(LOCAL), 7)));
+    node.publish(1, None);
+    node.leaders.set_offline(ShardId(0), DriveState::Failed);
+    node.leaders.publish_replicas(ShardId(0), status);
+    assert_eq!((node.leaders.shard_of(GROUP), node.leader()), (None, (None, 0)));
+}
+
+#[test]
 fn a_node_without_a_replica_follows_the_reports_but_never_takes_the_lead_from_them() {
     let (mut node, calls) = (Fixture::new(), Arc::new(AtomicUsize::new(0)));
     let counter = Arc::clone(&calls);
@@ -96,13 +114,13 @@ fn a_node_without_a_replica_follows_the_reports_but_never_takes_the_lead_from_th
 fn the_higher_term_wins_and_a_usable_replica_wins_a_tie() {
     let mut node = Fixture::new();
     node.publish(0, Some(ReplicaPhase::Complete));
-    node.leaders.set_leader(GROUP, Some(LOCAL), 3);
+    node.leaders.set_leader(ShardId(0), GROUP, Some(LOCAL), 3);
     assert_eq!(node.leaders.term_if_local(GROUP), Some(3));
     node.report(NodeId(2), 4, Configuration::of_initial_members(&INITIAL_MEMBERS));
     assert_eq!(node.leader(), (Some(NodeId(2)), 4));
-    node.leaders.set_leader(GROUP, None, 4);
+    node.leaders.set_leader(ShardId(0), GROUP, None, 4);
     assert_eq!(node.leader(), (None, 4), "the replica has lost its leader");
-    node.leaders.set_leader(GROUP, Some(NodeId(3)), 5);
+    node.leaders.set_leader(ShardId(0), GROUP, Some(NodeId(3)), 5);
     assert_eq!(node.leader(), (Some(NodeId(3)), 5));
 }
 
@@ -110,7 +128,7 @@ fn the_higher_term_wins_and_a_usable_replica_wins_a_tie() {
 fn a_partial_or_removed_replica_does_not_hide_the_reported_leader() {
     let mut node = Fixture::new();
     node.report(NodeId(2), 4, Configuration::of_initial_members(&INITIAL_MEMBERS));
-    node.leaders.set_leader(GROUP, None, 4);
+    node.leaders.set_leader(ShardId(0), GROUP, None, 4);
     node.publish(0, Some(ReplicaPhase::Partial { copied_bytes: 0 }));
     assert_eq!(node.leader(), (Some(NodeId(2)), 4));
     node.publish(0, Some(ReplicaPhase::Complete));

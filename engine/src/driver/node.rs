@@ -1,4 +1,4 @@
-//! Startup and shutdown of all shards of a process, which share one data directory.
+//! Startup and shutdown of all shards of a process, which share one data directory and its drives.
 
 use std::fs::{self, File};
 use std::os::fd::AsFd;
@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use model::{GroupId, Routes, ShardId};
+use replication::control::DriveState;
 use table::TableId;
 
 use super::abort::ExitOnPanic;
@@ -17,26 +18,30 @@ use super::basins::BasinDirectory;
 use super::class::{self, ClassShardSetup};
 use super::clock::Clock;
 use super::cluster_directory::ClusterDirectory;
-use super::config::{Driver, NodeConfig};
+use super::config::{Driver, NodeConfig, Superblock};
 use super::context::{PublishedStats, ShardContext, ShardSetup, SharedState};
+use super::datadir::attach::{Attachment, is_drive_fault, unusable_reason};
 use super::datadir::directory::DataDirectory;
+use super::datadir::label_writers::LabelWriters;
 use super::doorbell::Doorbell;
+use super::drives::Drives;
 use super::event_loop::{EventLoop, StateMachine};
 use super::glommio;
 use super::housekeeper::Housekeeper;
 use super::inline::HostedShard;
 use super::io::mmap::DiskImage;
-use super::io::probe::{DeviceProbe, probe_device};
 use super::io::segment_files::{LogDir, SegmentFiles, is_out_of_space};
-use super::io::throttle::Throttle;
 use super::io::uring::LogRing;
+use super::isolation;
 use super::leaders::Leaders;
-use super::mailbox::{Inbox, Lane, WorkerPort};
+use super::mailbox::{Inbox, Lane};
 use super::peers::PeerLanes;
 use super::start_error::StartError;
 use super::startup_report::{DriverKind, NodeReport};
 use super::tokens::TokenDirectory;
-use crate::grants::Ledger;
+use super::watchdog;
+use super::worker_port::WorkerPort;
+use crate::grants::{DriveSpace, Ledger};
 use crate::log::SegmentNo;
 use crate::shard::{LogImage, RecoveryError, RecoverySummary, Shard, ShardConfig, ShardStats, segments_min};
 
@@ -50,6 +55,10 @@ pub struct Node {
     threads: Vec<JoinHandle<()>>,
     /// With the inline driver, the shards that their workers have not taken yet.
     hosted: Mutex<Vec<HostedShard>>,
+    /// Dropped after the shards have stopped, and before the directory is closed.
+    _label_writers: LabelWriters,
+    /// Keeps the drives locked.
+    _attachment: Attachment,
     /// Keeps the directory locked while any thread may write to it.
     directory: DataDirectory,
 }
@@ -70,76 +79,53 @@ impl Node {
         recover: Recover<M>,
     ) -> Result<Self, StartError> {
         config.check()?;
-        let SelectedDriver { kind: driver, has_ring, reason: driver_reason } = choose_driver(config.driver)?;
+        let driver = choose_driver(config.driver)?;
         let directory = DataDirectory::open(config)?;
-        let probed = probe_device(&directory.dir).map_err(StartError::io("write a test file in", &directory.dir));
-        let checked = probed.and_then(|device| Ok((device, directory.segments_max(config.log_bytes_max)?)));
-        let (device, segments_max) = match checked {
-            Ok(checked) => checked,
+        let mut attachment = match Attachment::new(&directory, config) {
+            Ok(attachment) => attachment,
             Err(error) => {
                 directory.remove_created();
                 return Err(error);
             }
         };
-        let mut warnings = directory.warnings.clone();
-        warnings.extend(directory.low_space_warning());
         // Log the warnings first, because they may explain a startup failure.
-        warnings.iter().for_each(|warning| tracing::warn!(detail = %warning, "data directory warning"));
-        let shared = create_shared_state(config, &directory, device, segments_max)?;
-        let mut setups = Vec::new();
-        for shard in (0..directory.superblock.placement.shards_count).map(ShardId) {
-            let context = ShardContext { shard, shared: Arc::clone(&shared) };
-            let config = config.shard_config(shard, shared.routes.clone(), &directory.superblock, segments_max);
-            let initial_segments_max = Some(context.ledger().initial_segments_max(shard));
-            let setup = ShardSetup {
-                log: directory.log_dir(shard),
-                config: ShardConfig { initial_segments_max, ..config },
-                direct: device.direct,
-                context,
-            };
-            setups.push(setup);
+        for warning in directory.warnings.iter().chain(attachment.online().flat_map(|drive| &drive.warnings)) {
+            tracing::warn!(detail = %warning, "data directory warning");
         }
         let recovery_started = Instant::now();
-        let (mut threads, hosted, recovered) = match driver {
-            DriverKind::Glommio => {
-                let (threads, recovered) = start_glommio_threads(setups, recover)?;
-                (threads, Vec::new(), recovered)
-            }
-            DriverKind::Inline => {
-                let (hosted, recovered) = recover_all(setups, recover, has_ring)?;
-                (Vec::new(), hosted, recovered)
+        let (shared, mut shards) = loop {
+            let shared = create_shared_state(config, &directory, &attachment)?;
+            match start_shards(shard_setups(config, &directory, &attachment, &shared), &driver, recover) {
+                Ok(shards) => break (shared, shards),
+                Err(error) if !exclude_failed_drives(&mut attachment, &shared.drives) => return Err(error),
+                Err(_) => {}
             }
         };
-        threads.extend(start_classes(config, &shared, &directory.dir)?);
+        shards.threads.extend(start_classes(config, &shared, &directory.dir)?);
+        watchdog::start(&shared).map_err(StartError::io("start a thread for", &directory.dir))?;
+        let drives = Arc::clone(&shared.drives);
+        let label_writers = LabelWriters::start(&attachment, move |index| drives.all()[index].is_online())?;
         let report = NodeReport {
-            driver,
-            driver_reason,
-            durability: shared.durability,
-            device,
-            dir: directory.dir.clone(),
-            directory_id: directory.superblock.directory_id,
-            placement: directory.superblock.placement,
-            segment_bytes: directory.superblock.segment_bytes,
-            segments_max,
-            recovered,
+            recovered: shards.recovered,
             recovery_duration: recovery_started.elapsed(),
-            memory: config.memory_budget(directory.superblock.placement.shards_count),
+            ..describe(config, driver, &directory, &shared.drives)
         };
-        let port = |worker| {
-            let doorbell = Arc::clone(&shared.workers[usize::from(worker)]);
-            let (outstanding_max, peers) = (config.lane_outstanding_max(), shared.peers.clone());
-            Some(WorkerPort::new(
-                worker,
-                shared.clock,
-                shared.throttle.clone(),
-                doorbell,
-                &shared.inboxes,
-                outstanding_max,
-                peers,
-            ))
-        };
-        let ports = Mutex::new((0..config.workers).map(port).collect());
-        Ok(Self { shared, report, ports, threads, hosted: Mutex::new(hosted), directory })
+        Ok(Self {
+            ports: Mutex::new((0..config.workers).map(|worker| Some(create_port(config, &shared, worker))).collect()),
+            shared,
+            report,
+            threads: shards.threads,
+            hosted: Mutex::new(shards.hosted),
+            _label_writers: label_writers,
+            _attachment: attachment,
+            directory,
+        })
+    }
+
+    /// Returns the data directory and the drives, with their current states.
+    #[must_use]
+    pub fn drives(&self) -> Arc<Drives> {
+        Arc::clone(&self.shared.drives)
     }
 
     /// Takes the port of `worker`, to be moved to that worker's thread.
@@ -223,6 +209,12 @@ impl Node {
         };
         let shards_count = self.report.placement.shards_count.into();
         self.shared.published_stats.iter().take(shards_count).map(PublishedStats::stats).map(with_tier_lag).collect()
+    }
+
+    /// Returns the statistics that a regular or storage-class shard published last, without the tier's lag.
+    #[must_use]
+    pub fn shard_stats(&self, shard: ShardId) -> ShardStats {
+        self.shared.published_stats[usize::from(shard.0)].stats()
     }
 
     /// Returns the name and statistics of each storage-class shard that this node currently serves.
@@ -335,26 +327,24 @@ pub fn choose_driver(requested: Driver) -> Result<SelectedDriver, StartError> {
 fn create_shared_state(
     config: &NodeConfig,
     directory: &DataDirectory,
-    device: DeviceProbe,
-    segments_max: u64,
+    attachment: &Attachment,
 ) -> Result<Arc<SharedState>, StartError> {
-    let shards_count = directory.superblock.placement.shards_count;
+    let superblock = directory.superblock();
+    let shards_count = superblock.placement.shards_count;
     let shards = 0..usize::from(shards_count) + config.class_groups().len();
     let failed = || StartError::io("create an eventfd for", &directory.dir);
     let lanes = || (0..config.workers).map(|_| Arc::new(Lane::default())).collect();
     let inboxes = shards.clone().map(|_| Ok(Arc::new(Inbox::new(lanes()).map_err(failed())?)));
     let workers = (0..config.workers).map(|_| Ok(Arc::new(Doorbell::new().map_err(failed())?)));
-    let routes = Routes::for_single_node(directory.superblock.placement).with_classes(config.class_groups());
+    let routes = directory.file.layout().routes(superblock.placement).with_classes(config.class_groups());
     let leaders = Arc::new(Leaders::new(config.membership.store, &routes));
     let peers = config.membership.has_peers.then(|| Arc::new(PeerLanes::new(config.workers)));
     let cluster = Arc::new(ClusterDirectory::new(config.cluster_map.clone(), Arc::clone(&leaders)));
-    let limits = config.shared_limits(shards_count, segments_max);
-    let ledger = Ledger::new(limits, segments_min(directory.superblock.segment_bytes), &directory.segments_counts()?);
+    let ledger = create_ledger(config, &superblock, attachment);
     let clock = Clock::start();
     Ok(Arc::new(SharedState {
         clock,
-        throttle: Throttle::new(clock),
-        durability: device.durability(),
+        drives: Arc::new(Drives::new(attachment, clock, config.has_other_nodes)),
         blocking_write_bytes_max: config.blocking_write_bytes_max,
         pin_threads: config.pin_threads,
         idle_read_buffers_max: config.idle_read_buffers_max(),
@@ -370,6 +360,125 @@ fn create_shared_state(
         workers: workers.collect::<Result<_, StartError>>()?,
         published_stats: shards.map(|_| PublishedStats::default()).collect(),
     }))
+}
+
+fn create_ledger(config: &NodeConfig, superblock: &Superblock, attachment: &Attachment) -> Ledger {
+    let (shards_count, segment_bytes) = (superblock.placement.shards_count, superblock.segment_bytes);
+    let (mut files_counts, mut drives) = (vec![0; shards_count.into()], Vec::new());
+    for drive in &attachment.drives {
+        let Ok(online) = &drive.online else { continue };
+        for (shard, count) in drive.shards.iter().zip(&online.segments_counts) {
+            files_counts[usize::from(shard.0)] = *count;
+        }
+        drives.push(DriveSpace { segments_max: online.log_bytes_max / segment_bytes, shards: drive.shards.clone() });
+    }
+    let limits = config.shared_limits(shards_count, drives.iter().map(|drive| drive.segments_max).sum());
+    Ledger::for_drives(limits, segments_min(segment_bytes), &files_counts, drives)
+}
+
+fn create_port(config: &NodeConfig, shared: &SharedState, worker: u16) -> WorkerPort {
+    let shards = (0..=u16::MAX).map(ShardId).take(shared.inboxes.len());
+    let throttles = shards.map(|shard| shared.drives.of_shard(shard).throttle.clone()).collect();
+    let (doorbell, peers) = (Arc::clone(&shared.workers[usize::from(worker)]), shared.peers.clone());
+    WorkerPort::new(worker, shared.clock, throttles, doorbell, &shared.inboxes, config.append_bytes_max, peers)
+}
+
+/// Returns the startup report, without the result of recovery.
+fn describe(config: &NodeConfig, driver: SelectedDriver, directory: &DataDirectory, drives: &Drives) -> NodeReport {
+    let Superblock { directory_id, placement, segment_bytes } = directory.superblock();
+    let (data, others) = drives.all().split_first().expect("the data directory is the first drive");
+    let with_data_groups = drives.all().iter().filter(|drive| !drive.is_metadata_only && !drive.shards.is_empty());
+    NodeReport {
+        driver: driver.kind,
+        driver_reason: driver.reason,
+        durability: data.durability(),
+        device: data.device.expect("the data directory is online"),
+        drives: others.iter().map(ToString::to_string).collect(),
+        dir: directory.dir.clone(),
+        directory_id,
+        placement,
+        segment_bytes,
+        segments_max: with_data_groups.map(|drive| drive.log_bytes_max / segment_bytes).sum(),
+        recovered: Vec::new(),
+        recovery_duration: Duration::ZERO,
+        memory: config.memory_budget(placement.shards_count),
+    }
+}
+
+/// Returns the setup of each shard, or `None` for one whose drive is missing. Such a shard is announced as offline.
+fn shard_setups(
+    config: &NodeConfig,
+    directory: &DataDirectory,
+    attachment: &Attachment,
+    shared: &Arc<SharedState>,
+) -> Vec<Option<ShardSetup>> {
+    let superblock = directory.superblock();
+    let setup = |shard: ShardId| {
+        let (context, drive) = (ShardContext { shard, shared: Arc::clone(shared) }, attachment.drive_of(shard));
+        let online = match &drive.online {
+            Ok(online) => online,
+            Err(reason) => {
+                tracing::error!(shard = shard.0, drive = %drive.path.display(), %reason, "drive is missing");
+                context.go_offline(if drive.is_replaceable { DriveState::Blank } else { DriveState::Missing });
+                return None;
+            }
+        };
+        let config = ShardConfig {
+            segments_max: online.log_bytes_max / superblock.segment_bytes / drive.shards.len() as u64,
+            initial_segments_max: Some(context.ledger().initial_segments_max(shard)),
+            drive_shards_count: Some(drive.shards.len() as u64),
+            ..config.shard_config(shard, shared.routes.clone(), &superblock, 0)
+        };
+        Some(ShardSetup { log: attachment.log_dir(shard), config, direct: online.device.direct, context })
+    };
+    (0..superblock.placement.shards_count).map(ShardId).map(setup).collect()
+}
+
+/// The shards of a node after recovery.
+struct StartedShards {
+    threads: Vec<JoinHandle<()>>,
+    hosted: Vec<HostedShard>,
+    /// The result of each shard, including those that do not run.
+    recovered: Vec<RecoverySummary>,
+}
+
+fn start_shards<M: StateMachine + Send + 'static>(
+    setups: Vec<Option<ShardSetup>>,
+    driver: &SelectedDriver,
+    recover: Recover<M>,
+) -> Result<StartedShards, StartError> {
+    let are_online: Vec<_> = setups.iter().map(Option::is_some).collect();
+    let with_offline_shards = |summaries: Vec<RecoverySummary>| {
+        let mut summaries = summaries.into_iter();
+        let summary = |is_online: &bool| if *is_online { summaries.next() } else { None };
+        are_online.iter().map(summary).map(Option::unwrap_or_default).collect::<Vec<_>>()
+    };
+    let setups = setups.into_iter().flatten().collect();
+    Ok(match driver.kind {
+        DriverKind::Glommio => {
+            let (threads, summaries) = start_glommio_threads(setups, recover)?;
+            StartedShards { threads, hosted: Vec::new(), recovered: with_offline_shards(summaries) }
+        }
+        DriverKind::Inline => {
+            let (hosted, summaries) = recover_all(setups, recover, driver.has_ring)?;
+            StartedShards { threads: Vec::new(), hosted, recovered: with_offline_shards(summaries) }
+        }
+    })
+}
+
+/// Marks the drives whose logs could not be recovered as missing. Returns false if there are none.
+fn exclude_failed_drives(attachment: &mut Attachment, drives: &Drives) -> bool {
+    let mut is_any = false;
+    for (attached, drive) in attachment.drives.iter_mut().zip(drives.all()) {
+        if let Some(reason) = drive.state().reason().filter(|_| attached.online.is_ok()) {
+            (attached.online, is_any) = (Err(reason.to_owned()), true);
+            // `millrace drive` must not move these logs, because they would take a healthy drive offline.
+            if let Err(error) = attachment.superblock.update_drive(drive.id, |entry| entry.is_corrupt = true) {
+                tracing::warn!(drive = %drive.path.display(), %error, "failed to record that a drive is corrupt");
+            }
+        }
+    }
+    is_any
 }
 
 /// Starts a thread for each storage-class shard.
@@ -399,7 +508,7 @@ fn start_classes(
 type Recover<M> = fn(ShardConfig, &dyn LogImage) -> Result<(M, RecoverySummary), RecoveryError>;
 
 /// Starts one thread per shard. The shards recover in parallel, and none runs until all have recovered.
-fn start_glommio_threads<M: StateMachine + 'static>(
+fn start_glommio_threads<M: StateMachine + Send + 'static>(
     setups: Vec<ShardSetup>,
     recover: Recover<M>,
 ) -> Result<(Vec<JoinHandle<()>>, Vec<RecoverySummary>), StartError> {
@@ -423,7 +532,8 @@ fn start_glommio_threads<M: StateMachine + 'static>(
     let receive_result =
         |from_shard: &Receiver<_>| from_shard.recv().expect("a shard thread reports its startup result");
     // A shard thread exits if its channel is dropped before the start signal.
-    let recovered = handshakes.iter().map(|(_, from_shard)| receive_result(from_shard)).collect::<Result<_, _>>()?;
+    let results: Vec<_> = handshakes.iter().map(|(_, from_shard)| receive_result(from_shard)).collect();
+    let recovered = results.into_iter().collect::<Result<_, _>>()?;
     for (to_shard, _) in &handshakes {
         to_shard.send(()).expect("the shard thread waits for the start signal");
     }
@@ -455,7 +565,20 @@ fn recover_all<M: StateMachine + Send + 'static>(
     Ok((hosted, reports))
 }
 
+/// Recovers a shard. If that fails because of a drive that the node can do without, marks the drive as failed.
 fn recover_shard<M: StateMachine>(
+    setup: ShardSetup,
+    recover: Recover<M>,
+) -> Result<(ShardSetup, M, RecoverySummary), StartError> {
+    let context = setup.context.clone();
+    recover_log(setup, recover).inspect_err(|error| {
+        if context.shared.drives.can_lose(context.shard) && is_drive_fault(error) {
+            context.drive().fail(unusable_reason(context.drive().id, error));
+        }
+    })
+}
+
+fn recover_log<M: StateMachine>(
     setup: ShardSetup,
     recover: Recover<M>,
 ) -> Result<(ShardSetup, M, RecoverySummary), StartError> {
@@ -495,7 +618,7 @@ fn make_durable(log: &LogDir, replayed: &[SegmentNo]) -> Result<(), StartError> 
         let path = log.segment(*segment);
         let synced = File::open(&path).and_then(|file| file.sync_data());
         #[cfg(feature = "faults")]
-        let synced = synced.and_then(|()| super::faults::check(super::faults::FaultPoint::Resync));
+        let synced = synced.and_then(|()| super::faults::check(super::faults::FaultPoint::Resync, &path));
         synced.map_err(StartError::io("sync", &path))?;
     }
     log.sync().map_err(StartError::io("sync", log.path()))
@@ -535,7 +658,7 @@ struct StartupHandshake {
 }
 
 /// The main function of a shard's thread with the glommio driver.
-fn run_shard_thread<M: StateMachine>(
+fn run_shard_thread<M: StateMachine + Send + 'static>(
     setup: ShardSetup,
     recover: Recover<M>,
     handshake: &StartupHandshake,
@@ -557,7 +680,8 @@ fn run_shard_thread<M: StateMachine>(
              --driver inline"
         ))
     })?;
-    let ring = LogRing::new(inbox.doorbell.as_fd(), context.shared.durability).map_err(io_failed())?;
+    let ring = isolation::start_ring(&context).map_err(io_failed())?;
+    let files = isolation::start_files(&context, files).map_err(io_failed())?;
     let doorbell = inbox.doorbell.as_fd().try_clone_to_owned().map_err(io_failed())?;
     let mut event_loop = EventLoop::new(machine, ring, files, housekeeper, context.clone());
     event_loop.start();
@@ -566,6 +690,7 @@ fn run_shard_thread<M: StateMachine>(
     }
     handshake.to_node.send(Ok(recovered)).expect("the node waits for the startup result");
     glommio::run(&executor, &mut event_loop, &context, doorbell);
+    isolation::stop(&context, event_loop);
     Ok(())
 }
 

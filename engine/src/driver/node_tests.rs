@@ -294,6 +294,156 @@ fn a_log_written_with_one_driver_is_recovered_by_another() {
     }
 }
 
+/// Returns the configuration of a node with two drives and two shards on each.
+fn config_with_drives(dir: &Path, driver: Driver, has_other_nodes: bool) -> NodeConfig {
+    let drives = vec![dir.join("a"), dir.join("b")];
+    drives.iter().for_each(|drive| fs::create_dir(drive).unwrap());
+    let config = NodeConfig { drives, has_other_nodes, shards: Some(4), ..config(dir, driver) };
+    crate::driver::add_drives(&dir.join("data"), &config.drives).unwrap();
+    config
+}
+
+/// Returns an operation that makes the test machine issue a write that fails. Its segment must be ready.
+fn failing_write() -> Op {
+    Op::MeterStorage(UsageScope::BasinsAfter(BasinId(0)))
+}
+
+/// Applies `fault` to a shard of the first drive, and checks that exactly the shards of that drive stop. Returns the
+/// recorded reason.
+fn lose_first_drive(driver: Driver, fault: impl FnOnce(&Node, &mut WorkerPort, ShardId)) -> String {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(&config_with_drives(dir.path(), driver, true));
+    let (drives, mut port) = (node.drives(), node.take_worker_port(0));
+    let lost = &drives.all()[1];
+    for shard in 0..5 {
+        assert!(matches!(call(&mut port, shard, 1, write(100)), Reply::Done));
+    }
+    for shard in &lost.shards {
+        let follow = Op::Follow(Follow { target: target(), from_seq_num: 0, limits: ReadLimits::default() });
+        port.send(*shard, 100 + u64::from(shard.0), 0, follow).unwrap();
+    }
+    port.flush();
+    fault(&node, &mut port, lost.shards[0]);
+    let is_redirect = |reply: &Reply| matches!(reply, Reply::Failed(Failure::Unavailable(Unavailable::NotLeader)));
+    while port.outstanding() > 0 {
+        wait_for_replies(&mut port, |_, reply| assert!(is_redirect(&reply), "{reply:?}"));
+    }
+    for (shard, status) in (0..5).zip(node.group_leaders().shard_replicas()) {
+        let (is_lost, reply) = (lost.shards.contains(&ShardId(shard)), call(&mut port, shard, 2, write(100)));
+        assert!(if is_lost { is_redirect(&reply) } else { matches!(reply, Reply::Done) }, "{shard}: {reply:?}");
+        assert_eq!(status.drive.state == DriveState::Failed, is_lost);
+    }
+    assert!(node.drain(Duration::from_secs(20)));
+    assert!(lost.shards.iter().all(|shard| node.shard_stats(*shard) == ShardStats::default()));
+    lost.state().reason().expect("the drive has failed").to_owned()
+}
+
+#[test]
+fn a_failed_write_stops_all_shards_of_its_drive_and_no_others() {
+    for driver in DRIVERS {
+        let reason = lose_first_drive(driver, |_, port, shard| port.send(shard, 3, 0, failing_write()).unwrap());
+        assert!(reason.contains("cannot write 4096 bytes"), "{reason}");
+    }
+}
+
+/// Fails a write, and sends a mutation in every burst until the shard has noticed. Returns the reply to the last one.
+///
+/// The shard runs on this thread, so a planted bug applies to it.
+fn reply_in_the_failing_burst() -> Reply {
+    let dir = tempfile::tempdir().unwrap();
+    let config = config_with_drives(dir.path(), Driver::Inline, true);
+    let node = Node::start_machines(&config, TestMachine::recover).unwrap_or_else(|error| panic!("{error}"));
+    let (drives, mut port) = (node.drives(), node.take_worker_port(0));
+    let (drive, mut hosted) = (&drives.all()[1], (0..config.workers).flat_map(|it| node.take_hosted_shards(it)));
+    let mut shard = hosted.find(|shard| shard.shard() == drive.shards[0]).unwrap().start().unwrap();
+    let mut run = |fault: Option<Op>, op: Op| {
+        fault.into_iter().for_each(|fault| port.send(drive.shards[0], 1, 0, fault).unwrap());
+        port.send(drive.shards[0], 2, 0, op).unwrap();
+        port.flush();
+        let mut reply = None;
+        while reply.is_none() {
+            shard.run_burst();
+            port.drain(|token, it| {
+                if token == 2 {
+                    reply = Some(it);
+                }
+            });
+        }
+        reply.unwrap()
+    };
+    run(None, write(100));
+    let mut fault = Some(failing_write());
+    loop {
+        let reply =
+            run(fault.take(), Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
+        if !drive.is_online() {
+            return reply;
+        }
+    }
+}
+
+#[test]
+fn a_shard_acknowledges_nothing_in_the_burst_in_which_its_drive_fails() {
+    let reply = reply_in_the_failing_burst();
+    assert!(matches!(reply, Reply::Failed(Failure::Unavailable(Unavailable::LeaderUnreachable))), "{reply:?}");
+    #[cfg(feature = "mutations")]
+    {
+        model::planted_bugs::choose(Some(model::planted_bugs::Mutation::FailedShardAcknowledges));
+        let reply = reply_in_the_failing_burst();
+        model::planted_bugs::choose(None);
+        assert!(matches!(reply, Reply::Basin(..)), "the planted bug must show: {reply:?}");
+    }
+}
+
+#[test]
+fn the_watchdog_stops_the_shards_of_a_stalled_drive() {
+    let mut stuck = None;
+    let reason = lose_first_drive(Driver::Inline, |node, _, shard| {
+        let watch = &node.shared.inboxes[usize::from(shard.0)].io_watch;
+        stuck = Some(watch.begin());
+        while !watch.end_period() {}
+    });
+    drop(stuck);
+    assert!(reason.contains("has not finished for 30s"), "{reason}");
+}
+
+#[test]
+fn stopping_a_shard_does_not_wait_for_a_drive_that_hangs() {
+    struct HangsOnDrop(Receiver<()>);
+    impl Drop for HangsOnDrop {
+        fn drop(&mut self) {
+            let _ = self.0.recv();
+        }
+    }
+    let dir = tempfile::tempdir().unwrap();
+    // No worker takes the shards, so they never start.
+    let config = config_with_drives(dir.path(), Driver::Inline, true);
+    let node = Node::start_machines(&config, TestMachine::recover).unwrap();
+    let context = ShardContext { shard: ShardId(1), shared: Arc::clone(&node.shared) };
+    let (_thaw, frozen) = bounded(0);
+    context.fail_drive("frozen");
+    isolation::stop(&context, HangsOnDrop(frozen));
+    assert!(context.inbox().is_closed());
+}
+
+#[test]
+fn a_single_server_exits_when_a_drive_fails_and_any_node_when_its_data_directory_does() {
+    let Ok(scenario) = std::env::var(CHILD) else {
+        let test = "driver::node::tests::\
+                    a_single_server_exits_when_a_drive_fails_and_any_node_when_its_data_directory_does";
+        for scenario in ["single", "cluster"] {
+            assert_eq!(exit_status(test, scenario), Some(super::super::EXIT_DEVICE), "{scenario}");
+        }
+        return;
+    };
+    let (dir, is_cluster) = (tempfile::tempdir().unwrap(), scenario == "cluster");
+    let node = start(&config_with_drives(dir.path(), Driver::Inline, is_cluster));
+    let (mut port, shard) = (node.take_worker_port(0), u16::from(!is_cluster));
+    assert!(matches!(call(&mut port, shard, 1, write(100)), Reply::Done));
+    let _ = call(&mut port, shard, 2, failing_write());
+    unreachable!("the process has exited");
+}
+
 /// Runs `test` in a child process with the given scenario, and returns its exit status.
 fn exit_status(test: &str, scenario: &str) -> Option<i32> {
     let mut child = std::process::Command::new(std::env::current_exe().unwrap());
@@ -327,7 +477,7 @@ fn device_failure_and_panic_exit_with_distinct_statuses() {
     } else {
         // A reply to a write implies that the segment is ready.
         assert!(matches!(call(&mut port, 0, 1, write(100)), Reply::Done));
-        Op::MeterStorage(UsageScope::BasinsAfter(BasinId(0)))
+        failing_write()
     };
     let _ = call(&mut port, 0, 2, op);
     unreachable!("the process has exited");
@@ -390,12 +540,12 @@ fn benchmark_drivers() {
                 let (mut latencies_us, start) = (Vec::new(), Instant::now());
                 let mut free = open;
                 while start.elapsed() < RUN {
-                    for _ in 0..std::mem::take(&mut free) {
+                    for n in 0..std::mem::take(&mut free) {
                         let now_us = port.now_us();
-                        port.send(ShardId(0), now_us, now_us, write(bytes)).unwrap();
+                        port.send(ShardId(0), now_us << 16 | n as u64, now_us, write(bytes)).unwrap();
                     }
                     let mut got = Vec::new();
-                    wait_for_replies(&mut port, |sent_us, _| got.push(sent_us));
+                    wait_for_replies(&mut port, |token, _| got.push(token >> 16));
                     let now_us = port.now_us();
                     free = got.len();
                     latencies_us.extend(got.iter().map(|sent_us| now_us - sent_us));

@@ -26,6 +26,13 @@ pub enum StartError {
         /// A description of the mismatch.
         reason: String,
     },
+    /// A drive is missing, or is not the one that the data directory expects.
+    Drive {
+        /// The drive's directory.
+        path: PathBuf,
+        /// The problem and its remedy.
+        reason: String,
+    },
     /// The data directory is too old or too new for this version.
     UnsupportedVersion {
         /// The data directory.
@@ -84,6 +91,7 @@ impl fmt::Display for StartError {
             | Self::Corrupt { dir, reason } => {
                 write!(f, "data directory {}: {reason}", dir.display())
             }
+            Self::Drive { path, reason } => write!(f, "drive {}: {reason}", path.display()),
             Self::Io { operation, path, source } => write!(f, "cannot {operation} {}: {source}", path.display()),
             Self::Unreadable { path, offset, source } => write!(
                 f,

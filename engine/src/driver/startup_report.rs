@@ -58,10 +58,12 @@ pub struct NodeReport {
     pub driver: DriverKind,
     /// One line that explains the choice of the driver or its I/O backend.
     pub driver_reason: String,
-    /// The method by which extents are made durable.
+    /// The method by which extents in the data directory are made durable.
     pub durability: DurabilityOp,
-    /// The result of the device probe.
+    /// The result of the device probe in the data directory.
     pub device: DeviceProbe,
+    /// One line that describes each drive.
+    pub drives: Vec<String>,
     /// The data directory.
     pub dir: PathBuf,
     /// The ID of the data directory.
@@ -70,9 +72,9 @@ pub struct NodeReport {
     pub placement: Placement,
     /// Size of a segment file in bytes.
     pub segment_bytes: u64,
-    /// Maximum number of segments in the logs of all shards together.
+    /// Maximum number of segments in the logs of all running shards that can hold data groups.
     pub segments_max: u64,
-    /// The result of recovery for each shard.
+    /// The result of recovery for each shard. It is empty for a shard whose drive is missing.
     pub recovered: Vec<RecoverySummary>,
     /// Duration of recovery, which runs for all shards in parallel.
     pub recovery_duration: Duration,
@@ -95,6 +97,7 @@ impl fmt::Display for NodeReport {
             pluralize(self.segments_max, "segment"),
             mib(self.segment_bytes),
         )?;
+        self.drives.iter().try_for_each(|drive| writeln!(f, "{drive}"))?;
         for (shard, recovered) in self.recovered.iter().enumerate() {
             writeln!(
                 f,

@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::thread::sleep;
 use std::time::Duration;
@@ -73,6 +74,12 @@ impl TierRequest {
     ) -> Self {
         let (log, is_direct) = (files.log().clone(), files.is_direct());
         Self { shard, job, throttle, log, is_direct, inbox, is_done: false }
+    }
+
+    /// Returns the parent of the directory that the job reads. It is the same for all regular shards of a drive.
+    #[must_use]
+    pub fn logs_dir(&self) -> &Path {
+        self.log.path().parent().unwrap_or_else(|| self.log.path())
     }
 
     /// Builds the chunk object of a [`TierJob::Upload`]. Reads files, so it may block for a long time.

@@ -47,20 +47,21 @@ impl FreshnessLease {
     }
 }
 
-/// A committed access token, shared by the requests that have presented it.
-#[derive(Debug)]
+/// A committed access token. A revocation reaches all clones, so each connection can have one of its own, whose
+/// reference count no other thread touches.
+#[derive(Debug, Clone)]
 pub struct Grant {
     token: Arc<AccessToken>,
     freshness: Arc<FreshnessLease>,
     /// True once the token is revoked or its ID is reissued. Never reset.
-    is_revoked: AtomicBool,
+    is_revoked: Arc<AtomicBool>,
 }
 
 impl Grant {
     /// Returns a grant that is in no directory, so only [`Grant::revoke`] can end it.
     #[must_use]
     pub fn new(token: Arc<AccessToken>) -> Self {
-        Self { token, freshness: Arc::default(), is_revoked: AtomicBool::new(false) }
+        Self { token, freshness: Arc::default(), is_revoked: Arc::default() }
     }
 
     /// Returns whether this node would know if another node had revoked the token.
@@ -159,10 +160,11 @@ impl TokenDirectory {
         self.freshness.is_wanted.swap(false, Ordering::Relaxed) || self.any(|_| true)
     }
 
-    /// Returns the token whose secret has this hash.
+    /// Returns a new clone of the grant whose secret has this hash.
     #[must_use]
     pub fn get_by_secret(&self, secret: &SecretHash) -> Option<Arc<Grant>> {
-        self.tokens.read().unwrap_or_else(PoisonError::into_inner).by_secret.get(secret).cloned()
+        let tokens = self.tokens.read().unwrap_or_else(PoisonError::into_inner);
+        tokens.by_secret.get(secret).map(|grant| Arc::new(Grant::clone(grant)))
     }
 
     /// Returns the token with this ID.

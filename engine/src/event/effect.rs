@@ -317,6 +317,28 @@ impl GroupEnvelope {
         }
     }
 
+    /// Splits the envelope into the urgent messages, which may overtake queued entries, and the others. The urgent ones
+    /// are Raft's responses and its requests for votes.
+    #[must_use]
+    pub fn split_urgent(self) -> (Option<Self>, Option<Self>) {
+        let is_urgent = |message: &PeerMessage| matches!(message, PeerMessage::Raft(it) if it.kind.is_urgent());
+        match self {
+            Self::Replica(_, ref message, _) if is_urgent(message) => (Some(self), None),
+            Self::Batch(messages) if messages.iter().any(|(_, message)| is_urgent(message)) => {
+                let (urgent, others): (Vec<_>, Vec<_>) = messages.into_iter().partition(|(_, it)| is_urgent(it));
+                (Some(Self::from_messages(urgent)), (!others.is_empty()).then(|| Self::from_messages(others)))
+            }
+            Self::Replica(..) | Self::Groups(_) | Self::Batch(_) => (None, Some(self)),
+        }
+    }
+
+    /// Returns true for a response with the state or the records of a snapshot or a read repair.
+    #[must_use]
+    pub const fn has_snapshot_data(&self) -> bool {
+        use crate::format::peer::SnapshotMessage::{Ranges, Records, Rows};
+        matches!(self, Self::Replica(_, PeerMessage::Snapshot(Rows { .. } | Records(..) | Ranges { .. }), _))
+    }
+
     /// Returns the total size of the frames in bytes.
     #[must_use]
     pub fn frames_bytes(&self) -> usize {
@@ -353,4 +375,27 @@ pub enum ReadFailure {
     Device(String),
     /// The system is out of file descriptors or memory. A retry may succeed.
     Transient(String),
+}
+
+#[cfg(test)]
+mod tests {
+    use replication::Message;
+    use replication::MessageKind::{self, AppendEntries, AppendEntriesResponse, Heartbeat, PreVote};
+
+    use super::*;
+
+    fn envelope(kinds: &[MessageKind]) -> GroupEnvelope {
+        let message = |kind: &MessageKind| (GroupId(1), PeerMessage::Raft(Message::new(*kind, 1)));
+        GroupEnvelope::from_messages(kinds.iter().map(message).collect())
+    }
+
+    #[test]
+    fn responses_and_votes_are_urgent_and_a_leaders_messages_stay_in_order() {
+        let (urgent, others) = (envelope(&[AppendEntriesResponse, PreVote]), envelope(&[Heartbeat, AppendEntries]));
+        assert_eq!(urgent.clone().split_urgent(), (Some(urgent.clone()), None));
+        assert_eq!(others.clone().split_urgent(), (None, Some(others.clone())));
+        let mixed = envelope(&[Heartbeat, AppendEntriesResponse, AppendEntries, PreVote]);
+        assert_eq!(mixed.split_urgent(), (Some(urgent), Some(others)));
+        assert_eq!(envelope(&[PreVote]).split_urgent(), (Some(envelope(&[PreVote])), None));
+    }
 }

@@ -135,6 +135,11 @@ impl Checkpointer {
         self.retry_at_us > 0
     }
 
+    /// Returns the end of the pause after a failed attempt, while it lasts.
+    pub(crate) fn retry_at_us(&self, now: Now) -> Option<u64> {
+        (now.mono_us < self.retry_at_us).then_some(self.retry_at_us)
+    }
+
     /// Returns true if a final checkpoint is still due.
     pub(crate) const fn is_final_due(&self) -> bool {
         self.final_deadline_us.is_some()

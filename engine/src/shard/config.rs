@@ -24,11 +24,13 @@ pub struct ShardConfig {
     pub directory_id: u128,
     /// The size of a segment file, at least [`SEGMENT_BYTES_MIN`]. Fixed when the data directory is created.
     pub segment_bytes: u64,
-    /// An equal part of the node's segments. It is the limit of a shard that receives no [grants](crate::grants). When
+    /// An equal part of its drive's segments. It is the limit of a shard that receives no [grants](crate::grants). When
     /// all segments within the limit hold live data, appends fail with "log full".
     pub segments_max: u64,
     /// The limit on segments until the first grant, if that differs. See [`crate::grants::Ledger::new`].
     pub initial_segments_max: Option<u64>,
+    /// The number of shards that share the segments of this shard's drive. `None` stands for all shards of the node.
+    pub drive_shards_count: Option<u64>,
     /// The maximum size of an extent. At least [`EXTENT_BYTES_MIN`], so that any valid batch fits.
     pub extent_bytes_max: usize,
     /// The identity of this node, and the initial members of its cluster.
@@ -84,6 +86,7 @@ impl ShardConfig {
             segment_bytes: 8 << 20,
             segments_max: 8,
             initial_segments_max: None,
+            drive_shards_count: None,
             extent_bytes_max: EXTENT_BYTES_MIN,
             in_flight_max: 4,
             cache_bytes_max: 1 << 20,

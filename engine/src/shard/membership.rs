@@ -7,7 +7,7 @@ use replication::membership::{MemberState, Store};
 /// The identity of a node and the origin of its cluster. The members of a group are in that group's own log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeMembership {
-    /// This node and its current epoch. Its replicas of other epochs are silent.
+    /// This node, and the epoch since which it has lost no state. Its replicas of earlier epochs are silent.
     pub store: Store,
     /// The voters of every group that has no configuration entry yet.
     pub initial_members: Vec<NodeId>,

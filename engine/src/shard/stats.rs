@@ -34,6 +34,8 @@ pub struct ShardStats {
     pub extents_total: u64,
     /// Bytes of the extents made durable.
     pub extent_bytes_total: u64,
+    /// Microseconds from the submission of each of those extents until it was durable.
+    pub extent_sync_us_total: u64,
     /// Log reads issued to the disk.
     pub log_reads_total: u64,
     /// Table reads issued to the disk.
@@ -127,6 +129,8 @@ pub struct ShardStats {
     pub health: Conditions,
     /// Leader changes, including changes to no leader.
     pub leaders_changed_total: u64,
+    /// The number of groups that this shard leads and that have a compacted stream.
+    pub compacted_groups_count: u64,
     /// Compaction passes whose result replaced a stream's older records.
     pub compaction_passes_total: u64,
     /// Stored bytes of compacted streams that no pass has rewritten, as of the last liveness scan.

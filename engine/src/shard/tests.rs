@@ -356,6 +356,16 @@ fn shutdown_abandons_a_slow_or_failed_checkpoint() {
 }
 
 #[test]
+fn an_idle_shard_wakes_up_to_retry_a_failed_checkpoint() {
+    let mut rig = Rig::new();
+    rig.advance_time(5000);
+    let mut effects = Effects::default();
+    rig.shard.step(rig.now, Event::CheckpointFailed { is_transient: true, reason: "no memory".into() }, &mut effects);
+    let retry_us = rig.now.mono_us + 1_000_000;
+    assert!(effects.drain().any(|effect| matches!(effect, Effect::SetTimer { at_us } if at_us == retry_us)));
+}
+
+#[test]
 fn basin_limit_rejects_creation_but_not_recovery() {
     let named = |n: usize| model::BasinName::try_from(format!("basin-{n:04}").as_str()).expect("valid");
     let create = |n| Op::CreateBasin { basin: named(n), config: BasinConfig::default(), request_key: Some(1) };

@@ -5,6 +5,7 @@
 //! one request, and then does a bounded slice of the planning.
 
 mod commands;
+mod drives;
 mod heartbeat;
 mod metadata;
 mod meter;
@@ -12,6 +13,7 @@ mod nodes;
 mod placement;
 mod planner;
 mod recovery;
+mod relocation;
 mod state;
 mod survey;
 
@@ -100,7 +102,8 @@ impl Controller {
         for node in state.map().nodes().filter(|node| !node.is_down()).map(|node| node.facts.id) {
             let known = state.node(node);
             let age_ms = known.seen_ms.map(|seen_ms| state.now().mono_ms.saturating_sub(seen_ms));
-            nodes.extend(age_ms.map(|age_ms| NodeUsage { node, age_ms, used_bytes: known.used_bytes }));
+            let (used_bytes, needs_in_place_move) = (known.used_bytes, self.planner.needs_in_place_move(state, node));
+            nodes.extend(age_ms.map(|age_ms| NodeUsage { node, age_ms, used_bytes, needs_in_place_move }));
             let copied = known.copied_bytes.iter();
             installs.extend(copied.map(|(&group, &copied_bytes)| Install { group, node, copied_bytes }));
         }

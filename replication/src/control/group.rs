@@ -31,12 +31,23 @@ pub struct Assignment {
     pub revised_ms: u64,
     /// The latest recovery from a lost quorum, if there was one.
     pub recovery: Option<Recovery>,
+    /// The members whose nodes run without them, because their drives are offline or gone.
+    pub lost: Vec<LostMember>,
+}
+
+/// A member that its node has reported as lost. It stops being lost if its drive returns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LostMember {
+    /// The member's ID.
+    pub id: MemberId,
+    /// The time of the first report, in Unix milliseconds.
+    pub since_ms: u64,
 }
 
 /// The reason for a change of a group's members. The first five are in the order in which they are served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Reason {
-    /// A voter's node has been down for the repair delay, or is down and not expected back.
+    /// A voter's node has been down for the repair delay, or is down and not expected back, or has lost the voter.
     Repair,
     /// The group has too few or too many voters.
     ReplicationFactor,
@@ -46,6 +57,8 @@ pub enum Reason {
     Leaving,
     /// A node has more than its share of replicas, bytes or writes.
     Balance,
+    /// A drive or a shard has more than its share of the replicas of its node.
+    Drives,
     /// The operator requested the move.
     Operator,
     /// A member has lost state, and is replaced on the same node.
@@ -130,7 +143,7 @@ impl Group {
         let configuration = Configuration::of_initial_members(initial_members);
         let voters = configuration.members.iter().map(|member| member.store).collect();
         let target = Target { revision: 0, voters, learners: Vec::new(), leader };
-        let assignment = Assignment { target, reason: Reason::Nodes, revised_ms: 0, recovery: None };
+        let assignment = Assignment { target, reason: Reason::Nodes, revised_ms: 0, recovery: None, lost: Vec::new() };
         Self::new(id, assignment, Report { leader, term: 0, configuration, in_sync: initial_members.to_vec() })
     }
 
@@ -186,6 +199,28 @@ impl Group {
     #[must_use]
     pub fn pending_recovery(&self) -> Option<Recovery> {
         self.assignment.recovery.filter(|recovery| self.configuration().index < recovery.index)
+    }
+
+    /// Returns true if the member's node runs without it.
+    #[must_use]
+    pub fn is_lost(&self, member: &Member) -> bool {
+        self.lost_since_ms(member).is_some()
+    }
+
+    /// Returns true if `node` has a member, and runs without it.
+    #[must_use]
+    pub fn has_lost(&self, node: NodeId) -> bool {
+        self.configuration().member(node).is_some_and(|member| self.is_lost(member))
+    }
+
+    /// Returns the time since which a member is lost, in Unix milliseconds.
+    pub(super) fn lost_since_ms(&self, member: &Member) -> Option<u64> {
+        self.assignment.lost.iter().find(|lost| lost.id == member.id).map(|lost| lost.since_ms)
+    }
+
+    /// Returns true if balancing must leave the group's replicas alone, because the operator has moved one lately.
+    pub(super) fn is_pinned(&self, wall_ms: u64) -> bool {
+        self.assignment.reason == Reason::Operator && wall_ms < self.assignment.revised_ms.saturating_add(PIN_MS)
     }
 
     /// Returns the nodes that the target or the reported configuration has.
@@ -257,5 +292,7 @@ fn actual(configuration: &Configuration) -> BTreeSet<(Store, bool)> {
     members.map(|member| (member.store, matches!(member.role, Role::Voter | Role::Outgoing))).collect()
 }
 
+/// The time for which balancing leaves a group alone after the operator has moved it.
+const PIN_MS: u64 = 3_600_000;
 /// More entries or revisions than a survivor can have missed.
 const RECOVERY_STEP: u64 = 1 << 32;

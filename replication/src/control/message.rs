@@ -1,5 +1,7 @@
 //! The requests to the controller, and its responses.
 
+use std::collections::BTreeMap;
+
 use model::{GroupId, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -11,7 +13,8 @@ use super::part::Part;
 use super::refusal::Refusal;
 use super::rows::{self, Undecodable};
 use super::settings::Setting;
-use super::shard::{LoadSample, ReplicaState};
+use super::shard::{DriveState, LoadSample, ReplicaState};
+use crate::membership::MemberId;
 
 /// A request to the controller. Every request is idempotent. The server must authorize it first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,6 +87,21 @@ pub struct Heartbeat {
     pub samples: Vec<LoadSample>,
     /// Its replicas of data groups that are partial, silent or without a leader.
     pub inactive: Vec<ReplicaState>,
+    /// The members that its drives have lost, or should give up.
+    pub drives: DriveReport,
+}
+
+/// The part of a [`Heartbeat`] that concerns the node's drives. The controller does not know the drives themselves.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DriveReport {
+    /// The greatest state of any drive.
+    pub state: DriveState,
+    /// By group ID, the node's members of earlier epochs that no running shard has.
+    pub lost: BTreeMap<u32, MemberId>,
+    /// The group ID and the member of a replica whose drive or shard has more than its share.
+    pub misplaced: Option<(u32, MemberId)>,
+    /// True if that replica should move even if no other node can take it, provided that the settings allow that.
+    pub may_move_in_place: bool,
 }
 
 /// The load that a group puts on each of its replicas.
@@ -122,6 +140,8 @@ pub struct NodeUsage {
     pub age_ms: u64,
     /// The bytes of its logs that cannot be evicted or reused.
     pub used_bytes: u64,
+    /// True if it has a misplaced replica that stays only because moves in place are off.
+    pub needs_in_place_move: bool,
 }
 
 /// The progress of a partial replica.

@@ -1,6 +1,6 @@
 //! The description of a node in the cluster map.
 
-use model::NodeId;
+use model::{GroupId, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::membership::Store;
@@ -16,7 +16,7 @@ pub struct InitialMember {
     pub address: String,
 }
 
-/// The properties that a node reports about itself. They change only when it restarts.
+/// The properties that a node reports about itself. They change only when it restarts, or with its drives.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeFacts {
     /// The node's ID.
@@ -29,10 +29,12 @@ pub struct NodeFacts {
     pub zone: String,
     /// The number of its shards, or 0 for an initial member that has sent no heartbeat yet.
     pub shards_count: u16,
-    /// The size of all its logs in bytes, or 0 for an initial member that has sent no heartbeat yet.
+    /// The size of the logs on its online drives in bytes, or 0 for an initial member that has sent no heartbeat yet.
     pub capacity_bytes: u64,
-    /// See [`Store::epoch`].
+    /// The [`Store::epoch`] of its new members of data groups. It never creates a member of an earlier epoch.
     pub epoch: u64,
+    /// The epoch to which it moved when it last lost state as a whole. Its replicas of earlier epochs are silent.
+    pub intact_since_epoch: u64,
 }
 
 /// A node that has not been removed.
@@ -66,7 +68,7 @@ pub enum Removal {
     Lost,
 }
 
-/// Returns the epoch to which a node moves when it has lost state, given the highest epoch that it knows.
+/// Returns the epoch to which a node moves when it may have lost state, given the highest epoch that it knows.
 ///
 /// A stale directory has also forgotten its epochs, so counting could repeat one. The time makes the result unique.
 #[must_use]
@@ -79,6 +81,18 @@ impl NodeFacts {
     #[must_use]
     pub const fn store(&self) -> Store {
         Store { node: self.id, epoch: self.epoch }
+    }
+
+    /// Returns the store that [covers](Store::covers) the node's replicas which are not silent.
+    #[must_use]
+    pub const fn intact_store(&self) -> Store {
+        Store { node: self.id, epoch: self.intact_since_epoch }
+    }
+
+    /// Returns the store for a new member of `group`. Group 0 is in the data directory, so drives do not affect it.
+    #[must_use]
+    pub fn store_for(&self, group: GroupId) -> Store {
+        if group == GroupId::METADATA { self.intact_store() } else { self.store() }
     }
 }
 
@@ -97,7 +111,16 @@ impl Node {
 
     pub(super) fn of_initial_member(initial_member: &InitialMember) -> Self {
         let InitialMember { id, key, address } = initial_member.clone();
-        let facts = NodeFacts { id, key, address, zone: String::new(), shards_count: 0, capacity_bytes: 0, epoch: 0 };
+        let facts = NodeFacts {
+            id,
+            key,
+            address,
+            zone: String::new(),
+            shards_count: 0,
+            capacity_bytes: 0,
+            epoch: 0,
+            intact_since_epoch: 0,
+        };
         Self { facts, lifecycle: Lifecycle::Active, down_since_ms: None }
     }
 }

@@ -28,7 +28,7 @@ pub enum Refusal {
     StaleEpoch { node: NodeId, epoch: u64, known_epoch: u64 },
     #[error("node {node} is still running at {address}. Stop it, or give the new node another address")]
     AddressInUse { address: String, node: NodeId },
-    #[error("a node needs a shard, some capacity, and an address and a zone of at most 300 bytes each")]
+    #[error("a node needs a shard, and an address and a zone of at most 300 bytes each")]
     InvalidNode,
     #[error("the cluster already has {} nodes. Remove a node first", NODES_MAX)]
     TooManyNodes,
@@ -72,6 +72,11 @@ pub enum Refusal {
     NotLost(NodeId),
     #[error("node {node} is down, and may have the newest data of group {group}. Start it, or declare it lost too")]
     SurvivorDown { node: NodeId, group: u32 },
+    #[error(
+        "node {node} has an offline drive, which may have the newest data of group {group}. Restart the node with the \
+         drive, or give the drive up with `millrace drive remove --force`"
+    )]
+    DriveOffline { node: NodeId, group: u32 },
     #[error(
         "no complete replica survives of {groups_count} groups. Start one of the lost nodes, restore a backup, or \
          confirm that these groups restart empty"

@@ -14,6 +14,8 @@ pub struct Settings {
     pub move_bytes_per_sec: u64,
     /// The time for which a node must be down before its replicas are rebuilt elsewhere, in seconds.
     pub repair_delay_secs: u32,
+    /// True if a replica may move between the drives of its node even if its group has a voter less during the copy.
+    pub allows_in_place_moves: bool,
 }
 
 /// A new value for one of the [`Settings`].
@@ -27,11 +29,19 @@ pub enum Setting {
     MoveBytesPerSec(u64),
     /// [`Settings::repair_delay_secs`].
     RepairDelaySecs(u32),
+    /// [`Settings::allows_in_place_moves`].
+    InPlaceMoves(bool),
 }
 
 impl Default for Settings {
     fn default() -> Self {
-        Self { replication_factor: 3, is_balancing_paused: false, move_bytes_per_sec: 64 << 20, repair_delay_secs: 600 }
+        Self {
+            replication_factor: 3,
+            is_balancing_paused: false,
+            move_bytes_per_sec: 64 << 20,
+            repair_delay_secs: 600,
+            allows_in_place_moves: false,
+        }
     }
 }
 

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use model::planted_bugs::planted;
 use model::{GroupId, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +26,37 @@ pub struct ShardReplicas {
     pub used_bytes: u64,
     /// The [`ClusterMap::digest`] of the map in the latest [`ReplicaCommand::SetMap`], or 0.
     pub map_digest: u64,
+    /// The shard's drive. The shard leaves the default, and the host of the agent fills it in on a node with drives.
+    pub drive: ShardDrive,
+}
+
+/// The drive of a shard. The default stands for the data directory of a node without drives or added shards.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ShardDrive {
+    /// The drive's position among the node's drives. The data directory is 0.
+    pub index: u16,
+    /// Whether the shard runs. The agent ignores the replicas and tombstones of a shard that does not.
+    pub state: DriveState,
+    /// The limit of all logs on the drive together, in bytes.
+    pub capacity_bytes: u64,
+    /// The bytes that those logs can still take, if the file system has less room than the limit.
+    pub free_bytes: Option<u64>,
+    /// True if the drive takes no data groups.
+    pub is_metadata_only: bool,
+}
+
+/// The state of a drive. Among the drives of a node, the greatest decides how its lost members are repaired.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum DriveState {
+    /// Its shards run.
+    #[default]
+    Online,
+    /// A blank drive is in its place, which the node uses once no group has a member on the old one.
+    Blank,
+    /// The node has started without it. It may only be unmounted, so repairs wait for the repair delay.
+    Missing,
+    /// It has failed since the node started.
+    Failed,
 }
 
 /// One replica, as its shard sees it.
@@ -50,7 +82,7 @@ pub struct ReplicaState {
     pub group: GroupId,
     /// The replica's ID. A new one appears before it is durable, and the replica has no leader until then.
     pub id: MemberId,
-    /// The node's epoch when the replica got its ID. If the node has moved on, the replica is silent.
+    /// The epoch of the replica's store. If the node has lost state since, the replica is silent.
     pub epoch: u64,
     /// The phase.
     pub phase: ReplicaPhase,
@@ -124,6 +156,29 @@ pub enum ReplicaCommand {
         /// The order.
         recovery: Recovery,
     },
+}
+
+impl ShardReplicas {
+    /// Returns true if the shard runs.
+    #[must_use]
+    pub fn is_online(&self) -> bool {
+        self.drive.state == DriveState::Online
+    }
+
+    /// Returns true if the shard can hold replicas of data groups.
+    pub(super) fn takes_data(&self) -> bool {
+        self.is_online() && !self.drive.is_metadata_only
+    }
+}
+
+impl ReplicaState {
+    /// Returns a key by which the greatest of a node's replicas of one group is the valid one.
+    ///
+    /// A node has two if a drive returns after its replica was replaced on another drive.
+    #[must_use]
+    pub fn precedence(&self) -> u64 {
+        planted!(self.id.added_at(), LowerReplicaIdWins => !self.id.added_at())
+    }
 }
 
 impl ReplicaStatus {

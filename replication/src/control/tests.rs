@@ -2,6 +2,7 @@
 
 mod agent;
 mod controller;
+mod drives;
 mod leader;
 mod map;
 mod node;
@@ -22,7 +23,16 @@ const GIB: u64 = 1 << 30;
 fn facts(id: u64, zone: &str) -> NodeFacts {
     let (mut key, address, zone) = ([0; 32], format!("node-{id}:7000"), zone.to_owned());
     key[..8].copy_from_slice(&id.to_be_bytes());
-    NodeFacts { id: NodeId(id), key, address, zone, shards_count: 2, capacity_bytes: 100 * GIB, epoch: 0 }
+    NodeFacts {
+        id: NodeId(id),
+        key,
+        address,
+        zone,
+        shards_count: 2,
+        capacity_bytes: 100 * GIB,
+        epoch: 0,
+        intact_since_epoch: 0,
+    }
 }
 
 /// Returns the first map of a cluster whose initial members have the IDs from 1.

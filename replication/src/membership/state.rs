@@ -12,7 +12,7 @@ use crate::entry::{EntryHeader, HardState, RecoveredRaftState};
 pub struct MemberState {
     /// The replica's ID. The configuration lacks it once the replica has applied its own removal.
     pub id: MemberId,
-    /// The store for which the replica was created. The replica is silent if its node has another epoch.
+    /// The store for which the replica was created. The replica is silent if its node has lost state since.
     pub store: Store,
     /// The last configuration that the replica has applied, or the one with which it was created.
     pub configuration: Configuration,
@@ -76,7 +76,7 @@ impl MemberState {
     /// Returns the last of the recovered, unapplied entries that must be committed, whatever commit index was stored.
     ///
     /// Replay applies the entries up to it, with their configurations, and repeats this until the result is `None`.
-    /// `store` is the node's current store.
+    /// `store` is [`ReplicaConfig::store`](crate::ReplicaConfig::store).
     ///
     /// - A leader proposes a configuration entry only after the previous one is committed.
     /// - A sole voter is a quorum, and no other node can be elected to overwrite its entries (Raft paper, section
@@ -95,7 +95,7 @@ impl MemberState {
                 is_quorum &= planted!(false, SoleVoterCommitsPastChange => true);
             }
         }
-        commit.filter(|_| store == self.store)
+        commit.filter(|_| store.covers(self.store))
     }
 
     /// Returns the state in which this replica is the only voter of a group that has lost its quorum for good, or

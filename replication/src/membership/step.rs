@@ -7,8 +7,8 @@
 //! A voter is always demoted before it is removed. The entry that removes it then shows every possible leader that
 //! the joint configuration has ended, so no election needs the vote of a deleted replica.
 //!
-//! A member is *obsolete* if the target has a higher epoch for its node. It is silent, so it is demoted without waiting
-//! for a successor. One entry then replaces it with a new learner, so that its node never has cause to delete the data.
+//! A member is *obsolete* if the target has a higher epoch for its node. Its successor is on the same node, so it is
+//! demoted first. One entry then replaces it with a new learner, so that its node never has cause to delete the data.
 
 use std::collections::BTreeMap;
 

@@ -7,7 +7,7 @@ use crate::membership::Store;
 /// The settings that all replicas of a node share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplicaConfig {
-    /// This node and its current epoch. A replica that was created for any other store is silent.
+    /// This node, and the epoch since which it has lost no state. A replica of an earlier epoch is silent.
     pub store: Store,
     /// Maximum number of applied entries that each group retains for lagging followers. A follower that is further
     /// behind installs a snapshot.

@@ -5,6 +5,7 @@
 
 mod bucket;
 mod disk;
+mod drives;
 mod limits;
 mod network;
 mod outcome;
@@ -19,6 +20,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use commands::output::{self, CommandError, EXIT_USAGE, OutputArgs, escape};
 use commands::progress;
+use engine::driver::{DriveListing, list_drives};
 use node::settings::SettingsArgs;
 use serde::Serialize;
 
@@ -50,6 +52,9 @@ pub(crate) struct Report {
 #[derive(Debug, Serialize)]
 struct Row {
     check: &'static str,
+    /// The path of the drive that the row is about.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    drive: Option<String>,
     wanted: &'static str,
     #[serde(flatten)]
     outcome: Outcome,
@@ -83,17 +88,47 @@ pub(crate) fn examine(subject: &Arc<Subject>, is_strict: bool) -> Report {
     let progress = progress::spinner("checking");
     let run = |check: &'static Check| {
         progress.set_message(format!("checking {}", check.name));
-        let shared = Arc::clone(subject);
-        let outcome = within(subject.timeout, move || (check.run)(&shared)).unwrap_or_else(|error| {
-            Outcome::fail(error.to_string(), "look for a disk, mount or service that hangs, or raise --timeout")
-        });
-        Row { check: check.name, wanted: check.wanted, outcome }
+        Row { check: check.name, drive: None, wanted: check.wanted, outcome: run_check(subject, check.run) }
     };
-    let all = [system::CHECKS, disk::CHECKS, limits::CHECKS, network::CHECKS, bucket::CHECKS];
-    let checks: Vec<Row> = all.into_iter().flatten().map(run).collect();
+    let mut checks: Vec<Row> = [system::CHECKS, disk::CHECKS].into_iter().flatten().map(run).collect();
+    progress.set_message("checking the drives");
+    checks.extend(examine_drives(subject));
+    checks.extend([drives::CHECKS, limits::CHECKS, network::CHECKS, bucket::CHECKS].into_iter().flatten().map(run));
     let worst_allowed = if is_strict { Status::Pass } else { Status::Warn };
     Report { passed: checks.iter().all(|row| row.outcome.status <= worst_allowed), checks }
 }
+
+/// Returns one row for each drive that the settings or the data directory list.
+fn examine_drives(subject: &Arc<Subject>) -> Vec<Row> {
+    let row = |drive, outcome| Row { check: "drive", drive, wanted: drives::WANTED, outcome };
+    let (data, paths) = (subject.settings().data.clone(), subject.settings().drives.0.clone());
+    let has_paths = !paths.is_empty();
+    let listed = within(subject.timeout + LABELS_TIME_MAX * u32::from(has_paths), move || list_drives(&data, &paths));
+    let check = |drive: DriveListing| {
+        let path = drive.path.display().to_string();
+        let outcome = if has_paths {
+            run_check(subject, move |subject| drives::check(subject, &drive))
+        } else {
+            Outcome::fail("it belongs to this node, but --drives is not set", "pass the settings of the server")
+        };
+        row(Some(path), outcome)
+    };
+    match listed.and_then(|listed| Ok(listed?)) {
+        Ok(listed) => listed.into_iter().map(check).collect(),
+        Err(error) if has_paths => vec![row(None, Outcome::fail(error.to_string(), "check the data directory"))],
+        Err(_) => Vec::new(),
+    }
+}
+
+fn run_check(subject: &Arc<Subject>, check: impl FnOnce(&Subject) -> Outcome + Send + 'static) -> Outcome {
+    let shared = Arc::clone(subject);
+    within(subject.timeout, move || check(&shared)).unwrap_or_else(|error| {
+        Outcome::fail(error.to_string(), "look for a disk, mount or service that hangs, or raise --timeout")
+    })
+}
+
+/// The time after which [`list_drives`] reports that a drive does not respond.
+const LABELS_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Runs `work` on its own thread, which is abandoned after `timeout`, because a system call cannot be cancelled.
 ///
@@ -114,8 +149,9 @@ impl Report {
     pub(crate) fn text(&self) -> String {
         let width = self.checks.iter().map(|row| row.check.len()).max().unwrap_or(0);
         let mut text = String::new();
-        for Row { check, wanted, outcome: Outcome { status, found, fix } } in &self.checks {
-            let _ = writeln!(text, "{}  {check:width$}  found:  {}", status.label(), escape(found));
+        for Row { check, drive, wanted, outcome: Outcome { status, found, fix } } in &self.checks {
+            let found = drive.as_ref().map_or_else(|| found.clone(), |drive| format!("{drive}: {found}"));
+            let _ = writeln!(text, "{}  {check:width$}  found:  {}", status.label(), escape(&found));
             let wanted = (*status != Status::Skip).then_some(*wanted);
             for (label, value) in [("wanted:", wanted), ("fix:   ", fix.as_deref())] {
                 text.extend(value.map(|value| format!("      {:width$}  {label} {}\n", "", escape(value))));

@@ -7,7 +7,7 @@ use clap::builder::StyledStr;
 
 /// The headings with their commands, in order. Commands that are not listed follow those of the last heading.
 const GROUPS: [(&str, &[&str]); 6] = [
-    ("Run a server", &["serve", "cluster", "drain"]),
+    ("Run a server", &["serve", "cluster", "drive", "drain"]),
     ("Work with records", &["append", "read", "tail", "trim", "fence"]),
     ("Manage resources", &["basin", "stream", "lease", "token", "network-policy"]),
     ("Back up and restore", &["backup", "restore", "tier"]),

@@ -19,6 +19,9 @@ use crate::exit::{EXIT_CORRUPT, EXIT_IN_USE, EXIT_SETTINGS, exit_with_error};
 pub struct InspectArgs {
     /// Data directory to inspect. It must not be in use by a server
     dir: PathBuf,
+    /// Comma-separated directories of the node's drives [default: where the server last found them]
+    #[arg(long, value_name = "DIRECTORIES", value_delimiter = ',')]
+    drives: Vec<PathBuf>,
     /// List every extent (one group commit in the log)
     #[arg(long)]
     extents: bool,
@@ -40,7 +43,7 @@ pub fn inspect(args: &InspectArgs) -> ExitCode {
         Err(error) => return exit_with_error(EXIT_CORRUPT, &error),
     };
     let progress = progress::spinner("reading the logs");
-    let inspected = inspect_directory(&args.dir, &initial_members);
+    let inspected = inspect_directory(&args.dir, &args.drives, &initial_members);
     drop(progress);
     let inspection = match inspected {
         Ok(inspection) => inspection,
@@ -54,7 +57,8 @@ pub fn inspect(args: &InspectArgs) -> ExitCode {
     };
     let basins: BTreeMap<u64, &str> =
         inspection.shards.iter().flat_map(|s| &s.basins).map(|b| (b.id, b.name.as_str())).collect();
-    let is_recoverable = inspection.shards.iter().all(|shard| shard.recovery.is_ok());
+    inspection.drive_errors.iter().for_each(|error| output::warn(&error.to_string()));
+    let is_recoverable = inspection.drive_errors.is_empty() && inspection.shards.iter().all(|it| it.recovery.is_ok());
     if !args.output.json {
         print_text(&inspection, &basins, args);
     } else if let Err(error) = output::print_json(&json::directory(&inspection, &basins, args, is_recoverable)) {

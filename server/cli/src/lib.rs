@@ -6,6 +6,7 @@ pub mod cluster;
 pub mod debug;
 pub mod doctor;
 pub mod drain;
+pub mod drive;
 pub mod exit;
 mod external;
 pub mod health;

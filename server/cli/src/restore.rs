@@ -17,6 +17,7 @@ use engine::format::catalog;
 use engine::shard::{SKIPPED_MAX, TieredGroup, load_recent_batches};
 use model::GroupId;
 use model::config::MeteredClass;
+use node::settings::DrivePaths;
 use peers::restored_part::RestoredPart;
 use replication::control::Part;
 use serde_json::json;
@@ -34,8 +35,8 @@ use self::backup::restore_backup;
 use self::report::{Log, exit_with_start_error, print_result};
 use crate::backup::location::BackupLocation;
 use crate::exit::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
-use crate::sizing;
 use crate::tier::open_tier;
+use crate::{drive, sizing};
 
 /// Arguments of `millrace restore`.
 #[derive(Debug, clap::Args)]
@@ -50,6 +51,9 @@ pub struct RestoreArgs {
     /// Data directory to create. It must not exist yet
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
+    /// Comma-separated empty directories for the logs, one on each drive. The command labels them
+    #[arg(long, value_name = "DIRECTORIES")]
+    drives: Option<DrivePaths>,
     /// Restore only the I-th of N equal shares of a backup's groups, for a cluster that does not fit on one machine.
     /// Start part 1 with --peer-listen, and the others also with --join
     #[arg(long, value_name = "I/N")]
@@ -88,6 +92,10 @@ pub struct RestoreArgs {
 #[must_use]
 pub fn restore(args: &RestoreArgs) -> ExitCode {
     let mut config = NodeConfig::new(args.data.clone());
+    config.drives = args.drives.clone().unwrap_or_default().0;
+    if let Err(error) = drive::check_blank(&config.dir, &config.drives) {
+        return exit_with_error(EXIT_SYSTEM, &error);
+    }
     config.shards = (args.shards > 0).then_some(args.shards);
     if let Ok(Some(earlier)) = RestoredPart::load(&args.data) {
         let reason = format!("{} has part {} of an earlier restore; delete it", args.data.display(), earlier.part());
@@ -214,8 +222,9 @@ fn restore_tier(args: &RestoreArgs, mut config: NodeConfig) -> ExitCode {
         if express.is_empty() { String::new() } else { format!(" --tier-express {}", args.from_express) };
     let shards_flag = if shards_count > 1 { format!(" --class-shards {shards_count}") } else { String::new() };
     log.line(format!(
-        "start the server with `millrace serve --data {} --tier {}{express_flag}{shards_flag}`",
+        "start the server with `millrace serve --data {}{} --tier {}{express_flag}{shards_flag}`",
         args.data.display(),
+        args.drives.as_ref().map(DrivePaths::as_flag).unwrap_or_default(),
         args.from
     ));
     log.line(

@@ -8,8 +8,8 @@ use std::path::Path;
 
 use anyhow::anyhow;
 use commands::size::ByteSize;
-use engine::driver::{Driver, MemoryBudget, NodeConfig};
-use node::settings::{DriverChoice, LoadedSettings, Settings, WORKER_BYTES_MIN, recorded_shards_count};
+use engine::driver::{Driver, MemoryBudget, NodeConfig, added_drive_capacities, default_log_limit};
+use node::settings::{DrivePaths, DriverChoice, LoadedSettings, Settings, WORKER_BYTES_MIN, recorded_shards_count};
 use telemetry::fd_limit::DescriptorLimit;
 
 use crate::memory_limit;
@@ -58,8 +58,9 @@ pub const fn requested_driver(settings: &Settings) -> Driver {
 /// URL `tier` (empty for none) and no other settings.
 pub(crate) fn default_shards_count(config: &NodeConfig, tier: &str) -> u16 {
     let (data, segment_bytes) = (config.dir.clone(), ByteSize(config.segment_bytes));
-    let settings = Settings { data, segment_bytes, tier: tier.to_owned(), ..Settings::default() };
-    Plan::choose(&settings, &Machine::detect(&settings)).shards_count
+    let drives = DrivePaths(config.drives.clone());
+    let settings = Settings { data, drives, segment_bytes, tier: tier.to_owned(), ..Settings::default() };
+    settings.data_shards_count(Plan::choose(&settings, &Machine::detect(&settings)).shards_count)
 }
 
 /// Estimates [`total_bytes`] for settings whose defaults are filled in.
@@ -71,12 +72,13 @@ pub(crate) fn planned_bytes(loaded: &LoadedSettings) -> u64 {
 #[must_use]
 pub fn engine_config(settings: &Settings) -> NodeConfig {
     let mut config = NodeConfig::new(settings.data.clone());
+    config.drives.clone_from(&settings.drives.0);
     config.workers = settings.workers;
     config.cache_bytes_max = settings.cache_bytes_max.as_usize();
     config.shard_read_bytes_max =
         config.shard_read_bytes_max.min(settings.memory_bytes_max.as_usize() / 128).max(1 << 20);
     config.index_bytes_max = settings.index_bytes_max.as_usize();
-    config.outstanding_max = usize::from(settings.workers) * (settings.readers_max + REQUESTS_MAX);
+    config.append_bytes_max = settings.worker_bytes_max.as_usize() / 2;
     config
 }
 
@@ -94,21 +96,28 @@ pub fn total_bytes(settings: &Settings, shards_count: u16, engine: MemoryBudget)
 struct Machine {
     cores: u16,
     memory_bytes: u64,
-    /// Disk space for the logs of all shards.
+    /// Disk space for the logs of the shards that this start creates.
     log_bytes: u64,
     /// Shard count of the data directory, if it exists.
     recorded_shards: Option<u16>,
+    /// The number of drives that an existing cluster node has gained since its last start.
+    added_drives_count: u16,
 }
 
 impl Machine {
     fn detect(settings: &Settings) -> Self {
         // This respects the affinity mask and the cgroup's CPU quota.
         let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
+        let recorded_shards = recorded_shards_count(&settings.data);
+        let may_grow = recorded_shards.is_some() && settings.peer_listen.get().is_some();
+        let added = if may_grow { added_drive_capacities(&settings.data) } else { Vec::new() };
         Self {
             cores: to_count(cores.min(DescriptorLimit::threads_max()).min(WORKERS_MAX)),
             memory_bytes: or_default(settings.memory_bytes_max, memory_limit::machine_bytes()).0,
-            log_bytes: or_default(settings.log_bytes_max, free_bytes(&settings.data) / 2).0,
-            recorded_shards: recorded_shards_count(&settings.data).filter(|count| *count > 0),
+            // The drives of an existing directory are not queried, because one may hang.
+            log_bytes: if recorded_shards.is_some() { drives_log_bytes(settings, &added) } else { log_bytes(settings) },
+            recorded_shards,
+            added_drives_count: added.len().try_into().unwrap_or(u16::MAX),
         }
     }
 }
@@ -123,21 +132,26 @@ struct Plan {
 impl Plan {
     fn choose(given: &Settings, machine: &Machine) -> Self {
         let budget_bytes = machine.memory_bytes - machine.memory_bytes / STREAMS_SHARE;
-        let fits = |workers, shards| Self::new(given, machine, workers, shards).bytes() <= budget_bytes;
+        // The counts below are those of the shards with data groups.
+        let fits = |workers, shards| {
+            Self::new(given, machine, workers, all_shards_count(given, shards)).bytes() <= budget_bytes
+        };
+        let recorded_shards = machine.recorded_shards.map(|count| given.data_shards_count(count));
         let cores = match given.driver {
             DriverChoice::Auto | DriverChoice::Inline => machine.cores,
             // Shards have threads of their own, and take the other half.
             DriverChoice::Glommio => machine.cores.div_ceil(2),
         };
-        let fixed_shards = Some(given.shards).filter(|count| *count > 0).or(machine.recorded_shards);
+        let fixed_shards = Some(given.shards).filter(|count| *count > 0).max(recorded_shards);
         let shards_max = shards_max(given, machine).min(cores);
         // Workers leave memory for half as many shards.
         let workers_fit = |workers: u16| fits(workers, fixed_shards.unwrap_or(workers.div_ceil(2).min(shards_max)));
         // Shards take far more memory than workers, so little is saved by running existing shards on fewer workers.
-        let workers_min = machine.recorded_shards.unwrap_or(1).min(cores);
+        let workers_min = recorded_shards.unwrap_or(1).min(cores);
         let workers = if given.workers > 0 { given.workers } else { largest(cores, workers_fit).max(workers_min) };
         let shards = fixed_shards.unwrap_or_else(|| largest(shards_max.min(workers), |shards| fits(workers, shards)));
-        let mut plan = Self::new(given, machine, workers, shards);
+        let shards = shards + added_shards_count(given, machine, workers, |added| fits(workers, shards + added));
+        let mut plan = Self::new(given, machine, workers, all_shards_count(given, shards));
         if given.worker_bytes_max.0 == 0 {
             plan.settings.worker_bytes_max = ByteSize(0);
             let share = budget_bytes.saturating_sub(plan.bytes()) / WORKER_OVERHEAD / u64::from(workers);
@@ -194,7 +208,7 @@ fn check_minimum(settings: &Settings, machine: &Machine) -> anyhow::Result<()> {
         worker_bytes_max: WORKER_BYTES_MIN,
         ..settings.clone()
     };
-    let needed_bytes = Plan::new(&smallest, machine, 1, settings.shards.max(1)).bytes();
+    let needed_bytes = Plan::new(&smallest, machine, 1, all_shards_count(settings, settings.shards.max(1))).bytes();
     if needed_bytes <= machine.memory_bytes {
         return Ok(());
     }
@@ -207,7 +221,40 @@ fn check_minimum(settings: &Settings, machine: &Machine) -> anyhow::Result<()> {
     ))
 }
 
-/// Returns how many shards the log space and the groups allow in a new data directory.
+/// Returns the number of all shards if `data_shards_count` are wanted for data groups. Each drive gets one in any case,
+/// and the data directory may have one for only group 0.
+fn all_shards_count(settings: &Settings, data_shards_count: u16) -> u16 {
+    let drives_count = to_count(settings.drives.0.len() as u64);
+    data_shards_count.max(drives_count).saturating_add(settings.is_data_metadata_only().into())
+}
+
+/// Returns the disk space for the logs of the data groups of a new node, in bytes.
+fn log_bytes(settings: &Settings) -> u64 {
+    if settings.drives.0.is_empty() {
+        return or_default(settings.log_bytes_max, default_log_limit(false, free_bytes(&settings.data), 0)).0;
+    }
+    drives_log_bytes(settings, &settings.drives.0.iter().map(|drive| free_bytes(drive)).collect::<Vec<_>>())
+}
+
+/// Returns the disk space for the logs on empty drives of these sizes, in bytes.
+fn drives_log_bytes(settings: &Settings, sizes: &[u64]) -> u64 {
+    let limits = sizes.iter().map(|bytes| or_default(settings.log_bytes_max, default_log_limit(true, *bytes, 0)).0);
+    limits.fold(0, u64::saturating_add)
+}
+
+/// Returns the number of shards for the drives that a node has gained: as many as they would have on a new node, as far
+/// as `fits` allows. A shard uses only one core, so a drive with a single shard would limit the whole node.
+fn added_shards_count(settings: &Settings, machine: &Machine, workers: u16, fits: impl Fn(u16) -> bool) -> u16 {
+    let (added_count, drives_count) = (machine.added_drives_count, settings.drives.0.len() as u64);
+    if added_count == 0 || settings.shards > 0 {
+        return 0;
+    }
+    let share = (u64::from(workers).min(SHARDS_MAX) * u64::from(added_count)).div_ceil(drives_count.max(1));
+    let room = ENGINE_SHARDS_MAX.saturating_sub(machine.recorded_shards.unwrap_or(0));
+    largest(to_count(share).min(shards_max(settings, machine)).min(room), fits).max(added_count)
+}
+
+/// Returns how many new shards the log space and the groups allow.
 fn shards_max(settings: &Settings, machine: &Machine) -> u16 {
     let by_log = machine.log_bytes / settings.segment_bytes.0.max(1) / SHARD_SEGMENTS_MIN;
     let by_groups = if settings.groups > 0 { settings.groups.into() } else { u64::MAX };
@@ -240,12 +287,12 @@ const fn whole_mib(bytes: u64) -> u64 {
 const MIB: u64 = 1 << 20;
 /// The engine's limit.
 const WORKERS_MAX: u64 = 256;
+/// The engine's limit, which only added drives or `--shards` can reach.
+const ENGINE_SHARDS_MAX: u16 = 256;
 /// A single node has eight groups per shard. If it grows into a cluster, they must fit on a peer with one shard.
 const SHARDS_MAX: u64 = 64;
 /// Each shard keeps a few segments in reserve, which must remain a small part of the log.
 const SHARD_SEGMENTS_MIN: u64 = 16;
-/// Requests of one worker that may be open at one shard, beside its waiting readers.
-const REQUESTS_MAX: usize = 4096;
 /// The program itself, its threads and what the allocator retains, approximately.
 const PROGRAM_BYTES: u64 = 64 * MIB;
 /// A worker can exceed `worker-bytes-max` until it has evicted clients. It stays within this multiple.
@@ -273,7 +320,13 @@ mod tests {
     use super::*;
 
     const GIB: u64 = 1024 * MIB;
-    const LARGE: Machine = Machine { cores: 16, memory_bytes: 64 * GIB, log_bytes: 1024 * GIB, recorded_shards: None };
+    const LARGE: Machine = Machine {
+        cores: 16,
+        memory_bytes: 64 * GIB,
+        log_bytes: 1024 * GIB,
+        recorded_shards: None,
+        added_drives_count: 0,
+    };
 
     fn parse(arguments: &[&str]) -> LoadedSettings {
         let command = ServeArgs::augment_args(Command::new("serve").no_binary_name(true));
@@ -296,6 +349,46 @@ mod tests {
         assert_eq!(counts(&[], Machine { cores: 1, ..LARGE }), (1, 1));
         assert_eq!(counts(&["--driver", "glommio"], LARGE), (8, 8));
         assert_eq!(plan(&[], LARGE).settings.worker_bytes_max, ByteSize(512 * MIB));
+    }
+
+    #[test]
+    fn planned_memory_grows_linearly_with_workers_and_shards() {
+        let machine = |cores: u16| Machine { cores, memory_bytes: u64::from(cores) * 2 * GIB, ..LARGE };
+        for arguments in [&[][..], &["--peer-listen", "127.0.0.1:1"][..], &["--tier", "file:/tier"][..]] {
+            let given = parse(arguments).settings;
+            let bytes = |cores| Plan::new(&given, &machine(cores), cores, cores).bytes();
+            assert!(bytes(64) <= 8 * bytes(8) + bytes(8) / 10, "{arguments:?}: {} and {}", bytes(64), bytes(8));
+            let large = plan(arguments, machine(64));
+            assert_eq!((large.settings.workers, large.shards_count), (64, 64), "{arguments:?}");
+            assert_eq!(large.settings.worker_bytes_max, ByteSize(WORKER_BYTES_MAX), "{arguments:?}");
+        }
+    }
+
+    #[test]
+    fn drives_get_one_shard_per_worker_and_at_least_one_each_beside_that_of_group_0() {
+        assert_eq!(counts(&["--drives", "/a,/b,/c"], LARGE), (16, 17));
+        assert_eq!(counts(&["--drives", "/a,/b,/c", "--workers", "2"], LARGE), (2, 4));
+        assert_eq!(counts(&["--drives", "/a,/b,/c"], Machine { recorded_shards: Some(7), ..LARGE }), (16, 7));
+    }
+
+    #[test]
+    fn an_older_directory_that_gains_drives_has_no_shard_for_only_group_0() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let config = NodeConfig { shards: Some(3), ..NodeConfig::new(dir.path().to_owned()) };
+        engine::driver::init_directory(&config).expect("the directory is created");
+        let arguments = ["--data", dir.path().to_str().expect("UTF-8"), "--drives", "/a"];
+        let plan = plan(&arguments, Machine { recorded_shards: Some(3), ..LARGE });
+        assert_eq!((plan.shards_count, plan.settings.data_shards_count(plan.shards_count)), (3, 3));
+    }
+
+    #[test]
+    fn added_drives_get_the_shards_that_they_would_have_on_a_new_node() {
+        let grown = Machine { recorded_shards: Some(17), added_drives_count: 2, ..LARGE };
+        let drives = ["--drives", "/a,/b,/c,/d"];
+        assert_eq!(counts(&drives, grown), (16, 25));
+        assert_eq!(counts(&drives, Machine { log_bytes: GIB, ..grown }), (16, 19));
+        assert_eq!(counts(&drives, Machine { memory_bytes: GIB, ..grown }), (16, 19));
+        assert_eq!(counts(&["--drives", "/a,/b,/c,/d", "--shards", "20"], grown), (16, 21));
     }
 
     #[test]

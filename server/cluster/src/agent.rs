@@ -20,6 +20,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::{JoinHandle, spawn_blocking, spawn_local};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::agent_drives::AgentDrives;
 use crate::recover::execute_order;
 use crate::returning::removal_message;
 use crate::seeds::Seeds;
@@ -27,6 +28,7 @@ use crate::seeds::Seeds;
 /// The agent, with the means to execute its actions.
 pub(crate) struct AgentTask {
     agent: RefCell<Agent>,
+    drives: AgentDrives,
     worker: Rc<Worker>,
     peers: Peers,
     seeds: Arc<Seeds>,
@@ -49,14 +51,16 @@ impl AgentTask {
         seeds: Arc<Seeds>,
         transfer: Rc<UsageTransfer>,
         facts: NodeFacts,
+        drives: AgentDrives,
     ) {
-        execute_order(&peers, &worker.services.shard_client, facts.store()).await;
+        execute_order(&peers, &worker.services.shard_client, facts.intact_store()).await;
         let changed = Arc::new(Notify::new());
         let (on_map, on_replicas) = (Arc::clone(&changed), Arc::clone(&changed));
         peers.directory.subscribe(move || on_map.notify_one());
         peers.leaders.subscribe(move || on_replicas.notify_one());
         let task = Rc::new(Self {
             agent: RefCell::new(Agent::new(facts)),
+            drives,
             worker,
             peers,
             seeds,
@@ -86,7 +90,9 @@ impl AgentTask {
         if self.worker.health.shards().iter().any(|shard| shard.groups.has_lost_state) {
             return self.restart_in_new_epoch(0, "entries that this node acknowledged are missing").await;
         }
-        let actions = self.agent.borrow_mut().poll(self.now(), &self.peers.map(), &self.peers.leaders.shard_replicas());
+        let mut shards = self.peers.leaders.shard_replicas();
+        self.drives.describe(&mut shards, &self.worker.health);
+        let actions = self.agent.borrow_mut().poll(self.now(), &self.peers.map(), &shards);
         for action in actions {
             match action {
                 AgentAction::Send { id, request } => {
@@ -100,8 +106,27 @@ impl AgentTask {
                 AgentAction::MoveToEpoch(epoch) => {
                     self.restart_in_new_epoch(epoch, "the cluster knows a later state of this node").await;
                 }
+                AgentAction::RecordEpoch(epoch) => self.record_epoch(epoch).await,
                 AgentAction::Removed(removal) => self.stop(removal).await,
             }
+        }
+        if self.agent.borrow().are_offline_drives_unused() {
+            self.drives.release(&shards).await;
+        }
+    }
+
+    async fn record_epoch(&self, epoch: u64) {
+        let file = Arc::clone(&self.peers.file);
+        let written = spawn_blocking(move || file.record_epoch(epoch)).await.map_err(std::io::Error::from);
+        match written.and_then(|written| written) {
+            Ok(()) => {
+                self.agent.borrow_mut().on_epoch_recorded(epoch);
+                self.changed.notify_one();
+            }
+            Err(error) if self.is_new_problem(error.to_string()) => {
+                tracing::error!(%error, "failed to write cluster.toml; this node takes no new replicas until it can");
+            }
+            Err(_) => {}
         }
     }
 

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::admin::{ClusterCondition, ClusterHealth, ReplicaPlacement};
+use api::admin::{ClusterCondition, ClusterHealth, DriveHealth, ReplicaPlacement};
 use commands::output::format_count;
 use model::NodeId;
 use peers::handshake::NodeStatus;
@@ -62,6 +62,46 @@ impl Findings<'_> {
             .filter(|mismatch| !conditions.iter().any(|condition| condition.message.contains(&mismatch.text)));
         conditions.extend(unreported.map(|mismatch| ClusterCondition { node: None, message: mismatch.text }));
         conditions
+    }
+
+    /// Returns a warning if there are fewer replicas than shards. That is no condition, because it never clears.
+    pub(crate) fn describe_idle_shards(&self) -> Option<String> {
+        let data_shards = |node: &Node| {
+            // A node with drives keeps one shard for group 0. One that was not queried may have drives.
+            let status = self.survey.status(node.facts.id);
+            let has_drives = status.is_none_or(|it| it.drives.as_ref().is_some_and(|drives| drives.len() > 1));
+            u64::from(node.facts.shards_count).saturating_sub(has_drives.into())
+        };
+        let nodes = self.survey.map.nodes().filter(|node| node.is_active());
+        let (nodes_count, shards_count) = (nodes.clone().count() as u64, nodes.map(data_shards).sum::<u64>());
+        let groups_count = u64::from(self.survey.map.groups_count());
+        let replicas_count = groups_count * nodes_count.min(self.placement.replication_factor.into());
+        (replicas_count < shards_count).then(|| {
+            format!(
+                "{groups_count} groups give only {replicas_count} replicas for {shards_count} shards, so some shards \
+                 are idle. Only a new cluster can have a larger --groups"
+            )
+        })
+    }
+
+    /// Returns a warning if moves in place are on, or if a node's drives stay uneven because they are off.
+    pub(crate) fn describe_in_place_moves(&self) -> Option<String> {
+        if self.placement.allows_in_place_moves {
+            let message = "moves in place are on, so one failure can stop a group that is moving. Once the drives are \
+                           filled, run `millrace cluster set in-place-moves off`";
+            return Some(message.to_owned());
+        }
+        let mut waiting = self.survey.heartbeats.values().filter(|usage| usage.needs_in_place_move);
+        let first = waiting.next()?.node;
+        let others = match waiting.count() {
+            0 => String::new(),
+            count => format!(" and {}", format_count(count as u64, "other node")),
+        };
+        Some(format!(
+            "a drive or shard is too empty or too full on node {first}{others}, and only moves in place can correct \
+             that. One failure can stop a group during such a move. To allow them, run `millrace cluster set \
+             in-place-moves on`"
+        ))
     }
 
     fn group_conditions(&self) -> impl Iterator<Item = String> {
@@ -127,6 +167,8 @@ impl Findings<'_> {
             format!("serving with {up_count} of {nodes_count} nodes; bring the other nodes back, or remove them")
         } else if self.broken_links().next().is_some() {
             "a link between nodes is broken".to_owned()
+        } else if let Some(outage) = self.survey.statuses().find_map(describe_offline_drive) {
+            outage
         } else if let Some(node) = statuses.find(|node| node.disk.is_some_and(|disk| disk.is_stalled)) {
             format!("the disk of node {} is stalled", node.id)
         } else if !self.is_caught_up() {
@@ -183,6 +225,11 @@ impl Findings<'_> {
         }
         counts.into_iter().filter(|(_, count)| *count > 0).max_by_key(|(_, count)| *count)
     }
+}
+
+fn describe_offline_drive(node: &NodeStatus) -> Option<String> {
+    let drive = node.drives.iter().flatten().find(|drive| drive.state != DriveHealth::Online)?;
+    Some(format!("drive {} of node {} {}", drive.path, node.id, drive.state.predicate()))
 }
 
 /// Returns a line such as "12 groups without a quorum: 1, 5, ...", unless there are no groups.

@@ -125,10 +125,11 @@ fn check_quorums_without(map: &ClusterMap, node: NodeId, statuses: &Statuses) ->
     if !statuses.contains_key(&node) {
         return Err(node_down_error(node));
     }
-    let votes = |id: NodeId| statuses.get(&id).is_some_and(|status| status.non_voting_count == 0);
+    let is_voting = |id: NodeId| statuses.get(&id).is_some_and(|status| status.non_voting_count == 0);
     let mut warning = None;
     for group in map.groups_of(node).filter(|group| group.configuration().voters().any(|voter| voter == node)) {
         let (members, number) = (group.configuration(), group.id.0);
+        let votes = |id: NodeId| is_voting(id) && !group.has_lost(id);
         let has_quorum_without = |other: NodeId| members.has_quorum(|id| id != node && id != other && votes(id));
         if !has_quorum_without(node) {
             let (count, others) =

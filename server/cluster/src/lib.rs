@@ -5,6 +5,7 @@
 
 pub mod add;
 mod agent;
+mod agent_drives;
 mod bootstrap;
 pub mod control;
 mod controller_watch;
@@ -35,4 +36,4 @@ mod tier_owner;
 mod unauthenticated;
 mod waiting_node;
 
-pub use self::mode::{Cluster, ClusterMode, WorkerClusterContext, tier_claim};
+pub use self::mode::{Cluster, ClusterMode, GROUPS_DEFAULT, WorkerClusterContext, tier_claim};

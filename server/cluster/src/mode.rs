@@ -15,7 +15,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
-use engine::driver::{Node, NodeConfig, Superblock, check_has_no_log, init_directory, pluralize};
+use engine::driver::{Drives, Node, NodeConfig, Superblock, check_has_no_log, init_directory, pluralize};
 use model::NodeId;
 use node::settings::Settings;
 use node::settings::listen_address::bind;
@@ -75,6 +75,9 @@ pub struct WorkerClusterContext {
     /// Accepts connections from peers.
     pub(crate) listener: std::net::TcpListener,
     pub(crate) facts: NodeFacts,
+    pub(crate) drives: Arc<Drives>,
+    /// The size of a segment of the log, in bytes.
+    pub(crate) segment_bytes: u64,
     pub(crate) seeds: Arc<Seeds>,
     pub(crate) join_policy: Arc<JoinPolicy>,
 }
@@ -225,7 +228,8 @@ impl Cluster {
     /// If the peer address cannot be bound.
     pub fn worker_contexts(&self, workers_count: u16, node: &Node) -> std::io::Result<Vec<WorkerClusterContext>> {
         let (_, listeners) = bind(self.listen_address, workers_count)?;
-        let (ClusterFile { initial_cluster, epoch, .. }, report) = (self.file.contents(), node.report());
+        let (ClusterFile { initial_cluster, epoch, intact_since_epoch, .. }, report) =
+            (self.file.contents(), node.report());
         let facts = NodeFacts {
             id: self.me,
             key: self.identity.fingerprint().0,
@@ -234,12 +238,15 @@ impl Cluster {
             shards_count: report.placement.shards_count,
             capacity_bytes: report.segments_max.saturating_mul(report.segment_bytes),
             epoch,
+            intact_since_epoch,
         };
         let peers = self.first_worker_peers(initial_cluster, node);
         let new_context = |(listener, worker)| WorkerClusterContext {
             peers: Peers { worker, send_budget: Arc::default(), ..peers.clone() },
             listener,
             facts: facts.clone(),
+            drives: node.drives(),
+            segment_bytes: report.segment_bytes,
             seeds: Arc::clone(&self.seeds),
             join_policy: Arc::clone(&self.join_policy),
         };
@@ -371,4 +378,4 @@ fn reject_data_loss(config: &NodeConfig, file: &ClusterFile) -> anyhow::Result<(
 
 /// Number of data groups in a new cluster without `--groups`. It does not depend on the machine, so that all nodes
 /// agree on it. See ADR 0067.
-const GROUPS_DEFAULT: u32 = 120;
+pub const GROUPS_DEFAULT: u32 = 120;

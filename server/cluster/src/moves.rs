@@ -92,12 +92,13 @@ fn describe_next_repair(map: &ClusterMap, now_ms: u64) -> Option<String> {
 }
 
 /// Every reason for a move.
-pub(crate) const REASONS: [Reason; 10] = [
+pub(crate) const REASONS: [Reason; 11] = [
     Reason::Repair,
     Reason::ReplicationFactor,
     Reason::Zones,
     Reason::Leaving,
     Reason::Balance,
+    Reason::Drives,
     Reason::Operator,
     Reason::LostState,
     Reason::Abandoned,
@@ -113,6 +114,7 @@ pub(crate) const fn reason_name(reason: Reason) -> &'static str {
         Reason::Zones => "zones",
         Reason::Leaving => "leaving",
         Reason::Balance => "balance",
+        Reason::Drives => "drives",
         Reason::Operator => "operator",
         Reason::LostState => "lost_state",
         Reason::Abandoned => "abandoned",

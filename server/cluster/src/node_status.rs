@@ -1,7 +1,6 @@
 //! The status that this node reports about itself, on its peer port and in the admin API.
 
-use api::admin::{DiskUsage, TierBacklog};
-use engine::event::Condition;
+use api::admin::{DiskUsage, NodeDrive, TierBacklog};
 use engine::shard::{GroupsStatus, ShardStats};
 use node::health::Health;
 use node::shard_client::router::Router;
@@ -64,7 +63,7 @@ fn lag_entries(shards: &[ShardStats]) -> Option<u64> {
 
 /// Returns the parts of the status that do not depend on peers.
 fn local_status(key: Fingerprint, health: &Health, router: &Router) -> NodeStatus {
-    let (leaders, shards) = (router.leaders(), health.shards());
+    let (leaders, shards, drives) = (router.leaders(), health.shards(), health.drives());
     let groups_count = u32::try_from(leaders.groups().count() - 1).expect("group IDs have 32 bits");
     NodeStatus {
         leaders: leaders.groups().filter_map(|group| Some((group.0, leaders.leader_of(group)?))).collect(),
@@ -78,20 +77,22 @@ fn local_status(key: Fingerprint, health: &Health, router: &Router) -> NodeStatu
         feature_level: router.registry_view().feature_level(),
         started_at_ms: process::started_at_ms(),
         streams_count: Some(shards.iter().map(|shard| shard.streams_count).sum()),
-        disk: Some(disk_usage(&shards, health.is_disk_stalled())),
+        disk: Some(total_usage(&drives)),
+        drives: Some(drives),
         tier_backlog: tier_backlog(&shards),
         events: health.events.latest(),
         ..NodeStatus::new(leaders.local_id(), key, groups_count)
     }
 }
 
-fn disk_usage(shards: &[ShardStats], is_stalled: bool) -> DiskUsage {
+fn total_usage(drives: &[NodeDrive]) -> DiskUsage {
+    let disks = || drives.iter().map(|drive| drive.disk);
     DiskUsage {
-        used_bytes: shards.iter().map(|shard| shard.log_bytes_used).sum(),
-        capacity_bytes: shards.iter().map(|shard| shard.log_bytes_max).sum(),
-        is_full: shards.iter().any(|shard| shard.log_full > 0),
-        is_slow: shards.iter().any(|shard| shard.health.contains(Condition::DiskSlow)),
-        is_stalled,
+        used_bytes: disks().map(|disk| disk.used_bytes).sum(),
+        capacity_bytes: disks().map(|disk| disk.capacity_bytes).sum(),
+        is_full: disks().any(|disk| disk.is_full),
+        is_slow: disks().any(|disk| disk.is_slow),
+        is_stalled: disks().any(|disk| disk.is_stalled),
     }
 }
 

@@ -96,7 +96,7 @@ impl PeerServer {
             } => rejection("only a running node may send this request"),
             HandshakeRequest::Control { request } => sponsor::ask_controller(&self.worker.services, request).await,
             HandshakeRequest::Drain { is_drained } => self
-                .command_shards(self.worker.services.router.shards(), LeadershipCommand::Drain(is_drained))
+                .command_shards(self.worker.services.router.online_shards(), LeadershipCommand::Drain(is_drained))
                 .await
                 .into(),
             HandshakeRequest::TransferLeadership { group, to } => {

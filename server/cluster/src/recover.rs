@@ -45,7 +45,7 @@ impl MetadataRecovery {
             "the cluster has not reached feature level 3, so it cannot be recovered in place. Use `millrace restore`",
         )?;
         let initial_members: Vec<_> = file.initial_cluster.ids().collect();
-        let inspection = inspect_directory(data, &initial_members).map_err(|error| {
+        let inspection = inspect_directory(data, &[], &initial_members).map_err(|error| {
             let is_running = matches!(error, StartError::InUse { .. });
             anyhow!("{error}{}", if is_running { ". Stop the node first" } else { "" })
         })?;

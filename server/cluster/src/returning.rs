@@ -5,7 +5,7 @@
 //! completed removal. The cached map is not enough: the seeds themselves may have been removed, and once all of them
 //! were empty they would create a second cluster.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
@@ -48,7 +48,7 @@ pub(crate) async fn resume_membership(
         }
         tracing::warn!("the cluster has removed this node; clearing the data directory to join as a new node");
     }
-    clear(data, file).with_context(|| format!("cannot clear the data directory {}", data.display()))?;
+    clear(data, &config.drives, file).with_context(|| format!("cannot clear the data directory {}", data.display()))?;
     Ok(None)
 }
 
@@ -136,10 +136,10 @@ async fn ensure_not_running(me: Option<&NodeFacts>, data: &Path) -> anyhow::Resu
 /// Deletes the files that belong to the node's identity. The usage files stay, and so does anything else.
 ///
 /// `cluster.toml` goes last, so the next start resumes after a crash.
-fn clear(data: &Path, file: ClusterFile) -> anyhow::Result<()> {
+fn clear(data: &Path, drives: &[PathBuf], file: ClusterFile) -> anyhow::Result<()> {
     let file = ClusterFile { is_clearing: true, ..file };
     file.record(data)?;
-    clear_directory(data)?;
+    clear_directory(data, drives)?;
     TierClaim::delete(data)?;
     Incarnations::delete(data)?;
     Identity::delete(data)?;

@@ -123,7 +123,8 @@ impl Survey {
                 let is_silent = heartbeat.is_none_or(|it| it.age_ms > HEARTBEAT_AGE_MS_MAX);
                 let used_per_mille =
                     heartbeat.map_or(0, |it| it.used_bytes / (node.facts.capacity_bytes / 1000).max(1));
-                (is_silent, lagging.contains(&node.facts.id), used_per_mille)
+                let is_behind = lagging.contains(&node.facts.id) || self.map.lost_count(node.facts.id) > 0;
+                (is_silent, is_behind, used_per_mille)
             };
             nodes.retain(|node| !node.is_down());
             nodes.sort_by_key(|node| Reverse(suspicion(node)));

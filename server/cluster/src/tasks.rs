@@ -13,6 +13,7 @@ use telemetry::metrics::history::MetricHistory;
 use tokio::net::TcpListener;
 
 use crate::agent::{AgentTask, cache_map};
+use crate::agent_drives::AgentDrives;
 use crate::controller_watch::watch_controller;
 use crate::kafka_listeners::watch_kafka_listeners;
 use crate::mode::WorkerClusterContext;
@@ -42,10 +43,18 @@ pub fn start_peer_tasks(
     Ok(())
 }
 
-fn start_control_plane(worker: &Rc<Worker>, WorkerClusterContext { peers, seeds, facts, .. }: &WorkerClusterContext) {
+fn start_control_plane(worker: &Rc<Worker>, context: &WorkerClusterContext) {
+    let WorkerClusterContext { peers, seeds, facts, drives, segment_bytes, .. } = context;
+    let drives = AgentDrives::new(Arc::clone(drives), *segment_bytes);
     let transfer = Rc::new(UsageTransfer::default());
-    let agent =
-        AgentTask::run(Rc::clone(worker), peers.clone(), Arc::clone(seeds), Rc::clone(&transfer), facts.clone());
+    let agent = AgentTask::run(
+        Rc::clone(worker),
+        peers.clone(),
+        Arc::clone(seeds),
+        Rc::clone(&transfer),
+        facts.clone(),
+        drives,
+    );
     spawn_essential("agent", agent);
     spawn("usage transfer", worker, peers, async move |worker, peers| {
         transfer.run(worker.services.usage_client.local(), peers).await;

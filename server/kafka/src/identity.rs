@@ -44,7 +44,7 @@ impl Identity {
         may_create: bool,
     ) -> Result<Option<Arc<BasinInfo>>, Failure> {
         services.refresh_metadata(Some(&self.basin)).await?;
-        if may_create && services.router.basins().get(&self.basin).is_none() {
+        if may_create && services.router.basin(&self.basin).is_none() {
             let client = services.shard_client.authorized(&Access::INTERNAL);
             auto_create_basin(client, self.basin.clone()).await?;
             services.refresh_metadata(None).await?;
@@ -62,6 +62,6 @@ impl Identity {
     }
 
     fn live_basin(&self, services: &Services) -> Option<Arc<BasinInfo>> {
-        services.router.basins().get(&self.basin).filter(|basin| basin.deleted_at_ms.is_none())
+        services.router.basin(&self.basin).filter(|basin| basin.deleted_at_ms.is_none())
     }
 }

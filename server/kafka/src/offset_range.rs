@@ -44,7 +44,7 @@ pub(crate) async fn offset_ranges(
         streams.push(target.clone());
     }
     // Every request for such a group would wait for a leader.
-    for group in services.router.map().without_quorum() {
+    for group in services.router.cached_map().without_quorum() {
         by_group.remove(&group.id);
     }
     let (mut ranges, groups) = (vec![OffsetRange::default(); partitions.len()], Vec::from_iter(by_group));

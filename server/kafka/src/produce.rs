@@ -22,7 +22,7 @@ use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProdu
 use model::kafka::{BatchHeader, ErrorCode, TopicId};
 use model::{Operation, StreamName};
 use node::rate_limit::append_throttle::AppendThrottle;
-use node::shard_client::{PendingReply, RESERVED_QUEUE_SLOTS, SubmitError, unexpected_reply};
+use node::shard_client::{PendingReply, SubmitError, unexpected_reply};
 use node::usage::worker::MeteredStream;
 use records::InvalidBatch;
 use tokio::time::{Instant, timeout_at};
@@ -204,7 +204,7 @@ fn requested_topic(cx: &RequestContext, acks: i16, data: &TopicProduceData) -> R
 async fn submit_when_ready(cx: &RequestContext, op: Op) -> Result<PendingReply, InvalidBatch> {
     let client = &cx.services().shard_client;
     poll_fn(|task| {
-        if client.free_queue_slots(cx.services().router.shard_for(&op)) > RESERVED_QUEUE_SLOTS {
+        if client.free_append_slots(cx.services().router.shard_for(&op)) > 0 {
             return Poll::Ready(());
         }
         client.wait_for_queue_space(task);

@@ -1,4 +1,5 @@
-//! The background tasks of the Kafka API. They run on the first worker of a node.
+//! The background tasks of the Kafka API. Those whose work grows with the load are spread over the workers. The others
+//! run on a node's first worker.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -10,11 +11,20 @@ use crate::context::KafkaWorker;
 use crate::transactions::markers;
 use crate::{brokers, reconciler};
 
-/// Starts the tasks that a node needs even without a Kafka listener, because it may lead the Raft group of a
-/// coordinator.
+/// Starts the task that a node needs even without a Kafka listener, because it may lead the metadata group.
 pub fn start_for_node(worker: &Rc<Worker>) {
     spawn_essential("topic reconciler", reconciler::run_reconciler(Rc::clone(worker)));
-    spawn_essential("transaction markers", markers::run_marker_delivery(Rc::clone(worker)));
+}
+
+/// Starts the tasks of worker number `index`. It delivers markers even without a Kafka listener, because its node may
+/// lead the Raft group of a coordinator.
+pub fn start_for_worker(worker: &Rc<Worker>, index: u16, workers_count: u16) {
+    spawn_essential("transaction markers", markers::run_marker_delivery(Rc::clone(worker), index, workers_count));
+    if worker.services.has_kafka_listener {
+        for shard in worker.services.router.shards().filter(|shard| shard.0 % workers_count == index) {
+            spawn_essential("group member revocation", revocation::remove_revoked_members(Rc::clone(worker), shard));
+        }
+    }
 }
 
 /// Starts the tasks of a node that accepts Kafka clients.
@@ -25,6 +35,5 @@ pub fn start_for_listener(kafka: Rc<KafkaWorker>) {
         spawn_essential("consumer lag sampler", lag::sample_periodically(Rc::clone(worker), interval));
     }
     tracing::info!(advertised = %kafka.advertised, "accepting Kafka clients");
-    spawn_essential("group member revocation", revocation::remove_revoked_members(Rc::clone(worker)));
     spawn_essential("broker registration", async move { brokers::run_registration(&kafka).await });
 }

@@ -129,10 +129,10 @@ pub(crate) fn locate_partition(router: &Router, basin: &BasinInfo, topic: &Topic
 
 /// Returns a topic in any state, even one that is not ready yet or is being deleted.
 pub(crate) fn find_topic(cx: &RequestContext, key: TopicKey<'_>) -> Option<Arc<Topic>> {
-    let view = cx.services().router.registry_view();
+    let router = &cx.services().router;
     match key {
-        TopicKey::Name(name) => view.topic(cx.basin.id, name).cloned(),
-        TopicKey::Id(id) => view.topic_by_id(cx.basin.id, id).cloned(),
+        TopicKey::Name(name) => router.topic(cx.basin.id, name),
+        TopicKey::Id(id) => router.topic_by_id(cx.basin.id, id),
     }
 }
 
@@ -191,7 +191,7 @@ pub(crate) fn group_leader(router: &Router, group: GroupId) -> Option<PartitionL
     let epoch = leader_epoch(router.leaders().term(group));
     let node = router.leaders().leader_of(group)?;
     // The report of a group without a quorum still names its last leader.
-    if router.map().node(node).is_some_and(Node::is_down) {
+    if router.cached_map().node(node).is_some_and(Node::is_down) {
         return None;
     }
     let broker = router.registry_view().broker(node.0).filter(|broker| broker.has_listener()).cloned()?;

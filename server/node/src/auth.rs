@@ -4,7 +4,8 @@
 //! operation of a request that is already running (see `ShardClient::authorized`).
 //!
 //! Each connection caches its last token, so a repeated token costs one byte comparison and one atomic load. The hash
-//! and the lookup run once per connection, and again after each change to the set of tokens.
+//! and the lookup run once per connection, and again after each change to the set of tokens. Each lookup returns a
+//! new [`Grant`], so the requests of different workers share no reference count.
 
 pub(crate) mod list_filter;
 pub mod network;
@@ -38,7 +39,7 @@ struct AuthenticatorState {
     /// If true, requests without a token are rejected.
     is_required: bool,
     /// The root token from the settings.
-    root: Option<Arc<Grant>>,
+    root: Option<Grant>,
     network: NetworkGuard,
 }
 
@@ -79,7 +80,7 @@ impl Authenticator {
         Self(Arc::new(AuthenticatorState {
             tokens,
             is_required,
-            root: root.map(|root| Arc::new(Grant::new(Arc::new(root)))),
+            root: root.map(|root| Grant::new(Arc::new(root))),
             network,
         }))
     }
@@ -93,7 +94,7 @@ impl Authenticator {
     /// Returns the root token from the settings.
     #[must_use]
     pub(crate) fn root(&self) -> Option<&AccessToken> {
-        self.0.root.as_deref().map(|root| &**root)
+        self.0.root.as_deref()
     }
 
     /// Returns the stored token that shard 0 must still know when it issues a new token on behalf of the client.
@@ -182,7 +183,7 @@ impl Authenticator {
     /// Returns the token with this ID.
     pub fn find_by_id(&self, id: &str) -> Option<Arc<Grant>> {
         match &self.0.root {
-            Some(root) if id == ROOT_ID => Some(Arc::clone(root)),
+            Some(root) if id == ROOT_ID => Some(Arc::new(root.clone())),
             Some(_) | None => self.find(&self.0.tokens.get_by_id(&TokenId::try_from(id).ok()?)?.secret),
         }
     }
@@ -191,7 +192,7 @@ impl Authenticator {
     /// about secrets.
     pub fn find(&self, secret: &SecretHash) -> Option<Arc<Grant>> {
         match &self.0.root {
-            Some(root) if root.secret == *secret => Some(Arc::clone(root)),
+            Some(root) if root.secret == *secret => Some(Arc::new(root.clone())),
             // A root token in the settings supersedes the generated one, even before the log records that.
             Some(_) => self.0.tokens.get_by_secret(secret).filter(|token| token.id.as_str() != ROOT_ID),
             None => self.0.tokens.get_by_secret(secret),

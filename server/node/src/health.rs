@@ -2,6 +2,7 @@
 
 pub mod caught_up;
 mod disk_stall;
+mod drives;
 pub(crate) mod event_log;
 pub mod events;
 mod log_usage;
@@ -9,11 +10,11 @@ pub(crate) mod readiness;
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Instant;
 
+use api::admin::NodeDrive;
 use engine::driver::Node;
 use engine::shard::ShardStats;
 use model::NodeId;
@@ -25,9 +26,8 @@ use telemetry::metrics::page::MetricsPage;
 use telemetry::tier_health::TierHealth;
 use telemetry::{clock, version};
 
-use self::disk_stall::StallDetector;
+use self::drives::{DriveMonitor, DriveSample, WriteHealth};
 use self::event_log::EventLog;
-use self::log_usage::LogUsageMonitor;
 use self::readiness::Readiness;
 
 /// A handle to the health state of the shards, the tier and the certificates.
@@ -42,7 +42,8 @@ pub struct Health {
     pub certificates: CertificateWatcher,
     /// The latest events of this node.
     pub events: Arc<EventLog>,
-    is_disk_stalled: Arc<AtomicBool>,
+    /// The latest result of the monitor of each drive.
+    writes: Arc<Mutex<Vec<WriteHealth>>>,
 }
 
 impl Health {
@@ -51,45 +52,46 @@ impl Health {
         let events = Arc::new(EventLog::new(NodeId(node.group_leaders().local_id().0)));
         events.info("started", format!("started with version {}", version::VERSION));
         let readiness = Arc::new(Readiness::new(node.leaders().is_some()));
-        Self { node: Arc::downgrade(node), readiness, tier, certificates, events, is_disk_stalled: Arc::default() }
+        Self { node: Arc::downgrade(node), readiness, tier, certificates, events, writes: Arc::default() }
     }
 
-    /// Reports stalls of the disk and changes in log usage, until the sender of `stop` is dropped.
+    /// Reports the outages, stalls and log usage of the drives, until the sender of `stop` is dropped.
     ///
     /// This needs a thread of its own, because a stalled write can block a worker.
     pub fn watch_disks(&self, stop: &Receiver<()>) {
-        let (mut stalls, mut usage, started_at) =
-            (StallDetector::default(), LogUsageMonitor::default(), Instant::now());
+        let mut monitors: Vec<_> = self.sample_drives().iter().map(|_| DriveMonitor::default()).collect();
+        let started_at = Instant::now();
         while stop.recv_timeout(disk_stall::SAMPLE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-            let shards = self.shards();
-            if let Some(line) = usage.poll(started_at.elapsed().as_secs().try_into().unwrap_or(u32::MAX), &shards) {
-                tracing::warn!("{line}");
-                self.events.record("log_usage", !log_usage::conditions(&shards).is_empty(), line);
-            }
-            let is_stalled = stalls.update(&shards);
-            match (self.is_disk_stalled.swap(is_stalled, Ordering::Relaxed), is_stalled) {
-                (false, true) => {
-                    tracing::warn!("disk is stalled");
-                    self.events.warn("disk_stalled", "the disk stopped completing writes");
-                }
-                (true, false) => {
-                    tracing::info!("disk is no longer stalled");
-                    self.events.info("disk_recovered", "the disk is no longer stalled");
-                }
-                (false, false) | (true, true) => {}
-            }
+            let (now_secs, drives) =
+                (started_at.elapsed().as_secs().try_into().unwrap_or(u32::MAX), self.sample_drives());
+            let monitored = monitors.iter_mut().zip(&drives);
+            let writes = monitored.map(|(monitor, drive)| monitor.update(now_secs, drive, &self.events)).collect();
+            *self.writes.lock().unwrap_or_else(PoisonError::into_inner) = writes;
         }
     }
 
-    /// Returns true if a write to a log has recently been pending for seconds.
-    pub fn is_disk_stalled(&self) -> bool {
-        self.is_disk_stalled.load(Ordering::Relaxed)
+    /// Returns the status of the data directory, followed by that of each other drive.
+    #[must_use]
+    pub fn drives(&self) -> Vec<NodeDrive> {
+        self.sample_drives().iter().map(DriveSample::status).collect()
+    }
+
+    /// Returns nothing while the node is stopping.
+    fn sample_drives(&self) -> Vec<DriveSample> {
+        let writes = self.writes.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        self.node.upgrade().map(|node| DriveSample::take_all(&node, &writes)).unwrap_or_default()
     }
 
     /// Returns the latest statistics of each shard.
     #[must_use]
     pub fn shards(&self) -> Vec<ShardStats> {
         self.node.upgrade().map(|node| node.stats()).unwrap_or_default()
+    }
+
+    /// Returns the latest statistics of one shard. See [`Node::shard_stats`].
+    #[must_use]
+    pub fn shard(&self, shard: model::ShardId) -> ShardStats {
+        self.node.upgrade().map(|node| node.shard_stats(shard)).unwrap_or_default()
     }
 
     /// Returns the name and statistics of each storage-class shard that this node currently serves.
@@ -104,20 +106,22 @@ impl Health {
     }
 
     /// Returns the number of groups that lack this node's vote, because its replica installs a snapshot or has lost
-    /// state. A replica that is moving to this node does not count, because the old one still votes.
+    /// state. A replica that is moving to this node does not count, because the old one still votes. Nor does
+    /// one that the map shows as lost with its drive, because waiting does not bring it back.
     pub fn non_voting_count(&self) -> u64 {
         let Some(node) = self.node.upgrade() else { return 0 };
         let (leaders, map) = (node.group_leaders(), node.cluster_directory().map());
         let (store, shards) = (leaders.local_store(), leaders.shard_replicas());
         let has_vote = |configuration: &Configuration| configuration.voters().any(|voter| voter == store.node);
         let votes = |replica: &&ReplicaState| {
-            replica.phase == ReplicaPhase::Complete && replica.epoch == store.epoch && has_vote(&replica.configuration)
+            replica.phase == ReplicaPhase::Complete && replica.epoch >= store.epoch && has_vote(&replica.configuration)
         };
         let replicas = shards.iter().flat_map(|shard| &shard.replicas).map(|replica| &replica.state);
         let voting: BTreeSet<_> = replicas.filter(votes).map(|replica| replica.group).collect();
         let is_expected = |group: &&Group| {
             group.target().voters.iter().any(|voter| voter.node == store.node)
                 && (has_vote(group.configuration()) || group.assignment.reason == Reason::LostState)
+                && !group.has_lost(store.node)
         };
         map.groups_of(store.node).filter(is_expected).filter(|group| !voting.contains(&group.id)).count() as u64
     }
@@ -127,6 +131,7 @@ impl Health {
         page.single(&catalog::READY, self.readiness.check().is_ok())?;
         page.single(&catalog::GROUPS_NON_VOTING, self.non_voting_count())?;
         page.single(&catalog::CLASS_SHARDS_UNAVAILABLE, self.unavailable_classes().len() as u64)?;
+        drives::collect(page, &self.sample_drives())?;
         self.certificates.collect(page)
     }
 
@@ -138,8 +143,7 @@ impl Health {
     /// Returns one line for each condition that needs an operator's attention. Empty if the node is healthy.
     #[must_use]
     pub fn conditions(&self) -> Vec<String> {
-        let mut lines = log_usage::conditions(&self.shards());
-        lines.extend(self.is_disk_stalled().then(|| disk_stall::CONDITION.to_owned()));
+        let mut lines = self.sample_drives().iter().flat_map(DriveSample::conditions).collect::<Vec<_>>();
         lines.extend(self.tier.conditions());
         let unavailable = self.unavailable_classes().into_iter();
         lines.extend(unavailable.map(|class| {

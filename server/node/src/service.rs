@@ -69,7 +69,7 @@ impl Services {
         match name {
             Some(name)
                 if self.authenticator.tokens().is_up_to_date()
-                    && self.router.basins().get(name).is_some_and(|basin| basin.deleted_at_ms.is_none()) =>
+                    && self.router.basin(name).is_some_and(|basin| basin.deleted_at_ms.is_none()) =>
             {
                 Ok(())
             }

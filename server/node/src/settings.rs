@@ -5,6 +5,7 @@
 
 mod args;
 mod check;
+mod drives;
 mod environment;
 mod file;
 pub mod kafka;
@@ -22,12 +23,14 @@ use std::path::{Path, PathBuf};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, FromArgMatches, ValueEnum};
 use commands::size::ByteSize;
+use engine::driver::recorded_groups;
 use peers::compression::PeerCompression;
 use serde::Deserialize;
 use telemetry::log::LogFormat;
 
 pub use self::args::SettingsArgs;
 pub use self::check::{SEGMENTS_MIN, WORKER_BYTES_MIN};
+pub use self::drives::DrivePaths;
 use self::environment::Environment;
 pub use self::file::SettingsFile;
 use self::file::read_file;
@@ -225,15 +228,24 @@ settings! {
     /// Seconds between two samples of the consumer groups and their lag for /metrics. 0 disables the sampling
     kafka_lag_interval_secs: u32 = 10, "kafka-lag-interval-secs", "MILLRACE_KAFKA_LAG_INTERVAL_SECS";
     ["Storage"]
-    /// Data directory, which holds all of the node's local state. Created if it does not exist
+    /// Data directory, which holds the node's identity, and all logs that are not on --drives. Created if it does not
+    /// exist
     data: PathBuf = PathBuf::from("./millrace-data"), "data", "MILLRACE_DATA";
+    /// Comma-separated directories for the logs, one on each drive. Label them with `millrace drive add` before the
+    /// server uses them
+    drives: DrivePaths = DrivePaths::default(), "drives", "MILLRACE_DRIVES";
+    /// On a cluster node, label a blank, mounted drive in place of a lost one, and restart to use it, once the cluster
+    /// has removed the lost replicas. For cloud instances whose local drives are erased when they stop
+    #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+    replace_blank_drives: bool = false, "replace-blank-drives", "MILLRACE_REPLACE_BLANK_DRIVES";
     /// Refuse to start if the data directory holds no data, as when its volume is not mounted. Set it after the first
     /// start
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     require_existing_data: bool = false, "require-existing-data", "MILLRACE_REQUIRE_EXISTING_DATA";
-    /// Number of shards, each a single-threaded engine with its own log, at most 256. Fixed when the data directory is
-    /// created. 0 means the existing number, or for a new directory one per worker, as far as memory, log space and the
-    /// groups allow
+    /// Number of shards, each a single-threaded engine with its own log, at most 256. With --drives, each drive gets at
+    /// least one, and the data directory has one more. Only a cluster node can raise the number later. 0 means the
+    /// existing number, or for a new directory one per worker, as far as memory, log space and the groups allow. A
+    /// drive that is added to a cluster node then gets as many as it would have on a new node
     shards: u16 = 0, "shards", "MILLRACE_SHARDS";
     /// Number of Raft groups over which the streams are spread, at most 4096 and 512 per shard. Fixed when the server
     /// or cluster is created. 0 means the existing number, or else 120 for a cluster and eight per shard for a single
@@ -242,8 +254,9 @@ settings! {
     /// Runtime for the shards: `inline` (on the worker threads) or `glommio` (one executor per shard, which
     /// requires io_uring). `auto` selects `inline`
     driver: DriverChoice = DriverChoice::Auto, "driver", "MILLRACE_DRIVER";
-    /// Maximum disk space for the logs of all shards, in bytes or with a unit such as 100GiB. When live data fills it,
-    /// appends are rejected and reads continue. 0 means half of the free space
+    /// Maximum disk space for the logs in the data directory, and for those on each drive, in bytes or with a unit such
+    /// as 100GiB. When live data fills it, appends are rejected and reads continue. 0 means half of the free space, or
+    /// 90 % on a drive
     log_bytes_max: ByteSize = ByteSize(0), "log-bytes-max", "MILLRACE_LOG_BYTES_MAX";
     /// Size of a log segment file, in bytes or with a unit: a multiple of 4KiB, and at least 16MiB. Fixed when the data
     /// directory is created
@@ -311,8 +324,8 @@ settings! {
     /// 0 means 1/32 of --memory-bytes-max, up to 1 GiB
     kafka_state_bytes_max: ByteSize = ByteSize(0), "kafka-state-bytes-max", "MILLRACE_KAFKA_STATE_BYTES_MAX";
     /// Memory for the keys of one stream that is being compacted, at about 28 bytes each. A stream with more new keys
-    /// is read several times. All shards together use at most twice as much. 0 means 1/64 of --memory-bytes-max,
-    /// up to 128MiB
+    /// is read several times. A node uses this much for every four shards, and at least twice. 0 means 1/64 of
+    /// --memory-bytes-max, up to 128MiB
     compaction_map_bytes_max: ByteSize = ByteSize(0), "compaction-map-bytes-max", "MILLRACE_COMPACTION_MAP_BYTES_MAX";
     ["TLS"]
     /// PEM certificate chain for client connections. With it and --tls-key, the client port accepts only TLS. Reloaded
@@ -628,6 +641,18 @@ impl Settings {
         }
     }
 
+    /// Returns whether the data directory holds only group 0, or will because it is new and has drives.
+    #[must_use]
+    pub fn is_data_metadata_only(&self) -> bool {
+        recorded_groups(&self.data).map_or(!self.drives.0.is_empty(), |groups| groups.is_data_metadata_only)
+    }
+
+    /// Returns how many of the node's `shards_count` shards hold data groups.
+    #[must_use]
+    pub fn data_shards_count(&self, shards_count: u16) -> u16 {
+        shards_count.saturating_sub(self.is_data_metadata_only().into()).max(1)
+    }
+
     /// Returns the addresses in `--join`.
     #[must_use]
     pub fn join_addresses(&self) -> Vec<String> {
@@ -676,17 +701,17 @@ fn effective_value(settings: &Settings, shards_count: u16, name: &str) -> Option
         "compaction-map-bytes-max" => Some(settings.compaction_map_bytes_max.to_string()),
         "memory-bytes-max" => Some(settings.memory_bytes_max.to_string()),
         "worker-bytes-max" => Some(settings.worker_bytes_max.to_string()),
-        "shards" if settings.shards == 0 => Some(shards_count.to_string()),
+        "shards" if settings.shards == 0 => Some(settings.data_shards_count(shards_count).to_string()),
         "auth" => Some(if settings.requires_tokens() { "required" } else { "off" }.to_owned()),
         "metrics-no-auth" => Some(settings.serves_metrics_without_auth().to_string()),
         _ => None,
     }
 }
 
-/// Returns the shard count of an existing data directory.
+/// Returns the shard count of a data directory on which a server has started.
 pub fn recorded_shards_count(data: &Path) -> Option<u16> {
     let text = std::fs::read_to_string(data.join("millrace.toml")).ok()?;
-    text.lines().find_map(|line| line.strip_prefix("shards_count = "))?.parse().ok()
+    text.lines().find_map(|line| line.strip_prefix("shards_count = "))?.parse().ok().filter(|count| *count > 0)
 }
 
 fn collect_warnings(settings: &Settings, environment: &Environment, file: Option<&SettingsFile>) -> Vec<String> {

@@ -6,12 +6,13 @@
 //! token has ended. Permissions are thus checked when an operation starts, not only when the request head is read.
 //!
 //! There is one client per worker. It is `!Send` and takes no locks. Pending requests live in a generational slab, so a
-//! reply to a cancelled request is dropped even if its slot has been reused. The queues to the shards bound the size of
-//! the slab.
+//! reply to a cancelled request is dropped even if its slot has been reused. The limits of the [`WorkerPort`] and on
+//! sessions bound the size of the slab.
 
 pub(crate) mod class;
 mod group_reads;
 pub mod leader_wait;
+mod local_copies;
 pub mod router;
 pub mod zone_reads;
 
@@ -52,6 +53,8 @@ struct ShardClientState {
     peer_connections: Option<Rc<PeerConnectionPool>>,
     router: Router,
     hints: LocationCache,
+    /// Set once [`Peers::has_controller`] has returned true, which takes locks that all workers share.
+    has_controller: Cell<bool>,
 }
 
 /// A request in flight. Dropping it discards the reply, and cancels a follow.
@@ -218,6 +221,7 @@ impl ShardClient {
             peer_connections,
             router: router.clone(),
             hints: LocationCache::default(),
+            has_controller: Cell::new(false),
         });
         if let Some(pool) = &state.peer_connections {
             let state = Rc::downgrade(&state);
@@ -384,10 +388,10 @@ impl ShardClient {
         self.send_one_way(shard, Op::EndSession(session));
     }
 
-    /// Returns the number of free slots in the queue to a shard.
+    /// See [`WorkerPort::free_append_slots`].
     #[must_use]
-    pub fn free_queue_slots(&self, shard: ShardId) -> usize {
-        self.0.port.borrow().free_slots(shard)
+    pub fn free_append_slots(&self, shard: ShardId) -> usize {
+        self.0.port.borrow().free_append_slots(shard)
     }
 
     /// Registers the task to be woken when a full shard queue may have space again.
@@ -396,10 +400,16 @@ impl ShardClient {
         self.wake_pump();
     }
 
-    /// Returns true while append latency suffers on this node, so that catch-up reads should slow down.
+    /// Returns true while append latency suffers on the drive of `shard`, so that catch-up reads should slow down.
     #[must_use]
-    pub fn is_throttled(&self) -> bool {
-        self.0.port.borrow().is_throttled()
+    pub fn is_throttled(&self, shard: ShardId) -> bool {
+        self.0.port.borrow().is_throttled(shard)
+    }
+
+    /// Like [`ShardClient::is_throttled`], for the shard of this node's replica of `group`.
+    #[must_use]
+    pub fn is_group_throttled(&self, group: GroupId) -> bool {
+        self.is_throttled(self.0.router.shard(group))
     }
 
     /// Returns the time in microseconds on the clock that arrival times use.
@@ -460,7 +470,8 @@ impl ShardClient {
             port.drain(|token, reply| ready.extend(slots.complete(token, reply)))
         };
         if count > 0 {
-            ready.append(&mut self.0.queue_waiters.borrow_mut());
+            // The waiters run first. Otherwise the sessions that have freed slots would take them again at once.
+            self.0.queue_waiters.take().into_iter().for_each(Waker::wake);
         }
         ready.drain(..).for_each(Waker::wake);
         count
@@ -562,5 +573,3 @@ pub const ELECTION_TIME_MAX: Duration = Duration::from_secs(3);
 pub const ELECTION_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Retry interval for a full shard queue when no replies arrive.
 const QUEUE_RETRY_INTERVAL: Duration = Duration::from_millis(2);
-/// Slots in the queue to a shard that append sessions and Kafka producers leave to other requests.
-pub const RESERVED_QUEUE_SLOTS: usize = 512;

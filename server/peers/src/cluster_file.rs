@@ -22,9 +22,12 @@ use super::initial_cluster::InitialCluster;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterFile {
-    /// This node's [`Store::epoch`].
+    /// The [`Store::epoch`] of this node's new replicas of data groups.
     #[serde(default, skip_serializing_if = "is_default")]
     pub epoch: u64,
+    /// The epoch to which this node moved when it last lost state. Its replicas of earlier epochs are silent.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub intact_since_epoch: u64,
     /// The part of the map that the node needs to find its cluster. `None` until the cluster has stored a map.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "super::map_text")]
     pub map: Option<ClusterMap>,
@@ -50,7 +53,7 @@ impl ClusterFile {
     /// Returns the file of a node that has just joined.
     #[must_use]
     pub const fn new(initial_cluster: InitialCluster, map: Option<ClusterMap>) -> Self {
-        Self { epoch: 0, map, recovers_metadata: false, is_clearing: false, initial_cluster }
+        Self { epoch: 0, intact_since_epoch: 0, map, recovers_metadata: false, is_clearing: false, initial_cluster }
     }
 
     /// Reads the file in a data directory. Returns `None` if the node is not a cluster member.
@@ -125,7 +128,7 @@ impl ClusterFile {
     /// Returns the engine's view of the file, on the node `me`.
     #[must_use]
     pub fn membership(&self, me: NodeId) -> NodeMembership {
-        NodeMembership::new(Store { node: me, epoch: self.epoch }, self.initial_cluster.ids().collect())
+        NodeMembership::new(Store { node: me, epoch: self.intact_since_epoch }, self.initial_cluster.ids().collect())
     }
 
     /// Returns true if this node is a cluster of one that has never had another node, and waits for no part.
@@ -136,7 +139,7 @@ impl ClusterFile {
         };
         self.initial_cluster.nodes.len() == 1
             && self.initial_cluster.restore.is_none()
-            && self.epoch == 0
+            && self.intact_since_epoch == 0
             && self.map.as_ref().is_none_or(is_unchanged)
     }
 }
@@ -175,7 +178,19 @@ impl SharedClusterFile {
     ///
     /// If the file cannot be written.
     pub fn advance_epoch(&self, epoch_min: u64) -> io::Result<()> {
-        self.update(|file| file.epoch = next_epoch(file.epoch, cluster_clock::now_ms()).max(epoch_min))
+        self.update(|file| {
+            file.epoch = next_epoch(file.epoch, cluster_clock::now_ms()).max(epoch_min);
+            file.intact_since_epoch = file.epoch;
+        })
+    }
+
+    /// Records that this node's new replicas have at least `epoch`. Its other replicas stay valid.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be written.
+    pub fn record_epoch(&self, epoch: u64) -> io::Result<()> {
+        self.update(|file| file.epoch = file.epoch.max(epoch))
     }
 
     fn lock(&self) -> MutexGuard<'_, ClusterFile> {
@@ -223,7 +238,10 @@ mod tests {
 
         file.update(|file| file.map = file.initial_cluster.map(8).as_ref().map(cache_of)).unwrap();
         file.advance_epoch(0).unwrap();
-        assert_eq!(keys(dir.path()), ["changes", "cluster", "epoch", "is_encrypted", "map", "nodes", "origin"]);
+        assert_eq!(
+            keys(dir.path()),
+            ["changes", "cluster", "epoch", "intact_since_epoch", "is_encrypted", "map", "nodes", "origin"]
+        );
         assert_eq!(ClusterFile::load(dir.path()).unwrap(), Some(file.contents()));
     }
 
@@ -234,6 +252,18 @@ mod tests {
         file.advance_epoch(1 << 60).unwrap();
         file.advance_epoch(0).unwrap();
         assert_eq!(file.contents().epoch, (1 << 60) + 1);
+    }
+
+    #[test]
+    fn only_a_loss_of_state_silences_replicas() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = SharedClusterFile::new(dir.path(), ClusterFile::new(initial_cluster(3), None));
+        let epochs = || (file.contents().epoch, file.contents().membership(NodeId(1)).store.epoch);
+        file.record_epoch(1 << 60).unwrap();
+        file.record_epoch(5).unwrap();
+        assert_eq!(epochs(), (1 << 60, 0));
+        file.advance_epoch(0).unwrap();
+        assert_eq!(epochs(), ((1 << 60) + 1, (1 << 60) + 1));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use api::admin::{ClusterEvent, DiskUsage, TierBacklog};
+use api::admin::{ClusterEvent, DiskUsage, NodeDrive, TierBacklog};
 use engine::peer_codec::EncodedFrame;
 use engine::shard::LedGroupStatus;
 use model::NodeId;
@@ -371,6 +371,9 @@ pub struct NodeStatus {
     /// The space that the node's logs use.
     #[serde(default)]
     pub disk: Option<DiskUsage>,
+    /// The data directory, followed by the other drives. Not sent before version 0.5.0.
+    #[serde(default)]
+    pub drives: Option<Vec<NodeDrive>>,
     /// The data that the node has yet to upload.
     #[serde(default)]
     pub tier_backlog: Option<TierBacklog>,
@@ -448,6 +451,7 @@ impl NodeStatus {
             started_at_ms: None,
             streams_count: None,
             disk: None,
+            drives: None,
             tier_backlog: None,
             events: Vec::new(),
             controller: None,

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use engine::peer_codec::EncodedFrame;
 use tokio::io::{AsyncRead, ReadBuf};
+use tokio::time::Instant;
 
 use super::outbox::Outbox;
 
@@ -34,7 +35,7 @@ impl Keepalive {
     /// Sends keepalives through `outbox` until the connection is dead or `is_needed` fails, and returns the reason.
     pub async fn run(&self, outbox: &Outbox, is_needed: impl Fn() -> bool) -> io::Error {
         while self.silent_ticks.get().is_none_or(|ticks| ticks < SILENT_TICKS_MAX) {
-            tokio::time::sleep(TICK).await;
+            tokio::time::sleep(until_next_tick()).await;
             if !is_needed() {
                 return io::Error::other("the connection is idle, or the peer was removed");
             }
@@ -58,6 +59,12 @@ impl<R: AsyncRead + Unpin> AsyncRead for WatchedReader<'_, R> {
         ticks.set(poll.is_pending().then(|| ticks.get().unwrap_or(0)));
         poll
     }
+}
+
+/// Returns the time until the next whole second. All connections of a thread tick together, in one wake-up.
+fn until_next_tick() -> Duration {
+    thread_local!(static ORIGIN: Instant = Instant::now());
+    TICK.saturating_sub(Duration::from_nanos(ORIGIN.with(Instant::elapsed).subsec_nanos().into()))
 }
 
 const TICK: Duration = Duration::from_secs(1);

@@ -1,8 +1,8 @@
 //! Outgoing connections to the other nodes of a cluster, and the state that they share.
 //!
-//! Each worker has up to three connections to a peer, which it opens on demand: for Raft messages, for forwarded reads,
-//! and for other forwarded requests. The node that opens a connection sends on it, and the other end (`PeerServer`)
-//! only responds. See docs/concepts/replication.md and ADR 0070.
+//! Each worker has up to four connections to a peer, which it opens on demand: for Raft messages, for snapshots, for
+//! forwarded reads, and for other forwarded requests. The node that opens a connection sends on it, and the other end
+//! (`PeerServer`) only responds. See docs/concepts/replication.md and ADR 0070.
 
 pub mod atomic_file;
 pub mod channel;

@@ -3,6 +3,8 @@
 //! A queue may grow while it is smaller than the unused part of the budget. This is the dynamic threshold of
 //! shared-memory switches (Choudhury and Hahne, 1998): N stalled peers each get one part in N + 1, and one part stays
 //! free for the other peers.
+//!
+//! Small urgent messages, such as acknowledgements, overtake the others in a queue.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -24,6 +26,8 @@ use super::traffic::SentCounters;
 pub enum Lane {
     /// Raft messages.
     Replication,
+    /// The data of snapshots and read repair. To the peer, this is one more connection for replication.
+    Snapshots,
     /// Forwarded reads, whose responses are large.
     Reads,
     /// All other forwarded requests.
@@ -51,6 +55,8 @@ pub struct Outbox {
     sent: Arc<SentCounters>,
     budget: Arc<SendBudget>,
     queue: RefCell<VecDeque<EncodedFrame>>,
+    /// The number of urgent messages, which are at the front of `queue`.
+    urgent_count: Cell<usize>,
     /// The bytes in `queue` and in the message that is being written.
     queued_bytes: Cell<usize>,
     /// The part of `queued_bytes` that counts against the budget. Responses that arrive at a full queue do not, because
@@ -131,6 +137,7 @@ impl Outbox {
             sent,
             budget,
             queue: RefCell::default(),
+            urgent_count: Cell::new(0),
             queued_bytes: Cell::new(0),
             charged_bytes: Cell::new(0),
             state: Cell::new(State::Opening),
@@ -166,6 +173,7 @@ impl Outbox {
         self.state.set(State::Failed);
         // This also frees the queue's own memory, which a stalled peer makes large.
         self.queue.take();
+        self.urgent_count.set(0);
         self.release(self.queued_bytes.get());
     }
 
@@ -190,6 +198,21 @@ impl Outbox {
 
     /// Queues a message. Drops it if the connection has failed.
     pub fn enqueue(&self, message: EncodedFrame) {
+        let end = self.queue.borrow().len();
+        self.insert(end, message);
+    }
+
+    /// Queues a small message behind the earlier urgent ones, and ahead of all others. Drops it if the connection has
+    /// failed, or if the queue is full and has many urgent messages.
+    pub(crate) fn enqueue_urgent(&self, message: EncodedFrame) {
+        let count = self.urgent_count.get();
+        if self.has_capacity() || (!self.is_failed() && count < URGENT_RESERVE) {
+            self.urgent_count.set(count + 1);
+            self.insert(count, message);
+        }
+    }
+
+    fn insert(&self, position: usize, message: EncodedFrame) {
         if !self.is_failed() {
             let bytes = message.bytes();
             if self.has_capacity() {
@@ -197,7 +220,7 @@ impl Outbox {
                 self.budget.used_bytes.fetch_add(bytes, Relaxed);
             }
             self.queued_bytes.set(self.queued_bytes.get() + bytes);
-            self.queue.borrow_mut().push_back(message);
+            self.queue.borrow_mut().insert(position, message);
             self.message_queued.notify_one();
         }
     }
@@ -218,8 +241,7 @@ impl Outbox {
         let mut out = BufWriter::with_capacity(BUFFER_BYTES, connection);
         let mut writer = FrameWriter::new(self.compression, delta);
         loop {
-            let next = self.queue.borrow_mut().pop_front();
-            if let Some(message) = next {
+            if let Some(message) = self.pop() {
                 let uncompressed_bytes = message.bytes();
                 let sent_bytes = writer.write(&mut out, message).await?;
                 self.sent.count.add(1);
@@ -231,6 +253,11 @@ impl Outbox {
                 self.message_queued.notified().await;
             }
         }
+    }
+
+    fn pop(&self) -> Option<EncodedFrame> {
+        self.urgent_count.set(self.urgent_count.get().saturating_sub(1));
+        self.queue.borrow_mut().pop_front()
     }
 
     fn release(&self, bytes: usize) {
@@ -254,6 +281,8 @@ const BUFFER_BYTES: usize = 64 << 10;
 const BUDGET_BYTES: usize = 64 << 20;
 /// The size up to which a queue accepts messages even if the budget is used up.
 const SHARE_BYTES_MIN: usize = 16 << 10;
+/// The number of urgent messages that a full queue accepts.
+const URGENT_RESERVE: usize = 256;
 
 #[cfg(test)]
 mod tests {
@@ -307,6 +336,18 @@ mod tests {
         outboxes.unopened.take();
         outboxes.remove(NodeId(2), Lane::Replication);
         assert_eq!(fill(&outboxes, 3), 32);
+    }
+
+    #[test]
+    fn urgent_messages_overtake_a_full_queue_in_order_and_within_a_bound() {
+        let outboxes = outboxes();
+        let (bulk_count, outbox) = (fill(&outboxes, 1), outboxes.get(NodeId(1), Lane::Replication));
+        let send = |bytes| outbox.enqueue_urgent(EncodedFrame { head: vec![0; bytes], payload: Vec::new() });
+        send(1);
+        assert_eq!(outbox.pop().unwrap().head.len(), 1);
+        (1..=2 * URGENT_RESERVE).for_each(send);
+        let heads: Vec<_> = std::iter::from_fn(|| outbox.pop()).map(|message| message.head.len()).collect();
+        assert_eq!(heads, (1..=URGENT_RESERVE).chain(vec![0; bulk_count]).collect::<Vec<_>>());
     }
 
     #[tokio::test]

@@ -81,11 +81,16 @@ impl PeerConnectionPool {
 
     /// Sends a replication message to a peer. Delivery is not guaranteed.
     pub fn send(&self, to: NodeId, envelope: GroupEnvelope) {
-        let outbox = self.outboxes.get(to, Lane::Replication);
+        let lane = if envelope.has_snapshot_data() { Lane::Snapshots } else { Lane::Replication };
+        let outbox = self.outboxes.get(to, lane);
         let is_unknown = matches!(&envelope, GroupEnvelope::Groups(messages)
             if messages.iter().all(|(group, _)| outbox.is_unknown_group(*group)));
-        if outbox.has_capacity() && !is_unknown {
-            outbox.enqueue(PeerFrame::Envelope(envelope).encode());
+        let (urgent, others) = envelope.split_urgent();
+        if let Some(urgent) = urgent {
+            outbox.enqueue_urgent(PeerFrame::Envelope(urgent).encode());
+        }
+        if let Some(others) = others.filter(|_| outbox.has_capacity() && !is_unknown) {
+            outbox.enqueue(PeerFrame::Envelope(others).encode());
         }
     }
 
@@ -94,7 +99,7 @@ impl PeerConnectionPool {
         tokio::join!(self.keep_initial_members_connected(), self.open_on_demand(), self.forwarder.run_timer());
     }
 
-    /// Keeps all connections open until feature level 3, so that each worker knows the version of every peer.
+    /// Keeps connections open until feature level 3, so that each worker knows the version of every peer.
     async fn keep_initial_members_connected(&self) {
         while !self.peers.has_controller() {
             for to in self.other_initial_members() {
@@ -161,7 +166,7 @@ impl Connection {
 
     /// Opens the connection and serves it. Returns the reason why it ended, or could not be opened.
     async fn open_and_serve(&self) -> io::Error {
-        let is_replication = self.lane == Lane::Replication;
+        let is_replication = matches!(self.lane, Lane::Replication | Lane::Snapshots);
         let kind = if is_replication { ConnectionKind::Replication } else { ConnectionKind::Forwarding };
         let (stream, protocol, class_shards) = match self.pool.peers.open(self.to, kind).await {
             Ok(opened) => opened,

@@ -265,8 +265,7 @@ async fn serve_v1(
         Route::LegacyAppend(..) => {
             // With open access the basin is created on demand, so that the very first append works without setup.
             let named_basin = names.as_ref().ok().and_then(|names| names.basin.clone());
-            let missing =
-                named_basin.filter(|name| access.is_open() && worker.services.router.basins().get(name).is_none());
+            let missing = named_basin.filter(|name| access.is_open() && worker.services.router.basin(name).is_none());
             if let Err(error) = names {
                 discard_body(body);
                 return Err(error);

@@ -81,7 +81,8 @@ pub(crate) async fn open_read(
     let create = basin.config.create_stream_on_read.then(|| stream_spec(basin, &config));
     let target = caller.services.router.target(basin, stream);
     // A session begins with one batch if memory is short or reads are throttled.
-    let should_prefetch = category == MemoryCategory::Sessions && !caller.services.shard_client.is_throttled();
+    let should_prefetch =
+        category == MemoryCategory::Sessions && !caller.services.shard_client.is_group_throttled(target.group);
     let prefetch_charge =
         if should_prefetch { budget_client.try_charge_optional(category, READ_BYTES_MAX) } else { None };
     let (charge, batches) = match prefetch_charge {

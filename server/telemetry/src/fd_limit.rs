@@ -119,8 +119,8 @@ impl DescriptorUsers {
 const BASE_RESERVE: u64 = 24;
 /// Descriptors for a listener, epoll and its wake-ups, and connections that are being rejected.
 const PER_WORKER: u64 = 24;
-/// Descriptors for a worker's three connections to a peer, and for three from a worker of that peer.
-const PER_PEER: u64 = 6;
+/// Descriptors for a worker's four connections to a peer, and for four from a worker of that peer.
+const PER_PEER: u64 = 8;
 /// The smallest number of peers for which a cluster node reserves descriptors.
 const PEERS_MIN: u64 = 8;
 /// Descriptors for io_uring or helper threads, wake-ups, a checkpoint and segments in preparation.
@@ -151,7 +151,7 @@ mod tests {
     #[test]
     fn a_cluster_node_reserves_connections_for_twice_as_many_nodes() {
         let for_peers = |nodes| DescriptorUsers { nodes, ..USERS }.reserved() - USERS.reserved();
-        assert_eq!([1, 3, 300].map(for_peers), [2 * 6 * 8, 2 * 6 * 8, 2 * 6 * 600]);
+        assert_eq!([1, 3, 300].map(for_peers), [2 * 8 * 8, 2 * 8 * 8, 2 * 8 * 600]);
     }
 
     #[test]

@@ -7,6 +7,7 @@ mod health_probe;
 mod journal;
 pub mod listing;
 pub mod low_priority;
+mod memory;
 mod ownership;
 pub mod rebuild;
 mod upload;
@@ -21,6 +22,7 @@ use engine::driver::{JournalHandle, TierHandle, TierRequest};
 use engine::event::{
     CatalogPart, ChunkMergeJob, ChunkStreams, Listing, TierDone, TierJob, VerifiedFrames, WriteThrough,
 };
+use engine::shard::write_through_bytes_max;
 use model::config::MeteredClass;
 use model::lineage::{awaits_confirmation, needs_renewal};
 use model::{GroupId, ShardId, StreamId};
@@ -47,8 +49,8 @@ use crate::concurrency::ConcurrencyLimiter;
 use crate::health_probe::LastProbe;
 use crate::listing::{SMALL_READ_CONCURRENCY, for_each_concurrently};
 use crate::low_priority::{ChunkUploader, run_at_low_priority};
+use crate::memory::ChunkMemory;
 pub use crate::ownership::TierClaim;
-use crate::upload::ChunkMemory;
 
 /// The catalog upload in progress for each shard, with its term.
 ///
@@ -59,11 +61,12 @@ type CatalogWriters = Mutex<BTreeMap<ShardId, (u64, BufWriter)>>;
 struct TierRuntime(Option<Runtime>);
 
 impl TierRuntime {
-    /// Starts the runtime. Each thread first calls `on_thread_start`.
-    fn start(name: &str, on_thread_start: fn()) -> anyhow::Result<Self> {
+    /// Starts the runtime of a node with `workers_count` workers. Each thread first calls `on_thread_start`.
+    fn start(name: &str, workers_count: u16, on_thread_start: fn()) -> anyhow::Result<Self> {
+        let count = usize::from(workers_count / WORKERS_PER_THREAD).max(THREADS_MIN);
         let mut threads = Builder::new_multi_thread();
         let started =
-            threads.worker_threads(THREADS).thread_name(name).on_thread_start(on_thread_start).enable_all().build();
+            threads.worker_threads(count).thread_name(name).on_thread_start(on_thread_start).enable_all().build();
         started.map(|runtime| Self(Some(runtime))).context("cannot start the tier threads")
     }
 
@@ -115,8 +118,8 @@ impl Tier {
         }
         let tier = BucketCheck::new(bucket, health);
         let express: Vec<_> = express.into_iter().map(|zone| BucketCheck::new(zone, health)).collect();
-        let (threads, uploader) =
-            (TierRuntime::start("tier", || ())?, ChunkUploader::open(&tier.gated()).with_context(setting)?);
+        let threads = TierRuntime::start("tier", settings.workers, || ())?;
+        let uploader = ChunkUploader::open(&tier.gated(), settings.workers).with_context(setting)?;
         let zones = express.iter().map(|zone| (zone, "tier-express", None));
         let checks: Vec<_> = zones.chain([(&tier, "tier", Some(settings.class_shards))]).collect();
         let (runtime, probes) = (threads.runtime(), Progress::default());
@@ -203,7 +206,7 @@ impl Tier {
             read_permits: Semaphore::new(READS_MIB_MAX),
             uploader,
             upload_limiter: ConcurrencyLimiter::new(UPLOADS_MAX),
-            chunk_memory: ChunkMemory::default(),
+            chunk_memory: chunk_memory(settings),
             catalog_writers: CatalogWriters::default(),
             last_probe: LastProbe::default(),
         });
@@ -234,7 +237,7 @@ impl Tier {
                         let context = Arc::clone(&context);
                         drop(runtime.spawn_blocking(move || context.claim.mark_used()));
                     }
-                    context.read_cache.apply(group, change);
+                    context.read_cache.apply(request.shard, group, change);
                 }
                 TierJob::Probe => drop(runtime.spawn(context.probe_health(request))),
                 TierJob::Upload(upload) => drop(runtime.spawn(context.upload_segment(upload, request))),
@@ -288,6 +291,7 @@ impl TierContext {
     }
 
     async fn merge(self: Arc<Self>, merge: ChunkMergeJob, request: TierRequest) {
+        let _memory = self.chunk_memory.acquire_for_merge().await;
         // Do not record the result in the tier's health: an unreadable chunk must not block uploads.
         let merged = self.claim.guard_upload(self.read_cache.bucket(), self.merge_chunks(merge, &request)).await;
         request.complete(TierDone::Merged(merged));
@@ -312,7 +316,7 @@ impl TierContext {
     async fn read(self: Arc<Self>, id: u64, wanted: TierQuery, request: TierRequest) {
         let reading = async {
             let _permit = self.read_permits.acquire_many(1 + (wanted.bytes_max >> 20)).await;
-            self.read_cache.read(wanted, VerifiedFrames::verify).await
+            self.read_cache.read(request.shard, wanted, VerifiedFrames::verify).await
         };
         // A read that waits for another reader's download starts its own download if that one is abandoned.
         let timed_out = || Err(TierError::Unavailable("the tier read timed out".to_owned()));
@@ -509,8 +513,8 @@ pub fn open_express(urls: &str) -> anyhow::Result<Vec<Bucket>> {
         .collect()
 }
 
-/// Returns the tier's worst-case memory in bytes: the read cache, the disk cache's index, reads in progress, and each
-/// shard's chunks in progress.
+/// Returns the tier's worst-case memory in bytes: the read cache, the disk cache's index, reads and chunks in progress,
+/// and write-through data.
 pub fn bytes_max(settings: &Settings, shards: u16) -> u64 {
     if settings.tier.is_empty() {
         return 0;
@@ -518,17 +522,25 @@ pub fn bytes_max(settings: &Settings, shards: u16) -> u64 {
     let disk_cache = DiskCache::memory_bytes(settings.tier_disk_cache_bytes_max.0);
     let late = if settings.tier_express.is_empty() { 0 } else { (2 * STRAGGLER_MIB_MAX as u64) << 20 };
     let classes = (1 + u64::from(!settings.tier_express.is_empty())) * u64::from(settings.class_shards);
-    let chunks = ChunkMemory::bytes_max(settings.tier_packing()) + OTHER_CHUNKS_BYTES;
+    let write_through =
+        u64::from(shards) * write_through_bytes_max(shards) as u64 + classes * write_through_bytes_max(1) as u64;
     settings.tier_cache_bytes_max.0
         + disk_cache
         + late
         + ((READS_MIB_MAX as u64) << 20)
-        + (u64::from(shards) + classes) * chunks
+        + chunk_memory(settings).bytes_max(shards.into(), classes)
+        + write_through
         + classes * FETCH_BYTES_MAX
 }
 
-/// Threads per tier runtime. They mostly wait for the bucket, and otherwise only compare and copy data.
-const THREADS: usize = 2;
+fn chunk_memory(settings: &Settings) -> ChunkMemory {
+    ChunkMemory::new(settings.tier_packing(), settings.drives.0.len())
+}
+
+/// Each tier runtime has one thread for this many workers. The threads mostly wait for the bucket, and otherwise only
+/// encrypt, compare and copy data.
+const WORKERS_PER_THREAD: u16 = 4;
+const THREADS_MIN: usize = 2;
 /// Memory for tier reads in progress across all shards, in MiB: their frames and one page each. Further reads wait.
 const READS_MIB_MAX: usize = 128;
 /// All waiting reads fail when no download has made progress for this long. A single download has 10 s.
@@ -539,9 +551,6 @@ const START_STALL_LIMIT: Duration = Duration::from_secs(5);
 const UPLOADS_MAX: usize = 32;
 /// Allows for a large catalog, which takes several minutes to write.
 const NOTES_AGE_MIN: Duration = Duration::from_secs(600);
-/// A shard's memory in addition to the chunks built from its log: a merged chunk with its inputs, and write-through
-/// data.
-const OTHER_CHUNKS_BYTES: u64 = (64 + 64) << 20;
 /// Maximum number of a chunk's streams in one reply.
 const LISTED_STREAMS_MAX: usize = 4096;
 /// Delay before an unreferenced object is deleted. By then, all reads that had started on it have ended.

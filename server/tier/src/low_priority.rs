@@ -18,9 +18,10 @@ pub(crate) struct ChunkUploader {
 }
 
 impl ChunkUploader {
-    /// Starts an uploader for `bucket`.
-    pub(crate) fn open(bucket: &Bucket) -> anyhow::Result<Self> {
-        Ok(Self { bucket: bucket.reconnect()?, threads: TierRuntime::start("tier-send", lower_thread_priority)? })
+    /// Starts an uploader for `bucket`, on a node with `workers_count` workers.
+    pub(crate) fn open(bucket: &Bucket, workers_count: u16) -> anyhow::Result<Self> {
+        let threads = TierRuntime::start("tier-send", workers_count, lower_thread_priority)?;
+        Ok(Self { bucket: bucket.reconnect()?, threads })
     }
 
     /// See [`create`].

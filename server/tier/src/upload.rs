@@ -3,39 +3,20 @@
 //! Chunks are built and uploaded concurrently, as far as memory allows. One thread builds chunks more slowly than a
 //! stream can be written, and object storage is slow for each request but accepts many in parallel.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use engine::driver::{Throttle, TierRequest};
 use engine::event::{TierDone, UploadJob, UploadedChunk};
-use model::ShardId;
-use tiering::{ChunkOptions, TierError, chunk_name};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tiering::{TierError, chunk_name};
+use tokio::sync::oneshot;
 
 use super::TierContext;
 use super::low_priority::run_at_low_priority;
-
-/// The per-shard memory budget, in MiB, for chunks that are being built or uploaded. A chunk waits until it fits.
-#[derive(Default)]
-pub(crate) struct ChunkMemory(Mutex<BTreeMap<ShardId, Arc<Semaphore>>>);
-
-impl ChunkMemory {
-    /// Returns the budget of one shard, in bytes.
-    pub(crate) fn bytes_max(packing: ChunkOptions) -> u64 {
-        u64::from(CONCURRENT_CHUNKS * build_memory_mib(packing)) << 20
-    }
-
-    /// Waits for the memory that is needed to build one chunk.
-    async fn acquire(&self, shard: ShardId, packing: ChunkOptions) -> OwnedSemaphorePermit {
-        let all = || Arc::new(Semaphore::new((CONCURRENT_CHUNKS * build_memory_mib(packing)) as usize));
-        let memory = Arc::clone(self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(shard).or_insert_with(all));
-        memory.acquire_many_owned(build_memory_mib(packing)).await.expect("the semaphore is never closed")
-    }
-}
+use super::memory::ChunkPermit;
 
 /// One chunk's position in the upload pipeline: its memory, and the channels to its neighbours.
 struct PipelineSlot {
-    memory: OwnedSemaphorePermit,
+    memory: ChunkPermit,
     /// Receives the plan for the next chunk before this chunk is built.
     next_job: oneshot::Sender<Option<UploadJob>>,
     /// Reports whether the previous chunk reached the point at which this chunk begins.
@@ -49,7 +30,7 @@ impl TierContext {
         let (group, request) = (first.group, Arc::new(request));
         let (mut next, mut chunks, mut previous_is_complete) = (Some(first), Vec::new(), None);
         while let Some(job) = next.take() {
-            let memory = self.chunk_memory.acquire(request.shard, self.packing).await;
+            let memory = self.chunk_memory.acquire(request.shard, request.logs_dir()).await;
             let ((next_job, planned), (is_complete, completion)) = (oneshot::channel(), oneshot::channel());
             let slot = PipelineSlot {
                 memory,
@@ -97,8 +78,7 @@ impl TierContext {
         if object.len() < object.capacity() / 2 {
             object.shrink_to_fit();
         }
-        let spare_mib = memory.num_permits().saturating_sub(object.capacity().div_ceil(1 << 20));
-        drop(memory.split(spare_mib));
+        memory.shrink_to(object.capacity());
         self.upload_chunk(job, stored, object, throttle).await
     }
 
@@ -128,14 +108,3 @@ impl TierContext {
         Ok(stored)
     }
 }
-
-/// Returns the memory for building one chunk, in MiB: the largest chunk, plus the frames that are sorted for it.
-fn build_memory_mib(packing: ChunkOptions) -> u32 {
-    u32::try_from((packing.chunk_bytes + packing.dedicated_chunk_threshold_bytes()).div_ceil(1 << 20))
-        .expect("64 MiB at most")
-        + SORTING_MIB
-}
-
-/// Number of chunks that a shard can build concurrently. More fit once they are only being uploaded.
-const CONCURRENT_CHUNKS: u32 = 3;
-const SORTING_MIB: u32 = 32;

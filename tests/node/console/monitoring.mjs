@@ -111,6 +111,19 @@ browserTest("the cluster page shows nodes, conditions, events and redacted setti
   await page.sees("1 node down; the others:");
 });
 
+browserTest("the cluster page lists a failed drive before the others", async (page) => {
+  const status = await api("GET", "/admin/cluster");
+  const [{ drives }] = status.nodes;
+  drives[0].sync_latency_us = 250;
+  drives.push({ ...drives[0], path: "/mnt/broken", state: "failed", reason: "I/O error", sync_latency_us: null });
+  await page.route("**/admin/cluster", (route) => route.fulfill({ json: status }));
+  await page.open("/cluster?tab=drives");
+  await page.sees("250 µs");
+  assert.match(await page.getByRole("row").nth(1).innerText(), /\/mnt\/broken.*Failed.*I\/O error/s);
+  await page.getByRole("link", { name: "Nodes" }).click();
+  await page.sees("1 drive offline");
+});
+
 browserTest("the cluster page draws nodes by zone, with moves and under-replicated groups", async (page) => {
   const status = await api("GET", "/admin/cluster");
   const [first] = status.nodes;

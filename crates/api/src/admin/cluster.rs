@@ -1,7 +1,7 @@
 //! The status of a cluster or of a single server.
 //!
-//! [`DiskUsage`], [`TierBacklog`] and [`ClusterEvent`] are also part of the peer handshake, so a new field in them
-//! needs a default. So do the fields that a server of version 0.4.0 does not send.
+//! [`DiskUsage`], [`NodeDrive`], [`TierBacklog`] and [`ClusterEvent`] are also part of the peer handshake, so a new
+//! field in them needs a default. So do the fields that a server of version 0.4.0 does not send.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -23,6 +23,9 @@ pub struct ClusterStatus {
     pub time_ms: u64,
     /// The conditions that need an operator's attention.
     pub conditions: Vec<ClusterCondition>,
+    /// Advice that does not affect the health. The wording may change.
+    #[serde(default)]
+    pub warnings: Vec<String>,
     /// The members of the cluster: its first nodes in their original order, and then the others by zone and address.
     pub nodes: Vec<ClusterNode>,
     /// The number of nodes that were queried. In a large cluster, the others are known only from their heartbeats.
@@ -103,14 +106,73 @@ pub struct ClusterNode {
     pub started_at_ms: Option<u64>,
     /// The number of streams of which the node has a replica.
     pub streams_count: Option<u64>,
-    /// The state of the node's logs.
+    /// The state of the node's logs, on all its drives together.
     pub disk: Option<DiskUsage>,
+    /// The data directory, followed by the other drives of the node.
+    pub drives: Option<Vec<NodeDrive>>,
     /// The data that is not in the tier yet, or null without a tier.
     pub tier: Option<TierBacklog>,
 }
 
-/// The state of the logs of all shards of a node.
+/// The data directory of a node, or one of the directories in its `--drives`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct NodeDrive {
+    /// The ID of the drive, as `millrace drive list` shows it.
+    pub id: String,
+    /// The path of the directory on the node's machine.
+    pub path: String,
+    /// The state of the drive. Its shards run only while it is online.
+    pub state: DriveHealth,
+    /// The reason why the drive is not online, or null.
+    pub reason: Option<String>,
+    /// The number of shards on the drive.
+    pub shards_count: u32,
+    /// The state of the logs on the drive. The sizes are 0 unless it is online.
+    pub disk: DiskUsage,
+    /// The mean duration of a synced write to a log in microseconds, over the latest 5 s in which there was one. Null
+    /// if there has been none, or if the drive is not online.
+    pub sync_latency_us: Option<u64>,
+}
+
+/// The state of a drive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum DriveHealth {
+    /// The shards of the drive are running.
+    Online,
+    /// A write failed or stalled. The node does not use the drive again before a restart.
+    Failed,
+    /// The node did not find the drive when it started.
+    Missing,
+}
+
+impl DriveHealth {
+    /// All states.
+    pub const ALL: [Self; 3] = [Self::Online, Self::Failed, Self::Missing];
+
+    /// Returns the name of the state in JSON and in metrics.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Online => "online",
+            Self::Failed => "failed",
+            Self::Missing => "missing",
+        }
+    }
+
+    /// Returns the words that follow the name of a drive in a message, such as "has failed".
+    #[must_use]
+    pub const fn predicate(self) -> &'static str {
+        match self {
+            Self::Online => "is online",
+            Self::Failed => "has failed",
+            Self::Missing => "is missing",
+        }
+    }
+}
+
+/// The state of the logs of a node, or of one of its drives.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DiskUsage {
     /// The bytes in use. With a tier, this normally approaches the capacity, because segments are evicted on demand.
     pub used_bytes: u64,

@@ -14,6 +14,8 @@ pub struct ReplicaPlacement {
     pub move_bytes_per_sec: u64,
     /// The time for which a node must be down before its replicas are rebuilt elsewhere, in seconds.
     pub repair_delay_secs: u32,
+    /// True if a replica may move between the drives of its node even if its group has a voter less during the copy.
+    pub allows_in_place_moves: bool,
     /// True if the controller responded. Without it, no move starts, and the progress of moves is unknown.
     pub has_controller: bool,
     /// The numbers of the groups that have fewer in-sync replicas than they should have.

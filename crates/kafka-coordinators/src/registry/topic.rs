@@ -119,6 +119,14 @@ impl Topic {
         self.config.exposed_stream.clone().unwrap_or_else(|| self.name.partition_stream(partition))
     }
 
+    /// Returns the approximate memory in bytes of the parts of the topic whose size varies.
+    #[must_use]
+    pub fn variable_bytes(&self) -> usize {
+        let settings =
+            self.config.explicit.iter().map(|(key, value)| 2 * size_of::<String>() + key.len() + value.len());
+        settings.sum::<usize>() + self.locations.len() + self.failure.as_ref().map_or(0, String::len)
+    }
+
     /// Returns the group of the storage-class shard that holds a partition, or `None` if it is placed by its name.
     #[must_use]
     pub fn class_group(&self, partition: u32) -> Option<GroupId> {

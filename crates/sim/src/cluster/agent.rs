@@ -39,7 +39,9 @@ impl Cluster {
             return Ok(());
         }
         let actions = task.agent.poll(now, &worker.routing.map, statuses);
-        actions.into_iter().try_for_each(|action| self.perform(node, action))
+        let may_release = task.agent.are_offline_drives_unused();
+        actions.into_iter().try_for_each(|action| self.perform(node, action))?;
+        if may_release { self.release_drives(node) } else { Ok(()) }
     }
 
     /// Passes a reply to the agent. Returns false if the request was not the agent's latest.
@@ -75,6 +77,7 @@ impl Cluster {
                 return Err(violation!("the agent of node {node} finds its directory stale, but it is no backup"));
             }
             AgentAction::MoveToEpoch(epoch) => self.move_to_epoch(node, epoch),
+            AgentAction::RecordEpoch(epoch) => self.record_epoch(node, epoch),
             AgentAction::Removed(removal) => {
                 self.note(node, format_args!("learns of its removal: {removal:?}"));
                 self.power_off(node);

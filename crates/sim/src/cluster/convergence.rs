@@ -5,6 +5,7 @@
 //! - every leaving node has been removed, and has stopped;
 //! - every group has the right number of voters, on running nodes, in as many zones as possible;
 //! - every running node is a member of group 0, and has exactly the replicas that the configurations list;
+//! - every drive is in use;
 //! - the map shows all of that.
 
 use engine::event::Op;
@@ -19,13 +20,13 @@ use crate::violation::{ScenarioViolation, violation};
 impl Cluster {
     /// Runs a light load until placement has been at its goal for [`QUIET_US`], without any new target.
     pub(super) fn verify_convergence(&mut self) -> Result<(), ScenarioViolation> {
-        self.converge(Self::append_to_random_stream)
+        self.converge(QUIET_US, Self::append_to_random_stream)
     }
 
-    /// The same with any `load`, which is called once in a round.
-    pub(super) fn converge(&mut self, load: fn(&mut Self)) -> Result<(), ScenarioViolation> {
+    /// Calls `load` once in a round, until placement has been at its goal for `quiet_us`.
+    pub(super) fn converge(&mut self, quiet_us: u64, load: fn(&mut Self)) -> Result<(), ScenarioViolation> {
         let (deadline_us, mut settled_us) = (self.now_us + CONVERGENCE_US_MAX, self.now_us);
-        while self.now_us < settled_us.max(self.oracle.changed_us) + QUIET_US {
+        while self.now_us < settled_us.max(self.oracle.changed_us) + quiet_us {
             let defect = self.find_node_defect().or_else(|| self.groups().find_map(|it| self.find_group_defect(it)));
             if defect.is_some() {
                 settled_us = self.now_us;
@@ -40,7 +41,7 @@ impl Cluster {
         Ok(())
     }
 
-    fn append_to_random_stream(&mut self) {
+    pub(super) fn append_to_random_stream(&mut self) {
         let Some(node) = self.any_running_node() else { return };
         let (stream, body_bytes) = (self.rng.index(self.streams.len()), self.rng.pick(&[100, 1_000, 4_000]));
         self.append_through(node, stream, body_bytes);
@@ -60,13 +61,15 @@ impl Cluster {
         (0..self.nodes.len()).filter(|node| self.nodes[*node].is_powered).find_map(|node| {
             let is_up = self.oracle.map.node(self.nodes[node].id()).is_some_and(|row| !row.is_down());
             let is_member = |group: &GroupId| self.member_nodes(*group).contains(&node);
-            let stray = self.groups().find(|group| self.replica(node, *group).is_some() && !is_member(group));
+            let surplus = self.groups().find(|group| self.replica(node, *group).is_some() && !is_member(group));
             if self.is_removed(node) {
                 Some(format!("node {node} has been removed, but still runs"))
             } else if !is_up || !is_member(&GroupId::METADATA) {
                 Some(format!("node {node} is marked as down, or is no member of group 0"))
             } else {
-                stray.map(|group| format!("node {node} still has a replica of {group:?}"))
+                surplus
+                    .map(|group| format!("node {node} still has a replica of {group:?}"))
+                    .or_else(|| self.find_drive_defect(node))
             }
         })
     }
@@ -108,6 +111,6 @@ fn is_spread(voters: &[usize], nodes: &[usize]) -> bool {
 /// The interval between two appends.
 const ROUND_US: u64 = 100_000;
 /// Longer than the controller needs to mark a node as down and to start its repair.
-const QUIET_US: u64 = 25_000_000;
+pub(super) const QUIET_US: u64 = 25_000_000;
 /// It allows for a destination that the controller avoids for two minutes after an abandoned move.
 const CONVERGENCE_US_MAX: u64 = 300_000_000;

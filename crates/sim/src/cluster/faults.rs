@@ -18,7 +18,7 @@ impl Cluster {
         let mean_us = match self.scenario.procedure() {
             None | Some(Procedure::Backups) => 400_000,
             Some(Procedure::Grow | Procedure::Scale) => 1_000_000,
-            Some(Procedure::Recover) => 3_000_000,
+            Some(Procedure::Recover | Procedure::Drives) => 3_000_000,
         };
         let (after_us, node) = (self.rng.delay_us(mean_us), self.rng.index(self.nodes.len()));
         self.schedule_actor(Actor::Faults, after_us);
@@ -64,7 +64,8 @@ impl Cluster {
 
     fn stop_gracefully(&mut self, node: usize, within_us: u64) {
         self.note(node, format_args!("shuts down"));
-        (0..self.machines(node).count()).for_each(|shard| self.deliver(node, shard, 0, Event::Drain));
+        let shards: Vec<_> = self.running_shards(node).map(|(shard, _)| shard).collect();
+        shards.into_iter().for_each(|shard| self.deliver(node, shard, 0, Event::Drain));
         self.schedule_on(node, within_us, NodeEvent::Stop);
     }
 
@@ -85,7 +86,8 @@ impl Cluster {
     ///
     /// Runs that fill the logs are exempt, because a group on two full logs cannot admit a new replica.
     fn lose_state(&mut self, node: usize) {
-        let has_own_losses = matches!(self.scenario.procedure(), Some(Procedure::Backups | Procedure::Recover));
+        let has_own_losses =
+            matches!(self.scenario.procedure(), Some(Procedure::Backups | Procedure::Recover | Procedure::Drives));
         let node = self.corrupt_node.unwrap_or(node);
         if has_own_losses || self.log_filler.is_some() || self.rng.one_in(2) || !self.claim_loss(node) {
             return;
@@ -131,7 +133,8 @@ impl Cluster {
     pub(super) fn is_intact(&self, group: GroupId, member: &Member) -> bool {
         let Some(node) = self.find_node(member.store.node) else { return false };
         let directory = &self.nodes[node].directory;
-        let state = self.find_status(node, group).filter(|_| directory.store == member.store && !directory.is_stale());
+        let state =
+            self.find_status(node, group).filter(|_| directory.has_store(member.store) && !directory.is_stale());
         state.is_some_and(|(_, state)| state.id == member.id && state.phase == ReplicaPhase::Complete)
     }
 

@@ -79,7 +79,7 @@ impl Cluster {
     }
 
     /// Makes the voter at `position` lead a group, if the group has that many.
-    fn transfer_to_voter(&mut self, group: GroupId, position: usize) -> Result<(), ScenarioViolation> {
+    pub(super) fn transfer_to_voter(&mut self, group: GroupId, position: usize) -> Result<(), ScenarioViolation> {
         let Some(voter) = self.oracle.configuration(group).voters().nth(position) else { return Ok(()) };
         for _ in 0..TRANSFER_ATTEMPTS_MAX {
             self.send_with_retries(&Op::Leadership(LeadershipCommand::Transfer(group, voter)))?;
@@ -144,8 +144,9 @@ impl Cluster {
     /// Verifies that every chunk in a replica's chunk list exists in the bucket.
     fn verify_chunk_lists(&self) -> Result<(), ScenarioViolation> {
         for node in self.running_nodes() {
-            for (shard, files) in self.machines(node).zip(&self.nodes[node].directory.shards) {
-                for group in shard.replica_reports().map(|replica| replica.group) {
+            for (shard, machine) in self.running_shards(node) {
+                let files = &self.nodes[node].directory.shards[shard];
+                for group in machine.replica_reports().map(|replica| replica.group) {
                     let chunks = files.disk.known_chunks.chunks(group);
                     if let Some(chunk) = chunks.iter().find(|chunk| !self.tier.chunks.contains(group, chunk.id)) {
                         return Err(violation!("node {node} lists the deleted chunk {:?} of {group:?}", chunk.id));
@@ -157,7 +158,7 @@ impl Cluster {
     }
 
     /// Verifies that every node reaches the leader of every group, with or without a replica.
-    fn verify_routes(&mut self) -> Result<(), ScenarioViolation> {
+    pub(super) fn verify_routes(&mut self) -> Result<(), ScenarioViolation> {
         for node in self.running_nodes() {
             for group in self.groups() {
                 self.retry(Destination::Leader, &Op::AppliedIndex { group }, |_| Some(node))?;

@@ -4,7 +4,7 @@ use engine::event::{HOME_NODE, Op, Reply};
 use model::config::BasinConfig;
 use model::{BasinName, GroupId, Unavailable};
 
-use super::node::SHARDS_MAX;
+use super::layout::NODE_SHARDS_MAX;
 use super::worker::{ClientRequest, Destination};
 use super::{Actor, Cluster, NodeEvent, PendingClusterRequest};
 use crate::kafka::{Call, Connection, KafkaWorkload, POLL_US, WorkloadPhase};
@@ -53,8 +53,8 @@ impl Cluster {
     /// Delivers the requests of each shard's compactor, which runs in the same process.
     fn drive_compactors(&mut self) {
         for node in 0..self.nodes.len() {
-            for shard in 0..self.machines(node).count() {
-                let compactor = node * usize::from(SHARDS_MAX) + shard;
+            for shard in self.running_shards(node).map(|(shard, _)| shard).collect::<Vec<_>>() {
+                let compactor = node * NODE_SHARDS_MAX + shard;
                 let request = self.kafka.as_mut().and_then(|workload| workload.poll_compactor(self.now_us, compactor));
                 let Some((call, op)) = request else { continue };
                 let token = self.next_token(node);

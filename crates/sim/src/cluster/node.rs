@@ -8,17 +8,17 @@ use engine::grants::Ledger;
 use engine::log::{Geometry, Lsn, SegmentNo};
 use engine::shard::{NodeMembership, RecoveryError, RecoverySummary, Shard, ShardConfig};
 use model::placement::Placement;
-use model::{GroupId, NodeId, Routes, ShardId};
-use replication::control::{ClusterMap, InitialMember, NodeFacts, next_epoch};
+use model::{GroupId, NodeId, ShardId};
+use replication::control::{ClusterMap, DriveState, InitialMember, NodeFacts, next_epoch};
 use replication::membership::Store;
 
 use super::durable_log::DurableLog;
-use super::process::Process;
-use super::scenario::Scenario;
+use super::layout::{DRIVE_SEGMENTS, NodeDrives};
+use super::process::{Process, RunningShard};
+use super::scenario::{Procedure, Scenario};
 use super::worker::Worker;
 use super::{Cluster, ClusterEvent, NEVER, NodeEvent, SEGMENT_BYTES, small_shard, to_usize};
 use crate::disk::{Disk, TearMode};
-use crate::node::new_ledger;
 use crate::rng::Rng;
 use crate::violation::ScenarioViolation;
 
@@ -44,7 +44,11 @@ pub(super) struct ClusterNode {
 /// Everything that survives the end of a process.
 #[derive(Clone)]
 pub(super) struct Directory {
+    /// The node, and the epoch since which it has not lost state as a whole.
     pub(super) store: Store,
+    /// The epoch of its new members.
+    pub(super) epoch: u64,
+    pub(super) drives: NodeDrives,
     /// The cached part of the map, or `None` until the node has joined.
     pub(super) cached_map: Option<ClusterMap>,
     pub(super) shards: Vec<ShardFiles>,
@@ -65,6 +69,8 @@ pub(super) struct ShardFiles {
     pub(super) created_at: BTreeMap<GroupId, Lsn>,
 }
 
+type RecoveredLog = (Shard, RecoverySummary);
+
 /// Returns the machines of a scenario, the IDs of its initial members, and their map.
 pub(super) fn provision(scenario: &Scenario, rng: &mut Rng) -> (Vec<ClusterNode>, Vec<NodeId>, ClusterMap) {
     let (checkpoint_log_bytes, groups_count) = (rng.pick(&[1 << 20, NEVER, NEVER]), scenario.groups_count());
@@ -75,10 +81,12 @@ pub(super) fn provision(scenario: &Scenario, rng: &mut Rng) -> (Vec<ClusterNode>
         |id: &NodeId| InitialMember { id: *id, key: key_of(*id), address: address_of(to_usize(id.0 - 1)) };
     let map = ClusterMap::initial(&initial_members.iter().map(initial_member).collect::<Vec<_>>(), groups_count);
     let machine = |id: NodeId| {
-        let shards_count = if scenario.is_multi_shard { rng.pick(&[1, 2, 2, SHARDS_MAX]) } else { 1 };
-        let shards_count = shards_count.max(1 + u16::from(scenario.is_multi_shard && id.0 == 1));
-        let base = small_shard(Routes::for_single_node(Placement { groups_count, shards_count }), scenario.has_tier);
-        let mut directory = Directory::empty(id, usize::from(shards_count));
+        let drives = choose_drives(scenario, id, rng);
+        let mut base = small_shard(drives.routes(), scenario.has_tier);
+        if scenario.procedure() == Some(Procedure::Drives) {
+            base.segments_max = DRIVE_SEGMENTS;
+        }
+        let mut directory = Directory::empty(id, drives);
         directory.cached_map = initial_members.contains(&id).then(|| map.clone());
         let membership = NodeMembership::new(directory.store, initial_members.clone());
         let membership = NodeMembership { retained_entries_max, ..membership };
@@ -86,6 +94,18 @@ pub(super) fn provision(scenario: &Scenario, rng: &mut Rng) -> (Vec<ClusterNode>
     };
     let nodes = (1..=u64::from(scenario.nodes_count)).map(NodeId).map(machine).collect();
     (nodes, initial_members, map)
+}
+
+/// Returns the shards and drives of a new node. The first node has several of them if any node can.
+fn choose_drives(scenario: &Scenario, id: NodeId, rng: &mut Rng) -> NodeDrives {
+    let shards_count = if scenario.is_multi_shard { rng.pick(&[1, 2, 2, SHARDS_MAX]) } else { 1 };
+    let mut shards_count = shards_count.max(1 + u16::from(scenario.is_multi_shard && id.0 == 1));
+    let mut drives_count = 0;
+    // The other nodes keep data groups in their data directories, and may gain drives later.
+    if scenario.procedure() == Some(Procedure::Drives) && (id.0 == 1 || !rng.one_in(4)) {
+        (shards_count, drives_count) = (rng.pick(&[2, 3, 4]), rng.pick(&[2, 2, 3]));
+    }
+    NodeDrives::new(Placement { groups_count: scenario.groups_count(), shards_count }, drives_count, rng)
 }
 
 impl ClusterNode {
@@ -109,16 +129,32 @@ impl ClusterNode {
 }
 
 impl Directory {
-    fn empty(node: NodeId, shards_count: usize) -> Self {
-        let durable_log = DurableLog::new(Geometry { segment_bytes: SEGMENT_BYTES });
-        let (disk, bit_flips, created_at) = (Disk::new(SEGMENT_BYTES), Vec::new(), BTreeMap::new());
-        let shards = vec![ShardFiles { disk, durable_log, bit_flips, created_at }; shards_count];
-        Self { store: Store { node, epoch: 0 }, cached_map: None, shards, is_corrupt: false, restored_epoch: None }
+    fn empty(node: NodeId, drives: NodeDrives) -> Self {
+        let (store, shards) = (Store { node, epoch: 0 }, vec![ShardFiles::empty(); drives.layout.shards.len()]);
+        Self { store, epoch: 0, drives, cached_map: None, shards, is_corrupt: false, restored_epoch: None }
+    }
+
+    /// Returns true if the members of `store` are on this node, and are not silent.
+    pub(super) fn has_store(&self, store: Store) -> bool {
+        store.node == self.store.node && (self.store.epoch..=self.epoch).contains(&store.epoch)
     }
 
     /// Returns true if this is a backup whose node has not moved to a new epoch yet.
     pub(super) fn is_stale(&self) -> bool {
         self.restored_epoch == Some(self.store.epoch)
+    }
+}
+
+impl ShardFiles {
+    pub(super) fn empty() -> Self {
+        let durable_log = DurableLog::new(Geometry { segment_bytes: SEGMENT_BYTES });
+        Self { disk: Disk::new(SEGMENT_BYTES), durable_log, bit_flips: Vec::new(), created_at: BTreeMap::new() }
+    }
+
+    /// Ends the I/O in flight.
+    pub(super) fn crash(&mut self, tear: TearMode, rng: &mut Rng) {
+        self.disk.crash(tear, rng);
+        self.durable_log.on_crash(&self.disk);
     }
 }
 
@@ -147,23 +183,29 @@ impl Cluster {
     }
 
     pub(super) fn facts(&self, node: usize) -> NodeFacts {
-        let ClusterNode { config, directory: Directory { store, shards, .. }, .. } = &self.nodes[node];
+        let ClusterNode { config, directory: Directory { store, epoch, drives, shards, .. }, .. } = &self.nodes[node];
         NodeFacts {
             id: store.node,
             key: key_of(store.node),
             address: address_of(node),
             zone: format!("zone-{}", zone_of(node)),
             shards_count: shard_id(shards.len()).0,
-            capacity_bytes: shards.len() as u64 * config.segments_max * config.segment_bytes,
-            epoch: store.epoch,
+            capacity_bytes: drives.data_drives().map(|id| drives.limit_bytes(config, id)).sum(),
+            epoch: *epoch,
+            intact_since_epoch: store.epoch,
         }
     }
 
     pub(super) fn shard_config(&self, node: usize, shard: usize) -> ShardConfig {
-        let ClusterNode { config, directory: Directory { store, .. }, .. } = &self.nodes[node];
+        let ClusterNode { config, directory: Directory { store, drives, .. }, .. } = &self.nodes[node];
         let in_cluster = NodeMembership { store: *store, ..config.membership.clone() };
         let membership = if self.is_standalone { NodeMembership::standalone() } else { in_cluster };
-        ShardConfig { shard: shard_id(shard), directory_id: store.node.0.into(), membership, ..config.clone() }
+        let drive = drives.log_of(shard).drive;
+        let segments_max =
+            drives.limit_bytes(config, drive) / config.segment_bytes / drives.shards_on(drive).len() as u64;
+        let (shard, directory_id) = (shard_id(shard), store.node.0.into());
+        let drive_shards_count = Some(drives.shards_on(drive).len() as u64);
+        ShardConfig { shard, directory_id, membership, segments_max, drive_shards_count, ..config.clone() }
     }
 
     pub(super) fn power_on(&mut self, node: usize) {
@@ -180,8 +222,8 @@ impl Cluster {
 
     /// Starts a machine with an empty directory, which makes it a new node at the old address.
     pub(super) fn wipe(&mut self, node: usize) {
-        let (id, shards_count) = (NodeId(self.nodes[node].id().0 + 100), self.nodes[node].directory.shards.len());
-        self.replace_directory(node, Directory::empty(id, shards_count));
+        let (id, drives) = (NodeId(self.nodes[node].id().0 + 100), self.nodes[node].directory.drives.clone());
+        self.replace_directory(node, Directory::empty(id, drives));
         self.corrupt_node.take_if(|corrupt_node| *corrupt_node == node);
         self.note(node, format_args!("gets an empty directory"));
         self.power_on(node);
@@ -194,28 +236,28 @@ impl Cluster {
     }
 
     pub(super) fn move_to_next_epoch(&mut self, node: usize) {
-        self.move_to_epoch(node, next_epoch(self.nodes[node].directory.store.epoch, self.now(node).wall_ms));
+        self.move_to_epoch(node, next_epoch(self.nodes[node].directory.epoch, self.now(node).wall_ms));
     }
 
     /// Durably moves a node to another epoch, and restarts it.
     pub(super) fn move_to_epoch(&mut self, node: usize, epoch: u64) {
         self.note(node, format_args!("moves to epoch {epoch}"));
         self.kill(node);
-        self.nodes[node].directory.store.epoch = epoch;
+        let directory = &mut self.nodes[node].directory;
+        (directory.store.epoch, directory.epoch) = (epoch, epoch);
     }
 
     /// Ends a node's process, if it has one, and schedules the next start.
     pub(super) fn kill(&mut self, node: usize) {
-        if self.nodes[node].process.take().is_none() {
-            return;
-        }
+        let Some(process) = self.nodes[node].process.take() else { return };
         let tear = self.rng.pick(&TearMode::ALL);
         self.note(node, format_args!("dies, and keeps these sectors in flight: {tear:?}"));
         self.counts.kills += 1;
         self.nodes[node].incarnation += 1;
-        for ShardFiles { disk, durable_log, .. } in &mut self.nodes[node].directory.shards {
-            disk.crash(tear, &mut self.rng);
-            durable_log.on_crash(&*disk);
+        for (files, shard) in self.nodes[node].directory.shards.iter_mut().zip(process.shards) {
+            if shard.machine.is_some() {
+                files.crash(tear, &mut self.rng);
+            }
         }
         self.break_connections_of(node);
         self.fail_requests_to(node);
@@ -234,6 +276,7 @@ impl Cluster {
         };
         self.nodes[node].incarnation += 1;
         self.nodes[node].mono_offset_us = self.rng.below(3_600_000_000);
+        self.attach_drives(node);
         let (shards, ledger) = self.recover_shards(node)?;
         self.last_token += 1;
         let ClusterNode { config, directory, .. } = &self.nodes[node];
@@ -254,40 +297,52 @@ impl Cluster {
     fn start_shard(&mut self, node: usize, shard: usize) -> Result<(), ScenarioViolation> {
         let (now, mut effects) = (self.now(node), Effects::default());
         let Process { shards, statuses, .. } = self.process(node);
-        shards[shard].machine.start(now, &mut effects);
-        shards[shard].machine.check_invariants();
-        statuses[shard] = shards[shard].machine.replicas(now);
+        let Some(machine) = &mut shards[shard].machine else { return self.close_shard(node, shard) };
+        machine.start(now, &mut effects);
+        machine.check_invariants();
+        statuses[shard] = machine.replicas(now);
         self.publish_replicas(node, shard)?;
         self.execute(node, shard, effects)?;
         self.check_applied_state(node, shard)
     }
 
     /// Recovers as a server does: after corruption, it moves to a new epoch and tries again.
-    fn recover_shards(&mut self, node: usize) -> Result<(Vec<Shard>, Option<Ledger>), RecoveryError> {
-        let files = &self.nodes[node].directory.shards;
-        let mut ledger = new_ledger(&files.iter().map(|it| (&self.nodes[node].config, &it.disk)).collect::<Vec<_>>());
+    fn recover_shards(&mut self, node: usize) -> Result<(Vec<RunningShard>, Option<Ledger>), RecoveryError> {
+        let mut ledger = self.new_ledger(node);
         let mut recovered = self.read_logs(node, ledger.as_ref());
         if self.nodes[node].directory.is_corrupt && recovered.as_ref().is_err_and(|error| error.is_skippable) {
             self.move_to_next_epoch(node);
             recovered = self.read_logs(node, ledger.as_ref());
         }
         let mut shards = Vec::new();
-        for ((machine, summary), files) in recovered?.into_iter().zip(&mut self.nodes[node].directory.shards) {
+        let ClusterNode { config, directory, .. } = &mut self.nodes[node];
+        for (log, files) in recovered?.into_iter().zip(&mut directory.shards) {
+            let drive = directory.drives.describe(config, shards.len());
+            let Some((machine, summary)) = log else {
+                shards.push(RunningShard::new(None, drive));
+                continue;
+            };
             summary.replayed.iter().for_each(|segment| files.disk.sync(*segment));
             summary.checkpoint_repair_source.into_iter().for_each(|used| files.disk.repair_checkpoint(used));
             files.disk.keep_tables(summary.new_table_list, &summary.tables);
             ledger.iter_mut().for_each(|ledger| ledger.register(shard_id(shards.len()), machine.usage()));
-            shards.push(machine);
+            shards.push(RunningShard::new(Some(machine), drive));
         }
         Ok((shards, ledger))
     }
 
-    fn read_logs(&self, node: usize, ledger: Option<&Ledger>) -> Result<Vec<(Shard, RecoverySummary)>, RecoveryError> {
+    /// Recovers each shard, unless its drive is absent.
+    fn read_logs(&self, node: usize, ledger: Option<&Ledger>) -> Result<Vec<Option<RecoveredLog>>, RecoveryError> {
+        let ClusterNode { config, directory, .. } = &self.nodes[node];
         let recover = |(shard, files): (usize, &ShardFiles)| {
+            if directory.drives.describe(config, shard).state != DriveState::Online {
+                return Ok(None);
+            }
             let initial_segments_max = ledger.map(|ledger| ledger.initial_segments_max(shard_id(shard)));
             Shard::recover(ShardConfig { initial_segments_max, ..self.shard_config(node, shard) }, &files.disk)
+                .map(Some)
         };
-        self.nodes[node].directory.shards.iter().enumerate().map(recover).collect()
+        directory.shards.iter().enumerate().map(recover).collect()
     }
 
     /// Performs the periodic work of a process.
@@ -317,5 +372,5 @@ fn key_of(id: NodeId) -> [u8; 32] {
 }
 
 pub(super) const ZONES_COUNT: usize = 3;
-pub(super) const SHARDS_MAX: u16 = 3;
+const SHARDS_MAX: u16 = 3;
 const EPOCH_MS: u64 = 1_700_000_000_000;

@@ -7,8 +7,9 @@
 //! - an acknowledged append is on a quorum of the configuration that committed it;
 //! - a configuration is applied only when it is on a quorum of its predecessor, and is a safe step from it.
 //!
-//! [`replicas`], [`messages`], [`map`] and [`tables`] have the others.
+//! [`replicas`], [`messages`], [`drives`], [`map`] and [`tables`] have the others.
 
+mod drives;
 mod map;
 mod messages;
 mod replicas;
@@ -22,6 +23,7 @@ use replication::control::ClusterMap;
 use replication::membership::{Configuration, Member, MemberId, Role, Store};
 
 use super::durable_log::{DurableLog, StoredAppend};
+use super::layout::LogId;
 use super::move_steps::{Change, MoveStep};
 use super::process::RunningShard;
 use super::report::Members;
@@ -64,6 +66,8 @@ struct GroupHistory {
 struct MemberHistory {
     store: Store,
     has_acknowledged: bool,
+    /// The log from which it has sent messages.
+    log: Option<LogId>,
     /// The term and the candidate of its latest vote.
     vote: Option<(u64, NodeId)>,
 }
@@ -93,7 +97,7 @@ impl ClusterOracle {
 impl GroupHistory {
     fn record(&mut self, configuration: Configuration) {
         for &Member { id, store, .. } in &configuration.members {
-            self.members.entry(id).or_insert(MemberHistory { store, has_acknowledged: false, vote: None });
+            self.members.entry(id).or_insert(MemberHistory { store, has_acknowledged: false, log: None, vote: None });
         }
         self.configurations.insert(configuration.index, configuration);
     }
@@ -117,7 +121,7 @@ impl Cluster {
     pub(super) fn check_applied_state(&mut self, node: usize, shard: usize) -> Result<(), ScenarioViolation> {
         let Self { nodes, oracle, .. } = self;
         let Some(process) = &mut nodes[node].process else { return Ok(()) };
-        let RunningShard { machine, applied, .. } = &mut process.shards[shard];
+        let RunningShard { machine: Some(machine), applied, .. } = &mut process.shards[shard] else { return Ok(()) };
         for replica in machine.replica_reports() {
             let (group, term, index) = (replica.group, replica.term, replica.applied_index);
             let leader = if replica.is_leader { *oracle.leaders.entry((group, term)).or_insert(node) } else { node };

@@ -27,6 +27,7 @@ impl Cluster {
             Procedure::Scale => Some(self.scale()),
             Procedure::Backups => self.continue_backup(),
             Procedure::Recover => Some(self.continue_loss()),
+            Procedure::Drives => Some(self.operate_drives()),
         };
         if let Some(after_us) = after_us {
             self.schedule_actor(Actor::Operator(procedure), after_us);
@@ -59,6 +60,7 @@ impl Cluster {
                 Some(Procedure::Grow) => self.nodes.iter().all(|node| node.is_powered),
                 Some(Procedure::Scale) => self.zone_outage.is_none(),
                 Some(Procedure::Recover) => matches!(self.loss, LossStep::Serving),
+                Some(Procedure::Drives) => return self.finish_drives(),
             };
             if is_done {
                 return Ok(());

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use engine::event::Request;
+use engine::event::{Op, Request};
 use engine::grants::Ledger;
 use engine::shard::Shard;
 use model::{GroupId, TokenId};
-use replication::control::{Agent, NodeFacts, ShardReplicas};
+use replication::control::{Agent, NodeFacts, ShardDrive, ShardReplicas};
 
 use super::worker::Worker;
 
@@ -31,9 +31,17 @@ pub(super) struct Process {
 
 /// One shard, and the state of its driver.
 pub(super) struct RunningShard {
-    pub(super) machine: Shard,
+    /// `None` if the shard's drive is offline.
+    pub(super) machine: Option<Shard>,
+    pub(super) drive: ShardDrive,
+    /// True if its I/O no longer completes.
+    pub(super) is_stalled: bool,
+    /// True once the workers know that the shard does not run.
+    pub(super) is_closed: bool,
     /// Requests that were sent to the shard and are not yet delivered.
     pub(super) queue: VecDeque<Request>,
+    /// The tokens of the delivered requests that have no reply yet, and whether each is a mutation.
+    pub(super) accepted: BTreeMap<u64, bool>,
     pub(super) is_burst_scheduled: bool,
     pub(super) timer_us: Option<u64>,
     pub(super) paused_until_us: u64,
@@ -58,12 +66,15 @@ pub(super) struct AgentTask {
     pub(super) merged_us: u64,
 }
 
-impl Process {
-    /// Returns a process whose shards have not started yet. It has an agent if it has `facts`.
-    pub(super) fn new(shards: Vec<Shard>, ledger: Option<Ledger>, worker: Worker, facts: Option<NodeFacts>) -> Self {
-        let running = |machine| RunningShard {
+impl RunningShard {
+    pub(super) const fn new(machine: Option<Shard>, drive: ShardDrive) -> Self {
+        Self {
             machine,
+            drive,
+            is_stalled: false,
+            is_closed: false,
             queue: VecDeque::new(),
+            accepted: BTreeMap::new(),
             is_burst_scheduled: false,
             timer_us: None,
             paused_until_us: 0,
@@ -71,12 +82,39 @@ impl Process {
             snapshots_installed: 0,
             renewal_us: 0,
             published_us: 0,
-        };
+        }
+    }
+
+    /// Returns the state machine of a shard that is known to run.
+    pub(super) const fn machine(&mut self) -> &mut Shard {
+        self.machine.as_mut().expect("the shard's drive is online")
+    }
+
+    /// Takes the next request from the queue, and records that it needs a reply.
+    pub(super) fn take_request(&mut self) -> Option<Request> {
+        let request = self.queue.pop_front()?;
+        if let Op::CancelFollow(token) = request.op {
+            self.accepted.remove(&token);
+        } else if !matches!(request.op, Op::EndSession(_)) {
+            self.accepted.insert(request.reply_to.token, request.op.is_mutation());
+        }
+        Some(request)
+    }
+}
+
+impl Process {
+    /// Returns a process whose shards have not started yet. It has an agent if it has `facts`.
+    pub(super) fn new(
+        shards: Vec<RunningShard>,
+        ledger: Option<Ledger>,
+        worker: Worker,
+        facts: Option<NodeFacts>,
+    ) -> Self {
         let task =
             |agent| AgentTask { agent, request: None, is_poll_scheduled: false, stalled_until_us: 0, merged_us: 0 };
         Self {
-            statuses: vec![ShardReplicas::default(); shards.len()],
-            shards: shards.into_iter().map(running).collect(),
+            statuses: shards.iter().map(|it| ShardReplicas { drive: it.drive, ..ShardReplicas::default() }).collect(),
+            shards,
             ledger,
             worker,
             agent: facts.map(Agent::new).map(task),

@@ -26,7 +26,7 @@ pub(super) fn run(cluster: &mut Cluster) -> Result<(), ScenarioViolation> {
     cluster.has_faults = false;
     cluster.start_initial_members()?;
     cluster.crash_sole_voter()?;
-    cluster.converge(|_| {})?;
+    cluster.converge(super::convergence::QUIET_US, |_| {})?;
     cluster.fluctuate_load()?;
     cluster.send_with_retries(&set(Setting::BalancingPaused(true)))?;
     // Under faults, the leadership soon moves for other reasons.

@@ -66,10 +66,19 @@ impl Cluster {
         let row = map.node(store.node).map(|row| (row.lifecycle, row.is_down())).ok_or_else(|| map.removal(store.node));
         let (zone, is_stale) = (zone_of(node), directory.is_stale());
         writeln!(out, "node {node} in zone {zone}: {store:?}, powered {is_powered}, stale {is_stale}, row {row:?}")?;
+        if directory.drives.has_drives() {
+            writeln!(
+                out,
+                "  epoch {}, offline {:?}, {:?}",
+                directory.epoch,
+                self.offline_drives(node),
+                directory.drives
+            )?;
+        }
         let Some(process) = process else { return writeln!(out, "  not running") };
         let own = &process.worker.routing.map;
         writeln!(out, "  {own:?}, which is current: {}", own.digest() == map.digest())?;
-        self.machines(node).enumerate().try_for_each(|(shard, machine)| {
+        self.running_shards(node).try_for_each(|(shard, machine)| {
             writeln!(out, "  shard {shard}: {}", machine.debug_state())?;
             let status = machine.replicas(self.now(node));
             status.replicas.iter().try_for_each(|replica| describe_replica(machine, replica, out))

@@ -46,6 +46,8 @@ pub enum Procedure {
     Backups,
     /// Lose the quorum of a group for good, and recover it. Needs seven nodes
     Recover,
+    /// Fail, unmount, replace and add the drives of nodes
+    Drives,
 }
 
 impl Scenario {
@@ -56,7 +58,7 @@ impl Scenario {
         let nodes_count = match kind {
             ScenarioKind::Faults if self.is_multi_shard => nodes_count.max(3),
             ScenarioKind::Faults => nodes_count,
-            ScenarioKind::Operator(Procedure::Grow | Procedure::Backups) => nodes_count.max(3),
+            ScenarioKind::Operator(Procedure::Grow | Procedure::Backups | Procedure::Drives) => nodes_count.max(3),
             ScenarioKind::Operator(Procedure::Scale) => nodes_count.max(9),
             ScenarioKind::Operator(Procedure::Recover) => nodes_count.max(7),
             ScenarioKind::Lasting | ScenarioKind::StalledGroup => nodes_count.clamp(3, INITIAL_MEMBERS_MAX),
@@ -91,6 +93,7 @@ impl Scenario {
             ScenarioKind::Lasting => u32::from(self.nodes_count),
             ScenarioKind::StalledGroup | ScenarioKind::Races => 3,
             ScenarioKind::Faults | ScenarioKind::Operator(_) if self.is_large() => 10,
+            ScenarioKind::Operator(Procedure::Drives) => 8,
             ScenarioKind::Faults | ScenarioKind::Operator(_) if self.is_multi_shard => 4,
             ScenarioKind::Faults | ScenarioKind::Operator(_) => 2,
         }

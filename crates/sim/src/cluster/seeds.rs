@@ -78,6 +78,9 @@ counts! {
     pauses,
     zone_outages,
     disks_lost,
+    drives_failed,
+    /// Drives that were removed for good, with or without a successor.
+    drives_replaced,
     backups_restored,
     corruptions,
     /// Chunks stored in the tier.
@@ -216,6 +219,9 @@ impl ClusterCounts {
             "faults: {kills} kills, {partitions} partitions, {pauses} pauses, {zone_outages} zone outages, \
              {disks_lost} disks lost, {backups_restored} backups restored, {corruptions} logs corrupted"
         );
+        if self.drives_failed > 0 {
+            println!("{} drives failed, {} replaced", self.drives_failed, self.drives_replaced);
+        }
         if self.configurations > 0 {
             println!("crashes at the steps of a move:");
             MoveStep::ALL.iter().zip(self.step_crashes).for_each(|(step, count)| println!("  {count:>8}  {step:?}"));

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use engine::event::{Effect, Effects, Event, Op, PeerMessage, ReplyTo, Request, RowChange, TierDone, TierJob};
 use engine::shard::{ReplicaReport, Shard};
 use model::{GroupId, NodeId};
+use replication::control::ShardReplicas;
 
 use super::node::{ClusterNode, ShardFiles, shard_id};
 use super::process::{Process, RunningShard};
@@ -22,14 +23,23 @@ pub(super) enum ShardEvent {
 }
 
 impl Cluster {
-    /// Returns a node's shards, or none if it is down.
-    pub(super) fn machines(&self, node: usize) -> impl Iterator<Item = &Shard> {
-        self.nodes[node].process.iter().flat_map(|process| &process.shards).map(|shard| &shard.machine)
+    /// Returns the shards that run on a node, with their indexes.
+    pub(super) fn running_shards(&self, node: usize) -> impl Iterator<Item = (usize, &Shard)> {
+        let shards = self.nodes[node].process.iter().flat_map(|process| &process.shards).enumerate();
+        shards.filter_map(|(shard, running)| Some((shard, running.machine.as_ref()?)))
     }
 
-    /// Returns the current state of a running node's replica.
+    /// Returns the shards that run on a node.
+    pub(super) fn machines(&self, node: usize) -> impl Iterator<Item = &Shard> {
+        self.running_shards(node).map(|(_, machine)| machine)
+    }
+
+    /// Returns the current state of a running node's replica. Of two, it is the later one.
     pub(super) fn replica(&self, node: usize, group: GroupId) -> Option<ReplicaReport> {
-        self.machines(node).flat_map(Shard::replica_reports).find(|replica| replica.group == group)
+        let find = |machine: &Shard| machine.replica_reports().find(|replica| replica.group == group);
+        let later = self.find_status(node, group).map(|(shard, _)| shard);
+        let replicas = self.running_shards(node).filter_map(|(shard, machine)| Some((shard, find(machine)?)));
+        replicas.max_by_key(|(shard, _)| Some(*shard) == later).map(|(_, replica)| replica)
     }
 
     pub(super) fn leads(&self, node: usize, group: GroupId) -> bool {
@@ -61,14 +71,18 @@ impl Cluster {
         event: ShardEvent,
     ) -> Result<(), ScenarioViolation> {
         let running = &mut self.process(node).shards[shard];
+        if running.machine.is_none() {
+            return self.refuse_requests(node, shard);
+        }
         let event = match event {
             ShardEvent::Deliver(event) => Some(*event),
-            ShardEvent::Request => running.queue.pop_front().map(Event::Request),
+            ShardEvent::Request => running.take_request().map(Event::Request),
             ShardEvent::Timer(at_us) => running.timer_us.take_if(|armed_us| *armed_us == at_us).map(|_| Event::Timer),
             ShardEvent::Burst => {
                 running.is_burst_scheduled = false;
                 Some(Event::BurstEnd)
             }
+            ShardEvent::IoComplete(_) if running.is_stalled => None,
             ShardEvent::IoComplete(id) => self.complete_io(node, shard, id),
         };
         event.map_or(Ok(()), |event| self.step(node, shard, event))
@@ -83,10 +97,10 @@ impl Cluster {
             self.observe_vote_request(node, shard, *from, *group, message);
         }
         let running = &mut self.process(node).shards[shard];
-        running.machine.step(now, event, &mut effects);
+        running.machine().step(now, event, &mut effects);
         // Check only at the end of a burst. One follows every event, and the check costs more than most events.
         if is_end {
-            running.machine.check_invariants();
+            running.machine().check_invariants();
         }
         let needs_burst = !is_end && !std::mem::replace(&mut running.is_burst_scheduled, true);
         self.check_stats(node, shard)?;
@@ -100,7 +114,7 @@ impl Cluster {
 
     fn check_stats(&mut self, node: usize, shard: usize) -> Result<(), ScenarioViolation> {
         let running = &mut self.process(node).shards[shard];
-        let stats = running.machine.stats();
+        let stats = running.machine().stats();
         let before = std::mem::replace(&mut running.snapshots_installed, stats.snapshots_installed_total);
         self.counts.snapshots += stats.snapshots_installed_total - before;
         if self.nodes[node].directory.is_stale() {
@@ -128,12 +142,15 @@ impl Cluster {
                     }
                     self.start_io(node, shard, work);
                 }
-                Err(Effect::Reply { to, reply }) => self.on_shard_reply(node, shard, to.token, reply)?,
+                Err(Effect::Reply { to, reply }) => {
+                    self.process(node).shards[shard].accepted.remove(&to.token);
+                    self.on_shard_reply(node, shard, to.token, reply)?;
+                }
                 Err(Effect::PublishToken(change)) => self.publish_token(node, change),
                 Err(Effect::PublishRows(changes)) => self.publish_rows(node, changes)?,
                 Err(Effect::PublishReplicas) => self.publish_replicas(node, shard)?,
                 Err(Effect::PublishLeader { group, leader, term }) => {
-                    self.process(node).worker.routing.leaders.set_leader(group, leader, term);
+                    self.process(node).worker.routing.leaders.set_leader(shard_id(shard), group, leader, term);
                 }
                 Err(Effect::Pause) => self.deliver(node, shard, 10, Event::Resumed),
                 Err(Effect::SetTimer { at_us }) => {
@@ -157,19 +174,19 @@ impl Cluster {
     pub(super) fn publish_replicas(&mut self, node: usize, shard: usize) -> Result<(), ScenarioViolation> {
         let (now, now_us) = (self.now(node), self.now_us);
         let Process { shards, statuses, worker, .. } = self.process(node);
-        let status = shards[shard].machine.replicas(now);
+        let status = ShardReplicas { drive: shards[shard].drive, ..shards[shard].machine().replicas(now) };
         shards[shard].published_us = now_us;
         worker.routing.leaders.publish_replicas(shard_id(shard), status.clone());
         let before = std::mem::replace(&mut statuses[shard], status.clone());
         self.nodes[node].directory.shards[shard].observe_creations(&before, &status);
         self.wake_agent(node);
-        self.check_status(node, &before, &status)
+        self.check_status(node, shard, &before, &status)
     }
 
     /// Publishes the statuses that are about to be a second old.
     pub(super) fn refresh_statuses(&mut self, node: usize) -> Result<(), ScenarioViolation> {
         let now_us = self.now_us;
-        for shard in 0..self.process(node).shards.len() {
+        for shard in self.running_shards(node).map(|(shard, _)| shard).collect::<Vec<_>>() {
             let RunningShard { published_us, paused_until_us, .. } = self.process(node).shards[shard];
             if now_us >= paused_until_us.max(published_us + STATUS_INTERVAL_US) {
                 self.publish_replicas(node, shard)?;
@@ -199,7 +216,7 @@ impl Cluster {
         let running = &mut shards[shard];
         let Some(ledger) = ledger.as_mut().filter(|_| now_us >= running.renewal_us) else { return Ok(()) };
         running.renewal_us = now_us + RENEWAL_US;
-        let grant = ledger.renew(shard_id(shard), running.machine.usage());
+        let grant = ledger.renew(shard_id(shard), running.machine().usage());
         grant.map_or(Ok(()), |grant| self.step(node, shard, Event::Granted(grant)))
     }
 

@@ -65,6 +65,35 @@ priorityClassName: {{ . | quote }}
 {{- end }}
 {{- end }}
 
+{{/* The number of drives of a node. After `helm upgrade --reuse-values` from chart 0.4.0, the value is absent. */}}
+{{- define "millrace.drivesCount" -}}
+{{ dig "drives" "count" 0 .Values.persistence | int }}
+{{- end }}
+
+{{/* The mounts of a node's container. */}}
+{{- define "millrace.nodeMounts" -}}
+- {name: data, mountPath: /var/lib/millrace}
+{{- range until (include "millrace.drivesCount" . | int) }}
+- {name: drive-{{ . }}, mountPath: /mnt/millrace/{{ . }}}
+{{- end }}
+{{ include "millrace.fileMounts" . }}
+{{- end }}
+
+{{/* The claim template of a volume with a `name`, a `size` and a `storageClass`. */}}
+{{- define "millrace.claim" -}}
+- apiVersion: v1
+  kind: PersistentVolumeClaim
+  metadata:
+    name: {{ .name }}
+  spec:
+    accessModes: [ReadWriteOnce]
+    {{- with .storageClass }}
+    storageClassName: {{ . | quote }}
+    {{- end }}
+    resources:
+      requests: {storage: {{ required "persistence.drives.size is not set" .size }}}
+{{- end }}
+
 {{/* The flags of `millrace serve`. */}}
 {{- define "millrace.flags" -}}
 {{- $bind := .Values.bindAddress -}}
@@ -72,7 +101,13 @@ priorityClassName: {{ . | quote }}
 {{- $size := .Values.persistence.size -}}
 {{- $sizeMiB := mul (regexFind "[0-9]+" $size) (ternary 1048576 1024 (hasSuffix "Ti" $size)) -}}
 {{- $flags := dict "auth" "required" "root-token-file" "/etc/millrace/secret/root-token" -}}
-{{- $_ := set $flags "log-bytes-max" (printf "%dMiB" (div (mul $sizeMiB 3) 4)) -}}
+{{- $_ := "" -}}
+{{- if eq (include "millrace.drivesCount" .) "0" -}}
+  {{- $_ = set $flags "log-bytes-max" (printf "%dMiB" (div (mul $sizeMiB 3) 4)) -}}
+{{- else if gt (int .Values.replicas) 1 -}}
+  {{- /* A pod never starts with a volume that is not mounted, so a blank one is a replacement. */ -}}
+  {{- $_ = set $flags "replace-blank-drives" true -}}
+{{- end -}}
 {{- if .Values.tlsSecret -}}
   {{- $_ = set $flags "tls-cert" "/etc/millrace/tls/tls.crt" -}}
   {{- $_ = set $flags "tls-key" "/etc/millrace/tls/tls.key" -}}
@@ -115,6 +150,9 @@ env:
   - name: POD_IP
     valueFrom: {fieldRef: {fieldPath: status.podIP}}
   - {name: MILLRACE_DATA, value: /var/lib/millrace/data}
+  {{- with until (include "millrace.drivesCount" . | int) }}
+  - {name: MILLRACE_DRIVES, value: "/mnt/millrace/{{ join ",/mnt/millrace/" . }}"}
+  {{- end }}
   - {name: MILLRACE_LISTEN, value: "{{ .Values.bindAddress }}:8080"}
   - name: MILLRACE_WORKERS
     valueFrom: {resourceFieldRef: {resource: requests.cpu}}
@@ -155,7 +193,8 @@ envFrom:
 
 {{/* Rejects values that would produce a broken or unsafe release. */}}
 {{- define "millrace.validate" -}}
-{{- range list "data" "listen" "peer-listen" "peer-advertise" "kafka-listen" "kafka-advertise" "join" "root-token" -}}
+{{- $addresses := list "listen" "peer-listen" "peer-advertise" "kafka-listen" "kafka-advertise" "join" -}}
+{{- range concat $addresses (list "data" "drives" "root-token") -}}
   {{- if hasKey $.Values.settings . -}}
     {{- fail (printf "settings.%s is managed by the chart: remove it, and see values.yaml for alternatives" .) -}}
   {{- end -}}

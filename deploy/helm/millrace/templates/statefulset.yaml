@@ -3,6 +3,7 @@
 {{- $scheme := include "millrace.scheme" . | upper -}}
 {{- $selector := include "millrace.selector" . | fromYaml | toJson -}}
 {{- $isCluster := gt (int .Values.replicas) 1 -}}
+{{- $drives := until (include "millrace.drivesCount" . | int) -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -52,6 +53,20 @@ spec:
                 labelSelector: {matchLabels: {{ $selector }}}
           {{- end }}
       {{- end }}
+      {{- if $drives }}
+      # The server labels no new drive itself. This command changes nothing once the drives have their labels.
+      initContainers:
+        - name: label-drives
+          {{- include "millrace.image" . | nindent 10 }}
+          args:
+            - drive
+            - add
+            - --if-new
+            {{- include "millrace.flags" . | trim | nindent 12 }}
+          {{- include "millrace.environment" . | nindent 10 }}
+          resources: {{ toJson .Values.resources }}
+          volumeMounts: {{- include "millrace.nodeMounts" . | nindent 12 }}
+      {{- end }}
       containers:
         - name: millrace
           {{- include "millrace.image" . | nindent 10 }}
@@ -92,19 +107,10 @@ spec:
             preStop: {exec: {command: [sleep, "3"]}}
             {{- end }}
           resources: {{ toJson .Values.resources }}
-          volumeMounts:
-            - {name: data, mountPath: /var/lib/millrace}
-            {{- include "millrace.fileMounts" . | nindent 12 }}
+          volumeMounts: {{- include "millrace.nodeMounts" . | nindent 12 }}
       volumes: {{- include "millrace.fileVolumes" . | nindent 8 }}
   volumeClaimTemplates:
-    - apiVersion: v1
-      kind: PersistentVolumeClaim
-      metadata:
-        name: data
-      spec:
-        accessModes: [ReadWriteOnce]
-        {{- with .Values.persistence.storageClass }}
-        storageClassName: {{ . | quote }}
-        {{- end }}
-        resources:
-          requests: {storage: {{ .Values.persistence.size }}}
+    {{- include "millrace.claim" (merge (dict "name" "data") .Values.persistence) | nindent 4 }}
+    {{- range $drives }}
+    {{- include "millrace.claim" (merge (dict "name" (printf "drive-%d" .)) $.Values.persistence.drives) | nindent 4 }}
+    {{- end }}

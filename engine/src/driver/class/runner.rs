@@ -146,7 +146,7 @@ impl ClassRunner {
             journal,
             completions: Arc::default(),
             tier: (setup.context.shared.tier.clone().expect("a storage class requires a tier"), setup.context.shard),
-            throttle: setup.context.shared.throttle.clone(),
+            throttle: setup.context.drive().throttle.clone(),
             files: SegmentFiles::open(log.clone(), false, &recovered.writable_segments).map_err(describe)?,
             read_buffers: BufferPool::of_any_size(setup.context.shared.idle_read_buffers_max),
             segment_bytes,

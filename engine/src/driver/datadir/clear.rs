@@ -1,40 +1,46 @@
 //! The deletion of a data directory's logs, after its node was removed from a cluster.
 
-use std::fs::{self, File};
-use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use crate::driver::datadir::label::Label;
 use crate::driver::datadir::lock::DirectoryLock;
-use crate::driver::io::segment_files::{MARKER_EXTENSION, SUPERBLOCK};
+use crate::driver::datadir::logs::delete_logs;
+use crate::driver::datadir::manage::add_drives;
+use crate::driver::datadir::superblock::{Contents, sync_dir};
+use crate::driver::datadir::survey::{Condition, survey};
+use crate::driver::io::segment_files::{SUPERBLOCK, remove_if_exists};
 use crate::driver::start_error::StartError;
 
 /// Durably deletes the logs and the superblock in `dir`, so that its next use creates a new node. Other files stay.
+/// Clears the node's intact drives at the paths `drives` too, and labels them for the new node.
 ///
 /// A crash can leave a directory that looks corrupt. The caller must record its intent first, and repeat the call.
 ///
 /// # Errors
 ///
 /// If the directory is in use, or a file cannot be deleted.
-pub fn clear_directory(dir: &Path) -> Result<(), StartError> {
-    let _lock = DirectoryLock::acquire(dir)?;
-    delete_logs(dir).map_err(StartError::io("delete the logs in", dir))
-}
-
-fn delete_logs(dir: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(dir)? {
-        let path = entry?.path();
-        if path.ends_with("log") {
-            fs::remove_dir_all(path)?;
-        } else if path.ends_with(SUPERBLOCK) || path.extension().is_some_and(|extension| extension == MARKER_EXTENSION)
-        {
-            fs::remove_file(path)?;
-        }
+pub fn clear_directory(dir: &Path, drives: &[PathBuf]) -> Result<(), StartError> {
+    let lock = DirectoryLock::acquire(dir)?;
+    let contents = if drives.is_empty() { None } else { Contents::read(dir)? };
+    let sightings = survey(dir, contents.as_ref(), drives);
+    // Any other path may be an empty mount point, so it must not get a label.
+    let intact = sightings.into_iter().filter(|sighting| sighting.condition == Condition::Intact);
+    let cleared: Vec<_> = intact.map(|sighting| sighting.path).collect();
+    // The labels go first, while the superblock still identifies their owner.
+    for path in &cleared {
+        let _lock = DirectoryLock::acquire_read_only(path)?;
+        delete_logs(path).and_then(|()| Label::delete(path)).map_err(StartError::io("delete the logs in", path))?;
     }
-    File::open(dir)?.sync_all()
+    let deleted = delete_logs(dir).and_then(|()| remove_if_exists(&dir.join(SUPERBLOCK))).and_then(|()| sync_dir(dir));
+    deleted.map_err(StartError::io("delete the logs in", dir))?;
+    drop(lock);
+    add_drives(dir, &cleared).map(drop)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::driver::config::NodeConfig;
     use crate::driver::datadir::directory::init_directory;
@@ -47,7 +53,7 @@ mod tests {
         for name in ["log/00/checkpoint", "log-00.begun", "tls.key"] {
             fs::write(dir.path().join(name), "x").unwrap();
         }
-        (0..2).for_each(|_| clear_directory(dir.path()).unwrap());
+        (0..2).for_each(|_| clear_directory(dir.path(), &[]).unwrap());
         let (after, is_unused) = init_directory(&config).unwrap();
         assert!(is_unused && after.replica_id() != before.replica_id() && dir.path().join("tls.key").exists());
     }

@@ -1,7 +1,7 @@
 //! The data directory: its creation, validation, superblock and layout.
 //!
 //! ```text
-//! DIR/millrace.toml                    superblock: format version and fixed parameters; written atomically
+//! DIR/millrace.toml                    superblock: format version, parameters and layout; written atomically
 //! DIR/millrace.lock                    locked, like DIR itself, by the process that uses DIR
 //! DIR/log-<shard>.begun                empty marker: the shard's log has had at least one segment
 //! DIR/log/<shard>/<segment>.seg        a log segment (shard: two decimal digits; segment: sixteen hexadecimal digits)
@@ -9,102 +9,108 @@
 //! DIR/log/<shard>/checkpoint.2         its second copy
 //! DIR/log/<shard>/*.tmp                incomplete files; removed at startup
 //! ```
+//!
+//! A drive has the same `log` tree and markers for its shards, and a label instead of the superblock.
 
-use std::fmt::Write as _;
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use model::ShardId;
 use model::placement::Placement;
 
 use crate::driver::config::{NodeConfig, Superblock};
-use crate::driver::datadir::lock::{DirectoryLock, LOCK, wait_for_writers};
+use crate::driver::datadir::layout::{DriveId, Layout};
+use crate::driver::datadir::lock::{DirectoryLock, LOCK};
+use crate::driver::datadir::logs::{check_presence, create_logs, has_log, prepare_logs};
 use crate::driver::datadir::placement;
+use crate::driver::datadir::superblock::{Contents, RESTORE_HINT, SuperblockError, SuperblockFile, parse, random_id};
+use crate::driver::datadir::survey::{Sighting, survey};
 use crate::driver::io::probe::file_system_warning;
-use crate::driver::io::segment_files::{LogDir, MARKER_EXTENSION, SUPERBLOCK, create_private_dir, create_private_file};
+use crate::driver::io::segment_files::{LogDir, SUPERBLOCK, create_private_dir};
 use crate::driver::start_error::StartError;
-use crate::driver::startup_report::pluralize;
 use crate::format::FORMAT;
 use crate::format::segment::SegmentHeader;
-use crate::shard::segments_min;
 
 /// An open data directory. No other process can open it until this value is dropped.
 #[derive(Debug)]
 pub(crate) struct DataDirectory {
     pub(crate) dir: PathBuf,
-    pub(crate) superblock: Superblock,
+    pub(crate) file: Arc<SuperblockFile>,
     /// Warnings for the operator about ignored settings and durability risks.
     pub(crate) warnings: Vec<String>,
     lock: DirectoryLock,
-    created: CreatedPaths,
+    created: CreatedParts,
 }
 
 /// Records which parts `open` created, so that they can be removed if startup fails.
 #[derive(Debug, Clone, Copy, Default)]
-struct CreatedPaths {
+struct CreatedParts {
     dir: bool,
     superblock: bool,
+    shards: bool,
 }
 
 impl DataDirectory {
-    /// Opens the data directory of `config`, and creates it if it does not exist.
+    /// Opens the data directory of `config`, and creates it if it does not exist. Nothing on a drive is modified.
     pub(crate) fn open(config: &NodeConfig) -> Result<Self, StartError> {
-        let dir = config.dir.clone();
-        let mut created = CreatedPaths { dir: !dir.exists(), superblock: false };
-        create_private_dir(&dir).map_err(StartError::io("create directory", &dir))?;
-        check_version(&dir)?;
-        let lock = DirectoryLock::acquire(&dir)?;
-        let file = dir.join(SUPERBLOCK);
-        let mut warnings: Vec<String> = file_system_warning(&dir).into_iter().collect();
-        let superblock = match fs::read(&file) {
-            Ok(bytes) => {
-                let superblock = parse(&bytes).map_err(|error| error.into_start_error(&dir))?;
-                check_settings(config, &superblock, &mut warnings)?;
-                superblock
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                check_is_new(&dir)?;
-                created.superblock = true;
-                let superblock = new_superblock(config)?;
-                if let Err(error) = create(&superblock, &dir) {
-                    Self { dir, superblock, warnings, lock, created }.remove_created();
-                    return Err(error);
-                }
-                superblock
-            }
-            Err(error) => return Err(StartError::io("read", &file)(error)),
-        };
-        let directory = Self { dir, superblock, warnings, lock, created };
-        for log in directory.log_dirs() {
-            directory.prepare(&log)?;
+        let dir = &config.dir;
+        if !dir.join(SUPERBLOCK).exists() {
+            survey(dir, None, &config.drives).iter().try_for_each(Sighting::require_intact)?;
         }
-        // A process that was killed while creating these directories may have left unsynced entries.
-        for dir in [directory.dir.join("log"), directory.dir.clone()] {
-            sync_dir(&dir).map_err(StartError::io("sync", &dir))?;
+        let mut directory = Self::lock(dir, DirectoryLock::acquire)?;
+        directory.warnings.extend(file_system_warning(dir));
+        let contents = directory.file.contents();
+        if contents.layout.shards.is_empty() {
+            directory.created.shards = true;
+            if let Err(error) = directory.create_shards(config, &contents) {
+                directory.remove_created();
+                return Err(error);
+            }
+        } else {
+            check_settings(config, &contents, &mut directory.warnings)?;
         }
+        prepare_logs(dir, &directory.file.layout().created_shards_on(DriveId::DATA))?;
         Ok(directory)
     }
 
-    /// Opens an existing data directory for inspection, without modifying it.
+    /// Opens an existing data directory without modifying it. It has no shards if no server has used it yet.
     pub(crate) fn open_existing(dir: &Path) -> Result<Self, StartError> {
         let file = dir.join(SUPERBLOCK);
-        let bytes = match fs::read(&file) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+        if let Err(error) = fs::metadata(&file) {
+            if error.kind() == io::ErrorKind::NotFound {
                 check_is_new(dir)?;
-                return Err(StartError::io("read", &file)(error));
             }
-            read => read.map_err(StartError::io("read", &file))?,
-        };
-        check_version(dir)?;
-        let lock = DirectoryLock::acquire_read_only(dir)?;
-        let superblock = parse(&bytes).map_err(|error| error.into_start_error(dir))?;
-        let directory =
-            Self { dir: dir.to_owned(), superblock, warnings: Vec::new(), lock, created: CreatedPaths::default() };
-        for log in directory.log_dirs() {
-            directory.check_presence(&log)?;
+            return Err(StartError::io("read", &file)(error));
         }
+        let directory = Self::lock(dir, DirectoryLock::acquire_read_only)?;
+        check_presence(dir, &directory.file.layout().created_shards_on(DriveId::DATA))?;
         Ok(directory)
+    }
+
+    /// Creates `dir` if necessary, and locks it. If it has no superblock, the first update writes one with a new ID.
+    pub(super) fn lock(
+        dir: &Path,
+        acquire: fn(&Path) -> Result<DirectoryLock, StartError>,
+    ) -> Result<Self, StartError> {
+        let mut created = CreatedParts { dir: !dir.exists(), ..CreatedParts::default() };
+        create_private_dir(dir).map_err(StartError::io("create directory", dir))?;
+        check_version(dir)?;
+        let lock = acquire(dir)?;
+        let contents = if let Some(contents) = Contents::read(dir)? {
+            contents
+        } else {
+            check_is_new(dir)?;
+            created.superblock = true;
+            Contents::without_shards(random_id()?, Vec::new())
+        };
+        let file = Arc::new(SuperblockFile::new(dir, contents));
+        Ok(Self { dir: dir.to_owned(), file, warnings: Vec::new(), lock, created })
+    }
+
+    pub(crate) fn superblock(&self) -> Superblock {
+        self.file.contents().superblock
     }
 
     /// Records a clean shutdown.
@@ -112,15 +118,21 @@ impl DataDirectory {
         self.lock.mark_clean_shutdown()
     }
 
-    /// Removes the files that `open` created, so that a failed first start does not fix any parameters. No shard may be
-    /// running.
+    /// Undoes what `open` created, so that a failed first start does not fix any parameters. No shard may have run.
     pub(crate) fn remove_created(self) {
         // Only empty directories are removed. Anything that remains is harmless.
-        if self.created.superblock {
-            let _ = fs::remove_file(self.dir.join(SUPERBLOCK));
-            let _ = fs::remove_file(self.dir.join(SUPERBLOCK_TMP));
-            for log in self.log_dirs() {
-                let _ = fs::remove_dir(log.path());
+        if self.created.shards {
+            let Contents { superblock, layout } = self.file.contents();
+            let unused = Contents::without_shards(superblock.directory_id, layout.drives);
+            if self.created.superblock {
+                let _ = fs::remove_file(self.dir.join(SUPERBLOCK));
+                let _ = fs::remove_file(self.dir.join(format!("{SUPERBLOCK}.tmp")));
+            } else if self.file.update(|contents| *contents = unused).is_err() {
+                return;
+            }
+            // The layout does not list them if the superblock could not be written.
+            for shard in fs::read_dir(self.dir.join("log")).into_iter().flatten().flatten() {
+                let _ = fs::remove_dir(shard.path());
             }
             let _ = fs::remove_dir(self.dir.join("log"));
         }
@@ -130,102 +142,29 @@ impl DataDirectory {
         }
     }
 
-    fn log_dirs(&self) -> impl Iterator<Item = LogDir> + '_ {
-        (0..self.superblock.placement.shards_count).map(|shard| self.log_dir(ShardId(shard)))
+    /// Chooses the groups and shards at the first start.
+    fn create_shards(&self, config: &NodeConfig, contents: &Contents) -> Result<(), StartError> {
+        survey(&self.dir, Some(contents), &config.drives).iter().try_for_each(Sighting::require_intact)?;
+        self.lay_out(placement::choose(config)?, config.segment_bytes)
     }
 
-    pub(crate) fn log_dir(&self, shard: ShardId) -> LogDir {
-        LogDir::new(&self.dir, shard)
+    /// Replaces the shards of an unused directory. `placement` does not count a shard that holds only group 0.
+    fn lay_out(&self, placement: Placement, segment_bytes: u64) -> Result<(), StartError> {
+        let layout = Layout::new(self.file.layout().drives, placement);
+        placement::check_total(layout.shards.len())?;
+        // Create the log directories first, so that an existing superblock implies that they existed.
+        create_logs(&self.dir, &layout.shards_on(DriveId::DATA))?;
+        let written = self.file.update(|contents| {
+            contents.superblock = Superblock { placement, segment_bytes, ..contents.superblock };
+            contents.layout = layout;
+        });
+        written.map_err(self.file.failed())
     }
+}
 
-    /// Returns the maximum number of segments of all shards together, given their limit in bytes.
-    pub(crate) fn segments_max(&self, log_bytes_max: Option<u64>) -> Result<u64, StartError> {
-        let shards_count = u64::from(self.superblock.placement.shards_count);
-        let log_bytes_max = match log_bytes_max {
-            Some(bytes) => bytes,
-            None => {
-                let (free, used) = self.disk_usage().map_err(StartError::io("check free space in", &self.dir))?;
-                // Never set the limit below the space that the logs already use.
-                ((free + used) / 2).max(used)
-            }
-        };
-        let segment_bytes = self.superblock.segment_bytes;
-        let (segments_max, needed_count) = (log_bytes_max / segment_bytes, segments_min(segment_bytes) * shards_count);
-        if segments_max < needed_count {
-            let needed_mib = (needed_count * segment_bytes) >> 20;
-            return Err(StartError::Settings(format!(
-                "the log size limit of {} MiB is too small for {}: at least {needed_mib} MiB are required. Free \
-                 disk space or raise --log-bytes-max, or create a new data directory with lower --shards or \
-                 --segment-bytes",
-                log_bytes_max >> 20,
-                pluralize(shards_count, "shard"),
-            )));
-        }
-        Ok(segments_max)
-    }
-
-    /// Returns the number of segment files of each shard.
-    pub(crate) fn segments_counts(&self) -> Result<Vec<u64>, StartError> {
-        self.log_dirs().map(|log| log.segments_count().map_err(StartError::io("list", log.path()))).collect()
-    }
-
-    /// Returns a warning if a log exists and the file system has no space for another segment.
-    pub(crate) fn low_space_warning(&self) -> Option<String> {
-        let (free, used) = self.disk_usage().ok()?;
-        (used > 0 && free < self.superblock.segment_bytes).then(|| {
-            format!(
-                "only {} MiB are free on the file system of {}, which is less than one segment. Appends will be \
-                 rejected once the existing segments are full; reads, trims and deletions will still work. Free \
-                 disk space or enlarge the volume",
-                free >> 20,
-                self.dir.display()
-            )
-        })
-    }
-
-    /// Returns the free bytes on the file system and the bytes used by the logs.
-    fn disk_usage(&self) -> io::Result<(u64, u64)> {
-        let space = rustix::fs::statvfs(&self.dir)?;
-        let mut used = 0;
-        for shard in 0..self.superblock.placement.shards_count {
-            for entry in fs::read_dir(self.log_dir(ShardId(shard)).path())? {
-                used += entry?.metadata()?.len();
-            }
-        }
-        Ok((space.f_bavail * space.f_frsize, used))
-    }
-
-    /// Validates a shard's directory, and removes the temporary files left by a crash.
-    fn prepare(&self, log: &LogDir) -> Result<(), StartError> {
-        self.check_presence(log)?;
-        wait_for_writers(&self.dir, log)?;
-        let path = log.path();
-        for entry in fs::read_dir(path).map_err(StartError::io("list", path))? {
-            let file = entry.map_err(StartError::io("list", path))?.path();
-            if file.extension().is_some_and(|extension| extension == "tmp") {
-                fs::remove_file(&file).map_err(StartError::io("remove", &file))?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Checks that a log is present, because a missing log must not be treated as an empty one. Log directories are
-    /// created before the superblock, and a log that has had a segment always has at least one.
-    fn check_presence(&self, log: &LogDir) -> Result<(), StartError> {
-        let name = log.path().strip_prefix(&self.dir).unwrap_or(log.path()).display().to_string();
-        let reject = |reason: String| Err(StartError::Corrupt { dir: self.dir.clone(), reason });
-        if !self.dir.join("log").is_dir() {
-            return reject(format!("the log directory is missing. {RESTORE_HINT}"));
-        }
-        if !log.path().is_dir() {
-            return reject(format!("directory {name} is missing. {RESTORE_HINT}"));
-        }
-        if log.has_marker() && log.segments_count().map_err(StartError::io("list", log.path()))? == 0 {
-            return reject(format!(
-                "directory {name} has no segment files, although this log was in use. {RESTORE_HINT}"
-            ));
-        }
-        Ok(())
+impl Drop for DataDirectory {
+    fn drop(&mut self) {
+        self.file.close();
     }
 }
 
@@ -239,7 +178,7 @@ pub fn init_directory(config: &NodeConfig) -> Result<(Superblock, bool), StartEr
     let directory = DataDirectory::open(config)?;
     let is_unused = !has_log(&directory.dir).map_err(StartError::io("list", &directory.dir))?;
     directory.mark_clean_shutdown().map_err(StartError::io("clear the lock file in", &directory.dir))?;
-    Ok((directory.superblock, is_unused))
+    Ok((directory.superblock(), is_unused))
 }
 
 /// Changes the number of groups of a data directory to match the cluster that it joins. Its log must never have been
@@ -251,15 +190,15 @@ pub fn init_directory(config: &NodeConfig) -> Result<(Superblock, bool), StartEr
 /// See [`StartError`].
 pub fn set_groups_count(config: &NodeConfig, groups_count: u32) -> Result<Superblock, StartError> {
     let directory = DataDirectory::open(config)?;
-    let placement = placement::adopt(config, directory.superblock.placement.shards_count, groups_count)?;
-    let superblock = Superblock { placement, ..directory.superblock };
-    write_superblock(&directory.dir, &superblock)?;
-    for log in directory.log_dirs().skip(placement.shards_count.into()) {
+    let Contents { superblock, layout } = directory.file.contents();
+    directory.lay_out(placement::adopt(config, layout.data_shards_count(), groups_count)?, superblock.segment_bytes)?;
+    let kept_count = directory.file.layout().shards_on(DriveId::DATA).len();
+    for shard in layout.shards_on(DriveId::DATA).into_iter().skip(kept_count) {
         // This removes only empty directories, and one that stays does no harm.
-        let _ = fs::remove_dir(log.path());
+        let _ = fs::remove_dir(LogDir::new(&directory.dir, shard).path());
     }
     directory.mark_clean_shutdown().map_err(StartError::io("clear the lock file in", &directory.dir))?;
-    Ok(superblock)
+    Ok(directory.superblock())
 }
 
 /// Rejects a directory that has no superblock but contains a log or a marker of one.
@@ -269,43 +208,6 @@ fn check_is_new(dir: &Path) -> Result<(), StartError> {
         return Err(StartError::Corrupt { dir: dir.to_owned(), reason });
     }
     Ok(())
-}
-
-/// Returns the superblock of a new data directory.
-fn new_superblock(config: &NodeConfig) -> Result<Superblock, StartError> {
-    let placement = placement::choose(config)?;
-    Ok(Superblock {
-        directory_id: random_id().map_err(StartError::io("read", Path::new(RANDOM)))?,
-        placement,
-        segment_bytes: config.segment_bytes,
-    })
-}
-
-/// Creates the log directories and the superblock of a new data directory.
-fn create(superblock: &Superblock, dir: &Path) -> Result<(), StartError> {
-    // Create the log directories first, so that an existing superblock implies that they existed.
-    for shard in 0..superblock.placement.shards_count {
-        let log = LogDir::new(dir, ShardId(shard));
-        create_private_dir(log.path())
-            .and_then(|()| log.sync())
-            .map_err(StartError::io("create directory", log.path()))?;
-    }
-    sync_dir(&dir.join("log")).map_err(StartError::io("sync", &dir.join("log")))?;
-    write_superblock(dir, superblock)
-}
-
-/// Atomically creates or replaces the superblock file.
-fn write_superblock(dir: &Path, superblock: &Superblock) -> Result<(), StartError> {
-    let (file, tmp) = (dir.join(SUPERBLOCK), dir.join(SUPERBLOCK_TMP));
-    let written = create_private_file(&tmp).and_then(|mut new| {
-        new.write_all(render(superblock, env!("CARGO_PKG_VERSION")).as_bytes())?;
-        new.sync_all()?;
-        fs::rename(&tmp, &file)?;
-        sync_dir(dir)?;
-        // The directory itself may be new.
-        dir.canonicalize()?.parent().map_or(Ok(()), sync_dir)
-    });
-    written.map_err(StartError::io("write", &file))
 }
 
 /// Checks that `dir` does not already contain a log.
@@ -324,31 +226,11 @@ pub fn check_has_no_log(dir: &Path) -> Result<(), StartError> {
     }
 }
 
-/// Returns whether `dir` contains log files or a marker of them. Empty directories do not count, because an interrupted
-/// first start can leave them.
-fn has_log(dir: &Path) -> io::Result<bool> {
-    for entry in fs::read_dir(dir)? {
-        if entry?.path().extension().is_some_and(|extension| extension == MARKER_EXTENSION) {
-            return Ok(true);
-        }
-    }
-    let log = match fs::read_dir(dir.join("log")) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-        log => log?,
-    };
-    for shard in log {
-        let shard = shard?;
-        if !shard.file_type()?.is_dir() || fs::read_dir(shard.path())?.next().is_some() {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
-/// Compares the settings with the superblock. Rejects different numbers of shards and groups, which would route streams
+/// Compares the settings with the superblock. Rejects fewer shards or other groups, which would route streams
 /// wrongly, and adds a warning for each ignored setting.
-fn check_settings(config: &NodeConfig, superblock: &Superblock, warnings: &mut Vec<String>) -> Result<(), StartError> {
-    placement::check_recorded(config, superblock.placement)?;
+fn check_settings(config: &NodeConfig, contents: &Contents, warnings: &mut Vec<String>) -> Result<(), StartError> {
+    let Contents { superblock, layout } = contents;
+    warnings.extend(placement::check_recorded(config, superblock.placement.groups_count, layout)?);
     if config.segment_bytes != superblock.segment_bytes {
         warnings.push(format!(
             "the data directory was created with segments of {} bytes; --segment-bytes is ignored",
@@ -358,70 +240,11 @@ fn check_settings(config: &NodeConfig, superblock: &Superblock, warnings: &mut V
     Ok(())
 }
 
-/// Renders the superblock file as `version` writes it.
-fn render(superblock: &Superblock, version: &str) -> String {
-    let Placement { groups_count, shards_count } = superblock.placement;
-    let mut text = format!(
-        "# Written once, when this data directory was made. Changing it makes the log unreadable.\n\
-         format = {FORMAT}\n\
-         version = \"{version}\"\n\
-         directory_id = \"{:032x}\"\n\
-         shards_count = {shards_count}\n\
-         groups_count = {groups_count}\n\
-         segment_bytes = {}\n",
-        superblock.directory_id, superblock.segment_bytes,
-    );
-    let checksum = crc32c::crc32c(text.as_bytes());
-    writeln!(text, "{CHECKSUM}\"{checksum:08x}\"").expect("writing to a String cannot fail");
-    text
-}
-
-/// The reason why the superblock file cannot be used.
-#[derive(Debug, PartialEq, Eq)]
-enum SuperblockError {
-    /// The file is corrupt.
-    Corrupt,
-    /// The file is intact, but a version before [`VERSION_MIN`] wrote it.
-    OlderVersion,
-    /// The file is intact but has a newer format. Holds the format, and the version that wrote it if that is recorded.
-    NewerFormat(u64, Option<String>),
-}
-
-impl SuperblockError {
-    fn into_start_error(self, dir: &Path) -> StartError {
-        let dir = dir.to_owned();
-        match self {
-            Self::Corrupt => {
-                let reason = format!("{SUPERBLOCK} is corrupt. {RESTORE_HINT}");
-                StartError::Corrupt { dir, reason }
-            }
-            Self::OlderVersion => {
-                let (major, minor) = VERSION_MIN;
-                let reason = format!(
-                    "a version of Millrace before {major}.{minor}.0 created it, which this version does not support. \
-                     Nothing was modified. To keep the data, back it up with version {major}.{minor}.0, and restore \
-                     the backup into a new directory"
-                );
-                StartError::UnsupportedVersion { dir, reason }
-            }
-            Self::NewerFormat(format, version) => {
-                let version =
-                    version.map_or_else(|| "the version that wrote it".to_owned(), |v| format!("version {v}"));
-                let reason = format!(
-                    "it uses format {format}, but this version of Millrace supports only formats up to \
-                     {FORMAT}. Nothing was modified. Run {version} or a newer one"
-                );
-                StartError::UnsupportedVersion { dir, reason }
-            }
-        }
-    }
-}
-
 /// Rejects a directory that is too old or too new. This precedes locking, which writes to the lock file, and leaves all
 /// other errors to the checks that follow.
 fn check_version(dir: &Path) -> Result<(), StartError> {
     let error = match fs::read(dir.join(SUPERBLOCK)).map(|bytes| parse(&bytes)) {
-        Ok(Ok(superblock)) if has_older_segment(dir, &superblock) => SuperblockError::OlderVersion,
+        Ok(Ok(contents)) if has_older_segment(dir, &contents.superblock) => SuperblockError::OlderVersion,
         Ok(Err(error @ (SuperblockError::OlderVersion | SuperblockError::NewerFormat(..)))) => error,
         Ok(Ok(_) | Err(SuperblockError::Corrupt)) | Err(_) => return Ok(()),
     };
@@ -441,78 +264,20 @@ fn has_older_segment(dir: &Path, superblock: &Superblock) -> bool {
     files.filter(|path| path.extension().is_some_and(|extension| extension == "seg")).any(is_older)
 }
 
-/// Returns the major and minor number of a version such as `0.4.0`.
-fn major_and_minor(version: &str) -> Option<(u32, u32)> {
-    let mut numbers = version.split('.').map(|number| number.parse().ok());
-    Some((numbers.next()??, numbers.next()??))
-}
-
-/// Parses the superblock file.
-fn parse(bytes: &[u8]) -> Result<Superblock, SuperblockError> {
-    let text = std::str::from_utf8(bytes).map_err(|_| SuperblockError::Corrupt)?;
-    let value = |key: &str| {
-        let found = text.lines().find_map(|line| line.strip_prefix(key)?.trim_start().strip_prefix('='));
-        found.map(|value| value.trim().trim_matches('"')).ok_or(SuperblockError::Corrupt)
-    };
-    let number = |key: &str| value(key)?.parse::<u64>().map_err(|_| SuperblockError::Corrupt);
-    let format = number("format")?;
-    let version = value("version").ok();
-    if format > FORMAT.into() && has_valid_checksum(text) {
-        return Err(SuperblockError::NewerFormat(format, version.map(str::to_owned)));
-    }
-    let is_older = format < FORMAT.into() || version.and_then(major_and_minor).is_some_and(|it| it < VERSION_MIN);
-    if is_older && text.contains(CHECKSUM) && has_valid_checksum(text) {
-        return Err(SuperblockError::OlderVersion);
-    }
-    let version = version.ok_or(SuperblockError::Corrupt)?;
-    let directory_id = u128::from_str_radix(value("directory_id")?, 16).map_err(|_| SuperblockError::Corrupt)?;
-    let placement = Placement {
-        groups_count: u32::try_from(number("groups_count")?).map_err(|_| SuperblockError::Corrupt)?,
-        shards_count: u16::try_from(number("shards_count")?).map_err(|_| SuperblockError::Corrupt)?,
-    };
-    let superblock = Superblock { directory_id, placement, segment_bytes: number("segment_bytes")? };
-    if render(&superblock, version) == text { Ok(superblock) } else { Err(SuperblockError::Corrupt) }
-}
-
-/// Returns whether the last line is the checksum of the preceding lines. A file without a checksum line passes, because
-/// another version may not write one.
-fn has_valid_checksum(text: &str) -> bool {
-    let Some(at) = text.rfind(CHECKSUM) else { return true };
-    let (covered, line) = text.split_at(at);
-    line == format!("{CHECKSUM}\"{:08x}\"\n", crc32c::crc32c(covered.as_bytes()))
-}
-
-fn random_id() -> io::Result<u128> {
-    let mut id = [0; 16];
-    File::open(RANDOM)?.read_exact(&mut id)?;
-    Ok(u128::from_le_bytes(id))
-}
-
-fn sync_dir(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
-}
-
-/// The major and minor number of the oldest version whose data directories are supported.
-const VERSION_MIN: (u32, u32) = (0, 4);
-/// The advice appended to errors about missing or corrupt files.
-const RESTORE_HINT: &str = "Acknowledged records may be affected, so nothing was modified. Check that all volumes of the data directory \
- are mounted, or restore it from a backup (see docs/guides/restore.md). If the directory never held data, you \
- can remove it";
-/// Name of the superblock file while it is being written.
-const SUPERBLOCK_TMP: &str = "millrace.toml.tmp";
-/// Prefix of the last line of the superblock file.
-const CHECKSUM: &str = "crc32c = ";
-const RANDOM: &str = "/dev/urandom";
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::driver::datadir::lock::{DirectoryUser, directory_user};
+    use crate::driver::datadir::superblock::{CHECKSUM, render};
     use crate::log::SegmentNo;
     use crate::shard::CheckpointCopy;
 
     fn config(dir: &Path) -> NodeConfig {
         NodeConfig { shards: Some(2), ..NodeConfig::new(dir.join("data")) }
+    }
+
+    fn plain(superblock: Superblock) -> Contents {
+        Contents { superblock, layout: Layout::new(Vec::new(), superblock.placement) }
     }
 
     #[test]
@@ -531,11 +296,11 @@ mod tests {
     #[test]
     fn the_superblock_survives_reopening() {
         let dir = tempfile::tempdir().unwrap();
-        let created = DataDirectory::open(&config(dir.path())).unwrap().superblock;
+        let created = DataDirectory::open(&config(dir.path())).unwrap().superblock();
         assert_eq!(created.placement, Placement { groups_count: 16, shards_count: 2 });
         let reopened = DataDirectory::open(&NodeConfig { shards: None, ..config(dir.path()) }).unwrap();
-        assert_eq!((reopened.superblock, reopened.warnings.len()), (created, 0));
-        assert!(reopened.log_dir(ShardId(1)).path().is_dir());
+        assert_eq!((reopened.superblock(), reopened.warnings.len()), (created, 0));
+        assert!(LogDir::new(&reopened.dir, ShardId(1)).path().is_dir());
     }
 
     #[test]
@@ -566,7 +331,7 @@ mod tests {
     fn different_shard_and_group_counts_are_rejected_and_other_differences_cause_warnings() {
         let dir = tempfile::tempdir().unwrap();
         drop(DataDirectory::open(&config(dir.path())).unwrap());
-        let error = DataDirectory::open(&NodeConfig { shards: Some(3), ..config(dir.path()) }).unwrap_err();
+        let error = DataDirectory::open(&NodeConfig { shards: Some(1), ..config(dir.path()) }).unwrap_err();
         assert!(error.to_string().contains("created with 2 shards"), "{error}");
         let error = DataDirectory::open(&NodeConfig { groups: Some(2), ..config(dir.path()) }).unwrap_err();
         assert!(error.to_string().contains("created with 16 groups, but --groups is 2"), "{error}");
@@ -584,8 +349,8 @@ mod tests {
             segment_bytes: 1 << 27,
         };
         for version in ["0.4.0", "0.10.1-dev", "1.0.0"] {
-            let text = render(&superblock, version);
-            assert_eq!(parse(text.as_bytes()), Ok(superblock));
+            let text = render(&plain(superblock), version);
+            assert_eq!(parse(text.as_bytes()), Ok(plain(superblock)));
             for at in 0..text.len() {
                 for bits in [1, 0x80] {
                     let mut corrupt = text.clone().into_bytes();
@@ -595,8 +360,8 @@ mod tests {
                 assert_eq!(parse(&text.as_bytes()[..at]), Err(SuperblockError::Corrupt));
             }
             assert_eq!(
-                parse(replaced(&text, "format = 2", "format = 3").as_bytes()),
-                Err(SuperblockError::NewerFormat(3, Some(version.to_owned())))
+                parse(replaced(&text, "format = 2", "format = 4").as_bytes()),
+                Err(SuperblockError::NewerFormat(4, Some(version.to_owned())))
             );
         }
     }
@@ -611,8 +376,8 @@ mod tests {
     #[test]
     fn the_error_for_a_newer_format_names_the_required_version() {
         let dir = tempfile::tempdir().unwrap();
-        let superblock = DataDirectory::open(&config(dir.path())).unwrap().superblock;
-        let newer = replaced(&render(&superblock, "7.1.0"), "format = 2", "format = 3");
+        let superblock = DataDirectory::open(&config(dir.path())).unwrap().superblock();
+        let newer = replaced(&render(&plain(superblock), "7.1.0"), "format = 2", "format = 4");
         fs::write(dir.path().join("data").join(SUPERBLOCK), newer).unwrap();
         let error = DataDirectory::open(&config(dir.path())).unwrap_err();
         assert!(matches!(error, StartError::UnsupportedVersion { .. }), "{error}");
@@ -636,9 +401,9 @@ mod tests {
             }
             assert_eq!(contents(), before);
         };
-        let current = render(&superblock, "0.4.0");
+        let current = render(&plain(superblock), "0.4.0");
         let format_1 = replaced(&current, "format = 2\nversion = \"0.4.0\"", "format = 1");
-        for older in [format_1, render(&superblock, "0.2.0"), render(&superblock, "0.3.0-dev")] {
+        for older in [format_1, render(&plain(superblock), "0.2.0"), render(&plain(superblock), "0.3.0-dev")] {
             fs::write(config.dir.join(SUPERBLOCK), older).unwrap();
             assert_rejected();
         }
@@ -674,8 +439,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("data");
         let directory = DataDirectory::open(&config(dir.path())).unwrap();
-        fs::write(directory.log_dir(ShardId(1)).segment(SegmentNo(1)), b"").unwrap();
-        directory.log_dir(ShardId(1)).create_marker().unwrap();
+        fs::write(LogDir::new(&directory.dir, ShardId(1)).segment(SegmentNo(1)), b"").unwrap();
+        LogDir::new(&directory.dir, ShardId(1)).create_marker().unwrap();
         drop(directory);
         fs::remove_file(data.join(SUPERBLOCK)).unwrap();
         let check = || {
@@ -706,7 +471,7 @@ mod tests {
         let error = |remove_files: &dyn Fn(&Path)| {
             let dir = tempfile::tempdir().unwrap();
             let directory = DataDirectory::open(&config(dir.path())).unwrap();
-            let log = directory.log_dir(ShardId(1));
+            let log = LogDir::new(&directory.dir, ShardId(1));
             fs::write(log.segment(SegmentNo(1)), b"").unwrap();
             log.create_marker().unwrap();
             drop(directory);
@@ -743,7 +508,7 @@ mod tests {
         use std::os::unix::fs::PermissionsExt;
         let dir = tempfile::tempdir().unwrap();
         let directory = DataDirectory::open(&config(dir.path())).unwrap();
-        directory.log_dir(ShardId(0)).create_marker().unwrap();
+        LogDir::new(&directory.dir, ShardId(0)).create_marker().unwrap();
         let mut left = vec![directory.dir.clone()];
         while let Some(path) = left.pop() {
             let mode = fs::metadata(&path).unwrap().permissions().mode() & 0o777;
@@ -753,13 +518,11 @@ mod tests {
     }
 
     #[test]
-    fn temporary_files_are_removed_and_the_log_size_is_bounded() {
+    fn temporary_files_are_removed() {
         let dir = tempfile::tempdir().unwrap();
         let directory = DataDirectory::open(&config(dir.path())).unwrap();
-        let leftover = directory.log_dir(ShardId(0)).checkpoint_tmp(CheckpointCopy::First);
+        let leftover = LogDir::new(&directory.dir, ShardId(0)).checkpoint_tmp(CheckpointCopy::First);
         fs::write(&leftover, b"half").unwrap();
-        assert_eq!(directory.segments_max(Some(2 << 30)).unwrap(), 16);
-        assert!(directory.segments_max(Some(1 << 20)).is_err());
         drop(directory);
         DataDirectory::open(&config(dir.path())).unwrap();
         assert!(!leftover.exists());

@@ -2,14 +2,16 @@
 
 use model::placement::{GROUPS_COUNT_MAX, Placement};
 
-use crate::driver::config::NodeConfig;
+use crate::driver::config::{NodeConfig, SHARDS_MAX};
+use crate::driver::datadir::layout::Layout;
 use crate::driver::start_error::StartError;
 use crate::driver::startup_report::pluralize;
 use crate::shard::GROUPS_MAX;
 
-/// Returns the placement of a new data directory.
+/// Returns the placement of a new data directory. With drives, it counts only their shards, at least one for each.
 pub(super) fn choose(config: &NodeConfig) -> Result<Placement, StartError> {
-    let by_shards = GROUPS_PER_SHARD * u32::from(config.shards.unwrap_or(config.shards_default));
+    let by_shards =
+        GROUPS_PER_SHARD * u32::from(config.shards.unwrap_or(config.shards_default).max(drives_count(config)));
     with_groups(config, config.shards_default, config.groups.or(config.groups_default).unwrap_or(by_shards))
 }
 
@@ -24,18 +26,44 @@ pub(super) fn adopt(config: &NodeConfig, shards_count: u16, groups_count: u32) -
     with_groups(config, shards_count, groups_count)
 }
 
-/// Rejects settings that differ from the placement of an existing data directory.
-pub(super) fn check_recorded(config: &NodeConfig, recorded: Placement) -> Result<(), StartError> {
-    let shards = ("shard", config.shards.map(u32::from), recorded.shards_count.into());
-    for (noun, requested, count) in [shards, ("group", config.groups, recorded.groups_count)] {
-        if let Some(requested) = requested.filter(|requested| *requested != count) {
-            let reason = format!(
-                "it was created with {}, but --{noun}s is {requested}. The number of {noun}s cannot be changed: set \
-                 --{noun}s to {count} or omit it",
-                pluralize(count.into(), noun)
-            );
-            return Err(StartError::Directory { dir: config.dir.clone(), reason });
+/// Rejects settings that differ from an existing data directory, except more shards, which a cluster node may add.
+/// Returns a warning if the drives have needed more shards than `config` sets.
+pub(super) fn check_recorded(
+    config: &NodeConfig,
+    groups_count: u32,
+    layout: &Layout,
+) -> Result<Option<String>, StartError> {
+    if let Some(requested) = config.groups.filter(|requested| *requested != groups_count) {
+        return Err(mismatch(config, "group", requested, groups_count));
+    }
+    let count = layout.data_shards_count();
+    match config.shards.filter(|requested| *requested < count) {
+        Some(requested) if layout.drives.is_empty() => Err(mismatch(config, "shard", requested.into(), count.into())),
+        Some(requested) if usize::from(count) > layout.drives.len() => {
+            Ok(Some(format!("the node has {count} shards and cannot have fewer; --shards {requested} is ignored")))
         }
+        Some(_) | None => Ok(None),
+    }
+}
+
+/// Returns the error for a setting that requests `requested` shards or groups instead of `count`.
+pub(super) fn mismatch(config: &NodeConfig, noun: &str, requested: u32, count: u32) -> StartError {
+    let exception = if noun == "shard" { ", except that a cluster node may add some" } else { "" };
+    let reason = format!(
+        "it was created with {}, but --{noun}s is {requested}. The number of {noun}s cannot be changed{exception}: set \
+         --{noun}s to {count} or omit it",
+        pluralize(count.into(), noun)
+    );
+    StartError::Directory { dir: config.dir.clone(), reason }
+}
+
+/// Rejects a layout with too many shards.
+pub(super) fn check_total(shards_count: usize) -> Result<(), StartError> {
+    if shards_count > SHARDS_MAX.into() {
+        return Err(StartError::Settings(format!(
+            "the node would have {shards_count} shards, but at most {SHARDS_MAX} are possible. Lower --shards, or use \
+             fewer drives"
+        )));
     }
     Ok(())
 }
@@ -47,11 +75,13 @@ pub(super) fn check_recorded(config: &NodeConfig, recorded: Placement) -> Result
 fn with_groups(config: &NodeConfig, shards_default: u16, groups_count: u32) -> Result<Placement, StartError> {
     let is_initial_member = config.membership.is_initial_member();
     let shards_max = u16::try_from(groups_count).ok().filter(|_| is_initial_member).unwrap_or(u16::MAX);
-    let shards_count = config.shards.unwrap_or(shards_default.min(shards_max));
+    let shards_count = config.shards.unwrap_or(shards_default.min(shards_max)).max(drives_count(config));
     let (groups, shards) = (pluralize(groups_count.into(), "group"), pluralize(shards_count.into(), "shard"));
     let shards_min = groups_count.div_ceil(GROUPS_MAX.into());
     let problem = if !(1..=GROUPS_COUNT_MAX).contains(&groups_count) {
         format!("the number of groups is {groups_count}, but must be from 1 to {GROUPS_COUNT_MAX}")
+    } else if is_initial_member && groups_count < drives_count(config).into() {
+        format!("{groups} cannot fill {} drives. Raise --groups, or use fewer drives", config.drives.len())
     } else if is_initial_member && groups_count < shards_count.into() {
         format!(
             "{groups} cannot fill {shards}, because every shard needs one. Create the data directory with --shards \
@@ -66,6 +96,10 @@ fn with_groups(config: &NodeConfig, shards_default: u16, groups_count: u32) -> R
         return Ok(Placement { groups_count, shards_count });
     };
     Err(StartError::Settings(problem))
+}
+
+fn drives_count(config: &NodeConfig) -> u16 {
+    config.drives.len().try_into().unwrap_or(u16::MAX)
 }
 
 /// The default for a single server. With a tier, each active group costs about three bucket requests a minute.

@@ -5,10 +5,12 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use bytes::Bytes;
-use model::{Routes, ShardId};
+use model::ShardId;
 
 use crate::driver::config::NodeConfig;
+use crate::driver::datadir::attach::Attachment;
 use crate::driver::datadir::directory::{DataDirectory, check_has_no_log};
+use crate::driver::datadir::manage::add_drives;
 use crate::driver::io::segment_files::{LogDir, create_private_dir, create_private_file};
 use crate::driver::journal::FileChange;
 use crate::driver::start_error::StartError;
@@ -25,11 +27,11 @@ pub fn restore_directory(
     groups: Vec<TieredGroup>,
     skipped: u32,
 ) -> Result<Vec<RestoredStream>, StartError> {
-    let directory = open_for_restore(config, groups.len() - 1)?;
+    let (directory, attachment) = open_for_restore(config, groups.len() - 1)?;
     let reject = |reason: String| StartError::Directory { dir: directory.dir.clone(), reason };
-    let superblock = directory.superblock;
+    let superblock = directory.superblock();
     let noted = noted_basins(&groups).map_err(reject)?;
-    let routes = Routes::for_single_node(superblock.placement);
+    let routes = directory.file.layout().routes(superblock.placement);
     let mut by_shard: Vec<Vec<TieredGroup>> = routes.shards().iter().map(|_| Vec::new()).collect();
     for group in groups {
         let shard = routes
@@ -41,7 +43,7 @@ pub fn restore_directory(
     for (shard, groups) in (0..).map(ShardId).zip(by_shard) {
         let config = config.shard_config(shard, routes.clone(), &superblock, u64::MAX);
         let (files, restored) = restore(&config, groups, &noted, skipped).map_err(reject)?;
-        let log = directory.log_dir(shard);
+        let log = attachment.log_dir(shard);
         write_log(&log, &files, superblock.segment_bytes)
             .map_err(StartError::io("write the restored log to", log.path()))?;
         streams.extend(restored);
@@ -52,21 +54,29 @@ pub fn restore_directory(
     Ok(streams)
 }
 
-/// Opens or creates a data directory that has no log, for this number of data groups.
-pub(super) fn open_for_restore(config: &NodeConfig, groups_count: usize) -> Result<DataDirectory, StartError> {
+/// Opens or creates a data directory that has no log, for this number of data groups. Labels its blank drives.
+pub(super) fn open_for_restore(
+    config: &NodeConfig,
+    groups_count: usize,
+) -> Result<(DataDirectory, Attachment), StartError> {
     config.check()?;
+    if !config.drives.is_empty() {
+        add_drives(&config.dir, &config.drives)?;
+    }
     let directory = DataDirectory::open(config)?;
     check_has_no_log(&directory.dir)?;
     // A failed start may have left a directory that was sized for a different number of cores.
-    let local_groups = directory.superblock.placement.groups_count as usize;
+    let local_groups = directory.superblock().placement.groups_count as usize;
     if local_groups != groups_count {
         let reason = format!(
             "it was created with {local_groups} groups, but the data to restore has {groups_count}. Restore into a \
              path that does not exist yet"
         );
-        return Err(StartError::Directory { dir: directory.dir, reason });
+        return Err(StartError::Directory { dir: directory.dir.clone(), reason });
     }
-    Ok(directory)
+    // The log limit is a setting of the server, which checks it when it starts.
+    let attachment = Attachment::new(&directory, &NodeConfig { log_bytes_max: Some(u64::MAX), ..config.clone() })?;
+    Ok((directory, attachment))
 }
 
 /// The reason why the log of a storage class cannot be restored.

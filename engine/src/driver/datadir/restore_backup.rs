@@ -3,7 +3,7 @@
 use std::io;
 
 use bytes::Bytes;
-use model::{Routes, ShardId};
+use model::ShardId;
 use replication::control::Part;
 use replication::membership::Store;
 
@@ -39,12 +39,12 @@ pub fn restore_directory_from_backup(
     skipped: u32,
     read: &mut dyn FnMut(&str) -> io::Result<Bytes>,
 ) -> Result<(), RestoreBackupError> {
-    let directory = open_for_restore(config, groups.len() - 1)?;
-    let superblock = directory.superblock;
-    let routes = Routes::for_single_node(superblock.placement);
+    let (directory, attachment) = open_for_restore(config, groups.len() - 1)?;
+    let superblock = directory.superblock();
+    let routes = directory.file.layout().routes(superblock.placement);
     let shards = (0..superblock.placement.shards_count).map(ShardId);
     // With its marker, a shard that an interrupted restore did not reach prevents startup instead of being empty.
-    shards.clone().try_for_each(|shard| directory.log_dir(shard).create_marker()).map_err(RestoreError::Write)?;
+    shards.clone().try_for_each(|shard| attachment.log_dir(shard).create_marker()).map_err(RestoreError::Write)?;
     for shard in shards {
         let is_here =
             |id| routes.initial_shard(id) == Some(shard) && part.contains(id, superblock.placement.groups_count);
@@ -54,7 +54,7 @@ pub fn restore_directory_from_backup(
             // The node of the first part is the only initial member.
             config.membership = NodeMembership::new(Store { node: superblock.replica_id(), epoch: 0 }, Vec::new());
         }
-        let mut files = Files { read, log: directory.log_dir(shard), segment_bytes: superblock.segment_bytes };
+        let mut files = Files { read, log: attachment.log_dir(shard), segment_bytes: superblock.segment_bytes };
         let rest = restore_backup(&config, &groups, skipped, &mut files)?;
         write_log(&files.log, &rest, superblock.segment_bytes).map_err(RestoreError::Write)?;
     }

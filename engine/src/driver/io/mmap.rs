@@ -198,7 +198,7 @@ fn read_all(file: &File, range: Range<u64>, memory: &mut [u8]) -> Result<(), (u6
         let len = usize::try_from(range.end - at).map_or(memory.len(), |left| left.min(memory.len()));
         let read = file.read_at(&mut memory[..len], at);
         #[cfg(feature = "faults")]
-        let read = faults::inject_blocking(FaultPoint::Image, read);
+        let read = faults::inject_blocking(FaultPoint::Image, Path::new(""), read);
         match read {
             Ok(0) => return Err((at, io::ErrorKind::UnexpectedEof.into())),
             Ok(bytes) => at += bytes as u64,

@@ -65,7 +65,7 @@ impl ExtentWrite {
             let written = pwritev2(&self.file.file, &[IoSlice::new(&self.bytes)], self.offset, flags);
             let written = written.map_err(io::Error::from);
             #[cfg(feature = "faults")]
-            let written = faults::inject_blocking(FaultPoint::Write, written);
+            let written = faults::inject_blocking(FaultPoint::Write, &self.file.path, written);
             match written {
                 Ok(written) if written == self.bytes.len() => return Ok(()),
                 Ok(written) => return Err(short_transfer_error(written, self.bytes.len())),
@@ -79,7 +79,7 @@ impl ExtentWrite {
     fn sync(&self) -> io::Result<()> {
         let synced = self.file.file.sync_data();
         #[cfg(feature = "faults")]
-        let synced = faults::inject_blocking(FaultPoint::Sync, synced.map(|()| 0)).map(drop);
+        let synced = faults::inject_blocking(FaultPoint::Sync, &self.file.path, synced.map(|()| 0)).map(drop);
         synced
     }
 
@@ -162,7 +162,7 @@ impl LogRead {
             let (offset, buffer) = self.next_part();
             let bytes_read = file.file.read_exact_at(buffer, offset).map(|()| buffer.len());
             #[cfg(feature = "faults")]
-            let bytes_read = faults::inject_blocking(FaultPoint::Read, bytes_read);
+            let bytes_read = faults::inject_blocking(FaultPoint::Read, &file.path, bytes_read);
             match self.on_part_done(bytes_read) {
                 ControlFlow::Continue(rest) => self = rest,
                 ControlFlow::Break(completion) => return completion,

@@ -61,6 +61,12 @@ impl LogDir {
         self.marker.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
     }
 
+    /// Durably removes the marker of a log that has moved to another drive.
+    pub(crate) fn remove_marker(&self) -> io::Result<()> {
+        remove_if_exists(&self.marker)?;
+        File::open(self.data_dir())?.sync_all()
+    }
+
     /// Returns the number of segment files.
     pub(crate) fn segments_count(&self) -> io::Result<u64> {
         let mut count = 0;
@@ -262,12 +268,14 @@ pub(crate) struct SegmentFiles {
     /// Files cached for reads, each with the value of `uses` at its last use.
     open: BTreeMap<ReadSource, (u64, Arc<SegmentFile>)>,
     uses: u64,
+    /// Evicted files that the owner closes. `None` if the last user of a file closes it.
+    evicted: Option<Vec<Arc<SegmentFile>>>,
 }
 
 impl SegmentFiles {
     /// Opens the segments in `to_write`, which the log writer uses first.
     pub(crate) fn open(dir: LogDir, direct: bool, to_write: &[SegmentNo]) -> io::Result<Self> {
-        let mut files = Self { dir, direct, to_write: BTreeMap::new(), open: BTreeMap::new(), uses: 0 };
+        let mut files = Self { dir, direct, to_write: BTreeMap::new(), open: BTreeMap::new(), uses: 0, evicted: None };
         for segment in to_write {
             let path = files.dir.segment(*segment);
             let file = open_log_file(&path, direct, OpenMode::ReadWrite)?;
@@ -295,7 +303,7 @@ impl SegmentFiles {
     pub(crate) fn for_write(&mut self, segment: SegmentNo) -> Arc<SegmentFile> {
         while let Some(first) = self.to_write.first_entry().filter(|first| *first.key() < segment) {
             let (written, file) = first.remove_entry();
-            self.cache_file(ReadSource::Segment(written), file);
+            self.insert(ReadSource::Segment(written), file);
         }
         Arc::clone(self.to_write.get(&segment).expect("a segment is opened during preparation, before it is written"))
     }
@@ -303,54 +311,77 @@ impl SegmentFiles {
     /// Returns a segment or table file for reading. If the system is out of file descriptors, evicts cached files and
     /// retries.
     pub(crate) fn for_read(&mut self, from: ReadSource) -> io::Result<Arc<SegmentFile>> {
+        if let Some(file) = self.get(from) {
+            return Ok(file);
+        }
+        let mut opened = open_to_read(&self.dir, self.direct, from);
+        while opened.as_ref().is_err_and(is_resource_exhausted) && self.evict_lru() {
+            opened = open_to_read(&self.dir, self.direct, from);
+        }
+        Ok(self.insert(from, Arc::new(opened?)))
+    }
+
+    /// Returns a file for reading if it is open.
+    pub(crate) fn get(&mut self, from: ReadSource) -> Option<Arc<SegmentFile>> {
         if let ReadSource::Segment(segment) = from
             && let Some(file) = self.to_write.get(&segment)
         {
-            return Ok(Arc::clone(file));
+            return Some(Arc::clone(file));
         }
         self.uses += 1;
-        if let Some((used, file)) = self.open.get_mut(&from) {
-            *used = self.uses;
-            return Ok(Arc::clone(file));
-        }
-        let path = match from {
-            ReadSource::Segment(segment) => self.dir.segment(segment),
-            ReadSource::Table(table) => self.dir.table(table),
-        };
-        let mut opened = self.open_to_read(&path);
-        while opened.as_ref().is_err_and(is_resource_exhausted) && self.evict_lru() {
-            opened = self.open_to_read(&path);
-        }
-        let with_path = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
-        let file = opened.map_err(|error| if is_resource_exhausted(&error) { error } else { with_path(error) })?;
-        let file = Arc::new(SegmentFile { file, path });
-        self.cache_file(from, Arc::clone(&file));
-        Ok(file)
+        let (used, file) = self.open.get_mut(&from)?;
+        *used = self.uses;
+        Some(Arc::clone(file))
     }
 
-    fn open_to_read(&self, path: &Path) -> io::Result<File> {
-        #[cfg(feature = "faults")]
-        faults::check(FaultPoint::Open)?;
-        open_log_file(path, self.direct, OpenMode::Read)
-    }
-
-    fn cache_file(&mut self, from: ReadSource, file: Arc<SegmentFile>) {
+    /// Caches a file for reads, and returns it.
+    pub(crate) fn insert(&mut self, from: ReadSource, file: Arc<SegmentFile>) -> Arc<SegmentFile> {
         if self.open.len() == FILES_OPEN_MAX {
             self.evict_lru();
         }
         self.uses += 1;
-        self.open.insert(from, (self.uses, file));
+        self.open.insert(from, (self.uses, Arc::clone(&file)));
+        file
     }
 
     /// Evicts the least recently used file. Returns false if the cache is empty.
     pub(crate) fn evict_lru(&mut self) -> bool {
-        let idle = self.open.iter().min_by_key(|(_, (used, _))| *used).map(|(from, _)| *from);
-        idle.is_some_and(|from| self.open.remove(&from).is_some())
+        let Some((&idle, _)) = self.open.iter().min_by_key(|(_, (used, _))| *used) else { return false };
+        self.evict(idle);
+        true
     }
 
     /// Evicts a file that is about to be removed, or renamed for recycling.
     pub(crate) fn evict(&mut self, file: ReadSource) {
-        self.open.remove(&file);
+        if let (Some((_, file)), Some(evicted)) = (self.open.remove(&file), &mut self.evicted) {
+            evicted.push(file);
+        }
+    }
+
+    /// Keeps evicted files open until [`SegmentFiles::take_unused_evicted`] returns them.
+    pub(crate) fn keep_evicted(&mut self) {
+        self.evicted = Some(Vec::new());
+    }
+
+    /// Returns the evicted files that no I/O uses any more.
+    pub(crate) fn take_unused_evicted(&mut self) -> impl Iterator<Item = Arc<SegmentFile>> {
+        self.evicted.iter_mut().flat_map(|files| files.extract_if(.., |file| Arc::strong_count(file) == 1))
+    }
+}
+
+/// Opens a segment or a table of `log` for reading.
+pub(crate) fn open_to_read(log: &LogDir, direct: bool, from: ReadSource) -> io::Result<SegmentFile> {
+    let path = match from {
+        ReadSource::Segment(segment) => log.segment(segment),
+        ReadSource::Table(table) => log.table(table),
+    };
+    let opened = open_log_file(&path, direct, OpenMode::Read);
+    #[cfg(feature = "faults")]
+    let opened = faults::check(FaultPoint::Open, &path).and(opened);
+    match opened {
+        Ok(file) => Ok(SegmentFile { file, path }),
+        Err(error) if is_resource_exhausted(&error) => Err(error),
+        Err(error) => Err(io::Error::new(error.kind(), format!("{}: {error}", path.display()))),
     }
 }
 
@@ -376,6 +407,20 @@ mod tests {
         for other in ["checkpoint", "checkpoint.2", "0000000000000abc.seg.tmp", "abc.seg"] {
             assert_eq!(LogDir::segment_no(other), None, "{other}");
         }
+    }
+
+    #[test]
+    fn a_kept_file_is_released_only_after_its_last_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let (log, segment) = (LogDir::at(dir.path().to_owned()), ReadSource::Segment(SegmentNo(1)));
+        fs::write(log.segment(SegmentNo(1)), b"").unwrap();
+        let mut files = SegmentFiles::open(log, false, &[]).unwrap();
+        files.keep_evicted();
+        let in_use = files.for_read(segment).unwrap();
+        files.evict(segment);
+        assert_eq!(files.take_unused_evicted().count(), 0);
+        drop(in_use);
+        assert_eq!(files.take_unused_evicted().count(), 1);
     }
 
     #[test]

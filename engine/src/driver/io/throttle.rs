@@ -1,6 +1,6 @@
 //! Throttling of catch-up reads and tier uploads while append latency suffers.
 //!
-//! The rule: a small append that takes much longer than the shard's recent best throttles the whole node for
+//! The rule: a small append that takes much longer than the shard's recent best throttles its drive for
 //! [`THROTTLE_US`]. A steady stream of slow appends therefore keeps the throttle on, while five slow appends per second
 //! cost background work at most a tenth of its time. The baseline is a windowed minimum, as in LEDBAT (RFC 6817), so a
 //! slow disk or a distant quorum does not count as interference.
@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::driver::clock::Clock;
 use crate::event::AppendTimes;
 
-/// The throttle of one node. All shards share it, because they share the disk and the processors.
+/// The throttle of one drive, which all of its shards share.
 #[derive(Debug, Clone)]
 pub struct Throttle {
     clock: Clock,
@@ -97,7 +97,7 @@ impl LatencyMonitor {
 pub(crate) const THROTTLED_PART_BYTES: usize = 256 << 10;
 /// Size of one background transfer otherwise. A network file system sends the pieces of it in parallel.
 const PART_BYTES: usize = 4 << 20;
-/// The time for which one slow append throttles the node.
+/// The time for which one slow append throttles the drive.
 const THROTTLE_US: u64 = 20_000;
 /// An append is slow if it takes longer than twice the baseline plus this.
 const TOLERANCE_US: u64 = 2_000;

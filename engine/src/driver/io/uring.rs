@@ -11,16 +11,20 @@ use std::collections::VecDeque;
 use std::io;
 use std::ops::ControlFlow;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::sync::Arc;
 
+use crossbeam_channel::{Sender, bounded};
 use io_uring::squeue::{Entry, Flags};
 use io_uring::types::{Fd, FsyncFlags};
-use io_uring::{IoUring, opcode};
+use io_uring::{EnterFlags, IoUring, opcode};
 
+use crate::driver::abort::{ExitOnPanic, exit_on_device_failure};
 use crate::driver::doorbell::Doorbell;
 #[cfg(feature = "faults")]
 use crate::driver::faults::{self, DelayedCompletions, FaultPoint};
 use crate::driver::io::probe::DurabilityOp;
 use crate::driver::io::request::{Completion, Device, ExtentWrite, LogRead, short_transfer_error};
+use crate::driver::io::stall::{IoWatch, WatchedOperation};
 use crate::event::Event;
 use crate::log::writer::IN_FLIGHT_MAX;
 
@@ -28,9 +32,17 @@ use crate::log::writer::IN_FLIGHT_MAX;
 ///
 /// Invariant: a slot owns the buffer and file of every request that the kernel may still access.
 pub(crate) struct LogRing {
-    ring: IoUring,
+    /// Only this value accesses the ring's queues. The submitter thread only makes system calls.
+    ring: Arc<IoUring>,
+    /// The number of queued requests that [`Device::submit`] has not handled yet.
+    queued_count: u32,
+    /// Receives the number of requests to submit. `None` if the calling thread submits them.
+    submitter: Option<Sender<u32>>,
+    watch: IoWatch,
     durability: DurabilityOp,
     slots: Vec<Option<RingOperation>>,
+    /// The guard of each occupied slot.
+    watched: Vec<Option<WatchedOperation>>,
     free: Vec<usize>,
     /// Reads that exceed [`READS_MAX`], or the lower limit for throttled reads. See [`Device::read`].
     waiting: VecDeque<LogRead>,
@@ -64,9 +76,13 @@ impl LogRing {
         let ring = IoUring::new(ENTRIES)?;
         ring.submitter().register_eventfd(doorbell.as_raw_fd())?;
         Ok(Self {
-            ring,
+            ring: Arc::new(ring),
+            queued_count: 0,
+            submitter: None,
+            watch: IoWatch::default(),
             durability,
             slots: (0..SLOTS_COUNT).map(|_| None).collect(),
+            watched: (0..SLOTS_COUNT).map(|_| None).collect(),
             free: (0..SLOTS_COUNT).rev().collect(),
             waiting: VecDeque::new(),
             reads_count: 0,
@@ -74,6 +90,24 @@ impl LogRing {
             #[cfg(feature = "faults")]
             delayed: DelayedCompletions::new(doorbell.try_clone_to_owned()?),
         })
+    }
+
+    /// Reports all later operations to `watch`.
+    pub(crate) fn set_watch(&mut self, watch: IoWatch) {
+        self.watch = watch;
+    }
+
+    /// Starts a thread that submits all later requests, so that no method but `drop` can wait for the device. The
+    /// thread outlives the requests, which the kernel would otherwise cancel.
+    pub(crate) fn start_submitter(&mut self) -> io::Result<()> {
+        let (sender, counts) = bounded(ENTRIES as usize);
+        let ring = Arc::clone(&self.ring);
+        std::thread::Builder::new().name("log-ring".to_owned()).spawn(move || {
+            let _guard = ExitOnPanic;
+            counts.iter().for_each(|count| submit_requests(&ring, count));
+        })?;
+        self.submitter = Some(sender);
+        Ok(())
     }
 
     /// Checks that io_uring is available.
@@ -90,7 +124,7 @@ impl LogRing {
     }
 
     fn start_read(&mut self, mut read: LogRead) {
-        let slot = self.free.pop().expect("the read limit leaves slots for all writes");
+        let slot = self.allocate_slot();
         let file = Fd(read.file.file.as_raw_fd());
         let (offset, memory) = read.next_part();
         let len = u32::try_from(memory.len()).expect("a read's length fits in 32 bits");
@@ -103,13 +137,27 @@ impl LogRing {
         self.push(&entry);
     }
 
+    fn allocate_slot(&mut self) -> usize {
+        let slot = self.free.pop().expect("the read limit leaves slots for all writes");
+        self.watched[slot] = Some(self.watch.begin());
+        slot
+    }
+
+    fn free_slot(&mut self, slot: usize) -> Option<RingOperation> {
+        self.free.push(slot);
+        self.watched[slot] = None;
+        self.slots[slot].take()
+    }
+
     /// Queues a request whose buffer and file are owned by a slot.
     fn push(&mut self, entry: &Entry) {
         // SAFETY: `self.slots` already owns the file and buffer that `entry` refers to. A slot is emptied only after
         // the kernel has completed all of its requests, and `drop` either waits for them or leaks the slots. Moving the
-        // owner into the slot does not move the bytes, which are on the heap.
-        let pushed = unsafe { self.ring.submission().push(entry) };
+        // owner into the slot does not move the bytes, which are on the heap. `&mut self` excludes any other
+        // handle to the submission queue.
+        let pushed = unsafe { self.ring.submission_shared().push(entry) };
         assert!(pushed.is_ok(), "the submission queue holds two requests per slot");
+        self.queued_count += 1;
     }
 
     /// Applies a completion queue entry to its slot. Returns the operation's result if this was its last entry.
@@ -117,7 +165,9 @@ impl LogRing {
         let (slot, part) = untag(entry.user_data());
         let result = outcome(entry.result());
         #[cfg(feature = "faults")]
-        let result = faults::inject_result(point(&self.slots, entry), result);
+        let (point, path) = fault_site(&self.slots, entry);
+        #[cfg(feature = "faults")]
+        let result = faults::inject_result(point, path, result);
         match self.slots[slot].as_mut().expect("a completion belongs to an in-flight operation") {
             RingOperation::Write { write, parts_left, failure } => {
                 let error = match (part, result) {
@@ -138,18 +188,16 @@ impl LogRing {
             }
             RingOperation::Read(_) => return self.on_read_cqe(slot, result),
         }
-        self.free.push(slot);
         self.writes_count -= 1;
-        let Some(RingOperation::Write { write, failure, .. }) = self.slots[slot].take() else {
+        let Some(RingOperation::Write { write, failure, .. }) = self.free_slot(slot) else {
             unreachable!("the slot holds a write")
         };
         Some(failure.map_or(Completion::Event(Event::ExtentDurable { lsn: write.lsn }), Completion::Fatal))
     }
 
     fn on_read_cqe(&mut self, slot: usize, result: io::Result<usize>) -> Option<Completion> {
-        self.free.push(slot);
         self.reads_count -= 1;
-        let Some(RingOperation::Read(read)) = self.slots[slot].take() else { unreachable!("the slot holds a read") };
+        let Some(RingOperation::Read(read)) = self.free_slot(slot) else { unreachable!("the slot holds a read") };
         match read.on_part_done(result) {
             ControlFlow::Continue(rest) => {
                 self.start_read(rest);
@@ -162,27 +210,40 @@ impl LogRing {
     /// Returns the next completion queue entry.
     fn next_cqe(&mut self) -> Option<io_uring::cqueue::Entry> {
         #[cfg(feature = "faults")]
-        return self.delayed.next(&mut self.ring, |entry| point(&self.slots, entry));
+        loop {
+            let Some(entry) = self.completion_queue().next() else { break };
+            let (point, path) = fault_site(&self.slots, &entry);
+            self.delayed.push(point, path, entry);
+        }
+        #[cfg(feature = "faults")]
+        return self.delayed.pop_due();
         #[cfg(not(feature = "faults"))]
-        self.ring.completion().next()
+        self.completion_queue().next()
     }
 
-    fn submit_all(&mut self) -> io::Result<()> {
-        while !self.ring.submission().is_empty() {
-            match self.ring.submit() {
-                Ok(_) => {}
-                Err(error) if is_transient(&error) => std::thread::yield_now(),
-                Err(error) => return Err(error),
-            }
+    fn completion_queue(&mut self) -> io_uring::CompletionQueue<'_> {
+        // SAFETY: the handle borrows `self` mutably, which excludes any other handle to the completion queue.
+        unsafe { self.ring.completion_shared() }
+    }
+}
+
+/// Submits exactly `count` queued requests. Submitting more could separate a write from its linked sync.
+fn submit_requests(ring: &IoUring, mut count: u32) {
+    while count > 0 {
+        // SAFETY: the call has no pointer argument, and `LogRing::push` has queued at least `count` valid requests.
+        match unsafe { ring.submitter().enter::<()>(count, 0, 0, None) } {
+            Ok(submitted) => count -= u32::try_from(submitted).expect("at most `count` requests are submitted"),
+            Err(error) if is_transient(&error) => std::thread::yield_now(),
+            // The queued requests may or may not run, which is as serious as a failed write.
+            Err(error) => exit_on_device_failure(&format!("cannot submit requests to io_uring: {error}")),
         }
-        Ok(())
     }
 }
 
 impl Device for LogRing {
     fn write(&mut self, write: ExtentWrite) {
         assert!(self.writes_count < IN_FLIGHT_MAX, "the shard limits its in-flight writes");
-        let slot = self.free.pop().expect("the read limit leaves slots for all writes");
+        let slot = self.allocate_slot();
         let file = Fd(write.file.file.as_raw_fd());
         let len = u32::try_from(write.bytes.len()).expect("an extent is smaller than a segment");
         let transfer = opcode::Write::new(file, write.bytes.as_ptr(), len)
@@ -210,9 +271,11 @@ impl Device for LogRing {
     }
 
     fn submit(&mut self) {
-        if let Err(error) = self.submit_all() {
-            // The queued requests may or may not run, which is as serious as a failed write.
-            crate::driver::abort::exit_on_device_failure(&format!("cannot submit requests to io_uring: {error}"));
+        let count = std::mem::take(&mut self.queued_count);
+        if let Some(submitter) = self.submitter.as_ref().filter(|_| count > 0) {
+            assert!(submitter.try_send(count).is_ok(), "the channel holds a message for every request");
+        } else {
+            submit_requests(&self.ring, count);
         }
     }
 
@@ -229,7 +292,7 @@ impl Device for LogRing {
         if self.delayed.has_due() {
             return true;
         }
-        !self.ring.completion().is_empty()
+        !self.completion_queue().is_empty()
     }
 
     fn in_flight(&self) -> usize {
@@ -246,7 +309,10 @@ impl Drop for LogRing {
             let _ = self.on_cqe(&entry);
         }
         while self.reads_count + self.writes_count > 0 {
-            if let Err(error) = self.ring.submit_and_wait(1)
+            self.submit();
+            // SAFETY: the call has no pointer argument and submits nothing.
+            let waited = unsafe { self.ring.submitter().enter::<()>(0, 1, EnterFlags::GETEVENTS.bits(), None) };
+            if let Err(error) = waited
                 && !is_transient(&error)
             {
                 tracing::warn!(%error, "cannot wait for io_uring completions; leaking the buffers of in-flight I/O");
@@ -276,14 +342,17 @@ fn untag(tag: u64) -> (usize, RequestPart) {
     (slot, if tag & 1 == 1 { RequestPart::Sync } else { RequestPart::Transfer })
 }
 
-/// Returns the fault point of a completion.
+/// Returns the fault point and the file of a completion.
 #[cfg(feature = "faults")]
-fn point(slots: &[Option<RingOperation>], entry: &io_uring::cqueue::Entry) -> FaultPoint {
+fn fault_site<'a>(
+    slots: &'a [Option<RingOperation>],
+    entry: &io_uring::cqueue::Entry,
+) -> (FaultPoint, &'a std::path::Path) {
     let (slot, part) = untag(entry.user_data());
-    match (&slots[slot], part) {
-        (Some(RingOperation::Read(_)) | None, _) => FaultPoint::Read,
-        (Some(RingOperation::Write { .. }), RequestPart::Transfer) => FaultPoint::Write,
-        (Some(RingOperation::Write { .. }), RequestPart::Sync) => FaultPoint::Sync,
+    match (slots[slot].as_ref().expect("a completion belongs to an in-flight operation"), part) {
+        (RingOperation::Read(read), _) => (FaultPoint::Read, read.file.path.as_path()),
+        (RingOperation::Write { write, .. }, RequestPart::Transfer) => (FaultPoint::Write, write.file.path.as_path()),
+        (RingOperation::Write { write, .. }, RequestPart::Sync) => (FaultPoint::Sync, write.file.path.as_path()),
     }
 }
 
@@ -302,9 +371,10 @@ fn is_transient(error: &io::Error) -> bool {
 /// Maximum number of in-flight reads. Further reads are queued.
 const READS_MAX: usize = 32;
 const SLOTS_COUNT: usize = IN_FLIGHT_MAX + READS_MAX;
-/// Two requests per slot. The completion queue is twice as large and cannot overflow.
-const ENTRIES: u32 = 128;
-const _: () = assert!(2 * SLOTS_COUNT <= ENTRIES as usize, "all slots fit the queue at once");
+/// Two requests per slot, twice: the kernel frees the entries of a submission only at its end, and with a submitter
+/// thread their slots can be reused before that. The completion queue is twice as large and cannot overflow.
+const ENTRIES: u32 = 256;
+const _: () = assert!(4 * SLOTS_COUNT <= ENTRIES as usize, "all slots fit the queue at once");
 /// From `linux/fs.h`.
 const RWF_DSYNC: i32 = 2;
 
@@ -313,7 +383,6 @@ mod tests {
     use std::os::fd::AsFd;
     use std::os::unix::fs::FileExt;
     use std::path::Path;
-    use std::sync::Arc;
 
     use bytes::Bytes;
     use model::ShardId;
@@ -360,11 +429,15 @@ mod tests {
 
     #[test]
     fn extents_written_together_are_read_back_with_either_durability() {
-        for durability in [DurabilityOp::WriteThenSync, DurabilityOp::DsyncWrite] {
+        let durabilities = [DurabilityOp::WriteThenSync, DurabilityOp::DsyncWrite];
+        for (durability, has_submitter) in durabilities.into_iter().flat_map(|it| [(it, false), (it, true)]) {
             let dir = tempfile::tempdir().unwrap();
             let file = segment(dir.path());
             let doorbell = Doorbell::new().unwrap();
             let mut ring = LogRing::new(doorbell.as_fd(), durability).unwrap();
+            if has_submitter {
+                ring.start_submitter().unwrap();
+            }
             for n in 0..8u8 {
                 let offset = u64::from(n) * 8192;
                 ring.write(ExtentWrite { lsn: Lsn(offset), file: Arc::clone(&file), offset, bytes: extent(n, 2) });
@@ -454,6 +527,23 @@ mod tests {
         assert!(reason.contains("only 4096 of 8192 bytes"), "{reason}");
         ring.write(ExtentWrite { lsn: Lsn(0), file, offset: 0, bytes: extent(1, 1) });
         assert!(matches!(wait(&mut ring, &doorbell, 1)[..], [Completion::Event(Event::ExtentDurable { lsn: Lsn(0) })]));
+    }
+
+    #[test]
+    fn a_request_that_never_completes_is_reported_as_stalled() {
+        let (reader, mut writer) = io::pipe().unwrap();
+        let file = Arc::new(SegmentFile { file: std::os::fd::OwnedFd::from(reader).into(), path: "pipe".into() });
+        let (doorbell, watch) = (Doorbell::new().unwrap(), IoWatch::default());
+        let has_stalled = || (0..100).any(|_| watch.end_period());
+        let mut ring = LogRing::new(doorbell.as_fd(), DurabilityOp::WriteThenSync).unwrap();
+        ring.set_watch(watch.clone());
+        ring.start_submitter().unwrap();
+        ring.read(log_read(1, &file, 0, 4096));
+        ring.submit();
+        let had_stalled = has_stalled();
+        io::Write::write_all(&mut writer, &[1; 4096]).unwrap();
+        wait(&mut ring, &doorbell, 1);
+        assert!(had_stalled && !has_stalled());
     }
 
     #[test]

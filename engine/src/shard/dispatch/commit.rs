@@ -50,6 +50,7 @@ impl Dispatcher {
 
             step.cx.stats.extents_total += 1;
             step.cx.stats.extent_bytes_total += extent.bytes;
+            step.cx.stats.extent_sync_us_total += step.now.mono_us.saturating_sub(extent.submitted_us);
             for persist in extent.persists {
                 self.on_persisted(step, persist, lsn, &mut woken);
             }

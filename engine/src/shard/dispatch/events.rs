@@ -112,6 +112,7 @@ impl Dispatcher {
         } else {
             if self.replicator.rebalance_leaders(step, &self.indexer) {
                 self.paused.drain(..).rev().for_each(|request| self.deferred.push_front(request));
+                self.redirect_deferred(step);
                 self.retry_deferred(step);
             }
             self.poll_background(step);
@@ -160,13 +161,31 @@ impl Dispatcher {
         let ends_session = planted!(matches!(request.op, Op::EndSession(_)), SessionEndOvertakes => false);
         let keeps_order = needed_bytes > 0 || ends_session;
         if planted!(keeps_order && !self.deferred.is_empty(), DeferredOvertaken => false) {
-            self.deferred.push_back(request);
+            self.defer(step, request);
         } else if keeps_order && self.must_pause(step, &request.op) {
             self.paused.push_back(request);
         } else if needed_bytes > 0 && !self.ensure_extent_space(step, needed_bytes) {
+            self.defer(step, request);
+        } else {
+            self.serve(step, request);
+        }
+    }
+
+    /// Makes a request wait for space in the open extent, unless it would be redirected then. On a stalled drive the
+    /// wait is long, and the request holds resources of its worker that streams on other drives need.
+    fn defer(&mut self, step: &mut Step<'_>, request: Request) {
+        let is_led = |id| step.groups.slot(id).is_some_and(|slot| step.groups[slot].leader_state.is_some());
+        if !step.cx.config.membership.has_peers || request.op.group().is_none_or(is_led) {
             self.deferred.push_back(request);
         } else {
             self.serve(step, request);
+        }
+    }
+
+    /// Redirects the deferred requests of the groups that this node no longer leads.
+    pub(super) fn redirect_deferred(&mut self, step: &mut Step<'_>) {
+        for request in std::mem::take(&mut self.deferred) {
+            self.defer(step, request);
         }
     }
 

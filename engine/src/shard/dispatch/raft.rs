@@ -214,6 +214,7 @@ impl Dispatcher {
             .into_iter()
             .filter_map(StagedOp::into_requester)
             .for_each(|to| step.effects.reply(to, not_leader_reply()));
+        self.redirect_deferred(step);
     }
 
     /// Redirects a request if this node does not lead its group, and otherwise registers it for ReadIndex. Returns true

@@ -1,6 +1,6 @@
 //! The status of a shard's replicas, which the node's agent reads and reports to the controller.
 
-use replication::control::{ClusterMap, ReplicaPhase, ReplicaState, ReplicaStatus, ShardReplicas};
+use replication::control::{ClusterMap, ReplicaPhase, ReplicaState, ReplicaStatus, ShardDrive, ShardReplicas};
 
 use crate::event::Now;
 use crate::shard::Shard;
@@ -37,6 +37,7 @@ impl Shard {
             map_digest: self.cx.map.as_ref().map_or(0, ClusterMap::digest),
             replicas,
             tombstones,
+            drive: ShardDrive::default(),
         }
     }
 

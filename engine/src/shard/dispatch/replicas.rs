@@ -218,11 +218,13 @@ impl Dispatcher {
     }
 }
 
-/// Accepts a learner that the map reports on this store, with an ID that this shard has never had.
+/// Accepts a learner that the map reports on this node, with an ID that this shard has never had. The agent ensures
+/// that no other shard has had it.
 fn check_create(step: &Step<'_>, id: GroupId, member: Member) -> Option<Change> {
     let configuration = step.cx.map.as_ref()?.group(id)?.configuration();
-    let state = MemberState::of_learner(step.cx.config.membership.store, configuration)?;
-    (state.id == member.id && is_new(step, id, member.id.added_at())).then_some(Change::Create(state))
+    let state = MemberState::of_learner(member.store, configuration)?;
+    let is_own = step.cx.config.membership.store.covers(member.store);
+    (is_own && state.id == member.id && is_new(step, id, member.id.added_at())).then_some(Change::Create(state))
 }
 
 /// Accepts the removal of the current replica of a data group. A node has group 0 for as long as it is a member.
@@ -231,10 +233,10 @@ fn check_remove(step: &Step<'_>, id: GroupId, member: MemberId) -> Option<Change
     (current == member && id != GroupId::METADATA).then_some(Change::Remove)
 }
 
-/// Accepts an order for this store that names its complete replica, or no replica if it has none.
+/// Accepts an order for this node that names its complete replica, or no replica if it has none.
 fn check_force(step: &Step<'_>, id: GroupId, recovery: Recovery) -> Option<Change> {
     let group = step.groups.slot(id).map(|slot| &step.groups[slot]);
-    let is_valid = recovery.store == step.cx.config.membership.store
+    let is_valid = step.cx.config.membership.store.covers(recovery.store)
         && recovery.survivor == group.map(|group| group.replica.member_state().id)
         && recovery.configuration().is_valid()
         && is_new(step, id, recovery.index)

@@ -39,6 +39,7 @@ impl Shard {
         let led = self.groups.iter().filter(|group| group.leader_state.is_some()).map(|group| &group.applied.streams);
         ShardStats {
             open_transactions_count: led.clone().map(|streams| streams.open_transactions_count() as u64).sum(),
+            compacted_groups_count: led.clone().filter(|streams| streams.has_compacted()).count() as u64,
             oldest_transaction_s: led.filter_map(StreamTable::oldest_transaction_s).min(),
             streams_count: self.groups.streams_count() as u64,
             keyed_rows_bytes: self.groups.keyed_rows_bytes() as u64,

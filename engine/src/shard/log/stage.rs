@@ -123,6 +123,8 @@ pub(crate) struct PersistId {
 pub(crate) struct InFlightExtent {
     pub(crate) lsn: Lsn,
     pub(crate) bytes: u64,
+    /// The time at which the write was submitted, on the clock of `Now::mono_us`.
+    pub(crate) submitted_us: u64,
     /// The persist requests that this extent completes.
     pub(crate) persists: Vec<PersistId>,
 }
@@ -295,7 +297,8 @@ impl Log {
         let sealed = self.writer.seal(now.wall_ms);
         assert_eq!(sealed.lsn, lsn, "an extent must be sealed at its assigned LSN");
         self.cache.push(lsn, sealed.bytes.clone());
-        self.sealed.push_back(InFlightExtent { lsn, bytes: sealed.bytes.len() as u64, persists });
+        let bytes = sealed.bytes.len() as u64;
+        self.sealed.push_back(InFlightExtent { lsn, bytes, submitted_us: now.mono_us, persists });
         sealed.bytes
     }
 

@@ -438,7 +438,16 @@ mod tests {
         let mut controller = Controller::new(now, 1, map.clone());
         for (id, zone) in (1..).map(NodeId).zip(zones) {
             let (address, zone) = (id.to_string(), (*zone).to_owned());
-            let facts = NodeFacts { id, key, address, zone, shards_count: 1, capacity_bytes: 1 << 30, epoch: 0 };
+            let facts = NodeFacts {
+                id,
+                key,
+                address,
+                zone,
+                shards_count: 1,
+                capacity_bytes: 1 << 30,
+                epoch: 0,
+                intact_since_epoch: 0,
+            };
             let response = controller.handle(now, ClusterRequest::Join(facts)).response;
             let ClusterResponse::Joined(joined) = response else { panic!("{response:?}") };
             map = joined;

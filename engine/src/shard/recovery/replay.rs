@@ -150,7 +150,7 @@ impl Replayer {
 
     /// Returns true if every replica is from an earlier epoch of this node, so that none can use what the log has lost.
     pub(crate) fn are_all_silent(&self) -> bool {
-        self.groups.values().all(|group| group.member.store != self.membership.store)
+        self.groups.values().all(|group| !self.membership.store.covers(group.member.store))
     }
 
     /// Detects a single server's log that was written with a different number of shards, or in a cluster.

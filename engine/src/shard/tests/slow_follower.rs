@@ -1,7 +1,7 @@
 //! Three replicas, one of which receives its messages late or has a stalled disk.
 
 use model::config::BasinConfig;
-use model::{BasinId, GroupId, NodeId};
+use model::{BasinId, Failure, GroupId, NodeId, Unavailable};
 use replication::control::{ClusterMap, InitialMember, ReplicaCommand};
 use replication::membership::Store;
 
@@ -27,6 +27,10 @@ pub(super) struct Trio {
 /// Returns the map with which a [`Trio`] starts.
 pub(super) fn initial_map() -> ClusterMap {
     ClusterMap::initial(&NODES.map(|id| InitialMember { id, key: [0; 32], address: id.to_string() }), 2)
+}
+
+fn stream_of(group: GroupId) -> String {
+    (0..).map(|n| format!("s{n}")).find(|name| target(name).group == group).expect("a name")
 }
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
@@ -102,8 +106,7 @@ impl Trio {
 
     /// Sends an append to the leader, as a client that prefers the group's home. Returns the leader and the token.
     fn send_append(&mut self, group: GroupId, body: &[u8]) -> (usize, u64) {
-        let stream = (0..).map(|n| format!("s{n}")).find(|name| target(name).group == group).expect("a name");
-        let (leader, op) = (self.leader(group), Op::Append(append_op(&stream, batch(&[body]))));
+        let (leader, op) = (self.leader(group), Op::Append(append_op(&stream_of(group), batch(&[body]))));
         let rig = &mut self.rigs[leader];
         rig.last_token += 1;
         let (reply_to, arrived_us) = (ReplyTo { worker: 0, token: rig.last_token }, rig.now.mono_us);
@@ -205,6 +208,26 @@ fn a_transfer_pauses_only_the_background_tasks_of_its_own_group() {
     let rig = &trio.rigs[0];
     assert!(rig.shard.dispatcher.replicator.leader_transfer().is_in_progress());
     assert!(rig.shard.groups[rig.slot(1)].applied.streams.is_dropped(BasinId(9)));
+}
+
+#[test]
+fn a_deposed_leader_with_a_stalled_disk_holds_no_waiting_writes() {
+    let (mut trio, group, body) = (Trio::new(), GroupId(2), vec![7; 900_000]);
+    (trio.stalled, trio.isolated) = (Some(1), Some(1));
+    let mut waiting = trio.send_append(group, &body).1;
+    while trio.rigs[1].shard.stats().deferred_count < 2 {
+        waiting = trio.send_append(group, &body).1;
+        assert!(!trio.rigs[1].replies.contains_key(&waiting));
+    }
+    trio.run(5_000);
+    trio.isolated = None;
+    trio.run(1_000);
+    let late = trio.rigs[1].send(Op::Append(append_op(&stream_of(group), batch(&[&body]))));
+    for token in [waiting, late] {
+        let reply = trio.rigs[1].replies.remove(&token);
+        assert!(matches!(reply, Some(Reply::Failed(Failure::Unavailable(Unavailable::NotLeader)))), "{reply:?}");
+    }
+    assert_eq!(trio.rigs[1].shard.stats().deferred_count, 0);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Backpressure for a tier that falls behind: delays acknowledgements to the busiest streams before the log fills up.
 //!
-//! Once pending uploads take [`THROTTLE_PERCENT`] of the node's log, each stream of a shard with that backlog is
+//! Once pending uploads take [`THROTTLE_PERCENT`] of a drive's log, each stream of a shard with that backlog is
 //! limited to a byte rate, which halves with every further percent. The log therefore settles where the total append
 //! rate matches the upload rate. Streams below the limit are acknowledged immediately.
 //!
@@ -121,16 +121,17 @@ fn cached_count(log: &Log, uploaded: SegmentNo, held_count: u64) -> u64 {
     log.segments().occupied_count().saturating_sub(current.0.saturating_sub(uploaded.0) + held_count)
 }
 
-/// Returns the size of the log after segment `uploaded`, in percent of the node's usable capacity without `held_count`
+/// Returns the size of the log after segment `uploaded`, in percent of the drive's usable capacity without `held_count`
 /// earlier segments. The result is at most what it would be if every shard had the backlog of this one.
 fn backlog_percent(config: &ShardConfig, log: &Log, uploaded: SegmentNo, held_count: u64) -> u64 {
     let segment_bytes = log.geometry().segment_bytes;
     let (end, stored_to) = (log.writer().end(), (uploaded.0 + 1) * segment_bytes);
-    // The capacity is an equal part of the node, so it shrinks by an equal part of the held segments.
-    let held_bytes = held_count * segment_bytes / u64::from(config.routes.shards_count());
+    // The capacity is an equal part of the drive, so it shrinks by an equal part of the held segments.
+    let shards_count = config.drive_shards_count.unwrap_or_else(|| config.routes.shards_count().into());
+    let held_bytes = held_count * segment_bytes / shards_count;
     let all_bytes = (config.segments_max * segment_bytes).saturating_sub(held_bytes);
     let capacity = all_bytes.saturating_sub(full_threshold_bytes(segment_bytes)).max(1);
-    // A backlog may grow beyond an equal part of the node, so cap it by the space that is neither free nor cached.
+    // A backlog may grow beyond an equal part of the drive, so cap it by the space that is neither free nor cached.
     let cached_bytes = cached_count(log, uploaded, held_count) * segment_bytes;
     let free_bytes = (log.free_bytes() + cached_bytes).saturating_sub(full_threshold_bytes(segment_bytes));
     end.0.saturating_sub(stored_to).min(capacity.saturating_sub(free_bytes)) * 100 / capacity

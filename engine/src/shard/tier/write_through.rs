@@ -267,7 +267,8 @@ impl Tier {
         });
         let WriteThroughState { flows, bytes, .. } = &mut self.write_through;
         let flow = flows.entry((slot, class)).or_default();
-        match frame.filter(|(_, frame)| *bytes + frame.len() <= BYTES_MAX) {
+        let bytes_max = write_through_bytes_max(step.cx.config.routes.shards_count());
+        match frame.filter(|(_, frame)| *bytes + frame.len() <= bytes_max) {
             Some(frame) => {
                 (flow.buffered.bytes, *bytes) = (flow.buffered.bytes + frame.1.len(), *bytes + frame.1.len());
                 flow.buffered.frames.push(frame);
@@ -520,6 +521,13 @@ const fn wait_us(group: &Group, is_draining: bool) -> u64 {
     if is_draining || group.leader_state.is_none() { WAIT_SHORT_US } else { WAIT_US }
 }
 
+/// Returns the bytes of frames that each shard of a node buffers for write-through, at most. Further frames are
+/// uploaded with their segment, which takes longer.
+#[must_use]
+pub fn write_through_bytes_max(shards_count: u16) -> usize {
+    (NODE_BYTES_MAX / usize::from(shards_count.max(1))).min(BYTES_MAX)
+}
+
 /// Returns the minimum pause between two objects of a group.
 ///
 /// Each object costs money and CPU time, so the pause grows with the number of busy groups. A shard uploads up to 80
@@ -536,9 +544,9 @@ fn pause_us(class: MeteredClass, busy_count: u64) -> u64 {
 const WAIT_US: u64 = 10_000_000;
 /// The same limit while the node is shutting down or no longer leads, so that the client can soon try the new leader.
 const WAIT_SHORT_US: u64 = 2_000_000;
-/// The maximum bytes of frames that a shard buffers for write-through. Further frames are uploaded with their segment,
-/// which takes longer.
+/// The maximum bytes of buffered frames in one shard, and in all regular shards of a node.
 const BYTES_MAX: usize = 64 << 20;
+const NODE_BYTES_MAX: usize = 512 << 20;
 /// The maximum number of streams that a leader tracks. Beyond it, the leader forgets them and describes them to the
 /// tier again.
 const TRACKED_STREAMS_MAX: usize = 1 << 16;

@@ -8,7 +8,7 @@ use super::RETRY_MS;
 use super::local::LocalReplicas;
 use crate::control::group::Report;
 use crate::control::map::ClusterMap;
-use crate::control::message::{Heartbeat, REPORTS_MAX};
+use crate::control::message::{DriveReport, Heartbeat, REPORTS_MAX};
 use crate::control::node::NodeFacts;
 use crate::control::shard::ReplicaStatus;
 
@@ -28,7 +28,7 @@ pub(super) struct Heartbeats {
 }
 
 impl Heartbeats {
-    /// Returns a heartbeat and its ID, if one is due.
+    /// Returns a heartbeat and its ID, if one is due. The caller fills in [`Heartbeat::drives`].
     pub(super) fn poll(
         &mut self,
         now_ms: u64,
@@ -51,15 +51,16 @@ impl Heartbeats {
         (self.last_id, self.is_in_flight, self.blocked_until_ms) = (self.last_id + 1, true, now_ms + TIMEOUT_MS);
         self.follows_metadata = follows_metadata;
         let of_data = || local.iter().filter(|replica| replica.state.group != GroupId::METADATA);
-        let inactive = of_data().filter(|replica| !replica.is_active(facts.epoch));
+        let inactive = of_data().filter(|replica| !replica.is_active(facts.intact_since_epoch));
         let heartbeat = Heartbeat {
             facts: facts.clone(),
-            used_bytes: local.shards.iter().map(|shard| shard.used_bytes).sum(),
+            used_bytes: local.shards.iter().filter(|shard| shard.takes_data()).map(|shard| shard.used_bytes).sum(),
             replicas_count: of_data().count(),
             follows_metadata,
             reports,
             samples: of_data().filter_map(ReplicaStatus::sample).collect(),
             inactive: inactive.map(|replica| replica.state.clone()).collect(),
+            drives: DriveReport::default(),
         };
         Some((self.last_id, heartbeat))
     }
@@ -74,6 +75,11 @@ impl Heartbeats {
             self.next_ms = now_ms;
             self.sent.clear();
         }
+    }
+
+    /// Makes the next heartbeat due at once.
+    pub(super) const fn hurry(&mut self) {
+        self.next_ms = 0;
     }
 
     /// Moves the deadline, while the node waits for its restart.

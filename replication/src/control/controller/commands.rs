@@ -40,6 +40,7 @@ pub(super) fn set(state: &mut State, setting: Setting) -> Result<(), Refusal> {
         Setting::MoveBytesPerSec(0) => return Err(Refusal::ZeroMoveRate),
         Setting::MoveBytesPerSec(rate) => settings.move_bytes_per_sec = rate,
         Setting::RepairDelaySecs(secs) => settings.repair_delay_secs = secs,
+        Setting::InPlaceMoves(is_allowed) => settings.allows_in_place_moves = is_allowed,
     }
     let (before, nodes_count) = (*state.map().settings(), state.map().active_count());
     let replicas_count = settings.voters_min(GroupId(1), nodes_count);

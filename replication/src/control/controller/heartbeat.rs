@@ -13,7 +13,8 @@ use crate::control::shard::{ReplicaPhase, ReplicaState};
 
 /// Records the heartbeat of a registered node.
 pub(super) fn record(state: &mut State, heartbeat: Heartbeat) {
-    let Heartbeat { facts, used_bytes, replicas_count, follows_metadata, reports, samples, mut inactive } = heartbeat;
+    let Heartbeat { facts, used_bytes, replicas_count, follows_metadata, reports, samples, mut inactive, drives } =
+        heartbeat;
     for (group, report) in reports.into_iter().take(REPORTS_MAX).filter(|(_, report)| report.leader == facts.id) {
         record_report(state, GroupId(group), report);
     }
@@ -23,7 +24,7 @@ pub(super) fn record(state: &mut State, heartbeat: Heartbeat) {
     state.needs_survey |= follows_metadata != state.node(facts.id).follows_metadata;
     let (now_ms, node) = (state.now().mono_ms, state.node_mut(facts.id));
     (node.used_bytes, node.replicas_count, node.inactive) = (used_bytes, replicas_count, inactive);
-    node.follows_metadata = follows_metadata;
+    (node.follows_metadata, node.drives) = (follows_metadata, drives);
     if follows_metadata {
         node.followed_ms = now_ms;
     }
@@ -49,6 +50,11 @@ fn record_report(state: &mut State, id: GroupId, mut report: Report) {
         }
     } else if report.configuration.index > old.configuration.index {
         group.progress_ms = now_ms;
+    }
+    let is_degraded =
+        |it: &Report| !it.configuration.is_joint() && it.in_sync.len() < it.configuration.voters().count();
+    if is_degraded(old) || is_degraded(&report) {
+        group.degraded_ms = now_ms;
     }
     *state.group_mut(id) = group;
     state.write(Record::Report(id, report));

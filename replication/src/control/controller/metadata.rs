@@ -27,7 +27,7 @@ pub(super) fn plan(state: &mut State, survey: &Survey) {
     // A leaving node needs the map until its last other replica is gone.
     let is_needed = |node: &&Node| node.is_active() || map.groups_of(node.facts.id).any(|group| group.id != id);
     let learners = map.nodes().filter(is_needed).filter(|node| !has(&voters, node.facts.id));
-    let learners: Vec<_> = learners.map(|node| node.facts.store()).collect();
+    let learners: Vec<_> = learners.map(|node| node.facts.intact_store()).collect();
     state.charge(8 * learners.len());
     if was_recovered {
         state.rewrite(Key::Origin);
@@ -77,7 +77,8 @@ fn improve(state: &State, survey: &Survey, group: &Group, voters: &mut Vec<Store
 
 /// Returns a learner that has caught up, in the zone with the fewest `voters`.
 fn best_candidate(state: &State, voters: &[Store]) -> Option<Store> {
-    let stores = state.map().nodes().filter(|node| node.is_active() && !node.is_down()).map(|node| node.facts.store());
+    let nodes = state.map().nodes().filter(|node| node.is_active() && !node.is_down());
+    let stores = nodes.map(|node| node.facts.intact_store());
     let candidates = stores.filter(|store| is_ready(state, store.node) && !has(voters, store.node));
     candidates.min_by_key(|store| state.map().crowding(store.node, voters))
 }

@@ -86,7 +86,7 @@ fn check(state: &State, facts: &NodeFacts) -> Result<(), Refusal> {
         return Err(Refusal::Removed { node, removal });
     }
     let is_too_long = facts.address.len().max(facts.zone.len()) > TEXT_BYTES_MAX;
-    if is_too_long || facts.address.is_empty() || facts.shards_count == 0 || facts.capacity_bytes == 0 {
+    if is_too_long || facts.address.is_empty() || facts.shards_count == 0 {
         return Err(Refusal::InvalidNode);
     }
     match state.map().node(node).map(|node| &node.facts) {

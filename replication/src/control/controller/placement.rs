@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 
 use model::NodeId;
 
+use super::drives;
 use super::state::{Load, State};
 use super::survey::{Survey, is_ready};
 use crate::control::group::{Group, Reason};
@@ -15,6 +16,13 @@ use crate::membership::Store;
 pub(super) struct Change {
     removed: Option<NodeId>,
     added_count: usize,
+}
+
+impl Change {
+    /// Returns the change that replaces the voter on `node`.
+    pub(super) const fn replacing(node: NodeId) -> Self {
+        Self { removed: Some(node), added_count: 1 }
+    }
 }
 
 /// The reason why a [`Change`] cannot start.
@@ -36,7 +44,7 @@ pub(super) fn needed_change(state: &State, survey: &Survey, group: &Group, reaso
     let has_surplus = voters.len() > map.settings().voters_max(group.id, survey.active_count);
     let has_too_few = voters.len() < map.settings().voters_min(group.id, survey.active_count);
     let removed = match reason {
-        Reason::Repair => nodes.find(|node| survey.is_dead(state, *node)),
+        Reason::Repair => nodes.find(|node| survey.is_dead(state, *node) || drives::needs_repair(state, group, *node)),
         Reason::ReplicationFactor if has_too_few && (voters.len() < 3 || !survey.has_outage) => {
             // A group of one gets two voters or none, because two voters are less available than one.
             return Some(Change { removed: None, added_count: if voters.len() == 1 { 2 } else { 1 } });
@@ -53,6 +61,7 @@ pub(super) fn needed_change(state: &State, survey: &Survey, group: &Group, reaso
         | Reason::Zones
         | Reason::Leaving
         | Reason::Balance
+        | Reason::Drives
         | Reason::Operator
         | Reason::LostState
         | Reason::Abandoned
@@ -63,6 +72,8 @@ pub(super) fn needed_change(state: &State, survey: &Survey, group: &Group, reaso
 }
 
 /// Returns the voters after a change. A new voter goes to the emptiest zone, and there to the least loaded node.
+///
+/// A voter is replaced on its own node only if no other node in such a zone can take it.
 pub(super) fn place(
     state: &State,
     survey: &Survey,
@@ -72,18 +83,23 @@ pub(super) fn place(
 ) -> Result<Vec<Store>, Obstacle> {
     let (map, load) = (state.map(), state.load(group.id));
     let mut voters: Vec<_> = others(group, change.removed).collect();
-    let improved = change.removed.filter(|_| reason == Reason::Zones);
-    let crowding_limit = improved.map_or(usize::MAX, |node| map.crowding(node, &voters));
+    let optional = change.removed.filter(|_| matches!(reason, Reason::Zones | Reason::Drives));
+    let crowding_limit =
+        optional.map_or(usize::MAX, |node| map.crowding(node, &voters) + usize::from(reason == Reason::Drives));
+    let in_place = change.removed.and_then(|node| drives::in_place(state, group, node, reason));
     for _ in 0..change.added_count {
-        let nodes = survey.destinations.iter().filter_map(|id| with_room(state, group, *id));
+        let elsewhere = survey.destinations.iter().filter_map(|id| with_room(state, group, *id));
+        let nodes = elsewhere.chain(in_place.filter(|node| survey.destinations.contains(&node.facts.id)));
         let ranked = nodes.filter(|node| !voters.contains(&node.facts.store())).map(|node| {
             let id = node.facts.id;
             let cost = survey.cost(node, state.node(id).voting, load);
-            ((map.crowding(id, &voters), !can_receive(state, id)), cost, node)
+            ((map.crowding(id, &voters), change.removed == Some(id), !can_receive(state, id)), cost, node)
         });
         let best = ranked.min_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
-        let best = best.filter(|((crowding, _), ..)| *crowding < crowding_limit);
-        let ((_, is_busy), _, node) = best.ok_or(Obstacle::NoDestination)?;
+        let Some(((_, _, is_busy), _, node)) = best.filter(|((crowding, ..), ..)| *crowding < crowding_limit) else {
+            let is_dropped = change.removed.is_some_and(|node| drives::blocks_blank_drive(state, group, node));
+            return if is_dropped { Ok(voters) } else { Err(Obstacle::NoDestination) };
+        };
         if is_busy || !can_send(state, group) {
             return Err(Obstacle::Busy);
         }
@@ -106,13 +122,13 @@ pub(super) fn balance_replicas(
     candidates: impl Iterator<Item = NodeId>,
 ) -> Option<Vec<Store>> {
     let (map, voters, load) = (state.map(), &group.target().voters, state.load(group.id));
-    let is_pinned = group.assignment.reason == Reason::Operator
-        && state.now().wall_ms < group.assignment.revised_ms.saturating_add(PIN_MS);
     // Spreading groups without redundancy would only make each node's failure fatal.
-    if is_pinned || voters.len() < 3 || !can_send(state, group) {
+    if group.is_pinned(state.now().wall_ms) || voters.len() < 3 || !can_send(state, group) {
         return None;
     }
-    let sources = voters.iter().filter_map(|voter| map.node(voter.node)).map(|node| {
+    // The load of a node includes its lost members, which a repair or the return of their drive will deal with.
+    let sources = voters.iter().filter(|voter| state.node(voter.node).drives.lost.is_empty());
+    let sources = sources.filter_map(|voter| map.node(voter.node)).map(|node| {
         let relief = if load.bytes > 0 && is_overfull(state, node) { RELIEF_GAIN } else { 0.0 };
         (node.facts.id, survey.saving(node, state.node(node.facts.id).voting, load) + relief)
     });
@@ -164,7 +180,7 @@ pub(super) fn others(group: &Group, except: Option<NodeId>) -> impl Iterator<Ite
 }
 
 /// Returns a node if it has no replica of the group, and room for one.
-fn with_room<'a>(state: &'a State, group: &Group, id: NodeId) -> Option<&'a Node> {
+pub(super) fn with_room<'a>(state: &'a State, group: &Group, id: NodeId) -> Option<&'a Node> {
     let has_room = |node: &&Node| state.free_bytes(node) >= Some(state.load(group.id).bytes);
     state.map().node(id).filter(|node| !group.wants_voter(id) && has_room(node))
 }
@@ -188,7 +204,5 @@ fn is_overfull(state: &State, node: &Node) -> bool {
 const MOVES_IN_MAX: u64 = 2;
 /// The number of moves for which one leader sends data, at which further moves of its groups wait.
 const MOVES_OUT_MAX: u64 = 4;
-/// The time for which balancing leaves a group alone after the operator has moved it.
-const PIN_MS: u64 = 3_600_000;
 /// A gain that outweighs any imbalance.
 const RELIEF_GAIN: f64 = 1e12;

@@ -14,9 +14,10 @@ use std::ops::Bound::{Excluded, Unbounded};
 use model::{GroupId, NodeId};
 
 use super::placement::{self, Obstacle};
+use super::relocation::{self, Relocations};
 use super::state::State;
 use super::survey::{Survey, is_lagging, is_ready};
-use super::{metadata, nodes};
+use super::{drives, metadata, nodes};
 use crate::control::group::{Group, Reason, future_voters};
 use crate::control::message::QueuedMove;
 use crate::control::rows::{Key, Record};
@@ -36,6 +37,7 @@ pub(super) struct Planner {
     /// True if the latest pass left a change that waits for a busy node.
     is_congested: bool,
     balancing: Lap,
+    relocations: Relocations,
     /// The state of the generator that samples destinations.
     random: u64,
 }
@@ -94,8 +96,13 @@ impl Planner {
         })
     }
 
+    pub(super) fn needs_in_place_move(&self, state: &State, node: NodeId) -> bool {
+        self.survey.is_informed && relocation::needs_in_place_move(state, &self.survey, node)
+    }
+
     fn review(&mut self, state: &mut State, id: GroupId) {
         state.charge(REVIEW_COST);
+        drives::record_losses(state, id);
         self.correct_target(state, id);
         [Key::Assignment(id), Key::Report(id)].into_iter().for_each(|key| state.renew(key));
         let Some(group) = state.map().group(id) else { return };
@@ -112,8 +119,7 @@ impl Planner {
     /// Replaces a target that the group cannot reach. These changes need no destination, so they never wait.
     fn correct_target(&self, state: &mut State, id: GroupId) {
         let Some(group) = state.map().group(id).filter(|group| group.pending_recovery().is_none()) else { return };
-        let is_outdated =
-            |store: &Store| state.map().node(store.node).is_some_and(|node| node.facts.epoch > store.epoch);
+        let is_outdated = |store: &Store| state.reachable_store(group, *store) != *store;
         let stuck = self.stuck_nodes(state, group);
         let (voters, reason): (Vec<_>, _) = if group.configuration().revision > group.target().revision {
             // A recovery of group 0 has lost the target that the leader followed, or a restored part has joined.
@@ -130,7 +136,9 @@ impl Planner {
         };
         // A destination is suspect only if nothing else explains the failure.
         for node in stuck {
-            if state.has_leader(id) && placement::is_active(state, node) && is_ready(state, node) {
+            let is_fit =
+                placement::is_active(state, node) && is_ready(state, node) && drives::has_capacity(state, node);
+            if state.has_leader(id) && is_fit {
                 state.node_mut(node).avoided_until_ms = state.now().mono_ms + AVOID_MS;
                 state.needs_survey = true;
             }
@@ -146,6 +154,7 @@ impl Planner {
         let is_stuck = |node: &NodeId| {
             !placement::is_active(state, *node)
                 || self.survey.is_dead(state, *node)
+                || !drives::has_capacity(state, *node)
                 || (!is_patient && (is_stalled || is_lagging(state, *node)))
         };
         group.arriving().filter(is_stuck).collect()
@@ -188,11 +197,17 @@ impl Planner {
         let destinations = &self.survey.destinations;
         let sample_count = destinations.len().min(SAMPLE_NODES_MAX);
         state.charge(REVIEW_COST + DESTINATION_COST * sample_count);
-        let Some(group) = state.map().group(id).filter(|group| placement::is_at_rest(state, group)) else { return };
+        let Some(group) = state.map().group(id) else { return };
+        if let Some(voters) = self.relocations.next_move(state, &self.survey, group) {
+            return state.set_members(id, &voters, Vec::new(), Reason::Drives);
+        } else if !placement::is_at_rest(state, group) {
+            return;
+        }
         self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         let first = (self.random >> 40) as usize;
         let sample = (first..first + sample_count).map(|position| destinations[position % destinations.len()]);
-        if let Some(voters) = placement::balance_replicas(state, &self.survey, group, sample) {
+        let voters = placement::balance_replicas(state, &self.survey, group, sample);
+        if let Some(voters) = voters.filter(|voters| !self.relocations.conflicts_with(group, voters)) {
             state.set_members(id, &voters, Vec::new(), Reason::Balance);
         } else if let Some(leader) = placement::balance_leader(state, &self.survey, group) {
             let mut assignment = group.assignment.clone();

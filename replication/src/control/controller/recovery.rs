@@ -14,8 +14,8 @@ use crate::control::message::{GroupRecovery, RecoveryMode, RecoveryPlan, Survivo
 use crate::control::node::{Node, Removal};
 use crate::control::refusal::Refusal;
 use crate::control::rows::Record;
-use crate::control::shard::{ReplicaPhase, ReplicaState};
-use crate::membership::{Configuration, Member, Role, Target};
+use crate::control::shard::{DriveState, ReplicaPhase, ReplicaState};
+use crate::membership::{Configuration, Member, MemberId, Role, Target};
 
 /// The inactive replicas of one group, on the nodes that are up.
 type Remains<'a> = Vec<(&'a Node, &'a ReplicaState)>;
@@ -54,7 +54,8 @@ fn plan(state: &State, lost: &[NodeId]) -> Result<Vec<(GroupRecovery, Recovery)>
             remains.entry(replica.group).or_default().push((*node, replica));
         }
     }
-    let (mut hosts, mut orders) = (running.iter().copied().cycle(), Vec::new());
+    let hosts = running.iter().copied().filter(|node| node.facts.capacity_bytes > 0);
+    let (mut hosts, mut orders) = (hosts.cycle(), Vec::new());
     // The backup still has the groups of a missing part, so they never restart empty.
     for group in map.groups().skip(1).filter(|group| !state.has_leader(group.id) && !group.awaits_part()) {
         let remains = remains.remove(&group.id).unwrap_or_default();
@@ -69,14 +70,21 @@ fn plan(state: &State, lost: &[NodeId]) -> Result<Vec<(GroupRecovery, Recovery)>
 fn needs_order(state: &State, group: &Group, remains: &Remains<'_>, lost: &[NodeId]) -> Result<bool, Refusal> {
     let kept = |id: NodeId| state.map().node(id).filter(|_| !lost.contains(&id));
     let replica_on = |id: NodeId| remains.iter().find(|(node, _)| node.facts.id == id).map(|(_, replica)| replica);
-    if let Some(Recovery { store, .. }) = group.pending_recovery()
-        && kept(store.node).is_some_and(|node| node.facts.store() == store)
-    {
+    let is_executable = |Recovery { store, survivor, .. }| {
+        let has_survivor = replica_on(store.node).is_some_and(|replica| Some(replica.id) == survivor);
+        let facts = kept(store.node).map(|node| &node.facts);
+        facts.is_some_and(|it| it.store() == store || (has_survivor && it.intact_store().covers(store)))
+    };
+    if group.pending_recovery().is_some_and(is_executable) {
         return Ok(false);
     }
     let is_intact = |member: &Member| {
-        kept(member.store.node).is_some_and(|node| node.facts.store() == member.store)
-            && replica_on(member.store.node).is_none_or(|replica| replica.phase == ReplicaPhase::Complete)
+        let replica = replica_on(member.store.node);
+        // The map may not show yet that the drive of a lost member has returned.
+        let is_present = !group.is_lost(member) || replica.is_some_and(|replica| replica.id == member.id);
+        kept(member.store.node).is_some_and(|node| node.facts.intact_store().covers(member.store))
+            && is_present
+            && replica.is_none_or(|replica| replica.phase == ReplicaPhase::Complete)
     };
     let configuration = latest_configuration(group, remains);
     if configuration.has_quorum_of(is_intact) {
@@ -91,19 +99,28 @@ fn needs_order(state: &State, group: &Group, remains: &Remains<'_>, lost: &[Node
             return Err(Refusal::NotReady);
         }
     }
-    Ok(true)
+    // Replicas on returning drives could elect a leader of their own, and no tombstone would keep clients from it.
+    let may_return = |&(node, id): &(NodeId, MemberId)| {
+        // An online drive may have a predecessor of the member.
+        let is_absent = replica_on(node).is_none_or(|replica| replica.id.added_at() < id.added_at());
+        kept(node).is_some() && state.node(node).drives.state != DriveState::Online && is_absent
+    };
+    let ordered = group.pending_recovery().map(|it| (it.store.node, it.survivor.unwrap_or(MemberId(it.index))));
+    let offline = configuration.members.iter().map(|it| (it.store.node, it.id)).chain(ordered).find(may_return);
+    offline.map_or(Ok(true), |(node, _)| Err(Refusal::DriveOffline { node, group: group.id.0 }))
 }
 
 /// Returns the order for the complete replica with the newest log. Without one, the group restarts on `host`.
 fn choose_survivor(group: &Group, remains: &Remains<'_>, host: &Node) -> (GroupRecovery, Recovery) {
     let complete = remains.iter().filter(|(_, replica)| replica.phase == ReplicaPhase::Complete);
-    let best = complete
-        .max_by_key(|(node, replica)| (replica.last_term, replica.last_index, replica.epoch == node.facts.epoch));
+    let is_silent = |node: &Node, replica: &ReplicaState| replica.epoch < node.facts.intact_since_epoch;
+    let best =
+        complete.max_by_key(|(node, replica)| (replica.last_term, replica.last_index, !is_silent(node, replica)));
     let survivor = best.map(|(node, replica)| Survivor {
         node: node.facts.id,
         last_index: replica.last_index,
         was_in_sync: group.report.in_sync.contains(&node.facts.id),
-        has_lost_state: replica.epoch != node.facts.epoch,
+        has_lost_state: is_silent(node, replica),
     });
     let (configuration, earlier) = (latest_configuration(group, remains), group.assignment.recovery);
     let terms = remains.iter().map(|(_, replica)| replica.term).chain(earlier.map(|order| order.term));
@@ -128,7 +145,8 @@ fn order(state: &mut State, group: GroupId, recovery: Recovery) {
     let Recovery { store, revision, .. } = recovery;
     let target = Target { revision, voters: vec![store], learners: Vec::new(), leader: store.node };
     let revised_ms = state.now().wall_ms;
-    let assignment = Assignment { target, reason: Reason::Recovery, revised_ms, recovery: Some(recovery) };
+    let assignment =
+        Assignment { target, reason: Reason::Recovery, revised_ms, recovery: Some(recovery), lost: Vec::new() };
     state.write(Record::Assignment(group, assignment));
 }
 

@@ -8,13 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::{GroupId, NodeId};
 
 use super::meter::Meter;
-use crate::control::group::{Assignment, Reason};
+use crate::control::group::{Assignment, Group, Reason};
 use crate::control::map::ClusterMap;
+use crate::control::message::DriveReport;
 use crate::control::node::Node;
 use crate::control::rows::{Key, Record, Row, Version};
-use crate::control::shard::{LoadSample, ReplicaState};
+use crate::control::shard::{DriveState, LoadSample, ReplicaState};
 use crate::control::{Now, SHARD_REPLICAS_MAX};
-use crate::membership::{Store, Target};
+use crate::membership::{Member, Role, Store, Target};
 
 /// The map, the volatile state of every node and group, and the effects of the current call.
 #[derive(Debug)]
@@ -38,11 +39,12 @@ pub(super) struct State {
 pub(super) struct NodeState {
     /// The time of its latest request.
     pub(super) seen_ms: Option<u64>,
-    /// See [`Heartbeat`](crate::control::Heartbeat) for this field and the next three.
+    /// See [`Heartbeat`](crate::control::Heartbeat) for this field and the next four.
     pub(super) used_bytes: u64,
     pub(super) replicas_count: usize,
     pub(super) follows_metadata: bool,
     pub(super) inactive: Vec<ReplicaState>,
+    pub(super) drives: DriveReport,
     /// The time at which it last followed group 0, or came up.
     pub(super) followed_ms: u64,
     /// The furthest that each of its partial replicas has come. An install that restarts makes no progress.
@@ -68,6 +70,8 @@ pub(super) struct GroupState {
     /// The time at which a voter last fell out of sync, and for how long after it no voter is recorded as back in sync.
     pub(super) shrunk_ms: u64,
     pub(super) hold_ms: u64,
+    /// The time of the latest report that started, continued or ended a period with a voter out of sync.
+    pub(super) degraded_ms: u64,
 }
 
 /// The load of some groups.
@@ -208,7 +212,8 @@ impl State {
         let (id, known) = (node.facts.id, self.node(node.facts.id));
         // The heartbeat may predate the end of a move, and the loads omit what no group accounts for.
         let used_bytes = known.used_bytes.saturating_add(known.arriving.bytes).max(known.voting.bytes);
-        usable_bytes(node).checked_sub(used_bytes).filter(|_| self.map.replicas_count(id) < replicas_max(node))
+        let has_shard = node.facts.capacity_bytes > 0 && self.map.replicas_count(id) < replicas_max(node);
+        usable_bytes(node).checked_sub(used_bytes).filter(|_| has_shard)
     }
 
     /// Returns the groups whose report the current call has written.
@@ -248,13 +253,25 @@ impl State {
         }
     }
 
-    /// Gives a group a new target, unless it has these members already. The stores get their nodes' current epochs.
+    /// Returns `store` if a target with it can be reached, and otherwise the store that must take its place.
+    pub(super) fn reachable_store(&self, group: &Group, store: Store) -> Store {
+        let Some(node) = self.map.node(store.node) else { return store };
+        let member = group.configuration().member(store.node);
+        let is_lost_learner = |it: &Member| it.store == store && it.role == Role::Learner && group.is_lost(it);
+        if !node.facts.intact_store().covers(store) || member.is_some_and(is_lost_learner) {
+            return node.facts.store_for(group.id);
+        }
+        // A leader replaces a member only by one of a later epoch.
+        member.map_or(store, |member| member.store.max(store))
+    }
+
+    /// Gives a group a new target, unless it has these members already. Each voter is made reachable first.
     ///
     /// The revision always rises above that of the configuration, or the leader would ignore the target.
     pub(super) fn set_members(&mut self, id: GroupId, voters: &[Store], learners: Vec<Store>, reason: Reason) {
         let Some(group) = self.map.group(id) else { return };
-        let current = |store: &Store| self.map.node(store.node).map_or(*store, |node| node.facts.store());
-        let (voters, old): (Vec<_>, _) = (voters.iter().map(current).collect(), group.target());
+        let reachable = |store: &Store| self.reachable_store(group, *store);
+        let (voters, old): (Vec<_>, _) = (voters.iter().map(reachable).collect(), group.target());
         let is_same = voters.len() == old.voters.len() && voters.iter().all(|voter| old.voters.contains(voter));
         if is_same && learners == old.learners && old.revision >= group.configuration().revision {
             return;
@@ -266,8 +283,7 @@ impl State {
         let Some(leader) = voters.iter().map(|store| store.node).min_by_key(rank) else { return };
         let target =
             Target { revision: old.revision.max(group.configuration().revision) + 1, voters, learners, leader };
-        let assignment =
-            Assignment { target, reason, revised_ms: self.now.wall_ms, recovery: group.assignment.recovery };
+        let assignment = Assignment { target, reason, revised_ms: self.now.wall_ms, ..group.assignment.clone() };
         self.group_mut(id).progress_ms = self.now.mono_ms;
         self.write(Record::Assignment(id, assignment));
     }
@@ -323,6 +339,7 @@ static UNKNOWN_NODE: NodeState = NodeState {
     replicas_count: 0,
     follows_metadata: false,
     inactive: Vec::new(),
+    drives: DriveReport { state: DriveState::Online, lost: BTreeMap::new(), misplaced: None, may_move_in_place: false },
     followed_ms: 0,
     copied_bytes: BTreeMap::new(),
     avoided_until_ms: 0,

@@ -37,7 +37,7 @@ impl Survey {
         let is_destination = |node: &&Node| {
             let known = state.node(node.facts.id);
             let is_working = state.has_seen(node.facts.id) && !node.is_down() && !is_lagging(state, node.facts.id);
-            node.is_active() && is_working && now_ms >= known.avoided_until_ms
+            node.is_active() && is_working && node.facts.capacity_bytes > 0 && now_ms >= known.avoided_until_ms
         };
         let nodes: Vec<_> = map.nodes().filter(is_destination).collect();
         let mut total = Load::default();
@@ -107,7 +107,7 @@ pub(super) fn is_lagging(state: &State, node: NodeId) -> bool {
 }
 
 /// The time that a node gets to restart.
-const GRACE_MS: u64 = 60_000;
+pub(super) const GRACE_MS: u64 = 60_000;
 /// The time for which a new controller measures significant write rates before it balances.
 const RATES_MS: u64 = 30_000;
 /// The relative difference in bytes or write rate that is not worth a move.

@@ -7,7 +7,7 @@ use model::{GroupId, NodeId};
 use super::ClusterMap;
 use crate::control::group::{Group, Move, future_voters};
 use crate::control::node::Node;
-use crate::membership::{Role, Store};
+use crate::membership::{Member, Role, Store};
 
 /// A failure so large that the controller waits for the nodes, because repairs would fill the others.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,17 +36,38 @@ impl ZoneSizes {
 }
 
 impl ClusterMap {
-    /// Returns true if the store's node is up, and has not lost the store's state.
+    /// Returns true if the member's node has lost neither the member nor its own state. The node may be down.
     #[must_use]
-    pub fn is_available(&self, store: Store) -> bool {
-        self.node(store.node).is_some_and(|node| !node.is_down() && node.facts.epoch == store.epoch)
+    pub fn is_intact(&self, group: &Group, member: &Member) -> bool {
+        let node = self.node(member.store.node);
+        node.is_some_and(|node| node.facts.intact_store().covers(member.store)) && !group.is_lost(member)
+    }
+
+    /// Returns true if the member is intact, and its node is up.
+    #[must_use]
+    pub fn is_available(&self, group: &Group, member: &Member) -> bool {
+        self.is_intact(group, member) && self.node(member.store.node).is_some_and(|node| !node.is_down())
+    }
+
+    /// Returns the number of members that `node` has lost with its drives, and that are not replaced yet.
+    #[must_use]
+    pub fn lost_count(&self, node: NodeId) -> usize {
+        self.groups_of(node).filter(|group| group.has_lost(node)).count()
+    }
+
+    /// Returns true if `node` has a voter that balancing may replace while the other voters, all in sync, are a quorum.
+    pub(in crate::control) fn can_spare(&self, group: &Group, node: NodeId, wall_ms: u64) -> bool {
+        let is_active = |id: &NodeId| self.node(*id).is_some_and(Node::is_active);
+        let others_count = self.in_sync_voters(group).filter(|id| *id != node && is_active(id)).count();
+        let is_redundant = others_count >= 2 && others_count + 1 == group.target().voters.len();
+        group.is_settled() && group.wants_voter(node) && is_redundant && !group.is_pinned(wall_ms)
     }
 
     /// Returns the voters of a group that are available and were in sync at its latest report.
     pub fn in_sync_voters<'a>(&'a self, group: &'a Group) -> impl Iterator<Item = NodeId> + 'a {
         let voters = group.configuration().members.iter().filter(|member| member.role != Role::Learner);
         let in_sync = voters.filter(|member| group.report.in_sync.contains(&member.store.node));
-        in_sync.filter(|member| self.is_available(member.store)).map(|member| member.store.node)
+        in_sync.filter(|member| self.is_available(group, member)).map(|member| member.store.node)
     }
 
     /// Returns an in-sync voter in `zone`, if there is one. The leader is preferred.
@@ -68,7 +89,7 @@ impl ClusterMap {
 
     /// Returns the groups whose available voters are too few to elect a leader.
     pub fn without_quorum(&self) -> impl Iterator<Item = &Group> {
-        self.groups().filter(|group| !group.configuration().has_quorum_of(|member| self.is_available(member.store)))
+        self.groups().filter(|group| !group.configuration().has_quorum_of(|member| self.is_available(group, member)))
     }
 
     /// Returns the changes of members that are in progress.

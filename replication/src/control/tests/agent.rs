@@ -6,8 +6,8 @@ use super::node::replica;
 use super::{at, facts, first_map};
 use crate::control::rows::{Record, Version};
 use crate::control::{
-    Agent, AgentAction, ClusterMap, ClusterRequest, ClusterResponse, Heartbeat, Refusal, Removal, ReplicaCommand,
-    ReplicaPhase, ReplicaStatus, Report, ShardReplicas,
+    Agent, AgentAction, ClusterMap, ClusterRequest, ClusterResponse, DriveState, Heartbeat, Refusal, Removal,
+    ReplicaCommand, ReplicaPhase, ReplicaStatus, Report, ShardReplicas,
 };
 use crate::membership::{Configuration, Member, MemberId, Role, Store};
 
@@ -150,6 +150,36 @@ fn a_replica_is_removed_only_by_a_later_configuration_without_its_node() {
     assert_eq!(node.commands(1), [], "only the target lacks the replica");
     node.report(GROUP, 9, None);
     assert_eq!(node.commands(2), [(1, ReplicaCommand::Remove { group: GROUP, id: MemberId(5) })]);
+}
+
+#[test]
+fn a_node_with_drives_takes_a_new_epoch_once_it_is_accepted_and_creates_only_members_of_that_epoch() {
+    let mut node = Harness::new();
+    node.shards[1].drive.index = 1;
+    node.report(GROUP, 5, Some(member(5, Role::Learner)));
+    let (id, _) = node.heartbeat(0).unwrap();
+    assert_eq!(node.poll(1), [], "a new epoch would hide a stale directory");
+    node.agent.on_response(at(2), id, Some(&ClusterResponse::Done));
+    let epoch = at(2).wall_ms;
+    assert_eq!(node.poll(2), [AgentAction::RecordEpoch(epoch)]);
+    node.agent.on_epoch_recorded(epoch);
+    assert_eq!(node.heartbeat(3).unwrap().1.drives.lost, [(GROUP.0, MemberId(5))].into());
+    let member = Member { store: Store { epoch, ..ME }, ..member(9, Role::Learner) };
+    node.report(GROUP, 9, Some(member));
+    assert_eq!(node.commands(4), [(0, ReplicaCommand::Create { group: GROUP, member })]);
+    node.shards[0].drive.state = DriveState::Failed;
+    assert_eq!(node.commands(2000), [], "the failed drive may have used the ID");
+}
+
+#[test]
+fn the_earlier_of_two_replicas_is_removed_once_a_report_excludes_it() {
+    let mut node = Harness::new();
+    node.shards[0].replicas.push(replica(GROUP, MemberId(9), 0));
+    node.shards[1].replicas.push(replica(GROUP, MemberId(5), 0));
+    node.report(GROUP, 7, Some(member(5, Role::Voter)));
+    assert_eq!(node.commands(0), []);
+    node.report(GROUP, 9, Some(member(9, Role::Learner)));
+    assert_eq!(node.commands(1), [(1, ReplicaCommand::Remove { group: GROUP, id: MemberId(5) })]);
 }
 
 #[test]

@@ -5,8 +5,8 @@ use model::{GroupId, NodeId};
 use super::world::World;
 use super::{GIB, at, facts, first_map};
 use crate::control::{
-    ClusterMap, ClusterRequest, ClusterResponse, Controller, Heartbeat, Lifecycle, NodeFacts, Reason, Refusal, Removal,
-    Report, Setting,
+    ClusterMap, ClusterRequest, ClusterResponse, Controller, DriveReport, Heartbeat, Lifecycle, NodeFacts, Reason,
+    Refusal, Removal, Report, Setting,
 };
 use crate::membership::Configuration;
 
@@ -31,6 +31,7 @@ impl Harness {
             reports: report.into_iter().map(|report| (1, report)).collect(),
             samples: Vec::new(),
             inactive: Vec::new(),
+            drives: DriveReport::default(),
         };
         let handled = self.controller.handle(at(now_ms), ClusterRequest::Heartbeat(Box::new(heartbeat)));
         assert_eq!(handled.response, ClusterResponse::Done);
@@ -120,8 +121,7 @@ fn joining_twice_writes_nothing_and_an_address_can_change() {
 #[test]
 fn a_node_with_another_key_an_old_epoch_or_a_busy_address_is_refused() {
     let mut world = World::new(&["a", "b", "c"], 4);
-    world.node(3).facts.epoch = 7;
-    world.node(3).restart();
+    world.node(3).lose_state(7);
     world.settle();
     let (node, address) = (NodeId(3), facts(3, "c").address);
     assert_eq!(world.join(NodeFacts { key: [9; 32], ..facts(3, "c") }), Err(Refusal::WrongKey(node)));
@@ -167,8 +167,7 @@ fn a_superseded_node_that_returns_in_time_takes_its_place_back() {
 fn a_node_that_lost_state_is_refilled_in_place() {
     let mut world = World::grown(&["a", "b", "c", "a", "b", "c"], 12);
     let (shares, before) = (world.shares(), world.node(4).shards.clone());
-    world.node(4).facts.epoch = 1;
-    world.node(4).restart();
+    world.node(4).lose_state(1);
     world.settle();
     assert_eq!((world.shares(), &world.moves), (shares, &vec![Reason::LostState; 6]));
     for (shard, before) in world.node(4).shards.iter().zip(before) {

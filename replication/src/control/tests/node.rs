@@ -1,11 +1,12 @@
 //! A simulated node: the real agent, and shards that keep the contract of [`ReplicaCommand`] but store no records.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use model::{GroupId, NodeId, ShardId};
 
 use crate::control::{
-    Agent, ClusterMap, NodeFacts, Removal, ReplicaCommand, ReplicaPhase, ReplicaState, ReplicaStatus, ShardReplicas,
+    Agent, ClusterMap, DriveState, NodeFacts, Removal, ReplicaCommand, ReplicaPhase, ReplicaState, ReplicaStatus,
+    ShardDrive, ShardReplicas,
 };
 use crate::membership::{Configuration, Member, MemberId, Role};
 
@@ -37,6 +38,8 @@ pub(super) struct TestNode {
     pub(super) removal: Option<Removal>,
     /// The number of heartbeats and fetches.
     pub(super) requests_count: u64,
+    /// Every replica that it has created, on any drive.
+    created: BTreeSet<(GroupId, MemberId)>,
 }
 
 #[derive(Clone, Default)]
@@ -44,6 +47,7 @@ pub(super) struct TestShard {
     pub(super) replicas: BTreeMap<GroupId, ReplicaStatus>,
     pub(super) tombstones: BTreeMap<GroupId, MemberId>,
     pub(super) map: ClusterMap,
+    pub(super) drive: ShardDrive,
 }
 
 /// Returns a complete replica without a leader.
@@ -63,8 +67,20 @@ impl TestNode {
             }
         }
         let (agent, published) = (Agent::new(facts.clone()), shards.iter().map(TestShard::status).collect());
-        let (inbox, removal) = (Vec::new(), None);
-        Self { facts, agent, map, shards, published, inbox, is_up: true, is_stalled: false, removal, requests_count: 0 }
+        let (inbox, removal, created) = (Vec::new(), None, BTreeSet::new());
+        Self {
+            facts,
+            agent,
+            map,
+            shards,
+            published,
+            inbox,
+            is_up: true,
+            is_stalled: false,
+            removal,
+            requests_count: 0,
+            created,
+        }
     }
 
     /// Starts a new process, which has only the shards' state and the cached map.
@@ -79,18 +95,32 @@ impl TestNode {
         self.published = self.shards.iter().map(TestShard::status).collect();
     }
 
+    /// Restarts in an epoch in which all replicas are silent.
+    pub(super) fn lose_state(&mut self, epoch: u64) {
+        (self.facts.epoch, self.facts.intact_since_epoch) = (epoch, epoch);
+        self.restart();
+    }
+
+    pub(super) fn online_shards(&self) -> impl Iterator<Item = &TestShard> {
+        self.shards.iter().filter(|shard| shard.is_online())
+    }
+
+    /// Returns the shard with the latest replica of a group.
     pub(super) fn shard_of(&self, group: GroupId) -> Option<&TestShard> {
-        self.shards.iter().find(|shard| shard.replicas.contains_key(&group))
+        let shards = self.online_shards().filter(|shard| shard.replicas.contains_key(&group));
+        shards.max_by_key(|shard| shard.replicas[&group].state.id.added_at())
     }
 
     pub(super) fn replica(&self, group: GroupId) -> Option<&ReplicaStatus> {
-        self.shards.iter().find_map(|shard| shard.replicas.get(&group))
+        self.shard_of(group).map(|shard| &shard.replicas[&group])
     }
 
     /// Returns true if the node runs this member of a group, and the member has a complete state.
     pub(super) fn runs(&self, group: GroupId, member: &Member) -> bool {
         let is_member = |state: &ReplicaState| state.id == member.id && state.phase == ReplicaPhase::Complete;
-        self.is_up && self.facts.store() == member.store && self.replica(group).is_some_and(|it| is_member(&it.state))
+        self.is_up
+            && self.facts.intact_store().covers(member.store)
+            && self.replica(group).is_some_and(|it| is_member(&it.state))
     }
 
     /// Executes the commands that have arrived, finishes removals, and lets each replica follow its leader.
@@ -102,7 +132,9 @@ impl TestNode {
         }
         let arrived: Vec<_> = self.inbox.extract_if(.., |(at_ms, ..)| *at_ms <= now_ms).collect();
         arrived.into_iter().for_each(|(_, shard, command)| self.execute(usize::from(shard.0), command, groups));
-        for (id, replica) in self.shards.iter_mut().flat_map(|shard| &mut shard.replicas) {
+        for (id, replica) in
+            self.shards.iter_mut().filter(|shard| shard.is_online()).flat_map(|shard| &mut shard.replicas)
+        {
             let copy_bytes = Some(copy_bytes).filter(|_| !self.is_stalled || *id == GroupId::METADATA);
             follow(replica, &groups[id.0 as usize], &self.facts, copy_bytes);
         }
@@ -110,9 +142,10 @@ impl TestNode {
 
     pub(super) fn execute(&mut self, shard: usize, command: ReplicaCommand, groups: &mut [TestGroup]) {
         match command {
+            _ if !self.shards[shard].is_online() => {}
             ReplicaCommand::SetMap(map) => self.shards[shard].map = map,
             ReplicaCommand::Create { group, member } => {
-                assert_eq!((member.role, member.store), (Role::Learner, self.facts.store()));
+                assert!(member.role == Role::Learner && self.facts.intact_store().covers(member.store));
                 let mut new = replica(group, member.id, member.store.epoch);
                 new.state.phase = ReplicaPhase::Partial { copied_bytes: 0 };
                 self.insert(shard, new);
@@ -149,26 +182,35 @@ impl TestNode {
             return false;
         }
         assert!(current.is_some() || self.replica(group).is_none(), "{group:?} is created on two shards");
-        assert!(group != GroupId::METADATA || shard == 0);
+        assert!(self.created.insert((group, new.state.id)), "a member of {group:?} is created twice");
+        assert!(if group == GroupId::METADATA { shard == 0 } else { !state.drive.is_metadata_only });
         self.shards[shard].replicas.insert(group, new);
         true
     }
 }
 
 impl TestShard {
+    fn is_online(&self) -> bool {
+        self.drive.state == DriveState::Online
+    }
+
     pub(super) fn status(&self) -> ShardReplicas {
+        if !self.is_online() {
+            return ShardReplicas { drive: self.drive, ..ShardReplicas::default() };
+        }
         ShardReplicas {
             replicas: self.replicas.values().cloned().collect(),
             tombstones: self.tombstones.clone(),
             used_bytes: self.replicas.values().map(|replica| replica.bytes).sum(),
             map_digest: self.map.digest(),
+            drive: self.drive,
         }
     }
 }
 
 fn follow(replica: &mut ReplicaStatus, group: &TestGroup, node: &NodeFacts, copy_bytes: Option<u64>) {
     let state = &mut replica.state;
-    let is_this = |member: &Member| member.id == state.id && member.store == node.store();
+    let is_this = |member: &Member| member.id == state.id && node.intact_store().covers(member.store);
     replica.has_leader = group.leader.is_some() && group.configuration.member(node.id).is_some_and(is_this);
     replica.in_sync = (replica.has_leader && group.leader == Some(node.id)).then(|| group.in_sync.clone());
     if !replica.has_leader {

@@ -4,8 +4,8 @@ use model::{GroupId, NodeId};
 
 use super::{at, facts};
 use crate::control::{
-    ClusterMap, ClusterRequest, ClusterResponse, Controller, Heartbeat, InitialMember, LoadSample, NodeFacts, Part,
-    RecoveryMode, Refusal, Report,
+    ClusterMap, ClusterRequest, ClusterResponse, Controller, DriveReport, Heartbeat, InitialMember, LoadSample,
+    NodeFacts, Part, RecoveryMode, Refusal, Report,
 };
 use crate::membership::MemberState;
 
@@ -65,6 +65,7 @@ fn heartbeat(number: u32) -> ClusterRequest {
         reports: vec![(number, report)],
         samples: vec![LoadSample { group: GroupId(number), term: 1, bytes: 0, written_bytes: 0 }],
         inactive: Vec::new(),
+        drives: DriveReport::default(),
     }))
 }
 

@@ -93,8 +93,7 @@ fn a_group_whose_majority_has_lost_state_recovers_without_losing_a_node() {
     let mut world = World::grown(&[""; 5], 1);
     let [intact, first, second] = world.voters(1)[..] else { panic!() };
     for node in [first, second] {
-        world.node(node).facts.epoch = 1;
-        world.node(node).restart();
+        world.node(node).lose_state(1);
     }
     world.run(15);
     assert_eq!(survivor_of_group_1(&recover(&mut world, &[], RecoveryMode::Execute).unwrap()), Some(intact));

@@ -124,8 +124,7 @@ fn disturb(world: &mut World) {
         5 => world.groups[0].term += 1,
         // A second loss of state before the first is repaired could cost a quorum for good.
         6 if is_member && world.nodes.values().all(|node| node.facts.epoch == 0) => {
-            world.node(node).facts.epoch = 1;
-            world.node(node).restart();
+            world.node(node).lose_state(1);
         }
         _ if is_member => world.node(node).restart(),
         _ => {}

@@ -150,7 +150,7 @@ impl World {
         assert_eq!(ids(&mut self.map.under_replicated()), [0; 0], "under-replicated");
         assert_eq!(ids(&mut self.map.zone_violations()), [0; 0], "not spread");
         for (id, node) in self.nodes.iter().filter(|(_, node)| node.is_up) {
-            let replicas_count: usize = node.shards.iter().map(|shard| shard.replicas.len()).sum();
+            let replicas_count: usize = node.online_shards().map(|shard| shard.replicas.len()).sum();
             assert_eq!(replicas_count, self.voting(id.0).count() + 1, "the replicas of node {id}");
         }
     }
@@ -266,8 +266,14 @@ impl World {
                 map.filter(|map| map.digest() != node.map.digest()).inspect(|map| node.map.merge(map));
             }
             AgentAction::MoveToEpoch(epoch) => {
-                self.node(id.0).facts.epoch = epoch;
-                self.node(id.0).restart();
+                self.node(id.0).lose_state(epoch);
+            }
+            AgentAction::RecordEpoch(epoch) => {
+                let node = self.node(id.0);
+                node.facts.epoch = node.facts.epoch.max(if is_lost { 0 } else { epoch });
+                if !is_lost && !is_late {
+                    node.agent.on_epoch_recorded(epoch);
+                }
             }
             AgentAction::Removed(removal) => {
                 let votes = self.groups.iter().any(|group| group.configuration.voters().any(|voter| voter == id));

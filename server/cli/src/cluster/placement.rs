@@ -44,6 +44,8 @@ pub(super) enum SettingName {
     MoveRate,
     /// Time for which a node must be down before its replicas are rebuilt elsewhere, such as 10m
     RepairDelay,
+    /// Whether a replica may move between a node's drives if that leaves its group a replica short: on or off
+    InPlaceMoves,
 }
 
 /// Moves one replica. `data` is the data directory of any member, as in the other functions.
@@ -94,14 +96,24 @@ fn parse_setting(name: SettingName, value: &str) -> anyhow::Result<Setting> {
         SettingName::ReplicationFactor => Setting::ReplicationFactor(value.parse()?),
         SettingName::MoveRate => Setting::MoveBytesPerSec(value.trim_end_matches("/s").parse::<ByteSize>()?.0),
         SettingName::RepairDelay => Setting::RepairDelaySecs(parse_duration(value)?.as_secs().try_into()?),
+        SettingName::InPlaceMoves => match value {
+            "on" => Setting::InPlaceMoves(true),
+            "off" => Setting::InPlaceMoves(false),
+            _ => bail!("expected `on` or `off`"),
+        },
     })
 }
 
 async fn apply(data: &Path, setting: Setting) -> anyhow::Result<Outcome> {
     let client = ControlClient::connect(data).await?;
+    let nodes_count = client.map().active_count();
+    if matches!(setting, Setting::ReplicationFactor(5)) && nodes_count < 5 {
+        // A fourth voter enlarges the quorum, and tolerates no further failure.
+        bail!("a replication factor of 5 needs five nodes, but the cluster has {nodes_count}. Add the nodes first");
+    }
     client.request(ClusterRequest::Set(setting)).await?;
     let message = match setting {
-        Setting::ReplicationFactor(factor) if client.map().active_count() < usize::from(factor) => {
+        Setting::ReplicationFactor(factor) if nodes_count < usize::from(factor) => {
             format!("the replication factor is {factor}; the groups reach it once the cluster has {factor} nodes")
         }
         Setting::ReplicationFactor(factor) => {
@@ -111,6 +123,10 @@ async fn apply(data: &Path, setting: Setting) -> anyhow::Result<Outcome> {
         Setting::BalancingPaused(false) => "balancing is resumed".to_owned(),
         Setting::MoveBytesPerSec(rate) => format!("each node receives new replicas at up to {}/s", format_bytes(rate)),
         Setting::RepairDelaySecs(secs) => format!("a node's replicas are rebuilt once it has been down for {secs} s"),
+        Setting::InPlaceMoves(true) => "moves in place are on; one failure can stop a group that is moving".to_owned(),
+        Setting::InPlaceMoves(false) => {
+            "moves in place are off; before you stop a node, wait until `cluster status` lists no moves".to_owned()
+        }
     };
     Ok(Outcome::new(message, client.cluster_id(), client.map()))
 }
@@ -124,5 +140,7 @@ mod tests {
         assert_eq!(parse_setting(SettingName::MoveRate, "8MiB/s").unwrap(), Setting::MoveBytesPerSec(8 << 20));
         assert_eq!(parse_setting(SettingName::RepairDelay, "2m").unwrap(), Setting::RepairDelaySecs(120));
         assert!(parse_setting(SettingName::RepairDelay, "200years").is_err(), "it must not wrap to a short delay");
+        assert_eq!(parse_setting(SettingName::InPlaceMoves, "on").unwrap(), Setting::InPlaceMoves(true));
+        assert!(parse_setting(SettingName::InPlaceMoves, "of").is_err());
     }
 }

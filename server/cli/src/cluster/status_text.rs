@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use api::admin::{ClusterNode, ClusterStatus, DiskUsage, GroupReplica, RaftGroup, ReplicaPlacement};
+use api::admin::{ClusterNode, ClusterStatus, DiskUsage, DriveHealth, GroupReplica, RaftGroup, ReplicaPlacement};
 use cluster::report::QUERIED_NODES_MAX;
 use commands::output::{Table, escape, format_bytes, format_count, format_timestamp};
 
@@ -18,6 +18,7 @@ pub(super) fn render(status: &ClusterStatus, is_complete: bool) -> String {
         status.conditions.iter().take(lines_max).map(|condition| format!("- {}\n", escape(&condition.message))),
     );
     text += &describe_omitted(status.conditions.len().saturating_sub(lines_max), "condition");
+    text.extend(status.warnings.iter().map(|warning| format!("warning: {}\n", escape(warning))));
     text.extend(status.cluster.iter().map(|cluster| format!("\ncluster {}\n", escape(cluster))));
     text.extend(status.placement.iter().map(|placement| render_settings(status, placement)));
     text += &render_zones(&status.nodes);
@@ -30,6 +31,7 @@ pub(super) fn render(status: &ClusterStatus, is_complete: bool) -> String {
     text += "\n";
     text += &render_nodes(&nodes);
     text += &describe_omitted(status.nodes.len() - nodes.len(), "node");
+    text += &render_drives(&nodes, if is_complete { usize::MAX } else { DRIVE_LINES_MAX });
     text.extend(status.placement.iter().map(|placement| render_moves(placement, status.time_ms, lines_max)));
     text
 }
@@ -151,10 +153,38 @@ fn render_nodes(nodes: &[&ClusterNode]) -> String {
     table.render()
 }
 
+/// Renders the drives of the nodes that have several, after an empty line. A list that is cut keeps the faulty ones.
+fn render_drives(nodes: &[&ClusterNode], lines_max: usize) -> String {
+    let lists = nodes.iter().filter_map(|node| Some((&node.id, node.drives.as_ref().filter(|all| all.len() > 1)?)));
+    let mut drives: Vec<_> = lists.flat_map(|(node, all)| all.iter().map(move |drive| (node, drive))).collect();
+    if drives.is_empty() {
+        return String::new();
+    }
+    if drives.len() > lines_max {
+        drives.sort_by_key(|(_, drive)| drive.state == DriveHealth::Online && describe_fault(drive.disk).is_empty());
+    }
+    let mut table = Table::new(&["node", "drive", "state", "shards", "log", "sync latency"]);
+    for &(node, drive) in drives.iter().take(lines_max) {
+        table.row(vec![
+            node.clone(),
+            drive.path.clone(),
+            drive.state.name().to_owned(),
+            drive.shards_count.to_string(),
+            or_dash((drive.state == DriveHealth::Online).then(|| describe_disk(drive.disk))),
+            or_dash(drive.sync_latency_us.map(|us| format!("{:.2} ms", us as f64 / 1000.))),
+        ]);
+    }
+    format!("\n{}{}", table.render(), describe_omitted(drives.len().saturating_sub(lines_max), "drive"))
+}
+
 fn describe_disk(disk: DiskUsage) -> String {
+    format!("{} of {}{}", format_bytes(disk.used_bytes), format_bytes(disk.capacity_bytes), describe_fault(disk))
+}
+
+/// Returns a suffix for the worst fault of a disk, or an empty string.
+fn describe_fault(disk: DiskUsage) -> &'static str {
     let notes = [(disk.is_stalled, " (stalled)"), (disk.is_full, " (full)"), (disk.is_slow, " (slow)")];
-    let note = notes.into_iter().find_map(|(applies, note)| applies.then_some(note)).unwrap_or_default();
-    format!("{} of {}{note}", format_bytes(disk.used_bytes), format_bytes(disk.capacity_bytes))
+    notes.into_iter().find_map(|(applies, note)| applies.then_some(note)).unwrap_or_default()
 }
 
 fn describe_leadership(node: &ClusterNode) -> String {
@@ -191,6 +221,8 @@ fn or_dash(known: Option<impl ToString>) -> String {
 
 /// The number of conditions, nodes or moves after which a list is cut.
 const LINES_MAX: usize = 20;
+/// The same for drives.
+const DRIVE_LINES_MAX: usize = 40;
 
 #[cfg(test)]
 mod tests {
@@ -216,5 +248,24 @@ mod tests {
         assert!(text.lines().count() < 60 && text.contains("zone-0  0 of 100    200"), "{text}");
         assert!(text.contains("node-3:7070") && !text.contains("node-1:7070") && text.contains("280 nodes not shown"));
         assert!(render(&status, true).contains("node-299:7070"));
+    }
+
+    #[test]
+    fn a_failed_drive_is_listed_even_if_the_list_is_cut() {
+        let drive = |n: usize| {
+            json!({
+                "id": "", "path": format!("/drive-{n}"), "state": if n == 3 { "failed" } else { "online" },
+                "shards_count": 2, "disk": DiskUsage::default(), "sync_latency_us": (n != 3).then_some(250),
+            })
+        };
+        let node = json!({
+            "id": "a", "address": "", "is_up": true, "is_learner": false, "leads": [],
+            "drives": (0..4).map(drive).collect::<Vec<_>>(),
+        });
+        let node: ClusterNode = serde_json::from_value(node).unwrap();
+        let text = render_drives(&[&node], 2);
+        let rows: Vec<Vec<_>> = text.lines().skip(2).map(|line| line.split_whitespace().collect()).collect();
+        assert_eq!(rows[0], ["a", "/drive-3", "failed", "2", "-", "-"]);
+        assert!(rows[1].ends_with(&["0.25", "ms"]) && text.contains("2 drives not shown"), "{text}");
     }
 }

@@ -50,7 +50,11 @@ fn collect_server(bundle: &mut Bundle, subject: &Arc<Subject>, timeout: Duration
     bundle.add("local/settings.toml", Ok(Contents::Text(subject.loaded.printed())));
     bundle.add("local/doctor.txt", Ok(Contents::Text(doctor::examine(subject, false).text())));
     let data = subject.settings().data.clone();
-    bundle.add("local/data-directory.txt", text_within(timeout, move || describe_data_directory(&data)));
+    bundle.add("local/data-directory.txt", text_within(timeout, move || describe_directory(&data, "millrace.toml")));
+    for (index, drive) in subject.settings().drives.0.iter().cloned().enumerate() {
+        let text = text_within(timeout, move || describe_directory(&drive, "millrace-drive.toml"));
+        bundle.add(&format!("local/drive-{index}.txt"), text);
+    }
     if let Some(process) = subject.server() {
         let files = PROCESS_FILES.map(|name| PathBuf::from(format!("/proc/{process}/{name}")));
         bundle.add("local/process.txt", text_within(timeout, move || Ok(concatenate(files))));
@@ -92,10 +96,11 @@ fn concatenate<const N: usize>(paths: [PathBuf; N]) -> String {
     paths.map(section).concat()
 }
 
-/// Returns the superblock, and the sizes and names of the first [`FILES_MAX`] files in breadth-first order.
-fn describe_data_directory(data: &Path) -> anyhow::Result<String> {
+/// Returns the superblock or label in the file `name`, and the sizes and names of the first [`FILES_MAX`] files in
+/// breadth-first order.
+fn describe_directory(data: &Path, name: &str) -> anyhow::Result<String> {
     fs::read_dir(data).with_context(|| format!("cannot list {}", data.display()))?;
-    let mut text = concatenate([data.join("millrace.toml")]);
+    let mut text = concatenate([data.join(name)]);
     let mut paths = vec![data.to_owned()];
     for index in 0..FILES_MAX {
         let Some(path) = paths.get(index).cloned() else { return Ok(text) };

@@ -1,13 +1,17 @@
-//! Checks of the data directory, its file system and its disk.
+//! Checks of the data directory, its file system and its disk. Most of them apply to each drive too.
 
 use std::fs;
+use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use commands::mount::Mount;
 use commands::output::format_bytes;
-use engine::driver::{DirectoryUser, DurabilityOp, file_system_warning};
-use node::settings::SEGMENTS_MIN;
+use commands::size::ByteSize;
+use engine::driver::{
+    DeviceProbe, DirectoryUser, DurabilityOp, METADATA_LOG_FACTOR, default_log_limit, file_system_warning,
+};
+use node::settings::{SEGMENTS_MIN, Settings};
 use rustix::fs::{Access, access};
 
 use super::outcome::{Check, Outcome, split_advice};
@@ -16,11 +20,27 @@ use crate::missing_volume;
 
 pub(super) const CHECKS: &[Check] = &[
     Check { name: "data directory", wanted: "writable by the server's user", run: data_directory },
-    Check { name: "file system", wanted: "ext4 or XFS on a local disk", run: file_system },
-    Check { name: "mount options", wanted: "writable, with write barriers", run: mount_options },
+    Check {
+        name: "file system",
+        wanted: "ext4 or XFS on a local disk",
+        run: |it| file_system(it.existing_directory()),
+    },
+    Check {
+        name: "mount options",
+        wanted: "writable, with write barriers",
+        run: |it| mount_options(it.existing_directory()),
+    },
     Check { name: "free space", wanted: "room for the log, with at least four segments per shard", run: free_space },
-    Check { name: "O_DIRECT", wanted: "supported, so that the log bypasses the page cache", run: direct_io },
-    Check { name: "sync latency", wanted: "at most 2 ms, because every append waits for a sync", run: sync_latency },
+    Check {
+        name: "O_DIRECT",
+        wanted: "supported, so that the log bypasses the page cache",
+        run: |it| direct_io(it.device()),
+    },
+    Check {
+        name: "sync latency",
+        wanted: "at most 2 ms, because every append waits for a sync",
+        run: |it| sync_latency(it.device()),
+    },
 ];
 
 const SYNC_US_MAX: u64 = 2000;
@@ -64,9 +84,8 @@ fn data_directory(subject: &Subject) -> Outcome {
     }
 }
 
-fn file_system(subject: &Subject) -> Outcome {
+pub(super) fn file_system(dir: &Path) -> Outcome {
     const FIX: &str = "use a local disk with ext4 or XFS";
-    let dir = subject.existing_directory();
     if let Some(warning) = file_system_warning(dir) {
         let (found, fix) = split_advice(&warning, FIX);
         return Outcome::warn(found, fix);
@@ -76,8 +95,8 @@ fn file_system(subject: &Subject) -> Outcome {
     if matches!(kind.as_str(), "ext4" | "xfs") { Outcome::pass(found) } else { Outcome::warn(found, FIX) }
 }
 
-fn mount_options(subject: &Subject) -> Outcome {
-    Mount::of(subject.existing_directory()).map_or_else(|| Outcome::skip(NO_MOUNT), |mount| judge_options(&mount))
+pub(super) fn mount_options(dir: &Path) -> Outcome {
+    Mount::of(dir).map_or_else(|| Outcome::skip(NO_MOUNT), |mount| judge_options(&mount))
 }
 
 fn judge_options(mount: &Mount) -> Outcome {
@@ -102,20 +121,45 @@ const HARMFUL_OPTIONS: [(&str, &str); 4] = [
 
 fn free_space(subject: &Subject) -> Outcome {
     let settings = subject.settings();
-    let Ok(space) = rustix::fs::statvfs(subject.existing_directory()) else { return Outcome::skip(NO_MOUNT) };
-    let (free, used) = (space.f_bavail * space.f_frsize, log_bytes(&settings.data));
-    let limit = Some(settings.log_bytes_max.0).filter(|limit| *limit > 0).unwrap_or(((free + used) / 2).max(used));
-    let [free_text, used_text, limit_text] = [free, used, limit].map(format_bytes);
-    let found = format!("{free_text} free; the log uses {used_text} and may grow to {limit_text}");
-    let minimum = settings.segment_bytes.0.saturating_mul(SEGMENTS_MIN * u64::from(subject.loaded.shards_count));
-    // An existing directory has its own segment size.
-    if !subject.has_data() && limit.min(free) < minimum {
-        let fix = format!("provide {} for the log, or lower --shards or --segment-bytes", format_bytes(minimum));
-        Outcome::fail(found, &fix)
-    } else if limit > free + used || free < settings.segment_bytes.0 {
-        Outcome::warn(found, "free disk space, enlarge the volume, or lower --log-bytes-max")
-    } else {
-        Outcome::pass(found)
+    let (dir, is_new) = (settings.data.as_path(), !subject.has_data());
+    let space = LogSpace { dir, shards_count: subject.loaded.shards_count.into(), is_new, is_drive: false };
+    if !subject.settings().is_data_metadata_only() {
+        return space.judge(settings);
+    }
+    let bytes = settings.segment_bytes.0.saturating_mul(SEGMENTS_MIN * METADATA_LOG_FACTOR);
+    let log_bytes_max =
+        ByteSize(if settings.log_bytes_max.0 > 0 { bytes.min(settings.log_bytes_max.0) } else { bytes });
+    LogSpace { shards_count: 1, ..space }.judge(&Settings { log_bytes_max, ..settings.clone() })
+}
+
+/// A directory that holds logs, or will hold them.
+pub(super) struct LogSpace<'a> {
+    pub(super) dir: &'a Path,
+    pub(super) shards_count: u64,
+    /// False if the logs exist. They then have their own segment size.
+    pub(super) is_new: bool,
+    /// False for the data directory.
+    pub(super) is_drive: bool,
+}
+
+impl LogSpace<'_> {
+    pub(super) fn judge(&self, settings: &Settings) -> Outcome {
+        let existing = self.dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
+        let Ok(space) = rustix::fs::statvfs(existing) else { return Outcome::skip(NO_MOUNT) };
+        let (free, used) = (space.f_bavail * space.f_frsize, log_bytes(self.dir));
+        let default_limit = default_log_limit(self.is_drive, free, used);
+        let limit = Some(settings.log_bytes_max.0).filter(|limit| *limit > 0).unwrap_or(default_limit);
+        let [free_text, used_text, limit_text] = [free, used, limit].map(format_bytes);
+        let found = format!("{free_text} free; the log uses {used_text} and may grow to {limit_text}");
+        let minimum = settings.segment_bytes.0.saturating_mul(SEGMENTS_MIN * self.shards_count);
+        if self.is_new && limit.min(free) < minimum {
+            let fix = format!("provide {} for the log, or lower --shards or --segment-bytes", format_bytes(minimum));
+            Outcome::fail(found, &fix)
+        } else if limit > free + used || free < settings.segment_bytes.0 {
+            Outcome::warn(found, "free disk space, enlarge the volume, or lower --log-bytes-max")
+        } else {
+            Outcome::pass(found)
+        }
     }
 }
 
@@ -126,16 +170,16 @@ fn log_bytes(data: &Path) -> u64 {
     files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum()
 }
 
-fn direct_io(subject: &Subject) -> Outcome {
-    match subject.device() {
+pub(super) fn direct_io(device: &io::Result<DeviceProbe>) -> Outcome {
+    match device {
         Ok(device) if device.direct => Outcome::pass("supported"),
-        Ok(_) => Outcome::warn("not supported", "use a local disk with ext4 or XFS"),
-        Err(error) => Outcome::fail(format!("cannot write a test file: {error}"), "make the data directory writable"),
+        Ok(_) => Outcome::warn("O_DIRECT is not supported", "use a local disk with ext4 or XFS"),
+        Err(error) => Outcome::fail(format!("cannot write a test file: {error}"), "make the directory writable"),
     }
 }
 
-fn sync_latency(subject: &Subject) -> Outcome {
-    let Some(device) = subject.device().as_ref().ok().filter(|device| device.write_sync_p50_us > 0) else {
+pub(super) fn sync_latency(device: &io::Result<DeviceProbe>) -> Outcome {
+    let Some(device) = device.as_ref().ok().filter(|device| device.write_sync_p50_us > 0) else {
         return Outcome::skip("cannot write a test file");
     };
     let method = device.durability();
@@ -150,7 +194,7 @@ fn sync_latency(subject: &Subject) -> Outcome {
     Outcome::warn(found, "use a local NVMe disk with power-loss protection, and stop other programs that write to it")
 }
 
-const NO_MOUNT: &str = "the file system of the data directory cannot be determined";
+const NO_MOUNT: &str = "the file system cannot be determined";
 
 #[cfg(test)]
 mod tests {

@@ -21,6 +21,7 @@ pub(super) fn directory(
         "groups_count": superblock.placement.groups_count,
         "segment_bytes": superblock.segment_bytes,
         "is_recoverable": is_recoverable,
+        "drive_errors": inspection.drive_errors.iter().map(ToString::to_string).collect::<Value>(),
         "shards": inspection.shards.iter().map(|report| shard(report, basins, args)).collect::<Value>(),
     })
 }

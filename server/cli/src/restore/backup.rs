@@ -10,6 +10,7 @@ use commands::output::{OutputArgs, format_count};
 use commands::progress;
 use engine::driver::{NodeConfig, RestoreBackupError, check_has_no_log, restore_directory_from_backup};
 use engine::shard::backup::RestoreError;
+use node::settings::DrivePaths;
 use peers::restored_part::{Restore, RestoredPart};
 use replication::control::Part;
 use serde_json::json;
@@ -57,7 +58,7 @@ pub(super) fn restore_backup(
     }
     let label = part.map(|part| part.to_string());
     let result = json!({ "data": dir, "backup": manifest.summary(name), "part": label, "skipped_seq_nums": skipped });
-    print_result(output, &result, describe(backup, part, &dir), ExitCode::SUCCESS)
+    print_result(output, &result, describe(backup, part, &config), ExitCode::SUCCESS)
 }
 
 /// Writes `part.json`. It precedes the log, so that no crash leaves a part that passes for a whole server.
@@ -73,7 +74,8 @@ fn mark_as_part(dir: &Path, manifest: &Manifest, part: Part, skipped_seq_nums: u
     written.map_err(|error| exit_with_error(EXIT_SYSTEM, &format!("cannot write to {}: {error}", dir.display())))
 }
 
-fn describe(FoundBackup { name, manifest, .. }: &FoundBackup, part: Option<Part>, dir: &str) -> String {
+fn describe(FoundBackup { name, manifest, .. }: &FoundBackup, part: Option<Part>, config: &NodeConfig) -> String {
+    let (dir, drives) = (config.dir.display(), DrivePaths(config.drives.clone()).as_flag());
     let streams = format_count(manifest.streams_count(), "stream");
     let (restored, flags) = match part {
         None => (streams, ""),
@@ -83,7 +85,7 @@ fn describe(FoundBackup { name, manifest, .. }: &FoundBackup, part: Option<Part>
     format!(
         "restored {restored} from backup {name} into {dir}\nrecovery point: {}\nwarning: access tokens that were \
          revoked after the recovery point are valid again; repeat recent revocations\n\
-         start the server with `millrace serve --data {dir}{flags}`",
+         start the server with `millrace serve --data {dir}{drives}{flags}`",
         manifest.started_at
     )
 }

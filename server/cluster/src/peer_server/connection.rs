@@ -3,10 +3,12 @@
 //! Raft messages are delivered to the shards. Forwarded requests are served by this node's shards and are never
 //! forwarded a second time.
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
 use std::io;
 use std::rc::Rc;
+use std::task::Poll;
 use std::time::Duration;
 
 use engine::event::{Append, GroupEnvelope, Op, Reply, SessionId};
@@ -15,6 +17,7 @@ use engine::peer_codec::PeerFrame;
 use model::claim::Redirect;
 use model::{NodeId, ShardId, Unavailable};
 use node::service::Services;
+use node::shard_client::PendingReply;
 use peers::Peers;
 use peers::channel::Channel;
 use peers::handshake::ConnectionKind;
@@ -23,6 +26,7 @@ use peers::keepalive::Keepalive;
 use peers::outbox::Outbox;
 use tokio::io::AsyncRead;
 use tokio::task::AbortHandle;
+use tokio::time::Instant;
 
 /// The receiving end of a connection from a member.
 pub(super) struct PeerConnection<'a> {
@@ -35,12 +39,17 @@ pub(super) struct PeerConnection<'a> {
     follows: Rc<RefCell<BTreeMap<u64, AbortHandle>>>,
     /// Maps the peer's session IDs to the local shard and session.
     sessions: RefCell<BTreeMap<SessionId, (ShardId, SessionId)>>,
+    /// The peer's IDs of the sessions that have had an append refused. Their later appends must not reach the shard.
+    refused_sessions: RefCell<BTreeSet<SessionId>>,
+    /// The time at which the connection last gave up waiting for a shard.
+    gave_up_at: Cell<Option<Instant>>,
 }
 
 impl<'a> PeerConnection<'a> {
     pub(super) fn new(services: &'a Services, peers: &'a Peers, from: NodeId) -> Self {
         let outbox = Rc::new(peers.outbox(from));
-        Self { services, peers, from, outbox, follows: Rc::default(), sessions: RefCell::default() }
+        let (follows, sessions, refused_sessions, gave_up_at) = Default::default();
+        Self { services, peers, from, outbox, follows, sessions, refused_sessions, gave_up_at }
     }
 
     /// Serves the connection until it ends, or the peer is removed from the cluster.
@@ -65,6 +74,7 @@ impl<'a> PeerConnection<'a> {
             match (kind, PeerFrame::decode(&bytes)) {
                 (ConnectionKind::Replication, Ok(PeerFrame::Envelope(envelope))) => self.deliver(envelope).await,
                 (ConnectionKind::Forwarding, Ok(PeerFrame::Request(_, Op::EndSession(session)))) => {
+                    self.refused_sessions.borrow_mut().remove(&session);
                     let ended = self.sessions.borrow_mut().remove(&session);
                     ended
                         .into_iter()
@@ -93,22 +103,18 @@ impl<'a> PeerConnection<'a> {
         }
     }
 
-    async fn dispatch(&self, token: u64, mut op: Op) -> io::Result<()> {
-        let Services { shard_client, router, .. } = self.services;
+    async fn dispatch(&self, token: u64, op: Op) -> io::Result<()> {
         let group = op.replica_group().ok_or_else(undecodable_message)?;
         // A peer learns this node's number of class shards from the handshake, but may have queued the request earlier.
         if group.is_class_group() && self.peers.leaders.shard_of(group).is_none() {
             self.outbox.enqueue(PeerFrame::Response(token, Reply::Failed(Redirect::Unclaimed(group).into())).encode());
             return Ok(());
         }
-        let mut shard = router.shard_for(&op);
-        if let Op::Append(Append { session: Some(session), .. }) = &mut op {
-            // A session keeps its shard even if the replica moves, because only that shard knows its earlier appends.
-            let mut sessions = self.sessions.borrow_mut();
-            (shard, *session) = *sessions.entry(*session).or_insert_with(|| (shard, shard_client.new_session()));
-        }
         let is_follow = matches!(op.inner(), Op::Follow(_));
-        let pending = shard_client.send_local_when_ready(Some(self.from), shard, op).await;
+        let Some(pending) = self.submit(op).await else {
+            self.outbox.enqueue(PeerFrame::Response(token, Reply::Failed(Unavailable::NotLeader.into())).encode());
+            return Ok(());
+        };
         let (outbox, follows) = (Rc::clone(&self.outbox), Rc::clone(&self.follows));
         let task = tokio::task::spawn_local(async move {
             let mut reply = pending.await;
@@ -129,6 +135,54 @@ impl<'a> PeerConnection<'a> {
         }
         Ok(())
     }
+
+    /// Sends a request to its local shard. Returns `None` if the peer must retry it.
+    async fn submit(&self, mut op: Op) -> Option<PendingReply> {
+        let Services { shard_client, router, .. } = self.services;
+        let (mut shard, mut peer_session) = (router.shard_for(&op), None);
+        if let Op::Append(Append { session: Some(session), .. }) = &mut op {
+            if self.refused_sessions.borrow().contains(&*session) {
+                return None;
+            }
+            peer_session = Some(*session);
+            // A session keeps its shard even if the replica moves, because only that shard knows its earlier appends.
+            let mut sessions = self.sessions.borrow_mut();
+            (shard, *session) = *sessions.entry(*session).or_insert_with(|| (shard, shard_client.new_session()));
+        }
+        let pending = self.send_or_give_up(shard, op).await;
+        if pending.is_none() {
+            self.refused_sessions.borrow_mut().extend(peer_session);
+        }
+        pending
+    }
+
+    /// Waits for a free slot at `shard`, but not for long, because the requests for all other shards wait meanwhile.
+    async fn send_or_give_up(&self, shard: ShardId, mut op: Op) -> Option<PendingReply> {
+        let mut waiting_since = None;
+        loop {
+            match self.services.shard_client.send_local(Some(self.from), shard, op) {
+                Ok(pending) => return Some(pending),
+                Err(rejected) => op = rejected,
+            }
+            if self.gave_up_at.get().is_some_and(|at| at.elapsed() < NO_WAIT_PERIOD) {
+                return None;
+            }
+            if waiting_since.get_or_insert_with(Instant::now).elapsed() >= SLOT_WAIT_MAX {
+                self.gave_up_at.set(Some(Instant::now()));
+                return None;
+            }
+            // A timer would always find the freed slots taken by the local clients that wait in line.
+            let mut is_in_line = false;
+            poll_fn(|cx| {
+                if std::mem::replace(&mut is_in_line, true) {
+                    return Poll::Ready(());
+                }
+                self.services.shard_client.wait_for_queue_space(cx);
+                Poll::Pending
+            })
+            .await;
+        }
+    }
 }
 
 fn undecodable_message() -> io::Error {
@@ -137,3 +191,8 @@ fn undecodable_message() -> io::Error {
 
 /// Delay before delivery to a shard with a full queue is retried.
 const QUEUE_FULL_DELAY: Duration = Duration::from_millis(1);
+/// The time for which a forwarded request waits for a free slot. A shard that frees none for so long has stalled.
+/// It exceeds the time of a write to object storage, for which the appends of some storage classes wait.
+const SLOT_WAIT_MAX: Duration = Duration::from_secs(1);
+/// The time after such a wait during which requests without a free slot are refused at once.
+const NO_WAIT_PERIOD: Duration = Duration::from_secs(2);

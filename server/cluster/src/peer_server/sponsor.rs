@@ -32,8 +32,16 @@ pub(super) async fn admit(
         Err(error) => return HandshakeResponse::Rejected { reason: format!("{error:#}") },
     };
     // The node knows its size only once it has started. Until its first heartbeat, it has no room for a replica.
-    let facts =
-        NodeFacts { id, key: key.0, address: address.clone(), zone, shards_count: 1, capacity_bytes: 1, epoch: 0 };
+    let facts = NodeFacts {
+        id,
+        key: key.0,
+        address: address.clone(),
+        zone,
+        shards_count: 1,
+        capacity_bytes: 1,
+        epoch: 0,
+        intact_since_epoch: 0,
+    };
     let request = match part {
         Some(restored) => ClusterRequest::JoinWithPart(facts, restored.part()),
         None => ClusterRequest::Join(facts),

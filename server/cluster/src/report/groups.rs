@@ -9,7 +9,7 @@ use api::admin::{GroupReplica, RaftGroup, ReplicaPlacement};
 use model::{GroupId, NodeId};
 use peers::feature_level::FeatureLevel;
 use peers::handshake::LedGroup;
-use replication::control::{Group, Settings};
+use replication::control::Group;
 use replication::membership::{Member, Role};
 
 use crate::moves::{blocked_groups, describe_moves, group_sizes, queued_groups, waiting_reason};
@@ -35,8 +35,7 @@ pub(super) fn describe_groups(survey: &Survey) -> Vec<RaftGroup> {
 pub(super) fn describe_placement(survey: &Survey, groups: &[RaftGroup], now_ms: u64) -> ReplicaPlacement {
     let (map, controller) = (&survey.map, survey.controller.as_ref());
     let (mut under_replicated, mut without_quorum, nodes_count) = (Vec::new(), Vec::new(), map.active_count());
-    let settings @ Settings { replication_factor, is_balancing_paused, move_bytes_per_sec, repair_delay_secs } =
-        *map.settings();
+    let settings = *map.settings();
     for (group, described) in map.groups().zip(groups) {
         let kept_count = group.target().voters.len().min(settings.voters_max(group.id, nodes_count));
         let wanted_count = kept_count.max(settings.voters_min(group.id, nodes_count)) as u64;
@@ -48,10 +47,11 @@ pub(super) fn describe_placement(survey: &Survey, groups: &[RaftGroup], now_ms: 
         }
     }
     ReplicaPlacement {
-        replication_factor,
-        is_balancing_paused,
-        move_bytes_per_sec,
-        repair_delay_secs,
+        replication_factor: settings.replication_factor,
+        is_balancing_paused: settings.is_balancing_paused,
+        move_bytes_per_sec: settings.move_bytes_per_sec,
+        repair_delay_secs: settings.repair_delay_secs,
+        allows_in_place_moves: settings.allows_in_place_moves,
         has_controller: controller.is_some(),
         under_replicated,
         without_quorum,
@@ -115,10 +115,9 @@ fn in_sync_count(replicas: &[GroupReplica]) -> u64 {
 fn can_elect(survey: &Survey, group: &Group) -> bool {
     let configuration = group.configuration();
     let has_state = |node: NodeId| {
-        let store = survey.map.node(node).map(|node| node.facts.store());
         // Without a controller, the map does not learn that a node has lost state.
         let is_silent = survey.controller.is_none() && survey.status(node).is_some_and(|it| it.non_voting_count > 0);
-        !is_silent && configuration.member(node).map(|member| member.store) == store
+        !is_silent && configuration.member(node).is_some_and(|member| survey.map.is_intact(group, member))
     };
     // A node that cannot be queried because of its certificate may still vote.
     let may_be_up =

@@ -1,11 +1,11 @@
 //! Tests of the report, with maps that a real controller has written.
 
-use api::admin::ClusterHealth;
+use api::admin::{ClusterHealth, DriveHealth, NodeDrive};
 use peers::handshake::NodeStatus;
 use peers::initial_cluster::{ClusterId, InitialCluster};
 use replication::control::{
-    ClusterRequest, ClusterResponse, Controller, ControllerStatus, Heartbeat, Install, LoadSample, NodeFacts, Now,
-    Setting,
+    ClusterRequest, ClusterResponse, Controller, ControllerStatus, DriveReport, Heartbeat, Install, LoadSample,
+    NodeFacts, NodeUsage, Now, Setting,
 };
 
 use super::*;
@@ -51,6 +51,7 @@ impl Cluster {
                     reports: Vec::new(),
                     samples: self.led_by(node).map(load).collect(),
                     inactive: Vec::new(),
+                    drives: DriveReport::default(),
                 };
                 assert_eq!(self.request(ClusterRequest::Heartbeat(Box::new(heartbeat))), ClusterResponse::Done);
             }
@@ -96,7 +97,16 @@ impl Cluster {
 fn facts(node: u64) -> NodeFacts {
     let (address, zone) = (format!("node-{node}:7070"), format!("zone-{}", node % 3));
     let key = [u8::try_from(node).unwrap(); 32];
-    NodeFacts { id: NodeId(node), key, address, zone, shards_count: 1, capacity_bytes: 1 << 30, epoch: 0 }
+    NodeFacts {
+        id: NodeId(node),
+        key,
+        address,
+        zone,
+        shards_count: 1,
+        capacity_bytes: 1 << 30,
+        epoch: 0,
+        intact_since_epoch: 0,
+    }
 }
 
 fn unreachable() -> Result<NodeStatus, StatusError> {
@@ -159,6 +169,44 @@ fn a_move_shows_its_reason_and_progress() {
     let moved = report.placement.unwrap().moves.into_iter().find(|it| it.group == 2).unwrap();
     assert_eq!((moved.from, moved.to), (vec![NodeId(1).to_string()], vec![NodeId(4).to_string()]));
     assert_eq!((&*moved.reason, moved.copied_bytes, moved.total_bytes), ("operator", Some(250), Some(1000)));
+}
+
+#[test]
+fn an_offline_drive_degrades_the_cluster() {
+    let mut cluster = Cluster::new(3);
+    let drive = NodeDrive {
+        id: String::new(),
+        path: "/a".to_owned(),
+        state: DriveHealth::Failed,
+        reason: None,
+        shards_count: 1,
+        disk: DiskUsage::default(),
+        sync_latency_us: None,
+    };
+    let mut survey = cluster.survey();
+    survey.record(NodeId(2), Ok(NodeStatus { drives: Some(vec![drive]), ..cluster.status(2) }));
+    assert_eq!(build(&survey).summary, format!("DEGRADED: drive /a of node {} has failed", NodeId(2)));
+}
+
+#[test]
+fn a_node_that_needs_a_move_in_place_causes_a_warning_with_the_command() {
+    let mut survey = Cluster::new(3).survey();
+    let usage = NodeUsage { node: NodeId(2), age_ms: 0, used_bytes: 0, needs_in_place_move: true };
+    survey.heartbeats.insert(usage.node, usage);
+    let warnings = build(&survey).warnings;
+    assert!(warnings.iter().any(|it| it.contains(&usage.node.to_string()) && it.contains("in-place-moves on")));
+}
+
+#[test]
+fn more_shards_than_replicas_cause_a_warning_that_does_not_affect_the_health() {
+    let [enough, too_few] = [18, 19].map(|nodes_count| {
+        let mut cluster = Cluster::new(nodes_count);
+        let mut survey = cluster.survey();
+        (2..=nodes_count).for_each(|node| survey.record(NodeId(node), Ok(cluster.status(node))));
+        build(&survey)
+    });
+    assert_eq!((enough.warnings.len(), too_few.warnings.len()), (0, 1));
+    assert_eq!((enough.health, enough.conditions.len()), (too_few.health, too_few.conditions.len()));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-// The cluster page: placement, nodes, Raft groups, events and settings.
+// The cluster page: placement, nodes, drives, Raft groups, events and settings.
 
 import { History } from "lucide-preact";
 import { send } from "../api/http";
@@ -7,9 +7,10 @@ import { MISSING, formatBytes, formatCount, formatDuration, formatNumber } from 
 import { useLoad } from "../lib/load";
 import { useParameter } from "../lib/router";
 import { Await, Empty, NotPermitted } from "../ui/feedback";
-import { Age, Badge, Card, Meter, Name, Page, Stat, Tabs } from "../ui/layout";
+import { Age, Badge, Card, Name, Page, Stat, Tabs } from "../ui/layout";
 import { SearchBox } from "../ui/listing";
 import { LongTable, Table, type Column } from "../ui/table";
+import { Disk, Drives } from "./drives";
 import { Groups, formatLag } from "./groups";
 import { Placement } from "./placement";
 import { Conditions, HealthStat, nodeName, useClusterStatus, withNodeNames } from "./status";
@@ -20,6 +21,7 @@ export function ClusterPage() {
   const tabs = (status: ClusterStatus) => ({
     ...(status.placement && { Placement: <Placement status={status} placement={status.placement} /> }),
     Nodes: <Nodes status={status} />,
+    Drives: <Drives status={status} />,
     "Raft groups": <Groups status={status} />,
     Settings: <NodeSettings />,
   });
@@ -81,7 +83,9 @@ function Nodes({ status }: { status: ClusterStatus }) {
   );
 }
 
-function NodeState({ is_up, is_learner, is_leaving, is_drained, recovering_groups, not_ready, error }: ClusterNode) {
+function NodeState(node: ClusterNode) {
+  const { is_up, is_learner, is_leaving, is_drained, recovering_groups, drives, not_ready, error } = node;
+  const offlineCount = drives?.filter(({ state }) => state !== "online").length ?? 0;
   return (
     <>
       <div class="row">
@@ -89,23 +93,9 @@ function NodeState({ is_up, is_learner, is_leaving, is_drained, recovering_group
         {is_leaving ? <Badge tone="warning">Leaving</Badge> : is_up && is_learner && <Badge>Learner</Badge>}
         {is_drained && <Badge tone="warning">Drained</Badge>}
         {Boolean(recovering_groups) && <Badge tone="warning">Recovering</Badge>}
+        {offlineCount > 0 && <Badge tone="bad">{formatCount(offlineCount, "drive")} offline</Badge>}
       </div>
       <small>{error ?? not_ready}</small>
-    </>
-  );
-}
-
-function Disk({ used_bytes, capacity_bytes, is_full, is_slow, is_stalled }: NonNullable<ClusterNode["disk"]>) {
-  const problem = is_stalled ? "Stalled" : is_full ? "Full" : is_slow && "Slow";
-  return (
-    <>
-      <div class="row">
-        <Meter share={used_bytes / capacity_bytes} tone={problem ? "bad" : undefined} />
-        {problem && <Badge tone="bad">{problem}</Badge>}
-      </div>
-      <small class="nowrap">
-        {formatBytes(used_bytes)} of {formatBytes(capacity_bytes)}
-      </small>
     </>
   );
 }

@@ -6,6 +6,24 @@ import { useLoad, type Loaded } from "../lib/load";
 import { Notice } from "../ui/feedback";
 import { Stat } from "../ui/layout";
 
+export interface DiskUsage {
+  used_bytes: number;
+  capacity_bytes: number;
+  is_full: boolean;
+  is_slow: boolean;
+  is_stalled: boolean;
+}
+
+export interface NodeDrive {
+  id: string;
+  path: string;
+  state: "online" | "failed" | "missing";
+  reason: string | null;
+  shards_count: number;
+  disk: DiskUsage;
+  sync_latency_us: number | null;
+}
+
 export interface ClusterNode {
   id: string;
   address: string | null;
@@ -22,7 +40,9 @@ export interface ClusterNode {
   leads: number[];
   started_at_ms: number | null;
   streams_count: number | null;
-  disk: { used_bytes: number; capacity_bytes: number; is_full: boolean; is_slow: boolean; is_stalled: boolean } | null;
+  disk: DiskUsage | null;
+  /** A node of version 0.4.0 omits this. */
+  drives?: NodeDrive[] | null;
   tier: { pending_bytes: number; lag_secs: number } | null;
 }
 
@@ -73,6 +93,7 @@ export interface ClusterStatus {
   summary: string;
   cluster: string | null;
   conditions: { message: string }[];
+  warnings?: string[];
   nodes: ClusterNode[];
   queried_count: number;
   placement: ReplicaPlacement | null;

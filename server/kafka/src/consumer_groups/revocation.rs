@@ -4,11 +4,10 @@
 //! 30 minutes. Each member's row names its token, so a new coordinator also finds the members of its predecessor.
 
 use std::rc::Rc;
-use std::time::Duration;
 
 use coordinators::consumer_groups::{GroupOp, GroupRequest, GroupResponse, MemberTokens, Page};
-use model::SecretHash;
 use model::kafka::ErrorCode;
+use model::{SecretHash, ShardId};
 use node::auth::Access;
 use node::service::Services;
 use node::worker::Worker;
@@ -16,25 +15,23 @@ use node::worker::Worker;
 use super::coordinator::{Coordinator, identity, unexpected};
 use crate::topics::led_groups;
 
-/// The time between two checks for a change of the tokens.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of polls after which the members are checked anyway, because tokens expire and coordinators move.
-const UNCHANGED_POLLS_MAX: usize = 10;
+/// The number of seconds after which the members are checked anyway, because tokens expire and coordinators move.
+const UNCHANGED_SECS_MAX: usize = 10;
 
-/// Checks the members of the groups that this node coordinates, periodically and after each change of the tokens.
+/// Checks the members of the groups that `shard` coordinates, periodically and after each change of the tokens.
 /// Never returns.
-pub(crate) async fn remove_revoked_members(worker: Rc<Worker>) {
+pub(crate) async fn remove_revoked_members(worker: Rc<Worker>, shard: ShardId) {
     let (services, tokens) = (&worker.services, worker.services.authenticator.tokens());
     let client = services.shard_client.authorized(&Access::INTERNAL);
     loop {
         let generation = tokens.generation();
-        for data_group in led_groups(services) {
+        for data_group in led_groups(services).into_iter().filter(|group| services.router.shard(*group) == shard) {
             if let Err(error) = check_members(services, Coordinator { client, data_group }).await {
                 tracing::debug!(%error, "cannot check the access tokens of group members; will retry");
             }
         }
-        for _ in 0..UNCHANGED_POLLS_MAX {
-            tokio::time::sleep(POLL_INTERVAL).await;
+        for _ in 0..UNCHANGED_SECS_MAX {
+            worker.connections.next_tick().await;
             if tokens.generation() != generation {
                 break;
             }

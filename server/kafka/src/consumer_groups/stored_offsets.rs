@@ -27,6 +27,6 @@ pub(super) fn may_use(cx: &RequestContext, partition: &TopicPartition) -> bool {
 
 /// Returns the stream that holds a partition, or would hold it.
 pub(super) fn stream_of(cx: &RequestContext, name: &TopicName, index: u32) -> StreamName {
-    let stream = cx.services().router.registry_view().topic(cx.basin.id, name.as_str()).map(|it| it.stream(index));
+    let stream = cx.services().router.topic(cx.basin.id, name.as_str()).map(|it| it.stream(index));
     stream.unwrap_or_else(|| name.partition_stream(index))
 }

@@ -38,9 +38,7 @@ impl Pacing {
         if std::mem::replace(&mut self.metered_minute, meters.minute()) != meters.minute() {
             meters.record_basin(cx.basin.id, &cx.basin.name, Meter::READ_STREAMING, 1);
         }
-        if !is_throttled(cx) {
-            self.catching_up.clear();
-        }
+        self.catching_up.retain(|stream, _| is_throttled(cx, *stream));
         Ok(())
     }
 
@@ -51,7 +49,8 @@ impl Pacing {
 
     /// Charges `bytes` of a response to the catch-up rate, unless they have brought the consumer to the tail.
     pub(super) fn record_response(&mut self, cx: &RequestContext, reader: &PartitionReader, bytes: usize) {
-        let Some(rate) = cx.worker().catch_up_rate.as_ref().filter(|_| bytes > 0 && is_throttled(cx)) else { return };
+        let is_paced = bytes > 0 && is_throttled(cx, reader.stream_key());
+        let Some(rate) = cx.worker().catch_up_rate.as_ref().filter(|_| is_paced) else { return };
         if !reader.is_behind() {
             self.catching_up.remove(&reader.stream_key());
             return;
@@ -67,9 +66,9 @@ impl Pacing {
     }
 }
 
-/// Returns true while consumers that are behind must slow down.
-pub(super) fn is_throttled(cx: &RequestContext) -> bool {
-    cx.worker().catch_up_rate.is_some() && cx.services().shard_client.is_throttled()
+/// Returns true while consumers that are behind in a stream must slow down.
+pub(super) fn is_throttled(cx: &RequestContext, (group, _): StreamKey) -> bool {
+    cx.worker().catch_up_rate.is_some() && cx.services().shard_client.is_group_throttled(group)
 }
 
 /// Partitions that are paced for one connection. Beyond this, one is forgotten and gets an unpaced read.

@@ -52,7 +52,7 @@ impl Redirects {
         wanted: &[SessionPartition],
         slots: &mut [Slot],
     ) -> bool {
-        let (map, now, mut has_redirected) = (cx.services().router.map(), Instant::now(), false);
+        let (map, now, mut has_redirected) = (cx.services().router.cached_map(), Instant::now(), false);
         for (wanted, slot) in wanted.iter().zip(slots) {
             pace().await;
             let Ok(reader) = slot else { continue };

@@ -1,7 +1,8 @@
-//! The task that delivers the markers of the coordinators on this node.
+//! The tasks that deliver the markers of the coordinators on this node.
 //!
-//! It keeps one long poll open at each data group that the node leads, sends each marker as an ordinary routed request,
-//! and reports the result. The coordinator schedules the retries, so the task has no state that a successor would need.
+//! Worker N serves data group N, modulo the number of workers. Its task keeps one long poll open at each such group
+//! that the node leads, sends each marker as an ordinary routed request, and reports the result. The coordinator
+//! schedules the retries, so the task has no state that a successor would need.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -25,11 +26,11 @@ use peers::feature_level::FeatureLevel;
 use tokio::sync::Notify;
 
 use super::coordinator::Coordinator;
-use crate::topics::{led_groups, locate_partition};
+use crate::topics::locate_partition;
 
-/// The interval at which the task looks for groups that the node has started to lead. Nothing signals that event.
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// The number of recent deliveries at which the polls pause, which leaves space in the shard queues for clients.
+/// The pause after a poll has failed.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// The number of a worker's recent deliveries at which its polls pause, which leaves space in its queues for clients.
 const DELIVERIES_BUSY_MIN: usize = 256;
 /// The longest such pause, and the time for which a delivery in flight is recent. Otherwise the deliveries to an
 /// unavailable partition would hold up all others. This limits the rate of slow deliveries, and with
@@ -37,7 +38,7 @@ const DELIVERIES_BUSY_MIN: usize = 256;
 const BUSY_PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// Delivers markers from the moment at which the cluster may have transactions. Never returns.
-pub(crate) async fn run_marker_delivery(worker: Rc<Worker>) {
+pub(crate) async fn run_marker_delivery(worker: Rc<Worker>, index: u16, workers_count: u16) {
     let services = &worker.services;
     let has_brokers = || services.router.registry_view().has_brokers();
     let may_have_transactions = || services.has_feature_level(FeatureLevel::Transactions) && has_brokers();
@@ -48,17 +49,24 @@ pub(crate) async fn run_marker_delivery(worker: Rc<Worker>) {
         recent_count: Cell::new(0),
         capacity_freed: Notify::new(),
     });
+    let is_own = |group: &GroupId| group.0 % u32::from(workers_count) == u32::from(index);
+    let groups: Vec<GroupId> = services.router.data_groups().filter(is_own).collect();
+    let leader_changed = Arc::new(Notify::new());
+    services.router.leaders().subscribe({
+        let leader_changed = Arc::clone(&leader_changed);
+        move || leader_changed.notify_one()
+    });
     loop {
-        for group in led_groups(services) {
-            if sender.polled_groups.borrow_mut().insert(group) {
+        for &group in &groups {
+            if sender.leads(group) && sender.polled_groups.borrow_mut().insert(group) {
                 tokio::task::spawn_local(Rc::clone(&sender).poll_coordinator(group));
             }
         }
-        tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+        leader_changed.notified().await;
     }
 }
 
-/// The state that the polls and the deliveries of a node share.
+/// The state that the polls and the deliveries of a worker share.
 struct MarkerSender {
     worker: Rc<Worker>,
     polled_groups: RefCell<BTreeSet<GroupId>>,
@@ -67,12 +75,19 @@ struct MarkerSender {
 }
 
 impl MarkerSender {
-    /// Starts the deliveries of one coordinator, until a poll fails because the node no longer leads the group.
+    fn leads(&self, group: GroupId) -> bool {
+        self.worker.services.router.leaders().term_if_local(group).is_some()
+    }
+
+    /// Starts the deliveries of one coordinator, until the node no longer leads the group.
     async fn poll_coordinator(self: Rc<Self>, group: GroupId) {
         let coordinator = Coordinator::new(&self.worker.services, &Access::INTERNAL, group);
-        while let Ok(TransactionResponse::Markers(due)) =
-            coordinator.call_and_wait(TransactionRequest::TakeMarkers).await
-        {
+        while self.leads(group) {
+            let response = coordinator.call_and_wait(TransactionRequest::TakeMarkers).await;
+            let Ok(TransactionResponse::Markers(due)) = response else {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+                continue;
+            };
             self.recent_count.set(self.recent_count.get() + due.len());
             for delivery in due {
                 self.log_abort(&delivery);

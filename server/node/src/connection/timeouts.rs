@@ -62,6 +62,7 @@ pub struct ConnectionMonitor {
     metrics: Arc<WorkerMetrics>,
     phase: Cell<ShutdownPhase>,
     all_closed: Notify,
+    ticked: Notify,
     /// Schedules the large writes of these connections.
     pub send_scheduler: SendScheduler,
     /// Time of the last log line about a flood.
@@ -122,6 +123,7 @@ impl ConnectionMonitor {
             metrics,
             phase: Cell::new(ShutdownPhase::Serving),
             all_closed: Notify::new(),
+            ticked: Notify::new(),
             send_scheduler: SendScheduler::new(),
             flood_logged_at: Cell::new(None),
         }
@@ -185,7 +187,13 @@ impl ConnectionMonitor {
             stalled.iter().for_each(|c| self.close_stalled(c));
             self.abort_unauthorized();
             on_tick(now);
+            self.ticked.notify_waiters();
         }
+    }
+
+    /// Waits until the coarse clock advances. Unlike a timer, this causes no additional wake-up of an idle worker.
+    pub async fn next_tick(&self) {
+        self.ticked.notified().await;
     }
 
     /// Closes the connections that are bound to a revoked or expired token.

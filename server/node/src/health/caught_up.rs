@@ -5,6 +5,7 @@
 //! of every group from its leader, and waits for each voter to apply that entry. See ADRs 0039 and 0071.
 //!
 //! With `?scope=node`, it waits only for this node's replicas. Kubernetes uses that as a startup probe (ADR 0048).
+//! Replicas that were lost with a drive do not count, because their rebuild may never come, and the node can serve.
 
 use std::fmt;
 use std::time::Duration;
@@ -128,7 +129,7 @@ async fn check_groups(
         return Err(NotCaughtUp::Lagging(under_replicated_count));
     }
     let in_scope = |group: &Group| -> Vec<_> {
-        group.configuration().voters().filter(|voter| is_cluster || *voter == me).collect()
+        group.configuration().voters().filter(|voter| is_cluster || (*voter == me && !group.has_lost(me))).collect()
     };
     let groups: Vec<_> = map.groups().map(|it| (it.id, in_scope(it))).filter(|(_, nodes)| !nodes.is_empty()).collect();
     for batch in groups.chunks(CONCURRENT_GROUPS_MAX) {

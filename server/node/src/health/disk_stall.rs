@@ -11,8 +11,8 @@ use engine::shard::ShardStats;
 /// Time between two calls of [`StallDetector::update`].
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Compares samples of the shards' statistics. It counts samples instead of time, so that a pause of the whole process
-/// is not mistaken for a stall.
+/// Compares samples of the statistics of one drive's shards. It counts samples instead of time, so that a pause of the
+/// whole process is not mistaken for a stall.
 #[derive(Debug, Default)]
 pub(super) struct StallDetector {
     shards: Vec<WriteProgress>,
@@ -29,7 +29,7 @@ struct WriteProgress {
 
 impl StallDetector {
     /// Takes a sample, and returns true if the disk counts as stalled.
-    pub(super) fn update(&mut self, shards: &[ShardStats]) -> bool {
+    pub(super) fn update<'a>(&mut self, shards: impl ExactSizeIterator<Item = &'a ShardStats>) -> bool {
         self.shards.resize(shards.len(), WriteProgress::default());
         self.reported_samples = self.reported_samples.saturating_sub(1);
         for (progress, stats) in self.shards.iter_mut().zip(shards) {
@@ -66,14 +66,14 @@ mod tests {
     #[test]
     fn idle_and_busy_disks_are_not_stalled() {
         let mut detector = StallDetector::default();
-        assert!(!(0..100).any(|_| detector.update(&shards(0, 0))));
-        assert!(!(0..100).any(|sample| detector.update(&shards(4096, sample / 4))));
+        assert!(!(0..100).any(|_| detector.update(shards(0, 0).iter())));
+        assert!(!(0..100).any(|sample| detector.update(shards(4096, sample / 4).iter())));
     }
 
     #[test]
     fn stall_is_reported_until_writes_have_completed_for_a_while() {
         let mut detector = StallDetector::default();
-        assert_eq!((1..100).find(|_| detector.update(&shards(4096, 0))), Some(STALL_SAMPLES));
-        assert_eq!((1..100).find(|_| !detector.update(&shards(0, 1))), Some(REPORT_SAMPLES));
+        assert_eq!((1..100).find(|_| detector.update(shards(4096, 0).iter())), Some(STALL_SAMPLES));
+        assert_eq!((1..100).find(|_| !detector.update(shards(0, 1).iter())), Some(REPORT_SAMPLES));
     }
 }

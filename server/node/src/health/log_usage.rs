@@ -1,10 +1,15 @@
-//! Log usage monitoring: warnings when the node's log fills up or recovers, and conditions for [`crate::health`].
+//! Log usage monitoring: warnings when a drive's log fills up or recovers, and conditions for [`crate::health`].
 //!
-//! The shards share the log space, so usage is that of all shards together. Each shard rejects appends by itself.
+//! The shards of a drive share its log space, so usage is their sum. Each shard rejects appends by itself.
+
+use std::collections::BTreeMap;
 
 use engine::shard::ShardStats;
 
-/// The usage level of the node's log.
+/// The statistics of the shards on one drive, by shard number.
+pub(super) type Shards = BTreeMap<u16, ShardStats>;
+
+/// The usage level of a drive's log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum UsageLevel {
     /// The log has enough free space.
@@ -18,12 +23,12 @@ enum UsageLevel {
 
 impl UsageLevel {
     /// Returns the current level, with hysteresis: after a warning, usage must fall below a lower threshold.
-    fn from_stats(shards: &[ShardStats], previous: Self) -> Self {
+    fn from_stats(shards: &Shards, previous: Self) -> Self {
         let threshold_percent = match previous {
             Self::Normal => NEARLY_FULL_PERCENT,
             Self::NearlyFull | Self::Full => NORMAL_PERCENT,
         };
-        if shards.iter().any(|stats| stats.log_full > 0) {
+        if shards.values().any(|stats| stats.log_full > 0) {
             Self::Full
         } else if usage_percent(shards) >= threshold_percent {
             Self::NearlyFull
@@ -35,10 +40,10 @@ impl UsageLevel {
 
 /// Returns a health condition if the log is full or nearly full.
 #[must_use]
-pub(crate) fn conditions(shards: &[ShardStats]) -> Vec<String> {
+pub(crate) fn condition(shards: &Shards) -> Option<String> {
     match UsageLevel::from_stats(shards, UsageLevel::Normal) {
-        UsageLevel::Normal => Vec::new(),
-        level @ (UsageLevel::NearlyFull | UsageLevel::Full) => vec![describe_level(shards, level)],
+        UsageLevel::Normal => None,
+        level @ (UsageLevel::NearlyFull | UsageLevel::Full) => Some(describe_level(shards, level)),
     }
 }
 
@@ -55,12 +60,11 @@ impl LogUsageMonitor {
     /// Returns a message if the level has changed. `now` is in seconds since the process started.
     ///
     /// Messages are rate limited, so that a log near a threshold does not flood the server log.
-    pub(crate) fn poll(&mut self, now: u32, shards: &[ShardStats]) -> Option<String> {
+    pub(crate) fn poll(&mut self, now: u32, shards: &Shards) -> Option<String> {
         let level = UsageLevel::from_stats(shards, self.level);
         let reported_at = &mut self.reported_at[level as usize];
         let is_recent = reported_at.is_some_and(|reported_at| now - reported_at < REPORT_INTERVAL_SECS);
-        // A node that is stopping has no statistics.
-        if level == self.level || is_recent || shards.is_empty() {
+        if level == self.level || is_recent {
             return None;
         }
         (*reported_at, self.level) = (Some(now), level);
@@ -68,12 +72,12 @@ impl LogUsageMonitor {
     }
 }
 
-fn describe_level(shards: &[ShardStats], level: UsageLevel) -> String {
+fn describe_level(shards: &Shards, level: UsageLevel) -> String {
     let (percent, mib) = (usage_percent(shards), capacity_bytes(shards) >> 20);
-    let has_tier = shards.iter().any(|stats| stats.has_tier);
-    let full = shards.iter().enumerate().filter(|(_, stats)| stats.log_full > 0);
+    let has_tier = shards.values().any(|stats| stats.has_tier);
+    let full = shards.iter().filter(|(_, stats)| stats.log_full > 0);
     let full = full.map(|(shard, _)| shard.to_string()).collect::<Vec<_>>().join(", ");
-    if let Some((shard, stats)) = shards.iter().enumerate().find(|(_, it)| it.log_full > 0 && it.index_full > 0) {
+    if let Some((shard, stats)) = shards.iter().find(|(_, it)| it.log_full > 0 && it.index_full > 0) {
         return format!(
             "shard {shard}: the in-memory index has reached its limit of {} MiB, and index tables cannot be \
              written. Appends are rejected; reads continue. Free space on the file system, or check it for \
@@ -100,21 +104,21 @@ fn describe_level(shards: &[ShardStats], level: UsageLevel) -> String {
              streams, shorten their retention, or restart with a larger log-bytes-max"
         ),
         UsageLevel::Full => format!(
-            "shard {full}: the log is full; {percent} % of the node's {mib} MiB is used or cannot be allocated. \
+            "shard {full}: the log is full; {percent} % of its {mib} MiB is used or cannot be allocated. \
              Appends are rejected; reads continue. Trim or delete streams of any shard, shorten their retention, \
              free space on the file system, or restart with a larger log-bytes-max"
         ),
     }
 }
 
-fn capacity_bytes(shards: &[ShardStats]) -> u64 {
-    shards.iter().map(|stats| stats.log_bytes_max).sum()
+fn capacity_bytes(shards: &Shards) -> u64 {
+    shards.values().map(|stats| stats.log_bytes_max).sum()
 }
 
 /// Returns the log usage in percent. With a tier the log is always nearly full, so only bytes pending upload count.
-fn usage_percent(shards: &[ShardStats]) -> u64 {
+fn usage_percent(shards: &Shards) -> u64 {
     let used = |stats: &ShardStats| if stats.has_tier { stats.tier_pending_upload_bytes } else { stats.log_bytes_used };
-    shards.iter().map(used).sum::<u64>().saturating_mul(100).checked_div(capacity_bytes(shards)).unwrap_or(0)
+    shards.values().map(used).sum::<u64>().saturating_mul(100).checked_div(capacity_bytes(shards)).unwrap_or(0)
 }
 
 /// Usage at which a log is reported as nearly full.
@@ -128,14 +132,22 @@ const REPORT_INTERVAL_SECS: u32 = 10;
 mod tests {
     use super::*;
 
-    fn stats(used: u64, log_full: u64) -> [ShardStats; 1] {
-        [ShardStats {
+    fn shard(used: u64, log_full: u64) -> ShardStats {
+        ShardStats {
             log_bytes_max: 100 << 20,
             log_bytes_used: used << 20,
             log_full,
             index_bytes_max: 1,
             ..ShardStats::default()
-        }]
+        }
+    }
+
+    fn stats(used: u64, log_full: u64) -> Shards {
+        [(0, shard(used, log_full))].into()
+    }
+
+    fn describe(shards: &[ShardStats]) -> String {
+        condition(&(0..).zip(shards.iter().copied()).collect()).unwrap_or_default()
     }
 
     #[test]
@@ -163,31 +175,30 @@ mod tests {
 
     #[test]
     fn full_index_is_reported_as_the_cause() {
-        let full = [ShardStats { index_full: 1, index_bytes_max: 1 << 20, log_full: 1, ..ShardStats::default() }];
-        assert!(LogUsageMonitor::default().poll(0, &full).unwrap_or_default().contains("the in-memory index"));
+        let full = ShardStats { index_full: 1, index_bytes_max: 1 << 20, log_full: 1, ..ShardStats::default() };
+        assert!(describe(&[full]).contains("the in-memory index"));
     }
 
     #[test]
     fn only_pending_uploads_count_with_a_tier() {
         let waiting = |mib: u64, log_full| {
-            [ShardStats { has_tier: true, tier_pending_upload_bytes: mib << 20, ..stats(95, log_full)[0] }]
+            describe(&[ShardStats { has_tier: true, tier_pending_upload_bytes: mib << 20, ..shard(95, log_full) }])
         };
-        assert!(conditions(&waiting(10, 0)).is_empty());
-        assert!(conditions(&waiting(80, 0))[0].contains("80 % of the 100 MiB log is pending upload"));
-        assert!(conditions(&waiting(90, 1))[0].contains("Appends are rejected until uploads free space"));
+        assert_eq!(waiting(10, 0), "");
+        assert!(waiting(80, 0).contains("80 % of the 100 MiB log is pending upload"));
+        assert!(waiting(90, 1).contains("Appends are rejected until uploads free space"));
     }
 
     #[test]
     fn conditions_list_only_full_and_nearly_full_logs() {
-        assert!(conditions(&stats(79, 0)).is_empty());
-        assert!(conditions(&stats(80, 0))[0].starts_with("80 %"));
-        let two = [stats(10, 0)[0], stats(95, 1)[0]];
-        assert!(conditions(&two).concat().starts_with("shard 1: the log is full"));
+        assert_eq!(describe(&[shard(79, 0)]), "");
+        assert!(describe(&[shard(80, 0)]).starts_with("80 %"));
+        assert!(describe(&[shard(10, 0), shard(95, 1)]).starts_with("shard 1: the log is full"));
     }
 
     #[test]
-    fn a_shard_that_uses_most_of_its_grant_causes_no_warning_while_the_node_has_space() {
-        assert!(conditions(&[stats(95, 0)[0], stats(5, 0)[0]]).is_empty());
-        assert!(conditions(&[stats(95, 0)[0], stats(75, 0)[0]])[0].starts_with("85 % of the 200 MiB log is used"));
+    fn a_shard_that_uses_most_of_its_grant_causes_no_warning_while_the_drive_has_space() {
+        assert_eq!(describe(&[shard(95, 0), shard(5, 0)]), "");
+        assert!(describe(&[shard(95, 0), shard(75, 0)]).starts_with("85 % of the 200 MiB log is used"));
     }
 }

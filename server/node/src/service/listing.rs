@@ -65,7 +65,8 @@ impl Services {
                 let (prefix, start_after) = (range.prefix.clone(), range.start_after.clone());
                 let op = Op::ListStreams { basin_id, prefix, start_after, limit: range.limit };
                 let mut page = Rows::default();
-                for reply in join_all(self.router.shards().map(|shard| client.request_shard(shard, op.clone()))).await {
+                let shards = self.router.online_shards().into_iter();
+                for reply in join_all(shards.map(|shard| client.request_shard(shard, op.clone()))).await {
                     let Rows { rows, has_more } = rows_of(reply?);
                     page.rows.extend(rows);
                     page.has_more |= has_more;

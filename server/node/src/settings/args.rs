@@ -9,7 +9,7 @@ use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 
 use super::{ActionFlags, Flags, LoadedSettings, ServeArgs, setting_infos};
 
-/// Every setting and `--config`. The help shows only `--config` and `--data`.
+/// Every setting and `--config`. The help shows only `--config`, `--data` and `--drives`.
 #[derive(Debug, Clone)]
 pub struct SettingsArgs(ArgMatches);
 
@@ -62,6 +62,7 @@ impl Args for SettingsArgs {
         let adapt = |arg: &Arg| match arg.get_id().as_str() {
             "config" => Some(arg.clone().value_name("FILE")),
             "data" => Some(arg.clone().value_name("DIRECTORY").help("Data directory [default: ./millrace-data]")),
+            "drives" => Some(arg.clone().value_name("DIRECTORIES").help("Comma-separated directories of the drives")),
             // Only settings have a heading.
             _ => arg.get_help_heading().map(|_| arg.clone().hide(true)),
         };

@@ -156,10 +156,17 @@ impl Settings {
                  {SEGMENT_BYTES_MIN}"
             );
         }
+        if self.replace_blank_drives && self.drives.0.is_empty() {
+            bail!("replace-blank-drives is set, but there are no drives. Set --drives, or turn the setting off");
+        }
+        if self.replace_blank_drives && self.peer_listen.0.is_none() {
+            bail!("replace-blank-drives is set, but a single server cannot refill a drive. Set --peer-listen");
+        }
         // The layout of an existing data directory overrides the settings.
         let is_new = recorded_shards_count(&self.data).is_none();
         // The default count is chosen to fit the log.
-        let shards = self.shards.max(1);
+        // The limit applies to each drive.
+        let shards = self.shards.max(1).div_ceil(u16::try_from(self.drives.0.len()).unwrap_or(u16::MAX).max(1));
         let needed = SEGMENTS_MIN.saturating_mul(shards.into()).saturating_mul(segment_bytes.0);
         if is_new && self.log_bytes_max.0 > 0 && self.log_bytes_max.0 < needed {
             bail!(

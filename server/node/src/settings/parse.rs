@@ -15,6 +15,7 @@ use crate::auth::network::ProxyRanges;
 use crate::auth::root_setting::{RootToken, RootTokenFile};
 use crate::origin::AllowedOrigins;
 use crate::rate_limit::setting::ScopeLimits;
+use crate::settings::drives::DrivePaths;
 use crate::settings::kafka::{KafkaAdvertise, KafkaBasin};
 use crate::settings::listen_address::{ListenAddress, OptionalListen};
 use crate::settings::print::Source;
@@ -111,7 +112,7 @@ macro_rules! parse_with_from_str {
     })+ };
 }
 parse_with_from_str!(ListenAddress OptionalListen ByteSize ScopeLimits AllowedOrigins RootTokenFile);
-parse_with_from_str!(KafkaAdvertise KafkaBasin ProxyRanges);
+parse_with_from_str!(KafkaAdvertise KafkaBasin ProxyRanges DrivePaths);
 
 impl ParseSetting for RootToken {
     const IS_SECRET: bool = true;

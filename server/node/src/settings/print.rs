@@ -14,6 +14,7 @@ use crate::auth::network::ProxyRanges;
 use crate::auth::root_setting::{RootToken, RootTokenFile};
 use crate::origin::AllowedOrigins;
 use crate::rate_limit::setting::ScopeLimits;
+use crate::settings::drives::DrivePaths;
 use crate::settings::kafka::{KafkaAdvertise, KafkaBasin};
 use crate::settings::listen_address::{ListenAddress, OptionalListen};
 
@@ -104,6 +105,7 @@ to_toml_quoted! {
     PathBuf => |p| p.display().to_string();
     ScopeLimits => |l| l.to_string();
     AllowedOrigins => |o| o.to_string();
+    DrivePaths => |paths| paths.to_string();
     ProxyRanges => |ranges| ranges.to_string();
     DriverChoice => |d| format!("{d:?}").to_lowercase();
     StorageClass => |class| format!("{class:?}").to_lowercase();

@@ -3,16 +3,20 @@
 use std::sync::{Arc, RwLockReadGuard};
 
 use api::{ApiError, Code};
-use coordinators::registry::RegistryView;
+use coordinators::registry::{RegistryView, Topic};
 use engine::driver::{BasinDirectory, ClusterDirectory, Leaders};
 use engine::event::{BasinInfo, Op, StreamSpec, Target};
 use http::{HeaderMap, HeaderName};
 use model::claim::CreateToken;
-use model::{BasinName, GroupId, Rejected, Routes, ShardId, Slot, StreamConfig, StreamName};
+use model::kafka::TopicId;
+use model::{BasinId, BasinName, GroupId, Rejected, Routes, ShardId, Slot, StreamConfig, StreamName};
 use replication::control::ClusterMap;
 use tokio::sync::watch;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// Looks up basins and places streams.
+use super::local_copies::{Entry, LocalCopies};
+
+/// Looks up basins and topics, and places streams. Each worker has its own router, which its clones share.
 #[derive(Debug, Clone)]
 pub struct Router {
     basins: Arc<BasinDirectory>,
@@ -20,6 +24,34 @@ pub struct Router {
     cluster_changes: watch::Receiver<()>,
     leaders: Arc<Leaders>,
     routes: Routes,
+    copies: Arc<WorkerCopies>,
+}
+
+/// A worker's copies of the shared state that most requests read.
+#[derive(Debug)]
+struct WorkerCopies {
+    basins: LocalCopies<BasinInfo>,
+    topics: LocalCopies<Topic>,
+    map: LocalCopies<ClusterMap>,
+}
+
+impl Entry for BasinInfo {
+    fn local_copy(&self) -> Option<Self> {
+        // Every request clones the name, which is reference-counted too.
+        Some(Self { name: BasinName::try_from(self.name.as_str()).ok()?, ..self.clone() })
+    }
+}
+
+impl Entry for Topic {
+    fn local_copy(&self) -> Option<Self> {
+        (self.variable_bytes() <= TOPIC_COPY_BYTES_MAX).then(|| self.clone())
+    }
+}
+
+impl Entry for ClusterMap {
+    fn local_copy(&self) -> Option<Self> {
+        Some(self.clone())
+    }
 }
 
 impl Router {
@@ -33,7 +65,43 @@ impl Router {
     ) -> Self {
         let (sender, cluster_changes) = watch::channel(());
         cluster.subscribe(move || sender.send_replace(()));
-        Self { basins, cluster, cluster_changes, leaders, routes }
+        let copies = Arc::new(WorkerCopies {
+            basins: LocalCopies::new(COPIES_MAX),
+            topics: LocalCopies::new(COPIES_MAX),
+            map: LocalCopies::new(1),
+        });
+        Self { basins, cluster, cluster_changes, leaders, routes, copies }
+    }
+
+    /// Returns the basin with this name, even one that is being deleted. Usually takes no lock that workers share.
+    #[must_use]
+    pub fn basin(&self, name: &BasinName) -> Option<Arc<BasinInfo>> {
+        let hash = xxh3_64(name.as_str().as_bytes());
+        self.copies.basins.get(self.basins.generation(), hash, |basin| basin.name == *name, || self.basins.get(name))
+    }
+
+    /// Like [`RegistryView::topic`], but usually takes no lock that workers share.
+    #[must_use]
+    pub fn topic(&self, basin: BasinId, name: &str) -> Option<Arc<Topic>> {
+        let hash = xxh3_64_with_seed(name.as_bytes(), basin.0);
+        let is_match = |topic: &Topic| topic.basin == basin && topic.name.as_str() == name;
+        let load = || self.cluster.view().topic(basin, name).cloned();
+        self.copies.topics.get(self.cluster.view_generation(), hash, is_match, load)
+    }
+
+    /// Like [`RegistryView::topic_by_id`], but usually takes no lock that workers share.
+    #[must_use]
+    pub fn topic_by_id(&self, basin: BasinId, id: TopicId) -> Option<Arc<Topic>> {
+        let is_match = |topic: &Topic| topic.basin == basin && topic.id == id;
+        let load = || self.cluster.view().topic_by_id(basin, id).cloned();
+        self.copies.topics.get(self.cluster.view_generation(), xxh3_64(&id.0.to_le_bytes()), is_match, load)
+    }
+
+    /// Like [`Self::map`], but takes no lock that workers share unless the map has changed.
+    #[must_use]
+    pub fn cached_map(&self) -> Arc<ClusterMap> {
+        let load = || Some(Arc::new(self.cluster.map()));
+        self.copies.map.get(self.cluster.map_generation(), 0, |_| true, load).unwrap_or_default()
     }
 
     /// Returns the committed basins.
@@ -90,6 +158,12 @@ impl Router {
         self.routes.shards().into_iter()
     }
 
+    /// Returns the shards whose drives are online. On a single server, these are all shards.
+    #[must_use]
+    pub fn online_shards(&self) -> Vec<ShardId> {
+        self.shards().filter(|shard| self.leaders.is_online(*shard)).collect()
+    }
+
     /// Returns the shard that holds this node's replica of a group now. Without a replica it is the first shard, which
     /// rejects the group's requests with `NotLeader`.
     #[must_use]
@@ -144,7 +218,7 @@ impl Router {
     /// # Errors
     /// 404 `basin_not_found`.
     pub fn basin_named(&self, name: &BasinName) -> Result<Arc<BasinInfo>, ApiError> {
-        self.basins.get(name).ok_or_else(|| Rejected::BasinNotFound(name.clone()).into())
+        self.basin(name).ok_or_else(|| Rejected::BasinNotFound(name.clone()).into())
     }
 
     /// Returns the target that addresses a stream.
@@ -181,6 +255,11 @@ pub fn check_not_deleting(basin: &BasinInfo) -> Result<(), ApiError> {
         Some(_) => Err(Rejected::BasinDeleting(basin.name.clone()).into()),
     }
 }
+
+/// The number of basins, and of topics, of which a worker keeps copies.
+const COPIES_MAX: usize = 1024;
+/// A topic with more [`Topic::variable_bytes`] is not copied.
+const TOPIC_COPY_BYTES_MAX: usize = 2048;
 
 /// A static, so that the header name is not parsed for every request.
 static S2_BASIN: HeaderName = HeaderName::from_static("s2-basin");

@@ -31,9 +31,7 @@ use node::rate_limit::LimitKeys;
 use node::rate_limit::append_throttle::AppendThrottle;
 use node::service::encryption::RecordCipher;
 use node::session::SessionSlot;
-use node::shard_client::{
-    ELECTION_RETRY_INTERVAL, ELECTION_TIME_MAX, PendingReply, RESERVED_QUEUE_SLOTS, SubmitError, unexpected_reply,
-};
+use node::shard_client::{ELECTION_RETRY_INTERVAL, ELECTION_TIME_MAX, PendingReply, SubmitError, unexpected_reply};
 use node::shutdown_phase::ShutdownPhase;
 use node::usage::worker::MeteredStream;
 use node::worker::Worker;
@@ -237,8 +235,8 @@ impl AppendSession {
             && self.throttled.is_none()
             && self.can_submit()
         {
-            // Even a session with nothing in flight must not use the reserved slots.
-            if self.worker.services.shard_client.free_queue_slots(self.shard) <= RESERVED_QUEUE_SLOTS {
+            // An input that cannot be submitted is left unread, so that it takes no memory for appends.
+            if self.worker.services.shard_client.free_append_slots(self.shard) == 0 {
                 return self.worker.services.shard_client.wait_for_queue_space(cx);
             }
             let RequestBodyState::Open(body) = &mut self.input else { return };
@@ -277,7 +275,7 @@ impl AppendSession {
         self.in_flight.is_empty()
             || (self.in_flight.len() < IN_FLIGHT_MAX
                 && self.in_flight_bytes < IN_FLIGHT_BYTES_MAX
-                && self.in_flight.len() < self.worker.services.shard_client.free_queue_slots(self.shard)
+                && self.in_flight.len() < self.worker.services.shard_client.free_append_slots(self.shard)
                 && self.appends_charge.budget_client().can_charge(MemoryCategory::Appends, 1)
                 && self.appends_charge.budget_client().can_charge(MemoryCategory::Acks, 1))
     }

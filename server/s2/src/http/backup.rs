@@ -8,6 +8,7 @@ use bytes::Bytes;
 use engine::event::{BackupMessage, Op, Reply};
 use http::StatusCode;
 use http::request::Parts;
+use model::GroupId;
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
 use node::rate_limit::catch_up::{CatchUp, CatchUpProgress};
@@ -45,10 +46,10 @@ pub(crate) async fn serve(
     if !services.router.leaders().groups().any(|group| group == request.group) {
         return Err(invalid());
     }
-    let client = services.shard_client.authorized(&access);
+    let (client, group) = (services.shard_client.authorized(&access), request.group);
     let reply = client.request(Op::Backup(Box::new(request))).await?;
     let Reply::Backup(message) = reply else { unexpected_reply("a backup request", &reply) };
-    yield_to_appends(worker, message.frames.iter().map(Bytes::len).sum()).await;
+    yield_to_appends(worker, group, message.frames.iter().map(Bytes::len).sum()).await;
     Ok(response::full(StatusCode::OK, CONTENT_TYPE, message.encode()))
 }
 
@@ -61,9 +62,10 @@ fn authorize(access: Access) -> Result<Access, ApiError> {
     Ok(access)
 }
 
-/// Holds a response back like a catch-up read, while append latency suffers on this node.
-async fn yield_to_appends(worker: &Worker, bytes: usize) {
-    if let Some(rate) = worker.catch_up_rate.as_ref().filter(|_| worker.services.shard_client.is_throttled()) {
+/// Holds a response back like a catch-up read, while append latency suffers on the drive of `group`.
+async fn yield_to_appends(worker: &Worker, group: GroupId, bytes: usize) {
+    if let Some(rate) = worker.catch_up_rate.as_ref().filter(|_| worker.services.shard_client.is_group_throttled(group))
+    {
         // A backup reads up to a fixed tail, so it never has to keep up with a writer.
         let fixed = CatchUpProgress { next_seq_num: 0, tail_seq_num: 0 };
         tokio::time::sleep_until(CatchUp::new(Rc::clone(rate), fixed).record_read(Instant::now(), bytes, fixed)).await;

@@ -449,7 +449,7 @@ impl ReadCursor {
 
     /// Returns the rate limit, if it applies now.
     fn active_rate_limit(&self) -> Option<&CatchUp> {
-        self.catch_up.as_ref().filter(|_| self.shard_client.is_throttled())
+        self.catch_up.as_ref().filter(|_| self.shard_client.is_group_throttled(self.target.group))
     }
 
     const fn at_tail(&self) -> bool {
@@ -485,7 +485,7 @@ impl ReadCursor {
     /// Starts the fetches that probably follow the one at `current`, unless appends or other sessions would suffer.
     fn start_read_ahead(&mut self, current: ReadPosition) {
         // The rest of a byte limit cannot be predicted, and whole frames take longer to unpack than to read.
-        if self.limits.bytes.is_some() || self.reads_frames || self.shard_client.is_throttled() {
+        if self.limits.bytes.is_some() || self.reads_frames || self.shard_client.is_group_throttled(self.target.group) {
             return;
         }
         let seen_tail = self.tail_for_follower();

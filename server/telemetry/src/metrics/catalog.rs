@@ -140,6 +140,25 @@ catalog! {
     CERTIFICATE_RELOAD_FAILED: Gauge "millrace_certificate_reload_failed" ["setting"]
         "1 while the certificate files on disk cannot be loaded, else 0.";
 
+    ["Drives", "The data directory counts as a drive. One that is not online has only the first two metrics."]
+    DRIVE_STATE: Gauge "millrace_drive_state" ["drive", "state"]
+        "1 for the current state of the drive, and 0 for the other states.";
+    SHARD_DRIVE_INFO: Gauge "millrace_shard_drive_info" ["shard", "drive"]
+        "Always 1. The labels give the drive that holds each shard.";
+    DRIVE_LOG_BYTES_USED: Gauge "millrace_drive_log_bytes_used" ["drive"]
+        "Log space on the drive that is in use, or that the file system cannot provide, in bytes.";
+    DRIVE_LOG_BYTES_MAX: Gauge "millrace_drive_log_bytes_max" ["drive"]
+        "Log space that the shards of the drive may use together, in bytes.";
+    DRIVE_TIER_PENDING_UPLOAD_BYTES: Gauge "millrace_drive_tier_pending_upload_bytes" ["drive"]
+        "Size of the segments on the drive that are not completely in the tier, in bytes.";
+    DRIVE_STALLED: Gauge "millrace_drive_stalled" ["drive"]
+        "1 if a write to a log on the drive has recently been pending for 2 s, else 0.";
+    DRIVE_SYNCS_TOTAL: Counter "millrace_drive_syncs_total" ["drive"]
+        "Synced writes to the logs on the drive.";
+    DRIVE_SYNC_SECONDS_TOTAL: Counter "millrace_drive_sync_seconds_total" ["drive"]
+        "Duration of the synced writes to the logs on the drive, in seconds. Divide its rate by that of \
+         millrace_drive_syncs_total for the mean sync latency.";
+
     ["Object storage", "These metrics are 0 without a tier."]
     TIER_WRITES_TOTAL: Counter "millrace_tier_writes_total" []
         "Object storage requests that create or list objects.";

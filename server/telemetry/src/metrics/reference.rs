@@ -1,5 +1,6 @@
 //! Generator of `docs/reference/metrics.md`.
 
+use api::admin::DriveHealth;
 use engine::shard::StepKind;
 use prometheus_client::metrics::MetricType;
 use reference::markdown::{code_list, paragraph, table};
@@ -92,6 +93,7 @@ fn label_values(metric: &str, label: &str) -> String {
         ("category", _) => code_list(MemoryCategory::ALL.map(MemoryCategory::as_str)),
         ("commit", _) => "The Git commit of the binary".to_owned(),
         ("consumer_group", _) => "The ID of a Kafka consumer group".to_owned(),
+        ("drive", _) => "The path of the data directory, or of a directory in `--drives`".to_owned(),
         ("error", _) => "The name of a Kafka error code, such as `NOT_LEADER_OR_FOLLOWER`".to_owned(),
         ("group", _) => "The number of a Raft group".to_owned(),
         ("kind", "millrace_rate_limited_total" | "millrace_rate_limit_waits_total") => {
@@ -114,6 +116,9 @@ fn label_values(metric: &str, label: &str) -> String {
         ("stage", _) => format!("For replication: {}", code_list(REPLICATION_STAGES.map(|(stage, _)| stage))),
         ("state", "millrace_cluster_nodes") => {
             "For nodes: `up`, `down`, or `leaving` (up, and being removed)".to_owned()
+        }
+        ("state", "millrace_drive_state") => {
+            format!("For drives: {}", code_list(DriveHealth::ALL.map(DriveHealth::name)))
         }
         ("state", _) => format!("For consumer groups: {}", code_list(STATES.map(|state| state.name()))),
         ("status", _) => code_list(STATUSES),

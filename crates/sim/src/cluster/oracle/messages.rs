@@ -52,7 +52,7 @@ impl Cluster {
         let Message { kind, term, is_rejected, ids, .. } = *message;
         let (store, history) = (directory.store, self.oracle.history_mut(group));
         let id = ids.map_or(MemberId::of_initial_member(store.node), |ids| ids.from);
-        let Some(member) = history.members.get_mut(&id).filter(|member| member.store == store) else {
+        let Some(member) = history.members.get_mut(&id).filter(|member| directory.has_store(member.store)) else {
             return Err(violation!("node {node} sends {kind:?} as {id:?} of {group:?}, which is not on {store:?}"));
         };
         member.has_acknowledged |= kind == MessageKind::AppendEntriesResponse && !is_rejected;
@@ -64,13 +64,13 @@ impl Cluster {
             return Err(violation!("node {node} pre-votes for ID {} in {group:?}, but has had later entries", to.0));
         }
         if kind != MessageKind::RequestVoteResponse || is_rejected {
-            return Ok(());
+            return self.observe_sender(node, shard, group, id);
         }
         let voted_twice = member.vote.replace((term, to)).is_some_and(|(last, other)| last == term && other != to);
         if voted_twice || history.forbidden_votes.contains(&(term, store.node, to)) {
             let problem = if voted_twice { "has voted for another" } else { "has had later entries on disk" };
             return Err(violation!("node {node} votes for ID {} in term {term} of {group:?}, but {problem}", to.0));
         }
-        Ok(())
+        self.observe_sender(node, shard, group, id)
     }
 }

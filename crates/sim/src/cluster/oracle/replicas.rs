@@ -2,10 +2,9 @@
 //!
 //! - a replica is deleted, or gets a new ID, only after a configuration without it is committed;
 //! - a replica that has acknowledged an entry survives every restart until then;
-//! - a node has at most one replica of a group, and a leader is a voter;
+//! - a node without drives has at most one replica of a group, and a leader is a voter;
 //! - a replica's configuration is the latest one that it has applied, and at most one behind its log after a restart.
 
-use engine::shard::Shard;
 use model::GroupId;
 use replication::control::{ReplicaPhase, ReplicaState, ReplicaStatus, ShardReplicas};
 use replication::membership::MemberId;
@@ -20,12 +19,13 @@ impl Cluster {
     pub(in crate::cluster) fn check_status(
         &mut self,
         node: usize,
+        shard: usize,
         before: &ShardReplicas,
         status: &ShardReplicas,
     ) -> Result<(), ScenarioViolation> {
         for replica in &status.replicas {
             self.observe_configuration(node, replica.state.group, &replica.state.configuration)?;
-            self.check_replica(node, replica)?;
+            self.check_replica(node, shard, replica)?;
         }
         for ReplicaStatus { state, .. } in &status.replicas {
             self.on_phase(node, state, phase_in(before, state), Some(state.phase))?;
@@ -38,8 +38,10 @@ impl Cluster {
     pub(in crate::cluster) fn check_recovered_replicas(&self, node: usize) -> Result<(), ScenarioViolation> {
         let directory = &self.nodes[node].directory;
         for group in self.groups().filter(|_| !directory.is_stale()) {
-            let member = self.oracle.configuration(group).members.iter().find(|it| it.store == directory.store);
-            let Some(id) = member.map(|member| member.id) else { continue };
+            let member = self.oracle.configuration(group).members.iter().find(|it| directory.has_store(it.store));
+            let Some(id) = member.map(|member| member.id).filter(|id| !self.is_on_lost_drive(node, group, *id)) else {
+                continue;
+            };
             let Some((shard, state)) = self.find_status(node, group).filter(|(_, state)| state.id == id) else {
                 if self.oracle.history(group).members[&id].has_acknowledged {
                     return Err(violation!("node {node} has lost {id:?} of {group:?}, which has acknowledged entries"));
@@ -57,29 +59,34 @@ impl Cluster {
                 ));
             }
         }
-        Ok(())
+        self.check_local_routes(node)
     }
 
-    /// Returns the shard and the published state of a running node's replica.
+    /// Returns the shard and the published state of a running node's replica. Of two, it is the later one.
     pub(in crate::cluster) fn find_status(&self, node: usize, group: GroupId) -> Option<(usize, &ReplicaState)> {
         let statuses = self.nodes[node].process.as_ref()?.statuses.iter().enumerate();
-        let mut replicas =
-            statuses.flat_map(|(shard, status)| status.replicas.iter().map(move |it| (shard, &it.state)));
-        replicas.find(|(_, state)| state.group == group)
+        let replicas = statuses.flat_map(|(shard, status)| status.replicas.iter().map(move |it| (shard, &it.state)));
+        replicas.filter(|(_, state)| state.group == group).max_by_key(|(_, state)| state.id.added_at())
     }
 
-    fn check_replica(&self, node: usize, replica: &ReplicaStatus) -> Result<(), ScenarioViolation> {
+    fn check_replica(&self, node: usize, shard: usize, replica: &ReplicaStatus) -> Result<(), ScenarioViolation> {
         let ReplicaState { group, id, epoch, ref configuration, .. } = replica.state;
-        let mut reports = self.machines(node).flat_map(Shard::replica_reports).filter(|it| it.group == group);
+        let directory = &self.nodes[node].directory;
+        let shards = self.running_shards(node).filter(|(other, _)| *other == shard || !directory.drives.has_drives());
+        let mut reports = shards.flat_map(|(_, machine)| machine.replica_reports()).filter(|it| it.group == group);
         let (Some(report), None) = (reports.next(), reports.next()) else {
             return Err(violation!("node {node} has {group:?} on two shards"));
         };
+        let is_silent = epoch < directory.store.epoch;
+        if !is_silent && !directory.is_stale() {
+            self.check_log(node, shard, group, id)?;
+        }
         let own_id = self.nodes[node].id();
         if report.is_leader && !configuration.voters().any(|voter| voter == own_id) {
             return Err(violation!("node {node} leads {group:?}, but has no vote in {}", Members(configuration)));
         }
         let history = self.oracle.history(group);
-        let is_current = report.is_exact && epoch == self.nodes[node].directory.store.epoch;
+        let is_current = report.is_exact && !is_silent;
         let expected = history.configurations.range(..=report.applied_index).next_back().map(|(_, it)| it);
         match expected.filter(|it| is_current && it.index >= history.forced_index && it.index > configuration.index) {
             Some(expected) => Err(violation!(
@@ -118,7 +125,7 @@ impl Cluster {
         Ok(())
     }
 
-    fn is_member(&self, group: GroupId, id: MemberId) -> bool {
+    pub(super) fn is_member(&self, group: GroupId, id: MemberId) -> bool {
         self.oracle.configuration(group).members.iter().any(|member| member.id == id)
     }
 }

@@ -89,26 +89,23 @@ impl LivenessScan {
 impl Indexer {
     /// Returns true if a liveness scan is due, because enough data has died or the cleaner needs rows.
     pub(super) fn is_liveness_scan_due(&self, log: &Log, now: Now) -> bool {
-        let Some((earliest_us, latest_us)) = self.scan_window_us() else { return false };
-        let is_urgent = || log.is_space_low() || self.tables.dead_bytes >= log.geometry().segment_bytes / 2;
-        now.mono_us >= latest_us || (now.mono_us >= earliest_us && is_urgent())
+        self.next_liveness_scan_us(log).is_some_and(|at_us| now.mono_us >= at_us)
     }
 
-    /// Returns the earliest and the latest start of the next scan, or `None` if no scan is needed.
-    fn scan_window_us(&self) -> Option<(u64, u64)> {
+    /// Returns the time of the next scan, if one is only waiting for its pause to end.
+    pub(crate) fn next_liveness_scan_us(&self, log: &Log) -> Option<u64> {
         let wants_rows = self.cleaner.next_batch().is_some() || self.cleaner.has_repairable_corruption();
-        if self.tables.dead_bytes == 0 && !wants_rows {
+        if self.tables.scan.is_some() || (self.tables.dead_bytes == 0 && !wants_rows) {
             return None;
         }
         let (began_us, ended_us) = self.tables.last_scan_us;
         // The pause between scans is proportional to their duration.
         let earliest_us = ended_us + SCAN_PAUSE_FACTOR * (ended_us - began_us);
-        let latest_us = if wants_rows || self.tables.is_scan_urgent {
-            earliest_us
-        } else {
-            earliest_us.max(ended_us + SCAN_INTERVAL_US)
-        };
-        Some((earliest_us, latest_us))
+        let is_urgent = wants_rows
+            || self.tables.is_scan_urgent
+            || self.tables.dead_bytes >= log.geometry().segment_bytes / 2
+            || log.is_space_low();
+        Some(if is_urgent { earliest_us } else { earliest_us.max(ended_us + SCAN_INTERVAL_US) })
     }
 
     /// Discards rows that were collected for the cleaner, because their stream was removed and may return with rows
@@ -327,12 +324,6 @@ impl Indexer {
         }
         scan.readahead.extend(blocks);
         self.advance_liveness_scan(step);
-    }
-
-    /// Returns the time of the next scan, if one is only waiting for its pause to end.
-    pub(crate) fn next_liveness_scan_us(&self) -> Option<u64> {
-        let (_, latest_us) = self.scan_window_us()?;
-        self.tables.scan.is_none().then_some(latest_us)
     }
 }
 

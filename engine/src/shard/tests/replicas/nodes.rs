@@ -149,7 +149,8 @@ impl Nodes {
         let (leader, voters) = (NodeId(voters[0]), voters.iter().map(|node| self.store(*node)).collect());
         let revision = self.version.max(self.configuration().revision) + 1;
         let target = Target { revision, voters, learners: Vec::new(), leader };
-        let assignment = Assignment { target, reason: Reason::Operator, revised_ms: 0, recovery: None };
+        let assignment =
+            Assignment { target, reason: Reason::Operator, revised_ms: 0, recovery: None, lost: Vec::new() };
         self.put_row(3, postcard::to_extend(&(self.group.0, assignment), Vec::new()));
         self.run(1000);
         let (leader, configuration) = (NodeId(self.leader()), self.configuration());

@@ -1,0 +1,97 @@
+//! The label of a drive, `millrace-drive.toml`: its node, its ID and its incarnation.
+//!
+//! The incarnation detects an old copy of either the drive or the data directory. It advances in three durable steps,
+//! so the label is within the superblock's range wherever a crash occurs:
+//!
+//! 1. The superblock raises `incarnation_max`.
+//! 2. The label gets that number.
+//! 3. The superblock raises `incarnation_min` to it.
+//!
+//! This happens at each start, at each shutdown, and periodically in between. See ADR 0074.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+
+use crate::driver::datadir::layout::DriveId;
+use crate::driver::datadir::superblock::{SuperblockFile, random_id, sync_dir, with_checksum, write_atomically};
+use crate::driver::io::segment_files::{is_out_of_space, remove_if_exists};
+use crate::driver::start_error::StartError;
+
+/// The contents of a label.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Label {
+    /// The ID of the node's data directory.
+    pub(super) directory_id: u128,
+    pub(super) id: DriveId,
+    /// 0 until the node first uses the drive.
+    pub(super) incarnation: u64,
+}
+
+impl Label {
+    /// Labels the directory `path` with a new ID, and returns that ID.
+    pub(super) fn create(path: &Path, directory_id: u128) -> Result<DriveId, StartError> {
+        // The top bit distinguishes the ID from that of the data directory.
+        let id = DriveId(u64::try_from(random_id()? >> 64).expect("the upper half fits in 64 bits") | 1 << 63);
+        Self { directory_id, id, incarnation: 0 }.write(path).map_err(StartError::io("label the drive", path))?;
+        Ok(id)
+    }
+
+    /// Reads the label in the directory `path`. Returns `None` if there is none.
+    pub(super) fn read(path: &Path) -> io::Result<Option<Self>> {
+        let bytes = match fs::read(path.join(LABEL)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            bytes => bytes?,
+        };
+        let label = std::str::from_utf8(&bytes).ok().and_then(Self::parse);
+        label.map(Some).ok_or_else(|| io::Error::other(format!("{LABEL} is corrupt")))
+    }
+
+    pub(super) fn write(self, path: &Path) -> io::Result<()> {
+        write_atomically(path, LABEL, &self.render())
+    }
+
+    pub(super) fn delete(path: &Path) -> io::Result<()> {
+        remove_if_exists(&path.join(LABEL))?;
+        sync_dir(path)
+    }
+
+    fn render(self) -> String {
+        let Self { directory_id, id, incarnation } = self;
+        with_checksum(format!(
+            "# The label of a Millrace drive. Changing it makes the drive unreadable.\n\
+             directory_id = \"{directory_id:032x}\"\n\
+             drive_id = \"{id}\"\n\
+             incarnation = {incarnation}\n"
+        ))
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        let mut values = text.lines().filter_map(|line| Some(line.split_once(" = ")?.1.trim_matches('"')));
+        let label = Self {
+            directory_id: u128::from_str_radix(values.next()?, 16).ok()?,
+            id: DriveId::parse(values.next()?)?,
+            incarnation: values.next()?.parse().ok()?,
+        };
+        (label.render() == text).then_some(label)
+    }
+}
+
+/// Advances the incarnation of the drive `id` at `path`. If either file system is full, the previous one continues.
+pub(super) fn advance_incarnation(file: &SuperblockFile, id: DriveId, path: &Path) -> io::Result<()> {
+    let advance = || -> io::Result<()> {
+        // An empty mount point, or another drive that was mounted over this one, must not get the label.
+        let label = Label::read(path)?.filter(|label| label.id == id);
+        let label = label.ok_or_else(|| io::Error::other("its label has disappeared"))?;
+        let incarnation = file.update_drive(id, |entry| {
+            entry.incarnation_max += 1;
+            entry.incarnation_max
+        })?;
+        Label { incarnation, ..label }.write(path)?;
+        file.update_drive(id, |entry| entry.incarnation_min = incarnation)
+    };
+    advance().or_else(|error| if is_out_of_space(&error) { Ok(()) } else { Err(error) })
+}
+
+/// Name of the label file.
+const LABEL: &str = "millrace-drive.toml";

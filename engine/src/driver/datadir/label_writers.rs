@@ -1,0 +1,67 @@
+//! The threads that advance the incarnations in the drives' labels while the node runs, so that a snapshot of a running
+//! drive becomes detectably old. Each drive has its own thread, because a write to it may never return.
+
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+
+use crate::driver::datadir::attach::Attachment;
+use crate::driver::datadir::label::advance_incarnation;
+use crate::driver::start_error::StartError;
+
+/// The handle of the threads. They end when it is dropped.
+#[derive(Debug)]
+pub(crate) struct LabelWriters {
+    /// A message makes a thread write its label a last time.
+    finish: Vec<Sender<()>>,
+    /// Disconnected once all threads have ended.
+    ended: Receiver<()>,
+}
+
+impl LabelWriters {
+    /// Starts a thread for each online drive. It stops once `is_online` returns false for the drive's index.
+    pub(crate) fn start(
+        attachment: &Attachment,
+        is_online: impl Fn(usize) -> bool + Clone + Send + 'static,
+    ) -> Result<Self, StartError> {
+        let (running, ended) = bounded::<()>(0);
+        let mut finish = Vec::new();
+        for (index, drive) in attachment.drives.iter().enumerate() {
+            let Some(lock) = drive.online.as_ref().ok().and_then(|online| online.lock.clone()) else { continue };
+            let (sender, finished) = bounded(1);
+            let (file, id, path) = (Arc::clone(&attachment.superblock), drive.id, drive.path.clone());
+            let (running, is_online) = (running.clone(), is_online.clone());
+            let run = move || {
+                while finished.recv_timeout(INTERVAL) != Err(RecvTimeoutError::Disconnected) && is_online(index) {
+                    if let Err(error) = advance_incarnation(&file, id, &path) {
+                        tracing::warn!(path = %path.display(), %error, "failed to update the label of a drive");
+                    }
+                }
+                // The drive stays locked for as long as this thread may write to it.
+                drop(lock);
+                drop(running);
+            };
+            let spawned = thread::Builder::new().name("label".to_owned()).spawn(run);
+            spawned.map_err(StartError::io("start a thread for", &drive.path))?;
+            finish.push(sender);
+        }
+        Ok(Self { finish, ended })
+    }
+}
+
+impl Drop for LabelWriters {
+    /// Writes the labels a last time. Does not wait long for a drive that hangs.
+    fn drop(&mut self) {
+        for sender in self.finish.drain(..) {
+            // The thread of a failed drive has ended.
+            let _ = sender.try_send(());
+        }
+        let _ = self.ended.recv_deadline(Instant::now() + FINISH_TIMEOUT);
+    }
+}
+
+/// A snapshot of a drive is detected as old if the node has run for this long after it was taken.
+const INTERVAL: Duration = Duration::from_secs(10);
+const FINISH_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,0 +1,329 @@
+//! The superblock file, `millrace.toml`: the fixed parameters of a data directory, and its layout.
+//!
+//! A directory that has no drives and never gained a shard keeps format 2, which version 0.4.0 reads. Format 3 adds one
+//! line for each drive and each shard.
+
+use std::fmt::Write as _;
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use model::placement::Placement;
+
+use crate::driver::config::Superblock;
+use crate::driver::datadir::layout::{DriveEntry, DriveId, Layout, ShardEntry};
+use crate::driver::io::segment_files::{SUPERBLOCK, create_private_file};
+use crate::driver::start_error::StartError;
+use crate::format::FORMAT;
+
+/// Everything that the superblock file records.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Contents {
+    pub(crate) superblock: Superblock,
+    pub(crate) layout: Layout,
+}
+
+/// The superblock file of a locked data directory. Any thread may update it.
+#[derive(Debug)]
+pub(crate) struct SuperblockFile {
+    dir: PathBuf,
+    state: Mutex<FileState>,
+}
+
+#[derive(Debug)]
+struct FileState {
+    contents: Contents,
+    /// True once the directory's lock may have passed to another process.
+    is_closed: bool,
+}
+
+impl Contents {
+    /// Returns the contents before the first start, which chooses the numbers of groups and shards.
+    pub(super) const fn without_shards(directory_id: u128, drives: Vec<DriveEntry>) -> Self {
+        let placement = Placement { groups_count: 0, shards_count: 0 };
+        let superblock = Superblock { directory_id, placement, segment_bytes: 0 };
+        Self { superblock, layout: Layout { drives, shards: Vec::new() } }
+    }
+
+    /// Returns true if the node has no drives, and only the shards with which it was created.
+    pub(crate) fn is_plain(&self) -> bool {
+        let placement = self.superblock.placement;
+        placement.shards_count > 0 && self.layout == Layout::new(Vec::new(), placement)
+    }
+
+    /// Reads the superblock file in `dir`. Returns `None` if there is none.
+    pub(super) fn read(dir: &Path) -> Result<Option<Self>, StartError> {
+        let file = dir.join(SUPERBLOCK);
+        match fs::read(&file) {
+            Ok(bytes) => parse(&bytes).map(Some).map_err(|error| error.into_start_error(dir)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(StartError::io("read", &file)(error)),
+        }
+    }
+}
+
+impl SuperblockFile {
+    /// Wraps the current contents of the file in `dir`. If it does not exist, the first change creates it.
+    pub(super) fn new(dir: &Path, contents: Contents) -> Self {
+        Self { dir: dir.to_owned(), state: Mutex::new(FileState { contents, is_closed: false }) }
+    }
+
+    pub(crate) fn contents(&self) -> Contents {
+        self.lock().contents.clone()
+    }
+
+    pub(crate) fn layout(&self) -> Layout {
+        self.contents().layout
+    }
+
+    /// Durably writes the current contents, which creates the file of a new directory.
+    pub(super) fn write(&self) -> io::Result<()> {
+        write_atomically(&self.dir, SUPERBLOCK, &render(&self.lock().contents, env!("CARGO_PKG_VERSION")))
+    }
+
+    /// Applies `change`, and durably replaces the file if the result differs.
+    pub(super) fn update<T>(&self, change: impl FnOnce(&mut Contents) -> T) -> io::Result<T> {
+        let mut state = self.lock();
+        let mut contents = state.contents.clone();
+        let result = change(&mut contents);
+        contents.superblock.placement.shards_count =
+            u16::try_from(contents.layout.shards.len()).map_err(io::Error::other)?;
+        if contents != state.contents {
+            if state.is_closed {
+                return Err(io::Error::other("the data directory is closed"));
+            }
+            write_atomically(&self.dir, SUPERBLOCK, &render(&contents, env!("CARGO_PKG_VERSION")))?;
+            state.contents = contents;
+        }
+        Ok(result)
+    }
+
+    /// Like [`SuperblockFile::update`], for the record of one drive.
+    pub(crate) fn update_drive<T>(&self, id: DriveId, change: impl FnOnce(&mut DriveEntry) -> T) -> io::Result<T> {
+        let changed = self.update(|contents| contents.layout.drives.iter_mut().find(|it| it.id == id).map(change))?;
+        changed.ok_or_else(|| io::Error::other(format!("there is no drive {id}")))
+    }
+
+    /// Returns a function for `map_err` that reports a failed update.
+    pub(super) fn failed(&self) -> impl FnOnce(io::Error) -> StartError + use<> {
+        let path = self.dir.join(SUPERBLOCK);
+        move |source| StartError::Io { operation: "write".to_owned(), path, source }
+    }
+
+    /// Rejects all further changes.
+    pub(super) fn close(&self) {
+        self.lock().is_closed = true;
+    }
+
+    fn lock(&self) -> MutexGuard<'_, FileState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Atomically and durably creates or replaces the file `name` in `dir`.
+pub(super) fn write_atomically(dir: &Path, name: &str, text: &str) -> io::Result<()> {
+    let (file, tmp) = (dir.join(name), dir.join(format!("{name}.tmp")));
+    let is_new = !file.exists();
+    let mut new = create_private_file(&tmp)?;
+    new.write_all(text.as_bytes())?;
+    new.sync_all()?;
+    fs::rename(&tmp, &file)?;
+    sync_dir(dir)?;
+    // The directory itself may be new.
+    dir.canonicalize()?.parent().filter(|_| is_new).map_or(Ok(()), sync_dir)
+}
+
+/// Appends the line with the checksum.
+pub(super) fn with_checksum(mut text: String) -> String {
+    let checksum = crc32c::crc32c(text.as_bytes());
+    writeln!(text, "{CHECKSUM}\"{checksum:08x}\"").expect("writing to a String cannot fail");
+    text
+}
+
+pub(super) fn random_id() -> Result<u128, StartError> {
+    let mut id = [0; 16];
+    let read = File::open(RANDOM).and_then(|mut file| file.read_exact(&mut id));
+    read.map(|()| u128::from_le_bytes(id)).map_err(StartError::io("read", Path::new(RANDOM)))
+}
+
+pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
+    File::open(dir)?.sync_all()
+}
+
+/// Renders the superblock file as `version` writes it.
+pub(super) fn render(contents: &Contents, version: &str) -> String {
+    let Contents { superblock, layout } = contents;
+    let Placement { groups_count, shards_count } = superblock.placement;
+    let (format, comment, layout) = if contents.is_plain() {
+        (FORMAT, "Written once, when this data directory was made", String::new())
+    } else {
+        (LAYOUT_FORMAT, "Written by Millrace", render_layout(layout))
+    };
+    with_checksum(format!(
+        "# {comment}. Changing it makes the log unreadable.\n\
+         format = {format}\n\
+         version = \"{version}\"\n\
+         directory_id = \"{:032x}\"\n\
+         shards_count = {shards_count}\n\
+         groups_count = {groups_count}\n\
+         segment_bytes = {}\n\
+         {layout}",
+        superblock.directory_id, superblock.segment_bytes,
+    ))
+}
+
+fn render_layout(layout: &Layout) -> String {
+    let drive = |entry: &DriveEntry| {
+        let DriveEntry { id, path, capacity_bytes, incarnation_min, incarnation_max, is_released, is_corrupt } = entry;
+        format!(
+            "drive.{id} = {{ capacity_bytes = {capacity_bytes}, incarnation_min = {incarnation_min}, incarnation_max = \
+             {incarnation_max}, is_released = {is_released}, is_corrupt = {is_corrupt}, path = \"{}\" }}\n",
+            path.display()
+        )
+    };
+    let shard = |(shard, entry): (usize, &ShardEntry)| {
+        let ShardEntry { drive, initial_groups_count, is_created, is_recreated } = entry;
+        format!(
+            "shard.{shard} = {{ drive = \"{}\", initial_groups_count = {initial_groups_count}, is_created = \
+             {is_created}, is_recreated = {is_recreated} }}\n",
+            drive.map(|id| id.to_string()).unwrap_or_default()
+        )
+    };
+    layout.drives.iter().map(drive).chain(layout.shards.iter().enumerate().map(shard)).collect()
+}
+
+/// The reason why the superblock file cannot be used.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum SuperblockError {
+    /// The file is corrupt.
+    Corrupt,
+    /// The file is intact, but a version before [`VERSION_MIN`] wrote it.
+    OlderVersion,
+    /// The file is intact but has a newer format. Holds the format, and the version that wrote it if that is recorded.
+    NewerFormat(u64, Option<String>),
+}
+
+impl SuperblockError {
+    pub(super) fn into_start_error(self, dir: &Path) -> StartError {
+        let dir = dir.to_owned();
+        match self {
+            Self::Corrupt => {
+                let reason = format!("{SUPERBLOCK} is corrupt. {RESTORE_HINT}");
+                StartError::Corrupt { dir, reason }
+            }
+            Self::OlderVersion => {
+                let (major, minor) = VERSION_MIN;
+                let reason = format!(
+                    "a version of Millrace before {major}.{minor}.0 created it, which this version does not support. \
+                     Nothing was modified. To keep the data, back it up with version {major}.{minor}.0, and restore \
+                     the backup into a new directory"
+                );
+                StartError::UnsupportedVersion { dir, reason }
+            }
+            Self::NewerFormat(format, version) => {
+                let version =
+                    version.map_or_else(|| "the version that wrote it".to_owned(), |v| format!("version {v}"));
+                let reason = format!(
+                    "it uses format {format}, but this version of Millrace supports only formats up to \
+                     {LAYOUT_FORMAT}. Nothing was modified. Run {version} or a newer one"
+                );
+                StartError::UnsupportedVersion { dir, reason }
+            }
+        }
+    }
+}
+
+/// Returns the major and minor number of a version such as `0.4.0`.
+fn major_and_minor(version: &str) -> Option<(u32, u32)> {
+    let mut numbers = version.split('.').map(|number| number.parse().ok());
+    Some((numbers.next()??, numbers.next()??))
+}
+
+/// Parses the superblock file.
+pub(super) fn parse(bytes: &[u8]) -> Result<Contents, SuperblockError> {
+    let text = std::str::from_utf8(bytes).map_err(|_| SuperblockError::Corrupt)?;
+    let value = |key: &str| {
+        let found = text.lines().find_map(|line| line.strip_prefix(key)?.trim_start().strip_prefix('='));
+        found.map(|value| value.trim().trim_matches('"')).ok_or(SuperblockError::Corrupt)
+    };
+    let number = |key: &str| value(key)?.parse::<u64>().map_err(|_| SuperblockError::Corrupt);
+    let format = number("format")?;
+    let version = value("version").ok();
+    if format > LAYOUT_FORMAT.into() && has_valid_checksum(text) {
+        return Err(SuperblockError::NewerFormat(format, version.map(str::to_owned)));
+    }
+    let is_older = format < FORMAT.into() || version.and_then(major_and_minor).is_some_and(|it| it < VERSION_MIN);
+    if is_older && text.contains(CHECKSUM) && has_valid_checksum(text) {
+        return Err(SuperblockError::OlderVersion);
+    }
+    let version = version.ok_or(SuperblockError::Corrupt)?;
+    let directory_id = u128::from_str_radix(value("directory_id")?, 16).map_err(|_| SuperblockError::Corrupt)?;
+    let placement = Placement {
+        groups_count: u32::try_from(number("groups_count")?).map_err(|_| SuperblockError::Corrupt)?,
+        shards_count: u16::try_from(number("shards_count")?).map_err(|_| SuperblockError::Corrupt)?,
+    };
+    let superblock = Superblock { directory_id, placement, segment_bytes: number("segment_bytes")? };
+    let layout =
+        if format == u64::from(FORMAT) { Some(Layout::new(Vec::new(), placement)) } else { parse_layout(text) };
+    let layout = layout.filter(|layout| is_consistent(layout, placement)).ok_or(SuperblockError::Corrupt)?;
+    let contents = Contents { superblock, layout };
+    if render(&contents, version) == text { Ok(contents) } else { Err(SuperblockError::Corrupt) }
+}
+
+/// Parses the lines of drives and shards. The caller checks their syntax by rendering them again.
+fn parse_layout(text: &str) -> Option<Layout> {
+    let mut layout = Layout::default();
+    for (key, table) in text.lines().filter_map(|line| line.strip_suffix(" }")?.split_once(" = { ")) {
+        // Only the last value, the path, can contain the separators.
+        let values = table.splitn(6, ", ").map(|field| Some(field.split_once(" = ")?.1.trim_matches('"')));
+        match (key.split_once('.')?, &values.collect::<Option<Vec<_>>>()?[..]) {
+            (("drive", id), [capacity, min, max, is_released, is_corrupt, path]) => layout.drives.push(DriveEntry {
+                id: DriveId::parse(id)?,
+                path: PathBuf::from(*path),
+                capacity_bytes: capacity.parse().ok()?,
+                incarnation_min: min.parse().ok()?,
+                incarnation_max: max.parse().ok()?,
+                is_released: is_released.parse().ok()?,
+                is_corrupt: is_corrupt.parse().ok()?,
+            }),
+            (("shard", _), [drive, groups_count, is_created, is_recreated]) => layout.shards.push(ShardEntry {
+                drive: DriveId::parse(drive),
+                initial_groups_count: groups_count.parse().ok()?,
+                is_created: is_created.parse().ok()?,
+                is_recreated: is_recreated.parse().ok()?,
+            }),
+            _ => return None,
+        }
+    }
+    Some(layout)
+}
+
+/// Returns true if the layout has all shards and groups of `placement`, and refers only to its own drives.
+fn is_consistent(layout: &Layout, placement: Placement) -> bool {
+    let groups_count: u64 = layout.shards.iter().map(|shard| u64::from(shard.initial_groups_count)).sum();
+    let is_known = |id| id == DriveId::DATA || layout.drive(id).is_some();
+    layout.shards.len() == usize::from(placement.shards_count)
+        && groups_count == u64::from(placement.groups_count)
+        && layout.shards.iter().filter_map(|shard| shard.drive).all(is_known)
+}
+
+/// Returns whether the last line is the checksum of the preceding lines. A file without a checksum line passes, because
+/// another version may not write one.
+fn has_valid_checksum(text: &str) -> bool {
+    let Some(at) = text.rfind(CHECKSUM) else { return true };
+    let (covered, line) = text.split_at(at);
+    line == format!("{CHECKSUM}\"{:08x}\"\n", crc32c::crc32c(covered.as_bytes()))
+}
+
+/// The format of a superblock that lists drives and shards. The formats of all other files are the same as in 2.
+const LAYOUT_FORMAT: u32 = 3;
+/// The major and minor number of the oldest version whose data directories are supported.
+const VERSION_MIN: (u32, u32) = (0, 4);
+/// The advice appended to errors about missing or corrupt files.
+pub(super) const RESTORE_HINT: &str = "Acknowledged records may be affected, so nothing was modified. Check that all \
+    volumes of the data directory are mounted, or restore it from a backup (see docs/guides/restore.md). If the \
+    directory never held data, you can remove it";
+/// Prefix of the last line of the superblock file.
+pub(super) const CHECKSUM: &str = "crc32c = ";
+const RANDOM: &str = "/dev/urandom";
