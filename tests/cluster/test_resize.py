@@ -89,6 +89,7 @@ def test_an_operator_moves_a_replica_and_cancels_a_removal(new_cluster):
     assert "Choose a node in another zone" in cluster.refusal("move-replica", group, second.peer, new.peer)
     assert "not those of group 0" in cluster.refusal("move-replica", 0, first.peer, new.peer)
     assert "must be 3 or 5" in cluster.refusal("set", "replication-factor", 4)
+    assert "Add the nodes first" in cluster.refusal("set", "replication-factor", 5)
     assert not cluster.data_groups()[new]
     cluster.manage("move-replica", group, first.peer, new.peer)
     wait_until(lambda: cluster.data_groups()[first] == GROUPS - {group}, "the status shows the move")
@@ -169,8 +170,8 @@ def test_five_replicas_survive_the_loss_of_two_nodes(new_cluster):
     cluster = new_cluster().start()
     first, *lost = cluster.nodes
     acknowledged = filled(first)
-    cluster.manage("set", "replication-factor", 5)
     cluster.grow(2)
+    cluster.manage("set", "replication-factor", 5)
     has_all = lambda: all(len(node["replicas"]) == 1 + len(GROUPS) for node in cluster.status()["nodes"])
     wait_until(lambda: has_all() and cluster.is_healthy(), "every node votes in every group", 60, 0.2)
     for node in lost:

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, Subcommand};
@@ -246,11 +247,17 @@ async fn add_nodes(data: &Path, nodes: &[NodeAddress], secret_file: Option<&Path
     add(data, &with_codes).await
 }
 
+/// Kubernetes stops the pod as soon as its hook ends, even with an error. Several surplus pods that still have replicas
+/// would take the quorum of some groups with them, so a failed removal is repeated for as long as the pod is surplus.
 async fn leave_if_scaled_down(data: &Path) -> anyhow::Result<String> {
-    match kubernetes::scale_without_this_pod().await? {
-        Some(remaining_count) => leave(data, Some(remaining_count)).await,
-        None => {
-            Ok("the StatefulSet was not scaled down to exclude this pod, so the node stays in its cluster".to_owned())
+    while let Some(remaining_count) = kubernetes::scale_without_this_pod().await? {
+        match leave(data, Some(remaining_count)).await {
+            Ok(message) => return Ok(message),
+            Err(error) => _ = output::report(&error),
         }
+        tokio::time::sleep(LEAVE_RETRY_INTERVAL).await;
     }
+    Ok("the StatefulSet was not scaled down to exclude this pod, so the node stays in its cluster".to_owned())
 }
+
+const LEAVE_RETRY_INTERVAL: Duration = Duration::from_secs(10);

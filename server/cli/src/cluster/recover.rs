@@ -78,6 +78,12 @@ async fn recover_data(data: &Path, args: &RecoverArgs, output: OutputArgs) -> an
     if has_work {
         show(output, &describe_plan(&groups, &to_remove))?;
     }
+    let down = client.map().nodes().filter(|node| node.is_down()).map(|node| node.facts.id);
+    let unnamed: Vec<_> = down.filter(|node| !lost.contains(node)).collect();
+    if !unnamed.is_empty() {
+        let names = name_nodes(&unnamed);
+        show(output, &format!("Down, but not named: {names}. This plan helps only if you name every lost node.\n"))?;
+    }
     let message = if args.dry_run {
         String::from(if has_work { DRY_RUN_MESSAGE } else { NO_WORK_MESSAGE })
     } else if has_work {
@@ -173,7 +179,8 @@ fn describe_plan(groups: &[GroupRecovery], lost: &[NodeId]) -> String {
         text += &format!("The recovery removes {}, which can never rejoin.\n", name_nodes(lost));
     }
     if groups.is_empty() {
-        return text + "Every group keeps its quorum, so no data is lost. `millrace cluster remove` would suffice.\n";
+        return text
+            + "If all other nodes run, every group keeps its quorum, and `millrace cluster remove` suffices.\n";
     }
     let mut table = Table::new(&["group", "survivor", "may lose"]).align_right(vec![0]);
     for GroupRecovery { group, survivor } in groups {

@@ -33,8 +33,10 @@ pub(super) async fn run(data: &Path, args: &RemoveArgs) -> anyhow::Result<Outcom
     let mut client = ControlClient::connect(data).await?;
     let nodes = find_nodes(&client, &args.nodes)?;
     let message = if args.cancel {
+        let were_staying = nodes.iter().all(|id| client.map().node(*id).is_some_and(Node::is_active));
         client.request(ClusterRequest::CancelRemoval(nodes.clone())).await?;
-        format!("cancelled the removal of {}", name_nodes(&nodes))
+        let outcome = if were_staying { "found no removal of" } else { "cancelled the removal of" };
+        format!("{outcome} {}", name_nodes(&nodes))
     } else if args.no_wait {
         client.request(ClusterRequest::Remove(nodes.clone())).await?;
         format!("started the removal of {}; `millrace cluster status` shows its progress", name_nodes(&nodes))
