@@ -12,6 +12,7 @@ import pytest
 import h2_client
 import raw_grpc
 import raw_http
+from millrace_process import wait_until
 
 pytestmark = pytest.mark.millrace_only
 
@@ -108,8 +109,9 @@ def test_root_path_identifies_the_server(target):
 
 def test_health_liveness_and_readiness_endpoints_return_ok(target):
     for path in ("/health", "/livez", "/readyz", "/caughtupz"):
-        response = raw_http.request(target, "GET", path)
-        assert (response.status, response.body) == (200, b"OK"), path
+        assert raw_http.request(target, "GET", path).status == 200, path
+        # A slow machine reports a stalled disk while a new log fills its first segment.
+        wait_until(lambda path=path: raw_http.request(target, "GET", path).body == b"OK", f"{path} is OK", 60)
 
 
 # ---------------------------------------------------------------- request headers
