@@ -230,7 +230,7 @@ impl Consumer {
         let mut readers: Vec<_> = slots.into_iter().map(|slot| slot.ok().filter(PartitionReader::is_behind)).collect();
         let (served, waiting): (Vec<usize>, Vec<usize>) = order.iter().copied().partition(|at| is_served[*at]);
         let readers: Vec<_> = waiting.into_iter().chain(served).filter_map(|at| readers[at].take()).collect();
-        let is_paced = readers.iter().any(|reader| is_throttled(cx, reader.stream_key()));
+        let is_paced = readers.iter().any(|reader| is_throttled(cx, reader.stream_key().0));
         self.read_ahead.keep(cx, readers, if is_paced { 0 } else { bytes });
     }
 }

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::stream::StreamKey;
+use model::GroupId;
 use node::rate_limit::SessionPermit;
 use node::rate_limit::catch_up::{CatchUp, CatchUpProgress};
 use node::usage::Meter;
@@ -38,7 +39,7 @@ impl Pacing {
         if std::mem::replace(&mut self.metered_minute, meters.minute()) != meters.minute() {
             meters.record_basin(cx.basin.id, &cx.basin.name, Meter::READ_STREAMING, 1);
         }
-        self.catching_up.retain(|stream, _| is_throttled(cx, *stream));
+        self.catching_up.retain(|(group, _), _| is_throttled(cx, *group));
         Ok(())
     }
 
@@ -49,7 +50,7 @@ impl Pacing {
 
     /// Charges `bytes` of a response to the catch-up rate, unless they have brought the consumer to the tail.
     pub(super) fn record_response(&mut self, cx: &RequestContext, reader: &PartitionReader, bytes: usize) {
-        let is_paced = bytes > 0 && is_throttled(cx, reader.stream_key());
+        let is_paced = bytes > 0 && is_throttled(cx, reader.stream_key().0);
         let Some(rate) = cx.worker().catch_up_rate.as_ref().filter(|_| is_paced) else { return };
         if !reader.is_behind() {
             self.catching_up.remove(&reader.stream_key());
@@ -66,8 +67,8 @@ impl Pacing {
     }
 }
 
-/// Returns true while consumers that are behind in a stream must slow down.
-pub(super) fn is_throttled(cx: &RequestContext, (group, _): StreamKey) -> bool {
+/// Returns true while consumers that are behind in the streams of `group` must slow down.
+pub(super) fn is_throttled(cx: &RequestContext, group: GroupId) -> bool {
     cx.worker().catch_up_rate.is_some() && cx.services().shard_client.is_group_throttled(group)
 }
 
