@@ -261,8 +261,16 @@ impl State {
         if !node.facts.intact_store().covers(store) || member.is_some_and(is_lost_learner) {
             return node.facts.store_for(group.id);
         }
+        let Some(member) = member else { return store };
+        // A leader does not count a voter that is to be replaced. With another voter lost, it could then change nothing.
+        let is_lost = |it: &Member| group.is_lost(it);
+        let is_intact =
+            member.role == Role::Voter && !is_lost(member) && node.facts.intact_store().covers(member.store);
+        if is_intact && group.configuration().members.iter().any(|it| it.role == Role::Voter && is_lost(it)) {
+            return member.store;
+        }
         // A leader replaces a member only by one of a later epoch.
-        member.map_or(store, |member| member.store.max(store))
+        member.store.max(store)
     }
 
     /// Gives a group a new target, unless it has these members already. Each voter is made reachable first.
