@@ -39,6 +39,8 @@ class ApiServer(http.server.ThreadingHTTPServer):
     """Serves the scale of a release's StatefulSet, if its Role allows that."""
 
     class Handler(http.server.BaseHTTPRequestHandler):
+        protocol_version = "HTTP/1.1"
+
         def do_GET(self):
             release = self.server.release
             (rule,) = release.objects["Role", "millrace"]["rules"]
@@ -109,6 +111,8 @@ class Release:
             initializer = self.start(f"millrace-{ordinal}", ordinal, container)
             assert initializer.process.wait() == 0, initializer.log()
         self.pods[ordinal] = self.start(f"millrace-{ordinal}", ordinal, self.container)
+        # A pod keeps the hook of the template from which it was created.
+        self.pods[ordinal].pre_stop = self.container["lifecycle"]["preStop"]["exec"]["command"]
         return self.pods[ordinal]
 
     def start(self, name, ordinal, container):
@@ -144,7 +148,7 @@ class Release:
 
     def publish(self, *ordinals):
         self.network.publish({self.dns_name(ordinal): self.pods[ordinal].host for ordinal in ordinals})
-        self.network.publish({"millrace": self.pods[ordinals[0]].host})
+        self.network.publish(dict.fromkeys(["millrace", "millrace-headless"], self.pods[ordinals[0]].host))
 
     def passes(self, ordinal, kind):
         pod, probe = self.pods[ordinal], self.container[f"{kind}Probe"]
@@ -168,7 +172,7 @@ class Release:
 
     def delete(self, ordinal):
         pod = self.pods.pop(ordinal)
-        pod.execute(*self.container["lifecycle"]["preStop"]["exec"]["command"])
+        pod.execute(*pod.pre_stop)
         pod.stop(self.spec["terminationGracePeriodSeconds"])
 
     def scale(self, replicas):
