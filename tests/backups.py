@@ -1,15 +1,17 @@
 """Runs `millrace backup` and `millrace restore`."""
 
+import contextlib
 import json
 import os
 import subprocess
 
-from millrace_process import binary
+import raw_http
+from millrace_process import binary, wait_until
 
 
-def spawn(*arguments, environment=None, **options):
+def spawn(*arguments, environment=None, program=None, **options):
     return subprocess.Popen(
-        [binary(), *map(str, arguments)],
+        [program or binary(), *map(str, arguments)],
         env={**os.environ, **(environment or {})},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
@@ -47,7 +49,34 @@ def list_backups(location, **options):
     return succeeded(finish(spawn("backup", "--list", "--json", "--to", location, **options)))
 
 
+def delete_backups(location, *backups, **options):
+    names = [backup["name"] for backup in backups]
+    return succeeded(finish(spawn("backup", "--json", "--yes", "--to", location, "--delete", *names, **options)))
+
+
 def restore(location, data, *arguments, shards=2, **options):
     return finish(
         spawn("restore", "--json", "--from", location, "--data", data, "--shards", shards, *arguments, **options)
     )
+
+
+@contextlib.contextmanager
+def stalled_restore(server, basin, *arguments):
+    """Runs `restore-stream` or `restore-topic` until it has sent some records, and kills it at the end of the block.
+
+    The command stalls on a rate limit for `basin`, which the caller must remove.
+    """
+    limited = raw_http.Account(server.target).send("PUT", f"/rate-limits?basin={basin}", {"bytes_per_second": 1000})
+    assert limited.status == 200, limited
+    process = spawn(*arguments, "--endpoint", server.target)
+
+    def is_limited():
+        return b"\nmillrace_rate_limited_total{" in raw_http.request(server.target, "GET", "/metrics").body
+
+    try:
+        wait_until(lambda: process.poll() is not None or is_limited(), "the command reaches the limit")
+        assert process.poll() is None, process.communicate()
+        yield
+    finally:
+        process.kill()
+        process.communicate()

@@ -80,6 +80,9 @@ class Document:
             # HEAD is documented only in prose: it returns the GET response without the body.
             assert not response.body, response
             return None
+        if path.startswith("/console/"):
+            # The files of the web console are not part of the API.
+            return None
         template = self.template(path)
         operation = self.value["paths"].get(template, {}).get(method.lower())
         if operation is None:

@@ -16,8 +16,20 @@ pub struct BenchArgs {
     #[command(subcommand)]
     pub command: Option<BenchCommand>,
     /// URL of the server to benchmark. Without it, a temporary server is started, and removed with its data at the end.
-    #[arg(long)]
+    #[arg(long, group = "remote")]
     pub endpoint: Option<String>,
+    /// Address of one Kafka broker to benchmark with the `kafka-*` scenarios. It can be Millrace or Apache Kafka.
+    #[arg(long, value_name = "HOST:PORT", group = "remote", value_parser = parse_broker)]
+    pub kafka_bootstrap: Option<String>,
+    /// Connect to the Kafka brokers with TLS. --ca and --client-cert imply it.
+    #[arg(long, requires = "kafka_bootstrap", conflicts_with = "endpoint")]
+    pub kafka_tls: bool,
+    /// User name for SASL PLAIN, with --token as the password. In Millrace, `NAME@BASIN` selects a basin.
+    #[arg(long, value_name = "NAME", requires = "token", conflicts_with = "endpoint")]
+    pub kafka_user: Option<String>,
+    /// A setting of the topics that the `kafka-*` scenarios create, e.g. `flush.messages=1`. Can be repeated.
+    #[arg(long, value_name = "NAME=VALUE", value_parser = parse_topic_config, conflicts_with = "endpoint")]
+    pub kafka_topic_config: Vec<(String, String)>,
     /// Write the results as one self-contained HTML page, with charts, baselines, the machine and the method.
     #[arg(long, value_name = "FILE")]
     pub report: Option<PathBuf>,
@@ -28,17 +40,23 @@ pub struct BenchArgs {
     /// current directory, $TMPDIR and /var/tmp that is writable and not in memory].
     #[arg(long)]
     pub dir: Option<PathBuf>,
-    /// PEM file with the certificate of an `https://` endpoint, or with its CA certificate.
-    #[arg(long, requires = "endpoint")]
+    /// PEM file with the certificate of an `https://` endpoint or of the Kafka brokers, or with its CA certificate.
+    #[arg(long, requires = "remote")]
     pub ca: Option<PathBuf>,
+    /// PEM file with a client certificate, for a server that requires one.
+    #[arg(long, value_name = "FILE", requires = "remote")]
+    pub client_cert: Option<PathBuf>,
+    /// PEM file with the private key of --client-cert. By default, that file contains the key too.
+    #[arg(long, value_name = "FILE", requires = "client_cert")]
+    pub client_key: Option<PathBuf>,
     /// Access token to send with each request.
     #[arg(long, env = "S2_ACCESS_TOKEN", hide_env_values = true)]
     pub token: Option<String>,
     /// Scenarios to run, comma separated [default: open-loop, sweep, unary-latency, session-single, unary-small,
-    /// session-bulk].
+    /// session-bulk; with --kafka-bootstrap, the `kafka-*` scenarios].
     #[arg(long, value_enum, value_delimiter = ',')]
     pub scenario: Vec<Scenario>,
-    /// Run every scenario.
+    /// Run every scenario. With --endpoint or --kafka-bootstrap, run those that use its protocol.
     #[arg(long, conflicts_with = "scenario")]
     pub all: bool,
     /// Repetitions of each scenario; the report shows the median [default: 5, with --quick 1].
@@ -53,7 +71,7 @@ pub struct BenchArgs {
     /// Size of each record body, e.g. `100` or `64KiB`.
     #[arg(long, value_parser = parse_bytes)]
     pub record_bytes: Option<u64>,
-    /// Number of streams to spread the load over.
+    /// Number of streams, or of Kafka partitions, to spread the load over.
     #[arg(long, value_parser = parse_count)]
     pub streams: Option<usize>,
     /// Appends per second in an open loop, with latency measured from the scheduled send time [default: 10000
@@ -75,23 +93,24 @@ pub struct BenchArgs {
     /// Skip the disk and loopback baselines.
     #[arg(long)]
     pub no_baselines: bool,
-    /// Size of the data that the `catch-up` scenarios and `busy-readers` write [default: 2GiB, with --quick 128MiB].
+    /// Size of the data that the `catch-up` scenarios, `busy-readers` and `kafka-consume` write [default: 2GiB, with
+    /// --quick 128MiB].
     #[arg(long, value_parser = parse_bytes)]
     pub catch_up_bytes: Option<u64>,
     /// Number of sessions that `idle-tails` and `open-sessions` open [default: 10000, with --quick 500].
     #[arg(long, value_parser = parse_count)]
     pub tails: Option<usize>,
-    /// Process ID of the server at --endpoint, to include its CPU and memory use in the report.
-    #[arg(long, requires = "endpoint")]
+    /// Process ID of the server at --endpoint or --kafka-bootstrap, to include its CPU and memory use in the report.
+    #[arg(long, requires = "remote")]
     pub server_pid: Option<u32>,
     /// The `millrace` binary of the temporary server, for measuring another build [default: this program].
-    #[arg(long, value_name = "FILE", conflicts_with = "endpoint")]
+    #[arg(long, value_name = "FILE", conflicts_with = "remote")]
     pub server_bin: Option<PathBuf>,
     /// Run a short smoke test. The results are not meaningful as measurements.
     #[arg(long)]
     pub quick: bool,
     /// Options of `millrace serve` for the temporary server, e.g. `-- --shards 1`. It ignores MILLRACE_* variables.
-    #[arg(last = true, value_name = "SERVE_OPTIONS", conflicts_with = "endpoint")]
+    #[arg(last = true, value_name = "SERVE_OPTIONS", conflicts_with = "remote")]
     pub serve_options: Vec<OsString>,
 }
 
@@ -153,13 +172,21 @@ pub enum Scenario {
     IdleTails,
     /// Append latency and server memory with very many idle sessions.
     OpenSessions,
+    /// Median latency of sequential Kafka produce requests, each with one record of 1 KiB.
+    KafkaProduceLatency,
+    /// MiB/s of Kafka producers that write batches of 1 KiB records to 8 partitions.
+    KafkaProduce,
+    /// MiB/s of Kafka consumers that read 8 partitions from the start.
+    KafkaConsume,
+    /// Median time from a Kafka produce request to the delivery of its record to a waiting consumer.
+    KafkaEndToEnd,
     /// Maximum throughput of the load generator itself, against a no-op server.
     Null,
 }
 
 impl Scenario {
     /// All scenarios, in execution order.
-    pub(crate) const ALL: [Self; 18] = [
+    pub(crate) const ALL: [Self; 22] = [
         Self::OpenLoop,
         Self::Sweep,
         Self::UnaryLatency,
@@ -177,8 +204,17 @@ impl Scenario {
         Self::MillionStreams,
         Self::IdleTails,
         Self::OpenSessions,
+        Self::KafkaProduceLatency,
+        Self::KafkaProduce,
+        Self::KafkaConsume,
+        Self::KafkaEndToEnd,
         Self::Null,
     ];
+
+    /// Returns true if the scenario uses the Kafka protocol.
+    pub(crate) const fn is_kafka(self) -> bool {
+        matches!(self, Self::KafkaProduceLatency | Self::KafkaProduce | Self::KafkaConsume | Self::KafkaEndToEnd)
+    }
 
     /// The scenarios that run by default.
     pub(crate) const DEFAULT: [Self; 6] =
@@ -204,6 +240,10 @@ impl Scenario {
             Self::MillionStreams => "million-streams",
             Self::IdleTails => "idle-tails",
             Self::OpenSessions => "open-sessions",
+            Self::KafkaProduceLatency => "kafka-produce-latency",
+            Self::KafkaProduce => "kafka-produce",
+            Self::KafkaConsume => "kafka-consume",
+            Self::KafkaEndToEnd => "kafka-end-to-end",
             Self::Null => "null",
         }
     }
@@ -265,6 +305,16 @@ fn parse_rate(text: &str) -> Result<f64, InvalidQuantity> {
         Ok(rate) if (RATE_MIN..=RATE_MAX).contains(&rate) => Ok(rate),
         Ok(_) | Err(_) => Err(InvalidQuantity::RateRange),
     }
+}
+
+fn parse_broker(text: &str) -> Result<String, &'static str> {
+    let has_port = text.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    if has_port && !text.contains(['/', ',']) { Ok(text.to_owned()) } else { Err("must be one HOST:PORT") }
+}
+
+fn parse_topic_config(text: &str) -> Result<(String, String), &'static str> {
+    let setting = text.split_once('=').filter(|_| text.len() <= 1024);
+    setting.map(|(name, value)| (name.to_owned(), value.to_owned())).ok_or("must be NAME=VALUE, in at most 1024 bytes")
 }
 
 const DURATION_MIN: Duration = Duration::from_millis(100);

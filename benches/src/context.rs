@@ -11,7 +11,7 @@ use crate::settings::{Endpoint, Settings};
 pub(crate) struct Context<'a> {
     pub(crate) settings: &'a Settings,
     pub(crate) endpoint: Endpoint,
-    /// A basin that only this scenario uses.
+    /// A basin that only this scenario uses. For a Kafka scenario, it is a topic.
     pub(crate) basin: String,
     /// Index of the repetition, starting at 0.
     pub(crate) repetition: u32,

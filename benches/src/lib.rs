@@ -1,5 +1,5 @@
-//! The load generator of `millrace bench`. It drives a server through the public S2 API, measures disk and loopback
-//! baselines in the same run, and writes and compares reports.
+//! The load generator of `millrace bench`. It drives a server through the S2 API or the Kafka protocol, measures disk
+//! and loopback baselines in the same run, and writes and compares reports.
 //!
 //! Design goals:
 //!
@@ -16,6 +16,7 @@ mod confidence;
 mod context;
 mod directory;
 mod html;
+mod kafka;
 mod machine;
 mod null_server;
 mod output;

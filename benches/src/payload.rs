@@ -35,10 +35,8 @@ impl Payload {
     /// Panics if the batch would be empty or exceed the batch limits.
     pub(crate) fn new(records: usize, record_bytes: usize) -> Self {
         assert!((1..=records_max(record_bytes)).contains(&records), "a batch within its limits");
-        let mut noise = Noise(0x9e37_79b9_7f4a_7c15);
-        let mut bodies = vec![0; records * record_bytes];
-        noise.fill(&mut bodies);
-        let body = |index: usize| &bodies[index * record_bytes..][..record_bytes];
+        let bodies = bodies(records, record_bytes);
+        let body = |index: usize| bodies[index].as_slice();
         let batch: Vec<AppendRecord<'_>> =
             (0..records).map(|index| AppendRecord { body: body(index), ..AppendRecord::default() }).collect();
         let input = proto::encode_append_input(&batch, &AppendConditions::default());
@@ -74,6 +72,16 @@ impl Payload {
     pub(crate) fn window(&self, bytes: usize) -> usize {
         (bytes / self.metered_bytes).max(1)
     }
+}
+
+/// Returns `records` incompressible record bodies, which are the same in every run.
+pub(crate) fn bodies(records: usize, record_bytes: usize) -> Vec<Vec<u8>> {
+    let mut noise = Noise(0x9e37_79b9_7f4a_7c15);
+    let mut bodies = vec![vec![0; record_bytes]; records];
+    for body in &mut bodies {
+        noise.fill(body);
+    }
+    bodies
 }
 
 /// Encodes a record that has only a body as a field of the gRPC `AppendInput`.

@@ -244,6 +244,7 @@ fn settings_json(settings: &Settings) -> Value {
         "session": name(settings.session),
         "catch_up_bytes": settings.catch_up_bytes,
         "tails": settings.tails,
+        "kafka_topic_config": settings.kafka.as_ref().map(|cluster| &cluster.topic_config),
         "quick": settings.quick,
     })
 }

@@ -1,6 +1,7 @@
 //! Orchestration of a benchmark run: executes each repetition of each scenario between two baseline measurements, then
 //! prints the report.
 
+use std::ffi::OsString;
 use std::io::Write as _;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use commands::signals::StopSignals;
 
 use crate::args::{BenchArgs, BenchCommand, Scenario};
 use crate::baseline::{self, Baseline, BaselineKind, BaselineMeter};
-use crate::client::{self, admin};
+use crate::client::{ClientError, admin};
 use crate::context::Context;
 use crate::machine::Machine;
 use crate::output::Output;
@@ -22,7 +23,8 @@ use crate::progress::{ProgressDisplay, RunProgress};
 use crate::recorder::{StopReason, StopSignal};
 use crate::report::{LEGEND, Program, Report, RunDescription};
 use crate::scenario::Measurement;
-use crate::settings::{Endpoint, Settings};
+use crate::scenario::kafka::partitions_count;
+use crate::settings::{Endpoint, Settings, select_scenarios};
 use crate::temporary_server::TemporaryServer;
 use crate::unit::Unit;
 use crate::{command_line, compare, directory, process};
@@ -33,7 +35,7 @@ use crate::{command_line, compare, directory, process};
 pub fn run(program: Program, args: BenchArgs) -> ExitCode {
     let status = match &args.command {
         Some(BenchCommand::Compare(args)) => compare::run(args).map(|()| ExitCode::SUCCESS),
-        None => BenchRun::prepare(program, args).map(|mut run| match run.execute() {
+        None => BenchRun::prepare(program, &args).map(|mut run| match run.execute() {
             Ok(()) => run.exit_status(),
             Err(error) => fail(&error, ExitCode::FAILURE),
         }),
@@ -50,7 +52,7 @@ struct BenchRun {
     description: RunDescription,
     settings: Settings,
     output: Output,
-    /// `None` if the arguments have an endpoint.
+    /// `None` if the arguments name a server.
     server: Option<TemporaryServer>,
     /// `None` if no baselines are measured.
     baselines: Option<BaselineMeter>,
@@ -62,18 +64,20 @@ struct BenchRun {
 }
 
 impl BenchRun {
-    fn prepare(program: Program, args: BenchArgs) -> anyhow::Result<Self> {
+    fn prepare(program: Program, args: &BenchArgs) -> anyhow::Result<Self> {
         let output = Output::new(args.json.as_deref(), args.report.as_deref())?;
-        let needs_dir = args.endpoint.is_none() || !args.no_baselines;
+        let scenarios = select_scenarios(args)?;
+        let is_temporary = args.endpoint.is_none() && args.kafka_bootstrap.is_none();
+        let needs_dir = is_temporary || !args.no_baselines;
         let dir = needs_dir.then(|| directory::select(args.dir.as_deref())).transpose()?;
         let machine = Machine::describe(dir.as_deref());
         let stop = StopSignal::default();
         stop_on_signal(stop.clone()).context("cannot install the signal handlers")?;
-        let server = match (&args.endpoint, &dir) {
-            (None, Some(dir)) => Some(TemporaryServer::start(args.server_bin.clone(), dir, &args.serve_options)?),
-            (Some(_), _) | (None, None) => None,
+        let server = match dir.as_ref().filter(|_| is_temporary) {
+            Some(dir) => Some(TemporaryServer::start(args.server_bin.clone(), dir, &serve_options(args, &scenarios))?),
+            None => None,
         };
-        let settings = Settings::resolve(args, dir, server.as_ref())?;
+        let settings = Settings::resolve(args, scenarios, dir, server.as_ref())?;
         let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs());
         Ok(Self {
             description: RunDescription {
@@ -165,9 +169,10 @@ impl BenchRun {
         }
         let (authority, address) = (&self.settings.endpoint.authority, self.settings.endpoint.address());
         let address_suffix = if *authority == address.to_string() { String::new() } else { format!(" ({address})") };
+        let flag = if self.settings.kafka.is_some() { "--kafka-bootstrap" } else { "--endpoint" };
         anyhow!(
             "connection refused: no server is listening at {authority}{address_suffix}. Start the server, correct \
-             --endpoint, or omit it to use a temporary server"
+             {flag}, or omit it to use a temporary server"
         )
     }
 
@@ -191,11 +196,11 @@ impl BenchRun {
             if basin.is_none() {
                 self.wait_for_log_space(run_scenario);
                 let name = format!("{}-{}-{repetition}", self.basin_prefix, run_scenario.name());
-                if let Err(error) = self.admin(run_scenario, async |e| admin::create_basin(e, &name).await) {
+                if let Err(error) = self.create_basin(run_scenario, &name) {
                     if self.stop.is_set() {
                         return measures;
                     }
-                    measures.push(failed_measurement(run_scenario, &format!("cannot create a basin: {error}")));
+                    measures.push(failed_measurement(run_scenario, &format!("{error:#}")));
                     return measures;
                 }
                 basin = Some(name);
@@ -252,13 +257,28 @@ impl BenchRun {
         })
     }
 
-    /// Deletes a basin that this run has created. Returns a failed measurement that names the basin if it remains.
+    /// Creates a basin, or the topic of a Kafka scenario.
+    fn create_basin(&self, scenario: Scenario, name: &str) -> anyhow::Result<()> {
+        if scenario.is_kafka() {
+            let (cluster, count) = (self.settings.kafka(), partitions_count(scenario, &self.settings));
+            self.admin(scenario, async |_| cluster.create_topic(name, count).await).context("cannot create a topic")
+        } else {
+            self.admin(scenario, async |e| admin::create_basin(e, name).await).context("cannot create a basin")
+        }
+    }
+
+    /// Deletes a basin or topic that this run has created. Returns a failed measurement that names it if it remains.
     fn delete_basin(&self, scenario: Scenario, basin: Option<String>) -> Option<Measurement> {
         let name = basin?;
-        let error = self.admin(scenario, async |e| admin::delete_basin(e, &name).await).err()?;
+        let (kind, deleted) = if scenario.is_kafka() {
+            ("topic", self.admin(scenario, async |_| self.settings.kafka().delete_topic(&name).await))
+        } else {
+            ("basin", self.admin(scenario, async |e| admin::delete_basin(e, &name).await))
+        };
+        let error = deleted.err()?;
         let is_removed_with_the_server = self.server.is_some() && self.stop.is_set();
         (!is_removed_with_the_server)
-            .then(|| failed_measurement(scenario, &format!("cannot delete basin {name}: {error}")))
+            .then(|| failed_measurement(scenario, &format!("cannot delete {kind} {name}: {error:#}")))
     }
 
     /// Waits until the temporary server has freed the space of earlier repetitions, which it does asynchronously.
@@ -270,26 +290,38 @@ impl BenchRun {
     }
 
     /// Sends one setup or cleanup request, which is not measured.
-    fn admin(
+    fn admin<E: Into<anyhow::Error>>(
         &self,
         scenario: Scenario,
-        request: impl AsyncFnOnce(&Endpoint) -> client::Result<()>,
-    ) -> client::Result<()> {
+        request: impl AsyncFnOnce(&Endpoint) -> Result<(), E>,
+    ) -> anyhow::Result<()> {
         if !scenario.needs_server() {
             return Ok(());
         }
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let done = runtime.block_on(async {
+        let done: anyhow::Result<()> = runtime.block_on(async {
             match tokio::time::timeout(ADMIN_TIMEOUT, request(&self.settings.endpoint)).await {
-                Ok(done) => done,
-                Err(_elapsed) => Err(io::Error::from(io::ErrorKind::TimedOut).into()),
+                Ok(done) => done.map_err(Into::into),
+                Err(_elapsed) => Err(ClientError::TimedOut.into()),
             }
         });
-        if done.as_ref().is_err_and(client::ClientError::is_refused_connection) {
+        let cause = done.as_ref().err().and_then(anyhow::Error::downcast_ref::<ClientError>);
+        if cause.is_some_and(ClientError::is_refused_connection) {
             self.stop.set(StopReason::Unreachable);
         }
         done
     }
+}
+
+/// Returns the options of the temporary server, with a Kafka listener if a scenario needs one.
+fn serve_options(args: &BenchArgs, scenarios: &[Scenario]) -> Vec<OsString> {
+    let mut options = args.serve_options.clone();
+    let has_listener =
+        options.iter().any(|option| option.to_string_lossy().split('=').next() == Some("--kafka-listen"));
+    if !has_listener && scenarios.iter().any(|scenario| scenario.is_kafka()) {
+        options.push("--kafka-listen=127.0.0.1:0".into());
+    }
+    options
 }
 
 /// Creates the scratch file of the disk baselines, unless the run measures none.

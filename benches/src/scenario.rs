@@ -4,6 +4,7 @@ mod busy_readers;
 mod catch_up;
 mod idle_tails;
 mod interleaved;
+pub(crate) mod kafka;
 mod many_streams;
 mod null;
 mod open_loop;
@@ -140,6 +141,10 @@ impl Scenario {
             Self::MillionStreams => many_streams::create_a_million(context),
             Self::IdleTails => idle_tails::run(context),
             Self::OpenSessions => open_sessions::run(context),
+            Self::KafkaProduceLatency => kafka::produce_latency(context),
+            Self::KafkaProduce => kafka::produce_bulk(context),
+            Self::KafkaConsume => kafka::consume_bulk(context),
+            Self::KafkaEndToEnd => kafka::end_to_end(context),
             Self::Null => null::run(context),
         }
     }
@@ -148,16 +153,16 @@ impl Scenario {
     pub(crate) fn baseline_kind(self, settings: &Settings) -> BaselineKind {
         let depth = |default: usize| settings.concurrency.unwrap_or(default).min(BASELINE_DEPTH_MAX);
         match self {
-            Self::UnaryLatency => BaselineKind::SyncAndRoundTrip,
+            Self::UnaryLatency | Self::KafkaProduceLatency | Self::KafkaEndToEnd => BaselineKind::SyncAndRoundTrip,
             Self::UnarySmall => BaselineKind::Syncs { depth: depth(unary::SMALL_CONCURRENCY) },
             Self::SessionSingle => BaselineKind::Syncs { depth: depth(sessions::SINGLE_CONCURRENCY) },
-            Self::SessionBulk | Self::SessionBulk64k => {
+            Self::SessionBulk | Self::SessionBulk64k | Self::KafkaProduce => {
                 BaselineKind::BulkSync { depth: sessions::BULK_WINDOW_BYTES >> 20 }
             }
             Self::Sessions64 => {
                 BaselineKind::BulkSync { depth: (sessions::MANY_SESSIONS * sessions::MANY_WINDOW_BYTES) >> 20 }
             }
-            Self::CatchUp => BaselineKind::SequentialRead,
+            Self::CatchUp | Self::KafkaConsume => BaselineKind::SequentialRead,
             Self::CatchUpInterleaved => BaselineKind::RandomRead { record_bytes: interleaved::record_bytes(settings) },
             Self::OpenLoop
             | Self::Sweep
@@ -175,7 +180,9 @@ impl Scenario {
     /// Returns true if later repetitions reuse the data of the first.
     pub(crate) const fn shares_basin(self) -> bool {
         match self {
-            Self::CatchUp | Self::CatchUpInterleaved | Self::BusyReaders | Self::ManyStreams => true,
+            Self::CatchUp | Self::CatchUpInterleaved | Self::BusyReaders | Self::ManyStreams | Self::KafkaConsume => {
+                true
+            }
             Self::OpenLoop
             | Self::Sweep
             | Self::UnaryLatency
@@ -189,6 +196,9 @@ impl Scenario {
             | Self::MillionStreams
             | Self::IdleTails
             | Self::OpenSessions
+            | Self::KafkaProduceLatency
+            | Self::KafkaProduce
+            | Self::KafkaEndToEnd
             | Self::Null => false,
         }
     }

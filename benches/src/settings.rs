@@ -3,18 +3,23 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 pub(crate) use client::Endpoint;
 pub(crate) use client::session::Protocol;
+use commands::ConnectionArgs;
 use model::limits::RECORD_METERED_BYTES_MAX;
 
 use crate::args::{BenchArgs, Scenario};
+use crate::kafka::cluster::{Cluster, Login};
 use crate::temporary_server::TemporaryServer;
 
 /// The settings of a run.
 #[derive(Debug, Clone)]
 pub(crate) struct Settings {
+    /// The server. With `--kafka-bootstrap`, this is that broker, and it receives no HTTP requests.
     pub(crate) endpoint: Endpoint,
+    /// Invariant: present if any scenario uses the Kafka protocol.
+    pub(crate) kafka: Option<Cluster>,
     pub(crate) scenarios: Vec<Scenario>,
     pub(crate) repeat: u32,
     pub(crate) warmup: Duration,
@@ -37,22 +42,20 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    /// Applies the defaults. `server` is the temporary server, which exists unless the arguments have an endpoint.
+    /// Applies the defaults. `server` is the temporary server, which exists unless the arguments name a server.
     pub(crate) fn resolve(
-        args: BenchArgs,
+        args: &BenchArgs,
+        scenarios: Vec<Scenario>,
         dir: Option<PathBuf>,
         server: Option<&TemporaryServer>,
     ) -> anyhow::Result<Self> {
         let endpoint = match server {
             Some(server) => Endpoint::local(server.address),
-            None => Endpoint::parse_with_ca(&args.endpoint.unwrap_or_default(), args.ca.as_deref())?,
+            None => remote_endpoint(args)?,
         };
+        let has_kafka = scenarios.iter().any(|scenario| scenario.is_kafka());
+        let kafka = has_kafka.then(|| kafka_cluster(args, &endpoint, server)).transpose()?;
         let quick = args.quick;
-        let scenarios = match (args.all, args.scenario.is_empty()) {
-            (true, _) => Scenario::ALL.to_vec(),
-            (false, true) => Scenario::DEFAULT.to_vec(),
-            (false, false) => args.scenario,
-        };
         let record_bytes = match args.record_bytes {
             Some(bytes) if bytes + RECORD_OVERHEAD_BYTES > RECORD_METERED_BYTES_MAX => {
                 bail!("a record's metered size must not exceed 1 MiB: use a smaller --record-bytes");
@@ -66,6 +69,7 @@ impl Settings {
         };
         Ok(Self {
             endpoint: endpoint.with_token(args.token.as_deref())?,
+            kafka,
             scenarios,
             repeat: args.repeat.unwrap_or(if quick { 1 } else { 5 }),
             warmup: Duration::from_millis(if quick { 500 } else { 1000 }),
@@ -90,6 +94,53 @@ impl Settings {
     pub(crate) fn record_bytes_or(&self, default: usize) -> usize {
         self.record_bytes.unwrap_or(default)
     }
+
+    /// Returns the brokers. Only a Kafka scenario may call this.
+    pub(crate) const fn kafka(&self) -> &Cluster {
+        self.kafka.as_ref().expect("a run with a Kafka scenario has brokers")
+    }
+}
+
+/// Returns the scenarios to run. Fails if one of them cannot use the server that the arguments name.
+pub(crate) fn select_scenarios(args: &BenchArgs) -> anyhow::Result<Vec<Scenario>> {
+    let is_possible = |scenario: &Scenario| {
+        if scenario.is_kafka() { args.endpoint.is_none() } else { args.kafka_bootstrap.is_none() }
+    };
+    if let Some(scenario) = args.scenario.iter().copied().find(|scenario| !is_possible(scenario)) {
+        let flags = ["--endpoint", "--kafka-bootstrap"];
+        let (needed, given) = if scenario.is_kafka() { (flags[1], flags[0]) } else { (flags[0], flags[1]) };
+        bail!("the scenario {} needs {needed} instead of {given}", scenario.name());
+    }
+    Ok(if !args.scenario.is_empty() {
+        args.scenario.clone()
+    } else if args.all || args.kafka_bootstrap.is_some() {
+        Scenario::ALL.into_iter().filter(is_possible).collect()
+    } else {
+        Scenario::DEFAULT.to_vec()
+    })
+}
+
+/// Resolves `--endpoint` or `--kafka-bootstrap`, and loads the certificates.
+fn remote_endpoint(args: &BenchArgs) -> anyhow::Result<Endpoint> {
+    let scheme = if args.kafka_tls || args.ca.is_some() || args.client_cert.is_some() { "https" } else { "http" };
+    let broker = args.kafka_bootstrap.as_ref().map(|address| format!("{scheme}://{address}"));
+    let connection = ConnectionArgs {
+        endpoint: broker.or_else(|| args.endpoint.clone()),
+        token: None,
+        ca: args.ca.clone(),
+        client_cert: args.client_cert.clone(),
+        client_key: args.client_key.clone(),
+    };
+    connection.endpoint()
+}
+
+fn kafka_cluster(args: &BenchArgs, endpoint: &Endpoint, server: Option<&TemporaryServer>) -> anyhow::Result<Cluster> {
+    let bootstrap = match server {
+        Some(server) => Endpoint::local(server.kafka_address().context("the temporary server has no Kafka listener")?),
+        None => endpoint.clone(),
+    };
+    let login = args.kafka_user.clone().zip(args.token.clone()).map(|(user, password)| Login { user, password });
+    Ok(Cluster { bootstrap, login, topic_config: args.kafka_topic_config.iter().cloned().collect() })
 }
 
 /// Metered overhead of a record in bytes, in addition to its body.

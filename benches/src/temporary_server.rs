@@ -49,6 +49,11 @@ impl TemporaryServer {
         self.supervisor.log_end()
     }
 
+    /// Returns the address of the default Kafka listener, if the server has one.
+    pub(crate) fn kafka_address(&self) -> Option<SocketAddr> {
+        self.banner.iter().find_map(|line| line.strip_prefix("kafka: ")?.split(' ').next()?.parse().ok())
+    }
+
     /// Returns the capacity of the log, nearly all of which one stream can use.
     pub(crate) fn log_bytes(&self) -> Option<u64> {
         self.banner.iter().find_map(|line| parse_log_bytes(line))

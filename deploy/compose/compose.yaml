@@ -20,7 +20,10 @@ x-environment: &environment
   MILLRACE_INSECURE: "true"
   MILLRACE_AUTH: required
   MILLRACE_ROOT_TOKEN: ${ROOT_TOKEN:?create the file .env as the top of compose.yaml shows}
+  # Kafka clients in other containers use this listener. Those on the host use each node's listener `host`.
   MILLRACE_KAFKA_LISTEN: ":9092"
+  # For the image's health check, and for Prometheus in another container.
+  MILLRACE_MONITORING_LISTEN: ":8090"
   MILLRACE_PEER_LISTEN: ":7070"
   MILLRACE_JOIN: node-1:7070,node-2:7070,node-3:7070
   MILLRACE_JOIN_SECRET_FILE: /run/secrets/join-secret
@@ -45,8 +48,9 @@ services:
       <<: *environment
       MILLRACE_PEER_ADVERTISE: node-1:7070
       MILLRACE_ZONE: zone-1
-      MILLRACE_KAFKA_ADVERTISE: 127.0.0.1:9092
-    ports: ["127.0.0.1:8080:8080", "127.0.0.1:9092:9092"]
+      MILLRACE_KAFKA_ADVERTISE: node-1:9092
+      MILLRACE_KAFKA_LISTENERS: name=host,listen=:9094,advertise=127.0.0.1:9092
+    ports: ["127.0.0.1:8080:8080", "127.0.0.1:9092:9094"]
     volumes: ["node-1:/var/lib/millrace"]
 
   node-2:
@@ -55,8 +59,9 @@ services:
       <<: *environment
       MILLRACE_PEER_ADVERTISE: node-2:7070
       MILLRACE_ZONE: zone-2
-      MILLRACE_KAFKA_ADVERTISE: 127.0.0.1:9093
-    ports: ["127.0.0.1:8081:8080", "127.0.0.1:9093:9092"]
+      MILLRACE_KAFKA_ADVERTISE: node-2:9092
+      MILLRACE_KAFKA_LISTENERS: name=host,listen=:9094,advertise=127.0.0.1:9093
+    ports: ["127.0.0.1:8081:8080", "127.0.0.1:9093:9094"]
     volumes: ["node-2:/var/lib/millrace"]
 
   node-3:
@@ -65,8 +70,9 @@ services:
       <<: *environment
       MILLRACE_PEER_ADVERTISE: node-3:7070
       MILLRACE_ZONE: zone-3
-      MILLRACE_KAFKA_ADVERTISE: 127.0.0.1:9094
-    ports: ["127.0.0.1:8082:8080", "127.0.0.1:9094:9092"]
+      MILLRACE_KAFKA_ADVERTISE: node-3:9092
+      MILLRACE_KAFKA_LISTENERS: name=host,listen=:9094,advertise=127.0.0.1:9094
+    ports: ["127.0.0.1:8082:8080", "127.0.0.1:9094:9094"]
     volumes: ["node-3:/var/lib/millrace"]
 
   minio:

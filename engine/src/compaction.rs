@@ -15,7 +15,7 @@
 //! number of records, so the server runs it on a thread of its own. It can be dropped at any point: the shard
 //! removes the parts that it has not switched to, and a later pass continues after the others (ADR 0064).
 
-mod frame_writer;
+pub(crate) mod frame_writer;
 mod key_map;
 mod mapping;
 mod rewrite;

@@ -72,7 +72,7 @@ pub use snapshot_events::{SnapshotEvent, SnapshotEvents};
 pub use start_error::StartError;
 pub use startup_report::{DriverKind, MemoryBudget, NodeReport, pluralize};
 pub use tier::{TierHandle, TierRequest};
-pub use tokens::{Grant, TokenDirectory};
+pub use tokens::{LiveToken, TokenDirectory};
 pub use worker_port::WorkerPort;
 
 pub use crate::driver::datadir::attach::{METADATA_LOG_FACTOR, default_log_limit};
@@ -85,7 +85,9 @@ pub use crate::driver::datadir::manage::{
     DriveListing, DropShards, ListedState, OnMove, RecordedGroups, add_drives, added_drive_capacities, list_drives,
     rebalance_drives, recorded_groups, remove_drive,
 };
-pub use crate::driver::datadir::restore::{RestoreClassError, restore_class, restore_directory};
+pub use crate::driver::datadir::restore::{
+    RestoreClassError, clear_interrupted_restore, restore_class, restore_directory,
+};
 pub use crate::driver::datadir::restore_backup::{RestoreBackupError, restore_directory_from_backup};
 pub use crate::driver::io::probe::{DeviceProbe, DurabilityOp, file_system_warning, probe_device};
 pub use crate::driver::io::throttle::Throttle;

@@ -11,11 +11,12 @@ mod producers;
 mod read;
 mod reply;
 mod request;
+mod restore;
 mod target;
 
 pub use model::{BasinChange, BasinInfo, LeaseInfo, StreamInfo, TokenChange};
 
-pub use self::backup::BackupMessage;
+pub use self::backup::{BackupMessage, BackupRequest};
 pub use self::compaction::{
     ActiveSegment, CompactionRequest, PassFilter, PassId, PassOutcome, PassPlan, PassSummary, ScanCursor, ScanResult,
 };
@@ -30,6 +31,7 @@ pub use self::request::{
     Append, ClassRequest, FollowerRead, GroupQuery, HOME_NODE, LastAdministrator, LeadershipCommand, LeaseRequest, Op,
     Origin, Produce, ProducersRequest, ReplyTo, Request, SessionId, UsageScope,
 };
+pub use self::restore::{RestoreAction, RestoreProgress, RestoreRequest};
 pub use self::target::{StreamSpec, Target};
 pub use crate::format::health::{Condition, Conditions, HealthReport};
 pub use crate::format::keyed_rows::RowChange;

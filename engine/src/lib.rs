@@ -20,3 +20,4 @@ pub mod read;
 pub mod shard;
 pub mod storage_class;
 pub mod stream;
+pub mod stream_restore;

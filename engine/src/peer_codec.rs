@@ -20,6 +20,7 @@ use coordinators::{CoordinatorRequest, CoordinatorResponse};
 use model::claim::{Claim, CreateToken, Redirect};
 use model::config::{
     BasinConfig, BasinReconfiguration, Cipher, MeteredClass, PartitionBinding, Patch, ResolvedStreamConfig,
+    StreamCipher,
 };
 use model::forwarded::RecordLocation;
 use model::kafka::{ErrorCode, Marker, ProducerEpoch, TopicId, TransactionOutcome};
@@ -37,14 +38,14 @@ pub use self::delta::DeltaCodec;
 use crate::event::{
     Append, AppendTimes, Appended, BackupMessage, ClassRequest, CompactionRequest, Follow, FollowerRead, GroupEnvelope,
     GroupMessage, GroupQuery, LastAdministrator, LeadershipCommand, LeaseRequest, Op, Origin, PeerMessage, Produce,
-    ProducersAction, ProducersRequest, Provision, Read, ReadBatch, ReadStart, ReplicaState, Reply, ScanResult,
-    SessionId, StoredRange, StreamLayout, StreamSpec, StreamStatus, Target, UsageScope, Watch, WatchMode,
-    WatchedStream, WholeFrames,
+    ProducersAction, ProducersRequest, Provision, Read, ReadBatch, ReadStart, ReplicaState, Reply, RestoreAction,
+    RestoreProgress, RestoreRequest, ScanResult, SessionId, StoredRange, StreamLayout, StreamSpec, StreamStatus,
+    Target, UsageScope, Watch, WatchMode, WatchedStream, WholeFrames,
 };
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::peer::SnapshotMessage;
 use crate::stream::config_codec::{get_resolved_config, get_stream_config, put_resolved_config, put_stream_config};
-use crate::stream::op::{get_basin, get_cipher, put_basin, put_cipher};
+use crate::stream::op::{get_basin, get_cipher, get_original_id, put_basin, put_cipher, put_original_id};
 use crate::stream::token_codec::{get_token, put_token};
 
 /// One message on a peer connection.
@@ -247,6 +248,7 @@ choices!(Op {
     75 Producers(request);
     60 Compaction(request);
     77 Backup(request);
+    120 Restore(request);
     100 Cluster(request);
     101 Replica(command);
 });
@@ -284,6 +286,13 @@ choices!(TransactionOutcome { 1 Abort; 2 Commit; });
 fields!(Guard { tail, is_version_2 });
 fields!(ProducerStatus { producer, last_sequence, last_timestamp, has_marker, open_offset });
 fields!(BackupMessage { group, message, frames });
+fields!(RestoreRequest { target, id, action });
+choices!(RestoreAction {
+    1 Begin(spec);
+    2 Append { stream, is_encrypted, frames };
+    3 Finish { stream, first_seq_num, end_seq_num, config };
+});
+fields!(RestoreProgress { stream, tail, is_complete });
 fields!(Origin { node, number, group, term });
 fields!(StreamSpec { config, cipher });
 fields!(SessionId { worker, number });
@@ -345,6 +354,7 @@ choices!(Reply {
     60 Compaction(result);
     77 Backup(response);
     40 Coordinator(response);
+    120 Restoring(progress);
     100 Cluster(response);
 });
 fields!(Appended { start, end, tail, stream, class, times } without trim_point);
@@ -380,6 +390,7 @@ choices!(Rejected {
     18 Kafka(code);
     19 PolicyNotFound(policy);
     20 PolicyInUse(policy);
+    21 GrantRemoved;
 });
 choices!(Unavailable {
     1 Busy { retry_after_ms };
@@ -486,6 +497,17 @@ impl<T: Wire> Wire for Option<T> {
 
     fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
         if bool::get(from)? { T::get(from).map(Some) } else { Ok(None) }
+    }
+}
+
+impl Wire for StreamCipher {
+    fn put(&self, out: &mut Encoder) {
+        put_original_id(&mut out.head, self.original_id);
+        self.cipher.put(out);
+    }
+
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
+        Ok(Self { original_id: get_original_id(&mut from.head)?, cipher: Cipher::get(from)? })
     }
 }
 

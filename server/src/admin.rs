@@ -1,9 +1,10 @@
-//! The admin API: the read-only endpoints under `/v1/admin` (docs/reference/admin-api.md, ADR 0045).
+//! The admin API: the endpoints under `/v1/admin` (docs/reference/admin-api.md, ADR 0045).
 //!
 //! The endpoints about the cluster and the node must work when they are needed most, so they use neither a Raft group
 //! nor a shard queue. Like `/metrics`, they accept the tokens that this node knows, even if it cannot confirm them.
 
 mod kafka;
+mod schemas;
 pub(crate) mod state;
 
 use std::net::SocketAddr;
@@ -11,8 +12,9 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use api::ApiError;
 use api::admin::{History, HistoryQuery, Identity, NodeSettings};
-use api::{ApiError, Code};
+use api::grant::GrantSpec;
 use bytes::Bytes;
 use cluster::history::cluster_history;
 use cluster::report::{report_as_member, report_standalone};
@@ -20,7 +22,8 @@ use http::StatusCode;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
 use model::Operation;
-use model::token::{AccessTarget, ResourceSet};
+use model::grant::AccessTarget;
+use model::limits::LIST_ITEMS_MAX;
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
 use node::worker::Worker;
@@ -36,20 +39,22 @@ impl AdminApi for AdminState {
     fn serve<'a>(
         &'a self,
         worker: &'a Rc<Worker>,
-        connection: &'a ClientConnection,
+        connection: &'a Rc<ClientConnection>,
         parts: &'a Parts,
         route: AdminRoute<'a>,
+        body: &'a [u8],
     ) -> Pin<Box<dyn Future<Output = Result<HttpResponse, ApiError>> + 'a>> {
-        Box::pin(serve(self, worker, connection, parts, route))
+        Box::pin(serve(self, worker, connection, parts, route, body))
     }
 }
 
 async fn serve(
     admin: &AdminState,
     worker: &Rc<Worker>,
-    connection: &ClientConnection,
+    connection: &Rc<ClientConnection>,
     parts: &Parts,
     route: AdminRoute<'_>,
+    body: &[u8],
 ) -> Result<HttpResponse, ApiError> {
     let authorize = async || {
         let access = authenticate(worker, connection, parts).await?;
@@ -68,7 +73,12 @@ async fn serve(
             encode(&history(admin, worker, HistoryQuery::parse(parts.uri.query().unwrap_or_default())?).await)
         }
         AdminRoute::Settings => encode(&settings(admin, &authorize().await?)?),
-        AdminRoute::Kafka(route) => encode(&kafka::serve(admin, worker, connection, parts, route).await?),
+        AdminRoute::Schema(id) => {
+            let access = worker.services.authenticate(&parts.headers, &connection.token_cache).await?;
+            let basin = &admin.kafka_settings.kafka_basin.0;
+            encode(&schemas::serve(admin.schema_registry.as_ref(), basin, &access, id).await?)
+        }
+        AdminRoute::Kafka(route) => return kafka::serve(admin, worker, connection, parts, route, body).await,
     };
     Ok(response::json(StatusCode::OK, body))
 }
@@ -76,7 +86,7 @@ async fn serve(
 /// Authenticates a request without a quorum. Only a token that this node does not know causes a metadata refresh.
 async fn authenticate(worker: &Worker, connection: &ClientConnection, parts: &Parts) -> Result<Access, ApiError> {
     let (services, cache) = (&worker.services, &connection.token_cache);
-    match services.authenticator.authenticate(&parts.headers, cache) {
+    match services.authenticate_locally(&parts.headers, cache).await {
         Ok(access) => Ok(access),
         Err(error) => services.authenticate(&parts.headers, cache).await.map_err(|_| error),
     }
@@ -90,21 +100,29 @@ async fn identity(
 ) -> Result<Identity, ApiError> {
     let auth_required = worker.services.authenticator.is_required();
     let version = version::VERSION.to_owned();
-    let anonymous = Identity { auth_required, version, kafka_basin: None, operations: Vec::new(), token: None };
-    if auth_required && !parts.headers.contains_key(AUTHORIZATION) {
+    let anonymous = Identity {
+        auth_required,
+        version,
+        kafka_basin: None,
+        has_schema_registry: false,
+        principal: None,
+        grants: Vec::new(),
+        operations: Vec::new(),
+        token: None,
+    };
+    let has_certificate = connection.token_cache.certificate_for(&parts.headers).is_some();
+    if auth_required && !parts.headers.contains_key(AUTHORIZATION) && !has_certificate {
         return Ok(anonymous);
     }
     let access = authenticate(worker, connection, parts).await?;
-    let token = match &access {
-        Access::Open => None,
-        Access::Token(token) => Some(token),
-    };
-    let kafka_basin = admin.kafka_basin.as_ref().map(ToString::to_string);
     let operations = Operation::ALL.into_iter().filter(|operation| access.has_operation(*operation));
     Ok(Identity {
-        kafka_basin: kafka_basin.filter(|basin| token.is_none_or(|token| token.scope.includes_basin(basin))),
+        kafka_basin: admin.kafka_basin.as_ref().filter(|basin| access.includes_basin(basin)).map(ToString::to_string),
+        has_schema_registry: admin.schema_registry.is_some(),
+        principal: access.principal().map(ToString::to_string),
+        grants: access.grants().iter().take(LIST_ITEMS_MAX).map(GrantSpec::from).collect(),
         operations: operations.map(|operation| operation.as_str().to_owned()).collect(),
-        token: token.and_then(|token| serde_json::from_str(&api::json::access_token_info(token)).ok()),
+        token: access.token().and_then(|token| serde_json::from_str(&api::json::access_token_info(token)).ok()),
         ..anonymous
     })
 }
@@ -128,12 +146,7 @@ async fn history(admin: &AdminState, worker: &Worker, query: HistoryQuery) -> Hi
 
 /// Returns the settings. They name basins and buckets, so a token for some basins may not see them.
 fn settings(admin: &AdminState, access: &Access) -> Result<NodeSettings, ApiError> {
-    if let Access::Token(token) = access
-        && token.scope.basins != Some(ResourceSet::all())
-    {
-        let reason = "the settings need an access token whose scope includes all basins";
-        return Err(ApiError::new(Code::PermissionDenied, reason));
-    }
+    access.authorize(Operation::AccountMetrics, AccessTarget::ALL_BASINS)?;
     let (version, commit) = (version::VERSION.to_owned(), version::commit().to_owned());
     Ok(NodeSettings { version, commit, settings: admin.settings.clone() })
 }

@@ -2,6 +2,7 @@
 
 mod admin;
 mod compaction;
+mod ports;
 #[cfg(test)]
 mod reference;
 mod serve;
@@ -53,11 +54,21 @@ enum Command {
     Bench(Box<benches::BenchArgs>),
     /// Back up a running server or cluster
     ///
-    /// The backup has every record that was acknowledged before it started. A Kafka transaction that commits during the
-    /// backup may be included only in part.
+    /// The backup has every record that was acknowledged before it started, including those in the tier, and all or
+    /// none of each Kafka transaction. It copies only the records that the previous backup in the destination lacks.
     Backup(cli::backup::BackupArgs),
     /// Rebuild a data directory from a backup or from the tier
     Restore(restore::RestoreArgs),
+    /// Copy one stream from a backup into a running server
+    ///
+    /// The new stream has the sequence numbers, timestamps and settings of the original. Clients can use it once it is
+    /// complete. If the command is interrupted, run it again.
+    RestoreStream(Box<cli::restore_into::RestoreStreamArgs>),
+    /// Copy one Kafka topic from a backup into a running server
+    ///
+    /// The new topic has the offsets, timestamps and settings of the original, and only its committed records. Clients
+    /// can use it once all partitions are complete. If the command is interrupted, run it again.
+    RestoreTopic(Box<cli::restore_into::RestoreTopicArgs>),
     /// List, verify and estimate the cost of the data in object storage
     Tier(cli::tier::TierArgs),
     /// Create, change and inspect a cluster
@@ -103,6 +114,8 @@ fn main() -> ExitCode {
         Command::Inspect(args) => inspect::inspect(&args),
         Command::Backup(args) => cli::backup::backup(&args),
         Command::Restore(args) => restore::restore(&args),
+        Command::RestoreStream(args) => cli::restore_into::restore_stream(&args),
+        Command::RestoreTopic(args) => cli::restore_into::restore_topic(&args),
         Command::Tier(args) => cli::tier::tier(&args),
         Command::Bench(args) => {
             benches::run(benches::Program { version: version::VERSION, commit: version::commit() }, *args)

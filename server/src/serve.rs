@@ -2,31 +2,29 @@
 //! gracefully on a signal.
 
 use std::fmt::{Display, Write as _};
-use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, anyhow};
+use anyhow::Context as _;
 use cli::exit::{EXIT_ADDRESS, EXIT_CORRUPT, EXIT_IN_USE, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 use cli::{missing_volume, sizing};
 use cluster::{Cluster, ClusterMode};
 use engine::driver::{Node, NodeConfig, StartError};
 use model::config::MeteredClass;
-use node::auth::Authenticator;
 use node::auth::network::NetworkGuard;
+use node::auth::{Authenticator, ExternalIdentities};
 use node::health::Health;
 use node::init_file::InitFile;
 use node::rate_limit;
 use node::root_token::{self, RootTokenOutcome};
 use node::root_token_output::RootTokenOutput;
-use node::settings::listen_address::bind;
 use node::settings::{LoadedSettings, ResolvedSetting, Settings, StorageClass};
 use node::shard_client::router::Router;
 use node::shutdown_phase::ShutdownPhase;
-use node::tls::Tls;
+use node::tls::TlsSet;
 use node::usage::UsageAggregator;
 use peers::Peers;
 use peers::mtls::PeerCertificates;
@@ -44,6 +42,7 @@ use tracing_subscriber::EnvFilter;
 
 use crate::admin::state::AdminState;
 use crate::compaction::{self, MapMemory};
+use crate::ports::Ports;
 use crate::worker::reload::Reloader;
 use crate::worker::signals::Signals;
 use crate::worker::startup::listener::StartupListener;
@@ -80,7 +79,7 @@ fn run(loaded: &LoadedSettings) -> Result<ExitCode, ExitCode> {
     // A settings error includes the source of the setting that it names.
     let bad_settings = |error: anyhow::Error| exit_with_error(EXIT_SETTINGS, &loaded.with_source(format!("{error:#}")));
     // Validate first, so that a mistake in a setting or a file is reported before anything is modified.
-    let ValidatedInputs { filter, init, tls, peer_tls, root_token_output } =
+    let ValidatedInputs { filter, init, mut tls, peer_tls, root_token_output, identities } =
         ValidatedInputs::load(settings).map_err(bad_settings)?;
     if loaded.check_config {
         loaded.warnings.iter().for_each(|warning| log::warn_on_stderr(warning));
@@ -96,11 +95,10 @@ fn run(loaded: &LoadedSettings) -> Result<ExitCode, ExitCode> {
     log_start(loaded);
     #[cfg(feature = "faults")]
     install_fault_plan().map_err(exit(EXIT_SETTINGS))?;
-    let (address, listeners) = bind_port("listen", *settings.listen, settings.workers).map_err(exit(EXIT_ADDRESS))?;
-    // The Kafka port is only probed now. Until the log is recovered, its clients must be refused, so that they try
-    // another broker instead of waiting in the backlog.
-    drop(bind_kafka(settings).map_err(exit(EXIT_ADDRESS))?);
-    let startup = start_startup_listener(&listeners, tls.as_ref(), settings).map_err(exit(EXIT_SYSTEM))?;
+    let mut ports = Ports::bind(settings).map_err(exit(EXIT_ADDRESS))?;
+    let startup = StartupListener::start(&ports, &tls, settings)
+        .context("cannot serve health checks during startup")
+        .map_err(exit(EXIT_SYSTEM))?;
     let settings = &with_peer_address(settings, &startup).map_err(bad_settings)?;
     let mut config = NodeConfig { accept_data_loss: loaded.accept_data_loss, ..node_config(settings) };
     config.shards_default = settings.data_shards_count(loaded.shards_count);
@@ -128,10 +126,8 @@ fn run(loaded: &LoadedSettings) -> Result<ExitCode, ExitCode> {
         .map(Arc::new)
         .map_err(|error| exit_with_error(start_error_status(&error), &start_error_message(&error)))?;
     log_recovery(&node, started_at.elapsed(), mode.cluster.is_some());
-    let tls = tls.map_or_else(|| Tls::load_self_signed(settings), |tls| Ok(Some(tls))).map_err(exit(EXIT_SYSTEM))?;
-    if let Some(tls) = &tls {
-        certificates.add(tls.certificates()).map_err(exit(EXIT_SYSTEM))?;
-    }
+    tls.load_self_signed(settings).map_err(exit(EXIT_SYSTEM))?;
+    tls.certificates().into_iter().try_for_each(|loaded| certificates.add(loaded)).map_err(exit(EXIT_SYSTEM))?;
     let fitted = fit_to_descriptor_limit(settings, descriptors, &node, mode.cluster.as_ref());
     let settings = &fitted.settings;
     let aggregator = UsageAggregator::start(&settings.data)
@@ -143,19 +139,18 @@ fn run(loaded: &LoadedSettings) -> Result<ExitCode, ExitCode> {
     }
     let network =
         NetworkGuard { directory: node.cluster_directory(), trusted_proxies: settings.trusted_proxies.clone() };
-    let authenticator = Authenticator::new(node.tokens(), settings.requires_tokens(), root, network);
+    let authenticator = Authenticator::new(node.tokens(), settings.requires_tokens(), root, network, identities);
+    authenticator.follow_jwt_keys().map_err(exit(EXIT_SYSTEM))?;
     startup.set_stage("storing the root token and applying the init file, which needs a quorum in a cluster");
     let startup_tasks =
         StartupTasks { init, root_token_output, previous_root_token_file: RootTokenOutput::default_file(settings) };
-    let (ready, prepared) = StartupBarrier::for_workers(listeners.len(), startup_tasks, startup);
-    let (kafka_address, kafka_listeners) = bind_kafka(settings).map_err(exit(EXIT_ADDRESS))?.unzip();
+    let (ready, prepared) = StartupBarrier::for_workers(settings.workers.into(), startup_tasks, startup);
+    ports.bind_kafka(settings).map_err(exit(EXIT_ADDRESS))?;
     let shared = SharedComponents {
-        address,
         resolved_settings: &loaded.resolved,
-        kafka_address,
         authenticator: &authenticator,
         aggregator: &aggregator,
-        tls: tls.as_ref(),
+        tls: &tls,
         certificates: &certificates,
         cluster: mode.cluster.as_ref(),
         initial_feature_level: mode.initial_feature_level,
@@ -163,8 +158,7 @@ fn run(loaded: &LoadedSettings) -> Result<ExitCode, ExitCode> {
     };
     let reload = Reloader { certificates: certificates.clone(), file: loaded.file.clone() };
     let shutdown = signals.serve(move || reload.run());
-    let listeners = listeners.into_iter().zip(ready);
-    let (control, workers) = start_workers(settings, &node, &shared, listeners, kafka_listeners)
+    let (control, workers) = start_workers(settings, &node, &shared, &mut ports, ready)
         .context("cannot start a worker")
         .map_err(exit(EXIT_SYSTEM))?;
     if mode.cluster.is_some() {
@@ -174,8 +168,9 @@ fn run(loaded: &LoadedSettings) -> Result<ExitCode, ExitCode> {
     let failure = match wait_for_startup(&shutdown, &prepared) {
         None => None,
         Some(Ok(outcome)) => {
-            print_banner(&fitted, &node, address, &shared, &outcome);
-            tracing::info!(%address, tls = tls.is_some(), "listening");
+            print_banner(&fitted, &node, &ports, &shared, &outcome);
+            let address = ports.client.address;
+            tracing::info!(%address, tls = ports.client.tls.is_some(), "listening");
             systemd::set_status(&format!("listening on {address}"));
             systemd::report_started();
             shutdown.recv().context("cannot wait for signals").err()
@@ -230,36 +225,6 @@ fn shut_down(
     if clean { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// A bound address, and one listener on it for each worker.
-type BoundPort = (SocketAddr, Vec<TcpListener>);
-
-/// Binds the address in `setting`.
-fn bind_port(setting: &str, address: SocketAddr, workers_count: u16) -> anyhow::Result<BoundPort> {
-    bind(address, workers_count).map_err(|error| {
-        let hint = if error.kind() == std::io::ErrorKind::AddrInUse {
-            format!(". Stop the other process, or choose another address with --{setting}")
-        } else {
-            String::new()
-        };
-        anyhow!("cannot listen on {address}: {error}{hint}")
-    })
-}
-
-/// Binds the Kafka port, if the Kafka API is enabled.
-fn bind_kafka(settings: &Settings) -> anyhow::Result<Option<BoundPort>> {
-    settings.kafka_listen.get().map(|address| bind_port("kafka-listen", address, settings.workers)).transpose()
-}
-
-/// Starts the server that responds to health checks until the workers take over.
-fn start_startup_listener(
-    listeners: &[TcpListener],
-    tls: Option<&Tls>,
-    settings: &Settings,
-) -> anyhow::Result<StartupListener> {
-    let acceptor = Tls::self_signed_for_startup(settings)?.or_else(|| tls.map(Tls::acceptor));
-    StartupListener::start(listeners, acceptor, settings).context("cannot serve health checks during startup")
-}
-
 /// Waits until the host name in `peer-listen` resolves, then repeats the checks, some of which depend on the address.
 fn with_peer_address(settings: &Settings, startup: &StartupListener) -> anyhow::Result<Settings> {
     let mut settings = settings.clone();
@@ -276,10 +241,11 @@ fn with_peer_address(settings: &Settings, startup: &StartupListener) -> anyhow::
 struct ValidatedInputs {
     filter: EnvFilter,
     init: Option<InitFile>,
-    /// `None` without TLS, and with a self-signed certificate.
-    tls: Option<Tls>,
+    /// It lacks a self-signed certificate until the data directory exists.
+    tls: TlsSet,
     peer_tls: Option<Arc<Certificates<PeerCertificates>>>,
     root_token_output: RootTokenOutput,
+    identities: ExternalIdentities,
 }
 
 impl ValidatedInputs {
@@ -292,9 +258,10 @@ impl ValidatedInputs {
         Ok(Self {
             filter,
             init: InitFile::load(&settings.init_file)?,
-            tls: Tls::load(settings)?,
+            tls: TlsSet::load(settings)?,
             peer_tls,
             root_token_output,
+            identities: settings.load_identities()?,
         })
     }
 }
@@ -316,7 +283,8 @@ fn fit_to_descriptor_limit(
     let shards = report.placement.shards_count;
     let segments_max = report.segments_max.div_ceil(shards.into());
     let nodes = cluster.map_or(0, Cluster::nodes_count);
-    let users = DescriptorUsers { workers: settings.workers, shards, segments_max, nodes };
+    let extra_sockets = settings.extra_sockets_count();
+    let users = DescriptorUsers { workers: settings.workers, shards, segments_max, nodes, extra_sockets };
     let requested = settings.connections_max;
     let description = descriptors.describe(requested, users);
     let connections_max = descriptors.connections_max(requested, users);
@@ -494,14 +462,10 @@ type WorkerThreads = Vec<JoinHandle<std::io::Result<()>>>;
 
 /// The components that all workers share, apart from the node.
 struct SharedComponents<'a> {
-    /// The bound address of the client listener.
-    address: SocketAddr,
     resolved_settings: &'a [ResolvedSetting],
-    /// The bound address of the Kafka listener, if there is one.
-    kafka_address: Option<SocketAddr>,
     authenticator: &'a Authenticator,
     aggregator: &'a UsageAggregator,
-    tls: Option<&'a Tls>,
+    tls: &'a TlsSet,
     certificates: &'a CertificateWatcher,
     cluster: Option<&'a Cluster>,
     initial_feature_level: u32,
@@ -517,34 +481,33 @@ fn start_workers(
     settings: &Settings,
     node: &Arc<Node>,
     shared: &SharedComponents<'_>,
-    listeners: impl ExactSizeIterator<Item = (TcpListener, StartupBarrier)>,
-    kafka_listeners: Option<Vec<TcpListener>>,
+    ports: &mut Ports,
+    barriers: Vec<StartupBarrier>,
 ) -> std::io::Result<(ShutdownControl, WorkerThreads)> {
-    let metrics: Vec<Arc<WorkerMetrics>> = (0..listeners.len()).map(|_| Arc::default()).collect();
+    let metrics: Vec<Arc<WorkerMetrics>> = (0..barriers.len()).map(|_| Arc::default()).collect();
     let (sender, receiver) = watch::channel(ShutdownPhase::Serving);
     let recovery_time = node.report().recovery_duration;
     let contexts = shared.cluster.map(|cluster| cluster.worker_contexts(settings.workers, node)).transpose()?;
     let contexts = contexts.unwrap_or_default();
     let peers = contexts.first().map(|context| context.peers.clone());
-    let health = Health::new(node, Arc::clone(&shared.tier_health), shared.certificates.clone());
+    let jwt = shared.authenticator.jwt_verifier().cloned();
+    let health = Health::new(node, Arc::clone(&shared.tier_health), shared.certificates.clone(), jwt);
     let exporter = Arc::new(exporter(health.clone(), metrics.clone(), peers, recovery_time));
     let admin = Arc::new(AdminState::new(
-        shared.address,
+        ports.client.address,
         shared.resolved_settings.iter().map(ResolvedSetting::redacted).collect(),
-        shared.kafka_address.map(|_| settings.kafka_basin.0.clone()),
+        settings.clone(),
+        ports.kafka.first().map(|_| settings.kafka_basin.0.clone()),
         MetricHistory::new(metrics.clone()),
-    ));
-    let limits =
-        rate_limit::SharedLimits::new([&settings.token_limits, &settings.basin_limits, &settings.stream_limits]);
+    )?);
+    let limits = [&settings.token_limits, &settings.basin_limits, &settings.stream_limits];
+    let limits = rate_limit::SharedLimits::new(limits, node.cluster_directory());
     let map_memory = MapMemory::new(settings, node.report().placement.shards_count);
     let mut contexts = contexts.into_iter();
-    let mut kafka_listeners = kafka_listeners.into_iter().flatten();
     let mut workers = Vec::new();
-    for ((index, (listener, ready)), metrics) in (0..).zip(listeners).zip(&metrics) {
+    for ((index, ready), metrics) in (0..).zip(barriers).zip(&metrics) {
         let worker_config = WorkerConfig {
-            listener,
-            kafka_listener: kafka_listeners.next(),
-            tls: shared.tls.cloned(),
+            sockets: ports.take_sockets(shared.tls),
             port: node.take_worker_port(index),
             shards: node.take_hosted_shards(index),
             router: Router::new(node.basins(), node.cluster_directory(), node.group_leaders(), node.routes()),
@@ -552,7 +515,7 @@ fn start_workers(
             cluster: contexts.next(),
             initial_feature_level: shared.initial_feature_level,
             ready,
-            limits: limits.clone(),
+            limits: Arc::clone(&limits),
             map_memory: map_memory.clone(),
             metrics: Arc::clone(metrics),
             totals: shared.aggregator.totals(),
@@ -581,6 +544,7 @@ fn exporter(
         // `millrace tier` expects the process start time before the object storage counters.
         process::collect(page)?;
         collect::server(page, recovery_time)?;
+        node::audit::collect(page)?;
         collect::workers(page, &workers)?;
         collect::shards(page, &health.shards(), &health.classes())?;
         health.collect(page)?;
@@ -597,7 +561,7 @@ fn exporter(
 fn print_banner(
     fitted: &FittedSettings,
     node: &Node,
-    address: SocketAddr,
+    ports: &Ports,
     shared: &SharedComponents<'_>,
     outcome: &StartupOutcome,
 ) {
@@ -620,19 +584,16 @@ fn print_banner(
     let compaction_bytes = compaction::bytes_max(settings, node.report().placement.shards_count);
     outln!("key compaction: up to {} MiB more during passes", compaction_bytes.div_ceil(1 << 20));
     outln!("{}", fitted.description);
-    if let Some(address) = shared.kafka_address {
-        let sasl = if shared.authenticator.is_required() { "SASL_" } else { "" };
-        let transport = if shared.tls.is_some() { "SSL" } else { "PLAINTEXT" };
-        let (advertised, basin) = (settings.kafka_advertise.resolve(address), &settings.kafka_basin.0);
-        outln!("kafka: {address} ({sasl}{transport}), advertised as {advertised}, default basin {basin}");
+    for line in ports.banner_lines(settings) {
+        outln!("{line}");
     }
-    let scheme = if shared.tls.is_some() { "https" } else { "http" };
+    let (scheme, address) = (ports.client.scheme(), ports.client.address);
     outln!("listening on {scheme}://{address}");
     if let Some(cluster) = shared.cluster {
         outln!("{}", cluster.describe());
     }
-    if let (Some(tls), true) = (shared.tls, settings.tls_self_signed) {
-        outln!("clients must trust {}", tls.cert_path().display());
+    if let Some(tls) = ports.client.tls.as_ref().filter(|tls| tls.is_self_signed) {
+        outln!("clients must trust {}", tls.files.cert.display());
     }
     let limits = [&settings.token_limits, &settings.basin_limits, &settings.stream_limits];
     for (scope, limits) in SCOPES.into_iter().zip(limits).filter(|(_, limits)| !limits.is_off()) {

@@ -17,6 +17,7 @@ use cluster::WorkerClusterContext;
 use engine::driver::{Affinity, HostedShard, WorkerPort};
 use kafka::context::KafkaWorker;
 use node::auth::Authenticator;
+use node::auth::jwt::cache::JwtCache;
 use node::connection::timeouts::ConnectionMonitor;
 use node::health::Health;
 use node::health::caught_up::CaughtUpCheck;
@@ -26,12 +27,13 @@ use node::rate_limit::catch_up::CatchUpRate;
 use node::rate_limit::{self, RateLimiter};
 use node::service::Services;
 use node::service::leases::LeaseWaiters;
+use node::service::token_activity::TokenActivity;
 use node::session::SessionRegistry;
 use node::settings::Settings;
+use node::settings::kafka_listeners::BoundListener;
 use node::shard_client::ShardClient;
 use node::shard_client::router::Router;
 use node::shutdown_phase::{ShutdownPhase, ShutdownState};
-use node::tls::Tls;
 use node::usage::aggregator::{LocalUsageClient, UsageTotals};
 use node::usage::cluster::ClusterUsageClient;
 use node::usage::{WorkerMeters, storage};
@@ -51,16 +53,13 @@ use tokio::sync::watch;
 use self::listen::{ClientListener, PortApi};
 use crate::admin::state::AdminState;
 use crate::compaction::{self, MapMemory};
+use crate::ports::{Socket, WorkerSockets};
 use crate::worker::startup::ready::StartupBarrier;
 
 /// The inputs from which a worker is built. Moved to the worker's thread.
 pub(crate) struct WorkerConfig {
-    /// The worker's listening socket.
-    pub(crate) listener: std::net::TcpListener,
-    /// The worker's listening socket for Kafka clients, if the Kafka API is enabled.
-    pub(crate) kafka_listener: Option<std::net::TcpListener>,
-    /// TLS configuration, or `None` for plaintext.
-    pub(crate) tls: Option<Tls>,
+    /// The worker's listening sockets.
+    pub(crate) sockets: WorkerSockets,
     /// The shards that run on the worker's thread.
     pub(crate) shards: Vec<HostedShard>,
     /// The worker's queues to the shards.
@@ -75,8 +74,8 @@ pub(crate) struct WorkerConfig {
     pub(crate) initial_feature_level: u32,
     /// Startup barrier. The first worker releases it when clients may be accepted.
     pub(crate) ready: StartupBarrier,
-    /// The rate limiter state that all workers share, if limits are configured.
-    pub(crate) limits: Option<Arc<rate_limit::SharedLimits>>,
+    /// The rate limiter state that all workers share.
+    pub(crate) limits: Arc<rate_limit::SharedLimits>,
     /// The memory for key compaction that all workers share.
     pub(crate) map_memory: MapMemory,
     /// The worker's metrics.
@@ -111,9 +110,7 @@ pub(crate) fn run(config: WorkerConfig, settings: &Settings) -> std::io::Result<
 
 async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affinity>) -> std::io::Result<()> {
     let WorkerConfig {
-        listener,
-        kafka_listener,
-        tls,
+        sockets,
         shards,
         port,
         router,
@@ -139,7 +136,7 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
     if let Some(affinity) = affinity {
         affinity.pin(index.into());
     }
-    let listener = TcpListener::from_std(listener)?;
+    let listener = TcpListener::from_std(sockets.client.listener)?;
     let peer_connections = cluster.as_ref().map(|context| PeerConnectionPool::new(context.peers.clone()));
     let peer_connections = peer_connections.transpose()?.map(Rc::new);
     let (is_first, storage_totals) = (ready.is_first(), Arc::clone(&totals));
@@ -156,6 +153,7 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
         services: Services {
             shard_client: ShardClient::new(port, peer_connections.clone(), &router),
             router,
+            jwts: JwtCache::new(&authenticator, settings.jwt_cache_bytes()),
             authenticator,
             location: settings.location.as_str().into(),
             storage_classes: settings.storage_classes().into(),
@@ -164,8 +162,9 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
                 usage_client,
                 cluster.as_ref().map(|cluster_context| cluster_context.peers.clone()),
             ),
-            has_kafka_listener: kafka_listener.is_some(),
+            has_kafka_listener: !sockets.kafka.is_empty(),
             lease_waits: LeaseWaiters::default(),
+            token_activity: TokenActivity::default(),
             shutdown: ShutdownState::default(),
         },
         health,
@@ -174,6 +173,7 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
         rate_limiter: RateLimiter::new(limits, Arc::clone(&metrics)),
         metrics,
     });
+    worker.services.enable_audit_log(settings);
     let shard_client = worker.services.shard_client.clone();
     spawn_essential("shard reply pump", async move { shard_client.pump().await });
     if let (Some(cluster_context), Some(peer_connections)) = (cluster, peer_connections) {
@@ -191,6 +191,9 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
             sessions.wake_expired(now_ms());
             if now.is_multiple_of(SESSION_SCAN_INTERVAL_SECS) {
                 sessions.close_stalled(&monitor, now);
+            }
+            if now.is_multiple_of(SESSION_USE_INTERVAL_SECS) {
+                sessions.for_each_access(|access| tick_worker.services.note_token_use(access));
             }
         };
         scan_worker.connections.run_timeouts(every_second).await;
@@ -215,6 +218,7 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
         return Ok(());
     }
     compaction::start(&worker, index, settings.workers, &map_memory);
+    start_recording(&worker, settings, is_first);
     kafka::tasks::start_for_worker(&worker, index, settings.workers);
     if is_first {
         if let Some(notice) = clock::pre_epoch_warning(SystemTime::now()) {
@@ -228,20 +232,26 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
             spawn_essential("claim cleanup", async move { worker.services.release_orphaned_claims().await });
         }
     }
-    if let Some(listener) = kafka_listener {
-        start_kafka(&worker, listener, tls.clone(), settings, is_first)?;
+    if !sockets.kafka.is_empty() {
+        start_kafka(&worker, sockets.kafka, settings, is_first)?;
+    }
+    let http_server = |is_monitoring_port| {
+        let dispatcher = Dispatcher {
+            worker: Rc::clone(&worker),
+            tonic_services: Rc::clone(&tonic_services),
+            admin: Arc::<AdminState>::clone(&admin),
+            exporter: Arc::clone(&exporter),
+            metrics_no_auth: settings.serves_metrics_without_auth(),
+            is_monitoring_port,
+            caught_up: CaughtUpCheck::default(),
+        };
+        Rc::new(HttpServer::new(dispatcher, settings.worker_bytes_max.as_usize()))
+    };
+    if let Some(socket) = sockets.monitoring {
+        start_accepting(&worker, PortApi::Monitoring(http_server(true)), socket, settings)?;
     }
     let (closed, port_closed) = tokio::sync::oneshot::channel();
-    let dispatcher = Dispatcher {
-        worker: Rc::clone(&worker),
-        tonic_services: Rc::clone(&tonic_services),
-        admin,
-        exporter,
-        metrics_no_auth: settings.serves_metrics_without_auth(),
-        caught_up: CaughtUpCheck::default(),
-    };
-    let server = Rc::new(HttpServer::new(dispatcher, settings.worker_bytes_max.as_usize()));
-    let listener_task = ClientListener::new(&worker, PortApi::Http(server), tls, settings);
+    let listener_task = ClientListener::new(&worker, PortApi::Http(http_server(false)), sockets.client.tls, settings);
     spawn_essential("accept", async move {
         listener_task.accept(listener).await;
         let _ = closed.send(());
@@ -272,24 +282,42 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
     Ok(())
 }
 
+/// Starts the tasks that store token activity and the audit log.
+fn start_recording(worker: &Rc<Worker>, settings: &Settings, is_first: bool) {
+    let own = Rc::clone(worker);
+    spawn_essential("token activity", async move { own.services.run_token_activity().await });
+    if is_first {
+        let (worker, retention_days) = (Rc::clone(worker), settings.audit_retention_days);
+        spawn_essential("audit log", async move { worker.services.run_audit_log(retention_days).await });
+    }
+}
+
 /// Starts accepting Kafka connections.
 fn start_kafka(
     worker: &Rc<Worker>,
-    listener: std::net::TcpListener,
-    tls: Option<Tls>,
+    sockets: Vec<(Arc<BoundListener>, Socket)>,
     settings: &Settings,
     is_first: bool,
 ) -> std::io::Result<()> {
-    let kafka = Rc::new(KafkaWorker::new(worker, settings, listener.local_addr()?));
-    let acceptor = ClientListener::new(worker, PortApi::Kafka(Rc::clone(&kafka)), tls, settings);
-    let listener = TcpListener::from_std(listener)?;
-    spawn_essential("Kafka accept", async move {
+    let kafka = Rc::new(KafkaWorker::new(worker, settings));
+    let listeners = sockets.iter().map(|(listener, _)| Arc::clone(listener)).collect();
+    for (listener, socket) in sockets {
+        start_accepting(worker, PortApi::Kafka(Rc::clone(&kafka), listener), socket, settings)?;
+    }
+    if is_first {
+        kafka::tasks::start_for_listeners(kafka, listeners);
+    }
+    Ok(())
+}
+
+/// Starts accepting the connections of a port other than the client port.
+fn start_accepting(worker: &Rc<Worker>, api: PortApi, socket: Socket, settings: &Settings) -> std::io::Result<()> {
+    let acceptor = ClientListener::new(worker, api, socket.tls, settings);
+    let listener = TcpListener::from_std(socket.listener)?;
+    spawn_essential("accept", async move {
         acceptor.accept(listener).await;
         std::future::pending().await
     });
-    if is_first {
-        kafka::tasks::start_for_listener(kafka);
-    }
     Ok(())
 }
 
@@ -323,13 +351,24 @@ async fn report_grpc_health(worker: Rc<Worker>, tonic_services: Rc<TonicServices
     }
 }
 
-/// Wakes all sessions when a token is removed, so that the sessions and Kafka connections of that token end.
+/// Wakes all sessions when a token is removed or a grant changes, so that those without permission end.
 fn watch_tokens(worker: &Rc<Worker>) {
     let token_removed = Arc::new(tokio::sync::Notify::new());
     let (sessions, connections) = (Rc::clone(&worker.sessions), Rc::clone(&worker.connections));
     worker.services.authenticator.tokens().subscribe({
         let token_removed = Arc::clone(&token_removed);
         move || token_removed.notify_one()
+    });
+    let directory = worker.services.router.cluster_directory();
+    directory.subscribe({
+        let (directory, token_removed) = (Arc::downgrade(directory), Arc::clone(&token_removed));
+        let seen = std::sync::atomic::AtomicU64::new(0);
+        move || {
+            let version = directory.upgrade().map_or(0, |directory| directory.grants_version());
+            if seen.swap(version, std::sync::atomic::Ordering::Relaxed) != version {
+                token_removed.notify_one();
+            }
+        }
     });
     spawn_essential("token revocation watcher", async move {
         loop {
@@ -346,3 +385,5 @@ const CLOSE_TIME_MAX: Duration = Duration::from_millis(1500);
 const GRPC_HEALTH_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between scans for sessions whose clients have stopped reading, in seconds.
 const SESSION_SCAN_INTERVAL_SECS: u32 = 5;
+/// Interval at which open sessions count as a use of their tokens, in seconds.
+const SESSION_USE_INTERVAL_SECS: u32 = 30;

@@ -36,6 +36,7 @@ STATUSES = {
     "client_hangup": 499,
     "consumer_group_not_found": 404,
     "decryption_failed": 400,
+    "grant_not_found": 404,
     "hot_server": 502,
     "invalid": 422,
     "network_policy_denied": 403,
@@ -48,6 +49,7 @@ STATUSES = {
     "rate_limited": 429,
     "request_timeout": 408,
     "resource_already_exists": 409,
+    "schema_not_found": 404,
     "server_draining": 503,
     "storage": 500,
     "stream_deletion_pending": 409,
@@ -151,6 +153,10 @@ def topic_not_found(account):
     return account.create_basin().send("GET", "/admin/kafka/topics/none")
 
 
+def schema_not_found(account):
+    return account.send("GET", "/admin/schemas/1")
+
+
 def consumer_group_not_found(account):
     return account.create_basin().send("GET", "/admin/kafka/groups/none")
 
@@ -183,6 +189,10 @@ def network_policy_in_use(account):
     return account.send("DELETE", f"/network-policies/{bind_token(account)[0]}")
 
 
+def grant_not_found(account):
+    return account.send("DELETE", "/grants/0123456789abcdef")
+
+
 def network_policy_not_found(account):
     return account.send("GET", "/network-policies/none")
 
@@ -199,6 +209,7 @@ TRIGGERS = [
     basin_not_found,
     client_hangup,
     decryption_failed,
+    grant_not_found,
     invalid,
     network_policy_denied,
     network_policy_in_use,
@@ -208,6 +219,7 @@ TRIGGERS = [
     stream_not_found,
     topic_not_found,
     consumer_group_not_found,
+    schema_not_found,
 ]
 
 

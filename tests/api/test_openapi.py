@@ -4,7 +4,9 @@ The tests call every operation and validate its responses, and check that the se
 that the document permits.
 """
 
+import http.server
 import json
+import threading
 import time
 import urllib.parse
 
@@ -13,6 +15,8 @@ import pytest
 
 import openapi
 import raw_http
+from millrace_process import Millrace, free_port
+from openapi_bodies import body_cases
 from raw_http import append_input, frame
 
 pytestmark = pytest.mark.millrace_only
@@ -29,6 +33,28 @@ def witness(document, monkeypatch):
     witness = openapi.Witness(document, raw_http.request)
     monkeypatch.setattr(raw_http, "request", witness)
     return witness
+
+
+class SchemaRegistry(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        body = json.dumps({"schema": '"string"'}).encode()
+        self.send_response(200)
+        self.send_header("content-length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+
+@pytest.fixture
+def account_with_schema_registry(tmp_path, driver):
+    with http.server.ThreadingHTTPServer(("127.0.0.1", free_port()), SchemaRegistry) as registry:
+        threading.Thread(target=registry.serve_forever, args=(0.02,), daemon=True).start()
+        server = Millrace(
+            tmp_path / "data", driver, ["--schema-registry-url", f"http://127.0.0.1:{registry.server_port}"]
+        )
+        server.environment["no_proxy"] = server.environment["NO_PROXY"] = "*"
+        with server:
+            yield raw_http.Account(server.target)
+        registry.shutdown()
 
 
 def test_the_document_is_valid(document):
@@ -132,6 +158,13 @@ def call_access_tokens(account):
     account.send("DELETE", "/access-tokens/" + token)
 
 
+def call_grants(account):
+    grant = {"ops": ["read"], "basins": {"exact": "some-basin"}, "streams": {"prefix": "a"}}
+    added = account.send("POST", "/grants", {"principal": raw_http.unique("principal"), "grant": grant}).json()
+    assert account.send("GET", "/grants").json()["grants"]
+    account.send("DELETE", "/grants/" + added["id"])
+
+
 def call_network_policies(account):
     slug = raw_http.unique("policy")
     account.send("POST", "/network-policies", {"slug": slug, "policy": {"public_net": {"cidrs": ["10.0.0.0/8"]}}})
@@ -141,6 +174,13 @@ def call_network_policies(account):
     assert account.send("GET", f"/access-tokens?prefix={slug}").json()["access_tokens"]
     account.send("DELETE", "/access-tokens/" + slug)
     account.send("DELETE", "/network-policies/" + slug)
+
+
+def call_rate_limits(account):
+    path = "/rate-limits?principal=" + raw_http.unique("principal")
+    account.send("PUT", path, {"sessions": 1})
+    assert account.send("GET", "/rate-limits").json()["rate_limits"]
+    account.send("DELETE", path)
 
 
 def call_metrics(account):
@@ -153,11 +193,26 @@ def call_metrics(account):
     ]:
         for name in sets:
             account.send("GET", f"/metrics{path}?set={name}&start={now - 7200}&end={now}")
+    account.send("GET", "/metrics?set=token-activity&token_id=root")
 
 
 def call_backup(account):
     first_page_of_group_1 = b"\x01\0\0\0\x02\0\0\0\x10\x01"
     account.send("POST", "/backup", headers={"content-type": "application/octet-stream"}, body=first_page_of_group_1)
+
+
+def call_restore(account):
+    basin, destination = account.create_basin(), {"destination": {"stream": "copy"}, "config": {}}
+
+    def send(step):
+        body = json.dumps({"source": "backup", "step": step}).encode()
+        response = basin.send("POST", "/restore", headers={"content-type": "application/octet-stream"}, body=body)
+        assert response.status == 200, response
+        return response.json()
+
+    stream_id = send({"begin": destination})["stream_id"]
+    send({"finish": {**destination, "stream_id": stream_id, "first_seq_num": 0, "end_seq_num": 0}})
+    assert basin.stream("copy").send("GET", "/records/tail").status == 200
 
 
 def call_locations(account):
@@ -175,22 +230,40 @@ def call_admin(account):
         assert basin.send("GET", f"/admin/kafka/{path}/none").status == 404
 
 
-# This server has no Kafka listener. tests/kafka/test_admin_kafka.py validates these responses.
-NEED_KAFKA = {
-    ("GET", "/v1/admin/kafka/topics/{topic}", 200, "application/json"),
-    ("GET", "/v1/admin/kafka/groups/{group}", 200, "application/json"),
-}
+def call_topics_and_groups(account):
+    """These work although this server has no Kafka listener."""
+    basin = account.create_basin()
+    for method, path, body, status in [
+        ("POST", "topics", {"name": "t"}, 201),
+        ("POST", "topics", {"name": "t"}, 409),
+        ("POST", "topics/t/partitions", {"partitions_count": 2}, 204),
+        ("PATCH", "topics/t/config", {"set": {"retention.ms": "60000"}}, 204),
+        ("GET", "topics/t/config", None, 200),
+        ("GET", "topics/t", None, 200),
+        ("POST", "groups/g/offsets", {"resets": [{"topic": "t", "to": {"timestamp_ms": 1}}]}, 200),
+        ("GET", "groups/g", None, 200),
+        ("DELETE", "groups/g/offsets?topic=t&partitions=0", None, 204),
+        ("DELETE", "groups/g", None, 204),
+        ("DELETE", "topics/t", None, 204),
+    ]:
+        response = basin.send(method, "/admin/kafka/" + path, body)
+        assert response.status == status, (method, path, response)
+
 
 CALLS = [
     call_admin,
+    call_topics_and_groups,
     call_server_endpoints,
     call_backup,
+    call_restore,
     call_basins,
     call_streams,
     call_records,
     call_leases,
     call_access_tokens,
+    call_grants,
     call_network_policies,
+    call_rate_limits,
     call_metrics,
     call_locations,
 ]
@@ -199,9 +272,10 @@ CALLS = [
 OPERATION_ERROR_STATUSES = (409, 412, 416)
 
 
-def test_every_operation_responds_as_documented(account, document, witness):
+def test_every_operation_responds_as_documented(account, account_with_schema_registry, document, witness):
     for calls in CALLS:
         calls(account)
+    assert account_with_schema_registry.send("GET", "/admin/schemas/1").json()["schema"] == '"string"'
     expected = set()
     for (method, template), operation in document.operations().items():
         for status, response in operation["responses"].items():
@@ -212,7 +286,7 @@ def test_every_operation_responds_as_documented(account, document, witness):
                 or status in ("412", "416")
             ):
                 expected |= {(method, template, int(status), media_type) for media_type in media_types}
-    missing = expected - witness.seen - NEED_KAFKA
+    missing = expected - witness.seen
     assert not missing
     assert {(method, template) for method, template, *_ in filter(None, witness.seen)} == set(document.operations())
 
@@ -241,287 +315,6 @@ def test_validator_detects_extra_and_missing_keys(document, stream):
 # -------- bodies: accepted exactly when the document permits them
 
 
-CONFIGS = [
-    None,
-    {},
-    {"storage_class": "native"},
-    {"storage_class": None},
-    {"storage_class": "x" * 65},
-    {"storage_class": 5},
-    {"retention_policy": {"age": 1}},
-    {"retention_policy": {"age": 0}},
-    {"retention_policy": {"age": -1}},
-    {"retention_policy": {"infinite": {}}},
-    {"retention_policy": {"infinite": []}},
-    {"retention_policy": {}},
-    {"retention_policy": {"age": 1, "infinite": {}}},
-    {"retention_policy": "for-ever"},
-    {"timestamping": {"mode": "arrival", "uncapped": True}},
-    {"timestamping": {"mode": "sundial"}},
-    {"timestamping": {"mode": None}},
-    {"timestamping": {"uncapped": 1}},
-    {"timestamping": []},
-    {"delete_on_empty": [60]},
-    {"delete_on_empty": {"min_age_secs": 60}},
-    {"delete_on_empty": {"min_age_secs": "60"}},
-    {"delete_on_empty": {}},
-    {"delete_on_empty": None},
-    {"unknown": 1},
-    [],
-    "text",
-    7,
-]
-BASIN_CONFIGS = [{"default_stream_config": config} for config in CONFIGS] + [
-    None,
-    {"create_stream_on_append": True},
-    {"create_stream_on_append": 1},
-    {"create_stream_on_read": "yes"},
-    {"stream_cipher": "aegis-256"},
-    {"stream_cipher": "aes-256-gcm"},
-    {"stream_cipher": "rot13"},
-    {"stream_cipher": None},
-    [],
-]
-SCOPES = [
-    {"ops": ["read"]},
-    {"ops": ["fly"]},
-    {"ops": "read"},
-    {"ops": ["read"], "basins": {"exact": "my-basin"}},
-    {"ops": ["read"], "basins": {}},
-    {"ops": ["read"], "streams": {"prefix": ""}},
-    {"ops": ["read"], "streams": {"prefix": "a", "exact": "a"}},
-    {"op_groups": {"account": {"read": True}}},
-    {"op_groups": {"stream": None, "basin": {"read": True, "write": None}}},
-    {"op_groups": {"account": {"read": "yes"}}},
-    {"op_groups": [], "ops": ["read"]},
-    None,
-    [],
-] + [
-    {"ops": ["read"], kind: {match_kind: name}}
-    for kind in ("basins", "streams", "access_tokens")
-    for match_kind in ("exact", "prefix")
-    for name in (
-        "",
-        "a",
-        "a-",
-        "-a",
-        "A",
-        "a b",
-        "my-basin",
-        "a" * 48,
-        "a" * 49,
-        "a" * 96,
-        "a" * 97,
-        "a" * 512,
-        "a" * 513,
-        ".",
-        "..",
-        "a\0",
-        "ä",
-        5,
-    )
-]
-RECORDS = [
-    {},
-    {"body": "x"},
-    {"body": None},
-    {"body": 5},
-    {"timestamp": 0},
-    {"timestamp": None},
-    {"timestamp": -1},
-    {"timestamp": 1.5},
-    {"timestamp": 2**64 - 1},
-    {"timestamp": 2**64},
-    {"headers": []},
-    {"headers": [["a", "b"]]},
-    {"headers": [["a"]]},
-    {"headers": [["a", "b", "c"]]},
-    {"headers": [["a", 1]]},
-    {"headers": {}},
-    {"unknown": 1},
-    [],
-    7,
-]
-
-
-def basin_bodies():
-    for name in (None, 5, "Short", "a" * 7, "a" * 49, "-not-a-name", "not-a-name-"):
-        yield {"basin": name}
-    yield from ({}, [], None, "text")
-    for config in BASIN_CONFIGS:
-        yield {"basin": raw_http.unique("basin"), "config": config}
-    for location in (None, "", "a b", 5):
-        yield {"basin": raw_http.unique("basin"), "location": location}
-
-
-def stream_bodies():
-    for name in (None, 5, "", ".", "..", "a\0b", "x" * 513):
-        yield {"stream": name}
-    yield from ({}, [], None)
-    for config in CONFIGS:
-        yield {"stream": raw_http.unique("stream"), "config": config}
-
-
-def token_bodies():
-    for token_id in (None, 5, "", ".", "a\0b", "x" * 97):
-        yield {"id": token_id, "scope": {"ops": ["read"]}}
-    for scope in SCOPES:
-        yield {"id": raw_http.unique("token"), "scope": scope}
-    for fields in (
-        {"expires_at": None},
-        {"expires_at": "2126-01-31T12:00:00Z"},
-        {"expires_at": "tomorrow"},
-        {"expires_at": 5},
-        {"expires_at": ""},
-        {"expires_at": "1969-12-31T23:59:59Z"},
-        {"expires_at": "2126-02-30T00:00:00Z"},
-        {"expires_at": "2126-01-31T12:00:00"},
-        {"expires_at": "2126-01-31T12:00:00.25+01:30"},
-        {"expires_at": "2126-01-31"},
-        {"expires_at": "2126-13-01T00:00:00Z"},
-        {"auto_prefix_streams": False},
-        {"auto_prefix_streams": None},
-        {"auto_prefix_streams": "no"},
-        {"network_policy": None},
-        {"network_policy": "Office"},
-        {"unknown": 1},
-    ):
-        yield {"id": raw_http.unique("token"), "scope": {"ops": ["read"]}, **fields}
-    yield from ({"id": raw_http.unique("token")}, {}, [])
-
-
-def policy_bodies():
-    public = {"public_net": {"cidrs": ["10.0.0.0/8"]}}
-    for slug in (None, "", "Office", "-a", "a-", "a.b", "a" * 49):
-        yield {"slug": slug, "policy": public}
-    for rules in (
-        public,
-        public | {"private_net": {"aws": None}},
-        public | {"private_net": {"aws": {"vpce_ids": ["vpce-1"]}}},
-        public | {"unknown": 1},
-        *({"public_net": {"cidrs": ["::1"] * count}} for count in (0, 64, 65)),
-        {"public_net": None},
-        {},
-    ):
-        yield {"slug": raw_http.unique("policy"), "policy": rules}
-
-
-def append_bodies():
-    for record in RECORDS:
-        yield {"records": [record]}
-    yield from (
-        {"records": []},
-        {"records": [{}] * 1000},
-        {"records": [{}] * 1001},
-        {"records": {}},
-        {},
-        [],
-        {"records": [{}], "x": 1},
-    )
-    for fields in (
-        {"match_seq_num": None},
-        {"match_seq_num": "0"},
-        {"match_seq_num": -1},
-        {"fencing_token": None},
-        {"fencing_token": ""},
-        {"fencing_token": "x" * 37},
-        {"fencing_token": 5},
-    ):
-        yield {"records": [{}], **fields}
-
-
-def legacy_append_bodies():
-    """Yields legacy append bodies, whose strings are base64."""
-    for record in RECORDS:
-        yield {"records": [record]}
-    yield {"records": [{"headers": [["YQ==", "Yg=="], {"name": "YQ==", "value": "Yg=="}, {"name": "YQ=="}]}]}
-    for text in ("eA==", "eA", "eA=", "eB==", "eHg=", "eHl=", "eHh4", "eHh4 ", "e-A=", "=", "\u00e4"):
-        yield from (
-            {"records": [{"body": text}]},
-            {"records": [{"headers": [["YQ==", text]]}]},
-            {"records": [{"headers": [{"name": "YQ==", "value": text}]}]},
-        )
-    yield from ({"records": []}, {"records": [{"headers": [{"name": 7}]}]}, {"records": [{}], "latest_seq_num": None})
-    yield from ({"records": [{}], "latest_seq_num": -1}, {"records": [{}], "latest_seq_num": "1"})
-
-
-def acquire_bodies():
-    for body in (
-        {},
-        {"holder": ""},
-        {"holder": "x" * 65},
-        {"holder": 5},
-        {"holder": "a\nb"},
-        {"holder": "\u0085"},
-        {"holder": "a b"},
-        {"duration_ms": 999},
-        {"duration_ms": 3_600_001},
-        {"duration_ms": "1000"},
-        {"duration_ms": 3_600_000},
-        {"wait_ms": None},
-        {"wait_ms": 60_001},
-        {"wait_ms": -1},
-        {"wait_ms": 0},
-        {"unknown": 1},
-    ):
-        yield {"holder": "one", "duration_ms": 1000, **body}
-    yield from ({"holder": "one"}, {"duration_ms": 1000}, [], None)
-
-
-def renew_bodies(token):
-    for body in (
-        {},
-        {"token": ""},
-        {"token": "x" * 37},
-        {"token": None},
-        {"duration_ms": 1000},
-        {"duration_ms": None},
-        {"duration_ms": 1},
-        {"unknown": 1},
-    ):
-        yield {"token": token, **body}
-    yield from ({}, [], None)
-
-
-def patches(configs):
-    """Returns the PATCH bodies to try. Unlike PUT, PATCH does not treat null as the default configuration."""
-    return [config for config in configs if config is not None] + [None]
-
-
-def body_cases(account):
-    """Yields `(method, path, bodies, headers)`. A callable path is called once for each body."""
-    basin = account.create_basin()
-    basin_header = {"s2-basin": basin.name}
-    stream = basin.create_stream({"timestamping": {"uncapped": True}})
-    fresh_stream = lambda: basin.create_stream().path
-    yield "POST", "/basins", list(basin_bodies()), {}
-    yield (
-        "PUT",
-        lambda: "/basins/" + raw_http.unique("basin"),
-        [None, {}, [], 7] + [{"config": c} for c in BASIN_CONFIGS],
-        {},
-    )
-    yield "PATCH", "/basins/" + basin.name, patches(BASIN_CONFIGS), {}
-    yield "POST", "/streams", list(stream_bodies()), basin_header
-    yield "PUT", lambda: "/streams/" + raw_http.unique("stream"), CONFIGS, basin_header
-    yield "PATCH", stream.path, patches(CONFIGS), basin_header
-    stream.send("PUT", "", {"timestamping": {"uncapped": True}})
-    yield "POST", stream.path + "/records", list(append_bodies()), basin_header
-    yield "POST", f"/{basin.name}/{stream.name}", list(legacy_append_bodies()), {}
-    yield "POST", "/access-tokens", list(token_bodies()), {}
-    yield "POST", "/network-policies", list(policy_bodies()), {}
-    yield "POST", lambda: fresh_stream() + "/lease", list(acquire_bodies()), basin_header
-    leased = basin.create_stream()
-    token = leased.send("POST", "/lease", {"holder": "one", "duration_ms": 600_000}).json()["token"]
-    yield "PUT", leased.path + "/lease", list(renew_bodies(token)), basin_header
-    yield (
-        "PUT",
-        "/locations/default",
-        ["", "a b", 5, None, {}, account.send("GET", "/locations/default").json()["name"]],
-        {},
-    )
-
-
 def test_server_accepts_exactly_the_bodies_that_the_document_permits(account, document):
     mismatches, tried = [], set()
     for method, path, bodies, headers in body_cases(account):
@@ -532,7 +325,7 @@ def test_server_accepts_exactly_the_bodies_that_the_document_permits(account, do
             permitted = document.permits(method, template, body)
             sent = {"content-type": "application/json", **headers}
             response = account.send(method, actual_path, None, sent, json.dumps(body).encode())
-            assert response.status in (200, 201, 400, 422), response
+            assert response.status in (200, 201, 204, 400, 422), response
             verdicts.add(permitted)
             if permitted != (response.status < 300):
                 mismatches.append(
@@ -587,6 +380,12 @@ PARAMETERS = {
     "scope": ["node", "cluster", "x", ""],
     "wait": ["0", "1", "-1", "x", "1.5", str(2**32)],
     "clamp": ["true", "false", "yes", "", "TRUE", "1"],
+    "sizes": ["true", "false", "yes", "", "1"],
+    "basin": NAMES,
+    "topic": NAMES,
+    "token_id": NAMES,
+    "principal": [*NAMES, "a" * 256, "a" * 257],
+    "partitions": [*NUMBERS, "0,1", "0,", "0, 1"],
     "token": ["", "a", "x" * 36, "x" * 37],
     "s2-format": ["raw", "base64", "json", "json-binsafe", "text", ""],
     "s2-basin": ["Not-A-Name", "short", "a" * 49, "some-basin-"],
@@ -607,6 +406,8 @@ PARAMETERS = {
     "start": NUMBERS,
     "end": NUMBERS,
 }
+# Parameters without which the server rejects another one, or does not read it.
+COMPANIONS = {"partitions": "?topic=none", "token_id": "?set=token-activity"}
 PARAMETER_ERROR_CODES = ("bad_query", "bad_header", "bad_path")
 
 
@@ -614,6 +415,8 @@ def parse_parameter(schema, text):
     """Converts the text of a parameter to the type in its schema."""
     if schema.get("type") == "integer":
         return int(text) if text.isascii() and text.isdigit() else text
+    if schema.get("type") == "array":
+        return [parse_parameter(schema["items"], text)]
     if schema.get("type") == "boolean":
         return {"true": True, "false": False}.get(text, text)
     return text
@@ -660,7 +463,7 @@ def test_server_accepts_every_parameter_that_the_document_permits(account, docum
                     if template.endswith("/records")
                     and method == "GET"
                     and name not in ("seq_num", "timestamp", "tail_offset")
-                    else ""
+                    else COMPANIONS.get(name, "")
                 )
                 if location == "header":
                     headers[name] = text

@@ -14,7 +14,7 @@ import pytest
 
 import raw_http
 from acknowledged import Acknowledged
-from backups import back_up, finish, list_backups, restore, spawn, spawn_backup, succeeded
+from backups import back_up, delete_backups, finish, list_backups, restore, spawn, spawn_backup, succeeded
 from fake_s3 import Bucket
 from millrace_cluster import Cluster
 from millrace_process import Millrace, free_port, wait_until
@@ -56,17 +56,17 @@ def files_of(folder):
 
 
 @contextlib.contextmanager
-def stalled_backup(node, endpoint):
-    """Yields a backup whose writes hang from its first chunk on, until the block ends."""
+def stalled_backup(node, endpoint, *arguments):
+    """Yields a backup whose writes of chunks hang until the block ends."""
     reached, released = threading.Event(), threading.Event()
 
     def intercept(request):
-        if request.operation == "PUT" and (reached.is_set() or request.key.endswith(".chunk")):
+        if request.operation == "PUT" and request.key.endswith(".chunk"):
             reached.set()
             released.wait()
 
     endpoint.intercept = intercept
-    process = spawn_backup(node, Bucket.URL, environment=endpoint.environment)
+    process = spawn_backup(node, Bucket.URL, *arguments, environment=endpoint.environment)
     try:
         assert reached.wait(60), finish(process)
         yield process
@@ -100,7 +100,7 @@ def test_a_backup_under_load_has_everything_that_was_acknowledged_before_it(serv
         earlier.check(restored.start())
 
 
-def test_a_backup_needs_all_permissions_and_keeps_tokens_settings_and_encrypted_records(tmp_path, driver):
+def test_a_backup_needs_only_its_operation_and_keeps_tokens_settings_and_encrypted_records(tmp_path, driver):
     def send(node, method, path, value=None, token=ROOT):
         headers = {"authorization": f"Bearer {token}", **KEY}
         response = raw_http.Basin(node.target, "the-basin").send(method, path, value, headers)
@@ -116,11 +116,12 @@ def test_a_backup_needs_all_permissions_and_keeps_tokens_settings_and_encrypted_
             server, "POST", "/streams/s/records", {"records": [{"body": "top secret"}, raw_http.command("fence", "w")]}
         )
         reader = send(server, "POST", "/access-tokens", {"id": "reader", "scope": scope})["access_token"]
-        for arguments, message in [([], "a token is required"), (["--token", reader], "needs the root token")]:
+        for arguments, message in [([], "a token is required"), (["--token", reader], "`backup`")]:
             result = finish(spawn_backup(server, tmp_path / "backups", *arguments))
             assert result.returncode == 1 and message in result.stderr, result
         assert list_backups(tmp_path / "backups") == []
-        back_up(server, tmp_path / "backups", environment={"S2_ACCESS_TOKEN": ROOT})
+        token = send(server, "POST", "/access-tokens", {"id": "backups", "scope": {"ops": ["backup"]}})["access_token"]
+        back_up(server, tmp_path / "backups", environment={"S2_ACCESS_TOKEN": token})
         expected = [send(server, "GET", path) for path in paths]
     assert not any(b"top secret" in data for data in files_of(tmp_path / "backups").values())
     succeeded(restore(tmp_path / "backups", tmp_path / "restored", shards=1))
@@ -133,7 +134,7 @@ def test_a_backup_needs_all_permissions_and_keeps_tokens_settings_and_encrypted_
 def test_a_killed_backup_is_never_restored_and_leaves_others_intact(server, endpoint, tmp_path, driver):
     acknowledged, options = filled(server), {"environment": endpoint.environment}
     complete, objects = back_up(server, Bucket.URL, **options), dict(endpoint.bucket.objects)
-    with stalled_backup(server, endpoint) as process:
+    with stalled_backup(server, endpoint, "--full") as process:
         process.kill()
         finish(process)
     first, killed = list_backups(Bucket.URL, **options)
@@ -146,6 +147,72 @@ def test_a_killed_backup_is_never_restored_and_leaves_others_intact(server, endp
     assert succeeded(result)["backup"] == complete and f"skipping backup {killed['name']}" in result.stderr
     with Millrace(tmp_path / "restored", driver) as restored:
         acknowledged.check(restored)
+    delete_backups(Bucket.URL, killed, **options)
+    assert list_backups(Bucket.URL, **options) == [complete]
+
+
+def test_a_running_backup_keeps_the_chunks_of_a_backup_that_is_deleted_meanwhile(server, endpoint, tmp_path, driver):
+    acknowledged, options = filled(server), {"environment": endpoint.environment}
+    first = back_up(server, Bucket.URL, **options)
+    acknowledged.append_to_all(server)
+    with stalled_backup(server, endpoint) as process:
+        assert delete_backups(Bucket.URL, first, **options)["freed_bytes"] == 0
+    second = succeeded(finish(process))
+    assert second["copied_bytes"] < second["bytes"]
+    succeeded(restore(Bucket.URL, tmp_path / "restored", **options))
+    with Millrace(tmp_path / "restored", driver) as restored:
+        acknowledged.check(restored)
+
+
+def test_a_backup_that_is_deleted_while_it_runs_fails(server, endpoint):
+    options = {"environment": endpoint.environment}
+    filled(server)
+    with stalled_backup(server, endpoint) as process:
+        delete_backups(Bucket.URL, *list_backups(Bucket.URL, **options), **options)
+    result = finish(process)
+    assert result.returncode == 1 and "was deleted while it was running" in result.stderr, result
+
+
+@pytest.mark.parametrize("has_tier", [False, True])
+def test_a_killed_restore_can_be_run_again(server, endpoint, tmp_path, driver, has_tier):
+    acknowledged, options, data = filled(server), {"environment": endpoint.environment}, tmp_path / "restored"
+    back_up(server, Bucket.URL, **options)
+    tier, chunks, released = ["--tier", f"file:{tmp_path / 'tier'}"] * has_tier, [], threading.Event()
+
+    def intercept(request):
+        if request.key.endswith(".chunk"):
+            chunks.append(request.key)
+            if len(chunks) == 3:
+                released.wait()
+
+    endpoint.intercept = intercept
+    process = spawn("restore", "--from", Bucket.URL, "--data", data, "--shards", 2, *tier, **options)
+    try:
+        wait_until(lambda: len(chunks) == 3, "the restore reads its third chunk")
+    finally:
+        process.kill()
+        released.set()
+    finish(process)
+    if not has_tier:
+        with pytest.raises(RuntimeError, match="exited with 65"):
+            Millrace(data, driver).start()
+    succeeded(restore(Bucket.URL, data, *tier, **options))
+    with Millrace(data, driver, tier) as restored:
+        acknowledged.check(restored)
+    assert restore(Bucket.URL, data, *tier, **options).returncode == 2
+
+
+@pytest.mark.full
+def test_a_backup_of_the_previous_release_is_restored_and_never_reused(server, tmp_path, driver):
+    acknowledged, backups = filled(server), tmp_path / "backups"
+    old = back_up(server, backups, program=os.environ["PREVIOUS_RELEASE_BIN"])
+    new = back_up(server, backups)
+    assert new["copied_bytes"] == new["bytes"]
+    for name, tier in [("plain", []), ("tiered", ["--tier", f"file:{tmp_path / 'tier'}"])]:
+        succeeded(restore(backups, tmp_path / name, "--backup", old["name"], *tier))
+        with Millrace(tmp_path / name, driver, tier) as restored:
+            acknowledged.check(restored)
+    assert delete_backups(backups, old)["freed_bytes"] == old["bytes"]
 
 
 @pytest.mark.full
@@ -226,6 +293,8 @@ def test_wrong_input_is_explained(server, tmp_path):
         (restore(backups, tmp_path / "new", "--backup", "../other"), 65, "is not among the backups"),
         (restore(backups, tmp_path / "new", "--segment-bytes", "1"), 2, "at least 16 MiB"),
         (restore(backups, server.data), 2, "already contains a log"),
+        (restore(backups, tmp_path / "new", "--tier", f"file:{backups}"), 2, "is not empty"),
+        (finish(spawn("backup", "--to", backups, "--yes", "--delete", "..")), 2, "is not among the backups"),
     ]:
         assert result.returncode == status and message in result.stderr, result
     assert len(list_backups(backups)) == 1 and not (tmp_path / "new").exists()
@@ -233,11 +302,19 @@ def test_wrong_input_is_explained(server, tmp_path):
         assert raw_http.Account(server.target).send("POST", "/backup", body=body).status == 422
 
 
-def test_a_server_with_a_tier_refuses_and_its_restore_has_json(tmp_path, driver):
+def test_a_restore_fails_early_if_the_records_cannot_fit(server, tmp_path):
+    path = tmp_path / "backups" / back_up(server, tmp_path / "backups")["name"] / "manifest.json"
+    path.write_text(path.read_text().replace('"records_bytes":0', f'"records_bytes":{1 << 60}', 1))
+    result = restore(tmp_path / "backups", tmp_path / "restored")
+    assert result.returncode == 73 and "--tier" in result.stderr and not (tmp_path / "restored").exists(), result
+
+
+def test_a_tier_is_no_destination_and_its_restore_has_json(tmp_path, driver):
     tier = f"file:{tmp_path / 'tier'}"
     with Millrace(tmp_path / "data", driver, [*SMALL, "--tier", tier]) as server:
-        result = finish(spawn_backup(server, tmp_path / "backups"))
-        assert result.returncode == 1 and "this server has a tier" in result.stderr, result
+        # Version 0.4.0 of the command sends this request, and would omit Standard and Express streams.
+        response = raw_http.Account(server.target).send("POST", "/backup", body=b"\x01\0\0\0\x02\0\0\0\x10\x01")
+        assert response.status == 422 and "this server has a tier" in response.json()["message"], response
         wait_until(lambda: len({it.parent for it in tmp_path.glob("tier/catalog/0*/*[!#]?")}) == 9, "all catalogs", 60)
         result = finish(spawn_backup(server, tier))
         assert result.returncode == 2 and "is the tier of a server" in result.stderr, result

@@ -89,6 +89,18 @@ def test_token_permits_only_its_scope_until_it_is_revoked(cli, target, basin, st
     assert "S2_ACCESS_TOKEN" in reader.error("read", address(stream))
 
 
+def test_grant_gives_a_token_without_a_scope_its_permissions(cli, target, basin, stream):
+    name = raw_http.unique("grantee")
+    reader = Cli(target, S2_ACCESS_TOKEN=cli.text("token", "issue", name, "--no-scope").strip())
+    assert "includes no basin" in cli.error("grant", "add", name, "--allow", "read")
+    allow = ["--allow", "read,check-tail", "--basins", basin.name, "--streams", "stream*"]
+    grant_id = cli.text("grant", "add", name, *allow).strip()
+    assert f"check-tail,read basins={basin.name} streams=stream*" in " ".join(cli.text("grant", "list", name).split())
+    reader.run("read", address(stream))
+    cli.run("grant", "remove", grant_id)
+    assert "permission_denied" in reader.error("read", address(stream))
+
+
 def test_lease_token_fences_appends(cli, stream):
     name = address(stream)
     token = cli.text("lease", "acquire", name, "--holder", "first", "--duration", "10m").strip()

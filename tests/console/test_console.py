@@ -1,13 +1,16 @@
 """Tests the web console: how the server delivers it, its bundle, and its behaviour in headless Chromium."""
 
+import contextlib
 import gzip
 import re
+import subprocess
 
 import pytest
 
 import raw_http
 from command import run
-from millrace_process import ROOT, Millrace, free_port
+from identity_provider import Provider
+from millrace_process import ROOT, Millrace, free_port, wait_until
 
 pytestmark = pytest.mark.millrace_only
 
@@ -72,11 +75,47 @@ def test_logic():
     run_suite("logic")
 
 
-FULL_SUITES = [pytest.param(name, marks=pytest.mark.full) for name in ("streams", "records", "access", "monitoring")]
+FULL_SUITES = ("streams", "records", "access", "monitoring", "kafka")
 
 
-@pytest.mark.parametrize("suite", ["injection", *FULL_SUITES])
-def test_in_chromium(suite, tmp_path, driver):
+def run_in_chromium(suite, folder, driver, arguments=(), environment=None):
     kafka = f"127.0.0.1:{free_port()}"
-    with Millrace(tmp_path / "data", driver, ["--root-token", ROOT_TOKEN, "--kafka-listen", kafka]) as server:
-        run_suite(suite, {"S2_TARGET": server.target, "S2_ACCESS_TOKEN": ROOT_TOKEN, "KAFKA_TARGET": kafka})
+    with Millrace(folder / "data", driver, ["--root-token", ROOT_TOKEN, "--kafka-listen", kafka, *arguments]) as server:
+        targets = {"S2_TARGET": server.target, "S2_ACCESS_TOKEN": ROOT_TOKEN, "KAFKA_TARGET": kafka}
+        run_suite(suite, targets | (environment or {}))
+
+
+@pytest.mark.parametrize("suite", ["injection", *(pytest.param(name, marks=pytest.mark.full) for name in FULL_SUITES)])
+def test_in_chromium(suite, tmp_path, driver):
+    run_in_chromium(suite, tmp_path, driver)
+
+
+@pytest.mark.full
+def test_single_sign_on(tmp_path, driver):
+    with Provider() as provider:
+        run_in_chromium("oidc", tmp_path, driver, provider.flags(), {"OIDC_ISSUER": provider.issuer})
+
+
+@pytest.fixture
+def apicurio():
+    """Runs Apicurio Registry, which scripts/install-test-tools installs, and returns the URL of its Confluent API."""
+    (jar,) = (ROOT / "target/apicurio").glob("*-runner.jar")
+    port = free_port()
+    target, path = f"http://127.0.0.1:{port}", "/apis/ccompat/v6"
+
+    def is_ready():
+        with contextlib.suppress(OSError):
+            return raw_http.request(target, "GET", f"{path}/subjects").status == 200
+
+    options = ["-Xmx300m", "-Dquarkus.http.host=127.0.0.1", f"-Dquarkus.http.port={port}"]
+    with subprocess.Popen(["java", *options, "-jar", jar]) as process:
+        try:
+            wait_until(is_ready, "Apicurio Registry starts", seconds=120)
+            yield target + path
+        finally:
+            process.kill()
+
+
+@pytest.mark.full
+def test_avro_with_a_real_schema_registry(apicurio, tmp_path, driver):
+    run_in_chromium("avro", tmp_path, driver, ["--schema-registry-url", apicurio], {"SCHEMA_REGISTRY": apicurio})

@@ -9,9 +9,11 @@ import pytest
 
 import raw_http
 from acknowledged import Acknowledged
+from certificate_authority import Authority
 from command import run
 from kubernetes_model import CHART, Release, render
 from millrace_process import ROOT, wait_until
+from sandbox import Sandbox
 
 pytestmark = [pytest.mark.full, pytest.mark.xdist_group("packages")]
 
@@ -125,8 +127,25 @@ def test_optional_objects_refer_to_the_pods():
     monitor, headless = objects["ServiceMonitor", "millrace"]["spec"], objects["Service", "millrace-headless"]
     assert monitor["selector"]["matchLabels"].items() <= headless["metadata"]["labels"].items()
     assert headless["metadata"]["labels"][monitor["jobLabel"]] == "millrace"
-    assert monitor["endpoints"][0]["port"] in [port["name"] for port in headless["spec"]["ports"]]
+    scraped = next(port for port in headless["spec"]["ports"] if port["name"] == monitor["endpoints"][0]["port"])
+    assert scraped["targetPort"] == "monitoring"
     assert ("Secret", "millrace") not in objects
+
+
+def test_only_the_external_listener_is_exposed_and_every_service_port_is_reachable():
+    objects = render(
+        kafka={"external": {"advertise": "$(POD_NAME).example.org:9094"}, "podServices": {"enabled": True}}
+    )
+    (container,) = objects["StatefulSet", "millrace"]["spec"]["template"]["spec"]["containers"]
+    numbers = {port["name"]: port["containerPort"] for port in container["ports"]}
+    allowed = {
+        port["port"] for rule in objects["NetworkPolicy", "millrace"]["spec"]["ingress"] for port in rule["ports"]
+    }
+    services = {name: each["spec"] for (kind, name), each in objects.items() if kind == "Service"}
+    targets = {name: {numbers[port["targetPort"]] for port in spec["ports"]} for name, spec in services.items()}
+    exposed = {name: targets[name] for name, spec in services.items() if spec.get("type") == "LoadBalancer"}
+    assert exposed == {f"millrace-{suffix}": {9094} for suffix in (0, 1, 2, "external")}
+    assert set().union(*targets.values()) == allowed
 
 
 @pytest.mark.parametrize(
@@ -139,6 +158,9 @@ def test_optional_objects_refer_to_the_pods():
         ("settings.drives=/tmp", "managed by the chart"),
         ("settings.replication-factor=5", "cluster set replication-factor"),
         ("kafka.advertise=kafka.example.org:9092", "must contain $(POD_NAME)"),
+        ("kafka.external.advertise=kafka.example.org:9094", "must contain $(POD_NAME)"),
+        ("kafka.external.tlsSecret=public", "no effect without kafka.external.advertise"),
+        ("clientCASecret=authority", "requires tlsSecret"),
         ("serviceMonitor.enabled=true", "needs a token"),
     ],
 )
@@ -284,3 +306,40 @@ def test_probes_and_upgrade_check_work_with_tls(install, certificate):
     release.scale(3)
     assert "listening on https://" in release.pods[0].log() and "holds a secret" not in release.pods[0].log()
     assert not release.failed_upgrade_check("60s")
+
+
+def test_clients_inside_and_outside_use_their_own_listeners_and_authorities(install, network, tmp_path):
+    authorities = {side: Authority(tmp_path, side) for side in ("inside", "outside")}
+    domains, secrets = {"inside": "millrace-headless.streams.svc.cluster.local", "outside": "kafka.example.org"}, {}
+    for side, authority in authorities.items():
+        cert, key = authority.issue("server", [f"DNS:*.{domains[side]}"])
+        secrets[f"{side}-tls"] = {"tls.crt": cert.read_bytes(), "tls.key": key.read_bytes()}
+        secrets[f"{side}-ca"] = {"ca.crt": authority.cert.read_bytes()}
+    external = {"tlsSecret": "outside-tls", "clientCASecret": "outside-ca", "auth": ["scram-sha-512"]}
+    external["advertise"] = "$(POD_NAME).kafka.example.org:9094"
+    release = install(tlsSecret="inside-tls", clientCASecret="inside-ca", kafka={"external": external}, secrets=secrets)
+    release.scale(3)
+    network.publish({f"millrace-{ordinal}.kafka.example.org": pod.host for ordinal, pod in release.pods.items()})
+    assert release.pods[0].is_healthy() and not release.failed_upgrade_check("60s")
+
+    machine = Sandbox(network, {"/certificates": tmp_path})
+    ports = {"inside": 9092, "outside": 9094}
+
+    def kcat(side, issuer=None, mechanism="SCRAM-SHA-512"):
+        cert, key = authorities[issuer or side].issue("client")
+        files = {"ca": authorities[side].cert, "certificate": cert, "key": key}
+        options = [f"ssl.{kind}.location=/certificates/{path.name}" for kind, path in files.items()]
+        options += ["security.protocol=SASL_SSL", f"sasl.mechanism={mechanism}", "sasl.username=root"]
+        options.append(f"sasl.password={release.token}")
+        return f"kcat -b millrace-0.{domains[side]}:{ports[side]} -X {' -X '.join(options)}"
+
+    for side, port in ports.items():
+        expected = {f"millrace-{ordinal}.{domains[side]}:{port}" for ordinal in range(3)}
+        wait_until(
+            lambda: set(re.findall(r" at (\S+)", machine.shell(f"{kcat(side)} -L"))) == expected, "three brokers"
+        )
+        machine.shell(f"echo {side} | {kcat(side)} -P -t events")
+    assert {machine.shell(f"{kcat(side)} -C -t events -e -q") for side in ports} == {"inside\noutside\n"}
+    machine.shell(f"{kcat('inside', mechanism='PLAIN')} -L")
+    for refused in (kcat("outside", mechanism="PLAIN"), kcat("outside", "inside"), kcat("inside", "outside")):
+        machine.shell(f"! {refused} -L -m 2")

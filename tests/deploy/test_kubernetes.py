@@ -13,7 +13,8 @@ import subprocess
 import pytest
 
 import raw_http
-from millrace_process import ROOT, wait_until
+from certificate_authority import Authority
+from millrace_process import ROOT, free_port, wait_until
 
 pytestmark = [pytest.mark.full, pytest.mark.xdist_group("kubernetes"), pytest.mark.timeout(900)]
 
@@ -83,6 +84,18 @@ class Namespace:
         return self.shell("kubectl get pods -l app.kubernetes.io/name=millrace -o 'jsonpath={..metadata.uid}'").split()
 
     @contextlib.contextmanager
+    def forwarding(self, service, port):
+        """Yields a local address that leads to the port of a Service."""
+        local_port = free_port()
+        command = ["kubectl", "port-forward", f"service/{service}", f"{local_port}:{port}"]
+        with subprocess.Popen(command, env=self.environment, stdout=subprocess.PIPE) as process:
+            try:
+                assert process.stdout.readline().startswith(b"Forwarding")
+                yield f"localhost:{local_port}"
+            finally:
+                process.kill()
+
+    @contextlib.contextmanager
     def writing(self):
         """Appends from another pod meanwhile. Then checks that each acknowledged record is stored once, in order."""
         token = {"secretKeyRef": {"name": "millrace", "key": "root-token"}}
@@ -120,8 +133,7 @@ class Namespace:
             self.attempt(f"kubectl delete pod {name}")
 
 
-@pytest.fixture(scope="module")
-def namespace(pytestconfig, tmp_path_factory):
+def new_namespace(pytestconfig, tmp_path_factory):
     image = pytestconfig.getoption("kubernetes_image")
     if not (image and os.environ.get("KUBECONFIG")):
         pytest.skip("needs --kubernetes-image and KUBECONFIG")
@@ -130,6 +142,17 @@ def namespace(pytestconfig, tmp_path_factory):
     print(namespace.attempt("kubectl get pods; kubectl events --types Warning").stdout)
     namespace.shell(f"kubectl delete namespace {namespace.name} --wait=false")
     (namespace.folder / "kubeconfig").unlink()
+
+
+@pytest.fixture(scope="module")
+def namespace(pytestconfig, tmp_path_factory):
+    yield from new_namespace(pytestconfig, tmp_path_factory)
+
+
+@pytest.fixture
+def own_namespace(pytestconfig, tmp_path_factory):
+    """A namespace for one test that needs another kind of release."""
+    yield from new_namespace(pytestconfig, tmp_path_factory)
 
 
 @pytest.fixture(scope="module")
@@ -204,6 +227,37 @@ def test_rollback_repairs_a_pod_that_cannot_start(release):
     release.wait_until_healthy()
 
 
+def test_client_certificates_and_an_external_listener_can_be_enabled_by_an_upgrade(release):
+    authority = Authority(release.folder)
+    (cert, key), (client_cert, client_key) = authority.issue("server"), authority.issue("client")
+    release.shell(f"kubectl create secret tls millrace-tls --cert {cert} --key {key}")
+    release.shell(
+        release.guide("Require client certificates")[0].replace("=ca.crt=ca.crt", f"=ca.crt={authority.cert}")
+    )
+    release.wait_until_healthy()
+    # The checks of this upgrade run against pods that require certificates.
+    external = "--set 'kafka.external.advertise=$(POD_NAME).kafka.example.org:9094'"
+    release.shell(f"{UPGRADE} {external} --set kafka.podServices.enabled=true,kafka.podServices.type=ClusterIP")
+    release.wait_until_healthy()
+    release.shell("kubectl exec millrace-0 -- millrace health")
+
+    token = release.shell("kubectl get secret millrace -o 'jsonpath={.data.root-token}' | base64 -d")
+    login = f"-X security.protocol=SASL_SSL -X sasl.mechanism=PLAIN -X sasl.username=root -X sasl.password={token}"
+    certificate = f"-X ssl.certificate.location={client_cert} -X ssl.key.location={client_key}"
+
+    def brokers(service, port, options=certificate):
+        with release.forwarding(service, port) as address:
+            listing = release.attempt(f"kcat -L -b {address} {login} -X ssl.ca.location={authority.cert} {options}")
+        return set(re.findall(r"broker \d+ at (\S+)", listing.stdout))
+
+    inside = {f"millrace-{ordinal}.millrace-headless.{release.name}.svc.cluster.local:9092" for ordinal in range(3)}
+    outside = {f"millrace-{ordinal}.kafka.example.org:9094" for ordinal in range(3)}
+    wait_until(lambda: brokers("millrace", 9092) == inside, "the addresses inside Kubernetes", 60, 1)
+    for service in ("millrace-external", "millrace-0", "millrace-1", "millrace-2"):
+        wait_until(lambda: brokers(service, 9094) == outside, f"the external addresses through {service}", 60, 1)
+    assert not brokers("millrace-external", 9094, options="")
+
+
 def test_single_node_grows_to_three_after_an_uninstallation(release):
     release.shell("helm uninstall millrace --wait")
     release.shell(*release.guide("Uninstall"))
@@ -211,3 +265,24 @@ def test_single_node_grows_to_three_after_an_uninstallation(release):
     release.shell(f"{install} --set replicas=1\n{wait}")
     with release.writing():
         release.shell(*release.guide("Grow from one node to three"))
+
+
+def test_pods_use_several_drives_and_refill_a_replaced_one(own_namespace):
+    release = own_namespace
+    install = release.guide("Install")[0].splitlines()[0]
+    drives = "persistence.drives.count=2,persistence.drives.size=2Gi,settings.log-bytes-max=512MiB"
+    release.shell(f"{install} --set {drives},resources.limits.memory=2Gi")
+    members = release.wait_until_healthy()
+
+    def has_log(drive):
+        return release.attempt(f"kubectl exec millrace-0 -- sh -c 'ls /mnt/millrace/{drive}/log/*/*'").returncode == 0
+
+    def claim_id():
+        return release.attempt("kubectl get persistentvolumeclaim drive-1-millrace-0 -o 'jsonpath={..uid}'").stdout
+
+    assert has_log(0) and has_log(1)
+    before = claim_id()
+    with release.writing():
+        release.shell(release.guide("Use several drives")[0].replace("drive-2-", "drive-1-"))
+        wait_until(lambda: has_log(1), "the node uses the new volume", 300, 1)
+    assert claim_id() != before and release.wait_until_healthy() == members

@@ -1,4 +1,4 @@
-"""Runs the `sh` blocks of the README, the tutorials and the command line guide against a new server.
+"""Runs the `sh` blocks of the README, the tutorials and the command line guides against a new server.
 
 `console` blocks are only illustrations.
 """
@@ -19,7 +19,8 @@ def shell_blocks(page):
     return re.findall(r"^ *```sh\n(.*?)^ *```$", page.read_text(), re.M | re.S)
 
 
-TUTORIALS = [*sorted(ROOT.glob("docs/getting-started/*.md")), ROOT / "docs/guides/command-line.md"]
+GUIDES = [ROOT / "docs/guides/command-line.md", ROOT / "docs/guides/topics.md"]
+TUTORIALS = [*sorted(ROOT.glob("docs/getting-started/*.md")), *GUIDES]
 PAGES = [page for page in [ROOT / "README.md", *TUTORIALS] if shell_blocks(page)]
 
 
@@ -27,7 +28,7 @@ PAGES = [page for page in [ROOT / "README.md", *TUTORIALS] if shell_blocks(page)
 def test_shell_examples_succeed(page, tmp_path, driver):
     """All blocks of a page run in one shell, because later blocks use the variables of earlier ones."""
     script, kafka_address = "\n".join(shell_blocks(page)), f"127.0.0.1:{free_port()}"
-    arguments = ["--kafka-listen", kafka_address] if DOCUMENTED_KAFKA_ADDRESS in script else []
+    arguments = ["--kafka-listen", kafka_address] if DOCUMENTED_KAFKA_ADDRESS in page.read_text() else []
     with Millrace(tmp_path / "data", driver, arguments) as server:
         script = script.replace(DOCUMENTED_ADDRESS, f"{server.host}:{server.port}")
         script = script.replace(DOCUMENTED_KAFKA_ADDRESS, kafka_address)

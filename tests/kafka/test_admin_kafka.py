@@ -145,6 +145,7 @@ def test_token_learns_nothing_outside_its_scope(tmp_path, driver):
 
         def client(basins=server.basin().name, streams=None, ops=("read", "list-streams"), **fields):
             scope = {"basins": {"exact": basins}, "streams": streams or {"prefix": "mine/"}, "ops": ops}
+            scope["groups"] = {"exact": "shared"}
             issued = server.basin().send("POST", "/access-tokens", {"id": unique("token"), "scope": scope, **fields})
             return server.basin(token=issued.json()["access_token"])
 
@@ -155,7 +156,7 @@ def test_token_learns_nothing_outside_its_scope(tmp_path, driver):
         assert not page["has_more"] and get(server.basin(), "groups/shared")["lag"] == 1
         assert {partition["topic"] for partition in get(basin, "groups/shared")["partitions"]} == {"mine"}
         assert basin.send("GET", "/admin/kafka/topics/secret").code == "topic_not_found"
-        assert basin.send("GET", "/admin/kafka/groups/hidden").code == "consumer_group_not_found"
+        assert basin.send("GET", "/admin/kafka/groups/hidden").code == "permission_denied"
 
         assert get(basin, "aborted/mine%2F0")["ranges"] == []
         assert basin.send("GET", "/admin/kafka/aborted/secret%2F0").code == "permission_denied"
@@ -164,6 +165,6 @@ def test_token_learns_nothing_outside_its_scope(tmp_path, driver):
         for path in ("topics/mine", "groups/shared"):
             assert [partition["partition"] for partition in get(basin, path)["partitions"]] == [0]
 
-        for basin in (client(basins="other-basin"), client(ops=["append"]), client(auto_prefix_streams=True)):
+        for basin in (client(basins="other-basin"), client(ops=["trim"]), client(auto_prefix_streams=True)):
             for path in ("topics", "topics/mine", "groups", "groups/shared", "transactions"):
                 assert basin.send("GET", "/admin/kafka/" + path).code == "permission_denied"

@@ -171,7 +171,7 @@ def test_every_node_returns_the_latest_offset_of_a_named_partition(cluster):
         assert [reader.offsets([key]) for reader in readers] == [{key: offset}] * 3
 
 
-def test_groups_need_the_read_permission_and_offsets_need_it_for_their_stream(start_node):
+def test_groups_need_their_own_permissions_and_offsets_need_read_on_their_stream(start_node):
     node = start_node(root_token=ROOT)
     node.client_settings = {"sasl.username": "root", "sasl.password": ROOT}
     mine, other = (node.create_topic(name="mine"), 0), (node.create_topic(name="other"), 0)
@@ -181,12 +181,17 @@ def test_groups_need_the_read_permission_and_offsets_need_it_for_their_stream(st
         assert connection.authenticate(user, password).error_code == NONE
         return GroupClient(node, "group", connection=connection)
 
-    def client_with(operation):
-        scope = {"basins": {"prefix": ""}, "streams": {"prefix": "mine/"}, "ops": [operation]}
+    def client_with(operation, *others):
+        scope = {"basins": {"prefix": ""}, "streams": {"prefix": "mine/"}, "ops": [operation, *others]}
+        scope["groups"] = {"exact": "group"}
         response = node.basin().send("POST", "/access-tokens", {"id": operation, "scope": scope})
         return client(operation, response.json()["access_token"])
 
-    root, reader, writer = client("root", ROOT), client_with("read"), client_with("append")
+    root, reader, writer = (
+        client("root", ROOT),
+        client_with("read", "consume-group", "delete-group"),
+        client_with("append"),
+    )
     assert root.commit({mine: 1, other: 1}) == [NONE, NONE]
 
     errors = [writer.join().error_code, writer.sync().error_code, writer.heartbeat(), writer.leave(), writer.delete()]
@@ -199,8 +204,7 @@ def test_groups_need_the_read_permission_and_offsets_need_it_for_their_stream(st
     response = reader.fetch([mine, other])
     assert error_codes(response) == partly and response.topics[1].partitions[0].committed_offset == -1
     assert reader.delete_offsets([mine, other]) == partly
-    assert (reader.delete(), root.offsets()) == (codes.GROUP_AUTHORIZATION_FAILED, {other: 1})
-    assert (root.delete_offsets([other]), reader.delete()) == ([NONE], NONE)
+    assert (root.offsets(), reader.delete(), root.offsets()) == ({other: 1}, NONE, {})
 
 
 def test_settings_control_the_initial_delay_the_session_timeout_and_the_retention(start_node):

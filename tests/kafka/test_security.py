@@ -31,6 +31,8 @@ FAILED, ILLEGAL_STATE, UNSUPPORTED_MECHANISM, TOPIC_AUTHORIZATION_FAILED = 58, 3
 EVERYTHING = {
     "basins": {"prefix": ""},
     "streams": {"prefix": ""},
+    "groups": {"prefix": ""},
+    "transactional_ids": {"prefix": ""},
     "op_groups": {group: {"read": True, "write": True} for group in ("basin", "stream")},
 }
 

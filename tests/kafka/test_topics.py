@@ -192,7 +192,7 @@ def test_deleting_records_moves_the_start_but_not_the_end(broker):
     assert delete_records(broker, compacted, 0) == (POLICY_VIOLATION, -1)
 
 
-def test_acl_requests_report_that_security_is_disabled(node):
+def test_acl_requests_of_an_anonymous_client_report_that_security_is_disabled(node):
     acl = {"resource_type": 2, "resource_name": "t", "principal": "User:a", "host": "*"}
     anything = {"resource_type_filter": 1, "pattern_type_filter": 1, "operation": 1, "permission_type": 1}
     creation = {**acl, "operation": 3, "permission_type": 3}

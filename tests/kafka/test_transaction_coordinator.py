@@ -60,6 +60,7 @@ def test_transactional_ids_of_a_scoped_token_leave_room_for_consumer_groups(star
     root = node.client_settings = {"sasl.username": "root", "sasl.password": ROOT}
     topic = node.create_topic()
     scope = {"basins": {"prefix": ""}, "streams": {"prefix": "mine/"}, "ops": ["append"]}
+    scope["transactional_ids"] = {"prefix": ""}
     token = node.basin().send("POST", "/access-tokens", {"id": "scoped", "scope": scope}).json()["access_token"]
     node.client_settings = {"sasl.username": "scoped", "sasl.password": token}
     scoped = TransactionClient(node).start().coordinator.connect()
@@ -80,6 +81,7 @@ def test_transactions_need_the_append_permission_on_all_partitions(start_node):
 
     def client_with(*operations):
         scope = {"basins": {"prefix": ""}, "streams": {"prefix": "mine/"}, "ops": operations}
+        scope |= {"groups": {"prefix": ""}, "transactional_ids": {"prefix": ""}}
         name = "-".join(operations)
         node.client_settings = root
         token = node.basin().send("POST", "/access-tokens", {"id": name, "scope": scope}).json()["access_token"]
@@ -94,7 +96,11 @@ def test_transactions_need_the_append_permission_on_all_partitions(start_node):
     reader, writer, trimmer = client_with("read"), client_with("append"), client_with("trim")
     codes = [reader.init_producer_id(), reader.add_partitions(mine), reader.add_offsets("g"), reader.end_txn(False)]
     assert codes + [trimmer.describe().error_code] == [Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED] * 5
-    assert (listing(owner), listing(reader), listing(trimmer)) == ([owner.transactional_id], [], [])
+    assert (listing(owner), listing(reader), listing(trimmer)) == (
+        [owner.transactional_id],
+        [owner.transactional_id],
+        [],
+    )
 
     writer.add_partitions(mine, other)
     refusals = list(filter(None, error_codes_in(writer.response)))
@@ -103,10 +109,12 @@ def test_transactions_need_the_append_permission_on_all_partitions(start_node):
 
     operator, successor = client_with("append", "read", "reconfigure-basin"), writer.copy(producer_id=-1, epoch=-1)
     codes = [writer.end_txn(True), writer.end_txn(False), writer.init_producer_id(), successor.init_producer_id()]
-    codes += [writer.describe().error_code, operator.write_txn_marker("mine")]
-    assert codes == [Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED] * 6
+    codes += [operator.write_txn_marker("mine")]
+    assert codes == [Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED] * 5
     console = node.basin(token=node.client_settings["sasl.password"])
-    assert console.send("GET", "/admin/kafka/transactions").json()["transactions"] == []
+    assert [each["topics"] for each in console.send("GET", "/admin/kafka/transactions").json()["transactions"]] == [
+        ["mine"]
+    ]
     assert owner.describe().transaction_state == "Ongoing"
     owner.commit()
 

@@ -180,3 +180,12 @@ def test_start_errors_are_explained(tmp_path):
         ]:
             result = millrace("cluster", "dev", "--dir", tmp_path / folder, *arguments)
             assert result.returncode == 2 and message in result.stderr, result
+
+
+@pytest.mark.full
+def test_flags_can_name_the_address_of_each_node(tmp_path):
+    port = free_port()
+    with foreground(tmp_path, flags=["--kafka-listeners", f"name=second,listen={{host}}:{port}"]):
+        command = ["kcat", "-L", "-b", f"127.0.0.11:{port}"]
+        listing = lambda: subprocess.run(command, capture_output=True, text=True).stdout
+        wait_until(lambda: all(f"127.0.0.1{number}:{port}" in listing() for number in (1, 2, 3)), "three brokers")

@@ -161,3 +161,11 @@ def test_checks_that_hang_time_out_and_still_clean_up(tmp_path):
         "tier bucket": f"{Bucket.URL}: no response within 4s",
     }
     assert bucket.keys() == []
+
+
+def test_named_listeners_and_the_monitoring_port_are_checked(tmp_path):
+    port = free_port()
+    listeners = f"name=a,listen={free_port()}; name=b,listen={port},tls-cert=missing.crt,tls-key=missing.key"
+    found = failures(doctor(tmp_path / "data", "--kafka-listeners", listeners, "--monitoring-listen", port))
+    assert found["Kafka port"] == found["monitoring port"] == f"127.0.0.1:{port} is set for two listeners"
+    assert "missing.crt" in found["TLS certificate"]

@@ -15,7 +15,8 @@ pytestmark = pytest.mark.xdist_group("every_command")
 # These commands retry for several seconds before they give up.
 PATIENT = {"verify"}
 # Valid values for the required arguments of commands that connect to a server. Any other placeholder gets a name.
-VALUES = {"BASIN/STREAM": "some-basin/stream", "SEQ_NUM": "1", "CIDR": "10.0.0.0/8", "PERMISSION": "read"}
+VALUES = {"BASIN/STREAM": "some-basin/stream", "SEQ_NUM": "1", "CIDR": "10.0.0.0/8"}
+VALUES |= {"PERMISSION": "read", "OPERATION": "read", "COUNT": "2", "POSITION": "earliest"}
 
 
 @functools.cache
@@ -30,6 +31,8 @@ def commands(path=()):
 
 def required_arguments(path):
     usage = re.search(r"^Usage: (.*)", commands()[path], re.M)[1]
+    # Of several alternatives, take the first.
+    usage = re.sub(r"<(--[^|]+)\|.*?>>", r"\1", usage)
     words = re.findall(r"--[a-z-]+|<[^>]+>", re.sub(r" \[(-- )?\S+\]\S*", "", usage))
     return [word if word.startswith("--") else VALUES.get(word.strip("<>"), "some-name") for word in words]
 
@@ -61,12 +64,16 @@ def test_unreachable_server_is_named_in_the_error(tmp_path, is_patient):
     address = f"127.0.0.1:{free_port()}"
     needs_subcommand = lambda text: re.search(r"^Usage: .*<COMMAND>", text, re.M)
     clients = [path for path, text in commands().items() if "--endpoint <" in text and not needs_subcommand(text)]
-    # A bundle is still written without a server.
-    clients = [path for path in clients if path != ("debug", "bundle") and (path[0] in PATIENT) == is_patient]
+    # A bundle is still written without a server, and a restore first opens its backup.
+    exempt = [("debug", "bundle"), ("restore-stream",), ("restore-topic",)]
+    clients = [path for path in clients if path not in exempt and (path[0] in PATIENT) == is_patient]
     assert clients
     for path in clients:
         arguments = required_arguments(path)
-        arguments += ["--yes"] if re.search(r"^ +(-y, )?--yes", commands()[path], re.M) else []
+        arguments += ["--no-scope"] if path == ("token", "issue") else []
+        # `backup` asks only before it deletes, which needs no server.
+        asks = re.search(r"^ +(-y, )?--yes", commands()[path], re.M) and path != ("backup",)
+        arguments += ["--yes"] if asks else []
         result = millrace(*path, *arguments, "--endpoint", f"http://{address}", cwd=tmp_path, stdin=None, input="a\n")
         assert result.returncode != 0 and address in result.stderr, result
 

@@ -33,7 +33,7 @@ use crate::gate::BucketGate;
 use crate::hedge::LatencyEstimate;
 use crate::inventory::{CatalogObject, split_catalogs_and_notes};
 use crate::listing::CompleteListings;
-use crate::lookup::{CATALOGS, TierError, chunk_name, parse_chunk_name};
+use crate::lookup::{CATALOGS, TierError, catalog_name, chunk_name, parse_chunk_name};
 use crate::pages::PAGE_BYTES;
 use crate::transport::Connector;
 
@@ -358,7 +358,7 @@ impl Bucket {
     #[must_use]
     pub fn write_catalog(&self, group: GroupId, index: u64, term: u64) -> BufWriter {
         increment(&REQUESTS.writes);
-        let path = self.path(&format!("{CATALOGS}/{:08x}/{index:016x}-{term:016x}", group.0));
+        let path = self.path(&catalog_name(group, index, term));
         BufWriter::with_capacity(Arc::clone(&self.store), path, CATALOG_PART_BYTES)
     }
 
@@ -434,7 +434,11 @@ impl Bucket {
     }
 
     /// Lists the file name and size in bytes of each object in `folder`.
-    pub(crate) async fn list_sizes(&self, folder: &str) -> Result<Vec<(String, u64)>, TierError> {
+    ///
+    /// # Errors
+    ///
+    /// Fails if the bucket is unavailable.
+    pub async fn list_sizes(&self, folder: &str) -> Result<Vec<(String, u64)>, TierError> {
         let objects = self.list_folder(folder).await?.objects;
         Ok(objects.iter().filter_map(|object| Some((object.location.filename()?.to_owned(), object.size))).collect())
     }

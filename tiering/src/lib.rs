@@ -54,8 +54,8 @@ pub use chunk_list::{ChunkList, IndexedChunkList};
 pub use conditional_put::{CreateOutcome, Sink, WriteQuorum, create};
 pub use lookup::{
     ChunkListUpdate, ChunkRegistry, ChunkSource, FoundFrames, FrameLocation, StreamRange, TierError, TierQuery,
-    chunk_name, find_frames, list_streams, locate, note_name, parse_chunk_name, read_frames, read_rows,
+    catalog_name, chunk_name, find_frames, list_streams, locate, note_name, parse_chunk_name, read_frames, read_rows,
 };
 pub use memory::{MemoryChunkStore, expect_ready};
 pub use merge::merge;
-pub use pages::{Compression, PAGE_BYTES, PageDirectory};
+pub use pages::{Compression, PAGE_BYTES, PageDirectory, compress_object, decompress_object};

@@ -429,6 +429,12 @@ pub fn chunk_name(group: GroupId, ChunkId { term, number }: ChunkId) -> String {
     format!("{:08x}/{term:016x}-{number:08x}.chunk", group.0)
 }
 
+/// Returns the object name of a catalog that the leader of `term` started at the applied index `index`.
+#[must_use]
+pub fn catalog_name(group: GroupId, index: u64, term: u64) -> String {
+    format!("{CATALOGS}/{:08x}/{index:016x}-{term:016x}", group.0)
+}
+
 /// Returns the object name of the note that accompanies a chunk. `index` is the group's last log index when the note
 /// was created.
 #[must_use]

@@ -116,6 +116,26 @@ impl Compression {
     }
 }
 
+/// Compresses an object that is always read whole, as one zstd frame with a checksum.
+///
+/// # Panics
+///
+/// If zstd cannot allocate memory.
+#[must_use]
+pub fn compress_object(bytes: &[u8]) -> Bytes {
+    let compressed = zstd::bulk::Compressor::new(ZSTD_LEVEL).and_then(|mut zstd| {
+        zstd.include_checksum(true)?;
+        zstd.compress(bytes)
+    });
+    compressed.expect("compression in memory does not fail").into()
+}
+
+/// Reverses [`compress_object`]. Returns `None` if the object is corrupt.
+#[must_use]
+pub fn decompress_object(object: &[u8]) -> Option<Bytes> {
+    zstd::stream::decode_all(object).ok().map(Bytes::from)
+}
+
 impl PageDirectory {
     /// Parses the directory from a suffix of an object. Returns `None` if the suffix is too short.
     ///

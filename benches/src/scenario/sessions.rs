@@ -11,6 +11,7 @@ use crate::client::session::Transport;
 use crate::client::{Result, Target};
 use crate::payload::Payload;
 use crate::recorder::MeasurementWindow;
+use crate::settings::Settings;
 use crate::unit::Unit;
 use crate::workers::{self, LoadOutcome, WorkerContext};
 
@@ -64,12 +65,17 @@ pub(super) fn drive(context: &Context<'_>, load: SessionLoad, payload: &Payload)
 
 /// Like [`drive`], but ends early instead of filling the log of the temporary server.
 fn drive_bulk(context: &Context<'_>, load: SessionLoad, payload: &Payload) -> LoadOutcome<()> {
-    let settings = context.settings;
-    let Some(capacity) = settings.stream_bytes_max else { return drive(context, load, payload) };
+    let (warmup, batches) = bulk_limits(context.settings, (load.sessions * payload.metered_bytes) as u64);
+    drive_until(context, load, payload, warmup, batches.map_or(SessionEnd::WindowEnds, SessionEnd::BatchesSent))
+}
+
+/// Returns the warm-up of a bulk load, and the number of batches that each writer may send to the temporary server.
+/// `round_bytes` is the size of one batch from every writer.
+pub(super) fn bulk_limits(settings: &Settings, round_bytes: u64) -> (Duration, Option<u64>) {
+    let Some(capacity) = settings.stream_bytes_max else { return (settings.warmup, None) };
     let bytes = capacity / BULK_CAPACITY_DIVISOR;
-    let batches = bytes / (load.sessions * payload.metered_bytes) as u64;
     let warmup = settings.warmup.min(Duration::from_secs_f64(bytes as f64 / BULK_BYTES_PER_SECOND_MAX));
-    drive_until(context, load, payload, warmup, SessionEnd::BatchesSent(batches.max(1)))
+    (warmup, Some((bytes / round_bytes).max(1)))
 }
 
 fn drive_until(

@@ -1,4 +1,4 @@
-//! The admin API: Millrace's own read-only endpoints under `/v1/admin` (docs/reference/admin-api.md).
+//! The admin API: Millrace's own endpoints under `/v1/admin` (docs/reference/admin-api.md).
 //!
 //! The server encodes these types, the command line decodes them, and their doc comments are the OpenAPI descriptions.
 //! Every key is always present, and a decoder ignores the keys that a later version adds.
@@ -6,6 +6,7 @@
 mod cluster;
 mod history;
 mod kafka;
+mod kafka_changes;
 mod node;
 mod placement;
 
@@ -16,10 +17,14 @@ pub use cluster::{
 pub use history::{History, HistoryPoint, HistoryQuery, LatencyPercentiles};
 pub use kafka::{
     AbortedQuery, AbortedRecords, ConsumerGroup, ConsumerGroupDescription, ConsumerGroupList, ConsumerGroupMember,
-    OpenTransaction, PartitionLag, PartitionQuery, SeqNumRange, TopicDescription, TopicList, TopicPartition,
-    TopicSummary, TransactionList,
+    OpenTransaction, PartitionLag, PartitionQuery, SeqNumRange, TopicDescription, TopicFilter, TopicList,
+    TopicPartition, TopicSummary, TransactionList,
 };
-pub use node::{Identity, NodeSettings, Setting};
+pub use kafka_changes::{
+    AddPartitionsRequest, ConfigureTopicRequest, CreateTopicRequest, DeleteOffsetsQuery, OffsetChange, OffsetReset,
+    OffsetTarget, ResetOffsetsRequest, ResetOffsetsResponse, TopicSetting, TopicSettings, parse_request,
+};
+pub use node::{Identity, NodeSettings, RegisteredSchema, Setting};
 pub use placement::{ReplicaMove, ReplicaPlacement};
 use schemars::SchemaGenerator;
 
@@ -32,14 +37,25 @@ pub const HISTORY_PATH: &str = "/v1/admin/history";
 /// The path of [`NodeSettings`].
 pub const SETTINGS_PATH: &str = "/v1/admin/settings";
 
+/// Registers the schemas of the requests.
+pub(crate) fn describe_requests(generator: &mut SchemaGenerator) {
+    generator.subschema_for::<CreateTopicRequest>();
+    generator.subschema_for::<ConfigureTopicRequest>();
+    generator.subschema_for::<AddPartitionsRequest>();
+    generator.subschema_for::<ResetOffsetsRequest>();
+}
+
 /// Registers the schemas of the responses.
 pub(crate) fn describe_responses(generator: &mut SchemaGenerator) {
     generator.subschema_for::<Identity>();
     generator.subschema_for::<ClusterStatus>();
     generator.subschema_for::<History>();
     generator.subschema_for::<NodeSettings>();
+    generator.subschema_for::<RegisteredSchema>();
     generator.subschema_for::<TopicList>();
     generator.subschema_for::<TopicDescription>();
+    generator.subschema_for::<TopicSettings>();
+    generator.subschema_for::<ResetOffsetsResponse>();
     generator.subschema_for::<ConsumerGroupList>();
     generator.subschema_for::<TransactionList>();
     generator.subschema_for::<AbortedRecords>();

@@ -33,8 +33,10 @@ pub use resource_spec::{BasinResource, ResourceSpec, ResourceSpecError, StreamRe
 use schemars::SchemaGenerator;
 use serde_json::Value;
 pub use time::{parse_rfc3339, rfc3339};
+pub(crate) use token::parse_operations;
 pub use token::{
-    IssueAccessToken, access_token_info, access_token_list, issued_access_token, parse_issue_access_token,
+    IssueAccessToken, SetJson, access_token_info, access_token_list, issued_access_token, parse_issue_access_token,
+    parse_scope,
 };
 
 use crate::status::{ApiError, Code};
@@ -48,7 +50,7 @@ pub(crate) fn describe_requests(generator: &mut SchemaGenerator) {
     generator.subschema_for::<patch::StreamPatchJson>();
     generator.subschema_for::<token::IssueJson>();
     // Listings return this general resource set. Requests use narrower schemas for each kind of name.
-    generator.subschema_for::<token::SetJson>();
+    generator.subschema_for::<SetJson>();
 }
 
 /// Returns the hand-written schemas: all responses, and the two request bodies that have custom decoders.

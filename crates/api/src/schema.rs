@@ -242,6 +242,11 @@ pub fn token_id() -> Value {
     })
 }
 
+/// Returns the schema of a principal.
+pub(crate) fn principal() -> Value {
+    json!({ "type": "string", "pattern": "^[^\\u0000]+$", "maxLength": 256, "description": "A principal." })
+}
+
 /// Returns the schema of a reference to a network policy.
 #[must_use]
 pub fn policy_ref() -> Value {
@@ -307,6 +312,12 @@ pub(crate) fn expires_at_field(_: &mut SchemaGenerator) -> Schema {
     // The `date-time` format allows times before 1970, which the server rejects.
     time["pattern"] = "^(19[7-9][0-9]|[2-9][0-9]{3})-".into();
     schema(nullable(time))
+}
+
+pub(crate) fn required_operations_field(_: &mut SchemaGenerator) -> Schema {
+    let mut operations = list_of("The permitted operations.", operation());
+    operations["minItems"] = 1.into();
+    schema(operations)
 }
 
 pub(crate) fn basin_set_field(_: &mut SchemaGenerator) -> Schema {

@@ -59,7 +59,9 @@ codes! {
     ConsumerGroupNotFound = "consumer_group_not_found", 404;
     /// A record was encrypted with a different key.
     DecryptionFailed = "decryption_failed", 400;
-    /// The log is full, the tier is behind, or no leader is ready. The request had no effect; retry later.
+    /// No grant has this ID.
+    GrantNotFound = "grant_not_found", 404;
+    /// The log is full, the tier is behind, or a leader or JWT key is missing. The request had no effect; retry later.
     HotServer = "hot_server", 502;
     /// The request is well-formed but invalid. The message gives the reason.
     Invalid = "invalid", 422;
@@ -83,6 +85,8 @@ codes! {
     RequestTimeout = "request_timeout", 408;
     /// A resource with this name already exists.
     ResourceAlreadyExists = "resource_already_exists", 409;
+    /// The schema registry does not have the schema, or the node has no schema registry.
+    SchemaNotFound = "schema_not_found", 404;
     /// The server is shutting down. The request had no effect; reconnect and retry.
     ServerDraining = "server_draining", 503;
     /// The log failed or cannot be read. The request may have taken effect.
@@ -265,6 +269,7 @@ impl From<Rejected> for ApiError {
             Rejected::PolicyInUse(_) => Code::NetworkPolicyInUse,
             Rejected::TooManyTokens | Rejected::TooManyBasins { .. } | Rejected::TooManyStreams => Code::QuotaExhausted,
             Rejected::TokenNoLongerValid => Code::Authn,
+            Rejected::GrantRemoved => Code::PermissionDenied,
             Rejected::BasinDeleting(_) => Code::BasinDeletionPending,
             Rejected::StreamDeleting(..) => Code::StreamDeletionPending,
             Rejected::FencingTokenMismatch(token) => return ErrorBody::FencingTokenMismatch(token).into(),

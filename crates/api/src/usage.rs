@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use model::TokenId;
 use serde_json::{Value, json};
 
 use crate::query::{bad_query, invalid, pairs, set_once};
@@ -206,6 +207,55 @@ impl<S: MetricSet> UsageQuery<S> {
     }
 }
 
+/// Returns the distinct token IDs of a query for the account's set `token-activity`, or `None` for any other set.
+///
+/// # Errors
+///
+/// 400 `bad_query` if an ID is malformed, or 422 `invalid` unless there are 1 to 50.
+pub fn parse_token_activity(query: &str) -> Result<Option<Vec<TokenId>>, ApiError> {
+    let (mut set, mut names) = (None::<String>, Vec::new());
+    for pair in pairs(query) {
+        let (key, value) = pair?;
+        match &*key {
+            "set" => set_once(&mut set, "set", &value)?,
+            "token_id" => names.push(value),
+            _ => {}
+        }
+    }
+    if set.as_deref() != Some(TOKEN_ACTIVITY_SET) {
+        return Ok(None);
+    }
+    if !(1..=TOKEN_IDS_MAX).contains(&names.len()) {
+        return Err(invalid(&format!("the metric set `token-activity` needs 1 to {TOKEN_IDS_MAX} `token_id` params")));
+    }
+    let mut ids = Vec::new();
+    for name in names {
+        let id = TokenId::try_from(&*name).map_err(|error| bad_query(&format!("token_id: {error}")))?;
+        if !ids.contains(&id) {
+            ids.push(id);
+        }
+    }
+    Ok(Some(ids))
+}
+
+/// Describes the query parameters of the account's metric sets for OpenAPI, including those of `token-activity`.
+#[must_use]
+pub fn account_parameters() -> Vec<Parameter> {
+    let mut parameters = UsageQuery::<AccountSet>::parameters();
+    for parameter in &mut parameters {
+        if parameter.name == "set" {
+            parameter.description += "\n- `token-activity`: none. It needs `token_id` instead of `start` and `end`";
+            let names = AccountSet::SETS.iter().map(|(name, _, _)| *name);
+            parameter.schema = one_of("A metric set.", names.chain([TOKEN_ACTIVITY_SET]));
+        } else {
+            parameter.is_required = false;
+        }
+    }
+    let description = "For `token-activity`: the ID of an access token. The parameter can be given up to 50 times.";
+    parameters.push(Parameter::optional("token_id", description, list_of("Token IDs.", schema::token_id())));
+    parameters
+}
+
 /// The unit of a metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unit {
@@ -247,6 +297,15 @@ pub enum Metric {
         /// The names, in order.
         values: Vec<String>,
     },
+    /// The latest use of an access token, which S2 calls a record.
+    TokenUse {
+        /// The token's ID.
+        id: TokenId,
+        /// The time of the use in Unix seconds.
+        used_at_s: u64,
+        /// The client's IP address, or the empty string if it is unknown.
+        address: String,
+    },
 }
 
 /// Encodes the response body.
@@ -271,6 +330,10 @@ pub fn response(metrics: &[Metric]) -> String {
             Metric::Label { name, values } => {
                 let values = Value::from(values.clone());
                 let _ = write!(out, "{{\"label\":{{\"name\":\"{name}\",\"values\":{values}}}}}");
+            }
+            Metric::TokenUse { id, used_at_s, address } => {
+                let record = json!({ "name": id.as_str(), "timestamp": used_at_s, "fields": { "source_ip": address } });
+                let _ = write!(out, "{{\"record\":{record}}}");
             }
         }
     }
@@ -305,10 +368,20 @@ pub(crate) fn response_schema() -> Value {
         [name(), unit(), ("values", points("Pairs of time (Unix seconds) and the value at that time."))],
     );
     let label = object("A list of names.", [name(), ("values", list_of("The names, in order.", text("A name.")))]);
+    let fields = object("Details of the use.", [("source_ip", text("The client's IP address. Empty if unknown."))]);
+    let record = object(
+        "The latest use of an access token.",
+        [
+            ("name", text("The token's ID.")),
+            ("timestamp", schema::u64("The time of the use in Unix seconds. Later uses in that minute are omitted.")),
+            ("fields", fields),
+        ],
+    );
     let metric = json!({ "oneOf": [
         object("An accumulation.", [("accumulation", accumulation)]),
         object("A gauge.", [("gauge", gauge)]),
         object("A label.", [("label", label)]),
+        object("A record.", [("record", record)]),
     ] });
     object("The metrics of a set.", [("values", list_of("The metrics. Empty if there was no activity.", metric))])
 }
@@ -330,6 +403,9 @@ const fn unit_name(unit: Unit) -> &'static str {
     }
 }
 
+const TOKEN_ACTIVITY_SET: &str = "token-activity";
+/// Maximum number of tokens in one query for their activity.
+const TOKEN_IDS_MAX: usize = 50;
 /// Maximum length of a range in seconds (90 days).
 pub const RANGE_SECS_MAX: u32 = 90 * 86_400;
 /// Number of seconds by which the end of a range may be in the future.

@@ -14,6 +14,20 @@ pub struct EncodedBatch {
     pub(crate) records: u64,
 }
 
+impl EncodedBatch {
+    /// Returns the number of records.
+    #[must_use]
+    pub const fn records_count(&self) -> u64 {
+        self.records
+    }
+
+    /// Returns the batch as the protobuf body of a unary append.
+    #[must_use]
+    pub fn message(&self) -> &[u8] {
+        &self.frame[FRAME_HEADER_BYTES..]
+    }
+}
+
 /// A record that does not fit in a batch.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the record exceeds the size limit of 1 MiB")]

@@ -87,6 +87,18 @@ impl Endpoint {
         Ok(self)
     }
 
+    /// Sets the client certificate for mutual TLS. `cert` and `key` are PEM files.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file is invalid, or if the endpoint does not use TLS.
+    pub fn with_certificate(mut self, cert: &Path, key: &Path) -> Result<Self, EndpointError> {
+        let tls = self.tls.as_mut().ok_or(EndpointError::CertificateWithoutTls)?;
+        tls.set_certificate(cert, key)
+            .map_err(|error| EndpointError::InvalidCertificate(cert.to_owned(), key.to_owned(), error))?;
+        Ok(self)
+    }
+
     /// Returns the URL, without a final slash.
     #[must_use]
     pub fn url(&self) -> String {

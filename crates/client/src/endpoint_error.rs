@@ -33,6 +33,12 @@ pub enum EndpointError {
     /// The CA file has no certificate.
     #[error("{} contains no PEM certificate", .0.display())]
     EmptyCa(PathBuf),
+    /// The client certificate or its key cannot be read, or they do not match.
+    #[error("cannot use the client certificate in {} with the key in {}", .0.display(), .1.display())]
+    InvalidCertificate(PathBuf, PathBuf, #[source] Box<dyn std::error::Error + Send + Sync>),
+    /// A client certificate is given for an endpoint without TLS.
+    #[error("a client certificate requires an endpoint that begins with https://")]
+    CertificateWithoutTls,
     /// The access token cannot be sent.
     #[error("the access token contains characters that are not valid in an HTTP header")]
     InvalidToken,

@@ -35,5 +35,6 @@ pub use reader::{ReadEvent, Reader};
 pub use request::{Request, encode};
 pub use retry::Backoff;
 pub use secret::Secret;
+pub use socket::Socket;
 pub use target::Target;
 pub use unary::{Client, Response};

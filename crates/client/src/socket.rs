@@ -9,14 +9,18 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+use tokio_rustls::rustls::ClientConfig;
+use tokio_rustls::rustls::pki_types::ServerName;
 
 use crate::endpoint::{Endpoint, HttpVersion};
 use crate::error::{ClientError, Result};
 
 /// A connected socket.
 #[derive(Debug)]
-pub(crate) enum Socket {
+pub enum Socket {
+    /// A connection without TLS.
     Plain(TcpStream),
+    /// A connection that has completed the TLS handshake.
     Tls(Box<TlsStream<TcpStream>>),
 }
 
@@ -24,6 +28,22 @@ impl Socket {
     /// Connects, and performs the TLS handshake if the endpoint uses TLS.
     pub(crate) async fn open(endpoint: &Endpoint, version: HttpVersion) -> Result<Self> {
         Self::connect(endpoint, version).await.map_err(|cause| ClientError::Connect { url: endpoint.url(), cause })
+    }
+
+    /// Connects to `host` with the TLS settings of `endpoint`, for a protocol other than HTTP.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the host cannot be resolved or reached, or if the TLS handshake fails.
+    pub async fn open_at(endpoint: &Endpoint, host: &str, port: u16) -> io::Result<Self> {
+        let socket = TcpStream::connect((host, port)).await?;
+        socket.set_nodelay(true)?;
+        let Some(tls) = &endpoint.tls else { return Ok(Self::Plain(socket)) };
+        let mut config = ClientConfig::clone(&tls.http1);
+        config.alpn_protocols.clear();
+        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+        let stream = TlsConnector::from(Arc::new(config)).connect(name, socket).await?;
+        Ok(Self::Tls(Box::new(stream)))
     }
 
     async fn connect(endpoint: &Endpoint, version: HttpVersion) -> io::Result<Self> {

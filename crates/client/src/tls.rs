@@ -4,7 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use crate::endpoint_error::EndpointError;
@@ -30,6 +31,22 @@ impl Tls {
             Arc::new(config)
         };
         Ok(Self { name, http1: config("http/1.1"), http2: config("h2") })
+    }
+
+    /// Presents the certificate chain in the PEM file `cert` to servers that request one.
+    pub(crate) fn set_certificate(
+        &mut self,
+        cert: &Path,
+        key: &Path,
+    ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        let chain = CertificateDer::pem_file_iter(cert)?.collect::<Result<Vec<_>, _>>()?;
+        let certified =
+            CertifiedKey::from_der(chain, PrivateKeyDer::from_pem_file(key)?, self.http1.crypto_provider())?;
+        let resolver = Arc::new(SingleCertAndKey::from(certified));
+        for config in [&mut self.http1, &mut self.http2] {
+            Arc::make_mut(config).client_auth_cert_resolver = Arc::<SingleCertAndKey>::clone(&resolver);
+        }
+        Ok(())
     }
 }
 

@@ -1,6 +1,6 @@
 //! Unary requests over one HTTP/1.1 connection that is reopened when necessary.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use model::Outcome;
@@ -19,6 +19,8 @@ pub struct Client {
     endpoint: Endpoint,
     /// `None` after a failure, because the old connection may still deliver a late response.
     connection: Option<Connection>,
+    /// The time of the last response, unless the connection has not been used.
+    used_at: Option<Instant>,
 }
 
 /// A complete response.
@@ -46,12 +48,15 @@ impl Client {
     /// Creates a client. It connects when it sends the first request.
     #[must_use]
     pub const fn new(endpoint: Endpoint) -> Self {
-        Self { endpoint, connection: None }
+        Self { endpoint, connection: None, used_at: None }
     }
 
     /// Connects unless already connected. If this fails, no request has been sent.
     pub async fn connect(&mut self) -> Result<()> {
-        if self.connection.is_none() {
+        // A change that is sent on a connection which the server has closed as idle would have an unknown outcome.
+        let is_idle = self.used_at.take_if(|used_at| used_at.elapsed() > IDLE_TIME_MAX).is_some();
+        if is_idle || self.connection.is_none() {
+            self.connection = None;
             let endpoint = self.endpoint.clone();
             self.connection = Some(self.endpoint.connect(Connection::open(&endpoint)).await?);
         }
@@ -67,7 +72,7 @@ impl Client {
         let (status, body) = exchange.await.map_err(|_| ClientError::TimedOut)??;
         // Servers close the connection after some errors.
         if matches!(status, 200..=299 | 412 | 416) {
-            self.connection = Some(connection);
+            (self.connection, self.used_at) = (Some(connection), Some(Instant::now()));
         }
         Ok(Response { status, body })
     }
@@ -104,5 +109,7 @@ impl Client {
     }
 }
 
+/// A connection that has not been used for this time is replaced. Servers and proxies wait longer.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(4);
 /// Longer than an election.
 const RETRY_TIME_MAX: Duration = Duration::from_secs(5);

@@ -10,9 +10,11 @@ use crate::output::escape;
 
 /// The full name of a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct StreamAddress {
-    pub(crate) basin: BasinName,
-    pub(crate) stream: StreamName,
+pub struct StreamAddress {
+    /// The stream's basin.
+    pub basin: BasinName,
+    /// The stream's name in that basin.
+    pub stream: StreamName,
 }
 
 impl StreamAddress {

@@ -2,8 +2,9 @@
 
 use std::process::ExitCode;
 
+use crate::kafka::{group, topic};
 use crate::records::{append, fence, read, trim};
-use crate::resources::{basin, lease, network_policy, stream, token};
+use crate::resources::{basin, grant, lease, limit, network_policy, stream, token};
 use crate::runtime;
 
 /// A command that acts as a client of a server.
@@ -32,12 +33,22 @@ pub enum ClientCommand {
     Basin(basin::BasinArgs),
     /// Create, list, describe, configure and delete streams
     Stream(stream::StreamArgs),
+    /// Manage Kafka topics, and produce and consume their records
+    Topic(topic::TopicArgs),
+    /// List, describe and delete Kafka consumer groups, and reset their offsets
+    Group(group::GroupArgs),
     /// Issue, list and revoke access tokens
     Token(token::TokenArgs),
+    /// Add, list and remove the permissions of principals
+    Grant(grant::GrantArgs),
     /// Acquire, renew and release the lease that elects the single writer of a stream
     Lease(lease::LeaseArgs),
     /// Create, list and delete the lists of addresses from which an access token works
     NetworkPolicy(network_policy::NetworkPolicyArgs),
+    /// Set, list and remove the rate limits of a principal or basin
+    Limit(limit::LimitArgs),
+    /// Print the audit log, one JSON object per line
+    Audit(read::AuditArgs),
 }
 
 impl ClientCommand {
@@ -53,9 +64,14 @@ impl ClientCommand {
                 Self::Fence(args) => fence::fence(args).await,
                 Self::Basin(args) => basin::run(args).await,
                 Self::Stream(args) => stream::run(args).await,
+                Self::Topic(args) => topic::run(args).await,
+                Self::Group(args) => group::run(args).await,
                 Self::Token(args) => token::run(args).await,
+                Self::Grant(args) => grant::run(args).await,
                 Self::Lease(args) => lease::run(args).await,
                 Self::NetworkPolicy(args) => network_policy::run(args).await,
+                Self::Limit(args) => limit::run(args).await,
+                Self::Audit(args) => read::audit(args).await,
             }
         })
     }

@@ -17,6 +17,12 @@ pub struct ConnectionArgs {
     /// system's authorities
     #[arg(long, value_name = "FILE", global = true, help_heading = HEADING)]
     pub ca: Option<PathBuf>,
+    /// PEM file with a client certificate, for a server that requires one
+    #[arg(long, value_name = "FILE", global = true, help_heading = HEADING)]
+    pub client_cert: Option<PathBuf>,
+    /// PEM file with the private key of --client-cert. By default, that file contains the key too
+    #[arg(long, value_name = "FILE", global = true, help_heading = HEADING)]
+    pub client_key: Option<PathBuf>,
 }
 
 impl ConnectionArgs {
@@ -31,7 +37,12 @@ impl ConnectionArgs {
 
     /// Resolves the server's address, and loads the trusted certificates.
     pub fn endpoint(&self) -> anyhow::Result<Endpoint> {
-        Ok(Endpoint::parse_with_ca(&self.url(), self.ca.as_deref())?.with_token(self.token.as_deref())?)
+        let endpoint = Endpoint::parse_with_ca(&self.url(), self.ca.as_deref())?.with_token(self.token.as_deref())?;
+        match (&self.client_cert, &self.client_key) {
+            (Some(cert), key) => Ok(endpoint.with_certificate(cert, key.as_ref().unwrap_or(cert))?),
+            (None, Some(_)) => anyhow::bail!("--client-key requires --client-cert"),
+            (None, None) => Ok(endpoint),
+        }
     }
 
     /// Creates a client, which connects when it sends the first request.

@@ -4,6 +4,8 @@ mod address;
 mod command;
 mod connection;
 pub mod duration;
+mod kafka;
+mod lines;
 pub mod mount;
 pub mod output;
 pub mod progress;
@@ -15,6 +17,8 @@ pub mod signals;
 pub mod size;
 mod time;
 
+pub use address::StreamAddress;
 pub use command::ClientCommand;
 pub use connection::ConnectionArgs;
+pub use records::flags::read_key;
 pub use runtime::{block_on, run};

@@ -3,7 +3,7 @@
 pub(crate) mod append;
 mod command_record;
 pub(crate) mod fence;
-mod flags;
+pub(crate) mod flags;
 mod input;
 mod json_lines;
 pub(crate) mod read;

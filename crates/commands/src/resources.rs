@@ -5,9 +5,11 @@
 pub(crate) mod basin;
 mod config;
 mod description;
+pub(crate) mod grant;
 pub(crate) mod lease;
-mod listing;
-mod manager;
+pub(crate) mod limit;
+pub(crate) mod listing;
+pub(crate) mod manager;
 pub(crate) mod network_policy;
 pub(crate) mod stream;
 pub(crate) mod token;

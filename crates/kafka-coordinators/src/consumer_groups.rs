@@ -46,7 +46,8 @@ pub use offsets::split_commit;
 pub use replica::read_replica;
 pub use request::{
     CommitRequest, CommittedOffset, ConsumerHeartbeat, GroupOp, GroupRequest, JOIN_EPOCH, JoinRequest, LEAVE_EPOCH,
-    MemberIdentity, Membership, Protocol, ReplicaRead, STATIC_LEAVE_EPOCH, SyncRequest, TransactionalCommit,
+    MemberAuthority, MemberIdentity, Membership, Protocol, ReplicaRead, STATIC_LEAVE_EPOCH, SyncRequest,
+    TransactionalCommit,
 };
 pub use response::{
     ConsumerGroupDescription, ConsumerMemberDescription, GroupDescription, GroupListing, GroupResponse, GroupState,

@@ -153,6 +153,12 @@ impl Producers {
         self.producers.len()
     }
 
+    /// Returns true if a transaction has written a batch or a marker to the partition.
+    #[must_use]
+    pub const fn has_transactions(&self) -> bool {
+        self.transactions.is_some()
+    }
+
     /// Returns the open transactions, oldest first.
     #[must_use]
     pub fn open_transactions(&self) -> &[OpenTransaction] {

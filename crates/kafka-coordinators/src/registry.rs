@@ -1,4 +1,4 @@
-//! The registry: topics, brokers, producer IDs, network policies and the feature level. It has the role of
+//! The registry: topics, brokers, producer IDs, network policies, grants and the feature level. It has the role of
 //! Kafka's controller.
 //!
 //! Its state is the keyed rows of the metadata group, and [`handle`] is the only code that changes them. Every node
@@ -8,6 +8,8 @@
 //! them up to date and then records the revision that it has reached (see [`SyncPlan`]).
 
 mod config;
+mod grants;
+mod limits;
 mod message;
 mod network_policies;
 mod refusal;
@@ -17,6 +19,7 @@ mod s2_change;
 mod settings;
 mod stream_change;
 mod sync;
+mod token_activity;
 mod topic;
 mod topic_changes;
 mod view;
@@ -25,17 +28,20 @@ use model::kafka::ErrorCode;
 use prost::Message as _;
 
 pub use self::config::{ConfigEdit, EditKind, TopicConfig};
+pub use self::grants::{GrantsView, PrincipalGrants};
+pub use self::limits::{LIMITS_MAX, LimitSubject, StoredLimits};
 pub use self::message::{PolicyOutcome, RegistryRequest, RegistryResponse, TopicChange, TopicRequest};
 pub use self::network_policies::has_policy;
 pub use self::refusal::Refusal;
 use self::restore::detect_restore;
 pub use self::restore::orphaned_producers;
-pub use self::rows::Broker;
+pub use self::rows::{Broker, DEFAULT_LISTENER, ListenerAddress};
 use self::rows::{broker_key, broker_prefix, feature_level_key, next_counter, read, removed_broker_id_key};
 pub use self::s2_change::check_s2_change;
 pub use self::settings::{EXPOSED_STREAM, MESSAGE_BYTES_MAX, STORAGE_CLASS, Setting, SettingKind, TOPIC_SETTINGS};
 pub use self::stream_change::{SettingRevisions, StreamChange};
 pub use self::sync::{PartitionAction, SyncPlan};
+pub use self::token_activity::TokenUse;
 pub use self::topic::{PARTITIONS_MAX, Topic};
 pub use self::topic_changes::shortens_retention;
 pub use self::view::RegistryView;
@@ -51,7 +57,10 @@ pub fn handle(store: &mut dyn RowStore, now: Time, request: RegistryRequest) -> 
             .and_then(|()| next_counter(store, wall_ms))
             .map(|id| RegistryResponse::ProducerId(id.cast_signed())),
         RegistryRequest::RegisterBroker { node, host, port, rack } => {
-            register_broker(store, Broker { node, id: 0, host, port, rack })
+            register_broker(store, Broker { node, id: 0, host, port, rack, named_listeners: Vec::new() })
+        }
+        RegistryRequest::RegisterListeners { node, host, port, rack, named_listeners } => {
+            register_broker(store, Broker { node, id: 0, host, port, rack, named_listeners })
         }
         RegistryRequest::Topic(request) => {
             detect_restore(store, now).and_then(|()| topic_changes::handle(store, wall_ms, request))
@@ -60,6 +69,20 @@ pub fn handle(store: &mut dyn RowStore, now: Time, request: RegistryRequest) -> 
             Ok(RegistryResponse::Policy(network_policies::create(store, wall_ms, &id, &cidrs)))
         }
         RegistryRequest::DeletePolicy { id } => Ok(RegistryResponse::Policy(network_policies::delete(store, &id))),
+        RegistryRequest::SetLimits { subject, limits, is_delegated } => {
+            limits::set(store, &subject, limits, is_delegated).map(|()| RegistryResponse::Done)
+        }
+        RegistryRequest::RecordTokenUse { used, ended } => {
+            token_activity::record(store, &used, &ended);
+            Ok(RegistryResponse::Done)
+        }
+        RegistryRequest::AddGrants { grants, grantor } => {
+            grants::add(store, &grants, grantor.as_ref()).map(|()| RegistryResponse::Done)
+        }
+        RegistryRequest::RemoveGrants { grants } => {
+            grants::remove(store, &grants);
+            Ok(RegistryResponse::Done)
+        }
     };
     result.unwrap_or_else(RegistryResponse::Refused)
 }
@@ -71,7 +94,7 @@ fn raise_feature_level(store: &mut dyn RowStore, level: u32) -> Result<RegistryR
     Ok(RegistryResponse::Done)
 }
 
-/// Stores a node's address. A node keeps its broker ID, and a new node gets one that was never used.
+/// Stores a node's addresses. A node keeps its broker ID, and a new node gets one that was never used.
 fn register_broker(store: &mut dyn RowStore, broker: Broker) -> Result<RegistryResponse, Refusal> {
     let known = brokers(store)?;
     let id = match known.iter().find(|other| other.node == broker.node) {

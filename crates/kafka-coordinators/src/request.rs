@@ -51,7 +51,11 @@ impl CoordinatorRequest {
     #[must_use]
     pub const fn needs_log_space(&self) -> bool {
         match self {
-            Self::Registry(RegistryRequest::RaiseFeatureLevel { .. } | RegistryRequest::RegisterBroker { .. }) => false,
+            Self::Registry(
+                RegistryRequest::RaiseFeatureLevel { .. }
+                | RegistryRequest::RegisterBroker { .. }
+                | RegistryRequest::RegisterListeners { .. },
+            ) => false,
             Self::Registry(request) => !request.reclaims_space(),
             // The coordinator refuses such writes itself, because the same requests can also end a transaction.
             Self::Transactions(_) => false,
@@ -93,12 +97,18 @@ impl CoordinatorRequest {
         )
     }
 
+    /// Returns true for an operation on a consumer group that the admin API may forward. Version 0.4.0 serves none.
+    #[must_use]
+    pub const fn is_group_administration(&self) -> bool {
+        matches!(self, Self::Groups(GroupRequest::Group(_, op)) if op.may_be_forwarded())
+    }
+
     /// Returns true if the request shows where the clients of its Raft group are. Markers, and requests on behalf of
     /// a participant, only show where other groups have their leaders.
     #[must_use]
     pub const fn counts_as_load(&self) -> bool {
         match self {
-            Self::Registry(_) => true,
+            Self::Registry(request) => !matches!(request, RegistryRequest::RecordTokenUse { .. }),
             Self::Groups(request) => !matches!(
                 request,
                 GroupRequest::WriteMarker(..) | GroupRequest::ListTokens { .. } | GroupRequest::ReadReplica(_)
@@ -109,11 +119,12 @@ impl CoordinatorRequest {
         }
     }
 
-    /// Returns true if a node may forward the request to the leader. Clients find a group coordinator themselves.
+    /// Returns true if a node may forward the request to the leader. Members find their coordinator themselves.
     #[must_use]
     pub const fn may_be_forwarded(&self) -> bool {
         match self {
             Self::Registry(_) => true,
+            Self::Groups(GroupRequest::Group(_, op)) => op.may_be_forwarded(),
             Self::Groups(request) => matches!(request, GroupRequest::WriteMarker(..) | GroupRequest::ReadReplica(_)),
             Self::Transactions(request) => request.may_be_forwarded(),
         }
@@ -127,6 +138,7 @@ impl CoordinatorRequest {
             Self::Groups(GroupRequest::ReadReplica(read)) => {
                 postcard::to_extend(read, vec![GROUP_READ_TAG]).unwrap_or_default()
             }
+            Self::Groups(GroupRequest::Group(key, op)) => op.encode(key, vec![GROUP_OP_TAG]),
             Self::Groups(request) => [vec![GROUPS_TAG], request.encode()].concat(),
             Self::Transactions(request) => postcard::to_extend(request, vec![TRANSACTIONS_TAG]).unwrap_or_default(),
         }
@@ -138,6 +150,7 @@ impl CoordinatorRequest {
         match bytes.split_first()? {
             (&CLUSTER_TAG, body) => RegistryRequest::decode(body).map(Self::Registry),
             (&GROUP_READ_TAG, body) => postcard::from_bytes(body).ok().map(GroupRequest::ReadReplica).map(Self::Groups),
+            (&GROUP_OP_TAG, body) => GroupOp::decode(body).map(Self::Groups),
             (&GROUPS_TAG, body) => GroupRequest::decode(body).map(Self::Groups),
             (&TRANSACTIONS_TAG, body) => postcard::from_bytes(body).ok().map(Self::Transactions),
             _ => None,
@@ -176,3 +189,5 @@ const TRANSACTIONS_TAG: u8 = 70;
 const GROUPS_TAG: u8 = 80;
 /// The first byte of a read of the rows of consumer groups.
 const GROUP_READ_TAG: u8 = 81;
+/// The first byte of an operation of the admin API on a consumer group.
+const GROUP_OP_TAG: u8 = 82;

@@ -61,11 +61,17 @@ pub enum RowKind {
     PendingOffset = 12,
     /// Metadata group: a row of the cluster map, which the engine's controller writes.
     ClusterMap = 13,
+    /// Metadata group: a stored grant, or a count of them.
+    Grant = 14,
+    /// Metadata group: the rate limits of a principal or basin.
+    RateLimit = 40,
+    /// Metadata group: the latest use of an access token.
+    TokenActivity = 41,
 }
 
 impl RowKind {
     /// All kinds, in key order.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 16] = [
         Self::Cluster,
         Self::Broker,
         Self::Topic,
@@ -79,6 +85,9 @@ impl RowKind {
         Self::GroupTransaction,
         Self::PendingOffset,
         Self::ClusterMap,
+        Self::Grant,
+        Self::RateLimit,
+        Self::TokenActivity,
     ];
 
     /// Returns the prefix of the keys of this kind that belong to `basin`. Deleting a basin removes its rows.

@@ -10,6 +10,7 @@
 //! transaction again, and the participants ignore the duplicates. See ADR 0050.
 
 mod active;
+mod commit_pause;
 mod coordinator;
 mod idle;
 mod key;
@@ -28,6 +29,6 @@ pub use key::TransactionKey;
 pub use limits::TransactionConfig;
 pub use listing::{ListFilter, read_replica};
 pub use message::{
-    AbortReason, ListRequest, MarkerDelivery, Participant, TransactionDescription, TransactionOp, TransactionRequest,
-    TransactionResponse, TransactionState, TransactionVersion,
+    AbortReason, CommitStatus, ListRequest, MarkerDelivery, Participant, TransactionDescription, TransactionOp,
+    TransactionRequest, TransactionResponse, TransactionState, TransactionVersion,
 };

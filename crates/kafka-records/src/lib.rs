@@ -26,14 +26,16 @@ pub use error::{CorruptBatch, InvalidBatch, RecordError};
 pub use limits::{
     BATCH_RECORDS_MAX, DECOMPRESSED_BYTES_MAX, KEY_HEADER_BYTES_MAX, READER_BYTES_MAX, RECORD_ERRORS_MAX,
 };
-pub use mapping::{DEFAULT_KEY_HEADER, RESERVED_PREFIX, TOMBSTONE_HEADER, kafka_timestamp};
+pub use mapping::{
+    DEFAULT_KEY_HEADER, KafkaFields, RESERVED_PREFIX, TOMBSTONE_HEADER, kafka_timestamp, visit_content_headers,
+};
 pub use marker::{build_marker, parse_marker};
 pub use reader::RecordReader;
 pub use record::Record;
 pub use timestamps::{TimedOffset, find_max_timestamp, find_timestamp};
 pub use to_kafka::{KafkaWriter, filler_batch};
 pub use to_s2::{S2Reader, S2Record};
-pub use validate::{Rules, Timestamping, validate, validate_within};
+pub use validate::{Rules, Timestamping, validate, validate_stored, validate_within};
 pub use writer::{NewRecord, build_batch, build_transactional_batch};
 
 #[cfg(test)]

@@ -50,10 +50,25 @@ pub(crate) fn visit_s2_headers(
     key_header: &[u8],
     mut visit: impl FnMut(&[u8], &[u8], &[u8]),
 ) {
-    if let Some(key) = record.key {
+    visit_content_headers(record.key, record.headers(), record.value.is_none(), key_header, &mut visit);
+    if u64::try_from(record.timestamp) != Ok(s2_timestamp) {
+        visit(b"", TIMESTAMP_HEADER, record.timestamp.to_string().as_bytes());
+    }
+}
+
+/// Calls `visit` for each S2 header that a Kafka record has regardless of its timestamp, with the two parts of the
+/// header's name and its value. `key_header` is the name of the header that holds the key in the record's stream.
+pub fn visit_content_headers<'a>(
+    key: Option<&[u8]>,
+    headers: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)>,
+    is_tombstone: bool,
+    key_header: &[u8],
+    mut visit: impl FnMut(&[u8], &[u8], &[u8]),
+) {
+    if let Some(key) = key {
         visit(b"", key_header, key);
     }
-    for (name, value) in record.headers() {
+    for (name, value) in headers {
         let is_plain = || !name.is_empty() && name != key_header && !name.starts_with(RESERVED_PREFIX) && is_utf8(name);
         match value {
             None => visit(NULL_PREFIX, name, b""),
@@ -64,11 +79,8 @@ pub(crate) fn visit_s2_headers(
             },
         }
     }
-    if record.value.is_none() {
+    if is_tombstone {
         visit(b"", TOMBSTONE_HEADER, b"true");
-    }
-    if u64::try_from(record.timestamp) != Ok(s2_timestamp) {
-        visit(b"", TIMESTAMP_HEADER, record.timestamp.to_string().as_bytes());
     }
 }
 
@@ -99,16 +111,22 @@ pub(crate) fn key_of<'a>(record: &StoredRecord<'a>, key_header: &[u8]) -> (Optio
 type KafkaHeader<'a> = (Cow<'a, [u8]>, Option<&'a [u8]>);
 
 /// The fields of the Kafka record that corresponds to an S2 record.
-pub(crate) struct KafkaFields<'a> {
-    pub(crate) timestamp: i64,
-    pub(crate) key: Option<&'a [u8]>,
-    pub(crate) value: Option<&'a [u8]>,
-    pub(crate) headers: Vec<KafkaHeader<'a>>,
+#[derive(Debug)]
+pub struct KafkaFields<'a> {
+    /// The timestamp, in Unix milliseconds.
+    pub timestamp: i64,
+    /// The key.
+    pub key: Option<&'a [u8]>,
+    /// The value. `None` marks a tombstone.
+    pub value: Option<&'a [u8]>,
+    /// The name and the value of each header, in order.
+    pub headers: Vec<KafkaHeader<'a>>,
 }
 
 impl<'a> KafkaFields<'a> {
     /// Maps a record that is neither a command nor encrypted. A repeated reserved header is an ordinary header.
-    pub(crate) fn of(record: &StoredRecord<'a>, key_header: &[u8]) -> Self {
+    #[must_use]
+    pub fn of(record: &StoredRecord<'a>, key_header: &[u8]) -> Self {
         let (mut timestamp, mut key, mut value, mut headers) = (None, None, Some(record.body), Vec::new());
         for (name, header_value) in record.headers() {
             if key.is_none() && name == key_header {

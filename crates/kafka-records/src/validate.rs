@@ -96,6 +96,30 @@ pub fn validate_within(bytes: &Bytes, rules: &Rules, budget: &mut usize) -> Opti
     }
 }
 
+/// Validates a batch that a partition has stored before, and returns its metered size in bytes.
+///
+/// Unlike a produced batch, it has its offsets, and compaction may have removed some of its records.
+///
+/// # Errors
+///
+/// If the batch is corrupt, exceeds a limit or is a control batch.
+pub fn validate_stored(batch: &Bytes) -> Result<u32, CorruptBatch> {
+    let mut reader = RecordReader::new(batch.clone())?;
+    let header = *reader.header();
+    if batch.len() > KafkaBatch::BYTES_MAX
+        || !(1..=BATCH_RECORDS_MAX).contains(&header.records_count)
+        || header.is_control()
+        || crc32c::crc32c(&batch[BatchHeader::CRC_START..]) != header.crc
+    {
+        return Err(CorruptBatch::Header);
+    }
+    let Summary { metered_bytes, max_timestamp, .. } = summarize(&mut reader, &Rules::default())?;
+    if max_timestamp > header.max_timestamp {
+        return Err(CorruptBatch::Header);
+    }
+    u32::try_from(metered_bytes).map_err(|_| CorruptBatch::TooLarge)
+}
+
 /// The result of reading all records of a batch.
 struct Summary {
     metered_bytes: usize,

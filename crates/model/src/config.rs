@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use crate::kafka::TopicId;
+use crate::placement::StreamId;
 
 /// Retention policy of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,6 +64,21 @@ pub enum Cipher {
     Aegis256,
     /// `aes-256-gcm`
     Aes256Gcm,
+}
+
+/// What a worker needs besides the key to encrypt and decrypt the records of a stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StreamCipher {
+    /// The algorithm.
+    pub cipher: Cipher,
+    /// The ID in the associated data of the records, if a backup has given the stream another one.
+    pub original_id: Option<StreamId>,
+}
+
+impl From<Cipher> for StreamCipher {
+    fn from(cipher: Cipher) -> Self {
+        Self { cipher, original_id: None }
+    }
 }
 
 /// Settings of key compaction, which keeps only the newest record of each key.
@@ -158,6 +174,8 @@ pub struct ResolvedStreamConfig {
     pub compaction: Option<Arc<CompactionConfig>>,
     /// The Kafka topic of which the stream is a partition. No S2 request can set or remove it.
     pub partition: Option<PartitionBinding>,
+    /// True until the stream's restore from a backup has finished. Clients can only list or delete such a stream.
+    pub is_restoring: bool,
 }
 
 impl ResolvedStreamConfig {
@@ -234,6 +252,7 @@ impl StreamConfig {
             retention_bytes: merged.retention_bytes,
             compaction: merged.compaction,
             partition: None,
+            is_restoring: false,
         }
     }
 

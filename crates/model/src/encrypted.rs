@@ -127,6 +127,30 @@ pub fn decrypt<E>(
     }
 }
 
+/// Returns a copy of a run of stored records in which the callback has replaced each envelope in place.
+///
+/// The callback also receives the record's metered size.
+///
+/// # Errors
+///
+/// Fails at the first record that the callback rejects.
+pub fn replace_envelopes<E>(
+    run: &[u8],
+    mut replace: impl FnMut(u32, &mut [u8]) -> Result<(), E>,
+) -> Result<Vec<u8>, DecryptError<E>> {
+    let (mut out, mut end) = (run.to_vec(), 0);
+    for record in StoredRecords::new(run) {
+        let record = record.map_err(|_| DecryptError::Malformed)?;
+        end += record.stored_bytes;
+        let Some(encrypted) = record.encrypted else { continue };
+        let metered_bytes = metered_bytes(encrypted).ok_or(DecryptError::Malformed)?;
+        // The encrypted field is the last of its record.
+        let start = end - (encrypted.len() - METERED_BYTES);
+        replace(metered_bytes, &mut out[start..end]).map_err(DecryptError::Cipher)?;
+    }
+    Ok(out)
+}
+
 /// Appends the record's headers and body to `out`, and returns its metered size.
 fn put_plaintext(out: &mut Vec<u8>, raw: &[u8], record: &RecordSpan) -> u32 {
     let mut metered = 8 + record.body_bytes();

@@ -55,6 +55,8 @@ pub enum Rejected {
     TooManyStreams,
     /// 401 `authn`: the request's access token was revoked or expired after authentication.
     TokenNoLongerValid,
+    /// 403 `permission_denied`: the grant that permitted a running request or session was removed.
+    GrantRemoved,
     /// 422 `invalid`: this is the last access token that can administer the server.
     LastAdministrator(TokenId),
     /// 404 `network_policy_not_found`.
@@ -192,6 +194,7 @@ impl fmt::Display for Rejected {
                 f.write_str("stream limit reached; delete unused streams or raise the `streams-max` setting")
             }
             Self::TokenNoLongerValid => f.write_str("the access token was revoked or has expired; use another token"),
+            Self::GrantRemoved => f.write_str("the grant that permitted this request has been removed"),
             Self::LastAdministrator(id) => write!(
                 f,
                 "access token `{id}` is the last token with full permissions; issue another one first, or \

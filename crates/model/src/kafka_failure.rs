@@ -28,7 +28,7 @@ impl ErrorCode {
     pub const fn for_coordinator(failure: &Failure) -> Self {
         match failure {
             Failure::Rejected(Rejected::Kafka(code)) => *code,
-            Failure::Rejected(Rejected::TokenNoLongerValid) => Self::GroupAuthorizationFailed,
+            Failure::Rejected(Rejected::TokenNoLongerValid | Rejected::GrantRemoved) => Self::GroupAuthorizationFailed,
             Failure::Unavailable(unavailable) if needs_another_node(unavailable) => Self::NotCoordinator,
             Failure::Rejected(_) | Failure::Unavailable(_) | Failure::Corrupt(_) | Failure::Redirect(_) => {
                 Self::CoordinatorNotAvailable
@@ -59,7 +59,7 @@ impl ErrorCode {
             | Rejected::BasinDeleting(_)
             | Rejected::StreamNotFound(..)
             | Rejected::StreamDeleting(..) => Self::UnknownTopicOrPartition,
-            Rejected::TokenNoLongerValid => unauthorized,
+            Rejected::TokenNoLongerValid | Rejected::GrantRemoved => unauthorized,
             Rejected::Unwritten(_) => Self::OffsetOutOfRange,
             Rejected::TooManyBasins { .. } | Rejected::TooManyStreams | Rejected::TooManyTokens => {
                 Self::PolicyViolation

@@ -1,4 +1,4 @@
-//! Operations that an access token can permit, individually or in groups.
+//! Operations that a grant can permit, individually or in groups.
 
 /// An API operation. The discriminants are persisted. Those up to 24 are defined by the S2 protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,11 +33,22 @@ pub enum Operation {
     CreateNetworkPolicy = 26,
     GetNetworkPolicy = 27,
     DeleteNetworkPolicy = 28,
+    DescribeGroup = 29,
+    ConsumeGroup = 30,
+    DeleteGroup = 31,
+    DescribeTransaction = 32,
+    UseTransaction = 33,
+    ListGrants = 34,
+    AlterGrants = 35,
+    AlterLimits = 36,
+    Backup = 37,
+    Restore = 38,
+    ReadAuditLog = 39,
 }
 
 impl Operation {
     /// All operations, in numeric order.
-    pub const ALL: [Self; 28] = [
+    pub const ALL: [Self; 39] = [
         Self::ListBasins,
         Self::CreateBasin,
         Self::DeleteBasin,
@@ -66,6 +77,17 @@ impl Operation {
         Self::CreateNetworkPolicy,
         Self::GetNetworkPolicy,
         Self::DeleteNetworkPolicy,
+        Self::DescribeGroup,
+        Self::ConsumeGroup,
+        Self::DeleteGroup,
+        Self::DescribeTransaction,
+        Self::UseTransaction,
+        Self::ListGrants,
+        Self::AlterGrants,
+        Self::AlterLimits,
+        Self::Backup,
+        Self::Restore,
+        Self::ReadAuditLog,
     ];
 
     /// Returns the name used in JSON.
@@ -100,6 +122,17 @@ impl Operation {
             Self::CreateNetworkPolicy => "create-network-policy",
             Self::GetNetworkPolicy => "get-network-policy",
             Self::DeleteNetworkPolicy => "delete-network-policy",
+            Self::DescribeGroup => "describe-group",
+            Self::ConsumeGroup => "consume-group",
+            Self::DeleteGroup => "delete-group",
+            Self::DescribeTransaction => "describe-transaction",
+            Self::UseTransaction => "use-transaction",
+            Self::ListGrants => "list-grants",
+            Self::AlterGrants => "alter-grants",
+            Self::AlterLimits => "alter-limits",
+            Self::Backup => "backup",
+            Self::Restore => "restore",
+            Self::ReadAuditLog => "read-audit-log",
         }
     }
 
@@ -109,24 +142,35 @@ impl Operation {
         Self::ALL.into_iter().find(|op| op.as_str() == name)
     }
 
-    /// Returns true if storing the operation needs feature level 1.
+    /// Returns true if storing the operation needs at least feature level 1.
     #[must_use]
     pub const fn needs_feature_level(self) -> bool {
         self as u8 > Self::SetDefaultLocation as u8
     }
 
-    const fn bit(self) -> u32 {
+    /// Returns true if the operation is unknown to S2's clients and to version 0.4.0. It is in no operation group, and
+    /// storing it needs feature level 3.
+    #[must_use]
+    pub const fn is_extension(self) -> bool {
+        self as u8 > Self::DeleteNetworkPolicy as u8
+    }
+
+    const fn bit(self) -> u64 {
         1 << self as u8
     }
 }
 
 /// A set of operations: bit `n` is the operation with number `n`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Operations(u32);
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub struct Operations(u64);
 
 impl Operations {
     /// The empty set.
     pub const NONE: Self = Self(0);
+    /// All operations.
+    pub const ALL: Self = Self::of(&Operation::ALL);
+    /// The operations for which [`Operation::is_extension`] is true.
+    pub const EXTENSIONS: Self = Self::ALL.without(OpGroups::ALL.operations());
 
     /// Returns the set of the given operations.
     #[must_use]
@@ -142,14 +186,14 @@ impl Operations {
 
     /// Returns the bit mask, for storage.
     #[must_use]
-    pub const fn bits(self) -> u32 {
+    pub const fn bits(self) -> u64 {
         self.0
     }
 
     /// Decodes a bit mask. Returns `None` if an unknown bit is set.
     #[must_use]
-    pub const fn from_bits(bits: u32) -> Option<Self> {
-        if bits & !Self::of(&Operation::ALL).0 == 0 { Some(Self(bits)) } else { None }
+    pub const fn from_bits(bits: u64) -> Option<Self> {
+        if bits & !Self::ALL.0 == 0 { Some(Self(bits)) } else { None }
     }
 
     /// Returns true if the set contains `operation`.
@@ -170,6 +214,18 @@ impl Operations {
         Self(self.0 | others.0)
     }
 
+    /// Returns the operations that are in both sets.
+    #[must_use]
+    pub const fn intersection(self, others: Self) -> Self {
+        Self(self.0 & others.0)
+    }
+
+    /// Returns the operations that are not in `others`.
+    #[must_use]
+    pub const fn without(self, others: Self) -> Self {
+        Self(self.0 & !others.0)
+    }
+
     /// Returns true if the set is empty.
     #[must_use]
     pub const fn is_empty(self) -> bool {
@@ -179,6 +235,12 @@ impl Operations {
     /// Iterates over the operations in numeric order.
     pub fn iter(self) -> impl Iterator<Item = Operation> {
         Operation::ALL.into_iter().filter(move |op| self.has(*op))
+    }
+}
+
+impl FromIterator<Operation> for Operations {
+    fn from_iter<I: IntoIterator<Item = Operation>>(operations: I) -> Self {
+        Self(operations.into_iter().fold(0, |bits, operation| bits | operation.bit()))
     }
 }
 

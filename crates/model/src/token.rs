@@ -1,64 +1,16 @@
-//! Access tokens and authorization: permitted operations, resource scopes and expiry.
+//! Access tokens: their scopes, the grants that a scope amounts to, and expiry.
 //!
 //! A token stores only the hash of its secret.
 
 use std::fmt;
 use std::sync::Arc;
 
-use crate::limits::TOKEN_ID_BYTES_MAX;
-use crate::name::{BasinName, InvalidName, NamePrefix, StreamName};
+use crate::grant::Grant;
 use crate::network_policy::PolicyId;
 pub use crate::operation::{OpGroups, Operation, Operations, ReadWrite};
-
-/// An access token ID: 1 to 96 bytes of UTF-8 without NUL, and neither `.` nor `..`.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct TokenId(Arc<str>);
-
-impl TokenId {
-    /// Returns the ID as a string.
-    #[must_use]
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-}
-
-impl fmt::Display for TokenId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl fmt::Debug for TokenId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}", &*self.0)
-    }
-}
-
-impl std::borrow::Borrow<str> for TokenId {
-    fn borrow(&self) -> &str {
-        &self.0
-    }
-}
-
-impl TryFrom<&str> for TokenId {
-    type Error = InvalidName;
-
-    fn try_from(id: &str) -> Result<Self, InvalidName> {
-        if id.is_empty() {
-            return Err(InvalidName("access token ID must not be empty"));
-        }
-        if id.len() > TOKEN_ID_BYTES_MAX {
-            return Err(InvalidName("access token ID must not exceed 96 bytes in length"));
-        }
-        if id == "." || id == ".." {
-            return Err(InvalidName("access token ID must not be \".\" or \"..\""));
-        }
-        if id.bytes().any(|b| b == 0) {
-            return Err(InvalidName("access token ID must not contain NUL bytes"));
-        }
-        Ok(Self(id.into()))
-    }
-}
+pub use crate::principal::TokenId;
+use crate::resource::ResourceKind;
+pub use crate::resource::{AccessTarget, ResourceSet};
 
 /// SHA-256 of a token's secret. The secret has 256 random bits, so the hash needs no salt and reveals nothing.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -85,85 +37,6 @@ impl fmt::Debug for ScramVerifier {
     }
 }
 
-/// A set of resource names that a token may access. An absent set in a scope matches no name.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ResourceSet {
-    /// Matches exactly this name. The empty string matches nothing.
-    Exact(Arc<str>),
-    /// Matches all names with this prefix. The empty string matches everything.
-    Prefix(Arc<str>),
-}
-
-impl ResourceSet {
-    /// Returns the set of all names.
-    #[must_use]
-    pub fn all() -> Self {
-        Self::Prefix("".into())
-    }
-
-    /// Returns true if the set contains `name`.
-    #[must_use]
-    pub fn has(&self, name: &str) -> bool {
-        match self {
-            Self::Exact(exact) => !exact.is_empty() && **exact == *name,
-            Self::Prefix(prefix) => name.starts_with(&**prefix),
-        }
-    }
-
-    /// Returns true if this set is a subset of `other`.
-    #[must_use]
-    pub fn is_within(&self, other: &Self) -> bool {
-        match (self, other) {
-            (Self::Exact(name), _) => name.is_empty() || other.has(name),
-            (Self::Prefix(ours), Self::Prefix(theirs)) => ours.starts_with(&**theirs),
-            // A prefix is never a subset of an exact name, even if the prefix has the maximum name length.
-            (Self::Prefix(_), Self::Exact(_)) => false,
-        }
-    }
-
-    /// Validates the set as basin names.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the name or prefix is not valid for a basin.
-    pub fn validate_basins(self) -> Result<Self, InvalidName> {
-        match &self {
-            Self::Exact(name) if name.is_empty() => {}
-            Self::Exact(name) => drop(BasinName::try_from(&**name)?),
-            Self::Prefix(prefix) => drop(NamePrefix::of_basin(prefix)?),
-        }
-        Ok(self)
-    }
-
-    /// Validates the set as stream names.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the name or prefix is not valid for a stream.
-    pub fn validate_streams(self) -> Result<Self, InvalidName> {
-        match &self {
-            Self::Exact(name) if name.is_empty() => {}
-            Self::Exact(name) => drop(StreamName::try_from(&**name)?),
-            Self::Prefix(prefix) => drop(NamePrefix::of_stream(prefix)?),
-        }
-        Ok(self)
-    }
-
-    /// Validates the set as access token IDs.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the ID or prefix is not valid for an access token.
-    pub fn validate_tokens(self) -> Result<Self, InvalidName> {
-        match &self {
-            Self::Exact(id) if id.is_empty() => {}
-            Self::Exact(id) => drop(TokenId::try_from(&**id)?),
-            Self::Prefix(prefix) => drop(NamePrefix::of_token(prefix)?),
-        }
-        Ok(self)
-    }
-}
-
 /// The operations that a token permits and the resources that they apply to.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Scope {
@@ -171,25 +44,20 @@ pub struct Scope {
     pub basins: Option<ResourceSet>,
     /// Accessible streams in each of those basins, matched by full name.
     pub streams: Option<ResourceSet>,
-    /// Accessible access tokens.
+    /// Accessible access tokens and other principals.
     pub access_tokens: Option<ResourceSet>,
+    /// Accessible consumer groups in each of those basins. If absent, they match like `streams`.
+    pub groups: Option<ResourceSet>,
+    /// Accessible transactional IDs in each of those basins. If absent, they match like `streams`.
+    pub transactional_ids: Option<ResourceSet>,
     /// Permitted operation groups.
     pub op_groups: OpGroups,
     /// Individual operations permitted in addition to the groups.
     pub ops: Operations,
 }
 
-/// The reason why a token cannot be issued.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ScopeError {
-    /// The scope is invalid for any issuer (422). The text is returned to the client.
-    Invalid(&'static str),
-    /// The scope exceeds the issuer's scope (403). The text is returned to the client.
-    Exceeds(&'static str),
-}
-
 impl Scope {
-    /// Returns the scope that permits everything.
+    /// Returns the scope of an administrator.
     #[must_use]
     pub fn all() -> Self {
         Self {
@@ -197,101 +65,77 @@ impl Scope {
             streams: Some(ResourceSet::all()),
             access_tokens: Some(ResourceSet::all()),
             op_groups: OpGroups::ALL,
-            ops: Operations::NONE,
+            ..Self::default()
         }
     }
 
-    /// Returns all permitted operations, regardless of resource.
+    /// Returns the operations that the scope names, regardless of resource.
     #[must_use]
     pub const fn operations(&self) -> Operations {
         self.op_groups.operations().union(self.ops)
     }
 
-    /// Returns true if `operation` is permitted on the given resources. Listings are filtered with
-    /// [`Scope::includes_basin`] and [`Scope::includes_token`] instead.
+    /// Returns true if the scope has parts that version 0.4.0 cannot store.
     #[must_use]
-    pub fn permits(&self, operation: Operation, target: AccessTarget<'_>) -> bool {
-        let has = |set: &Option<ResourceSet>, name: Option<&str>| {
-            name.is_none_or(|name| set.as_ref().is_some_and(|set| set.has(name)))
-        };
-        self.operations().has(operation)
-            && has(&self.basins, target.basin.map(BasinName::as_str))
-            && has(&self.streams, target.stream.map(StreamName::as_str))
-            && has(&self.access_tokens, target.token.map(TokenId::as_str))
+    pub const fn has_extensions(&self) -> bool {
+        self.groups.is_some()
+            || self.transactional_ids.is_some()
+            || !self.ops.intersection(Operations::EXTENSIONS).is_empty()
     }
 
-    /// Returns true if listings may include this basin.
+    /// Returns the grant that the scope states, without the operations that it implies.
     #[must_use]
-    pub fn includes_basin(&self, name: &str) -> bool {
-        self.basins.as_ref().is_some_and(|set| set.has(name))
+    pub fn stated_grant(&self) -> Grant {
+        Grant {
+            operations: self.operations(),
+            basins: self.basins.clone(),
+            streams: self.streams.clone(),
+            groups: self.groups.clone(),
+            transactional_ids: self.transactional_ids.clone(),
+            principals: self.access_tokens.clone(),
+        }
     }
 
-    /// Returns true if listings may include this access token.
+    /// Returns everything that the scope permits.
+    ///
+    /// An S2 client cannot name consumer groups or transactional IDs. They therefore default to the names of the
+    /// scope's streams, and a scope without operations on them gets those that go with its stream operations.
     #[must_use]
-    pub fn includes_token(&self, id: &str) -> bool {
-        self.access_tokens.as_ref().is_some_and(|set| set.has(id))
+    pub fn grants(&self) -> Vec<Grant> {
+        use Operation::*;
+        const IMPLIED: [(ResourceKind, &[Operation], &[Operation]); 5] = [
+            (ResourceKind::Group, &[Read], &[DescribeGroup]),
+            (ResourceKind::Group, &[Read, Append], &[ConsumeGroup]),
+            (ResourceKind::Group, &[Read, Append, DeleteStream], &[DeleteGroup]),
+            (ResourceKind::TransactionalId, &[Read], &[DescribeTransaction]),
+            (ResourceKind::TransactionalId, &[Append], &[DescribeTransaction, UseTransaction]),
+        ];
+        let (mut grant, stated) = (self.stated_grant(), self.operations());
+        for (kind, needed, implied) in IMPLIED {
+            let has_no_names = grant.names(kind).or(self.streams.as_ref()).is_none_or(ResourceSet::is_empty);
+            let names_operations = !stated.intersection(kind.operations()).is_empty();
+            if stated.has_all(Operations::of(needed)) && !names_operations && !has_no_names {
+                grant.operations = grant.operations.union(Operations::of(implied));
+            }
+        }
+        grant.groups = grant.groups.or_else(|| self.streams.clone());
+        grant.transactional_ids = grant.transactional_ids.or_else(|| self.streams.clone());
+        vec![grant]
     }
 
-    /// Validates the scope.
+    /// Validates the scope for a token.
     ///
     /// # Errors
     ///
-    /// [`ScopeError::Invalid`] if it permits no operation, or if auto-prefixing is requested without a stream prefix.
-    pub fn check(&self, auto_prefix_streams: bool) -> Result<(), ScopeError> {
-        if self.operations().is_empty() {
-            return Err(ScopeError::Invalid("Access token permissions cannot be empty"));
-        }
+    /// The reason for the client, if auto-prefixing is requested without a stream prefix.
+    pub const fn check(&self, auto_prefix_streams: bool) -> Result<(), &'static str> {
         match &self.streams {
-            Some(ResourceSet::Prefix(_)) => Ok(()),
             Some(ResourceSet::Exact(_)) | None if auto_prefix_streams => {
-                Err(ScopeError::Invalid("Auto prefixing is only allowed for streams with prefix matching"))
+                Err("Auto prefixing is only allowed for streams with prefix matching")
             }
-            Some(ResourceSet::Exact(_)) | None => Ok(()),
+            Some(ResourceSet::Prefix(_) | ResourceSet::Exact(_)) | None => Ok(()),
         }
     }
-
-    /// Checks that this scope does not exceed the scope of `issuer`.
-    ///
-    /// # Errors
-    ///
-    /// [`ScopeError::Exceeds`] names the part of the scope that is too broad.
-    pub fn check_within(&self, issuer: &Self) -> Result<(), ScopeError> {
-        let within = |ours: &Option<ResourceSet>, theirs: &Option<ResourceSet>| match (ours, theirs) {
-            (None, _) => true,
-            (Some(ours), Some(theirs)) => ours.is_within(theirs),
-            (Some(ours), None) => *ours == ResourceSet::Exact("".into()),
-        };
-        if !issuer.operations().has_all(self.operations()) {
-            return Err(ScopeError::Exceeds("the requested operations exceed the scope of the issuing access token"));
-        }
-        for (is_within, reason) in [
-            (within(&self.basins, &issuer.basins), "the requested basins exceed the scope of the issuing access token"),
-            (
-                within(&self.streams, &issuer.streams),
-                "the requested streams exceed the scope of the issuing access token",
-            ),
-            (
-                within(&self.access_tokens, &issuer.access_tokens),
-                "the requested access tokens exceed the scope of the issuing access token",
-            ),
-        ] {
-            if !is_within {
-                return Err(ScopeError::Exceeds(reason));
-            }
-        }
-        Ok(())
-    }
-}
-
-/// The resources that an operation accesses.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct AccessTarget<'a> {
-    /// Basin, if any.
-    pub basin: Option<&'a BasinName>,
-    /// Full name of a stream in that basin, if any.
-    pub stream: Option<&'a StreamName>,
-    /// Access token, if any.
-    pub token: Option<&'a TokenId>,
 }
 
 /// A stored access token. The secret itself is not stored.
@@ -316,22 +160,47 @@ pub struct AccessToken {
     pub scram: Option<Box<ScramVerifier>>,
     /// The network policy that limits the addresses from which the token may be used.
     pub network_policy: Option<PolicyId>,
+    /// True if the token has the format of version 0.4.0, and so may use all consumer groups and transactional IDs of
+    /// its basins. Invariant: if set, the scope has no extensions.
+    pub predates_grants: bool,
 }
 
 impl AccessToken {
-    /// Returns a token without an expiry time, auto-prefixing, a SCRAM verifier or a network policy.
+    /// Returns a token without an expiry time, auto-prefixing, a SCRAM verifier or a network policy. It has the format
+    /// of version 0.4.0 if its scope allows that.
     #[must_use]
-    pub const fn new(id: TokenId, secret: SecretHash, scope: Scope, created_at_ms: u64) -> Self {
+    pub fn new(id: TokenId, secret: SecretHash, scope: Scope, created_at_ms: u64) -> Self {
         Self {
             id,
             secret,
             expires_at_ms: None,
             expires_sub_ns: 0,
             auto_prefix_streams: false,
+            predates_grants: !scope.has_extensions(),
             scope,
             created_at_ms,
             scram: None,
             network_policy: None,
+        }
+    }
+
+    /// Returns everything that the token itself permits. Its principal may have stored grants in addition.
+    #[must_use]
+    pub fn grants(&self) -> Vec<Grant> {
+        use Operation::*;
+        let stated = self.scope.operations();
+        if self.is_administrator() {
+            // A stored grant never expires, so a token that does must name `alter-grants` to have it.
+            let withheld = self.expires_at_ms.map_or(Operations::NONE, |_| Operations::of(&[AlterGrants]));
+            vec![Grant { operations: stated.union(Operations::EXTENSIONS.without(withheld)), ..Grant::all() }]
+        } else if self.predates_grants {
+            let if_stated = |needed, ops| if stated.has(needed) { Operations::of(ops) } else { Operations::NONE };
+            let operations = if_stated(Read, &[DescribeGroup, ConsumeGroup, DeleteGroup, DescribeTransaction][..])
+                .union(if_stated(Append, &[DescribeTransaction, UseTransaction][..]));
+            let (groups, transactional_ids) = (Some(ResourceSet::all()), Some(ResourceSet::all()));
+            vec![Grant { operations: stated.union(operations), groups, transactional_ids, ..self.scope.stated_grant() }]
+        } else {
+            self.scope.grants()
         }
     }
 
@@ -354,11 +223,13 @@ impl AccessToken {
     ///
     /// A token cannot issue a broader token, so the server stays fully administrable only while one such token exists.
     /// Operations that need a feature level are not required, because raising it must not demote an administrator.
+    /// Stored grants do not count, so removing them cannot leave the server without one.
     #[must_use]
     pub fn is_administrator(&self) -> bool {
         let everything = Some(ResourceSet::all());
-        let Scope { basins, streams, access_tokens, .. } = &self.scope;
+        let Scope { basins, streams, access_tokens, groups, transactional_ids, .. } = &self.scope;
         [basins, streams, access_tokens].into_iter().all(|names| *names == everything)
+            && [groups, transactional_ids].into_iter().all(|names| names.is_none() || *names == everything)
             && Operation::ALL.into_iter().all(|op| op.needs_feature_level() || self.scope.operations().has(op))
             && self.network_policy.is_none()
     }

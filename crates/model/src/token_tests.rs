@@ -1,6 +1,8 @@
 //! Tests that operations, operation groups and resource sets permit exactly what the S2 API specifies.
 
 use super::*;
+use crate::grant::GrantIndex;
+use crate::name::{BasinName, StreamName};
 
 /// The operations of each group, by their numbers: account read, account write, basin read, and so on.
 const GROUP_NUMBERS: [&[u8]; 6] = [
@@ -26,7 +28,7 @@ fn operation_names_and_numbers_match_the_protocol() {
         assert_eq!(op as u8, number);
         assert_eq!(Operation::parse(op.as_str()), Some(op));
     }
-    assert_eq!(Operation::ALL.len(), 28);
+    assert_eq!(Operation::ALL.len(), 39);
     assert_eq!(Operation::parse("Append"), None);
     assert_eq!(Operation::parse(""), None);
 }
@@ -42,61 +44,7 @@ fn each_group_permits_exactly_its_operations() {
         }
     }
     assert_eq!(OpGroups::from_bits(64), None);
-    assert_eq!(OpGroups::ALL.operations(), Operations::of(&Operation::ALL));
-}
-
-#[test]
-fn every_operation_is_permitted_by_itself_or_its_group_on_names_in_scope() {
-    let basin = BasinName::try_from("my-basin").expect("valid");
-    let stream = StreamName::try_from("logs/a").expect("valid");
-    let token = TokenId::try_from("app-1").expect("valid");
-    let sets: [(Option<&str>, bool, bool); 7] = [
-        // Columns: the set's text, whether it is exact, and whether it contains the name. `set_for` expands the text
-        // per name.
-        (None, true, false),
-        (Some(""), true, false),
-        (Some(""), false, true),
-        (Some("whole"), true, true),
-        (Some("other"), true, false),
-        (Some("begin"), false, true),
-        (Some("other"), false, false),
-    ];
-    let set_for = |name: &str, (text, is_exact, _): (Option<&str>, bool, bool)| {
-        let text = match text? {
-            "whole" => name,
-            "begin" => &name[..3],
-            "other" => "zzzzzzzz",
-            text => text,
-        };
-        Some(if is_exact { exact(text) } else { prefix(text) })
-    };
-    for op in Operation::ALL {
-        for row in sets {
-            for by_group in [false, true] {
-                let group = GROUP_NUMBERS.iter().position(|g| g.contains(&(op as u8))).expect("in one group");
-                let scope = |with_op: bool| Scope {
-                    basins: set_for(basin.as_str(), row),
-                    streams: set_for(stream.as_str(), row),
-                    access_tokens: set_for(token.as_str(), row),
-                    op_groups: OpGroups::from_bits(if with_op && by_group { 1 << group } else { 0 }).expect("valid"),
-                    ops: if with_op && !by_group { Operations::of(&[op]) } else { Operations::NONE },
-                };
-                for target in [
-                    AccessTarget { basin: Some(&basin), ..AccessTarget::default() },
-                    AccessTarget { basin: Some(&basin), stream: Some(&stream), ..AccessTarget::default() },
-                    AccessTarget { token: Some(&token), ..AccessTarget::default() },
-                ] {
-                    assert_eq!(scope(true).permits(op, target), row.2, "{op:?} on {target:?} with {row:?}");
-                    assert!(!scope(false).permits(op, target));
-                }
-                assert!(scope(true).permits(op, AccessTarget::default()), "without a name, the operation decides");
-                let others = Operation::ALL.into_iter().filter(|other| *other != op);
-                assert!(
-                    by_group || others.into_iter().all(|other| !scope(true).permits(other, AccessTarget::default()))
-                );
-            }
-        }
-    }
+    assert!(Operation::ALL.into_iter().all(|op| Operations::EXTENSIONS.has(op) == op.is_extension()));
 }
 
 #[test]
@@ -116,48 +64,6 @@ fn a_set_is_within_another_when_all_its_names_are() {
         (prefix("a"), exact(""), false),
     ] {
         assert_eq!(ours.is_within(&theirs), expected, "{ours:?} in {theirs:?}");
-    }
-}
-
-#[test]
-fn issued_scope_cannot_exceed_the_issuers() {
-    let issuer = Scope {
-        basins: Some(prefix("team-")),
-        streams: Some(prefix("logs/")),
-        access_tokens: None,
-        op_groups: OpGroups { stream: ReadWrite { read: true, write: false }, ..OpGroups::default() },
-        ops: Operations::of(&[Operation::IssueAccessToken]),
-    };
-    assert_eq!(issuer.check_within(&issuer), Ok(()));
-    assert_eq!(issuer.check_within(&Scope::all()), Ok(()));
-    let ours = Scope { op_groups: OpGroups::default(), ops: Operations::of(&[Operation::Read]), ..issuer.clone() };
-    assert_eq!(ours.check_within(&issuer), Ok(()), "an operation of a group may be given by itself");
-    for broader in [
-        Scope { ops: Operations::of(&[Operation::Append]), ..issuer.clone() },
-        Scope {
-            op_groups: OpGroups { stream: ReadWrite { read: true, write: true }, ..OpGroups::default() },
-            ..issuer.clone()
-        },
-        Scope { basins: Some(prefix("team")), ..issuer.clone() },
-        Scope { streams: Some(exact("log")), ..issuer.clone() },
-        Scope { streams: Some(ResourceSet::all()), ..issuer.clone() },
-        Scope { access_tokens: Some(exact("a")), ..issuer.clone() },
-        Scope::all(),
-    ] {
-        assert!(matches!(broader.check_within(&issuer), Err(ScopeError::Exceeds(_))), "{broader:?}");
-    }
-    assert_eq!(Scope { access_tokens: Some(exact("")), ..issuer.clone() }.check_within(&issuer), Ok(()));
-}
-
-#[test]
-fn invalid_scopes_are_rejected() {
-    let empty = Scope { basins: Some(ResourceSet::all()), ..Scope::default() };
-    assert_eq!(empty.check(false), Err(ScopeError::Invalid("Access token permissions cannot be empty")));
-    let reads = |streams| Scope { streams, ops: Operations::of(&[Operation::Read]), ..Scope::default() };
-    let reason = "Auto prefixing is only allowed for streams with prefix matching";
-    for (streams, is_valid) in [(None, false), (Some(exact("a")), false), (Some(prefix("a/")), true)] {
-        assert_eq!(reads(streams.clone()).check(false), Ok(()));
-        assert_eq!(reads(streams).check(true), if is_valid { Ok(()) } else { Err(ScopeError::Invalid(reason)) });
     }
 }
 
@@ -185,25 +91,94 @@ fn debug_output_hides_the_secret_hash() {
     assert!(!debug_output.contains("171") && !debug_output.to_lowercase().contains("ab"), "{debug_output}");
 }
 
+fn token(ops: &[Operation], names: &str) -> AccessToken {
+    let all = || Some(prefix(""));
+    let ops = Operations::of(ops);
+    let scope = Scope { basins: all(), streams: Some(prefix(names)), access_tokens: all(), ops, ..Scope::default() };
+    AccessToken::new(TokenId::try_from("id").expect("valid"), SecretHash([0; 32]), scope, 0)
+}
+
+/// Returns the names of the operations that a token has on the group and the transactional ID `name`.
+fn kafka_operations(token: &AccessToken, name: &str) -> String {
+    let (index, basin) = (GrantIndex::new(&token.grants()), BasinName::try_from("my-basin").expect("valid"));
+    let targets = [AccessTarget::group(&basin, name), AccessTarget::transactional_id(&basin, name)];
+    let names = targets.into_iter().flat_map(|on| index.operations_on(on).iter()).map(Operation::as_str);
+    names.collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn a_scope_permits_its_operations_only_on_the_names_in_its_sets() {
+    let basin = BasinName::try_from("my-basin").expect("valid");
+    let stream = StreamName::try_from("my-basin").expect("valid");
+    for (set, has_name) in [
+        (None, false),
+        (Some(exact("")), false),
+        (Some(prefix("")), true),
+        (Some(exact("my-basin")), true),
+        (Some(exact("my-")), false),
+        (Some(prefix("my-")), true),
+        (Some(prefix("other")), false),
+    ] {
+        let scopes = [
+            (Scope { basins: set.clone(), ..Scope::all() }, Operation::DeleteBasin, AccessTarget::basin(&basin)),
+            (Scope { basins: set.clone(), ..Scope::all() }, Operation::Read, AccessTarget::stream(&basin, &stream)),
+            (Scope { streams: set.clone(), ..Scope::all() }, Operation::Read, AccessTarget::stream(&basin, &stream)),
+            (
+                Scope { access_tokens: set, ..Scope::all() },
+                Operation::IssueAccessToken,
+                AccessTarget::principal("my-basin"),
+            ),
+        ];
+        for (scope, operation, on) in scopes {
+            let grant = scope.stated_grant();
+            assert_eq!(grant.operations_on(on).has(operation), has_name, "{scope:?}");
+            assert!(grant.operations_on(AccessTarget::default()).has(operation), "no name is checked");
+        }
+    }
+}
+
+#[test]
+fn a_new_token_has_groups_and_transactional_ids_like_its_streams() {
+    use Operation::*;
+    for (ops, expected) in [
+        (&[Read][..], "describe-group describe-transaction"),
+        (&[Append], "describe-transaction use-transaction"),
+        (&[Read, Append], "describe-group consume-group describe-transaction use-transaction"),
+        (
+            &[Read, Append, DeleteStream],
+            "describe-group consume-group delete-group describe-transaction use-transaction",
+        ),
+        (&[Read, Append, DescribeGroup, DescribeTransaction], "describe-group describe-transaction"),
+    ] {
+        let token = AccessToken { predates_grants: false, ..token(ops, "team.") };
+        assert_eq!(kafka_operations(&token, "team.a"), expected);
+        assert_eq!(kafka_operations(&token, "other"), "");
+    }
+}
+
+#[test]
+fn a_token_of_version_0_4_keeps_all_groups_and_transactional_ids() {
+    let on_other = |operation| kafka_operations(&token(&[operation], "team."), "other");
+    assert_eq!(on_other(Operation::Read), "describe-group consume-group delete-group describe-transaction");
+    assert_eq!(on_other(Operation::Append), "describe-transaction use-transaction");
+    assert_eq!(on_other(Operation::CheckTail), "");
+}
+
+#[test]
+fn auto_prefixing_needs_a_stream_prefix() {
+    for (streams, is_valid) in [(None, false), (Some(exact("a")), false), (Some(prefix("a/")), true)] {
+        let scope = Scope { streams, ..Scope::default() };
+        assert_eq!((scope.check(false), scope.check(true).is_ok()), (Ok(()), is_valid));
+    }
+}
+
 #[test]
 fn token_that_lists_every_operation_of_version_0_2_remains_an_administrator() {
-    let token = |ops: &[Operation]| AccessToken {
-        id: TokenId::try_from("admin").expect("valid"),
-        secret: SecretHash([0; 32]),
-        expires_at_ms: None,
-        expires_sub_ns: 0,
-        auto_prefix_streams: false,
-        scope: Scope {
-            basins: Some(prefix("")),
-            streams: Some(prefix("")),
-            access_tokens: Some(prefix("")),
-            ops: Operations::of(ops),
-            ..Scope::default()
-        },
-        created_at_ms: 0,
-        scram: None,
-        network_policy: None,
-    };
-    assert!(token(&Operation::ALL[..24]).is_administrator());
-    assert!(!token(&Operation::ALL[1..]).is_administrator());
+    let (administrator, other) = (token(&Operation::ALL[..24], ""), token(&Operation::ALL[1..28], ""));
+    assert!(administrator.is_administrator() && !other.is_administrator());
+    assert!(administrator.grants()[0].operations.has_all(Operations::EXTENSIONS));
+    let expiring = AccessToken { expires_at_ms: Some(1), ..administrator.clone() };
+    let lacking = Operations::EXTENSIONS.without(expiring.grants()[0].operations);
+    assert_eq!(lacking, Operations::of(&[Operation::AlterGrants]), "it could make its access permanent");
+    assert!(!other.grants()[0].operations.has(Operation::AlterGrants));
 }

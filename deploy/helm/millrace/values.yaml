@@ -49,6 +49,10 @@ environmentSecret: ""
 # Access tokens are required, and traffic between nodes is encrypted, in either case.
 tlsSecret: ""
 
+# Secret whose key `ca.crt` has the authorities of client certificates. If it is set, every client must present a
+# certificate. Probes and Prometheus use the monitoring port, 8090, and need none. Requires tlsSecret.
+clientCASecret: ""
+
 # The Service for HTTP and gRPC clients, and for the first connection of Kafka clients.
 service:
   type: ClusterIP
@@ -56,12 +60,21 @@ service:
 
 kafka:
   enabled: true
-  # HOST:PORT at which Kafka clients reach one pod. $(POD_NAME) stands for its name, as in
-  # $(POD_NAME).kafka.example.org:9092. The default works only inside Kubernetes: the pod's IP address, or its DNS name
-  # with TLS or IPv6.
+  # HOST:PORT at which Kafka clients reach port 9092 of one pod. $(POD_NAME) stands for its name. The default works only
+  # inside Kubernetes: the pod's IP address, or its DNS name with TLS or IPv6.
   advertise: ""
-  # One Service for each pod, named like the pod, for clients outside Kubernetes. Only Helm creates them, so add nodes
-  # with `replicas`, not with `kubectl scale`.
+  # A second listener, on port 9094, for clients outside Kubernetes.
+  external:
+    # Enables the listener. HOST:PORT at which its clients reach one pod, as in $(POD_NAME).kafka.example.org:9094.
+    advertise: ""
+    # They replace the top-level values of the same names for this listener.
+    tlsSecret: ""
+    clientCASecret: ""
+    # The allowed mechanisms: plain, scram-sha-256, scram-sha-512, oauthbearer and certificate. Empty allows all.
+    auth: []
+  # One Service for each pod, named like the pod, for clients outside Kubernetes. If the external listener is enabled,
+  # they lead to it, and so does a Service with the suffix -external, for the first connection. Only Helm creates these
+  # Services, so add nodes with `replicas`, not with `kubectl scale`.
   podServices:
     enabled: false
     type: LoadBalancer

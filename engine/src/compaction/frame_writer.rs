@@ -1,5 +1,6 @@
 //! Key compaction: packs the surviving records into frames for a *part*, the hidden stream that stores them. The
-//! frames are *sparse*: their records need not have consecutive sequence numbers.
+//! frames are *sparse*: their records need not have consecutive sequence numbers. The restore of a stream uses them
+//! too.
 //!
 //! The frames of a stream cover every sequence number. Each frame here starts where the previous one ended, so removed
 //! records cost no frame, however many there are. Only the numbers after the last survivor become a gap frame. Runs of
@@ -16,13 +17,13 @@ use crate::format::frame::{FLAG_SPARSE, FRAME_HEADER_BYTES, FrameHeader, FrameKi
 
 /// Surviving records in one encoding.
 #[derive(Debug)]
-pub(super) struct Piece<P = Bytes> {
-    pub(super) payload: P,
-    pub(super) metered_bytes: u32,
+pub(crate) struct Piece<P = Bytes> {
+    pub(crate) payload: P,
+    pub(crate) metered_bytes: u32,
     /// A position at or before the first record, with that record's timestamp.
-    pub(super) first: Position,
+    pub(crate) first: Position,
     /// The position of the last record.
-    pub(super) last: Position,
+    pub(crate) last: Position,
 }
 
 impl From<Survivors> for Piece {
@@ -33,7 +34,7 @@ impl From<Survivors> for Piece {
 
 /// The frames of a part that have not been appended yet.
 #[derive(Debug)]
-pub(super) struct FrameWriter {
+pub(crate) struct FrameWriter {
     /// The end of the last complete frame.
     next: Position,
     /// S2 records that more may join.
@@ -45,17 +46,21 @@ pub(super) struct FrameWriter {
 }
 
 impl FrameWriter {
-    pub(super) const fn new(first_seq_num: u64) -> Self {
-        let next = Position { seq_num: first_seq_num, timestamp: 0 };
+    pub(crate) const fn new(first_seq_num: u64) -> Self {
+        Self::continuing(Position { seq_num: first_seq_num, timestamp: 0 })
+    }
+
+    /// Returns a writer for a stream whose tail is `next`.
+    pub(crate) const fn continuing(next: Position) -> Self {
         Self { next, open: None, complete: VecDeque::new(), complete_bytes: 0, metered_bytes: 0 }
     }
 
-    pub(super) const fn metered_bytes(&self) -> u64 {
+    pub(crate) const fn metered_bytes(&self) -> u64 {
         self.metered_bytes
     }
 
     /// Adds records that follow all earlier ones.
-    pub(super) fn push(&mut self, kind: PayloadKind, piece: Piece) {
+    pub(crate) fn push(&mut self, kind: PayloadKind, piece: Piece) {
         self.metered_bytes += u64::from(piece.metered_bytes);
         let is_mergeable = kind == PayloadKind::Sequenced && piece.payload.len() < MERGED_BYTES_MAX;
         if let Some(open) = &mut self.open
@@ -80,18 +85,25 @@ impl FrameWriter {
     }
 
     /// Completes the frames up to `end_seq_num`.
-    pub(super) fn close(&mut self, end_seq_num: u64) {
+    pub(crate) fn close(&mut self, end_seq_num: u64) {
         self.complete_open();
         self.add_gaps(end_seq_num);
     }
 
+    /// Like [`Self::close`]. A final gap gets the timestamp of `tail`.
+    pub(crate) fn close_at(&mut self, tail: Position) {
+        self.complete_open();
+        self.next.timestamp = self.next.timestamp.max(tail.timestamp);
+        self.add_gaps(tail.seq_num);
+    }
+
     /// Returns true if there are enough frames for an append.
-    pub(super) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.complete_bytes >= APPEND_BYTES || self.complete.len() >= APPEND_FRAMES_MAX
     }
 
     /// Takes the frames for one append: either a single frame, or at most [`APPEND_BYTES`].
-    pub(super) fn take(&mut self) -> Vec<(FrameHeader, Bytes)> {
+    pub(crate) fn take(&mut self) -> Vec<(FrameHeader, Bytes)> {
         let (mut frames, mut bytes) = (Vec::new(), 0);
         while let Some((header, _)) = self.complete.front()
             && (frames.is_empty() || (bytes + header.frame_bytes() <= APPEND_BYTES && frames.len() < APPEND_FRAMES_MAX))
@@ -155,7 +167,7 @@ const MERGED_BYTES_MAX: usize = 64 << 10;
 /// The size of an append, in bytes. Clients' appends to the same shard wait for it, as for any other batch.
 const APPEND_BYTES: usize = 1 << 20;
 /// The frames in one append, all of which the shard applies in one step.
-const APPEND_FRAMES_MAX: usize = 512;
+pub(crate) const APPEND_FRAMES_MAX: usize = 512;
 /// The sequence numbers that one frame can cover.
 const NUMBERS_MAX: u64 = u32::MAX as u64;
 

@@ -1,4 +1,4 @@
-//! The node's directory of committed Kafka topics and brokers, of the feature level, and of the cluster map. Workers
+//! The node's directory of committed Kafka topics and brokers, grants, the feature level and the cluster map. Workers
 //! read it without a request to a shard.
 //!
 //! Guarantee: a change is visible here before any reply that the shard sends after the change.
@@ -7,7 +7,7 @@ use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
-use coordinators::registry::RegistryView;
+use coordinators::registry::{GrantsView, RegistryView};
 use model::Routes;
 use model::placement::Placement;
 use replication::control::ClusterMap;
@@ -20,9 +20,12 @@ use crate::shard::NodeMembership;
 /// The decoded keyed rows of the metadata group.
 pub struct ClusterDirectory {
     view: RwLock<RegistryView>,
+    /// It has its own lock, because handlers check permissions while they hold `view`.
+    grants: RwLock<GrantsView>,
     map: Mutex<ClusterMap>,
     merges_count: AtomicU64,
     view_generation: AtomicU64,
+    grants_version: AtomicU64,
     map_generation: AtomicU64,
     leaders: Arc<Leaders>,
     listeners: Listeners,
@@ -32,8 +35,9 @@ impl ClusterDirectory {
     /// Returns a directory that has only `map`, and that passes every later map to `leaders`.
     pub(super) fn new(map: ClusterMap, leaders: Arc<Leaders>) -> Self {
         leaders.set_map(&map);
-        let (view, merges_count, view_generation, map_generation, listeners) = Default::default();
-        Self { view, map: Mutex::new(map), merges_count, view_generation, map_generation, leaders, listeners }
+        let (view, merges_count, view_generation, grants_version, map_generation, listeners) = Default::default();
+        let (grants, map) = (RwLock::default(), Mutex::new(map));
+        Self { view, grants, map, merges_count, view_generation, grants_version, map_generation, leaders, listeners }
     }
 
     /// Returns the current view. The guard blocks the shard, so it must never be held across an await.
@@ -51,6 +55,18 @@ impl ClusterDirectory {
     #[must_use]
     pub fn view_generation(&self) -> u64 {
         self.view_generation.load(Ordering::Acquire)
+    }
+
+    /// Returns the stored grants. The guard blocks the shard, so it must not be held across an await or a permission
+    /// check.
+    pub fn grants(&self) -> RwLockReadGuard<'_, GrantsView> {
+        self.grants.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the version of [`Self::grants`] without taking a lock.
+    #[must_use]
+    pub fn grants_version(&self) -> u64 {
+        self.grants_version.load(Ordering::Acquire)
     }
 
     /// Returns a counter that increases with each change of the map, before the change can be read.
@@ -86,6 +102,10 @@ impl ClusterDirectory {
         self.view_generation.fetch_add(1, Ordering::Release);
         changes.iter().for_each(|(key, value)| view.apply(key, value.as_deref()));
         drop(view);
+        let mut grants = self.grants.write().unwrap_or_else(PoisonError::into_inner);
+        changes.iter().for_each(|(key, value)| grants.apply(key, value.as_deref()));
+        self.grants_version.store(grants.version(), Ordering::Release);
+        drop(grants);
         self.update_map(|map| {
             // A single server ignores the rows that it wrote as a cluster of one, which name it by another ID.
             if !map.initial_members().is_empty()

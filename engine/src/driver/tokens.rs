@@ -1,7 +1,7 @@
 //! The node's directory of committed access tokens, which workers read without a request to a shard.
 //!
 //! Guarantee: a change is visible before any reply that the shard sends after the change. This also holds for tokens
-//! that were looked up earlier, because a [`Grant`] is marked when its token is revoked.
+//! that were looked up earlier, because a [`LiveToken`] is marked when its token is revoked.
 //!
 //! [`TokenDirectory::generation`] increases with each change, so a failed lookup can be cached until it does. When a
 //! token is revoked, all [subscribers](TokenDirectory::subscribe) are notified so that they can end its sessions.
@@ -50,15 +50,15 @@ impl FreshnessLease {
 /// A committed access token. A revocation reaches all clones, so each connection can have one of its own, whose
 /// reference count no other thread touches.
 #[derive(Debug, Clone)]
-pub struct Grant {
+pub struct LiveToken {
     token: Arc<AccessToken>,
     freshness: Arc<FreshnessLease>,
     /// True once the token is revoked or its ID is reissued. Never reset.
     is_revoked: Arc<AtomicBool>,
 }
 
-impl Grant {
-    /// Returns a grant that is in no directory, so only [`Grant::revoke`] can end it.
+impl LiveToken {
+    /// Returns a token that is in no directory, so only [`LiveToken::revoke`] can end it.
     #[must_use]
     pub fn new(token: Arc<AccessToken>) -> Self {
         Self { token, freshness: Arc::default(), is_revoked: Arc::default() }
@@ -82,13 +82,13 @@ impl Grant {
         self.is_revoked.load(Ordering::Acquire)
     }
 
-    /// Revokes the grant for all holders.
+    /// Revokes the token for all holders.
     pub fn revoke(&self) {
         self.is_revoked.store(true, Ordering::Release);
     }
 }
 
-impl Deref for Grant {
+impl Deref for LiveToken {
     type Target = AccessToken;
 
     fn deref(&self) -> &AccessToken {
@@ -108,8 +108,8 @@ pub struct TokenDirectory {
 
 #[derive(Default)]
 struct TokenMaps {
-    by_id: BTreeMap<TokenId, Arc<Grant>>,
-    by_secret: BTreeMap<SecretHash, Arc<Grant>>,
+    by_id: BTreeMap<TokenId, Arc<LiveToken>>,
+    by_secret: BTreeMap<SecretHash, Arc<LiveToken>>,
 }
 
 impl fmt::Debug for TokenDirectory {
@@ -160,23 +160,23 @@ impl TokenDirectory {
         self.freshness.is_wanted.swap(false, Ordering::Relaxed) || self.any(|_| true)
     }
 
-    /// Returns a new clone of the grant whose secret has this hash.
+    /// Returns a new clone of the token whose secret has this hash.
     #[must_use]
-    pub fn get_by_secret(&self, secret: &SecretHash) -> Option<Arc<Grant>> {
+    pub fn get_by_secret(&self, secret: &SecretHash) -> Option<LiveToken> {
         let tokens = self.tokens.read().unwrap_or_else(PoisonError::into_inner);
-        tokens.by_secret.get(secret).map(|grant| Arc::new(Grant::clone(grant)))
+        tokens.by_secret.get(secret).map(|live| LiveToken::clone(live))
     }
 
     /// Returns the token with this ID.
     #[must_use]
     pub fn get_by_id(&self, id: &TokenId) -> Option<Arc<AccessToken>> {
         let tokens = self.tokens.read().unwrap_or_else(PoisonError::into_inner);
-        tokens.by_id.get(id).map(|grant| Arc::clone(&grant.token))
+        tokens.by_id.get(id).map(|live| Arc::clone(&live.token))
     }
 
     /// Returns whether any token satisfies `predicate`.
     pub fn any(&self, predicate: impl Fn(&AccessToken) -> bool) -> bool {
-        self.tokens.read().unwrap_or_else(PoisonError::into_inner).by_id.values().any(|grant| predicate(grant))
+        self.tokens.read().unwrap_or_else(PoisonError::into_inner).by_id.values().any(|live| predicate(live))
     }
 
     /// Returns, in order, up to `limit` tokens that satisfy `is_visible` and whose IDs start with `prefix` and sort
@@ -196,8 +196,8 @@ impl TokenDirectory {
             .by_id
             .range::<str, _>((from, Bound::Unbounded))
             .take_while(|(id, _)| id.as_str().starts_with(prefix))
-            .filter(|(_, grant)| is_visible(grant))
-            .map(|(_, grant)| Arc::clone(&grant.token));
+            .filter(|(_, live)| is_visible(live))
+            .map(|(_, live)| Arc::clone(&live.token));
         let page = matching.by_ref().take(limit).collect();
         (page, matching.next().is_some())
     }
@@ -206,6 +206,11 @@ impl TokenDirectory {
     /// other tasks.
     pub fn subscribe(&self, listener: impl Fn() + Send + 'static) {
         self.listeners.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(listener));
+    }
+
+    /// Calls the listeners. Also used when a credential that is not a stored token is revoked.
+    pub fn announce_revocation(&self) {
+        self.listeners.lock().unwrap_or_else(PoisonError::into_inner).iter().for_each(|listener| listener());
     }
 
     /// Applies a committed change.
@@ -217,7 +222,7 @@ impl TokenDirectory {
         let is_revocation = {
             let mut tokens = self.tokens.write().unwrap_or_else(PoisonError::into_inner);
             if next.is_some() && tokens.by_id.get(&id).map(|known| &known.token) == next.as_ref() {
-                // The same token was published again. Keep the existing grant, so that a later revocation reaches its
+                // The same token was published again. Keep the existing entry, so that a later revocation reaches its
                 // holders.
                 return;
             }
@@ -227,15 +232,15 @@ impl TokenDirectory {
                 before.revoke();
             }
             if let Some(token) = next {
-                let grant = Arc::new(Grant { freshness: Arc::clone(&self.freshness), ..Grant::new(token) });
-                tokens.by_secret.insert(grant.secret, Arc::clone(&grant));
-                tokens.by_id.insert(id, grant);
+                let live = Arc::new(LiveToken { freshness: Arc::clone(&self.freshness), ..LiveToken::new(token) });
+                tokens.by_secret.insert(live.secret, Arc::clone(&live));
+                tokens.by_id.insert(id, live);
             }
             self.generation.fetch_add(1, Ordering::Release);
             before.is_some()
         };
         if is_revocation {
-            self.listeners.lock().unwrap_or_else(PoisonError::into_inner).iter().for_each(|listener| listener());
+            self.announce_revocation();
         }
     }
 }
@@ -286,14 +291,14 @@ mod tests {
         assert!(directory.generation() > generation);
         assert!(
             held.iter().all(|held| held.as_ref().is_some_and(|held| held.is_revoked())),
-            "existing grants are revoked"
+            "earlier clones are revoked"
         );
         assert!(!directory.get_by_secret(&SecretHash([2; 32])).expect("the other token is unaffected").is_revoked());
         assert_eq!(calls.load(Ordering::Relaxed), 2, "two of the four changes revoked a token");
     }
 
     #[test]
-    fn grants_are_stale_without_a_valid_lease() {
+    fn tokens_are_stale_without_a_valid_lease() {
         let directory = TokenDirectory::default();
         put(&directory, "a", 1);
         let held = directory.get_by_secret(&SecretHash([1; 32])).expect("issued");

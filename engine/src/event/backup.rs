@@ -3,7 +3,8 @@
 //! A backup reads a group as a replica that installs a snapshot does, so it uses the same messages.
 //!
 //! ```text
-//! group u32 | snapshot message bytes (see `format::peer`) | frames
+//! message  group u32 | snapshot message bytes (see `format::peer`) | frames
+//! request  ffffffff | message  or  fffffffe | group u32 | duration_ms u32  or, from version 0.4.0, only a message
 //! ```
 
 use bytes::Bytes;
@@ -12,7 +13,51 @@ use model::GroupId;
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::peer::{PeerMessage, SnapshotMessage};
 
-/// A request of a backup, or the response to it.
+/// The body of an HTTP request of a backup.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum BackupRequest {
+    /// Reads rows or records. The response is a [`BackupMessage`].
+    Read(BackupMessage),
+    /// The same from version 0.4.0, which does not copy Standard and Express streams.
+    LegacyRead(BackupMessage),
+    /// Pauses or resumes the commits of a transaction coordinator. The response is a `CommitStatus` in JSON.
+    PauseCommits {
+        /// The coordinator's group.
+        group: GroupId,
+        /// The time after which commits resume by themselves, in milliseconds. 0 resumes them now.
+        duration_ms: u32,
+    },
+}
+
+impl BackupRequest {
+    /// Encodes the request.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let mut w = Writer::new();
+        match self {
+            Self::Read(message) => w.u32(READ).raw(&message.encode()),
+            Self::LegacyRead(message) => w.raw(&message.encode()),
+            Self::PauseCommits { group, duration_ms } => w.u32(PAUSE_COMMITS).u32(group.0).u32(*duration_ms),
+        };
+        w.finish()
+    }
+
+    /// Decodes a request.
+    ///
+    /// # Errors
+    ///
+    /// If the bytes are not a valid request of this version or of 0.4.0.
+    pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
+        let mut r = Reader::new(bytes);
+        match r.u32()? {
+            READ => BackupMessage::decode(&bytes.slice_ref(r.rest())).map(Self::Read),
+            PAUSE_COMMITS => Ok(Self::PauseCommits { group: GroupId(r.u32()?), duration_ms: r.u32()? }),
+            _ => BackupMessage::decode(bytes).map(Self::LegacyRead),
+        }
+    }
+}
+
+/// A request for rows or records, or the response to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupMessage {
     /// The group that is being copied.
@@ -25,7 +70,7 @@ pub struct BackupMessage {
 }
 
 impl BackupMessage {
-    /// Encodes the message as the body of an HTTP request or response.
+    /// Encodes the message.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut w = Writer::new();
@@ -51,3 +96,7 @@ impl BackupMessage {
         Ok(Self { group, message, frames: frames.into_iter().collect() })
     }
 }
+
+/// The kinds of requests. No group has these IDs.
+const READ: u32 = u32::MAX;
+const PAUSE_COMMITS: u32 = u32::MAX - 1;

@@ -6,13 +6,14 @@ use bytes::Bytes;
 use coordinators::CoordinatorResponse;
 use coordinators::producers::{AbortedList, ProducerStatus};
 use model::claim::CreateToken;
-use model::config::{Cipher, MeteredClass, ResolvedStreamConfig};
+use model::config::{Cipher, MeteredClass, ResolvedStreamConfig, StreamCipher};
 use model::{BasinId, BasinInfo, Failure, GroupId, LeaseInfo, Position, StreamId, StreamInfo};
 use replication::control::ClusterResponse;
 
 use crate::event::backup::BackupMessage;
 use crate::event::compaction::ScanResult;
 use crate::event::layout::StreamLayout;
+use crate::event::restore::RestoreProgress;
 use crate::format::frame::FrameHeader;
 
 /// A shard's reply to a request.
@@ -27,10 +28,10 @@ pub enum Reply {
         complete_for_us: u64,
     },
     /// The append session is open. Its records must be encrypted with this cipher, if there is one.
-    SessionOpened(StreamId, Option<Cipher>),
+    SessionOpened(StreamId, Option<StreamCipher>),
     /// The batch was not appended, because the stream with this ID requires the given cipher. The only possible
     /// side effect is the creation of the stream.
-    CipherMismatch(StreamId, Option<Cipher>),
+    CipherMismatch(StreamId, Option<StreamCipher>),
     /// The durable tail.
     Tail(Position),
     /// The first sequence number that a trim has kept.
@@ -69,6 +70,8 @@ pub enum Reply {
     Compaction(Box<ScanResult>),
     /// Rows or records for a backup.
     Backup(Box<BackupMessage>),
+    /// The progress of a stream's restore.
+    Restoring(RestoreProgress),
     /// The operation succeeded, and any change is durable.
     Done,
     /// The applied index of a group.
@@ -121,7 +124,7 @@ pub struct ReadReply {
     /// The ID of the stream that was read.
     pub stream: StreamId,
     /// The cipher of the stream's data records, if they are encrypted.
-    pub cipher: Option<Cipher>,
+    pub cipher: Option<StreamCipher>,
     /// The records that were read.
     pub batches: Vec<ReadBatch>,
     /// The frames that follow the batches. [`RecordView`](crate::read::view::RecordView) turns them into batches.

@@ -17,6 +17,7 @@ use crate::event::backup::BackupMessage;
 use crate::event::compaction::CompactionRequest;
 use crate::event::producers::ProducersAction;
 use crate::event::read::{Follow, Read, Watch};
+use crate::event::restore::{RestoreAction, RestoreRequest};
 use crate::event::target::{StreamSpec, Target};
 
 /// A request from a worker to a shard.
@@ -287,6 +288,8 @@ pub enum Op {
     Compaction(Box<CompactionRequest>),
     /// Reads rows or records of a group for a backup. Replies with `Reply::Backup`.
     Backup(Box<BackupMessage>),
+    /// A step of restoring one stream from a backup. The sender must check that the cluster has feature level 3.
+    Restore(Box<RestoreRequest>),
     /// An operation for a storage-class shard.
     Class {
         /// The group of the class shard.
@@ -361,6 +364,7 @@ macro_rules! target_of {
         match $op {
             Op::Produce(produce) => Some(& $($mutable)? produce.target),
             Op::Producers(request) => Some(& $($mutable)? request.target),
+            Op::Restore(request) => Some(& $($mutable)? request.target),
             Op::Append(Append { target, .. })
             | Op::Read(Read { target, .. })
             | Op::Follow(Follow { target, .. })
@@ -455,6 +459,7 @@ impl Op {
             Self::Producers(request) if matches!(request.action, ProducersAction::Check { .. }) => None,
             Self::Producers(request) => Some(request.target.group),
             Self::Backup(request) => Some(request.group),
+            Self::Restore(request) => Some(request.target.group),
             Self::Append(Append { target, .. })
             | Self::Read(Read { target, .. })
             | Self::Follow(Follow { target, .. })
@@ -564,6 +569,7 @@ impl Op {
             | Self::Class { .. } => false,
             Self::Append(_)
             | Self::Produce(_)
+            | Self::Restore(_)
             | Self::CreateStream { .. }
             | Self::EnsureStream { .. }
             | Self::ReconfigureStream { .. }
@@ -585,6 +591,9 @@ impl Op {
     pub const fn creates_stream(&self) -> bool {
         if let Self::SyncPartition { action, .. } = self {
             return matches!(**action, PartitionAction::Bind { create: Some(_), .. });
+        }
+        if let Self::Restore(request) = self {
+            return matches!(request.action, RestoreAction::Begin(_));
         }
         matches!(
             self,

@@ -32,7 +32,7 @@ pub enum Condition {
     ExpressUnavailable = 7,
     /// The disk is much slower than the disks of the followers.
     DiskSlow = 8,
-    /// Other nodes have a Kafka listener and this one has none, so Kafka clients cannot use the groups that it leads.
+    /// This node lacks a Kafka listener that others have, so its clients cannot use the groups that this node leads.
     NoKafkaListener = 9,
 }
 

@@ -1,17 +1,29 @@
-//! Online backup of a server without a tier, and restore from such a backup (ADR 0047).
+//! Online backup, and restore from a backup (ADRs 0047 and 0081).
 //!
-//! A backup is a client of the snapshot protocol. It fetches each group's rows page by page, then the records that
-//! those rows describe, and stores both in the formats of the tier: catalogs and chunks. A restore copies the records
-//! from the chunks into a new log.
+//! A backup is a client of the snapshot protocol. It reads the rows of all groups as a *cut* that no transaction spans,
+//! and then the records that those rows describe, unless an earlier backup has them. It stores both in the formats of
+//! the tier: catalogs and chunks. A restore copies the records from the chunks into a new log or into a new tier.
 //!
-//! Both jobs perform their I/O through a trait, so tests run them unchanged against a real shard.
+//! The callers supply all I/O, so tests run these jobs unchanged against a real shard.
 
 mod copy;
+mod cut;
+mod index;
 mod log_writer;
 mod objects;
+mod reader;
 mod restore;
+mod reuse;
+mod source;
+mod to_tier;
 
-pub use self::copy::{Backup, BackupError, BackupIo, back_up};
+pub use coordinators::transactions::CommitStatus;
+
+pub use self::copy::{Backup, back_up};
 pub use self::log_writer::{LogFile, RestoreIo};
-pub use self::objects::BackupGroup;
-pub use self::restore::{RestoreError, restore_backup};
+pub use self::objects::{BackupChunk, BackupGroup};
+pub use self::reader::{GroupContents, RecordReader, RestoreError};
+pub use self::restore::restore_backup;
+pub use self::reuse::ParentBackup;
+pub use self::source::{BackupError, BackupIo};
+pub use self::to_tier::{TierCopyIo, copy_to_tier};

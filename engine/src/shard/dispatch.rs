@@ -26,6 +26,7 @@ mod read_repair;
 mod reconfigure;
 mod replica_status;
 mod replicas;
+mod restore;
 mod seal;
 mod snapshot;
 mod status;

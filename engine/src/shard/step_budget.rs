@@ -54,7 +54,7 @@ impl StepKind {
     pub const fn of(event: &Event) -> Self {
         match event {
             Event::Request(request) => match request.op.inner() {
-                Op::Append(_) | Op::Produce(_) | Op::Producers(_) | Op::Compaction(_) => Self::Append,
+                Op::Append(_) | Op::Produce(_) | Op::Producers(_) | Op::Compaction(_) | Op::Restore(_) => Self::Append,
                 Op::Read(_)
                 | Op::Follow(_)
                 | Op::Watch(_)

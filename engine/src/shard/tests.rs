@@ -31,6 +31,7 @@ mod size_retention;
 mod slow_follower;
 mod snapshot;
 mod stalled_group;
+mod stream_restore;
 mod tier;
 mod transactions;
 mod usage;

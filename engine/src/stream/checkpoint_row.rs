@@ -3,8 +3,8 @@
 //! ```text
 //! row    id u64 | basin u64 | name bytes | created_ms u64 | request_key opt | deleted_ms u64 (0: not deleted)
 //!        | tail seq_num u64 | tail timestamp u64 | trim point u64 | fencing token bytes (empty: none) | written_s u32
-//!        | [90 or 98 base link] | [88 producers bytes] | [80 lease] | cipher u8 | config | entries u32 | entry*
-//!        | has cold u8 (0 or 1) | [cold]
+//!        | [90 or 98 base link] | [88 producers bytes] | [80 lease] | [a0 original id u64] | cipher u8 | config
+//!        | entries u32 | entry* | has cold u8 (0 or 1) | [cold]
 //! entry  first_seq_num u64 | first_timestamp u64 | lsn u64 | span_bytes u32 | last_arrived_s u32 | metered_bytes u32
 //!        | frames_bytes u32 | frames u32
 //! cold   first segment u64 | last segment u64 | metered_bytes u64 | arrived_s u32
@@ -20,7 +20,7 @@ use crate::stream::base::BaseLink;
 use crate::stream::config_codec::{get_resolved_config, put_resolved_config};
 use crate::stream::index::{ColdSummary, IndexEntry, StreamIndex};
 use crate::stream::lease::Lease;
-use crate::stream::op::{get_cipher, put_cipher};
+use crate::stream::op::{get_cipher, get_original_id, put_cipher, put_original_id};
 use crate::stream::state::{Lifecycle, Stream};
 
 /// Writes a row.
@@ -56,6 +56,7 @@ fn put_row_with(w: &mut Writer, stream: &Stream, index: &StreamIndex) {
         w.u8(HAS_LEASE);
         lease.encode(w);
     }
+    put_original_id(w, stream.stream_cipher().and_then(|cipher| cipher.original_id));
     put_cipher(w, stream.cipher.filter(|_| !Mutation::CipherNotInCheckpoint.is_on()));
     put_resolved_config(w, &stream.config);
     w.u32(u32::try_from(index.entries().len()).expect("an index is bounded by memory"));
@@ -100,7 +101,7 @@ pub(crate) fn get_row(r: &mut Reader<'_>) -> Result<Stream, Malformed> {
         r.u8()?;
         lease = Some(Box::new(Lease::decode(r)?));
     }
-    let cipher = get_cipher(r)?;
+    let (original_id, cipher) = (get_original_id(r)?, get_cipher(r)?);
     let config = get_resolved_config(r)?;
     let mut index = Vec::new();
     for _ in 0..r.u32()? {
@@ -127,7 +128,7 @@ pub(crate) fn get_row(r: &mut Reader<'_>) -> Result<Stream, Malformed> {
     (stream.request_key, stream.deleted_ms, stream.cipher) = (request_key, deleted_ms, cipher);
     (stream.tail, stream.trim_point, stream.token) = (tail, trim_point, token);
     stream.written_s = written_s;
-    stream.lease = lease;
+    (stream.lease, stream.original_id) = (lease, original_id.unwrap_or(id));
     (stream.producers, stream.base) = (producers, base);
     stream.index = index;
     Ok(stream)

@@ -17,27 +17,25 @@ use crate::format::codec::{Malformed, Reader, Writer};
 
 /// Encodes a client's settings.
 pub(crate) fn put_stream_config(w: &mut Writer, config: &StreamConfig) {
-    put_config(w, config, None);
+    put_config(w, config, Internal::default());
 }
 
 /// Decodes the output of [`put_stream_config`].
 pub(crate) fn get_stream_config(r: &mut Reader<'_>) -> Result<StreamConfig, Malformed> {
-    match get_config(r)? {
-        (config, None) => Ok(config),
-        (_, Some(_)) => Err(Malformed),
-    }
+    let (config, internal) = get_config(r)?;
+    if internal == Internal::default() { Ok(config) } else { Err(Malformed) }
 }
 
 /// Encodes a stream's complete configuration, including its partition binding.
 pub(crate) fn put_resolved_config(w: &mut Writer, config: &ResolvedStreamConfig) {
-    put_config(w, &config.to_config(), config.partition.as_ref());
+    put_config(w, &config.to_config(), Internal { partition: config.partition, is_restoring: config.is_restoring });
 }
 
 /// Decodes the output of [`put_resolved_config`].
 pub(crate) fn get_resolved_config(r: &mut Reader<'_>) -> Result<ResolvedStreamConfig, Malformed> {
-    let (config, partition) = get_config(r)?;
+    let (config, Internal { partition, is_restoring }) = get_config(r)?;
     let mut resolved = config.resolve(&StreamConfig::default());
-    resolved.partition = partition;
+    (resolved.partition, resolved.is_restoring) = (partition, is_restoring);
     Ok(resolved)
 }
 
@@ -73,8 +71,15 @@ pub(crate) fn get_compaction(r: &mut Reader<'_>) -> Result<CompactionConfig, Mal
     })
 }
 
-fn put_config(w: &mut Writer, config: &StreamConfig, partition: Option<&PartitionBinding>) {
-    let has_extensions = config.needs_feature_level() || partition.is_some();
+/// The parts of a stream's configuration that no client sets.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Internal {
+    partition: Option<PartitionBinding>,
+    is_restoring: bool,
+}
+
+fn put_config(w: &mut Writer, config: &StreamConfig, internal: Internal) {
+    let has_extensions = config.needs_feature_level() || internal != Internal::default();
     let set = [
         config.storage_class.is_some(),
         config.retention.is_some(),
@@ -98,25 +103,28 @@ fn put_config(w: &mut Writer, config: &StreamConfig, partition: Option<&Partitio
     });
     w.u64(config.delete_on_empty_min_age_secs.unwrap_or(0));
     if has_extensions {
-        put_extensions(w, config, partition);
+        put_extensions(w, config, internal);
     }
 }
 
-fn put_extensions(w: &mut Writer, config: &StreamConfig, partition: Option<&PartitionBinding>) {
+fn put_extensions(w: &mut Writer, config: &StreamConfig, internal: Internal) {
     if let Some(bytes) = config.retention_bytes {
         w.u8(TAG_RETENTION_BYTES).u64(bytes);
     }
     if let Some(compaction) = &config.compaction {
         put_compaction(w.u8(TAG_COMPACTION), compaction);
     }
-    if let Some(PartitionBinding { topic_id, revision, new_producer_id_min, is_adopted }) = partition {
+    if let Some(PartitionBinding { topic_id, revision, new_producer_id_min, is_adopted }) = &internal.partition {
         w.u8(TAG_PARTITION).u128(topic_id.0).u64(*revision).u64(new_producer_id_min.cast_unsigned());
         w.u8(u8::from(*is_adopted));
+    }
+    if internal.is_restoring {
+        w.u8(TAG_RESTORING);
     }
     w.u8(TAG_END);
 }
 
-fn get_config(r: &mut Reader<'_>) -> Result<(StreamConfig, Option<PartitionBinding>), Malformed> {
+fn get_config(r: &mut Reader<'_>) -> Result<(StreamConfig, Internal), Malformed> {
     let bits = r.u8()?;
     let set = |bit: u8| bits & (1 << bit) != 0;
     let class = r.str()?;
@@ -137,22 +145,23 @@ fn get_config(r: &mut Reader<'_>) -> Result<(StreamConfig, Option<PartitionBindi
         delete_on_empty_min_age_secs: set(4).then_some(min_age_secs),
         ..StreamConfig::default()
     };
-    let partition = if set(7) { get_extensions(r, &mut config)? } else { None };
-    Ok((config, partition))
+    let internal = if set(7) { get_extensions(r, &mut config)? } else { Internal::default() };
+    Ok((config, internal))
 }
 
-fn get_extensions(r: &mut Reader<'_>, config: &mut StreamConfig) -> Result<Option<PartitionBinding>, Malformed> {
-    let mut partition = None;
+fn get_extensions(r: &mut Reader<'_>, config: &mut StreamConfig) -> Result<Internal, Malformed> {
+    let mut internal = Internal::default();
     loop {
         match r.u8()? {
-            TAG_END => return Ok(partition),
+            TAG_END => return Ok(internal),
             TAG_RETENTION_BYTES => config.retention_bytes = Some(r.u64()?),
             TAG_COMPACTION => config.compaction = Some(get_compaction(r)?.into()),
             TAG_PARTITION => {
                 let (topic_id, revision) = (TopicId(r.u128()?), r.u64()?);
                 let (new_producer_id_min, is_adopted) = (r.u64()?.cast_signed(), r.u8()? != 0);
-                partition = Some(PartitionBinding { topic_id, revision, new_producer_id_min, is_adopted });
+                internal.partition = Some(PartitionBinding { topic_id, revision, new_producer_id_min, is_adopted });
             }
+            TAG_RESTORING => internal.is_restoring = true,
             _ => return Err(Malformed),
         }
     }
@@ -162,6 +171,8 @@ const TAG_END: u8 = 0;
 const TAG_RETENTION_BYTES: u8 = 1;
 const TAG_COMPACTION: u8 = 2;
 const TAG_PARTITION: u8 = 3;
+/// Needs feature level 3.
+const TAG_RESTORING: u8 = 4;
 
 #[cfg(test)]
 pub(crate) mod tests {

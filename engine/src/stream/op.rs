@@ -321,6 +321,25 @@ pub(crate) fn get_cipher(r: &mut Reader<'_>) -> Result<Option<Cipher>, Malformed
     }
 }
 
+/// Writes the ID that may precede a cipher. Only a restore from a backup of version 0.5.0 creates one.
+pub(crate) fn put_original_id(w: &mut Writer, id: Option<StreamId>) {
+    if let Some(id) = id {
+        w.u8(HAS_ORIGINAL_ID).u64(id.0);
+    }
+}
+
+/// Reads what [`put_original_id`] wrote.
+pub(crate) fn get_original_id(r: &mut Reader<'_>) -> Result<Option<StreamId>, Malformed> {
+    if r.rest().first() != Some(&HAS_ORIGINAL_ID) {
+        return Ok(None);
+    }
+    r.u8()?;
+    Ok(Some(StreamId(r.u64()?)))
+}
+
+/// The marker byte that precedes an original ID. No cipher has this value.
+const HAS_ORIGINAL_ID: u8 = 0xa0;
+
 /// Writes a basin.
 pub(crate) fn put_basin(w: &mut Writer, info: &BasinInfo) {
     w.u64(info.id.0).bytes(info.name.as_str().as_bytes()).u64(info.created_at_ms).option_u64(info.deleted_at_ms);
@@ -440,7 +459,7 @@ mod tests {
             ControlOp::PurgeBasin { name: BasinName::try_from("basin-name").expect("valid") },
             ControlOp::ChangeToken(TokenChange::Put(largest_token().into())),
             ControlOp::ChangeToken(TokenChange::Put(
-                AccessToken { scope: Scope::all(), expires_at_ms: None, scram: None, ..largest_token() }.into(),
+                AccessToken::new(largest_token().id, SecretHash([3; 32]), Scope::all(), 2).into(),
             )),
             ControlOp::ChangeToken(TokenChange::Removed(largest_token().id)),
             ControlOp::ChangeChunks { put: None, up_to: 7, removed: vec![] },
@@ -470,7 +489,16 @@ mod tests {
             secret: SecretHash([3; 32]),
             expires_at_ms: Some(1),
             auto_prefix_streams: true,
-            scope: Scope { basins: prefix(48), streams: prefix(512), access_tokens: prefix(96), ..Scope::default() },
+            scope: Scope {
+                basins: prefix(48),
+                streams: prefix(512),
+                access_tokens: prefix(96),
+                groups: prefix(255),
+                transactional_ids: prefix(255),
+                ops: model::Operations::ALL,
+                ..Scope::default()
+            },
+            predates_grants: false,
             expires_sub_ns: 7,
             created_at_ms: 2,
             scram: Some(Box::new(model::token::ScramVerifier { sha256: [4; 64], sha512: [5; 128] })),

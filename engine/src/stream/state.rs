@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use coordinators::producers::{AbortedList, Producers};
-use model::config::{Cipher, ResolvedStreamConfig};
+use model::config::{Cipher, ResolvedStreamConfig, StreamCipher};
 use model::planted_bugs::{Mutation, planted};
 use model::{BasinId, Command, FencingToken, Position, StreamId, StreamName};
 
@@ -75,6 +75,9 @@ pub struct Stream {
     pub is_base: bool,
     /// The cipher with which records are encrypted, if any.
     pub cipher: Option<Cipher>,
+    /// The ID to which encrypted records are bound. It differs from `id` only in a Standard or Express stream that was
+    /// restored from a backup.
+    pub original_id: StreamId,
     /// The lifecycle state.
     pub lifecycle: Lifecycle,
 }
@@ -111,6 +114,7 @@ impl Stream {
             producers: None,
             base: None,
             cipher: None,
+            original_id: id,
             lifecycle: Lifecycle::Active,
         }
     }
@@ -132,6 +136,14 @@ impl Stream {
             cipher: self.cipher,
             claimed_by: self.config.claimed_by(),
         }
+    }
+
+    /// Returns the parameters of the encryption, if the stream has a cipher.
+    #[must_use]
+    pub const fn stream_cipher(&self) -> Option<StreamCipher> {
+        let Some(cipher) = self.cipher else { return None };
+        let original_id = if self.original_id.0 == self.id.0 { None } else { Some(self.original_id) };
+        Some(StreamCipher { cipher, original_id })
     }
 
     /// Returns whether the stream has no readable records.
@@ -366,4 +378,4 @@ const PURGE_DELAY_S: u32 = 1;
 /// Seconds from an append to the check of the stream's size limit.
 const SIZE_CHECK_DELAY_S: u32 = 2;
 
-const _: () = assert!(size_of::<Stream>() <= 240, "a stream takes less than 256 bytes, excluding its name");
+const _: () = assert!(size_of::<Stream>() <= 248, "a stream takes less than 256 bytes, excluding its name");

@@ -24,9 +24,10 @@ use tokio::net::TcpStream;
 /// Arguments of `millrace health`.
 #[derive(Debug, clap::Args)]
 pub struct HealthArgs {
-    /// Client address of the server, in the same forms as `millrace serve --listen`
-    #[arg(env = "MILLRACE_LISTEN", default_value = "127.0.0.1:8080", value_name = "HOST:PORT")]
-    address: ListenAddress,
+    /// Monitoring address or client address of the server, in the same forms as `millrace serve --listen`. The default
+    /// is `MILLRACE_MONITORING_LISTEN`, then `MILLRACE_LISTEN`, then `127.0.0.1:8080`
+    #[arg(value_name = "HOST:PORT")]
+    address: Option<ListenAddress>,
     /// Check to run
     #[arg(long, value_enum, default_value = "ready")]
     check: Check,
@@ -72,7 +73,8 @@ struct Outcome {
 #[must_use]
 pub fn health(args: &HealthArgs) -> ExitCode {
     commands::run(async {
-        let (address, started_at) = (connect_address(&args.address), Instant::now());
+        let listen = args.address.clone().map_or_else(default_address, Ok)?;
+        let (address, started_at) = (connect_address(&listen), Instant::now());
         let mut outcome = run_check(&address, args.check).await;
         while !outcome.passed && started_at.elapsed() < args.wait {
             tokio::time::sleep(RETRY_INTERVAL).await;
@@ -86,6 +88,16 @@ pub fn health(args: &HealthArgs) -> ExitCode {
         }
         Ok(())
     })
+}
+
+/// Returns the address of a server that has the same environment variables as this command.
+fn default_address() -> anyhow::Result<ListenAddress> {
+    for name in ["MILLRACE_MONITORING_LISTEN", "MILLRACE_LISTEN"] {
+        if let Some(value) = std::env::var(name).ok().filter(|value| !value.is_empty()) {
+            return value.parse::<ListenAddress>().with_context(|| format!("{name} is `{value}`"));
+        }
+    }
+    "127.0.0.1:8080".parse()
 }
 
 /// Returns the address at which this machine reaches a server that listens on `listen`.
@@ -133,7 +145,8 @@ async fn get(stream: Channel, path: &str) -> anyhow::Result<(StatusCode, Bytes)>
     Ok((head.status, body.to_bytes()))
 }
 
-const ADDRESS_HINT: &str = "Check that the server runs, and that this is its --listen address";
+const ADDRESS_HINT: &str = "Check that the server runs, and that this is its --listen address. A server that requires \
+                            client certificates can be checked only on its --monitoring-listen address";
 /// Maximum time for one check. The slowest, `/caughtupz`, responds within about 2 s.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);

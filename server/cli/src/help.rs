@@ -9,8 +9,11 @@ use clap::builder::StyledStr;
 const GROUPS: [(&str, &[&str]); 6] = [
     ("Run a server", &["serve", "cluster", "drive", "drain"]),
     ("Work with records", &["append", "read", "tail", "trim", "fence"]),
-    ("Manage resources", &["basin", "stream", "lease", "token", "network-policy"]),
-    ("Back up and restore", &["backup", "restore", "tier"]),
+    (
+        "Manage resources",
+        &["basin", "stream", "topic", "group", "lease", "token", "grant", "network-policy", "limit", "audit"],
+    ),
+    ("Back up and restore", &["backup", "restore", "restore-stream", "restore-topic", "tier"]),
     ("Check and measure", &["doctor", "health", "debug", "inspect", "bench", "verify", "sim"]),
     ("Other commands", &["completions", "man"]),
 ];

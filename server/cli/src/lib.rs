@@ -17,6 +17,7 @@ mod memory_limit;
 pub mod missing_volume;
 mod redact;
 pub mod restore;
+pub mod restore_into;
 pub mod sizing;
 pub mod tier;
 pub mod verify;

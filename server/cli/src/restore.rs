@@ -2,6 +2,7 @@
 
 mod backup;
 mod report;
+mod tier_copy;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -12,7 +13,7 @@ use clap::value_parser;
 use commands::output::OutputArgs;
 use commands::progress;
 use commands::size::ByteSize;
-use engine::driver::{NodeConfig, check_has_no_log, pluralize, restore_directory};
+use engine::driver::{NodeConfig, check_has_no_log, clear_interrupted_restore, pluralize, restore_directory};
 use engine::format::catalog;
 use engine::shard::{SKIPPED_MAX, TieredGroup, load_recent_batches};
 use model::GroupId;
@@ -33,7 +34,7 @@ use tiering::{ChunkId, Sink as _, create};
 
 use self::backup::restore_backup;
 use self::report::{Log, exit_with_start_error, print_result};
-use crate::backup::location::BackupLocation;
+use crate::backup::location::{BackupLocation, FoundBackup};
 use crate::exit::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 use crate::tier::open_tier;
 use crate::{drive, sizing};
@@ -48,9 +49,13 @@ pub struct RestoreArgs {
     /// Name of the backup to restore [default: the latest complete backup]
     #[arg(long, value_name = "NAME")]
     backup: Option<String>,
-    /// Data directory to create. It must not exist yet
+    /// Data directory to create. It must not exist yet, unless a restore into it was interrupted
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
+    /// URL of an empty bucket or prefix that receives the records of a backup, for a backup that is larger than the
+    /// disk. The restored server uses it as its tier
+    #[arg(long, value_name = "URL", conflicts_with_all = ["part", "from_express", "without_express"])]
+    tier: Option<String>,
     /// Comma-separated empty directories for the logs, one on each drive. The command labels them
     #[arg(long, value_name = "DIRECTORIES")]
     drives: Option<DrivePaths>,
@@ -70,7 +75,8 @@ pub struct RestoreArgs {
     /// Size of a log segment, in bytes or with a unit [default: the size that the original server used]
     #[arg(long, value_name = "SIZE")]
     segment_bytes: Option<ByteSize>,
-    /// Restore even if a server wrote to the tier in the last 5 minutes. That server must never be started again
+    /// Restore a tier even if a server wrote to it in the last 5 minutes; that server must never be started again.
+    /// Restore a backup even if its records exceed the free space
     #[arg(long)]
     force: bool,
     /// Number of sequence numbers that each stream skips after its restored records. To avoid reusing numbers that
@@ -93,11 +99,17 @@ pub struct RestoreArgs {
 pub fn restore(args: &RestoreArgs) -> ExitCode {
     let mut config = NodeConfig::new(args.data.clone());
     config.drives = args.drives.clone().unwrap_or_default().0;
+    if let Err(error) = clear_interrupted_restore(&config) {
+        return exit_with_start_error(&error);
+    }
     if let Err(error) = drive::check_blank(&config.dir, &config.drives) {
         return exit_with_error(EXIT_SYSTEM, &error);
     }
     config.shards = (args.shards > 0).then_some(args.shards);
-    if let Ok(Some(earlier)) = RestoredPart::load(&args.data) {
+    // Without a log, the file is left over from an interrupted restore.
+    if let Ok(Some(earlier)) = RestoredPart::load(&args.data)
+        && (check_has_no_log(&args.data).is_err() || RestoredPart::delete(&args.data).is_err())
+    {
         let reason = format!("{} has part {} of an earlier restore; delete it", args.data.display(), earlier.part());
         return exit_with_error(EXIT_SETTINGS, &reason);
     }
@@ -116,8 +128,15 @@ pub fn restore(args: &RestoreArgs) -> ExitCode {
     match found {
         Ok(Some(backup)) => {
             config.segment_bytes = args.segment_bytes.map_or(backup.manifest.segment_bytes, |size| size.0);
-            config.shards_default = sizing::default_shards_count(&config, "");
-            restore_backup(&runtime, &location, &backup, config, args.part, args.skip_seq_nums, args.output)
+            let Some(url) = &args.tier else {
+                config.shards_default = sizing::default_shards_count(&config, "");
+                return restore_backup(&runtime, &backup, config, args);
+            };
+            let has_no_log = check_has_no_log(&args.data).map_err(|error| exit_with_start_error(&error));
+            match has_no_log.and_then(|()| tier_copy::copy_backup(&runtime, &backup, url)) {
+                Ok(()) => restore_tier(args, url, Some(&backup), config),
+                Err(status) => status,
+            }
         }
         Ok(None) if !location.is_url() => {
             let reason = format!("there is no backup in {0}; to restore from a tier, use `file:{0}`", args.from);
@@ -126,14 +145,18 @@ pub fn restore(args: &RestoreArgs) -> ExitCode {
         Ok(None) if args.part.is_some() => {
             exit_with_error(EXIT_SETTINGS, "--part applies only to a backup; a restore from a tier copies no records")
         }
-        Ok(None) => restore_tier(args, config),
+        Ok(None) if args.tier.is_some() => {
+            exit_with_error(EXIT_SETTINGS, "--tier applies only to a backup; a restore from a tier keeps that tier")
+        }
+        Ok(None) => restore_tier(args, &args.from, None, config),
         Err(error) => exit_with_error(EXIT_CORRUPT, &error),
     }
 }
 
-fn restore_tier(args: &RestoreArgs, mut config: NodeConfig) -> ExitCode {
+/// Restores the tier at `url`. If it is the copy of a `backup`, no server has used it.
+fn restore_tier(args: &RestoreArgs, url: &str, backup: Option<&FoundBackup>, mut config: NodeConfig) -> ExitCode {
     let log = Log(args.output);
-    let (bucket, runtime) = match open_tier(&args.from) {
+    let (bucket, runtime) = match open_tier(url) {
         Ok(opened) => opened,
         Err(status) => return status,
     };
@@ -155,7 +178,7 @@ fn restore_tier(args: &RestoreArgs, mut config: NodeConfig) -> ExitCode {
     }
     let loaded = runtime.block_on(async {
         let _progress = progress::spinner("reading the catalogs and the indexes of all chunks");
-        if !args.force {
+        if !args.force && backup.is_none() {
             check_not_in_use(&bucket).await?;
         }
         let owner = bucket.owner().await?;
@@ -184,7 +207,7 @@ fn restore_tier(args: &RestoreArgs, mut config: NodeConfig) -> ExitCode {
     let losses: Vec<_> = groups.iter().flat_map(TieredGroup::losses).collect();
     let catalog_ages: Vec<_> = groups.iter().map(|group| group.catalog_age).collect();
     config.groups_default = u32::try_from(groups.len() - 1).ok();
-    config.shards_default = sizing::default_shards_count(&config, &args.from);
+    config.shards_default = sizing::default_shards_count(&config, url);
     let streams = match restore_directory(&config, groups, args.skip_seq_nums) {
         Ok(streams) => streams,
         Err(error) => return exit_with_start_error(&error),
@@ -204,7 +227,14 @@ fn restore_tier(args: &RestoreArgs, mut config: NodeConfig) -> ExitCode {
         pluralize(chunks.len() as u64, "chunk"),
         args.data.display()
     ));
-    report::print_recovery_point(log, &streams, &catalog_ages);
+    match backup {
+        Some(backup) => log.line(format!(
+            "recovery point: {}\nwarning: access tokens that were revoked after the recovery point are valid again; \
+             repeat recent revocations",
+            backup.manifest.started_at
+        )),
+        None => report::print_recovery_point(log, &streams, &catalog_ages),
+    }
     report::print_streams(log, &streams, args.streams);
     if args.skip_seq_nums > 0 {
         log.line(format!(
@@ -222,18 +252,18 @@ fn restore_tier(args: &RestoreArgs, mut config: NodeConfig) -> ExitCode {
         if express.is_empty() { String::new() } else { format!(" --tier-express {}", args.from_express) };
     let shards_flag = if shards_count > 1 { format!(" --class-shards {shards_count}") } else { String::new() };
     log.line(format!(
-        "start the server with `millrace serve --data {}{} --tier {}{express_flag}{shards_flag}`",
+        "start the server with `millrace serve --data {}{} --tier {url}{express_flag}{shards_flag}`",
         args.data.display(),
-        args.drives.as_ref().map(DrivePaths::as_flag).unwrap_or_default(),
-        args.from
+        args.drives.as_ref().map(DrivePaths::as_flag).unwrap_or_default()
     ));
-    log.line(
-        "that server takes over the tier and locks out the server that owns it now: after a rehearsal, delete the \
-         directory instead",
-    );
+    if backup.is_none() {
+        log.line(
+            "that server takes over the tier and locks out the server that owns it now: after a rehearsal, delete the \
+             directory instead",
+        );
+    }
     log.line(format!(
-        "existing objects are not deleted yet; after checking the data, run `millrace tier confirm-restore {}`",
-        args.from
+        "existing objects are not deleted yet; after checking the data, run `millrace tier confirm-restore {url}`"
     ));
     losses.iter().for_each(|loss| eprintln!("{loss}"));
     let verified = runtime.block_on(async {
@@ -259,11 +289,12 @@ fn restore_tier(args: &RestoreArgs, mut config: NodeConfig) -> ExitCode {
         }
     });
     let result = json!({
-        "data": args.data.display().to_string(), "tier": args.from, "streams_count": streams.len(),
+        "data": args.data.display().to_string(), "tier": url, "streams_count": streams.len(),
         "chunks_count": chunks_count, "newest_record_at": report::newest_record_time(&streams),
         "skipped_seq_nums": args.skip_seq_nums, "is_verified": verified.is_ok() && !args.no_verify,
         "error": verified.as_ref().err().map(|error| format!("{error:#}")), "lost_objects": losses,
         "affected_streams": report::affected_streams(&streams),
+        "backup": backup.map(|backup| backup.manifest.summary(&backup.name)),
     });
     let status = match verified {
         Ok(()) => ExitCode::SUCCESS,

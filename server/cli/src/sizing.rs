@@ -86,9 +86,10 @@ pub fn engine_config(settings: &Settings) -> NodeConfig {
 #[must_use]
 pub fn total_bytes(settings: &Settings, shards_count: u16, engine: MemoryBudget) -> u64 {
     let workers_bytes = settings.worker_bytes_max.0.saturating_mul(WORKER_OVERHEAD * u64::from(settings.workers));
-    let kafka_state_bytes = settings.kafka_listen.get().map_or(0, |_| settings.kafka_state_bytes_max.0);
+    let kafka_state_bytes = if settings.kafka_ports().is_empty() { 0 } else { settings.kafka_state_bytes_max.0 };
+    let jwt_bytes = (settings.jwt_cache_bytes() as u64).saturating_mul(settings.workers.into());
     let other_bytes = engine.total_bytes() + tier::bytes_max(settings, shards_count) + PROGRAM_BYTES;
-    workers_bytes.saturating_add(kafka_state_bytes).saturating_add(other_bytes)
+    workers_bytes.saturating_add(kafka_state_bytes).saturating_add(jwt_bytes).saturating_add(other_bytes)
 }
 
 /// The resources that are available to this process.

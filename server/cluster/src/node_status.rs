@@ -9,14 +9,14 @@ use peers::identity::Fingerprint;
 use peers::{Peers, source_addresses};
 use telemetry::process;
 
-use super::kafka_listeners::address_conflict;
+use super::kafka_listeners::address_conflicts;
 use super::recover::metadata_replica;
 
 /// Returns the status of a cluster member.
 pub(crate) fn member_status(peers: &Peers, health: &Health, router: &Router) -> NodeStatus {
     let published = peers.leaders.replication_statuses();
     let mut local = local_status(peers.identity.fingerprint(), health, router);
-    local.conditions.extend(address_conflict(peers, router));
+    local.conditions.extend(address_conflicts(peers, router));
     NodeStatus {
         cluster: Some((*peers.initial_cluster).clone()),
         zone: peers.zone.to_string(),

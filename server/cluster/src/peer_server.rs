@@ -13,6 +13,7 @@ use std::time::Duration;
 use anyhow::{anyhow, bail};
 use engine::event::{LeadershipCommand, Op, Reply};
 use model::{GroupId, ShardId};
+use node::audit::Change;
 use node::usage::{cluster, transfer};
 use node::worker::Worker;
 use peers::channel::{self, Caller, Channel};
@@ -24,6 +25,7 @@ use peers::handshake::{
 use peers::identity::Fingerprint;
 use peers::{Peers, source_addresses};
 use replication::control::ClusterRequest;
+use serde_json::json;
 use telemetry::metrics::history::MetricHistory;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Mutex;
@@ -177,6 +179,13 @@ impl PeerServer {
         shards: impl IntoIterator<Item = ShardId>,
         command: LeadershipCommand,
     ) -> anyhow::Result<()> {
+        let (operation, details) = match command {
+            LeadershipCommand::Transfer(group, to) => ("transfer-leadership", json!({ "group": group.0, "to": to })),
+            LeadershipCommand::Drain(is_drained) => ("drain-node", json!({ "is_drained": is_drained })),
+            LeadershipCommand::LackKafkaListener(_) => unreachable!("not a command of operators"),
+        };
+        // If a shard refuses, the earlier ones may have accepted, so the outcome is recorded as unknown.
+        let change = Change::new(operation, vec![json!({ "details": details })]).by(None, None);
         for shard in shards {
             let result = self.worker.services.shard_client.send_local(None, shard, Op::Leadership(command));
             let reply = result.map_err(|_| anyhow!("the node is overloaded; run the command again"))?.await;
@@ -187,6 +196,7 @@ impl PeerServer {
                 );
             }
         }
+        change.finish(true);
         Ok(())
     }
 }

@@ -15,4 +15,4 @@ pub(crate) mod metadata;
 pub(crate) mod partitions;
 pub(crate) mod producers;
 pub(crate) mod topic_pages;
-mod wire;
+pub(crate) mod wire;

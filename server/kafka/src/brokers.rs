@@ -1,27 +1,26 @@
-//! Brokers: the registration of this node's listener, and the brokers and replicas that clients receive.
+//! Brokers: the brokers and replicas that the clients of one listener receive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coordinators::registry::{Broker, RegistryRequest, RegistryResponse, Topic};
+use coordinators::registry::{Broker, Topic};
 use kafka_protocol::messages::BrokerId;
 use model::kafka::ErrorCode;
-use model::{Failure, GroupId, NodeId, Rejected};
+use model::{GroupId, NodeId};
 use node::service::Services;
-use peers::feature_level::FeatureLevel;
 use replication::control::{ClusterMap, Group};
 use replication::membership::Member;
 use telemetry::clock::now_ms;
 
-use super::context::{KafkaWorker, RequestContext};
-use super::topics::{group_leader, leader_epoch, partition_group};
+use super::context::RequestContext;
+use super::topics::{broker_of, group_leader, leader_epoch, partition_group};
 
 /// The brokers and leaders at one moment, so that a response never names a leader without its address.
 pub(crate) struct Brokers {
     /// The brokers that clients should use, by ID.
     pub(crate) online: Vec<Arc<Broker>>,
-    /// The members that are down, that this node cannot reach, or that no longer have a Kafka listener.
+    /// The members that are down, that this node cannot reach, or that lack the client's listener.
     pub(crate) offline: Vec<Arc<Broker>>,
     /// The offline members that became unreachable only seconds ago.
     recently_lost: Vec<Arc<Broker>>,
@@ -53,10 +52,13 @@ impl Brokers {
     /// Returns the registered members of the cluster. Just after a start, it waits briefly for this node to register.
     pub(crate) async fn load(cx: &RequestContext) -> Self {
         let router = &cx.services().router;
-        let registered = router.await_registry_view(|| is_registered(&cx.kafka));
-        let _ = tokio::time::timeout(REGISTRATION_WAIT_MAX, registered).await;
+        let advertised = &cx.connection.listener.advertised;
+        let is_current = |own: Arc<Broker>| own.host == advertised.host && own.port == advertised.port;
+        let is_registered =
+            || advertised.port == 0 || broker_of(cx, router.leaders().local_id()).is_some_and(is_current);
+        let _ = tokio::time::timeout(REGISTRATION_WAIT_MAX, router.await_registry_view(is_registered)).await;
         let classes = router.classes().iter().map(|(group, _)| *group);
-        let leaders = router.leaders().groups().chain(classes).map(|group| match group_leader(router, group) {
+        let leaders = router.leaders().groups().chain(classes).map(|group| match group_leader(cx, group) {
             Some(leader) => (group, (Some(NodeId(leader.broker.node)), leader.epoch)),
             None => (group, (None, leader_epoch(router.leaders().term(group)))),
         });
@@ -65,7 +67,7 @@ impl Brokers {
             Self { online, offline, recently_lost, by_node, leaders: leaders.collect(), map: router.map() };
         let leading: BTreeSet<_> = brokers.leaders.values().filter_map(|(leader, _)| *leader).collect();
         for (node, liveness) in members(cx.services(), &brokers.map) {
-            let Some(broker) = router.registry_view().broker(node.0).cloned() else { continue };
+            let Some(broker) = broker_of(cx, node) else { continue };
             let is_online = broker.has_listener() && (liveness == Liveness::Up || leading.contains(&node));
             if !is_online && broker.has_listener() && liveness == Liveness::RecentlyLost {
                 brokers.recently_lost.push(Arc::clone(&broker));
@@ -143,20 +145,20 @@ impl Brokers {
 ///
 /// The Java client ignores a preferred replica that Metadata does not list for the partition.
 pub(crate) fn read_replica(
-    services: &Services,
+    cx: &RequestContext,
     map: &ClusterMap,
     topic: &Topic,
     group: GroupId,
     node: NodeId,
 ) -> Option<BrokerId> {
+    let services = cx.services();
     let (peers, leader) = (services.shard_client.peers()?, services.router.leaders().local_id());
     let hosting = map.group(group).filter(|_| node != leader && !peers.connectivity.is_unreachable(node))?;
     let in_sync: Vec<_> = map.in_sync_voters(hosting).collect();
     let listed_count = topic.replication_factor.unwrap_or(u32::MAX).min(map.settings().replication_factor.into());
     let ranked = ranked_replicas(Some(leader), &in_sync, Some(hosting));
     let is_listed = ranked.into_iter().take(listed_count as usize).any(|listed| listed == node);
-    let view = services.router.registry_view();
-    view.broker(node.0).filter(|broker| is_listed && broker.has_listener()).map(|broker| BrokerId(broker.id))
+    broker_of(cx, node).filter(|broker| is_listed && broker.has_listener()).map(|broker| BrokerId(broker.id))
 }
 
 /// Returns the nodes that have or will have a replica of a group, the most useful first.
@@ -170,47 +172,6 @@ fn ranked_replicas(leader: Option<NodeId>, in_sync: &[NodeId], group: Option<&Gr
     let others = members.into_iter().map(|member| &member.store).chain(targets).map(|store| store.node);
     let mut seen = BTreeSet::new();
     leader.into_iter().chain(others).filter(|node| seen.insert(*node)).collect()
-}
-
-/// Keeps this node's address registered, which also raises the feature level. Never returns.
-pub(crate) async fn run_registration(kafka: &KafkaWorker) {
-    let services = &kafka.worker.services;
-    let mut last_reason = None;
-    loop {
-        services.router.await_registry_view(|| !is_registered(kafka)).await;
-        match register(kafka).await {
-            Ok(()) => last_reason = None,
-            Err(Failure::Rejected(reason)) if last_reason.as_ref() != Some(&reason) => {
-                tracing::warn!(error = %reason, "cannot serve Kafka clients yet; will retry");
-                last_reason = Some(reason);
-            }
-            Err(error) => tracing::debug!(%error, "cannot register as a Kafka broker; will retry"),
-        }
-        tokio::time::sleep(REGISTRATION_RETRY_INTERVAL).await;
-    }
-}
-
-async fn register(kafka: &KafkaWorker) -> Result<(), Failure> {
-    let services = &kafka.worker.services;
-    services.require_feature_level(FeatureLevel::Kafka).await?;
-    let (node, address) = (services.router.leaders().local_id().0, &kafka.advertised);
-    let rack = rack(kafka).map(str::to_owned);
-    let request = RegistryRequest::RegisterBroker { node, host: address.host.clone(), port: address.port, rack };
-    if let RegistryResponse::Refused(refusal) = services.registry_request(request).await? {
-        return Err(Rejected::Invalid(refusal.message).into());
-    }
-    Ok(())
-}
-
-fn is_registered(kafka: &KafkaWorker) -> bool {
-    let (router, address) = (&kafka.worker.services.router, &kafka.advertised);
-    router.registry_view().broker(router.leaders().local_id().0).is_some_and(|broker| {
-        broker.host == address.host && broker.port == address.port && broker.rack.as_deref() == rack(kafka)
-    })
-}
-
-fn rack(kafka: &KafkaWorker) -> Option<&str> {
-    Some(kafka.settings.zone.as_str()).filter(|zone| !zone.is_empty())
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -248,7 +209,6 @@ fn members(services: &Services, map: &ClusterMap) -> Vec<(NodeId, Liveness)> {
 const LOST_BROKER_LISTED_SECS: u64 = 5;
 /// The time for which a request waits for this node's registration.
 const REGISTRATION_WAIT_MAX: Duration = Duration::from_secs(1);
-const REGISTRATION_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 #[cfg(test)]
 mod tests {

@@ -16,6 +16,7 @@ use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -26,6 +27,7 @@ use node::connection::stream::{ClientStream, ConnectionFuture};
 use node::connection::timeouts::{ConnectionGuard, OpenRequest};
 use node::memory::{BudgetClient, Charge, MemoryCategory};
 use node::offload::offload;
+use node::settings::kafka_listeners::BoundListener;
 use node::shutdown_phase::ShutdownPhase;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::Instant;
@@ -46,13 +48,15 @@ use super::time_slice::run_in_slices;
 /// Serves a connection until it closes.
 pub fn serve(
     kafka: Rc<KafkaWorker>,
+    listener: Arc<BoundListener>,
     stream: ClientStream,
     guard: ConnectionGuard,
     peer: SocketAddr,
 ) -> ConnectionFuture {
+    let state = Rc::new(ConnectionState::new(Rc::clone(&guard.connection), peer, listener));
     match stream {
-        ClientStream::Plain(stream) => Box::pin(serve_stream(kafka, stream, guard, peer)),
-        ClientStream::Tls(stream) => Box::pin(serve_stream(kafka, stream, guard, peer)),
+        ClientStream::Plain(stream) => Box::pin(serve_stream(kafka, stream, guard, state)),
+        ClientStream::Tls(stream) => Box::pin(serve_stream(kafka, stream, guard, state)),
     }
 }
 
@@ -60,11 +64,11 @@ async fn serve_stream<S: AsyncRead + AsyncWrite + Unpin>(
     kafka: Rc<KafkaWorker>,
     stream: S,
     guard: ConnectionGuard,
-    peer: SocketAddr,
+    state: Rc<ConnectionState>,
 ) {
     let _open = kafka.worker.metrics.kafka.open_connection();
-    let stream = RefCell::new(stream);
-    let reason = exchange(&kafka, &stream, &guard, peer).await;
+    let (stream, peer) = (RefCell::new(stream), state.peer);
+    let reason = exchange(&kafka, &stream, &guard, state).await;
     report(&kafka, peer, &reason);
     if !matches!(reason, CloseReason::Aborted | CloseReason::Io(_)) {
         // Closing a socket with unread data resets the connection, and the client may lose its last responses.
@@ -82,11 +86,10 @@ async fn exchange<S: AsyncRead + AsyncWrite + Unpin>(
     kafka: &Rc<KafkaWorker>,
     stream: &RefCell<S>,
     guard: &ConnectionGuard,
-    peer: SocketAddr,
+    state: Rc<ConnectionState>,
 ) -> CloseReason {
     let (deadline, queue) =
         (Deadline::new(guard), RefCell::new(ResponseQueue::new(guard, &kafka.worker.metrics.kafka)));
-    let state = Rc::new(ConnectionState::new(Rc::clone(&guard.connection), peer));
     let (reader, sasl) = (FrameReader::new(stream, &deadline), SaslSession::new(kafka, &state));
     let budget = Rc::clone(&guard.connection.budget_client);
     let mut request_loop =
@@ -135,7 +138,7 @@ struct RequestLoop<'a, S> {
 impl<'a, S: AsyncRead + Unpin> RequestLoop<'a, S> {
     async fn run(&mut self) -> Result<Infallible, CloseReason> {
         let shutdown = &self.kafka.worker.services.shutdown;
-        if !self.kafka.worker.services.authenticator.is_required() {
+        if self.sasl.identity().is_some() {
             self.deadline.end_setup();
         }
         while shutdown.phase() < ShutdownPhase::Closing {

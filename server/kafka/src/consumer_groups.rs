@@ -3,8 +3,8 @@
 //! The handlers translate between the wire format and `coordinators::consumer_groups`, which makes the decisions. A
 //! group's coordinator is the leader of the data group that its ID hashes to, and requests are never forwarded to it.
 //!
-//! Every operation on a group needs the `read` permission in the basin. An offset also needs it for the stream of its
-//! partition.
+//! Viewing a group, consuming in it and deleting it are separate permissions on its ID. Changing an offset also needs
+//! `read` on the stream of its partition.
 
 mod admin;
 mod consumer_describe;
@@ -15,6 +15,8 @@ pub(crate) mod lag;
 mod membership;
 mod offset_fetch;
 mod offset_writes;
+pub(crate) mod refusals;
+pub(crate) mod reset;
 pub(crate) mod revocation;
 mod stored_offsets;
 mod transactional_commit;

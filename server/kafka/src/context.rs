@@ -2,19 +2,17 @@
 
 use std::any::Any;
 use std::cell::{Cell, OnceCell, RefCell};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
 
 use engine::event::BasinInfo;
-use model::token::AccessTarget;
-use model::{Operation, StreamName};
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
 use node::memory::{BudgetClient, MemoryCategory};
 use node::service::{Caller, Services};
 use node::settings::Settings;
-use node::settings::kafka::AdvertisedAddress;
+use node::settings::kafka_listeners::BoundListener;
 use node::shard_client::AuthorizedClient;
 use node::usage::worker::MeteredMinutes;
 use node::worker::Worker;
@@ -29,7 +27,7 @@ pub(crate) struct RequestContext {
     pub(crate) version: i16,
     /// The name that the client gives itself. Empty if it sent none.
     pub(crate) client_id: Rc<str>,
-    /// The client's permissions. Its token includes `basin`, and does not prefix stream names.
+    /// The client's permissions. They follow changes of its grants, and do not prefix stream names.
     pub(crate) access: Access,
     /// The basin that the client uses as its Kafka cluster. It was not being deleted when the request started.
     pub(crate) basin: Arc<BasinInfo>,
@@ -49,8 +47,6 @@ pub struct KafkaWorker {
     pub(crate) worker: Rc<Worker>,
     /// The server's settings.
     pub(crate) settings: Settings,
-    /// The address at which clients reach this node.
-    pub(crate) advertised: AdvertisedAddress,
     handler_states: HandlerStates,
     /// The lock behind [`RequestContext::wait_for_response_space`].
     large_response: Arc<Mutex<()>>,
@@ -62,6 +58,10 @@ pub struct KafkaWorker {
 pub(crate) struct ConnectionState {
     pub(crate) client: Rc<ClientConnection>,
     pub(crate) peer: SocketAddr,
+    /// The listener that accepted the connection. Responses contain only the addresses of listeners with its name.
+    pub(crate) listener: Arc<BoundListener>,
+    /// True for a client of the admin API. Its requests are forwarded, because it cannot find a leader itself.
+    pub(crate) is_gateway: bool,
     handler_states: HandlerStates,
 }
 
@@ -90,14 +90,10 @@ impl RequestContext {
         self.caller().shard_client()
     }
 
-    /// Returns true if the client may perform `operation` in its basin, and on `stream` if one is given.
-    pub(crate) fn permits(&self, operation: Operation, stream: Option<&StreamName>) -> bool {
-        match &self.access {
-            Access::Open => true,
-            Access::Token(token) => {
-                token.scope.permits(operation, AccessTarget { basin: Some(&self.basin.name), stream, token: None })
-            }
-        }
+    /// Returns a number that changes whenever a stored grant does. After a wait, a handler must authorize its client
+    /// again if the number has changed.
+    pub(crate) fn grants_version(&self) -> u64 {
+        self.services().router.cluster_directory().grants_version()
     }
 
     /// Waits until the pool for responses has space. A handler whose response can be much larger than its request
@@ -143,12 +139,11 @@ impl RequestContext {
 }
 
 impl KafkaWorker {
-    /// Creates the state for a listener that is bound to `address`.
-    pub fn new(worker: &Rc<Worker>, settings: &Settings, address: SocketAddr) -> Self {
+    /// Creates the state, which all Kafka listeners share.
+    pub fn new(worker: &Rc<Worker>, settings: &Settings) -> Self {
         Self {
             worker: Rc::clone(worker),
             settings: settings.clone(),
-            advertised: settings.kafka_advertise.resolve(address),
             handler_states: HandlerStates::default(),
             large_response: Arc::default(),
             warned_at: Cell::new(None),
@@ -163,8 +158,14 @@ impl KafkaWorker {
 }
 
 impl ConnectionState {
-    pub(crate) fn new(client: Rc<ClientConnection>, peer: SocketAddr) -> Self {
-        Self { client, peer, handler_states: HandlerStates::default() }
+    pub(crate) fn new(client: Rc<ClientConnection>, peer: SocketAddr, listener: Arc<BoundListener>) -> Self {
+        Self { client, peer, listener, is_gateway: false, handler_states: HandlerStates::default() }
+    }
+
+    /// Creates the state for one request of the admin API.
+    pub(crate) fn for_gateway(client: Rc<ClientConnection>, source: Option<IpAddr>) -> Self {
+        let peer = SocketAddr::new(source.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), 0);
+        Self { is_gateway: true, ..Self::new(client, peer, Arc::new(BoundListener::none())) }
     }
 
     /// Releases the values of [`RequestContext::connection_state`].

@@ -78,6 +78,7 @@ pub(crate) async fn fetch(cx: &RequestContext, mut request: FetchRequest) -> Fet
     let mut open = consumer.open_all(cx, &session.partitions, &rack, &mut goal).await;
     consumer.pause(&mut open, throttle.is_some(), &mut goal);
     open.watch = gather(cx, &mut open.slots, &order, goal, open.watch).await;
+    open.authorize_again(cx).await;
     let is_idle = open.is_idle();
     let records = take_records(cx, &mut open.slots, &order, goal.bytes_max).await;
     consumer.record_response(cx, &session, &open.slots, &records, &order);
@@ -146,10 +147,11 @@ impl Consumer {
         let mut open = if let Some(open) = self.idle.resume(partitions, goal) {
             open
         } else {
+            let grants_version = cx.grants_version();
             let statuses = statuses_of(cx, partitions, *rack == ConsumerRack::Same).await;
             let open = |(wanted, status)| self.open(cx, wanted, status, goal.isolation);
             let slots = collect_paced(partitions.iter().zip(statuses).map(open)).await;
-            OpenPartitions { slots, watch: None, opened_at: Instant::now() }
+            OpenPartitions { slots, watch: None, opened_at: Instant::now(), grants_version }
         };
         if let ConsumerRack::Other(rack) = rack
             && self.redirects.apply(cx, rack, partitions, &mut open.slots).await

@@ -34,6 +34,7 @@ impl Identity {
             basin = Box::pin(self.refresh_basin(services, self.basin == kafka.settings.kafka_basin.0)).await?;
         }
         self.access.check()?;
+        services.note_token_use(&self.access);
         basin.ok_or_else(|| CloseReason::BasinMissing(self.basin.clone()))
     }
 
@@ -52,13 +53,11 @@ impl Identity {
         Ok(self.live_basin(services))
     }
 
-    /// Returns true if both have the same token, or none, and the same basin.
+    /// Returns true if both have the same credential, or none, and the same basin. A renewed JWT is another credential,
+    /// because tasks that hold the previous one would fail when it expires.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
-        let secret = |access: &Access| match access {
-            Access::Open => None,
-            Access::Token(token) => Some(token.secret),
-        };
-        self.basin == other.basin && secret(&self.access) == secret(&other.access)
+        let credential = |access: &Access| (access.credential_hash(), access.expires_at_ms());
+        self.basin == other.basin && credential(&self.access) == credential(&other.access)
     }
 
     fn live_basin(&self, services: &Services) -> Option<Arc<BasinInfo>> {

@@ -1,23 +1,25 @@
 //! Topics and their partitions for the admin API. Any node serves them.
 //!
-//! As for a Kafka client, a topic is visible if the token's scope includes the stream of its first partition.
+//! As for a Kafka client, a topic is visible if the client has any operation on its first partition.
 
-use api::admin::{PartitionQuery, TopicDescription, TopicList, TopicPartition, TopicSummary};
+use api::admin::{PartitionQuery, TopicDescription, TopicList, TopicSummary};
 use api::query::ListQuery;
 use api::{ApiError, Code};
 use coordinators::registry::Topic;
 use engine::event::{BasinInfo, Watch};
+use model::Operation;
+use model::grant::AccessTarget;
 use model::limits::LIST_ITEMS_MAX;
-use model::token::ResourceSet;
 use node::auth::Access;
-use node::service::Services;
+use node::service::{Caller, Services};
 
-use super::offset_range::offset_ranges;
-use super::topics::locate_partition;
+use super::partition_details::Partitions;
+use super::permissions::{Permission, sees_stream};
+use super::time_slice::collect_paced;
 
 const _: () = assert!(LIST_ITEMS_MAX <= Watch::STREAMS_MAX);
 
-/// A client that has been authorized for a request in a basin. Its stream scope limits the results.
+/// A client that has been authorized for a request in a basin. Its grants limit the results.
 #[derive(Clone, Copy)]
 pub struct Inspector<'a> {
     /// The worker's services.
@@ -29,25 +31,23 @@ pub struct Inspector<'a> {
 }
 
 impl Inspector<'_> {
-    /// Returns true if the client's scope includes every stream.
-    pub(crate) fn sees_all_streams(self) -> bool {
-        match self.access {
-            Access::Open => true,
-            Access::Token(token) => matches!(&token.scope.streams, Some(ResourceSet::Prefix(it)) if it.is_empty()),
-        }
+    /// Returns true if the client has a permission on a group or a transactional ID.
+    pub(crate) fn holds(self, permission: Permission, id: &str) -> bool {
+        permission.is_held(self.access, &self.basin.name, id)
     }
 
-    /// Returns true if the client's scope includes the stream of a partition.
+    /// Returns true if the client may see a partition.
     pub(crate) fn sees_partition(self, topic: &Topic, partition: u32) -> bool {
-        match self.access {
-            Access::Open => true,
-            Access::Token(token) => {
-                token.scope.streams.as_ref().is_some_and(|set| set.has(topic.stream(partition).as_str()))
-            }
-        }
+        sees_stream(self.access, &self.basin.name, &topic.stream(partition))
     }
 
-    /// Returns true if the topic is ready, and the client's scope includes its first partition.
+    /// Returns true if the client may see the first and the next offset of a partition.
+    pub(crate) fn sees_offsets(self, topic: &Topic, partition: u32) -> bool {
+        let permitted = self.access.operations_on(AccessTarget::stream(&self.basin.name, &topic.stream(partition)));
+        permitted.has(Operation::Read) || permitted.has(Operation::CheckTail)
+    }
+
+    /// Returns true if the topic is ready, and the client may see its first partition.
     pub(crate) fn sees_topic(self, topic: &Topic) -> bool {
         topic.is_visible() && self.sees_partition(topic, 0)
     }
@@ -72,32 +72,24 @@ pub async fn describe_topic(
     name: &str,
     query: PartitionQuery,
 ) -> Result<TopicDescription, ApiError> {
-    let (Inspector { services, basin, .. }, router) = (inspector, &inspector.services.router);
+    let (Inspector { services, access, basin }, router) = (inspector, &inspector.services.router);
     let topic = router.registry_view().topic(basin.id, name).filter(|topic| inspector.sees_topic(topic)).cloned();
     let topic = topic.ok_or_else(|| {
         ApiError::new(Code::TopicNotFound, format!("topic `{name}` in basin `{}` not found", basin.name))
     })?;
-    // A scope is one name or one prefix, so it includes either the first partition alone or all of them.
-    let visible_count = if inspector.sees_partition(&topic, 1) { topic.ready_count } else { 1 };
-    let indexes: Vec<_> = (0..visible_count).skip(query.offset).take(query.limit).collect();
-    let locations: Vec<_> = indexes.iter().map(|index| locate_partition(router, basin, &topic, *index)).collect();
-    let ranges = offset_ranges(services, basin, &locations).await;
-    let partitions = indexes.iter().zip(locations).zip(ranges).map(|((&partition, location), range)| {
-        let leader = location.and_then(|target| router.leaders().leader_of(target.group));
-        TopicPartition {
-            partition,
-            stream: topic.stream(partition).to_string(),
-            leader: leader.map(|leader| leader.to_string()),
-            start_offset: range.start,
-            end_offset: range.end,
-        }
-    });
-    Ok(TopicDescription {
-        topic: summarize(&topic),
-        config: topic.config.explicit_values().clone(),
-        partitions: partitions.collect(),
-        has_more: indexes.last().is_some_and(|last| last + 1 < visible_count),
-    })
+    let visible = (0..topic.ready_count).map(|index| inspector.sees_partition(&topic, index).then_some(index));
+    let visible: Vec<_> = collect_paced(visible).await.into_iter().flatten().collect();
+    let rest = visible.get(query.offset..).unwrap_or_default();
+    let page = &rest[..rest.len().min(query.limit)];
+    let details = Partitions { caller: Caller { services, access }, basin, topic: &topic };
+    let (mut partitions, mut size_bytes) = (details.describe(page).await, None);
+    if query.wants_sizes {
+        let sizes = details.measure(if query.offset == 0 { rest } else { page }).await;
+        partitions.iter_mut().zip(&sizes).for_each(|(partition, size)| partition.size_bytes = *size);
+        size_bytes = sizes.into_iter().sum::<Option<u64>>().filter(|_| query.offset == 0);
+    }
+    let config = topic.config.explicit_values().clone();
+    Ok(TopicDescription { topic: summarize(&topic), config, size_bytes, partitions, has_more: page.len() < rest.len() })
 }
 
 /// Returns true if a name has the query's prefix and follows its cursor.

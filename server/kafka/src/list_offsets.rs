@@ -135,26 +135,38 @@ async fn look_up(
         OffsetQuery::MaxTimestamp => TimeSearch::for_maximum(trim_point, tail),
         OffsetQuery::Timestamp(timestamp) => TimeSearch::for_timestamp(timestamp, trim_point, tail),
     };
-    let searched = tokio::time::timeout_at(deadline, run_search(cx, &partition, &status, search)).await;
+    let searched = tokio::time::timeout_at(deadline, run_search(cx, &partition.route.target, &status, search)).await;
     Ok(searched.unwrap_or(Err(ErrorCode::RequestTimedOut))?.filter(|found| found.offset < end))
+}
+
+/// Returns the offset of the first record with at least this timestamp. The caller must have authorized a read.
+pub(crate) async fn offset_at_time(
+    cx: &RequestContext,
+    partition: &Target,
+    status: &StreamStatus,
+    timestamp_ms: u64,
+) -> Result<Option<u64>, ErrorCode> {
+    let timestamp = i64::try_from(timestamp_ms).unwrap_or(i64::MAX);
+    let search = TimeSearch::for_timestamp(timestamp, status.trim_point, status.tail);
+    Ok(run_search(cx, partition, status, search).await?.map(|found| found.offset))
 }
 
 async fn run_search(
     cx: &RequestContext,
-    partition: &LedPartition,
+    partition: &Target,
     status: &StreamStatus,
     mut search: TimeSearch,
 ) -> Result<Option<FoundOffset>, ErrorCode> {
     while let Some((start, bytes)) = search.next_read() {
         let mut charge = cx.budget.charge(MemoryCategory::Reads, RESERVED_BYTES).await;
-        let target = Target { stream_id: Some(status.stream), ..partition.route.target.clone() };
+        let target = Target { stream_id: Some(status.stream), ..partition.clone() };
         let reply = read(cx, target, start, bytes).await?;
         charge.resize(reply.pinned_bytes);
         let is_compressed = search::has_compressed_batch(&reply.frames);
         let scan = move || search.scan(&reply).map(|()| search);
         let scanned = if is_compressed { offload(scan).await } else { scan() };
         search = scanned.map_err(|error| {
-            tracing::error!(stream = %partition.route.target.stream, %error, "cannot decode a stored batch");
+            tracing::error!(stream = %partition.stream, %error, "cannot decode a stored batch");
             ErrorCode::KafkaStorageError
         })?;
     }
@@ -163,8 +175,9 @@ async fn run_search(
 
 async fn read(cx: &RequestContext, target: Target, start: ReadStart, bytes: u64) -> Result<ReadReply, ErrorCode> {
     let limits = ReadLimits { bytes: Some(bytes), batches: 1, whole_frames: true, ..ReadLimits::default() };
-    let read = Read::new(target, start, limits);
-    match cx.shard_client().request_here(Op::Read(read)).await {
+    let (client, op) = (cx.shard_client(), Op::Read(Read::new(target, start, limits)));
+    let reply = if cx.connection.is_gateway { client.request(op).await } else { client.request_here(op).await };
+    match reply {
         Ok(Reply::Read(reply)) => Ok(reply),
         Ok(reply) => unexpected_reply("a read", &reply),
         Err(failure) => Err(ErrorCode::for_partition(&failure)),

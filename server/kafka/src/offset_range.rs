@@ -11,23 +11,31 @@ use node::auth::Access;
 use node::service::Services;
 
 /// The offsets of a partition.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct OffsetRange {
-    /// The offset of the first record, if it is known.
-    pub(crate) start: Option<u64>,
     /// The offset of the next record, unless the partition is unavailable.
     pub(crate) end: Option<u64>,
-    /// The last stable offset, if it is known.
-    pub(crate) last_stable: Option<u64>,
+    /// The status of the partition's stream, if it is known.
+    pub(crate) status: Option<StreamStatus>,
 }
 
 impl OffsetRange {
+    /// Returns the offset of the first record, if it is known.
+    pub(crate) fn start(&self) -> Option<u64> {
+        self.status.as_ref().map(|status| status.trim_point)
+    }
+
+    /// Returns the last stable offset, if it is known.
+    pub(crate) fn last_stable(&self) -> Option<u64> {
+        self.status.as_ref().map(|status| status.stable_seq_num)
+    }
+
     /// Returns the number of offsets that a consumer at `offset` can read now, unless the partition is unavailable.
     ///
     /// The consumer's isolation level is unknown. It counts as `read_committed` unless it has passed the last stable
     /// offset, so that an open transaction does not look like a slow consumer.
-    pub(crate) fn lag(self, offset: u64) -> Option<u64> {
-        Some(self.last_stable.filter(|stable| offset <= *stable).or(self.end)?.saturating_sub(offset))
+    pub(crate) fn lag(&self, offset: u64) -> Option<u64> {
+        Some(self.last_stable().filter(|stable| offset <= *stable).or(self.end)?.saturating_sub(offset))
     }
 }
 
@@ -72,11 +80,7 @@ async fn ranges_in_group(
     let Ok(Reply::Watched(statuses)) = client.query_group(Op::QueryGroup { group, query }).await else {
         return Vec::new();
     };
-    let range_of = |StreamStatus { trim_point, tail, stable_seq_num, .. }| OffsetRange {
-        start: Some(trim_point),
-        end: Some(tail.seq_num),
-        last_stable: Some(stable_seq_num),
-    };
+    let range_of = |status: StreamStatus| OffsetRange { end: Some(status.tail.seq_num), status: Some(status) };
     statuses.into_iter().map(|status| status.map(range_of).unwrap_or_default()).collect()
 }
 
@@ -85,7 +89,7 @@ async fn tails_of(services: &Services, basin: &BasinInfo, streams: &[Target]) ->
     let (client, mut ranges) = (services.shard_client.authorized(&Access::INTERNAL), Vec::new());
     let range_of = |reply: Result<Reply, Failure>| {
         let end = if let Ok(Reply::Tail(tail)) = reply { Some(tail.seq_num) } else { None };
-        OffsetRange { end, ..OffsetRange::default() }
+        OffsetRange { end, status: None }
     };
     for part in streams.chunks(CONCURRENT_REQUESTS_MAX) {
         let by_name = part.iter().map(|target| services.router.target(basin, target.stream.clone()));

@@ -17,6 +17,7 @@ use node::shard_client::{AuthorizedClient, unexpected_reply};
 
 use super::context::RequestContext;
 use super::isolation::Isolation;
+use super::permissions::permits_stream;
 use super::time_slice::{collect_paced, extend_paced, pace};
 use super::topics::{PartitionRoute, resolve_partition, resolve_replica};
 
@@ -85,12 +86,9 @@ impl LedPartition {
         partition: i32,
         known_epoch: i32,
     ) -> Result<Self, ErrorCode> {
-        match Self::resolve(cx, topic, partition, known_epoch, Operation::Read) {
-            Err(ErrorCode::TopicAuthorizationFailed) => {
-                Self::resolve(cx, topic, partition, known_epoch, Operation::CheckTail)
-            }
-            resolved => resolved,
-        }
+        let stream = topic.as_ref().map_err(|code| *code)?.stream(partition.cast_unsigned());
+        let may_read = permits_stream(cx, Operation::Read, &stream);
+        Self::resolve(cx, topic, partition, known_epoch, if may_read { Operation::Read } else { Operation::CheckTail })
     }
 }
 

@@ -19,6 +19,7 @@ use coordinators::registry::Topic;
 use engine::event::{Op, Produce, Reply};
 use kafka_protocol::messages::ProduceRequest;
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
+use model::grant::AccessTarget;
 use model::kafka::{BatchHeader, ErrorCode, TopicId};
 use model::{Operation, StreamName};
 use node::rate_limit::append_throttle::AppendThrottle;
@@ -33,6 +34,7 @@ use self::validation::validate_batch;
 use self::verification::Verification;
 use super::context::RequestContext;
 use super::outcome::ProduceOutcome;
+use super::permissions::{check_stream, may_describe};
 use super::time_slice::pace;
 use super::topics::{PartitionRoute, TopicKey, resolve_partition, resolve_topic};
 
@@ -116,13 +118,19 @@ impl Progress {
         data: PartitionProduceData,
         received: Option<Received>,
     ) -> Result<Submitted, InvalidBatch> {
-        let route = resolve_partition(&self.cx, topic, data.index, Operation::Append).map_err(refused)?;
+        let (index, grants_version) = (data.index, self.cx.grants_version());
+        let route = resolve_partition(&self.cx, topic, index, Operation::Append);
+        let route = route.map_err(|code| self.explain(code, topic, index))?;
         let PartitionRoute { target, leader_epoch } = route;
         let batch = validate_batch(&self.cx, &topic.config, data.records.unwrap_or_default()).await?;
         let guard = self.verification.guard_for((topic.id, data.index), &batch.header())?;
         let metered_bytes = batch.metered_bytes().into();
         let append_time_ms = topic.config.is_log_append_time.then(|| batch.max_timestamp());
         self.wait_for_rate_limit(&target.stream, metered_bytes).await?;
+        if self.cx.grants_version() != grants_version {
+            check_stream(&self.cx, Operation::Append, &target.stream)
+                .map_err(|code| self.explain(code, topic, index))?;
+        }
         let stream = MeteredStream::new(target.basin_id, &target.stream);
         let follows_unacknowledged = received.is_some_and(|received| received.follows_unacknowledged);
         let op = Op::Produce(Box::new(Produce {
@@ -137,9 +145,19 @@ impl Progress {
         Ok(Submitted { reply, stream, received, metered_bytes, append_time_ms })
     }
 
+    /// Returns the refusal of a partition. It names a missing grant, unless that would reveal a hidden topic.
+    fn explain(&self, code: ErrorCode, topic: &Topic, index: i32) -> InvalidBatch {
+        if code != ErrorCode::TopicAuthorizationFailed || !may_describe(&self.cx, &topic.stream(0)) {
+            return refused(code);
+        }
+        let stream = topic.stream(index.cast_unsigned());
+        let on = AccessTarget::stream(&self.cx.basin.name, &stream);
+        InvalidBatch::new(code, self.cx.access.denial_message(Operation::Append, on))
+    }
+
     async fn wait_for_rate_limit(&mut self, stream: &StreamName, metered_bytes: u64) -> Result<(), InvalidBatch> {
         let limiter = &self.cx.worker().rate_limiter;
-        let keys = limiter.keys(self.cx.access.token_id(), &self.cx.basin.name, stream);
+        let keys = limiter.keys(self.cx.access.principal(), &self.cx.basin.name, stream);
         let (mut throttle, mut waits_since) = (AppendThrottle::default(), None);
         let admitted = poll_fn(|task| {
             let admitted = throttle.poll_admitted(limiter, &keys, metered_bytes, task);

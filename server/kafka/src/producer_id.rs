@@ -5,6 +5,7 @@ use model::Operation;
 use model::kafka::{ErrorCode, ProducerEpoch};
 
 use super::context::RequestContext;
+use super::permissions::{USE_TRANSACTION, require_on_basin};
 use super::response_parts::code_of;
 use super::transactions::{allocate_producer_id, init_transactional_producer};
 
@@ -19,11 +20,9 @@ pub(crate) async fn init_producer_id(cx: &RequestContext, request: InitProducerI
 }
 
 async fn init(cx: &RequestContext, request: &InitProducerIdRequest) -> Result<ProducerEpoch, ErrorCode> {
-    if !cx.permits(Operation::Append, None) {
-        return Err(match request.transactional_id {
-            Some(_) => ErrorCode::TransactionalIdAuthorizationFailed,
-            None => ErrorCode::ClusterAuthorizationFailed,
-        });
+    match &request.transactional_id {
+        Some(id) => USE_TRANSACTION.check(cx, id)?,
+        None => require_on_basin(cx, Operation::Append).map_err(|refusal| refusal.code)?,
     }
     if (request.producer_id.0 == -1) != (request.producer_epoch == -1) {
         return Err(ErrorCode::InvalidRequest);

@@ -1,8 +1,9 @@
-//! SASL authentication with access tokens, and re-authentication (KIP-368).
+//! SASL authentication with access tokens and JWTs, and re-authentication (KIP-368).
 //!
-//! The password, or the bearer token, is the secret of an access token. The user name is `TOKEN_ID` or
+//! The password, or the bearer token, is the secret of an access token or a JWT. The user name is `TOKEN_ID` or
 //! `TOKEN_ID@BASIN`. A failure reveals nothing about which tokens or basins exist until the client has shown that it
-//! knows a secret. On a server that does not require tokens, SASL is optional.
+//! knows a secret. SASL is optional on a server that does not require tokens, and for a client whose certificate is a
+//! principal.
 
 mod credentials;
 mod scram;
@@ -19,7 +20,11 @@ use kafka_protocol::protocol::StrBytes;
 use model::kafka::ErrorCode;
 use model::{BasinName, Failure};
 use node::auth::Access;
+use node::auth::jwt::cache::JwtCache;
+use node::auth::jwt::error::JWT_BYTES_MAX;
+use node::auth::jwt::provider::FETCH_INTERVAL_MIN;
 use node::auth::scram::ScramHash;
+use node::settings::kafka_listeners::AuthMechanism;
 use telemetry::clock::now_ms;
 
 use self::credentials::{Credentials, SaslError};
@@ -34,7 +39,7 @@ pub(crate) struct SaslSession {
     kafka: Rc<KafkaWorker>,
     connection: Rc<ConnectionState>,
     identity: Option<Identity>,
-    /// The mechanism that established `identity`, unless the client is anonymous.
+    /// The mechanism that established `identity`, unless the client is anonymous or has only its certificate.
     established_by: Option<Mechanism>,
     /// The exchange in progress. Meanwhile, the client may send no other request.
     exchange: Option<Exchange>,
@@ -61,23 +66,29 @@ enum Stage {
     First,
     ScramFinal(Box<ScramExchange>),
     /// The acknowledgement of an OAUTHBEARER error (RFC 7628, section 3.2.3).
-    ErrorAcknowledgement,
+    ErrorAcknowledgement(SaslError),
 }
 
 /// The reason that a step of an exchange has no successful response.
 enum StepError {
     Refused(SaslError),
     /// The server cannot decide now. It must not report a refusal, which clients treat as permanent.
-    Unavailable(Failure),
+    Unavailable(CloseReason),
 }
 
 impl SaslSession {
     pub(crate) fn new(kafka: &Rc<KafkaWorker>, connection: &Rc<ConnectionState>) -> Self {
-        let anonymous = || Identity { access: Access::Open, basin: kafka.settings.kafka_basin.0.clone() };
+        let cache = &connection.client.token_cache;
+        let certificate = cache.certificate().filter(|_| connection.listener.allows(AuthMechanism::Certificate));
+        let access = certificate.map(|access| access.clone().with_source(cache.source.address.get()));
+        let access = access.or_else(|| (!kafka.worker.services.authenticator.is_required()).then_some(Access::Open));
+        if let Some(access) = &access {
+            connection.client.bind_to(access.clone());
+        }
         Self {
             kafka: Rc::clone(kafka),
             connection: Rc::clone(connection),
-            identity: (!kafka.worker.services.authenticator.is_required()).then(anonymous),
+            identity: access.map(|access| Identity { access, basin: kafka.settings.kafka_basin.0.clone() }),
             established_by: None,
             exchange: None,
             failure: None,
@@ -101,7 +112,9 @@ impl SaslSession {
 
     /// Starts an exchange.
     pub(crate) fn handshake(&mut self, request: &SaslHandshakeRequest, version: i16) -> SaslHandshakeResponse {
-        let requested = MECHANISMS.into_iter().find(|(name, _)| *name == request.mechanism.as_str());
+        let listener = &self.connection.listener;
+        let offered = MECHANISMS.into_iter().filter(|(name, _)| listener.allows_sasl(name));
+        let requested = offered.clone().find(|(name, _)| *name == request.mechanism.as_str());
         match requested {
             _ if self.exchange.is_some() => self.failure = Some(SaslError::UnexpectedRequest),
             None => self.failure = Some(SaslError::UnsupportedMechanism),
@@ -111,7 +124,7 @@ impl SaslSession {
         }
         SaslHandshakeResponse::default()
             .with_error_code(self.failure.as_ref().map_or(ErrorCode::None, SaslError::code).code())
-            .with_mechanisms(MECHANISMS.map(|(name, _)| StrBytes::from_static_str(name)).into())
+            .with_mechanisms(offered.map(|(name, _)| StrBytes::from_static_str(name)).collect())
     }
 
     /// Handles one message of an exchange.
@@ -142,16 +155,25 @@ impl SaslSession {
     }
 
     /// Returns the server's next message. A refusal is recorded in `failure`.
-    async fn step(&mut self, message: &[u8]) -> Result<Bytes, Failure> {
+    async fn step(&mut self, message: &[u8]) -> Result<Bytes, CloseReason> {
+        let is_acknowledgement = matches!(self.exchange, Some(Exchange { stage: Stage::ErrorAcknowledgement(_), .. }));
         match self.try_step(message).await {
             Ok(challenge) => Ok(challenge.into()),
-            Err(StepError::Unavailable(failure)) => Err(failure),
+            Err(StepError::Unavailable(reason)) => Err(reason),
             Err(StepError::Refused(refusal)) => {
+                if !is_acknowledgement {
+                    self.record_failure(&refusal);
+                }
                 self.failure = Some(refusal);
                 tokio::time::sleep(FAILURE_DELAY).await;
                 Ok(Bytes::new())
             }
         }
+    }
+
+    fn record_failure(&self, refusal: &SaslError) {
+        let source = self.connection.client.token_cache.source.address.get();
+        node::audit::authentication_failed("kafka", &refusal.to_string(), source);
     }
 
     async fn try_step(&mut self, message: &[u8]) -> Result<String, StepError> {
@@ -165,7 +187,7 @@ impl SaslSession {
                 self.establish(mechanism, access, basin).await?;
                 (None, server_final)
             }
-            Stage::ErrorAcknowledgement => return Err(SaslError::InvalidCredentials.into()),
+            Stage::ErrorAcknowledgement(refusal) => return Err(refusal.into()),
         };
         self.exchange = next.map(|stage| Exchange { mechanism, is_raw, stage });
         Ok(challenge)
@@ -185,18 +207,34 @@ impl SaslSession {
                 return Ok((Some(Stage::ScramFinal(Box::new(scram))), server_first));
             }
         };
-        let access = services.authenticator.access_for_secret(secret.as_bytes());
-        match access.filter(|access| !access.is_revoked_or_expired()) {
+        match self.access_for(secret.as_bytes()).await {
             // A mistyped basin name must not send records to the default basin.
-            Some(access) if ambiguous_user.as_ref().is_some_and(|user| !is_id_of(&access, user)) => {
+            Ok(access) if ambiguous_user.as_ref().is_some_and(|user| !is_id_of(&access, user)) => {
                 Err(SaslError::InvalidBasin.into())
             }
-            Some(access) => self.establish(mechanism, access, basin).await.map(|()| (None, String::new())),
-            None if mechanism == Mechanism::OAuthBearer => {
-                Ok((Some(Stage::ErrorAcknowledgement), r#"{"status":"invalid_token"}"#.to_owned()))
+            Ok(access) => self.establish(mechanism, access, basin).await.map(|()| (None, String::new())),
+            Err(SaslError::Jwt(error)) if error.is_temporary() => {
+                Err(StepError::Unavailable(CloseReason::AuthenticationFailed(error.to_string())))
             }
-            None => Err(SaslError::InvalidCredentials.into()),
+            Err(refusal) if mechanism == Mechanism::OAuthBearer => {
+                // The client learns the result now, and need not acknowledge it.
+                self.record_failure(&refusal);
+                Ok((Some(Stage::ErrorAcknowledgement(refusal)), r#"{"status":"invalid_token"}"#.to_owned()))
+            }
+            Err(refusal) => Err(refusal.into()),
         }
+    }
+
+    /// Returns the permissions of a client that presents the secret of an access token, or a JWT.
+    async fn access_for(&self, secret: &[u8]) -> Result<Access, SaslError> {
+        let services = &self.kafka.worker.services;
+        if let Some(jwts) = services.jwts.as_ref().filter(|_| JwtCache::is_jwt(secret)) {
+            // Clients do not retry after a refusal, so a token with a new key waits until the keys may be fetched.
+            let cache = &self.connection.client.token_cache;
+            return jwts.authenticate(secret, cache, FETCH_INTERVAL_MIN).await.map_err(SaslError::Jwt);
+        }
+        let access = services.authenticator.access_for_secret(secret);
+        access.filter(|access| !access.is_revoked_or_expired()).ok_or(SaslError::InvalidCredentials)
     }
 
     /// Adopts the identity of a client whose secret is valid.
@@ -207,6 +245,7 @@ impl SaslSession {
         basin: Option<BasinName>,
     ) -> Result<(), StepError> {
         let default_basin = &self.kafka.settings.kafka_basin.0;
+        let access = access.with_source(self.connection.client.token_cache.source.address.get());
         let identity = Identity { access, basin: basin.unwrap_or_else(|| default_basin.clone()) };
         self.check_identity(mechanism, &identity)?;
         if identity.basin != *default_basin
@@ -218,6 +257,7 @@ impl SaslSession {
             self.connection.clear();
         }
         self.connection.client.bind_to(identity.access.clone());
+        self.kafka.worker.services.note_token_use(&identity.access);
         (self.identity, self.established_by) = (Some(identity), Some(mechanism));
         Ok(())
     }
@@ -233,12 +273,15 @@ impl SaslSession {
         {
             return Err(SaslError::ChangedSession);
         }
-        match &identity.access {
-            Access::Token(token) if !token.stream_prefix().is_empty() => Err(SaslError::AutoPrefix),
-            Access::Token(token) if !token.scope.includes_basin(identity.basin.as_str()) => {
-                Err(SaslError::BasinOutOfScope(identity.basin.clone()))
-            }
-            Access::Open | Access::Token(_) => Ok(()),
+        let Identity { access, basin } = identity;
+        // As in Apache Kafka, a principal can connect before it has an ACL. Its requests are then denied.
+        let awaits_grants = || *basin == self.kafka.settings.kafka_basin.0 && access.grants().is_empty();
+        if !access.stream_prefix().is_empty() {
+            Err(SaslError::AutoPrefix)
+        } else if access.includes_basin(basin) || awaits_grants() {
+            Ok(())
+        } else {
+            Err(SaslError::BasinOutOfScope(basin.clone()))
         }
     }
 
@@ -259,7 +302,7 @@ impl From<SaslError> for StepError {
 
 impl From<Failure> for StepError {
     fn from(failure: Failure) -> Self {
-        Self::Unavailable(failure)
+        Self::Unavailable(failure.into())
     }
 }
 
@@ -273,8 +316,8 @@ const MECHANISMS: [(&str, Mechanism); 4] = [
     ("SCRAM-SHA-512", Mechanism::Scram(ScramHash::Sha512)),
     ("OAUTHBEARER", Mechanism::OAuthBearer),
 ];
-/// Maximum size of a SASL message. It bounds the state that a connection keeps between two messages.
-const MESSAGE_BYTES_MAX: usize = 8 << 10;
+/// Maximum size of a SASL message, which has room for a JWT and extensions.
+const MESSAGE_BYTES_MAX: usize = JWT_BYTES_MAX + (2 << 10);
 /// Delay before a failure is reported, which slows down guessing and clients that retry in a loop.
 const FAILURE_DELAY: Duration = Duration::from_millis(100);
 /// One day. Some clients overflow on much longer lifetimes.

@@ -2,14 +2,16 @@
 //! run on a node's first worker.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
+use node::settings::kafka_listeners::BoundListener;
 use node::worker::{Worker, spawn_essential};
 
 use crate::consumer_groups::{lag, revocation};
 use crate::context::KafkaWorker;
 use crate::transactions::markers;
-use crate::{brokers, reconciler};
+use crate::{reconciler, registration};
 
 /// Starts the task that a node needs even without a Kafka listener, because it may lead the metadata group.
 pub fn start_for_node(worker: &Rc<Worker>) {
@@ -28,12 +30,14 @@ pub fn start_for_worker(worker: &Rc<Worker>, index: u16, workers_count: u16) {
 }
 
 /// Starts the tasks of a node that accepts Kafka clients.
-pub fn start_for_listener(kafka: Rc<KafkaWorker>) {
+pub fn start_for_listeners(kafka: Rc<KafkaWorker>, listeners: Vec<Arc<BoundListener>>) {
     let (worker, settings) = (&kafka.worker, &kafka.settings);
     if settings.kafka_lag_interval_secs > 0 {
         let interval = Duration::from_secs(settings.kafka_lag_interval_secs.into());
         spawn_essential("consumer lag sampler", lag::sample_periodically(Rc::clone(worker), interval));
     }
-    tracing::info!(advertised = %kafka.advertised, "accepting Kafka clients");
-    spawn_essential("broker registration", async move { brokers::run_registration(&kafka).await });
+    for listener in &listeners {
+        tracing::info!(advertised = %listener.advertised, listener = %listener.name, "accepting Kafka clients");
+    }
+    spawn_essential("broker registration", async move { registration::run_registration(&kafka, &listeners).await });
 }

@@ -1,4 +1,4 @@
-//! The lookup of topics, partition leaders and group coordinators, and the permissions on topics.
+//! The lookup of topics, partition leaders and group coordinators.
 //!
 //! All lookups use this node's view, which may lag. That is safe, because the shard checks leadership and the stream's
 //! topic again. A leader epoch is the Raft term of the partition's group, which a restore also raises.
@@ -9,12 +9,13 @@ use coordinators::registry::{Broker, Topic};
 use engine::event::{BasinInfo, Target};
 use futures_util::future::try_join_all;
 use model::kafka::{ErrorCode, TopicId, TopicName};
-use model::{GroupId, Operation, Slot, StreamName};
+use model::{GroupId, NodeId, Operation, Slot, StreamName};
 use node::service::Services;
 use node::shard_client::router::Router;
 use replication::control::Node;
 
 use super::context::RequestContext;
+use super::permissions::{check_describe, check_stream, may_describe};
 use super::time_slice::pace;
 
 /// The way in which a request names a topic.
@@ -42,7 +43,12 @@ pub(crate) struct PartitionLeader {
 /// UNKNOWN_TOPIC_OR_PARTITION or UNKNOWN_TOPIC_ID. A client that could not see a topic of this name gets
 /// TOPIC_AUTHORIZATION_FAILED, so that it cannot probe for names.
 pub(crate) fn resolve_topic(cx: &RequestContext, key: TopicKey<'_>) -> Result<Arc<Topic>, ErrorCode> {
-    find_topic(cx, key).filter(|topic| topic.is_visible()).ok_or_else(|| unknown_topic(cx, key))
+    ready_topic(cx, key).ok_or_else(|| unknown_topic(cx, key))
+}
+
+/// Like [`resolve_topic`], for a lookup whose failure does not deny the client anything.
+pub(crate) fn ready_topic(cx: &RequestContext, key: TopicKey<'_>) -> Option<Arc<Topic>> {
+    find_topic(cx, key).filter(|topic| topic.is_visible())
 }
 
 /// Authorizes an operation on a partition, and returns the partition's address.
@@ -90,10 +96,10 @@ pub(crate) fn authorize_partition(
     authorized_stream(cx, topic, partition, operation).map(drop)
 }
 
-/// Returns the leader of a partition, if this node knows one that has a Kafka listener.
+/// Returns the leader of a partition, if this node knows one that has the client's listener.
 pub(crate) fn current_leader(cx: &RequestContext, topic: &Topic, partition: i32) -> Option<PartitionLeader> {
     let partition = topic.has_partition(partition).then_some(partition.cast_unsigned())?;
-    group_leader(&cx.services().router, partition_group(cx, topic, partition))
+    group_leader(cx, partition_group(cx, topic, partition))
 }
 
 /// Returns the Raft group that coordinates a consumer group or a transactional ID. It does not authorize the client.
@@ -149,29 +155,14 @@ pub(crate) async fn visible_topics(cx: &RequestContext) -> Vec<Arc<Topic>> {
     visible
 }
 
-/// Returns the error for a topic that does not exist.
+/// Returns the error for a topic that does not exist. Records a denial if the client may not know that.
 pub(crate) fn unknown_topic(cx: &RequestContext, key: TopicKey<'_>) -> ErrorCode {
-    let is_hidden = |name: TopicName| !may_describe(cx, &name.partition_stream(0));
+    let is_hidden = |name: TopicName| check_describe(cx, &name.partition_stream(0)).is_err();
     match key {
         TopicKey::Name(name) if TopicName::try_from(name).is_ok_and(is_hidden) => ErrorCode::TopicAuthorizationFailed,
         TopicKey::Name(_) => ErrorCode::UnknownTopicOrPartition,
         TopicKey::Id(_) => ErrorCode::UnknownTopicId,
     }
-}
-
-/// Returns true if the client may see the topic whose first partition is `stream`. Any operation on it suffices.
-pub(crate) fn may_describe(cx: &RequestContext, stream: &StreamName) -> bool {
-    use Operation::*;
-    [Read, Append, CheckTail, Trim, ListStreams, CreateStream, DeleteStream, GetStreamConfig, ReconfigureStream]
-        .into_iter()
-        .any(|operation| cx.permits(operation, Some(stream)))
-}
-
-/// Returns true if the client may perform an operation on all partitions of a topic.
-///
-/// A scope is one name or one prefix, so a scope that includes the first two partitions includes all.
-pub(crate) fn permits_topic(cx: &RequestContext, operation: Operation, topic: &Topic) -> bool {
-    (0..topic.partitions_count.min(2)).all(|partition| cx.permits(operation, Some(&topic.stream(partition))))
 }
 
 /// Returns the Raft group or the storage-class group that holds a partition.
@@ -185,8 +176,9 @@ pub(crate) fn coordinator_group(cx: &RequestContext, group_id: &str) -> GroupId 
     cx.services().router.group(Slot::of_consumer_group(&cx.basin.name, group_id))
 }
 
-/// Returns the leader of a group, if this node knows one that is up and has a Kafka listener.
-pub(crate) fn group_leader(router: &Router, group: GroupId) -> Option<PartitionLeader> {
+/// Returns the leader of a group, if this node knows one that is up and has the client's listener.
+pub(crate) fn group_leader(cx: &RequestContext, group: GroupId) -> Option<PartitionLeader> {
+    let router = &cx.services().router;
     // The term is read first. A leader that has just changed then gets too low an epoch, which clients correct.
     let epoch = leader_epoch(router.leaders().term(group));
     let node = router.leaders().leader_of(group)?;
@@ -194,8 +186,13 @@ pub(crate) fn group_leader(router: &Router, group: GroupId) -> Option<PartitionL
     if router.cached_map().node(node).is_some_and(Node::is_down) {
         return None;
     }
-    let broker = router.registry_view().broker(node.0).filter(|broker| broker.has_listener()).cloned()?;
+    let broker = broker_of(cx, node).filter(|broker| broker.has_listener())?;
     Some(PartitionLeader { broker, epoch })
+}
+
+/// Returns the broker of a registered node, with its address on the client's listener.
+pub(crate) fn broker_of(cx: &RequestContext, node: NodeId) -> Option<Arc<Broker>> {
+    cx.services().router.registry_view().broker(node.0).map(|broker| broker.on_listener(&cx.connection.listener.name))
 }
 
 /// Converts a Raft term. It saturates after about 2,000 restores.
@@ -210,9 +207,7 @@ fn authorized_stream(
     operation: Operation,
 ) -> Result<StreamName, ErrorCode> {
     let stream = topic.stream(partition.cast_unsigned());
-    if !cx.permits(operation, Some(&stream)) {
-        return Err(ErrorCode::TopicAuthorizationFailed);
-    }
+    check_stream(cx, operation, &stream)?;
     if topic.has_partition(partition) { Ok(stream) } else { Err(ErrorCode::UnknownTopicOrPartition) }
 }
 

@@ -4,9 +4,8 @@
 //! coordinator of a transactional ID is the leader of the data group that the ID hashes to. Clients find it themselves.
 //! Only the requests of a participant's leader are forwarded to it.
 //!
-//! Using a transactional ID needs the `append` permission in the basin. Adding a partition also needs it for the
-//! partition's stream, and adding a consumer group needs `read`. Ending a transaction needs these permissions for all
-//! of its participants.
+//! Using a transactional ID needs `use-transaction` on it. Adding a partition also needs `append` on its stream, and
+//! adding a consumer group needs `consume-group`. Ending a transaction needs these for all of its participants.
 
 mod admin;
 pub(crate) mod coordinator;
@@ -16,8 +15,8 @@ mod participants;
 mod permissions;
 mod producer;
 
-pub(crate) use admin::{authorize_describe, describe_transactions, list_transactions};
-pub(crate) use coordinator::{allocate_producer_id, authorize, require_feature_level};
+pub(crate) use admin::{describe_transactions, list_transactions};
+pub(crate) use coordinator::{allocate_producer_id, require_feature_level};
 pub(crate) use participants::{WriteApi, confirm_participants};
 pub(crate) use permissions::authorize_end;
 pub(crate) use producer::{add_offsets_to_txn, add_partitions_to_txn, end_txn, init_transactional_producer};

@@ -1,33 +1,36 @@
-//! Authentication and authorization with bearer tokens (docs/guides/access-tokens.md).
+//! Authentication with access tokens, JWTs and client certificates (docs/guides/access-tokens.md, ADR 0078).
 //!
 //! Once a token is revoked or has expired, no new work starts for it: no request, no session message, and no shard
 //! operation of a request that is already running (see `ShardClient::authorized`).
 //!
 //! Each connection caches its last token, so a repeated token costs one byte comparison and one atomic load. The hash
 //! and the lookup run once per connection, and again after each change to the set of tokens. Each lookup returns a
-//! new [`Grant`], so the requests of different workers share no reference count.
+//! new [`Access`], so the requests of different workers share no reference count.
 
+mod access;
+pub mod certificate;
+pub mod jwt;
 pub(crate) mod list_filter;
 pub mod network;
 pub(crate) mod root_setting;
 pub mod scram;
 pub mod secret;
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::sync::Arc;
 
 use api::{ApiError, Code};
-use engine::driver::{Grant, TokenDirectory};
+use engine::driver::{LiveToken, TokenDirectory};
 use engine::event::LastAdministrator;
 use http::HeaderMap;
-use http::header::AUTHORIZATION;
-use model::token::{AccessTarget, Operation};
-use model::{
-    AccessToken, Batch, Command, Failure, InvalidName, Rejected, SecretHash, StreamName, TokenId, Unavailable,
-};
+use http::header::{AUTHORIZATION, ORIGIN};
+use model::{AccessToken, Rejected, SecretHash, TokenId};
 use subtle::ConstantTimeEq as _;
-use telemetry::clock::now_ms;
+use tokio_rustls::rustls::pki_types::CertificateDer;
 
+pub use self::access::{Access, ExternalCredential, LimitedAccess};
+use self::certificate::{CertificateName, CertificateSubject};
+use self::jwt::JwtVerifier;
 use self::network::{ConnectionSource, NetworkDenial, NetworkGuard};
 
 /// Authenticates the requests of a worker. Clones share their state.
@@ -39,17 +42,18 @@ struct AuthenticatorState {
     /// If true, requests without a token are rejected.
     is_required: bool,
     /// The root token from the settings.
-    root: Option<Grant>,
+    root: Option<LiveToken>,
     network: NetworkGuard,
+    external: ExternalIdentities,
 }
 
-/// The permissions of the client of one request.
-#[derive(Debug, Clone)]
-pub enum Access {
-    /// Unrestricted access: the server does not require a token, and the client did not present a Millrace token.
-    Open,
-    /// Access limited to the scope of this token.
-    Token(Arc<Grant>),
+/// The credentials that a server accepts besides access tokens (docs/guides/identities.md).
+#[derive(Default)]
+pub struct ExternalIdentities {
+    /// `None` if JWTs are not accepted.
+    pub jwt: Option<Arc<JwtVerifier>>,
+    /// The name in a client certificate that becomes its principal.
+    pub certificate_name: CertificateName,
 }
 
 /// The state that authentication keeps for one connection.
@@ -59,6 +63,26 @@ pub struct TokenCache {
     last: RefCell<Option<CachedToken>>,
     /// The address against which network policies are checked.
     pub source: ConnectionSource,
+    /// The permissions of the client's certificate, if that is a principal.
+    certificate: OnceCell<Access>,
+    /// Held while a JWT of this connection is being verified.
+    verification_turn: tokio::sync::Mutex<()>,
+}
+
+impl TokenCache {
+    /// Returns the permissions of the client's certificate, if that is a principal. It may have expired.
+    pub fn certificate(&self) -> Option<&Access> {
+        self.certificate.get()
+    }
+
+    /// Returns the certificate's permissions for an HTTP request. A browser presents its certificate on behalf of any
+    /// page, so requests from other origins get none.
+    pub fn certificate_for(&self, headers: &HeaderMap) -> Option<&Access> {
+        self.certificate().filter(|_| match headers.get("sec-fetch-site") {
+            Some(site) => site == "same-origin" || site == "none",
+            None => !headers.contains_key(ORIGIN),
+        })
+    }
 }
 
 struct CachedToken {
@@ -76,12 +100,14 @@ impl Authenticator {
         is_required: bool,
         root: Option<AccessToken>,
         network: NetworkGuard,
+        external: ExternalIdentities,
     ) -> Self {
         Self(Arc::new(AuthenticatorState {
             tokens,
             is_required,
-            root: root.map(|root| Grant::new(Arc::new(root))),
+            root: root.map(|root| LiveToken::new(Arc::new(root))),
             network,
+            external,
         }))
     }
 
@@ -98,14 +124,10 @@ impl Authenticator {
     }
 
     /// Returns the stored token that shard 0 must still know when it issues a new token on behalf of the client.
-    /// Returns `None` for open access and for the root token from the settings.
+    /// Returns `None` for open access, for other credentials, and for the root token from the settings.
     #[must_use]
     pub fn issuer(&self, access: &Access) -> Option<Arc<AccessToken>> {
-        match access {
-            Access::Open => None,
-            Access::Token(token) if self.root().is_some_and(|root| root.secret == token.secret) => None,
-            Access::Token(token) => Some(Arc::clone(token.token())),
-        }
+        access.token().filter(|token| self.root().is_none_or(|root| root.secret != token.secret)).cloned()
     }
 
     /// Returns the policy for removing the last token that has full permissions.
@@ -124,15 +146,57 @@ impl Authenticator {
         &self.0.tokens
     }
 
-    /// Authenticates a request by its headers, against the tokens that this node currently knows.
+    /// Returns the keys for JWTs, if the server accepts any.
+    #[must_use]
+    pub fn jwt_verifier(&self) -> Option<&Arc<JwtVerifier>> {
+        self.0.external.jwt.as_ref()
+    }
+
+    /// Starts the thread that keeps the keys for JWTs current, if the server accepts any.
+    ///
+    /// # Errors
+    /// Fails if the thread cannot be started.
+    pub fn follow_jwt_keys(&self) -> anyhow::Result<()> {
+        let tokens = Arc::clone(&self.0.tokens);
+        self.jwt_verifier().map_or(Ok(()), |verifier| Arc::clone(verifier).start(move || tokens.announce_revocation()))
+    }
+
+    /// Makes the first certificate of `chain`, which the TLS handshake has verified, the principal of a connection.
+    pub fn accept_certificate(&self, chain: Option<&[CertificateDer<'_>]>, cache: &TokenCache) {
+        let subject = chain.and_then(|chain| self.0.external.certificate_name.subject(chain.first()?));
+        let Some(CertificateSubject { principal, expires_at_ms }) = subject else { return };
+        let _ = cache.certificate.set(self.external_access(ExternalCredential {
+            hash: secret::hash(principal.as_str().as_bytes()),
+            principal,
+            groups: Vec::new(),
+            grants: Vec::new(),
+            uses_stored_grants: true,
+            stream_prefix: Arc::default(),
+            expires_at_ms: Some(expires_at_ms),
+            is_revoked: Arc::default(),
+        }));
+    }
+
+    /// Authenticates a request that has no JWT, against the tokens that this node currently knows.
     ///
     /// # Errors
     /// 401 `authn`, or 403 `network_policy_denied`.
-    pub fn authenticate(&self, headers: &HeaderMap, cache: &TokenCache) -> Result<Access, ApiError> {
-        let access = self.identify(headers, cache)?;
+    pub(crate) fn authenticate(&self, headers: &HeaderMap, cache: &TokenCache) -> Result<Access, ApiError> {
+        self.admit(self.identify(headers, cache)?, headers, cache)
+    }
+
+    /// Applies the network policy to an authenticated client, and records its address.
+    pub(crate) fn admit(&self, access: Access, headers: &HeaderMap, cache: &TokenCache) -> Result<Access, ApiError> {
         match self.check_network(&access, cache, headers) {
-            Ok(()) => Ok(access),
+            Ok(()) => Ok(access.with_source(self.0.network.source_address(&cache.source, headers))),
             Err(denial) => Err(ApiError::new(Code::NetworkPolicyDenied, denial.to_string())),
+        }
+    }
+
+    /// Records in the audit log that a request has failed to authenticate, unless the server was at fault.
+    pub fn record_failure(&self, error: &ApiError, headers: &HeaderMap, cache: &TokenCache) {
+        if let api::status::ErrorBody::Coded(Code::Authn | Code::NetworkPolicyDenied, reason) = &error.body {
+            crate::audit::authentication_failed("http", reason, self.0.network.source_address(&cache.source, headers));
         }
     }
 
@@ -141,13 +205,17 @@ impl Authenticator {
     /// # Errors
     /// The reason to refuse the client.
     pub fn check_network(&self, access: &Access, cache: &TokenCache, headers: &HeaderMap) -> Result<(), NetworkDenial> {
-        let Access::Token(token) = access else { return Ok(()) };
+        let Some(token) = access.token() else { return Ok(()) };
         token.network_policy.as_ref().map_or(Ok(()), |id| self.0.network.check(id, &cache.source, headers))
     }
 
     fn identify(&self, headers: &HeaderMap, cache: &TokenCache) -> Result<Access, ApiError> {
         let Some(header) = headers.get(AUTHORIZATION) else {
-            return self.anonymous_access("a token is required: send `Authorization: Bearer <access token>`");
+            return match cache.certificate_for(headers) {
+                Some(access) if access.is_revoked_or_expired() => Err(authn("the client certificate has expired")),
+                Some(access) => Ok(access.clone()),
+                None => self.anonymous_access("a token is required: send `Authorization: Bearer <access token>`"),
+            };
         };
         let header = header.as_bytes();
         // Load the generation before the lookup, so that a concurrent change causes another lookup instead of being
@@ -172,7 +240,7 @@ impl Authenticator {
     /// whether the token has expired, or its network policy.
     pub fn access_for_secret(&self, secret: &[u8]) -> Option<Access> {
         match self.find(&secret::hash(secret)) {
-            Some(token) => Some(Access::Token(token)),
+            Some(access) => Some(access),
             // A secret in Millrace's format must be valid even on an open server. Otherwise a revoked token would get
             // anonymous access.
             None if self.0.is_required || secret::has_millrace_format(secret) => None,
@@ -180,23 +248,30 @@ impl Authenticator {
         }
     }
 
-    /// Returns the token with this ID.
-    pub fn find_by_id(&self, id: &str) -> Option<Arc<Grant>> {
+    /// Returns the permissions of the token with this ID.
+    pub fn find_by_id(&self, id: &str) -> Option<Access> {
         match &self.0.root {
-            Some(root) if id == ROOT_ID => Some(Arc::new(root.clone())),
+            Some(root) if id == ROOT_ID => self.find(&root.secret),
             Some(_) | None => self.find(&self.0.tokens.get_by_id(&TokenId::try_from(id).ok()?)?.secret),
         }
     }
 
-    /// Returns the token with this secret hash. The timing of the lookup can leak information about hashes only, not
-    /// about secrets.
-    pub fn find(&self, secret: &SecretHash) -> Option<Arc<Grant>> {
-        match &self.0.root {
-            Some(root) if root.secret == *secret => Some(Arc::new(root.clone())),
+    /// Returns the permissions of the token with this secret hash. The timing of the lookup can leak information about
+    /// hashes only, not about secrets.
+    pub fn find(&self, secret: &SecretHash) -> Option<Access> {
+        let token = match &self.0.root {
+            Some(root) if root.secret == *secret => Some(root.clone()),
             // A root token in the settings supersedes the generated one, even before the log records that.
             Some(_) => self.0.tokens.get_by_secret(secret).filter(|token| token.id.as_str() != ROOT_ID),
             None => self.0.tokens.get_by_secret(secret),
-        }
+        };
+        token.map(|token| Access::of_token(token, &self.0.network.directory))
+    }
+
+    /// Returns the permissions of a verified credential that is not a stored token.
+    #[must_use]
+    pub fn external_access(&self, credential: ExternalCredential) -> Access {
+        Access::of_external(credential, &self.0.tokens, &self.0.network.directory)
     }
 
     fn anonymous_access(&self, reason: &str) -> Result<Access, ApiError> {
@@ -204,179 +279,12 @@ impl Authenticator {
     }
 }
 
-impl Access {
-    /// Access for internal operations, which run on behalf of no client.
-    pub const INTERNAL: Self = Self::Open;
-
-    /// Returns true if the token was revoked or has expired. Costs one atomic load, plus a clock read if the token has
-    /// an expiry time.
-    #[must_use]
-    pub fn is_revoked_or_expired(&self) -> bool {
-        match self {
-            Self::Open => false,
-            Self::Token(token) => token.is_revoked() || (token.expires_at_ms.is_some() && token.is_expired(now_ms())),
-        }
-    }
-
-    /// Returns true if this node is current enough to know of a revocation made on another node.
-    #[must_use]
-    pub(crate) fn is_up_to_date(&self) -> bool {
-        match self {
-            Self::Open => true,
-            Self::Token(token) => token.is_up_to_date(),
-        }
-    }
-
-    /// Checks that the token is known to be valid.
-    ///
-    /// # Errors
-    /// Fails if the token was revoked or has expired, or if this node lags too far behind to know.
-    pub fn check(&self) -> Result<(), Failure> {
-        if self.is_revoked_or_expired() {
-            Err(Rejected::TokenNoLongerValid.into())
-        } else if self.is_up_to_date() {
-            Ok(())
-        } else {
-            Err(Unavailable::TokensStale.into())
-        }
-    }
-
-    /// Returns the expiry time of the token, in milliseconds since the Unix epoch.
-    #[must_use]
-    pub fn expires_at_ms(&self) -> Option<u64> {
-        match self {
-            Self::Open => None,
-            Self::Token(token) => token.expires_at_ms,
-        }
-    }
-
-    /// Returns true for an anonymous client of a server that does not require tokens.
-    #[must_use]
-    pub const fn is_open(&self) -> bool {
-        match self {
-            Self::Open => true,
-            Self::Token(_) => false,
-        }
-    }
-
-    /// Checks that `operation` is permitted on the resource.
-    ///
-    /// # Errors
-    /// 403 `permission_denied`; the message names the operation.
-    pub fn authorize(&self, operation: Operation, on: AccessTarget<'_>) -> Result<(), ApiError> {
-        match self {
-            Self::Token(token) if !token.scope.permits(operation, on) => Err(permission_denied(operation)),
-            Self::Open | Self::Token(_) => Ok(()),
-        }
-    }
-
-    /// Checks that at least one of `operations` is permitted on the resource.
-    ///
-    /// # Errors
-    /// 403 `permission_denied`; the message names the first operation.
-    pub fn permit_any(&self, operations: &[Operation], on: AccessTarget<'_>) -> Result<(), ApiError> {
-        match self {
-            Self::Token(token) if !operations.iter().any(|op| token.scope.permits(*op, on)) => {
-                Err(permission_denied(operations[0]))
-            }
-            Self::Open | Self::Token(_) => Ok(()),
-        }
-    }
-
-    /// Checks the permission for each record of a batch: command records need `trim` or `fence`, and other records need
-    /// `append`. The caller has already checked that the stream is in scope.
-    ///
-    /// # Errors
-    /// 403 `permission_denied`.
-    pub fn permit_batch(&self, batch: &Batch) -> Result<(), ApiError> {
-        let Self::Token(token) = self else { return Ok(()) };
-        let operations = token.scope.operations();
-        if !batch.has_commands() {
-            return if operations.has(Operation::Append) { Ok(()) } else { Err(permission_denied(Operation::Append)) };
-        }
-        for record in batch.records() {
-            let needed = match record.command(batch.bytes()) {
-                None => Operation::Append,
-                Some(Command::Trim(_)) => Operation::Trim,
-                Some(Command::Fence(_)) => Operation::Fence,
-            };
-            if !operations.has(needed) {
-                return Err(permission_denied(needed));
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns true if the token includes `operation`, on any resource. Used to decide if a missing stream may be
-    /// created automatically.
-    #[must_use]
-    pub fn has_operation(&self, operation: Operation) -> bool {
-        match self {
-            Self::Open => true,
-            Self::Token(token) => token.scope.operations().has(operation),
-        }
-    }
-
-    /// Returns the full stream name: the token's prefix followed by the name that the client sent.
-    ///
-    /// # Errors
-    /// Fails if the prefixed name is too long.
-    pub fn add_stream_prefix(&self, name: StreamName) -> Result<StreamName, InvalidName> {
-        match self.stream_prefix() {
-            "" => Ok(name),
-            prefix => StreamName::try_from(format!("{prefix}{name}").as_str()),
-        }
-    }
-
-    /// Returns the stream name as the client sees it, without the token's prefix. Returns `None` if the name lacks the
-    /// prefix or equals it.
-    #[must_use]
-    pub(crate) fn strip_stream_prefix(&self, name: StreamName) -> Option<StreamName> {
-        match self.stream_prefix() {
-            "" => Some(name),
-            prefix => StreamName::try_from(name.as_str().strip_prefix(prefix)?).ok(),
-        }
-    }
-
-    /// Returns the ID of the token, if the client presented one.
-    #[must_use]
-    pub fn token_id(&self) -> Option<&TokenId> {
-        match self {
-            Self::Open => None,
-            Self::Token(token) => Some(&token.id),
-        }
-    }
-
-    /// Returns the prefix that is prepended to the client's stream names. It is usually empty.
-    #[must_use]
-    pub fn stream_prefix(&self) -> &str {
-        match self {
-            Self::Open => "",
-            Self::Token(token) => token.stream_prefix(),
-        }
-    }
-
-    /// Removes the token's prefix from the stream names in an error message.
-    pub fn strip_prefix_from_error(&self, error: &mut ApiError) {
-        if let api::status::ErrorBody::Coded(_, message) = &mut error.body {
-            self.strip_prefix_from_message(message);
-        }
-    }
-
-    /// Removes the token's prefix from the stream names in `message`.
-    pub fn strip_prefix_from_message(&self, message: &mut String) {
-        let prefix = self.stream_prefix();
-        if !prefix.is_empty() {
-            *message = message.replace(&format!("stream `{prefix}"), "stream `");
-        }
-    }
-}
-
 fn reject_if_ended(access: Access) -> Result<Access, ApiError> {
     if access.is_revoked_or_expired() { Err(Rejected::TokenNoLongerValid.into()) } else { Ok(access) }
 }
 
-fn bearer(header: &[u8]) -> Option<&[u8]> {
+/// Returns the token in the value of an `Authorization` header.
+pub(crate) fn bearer(header: &[u8]) -> Option<&[u8]> {
     let (scheme, rest) = header.split_at_checked(7)?;
     let secret = rest.trim_ascii();
     (scheme.eq_ignore_ascii_case(b"bearer ") && !secret.is_empty()).then_some(secret)
@@ -385,11 +293,6 @@ fn bearer(header: &[u8]) -> Option<&[u8]> {
 /// Returns a 401 `authn` error. The message must not contain any part of the presented credentials.
 fn authn(reason: &str) -> ApiError {
     ApiError::new(Code::Authn, reason)
-}
-
-fn permission_denied(operation: Operation) -> ApiError {
-    let reason = format!("the access token does not permit `{}` on this resource", operation.as_str());
-    ApiError::new(Code::PermissionDenied, reason)
 }
 
 /// The ID of the root token. Clients cannot issue a token with this ID.

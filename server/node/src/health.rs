@@ -29,6 +29,7 @@ use telemetry::{clock, version};
 use self::drives::{DriveMonitor, DriveSample, WriteHealth};
 use self::event_log::EventLog;
 use self::readiness::Readiness;
+use crate::auth::jwt::JwtVerifier;
 
 /// A handle to the health state of the shards, the tier and the certificates.
 #[derive(Clone)]
@@ -40,6 +41,7 @@ pub struct Health {
     tier: Arc<TierHealth>,
     /// The certificates whose expiry is reported.
     pub certificates: CertificateWatcher,
+    jwt: Option<Arc<JwtVerifier>>,
     /// The latest events of this node.
     pub events: Arc<EventLog>,
     /// The latest result of the monitor of each drive.
@@ -48,11 +50,16 @@ pub struct Health {
 
 impl Health {
     /// Creates the health state of a node that has just started.
-    pub fn new(node: &Arc<Node>, tier: Arc<TierHealth>, certificates: CertificateWatcher) -> Self {
+    pub fn new(
+        node: &Arc<Node>,
+        tier: Arc<TierHealth>,
+        certificates: CertificateWatcher,
+        jwt: Option<Arc<JwtVerifier>>,
+    ) -> Self {
         let events = Arc::new(EventLog::new(NodeId(node.group_leaders().local_id().0)));
         events.info("started", format!("started with version {}", version::VERSION));
         let readiness = Arc::new(Readiness::new(node.leaders().is_some()));
-        Self { node: Arc::downgrade(node), readiness, tier, certificates, events, writes: Arc::default() }
+        Self { node: Arc::downgrade(node), readiness, tier, certificates, jwt, events, writes: Arc::default() }
     }
 
     /// Reports the outages, stalls and log usage of the drives, until the sender of `stop` is dropped.
@@ -151,6 +158,7 @@ impl Health {
         }));
         lines.extend(clock::skew_condition());
         lines.extend(self.certificates.conditions());
+        lines.extend(self.jwt.iter().flat_map(|verifier| verifier.conditions()));
         lines
     }
 }

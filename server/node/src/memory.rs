@@ -313,10 +313,7 @@ impl BudgetClient {
     /// Returns a budget client for the same connection with the token of `access` and `basin`.
     #[must_use]
     pub(crate) fn for_request(self: &Rc<Self>, access: &Access, basin: Option<BasinId>) -> Rc<Self> {
-        let token = match access {
-            Access::Open => None,
-            Access::Token(token) => Some(ShareKey::Token(token.secret.0)),
-        };
+        let token = access.credential_hash().map(|hash| ShareKey::Token(hash.0));
         let basin = basin.map(ShareKey::Basin);
         let key_of = |share: &Option<Rc<FairShare>>| share.as_ref().map(|share| share.key);
         if key_of(&self.token) == token && key_of(&self.basin) == basin {

@@ -1,7 +1,7 @@
-//! Rate limits and session limits per access token, basin and stream.
+//! Rate limits and session limits per principal, basin and stream.
 //!
-//! Limits are off unless configured. All workers share one set of token buckets, so a limit applies to the whole
-//! server.
+//! Limits are off unless configured. The settings give the limits of every name, and the registry has *overrides* for
+//! single principals and basins. All workers share one set of token buckets, so a limit applies to the whole server.
 //!
 //! This module is independent of the protocol: a worker calls it before it submits a batch to a shard. A batch is
 //! charged to all applicable buckets or to none. A rejection has no side effects and includes the time to wait before a
@@ -13,11 +13,15 @@ pub mod catch_up;
 pub(crate) mod per_key;
 pub(crate) mod setting;
 
+use std::cell::{Cell, Ref, RefCell};
+use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher as _, RandomState};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
-use model::{BasinName, StreamName, TokenId};
+use coordinators::registry::{LimitSubject, StoredLimits};
+use engine::driver::ClusterDirectory;
+use model::{BasinName, Principal, StreamName};
 pub(crate) use telemetry::limit_exceeded::{LimitExceeded, LimitKind, LimitScope, SCOPES};
 use telemetry::metrics::WorkerMetrics;
 
@@ -26,19 +30,34 @@ use setting::ScopeLimits;
 
 /// A worker's handle to the limits. Counts rejections in the worker's metrics.
 pub struct RateLimiter {
-    shared: Option<Arc<SharedLimits>>,
+    shared: Arc<SharedLimits>,
+    /// The shared overrides as of `view_generation`. Requests read them without a lock.
+    overrides: RefCell<Arc<Overrides>>,
+    view_generation: Cell<Option<u64>>,
     metrics: Arc<WorkerMetrics>,
 }
 
 /// The limiter state that all workers share.
 pub struct SharedLimits {
-    /// Indexed by [`LimitScope`].
-    limiters: [Option<KeyedLimiter>; SCOPES.len()],
+    /// Indexed by [`LimitScope`]. They count all sessions, even without a limit, because one may be set later.
+    defaults: [KeyedLimiter; SCOPES.len()],
+    /// True if any of `defaults` has a rate.
+    has_default_rates: bool,
+    overrides: Mutex<Arc<Overrides>>,
+    directory: Arc<ClusterDirectory>,
     hasher: RandomState,
     start: Instant,
 }
 
-/// The hashed token, basin and stream names of a request. Computed once per request or session.
+/// The limiters of the principals and basins that have limits of their own. They never share an overflow bucket.
+#[derive(Default)]
+struct Overrides {
+    /// The registry's version of the limits.
+    version: u64,
+    by_key: HashMap<u64, Arc<KeyedLimiter>>,
+}
+
+/// The hashed principal, basin and stream names of a request. Computed once per request or session.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LimitKeys([Option<u64>; SCOPES.len()]);
 
@@ -53,35 +72,91 @@ pub(crate) enum RetryMode {
 
 /// Permit for one open session. Released on drop.
 pub struct SessionPermit {
-    shared: Option<Arc<SharedLimits>>,
+    shared: Arc<SharedLimits>,
     keys: LimitKeys,
 }
 
 impl SharedLimits {
-    /// Creates the state from the token, basin and stream limits. Returns `None` if nothing is limited.
+    /// Creates the state from the limits of every principal, basin and stream. `directory` has the overrides.
     #[must_use]
-    pub fn new(limits: [&ScopeLimits; SCOPES.len()]) -> Option<Arc<Self>> {
-        let limiters = limits.map(KeyedLimiter::new);
+    pub fn new(limits: [&ScopeLimits; SCOPES.len()], directory: Arc<ClusterDirectory>) -> Arc<Self> {
+        let defaults = limits.map(|limits| KeyedLimiter::for_all_keys(*limits));
+        Arc::new(Self {
+            has_default_rates: defaults.iter().any(KeyedLimiter::has_rates),
+            defaults,
+            overrides: Mutex::default(),
+            directory,
+            hasher: RandomState::new(),
+            start: Instant::now(),
+        })
+    }
+
+    fn hash(&self, scope: LimitScope, name: &str, stream: &str) -> u64 {
+        self.hasher.hash_one((scope as u8, name, stream))
+    }
+
+    fn keys(&self, principal: Option<&Principal>, basin: &BasinName, stream: Option<&StreamName>) -> LimitKeys {
+        LimitKeys([
+            principal.map(|principal| self.hash(LimitScope::Token, principal.as_str(), "")),
+            Some(self.hash(LimitScope::Basin, basin.as_str(), "")),
+            stream.map(|stream| self.hash(LimitScope::Stream, basin.as_str(), stream.as_str())),
+        ])
+    }
+
+    /// Returns the overrides in the registry. The first worker that sees a change builds them for all.
+    fn current_overrides(&self) -> Arc<Overrides> {
+        let mut overrides = self.overrides.lock().unwrap_or_else(PoisonError::into_inner);
+        let view = self.directory.view();
+        if overrides.version != view.limits_version() {
+            let by_key = self.limiters_for(view.limits(), &overrides);
+            *overrides = Arc::new(Overrides { version: view.limits_version(), by_key });
+        }
+        Arc::clone(&overrides)
+    }
+
+    /// Returns a limiter for each subject. One whose limits are unchanged keeps its buckets.
+    fn limiters_for(
+        &self,
+        stored: &BTreeMap<LimitSubject, StoredLimits>,
+        previous: &Overrides,
+    ) -> HashMap<u64, Arc<KeyedLimiter>> {
+        let mut limiters = HashMap::new();
+        for (subject, limits) in stored {
+            let key = match subject {
+                LimitSubject::Principal(name) => self.hash(LimitScope::Token, name, ""),
+                LimitSubject::Basin(name) => self.hash(LimitScope::Basin, name, ""),
+            };
+            let limits = ScopeLimits::from(*limits);
+            let kept = previous.by_key.get(&key).filter(|limiter| limiter.limits() == limits).cloned();
+            limiters.insert(key, kept.unwrap_or_else(|| Arc::new(KeyedLimiter::for_one_key(limits))));
+        }
         limiters
-            .iter()
-            .any(Option::is_some)
-            .then(|| Arc::new(Self { limiters, hasher: RandomState::new(), start: Instant::now() }))
     }
 
     fn now_ns(&self) -> u64 {
         u64::try_from(self.start.elapsed().as_nanos()).expect("a process does not run for 500 years")
     }
 
-    /// Returns the limiter of a scope and the subject's key in it.
-    fn limiter_for(&self, keys: &LimitKeys, scope: LimitScope) -> Option<(&KeyedLimiter, u64)> {
-        self.limiters[scope as usize].as_ref().zip(keys.0[scope as usize])
+    /// Returns the limiter that applies to a key of a scope.
+    fn limiter_for<'a>(&'a self, overrides: &'a Overrides, scope: LimitScope, key: u64) -> &'a KeyedLimiter {
+        overrides.by_key.get(&key).map_or(&self.defaults[scope as usize], |limiter| &**limiter)
     }
 
     /// Admits a batch at `now_ns`, or returns the retry delay.
-    fn admit(&self, keys: &LimitKeys, bytes: u64, mode: RetryMode, now_ns: u64) -> Result<(), LimitExceeded> {
+    fn admit(
+        &self,
+        overrides: &Overrides,
+        keys: &LimitKeys,
+        bytes: u64,
+        mode: RetryMode,
+        now_ns: u64,
+    ) -> Result<(), LimitExceeded> {
         // Always lock in scope order, so that workers cannot deadlock.
-        let mut stripes = SCOPES
-            .map(|scope| self.limiter_for(keys, scope).map(|(limiter, key)| (limiter.rates(), key, limiter.lock(key))));
+        let mut stripes = SCOPES.map(|scope| {
+            let key = keys.0[scope as usize]?;
+            let limiter = self.limiter_for(overrides, scope, key);
+            limiter.has_rates().then(|| (limiter.rates(), key, limiter.lock(key)))
+        });
         let mut worst: Option<LimitExceeded> = None;
         for (scope, stripe) in SCOPES.into_iter().zip(&mut stripes) {
             let Some((rates, key, stripe)) = stripe else { continue };
@@ -101,11 +176,12 @@ impl SharedLimits {
         Ok(())
     }
 
-    fn acquire_session(&self, keys: &LimitKeys) -> Result<(), LimitExceeded> {
+    fn acquire_session(&self, overrides: &Overrides, keys: &LimitKeys) -> Result<(), LimitExceeded> {
         for (index, scope) in SCOPES.into_iter().enumerate() {
-            let Some((limiter, key)) = self.limiter_for(keys, scope) else { continue };
-            if let Err(limit) = limiter.acquire_session(key) {
-                self.release_session(keys, &SCOPES[..index]);
+            let Some(key) = keys.0[index] else { continue };
+            let max = self.limiter_for(overrides, scope, key).limits().sessions();
+            if let Err(limit) = self.defaults[index].acquire_session(key, max) {
+                self.release_session(&keys.0[..index]);
                 return Err(LimitExceeded {
                     scope,
                     kind: LimitKind::Sessions,
@@ -117,9 +193,12 @@ impl SharedLimits {
         Ok(())
     }
 
-    fn release_session(&self, keys: &LimitKeys, scopes: &[LimitScope]) {
-        for (limiter, key) in scopes.iter().filter_map(|scope| self.limiter_for(keys, *scope)) {
-            limiter.release_session(key);
+    /// Releases a session of the keys, which are in scope order.
+    fn release_session(&self, keys: &[Option<u64>]) {
+        for (limiter, key) in self.defaults.iter().zip(keys) {
+            if let Some(key) = key {
+                limiter.release_session(*key);
+            }
         }
     }
 }
@@ -127,30 +206,46 @@ impl SharedLimits {
 impl RateLimiter {
     /// Creates a worker's handle to the shared state.
     #[must_use]
-    pub const fn new(shared: Option<Arc<SharedLimits>>, metrics: Arc<WorkerMetrics>) -> Self {
-        Self { shared, metrics }
+    pub fn new(shared: Arc<SharedLimits>, metrics: Arc<WorkerMetrics>) -> Self {
+        Self { shared, overrides: RefCell::default(), view_generation: Cell::new(None), metrics }
     }
 
     /// Returns the limit keys of a request. `stream` is the full name, including any token prefix.
     #[must_use]
-    pub fn keys(&self, token: Option<&TokenId>, basin: &BasinName, stream: &StreamName) -> LimitKeys {
-        self.keys_for(token, basin, Some(stream))
+    pub fn keys(&self, principal: Option<&Principal>, basin: &BasinName, stream: &StreamName) -> LimitKeys {
+        if self.has_rates() { self.shared.keys(principal, basin, Some(stream)) } else { LimitKeys::default() }
     }
 
     /// Returns the limit keys of a write that belongs to no stream.
     #[must_use]
-    pub fn basin_keys(&self, token: Option<&TokenId>, basin: &BasinName) -> LimitKeys {
-        self.keys_for(token, basin, None)
+    pub fn basin_keys(&self, principal: Option<&Principal>, basin: &BasinName) -> LimitKeys {
+        if self.has_rates() { self.shared.keys(principal, basin, None) } else { LimitKeys::default() }
     }
 
-    fn keys_for(&self, token: Option<&TokenId>, basin: &BasinName, stream: Option<&StreamName>) -> LimitKeys {
-        let Some(shared) = &self.shared else { return LimitKeys::default() };
-        let hash = |name: (&str, &str)| shared.hasher.hash_one(name);
-        LimitKeys([
-            token.map(|token| hash((token.as_str(), ""))),
-            Some(hash((basin.as_str(), ""))),
-            stream.map(|stream| hash((basin.as_str(), stream.as_str()))),
-        ])
+    /// Returns the current overrides. Unless the registry has changed, this costs one atomic load.
+    fn overrides(&self) -> Ref<'_, Arc<Overrides>> {
+        let generation = Some(self.shared.directory.view_generation());
+        if self.view_generation.replace(generation) != generation {
+            *self.overrides.borrow_mut() = self.shared.current_overrides();
+        }
+        self.overrides.borrow()
+    }
+
+    /// Returns a number that changes whenever an override does.
+    fn overrides_version(&self) -> u64 {
+        self.overrides().version
+    }
+
+    /// Returns false if no batch can be limited.
+    fn has_rates(&self) -> bool {
+        self.shared.has_default_rates || !self.overrides().by_key.is_empty()
+    }
+
+    fn try_admit(&self, keys: &LimitKeys, bytes: u64, mode: RetryMode) -> Result<(), LimitExceeded> {
+        if !self.has_rates() {
+            return Ok(());
+        }
+        self.shared.admit(&self.overrides(), keys, bytes, mode, self.shared.now_ns())
     }
 
     /// Admits a batch of `bytes` metered bytes.
@@ -158,8 +253,7 @@ impl RateLimiter {
     /// # Errors
     /// Fails if a limit is reached. Nothing is charged, and the error contains the retry delay.
     pub fn admit(&self, keys: &LimitKeys, bytes: u64) -> Result<(), LimitExceeded> {
-        let Some(shared) = &self.shared else { return Ok(()) };
-        shared.admit(keys, bytes, RetryMode::Independent, shared.now_ns()).inspect_err(|exceeded| {
+        self.try_admit(keys, bytes, RetryMode::Independent).inspect_err(|exceeded| {
             self.metrics.rate_limited_total(*exceeded).add(1);
         })
     }
@@ -178,10 +272,9 @@ impl RateLimiter {
         bytes: u64,
         rejections_count: u32,
     ) -> Result<(), LimitExceeded> {
-        let Some(shared) = &self.shared else { return Ok(()) };
         let mode =
             if rejections_count.is_multiple_of(ATTEMPTS_PER_SLOT) { RetryMode::Queued } else { RetryMode::Independent };
-        shared.admit(keys, bytes, mode, shared.now_ns()).inspect_err(|exceeded| {
+        self.try_admit(keys, bytes, mode).inspect_err(|exceeded| {
             if rejections_count == 0 {
                 self.metrics.rate_limit_waits_total(*exceeded).add(1);
             }
@@ -194,11 +287,11 @@ impl RateLimiter {
     /// Fails if a session limit is reached.
     pub fn acquire_stream_permit(
         &self,
-        token: Option<&TokenId>,
+        principal: Option<&Principal>,
         basin: &BasinName,
         stream: &StreamName,
     ) -> Result<SessionPermit, LimitExceeded> {
-        self.acquire_permit(self.keys(token, basin, stream))
+        self.acquire_permit(self.shared.keys(principal, basin, Some(stream)))
     }
 
     /// Acquires a permit for a session whose stream is not known yet.
@@ -207,16 +300,16 @@ impl RateLimiter {
     /// See [`RateLimiter::acquire_stream_permit`].
     pub fn acquire_basin_permit(
         &self,
-        token: Option<&TokenId>,
+        principal: Option<&Principal>,
         basin: &BasinName,
     ) -> Result<SessionPermit, LimitExceeded> {
-        self.acquire_permit(self.keys_for(token, basin, None))
+        self.acquire_permit(self.shared.keys(principal, basin, None))
     }
 
     fn acquire_permit(&self, keys: LimitKeys) -> Result<SessionPermit, LimitExceeded> {
-        let Some(shared) = &self.shared else { return Ok(SessionPermit { shared: None, keys }) };
-        shared.acquire_session(&keys).inspect_err(|exceeded| self.metrics.rate_limited_total(*exceeded).add(1))?;
-        Ok(SessionPermit { shared: Some(Arc::clone(shared)), keys })
+        let acquired = self.shared.acquire_session(&self.overrides(), &keys);
+        acquired.inspect_err(|exceeded| self.metrics.rate_limited_total(*exceeded).add(1))?;
+        Ok(SessionPermit { shared: Arc::clone(&self.shared), keys })
     }
 }
 
@@ -230,9 +323,7 @@ impl SessionPermit {
 
 impl Drop for SessionPermit {
     fn drop(&mut self) {
-        if let Some(shared) = &self.shared {
-            shared.release_session(&self.keys, &SCOPES);
-        }
+        self.shared.release_session(&self.keys.0);
     }
 }
 

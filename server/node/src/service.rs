@@ -1,16 +1,22 @@
 //! The protocol-independent service layer for basins, streams, access tokens and leases. The REST and gRPC handlers
 //! only translate between it and the wire.
 
+mod audit_log;
+mod backup;
 pub mod basins;
 mod claims;
 mod control;
 mod description;
 pub mod encryption;
 mod feature_level;
+mod grants;
 pub mod leases;
 mod listing;
 mod network_policies;
+mod rate_limits;
+pub mod restore;
 pub(crate) mod streams;
+pub mod token_activity;
 pub(crate) mod tokens;
 
 use std::sync::Arc;
@@ -20,12 +26,14 @@ use api::{ApiError, Code};
 use engine::event::Op;
 use engine::metadata::token_lease::{LEASE_WAIT_MS, may_renew};
 use futures_util::future::join_all;
+use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue};
 use model::limits::REQUEST_TOKEN_BYTES_MAX;
 use model::{BasinName, Failure, GroupId, NodeId, Unavailable};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::auth::{Access, Authenticator, TokenCache};
+use crate::auth::jwt::cache::JwtCache;
+use crate::auth::{Access, Authenticator, TokenCache, bearer};
 use crate::shard_client::router::Router;
 use crate::shard_client::{AuthorizedClient, ShardClient};
 use crate::shutdown_phase::ShutdownState;
@@ -40,6 +48,8 @@ pub struct Services {
     pub router: Router,
     /// Authenticates requests.
     pub authenticator: Authenticator,
+    /// The JWTs that this worker has verified. `None` if the server accepts none.
+    pub jwts: Option<JwtCache>,
     /// The worker's usage counters.
     pub meters: WorkerMeters,
     /// Client for usage queries over all nodes.
@@ -52,6 +62,8 @@ pub struct Services {
     pub has_kafka_listener: bool,
     /// Counts the requests that wait for a lease.
     pub lease_waits: leases::LeaseWaiters,
+    /// The uses of access tokens that the worker has seen.
+    pub token_activity: token_activity::TokenActivity,
     /// The worker's shutdown phase.
     pub shutdown: ShutdownState,
 }
@@ -84,20 +96,43 @@ impl Services {
     /// # Errors
     /// 401 `authn`, or 403 `network_policy_denied`.
     pub async fn authenticate(&self, headers: &HeaderMap, token_cache: &TokenCache) -> Result<Access, ApiError> {
-        match self.authenticator.authenticate(headers, token_cache) {
+        let result = match self.authenticate_locally(headers, token_cache).await {
             Ok(access) if access.is_up_to_date() => Ok(access),
+            // Newer metadata cannot make a JWT valid.
+            Err(error) if self.jwt_in(headers).is_some() => Err(error),
             Ok(_) | Err(_) if self.shard_client.has_peers() => {
                 self.refresh_metadata(None).await?;
-                self.authenticator.authenticate(headers, token_cache)
+                self.authenticate_locally(headers, token_cache).await
             }
             result => result,
-        }
+        };
+        result.inspect_err(|error| self.authenticator.record_failure(error, headers, token_cache))
     }
 
-    /// Refreshes basins and access tokens periodically while they are in use. Never returns.
+    /// Authenticates a request without a quorum, against the tokens and grants that this node currently knows.
+    ///
+    /// # Errors
+    /// 401 `authn`, 403 `network_policy_denied`, or 503 `unavailable` if the key of a JWT cannot be fetched.
+    pub async fn authenticate_locally(&self, headers: &HeaderMap, cache: &TokenCache) -> Result<Access, ApiError> {
+        let Some((jwts, token)) = self.jwt_in(headers) else {
+            return self.authenticator.authenticate(headers, cache).inspect(|access| self.note_token_use(access));
+        };
+        self.authenticator.admit(jwts.authenticate(token, cache, Duration::ZERO).await?, headers, cache)
+    }
+
+    /// Returns the bearer token of a request if it is a JWT and the server accepts those.
+    fn jwt_in<'a>(&self, headers: &'a HeaderMap) -> Option<(&JwtCache, &'a [u8])> {
+        let jwts = self.jwts.as_ref()?;
+        let token = bearer(headers.get(AUTHORIZATION)?.as_bytes())?;
+        JwtCache::is_jwt(token).then_some((jwts, token))
+    }
+
+    /// Refreshes basins, access tokens and grants periodically while they are in use. Never returns.
     pub async fn run_metadata_refresh(&self) {
         loop {
-            if self.authenticator.tokens().should_renew_lease()
+            // The idle session of a JWT or a certificate depends on the lease too, even if no token is stored.
+            let has_grants = self.router.cluster_directory().grants_version() > 0;
+            if (self.authenticator.tokens().should_renew_lease() || has_grants)
                 && let Err(reason) = self.refresh_metadata(None).await
             {
                 tracing::debug!(error = %reason, "cannot refresh basins and access tokens from the metadata group");
@@ -126,7 +161,7 @@ impl Services {
     ///
     /// # Errors
     /// Fails if the metadata group has no leader. The change may still have been applied.
-    pub(crate) async fn propagate_metadata(&self) -> Result<(), Failure> {
+    pub async fn propagate_metadata(&self) -> Result<(), Failure> {
         let result = if self.shard_client.has_peers() { self.await_applied_on_all_nodes().await } else { Ok(()) };
         result.map_err(|_| Unavailable::LeaderUnreachable.into())
     }

@@ -29,6 +29,8 @@ struct SessionEntry {
     yielded_at: Cell<Option<u32>>,
     /// Expiry time of the session's token, in milliseconds since the Unix epoch.
     expires_at_ms: Cell<Option<u64>>,
+    /// A copy of the slot's permissions.
+    access: RefCell<Access>,
 }
 
 /// A session's entry in the registry. Released on drop.
@@ -71,6 +73,7 @@ impl SessionRegistry {
             waker: RefCell::default(),
             yielded_at: Cell::new(None),
             expires_at_ms: Cell::new(None),
+            access: RefCell::new(Access::INTERNAL),
         });
         self.open.borrow_mut().insert(id, Rc::clone(&session));
         self.metrics.sessions.add(1);
@@ -88,6 +91,11 @@ impl SessionRegistry {
     pub fn wake_all(&self) {
         let wakers: Vec<_> = self.open.borrow().values().filter_map(|s| s.waker.borrow().clone()).collect();
         wakers.into_iter().for_each(Waker::wake);
+    }
+
+    /// Calls `visit` with the permissions of each session.
+    pub fn for_each_access(&self, visit: impl Fn(&Access)) {
+        self.open.borrow().values().for_each(|session| visit(&session.access.borrow()));
     }
 
     /// Wakes the sessions whose token has expired.
@@ -113,6 +121,7 @@ impl SessionSlot {
     #[must_use]
     pub fn with_access(mut self, access: &Access) -> Self {
         self.session.expires_at_ms.set(access.expires_at_ms());
+        self.session.access.replace(access.clone());
         self.access = access.clone();
         self
     }

@@ -8,16 +8,19 @@ mod check;
 mod drives;
 mod environment;
 mod file;
+mod identity;
 pub mod kafka;
+pub mod kafka_listeners;
 pub mod listen_address;
 mod parse;
+pub mod ports;
 mod print;
 #[cfg(test)]
 mod reference;
+pub mod schema_registry;
 mod warnings;
 
 use std::ffi::OsString;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use clap::parser::ValueSource;
@@ -35,9 +38,12 @@ use self::environment::Environment;
 pub use self::file::SettingsFile;
 use self::file::read_file;
 use self::kafka::{KafkaAdvertise, KafkaBasin};
+use self::kafka_listeners::KafkaListeners;
 use self::parse::ParseSetting;
 pub use self::print::ResolvedSetting;
 use self::print::{Source, ToToml, UNSET};
+use self::schema_registry::SchemaRegistryUrl;
+use crate::auth::certificate::CertificateName;
 use crate::auth::network::ProxyRanges;
 use crate::auth::root_setting::{RootToken, RootTokenFile};
 use crate::origin::AllowedOrigins;
@@ -133,6 +139,9 @@ settings! {
     /// selects a free port, which the server prints at start-up. An address other than loopback requires TLS or
     /// --insecure
     listen: ListenAddress = ListenAddress::loopback(8080), "listen", "MILLRACE_LISTEN";
+    /// Address of a separate port for health checks and /metrics, in the same forms as --listen. It uses the same TLS
+    /// certificate, but requires neither a client certificate nor a PROXY protocol header
+    monitoring_listen: OptionalListen = OptionalListen::none(), "monitoring-listen", "MILLRACE_MONITORING_LISTEN";
     /// Address for connections from other nodes, in the same forms as --listen. Enables cluster mode. A new node waits
     /// to join a cluster through --join or `millrace cluster init`. A server with data becomes a cluster of one
     peer_listen: OptionalListen = OptionalListen::none(), "peer-listen", "MILLRACE_PEER_LISTEN";
@@ -193,9 +202,17 @@ settings! {
     /// HOST:PORT at which Kafka clients reach this node. Defaults to --kafka-listen, and is required if that covers all
     /// addresses. Port 0 means the port of --kafka-listen
     kafka_advertise: KafkaAdvertise = KafkaAdvertise::default(), "kafka-advertise", "MILLRACE_KAFKA_ADVERTISE";
+    /// Named Kafka listeners, separated by semicolons, such as `name=external,listen=:9094,advertise=HOST:PORT`. The
+    /// optional keys `tls`, `tls-cert`, `tls-key`, `tls-client-ca` and `auth` give a listener its own security
+    /// settings. Use the same names on all nodes. --kafka-listen is the listener `default`
+    kafka_listeners: KafkaListeners = KafkaListeners::default(), "kafka-listeners", "MILLRACE_KAFKA_LISTENERS";
     /// Basin that holds the topics of Kafka clients, unless a SASL user name of the form `TOKEN_ID@BASIN` selects
     /// another. Created on first use. Must be the same on all nodes
     kafka_basin: KafkaBasin = KafkaBasin::default(), "kafka-basin", "MILLRACE_KAFKA_BASIN";
+    /// URL of a Confluent-compatible schema registry for the topics in --kafka-basin, with which the console decodes
+    /// Avro records. It may contain a user name and a password
+    schema_registry_url: SchemaRegistryUrl = SchemaRegistryUrl::default(), "schema-registry-url",
+        "MILLRACE_SCHEMA_REGISTRY_URL";
     /// Create a missing topic when a Kafka client requests its metadata and allows that, as producers do
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     kafka_auto_create_topics: bool = true, "kafka-auto-create-topics", "MILLRACE_KAFKA_AUTO_CREATE_TOPICS";
@@ -336,6 +353,10 @@ settings! {
     /// PEM certificates of the authorities that sign client certificates. If set, every client must present a
     /// certificate (mutual TLS)
     tls_client_ca: PathBuf = PathBuf::new(), "tls-client-ca", "MILLRACE_TLS_CLIENT_CA";
+    /// The name in a client certificate that becomes the principal `cert:NAME` of a client without a token. `dns` and
+    /// `uri` select the first subject alternative name of that type. With `none`, a certificate grants nothing
+    tls_client_principal: CertificateName = CertificateName::None, "tls-client-principal",
+        "MILLRACE_TLS_CLIENT_PRINCIPAL";
     /// Enable TLS with a self-signed certificate, which the server generates and stores in the data directory. For
     /// development
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
@@ -349,8 +370,8 @@ settings! {
     /// present a certificate (mutual TLS)
     peer_ca: PathBuf = PathBuf::new(), "peer-ca", "MILLRACE_PEER_CA";
     ["Access"]
-    /// Authentication mode. `auto` requires access tokens if a root token is configured, or if --listen or
-    /// --kafka-listen is not loopback and --insecure is not set
+    /// Authentication mode. `auto` requires access tokens if a root token, JWTs or certificate principals are
+    /// configured, or if a port for clients or monitoring is not loopback and --insecure is not set
     auth: AuthChoice = AuthChoice::Auto, "auth", "MILLRACE_AUTH";
     /// Root access token: 16 to 512 visible ASCII characters. Prefer the environment variable or --root-token-file,
     /// because every user of the machine can see flags
@@ -362,10 +383,34 @@ settings! {
     /// default the token is printed if stdout is a terminal, and otherwise written to `root-token` in the data
     /// directory
     root_token_out: PathBuf = PathBuf::new(), "root-token-out", "MILLRACE_ROOT_TOKEN_OUT";
+    /// URL of an OpenID Connect provider whose JWTs are accepted, exactly as in their `iss` claim
+    oidc_issuer: String = String::new(), "oidc-issuer", "MILLRACE_OIDC_ISSUER";
+    /// Comma-separated audiences. The `aud` claim of a JWT from --oidc-issuer must contain one of them
+    oidc_audience: String = String::new(), "oidc-audience", "MILLRACE_OIDC_AUDIENCE";
+    /// JWT claim whose value becomes the principal `oidc:VALUE`: a name, or a JSON pointer such as /user/id
+    oidc_principal_claim: String = "sub".to_owned(), "oidc-principal-claim", "MILLRACE_OIDC_PRINCIPAL_CLAIM";
+    /// JWT claim that lists the client's groups: a name or a JSON pointer. The client also has the grants of the
+    /// principal `oidc-group:VALUE` for each
+    oidc_groups_claim: String = String::new(), "oidc-groups-claim", "MILLRACE_OIDC_GROUPS_CLAIM";
+    /// PEM certificates of the authorities to trust for --oidc-issuer, instead of those of the system
+    oidc_ca: PathBuf = PathBuf::new(), "oidc-ca", "MILLRACE_OIDC_CA";
+    /// ID of a public client at --oidc-issuer, with which users sign in to the web console
+    oidc_console_client_id: String = String::new(), "oidc-console-client-id", "MILLRACE_OIDC_CONSOLE_CLIENT_ID";
+    /// Space-separated OAuth scopes that the web console requests from --oidc-issuer
+    oidc_console_scope: String = "openid".to_owned(), "oidc-console-scope", "MILLRACE_OIDC_CONSOLE_SCOPE";
+    /// TOML file with the public keys and the maximum scopes of applications that sign their own JWTs. Reloaded when
+    /// it changes. Must be the same on all nodes
+    application_keys: PathBuf = PathBuf::new(), "application-keys", "MILLRACE_APPLICATION_KEYS";
+    /// Record the administrative changes, denied requests and failed authentications of this node in the streams of the
+    /// basin `millrace-audit`. Set it on every node
+    #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+    audit_log: bool = false, "audit-log", "MILLRACE_AUDIT_LOG";
+    /// Days for which the audit log keeps its records, or 0 to keep them forever. The node that started last decides
+    audit_retention_days: u32 = 90, "audit-retention-days", "MILLRACE_AUDIT_RETENTION_DAYS";
     ["Limits"]
-    /// Rate limits for each access token, across all workers: a comma-separated list of appends-per-second=N,
-    /// bytes-per-second=SIZE, burst-ms=N and sessions=N. Requests above a limit get status 429; append sessions are
-    /// throttled instead
+    /// Rate limits for each access token or other principal, across all workers: a comma-separated list of
+    /// appends-per-second=N, bytes-per-second=SIZE, burst-ms=N and sessions=N. Requests above a limit get status 429;
+    /// append sessions are throttled instead
     token_limits: ScopeLimits = ScopeLimits::off(), "token-limits", "MILLRACE_TOKEN_LIMITS";
     /// Rate limits for each basin, across all workers: a comma-separated list of appends-per-second=N,
     /// bytes-per-second=SIZE, burst-ms=N and sessions=N. Requests above a limit get status 429; append sessions are
@@ -594,7 +639,8 @@ impl ServeArgs {
         let ActionFlags { config, print_config, json, check_config, accept_data_loss } = self.extra;
         let will_serve = !print_config && !check_config;
         settings.listen.resolve("listen", will_serve)?;
-        settings.resolve_kafka_listen(will_serve)?;
+        settings.monitoring_listen.resolve("monitoring-listen", will_serve)?;
+        settings.resolve_kafka_listeners(will_serve)?;
         if !will_serve {
             // A server waits for this name later, when it already responds to health checks.
             settings.peer_listen.resolve("peer-listen", false)?;
@@ -659,25 +705,22 @@ impl Settings {
         self.join.split_terminator(',').map(|address| address.trim().to_owned()).collect()
     }
 
-    /// Returns a client address that other machines can reach, if there is one.
-    fn exposed_address(&self) -> Option<SocketAddr> {
-        [Some(*self.listen), self.kafka_listen.get()].into_iter().flatten().find(|address| !address.ip().is_loopback())
-    }
-
     /// Returns whether requests need an access token.
     #[must_use]
     pub fn requires_tokens(&self) -> bool {
         match self.auth {
             AuthChoice::Required => true,
             AuthChoice::Off => false,
-            AuthChoice::Auto => self.root_token.is_some() || (self.exposed_address().is_some() && !self.insecure),
+            AuthChoice::Auto => {
+                self.root_token.is_some() || self.has_external_identities() || (self.is_exposed() && !self.insecure)
+            }
         }
     }
 
     /// Returns whether clients need an access token or a certificate.
     #[must_use]
     pub fn authenticates_clients(&self) -> bool {
-        self.requires_tokens() || !self.tls_client_ca.as_os_str().is_empty()
+        self.requires_tokens() || self.has_client_ca()
     }
 
     /// Returns whether `/metrics` is served without an access token.
@@ -724,7 +767,9 @@ fn collect_warnings(settings: &Settings, environment: &Environment, file: Option
         ("root-token-file", settings.root_token_file.get()),
         ("the settings file", file.filter(|file| file.has_key("root-token")).map(|file| file.path())),
     ];
-    let present = secrets.into_iter().filter_map(|(setting, path)| Some((setting, path?)));
+    let listeners = settings.all_kafka_listeners();
+    let listener_keys = listeners.iter().map(|listener| ("tls-key", listener.tls_key.as_deref()));
+    let present = secrets.into_iter().chain(listener_keys).filter_map(|(setting, path)| Some((setting, path?)));
     warnings.extend(present.filter_map(|(setting, path)| warnings::readable_by_others(setting, path)));
     warnings
 }

@@ -9,6 +9,7 @@
 //! reply to a cancelled request is dropped even if its slot has been reused. The limits of the [`WorkerPort`] and on
 //! sessions bound the size of the slab.
 
+mod changes;
 pub(crate) mod class;
 mod group_reads;
 pub mod leader_wait;
@@ -33,6 +34,7 @@ use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
 
 use self::class::{LocationCache, StreamLocation};
 use self::leader_wait::LeaderWait;
+use crate::audit::Change;
 use crate::auth::Access;
 use crate::shard_client::router::Router;
 
@@ -63,6 +65,8 @@ pub struct PendingReply {
     token: u64,
     destination: RequestDestination,
     is_complete: bool,
+    /// The audit record, if the request is an administrative change.
+    change: Option<Box<Change>>,
 }
 
 /// The destination of a request, which determines what must be notified on cancellation.
@@ -108,10 +112,12 @@ impl From<SubmitError> for Failure {
 impl AuthorizedClient<'_> {
     /// Submits a request. It is flushed together with all other requests of this runtime iteration.
     ///
+    /// It is not recorded in the audit log. Send an administrative change with [`AuthorizedClient::request`].
+    ///
     /// # Errors
     /// Fails if the shard queue is full or the client's token is no longer valid.
     pub fn submit(self, op: Op) -> Result<PendingReply, SubmitError> {
-        self.submit_in_session(self.client.0.router.shard_for(&op), op)
+        self.submit_to(self.client.0.router.shard_for(&op), op)
     }
 
     /// Like [`AuthorizedClient::submit`], for an append of a session that this node would execute on `shard`. A session
@@ -120,6 +126,11 @@ impl AuthorizedClient<'_> {
     /// # Errors
     /// See [`AuthorizedClient::submit`].
     pub fn submit_in_session(self, shard: ShardId, op: Op) -> Result<PendingReply, SubmitError> {
+        let change = self.change_of(&op);
+        changes::attach(change, self.submit_to(shard, op))
+    }
+
+    fn submit_to(self, shard: ShardId, op: Op) -> Result<PendingReply, SubmitError> {
         self.access.check().map_err(SubmitError::Unauthorized)?;
         let node = self.client.0.peer_connections.as_ref().and_then(|pool| pool.forwarder.route(&op));
         let sent = match node {
@@ -135,10 +146,19 @@ impl AuthorizedClient<'_> {
     /// # Errors
     /// Returns the shard's failure, `Busy` if the queue is full, or the failure for an ended token.
     pub async fn request(self, op: Op) -> Result<Reply, Failure> {
-        if self.is_direct(&op) {
-            return into_result(self.submit(op)?.await);
+        let change = self.change_of(&op);
+        let result = if self.is_direct(&op) {
+            match self.submit(op) {
+                Ok(pending) => into_result(pending.await),
+                Err(error) => Err(error.into()),
+            }
+        } else {
+            self.request_routed(op).await.map(|(reply, _)| reply)
+        };
+        if let Some(change) = change {
+            changes::finish(*change, result.as_ref());
         }
-        self.request_routed(op).await.map(|(reply, _)| reply)
+        result
     }
 
     /// Like [`AuthorizedClient::submit`], for a client that finds the leader itself, as a Kafka client does. The
@@ -148,9 +168,9 @@ impl AuthorizedClient<'_> {
     /// Fails if the shard queue is full or the client's token is no longer valid.
     pub fn submit_here(self, op: Op) -> Result<PendingReply, SubmitError> {
         self.access.check().map_err(SubmitError::Unauthorized)?;
-        self.client
-            .send_local(Some(HOME_NODE), self.client.0.router.shard_for(&op), op)
-            .map_err(SubmitError::queue_full)
+        let change = self.change_of(&op);
+        let sent = self.client.send_local(Some(HOME_NODE), self.client.0.router.shard_for(&op), op);
+        changes::attach(change, sent.map_err(SubmitError::queue_full))
     }
 
     /// Submits a request with [`AuthorizedClient::submit_here`] and awaits the reply.
@@ -293,7 +313,8 @@ impl ShardClient {
             self.0.slots.borrow_mut().release(token);
             return Err(op);
         }
-        Ok(PendingReply { client: self.clone(), token, destination: RequestDestination::Node, is_complete: false })
+        let destination = RequestDestination::Node;
+        Ok(PendingReply { client: self.clone(), token, destination, is_complete: false, change: None })
     }
 
     fn on_forward_event(self, event: ForwardEvent) {
@@ -343,7 +364,7 @@ impl ShardClient {
         match sent {
             Ok(()) => {
                 self.wake_pump();
-                Ok(PendingReply { client: self.clone(), token, destination, is_complete: false })
+                Ok(PendingReply { client: self.clone(), token, destination, is_complete: false, change: None })
             }
             Err(op) => {
                 self.0.slots.borrow_mut().release(token);
@@ -497,6 +518,11 @@ impl Future for PendingReply {
         assert!(!self.is_complete, "polled after completion");
         let polled = self.client.0.slots.borrow_mut().poll(self.token, cx);
         self.is_complete = polled.is_ready();
+        if let Poll::Ready(reply) = &polled
+            && let Some(change) = self.change.take()
+        {
+            changes::finish(*change, Ok(reply));
+        }
         if let Poll::Ready(Reply::Failed(Failure::Corrupt(detail))) = &polled {
             tracing::error!(detail = %detail, "read failed on corrupt data");
         }

@@ -1,16 +1,16 @@
-//! TLS for the client port, with certificate files that are reloaded on change or with a self-signed certificate.
+//! TLS for clients, with certificate files that are reloaded on change or with a self-signed certificate.
 //!
-//! With TLS enabled, the port accepts no plaintext.
+//! With TLS enabled, a port accepts no plaintext.
 
 use std::fs;
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context as _;
 use telemetry::certificates::{
-    CertificateContents, CertificateFiles, Certificates, ReloadableCertificates, load_roots, optional_path,
+    CertificateContents, CertificateFiles, Certificates, ReloadableCertificates, load_roots,
 };
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
@@ -19,58 +19,67 @@ use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::{CipherSuite, ServerConfig};
 
 use crate::settings::Settings;
+use crate::settings::ports::TlsSettings;
 
 /// The TLS configuration for new client connections.
 #[derive(Clone)]
 pub struct Tls(Arc<Certificates<ServerConfig>>);
 
-impl Tls {
-    /// Loads the certificate files from the settings. Returns `None` if none are configured.
+/// The TLS configurations of all ports. Ports with the same files share one.
+pub struct TlsSet(Vec<Tls>);
+
+impl TlsSet {
+    /// Loads the certificate files of all ports, except for a self-signed certificate.
     ///
     /// # Errors
     /// Fails if a file is unreadable or invalid.
-    pub fn load(settings: &Settings) -> anyhow::Result<Option<Self>> {
-        let ca = optional_path(&settings.tls_client_ca);
-        let Some(cert) = optional_path(&settings.tls_cert) else {
-            return ca.map_or(Ok(None), |path| load_roots(&path).map(|_| None));
-        };
-        Self::from_files(CertificateFiles { setting: "tls-cert", cert, key: settings.tls_key.clone(), ca }).map(Some)
+    pub fn load(settings: &Settings) -> anyhow::Result<Self> {
+        let mut set = Self(Vec::new());
+        for tls in settings.ports().into_iter().filter_map(|port| port.tls) {
+            if tls.is_self_signed {
+                tls.files.ca.as_deref().map(load_roots).transpose()?;
+            } else {
+                set.insert(tls.files)?;
+            }
+        }
+        Ok(set)
     }
 
-    /// Loads the self-signed certificate if `tls-self-signed` is set, and generates it on first use. The data directory
+    /// Adds the self-signed certificate if `tls-self-signed` is set, and generates it on first use. The data directory
     /// must exist.
     ///
     /// # Errors
     /// Fails if the certificate cannot be generated or read.
-    pub fn load_self_signed(settings: &Settings) -> anyhow::Result<Option<Self>> {
-        if !settings.tls_self_signed {
-            return Ok(None);
+    pub fn load_self_signed(&mut self, settings: &Settings) -> anyhow::Result<()> {
+        for tls in settings.ports().into_iter().filter_map(|port| port.tls).filter(|tls| tls.is_self_signed) {
+            ensure_self_signed(&tls.files, settings)?;
+            self.insert(tls.files)?;
         }
-        let (cert, key) = ensure_self_signed(settings)?;
-        Self::from_files(CertificateFiles {
-            setting: "tls-self-signed",
-            cert,
-            key,
-            ca: optional_path(&settings.tls_client_ca),
-        })
-        .map(Some)
+        Ok(())
     }
 
-    /// Returns the acceptor for the startup server if `tls-self-signed` is set.
+    /// Returns the configuration of a port.
     ///
-    /// On the first start there is no data directory to store a certificate in yet, so a temporary one is used.
+    /// # Panics
+    /// If the port has a self-signed certificate that is not loaded yet.
+    pub fn get(&self, tls: &TlsSettings) -> &Tls {
+        self.find(&tls.files).expect("the certificates of every port are loaded")
+    }
+
+    /// Returns the acceptor of a port for the startup server.
+    ///
+    /// On the first start there is no data directory to store a self-signed certificate in yet, so a temporary one is
+    /// used.
     ///
     /// # Errors
-    /// Fails if the certificate cannot be read or generated.
-    pub fn self_signed_for_startup(settings: &Settings) -> anyhow::Result<Option<TlsAcceptor>> {
-        if !settings.tls_self_signed {
-            return Ok(None);
+    /// Fails if a self-signed certificate cannot be read or generated.
+    pub fn startup_acceptor(&self, tls: &TlsSettings, settings: &Settings) -> anyhow::Result<TlsAcceptor> {
+        let files = &tls.files;
+        if !tls.is_self_signed {
+            return Ok(self.get(tls).acceptor());
         }
-        let (cert, key) = self_signed_paths(settings);
-        let files =
-            CertificateFiles { setting: "tls-self-signed", cert, key, ca: optional_path(&settings.tls_client_ca) };
         if files.cert.exists() && files.key.exists() {
-            return Ok(Some(Self::from_files(files)?.acceptor()));
+            return Ok(Certificates::read(files.clone(), config)?.active().into());
         }
         let generated = generate(settings)?;
         let contents = CertificateContents {
@@ -78,26 +87,33 @@ impl Tls {
             key: PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der()).into(),
             roots: files.ca.as_deref().map(load_roots).transpose()?,
         };
-        Ok(Some(Arc::new(config(&files, contents)?).into()))
-    }
-
-    fn from_files(files: CertificateFiles) -> anyhow::Result<Self> {
-        Certificates::read(files, config).map(Self)
-    }
-
-    /// Returns an acceptor with the active certificate.
-    pub fn acceptor(&self) -> TlsAcceptor {
-        TlsAcceptor::from(self.0.active())
-    }
-
-    /// Returns the path of the certificate that a client must trust.
-    pub fn cert_path(&self) -> &Path {
-        &self.0.files().cert
+        Ok(Arc::new(config(files, contents)?).into())
     }
 
     /// Returns the certificates for the certificate watcher.
-    pub fn certificates(&self) -> Arc<dyn ReloadableCertificates> {
-        self.0.clone()
+    pub fn certificates(&self) -> Vec<Arc<dyn ReloadableCertificates>> {
+        self.0.iter().map(|tls| Arc::clone(&tls.0) as Arc<dyn ReloadableCertificates>).collect()
+    }
+
+    fn insert(&mut self, files: CertificateFiles) -> anyhow::Result<()> {
+        if self.find(&files).is_none() {
+            self.0.push(Tls(Certificates::read(files, config)?));
+        }
+        Ok(())
+    }
+
+    fn find(&self, wanted: &CertificateFiles) -> Option<&Tls> {
+        self.0.iter().find(|tls| {
+            let files = tls.0.files();
+            files.cert == wanted.cert && files.key == wanted.key && files.ca == wanted.ca
+        })
+    }
+}
+
+impl Tls {
+    /// Returns an acceptor with the active certificate.
+    pub fn acceptor(&self) -> TlsAcceptor {
+        TlsAcceptor::from(self.0.active())
     }
 }
 
@@ -139,30 +155,25 @@ fn config(
     Ok(config)
 }
 
-/// Returns the paths of the self-signed certificate and key. Generates them only if they are missing, so that clients
-/// can keep trusting the certificate across restarts.
-fn ensure_self_signed(settings: &Settings) -> anyhow::Result<(PathBuf, PathBuf)> {
-    let (cert, key) = self_signed_paths(settings);
+/// Generates the self-signed certificate and its key, but only if they are missing, so that clients can keep trusting
+/// the certificate across restarts.
+fn ensure_self_signed(files: &CertificateFiles, settings: &Settings) -> anyhow::Result<()> {
+    let CertificateFiles { cert, key, .. } = files;
     if cert.exists() && key.exists() {
-        return Ok((cert, key));
+        return Ok(());
     }
     let generated = generate(settings)?;
-    for (path, text) in [(&key, generated.signing_key.serialize_pem()), (&cert, generated.cert.pem())] {
+    for (path, text) in [(key, generated.signing_key.serialize_pem()), (cert, generated.cert.pem())] {
         write_private(path, &text).with_context(|| format!("cannot write {}", path.display()))?;
     }
-    Ok((cert, key))
-}
-
-fn self_signed_paths(settings: &Settings) -> (PathBuf, PathBuf) {
-    (settings.data.join("tls-self.crt"), settings.data.join("tls-self.key"))
+    Ok(())
 }
 
 fn generate(settings: &Settings) -> anyhow::Result<rcgen::CertifiedKey<rcgen::KeyPair>> {
     let mut names = ["localhost", "*.localhost", "127.0.0.1", "::1"].map(str::to_owned).to_vec();
-    let addresses = [Some(*settings.listen), settings.kafka_listen.get()].into_iter().flatten();
-    let addresses = addresses.map(|address| address.ip()).filter(|ip| !ip.is_unspecified() && !ip.is_loopback());
-    names.extend(addresses.map(|ip| ip.to_string()));
-    names.extend(settings.kafka_advertise.0.iter().map(|advertised| advertised.host.clone()));
+    let addresses = settings.ports().into_iter().map(|port| port.address.ip());
+    names.extend(addresses.filter(|ip| !ip.is_unspecified() && !ip.is_loopback()).map(|ip| ip.to_string()));
+    names.extend(settings.all_kafka_listeners().into_iter().filter_map(|listener| Some(listener.advertise.0?.host)));
     rcgen::generate_simple_self_signed(names).context("cannot generate a self-signed certificate")
 }
 

@@ -190,6 +190,7 @@ impl Forwarder {
 /// Returns the reason why a request cannot be sent on a connection, if there is one.
 fn refusal(outbox: &Outbox, op: &Op) -> Option<Failure> {
     let is_new = matches!(op, Op::Coordinator { request, .. } if request.is_replica_read())
+        || matches!(op, Op::Coordinator { request, .. } if request.is_group_administration())
         || matches!(
             op,
             Op::ListGroupStreams { .. } | Op::QueryGroup { .. } | Op::FollowerRead(_) | Op::ResolveForwarded(_)

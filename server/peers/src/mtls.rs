@@ -58,7 +58,7 @@ impl PeerCertificates {
     pub fn load([cert, key, ca]: [&Path; 3]) -> anyhow::Result<Option<Arc<Certificates<Self>>>> {
         let files = match (optional_path(cert), optional_path(key), optional_path(ca)) {
             (None, None, None) => return Ok(None),
-            (Some(cert), Some(key), ca) => CertificateFiles { setting: "peer-cert", cert, key, ca },
+            (Some(cert), Some(key), ca) => CertificateFiles { setting: "peer-cert".to_owned(), cert, key, ca },
             _ => bail!("peer-cert and peer-key must be set together, and peer-ca requires both"),
         };
         let certificates = Certificates::read(files, Self::from_contents)?;

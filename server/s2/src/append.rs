@@ -8,6 +8,7 @@ use std::rc::Rc;
 use api::{ApiError, AppendConditions, Code, json};
 use engine::event::{Append, Appended, BasinInfo, Op, Reply, StreamSpec, Target};
 use http::{HeaderMap, HeaderName, HeaderValue};
+use model::grant::AccessTarget;
 use model::{Batch, Failure, Operation, Rejected, StreamConfig, StreamName, Unavailable};
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
@@ -64,14 +65,14 @@ pub(crate) async fn append_batch(
     batch: Batch,
     conditions: AppendConditions,
 ) -> Result<Appended, ApiError> {
-    options.access.permit_batch(&batch)?;
+    options.access.permit_batch(&batch, AccessTarget::stream(&basin.name, stream))?;
     check_not_deleting(basin)?;
     let metered_bytes = batch.metered_bytes().into();
     worker
         .rate_limiter
-        .admit(&worker.rate_limiter.keys(options.access.token_id(), &basin.name, stream), metered_bytes)?;
+        .admit(&worker.rate_limiter.keys(options.access.principal(), &basin.name, stream), metered_bytes)?;
     worker.services.require_feature_level_if(options.config.needs_feature_level()).await?;
-    let create = should_create_stream(basin, options.access).then(|| stream_spec(basin, &options.config));
+    let create = should_create_stream(basin, stream, options.access).then(|| stream_spec(basin, &options.config));
     let target = worker.services.router.target(basin, stream.clone());
     let appended = append_with_cipher(
         Caller { services: &worker.services, access: options.access },
@@ -96,8 +97,8 @@ pub(crate) async fn append_batch(
 
 /// Returns true if an append creates a missing stream. This requires the basin's setting and the `append` permission,
 /// but not `create-stream`. A token that may only trim or fence creates nothing.
-fn should_create_stream(basin: &BasinInfo, access: &Access) -> bool {
-    basin.config.create_stream_on_append && access.has_operation(Operation::Append)
+fn should_create_stream(basin: &BasinInfo, stream: &StreamName, access: &Access) -> bool {
+    basin.config.create_stream_on_append && access.permits(Operation::Append, AccessTarget::stream(&basin.name, stream))
 }
 
 /// Appends one batch, encrypted with the cipher of the stream that has the name when the batch arrives.
@@ -178,7 +179,7 @@ pub(crate) async fn resolve_session_stream(
 ) -> Result<SessionStream, ApiError> {
     check_not_deleting(basin)?;
     worker.services.require_feature_level_if(options.config.needs_feature_level()).await?;
-    let create = should_create_stream(basin, options.access).then(|| stream_spec(basin, &options.config));
+    let create = should_create_stream(basin, &stream, options.access).then(|| stream_spec(basin, &options.config));
     let target = worker.services.router.target(basin, stream);
     let (reply, location) = worker
         .services

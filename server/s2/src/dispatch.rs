@@ -29,7 +29,7 @@ use telemetry::metrics::routes::UNKNOWN_ROW;
 
 use crate::grpc::tonic_services::TonicServices;
 use crate::http::control::{ControlRequest, basin_name, stream_name};
-use crate::http::{append, backup, lease, openapi, read, root};
+use crate::http::{admin_body, append, backup, lease, openapi, read, restore, root};
 use crate::limits::{BodyContent, BodyLimit, BufferedBody, CONTROL_BYTES_MAX, DRAIN_BYTES_MAX, drain, read_body};
 use crate::request_body::RequestBody;
 use crate::response::{self, HttpResponse, header};
@@ -48,6 +48,8 @@ pub struct Dispatcher {
     pub exporter: Arc<Exporter>,
     /// If true, `/metrics` requires no token.
     pub metrics_no_auth: bool,
+    /// If true, only the health checks and `/metrics` exist.
+    pub is_monitoring_port: bool,
     /// Runs the check behind `/caughtupz`.
     pub caught_up: CaughtUpCheck,
 }
@@ -58,9 +60,10 @@ pub trait AdminApi {
     fn serve<'a>(
         &'a self,
         worker: &'a Rc<Worker>,
-        connection: &'a ClientConnection,
+        connection: &'a Rc<ClientConnection>,
         parts: &'a Parts,
         route: AdminRoute<'a>,
+        body: &'a [u8],
     ) -> Pin<Box<dyn Future<Output = Result<HttpResponse, ApiError>> + 'a>>;
 }
 
@@ -97,7 +100,7 @@ pub(crate) async fn serve(
         return Ok(response.map(|payload| payload.with_request(open)));
     }
     let admitted = open.admit().await;
-    if grpc::is_call(&parts) {
+    if grpc::is_call(&parts) && !dispatcher.is_monitoring_port {
         let (row, status, response) = match admitted {
             Ok(()) => grpc::serve(worker, &dispatcher.tonic_services, &connection, &parts, body).await,
             Err(error) => grpc::reject_call(&parts, body, error),
@@ -166,7 +169,11 @@ async fn route_request(
 ) -> (usize, RouteResult) {
     let worker = &dispatcher.worker;
     let plain = |response| Ok((None, response));
-    let Some(route) = Route::parse(parts.uri.path()) else {
+    let is_monitoring = |route: &Route<'_>| {
+        matches!(route, Route::Health | Route::Live | Route::Ready | Route::CaughtUp | Route::Metrics)
+    };
+    let route = Route::parse(parts.uri.path()).filter(|route| !dispatcher.is_monitoring_port || is_monitoring(route));
+    let Some(route) = route else {
         discard_body(body);
         let admitted = worker.origin_policy.check(parts);
         return (UNKNOWN_ROW, admitted.and_then(|()| plain(response::no_such_route())));
@@ -202,9 +209,15 @@ async fn route_request(
             discard_body(body);
             Err(Failure::from(Unavailable::Draining).into())
         }
+        Route::Admin(route) if admin_body::has_body(&parts.method) => {
+            match Box::pin(admin_body::read(worker, connection, parts, body)).await {
+                Ok(body) => dispatcher.admin.serve(worker, connection, parts, route, &body.bytes).await.and_then(plain),
+                Err(error) => Err(error),
+            }
+        }
         Route::Admin(route) => {
             discard_body(body);
-            dispatcher.admin.serve(worker, connection, parts, route).await.map(|response| (None, response))
+            dispatcher.admin.serve(worker, connection, parts, route, &[]).await.and_then(plain)
         }
         Route::Backup => {
             Box::pin(backup::serve(worker, connection, parts, body)).await.map(|response| (None, response))
@@ -219,11 +232,15 @@ async fn route_request(
         | Route::LegacyAppend(..)
         | Route::AccessTokens
         | Route::AccessToken(_)
+        | Route::Grants
+        | Route::Grant(_)
         | Route::NetworkPolicies
         | Route::NetworkPolicy(_)
         | Route::Description(_)
         | Route::Usage(..)
+        | Route::RateLimits
         | Route::Locations
+        | Route::Restore
         | Route::DefaultLocation => match worker.services.authenticate(&parts.headers, &connection.token_cache).await {
             Ok(access) => serve_v1(worker, connection, parts, body, route, &access).await.map_err(|mut error| {
                 access.strip_prefix_from_error(&mut error);
@@ -247,7 +264,11 @@ async fn serve_v1(
     route: Route<'_>,
     access: &Access,
 ) -> RouteResult {
-    let names = authorize_names(access, parts, &route);
+    let (permitted, names) = match authorize_names(access, parts, &route) {
+        Ok((permitted, names)) => (permitted, Ok(names)),
+        Err(error) => (access.clone(), Err(error)),
+    };
+    let access = &permitted;
     if worker.services.shard_client.has_peers()
         && let Ok(names) = &names
     {
@@ -275,6 +296,10 @@ async fn serve_v1(
                 .await
                 .map(|response| (None, response))
         }
+        Route::Restore => {
+            let basin = names.map(|names| names.basin.expect("the route has a basin"));
+            Box::pin(restore::serve(worker, connection, body, basin, access)).await.map(|response| (None, response))
+        }
         Route::Tail(_) => {
             discard_body(body);
             let (basin, stream) = resolve_stream(worker, parts, route, names)?;
@@ -289,10 +314,13 @@ async fn serve_v1(
         | Route::Lease(_)
         | Route::AccessTokens
         | Route::AccessToken(_)
+        | Route::Grants
+        | Route::Grant(_)
         | Route::NetworkPolicies
         | Route::NetworkPolicy(_)
         | Route::Description(_)
         | Route::Usage(..)
+        | Route::RateLimits
         | Route::Locations
         | Route::DefaultLocation => serve_control_plane(worker, connection, parts, body, route, names, access)
             .await
@@ -321,8 +349,8 @@ struct ResourceNames {
 /// Extracts the resource names of a REST request and checks the permission for its operation on them.
 ///
 /// This is the only place that knows the operation, basin and stream of a REST request. Names in the body are checked
-/// by the handler that parses the body.
-fn authorize_names(access: &Access, parts: &Parts, route: &Route<'_>) -> Result<ResourceNames, ApiError> {
+/// by the handler that parses the body. The returned handle ends the request if it loses the permission.
+fn authorize_names(access: &Access, parts: &Parts, route: &Route<'_>) -> Result<(Access, ResourceNames), ApiError> {
     let stream = |segment: &str| {
         access.add_stream_prefix(stream_name(segment)?).map_err(|e| ApiError::new(Code::BadPath, e.0)).map(Some)
     };
@@ -337,7 +365,7 @@ fn authorize_names(access: &Access, parts: &Parts, route: &Route<'_>) -> Result<
             let stream = stream(segment)?;
             ResourceNames { basin: header()?, stream }
         }
-        Route::Streams => ResourceNames { basin: header()?, stream: None },
+        Route::Streams | Route::Restore => ResourceNames { basin: header()?, stream: None },
         Route::Basin(segment) | Route::Usage(Some(segment), None) => {
             ResourceNames { basin: Some(basin_name(segment)?), stream: None }
         }
@@ -348,9 +376,12 @@ fn authorize_names(access: &Access, parts: &Parts, route: &Route<'_>) -> Result<
         | Route::Backup
         | Route::AccessTokens
         | Route::AccessToken(_)
+        | Route::Grants
+        | Route::Grant(_)
         | Route::NetworkPolicies
         | Route::NetworkPolicy(_)
         | Route::Usage(None, _)
+        | Route::RateLimits
         | Route::Locations
         | Route::DefaultLocation
         | Route::Admin(_)
@@ -362,11 +393,12 @@ fn authorize_names(access: &Access, parts: &Parts, route: &Route<'_>) -> Result<
         | Route::Metrics
         | Route::OpenApi => ResourceNames::default(),
     };
-    let on = AccessTarget { basin: names.basin.as_ref(), stream: names.stream.as_ref(), token: None };
-    access.permit_any(operation::required_operations(route, &parts.method), on)?;
+    let on = AccessTarget::of(names.basin.as_ref(), names.stream.as_ref());
+    let operations = operation::required_operations(route, &parts.method);
+    let permitted = access.require_on_names(operations, names.basin.as_ref(), names.stream.as_ref())?;
     operation::additional_operation(route, &parts.method)
         .map_or(Ok(()), |operation| access.authorize(operation, on))?;
-    Ok(names)
+    Ok((permitted, names))
 }
 
 /// Resolves the basin and stream of a request, and meters the request for the basin.
@@ -378,13 +410,9 @@ fn resolve_stream(
 ) -> Result<(Arc<BasinInfo>, StreamName), ApiError> {
     let ResourceNames { basin, stream } = names?;
     let (basin, stream) = (basin.expect("the route has a basin"), stream.expect("the route has a stream"));
-    let basin = worker.services.router.basin_named(&basin)?;
-    worker.services.meters.record_basin(
-        basin.id,
-        &basin.name,
-        Meter::operation(operation::metered_operation(&route, &parts.method)),
-        1,
-    );
+    let operations = operation::required_operations(&route, &parts.method);
+    let basin = worker.services.router.basin_for(operations, &basin)?;
+    worker.services.meters.record_basin(basin.id, &basin.name, Meter::operation(operations[0]), 1);
     Ok((basin, stream))
 }
 
@@ -399,7 +427,7 @@ async fn serve_system_route(
     let text = |body: String| response::full(StatusCode::OK, "text/plain", body);
     let unavailable = |body: String| response::full(StatusCode::SERVICE_UNAVAILABLE, "text/plain", body);
     Ok(match route {
-        Route::Root => root::respond(connection, parts),
+        Route::Root => root::respond(&worker.services.authenticator, connection, parts),
         Route::Health | Route::Ready | Route::CaughtUp if worker.services.shutdown.phase() > ShutdownPhase::Serving => {
             unavailable("the server is draining\n".to_owned())
         }
@@ -420,7 +448,10 @@ async fn serve_system_route(
         Route::Live => text("OK".to_owned()),
         Route::Metrics => {
             if !dispatcher.metrics_no_auth {
-                let access = worker.services.authenticator.authenticate(&parts.headers, &connection.token_cache)?;
+                let (services, cache) = (&worker.services, &connection.token_cache);
+                let record_failure =
+                    |error: &ApiError| services.authenticator.record_failure(error, &parts.headers, cache);
+                let access = services.authenticate_locally(&parts.headers, cache).await.inspect_err(record_failure)?;
                 access.permit_any(operation::required_operations(route, &parts.method), AccessTarget::default())?;
             }
             response::full(StatusCode::OK, page::CONTENT_TYPE, dispatcher.exporter.render())
@@ -428,6 +459,7 @@ async fn serve_system_route(
         Route::OpenApi => openapi::respond(connection, header(&parts.headers, ACCEPT_ENCODING)),
         Route::Basins
         | Route::Backup
+        | Route::Restore
         | Route::Basin(_)
         | Route::Streams
         | Route::Stream(_)
@@ -437,11 +469,14 @@ async fn serve_system_route(
         | Route::LegacyAppend(..)
         | Route::AccessTokens
         | Route::AccessToken(_)
+        | Route::Grants
+        | Route::Grant(_)
         | Route::NetworkPolicies
         | Route::NetworkPolicy(_)
         | Route::Description(_)
         | Route::Usage(..)
         | Route::Admin(_)
+        | Route::RateLimits
         | Route::Locations
         | Route::DefaultLocation => unreachable!("the caller handles /v1 routes"),
     })
@@ -500,14 +535,15 @@ async fn serve_control_plane(
     };
     // Check the token here, because a request that is served from memory skips the check on the shard path.
     access.check()?;
-    let metered = Meter::operation(operation::metered_operation(&route, &parts.method));
+    let metered = operation::metered_operation(&route, &parts.method);
     let resolve_basin = || {
         let basin = worker.services.router.basin_named(basin.as_ref().expect("the route has a basin"))?;
-        worker.services.meters.record_basin(basin.id, &basin.name, metered, 1);
+        worker.services.meters.record_basin(basin.id, &basin.name, Meter::operation(metered), 1);
         Ok::<_, ApiError>(basin)
     };
-    if !matches!(route, Route::Streams | Route::Stream(_) | Route::Lease(_) | Route::Description(_)) {
-        worker.services.meters.record_account(metered);
+    let is_in_basin = matches!(route, Route::Streams | Route::Stream(_) | Route::Lease(_) | Route::Description(_));
+    if !is_in_basin && !metered.is_extension() {
+        worker.services.meters.record_account(Meter::operation(metered));
     }
     if let Route::Lease(_) = route {
         let stream = stream.expect("the route has a stream");
@@ -527,13 +563,17 @@ async fn serve_control_plane(
         Route::AccessTokens if parts.method == Method::GET => request.list_tokens(),
         Route::AccessTokens => request.issue_token().await,
         Route::AccessToken(segment) => request.revoke_token(segment).await,
+        Route::Grants => request.grants().await,
+        Route::Grant(segment) => request.remove_grant(segment).await,
         Route::NetworkPolicies => request.network_policies().await,
         Route::NetworkPolicy(segment) => request.network_policy(segment).await,
         Route::Usage(..) => request.usage(basin, stream).await,
+        Route::RateLimits => request.rate_limits().await,
         Route::Locations => Ok(request.locations()),
         Route::DefaultLocation => request.default_location(),
         Route::Root
         | Route::Backup
+        | Route::Restore
         | Route::Health
         | Route::Live
         | Route::Ready

@@ -32,7 +32,7 @@ use engine::event::BasinInfo;
 use http::header::CONTENT_TYPE;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Version};
-use model::token::{AccessTarget, Operation};
+use model::token::Operation;
 use model::{BasinName, Failure, StreamName, Unavailable};
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
@@ -232,6 +232,11 @@ impl GrpcCall<'_> {
         response
     }
 
+    /// Returns the caller with the handle from [`Self::authorize_call`].
+    fn caller_with<'b>(&'b self, access: &'b Access) -> Caller<'b> {
+        Caller { access, ..self.caller() }
+    }
+
     /// Meters an account-level operation.
     fn meter_account(&self, operation: Operation) {
         self.worker.services.meters.record_account(Meter::operation(operation));
@@ -248,16 +253,18 @@ impl GrpcCall<'_> {
 
     /// Returns the basin named by the metadata or the host, after checking that one of `operations` is permitted on it
     /// and on `stream`. Meters the call as the first operation.
-    fn authorize_basin(
+    ///
+    /// The call must continue with the returned handle, which ends it if it loses the permission.
+    fn authorize_call(
         &self,
         operations: &[Operation],
         stream: Option<&StreamName>,
-    ) -> Result<Arc<BasinInfo>, ApiError> {
+    ) -> Result<(Access, Arc<BasinInfo>), ApiError> {
         let name = self.basin_name()?;
-        self.access.permit_any(operations, AccessTarget { basin: Some(&name), stream, token: None })?;
-        let basin = self.worker.services.router.basin_named(&name)?;
+        let access = self.access.require_on_names(operations, Some(&name), stream)?;
+        let basin = self.worker.services.router.basin_for(operations, &name)?;
         self.worker.services.meters.record_basin(basin.id, &basin.name, Meter::operation(operations[0]), 1);
-        Ok(basin)
+        Ok((access, basin))
     }
 
     async fn dispatch(&self, rpc: Rpc, message: RequestMessage) -> Result<CallOutput, CallError> {

@@ -22,8 +22,8 @@ pub fn required_operations(route: &Route<'_>, method: &Method) -> &'static [Oper
             | Route::OpenApi,
             _,
         ) => &[AccountMetrics],
-        // No single operation suffices. The handler requires all of them.
-        (Route::Backup, _) => &[],
+        (Route::Backup, _) => &[Backup],
+        (Route::Restore, _) => &[Restore],
         (Route::Basins, &Method::GET) => &[ListBasins],
         (Route::Basins, _) => &[CreateBasin],
         (Route::Basin(_), &Method::GET) => &[GetBasinConfig],
@@ -45,6 +45,8 @@ pub fn required_operations(route: &Route<'_>, method: &Method) -> &'static [Oper
         (Route::AccessTokens, &Method::GET) => &[ListAccessTokens],
         (Route::AccessTokens, _) => &[IssueAccessToken],
         (Route::AccessToken(_), _) => &[RevokeAccessToken],
+        (Route::Grants, &Method::GET) => &[ListGrants],
+        (Route::Grants | Route::Grant(_), _) => &[AlterGrants],
         (Route::NetworkPolicies, &Method::GET) => &[ListNetworkPolicies],
         (Route::NetworkPolicies, _) => &[CreateNetworkPolicy],
         (Route::NetworkPolicy(_), &Method::GET) => &[GetNetworkPolicy],
@@ -52,18 +54,34 @@ pub fn required_operations(route: &Route<'_>, method: &Method) -> &'static [Oper
         (Route::Usage(None, _), _) => &[AccountMetrics],
         (Route::Usage(Some(_), None), _) => &[BasinMetrics],
         (Route::Usage(Some(_), Some(_)), _) => &[StreamMetrics],
+        (Route::RateLimits, _) => &[AlterLimits],
         (Route::Locations, _) => &[ListLocations],
         (Route::DefaultLocation, &Method::GET) => &[GetDefaultLocation],
         (Route::DefaultLocation, _) => &[SetDefaultLocation],
         // Every caller may learn its own identity.
         (Route::Admin(AdminRoute::Identity), _) => &[],
         (Route::Admin(AdminRoute::Cluster | AdminRoute::History | AdminRoute::Settings), _) => &[AccountMetrics],
-        (Route::Admin(AdminRoute::Kafka(KafkaRoute::Topics)), _) => &[ListStreams],
-        (Route::Admin(AdminRoute::Kafka(KafkaRoute::Topic(_))), _) => &[CheckTail, Read],
-        (Route::Admin(AdminRoute::Kafka(KafkaRoute::Aborted(_))), _) => &[Read],
-        (Route::Admin(AdminRoute::Kafka(KafkaRoute::Groups | KafkaRoute::Group(_) | KafkaRoute::Transactions)), _) => {
-            &[Read]
-        }
+        (Route::Admin(AdminRoute::Schema(_)), _) => &[Read],
+        (Route::Admin(AdminRoute::Kafka(route)), _) => kafka_operations(*route, method),
+    }
+}
+
+/// Returns the operations of which a client needs one in the basin. The handler checks the topics and groups.
+fn kafka_operations(route: KafkaRoute<'_>, method: &Method) -> &'static [Operation] {
+    use Operation::*;
+    match (route, method) {
+        (KafkaRoute::Topics, &Method::GET) => &[ListStreams],
+        (KafkaRoute::Topics | KafkaRoute::Partitions(_), _) => &[CreateStream],
+        // A producer needs the partitions too.
+        (KafkaRoute::Topic(_), &Method::GET) => &[CheckTail, Read, Append],
+        (KafkaRoute::Topic(_), _) => &[DeleteStream],
+        (KafkaRoute::TopicConfig(_), &Method::GET) => &[GetStreamConfig],
+        (KafkaRoute::TopicConfig(_), _) => &[ReconfigureStream],
+        (KafkaRoute::Groups, _) | (KafkaRoute::Group(_), &Method::GET) => &[DescribeGroup, ConsumeGroup, DeleteGroup],
+        (KafkaRoute::Offsets(_), &Method::POST) => &[ConsumeGroup],
+        (KafkaRoute::Group(_) | KafkaRoute::Offsets(_), _) => &[DeleteGroup],
+        (KafkaRoute::Transactions, _) => &[DescribeTransaction, UseTransaction],
+        (KafkaRoute::Aborted(_), _) => &[Read],
     }
 }
 
@@ -91,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_operation_has_a_route() {
+    fn every_operation_of_the_s2_api_has_a_route() {
         let routes = [
             Route::Basins,
             Route::Basin("b"),
@@ -120,7 +138,7 @@ mod tests {
                 );
             }
         }
-        for op in Operation::ALL {
+        for op in Operation::ALL.into_iter().filter(|op| !op.is_extension()) {
             assert!(seen.contains(&op), "{op:?}");
         }
     }

@@ -52,7 +52,7 @@ pub fn encode(value: &impl serde::Serialize) -> Bytes {
 
 /// Returns a response without a body. It has `content-length: 0` if the status allows that header.
 #[must_use]
-pub(crate) fn empty(status: StatusCode) -> HttpResponse {
+pub fn empty(status: StatusCode) -> HttpResponse {
     let mut response = Response::new(ResponseBody::new(ResponseContent::Empty));
     *response.status_mut() = status;
     response

@@ -27,6 +27,8 @@ pub enum Route<'a> {
     OpenApi,
     /// `/v1/backup`
     Backup,
+    /// `/v1/restore`
+    Restore,
     /// `/v1/basins`
     Basins,
     /// `/v1/basins/{basin}`
@@ -47,12 +49,18 @@ pub enum Route<'a> {
     AccessTokens,
     /// `/v1/access-tokens/{id}`
     AccessToken(&'a str),
+    /// `/v1/grants`
+    Grants,
+    /// `/v1/grants/{grant}`
+    Grant(&'a str),
     /// `/v1/network-policies`
     NetworkPolicies,
     /// `/v1/network-policies/{policy}`
     NetworkPolicy(&'a str),
     /// `/v1/metrics`, `/v1/metrics/{basin}`, `/v1/metrics/{basin}/{stream}`
     Usage(Option<&'a str>, Option<&'a str>),
+    /// `/v1/rate-limits`
+    RateLimits,
     /// `/v1/locations`
     Locations,
     /// `/v1/locations/default`
@@ -74,6 +82,8 @@ pub enum AdminRoute<'a> {
     History,
     /// `/v1/admin/settings`
     Settings,
+    /// `/v1/admin/schemas/{schema}`
+    Schema(&'a str),
     /// `/v1/admin/kafka/…`
     Kafka(KafkaRoute<'a>),
 }
@@ -85,10 +95,16 @@ pub enum KafkaRoute<'a> {
     Topics,
     /// `/v1/admin/kafka/topics/{topic}`
     Topic(&'a str),
+    /// `/v1/admin/kafka/topics/{topic}/config`
+    TopicConfig(&'a str),
+    /// `/v1/admin/kafka/topics/{topic}/partitions`
+    Partitions(&'a str),
     /// `/v1/admin/kafka/groups`
     Groups,
     /// `/v1/admin/kafka/groups/{group}`
     Group(&'a str),
+    /// `/v1/admin/kafka/groups/{group}/offsets`
+    Offsets(&'a str),
     /// `/v1/admin/kafka/transactions`
     Transactions,
     /// `/v1/admin/kafka/aborted/{stream}`
@@ -125,16 +141,20 @@ impl<'a> Route<'a> {
             ("streams", [Some(stream), None, None, None]) => Some(Self::Stream(stream)),
             ("streams", [None, None, None, None]) => Some(Self::Streams),
             ("backup", [None, None, None, None]) => Some(Self::Backup),
+            ("restore", [None, None, None, None]) => Some(Self::Restore),
             ("basins", [None, None, None, None]) => Some(Self::Basins),
             ("basins", [Some(basin), None, None, None]) => Some(Self::Basin(basin)),
             ("access-tokens", [None, None, None, None]) => Some(Self::AccessTokens),
             ("access-tokens", [Some(id), None, None, None]) => Some(Self::AccessToken(id)),
+            ("grants", [None, None, None, None]) => Some(Self::Grants),
+            ("grants", [Some(id), None, None, None]) => Some(Self::Grant(id)),
             ("network-policies", [None, None, None, None]) => Some(Self::NetworkPolicies),
             ("network-policies", [Some(policy), None, None, None]) => Some(Self::NetworkPolicy(policy)),
             ("metrics", [basin, stream, None, None]) => Some(Self::Usage(basin, stream)),
+            ("rate-limits", [None, None, None, None]) => Some(Self::RateLimits),
             ("locations", [None, None, None, None]) => Some(Self::Locations),
             ("locations", [Some("default"), None, None, None]) => Some(Self::DefaultLocation),
-            ("admin", rest) => AdminRoute::parse(rest).map(Self::Admin),
+            ("admin", rest) => AdminRoute::parse(rest).filter(|_| segments.next().is_none()).map(Self::Admin),
             ("basins" | "streams" | "metrics" | "access-tokens" | "locations", _) => None,
             (basin, [Some(stream), None, None, None]) => Some(Self::LegacyAppend(basin, stream)),
             _ => None,
@@ -149,16 +169,18 @@ impl<'a> Route<'a> {
             Self::Root | Self::Health | Self::Live | Self::Ready | Self::CaughtUp | Self::Metrics | Self::OpenApi => {
                 "GET"
             }
+            Self::Admin(AdminRoute::Kafka(route)) => route.allowed_methods(),
             Self::Tail(_) | Self::Usage(..) | Self::Locations | Self::Admin(_) => "GET",
             Self::Basins | Self::Streams | Self::Records(_) | Self::AccessTokens => "GET, POST",
             Self::Basin(_) | Self::Stream(_) => "GET, PUT, PATCH, DELETE",
             Self::Lease(_) => "GET, POST, PUT, DELETE",
-            Self::AccessToken(_) => "DELETE",
+            Self::AccessToken(_) | Self::Grant(_) => "DELETE",
             Self::Description(_) => "GET",
-            Self::NetworkPolicies => "GET, POST",
+            Self::NetworkPolicies | Self::Grants => "GET, POST",
             Self::NetworkPolicy(_) => "GET, DELETE",
+            Self::RateLimits => "GET, PUT, DELETE",
             Self::DefaultLocation => "GET, PUT",
-            Self::LegacyAppend(..) | Self::Backup => "POST",
+            Self::LegacyAppend(..) | Self::Backup | Self::Restore => "POST",
         }
     }
 
@@ -185,7 +207,8 @@ impl<'a> Route<'a> {
             Self::CaughtUp => Route::Metrics,
             Self::Metrics => Route::OpenApi,
             Self::OpenApi => Route::Backup,
-            Self::Backup => Route::Basins,
+            Self::Backup => Route::Restore,
+            Self::Restore => Route::Basins,
             Self::Basins => Route::Basin("{basin}"),
             Self::Basin(_) => Route::Streams,
             Self::Streams => Route::Stream("{stream}"),
@@ -195,12 +218,15 @@ impl<'a> Route<'a> {
             Self::Lease(_) => Route::Description("{stream}"),
             Self::Description(_) => Route::AccessTokens,
             Self::AccessTokens => Route::AccessToken("{id}"),
-            Self::AccessToken(_) => Route::NetworkPolicies,
+            Self::AccessToken(_) => Route::Grants,
+            Self::Grants => Route::Grant("{grant}"),
+            Self::Grant(_) => Route::NetworkPolicies,
             Self::NetworkPolicies => Route::NetworkPolicy("{policy}"),
             Self::NetworkPolicy(_) => Route::Usage(None, None),
             Self::Usage(None, _) => Route::Usage(Some("{basin}"), None),
             Self::Usage(Some(_), None) => Route::Usage(Some("{basin}"), Some("{stream}")),
-            Self::Usage(Some(_), Some(_)) => Route::Locations,
+            Self::Usage(Some(_), Some(_)) => Route::RateLimits,
+            Self::RateLimits => Route::Locations,
             Self::Locations => Route::DefaultLocation,
             Self::DefaultLocation => Route::LegacyAppend("{basin}", "{stream}"),
             Self::LegacyAppend(..) => Route::Admin(AdminRoute::Identity),
@@ -233,9 +259,10 @@ impl<'a> Route<'a> {
             Self::Live => 21,
             Self::Ready => 22,
             Self::CaughtUp => 23,
-            Self::Admin(_) => 24,
+            Self::Admin(_) | Self::RateLimits | Self::Grants | Self::Grant(_) => 24,
             Self::NetworkPolicies | Self::NetworkPolicy(_) => 25,
             Self::Backup => 26,
+            Self::Restore => 27,
         }
     }
 }
@@ -248,12 +275,18 @@ impl<'a> AdminRoute<'a> {
             [Some("cluster"), None, ..] => Self::Cluster,
             [Some("history"), None, ..] => Self::History,
             [Some("settings"), None, ..] => Self::Settings,
+            [Some("schemas"), Some(id), None, _] => Self::Schema(id),
             [Some("kafka"), Some("topics"), topic, None] => {
                 Self::Kafka(topic.map_or(KafkaRoute::Topics, KafkaRoute::Topic))
             }
             [Some("kafka"), Some("groups"), group, None] => {
                 Self::Kafka(group.map_or(KafkaRoute::Groups, KafkaRoute::Group))
             }
+            [Some("kafka"), Some("topics"), Some(topic), Some("config")] => Self::Kafka(KafkaRoute::TopicConfig(topic)),
+            [Some("kafka"), Some("topics"), Some(topic), Some("partitions")] => {
+                Self::Kafka(KafkaRoute::Partitions(topic))
+            }
+            [Some("kafka"), Some("groups"), Some(group), Some("offsets")] => Self::Kafka(KafkaRoute::Offsets(group)),
             [Some("kafka"), Some("transactions"), None, _] => Self::Kafka(KafkaRoute::Transactions),
             [Some("kafka"), Some("aborted"), Some(stream), None] => Self::Kafka(KafkaRoute::Aborted(stream)),
             _ => return None,
@@ -265,14 +298,31 @@ impl<'a> AdminRoute<'a> {
             Self::Identity => AdminRoute::Cluster,
             Self::Cluster => AdminRoute::History,
             Self::History => AdminRoute::Settings,
-            Self::Settings => AdminRoute::Kafka(KafkaRoute::Topics),
+            Self::Settings => AdminRoute::Schema("{schema}"),
+            Self::Schema(_) => AdminRoute::Kafka(KafkaRoute::Topics),
             Self::Kafka(KafkaRoute::Topics) => AdminRoute::Kafka(KafkaRoute::Topic("{topic}")),
-            Self::Kafka(KafkaRoute::Topic(_)) => AdminRoute::Kafka(KafkaRoute::Groups),
+            Self::Kafka(KafkaRoute::Topic(_)) => AdminRoute::Kafka(KafkaRoute::TopicConfig("{topic}")),
+            Self::Kafka(KafkaRoute::TopicConfig(_)) => AdminRoute::Kafka(KafkaRoute::Partitions("{topic}")),
+            Self::Kafka(KafkaRoute::Partitions(_)) => AdminRoute::Kafka(KafkaRoute::Groups),
             Self::Kafka(KafkaRoute::Groups) => AdminRoute::Kafka(KafkaRoute::Group("{group}")),
-            Self::Kafka(KafkaRoute::Group(_)) => AdminRoute::Kafka(KafkaRoute::Transactions),
+            Self::Kafka(KafkaRoute::Group(_)) => AdminRoute::Kafka(KafkaRoute::Offsets("{group}")),
+            Self::Kafka(KafkaRoute::Offsets(_)) => AdminRoute::Kafka(KafkaRoute::Transactions),
             Self::Kafka(KafkaRoute::Transactions) => AdminRoute::Kafka(KafkaRoute::Aborted("{stream}")),
             Self::Kafka(KafkaRoute::Aborted(_)) => return None,
         })
+    }
+}
+
+impl KafkaRoute<'_> {
+    const fn allowed_methods(self) -> &'static str {
+        match self {
+            Self::Topics => "GET, POST",
+            Self::Topic(_) | Self::Group(_) => "GET, DELETE",
+            Self::TopicConfig(_) => "GET, PATCH",
+            Self::Partitions(_) => "POST",
+            Self::Offsets(_) => "POST, DELETE",
+            Self::Groups | Self::Transactions | Self::Aborted(_) => "GET",
+        }
     }
 }
 
@@ -318,6 +368,7 @@ mod tests {
             ("/v1/metrics/my-basin/s", Some(Route::Usage(Some("my-basin"), Some("s")))),
             ("/v1/locations/default", Some(Route::DefaultLocation)),
             ("/v1/locations/other", None),
+            ("/v1/admin/kafka/groups/g/offsets/topic", None),
             ("/v1/my-basin/a%2Fb", Some(Route::LegacyAppend("my-basin", "a%2Fb"))),
             ("/v1/my-basin/a/b", None),
             ("/v1/my-basin", None),

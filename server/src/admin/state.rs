@@ -7,8 +7,11 @@ use std::time::{Duration, Instant};
 use api::admin::{History, Setting};
 use bytes::Bytes;
 use model::BasinName;
+use node::settings::Settings;
 use telemetry::metrics::history::MetricHistory;
 use tokio::sync::{Mutex, Semaphore};
+
+use super::schemas::SchemaRegistry;
 
 /// The facts about this node that only the admin API needs, and the limits on its work.
 pub(crate) struct AdminState {
@@ -16,15 +19,19 @@ pub(crate) struct AdminState {
     pub(crate) address: SocketAddr,
     /// The settings at start-up, without secrets.
     pub(crate) settings: Vec<Setting>,
+    /// The settings that the handlers of Kafka requests use, also on a node without a Kafka listener.
+    pub(crate) kafka_settings: Settings,
     /// The default basin of Kafka clients, if this node has a Kafka listener.
     pub(crate) kafka_basin: Option<BasinName>,
+    /// The client of the schema registry, if one is configured.
+    pub(crate) schema_registry: Option<SchemaRegistry>,
     /// This node's samples.
     pub(crate) history: Arc<MetricHistory>,
     /// The encoded cluster status.
     pub(crate) cluster_status: SharedResult<Bytes>,
     /// The merged history of all nodes.
     pub(crate) cluster_history: SharedResult<Arc<History>>,
-    /// Limits the concurrent requests for Kafka topics and groups. Further requests wait.
+    /// Limits the concurrent listings and descriptions of Kafka resources. Further requests wait.
     pub(crate) kafka_permits: Semaphore,
 }
 
@@ -32,18 +39,22 @@ impl AdminState {
     pub(crate) fn new(
         address: SocketAddr,
         settings: Vec<Setting>,
+        kafka_settings: Settings,
         kafka_basin: Option<BasinName>,
         history: MetricHistory,
-    ) -> Self {
-        Self {
+    ) -> std::io::Result<Self> {
+        let schema_registry = kafka_settings.schema_registry_url.0.clone().map(SchemaRegistry::new).transpose()?;
+        Ok(Self {
             address,
             settings,
+            kafka_settings,
             kafka_basin,
+            schema_registry,
             history: Arc::new(history),
             cluster_status: SharedResult::new(Duration::from_secs(1)),
             cluster_history: SharedResult::new(Duration::from_secs(2)),
             kafka_permits: Semaphore::new(4),
-        }
+        })
     }
 }
 

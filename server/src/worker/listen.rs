@@ -1,11 +1,11 @@
-//! The client listeners. One serves HTTP and gRPC, and another may serve Kafka. They share the connection limit and the
-//! TLS configuration.
+//! The listeners for HTTP and gRPC, for Kafka and for monitoring. They share the connection limit.
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -15,6 +15,8 @@ use node::connection::proxy_protocol;
 use node::connection::stream::{ClientStream, ConnectionFuture};
 use node::connection::timeouts::{ClientConnection, ConnectionGuard};
 use node::settings::Settings;
+use node::settings::kafka_listeners::BoundListener;
+use node::settings::ports::MONITORING_CONNECTIONS_RESERVE;
 use node::shutdown_phase::ShutdownPhase;
 use node::tls::Tls;
 use node::worker::Worker;
@@ -40,14 +42,15 @@ const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub(crate) enum PortApi {
     Http(Rc<HttpServer>),
-    Kafka(Rc<KafkaWorker>),
+    Monitoring(Rc<HttpServer>),
+    Kafka(Rc<KafkaWorker>, Arc<BoundListener>),
 }
 
 impl PortApi {
     fn serve(self, stream: ClientStream, watched: ConnectionGuard, peer: SocketAddr) -> ConnectionFuture {
         match self {
-            Self::Http(server) => server.serve(stream, watched),
-            Self::Kafka(kafka) => kafka::connection::serve(kafka, stream, watched, peer),
+            Self::Http(server) | Self::Monitoring(server) => server.serve(stream, watched),
+            Self::Kafka(kafka, listener) => kafka::connection::serve(kafka, listener, stream, watched, peer),
         }
     }
 }
@@ -71,12 +74,16 @@ pub(crate) struct ClientListener {
 impl ClientListener {
     /// Creates a listener of `worker`. Connections beyond the configured limit are closed, after a 429 for plain HTTP.
     pub(crate) fn new(worker: &Rc<Worker>, api: PortApi, tls: Option<Tls>, settings: &Settings) -> Self {
+        let (reserve, proxy_protocol_from) = match api {
+            PortApi::Http(_) | PortApi::Kafka(..) => (0, settings.proxy_protocol_from.clone()),
+            PortApi::Monitoring(_) => (MONITORING_CONNECTIONS_RESERVE, ProxyRanges::default()),
+        };
         Self {
             worker: Rc::clone(worker),
             api,
             tls,
-            connections_max: settings.connections_max,
-            proxy_protocol_from: settings.proxy_protocol_from.clone(),
+            connections_max: settings.connections_max.saturating_add(reserve),
+            proxy_protocol_from,
             last_header_logged: Rc::default(),
             last_failure_logged: Cell::new(None),
             is_clock_valid: Cell::new(false),
@@ -145,7 +152,7 @@ impl ClientListener {
             Some(INVALID_CLOCK)
         };
         if let Some(response) = rejection {
-            let is_plain_http = self.tls.is_none() && matches!(self.api, PortApi::Http(_));
+            let is_plain_http = self.tls.is_none() && !matches!(self.api, PortApi::Kafka(..));
             tokio::task::spawn_local(reject_connection(stream, if is_plain_http { response } else { &[] }));
             return;
         }
@@ -192,8 +199,10 @@ impl Accepted {
         watched.connection.token_cache.source.address.set(client.map(|client| client.ip()));
         match tls {
             None => worker.spawn_isolated(api.serve(ClientStream::Plain(stream), watched, peer)),
-            Some(acceptor) => worker.spawn_isolated(async move {
+            Some(acceptor) => Rc::clone(&worker).spawn_isolated(async move {
                 if let Some(stream) = accept_tls(stream, &watched.connection, acceptor).await {
+                    let chain = stream.get_ref().1.peer_certificates();
+                    worker.services.authenticator.accept_certificate(chain, &watched.connection.token_cache);
                     api.serve(ClientStream::Tls(stream), watched, peer).await;
                 }
             }),

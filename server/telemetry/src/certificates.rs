@@ -21,8 +21,8 @@ use crate::metrics::page::MetricsPage;
 /// Paths of the PEM files.
 #[derive(Debug, Clone)]
 pub struct CertificateFiles {
-    /// Name of the setting that specifies `cert`.
-    pub setting: &'static str,
+    /// Name of the setting that specifies `cert`, and the port if several use that setting.
+    pub setting: String,
     /// The PEM file with the certificate chain.
     pub cert: PathBuf,
     /// The PEM file with the private key.
@@ -157,7 +157,7 @@ impl CertificateWatcher {
     pub fn conditions(&self) -> impl Iterator<Item = String> {
         let now_s = (clock::now_ms() / 1000).cast_signed();
         let expiry_warnings = self.0.iter().filter_map(move |certificates| {
-            let (setting, warning) = (certificates.files().setting, certificates.validity().expiry_warning(now_s)?);
+            let (setting, warning) = (&certificates.files().setting, certificates.validity().expiry_warning(now_s)?);
             Some(format!("the certificate in {setting} {warning}; renew it"))
         });
         let reload_errors = self.0.iter().filter_map(|certificates| certificates.reload_error());
@@ -170,7 +170,7 @@ impl CertificateWatcher {
             return Ok(());
         }
         let series = |get: fn(&dyn ReloadableCertificates) -> i64| {
-            self.0.iter().map(move |active| ([active.files().setting], get(&**active)))
+            self.0.iter().map(move |active| ([active.files().setting.clone()], get(&**active)))
         };
         page.family(&catalog::CERTIFICATE_START_TIMESTAMP_SECONDS, series(|active| active.validity().from_s))?;
         page.family(&catalog::CERTIFICATE_EXPIRY_TIMESTAMP_SECONDS, series(|active| active.validity().until_s))?;
@@ -189,7 +189,7 @@ fn reload(certificates: &dyn ReloadableCertificates) {
 }
 
 fn log_reloaded(certificates: &dyn ReloadableCertificates) {
-    tracing::info!(setting = certificates.files().setting, "certificates reloaded; new connections use them");
+    tracing::info!(setting = certificates.files().setting.as_str(), "certificates reloaded; new connections use them");
 }
 
 impl CertificateFiles {
@@ -249,7 +249,10 @@ fn load_chain(path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
 impl Validity {
     /// Extracts the validity period. In `TBSCertificate` it follows the version, serial number, algorithm and issuer
     /// (RFC 5280, section 4.1).
-    fn from_der(certificate: &[u8]) -> ASN1Result<Self> {
+    ///
+    /// # Errors
+    /// Fails if the certificate is malformed.
+    pub fn from_der(certificate: &[u8]) -> ASN1Result<Self> {
         let field = |sequence: &[u8], index| {
             let fields = yasna::parse_der(sequence, |all| all.collect_sequence_of(|field| field.read_der()))?;
             let is_version = |field: &Vec<u8>| {

@@ -17,6 +17,8 @@ pub struct DescriptorLimit {
 /// The server components that need descriptors, apart from client connections.
 #[derive(Debug, Clone, Copy)]
 pub struct DescriptorUsers {
+    /// The number of sockets that each worker has for further listeners and for monitoring.
+    pub extra_sockets: u64,
     /// Number of worker threads.
     pub workers: u16,
     /// Number of shards.
@@ -110,7 +112,8 @@ impl DescriptorUsers {
         let per_shard = PER_SHARD + self.segments_max.min(SEGMENTS_OPEN_MAX);
         // The cluster can grow while this process runs.
         let peers = if self.nodes == 0 { 0 } else { (2 * self.nodes).max(PEERS_MIN) };
-        BASE_RESERVE + (PER_WORKER + PER_PEER * peers) * u64::from(self.workers) + per_shard * u64::from(self.shards)
+        let per_worker = PER_WORKER + self.extra_sockets + PER_PEER * peers;
+        BASE_RESERVE + per_worker * u64::from(self.workers) + per_shard * u64::from(self.shards)
     }
 }
 
@@ -132,7 +135,8 @@ const SEGMENTS_OPEN_MAX: u64 = 128;
 mod tests {
     use super::*;
 
-    const USERS: DescriptorUsers = DescriptorUsers { workers: 2, shards: 2, segments_max: 1000, nodes: 0 };
+    const USERS: DescriptorUsers =
+        DescriptorUsers { workers: 2, shards: 2, segments_max: 1000, nodes: 0, extra_sockets: 0 };
 
     fn connections_max(limit: Option<u64>, requested: usize) -> usize {
         DescriptorLimit { limit }.connections_max(requested, USERS)

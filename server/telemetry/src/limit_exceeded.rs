@@ -18,7 +18,7 @@ pub struct LimitExceeded {
 /// The entity that a limit applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LimitScope {
-    /// An access token. Does not apply to requests without a token.
+    /// A principal, such as an access token. Does not apply to anonymous requests.
     Token,
     /// A basin.
     Basin,

@@ -33,8 +33,12 @@ pub fn json(input: &[u8]) {
         assert_eq!(*batch, same, "both append formats decode to the same batch");
     }
     if let Some(request) = ok_or_client_error(parse_issue_access_token(input)) {
-        // Every valid scope is contained in the full scope.
-        assert_eq!(request.scope.check_within(&model::Scope::all()), Ok(()), "{request:?}");
+        let everything = model::grant::GrantIndex::new(&[model::Grant::all()]);
+        assert!(request.scope.grants().iter().all(|grant| everything.holds(grant)), "{request:?}");
+    }
+    if let Some(stored) = ok_or_client_error(api::grant::parse_add(input)) {
+        let _is_valid = stored.grant.validate();
+        assert!(model::grant::GrantIndex::new([&stored.grant]).holds(&stored.grant), "{stored:?}");
     }
     if let Some(request) = ok_or_client_error(parse_create_basin(input)) {
         check_basin_config(&request.config);

@@ -1,4 +1,4 @@
-// Tests signing in, tokens, network policies, and that the console follows the scope of its token.
+// Tests signing in, tokens, grants, network policies, and that the console follows the scope of its token.
 
 import assert from "node:assert/strict";
 import { api, browserTest, eventually, newStream, rootToken, target } from "./harness.mjs";
@@ -88,7 +88,7 @@ browserTest("a network policy is created, bound to a token, and deleted", async 
   await page.open("/tokens");
   await page.button("Issue token").click();
   await page.field("ID").fill("bound");
-  await page.getByText("Network policy and other options").click();
+  await page.getByText("Limit the network").click();
   await page.field("Network policy").fill("office");
   await page.submit();
   await page.sees("Token issued");
@@ -102,4 +102,46 @@ browserTest("a network policy is created, bound to a token, and deleted", async 
   await api("DELETE", "/access-tokens/bound");
   await page.submit();
   await page.sees("No network policies yet");
+});
+
+browserTest("a token without a scope has a grant until it is removed", async (page) => {
+  const stream = await newStream({ name: "orders/0" });
+  await page.open("/tokens");
+  await page.button("Issue token").click();
+  await page.field("ID").fill("grantee");
+  await page.field("Permissions").selectOption("grants");
+  await page.submit();
+  const secret = await page.locator("dialog pre").textContent();
+  const headers = { authorization: `Bearer ${secret}`, "s2-basin": stream.basin };
+  const status = async () => (await fetch(`${target}/v1/streams/orders%2F0/records/tail`, { headers })).status;
+  assert.equal(await status(), 403);
+
+  await page.open("/grants?principal=grantee");
+  await page.button("Add grant").click();
+  await page.field("Basins: name").fill(stream.basin);
+  await page.field("Streams").selectOption("prefix");
+  await page.field("Streams: prefix").fill("orders/");
+  await page.field("check-tail").check();
+  await page.submit();
+  await page.getByRole("cell", { name: "Streams: orders/…" }).waitFor();
+  assert.equal(await status(), 200);
+
+  await page.button("Remove a grant of grantee").click();
+  await page.submit();
+  await page.sees("No grants found");
+  assert.equal(await status(), 403);
+});
+
+browserTest("a token can be limited to consuming in some groups", async (page) => {
+  await page.open("/tokens");
+  await page.button("Issue token").click();
+  await page.field("ID").fill("consumer");
+  await page.getByText("Single operations", { exact: true }).click();
+  await page.field("consume-group").check();
+  await page.getByText("Consumer groups and transactions").click();
+  await page.field("Consumer groups").selectOption("prefix");
+  await page.field("Consumer groups: prefix").fill("billing-");
+  await page.submit();
+  await page.button("Done").click();
+  await page.getByRole("row", { name: /^consumer .*consume-group.*Groups: billing-…/ }).waitFor();
 });

@@ -1,6 +1,7 @@
 // The browser and the API client of the console's tests. tests/console/test_console.py starts the server.
 
 import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
 import { randomUUID } from "node:crypto";
 import { after, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -43,6 +44,42 @@ export async function newStream({ basin, name = "events", config } = {}) {
   return { basin, call, append, view: `/basins/${basin}${path}` };
 }
 
+const KAFKA_BASIN = { "s2-basin": "kafka-topics" };
+
+export function kafkaApi(method, path, body) {
+  return api(method, `/admin/kafka${path}`, body, KAFKA_BASIN);
+}
+
+/** Creates a topic, and returns a function that appends records to one of its partitions. */
+export async function newTopic(name, partitionsCount) {
+  await kafkaApi("POST", "/topics", { name, partitions_count: partitionsCount });
+  return (partition, records, headers) =>
+    api("POST", `/streams/${name}%2F${partition}/records`, { records }, { ...KAFKA_BASIN, ...headers });
+}
+
+export function kcatArguments(arguments_) {
+  const settings = [
+    "security.protocol=SASL_PLAINTEXT",
+    "sasl.mechanism=PLAIN",
+    "sasl.username=root",
+    `sasl.password=${rootToken}`,
+  ];
+  const flags = [...settings, "auto.offset.reset=earliest"].flatMap((setting) => ["-X", setting]);
+  return ["-b", process.env.KAFKA_TARGET, ...flags, ...arguments_];
+}
+
+/** Runs kcat with the root token, and returns its output. */
+export function kcat(arguments_, input = "") {
+  return execFileSync("kcat", kcatArguments(arguments_), { input, encoding: "utf8", timeout: 60_000 });
+}
+
+export async function signInAs(page, token) {
+  await page.open("");
+  await page.field("Access token").fill(token);
+  await page.button("Sign in").click();
+  await page.button("Sign out").waitFor();
+}
+
 /** Polls until `probe` returns `expected`. */
 export async function eventually(probe, expected) {
   for (const deadline = Date.now() + TIMEOUT_MS; ; await sleep(50)) {
@@ -56,9 +93,10 @@ export async function eventually(probe, expected) {
 
 /**
  * Defines a test that receives a page in a new browser profile, signed in with `token`. The test also fails on an
- * uncaught exception, a violation of the Content-Security-Policy, a request to another origin, or a token in a URL.
+ * uncaught exception, a violation of the Content-Security-Policy, a token in a URL, or a request to another origin
+ * than `otherOrigin`.
  */
-export function browserTest(name, body, { token = rootToken } = {}) {
+export function browserTest(name, body, { token = rootToken, otherOrigin } = {}) {
   test(name, async () => {
     const context = await browser.newContext({ permissions: ["clipboard-read", "clipboard-write"], timezoneId: "UTC" });
     const problems = [];
@@ -70,7 +108,8 @@ export function browserTest(name, body, { token = rootToken } = {}) {
     );
     context.on("request", (request) => {
       const url = request.url();
-      if (new URL(url).origin !== target || url.includes(rootToken) || url.includes("mr_")) problems.push(url);
+      const isForeign = ![target, otherOrigin].includes(new URL(url).origin);
+      if (isForeign || url.includes(rootToken) || url.includes("mr_")) problems.push(url);
     });
     if (token)
       await context.addInitScript(

@@ -5,8 +5,10 @@ import { execFileSync } from "node:child_process";
 import { join } from "node:path";
 import { test } from "node:test";
 import { build } from "esbuild";
+import avro from "../../../server/console/node_modules/avsc/lib/index.js";
 
 const MODULES = ["lib/bytes", "lib/format", "lib/json", "lib/shell", "lib/units", "records/buffer", "records/record"];
+MODULES.push("avro/decode", "kafka/config");
 const contents = MODULES.map((name) => `export * from "./${name}";`).join("");
 const resolveDir = join(import.meta.dirname, "../../../server/console/src");
 const { outputFiles } = await build({ stdin: { contents, resolveDir }, bundle: true, format: "esm", write: false });
@@ -58,4 +60,62 @@ test("the filter matches bodies and headers, ignoring case", () => {
   const record = { body: lib.fromText("Grüße"), headers: [["key", "A.1"]] };
   const matches = ["", "GRÜ", "key=a.1", "key=a.2", ".*"].map((filter) => lib.matcher(filter)(record));
   assert.deepEqual(matches, [true, true, true, false, false]);
+});
+
+const decoded = (schema, data, charsMax = 1000) =>
+  lib.decode(lib.parseSchema(JSON.stringify(schema)), Uint8Array.from(data), charsMax);
+const recordType = (name, fields) => ({
+  type: "record",
+  name,
+  fields: Object.entries(fields).map(([name, type]) => ({ name, type })),
+});
+
+test("Avro data is decoded without loss", () => {
+  const schema = recordType("a.Node", {
+    flags: { type: "map", values: { type: "array", items: ["boolean", "double", "string"] } },
+    kind: { type: "enum", name: "Kind", symbols: ["A", "B"] },
+    next: ["null", "Node"],
+  });
+  schema.fields[2].default = null;
+  const value = { flags: { 'é"': [true, 1.5, "x"], b: [] }, kind: "B", next: { flags: {}, kind: "A", next: null } };
+  assert.deepEqual(JSON.parse(decoded(schema, avro.Type.forSchema(schema).toBuffer(value)).json), value);
+  const cases = [
+    ["long", [...Array(9).fill(0xff), 1], "-9223372036854775808"],
+    ["bytes", [4, 0, 255], '"0x00ff"'],
+    ["float", [0, 0, 0xc0, 0x7f], '"NaN"'],
+    [{ type: "array", items: "int" }, [3, 4, 2, 4, 2, 6, 0], "[1,2,3]"],
+    [{ type: "bytes", logicalType: "decimal", precision: 4, scale: 3 }, [2, 0xfb], "-0.005"],
+    [{ type: "int", logicalType: "date" }, [2], '"1970-01-02"'],
+    [{ type: "long", logicalType: "timestamp-micros" }, [0xd2, 0x0f], '"1970-01-01T00:00:00.001001Z"'],
+  ];
+  for (const [type, data, json] of cases) assert.deepEqual(decoded(type, data), { json, isCut: false });
+});
+
+test("hostile Avro schemas and data take bounded time and space", () => {
+  assert.ok(decoded({ type: "array", items: "null" }, [0xfe, ...Array(8).fill(0xff), 1]).isCut);
+  let doubling = recordType("R0", {});
+  for (let level = 1; level < 60; level += 1) doubling = recordType(`R${level}`, { a: doubling, b: `R${level - 1}` });
+  assert.equal(decoded(doubling, []).json.length, 1000);
+  assert.throws(() => decoded(recordType("Endless", { next: "Endless" }), [], 1e6), /nested/);
+  assert.throws(() => decoded("string", [0xfe, 0xff, 0xff, 0xff, 0x0f]), /shorter/);
+  assert.throws(() => decoded("int", [2, 2]), /longer/);
+  assert.throws(() => decoded(["null", "int"], [4]), /branch/);
+  for (const schema of ["constructor", { type: "constructor" }, recordType("a", { "x;y": "int" })]) {
+    assert.throws(() => decoded(schema, [0]));
+  }
+});
+
+test("exactly the topic changes that may delete records need confirmation", () => {
+  const lossesCount = (current, set, reset = []) => {
+    const values = { "cleanup.policy": "delete", "retention.ms": "1000", "retention.bytes": "-1", ...current };
+    const settings = Object.entries(values).map(([name, value]) => ({ name, value }));
+    return lib.lossesOf(settings, { set, reset }).length;
+  };
+  const harmless = [{}, { "retention.ms": "1000" }, { "retention.ms": "-1" }, { "compression.type": "zstd" }];
+  for (const set of harmless) assert.equal(lossesCount({}, set), 0);
+  const harmful = [{ "retention.ms": "999" }, { "retention.bytes": "5" }, { "cleanup.policy": "compact" }];
+  for (const set of harmful) assert.equal(lossesCount({}, set), 1);
+  assert.equal(lossesCount({ "retention.ms": "-1" }, {}, ["retention.ms"]), 1);
+  assert.equal(lossesCount({ "cleanup.policy": "compact" }, {}, ["cleanup.policy"]), 1);
+  assert.equal(lossesCount({ "cleanup.policy": "compact" }, { "retention.ms": "1" }), 0);
 });

@@ -1,23 +1,8 @@
 // Tests the charts, the cluster page and the Kafka pages.
 
 import assert from "node:assert/strict";
-import { execFileSync, spawn } from "node:child_process";
-import { api, browserTest, eventually, newStream, rootToken } from "./harness.mjs";
-
-function kcatArguments(arguments_) {
-  const settings = [
-    "security.protocol=SASL_PLAINTEXT",
-    "sasl.mechanism=PLAIN",
-    "sasl.username=root",
-    `sasl.password=${rootToken}`,
-  ];
-  const flags = [...settings, "auto.offset.reset=earliest"].flatMap((setting) => ["-X", setting]);
-  return ["-b", process.env.KAFKA_TARGET, ...flags, ...arguments_];
-}
-
-function kcat(arguments_, input = "") {
-  execFileSync("kcat", kcatArguments(arguments_), { input, timeout: 60_000 });
-}
+import { spawn } from "node:child_process";
+import { api, browserTest, eventually, kcat, kcatArguments, newStream, rootToken } from "./harness.mjs";
 
 browserTest("the Kafka pages lead from a group's lag to its unread records", async (page) => {
   const group = "<img class=pwn src=x>/100%";
@@ -28,7 +13,9 @@ browserTest("the Kafka pages lead from a group's lag to its unread records", asy
   kcat(["-P", "-t", "orders", "-K", ":", "-Z"], "customer-1:unread\ncustomer-2:\ncustomer-3:x\n");
 
   await page.getByRole("link", { name: "orders" }).click();
-  await eventually(async () => (await page.cells()).map((row) => row.toSpliced(2, 1)), [["0", "orders/0", "0", "5"]]);
+  await page.getByRole("link", { name: "Partitions" }).click();
+  const offsets = (row) => row.slice(0, 5).toSpliced(2, 1);
+  await eventually(async () => (await page.cells()).map(offsets), [["0", "orders/0", "0", "5"]]);
   await page.getByRole("link", { name: "Consumer groups" }).click();
   await eventually(page.cells, [[group, "Empty", "classic", "orders", "0", "3"]]);
   await page.getByRole("link", { name: group }).click();
@@ -67,7 +54,6 @@ browserTest("the records of open and aborted transactions are marked", async (pa
   try {
     producer.stdin.write("doubtful\n".repeat(2000));
     await page.open("/topics/refunds");
-    await page.getByRole("link", { name: "refunds/0" }).click();
     await page.getByRole("option", { name: "doubtful not stable" }).first().waitFor();
   } finally {
     producer.kill("SIGKILL");

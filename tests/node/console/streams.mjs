@@ -61,6 +61,10 @@ browserTest("saving a configuration changes only the edited fields", async (page
   await page.field("Retention size").fill("");
   await page.field("Timestamps").selectOption("arrival");
   await page.button("Save").click();
+  await page.sees("Compaction will keep only the newest record for each value of “id”.");
+  assert.deepEqual(await stream.call("GET", ""), before);
+  await page.field("Type its name to confirm").fill("events");
+  await page.submit();
   await page.sees("Saved the configuration");
   const { retention_bytes, ...kept } = before;
   assert.deepEqual(await stream.call("GET", ""), {

@@ -38,6 +38,8 @@ pub struct TopicDescription {
     pub topic: TopicSummary,
     /// The settings that have been set explicitly.
     pub config: BTreeMap<String, String>,
+    /// The metered bytes of all partitions that the client may see. Null if one has no size, and on later pages.
+    pub size_bytes: Option<u64>,
     /// The partitions, in ascending order.
     pub partitions: Vec<TopicPartition>,
     /// True if more partitions follow. To get the next page, increase `offset` by the length of this page.
@@ -53,10 +55,18 @@ pub struct TopicPartition {
     pub stream: String,
     /// The ID of the node that leads the partition, or null if none is known.
     pub leader: Option<String>,
-    /// The offset of the first record. Null if the node has no replica, as for a storage class on another node.
+    /// The IDs of the nodes that have a replica. Empty in a storage class, whose records are in object storage.
+    pub replicas: Vec<String>,
+    /// The offset of the first record. Null in the same cases as `end_offset`.
     pub start_offset: Option<u64>,
-    /// The offset of the next record, or null while the partition is unavailable.
+    /// The offset of the next record. Null while the partition is unavailable, and without `read` or `check-tail`.
     pub end_offset: Option<u64>,
+    /// The first offset of the oldest open transaction, or else `end_offset`.
+    pub last_stable_offset: Option<u64>,
+    /// The metered bytes of the records. Null while the partition is unavailable, and without `stream-metrics`.
+    pub size_bytes: Option<u64>,
+    /// The name of the S2 header that holds the key of a record, or null while the partition is unavailable.
+    pub key_header: Option<String>,
 }
 
 /// One page of the consumer groups of a basin.
@@ -224,6 +234,35 @@ impl AbortedQuery {
     }
 }
 
+/// The parameter that limits a description or a listing of consumer groups to one topic.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TopicFilter(pub Option<String>);
+
+impl TopicFilter {
+    /// Parses a query string, without the leading `?`.
+    ///
+    /// # Errors
+    ///
+    /// 400 `bad_query` if the value is malformed or duplicated.
+    pub fn parse(query: &str) -> Result<Self, ApiError> {
+        let mut topic = None;
+        for pair in pairs(query) {
+            let (name, value) = pair?;
+            if name == "topic" {
+                set_once(&mut topic, "topic", &value)?;
+            }
+        }
+        Ok(Self(topic))
+    }
+
+    /// Describes the parameter for OpenAPI.
+    #[must_use]
+    pub fn parameter() -> Parameter {
+        let description = "Consider only this topic. A listing omits the groups that do not consume it.";
+        Parameter::optional("topic", description, schema::text("The name of a Kafka topic."))
+    }
+}
+
 /// The parameters that select a page of partitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PartitionQuery {
@@ -231,6 +270,8 @@ pub struct PartitionQuery {
     pub offset: usize,
     /// The maximum number of partitions, from 1 to `LIST_ITEMS_MAX`.
     pub limit: usize,
+    /// False if the client does not need the sizes of a topic's partitions, which cost one lookup each.
+    pub wants_sizes: bool,
 }
 
 impl PartitionQuery {
@@ -240,17 +281,18 @@ impl PartitionQuery {
     ///
     /// 400 `bad_query` if a value is malformed or duplicated.
     pub fn parse(query: &str) -> Result<Self, ApiError> {
-        let (mut offset, mut limit) = (None, None);
+        let (mut offset, mut limit, mut sizes) = (None, None, None);
         for pair in pairs(query) {
             let (name, value) = pair?;
             match &*name {
                 "offset" => set_once(&mut offset, "offset", &value)?,
                 "limit" => set_once(&mut limit, "limit", &value)?,
+                "sizes" => set_once(&mut sizes, "sizes", &value)?,
                 _ => {}
             }
         }
         let limit = limit.filter(|limit| (1..LIST_ITEMS_MAX).contains(limit)).unwrap_or(LIST_ITEMS_MAX);
-        Ok(Self { offset: offset.unwrap_or(0), limit })
+        Ok(Self { offset: offset.unwrap_or(0), limit, wants_sizes: sizes.unwrap_or(true) })
     }
 
     /// Describes the parameters for OpenAPI.
@@ -261,5 +303,12 @@ impl PartitionQuery {
             Parameter::optional("offset", "Number of partitions to skip.", schema::u64("Default: 0.")),
             Parameter::optional("limit", limit, schema::u64("Default: 1000.")),
         ]
+    }
+
+    /// Describes the parameter that applies only to a topic.
+    #[must_use]
+    pub fn sizes_parameter() -> Parameter {
+        let description = "If false, the sizes are null, and the request is faster.";
+        Parameter::optional("sizes", description, schema::boolean("Default: true."))
     }
 }

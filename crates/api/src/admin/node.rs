@@ -15,11 +15,28 @@ pub struct Identity {
     pub version: String,
     /// The default basin of Kafka clients. Null if the node has no Kafka listener, or the caller may not use the basin.
     pub kafka_basin: Option<String>,
-    /// All operations that the caller may perform on the resources in its scope, including those of operation groups.
+    /// True if the node has a schema registry.
+    pub has_schema_registry: bool,
+    /// The caller's principal, or null if it sent no credential.
+    pub principal: Option<String>,
+    /// The grants of the caller's credential, followed by those stored for its principals. At most 1,000 are shown.
+    pub grants: Vec<crate::grant::GrantSpec>,
+    /// All operations that the caller may perform on at least one resource.
     pub operations: Vec<String>,
     /// The caller's token as a listing shows it, or null if the caller sent none.
     #[schemars(schema_with = "token_schema")]
     pub token: Option<Value>,
+}
+
+/// A schema in the external schema registry.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct RegisteredSchema {
+    /// The format as the registry names it: `AVRO`, `PROTOBUF` or `JSON`.
+    pub format: String,
+    /// The text of the schema.
+    pub schema: String,
+    /// The texts of the schemas that it references, each after those that it references in turn.
+    pub references: Vec<String>,
 }
 
 /// The settings with which a node was started.

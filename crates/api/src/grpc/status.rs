@@ -112,6 +112,8 @@ const fn status_code(code: Code) -> StatusCode {
         | Code::BasinNotFound
         | Code::NetworkPolicyNotFound
         | Code::StreamNotFound
+        | Code::GrantNotFound
+        | Code::SchemaNotFound
         | Code::TopicNotFound
         | Code::ConsumerGroupNotFound => StatusCode::NotFound,
         Code::Authn => StatusCode::Unauthenticated,

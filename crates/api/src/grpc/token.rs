@@ -41,7 +41,9 @@ pub fn issue_access_token(info: v1alpha::AccessTokenInfo) -> Result<IssueAccessT
                 .map_err(bad_name)?,
             op_groups: OpGroups { account: group(account), basin: group(basin), stream: group(stream) },
             ops: operations,
+            ..Scope::default()
         },
+        allow_empty_scope: false,
     })
 }
 
@@ -51,7 +53,7 @@ pub fn issue_access_token(info: v1alpha::AccessTokenInfo) -> Result<IssueAccessT
 /// the expiry is missing. Operations that the package does not define are omitted.
 #[must_use]
 pub fn access_token_info(token: &AccessToken) -> v1alpha::AccessTokenInfo {
-    let Scope { basins, streams, access_tokens, op_groups, ops } = &token.scope;
+    let Scope { basins, streams, access_tokens, op_groups, ops, .. } = &token.scope;
     let group = |ReadWrite { read, write }| Some(v1alpha::ReadWritePermissions { read, write });
     v1alpha::AccessTokenInfo {
         id: token.id.as_str().to_owned(),
@@ -117,6 +119,7 @@ mod tests {
             created_at_ms: 0,
             scram: None,
             network_policy: None,
+            predates_grants: false,
         }
     }
 

@@ -6,7 +6,7 @@ use model::network_policy::PolicyRef;
 use model::token::{OpGroups, Operation, Operations, ReadWrite, ResourceSet};
 use model::{AccessToken, InvalidName, Scope, TokenId};
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::bad_json;
@@ -33,6 +33,8 @@ pub struct IssueAccessToken {
     pub network_policy: Option<PolicyRef>,
     /// The requested permissions, not yet checked against those of the issuer.
     pub scope: Scope,
+    /// If true, the scope may be empty. The token then has only the stored grants of its principal.
+    pub allow_empty_scope: bool,
 }
 
 /// Decodes POST `/access-tokens`.
@@ -42,45 +44,64 @@ pub struct IssueAccessToken {
 /// 400 `bad_json` if the body is malformed or has an invalid name, time or operation.
 pub fn parse_issue_access_token(body: &[u8]) -> Result<IssueAccessToken, ApiError> {
     let Object(request): Object<IssueJson> = serde_json::from_slice(body).map_err(bad_json)?;
-    let Object(scope) = request.scope;
-    let bad = |message: String| ApiError::new(Code::BadJson, message);
-    let bad_name = |error: InvalidName| ApiError::new(Code::BadJson, error.0);
-    let expires_at = match request.expires_at {
-        None => None,
-        Some(text) => Some(
-            parse_rfc3339(&text)
-                .ok_or_else(|| bad("expires_at must be an RFC 3339 time, such as 2030-01-31T12:00:00Z".to_owned()))?,
-        ),
-    };
-    let mut ops = Operations::NONE;
-    for name in scope.ops.unwrap_or_default() {
-        let op = Operation::parse(&name).ok_or_else(|| bad(format!("unknown operation `{name}` in scope.ops")))?;
-        ops = ops.union(Operations::of(&[op]));
-    }
-    let Object(groups) = scope.op_groups.unwrap_or_default();
-    let group = |json: Option<Object<ReadWriteJson>>| {
-        let Object(ReadWriteJson { read, write, .. }) = json.unwrap_or_default();
-        ReadWrite { read: read.unwrap_or(false), write: write.unwrap_or(false) }
-    };
-    let set = |json: Option<SetJson>| json.map(ResourceSet::from);
+    let expires_at = request.expires_at.as_deref().map(|text| {
+        let reason = "expires_at must be an RFC 3339 time, such as 2030-01-31T12:00:00Z";
+        parse_rfc3339(text).ok_or_else(|| ApiError::new(Code::BadJson, reason))
+    });
+    let expires_at = expires_at.transpose()?;
     Ok(IssueAccessToken {
         id: TokenId::try_from(request.id.as_str()).map_err(bad_name)?,
         expires_at_ms: expires_at.map(|(ms, _)| ms),
         expires_sub_ns: expires_at.map_or(0, |(_, sub_ns)| sub_ns),
         auto_prefix_streams: request.auto_prefix_streams.unwrap_or(false),
         network_policy: request.network_policy.map(|policy| policy.parse()).transpose().map_err(bad_name)?,
-        scope: Scope {
-            basins: set(scope.basins).map(ResourceSet::validate_basins).transpose().map_err(bad_name)?,
-            streams: set(scope.streams).map(ResourceSet::validate_streams).transpose().map_err(bad_name)?,
-            access_tokens: set(scope.access_tokens).map(ResourceSet::validate_tokens).transpose().map_err(bad_name)?,
-            op_groups: OpGroups {
-                account: group(groups.account),
-                basin: group(groups.basin),
-                stream: group(groups.stream),
-            },
-            ops,
+        scope: to_scope(request.scope.0)?,
+        allow_empty_scope: request.allow_empty_scope.unwrap_or(false),
+    })
+}
+
+/// Decodes a scope that has the form of the `scope` in POST `/access-tokens`.
+///
+/// # Errors
+///
+/// 400 `bad_json` if it is malformed or has an invalid name or operation.
+pub fn parse_scope(json: Value) -> Result<Scope, ApiError> {
+    let Object(scope) = serde_json::from_value(json).map_err(bad_json)?;
+    to_scope(scope)
+}
+
+/// Decodes the names of operations. `field` names their place in the request.
+pub(crate) fn parse_operations(names: &[String], field: &str) -> Result<Operations, ApiError> {
+    let unknown = |name: &str| ApiError::new(Code::BadJson, format!("unknown operation `{name}` in {field}"));
+    names.iter().map(|name| Operation::parse(name).ok_or_else(|| unknown(name))).collect()
+}
+
+fn to_scope(scope: ScopeJson) -> Result<Scope, ApiError> {
+    let Object(groups) = scope.op_groups.unwrap_or_default();
+    let group = |json: Option<Object<ReadWriteJson>>| {
+        let Object(ReadWriteJson { read, write, .. }) = json.unwrap_or_default();
+        ReadWrite { read: read.unwrap_or(false), write: write.unwrap_or(false) }
+    };
+    let set = |json: Option<SetJson>, validate: fn(ResourceSet) -> Result<ResourceSet, InvalidName>| {
+        json.map(ResourceSet::from).map(validate).transpose().map_err(bad_name)
+    };
+    Ok(Scope {
+        ops: parse_operations(&scope.ops.unwrap_or_default(), "scope.ops")?,
+        basins: set(scope.basins, ResourceSet::validate_basins)?,
+        streams: set(scope.streams, ResourceSet::validate_streams)?,
+        access_tokens: set(scope.access_tokens, ResourceSet::validate_tokens)?,
+        groups: set(scope.groups, ResourceSet::validate_kafka_ids)?,
+        transactional_ids: set(scope.transactional_ids, ResourceSet::validate_kafka_ids)?,
+        op_groups: OpGroups {
+            account: group(groups.account),
+            basin: group(groups.basin),
+            stream: group(groups.stream),
         },
     })
+}
+
+fn bad_name(error: InvalidName) -> ApiError {
+    ApiError::new(Code::BadJson, error.0)
 }
 
 /// A request to issue an access token.
@@ -99,6 +120,8 @@ pub(super) struct IssueJson {
     #[schemars(regex(pattern = schema::POLICY_REF))]
     network_policy: Option<String>,
     scope: Object<ScopeJson>,
+    /// If true, the scope may permit nothing. The token then has only the grants that are stored for its ID.
+    allow_empty_scope: Option<bool>,
     #[serde(flatten)]
     _unknown: NoUnknownFields,
 }
@@ -114,6 +137,10 @@ struct ScopeJson {
     streams: Option<SetJson>,
     #[schemars(schema_with = "schema::token_set_field", default)]
     access_tokens: Option<SetJson>,
+    /// The consumer groups that the token may use. Null or absent means the same names as `streams`.
+    groups: Option<SetJson>,
+    /// The transactional IDs that the token may use. Null or absent means the same names as `streams`.
+    transactional_ids: Option<SetJson>,
     op_groups: Option<Object<GroupsJson>>,
     #[schemars(schema_with = "schema::operations_field", default)]
     ops: Option<Vec<String>>,
@@ -121,11 +148,11 @@ struct ScopeJson {
     _unknown: NoUnknownFields,
 }
 
-/// A set of resource names that a token may use.
-#[derive(Deserialize, JsonSchema)]
+/// A set of resource names.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "ResourceSet")]
 #[serde(rename_all = "snake_case")]
-pub(super) enum SetJson {
+pub enum SetJson {
     /// Exactly this name. An empty string matches nothing.
     Exact(String),
     /// All names with this prefix. An empty string matches everything.
@@ -137,6 +164,15 @@ impl From<SetJson> for ResourceSet {
         match json {
             SetJson::Exact(name) => Self::Exact(Arc::from(name)),
             SetJson::Prefix(prefix) => Self::Prefix(Arc::from(prefix)),
+        }
+    }
+}
+
+impl From<&ResourceSet> for SetJson {
+    fn from(set: &ResourceSet) -> Self {
+        match set {
+            ResourceSet::Exact(name) => Self::Exact(name.to_string()),
+            ResourceSet::Prefix(prefix) => Self::Prefix(prefix.to_string()),
         }
     }
 }
@@ -212,6 +248,15 @@ pub(super) fn response_schemas() -> [(&'static str, Value); 3] {
             ("ops", list_of("Operations that are permitted in addition to `op_groups`.", schema::operation())),
         ],
     );
+    let extended_ops = "Further operations, which S2's clients do not know. Absent if there are none.";
+    let scope = schema::with_optional(
+        scope,
+        [
+            ("groups", set("The consumer groups that the token may use. Absent if they match like `streams`.")),
+            ("transactional_ids", set("The transactional IDs that it may use. Absent if they match like `streams`.")),
+            ("extended_ops", list_of(extended_ops, schema::operation())),
+        ],
+    );
     let token = object(
         "An access token, without its secret.",
         [
@@ -243,8 +288,10 @@ fn put_token(json: &mut JsonWriter, token: &AccessToken) {
         json.raw(r#","network_policy":"#).string(&policy.to_string());
     }
     json.raw(r#","scope":{"#);
-    let Scope { basins, streams, access_tokens, op_groups, ops } = &token.scope;
-    for (key, set) in [("basins", basins), ("streams", streams), ("access_tokens", access_tokens)] {
+    let Scope { basins, streams, access_tokens, groups, transactional_ids, op_groups, ops } = &token.scope;
+    let optional = [("groups", groups), ("transactional_ids", transactional_ids)];
+    let required = [("basins", basins), ("streams", streams), ("access_tokens", access_tokens)];
+    for (key, set) in required.into_iter().chain(optional.into_iter().filter(|(_, set)| set.is_some())) {
         json.string(key).raw(":");
         match set {
             None => json.raw("null"),
@@ -260,13 +307,24 @@ fn put_token(json: &mut JsonWriter, token: &AccessToken) {
         json.raw(r#","write":"#).boolean(group.write).raw("}");
         separator = ",";
     }
-    json.raw(r#"},"ops":["#);
+    json.raw("}");
+    // The S2 SDKs decode `ops` as an enum, and fail on a name that they do not know.
+    put_operations(json, "ops", ops.without(Operations::EXTENSIONS));
+    let extended = ops.intersection(Operations::EXTENSIONS);
+    if !extended.is_empty() {
+        put_operations(json, "extended_ops", extended);
+    }
+    json.raw("}}");
+}
+
+fn put_operations(json: &mut JsonWriter, key: &str, operations: Operations) {
+    json.raw(",").string(key).raw(":[");
     let mut separator = "";
-    for op in ops.iter() {
-        json.raw(separator).string(op.as_str());
+    for operation in operations.iter() {
+        json.raw(separator).string(operation.as_str());
         separator = ",";
     }
-    json.raw("]}}");
+    json.raw("]");
 }
 
 #[cfg(test)]
@@ -293,6 +351,7 @@ mod tests {
             created_at_ms: 0,
             scram: None,
             network_policy: None,
+            predates_grants: false,
         };
         let expected = concat!(
             r#"{"access_tokens":[{"id":"app","expires_at":"2030-01-31T12:00:00.500Z","auto_prefix_streams":true,"#,

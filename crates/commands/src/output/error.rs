@@ -102,10 +102,12 @@ const CHECK_ENDPOINT: &str = "check --endpoint or S2_ACCOUNT_ENDPOINT, and the n
 
 const CODE_HINTS: &[(Code, &str)] = &[
     (Code::Authn, "set S2_ACCESS_TOKEN to a valid access token, or pass --token"),
-    (Code::PermissionDenied, "use an access token whose scope includes this operation and resource"),
+    (Code::PermissionDenied, "ask an administrator to permit this with `millrace grant add`, or use another token"),
     (Code::NetworkPolicyDenied, "connect from an address that the network policy of the access token permits"),
     (Code::BasinNotFound, "list the basins with `millrace basin list`, or create one with `millrace basin create`"),
     (Code::StreamNotFound, "list the streams with `millrace stream list`, or create one with `millrace stream create`"),
+    (Code::TopicNotFound, "list the topics with `millrace topic list`, or create one with `millrace topic create`"),
+    (Code::ConsumerGroupNotFound, "list the consumer groups with `millrace group list`"),
     (Code::AccessTokenNotFound, "list the access tokens with `millrace token list`"),
     (Code::BadHeader, "an encrypted stream needs its key in --encryption-key-file or S2_ENCRYPTION_KEY"),
     (Code::DecryptionFailed, "pass the key that the records were appended with"),

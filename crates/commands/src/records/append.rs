@@ -4,12 +4,10 @@
 //! memory use does not depend on the size of the input.
 
 use std::fs::File;
-use std::io::{self, IsTerminal};
-use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow};
+use anyhow::Context;
 use api::Code;
 use client::{AppendTally, Appender, BatchEncoder, Request};
 use serde_json::Value;
@@ -20,8 +18,8 @@ use super::input::{InputFormat, LineBatcher};
 use crate::address::StreamAddress;
 use crate::connection::ConnectionArgs;
 use crate::duration::parse_duration;
+use crate::lines::{InputThread, open_input};
 use crate::output::{self, CommandError, EXIT_INTERRUPTED, EXIT_UNKNOWN_OUTCOME, EXIT_USAGE, OutputArgs, format_count};
-use crate::progress::{self, Progress};
 use crate::signals::StopSignals;
 
 /// The arguments of `append`.
@@ -53,7 +51,7 @@ pub struct AppendArgs {
 }
 
 pub(crate) async fn append(args: AppendArgs) -> anyhow::Result<()> {
-    let file = open_input(&args)?;
+    let file = open_input(args.input.as_deref())?;
     let target = args.key.target(&args.stream)?;
     let has_key = target.encryption_key.is_some();
     let mut appender = Appender::new(args.connection.endpoint()?, target, args.retry_for);
@@ -74,26 +72,16 @@ pub(crate) async fn append(args: AppendArgs) -> anyhow::Result<()> {
     }
 }
 
-fn open_input(args: &AppendArgs) -> anyhow::Result<File> {
-    match &args.input {
-        Some(path) => File::open(path).with_context(|| format!("cannot open {}", path.display())),
-        None => Ok(io::stdin().as_fd().try_clone_to_owned().context("cannot read standard input")?.into()),
-    }
-}
-
 async fn transfer(args: &AppendArgs, file: File, appender: &mut Appender, has_key: bool) -> anyhow::Result<()> {
     appender.open().await?;
     if has_key {
         check_encryption(args).await?;
     }
-    let progress = start_progress(&file);
     let (sender, mut batches) = mpsc::channel(BATCHES_QUEUED_MAX);
     let batcher = LineBatcher::new(args.format, args.commands, BatchEncoder::new(args.conditions.conditions()), sender);
-    let shared = progress.0.clone();
-    // After a failure this thread may be blocked in a read, and ends with the process.
-    let reading = std::thread::Builder::new().name("input".to_owned()).spawn(move || batcher.run(&file, &shared))?;
+    let reading = InputThread::spawn(file, "appending", batcher)?;
     appender.run(&mut batches).await?;
-    reading.join().map_err(|_| anyhow!("the thread that reads the input has failed"))?
+    reading.join()
 }
 
 /// Fails if the stream is known to have no cipher, because the server would ignore the key and store plaintext.
@@ -117,24 +105,6 @@ fn is_plaintext(listing: client::Result<Value>, stream: &str) -> client::Result<
         Err(error) if error.code() == Some(Code::PermissionDenied) => Ok(false),
         Err(error) => Err(error),
     }
-}
-
-/// Clears the indicator when dropped, although the input thread may still hold a clone.
-struct InputProgress(Progress);
-
-impl Drop for InputProgress {
-    fn drop(&mut self) {
-        self.0.finish_and_clear();
-    }
-}
-
-fn start_progress(file: &File) -> InputProgress {
-    if file.is_terminal() {
-        output::note("type one record on each line, and press Ctrl-D to finish");
-        return InputProgress(Progress::hidden());
-    }
-    let total = file.metadata().ok().filter(|metadata| metadata.is_file()).map(|metadata| metadata.len());
-    InputProgress(progress::bytes("appending", total))
 }
 
 fn success_text(stream: &StreamAddress, tally: &AppendTally) -> String {

@@ -36,7 +36,7 @@ pub(super) fn parse_fencing_token(text: &str) -> Result<FencingToken, InvalidNam
 }
 
 /// The key of an encrypted stream.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Default, clap::Args)]
 pub(super) struct KeyArgs {
     /// File with the key of an encrypted stream: 32 bytes in Base64. The default is the key in `S2_ENCRYPTION_KEY`
     #[arg(long, value_name = "FILE")]
@@ -56,7 +56,12 @@ impl KeyArgs {
     }
 }
 
-fn read_key(path: &Path) -> std::io::Result<Vec<u8>> {
+/// Reads the file with an encryption key, up to a size that any valid key has.
+///
+/// # Errors
+///
+/// If the file cannot be read.
+pub fn read_key(path: &Path) -> std::io::Result<Vec<u8>> {
     let mut key = Vec::new();
     File::open(path)?.take(KEY_FILE_BYTES_MAX).read_to_end(&mut key)?;
     Ok(key)

@@ -1,12 +1,12 @@
-//! `millrace read` and `millrace tail`: print records, and optionally follow the stream.
+//! `millrace read`, `millrace tail` and `millrace audit`: print records, and optionally follow the stream.
 
 use std::collections::VecDeque;
 use std::io::{self, IsTerminal};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
+use api::Code;
 use api::query::{ReadQuery, ReadStart};
-use client::{ReadEvent, Reader, Request};
+use client::{ClientError, ReadEvent, Reader, Request};
 use model::stored::StoredRecord;
 use serde_json::Value;
 
@@ -15,7 +15,7 @@ use super::json_lines;
 use crate::address::StreamAddress;
 use crate::connection::ConnectionArgs;
 use crate::output::{self, OutputArgs};
-use crate::time::parse_rfc3339;
+use crate::time::parse_time;
 
 /// The arguments of `read`.
 #[derive(Debug, clap::Args)]
@@ -50,6 +50,22 @@ pub struct TailArgs {
     position: bool,
     #[command(flatten)]
     common: CommonArgs,
+}
+
+/// The arguments of `audit`.
+#[derive(Debug, clap::Args)]
+pub struct AuditArgs {
+    /// The kind of event
+    #[arg(default_value = "changes", value_parser = ["changes", "denials", "authentication-failures"])]
+    kind: String,
+    /// Start at this time: RFC 3339, Unix milliseconds, or a duration before now such as `10m`
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    since: Option<u64>,
+    /// Wait for new events, and reconnect for as long as necessary
+    #[arg(short, long)]
+    follow: bool,
+    #[command(flatten)]
+    connection: ConnectionArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -89,6 +105,20 @@ pub(crate) async fn tail(args: TailArgs) -> anyhow::Result<()> {
     }
     let start = start_of_last(&args.common, args.count).await?;
     print_range(&args.common, start, (!follow).then_some(args.count), None).await
+}
+
+pub(crate) async fn audit(AuditArgs { kind, since, follow, connection }: AuditArgs) -> anyhow::Result<()> {
+    let stream = format!("millrace-audit/{kind}").parse()?;
+    let (key, output) = (KeyArgs::default(), OutputArgs { json: false });
+    let args = CommonArgs { stream, follow, commands: false, key, output, connection };
+    let result = print_range(&args, ReadStart::Timestamp(since.unwrap_or(0)), None, None).await;
+    let is_missing = |error: &ClientError| error.code() == Some(Code::StreamNotFound);
+    match result {
+        Err(error) if error.downcast_ref().is_some_and(is_missing) => {
+            anyhow::bail!("the audit log is not enabled; start every node with --audit-log")
+        }
+        result => result,
+    }
 }
 
 /// Finds the start of the last `count` records.
@@ -192,31 +222,4 @@ fn push_line(lines: &mut Vec<u8>, record: &StoredRecord<'_>, is_json: bool, is_t
     }
     lines.push(b'\n');
     Ok(())
-}
-
-/// Parses a point in time into Unix milliseconds.
-fn parse_time(text: &str) -> Result<u64, &'static str> {
-    if let Ok(unix_ms) = text.parse() {
-        return Ok(unix_ms);
-    }
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let time = humantime::parse_duration(text).ok().map(|age| now.saturating_sub(age)).or_else(|| parse_rfc3339(text));
-    let time = time.ok_or("expected a time such as 2030-01-31T12:00:00Z, Unix milliseconds, or an age such as 10m")?;
-    Ok(u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn time_is_absolute_or_an_age() {
-        assert_eq!(parse_time("1500"), Ok(1500));
-        assert_eq!(parse_time("1970-01-01T00:00:01.5Z"), Ok(1500));
-        assert_eq!(parse_time("1970-01-01T02:00:01+02:00"), Ok(1000));
-        assert_eq!(parse_time("1970-01-01 00:00:01"), Ok(1000));
-        assert_eq!(parse_time("1000years"), Ok(0));
-        assert!(parse_time("2h").expect("valid") < parse_time("1h").expect("valid"));
-        assert!(parse_time("yesterday").is_err());
-    }
 }

@@ -1,7 +1,8 @@
 //! Listings of any length. Each page is printed before the next is requested, so memory use is constant.
 
 use anyhow::{Context, ensure};
-use client::Request;
+use api::Code;
+use client::{ClientError, Request};
 use model::limits::LIST_ITEMS_MAX;
 use serde_json::Value;
 
@@ -9,8 +10,8 @@ use super::manager::Manager;
 use crate::output::{self, Table};
 
 /// The flags that select a part of a listing.
-#[derive(Debug, clap::Args)]
-pub(super) struct PageArgs {
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct PageArgs {
     /// List only the names that sort after this one
     #[arg(long, value_name = "NAME")]
     start_after: Option<String>,
@@ -20,18 +21,18 @@ pub(super) struct PageArgs {
 }
 
 /// A kind of listing.
-pub(super) struct Listing {
+pub(crate) struct Listing {
     /// The field of a page that holds the entries.
-    pub(super) entries: &'static str,
+    pub(crate) entries: &'static str,
     /// The field by which the entries are sorted.
-    pub(super) key: &'static str,
-    pub(super) header: &'static [&'static str],
-    pub(super) row: fn(&Value) -> Vec<String>,
+    pub(crate) key: &'static str,
+    pub(crate) header: &'static [&'static str],
+    pub(crate) row: fn(&Value) -> Vec<String>,
 }
 
 impl Listing {
     /// Prints the entries of all pages of `request`, as one table or as one JSON array.
-    pub(super) async fn print(&self, manager: &mut Manager, request: Request, args: PageArgs) -> anyhow::Result<()> {
+    pub(crate) async fn print(&self, manager: &mut Manager, request: Request, args: PageArgs) -> anyhow::Result<()> {
         let noun = self.entries.replace('_', " ");
         let (mut start_after, mut remaining) = (args.start_after, args.limit.unwrap_or(u64::MAX));
         let mut printer = Printer { table: Table::new(self.header), is_json: manager.output.json, is_empty: true };
@@ -49,6 +50,23 @@ impl Listing {
             (start_after, remaining) = (last, remaining.saturating_sub(entries.len() as u64));
         }
         printer.finish(&noun)
+    }
+
+    /// Like [`Self::print`]. With `may_be_missing`, a missing basin has an empty listing.
+    pub(crate) async fn print_if_basin_exists(
+        &self,
+        manager: &mut Manager,
+        request: Request,
+        args: PageArgs,
+        may_be_missing: bool,
+    ) -> anyhow::Result<()> {
+        let is_missing = |error: &ClientError| error.code() == Some(Code::BasinNotFound);
+        match self.print(manager, request, args).await {
+            Err(error) if may_be_missing && error.downcast_ref().is_some_and(is_missing) => {
+                Printer { table: Table::new(&[]), is_json: manager.output.json, is_empty: true }.finish(self.entries)
+            }
+            result => result,
+        }
     }
 }
 

@@ -10,16 +10,16 @@ use crate::output::{self, OutputArgs};
 
 /// The flags of every resource command.
 #[derive(Debug, clap::Args)]
-pub(super) struct ManagerArgs {
+pub(crate) struct ManagerArgs {
     #[command(flatten)]
     output: OutputArgs,
     #[command(flatten)]
-    connection: ConnectionArgs,
+    pub(crate) connection: ConnectionArgs,
 }
 
 /// The flag of a destructive command.
 #[derive(Debug, Clone, Copy, clap::Args)]
-pub(super) struct ConfirmArgs {
+pub(crate) struct ConfirmArgs {
     /// Do not prompt for confirmation. Required if standard input is not a terminal
     #[arg(short, long)]
     yes: bool,
@@ -27,19 +27,19 @@ pub(super) struct ConfirmArgs {
 
 /// A connection to the server, and the output format.
 #[derive(Debug)]
-pub(super) struct Manager {
+pub(crate) struct Manager {
     client: Client,
-    pub(super) output: OutputArgs,
+    pub(crate) output: OutputArgs,
 }
 
 impl Manager {
-    pub(super) fn new(args: &ManagerArgs) -> anyhow::Result<Self> {
+    pub(crate) fn new(args: &ManagerArgs) -> anyhow::Result<Self> {
         Ok(Self { client: args.connection.client()?, output: args.output })
     }
 
     /// Sends a request, and returns its JSON response, which is null if there is no body. `action` completes the
     /// message "cannot ...".
-    pub(super) async fn call(&mut self, action: &str, request: &Request) -> anyhow::Result<Value> {
+    pub(crate) async fn call(&mut self, action: &str, request: &Request) -> anyhow::Result<Value> {
         let response = self.client.call(request).await;
         let value =
             response.and_then(|response| if response.body.is_empty() { Ok(Value::Null) } else { response.json() });
@@ -47,7 +47,7 @@ impl Manager {
     }
 
     /// Creates a resource. `label` is its kind and name, as in "basin logs-basin".
-    pub(super) async fn create(&mut self, label: &str, request: &Request, may_exist: bool) -> anyhow::Result<()> {
+    pub(crate) async fn create(&mut self, label: &str, request: &Request, may_exist: bool) -> anyhow::Result<()> {
         let exists = |error: &ClientError| error.code() == Some(Code::ResourceAlreadyExists);
         match self.call(&format!("create {label}"), request).await {
             Ok(created) => self.output.print(&created, || format!("created {label}")),
@@ -59,7 +59,7 @@ impl Manager {
     }
 
     /// Deletes a resource after confirmation. `consequence` completes the question "Delete LABEL...?".
-    pub(super) async fn delete(
+    pub(crate) async fn delete(
         &mut self,
         label: &str,
         consequence: &str,
@@ -73,13 +73,13 @@ impl Manager {
 }
 
 impl ConfirmArgs {
-    pub(super) fn ask(self, question: &str) -> anyhow::Result<()> {
+    pub(crate) fn ask(self, question: &str) -> anyhow::Result<()> {
         output::confirm(question, self.yes)
     }
 }
 
 /// Formats a JSON value for a table: a string without quotes, a list with commas, and null as a hyphen.
-pub(super) fn cell(value: &Value) -> String {
+pub(crate) fn cell(value: &Value) -> String {
     match value {
         Value::Null => "-".to_owned(),
         Value::String(text) => text.clone(),

@@ -45,14 +45,24 @@ struct IssueArgs {
     id: String,
     /// Permissions, separated by commas: operations such as `read` and `append`, groups such as `stream-read` and
     /// `basin-write`, or `all`
-    #[arg(long, value_name = "PERMISSION", required = true, value_delimiter = ',', value_parser = parse_permission)]
+    #[arg(long, value_name = "PERMISSION", required_unless_present = "no_scope", value_delimiter = ',')]
+    #[arg(value_parser = parse_permission)]
     allow: Vec<String>,
+    /// Give the token no permissions of its own. It has only the grants of its ID; see `millrace grant`
+    #[arg(long, conflicts_with_all = ["allow", "basins", "streams", "groups", "transactional_ids", "tokens"])]
+    no_scope: bool,
     /// The basins that the token may use: a name, or a prefix followed by `*`
     #[arg(long, value_name = "PATTERN", default_value = "*")]
     basins: String,
     /// The streams that the token may use, in the same form
     #[arg(long, value_name = "PATTERN", default_value = "*")]
     streams: String,
+    /// The consumer groups that the token may use, in the same form. The default is the pattern of `--streams`
+    #[arg(long, value_name = "PATTERN")]
+    groups: Option<String>,
+    /// The transactional IDs that the token may use, in the same form. The default is the pattern of `--streams`
+    #[arg(long, value_name = "PATTERN")]
+    transactional_ids: Option<String>,
     /// The access tokens that the token may manage, in the same form. The default is none, or `*` with `--allow all`
     #[arg(long, value_name = "PATTERN")]
     tokens: Option<String>,
@@ -97,27 +107,31 @@ impl IssueArgs {
         }
         let ops: Vec<_> = self.allow.iter().filter(|name| Operation::parse(name).is_some()).collect();
         let tokens = self.tokens.as_deref().or(allows("all").then_some("*"));
+        let scope = json!({
+            "basins": resource_set(&self.basins),
+            "streams": resource_set(&self.streams),
+            "groups": self.groups.as_deref().map(resource_set),
+            "transactional_ids": self.transactional_ids.as_deref().map(resource_set),
+            "access_tokens": tokens.map(resource_set),
+            "op_groups": groups,
+            "ops": ops,
+        });
         json!({
             "id": self.id,
             "expires_at": self.expires,
             "auto_prefix_streams": self.auto_prefix_streams,
             "network_policy": self.network_policy,
-            "scope": {
-                "basins": resource_set(&self.basins),
-                "streams": resource_set(&self.streams),
-                "access_tokens": tokens.map(resource_set),
-                "op_groups": groups,
-                "ops": ops,
-            },
+            "allow_empty_scope": self.no_scope.then_some(true),
+            "scope": if self.no_scope { json!({}) } else { scope },
         })
     }
 }
 
-fn resource_set(pattern: &str) -> Value {
+pub(super) fn resource_set(pattern: &str) -> Value {
     pattern.strip_suffix('*').map_or_else(|| json!({ "exact": pattern }), |prefix| json!({ "prefix": prefix }))
 }
 
-fn pattern(set: &Value) -> String {
+pub(super) fn pattern(set: &Value) -> String {
     set["prefix"].as_str().map_or_else(|| cell(&set["exact"]), |prefix| format!("{prefix}*"))
 }
 
@@ -126,9 +140,11 @@ fn permissions(scope: &Value) -> String {
     let groups = GROUPS.iter().filter(|(_, group, access)| scope["op_groups"][group][access] == true);
     let mut names: Vec<_> = groups.map(|(name, ..)| *name).collect();
     if names.len() == GROUPS.len() {
-        return "all".to_owned();
+        names = vec!["all"];
+    } else {
+        names.extend(scope["ops"].as_array().into_iter().flatten().filter_map(Value::as_str));
     }
-    names.extend(scope["ops"].as_array().into_iter().flatten().filter_map(Value::as_str));
+    names.extend(scope["extended_ops"].as_array().into_iter().flatten().filter_map(Value::as_str));
     names.join(",")
 }
 

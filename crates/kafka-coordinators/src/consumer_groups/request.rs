@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use model::grant::GrantId;
 use model::kafka::{ErrorCode, Marker, ProducerEpoch, TopicId, TopicName};
 use model::{BasinId, SecretHash};
 use serde::{Deserialize, Serialize};
@@ -29,7 +30,7 @@ pub enum GroupRequest {
     Group(GroupKey, GroupOp),
     /// Ends a transaction that may have committed offsets of the group. The response is `Done`, also for a duplicate.
     WriteMarker(GroupKey, Marker),
-    /// A read of the applied rows. Besides `WriteMarker`, this is the only group request that nodes forward.
+    /// A read of the applied rows.
     ReadReplica(ReplicaRead),
     /// Lists a page of the coordinator's groups. The response is `Groups`.
     List {
@@ -113,7 +114,7 @@ pub struct MemberIdentity {
 }
 
 /// A client's claim to be a member of one generation of a group.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Membership {
     /// The member.
     pub identity: MemberIdentity,
@@ -153,8 +154,17 @@ pub struct JoinRequest {
     pub supports_member_id_required: bool,
     /// True if the client, as leader, can skip the assignment (KIP-814).
     pub supports_skip_assignment: bool,
-    /// The client's access token, unless it has none that can be revoked.
-    pub token: Option<SecretHash>,
+    /// The client's access token or grant, unless it has none that can be revoked.
+    pub token: Option<MemberAuthority>,
+}
+
+/// The permission to which a member owes its place in a group. The member is removed when that ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MemberAuthority {
+    /// An access token, with the stored grants of its principal.
+    Token(SecretHash),
+    /// The stored grant that admits a client with a JWT or a certificate.
+    Grant(GrantId),
 }
 
 /// A request for the member's assignment. The leader's request carries the assignments of all members.
@@ -193,8 +203,8 @@ pub struct ConsumerHeartbeat {
     pub owned: Option<BTreeSet<PartitionId>>,
     /// Identifies the sender's permissions. Members with equal values share the matches of a regular expression.
     pub token_hash: u64,
-    /// The client's access token, unless it has none that can be revoked.
-    pub token: Option<SecretHash>,
+    /// The client's access token or grant, unless it has none that can be revoked.
+    pub token: Option<MemberAuthority>,
     /// A number that increases whenever a topic changes. It has no meaning on another node.
     pub topics_version: u64,
     /// `None` in the first attempt. After `TopicsRequired`, the result of that query, as of `topics_version` or later.
@@ -202,7 +212,7 @@ pub struct ConsumerHeartbeat {
 }
 
 /// A request to commit offsets atomically. `split_commit` keeps it within the limits.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommitRequest {
     /// The sender.
     pub member: Membership,

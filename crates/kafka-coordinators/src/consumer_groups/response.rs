@@ -3,13 +3,12 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use model::SecretHash;
 use model::kafka::{ErrorCode, TopicName};
 use serde::{Deserialize, Serialize};
 
 use super::assignors::Assignor;
 use super::key::{GroupKey, TopicPartition};
-use super::request::{CommittedOffset, MemberIdentity};
+use super::request::{CommittedOffset, MemberAuthority, MemberIdentity};
 use super::topics::{PartitionId, TopicQuery};
 use super::verification::VerificationGuard;
 use crate::serde_remote::byte_string;
@@ -52,13 +51,13 @@ pub enum GroupResponse {
     MemberTokens(Page<MemberTokens>),
 }
 
-/// The members of one group that use an access token which can be revoked.
+/// The members of one group whose access can end.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberTokens {
     /// The group.
     pub key: GroupKey,
-    /// The ID and the token of each such member.
-    pub members: Vec<(String, SecretHash)>,
+    /// The ID and the authority of each such member.
+    pub members: Vec<(String, MemberAuthority)>,
 }
 
 /// A part of a result that may be too large for one response.

@@ -4,10 +4,11 @@
 
 use bytes::Bytes;
 use model::SecretHash;
+use model::grant::GrantId;
 use model::kafka::ErrorCode;
 use prost::Message;
 
-use super::request::Protocol;
+use super::request::{MemberAuthority, Protocol};
 
 /// The stored state of a group. Both phases of a rebalance are stored alike, because a failover restarts a rebalance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, prost::Enumeration)]
@@ -75,12 +76,25 @@ pub(super) struct MemberRow {
     /// The hash of the secret of the member's access token. Absent in the rows of version 0.4.0.
     #[prost(bytes = "vec", optional, tag = "11")]
     pub(super) token_secret_hash: Option<Vec<u8>>,
+    /// The ID of the stored grant that admits a member without an access token.
+    #[prost(fixed64, optional, tag = "12")]
+    pub(super) grant_id: Option<u64>,
 }
 
 impl MemberRow {
-    /// Returns the member's access token, if it has one that can be revoked.
-    pub(super) fn token(&self) -> Option<SecretHash> {
-        self.token_secret_hash.as_deref()?.try_into().ok().map(SecretHash)
+    /// Returns a row that has only an authority.
+    pub(super) fn of_authority(authority: Option<MemberAuthority>) -> Self {
+        match authority {
+            None => Self::default(),
+            Some(MemberAuthority::Token(hash)) => Self { token_secret_hash: Some(hash.0.to_vec()), ..Self::default() },
+            Some(MemberAuthority::Grant(id)) => Self { grant_id: Some(id.0), ..Self::default() },
+        }
+    }
+
+    /// Returns the member's authority, if it has one that can be revoked.
+    pub(super) fn authority(&self) -> Option<MemberAuthority> {
+        let token = || Some(MemberAuthority::Token(SecretHash(self.token_secret_hash.as_deref()?.try_into().ok()?)));
+        self.grant_id.map(|id| MemberAuthority::Grant(GrantId(id))).or_else(token)
     }
 }
 

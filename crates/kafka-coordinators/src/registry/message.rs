@@ -3,13 +3,18 @@
 //! Nodes forward them to the metadata leader in postcard encoding, which numbers variants and fields by position. New
 //! variants must therefore be added at the end, and existing ones must not change.
 
-use model::BasinId;
+use model::grant::StoredGrant;
 use model::kafka::{TopicId, TopicName};
 use model::network_policy::{Cidrs, PolicyId};
+use model::{BasinId, Principal};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::config::ConfigEdit;
+use super::grants::as_rows;
+use super::limits::{LimitSubject, StoredLimits};
 use super::refusal::Refusal;
+use super::rows::ListenerAddress;
+use super::token_activity::TokenUse;
 use crate::serde_remote::{BasinIdDef, TopicIdDef};
 
 /// A request to the registry.
@@ -22,7 +27,7 @@ pub enum RegistryRequest {
     },
     /// Returns an ID that no producer has had, in `ProducerId`.
     AllocateProducerId,
-    /// Stores the address of a node's Kafka listener. The response is `Done`.
+    /// Stores the address of a node's default Kafka listener, and removes its named listeners. The response is `Done`.
     RegisterBroker {
         /// The node's ID.
         node: u64,
@@ -49,6 +54,49 @@ pub enum RegistryRequest {
         /// The policy's ID.
         #[serde(with = "text")]
         id: PolicyId,
+    },
+    /// Replaces the rate limits of a principal or basin. The response is `Done`.
+    SetLimits {
+        /// The principal or basin.
+        subject: LimitSubject,
+        /// The new limits, or `None` to return to those in each node's settings.
+        limits: Option<StoredLimits>,
+        /// True if the client may limit only some names. It cannot use the last quarter of the room.
+        is_delegated: bool,
+    },
+    /// Updates the activity of access tokens. The response is `Done`.
+    RecordTokenUse {
+        /// Token IDs, each with a recent use.
+        used: Vec<(String, TokenUse)>,
+        /// The rows of tokens that were revoked or replaced.
+        ended: Vec<(String, TokenUse)>,
+    },
+    /// Stores the addresses of all Kafka listeners of a node. It needs feature level 3. The response is `Done`.
+    RegisterListeners {
+        /// The node's ID.
+        node: u64,
+        /// The advertised host of the default listener.
+        host: String,
+        /// The advertised port of the default listener, or 0 if the node has none.
+        port: u16,
+        /// The node's zone, if it has one.
+        rack: Option<String>,
+        /// The other listeners.
+        named_listeners: Vec<ListenerAddress>,
+    },
+    /// Stores grants atomically. The response is `Done`, also if some exist already.
+    AddGrants {
+        /// The grants.
+        #[serde(with = "as_rows")]
+        grants: Vec<StoredGrant>,
+        /// The principal against whose limit they count, or `None` for a client with `alter-grants` on everything.
+        grantor: Option<Principal>,
+    },
+    /// Removes grants atomically. The response is `Done`, also if some do not exist.
+    RemoveGrants {
+        /// The grants.
+        #[serde(with = "as_rows")]
+        grants: Vec<StoredGrant>,
     },
 }
 
@@ -121,6 +169,18 @@ pub enum TopicChange {
     },
     /// From the reconciler: starts a new revision, because a restore may have left the partitions in another state.
     Resync,
+    /// Creates a topic whose partitions a restore from a backup fills. Idempotent for the same `restore_id`. It needs
+    /// feature level 3.
+    BeginRestore {
+        /// Identifies the backup and the topic in it.
+        restore_id: u64,
+        /// The number of partitions.
+        partitions_count: u32,
+        /// The settings that differ from the defaults.
+        settings: Vec<ConfigEdit>,
+    },
+    /// Hands a restored topic to the reconciler, which makes it visible. All partitions must be complete.
+    FinishRestore,
 }
 
 /// The response of the registry.
@@ -176,23 +236,30 @@ impl RegistryRequest {
             Self::Topic(request) => Some(request.basin),
             Self::RaiseFeatureLevel { .. }
             | Self::AllocateProducerId
+            | Self::SetLimits { .. }
+            | Self::RecordTokenUse { .. }
             | Self::RegisterBroker { .. }
+            | Self::RegisterListeners { .. }
+            | Self::AddGrants { .. }
+            | Self::RemoveGrants { .. }
             | Self::CreatePolicy { .. }
             | Self::DeletePolicy { .. } => None,
         }
     }
 
-    /// Returns true for the steps of a topic's deletion, which must work in a full log.
+    /// Returns true for the steps of a topic's deletion and the removal of grants, which must work in a full log.
     #[must_use]
     pub const fn reclaims_space(&self) -> bool {
         matches!(self, Self::Topic(TopicRequest { change: TopicChange::Delete | TopicChange::MarkSynced { .. }, .. }))
+            || matches!(self, Self::RemoveGrants { .. })
     }
 
     /// Returns true if clients can increase the size of the rows without bound by repeating such requests. The
     /// coordinator itself judges a change of settings, which may also shrink its row.
     #[must_use]
     pub const fn may_grow(&self) -> bool {
-        matches!(self, Self::Topic(TopicRequest { change: TopicChange::Create { .. } | TopicChange::Grow { .. }, .. }))
+        let Self::Topic(TopicRequest { change, .. }) = self else { return false };
+        matches!(change, TopicChange::Create { .. } | TopicChange::Grow { .. } | TopicChange::BeginRestore { .. })
     }
 }
 

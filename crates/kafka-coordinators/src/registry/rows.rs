@@ -1,13 +1,21 @@
 //! The keys of the metadata group's rows, and the rows that belong to no topic (docs/reference/formats.md).
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use model::BasinId;
 use prost::Message;
+use serde::{Deserialize, Serialize};
 
 use super::refusal::Refusal;
 use crate::store::{NO_BASIN, RowKind, RowStore};
 
+/// The name of the listener that `--kafka-listen` defines. Version 0.4.0 has no other.
+pub const DEFAULT_LISTENER: &str = "default";
+
 /// A node with a Kafka listener.
+///
+/// `host` and `port` are those of the default listener, or of the one that [`Broker::on_listener`] has selected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Broker {
     /// The node's ID.
@@ -16,10 +24,23 @@ pub struct Broker {
     pub id: i32,
     /// The advertised host name or IP address.
     pub host: String,
-    /// The advertised port, or 0 if the node no longer has a Kafka listener.
+    /// The advertised port, or 0 if the node lacks the listener.
     pub port: u16,
     /// The node's zone, if it has one.
     pub rack: Option<String>,
+    /// The listeners other than the default one.
+    pub named_listeners: Vec<ListenerAddress>,
+}
+
+/// The address at which clients reach one listener of a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListenerAddress {
+    /// The listener's name.
+    pub name: String,
+    /// The advertised host name or IP address.
+    pub host: String,
+    /// The advertised port.
+    pub port: u16,
 }
 
 #[derive(Message)]
@@ -34,23 +55,59 @@ struct BrokerRow {
     port: u32,
     #[prost(string, optional, tag = "5")]
     rack: Option<String>,
+    #[prost(message, repeated, tag = "6")]
+    named_listeners: Vec<ListenerRow>,
+}
+
+#[derive(Message)]
+struct ListenerRow {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(string, tag = "2")]
+    host: String,
+    #[prost(uint32, tag = "3")]
+    port: u32,
 }
 
 impl Broker {
-    /// Returns false if the node was restarted without its Kafka listener. It keeps its ID for its return.
+    /// Returns false if `host` and `port` are no address, because the node lacks that listener. It still keeps its ID.
     #[must_use]
     pub const fn has_listener(&self) -> bool {
         self.port != 0
     }
 
+    /// Returns the broker as the clients of the listener `name` see it.
+    #[must_use]
+    pub fn on_listener(self: &Arc<Self>, name: &str) -> Arc<Self> {
+        if name == DEFAULT_LISTENER {
+            return Arc::clone(self);
+        }
+        let listener = self.named_listeners.iter().find(|listener| listener.name == name);
+        let (host, port) = listener.map(|listener| (listener.host.clone(), listener.port)).unwrap_or_default();
+        let rack = self.rack.clone();
+        Arc::new(Self { node: self.node, id: self.id, host, port, rack, named_listeners: Vec::new() })
+    }
+
+    /// Returns the addresses of all listeners, including the default one.
+    #[must_use]
+    pub fn listeners(&self) -> Vec<ListenerAddress> {
+        let default = ListenerAddress { name: DEFAULT_LISTENER.to_owned(), host: self.host.clone(), port: self.port };
+        self.has_listener().then_some(default).into_iter().chain(self.named_listeners.iter().cloned()).collect()
+    }
+
     pub(super) fn encode(self) -> Bytes {
-        let Self { node, id, host, port, rack } = self;
-        BrokerRow { node, id, host, port: port.into(), rack }.encode_to_vec().into()
+        let Self { node, id, host, port, rack, named_listeners } = self;
+        let row = |ListenerAddress { name, host, port }| ListenerRow { name, host, port: port.into() };
+        let named_listeners = named_listeners.into_iter().map(row).collect();
+        BrokerRow { node, id, host, port: port.into(), rack, named_listeners }.encode_to_vec().into()
     }
 
     pub(super) fn decode(value: &[u8]) -> Option<Self> {
-        let BrokerRow { node, id, host, port, rack } = BrokerRow::decode(value).ok()?;
-        Some(Self { node, id, host, port: port.try_into().ok()?, rack })
+        let BrokerRow { node, id, host, port, rack, named_listeners } = BrokerRow::decode(value).ok()?;
+        let address =
+            |ListenerRow { name, host, port }| Some(ListenerAddress { name, host, port: port.try_into().ok()? });
+        let named_listeners = named_listeners.into_iter().map(address).collect::<Option<_>>()?;
+        Some(Self { node, id, host, port: port.try_into().ok()?, rack, named_listeners })
     }
 }
 

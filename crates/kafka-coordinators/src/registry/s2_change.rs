@@ -37,7 +37,7 @@ pub fn check_s2_change(
     changes.into_iter().find(|(is_changed, ..)| *is_changed).map_or(Ok(()), |(_, field, setting)| {
         Err(Rejected::Invalid(format!(
             "cannot change `{field}`, because the stream is a partition of the Kafka topic `{topic}`; change topic \
-             settings such as `{setting}` through the Kafka API instead"
+             settings such as `{setting}` with `millrace topic configure` or a Kafka client instead"
         )))
     })
 }

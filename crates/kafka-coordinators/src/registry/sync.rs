@@ -55,18 +55,12 @@ impl SyncPlan {
         if topic.is_deleting {
             return if is_exposed { PartitionAction::Unbind(topic.id) } else { PartitionAction::Delete(topic.id) };
         }
-        let binding = PartitionBinding {
-            topic_id: topic.id,
-            revision: topic.revision,
-            new_producer_id_min: topic.new_producer_id_min,
-            is_adopted: false,
-        };
         let storage_class = topic.config.storage_class().map(Into::into);
         let mut settings = StreamConfig { storage_class, ..StreamConfig::default() };
         topic.config.stream_change(u32::MAX).apply(&mut settings);
         let create = (!is_exposed).then(|| Arc::new(settings.resolve(&StreamConfig::default())));
         PartitionAction::Bind {
-            binding,
+            binding: topic.binding(),
             change: topic.stream_change(),
             create,
             may_adopt: partition < topic.adoptable_count,

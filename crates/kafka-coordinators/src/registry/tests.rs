@@ -302,6 +302,21 @@ fn a_node_keeps_its_broker_id_when_its_address_changes() {
 }
 
 #[test]
+fn a_broker_has_an_address_only_on_the_listeners_of_its_latest_registration() {
+    let mut cluster = Registry::default();
+    let ports = |cluster: &Registry| {
+        let view = cluster.view();
+        [DEFAULT_LISTENER, "external", "other"].map(|name| view.broker(9).map(|it| it.on_listener(name).port))
+    };
+    let named_listeners = vec![ListenerAddress { name: "external".to_owned(), host: "e".to_owned(), port: 2 }];
+    let host = "h".to_owned();
+    cluster.request(RegistryRequest::RegisterListeners { node: 9, host, port: 1, rack: None, named_listeners });
+    assert_eq!(ports(&cluster), [Some(1), Some(2), Some(0)]);
+    cluster.request(RegistryRequest::RegisterBroker { node: 9, host: "h".to_owned(), port: 1, rack: None });
+    assert_eq!(ports(&cluster), [Some(1), Some(0), Some(0)]);
+}
+
+#[test]
 fn the_id_of_a_removed_broker_is_not_used_again() {
     let mut cluster = Registry::default();
     let register = |cluster: &mut Registry, node| {
@@ -364,4 +379,22 @@ fn restore_separates_earlier_producer_ids_from_later_ones() {
 
 const fn at(wall_ms: u64) -> Time {
     Time { mono_ms: 0, wall_ms, term: 1 }
+}
+
+#[test]
+fn a_topic_is_neither_reconciled_nor_changed_until_its_restore_finishes_or_it_is_deleted() {
+    let begin = |restore_id| TopicChange::BeginRestore { restore_id, partitions_count: 2, settings: Vec::new() };
+    for end in [TopicChange::FinishRestore, TopicChange::Delete] {
+        let mut cluster = Registry::default();
+        assert_eq!(cluster.change("t", 1, begin(7)), ErrorCode::None);
+        assert_eq!(cluster.change("t", 2, begin(7)), ErrorCode::None, "another run continues it");
+        assert_eq!(cluster.change("t", 3, begin(8)), ErrorCode::TopicAlreadyExists);
+        assert_eq!(cluster.create("t", 4, 1, &[]), ErrorCode::TopicAlreadyExists);
+        assert_eq!(cluster.alter("retention.ms", EditKind::Set, "1"), ErrorCode::PolicyViolation);
+        let grow = TopicChange::Grow { partitions_count: 3, may_adopt: true };
+        assert_eq!(cluster.change("t", 1, grow), ErrorCode::PolicyViolation);
+        assert_eq!(cluster.view().unsynced_topics().count(), 0);
+        assert_eq!(cluster.change("t", 1, end), ErrorCode::None);
+        assert_eq!(cluster.view().unsynced_topics().count(), 1);
+    }
 }

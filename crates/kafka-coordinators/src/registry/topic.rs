@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use model::claim::CLASS_SHARDS_MAX;
-use model::config::MeteredClass;
+use model::config::{MeteredClass, PartitionBinding};
 use model::kafka::{TopicId, TopicName};
 use model::{BasinId, GroupId, StreamName};
 use prost::Message;
@@ -41,6 +41,10 @@ pub struct Topic {
     pub synced_term: u64,
     /// True if the topic is deleted, and only its partitions remain to be removed.
     pub is_deleting: bool,
+    /// The ID of the restore from a backup that created the topic, if one did.
+    pub restore_id: Option<u64>,
+    /// True until that restore has finished or the topic is deleted. The reconciler ignores the topic meanwhile.
+    pub is_restoring: bool,
     /// The reason why a partition refuses the current revision, if one does.
     pub failure: Option<String>,
     /// The stream settings that a client has ever determined through this topic. An adopted stream keeps its own values
@@ -86,6 +90,10 @@ struct TopicRow {
     adoptable_count: u32,
     #[prost(uint32, optional, tag = "15")]
     replication_factor: Option<u32>,
+    #[prost(fixed64, optional, tag = "16")]
+    restore_id: Option<u64>,
+    #[prost(bool, tag = "17")]
+    is_restoring: bool,
 }
 
 impl Topic {
@@ -117,6 +125,13 @@ impl Topic {
     #[must_use]
     pub fn stream(&self, partition: u32) -> StreamName {
         self.config.exposed_stream.clone().unwrap_or_else(|| self.name.partition_stream(partition))
+    }
+
+    /// Returns the binding of a stream that reflects the topic's current revision.
+    #[must_use]
+    pub const fn binding(&self) -> PartitionBinding {
+        let Self { id: topic_id, revision, new_producer_id_min, .. } = *self;
+        PartitionBinding { topic_id, revision, new_producer_id_min, is_adopted: false }
     }
 
     /// Returns the approximate memory in bytes of the parts of the topic whose size varies.
@@ -166,6 +181,8 @@ impl Topic {
             synced_revision: self.synced_revision,
             synced_term: self.synced_term,
             is_deleting: self.is_deleting,
+            restore_id: self.restore_id,
+            is_restoring: self.is_restoring,
             failure: self.failure,
             managed_settings: self.managed_settings,
             setting_revisions: self.setting_revisions,
@@ -190,6 +207,8 @@ impl Topic {
             synced_revision: row.synced_revision,
             synced_term: row.synced_term,
             is_deleting: row.is_deleting,
+            restore_id: row.restore_id,
+            is_restoring: row.is_restoring,
             failure: row.failure,
             managed_settings: row.managed_settings,
             setting_revisions: row.setting_revisions,

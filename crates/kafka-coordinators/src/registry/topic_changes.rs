@@ -48,15 +48,23 @@ pub(super) fn handle(
             // The streams can have other values than the topic, so a setting counts as changed whenever it is named.
             let named = TopicConfig::new(&edits).map_or(0, |config| config.managed_settings());
             before = before.map(|topic| Topic { managed_settings: topic.managed_settings & !named, ..topic });
-            alter(store, live?, &edits, resets_others)?
+            alter(store, changeable(live?)?, &edits, resets_others)?
         }
-        TopicChange::Grow { partitions_count, may_adopt } => allow_adoption(grow(live?, partitions_count)?, may_adopt),
-        TopicChange::Delete => Topic { is_deleting: true, ..existing? },
+        TopicChange::Grow { partitions_count, may_adopt } => {
+            allow_adoption(grow(changeable(live?)?, partitions_count)?, may_adopt)
+        }
+        TopicChange::Delete => Topic { is_deleting: true, is_restoring: false, ..existing? },
         TopicChange::MarkSynced { revision, term, partitions_count, locations } => {
             mark_synced(existing?, revision, term, partitions_count, locations)
         }
         TopicChange::MarkFailed { revision, reason } => mark_failed(existing?, revision, reason),
         TopicChange::Resync => existing?,
+        TopicChange::BeginRestore { restore_id, partitions_count, settings } => match &before {
+            Some(topic) if topic.restore_id == Some(restore_id) && !topic.is_deleting => topic.clone(),
+            Some(other) => return Err(already_exists(other)),
+            None => restoring(create(store, basin, name, id, partitions_count, &settings)?, restore_id)?,
+        },
+        TopicChange::FinishRestore => Topic { is_restoring: false, ..live? },
     };
     if validate_only || (!is_resync && before.as_ref() == Some(&after)) {
         return Ok(RegistryResponse::Revision(after.revision));
@@ -100,10 +108,28 @@ fn create(
         synced_revision: 0,
         synced_term: 0,
         is_deleting: false,
+        restore_id: None,
+        is_restoring: false,
         failure: None,
         new_producer_id_min: read(store, &history_key(basin))?.unwrap_or(0),
         locations: Vec::new(),
     })
+}
+
+fn restoring(topic: Topic, restore_id: u64) -> Result<Topic, Refusal> {
+    if topic.config.exposed_stream.is_some() {
+        return Err(Refusal::new(ErrorCode::InvalidConfig, "a restored topic cannot expose an existing stream"));
+    }
+    Ok(Topic { restore_id: Some(restore_id), is_restoring: true, ..topic })
+}
+
+/// Refuses a client's change to a topic that is being restored.
+fn changeable(topic: Topic) -> Result<Topic, Refusal> {
+    if topic.is_restoring {
+        let message = format!("topic `{}` is being restored from a backup; change it afterwards", topic.name);
+        return Err(Refusal::new(ErrorCode::PolicyViolation, message));
+    }
+    Ok(topic)
 }
 
 fn alter(store: &dyn RowStore, topic: Topic, edits: &[ConfigEdit], resets_others: bool) -> Result<Topic, Refusal> {
@@ -235,7 +261,11 @@ fn unknown_topic(name: &TopicName) -> Refusal {
 }
 
 fn already_exists(topic: &Topic) -> Refusal {
-    let state = if topic.is_deleting { "is marked for deletion" } else { "already exists" };
+    let state = match (topic.is_deleting, topic.is_restoring) {
+        (true, _) => "is marked for deletion",
+        (false, true) => "is being restored from a backup",
+        (false, false) => "already exists",
+    };
     Refusal::new(ErrorCode::TopicAlreadyExists, format!("Topic '{}' {state}.", topic.name))
 }
 

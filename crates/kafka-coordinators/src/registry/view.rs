@@ -1,6 +1,7 @@
 //! A node's decoded copy of the metadata group's rows, from which workers serve lookups without a shard request.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 use std::sync::Arc;
 
 use model::BasinId;
@@ -8,9 +9,11 @@ use model::kafka::{TopicId, TopicName};
 use model::network_policy::{NetworkPolicy, PolicySlug};
 use prost::Message as _;
 
+use super::limits::{LimitSubject, StoredLimits};
 use super::network_policies;
 use super::restore::{RestoreRow, restore_key};
 use super::rows::{Broker, feature_level_key, removed_broker_id_key, split_key};
+use super::token_activity::TokenUse;
 use super::topic::Topic;
 use crate::store::RowKind;
 
@@ -30,6 +33,10 @@ pub struct RegistryView {
     has_removed_brokers: bool,
     brokers: BTreeMap<u64, Arc<Broker>>,
     policies: BTreeMap<PolicySlug, Arc<NetworkPolicy>>,
+    limits: BTreeMap<LimitSubject, StoredLimits>,
+    /// The number of changes to `limits`.
+    limits_version: u64,
+    token_uses: BTreeMap<String, TokenUse>,
     by_name: BTreeMap<BasinId, BTreeMap<TopicName, Arc<Topic>>>,
     by_id: BTreeMap<TopicId, Arc<Topic>>,
     /// The topics that the reconciler has to work on, by revision, so that the oldest change comes first.
@@ -63,6 +70,11 @@ impl RegistryView {
                 Some(policy) => self.policies.insert(slug, Arc::new(policy)),
                 None => self.policies.remove(&slug),
             };
+        } else if kind == RowKind::RateLimit as u8 {
+            self.limits_version += 1;
+            apply_message(&mut self.limits, LimitSubject::of_key_suffix(suffix), value);
+        } else if kind == RowKind::TokenActivity as u8 {
+            apply_message(&mut self.token_uses, String::from_utf8(suffix.to_vec()).ok(), value);
         } else if *key == *feature_level_key() {
             self.feature_level = value.and_then(|value| u32::decode(value).ok()).unwrap_or(0);
         } else if *key == *removed_broker_id_key() {
@@ -114,6 +126,29 @@ impl RegistryView {
         self.policies.values()
     }
 
+    /// Returns the rate limits that were set at run time.
+    #[must_use]
+    pub const fn limits(&self) -> &BTreeMap<LimitSubject, StoredLimits> {
+        &self.limits
+    }
+
+    /// Returns a number that increases whenever [`Self::limits`] changes. It has no meaning on another node.
+    #[must_use]
+    pub const fn limits_version(&self) -> u64 {
+        self.limits_version
+    }
+
+    /// Returns the latest stored use of a token with this ID.
+    #[must_use]
+    pub fn token_use(&self, id: &str) -> Option<&TokenUse> {
+        self.token_uses.get(id)
+    }
+
+    /// Returns the stored uses of the token IDs that sort after `id`, in order.
+    pub fn token_uses_after<'a>(&'a self, id: &str) -> impl Iterator<Item = (&'a String, &'a TokenUse)> + use<'a> {
+        self.token_uses.range::<str, _>((Bound::Excluded(id), Bound::Unbounded))
+    }
+
     /// Returns the topic with this name.
     #[must_use]
     pub fn topic(&self, basin: BasinId, name: &str) -> Option<&Arc<Topic>> {
@@ -152,7 +187,7 @@ impl RegistryView {
     }
 
     fn insert_topic(&mut self, topic: Arc<Topic>) {
-        if !topic.is_synced() {
+        if !topic.is_synced() && !topic.is_restoring {
             self.unsynced.insert((topic.revision, topic.id), Arc::clone(&topic));
         }
         self.by_id.insert(topic.id, Arc::clone(&topic));
@@ -168,4 +203,13 @@ impl RegistryView {
         self.by_id.remove(&topic.id);
         self.unsynced.remove(&(topic.revision, topic.id));
     }
+}
+
+/// Applies the new value of a row, or its removal, to the map of its kind.
+fn apply_message<K: Ord, M: prost::Message + Default>(map: &mut BTreeMap<K, M>, key: Option<K>, value: Option<&[u8]>) {
+    let Some(key) = key else { return };
+    match value.and_then(|value| M::decode(value).ok()) {
+        Some(message) => map.insert(key, message),
+        None => map.remove(&key),
+    };
 }

@@ -102,6 +102,13 @@ impl ActiveTransactions {
         self.set(key, phase.map(|phase| Entry { phase, bytes }));
     }
 
+    /// Keeps an open transaction from timing out before the monotonic time `until_ms`.
+    pub(super) fn postpone_timeout(&mut self, key: &TransactionKey, until_ms: u64) {
+        if let Some(Entry { phase: Phase::Open(deadline_ms), bytes }) = self.entries.get(key).copied() {
+            self.set(key, Some(Entry { phase: Phase::Open(deadline_ms.max(until_ms)), bytes }));
+        }
+    }
+
     /// Records a successful delivery. Returns true if it completes its transaction.
     pub(super) fn acknowledge(&mut self, delivery: &MarkerDelivery, now: Time) -> bool {
         let is_last = self.outbox.acknowledge(delivery, now.mono_ms);
@@ -115,12 +122,17 @@ impl ActiveTransactions {
     /// Handles the earliest timer if it is due. Returns the number of items that this involved.
     pub(super) fn fire_timer(&mut self, store: &mut dyn RowStore, now: Time) -> Option<usize> {
         let (_, key) = self.timers.first().filter(|(deadline_ms, _)| *deadline_ms <= now.mono_ms)?.clone();
-        let items_count = self.entries[&key].bytes / PARTICIPANT_BYTES;
+        let items_count = self.items_count(&key);
         match self.load(store, now, &key) {
             Ok(Some(transaction)) => self.save(store, now, &key, transaction),
             Ok(None) | Err(_) => self.set(&key, None),
         }
         Some(items_count)
+    }
+
+    /// Returns the cost of writing the row of an ID, in items.
+    pub(super) fn items_count(&self, key: &TransactionKey) -> usize {
+        self.entries.get(key).map_or(1, |entry| entry.bytes / PARTICIPANT_BYTES)
     }
 
     pub(super) fn next_timer_ms(&self) -> Option<u64> {

@@ -6,14 +6,16 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use model::BasinId;
-use model::kafka::ErrorCode;
+use model::kafka::{ErrorCode, TransactionOutcome};
 
 use super::active::ActiveTransactions;
+use super::commit_pause::CommitPause;
 use super::key::TransactionKey;
-use super::limits::{STEP_ITEMS_MAX, TransactionConfig, WAIT_MS_MAX, WAITING_REQUESTS_MAX};
+use super::limits::{COMMIT_RETRY_MS, STEP_ITEMS_MAX, TransactionConfig, WAIT_MS_MAX, WAITING_REQUESTS_MAX};
 use super::listing;
 use super::message::{
-    AbortReason, MarkerDelivery, Participant, TransactionOp, TransactionRequest, TransactionResponse, TransactionState,
+    AbortReason, CommitStatus, MarkerDelivery, Participant, TransactionOp, TransactionRequest, TransactionResponse,
+    TransactionState,
 };
 use super::scan::Scan;
 use super::transaction::{Conditions, Obstacle, Transaction};
@@ -31,7 +33,10 @@ pub struct TransactionCoordinator<W> {
     is_log_full: bool,
     active: ActiveTransactions,
     scan: Scan,
-    /// The requests that wait for a completing transaction, ordered by their deadlines.
+    pause: CommitPause,
+    /// The requests to commit an open transaction that this coordinator has executed.
+    commits_count: u64,
+    /// The requests that wait for a completing transaction or for the end of the pause, ordered by their deadlines.
     waiting: VecDeque<Operation<W>>,
     /// The request that waits for markers.
     marker_poll: Option<W>,
@@ -47,6 +52,8 @@ struct Operation<W> {
     permitted: Option<BTreeSet<Participant>>,
     /// The monotonic time at which the request stops waiting.
     deadline_ms: u64,
+    /// True if the request is a commit that waits for the end of the pause.
+    is_paused: bool,
 }
 
 type Responses<W> = Vec<(W, TransactionResponse)>;
@@ -60,6 +67,8 @@ impl<W: Copy> TransactionCoordinator<W> {
             is_log_full: false,
             active: ActiveTransactions::default(),
             scan: Scan::new(now.mono_ms),
+            pause: CommitPause::default(),
+            commits_count: 0,
             waiting: VecDeque::new(),
             marker_poll: None,
         }
@@ -80,12 +89,15 @@ impl<W: Copy> TransactionCoordinator<W> {
         out: &mut Responses<W>,
     ) {
         let deadline_ms = now.mono_ms + WAIT_MS_MAX;
+        let operation = |key, op, permitted| Operation { waiter, key, op, permitted, deadline_ms, is_paused: false };
         match request {
-            TransactionRequest::Transaction(key, op) => {
-                self.attempt(store, now, Operation { waiter, key, op, permitted: None, deadline_ms }, out);
-            }
+            TransactionRequest::Transaction(key, op) => self.attempt(store, now, operation(key, op, None), out),
             TransactionRequest::Restricted(key, op, permitted) => {
-                self.attempt(store, now, Operation { waiter, key, op, permitted: Some(permitted), deadline_ms }, out);
+                self.attempt(store, now, operation(key, op, Some(permitted)), out);
+            }
+            TransactionRequest::PauseCommits { duration_ms } => {
+                self.pause.request(now.mono_ms, duration_ms);
+                out.push((waiter, TransactionResponse::Commits(self.commit_status(now))));
             }
             TransactionRequest::List(list) | TransactionRequest::ReadReplica(list) => {
                 out.push((waiter, listing::page(store, &list, |key| self.active.load(store, now, key))));
@@ -108,6 +120,14 @@ impl<W: Copy> TransactionCoordinator<W> {
         out.extend(self.waiting.drain(..overdue_count).map(|it| it.fail(ErrorCode::ConcurrentTransactions)));
         let mut cost = 0;
         while cost < STEP_ITEMS_MAX
+            && !self.pause.is_active(now.mono_ms)
+            && let Some(at) = self.waiting.iter().position(|operation| operation.is_paused)
+            && let Some(operation) = self.waiting.remove(at)
+        {
+            cost += self.active.items_count(&operation.key);
+            self.attempt(store, now, operation, out);
+        }
+        while cost < STEP_ITEMS_MAX
             && let Some(items_count) = self.active.fire_timer(store, now)
         {
             cost += items_count;
@@ -123,7 +143,8 @@ impl<W: Copy> TransactionCoordinator<W> {
     pub fn next_deadline_ms(&self) -> Option<u64> {
         let wait_ms = self.waiting.front().map(|operation| operation.deadline_ms);
         let marker_ms = self.marker_poll.and(self.active.outbox.next_due_ms());
-        [wait_ms, marker_ms, self.active.next_timer_ms(), self.scan.due_ms()].into_iter().flatten().min()
+        let resume_ms = self.waiting.iter().any(|operation| operation.is_paused).then_some(self.pause.end_ms());
+        [wait_ms, marker_ms, resume_ms, self.active.next_timer_ms(), self.scan.due_ms()].into_iter().flatten().min()
     }
 
     /// Forgets the transactions of a deleted basin, and fails their waiting requests. The host removes their rows.
@@ -139,6 +160,12 @@ impl<W: Copy> TransactionCoordinator<W> {
         self.waiting.into_iter().map(|operation| operation.waiter).chain(self.marker_poll).collect()
     }
 
+    fn commit_status(&self, now: Time) -> CommitStatus {
+        let has_delivered_all = self.scan.has_loaded_unfinished() && !self.active.outbox.has_commits();
+        let is_quiet = self.pause.is_active(now.mono_ms) && has_delivered_all;
+        CommitStatus { term: now.term, commits_count: self.commits_count, is_quiet }
+    }
+
     /// Performs an operation, or lets it wait.
     fn attempt(&mut self, store: &mut dyn RowStore, now: Time, operation: Operation<W>, out: &mut Responses<W>) {
         // A waiting operation is checked again, because another one may have started a transaction before its turn.
@@ -152,11 +179,11 @@ impl<W: Copy> TransactionCoordinator<W> {
             Ok(response) => out.push((operation.waiter, response)),
             Err(Obstacle::Refused(code)) => out.push(operation.fail(code)),
             Err(Obstacle::NeedsProducerId) => out.push((operation.waiter, TransactionResponse::NeedsProducerId)),
-            Err(Obstacle::Completing) if self.waiting.len() < WAITING_REQUESTS_MAX => {
+            Err(obstacle @ (Obstacle::Completing | Obstacle::Paused)) if self.waiting.len() < WAITING_REQUESTS_MAX => {
                 let at = self.waiting.partition_point(|other| other.deadline_ms <= operation.deadline_ms);
-                self.waiting.insert(at, operation);
+                self.waiting.insert(at, Operation { is_paused: obstacle == Obstacle::Paused, ..operation });
             }
-            Err(Obstacle::Completing) => out.push(operation.fail(ErrorCode::ConcurrentTransactions)),
+            Err(Obstacle::Completing | Obstacle::Paused) => out.push(operation.fail(ErrorCode::ConcurrentTransactions)),
         }
     }
 
@@ -171,6 +198,7 @@ impl<W: Copy> TransactionCoordinator<W> {
         let cx = Conditions { now, is_log_full: self.is_log_full, has_memory, new_producer_id: new_producer_id(op) };
         let (transaction, result) = match (self.active.load(store, now, key)?, op) {
             (Some(mut transaction), _) => {
+                self.admit_commit(now, key, &transaction, op)?;
                 let result = self.apply(&mut transaction, cx, key, op);
                 (transaction, result)
             }
@@ -196,6 +224,25 @@ impl<W: Copy> TransactionCoordinator<W> {
         self.active.save(store, now, key, transaction);
         self.scan.schedule(now, self.config);
         result
+    }
+
+    /// Counts an operation that would commit the open transaction, unless commits are paused.
+    fn admit_commit(
+        &mut self,
+        now: Time,
+        key: &TransactionKey,
+        transaction: &Transaction,
+        op: &TransactionOp,
+    ) -> Result<(), Obstacle> {
+        let is_commit = transaction.state == TransactionState::Ongoing
+            && matches!(op, TransactionOp::End { outcome: TransactionOutcome::Commit, .. });
+        if is_commit && self.pause.is_active(now.mono_ms) {
+            // The producer has committed in time, so the pause must not abort its transaction.
+            self.active.postpone_timeout(key, self.pause.end_ms() + COMMIT_RETRY_MS);
+            return Err(Obstacle::Paused);
+        }
+        self.commits_count += u64::from(is_commit);
+        Ok(())
     }
 
     fn apply(

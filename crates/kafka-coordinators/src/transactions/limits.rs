@@ -47,6 +47,12 @@ pub const WAIT_MS_MAX: u64 = 1_000;
 /// The maximum number of waiting requests in one coordinator. Further ones get `CONCURRENT_TRANSACTIONS` at once.
 pub const WAITING_REQUESTS_MAX: usize = 128;
 
+/// The longest time for which a backup can pause commits at once, in milliseconds. Commits then resume by themselves.
+pub const COMMIT_PAUSE_MS_MAX: u32 = 30_000;
+
+/// The time after a pause in which a producer can repeat its commit despite the transaction's timeout, in milliseconds.
+pub const COMMIT_RETRY_MS: u64 = 5_000;
+
 /// The time after which a marker is handed out again if its result has not been reported, in milliseconds.
 pub const MARKER_TIMEOUT_MS: u64 = 5_000;
 

@@ -1,7 +1,8 @@
 //! The requests and responses of the transaction coordinator.
 //!
-//! Nodes forward `Add`, `Verify`, `TimeOut` and `ReadReplica` in postcard encoding, which numbers variants and fields
-//! by position. The forwarded variants must therefore precede the skipped ones, and must not change.
+//! Nodes forward `Add`, `Verify`, `TimeOut`, `ReadReplica` and `PauseCommits` in postcard encoding, which numbers
+//! variants and fields by position. The forwarded variants must therefore precede the skipped ones, and must not
+//! change.
 
 use std::collections::BTreeSet;
 
@@ -20,6 +21,11 @@ pub enum TransactionRequest {
     Transaction(TransactionKey, TransactionOp),
     /// Like `List`, but reads only the applied rows.
     ReadReplica(ListRequest),
+    /// Makes commits wait, so that a backup can read a cut. The response is `Commits`. Needs feature level 3.
+    PauseCommits {
+        /// The time after which commits resume by themselves, in milliseconds. 0 resumes them now.
+        duration_ms: u32,
+    },
     /// Like `Transaction`, for a client that may use only some participants. The response is `NeedsPermission` if the
     /// unfinished transaction has one outside this set.
     #[serde(skip)]
@@ -111,6 +117,8 @@ pub enum TransactionResponse {
         /// The `after` of the next page, or `None` on the last page.
         resume_after: Option<TransactionKey>,
     },
+    /// The state of the coordinator's commits.
+    Commits(CommitStatus),
     /// The request succeeded.
     #[serde(skip)]
     Done,
@@ -165,6 +173,25 @@ pub struct ListRequest {
     pub after: Option<TransactionKey>,
     /// If true, only the IDs with an open or completing transaction are listed.
     pub only_unfinished: bool,
+}
+
+/// The state of a coordinator's commits, from which a backup learns whether its cut is consistent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CommitStatus {
+    /// The Raft term of the coordinator.
+    pub term: u64,
+    /// A number that grows with every commit that the coordinator decides in this term.
+    pub commits_count: u64,
+    /// True if commits are paused, and every participant of every committed transaction has its marker.
+    pub is_quiet: bool,
+}
+
+impl CommitStatus {
+    /// Returns true if it is certain that the coordinator's group has decided no commit since it reported `earlier`.
+    #[must_use]
+    pub const fn has_no_commit_since(self, earlier: Self) -> bool {
+        self.term == earlier.term && self.commits_count == earlier.commits_count
+    }
 }
 
 /// A marker and its destination.
@@ -239,7 +266,7 @@ impl TransactionRequest {
         match self {
             Self::Transaction(key, _) | Self::Restricted(key, ..) => Some(key.basin()),
             Self::List(list) | Self::ReadReplica(list) => Some(list.basin),
-            Self::TakeMarkers | Self::ReportMarker { .. } => None,
+            Self::PauseCommits { .. } | Self::TakeMarkers | Self::ReportMarker { .. } => None,
         }
     }
 
@@ -248,7 +275,11 @@ impl TransactionRequest {
     pub const fn op(&self) -> Option<&TransactionOp> {
         match self {
             Self::Transaction(_, op) | Self::Restricted(_, op, _) => Some(op),
-            Self::List(_) | Self::ReadReplica(_) | Self::TakeMarkers | Self::ReportMarker { .. } => None,
+            Self::List(_)
+            | Self::ReadReplica(_)
+            | Self::PauseCommits { .. }
+            | Self::TakeMarkers
+            | Self::ReportMarker { .. } => None,
         }
     }
 
@@ -266,11 +297,13 @@ impl TransactionRequest {
         matches!(self, Self::ReportMarker { is_done: true, .. })
     }
 
-    /// Returns true for the requests that the leader of a participant sends on behalf of a client, and for reads.
+    /// Returns true for the requests that the leader of a participant sends on behalf of a client, for reads, and for
+    /// backups.
     #[must_use]
     pub const fn may_be_forwarded(&self) -> bool {
         use TransactionOp::{Add, TimeOut, Verify};
         matches!(self, Self::Transaction(_, Add { .. } | Verify { .. } | TimeOut { .. }) | Self::ReadReplica(_))
+            || matches!(self, Self::PauseCommits { .. })
     }
 }
 

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use model::kafka::Marker;
+use model::kafka::{Marker, TransactionOutcome};
 
 use super::key::TransactionKey;
 use super::limits::{MARKER_TIMEOUT_MS, MARKERS_MAX};
@@ -64,6 +64,11 @@ impl Outbox {
         for (participant, attempt) in self.transactions.remove(key).into_iter().flat_map(|markers| markers.window) {
             self.schedule.remove(&(attempt.due_ms, key.clone(), participant));
         }
+    }
+
+    /// Returns true if a participant of a committed transaction may lack its marker.
+    pub(super) fn has_commits(&self) -> bool {
+        self.transactions.values().any(|markers| markers.marker.outcome == TransactionOutcome::Commit)
     }
 
     pub(super) fn next_due_ms(&self) -> Option<u64> {

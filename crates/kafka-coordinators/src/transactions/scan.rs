@@ -41,6 +41,11 @@ impl Scan {
         self.due_ms
     }
 
+    /// Returns true once the transactions that earlier leaders left unfinished are loaded.
+    pub(super) fn has_loaded_unfinished(&self) -> bool {
+        self.kind == RowKind::TransactionalId
+    }
+
     pub(super) const fn has_seen_all(&self) -> bool {
         self.has_seen_all
     }

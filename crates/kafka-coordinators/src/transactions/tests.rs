@@ -1,6 +1,7 @@
 //! Tests of the transaction coordinator, on rows in a map.
 
 mod bounds;
+mod commit_pause;
 mod failover;
 mod harness;
 mod markers;

@@ -50,6 +50,8 @@ pub(super) enum Obstacle {
     NeedsProducerId,
     /// The operation can be repeated once all markers are delivered.
     Completing,
+    /// The commit can be repeated once a backup has read its cut.
+    Paused,
 }
 
 /// The circumstances of an operation.

@@ -127,6 +127,7 @@ impl SingleNodeSim {
             Rejected::TooManyTokens
             | Rejected::PolicyNotFound(_)
             | Rejected::PolicyInUse(_)
+            | Rejected::GrantRemoved
             | Rejected::TooManyStreams
             | Rejected::LastAdministrator(_)
             | Rejected::Kafka(_) => false,

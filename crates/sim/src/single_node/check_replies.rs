@@ -122,6 +122,7 @@ impl SingleNodeSim {
             | Reply::Basin(..)
             | Reply::Applied(_)
             | Reply::CreateToken(_)
+            | Reply::Restoring(_)
             | Reply::Trimmed(_)
             | Reply::Layout(_)
             | Reply::Compaction(_)
@@ -147,11 +148,11 @@ impl SingleNodeSim {
                 self.check_ack(node, token, pending, appended)
             }
             (ClientRequestKind::Append { cipher, .. }, Reply::CipherMismatch(id, wanted)) => {
-                self.check_cipher_mismatch(node, token, pending, *cipher, *id, *wanted)
+                self.check_cipher_mismatch(node, token, pending, *cipher, *id, wanted.map(|it| it.cipher))
             }
             (ClientRequestKind::Lease(_), _) => self.check_lease_reply(node, token, pending, reply),
             (ClientRequestKind::OpenSession, Reply::SessionOpened(id, cipher)) => {
-                self.check_cipher(node, pending, *id, *cipher)
+                self.check_cipher(node, pending, *id, cipher.map(|it| it.cipher))
             }
             (ClientRequestKind::CheckTail, Reply::Tail(tail)) => self.check_reported_tail(node, pending, None, *tail),
             (ClientRequestKind::Read { start, limits, .. }, Reply::Read(read)) => {
@@ -392,7 +393,7 @@ impl SingleNodeSim {
                 format!("a read returned stream {}, which does not exist", read.stream.0),
             );
         };
-        if stream.cipher != read.cipher {
+        if stream.cipher != read.cipher.map(|it| it.cipher) {
             let message = format!(
                 "stream `{}` has cipher {:?} but was read with {:?}",
                 request_target.stream, stream.cipher, read.cipher
@@ -666,6 +667,7 @@ const fn reply_label(reply: &Reply) -> &'static str {
         Reply::Done => "done",
         Reply::Applied(_) => "applied",
         Reply::CreateToken(_) => "ticket",
+        Reply::Restoring(_) => "restoring",
         Reply::Trimmed(_) => "trimmed",
         Reply::Layout(_) => "layout",
         Reply::Compaction(_) => "compaction",
@@ -697,7 +699,11 @@ fn reply_details(token: u64, reply: &Reply) -> [u64; 3] {
         Reply::LeaseHeld(lease) => [token, lease.generation, 0],
         Reply::Layout(layout) => [token, layout.tail.seq_num, 0],
         Reply::Applied(index) | Reply::Trimmed(index) => [token, *index, 0],
-        Reply::LeaseLost | Reply::CreateToken(_) | Reply::Coordinator(_) | Reply::Compaction(_) => [token, 0, 0],
+        Reply::LeaseLost
+        | Reply::CreateToken(_)
+        | Reply::Coordinator(_)
+        | Reply::Compaction(_)
+        | Reply::Restoring(_) => [token, 0, 0],
         Reply::Stream(..) | Reply::StreamConfig(_) | Reply::Basin(..) | Reply::Done | Reply::Failed(_) => [token, 0, 0],
         Reply::Cluster(_) | Reply::NotAppended { .. } => [token, 0, 0],
     }

@@ -712,8 +712,10 @@ impl SingleNodeSim {
                     view.token.clone_from(token);
                 }
             }
-            Reply::CipherMismatch(_, cipher) | Reply::SessionOpened(_, cipher) => view.cipher = *cipher,
-            Reply::Read(read) => view.cipher = read.cipher,
+            Reply::CipherMismatch(_, cipher) | Reply::SessionOpened(_, cipher) => {
+                view.cipher = cipher.map(|it| it.cipher)
+            }
+            Reply::Read(read) => view.cipher = read.cipher.map(|it| it.cipher),
             Reply::Tail(tail) => (view.tail, view.timestamp) = (tail.seq_num, tail.timestamp),
             Reply::Failed(model::Failure::Rejected(model::Rejected::SeqNumMismatch(next))) => view.tail = *next,
             Reply::Failed(model::Failure::Rejected(model::Rejected::FencingTokenMismatch(token))) => {

@@ -65,6 +65,30 @@ priorityClassName: {{ . | quote }}
 {{- end }}
 {{- end }}
 
+{{/* The values of the external Kafka listener in JSON, or no values if it is disabled. Chart 0.4.0 had none. */}}
+{{- define "millrace.external" -}}
+{{- $external := .Values.kafka.external | default dict -}}
+{{ ternary $external dict (and .Values.kafka.enabled (not (empty $external.advertise))) | toJson }}
+{{- end }}
+
+{{/* The Secrets with certificates in JSON, by the names of their directories in /etc/millrace. */}}
+{{- define "millrace.certificateSecrets" -}}
+{{- $external := include "millrace.external" . | fromJson -}}
+{{- $secrets := dict "tls" .Values.tlsSecret "client-ca" .Values.clientCASecret -}}
+{{- $_ := set $secrets "external-tls" $external.tlsSecret -}}
+{{- $_ = set $secrets "external-client-ca" $external.clientCASecret -}}
+{{ toJson $secrets }}
+{{- end }}
+
+{{/* The selector of a Service that leads to any node. */}}
+{{- define "millrace.anyNode" -}}
+{{ include "millrace.selector" . }}
+{{- if eq (int .Values.replicas) 1 }}
+# After `kubectl scale`, the other pods of a single server would be separate servers without its data.
+statefulset.kubernetes.io/pod-name: {{ include "millrace.name" . }}-0
+{{- end }}
+{{- end }}
+
 {{/* The number of drives of a node. After `helm upgrade --reuse-values` from chart 0.4.0, the value is absent. */}}
 {{- define "millrace.drivesCount" -}}
 {{ dig "drives" "count" 0 .Values.persistence | int }}
@@ -114,6 +138,23 @@ priorityClassName: {{ . | quote }}
 {{- else -}}
   {{- $_ = set $flags "insecure" true -}}
 {{- end -}}
+{{- if .Values.clientCASecret -}}
+  {{- $_ = set $flags "tls-client-ca" "/etc/millrace/client-ca/ca.crt" -}}
+{{- end -}}
+{{- with include "millrace.external" . | fromJson -}}
+  {{- $options := list "name=external" (printf "listen=%s:9094" $bind) (printf "advertise=%s" .advertise) -}}
+  {{- if .tlsSecret -}}
+    {{- $options = append $options "tls-cert=/etc/millrace/external-tls/tls.crt" -}}
+    {{- $options = append $options "tls-key=/etc/millrace/external-tls/tls.key" -}}
+  {{- end -}}
+  {{- if .clientCASecret -}}
+    {{- $options = append $options "tls-client-ca=/etc/millrace/external-client-ca/ca.crt" -}}
+  {{- end -}}
+  {{- if .auth -}}
+    {{- $options = append $options (printf "auth=%s" (join "+" .auth)) -}}
+  {{- end -}}
+  {{- $_ = set $flags "kafka-listeners" (join "," $options) -}}
+{{- end -}}
 {{- if .Values.kafka.enabled -}}
   {{- /* After a restart, a name leads to the old pod until DNS caches expire. TLS clients need one anyway. */ -}}
   {{- $needsName := or (not (empty .Values.tlsSecret)) (hasPrefix "[" $bind) -}}
@@ -154,6 +195,7 @@ env:
   - {name: MILLRACE_DRIVES, value: "/mnt/millrace/{{ join ",/mnt/millrace/" . }}"}
   {{- end }}
   - {name: MILLRACE_LISTEN, value: "{{ .Values.bindAddress }}:8080"}
+  - {name: MILLRACE_MONITORING_LISTEN, value: "{{ .Values.bindAddress }}:8090"}
   - name: MILLRACE_WORKERS
     valueFrom: {resourceFieldRef: {resource: requests.cpu}}
   {{- if gt (int .Values.replicas) 1 }}
@@ -172,9 +214,11 @@ envFrom:
 {{- define "millrace.fileVolumes" -}}
 - name: secret
   secret: {secretName: {{ include "millrace.secretName" . | quote }}, defaultMode: 0440}
-{{- with .Values.tlsSecret }}
-- name: tls
+{{- range $name, $secret := include "millrace.certificateSecrets" . | fromJson }}
+{{- with $secret }}
+- name: {{ $name }}
   secret: {secretName: {{ . | quote }}, defaultMode: 0440}
+{{- end }}
 {{- end }}
 {{- range .Values.extraVolumes }}
 - {{ toJson . }}
@@ -183,8 +227,10 @@ envFrom:
 
 {{- define "millrace.fileMounts" -}}
 - {name: secret, mountPath: /etc/millrace/secret, readOnly: true}
-{{- if .Values.tlsSecret }}
-- {name: tls, mountPath: /etc/millrace/tls, readOnly: true}
+{{- range $name, $secret := include "millrace.certificateSecrets" . | fromJson }}
+{{- if $secret }}
+- {name: {{ $name }}, mountPath: /etc/millrace/{{ $name }}, readOnly: true}
+{{- end }}
 {{- end }}
 {{- range .Values.extraVolumeMounts }}
 - {{ toJson . }}
@@ -193,8 +239,8 @@ envFrom:
 
 {{/* Rejects values that would produce a broken or unsafe release. */}}
 {{- define "millrace.validate" -}}
-{{- $addresses := list "listen" "peer-listen" "peer-advertise" "kafka-listen" "kafka-advertise" "join" -}}
-{{- range concat $addresses (list "data" "drives" "root-token") -}}
+{{- $addresses := list "listen" "peer-listen" "peer-advertise" "kafka-listen" "kafka-advertise" "kafka-listeners" -}}
+{{- range concat $addresses (list "monitoring-listen" "join" "tls-client-ca" "data" "drives" "root-token") -}}
   {{- if hasKey $.Values.settings . -}}
     {{- fail (printf "settings.%s is managed by the chart: remove it, and see values.yaml for alternatives" .) -}}
   {{- end -}}
@@ -202,12 +248,24 @@ envFrom:
 {{- if hasKey .Values.settings "replication-factor" -}}
   {{- fail "settings.replication-factor is not supported: run `millrace cluster set replication-factor` in a pod" -}}
 {{- end -}}
-{{- if hasKey .Values.settings "tls-client-ca" -}}
-  {{- fail "settings.tls-client-ca is not supported, because Kubernetes probes have no client certificate" -}}
+{{- if and .Values.clientCASecret (not .Values.tlsSecret) -}}
+  {{- fail "clientCASecret requires tlsSecret" -}}
 {{- end -}}
 {{- $isCluster := gt (int .Values.replicas) 1 -}}
 {{- if and $isCluster .Values.kafka.advertise (not (contains "$(POD_NAME)" .Values.kafka.advertise)) -}}
   {{- fail "kafka.advertise must contain $(POD_NAME), because Kafka clients connect to each node directly" -}}
+{{- end -}}
+{{- with include "millrace.external" . | fromJson -}}
+  {{- if and $isCluster (not (contains "$(POD_NAME)" .advertise)) -}}
+    {{- fail "kafka.external.advertise must contain $(POD_NAME), because Kafka clients connect to each node" -}}
+  {{- end -}}
+  {{- if and .clientCASecret (not .tlsSecret) (not $.Values.tlsSecret) -}}
+    {{- fail "kafka.external.clientCASecret requires kafka.external.tlsSecret or tlsSecret" -}}
+  {{- end -}}
+{{- else -}}
+  {{- if and .Values.kafka.enabled (compact (values (.Values.kafka.external | default dict))) -}}
+    {{- fail "the other values in kafka.external have no effect without kafka.external.advertise" -}}
+  {{- end -}}
 {{- end -}}
 {{- $monitor := .Values.serviceMonitor -}}
 {{- if and $monitor.enabled (not $monitor.tokenSecret) (not (get .Values.settings "metrics-no-auth")) -}}

@@ -9,7 +9,7 @@ spec:
     matchLabels: {{- include "millrace.selector" . | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
-    - ports: [{port: 8080}, {port: 9092}]
+    - ports: [{port: 8080}, {port: 8090}, {port: 9092}, {port: 9094}]
     - ports: [{port: 7070}]
       from:
         - podSelector:

@@ -12,7 +12,7 @@ spec:
       {{- include "millrace.selector" . | nindent 6 }}
       app.kubernetes.io/component: headless
   endpoints:
-    - port: {{ include "millrace.scheme" . }}
+    - port: monitoring
       scheme: {{ include "millrace.scheme" . }}
       path: /metrics
       interval: {{ .Values.serviceMonitor.interval }}

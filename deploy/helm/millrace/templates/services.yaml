@@ -7,12 +7,7 @@ metadata:
   annotations: {{ toJson .Values.service.annotations }}
 spec:
   type: {{ .Values.service.type }}
-  selector:
-    {{- include "millrace.selector" . | nindent 4 }}
-    {{- if eq (int .Values.replicas) 1 }}
-    # After `kubectl scale`, the other pods of a single server would be separate servers without its data.
-    statefulset.kubernetes.io/pod-name: {{ $name }}-0
-    {{- end }}
+  selector: {{- include "millrace.anyNode" . | nindent 4 }}
   ports: {{- include "millrace.clientPorts" . | nindent 4 }}
 ---
 apiVersion: v1
@@ -29,8 +24,24 @@ spec:
   selector: {{- include "millrace.selector" . | nindent 4 }}
   ports:
     {{- include "millrace.clientPorts" . | nindent 4 }}
+    - {name: monitoring, port: 8090, targetPort: monitoring, appProtocol: tcp}
     - {name: peer, port: 7070, targetPort: peer, appProtocol: tcp}
 {{- if and .Values.kafka.enabled .Values.kafka.podServices.enabled }}
+{{- $port := dict "name" "kafka" "port" 9092 "targetPort" "kafka" "appProtocol" "tcp" }}
+{{- if include "millrace.external" . | fromJson }}
+{{- $port = merge (dict "port" 9094 "targetPort" "kafka-external") $port }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}-external
+  labels: {{- include "millrace.labels" . | nindent 4 }}
+  annotations: {{ toJson .Values.kafka.podServices.annotations | replace "$(POD_NAME)" (printf "%s-external" $name) }}
+spec:
+  type: {{ .Values.kafka.podServices.type }}
+  selector: {{- include "millrace.anyNode" . | nindent 4 }}
+  ports: [{{ toJson $port }}]
+{{- end }}
 {{- range until (int (include "millrace.replicas" .)) }}
 {{- $pod := printf "%s-%d" $name . }}
 ---
@@ -46,7 +57,6 @@ spec:
   publishNotReadyAddresses: true
   selector:
     statefulset.kubernetes.io/pod-name: {{ $pod }}
-  ports:
-    - {name: kafka, port: 9092, targetPort: kafka, appProtocol: tcp}
+  ports: [{{ toJson $port }}]
 {{- end }}
 {{- end }}

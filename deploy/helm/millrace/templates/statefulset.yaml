@@ -25,7 +25,7 @@ spec:
   template:
     metadata:
       labels: {{ toJson (merge (include "millrace.selector" . | fromYaml) .Values.podLabels) }}
-      annotations: {{ toJson .Values.podAnnotations }}
+      annotations: {{ toJson (merge (dict "kubectl.kubernetes.io/default-container" "millrace") .Values.podAnnotations) }}
     spec:
       {{- include "millrace.pod" . | nindent 6 }}
       serviceAccountName: {{ $name }}
@@ -77,22 +77,24 @@ spec:
           ports:
             - {name: client, containerPort: 8080}
             - {name: kafka, containerPort: 9092}
+            - {name: kafka-external, containerPort: 9094}
+            - {name: monitoring, containerPort: 8090}
             - {name: peer, containerPort: 7070}
           # A pod is not ready before this probe has passed once, so a rolling update waits for the catch-up. A restart
           # would not speed up a recovery or a catch-up, so the probe practically never gives up.
           startupProbe:
-            httpGet: {path: "/caughtupz?scope=node", port: client, scheme: {{ $scheme }}}
+            httpGet: {path: "/caughtupz?scope=node", port: monitoring, scheme: {{ $scheme }}}
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 1000000
           readinessProbe:
-            httpGet: {path: /readyz, port: client, scheme: {{ $scheme }}}
+            httpGet: {path: /readyz, port: monitoring, scheme: {{ $scheme }}}
             periodSeconds: 2
             timeoutSeconds: 3
             failureThreshold: 2
           # This probe passes without a quorum, so an outage of other nodes does not restart this one.
           livenessProbe:
-            httpGet: {path: /livez, port: client, scheme: {{ $scheme }}}
+            httpGet: {path: /livez, port: monitoring, scheme: {{ $scheme }}}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6

@@ -14,6 +14,11 @@ A rollback is not checked, because it must work while a pod is broken.
 {{- $checks := list "pod-can-start" "settings-ok" -}}
 {{- if gt (int .Values.replicas) 1 }}{{ $checks = append $checks "nodes-in-sync" }}{{ end -}}
 {{- $startSeconds := int (.Values.upgradeCheckStartSeconds | default 45) -}}
+{{- /* The pods from before the upgrade answer the check, and those of chart 0.4.0 have no monitoring port. */ -}}
+{{- $current := lookup "apps/v1" "StatefulSet" .Release.Namespace $name -}}
+{{- $hasMonitoring := not (empty .Values.clientCASecret) -}}
+{{- with $current }}{{ $hasMonitoring = contains "MILLRACE_MONITORING_LISTEN" (toJson .spec.template) }}{{ end -}}
+{{- $address := printf (ternary "%s-headless:8090" "%s:8080" $hasMonitoring) $name -}}
 {{- range $index, $check := $checks }}
 ---
 apiVersion: batch/v1
@@ -45,7 +50,7 @@ spec:
             - --check-config
             {{- include "millrace.flags" $ | trim | nindent 12 }}
           {{- else }}
-          args: [health, "{{ $name }}:8080", --check=caught-up, --wait=60s]
+          args: [health, "{{ $address }}", --check=caught-up, --wait=60s]
           {{- end }}
           {{- include "millrace.environment" $ | nindent 10 }}
           resources:

@@ -3,6 +3,7 @@
 //! ```text
 //! DIR/millrace.toml                    superblock: format version, parameters and layout; written atomically
 //! DIR/millrace.lock                    locked, like DIR itself, by the process that uses DIR
+//! DIR/restore-incomplete               empty marker: a restore is writing the logs, or was interrupted
 //! DIR/log-<shard>.begun                empty marker: the shard's log has had at least one segment
 //! DIR/log/<shard>/<segment>.seg        a log segment (shard: two decimal digits; segment: sixteen hexadecimal digits)
 //! DIR/log/<shard>/checkpoint           the current checkpoint
@@ -52,10 +53,17 @@ struct CreatedParts {
     shards: bool,
 }
 
+/// While this file exists, no server has used the directory's logs, and none can.
+pub(super) const RESTORE_MARKER: &str = "restore-incomplete";
+
 impl DataDirectory {
     /// Opens the data directory of `config`, and creates it if it does not exist. Nothing on a drive is modified.
     pub(crate) fn open(config: &NodeConfig) -> Result<Self, StartError> {
         let dir = &config.dir;
+        if dir.join(RESTORE_MARKER).exists() {
+            let reason = "a restore into it has not finished. Run `millrace restore` again".to_owned();
+            return Err(StartError::Corrupt { dir: dir.clone(), reason });
+        }
         if !dir.join(SUPERBLOCK).exists() {
             survey(dir, None, &config.drives).iter().try_for_each(Sighting::require_intact)?;
         }

@@ -9,8 +9,10 @@ use model::ShardId;
 
 use crate::driver::config::NodeConfig;
 use crate::driver::datadir::attach::Attachment;
-use crate::driver::datadir::directory::{DataDirectory, check_has_no_log};
+use crate::driver::datadir::clear::clear_directory;
+use crate::driver::datadir::directory::{DataDirectory, RESTORE_MARKER, check_has_no_log};
 use crate::driver::datadir::manage::add_drives;
+use crate::driver::datadir::superblock::sync_dir;
 use crate::driver::io::segment_files::{LogDir, create_private_dir, create_private_file};
 use crate::driver::journal::FileChange;
 use crate::driver::start_error::StartError;
@@ -48,13 +50,37 @@ pub fn restore_directory(
             .map_err(StartError::io("write the restored log to", log.path()))?;
         streams.extend(restored);
     }
-    directory
-        .mark_clean_shutdown()
-        .map_err(StartError::io("record a clean shutdown after restoring the logs in", &directory.dir))?;
+    finish_restore(&directory).map_err(StartError::io("complete the restore in", &directory.dir))?;
     Ok(streams)
 }
 
+/// Deletes the logs that an interrupted restore has left in the data directory and on the drives of `config`. Does
+/// nothing to any other directory.
+///
+/// # Errors
+///
+/// If that restore is still running, or a file cannot be deleted.
+pub fn clear_interrupted_restore(config: &NodeConfig) -> Result<(), StartError> {
+    if !config.dir.join(RESTORE_MARKER).exists() {
+        return Ok(());
+    }
+    clear_directory(&config.dir, &config.drives)?;
+    remove_marker(&config.dir).map_err(StartError::io("clear the interrupted restore in", &config.dir))
+}
+
+/// Lets a server start on a directory whose logs are all written.
+pub(super) fn finish_restore(directory: &DataDirectory) -> io::Result<()> {
+    remove_marker(&directory.dir)?;
+    directory.mark_clean_shutdown()
+}
+
+fn remove_marker(dir: &Path) -> io::Result<()> {
+    fs::remove_file(dir.join(RESTORE_MARKER))?;
+    sync_dir(dir)
+}
+
 /// Opens or creates a data directory that has no log, for this number of data groups. Labels its blank drives.
+/// No server starts on it until [`finish_restore`].
 pub(super) fn open_for_restore(
     config: &NodeConfig,
     groups_count: usize,
@@ -76,6 +102,8 @@ pub(super) fn open_for_restore(
     }
     // The log limit is a setting of the server, which checks it when it starts.
     let attachment = Attachment::new(&directory, &NodeConfig { log_bytes_max: Some(u64::MAX), ..config.clone() })?;
+    let marked = write_file(&directory.dir.join(RESTORE_MARKER), &[], 0).and_then(|()| sync_dir(&directory.dir));
+    marked.map_err(StartError::io("write to", &directory.dir))?;
     Ok((directory, attachment))
 }
 

@@ -8,7 +8,7 @@ use replication::control::Part;
 use replication::membership::Store;
 
 use crate::driver::config::NodeConfig;
-use crate::driver::datadir::restore::{open_for_restore, write_file, write_log};
+use crate::driver::datadir::restore::{finish_restore, open_for_restore, write_file, write_log};
 use crate::driver::io::segment_files::LogDir;
 use crate::driver::start_error::StartError;
 use crate::shard::NodeMembership;
@@ -42,13 +42,10 @@ pub fn restore_directory_from_backup(
     let (directory, attachment) = open_for_restore(config, groups.len() - 1)?;
     let superblock = directory.superblock();
     let routes = directory.file.layout().routes(superblock.placement);
-    let shards = (0..superblock.placement.shards_count).map(ShardId);
-    // With its marker, a shard that an interrupted restore did not reach prevents startup instead of being empty.
-    shards.clone().try_for_each(|shard| attachment.log_dir(shard).create_marker()).map_err(RestoreError::Write)?;
-    for shard in shards {
+    for shard in (0..superblock.placement.shards_count).map(ShardId) {
         let is_here =
             |id| routes.initial_shard(id) == Some(shard) && part.contains(id, superblock.placement.groups_count);
-        let groups: Vec<_> = groups.iter().filter(|group| is_here(group.id)).copied().collect();
+        let groups: Vec<_> = groups.iter().filter(|group| is_here(group.id)).cloned().collect();
         let mut config = config.shard_config(shard, routes.clone(), &superblock, u64::MAX);
         if part.number > 1 {
             // The node of the first part is the only initial member.
@@ -58,7 +55,7 @@ pub fn restore_directory_from_backup(
         let rest = restore_backup(&config, &groups, skipped, &mut files)?;
         write_log(&files.log, &rest, superblock.segment_bytes).map_err(RestoreError::Write)?;
     }
-    Ok(directory.mark_clean_shutdown().map_err(RestoreError::Write)?)
+    Ok(finish_restore(&directory).map_err(RestoreError::Write)?)
 }
 
 struct Files<'a> {

@@ -1,98 +1,45 @@
-//! The backup job, which copies the groups of a running server.
-//!
-//! The groups keep changing, so the order of the phases decides which references hold in the backup:
-//!
-//! 1. The keyed rows of the data groups. A committed offset therefore never exceeds the tail of its partition.
-//! 2. The generation of each group's newest stream. This includes the partition of every offset from phase 1.
-//! 3. The metadata group. It has the basin of every stream from phase 2, unless that basin has been deleted.
-//! 4. The streams that existed in phase 2. One that joined a topic after phase 3 is stored without its binding.
-//!    Only this phase copies several groups at once.
+//! The backup job, which copies the records of a cut from a running server.
 //!
 //! A stream is stored as its row and exactly the records that this row describes. The server pins nothing, so a trim or
 //! a compaction may remove some of them first. The job then takes the stream's current row and continues from there.
+//!
+//! The current row of a partition with transactions does not belong to the cut. The job therefore copies these
+//! partitions first, and takes a new cut if it had to follow one. It keeps the records that it has, so each cut needs
+//! less time than the previous one, as in the pre-copy migration of a virtual machine.
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::future::Future;
-use std::ops::Range;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use coordinators::registry::RegistryView;
-use futures_util::future::try_join_all;
 use model::{GroupId, StreamId};
-use tiering::ChunkOptions;
+use tiering::{ChunkOptions, compress_object};
 
-use crate::event::BackupMessage;
 use crate::format::catalog;
 use crate::format::checkpoint::PieceWriter;
-use crate::format::codec::Malformed;
-use crate::format::extent::verify_frames_from;
 use crate::format::frame::FrameHeader;
-use crate::format::peer::{RANGES_MAX, RecordRange, SnapshotCursor, SnapshotMessage};
-use crate::shard::backup::objects::{BackupGroup, Object, ObjectWriter};
-use crate::shard::checkpoint::page::SnapshotPage;
+use crate::format::peer::{RecordRange, SnapshotCursor};
+use crate::shard::backup::cut::{CutRange, CutStream, GroupCut, is_live, take_cut};
+use crate::shard::backup::index::{Index, StoredRange, covered_bytes, encode_index};
+use crate::shard::backup::objects::{BackupChunk, BackupGroup, build_chunk, chunk_id};
+use crate::shard::backup::reuse::{ParentBackup, keep_continued, keep_needed_chunks};
+use crate::shard::backup::source::{ATTEMPTS_MAX, BackupError, BackupIo, Page, WantedRanges, for_each};
 use crate::shard::recovery::restore::RowEncoder;
 use crate::stream::state::{Lifecycle, Stream};
-use crate::stream::table::{generation_of, slot_of};
-
-/// The source and the destination of a backup.
-pub trait BackupIo {
-    /// The error that ends the backup.
-    type Error: From<BackupError>;
-
-    /// Sends a request to the leader of its group. Requests are idempotent, and may be retried on any node.
-    fn fetch(&mut self, request: BackupMessage) -> impl Future<Output = Result<BackupMessage, Self::Error>>;
-    /// Stores an object. The write may complete later, but before the backup is declared complete.
-    fn store(&mut self, name: String, object: Bytes) -> impl Future<Output = Result<(), Self::Error>>;
-}
 
 /// The description of a backup whose objects have all been passed to [`BackupIo::store`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Backup {
     /// The segment size of the server in bytes.
     pub segment_bytes: u64,
+    /// The size in bytes of the objects that a restore reads, including the chunks of earlier backups.
+    pub bytes: u64,
     /// The metadata group and all data groups, in order.
     pub groups: Vec<BackupGroup>,
 }
 
-/// The reason why a backup cannot be completed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum BackupError {
-    /// A response is corrupt or does not match its request.
-    #[error("the server sent an invalid response; use the same version of Millrace as the server")]
-    InvalidResponse,
-    /// The leader cannot read records that it should have.
-    #[error(
-        "the leader of group {} cannot read stream `{stream}` from sequence number {seq_num}, because the records are \
-         corrupt. Replace that node, or trim the stream past these records",
-        .group.0
-    )]
-    Unreadable {
-        /// The stream's group.
-        group: GroupId,
-        /// The stream's name.
-        stream: String,
-        /// The first unreadable record.
-        seq_num: u64,
-    },
-    /// Compaction replaced the records of this stream during every attempt to copy them.
-    #[error(
-        "key compaction rewrote stream `{0}` during each of {ATTEMPTS_MAX} attempts to copy it. Use a faster \
-         destination, or raise the stream's `min_dirty_ratio` so that it is compacted less often"
-    )]
-    Overtaken(String),
-}
-
-impl From<Malformed> for BackupError {
-    fn from(_: Malformed) -> Self {
-        Self::InvalidResponse
-    }
-}
-
-/// Copies all groups. Each of `ios` copies the streams of one group at a time, and the first also copies the rest.
+/// Copies all groups, except for the records that it can reuse from `parent`. Each of `ios` serves one group at a time.
 ///
-/// The job holds the topics in memory, and one page of rows, one catalog and one chunk for each of `ios`.
+/// The job holds all rows in memory, and one chunk for each of `ios`.
 ///
 /// # Errors
 ///
@@ -101,251 +48,274 @@ impl From<Malformed> for BackupError {
 /// # Panics
 ///
 /// If `ios` is empty.
-pub async fn back_up<I: BackupIo>(ios: &mut [I], options: ChunkOptions) -> Result<Backup, I::Error> {
-    let mut job = Job { io: &mut ios[0], options, groups_count: 1, segment_bytes: 0 };
-    // Every server has the data group 1, whose response has the number of groups.
-    let (mut heads, mut id, mut registry) = (Vec::new(), 1, RegistryView::default());
-    while id <= job.groups_count {
-        heads.push(job.copy_head(GroupId(id), &mut registry).await?);
-        id += 1;
-    }
-    let mut data_groups = Vec::new();
-    for objects in heads {
-        let page = job.fetch_page(objects.group.id, SnapshotCursor::Start).await?;
-        data_groups.push((objects, page.contents.group.ok_or(BackupError::InvalidResponse)?.generation));
-    }
-    let mut groups = vec![job.copy_head(GroupId::METADATA, &mut registry).await?.group];
-    let Job { groups_count, segment_bytes, .. } = job;
-    let (registry, remaining) = (&registry, RefCell::new(data_groups.iter_mut()));
-    let take_group = || remaining.borrow_mut().next();
-    let copies = ios.iter_mut().map(|io| async move {
-        let mut job = Job { io, options, groups_count, segment_bytes };
-        while let Some((objects, generation)) = take_group() {
-            job.copy_streams(objects, *generation, registry).await?;
+pub async fn back_up<I: BackupIo>(
+    ios: &mut [I],
+    mut parent: Option<&ParentBackup>,
+    options: ChunkOptions,
+) -> Result<Backup, I::Error> {
+    // Every server has the data group 1.
+    let Page { groups_count, segment_bytes, .. } = Page::fetch(&mut ios[0], GroupId(1), SnapshotCursor::Start).await?;
+    let mut copies: Vec<_> = (0..=groups_count).map(|id| GroupCopy::new(GroupId(id), options)).collect();
+    let mut cuts_count = 0;
+    let registry = loop {
+        let (cuts, registry) = take_cut(ios, groups_count).await?;
+        copies.iter_mut().zip(cuts).for_each(|(copy, cut)| copy.begin(cut));
+        if let Some(parent) = parent.take() {
+            for_each(ios, &mut copies, async |io: &mut I, copy: &mut GroupCopy| copy.reuse(io, parent).await).await?;
         }
-        Ok::<(), I::Error>(())
-    });
-    try_join_all(copies).await?;
-    groups.extend(data_groups.iter().map(|(objects, _)| objects.group));
-    Ok(Backup { segment_bytes, groups })
+        cuts_count += 1;
+        match copy_cut(ios, &mut copies).await? {
+            None => break registry,
+            Some(stream) if cuts_count == ATTEMPTS_MAX => return Err(BackupError::Overtaken(stream).into()),
+            Some(_) => {}
+        }
+    };
+    let server = Server { registry, groups_count: groups_count as usize, segment_bytes };
+    for_each(ios, &mut copies, async |io: &mut I, copy: &mut GroupCopy| copy.finish(io, &server).await).await?;
+    let bytes = copies.iter().map(|copy| copy.bytes).sum();
+    Ok(Backup { segment_bytes, bytes, groups: copies.into_iter().map(|copy| copy.group).collect() })
 }
 
-struct Job<'a, I> {
-    io: &'a mut I,
-    options: ChunkOptions,
-    /// The number of data groups and the segment size, from the latest page.
-    groups_count: u32,
+/// Copies the records of the current cut. Returns the name of a stream that has left the cut, if there is one.
+async fn copy_cut<I: BackupIo>(ios: &mut [I], copies: &mut [GroupCopy]) -> Result<Option<String>, I::Error> {
+    for is_transactional in [true, false] {
+        let work = async |io: &mut I, copy: &mut GroupCopy| copy.copy_streams(io, is_transactional).await;
+        for_each(ios, copies, work).await?;
+        if let Some(stream) = copies.iter_mut().find_map(|copy| copy.overtaken.take()) {
+            return Ok(Some(stream));
+        }
+    }
+    Ok(None)
+}
+
+/// The properties of the server that the catalogs depend on.
+struct Server {
+    registry: RegistryView,
+    groups_count: usize,
     segment_bytes: u64,
 }
 
-/// A page of a group's rows.
-struct Page {
-    pieces: Bytes,
-    contents: SnapshotPage,
-    applied_index: u64,
-    next: Option<SnapshotCursor>,
+/// The progress of one group.
+struct GroupCopy {
+    options: ChunkOptions,
+    cut: GroupCut,
+    /// A partition with transactions whose row no longer belongs to the cut.
+    overtaken: Option<String>,
+    group: BackupGroup,
+    index: Index,
+    /// The frames of the next chunk, and their size in bytes.
+    frames: Vec<(FrameHeader, Bytes)>,
+    frames_bytes: usize,
+    own_chunks_count: u32,
+    /// The size of the group's objects in bytes, once it is finished.
+    bytes: u64,
 }
 
-/// For each stream or base, the sequence number after the last frame that was stored.
-type Progress = BTreeMap<StreamId, u64>;
-
-impl<I: BackupIo> Job<'_, I> {
-    /// Copies everything except the streams. The rows of the metadata group are also applied to `registry`.
-    async fn copy_head(&mut self, group: GroupId, registry: &mut RegistryView) -> Result<ObjectWriter, I::Error> {
-        let (mut objects, mut next) = (ObjectWriter::new(group), Some(SnapshotCursor::Start));
-        while let Some(cursor) = next.filter(|cursor| !matches!(cursor, SnapshotCursor::Streams(_))) {
-            let page = self.fetch_page(group, cursor).await?;
-            next = page.next;
-            if group == GroupId::METADATA {
-                page.contents.keyed_rows.iter().for_each(|(key, value)| registry.apply(key, value.as_deref()));
-            }
-            if objects.add_pieces(&page.pieces) {
-                self.store_catalog(&mut objects).await?;
-            }
+impl GroupCopy {
+    const fn new(id: GroupId, options: ChunkOptions) -> Self {
+        Self {
+            options,
+            cut: GroupCut::new(id),
+            overtaken: None,
+            group: BackupGroup {
+                id,
+                is_format_1: false,
+                catalogs_count: 0,
+                chunks: Vec::new(),
+                streams_count: 0,
+                records_bytes: 0,
+            },
+            index: Index::new(),
+            frames: Vec::new(),
+            frames_bytes: 0,
+            own_chunks_count: 0,
+            bytes: 0,
         }
-        self.store_catalog(&mut objects).await?;
-        Ok(objects)
     }
 
-    /// Copies the streams up to `generation`. The restore derives the row of a base from the link in its owner.
-    async fn copy_streams(
-        &mut self,
-        objects: &mut ObjectWriter,
-        generation: u32,
-        registry: &RegistryView,
-    ) -> Result<(), I::Error> {
-        let (group, mut next) = (objects.group.id, Some(SnapshotCursor::Streams(0)));
-        while let Some(cursor) = next {
-            let page = self.fetch_page(group, cursor).await?;
-            let is_wanted = |row: &Stream| is_live(row) && generation_of(row.id) <= generation;
-            let rows: Vec<_> = page.contents.rows.into_iter().map(|(_, row)| *row).filter(is_wanted).collect();
-            let mut progress = Progress::new();
-            self.copy_records(objects, &rows, &mut progress).await?;
-            let (mut encoder, mut pieces) = (RowEncoder::new(group, page.applied_index), PieceWriter::default());
-            for row in rows {
-                if let Some(mut row) = self.complete_stream(objects, row, &mut progress).await? {
-                    unbind_from_missing_topic(&mut row, registry);
-                    encoder.push(&row, &mut pieces);
-                    objects.group.streams_count += 1;
-                }
+    fn begin(&mut self, cut: GroupCut) {
+        self.index = keep_continued(std::mem::take(&mut self.index), &cut.streams);
+        (self.cut, self.overtaken) = (cut, None);
+    }
+
+    async fn reuse<I: BackupIo>(&mut self, io: &mut I, parent: &ParentBackup) -> Result<(), I::Error> {
+        (self.index, self.group.chunks) = parent.find_reusable(io, self.group.id, &self.cut.streams).await?;
+        Ok(())
+    }
+
+    /// Copies the records of the streams with transactions, or of the others.
+    async fn copy_streams<I: BackupIo>(&mut self, io: &mut I, is_transactional: bool) -> Result<(), I::Error> {
+        let mut streams = std::mem::take(&mut self.cut.streams);
+        for batch in streams.chunks_mut(BATCH_STREAMS) {
+            let is_selected = |stream: &CutStream| stream.is_transactional() == is_transactional;
+            self.copy_records(io, batch.iter().filter(|stream| is_selected(stream))).await?;
+            for stream in batch.iter_mut().filter(|stream| is_selected(stream)) {
+                self.complete_stream(io, stream).await?;
             }
-            encoder.end(&mut pieces);
-            if objects.add_pieces(&pieces.finish()) {
-                self.store_catalog(objects).await?;
-            }
-            next = page.next;
         }
-        self.store_chunk(objects).await?;
-        self.store_catalog(objects).await
+        streams.retain(|stream| is_live(&stream.row));
+        self.cut.streams = streams;
+        self.store_chunk(io).await
     }
 
     /// Follows a stream whose records were unavailable to its current row, until a row's records are all stored.
-    /// Returns that row, or `None` if the stream has been deleted.
-    async fn complete_stream(
-        &mut self,
-        objects: &mut ObjectWriter,
-        mut row: Stream,
-        progress: &mut Progress,
-    ) -> Result<Option<Stream>, I::Error> {
-        let (group, mut attempts) = (objects.group.id, 1);
-        while let Some(missing) = first_missing(&row, progress) {
-            let Some(current) = self.fetch_row(group, row.id).await? else { return Ok(None) };
-            let is_still_needed = |range: RecordRange| (range.stream, range.from) == (missing.stream, missing.from);
-            if missing_ranges(&current, progress).any(is_still_needed) {
-                let stream = row.name.to_string();
-                return Err(BackupError::Unreadable { group, stream, seq_num: missing.from }.into());
+    async fn complete_stream<I: BackupIo>(&mut self, io: &mut I, stream: &mut CutStream) -> Result<(), I::Error> {
+        let mut attempts = 1;
+        while let Some(missing) = self.first_missing(stream) {
+            let current = stream.fetch_current(io).await?;
+            if stream.is_transactional() || current.as_ref().is_some_and(CutStream::is_transactional) {
+                self.overtaken = Some(stream.row.name.to_string());
+            }
+            let Some(current) = current else {
+                stream.row.lifecycle = Lifecycle::Deleting;
+                break;
+            };
+            let seq_num = missing.numbers.start;
+            if self.missing_ranges(&current).any(|range| (range.id, range.numbers.start) == (missing.id, seq_num)) {
+                let (group, stream) = (stream.source, stream.row.name.to_string());
+                return Err(BackupError::Unreadable { group, stream, seq_num }.into());
             }
             // A pass switches once for each part. Its further progress does not count as an attempt.
             let progress_of = |row: &Stream| Some(row.base.as_ref()?.unfinished?.next_seq_num);
-            let is_same_pass = progress_of(&current) > progress_of(&row);
-            if attempts >= CHASES_MAX && current.base.is_none() {
+            let is_same_pass = progress_of(&current.row) > progress_of(&stream.row);
+            if attempts >= CHASES_MAX && current.row.base.is_none() {
                 // The stream is trimmed faster than it can be copied. A fixed tail ensures that the copy ends.
-                row.trim(current.trim_point);
+                stream.row.trim(current.row.trim_point);
             } else if attempts < ATTEMPTS_MAX {
-                row = current;
+                *stream = current;
             } else {
-                return Err(BackupError::Overtaken(row.name.to_string()).into());
+                return Err(BackupError::Overtaken(stream.row.name.to_string()).into());
             }
             attempts += u32::from(!is_same_pass);
-            self.copy_records(objects, std::slice::from_ref(&row), progress).await?;
+            self.copy_records(io, std::iter::once(&*stream)).await?;
         }
-        Ok(Some(row))
+        Ok(())
     }
 
-    /// Copies the records that `rows` lack, as far as they are available.
-    async fn copy_records(
+    /// Copies the records that `streams` lack, as far as they are available.
+    async fn copy_records<'a, I: BackupIo>(
         &mut self,
-        objects: &mut ObjectWriter,
-        rows: &[Stream],
-        progress: &mut Progress,
+        io: &mut I,
+        streams: impl Iterator<Item = &'a CutStream>,
     ) -> Result<(), I::Error> {
-        let ranges = rows.iter().flat_map(|row| missing_ranges(row, progress));
-        let mut wanted: BTreeMap<_, _> = ranges.map(|range| (range.stream, range)).collect();
-        while !wanted.is_empty() {
-            let message = SnapshotMessage::FetchRanges(wanted.values().take(RANGES_MAX).copied().collect());
-            let response = self.fetch(objects.group.id, message).await?;
-            let SnapshotMessage::Ranges { unavailable, .. } = response.message else {
-                return Err(BackupError::InvalidResponse.into());
-            };
-            let bytes =
-                if let [whole] = &response.frames[..] { whole.clone() } else { response.frames.concat().into() };
-            let (frames, _) = verify_frames_from(&bytes, 0).map_err(|_| BackupError::InvalidResponse)?;
-            if frames.is_empty() && !unavailable.iter().any(|(stream, _)| wanted.contains_key(stream)) {
-                return Err(BackupError::InvalidResponse.into());
+        let (mut wanted, mut owners) = (WantedRanges::default(), BTreeMap::new());
+        for stream in streams {
+            for CutRange { id, source_id, numbers } in self.missing_ranges(stream) {
+                wanted.insert(stream.source, RecordRange { stream: source_id, from: numbers.start, end: numbers.end });
+                owners.insert((stream.source, source_id), (stream, id, numbers.end));
             }
-            for (header, payload, _) in frames {
-                let end = advance(&mut wanted, progress, &header).filter(|_| header.group == objects.group.id);
-                progress.insert(header.stream, end.ok_or(BackupError::InvalidResponse)?);
-                objects.add_frame(header, bytes.slice_ref(payload));
+        }
+        while let Some(frames) = wanted.fetch(io).await? {
+            for (frame, payload) in frames {
+                let (stream, id, end) = owners[&(frame.group, frame.stream)];
+                // An indivisible frame may start before the trim point, but never inside a frame that is stored.
+                if frame.first_seq_num < self.stored_end(id) || frame.end_seq_num() > end {
+                    return Err(BackupError::InvalidResponse.into());
+                }
+                self.add_frame(stream, FrameHeader { group: self.group.id, stream: id, ..frame }, payload);
             }
-            for (stream, _) in unavailable {
-                wanted.remove(&stream);
-            }
-            if objects.has_frames_bytes(self.options.chunk_bytes) {
-                self.store_chunk(objects).await?;
+            if self.frames_bytes >= self.options.chunk_bytes {
+                self.store_chunk(io).await?;
             }
         }
         Ok(())
     }
 
-    /// Returns the current row of a stream. A page is complete, so a stream that it omits has been deleted.
-    async fn fetch_row(&mut self, group: GroupId, id: StreamId) -> Result<Option<Stream>, I::Error> {
-        let page = self.fetch_page(group, SnapshotCursor::Streams(slot_of(id).into())).await?;
-        Ok(page.contents.rows.into_iter().map(|(_, row)| *row).find(|row| row.id == id).filter(is_live))
+    fn add_frame(&mut self, stream: &CutStream, frame: FrameHeader, payload: Bytes) {
+        let empty = || StoredRange::new(stream.row.created_ms, stream.term, frame.first_seq_num);
+        let stored = self.index.entry(frame.stream).or_insert_with(empty);
+        if stored.end_seq_num() < frame.first_seq_num {
+            // A trim has passed the stored records.
+            *stored = empty();
+        }
+        stored.push(self.group.chunks.len(), &frame);
+        self.frames_bytes += frame.frame_bytes();
+        self.frames.push((frame, payload));
     }
 
-    async fn fetch_page(&mut self, group: GroupId, cursor: SnapshotCursor) -> Result<Page, I::Error> {
-        let response = self.fetch(group, SnapshotMessage::FetchRows(cursor)).await?;
-        Ok(self.decode_page(group, response.message).map_err(BackupError::from)?)
+    fn stored_end(&self, id: StreamId) -> u64 {
+        self.index.get(&id).map_or(0, StoredRange::end_seq_num)
     }
 
-    fn decode_page(&mut self, group: GroupId, message: SnapshotMessage) -> Result<Page, Malformed> {
-        let SnapshotMessage::Rows { next, applied_index, pieces: page, .. } = message else { return Err(Malformed) };
-        let (groups_count, pieces) = catalog::open(&page)?;
-        let segment_bytes = catalog::summarize(&page).and_then(|summary| summary.segment_bytes).ok_or(Malformed)?;
-        (self.groups_count, self.segment_bytes) = (groups_count, segment_bytes);
-        Ok(Page { contents: SnapshotPage::decode(pieces, group)?, pieces: page.slice_ref(pieces), applied_index, next })
+    /// Returns the records of a stream that have not been stored.
+    fn missing_ranges(&self, stream: &CutStream) -> impl Iterator<Item = CutRange> {
+        stream.ranges().filter_map(|range| {
+            let numbers = range.numbers.start.max(self.stored_end(range.id))..range.numbers.end;
+            (!numbers.is_empty()).then_some(CutRange { numbers, ..range })
+        })
     }
 
-    async fn fetch(&mut self, group: GroupId, message: SnapshotMessage) -> Result<BackupMessage, I::Error> {
-        self.io.fetch(BackupMessage { group, message, frames: Vec::new() }).await
+    fn first_missing(&self, stream: &CutStream) -> Option<CutRange> {
+        self.missing_ranges(stream).next()
     }
 
-    async fn store_catalog(&mut self, objects: &mut ObjectWriter) -> Result<(), I::Error> {
-        self.store(objects.take_catalog(self.groups_count, self.segment_bytes)).await
+    async fn store_chunk<I: BackupIo>(&mut self, io: &mut I) -> Result<(), I::Error> {
+        let (number, frames) = (self.own_chunks_count, std::mem::take(&mut self.frames));
+        self.frames_bytes = 0;
+        let built = build_chunk(self.group.id, chunk_id(number), self.options.compression, frames);
+        let Some((built, object)) = built.map_err(|_| BackupError::InvalidResponse)? else { return Ok(()) };
+        let chunk = BackupChunk { backup: None, number, bytes: built.bytes, frames_bytes: built.frames_bytes };
+        let name = chunk.name(self.group.id);
+        self.group.chunks.push(chunk);
+        self.own_chunks_count += 1;
+        io.store(name, object.into()).await
     }
 
-    async fn store_chunk(&mut self, objects: &mut ObjectWriter) -> Result<(), I::Error> {
-        self.store(objects.take_chunk(self.options).map_err(|_| BackupError::InvalidResponse)?).await
+    /// Stores the catalogs and the index. The restore derives the row of a base from the link in its owner.
+    async fn finish<I: BackupIo>(&mut self, io: &mut I, server: &Server) -> Result<(), I::Error> {
+        let GroupCut { id, head, streams, applied_index, .. } =
+            std::mem::replace(&mut self.cut, GroupCut::new(self.group.id));
+        let encode = |batch: &[CutStream]| {
+            let (mut encoder, mut pieces) = (RowEncoder::new(id, applied_index), PieceWriter::default());
+            batch.iter().for_each(|stream| encoder.push(&stream.to_stored_row(&server.registry), &mut pieces));
+            encoder.end(&mut pieces);
+            pieces.finish()
+        };
+        self.store_catalogs(io, server, head.into_iter().chain(streams.chunks(BATCH_STREAMS).map(encode))).await?;
+        let mut index = keep_continued(std::mem::take(&mut self.index), &streams);
+        let is_stored = |range: CutRange| {
+            range.numbers.is_empty() || index.get(&range.id).is_some_and(|it| it.end_seq_num() == range.numbers.end)
+        };
+        if !streams.iter().flat_map(CutStream::ranges).all(is_stored) {
+            // A row went back in time, because the server was replaced during the backup.
+            return Err(BackupError::InvalidResponse.into());
+        }
+        self.group.chunks = keep_needed_chunks(&mut index, std::mem::take(&mut self.group.chunks));
+        (self.group.streams_count, self.group.records_bytes) = (streams.len() as u64, covered_bytes(&index));
+        self.bytes += self.group.chunks.iter().map(|chunk| chunk.bytes).sum::<u64>();
+        let Some(name) = self.group.index_name() else { return Ok(()) };
+        self.store_state(io, name, encode_index(&index)).await
     }
 
-    async fn store(&mut self, object: Option<Object>) -> Result<(), I::Error> {
-        let Some((name, object)) = object else { return Ok(()) };
-        self.io.store(name, object).await
+    async fn store_catalogs<I: BackupIo>(
+        &mut self,
+        io: &mut I,
+        server: &Server,
+        pages: impl Iterator<Item = Bytes>,
+    ) -> Result<(), I::Error> {
+        let mut pages = pages.peekable();
+        while pages.peek().is_some() {
+            let mut pieces = Vec::new();
+            while let Some(page) = pages.next_if(|_| pieces.len() < CATALOG_BYTES) {
+                pieces.extend_from_slice(&page);
+            }
+            let name = self.group.catalog_name(self.group.catalogs_count);
+            let catalog = catalog::wrap(&pieces, server.groups_count, self.group.id, 0, server.segment_bytes);
+            self.group.catalogs_count += 1;
+            self.store_state(io, name, compress_object(&catalog)).await?;
+        }
+        Ok(())
     }
-}
 
-/// Removes the binding to a topic that is not in the backup. Only deleting that topic could otherwise remove it.
-fn unbind_from_missing_topic(row: &mut Stream, registry: &RegistryView) {
-    if row.config.partition.is_some_and(|it| registry.topic_by_id(row.basin, it.topic_id).is_none()) {
-        Arc::make_mut(&mut row.config).partition = None;
+    async fn store_state<I: BackupIo>(&mut self, io: &mut I, name: String, object: Bytes) -> Result<(), I::Error> {
+        self.bytes += object.len() as u64;
+        io.store(name, object).await
     }
-}
-
-fn is_live(row: &Stream) -> bool {
-    row.lifecycle == Lifecycle::Active && !row.is_base
-}
-
-/// Returns the records of a row that have not been stored: those in its base, and its own.
-fn missing_ranges(row: &Stream, progress: &Progress) -> impl Iterator<Item = RecordRange> {
-    let parts = row.base.iter().flat_map(|link| link.ranges());
-    parts.chain([(row.id, row.trim_point..row.tail.seq_num)]).filter_map(|(stream, Range { start, end })| {
-        let from = progress.get(&stream).map_or(start, |stored| start.max(*stored));
-        (from < end).then_some(RecordRange { stream, from, end })
-    })
-}
-
-fn first_missing(row: &Stream, progress: &Progress) -> Option<RecordRange> {
-    missing_ranges(row, progress).next()
-}
-
-/// Removes the records of a frame from `wanted`. Returns the frame's end, or `None` if it does not continue its range.
-fn advance(wanted: &mut BTreeMap<StreamId, RecordRange>, progress: &Progress, frame: &FrameHeader) -> Option<u64> {
-    let range = wanted.get_mut(&frame.stream)?;
-    let end = frame.first_seq_num.checked_add(frame.numbers_count.into()).filter(|end| *end <= range.end)?;
-    // An indivisible frame may start before the trim point, but never inside a frame that is already stored.
-    let stored = progress.get(&frame.stream).copied().unwrap_or(0);
-    if !(stored..=range.from).contains(&frame.first_seq_num) || end <= range.from {
-        return None;
-    }
-    range.from = end;
-    if end == range.end {
-        wanted.remove(&frame.stream);
-    }
-    Some(end)
 }
 
 /// The rows that the job tries for one stream before it accepts the loss of records that a trim has removed.
 const CHASES_MAX: u32 = 4;
-/// The rows that the job tries for a compacted stream before the backup fails.
-const ATTEMPTS_MAX: u32 = 16;
+/// The streams whose records are requested together.
+const BATCH_STREAMS: usize = 1024;
+/// A catalog takes no further page once it has this many bytes.
+const CATALOG_BYTES: usize = 4 << 20;

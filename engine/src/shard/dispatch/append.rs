@@ -10,13 +10,12 @@ use crate::event::{Append, Origin, Reply, ReplyTo, StreamSpec, Target};
 use crate::shard::Dispatcher;
 use crate::shard::groups::compaction::check_compactable;
 use crate::shard::groups::group::ApplyPoint;
-use crate::shard::groups::lookup::{PendingFailure, StreamRef, not_found, stream_deleting};
+use crate::shard::groups::lookup::{PendingFailure, StreamRef, not_found};
 use crate::shard::groups::step::Step;
 use crate::shard::log::space::WritePurpose;
 use crate::shard::log::stage::BatchReply;
 use crate::stream::admit::{AppendConditions, admit};
 use crate::stream::op::ControlOp;
-use crate::stream::pending::PendingStatus;
 use crate::stream::state::Stream;
 
 impl Dispatcher {
@@ -32,7 +31,7 @@ impl Dispatcher {
             if let Some(session) = session {
                 self.poisoned.insert(session);
             }
-            let reply = Reply::CipherMismatch(stream_ref.id, step.groups.stream(stream_ref).applied.cipher);
+            let reply = Reply::CipherMismatch(stream_ref.id, step.groups.stream(stream_ref).applied.stream_cipher());
             step.reply_after(step.groups.creation_apply_point(stream_ref), to, reply);
         }
         if let Err(failure) = result {
@@ -105,7 +104,7 @@ impl Dispatcher {
     ) {
         match self.resolve_to_write(step, target, create) {
             Ok(stream_ref) => {
-                let reply = Reply::SessionOpened(stream_ref.id, step.groups.stream(stream_ref).applied.cipher);
+                let reply = Reply::SessionOpened(stream_ref.id, step.groups.stream(stream_ref).applied.stream_cipher());
                 step.reply_after(step.groups.creation_apply_point(stream_ref), to, reply);
             }
             Err(failure) => step.fail(to, failure),
@@ -187,13 +186,8 @@ impl Dispatcher {
         target: &Target,
         create: Option<StreamSpec>,
     ) -> Result<StreamRef, PendingFailure> {
-        match step.groups.find_stream(step.cx, target)? {
-            Some(stream_ref) => match step.groups.stream(stream_ref).status() {
-                PendingStatus::Creating | PendingStatus::Active => Ok(stream_ref),
-                PendingStatus::DeletePending | PendingStatus::CreateAndDeletePending | PendingStatus::Deleting => {
-                    Err((stream_deleting(target), step.groups.apply_point(stream_ref)))
-                }
-            },
+        match step.groups.find_live_stream(step.cx, target)? {
+            Some(stream_ref) => Ok(stream_ref),
             None => match create {
                 Some(spec) => self.stage_create(step, target, spec, None, None),
                 None => Err((not_found(target), ApplyPoint::Immediate)),

@@ -15,9 +15,6 @@ use crate::shard::read::reply::busy_reply;
 
 impl Dispatcher {
     pub(super) fn serve_backup(&mut self, step: &mut Step<'_>, to: ReplyTo, request: BackupMessage) {
-        if step.cx.config.has_tier {
-            return step.effects.reply(to, invalid_reply(HAS_TIER));
-        }
         let Some(slot) = step.groups.slot(request.group) else {
             return step.effects.reply(to, invalid_reply("the backup request names a group that does not exist"));
         };
@@ -55,8 +52,3 @@ impl Dispatcher {
 fn invalid_reply(reason: &str) -> Reply {
     Reply::Failed(Failure::Rejected(Rejected::Invalid(reason.to_owned())))
 }
-
-/// The streams of Standard and Express are in no Raft group, so a backup would silently omit them.
-const HAS_TIER: &str = "this server has a tier, and `millrace backup` supports only servers without one. The tier \
-                        already holds everything that `millrace restore` needs; to keep a point in time, \
-                        copy the bucket";

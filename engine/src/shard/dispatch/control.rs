@@ -98,14 +98,14 @@ impl Dispatcher {
     }
 
     pub(super) fn delete_stream(&mut self, step: &mut Step<'_>, to: ReplyTo, target: &Target) {
-        let stream_ref = match step.groups.find_stream(step.cx, target) {
+        let stream_ref = match step.groups.find_any_stream(step.cx, target) {
             Ok(Some(stream_ref)) => stream_ref,
             Ok(None) => return step.fail(to, (not_found(target), ApplyPoint::Immediate)),
             Err(failure) => return step.fail(to, failure),
         };
         let stream = step.groups.stream(stream_ref);
         let is_live = matches!(stream.status(), PendingStatus::Creating | PendingStatus::Active);
-        if is_live && stream.config().partition.is_some() {
+        if is_live && stream.config().partition.is_some() && !stream.config().is_restoring {
             let reason = "the stream is a partition of a Kafka topic; delete the topic instead";
             let failure = (Rejected::Invalid(reason.to_owned()).into(), step.groups.apply_point(stream_ref));
             return step.fail(to, failure);

@@ -6,6 +6,7 @@ use model::planted_bugs::planted;
 use crate::event::{Effect, Effects, Event, LeaseRequest, Now, Op, Reply, ReplyTo, Request};
 use crate::shard::config::CONTROL_BYTES_MAX;
 use crate::shard::dispatch::compaction::compaction_bytes_max;
+use crate::shard::dispatch::restore::restore_bytes_max;
 use crate::shard::groups::Groups;
 use crate::shard::groups::lookup::merge_lists;
 use crate::shard::groups::step::Step;
@@ -235,6 +236,7 @@ impl Dispatcher {
             Op::DeleteStream { target } => self.delete_stream(step, to, &target),
             Op::Compaction(request) => self.handle_compaction(step, to, *request),
             Op::Backup(request) => self.serve_backup(step, to, *request),
+            Op::Restore(request) => self.restore_stream(step, to, *request),
             Op::SyncPartition { target, action } => self.sync_partition(step, to, &target, *action),
             Op::TrimStream { target, topic_id, up_to } => self.trim_partition(step, to, &target, *topic_id, up_to),
             Op::Lease { target, request } => self.handle_lease(step, to, &target, request),
@@ -318,6 +320,7 @@ pub(super) fn log_bytes_max(op: &Op) -> usize {
             append.batch.stored_bytes_max() + (1 + append.origin.is_some() as usize) * CONTROL_BYTES_MAX
         }
         Op::Compaction(request) => compaction_bytes_max(request),
+        Op::Restore(request) => restore_bytes_max(&request.action),
         Op::Produce(produce) => produce.batch.stored_bytes() + CONTROL_BYTES_MAX,
         Op::Producers(request) => usize::from(request.action.is_mutation()) * CONTROL_BYTES_MAX,
         Op::OpenSession { create, .. } | Op::CheckTail { create, .. } => match create {

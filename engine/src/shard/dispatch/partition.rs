@@ -123,7 +123,9 @@ impl Dispatcher {
         target: &Target,
         topic_id: TopicId,
     ) -> Result<StreamRef, PendingFailure> {
-        let stream_ref = step.groups.require_stream(step.cx, target)?;
+        let found = step.groups.find_any_stream(step.cx, target)?;
+        let stream_ref = found.ok_or_else(|| (not_found(target), ApplyPoint::Immediate))?;
+        step.groups.check_live(stream_ref, target)?;
         if self.is_bound_to(step, stream_ref, topic_id) {
             self.check_space(step, target.group, WritePurpose::Reclaim)?;
             step.stage_delete(stream_ref, None);

@@ -10,28 +10,25 @@ use bytes::Bytes;
 use coordinators::registry::check_s2_change;
 use model::config::{Cipher, CompactionConfig, ResolvedStreamConfig};
 use model::planted_bugs::planted;
-use model::{Failure, Position, Rejected, StreamId, Unavailable};
+use model::{Failure, Rejected, StreamId, Unavailable};
 
 use crate::compaction::schedule::{
     DirtyRecords, KEPT_TOMBSTONE_MS, Urgency, active_segment, are_records_due, is_base_due, is_space_needed,
     min_lag_cutoff_s,
 };
 use crate::event::{
-    ActiveSegment, AppendTimes, Now, PassFilter, PassId, PassOutcome, PassPlan, PassSummary, ReplyTo, ScanCursor,
-    ScanResult,
+    ActiveSegment, Now, PassFilter, PassId, PassOutcome, PassPlan, PassSummary, ReplyTo, ScanCursor, ScanResult,
 };
-use crate::format::frame::{FLAG_SPARSE, FrameHeader, FrameKind};
+use crate::format::frame::FrameHeader;
 use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
 use crate::shard::group_slot::GroupSlot;
+use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
 use crate::shard::groups::lookup::{PendingFailure, StreamRef};
 use crate::shard::groups::passes::Pass;
 use crate::shard::groups::step::Step;
-use crate::shard::groups::{Groups, now_s};
-use crate::shard::log::decode::batch_op;
-use crate::shard::log::stage::{BatchReply, StagedOp};
-use crate::shard::step_budget::{COPIED_BYTES_PER_UNIT, STAGE_COST};
+use crate::shard::log::decode::are_contiguous_from;
 use crate::stream::base::{BaseLink, NewBase};
 use crate::stream::op::ControlOp;
 use crate::stream::pending::PendingStatus;
@@ -167,7 +164,7 @@ impl Step<'_> {
         Ok(id)
     }
 
-    /// Stages frames for the open part of a pass. The last is acknowledged like an append, with its backpressure.
+    /// Stages frames for the open part of a pass.
     pub(crate) fn stage_base_frames(
         &mut self,
         StreamRef { slot, id: base }: StreamRef,
@@ -179,10 +176,7 @@ impl Step<'_> {
             return Err(invalid_pass("its frames do not continue the part"));
         }
         let group = &mut self.groups[slot];
-        let (index, times) = (
-            group.next_index(),
-            AppendTimes { arrived_us: self.now.mono_us, admitted_us: self.now.mono_us, ..AppendTimes::default() },
-        );
+        let index = group.next_index();
         let owner = group.view(pass.stream);
         let measure = owner.map_or(SizeMeasure::Stored, |owner| SizeMeasure::of(owner.config()));
         let Pass { last_index, sizes, .. } = group.writing_pass(self.now, pass);
@@ -190,18 +184,9 @@ impl Step<'_> {
         for (header, _) in frames {
             sizes.push(header.end_seq_num(), sizes.last_value().unwrap_or(0) + measure.frame_bytes(header));
         }
-        for (position, (header, payload)) in frames.iter().enumerate() {
-            // The tier finds a frame by its arrival time, so that must be the time of this write.
-            let header = FrameHeader { group: group.id, stream: base, arrived_s: now_s(self.now), ..*header };
-            let frame = self.log.put_frame(header, payload);
-            let op = batch_op(&frame.header, payload, frame.offset as usize).expect("the frame was just validated");
-            self.cx.work.add(STAGE_COST + (payload.len() / COPIED_BYTES_PER_UNIT) as u64);
-            self.cx.stats.compaction_written_bytes_total += frame.header.frame_bytes() as u64;
-            let (pending, applied) = group.pending_and_applied();
-            pending.streams.append(&applied.streams, &op, index);
-            let reply = if position + 1 == frames.len() { BatchReply::Ack(to) } else { BatchReply::NoReply };
-            self.log.stage_op(slot, &frame, StagedOp::Batch(op, reply, times));
-        }
+        let written_bytes: usize = frames.iter().map(|(header, _)| header.frame_bytes()).sum();
+        self.cx.stats.compaction_written_bytes_total += written_bytes as u64;
+        self.stage_frames(StreamRef { slot, id: base }, frames, to);
         Ok(())
     }
 }
@@ -327,20 +312,6 @@ fn plan_pass(
         input_bytes: streams.base_bytes(stream) + stable_bytes(stream).unwrap_or(0),
         config,
     }
-}
-
-/// Returns true if `frames` are valid sparse frames that follow one another from `next` on.
-fn are_contiguous_from(mut next: Position, frames: &[(FrameHeader, Bytes)]) -> bool {
-    !frames.is_empty()
-        && frames.iter().all(|(header, payload)| {
-            let is_sparse = header.kind == FrameKind::Batch && header.flags == FLAG_SPARSE;
-            let is_valid = is_sparse && header.payload_bytes as usize == payload.len() && header.numbers_count > 0;
-            batch_op(header, payload, 0).filter(|_| is_valid).is_some_and(|op| {
-                let before = std::mem::replace(&mut next, op.end);
-                op.first.seq_num == before.seq_num
-                    && (before.timestamp..=op.end.timestamp).contains(&op.first.timestamp)
-            })
-        })
 }
 
 fn invalid_pass(reason: &str) -> Failure {

@@ -16,7 +16,7 @@ use crate::shard::groups::group::ApplyPoint;
 use crate::shard::groups::step::Step;
 use crate::shard::log::space::WritePurpose;
 use crate::stream::pending::{PendingStatus, StreamView};
-use crate::stream::state::Stream;
+use crate::stream::state::{Lifecycle, Stream};
 
 /// A failure, and the apply point at which the state that caused it is durable. The reply waits for that point.
 pub(crate) type PendingFailure = (Failure, ApplyPoint);
@@ -55,11 +55,25 @@ impl Step<'_> {
 }
 
 impl Groups {
-    /// Returns the stream if it exists. Fails if it is being deleted.
+    /// Returns the stream if it exists. Fails if it is being deleted or restored. Appends take this path, so one lookup
+    /// serves both checks.
     pub(crate) fn find_live_stream(&self, cx: &Context, target: &Target) -> Result<Option<StreamRef>, PendingFailure> {
-        let Some(stream_ref) = self.find_stream(cx, target)? else { return Ok(None) };
+        let Some(stream_ref) = self.find_any_stream(cx, target)? else { return Ok(None) };
+        let stream = self.stream(stream_ref);
+        let failure = match stream.status() {
+            _ if target.stream_id.is_none() && is_restoring(stream.applied) => being_restored(target),
+            PendingStatus::Creating | PendingStatus::Active => return Ok(Some(stream_ref)),
+            PendingStatus::DeletePending | PendingStatus::CreateAndDeletePending | PendingStatus::Deleting => {
+                stream_deleting(target)
+            }
+        };
+        Err((failure, self.apply_point(stream_ref)))
+    }
+
+    /// Fails if the stream is being deleted.
+    pub(crate) fn check_live(&self, stream_ref: StreamRef, target: &Target) -> Result<(), PendingFailure> {
         match self.stream(stream_ref).status() {
-            PendingStatus::Creating | PendingStatus::Active => Ok(Some(stream_ref)),
+            PendingStatus::Creating | PendingStatus::Active => Ok(()),
             PendingStatus::DeletePending | PendingStatus::CreateAndDeletePending | PendingStatus::Deleting => {
                 Err((stream_deleting(target), self.apply_point(stream_ref)))
             }
@@ -129,7 +143,19 @@ impl Groups {
     }
 
     /// Finds the stream with the target's name, and its ID if specified, in any lifecycle state.
+    ///
+    /// A lookup by name fails while the stream is being restored. No session can have its ID then, so only snapshots
+    /// and backups read it.
     pub(crate) fn find_stream(&self, cx: &Context, target: &Target) -> Result<Option<StreamRef>, PendingFailure> {
+        let found = self.find_any_stream(cx, target)?;
+        match found.filter(|found| target.stream_id.is_none() && is_restoring(self.stream(*found).applied)) {
+            Some(stream_ref) => Err((being_restored(target), self.apply_point(stream_ref))),
+            None => Ok(found),
+        }
+    }
+
+    /// Like [`Self::find_stream`], but also finds a stream that is being restored.
+    pub(crate) fn find_any_stream(&self, cx: &Context, target: &Target) -> Result<Option<StreamRef>, PendingFailure> {
         if cx.is_draining {
             return Err((Unavailable::Draining.into(), ApplyPoint::Immediate));
         }
@@ -199,4 +225,13 @@ pub(crate) fn not_found(target: &Target) -> Failure {
 
 pub(crate) fn stream_deleting(target: &Target) -> Failure {
     Rejected::StreamDeleting(target.basin.clone(), target.stream.clone()).into()
+}
+
+fn is_restoring(stream: &Stream) -> bool {
+    stream.config.is_restoring && stream.lifecycle == Lifecycle::Active
+}
+
+fn being_restored(Target { basin, stream, .. }: &Target) -> Failure {
+    let advice = "wait until the restore has finished, or run its command again if it was interrupted";
+    Rejected::Invalid(format!("stream `{stream}` in basin `{basin}` is being restored from a backup; {advice}")).into()
 }

@@ -26,6 +26,7 @@ use crate::shard::groups::lookup::{PendingFailure, StreamRef};
 use crate::shard::groups::step::Step;
 use crate::shard::groups::{Groups, now_s};
 use crate::shard::log::Log;
+use crate::shard::log::decode::batch_op;
 use crate::shard::log::stage::{BatchReply, GroupPart, PersistId, StagedOp};
 use crate::shard::step_budget::{COPIED_BYTES_PER_UNIT, STAGE_COST};
 use crate::stream::admit::{AdmittedBatch, AppendConditions, admit};
@@ -189,6 +190,21 @@ impl Step<'_> {
         match marker.outcome {
             TransactionOutcome::Abort => self.cx.stats.abort_markers_total += 1,
             TransactionOutcome::Commit => self.cx.stats.commit_markers_total += 1,
+        }
+    }
+
+    /// Writes sparse frames that continue a stream. The last is acknowledged like an append, with its backpressure.
+    pub(crate) fn stage_frames(&mut self, stream_ref: StreamRef, frames: &[(FrameHeader, Bytes)], to: ReplyTo) {
+        let StreamRef { slot, id: stream } = stream_ref;
+        let (group, now_us) = (self.groups[slot].id, self.now.mono_us);
+        let times = AppendTimes { arrived_us: now_us, admitted_us: now_us, ..AppendTimes::default() };
+        for (position, (header, payload)) in frames.iter().enumerate() {
+            // The tier finds a frame by its arrival time, so that must be the time of this write.
+            let header = FrameHeader { group, stream, arrived_s: now_s(self.now), ..*header };
+            let frame = self.log.put_frame(header, payload);
+            let op = batch_op(&frame.header, payload, frame.offset as usize).expect("the caller validated the frame");
+            let reply = if position + 1 == frames.len() { BatchReply::Ack(to) } else { BatchReply::NoReply };
+            self.stage_batch_frame(slot, &frame, op, reply, times);
         }
     }
 

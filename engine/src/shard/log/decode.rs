@@ -1,11 +1,12 @@
 //! Decodes frames into the operations that they hold, for replay and replication.
 
+use bytes::Bytes;
 use model::Position;
 use model::stored::StoredRecords;
 
 use crate::event::AppendTimes;
 use crate::format::batch::producer_event;
-use crate::format::frame::{FLAG_COMMANDS, FrameHeader, FrameKind};
+use crate::format::frame::{FLAG_COMMANDS, FLAG_SPARSE, FrameHeader, FrameKind};
 use crate::shard::log::stage::{BatchReply, StagedOp};
 use crate::stream::op::{BatchOp, ControlOp};
 
@@ -45,4 +46,18 @@ pub(crate) fn batch_op(frame: &FrameHeader, payload: &[u8], offset: usize) -> Op
         commands,
         producer: producer_event(frame, payload),
     })
+}
+
+/// Returns true if `frames` are valid sparse frames that follow one another from `next` on.
+pub(crate) fn are_contiguous_from(mut next: Position, frames: &[(FrameHeader, Bytes)]) -> bool {
+    !frames.is_empty()
+        && frames.iter().all(|(header, payload)| {
+            let is_sparse = header.kind == FrameKind::Batch && header.flags == FLAG_SPARSE;
+            let is_valid = is_sparse && header.payload_bytes as usize == payload.len() && header.numbers_count > 0;
+            batch_op(header, payload, 0).filter(|_| is_valid).is_some_and(|op| {
+                let before = std::mem::replace(&mut next, op.end);
+                op.first.seq_num == before.seq_num
+                    && (before.timestamp..=op.end.timestamp).contains(&op.first.timestamp)
+            })
+        })
 }

@@ -25,12 +25,12 @@ pub(super) fn read_reply(stream: &Stream, collected: CollectedRecords) -> Reply 
     if !frames.list.is_empty() {
         frames.key_header = stream.config.compaction.as_ref().map(|compaction| compaction.key_header.clone());
     }
-    let Stream { id, cipher, tail, .. } = *stream;
+    let (id, cipher, tail) = (stream.id, stream.stream_cipher(), stream.tail);
     Reply::Read(ReadReply { stream: id, cipher, batches, frames, next_seq_num, tail, done, pinned_bytes })
 }
 
 pub(super) const fn empty_read_reply(stream: &Stream) -> ReadReply {
-    let Stream { id, cipher, tail, .. } = *stream;
+    let (id, cipher, tail) = (stream.id, stream.stream_cipher(), stream.tail);
     let (next_seq_num, done, pinned_bytes) = (tail.seq_num, false, 0);
     ReadReply {
         stream: id,

@@ -1,25 +1,32 @@
 //! Tests of backup and restore, with the real jobs against a shard that keeps changing.
 
+mod cut;
+mod incremental;
+mod tiered;
+
 use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
+use coordinators::CoordinatorResponse;
 use coordinators::registry::{RegistryRequest, TopicChange, TopicRequest};
+use coordinators::transactions::{CommitStatus, TransactionRequest, TransactionResponse};
 use futures_util::FutureExt as _;
-use model::{Failure, GroupId, Rejected, Unavailable};
+use model::{Failure, GroupId, Unavailable};
 use replication::membership::MemberState;
 use tiering::{ChunkId, ChunkOptions, chunk_name, expect_ready};
 
+use super::appended;
 use super::keyed_rows::commit;
 use super::produce::{TOPIC, create_partition, numbered, producers_of};
 use super::replication::Pair;
-use super::{appended, rejected};
 use crate::event::{BackupMessage, Op, Reply};
 use crate::format::codec::Writer;
 use crate::format::peer::{RecordRange, SnapshotCursor, SnapshotMessage};
 use crate::shard::ShardConfig;
 use crate::shard::backup::{
-    Backup, BackupError, BackupGroup, BackupIo, LogFile, RestoreError, RestoreIo, back_up, restore_backup,
+    Backup, BackupChunk, BackupError, BackupGroup, BackupIo, LogFile, ParentBackup, RestoreError, RestoreIo, back_up,
+    restore_backup,
 };
 use crate::shard::test_harness::{MemoryDisk, Rig, append_op, command, config, find_body, membership, target};
 use crate::stream::checkpoint_row::put_row_without_index;
@@ -29,6 +36,9 @@ use crate::stream::state::Stream;
 #[derive(Debug, Clone)]
 pub(super) struct Stored {
     backup: Backup,
+    /// The number of earlier backups, which is also the name.
+    number: u32,
+    /// Its own objects and those of the earlier backups, under the names by which it refers to them.
     objects: BTreeMap<String, Bytes>,
 }
 
@@ -36,6 +46,24 @@ struct Source<'a, F> {
     rig: &'a mut Rig,
     interfere: F,
     objects: BTreeMap<String, Bytes>,
+}
+
+impl<'a, F: FnMut(&mut Rig, &SnapshotMessage)> Source<'a, F> {
+    const fn new(rig: &'a mut Rig, interfere: F) -> Self {
+        Self { rig, interfere, objects: BTreeMap::new() }
+    }
+
+    fn back_up(mut self, earlier: Option<&Stored>) -> Result<Stored, BackupError> {
+        let parent = earlier.map(|it| ParentBackup { name: it.number.to_string(), groups: it.backup.groups.clone() });
+        if let Some(Stored { number, objects, .. }) = earlier {
+            let moved =
+                |name: &String| if name.starts_with("../") { name.clone() } else { format!("../{number}/{name}") };
+            self.objects = objects.iter().map(|(name, object)| (moved(name), object.clone())).collect();
+        }
+        let options = ChunkOptions { chunk_bytes: 1 << 20, ..ChunkOptions::default() };
+        let backup = expect_ready(back_up(std::slice::from_mut(&mut self), parent.as_ref(), options))?;
+        Ok(Stored { backup, number: earlier.map_or(0, |it| it.number + 1), objects: self.objects })
+    }
 }
 
 impl<F: FnMut(&mut Rig, &SnapshotMessage)> BackupIo for Source<'_, F> {
@@ -52,6 +80,21 @@ impl<F: FnMut(&mut Rig, &SnapshotMessage)> BackupIo for Source<'_, F> {
                 None => self.rig.advance_time(1),
             }
         }
+    }
+
+    async fn pause_commits(&mut self, group: GroupId, duration_ms: u32) -> Result<CommitStatus, BackupError> {
+        let reply = self.rig.request(Op::transaction(group, TransactionRequest::PauseCommits { duration_ms }));
+        let Reply::Coordinator(response) = reply else { panic!("{reply:?}") };
+        let CoordinatorResponse::Transactions(TransactionResponse::Commits(status)) = *response else { panic!() };
+        Ok(status)
+    }
+
+    async fn sleep(&mut self, duration_ms: u32) {
+        self.rig.advance_time(duration_ms.into());
+    }
+
+    async fn load(&mut self, name: String) -> Result<Option<Bytes>, BackupError> {
+        Ok(self.objects.get(&name).cloned())
     }
 
     async fn store(&mut self, name: String, object: Bytes) -> Result<(), BackupError> {
@@ -85,10 +128,7 @@ pub(super) fn back_up_while(
     rig: &mut Rig,
     interfere: impl FnMut(&mut Rig, &SnapshotMessage),
 ) -> Result<Stored, BackupError> {
-    let mut source = Source { rig, interfere, objects: BTreeMap::new() };
-    let options = ChunkOptions { chunk_bytes: 1 << 20, ..ChunkOptions::default() };
-    let backup = expect_ready(back_up(std::slice::from_mut(&mut source), options))?;
-    Ok(Stored { backup, objects: source.objects })
+    Source::new(rig, interfere).back_up(None)
 }
 
 fn back_up_idle(rig: &mut Rig) -> Stored {
@@ -202,8 +242,20 @@ impl<I: BackupIo> BackupIo for Stalled<I> {
         self.0.fetch(request).await
     }
 
+    async fn pause_commits(&mut self, group: GroupId, duration_ms: u32) -> Result<CommitStatus, I::Error> {
+        self.0.pause_commits(group, duration_ms).await
+    }
+
+    async fn sleep(&mut self, duration_ms: u32) {
+        self.0.sleep(duration_ms).await;
+    }
+
+    async fn load(&mut self, name: String) -> Result<Option<Bytes>, I::Error> {
+        self.0.load(name).await
+    }
+
     async fn store(&mut self, name: String, object: Bytes) -> Result<(), I::Error> {
-        let is_chunk = !name.ends_with(".catalog");
+        let is_chunk = name.ends_with(".chunk");
         self.0.store(name, object).await?;
         if is_chunk { std::future::pending().await } else { Ok(()) }
     }
@@ -218,8 +270,8 @@ fn a_group_is_copied_while_another_waits_for_the_destination() {
         }
     }
     let interfere = |_: &mut Rig, _: &SnapshotMessage| {};
-    let mut ios = rigs.each_mut().map(|rig| Stalled(Source { rig, interfere, objects: BTreeMap::new() }));
-    assert!(back_up(&mut ios, ChunkOptions::default()).now_or_never().is_none());
+    let mut ios = rigs.each_mut().map(|rig| Stalled(Source::new(rig, interfere)));
+    assert!(back_up(&mut ios, None, ChunkOptions::default()).now_or_never().is_none());
     for (Stalled(source), group) in ios.iter().zip([1, 2]) {
         assert!(source.objects.contains_key(&chunk_name(GroupId(group), ChunkId { term: 0, number: 0 })));
     }
@@ -231,7 +283,7 @@ fn a_later_part_has_only_its_groups_and_commits_their_final_frames_alone() {
     appended(rig.append("s", &[b"record"]));
     let (stored, id) = (back_up_idle(&mut rig), target("s").group);
     let joiner = || ShardConfig { membership: membership(2, 1), ..config() };
-    let disk = stored.disk_of(&joiner(), &[stored.backup.groups[id.0 as usize]], 100).unwrap();
+    let disk = stored.disk_of(&joiner(), std::slice::from_ref(&stored.backup.groups[id.0 as usize]), 100).unwrap();
     let (part, _) = Rig::recover_with(joiner(), disk).unwrap();
     let members: Vec<_> = part.shard.groups.iter().map(|group| (group.id, group.replica.member_state())).collect();
     assert_eq!(members, [(id, &MemberState::of_restored(joiner().membership.node()))]);
@@ -262,16 +314,17 @@ fn a_restored_log_frees_its_segments_and_expires_records_by_their_own_age() {
 fn a_stream_ends_at_its_row_however_much_is_appended_and_later_streams_are_omitted() {
     let mut rig = Rig::new();
     append_large(&mut rig, "s", 8);
+    let later = (0..).map(|number| format!("s{number}")).find(|name| target(name).group == GroupId(1)).unwrap();
     let stored = back_up_while(&mut rig, |rig, message| {
         if first_range(message).is_some() {
             append_large(rig, "s", 1);
         } else if *message == SnapshotMessage::FetchRows(SnapshotCursor::Streams(0)) {
-            appended(rig.append("later", &[b"x"]));
+            appended(rig.append(&later, &[b"x"]));
         }
     });
     let mut restored = stored.unwrap().restore();
     assert!(restored.read_all("s", 0) == rig.read_all("s", 0)[..8]);
-    assert!(stream(&restored, "later").is_none());
+    assert!(stream(&restored, &later).is_none());
 }
 
 #[test]
@@ -281,7 +334,8 @@ fn a_stream_that_is_created_while_later_groups_offsets_are_copied_is_included() 
     let stored = back_up_while(&mut rig, |rig, message| {
         if *message == SnapshotMessage::FetchRows(SnapshotCursor::Start) {
             heads_count += 1;
-            if heads_count == 2 {
+            // The first requests only get the number of groups, and the topics.
+            if heads_count == 4 {
                 appended(rig.append(&name, &[b"consumed"]));
             }
         }
@@ -293,9 +347,10 @@ fn a_stream_that_is_created_while_later_groups_offsets_are_copied_is_included() 
 fn a_stream_is_not_bound_to_a_topic_that_the_backup_lacks() {
     let mut rig = Rig::new();
     create_partition(&mut rig, "p");
+    appended(rig.request(numbered(0)));
     let mut is_created = false;
     let stored = back_up_while(&mut rig, |rig, message| {
-        if *message == SnapshotMessage::FetchRows(SnapshotCursor::Streams(0)) && !is_created {
+        if first_range(message).is_some() && !is_created {
             is_created = true;
             create_topic(rig);
         }
@@ -393,13 +448,13 @@ fn a_restore_rejects_every_missing_corrupt_or_uncounted_object() {
     };
     for (name, object) in &stored.objects {
         let mut corrupt = object.to_vec();
-        corrupt[if name.ends_with(".chunk") { 100 } else { 30 }] ^= 1;
+        corrupt[if name.ends_with(".chunk") { 100 } else { object.len() / 2 }] ^= 1;
         assert_rejected(&|it| drop(it.objects.remove(name)));
         assert_rejected(&|it| drop(it.objects.insert(name.clone(), corrupt.clone().into())));
         assert_rejected(&|it| drop(it.objects.insert(name.clone(), object.slice(..object.len() - 1))));
     }
     let slot = target("s").group.0 as usize;
-    assert_rejected(&|it| it.backup.groups[slot].chunks_count -= 1);
+    assert_rejected(&|it| drop(it.backup.groups[slot].chunks.pop()));
     assert_rejected(&|it| it.backup.groups[slot].catalogs_count -= 1);
 }
 
@@ -430,13 +485,6 @@ fn only_a_leader_that_a_quorum_confirms_serves_a_backup() {
     let token = pair.0[0].send(request());
     pair.0[0].advance_time(10_000);
     assert!(is_redirect(&pair.0[0].replies[&token]), "the leader is cut off");
-}
-
-#[test]
-fn a_server_with_a_tier_refuses_a_backup() {
-    let mut rig = Rig::recover_with(ShardConfig { has_tier: true, ..config() }, MemoryDisk::default()).unwrap().0;
-    let reply = rig.request(backup_op(GroupId(1), SnapshotMessage::FetchRows(SnapshotCursor::Start)));
-    assert!(matches!(rejected(reply), Rejected::Invalid(reason) if reason.contains("has a tier")));
 }
 
 const DAY_MS: u64 = 86_400_000;

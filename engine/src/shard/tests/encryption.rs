@@ -35,7 +35,9 @@ fn batch_with_another_cipher_is_rejected_without_effect() {
             let reply = rig.request(Op::Append(append_op("s", encrypted(&bodies, batch_cipher))));
             match reply {
                 Reply::Appended(_) => assert_eq!(batch_cipher, stream_cipher),
-                Reply::CipherMismatch(_, cipher) => assert!(cipher == stream_cipher && batch_cipher != stream_cipher),
+                Reply::CipherMismatch(_, cipher) => {
+                    assert!(cipher.map(|it| it.cipher) == stream_cipher && batch_cipher != stream_cipher)
+                }
                 other => panic!("{other:?}"),
             }
             assert_eq!(rig.read_all("s", 0).len(), before + usize::from(batch_cipher == stream_cipher));
@@ -55,11 +57,11 @@ fn cipher_survives_restart_regardless_of_basin_config() {
     // The basin's configuration has no cipher at this point.
     assert!(matches!(
         rig.request(Op::Append(append_op("s", batch(&[b"x"])))),
-        Reply::CipherMismatch(_, Some(Cipher::Aegis256))
+        Reply::CipherMismatch(_, Some(found)) if found.cipher == Cipher::Aegis256
     ));
     let read = rig.read("s", crate::event::ReadStart::SeqNum(0));
     let Reply::Read(read) = read else { panic!("{read:?}") };
-    assert_eq!((read.cipher, read.batches[0].metered_bytes), (Some(Cipher::Aegis256), 18));
+    assert_eq!((read.cipher, read.batches[0].metered_bytes), (Some(Cipher::Aegis256.into()), 18));
 }
 
 #[test]

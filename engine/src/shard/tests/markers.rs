@@ -15,7 +15,7 @@ use crate::shard::test_harness::{Rig, target};
 const PRODUCER: ProducerEpoch = ProducerEpoch { id: 5, epoch: 0 };
 
 /// Returns a transactional batch with one record, and with a guard at `tail`.
-fn batch(sequence: u32, tail: u64) -> Op {
+pub(super) fn batch(sequence: u32, tail: u64) -> Op {
     let producer = ProducerSequence { id: PRODUCER.id, epoch: PRODUCER.epoch, sequence };
     let bytes = build_transactional_batch(&[NewRecord::default()], Compression::None, producer);
     let batch = validate(bytes, &Rules::default()).expect("valid");
@@ -34,13 +34,13 @@ fn marker(outcome: TransactionOutcome, transaction_number: u64) -> Op {
     Op::write_marker(target("p"), TOPIC, Marker { producer: PRODUCER, outcome, transaction_number })
 }
 
-fn end(rig: &mut Rig, outcome: TransactionOutcome, transaction_number: u64) {
+pub(super) fn end(rig: &mut Rig, outcome: TransactionOutcome, transaction_number: u64) {
     let reply = rig.request(marker(outcome, transaction_number));
     assert!(matches!(reply, Reply::Done), "{reply:?}");
 }
 
 /// Aborts a transaction for each sequence number. Transaction `n` has the offsets `2n` and `2n + 1`.
-fn abort_all(rig: &mut Rig, sequences: std::ops::Range<u32>) {
+pub(super) fn abort_all(rig: &mut Rig, sequences: std::ops::Range<u32>) {
     for sequence in sequences {
         rig.send(batch(sequence, 2 * u64::from(sequence)));
         rig.send(marker(Abort, u64::from(sequence) + 1));

@@ -32,7 +32,7 @@ pub(super) fn rig() -> Rig {
 
 /// Appends `count` records of 1 MB to one stream, each followed by a short record to another. The log holds about 50 of
 /// them.
-fn fill(rig: &mut Rig, count: u64) {
+pub(super) fn fill(rig: &mut Rig, count: u64) {
     for n in 0..count {
         let large = [&n.to_le_bytes()[..], &[b'x'; 1_000_000]].concat();
         for (stream, body) in [("bulk", &large[..]), (SMALL, &n.to_le_bytes())] {

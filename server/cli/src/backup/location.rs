@@ -1,7 +1,9 @@
 //! A directory or bucket that holds backups, each in a folder whose name starts with its time.
 //!
-//! Backups share no object, and every object is created with a conditional PUT. No backup can therefore change another.
+//! A backup writes only to its own folder, and with conditional PUTs, so it cannot change another. It may refer to the
+//! chunks of earlier backups.
 
+use std::collections::BTreeSet;
 use std::fs::{DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
@@ -13,9 +15,10 @@ use commands::output::warn;
 use peers::identity::random;
 use tiering::bucket::Bucket;
 use tiering::{Sink as _, TierError, create};
+use tokio::task::JoinSet;
 use tokio_rustls::rustls::crypto::ring::default_provider;
 
-use super::manifest::Manifest;
+use super::manifest::{Manifest, is_backup_name};
 
 /// The destination of `millrace backup`, and the source of `millrace restore`.
 #[derive(Debug, Clone)]
@@ -30,9 +33,27 @@ pub(crate) struct BackupLocation {
 #[derive(Debug)]
 pub(crate) struct FoundBackup {
     pub(crate) name: String,
-    /// The backup's folder in its location, which is empty if the location is that folder.
-    pub(crate) folder: String,
     pub(crate) manifest: Manifest,
+    location: BackupLocation,
+    /// The backup's folder in `location`, which is empty if the location is that folder.
+    folder: String,
+}
+
+/// The contents of a backup's folder.
+#[derive(Debug)]
+pub(super) enum State {
+    Complete(Box<Manifest>),
+    /// The backup is running, or was interrupted.
+    Incomplete,
+    /// The folder remains for the chunks that other backups need.
+    Deleted,
+}
+
+impl FoundBackup {
+    /// Reads an object under a name that the backup's groups give it.
+    pub(crate) async fn read(&self, object: &str) -> Result<Bytes, TierError> {
+        self.location.read(&self.folder, object).await
+    }
 }
 
 impl BackupLocation {
@@ -64,57 +85,117 @@ impl BackupLocation {
         Ok(!self.bucket.list_groups().await.with_context(|| format!("cannot list {}", self.text))?.is_empty())
     }
 
-    /// Lists the backups, complete or not, oldest first.
+    /// Lists the backups in any state, oldest first.
     pub(super) async fn names(&self) -> anyhow::Result<Vec<String>> {
-        let mut names = self.bucket.list_subfolders("").await.with_context(|| format!("cannot list {}", self.text))?;
+        let mut names = self.folders().await?;
         names.retain(|name| is_backup_name(name));
+        Ok(names)
+    }
+
+    /// Lists all folders by name, including those that are not named like a backup.
+    pub(super) async fn folders(&self) -> anyhow::Result<Vec<String>> {
+        let mut names = self.bucket.list_subfolders("").await.with_context(|| format!("cannot list {}", self.text))?;
         names.sort_unstable();
         Ok(names)
     }
 
     /// Reads the manifest in `folder`. Returns `None` if there is none.
     pub(super) async fn manifest(&self, folder: &str) -> anyhow::Result<Option<Manifest>> {
-        let manifest = match self.read(folder, MANIFEST).await {
-            Ok(bytes) => Manifest::decode(&bytes).map(Some),
-            Err(TierError::Lost(_)) => Ok(None),
-            Err(error @ TierError::Unavailable(_)) => Err(error.into()),
-        };
+        let bytes = self.read_if_exists(folder, MANIFEST).await;
+        let manifest = bytes.and_then(|bytes| bytes.as_deref().map(Manifest::decode).transpose());
         manifest.with_context(|| format!("cannot use {}", self.describe(&object_name(folder, MANIFEST))))
+    }
+
+    /// Returns the state of the backup in `folder`.
+    pub(super) async fn state(&self, folder: &str) -> anyhow::Result<State> {
+        Ok(match self.manifest(folder).await? {
+            Some(manifest) => State::Complete(Box::new(manifest)),
+            None if self.read_if_exists(folder, DELETED).await?.is_some() => State::Deleted,
+            None => State::Incomplete,
+        })
     }
 
     /// Returns the backup `wanted`, or else the latest complete one. The location may also be the folder of one backup.
     /// Returns `None` if there is no trace of any backup.
     pub(crate) async fn find(&self, wanted: Option<&str>) -> anyhow::Result<Option<FoundBackup>> {
-        let found = |name: &str, folder: &str, manifest| {
-            Ok(Some(FoundBackup { name: name.to_owned(), folder: folder.to_owned(), manifest }))
+        let found = |name: &str, manifest| {
+            Ok(Some(FoundBackup { name: name.to_owned(), manifest, location: self.clone(), folder: name.to_owned() }))
         };
         let own_name = self.text.trim_end_matches('/').rsplit(['/', ':']).next().unwrap_or_default();
         if wanted.is_none_or(|wanted| wanted == own_name) {
             match self.manifest("").await? {
-                Some(manifest) => return found(own_name, "", manifest),
+                Some(manifest) => return self.as_backup(own_name, manifest).map(Some),
                 None => ensure!(!is_backup_name(own_name), "backup {own_name} {INCOMPLETE}"),
             }
         }
         let (names, hint) = (self.names().await?, format!("`millrace backup --list --to {}` lists them", self.text));
         if let Some(name) = wanted {
             ensure!(names.iter().any(|it| it == name), "`{name}` is not among the backups; {hint}");
-            return found(
-                name,
-                name,
-                self.manifest(name).await?.with_context(|| format!("backup {name} {INCOMPLETE}"))?,
-            );
+            return found(name, self.manifest(name).await?.with_context(|| format!("backup {name} {INCOMPLETE}"))?);
         }
         for name in names.iter().rev() {
-            match self.manifest(name).await? {
-                Some(manifest) => return found(name, name, manifest),
-                None => warn(&format!("skipping backup {name}, which is incomplete")),
+            match self.state(name).await? {
+                State::Complete(manifest) => return found(name, *manifest),
+                State::Incomplete => warn(&format!("skipping backup {name}, which is incomplete")),
+                State::Deleted => {}
             }
         }
         if names.is_empty() { Ok(None) } else { bail!("none of the backups is complete; {hint}") }
     }
 
-    pub(crate) async fn read(&self, folder: &str, object: &str) -> Result<Bytes, TierError> {
+    /// Returns the backup whose folder is this location. If it needs other folders, they are next to it.
+    fn as_backup(&self, name: &str, manifest: Manifest) -> anyhow::Result<FoundBackup> {
+        if manifest.earlier_backups().is_empty() {
+            return Ok(FoundBackup { name: name.to_owned(), manifest, location: self.clone(), folder: String::new() });
+        }
+        let path = match &self.directory {
+            Some(dir) => dir.canonicalize()?.display().to_string(),
+            None => self.text.clone(),
+        };
+        let (parent, folder) =
+            path.trim_end_matches('/').rsplit_once('/').context("the backup has no parent folder")?;
+        let location = Self::open(&format!("{parent}/"))?;
+        Ok(FoundBackup { name: name.to_owned(), manifest, location, folder: folder.to_owned() })
+    }
+
+    async fn read(&self, folder: &str, object: &str) -> Result<Bytes, TierError> {
         self.bucket.get_object(&object_name(folder, object)).await
+    }
+
+    pub(super) async fn read_if_exists(&self, folder: &str, object: &str) -> anyhow::Result<Option<Bytes>> {
+        match self.read(folder, object).await {
+            Ok(bytes) => Ok(Some(bytes)),
+            Err(TierError::Lost(_)) => Ok(None),
+            Err(error @ TierError::Unavailable(_)) => Err(error.into()),
+        }
+    }
+
+    /// Lists the catalogs, indexes and chunks in `folder`, with their names in the location and their sizes in bytes.
+    pub(super) async fn group_objects(&self, folder: &str) -> anyhow::Result<Vec<(String, u64)>> {
+        let mut objects = Vec::new();
+        for groups in self.bucket.list_subfolders(folder).await?.chunks(LISTINGS_MAX) {
+            let mut listings = JoinSet::new();
+            for group in groups {
+                let (bucket, path) = (self.bucket.clone(), object_name(folder, group));
+                listings.spawn(async move { (bucket.list_sizes(&path).await, path) });
+            }
+            for (files, path) in listings.join_all().await {
+                objects.extend(files?.into_iter().map(|(file, bytes)| (object_name(&path, &file), bytes)));
+            }
+        }
+        Ok(objects)
+    }
+
+    /// Records that the backup in `folder` is running, and may reuse the chunks in the folders `reserved`.
+    pub(super) async fn mark_started(&self, folder: &str, reserved: &BTreeSet<String>) -> anyhow::Result<()> {
+        let written = self.write(folder, STARTED, serde_json::to_vec(reserved)?.into()).await;
+        written.with_context(|| format!("cannot write backup {}", self.describe(folder)))
+    }
+
+    /// Returns the folders that [`Self::mark_started`] has recorded, if any.
+    pub(super) async fn reserved_folders(&self, folder: &str) -> anyhow::Result<Vec<String>> {
+        let Some(bytes) = self.read_if_exists(folder, STARTED).await? else { return Ok(Vec::new()) };
+        serde_json::from_slice(&bytes).with_context(|| format!("{}/{STARTED} is corrupt", self.describe(folder)))
     }
 
     /// Prepares the folder of a new backup. In a directory, only its owner may read it.
@@ -129,13 +210,25 @@ impl BackupLocation {
         create(&self.bucket, &object_name(folder, object), bytes).await
     }
 
-    /// Makes a backup complete. All of its other objects must be durable.
+    /// Makes a backup complete. All of its other objects must be durable. Fails if it was deleted while it ran.
     pub(super) async fn commit(&self, folder: &str, manifest: &Manifest) -> anyhow::Result<()> {
-        let written = self.write(folder, MANIFEST, serde_json::to_vec_pretty(manifest)?.into()).await;
-        written.with_context(|| format!("cannot write the manifest of {}", self.describe(folder)))
+        if self.read_if_exists(folder, STARTED).await?.is_some() {
+            let written = self.write(folder, MANIFEST, serde_json::to_vec(manifest)?.into()).await;
+            written.with_context(|| format!("cannot write the manifest of {}", self.describe(folder)))?;
+            if self.read_if_exists(folder, STARTED).await?.is_some() {
+                return Ok(());
+            }
+            self.delete(&object_name(folder, MANIFEST)).await?;
+        }
+        bail!("backup {} was deleted while it was running; delete it again", self.describe(folder))
     }
 
-    /// Removes the folder that this process has created, with the `objects` that it has tried to write.
+    /// Deletes the object with this name in the location, if it exists.
+    pub(super) async fn delete(&self, name: &str) -> anyhow::Result<()> {
+        self.bucket.delete(name).await.with_context(|| format!("cannot delete {}", self.describe(name)))
+    }
+
+    /// Removes a folder that no backup needs, and that has no other objects than `objects`.
     pub(super) async fn remove(&self, folder: &str, objects: &[String]) -> anyhow::Result<()> {
         if let Some(dir) = &self.directory {
             return Ok(std::fs::remove_dir_all(dir.join(folder))?);
@@ -158,14 +251,13 @@ pub(super) fn new_backup_name(now_ms: u64) -> anyhow::Result<String> {
     Ok(format!("{}-{suffix:08x}", rfc3339(now_ms).replace(['-', ':'], "")))
 }
 
-fn is_backup_name(name: &str) -> bool {
-    let pattern = b"00000000T000000.000Z-00000000";
-    let matches = |(byte, wanted): (u8, &u8)| if *wanted == b'0' { byte.is_ascii_hexdigit() } else { byte == *wanted };
-    name.len() == pattern.len() && name.bytes().zip(pattern).all(matches)
-}
-
-fn object_name(folder: &str, object: &str) -> String {
-    if folder.is_empty() { object.to_owned() } else { format!("{folder}/{object}") }
+/// Returns the name within the location of an object to which the backup in `folder` refers.
+pub(super) fn object_name(folder: &str, object: &str) -> String {
+    match object.strip_prefix("../") {
+        Some(in_other_folder) => in_other_folder.to_owned(),
+        None if folder.is_empty() => object.to_owned(),
+        None => format!("{folder}/{object}"),
+    }
 }
 
 /// Treats text that does not start with a URL scheme as a directory.
@@ -174,5 +266,11 @@ fn to_url(text: &str) -> String {
     if has_scheme { text.to_owned() } else { format!("file:{text}") }
 }
 
-const MANIFEST: &str = "manifest.json";
-const INCOMPLETE: &str = "is incomplete: it has no manifest, so it was interrupted or is still running";
+/// Folders that are listed at a time.
+const LISTINGS_MAX: usize = 32;
+pub(super) const MANIFEST: &str = "manifest.json";
+/// The first object of a backup.
+pub(super) const STARTED: &str = "started.json";
+/// The tombstone of a deleted backup.
+pub(super) const DELETED: &str = "deleted";
+const INCOMPLETE: &str = "is incomplete: it has no manifest, so it was interrupted or deleted, or is still running";

@@ -1,7 +1,9 @@
 //! The manifest of a backup. It is written last, and a backup without it is incomplete.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context as _, ensure};
-use engine::shard::backup::{Backup, BackupGroup};
+use engine::shard::backup::{Backup, BackupChunk, BackupGroup};
 use model::GroupId;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -18,8 +20,10 @@ pub(crate) struct Manifest {
     /// The recovery point, in RFC 3339 format.
     pub(crate) started_at: String,
     finished_at: String,
-    /// The total size of the other objects.
+    /// The total size of the objects that a restore reads, including the chunks of earlier backups.
     pub(crate) bytes: u64,
+    /// The total size of the objects that this backup has written. Format 1 omits it, because it equals `bytes`.
+    copied_bytes: Option<u64>,
     pub(crate) segment_bytes: u64,
     /// The metadata group and the data groups, in order.
     groups: Vec<GroupEntry>,
@@ -28,20 +32,43 @@ pub(crate) struct Manifest {
 #[derive(Debug, Serialize, Deserialize)]
 struct GroupEntry {
     catalogs: u32,
-    chunks: u32,
+    /// Format 1 only: the number of chunks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    chunks: Option<u32>,
+    #[serde(default)]
+    chunk_list: Vec<ChunkEntry>,
     streams: u64,
+    #[serde(default)]
+    records_bytes: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct ChunkEntry {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backup: Option<String>,
+    number: u32,
+    bytes: u64,
+    frames_bytes: u32,
 }
 
 impl Manifest {
-    pub(super) fn new(backup: &Backup, source: String, started_at: String, finished_at: String, bytes: u64) -> Self {
+    pub(super) fn new(backup: &Backup, source: String, started_at: String, finished_at: String, copied: u64) -> Self {
+        let chunk = |BackupChunk { backup, number, bytes, frames_bytes }: BackupChunk| ChunkEntry {
+            backup,
+            number,
+            bytes,
+            frames_bytes,
+        };
         let entry = |group: &BackupGroup| GroupEntry {
             catalogs: group.catalogs_count,
-            chunks: group.chunks_count,
+            chunks: None,
+            chunk_list: group.chunks.iter().cloned().map(chunk).collect(),
             streams: group.streams_count,
+            records_bytes: group.records_bytes,
         };
         let (version, groups) = (version::VERSION.to_owned(), backup.groups.iter().map(entry).collect());
-        let segment_bytes = backup.segment_bytes;
-        Self { format: FORMAT, version, source, started_at, finished_at, bytes, segment_bytes, groups }
+        let (bytes, copied_bytes, segment_bytes) = (backup.bytes, Some(copied), backup.segment_bytes);
+        Self { format: FORMAT, version, source, started_at, finished_at, bytes, copied_bytes, segment_bytes, groups }
     }
 
     pub(super) fn decode(bytes: &[u8]) -> anyhow::Result<Self> {
@@ -50,17 +77,43 @@ impl Manifest {
         ensure!(!is_newer, "it has a newer format; use Millrace {}", value["version"].as_str().unwrap_or("(unknown)"));
         let manifest: Self = serde_json::from_value(value).context("it is corrupt")?;
         ensure!(manifest.groups.len() >= 2, "it is corrupt: it lists no data group");
+        let is_valid = manifest.groups.iter().all(|group| group.chunks.is_none_or(|count| count <= CHUNKS_MAX))
+            && manifest.earlier_backups().iter().all(|name| is_backup_name(name));
+        ensure!(is_valid, "it is corrupt: its list of chunks is invalid");
         Ok(manifest)
     }
 
     pub(crate) fn groups(&self) -> Vec<BackupGroup> {
+        let counted = |number| BackupChunk { backup: None, number, bytes: 0, frames_bytes: 0 };
+        let listed = |it: &ChunkEntry| BackupChunk {
+            backup: it.backup.clone(),
+            number: it.number,
+            bytes: it.bytes,
+            frames_bytes: it.frames_bytes,
+        };
         let group = |(id, entry): (u32, &GroupEntry)| BackupGroup {
             id: GroupId(id),
+            is_format_1: self.format == 1,
             catalogs_count: entry.catalogs,
-            chunks_count: entry.chunks,
+            chunks: (0..entry.chunks.unwrap_or(0)).map(counted).chain(entry.chunk_list.iter().map(listed)).collect(),
             streams_count: entry.streams,
+            records_bytes: entry.records_bytes,
         };
         (0..).zip(&self.groups).map(group).collect()
+    }
+
+    /// Returns the names of the other backups whose folders have chunks of this one.
+    pub(super) fn earlier_backups(&self) -> BTreeSet<String> {
+        self.groups.iter().flat_map(|group| &group.chunk_list).filter_map(|chunk| chunk.backup.clone()).collect()
+    }
+
+    /// Returns false for format 1, which has no index, and whose folders operators may delete by hand.
+    pub(super) const fn is_reusable(&self) -> bool {
+        self.format > 1
+    }
+
+    pub(super) fn copied_bytes(&self) -> u64 {
+        self.copied_bytes.unwrap_or(self.bytes)
     }
 
     pub(crate) fn data_groups_count(&self) -> u32 {
@@ -81,16 +134,26 @@ impl Manifest {
         json!({
             "name": name, "is_complete": true, "source": self.source, "started_at": self.started_at,
             "finished_at": self.finished_at, "streams_count": self.streams_count(), "bytes": self.bytes,
+            "copied_bytes": self.copied_bytes(),
         })
     }
 
-    /// Returns the same keys as [`Self::summary`], for a backup without a manifest.
+    /// Returns the same keys as [`Self::summary`], for a backup that cannot be restored.
     pub(super) fn incomplete_summary(name: &str) -> Value {
         json!({
             "name": name, "is_complete": false, "source": null, "started_at": null, "finished_at": null,
-            "streams_count": null, "bytes": null,
+            "streams_count": null, "bytes": null, "copied_bytes": null,
         })
     }
 }
 
-const FORMAT: u32 = 1;
+/// Returns true if `name` has the shape of the name of a backup.
+pub(super) fn is_backup_name(name: &str) -> bool {
+    let pattern = b"00000000T000000.000Z-00000000";
+    let matches = |(byte, wanted): (u8, &u8)| if *wanted == b'0' { byte.is_ascii_hexdigit() } else { byte == *wanted };
+    name.len() == pattern.len() && name.bytes().zip(pattern).all(matches)
+}
+
+const FORMAT: u32 = 2;
+/// A higher count in format 1 would be 128 TiB in one group.
+const CHUNKS_MAX: u32 = 1 << 22;

@@ -9,13 +9,16 @@ use bytes::Bytes;
 use client::{Backoff, Client, ClientError, Endpoint, Request, Response};
 use commands::output::{CommandError, warn};
 use commands::progress::{self, Progress};
-use engine::event::BackupMessage;
-use engine::shard::backup::{Backup, BackupError, BackupIo, back_up};
+use engine::event::{BackupMessage, BackupRequest};
+use engine::shard::backup::{Backup, BackupError, BackupIo, CommitStatus, back_up};
+use model::GroupId;
 use tiering::{ChunkOptions, TierError};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
-use super::location::BackupLocation;
+use super::location::{BackupLocation, STARTED};
+use super::manifest::Manifest;
+use super::parent;
 
 /// A backup in progress.
 pub(super) struct Transfer<'a> {
@@ -48,11 +51,17 @@ impl<'a> Transfer<'a> {
         Ok(Self { has_responded: Cell::new(false), location, folder, writes: Mutex::default(), progress })
     }
 
-    /// Copies all groups, and waits until their objects are durable. Also returns the total size of the objects.
-    pub(super) async fn run(&self, endpoint: &Endpoint) -> anyhow::Result<(Backup, u64)> {
+    /// Copies what the backup `selected` lacks, and waits until it is durable. Also returns the bytes written.
+    pub(super) async fn run(
+        &self,
+        endpoint: &Endpoint,
+        selected: Option<(String, Manifest)>,
+    ) -> anyhow::Result<(Backup, u64)> {
+        self.writes.lock().await.objects.push(STARTED.to_owned());
+        let parent = parent::reserve(self.location, self.folder, selected).await?;
         let connect = |_| Connection { client: Client::new(endpoint.clone()), transfer: self };
         let mut connections: [_; CONNECTIONS_COUNT] = std::array::from_fn(connect);
-        let backup = back_up(&mut connections, ChunkOptions::default()).await?;
+        let backup = back_up(&mut connections, parent.as_ref(), ChunkOptions::default()).await?;
         let mut writes = self.writes.lock().await;
         self.await_writes(&mut writes, 0).await?;
         Ok((backup, writes.bytes))
@@ -82,6 +91,14 @@ impl<'a> Transfer<'a> {
 }
 
 impl Connection<'_> {
+    async fn post(&mut self, request: &BackupRequest) -> anyhow::Result<Response> {
+        let response = self.call(&Request::post(BACKUP_PATH).body(CONTENT_TYPE, request.encode())).await;
+        let response = response.with_context(|| CommandError::new("cannot back up the server"))?;
+        self.transfer.has_responded.set(true);
+        self.transfer.progress.inc(response.body.len() as u64);
+        Ok(response)
+    }
+
     /// Sends a request, and repeats it across elections and restarts.
     async fn call(&mut self, request: &Request) -> Result<Response, ClientError> {
         let (mut backoff, mut has_warned) = (Backoff::new(OUTAGE_MAX), false);
@@ -105,11 +122,21 @@ impl BackupIo for Connection<'_> {
     type Error = anyhow::Error;
 
     async fn fetch(&mut self, request: BackupMessage) -> anyhow::Result<BackupMessage> {
-        let response = self.call(&Request::post(BACKUP_PATH).body(CONTENT_TYPE, request.encode())).await;
-        let response = response.with_context(|| CommandError::new("cannot back up the server"))?;
-        self.transfer.has_responded.set(true);
-        self.transfer.progress.inc(response.body.len() as u64);
+        let response = self.post(&BackupRequest::Read(request)).await?;
         Ok(BackupMessage::decode(&response.body).map_err(BackupError::from)?)
+    }
+
+    async fn pause_commits(&mut self, group: GroupId, duration_ms: u32) -> anyhow::Result<CommitStatus> {
+        let response = self.post(&BackupRequest::PauseCommits { group, duration_ms }).await?;
+        Ok(response.json::<CommitStatus>().map_err(|_| BackupError::InvalidResponse)?)
+    }
+
+    async fn sleep(&mut self, duration_ms: u32) {
+        tokio::time::sleep(Duration::from_millis(duration_ms.into())).await;
+    }
+
+    async fn load(&mut self, name: String) -> anyhow::Result<Option<Bytes>> {
+        self.transfer.location.read_if_exists(self.transfer.folder, &name).await
     }
 
     async fn store(&mut self, name: String, object: Bytes) -> anyhow::Result<()> {

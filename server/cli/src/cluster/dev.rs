@@ -72,7 +72,8 @@ struct StartOptions {
     /// Delay each message between nodes by this time, with up to 40 % of jitter, to simulate availability zones
     #[arg(long, value_name = "MICROSECONDS", value_parser = value_parser!(u32).range(1..=1_000_000))]
     lag: Option<u32>,
-    /// Further flags of `millrace serve` for every node. The nodes ignore MILLRACE_* environment variables
+    /// Further flags of `millrace serve` for every node, in which `{host}` stands for the node's IP address. The nodes
+    /// ignore MILLRACE_* environment variables
     #[arg(last = true, value_name = "FLAGS")]
     serve_flags: Vec<OsString>,
 }

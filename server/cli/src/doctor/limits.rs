@@ -33,6 +33,7 @@ fn descriptors(subject: &Subject) -> Outcome {
         shards: subject.loaded.shards_count,
         segments_max: u64::MAX,
         nodes: settings.peer_listen.get().is_some().into(),
+        extra_sockets: settings.extra_sockets_count(),
     };
     let description = limit.describe(settings.connections_max, users);
     let (found, requirement) = split_advice(&description, "");

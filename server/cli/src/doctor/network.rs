@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use commands::output::format_timestamp;
 use node::settings::listen_address::bind;
-use node::tls::Tls;
+use node::settings::ports::PortSettings;
+use node::tls::TlsSet;
 use peers::mtls::PeerCertificates;
 use telemetry::certificates::{ReloadableCertificates, Validity};
 
@@ -19,17 +20,36 @@ const VALID: &str = "readable, matching its key, and not about to expire";
 
 pub(super) const CHECKS: &[Check] = &[
     Check { name: "client port", wanted: FREE, run: |it| port(it, "listen", Some(*it.settings().listen)) },
-    Check { name: "Kafka port", wanted: FREE, run: |it| port(it, "kafka-listen", it.settings().kafka_listen.get()) },
+    Check { name: "Kafka port", wanted: FREE, run: |it| ports(it, "kafka-listen", it.settings().kafka_ports()) },
+    Check {
+        name: "monitoring port",
+        wanted: FREE,
+        run: |it| ports(it, "monitoring-listen", it.settings().monitoring_port()),
+    },
     Check { name: "peer port", wanted: FREE, run: |it| port(it, "peer-listen", it.settings().peer_listen.get()) },
     Check { name: "TLS certificate", wanted: VALID, run: tls_certificate },
     Check { name: "peer certificate", wanted: VALID, run: peer_certificate },
 ];
 
+/// Checks all ports of one kind. `setting` is the usual flag for them.
+fn ports(subject: &Subject, setting: &str, ports: impl IntoIterator<Item = PortSettings>) -> Outcome {
+    worst(setting, ports.into_iter().map(|it| port(subject, it.setting, Some(it.address))).collect())
+}
+
+/// Combines the outcomes with the worst status. There are none if `setting` is not set.
+fn worst(setting: &str, outcomes: Vec<Outcome>) -> Outcome {
+    let status = outcomes.iter().map(|outcome| outcome.status).max();
+    let combined = outcomes.into_iter().filter(|outcome| Some(outcome.status) == status).reduce(|all, next| {
+        if all.found == next.found { all } else { Outcome { found: format!("{}; {}", all.found, next.found), ..all } }
+    });
+    combined.unwrap_or_else(|| Outcome::skip(format!("--{setting} is not set")))
+}
+
 fn port(subject: &Subject, setting: &str, address: Option<SocketAddr>) -> Outcome {
     let Some(address) = address else { return Outcome::skip(format!("--{setting} is not set")) };
     let settings = subject.settings();
-    let all = [Some(*settings.listen), settings.kafka_listen.get(), settings.peer_listen.get()];
-    if address.port() != 0 && all.iter().filter(|other| **other == Some(address)).count() > 1 {
+    let all = settings.ports().into_iter().map(|other| other.address).chain(settings.peer_listen.get());
+    if address.port() != 0 && all.filter(|other| *other == address).count() > 1 {
         return Outcome::fail(format!("{address} is set for two listeners"), "give each listener its own port");
     }
     // With 0 workers, this binds without SO_REUSEPORT, so it cannot take connections from a running server.
@@ -66,11 +86,15 @@ fn listens_on(process: u32, port: u16) -> Option<bool> {
 }
 
 fn tls_certificate(subject: &Subject) -> Outcome {
-    let loaded = Tls::load(subject.settings()).map(|tls| tls.map(|tls| tls.certificates()));
-    if subject.settings().tls_self_signed && loaded.is_ok() {
-        return Outcome::warn("a self-signed certificate", "for production, set --tls-cert and --tls-key");
+    let loaded = match TlsSet::load(subject.settings()) {
+        Ok(loaded) => loaded.certificates(),
+        Err(error) => return certificate("tls-cert", Err(error)),
+    };
+    let mut outcomes: Vec<_> = loaded.into_iter().map(|files| certificate("tls-cert", Ok(Some(files)))).collect();
+    if subject.settings().tls_self_signed {
+        outcomes.push(Outcome::warn("a self-signed certificate", "for production, set --tls-cert and --tls-key"));
     }
-    certificate("tls-cert", loaded)
+    worst("tls-cert", outcomes)
 }
 
 fn peer_certificate(subject: &Subject) -> Outcome {

@@ -3,13 +3,14 @@
 use std::fs::DirBuilder;
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use commands::output::{OutputArgs, format_count};
-use commands::progress;
+use bytes::Bytes;
+use commands::output::{format_bytes, format_count};
+use commands::progress::{self, Progress};
 use engine::driver::{NodeConfig, RestoreBackupError, check_has_no_log, restore_directory_from_backup};
-use engine::shard::backup::RestoreError;
+use engine::shard::backup::{BackupGroup, RestoreError};
 use node::settings::DrivePaths;
 use peers::restored_part::{Restore, RestoredPart};
 use replication::control::Part;
@@ -17,48 +18,82 @@ use serde_json::json;
 use tiering::TierError;
 use tokio::runtime::Runtime;
 
+use super::RestoreArgs;
 use super::report::{exit_with_start_error, print_result};
-use crate::backup::location::{BackupLocation, FoundBackup};
+use crate::backup::location::FoundBackup;
 use crate::backup::manifest::Manifest;
 use crate::exit::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 
-/// Creates the data directory of `config`, with all groups or with `part`. Each stream skips `skipped` sequence
-/// numbers.
+/// Reads the objects of a backup for the engine, which blocks.
+pub(super) struct BackupReader<'a> {
+    pub(super) runtime: &'a Runtime,
+    pub(super) backup: &'a FoundBackup,
+    pub(super) progress: Progress,
+}
+
+impl BackupReader<'_> {
+    pub(super) fn read(&self, object: &str) -> io::Result<Bytes> {
+        let bytes = self.runtime.block_on(self.backup.read(object)).map_err(|error| match error {
+            TierError::Lost(_) => io::Error::from(io::ErrorKind::NotFound),
+            TierError::Unavailable(reason) => io::Error::other(reason),
+        });
+        bytes.inspect(|bytes| self.progress.inc(bytes.len() as u64))
+    }
+}
+
+/// Creates the data directory of `config`, with all groups or with one part.
 pub(super) fn restore_backup(
     runtime: &Runtime,
-    location: &BackupLocation,
     backup: &FoundBackup,
     mut config: NodeConfig,
-    part: Option<Part>,
-    skipped: u32,
-    output: OutputArgs,
+    args: &RestoreArgs,
 ) -> ExitCode {
     if let Err(error) = check_has_no_log(&config.dir) {
         return exit_with_start_error(&error);
     }
-    let FoundBackup { name, folder, manifest } = backup;
+    let (FoundBackup { name, manifest, .. }, part, skipped) = (backup, args.part, args.skip_seq_nums);
+    let (groups, share) = (manifest.groups(), part.unwrap_or(Part::WHOLE));
+    if let Some(reason) = lack_of_space(&config, manifest, &groups, share).filter(|_| !args.force) {
+        return exit_with_error(EXIT_SYSTEM, &reason);
+    }
     if let Some(Err(status)) = part.map(|part| mark_as_part(&config.dir, manifest, part, skipped)) {
         return status;
     }
-    let (groups, share) = (manifest.groups(), part.unwrap_or(Part::WHOLE));
     let progress = progress::bytes("restoring", part.is_none().then_some(manifest.bytes));
+    let reader = BackupReader { runtime, backup, progress };
     config.groups_default = Some(manifest.data_groups_count());
-    let mut read = |object: &str| {
-        let bytes = runtime.block_on(location.read(folder, object)).map_err(|error| match error {
-            TierError::Lost(_) => io::ErrorKind::NotFound.into(),
-            TierError::Unavailable(reason) => io::Error::other(reason),
-        });
-        bytes.inspect(|bytes| progress.inc(bytes.len() as u64))
-    };
-    let restored = restore_directory_from_backup(&config, &groups, share, skipped, &mut read);
-    progress.finish_and_clear();
-    let dir = config.dir.display().to_string();
-    if let Err(error) = restored {
-        return exit_with_restore_error(error, name, &dir);
+    let restored = restore_directory_from_backup(&config, &groups, share, skipped, &mut |object| reader.read(object));
+    reader.progress.finish_and_clear();
+    match restored {
+        Ok(()) => {}
+        Err(RestoreBackupError::Directory(error)) => return exit_with_start_error(&error),
+        Err(RestoreBackupError::Incomplete(error)) => return exit_with_restore_error(error, name),
     }
-    let label = part.map(|part| part.to_string());
+    let (dir, label) = (config.dir.display().to_string(), part.map(|part| part.to_string()));
     let result = json!({ "data": dir, "backup": manifest.summary(name), "part": label, "skipped_seq_nums": skipped });
-    print_result(output, &result, describe(backup, part, &config), ExitCode::SUCCESS)
+    print_result(args.output, &result, describe(backup, part, &config), ExitCode::SUCCESS)
+}
+
+/// Returns a message if the records of `part` cannot fit into the free space of the logs.
+fn lack_of_space(config: &NodeConfig, manifest: &Manifest, groups: &[BackupGroup], part: Part) -> Option<String> {
+    let in_part = groups.iter().filter(|group| part.contains(group.id, manifest.data_groups_count()));
+    // Format 1 records only the compressed size of all groups.
+    let estimate = if groups[0].is_format_1 { manifest.bytes / u64::from(part.count) } else { 0 };
+    let needed_bytes = in_part.fold(estimate, |sum, group| sum.saturating_add(group.records_bytes));
+    let free_bytes = |dir: &PathBuf| {
+        let space = dir.ancestors().chain([Path::new(".")]).find_map(|dir| rustix::fs::statvfs(dir).ok())?;
+        Some(space.f_bavail.saturating_mul(space.f_frsize))
+    };
+    let dirs = if config.drives.is_empty() { std::slice::from_ref(&config.dir) } else { &config.drives[..] };
+    let free_bytes = dirs.iter().map(free_bytes).sum::<Option<u64>>()?;
+    (needed_bytes > free_bytes).then(|| {
+        format!(
+            "the records need {}, but only {} is free. Restore them into a new tier with --tier, or onto several \
+             machines with --part. If the file system compresses data, --force skips this check",
+            format_bytes(needed_bytes),
+            format_bytes(free_bytes)
+        )
+    })
 }
 
 /// Writes `part.json`. It precedes the log, so that no crash leaves a part that passes for a whole server.
@@ -90,16 +125,11 @@ fn describe(FoundBackup { name, manifest, .. }: &FoundBackup, part: Option<Part>
     )
 }
 
-fn exit_with_restore_error(error: RestoreBackupError, name: &str, dir: &str) -> ExitCode {
-    let error = match error {
-        RestoreBackupError::Directory(error) => return exit_with_start_error(&error),
-        RestoreBackupError::Incomplete(error) => error,
-    };
+pub(super) fn exit_with_restore_error(error: RestoreError, name: &str) -> ExitCode {
     let (status, advice) = match error {
         RestoreError::Corrupt(_) => (EXIT_CORRUPT, "select another backup with --backup"),
         RestoreError::Read(..) | RestoreError::Write(_) => (EXIT_SYSTEM, "run the command again"),
     };
     let error = anyhow::Error::new(error);
-    let reason = format!("cannot restore {name}: {error:#}. No server starts on {dir}; delete it, and {advice}");
-    exit_with_error(status, &reason)
+    exit_with_error(status, &format!("cannot restore {name}: {error:#}. No server starts on the result; {advice}"))
 }

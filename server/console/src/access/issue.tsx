@@ -2,17 +2,23 @@
 
 import { useState } from "preact/hooks";
 import type { ApiRequest } from "../api/http";
-import { LEVELS, useIdentity, type NameSet } from "../api/identity";
+import { LEVELS, useIdentity } from "../api/identity";
 import { Button } from "../ui/button";
 import { Dialog, RequestForm } from "../ui/dialog";
 import { Notice, Snippet } from "../ui/feedback";
 import { Checkbox, MoreFields, SelectField, TextField, type FormValues } from "../ui/fields";
+import { NameSetField, nameSetOf } from "./name_sets";
 
 const LEVEL_TEXTS = {
   account: ["Account", "List basins and tokens, see the cluster", "Manage basins, tokens and policies"],
   basin: ["Basin", "List streams", "Manage streams"],
   stream: ["Stream", "Read records", "Append, trim and fence"],
 } as const;
+
+const SOURCES: [string, string][] = [
+  ["scope", "This scope, and the grants for its ID"],
+  ["grants", "Only the grants for its ID"],
+];
 
 export function IssueDialog({ close, onIssued }: { close: () => void; onIssued: () => void }) {
   const [secret, setSecret] = useState<string>();
@@ -56,6 +62,7 @@ function Fields() {
       .filter((days) => days < daysLeft)
       .map((days): [string, string] => [String(days), days === 1 ? "In 1 day" : `In ${days} days`]),
   ];
+  const [source, setSource] = useState("scope");
   const all = { prefix: "" };
   return (
     <>
@@ -63,26 +70,39 @@ function Fields() {
         <TextField label="ID" name="id" required maxLength={96} placeholder="billing-service" />
         <SelectField label="Expires" name="days" options={lifetimes} />
       </div>
-      <NameSetField label="Basins" name="basins" initial={token ? token.scope.basins : all} />
-      <NameSetField label="Streams" name="streams" initial={token ? token.scope.streams : all} />
-      <OperationGroups />
-      <MoreFields title="Single operations">
-        <div class="columns compact">
-          {operations.map((operation) => (
-            <Checkbox name="ops" value={operation}>
-              {operation}
-            </Checkbox>
-          ))}
-        </div>
-      </MoreFields>
-      <MoreFields title="Network policy and other options">
+      <SelectField label="Permissions" name="source" options={SOURCES} onChange={setSource} />
+      <fieldset class="stack" hidden={source === "grants"} disabled={source === "grants"}>
+        <NameSetField label="Basins" name="basins" initial={token ? token.scope.basins : all} />
+        <NameSetField label="Streams" name="streams" initial={token ? token.scope.streams : all} />
+        <OperationGroups />
+        <MoreFields title="Single operations">
+          <div class="columns compact">
+            {operations.map((operation) => (
+              <Checkbox name="ops" value={operation}>
+                {operation}
+              </Checkbox>
+            ))}
+          </div>
+        </MoreFields>
+        <MoreFields title="Consumer groups and transactions">
+          <p class="muted">
+            Unless you choose single operations for them, reading includes describe-group and describe-transaction,
+            appending includes use-transaction, and both together include consume-group.
+          </p>
+          <NameSetField label="Consumer groups" name="groups" absent="Named like its streams" />
+          <NameSetField label="Transactional IDs" name="transactional_ids" absent="Named like its streams" />
+        </MoreFields>
+        <MoreFields title="Other options">
+          <NameSetField label="Tokens that it may manage" name="tokens" />
+          <Checkbox name="auto_prefix">Add the stream prefix to names in requests, and hide it in responses</Checkbox>
+        </MoreFields>
+      </fieldset>
+      <MoreFields title="Limit the network">
         <TextField
           label="Network policy"
           name="policy"
           hint="The token works only from the addresses in this policy."
         />
-        <NameSetField label="Tokens that it may manage" name="tokens" initial={null} />
-        <Checkbox name="auto_prefix">Add the stream prefix to names in requests, and hide it in responses</Checkbox>
       </MoreFields>
     </>
   );
@@ -110,34 +130,10 @@ function OperationGroups() {
   );
 }
 
-function NameSetField({ label, name, initial }: { label: string; name: string; initial: NameSet }) {
-  const [initialKind, initialText] = Object.entries(initial ?? { none: "" })[0]!;
-  const start = initialKind === "prefix" && !initialText ? "all" : initialKind;
-  const [kind, setKind] = useState(start);
-  const kinds: [string, string][] = [
-    ["all", "All"],
-    ["prefix", "Names with a prefix"],
-    ["exact", "One name"],
-    ["none", "None"],
-  ];
-  const textLabel = `${label}: ${kind === "prefix" ? "prefix" : "name"}`;
-  return (
-    <div class="columns">
-      <SelectField label={label} name={`${name}.kind`} options={kinds} initial={start} onChange={setKind} />
-      {(kind === "prefix" || kind === "exact") && (
-        <TextField label={textLabel} name={name} required initial={initialText} />
-      )}
-    </div>
-  );
-}
-
 const DAY_MS = 86_400_000;
 
 function issueRequest(values: FormValues): ApiRequest {
-  const nameSet = (name: string) => {
-    const kind = values(`${name}.kind`);
-    return kind === "none" ? undefined : { [kind === "all" ? "prefix" : kind]: values(name) };
-  };
+  const nameSet = (name: string) => nameSetOf(values, name);
   const group = (level: string) => ({
     read: Boolean(values(`${level}.read`)),
     write: Boolean(values(`${level}.write`)),
@@ -146,6 +142,8 @@ function issueRequest(values: FormValues): ApiRequest {
     basins: nameSet("basins"),
     streams: nameSet("streams"),
     access_tokens: nameSet("tokens"),
+    groups: nameSet("groups"),
+    transactional_ids: nameSet("transactional_ids"),
     op_groups: Object.fromEntries(LEVELS.map((level) => [level, group(level)])),
     ops: values.all("ops"),
   };
@@ -154,7 +152,7 @@ function issueRequest(values: FormValues): ApiRequest {
     expires_at: values("days") ? new Date(Date.now() + Number(values("days")) * DAY_MS).toISOString() : undefined,
     auto_prefix_streams: values("auto_prefix") ? true : undefined,
     network_policy: values("policy").trim() || undefined,
-    scope,
+    ...(values("source") === "grants" ? { scope: {}, allow_empty_scope: true } : { scope }),
   };
   return { method: "POST", path: ["access-tokens"], body };
 }

@@ -1,8 +1,8 @@
 // The list of access tokens.
 
 import { Ban, KeyRound, Plus } from "lucide-preact";
-import { LEVELS, useIdentity, usePermissions, type NameSet, type TokenInfo } from "../api/identity";
-import { MISSING, printable } from "../lib/format";
+import { LEVELS, useIdentity, usePermissions, type TokenInfo } from "../api/identity";
+import { printable } from "../lib/format";
 import { millrace } from "../lib/shell";
 import { Action } from "../ui/button";
 import { DeleteDialog } from "../ui/dialog";
@@ -11,6 +11,7 @@ import { Age, Badge, Name, Page } from "../ui/layout";
 import { Listing, useListPage } from "../ui/listing";
 import type { Column } from "../ui/table";
 import { IssueDialog } from "./issue";
+import { Names } from "./name_sets";
 
 export function TokensPage() {
   const identity = useIdentity();
@@ -25,6 +26,16 @@ export function TokensPage() {
       cell: (token) => [
         <Names set={token.scope.streams} />,
         token.auto_prefix_streams && <small>Automatic prefix</small>,
+        token.scope.groups && (
+          <small>
+            Groups: <Names set={token.scope.groups} />
+          </small>
+        ),
+        token.scope.transactional_ids && (
+          <small>
+            Transactional IDs: <Names set={token.scope.transactional_ids} />
+          </small>
+        ),
       ],
     },
     { title: "Tokens", cell: ({ scope }) => <Names set={scope.access_tokens} /> },
@@ -39,14 +50,14 @@ export function TokensPage() {
     </Action>
   );
   const empty = (
-    <Empty icon={KeyRound} title="No access tokens yet" command={millrace("token", "issue", "--help")}>
-      Give each application its own token, with only the permissions that it needs.
+    <Empty icon={KeyRound} title="No access tokens to show" command={millrace("token", "issue", "--help")}>
+      This list has the tokens that you may see. Give each application its own, with only the permissions that it needs.
     </Empty>
   );
   return (
     <Page
       title="Access tokens"
-      description="A token grants operations on a set of basins and streams."
+      description="A token has the permissions of its scope, and the grants that are stored for its ID."
       actions={actions}
     >
       {!identity.auth_required && (
@@ -66,27 +77,21 @@ export function TokensPage() {
   );
 }
 
-function Permissions({ op_groups, ops }: TokenInfo["scope"]) {
+function Permissions({ op_groups, ops, extended_ops = [] }: TokenInfo["scope"]) {
   const groups = LEVELS.flatMap((level) => {
     const modes = (["read", "write"] as const).filter((mode) => op_groups[level][mode]);
     return modes.length > 0 ? [`${level}: ${modes.join(", ")}`] : [];
   });
   const hasAll = LEVELS.every((level) => op_groups[level].read && op_groups[level].write);
-  if (hasAll) return <Badge tone="info">All operations</Badge>;
+  const texts = hasAll ? extended_ops : [...groups, ...ops, ...extended_ops];
   return (
     <div class="chips">
-      {[...groups, ...ops].map((text) => (
+      {hasAll ? <Badge tone="info">All S2 operations</Badge> : texts.length === 0 && "Only its grants"}
+      {texts.map((text) => (
         <Badge>{text}</Badge>
       ))}
     </div>
   );
-}
-
-function Names({ set }: { set: NameSet }) {
-  if (set && "prefix" in set) {
-    return set.prefix ? <code title="Names with this prefix">{printable(set.prefix)}…</code> : <>All</>;
-  }
-  return set?.exact ? <code>{printable(set.exact)}</code> : <>{MISSING}</>;
 }
 
 function Expiry({ at }: { at: string | null }) {
@@ -109,7 +114,7 @@ function Revoke({ id, onDone }: { id: string; onDone: () => void }) {
       icon={Ban}
       label={label}
       operation="revoke-access-token"
-      target={{ tokenId: id }}
+      target={{ principal: id }}
       dialog={dialog}
     />
   );

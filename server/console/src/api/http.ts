@@ -48,7 +48,8 @@ export async function sendForText(request: ApiRequest, signal?: AbortSignal): Pr
   try {
     return await sendWithToken(request, secret, signal);
   } catch (error) {
-    if (secret === token.value && hasCode(error, "authn", "network_policy_denied")) signOut((error as Error).message);
+    const isRejected = secret === token.value && hasCode(error, "authn", "network_policy_denied");
+    if (isRejected) signOut(`You were signed out. ${(error as Error).message}`);
     throw error;
   }
 }

@@ -2,6 +2,7 @@
 
 import { createContext } from "preact";
 import { useContext } from "preact/hooks";
+import { parseJson } from "../lib/json";
 
 export type NameSet = { exact: string } | { prefix: string } | null;
 
@@ -18,14 +19,34 @@ export interface TokenInfo {
     access_tokens: NameSet;
     op_groups: Record<(typeof LEVELS)[number], { read: boolean; write: boolean }>;
     ops: string[];
+    /** The operations that S2 does not have. */
+    extended_ops?: string[];
+    groups?: NameSet;
+    transactional_ids?: NameSet;
   };
+}
+
+/** Operations on resources. An absent set has no names. */
+export interface Grant {
+  ops: string[];
+  basins?: NameSet;
+  streams?: NameSet;
+  groups?: NameSet;
+  transactional_ids?: NameSet;
+  principals?: NameSet;
 }
 
 export interface Identity {
   auth_required: boolean;
   version: string;
   kafka_basin: string | null;
+  has_schema_registry?: boolean;
   operations: string[];
+  /** Null without a credential. */
+  principal: string | null;
+  /** All of the user's permissions, including the token's scope. */
+  grants?: Grant[];
+  /** Null unless the credential is an access token. */
   token: TokenInfo | null;
 }
 
@@ -33,28 +54,42 @@ export interface Identity {
 export interface Target {
   basin?: string;
   stream?: string;
-  tokenId?: string;
+  group?: string;
+  principal?: string;
 }
+
+/** The server lists no more grants than this. */
+const LISTED_GRANTS_MAX = 1000;
 
 export const IDENTITY_REQUEST = { path: ["admin", "identity"] };
 export const IdentityContext = createContext<Identity>(null!);
+
+/** Parses a response. During an upgrade, it may come from a node of version 0.4, which knows only tokens. */
+export function parseIdentity(text: string): Identity {
+  const identity = parseJson<Identity>(text);
+  return { ...identity, principal: identity.principal ?? identity.token?.id ?? null };
+}
 
 export function useIdentity(): Identity {
   return useContext(IdentityContext);
 }
 
-/** Returns a function that checks whether the user may perform an operation. */
+/** Returns a function that checks whether the user may perform an operation. In doubt, the server decides. */
 export function usePermissions(): (operation: string, target?: Target) => boolean {
-  const { operations, token } = useIdentity();
-  return (operation, { basin, stream, tokenId } = {}) =>
-    operations.includes(operation) &&
-    (!token ||
-      (includes(token.scope.basins, basin) &&
-        (token.auto_prefix_streams || includes(token.scope.streams, stream)) &&
-        includes(token.scope.access_tokens, tokenId)));
+  const { operations, principal, grants, token } = useIdentity();
+  if (!principal || !grants || grants.length >= LISTED_GRANTS_MAX) return (operation) => operations.includes(operation);
+  return (operation, target = {}) =>
+    grants.some(
+      (grant) =>
+        grant.ops.includes(operation) &&
+        includes(grant.basins, target.basin) &&
+        (token?.auto_prefix_streams || includes(grant.streams, target.stream)) &&
+        includes(grant.groups, target.group) &&
+        includes(grant.principals, target.principal),
+    );
 }
 
-function includes(set: NameSet, name: string | undefined): boolean {
+function includes(set: NameSet | undefined, name: string | undefined): boolean {
   if (name === undefined) return true;
-  return set !== null && ("exact" in set ? name === set.exact : name.startsWith(set.prefix));
+  return !!set && ("exact" in set ? name === set.exact : name.startsWith(set.prefix));
 }

@@ -24,6 +24,8 @@ export interface RecordContent {
 export interface StreamRecord extends RecordContent {
   seqNum: bigint;
   timestamp: bigint;
+  /** Set in a list that merges the partitions of a topic. */
+  origin?: { source: StreamRef; partition: number; keyHeader: string };
 }
 
 export interface Batch {

@@ -5,7 +5,7 @@ import { Store } from "../lib/store";
 
 export const token = new Store(recall("sessionStorage", "token") ?? recall("localStorage", "token"));
 
-/** The reason why the server stopped accepting the token, for the sign-in page. */
+/** The reason why the user was signed out or could not sign in, for the sign-in page. */
 export const rejection = new Store<string | null>(null);
 
 /** Uses `secret` until the tab is closed, or with `isPersistent` in every tab until the user signs out. */

@@ -3,7 +3,7 @@
 import { Unplug } from "lucide-preact";
 import type { ComponentChildren } from "preact";
 import { hasCode, send } from "../api/http";
-import { useIdentity } from "../api/identity";
+import { useIdentity, type Target } from "../api/identity";
 import { useLoad, type Loaded } from "../lib/load";
 import { link, updateQuery, useParameter } from "../lib/router";
 import { Button } from "../ui/button";
@@ -11,6 +11,7 @@ import { Empty } from "../ui/feedback";
 import { valuesOf } from "../ui/fields";
 import { Page } from "../ui/layout";
 import { PAGE_ROWS, Pager, REFRESH_MS, useListPage, type ListPage } from "../ui/listing";
+import type { TopicRef } from "./api";
 
 type Kind = "topics" | "groups" | "transactions";
 
@@ -24,8 +25,14 @@ export function kafkaLink(basin: string, kind: Kind, name?: string): string {
   return link(name === undefined ? [kind] : [kind, name], { basin });
 }
 
-export function useKafkaList<T>(basin: string, kind: Kind): ListPage<T> {
-  const page = useListPage<T>(basin !== "" && { path: ["admin", "kafka", kind], basin }, kind);
+/** Returns what the user needs permissions on to use a topic. `exposed` is the stream that the topic exposes. */
+export function topicTarget({ basin, topic }: TopicRef, exposed?: string): Target {
+  return { basin, stream: exposed ?? `${topic}/0` };
+}
+
+/** Loads a page of the list, unless `basin` is empty. `topic` limits groups to the consumers of that topic. */
+export function useKafkaList<T>(basin: string, kind: Kind, topic?: string): ListPage<T> {
+  const page = useListPage<T>(basin !== "" && { path: ["admin", "kafka", kind], basin, query: { topic } }, kind);
   const isDefault = basin === useIdentity().kafka_basin;
   // The server may create the default basin only when it is first used.
   const isUnused = isDefault && hasCode(page.error, "basin_not_found");
@@ -47,8 +54,15 @@ export function usePartitions<T extends { has_more: boolean }>(basin: string, ki
   return { loaded, pager };
 }
 
+interface ListPageProps {
+  title: string;
+  description: string;
+  action?: ComponentChildren;
+  children: ComponentChildren;
+}
+
 /** A list page with a field for the basin, which is a Kafka cluster of its own. */
-export function KafkaListPage(props: { title: string; description: string; children: ComponentChildren }) {
+export function KafkaListPage(props: ListPageProps) {
   const basin = useKafkaBasin();
   const onSubmit = (event: SubmitEvent) => {
     event.preventDefault();
@@ -65,13 +79,13 @@ export function KafkaListPage(props: { title: string; description: string; child
   const noBasin = (
     <div class="card">
       <Empty icon={Unplug} title="No Kafka basin" command="millrace serve --kafka-listen 127.0.0.1:9092">
-        This node has no Kafka listener, or your token may not use its default basin. Enter a basin above, or start the
-        server with a listener.
+        This node has no Kafka listener, or you may not use its default basin. Enter a basin above, or start the server
+        with a listener.
       </Empty>
     </div>
   );
   return (
-    <Page title={props.title} description={props.description} actions={chooser}>
+    <Page title={props.title} description={props.description} actions={[chooser, basin && props.action]}>
       {basin ? props.children : noBasin}
     </Page>
   );

@@ -1,13 +1,18 @@
 // Kafka consumer groups, their members, and their lag.
 
-import { Users } from "lucide-preact";
+import { RotateCcw, Trash2, Users } from "lucide-preact";
+import type { ComponentChildren } from "preact";
+import { usePermissions } from "../api/identity";
 import { MISSING, formatCount, formatNumber, printable, type U64 } from "../lib/format";
-import { streamLink } from "../lib/router";
-import { Await, Empty } from "../ui/feedback";
+import { navigate, streamLink } from "../lib/router";
+import { Action } from "../ui/button";
+import { DeleteDialog } from "../ui/dialog";
+import { Await, Empty, NotPermitted } from "../ui/feedback";
 import { Badge, Card, Meter, Name, Page, Stat } from "../ui/layout";
 import { Listing } from "../ui/listing";
 import { Table, type Column } from "../ui/table";
 import { KafkaListPage, kafkaLink, useKafkaBasin, useKafkaList, usePartitions } from "./common";
+import { ResetDialog } from "./reset";
 
 interface Group {
   id: string;
@@ -49,9 +54,12 @@ const MEMBER_COLUMNS: Column<Member>[] = [
   { title: "Instance ID", cell: (member) => <span class="wrap">{printable(member.instance_id ?? MISSING)}</span> },
 ];
 
-export function GroupsPage() {
-  const basin = useKafkaBasin();
-  const page = useKafkaList<Group>(basin, "groups");
+/** The groups of a basin, or with `topic` those that read it, with their lag in that topic. */
+export function GroupListing({ basin, topic, empty }: { basin: string; topic?: string; empty: ComponentChildren }) {
+  const can = usePermissions();
+  const canList = ["describe-group", "consume-group", "delete-group"].some((operation) => can(operation, { basin }));
+  const page = useKafkaList<Group>(canList ? basin : "", "groups", topic);
+  if (!canList) return <NotPermitted operation="describe-group" />;
   const topicsOf = ({ topics }: Group) =>
     topics.slice(0, LISTED_TOPICS_MAX).join(", ") + (topics.length > LISTED_TOPICS_MAX ? ", …" : "") || MISSING;
   const columns: Column<Group>[] = [
@@ -62,6 +70,11 @@ export function GroupsPage() {
     { title: "Members", kind: "number", cell: (group) => formatNumber(group.members_count) },
     { title: "Lag", kind: "number", cell: (group) => formatNumber(group.lag) },
   ];
+  return <Listing noun="groups" page={page} columns={columns} nameOf={(group) => group.id} empty={empty} />;
+}
+
+export function GroupsPage() {
+  const basin = useKafkaBasin();
   const command = "kcat -b 127.0.0.1:9092 -G readers -X auto.offset.reset=earliest greetings";
   const empty = (
     <Empty icon={Users} title="No consumer groups yet" command={command}>
@@ -74,7 +87,7 @@ export function GroupsPage() {
       title="Consumer groups"
       description="Lag is the number of records after a group’s committed offsets, up to the first open transaction. A partition without a committed offset counts in full."
     >
-      <Listing noun="groups" page={page} columns={columns} nameOf={(group) => group.id} empty={empty} />
+      <GroupListing basin={basin} empty={empty} />
     </KafkaListPage>
   );
 }
@@ -83,7 +96,11 @@ export function GroupPage({ group }: { group: string }) {
   const basin = useKafkaBasin();
   const { loaded, pager } = usePartitions<GroupDescription>(basin, "groups", group);
   return (
-    <Page title={group} trail={[["Consumer groups", kafkaLink(basin, "groups")]]}>
+    <Page
+      title={group}
+      trail={[["Consumer groups", kafkaLink(basin, "groups")]]}
+      actions={loaded.data && <Actions basin={basin} group={loaded.data} reload={loaded.reload} />}
+    >
       <Await loaded={loaded}>
         {(description) => (
           <>
@@ -109,6 +126,29 @@ export function GroupPage({ group }: { group: string }) {
         )}
       </Await>
     </Page>
+  );
+}
+
+function Actions({ basin, group: { id, topics }, reload }: { basin: string; group: Group; reload: () => void }) {
+  const target = { basin, group: id };
+  const reset = (close: () => void) => <ResetDialog {...target} topics={topics} close={close} onDone={reload} />;
+  const request = { path: ["admin", "kafka", "groups", id], basin };
+  const onDone = () => navigate(kafkaLink(basin, "groups"));
+  const remove = (close: () => void) => (
+    <DeleteDialog noun="group" name={id} {...{ request, close, onDone }}>
+      Deletes the group’s committed offsets. Its consumers must have stopped, and their setting auto.offset.reset
+      determines where they start again.
+    </DeleteDialog>
+  );
+  return (
+    <>
+      <Action icon={RotateCcw} operation="consume-group" target={target} dialog={reset}>
+        Reset offsets
+      </Action>
+      <Action icon={Trash2} operation="delete-group" target={target} dialog={remove}>
+        Delete group
+      </Action>
+    </>
   );
 }
 

@@ -1,8 +1,9 @@
 // Kafka transactions that have not finished.
 
 import { GitCommitHorizontal } from "lucide-preact";
+import { usePermissions } from "../api/identity";
 import { MISSING, formatAge, formatDuration, formatNumber, formatTime, type U64 } from "../lib/format";
-import { Empty } from "../ui/feedback";
+import { Empty, NotPermitted } from "../ui/feedback";
 import { Badge, Name } from "../ui/layout";
 import { Listing } from "../ui/listing";
 import type { Column } from "../ui/table";
@@ -24,7 +25,9 @@ const LISTED_NAMES_MAX = 3;
 
 export function TransactionsPage() {
   const basin = useKafkaBasin();
-  const page = useKafkaList<Transaction>(basin, "transactions");
+  const can = usePermissions();
+  const canList = ["describe-transaction", "use-transaction"].some((operation) => can(operation, { basin }));
+  const page = useKafkaList<Transaction>(canList ? basin : "", "transactions");
   const links = (kind: "topics" | "groups", names: string[]) => [
     names.slice(0, LISTED_NAMES_MAX).map((name) => (
       <div>
@@ -52,14 +55,18 @@ export function TransactionsPage() {
       title="Transactions"
       description="A read_committed consumer cannot read past the first record of an open transaction."
     >
-      <Listing
-        noun="transactions"
-        page={page}
-        columns={columns}
-        nameOf={({ id }) => id}
-        nameLabel="transactional ID"
-        empty={empty}
-      />
+      {canList ? (
+        <Listing
+          noun="transactions"
+          page={page}
+          columns={columns}
+          nameOf={({ id }) => id}
+          nameLabel="transactional ID"
+          empty={empty}
+        />
+      ) : (
+        <NotPermitted operation="describe-transaction" />
+      )}
     </KafkaListPage>
   );
 }

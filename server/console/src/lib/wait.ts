@@ -1,4 +1,18 @@
-// Cancellable waits. Each rejects when its signal is aborted.
+// Cancellable waits, each of which rejects when its signal is aborted, and concurrent requests.
+
+/** The browser has six connections, and the user's next request should not have to wait for one. */
+const CONCURRENT_REQUESTS = 3;
+
+/** Calls `work` for each item, a few at a time. After a failure, it starts no further calls. */
+export async function forEachConcurrently<T>(items: T[], work: (item: T) => Promise<void>) {
+  const queue = (function* () {
+    yield* items;
+  })();
+  const run = async () => {
+    for (const item of queue) await work(item);
+  };
+  await Promise.all(Array.from({ length: CONCURRENT_REQUESTS }, run));
+}
 
 export function sleep(milliseconds: number, signal: AbortSignal): Promise<void> {
   return waitFor(signal, (done) => {

@@ -1,22 +1,23 @@
-// The records of a stream: the toolbar, the list, and the selected record.
+// The records of a stream or topic: the toolbar, the list, and the selected record.
 
-import { Download, Inbox, LockKeyhole, Pause, Play, SearchX, Terminal } from "lucide-preact";
+import { Pause, Play, SearchX } from "lucide-preact";
+import type { ComponentChildren } from "preact";
 import { useEffect, useMemo, useState } from "preact/hooks";
-import { hasCode, toCurl } from "../api/http";
-import { recordsRequest, type StreamRef } from "../api/records";
+import { useIdentity } from "../api/identity";
+import type { StreamRef } from "../api/records";
+import { Schemas, SchemasContext } from "../avro/schemas";
 import { useShortcut } from "../lib/browser";
 import { formatCount, formatNumber } from "../lib/format";
 import { updateQuery, useParameter } from "../lib/router";
-import { millrace } from "../lib/shell";
 import { useStore } from "../lib/store";
-import { Action, Button, CopyButton, Segments } from "../ui/button";
+import { Button, Segments } from "../ui/button";
 import { Empty, ErrorNotice, Spinner } from "../ui/feedback";
 import { SearchBox } from "../ui/listing";
+import type { BaseFeed, FeedState } from "./base_feed";
 import type { BodyView } from "./content";
 import { RecordDetail } from "./detail";
-import { ExportDialog } from "./export";
-import { Feed, LIVE_BACKLOG, type FeedState } from "./feed";
 import { RecordList } from "./list";
+import { idOf } from "./record";
 import { SeekForm, seek, useStart, type Start } from "./seek";
 
 const VIEWS: [BodyView, string][] = [
@@ -25,19 +26,28 @@ const VIEWS: [BodyView, string][] = [
   ["hex", "Hex"],
 ];
 
-interface BrowserProps {
-  source: StreamRef;
-  /** Opens the dialog for the encryption key. */
-  enterKey: () => void;
+/** What a browser shows. A new object makes it read again. */
+export interface Subject {
+  noun: "stream" | "topic";
+  /** The stream of the records that have no `origin`. */
+  source?: StreamRef;
+  open: (start: Start | undefined, filter: string) => BaseFeed;
+  /** The content while there has never been a record. */
+  unused: ComponentChildren;
+  tools?: ComponentChildren;
+  /** Returns the content that replaces the browser after an error, if there is any. */
+  remedy?: (error: Error) => ComponentChildren;
 }
 
-export function RecordBrowser({ source, enterKey }: BrowserProps) {
+export function RecordBrowser({ subject }: { subject: Subject }) {
   const [start, filter, linked] = [useStart(), useParameter("filter"), useParameter("record")];
-  const { feed, state, reload } = useFeed(source, start, filter);
-  const [selectedSeqNum, select] = useState(linked);
+  const { feed, state, reload } = useFeed(subject, start, filter);
+  const [selectedId, select] = useState(linked);
   useEffect(() => select(linked), [feed]);
-  const selected = selectedSeqNum ? state.records.find(({ seqNum }) => String(seqNum) === selectedSeqNum) : undefined;
+  const selected = selectedId ? state.records.find((record) => idOf(record) === selectedId) : undefined;
   const view = useView();
+  const hasRegistry = useIdentity().has_schema_registry;
+  const schemas = useMemo(() => (hasRegistry ? new Schemas() : null), [feed]);
   const isFollowing = state.activity === "following";
   const toggleLive = () => {
     select("");
@@ -45,40 +55,48 @@ export function RecordBrowser({ source, enterKey }: BrowserProps) {
     else if (isFollowing) feed.pause();
     else feed.follow();
   };
-  if (needsKey(state.error)) return <KeyPrompt hasKey={Boolean(source.encryptionKey)} enterKey={enterKey} />;
+  const remedy = state.error && subject.remedy?.(state.error);
+  if (remedy) return <>{remedy}</>;
+  const { source, noun } = subject;
   return (
     <div class="card record-browser">
-      <Toolbar {...{ source, start, filter, view, isFollowing, toggleLive }} />
+      <Toolbar {...{ subject, start, view, isFollowing, toggleLive }} />
       <ErrorNotice error={state.error} retry={isFollowing ? undefined : reload} />
-      <div class="record-panes">
-        {state.records.length === 0 ? (
-          <NoRecords {...{ source, feed, state, filter }} />
-        ) : (
-          <RecordList
-            {...{ source, view, isFollowing, selected }}
-            records={state.records}
-            onScrollBack={() => feed.pause()}
-            onSelect={({ seqNum }) => {
-              if (isFollowing) feed.pause();
-              select(String(seqNum));
-            }}
-            before={state.isAtStart ? "Start of the stream" : <Older {...{ feed, state, filter }} />}
-            after={isFollowing ? "Waiting for new records" : <Newer {...{ feed, state, filter }} />}
-          />
-        )}
-        {selected && <RecordDetail source={source} record={selected} view={view} close={() => select("")} />}
-      </div>
+      <SchemasContext.Provider value={view === "json" ? schemas : null}>
+        <div class="record-panes">
+          {state.records.length === 0 ? (
+            <NoRecords {...{ subject, feed, state, filter }} />
+          ) : (
+            <RecordList
+              {...{ source, view, isFollowing, selected }}
+              records={state.records}
+              onScrollBack={() => feed.pause()}
+              onSelect={(record) => {
+                if (isFollowing) feed.pause();
+                select(idOf(record));
+              }}
+              before={state.isAtStart ? `Start of the ${noun}` : <Older {...{ feed, state, filter }} />}
+              after={isFollowing ? "Waiting for new records" : <Newer {...{ feed, state, filter }} />}
+            />
+          )}
+          {selected && (
+            <RecordDetail
+              source={selected.origin?.source ?? source!}
+              record={selected}
+              view={view}
+              close={() => select("")}
+            />
+          )}
+        </div>
+      </SchemasContext.Provider>
       <StatusLine state={state} filter={filter} isPaused={!start} />
     </div>
   );
 }
 
-function useFeed(source: StreamRef, start: Start | undefined, filter: string) {
+function useFeed(subject: Subject, start: Start | undefined, filter: string) {
   const [reloads, setReloads] = useState(0);
-  const feed = useMemo(
-    () => new Feed(source, start ? { [start.kind]: start.value } : { tail_offset: LIVE_BACKLOG }, filter),
-    [source, start?.kind, start?.value, filter, reloads],
-  );
+  const feed = useMemo(() => subject.open(start, filter), [subject, start?.kind, start?.value, filter, reloads]);
   useEffect(() => {
     if (start) feed.loadNewer();
     else feed.follow();
@@ -93,43 +111,33 @@ function useView(): BodyView {
 }
 
 interface ToolbarProps {
-  source: StreamRef;
+  subject: Subject;
   start?: Start;
-  filter: string;
   view: BodyView;
   isFollowing: boolean;
   toggleLive: () => void;
 }
 
-function Toolbar({ source, start, filter, view, isFollowing, toggleLive }: ToolbarProps) {
+function Toolbar({ subject, start, view, isFollowing, toggleLive }: ToolbarProps) {
   useShortcut("p", toggleLive);
-  const request = start
-    ? recordsRequest(source, { [start.kind]: start.value })
-    : { ...recordsRequest(source, { tail_offset: 10 }), headers: { accept: "text/event-stream" } };
   const setView = (view: BodyView) => updateQuery({ view: view === "json" ? null : view }, { replace: true });
   return (
     <div class="toolbar">
       <Button icon={isFollowing ? Pause : Play} onClick={toggleLive}>
         {isFollowing ? "Pause" : "Follow"}
       </Button>
-      <SeekForm key={`${start?.kind} ${start?.value}`} start={start} />
+      <SeekForm key={`${start?.kind} ${start?.value}`} start={start} isTopic={subject.noun === "topic"} />
       <SearchBox parameter="filter" label="Filter bodies and headers" />
       <div class="row">
         <Segments label="Body format" options={VIEWS} value={view} onChange={setView} />
-        <CopyButton icon={Terminal} label="Copy as curl" text={() => toCurl(request)} />
-        <Action
-          icon={Download}
-          label="Export"
-          operation="read"
-          dialog={(close) => <ExportDialog source={source} filter={filter} close={close} />}
-        />
+        {subject.tools}
       </div>
     </div>
   );
 }
 
 interface FeedProps {
-  feed: Feed;
+  feed: BaseFeed;
   state: FeedState;
   filter: string;
 }
@@ -150,18 +158,11 @@ function Newer({ feed, state, filter }: FeedProps) {
   );
 }
 
-function NoRecords({ source, ...props }: FeedProps & { source: StreamRef }) {
+function NoRecords({ subject, ...props }: FeedProps & { subject: Subject }) {
   const { state, filter } = props;
   if (state.error) return null;
-  if (state.next === undefined && !state.isAtTail && state.activity !== "idle") return <Spinner />;
-  if (state.next === 0n) {
-    const command = `echo hello | ${millrace("append", `${source.basin}/${source.stream}`)}`;
-    return (
-      <Empty icon={Inbox} title="No records yet" command={command}>
-        Append a record with the button above or from a terminal. The live tail shows it at once.
-      </Empty>
-    );
-  }
+  if (!state.isLoaded && state.activity !== "idle") return <Spinner />;
+  if (state.isUnused) return <>{subject.unused}</>;
   const actions = (
     <div class="row">
       {!state.isAtStart && <Older {...props} />}
@@ -172,13 +173,14 @@ function NoRecords({ source, ...props }: FeedProps & { source: StreamRef }) {
     <Empty icon={SearchX} title={filter ? "No matching records" : "No records here"} action={actions}>
       {filter
         ? "No record in the searched range contains the text."
-        : `The stream has no records from this position on. ${state.next ? `Its tail is ${state.next}.` : ""}`}
+        : `The ${subject.noun} has no records from this position on. ${state.next ? `Its tail is ${state.next}.` : ""}`}
     </Empty>
   );
 }
 
 function StatusLine({ state, filter, isPaused }: { state: FeedState; filter: string; isPaused: boolean }) {
-  const { activity, records, first = 0n, next = 0n, skipped, recordsPerSec, error } = state;
+  const { activity, records, first = 0n, next = 0n, skipped, recordsPerSec, omission, error } = state;
+  const count = formatCount(records.length, filter ? "matching record" : "record");
   const labels = { following: error ? "Reconnecting" : "Live", loading: "Loading", idle: isPaused ? "Paused" : "" };
   const isLive = activity === "following" && !error;
   return (
@@ -186,34 +188,14 @@ function StatusLine({ state, filter, isPaused }: { state: FeedState; filter: str
       {labels[activity] && <strong class={isLive ? "live" : undefined}>{labels[activity]}</strong>}
       {isLive && recordsPerSec !== undefined && <span>{formatCount(Math.round(recordsPerSec), "record")}/s</span>}
       {skipped > 0n && <span class="skipped">Skipped {formatCount(skipped, "record")} to reach the tail</span>}
+      {omission && <span class="skipped">{omission}</span>}
       <span class="grow" />
+      {records[0]?.origin && <span>{count}</span>}
       {next > first && (
         <span>
-          {formatCount(records.length, filter ? "matching record" : "record")} from {formatNumber(first)} to{" "}
-          {formatNumber(next - 1n)}
+          {count} from {formatNumber(first)} to {formatNumber(next - 1n)}
         </span>
       )}
     </footer>
-  );
-}
-
-function needsKey(error?: Error): boolean {
-  return hasCode(error, "decryption_failed") || (hasCode(error, "bad_header") && /encryption/i.test(error!.message));
-}
-
-function KeyPrompt({ hasKey, enterKey }: { hasKey: boolean; enterKey: () => void }) {
-  const action = (
-    <Button kind="primary" onClick={enterKey}>
-      Enter the key
-    </Button>
-  );
-  return (
-    <div class="card">
-      <Empty icon={LockKeyhole} title={hasKey ? "The key does not match" : "This stream is encrypted"} action={action}>
-        {hasKey
-          ? "At least one of these records was encrypted with another key."
-          : "Its records can be read and appended only with its encryption key."}
-      </Empty>
-    </div>
   );
 }

@@ -1,13 +1,14 @@
 // The display of bodies and headers. They are untrusted, so they only ever become text nodes.
 
 import type { StreamRecord } from "../api/records";
+import { useAvro } from "../avro/schemas";
 import { hexDump, prefix, textPrefix, toHex, toLossyText, toReadableText, type Bytes } from "../lib/bytes";
 import { formatBytes, printable } from "../lib/format";
 import { isJson, layOutJson } from "../lib/json";
 import { Badge } from "../ui/layout";
 import { commandOf, isTombstone } from "./record";
 
-/** `json` falls back to text for a body that is not JSON, and to hex for one that is not text. */
+/** `json` also decodes Avro. It falls back to text for any other body, and to hex for one that is not text. */
 export type BodyView = "json" | "text" | "hex";
 
 const PREVIEW_CHARS_MAX = 240;
@@ -16,6 +17,8 @@ const BODY_CHARS_MAX = 64 << 10;
 
 /** The start of a record's body on one line. */
 export function Preview({ record, view }: { record: StreamRecord; view: BodyView }) {
+  const avro = useAvro(record.body, PREVIEW_CHARS_MAX);
+  if (avro?.json) return <Json text={avro.json} />;
   const command = commandOf(record);
   if (command) {
     return (
@@ -30,8 +33,37 @@ export function Preview({ record, view }: { record: StreamRecord; view: BodyView
   return view === "json" && /^\s*(\{\s*"|\[\s*["{[])/.test(text) ? <Json text={text} /> : <>{printable(text)}</>;
 }
 
+/** A record's key on one line. */
+export function Key({ bytes, charsMax }: { bytes: Bytes; charsMax: number }) {
+  const avro = useAvro(bytes, charsMax);
+  return <>{avro?.json ? printable(avro.json) + (avro.isCut ? "…" : "") : headerText(bytes, charsMax)}</>;
+}
+
 /** The whole body. */
 export function Body({ body, view }: { body: Bytes; view: BodyView }) {
+  const avro = useAvro(body, BODY_CHARS_MAX);
+  if (!avro) return <RawBody body={body} view={view} />;
+  const { schemaId, json, isCut, problem } = avro;
+  return (
+    <>
+      {json ? (
+        <pre class="body">
+          <Json text={json} isIndented />
+        </pre>
+      ) : (
+        <RawBody body={body} view={view} />
+      )}
+      <p class="muted wrap">
+        {json
+          ? `Decoded from Avro with schema ${schemaId}.`
+          : `Not decoded with schema ${schemaId}. ${printable(problem!)}`}
+        {isCut && " Only the start is shown."}
+      </p>
+    </>
+  );
+}
+
+function RawBody({ body, view }: { body: Bytes; view: BodyView }) {
   const text = textOf(body, view);
   const shown = text?.slice(0, BODY_CHARS_MAX) ?? "";
   return (

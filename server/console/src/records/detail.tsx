@@ -9,7 +9,7 @@ import { formatBytes, formatCount, formatTime, printable } from "../lib/format";
 import { streamLink } from "../lib/router";
 import { Button, CopyButton } from "../ui/button";
 import { Facts } from "../ui/layout";
-import { Body, headerText, type BodyView } from "./content";
+import { Body, Key, headerText, type BodyView } from "./content";
 import { commandOf, isTombstone } from "./record";
 
 const HEADERS_MAX = 100;
@@ -34,7 +34,9 @@ export function RecordDetail({ source, record, view, close }: DetailProps) {
   return (
     <section class="record-detail" aria-label="Record details">
       <header>
-        <h2 class="grow">Record {String(seqNum)}</h2>
+        <h2 class="grow">
+          {record.origin ? `Partition ${record.origin.partition}, offset ${seqNum}` : `Record ${seqNum}`}
+        </h2>
         <CopyButton kind="quiet" icon={Link} label="Copy a link to this record" text={() => url} />
         <CopyButton kind="quiet" icon={Terminal} label="Copy this read as curl" text={curl} />
         <Button kind="quiet" icon={X} label="Close" onClick={close} />
@@ -70,7 +72,12 @@ function Headers({ headers }: Pick<StreamRecord, "headers">) {
     <>
       <h3>Headers</h3>
       <div class="headers">
-        <Facts facts={shown.map(([name, value]) => [headerText(name, 100), headerText(value, HEADER_CHARS_MAX)])} />
+        <Facts
+          facts={shown.map(([name, value]) => [
+            headerText(name, 100),
+            name === "key" ? <Key bytes={value} charsMax={HEADER_CHARS_MAX} /> : headerText(value, HEADER_CHARS_MAX),
+          ])}
+        />
       </div>
       {hidden > 0 && <p class="muted">Export the record to see {formatCount(hidden, "more header")}.</p>}
     </>

@@ -3,58 +3,22 @@
 // Following is a loop of short requests instead of one endless session. The page then never receives more than it can
 // process. It also holds none of the browser's six HTTP/1.1 connections for long, however many tabs are open.
 
-import { ApiError } from "../api/http";
 import { BATCH_RECORDS_MAX, readBatch, waitForRecord } from "../api/records";
 import type { Batch, StreamRecord, StreamRef } from "../api/records";
 import type { Query } from "../lib/router";
-import { Store } from "../lib/store";
-import { sleep, untilVisible } from "../lib/wait";
-import { BYTES_MAX, memoryOf, newestThatFit, oldestThatFit } from "./buffer";
-import { matcher } from "./record";
+import { BATCH_BYTES_MAX, BaseFeed, PAGE_RECORDS } from "./base_feed";
+import { memoryOf, newestThatFit, oldestThatFit } from "./buffer";
 
 /** The number of records before the tail at which following starts. */
 export const LIVE_BACKLOG = 200;
-/** One step backwards or forwards ends after this many matches, or after examining `SCAN_RECORDS_MAX` records. */
-const PAGE_RECORDS = 200;
-const SCAN_RECORDS_MAX = 100_000;
-const BATCH_BYTES_MAX = 1 << 20;
 /** The longest time for which a request waits at the tail. */
 const WAIT_SECS = 1;
 /** The pause at the tail, during which records accumulate into one batch. */
 const PACE_MS = 100;
 /** Following skips to the tail if it has not reached the tail for this long. */
 const BEHIND_MS_MAX = 2000;
-const RETRY_MS = 2000;
 
-export interface FeedState {
-  activity: "idle" | "loading" | "following";
-  /** The matching records in the window, oldest first. */
-  records: StreamRecord[];
-  /** The window covers the sequence numbers from `first` up to, but not including, `next`. */
-  first?: bigint;
-  next?: bigint;
-  isAtStart: boolean;
-  isAtTail: boolean;
-  /** The number of sequence numbers that following has skipped. */
-  skipped: bigint;
-  recordsPerSec?: number;
-  error?: Error;
-}
-
-export class Feed {
-  private state: FeedState = {
-    activity: "loading",
-    records: [],
-    isAtStart: false,
-    isAtTail: false,
-    skipped: 0n,
-  };
-  /** The state for display, which changes at most once per frame. */
-  readonly shown = new Store(this.state);
-  private readonly matches: (record: StreamRecord) => boolean;
-  private controller = new AbortController();
-  private isFrameRequested = false;
-  private rateSample?: { time: number; next: bigint };
+export class Feed extends BaseFeed {
   /** The number of records of the recently seen size that fill a batch. */
   private recordsPerBatch = PAGE_RECORDS;
 
@@ -62,35 +26,18 @@ export class Feed {
   constructor(
     private readonly ref: StreamRef,
     private readonly start: Query,
-    private readonly filter: string,
+    filter: string,
   ) {
-    this.matches = matcher(filter);
+    super(filter);
   }
 
-  /** Stops following or loading. */
-  pause() {
-    this.controller.abort();
-    this.update({ activity: "idle", error: undefined });
-  }
-
-  /** Follows the tail until `pause` is called or an error is permanent. */
   follow() {
-    this.rateSample = undefined;
-    this.run("following", async (signal) => {
-      for (let isAtTail = false; ;) {
-        await untilVisible(signal);
-        try {
-          if (!isAtTail || (await waitForRecord(this.ref, this.state.next ?? 0n, WAIT_SECS, signal))) {
-            isAtTail = await this.catchUp(signal);
-          }
-          this.update({ error: undefined, recordsPerSec: this.measureRate() });
-          await sleep(PACE_MS, signal);
-        } catch (error) {
-          if (!(error instanceof ApiError && error.isTransient)) throw error;
-          this.update({ error });
-          await sleep(RETRY_MS, signal);
-        }
+    let isAtTail = false;
+    this.followWith(async (signal) => {
+      if (!isAtTail || (await waitForRecord(this.ref, this.state.next ?? 0n, WAIT_SECS, signal))) {
+        isAtTail = await this.catchUp(signal);
       }
+      return { tail: this.state.next, pauseMs: PACE_MS };
     });
   }
 
@@ -149,22 +96,6 @@ export class Feed {
     return range;
   }
 
-  /** Repeats `step` until it has found or examined enough records for one page. */
-  private loadPage(
-    step: (signal: AbortSignal) => Promise<{ examined: number; found: StreamRecord[]; isLast: boolean }>,
-  ) {
-    this.run("loading", async (signal) => {
-      const total = { examined: 0, found: 0, bytes: 0 };
-      while (total.found < PAGE_RECORDS && total.examined < SCAN_RECORDS_MAX && total.bytes < BYTES_MAX / 2) {
-        const { examined, found, isLast } = await step(signal);
-        if (isLast) return;
-        total.examined += examined;
-        total.found += found.length;
-        total.bytes += memoryOf(found);
-      }
-    });
-  }
-
   /** Adds a batch at the end of the window, and returns its matches. */
   private append(batch: Batch): StreamRecord[] {
     const next = batch.next ?? this.state.next;
@@ -177,7 +108,7 @@ export class Feed {
     const isCut = records.length < all.length;
     const first = isCut ? records[0]!.seqNum : (this.state.first ?? batch.records[0]?.seqNum ?? next);
     const isAtStart = first === 0n || (this.state.isAtStart && !isCut);
-    this.update({ records, first, next, isAtStart, isAtTail: batch.isAtTail });
+    this.update({ records, first, next, isAtStart, isAtTail: batch.isAtTail, isLoaded: true, isUnused: next === 0n });
     return found;
   }
 
@@ -200,34 +131,5 @@ export class Feed {
 
   private position(): Query {
     return this.state.next === undefined ? this.start : { seq_num: this.state.next };
-  }
-
-  /** Returns the growth of the stream, averaged over at least a second. */
-  private measureRate(): number | undefined {
-    if (this.state.next === undefined) return undefined;
-    const [previous, sample] = [this.rateSample, { time: performance.now(), next: this.state.next }];
-    if (previous && sample.time - previous.time < 1000) return this.state.recordsPerSec;
-    this.rateSample = sample;
-    return previous && (Number(sample.next - previous.next) * 1000) / (sample.time - previous.time);
-  }
-
-  /** Replaces the running activity. */
-  private run(activity: FeedState["activity"], work: (signal: AbortSignal) => Promise<void>) {
-    this.controller.abort();
-    this.controller = new AbortController();
-    const { signal } = this.controller;
-    const finish = (error?: Error) => signal.aborted || this.update({ activity: "idle", error });
-    this.update({ activity, error: undefined });
-    work(signal).then(() => finish(), finish);
-  }
-
-  private update(changes: Partial<FeedState>) {
-    this.state = { ...this.state, ...changes };
-    if (this.isFrameRequested) return;
-    this.isFrameRequested = true;
-    requestAnimationFrame(() => {
-      this.isFrameRequested = false;
-      this.shown.set(this.state);
-    });
   }
 }

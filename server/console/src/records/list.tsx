@@ -5,16 +5,17 @@ import { useLayoutEffect, useRef, useState } from "preact/hooks";
 import type { StreamRecord, StreamRef } from "../api/records";
 import { formatBytes, formatTime } from "../lib/format";
 import { Badge } from "../ui/layout";
-import { Preview, headerText, type BodyView } from "./content";
+import { Key, Preview, type BodyView } from "./content";
 import { useOutcomes, type Outcome } from "./outcomes";
-import { commandOf } from "./record";
+import { commandOf, idOf, keyOf } from "./record";
 
 /** The value of `--row-height` in the style sheet. */
 const ROW_PX = 32;
 const OVERSCAN_ROWS = 4;
 
 interface ListProps {
-  source: StreamRef;
+  /** The stream of the records that have no `origin`. */
+  source?: StreamRef;
   records: StreamRecord[];
   view: BodyView;
   /** Keeps the newest record in view. */
@@ -43,9 +44,9 @@ export function RecordList(props: ListProps) {
     reveal(scroller.current!, index);
   };
   return (
-    <div class={`record-list ${hasKeys ? "with-keys" : ""} ${hasDates ? "with-dates" : ""}`}>
+    <div class={`record-list ${hasKeys ? "with-keys" : ""} ${hasDates ? "with-dates" : ""} ${source ? "" : "merged"}`}>
       <div class="record heading" aria-hidden="true">
-        <span class="number">Sequence</span>
+        <span class="number">{records[0]!.origin ? "Part. · offset" : "Sequence"}</span>
         <span>Time</span>
         {hasKeys && <span>Key</span>}
         <span>Body</span>
@@ -56,7 +57,7 @@ export function RecordList(props: ListProps) {
         <div
           role="listbox"
           aria-label="Records"
-          aria-activedescendant={selected && `record-${selected.seqNum}`}
+          aria-activedescendant={selected && `record-${idOf(selected)}`}
           tabIndex={0}
           onKeyDown={onKeyDown}
           style={{ height: `${records.length * ROW_PX}px`, paddingTop: `${firstRow * ROW_PX}px` }}
@@ -92,13 +93,13 @@ function Row({ record, view, hasKeys, hasDates, isSelected, outcome, onSelect }:
     <div
       class="record"
       role="option"
-      id={`record-${record.seqNum}`}
+      id={`record-${idOf(record)}`}
       aria-selected={isSelected}
       onMouseDown={() => onSelect(record)}
     >
-      <span class="number muted">{String(record.seqNum)}</span>
+      <span class="number muted">{idOf(record).replace("-", " · ")}</span>
       <span class="muted">{hasDates ? time : time.slice(11)}</span>
-      {hasKeys && <span>{key && headerText(key, 60)}</span>}
+      {hasKeys && <span>{key && <Key bytes={key} charsMax={60} />}</span>}
       <span class="preview">
         <span>
           <Preview record={record} view={view} />
@@ -157,8 +158,4 @@ function nextIndex(key: string, current: number, count: number): number | undefi
 function reveal(scroller: HTMLElement, index: number) {
   const lowest = (index + 3) * ROW_PX - scroller.clientHeight;
   scroller.scrollTop = Math.min(Math.max(scroller.scrollTop, lowest), index * ROW_PX);
-}
-
-function keyOf(record: StreamRecord) {
-  return record.headers.find(([name]) => name === "key")?.[1];
 }

@@ -5,7 +5,9 @@ import { send } from "../api/http";
 import type { StreamRecord, StreamRef } from "../api/records";
 import type { U64 } from "../lib/format";
 import { useLoad } from "../lib/load";
+import { forEachConcurrently } from "../lib/wait";
 import { REFRESH_MS } from "../ui/listing";
+import { idOf } from "./record";
 
 /** `unstable` is a record at or after the start of an open transaction. */
 export type Outcome = "aborted" | "unstable";
@@ -17,14 +19,18 @@ interface AbortedRecords {
 }
 
 /** Returns a function that gives the outcome of each of `records`, unless a `read_committed` consumer receives it. */
-export function useOutcomes(source: StreamRef, records: StreamRecord[]) {
-  const [first, last] = [records[0]?.seqNum, records.at(-1)?.seqNum];
-  const isPartition = /^[\w.-]+\/\d+$/.test(source.stream);
-  const { data } = useLoad(
-    isPartition && last !== undefined && ((signal) => loadOutcomes(source, records, signal)),
-    [source, String(first), String(last)],
-    REFRESH_MS,
-  );
+export function useOutcomes(source: StreamRef | undefined, records: StreamRecord[]) {
+  const load = async (signal: AbortSignal) => {
+    const outcomes = new Map<StreamRecord, Outcome>();
+    const sourceOf = (record: StreamRecord) => record.origin?.source ?? source!;
+    await forEachConcurrently([...new Set(records.map(sourceOf))], async (stream) => {
+      const own = records.filter((record) => sourceOf(record) === stream);
+      for (const [record, outcome] of await loadOutcomes(stream, own, signal)) outcomes.set(record, outcome);
+    });
+    return outcomes;
+  };
+  const isKafka = !source || /^[\w.-]+\/\d+$/.test(source.stream);
+  const { data } = useLoad(isKafka && load, [source, records.map(idOf)], REFRESH_MS);
   // The previous result stays in use while the list scrolls, so that the marks do not flicker.
   const latest = useRef(data);
   latest.current = data ?? latest.current;

@@ -1,11 +1,21 @@
 // The meaning of a record: its size, its Kafka key, and commands.
 
-import type { RecordContent } from "../api/records";
+import type { RecordContent, StreamRecord } from "../api/records";
 import { fromArray, fromText, toArray, toLossyText, type Bytes } from "../lib/bytes";
 
 /** Returns the metered size, which the server's limits refer to. */
 export function sizeOf({ headers, body }: RecordContent): number {
   return headers.reduce((sum, [name, value]) => sum + 2 + name.length + value.length, 8 + body.length);
+}
+
+/** Identifies a record in its list. */
+export function idOf({ origin, seqNum }: StreamRecord): string {
+  return origin ? `${origin.partition}-${seqNum}` : String(seqNum);
+}
+
+export function keyOf({ headers, origin }: StreamRecord): Bytes | undefined {
+  const keyHeader = origin && origin.keyHeader !== "key" ? fromText(origin.keyHeader) : "key";
+  return headers.find(([name]) => name === keyHeader)?.[1];
 }
 
 /** Returns true if the record deletes its key in a compacted stream. Kafka calls this a null value. */

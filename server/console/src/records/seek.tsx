@@ -1,4 +1,4 @@
-// The control that chooses where in the stream the list starts.
+// The control that chooses where in a stream or topic the list starts.
 
 import { useState } from "preact/hooks";
 import { formatTime, isDate } from "../lib/format";
@@ -28,7 +28,10 @@ export function seek(start?: Start) {
   updateQuery({ ...cleared, ...(start && { [start.kind]: start.value }) });
 }
 
-export function SeekForm({ start }: { start?: Start }) {
+export function SeekForm({ start, isTopic }: { start?: Start; isTopic: boolean }) {
+  const labels = isTopic
+    ? { seq_num: "Offset in each partition", tail_offset: "Newest of each partition" }
+    : { seq_num: "Sequence number", tail_offset: "Offset from the tail" };
   const [kind, setKind] = useState<Start["kind"] | "live">(start?.kind ?? "live");
   const choose = (choice: string) => {
     if (choice === "oldest") seek({ kind: "seq_num", value: "0" });
@@ -47,9 +50,9 @@ export function SeekForm({ start }: { start?: Start }) {
     <form class="row seek" onSubmit={onSubmit}>
       <select aria-label="Start from" value={kind} onChange={(event) => choose(event.currentTarget.value)}>
         <option value="live">Live tail</option>
-        <option value="seq_num">Sequence number</option>
+        <option value="seq_num">{labels.seq_num}</option>
         <option value="timestamp">Time</option>
-        <option value="tail_offset">Offset from the tail</option>
+        <option value="tail_offset">{labels.tail_offset}</option>
         <option value="oldest">Oldest record</option>
       </select>
       {kind === "timestamp" && <TimeInput initialMs={time} />}
@@ -57,7 +60,7 @@ export function SeekForm({ start }: { start?: Start }) {
         <input
           key={kind}
           name="start"
-          aria-label={kind === "seq_num" ? "Sequence number" : "Offset from the tail"}
+          aria-label={labels[kind]}
           inputMode="numeric"
           pattern="[0-9][0-9,]*"
           title="A whole number"

@@ -15,7 +15,7 @@ interface WriteProps {
   close: () => void;
 }
 
-const ENCODINGS: [string, string][] = [
+export const ENCODINGS: [string, string][] = [
   ["text", "Text (UTF-8)"],
   ["base64", "Base64"],
 ];
@@ -95,7 +95,7 @@ async function checkTrimPoint(source: StreamRef, seqNum: bigint) {
   }
 }
 
-function parseBody(text: string, encoding: string): Bytes {
+export function parseBody(text: string, encoding: string): Bytes {
   try {
     return encoding === "base64" ? fromBase64(text) : fromText(text);
   } catch {
@@ -103,7 +103,7 @@ function parseBody(text: string, encoding: string): Bytes {
   }
 }
 
-function parseHeaders(text: string): RecordContent["headers"] {
+export function parseHeaders(text: string): RecordContent["headers"] {
   const lines = text.split(/\r?\n/).filter((line) => line.trim());
   return lines.map((line) => {
     // An empty name would make the record a command.

@@ -1,8 +1,8 @@
 // The root component: identifies the user, and shows either the sign-in page or the console.
 
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
-import { send } from "../api/http";
-import { IDENTITY_REQUEST, IdentityContext, type Identity } from "../api/identity";
+import { sendForText } from "../api/http";
+import { IDENTITY_REQUEST, IdentityContext, parseIdentity } from "../api/identity";
 import { rejection, token } from "../api/token";
 import { useLoad } from "../lib/load";
 import { currentUrl } from "../lib/router";
@@ -17,7 +17,7 @@ export function App() {
   const secret = useStore(token);
   const reason = useStore(rejection);
   const [wantsSignIn, setWantsSignIn] = useState(false);
-  const loaded = useLoad((signal) => send<Identity>(IDENTITY_REQUEST, signal), [secret, reason]);
+  const loaded = useLoad((signal) => sendForText(IDENTITY_REQUEST, signal).then(parseIdentity), [secret, reason]);
   const dismiss = () => {
     setWantsSignIn(false);
     rejection.set(null);
@@ -26,7 +26,7 @@ export function App() {
     <Await loaded={loaded}>
       {(identity) => (
         <IdentityContext.Provider value={identity}>
-          {!identity.token && (identity.auth_required || wantsSignIn || reason) ? (
+          {!identity.principal && (identity.auth_required || wantsSignIn || reason) ? (
             <SignIn reason={reason} dismiss={dismiss} />
           ) : (
             <Console signIn={() => setWantsSignIn(true)} />

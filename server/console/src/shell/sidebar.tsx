@@ -12,13 +12,14 @@ import {
   Network,
   Rows3,
   Server,
+  ShieldCheck,
   Sun,
   Users,
   type LucideIcon,
 } from "lucide-preact";
-import { useState } from "preact/hooks";
+import { useEffect, useRef, useState } from "preact/hooks";
 import { useIdentity, usePermissions } from "../api/identity";
-import { signOut } from "../api/token";
+import { signOut, token } from "../api/token";
 import { useShortcut } from "../lib/browser";
 import { printable } from "../lib/format";
 import { currentUrl, link, segmentsOf } from "../lib/router";
@@ -31,6 +32,11 @@ import { Facts } from "../ui/layout";
 export function Sidebar({ signIn }: { signIn: () => void }) {
   const hasOverview = usePermissions()("account-metrics");
   const section = segmentsOf(useStore(currentUrl))?.[0] ?? (hasOverview ? "" : "basins");
+  const nav = useRef<HTMLElement>(null);
+  // On a narrow screen, the navigation is one row that scrolls.
+  useEffect(() => {
+    nav.current?.querySelector("[aria-current]")?.scrollIntoView({ block: "nearest", inline: "center" });
+  }, [section]);
   const item = (path: string, Icon: LucideIcon, label: string) => (
     <a href={link(path ? [path] : [])} aria-current={path === section ? "page" : undefined}>
       <Icon size={16} />
@@ -40,7 +46,7 @@ export function Sidebar({ signIn }: { signIn: () => void }) {
   return (
     <aside class="sidebar">
       <Brand />
-      <nav aria-label="Main">
+      <nav aria-label="Main" ref={nav}>
         {hasOverview && item("", ChartLine, "Overview")}
         {item("basins", Layers, "Streams")}
         {item("cluster", Server, "Cluster")}
@@ -50,6 +56,7 @@ export function Sidebar({ signIn }: { signIn: () => void }) {
         {item("transactions", GitCommitHorizontal, "Transactions")}
         <h2>Access</h2>
         {item("tokens", KeyRound, "Access tokens")}
+        {item("grants", ShieldCheck, "Grants")}
         {item("network-policies", Network, "Network policies")}
       </nav>
       <footer>
@@ -70,18 +77,16 @@ export function Brand() {
 }
 
 function User({ signIn }: { signIn: () => void }) {
-  const { token } = useIdentity();
+  const { principal } = useIdentity();
   return (
     <div class="user">
       <div>
-        <small>{token ? "Signed in as" : "No token required"}</small>
-        <strong>{token ? printable(token.id) : "Full access"}</strong>
+        <small>{principal ? "Signed in as" : "No token required"}</small>
+        <strong title={principal ?? undefined}>{printable(principal ?? "Full access")}</strong>
       </div>
-      {token ? (
-        <Button kind="quiet" icon={LogOut} label="Sign out" onClick={() => signOut()} />
-      ) : (
-        <Button kind="quiet" icon={LogIn} label="Sign in to try a token" onClick={signIn} />
-      )}
+      {!principal && <Button kind="quiet" icon={LogIn} label="Sign in to try a token" onClick={signIn} />}
+      {/* The browser sends a client certificate by itself, so there is no way to sign out of one. */}
+      {principal && token.value && <Button kind="quiet" icon={LogOut} label="Sign out" onClick={() => signOut()} />}
     </div>
   );
 }

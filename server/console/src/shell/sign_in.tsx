@@ -2,18 +2,19 @@
 
 import { useEffect, useRef, useState } from "preact/hooks";
 import { sendWithToken } from "../api/http";
-import { IDENTITY_REQUEST, useIdentity, type Identity } from "../api/identity";
+import { IDENTITY_REQUEST, parseIdentity, useIdentity } from "../api/identity";
+import { loadProvider, startSignIn } from "../api/oidc";
 import { signIn } from "../api/token";
-import { parseJson } from "../lib/json";
+import { useLoad } from "../lib/load";
 import { Button } from "../ui/button";
 import { Notice } from "../ui/feedback";
 import { Checkbox, TextField, valuesOf } from "../ui/fields";
 import { Brand } from "./sidebar";
 
-/** `reason` explains why the previous token stopped working. `dismiss` leaves the page. */
+/** `reason` explains why the previous credential did not work. `dismiss` leaves the page. */
 export function SignIn({ reason, dismiss }: { reason: string | null; dismiss: () => void }) {
   const form = useRef<HTMLFormElement>(null);
-  const [problem, setProblem] = useState(reason && `You were signed out. ${reason}`);
+  const [problem, setProblem] = useState(reason);
   useEffect(() => {
     document.title = "Sign in · Millrace";
     form.current?.querySelector("input")?.focus();
@@ -21,10 +22,8 @@ export function SignIn({ reason, dismiss }: { reason: string | null; dismiss: ()
   const onSubmit = async (event: Event) => {
     event.preventDefault();
     const values = valuesOf(form.current!);
-    const secret = values("token").trim();
     try {
-      await verify(secret);
-      signIn(secret, Boolean(values("persist")));
+      await verifyAndSignIn(values("token").trim(), Boolean(values("persist")));
       dismiss();
     } catch (error) {
       setProblem((error as Error).message);
@@ -35,6 +34,7 @@ export function SignIn({ reason, dismiss }: { reason: string | null; dismiss: ()
       <Brand />
       <form ref={form} class="card stack padded" onSubmit={onSubmit}>
         <h1>Sign in</h1>
+        <SingleSignOn onError={(error) => setProblem(error.message)} />
         <TextField label="Access token" name="token" isSecret required hint="The console can do only what it allows." />
         <Checkbox name="persist">Stay signed in on this browser</Checkbox>
         {!isSecureContext && (
@@ -54,8 +54,25 @@ export function SignIn({ reason, dismiss }: { reason: string | null; dismiss: ()
   );
 }
 
-async function verify(secret: string) {
+function SingleSignOn({ onError }: { onError: (error: Error) => void }) {
+  const { data: provider, error } = useLoad(loadProvider, []);
+  if (error) return <Notice tone="warning">{error.message}</Notice>;
+  if (!provider) return null;
+  if (!isSecureContext) return <Notice tone="warning">Single sign-on needs a connection with TLS.</Notice>;
+  return (
+    <>
+      <Button kind="primary" onClick={() => startSignIn(provider).catch(onError)}>
+        Sign in with single sign-on
+      </Button>
+      <small class="divider">or</small>
+    </>
+  );
+}
+
+/** Uses `secret` from now on, or throws an error if the server does not accept it. */
+export async function verifyAndSignIn(secret: string, isPersistent: boolean) {
   if (!/^[!-~]+$/.test(secret)) throw new Error("An access token has only visible ASCII characters.");
-  const identity = parseJson<Identity>(await sendWithToken(IDENTITY_REQUEST, secret));
-  if (!identity.token) throw new Error("This server did not issue that token.");
+  const identity = parseIdentity(await sendWithToken(IDENTITY_REQUEST, secret));
+  if (!identity.principal) throw new Error("This server did not issue that token.");
+  signIn(secret, isPersistent);
 }

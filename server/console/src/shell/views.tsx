@@ -2,13 +2,15 @@
 
 import { Compass } from "lucide-preact";
 import { useErrorBoundary } from "preact/hooks";
+import { GrantsPage } from "../access/grants";
 import { PoliciesPage } from "../access/policies";
 import { TokensPage } from "../access/tokens";
 import { usePermissions } from "../api/identity";
 import { ClusterPage } from "../cluster/cluster";
 import { OverviewPage } from "../cluster/overview";
 import { GroupPage, GroupsPage } from "../kafka/groups";
-import { TopicPage, TopicsPage } from "../kafka/topics";
+import { TopicPage } from "../kafka/topic";
+import { TopicsPage } from "../kafka/topics";
 import { TransactionsPage } from "../kafka/transactions";
 import { link, segmentsOf } from "../lib/router";
 import { BasinPage } from "../streams/basin";
@@ -47,6 +49,8 @@ export function View({ url }: { url: URL }) {
       return <ClusterPage />;
     case "tokens":
       return <TokensPage />;
+    case "grants":
+      return <GrantsPage />;
     case "network-policies":
       return <PoliciesPage />;
     default:

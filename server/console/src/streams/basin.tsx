@@ -8,6 +8,7 @@ import { MISSING, formatNumber, formatTime } from "../lib/format";
 import { useLoad } from "../lib/load";
 import { link, navigate, streamLink } from "../lib/router";
 import { millrace } from "../lib/shell";
+import { forEachConcurrently } from "../lib/wait";
 import { Action } from "../ui/button";
 import { RequestDialog } from "../ui/dialog";
 import { Empty } from "../ui/feedback";
@@ -25,9 +26,6 @@ interface Stream {
   deleted_at: string | null;
   cipher: string | null;
 }
-
-/** The browser has six connections, and the user's next request should not have to wait for one. */
-const PARALLEL_TAIL_CHECKS = 3;
 
 export function BasinPage({ basin }: { basin: string }) {
   const fields = (config: BasinConfig) => (
@@ -53,7 +51,8 @@ function Streams({ basin }: { basin: string }) {
   const canList = usePermissions()("list-streams", { basin });
   const page = useListPage<Stream>(canList && { path: ["streams"], basin }, "streams");
   const tails = useTails(basin, page.data?.rows ?? []);
-  if (!canList) return <OpenByName noun="stream" linkTo={(stream) => streamLink(basin, stream)} />;
+  if (!canList)
+    return <OpenByName noun="stream" operation="list-streams" linkTo={(stream) => streamLink(basin, stream)} />;
   const columns: Column<Stream>[] = [
     { title: "Stream", cell: (stream) => <StreamName basin={basin} stream={stream} /> },
     { title: "Tail", kind: "number", cell: ({ name }) => formatNumber(tails?.get(name)?.seq_num) },
@@ -89,14 +88,11 @@ function LastRecord({ tail }: { tail?: Position }) {
 function useTails(basin: string, streams: Stream[]): Map<string, Position> | undefined {
   const names = streams.filter((stream) => !stream.deleted_at).map((stream) => stream.name);
   const load = async (signal: AbortSignal) => {
-    const [tails, queue] = [new Map<string, Position>(), names.values()];
-    const work = async () => {
-      for (const stream of queue) {
-        const tail = await checkTail({ basin, stream }, signal).catch(() => undefined);
-        if (tail) tails.set(stream, tail);
-      }
-    };
-    await Promise.all(Array.from({ length: PARALLEL_TAIL_CHECKS }, work));
+    const tails = new Map<string, Position>();
+    await forEachConcurrently(names, async (stream) => {
+      const tail = await checkTail({ basin, stream }, signal).catch(() => undefined);
+      if (tail) tails.set(stream, tail);
+    });
     return tails;
   };
   return useLoad(usePermissions()("check-tail", { basin }) && load, [basin, names]).data;

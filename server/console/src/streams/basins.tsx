@@ -49,7 +49,7 @@ export function BasinsPage() {
       {canList ? (
         <Listing noun="basins" page={page} columns={COLUMNS} nameOf={(basin) => basin.name} empty={empty} />
       ) : (
-        <OpenByName noun="basin" linkTo={basinLink} />
+        <OpenByName noun="basin" operation="list-basins" linkTo={basinLink} />
       )}
     </Page>
   );

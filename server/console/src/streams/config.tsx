@@ -23,9 +23,16 @@ export interface BasinConfig {
 
 const FOREVER = "forever";
 
-export function StreamFields({ config }: { config: StreamConfig }) {
+/** The fields that a partition has from its topic, or that would remove it from the topic. */
+const TOPIC_FIELDS = ["age", "bytes", "mode", "key_header", "empty"];
+
+export function StreamFields({ config, isPartition }: { config: StreamConfig; isPartition?: boolean }) {
   const texts = textsOf(config);
-  const field = (name: keyof typeof texts) => ({ name, initial: texts[name] });
+  const field = (name: keyof typeof texts) => ({
+    name,
+    initial: texts[name],
+    disabled: isPartition && TOPIC_FIELDS.includes(name),
+  });
   const choices = (...values: string[]) =>
     [...new Set(["", ...values])].map((value): [string, string] => [value, value || "Default"]);
   const classes = choices("native", "standard", "express", texts.storage_class);
@@ -81,8 +88,29 @@ export function BasinFields({ config }: { config: BasinConfig }) {
 /** Returns the fields that differ from `config`. An emptied field becomes null, which selects the default. */
 export function streamChanges(config: StreamConfig, values: FormValues): object {
   const texts: Record<string, string> = textsOf(config);
-  const [before, after] = [fromTexts(config, (name) => texts[name] ?? ""), fromTexts(config, values)];
-  return changed(before, after);
+  const before = (name: string) => texts[name] ?? "";
+  // A form has no value for a disabled field.
+  const after = (name: string) => values.all(name)[0] ?? before(name);
+  return changed(fromTexts(config, before), fromTexts(config, after));
+}
+
+/** Describes each change that may delete data. A default is unknown here, so it counts as the worse case. */
+export function streamLosses(config: StreamConfig, values: FormValues): string[] {
+  const changes: StreamConfig = streamChanges(config, values);
+  const age = ({ retention_policy: policy }: StreamConfig, otherwise: number) =>
+    !policy ? otherwise : "age" in policy ? Number(policy.age) : Infinity;
+  const bytes = ({ retention_bytes }: StreamConfig) => Number(retention_bytes) || Infinity;
+  const idle = ({ delete_on_empty }: StreamConfig) => Number(delete_on_empty?.min_age_secs) || Infinity;
+  return [
+    "retention_policy" in changes &&
+      age(changes, 0) < age(config, Infinity) &&
+      `Records that are older than ${values("age") || "the default retention time"} will be deleted.`,
+    "retention_bytes" in changes &&
+      (changes.retention_bytes === null || bytes(changes) < bytes(config)) &&
+      `The oldest records beyond ${values("bytes") || "the basin’s default size, if it has one,"} will be deleted.`,
+    changes.compaction && `Compaction will keep only the newest record for each value of “${values("key_header")}”.`,
+    idle(changes) < idle(config) && `The stream will be deleted once it has been empty for ${values("empty")}.`,
+  ].filter((loss) => typeof loss === "string");
 }
 
 export function basinChanges(config: BasinConfig, values: FormValues): object {

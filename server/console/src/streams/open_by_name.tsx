@@ -1,4 +1,4 @@
-// Navigation for a token that may use a basin or stream, but may not list them.
+// Navigation for a user who may use a basin, stream or topic, but may not list them.
 
 import { useIdentity } from "../api/identity";
 import { navigate } from "../lib/router";
@@ -6,8 +6,16 @@ import { Button } from "../ui/button";
 import { NotPermitted } from "../ui/feedback";
 import { valuesOf } from "../ui/fields";
 
-export function OpenByName({ noun, linkTo }: { noun: "basin" | "stream"; linkTo: (name: string) => string }) {
-  const names = useIdentity().token?.scope[`${noun}s`];
+interface OpenProps {
+  noun: "basin" | "stream" | "topic";
+  /** The operation that the listing needs. */
+  operation: string;
+  linkTo: (name: string) => string;
+}
+
+export function OpenByName({ noun, operation, linkTo }: OpenProps) {
+  const scope = useIdentity().token?.scope;
+  const names = noun === "topic" ? null : scope?.[`${noun}s`];
   const onSubmit = (event: SubmitEvent) => {
     event.preventDefault();
     navigate(linkTo(valuesOf(event.currentTarget as HTMLFormElement)("name")));
@@ -20,5 +28,5 @@ export function OpenByName({ noun, linkTo }: { noun: "basin" | "stream"; linkTo:
       <Button type="submit">Open</Button>
     </form>
   );
-  return <NotPermitted operation={`list-${noun}s`} action={form} />;
+  return <NotPermitted operation={operation} action={form} />;
 }

@@ -5,17 +5,19 @@ import { useState } from "preact/hooks";
 import { hasCode, send } from "../api/http";
 import { usePermissions } from "../api/identity";
 import type { StreamRef } from "../api/records";
+import { describeTopic } from "../kafka/api";
+import { kafkaLink } from "../kafka/common";
 import { useLoad } from "../lib/load";
 import { link } from "../lib/router";
 import { millrace } from "../lib/shell";
-import { RecordBrowser } from "../records/browser";
+import { StreamRecords } from "../records/stream_records";
 import { AppendDialog, FenceDialog, TrimDialog } from "../records/write";
 import { Action, Button } from "../ui/button";
 import { Dialog } from "../ui/dialog";
-import { Empty, NotPermitted, Spinner } from "../ui/feedback";
+import { Empty, NotPermitted, Notice, Spinner } from "../ui/feedback";
 import { TextField, valuesOf } from "../ui/fields";
 import { Page, Tabs } from "../ui/layout";
-import { StreamFields, streamChanges, type StreamConfig } from "./config";
+import { StreamFields, streamChanges, streamLosses, type StreamConfig } from "./config";
 import { Description } from "./description";
 import { Settings } from "./settings";
 
@@ -28,13 +30,11 @@ export function StreamPage({ basin, stream }: { basin: string; stream: string })
   const existence = useExistence(source);
   const parent = link(["basins", basin]);
   const enterKey = () => setEnteringKey(true);
-  const fields = (config: StreamConfig) => <StreamFields config={config} />;
-  const resource = { path: ["streams", stream], basin };
   const canRead = usePermissions()("read", source);
   const tabs = {
-    Records: canRead ? <RecordBrowser source={source} enterKey={enterKey} /> : <NotPermitted operation="read" />,
+    Records: canRead ? <StreamRecords source={source} enterKey={enterKey} /> : <NotPermitted operation="read" />,
     Storage: <Description basin={basin} stream={stream} />,
-    Settings: <Settings noun="stream" target={source} changes={streamChanges} {...{ resource, fields, parent }} />,
+    Settings: <StreamSettings basin={basin} stream={stream} />,
   };
   const trail: [string, string][] = [
     ["Streams", link(["basins"])],
@@ -54,6 +54,46 @@ export function StreamPage({ basin, stream }: { basin: string; stream: string })
       )}
     </Page>
   );
+}
+
+function StreamSettings({ basin, stream }: StreamRef) {
+  const topic = useOwningTopic({ basin, stream });
+  if (topic === undefined) return <Spinner />;
+  const fields = (config: StreamConfig) => (
+    <>
+      {topic && (
+        <Notice tone="info">
+          <span>
+            This stream is a partition. Its retention, compaction, timestamps and deletion follow the{" "}
+            <a href={`${kafkaLink(basin, "topics", topic)}&tab=settings`}>settings of the topic {topic}</a>.
+          </span>
+        </Notice>
+      )}
+      <StreamFields config={config} isPartition={topic !== null} />
+    </>
+  );
+  return (
+    <Settings
+      noun="stream"
+      target={{ basin, stream }}
+      resource={{ path: ["streams", stream], basin }}
+      fields={fields}
+      changes={streamChanges}
+      losses={streamLosses}
+      parent={topic ? undefined : link(["basins", basin])}
+    />
+  );
+}
+
+/** Returns the topic of which the stream is a partition, or null. If that is unknown, the server still protects it. */
+function useOwningTopic({ basin, stream }: StreamRef): string | null | undefined {
+  const [, topic, partition] = /^([\w.-]+)\/(0|[1-9]\d*)$/.exec(stream) ?? [];
+  const load = async (signal: AbortSignal) => {
+    const found =
+      topic && (await describeTopic({ basin, topic }, { limit: 1, sizes: false }, signal).catch(() => undefined));
+    return found && !found.config["millrace.stream"] && Number(partition) < found.partitions_count ? found.name : null;
+  };
+  return useLoad(load, [basin, stream]).data;
 }
 
 /**

@@ -36,11 +36,11 @@ interface ActionProps extends ButtonProps {
   dialog: (close: () => void) => ComponentChildren;
 }
 
-/** A button that opens a dialog. It is disabled if the user's token does not permit the action. */
+/** A button that opens a dialog. It is disabled if the user may not perform the action. */
 export function Action({ operation, target, dialog, ...button }: ActionProps) {
   const [isOpen, setOpen] = useState(false);
   const isPermitted = usePermissions()(operation, target);
-  const denial = !isPermitted && { disabled: true, title: `Your token does not permit ${operation} here` };
+  const denial = !isPermitted && { disabled: true, title: `You lack the permission ${operation} here` };
   return (
     <>
       <Button {...button} {...denial} onClick={() => setOpen(true)} />

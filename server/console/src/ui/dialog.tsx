@@ -1,13 +1,15 @@
 // Modal dialogs, and forms that send one request.
 
-import { Terminal, X } from "lucide-preact";
+import { Terminal, Trash2, X } from "lucide-preact";
 import type { ComponentChildren } from "preact";
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
 import { send, toCurl, type ApiRequest } from "../api/http";
+import type { Target } from "../api/identity";
 import { printable } from "../lib/format";
-import { Button, CopyButton } from "./button";
-import { ErrorNotice } from "./feedback";
+import { Action, Button, CopyButton } from "./button";
+import { ErrorNotice, Notice } from "./feedback";
 import { TextField, valuesOf, type FormValues } from "./fields";
+import { Card } from "./layout";
 import { toast } from "./toast";
 
 interface DialogProps {
@@ -43,6 +45,8 @@ export interface RequestFormProps<T> {
   request: (values: FormValues) => ApiRequest;
   /** Runs before the request is sent, and prevents that by throwing an error. */
   check?: (values: FormValues) => Promise<void>;
+  /** If `losses` describes data that the request deletes, the user must first type `name`. */
+  confirmation?: { name: string; losses: (values: FormValues) => string[] };
   onDone: (response: T, values: FormValues) => void;
   cancel?: () => void;
   children: ComponentChildren;
@@ -50,10 +54,11 @@ export interface RequestFormProps<T> {
 
 /** A form that sends its request, or copies it as a curl command. */
 export function RequestForm<T>(props: RequestFormProps<T>) {
-  const { submit, isDestructive, request, check, onDone, cancel, children } = props;
+  const { submit, isDestructive, request, check, confirmation, onDone, cancel, children } = props;
   const form = useRef<HTMLFormElement>(null);
   const [error, setError] = useState<Error>();
   const [isSending, setSending] = useState(false);
+  const [unconfirmed, setUnconfirmed] = useState<Unconfirmed<T>>();
   const onSubmit = async (event: Event) => {
     event.preventDefault();
     const values = valuesOf(form.current!);
@@ -61,8 +66,10 @@ export function RequestForm<T>(props: RequestFormProps<T>) {
     setError(undefined);
     try {
       await check?.(values);
+      const change = { request: request(values), losses: confirmation?.losses(values) ?? [] };
+      if (change.losses.length > 0) setUnconfirmed({ ...change, onDone: (response) => onDone(response, values) });
       // The user may have cancelled during the check.
-      if (form.current) onDone(await send<T>(request(values)), values);
+      else if (form.current) onDone(await send<T>(change.request), values);
     } catch (error) {
       setError(error as Error);
     }
@@ -76,20 +83,25 @@ export function RequestForm<T>(props: RequestFormProps<T>) {
     }
   };
   return (
-    <form ref={form} onSubmit={onSubmit}>
-      <div class="stack padded">{children}</div>
-      <ErrorNotice error={error} />
-      <footer>
-        <CopyButton kind="quiet" icon={Terminal} text={curl}>
-          Copy as curl
-        </CopyButton>
-        <span class="grow" />
-        {cancel && <Button onClick={cancel}>Cancel</Button>}
-        <Button type="submit" kind={isDestructive ? "danger" : "primary"} disabled={isSending}>
-          {submit}
-        </Button>
-      </footer>
-    </form>
+    <>
+      <form ref={form} onSubmit={onSubmit}>
+        <div class="stack padded">{children}</div>
+        <ErrorNotice error={error} />
+        <footer>
+          <CopyButton kind="quiet" icon={Terminal} text={curl}>
+            Copy as curl
+          </CopyButton>
+          <span class="grow" />
+          {cancel && <Button onClick={cancel}>Cancel</Button>}
+          <Button type="submit" kind={isDestructive ? "danger" : "primary"} disabled={isSending}>
+            {submit}
+          </Button>
+        </footer>
+      </form>
+      {unconfirmed && (
+        <ConfirmDialog {...unconfirmed} name={confirmation!.name} close={() => setUnconfirmed(undefined)} />
+      )}
+    </>
   );
 }
 
@@ -106,6 +118,33 @@ export function RequestDialog<T>({ title, close, onDone, ...form }: DialogProps 
   );
 }
 
+/** A request that deletes data, and the description of that data. */
+interface Unconfirmed<T> {
+  request: ApiRequest;
+  losses: string[];
+  onDone: (response: T) => void;
+}
+
+function ConfirmDialog<T>({ name, request, losses, ...dialog }: Unconfirmed<T> & { name: string; close: () => void }) {
+  return (
+    <RequestDialog
+      title="This change deletes data"
+      submit="Confirm"
+      isDestructive
+      request={ifNamed(name, request)}
+      {...dialog}
+    >
+      {losses.map((loss) => (
+        <Notice tone="warning">{loss}</Notice>
+      ))}
+      <p>
+        This affects <strong>{printable(name)}</strong>. Deleted records do not return if you undo the change.
+      </p>
+      <NameField name={name} />
+    </RequestDialog>
+  );
+}
+
 interface DeleteProps {
   verb?: "Delete" | "Revoke";
   noun: string;
@@ -119,20 +158,45 @@ interface DeleteProps {
 
 /** Deletes a resource after the user has typed its name. */
 export function DeleteDialog({ verb = "Delete", noun, name, request, close, onDone, children }: DeleteProps) {
-  const shown = printable(name);
-  const confirmed = (values: FormValues): ApiRequest => {
-    if (values("confirmation").trim() !== shown.trim()) throw new Error("The name does not match.");
-    return { ...request, method: "DELETE" };
-  };
   const finish = () => {
-    toast(`${verb}d the ${noun} ${shown}`);
+    toast(`${verb}d the ${noun} ${printable(name)}`);
     onDone();
   };
   const title = `${verb} ${noun}`;
+  const confirmed = ifNamed(name, { ...request, method: "DELETE" });
   return (
     <RequestDialog title={title} submit={title} isDestructive request={confirmed} close={close} onDone={finish}>
       <p>{children} This cannot be undone.</p>
-      <TextField label="Type its name to confirm" name="confirmation" hint={<code class="exact">{shown}</code>} />
+      <NameField name={name} />
     </RequestDialog>
   );
+}
+
+/** The last card of a settings tab. */
+export function DeleteCard(props: Omit<DeleteProps, "close"> & { operation: string; target: Target }) {
+  const { operation, target, ...deletion } = props;
+  const dialog = (close: () => void) => <DeleteDialog {...deletion} close={close} />;
+  return (
+    <Card title={`Delete this ${deletion.noun}`}>
+      <div class="row padded">
+        <p class="muted grow">{deletion.children}</p>
+        <Action kind="danger" icon={Trash2} {...{ operation, target, dialog }}>
+          Delete {deletion.noun}
+        </Action>
+      </div>
+    </Card>
+  );
+}
+
+function NameField({ name }: { name: string }) {
+  const hint = <code class="exact">{printable(name)}</code>;
+  return <TextField label="Type its name to confirm" name="confirmation" hint={hint} />;
+}
+
+/** Returns a builder that gives `request` only if the `NameField` contains `name`. */
+function ifNamed(name: string, request: ApiRequest) {
+  return (values: FormValues): ApiRequest => {
+    if (values("confirmation").trim() !== printable(name).trim()) throw new Error("The name does not match.");
+    return request;
+  };
 }

@@ -75,8 +75,8 @@ export function Empty({ icon: Icon, title, command, action, children }: EmptyPro
 export function NotPermitted({ operation, action }: { operation: string; action?: ComponentChildren }) {
   return (
     <div class="card">
-      <Empty icon={Lock} title="Your token does not permit this view" action={action}>
-        It needs the operation <code>{operation}</code>, and a scope that includes the resource.
+      <Empty icon={Lock} title="You do not have permission for this view" action={action}>
+        It needs the operation <code>{operation}</code> on this resource, in your token’s scope or in a grant.
       </Empty>
     </div>
   );

@@ -35,11 +35,14 @@ function Field({ label, name, hint, control }: FieldProps & { control: Control }
   );
 }
 
-type InputProps = Pick<InputHTMLAttributes, "required" | "placeholder" | "pattern" | "title" | "maxLength">;
+type InputProps = Pick<
+  InputHTMLAttributes,
+  "required" | "placeholder" | "pattern" | "title" | "maxLength" | "disabled"
+>;
 
-export function TextField(props: FieldProps & InputProps & { isSecret?: boolean }) {
-  const { label, name, hint, initial, isSecret, ...input } = props;
-  const type = isSecret ? "password" : "text";
+export function TextField(props: FieldProps & InputProps & { isSecret?: boolean; isTime?: boolean }) {
+  const { label, name, hint, initial, isSecret, isTime, ...input } = props;
+  const type = isSecret ? "password" : isTime ? "datetime-local" : "text";
   const control: Control = (attributes) => (
     <input
       type={type as "text"}
@@ -61,10 +64,16 @@ export function TextArea(props: FieldProps & { rows: number; placeholder?: strin
   return <Field {...props} control={control} />;
 }
 
-export function SelectField(props: FieldProps & { options: [string, string][]; onChange?: (value: string) => void }) {
-  const { options, initial, onChange } = props;
+interface SelectProps extends FieldProps {
+  options: [value: string, text: string][];
+  disabled?: boolean;
+  onChange?: (value: string) => void;
+}
+
+export function SelectField(props: SelectProps) {
+  const { options, initial, disabled, onChange } = props;
   const control: Control = (attributes) => (
-    <select onChange={(event) => onChange?.(event.currentTarget.value)} {...attributes}>
+    <select disabled={disabled} onChange={(event) => onChange?.(event.currentTarget.value)} {...attributes}>
       {options.map(([value, text]) => (
         <option key={value} value={value} {...{ defaultSelected: value === initial }}>
           {text}

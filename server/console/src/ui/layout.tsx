@@ -4,7 +4,7 @@ import { ChevronRight } from "lucide-preact";
 import type { ComponentChildren } from "preact";
 import { useEffect } from "preact/hooks";
 import { formatAge, formatTime, printable } from "../lib/format";
-import { currentUrl, queryString, useParameter } from "../lib/router";
+import { currentUrl, queryString, useParameter, type Query } from "../lib/router";
 
 interface PageProps {
   title: string;
@@ -36,14 +36,14 @@ export function Page({ title, description, trail, actions, children }: PageProps
   );
 }
 
-/** Shows the tab that the `tab` parameter names, or else the first. */
-export function Tabs({ tabs }: { tabs: Record<string, ComponentChildren> }) {
+/** Shows the tab that the `tab` parameter names, or else the first. The links have the parameters in `keeps`. */
+export function Tabs({ tabs, keeps }: { tabs: Record<string, ComponentChildren>; keeps?: Query }) {
   const parameter = useParameter("tab");
   const labels = Object.keys(tabs);
   const slug = (label: string) => label.toLowerCase().replaceAll(" ", "-");
   const current = labels.find((label) => slug(label) === parameter) ?? labels[0]!;
   const href = (label: string) =>
-    currentUrl.value.pathname + queryString({ tab: label === labels[0] ? null : slug(label) });
+    currentUrl.value.pathname + queryString({ ...keeps, tab: label === labels[0] ? null : slug(label) });
   return (
     <>
       <nav class="tabs" aria-label="Sections">

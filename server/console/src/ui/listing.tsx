@@ -22,7 +22,8 @@ export type ListPage<T> = Loaded<{ rows: T[]; hasMore: boolean }>;
 export function useListPage<T>(request: ApiRequest | false, field: string): ListPage<T> {
   const query = { prefix: useParameter("prefix"), start_after: useParameter("after"), limit: PAGE_ROWS };
   const load = async (signal: AbortSignal) => {
-    const page = await send<Record<string, unknown>>({ ...(request as ApiRequest), query }, signal);
+    const base = request as ApiRequest;
+    const page = await send<Record<string, unknown>>({ ...base, query: { ...base.query, ...query } }, signal);
     return { rows: page[field] as T[], hasMore: Boolean(page.has_more) };
   };
   return useLoad(request && load, [request, query], REFRESH_MS);

@@ -19,9 +19,12 @@ interface TableProps<T> {
   rowKey?: (row: T) => string;
 }
 
+/** On a phone, a table with more columns shows each row as a list of titles and values. */
+const NARROW_COLUMNS_MAX = 3;
+
 export function Table<T>({ columns, rows, rowKey }: TableProps<T>) {
   return (
-    <div class="table">
+    <div class={columns.length > NARROW_COLUMNS_MAX ? "table wide" : "table"}>
       <table>
         <thead>
           <tr>
@@ -35,8 +38,10 @@ export function Table<T>({ columns, rows, rowKey }: TableProps<T>) {
         <tbody>
           {rows.map((row) => (
             <tr key={rowKey?.(row)}>
-              {columns.map(({ cell, kind }) => (
-                <td class={kind}>{cell(row)}</td>
+              {columns.map(({ title, cell, kind }) => (
+                <td class={kind} data-title={title}>
+                  {cell(row)}
+                </td>
               ))}
             </tr>
           ))}

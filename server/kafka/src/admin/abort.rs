@@ -19,6 +19,7 @@ use model::kafka::{ErrorCode, ProducerEpoch};
 use super::changes::Deadline;
 use super::producers::producers_of;
 use crate::context::RequestContext;
+use crate::permissions::require_on_basin;
 use crate::time_slice::pace;
 use crate::topics::{TopicKey, resolve_partition, resolve_topic};
 use crate::transactions::authorize_end;
@@ -51,9 +52,7 @@ pub(crate) async fn write_txn_markers(cx: &RequestContext, request: WriteTxnMark
 
 /// Aborts the producer's open transaction in one partition, and waits until it has ended there.
 async fn abort(cx: &RequestContext, marker: &WritableTxnMarker, topic: &str, index: i32) -> Result<(), ErrorCode> {
-    if !cx.permits(Operation::ReconfigureBasin, None) {
-        return Err(ErrorCode::ClusterAuthorizationFailed);
-    }
+    require_on_basin(cx, Operation::ReconfigureBasin).map_err(|refusal| refusal.code)?;
     let requested = ProducerEpoch::from_wire(marker.producer_id.0, marker.producer_epoch);
     let requested = requested.filter(|_| !marker.transaction_result).ok_or(ErrorCode::InvalidRequest)?;
     let topic = resolve_topic(cx, TopicKey::Name(topic))?;

@@ -91,7 +91,7 @@ fn parse_edit(name: &str, operation: i8, value: Option<&StrBytes>) -> Result<Con
     }
 }
 
-const SET: i8 = 0;
-const DELETE: i8 = 1;
+pub(crate) const SET: i8 = 0;
+pub(crate) const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;

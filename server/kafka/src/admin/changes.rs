@@ -12,8 +12,9 @@ use node::usage::Meter;
 use tokio::time::{Instant, timeout_at};
 
 use crate::context::RequestContext;
+use crate::permissions::{TopicStreams, may_describe};
 use crate::time_slice::{extend_paced, pace};
-use crate::topics::{TopicKey, find_topic, permits_topic, unknown_topic};
+use crate::topics::{TopicKey, find_topic, unknown_topic};
 
 /// The maximum number of topics that one request may change or describe the settings of. Further ones are refused.
 pub(super) const TOPICS_MAX: usize = 10_000;
@@ -68,11 +69,25 @@ pub(super) fn authorized_topic(
     key: TopicKey<'_>,
     operation: Operation,
 ) -> Result<Arc<Topic>, Refusal> {
-    match find_topic(cx, key).filter(|topic| !topic.is_deleting) {
-        Some(topic) if permits_topic(cx, operation, &topic) => Ok(topic),
-        Some(_) => Err(unauthorized(operation)),
-        None if unknown_topic(cx, key) == ErrorCode::TopicAuthorizationFailed => Err(unauthorized(operation)),
-        None => Err(Refusal::new(unknown_topic(cx, key), "the topic does not exist")),
+    let topic = find_topic(cx, key).filter(|topic| !topic.is_deleting);
+    let name = match key {
+        TopicKey::Name(name) => TopicName::try_from(name).ok(),
+        TopicKey::Id(_) => None,
+    };
+    // The refusal of a hidden topic must reveal neither that it exists nor its name.
+    match (topic, name) {
+        (Some(topic), _) if may_describe(cx, &topic.stream(0)) => {
+            TopicStreams::of(&topic).require(cx, operation).map(|()| topic)
+        }
+        (Some(_), Some(name)) => Err(TopicStreams::all(&name).deny(cx, operation)),
+        (Some(topic), None) => {
+            let message = format!("the client lacks a grant of `{}` on the topic with this ID", operation.as_str());
+            Err(Refusal { message, ..TopicStreams::of(&topic).deny(cx, operation) })
+        }
+        (None, Some(name)) if !may_describe(cx, &name.partition_stream(0)) => {
+            Err(TopicStreams::all(&name).deny(cx, operation))
+        }
+        (None, _) => Err(Refusal::new(unknown_topic(cx, key), "the topic does not exist")),
     }
 }
 
@@ -121,11 +136,6 @@ pub(super) fn parse_name(name: &str) -> Result<TopicName, Refusal> {
     TopicName::try_from(name).map_err(|invalid| Refusal::new(ErrorCode::InvalidTopicException, invalid.0))
 }
 
-pub(super) fn unauthorized(operation: Operation) -> Refusal {
-    let message = format!("the access token does not permit `{}` on the streams of this topic", operation.as_str());
-    Refusal::new(ErrorCode::TopicAuthorizationFailed, message)
-}
-
 /// Refuses a topic that a request names more than once.
 pub(super) fn check_not_repeated(is_repeated: bool) -> Result<(), Refusal> {
     if is_repeated {
@@ -150,7 +160,7 @@ async fn submit(
     let (id, validate_only) = (change.id, change.validate_only);
     cx.access.check()?;
     cx.services().meters.record_basin(cx.basin.id, &cx.basin.name, Meter::operation(operation), 1);
-    match deadline.run(cx.services().registry_request(RegistryRequest::Topic(change))).await? {
+    match deadline.run(cx.caller().registry_request(RegistryRequest::Topic(change))).await? {
         Ok(RegistryResponse::Revision(revision)) => Ok((!validate_only).then_some((id, revision))),
         Ok(RegistryResponse::Refused(refusal)) => Err(refusal),
         Ok(response @ (RegistryResponse::Done | RegistryResponse::ProducerId(_) | RegistryResponse::Policy(_))) => {

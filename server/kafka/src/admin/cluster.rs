@@ -2,6 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use coordinators::registry::Refusal;
 use engine::event::BasinInfo;
 use kafka_protocol::messages::describe_cluster_response::DescribeClusterBroker;
 use kafka_protocol::messages::find_coordinator_response::Coordinator;
@@ -9,16 +10,15 @@ use kafka_protocol::messages::{
     BrokerId, DescribeClusterRequest, DescribeClusterResponse, FindCoordinatorRequest, FindCoordinatorResponse,
 };
 use kafka_protocol::protocol::StrBytes;
-use model::Operation;
 use model::kafka::ErrorCode;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::wire::{OPERATIONS_OMITTED, cluster_operations, text};
 use crate::brokers::Brokers;
 use crate::context::RequestContext;
+use crate::permissions::{DESCRIBE_GROUP, DESCRIBE_TRANSACTION};
 use crate::time_slice::collect_paced;
 use crate::topics::{coordinator_group, group_leader};
-use crate::transactions::authorize_describe;
 
 pub(crate) async fn describe_cluster(cx: &RequestContext, request: DescribeClusterRequest) -> DescribeClusterResponse {
     let response = DescribeClusterResponse::default();
@@ -51,11 +51,15 @@ pub(crate) async fn describe_cluster(cx: &RequestContext, request: DescribeClust
 pub(crate) async fn find_coordinator(cx: &RequestContext, request: FindCoordinatorRequest) -> FindCoordinatorResponse {
     let response = FindCoordinatorResponse::default().with_error_message(None);
     if cx.version >= BATCHED_VERSION {
-        let coordinators = request.coordinator_keys.into_iter().map(|key| coordinator(cx, request.key_type, key));
+        let coordinators = request.coordinator_keys.into_iter().enumerate().map(|(at, key)| {
+            let found = coordinator(cx, request.key_type, key);
+            if at < EXPLAINED_KEYS_MAX { found } else { found.with_error_message(None) }
+        });
         return response.with_coordinators(collect_paced(coordinators).await);
     }
     let found = coordinator(cx, request.key_type, request.key);
-    response.with_error_code(found.error_code).with_node_id(found.node_id).with_host(found.host).with_port(found.port)
+    let response = response.with_error_code(found.error_code).with_error_message(found.error_message);
+    response.with_node_id(found.node_id).with_host(found.host).with_port(found.port)
 }
 
 /// Returns the ID of the Kafka cluster that a basin (a namespace of streams) represents. It has Kafka's format, and
@@ -67,15 +71,15 @@ pub(super) fn cluster_id(basin: &BasinInfo) -> StrBytes {
 }
 
 fn coordinator(cx: &RequestContext, key_type: i8, key: StrBytes) -> Coordinator {
-    let leader = match key_type {
-        GROUP_KEY if !cx.permits(Operation::Read, None) => Err(ErrorCode::GroupAuthorizationFailed),
-        TRANSACTION_KEY if authorize_describe(cx).is_err() => Err(ErrorCode::TransactionalIdAuthorizationFailed),
-        GROUP_KEY | TRANSACTION_KEY => {
-            group_leader(&cx.services().router, coordinator_group(cx, &key)).ok_or(ErrorCode::CoordinatorNotAvailable)
-        }
-        _ => Err(ErrorCode::InvalidRequest),
+    let permitted = match key_type {
+        GROUP_KEY => DESCRIBE_GROUP.require(cx, &key),
+        TRANSACTION_KEY => DESCRIBE_TRANSACTION.require(cx, &key),
+        _ => Err(Refusal::new(ErrorCode::InvalidRequest, "the key must be a group ID or a transactional ID")),
     };
-    let entry = Coordinator::default().with_key(key).with_error_message(None);
+    let message = permitted.as_ref().err().map(|refusal| text(&refusal.message));
+    let find = |()| group_leader(cx, coordinator_group(cx, &key)).ok_or(ErrorCode::CoordinatorNotAvailable);
+    let leader = permitted.map_err(|refusal| refusal.code).and_then(find);
+    let entry = Coordinator::default().with_key(key).with_error_message(message);
     match leader.map(|leader| leader.broker) {
         Ok(broker) => {
             entry.with_node_id(BrokerId(broker.id)).with_host(text(&broker.host)).with_port(broker.port.into())
@@ -90,3 +94,5 @@ const GROUP_KEY: i8 = 0;
 const TRANSACTION_KEY: i8 = 1;
 /// The first version of FindCoordinator that has a list of keys.
 const BATCHED_VERSION: i16 = 4;
+/// The number of keys whose errors have a message, which is much larger than a key.
+const EXPLAINED_KEYS_MAX: usize = 100;

@@ -23,12 +23,13 @@ use peers::identity::random;
 use uuid::Uuid;
 
 use super::changes::{
-    Deadline, apply_changes, authorized_topic, check_not_repeated, parse_name, refresh_view, request_for, unauthorized,
+    Deadline, apply_changes, authorized_topic, check_not_repeated, parse_name, refresh_view, request_for,
 };
 use super::describe_configs::topic_entries;
 use super::wire::{distinct, error_fields};
 use crate::brokers::Brokers;
 use crate::context::RequestContext;
+use crate::permissions::TopicStreams;
 use crate::time_slice::{collect_paced, pace};
 use crate::topics::{TopicKey, find_topic};
 
@@ -86,16 +87,17 @@ pub(super) fn new_topic(
     replication_factor: Option<u32>,
     mut settings: Vec<ConfigEdit>,
 ) -> Result<TopicRequest, Refusal> {
-    let mut streams: Vec<_> = (0..partitions_count.clamp(1, 2)).map(|index| name.partition_stream(index)).collect();
-    authorize(cx, Operation::CreateStream, &streams)?;
+    let streams = TopicStreams::new(&name, partitions_count);
+    streams.require(cx, Operation::CreateStream)?;
     let config = TopicConfig::new(&settings)?;
-    streams.extend(config.exposed_stream.clone());
-    let adoption = authorize(cx, Operation::ReconfigureStream, &streams);
-    let may_adopt = adoption.is_ok();
     if !settings.is_empty() {
         // The settings also apply to streams that an earlier topic has left behind.
-        adoption?;
+        streams.require(cx, Operation::ReconfigureStream)?;
     }
+    if let Some(exposed) = config.exposed_stream.clone() {
+        TopicStreams::One(exposed).require(cx, Operation::ReconfigureStream)?;
+    }
+    let may_adopt = streams.permits(cx, Operation::ReconfigureStream);
     if config.exposed_stream.is_none() {
         check_basin(cx, &config)?;
         settings.extend(inherited_class(cx, &config));
@@ -174,12 +176,12 @@ fn prepare_growth(
     validate_only: bool,
 ) -> Result<TopicRequest, Refusal> {
     let topic = authorized_topic(cx, TopicKey::Name(&request.name), Operation::CreateStream)?;
-    authorize(cx, Operation::CreateStream, &[topic.stream(1)])?;
-    let adoption = authorize(cx, Operation::ReconfigureStream, &[topic.stream(0), topic.stream(1)]);
-    let may_adopt = adoption.is_ok();
+    let streams = TopicStreams::all(&topic.name);
+    streams.require(cx, Operation::CreateStream)?;
     if topic.changes_adopted_streams() {
-        adoption?;
+        streams.require(cx, Operation::ReconfigureStream)?;
     }
+    let may_adopt = streams.permits(cx, Operation::ReconfigureStream);
     let partitions_count = u32::try_from(request.count).unwrap_or(0);
     let added_count = partitions_count.saturating_sub(topic.partitions_count) as usize;
     if let Some(assignments) = request.assignments.as_ref().filter(|list| added_count > 0 && !list.is_empty()) {
@@ -204,10 +206,6 @@ fn check_replicas(ids: &[BrokerId], factor: u32, brokers: &Brokers) -> Result<()
         return Err(Refusal::new(ErrorCode::InvalidReplicaAssignment, message));
     }
     Ok(())
-}
-
-fn authorize(cx: &RequestContext, operation: Operation, streams: &[StreamName]) -> Result<(), Refusal> {
-    if streams.iter().all(|stream| cx.permits(operation, Some(stream))) { Ok(()) } else { Err(unauthorized(operation)) }
 }
 
 /// Checks that the basin can hold new partitions with this configuration.

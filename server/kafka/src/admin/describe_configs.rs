@@ -203,7 +203,7 @@ const RESOURCE_TYPES: [i8; 5] = [TOPIC_RESOURCE, BROKER_RESOURCE, 8, 16, 32];
 // The sources of a value.
 const TOPIC_SOURCE: i8 = 1;
 const STATIC_BROKER_SOURCE: i8 = 4;
-const DEFAULT_SOURCE: i8 = 5;
+pub(crate) const DEFAULT_SOURCE: i8 = 5;
 // The types of a value.
 const BOOLEAN: i8 = 1;
 const STRING: i8 = 2;

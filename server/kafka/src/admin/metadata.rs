@@ -21,8 +21,9 @@ use super::create_topics::new_topic;
 use super::wire::{OPERATIONS_OMITTED, cluster_operations, distinct, text, topic_name, topic_operations};
 use crate::brokers::Brokers;
 use crate::context::RequestContext;
+use crate::permissions::{check_describe, may_describe};
 use crate::time_slice::{collect_paced, pace};
-use crate::topics::{TopicKey, find_topic, may_describe, unknown_topic, visible_topics};
+use crate::topics::{TopicKey, find_topic, ready_topic, unknown_topic, visible_topics};
 
 pub(crate) async fn metadata(cx: &RequestContext, request: MetadataRequest) -> MetadataResponse {
     // Version 0 has no null, and requests all topics with an empty list.
@@ -74,7 +75,7 @@ pub(crate) async fn metadata(cx: &RequestContext, request: MetadataRequest) -> M
 /// LEADER_NOT_AVAILABLE for a topic whose partitions are still being created.
 pub(super) fn describable_topic(cx: &RequestContext, key: TopicKey<'_>) -> Result<Arc<Topic>, ErrorCode> {
     match find_topic(cx, key).filter(|topic| !topic.is_deleting) {
-        Some(topic) if !may_describe(cx, &topic.stream(0)) => Err(ErrorCode::TopicAuthorizationFailed),
+        Some(topic) if check_describe(cx, &topic.stream(0)).is_err() => Err(ErrorCode::TopicAuthorizationFailed),
         Some(topic) if !topic.is_visible() => Err(ErrorCode::LeaderNotAvailable),
         Some(topic) => Ok(topic),
         None if matches!(key, TopicKey::Name(name) if TopicName::try_from(name).is_err()) => {
@@ -95,8 +96,12 @@ async fn find_requested<'a>(
     let find = |&(topic, _): &(&'a MetadataRequestTopic, bool)| -> Found<'a> {
         describable_topic(cx, key_of(cx, topic)).map_err(|code| (topic, code))
     };
-    let found = collect_paced(topics.iter().map(find)).await;
-    if found.iter().all(Result::is_ok) {
+    // This first attempt records no denial, because the second one decides.
+    let ready = topics.iter().map_while(|(topic, _)| {
+        ready_topic(cx, key_of(cx, topic)).filter(|topic| may_describe(cx, &topic.stream(0))).map(Ok)
+    });
+    let found: Vec<Found<'a>> = collect_paced(ready).await;
+    if found.len() == topics.len() {
         return found;
     }
     refresh_view(cx).await;

@@ -22,8 +22,9 @@ use node::shard_client::unexpected_reply;
 use super::changes::Deadline;
 use super::wire::{text, topic_name};
 use crate::context::RequestContext;
+use crate::permissions::permits_stream;
 use crate::time_slice::{collect_paced, extend_paced, pace};
-use crate::topics::{PartitionRoute, TopicKey, resolve_partition, resolve_topic, visible_topics};
+use crate::topics::{PartitionRoute, TopicKey, ready_topic, resolve_partition, resolve_topic, visible_topics};
 
 pub(crate) async fn delete_records(cx: &RequestContext, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
     let deadline = Deadline::of_request(request.timeout_ms);
@@ -86,6 +87,8 @@ async fn trim(
 }
 
 async fn measure(cx: &RequestContext, topic: &Topic, partition: i32, deadline: Deadline) -> Option<u64> {
+    // Omitting a partition from a listing is not a denial.
+    permits_stream(cx, Operation::StreamMetrics, &topic.stream(partition.cast_unsigned())).then_some(())?;
     let PartitionRoute { target, .. } = resolve_partition(cx, topic, partition, Operation::StreamMetrics).ok()?;
     let request = cx.shard_client().request_here(Op::MeterStorage(UsageScope::Stream(target)));
     let reply = deadline.run(request).await.ok()?.ok()?;
@@ -103,7 +106,7 @@ async fn requested_partitions(cx: &RequestContext, request: &DescribeLogDirsRequ
     let mut named = BTreeMap::new();
     for requested in topics {
         pace().await;
-        let Ok(topic) = resolve_topic(cx, TopicKey::Name(&requested.topic)) else { continue };
+        let Some(topic) = ready_topic(cx, TopicKey::Name(&requested.topic)) else { continue };
         let entry = |index: &i32| ((requested.topic.as_str(), *index), Arc::clone(&topic));
         extend_paced(&mut named, requested.partitions.iter().map(entry)).await;
     }

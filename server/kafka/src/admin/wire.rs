@@ -6,13 +6,14 @@ use coordinators::registry::{Refusal, Topic};
 use kafka_protocol::messages::TopicName;
 use kafka_protocol::protocol::StrBytes;
 use model::Operation;
+use model::grant::{AccessTarget, ResourceKind};
 
 use crate::context::RequestContext;
+use crate::permissions::{AclOperation, TopicStreams, authorized_operations};
 use crate::time_slice::pace;
-use crate::topics::permits_topic;
 
 /// The types of resource that have a configuration.
-pub(super) const TOPIC_RESOURCE: i8 = 2;
+pub(crate) const TOPIC_RESOURCE: i8 = 2;
 pub(super) const BROKER_RESOURCE: i8 = 4;
 
 /// The value of an authorized-operations field that the client did not request.
@@ -47,37 +48,31 @@ pub(super) async fn distinct<'a, T, K: Ord>(items: &'a [T], key: impl Fn(&'a T) 
 
 /// Returns the client's permissions on a topic that it may see, as a bit field of Kafka's ACL operations.
 pub(super) fn topic_operations(cx: &RequestContext, topic: &Topic) -> i32 {
-    let operations = [
-        (READ, Operation::Read),
-        (WRITE, Operation::Append),
-        (CREATE, Operation::CreateStream),
-        (DELETE, Operation::DeleteStream),
-        (ALTER, Operation::CreateStream),
-        (DESCRIBE_CONFIGS, Operation::GetStreamConfig),
-        (ALTER_CONFIGS, Operation::ReconfigureStream),
+    let rows = [
+        (AclOperation::Read, Operation::Read),
+        (AclOperation::Write, Operation::Append),
+        (AclOperation::Create, Operation::CreateStream),
+        (AclOperation::Delete, Operation::DeleteStream),
+        (AclOperation::Alter, Operation::CreateStream),
+        (AclOperation::DescribeConfigs, Operation::GetStreamConfig),
+        (AclOperation::AlterConfigs, Operation::ReconfigureStream),
     ];
-    let permitted = operations.into_iter().filter(|(_, operation)| permits_topic(cx, *operation, topic));
-    permitted.fold(DESCRIBE, |bits, (bit, _)| bits | bit)
+    let streams = TopicStreams::of(topic);
+    AclOperation::Describe.bit() | authorized_operations(cx, streams.target(&cx.basin.name), &rows)
 }
 
 /// Returns the client's permissions on its basin, as a bit field of Kafka's ACL operations.
 pub(super) fn cluster_operations(cx: &RequestContext) -> i32 {
-    let operations = [
-        (CREATE, Operation::CreateStream),
-        (IDEMPOTENT_WRITE, Operation::Append),
-        (ALTER | ALTER_CONFIGS | CLUSTER_ACTION, Operation::ReconfigureBasin),
+    let rows = [
+        (AclOperation::IdempotentWrite, Operation::Append),
+        (AclOperation::Alter, Operation::AlterGrants),
+        (AclOperation::Describe, Operation::ListGrants),
+        (AclOperation::AlterConfigs, Operation::ReconfigureBasin),
+        (AclOperation::ClusterAction, Operation::ReconfigureBasin),
     ];
-    let permitted = operations.into_iter().filter(|(_, operation)| cx.permits(*operation, None));
-    permitted.fold(DESCRIBE | DESCRIBE_CONFIGS, |bits, (bit, _)| bits | bit)
+    let all_streams = AccessTarget::prefix(&cx.basin.name, ResourceKind::Stream, "");
+    // Every client may read the settings of a broker.
+    AclOperation::DescribeConfigs.bit()
+        | authorized_operations(cx, AccessTarget::basin(&cx.basin.name), &rows)
+        | authorized_operations(cx, all_streams, &[(AclOperation::Create, Operation::CreateStream)])
 }
-
-const READ: i32 = 1 << 3;
-const WRITE: i32 = 1 << 4;
-const CREATE: i32 = 1 << 5;
-const DELETE: i32 = 1 << 6;
-const ALTER: i32 = 1 << 7;
-const DESCRIBE: i32 = 1 << 8;
-const CLUSTER_ACTION: i32 = 1 << 9;
-const DESCRIBE_CONFIGS: i32 = 1 << 10;
-const ALTER_CONFIGS: i32 = 1 << 11;
-const IDEMPOTENT_WRITE: i32 = 1 << 12;

@@ -13,23 +13,22 @@ use kafka_protocol::messages::{
     ListGroupsRequest, ListGroupsResponse,
 };
 use kafka_protocol::protocol::StrBytes;
+use model::Operation;
+use model::grant::{AccessTarget, ResourceKind};
 use model::kafka::ErrorCode;
-use node::auth::Access;
 
-use super::coordinator::{Coordinator, Group, ResponseMemory, authorize, code_of, text};
-use super::stored_offsets::may_use;
+use super::coordinator::{Coordinator, Group, ResponseMemory, code_of, text};
+use super::stored_offsets::stream_of;
 use crate::context::RequestContext;
+use crate::permissions::{DELETE_GROUP, DESCRIBE_GROUP, check_stream, group_operations};
 use crate::time_slice::pace;
 use crate::topics::led_groups;
 
-/// The bits of Kafka's ACL operations READ, DELETE and DESCRIBE. A client has all of them or none.
-pub(super) const AUTHORIZED_OPERATIONS: i32 = (1 << 3) | (1 << 6) | (1 << 8);
+/// The first version of DescribeGroups that has error messages.
+const MESSAGE_VERSION: i16 = 6;
 
 /// Handles ListGroups. As in Kafka, a node lists only the groups that it coordinates.
 pub(crate) async fn list_groups(cx: &RequestContext, request: ListGroupsRequest) -> ListGroupsResponse {
-    if authorize(cx).is_err() {
-        return ListGroupsResponse::default();
-    }
     let states = select(&GroupState::ALL, GroupState::name, &request.states_filter).await;
     let types = select(&[GroupType::Classic, GroupType::Consumer], GroupType::name, &request.types_filter).await;
     let (mut groups, mut memory) = (Vec::new(), ResponseMemory::new(cx));
@@ -38,6 +37,7 @@ pub(crate) async fn list_groups(cx: &RequestContext, request: ListGroupsRequest)
             page.retain(|group| {
                 group.state != GroupState::Dead && states.contains(&group.state) && types.contains(&group.group_type)
             });
+            page.retain(|group| DESCRIBE_GROUP.is_held(&cx.access, &cx.basin.name, group.key.id()));
             memory.add(page.iter().map(|group| group.key.id().len() + group.protocol_type.len()))?;
             groups.extend(page.into_iter().map(listed));
             Ok(())
@@ -58,13 +58,18 @@ pub(crate) async fn describe_groups(cx: &RequestContext, request: DescribeGroups
     let (mut groups, mut memory) = (Vec::new(), ResponseMemory::new(cx));
     for id in request.groups {
         pace().await;
+        if let Some((code, message)) = denial_fields(cx, &id, &mut memory) {
+            let message = message.filter(|_| cx.version >= MESSAGE_VERSION);
+            groups.push(DescribedGroup::default().with_group_id(id).with_error_code(code).with_error_message(message));
+            continue;
+        }
         let mut group = match describe(cx, &id, &mut memory).await {
             Ok(description) => described(description),
             Err(ErrorCode::GroupIdNotFound) => not_found(cx.version, &id),
             Err(error) => DescribedGroup::default().with_error_code(error.code()),
         };
         if request.include_authorized_operations && group.error_code == 0 {
-            group.authorized_operations = AUTHORIZED_OPERATIONS;
+            group.authorized_operations = group_operations(cx, &id);
         }
         groups.push(group.with_group_id(id));
     }
@@ -83,6 +88,17 @@ pub(crate) async fn delete_groups(cx: &RequestContext, request: DeleteGroupsRequ
         results.push(DeletableGroupResult::default().with_group_id(id.clone()).with_error_code(code));
     }
     DeleteGroupsResponse::default().with_results(results)
+}
+
+/// Returns the error code and the message if the client may not describe a group. The message needs free memory.
+pub(super) fn denial_fields(
+    cx: &RequestContext,
+    id: &str,
+    memory: &mut ResponseMemory,
+) -> Option<(i16, Option<StrBytes>)> {
+    let refusal = DESCRIBE_GROUP.require(cx, id).err()?;
+    let has_memory = memory.add([refusal.message.len()].into_iter()).is_ok();
+    Some((refusal.code.code(), has_memory.then(|| text(refusal.message))))
 }
 
 /// Returns the values whose names a filter contains, in any case. An empty filter selects all.
@@ -105,7 +121,7 @@ fn listed(group: GroupListing) -> ListedGroup {
 }
 
 async fn describe(cx: &RequestContext, id: &str, memory: &mut ResponseMemory) -> Result<GroupDescription, ErrorCode> {
-    let response = Group::resolve(cx, id)?.call(GroupOp::Describe).await?;
+    let response = Group::resolve(cx, id, DESCRIBE_GROUP)?.call(GroupOp::Describe).await?;
     // A group of the `consumer` protocol is described only by ConsumerGroupDescribe.
     let GroupResponse::Described(description) = response else { return Err(ErrorCode::GroupIdNotFound) };
     let bytes = |member: &MemberDescription| {
@@ -136,20 +152,23 @@ fn described(group: GroupDescription) -> DescribedGroup {
 /// Describes a missing group as dead. From version 6, that is also an error (KIP-1043).
 fn not_found(version: i16, id: &str) -> DescribedGroup {
     let dead = DescribedGroup::default().with_group_state(StrBytes::from_static_str(GroupState::Dead.name()));
-    if version < 6 {
+    if version < MESSAGE_VERSION {
         return dead;
     }
     let message = text(format!("group `{id}` does not exist, or is not a classic group"));
     dead.with_error_code(ErrorCode::GroupIdNotFound.code()).with_error_message(Some(message))
 }
 
-/// Deletes a group with its offsets, so the client must be allowed to use all of them.
 async fn delete(cx: &RequestContext, id: &str) -> Result<GroupResponse, ErrorCode> {
-    let group = Group::resolve(cx, id)?;
-    if matches!(cx.access, Access::Token(_)) {
+    let group = Group::resolve(cx, id, DELETE_GROUP)?;
+    // A token from version 0.4.0 has `delete-group` on all groups, and only its streams limit which ones it may delete.
+    let all_streams = AccessTarget::prefix(&cx.basin.name, ResourceKind::Stream, "");
+    if cx.access.token().is_some_and(|token| token.predates_grants) && !cx.access.permits(Operation::Read, all_streams)
+    {
         let is_allowed = group.visit_offsets(|(page, _)| {
-            let may_delete = page.items.iter().all(|offset| may_use(cx, &offset.partition));
-            may_delete.then_some(()).ok_or(ErrorCode::GroupAuthorizationFailed)
+            let mut streams = page.items.iter().map(|it| stream_of(cx, &it.partition.topic, it.partition.index));
+            let result = streams.try_for_each(|stream| check_stream(cx, Operation::Read, &stream));
+            result.map_err(|_| ErrorCode::GroupAuthorizationFailed)
         });
         is_allowed.await?;
     }

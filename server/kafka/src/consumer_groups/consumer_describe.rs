@@ -8,11 +8,12 @@ use kafka_protocol::messages::{ConsumerGroupDescribeRequest, ConsumerGroupDescri
 use model::kafka::ErrorCode;
 use uuid::Uuid;
 
-use super::admin::AUTHORIZED_OPERATIONS;
-use super::coordinator::{Group, ResponseMemory, authorize, text};
+use super::admin::denial_fields;
+use super::coordinator::{Group, ResponseMemory, text};
 use crate::context::RequestContext;
+use crate::permissions::{DESCRIBE_GROUP, check_describe, group_operations};
 use crate::time_slice::{collect_paced, pace};
-use crate::topics::{TopicKey, find_topic, may_describe};
+use crate::topics::{TopicKey, find_topic};
 
 /// Handles ConsumerGroupDescribe. A classic group gets `GROUP_ID_NOT_FOUND`, on which clients send DescribeGroups.
 pub(crate) async fn consumer_group_describe(
@@ -22,9 +23,13 @@ pub(crate) async fn consumer_group_describe(
     let (mut groups, mut memory) = (Vec::new(), ResponseMemory::new(cx));
     for id in request.group_ids {
         pace().await;
+        if let Some((code, message)) = denial_fields(cx, &id, &mut memory) {
+            groups.push(DescribedGroup::default().with_group_id(id).with_error_code(code).with_error_message(message));
+            continue;
+        }
         let group = match describe(cx, &id, &mut memory).await {
             Ok(group) if request.include_authorized_operations => {
-                group.with_authorized_operations(AUTHORIZED_OPERATIONS)
+                group.with_authorized_operations(group_operations(cx, &id))
             }
             Ok(group) => group,
             Err(error) => {
@@ -39,11 +44,11 @@ pub(crate) async fn consumer_group_describe(
 }
 
 async fn describe(cx: &RequestContext, id: &str, memory: &mut ResponseMemory) -> Result<DescribedGroup, ErrorCode> {
-    authorize(cx)?;
     if id.is_empty() {
         return Err(ErrorCode::InvalidGroupId);
     }
-    let GroupResponse::DescribedConsumerGroup(group) = Group::resolve(cx, id)?.call(GroupOp::Describe).await? else {
+    let response = Group::resolve(cx, id, DESCRIBE_GROUP)?.call(GroupOp::Describe).await?;
+    let GroupResponse::DescribedConsumerGroup(group) = response else {
         return Err(ErrorCode::GroupIdNotFound);
     };
     let members = group.members.into_iter().map(|member| describe_member(cx, member, memory));
@@ -87,9 +92,7 @@ fn assignment(
     let mut topics = Vec::new();
     for (id, indexes) in indexes_by_topic(partitions) {
         let Some(topic) = find_topic(cx, TopicKey::Id(id)) else { continue };
-        if !may_describe(cx, &topic.stream(0)) {
-            return Err(ErrorCode::TopicAuthorizationFailed);
-        }
+        check_describe(cx, &topic.stream(0))?;
         memory.add([topic.name.as_str().len() + size_of_val(&*indexes)].into_iter())?;
         let described = TopicPartitions::default()
             .with_topic_id(Uuid::from_u128(id.0))

@@ -12,17 +12,14 @@ use kafka_protocol::messages::consumer_group_heartbeat_response::{Assignment, To
 use kafka_protocol::messages::{ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse};
 use model::Operation;
 use model::kafka::{ErrorCode, TopicId, TopicName};
-use node::auth::Access;
 use uuid::Uuid;
-use xxhash_rust::xxh3::xxh3_64;
 
-use super::coordinator::{
-    Group, ResponseMemory, authorize, membership, random_bits, revocable_token, text, unexpected,
-};
+use super::coordinator::{Group, ResponseMemory, authority_in, membership, random_bits, text, unexpected};
 use super::stored_offsets::stream_of;
 use crate::context::RequestContext;
+use crate::permissions::{CONSUME_GROUP, TopicStreams, check_describe};
 use crate::time_slice::{extend_paced, pace};
-use crate::topics::{TopicKey, may_describe, permits_topic, resolve_topic, visible_topics};
+use crate::topics::{TopicKey, ready_topic, visible_topics};
 use crate::transactions::require_feature_level;
 
 /// Handles ConsumerGroupHeartbeat.
@@ -31,6 +28,9 @@ pub(crate) async fn consumer_group_heartbeat(
     request: ConsumerGroupHeartbeatRequest,
 ) -> ConsumerGroupHeartbeatResponse {
     let response = ConsumerGroupHeartbeatResponse::default();
+    if let Err(refusal) = CONSUME_GROUP.require(cx, &request.group_id) {
+        return response.with_error_code(refusal.code.code()).with_error_message(Some(text(refusal.message)));
+    }
     match heartbeat(cx, &request).await {
         Ok((member_id, reconciled)) => response
             .with_member_id(Some(text(member_id)))
@@ -46,9 +46,8 @@ async fn heartbeat(
     cx: &RequestContext,
     request: &ConsumerGroupHeartbeatRequest,
 ) -> Result<(String, Reconciled), ErrorCode> {
-    authorize(cx)?;
     let mut heartbeat = parse(cx, request).await?;
-    let group = Group::resolve(cx, &request.group_id)?;
+    let group = Group::resolve(cx, &request.group_id, CONSUME_GROUP)?;
     let mut response = group.call(GroupOp::ConsumerHeartbeat(Box::new(heartbeat.clone()))).await?;
     let member_id = heartbeat.member.identity.member_id.clone();
     if let GroupResponse::TopicsRequired(query) = response {
@@ -75,9 +74,7 @@ async fn parse(cx: &RequestContext, request: &ConsumerGroupHeartbeatRequest) -> 
     // No topic has an invalid name, so subscribing to one has no effect.
     let topic_names: Option<BTreeSet<_>> =
         names.map(|names| names.iter().filter_map(|name| TopicName::try_from(name.as_str()).ok()).collect());
-    if !topic_names.iter().flatten().all(|name| may_describe(cx, &stream_of(cx, name, 0))) {
-        return Err(ErrorCode::TopicAuthorizationFailed);
-    }
+    topic_names.iter().flatten().try_for_each(|name| check_describe(cx, &stream_of(cx, name, 0)))?;
     if request.group_id.trim().is_empty() {
         return Err(ErrorCode::InvalidRequest);
     }
@@ -95,8 +92,9 @@ async fn parse(cx: &RequestContext, request: &ConsumerGroupHeartbeatRequest) -> 
         regex: request.subscribed_topic_regex.as_deref().map(str::to_owned),
         assignor: assignor.map(|known| known.ok_or(ErrorCode::UnsupportedAssignor)).transpose()?,
         owned: owned_partitions(request).await?,
-        token_hash: token_hash(&cx.access),
-        token: revocable_token(cx),
+        // A new hash makes the coordinator match the member's regular expression again.
+        token_hash: cx.access.permissions_hash(),
+        token: authority_in(cx, &request.group_id),
         topics_version: topics_version(cx),
         topics: None,
     })
@@ -131,7 +129,7 @@ async fn resolve(
     memory.add(query.names.iter().chain(&matches).map(|_| 0))?;
     for name in &query.names {
         pace().await;
-        let topic = resolve_topic(cx, TopicKey::Name(name.as_str()));
+        let topic = ready_topic(cx, TopicKey::Name(name.as_str()));
         topics.extend(topic.map(|topic| entry(&topic)));
     }
     Ok(ResolvedTopics { query, topics, matches })
@@ -141,7 +139,7 @@ async fn resolve(
 async fn match_topics(cx: &RequestContext, matcher: &TopicMatcher) -> BTreeMap<TopicName, TopicInfo> {
     let mut topics = BTreeMap::new();
     for topic in visible_topics(cx).await {
-        if permits_topic(cx, Operation::Read, &topic) && matcher.matches(&topic.name) {
+        if TopicStreams::of(&topic).permits(cx, Operation::Read) && matcher.matches(&topic.name) {
             topics.extend([entry(&topic)]);
         }
         pace().await;
@@ -157,14 +155,6 @@ fn topics_version(cx: &RequestContext) -> u64 {
     cx.services().router.registry_view().topics_version(cx.basin.id)
 }
 
-/// Hashes the token's stream scope. Its operations do not matter, because every member has `read` in the basin.
-fn token_hash(access: &Access) -> u64 {
-    match access {
-        Access::Open => 0,
-        Access::Token(token) => xxh3_64(format!("{:?}", token.scope.streams).as_bytes()),
-    }
-}
-
 fn assignment(partitions: &BTreeSet<PartitionId>) -> Assignment {
     let topics = indexes_by_topic(partitions).into_iter().map(|(id, indexes)| {
         let indexes = indexes.into_iter().map(u32::cast_signed);
@@ -175,7 +165,8 @@ fn assignment(partitions: &BTreeSet<PartitionId>) -> Assignment {
 
 /// Explains the errors that stop a consumer. Clients show the text to their users.
 fn explanation(error: ErrorCode) -> Option<&'static str> {
-    const TEXTS: [(ErrorCode, &str); 6] = [
+    const TEXTS: [(ErrorCode, &str); 7] = [
+        (ErrorCode::TopicAuthorizationFailed, "the client lacks a grant of `read` on a subscribed topic"),
         (
             ErrorCode::InvalidRequest,
             "the member ID, instance ID or rack ID is empty or too long, the member epoch is invalid, or a join \

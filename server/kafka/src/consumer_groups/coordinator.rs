@@ -4,17 +4,19 @@ use std::time::Duration;
 
 use coordinators::CoordinatorResponse;
 use coordinators::consumer_groups::{
-    CommittedOffset, GroupKey, GroupListing, GroupOp, GroupRequest, GroupResponse, MemberIdentity, Membership, Page,
-    ReplicaRead, TopicPartition,
+    CommittedOffset, GroupKey, GroupListing, GroupOp, GroupRequest, GroupResponse, MemberAuthority, MemberIdentity,
+    Membership, Page, ReplicaRead, TopicPartition,
 };
 use engine::event::{Op, Reply};
+use model::grant::AccessTarget;
 use model::kafka::ErrorCode;
-use model::{BasinId, GroupId, Operation, SecretHash};
+use model::{BasinId, Failure, GroupId, Operation};
 use node::shard_client::{AuthorizedClient, PendingReply, SubmitError, unexpected_reply};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
 use super::wait_permits::WaitPermits;
 use crate::context::RequestContext;
+use crate::permissions::{CONSUME_GROUP, Permission};
 pub(super) use crate::response_parts::{ResponseMemory, code_of, text};
 use crate::topics::{coordinator_group, resolve_coordinator};
 
@@ -35,6 +37,8 @@ pub(super) struct Coordinator<'a> {
 pub(super) struct Group<'a> {
     pub(super) coordinator: Coordinator<'a>,
     pub(super) key: GroupKey,
+    /// True if operations go to the coordinator on any node, as those of the admin API do.
+    pub(super) is_forwarded: bool,
 }
 
 impl Coordinator<'_> {
@@ -64,9 +68,14 @@ impl Coordinator<'_> {
 
     /// Reads the committed rows, on whichever node coordinates them.
     pub(super) async fn read_replica(self, read: ReplicaRead) -> Result<GroupResponse, ErrorCode> {
-        let reply = self.client.query_group(Op::consumer_group(self.data_group, GroupRequest::ReadReplica(read)));
-        let reply = tokio::time::timeout(REQUEST_TIMEOUT, reply).await;
-        response_of(reply.map_err(|_| ErrorCode::CoordinatorNotAvailable)?.unwrap_or_else(Reply::Failed))
+        let op = Op::consumer_group(self.data_group, GroupRequest::ReadReplica(read));
+        await_response(self.client.query_group(op)).await
+    }
+
+    /// Like [`Self::call`], on whichever node coordinates the group. The request must be one that nodes forward.
+    async fn forward(self, request: GroupRequest) -> Result<GroupResponse, ErrorCode> {
+        // Boxed, so that the futures of Kafka requests stay small.
+        Box::pin(await_response(self.client.request(Op::consumer_group(self.data_group, request)))).await
     }
 
     /// Sends a request, within a timeout.
@@ -84,17 +93,18 @@ impl Coordinator<'_> {
 }
 
 impl<'a> Group<'a> {
-    /// Returns the group with this ID, if the client may use it and this node coordinates it.
-    pub(super) fn resolve(cx: &'a RequestContext, id: &str) -> Result<Self, ErrorCode> {
-        let group = Self::resolve_replica(cx, id)?;
-        resolve_coordinator(cx, id).map(|_| group)
+    /// Returns the group with this ID, if the client has `permission` on it and this node coordinates it.
+    pub(super) fn resolve(cx: &'a RequestContext, id: &str, permission: Permission) -> Result<Self, ErrorCode> {
+        let group = Self::resolve_replica(cx, id, permission)?;
+        if group.is_forwarded { Ok(group) } else { resolve_coordinator(cx, id).map(|_| group) }
     }
 
-    /// Returns the group with this ID if the client may use it, even if another node coordinates it.
-    pub(super) fn resolve_replica(cx: &'a RequestContext, id: &str) -> Result<Self, ErrorCode> {
-        authorize(cx)?;
+    /// Like [`Self::resolve`], even if another node coordinates the group.
+    pub(super) fn resolve_replica(cx: &'a RequestContext, id: &str, permission: Permission) -> Result<Self, ErrorCode> {
+        permission.check(cx, id)?;
         let (key, data_group) = (GroupKey::new(cx.basin.id, id)?, coordinator_group(cx, id));
-        Ok(Self { coordinator: Coordinator { client: cx.shard_client(), data_group }, key })
+        let coordinator = Coordinator { client: cx.shard_client(), data_group };
+        Ok(Self { coordinator, key, is_forwarded: cx.connection.is_gateway })
     }
 
     /// Returns the offsets of `partitions`, on whichever node coordinates the group.
@@ -105,7 +115,8 @@ impl<'a> Group<'a> {
 
     /// Performs an operation, within a timeout.
     pub(super) async fn call(&self, op: GroupOp) -> Result<GroupResponse, ErrorCode> {
-        self.coordinator.call(GroupRequest::Group(self.key.clone(), op)).await
+        let request = GroupRequest::Group(self.key.clone(), op);
+        if self.is_forwarded { self.coordinator.forward(request).await } else { self.coordinator.call(request).await }
     }
 
     /// Performs an operation that waits for other members. The group's own timeouts limit the wait.
@@ -118,7 +129,10 @@ impl<'a> Group<'a> {
             let _permit = permit;
             pending.await
         });
-        response_of(reply.await.map_err(|_| ErrorCode::NotCoordinator)?)
+        let reply = reply.await.map_err(|_| ErrorCode::NotCoordinator)?;
+        // The member's grant may have been removed while it waited.
+        CONSUME_GROUP.check(cx, self.key.id())?;
+        response_of(reply)
     }
 
     /// Performs an operation that has a result for each of its members or partitions.
@@ -151,14 +165,13 @@ impl<'a> Group<'a> {
     }
 }
 
-/// Checks that the client may use the consumer groups of its basin.
-pub(super) fn authorize(cx: &RequestContext) -> Result<(), ErrorCode> {
-    cx.permits(Operation::Read, None).then_some(()).ok_or(ErrorCode::GroupAuthorizationFailed)
-}
-
-/// Returns the client's access token, unless it has none that can be revoked.
-pub(super) fn revocable_token(cx: &RequestContext) -> Option<SecretHash> {
-    cx.services().authenticator.issuer(&cx.access).map(|token| token.secret)
+/// Returns the token or grant with which the client consumes in a group, unless it has none that can be revoked.
+pub(super) fn authority_in(cx: &RequestContext, group: &str) -> Option<MemberAuthority> {
+    if cx.access.token().is_some() {
+        return cx.services().authenticator.issuer(&cx.access).map(|token| MemberAuthority::Token(token.secret));
+    }
+    let stored = cx.access.stored_grant_for(Operation::ConsumeGroup, AccessTarget::group(&cx.basin.name, group))?;
+    Some(MemberAuthority::Grant(stored.id()))
 }
 
 /// Copies the IDs of a member out of a request.
@@ -181,6 +194,11 @@ pub(super) fn random_bits() -> Result<u128, ErrorCode> {
 /// Panics on a response of the wrong kind. The coordinator responds to each operation in its documented way.
 pub(super) fn unexpected(response: &dyn std::fmt::Debug) -> ! {
     panic!("unexpected response of the group coordinator: {response:?}")
+}
+
+async fn await_response(reply: impl Future<Output = Result<Reply, Failure>>) -> Result<GroupResponse, ErrorCode> {
+    let reply = tokio::time::timeout(REQUEST_TIMEOUT, reply).await;
+    response_of(reply.map_err(|_| ErrorCode::CoordinatorNotAvailable)?.unwrap_or_else(Reply::Failed))
 }
 
 fn offsets_of(response: GroupResponse) -> OffsetsPage {

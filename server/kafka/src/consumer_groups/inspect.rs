@@ -1,7 +1,7 @@
 //! Consumer groups and their lag for the admin API.
 //!
-//! Any node serves them, by reading the rows of each Raft group on its leader. A token that is limited to some streams
-//! sees only their offsets, and only the groups that have such an offset.
+//! Any node serves them, by reading the rows of each Raft group on its leader. A client sees the groups that it may
+//! describe, with the offsets of the partitions whose end it may look up.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,12 +19,14 @@ use coordinators::consumer_groups::{
     Page, PartitionId, ReplicaRead, visit_assignment,
 };
 use coordinators::registry::Topic;
+use model::grant::AccessTarget;
 use model::kafka::ErrorCode;
-use model::{GroupId, Slot};
+use model::{GroupId, Operation, Slot};
 
 use super::coordinator::{Coordinator, unexpected};
 use super::lag::{Position, partition_lags};
 use crate::inspect::{Inspector, is_in_page};
+use crate::permissions::DESCRIBE_GROUP;
 use crate::topics::visit_data_groups;
 
 /// The maximum number of groups in a page. Each costs a scan of its offsets.
@@ -34,16 +36,21 @@ const CANDIDATES_MAX: usize = 4_096;
 /// The maximum number of topic names in the summary of a group.
 const TOPICS_MAX: usize = 100;
 
-/// Lists a page of the groups that the client may see.
+/// Lists a page of the groups that the client may see. With `topic`, lists only its consumers, with their lag in it.
 ///
 /// # Errors
 /// Fails if a Raft group has no leader.
-pub async fn list_groups(inspector: Inspector<'_>, query: &ListQuery) -> Result<ConsumerGroupList, ApiError> {
+pub async fn list_groups(
+    inspector: Inspector<'_>,
+    query: &ListQuery,
+    topic: Option<&str>,
+) -> Result<ConsumerGroupList, ApiError> {
     let (mut groups, mut after) = (Vec::new(), None);
     loop {
         let mut candidates = select_candidates(inspector, query, after.as_ref()).await.map_err(replica_error)?;
         for key in &candidates {
-            let Some(description) = read_group(inspector, key, 0..0).await.map_err(replica_error)? else { continue };
+            let read = read_group(inspector, key, topic, 0..0).await.map_err(replica_error)?;
+            let Some(description) = read.filter(|it| topic.is_none() || !it.group.topics.is_empty()) else { continue };
             if groups.len() == query.limit.min(PAGE_GROUPS_MAX) {
                 return Ok(ConsumerGroupList { groups, has_more: true });
             }
@@ -56,22 +63,27 @@ pub async fn list_groups(inspector: Inspector<'_>, query: &ListQuery) -> Result<
     }
 }
 
-/// Describes a group with a page of its partitions.
+/// Describes a group with a page of its partitions, in `topic` or in all topics.
 ///
 /// # Errors
-/// 404 `consumer_group_not_found`, also if the client may not see the group, and the errors of [`list_groups`].
+/// 403 `permission_denied`, 404 `consumer_group_not_found`, and the errors of [`list_groups`].
 pub async fn describe_group(
     inspector: Inspector<'_>,
     id: &str,
     query: PartitionQuery,
+    topic: Option<&str>,
 ) -> Result<ConsumerGroupDescription, ApiError> {
     let not_found = || {
         let message = format!("consumer group `{id}` in basin `{}` not found", inspector.basin.name);
         ApiError::new(Code::ConsumerGroupNotFound, message)
     };
+    let on = AccessTarget::group(&inspector.basin.name, id);
+    if !inspector.holds(DESCRIBE_GROUP, id) {
+        return Err(inspector.access.deny(Operation::DescribeGroup, on));
+    }
     let key = GroupKey::new(inspector.basin.id, id).map_err(|_| not_found())?;
     let page = query.offset..query.offset.saturating_add(query.limit);
-    read_group(inspector, &key, page).await.map_err(replica_error)?.ok_or_else(not_found)
+    read_group(inspector, &key, topic, page).await.map_err(replica_error)?.ok_or_else(not_found)
 }
 
 /// Returns the first groups after `after` that match the query. The rows are not in the order of the IDs, so this
@@ -90,6 +102,7 @@ async fn select_candidates(
             let GroupResponse::Groups(page) = response else { unexpected(&response) };
             (cursor, has_more) = (page.items.last().map(|last| last.key.clone()), page.has_more);
             let keys = page.items.into_iter().map(|listing| listing.key);
+            let keys = keys.filter(|key| inspector.holds(DESCRIBE_GROUP, key.id()));
             let mut candidates = selected.borrow_mut();
             candidates.extend(keys.filter(|key| is_in_page(query, key.id()) && Some(key) > after));
             while candidates.len() > CANDIDATES_MAX {
@@ -102,23 +115,22 @@ async fn select_candidates(
     Ok(selected.take())
 }
 
-/// Returns a group with the partitions at the positions in `page`, or `None` if it is missing or hidden.
+/// Returns a group with the partitions at the positions in `page`, or `None` if it is missing.
 async fn read_group(
     inspector: Inspector<'_>,
     key: &GroupKey,
+    topic: Option<&str>,
     page: Range<usize>,
 ) -> Result<Option<ConsumerGroupDescription>, ErrorCode> {
     let data_group = inspector.services.router.group(Slot::of_consumer_group(&inspector.basin.name, key.id()));
     let coordinator = replica(inspector, data_group);
     let mut topics = read_offsets(inspector, coordinator, key).await?;
-    if topics.is_empty() && !inspector.sees_all_streams() {
-        return Ok(None);
-    }
     let described = match coordinator.read_replica(ReplicaRead::Describe(key.clone())).await {
         Err(ErrorCode::GroupIdNotFound) => return Ok(None),
         result => result?,
     };
     add_assigned_topics(inspector, &described, &mut topics);
+    topics.retain(|name, _| topic.is_none_or(|topic| topic == name));
     let mut lags = sum_lags(inspector, &topics, &page).await;
     let (mut group, members) = if let GroupResponse::Described(group) = described {
         classic_group(group, &mut lags.page)
@@ -156,7 +168,7 @@ async fn read_offsets(
         let GroupResponse::Offsets { page: Page { items, has_more }, .. } = response else { unexpected(&response) };
         after = items.last().map(|last| last.partition.clone());
         let positions = items.iter().filter_map(|offset| Position::of(inspector.services, inspector.basin, offset));
-        for position in positions.filter(|it| inspector.sees_partition(&it.topic, it.partition)) {
+        for position in positions.filter(|it| inspector.sees_offsets(&it.topic, it.partition)) {
             let offset = position.committed_offset.map(|offset| (position.partition, offset));
             add_topic(&mut topics, &position.topic).offsets.extend(offset);
         }
@@ -200,7 +212,7 @@ async fn sum_lags(inspector: Inspector<'_>, topics: &ConsumedTopics, page: &Rang
     let names = topics.keys().take(TOPICS_MAX).cloned().collect();
     let mut lags = Lags { count: 0, total: Some(0), topics: names, page: Vec::new() };
     let mut positions = topics.values().flat_map(|ConsumedTopic { topic, offsets }| {
-        let visible = (0..topic.ready_count).filter(move |partition| inspector.sees_partition(topic, *partition));
+        let visible = (0..topic.ready_count).filter(move |partition| inspector.sees_offsets(topic, *partition));
         visible.map(|partition| Position {
             topic: Arc::clone(topic),
             partition,

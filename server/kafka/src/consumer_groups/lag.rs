@@ -56,7 +56,7 @@ async fn sample(services: &Services) -> GroupsSample {
     let mut allowance = Allowance { topics: TOPICS_MAX, offsets: OFFSETS_MAX };
     for (coordinator, listing) in selected {
         let Some(basin) = basins.get(&listing.key.basin()) else { continue };
-        let group = Group { coordinator, key: listing.key };
+        let group = Group { coordinator, key: listing.key, is_forwarded: false };
         let lags = tokio::time::timeout(GROUP_TIMEOUT, lags_of(services, basin, &group, &mut allowance)).await;
         if let Ok(Some(topics)) = lags {
             let (basin, id) = (basin.name.clone(), group.key.id().to_owned());
@@ -86,7 +86,8 @@ async fn select_groups<'a>(services: &'a Services, sample: &mut GroupsSample) ->
     active.into_iter().chain(empty).take(GROUPS_MAX).collect()
 }
 
-async fn find_basins(services: &Services, ids: BTreeSet<BasinId>) -> BTreeMap<BasinId, Arc<BasinInfo>> {
+/// Returns the basins with these IDs, as far as this node knows them.
+pub(super) async fn find_basins(services: &Services, ids: BTreeSet<BasinId>) -> BTreeMap<BasinId, Arc<BasinInfo>> {
     let (mut found, mut after) = (BTreeMap::new(), NamePrefix::empty());
     while found.len() < ids.len() {
         let (page, _) = services.router.basins().list(&NamePrefix::empty(), &after, BASINS_PER_PAGE);
@@ -151,7 +152,7 @@ pub(super) async fn partition_lags(
         partition: position.partition,
         committed_offset: position.committed_offset,
         end_offset: range.end,
-        lag: range.lag(position.committed_offset.or(range.start).unwrap_or(0)),
+        lag: range.lag(position.committed_offset.or(range.start()).unwrap_or(0)),
         member: None,
     });
     lags.collect()

@@ -11,14 +11,15 @@ use kafka_protocol::messages::{
 };
 use model::kafka::ErrorCode;
 
-use super::coordinator::{Group, code_of, identity, membership, random_bits, revocable_token, text, unexpected};
+use super::coordinator::{Group, authority_in, code_of, identity, membership, random_bits, text, unexpected};
 use crate::context::RequestContext;
+use crate::permissions::CONSUME_GROUP;
 use crate::time_slice::collect_paced;
 
 /// Handles JoinGroup.
 pub(crate) async fn join_group(cx: &RequestContext, request: JoinGroupRequest) -> JoinGroupResponse {
     let join = async {
-        let group = Group::resolve(cx, &request.group_id)?;
+        let group = Group::resolve(cx, &request.group_id, CONSUME_GROUP)?;
         group.call_and_wait(cx, GroupOp::Join(join_request(cx, &request)?)).await
     };
     let (error, member_id) = match join.await {
@@ -47,7 +48,8 @@ pub(crate) async fn sync_group(cx: &RequestContext, request: SyncGroupRequest) -
 /// Handles Heartbeat.
 pub(crate) async fn heartbeat(cx: &RequestContext, request: HeartbeatRequest) -> HeartbeatResponse {
     let member = membership(&request.member_id, request.group_instance_id.as_deref(), request.generation_id);
-    let result = async { Group::resolve(cx, &request.group_id)?.call(GroupOp::Heartbeat(member)).await }.await;
+    let result =
+        async { Group::resolve(cx, &request.group_id, CONSUME_GROUP)?.call(GroupOp::Heartbeat(member)).await }.await;
     HeartbeatResponse::default().with_error_code(code_of(&result))
 }
 
@@ -61,7 +63,9 @@ pub(crate) async fn leave_group(cx: &RequestContext, request: LeaveGroupRequest)
     } else {
         vec![identity(&request.member_id, None)]
     };
-    match async { Group::resolve(cx, &request.group_id)?.call_per_item(GroupOp::Leave(members)).await }.await {
+    match async { Group::resolve(cx, &request.group_id, CONSUME_GROUP)?.call_per_item(GroupOp::Leave(members)).await }
+        .await
+    {
         Ok(results) if is_batch => {
             let members = request.members.into_iter().zip(results).map(|(member, result)| {
                 MemberResponse::default()
@@ -93,7 +97,7 @@ fn join_request(cx: &RequestContext, request: &JoinGroupRequest) -> Result<JoinR
         random: random_bits()?,
         supports_member_id_required: cx.version >= 4,
         supports_skip_assignment: cx.version >= 9,
-        token: revocable_token(cx),
+        token: authority_in(cx, &request.group_id),
     })
 }
 
@@ -118,7 +122,7 @@ async fn sync(cx: &RequestContext, request: &SyncGroupRequest) -> Result<Synced,
     if cx.version >= 5 && (request.protocol_type.is_none() || request.protocol_name.is_none()) {
         return Err(ErrorCode::InconsistentGroupProtocol);
     }
-    let group = Group::resolve(cx, &request.group_id)?;
+    let group = Group::resolve(cx, &request.group_id, CONSUME_GROUP)?;
     if request.assignments.len() > MEMBERS_MAX {
         return Err(ErrorCode::InvalidRequest);
     }

@@ -24,8 +24,9 @@ use kafka_protocol::protocol::StrBytes;
 use model::kafka::ErrorCode;
 
 use super::coordinator::{Group, OffsetsPage, ResponseMemory, code_of, membership, text};
-use super::stored_offsets::{may_use, topic_of};
+use super::stored_offsets::{stream_of, topic_of};
 use crate::context::RequestContext;
+use crate::permissions::{DESCRIBE_GROUP, check_describe, may_describe};
 use crate::time_slice::{collect_paced, pace};
 
 /// The requested partitions of one topic.
@@ -65,13 +66,13 @@ async fn check_member(cx: &RequestContext, group: &OffsetFetchRequestGroup) -> R
         return Ok(());
     }
     let check = GroupOp::CheckMember(membership(member_id, None, group.member_epoch));
-    match Group::resolve_replica(cx, &group.group_id)?.call(check).await {
+    match Group::resolve_replica(cx, &group.group_id, DESCRIBE_GROUP)?.call(check).await {
         Ok(_) | Err(ErrorCode::NotCoordinator) => Ok(()),
         Err(error) => Err(to_retried(error)),
     }
 }
 
-/// Returns a group's offsets for the `wanted` partitions, or for all that the client may use.
+/// Returns a group's offsets for the `wanted` partitions, or for all that the client may see.
 async fn fetch(
     cx: &RequestContext,
     id: &str,
@@ -98,7 +99,9 @@ async fn fetch(
     };
     let offsets: BTreeMap<_, _> = offsets.iter().map(|offset| (&offset.partition, offset)).collect();
     let topics = respond_to_each(wanted, |name, index| match partition_of(name, index) {
-        Some(partition) if !may_use(cx, &partition) => absent(index, ErrorCode::TopicAuthorizationFailed),
+        Some(partition) if check_describe(cx, &stream_of(cx, &partition.topic, partition.index)).is_err() => {
+            absent(index, ErrorCode::TopicAuthorizationFailed)
+        }
         Some(partition) => respond(&partition, offsets.get(&partition).copied()),
         None => absent(index, ErrorCode::None),
     })
@@ -117,7 +120,8 @@ async fn load(
     wanted: Option<&[Wanted]>,
     memory: &mut ResponseMemory,
 ) -> Result<(Vec<CommittedOffset>, BTreeSet<TopicPartition>), ErrorCode> {
-    let (group, mut offsets, mut all_unstable) = (Group::resolve_replica(cx, id)?, Vec::new(), BTreeSet::new());
+    let group = Group::resolve_replica(cx, id, DESCRIBE_GROUP)?;
+    let (mut offsets, mut all_unstable) = (Vec::new(), BTreeSet::new());
     let mut keep = |(page, unstable): OffsetsPage| {
         memory.add(page.items.iter().map(|it| it.partition.topic.as_str().len() + it.metadata.len()))?;
         offsets.extend(page.items);
@@ -147,7 +151,7 @@ async fn load(
     Ok((offsets, all_unstable))
 }
 
-/// Removes the offsets of deleted topics, and those that the client may not use.
+/// Removes the offsets of deleted topics, and those that the client may not see.
 ///
 /// A consumer that gets no offset restarts from the beginning or the end. A topic therefore counts as deleted only
 /// after this node has caught up with the metadata group.
@@ -159,7 +163,7 @@ async fn applicable(cx: &RequestContext, offsets: Vec<CommittedOffset>) -> Resul
     let mut kept = Vec::new();
     for offset in offsets {
         pace().await;
-        if has_topic(&offset) && may_use(cx, &offset.partition) {
+        if has_topic(&offset) && may_describe(cx, &stream_of(cx, &offset.partition.topic, offset.partition.index)) {
             kept.push(offset);
         }
     }

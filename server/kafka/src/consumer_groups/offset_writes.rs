@@ -14,8 +14,9 @@ use model::Operation;
 use model::kafka::{ErrorCode, TopicId};
 use node::rate_limit::append_throttle::AppendThrottle;
 
-use super::coordinator::{Group, authorize, membership};
+use super::coordinator::{Group, membership};
 use crate::context::RequestContext;
+use crate::permissions::{CONSUME_GROUP, DELETE_GROUP};
 use crate::time_slice::collect_paced;
 use crate::topics::{TopicKey, authorize_partition, resolve_topic};
 
@@ -25,7 +26,9 @@ const OFFSET_OVERHEAD_BYTES: u64 = 64;
 /// Handles OffsetCommit.
 pub(crate) async fn offset_commit(cx: &RequestContext, request: OffsetCommitRequest) -> OffsetCommitResponse {
     let partitions = request.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
+    let permitted = CONSUME_GROUP.check(cx, &request.group_id);
     let (offsets, checks) = separate(partitions.map(|(topic, it)| {
+        permitted?;
         to_offset(
             cx,
             &topic.name,
@@ -71,8 +74,11 @@ pub(crate) async fn offset_delete(cx: &RequestContext, request: OffsetDeleteRequ
 /// Commits offsets, and returns the result for each. After a part has failed, the later parts fail with it.
 async fn commit(cx: &RequestContext, request: &OffsetCommitRequest, offsets: Vec<CommittedOffset>) -> Vec<ErrorCode> {
     let (count, mut results) = (offsets.len(), Vec::new());
+    if count == 0 {
+        return results;
+    }
     let commit_parts = async {
-        let group = Group::resolve(cx, &request.group_id)?;
+        let group = Group::resolve(cx, &request.group_id, CONSUME_GROUP)?;
         let instance_id = request.group_instance_id.as_deref();
         for offsets in split_commit(offsets).into_iter().filter(|part| !part.is_empty()) {
             wait_for_rate_limit(cx, &request.group_id, &offsets).await?;
@@ -100,14 +106,16 @@ pub(super) async fn wait_for_rate_limit(
     let row_bytes = |it: &CommittedOffset| group_id.len() + it.partition.topic.as_str().len() + it.metadata.len();
     let bytes = offsets.iter().map(|offset| OFFSET_OVERHEAD_BYTES + row_bytes(offset) as u64).sum();
     let (limiter, mut throttle) = (&cx.worker().rate_limiter, AppendThrottle::default());
-    let keys = limiter.basin_keys(cx.access.token_id(), &cx.basin.name);
+    let keys = limiter.basin_keys(cx.access.principal(), &cx.basin.name);
     let admitted = poll_fn(|task| throttle.poll_admitted(limiter, &keys, bytes, task)).await;
-    admitted.map_err(|_| ErrorCode::CoordinatorLoadInProgress)
+    admitted.map_err(|_| ErrorCode::CoordinatorLoadInProgress)?;
+    // The client's grant may have been removed while it waited.
+    CONSUME_GROUP.check(cx, group_id)
 }
 
 /// Deletes offsets, and returns the result for each. The group is checked even if there are no partitions.
 async fn delete(cx: &RequestContext, id: &str, partitions: &[TopicPartition]) -> Result<Vec<ErrorCode>, ErrorCode> {
-    let (group, mut results) = (Group::resolve(cx, id)?, Vec::new());
+    let (group, mut results) = (Group::resolve(cx, id, DELETE_GROUP)?, Vec::new());
     for part in partitions.chunks(PAGE_ITEMS_MAX).chain(partitions.is_empty().then_some(partitions)) {
         results.extend(group.call_per_item(GroupOp::DeleteOffsets(part.to_vec())).await?);
     }
@@ -135,7 +143,6 @@ pub(super) fn to_offset(
 
 /// Checks that a partition exists, and that the client may change its offset.
 fn resolve(cx: &RequestContext, topic: &str, index: i32) -> Result<(TopicPartition, TopicId), ErrorCode> {
-    authorize(cx)?;
     let topic = resolve_topic(cx, TopicKey::Name(topic))?;
     authorize_partition(cx, &topic, index, Operation::Read)?;
     let index = index.try_into().map_err(|_| ErrorCode::UnknownTopicOrPartition)?;

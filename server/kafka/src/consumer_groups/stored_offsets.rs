@@ -12,6 +12,7 @@ use model::{BasinId, Operation, StreamName};
 use node::shard_client::router::Router;
 
 use crate::context::RequestContext;
+use crate::permissions::permits_stream;
 
 /// Returns the topic for which an offset was committed, if this node lists that topic and its partition.
 pub(super) fn topic_of(router: &Router, basin: BasinId, offset: &CommittedOffset) -> Option<Arc<Topic>> {
@@ -20,9 +21,9 @@ pub(super) fn topic_of(router: &Router, basin: BasinId, offset: &CommittedOffset
     topic.filter(|topic| topic.is_visible() && offset.partition.index < topic.ready_count).cloned()
 }
 
-/// Returns true if the client may use the offsets of a partition, which need not exist.
+/// Returns true if the client may change the offsets of a partition, which need not exist.
 pub(super) fn may_use(cx: &RequestContext, partition: &TopicPartition) -> bool {
-    cx.permits(Operation::Read, Some(&stream_of(cx, &partition.topic, partition.index)))
+    permits_stream(cx, Operation::Read, &stream_of(cx, &partition.topic, partition.index))
 }
 
 /// Returns the stream that holds a partition, or would hold it.

@@ -16,8 +16,9 @@ use model::kafka::{ErrorCode, ProducerEpoch};
 use super::coordinator::{Group, membership, unexpected};
 use super::offset_writes::{merge, separate, to_offset, wait_for_rate_limit};
 use crate::context::RequestContext;
+use crate::permissions::{CONSUME_GROUP, USE_TRANSACTION};
 use crate::time_slice::collect_paced;
-use crate::transactions::{WriteApi, authorize, confirm_participants};
+use crate::transactions::{WriteApi, confirm_participants};
 
 /// The number of times that a commit is sent. A third time is needed only if a marker or a failover has intervened.
 const ATTEMPTS_MAX: usize = 4;
@@ -25,8 +26,10 @@ const ATTEMPTS_MAX: usize = 4;
 /// Handles TxnOffsetCommit.
 pub(crate) async fn txn_offset_commit(cx: &RequestContext, request: TxnOffsetCommitRequest) -> TxnOffsetCommitResponse {
     let partitions = request.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
+    let permitted = USE_TRANSACTION.check(cx, &request.transactional_id);
+    let permitted = permitted.and_then(|()| CONSUME_GROUP.check(cx, &request.group_id));
     let (offsets, checks) = separate(partitions.map(|(topic, it)| {
-        authorize(cx)?;
+        permitted?;
         to_offset(
             cx,
             &topic.name,
@@ -56,8 +59,11 @@ async fn commit(
     offsets: Vec<CommittedOffset>,
 ) -> Vec<ErrorCode> {
     let (count, mut results) = (offsets.len(), Vec::new());
+    if count == 0 {
+        return results;
+    }
     let commit_parts = async {
-        let group = Group::resolve(cx, &request.group_id)?;
+        let group = Group::resolve(cx, &request.group_id, CONSUME_GROUP)?;
         let producer = ProducerEpoch::from_wire(request.producer_id.0, request.producer_epoch);
         let producer = producer.ok_or(ErrorCode::InvalidProducerIdMapping)?;
         for offsets in split_commit(offsets).into_iter().filter(|part| !part.is_empty()) {

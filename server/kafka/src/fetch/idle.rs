@@ -8,6 +8,7 @@ use std::rc::{Rc, Weak};
 use std::task::{Context, Waker};
 use std::time::Duration;
 
+use model::Operation;
 use node::memory::{Charge, MemoryCategory};
 use tokio::time::Instant;
 
@@ -15,6 +16,8 @@ use super::gather::{FetchGoal, PendingWatch, Slot};
 use super::reader::PartitionReader;
 use super::session::{PartitionDemand, PartitionKey, SessionPartition};
 use crate::context::RequestContext;
+use crate::permissions::check_stream;
+use crate::time_slice::pace;
 
 /// The partitions of one fetch.
 pub(super) struct OpenPartitions {
@@ -22,6 +25,8 @@ pub(super) struct OpenPartitions {
     /// The watch of all slots that are not stopped, if one has started and not ended.
     pub(super) watch: Option<PendingWatch>,
     pub(super) opened_at: Instant,
+    /// The version of the grants at which the client was authorized for the slots.
+    pub(super) grants_version: u64,
 }
 
 /// The idle partitions of one connection. They expire, so that a paused consumer does not count as a reader forever.
@@ -39,6 +44,21 @@ struct IdlePartitions {
 }
 
 impl OpenPartitions {
+    /// Fails the partitions that the client may no longer read, and drops the records that were gathered for them.
+    pub(super) async fn authorize_again(&mut self, cx: &RequestContext) {
+        let version = cx.grants_version();
+        if std::mem::replace(&mut self.grants_version, version) == version {
+            return;
+        }
+        for slot in &mut self.slots {
+            pace().await;
+            let Ok(reader) = slot else { continue };
+            if let Err(code) = check_stream(cx, Operation::Read, &reader.partition.route.target.stream) {
+                *slot = Err(code);
+            }
+        }
+    }
+
     /// Returns whether all partitions are watched, and have neither an error nor records to send. The watch of a
     /// blocked partition does not keep its high watermark current, so the next fetch must not reuse it.
     pub(super) fn is_idle(&self) -> bool {

@@ -59,7 +59,7 @@ impl Redirects {
             let group = reader.partition.route.target.group;
             if let Some(node) = map.replica_in_zone(group, rack)
                 && let Ok(topic) = resolve_topic(cx, topic_key(&wanted.key.0))
-                && let Some(broker) = read_replica(cx.services(), &map, &topic, group, node)
+                && let Some(broker) = read_replica(cx, &map, &topic, group, node)
                 && self.admit(group, now)
             {
                 reader.redirect(broker);

@@ -17,6 +17,9 @@ use records::{InvalidBatch, RECORD_ERRORS_MAX, RecordError};
 use crate::context::RequestContext;
 use crate::topics::{PartitionLeader, current_leader};
 
+/// The number of partitions in one response whose message names a missing grant.
+const EXPLAINED_DENIALS_MAX: usize = 100;
+
 /// A response under construction.
 pub(super) struct ResponseBuilder {
     version: i16,
@@ -25,6 +28,8 @@ pub(super) struct ResponseBuilder {
     throttle_time: Duration,
     /// The number of invalid records that the response may still list.
     record_errors_left: usize,
+    /// The number of denials that the response may still explain. A message is much larger than an empty partition.
+    denials_left: usize,
 }
 
 /// The position of a partition in the response.
@@ -43,6 +48,7 @@ impl ResponseBuilder {
             has_failure: false,
             throttle_time: Duration::ZERO,
             record_errors_left: RECORD_ERRORS_MAX,
+            denials_left: EXPLAINED_DENIALS_MAX,
         }
     }
 
@@ -77,10 +83,14 @@ impl ResponseBuilder {
         self.has_failure = true;
         records.truncate(self.record_errors_left);
         self.record_errors_left -= records.len();
+        let denials = [ErrorCode::TopicAuthorizationFailed, ErrorCode::TransactionalIdAuthorizationFailed];
+        let is_denial = denials.contains(&code) && !message.is_empty();
+        let has_message = !message.is_empty() && (!is_denial || self.denials_left > 0);
+        self.denials_left = self.denials_left.saturating_sub(usize::from(is_denial));
         let code = code_for_version(code, self.version);
         let partition = self.partition(place);
         partition.error_code = code.code();
-        partition.error_message = (!message.is_empty()).then(|| StrBytes::from_string(message));
+        partition.error_message = has_message.then(|| StrBytes::from_string(message));
         partition.record_errors = records.into_iter().map(record_error).collect();
     }
 

@@ -18,6 +18,7 @@ use records::InvalidBatch;
 use super::response::{TRANSACTION_VERSION_2, failed, refused};
 use super::{NOT_SUBMITTED, requested_topic, submit_when_ready};
 use crate::context::RequestContext;
+use crate::permissions::USE_TRANSACTION;
 use crate::time_slice::pace;
 use crate::topics::{PartitionRoute, resolve_partition};
 use crate::transactions::{WriteApi, confirm_participants};
@@ -26,6 +27,8 @@ use crate::transactions::{WriteApi, confirm_participants};
 #[derive(Default)]
 pub(super) struct Verification {
     has_transactional_id: bool,
+    /// Set if the client may not use the transactional ID.
+    denial: Option<InvalidBatch>,
     /// The producer of the request's first transactional batch.
     producer: Option<ProducerEpoch>,
     results: BTreeMap<Partition, Result<Option<Guard>, InvalidBatch>>,
@@ -45,6 +48,11 @@ impl Verification {
     /// Verifies the transactional batches of a request. If the future is dropped, the results so far stay valid.
     pub(super) async fn run(&mut self, cx: &RequestContext, transactional_id: &str, request: &ProduceRequest) {
         self.has_transactional_id = true;
+        // A batch of an open transaction never reaches the coordinator, so the ID is authorized here.
+        if let Err(refusal) = USE_TRANSACTION.require(cx, transactional_id) {
+            self.denial = Some(InvalidBatch::new(refusal.code, refusal.message));
+            return;
+        }
         let candidates = self.collect_candidates(cx, request).await;
         let Some(producer) = self.producer else { return };
         let mut candidates = self.check(cx, producer, candidates).await;
@@ -65,6 +73,9 @@ impl Verification {
         let Some(producer) = transactional_producer(header) else { return Ok(None) };
         if !self.has_transactional_id {
             return Err(InvalidBatch::new(ErrorCode::TransactionalIdAuthorizationFailed, NO_TRANSACTIONAL_ID));
+        }
+        if let Some(denial) = &self.denial {
+            return Err(denial.clone());
         }
         if self.producer.is_some_and(|first| first != producer) {
             return Err(InvalidBatch::new(ErrorCode::InvalidProducerIdMapping, SEVERAL_PRODUCERS));

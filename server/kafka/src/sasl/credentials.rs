@@ -2,12 +2,13 @@
 
 use model::BasinName;
 use model::kafka::ErrorCode;
+use node::auth::jwt::error::JwtError;
 use node::auth::network::NetworkDenial;
 
 /// The reason that authentication failed. The text goes to the client and to the log, so it contains no credentials.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum SaslError {
-    #[error("the SASL mechanism is not supported; use PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 or OAUTHBEARER")]
+    #[error("the SASL mechanism is not supported on this listener; use one that the handshake response lists")]
     UnsupportedMechanism,
     #[error("the SASL request is out of sequence")]
     UnexpectedRequest,
@@ -33,6 +34,8 @@ pub(super) enum SaslError {
     ChangedSession,
     #[error(transparent)]
     Network(NetworkDenial),
+    #[error(transparent)]
+    Jwt(JwtError),
 }
 
 /// A secret, and the basin that the client selects.
@@ -56,6 +59,7 @@ impl SaslError {
             | Self::BasinMissing(_)
             | Self::InvalidBasin
             | Self::Network(_)
+            | Self::Jwt(_)
             | Self::ChangedSession => ErrorCode::SaslAuthenticationFailed,
         }
     }

@@ -60,7 +60,10 @@ impl ScramExchange {
     ) -> (Self, String) {
         let (id, basin) = split_user(&first.user);
         let (salted_id, access, verifier) = match authenticator.find_by_id(id) {
-            Some(token) => (id, Some(Access::Token(token.clone())), token.scram.as_deref().cloned()),
+            Some(access) => {
+                let verifier = access.token().and_then(|token| token.scram.as_deref().cloned());
+                (id, Some(access), verifier)
+            }
             None if authenticator.is_required() => (id, None, None),
             None => ("", Some(Access::Open), tokio::task::spawn_blocking(|| OPEN_VERIFIER.clone()).await.ok()),
         };

@@ -11,16 +11,15 @@ use kafka_protocol::messages::{
     DescribeTransactionsRequest, DescribeTransactionsResponse, ListTransactionsRequest, ListTransactionsResponse,
     TopicName, TransactionalId,
 };
-use model::Operation;
 use model::kafka::ErrorCode;
 use telemetry::clock::now_ms;
 
-use super::coordinator::{Coordinator, authorize, call_here, unexpected};
-use super::permissions::authorize_view;
+use super::coordinator::{Coordinator, call_here, unexpected};
 use crate::context::RequestContext;
+use crate::permissions::{DESCRIBE_TRANSACTION, may_describe};
 use crate::response_parts::{ResponseMemory, code_of, text};
 use crate::time_slice::{collect_paced, extend_paced, pace};
-use crate::topics::{TopicKey, led_groups, resolve_topic};
+use crate::topics::{TopicKey, led_groups, ready_topic};
 
 /// The states that Kafka accepts in a filter, and that no ID has here.
 const UNUSED_STATES: [&str; 2] = ["Dead", "PrepareEpochFence"];
@@ -59,20 +58,14 @@ pub(crate) async fn list_transactions(
         .with_transaction_states(result.unwrap_or_default())
 }
 
-/// Checks that the client may see the transactional IDs of its basin. Producers and consumers may.
-pub(crate) fn authorize_describe(cx: &RequestContext) -> Result<(), ErrorCode> {
-    if cx.permits(Operation::Read, None) { Ok(()) } else { authorize(cx) }
-}
-
 async fn describe(
     cx: &RequestContext,
     id: &str,
     memory: &mut ResponseMemory,
 ) -> Result<DescribedTransaction, ErrorCode> {
-    authorize_describe(cx)?;
+    DESCRIBE_TRANSACTION.check(cx, id)?;
     let response = call_here(cx, id, TransactionOp::Describe).await?;
     let TransactionResponse::Described(description) = response else { unexpected(&response) };
-    authorize_view(cx, &description.participants).await?;
     let topics = topics_of(cx, &description.participants);
     memory.add(topics.iter().map(|topic| topic.topic.len() + size_of_val(&topic.partitions[..])))?;
     let (producer_id, epoch) = description.producer.to_wire();
@@ -85,7 +78,7 @@ async fn describe(
         .with_topics(topics))
 }
 
-/// Groups the partitions among sorted participants by topic. Leaves out deleted topics.
+/// Groups the partitions among sorted participants by topic. Leaves out deleted and hidden topics.
 fn topics_of(cx: &RequestContext, participants: &[Participant]) -> Vec<TopicData> {
     let partitions = participants.iter().filter_map(|participant| match participant {
         Participant::Partition { topic_id, index } => Some((*topic_id, index.cast_signed())),
@@ -93,7 +86,7 @@ fn topics_of(cx: &RequestContext, participants: &[Participant]) -> Vec<TopicData
     });
     let partitions: Vec<_> = partitions.collect();
     let topics = partitions.chunk_by(|a, b| a.0 == b.0).filter_map(|partitions| {
-        let topic = resolve_topic(cx, TopicKey::Id(partitions[0].0)).ok()?;
+        let topic = ready_topic(cx, TopicKey::Id(partitions[0].0)).filter(|it| may_describe(cx, &it.stream(0)))?;
         let indexes = partitions.iter().map(|(_, index)| *index).collect();
         Some(TopicData::default().with_topic(TopicName(text(topic.name.as_str()))).with_partitions(indexes))
     });
@@ -101,20 +94,13 @@ fn topics_of(cx: &RequestContext, participants: &[Participant]) -> Vec<TopicData
 }
 
 async fn list(cx: &RequestContext, request: &ListTransactionsRequest) -> Result<Vec<ListedTransaction>, ErrorCode> {
-    if authorize_describe(cx).is_err() {
-        return Ok(Vec::new());
-    }
     let (filter, mut listed, mut memory) = (filter_of(request).await?, Vec::new(), ResponseMemory::new(cx));
     for data_group in led_groups(cx.services()) {
         let keep = async |page: Vec<TransactionDescription>| {
             for item in page {
                 pace().await;
-                if !filter.accepts(&item) {
+                if !DESCRIBE_TRANSACTION.is_held(&cx.access, &cx.basin.name, item.key.id()) || !filter.accepts(&item) {
                     continue;
-                }
-                match authorize_view(cx, &item.participants).await {
-                    Err(ErrorCode::TransactionalIdAuthorizationFailed) => continue,
-                    result => result?,
                 }
                 memory.add([item.key.id().len()].into_iter())?;
                 listed.push(listed_transaction(&item));

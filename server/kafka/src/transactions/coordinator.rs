@@ -12,7 +12,7 @@ use coordinators::transactions::{
 };
 use engine::event::{Op, Reply};
 use model::kafka::{ErrorCode, ProducerEpoch};
-use model::{BasinId, Failure, GroupId, Operation, Rejected};
+use model::{BasinId, Failure, GroupId, Rejected};
 use node::auth::Access;
 use node::service::Services;
 use node::shard_client::{AuthorizedClient, unexpected_reply};
@@ -155,11 +155,6 @@ pub(crate) async fn find_unfinished(
     };
     visit_data_groups(services, search).await?;
     Ok(found.take())
-}
-
-/// Checks that the client may use the transactional IDs of its basin.
-pub(crate) fn authorize(cx: &RequestContext) -> Result<(), ErrorCode> {
-    cx.permits(Operation::Append, None).then_some(()).ok_or(ErrorCode::TransactionalIdAuthorizationFailed)
 }
 
 /// Ensures that all nodes support transactions and the `consumer` group protocol. Clients retry after the error,

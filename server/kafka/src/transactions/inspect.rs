@@ -1,6 +1,6 @@
 //! Open transactions for the admin API. Any node serves them, by reading each Raft group on its leader.
 //!
-//! A token that is limited to some streams sees only the transactions that have partitions, all within its scope.
+//! A client sees the transactional IDs that it may describe, with only the partitions and groups that it may see.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,6 +12,7 @@ use coordinators::transactions::{Participant, TransactionDescription};
 
 use super::coordinator::Coordinator;
 use crate::inspect::{Inspector, is_in_page};
+use crate::permissions::{DESCRIBE_GROUP, DESCRIBE_TRANSACTION};
 use crate::topics::visit_data_groups;
 
 /// The maximum number of transactions in a page.
@@ -52,22 +53,22 @@ pub async fn list_transactions(inspector: Inspector<'_>, query: &ListQuery) -> R
 
 /// Returns the summary of a transaction, or `None` if it is hidden from the client.
 fn summarize(inspector: Inspector<'_>, transaction: &TransactionDescription) -> Option<OpenTransaction> {
+    inspector.holds(DESCRIBE_TRANSACTION, transaction.key.id()).then_some(())?;
     let view = inspector.services.router.registry_view();
     let (mut topics, mut groups, mut partitions_count) = (BTreeSet::new(), Vec::new(), 0);
     for participant in &transaction.participants {
         match participant {
             Participant::Partition { topic_id, index } => {
                 let topic = view.topic_by_id(inspector.basin.id, *topic_id);
-                if let Some(topic) = topic {
-                    inspector.sees_partition(topic, *index).then_some(())?;
+                if let Some(topic) = topic.filter(|topic| inspector.sees_partition(topic, *index)) {
                     topics.insert(topic.name.as_str());
                     partitions_count += 1;
                 }
             }
-            Participant::Group(id) => groups.push(id),
+            Participant::Group(id) => groups.extend(inspector.holds(DESCRIBE_GROUP, id).then_some(id)),
         }
     }
-    (partitions_count > 0 || inspector.sees_all_streams()).then(|| OpenTransaction {
+    Some(OpenTransaction {
         id: transaction.key.id().to_owned(),
         state: transaction.state.name().to_owned(),
         producer_id: transaction.producer.id,

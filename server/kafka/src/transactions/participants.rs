@@ -6,8 +6,9 @@
 use coordinators::transactions::{Participant, TransactionOp, TransactionResponse};
 use model::kafka::{ErrorCode, ProducerEpoch};
 
-use super::coordinator::{authorize, call_leader, unexpected};
+use super::coordinator::{call_leader, unexpected};
 use crate::context::RequestContext;
+use crate::permissions::USE_TRANSACTION;
 
 /// An API that writes within a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,7 +40,7 @@ pub(crate) async fn confirm_participants(
         TransactionOp::Verify { producer, participants }
     };
     let response = async {
-        authorize(cx)?;
+        USE_TRANSACTION.check(cx, transactional_id)?;
         call_leader(cx, transactional_id, op).await
     };
     match response.await {

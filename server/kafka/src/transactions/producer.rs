@@ -16,8 +16,9 @@ use kafka_protocol::messages::{
 use model::Operation;
 use model::kafka::{ErrorCode, ProducerEpoch, TransactionOutcome};
 
-use super::coordinator::{allocate_producer_id, authorize, call_here, call_to_end, require_feature_level, unexpected};
+use super::coordinator::{allocate_producer_id, call_here, call_to_end, require_feature_level, unexpected};
 use crate::context::RequestContext;
+use crate::permissions::{CONSUME_GROUP, USE_TRANSACTION};
 use crate::response_parts::code_of;
 use crate::time_slice::{collect_paced, extend_paced};
 use crate::topics::{TopicKey, authorize_partition, resolve_topic};
@@ -49,11 +50,11 @@ pub(crate) async fn add_partitions_to_txn(
     request: AddPartitionsToTxnRequest,
 ) -> AddPartitionsToTxnResponse {
     let topics = &request.v3_and_below_topics;
-    let mut checked = Vec::new();
+    let (permitted, mut checked) = (USE_TRANSACTION.check(cx, &request.v3_and_below_transactional_id), Vec::new());
     for topic in topics {
-        extend_paced(&mut checked, check_partitions(cx, topic)).await;
+        extend_paced(&mut checked, check_partitions(cx, topic, permitted)).await;
     }
-    let code = if checked.iter().all(Result::is_ok) {
+    let code = if permitted.is_ok() && checked.iter().all(Result::is_ok) {
         let mut participants = BTreeSet::new();
         extend_paced(&mut participants, checked.iter().flatten().cloned()).await;
         // One participant beyond the limit is enough for the coordinator to refuse the request.
@@ -81,10 +82,8 @@ pub(crate) async fn add_offsets_to_txn(
     request: AddOffsetsToTxnRequest,
 ) -> AddOffsetsToTxnResponse {
     let result = async {
-        authorize(cx)?;
-        if !cx.permits(Operation::Read, None) {
-            return Err(ErrorCode::GroupAuthorizationFailed);
-        }
+        USE_TRANSACTION.check(cx, &request.transactional_id)?;
+        CONSUME_GROUP.check(cx, &request.group_id)?;
         let group = Participant::Group(GroupKey::new(cx.basin.id, &request.group_id)?.id().to_owned());
         add(cx, &request.transactional_id, producer_of(request.producer_id, request.producer_epoch), vec![group]).await
     };
@@ -98,7 +97,7 @@ pub(crate) async fn end_txn(cx: &RequestContext, request: EndTxnRequest) -> EndT
     let version = if cx.version >= EPOCH_BUMP_VERSION { TransactionVersion::V2 } else { TransactionVersion::V1 };
     let end = |new_producer_id| TransactionOp::End { producer, outcome, version, new_producer_id };
     let result = async {
-        authorize(cx)?;
+        USE_TRANSACTION.check(cx, &request.transactional_id)?;
         call_for_producer(cx, &request.transactional_id, end).await
     };
     let result = result.await.map_err(|code| for_version(cx, FENCED_VERSION, code));
@@ -107,11 +106,13 @@ pub(crate) async fn end_txn(cx: &RequestContext, request: EndTxnRequest) -> EndT
 }
 
 /// Returns each requested partition of a topic, if it exists and the client may write to it in a transaction.
+/// `permitted` is the result of authorizing the transactional ID.
 fn check_partitions(
     cx: &RequestContext,
     request: &AddPartitionsToTxnTopic,
+    permitted: Result<(), ErrorCode>,
 ) -> impl Iterator<Item = Result<Participant, ErrorCode>> {
-    let topic = authorize(cx).and_then(|()| resolve_topic(cx, TopicKey::Name(&request.name)));
+    let topic = permitted.and_then(|()| resolve_topic(cx, TopicKey::Name(&request.name)));
     let check = move |index: &i32| {
         let topic = topic.as_ref().map_err(|code| *code)?;
         authorize_partition(cx, topic, *index, Operation::Append)?;
@@ -126,7 +127,6 @@ async fn add(
     producer: ProducerEpoch,
     participants: Vec<Participant>,
 ) -> Result<(), ErrorCode> {
-    authorize(cx)?;
     let result = call_here(cx, id, TransactionOp::Add { producer, participants }).await;
     result.map(drop).map_err(|code| for_version(cx, FENCED_VERSION, code))
 }

@@ -1,7 +1,7 @@
 //! Enforcement of network policies: determines the address of a client, and checks it against its token's policy.
 //!
 //! The address is that of the connection, unless that is a trusted proxy which names the client in `X-Forwarded-For`.
-//! Nothing here runs for a token without a policy. See docs/guides/network-policies.md.
+//! See docs/guides/network-policies.md.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -67,12 +67,17 @@ impl NetworkGuard {
         if cached.as_ref().is_none_or(|policy| policy.id != *id) {
             *cached = self.directory.view().policy(&id.slug, Some(id.nonce)).cloned();
         }
-        match (&*cached, source.address.get().and_then(|peer| self.client_address(peer, headers))) {
+        match (&*cached, self.source_address(source, headers)) {
             (None, _) => Err(NetworkDenial::UnknownPolicy(id.clone())),
             (Some(_), None) => Err(NetworkDenial::UnknownAddress(id.clone())),
             (Some(policy), Some(address)) if policy.cidrs.contains(address) => Ok(()),
             (Some(_), Some(address)) => Err(NetworkDenial::NotAllowed(id.clone(), address.to_canonical())),
         }
+    }
+
+    /// Returns the address of the client of a request with these headers, if it is known.
+    pub(super) fn source_address(&self, source: &ConnectionSource, headers: &HeaderMap) -> Option<IpAddr> {
+        self.client_address(source.address.get()?, headers)
     }
 
     /// Returns the last address in the chain of `X-Forwarded-For` and `peer` that is not a trusted proxy, or the first

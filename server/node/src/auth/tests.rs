@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use http::HeaderValue;
-use model::token::ResourceSet;
-use model::{BatchBuilder, Operations, Scope};
+use model::token::{AccessTarget, ResourceSet};
+use model::{Batch, BatchBuilder, Operation, Operations, Scope, StreamName};
 
 use super::*;
 
@@ -15,6 +15,7 @@ fn authenticator(is_required: bool) -> Authenticator {
         is_required,
         Some(crate::root_token::from_settings(ROOT)),
         NetworkGuard::default(),
+        ExternalIdentities::default(),
     )
 }
 
@@ -27,7 +28,7 @@ fn headers(value: &str) -> HeaderMap {
 fn token(scope: Scope, expires_at_ms: Option<u64>) -> Access {
     let token =
         AccessToken { scope, expires_at_ms, auto_prefix_streams: true, ..crate::root_token::from_settings(ROOT) };
-    Access::Token(Arc::new(Grant::new(Arc::new(token))))
+    Access::of_token(LiveToken::new(Arc::new(token)), &Arc::default())
 }
 
 fn code(result: Result<Access, ApiError>) -> Option<Code> {
@@ -44,7 +45,7 @@ fn server_that_requires_tokens_accepts_only_known_tokens() {
     }
     for good in [format!("Bearer {ROOT}"), format!("bearer {ROOT}"), format!("BEARER  {ROOT}")] {
         for _ in 0..2 {
-            assert!(matches!(authenticator.authenticate(&headers(&good), &cache), Ok(Access::Token(_))), "{good}");
+            assert!(matches!(authenticator.authenticate(&headers(&good), &cache), Ok(Access::Limited(_))), "{good}");
         }
     }
     assert_eq!(
@@ -62,7 +63,7 @@ fn open_server_rejects_only_unknown_millrace_tokens() {
     for any in ["Bearer any", "Basic abc", "x"] {
         assert!(matches!(authenticator.authenticate(&headers(any), &cache), Ok(Access::Open)), "{any}");
     }
-    assert!(matches!(authenticator.authenticate(&headers(&format!("Bearer {ROOT}")), &cache), Ok(Access::Token(_))));
+    assert!(matches!(authenticator.authenticate(&headers(&format!("Bearer {ROOT}")), &cache), Ok(Access::Limited(_))));
     let unknown = secret::Secret::new().expect("random");
     assert_eq!(
         code(authenticator.authenticate(&headers(&format!("Bearer {}", unknown.reveal())), &cache)),
@@ -82,9 +83,9 @@ fn revoked_or_expired_token_is_rejected_in_every_clone() {
     let (past, future) = (token(Scope::all(), Some(1)), token(Scope::all(), Some(u64::MAX)));
     assert_eq!(code(reject_if_ended(past)), Some(Code::Authn));
     assert!(!future.is_revoked_or_expired() && !Access::Open.is_revoked_or_expired());
-    let held = future.clone();
-    let Access::Token(grant) = &future else { panic!("a token") };
-    grant.revoke();
+    let live = LiveToken::new(Arc::new(crate::root_token::from_settings(ROOT)));
+    let held = Access::of_token(live.clone(), &Arc::default());
+    live.revoke();
     assert!(held.is_revoked_or_expired());
     assert_eq!(code(reject_if_ended(held)), Some(Code::Authn));
 }
@@ -124,13 +125,13 @@ fn each_record_of_a_batch_needs_the_operation_of_its_kind() {
         (&[Operation::Read], &[""], Some("`append`")),
     ] {
         let scope = Scope { ops: Operations::of(ops), ..Scope::default() };
-        let error = token(scope, None).permit_batch(&batch(kinds)).err();
+        let error = token(scope, None).permit_batch(&batch(kinds), AccessTarget::default()).err();
         assert_eq!(error.is_some(), denied_operation.is_some(), "{ops:?} {kinds:?}");
         if let (Some(error), Some(op)) = (error, denied_operation) {
             assert!(error.code() == Some(Code::PermissionDenied) && error.body_json().contains(op), "{error}");
         }
     }
-    assert!(Access::Open.permit_batch(&batch(&["fence", "trim", ""])).is_ok());
+    assert!(Access::Open.permit_batch(&batch(&["fence", "trim", ""]), AccessTarget::default()).is_ok());
 }
 
 #[test]

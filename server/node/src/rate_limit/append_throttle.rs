@@ -18,6 +18,8 @@ pub struct AppendThrottle {
     rejections_count: u32,
     first_rejected_at: Option<Instant>,
     sleep: Option<Pin<Box<Sleep>>>,
+    /// The time of the next attempt, unless the overrides get another version than this one.
+    retry: Option<(Instant, u64)>,
 }
 
 impl AppendThrottle {
@@ -32,7 +34,15 @@ impl AppendThrottle {
         loop {
             if let Some(sleep) = &mut self.sleep {
                 ready!(sleep.as_mut().poll(cx));
+                if let Some((retry_at, version)) = self.retry
+                    && sleep.deadline() < retry_at
+                    && version == rate_limiter.overrides_version()
+                {
+                    sleep.as_mut().reset(retry_at.min(Instant::now() + RECHECK_INTERVAL));
+                    continue;
+                }
             }
+            let version = rate_limiter.overrides_version();
             let Err(exceeded) = rate_limiter.admit_queued(limit_keys, metered_bytes, self.rejections_count) else {
                 return Poll::Ready(Ok(()));
             };
@@ -42,7 +52,9 @@ impl AppendThrottle {
             if now >= deadline {
                 return Poll::Ready(Err(exceeded));
             }
-            let until = deadline.min(now + Duration::from_nanos(exceeded.retry_after_ns));
+            let retry_at = deadline.min(now + Duration::from_nanos(exceeded.retry_after_ns));
+            self.retry = Some((retry_at, version));
+            let until = retry_at.min(now + RECHECK_INTERVAL);
             match &mut self.sleep {
                 Some(sleep) => sleep.as_mut().reset(until),
                 none => *none = Some(Box::pin(tokio::time::sleep_until(until))),
@@ -54,6 +66,8 @@ impl AppendThrottle {
 /// No client waits longer than this for an ack. After this time the session ends with 429 `rate_limited`, and the batch
 /// is not applied.
 const WAIT_MAX: Duration = Duration::from_secs(60);
+/// The time within which a waiting batch notices that its limits have changed.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
@@ -71,7 +85,7 @@ mod tests {
         let stream = stream.parse().expect("limits");
         let metrics: Arc<WorkerMetrics> = Arc::default();
         let rate_limiter = RateLimiter::new(
-            SharedLimits::new([&ScopeLimits::off(), &ScopeLimits::off(), &stream]),
+            SharedLimits::new([&ScopeLimits::off(), &ScopeLimits::off(), &stream], Arc::default()),
             Arc::clone(&metrics),
         );
         let basin = model::BasinName::try_from("a-basin-of-ours").expect("a name");

@@ -1,4 +1,4 @@
-//! Per-key limiter state for one scope (tokens, basins or streams), shared by all workers.
+//! Per-key limiter state for one scope (principals, basins or streams), shared by all workers.
 //!
 //! Memory is bounded. When a lock stripe holds [`KEYS_PER_STRIPE_MAX`] keys, it evicts the keys whose buckets have
 //! refilled, which does not affect their limits. If no key can be evicted, new keys share one overflow bucket, so they
@@ -16,9 +16,9 @@ use super::{LimitKind, RetryMode};
 
 /// The limiter of one scope, divided into lock stripes.
 pub(crate) struct KeyedLimiter {
+    limits: ScopeLimits,
     rates: Rates,
-    sessions_max: Option<u64>,
-    stripes: [Mutex<LimiterStripe>; STRIPES_COUNT],
+    stripes: Box<[Mutex<LimiterStripe>]>,
 }
 
 /// The rates that apply to each key of a scope.
@@ -49,17 +49,34 @@ pub(crate) struct KeyUsage {
 }
 
 impl KeyedLimiter {
-    /// Creates an empty limiter. Returns `None` if nothing is limited.
-    #[must_use]
-    pub(crate) fn new(limits: &ScopeLimits) -> Option<Self> {
+    /// Creates an empty limiter that applies `limits` to each of any number of keys.
+    pub(crate) fn for_all_keys(limits: ScopeLimits) -> Self {
+        Self::new(limits, STRIPES_COUNT)
+    }
+
+    /// Creates an empty limiter for a single key.
+    pub(crate) fn for_one_key(limits: ScopeLimits) -> Self {
+        Self::new(limits, 1)
+    }
+
+    fn new(limits: ScopeLimits, stripes_count: usize) -> Self {
         let rates = Rates { appends: limits.appends(), bytes: limits.bytes() };
-        let stripes = std::array::from_fn(|_| Mutex::default());
-        (!limits.is_off()).then(|| Self { rates, sessions_max: limits.sessions(), stripes })
+        Self { limits, rates, stripes: (0..stripes_count).map(|_| Mutex::default()).collect() }
+    }
+
+    pub(crate) const fn limits(&self) -> ScopeLimits {
+        self.limits
+    }
+
+    /// Returns true if batches are limited.
+    pub(crate) const fn has_rates(&self) -> bool {
+        self.rates.appends.is_some() || self.rates.bytes.is_some()
     }
 
     /// Locks the stripe of `key`. Hold the lock for one decision only, never across a wait.
     pub(crate) fn lock(&self, key: u64) -> MutexGuard<'_, LimiterStripe> {
-        self.stripes[usize::from(key.to_le_bytes()[0]) % STRIPES_COUNT].lock().unwrap_or_else(PoisonError::into_inner)
+        let index = usize::from(key.to_le_bytes()[0]) % self.stripes.len();
+        self.stripes[index].lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the rates that apply to each key.
@@ -68,12 +85,11 @@ impl KeyedLimiter {
         self.rates
     }
 
-    /// Counts a new session. If the key is at its session limit, returns that limit as the error.
-    pub(crate) fn acquire_session(&self, key: u64) -> Result<(), u64> {
-        let Some(max) = self.sessions_max else { return Ok(()) };
+    /// Counts a new session. If the key has `max` sessions, returns that limit as the error.
+    pub(crate) fn acquire_session(&self, key: u64, max: Option<u64>) -> Result<(), u64> {
         let mut stripe = self.lock(key);
         let open = stripe.sessions.get(&key).copied().unwrap_or(0);
-        if open >= max {
+        if let Some(max) = max.filter(|max| open >= *max) {
             return Err(max);
         }
         stripe.sessions.insert(key, open + 1);
@@ -82,9 +98,6 @@ impl KeyedLimiter {
 
     /// Releases a session that `acquire_session` counted.
     pub(crate) fn release_session(&self, key: u64) {
-        if self.sessions_max.is_none() {
-            return;
-        }
         let mut stripe = self.lock(key);
         let open = stripe.sessions.remove(&key).expect("a released session was acquired before");
         if open > 1 {
@@ -188,7 +201,7 @@ mod tests {
     use super::*;
 
     fn rates(text: &str) -> Rates {
-        KeyedLimiter::new(&text.parse().expect("limits")).expect("something is limited").rates()
+        KeyedLimiter::for_all_keys(text.parse().expect("limits")).rates()
     }
 
     fn admit(stripe: &mut LimiterStripe, key: u64, rates: Rates, now_ns: u64) -> bool {
@@ -239,18 +252,10 @@ mod tests {
 
     #[test]
     fn sessions_are_counted_and_forgotten() {
-        let limiter = KeyedLimiter::new(&"sessions=2".parse().expect("limits")).expect("something is limited");
-        assert_eq!(
-            [
-                limiter.acquire_session(1),
-                limiter.acquire_session(1),
-                limiter.acquire_session(1),
-                limiter.acquire_session(17)
-            ],
-            [Ok(()), Ok(()), Err(2), Ok(())]
-        );
+        let limiter = KeyedLimiter::for_all_keys(ScopeLimits::off());
+        assert_eq!([1, 1, 1, 17].map(|key| limiter.acquire_session(key, Some(2))), [Ok(()), Ok(()), Err(2), Ok(())]);
         limiter.release_session(1);
-        assert_eq!(limiter.acquire_session(1), Ok(()));
+        assert_eq!(limiter.acquire_session(1, Some(2)), Ok(()));
         for key in [1, 1, 17] {
             limiter.release_session(key);
         }

@@ -1,14 +1,16 @@
-//! Parser for the limits of a token, basin or stream: `appends-per-second=200, bytes-per-second=100MiB, sessions=50`.
+//! Parser for the limits of a principal, basin or stream: `appends-per-second=200, bytes-per-second=1MiB, sessions=5`.
 
 use std::fmt;
 use std::str::FromStr;
 
+use api::rate_limit::SetRateLimitsRequest;
 use commands::size::{ByteSize, InvalidSize};
+use coordinators::registry::StoredLimits;
 use serde::Deserialize;
 
 use super::bucket::Rate;
 
-/// The limits that apply to each token, basin or stream. A limit is off unless it is set.
+/// The limits that apply to each principal, basin or stream. A limit is off unless it is set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct ScopeLimits {
@@ -91,6 +93,32 @@ impl ScopeLimits {
         *field = check_max(key, number, max)?;
         Ok(())
     }
+}
+
+impl From<StoredLimits> for ScopeLimits {
+    fn from(StoredLimits { appends_per_second, bytes_per_second, burst_ms, sessions }: StoredLimits) -> Self {
+        Self { appends_per_second, bytes_per_second, burst_ms, sessions }
+    }
+}
+
+/// Returns the limits that a request sets.
+///
+/// # Errors
+/// Fails in the same cases as the settings.
+pub(crate) fn requested_limits(request: &SetRateLimitsRequest) -> Result<StoredLimits, InvalidLimits> {
+    let limits = StoredLimits {
+        appends_per_second: check_max("appends_per_second", request.appends_per_second.unwrap_or(0), RATE_MAX)?,
+        bytes_per_second: check_max("bytes_per_second", request.bytes_per_second.unwrap_or(0), RATE_MAX)?,
+        burst_ms: check_max("burst_ms", request.burst_ms.unwrap_or(BURST_MS), BURST_MS_MAX)?,
+        sessions: check_max("sessions", request.sessions.unwrap_or(0), RATE_MAX)?,
+    };
+    if limits.burst_ms == 0 {
+        return Err(InvalidLimits::ZeroBurst);
+    }
+    if limits.burst_ms != BURST_MS && limits.appends_per_second == 0 && limits.bytes_per_second == 0 {
+        return Err(InvalidLimits::BurstWithoutRate);
+    }
+    Ok(limits)
 }
 
 fn check_max(key: &str, number: u64, max: u64) -> Result<u64, InvalidLimits> {

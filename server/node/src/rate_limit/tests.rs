@@ -10,23 +10,35 @@ const SECOND: u64 = 1_000_000_000;
 
 fn shared(limits: [&str; 3]) -> Arc<SharedLimits> {
     let limits = limits.map(|text| text.parse::<ScopeLimits>().expect("limits"));
-    SharedLimits::new(limits.each_ref()).expect("something is limited")
+    SharedLimits::new(limits.each_ref(), Arc::default())
 }
 
-fn limit_keys(shared: &Arc<SharedLimits>, token: Option<&str>, basin: &str, stream: &str) -> LimitKeys {
-    let token = token.map(|id| TokenId::try_from(id).expect("an id"));
+fn limit_keys(shared: &SharedLimits, token: Option<&str>, basin: &str, stream: &str) -> LimitKeys {
+    let token = token.map(|id| Principal::try_from(id).expect("a name"));
     let (basin, stream) = (BasinName::try_from(basin).expect("a name"), StreamName::try_from(stream).expect("a name"));
-    RateLimiter::new(Some(Arc::clone(shared)), Arc::default()).keys(token.as_ref(), &basin, &stream)
+    shared.keys(token.as_ref(), &basin, Some(&stream))
+}
+
+/// Returns the overrides that follow `previous` when the registry has these limits on appends of principals.
+fn overrides(shared: &SharedLimits, previous: &Overrides, rates: &[(&str, u64)]) -> Overrides {
+    let entry = |&(name, appends_per_second): &(&str, u64)| {
+        let limits = StoredLimits { appends_per_second, burst_ms: 1000, ..StoredLimits::default() };
+        (LimitSubject::Principal(name.to_owned()), limits)
+    };
+    Overrides { version: 1, by_key: shared.limiters_for(&rates.iter().map(entry).collect(), previous) }
 }
 
 #[test]
-fn without_limits_nothing_is_shared() {
-    let off = ScopeLimits::off();
-    assert!(SharedLimits::new([&off, &off, &off]).is_none());
-    let limits = RateLimiter::new(None, Arc::default());
-    assert!(
-        limits.admit(&LimitKeys::default(), u64::MAX).is_ok() && limits.acquire_permit(LimitKeys::default()).is_ok()
-    );
+fn an_override_replaces_the_default_and_keeps_its_bucket_when_another_changes() {
+    let shared = shared(["appends-per-second=2", "", ""]);
+    let admitted_count = |overrides: &Overrides, principal| {
+        let keys = limit_keys(&shared, Some(principal), "the-first-basin", "a");
+        (0..10).filter(|_| shared.admit(overrides, &keys, 1, RetryMode::Independent, 0).is_ok()).count()
+    };
+    let first = overrides(&shared, &Overrides::default(), &[("slow", 1), ("fast", 5), ("exempt", 0)]);
+    assert_eq!(["slow", "fast", "exempt", "other"].map(|name| admitted_count(&first, name)), [1, 5, 10, 2]);
+    let second = overrides(&shared, &first, &[("slow", 1), ("fast", 3)]);
+    assert_eq!(["slow", "fast", "exempt"].map(|name| admitted_count(&second, name)), [0, 3, 2]);
 }
 
 #[test]
@@ -35,7 +47,7 @@ fn each_name_has_its_own_limit_and_all_of_them_count() {
     let (basin, other) = ("the-first-basin", "the-other-basin");
     let rejected_by = |token, basin, stream| {
         shared
-            .admit(&limit_keys(&shared, token, basin, stream), 1, RetryMode::Independent, 0)
+            .admit(&Overrides::default(), &limit_keys(&shared, token, basin, stream), 1, RetryMode::Independent, 0)
             .err()
             .map(|exceeded| exceeded.scope)
     };
@@ -55,8 +67,12 @@ fn each_name_has_its_own_limit_and_all_of_them_count() {
 fn rejection_names_the_limit_and_the_retry_delay() {
     let shared = shared(["", "bytes-per-second=3000", "appends-per-second=5"]);
     let limit_keys = limit_keys(&shared, None, "the-first-basin", "a");
-    shared.admit(&limit_keys, 6000, RetryMode::Independent, 0).expect("a batch beyond the burst");
-    let exceeded = shared.admit(&limit_keys, 1, RetryMode::Independent, 0).expect_err("the basin is in debt");
+    shared
+        .admit(&Overrides::default(), &limit_keys, 6000, RetryMode::Independent, 0)
+        .expect("a batch beyond the burst");
+    let exceeded = shared
+        .admit(&Overrides::default(), &limit_keys, 1, RetryMode::Independent, 0)
+        .expect_err("the basin is in debt");
     assert_eq!((exceeded.scope, exceeded.kind, exceeded.limit), (LimitScope::Basin, LimitKind::Bytes, 3000));
     let error = ApiError::from(exceeded);
     // The wait is for a debt of 3000 bytes plus one byte; a third of a millisecond rounds up.
@@ -64,13 +80,15 @@ fn rejection_names_the_limit_and_the_retry_delay() {
     assert!(error.body_json().starts_with(
         r#"{"code":"rate_limited","message":"this basin exceeded its limit of 3000 metered bytes of appends per second"#
     ));
-    assert!(shared.admit(&limit_keys, 1, RetryMode::Independent, exceeded.retry_after_ns).is_ok());
+    assert!(
+        shared.admit(&Overrides::default(), &limit_keys, 1, RetryMode::Independent, exceeded.retry_after_ns).is_ok()
+    );
 }
 
 #[test]
 fn sessions_are_counted_for_all_names_or_none() {
     let shared = shared(["sessions=2", "", "sessions=1"]);
-    let limits = RateLimiter::new(Some(Arc::clone(&shared)), Arc::default());
+    let limits = RateLimiter::new(Arc::clone(&shared), Arc::default());
     let at = |stream| limit_keys(&shared, Some("t"), "the-first-basin", stream);
     let first = limits.acquire_permit(at("a")).expect("a permit");
     let rejection = limits.acquire_permit(at("a")).err().expect("the stream is at its limit");
@@ -98,7 +116,7 @@ fn concurrent_threads_share_one_limit() {
                     if now > 10 * SECOND {
                         break;
                     }
-                    if shared.admit(&limit_keys, 1, RetryMode::Independent, now).is_ok() {
+                    if shared.admit(&Overrides::default(), &limit_keys, 1, RetryMode::Independent, now).is_ok() {
                         admitted.fetch_add(1, Ordering::Relaxed);
                     }
                 }

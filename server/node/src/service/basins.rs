@@ -11,28 +11,31 @@ use model::token::{AccessTarget, Operation};
 use model::{BasinConfig, BasinName, Failure, NamePrefix, Rejected};
 
 use super::{Caller, request_key};
-use crate::auth::Access;
 use crate::auth::list_filter::{VisibleListing, narrow};
 use crate::shard_client::router::check_not_deleting;
 use crate::shard_client::{AuthorizedClient, unexpected_reply};
 
 impl Caller<'_> {
-    /// Returns a page of the basins in scope, and true if there are more.
+    /// Returns a page of the basins that the client may list, and true if there are more.
     pub fn list_basins(&self, page: ListQuery) -> (Vec<Arc<BasinInfo>>, bool) {
-        let to_prefix = |name: &str| NamePrefix::of_basin(name).expect("a scope contains valid basin names");
-        let page = match self.access {
-            Access::Open => VisibleListing::Page(page),
-            Access::Token(token) => narrow(token.scope.basins.as_ref(), page, to_prefix),
-        };
-        let basins = self.services.router.basins();
-        match page {
-            VisibleListing::Nothing => (vec![], false),
-            VisibleListing::Page(page) => basins.list(&page.prefix, &page.start_after, page.limit),
-            VisibleListing::Exact(name) => {
-                let name = BasinName::try_from(name.as_str()).expect("a scope contains valid basin names");
-                (basins.get(&name).into_iter().collect(), false)
+        let to_prefix = |name: &str| NamePrefix::of_basin(name).expect("a grant contains valid basin names");
+        let grants = self.access.grants().into_iter().filter(|grant| grant.operations.has(Operation::ListBasins));
+        let (basins, mut listed) = (self.services.router.basins(), Vec::new());
+        for part in narrow(grants.filter_map(|grant| grant.basins), &page, to_prefix) {
+            let (found, has_more) = match part {
+                VisibleListing::Page(part) => basins.list(&part.prefix, &part.start_after, part.limit),
+                VisibleListing::Exact(name) => {
+                    let name = BasinName::try_from(name.as_str()).expect("a grant contains valid basin names");
+                    (basins.get(&name).into_iter().collect(), false)
+                }
+            };
+            listed.extend(found);
+            if has_more || listed.len() > page.limit {
+                listed.truncate(page.limit);
+                return (listed, true);
             }
         }
+        (listed, false)
     }
 
     /// Creates the basin named in a request body. Idempotent for the same `token` and configuration.
@@ -44,8 +47,8 @@ impl Caller<'_> {
         spec: CreateBasin,
         token: Option<&[u8]>,
     ) -> Result<(BasinInfo, Provision), ApiError> {
-        self.access
-            .authorize(Operation::CreateBasin, AccessTarget { basin: Some(&spec.basin), ..AccessTarget::default() })?;
+        self.access.authorize(Operation::CreateBasin, AccessTarget::basin(&spec.basin))?;
+        check_not_reserved(&spec.basin)?;
         self.check_location(spec.location.as_deref())?;
         self.services.require_feature_level_if(spec.config.needs_feature_level()).await?;
         let request_key = token.map(|token| request_key(token, &json::basin_config(&spec.config)));
@@ -117,6 +120,7 @@ pub(crate) async fn ensure_basin(
     basin: BasinName,
     config: BasinConfig,
 ) -> Result<(BasinInfo, Provision), Failure> {
+    check_not_reserved(&basin)?;
     Ok(expect_basin(client.request(Op::EnsureBasin { basin, config }).await?))
 }
 
@@ -125,11 +129,19 @@ pub(crate) async fn ensure_basin(
 /// # Errors
 /// Returns the shard's failure.
 pub async fn auto_create_basin(client: AuthorizedClient<'_>, basin: BasinName) -> Result<(), Failure> {
+    check_not_reserved(&basin)?;
     let config = BasinConfig { create_stream_on_append: true, ..BasinConfig::default() };
     match client.request(Op::CreateBasin { basin, config, request_key: None }).await {
         Ok(_) | Err(Failure::Rejected(Rejected::BasinExists(_))) => Ok(()),
         Err(failure) => Err(failure),
     }
+}
+
+fn check_not_reserved(basin: &BasinName) -> Result<(), Failure> {
+    if basin.as_str() == crate::audit::BASIN {
+        return Err(Rejected::Invalid(format!("the name `{basin}` is reserved for the audit log; use another")).into());
+    }
+    Ok(())
 }
 
 fn expect_basin(reply: Reply) -> (BasinInfo, Provision) {

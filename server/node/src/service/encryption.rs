@@ -18,7 +18,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use engine::event::{ReadBatch, Target};
 use http::{HeaderMap, HeaderName};
-use model::config::Cipher;
+use model::config::{Cipher, StreamCipher};
 use model::encrypted::{self, DecryptError};
 use model::{Batch, Failure, StreamId};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
@@ -48,16 +48,35 @@ pub fn has_key(headers: &HeaderMap) -> bool {
 /// 400 `bad_header` if the key is missing or invalid.
 pub fn record_cipher(
     headers: &HeaderMap,
-    cipher: Option<Cipher>,
+    cipher: Option<StreamCipher>,
     target: &Target,
     stream: StreamId,
 ) -> Result<Option<RecordCipher>, ApiError> {
-    let Some(cipher) = cipher else { return Ok(None) };
+    let Some(StreamCipher { cipher, original_id }) = cipher else { return Ok(None) };
     let Some(header) = headers.get(&HEADER) else {
         let message = format!("missing encryption key for stream cipher '{}'", cipher_name(cipher));
         return Err(ApiError::new(Code::BadHeader, message));
     };
-    RecordCipher::new(cipher, header.as_bytes(), target, stream).map(Some)
+    RecordCipher::new(cipher, header.as_bytes(), target, original_id.unwrap_or(stream)).map(Some)
+}
+
+/// Returns a run of stored records, encrypted for another stream. `ciphers` has the original and the new cipher of each
+/// key, and every record keeps its key.
+///
+/// # Errors
+/// 400 `decryption_failed` if none of the keys decrypts a record, or if the run is corrupt.
+pub fn reencrypt_run(run: &[u8], ciphers: &[[RecordCipher; 2]]) -> Result<Bytes, ApiError> {
+    let mut text = Vec::new();
+    let replaced = encrypted::replace_envelopes(run, |metered_bytes, envelope| -> Result<(), ()> {
+        let [_, new] = ciphers.iter().find(|[old, _]| old.open(metered_bytes, envelope, &mut text).is_ok()).ok_or(())?;
+        let (nonce, rest) = envelope.split_at_mut(new.nonce_bytes());
+        SystemRandom::new().fill(nonce).map_err(|_| ())?;
+        let tag = new.encrypt(nonce, &new.associated_data(metered_bytes), &mut text);
+        text.extend_from_slice(&tag);
+        rest.copy_from_slice(&text);
+        Ok(())
+    });
+    replaced.map(Bytes::from).map_err(|_| ApiError::new(Code::DecryptionFailed, "record decryption failed"))
 }
 
 /// Encrypts and decrypts the records of one stream with one key.
@@ -77,7 +96,7 @@ impl RecordCipher {
     ///
     /// # Errors
     /// 400 `bad_header` if `text` is not the Base64 encoding of 32 bytes. The message does not contain the key.
-    pub(crate) fn new(cipher: Cipher, text: &[u8], target: &Target, stream: StreamId) -> Result<Self, ApiError> {
+    pub fn new(cipher: Cipher, text: &[u8], target: &Target, stream: StreamId) -> Result<Self, ApiError> {
         let raw = STANDARD.decode(text.trim_ascii()).map(Zeroizing::new);
         let raw = raw.map_err(|_| bad_header("invalid Base64 encoding"))?;
         let raw: &[u8; KEY_BYTES] =
@@ -140,12 +159,7 @@ impl RecordCipher {
     }
 
     fn decrypt_run(&self, run: &[u8]) -> Result<Bytes, ApiError> {
-        let decrypted = encrypted::decrypt(run, |metered_bytes, envelope, out| {
-            let (nonce, rest) = envelope.split_at_checked(self.nonce_bytes()).ok_or(())?;
-            let (ciphertext, tag) = rest.split_last_chunk::<TAG_BYTES>().ok_or(())?;
-            out.extend_from_slice(ciphertext);
-            self.decrypt(nonce, &self.associated_data(metered_bytes), out, tag)
-        });
+        let decrypted = encrypted::decrypt(run, |metered_bytes, envelope, out| self.open(metered_bytes, envelope, out));
         match decrypted {
             Ok(run) => Ok(Bytes::from(run)),
             Err(DecryptError::Cipher(())) => Err(ApiError::new(Code::DecryptionFailed, "record decryption failed")),
@@ -155,6 +169,15 @@ impl RecordCipher {
                 Err(Failure::Corrupt(message.into()).into())
             }
         }
+    }
+
+    /// Replaces the contents of `text` with the plaintext of an envelope.
+    fn open(&self, metered_bytes: u32, envelope: &[u8], text: &mut Vec<u8>) -> Result<(), ()> {
+        let (nonce, rest) = envelope.split_at_checked(self.nonce_bytes()).ok_or(())?;
+        let (ciphertext, tag) = rest.split_last_chunk::<TAG_BYTES>().ok_or(())?;
+        text.clear();
+        text.extend_from_slice(ciphertext);
+        self.decrypt(nonce, &self.associated_data(metered_bytes), text, tag)
     }
 
     /// Returns the associated data of a record, which binds the ciphertext to its stream and its metered size.

@@ -184,7 +184,7 @@ fn invalid_keys_are_rejected_and_keys_are_never_printed() {
     };
     let cipher_for =
         |headers: &HeaderMap, cipher| record_cipher(headers, cipher, &target("basin-one", "stream"), StreamId(1));
-    let cipher = Some(Cipher::Aegis256);
+    let cipher = Some(StreamCipher::from(Cipher::Aegis256));
     for (text, ok) in
         [(KEY, true), (" AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8= ", true), ("AAEC", false), ("?", false)]
     {

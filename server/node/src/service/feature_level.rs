@@ -14,7 +14,7 @@ use engine::event::{Op, Reply};
 use model::{Failure, Rejected};
 use peers::feature_level::{FeatureLevel, UnsupportedPeer};
 
-use super::Services;
+use super::{Caller, Services};
 use crate::auth::Access;
 use crate::shard_client::unexpected_reply;
 
@@ -67,15 +67,7 @@ impl Services {
     /// # Errors
     /// Fails if the group has no leader, or has no space for the change.
     pub async fn registry_request(&self, request: RegistryRequest) -> Result<RegistryResponse, Failure> {
-        let client = self.shard_client.authorized(&Access::INTERNAL);
-        let reply = client.request(Op::registry(request)).await?;
-        let Reply::Coordinator(response) = reply else { unexpected_reply("a cluster request", &reply) };
-        match *response {
-            CoordinatorResponse::Registry(response) => Ok(response),
-            CoordinatorResponse::Groups(_) | CoordinatorResponse::Transactions(_) => {
-                unexpected_reply("a cluster request", &Reply::Coordinator(response))
-            }
-        }
+        Caller { services: self, access: &Access::INTERNAL }.registry_request(request).await
     }
 
     /// Returns true if this node knows that the cluster has reached `level`.
@@ -92,6 +84,23 @@ impl Services {
                 return Some(peer);
             }
             tokio::time::sleep(HANDSHAKE_POLL_INTERVAL).await;
+        }
+    }
+}
+
+impl Caller<'_> {
+    /// Like [`Services::registry_request`], on behalf of the client. The audit log attributes the change to it.
+    ///
+    /// # Errors
+    /// Also fails if the client's credential is no longer valid.
+    pub async fn registry_request(&self, request: RegistryRequest) -> Result<RegistryResponse, Failure> {
+        let reply = self.shard_client().request(Op::registry(request)).await?;
+        let Reply::Coordinator(response) = reply else { unexpected_reply("a cluster request", &reply) };
+        match *response {
+            CoordinatorResponse::Registry(response) => Ok(response),
+            CoordinatorResponse::Groups(_) | CoordinatorResponse::Transactions(_) => {
+                unexpected_reply("a cluster request", &Reply::Coordinator(response))
+            }
         }
     }
 }

@@ -8,13 +8,13 @@ use api::network_policy::{ListNetworkPoliciesResponse, NetworkPolicyInfo};
 use api::query::ListQuery;
 use api::{ApiError, Code};
 use coordinators::registry::{PolicyOutcome, RegistryRequest, RegistryResponse};
-use model::Rejected;
+use model::grant::AccessTarget;
 use model::network_policy::{Cidrs, NetworkPolicy, POLICIES_MAX, PolicyId, PolicyRef, PolicySlug};
+use model::{Operation, Rejected};
 use peers::feature_level::FeatureLevel;
 use ring::rand::{self, SystemRandom};
 
 use super::Caller;
-use crate::auth::Access;
 
 impl Caller<'_> {
     /// Returns a page of the network policies.
@@ -70,17 +70,14 @@ impl Caller<'_> {
 
     /// Returns the policy of a token that the client issues: that of its own token, or else the requested one.
     pub(super) fn policy_for_new_token(&self, requested: Option<PolicyRef>) -> Result<Option<PolicyId>, ApiError> {
-        let inherited = match self.access {
-            Access::Open => None,
-            Access::Token(issuer) => issuer.network_policy.clone(),
-        };
+        let inherited = self.access.token().and_then(|issuer| issuer.network_policy.clone());
         match (inherited, requested) {
             (Some(own), Some(other))
                 if other.slug != own.slug || other.nonce.is_some_and(|nonce| nonce != own.nonce) =>
             {
                 let reason =
                     format!("the issuing access token is bound to network policy `{own}`, and cannot grant another");
-                Err(ApiError::new(Code::PermissionDenied, reason))
+                Err(self.access.deny_because(Operation::IssueAccessToken, AccessTarget::default(), reason))
             }
             (None, Some(requested)) => Ok(Some(self.policy(requested)?.id.clone())),
             (inherited, _) => Ok(inherited),
@@ -88,8 +85,7 @@ impl Caller<'_> {
     }
 
     async fn change_policy(&self, request: RegistryRequest) -> Result<PolicyOutcome, ApiError> {
-        self.access.check()?;
-        let response = self.services.registry_request(request).await?;
+        let response = self.registry_request(request).await?;
         let RegistryResponse::Policy(outcome) = response else {
             unreachable!("unexpected response to a network policy request: {response:?}")
         };

@@ -7,17 +7,16 @@ use api::{ApiError, Code, json};
 use engine::event::{BasinInfo, Op, Provision, Reply, StreamInfo};
 use model::config::StreamReconfiguration;
 use model::token::{AccessTarget, Operation};
-use model::{Failure, NamePrefix, Position, ResolvedStreamConfig, StreamConfig, StreamName};
+use model::{Failure, Grant, NamePrefix, Position, ResolvedStreamConfig, StreamConfig, StreamName};
 
 use super::listing::PageRange;
 use super::{Caller, request_key};
-use crate::auth::Access;
 use crate::auth::list_filter::{VisibleListing, narrow};
 use crate::shard_client::router::{Router, check_not_deleting, stream_spec};
 use crate::shard_client::{AuthorizedClient, unexpected_reply};
 
 impl Caller<'_> {
-    /// Returns a page of the streams in scope, without the token's prefix, and true if there are more.
+    /// Returns a page of the streams that the client may list, without the token's prefix, and true if there are more.
     ///
     /// # Errors
     /// This and the following methods return the errors that the S2 API defines.
@@ -26,30 +25,14 @@ impl Caller<'_> {
         basin: &BasinInfo,
         page: ListQuery,
     ) -> Result<(Vec<json::StreamInfo>, bool), ApiError> {
-        let (ListQuery { prefix, start_after, limit }, exact_name) = match self.scoped_query(page)? {
-            VisibleListing::Nothing => return Ok((Vec::new(), false)),
-            VisibleListing::Page(page) => (page, None),
-            VisibleListing::Exact(name) => {
-                let page = ListQuery { prefix: name.clone(), start_after: NamePrefix::empty(), limit: 1 };
-                (page, Some(name))
+        let (limit, mut streams, mut has_more) = (page.limit, Vec::new(), false);
+        for part in self.visible_parts(basin, &page)? {
+            has_more = self.list_part(basin, part, &mut streams).await? || streams.len() > limit;
+            if has_more {
+                break;
             }
-        };
-        let source = self.services.linearizable_listing_source();
-        let (mut streams, mut next) = (Vec::new(), Some(start_after));
-        // Claims without a stream can leave a page short, so continue until it is full.
-        while let Some(after) = next.take_if(|_| streams.len() < limit) {
-            let range = PageRange { prefix: &prefix, start_after: &after, limit };
-            let page = self.services.list_stream_page(self.shard_client(), source, basin, range).await?;
-            streams.extend(page.streams);
-            next = page.next;
         }
-        let mut has_more = next.is_some() || streams.len() > limit;
         streams.truncate(limit);
-        if let Some(exact_name) = exact_name {
-            // The exact name sorts first among the names with that prefix.
-            streams.retain(|stream| stream.name.as_str() == exact_name.as_str());
-            has_more = false;
-        }
         Ok((streams.into_iter().filter_map(|stream| self.listed_stream(stream)).collect(), has_more))
     }
 
@@ -61,8 +44,7 @@ impl Caller<'_> {
         config: StreamConfig,
         request_token: Option<&[u8]>,
     ) -> Result<(json::StreamInfo, Provision), ApiError> {
-        let on = AccessTarget { basin: Some(&basin.name), stream: Some(&name), token: None };
-        self.access.authorize(Operation::CreateStream, on)?;
+        self.access.authorize(Operation::CreateStream, AccessTarget::stream(&basin.name, &name))?;
         check_not_deleting(basin)?;
         self.services.require_feature_level_if(config.needs_feature_level()).await?;
         let request_key = request_token.map(|token| request_key(token, &json::stream_config(&config)));
@@ -126,22 +108,49 @@ impl Caller<'_> {
         Ok(tail)
     }
 
-    /// Adds the token's prefix to a list query and restricts it to the token's scope.
-    fn scoped_query(&self, page: ListQuery) -> Result<VisibleListing, ApiError> {
-        let Access::Token(token) = &self.access else { return Ok(VisibleListing::Page(page)) };
-        let to_prefix = |name: &str| NamePrefix::of_stream(name);
+    /// Adds the token's prefix to a list query, and restricts it to the streams that the client may list.
+    fn visible_parts(&self, basin: &BasinInfo, page: &ListQuery) -> Result<Vec<VisibleListing>, ApiError> {
         let with_token_prefix = |name: &NamePrefix| {
-            to_prefix(&format!("{}{name}", token.stream_prefix())).map_err(|e| ApiError::new(Code::BadQuery, e.0))
+            NamePrefix::of_stream(&format!("{}{name}", self.access.stream_prefix()))
+                .map_err(|e| ApiError::new(Code::BadQuery, e.0))
         };
         // A stream whose name equals the prefix has no name for this client, so the page starts after it.
         let page = ListQuery {
             prefix: with_token_prefix(&page.prefix)?,
             start_after: with_token_prefix(&page.start_after)?,
-            ..page
+            limit: page.limit,
         };
-        Ok(narrow(token.scope.streams.as_ref(), page, |name| {
-            to_prefix(name).expect("a scope contains valid stream names")
-        }))
+        let may_list =
+            |grant: &Grant| grant.operations_on(AccessTarget::basin(&basin.name)).has(Operation::ListStreams);
+        let sets = self.access.grants().into_iter().filter(may_list).filter_map(|grant| grant.streams);
+        Ok(narrow(sets, &page, |name| NamePrefix::of_stream(name).expect("a grant contains valid stream names")))
+    }
+
+    /// Adds at least a page of the streams of `part` to `streams`. Returns true if the part has more.
+    async fn list_part(
+        &self,
+        basin: &BasinInfo,
+        part: VisibleListing,
+        streams: &mut Vec<StreamInfo>,
+    ) -> Result<bool, ApiError> {
+        let (ListQuery { prefix, start_after, limit }, is_exact) = match part {
+            VisibleListing::Page(page) => (page, false),
+            // The exact name sorts first among the names with that prefix.
+            VisibleListing::Exact(name) => {
+                (ListQuery { prefix: name, start_after: NamePrefix::empty(), limit: 1 }, true)
+            }
+        };
+        let source = self.services.linearizable_listing_source();
+        let (mut found, mut next) = (Vec::new(), Some(start_after));
+        // Claims without a stream can leave a page short, so continue until it is full.
+        while let Some(after) = next.take_if(|_| found.len() < limit) {
+            let range = PageRange { prefix: &prefix, start_after: &after, limit };
+            let page = self.services.list_stream_page(self.shard_client(), source, basin, range).await?;
+            found.extend(page.streams);
+            next = page.next;
+        }
+        streams.extend(found.into_iter().filter(|stream| !is_exact || stream.name.as_str() == prefix.as_str()));
+        Ok(next.is_some() && !is_exact)
     }
 
     fn listed_stream(&self, stream: StreamInfo) -> Option<json::StreamInfo> {

@@ -6,22 +6,22 @@ use api::json::IssueAccessToken;
 use api::query::ListQuery;
 use api::{ApiError, Code};
 use engine::event::Op;
-use model::token::{AccessTarget, Operation, ScopeError, ScramVerifier};
-use model::{AccessToken, Rejected, TokenId};
+use model::grant::{AccessTarget, ResourceKind, ResourceSet};
+use model::token::ScramVerifier;
+use model::{AccessToken, Grant, Operation, Principal, Rejected, Scope, TokenId};
 use peers::feature_level::FeatureLevel;
 use telemetry::clock::now_ms;
 use zeroize::Zeroizing;
 
 use super::{Caller, Services};
 use crate::auth::secret::Secret;
-use crate::auth::{Access, ROOT_ID, scram};
+use crate::auth::{ROOT_ID, scram};
 
 impl Caller<'_> {
-    /// Returns a page of the tokens in the scope of the client's token, and true if there are more.
+    /// Returns a page of the tokens that the client may list, and true if there are more.
     pub fn list_tokens(&self, page: &ListQuery) -> (Vec<Arc<AccessToken>>, bool) {
-        let is_visible = |token: &AccessToken| match self.access {
-            Access::Open => true,
-            Access::Token(own_token) => own_token.scope.includes_token(token.id.as_str()),
+        let is_visible = |token: &AccessToken| {
+            self.access.permits(Operation::ListAccessTokens, AccessTarget::principal(token.id.as_str()))
         };
         self.services.authenticator.tokens().list(&page.prefix, &page.start_after, page.limit, is_visible)
     }
@@ -32,42 +32,37 @@ impl Caller<'_> {
     /// The errors that the S2 API defines.
     pub async fn issue_token(&self, spec: IssueAccessToken) -> Result<Secret, ApiError> {
         let now_ms = now_ms();
-        spec.scope.check(spec.auto_prefix_streams).map_err(scope_error)?;
+        if spec.scope.operations().is_empty() && !spec.allow_empty_scope {
+            return Err(ApiError::new(Code::Invalid, "Access token permissions cannot be empty"));
+        }
+        spec.scope.check(spec.auto_prefix_streams).map_err(|reason| ApiError::new(Code::Invalid, reason))?;
         if spec.expires_at_ms.is_some_and(|at| at <= now_ms) {
             return Err(ApiError::new(Code::Invalid, "expires_at must be in the future"));
         }
-        self.access.authorize(
-            Operation::IssueAccessToken,
-            AccessTarget { token: Some(&spec.id), ..AccessTarget::default() },
-        )?;
-        let expires_at_ms = match self.access {
-            Access::Open => spec.expires_at_ms,
-            Access::Token(issuer) => {
-                spec.scope.check_within(&issuer.scope).map_err(scope_error)?;
-                expiry_within(spec.expires_at_ms, issuer.expires_at_ms)?
-            }
-        };
-        if spec.id.as_str() == ROOT_ID {
-            // The ID is reserved, even if there is no root token.
-            return Err(Rejected::TokenExists(spec.id).into());
-        }
-        // A policy can exist only once the feature level is raised.
-        let network_policy = self.policy_for_new_token(spec.network_policy)?;
-        self.services.require_feature_level_if(spec.scope.ops.iter().any(Operation::needs_feature_level)).await?;
+        self.access.authorize(Operation::IssueAccessToken, AccessTarget::principal(spec.id.as_str()))?;
+        self.check_names_within(&spec.scope)?;
         let secret = Secret::new().map_err(|reason| ApiError::new(Code::Other, reason))?;
-        let scram = self.services.scram_verifier(spec.id.as_str(), &secret).await;
-        let token = AccessToken {
-            id: spec.id,
-            secret: secret.hash(),
-            expires_at_ms,
+        let mut token = AccessToken {
+            expires_at_ms: self.expiry_for_new_token(&spec)?,
             // If the request has no expiry, the issuer's expiry in milliseconds is precise enough.
             expires_sub_ns: spec.expires_sub_ns,
             auto_prefix_streams: spec.auto_prefix_streams,
-            scope: spec.scope,
-            created_at_ms: now_ms,
-            scram,
-            network_policy,
+            // A policy can exist only once the feature level is raised.
+            network_policy: self.policy_for_new_token(spec.network_policy)?,
+            predates_grants: false,
+            ..AccessToken::new(spec.id, secret.hash(), self.without_unheld_defaults(spec.scope), now_ms)
         };
+        token.predates_grants = self.services.keeps_old_format(&token);
+        self.check_token_within(&token)?;
+        if token.id.as_str() == ROOT_ID {
+            // The ID is reserved, even if there is no root token.
+            return Err(Rejected::TokenExists(token.id).into());
+        }
+        self.services.require_feature_level_if(token.scope.ops.iter().any(Operation::needs_feature_level)).await?;
+        if !token.predates_grants {
+            Box::pin(self.services.require_feature_level(FeatureLevel::Scale)).await?;
+        }
+        token.scram = self.services.scram_verifier(token.id.as_str(), &secret).await;
         self.shard_client()
             .request(Op::IssueToken { token: Arc::new(token), issuer: self.services.authenticator.issuer(self.access) })
             .await?;
@@ -79,15 +74,98 @@ impl Caller<'_> {
     /// # Errors
     /// The errors that the S2 API defines.
     pub async fn revoke_token(&self, id: TokenId) -> Result<(), ApiError> {
-        self.access
-            .authorize(Operation::RevokeAccessToken, AccessTarget { token: Some(&id), ..AccessTarget::default() })?;
+        self.access.authorize(Operation::RevokeAccessToken, AccessTarget::principal(id.as_str()))?;
         let last_administrator = self.services.authenticator.last_administrator_policy();
         self.shard_client().request(Op::RevokeToken { id, last_administrator }).await?;
         Ok(self.services.propagate_metadata().await?)
     }
+
+    /// Checks that each set of a scope is within that of one of the client's grants. S2 requires this even of a set
+    /// that none of the scope's operations uses.
+    fn check_names_within(&self, scope: &Scope) -> Result<(), ApiError> {
+        type SetOf = fn(&Grant) -> &Option<ResourceSet>;
+        let (requested, held) = (scope.stated_grant(), self.access.grants());
+        let sets: [(&str, SetOf); 3] =
+            [("basins", |it| &it.basins), ("streams", |it| &it.streams), ("access tokens", |it| &it.principals)];
+        for (noun, set_of) in sets {
+            if let Some(set) = set_of(&requested).as_ref().filter(|set| !set.is_empty())
+                && !held.iter().filter_map(|grant| set_of(grant).as_ref()).any(|theirs| set.is_within(theirs))
+            {
+                let reason = format!("the requested {noun} exceed the scope of the issuing access token");
+                return Err(self.access.deny_because(Operation::IssueAccessToken, AccessTarget::default(), reason));
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes the default consumer groups or transactional IDs from a scope if the client does not hold them. An S2
+    /// client has not asked for them, so they must not make its request fail.
+    fn without_unheld_defaults(&self, mut scope: Scope) -> Scope {
+        let (grants, stated) = (scope.grants(), scope.operations());
+        for (kind, names) in
+            [(ResourceKind::Group, &mut scope.groups), (ResourceKind::TransactionalId, &mut scope.transactional_ids)]
+        {
+            let implied = kind.operations().without(stated);
+            let mut permissions = grants.iter().flat_map(Grant::permissions);
+            if names.is_none() && permissions.any(|(op, on)| implied.has(op) && !self.access.permits(op, on)) {
+                *names = Some(ResourceSet::Exact("".into()));
+            }
+        }
+        scope
+    }
+
+    /// Checks that the client holds everything that a new token could do, including the stored grants of its ID.
+    fn check_token_within(&self, token: &AccessToken) -> Result<(), ApiError> {
+        for grant in &token.grants() {
+            self.check_may_pass_on(grant, "the requested operations exceed the scope of the issuing access token")?;
+            if !token.predates_grants {
+                self.check_group_deletion(grant)?;
+            }
+        }
+        let stored = self.services.router.cluster_directory().grants().of(&Principal::of_token(&token.id)).cloned();
+        let context = format!("a token with the ID `{}` would have the grants of that principal", token.id);
+        stored.iter().flat_map(|held| held.grants()).try_for_each(|grant| self.check_may_pass_on(grant, &context))
+    }
+
+    /// A token from version 0.4.0 can delete only groups whose topics it may read. A new token has no such limit, so it
+    /// gets `delete-group` from such a token only for groups that are named like those streams.
+    fn check_group_deletion(&self, grant: &Grant) -> Result<(), ApiError> {
+        let is_limited = self.access.token().is_some_and(|issuer| issuer.predates_grants);
+        if !is_limited || !grant.operations.has(Operation::DeleteGroup) {
+            return Ok(());
+        }
+        let on = AccessTarget::default().in_basins(grant.basins.as_ref());
+        self.access.authorize(Operation::Read, on.with_names(ResourceKind::Stream, grant.groups.as_ref()))
+    }
+
+    /// Returns the expiry of a new token, which defaults to the issuer's and must not exceed it.
+    fn expiry_for_new_token(&self, spec: &IssueAccessToken) -> Result<Option<u64>, ApiError> {
+        let on = AccessTarget::principal(spec.id.as_str());
+        // A JWT lasts minutes. Its expiry protects nothing if its user may store any grant, which never expires.
+        let is_external = self.access.token().is_none() && self.application().is_none();
+        let is_exempt = is_external && self.manages_all_grants();
+        match (spec.expires_at_ms, self.access.expires_at_ms().filter(|_| !is_exempt)) {
+            (Some(requested), Some(issuer)) if requested > issuer => {
+                let reason = "expires_at must not be later than the expiry of the issuing access token";
+                Err(self.access.deny_because(Operation::IssueAccessToken, on, reason))
+            }
+            (requested, issuer) => Ok(requested.or(issuer)),
+        }
+    }
 }
 
 impl Services {
+    /// Returns true if a new token must have the format of version 0.4.0, because a cluster's upgrade is unfinished. A
+    /// single server also keeps that format for a token to which it gives the same permissions.
+    fn keeps_old_format(&self, token: &AccessToken) -> bool {
+        let has_kafka_defaults =
+            [Operation::Read, Operation::Append].iter().any(|op| token.scope.operations().has(*op));
+        let is_same = token.is_administrator() || !has_kafka_defaults;
+        !token.scope.has_extensions()
+            && !self.has_feature_level(FeatureLevel::Scale)
+            && (self.shard_client.has_peers() || is_same)
+    }
+
     /// Returns the SCRAM verifier for a new token. Returns `None` without a Kafka listener, or while the cluster has a
     /// node that could not decode the verifier.
     pub(crate) async fn scram_verifier(&self, id: &str, secret: &Secret) -> Option<Box<ScramVerifier>> {
@@ -100,24 +178,5 @@ impl Services {
         }
         let (id, secret) = (id.to_owned(), Zeroizing::new(secret.reveal().to_owned()));
         tokio::task::spawn_blocking(move || Box::new(scram::derive(&id, secret.as_bytes()))).await.ok()
-    }
-}
-
-/// Returns the expiry of a new token, which defaults to the issuer's and must not exceed it.
-fn expiry_within(requested_ms: Option<u64>, issuer_ms: Option<u64>) -> Result<Option<u64>, ApiError> {
-    match (requested_ms, issuer_ms) {
-        (Some(requested), Some(issuer)) if requested > issuer => {
-            let reason = "expires_at must not be later than the expiry of the issuing access token";
-            Err(ApiError::new(Code::PermissionDenied, reason))
-        }
-        (Some(requested), _) => Ok(Some(requested)),
-        (None, issuer) => Ok(issuer),
-    }
-}
-
-fn scope_error(error: ScopeError) -> ApiError {
-    match error {
-        ScopeError::Invalid(reason) => ApiError::new(Code::Invalid, reason),
-        ScopeError::Exceeds(reason) => ApiError::new(Code::PermissionDenied, reason),
     }
 }

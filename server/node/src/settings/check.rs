@@ -19,17 +19,7 @@ impl Settings {
     ///
     /// A message for the operator about the first invalid or unsafe setting.
     pub fn check(&self) -> anyhow::Result<()> {
-        if let Some(address) = self.exposed_address()
-            && !self.insecure
-            && !self.has_tls()
-        {
-            bail!(
-                "refusing to listen on {address} without TLS: it is not a loopback address, so records and access \
-                 tokens could be read in transit. Set --tls-cert and --tls-key (or --tls-self-signed for \
-                 testing), or listen on 127.0.0.1. On a trusted network, pass --insecure (with --auth required \
-                 to keep access tokens)"
-            );
-        }
+        self.check_plaintext()?;
         if self.peer_listen.get().is_some() {
             self.check_peer_listen()?;
         }
@@ -37,6 +27,7 @@ impl Settings {
         self.check_peer_advertise()?;
         self.check_kafka()?;
         self.check_tls()?;
+        self.check_identities()?;
         if !api::json::is_location(&self.location) {
             bail!("location is `{}`, but must be 1 to 64 letters, digits, colons, periods and hyphens", self.location);
         }
@@ -94,12 +85,6 @@ fn is_host_and_port(address: &str) -> bool {
 }
 
 impl Settings {
-    /// Returns whether the client port uses TLS.
-    #[must_use]
-    pub(crate) fn has_tls(&self) -> bool {
-        self.tls_self_signed || !self.tls_cert.as_os_str().is_empty()
-    }
-
     fn check_peer_listen(&self) -> anyhow::Result<()> {
         if self.requires_tokens() && self.root_token.get().is_none() {
             bail!(
@@ -188,7 +173,7 @@ impl Settings {
         if self.tls_self_signed && has_cert {
             bail!("tls-self-signed cannot be combined with tls-cert and tls-key. Use one or the other");
         }
-        if !self.tls_client_ca.as_os_str().is_empty() && !self.has_tls() {
+        if !self.tls_client_ca.as_os_str().is_empty() && self.client_tls().is_none() {
             bail!("tls-client-ca requires TLS. Set tls-cert and tls-key");
         }
         Ok(())

@@ -34,15 +34,6 @@ pub struct KafkaAdvertise(pub(crate) Option<AdvertisedAddress>);
 pub struct KafkaBasin(pub BasinName);
 
 impl Settings {
-    /// Resolves a host name in `kafka-listen`. That name is advertised by default, because certificates contain names.
-    pub(super) fn resolve_kafka_listen(&mut self, wait: bool) -> anyhow::Result<()> {
-        let Some(address) = &mut self.kafka_listen.0 else { return Ok(()) };
-        if let (None, Some(name)) = (&self.kafka_advertise.0, address.name()) {
-            self.kafka_advertise.0 = Some(AdvertisedAddress { host: name.to_owned(), port: 0 });
-        }
-        address.resolve("kafka-listen", wait)
-    }
-
     /// Returns the part of `kafka-state-bytes-max` for stored state. The rest is for the members of consumer groups.
     pub fn kafka_rows_bytes_max(&self) -> usize {
         self.kafka_state_bytes_max.as_usize() / 4 * 3
@@ -115,7 +106,7 @@ impl Settings {
                 "kafka-listen is `{address}`, which clients cannot connect to. Set --kafka-advertise to the \
                  HOST:PORT at which they reach this node"
             ),
-            (None, None) | (Some(_), _) => Ok(()),
+            (None, None) | (Some(_), _) => self.check_kafka_listeners(),
         }
     }
 }

@@ -11,12 +11,14 @@ use commands::size::ByteSize;
 use peers::compression::PeerCompression;
 use telemetry::log::LogFormat;
 
+use crate::auth::certificate::CertificateName;
 use crate::auth::network::ProxyRanges;
 use crate::auth::root_setting::{RootToken, RootTokenFile};
 use crate::origin::AllowedOrigins;
 use crate::rate_limit::setting::ScopeLimits;
 use crate::settings::drives::DrivePaths;
 use crate::settings::kafka::{KafkaAdvertise, KafkaBasin};
+use crate::settings::kafka_listeners::KafkaListeners;
 use crate::settings::listen_address::{ListenAddress, OptionalListen};
 use crate::settings::print::Source;
 use crate::settings::{AuthChoice, DriverChoice, StorageClass, TierCompression};
@@ -99,7 +101,7 @@ macro_rules! choices {
         }
     })+ };
 }
-choices!(StorageClass, TierCompression, AuthChoice, LogFormat, PeerCompression);
+choices!(StorageClass, TierCompression, AuthChoice, LogFormat, PeerCompression, CertificateName);
 choices!(DriverChoice {
     "threads" => "the `threads` driver was removed; use `inline`, which also works without io_uring"
 });
@@ -112,7 +114,7 @@ macro_rules! parse_with_from_str {
     })+ };
 }
 parse_with_from_str!(ListenAddress OptionalListen ByteSize ScopeLimits AllowedOrigins RootTokenFile);
-parse_with_from_str!(KafkaAdvertise KafkaBasin ProxyRanges DrivePaths);
+parse_with_from_str!(KafkaAdvertise KafkaBasin KafkaListeners ProxyRanges DrivePaths);
 
 impl ParseSetting for RootToken {
     const IS_SECRET: bool = true;

@@ -10,12 +10,14 @@ use peers::compression::PeerCompression;
 use telemetry::log::LogFormat;
 
 use super::{AuthChoice, DriverChoice, StorageClass, TierCompression};
+use crate::auth::certificate::CertificateName;
 use crate::auth::network::ProxyRanges;
 use crate::auth::root_setting::{RootToken, RootTokenFile};
 use crate::origin::AllowedOrigins;
 use crate::rate_limit::setting::ScopeLimits;
 use crate::settings::drives::DrivePaths;
 use crate::settings::kafka::{KafkaAdvertise, KafkaBasin};
+use crate::settings::kafka_listeners::KafkaListeners;
 use crate::settings::listen_address::{ListenAddress, OptionalListen};
 
 /// A setting with its value and source. Displays as one line of `--print-config`.
@@ -101,6 +103,7 @@ to_toml_quoted! {
     String => |s| s.clone();
     ListenAddress => |a| a.to_string();
     KafkaBasin => |b| b.0.to_string();
+    KafkaListeners => |listeners| listeners.to_string();
     ByteSize => |b| b.to_string();
     PathBuf => |p| p.display().to_string();
     ScopeLimits => |l| l.to_string();
@@ -112,6 +115,7 @@ to_toml_quoted! {
     TierCompression => |c| format!("{c:?}").to_lowercase();
     LogFormat => |f| format!("{f:?}").to_lowercase();
     AuthChoice => |a| format!("{a:?}").to_lowercase();
+    CertificateName => |name| format!("{name:?}").to_lowercase().replace("commonname", "common-name");
     PeerCompression => |c| format!("{c:?}").to_lowercase();
 }
 

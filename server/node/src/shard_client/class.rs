@@ -12,7 +12,7 @@ use model::{Failure, GroupId, Unavailable};
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{AuthorizedClient, into_result};
+use super::AuthorizedClient;
 
 /// The group of a stream, if it is not the group that its name hashes to.
 #[derive(Debug, Clone, Copy)]
@@ -64,9 +64,14 @@ impl AuthorizedClient<'_> {
     /// See [`AuthorizedClient::request`].
     pub async fn request_and_locate(self, op: Op) -> Result<(Reply, StreamLocation), Failure> {
         if self.is_direct(&op) {
-            return into_result(self.submit(op)?.await).map(|reply| (reply, StreamLocation::BY_NAME));
+            return self.request(op).await.map(|reply| (reply, StreamLocation::BY_NAME));
         }
-        self.request_routed(op).await
+        let change = self.change_of(&op);
+        let result = self.request_routed(op).await;
+        if let Some(change) = change {
+            super::changes::finish(*change, result.as_ref().map(|(reply, _)| reply));
+        }
+        result
     }
 
     pub(super) fn may_be_in_class(self, op: &Op) -> bool {

@@ -9,12 +9,13 @@ use engine::event::{BasinInfo, Op, StreamSpec, Target};
 use http::{HeaderMap, HeaderName};
 use model::claim::CreateToken;
 use model::kafka::TopicId;
-use model::{BasinId, BasinName, GroupId, Rejected, Routes, ShardId, Slot, StreamConfig, StreamName};
+use model::{BasinId, BasinName, GroupId, Operation, Rejected, Routes, ShardId, Slot, StreamConfig, StreamName};
 use replication::control::ClusterMap;
 use tokio::sync::watch;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::local_copies::{Entry, LocalCopies};
+use crate::audit;
 
 /// Looks up basins and topics, and places streams. Each worker has its own router, which its clones share.
 #[derive(Debug, Clone)]
@@ -216,9 +217,24 @@ impl Router {
     /// Looks up a basin by name.
     ///
     /// # Errors
-    /// 404 `basin_not_found`.
+    /// 404 `basin_not_found`, or 403 `permission_denied` for the basin of the audit log.
     pub fn basin_named(&self, name: &BasinName) -> Result<Arc<BasinInfo>, ApiError> {
-        self.basin(name).ok_or_else(|| Rejected::BasinNotFound(name.clone()).into())
+        self.basin(name).ok_or_else(|| {
+            if name.as_str() == audit::BASIN {
+                ApiError::new(Code::PermissionDenied, "clients can only read the records of the audit log")
+            } else {
+                Rejected::BasinNotFound(name.clone()).into()
+            }
+        })
+    }
+
+    /// Like [`Self::basin_named`], for a request that needs one of `operations`. A read also finds the basin of the
+    /// audit log, so the caller must have passed the same arguments to `Access::require_on_names`.
+    ///
+    /// # Errors
+    /// See [`Self::basin_named`].
+    pub fn basin_for(&self, operations: &[Operation], name: &BasinName) -> Result<Arc<BasinInfo>, ApiError> {
+        self.basin_named(name).or_else(|error| audit::is_read(operations, name).then(audit::basin).ok_or(error))
     }
 
     /// Returns the target that addresses a stream.

@@ -98,14 +98,19 @@ impl Meter {
     }
 
     /// Returns the meter that counts requests for `operation`.
+    ///
+    /// # Panics
+    /// If the operation is an extension, which S2's usage metrics do not know.
     #[must_use]
     pub const fn operation(operation: Operation) -> Self {
+        assert!(!operation.is_extension(), "only the operations of the S2 API are metered");
         Self(OPERATIONS_FROM + operation as u8 - 1)
     }
 
     /// Returns the meters of the operations that every node knows, in numeric order.
     pub fn operations(has_feature_level: bool) -> impl Iterator<Item = Self> {
-        Operation::ALL.into_iter().filter(move |op| has_feature_level || !op.needs_feature_level()).map(Self::operation)
+        let is_known = move |op: &Operation| !op.is_extension() && (has_feature_level || !op.needs_feature_level());
+        Operation::ALL.into_iter().filter(is_known).map(Self::operation)
     }
 
     /// Returns the meter with this stored name.
@@ -218,7 +223,7 @@ mod tests {
             assert_eq!(meter.name(), name);
             assert_eq!(Meter::from_name(name), Some(meter));
         }
-        for operation in Operation::ALL {
+        for operation in Operation::ALL.into_iter().filter(|op| !op.is_extension()) {
             assert_eq!(Meter::operation(operation).name(), operation.as_str());
         }
         assert_eq!(Meter::all().count(), METERS_COUNT);

@@ -22,6 +22,7 @@ use api::ApiError;
 use bytes::BytesMut;
 use engine::event::{Append, Op, Reply, SessionId, Target};
 use http_body::Body;
+use model::grant::AccessTarget;
 use model::{Failure, ShardId, Unavailable};
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
@@ -282,7 +283,8 @@ impl AppendSession {
 
     fn append(&mut self, input: DecodedInput, cx: &mut Context<'_>) {
         let DecodedInput { mut bytes, mut batch, conditions } = input;
-        if let Err(error) = self.access.permit_batch(&batch) {
+        let on = AccessTarget::stream(&self.target.basin, &self.target.stream);
+        if let Err(error) = self.access.permit_batch(&batch, on) {
             return self.end_with(error);
         }
         if let Some(record_cipher) = &self.record_cipher {

@@ -95,7 +95,7 @@ impl GrpcCall<'_> {
 
     fn authorize_account_basin(&self, operation: Operation, name: &str) -> Result<BasinName, ApiError> {
         let basin = basin_name(name)?;
-        self.access.authorize(operation, AccessTarget { basin: Some(&basin), ..AccessTarget::default() })?;
+        self.access.authorize(operation, AccessTarget::basin(&basin))?;
         self.meter_account(operation);
         Ok(basin)
     }

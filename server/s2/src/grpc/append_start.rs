@@ -92,7 +92,7 @@ impl AppendStart {
             unreachable!("a session is opened once")
         };
         let SessionParts { slot, body, decoder, buffer_charge: _ } = parts;
-        let slot = slot.with_permit(permit);
+        let slot = slot.with_permit(permit).with_access(&self.access);
         let wire = AppendWire::grpc(decoder, bytes, first);
         let session = AppendSession::new(&self.worker, &self.connection, slot, stream, &self.access, body, wire);
         Poll::Ready(Ok(Some(Box::new(session))))
@@ -131,10 +131,11 @@ impl AppendStart {
     fn start_resolve(&mut self, first: &AppendInput) -> Result<ResolveFuture, ApiError> {
         let name = stream_name(&first.stream)?;
         let name = self.access.add_stream_prefix(name).map_err(|error| ApiError::new(Code::Invalid, error.0))?;
-        let on = AccessTarget { basin: Some(&self.basin.name), stream: Some(&name), token: None };
-        self.access.permit_any(&[Operation::Append, Operation::Trim, Operation::Fence], on)?;
+        let on = AccessTarget::stream(&self.basin.name, &name);
+        self.access = self.access.require_any(&[Operation::Append, Operation::Trim, Operation::Fence], on)?;
         self.parts.as_mut().expect("the session has not started yet").slot.release_permit();
-        let permit = self.worker.rate_limiter.acquire_stream_permit(self.access.token_id(), &self.basin.name, &name)?;
+        let permit =
+            self.worker.rate_limiter.acquire_stream_permit(self.access.principal(), &self.basin.name, &name)?;
         let (worker, headers, access) = (Rc::clone(&self.worker), self.headers.clone(), self.access.clone());
         let basin = Arc::clone(&self.basin);
         Ok(Box::pin(async move {

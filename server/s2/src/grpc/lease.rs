@@ -40,8 +40,9 @@ impl GrpcCall<'_> {
         request: LeaseCommand,
     ) -> Result<CallOutput, CallError> {
         let name = self.full_stream_name(stream)?;
-        let basin = self.authorize_basin(operations, Some(&name))?;
-        match execute_lease_command(self.caller(), &basin, name.clone(), request).await? {
+        let (access, basin) = self.authorize_call(operations, Some(&name))?;
+        let caller = self.caller_with(&access);
+        match execute_lease_command(caller, &basin, name.clone(), request).await? {
             LeaseOutcome::Acquired(lease, token) => Ok(CallOutput::from_message(&v1alpha::AcquireResponse {
                 lease: Some(lease_to_proto(&lease)),
                 token: token.as_str().to_owned(),

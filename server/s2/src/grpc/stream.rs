@@ -31,8 +31,8 @@ impl GrpcCall<'_> {
     pub(super) async fn check_tail(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let request: CheckTailRequest = decode(message)?;
         let name = self.full_stream_name(&request.stream)?;
-        let basin = self.authorize_basin(&[Operation::CheckTail], Some(&name))?;
-        let tail = self.caller().check_tail(&basin, name).await?;
+        let (access, basin) = self.authorize_call(&[Operation::CheckTail], Some(&name))?;
+        let tail = self.caller_with(&access).check_tail(&basin, name).await?;
         let (next_seq_num, last_timestamp) = (tail.seq_num, tail.timestamp);
         Ok(CallOutput::from_message(&v1alpha::CheckTailResponse { next_seq_num, last_timestamp }))
     }
@@ -40,8 +40,8 @@ impl GrpcCall<'_> {
     pub(super) async fn append(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let AppendInput { stream, batch, conditions } = append_request(message)?;
         let name = self.full_stream_name(&stream)?;
-        let basin = self.authorize_basin(&APPEND_OPERATIONS, Some(&name))?;
-        let options = AppendRequestOptions::from_headers(self.headers(), &self.access)?;
+        let (access, basin) = self.authorize_call(&APPEND_OPERATIONS, Some(&name))?;
+        let options = AppendRequestOptions::from_headers(self.headers(), &access)?;
         let appended = append_batch(self.worker, self.connection, &basin, &name, &options, batch, conditions).await?;
         Ok(CallOutput::Message(append_response(&ack(&appended)), None))
     }
@@ -49,14 +49,14 @@ impl GrpcCall<'_> {
     /// Starts an append session. The response starts immediately; the first message names the stream.
     pub(super) fn append_session(&self, body: RequestBody, encoding: Compression) -> Result<GrpcBodyState, CallError> {
         // The stream is not known yet. Its permission is checked when the first message arrives.
-        let basin = self.authorize_basin(&APPEND_OPERATIONS, None)?;
+        let (_, basin) = self.authorize_call(&APPEND_OPERATIONS, None)?;
         AppendRequestOptions::from_headers(self.headers(), &self.access)?;
         check_not_deleting(&basin)?;
         let slot = self.worker.sessions.register(&self.worker.connections, self.connection)?.with_access(&self.access);
         let slot = slot.with_permit(
             self.worker
                 .rate_limiter
-                .acquire_basin_permit(self.access.token_id(), &basin.name)
+                .acquire_basin_permit(self.access.principal(), &basin.name)
                 .map_err(ApiError::from)?,
         );
         let start = AppendStart::new(self, basin, slot, body, encoding);
@@ -67,11 +67,12 @@ impl GrpcCall<'_> {
         let request: ReadRequest = decode(message)?;
         let (name, query) = wire::read_request(&request)?;
         let name = self.add_stream_prefix(name)?;
-        let basin = self.authorize_basin(&[Operation::Read], Some(&name))?;
+        let (access, basin) = self.authorize_call(&[Operation::Read], Some(&name))?;
+        let caller = self.caller_with(&access);
         self.worker.services.meters.record_basin(basin.id, &basin.name, Meter::READ_UNARY, 1);
-        let budget_client = self.connection.budget_client_for(&self.access, Some(basin.id));
+        let budget_client = self.connection.budget_client_for(&access, Some(basin.id));
         let opened = match read::open_read(
-            self.caller(),
+            caller,
             self.headers(),
             &basin,
             name,
@@ -84,7 +85,7 @@ impl GrpcCall<'_> {
             Ok(opened) => opened,
             Err(error) => return Ok(CallOutput::Message(tail_response_or_error(error)?, None)),
         };
-        let UnaryRead { batch, tail: _, empty_at_tail, charge } = read_unary_batch(self.caller(), opened).await?;
+        let UnaryRead { batch, tail: _, empty_at_tail, charge } = read_unary_batch(caller, opened).await?;
         let message = match (empty_at_tail, batch) {
             (Some(tail), _) => wire::tail_response(tail),
             (None, batch) => batch_message(batch.as_ref())?,
@@ -96,17 +97,18 @@ impl GrpcCall<'_> {
         let request: ReadSessionRequest = decode(message)?;
         let (name, query) = wire::read_session_request(&request)?;
         let name = self.add_stream_prefix(name)?;
-        let basin = self.authorize_basin(&[Operation::Read], Some(&name))?;
-        let slot = self.worker.sessions.register(&self.worker.connections, self.connection)?.with_access(&self.access);
+        let (access, basin) = self.authorize_call(&[Operation::Read], Some(&name))?;
+        let caller = self.caller_with(&access);
+        let slot = self.worker.sessions.register(&self.worker.connections, self.connection)?.with_access(&access);
         let permit = self
             .worker
             .rate_limiter
-            .acquire_stream_permit(self.access.token_id(), &basin.name, &name)
+            .acquire_stream_permit(self.access.principal(), &basin.name, &name)
             .map_err(ApiError::from)?;
         let slot = slot.with_permit(permit);
-        let budget_client = self.connection.budget_client_for(&self.access, Some(basin.id));
+        let budget_client = self.connection.budget_client_for(&access, Some(basin.id));
         let opened = match read::open_read(
-            self.caller(),
+            caller,
             self.headers(),
             &basin,
             name,
@@ -122,7 +124,7 @@ impl GrpcCall<'_> {
         let compressor = Compressor::new(self.compression);
         let responses = GrpcReadEncoder { compressor, heartbeats: request.heartbeats, has_records: false };
         let wire = session::ReadWire::Grpc(responses);
-        let session = read::start_session(self.worker, &self.access, self.connection, &basin, slot, opened, wire);
+        let session = read::start_session(self.worker, &access, self.connection, &basin, slot, opened, wire);
         Ok(CallOutput::Session(Box::new(session)))
     }
 

@@ -157,7 +157,7 @@ async fn open_session(
         check_not_deleting(&basin)?;
         let slot = worker.sessions.register(&worker.connections, connection)?.with_access(access);
         let slot =
-            slot.with_permit(worker.rate_limiter.acquire_stream_permit(access.token_id(), &basin.name, &name)?);
+            slot.with_permit(worker.rate_limiter.acquire_stream_permit(access.principal(), &basin.name, &name)?);
         Ok((slot, resolve_session_stream(worker, &basin, name, &options).await?))
     };
     match opened.await {

@@ -1,14 +1,15 @@
-//! The endpoint through which `millrace backup` reads the groups of a server or cluster (ADR 0047).
+//! The endpoint through which `millrace backup` reads the groups of a server or cluster (ADRs 0047 and 0081).
 
 use std::rc::Rc;
 
 use api::backup::CONTENT_TYPE;
 use api::{ApiError, Code, Compression};
 use bytes::Bytes;
-use engine::event::{BackupMessage, Op, Reply};
+use engine::event::{BackupRequest, Op, Reply};
 use http::StatusCode;
 use http::request::Parts;
-use model::GroupId;
+use model::token::AccessTarget;
+use model::{GroupId, Operation};
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
 use node::rate_limit::catch_up::{CatchUp, CatchUpProgress};
@@ -23,7 +24,7 @@ use crate::response::{self, HttpResponse};
 /// Passes a request of a backup to the leader of its group.
 ///
 /// # Errors
-/// 403 unless the client has every permission, and 422 for an invalid request or a server with a tier.
+/// 403 unless the client has the `backup` operation, and 422 for an invalid request.
 pub(crate) async fn serve(
     worker: &Rc<Worker>,
     connection: &Rc<ClientConnection>,
@@ -38,14 +39,27 @@ pub(crate) async fn serve(
             return Err(error);
         }
     };
+    node::audit::backup_read(access.principal().map(model::Principal::as_str), access.source());
     let limit = BodyLimit { bytes_max: CONTROL_BYTES_MAX, code: Code::Invalid, content: BodyContent::Document };
     let budget_client = connection.budget_client_for(&access, None);
     let body = read_body(worker, connection, &budget_client, body, Compression::None, limit).await?;
     let invalid = || ApiError::new(Code::Invalid, "the body is not a request of this version of `millrace backup`");
-    let request = BackupMessage::decode(&body.bytes).map_err(|_| invalid())?;
-    if !services.router.leaders().groups().any(|group| group == request.group) {
-        return Err(invalid());
-    }
+    let request = match BackupRequest::decode(&body.bytes).map_err(|_| invalid())? {
+        BackupRequest::LegacyRead(_) if !services.router.classes().is_empty() => {
+            return Err(ApiError::new(Code::Invalid, OUTDATED_COMMAND));
+        }
+        BackupRequest::Read(request) | BackupRequest::LegacyRead(request) if is_known(worker, request.group) => request,
+        BackupRequest::Read(request) if request.group.is_class_group() => {
+            return Err(ApiError::new(Code::Invalid, MISSING_CLASS));
+        }
+        BackupRequest::PauseCommits { group, duration_ms } if is_known(worker, group) && !group.is_class_group() => {
+            let status = services.pause_commits(&access, group, duration_ms).await?;
+            return Ok(response::serialized(StatusCode::OK, &status));
+        }
+        BackupRequest::Read(_) | BackupRequest::LegacyRead(_) | BackupRequest::PauseCommits { .. } => {
+            return Err(invalid());
+        }
+    };
     let (client, group) = (services.shard_client.authorized(&access), request.group);
     let reply = client.request(Op::Backup(Box::new(request))).await?;
     let Reply::Backup(message) = reply else { unexpected_reply("a backup request", &reply) };
@@ -54,12 +68,14 @@ pub(crate) async fn serve(
 }
 
 fn authorize(access: Access) -> Result<Access, ApiError> {
-    if matches!(&access, Access::Token(token) if !token.is_administrator()) {
-        let reason = "a backup exposes all data, so it needs the root token, or a token with all permissions and \
-                      no network policy";
-        return Err(ApiError::new(Code::PermissionDenied, reason));
-    }
+    access.authorize(Operation::Backup, AccessTarget::default())?;
     Ok(access)
+}
+
+/// Returns true if `group` is a Raft group, or the group of one of this node's storage classes.
+fn is_known(worker: &Worker, group: GroupId) -> bool {
+    let router = &worker.services.router;
+    router.leaders().groups().chain(router.classes().iter().map(|(class, _)| *class)).any(|known| known == group)
 }
 
 /// Holds a response back like a catch-up read, while append latency suffers on the drive of `group`.
@@ -71,3 +87,9 @@ async fn yield_to_appends(worker: &Worker, group: GroupId, bytes: usize) {
         tokio::time::sleep_until(CatchUp::new(Rc::clone(rate), fixed).record_read(Instant::now(), bytes, fixed)).await;
     }
 }
+
+const MISSING_CLASS: &str = "some streams are in a shard of Standard or Express that this node does not have; start it \
+                             with the --tier, --tier-express and --class-shards with which they were created";
+/// That command would silently omit the streams of Standard and Express.
+const OUTDATED_COMMAND: &str =
+    "this server has a tier, which version 0.4.0 of `millrace backup` does not support; use the server's version";

@@ -1,10 +1,12 @@
 //! The web console at `/console`: the files in `server/console/dist/`, which are embedded in the binary.
 //!
 //! The files contain no data, so they need no token. The page calls the API with the user's token, like any other
-//! client. Every path outside `/console/assets/` returns the page, which selects its view by the path. See ADR 0046.
+//! client. Every path other than `/console/sign-in.json` and those in `/console/assets/` returns the page, which
+//! selects its view by the path. See ADR 0046.
 
 use std::sync::OnceLock;
 
+use api::{ApiError, Code};
 use bytes::Bytes;
 use http::header::{
     ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_SECURITY_POLICY, ETAG, IF_NONE_MATCH, REFERRER_POLICY,
@@ -12,14 +14,21 @@ use http::header::{
 };
 use http::request::Parts;
 use http::{HeaderValue, StatusCode};
+use node::auth::Authenticator;
+use node::auth::jwt::provider::ConsoleSignIn;
 use node::connection::timeouts::ClientConnection;
+use serde_json::json;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::static_body::StaticBody;
 use crate::response::{self, HttpResponse, header};
 
 /// Responds to a request for a path of the console.
-pub(super) fn respond(connection: &ClientConnection, parts: &Parts) -> HttpResponse {
+pub(super) fn respond(authenticator: &Authenticator, connection: &ClientConnection, parts: &Parts) -> HttpResponse {
+    let sign_in = authenticator.jwt_verifier().and_then(|verifier| verifier.console_sign_in()).transpose();
+    if parts.uri.path() == "/console/sign-in.json" {
+        return sign_in_response(sign_in);
+    }
     let Some(file) = file_at(parts.uri.path()) else { return response::no_such_route() };
     let etag = file.etag();
     let is_cached = header(&parts.headers, IF_NONE_MATCH)
@@ -33,11 +42,28 @@ pub(super) fn respond(connection: &ClientConnection, parts: &Parts) -> HttpRespo
     headers.insert(ETAG, etag.clone());
     // Browsers revalidate on every load, so that an upgrade takes effect at once.
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-    headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
+    headers.insert(CONTENT_SECURITY_POLICY, policy(sign_in.ok().flatten()));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(REFERRER_POLICY, HeaderValue::from_static("same-origin"));
     headers.insert("cross-origin-opener-policy", HeaderValue::from_static("same-origin"));
     response
+}
+
+/// Returns the parameters for signing in through the OpenID Connect provider (ADR 0078).
+fn sign_in_response(sign_in: Result<Option<ConsoleSignIn>, &str>) -> HttpResponse {
+    let mut response = match sign_in {
+        Ok(oidc) => response::json(StatusCode::OK, json!({ "oidc": oidc }).to_string()),
+        Err(reason) => response::error(&ApiError::new(Code::Unavailable, reason)),
+    };
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}
+
+/// Returns [`POLICY`], extended so that the page can redeem an authorization code at the provider.
+fn policy(sign_in: Option<ConsoleSignIn>) -> HeaderValue {
+    let extend = |origin: String| POLICY.replace("connect-src 'self'", &format!("connect-src 'self' {origin}"));
+    let extended = sign_in.and_then(|sign_in| HeaderValue::try_from(extend(sign_in.token_origin)).ok());
+    extended.unwrap_or(HeaderValue::from_static(POLICY))
 }
 
 /// The page shows untrusted records, so it may load only its own files and connect only to this server. The Trusted

@@ -78,6 +78,7 @@ const fn templates(route: &Route<'_>) -> &'static [&'static str] {
         Route::Metrics => &["/metrics"],
         Route::OpenApi => &["/openapi.json"],
         Route::Backup => &["/v1/backup"],
+        Route::Restore => &[api::restore::RESTORE_PATH],
         Route::Basins => &["/v1/basins"],
         Route::Basin(_) => &["/v1/basins/{basin}"],
         Route::Streams => &["/v1/streams"],
@@ -88,11 +89,14 @@ const fn templates(route: &Route<'_>) -> &'static [&'static str] {
         Route::Description(_) => &["/v1/streams/{stream}/description"],
         Route::NetworkPolicies => &["/v1/network-policies"],
         Route::NetworkPolicy(_) => &["/v1/network-policies/{policy}"],
+        Route::Grants => &[api::grant::PATH],
+        Route::Grant(_) => &["/v1/grants/{grant}"],
         Route::AccessTokens => &["/v1/access-tokens"],
         Route::AccessToken(_) => &["/v1/access-tokens/{id}"],
         Route::Usage(None, _) => &["/v1/metrics"],
         Route::Usage(Some(_), None) => &["/v1/metrics/{basin}"],
         Route::Usage(Some(_), Some(_)) => &["/v1/metrics/{basin}/{stream}"],
+        Route::RateLimits => &[api::rate_limit::PATH],
         Route::Locations => &["/v1/locations"],
         Route::DefaultLocation => &["/v1/locations/default"],
         Route::LegacyAppend(..) => &["/v1/{basin}/{stream}"],
@@ -100,8 +104,12 @@ const fn templates(route: &Route<'_>) -> &'static [&'static str] {
         Route::Admin(AdminRoute::Cluster) => &[api::admin::CLUSTER_PATH],
         Route::Admin(AdminRoute::History) => &[api::admin::HISTORY_PATH],
         Route::Admin(AdminRoute::Settings) => &[api::admin::SETTINGS_PATH],
+        Route::Admin(AdminRoute::Schema(_)) => &["/v1/admin/schemas/{schema}"],
         Route::Admin(AdminRoute::Kafka(KafkaRoute::Topics)) => &["/v1/admin/kafka/topics"],
         Route::Admin(AdminRoute::Kafka(KafkaRoute::Topic(_))) => &["/v1/admin/kafka/topics/{topic}"],
+        Route::Admin(AdminRoute::Kafka(KafkaRoute::TopicConfig(_))) => &["/v1/admin/kafka/topics/{topic}/config"],
+        Route::Admin(AdminRoute::Kafka(KafkaRoute::Partitions(_))) => &["/v1/admin/kafka/topics/{topic}/partitions"],
+        Route::Admin(AdminRoute::Kafka(KafkaRoute::Offsets(_))) => &["/v1/admin/kafka/groups/{group}/offsets"],
         Route::Admin(AdminRoute::Kafka(KafkaRoute::Groups)) => &["/v1/admin/kafka/groups"],
         Route::Admin(AdminRoute::Kafka(KafkaRoute::Group(_))) => &["/v1/admin/kafka/groups/{group}"],
         Route::Admin(AdminRoute::Kafka(KafkaRoute::Transactions)) => &["/v1/admin/kafka/transactions"],
@@ -137,16 +145,20 @@ fn describe(route: &Route<'_>, method: &Method) -> OperationSpec {
         Route::Metrics => server::scrape(),
         Route::OpenApi => server::openapi(),
         Route::Backup => server::backup(),
+        Route::Restore => server::restore(),
         Route::Basins => control::basins(method),
         Route::Basin(_) => control::basin(method),
         Route::Streams => control::streams(method),
         Route::Stream(_) => control::stream(method),
         Route::AccessTokens => control::access_tokens(method),
         Route::AccessToken(_) => control::access_token(),
+        Route::Grants => control::grants(method),
+        Route::Grant(_) => control::grant(),
         Route::Description(_) => control::description(),
         Route::NetworkPolicies => control::network_policies(method),
         Route::NetworkPolicy(_) => control::network_policy(method),
         Route::Usage(basin, stream) => control::usage(basin.is_some(), stream.is_some()),
+        Route::RateLimits => control::rate_limits(method),
         Route::Locations => control::locations(),
         Route::DefaultLocation => control::default_location(method),
         Route::Records(_) if method == Method::POST => records::append(),
@@ -154,7 +166,7 @@ fn describe(route: &Route<'_>, method: &Method) -> OperationSpec {
         Route::Tail(_) => records::check_tail(),
         Route::Lease(_) => records::lease(method),
         Route::LegacyAppend(..) => records::legacy_append(),
-        Route::Admin(route) => admin::describe(*route),
+        Route::Admin(route) => admin::describe(*route, method),
     }
 }
 
@@ -167,9 +179,6 @@ fn security(route: &Route<'_>, method: &Method) -> Value {
         return json!([{}, { "accessToken": [] }]);
     }
     let mut alternatives = vec![json!({})];
-    if *route == Route::Backup {
-        alternatives.push(json!({ "accessToken": model::Operation::ALL.map(model::Operation::as_str).to_vec() }));
-    }
     for needed in operation::required_operations(route, method) {
         let all: Vec<&str> = [Some(*needed), operation::additional_operation(route, method)]
             .into_iter()

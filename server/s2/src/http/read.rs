@@ -82,7 +82,7 @@ pub(crate) async fn read(
         }
     };
     let slot = worker.sessions.register(&worker.connections, connection)?.with_access(access);
-    let slot = slot.with_permit(worker.rate_limiter.acquire_stream_permit(access.token_id(), &basin.name, &stream)?);
+    let slot = slot.with_permit(worker.rate_limiter.acquire_stream_permit(access.principal(), &basin.name, &stream)?);
     let opened = open_read(caller, headers, basin, stream, query, &budget_client, MemoryCategory::Sessions).await?;
     let session = start_session(worker, access, connection, basin, slot, opened, wire);
     Ok((READ_SESSION_ROW, response::streaming(content_type, ResponseContent::Read(Box::new(session)))))

@@ -4,6 +4,7 @@
 use http::header::{ACCEPT, LOCATION, VARY};
 use http::request::Parts;
 use http::{HeaderValue, StatusCode};
+use node::auth::Authenticator;
 use node::connection::timeouts::ClientConnection;
 use serde_json::json;
 use telemetry::version::{self, VERSION};
@@ -13,11 +14,11 @@ use crate::response::{self, HttpResponse, header};
 
 /// Responds to a request for the root page or for a path of the console.
 #[must_use]
-pub(crate) fn respond(connection: &ClientConnection, parts: &Parts) -> HttpResponse {
+pub(crate) fn respond(authenticator: &Authenticator, connection: &ClientConnection, parts: &Parts) -> HttpResponse {
     if parts.uri.path() == "/" {
         root_page(header(&parts.headers, ACCEPT))
     } else {
-        console::respond(connection, parts)
+        console::respond(authenticator, connection, parts)
     }
 }
 

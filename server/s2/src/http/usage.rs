@@ -18,20 +18,16 @@ use peers::feature_level::FeatureLevel;
 /// # Errors
 /// This and the following functions return the errors of [`UsageQuery::parse`] and of the usage query.
 pub(crate) async fn account(Caller { services, access }: Caller<'_>, query: &str) -> Result<Vec<Metric>, ApiError> {
+    if let Some(ids) = api::usage::parse_token_activity(query)? {
+        return Caller { services, access }.token_activity(ids);
+    }
     let query = UsageQuery::<AccountSet>::parse(query, now_s())?;
     match query.set {
         AccountSet::ActiveBasins => {
             let basins =
                 services.usage_client.run_query(meter_query(&query, None, MeterSelection::Basins)).await?.into_basins();
             // Omit basins outside the token's scope.
-            let is_visible = |basin: &BasinName| {
-                access
-                    .authorize(
-                        Operation::AccountMetrics,
-                        AccessTarget { basin: Some(basin), ..AccessTarget::default() },
-                    )
-                    .is_ok()
-            };
+            let is_visible = |basin: &BasinName| access.permits(Operation::AccountMetrics, AccessTarget::basin(basin));
             let values = basins.iter().filter(|basin| is_visible(basin)).map(ToString::to_string).collect();
             Ok(vec![Metric::Label { name: "active_basins", values }])
         }

@@ -10,7 +10,6 @@
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::future::{pending, poll_fn};
-use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::task::Poll;
@@ -29,6 +28,7 @@ use hyper_util::server::conn::auto;
 use node::connection::proxy_protocol;
 use node::origin::OriginPolicy;
 use node::settings::Settings;
+use node::tls::TlsSet;
 use s2::route::Route;
 use telemetry::metrics::page::{self, Exporter};
 use telemetry::metrics::{catalog, collect};
@@ -40,6 +40,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_rustls::TlsAcceptor;
 
+use crate::ports::Ports;
+
 /// Handle of the startup server. Dropping it stops the server.
 pub(crate) struct StartupListener {
     /// The current startup stage. The channel closes when startup is over.
@@ -49,25 +51,29 @@ pub(crate) struct StartupListener {
 }
 
 impl StartupListener {
-    /// Starts serving on `listeners`, in a thread of its own.
+    /// Starts serving on the client port and the monitoring port, in a thread of its own.
     ///
     /// # Errors
-    /// If the system has no descriptor or thread to spare.
-    pub(crate) fn start(
-        listeners: &[std::net::TcpListener],
-        tls: Option<TlsAcceptor>,
-        settings: &Settings,
-    ) -> io::Result<Self> {
+    /// If the system has no descriptor or thread to spare, or a self-signed certificate cannot be loaded.
+    pub(crate) fn start(ports: &Ports, loaded: &TlsSet, settings: &Settings) -> anyhow::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let entered = runtime.enter();
-        let duplicates = listeners.iter().map(|listener| TcpListener::from_std(listener.try_clone()?));
-        let listeners = duplicates.collect::<io::Result<Vec<_>>>()?;
-        drop(entered);
         let (stage, current_stage) = watch::channel("checking the configuration");
+        let (entered, mut servers) = (runtime.enter(), Vec::new());
+        let monitoring = ports.monitoring.as_ref().map(|port| (port, true));
+        for (port, is_monitoring_port) in [(&ports.client, false)].into_iter().chain(monitoring) {
+            let duplicates = port.sockets.iter().map(|socket| TcpListener::from_std(socket.try_clone()?));
+            let listeners = duplicates.collect::<std::io::Result<Vec<_>>>()?;
+            let tls = port.tls.as_ref().map(|tls| loaded.startup_acceptor(tls, settings)).transpose()?;
+            let server = Server { stage: current_stage.clone(), tls, is_monitoring_port, settings: settings.clone() };
+            servers.push(runtime.spawn(Arc::new(server).accept(listeners)));
+        }
+        drop(entered);
         let (accepting, stopped) = oneshot::channel::<()>();
-        let server = Arc::new(Server { stage: current_stage, tls, settings: settings.clone() });
         let run = async move {
-            let connections = server.accept(listeners).await;
+            let mut connections = Vec::new();
+            for server in servers {
+                connections.extend(server.await.unwrap_or_default());
+            }
             drop(accepting);
             let deadline = Instant::now() + LINGER_TIME;
             for connection in connections {
@@ -93,9 +99,11 @@ impl StartupListener {
     }
 }
 
+/// The startup server of one port.
 struct Server {
     stage: watch::Receiver<&'static str>,
     tls: Option<TlsAcceptor>,
+    is_monitoring_port: bool,
     settings: Settings,
 }
 
@@ -132,7 +140,8 @@ impl Server {
     }
 
     async fn serve(self: Arc<Self>, mut stream: TcpStream, peer: IpAddr, hold_time: Duration) {
-        if self.settings.proxy_protocol_from.contains(peer)
+        if !self.is_monitoring_port
+            && self.settings.proxy_protocol_from.contains(peer)
             && let Err(error) = proxy_protocol::read_header(&mut stream).await
         {
             return tracing::debug!(%peer, %error, "cannot read the PROXY protocol header during startup");
@@ -165,6 +174,9 @@ impl Server {
         let (parts, mut body) = request.into_parts();
         if let Some(response) = self.respond_immediately(&parts) {
             return Ok(response);
+        }
+        if self.is_monitoring_port {
+            return Ok(response(StatusCode::NOT_FOUND, "application/json", NO_SUCH_ROUTE.to_owned()));
         }
         // Closing a socket with unread data resets the connection, which can destroy the response.
         let discard_body = async {
@@ -228,6 +240,7 @@ fn response(status: StatusCode, content_type: &'static str, body: String) -> Res
     response
 }
 
+const NO_SUCH_ROUTE: &str = r#"{"code":"not_found","message":"no such route"}"#;
 /// Longest time for which an API request waits for the end of startup.
 const HOLD_TIME: Duration = Duration::from_secs(3);
 /// Time that open connections get to deliver their responses after startup is over.

@@ -46,6 +46,8 @@ catalog! {
         "Panics caught in a worker, each of which closed one connection. Should be 0.";
     LOG_LINES_DROPPED_TOTAL: Counter "millrace_log_lines_dropped_total" []
         "Server log lines dropped because a message repeated too often, or stderr was blocked or not writable.";
+    AUDIT_RECORDS_LOST_TOTAL: Counter "millrace_audit_records_lost_total" []
+        "Audit records dropped because too many were waiting for the audit log to be writable. Should be 0.";
 
     ["Process", "A metric is absent if the kernel does not provide its value."]
     PROCESS_CPU_SECONDS_TOTAL: Counter "process_cpu_seconds_total" []

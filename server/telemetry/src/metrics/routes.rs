@@ -2,7 +2,7 @@
 
 /// Route labels in the metrics, indexed by metrics row. The records route has one label per method and kind, and
 /// unknown paths have one too.
-pub const ROUTE_NAMES: [&str; 27] = [
+pub const ROUTE_NAMES: [&str; 28] = [
     "health",
     "metrics",
     "basins",
@@ -30,6 +30,7 @@ pub const ROUTE_NAMES: [&str; 27] = [
     "admin",
     "network_policies",
     "backup",
+    "restore",
 ];
 
 /// Metrics row of unary appends.

@@ -1,10 +1,9 @@
 //! A member of a classic group.
 
 use bytes::Bytes;
-use model::SecretHash;
 
 use crate::consumer_groups::limits::truncate_name;
-use crate::consumer_groups::request::{JoinRequest, MemberIdentity, Protocol};
+use crate::consumer_groups::request::{JoinRequest, MemberAuthority, MemberIdentity, Protocol};
 use crate::consumer_groups::response::MemberDescription;
 use crate::consumer_groups::rows::MemberRow;
 
@@ -19,8 +18,8 @@ pub(super) struct Member<W> {
     pub(super) instance_id: Option<String>,
     client_id: String,
     client_host: String,
-    /// The access token of the latest join.
-    pub(super) token: Option<SecretHash>,
+    /// The authority of the latest join.
+    pub(super) token: Option<MemberAuthority>,
     session_timeout_ms: u32,
     pub(super) rebalance_timeout_ms: u32,
     pub(super) protocols: Vec<Protocol>,
@@ -57,7 +56,7 @@ impl<W> Member<W> {
 
     /// Restores a member after a failover, with a whole session ahead of it.
     pub(super) fn from_row(row: MemberRow, now_ms: u64) -> Self {
-        let token = row.token();
+        let token = row.authority();
         let protocols = if row.protocols.is_empty() {
             vec![Protocol { name: row.protocol_name, metadata: row.metadata }]
         } else {
@@ -90,8 +89,7 @@ impl<W> Member<W> {
             protocol_name: protocol.to_owned(),
             metadata: self.metadata(protocol).cloned().unwrap_or_default(),
             assignment: self.assignment.clone(),
-            token_secret_hash: self.token.map(|token| token.0.to_vec()),
-            ..MemberRow::default()
+            ..MemberRow::of_authority(self.token)
         }
     }
 

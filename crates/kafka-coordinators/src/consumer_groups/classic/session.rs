@@ -1,6 +1,5 @@
 //! Sessions of members: heartbeats and commits extend them, and LeaveGroup and timeouts end them.
 
-use model::SecretHash;
 use model::kafka::ErrorCode;
 use model::planted_bugs::Mutation;
 
@@ -8,7 +7,7 @@ use super::member::Member;
 use super::{ClassicGroup, Phase};
 use crate::consumer_groups::context::Context;
 use crate::consumer_groups::limits::MEMBERS_MAX;
-use crate::consumer_groups::request::{MemberIdentity, Membership};
+use crate::consumer_groups::request::{MemberAuthority, MemberIdentity, Membership};
 
 impl<W: Copy> ClassicGroup<W> {
     /// Extends a session. This never makes [`Self::deadline_ms`] earlier.
@@ -70,8 +69,8 @@ impl<W: Copy> ClassicGroup<W> {
         Ok(results)
     }
 
-    /// Returns the ID and the access token of each member that has one.
-    pub(in crate::consumer_groups) fn member_tokens(&self) -> Vec<(String, SecretHash)> {
+    /// Returns the ID and the authority of each member that has one.
+    pub(in crate::consumer_groups) fn member_tokens(&self) -> Vec<(String, MemberAuthority)> {
         self.members.iter().filter_map(|(id, member)| member.token.map(|token| (id.clone(), token))).collect()
     }
 

@@ -2,13 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use model::SecretHash;
 use model::kafka::{ErrorCode, TopicId, TopicName};
 
 use super::topic_table::{Pattern, Subscription};
 use crate::consumer_groups::assignors::Assignor;
 use crate::consumer_groups::context::GroupConfig;
-use crate::consumer_groups::request::{MemberIdentity, Protocol};
+use crate::consumer_groups::request::{MemberAuthority, MemberIdentity, Protocol};
 use crate::consumer_groups::response::ConsumerMemberDescription;
 use crate::consumer_groups::rows::{ConsumerRow, HeldPartitionsRow, MemberRow, UNREADABLE};
 use crate::consumer_groups::topics::PartitionId;
@@ -44,8 +43,8 @@ pub(super) struct Settings {
     pub(super) rack_id: Option<String>,
     pub(super) client_id: String,
     pub(super) client_host: String,
-    /// The access token of the latest heartbeat, or of the latest join of a classic member.
-    pub(super) token: Option<SecretHash>,
+    /// The authority of the latest heartbeat, or of the latest join of a classic member.
+    pub(super) token: Option<MemberAuthority>,
     pub(super) rebalance_timeout_ms: u32,
     pub(super) assignor: Option<Assignor>,
     pub(super) subscription: Subscription,
@@ -105,8 +104,7 @@ impl Member {
             rebalance_timeout_ms: self.settings.rebalance_timeout_ms,
             protocols: classic.iter().flat_map(|classic| &classic.protocols).map(Into::into).collect(),
             consumer: Some(consumer),
-            token_secret_hash: self.settings.token.map(|token| token.0.to_vec()),
-            ..MemberRow::default()
+            ..MemberRow::of_authority(self.settings.token)
         }
     }
 
@@ -153,7 +151,7 @@ impl Member {
 impl Settings {
     /// Returns the settings that the rows of both kinds of group have.
     pub(super) fn from_row(row: MemberRow) -> Self {
-        let token = row.token();
+        let token = row.authority();
         let protocols: Vec<_> = row.protocols.into_iter().map(Protocol::from).collect();
         let classic = ClassicSettings { session_timeout_ms: row.session_timeout_ms, protocols };
         Self {

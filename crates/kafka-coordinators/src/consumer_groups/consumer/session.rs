@@ -2,14 +2,15 @@
 
 use std::cmp::Ordering;
 
-use model::SecretHash;
 use model::kafka::ErrorCode;
 
 use super::ConsumerGroup;
 use super::member::Member;
 use crate::consumer_groups::context::Context;
 use crate::consumer_groups::limits::MEMBERS_MAX;
-use crate::consumer_groups::request::{CommitRequest, CommittedOffset, MemberIdentity, Membership, STATIC_LEAVE_EPOCH};
+use crate::consumer_groups::request::{
+    CommitRequest, CommittedOffset, MemberAuthority, MemberIdentity, Membership, STATIC_LEAVE_EPOCH,
+};
 use crate::consumer_groups::topics::PartitionId;
 use crate::store::RowStore;
 
@@ -58,8 +59,8 @@ impl ConsumerGroup {
         Ok(results)
     }
 
-    /// Returns the ID and the access token of each member that has one.
-    pub(in crate::consumer_groups) fn member_tokens(&self) -> Vec<(String, SecretHash)> {
+    /// Returns the ID and the authority of each member that has one.
+    pub(in crate::consumer_groups) fn member_tokens(&self) -> Vec<(String, MemberAuthority)> {
         self.members.iter().filter_map(|(id, member)| member.settings.token.map(|token| (id.clone(), token))).collect()
     }
 

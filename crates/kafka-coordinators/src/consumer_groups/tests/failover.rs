@@ -204,3 +204,25 @@ fn reads_of_rows_and_their_responses_can_be_forwarded() {
         assert_eq!(CoordinatorResponse::decode(&response.encode()), Some(response));
     }
 }
+
+#[test]
+fn operations_of_the_admin_api_can_be_forwarded_but_those_of_members_cannot() {
+    let request = |op| CoordinatorRequest::Groups(GroupRequest::Group(Host::new().key.clone(), op));
+    for op in [
+        GroupOp::Commit(CommitRequest::new(Membership::NONE, vec![offset("t", 0, 1)])),
+        GroupOp::FetchAllOffsets { after: Some(offset("t", 0, 1).partition) },
+        GroupOp::DeleteOffsets(vec![offset("t", 0, 1).partition]),
+        GroupOp::Describe,
+        GroupOp::Delete,
+    ] {
+        let request = request(op);
+        assert!(request.may_be_forwarded() && request.is_group_administration());
+        assert_eq!(CoordinatorRequest::decode(&request.encode()), Some(request));
+    }
+    let heartbeat = request(GroupOp::Heartbeat(Membership::NONE));
+    assert!(!heartbeat.may_be_forwarded() && CoordinatorRequest::decode(&heartbeat.encode()).is_none());
+    let per_item = GroupResponse::PerItem(vec![ErrorCode::None, ErrorCode::GroupSubscribedToTopic]);
+    for response in [per_item, GroupResponse::Failed(ErrorCode::NonEmptyGroup)].map(CoordinatorResponse::Groups) {
+        assert_eq!(CoordinatorResponse::decode(&response.encode()), Some(response));
+    }
+}

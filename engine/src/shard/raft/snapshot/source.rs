@@ -294,7 +294,8 @@ impl Replicator {
         let Some((id, part)) = source.reads.get(&read.to().token).filter(|_| is_peer_read(read.to())) else {
             return false;
         };
-        let Some((.., response)) = source.responses.get(id) else { return false };
+        // A backup must not depend on the tier.
+        let Some((Recipient::Replica(_), _, response)) = source.responses.get(id) else { return false };
         let Some((row, end)) = read.rows().next().filter(|_| response.kind != RequestKind::Records) else {
             return false;
         };

@@ -28,6 +28,10 @@ impl FinalFrames {
     /// Advances a stream `skipped` sequence numbers past the last one that it is known to have used. A stream without
     /// records needs no frame for that.
     pub(crate) fn skip_seq_nums(&mut self, stream: &mut Stream, catalog_tail: u64, skipped: u32) {
+        if stream.config.is_restoring {
+            // Its restore must not continue after the gap, as if it had copied those records.
+            stream.request_key = None;
+        }
         let first = stream.tail;
         let end = catalog_tail.max(first.seq_num).saturating_add(skipped.into());
         let end = end.min(first.seq_num.saturating_add(SKIPPED_MAX.into()));

@@ -101,7 +101,10 @@ impl Node {
         if !others.is_empty() && !settings.layout.initial_members().contains(&self.number) {
             command.arg(format!("--join={}", others.join(",")));
         }
-        command.args(&settings.serve_flags);
+        let own_host = host(self.number).to_string();
+        command.args(settings.serve_flags.iter().map(|flag| {
+            flag.to_str().map_or_else(|| flag.clone(), |text| text.replace(HOST_PLACEHOLDER, &own_host).into())
+        }));
         // The variables may describe a real deployment, whose tier this cluster must not use.
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"MILLRACE_")) {
             command.env_remove(name);
@@ -248,4 +251,6 @@ pub(super) fn own_program() -> Command {
 
 /// Interval at which the supervisor checks its nodes.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Stands for the address of each node in the flags that the user passes.
+const HOST_PLACEHOLDER: &str = "{host}";
 const LOG_END_BYTES: u64 = 1500;

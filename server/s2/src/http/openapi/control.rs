@@ -1,18 +1,18 @@
 //! OpenAPI descriptions of the control-plane operations.
 
 use api::Code::{
-    AccessTokenNotFound, BadPath, BasinDeletionPending, BasinNotFound, HotServer, Invalid, NetworkPolicyInUse,
+    AccessTokenNotFound, BadPath, BasinDeletionPending, BasinNotFound, Invalid, NetworkPolicyInUse,
     NetworkPolicyNotFound, Other, QuotaExhausted, ResourceAlreadyExists, StreamDeletionPending, StreamNotFound,
     TransactionConflict,
 };
 use api::query::ListQuery;
 use api::schema::{NameKind, Parameter, list_of, reference};
-use api::usage::{AccountSet, BasinSet, StreamSet, UsageQuery};
+use api::usage::{BasinSet, StreamSet, UsageQuery};
 use http::Method;
 use model::limits::REQUEST_TOKEN_BYTES_MAX;
 use serde_json::{Value, json};
 
-use super::parts::{BASINS, LOCATIONS, METRICS, OperationSpec, POLICIES, STREAMS, TOKENS};
+use super::parts::{ADMIN, BASINS, LOCATIONS, METRICS, OperationSpec, POLICIES, STREAMS, TOKENS};
 
 fn request_token() -> Parameter {
     let description = "Idempotency key. Repeating a request with the same token and configuration returns 201 again and changes \
@@ -40,12 +40,12 @@ pub(super) fn basins(method: &Method) -> OperationSpec {
         .header(request_token())
         .json("CreateBasinRequest")
         .provision_response(201, "The basin was created.", "BasinInfo")
-        .errors(&[Invalid, QuotaExhausted, ResourceAlreadyExists, BasinDeletionPending, HotServer])
+        .errors(&[Invalid, QuotaExhausted, ResourceAlreadyExists, BasinDeletionPending])
 }
 
 pub(super) fn basin(method: &Method) -> OperationSpec {
     let operation = |id, summary, description| OperationSpec::new(BASINS, id, summary, description).errors(&[BadPath]);
-    let mutating = |id, summary, description| operation(id, summary, description).errors(&[HotServer]);
+    let mutating = |id, summary, description| operation(id, summary, description);
     match *method {
         Method::GET => operation(
             "get_basin_config",
@@ -96,20 +96,13 @@ pub(super) fn streams(method: &Method) -> OperationSpec {
         .header(request_token())
         .json("CreateStreamRequest")
         .provision_response(201, "The stream was created.", "StreamInfo")
-        .errors(&[
-            Invalid,
-            QuotaExhausted,
-            ResourceAlreadyExists,
-            BasinDeletionPending,
-            StreamDeletionPending,
-            HotServer,
-        ])
+        .errors(&[Invalid, QuotaExhausted, ResourceAlreadyExists, BasinDeletionPending, StreamDeletionPending])
 }
 
 pub(super) fn stream(method: &Method) -> OperationSpec {
     let operation =
         |id, summary, description| OperationSpec::new(STREAMS, id, summary, description).in_basin().errors(&[BadPath]);
-    let mutating = |id, summary, description| operation(id, summary, description).errors(&[HotServer]);
+    let mutating = |id, summary, description| operation(id, summary, description);
     match *method {
         Method::GET => operation(
             "get_stream_config",
@@ -148,7 +141,7 @@ pub(super) fn description() -> OperationSpec {
     OperationSpec::new(STREAMS, "describe_stream", "Describe a stream", description)
         .in_basin()
         .response(200, "The description.", reference("StreamDescription"))
-        .errors(&[BadPath, Invalid, StreamNotFound, StreamDeletionPending, HotServer])
+        .errors(&[BadPath, Invalid, StreamNotFound, StreamDeletionPending])
 }
 
 pub(super) fn access_tokens(method: &Method) -> OperationSpec {
@@ -164,7 +157,7 @@ pub(super) fn access_tokens(method: &Method) -> OperationSpec {
     OperationSpec::new(TOKENS, "issue_access_token", "Issue an access token", description)
         .json("IssueAccessTokenRequest")
         .response(201, "The token is active.", reference("IssueAccessTokenResponse"))
-        .errors(&[Invalid, ResourceAlreadyExists, QuotaExhausted, HotServer, Other])
+        .errors(&[Invalid, ResourceAlreadyExists, QuotaExhausted, Other])
         .errors(&[NetworkPolicyNotFound, TransactionConflict])
 }
 
@@ -172,7 +165,28 @@ pub(super) fn access_token() -> OperationSpec {
     let description = "Takes effect immediately: the token can make no further request, and its open sessions end.";
     OperationSpec::new(TOKENS, "revoke_access_token", "Revoke an access token", description)
         .empty_response(204, "The token is revoked.")
-        .errors(&[BadPath, AccessTokenNotFound, HotServer])
+        .errors(&[BadPath, AccessTokenNotFound])
+}
+
+pub(super) fn grants(method: &Method) -> OperationSpec {
+    if method == Method::GET {
+        let description = "Returns a page of the stored grants that the client may see, ordered by ID.";
+        return OperationSpec::new(TOKENS, "list_grants", "List grants", description)
+            .query(api::grant::GrantQuery::parameters())
+            .response(200, "A page of grants.", reference("ListGrantsResponse"));
+    }
+    let description = "Stores a grant that the client itself holds. Adding an existing grant changes nothing.";
+    OperationSpec::new(TOKENS, "add_grant", "Add a grant", description)
+        .json("AddGrantRequest")
+        .response(200, "The grant applies on every node, also to open connections.", reference("GrantInfo"))
+        .errors(&[Invalid, QuotaExhausted])
+}
+
+pub(super) fn grant() -> OperationSpec {
+    let description = "Removes a grant that the client itself holds, and ends the sessions that depend on it.";
+    OperationSpec::new(TOKENS, "remove_grant", "Remove a grant", description)
+        .empty_response(204, "No node honors the grant.")
+        .errors(&[BadPath, api::Code::GrantNotFound])
 }
 
 pub(super) fn network_policies(method: &Method) -> OperationSpec {
@@ -186,7 +200,7 @@ pub(super) fn network_policies(method: &Method) -> OperationSpec {
     OperationSpec::new(POLICIES, "create_network_policy", "Create a network policy", description)
         .json("CreateNetworkPolicyRequest")
         .response(201, "The policy was created.", reference("NetworkPolicyInfo"))
-        .errors(&[Invalid, ResourceAlreadyExists, QuotaExhausted, HotServer, Other])
+        .errors(&[Invalid, ResourceAlreadyExists, QuotaExhausted, Other])
 }
 
 pub(super) fn network_policy(method: &Method) -> OperationSpec {
@@ -201,9 +215,35 @@ pub(super) fn network_policy(method: &Method) -> OperationSpec {
         let description = "Fails while any access token is bound to the policy, even an expired one.";
         OperationSpec::new(POLICIES, "delete_network_policy", "Delete a network policy", description)
             .empty_response(204, "The policy is deleted.")
-            .errors(&[NetworkPolicyInUse, HotServer])
+            .errors(&[NetworkPolicyInUse])
     };
     operation.errors(&[BadPath, NetworkPolicyNotFound])
+}
+
+pub(super) fn rate_limits(method: &Method) -> OperationSpec {
+    let operation = match *method {
+        Method::GET => {
+            let description = "Returns the limits that were set at run time and that the client may change.";
+            return OperationSpec::new(ADMIN, "list_rate_limits", "List rate limits", description).response(
+                200,
+                "The limits.",
+                reference("ListRateLimitsResponse"),
+            );
+        }
+        Method::PUT => {
+            let description = "Replaces all limits of one principal or basin, on open connections too.";
+            OperationSpec::new(ADMIN, "set_rate_limits", "Set rate limits", description)
+                .json("SetRateLimitsRequest")
+                .response(200, "Every node applies the limits.", reference("RateLimitInfo"))
+                .errors(&[QuotaExhausted])
+        }
+        _ => {
+            let description = "Returns one principal or basin to the limits in the settings of each node.";
+            OperationSpec::new(ADMIN, "remove_rate_limits", "Remove rate limits", description)
+                .empty_response(204, "The principal or basin has no limits of its own.")
+        }
+    };
+    operation.query(api::rate_limit::subject_parameters()).errors(&[Invalid])
 }
 
 pub(super) fn usage(of_basin: bool, of_stream: bool) -> OperationSpec {
@@ -212,7 +252,7 @@ pub(super) fn usage(of_basin: bool, of_stream: bool) -> OperationSpec {
      one per hour.";
     let operation = match (of_basin, of_stream) {
         (false, _) => OperationSpec::new(METRICS, "account_metrics", "Metrics of the account", description)
-            .query(UsageQuery::<AccountSet>::parameters()),
+            .query(api::usage::account_parameters()),
         (true, false) => OperationSpec::new(METRICS, "basin_metrics", "Metrics of a basin", description)
             .query(UsageQuery::<BasinSet>::parameters())
             .errors(&[BadPath]),

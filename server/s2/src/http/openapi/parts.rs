@@ -62,6 +62,7 @@ impl OperationSpec {
             Code::BadHeader,
             Code::RateLimited,
             Code::Storage,
+            Code::HotServer,
             Code::ServerDraining,
         ];
         Self::without_default_errors(tag, id, summary, description).errors(&errors)
@@ -237,6 +238,8 @@ pub(super) fn path_parameter(segment: &str) -> Option<Value> {
         "id" => schema::token_id(),
         "topic" => schema::text("The name of a Kafka topic."),
         "group" => schema::text("The ID of a Kafka consumer group."),
+        "schema" => schema::text("The ID of a schema in the schema registry, in decimal."),
+        "grant" => api::grant::id_schema(),
         "policy" => schema::policy_ref(),
         _ => unreachable!("unknown parameter in a path template"),
     };

@@ -1,8 +1,8 @@
 //! OpenAPI descriptions of the record and lease operations.
 
 use api::Code::{
-    BadFrame, BadJson, BadPath, BadProto, BasinDeletionPending, DecryptionFailed, HotServer, Invalid, Other,
-    QuotaExhausted, StreamDeletionPending, StreamNotFound, TransactionConflict,
+    BadFrame, BadJson, BadPath, BadProto, BasinDeletionPending, DecryptionFailed, Invalid, Other, QuotaExhausted,
+    StreamDeletionPending, StreamNotFound, TransactionConflict,
 };
 use api::query::ReadQuery;
 use api::schema::{self, Parameter, reference};
@@ -51,7 +51,6 @@ fn record_operation(id: &'static str, summary: &'static str, description: &'stat
         StreamDeletionPending,
         BasinDeletionPending,
         QuotaExhausted,
-        HotServer,
     ])
 }
 
@@ -161,7 +160,7 @@ pub(super) fn legacy_append() -> OperationSpec {
         .response(200, "The batch is durable.", reference("FirstFormAck"))
         .raw_response(412, condition_failed())
         .errors(&[BadPath, BadJson, Invalid, api::Code::BasinNotFound, StreamNotFound, StreamDeletionPending])
-        .errors(&[BasinDeletionPending, QuotaExhausted, HotServer, TransactionConflict, Other])
+        .errors(&[BasinDeletionPending, QuotaExhausted, TransactionConflict, Other])
 }
 
 pub(super) fn lease(method: &Method) -> OperationSpec {
@@ -171,7 +170,6 @@ pub(super) fn lease(method: &Method) -> OperationSpec {
             StreamNotFound,
             StreamDeletionPending,
             BasinDeletionPending,
-            HotServer,
         ])
     };
     match *method {

@@ -1,6 +1,9 @@
 //! OpenAPI descriptions of the server's own endpoints: root page, health checks, metrics, backups and this document.
 
-use api::Code::{Authn, HotServer, Invalid, NetworkPolicyDenied, PermissionDenied, Unavailable, UpstreamTimeout};
+use api::Code::{
+    Authn, BadJson, BasinDeletionPending, HotServer, Invalid, NetworkPolicyDenied, PermissionDenied, QuotaExhausted,
+    ResourceAlreadyExists, StreamDeletionPending, StreamNotFound, TopicNotFound, Unavailable, UpstreamTimeout,
+};
 use api::schema::Parameter;
 use serde_json::{Value, json};
 
@@ -74,17 +77,30 @@ pub(super) fn scrape() -> OperationSpec {
      endpoint, unless `--metrics-no-auth` is set.";
     OperationSpec::without_default_errors(SERVER, "scrape", "Metrics of the server", description)
         .raw_response(200, page)
-        .errors(&[Authn, NetworkPolicyDenied, PermissionDenied])
+        .errors(&[Authn, NetworkPolicyDenied, PermissionDenied, HotServer])
 }
 
 pub(super) fn backup() -> OperationSpec {
     let content = json!({ "application/octet-stream": { "schema": { "type": "string", "format": "binary" } } });
     let description = "Returns a part of the server's data to `millrace backup`. The bodies have an internal format \
-        that may change between versions. The token must permit every operation on every resource.";
+        that may change between versions. It needs the `backup` operation, which exposes all data.";
     OperationSpec::new(SERVER, "backup", "Read data for a backup", description)
         .body(true, content.clone())
         .raw_response(200, json!({ "description": "The requested rows or records.", "content": content }))
-        .errors(&[Invalid, HotServer, Unavailable, UpstreamTimeout])
+        .errors(&[Invalid, Unavailable, UpstreamTimeout])
+}
+
+pub(super) fn restore() -> OperationSpec {
+    let content = json!({ "application/octet-stream": { "schema": { "type": "string", "format": "binary" } } });
+    let description = "Performs one step of `millrace restore-stream` or `millrace restore-topic`. The bodies have an \
+        internal format that may change between versions. The client needs `restore` on the new stream, or on all \
+        partitions of the new topic.";
+    OperationSpec::new(SERVER, "restore", "Restore a stream or topic from a backup", description)
+        .in_basin()
+        .body(true, content)
+        .response(200, "The progress of the restore.", json!({ "type": "object", "additionalProperties": true }))
+        .errors(&[BadJson, Invalid, StreamNotFound, TopicNotFound, ResourceAlreadyExists])
+        .errors(&[BasinDeletionPending, StreamDeletionPending, QuotaExhausted, Unavailable, UpstreamTimeout])
 }
 
 pub(super) fn openapi() -> OperationSpec {

@@ -1,0 +1,124 @@
+//! `millrace grant`: manages the permissions that are stored for principals.
+
+use api::grant::PATH;
+use client::{Request, encode};
+use model::Operation;
+use serde_json::{Value, json};
+
+use super::listing::{Listing, PageArgs};
+use super::manager::{Manager, ManagerArgs, cell};
+use super::token::{pattern, resource_set};
+use crate::output::{self, escape};
+
+/// The arguments of `grant`.
+#[derive(Debug, clap::Args)]
+pub struct GrantArgs {
+    #[command(subcommand)]
+    command: GrantCommand,
+    #[command(flatten)]
+    manager: ManagerArgs,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum GrantCommand {
+    /// Permit a principal some operations on some resources, and print the ID of the grant
+    Add(AddArgs),
+    /// List stored grants. `millrace token list` shows the scopes of tokens
+    List {
+        /// List only the grants of this principal
+        principal: Option<String>,
+        #[command(flatten)]
+        page: PageArgs,
+    },
+    /// Remove a grant, and end the sessions that depend on it
+    Remove {
+        /// The ID of the grant
+        id: String,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+struct AddArgs {
+    /// The ID of an access token, or a name that starts with `oidc:`, `oidc-group:` or `cert:`
+    principal: String,
+    /// Operations, separated by commas, such as `read`, `append` and `consume-group`
+    #[arg(long, value_name = "OPERATION", required = true, value_delimiter = ',', value_parser = parse_operation)]
+    allow: Vec<&'static str>,
+    /// The basins: a name, or a prefix followed by `*`
+    #[arg(long, value_name = "PATTERN")]
+    basins: Option<String>,
+    /// The streams, in the same form. `orders/*` covers the topic `orders`
+    #[arg(long, value_name = "PATTERN")]
+    streams: Option<String>,
+    /// The consumer groups, in the same form
+    #[arg(long, value_name = "PATTERN")]
+    groups: Option<String>,
+    /// The transactional IDs, in the same form
+    #[arg(long, value_name = "PATTERN")]
+    transactional_ids: Option<String>,
+    /// The access tokens and other principals that the holder may manage, in the same form
+    #[arg(long, value_name = "PATTERN")]
+    principals: Option<String>,
+    /// A note of up to 128 bytes
+    #[arg(long, value_name = "TEXT")]
+    label: Option<String>,
+}
+
+pub(crate) async fn run(args: GrantArgs) -> anyhow::Result<()> {
+    let mut manager = Manager::new(&args.manager)?;
+    match args.command {
+        GrantCommand::Add(add) => {
+            let action = format!("add a grant for {}", escape(&add.principal));
+            let added = manager.call(&action, &Request::post(PATH).json(&add.to_json())).await?;
+            if let Some(name) = add.principal.strip_prefix("User:").map(escape) {
+                output::warn(&format!("only Kafka ACLs use the prefix `User:`; this grant does not apply to `{name}`"));
+            }
+            manager.output.print(&added, || escape(&cell(&added["id"])))
+        }
+        GrantCommand::List { principal, page } => {
+            LISTING.print(&mut manager, Request::get(PATH).query_opt("principal", principal), page).await
+        }
+        GrantCommand::Remove { id } => {
+            let (request, id) = (Request::delete(format!("{PATH}/{}", encode(&id))), escape(&id));
+            manager.call(&format!("remove grant {id}"), &request).await?;
+            manager.output.print(&json!({ "removed": true }), || format!("removed grant {id}"))
+        }
+    }
+}
+
+impl AddArgs {
+    fn to_json(&self) -> Value {
+        let mut grant = json!({ "ops": self.allow });
+        let patterns = [&self.basins, &self.streams, &self.groups, &self.transactional_ids, &self.principals];
+        for (key, pattern) in SETS.into_iter().zip(patterns) {
+            grant[key] = pattern.as_deref().map_or(Value::Null, resource_set);
+        }
+        json!({ "principal": self.principal, "label": self.label, "grant": grant })
+    }
+}
+
+fn parse_operation(text: &str) -> Result<&'static str, String> {
+    let known = || Operation::ALL.map(Operation::as_str).join(", ");
+    Operation::parse(text).map(Operation::as_str).ok_or_else(|| format!("expected one of {}", known()))
+}
+
+/// The keys of a grant's resource sets.
+const SETS: [&str; 5] = ["basins", "streams", "groups", "transactional_ids", "principals"];
+
+const LISTING: Listing = Listing {
+    entries: "grants",
+    key: "id",
+    header: &["ID", "PRINCIPAL", "OPERATIONS", "RESOURCES", "LABEL"],
+    row: |stored| {
+        let grant = &stored["grant"];
+        let sets = SETS.into_iter().filter(|key| !grant[key].is_null());
+        let resources: Vec<_> = sets.map(|key| format!("{key}={}", pattern(&grant[key]))).collect();
+        vec![
+            cell(&stored["id"]),
+            cell(&stored["principal"]),
+            cell(&grant["ops"]),
+            resources.join(" "),
+            cell(&stored["label"]),
+        ]
+    },
+};

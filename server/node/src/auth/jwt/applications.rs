@@ -1,0 +1,185 @@
+//! Applications that sign their own tokens, as the file in `application-keys` describes them.
+//!
+//! A token carries its own scope, which must be within that of its application. The server stores nothing for it, and
+//! has only the application's public keys.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, ensure};
+use api::status::ErrorBody;
+use model::grant::GrantIndex;
+use model::principal::APPLICATION;
+use model::token::ResourceSet;
+use model::{Grant, Scope};
+use serde::Deserialize;
+use serde_json::Value;
+use telemetry::clock::now_ms;
+
+use super::error::JwtError;
+use super::keys::{
+    CLOCK_SKEW_SECS_MAX, Claims, KeySet, Permissions, PublicKey, Subject, TrustedKey, principal, time_ms,
+    verify_with_any,
+};
+
+pub(super) struct Applications {
+    path: PathBuf,
+    keys: KeySet<Application>,
+    /// The reason that the file's current contents are not in use.
+    reload_error: Mutex<Option<String>>,
+}
+
+/// The limits on the tokens of an application.
+#[derive(Clone, PartialEq)]
+struct Application {
+    name: String,
+    audience: String,
+    lifetime_secs_max: u64,
+    grants: Vec<Grant>,
+}
+
+/// A table of the file. Its key is the application's name.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+struct ApplicationToml {
+    public_keys: Vec<String>,
+    audience: String,
+    lifetime_secs_max: u64,
+    scope: Value,
+}
+
+impl Applications {
+    pub(super) fn load(path: PathBuf) -> anyhow::Result<Self> {
+        let applications = Self { path, keys: KeySet::new(), reload_error: Mutex::default() };
+        applications.reload(&mut None)?;
+        Ok(applications)
+    }
+
+    /// Verifies a token whose `iss` claim is `name`.
+    pub(super) fn verify(&self, token: &[u8], name: &str) -> Result<Subject, JwtError> {
+        let keys = self.keys.select(|application| application.name == name);
+        let application = &keys.first().ok_or(JwtError::Issuer)?.about;
+        let (key, claims) = verify_with_any(&keys, token, name, std::slice::from_ref(&application.audience))?;
+        application.check_lifetime(&claims)?;
+        let principal = principal(&format!("{APPLICATION}{name}/"), &claims.all["sub"]);
+        Ok(Subject {
+            principal: principal.ok_or_else(|| JwtError::Claim("sub".to_owned()))?,
+            permissions: application.permissions(&claims.all)?,
+            expires_at_ms: claims.expires_at_ms,
+            is_revoked: Arc::clone(&key.is_removed),
+        })
+    }
+
+    /// Follows changes to the file, and calls `on_revocation` after a key was removed or its limits changed. Never
+    /// returns.
+    pub(super) async fn run(&self, on_revocation: impl Fn()) {
+        let mut loaded_text = None;
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let reloaded = self.reload(&mut loaded_text).map_err(|error| format!("{error:#}"));
+            if reloaded == Ok(true) {
+                tracing::info!("application keys were removed or changed; their tokens are checked again");
+                on_revocation();
+            }
+            let mut last_error = self.reload_error.lock().unwrap_or_else(PoisonError::into_inner);
+            if let Err(error) = &reloaded
+                && last_error.as_ref() != Some(error)
+            {
+                tracing::error!(%error, "application keys reload failed; keeping the previous keys");
+            }
+            *last_error = reloaded.err();
+        }
+    }
+
+    /// Returns a line for `/health` if the last reload failed.
+    pub(super) fn condition(&self) -> Option<String> {
+        let has_failed = self.reload_error.lock().unwrap_or_else(PoisonError::into_inner).is_some();
+        has_failed.then(|| "a restart would fail: application-keys is invalid; see the server log".to_owned())
+    }
+
+    /// Activates the file's contents, unless they equal `loaded_text`. Returns true if that revoked tokens.
+    fn reload(&self, loaded_text: &mut Option<String>) -> anyhow::Result<bool> {
+        let context = || format!("cannot use application-keys {}", self.path.display());
+        let text = std::fs::read_to_string(&self.path).with_context(context)?;
+        if loaded_text.as_ref() == Some(&text) {
+            return Ok(false);
+        }
+        let keys = parse(&text).with_context(context)?;
+        *loaded_text = Some(text);
+        Ok(self.keys.replace(keys))
+    }
+}
+
+impl Application {
+    fn check_lifetime(&self, claims: &Claims) -> Result<(), JwtError> {
+        let issued_at_ms = time_ms(&claims.all, "iat")?;
+        if issued_at_ms > now_ms() + CLOCK_SKEW_SECS_MAX * 1000 {
+            Err(JwtError::NotYetValid)
+        } else if claims.expires_at_ms.saturating_sub(issued_at_ms) > self.lifetime_secs_max * 1000 {
+            Err(JwtError::Lifetime(self.lifetime_secs_max))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn permissions(&self, claims: &Value) -> Result<Permissions, JwtError> {
+        let scope = claims.get(SCOPE_CLAIM).ok_or_else(|| JwtError::Claim(SCOPE_CLAIM.to_owned()))?;
+        let scope = parse_scope(scope.clone()).map_err(JwtError::InvalidScope)?;
+        let stream_prefix = match (&claims[AUTO_PREFIX_CLAIM], &scope.streams) {
+            (Value::Null | Value::Bool(false), _) => Arc::default(),
+            (Value::Bool(true), Some(ResourceSet::Prefix(prefix))) => Arc::clone(prefix),
+            _ => return Err(JwtError::Claim(AUTO_PREFIX_CLAIM.to_owned())),
+        };
+        let (grants, maximum) = (scope.grants(), GrantIndex::new(&self.grants));
+        if grants.iter().all(|grant| maximum.holds(grant)) {
+            Ok(Permissions::Own { grants, stream_prefix })
+        } else {
+            Err(JwtError::ScopeExceeded)
+        }
+    }
+}
+
+fn parse(text: &str) -> anyhow::Result<Vec<TrustedKey<Application>>> {
+    let tables: BTreeMap<String, ApplicationToml> = toml::from_str(text)?;
+    let mut keys = Vec::new();
+    for (name, table) in tables {
+        keys.extend(parse_application(&name, table).with_context(|| format!("application `{name}`"))?);
+    }
+    Ok(keys)
+}
+
+fn parse_application(name: &str, table: ApplicationToml) -> anyhow::Result<Vec<TrustedKey<Application>>> {
+    let ApplicationToml { public_keys, audience, lifetime_secs_max, scope } = table;
+    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+    ensure!(is_plain && (1..=64).contains(&name.len()), "the name must be 1 to 64 letters, digits, `-` and `_`");
+    ensure!((1..=KEYS_MAX).contains(&public_keys.len()), "public-keys must list 1 to {KEYS_MAX} keys");
+    ensure!(!audience.is_empty(), "audience must not be empty");
+    ensure!(
+        (1..=LIFETIME_SECS_MAX).contains(&lifetime_secs_max),
+        "lifetime-secs-max must be from 1 to {LIFETIME_SECS_MAX}"
+    );
+    let grants = parse_scope(scope).map_err(|reason| anyhow!("the scope is invalid: {reason}"))?.grants();
+    let application = Application { name: name.to_owned(), audience, lifetime_secs_max, grants };
+    public_keys.iter().map(|pem| Ok(TrustedKey::new(PublicKey::from_pem(pem)?, application.clone()))).collect()
+}
+
+fn parse_scope(json: Value) -> Result<Scope, String> {
+    let scope = api::json::parse_scope(json).map_err(|error| {
+        // The message may quote a name of any length.
+        let ErrorBody::Coded(_, message) = error.body else { return String::new() };
+        message.chars().take(REASON_CHARS_MAX).collect::<String>()
+    })?;
+    if scope.operations().is_empty() { Err("it permits no operation".to_owned()) } else { Ok(scope) }
+}
+
+/// OAuth defines the claim `scope` as a string, and Kafka's clients check that.
+const SCOPE_CLAIM: &str = "millrace_scope";
+const AUTO_PREFIX_CLAIM: &str = "millrace_auto_prefix_streams";
+/// Keys of one application. A forged token is checked against each.
+const KEYS_MAX: usize = 4;
+/// One day. A single token cannot be revoked.
+const LIFETIME_SECS_MAX: u64 = 86_400;
+const REASON_CHARS_MAX: usize = 200;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,0 +1,75 @@
+//! Unit tests of the JWT cache. tests/api/test_jwt.py covers the checks of a token.
+
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use futures_util::FutureExt as _;
+use futures_util::future::join_all;
+use rcgen::{KeyPair, SigningKey as _};
+use serde_json::json;
+use telemetry::clock::now_ms;
+
+use super::cache::JwtCache;
+use super::*;
+use crate::auth::certificate::CertificateName;
+use crate::auth::network::NetworkGuard;
+use crate::auth::{Authenticator, ExternalIdentities, TokenCache};
+
+fn new_key() -> KeyPair {
+    KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap()
+}
+
+/// Returns a cache that trusts `key`, and its verifier.
+fn trusting(key: &KeyPair, bytes_max: usize) -> (JwtCache, Arc<JwtVerifier>) {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let limits = "audience = 'a'\nlifetime-secs-max = 3600\nscope.ops = ['list-basins']";
+    std::fs::write(file.path(), format!("[chat]\npublic-keys = [{:?}]\n{limits}", key.public_key_pem())).unwrap();
+    let verifier = Arc::new(JwtVerifier::load(None, Some(file.path().to_owned()), 1).unwrap());
+    let identities = ExternalIdentities { jwt: Some(Arc::clone(&verifier)), certificate_name: CertificateName::None };
+    let authenticator = Authenticator::new(Arc::default(), true, None, NetworkGuard::default(), identities);
+    (JwtCache::new(&authenticator, bytes_max).unwrap(), verifier)
+}
+
+fn sign(key: &KeyPair, user: usize) -> Vec<u8> {
+    let (now, scope) = (now_ms() / 1000, json!({ "ops": ["list-basins"] }));
+    let claims = json!({
+        "iss": "chat", "aud": "a", "sub": user.to_string(), "iat": now, "exp": now + 3600, "millrace_scope": scope,
+    });
+    let message = [json!({ "alg": "EdDSA" }), claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+    format!("{message}.{}", URL_SAFE_NO_PAD.encode(key.sign(message.as_bytes()).unwrap())).into_bytes()
+}
+
+/// Returns how many of the tokens are accepted while no signature can be verified.
+async fn cached_count(cache: &JwtCache, verifier: &JwtVerifier, tokens: &[Vec<u8>]) -> usize {
+    let (_permit, connection) = (verifier.permits.acquire().await.unwrap(), TokenCache::default());
+    let results = tokens.iter().map(|token| cache.authenticate(token, &connection, Duration::ZERO).now_or_never());
+    results.filter(|result| matches!(result, Some(Ok(_)))).count()
+}
+
+#[tokio::test]
+async fn tokens_are_verified_once_as_far_as_the_cache_has_room() {
+    let (key, connection) = (new_key(), TokenCache::default());
+    let tokens: Vec<_> = (0..100).map(|user| sign(&key, user)).collect();
+    for (bytes_max, expected) in [(1 << 20, 100..=100), (16 << 10, 1..=16)] {
+        let (cache, verifier) = trusting(&key, bytes_max);
+        for (user, token) in tokens.iter().enumerate() {
+            let access = cache.authenticate(token, &connection, Duration::ZERO).await.unwrap();
+            assert_eq!(access.principal().unwrap().as_str(), format!("app:chat/{user}"));
+        }
+        assert!(expected.contains(&cached_count(&cache, &verifier, &tokens).await));
+    }
+}
+
+#[tokio::test]
+async fn forged_tokens_on_one_connection_delay_another_connection_by_one_verification() {
+    let (key, flooding, other) = (new_key(), TokenCache::default(), TokenCache::default());
+    let ((cache, _), forged, valid) = (trusting(&key, 1 << 20), sign(&new_key(), 0), sign(&key, 1));
+    let results = std::cell::RefCell::new(Vec::new());
+    let authenticate = async |token: &[u8], connection: &TokenCache| {
+        let result = cache.authenticate(token, connection, Duration::ZERO).await;
+        results.borrow_mut().push(result.err());
+    };
+    join(join_all((0..20).map(|_| authenticate(&forged, &flooding))), authenticate(&valid, &other)).await;
+    assert_eq!(results.borrow()[..3], [Some(JwtError::Signature), None, Some(JwtError::Signature)]);
+}

@@ -1,0 +1,237 @@
+//! Restore of one stream or topic from a backup (ADR 0082): authorizes and validates each step, and passes it to the
+//! stream's shard or to the registry.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::restore::{Destination, RestoreStep, StreamProgress, TopicProgress, parse_cipher};
+use api::{ApiError, Code, json};
+use bytes::Bytes;
+use coordinators::registry::{
+    ConfigEdit, EditKind, Refusal, RegistryRequest, RegistryResponse, Topic, TopicChange, TopicRequest,
+};
+use engine::event::{BasinInfo, Op, Reply, RestoreAction, RestoreProgress, RestoreRequest, StreamSpec, Target};
+use engine::format::frame::FrameHeader;
+use engine::stream_restore::ReceivedFrames;
+use model::config::{Cipher, PartitionBinding};
+use model::kafka::{ErrorCode, TopicId, TopicName};
+use model::resource::ResourceKind;
+use model::token::{AccessTarget, Operation};
+use model::{ResolvedStreamConfig, StreamConfig, StreamId, StreamName};
+use peers::feature_level::FeatureLevel;
+use peers::identity::random;
+use serde_json::Value;
+
+use super::{Caller, request_key};
+use crate::offload::offload;
+use crate::rate_limit::RateLimiter;
+use crate::shard_client::router::check_not_deleting;
+use crate::shard_client::unexpected_reply;
+
+/// One request of a restore.
+#[derive(Clone, Copy)]
+pub struct Restore<'a> {
+    /// The client.
+    pub caller: Caller<'a>,
+    /// The basin of the new stream or topic.
+    pub basin: &'a BasinInfo,
+    /// See [`api::restore::RestoreRequest::source`].
+    pub source: &'a str,
+    /// The limits that also apply to appends.
+    pub rate_limiter: &'a RateLimiter,
+}
+
+/// An authorized [`Destination`].
+struct NewStream {
+    target: Target,
+    partition: Option<PartitionBinding>,
+}
+
+impl Restore<'_> {
+    /// Performs a step, and returns the JSON of the response. `frames` is the rest of the request's body.
+    ///
+    /// # Errors
+    /// 403 without `restore` on the new name, 409 if anything else has that name, and 422 for invalid records.
+    pub async fn run(self, step: RestoreStep, frames: Bytes) -> Result<Value, ApiError> {
+        let (destination, action) = match step {
+            RestoreStep::ReserveTopic { topic, partitions_count, settings } => {
+                return self.reserve_topic(&topic, partitions_count, &settings).await.map(to_json);
+            }
+            RestoreStep::PublishTopic { topic } => return self.publish_topic(&topic).await.map(to_json),
+            RestoreStep::Begin { destination, config, cipher } => {
+                let cipher = cipher.as_deref().map(parse_cipher).transpose()?;
+                return self.begin(self.resolve(&destination)?, parse_config(&config)?, cipher).await.map(to_json);
+            }
+            RestoreStep::Append { destination, stream_id, is_encrypted } => {
+                let new = self.resolve(&destination)?;
+                let keys = self.rate_limiter.keys(self.caller.access.principal(), &self.basin.name, &new.target.stream);
+                self.rate_limiter.admit(&keys, frames.len() as u64)?;
+                let frames = validate_frames(&frames, is_encrypted).await?;
+                (new, RestoreAction::Append { stream: StreamId(stream_id), is_encrypted, frames })
+            }
+            RestoreStep::Finish { destination, stream_id, first_seq_num, end_seq_num, config } => {
+                let (stream, config) = (StreamId(stream_id), Arc::new(parse_config(&config)?));
+                (self.resolve(&destination)?, RestoreAction::Finish { stream, first_seq_num, end_seq_num, config })
+            }
+        };
+        self.request(destination.target, action).await?;
+        Ok(serde_json::json!({}))
+    }
+
+    async fn begin(
+        self,
+        NewStream { target, partition }: NewStream,
+        mut config: ResolvedStreamConfig,
+        cipher: Option<Cipher>,
+    ) -> Result<StreamProgress, ApiError> {
+        if partition.is_some() && cipher.is_some() {
+            return Err(invalid("an encrypted stream cannot be a Kafka partition"));
+        }
+        self.check_basin(cipher)?;
+        config.partition = partition;
+        let (name, spec) = (target.stream.to_string(), StreamSpec { config: Arc::new(config), cipher });
+        let reply = self.request(target, RestoreAction::Begin(spec)).await?;
+        let Reply::Restoring(RestoreProgress { stream, tail, is_complete }) = reply else {
+            unexpected_reply("the start of a restore", &reply)
+        };
+        let (seq_num, timestamp) = (tail.seq_num, tail.timestamp);
+        Ok(StreamProgress { name, basin_id: self.basin.id.0, stream_id: stream.0, seq_num, timestamp, is_complete })
+    }
+
+    async fn request(self, target: Target, action: RestoreAction) -> Result<Reply, ApiError> {
+        self.caller.services.require_feature_level(FeatureLevel::Scale).await?;
+        let request = RestoreRequest { target, id: self.id(), action };
+        Ok(self.caller.shard_client().request(Op::Restore(Box::new(request))).await?)
+    }
+
+    async fn reserve_topic(
+        self,
+        name: &str,
+        partitions_count: u32,
+        settings: &BTreeMap<String, String>,
+    ) -> Result<TopicProgress, ApiError> {
+        let name = self.authorize_topic(name)?;
+        self.check_basin(None)?;
+        let edits = settings.iter().map(|(name, value)| ConfigEdit::new(name, EditKind::Set, value));
+        let settings = ConfigEdit::collect(edits).map_err(refused)?;
+        let id = random().map_err(|error| ApiError::new(Code::Other, format!("cannot choose a topic ID: {error}")))?;
+        // Kafka's tools would take an ID that starts with `-` in Base64 for an option.
+        let id = TopicId(u128::from_be_bytes(id) >> 1);
+        let change = TopicChange::BeginRestore { restore_id: self.id(), partitions_count, settings };
+        let request = TopicRequest { basin: self.basin.id, name: name.clone(), id, validate_only: false, change };
+        self.change_topic(RegistryRequest::Topic(request)).await?;
+        self.reserved_topic(&name).map(|topic| progress_of(&topic))
+    }
+
+    /// Waits briefly for the reconciler. The client repeats the request until the topic is visible.
+    async fn publish_topic(self, name: &str) -> Result<TopicProgress, ApiError> {
+        let name = self.authorize_topic(name)?;
+        let topic = self.reserved_topic(&name)?;
+        if topic.is_restoring {
+            self.change_topic(topic.request(TopicChange::FinishRestore, false)).await?;
+        }
+        let is_settled = || !self.reserved_topic(&name).is_ok_and(|it| !it.is_visible() && it.failure.is_none());
+        _ = tokio::time::timeout(PUBLISH_WAIT, self.caller.services.router.await_registry_view(is_settled)).await;
+        let topic = self.reserved_topic(&name)?;
+        if let Some(reason) = topic.failure.as_ref().filter(|_| !topic.is_visible()) {
+            return Err(invalid(reason.as_str()));
+        }
+        self.caller.services.propagate_to_reachable_nodes().await;
+        Ok(progress_of(&topic))
+    }
+
+    async fn change_topic(self, request: RegistryRequest) -> Result<(), ApiError> {
+        self.caller.services.require_feature_level(FeatureLevel::Scale).await?;
+        if let RegistryResponse::Refused(refusal) = self.caller.registry_request(request).await? {
+            return Err(refused(refusal));
+        }
+        // The next step may arrive at another node.
+        Ok(self.caller.services.propagate_metadata().await?)
+    }
+
+    fn resolve(self, destination: &Destination) -> Result<NewStream, ApiError> {
+        let (stream, partition) = match destination {
+            Destination::Stream(name) => {
+                let name = StreamName::try_from(name.as_str()).and_then(|it| self.caller.access.add_stream_prefix(it));
+                let name = name.map_err(|error| invalid(error.0))?;
+                self.caller.access.authorize(Operation::Restore, AccessTarget::stream(&self.basin.name, &name))?;
+                (name, None)
+            }
+            Destination::Partition(topic, index) => {
+                let topic = self.reserved_topic(&self.authorize_topic(topic)?)?;
+                if *index >= topic.partitions_count {
+                    return Err(invalid(format!("topic `{}` has no partition {index}", topic.name)));
+                }
+                (topic.stream(*index), Some(topic.binding()))
+            }
+        };
+        Ok(NewStream { target: self.caller.services.router.target(self.basin, stream), partition })
+    }
+
+    fn authorize_topic(self, name: &str) -> Result<TopicName, ApiError> {
+        let name = TopicName::try_from(name).map_err(|error| invalid(error.0))?;
+        let prefix = format!("{name}/");
+        let partitions = AccessTarget::prefix(&self.basin.name, ResourceKind::Stream, &prefix);
+        self.caller.access.authorize(Operation::Restore, partitions).map(|()| name)
+    }
+
+    /// Returns the topic that this restore has created.
+    fn reserved_topic(self, name: &TopicName) -> Result<Arc<Topic>, ApiError> {
+        let topic = self.caller.services.router.topic(self.basin.id, name.as_str());
+        let deleted = || ApiError::new(Code::TopicNotFound, format!("topic `{name}` was deleted during its restore"));
+        topic.filter(|topic| topic.restore_id == Some(self.id()) && !topic.is_deleting).ok_or_else(deleted)
+    }
+
+    /// Checks that the basin accepts a new stream with this cipher.
+    fn check_basin(self, cipher: Option<Cipher>) -> Result<(), ApiError> {
+        if self.basin.config.stream_cipher.is_some() && cipher.is_none() {
+            let basin = &self.basin.name;
+            let problem = format!("basin `{basin}` encrypts its streams, but the restored records are not encrypted");
+            return Err(invalid(format!("{problem}; restore them into a basin without `stream_cipher`")));
+        }
+        check_not_deleting(self.basin)
+    }
+
+    /// Returns the idempotency key of the new stream or topic. No request token is as long as this one.
+    fn id(self) -> u64 {
+        request_key(b"the restore of a stream or topic from a backup", self.source)
+    }
+}
+
+/// Validates frames on a helper thread, which other clients get between the slices of this work.
+async fn validate_frames(bytes: &Bytes, is_encrypted: bool) -> Result<Vec<(FrameHeader, Bytes)>, ApiError> {
+    let mut received = ReceivedFrames::decode(bytes, is_encrypted);
+    loop {
+        let frames = received.map_err(|error| invalid(error.to_string()))?;
+        if let Some(valid) = frames.valid_frames() {
+            return Ok(valid.to_vec());
+        }
+        received = offload(move || frames.validate_more()).await;
+    }
+}
+
+/// Parses the settings of the original stream. The defaults of the new basin do not apply.
+fn parse_config(config: &Value) -> Result<ResolvedStreamConfig, ApiError> {
+    Ok(json::parse_ensure_stream(config.to_string().as_bytes())?.resolve(&StreamConfig::default()))
+}
+
+fn progress_of(topic: &Topic) -> TopicProgress {
+    TopicProgress { is_published: !topic.is_restoring, is_visible: topic.is_visible() }
+}
+
+fn to_json(progress: impl serde::Serialize) -> Value {
+    serde_json::json!(progress)
+}
+
+fn refused(Refusal { code, message }: Refusal) -> ApiError {
+    let exists = code == ErrorCode::TopicAlreadyExists;
+    ApiError::new(if exists { Code::ResourceAlreadyExists } else { Code::Invalid }, message)
+}
+
+fn invalid(message: impl Into<String>) -> ApiError {
+    ApiError::new(Code::Invalid, message.into())
+}
+
+/// The time for which one request waits for a published topic to become visible.
+const PUBLISH_WAIT: Duration = Duration::from_secs(3);

@@ -1,0 +1,242 @@
+"""The audit log, the log line of a denial, token activity, and rate limits that are set at run time."""
+
+import json
+
+import pytest
+
+import raw_grpc
+import raw_http
+from client_command import Cli
+from kafka_servers import KafkaNode
+from millrace_process import wait_until
+from raw_http import Session, append_input, proto_bytes_field, unique
+from raw_kafka import record_batch
+from test_security import EVERYTHING, FAILED, ROOT, create_basin, credentials, issue
+
+AUDIT = "millrace-audit"
+PERMISSION_DENIED = 7
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory, driver):
+    with KafkaNode(tmp_path_factory.mktemp("audit"), driver, ["--audit-log"], root_token=ROOT) as server:
+        server.client_settings = credentials("PLAIN", "root", ROOT)
+        wait_until(lambda: events(server, "changes"), "the audit log exists")
+        yield server
+
+
+def bearer(secret):
+    return {"authorization": f"Bearer {secret}"}
+
+
+def events(server, name, **fields):
+    """Returns the events of an audit stream that have these fields."""
+    stream, found = server.basin(AUDIT).stream(name), []
+    while (response := stream.read(seq_num=len(found))).status == 200 and response.json()["records"]:
+        found += [json.loads(record["body"]) for record in response.json()["records"]]
+    return [event for event in found if fields.items() <= event.items()]
+
+
+def await_event(server, name, **fields):
+    return wait_until(lambda: events(server, name, **fields), f"{name} has {fields}", 60)[0]
+
+
+def grpc(server, method, message, secret=ROOT, basin=AUDIT):
+    headers = bearer(secret) | {"s2-basin": basin}
+    return raw_grpc.call(server.target, f"/s2.v1alpha.{method}", raw_grpc.framed(message), headers)
+
+
+def activity(server, *token_ids):
+    query = "".join(f"&token_id={token_id}" for token_id in token_ids)
+    response = server.basin().send("GET", f"/metrics?set=token-activity{query}")
+    assert response.status == 200, response
+    return {value["record"]["name"]: value["record"] for value in response.json()["values"]}
+
+
+# ---------------------------------------------------------------- the audit log
+
+
+def test_changes_of_every_protocol_are_recorded_without_secrets(server):
+    basin, (token_id, secret) = create_basin(server), issue(server)
+    stream = server.basin(basin, secret).create_stream()
+    assert server.basin(basin, secret).send("POST", "/streams", {"stream": stream.name}).status == 409
+    message = proto_bytes_field(1, stream.name.encode())
+    assert grpc(server, "BasinService/DeleteStream", message, secret, basin).status == 0
+    topic = server.create_topic()
+
+    created = await_event(server, "changes", operation="create-topic", topic=topic)
+    assert (created["principal"], created["source"], created["outcome"]) == ("root", "127.0.0.1", "applied")
+    changes = events(server, "changes", basin=basin, principal=token_id)
+    assert [change["operation"] for change in changes] == ["create-stream", "delete-stream"]
+    assert events(server, "changes", token=token_id)[0]["details"]["scope"]["basins"] == {"prefix": ""}
+    printed = Cli(server.target, S2_ACCESS_TOKEN=ROOT).text("audit")
+    assert topic in printed and secret not in printed and ROOT not in printed
+
+
+def test_a_trim_is_recorded_but_an_append_is_not(server):
+    basin, (token_id, secret) = create_basin(server), issue(server)
+    stream = server.basin(basin, secret).create_stream()
+    assert stream.append("record").status == stream.trim(1).status == 200
+    assert await_event(server, "changes", operation="trim-stream", principal=token_id)["details"] == {"up_to": 1}
+    assert len(events(server, "changes", principal=token_id)) == 2
+
+
+def test_not_even_root_can_change_the_audit_log(server):
+    root = server.basin(AUDIT)
+    changes, first = root.stream("changes"), events(server, "changes")[0]
+    for response in (
+        changes.append("forged"),
+        changes.trim(1),
+        changes.fence("mine"),
+        changes.send("POST", "/lease", {"holder": "me", "duration_ms": 10_000}),
+        changes.send("PATCH", "", {"retention_policy": {"age": 1}}),
+        changes.send("PUT", "", {}),
+        changes.send("DELETE"),
+        root.send("POST", f"/{AUDIT}/changes", {"records": [{"body": "eA=="}]}),
+        root.send("POST", "/basins", {"basin": AUDIT}),
+        root.send("PUT", f"/basins/{AUDIT}", {}),
+        root.send("PATCH", f"/basins/{AUDIT}", {"create_stream_on_append": True}),
+        root.send("DELETE", f"/basins/{AUDIT}"),
+    ):
+        assert 400 <= response.status < 500, response
+    assert grpc(server, "BasinService/DeleteStream", proto_bytes_field(1, b"changes")).status == PERMISSION_DENIED
+    assert server.connect().authenticate(f"root@{AUDIT}", ROOT).error_code == FAILED
+    assert AUDIT not in [basin["name"] for basin in root.send("GET", "/basins").json()["basins"]]
+    assert events(server, "changes")[0] == first
+
+
+def test_reading_needs_its_own_operation(server):
+    _, reader = issue(server)
+    _, auditor = issue(server, {"op_groups": {}, "ops": ["read-audit-log"]})
+    for secret, status, code in [(reader, 403, PERMISSION_DENIED), (auditor, 200, 0)]:
+        assert server.basin(AUDIT, secret).stream("changes").read(seq_num=0).status == status
+        assert grpc(server, "StreamService/CheckTail", proto_bytes_field(1, b"changes"), secret).status == code
+
+
+def test_a_flood_of_denials_is_counted_in_few_records_and_log_lines(server):
+    token_id, secret = issue(server, {"streams": {"exact": "mine"}})
+    client = server.basin(create_basin(server), secret)
+    for number in range(300):
+        assert client.stream(f"theirs-{number}").read(seq_num=0).status == 403
+
+    def denials():
+        return events(server, "denials", principal=token_id)
+
+    wait_until(lambda: sum(denial["count"] for denial in denials()) == 300, "every denial is counted")
+    assert len(denials()) < 100
+    assert any(each["operation"] == "read" and "theirs-0" in each["resource"] for each in denials())
+    lines = [line for line in server.log().splitlines() if "request denied" in line and token_id in line]
+    assert 0 < len(lines) < 100 and "theirs-0" in lines[0]
+
+
+def test_failed_authentications_are_recorded_without_the_credential(server):
+    guess = unique("guess")
+    assert server.basin(token=guess).send("GET", "/basins").status == 401
+    assert server.connect().authenticate("root", guess).error_code == FAILED
+    for protocol in ("http", "kafka"):
+        assert await_event(server, "authentication-failures", protocol=protocol)["source"] == "127.0.0.1"
+    assert guess not in json.dumps(events(server, "authentication-failures"))
+
+
+def test_the_audit_log_is_off_by_default(start_node):
+    server = start_node()
+    create_basin(server)
+    assert "--audit-log" in Cli(server.target).error("audit")
+
+
+@pytest.mark.full
+def test_a_full_log_allows_a_deletion_and_records_it_afterwards(start_node):
+    server = start_node("--audit-log", "--log-bytes-max", "256MiB")
+    wait_until(lambda: len(events(server, "changes", basin=AUDIT)) == 3, "the audit log exists")
+    stream = server.basin(create_basin(server)).create_stream()
+    wait_until(lambda: stream.append("x" * 900_000).status == 502, "the log is full", 120, 0)
+    assert stream.send("DELETE").status == 202
+    await_event(server, "changes", operation="delete-stream", stream=stream.name)
+
+
+# ---------------------------------------------------------------- token activity
+
+
+def test_token_activity_lists_only_tokens_that_were_used(server):
+    (http_id, http_secret), (kafka_id, kafka_secret), (unused_id, _) = (issue(server) for _ in range(3))
+    assert server.basin(create_basin(server), http_secret).send("GET", "/streams").status == 200
+    assert server.connect().authenticate(kafka_id, kafka_secret).error_code == 0
+    wait_until(lambda: len(activity(server, http_id, kafka_id)) == 2, "both uses are stored")
+    used = activity(server, http_id, kafka_id, unused_id, "unknown")
+    assert used.keys() == {http_id, kafka_id} and used[http_id]["fields"] == {"source_ip": "127.0.0.1"}
+
+    assert server.basin().send("DELETE", f"/access-tokens/{http_id}").status == 204
+    assert server.basin().send("POST", "/access-tokens", {"id": http_id, "scope": EVERYTHING}).status == 201
+    assert not activity(server, http_id), "a new token does not inherit the activity of its ID"
+
+
+def test_token_activity_needs_one_to_fifty_visible_tokens(server):
+    for query in ("", "&token_id=a" * 51):
+        assert server.basin().send("GET", f"/metrics?set=token-activity{query}").status == 422
+    _, secret = issue(server, {"ops": ["account-metrics"]})
+    assert server.basin(token=secret).send("GET", "/metrics?set=token-activity&token_id=root").status == 403
+
+
+# ---------------------------------------------------------------- rate limits
+
+
+def test_a_limit_applies_to_open_connections_of_one_principal(server):
+    cli, (token_id, secret) = Cli(server.target, S2_ACCESS_TOKEN=ROOT), issue(server)
+    topic = server.create_topic()
+    stream = server.basin(token=secret).create_stream()
+    producer = server.connect()
+    assert producer.authenticate(token_id, secret).error_code == 0
+    with Session.append(stream, bearer(secret)) as session:
+        assert session.read_head() == 200
+        cli.run("limit", "set", "--principal", token_id, "--bytes-per-second", "1", "--sessions", "1")
+        assert [limit["sessions"] for limit in cli.json("limit", "list") if limit["name"] == token_id] == [1]
+        with Session.append(stream, bearer(secret)) as second:
+            assert second.read_head() == 429
+
+        # The Kafka batch leaves a debt of more than 1,000 seconds.
+        assert producer.produce(topic, record_batch([b"x" * 1000]), 0).error_code == 0
+        assert stream.append("x").code == "rate_limited"
+        assert server.basin().stream(stream.name).append("root is not limited").status == 200
+        waits = 'millrace_rate_limit_waits_total{scope="token",kind="bytes"} 1'
+        session.send_frame(append_input([b"waits"]))
+        wait_until(lambda: waits in metrics_page(server), "the session is throttled")
+        cli.run("limit", "remove", "--principal", token_id)
+        assert session.read_ack()["start"]["seq_num"] == 1
+    await_event(server, "changes", operation="remove-rate-limits", subject=token_id)
+
+
+def metrics_page(server):
+    return raw_http.request(server.target, "GET", "/metrics", bearer(ROOT)).body.decode()
+
+
+def test_invalid_and_unauthorized_limits_are_refused(server):
+    _, secret = issue(server)
+    for token, query, body, status in [
+        (secret, "basin=some-basin", {}, 403),
+        (ROOT, "", {}, 400),
+        (ROOT, "basin=some-basin&principal=a", {}, 400),
+        (ROOT, "basin=some-basin", {"reads_per_second": 1}, 400),
+        (ROOT, "basin=some-basin", {"burst_ms": 5}, 422),
+        (ROOT, "basin=some-basin", {"sessions": 1 << 50}, 422),
+        (ROOT, "principal=oidc-group:staff", {"sessions": 1}, 422),
+    ]:
+        assert server.basin(token=token).send("PUT", f"/rate-limits?{query}", body).status == status, (query, body)
+
+
+# ---------------------------------------------------------------- clusters
+
+
+@pytest.mark.full
+def test_events_activity_and_limits_outlive_the_node_that_received_them(start_cluster):
+    first, second, _ = start_cluster("--audit-log", root_token=ROOT).nodes
+    basin, (token_id, secret) = create_basin(first), issue(first)
+    stream = first.basin(basin, secret).create_stream()
+    assert first.basin().send("PUT", f"/rate-limits?basin={basin}", {"bytes_per_second": 1}).status == 200
+    wait_until(lambda: activity(second, token_id), "the use is stored")
+    await_event(second, "changes", operation="set-rate-limits", basin=basin)
+    first.kill_running()
+
+    survivor = second.basin(basin).stream(stream.name)
+    wait_until(lambda: survivor.append("x" * 1000).status == 429, "the limit applies")
+    await_event(second, "changes", operation="create-stream", principal=token_id)
+    assert token_id in activity(second, token_id)
