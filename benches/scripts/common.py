@@ -29,9 +29,10 @@ def bench(node, scenario, *arguments, repeat=1, seconds=2):
         "--dir",
         out.parent,
     ]
-    subprocess.run(
-        [*command, "--duration", str(seconds), "--repeat", str(repeat), *arguments], check=True, capture_output=True
+    result = subprocess.run(
+        [*command, "--duration", str(seconds), "--repeat", str(repeat), *arguments], check=False, capture_output=True
     )
+    assert result.returncode == 0, (result.stdout + result.stderr).decode()
     return json.loads(out.read_text())["rows"]
 
 
