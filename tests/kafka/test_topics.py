@@ -374,7 +374,13 @@ def test_a_topic_reports_as_many_replicas_as_it_was_created_with(start_cluster):
         for partition in topic.partitions:
             assert len(set(partition.replica_nodes)) == factors[topic.name]
             assert partition.leader_id in (partition.replica_nodes[0], -1)
-            assert partition.isr_nodes + partition.offline_replicas == partition.replica_nodes
+
+    def are_survivors_in_sync():
+        partitions = [partition for topic in survivor.metadata(*factors).topics for partition in topic.partitions]
+        return all(sorted(it.isr_nodes + it.offline_replicas) == sorted(it.replica_nodes) for it in partitions)
+
+    # The in-sync replicas come from the leaders' reports to the controller, which follow an election.
+    wait_until(are_survivors_in_sync, "every replica is in sync or offline")
 
 
 @pytest.mark.full
