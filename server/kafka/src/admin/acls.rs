@@ -60,11 +60,9 @@ pub(crate) async fn describe_acls(cx: &RequestContext, request: DescribeAclsRequ
 /// Handles CreateAcls. Each ACL has its own result.
 pub(crate) async fn create_acls(cx: &RequestContext, request: CreateAclsRequest) -> CreateAclsResponse {
     let outcome = create(cx, &request.creations).await;
-    let result =
-        |(code, message): ErrorFields| AclCreationResult::default().with_error_code(code).with_error_message(message);
     let results = match &outcome {
-        Ok(results) => collect_paced(results.iter().map(error_fields).map(result)).await,
-        Err(_) => repeat_error(&outcome, request.creations.len(), result).await,
+        Ok(results) => collect_paced(results.iter().map(ErrorFields::of).map(creation_result)).await,
+        Err(_) => repeat_error(&outcome, request.creations.len(), creation_result).await,
     };
     CreateAclsResponse::default().with_results(results)
 }
@@ -80,7 +78,18 @@ pub(crate) async fn delete_acls(cx: &RequestContext, request: DeleteAclsRequest)
 }
 
 /// The error code and the error message of a result.
-type ErrorFields = (i16, Option<StrBytes>);
+#[derive(Clone)]
+struct ErrorFields {
+    code: i16,
+    message: Option<StrBytes>,
+}
+
+impl ErrorFields {
+    fn of<T>(result: &Result<T, Refusal>) -> Self {
+        let (code, message) = error_fields(result);
+        Self { code, message }
+    }
+}
 
 async fn describe(cx: &RequestContext, request: DescribeAclsRequest) -> Result<Vec<DescribeAclsResource>, Refusal> {
     begin(cx, Operation::ListGrants, 1).await?;
@@ -146,10 +155,10 @@ async fn delete(cx: &RequestContext, filters: Vec<DeleteAclsFilter>) -> Result<V
         deadline.run(cx.services().propagate_metadata()).await??;
     }
     let (mut outcomes, mut responses) = (BTreeMap::<usize, ErrorFields>::new(), Vec::new());
-    extend_paced(&mut outcomes, selected.into_keys().zip(results.iter().map(error_fields))).await;
+    extend_paced(&mut outcomes, selected.into_keys().zip(results.iter().map(ErrorFields::of))).await;
     for selection in &selections {
         let matching = selection.iter().flatten().map(|it| matching_acl(it.acl, outcomes[&it.at].clone()));
-        responses.push(filter_result(error_fields(selection)).with_matching_acls(collect_paced(matching).await));
+        responses.push(filter_result(ErrorFields::of(selection)).with_matching_acls(collect_paced(matching).await));
     }
     Ok(responses)
 }
@@ -233,17 +242,21 @@ async fn apply(
 
 /// Returns the error of a whole request once for each of its items. They share the memory of the message.
 async fn repeat_error<T, R>(outcome: &Result<T, Refusal>, count: usize, result: impl Fn(ErrorFields) -> R) -> Vec<R> {
-    collect_paced(std::iter::repeat_n(error_fields(outcome), count).map(result)).await
+    collect_paced(std::iter::repeat_n(ErrorFields::of(outcome), count).map(result)).await
 }
 
-fn filter_result((code, message): ErrorFields) -> DeleteAclsFilterResult {
-    DeleteAclsFilterResult::default().with_error_code(code).with_error_message(message)
+fn creation_result(error: ErrorFields) -> AclCreationResult {
+    AclCreationResult::default().with_error_code(error.code).with_error_message(error.message)
 }
 
-fn matching_acl(acl: &Acl, (code, message): ErrorFields) -> DeleteAclsMatchingAcl {
+fn filter_result(error: ErrorFields) -> DeleteAclsFilterResult {
+    DeleteAclsFilterResult::default().with_error_code(error.code).with_error_message(error.message)
+}
+
+fn matching_acl(acl: &Acl, error: ErrorFields) -> DeleteAclsMatchingAcl {
     DeleteAclsMatchingAcl::default()
-        .with_error_code(code)
-        .with_error_message(message)
+        .with_error_code(error.code)
+        .with_error_message(error.message)
         .with_resource_type(acl.resource.kind as i8)
         .with_resource_name(text(&acl.resource.name))
         .with_pattern_type(acl.resource.pattern as i8)
