@@ -262,7 +262,7 @@ impl State {
             return node.facts.store_for(group.id);
         }
         let Some(member) = member else { return store };
-        // A leader does not count a voter that is to be replaced. With another voter lost, it could then change nothing.
+        // A leader does not count a voter that is to be replaced. With another voter lost, it could change nothing.
         let is_lost = |it: &Member| group.is_lost(it);
         let is_intact =
             member.role == Role::Voter && !is_lost(member) && node.facts.intact_store().covers(member.store);
