@@ -1,6 +1,6 @@
 //! Criterion benchmarks of the shard's CPU cost per append. All I/O completes immediately.
 //!
-//! `cargo bench -p millrace-engine --bench core`
+//! `cargo bench -p millrace-microbenchmarks --bench core`
 
 use std::hint::black_box;
 use std::sync::Arc;

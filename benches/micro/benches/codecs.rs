@@ -1,6 +1,6 @@
 //! Criterion benchmarks of the codecs and the CRC, which are on the path of every append and read.
 //!
-//! Run with `cargo bench -p millrace-benches --bench codecs`.
+//! Run with `cargo bench -p millrace-microbenchmarks --bench codecs`.
 
 use std::hint::black_box;
 

@@ -1,6 +1,6 @@
 //! Criterion benchmarks of the on-disk index tables: bytes per row, lookups and merges.
 //!
-//! Run with `cargo bench -p millrace-index-table`.
+//! Run with `cargo bench -p millrace-microbenchmarks --bench tables`.
 
 use std::collections::BTreeMap;
 use std::hint::black_box;
