@@ -1,0 +1,130 @@
+"""Data directories, clusters, backups and tiers that version 0.5.0 created keep working. See `make_fixtures.py`."""
+
+import json
+import pathlib
+import tarfile
+
+import pytest
+
+import backups
+from fixture_servers import (
+    ROOT_TOKEN,
+    Client,
+    FixtureCluster,
+    FixtureNode,
+    drives_arguments,
+    express_urls,
+    tier_arguments,
+)
+
+from fixture_content import append_and_read, continue_era, create_basin, wait_for_compaction
+from fixture_state import ENCRYPTION_KEY, KEY_HEADER, VARYING, assert_state, read_partition, read_state, read_stream
+
+ARCHIVES = pathlib.Path(__file__).parent / "0.5.0"
+CLUSTERS = ["cluster-init"]
+
+
+def unpack(name, folder):
+    """Extracts an archive, and returns its expectations."""
+    with tarfile.open(ARCHIVES / f"{name}.tar.xz") as archive:
+        archive.extractall(folder, filter="data")
+    return json.loads((folder / "expected.json").read_text())
+
+
+def run(*arguments):
+    environment = {"S2_ACCESS_TOKEN": ROOT_TOKEN, "S2_ENCRYPTION_KEY": ENCRYPTION_KEY}
+    result = backups.finish(backups.spawn(*arguments, environment=environment))
+    assert result.returncode == 0, result
+
+
+def check_and_continue(server, expected):
+    """Checks that the server has everything, and uses it. Returns the new state."""
+    assert_state(read_state(server), expected["state"])
+    for era, memory in expected["memory"].items():
+        continue_era(server, era, memory)
+    for name, basin in expected["state"]["basins"].items():
+        if name.endswith("-classes"):
+            for stream in basin["streams"]:
+                append_and_read(Client(server, name).stream(stream), "upgraded")
+    for era in expected["memory"]:
+        wait_for_compaction(server, era)
+    return read_state(server)
+
+
+def check_single_server(server, expected):
+    """Also recovers from a log of both versions, and then from a checkpoint of this version."""
+    state = check_and_continue(server, expected)
+    assert_state(read_state(server.restart()), state)
+    assert server.terminate() == 0
+    assert_state(read_state(server.start()), state)
+
+
+def test_a_killed_server_keeps_everything(tmp_path, driver):
+    expected = unpack("single", tmp_path)
+    run("inspect", tmp_path / "data")
+    with FixtureNode(tmp_path, driver) as server:
+        check_single_server(server, expected)
+
+
+def test_a_server_with_drives_keeps_everything(tmp_path, driver):
+    expected = unpack("drives", tmp_path)
+    with FixtureNode(tmp_path, driver, ["--shards", "0", *drives_arguments(tmp_path)]) as server:
+        check_single_server(server, expected)
+
+
+@pytest.mark.parametrize("name", CLUSTERS)
+def test_a_cluster_keeps_everything_survives_a_failover_and_grows(tmp_path, driver, name):
+    expected = unpack(name, tmp_path)
+    with FixtureCluster(tmp_path, name, driver) as cluster:
+        state = check_and_continue(cluster.start_nodes(), expected)
+
+        leader = cluster.leader("early-orders")
+        leader.kill_running()
+        cluster.wait([node for node in cluster.nodes if node is not leader])
+        assert_state(read_state(cluster), state)
+        append_and_read(create_basin(cluster, f"failover{VARYING}").create_stream(name="new"), "without a node")
+
+        (added,) = cluster.start_nodes().grow(1)
+        assert_state(read_state(added), state)
+        append_and_read(Client(added, f"failover{VARYING}").stream("new"), "through the new node")
+
+
+@pytest.mark.parametrize("kind", ["full", "incremental"])
+def test_a_backup_is_restored(tmp_path, driver, kind):
+    expected = unpack("backups", tmp_path)[kind]
+    backups.succeeded(backups.restore(tmp_path / "backups", tmp_path / "data", "--backup", expected["name"]))
+    with FixtureNode(tmp_path, driver) as server:
+        check_single_server(server, expected)
+
+
+def test_streams_and_topics_of_a_backup_are_restored_into_a_new_server(tmp_path, driver):
+    state = unpack("backups", tmp_path)["incremental"]["state"]
+    with FixtureNode(tmp_path, driver) as server:
+        source = ["--from", tmp_path / "backups", "--endpoint", server.target]
+        for name, stream, headers in [("early-basin", "trimmed", None), ("early-aegis-256", "secret", KEY_HEADER)]:
+            basin, expected = Client(server, name), state["basins"][name]
+            basin.create_basin(expected["config"], name)
+            run("restore-stream", f"{name}/{stream}", "--to", f"{name}/copy", *source)
+            assert_state(read_stream(basin.stream("copy"), headers), expected["streams"][stream])
+            append_and_read(basin.stream("copy"), "upgraded", headers)
+
+        server.create_topic()
+        run("restore-topic", "early-compacted", "--to", "copy", *source)
+        assert_state(read_partition(server, "copy", 0), state["topics"]["early-compacted"]["partitions"][0])
+
+
+def test_a_server_with_a_tier_keeps_everything(tmp_path, driver):
+    expected = unpack("tier", tmp_path)
+    with FixtureNode(tmp_path, driver, ["--shards", "1", *tier_arguments(tmp_path)]) as server:
+        check_single_server(server, expected)
+        records = read_stream(Client(server, f"tier{VARYING}").stream("not-uploaded"))["records"]
+        assert [record["body"] for record in records] == ["only on disk"]
+
+
+def test_a_tier_is_restored_from_its_buckets_alone(tmp_path, driver):
+    expected = unpack("tier", tmp_path)
+    # `--force` makes the test independent of the age of the objects.
+    options = ["--force", "--from-express", express_urls(tmp_path)]
+    backups.succeeded(backups.restore(f"file:{tmp_path}/bucket", tmp_path / "restored", *options))
+    with FixtureNode(tmp_path, driver, tier_arguments(tmp_path), "restored") as server:
+        check_single_server(server, expected)
