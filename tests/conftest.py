@@ -23,6 +23,7 @@ sys.path[:0] = [str(HERE), str(HERE / "crash")]
 import markers  # noqa: E402
 import millrace_process  # noqa: E402
 import raw_http  # noqa: E402
+import selection  # noqa: E402
 from millrace_cluster import Cluster  # noqa: E402
 
 TEST_SECONDS_MAX = 90
@@ -30,8 +31,13 @@ LOG_BYTES_SHOWN = 2500
 # The memory limit only sizes the buffers as on such a machine. The tests use little of it.
 MANY_CORES = ["--workers", "64", "--shards", "64", "--segment-bytes", "16MiB", "--memory-bytes-max", "128GiB"]
 
+# A server fills its first segments with zeros, which would be most of the cost of a short test.
+millrace_process.Millrace.segment_bytes = "16MiB"
+
 
 def pytest_addoption(parser):
+    parser.addoption("--select", choices=selection.TIERS, help="run only the tests of this tier or deep slice")
+    parser.addoption("--no-skips", action="store_true", help="fail a test that lacks a tool or a privilege")
     parser.addoption("--full", action="store_true", help="also run the tests marked `full`, and run more rounds")
     parser.addoption("--without-replicas", action="store_true", help="test the API through a node without replicas")
     parser.addoption("--many-cores", action="store_true", help="test the APIs with 64 workers and 64 shards")
@@ -51,6 +57,11 @@ def uses_shared_single_server(item):
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
     def is_selected(item):
+        tiers = selection.tiers(item)
+        if config.getoption("select") and config.getoption("select") not in tiers:
+            return False
+        if os.environ.get("MILLRACE_DRIVER") == "glommio" and item.get_closest_marker("one_driver"):
+            return False
         fits_any_node = "target" in item.fixturenames and not item.get_closest_marker("standalone")
         if config.getoption("without_replicas") and not fits_any_node:
             return False
@@ -69,8 +80,11 @@ def pytest_collection_modifyitems(config, items):
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item):
-    """Attaches the end of each server log in the test's directory to the report of a failure."""
+    """Applies `--no-skips`, and attaches the end of each server log in the test's directory to a failure."""
     report = yield
+    if report.skipped and item.config.getoption("no_skips"):
+        report.outcome = "failed"
+        report.longrepr = f"this test must not be skipped in a deep slice. {report.longrepr[2]}"
     folder = getattr(item, "funcargs", {}).get("tmp_path")
     if report.failed and folder:
         for log in sorted(folder.glob("*.log")):
@@ -133,7 +147,9 @@ def target(pytestconfig, driver, shared_arguments, tmp_path_factory):
         return
     with tempfile.TemporaryDirectory(dir=tmp_path_factory.getbasetemp()) as folder:
         if not pytestconfig.getoption("without_replicas"):
-            with millrace_process.Millrace(pathlib.Path(folder) / "data", driver, shared_arguments) as server:
+            server = millrace_process.Millrace(pathlib.Path(folder) / "data", driver, shared_arguments)
+            server.segment_bytes = None
+            with server:
                 yield server.target
             return
         with Cluster(folder, driver, ["--segment-bytes", "16MiB", "--log-bytes-max", "2GiB"]) as cluster:

@@ -6,7 +6,7 @@ from millrace_process import has_io_uring
 
 
 def full_except_first(values):
-    """Returns parameters of which the default suite runs the first, and the full suite all."""
+    """Returns parameters of which all except the first are marked `full`."""
     cases = [value if isinstance(value, tuple) else (value,) for value in values]
     return [pytest.param(*case, marks=[pytest.mark.full] if index else []) for index, case in enumerate(cases)]
 

@@ -96,6 +96,9 @@ def metric_names(page):
 class Millrace:
     """One server process. Its output is appended to `DATA.log` across restarts."""
 
+    # The segment size unless a flag or a settings file gives one. None means the server's default.
+    segment_bytes = None
+
     def __init__(self, data, driver="auto", arguments=()):
         self.data = pathlib.Path(data)
         self.driver = driver
@@ -141,6 +144,8 @@ class Millrace:
         command += ["--driver", self.driver, *self.arguments]
         with open(self.log_path, "ab") as log:
             environment = {**os.environ, **self.environment}
+            if self.segment_bytes and "--config" not in self.arguments:
+                environment.setdefault("MILLRACE_SEGMENT_BYTES", self.segment_bytes)
             limit = self.descriptors and (lambda: resource.setrlimit(resource.RLIMIT_NOFILE, self.descriptors))
             self.process = subprocess.Popen(
                 command, stdout=log, stderr=log, stdin=subprocess.DEVNULL, env=environment, preexec_fn=limit

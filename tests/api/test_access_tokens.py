@@ -104,6 +104,7 @@ def root(server):
 # ---------------------------------------------------------------- authentication
 
 
+@pytest.mark.smoke
 def test_every_route_except_health_requires_a_known_token(server, root):
     for method, path, _, _ in ROUTES:
         for headers in (
@@ -307,6 +308,7 @@ def test_auto_creation_requires_append_or_read_permission(root):
 # ---------------------------------------------------------------- issue, list, revoke
 
 
+@pytest.mark.smoke
 def test_issued_token_can_be_listed_and_revoked(root):
     token_id = raw_http.unique("app/with slash")
     expires = "2099-01-02T03:04:05Z"

@@ -78,6 +78,7 @@ def test_settings_have_their_sources_and_no_secret(secured):
     assert settings["auth"] == {"value": "auto", "effective": "required", "source": "default"}
 
 
+@pytest.mark.smoke
 def test_command_reports_a_single_server_over_http(secured):
     wait_until(lambda: status_command(secured.target, token=ROOT).returncode == 0, "a healthy server", interval=0.3)
     report = json.loads(status_command(secured.target, "--json", token=ROOT).stdout)

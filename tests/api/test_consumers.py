@@ -187,6 +187,7 @@ def test_the_audit_log_has_each_creation_and_deletion_once(server, root):
     assert (deleted["consumer"], deleted["principal"]) == ("c", "root")
 
 
+@pytest.mark.smoke
 def test_consumers_survive_a_crash_and_a_restore(tmp_path, driver):
     with Millrace(tmp_path / "data", driver) as server:
         basin = raw_http.Account(server.target).create_basin()

@@ -358,6 +358,7 @@ def hold_drain_open(server):
     return stream, session
 
 
+@pytest.mark.smoke
 def test_a_drain_lets_an_append_session_finish_and_advises_it_to_reconnect(server):
     stream, session = hold_drain_open(server)
     with session:

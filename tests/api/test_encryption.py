@@ -314,6 +314,7 @@ def test_without_a_cipher_only_the_key_length_is_checked(stream):
 
 
 @pytest.mark.millrace_only
+@pytest.mark.smoke
 def test_disk_and_log_contain_no_secret_and_records_survive_a_restart(tmp_path, cipher):
     server = millrace_process.Millrace(tmp_path / "data", os.environ.get("MILLRACE_DRIVER", "auto"))
     server.environment = {"RUST_LOG": "debug", "MILLRACE_LOG_FILTER": "debug"}

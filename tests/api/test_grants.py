@@ -65,6 +65,7 @@ def test_a_grant_that_is_unknown_or_has_no_effect_is_refused(root):
     assert_error(root.send("DELETE", "/grants/1"), 400, "bad_path")
 
 
+@pytest.mark.smoke
 def test_a_principal_reads_one_stream_and_writes_another(root):
     app = user(root)
     grant(root, app.principal, "read fence", streams="orders")

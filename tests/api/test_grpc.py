@@ -495,10 +495,6 @@ def test_grpc_appends_are_visible_over_rest(account, api, client, basin, stream)
 
 # Tests that need a dedicated server.
 
-skip_for_other_drivers = pytest.mark.skipif(
-    os.environ.get("MILLRACE_DRIVER") == "glommio", reason="the same with every driver"
-)
-
 
 def make_server(tmp_path, *arguments):
     return millrace_process.Millrace(tmp_path / "data", os.environ.get("MILLRACE_DRIVER", "auto"), arguments)
@@ -539,7 +535,7 @@ def test_drain_is_reported_to_health_watchers_and_sessions(tmp_path):
         stopping.join()
 
 
-@skip_for_other_drivers
+@pytest.mark.one_driver
 def test_access_tokens(tmp_path):
     with make_server(tmp_path, "--auth", "required", "--root-token", ROOT) as server, plain(server.target) as channel:
         api = ReflectionClient(channel)
@@ -580,7 +576,7 @@ def test_access_tokens(tmp_path):
         inputs.close()
 
 
-@skip_for_other_drivers
+@pytest.mark.one_driver
 def test_worker_at_its_session_limit_returns_retry_after(tmp_path):
     with make_server(tmp_path, "--workers", "1", "--sessions-max", "1") as server, plain(server.target) as channel:
         api = ReflectionClient(channel)
@@ -592,7 +588,7 @@ def test_worker_at_its_session_limit_returns_retry_after(tmp_path):
         held.cancel()
 
 
-@skip_for_other_drivers
+@pytest.mark.one_driver
 def test_over_tls(tmp_path):
     from test_tls import TlsServer
 
@@ -609,7 +605,7 @@ def test_over_tls(tmp_path):
             session.cancel()
 
 
-@skip_for_other_drivers
+@pytest.mark.one_driver
 def test_limits_apply_to_calls_and_sessions(tmp_path):
     limits = "appends-per-second=1, burst-ms=1000, sessions=1"
     with make_server(tmp_path, "--stream-limits", limits) as server, plain(server.target) as channel:
@@ -633,7 +629,7 @@ def test_limits_apply_to_calls_and_sessions(tmp_path):
         assert bodies(next(client.ReadSession(stream="s", seq_num=0)))[0] == "first"
 
 
-@skip_for_other_drivers
+@pytest.mark.one_driver
 def test_session_without_input_counts_toward_the_limit_of_its_token(tmp_path):
     arguments = ["--auth", "required", "--root-token", ROOT, "--token-limits", "sessions=1"]
     with make_server(tmp_path, *arguments) as server, plain(server.target) as channel:

@@ -235,6 +235,7 @@ def test_basins(api, get, refusal):
     assert all(basin.HasField("deleted_at") for basin in api.ListBasins(prefix=name).basins)
 
 
+@pytest.mark.smoke
 def test_streams(api, get, refusal):
     name = unique("a/b?c=%2F ü")
     path = f"/streams/{segment(name)}"

@@ -89,6 +89,7 @@ def test_a_retry_on_an_encrypted_stream_is_recognized(api, account):
     assert bodies(client, stream) == [b"a"]
 
 
+@pytest.mark.smoke
 def test_a_retry_after_a_crash_is_stored_once(tmp_path, driver):
     with millrace_process.Millrace(tmp_path / "data", driver) as server:
         basin = raw_http.Account(server.target).create_basin()

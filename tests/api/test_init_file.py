@@ -59,6 +59,7 @@ def get(server, path, basin=None):
     return response.json()
 
 
+@pytest.mark.smoke
 def test_start_creates_the_listed_resources_and_a_restart_changes_nothing(server):
     assert start(server, SPEC) == "4 created, 0 updated, 0 unchanged"
     assert get(server, "/basins/init-first") == {

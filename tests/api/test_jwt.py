@@ -113,6 +113,7 @@ def test_every_algorithm_is_accepted(server, provider):
     assert append(server, provider.token(aud=["other", AUDIENCE], exp=time.time() + 60.5)).status == 200
 
 
+@pytest.mark.smoke
 def test_claims_select_the_grants_of_a_user_and_its_groups(server, provider):
     user, group = unique("user"), unique("group")
     token = provider.token(sub=user, groups=[7, "", "x" * 300, group])

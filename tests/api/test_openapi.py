@@ -297,6 +297,7 @@ CALLS = [
 OPERATION_ERROR_STATUSES = (409, 412, 416)
 
 
+@pytest.mark.smoke
 def test_every_operation_responds_as_documented(account, account_with_schema_registry, document, witness):
     for calls in CALLS:
         calls(account)

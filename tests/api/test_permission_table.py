@@ -16,7 +16,7 @@ from grpc_client import ReflectionClient, plain
 from millrace_process import Millrace, free_port
 from test_access_tokens import ROOT, TokenClient
 
-pytestmark = pytest.mark.millrace_only
+pytestmark = [pytest.mark.millrace_only, pytest.mark.smoke]
 
 BASIN, SPARE = "table-basin", "spare-basin"
 SETS = ("basins", "streams", "groups", "transactional_ids", "principals", "consumers")

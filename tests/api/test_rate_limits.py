@@ -126,6 +126,7 @@ def test_without_limits_nothing_is_rejected_or_counted(start):
 
 
 @pytest.mark.parametrize("scope", SCOPES)
+@pytest.mark.smoke
 def test_limit_rejects_every_append_format_within_its_scope_only(start, scope):
     server = start(f"--{scope}-limits", "bytes-per-second=10")
     limited, _ = server.with_new_token(server.stream())

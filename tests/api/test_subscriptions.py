@@ -284,6 +284,7 @@ def test_a_flood_of_named_sessions_is_rate_limited_and_supersedes_nobody(tmp_pat
             assert newest.read_event()["event"] == "ping"
 
 
+@pytest.mark.smoke
 def test_a_consumer_resumes_after_a_crash_with_cursors_from_before_it(tmp_path, driver):
     with Millrace(tmp_path / "data", driver) as server:
         basin = raw_http.Account(server.target).create_basin(AUTO_CREATE)

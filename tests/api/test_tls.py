@@ -14,10 +14,7 @@ import pytest
 import millrace_process
 
 # TLS does not depend on the I/O driver, so these tests run with only one.
-pytestmark = [
-    pytest.mark.millrace_only,
-    pytest.mark.skipif(os.environ.get("MILLRACE_DRIVER") == "glommio", reason="the same with every driver"),
-]
+pytestmark = [pytest.mark.millrace_only, pytest.mark.one_driver]
 
 
 def make_certificate(folder, name, signer=None):
@@ -89,6 +86,7 @@ def tls_server(tmp_path):
         yield server
 
 
+@pytest.mark.smoke
 def test_self_signed_certificate_is_served_and_survives_a_restart(tls_server):
     headers = {"content-type": "application/json"}
     assert tls_server.request("POST", "/v1/basins", b'{"basin":"over-tls-1"}', headers)[0] == 201

@@ -100,6 +100,7 @@ def test_a_backup_under_load_has_everything_that_was_acknowledged_before_it(serv
         earlier.check(restored.start())
 
 
+@pytest.mark.smoke
 def test_a_backup_needs_only_its_operation_and_keeps_tokens_settings_and_encrypted_records(tmp_path, driver):
     def send(node, method, path, value=None, token=ROOT):
         headers = {"authorization": f"Bearer {token}", **KEY}

@@ -54,6 +54,7 @@ def test_one_percent_more_data_in_every_stream_is_copied_alone(server, tmp_path,
     assert second["copied_bytes"] <= size_of(backups / second["name"]) <= ratio_max * first["copied_bytes"]
 
 
+@pytest.mark.smoke
 def test_backups_can_be_deleted_in_any_order(server, tmp_path, driver):
     acknowledged, backups, taken = Acknowledged(server, STREAMS), tmp_path / "backups", []
     for _ in range(3):

@@ -41,6 +41,7 @@ def records_of(stream):
     return records
 
 
+@pytest.mark.smoke
 def test_a_deleted_stream_returns_in_another_basin_with_its_numbers_timestamps_and_settings(server, tmp_path):
     account = raw_http.Account(server.target)
     source = account.create_basin().create_stream({"retention_policy": {"age": 3600}})

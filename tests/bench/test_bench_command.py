@@ -67,6 +67,7 @@ def live_basins(server):
     return [basin["name"] for basin in basins if not basin.get("deleted_at") and basin.get("state") != "deleting"]
 
 
+@pytest.mark.smoke
 def test_a_temporary_server_gives_a_report_and_leaves_nothing(tmp_path, disk):
     page, saved = tmp_path / "report.html", tmp_path / "results.json"
     options = [*LIGHT, "--duration", "300ms", "--dir", disk, "--token", "hunter2", "--report", page, "--json"]

@@ -2,7 +2,6 @@
 
 import datetime
 import ipaddress
-import os
 import signal
 import socket
 import subprocess
@@ -18,7 +17,7 @@ import raw_http
 from millrace_cluster import Cluster
 from millrace_process import binary, wait_until
 
-pytestmark = pytest.mark.skipif(os.environ.get("MILLRACE_DRIVER") == "glommio", reason="independent of the I/O driver")
+pytestmark = pytest.mark.one_driver
 
 ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "256MiB"]
 EXPIRY = 'millrace_certificate_expiry_timestamp_seconds{setting="peer-cert"'

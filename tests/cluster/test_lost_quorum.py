@@ -37,6 +37,7 @@ def start_balanced(cluster):
     return cluster.wait_until_settled().data_groups()
 
 
+@pytest.mark.smoke
 def test_one_survivor_of_three_serves_again_and_the_lost_nodes_cannot_return(tmp_path, driver):
     cluster = Cluster(tmp_path, driver, ARGUMENTS)
     cluster.groups_count = 4

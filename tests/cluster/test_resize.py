@@ -76,6 +76,7 @@ def test_a_new_node_gets_replicas_and_an_old_one_leaves_without_any_restart(new_
     assert cluster.member(leaving)["id"] != old_id
 
 
+@pytest.mark.smoke
 def test_an_operator_moves_a_replica_and_cancels_a_removal(new_cluster):
     cluster = new_cluster(zones=3).start()
     first, second, _ = cluster.nodes

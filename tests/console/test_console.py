@@ -24,6 +24,7 @@ def test_browsers_are_redirected_from_the_root_page(target):
     assert b"/console" in raw_http.request(target, "GET", "/", {"accept": "*/*"}).body
 
 
+@pytest.mark.smoke
 def test_every_view_is_the_page_with_a_strict_policy(target):
     for path in ("/console", "/console/", "/console/basins/some-basin/streams/a%2Fb?seq_num=3"):
         response = raw_http.request(target, "GET", path)

@@ -23,6 +23,7 @@ def run_rounds(data, driver, seed, rounds):
 
 
 @pytest.mark.every_driver
+@pytest.mark.smoke
 def test_acknowledged_records_survive_crashes(tmp_path, driver, seed, rounds):
     run_rounds(tmp_path / "data", driver, seed, rounds(default=6, full=12))
 

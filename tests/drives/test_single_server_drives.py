@@ -36,6 +36,7 @@ def swap(first, second):
 
 
 @pytest.mark.every_driver
+@pytest.mark.smoke
 def test_records_survive_a_kill_and_swapped_paths(server):
     acknowledged = fill_streams(server.start())
     server.wait_until_filled()

@@ -55,6 +55,7 @@ def test_an_unknown_plan_is_rejected(tmp_path, driver):
 
 
 @pytest.mark.parametrize(("plan", "message"), full_except_first(FATAL_FAULTS))
+@pytest.mark.smoke
 def test_a_failed_log_write_ends_the_process_and_loses_nothing(tmp_path_factory, driver, seed, rounds, plan, message):
     rng = random.Random(f"{seed} {plan}")
     for _ in range(rounds()):

@@ -1,5 +1,7 @@
 """A full log and its recovery are reported in log lines, `/health`, `/readyz` and the metrics."""
 
+import pytest
+
 import raw_http
 from millrace_process import wait_until
 
@@ -17,6 +19,7 @@ def test_the_smallest_log_recovers_although_its_only_closed_segment_has_a_live_r
     assert [record["body"] for record in kept.read(seq_num=0).json()["records"]] == ["old", "new"]
 
 
+@pytest.mark.smoke
 def test_full_log_is_reported_everywhere(serve):
     server = serve("--shards", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "64MiB")
     health = lambda path="/health": raw_http.request(server.target, "GET", path)

@@ -1,6 +1,5 @@
 """Timeouts for stalled clients. Each kind of stall has its own timeout, which other traffic does not reset."""
 
-import os
 import socket
 import threading
 import time
@@ -17,7 +16,6 @@ HEADERS_TIMEOUT_SECONDS = 10
 UNREAD_RESPONSE_SECONDS = 60
 # One timer tick to detect the timeout, one to close the connection, and an allowance for a slow machine.
 GRACE_SECONDS = 15
-IS_LONG = float(os.environ.get("HOLD_SECONDS", "0")) >= 60
 
 
 def silent(_):
@@ -132,7 +130,7 @@ def test_connection_without_complete_headers_is_closed_after_ten_seconds(serve):
     probe.check()
 
 
-@pytest.mark.skipif(not IS_LONG, reason="takes a minute: HOLD_SECONDS=60")
+@pytest.mark.full
 def test_unread_responses_time_out_despite_other_requests(serve):
     """Blocks 100 responses with a zero window, and requests `/health` on the same connection every two seconds."""
     server = serve()

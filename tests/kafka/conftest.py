@@ -56,7 +56,7 @@ def gateway(tmp_path_factory, driver):
 
 @pytest.fixture(params=full_except_first(["node", "cluster", "gateway"]))
 def broker(request):
-    """The shared node, and in the full suite also the two shared clusters."""
+    """The shared node, and in a deep slice also the two shared clusters."""
     return request.getfixturevalue(request.param)
 
 

@@ -80,6 +80,7 @@ def test_acls_read_back_and_are_deleted_exactly_as_they_were_created(root):
     assert admin.describe_acls(acls_of(client)).result() == []
 
 
+@pytest.mark.smoke
 def test_an_acl_applies_to_its_topic_alone_in_every_protocol(root):
     admin, client, topic = root.admin(), new_principal(root), root.create_topic()
     longer = root.create_topic(name=f"{topic}2")

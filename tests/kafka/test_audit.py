@@ -56,6 +56,7 @@ def activity(server, *token_ids):
 # ---------------------------------------------------------------- the audit log
 
 
+@pytest.mark.smoke
 def test_changes_of_every_protocol_are_recorded_without_secrets(server):
     basin, (token_id, secret) = create_basin(server), issue(server)
     stream = server.basin(basin, secret).create_stream()

@@ -130,14 +130,16 @@ def go_program(name, package):
 
 
 CLIENTS = [
-    pytest.param(Kcat(), id="kcat"),
+    pytest.param(Kcat(), id="kcat", marks=pytest.mark.ci),
     pytest.param(ConfluentKafka(), id="confluent-kafka"),
     pytest.param(KafkaPython(), id="kafka-python"),
     pytest.param(Aiokafka(), id="aiokafka"),
-    pytest.param(Program(lambda: ["node", HERE / "node/client.mjs"], ["none", "gzip"]), id="kafkajs"),
-    pytest.param(go_program("client", "."), id="franz-go"),
-    pytest.param(go_program("sarama", "./sarama"), id="sarama"),
-    pytest.param(go_program("kafka-go", "./kafka-go"), id="kafka-go"),
+    pytest.param(
+        Program(lambda: ["node", HERE / "node/client.mjs"], ["none", "gzip"]), id="kafkajs", marks=pytest.mark.ci
+    ),
+    pytest.param(go_program("client", "."), id="franz-go", marks=pytest.mark.ci),
+    pytest.param(go_program("sarama", "./sarama"), id="sarama", marks=pytest.mark.ci),
+    pytest.param(go_program("kafka-go", "./kafka-go"), id="kafka-go", marks=pytest.mark.ci),
     pytest.param(Java(), id="java", marks=pytest.mark.full),
 ]
 
@@ -209,6 +211,7 @@ def test_a_client_reads_a_compacted_topic(node, client):
 
 
 @pytest.mark.parametrize("codec", CODECS)
+@pytest.mark.ci
 def test_kcat_copies_a_real_file(broker, codec):
     topic, path = broker.create_topic(), ROOT / "Cargo.lock"
     # kcat sends each line as a record, and skips empty lines.

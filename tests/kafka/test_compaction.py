@@ -120,6 +120,7 @@ def test_s2_clients_read_across_gaps(broker):
 
 
 @pytest.mark.parametrize("codec", ["none", pytest.param("zstd", marks=pytest.mark.full)])
+@pytest.mark.ci
 def test_kafka_consumers_see_the_last_values_at_their_offsets(broker, codec):
     topic = broker.create_topic(config=EAGER_TOPIC)
     records = [{"key": b"%d" % (n % 10), "value": b"%d" % n, "headers": [("n", b"%d" % n)]} for n in range(1000)]

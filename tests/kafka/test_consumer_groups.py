@@ -164,6 +164,7 @@ def test_kafka_python_and_aiokafka_continue_from_each_others_commits(broker):
     assert [read_with_kafka_python(), asyncio.run(read_with_aiokafka()), read_with_kafka_python()] == [b"0", b"1", b"2"]
 
 
+@pytest.mark.smoke
 def test_members_and_offsets_survive_a_crash(start_node):
     node = start_node()
     topic, member = node.create_topic(), GroupClient(node).form()

@@ -136,7 +136,7 @@ def real_provider(tmp_path):
             return raw_http.request(issuer, "GET", "/jwks").status == 200
 
     with background(["node", script, str(port), str(LIFETIME_SECONDS)], tmp_path / "provider.log"):
-        wait_until(is_serving, "the provider starts; run `scripts/install-test-tools --full system`")
+        wait_until(is_serving, "the provider starts; run `scripts/install-test-tools deep`")
         yield issuer
 
 

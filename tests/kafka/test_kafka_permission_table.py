@@ -17,6 +17,8 @@ from raw_kafka import MESSAGES, record_batch
 from raw_routing import Code, code_of
 from raw_transactions import TransactionClient
 
+pytestmark = pytest.mark.smoke
+
 TOPIC_DENIED, GROUP_DENIED = Code.TOPIC_AUTHORIZATION_FAILED, Code.GROUP_AUTHORIZATION_FAILED
 TRANSACTION_DENIED, CLUSTER_DENIED = Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, Code.CLUSTER_AUTHORIZATION_FAILED
 # The outcome of a listing that omits the resource.

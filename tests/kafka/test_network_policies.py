@@ -138,6 +138,7 @@ def test_a_bound_token_issues_only_tokens_with_its_own_policy(server):
 
 
 @pytest.mark.parametrize(("cidrs", "is_allowed"), [(LOCAL, True), (OFFICE, False)])
+@pytest.mark.smoke
 def test_every_http_protocol_enforces_the_policy(server, cidrs, is_allowed):
     basin, (_, secret) = server.basin().create_basin().name, bound_token(server, cidrs)
     stream = server.basin(basin).create_stream()

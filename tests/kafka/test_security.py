@@ -105,6 +105,7 @@ def topic_names(connection):
 
 
 @pytest.mark.parametrize("mechanism", MECHANISMS)
+@pytest.mark.smoke
 def test_librdkafka_produces_and_consumes_with_an_issued_token(secured, mechanism):
     topic, client = secured.create_topic(), with_settings(secured, credentials(mechanism, *issue(secured)))
     producer = client.producer()
@@ -300,6 +301,7 @@ def test_revocation_removes_the_members_of_groups(start_node, restarts):
     assert members_counts(*kept) == [1, 1]
 
 
+@pytest.mark.ci
 def test_open_server_accepts_sasl_clients_with_the_password_any(node):
     basin = unique("basin")
     topic = with_settings(node, credentials("PLAIN", f"someone@{basin}", "any")).create_topic()

@@ -121,6 +121,7 @@ def test_an_s2_trim_inside_a_batch_hides_only_the_trimmed_records(broker):
     assert broker.values(topic) == [b"7", b"8", b"9"]
 
 
+@pytest.mark.ci
 def test_kafka_consumers_read_s2_records_and_skip_commands(broker):
     topic = broker.create_topic()
     stream = broker.stream(topic)

@@ -3,7 +3,7 @@
 Clients choose between retrying, aborting and exiting by the error code. Apache Kafka's responses are recorded in
 `wrong_state/apache_kafka.json`. After you add a case, update the record:
 
-    UPDATE_RECORD=1 scripts/test --full system tests/kafka/test_wrong_state.py -k apache_kafka
+    UPDATE_RECORD=1 scripts/test system --checked --full tests/kafka/test_wrong_state.py -k apache_kafka
 """
 
 import enum
@@ -66,7 +66,7 @@ def own_node(tmp_path_factory, driver):
 
 
 def as_parameter(name):
-    """Each `state_` case has 28 transactions, so the default suite runs only half of them."""
+    """Each `state_` case has 28 transactions, so CI runs only half of them."""
     return pytest.param(name, marks=[pytest.mark.full] if name.startswith(("state_empty", "state_aborted")) else [])
 
 

@@ -1,7 +1,7 @@
 """Runs the deterministic simulator (docs/verification.md). `SIMULATOR_BIN` names a build with planted bugs.
 
-The default suite runs a fixed set of seeds at low priority, on the CPU time that waiting tests leave unused. The full
-suite adds more fixed seeds, and runs each mode on all cores for a fixed time.
+`.ci/run` runs a fixed set of seeds at low priority, on the CPU time that waiting tests leave unused. The slice
+`simulation` adds more fixed seeds, and runs each mode with new seeds on all cores for a fixed time.
 """
 
 import os
@@ -15,6 +15,7 @@ from millrace_process import ROOT
 
 SIMULATOR = os.environ.get("SIMULATOR_BIN") or ROOT / "target/debug/millrace-sim"
 ALL_CORES = f"--jobs {os.cpu_count()}"
+FIRST_NEW_SEED = int(os.environ.get("SIM_SEED", time.time()))
 
 
 def simulate(arguments):
@@ -22,8 +23,13 @@ def simulate(arguments):
 
 
 def split_seeds(mode, first, default_end, end):
-    """Returns two runs of a mode: one with the first seeds, and one with the others for the full suite."""
+    """Returns two runs of a mode: one with the first seeds, and one with the others for the deep slice."""
     return full_except_first([f"{mode} --seeds {first}..{default_end}", f"{mode} --seeds {default_end}..{end}"])
+
+
+@pytest.mark.smoke
+def test_one_seed_is_deterministic_and_violates_no_invariant():
+    simulate("--seed 13 --minutes 1 --twice")
 
 
 @pytest.mark.parametrize(
@@ -57,6 +63,7 @@ def split_seeds(mode, first, default_end, end):
         pytest.param("--kafka --nodes 3 --tier --seeds 2..3 --minutes 1", marks=pytest.mark.full),
         *split_seeds("--kafka --restore --minutes 1", 2, 3, 4),
         "--kafka --restore --seed 103 --minutes 1",
+        "--list crates/sim/seeds.txt",
     ],
 )
 def test_a_few_seeds_violate_no_invariant(arguments):
@@ -71,53 +78,57 @@ class TestExhaustively:
         "arguments",
         [
             "--seeds 1..7 --minutes 2 --twice",
-            "--list crates/sim/seeds.txt",
-            f"--seeds 1..501 --minutes 2 {ALL_CORES} --within 80",
-            f"--nodes 3 --seeds 1..501 --minutes 1 {ALL_CORES} --within 80",
             "--nodes 5 --seeds 1..11 --minutes 1 --twice",
-            f"--multi-shard --seeds 1..201 --minutes 1 {ALL_CORES} --within 20",
-            f"--multi-shard --tier --seeds 1..201 --minutes 1 {ALL_CORES} --within 20",
-            f"--tier --seeds 1..201 --minutes 2 {ALL_CORES} --within 30",
-            f"--nodes 3 --tier --seeds 1..201 --minutes 1 {ALL_CORES} --within 30",
-            f"--operator grow --nodes 5 --seeds 1..201 --minutes 1 {ALL_CORES} --within 20",
             f"--operator scale --nodes 12 --multi-shard --seeds 1..9 --minutes 3 {ALL_CORES} --need-coverage",
-            f"--operator scale --nodes 12 --tier --seeds 1..201 --minutes 2 {ALL_CORES} --within 30",
-            f"--operator scale --nodes 12 --tier --kafka --seeds 1..201 --minutes 2 {ALL_CORES} --within 30",
-            f"--operator recover --seeds 3..201 --minutes 2 {ALL_CORES} --within 20",
-            f"--operator recover --tier --multi-shard --seeds 1..201 --minutes 2 {ALL_CORES} --within 20",
-            f"--operator backups --seeds 3..201 --minutes 1 {ALL_CORES} --within 20",
-            f"--operator backups --tier --seeds 1..201 --minutes 1 {ALL_CORES} --within 20",
-            f"--operator drives --seeds 4..201 --minutes 2 {ALL_CORES} --within 30",
-            f"--operator drives --nodes 5 --tier --seeds 2..201 --minutes 2 {ALL_CORES} --within 20",
-            f"--operator drives --nodes 7 --kafka --seeds 1..201 --minutes 2 {ALL_CORES} --within 20",
-            f"--lasting --seeds 4..201 {ALL_CORES} --within 30",
-            f"--lasting --nodes 5 --seeds 1..201 {ALL_CORES} --within 30",
-            f"--stalled-group --seeds 4..201 {ALL_CORES} --within 20",
-            f"--stalled-group --tier --seeds 4..201 {ALL_CORES} --within 20",
-            f"--races --multi-shard --seeds 1..201 --minutes 1 {ALL_CORES} --within 20",
-            f"--races --tier --seeds 1..201 --minutes 1 {ALL_CORES} --within 20",
-            f"--restore --seeds 9..2001 --minutes 1 {ALL_CORES} --within 20",
-            f"--classes --seeds 3..201 --minutes 1 {ALL_CORES} --within 20",
-            f"--writers --nodes 3 --tier --seeds 1..201 --minutes 1 {ALL_CORES} --within 20",
-            f"--writers --operator scale --nodes 12 --seeds 1..201 --minutes 2 {ALL_CORES} --within 20",
             f"--consumers --nodes 3 --seeds 4..12 --minutes 1 {ALL_CORES} --need-coverage",
-            f"--consumers --nodes 3 --tier --seeds 1..201 --minutes 1 {ALL_CORES} --within 20",
-            f"--consumers --operator scale --nodes 12 --seeds 1..201 --minutes 2 {ALL_CORES} --within 20",
-            f"--consumers --kafka --nodes 3 --seeds 1..201 --minutes 1 {ALL_CORES} --within 20",
-            f"--consumers --restore --seeds 5..2001 --minutes 1 {ALL_CORES} --within 10",
-            f"--kafka --seeds 2..201 --minutes 1 {ALL_CORES} --within 15",
-            f"--kafka --nodes 3 --seeds 1..201 --minutes 1 {ALL_CORES} --within 30",
-            f"--kafka --nodes 3 --tier --seeds 3..201 --minutes 1 {ALL_CORES} --within 30",
-            f"--kafka --multi-shard --seeds 1..201 --minutes 1 {ALL_CORES} --within 15",
-            f"--kafka --restore --seeds 4..2001 --minutes 1 {ALL_CORES} --within 15",
         ],
     )
     def test_fixed_seeds_violate_no_invariant(self, arguments):
         simulate(arguments)
 
-    def test_new_seeds_violate_no_invariant(self):
-        first = int(os.environ.get("SIM_SEED", time.time()))
-        simulate(f"--seeds {first}..{first + 100_000} --minutes 5 --within {os.environ.get('SIM_FRESH_SECONDS', 30)}")
+    @pytest.mark.parametrize(
+        ("mode", "seconds"),
+        [
+            ("--minutes 5", 30),
+            ("--minutes 2", 80),
+            ("--nodes 3 --minutes 1", 80),
+            ("--multi-shard --minutes 1", 20),
+            ("--multi-shard --tier --minutes 1", 20),
+            ("--tier --minutes 2", 30),
+            ("--nodes 3 --tier --minutes 1", 30),
+            ("--operator grow --nodes 5 --minutes 1", 20),
+            ("--operator scale --nodes 12 --tier --minutes 2", 30),
+            ("--operator scale --nodes 12 --tier --kafka --minutes 2", 30),
+            ("--operator recover --minutes 2", 20),
+            ("--operator recover --tier --multi-shard --minutes 2", 20),
+            ("--operator backups --minutes 1", 20),
+            ("--operator backups --tier --minutes 1", 20),
+            ("--operator drives --minutes 2", 30),
+            ("--operator drives --nodes 5 --tier --minutes 2", 20),
+            ("--operator drives --nodes 7 --kafka --minutes 2", 20),
+            ("--lasting", 30),
+            ("--lasting --nodes 5", 30),
+            ("--stalled-group", 20),
+            ("--stalled-group --tier", 20),
+            ("--races --multi-shard --minutes 1", 20),
+            ("--races --tier --minutes 1", 20),
+            ("--restore --minutes 1", 20),
+            ("--classes --minutes 1", 20),
+            ("--writers --nodes 3 --tier --minutes 1", 20),
+            ("--writers --operator scale --nodes 12 --minutes 2", 20),
+            ("--consumers --nodes 3 --tier --minutes 1", 20),
+            ("--consumers --operator scale --nodes 12 --minutes 2", 20),
+            ("--consumers --kafka --nodes 3 --minutes 1", 20),
+            ("--consumers --restore --minutes 1", 10),
+            ("--kafka --minutes 1", 15),
+            ("--kafka --nodes 3 --minutes 1", 30),
+            ("--kafka --nodes 3 --tier --minutes 1", 30),
+            ("--kafka --multi-shard --minutes 1", 15),
+            ("--kafka --restore --minutes 1", 15),
+        ],
+    )
+    def test_new_seeds_violate_no_invariant(self, mode, seconds):
+        simulate(f"{mode} --seeds {FIRST_NEW_SEED}..{FIRST_NEW_SEED + 100_000} {ALL_CORES} --within {seconds}")
 
     def test_planted_bugs_are_caught(self):
         """There is not enough time for all planted bugs, so the starting point rotates daily."""

@@ -106,6 +106,7 @@ class Writers:
 
 
 @pytest.mark.parametrize("storage_class", full_except_first(reversed(CLASSES)))
+@pytest.mark.smoke
 def test_storage_class_needs_no_local_log(server, tmp_path, storage_class):
     assert not (tmp_path / "bucket" / "journal").exists(), "an unused class should have no journal"
     stream, count = basin_of(server, storage_class).create_stream(), 300

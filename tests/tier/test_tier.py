@@ -133,6 +133,7 @@ def restore(bucket, data, *arguments, environment=None):
     )
 
 
+@pytest.mark.smoke
 def test_stream_outgrows_its_disk_and_survives_its_loss(tmp_path):
     bucket = f"file:{tmp_path}/bucket"
     arguments = [

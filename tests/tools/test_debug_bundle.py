@@ -4,6 +4,8 @@ import json
 import re
 import tarfile
 
+import pytest
+
 import raw_http
 from fake_s3 import Bucket
 from millrace_process import Millrace, free_port
@@ -18,6 +20,7 @@ def unpack(path):
         return {file.name.partition("/")[2]: archive.extractfile(file).read().decode() for file in archive}
 
 
+@pytest.mark.smoke
 def test_bundle_describes_the_server_without_any_secret(tmp_path, driver):
     settings, log = tmp_path / "settings.toml", tmp_path / "other.log"
     (tmp_path / "join-secret").write_text("PLANTED-join-secret-0123456789-0123456789\n")

@@ -79,6 +79,7 @@ def create_stream(target):
     return raw_http.Basin(target, "dev-basin").stream("log")
 
 
+@pytest.mark.smoke
 def test_cluster_survives_a_failover_and_dies_with_its_supervisor(tmp_path):
     # A Unix socket's path cannot be this long.
     folder = tmp_path / ("long" * 30)

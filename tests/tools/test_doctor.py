@@ -32,6 +32,7 @@ def failures(rows):
     return {name: row["found"] for name, row in rows.items() if row["status"] == "fail"}
 
 
+@pytest.mark.smoke
 def test_a_usable_machine_passes_and_is_left_unchanged(tmp_path):
     rows = doctor(tmp_path / "data", "--tier", f"file:{tmp_path}/tier", "--memory-bytes-max", "4GiB")
     assert not failures(rows)

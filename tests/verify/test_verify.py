@@ -75,6 +75,7 @@ def operation_count(output):
     return int(found[0].split()[0])
 
 
+@pytest.mark.smoke
 def test_a_healthy_server_is_consistent(server, seed, tmp_path):
     # On a slow machine, a run may complete too few operations. Retry with a longer run. Every run must be consistent.
     for factor in (1, 3, 9):
