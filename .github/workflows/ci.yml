@@ -16,10 +16,10 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
       - name: Install the toolchain that rust-toolchain.toml names
         run: rustup toolchain install --no-self-update
-      - name: Run the default test suite
+      - name: Run the quick tier and the CI tier
         run: .ci/run

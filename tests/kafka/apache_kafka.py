@@ -21,7 +21,7 @@ PRODUCTION = ["-Xms1G", "-Xmx1G", "-XX:+UseG1GC", "-XX:MaxGCPauseMillis=20", "-X
 
 def java(main_class, *arguments, options=QUICK_START, log_level="warn", class_path=f"{TOOLS}/libs/*"):
     """Returns the command that runs a class, by default with Kafka's JARs. The log goes to standard error."""
-    assert (TOOLS / "libs").is_dir(), "Kafka's JARs are missing: run `scripts/install-test-tools --full system`"
+    assert (TOOLS / "libs").is_dir(), "Kafka's JARs are missing: run `scripts/install-test-tools deep`"
     logging = [f"-Dorg.slf4j.simpleLogger.{each}" for each in (f"defaultLogLevel={log_level}", "showDateTime=true")]
     return ["java", *options, *logging, "-cp", class_path, main_class, *map(str, arguments)]
 

@@ -17,7 +17,7 @@ USER = "postgres"
 def program(name):
     """Returns the path of a program. Debian does not put the server on the `PATH`."""
     found = shutil.which(name) or max(pathlib.Path("/usr/lib/postgresql").glob(f"*/bin/{name}"), default=None)
-    assert found, "PostgreSQL is missing: run `scripts/install-test-tools --full system`"
+    assert found, "PostgreSQL is missing: run `scripts/install-test-tools deep`"
     return found
 
 

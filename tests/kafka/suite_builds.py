@@ -72,7 +72,7 @@ def librdkafka():
         execute("javac", "-proc:none", "-cp", f"{TOOLS}/libs/*", "tests/java/TransactionProducerCli.java", cwd=folder)
 
     # Without RapidJSON, the test of `read_committed` consumers skips itself.
-    assert pathlib.Path("/usr/include/rapidjson").is_dir(), "run `scripts/install-test-tools --full system`"
+    assert pathlib.Path("/usr/include/rapidjson").is_dir(), "run `scripts/install-test-tools deep`"
     return cached(f"librdkafka-{LIBRDKAFKA_VERSION}-rapidjson", build)
 
 

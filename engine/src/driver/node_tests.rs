@@ -514,7 +514,7 @@ fn shard_cpu_ticks() -> std::collections::BTreeMap<String, u64> {
 
 /// Run manually: `cargo test --release -p millrace-engine -- --ignored --nocapture benchmark_drivers`.
 #[test]
-#[ignore = "benchmark without assertions"]
+#[ignore = "manual: a benchmark without assertions"]
 fn benchmark_drivers() {
     const RUN: Duration = Duration::from_millis(400);
     // Interleave the variants, so that a load spike does not affect only one of them.

@@ -14,7 +14,7 @@ fn thirty_nodes_grow_from_three_and_survive_the_loss_of_a_zone() {
 }
 
 #[test]
-#[ignore = "slow; `scripts/test --full` runs it"]
+#[ignore = "very slow"]
 fn three_hundred_nodes_grow_from_three_and_survive_the_loss_of_a_zone() {
     grow_and_lose_a_zone(300, 1200);
 }
@@ -25,7 +25,7 @@ fn the_cluster_converges_after_random_faults_and_commands() {
 }
 
 #[test]
-#[ignore = "slow; `scripts/test --full` runs it"]
+#[ignore = "very slow"]
 fn the_cluster_converges_after_many_more_random_faults_and_commands() {
     (11..=200).for_each(survive_faults);
 }

@@ -1,0 +1,40 @@
+# Runs each deep slice on a machine of its own. See "Deep slices" in docs/testing.md. kubernetes.yml runs the Kubernetes
+# tests of the slice `containers`.
+name: Deep slices
+
+on:
+  schedule:
+    - cron: "0 3 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  slice:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        slice:
+          - simulation
+          - planted-bugs
+          - fuzz
+          - api
+          - storage
+          - cluster
+          - kafka
+          - applications
+          - foreign
+          - clients
+          - drivers
+          - topologies
+          - release
+    steps:
+      - uses: actions/checkout@v4
+      - name: Install the toolchain that rust-toolchain.toml names
+        run: rustup toolchain install --no-self-update
+      # Loop devices, mounts and namespaces need root.
+      - name: Run the slice
+        run: sudo --preserve-env env "PATH=$PATH" scripts/test deep ${{ matrix.slice }}

@@ -1,0 +1,145 @@
+"""Builds the workspace for the tests, and runs the unit tests.
+
+Cargo resolves features for the packages that a command selects, and compiles a crate again for each set of features.
+Every command here selects the server, whose manifest enables all features that any test needs. So a crate is compiled
+once for each profile, whether the command is for one crate or for all.
+"""
+
+import collections
+import functools
+import json
+import os
+import pathlib
+import re
+
+from .runner import ROOT, Failure, output_of, run
+
+SERVER = ["--package=millrace-server", "--features=millrace-server/faults,engine/mutations"]
+WORKSPACE = [
+    "--workspace",
+    "--exclude=millrace-microbenchmarks",
+    "--features=millrace-server/faults,millrace-sim/mutations",
+]
+# The reasons that `#[ignore]` may give. `.ci/run` runs the first kind, and the slice `simulation` the second. The third
+# kind is a measurement or a tool that has no assertion.
+IGNORE_REASONS = ["slow", "very slow", "manual"]
+COSTLIEST_CRATES_SHOWN = 10
+
+
+@functools.cache
+def metadata():
+    return json.loads(output_of("cargo", "metadata", "--format-version=1", "--no-deps", "--offline"))
+
+
+def target_directory():
+    return pathlib.Path(metadata()["target_directory"])
+
+
+def crates():
+    """Returns the packages that have unit tests, by their names without `millrace-`."""
+    packages = [each for each in metadata()["packages"] if any(target["test"] for target in each["targets"])]
+    return {package["name"].removeprefix("millrace-"): package for package in packages}
+
+
+def build_all(profile, *targets):
+    """Builds every program that the system tests run. Returns the variables that tell the tests where they are."""
+    build(*WORKSPACE, f"--profile={profile}", "--bin=millrace", "--bin=millrace-sim", "--examples", *targets)
+    return binaries(profile)
+
+
+def build_server(profile):
+    # The server has no examples. The flag only makes Cargo enable the features of its dev-dependencies.
+    build(*SERVER, f"--profile={profile}", "--bin=millrace", "--examples")
+    return binaries(profile)
+
+
+def build_release():
+    build("--release")
+    return {"MILLRACE_BIN": str(target_directory() / "release/millrace")}
+
+
+def binaries(profile):
+    folder = target_directory() / ("debug" if profile == "dev" else profile)
+    defaults = {
+        "MILLRACE_BIN": folder / "millrace",
+        "MILLRACE_FAULTS_BIN": folder / "millrace",
+        "SIMULATOR_BIN": folder / "millrace-sim",
+        "CLIENT_EXAMPLES_DIR": folder / "examples",
+    }
+    return {name: os.environ.get(name, str(path)) for name, path in defaults.items()}
+
+
+def build(*arguments):
+    if not os.environ.get("CI"):
+        run("cargo", "build", "--locked", *arguments)
+        return
+    run("cargo", "build", "--locked", "--timings", *arguments)
+    print_costliest_crates()
+
+
+def print_costliest_crates():
+    """Prints the crates that took longest in the last build. Stable Cargo reports these times only in an HTML page."""
+    page = (target_directory() / "cargo-timings/cargo-timing.html").read_text()
+    if not (units := re.search(r"const UNIT_DATA = (\[.*?\]);", page, re.S)):
+        print("warning: cannot find the times of the crates in Cargo's report")
+        return
+    seconds = collections.Counter()
+    for unit in json.loads(units[1]):
+        seconds[unit["name"]] += unit["duration"]
+    if seconds.total() >= 1:
+        print(f"The most expensive crates, of {seconds.total():.0f} s for all:")
+        for name, duration in seconds.most_common(COSTLIEST_CRATES_SHOWN):
+            print(f"{duration:>6.0f} s  {name}")
+
+
+def test(*arguments, filters=()):
+    run("cargo", "test", "--locked", "--quiet", "--no-fail-fast", *arguments, "--", *filters)
+
+
+def test_crate(name, *filters):
+    """Builds and runs the tests of one crate. The filters go to the test program."""
+    package = crates()[name]
+    kinds = {kind for target in package["targets"] for kind in target["kind"]}
+    targets = ["--lib" if "lib" in kinds else "--bins", *(["--test=*"] if "test" in kinds else [])]
+    features = [f"--features={package['name']}/mutations"] if name == "sim" else []
+    arguments = [*SERVER, f"--package={package['name']}", *features, *targets]
+    run("cargo", "test", "--locked", *arguments, "--", *filters)
+
+
+def test_ignored(reason):
+    """Runs the unit tests whose `#[ignore]` gives this reason."""
+    test(*WORKSPACE, "--tests", filters=["--ignored", *ignored_tests()[reason]])
+
+
+def ignored_tests():
+    """Returns the names of the ignored unit tests, by reason. Fails if no tier would run one."""
+    names = {reason: [] for reason in IGNORE_REASONS}
+    folders = {pathlib.Path(package["manifest_path"]).parent for package in crates().values()}
+    for path in sorted({path for folder in folders for path in folder.rglob("*.rs")}):
+        for reason, name in re.findall(r'#\[ignore(?: = "([^":]*))?.*?fn (\w+)', path.read_text(), re.S):
+            if reason not in names:
+                raise Failure(f"{path.relative_to(ROOT)}: the reason to ignore {name} must be one of {IGNORE_REASONS}")
+            names[reason].append(name)
+    return names
+
+
+def clippy():
+    """Checks the code with the test features, and the server also as users build it."""
+    run("cargo", "clippy", "--locked", "--workspace", "--all-targets", "--all-features", "--", "-Dwarnings")
+    run("cargo", "clippy", "--locked", "--package=millrace-server", "--", "-Dwarnings")
+
+
+def check_features():
+    """Checks that selecting only the server gives every package the features that it has in the whole workspace."""
+
+    def resolve(selection):
+        tree = output_of(
+            "cargo", "tree", "--locked", "--edges=normal,build,dev", "--prefix=none", "--format={p}|{f}", *selection
+        )
+        return {tuple(line.removesuffix(" (*)").split("|")) for line in tree.splitlines() if "|" in line}
+
+    for package, features in sorted(resolve(SERVER) - resolve(WORKSPACE)):
+        raise Failure(
+            f"{package} has more features in the workspace than the server enables ({features}), so it would be "
+            "compiled twice. Add the dependency that enables them to the dev-dependencies in server/Cargo.toml."
+        )
