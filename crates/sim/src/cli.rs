@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, ensure};
 use clap::Args;
+use history::write_jsonl;
 
 use crate::cluster::scenario::{Procedure, Scenario, ScenarioKind};
 use crate::cluster::{SeedRange, run_seeds};
 use crate::coverage::{Coverage, Fault};
-use crate::history::write_jsonl;
 use crate::plan::Plan;
 use crate::run::{RunResult, catch_panics, run};
 use crate::single_node::RunCounts;

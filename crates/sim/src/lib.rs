@@ -1,6 +1,4 @@
 //! Deterministic simulation testing: real shards run on simulated disks, clocks and clients, all driven by one seed.
-//!
-//! The crate also contains the linearizability checker for client histories.
 
 #[cfg(test)]
 mod ageing;
@@ -13,7 +11,6 @@ mod coverage;
 mod disk;
 #[cfg(test)]
 mod full_log;
-pub mod history;
 mod kafka;
 #[cfg(feature = "mutations")]
 mod mutants;

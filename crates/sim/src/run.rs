@@ -3,8 +3,9 @@
 use std::cell::RefCell;
 use std::panic::{self, AssertUnwindSafe};
 
+use history::History;
+
 use crate::coverage::Coverage;
-use crate::history::History;
 use crate::plan::Plan;
 use crate::single_node::{RunCounts, SingleNodeSim};
 use crate::trace::{Trace, TraceEntry, TraceSink};

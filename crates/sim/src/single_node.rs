@@ -37,13 +37,13 @@ use std::collections::{BTreeMap, BinaryHeap};
 
 use clients::{ClientStreamView, SimClient};
 use engine::event::{GroupMessage, Request};
+use history::{History, OpId};
 use in_flight::PendingClientRequest;
 use model::{BasinName, GroupId, ShardId, StreamName};
 
 use crate::attempts::Attempts;
 use crate::coverage::{Coverage, Fault};
 use crate::disk::DiskJobId;
-use crate::history::{History, OpId};
 use crate::node::SimNode;
 use crate::plan::Plan;
 use crate::rng::Rng;

@@ -1,6 +1,6 @@
 //! `millrace verify`: a black-box linearizability check of a running server, in the style of Jepsen.
 //!
-//! Concurrent clients use the public API and record every response. The checker in `sim::history` then validates the
+//! Concurrent clients use the public API and record every response. The `history` crate then validates the
 //! history. It uses nothing from the server except these responses.
 //!
 //! The server may be killed and restarted during a run. Clients reconnect, and a request without a response is recorded
@@ -22,8 +22,8 @@ use anyhow::bail;
 use commands::http::{HttpClient, HttpError, Request, Response, stream_path};
 use commands::output::{self, EXIT_UNREACHABLE, OutputArgs};
 use commands::{ConnectionArgs, Endpoint, progress};
+use history::{History, write_jsonl};
 use serde_json::json;
-use sim::history::{History, write_jsonl};
 
 use crate::exit::{EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 use clients::VerifyWorkload;

@@ -4,12 +4,12 @@
 //! incarnation.
 
 use engine::event::{Append, Follow, Op, Read, ReadReply, ReadStart, Reply};
+use history::{Ack, BodyHash, Call, ObservedRecord, Outcome, ReadResult, Rejection};
 use model::stored::StoredRecords;
 use model::{Command, Failure, Rejected};
 
 use super::SingleNodeSim;
 use super::in_flight::StreamRef;
-use crate::history::{self, Ack, BodyHash, Call, ObservedRecord, Outcome, ReadResult, Rejection};
 use crate::violation::{Rule, Violation, violated};
 
 impl SingleNodeSim {

@@ -8,8 +8,8 @@ use anyhow::bail;
 use commands::Endpoint;
 use commands::http::HttpClient;
 use commands::output::EXIT_INTERRUPTED;
+use history::{Call, History, Outcome, Rejection};
 use model::FencingToken;
-use sim::history::{Call, History, Outcome, Rejection};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 

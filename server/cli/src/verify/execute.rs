@@ -5,8 +5,8 @@ use std::time::Duration;
 use api::AppendConditions;
 use api::proto::AppendRecord;
 use commands::http::{HttpClient, HttpError, Request, Response, stream_path};
+use history::{Call, Outcome, ReadResult, Rejection};
 use model::FencingToken;
-use sim::history::{Call, Outcome, ReadResult, Rejection};
 
 use super::outcome::{self, ProtocolViolation, ReadPage};
 use super::plan::{PlannedBatch, PlannedOperation};

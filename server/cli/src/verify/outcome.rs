@@ -1,8 +1,8 @@
 //! Classifies server responses: the operation was applied, was definitely not applied, or has an unknown outcome.
 
 use commands::http::{ConditionFailed, ErrorResponse};
+use history::{Ack, BodyHash, ObservedRecord, Outcome, Rejection};
 use serde::Deserialize;
-use sim::history::{Ack, BodyHash, ObservedRecord, Outcome, Rejection};
 
 /// The description of a response that violates the protocol.
 pub(super) type ProtocolViolation = String;

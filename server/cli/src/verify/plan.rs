@@ -1,6 +1,6 @@
 //! Generates random operations from a seed and an estimate of the stream's tail and fencing token.
 
-use sim::history::{Append, BodyHash};
+use history::{Append, BodyHash};
 
 /// A seeded pseudo-random number generator (SplitMix64).
 #[derive(Debug)]

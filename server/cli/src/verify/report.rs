@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::time::Duration;
 
+use history::{Append, Call, History, HistorySummary, HistoryViolation, Op, Outcome, Rejection};
 use serde_json::{Value, json};
-use sim::history::{Append, Call, History, HistorySummary, HistoryViolation, Op, Outcome, Rejection};
 
 use super::clients::RunObservations;
 
@@ -159,7 +159,7 @@ fn column(op: &Op) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use sim::history::{Ack, BodyHash};
+    use history::{Ack, BodyHash};
 
     use super::*;
 

@@ -3,7 +3,7 @@
 //! A history records the requests and responses of a stream's clients, in the order in which one observer saw them.
 //! [`check`] decides whether a linearizable stream could have produced it.
 //!
-//! This module never blocks, reads a clock or uses randomness. Live and simulated drivers both record histories, and
+//! This crate never blocks, reads a clock or uses randomness. Live and simulated drivers both record histories, and
 //! [`write_jsonl`] exports them for an independent checker.
 
 mod bodies;

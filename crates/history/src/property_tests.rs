@@ -347,7 +347,7 @@ fn reject_a_read_append(history: &mut StreamHistory, rng: &mut SplitMix64) -> Op
     Some(())
 }
 
-/// A benchmark: `cargo test --release -p millrace-sim -- --ignored --nocapture millions`.
+/// A benchmark: `cargo test --release -p millrace-history -- --ignored --nocapture millions`.
 #[test]
 #[ignore = "prints how long a million operations take"]
 fn millions_of_operations_are_checked_in_seconds() {
@@ -362,7 +362,7 @@ fn millions_of_operations_are_checked_in_seconds() {
 /// Exports histories, some of them slightly invalid, for cross-checking with S2's checker. Each file name contains this
 /// checker's verdict. The histories use only features that both checkers support.
 ///
-/// Run `MILLRACE_JSONL=dir cargo test -p millrace-sim -- --ignored second_opinion`.
+/// Run `MILLRACE_JSONL=dir cargo test -p millrace-history -- --ignored second_opinion`.
 #[test]
 #[ignore = "writes files for s2-porcupine"]
 fn histories_for_a_second_opinion() {
