@@ -48,8 +48,6 @@ enum Command {
     Health(cli::health::HealthArgs),
     /// Show the contents of a data directory, and check its checksums
     Inspect(inspect::InspectArgs),
-    /// Test the engine against crashes, corruption and full disks in a deterministic simulator
-    Sim(Box<sim::SimArgs>),
     /// Benchmark a server against raw disk and loopback baselines
     Bench(Box<benches::BenchArgs>),
     /// Back up a running server or cluster
@@ -120,7 +118,6 @@ fn main() -> ExitCode {
         Command::Bench(args) => {
             benches::run(benches::Program { version: version::VERSION, commit: version::commit() }, *args)
         }
-        Command::Sim(args) => sim::run_command(&args),
         Command::Cluster(args) => cli::cluster::command::run(&args),
         Command::Verify(args) => verify::verify(args),
         Command::Doctor(args) => cli::doctor::doctor(&args),

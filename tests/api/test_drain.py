@@ -19,7 +19,6 @@ import pytest
 import raw_h2
 import millrace_process
 import raw_http
-from markers import full_except_first
 from millrace_process import wait_until
 from raw_http import Session, append_input
 
@@ -483,13 +482,9 @@ def test_locked_and_invalid_directories_have_distinct_exit_statuses(server, tmp_
     assert run("inspect", tmp_path / "nothing").returncode == 2
 
 
-@pytest.mark.parametrize(
-    "arguments", full_except_first([["inspect"], ["sim", "--seeds", "1..3", "--minutes", "1"]]), ids=["inspect", "sim"]
-)
-def test_closed_pipe_ends_a_command_silently(server, arguments):
-    if arguments == ["inspect"]:
-        server.terminate()
-        arguments = ["inspect", str(server.data), "--extents"]
+def test_closed_pipe_ends_a_command_silently(server):
+    server.terminate()
+    arguments = ["inspect", str(server.data), "--extents"]
     read_end, write_end = os.pipe()
     os.close(read_end)
     with os.fdopen(write_end, "wb") as closed:

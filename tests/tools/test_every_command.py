@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from millrace_process import free_port
+from millrace_process import Millrace, free_port
 from run_tool import millrace
 
 # One worker runs all tests, so that the tree is read only once.
@@ -109,8 +109,10 @@ def test_missing_nodes_directories_and_tiers_are_named_in_the_error(tmp_path):
     assert not any(tmp_path.iterdir())
 
 
-def test_a_full_disk_behind_stdout_is_an_error():
-    for command in [["completions", "bash"], ["sim", "--faults", "list"]]:
+def test_a_full_disk_behind_stdout_is_an_error(tmp_path):
+    with Millrace(tmp_path / "data", arguments=["--shards", "1", "--segment-bytes", "16MiB"]) as server:
+        server.terminate()
+    for command in [["completions", "bash"], ["inspect", server.data]]:
         with open("/dev/full", "w") as full:
             result = millrace(*command, stdout=full)
         assert result.returncode == 1 and "No space left" in result.stderr, result

@@ -1,4 +1,4 @@
-//! Simulation of storage-class shards (`millrace sim --classes`).
+//! Simulation of storage-class shards (`millrace-sim --classes`).
 //!
 //! Nodes take the Standard and Express shards over from each other, and one more shard holds the stream names. Workers
 //! stall or crash between any two steps of a request, and fenced owners keep running unaware. The invariants are:
@@ -119,7 +119,7 @@ pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl 
                 "seed {seed} of classes, after {} ms: INVARIANT VIOLATED\n  {message}",
                 result.simulated_us / 1000
             );
-            println!("\nto reproduce:\n  millrace sim --classes --seed {seed} --minutes {minutes}\n");
+            println!("\nto reproduce:\n  millrace-sim --classes --seed {seed} --minutes {minutes}\n");
         }
         results.lock().expect("lock is not poisoned").push(result);
         violation.is_none()

@@ -1,4 +1,4 @@
-//! The `millrace sim` command: runs seeds, reports the results, and prints how to reproduce a failure.
+//! The `millrace-sim` command: runs seeds, reports the results, and prints how to reproduce a failure.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
@@ -20,7 +20,7 @@ use crate::run::{RunResult, catch_panics, run};
 use crate::single_node::RunCounts;
 use crate::trace::TraceSink;
 
-/// Settings of `millrace sim`.
+/// Settings of `millrace-sim`.
 #[derive(Debug, Clone, Args)]
 pub struct SimArgs {
     /// Seed to run. The same seed always produces the same run
@@ -110,7 +110,7 @@ pub fn run_command(args: &SimArgs) -> ExitCode {
     match run_all(args) {
         Ok(code) => code,
         Err(error) => {
-            eprintln!("millrace sim: {error:#}");
+            eprintln!("millrace-sim: {error:#}");
             ExitCode::from(EXIT_SETTINGS)
         }
     }
@@ -232,7 +232,7 @@ fn run_one(args: &SimArgs, plan: &Plan, total: &Mutex<CampaignTotals>) -> anyhow
         last.iter().for_each(|entry| println!("  {entry}"));
         let faults = format_faults(&plan.faults);
         println!(
-            "\nto reproduce:\n  millrace sim --seed {} --minutes {} --load {} --faults {faults}{}\n",
+            "\nto reproduce:\n  millrace-sim --seed {} --minutes {} --load {} --faults {faults}{}\n",
             plan.seed,
             plan.minutes,
             plan.load_percent,

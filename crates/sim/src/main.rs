@@ -1,4 +1,4 @@
-//! Standalone simulator binary: the same as `millrace sim`, but built without the server.
+//! The `millrace-sim` binary. It is a tool for contributors, and no package contains it.
 
 use std::process::ExitCode;
 

@@ -98,7 +98,7 @@ pub(crate) fn plant() {
 }
 
 fn usage_error(error: &(impl Display + ?Sized)) -> ExitCode {
-    eprintln!("millrace sim: {error:#}");
+    eprintln!("millrace-sim: {error:#}");
     ExitCode::from(2)
 }
 

@@ -117,7 +117,7 @@ pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl 
             );
             let kafka = if all.scenario.has_kafka { " --kafka" } else { "" };
             let consumers = if all.scenario.has_consumers { " --consumers" } else { "" };
-            println!("\nto reproduce:\n  millrace sim --restore --seed {seed} --minutes {minutes}{kafka}{consumers}\n");
+            println!("\nto reproduce:\n  millrace-sim --restore --seed {seed} --minutes {minutes}{kafka}{consumers}\n");
         }
         outcomes.lock().expect("the lock is not poisoned").push(outcome.counts);
         violation.is_none()

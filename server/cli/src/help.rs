@@ -26,7 +26,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
         ],
     ),
     ("Back up and restore", &["backup", "restore", "restore-stream", "restore-topic", "tier"]),
-    ("Check and measure", &["doctor", "health", "debug", "inspect", "bench", "verify", "sim"]),
+    ("Check and measure", &["doctor", "health", "debug", "inspect", "bench", "verify"]),
     ("Other commands", &["completions", "man"]),
 ];
 

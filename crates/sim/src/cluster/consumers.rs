@@ -1,4 +1,4 @@
-//! Named consumers and unnamed subscriptions (`millrace sim --consumers`), with the production sessions and reconciler.
+//! Named consumers and unnamed subscriptions (`millrace-sim --consumers`), with the production sessions and reconciler.
 //!
 //! A writer appends to, trims, deletes and recreates the streams of a separate basin. Consumers are created, divided
 //! into parts, superseded, paused and deleted. With `--kafka`, one more consumer follows the Kafka partitions, which

@@ -1,4 +1,4 @@
-//! The faults of drives, and the operator who repairs and adds drives (`millrace sim --operator drives`).
+//! The faults of drives, and the operator who repairs and adds drives (`millrace-sim --operator drives`).
 //!
 //! Any number of drives may fail or be missing at once. They return at a random time before, during or after the
 //! replacement of their replicas. A drive loses its contents only while each of its groups can do without it.

@@ -1,4 +1,4 @@
-//! Connects the Kafka workload to a cluster (`millrace sim --kafka`). Without that option, nothing here has any effect.
+//! Connects the Kafka workload to a cluster (`millrace-sim --kafka`). Without that option, nothing here has any effect.
 
 use engine::event::{HOME_NODE, Op, Reply};
 use model::config::BasinConfig;

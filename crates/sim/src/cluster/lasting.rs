@@ -1,4 +1,4 @@
-//! Liveness during a lasting fault (`millrace sim --lasting`).
+//! Liveness during a lasting fault (`millrace-sim --lasting`).
 //!
 //! The other cluster runs inject short faults and check liveness after healing. Here one fault lasts while clients
 //! write more than twice the capacity of a log, so the run survives only if nodes keep releasing segments. The rules:

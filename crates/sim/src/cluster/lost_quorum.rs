@@ -1,4 +1,4 @@
-//! The recovery of data groups that have lost their quorum for good (`millrace sim --operator recover`).
+//! The recovery of data groups that have lost their quorum for good (`millrace-sim --operator recover`).
 //!
 //! Two or three voters of a group die at once. Their groups may then lose acknowledged appends, but only those that no
 //! surviving voter had applied. Group 0 keeps its quorum.

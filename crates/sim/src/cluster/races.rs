@@ -1,4 +1,4 @@
-//! Faults that are aimed at narrow races (`millrace sim --races`).
+//! Faults that are aimed at narrow races (`millrace-sim --races`).
 //!
 //! Some rules of scale-out matter only after several rare events in the right order, which random faults hardly ever
 //! produce. Here a cluster grows from one node to five, and a script then causes each such sequence while the usual

@@ -1,4 +1,4 @@
-//! The operator of a large cluster (`millrace sim --operator scale`), and the long failures that it meets.
+//! The operator of a large cluster (`millrace-sim --operator scale`), and the long failures that it meets.
 //!
 //! The operator keeps two working nodes in each zone, and lets at most one node be dead. Every group can therefore
 //! always be repaired and spread over all zones, with either replication factor.

@@ -129,7 +129,7 @@ impl Scenario {
     }
 }
 
-/// Formats the options of `millrace sim` that select the scenario.
+/// Formats the options of `millrace-sim` that select the scenario.
 impl fmt::Display for Scenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "--nodes {} --minutes {}", self.nodes_count, self.minutes)?;

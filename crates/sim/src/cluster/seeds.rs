@@ -196,7 +196,7 @@ pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl 
             let (report, after_ms) = (&result.report, result.simulated_us / 1000);
             println!(
                 "{report}\nseed {seed}, after {after_ms} ms: INVARIANT VIOLATED\n  {message}\n\nto reproduce:\n  \
-                 millrace sim --seed {seed} {scenario}\n"
+                 millrace-sim --seed {seed} {scenario}\n"
             );
         }
         let mut total = total.lock().expect("lock is not poisoned");

@@ -1,4 +1,4 @@
-//! Independence of the groups on a shard (`millrace sim --stalled-group`).
+//! Independence of the groups on a shard (`millrace-sim --stalled-group`).
 //!
 //! One group loses all of its messages, with undecided entries on every replica. The other groups then write several
 //! times the capacity of the log that they share with it, while nodes crash. The rules:

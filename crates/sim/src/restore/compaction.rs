@@ -1,4 +1,4 @@
-//! A compacted partition in the restore scenario (`millrace sim --restore --kafka`).
+//! A compacted partition in the restore scenario (`millrace-sim --restore --kafka`).
 //!
 //! A restore may lose the latest records, but never a value without the record that superseded it. With complete
 //! listings, it also keeps everything that a visible pass relied on.

@@ -1,4 +1,4 @@
-//! A named consumer in the restore scenario (`millrace sim --restore --consumers`).
+//! A named consumer in the restore scenario (`millrace-sim --restore --consumers`).
 //!
 //! It commits most appends at once, so a catalog often lists a stream without a position, and the restore then finds
 //! later records. The rule: every restored record that was never committed is delivered.

@@ -1,4 +1,4 @@
-//! An idempotent producer in the restore scenario (`millrace sim --restore --kafka`).
+//! An idempotent producer in the restore scenario (`millrace-sim --restore --kafka`).
 //!
 //! A restore loses the latest batches, and joins a catalog and chunks of different ages. The producer then retries its
 //! recent batches. A restored batch must not be appended again, and a lost one must not be acknowledged unless it is.

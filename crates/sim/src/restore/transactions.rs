@@ -1,4 +1,4 @@
-//! Transactions in the restore scenario (`millrace sim --restore --kafka`).
+//! Transactions in the restore scenario (`millrace-sim --restore --kafka`).
 //!
 //! A restore aborts the transactions whose marker it has lost, so they may be incomplete. It must never reveal an
 //! aborted record, hide a committed record whose marker it has restored, or leave a transaction open. The producers
