@@ -1,6 +1,5 @@
 //! The `millrace` binary. It parses the command line, and assembles a server from the libraries in `server/`.
 
-mod admin;
 mod compaction;
 mod ports;
 #[cfg(test)]

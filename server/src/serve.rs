@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use admin::AdminState;
 use anyhow::Context as _;
 use cli::exit::{EXIT_ADDRESS, EXIT_CORRUPT, EXIT_IN_USE, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 use cli::{missing_volume, sizing};
@@ -40,7 +41,6 @@ use tier::Tier;
 use tokio::sync::watch;
 use tracing_subscriber::EnvFilter;
 
-use crate::admin::state::AdminState;
 use crate::compaction::{self, MapMemory};
 use crate::ports::Ports;
 use crate::worker::reload::Reloader;

@@ -13,6 +13,7 @@ use std::rc::Rc;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, SystemTime};
 
+use admin::AdminState;
 use cluster::WorkerClusterContext;
 use engine::driver::{Affinity, HostedShard, WorkerPort};
 use kafka::context::KafkaWorker;
@@ -51,7 +52,6 @@ use tokio::runtime::LocalOptions;
 use tokio::sync::watch;
 
 use self::listen::{ClientListener, PortApi};
-use crate::admin::state::AdminState;
 use crate::compaction::{self, MapMemory};
 use crate::ports::{Socket, WorkerSockets};
 use crate::worker::startup::ready::StartupBarrier;

@@ -5,7 +5,7 @@
 
 mod kafka;
 mod schemas;
-pub(crate) mod state;
+mod state;
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -33,7 +33,7 @@ use s2::response::{self, HttpResponse, encode};
 use s2::route::{AdminRoute, Route};
 use telemetry::version;
 
-use self::state::AdminState;
+pub use self::state::AdminState;
 
 impl AdminApi for AdminState {
     fn serve<'a>(

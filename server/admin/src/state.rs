@@ -14,7 +14,7 @@ use tokio::sync::{Mutex, Semaphore};
 use super::schemas::SchemaRegistry;
 
 /// The facts about this node that only the admin API needs, and the limits on its work.
-pub(crate) struct AdminState {
+pub struct AdminState {
     /// The address of the client listener.
     pub(crate) address: SocketAddr,
     /// The settings at start-up, without secrets.
@@ -26,7 +26,7 @@ pub(crate) struct AdminState {
     /// The client of the schema registry, if one is configured.
     pub(crate) schema_registry: Option<SchemaRegistry>,
     /// This node's samples.
-    pub(crate) history: Arc<MetricHistory>,
+    pub history: Arc<MetricHistory>,
     /// The encoded cluster status.
     pub(crate) cluster_status: SharedResult<Bytes>,
     /// The merged history of all nodes.
@@ -36,7 +36,12 @@ pub(crate) struct AdminState {
 }
 
 impl AdminState {
-    pub(crate) fn new(
+    /// Creates the state of a node.
+    ///
+    /// # Errors
+    ///
+    /// If the client of the schema registry cannot be created.
+    pub fn new(
         address: SocketAddr,
         settings: Vec<Setting>,
         kafka_settings: Settings,
