@@ -9,8 +9,9 @@ mod worker;
 
 use std::process::ExitCode;
 
+use archive::{backup, restore, restore_into};
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
-use cli::{broken_pipe, drain, exit, inspect, restore, sizing, verify};
+use cli::{broken_pipe, drain, exit, inspect, sizing, verify};
 use node::settings::ServeArgs;
 use telemetry::version;
 
@@ -53,21 +54,21 @@ enum Command {
     ///
     /// The backup has every record that was acknowledged before it started, including those in the tier, and all or
     /// none of each Kafka transaction. It copies only the records that the previous backup in the destination lacks.
-    Backup(cli::backup::BackupArgs),
+    Backup(backup::BackupArgs),
     /// Rebuild a data directory from a backup or from the tier
     Restore(restore::RestoreArgs),
     /// Copy one stream from a backup into a running server
     ///
     /// The new stream has the sequence numbers, timestamps and settings of the original. Clients can use it once it is
     /// complete. If the command is interrupted, run it again.
-    RestoreStream(Box<cli::restore_into::RestoreStreamArgs>),
+    RestoreStream(Box<restore_into::RestoreStreamArgs>),
     /// Copy one Kafka topic from a backup into a running server
     ///
     /// The new topic has the offsets, timestamps and settings of the original, and only its committed records. Clients
     /// can use it once all partitions are complete. If the command is interrupted, run it again.
-    RestoreTopic(Box<cli::restore_into::RestoreTopicArgs>),
+    RestoreTopic(Box<restore_into::RestoreTopicArgs>),
     /// List, verify and estimate the cost of the data in object storage
-    Tier(cli::tier::TierArgs),
+    Tier(archive::tier::TierArgs),
     /// Create, change and inspect a cluster
     Cluster(cli::cluster::command::ClusterArgs),
     /// Check that a server's responses to concurrent clients are linearizable
@@ -109,11 +110,11 @@ fn main() -> ExitCode {
         Command::Drive(args) => cli::drive::drive(&args),
         Command::Health(args) => cli::health::health(&args),
         Command::Inspect(args) => inspect::inspect(&args),
-        Command::Backup(args) => cli::backup::backup(&args),
+        Command::Backup(args) => backup::backup(&args),
         Command::Restore(args) => restore::restore(&args),
-        Command::RestoreStream(args) => cli::restore_into::restore_stream(&args),
-        Command::RestoreTopic(args) => cli::restore_into::restore_topic(&args),
-        Command::Tier(args) => cli::tier::tier(&args),
+        Command::RestoreStream(args) => restore_into::restore_stream(&args),
+        Command::RestoreTopic(args) => restore_into::restore_topic(&args),
+        Command::Tier(args) => archive::tier::tier(&args),
         Command::Bench(args) => {
             benches::run(benches::Program { version: version::VERSION, commit: version::commit() }, *args)
         }

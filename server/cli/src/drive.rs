@@ -99,7 +99,7 @@ pub fn drive(args: &DriveArgs) -> ExitCode {
 /// # Errors
 ///
 /// A message for the operator, if one is an empty mount point or belongs to another user.
-pub(crate) fn check_blank(data: &Path, drives: &[PathBuf]) -> anyhow::Result<()> {
+pub fn check_blank(data: &Path, drives: &[PathBuf]) -> anyhow::Result<()> {
     if drives.is_empty() {
         return Ok(());
     }

@@ -1,6 +1,8 @@
-//! The subcommands for operators. `serve` is in the binary, and the commands for streams are in the `commands` crate.
+//! The subcommands for operators. `serve` is in the binary, the commands for streams are in the `commands` crate, and
+//! those for backups and the tier are in `archive`.
+//!
+//! A release build does not optimise this crate, so code that copies records belongs elsewhere (ADR 0059).
 
-pub mod backup;
 pub mod broken_pipe;
 pub mod cluster;
 pub mod debug;
@@ -16,8 +18,5 @@ pub mod manual;
 mod memory_limit;
 pub mod missing_volume;
 mod redact;
-pub mod restore;
-pub mod restore_into;
 pub mod sizing;
-pub mod tier;
 pub mod verify;

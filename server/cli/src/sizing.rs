@@ -56,7 +56,7 @@ pub const fn requested_driver(settings: &Settings) -> Driver {
 
 /// Returns the number of shards that `serve` would choose for the new data directory of `config`, with the tier at the
 /// URL `tier` (empty for none) and no other settings.
-pub(crate) fn default_shards_count(config: &NodeConfig, tier: &str) -> u16 {
+pub fn default_shards_count(config: &NodeConfig, tier: &str) -> u16 {
     let (data, segment_bytes) = (config.dir.clone(), ByteSize(config.segment_bytes));
     let drives = DrivePaths(config.drives.clone());
     let settings = Settings { data, drives, segment_bytes, tier: tier.to_owned(), ..Settings::default() };

@@ -9,6 +9,7 @@ mod agent_drives;
 mod bootstrap;
 pub mod control;
 mod controller_watch;
+pub mod dev_balancer;
 mod diagnosis;
 pub mod history;
 pub mod init;

@@ -3,7 +3,6 @@
 //! The command starts a *supervisor*, which runs each node as a child process and a load balancer in front of them. The
 //! subcommands send requests to the supervisor, for example to kill a node.
 
-mod balancer;
 mod control;
 mod delay;
 mod directory;
@@ -22,9 +21,9 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail};
 use clap::{Args, Subcommand, value_parser};
 use cluster::control::ControlClient;
+use cluster::dev_balancer::Balancer;
 use commands::output::{self, EXIT_USAGE, OutputArgs, format_count};
 
-use self::balancer::Balancer;
 use self::control::{Description, NodeDescription, NodeState, Request, Target};
 use self::directory::NODES_MAX;
 use self::node::own_program;
@@ -209,7 +208,7 @@ async fn run_detached(args: &DevArgs) -> anyhow::Result<()> {
 
 async fn balance(listen: SocketAddr, nodes: &[SocketAddr]) -> anyhow::Result<()> {
     let listener = tokio::net::TcpListener::bind(listen).await.with_context(|| format!("cannot listen on {listen}"))?;
-    let mut balancer = Balancer::new();
+    let mut balancer = Balancer::default();
     nodes.iter().for_each(|node| balancer.add(*node));
     balancer.forward(listener, None);
     output::print(&format!("listening on {listen}"))?;

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
+use cluster::dev_balancer::Balancer;
 use cluster::init::init;
 use cluster::node_address::NodeAddress;
 use commands::output::{format_count, note};
@@ -18,7 +19,6 @@ use telemetry::fd_limit::DescriptorLimit;
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::time::sleep;
 
-use super::balancer::Balancer;
 use super::control::{self, Description, Reply, Request, Target};
 use super::directory::{Directory, JOIN_SECRET_FILE, Layout, NODES_MAX};
 use super::node::{Fault, Node, NodeSettings, POLL_INTERVAL, host};
@@ -86,7 +86,7 @@ impl Supervisor {
             lag_us: options.lag,
             serve_flags: options.serve_flags.clone(),
         };
-        let mut balancer = Balancer::new();
+        let mut balancer = Balancer::default();
         balancer.forward(http, None);
         balancer.forward(kafka, Some(settings.kafka_port));
         let (mut nodes, mut proxied) = (Vec::new(), BTreeSet::new());

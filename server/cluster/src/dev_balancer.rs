@@ -13,7 +13,8 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 /// The tasks of a load balancer, which end when it is dropped.
-pub(super) struct Balancer {
+#[derive(Default)]
+pub struct Balancer {
     /// A removed node stays in the list, as unreachable.
     backends: watch::Sender<Vec<Backend>>,
     tasks: JoinSet<()>,
@@ -38,13 +39,8 @@ enum Health {
 }
 
 impl Balancer {
-    /// Returns a balancer without nodes.
-    pub(super) fn new() -> Self {
-        Self { backends: watch::Sender::new(Vec::new()), tasks: JoinSet::new() }
-    }
-
     /// Starts health checks of the node with this HTTP address, unless an earlier node had the address.
-    pub(super) fn add(&mut self, address: SocketAddr) {
+    pub fn add(&mut self, address: SocketAddr) {
         if self.backends.borrow().iter().any(|backend| backend.address == address) {
             return;
         }
@@ -54,17 +50,17 @@ impl Balancer {
     }
 
     /// Forwards the connections of `listener` to `port` of the nodes, or else to their HTTP ports.
-    pub(super) fn forward(&mut self, listener: TcpListener, port: Option<u16>) {
+    pub fn forward(&mut self, listener: TcpListener, port: Option<u16>) {
         self.tasks.spawn(accept(listener, port, self.backends.subscribe()));
     }
 
     /// Returns true if the node with this HTTP address is ready.
-    pub(super) fn is_ready(&self, address: SocketAddr) -> bool {
+    pub fn is_ready(&self, address: SocketAddr) -> bool {
         self.backends.borrow().iter().any(|backend| backend.address == address && backend.health == Health::Ready)
     }
 
     /// Closes the listeners and all connections.
-    pub(super) async fn stop(&mut self) {
+    pub async fn stop(&mut self) {
         self.tasks.shutdown().await;
     }
 }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use anyhow::{anyhow, bail};
 use clap::value_parser;
+use cli::exit::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 use commands::output::{self, OutputArgs};
 use engine::driver::pluralize;
 use engine::shard::{RestoredStream, SKIPPED_MAX};
@@ -29,7 +30,6 @@ use tokio_rustls::rustls::crypto::ring::default_provider;
 
 use self::cost::Prices;
 use self::report::Report;
-use crate::exit::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 
 /// Arguments of `millrace tier`.
 #[derive(Debug, clap::Args)]

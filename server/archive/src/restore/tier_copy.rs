@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::ensure;
 use bytes::Bytes;
+use cli::exit::{EXIT_SETTINGS, exit_with_error};
 use commands::progress;
 use engine::shard::backup::{TierCopyIo, copy_to_tier};
 use tiering::bucket::Bucket;
@@ -13,7 +14,6 @@ use tokio::runtime::Runtime;
 
 use super::backup::{BackupReader, exit_with_restore_error};
 use crate::backup::location::FoundBackup;
-use crate::exit::{EXIT_SETTINGS, exit_with_error};
 
 /// Copies all groups of `backup` to the tier at `url`. Prints the reason if that fails.
 pub(super) fn copy_backup(runtime: &Runtime, backup: &FoundBackup, url: &str) -> Result<(), ExitCode> {

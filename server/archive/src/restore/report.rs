@@ -5,12 +5,11 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use api::json::rfc3339;
+use cli::exit::{EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 use commands::output::{self, OutputArgs};
 use engine::driver::{StartError, pluralize};
 use engine::shard::RestoredStream;
 use serde_json::{Value, json};
-
-use crate::exit::{EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 
 /// The destination of the text report: standard output, or standard error if `--json` has reserved that.
 #[derive(Debug, Clone, Copy)]

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use bytes::Bytes;
+use cli::exit::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 use commands::output::{format_bytes, format_count};
 use commands::progress::{self, Progress};
 use engine::driver::{NodeConfig, RestoreBackupError, check_has_no_log, restore_directory_from_backup};
@@ -22,7 +23,6 @@ use super::RestoreArgs;
 use super::report::{exit_with_start_error, print_result};
 use crate::backup::location::FoundBackup;
 use crate::backup::manifest::Manifest;
-use crate::exit::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 
 /// Reads the objects of a backup for the engine, which blocks.
 pub(super) struct BackupReader<'a> {

@@ -10,6 +10,8 @@ use std::sync::Arc;
 
 use anyhow::{anyhow, bail};
 use clap::value_parser;
+use cli::exit::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
+use cli::{drive, sizing};
 use commands::output::OutputArgs;
 use commands::progress;
 use commands::size::ByteSize;
@@ -35,9 +37,7 @@ use tiering::{ChunkId, Sink as _, create};
 use self::backup::restore_backup;
 use self::report::{Log, exit_with_start_error, print_result};
 use crate::backup::location::{BackupLocation, FoundBackup};
-use crate::exit::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 use crate::tier::open_tier;
-use crate::{drive, sizing};
 
 /// Arguments of `millrace restore`.
 #[derive(Debug, clap::Args)]

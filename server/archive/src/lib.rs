@@ -1,0 +1,8 @@
+//! The subcommands for backups and the tier.
+//!
+//! They copy or verify every stored record, so they are apart from `cli`, which a release build does not optimise.
+
+pub mod backup;
+pub mod restore;
+pub mod restore_into;
+pub mod tier;
