@@ -1,6 +1,7 @@
 //! Runs CPU-heavy work, such as decompression, on a helper thread. A worker shares its thread with a shard, so such
 //! work would delay appends.
 
+use std::any::Any;
 use std::sync::Arc;
 
 use tokio::sync::Semaphore;
@@ -12,6 +13,12 @@ thread_local! {
 
 /// Runs `work` on a helper thread. If the future is dropped, work that has started still runs to its end.
 pub async fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    let result = offload_boxed(Box::new(move || Box::new(work()))).await;
+    *result.downcast().expect("the work returns a `T`")
+}
+
+/// Not generic, because Tokio's code for a task is large, and would be compiled for every Kafka request and response.
+async fn offload_boxed(work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>) -> Box<dyn Any + Send> {
     let permits = PERMITS.with(Arc::clone);
     // The semaphore assigns a permit to a waiter even if it is not polled, as with the response body of a stalled
     // reader. A separate task is always polled, so it uses the permit and returns it.

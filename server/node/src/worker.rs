@@ -2,7 +2,7 @@
 
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
@@ -56,12 +56,14 @@ impl Worker {
 
 /// Spawns a task that the worker cannot run without. If the task returns or panics, the process exits.
 pub fn spawn_essential(name: &'static str, future: impl Future<Output = ()> + 'static) {
-    tokio::task::spawn_local(async move {
-        let mut future = pin!(future);
-        poll_fn(|cx| catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(cx))).unwrap_or(Poll::Ready(()))).await;
-        tracing::error!(task = name, "essential worker task stopped; exiting");
-        log::exit(EXIT_WORKER_FAILED);
-    });
+    // Boxing lets all essential tasks share one copy of Tokio's code for a task.
+    tokio::task::spawn_local(run_essential(name, Box::pin(future)));
+}
+
+async fn run_essential(name: &'static str, mut future: Pin<Box<dyn Future<Output = ()>>>) {
+    poll_fn(|cx| catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(cx))).unwrap_or(Poll::Ready(()))).await;
+    tracing::error!(task = name, "essential worker task stopped; exiting");
+    log::exit(EXIT_WORKER_FAILED);
 }
 
 async fn catch_panic(worker: Rc<Worker>, future: impl Future) {

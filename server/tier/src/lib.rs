@@ -14,6 +14,7 @@ mod upload;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -73,6 +74,12 @@ impl TierRuntime {
     const fn runtime(&self) -> &Runtime {
         self.0.as_ref().expect("the runtime is taken only on drop")
     }
+
+    /// Runs a job in the background. Boxing lets all jobs share one copy of Tokio's code for a task.
+    fn spawn(&self, job: impl Future<Output = ()> + Send + 'static) {
+        let job: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(job);
+        drop(self.runtime().spawn(job));
+    }
 }
 
 impl Drop for TierRuntime {
@@ -122,11 +129,11 @@ impl Tier {
         let uploader = ChunkUploader::open(&tier.gated(), settings.workers).with_context(setting)?;
         let zones = express.iter().map(|zone| (zone, "tier-express", None));
         let checks: Vec<_> = zones.chain([(&tier, "tier", Some(settings.class_shards))]).collect();
-        let (runtime, probes) = (threads.runtime(), Progress::default());
+        let probes = Progress::default();
         for (check, _, class_shards) in &checks {
-            drop(runtime.spawn(probes.observe(Arc::clone(check).probe(*class_shards))));
+            threads.spawn(probes.observe(Arc::clone(check).probe(*class_shards)));
         }
-        runtime.block_on(probes.timeout(START_STALL_LIMIT, async {
+        threads.runtime().block_on(probes.timeout(START_STALL_LIMIT, async {
             for (check, ..) in &checks {
                 check.first_probe().await;
             }
@@ -210,14 +217,10 @@ impl Tier {
             catalog_writers: CatalogWriters::default(),
             last_probe: LastProbe::default(),
         });
-        drop(threads.runtime().spawn(tier.admit_tier()));
+        threads.spawn(tier.admit_tier());
         for zone in zones {
             let context = Arc::clone(&context);
-            drop(
-                threads
-                    .runtime()
-                    .spawn(async move { zone.admit_express(&context.claim, context.read_cache.bucket()).await }),
-            );
+            threads.spawn(async move { zone.admit_express(&context.claim, context.read_cache.bucket()).await });
         }
         let threads = Arc::new(threads);
         let journals = JournalHandle::new(context.journals.keys().copied().collect(), {
@@ -225,7 +228,7 @@ impl Tier {
             move |group, begin, dir| context.open_journal(threads.runtime(), group, begin, dir)
         });
         let handle = TierHandle::new(move |request| {
-            let (runtime, context) = (threads.runtime(), Arc::clone(&context));
+            let context = Arc::clone(&context);
             match request.job.clone() {
                 TierJob::UpdateChunks(group, change) => {
                     let has_records = match &change {
@@ -235,21 +238,21 @@ impl Tier {
                     };
                     if has_records && !context.claim.is_used() {
                         let context = Arc::clone(&context);
-                        drop(runtime.spawn_blocking(move || context.claim.mark_used()));
+                        drop(threads.runtime().spawn_blocking(move || context.claim.mark_used()));
                     }
                     context.read_cache.apply(request.shard, group, change);
                 }
-                TierJob::Probe => drop(runtime.spawn(context.probe_health(request))),
-                TierJob::Upload(upload) => drop(runtime.spawn(context.upload_segment(upload, request))),
-                TierJob::Read(id, wanted) => drop(runtime.spawn(context.read(id, wanted, request))),
+                TierJob::Probe => threads.spawn(context.probe_health(request)),
+                TierJob::Upload(upload) => threads.spawn(context.upload_segment(upload, request)),
+                TierJob::Read(id, wanted) => threads.spawn(context.read(id, wanted, request)),
                 TierJob::ListStreams(group, chunk, after) => {
-                    drop(runtime.spawn(context.list_chunk_streams(group, chunk, after, request)))
+                    threads.spawn(context.list_chunk_streams(group, chunk, after, request))
                 }
-                TierJob::ListGcCandidates(group) => drop(runtime.spawn(context.list(group, request))),
-                TierJob::Catalog(part) => drop(runtime.spawn(context.catalog(part, request))),
-                TierJob::Merge(merge) => drop(runtime.spawn(context.merge(merge, request))),
-                TierJob::WriteThrough(job) => drop(runtime.spawn(context.write_through(job, request))),
-                TierJob::Delete(group, chunks) => drop(runtime.spawn(context.delete(group, chunks))),
+                TierJob::ListGcCandidates(group) => threads.spawn(context.list(group, request)),
+                TierJob::Catalog(part) => threads.spawn(context.catalog(part, request)),
+                TierJob::Merge(merge) => threads.spawn(context.merge(merge, request)),
+                TierJob::WriteThrough(job) => threads.spawn(context.write_through(job, request)),
+                TierJob::Delete(group, chunks) => threads.spawn(context.delete(group, chunks)),
             }
         });
         Ok((handle, journals))
