@@ -1,6 +1,5 @@
 //! The table of messages: for each API, the layout of its request and the location of the error codes in its response.
 
-use bytes::Bytes;
 use kafka_protocol::messages::{self, ApiKey};
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Message};
 
@@ -56,7 +55,8 @@ macro_rules! messages {
         }
 
         /// Decodes the body of a request without verifying it, and discards the result. Returns true on success.
-        pub(super) fn decode_and_discard(api: ApiKey, version: i16, body: &mut Bytes) -> bool {
+        #[cfg(any(test, feature = "fuzzing"))]
+        pub(super) fn decode_and_discard(api: ApiKey, version: i16, body: &mut bytes::Bytes) -> bool {
             $(if api == ApiKey::$api {
                 return messages::$request::decode(body, version).is_ok();
             })+

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kafka_protocol::messages::ApiKey;
 
-use super::messages::{Request, decode_and_discard, request_schema};
+use super::messages::{Request, request_schema};
 use super::schema::{DecodeError, Walk};
 
 /// The fields that begin every request. They can be parsed even if the version is unknown.
@@ -105,8 +105,10 @@ impl CheckedRequest {
 
     /// Decodes a request of any API, for tests and fuzzing. Returns the number of verified bytes that the decoder did
     /// not read, which must be 0, or `None` if the decoder rejects a value.
+    #[cfg(any(test, feature = "fuzzing"))]
     #[must_use]
     pub fn compare_with_decoder(mut self) -> Option<usize> {
-        decode_and_discard(self.header.api, self.header.version, &mut self.body).then_some(self.body.len())
+        let is_decoded = super::messages::decode_and_discard(self.header.api, self.header.version, &mut self.body);
+        is_decoded.then_some(self.body.len())
     }
 }
