@@ -10,6 +10,7 @@ mod drives;
 mod environment;
 mod file;
 mod identity;
+mod info;
 pub mod kafka;
 pub mod kafka_listeners;
 pub mod listen_address;
@@ -21,10 +22,8 @@ mod reference;
 pub mod schema_registry;
 mod warnings;
 
-use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, FromArgMatches, ValueEnum};
 use commands::size::ByteSize;
 use engine::driver::recorded_groups;
@@ -38,12 +37,12 @@ pub use self::check::{SEGMENTS_MIN, WORKER_BYTES_MIN};
 pub use self::drives::DrivePaths;
 use self::environment::Environment;
 pub use self::file::SettingsFile;
-use self::file::read_file;
+use self::file::{File, read_file};
+use self::info::SettingInfo;
 use self::kafka::{KafkaAdvertise, KafkaBasin};
 use self::kafka_listeners::KafkaListeners;
-use self::parse::ParseSetting;
 pub use self::print::ResolvedSetting;
-use self::print::{Source, ToToml, UNSET};
+use self::print::Source;
 use self::schema_registry::SchemaRegistryUrl;
 use crate::auth::certificate::CertificateName;
 use crate::auth::network::ProxyRanges;
@@ -52,8 +51,8 @@ use crate::origin::AllowedOrigins;
 use crate::rate_limit::setting::ScopeLimits;
 use crate::settings::listen_address::{ListenAddress, OptionalListen};
 
-/// Declares each setting once, under its help heading, and generates the struct of final values, the flags and
-/// environment variables, and the keys of the settings file.
+/// Declares each setting once, under its help heading, and generates the struct of final values and the table from
+/// which the flags, the environment variables and the keys of the settings file are derived.
 ///
 /// The doc comment of a setting is its help text. It must be a single paragraph that stands alone and gives the unit.
 macro_rules! settings {
@@ -61,7 +60,7 @@ macro_rules! settings {
         [$heading:literal]
         $(
             $(#[doc = $doc:literal])+
-            $(#[arg($($arg:tt)*)])*
+            $(#[arg($($method:ident = $value:expr),+)])?
             $name:ident: $type:ty = $default:expr, $flag:literal, $env:literal;
         )+
     )+) => {
@@ -77,61 +76,16 @@ macro_rules! settings {
             }
         }
 
-        /// The unparsed flags. They are parsed later, so that an error can name the value's source.
-        #[derive(Debug, Args)]
-        struct Flags {
-            $($(
-                $(#[doc = $doc])+
-                #[arg(long = $flag, env = $env, help_heading = $heading, $($($arg)*)*)]
-                $name: Option<OsString>,
-            )+)+
-        }
-
-        /// The contents of the settings file.
-        #[derive(Debug, Default, Deserialize)]
-        #[serde(deny_unknown_fields, rename_all = "kebab-case")]
-        struct File {
-            $($($name: Option<$type>,)+)+
-        }
-
-        impl File {
-            /// Returns every key, with its value in TOML syntax if the file sets it.
-            fn texts(&self) -> Vec<(&'static str, Option<String>)> {
-                vec![$($(($flag, self.$name.as_ref().map(ToToml::to_toml)),)+)+]
-            }
-        }
-
-        /// Returns the metadata of every setting.
-        fn setting_infos() -> Vec<SettingInfo> {
-            vec![$($(SettingInfo {
-                id: stringify!($name),
-                variable: $env,
-                default: <$type as ToToml>::to_toml(&$default),
-                choices: <$type as ParseSetting>::choices(),
-            },)+)+]
-        }
-
-        fn resolve(
-            flags: Flags,
-            matches: &ArgMatches,
-            environment: &Environment,
-            file: File,
-        ) -> anyhow::Result<(Settings, Vec<ResolvedSetting>)> {
-            let mut resolved = Vec::new();
-            $($(
-                // clap also reads the variable, but it does not treat an empty one as unset.
-                let is_flag = matches.value_source(stringify!($name)) == Some(ValueSource::CommandLine);
-                let flag = flags.$name.filter(|_| is_flag).map(|raw| (raw, Source::Flag(concat!("--", $flag))));
-                let (value, source) = match (flag.or_else(|| environment.find($env)), file.$name) {
-                    (Some((raw, source)), _) => (parse::parse_setting::<$type>($flag, &raw, source)?, source),
-                    (None, Some(value)) => (value, Source::File),
-                    (None, None) => ($default, Source::Default),
-                };
-                resolved.push(ResolvedSetting { name: $flag, value: value.to_toml(), source, effective: None });
-                let $name = value;
-            )+)+
-            Ok((Settings { $($($name,)+)+ }, resolved))
-        }
+        /// Every setting, in the order of the help text.
+        static SETTINGS: &[SettingInfo] = &[$($(SettingInfo {
+            id: stringify!($name),
+            flag: $flag,
+            variable: $env,
+            heading: $heading,
+            doc: concat!($($doc),+),
+            customize: |arg| arg$($(.$method($value))+)?,
+            field: |settings| &mut settings.$name,
+        },)+)+];
     };
 }
 
@@ -482,7 +436,6 @@ pub enum TierCompression {
 /// The command-line arguments of `millrace serve`.
 #[derive(Debug)]
 pub struct ServeArgs {
-    flags: Flags,
     extra: ActionFlags,
     matches: ArgMatches,
 }
@@ -511,11 +464,7 @@ struct ActionFlags {
 
 impl FromArgMatches for ServeArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        Ok(Self {
-            flags: Flags::from_arg_matches(matches)?,
-            extra: ActionFlags::from_arg_matches(matches)?,
-            matches: matches.clone(),
-        })
+        Ok(Self { extra: ActionFlags::from_arg_matches(matches)?, matches: matches.clone() })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -526,39 +475,12 @@ impl FromArgMatches for ServeArgs {
 
 impl Args for ServeArgs {
     fn augment_args(command: clap::Command) -> clap::Command {
-        let command = ActionFlags::augment_args(Flags::augment_args(command));
-        let command = command.mut_arg("config", |arg| without_empty_variable(arg, "MILLRACE_CONFIG"));
-        setting_infos().into_iter().fold(command, |command, info| command.mut_arg(info.id, |arg| info.describe(arg)))
+        let command = ActionFlags::augment_args(command.args(SETTINGS.iter().map(SettingInfo::arg)));
+        command.mut_arg("config", |arg| without_empty_variable(arg, "MILLRACE_CONFIG"))
     }
 
     fn augment_args_for_update(command: clap::Command) -> clap::Command {
         Self::augment_args(command)
-    }
-}
-
-/// The metadata of a setting that is needed for its help text and its environment variable.
-struct SettingInfo {
-    id: &'static str,
-    variable: &'static str,
-    default: String,
-    choices: Vec<String>,
-}
-
-impl SettingInfo {
-    fn describe(self, arg: clap::Arg) -> clap::Arg {
-        let mut help = arg.get_help().map(ToString::to_string).unwrap_or_default();
-        if !self.choices.is_empty() {
-            help += &format!(" [possible values: {}]", self.choices.join(", "));
-        }
-        if let Some(default) = self.default_text() {
-            help += &format!(" [default: {default}]");
-        }
-        arg.help(help)
-    }
-
-    /// Returns the default as it is written in a flag, or `None` if it is empty or unset.
-    fn default_text(&self) -> Option<&str> {
-        Some(self.default.trim_matches('"')).filter(|default| !default.is_empty() && *default != UNSET)
     }
 }
 
@@ -638,8 +560,12 @@ impl ServeArgs {
             Some(path) => read_file(path)?,
             None => File::default(),
         };
-        let texts = file.texts();
-        let (mut settings, resolved) = resolve(self.flags, &self.matches, environment, file)?;
+        let File { mut settings, texts } = file;
+        let mut resolved = Vec::new();
+        for info in SETTINGS {
+            let fallback = if texts.contains_key(info.flag) { Source::File } else { Source::Default };
+            resolved.push(info.resolve(&mut settings, &self.matches, environment, fallback)?);
+        }
         settings.root_token.read(&settings.root_token_file)?;
         let ActionFlags { config, print_config, json, check_config, accept_data_loss } = self.extra;
         let will_serve = !print_config && !check_config;
@@ -764,8 +690,7 @@ pub fn recorded_shards_count(data: &Path) -> Option<u16> {
 }
 
 fn collect_warnings(settings: &Settings, environment: &Environment, file: Option<&SettingsFile>) -> Vec<String> {
-    let infos = setting_infos();
-    let known: Vec<&str> = infos.iter().map(|info| info.variable).chain(OTHER_VARIABLES).collect();
+    let known: Vec<&str> = SETTINGS.iter().map(|info| info.variable).chain(OTHER_VARIABLES).collect();
     let mut warnings = warnings::unknown_variables(environment.variables(), &known);
     let secrets = [
         ("tls-key", Some(settings.tls_key.as_path())),

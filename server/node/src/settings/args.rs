@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 
-use super::{ActionFlags, Flags, LoadedSettings, ServeArgs, setting_infos};
+use super::{ActionFlags, LoadedSettings, SETTINGS, ServeArgs};
 
 /// Every setting and `--config`. The help shows only `--config`, `--data` and `--drives`.
 #[derive(Debug, Clone)]
@@ -23,7 +23,7 @@ impl SettingsArgs {
     ///
     /// Also returns `None` if the flags are not visible, or if a relative path in them would name another file here.
     pub fn of_server(&self, process: u32) -> Option<Self> {
-        let mut ids = setting_infos().into_iter().map(|info| info.id).chain(["config"]);
+        let mut ids = SETTINGS.iter().map(|info| info.id).chain(["config"]);
         let has_flags = ids.any(|id| self.0.value_source(id) == Some(ValueSource::CommandLine));
         if has_flags || std::fs::read_link(format!("/proc/{process}/cwd")).ok()? != std::env::current_dir().ok()? {
             return None;
@@ -42,7 +42,7 @@ impl SettingsArgs {
         let config = self.0.get_one::<PathBuf>("config").cloned();
         let extra =
             ActionFlags { config, print_config: false, json: false, check_config: true, accept_data_loss: false };
-        ServeArgs { flags: Flags::from_arg_matches(&self.0)?, extra, matches: self.0.clone() }.load()
+        ServeArgs { extra, matches: self.0.clone() }.load()
     }
 }
 

@@ -1,10 +1,22 @@
 //! The settings file, which is read at start-up and again on SIGHUP.
 
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow};
+use toml::de::DeTable;
 
-use super::{File, LOG_FILTER_DEFAULT};
+use super::{SETTINGS, Settings};
+
+/// The contents of a settings file.
+#[derive(Default)]
+pub(super) struct File {
+    /// The file's values, and the defaults of the other settings.
+    pub(super) settings: Settings,
+    /// The file's keys, with their values in TOML syntax.
+    pub(super) texts: BTreeMap<&'static str, String>,
+}
 
 /// Reads and parses a settings file.
 ///
@@ -14,17 +26,34 @@ use super::{File, LOG_FILTER_DEFAULT};
 pub(super) fn read_file(path: &Path) -> anyhow::Result<File> {
     let text =
         std::fs::read_to_string(path).with_context(|| format!("cannot read the settings file {}", path.display()))?;
-    toml::from_str(&text)
-        .map_err(|e| anyhow!("invalid settings file {}: {}", path.display(), describe_parse_error(&e, &text)))
+    parse(&text).map_err(|reason| anyhow!("invalid settings file {}: {reason}", path.display()))
 }
 
-/// Describes a parse error with its line number. The message of `toml` itself quotes the line, which may hold a secret.
-fn describe_parse_error(error: &toml::de::Error, text: &str) -> String {
-    let Some(before) = error.span().and_then(|span| text.get(..span.start)) else { return error.message().to_owned() };
+fn parse(text: &str) -> Result<File, String> {
+    let table = DeTable::parse(text).map_err(|error| describe_error(text, error.span(), error.message()))?;
+    let mut file = File::default();
+    for (key, value) in table.into_inner() {
+        let Some(info) = SETTINGS.iter().find(|info| info.flag == key.get_ref()) else {
+            let known: Vec<_> = SETTINGS.iter().map(|info| format!("`{}`", info.flag)).collect();
+            let reason = format!("unknown field `{}`, expected one of {}", key.get_ref(), known.join(", "));
+            return Err(describe_error(text, Some(key.span()), &reason));
+        };
+        let field = (info.field)(&mut file.settings);
+        field
+            .set_from_toml(value.into())
+            .map_err(|error| describe_error(text, error.span().or(Some(key.span())), error.message()))?;
+        file.texts.insert(info.flag, field.to_toml());
+    }
+    Ok(file)
+}
+
+/// Describes an error with its line number. The message of `toml` itself quotes the line, which may hold a secret.
+fn describe_error(text: &str, span: Option<Range<usize>>, reason: &str) -> String {
+    let Some(before) = span.and_then(|span| text.get(..span.start)) else { return reason.to_owned() };
     let index = before.matches('\n').count();
     let key = text.lines().nth(index).and_then(|line| line.split('=').next()).unwrap_or_default();
     let is_secret = key.trim().trim_matches(['"', '\'']) == "root-token";
-    let reason = if is_secret { "`root-token` must appear only once, as a string in quotes" } else { error.message() };
+    let reason = if is_secret { "`root-token` must appear only once, as a string in quotes" } else { reason };
     format!("line {}: {reason}", index + 1)
 }
 
@@ -32,8 +61,8 @@ fn describe_parse_error(error: &toml::de::Error, text: &str) -> String {
 #[derive(Debug, Clone)]
 pub struct SettingsFile {
     pub(super) path: PathBuf,
-    /// Every key, with its value in TOML syntax if the file sets it.
-    pub(super) texts: Vec<(&'static str, Option<String>)>,
+    /// The file's keys, with their values in TOML syntax.
+    pub(super) texts: BTreeMap<&'static str, String>,
     /// True if neither a flag nor an environment variable overrides the file's log filter.
     pub(super) controls_log_filter: bool,
 }
@@ -49,7 +78,7 @@ pub struct ReloadedSettings {
 impl SettingsFile {
     /// Returns whether the file sets this key.
     pub(super) fn has_key(&self, name: &str) -> bool {
-        self.texts.iter().any(|(key, value)| *key == name && value.is_some())
+        self.texts.contains_key(name)
     }
 
     /// Returns the path of the file.
@@ -64,11 +93,9 @@ impl SettingsFile {
     /// A message for the operator, if the file cannot be read or is invalid.
     pub fn reload(&self) -> anyhow::Result<ReloadedSettings> {
         let file = read_file(&self.path)?;
-        let pairs = self.texts.iter().zip(file.texts());
-        let changed =
-            pairs.filter(|(before, now)| before.0 != "log-filter" && **before != *now).map(|(_, now)| now.0).collect();
-        let log_filter =
-            self.controls_log_filter.then(|| file.log_filter.unwrap_or_else(|| LOG_FILTER_DEFAULT.to_owned()));
+        let keys = SETTINGS.iter().map(|info| info.flag).filter(|key| *key != "log-filter");
+        let changed = keys.filter(|key| self.texts.get(key) != file.texts.get(key)).collect();
+        let log_filter = self.controls_log_filter.then_some(file.settings.log_filter);
         Ok(ReloadedSettings { log_filter, changed })
     }
 }

@@ -48,6 +48,7 @@ impl ResolvedSetting {
 /// The source of a setting's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Source {
+    /// The flag's name, without its dashes.
     Flag(&'static str),
     Environment(&'static str),
     File,
@@ -67,7 +68,7 @@ impl Source {
 impl fmt::Display for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Flag(flag) => write!(f, "flag {flag}"),
+            Self::Flag(flag) => write!(f, "flag --{flag}"),
             Self::Environment(variable) => write!(f, "environment {variable}"),
             Self::File => f.write_str("file"),
             Self::Default => f.write_str("default"),

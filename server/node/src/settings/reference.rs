@@ -1,9 +1,8 @@
 //! Generator of `docs/reference/settings.md`.
 
-use clap::{Arg, Args as _, Command};
 use reference::markdown::{code_list, help_text, table};
 
-use super::{Flags, SettingInfo, setting_infos};
+use super::{SETTINGS, SettingInfo};
 
 #[test]
 fn settings_page_is_current() {
@@ -12,23 +11,20 @@ fn settings_page_is_current() {
 
 /// Returns the page.
 fn render() -> String {
-    let command = Flags::augment_args(Command::new("serve"));
-    let settings: Vec<_> = command.get_arguments().zip(setting_infos()).collect();
     let mut page = include_str!("reference_introduction.md").to_owned() + "\n";
-    for section in settings.chunk_by(|(one, _), (next, _)| one.get_help_heading() == next.get_help_heading()) {
-        page += &format!("## {}\n\n", section[0].0.get_help_heading().expect("every setting has a heading"));
-        let rows = section.iter().map(|(arg, info)| setting_row(arg, info));
-        page += &table(["Flag", "Variable", "File key", "Default", "Description"], rows);
+    for section in SETTINGS.chunk_by(|one, next| one.heading == next.heading) {
+        page += &format!("## {}\n\n", section[0].heading);
+        page += &table(["Flag", "Variable", "File key", "Default", "Description"], section.iter().map(setting_row));
     }
     page
 }
 
-fn setting_row(arg: &Arg, info: &SettingInfo) -> [String; 5] {
-    assert_eq!(arg.get_id(), info.id);
-    let key = arg.get_long().expect("every setting has a flag");
-    let mut description = help_text(&arg.get_help().expect("every setting has a help text").to_string());
-    if !info.choices.is_empty() {
-        description += &format!(" Values: {}.", code_list(&info.choices));
+fn setting_row(info: &SettingInfo) -> [String; 5] {
+    let key = info.flag;
+    let mut description = help_text(info.description());
+    let choices = info.choices();
+    if !choices.is_empty() {
+        description += &format!(" Values: {}.", code_list(&choices));
     }
     let default = info.default_text().map_or_else(|| "none".to_owned(), |default| format!("`{default}`"));
     [format!("`--{key}`"), format!("`{}`", info.variable), format!("`{key}`"), default, description]

@@ -43,7 +43,7 @@ fn flag_overrides_file_and_file_overrides_default() {
     assert_eq!(loaded.settings.workers, 7);
     assert_eq!(loaded.settings.listen.port(), 9000);
     assert_eq!(loaded.settings.segment_bytes, ByteSize(64 << 20));
-    assert_eq!(source_of(&loaded, "workers"), Source::Flag("--workers"));
+    assert_eq!(source_of(&loaded, "workers"), Source::Flag("workers"));
     assert_eq!(source_of(&loaded, "listen"), Source::File);
     assert_eq!(source_of(&loaded, "data"), Source::Default);
 }
