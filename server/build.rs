@@ -1,9 +1,11 @@
-//! Embeds the commit hash in the binary: `MILLRACE_COMMIT` if set, otherwise the output of git, otherwise `unknown`.
+//! Embeds the optimisation level and the commit hash in the binary. The hash is `MILLRACE_COMMIT` if set, otherwise the
+//! output of git, otherwise `unknown`.
 
 use std::path::Path;
 use std::process::Command;
 
 fn main() {
+    println!("cargo:rustc-env=OPT_LEVEL={}", std::env::var("OPT_LEVEL").expect("Cargo sets OPT_LEVEL"));
     println!("cargo:rerun-if-env-changed=MILLRACE_COMMIT");
     let from_env = std::env::var("MILLRACE_COMMIT").ok().filter(|commit| !commit.is_empty());
     let is_from_git = from_env.is_none();

@@ -29,6 +29,8 @@ pub struct Program {
     pub version: &'static str,
     /// The commit from which the program was built.
     pub commit: &'static str,
+    /// False for a development build, which is too slow for measurements.
+    pub optimised: bool,
 }
 
 /// The circumstances of a run.
@@ -39,6 +41,8 @@ pub(crate) struct RunDescription {
     pub(crate) machine: Machine,
     /// The startup banner of the temporary server, if there is one.
     pub(crate) server_banner: Option<Vec<String>>,
+    /// Whether the server is an optimised build. `None` if it does not report that, or if only Kafka reaches it.
+    pub(crate) is_server_optimised: Option<bool>,
     /// The raw baselines at the start and at the end. Only a run with an HTML report measures them.
     pub(crate) surveys: Vec<Survey>,
 }
@@ -211,7 +215,11 @@ impl Report {
             "program": run.program,
             "command_line": run.command_line,
             "machine": run.machine,
-            "server": { "temporary": run.server_banner.is_some(), "banner": run.server_banner },
+            "server": {
+                "temporary": run.server_banner.is_some(),
+                "banner": run.server_banner,
+                "optimised": run.is_server_optimised,
+            },
             "settings": settings_json(settings),
             "baselines": { "surveys": run.surveys, "sync_percentiles": baseline::sync_percentiles(&run.surveys) },
             "interrupted": stopped == Some(StopReason::Interrupted),

@@ -78,6 +78,7 @@ impl BenchRun {
             None => None,
         };
         let settings = Settings::resolve(args, scenarios, dir, server.as_ref())?;
+        let has_http = is_temporary || args.endpoint.is_some();
         let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs());
         Ok(Self {
             description: RunDescription {
@@ -87,6 +88,7 @@ impl BenchRun {
                 server_banner: server
                     .as_ref()
                     .map(|server| server.banner.iter().map(|line| redact_urls(line)).collect()),
+                is_server_optimised: if has_http { is_server_optimised(&settings) } else { None },
                 surveys: Vec::new(),
             },
             baselines: prepare_baselines(&settings, output.has_html())?,
@@ -123,7 +125,7 @@ impl BenchRun {
     }
 
     fn print_introduction(&self) {
-        let Program { version, commit } = self.description.program;
+        let Program { version, commit, .. } = self.description.program;
         let server = match &self.server {
             Some(server) => {
                 format!("a temporary server in {}, which is removed at the end", server.directory().display())
@@ -324,6 +326,14 @@ fn serve_options(args: &BenchArgs, scenarios: &[Scenario]) -> Vec<OsString> {
     options
 }
 
+/// Returns whether the server is an optimised build. The first scenario reports a server that does not respond.
+fn is_server_optimised(settings: &Settings) -> Option<bool> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
+    runtime.block_on(async {
+        tokio::time::timeout(ROOT_PAGE_TIMEOUT, admin::is_optimised(&settings.endpoint)).await.ok()?
+    })
+}
+
 /// Creates the scratch file of the disk baselines, unless the run measures none.
 fn prepare_baselines(settings: &Settings, has_html: bool) -> anyhow::Result<Option<BaselineMeter>> {
     let is_needed = has_html || settings.scenarios.iter().any(|s| s.baseline_kind(settings) != BaselineKind::None);
@@ -384,3 +394,4 @@ fn stop_on_signal(stop: StopSignal) -> io::Result<()> {
 }
 
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(30);
+const ROOT_PAGE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -93,7 +93,11 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    version::set_commit(env!("MILLRACE_COMMIT"));
+    version::set_build(version::Build {
+        commit: env!("MILLRACE_COMMIT"),
+        opt_level: env!("OPT_LEVEL"),
+        has_debug_assertions: cfg!(debug_assertions),
+    });
     let matches = cli::help::with_groups(Cli::command()).get_matches();
     let command = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()).command;
     // The server keeps running even if the reader of its output exits.
@@ -116,7 +120,12 @@ fn main() -> ExitCode {
         Command::RestoreTopic(args) => restore_into::restore_topic(&args),
         Command::Tier(args) => archive::tier::tier(&args),
         Command::Bench(args) => {
-            benches::run(benches::Program { version: version::VERSION, commit: version::commit() }, *args)
+            let program = benches::Program {
+                version: version::VERSION,
+                commit: version::commit(),
+                optimised: version::is_optimised(),
+            };
+            benches::run(program, *args)
         }
         Command::Cluster(args) => cli::cluster::command::run(&args),
         Command::Verify(args) => verify::verify(args),

@@ -571,6 +571,9 @@ fn print_banner(
         ($($args:tt)*) => { writeln!(out, $($args)*).unwrap_or_default() };
     }
     outln!("millrace {}", version::full());
+    if !version::is_optimised() {
+        outln!("unoptimised build: for production and benchmarks, use `cargo run --release -- serve` or a package");
+    }
     outln!("{}", node.report());
     outln!("workers: {}, each with up to {} of memory for client buffers", settings.workers, settings.worker_bytes_max);
     let tier_bytes = tier::bytes_max(settings, node.report().placement.shards_count);

@@ -85,6 +85,23 @@ def test_a_temporary_server_gives_a_report_and_leaves_nothing(tmp_path, disk):
     assert (row["name"], row["interval"], row["verdict"]) == ("open-loop", None, "unknown: too few repetitions")
 
 
+def test_the_banner_and_every_report_warn_of_an_unoptimised_build(server, tmp_path):
+    # Only the path of the binary reveals its profile.
+    is_optimised = "unoptimised build: " not in server.log()
+    profile = pathlib.Path(binary()).parent.name
+    assert {"debug": False, "checked": False, "release": True, "dist": True}.get(profile, is_optimised) == is_optimised
+
+    page, saved = tmp_path / "report.html", tmp_path / "results.json"
+    options = ["--duration", "100ms", "--endpoint", server.target, "--report", page, "--json", saved]
+    result = bench(*LIGHT, *options)
+    assert result.returncode == 0, result.stderr
+    results = json.loads(saved.read_text())
+    assert results["program"]["optimised"] == results["server"]["optimised"] == is_optimised
+    for subject in ["The load generator", "The server"]:
+        for report in [result.stdout, " ".join(results["warnings"]), page.read_text()]:
+            assert (f"{subject} is an unoptimised build" in report) != is_optimised
+
+
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL], ids=lambda number: number.name)
 def test_a_signal_removes_the_temporary_server(disk, number):
     with background(*LIGHT, "--duration", "5m", "--dir", disk, "--", *SMALL_SERVER) as process:

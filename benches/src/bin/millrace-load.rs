@@ -12,7 +12,8 @@ struct Cli {
 }
 
 fn main() -> ExitCode {
-    let program = benches::Program { version: env!("CARGO_PKG_VERSION"), commit: "unknown" };
+    let program =
+        benches::Program { version: env!("CARGO_PKG_VERSION"), commit: "unknown", optimised: !cfg!(debug_assertions) };
     let mut args = Cli::parse().bench;
     // This program contains no server, so the default is the one in `PATH`.
     args.server_bin.get_or_insert_with(|| "millrace".into());

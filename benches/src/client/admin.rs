@@ -5,10 +5,17 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use commands::http::stream_path;
 use http::{Method, header};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::transport::connection::{Connection, RequestHead};
 use crate::transport::{Endpoint, Result, Target};
+
+/// Returns whether the server is an optimised build, or `None` if its root page does not have that field.
+pub(crate) async fn is_optimised(endpoint: &Endpoint) -> Option<bool> {
+    let head = RequestHead::new(endpoint, Method::GET, "/").header(header::ACCEPT, "application/json");
+    let page = send(endpoint, &head, Bytes::new()).await.ok()?;
+    serde_json::from_slice::<Value>(&page).ok()?["optimised"].as_bool()
+}
 
 /// Creates a basin that creates streams automatically on append or read.
 pub(crate) async fn create_basin(endpoint: &Endpoint, basin: &str) -> Result<()> {

@@ -15,7 +15,14 @@ pub(super) fn of_run(run: &RunDescription, settings: &Settings, stopped: Option<
     let conditions = [
         (stopped.is_some(), "The run ended early, so results are missing."),
         (settings.quick, "This was a --quick run, which is a smoke test and not a measurement."),
-        (cfg!(debug_assertions), "The load generator is a debug build. Use a release build."),
+        (
+            !run.program.optimised,
+            "The load generator is an unoptimised build. Use a package or `cargo build --release`.",
+        ),
+        (
+            run.is_server_optimised == Some(false),
+            "The server is an unoptimised build. Use a package or `cargo build --release`.",
+        ),
         (in_memory, "The directory is in memory, where a sync does nothing. Pass --dir with a directory on a disk."),
         (machine.is_busy(), "The machine was busy at the start: its load average exceeded half of its CPU count."),
         (

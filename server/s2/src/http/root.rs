@@ -28,8 +28,9 @@ fn root_page(accept: Option<&str>) -> HttpResponse {
         |wanted: &str| accept.is_some_and(|accept| accept.split([',', ';']).any(|kind| kind.trim() == wanted));
     let mut response = if accepts("application/json") {
         let about = json!({
-            "name": "millrace", "version": VERSION, "commit": version::commit(), "api": "/v1",
-            "openapi": "/openapi.json", "documentation": DOCUMENTATION, "api_documentation": API_DOCUMENTATION,
+            "name": "millrace", "version": VERSION, "commit": version::commit(), "optimised": version::is_optimised(),
+            "api": "/v1", "openapi": "/openapi.json", "documentation": DOCUMENTATION,
+            "api_documentation": API_DOCUMENTATION,
         });
         response::json(StatusCode::OK, about.to_string())
     } else if accepts("text/html") {

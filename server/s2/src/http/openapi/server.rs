@@ -18,6 +18,7 @@ pub(super) fn root() -> OperationSpec {
     let properties = json!({
         "name": text(), "version": text(), "commit": text(), "api": text(), "openapi": text(), "documentation": text(),
         "api_documentation": text(),
+        "optimised": { "type": "boolean", "description": "False for a development build, which is much slower." },
     });
     let keys = properties.as_object().expect("the literal above is an object").keys().cloned().collect::<Vec<_>>();
     let response = json!({ "description": "The server's name, version and links.", "content": {
