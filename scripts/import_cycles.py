@@ -125,7 +125,7 @@ def read_crate(crate_root):
             given = re.search(r'path\s*=\s*"([^"]+)"', raw_attributes(module.path, name))
             candidates = [module.path.parent / given[1]] if given else [folder / f"{name}.rs", folder / name / "mod.rs"]
             path = next((path for path in candidates if path.exists()), None)
-            if path is None or is_test(path):
+            if path is None or is_test(path) or is_generated(path):
                 continue
             below = path.parent if path.name == "mod.rs" else path.parent / path.stem
             for child in read(name, module, path, below):
@@ -145,6 +145,10 @@ def raw_attributes(path, name):
 
 def is_test(path):
     return path.stem == "tests" or path.stem.endswith("_tests") or "tests" in path.parent.parts
+
+
+def is_generated(path):
+    return path.read_text(encoding="utf-8").startswith("//! Generated from ")
 
 
 def code_of(path):

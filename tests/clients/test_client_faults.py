@@ -287,3 +287,7 @@ def test_rust_quick_start(server):
 def test_generated_go_code_is_current(tmp_path):
     run(ROOT / "scripts/generate-go-client", tmp_path, environment=GO_ENVIRONMENT)
     run("diff", "-ru", tmp_path, ROOT / "clients/go/millracepb")
+
+
+def test_generated_rust_code_is_current():
+    run(ROOT / "scripts/generate-rust-proto", "--check")

@@ -28,9 +28,8 @@ mod window;
 /// The messages and service clients of the gRPC package `millrace.v1`. See [`Client::call`] for an example.
 #[allow(missing_docs, unreachable_pub, unused_qualifications, elided_lifetimes_in_paths, reason = "generated")]
 #[allow(clippy::all, clippy::pedantic, clippy::nursery, clippy::restriction, rustdoc::all, reason = "generated")]
-pub mod proto {
-    include!(concat!(env!("OUT_DIR"), "/millrace.v1.rs"));
-}
+#[rustfmt::skip]
+pub mod proto;
 
 pub use bytes::Bytes;
 pub use tokio_rustls::rustls;

@@ -22,12 +22,11 @@ use crate::status::{ApiError, Code};
 
 /// The message types generated from `proto/millrace/v1`, without those that only the control plane uses.
 #[allow(missing_docs, unreachable_pub, unused_qualifications, clippy::all, clippy::pedantic, reason = "generated")]
-pub mod v1 {
-    include!(concat!(env!("OUT_DIR"), "/millrace.v1.rs"));
-}
+#[rustfmt::skip]
+pub mod v1;
 
 /// An encoded `google.protobuf.FileDescriptorSet` of the package and its imports.
-pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+pub const DESCRIPTORS: &[u8] = include_bytes!("grpc/descriptors.bin");
 
 /// Maximum size in bytes of a gRPC message or REST request body that carries no records.
 pub const CONTROL_BYTES_MAX: usize = 64 << 10;

@@ -35,7 +35,7 @@ struct Index {
 
 static INDEX: LazyLock<Index> = LazyLock::new(|| {
     let mut index = Index::default();
-    for file in FileDescriptorSet::decode(DESCRIPTORS).expect("the build script wrote valid descriptors").file {
+    for file in FileDescriptorSet::decode(DESCRIPTORS).expect("the generator wrote valid descriptors").file {
         let scope = format!(".{}", file.package());
         index.enums.extend(file.enum_type.iter().map(|kind| (format!("{scope}.{}", kind.name()), values_of(kind))));
         index_messages(&scope, file.message_type, &mut index.messages);

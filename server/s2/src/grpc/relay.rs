@@ -47,13 +47,8 @@ pub(super) async fn call<F: Future<Output = Result<Bytes, ApiError>>>(
 
 #[allow(missing_docs, unreachable_pub, unused_qualifications, clippy::all, clippy::pedantic, reason = "generated")]
 #[allow(clippy::use_self, clippy::wildcard_enum_match_arm, reason = "generated")]
-mod generated {
-    use tonic::codegen::Service as _;
-
-    use super::{BytesCodec, HttpRequest, Relay, Reply, Request, ResponseFuture};
-
-    include!(concat!(env!("OUT_DIR"), "/control_services.rs"));
-}
+#[rustfmt::skip]
+mod generated;
 
 type HttpRequest = http::Request<Full<Bytes>>;
 type ResponseFuture = BoxFuture<http::Response<tonic::body::Body>, Infallible>;

@@ -3,27 +3,21 @@
 //! All methods exchange encoded messages through one codec. No message types are generated, so tonic's decoding and
 //! encoding are compiled once instead of once for each method.
 
-use std::error::Error;
 use std::fmt::Write as _;
-use std::path::{Path, PathBuf};
 
+use prost_types::FileDescriptorSet;
 use tonic_build::CodeGenBuilder;
 use tonic_build::manual::{Method, Service};
 
-const INCLUDE_DIRECTORY: &str = "../../proto";
+const IMPORTS: &str =
+    "use tonic::codegen::Service as _; use super::{BytesCodec, HttpRequest, Relay, Reply, Request, ResponseFuture};";
 /// The services that are served directly on hyper.
 const DATA_PLANE: [&str; 3] = ["RecordService", "LeaseService", "SubscriptionService"];
 
-fn main() -> Result<(), Box<dyn Error>> {
-    println!("cargo::rerun-if-changed={INCLUDE_DIRECTORY}");
-    let mut files = Vec::new();
-    for entry in std::fs::read_dir(Path::new(INCLUDE_DIRECTORY).join("millrace/v1"))? {
-        files.push(Path::new("millrace/v1").join(entry?.file_name()));
-    }
-    files.retain(|name| name.extension().is_some_and(|extension| extension == "proto"));
-    files.sort();
-    let services = protox::compile(files, [INCLUDE_DIRECTORY])?.file.into_iter().flat_map(|file| file.service);
-    let (mut code, mut names, mut arms) = (String::new(), String::new(), String::new());
+/// Returns the code of the module.
+pub(crate) fn generate(descriptors: &FileDescriptorSet) -> crate::Result<String> {
+    let services = descriptors.file.iter().flat_map(|file| &file.service);
+    let (mut code, mut names, mut arms) = (IMPORTS.to_owned(), String::new(), String::new());
     for service in services.filter(|service| !DATA_PLANE.contains(&service.name())) {
         let (name, module) = (service.name(), format!("{}_server", snake_case(service.name())));
         let mut builder = Service::builder().package("millrace.v1").name(name);
@@ -41,8 +35,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     writeln!(code, "pub const SERVICES: &[&str] = &[{names}];")?;
     writeln!(code, "pub fn call(service: &str, relay: Relay, request: HttpRequest) -> Option<ResponseFuture> {{")?;
     writeln!(code, "match service {{\n{arms}_ => None,\n}} }}")?;
-    let out = PathBuf::from(std::env::var_os("OUT_DIR").ok_or("cargo sets OUT_DIR")?);
-    Ok(std::fs::write(out.join("control_services.rs"), code)?)
+    Ok(prettyplease::unparse(&syn::parse_file(&code)?))
 }
 
 fn snake_case(name: &str) -> String {
