@@ -21,7 +21,7 @@ from fixture_content import append_and_read, continue_era, create_basin, wait_fo
 from fixture_state import ENCRYPTION_KEY, KEY_HEADER, VARYING, assert_state, read_partition, read_state, read_stream
 
 ARCHIVES = pathlib.Path(__file__).parent / "0.5.0"
-CLUSTERS = ["cluster-init"]
+CLUSTERS = ["cluster-init", "cluster-join", "cluster-grown"]
 
 
 def unpack(name, folder):
