@@ -134,6 +134,7 @@ fn assert_converges(cluster: &mut Cluster) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn replicas_agree_while_members_change_under_faults_and_then_reach_the_target() {
     let (mut snapshots_count, mut losses_count, mut joints_count) = (0, 0, 0);
     for seed in 1..=SEEDS_COUNT {
@@ -148,6 +149,7 @@ fn replicas_agree_while_members_change_under_faults_and_then_reach_the_target() 
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_randomized_test_catches_planted_bugs() {
     let bugs = [
         (Mutation::OldHalfIgnored, "a committed entry is on a quorum"),
@@ -201,6 +203,7 @@ fn retained_without(dead: Option<usize>) -> [usize; 2] {
 }
 
 #[test]
+#[ignore = "slow"]
 fn entries_are_retained_for_a_dead_voter_but_not_for_a_dead_learner() {
     assert!(retained_without(None).iter().all(|count| *count < 1_500));
     assert!(retained_without(Some(2)).iter().all(|count| *count > 3_000));
@@ -232,6 +235,7 @@ fn a_slow_leader_disk_does_not_delay_commits() {
 proptest! {
     /// Arbitrary messages must not cause a panic. This test does not check their effect.
     #[test]
+    #[ignore = "slow"]
     fn arbitrary_messages_do_not_panic(
         seed in 1..20u64,
         messages in prop::collection::vec((0..4u64, arbitrary_message()), 1..40),

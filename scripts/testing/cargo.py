@@ -99,28 +99,43 @@ def test(*arguments, filters=()):
 def test_crate(name, *filters):
     """Builds and runs the tests of one crate. The filters go to the test program."""
     package = crates()[name]
-    kinds = {kind for target in package["targets"] for kind in target["kind"]}
-    targets = ["--lib" if "lib" in kinds else "--bins", *(["--test=*"] if "test" in kinds else [])]
-    features = [f"--features={package['name']}/mutations"] if name == "sim" else []
-    arguments = [*SERVER, f"--package={package['name']}", *features, *targets]
-    run("cargo", "test", "--locked", *arguments, "--", *filters)
+    targets = ["--lib" if has_library(package) else "--bins"]
+    if any("test" in target["kind"] for target in package["targets"]):
+        targets.append("--test=*")
+    run("cargo", "test", "--locked", *select(name), *targets, "--", *filters)
 
 
 def test_ignored(reason):
-    """Runs the unit tests whose `#[ignore]` gives this reason."""
-    test(*WORKSPACE, "--tests", filters=["--ignored", *ignored_tests()[reason]])
+    """Runs the unit tests whose `#[ignore]` gives this reason, with optimisation. Builds only their crates."""
+    tests = ignored_tests()[reason]
+    packages = sorted({crate for crate, _ in tests})
+    test(*select(*packages), "--profile=checked", "--lib", filters=["--ignored", *(name for _, name in tests)])
 
 
 def ignored_tests():
-    """Returns the names of the ignored unit tests, by reason. Fails if no tier would run one."""
-    names = {reason: [] for reason in IGNORE_REASONS}
-    folders = {pathlib.Path(package["manifest_path"]).parent for package in crates().values()}
-    for path in sorted({path for folder in folders for path in folder.rglob("*.rs")}):
-        for reason, name in re.findall(r'#\[ignore(?: = "([^":]*))?.*?fn (\w+)', path.read_text(), re.S):
-            if reason not in names:
-                raise Failure(f"{path.relative_to(ROOT)}: the reason to ignore {name} must be one of {IGNORE_REASONS}")
-            names[reason].append(name)
-    return names
+    """Returns the crate and the name of each ignored unit test, by reason. Fails if no tier would run one."""
+    tests = {reason: [] for reason in IGNORE_REASONS}
+    for crate, package in crates().items():
+        folder = pathlib.Path(package["manifest_path"]).parent
+        for path in [*folder.glob("src/**/*.rs"), *folder.glob("tests/**/*.rs")]:
+            for reason, name in re.findall(r'#\[ignore(?: = "([^":]*))?.*?fn (\w+)', path.read_text(), re.S):
+                if reason not in tests or not has_library(package) or folder / "src" not in path.parents:
+                    raise Failure(
+                        f"{path.relative_to(ROOT)}: no tier runs {name}. An ignored test must be in a library, and "
+                        f"give one of the reasons {IGNORE_REASONS}"
+                    )
+                tests[reason].append((crate, name))
+    return tests
+
+
+def select(*names):
+    """Returns the arguments that select these crates, with the features of the whole workspace."""
+    features = ["--features=millrace-sim/mutations"] if "sim" in names else []
+    return [*SERVER, *(f"--package=millrace-{name}" for name in names), *features]
+
+
+def has_library(package):
+    return any("lib" in target["kind"] for target in package["targets"])
 
 
 def clippy():

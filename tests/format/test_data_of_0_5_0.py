@@ -59,6 +59,7 @@ def check_single_server(server, expected):
     assert_state(read_state(server.start()), state)
 
 
+@pytest.mark.smoke
 def test_a_killed_server_keeps_everything(tmp_path, driver):
     expected = unpack("single", tmp_path)
     run("inspect", tmp_path / "data")

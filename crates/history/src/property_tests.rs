@@ -349,7 +349,7 @@ fn reject_a_read_append(history: &mut StreamHistory, rng: &mut SplitMix64) -> Op
 
 /// A benchmark: `cargo test --release -p millrace-history -- --ignored --nocapture millions`.
 #[test]
-#[ignore = "prints how long a million operations take"]
+#[ignore = "manual: prints how long a million operations take"]
 fn millions_of_operations_are_checked_in_seconds() {
     for operations in [250_000, 500_000, 1_000_000, 2_000_000] {
         let history = Model::run(1, operations);
@@ -364,7 +364,7 @@ fn millions_of_operations_are_checked_in_seconds() {
 ///
 /// Run `MILLRACE_JSONL=dir cargo test -p millrace-history -- --ignored second_opinion`.
 #[test]
-#[ignore = "writes files for s2-porcupine"]
+#[ignore = "manual: writes files for s2-porcupine"]
 fn histories_for_a_second_opinion() {
     let folder = std::path::PathBuf::from(std::env::var("MILLRACE_JSONL").expect("the directory to write to"));
     for seed in 0..600 {

@@ -90,6 +90,7 @@ fn echo(shard: usize, inbox: &Inbox, worker: &Doorbell) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn contended_lanes_lose_no_wakeup_and_preserve_order() {
     const REQUESTS: u64 = 60_000;
     // A small window makes both sides sleep often. A large one makes them race, and exceeds a burst.

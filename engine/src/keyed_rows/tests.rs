@@ -43,6 +43,7 @@ fn assert_same_rows(actual: &dyn RowStore, expected: &dyn RowStore) {
 
 proptest! {
     #[test]
+    #[ignore = "slow"]
     fn a_call_sees_all_earlier_writes_whether_or_not_they_are_applied(actions in prop::collection::vec(action(), 0..40)) {
         let (mut applied, mut pending) = (KeyedRows::default(), PendingRows::default());
         let (mut staged, mut expected) = (VecDeque::new(), BTreeMap::<Bytes, Bytes>::new());

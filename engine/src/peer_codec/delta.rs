@@ -176,6 +176,7 @@ mod tests {
 
     proptest! {
         #[test]
+        #[ignore = "slow"]
         fn messages_round_trip_although_some_bypass_the_codec(
             messages in vec((vec(0..3_u8, 0..140), vec((0..600_u64, vec(any::<u8>(), 0..9)), 0..4), 8..300_usize, any::<bool>()), 1..40),
         ) {

@@ -76,6 +76,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
+    #[ignore = "slow"]
     fn a_session_delivers_exactly_the_records_within_its_limits(
         (from, by_time) in (0..5100u64, any::<bool>()),
         count in prop::option::of(1..4000u64),

@@ -254,6 +254,7 @@ fn basin_drop_interrupted_by_a_restart_resumes_in_every_group() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn large_basin_disappears_at_once_and_is_removed_in_batches() {
     let mut rig = Rig::new();
     let created: Vec<u64> =
@@ -516,6 +517,7 @@ fn full_log_rejects_appends_until_a_trim() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn control_writes_leave_the_reserve_for_trims() {
     let changes: [fn() -> Op; 4] = [
         || Op::ReconfigureStream { target: target("s"), change: Default::default(), defaults: Default::default() },
@@ -578,6 +580,7 @@ fn old_records_are_read_from_the_device() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_group_with_many_deadlines_does_not_hold_up_the_others() {
     let mut rig = Rig::new();
     let mut of_group = |group: u32, count: usize| -> Vec<String> {
@@ -703,6 +706,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
+    #[ignore = "slow"]
     fn acknowledged_records_survive_any_crash(
         actions in prop::collection::vec(action(), 1..60),
         keep in prop::collection::vec(any::<bool>(), 1..64),
@@ -720,6 +724,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn flipped_bit_is_harmless_or_detected(
         actions in prop::collection::vec(action(), 1..40),
         position_index in any::<prop::sample::Index>(),

@@ -89,6 +89,7 @@ fn tokens_outlive_crashes_and_checkpoints() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn expired_token_blocks_neither_its_id_nor_the_limit() {
     let mut rig = Rig::new();
     let now_ms = rig.now.wall_ms;

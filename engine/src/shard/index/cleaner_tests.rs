@@ -46,6 +46,7 @@ fn check_kept(rig: &mut Rig, rounds: std::ops::Range<u64>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_live_record_does_not_keep_a_segment() {
     let mut rig = Rig::new();
     // The log may have eight segments, of which six can hold data.
@@ -61,6 +62,7 @@ fn one_live_record_does_not_keep_a_segment() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn relocated_records_can_be_trimmed() {
     let mut rig = Rig::new();
     fill(&mut rig, 0..12);
@@ -112,6 +114,7 @@ fn full_log_of_dead_records_is_cleaned() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn full_log_is_cleaned_in_several_batches() {
     let mut rig = Rig::new();
     // This limits a batch to 256 rows.

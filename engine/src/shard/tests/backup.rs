@@ -202,6 +202,7 @@ fn backup_op(group: GroupId, message: SnapshotMessage) -> Op {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_restore_has_the_same_rows_and_records_and_accepts_appends() {
     let mut rig = Rig::new();
     // Long names fill several pages.

@@ -327,6 +327,7 @@ fn a_pass_reads_only_the_dirty_records_twice_that_exceed_its_cache() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn short_passes_overtake_a_long_one_without_disturbing_it() {
     let mut rig = compacted(Rig::new(), eager());
     (0..66).for_each(|_| append(&mut rig, &[("a", Some("value")); 1000]));
@@ -390,6 +391,7 @@ fn bases_are_hidden_and_removed_with_their_use() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_log_takes_many_times_its_capacity_if_the_keys_repeat() {
     let mut rig = compacted(Rig::new(), CompactionConfig { min_dirty_bytes: 4 << 20, ..CompactionConfig::default() });
     let value = "x".repeat(500_000);
@@ -423,6 +425,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
+    #[ignore = "slow"]
     fn passes_converge_to_the_last_values_with_any_key_map(
         batches in prop::collection::vec(
             (prop::collection::vec((0..12u8, any::<bool>()), 1..12), 0..6u8, 0..40u32),

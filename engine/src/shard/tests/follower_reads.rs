@@ -51,6 +51,7 @@ fn applied_index(trio: &Trio, node: usize) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_follower_serves_a_read_only_once_it_has_applied_the_read_index() {
     let (mut trio, leader, follower) = cluster_with_record();
     trio.isolated = Some(follower);
@@ -63,6 +64,7 @@ fn a_follower_serves_a_read_only_once_it_has_applied_the_read_index() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_follower_rejects_plain_reads_and_reads_that_could_write() {
     let (mut trio, _, follower) = cluster_with_record();
     let creating = Op::Read(Read { create: Some(spec()), ..read() });
@@ -74,6 +76,7 @@ fn a_follower_rejects_plain_reads_and_reads_that_could_write() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn readers_that_wait_at_a_follower_get_records_without_waiting_for_a_heartbeat() {
     let (mut trio, leader, follower) = cluster_with_record();
     for (tail, idle_ms) in [(1, 10), (2, 70), (3, 12_000)] {
@@ -88,6 +91,7 @@ fn readers_that_wait_at_a_follower_get_records_without_waiting_for_a_heartbeat()
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_leader_stops_broadcasting_commits_when_the_readers_have_left() {
     let (mut trio, leader, follower) = cluster_with_record();
     request(&mut trio, follower, Op::Read(read()).on_follower(0));
@@ -104,6 +108,7 @@ fn the_leader_stops_broadcasting_commits_when_the_readers_have_left() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_follower_that_loses_its_leader_redirects_its_readers() {
     let (mut trio, _, follower) = cluster_with_record();
     let op = follow(&trio, follower, 1).on_follower(0);

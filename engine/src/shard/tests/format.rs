@@ -79,6 +79,7 @@ fn frames_of_a_newer_version_fail_recovery_without_truncation() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn maximum_number_of_groups_fits_the_first_extent() {
     let placement = Placement { groups_count: GROUPS_MAX.into(), shards_count: 1 };
     let config = ShardConfig { routes: Routes::for_single_node(placement), ..config() };

@@ -32,6 +32,7 @@ fn origin(trio: &Trio, number: u64) -> Origin {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_replica_reports_the_outcome_of_another_nodes_append_more_than_once() {
     let (mut trio, leader, _) = cluster();
     let origin = origin(&trio, 7);
@@ -46,6 +47,7 @@ fn every_replica_reports_the_outcome_of_another_nodes_append_more_than_once() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_append_is_reported_as_missing_only_once_a_later_term_has_begun() {
     let (mut trio, leader, follower) = cluster();
     let op = Op::ResolveForwarded(origin(&trio, 7));
@@ -60,6 +62,7 @@ fn an_append_is_reported_as_missing_only_once_a_later_term_has_begun() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_storage_of_a_group_is_reported_by_its_leader_and_excludes_other_groups() {
     let (mut trio, leader, follower) = cluster();
     let group = target("s").group;

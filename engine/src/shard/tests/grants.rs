@@ -92,6 +92,7 @@ const EQUAL_PART_RECORDS: usize = 80;
 const WHOLE_NODE_RECORDS: usize = 115;
 
 #[test]
+#[ignore = "slow"]
 fn each_shard_in_turn_can_use_nearly_the_whole_log() {
     let mut node = SharedNode::new(&config());
     for shard in [0, 1, 0] {
@@ -113,6 +114,7 @@ fn a_shard_keeps_its_reserves_when_another_has_filled_the_node() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn space_moves_only_after_its_files_are_deleted_even_across_a_crash() {
     let mut node = SharedNode::new(&config());
     node.fill(0, 1_000);
@@ -127,6 +129,7 @@ fn space_moves_only_after_its_files_are_deleted_even_across_a_crash() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_backlog_of_uploads_displaces_the_cache_of_another_shard() {
     let mut node = SharedNode::new(&tiered());
     assert_eq!(node.fill(1, 120), 120);

@@ -33,6 +33,7 @@ fn the_controller_is_not_ready_without_a_map() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_map_reaches_every_node_and_survives_a_new_leader_and_a_restart() {
     let mut trio = Trio::with(|_| {});
     trio.set(Setting::RepairDelaySecs(77));
@@ -54,6 +55,7 @@ fn the_map_reaches_every_node_and_survives_a_new_leader_and_a_restart() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_map_is_writable_when_the_log_and_the_keyed_rows_are_full() {
     let mut trio = Trio::with(|config| (config.segments_max, config.keyed_rows_bytes_max) = (4, 0));
     let body = vec![7; 900_000];
@@ -70,6 +72,7 @@ fn the_map_is_writable_when_the_log_and_the_keyed_rows_are_full() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_map_in_a_snapshot_is_published_when_the_replica_is_complete() {
     let mut trio = Trio::with(|config| config.membership.retained_entries_max = 20);
     trio.isolated = Some(2);
@@ -87,6 +90,7 @@ fn the_map_in_a_snapshot_is_published_when_the_replica_is_complete() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_removed_node_loses_its_broker_row() {
     let mut trio = Trio::with(|_| {});
     for node in [3, 9] {

@@ -148,6 +148,7 @@ fn many_tiny_frames_take_one_read_of_the_log() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn corrupt_frames_are_read_and_repaired_whole_from_another_replica() {
     let mut pair = Pair::new();
     pair.0[0].request(Op::Leadership(LeadershipCommand::Transfer(target("s").group, NodeId(1))));

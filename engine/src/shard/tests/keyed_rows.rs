@@ -215,6 +215,7 @@ fn draining_fails_the_members_that_wait_for_a_rebalance() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn deleting_a_basin_removes_its_rows_for_good() {
     let mut rig = Rig::new();
     rig.request(Op::registry(RegistryRequest::RaiseFeatureLevel { level: 1 }));
@@ -269,6 +270,7 @@ fn commits_and_deletions_work_in_a_full_log() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn in_a_full_log_commits_leave_space_for_joins_and_joins_for_a_shorter_retention() {
     let mut rig = Rig::new();
     rig.request(create_topic_op("t"));

@@ -62,6 +62,7 @@ fn read_of_a_busy_stream_scans_each_frame_once() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn scattered_records_are_read_in_several_steps() {
     let mut rig = rig(64 << 20);
     for round in 0..40u64 {
@@ -77,6 +78,7 @@ fn scattered_records_are_read_in_several_steps() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn span_that_exceeds_the_scan_budget_is_read_in_several_steps() {
     let mut rig = rig(64 << 20);
     for stream in ["1", "2", "3", "4", "5", "wide", "crowd"] {

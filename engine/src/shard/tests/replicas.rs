@@ -53,6 +53,7 @@ fn a_group_moves_to_a_new_node_and_stays_there_after_restarts() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn voters_recover_their_configuration_from_the_log_and_from_a_checkpoint() {
     let mut nodes = Nodes::new(&config(), 3);
     nodes.move_to(&[1, 2, 3]);
@@ -289,6 +290,7 @@ fn a_replica_is_no_survivor_if_a_merged_table_has_the_records_that_it_has_discar
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_objects_that_a_survivor_does_not_list_stay_until_an_operator_releases_them() {
     let mut nodes = Nodes::new(&tiered(), 1);
     nodes.rig(1).disk.tier.put(group(), tiering::ChunkId { term: 1, number: 9 }, Vec::new());

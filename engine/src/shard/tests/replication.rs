@@ -376,6 +376,7 @@ fn disk_pressure_of_a_quorum_rejects_only_the_appends_of_its_group() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn full_replica_accepts_a_deletion_when_the_replica_with_space_is_lost() {
     let mut pair = Pair::unequal(&[]);
     let body = vec![7; 900_000];
@@ -405,6 +406,7 @@ fn full_replica_accepts_a_deletion_when_the_replica_with_space_is_lost() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn full_replica_receives_the_deletion_that_frees_its_space() {
     let mut pair = Pair::unequal(&[2, 3]);
     pair.fill();
@@ -473,6 +475,7 @@ fn only_a_confirmed_leader_deletes_an_orphan() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn trickle_of_appends_fills_no_log_while_the_bucket_is_unavailable() {
     let mut pair = Pair::with_config(&ShardConfig { has_tier: true, tier_flush_us: 1_000_000, ..config() });
     // Once leadership is balanced, one node leads only idle groups and so never attempts an upload.
@@ -503,6 +506,7 @@ fn trickle_of_appends_fills_no_log_while_the_bucket_is_unavailable() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn corrupt_row_is_not_declared_lost_while_a_replica_is_unreachable() {
     let mut pair = Pair::with_config(&ShardConfig { has_tier: true, ..config() });
     pair.0[0].is_tier_down = true;
@@ -637,11 +641,13 @@ fn snapshots_after(count: u64, lost: Option<SegmentNo>) -> u64 {
 
 /// The needed entries are in no segment any more, although their headers are still retained.
 #[test]
+#[ignore = "slow"]
 fn replica_installs_a_snapshot_when_the_log_was_recycled() {
     assert!(snapshots_after(150, None) > 0);
 }
 
 #[test]
+#[ignore = "slow"]
 fn replica_installs_a_snapshot_when_the_leaders_log_is_unreadable() {
     assert_eq!(snapshots_after(20, None), 0, "the replica catches up from the log");
     assert!(snapshots_after(20, Some(SegmentNo(2))) > 0);
@@ -649,6 +655,7 @@ fn replica_installs_a_snapshot_when_the_leaders_log_is_unreadable() {
 
 /// Covers corruption of a record's bytes, of a whole extent, and of the whole file.
 #[test]
+#[ignore = "slow"]
 fn corrupt_records_are_read_from_another_replica() {
     let mut pair = Pair::new();
     let body = |number: u8| vec![number; 300 << 10];
@@ -676,6 +683,7 @@ fn corrupt_records_are_read_from_another_replica() {
 
 /// Corrupt records in a closed segment are rewritten, and the segment becomes free.
 #[test]
+#[ignore = "slow"]
 fn corrupt_records_are_repaired_from_another_replica() {
     let mut pair = Pair::new();
     // Pin the leadership to the first node.

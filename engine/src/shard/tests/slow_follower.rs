@@ -132,6 +132,7 @@ impl Trio {
 }
 
 #[test]
+#[ignore = "slow"]
 fn load_balancing_skips_a_slow_home_until_it_recovers() {
     let (mut trio, group) = (Trio::new(), GroupId(2));
     trio.rigs[1].send(Op::Leadership(LeadershipCommand::Drain(true)));
@@ -146,6 +147,7 @@ fn load_balancing_skips_a_slow_home_until_it_recovers() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_transfer_to_a_slow_follower_takes_one_term() {
     for delay_ms in [30, 140] {
         let (mut trio, group) = (Trio::new(), GroupId(1));
@@ -159,6 +161,7 @@ fn a_transfer_to_a_slow_follower_takes_one_term() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_demoted_leader_transfers_in_one_term_to_its_successor_unless_that_is_slow_or_drained() {
     for (delay_ms, is_drained, expected) in [(0, false, 1), (100, false, 2), (0, true, 2)] {
         let (mut trio, group) = (Trio::new(), GroupId(1));
@@ -174,6 +177,7 @@ fn a_demoted_leader_transfers_in_one_term_to_its_successor_unless_that_is_slow_o
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_transfer_pauses_only_its_own_group_and_keeps_the_order_of_appends() {
     let (mut trio, group) = (Trio::new(), GroupId(1));
     trio.delays_ms[1] = 300;
@@ -195,6 +199,7 @@ fn a_transfer_pauses_only_its_own_group_and_keeps_the_order_of_appends() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_transfer_pauses_only_the_background_tasks_of_its_own_group() {
     let mut trio = Trio::new();
     trio.delays_ms[1] = 300;
@@ -211,6 +216,7 @@ fn a_transfer_pauses_only_the_background_tasks_of_its_own_group() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_deposed_leader_with_a_stalled_disk_holds_no_waiting_writes() {
     let (mut trio, group, body) = (Trio::new(), GroupId(2), vec![7; 900_000]);
     (trio.stalled, trio.isolated) = (Some(1), Some(1));
@@ -231,6 +237,7 @@ fn a_deposed_leader_with_a_stalled_disk_holds_no_waiting_writes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_follower_with_a_stalled_disk_queues_bounded_bytes_and_catches_up_later() {
     let (mut trio, body) = (Trio::new(), vec![7; 900_000]);
     trio.stalled = Some(2);

@@ -187,6 +187,7 @@ pub(super) fn with_large_stack(test: fn()) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replica_catches_up_with_one_snapshot_while_many_streams_are_written() {
     with_large_stack(|| {
         let mut pair = Pair::new(&cold(), 300);
@@ -212,6 +213,7 @@ fn a_snapshot_starts_although_a_checkpoint_is_always_due() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_snapshot_sends_one_placeholder_for_many_tiered_appends() {
     with_large_stack(|| {
         let mut pair = Pair::new(&ShardConfig { has_tier: true, tier_flush_us: 1_000_000, ..cold() }, 80);
@@ -283,6 +285,7 @@ fn a_snapshot_completes_while_a_stream_is_trimmed_faster_than_a_round_trip() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_leader_retains_trimmed_segments_until_the_snapshot_is_installed() {
     let mut pair = Pair::new(&ShardConfig { segments_max: 24, ..cold() }, 8);
     pair.stall_snapshot(45);
@@ -295,6 +298,7 @@ fn the_leader_retains_trimmed_segments_until_the_snapshot_is_installed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn retention_for_a_stalled_snapshot_does_not_fill_the_log() {
     let mut pair = Pair::new(&ShardConfig { segments_max: 12, ..cold() }, 8);
     pair.stall_snapshot(120);
@@ -304,6 +308,7 @@ fn retention_for_a_stalled_snapshot_does_not_fill_the_log() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_install_without_a_source_lets_another_group_install_and_continues_later() {
     let mut pair = Pair::new(&config(), 8);
     pair.stall_snapshot(0);
@@ -324,6 +329,7 @@ fn an_install_without_a_source_lets_another_group_install_and_continues_later() 
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_install_of_a_data_group_yields_to_the_metadata_group() {
     let mut pair = Pair::new(&config(), 8);
     pair.stall_snapshot(0);
@@ -340,6 +346,7 @@ fn the_install_of_a_data_group_yields_to_the_metadata_group() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_snapshot_replaces_keyed_rows_that_keep_changing() {
     let mut pair = Pair::new(&config(), 1);
     pair.latency_ms = 1;
@@ -376,6 +383,7 @@ fn a_snapshot_without_keyed_rows_removes_the_local_ones() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_snapshot_and_its_checkpoint_carry_a_million_dropped_basins_in_one_range() {
     let mut pair = Pair::new(&config(), 1);
     pair.append();
@@ -410,6 +418,7 @@ fn topics_from_a_snapshot_are_published() {
 
 /// The rig fails a step that exceeds its budget of work, and the link fails a message that exceeds 16 MiB.
 #[test]
+#[ignore = "slow"]
 fn a_million_chunks_are_paged_through_snapshots_checkpoints_and_catalogs() {
     with_large_stack(|| {
         let chunk = |term, number| Chunk {
@@ -468,6 +477,7 @@ fn trim(pair: &mut Pair, target: &Target, up_to: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_snapshot_keeps_indivisible_frames_whole_when_the_trim_point_is_inside_one() {
     for trim_point in [0, 1500, 3700, 1 << 31] {
         let (mut pair, target) = pair_with_indivisible_frames();

@@ -124,6 +124,7 @@ fn assert_group_recovers(pair: &mut Pair) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn other_groups_write_several_times_the_log_and_the_stalled_group_loses_nothing() {
     for has_tier in [false, true] {
         let (mut pair, _) = stalled_pair(has_tier);
@@ -136,6 +137,7 @@ fn other_groups_write_several_times_the_log_and_the_stalled_group_loses_nothing(
 }
 
 #[test]
+#[ignore = "slow"]
 fn only_the_segment_with_records_of_the_stalled_group_stays_on_disk() {
     let (mut pair, _) = stalled_pair(true);
     write_others(&mut pair, 150);
@@ -179,6 +181,7 @@ fn a_crash_before_the_last_copy_is_durable_keeps_all_originals() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_overwrite_at_any_point_of_a_relocation_survives_a_crash() {
     for copied_count in 1..=UNDECIDED_COUNT {
         let mut rig = start_relocation();

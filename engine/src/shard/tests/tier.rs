@@ -100,6 +100,7 @@ pub(super) fn restored(source: &MemoryDisk, skipped: u32) -> (MemoryDisk, Vec<Re
 }
 
 #[test]
+#[ignore = "slow"]
 fn restore_reports_a_lost_chunk_and_restores_everything_else() {
     let mut rig = rig();
     fill(&mut rig, 200);
@@ -131,6 +132,7 @@ fn restore_reports_a_lost_chunk_and_restores_everything_else() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn tiered_log_stores_and_serves_more_than_its_capacity() {
     let mut rig = rig();
     fill(&mut rig, 200);
@@ -185,6 +187,7 @@ fn upload_progress_is_read_from_a_checkpoint_of_the_previous_version() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn log_starts_without_a_tier_once_no_evicted_record_is_live() {
     let mut rig = rig();
     fill(&mut rig, 100);
@@ -208,6 +211,7 @@ fn log_starts_without_a_tier_once_no_evicted_record_is_live() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn interleaved_streams_are_uploaded_in_one_pass_per_group() {
     let mut rig = rig();
     for n in 0..2000_u64 {
@@ -244,6 +248,7 @@ fn a_large_stream_has_chunks_of_its_own_and_small_ones_share_theirs() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn existing_log_with_recycled_segments_can_be_tiered() {
     let mut rig =
         Rig::recover_with(ShardConfig { has_tier: false, ..tiered() }, MemoryDisk::default()).expect("empty").0;
@@ -286,6 +291,7 @@ fn a_tier_added_after_a_crash_uploads_the_segments_after_the_checkpoint() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn records_in_the_tier_are_found_by_their_time() {
     let mut rig = rig();
     fill(&mut rig, 120);
@@ -300,6 +306,7 @@ fn records_in_the_tier_are_found_by_their_time() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn trimmed_records_are_deleted_from_the_tier() {
     let mut rig = rig();
     fill(&mut rig, 120);
@@ -318,6 +325,7 @@ fn trimmed_records_are_deleted_from_the_tier() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn lost_log_is_restored_from_the_tier() {
     let mut rig = rig();
     fill(&mut rig, 120);
@@ -336,6 +344,7 @@ fn lost_log_is_restored_from_the_tier() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn restored_log_does_not_reuse_sequence_numbers() {
     let mut rig = rig();
     fill(&mut rig, 120);
@@ -400,6 +409,7 @@ pub(super) fn request_and_wait(rig: &mut Rig, op: Op) -> Reply {
 }
 
 #[test]
+#[ignore = "slow"]
 fn class_change_waits_only_for_the_streams_earlier_records() {
     let mut rig = Rig::recover_with(standard(), MemoryDisk::default()).expect("an empty log").0;
     rig.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
@@ -427,6 +437,7 @@ fn class_change_waits_only_for_the_streams_earlier_records() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn acknowledged_standard_appends_survive_the_loss_of_all_disks() {
     let mut rig = Rig::recover_with(standard(), MemoryDisk::default()).expect("an empty log").0;
     rig.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
@@ -460,6 +471,7 @@ fn acknowledged_standard_appends_survive_the_loss_of_all_disks() {
 
 /// The metadata catalog is written only periodically, so a basin's streams may reach the tier first.
 #[test]
+#[ignore = "slow"]
 fn basin_known_only_from_notes_is_restored_unless_deleted() {
     let mut rig = Rig::recover_with(standard(), MemoryDisk::default()).expect("an empty log").0;
     let basins = |rig: &Rig| {
@@ -516,6 +528,7 @@ fn ids_assigned_after_a_restore_do_not_collide_with_lost_ones() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn tier_outage_does_not_fill_a_nearly_idle_log() {
     let mut rig = rig();
     rig.is_tier_down = true;
@@ -589,6 +602,7 @@ fn busiest_stream_is_throttled_before_the_log_is_full() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn corruption_before_upload_loses_only_the_corrupt_record() {
     let large = [&3u64.to_le_bytes()[..], &[b'x'; 16]].concat();
     // Cover a record with its own index row, and records that share a row with others.
@@ -631,6 +645,7 @@ fn assert_only_lost(rig: &mut Rig, corrupt_seq_num: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn mostly_dead_chunk_is_rewritten() {
     let mut rig = rig();
     let small = (0..).map(|n| format!("k{n}")).find(|name| target(name).group == target("bulk").group);
@@ -673,6 +688,7 @@ fn memory_stays_bounded_during_a_long_tier_outage() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn indivisible_frames_are_read_whole_from_the_tier_and_after_a_restore() {
     let mut rig = indivisible::rig_with_frames(tiered());
     for _ in 0..10 {

@@ -96,6 +96,7 @@ fn a_missing_drive_counts_as_unavailable_and_may_return_within_the_repair_delay(
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_drive_that_returns_after_its_replicas_were_replaced_loses_them() {
     let mut world = cluster(&["a", "b", "c"]);
     world.set(Setting::BalancingPaused(true));
@@ -197,6 +198,7 @@ fn recovery_is_refused_if_only_the_predecessors_of_the_offline_members_are_back(
 }
 
 #[test]
+#[ignore = "slow"]
 fn added_drives_are_filled_one_voter_at_a_time_unless_balancing_is_paused() {
     let mut world = cluster(&["a", "b", "c"]);
     world.set(Setting::InPlaceMoves(true));
@@ -215,6 +217,7 @@ fn added_drives_are_filled_one_voter_at_a_time_unless_balancing_is_paused() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_added_drive_is_filled_without_a_loss_of_redundancy_if_the_zone_has_another_node() {
     let mut world = cluster(&["a", "b", "c", "a", "b", "c"]);
     for node in world.nodes.values_mut() {
@@ -276,6 +279,7 @@ fn uneven_bytes_move_no_replica_in_place() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_drive_is_relieved_and_filled_in_place_only_while_the_setting_is_on() {
     let mut world = cluster(&["a", "b", "c"]);
     let waiting = |world: &mut World| -> Vec<NodeId> {

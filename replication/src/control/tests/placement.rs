@@ -31,6 +31,7 @@ fn a_single_server_can_move_to_another_node() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn six_nodes_get_equal_shares_of_empty_groups_with_hardly_a_surplus_move() {
     for zones in [SIX, [""; 6]] {
         let mut world = World::new(&zones[..3], 120);
@@ -46,6 +47,7 @@ fn six_nodes_get_equal_shares_of_empty_groups_with_hardly_a_surplus_move() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn six_nodes_get_nearly_equal_shares_of_loaded_groups() {
     let mut world = World::new(&SIX[..3], 120);
     world.load(GIB / 2, MIB);
@@ -100,6 +102,7 @@ fn the_replication_factor_changes_to_five_and_back() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_nodes_of_a_huge_or_hot_group_get_less_of_the_rest_and_then_nothing_moves() {
     for (bytes, rate) in [(50 * GIB, MIB), (GIB, 100 * MIB)] {
         let mut world = World::grown(&SIX, 30);
@@ -119,6 +122,7 @@ fn the_nodes_of_a_huge_or_hot_group_get_less_of_the_rest_and_then_nothing_moves(
 }
 
 #[test]
+#[ignore = "slow"]
 fn noise_moves_nothing_even_across_changes_of_the_controller() {
     let mut world = World::new(&["", "", ""], 25);
     world.load(GIB, MIB);
@@ -227,6 +231,7 @@ fn repairs_start_before_a_leaving_node_is_emptied() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_controller_waits_while_a_zone_or_a_third_of_the_nodes_is_down() {
     let in_four_zones = (["a", "b", "c", "d", "a", "b", "c", "d"].as_slice(), Outage::Zone("a".to_owned()));
     for (zones, outage) in [in_four_zones, (&[""; 6], Outage::Nodes { down_count: 2, nodes_count: 6 })] {

@@ -21,6 +21,7 @@ fn coordinator_without_groups_needs_one_tick_and_writes_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn dormant_groups_use_no_memory_and_expire_in_small_steps() {
     let mut host = Host::new();
     for number in 0..100_000 {
@@ -36,6 +37,7 @@ fn dormant_groups_use_no_memory_and_expire_in_small_steps() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn largest_group_with_the_longest_names_is_stored_and_removed() {
     let mut host = Host::new();
     assert_eq!(GroupKey::new(BASIN, &"g".repeat(GROUP_ID_BYTES_MAX + 1)), Err(ErrorCode::InvalidGroupId));

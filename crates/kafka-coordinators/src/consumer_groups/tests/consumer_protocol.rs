@@ -215,6 +215,7 @@ fn oversized_subscription_is_refused_before_its_topics_are_requested() {
 
 proptest! {
     #[test]
+    #[ignore = "slow"]
     fn no_partition_has_two_owners_and_the_group_converges(steps in vec((0..12_u8, 0..3_usize), 0..80)) {
         let mut cluster = Cluster::new(5);
         cluster.resize("u", 3);

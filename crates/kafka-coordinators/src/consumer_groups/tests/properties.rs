@@ -163,6 +163,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow"]
     fn generations_assignments_and_offsets_stay_consistent(actions in prop::collection::vec(action(), 0..150)) {
         let mut world = World::new();
         // The offset keeps the group, and with it the generation, from expiring.

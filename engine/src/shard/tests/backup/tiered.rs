@@ -23,6 +23,7 @@ impl TierCopyIo for Destination<'_> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn records_that_only_the_tier_has_are_restored_into_another_tier() {
     let mut rig = tier::rig();
     tier::fill(&mut rig, 80);

@@ -60,6 +60,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
+    #[ignore = "slow"]
     fn a_backup_has_a_state_that_the_stream_had_while_it_ran(
         before in prop::collection::vec(any_change(), 1..20),
         races in prop::collection::vec(prop::collection::vec(any_change(), 0..8), 0..4),

@@ -89,6 +89,7 @@ fn the_shard_rejects_a_base_that_would_lose_records() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_switch_waits_for_the_tier_and_every_restore_has_the_last_values() {
     let mut rig = half_compacted(tier::rig());
     rig.advance_time(20_000);

@@ -151,6 +151,7 @@ fn a_trim_after_a_pass_gives_no_grace_period_to_the_aborted_records_that_it_repl
 }
 
 #[test]
+#[ignore = "slow"]
 fn readers_and_passes_find_the_aborted_ranges_that_have_moved_to_pages() {
     let rig = &mut compacted(Rig::new(), eager());
     let (mut long, mut short, mut committed) = (Writer::new(1), Writer::new(2), Vec::new());

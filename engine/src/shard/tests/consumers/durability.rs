@@ -99,6 +99,7 @@ fn cluster_with_consumer() -> (Trio, usize, usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_new_leader_continues_at_the_committed_positions() {
     let (mut trio, old, _) = cluster_with_consumer();
     let commit = commit_op(&trio.rigs[old], "s", 2);
@@ -114,6 +115,7 @@ fn a_new_leader_continues_at_the_committed_positions() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_snapshot_brings_the_positions_and_ends_unnamed_subscriptions() {
     let (mut trio, leader, follower) = cluster_with_consumer();
     trio.run(500);
