@@ -78,8 +78,7 @@ impl Appender {
         };
         if let Some(pool) = lock(&self.0).as_mut().filter(|pool| pool.stream_id == writer.stream_id) {
             (pool.tail, pool.tail_seen_at) = (ack.tail.seq_num, Instant::now());
-            // The next append is retried as an idempotent one, which would duplicate a plain batch.
-            if pool.idle.len() < IDLE_WRITERS_MAX && !writer.window.is_plain() {
+            if pool.idle.len() < IDLE_WRITERS_MAX {
                 pool.idle.push(writer.window);
             }
         }

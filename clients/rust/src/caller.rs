@@ -34,7 +34,6 @@ pub(crate) struct Caller {
     pub(crate) router: Arc<Router>,
     pub(crate) token: Arc<Token>,
     pub(crate) retry_time: Duration,
-    pub(crate) allows_plain_appends: bool,
     pub(crate) route: Arc<Mutex<Route>>,
     pub(crate) headers: HeaderMap,
     pub(crate) on_retry: Option<RetryHook>,

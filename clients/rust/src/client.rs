@@ -38,7 +38,6 @@ pub struct ClientBuilder {
     token: Token,
     tls: Option<Tls>,
     is_routing: bool,
-    allows_plain_appends: bool,
     retry_time: Duration,
     on_retry: Option<RetryHook>,
 }
@@ -65,15 +64,6 @@ impl ClientBuilder {
     /// only its endpoints, and they forward requests to the leaders.
     pub fn routing(self, is_routing: bool) -> Self {
         Self { is_routing, ..self }
-    }
-
-    /// Sets whether appends work in a cluster that is being upgraded from version 0.4.0, and so has no idempotent
-    /// appends yet. By default, they fail with `invalid`.
-    ///
-    /// If allowed, an append or a producer that the cluster rejects continues with plain appends, one batch at a time.
-    /// No record is stored twice, because the first error with an unknown outcome is returned instead of retried.
-    pub fn allow_plain_appends(self, allows_plain_appends: bool) -> Self {
-        Self { allows_plain_appends, ..self }
     }
 
     /// Sets the time for which an operation is retried after its first failure. Any progress restarts that time. The
@@ -110,7 +100,6 @@ impl ClientBuilder {
             router: Arc::new(Router::new(addresses, tls, self.is_routing)),
             token: Arc::new(self.token),
             retry_time: self.retry_time,
-            allows_plain_appends: self.allows_plain_appends,
             route: Arc::default(),
             headers: HeaderMap::new(),
             on_retry: self.on_retry,
@@ -143,7 +132,6 @@ impl Client {
             token: Token::NONE,
             tls: None,
             is_routing: true,
-            allows_plain_appends: false,
             retry_time: RETRY_TIME,
             on_retry: None,
         }

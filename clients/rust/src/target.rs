@@ -66,10 +66,6 @@ impl Target {
     ) -> Result<()> {
         let needs_tail = error.code() == OUTCOME_UNKNOWN;
         let error = window.fail_attempt(error);
-        if self.caller.allows_plain_appends && window.fall_back_to_plain(&error) {
-            *attempts = self.caller.attempts(Idempotency::NotIdempotent);
-            return Ok(());
-        }
         attempts.retry(error).await?;
         if needs_tail { self.refresh_tail(window, stream_id).await } else { Ok(()) }
     }

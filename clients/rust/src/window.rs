@@ -30,8 +30,6 @@ pub(crate) struct Window {
     sent: usize,
     /// The number of batches that an earlier attempt may have stored. They are always the oldest.
     in_doubt: usize,
-    /// If true, batches are sent without a writer. The server then cannot detect a gap, so one is sent at a time.
-    is_plain: bool,
 }
 
 #[derive(Debug)]
@@ -45,11 +43,7 @@ struct Batch {
 impl Window {
     pub(crate) fn new() -> Self {
         let (writer_id, batches) = (random().max(1), VecDeque::new());
-        Self { writer_id, first_batch_num: 0, known_tail: 0, batches, sent: 0, in_doubt: 0, is_plain: false }
-    }
-
-    pub(crate) const fn is_plain(&self) -> bool {
-        self.is_plain
+        Self { writer_id, first_batch_num: 0, known_tail: 0, batches, sent: 0, in_doubt: 0 }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -79,14 +73,13 @@ impl Window {
 
     /// Returns the next batch that the current attempt must send.
     pub(crate) fn next_unsent(&mut self) -> Option<AppendMessage> {
-        let batch = self.batches.get(self.sent).filter(|_| !self.is_plain || self.sent == 0)?;
+        let batch = self.batches.get(self.sent)?;
         let unacknowledged = u32::try_from(self.sent).ok()?;
         self.sent += 1;
         let batch_num = self.first_batch_num + unacknowledged;
         let writer = Writer { id: self.writer_id, batch_num, unacknowledged, known_tail: batch.known_tail };
-        let writer = (!self.is_plain).then_some(writer);
         let Conditions { fencing_token, match_seq_num } = batch.conditions.clone();
-        let head = AppendRequest { match_seq_num, fencing_token, writer, ..AppendRequest::default() };
+        let head = AppendRequest { match_seq_num, fencing_token, writer: Some(writer), ..AppendRequest::default() };
         Some(AppendMessage { head, records: Arc::clone(&batch.records) })
     }
 
@@ -125,16 +118,6 @@ impl Window {
             _ => {}
         }
         error.with_outcome(self.outcome(0)).with_retryable(is_retryable)
-    }
-
-    /// Switches to plain appends and returns true, if `error` can mean that the cluster lacks idempotent appends.
-    ///
-    /// `error` must come from [`Self::fail_attempt`]. If it has another cause, the plain append fails in the same way.
-    pub(crate) fn fall_back_to_plain(&mut self, error: &Error) -> bool {
-        let is_unused = self.first_batch_num == 0 && self.in_doubt == 0;
-        let should_switch = error.code() == "invalid" && is_unused && !self.is_plain;
-        self.is_plain |= should_switch;
-        should_switch
     }
 
     fn expects_later_seq_num(&self, error: &Error) -> bool {
@@ -234,30 +217,6 @@ mod tests {
             let error = window.fail_attempt(refusal(OUTCOME_UNKNOWN));
             assert_eq!((error.is_retryable(), error.outcome()), expected);
         }
-    }
-
-    #[test]
-    fn refused_writer_falls_back_once_and_then_sends_one_plain_batch_at_a_time() {
-        let mut window = Window::new();
-        push(&mut window, 2);
-        send(&mut window);
-        let error = window.fail_attempt(refusal("invalid"));
-        assert!(!window.fall_back_to_plain(&refusal("rate_limited")));
-        assert!(window.fall_back_to_plain(&error));
-        assert!(!window.fall_back_to_plain(&error));
-        for start in 0..2 {
-            assert!(window.next_unsent().unwrap().head.writer.is_none());
-            assert!(window.next_unsent().is_none());
-            window.acknowledge(&response(start, start + 1)).unwrap();
-        }
-    }
-
-    #[test]
-    fn batch_in_doubt_is_never_sent_as_a_plain_append() {
-        let mut window = in_doubt(1);
-        send(&mut window);
-        let error = window.fail_attempt(refusal("invalid"));
-        assert!(!window.fall_back_to_plain(&error));
     }
 
     #[test]

@@ -45,8 +45,7 @@ impl ConnectionArgs {
             Some(tls) => builder.tls(tls),
             None => builder,
         };
-        // The commands are in the server's binary, so a rolling upgrade replaces them before it is complete.
-        Ok(Endpoint::new(builder.allow_plain_appends(true))?)
+        Ok(Endpoint::new(builder)?)
     }
 
     /// Loads the certificates, if the URL begins with `https://`.
