@@ -69,10 +69,9 @@ const LISTED_GRANTS_MAX = 1000;
 export const IDENTITY_REQUEST = { path: ["admin", "identity"] };
 export const IdentityContext = createContext<Identity>(null!);
 
-/** Parses a response. During an upgrade, it may come from a node of version 0.4, which knows only tokens. */
+/** Parses a response. */
 export function parseIdentity(text: string): Identity {
-  const identity = parseJson<Identity>(text);
-  return { ...identity, principal: identity.principal ?? identity.token?.id ?? null };
+  return parseJson<Identity>(text);
 }
 
 export function useIdentity(): Identity {

@@ -29,7 +29,7 @@ const TIMEOUT_MS = 30_000;
 /** Returns the provider, or null if the server has none for the console. */
 export async function loadProvider(signal: AbortSignal): Promise<Provider | null> {
   const response = await fetch("/console/sign-in.json", { signal, cache: "no-store" });
-  // A node of version 0.4 responds with the page.
+  // A proxy may respond with a page.
   const body = await response.json().catch(() => ({}));
   if (!response.ok) throw new Error(`Single sign-on is unavailable: ${body.message ?? `status ${response.status}`}`);
   return body.oidc ?? null;

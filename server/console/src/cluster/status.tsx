@@ -41,8 +41,7 @@ export interface ClusterNode {
   started_at_ms: number | null;
   streams_count: number | null;
   disk: DiskUsage | null;
-  /** A node of version 0.4.0 omits this. */
-  drives?: NodeDrive[] | null;
+  drives: NodeDrive[] | null;
   tier: { pending_bytes: number; lag_secs: number } | null;
 }
 
@@ -107,12 +106,7 @@ const REFRESH_MS = 3000;
 const CONDITIONS_MAX = 6;
 
 export function useClusterStatus(): Loaded<ClusterStatus> {
-  const load = async (signal: AbortSignal) => {
-    const status = await send<ClusterStatus>({ path: ["admin", "cluster"] }, signal);
-    // During an upgrade, a load balancer may send the request to a node of version 0.4.0.
-    for (const item of [...status.nodes, ...status.groups]) item.replicas ??= [];
-    return status;
-  };
+  const load = (signal: AbortSignal) => send<ClusterStatus>({ path: ["admin", "cluster"] }, signal);
   return useLoad(usePermissions()("account-metrics") && load, [], REFRESH_MS);
 }
 
