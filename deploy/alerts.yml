@@ -333,8 +333,8 @@ groups:
         annotations:
           summary: "The cluster has no controller"
           description: >-
-            Nothing is repaired or moved, and the other placement alerts cannot fire. Either group 0 has no quorum, or
-            a node still runs version 0.4.0. See "Respond to a placement alert" in docs/guides/monitor.md.
+            Nothing is repaired or moved, and the other placement alerts cannot fire. Group 0 probably has no quorum.
+            See "Respond to a placement alert" in docs/guides/monitor.md.
 
       - alert: MillraceQuorumLost
         expr: max by (job) (millrace_cluster_groups_without_quorum{job="millrace"}) > 0

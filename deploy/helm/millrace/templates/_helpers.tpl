@@ -65,7 +65,7 @@ priorityClassName: {{ . | quote }}
 {{- end }}
 {{- end }}
 
-{{/* The values of the external Kafka listener in JSON, or no values if it is disabled. Chart 0.4.0 had none. */}}
+{{/* The values of the external Kafka listener in JSON, or no values if it is disabled. */}}
 {{- define "millrace.external" -}}
 {{- $external := .Values.kafka.external | default dict -}}
 {{ ternary $external dict (and .Values.kafka.enabled (not (empty $external.advertise))) | toJson }}
@@ -89,7 +89,7 @@ statefulset.kubernetes.io/pod-name: {{ include "millrace.name" . }}-0
 {{- end }}
 {{- end }}
 
-{{/* The number of drives of a node. After `helm upgrade --reuse-values` from chart 0.4.0, the value is absent. */}}
+{{/* The number of drives of a node. */}}
 {{- define "millrace.drivesCount" -}}
 {{ dig "drives" "count" 0 .Values.persistence | int }}
 {{- end }}

@@ -14,11 +14,7 @@ A rollback is not checked, because it must work while a pod is broken.
 {{- $checks := list "pod-can-start" "settings-ok" -}}
 {{- if gt (int .Values.replicas) 1 }}{{ $checks = append $checks "nodes-in-sync" }}{{ end -}}
 {{- $startSeconds := int (.Values.upgradeCheckStartSeconds | default 45) -}}
-{{- /* The pods from before the upgrade answer the check, and those of chart 0.4.0 have no monitoring port. */ -}}
-{{- $current := lookup "apps/v1" "StatefulSet" .Release.Namespace $name -}}
-{{- $hasMonitoring := not (empty .Values.clientCASecret) -}}
-{{- with $current }}{{ $hasMonitoring = contains "MILLRACE_MONITORING_LISTEN" (toJson .spec.template) }}{{ end -}}
-{{- $address := printf (ternary "%s-headless:8090" "%s:8080" $hasMonitoring) $name -}}
+{{- $address := printf "%s-headless:8090" $name -}}
 {{- range $index, $check := $checks }}
 ---
 apiVersion: batch/v1
