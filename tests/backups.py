@@ -9,9 +9,9 @@ import raw_http
 from millrace_process import binary, wait_until
 
 
-def spawn(*arguments, environment=None, program=None, **options):
+def spawn(*arguments, environment=None, **options):
     return subprocess.Popen(
-        [program or binary(), *map(str, arguments)],
+        [binary(), *map(str, arguments)],
         env={**os.environ, **(environment or {})},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,

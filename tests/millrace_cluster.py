@@ -83,7 +83,6 @@ class Cluster:
         """Starts all nodes, bootstraps the cluster and waits until every node knows a leader for every group."""
         if not any((node.data / "millrace.toml").exists() for node in self.nodes):
             for node in self.nodes:
-                # The previous release would reject the flag.
                 node.environment = {"MILLRACE_GROUPS": str(self.groups_count), **node.environment}
         for node in self.nodes:
             self.spawn_new(node)
@@ -156,7 +155,7 @@ class Cluster:
         return successor
 
     def command(self, *arguments):
-        """Runs `millrace cluster` with the binary of the first node, which may be that of the previous release."""
+        """Runs `millrace cluster` with the binary of the first node."""
         return subprocess.run(
             [self.nodes[0].binary or millrace_process.binary(), "cluster", *arguments, *self.certificate_flags],
             stdin=subprocess.DEVNULL,

@@ -103,7 +103,7 @@ impl Compactor {
         }
     }
 
-    /// Lets passes divide a base into parts of at least `bytes_min` metered bytes. This needs feature level 3.
+    /// Lets passes divide a base into parts of at least `bytes_min` metered bytes.
     pub const fn allow_parts(&mut self, bytes_min: u64) {
         self.part_bytes_min = bytes_min;
     }

@@ -87,7 +87,7 @@ impl ConsumerReconciler {
     /// `groups` are the data groups and the class shards that all nodes have, sorted. Call it after each reply, after
     /// each change of the view or the groups, and at [`Self::next_deadline_ms`].
     pub fn poll(&mut self, now_ms: u64, view: &RegistryView, groups: &[GroupId]) -> Vec<(GroupId, Op)> {
-        if view.feature_level() < FEATURE_LEVEL_MIN || !(view.has_had_consumers() || self.was_restored) {
+        if !(view.has_had_consumers() || self.was_restored) {
             return Vec::new();
         }
         self.track(groups);
@@ -288,8 +288,6 @@ fn is_done(result: &Result<Reply, Failure>) -> bool {
     matches!(result, Ok(Reply::Coordinator(response)) if **response == done)
 }
 
-/// The feature level that introduces consumers.
-const FEATURE_LEVEL_MIN: u32 = 3;
 /// The number of requests in flight at which further groups wait.
 const REQUESTS_MAX: usize = 128;
 /// The time between two passes over a group that has consumers, and over one that has none.

@@ -42,7 +42,6 @@ fn token() -> Arc<AccessToken> {
         expires_sub_ns: 3,
         auto_prefix_streams: true,
         scope: Scope::default(),
-        predates_grants: true,
         created_at_ms: 4,
         scram: None,
         network_policy: None,

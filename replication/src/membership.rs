@@ -17,8 +17,7 @@ pub use state::{EntryId, MemberState};
 
 /// The ID of a replica within its group: the index of the entry that added the replica, so it is never reused.
 ///
-/// No entry adds the replica of an initial member. Its ID is therefore that of its node with the top bit set, as in
-/// version 0.4.0.
+/// No entry adds the replica of an initial member. Its ID is therefore that of its node with the top bit set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct MemberId(pub u64);
 

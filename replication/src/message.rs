@@ -47,7 +47,6 @@ pub struct Message {
     /// - [`MessageKind::Heartbeat`] and its response: the request number passed to [`crate::Replica::read_index`], or
     ///   0.
     /// - [`MessageKind::RequestVote`]: 1 during a leadership transfer, so that voters disregard the current leader.
-    /// - [`MessageKind::RequestTerm`] and its response: the ID of the request.
     pub hint: u64,
     /// Contiguous entries that start at `index + 1`.
     pub entries: Vec<EntryHeader>,
@@ -86,11 +85,6 @@ pub enum MessageKind {
     SnapshotNeeded = 9,
     /// Leadership transfer: the recipient must start an election immediately.
     TimeoutNow = 10,
-    /// A replica of version 0.4.0 has lost its hard state, and requests the recipient's term. This version only
-    /// responds.
-    RequestTerm = 11,
-    /// The response to [`MessageKind::RequestTerm`], with the sender's current term.
-    RequestTermResponse = 12,
 }
 
 /// The bytes are not a valid [`Message`].
@@ -108,14 +102,12 @@ impl MessageKind {
             | Self::RequestVote
             | Self::RequestVoteResponse
             | Self::PreVote
-            | Self::PreVoteResponse
-            | Self::RequestTerm
-            | Self::RequestTermResponse => true,
+            | Self::PreVoteResponse => true,
             Self::AppendEntries | Self::Heartbeat | Self::SnapshotNeeded | Self::TimeoutNow => false,
         }
     }
 
-    const ALL: [(Self, MessageType); 12] = [
+    const ALL: [(Self, MessageType); 10] = [
         (Self::AppendEntries, MessageType::MsgAppend),
         (Self::AppendEntriesResponse, MessageType::MsgAppendResponse),
         (Self::RequestVote, MessageType::MsgRequestVote),
@@ -127,9 +119,6 @@ impl MessageKind {
         // The engine transfers snapshots itself, so this message carries no snapshot data.
         (Self::SnapshotNeeded, MessageType::MsgSnapshot),
         (Self::TimeoutNow, MessageType::MsgTimeoutNow),
-        // raft-rs has no equivalent of these two kinds. They map to local message types that it never sends.
-        (Self::RequestTerm, MessageType::MsgHup),
-        (Self::RequestTermResponse, MessageType::MsgBeat),
     ];
 }
 

@@ -386,9 +386,7 @@ impl Replica {
             MessageKind::AppendEntries | MessageKind::SnapshotNeeded if self.is_partial => {}
             MessageKind::RequestVote | MessageKind::PreVote if self.is_before_last_discarded(candidate_log) => {}
             MessageKind::TimeoutNow if !self.may_campaign() => {}
-            MessageKind::RequestTermResponse => {}
             MessageKind::PreVoteResponse if message.term < self.term() => self.commit_by_rejection(&message),
-            MessageKind::RequestTerm => self.handle_request_term(sender, &message),
             MessageKind::SnapshotNeeded => self.handle_snapshot_needed(sender, &message),
             MessageKind::Heartbeat => match self.checked_commit(&message) {
                 Some(commit) => {
@@ -431,15 +429,6 @@ impl Replica {
         }
     }
 
-    /// Responds to a replica of version 0.4.0 that has lost state during a rolling upgrade. Its protocol (ADR 0022) is
-    /// safe only among fixed members.
-    fn handle_request_term(&mut self, to: MemberId, request: &Message) {
-        if self.state.configuration.index == 0 {
-            let response = Message::new(MessageKind::RequestTermResponse, self.term().max(1));
-            self.enqueue(to, Message { hint: request.hint, ..response });
-        }
-    }
-
     /// Returns whether the message is safe to pass to raft-rs, which trusts its peers and panics on impossible input.
     /// Messages of earlier terms are stale and harmless.
     fn is_valid_message(&self, message: &Message) -> bool {
@@ -477,9 +466,7 @@ impl Replica {
             | MessageKind::PreVote
             | MessageKind::PreVoteResponse
             | MessageKind::HeartbeatResponse
-            | MessageKind::TimeoutNow
-            | MessageKind::RequestTerm
-            | MessageKind::RequestTermResponse => true,
+            | MessageKind::TimeoutNow => true,
         }
     }
 

@@ -18,7 +18,6 @@ use model::{Failure, ShardId, Unavailable};
 use node::service::Services;
 use node::settings::Settings;
 use node::worker::{Worker, spawn_essential};
-use peers::feature_level::FeatureLevel;
 use ring::rand::{SystemRandom, generate};
 use tier::low_priority::lower_thread_priority;
 use tokio::sync::{Semaphore, oneshot};
@@ -85,7 +84,7 @@ async fn run_round(
     map_memory: &Semaphore,
 ) -> Option<()> {
     let (client, mut thread, mut map_permit) = (&services.shard_client, None, None);
-    let mut has_checked_level = false;
+    compactor.allow_parts(PART_BYTES_MIN);
     loop {
         let request = compactor.request();
         let mut reply = pin!(async move { client.send_local_when_ready(None, shard, request).await.await });
@@ -103,13 +102,6 @@ async fn run_round(
             map_permit.take_if(|_| compactor.plan().is_none());
         } else {
             progress = compactor.on_reply(reply);
-            // While a node is too old or down, passes write one part. The check can take a second, so a round does one.
-            if !has_checked_level && compactor.plan().is_some_and(|plan| plan.input_bytes > PART_BYTES_MIN) {
-                has_checked_level = true;
-                if Box::pin(services.require_feature_level(FeatureLevel::Scale)).await.is_ok() {
-                    compactor.allow_parts(PART_BYTES_MIN);
-                }
-            }
             if let Some(bytes) = compactor.long_map_bytes() {
                 map_permit = Some(map_memory.acquire_many(permits_for(bytes)).await.expect("it is never closed"));
             }

@@ -153,7 +153,6 @@ fn run(loaded: &LoadedSettings) -> Result<ExitCode, ExitCode> {
         tls: &tls,
         certificates: &certificates,
         cluster: mode.cluster.as_ref(),
-        initial_feature_level: mode.initial_feature_level,
         tier_health,
     };
     let reload = Reloader { certificates: certificates.clone(), file: loaded.file.clone() };
@@ -468,7 +467,6 @@ struct SharedComponents<'a> {
     tls: &'a TlsSet,
     certificates: &'a CertificateWatcher,
     cluster: Option<&'a Cluster>,
-    initial_feature_level: u32,
     tier_health: Arc<TierHealth>,
 }
 
@@ -513,7 +511,6 @@ fn start_workers(
             router: Router::new(node.basins(), node.cluster_directory(), node.group_leaders(), node.routes()),
             authenticator: shared.authenticator.clone(),
             cluster: contexts.next(),
-            initial_feature_level: shared.initial_feature_level,
             ready,
             limits: Arc::clone(&limits),
             map_memory: map_memory.clone(),

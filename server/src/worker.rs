@@ -70,8 +70,6 @@ pub(crate) struct WorkerConfig {
     pub(crate) authenticator: Authenticator,
     /// Cluster resources, or `None` on a single node.
     pub(crate) cluster: Option<WorkerClusterContext>,
-    /// The feature level at which a new data directory or a new cluster starts, or 0.
-    pub(crate) initial_feature_level: u32,
     /// Startup barrier. The first worker releases it when clients may be accepted.
     pub(crate) ready: StartupBarrier,
     /// The rate limiter state that all workers share.
@@ -116,7 +114,6 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
         router,
         authenticator,
         cluster,
-        initial_feature_level,
         ready,
         limits,
         map_memory,
@@ -204,10 +201,6 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
     let monitor = Rc::clone(&worker.connections);
     spawn_essential("send scheduler", async move { monitor.send_scheduler.run().await });
     watch_tokens(&worker);
-    if is_first {
-        let worker = Rc::clone(&worker);
-        tokio::task::spawn_local(async move { worker.services.start_at_feature_level(initial_feature_level).await });
-    }
     // In a cluster, startup may wait for other nodes. A shutdown during that wait follows the normal path.
     let mut stopped = phase.clone();
     let should_serve = tokio::select! {

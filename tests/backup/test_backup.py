@@ -3,6 +3,7 @@
 import base64
 import contextlib
 import copy
+import json
 import os
 import resource
 import shutil
@@ -17,6 +18,7 @@ from acknowledged import Acknowledged
 from backups import back_up, delete_backups, finish, list_backups, restore, spawn, spawn_backup, succeeded
 from fake_s3 import Bucket
 from millrace_cluster import Cluster
+from millrace_drives import fingerprint
 from millrace_process import Millrace, free_port, wait_until
 
 SMALL = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB"]
@@ -203,17 +205,21 @@ def test_a_killed_restore_can_be_run_again(server, endpoint, tmp_path, driver, h
     assert restore(Bucket.URL, data, *tier, **options).returncode == 2
 
 
-@pytest.mark.full
-def test_a_backup_of_the_previous_release_is_restored_and_never_reused(server, tmp_path, driver):
-    acknowledged, backups = filled(server), tmp_path / "backups"
-    old = back_up(server, backups, program=os.environ["PREVIOUS_RELEASE_BIN"])
+def test_a_backup_of_version_0_4_is_refused_and_does_not_disturb_other_backups(server, tmp_path):
+    backups, name = tmp_path / "backups", "20260101T000000.000Z-00000000"
+    (backups / name / "00000001").mkdir(parents=True)
+    (backups / name / "00000001" / "00000000.catalog").write_text("rows")
+    groups = [{"catalogs": 1, "chunks": 0, "streams": 0}] * 2
+    (backups / name / "manifest.json").write_text(json.dumps({"format": 1, "version": "0.4.0", "groups": groups}))
+    before = fingerprint(backups / name)
+    result = restore(backups, tmp_path / "restored")
+    assert result.returncode != 0 and "Restore it with version 0.5.0" in result.stderr, result
+    assert not (tmp_path / "restored").exists()
+
     new = back_up(server, backups)
-    assert new["copied_bytes"] == new["bytes"]
-    for name, tier in [("plain", []), ("tiered", ["--tier", f"file:{tmp_path / 'tier'}"])]:
-        succeeded(restore(backups, tmp_path / name, "--backup", old["name"], *tier))
-        with Millrace(tmp_path / name, driver, tier) as restored:
-            acknowledged.check(restored)
-    assert delete_backups(backups, old)["freed_bytes"] == old["bytes"]
+    assert delete_backups(backups, new)["freed_bytes"] == new["bytes"]
+    assert fingerprint(backups / name) == before
+    assert delete_backups(backups, {"name": name})["freed_bytes"] == len("rows")
 
 
 @pytest.mark.full
@@ -313,9 +319,6 @@ def test_a_restore_fails_early_if_the_records_cannot_fit(server, tmp_path):
 def test_a_tier_is_no_destination_and_its_restore_has_json(tmp_path, driver):
     tier = f"file:{tmp_path / 'tier'}"
     with Millrace(tmp_path / "data", driver, [*SMALL, "--tier", tier]) as server:
-        # Version 0.4.0 of the command sends this request, and would omit Standard and Express streams.
-        response = raw_http.Account(server.target).send("POST", "/backup", body=b"\x01\0\0\0\x02\0\0\0\x10\x01")
-        assert response.status == 422 and "this server has a tier" in response.json()["message"], response
         wait_until(lambda: len({it.parent for it in tmp_path.glob("tier/catalog/0*/*[!#]?")}) == 9, "all catalogs", 60)
         result = finish(spawn_backup(server, tier))
         assert result.returncode == 2 and "is the tier of a server" in result.stderr, result

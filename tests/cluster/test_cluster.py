@@ -10,7 +10,6 @@ import shutil
 import signal
 import socket
 import ssl
-import struct
 import subprocess
 import threading
 import time
@@ -19,6 +18,7 @@ import pytest
 
 import millrace_process
 import raw_http
+import raw_peer
 from millrace_cluster import Cluster
 from millrace_process import wait_until
 
@@ -561,8 +561,8 @@ def test_peer_port_rejects_unauthenticated_clients(cluster):
         intruder.sendall(b"\xff\xff\xff\x7f")
         assert intruder.recv(1) == b""
     with socket.create_connection((host, int(port)), timeout=10) as plain, tls_context.wrap_socket(plain) as intruder:
-        # Only members may query usage counts. The payload is preceded by its length and CRC-32C.
-        intruder.sendall(struct.pack("<II", 17, 0xF081F5FD) + b'{"hello":"count"}')
+        # Only members may query usage counts.
+        intruder.sendall(raw_peer.frame(raw_peer.request("usage-query")))
         assert b"only a cluster member" in intruder.makefile("rb").read()
     for _ in range(50):
         assert stream.append("x").status == 200

@@ -3,7 +3,6 @@
 import contextlib
 import http.client
 import json
-import os
 import re
 import ssl
 
@@ -165,18 +164,3 @@ def test_alert_rules_use_only_metrics_that_exist(tmp_path, driver):
     used = re.findall(r"\b(millrace_[a-z_]+?)(?:_bucket)?{", (ROOT / "deploy" / "alerts.yml").read_text())
     assert "millrace_certificate_reload_failed" in used
     assert set(used) <= metric_names(pages)
-
-
-@pytest.mark.full
-def test_health_checks_work_while_nodes_of_the_previous_version_lead(tmp_path, driver):
-    cluster = Cluster(tmp_path, driver, [*SMALL_LOG, "--workers", "1"])
-    upgraded, *previous = cluster.nodes
-    for node in cluster.nodes:
-        node.binary = os.environ["PREVIOUS_RELEASE_BIN"]
-    with cluster:
-        assert upgraded.terminate() == 0
-        upgraded.binary = None
-        upgraded.spawn()
-        wait_until(lambda: get(upgraded, "/caughtupz")[0] == 200, "the upgraded node catches up", interval=0.2)
-        previous[0].kill()
-        assert get(upgraded, "/caughtupz")[0] == 503

@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+import shutil
 
 import pytest
 
@@ -9,8 +10,7 @@ import raw_http
 from acknowledged import Acknowledged
 from backups import back_up, restore, succeeded
 from millrace_cluster import Cluster
-from millrace_process import binary, wait_until
-from test_upgrade import is_restorable
+from millrace_process import Millrace, binary, wait_until
 
 pytestmark = pytest.mark.full
 
@@ -88,9 +88,24 @@ def spread_streams(cluster):
     return acknowledged
 
 
+def is_restorable(folder, driver, acknowledged):
+    """Returns whether every acknowledged record can be restored from a copy of the tier."""
+    trial = folder / "trial"
+    shutil.rmtree(trial, ignore_errors=True)
+    server = Millrace(trial / "data", driver, [*ARGUMENTS, "--tier", f"file:{trial / 'tier'}"])
+    try:
+        shutil.copytree(folder / "tier", trial / "tier")
+        succeeded(restore(f"file:{trial / 'tier'}", server.data, "--force", "--segment-bytes", "16MiB", shards=1))
+        with server:
+            acknowledged.check(server)
+    except (AssertionError, shutil.Error):
+        return False
+    return True
+
+
 def test_the_tier_restores_the_groups_of_all_nodes(cluster, tmp_path, driver):
     acknowledged = spread_streams(cluster)
-    wait_until(lambda: is_restorable(tmp_path, driver, None, acknowledged), "the tier has all records", 120, 2)
+    wait_until(lambda: is_restorable(tmp_path, driver, acknowledged), "the tier has all records", 120, 2)
 
 
 def test_a_backup_restores_the_groups_of_all_nodes(tmp_path, driver):

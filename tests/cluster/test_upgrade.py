@@ -1,200 +1,148 @@
-"""Upgrades from the previous release, whose binary is named by `PREVIOUS_RELEASE_BIN`."""
+"""Nodes of different versions: the refusal in the handshake, the upgrade guide, and the feature level.
+
+Fault injection makes a node pretend to have the peer protocol or the feature level of another version.
+"""
 
 import os
 import re
-import shutil
-import subprocess
+import shlex
 
 import pytest
 
-import millrace_process
+import raw_http
+import raw_peer
 from acknowledged import Acknowledged
-from client_command import Cli
-from millrace_cluster import Cluster
-from millrace_process import Millrace, wait_until
+from backups import finish, spawn
+from millrace_cluster import Cluster, RetryingBasin
+from millrace_drives import fingerprint
+from millrace_process import ROOT, wait_until
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.skipif("MILLRACE_FAULTS_BIN" not in os.environ, reason="needs a build with fault injection")
 
-LOG = ["--shards", "1", "--segment-bytes", "16MiB"]
-ARGUMENTS = [*LOG, "--workers", "1", "--log-bytes-max", "256MiB", "--tier-flush-secs", "1"]
-STREAMS = {**{f"native-{number}": {} for number in range(12)}, "standard": {"storage_class": "standard"}}
-LARGE = "x" * 500_000
-
-
-@pytest.fixture
-def previous():
-    assert os.environ.get("PREVIOUS_RELEASE_BIN"), "set PREVIOUS_RELEASE_BIN to the binary of the previous release"
-    return os.environ["PREVIOUS_RELEASE_BIN"]
+ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "256MiB"]
+STREAMS = {f"stream-{number}": {} for number in range(4)}
+OLD_PROTOCOL, NEXT_LEVEL, THIS_VERSION = "protocol:is=10", "level:is=4", ""
+REFUSAL = "incompatible versions: the caller runs Millrace"
 
 
-def upgrade(node):
+def install(node, version):
+    """Makes the node run `version` from its next start on."""
+    node.binary = os.environ["MILLRACE_FAULTS_BIN"]
+    node.environment["MILLRACE_FAULTS"] = version
+
+
+def restart(node, version):
     assert node.terminate() == 0
-    node.binary = None
+    install(node, version)
     node.spawn()
 
 
-def restore(tier, data, binary=None):
-    command = [binary or millrace_process.binary(), "restore", "--from", tier, "--data", data, "--force", *LOG]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+def new_cluster(folder, driver):
+    cluster = Cluster(folder, driver, ARGUMENTS)
+    cluster.groups_count = 4
+    return cluster
+
+
+def guide_commands(heading):
+    """Returns the commands in a section of the upgrade guide, without the name of the program."""
+    section = (ROOT / "docs" / "guides" / "upgrade.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    return re.findall(r"^ *\$ millrace (.*)$", section, re.M)
+
+
+def run_on(node, command):
+    """Runs a command of the guide, with the paths and addresses of `node`."""
+    config = node.data.with_suffix(".toml")
+    config.write_text(f'data = "{node.data}"\npeer-listen = "{node.peer}"\n')
+    for example, actual in {
+        "/etc/millrace/millrace.toml": config,
+        "/var/lib/millrace": node.data,
+        "node-a.example.org:8080": f"{node.host}:{node.port}",
+        "10.0.1.5:7070": node.peer,
+    }.items():
+        command = command.replace(example, str(actual))
+    result = finish(spawn(*shlex.split(command)))
     assert result.returncode == 0, result
+    return result.stdout
 
 
-def test_a_rolling_upgrade_under_load_loses_nothing_and_the_cluster_then_grows(tmp_path, driver, previous):
-    cluster = Cluster(tmp_path, driver, [*ARGUMENTS, "--tier", f"file:{tmp_path / 'tier'}"], encrypt=True)
-    for node in cluster.nodes:
-        node.binary = previous
-    with cluster:
-        acknowledged = Acknowledged(cluster.nodes[0], STREAMS)
-        with acknowledged.appending(cluster.nodes):
-            for upgraded in cluster.nodes:
-                cluster.wait_until_healthy()
-                assert upgraded.terminate() == 0
-                # The upgraded node has entries to catch up on.
-                acknowledged.append_to_all(next(node for node in cluster.nodes if node is not upgraded))
-                upgraded.binary = None
-                upgraded.spawn()
-                cluster.wait_until_healthy()
-                # Each node leads some groups and forwards requests for the others, in both directions between versions.
-                for node in cluster.nodes:
-                    acknowledged.append_to_all(node)
-                    acknowledged.check(node)
+def test_the_guide_upgrades_a_cluster_and_a_node_that_was_forgotten_is_refused(tmp_path, driver):
+    check_config, drain, caught_up, status = guide_commands("Upgrade from 0.5.0")
+    with new_cluster(tmp_path, driver) as cluster:
+        *upgraded, forgotten = cluster.nodes
         for node in cluster.nodes:
-            assert node.alive() and node.metric("millrace_shard_invalid_peer_messages_total") == 0, node.log_end()
-            assert not re.search("stale copy|stale data directory", node.log_end(1 << 24))
+            restart(node, OLD_PROTOCOL)
+        cluster.wait()
+        acknowledged = Acknowledged(forgotten, STREAMS)
+        acknowledged.append_to_all(forgotten)
 
-        initial_members = list(cluster.nodes)
-        with acknowledged.appending(initial_members[1:]):
-            new = cluster.grow(3)
-            cluster.wait_until_settled()
-            cluster.remove(initial_members[0])
-        initial_members[1].kill()
-        acknowledged.append_to_all(new[0])
-        acknowledged.check(new[1])
-
-
-def test_the_commands_append_during_an_upgrade(tmp_path, driver, previous):
-    cluster = Cluster(tmp_path, driver, ARGUMENTS)
-    for node in cluster.nodes:
-        node.binary = previous
-    with cluster:
-        upgraded, old, _ = cluster.nodes
-        acknowledged = Acknowledged(old, {"s": {}})
-        upgrade(upgraded)
-        cluster.wait_until_healthy()
-        cli, name = Cli(upgraded.target), f"{acknowledged.basin}/s"
-        # The input fills several batches.
-        lines = [str(number) for number in range(2500)]
-        for leader in (old, upgraded):
-            cluster.move_leader(name, leader)
-            cli.run("append", name, data="\n".join(lines).encode())
-        assert acknowledged.read(old, "s") == lines * 2
-        cli.run("fence", name, "a-token")
-        cli.run("trim", name, "--before", 1, "--yes")
-
-
-def test_a_node_joins_only_when_the_upgrade_is_complete(tmp_path, driver, previous):
-    cluster = Cluster(tmp_path, driver, ARGUMENTS)
-    for node in cluster.nodes:
-        node.binary = previous
-    with cluster:
-        *upgraded, last = cluster.nodes
+        for node in cluster.nodes:
+            run_on(node, check_config)
+        for node in cluster.nodes:
+            run_on(node, drain)
+            assert node.process.wait(30) == 0
         for node in upgraded:
-            upgrade(node)
-            cluster.wait_until_healthy()
-        new = cluster.node(4)
-        new.arguments += ["--join", upgraded[0].peer]
-        new.spawn()
-        wait_until(lambda: "not all of its nodes are up and run version" in new.log(), "the refusal", 60)
-        assert not cluster.placement()["has_controller"]
-        upgrade(last)
-        cluster.nodes.append(new)
-        cluster.wait([new]).wait_until_settled()
+            install(node, THIS_VERSION)
+        for node in cluster.nodes:
+            node.log_path.unlink()
+            node.spawn()
+        wait_until(lambda: all(REFUSAL in node.log() for node in cluster.nodes), "each node logs the refusal")
+        assert "with peer protocol 10" in forgotten.log() and "Stop all nodes" in forgotten.log()
+        wait_until(lambda: cluster.ready(upgraded[0]), "the upgraded nodes serve")
+        acknowledged.append_to_all(upgraded[0])
+        assert not cluster.ready(forgotten)
 
-
-@pytest.mark.parametrize("old_side", ["the senders", "the receiver"])
-def test_a_snapshot_is_transferred_between_this_version_and_the_previous_one(tmp_path, driver, previous, old_side):
-    # A larger cache would still have the entries that the log has dropped.
-    arguments = [*ARGUMENTS, "--cache-bytes-max", "16MiB", "--tier", f"file:{tmp_path / 'tier'}"]
-    cluster = Cluster(tmp_path, driver, arguments)
-    for node in cluster.nodes:
-        node.binary = previous
-    with cluster:
-        *senders, receiver = cluster.nodes
-        acknowledged = Acknowledged(receiver, {"s": {}})
-        for node in senders if old_side == "the receiver" else [receiver]:
-            upgrade(node)
-            cluster.wait_until_healthy()
-        assert receiver.terminate() == 0
-        # More than a log, so that the leader no longer has the entries that the receiver lacks.
-        for _ in range(600):
-            acknowledged.append(senders[0], "s", LARGE)
-        receiver.spawn()
+        restart(forgotten, THIS_VERSION)
+        cluster.wait()
+        for node in cluster.nodes:
+            run_on(node, caught_up)
         cluster.wait_until_healthy()
-        wait_until(lambda: receiver.metric("millrace_shard_snapshots_installed_total"), "a snapshot is installed")
-        cluster.move_leader(f"{acknowledged.basin}/s", receiver)
-        acknowledged.check(receiver)
+        assert "HEALTHY" in run_on(forgotten, status)
+        acknowledged.check(forgotten)
 
 
-def test_an_upgraded_single_server_grows_but_only_with_nodes_of_this_version(tmp_path, driver, previous):
-    cluster = Cluster(tmp_path, driver, [*ARGUMENTS, "--tier", f"file:{tmp_path / 'tier'}"], nodes=1)
-    (origin,), old = cluster.nodes, cluster.node(2)
-    origin.binary = old.binary = previous
-    try:
-        acknowledged = Acknowledged(cluster.start_standalone(origin), STREAMS)
-        for _ in range(5):
-            acknowledged.append_to_all(origin)
-        upgrade(origin)
-        cluster.spawn_new(old)
-        assert "supports only feature level 2" in cluster.refusal("add", old.peer)
-        first, second = cluster.grow(2)
-        cluster.wait_until_healthy()
-        origin.kill()
+def test_a_node_of_another_version_cannot_join_and_its_directory_does_not_change(tmp_path, driver):
+    with new_cluster(tmp_path, driver) as cluster:
+        member, other = cluster.nodes[0], cluster.node(4)
+        install(other, OLD_PROTOCOL)
+        other.arguments += ["--join", member.peer]
+        cluster.spawn_new(other)
+        before = fingerprint(other.data)
+        wait_until(lambda: REFUSAL in other.log() and REFUSAL in member.log(), "both sides log the refusal")
+        assert REFUSAL in cluster.try_manage("add", other.peer).stderr
+
+        # These are the first messages of version 0.5.0, and the form of a refusal that it can read.
+        link = {"hello": "link", "protocol": {"min": 9, "max": 10}, "version": "0.5.0"}
+        for message in [link, {"hello": "who"}]:
+            response = raw_peer.exchange(member.peer, message)
+            assert response["welcome"] == "refused" and f"{REFUSAL} 0.5.0" in response["why"], response
+        assert fingerprint(other.data) == before
+        assert len(cluster.status()["nodes"]) == 3
+
+
+def test_a_rolling_upgrade_raises_the_feature_level_only_when_every_node_supports_it(tmp_path, driver):
+    with new_cluster(tmp_path, driver) as cluster:
+        first, second, last = cluster.nodes
+        acknowledged = Acknowledged(first, STREAMS)
+        client = RetryingBasin(first.target, raw_http.unique("basin"))
+        use_feature = lambda: client.send("POST", "/basins", {"basin": "next-feature-level"})
+        for node in (first, second):
+            restart(node, NEXT_LEVEL)
+            cluster.wait().wait_until_healthy()
+            acknowledged.append_to_all(last)
+        last_id = cluster.member(last)["id"]
+        assert f"node {last_id} runs a version of Millrace without feature level 4" in use_feature().json()["message"]
+        assert last.terminate() == 0
+        assert f"node {last_id} is unreachable" in use_feature().json()["message"]
+
+        install(last, NEXT_LEVEL)
+        last.spawn()
+        cluster.wait().wait_until_healthy()
+        assert use_feature().status == 201
+
+        restart(last, THIS_VERSION)
+        refusal = f"node {last_id} supports only feature level 3"
+        wait_until(lambda: refusal in first.log() + second.log(), "the downgraded node is refused")
         acknowledged.append_to_all(first)
-        acknowledged.check(second)
-    finally:
-        cluster.__exit__()
-
-
-def test_a_data_directory_and_a_bucket_of_the_previous_release_are_served_and_restored(tmp_path, driver, previous):
-    server = Millrace(tmp_path / "data", driver, [*ARGUMENTS, "--tier", f"file:{tmp_path / 'tier'}"])
-    server.binary = previous
-    with server:
-        acknowledged = Acknowledged(server, STREAMS)
-        # More than two segments, so that the directory has index tables and the bucket has large chunks.
-        for _ in range(80):
-            acknowledged.append(server, "native-0", LARGE)
-        acknowledged.append_to_all(server)
-        wait_until(lambda: is_restorable(tmp_path, driver, previous, acknowledged), "the tier has all records", 120, 2)
-        server.kill_running()
-    shutil.copytree(tmp_path / "tier", tmp_path / "tier-copy")
-    before_upgrade = {name: dict(records) for name, records in acknowledged.records.items()}
-
-    server.binary = None
-    with server:
-        acknowledged.check(server)
-        acknowledged.append_to_all(server)
-        acknowledged.check(server)
-
-    acknowledged.records = before_upgrade
-    copy = f"file:{tmp_path / 'tier-copy'}"
-    restore(copy, tmp_path / "restored")
-    with Millrace(tmp_path / "restored", driver, [*ARGUMENTS, "--tier", copy]) as restored:
-        acknowledged.check(restored)
-        acknowledged.append_to_all(restored)
-        acknowledged.check(restored)
-
-
-def is_restorable(folder, driver, binary, acknowledged):
-    """Returns whether `binary` can restore every acknowledged record from a copy of the tier."""
-    trial = folder / "trial"
-    shutil.rmtree(trial, ignore_errors=True)
-    server = Millrace(trial / "data", driver, [*ARGUMENTS, "--tier", f"file:{trial / 'tier'}"])
-    server.binary = binary
-    try:
-        shutil.copytree(folder / "tier", trial / "tier")
-        restore(f"file:{trial / 'tier'}", server.data, binary)
-        with server:
-            acknowledged.check(server)
-    except (AssertionError, shutil.Error):
-        return False
-    return True
+        restart(last, NEXT_LEVEL)
+        cluster.wait()
+        acknowledged.check(last)

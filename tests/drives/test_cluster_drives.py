@@ -1,6 +1,5 @@
 """Cluster nodes with plain directories as drives: failures, wrong drives and growth."""
 
-import os
 import shutil
 
 import pytest
@@ -139,27 +138,4 @@ def test_replicas_move_to_added_drives_and_shards(tmp_path, driver, seed):
             node.kill_running()
             cluster.restart(node)
         cluster.wait_until_rebuilt(node)
-        cluster.check_without_a_peer(node, acknowledged)
-
-
-@pytest.mark.full
-def test_a_node_of_the_previous_release_gains_drives(tmp_path, driver):
-    # That release always has 30 groups.
-    cluster = DriveCluster(tmp_path, driver, groups_count=30, drives_count=0)
-    for node in cluster.nodes:
-        node.binary = os.environ["PREVIOUS_RELEASE_BIN"]
-    with cluster:
-        acknowledged = fill_streams(cluster.nodes[0], 48)
-        for node in cluster.nodes:
-            assert node.terminate() == 0
-            node.binary = None
-            cluster.restart(node)
-            cluster.wait_until_healthy()
-        cluster.manage("set", "repair-delay", "1s")
-        assert node.terminate() == 0
-        node.new_drive()
-        node.drive("add")
-        cluster.restart(node)
-        with acknowledged.appending(cluster.nodes):
-            cluster.fill_drives(node)
         cluster.check_without_a_peer(node, acknowledged)

@@ -1,7 +1,6 @@
-"""On-disk format compatibility: a directory of 0.4.0 is readable and writable, and other formats are rejected."""
+"""Data directories that version 0.5.0 did not create. One that it has upgraded opens, and all others are refused."""
 
 import json
-import os
 import pathlib
 import re
 import subprocess
@@ -12,7 +11,9 @@ import pytest
 import make
 import millrace_process
 import raw_http
-from millrace_drives import DriveServer
+from backups import finish, spawn
+from millrace_drives import DriveServer, fingerprint
+from raw_peer import crc32c
 
 # The number of records that the last trim left in the stream "bulk".
 BULK_LEFT = 3
@@ -21,11 +22,15 @@ FORMAT = 2
 EXIT_CORRUPT = 65
 
 
-@pytest.fixture(params=sorted(pathlib.Path(__file__).parent.glob("format-*.tar.xz")), ids=lambda path: path.stem)
-def directory(request, tmp_path):
-    with tarfile.open(request.param) as tar:
-        tar.extractall(tmp_path, filter="data")
-    return tmp_path / "data", json.loads((tmp_path / "wanted.json").read_text())
+def unpack(name, folder):
+    with tarfile.open(pathlib.Path(__file__).with_name(name)) as tar:
+        tar.extractall(folder, filter="data")
+    return folder / "data", json.loads((folder / "wanted.json").read_text())
+
+
+@pytest.fixture
+def directory(tmp_path):
+    return unpack("format-2-upgraded.tar.xz", tmp_path)
 
 
 def check(server, expected):
@@ -52,7 +57,7 @@ def list_streams(basin):
     return make.expect_success(basin.send("GET", "/streams")).json()["streams"]
 
 
-def test_old_format_is_readable_and_writable(directory):
+def test_an_upgraded_directory_is_readable_and_writable(directory):
     data, expected = directory
     with millrace_process.Millrace(data) as server:
         check(server, expected)
@@ -80,7 +85,7 @@ def test_old_format_is_readable_and_writable(directory):
 
 
 @pytest.mark.full
-def test_old_directory_gains_a_drive_and_the_previous_release_then_rejects_it(directory):
+def test_an_upgraded_directory_gains_a_drive(directory):
     data, expected = directory
     server = DriveServer(data, arguments=[], drives_count=1)
     server.drive("add")
@@ -91,8 +96,6 @@ def test_old_directory_gains_a_drive_and_the_previous_release_then_rejects_it(di
     with server:
         server.wait_until_filled()
         check(server, expected)
-    server.binary, server.drives = os.environ["PREVIOUS_RELEASE_BIN"], []
-    assert "format 3" in server.failed_start(EXIT_CORRUPT)
 
 
 def failed_start_log(data):
@@ -110,24 +113,38 @@ def set_format(data, number, version):
     file.write_text(f'{covered}crc32c = "{crc32c(covered.encode()):08x}"\n')
 
 
+def test_directory_of_version_0_4_is_rejected_and_not_modified(tmp_path):
+    data, _ = unpack("format-2.tar.xz", tmp_path)
+    before = fingerprint(data)
+    assert "Run version 0.5.0 on it first" in failed_start_log(data)
+    (tmp_path / "drive").mkdir()
+    for command in [
+        [
+            "serve",
+            "--data",
+            data,
+            "--listen",
+            "127.0.0.1:0",
+            "--peer-listen",
+            f"127.0.0.1:{millrace_process.free_port()}",
+        ],
+        ["drive", "add", "--data", data, "--drives", tmp_path / "drive"],
+        ["inspect", data],
+    ]:
+        result = finish(spawn(*command))
+        assert result.returncode != 0 and "Run version 0.5.0 on it first" in result.stdout + result.stderr, result
+    assert fingerprint(data) == before
+
+
 def test_directory_of_an_unsupported_version_is_rejected_and_not_modified(directory):
     data, _ = directory
     set_format(data, FORMAT, "0.3.0")
-    before = {file: file.stat().st_mtime_ns for file in data.rglob("*")}
+    before = fingerprint(data)
     assert "a version of Millrace before 0.4.0 created it" in failed_start_log(data)
-    assert {file: file.stat().st_mtime_ns for file in data.rglob("*")} == before
+    assert fingerprint(data) == before
 
 
 def test_newer_format_is_rejected_with_the_version_that_reads_it(directory):
     data, _ = directory
     set_format(data, 99, "7.1.0")
     assert "it uses format 99" in (output := failed_start_log(data)) and "Run version 7.1.0" in output
-
-
-def crc32c(data):
-    crc = 0xFFFFFFFF
-    for byte in data:
-        crc ^= byte
-        for _ in range(8):
-            crc = crc >> 1 ^ (0x82F63B78 if crc & 1 else 0)
-    return crc ^ 0xFFFFFFFF

@@ -1,7 +1,6 @@
 """Named Kafka listeners: their addresses across a cluster, and their own TLS and authentication."""
 
 import contextlib
-import os
 import ssl
 
 import pytest
@@ -134,29 +133,4 @@ def test_a_node_that_lacks_a_common_listener_hands_over_its_partitions(tmp_path,
         restart(cluster, complete[1])
         wait_for_brokers(external[0], external[:1])
         cluster.move_leader(f"kafka-topics/{topic}/0", lacking)
-        close_clients()
-
-
-@pytest.mark.full
-def test_a_listener_that_is_added_during_an_upgrade_works_once_all_nodes_are_upgraded(tmp_path, driver):
-    cluster = KafkaCluster(tmp_path, driver)
-    for node in cluster.nodes:
-        node.binary = os.environ["PREVIOUS_RELEASE_BIN"]
-    with cluster:
-        topic, first = cluster.create_topic(), cluster.nodes[0]
-        for number, node in enumerate(cluster.nodes):
-            # The default listener moves too, so that its registration is needed.
-            node.binary, node.kafka_port = None, free_port()
-            at, node.bootstrap = node.arguments.index("--kafka-listen"), f"{node.host}:{node.kafka_port}"
-            node.arguments[at + 1] = node.bootstrap
-            add_external_listener(node)
-            restart(cluster, node)
-            for each in cluster.nodes:
-                wait_for_brokers(each.bootstrap, cluster.bootstrap.split(","))
-            assert cluster.produce(topic, [b"x"]) == [number]
-            if node is first:
-                assert not clients_of(first.external).metadata().brokers
-                wait_until(lambda: "upgrade that node first" in first.log(), "the node explains the delay")
-        wait_for_brokers(first.external, [node.external for node in cluster.nodes])
-        assert clients_of(first.external).values(topic) == [b"x"] * 3
         close_clients()

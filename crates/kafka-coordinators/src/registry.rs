@@ -52,6 +52,9 @@ pub use self::view::RegistryView;
 use crate::Time;
 use crate::store::RowStore;
 
+/// The feature level of version 0.5.0. It applies to all data that stores no level or a lower one.
+pub const FEATURE_LEVEL_BASE: u32 = 3;
+
 /// Executes a request on the leader of the metadata group. A refused request has no effect.
 pub fn handle(store: &mut dyn RowStore, now: Time, request: RegistryRequest) -> RegistryResponse {
     let wall_ms = now.wall_ms;
@@ -60,9 +63,6 @@ pub fn handle(store: &mut dyn RowStore, now: Time, request: RegistryRequest) -> 
         RegistryRequest::AllocateProducerId => detect_restore(store, now)
             .and_then(|()| next_counter(store, wall_ms))
             .map(|id| RegistryResponse::ProducerId(id.cast_signed())),
-        RegistryRequest::RegisterBroker { node, host, port, rack } => {
-            register_broker(store, Broker { node, id: 0, host, port, rack, named_listeners: Vec::new() })
-        }
         RegistryRequest::RegisterListeners { node, host, port, rack, named_listeners } => {
             register_broker(store, Broker { node, id: 0, host, port, rack, named_listeners })
         }
@@ -143,7 +143,7 @@ fn removed_broker_id(store: &dyn RowStore) -> Result<i32, Refusal> {
     Ok(read::<i32>(store, &removed_broker_id_key())?.unwrap_or(0))
 }
 
-/// The maximum number of brokers. It includes the nodes that version 0.4.0 has replaced, whose rows stay.
+/// The maximum number of brokers.
 const BROKERS_MAX: usize = 4096;
 
 #[cfg(test)]

@@ -51,11 +51,9 @@ impl CoordinatorRequest {
     #[must_use]
     pub const fn needs_log_space(&self) -> bool {
         match self {
-            Self::Registry(
-                RegistryRequest::RaiseFeatureLevel { .. }
-                | RegistryRequest::RegisterBroker { .. }
-                | RegistryRequest::RegisterListeners { .. },
-            ) => false,
+            Self::Registry(RegistryRequest::RaiseFeatureLevel { .. } | RegistryRequest::RegisterListeners { .. }) => {
+                false
+            }
             Self::Registry(request) => !request.reclaims_space(),
             // The coordinator refuses such writes itself, because the same requests can also end a transaction.
             Self::Transactions(_) => false,
@@ -96,12 +94,6 @@ impl CoordinatorRequest {
             self,
             Self::Groups(GroupRequest::ReadReplica(..)) | Self::Transactions(TransactionRequest::ReadReplica(_))
         )
-    }
-
-    /// Returns true for an operation on a consumer group that the admin API may forward. Version 0.4.0 serves none.
-    #[must_use]
-    pub const fn is_group_administration(&self) -> bool {
-        matches!(self, Self::Groups(GroupRequest::Group(_, op)) if op.may_be_forwarded())
     }
 
     /// Returns true if the request shows where the clients of its Raft group are. Markers, and requests on behalf of

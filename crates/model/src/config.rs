@@ -226,9 +226,9 @@ impl StreamConfig {
         (self != Self::default()).then_some(self)
     }
 
-    /// Returns true if a field is set that needs feature level 1.
+    /// Returns true if a field is set that the S2 API does not have.
     #[must_use]
-    pub const fn needs_feature_level(&self) -> bool {
+    pub const fn has_extensions(&self) -> bool {
         self.retention_bytes.is_some() || self.compaction.is_some()
     }
 
@@ -328,12 +328,6 @@ impl StreamReconfiguration {
         ResolvedStreamConfig { partition: config.partition, ..changed.resolve(&defaults) }
     }
 
-    /// Returns true if the patch changes a field that needs feature level 1.
-    #[must_use]
-    pub const fn needs_feature_level(&self) -> bool {
-        !matches!((&self.retention_bytes, &self.compaction), (Patch::Keep, Patch::Keep))
-    }
-
     /// Applies the patch to `config`.
     pub fn apply(self, config: &mut StreamConfig) {
         self.storage_class.apply(&mut config.storage_class);
@@ -357,14 +351,6 @@ pub struct BasinConfig {
     pub create_stream_on_append: bool,
     /// A missing stream is created by a read or check-tail.
     pub create_stream_on_read: bool,
-}
-
-impl BasinConfig {
-    /// Returns true if a default is set that needs feature level 1.
-    #[must_use]
-    pub fn needs_feature_level(&self) -> bool {
-        self.default_stream_config.as_ref().is_some_and(StreamConfig::needs_feature_level)
-    }
 }
 
 /// A PATCH of a basin's configuration.

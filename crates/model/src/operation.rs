@@ -148,14 +148,13 @@ impl Operation {
         Self::ALL.into_iter().find(|op| op.as_str() == name)
     }
 
-    /// Returns true if storing the operation needs at least feature level 1.
+    /// Returns true if a token must have the operation to be an administrator.
     #[must_use]
-    pub const fn needs_feature_level(self) -> bool {
-        self as u8 > Self::SetDefaultLocation as u8
+    pub const fn is_required_of_administrators(self) -> bool {
+        self as u8 <= Self::SetDefaultLocation as u8
     }
 
-    /// Returns true if the operation is unknown to S2's clients and to version 0.4.0. It is in no operation group, and
-    /// storing it needs feature level 3.
+    /// Returns true if the operation is unknown to S2's clients. It is in no operation group.
     #[must_use]
     pub const fn is_extension(self) -> bool {
         self as u8 > Self::DeleteNetworkPolicy as u8

@@ -77,15 +77,6 @@ impl Scope {
         self.op_groups.operations().union(self.ops)
     }
 
-    /// Returns true if the scope has parts that version 0.4.0 cannot store.
-    #[must_use]
-    pub const fn has_extensions(&self) -> bool {
-        self.groups.is_some()
-            || self.transactional_ids.is_some()
-            || self.consumers.is_some()
-            || !self.ops.intersection(Operations::EXTENSIONS).is_empty()
-    }
-
     /// Returns the grant that the scope states, without the operations that it implies.
     #[must_use]
     pub fn stated_grant(&self) -> Grant {
@@ -168,14 +159,10 @@ pub struct AccessToken {
     pub scram: Option<Box<ScramVerifier>>,
     /// The network policy that limits the addresses from which the token may be used.
     pub network_policy: Option<PolicyId>,
-    /// True if the token has the format of version 0.4.0, and so may use all consumer groups and transactional IDs of
-    /// its basins. Invariant: if set, the scope has no extensions.
-    pub predates_grants: bool,
 }
 
 impl AccessToken {
-    /// Returns a token without an expiry time, auto-prefixing, a SCRAM verifier or a network policy. It has the format
-    /// of version 0.4.0 if its scope allows that.
+    /// Returns a token without an expiry time, auto-prefixing, a SCRAM verifier or a network policy.
     #[must_use]
     pub fn new(id: TokenId, secret: SecretHash, scope: Scope, created_at_ms: u64) -> Self {
         Self {
@@ -184,7 +171,6 @@ impl AccessToken {
             expires_at_ms: None,
             expires_sub_ns: 0,
             auto_prefix_streams: false,
-            predates_grants: !scope.has_extensions(),
             scope,
             created_at_ms,
             scram: None,
@@ -195,18 +181,11 @@ impl AccessToken {
     /// Returns everything that the token itself permits. Its principal may have stored grants in addition.
     #[must_use]
     pub fn grants(&self) -> Vec<Grant> {
-        use Operation::*;
         let stated = self.scope.operations();
         if self.is_administrator() {
             // A stored grant never expires, so a token that does must name `alter-grants` to have it.
-            let withheld = self.expires_at_ms.map_or(Operations::NONE, |_| Operations::of(&[AlterGrants]));
+            let withheld = self.expires_at_ms.map_or(Operations::NONE, |_| Operations::of(&[Operation::AlterGrants]));
             vec![Grant { operations: stated.union(Operations::EXTENSIONS.without(withheld)), ..Grant::all() }]
-        } else if self.predates_grants {
-            let if_stated = |needed, ops| if stated.has(needed) { Operations::of(ops) } else { Operations::NONE };
-            let operations = if_stated(Read, &[DescribeGroup, ConsumeGroup, DeleteGroup, DescribeTransaction][..])
-                .union(if_stated(Append, &[DescribeTransaction, UseTransaction][..]));
-            let (groups, transactional_ids) = (Some(ResourceSet::all()), Some(ResourceSet::all()));
-            vec![Grant { operations: stated.union(operations), groups, transactional_ids, ..self.scope.stated_grant() }]
         } else {
             self.scope.grants()
         }
@@ -230,7 +209,7 @@ impl AccessToken {
     /// Returns true if the token permits every operation on every resource, from every address.
     ///
     /// A token cannot issue a broader token, so the server stays fully administrable only while one such token exists.
-    /// Operations that need a feature level are not required, because raising it must not demote an administrator.
+    /// The operations on network policies and the extensions are not required, because many clients cannot name them.
     /// Stored grants do not count, so removing them cannot leave the server without one.
     #[must_use]
     pub fn is_administrator(&self) -> bool {
@@ -238,7 +217,9 @@ impl AccessToken {
         let Scope { basins, streams, access_tokens, groups, transactional_ids, consumers, .. } = &self.scope;
         [basins, streams, access_tokens].into_iter().all(|names| *names == everything)
             && [groups, transactional_ids, consumers].into_iter().all(|names| names.is_none() || *names == everything)
-            && Operation::ALL.into_iter().all(|op| op.needs_feature_level() || self.scope.operations().has(op))
+            && Operation::ALL
+                .into_iter()
+                .all(|op| !op.is_required_of_administrators() || self.scope.operations().has(op))
             && self.network_policy.is_none()
     }
 }

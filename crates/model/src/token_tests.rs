@@ -150,18 +150,10 @@ fn a_new_token_has_groups_and_transactional_ids_like_its_streams() {
         ),
         (&[Read, Append, DescribeGroup, DescribeTransaction], "describe-group describe-transaction"),
     ] {
-        let token = AccessToken { predates_grants: false, ..token(ops, "team.") };
+        let token = token(ops, "team.");
         assert_eq!(kafka_operations(&token, "team.a"), expected);
         assert_eq!(kafka_operations(&token, "other"), "");
     }
-}
-
-#[test]
-fn a_token_of_version_0_4_keeps_all_groups_and_transactional_ids() {
-    let on_other = |operation| kafka_operations(&token(&[operation], "team."), "other");
-    assert_eq!(on_other(Operation::Read), "describe-group consume-group delete-group describe-transaction");
-    assert_eq!(on_other(Operation::Append), "describe-transaction use-transaction");
-    assert_eq!(on_other(Operation::CheckTail), "");
 }
 
 #[test]
@@ -172,9 +164,7 @@ fn only_an_administrator_may_use_consumers_without_naming_their_operations() {
         GrantIndex::new(&token.grants()).operations_on(AccessTarget::consumer(&basin, name))
     };
     assert_eq!(on(&token(&Operation::ALL[..24], ""), "any"), Operations::of(&[Consume, ManageConsumers]));
-    let old = token(&Operation::ALL[..24], "team/");
-    assert!(old.predates_grants && on(&old, "team/a").is_empty());
-    assert!(on(&AccessToken { predates_grants: false, ..old }, "team/a").is_empty());
+    assert!(on(&token(&Operation::ALL[..24], "team/"), "team/a").is_empty());
     let mut named = token(&[Read, Consume], "team/");
     assert_eq!((on(&named, "team/a"), on(&named, "other")), (Operations::of(&[Consume]), Operations::NONE));
     named.scope.consumers = Some(exact("other"));
@@ -190,7 +180,7 @@ fn auto_prefixing_needs_a_stream_prefix() {
 }
 
 #[test]
-fn token_that_lists_every_operation_of_version_0_2_remains_an_administrator() {
+fn a_token_that_lists_every_required_operation_is_an_administrator() {
     let (administrator, other) = (token(&Operation::ALL[..24], ""), token(&Operation::ALL[1..28], ""));
     assert!(administrator.is_administrator() && !other.is_administrator());
     assert!(administrator.grants()[0].operations.has_all(Operations::EXTENSIONS));

@@ -195,7 +195,7 @@ struct Cluster {
     initial_members: Vec<NodeId>,
     /// True while the only node runs without a peer listener.
     is_standalone: bool,
-    /// The time at which the cluster reaches the feature level of the control plane.
+    /// The time at which agents and operators start to send requests to the controller.
     controller_from_us: u64,
     /// The bucket that all nodes share.
     tier: Bucket,

@@ -26,9 +26,7 @@ impl World {
     fn new() -> Self {
         let groups = [1, 2].map(|group| (GroupId(group), BTreeMap::new())).into();
         let (rows, view, reconciler) = (BTreeMap::new(), RegistryView::default(), ConsumerReconciler::new(1));
-        let mut world = Self { now_ms: 0, rows, view, groups, down: None, unused: None, reconciler };
-        world.registry(RegistryRequest::RaiseFeatureLevel { level: 3 });
-        world
+        Self { now_ms: 0, rows, view, groups, down: None, unused: None, reconciler }
     }
 
     fn registry(&mut self, request: RegistryRequest) -> RegistryResponse {

@@ -15,3 +15,4 @@ pub(crate) mod restore;
 pub(crate) mod restore_backup;
 pub(crate) mod superblock;
 mod survey;
+mod version;

@@ -550,10 +550,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             self.send_to_peer(to, GroupEnvelope::from_messages(messages));
         }
         while let Some((to, messages)) = self.group_messages.pop_first() {
-            let has_lists = self.context.shared.cluster.view().feature_level() >= LISTS_FEATURE_LEVEL;
-            for list in messages.chunks(if has_lists { messages.len() } else { 1 }) {
-                self.send_to_peer(to, GroupEnvelope::Groups(list.to_vec()));
-            }
+            self.send_to_peer(to, GroupEnvelope::Groups(messages));
         }
     }
 
@@ -742,8 +739,6 @@ pub(super) const STATS_INTERVAL_US: u64 = 50_000;
 /// The age at which a shard in a cluster publishes its replicas again, in microseconds. The health poll wakes it often
 /// enough for that.
 const REPLICAS_INTERVAL_US: u64 = 500_000;
-/// The feature level from which every peer can decode a list of [`GroupMessage`]s.
-const LISTS_FEATURE_LEVEL: u32 = 3;
 /// The number of consecutive failures to prepare a segment, a second apart, after which a cluster gives up the drive.
 const BROKEN_SEGMENTS_MAX: u32 = 5;
 /// Delay before resending messages to a shard whose queue was full, in microseconds.

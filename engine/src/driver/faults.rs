@@ -13,6 +13,7 @@
 //!         peers                    peer connections, in both directions
 //!         clock                    the system wall clock
 //!         watchdog                 the detection of stalled drives
+//!         protocol level           the peer protocol version, and the highest feature level, that the node supports
 //! KIND    eio enospc emfile enfile enomem
 //!                                  the operation is performed, but reports this error
 //!         short                    the operation is performed, but reports only half of its bytes
@@ -23,6 +24,7 @@
 //!         cut                      for `peers`: all traffic is silently dropped
 //!         ahead=SECONDS            for `clock`: the clock runs ahead by SECONDS
 //!         limit=MS                 for `watchdog`: an operation fails its drive after MS milliseconds, not 30 s
+//!         is=N                     for `protocol` and `level`: the node pretends to be a version that has N
 //! WHEN    at=N                     only the N-th operation at this point (counted across all shards, from 1)
 //!         after=N                  every operation after the N-th
 //!         p=PERCENT seed=N         at random; the same seed selects the same operations
@@ -61,6 +63,8 @@ pub(super) enum FaultPoint {
     Peers,
     Clock,
     Watchdog,
+    Protocol,
+    Level,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,6 +77,8 @@ enum FaultKind {
     Slow(Duration),
     /// Limits the operations to this many bytes per second.
     Rate(NonZeroU64),
+    /// The protocol version or feature level of another version.
+    Version(u16),
 }
 
 #[derive(Debug)]
@@ -136,6 +142,22 @@ pub fn is_partitioned() -> bool {
     rules(FaultPoint::Peers, Path::new("")).any(|rule| rule.kind == FaultKind::Cut && rule.hits())
 }
 
+/// Returns the peer protocol version that this node pretends to have.
+#[must_use]
+pub fn peer_protocol() -> Option<u16> {
+    version(FaultPoint::Protocol)
+}
+
+/// Returns the highest feature level that this node pretends to support.
+#[must_use]
+pub fn feature_level() -> Option<u16> {
+    version(FaultPoint::Level)
+}
+
+fn version(point: FaultPoint) -> Option<u16> {
+    rules(point, Path::new("")).find_map(|rule| if let FaultKind::Version(it) = rule.kind { Some(it) } else { None })
+}
+
 /// Returns the injected offset of the wall clock.
 pub(super) fn clock_offset() -> Duration {
     delay(FaultPoint::Clock, Path::new(""), 0)
@@ -161,6 +183,7 @@ pub(super) fn inject_result(point: FaultPoint, path: &Path, result: io::Result<u
             FaultKind::Fail(_)
             | FaultKind::Short
             | FaultKind::Cut
+            | FaultKind::Version(_)
             | FaultKind::Stall
             | FaultKind::Slow(_)
             | FaultKind::Rate(_) => {}
@@ -178,6 +201,7 @@ fn delay(point: FaultPoint, path: &Path, bytes: u64) -> Duration {
             FaultKind::Fail(_)
             | FaultKind::Short
             | FaultKind::Cut
+            | FaultKind::Version(_)
             | FaultKind::Stall
             | FaultKind::Slow(_)
             | FaultKind::Rate(_) => Duration::ZERO,
@@ -310,6 +334,8 @@ fn parse(text: &str) -> Result<FaultRule, FaultPlanError> {
         "peers" => FaultPoint::Peers,
         "clock" => FaultPoint::Clock,
         "watchdog" => FaultPoint::Watchdog,
+        "protocol" => FaultPoint::Protocol,
+        "level" => FaultPoint::Level,
         other => return Err(invalid(other)),
     };
     let kind = parts.next().unwrap_or_default();
@@ -325,6 +351,7 @@ fn parse(text: &str) -> Result<FaultRule, FaultPlanError> {
         None if kind == "stall" => FaultKind::Stall,
         Some(("slow" | "limit", ms)) => FaultKind::Slow(Duration::from_millis(number(ms)?)),
         Some(("rate", bytes)) => FaultKind::Rate(bytes.parse().map_err(|_| invalid(bytes))?),
+        Some(("is", version)) => FaultKind::Version(version.parse().map_err(|_| invalid(version))?),
         Some(("ahead", seconds)) => FaultKind::Slow(Duration::from_secs(number(seconds)?)),
         None | Some(_) => return Err(invalid(kind)),
     };

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! message  group u32 | snapshot message bytes (see `format::peer`) | frames
-//! request  ffffffff | message  or  fffffffe | group u32 | duration_ms u32  or, from version 0.4.0, only a message
+//! request  ffffffff | message  or  fffffffe | group u32 | duration_ms u32
 //! ```
 
 use bytes::Bytes;
@@ -18,8 +18,6 @@ use crate::format::peer::{PeerMessage, SnapshotMessage};
 pub enum BackupRequest {
     /// Reads rows or records. The response is a [`BackupMessage`].
     Read(BackupMessage),
-    /// The same from version 0.4.0, which does not copy Standard and Express streams.
-    LegacyRead(BackupMessage),
     /// Pauses or resumes the commits of a transaction coordinator. The response is a `CommitStatus` in JSON.
     PauseCommits {
         /// The coordinator's group.
@@ -36,7 +34,6 @@ impl BackupRequest {
         let mut w = Writer::new();
         match self {
             Self::Read(message) => w.u32(READ).raw(&message.encode()),
-            Self::LegacyRead(message) => w.raw(&message.encode()),
             Self::PauseCommits { group, duration_ms } => w.u32(PAUSE_COMMITS).u32(group.0).u32(*duration_ms),
         };
         w.finish()
@@ -46,13 +43,13 @@ impl BackupRequest {
     ///
     /// # Errors
     ///
-    /// If the bytes are not a valid request of this version or of 0.4.0.
+    /// If the bytes are not a valid request.
     pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
         let mut r = Reader::new(bytes);
         match r.u32()? {
             READ => BackupMessage::decode(&bytes.slice_ref(r.rest())).map(Self::Read),
             PAUSE_COMMITS => Ok(Self::PauseCommits { group: GroupId(r.u32()?), duration_ms: r.u32()? }),
-            _ => BackupMessage::decode(bytes).map(Self::LegacyRead),
+            _ => Err(Malformed),
         }
     }
 }

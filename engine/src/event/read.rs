@@ -33,7 +33,7 @@ pub struct ReadLimits {
     pub split_by_age: bool,
     /// If true, every frame is returned whole, and the reply has no batches.
     pub whole_frames: bool,
-    /// If true, the reply has the stream's trim point. The sender must check that the cluster has feature level 3.
+    /// If true, the reply has the stream's trim point.
     pub reports_trim_point: bool,
     /// Stop before this sequence number. Unlike `count`, it does not depend on how many numbers have a record.
     pub end_seq_num: Option<u64>,

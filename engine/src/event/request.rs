@@ -280,8 +280,7 @@ pub enum Op {
         /// The request.
         request: Box<CoordinatorRequest>,
     },
-    /// Calls the controller on the leader of the metadata group. Replies with `Reply::Cluster`. The sender must check
-    /// that the cluster has reached the feature level of the control plane.
+    /// Calls the controller on the leader of the metadata group. Replies with `Reply::Cluster`.
     Cluster(Box<ClusterRequest>),
     /// Executes a command of this node's agent. Replies with `Reply::Done`, also if the shard ignores the command. It
     /// always runs on the local node.
@@ -290,10 +289,9 @@ pub enum Op {
     Compaction(Box<CompactionRequest>),
     /// Reads rows or records of a group for a backup. Replies with `Reply::Backup`.
     Backup(Box<BackupMessage>),
-    /// A step of restoring one stream from a backup. The sender must check that the cluster has feature level 3.
+    /// A step of restoring one stream from a backup.
     Restore(Box<RestoreRequest>),
-    /// Operates on the consumers or subscriptions of a group. The sender must check that the cluster has feature
-    /// level 3.
+    /// Operates on the consumers or subscriptions of a group.
     Consumer(Box<ConsumerRequest>),
     /// An operation for a storage-class shard.
     Class {
@@ -646,7 +644,7 @@ pub struct Append {
     pub session: Option<SessionId>,
     /// Present if another node forwarded the append.
     pub origin: Option<Box<Origin>>,
-    /// Present if the append is idempotent. The sender must check that the cluster has feature level 3.
+    /// Present if the append is idempotent.
     pub writer: Option<Box<AppendWriter>>,
 }
 

@@ -27,8 +27,7 @@ impl Target {
     /// The low half of a `stream_id` of which only the high half, the generation, is known. No stream has this slot.
     pub(crate) const ANY_SLOT: u32 = u32::MAX;
 
-    /// Returns the target of an append to the stream with this name and generation, in a data group. Version 0.4.0
-    /// finds no such stream.
+    /// Returns the target of an append to the stream with this name and generation, in a data group.
     #[must_use]
     pub fn with_generation(self, generation: u32) -> Self {
         Self { stream_id: Some(StreamId((u64::from(generation) << 32) | u64::from(Self::ANY_SLOT))), ..self }

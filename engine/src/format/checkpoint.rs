@@ -10,7 +10,7 @@
 //! 2 group   group u32, applied_index u64, applied_term u64, term u64, vote u64, commit u64, generation u32,
 //!           dropped basins, [snapshot u8]: 1 during a snapshot install; 2 after one or after a relocation,
 //!           followed by the LSN u64 from which the group's entries in the log are valid again; otherwise 0
-//!           then sections, which version 0.4.0 ignores, each with a tag u8:
+//!           then sections, each with a tag u8:
 //!           1 ranges of dropped basins: count u32, (first u64, last u64)*
 //!           2 uploads: uploaded_through u64, tracked_from u64, count u32, (segment u64, last entry index u64)*,
 //!             count u32, segments with records u64*
@@ -24,7 +24,7 @@
 //! 11 tiered segments
 //!           through u64: all segments up to this one are in the tier;
 //!           count u32, (segment u64, rows u64)*: segments evicted from the log;
-//!           for version 0.4.0: groups u32, (segment u64, last entry index of each group in it u64*)*
+//!           any further bytes are ignored
 //! 20 keyed  group u32, changes that put rows (see `keyed_rows`); present only if the group has keyed rows
 //! 5 end     durable_lsn u64, (group u32, applied_index u64)*
 //! ```
@@ -170,7 +170,7 @@ pub struct GroupRow {
     /// The group's entries before this LSN are void, because a snapshot or a relocation has replaced them. 0 if that
     /// position precedes the start of replay.
     pub valid_from: Lsn,
-    /// Present only in the checkpoint of a shard with a tier, and never from version 0.4.0.
+    /// Present only in the checkpoint of a shard with a tier.
     pub uploads: Option<UploadRow>,
     /// Present only in a checkpoint and at the start of a snapshot, and not for an initial member's replica while its
     /// group has the initial configuration.
@@ -371,9 +371,6 @@ pub struct TieredSegments {
     pub through: u64,
     /// The segments that have been evicted from the log, each with the number of rows that point into it.
     pub evicted: BTreeMap<SegmentNo, u64>,
-    /// Version 0.4.0's form of [`UploadRow::last_entries`] for the later segments, in the order of the IDs of the
-    /// checkpoint's groups. It is still written, because a node of that version may open a class shard's checkpoint.
-    pub last_indexes: BTreeMap<SegmentNo, Box<[u64]>>,
 }
 
 impl TieredSegments {
@@ -384,14 +381,6 @@ impl TieredSegments {
         w.u64(self.through).u32(u32::try_from(self.evicted.len()).expect("the number of segments fits in 32 bits"));
         for (segment, rows_count) in &self.evicted {
             w.u64(segment.0).u64(*rows_count);
-        }
-        let groups_count = self.last_indexes.first_key_value().map_or(0, |(_, last_indexes)| last_indexes.len());
-        w.u32(u32::try_from(groups_count).expect("groups are numbered with 32 bits"));
-        for (segment, last_indexes) in &self.last_indexes {
-            w.u64(segment.0);
-            for index in last_indexes {
-                w.u64(*index);
-            }
         }
         w
     }
@@ -407,12 +396,8 @@ impl TieredSegments {
         for _ in 0..p.u32()? {
             segments.evicted.insert(SegmentNo(p.u64()?), p.u64()?);
         }
-        let groups_count = p.u32()?;
-        while !p.is_empty() && groups_count > 0 {
-            let segment = SegmentNo(p.u64()?);
-            segments.last_indexes.insert(segment, (0..groups_count).map(|_| p.u64()).collect::<Result<_, _>>()?);
-        }
-        if p.is_empty() { Ok(segments) } else { Err(Malformed) }
+        // Version 0.5.0 repeats the last entries of the group pieces here.
+        Ok(segments)
     }
 }
 

@@ -23,17 +23,14 @@ pub enum Condition {
     BucketUnavailable = 3,
     /// The log has no space for appends.
     LogFull = 4,
-    /// The node cannot reach the leader of at least one group. Only version 0.4.0 reports this, because such a group
-    /// stops the uploads of all its other groups (ADR 0066).
-    LeaderUnreachable = 5,
     /// The node lacks a two-way connection to at least one voter of its groups.
-    PeerUnreachable = 6,
+    PeerUnreachable = 5,
     /// The node cannot write to a majority of the Express buckets.
-    ExpressUnavailable = 7,
+    ExpressUnavailable = 6,
     /// The disk is much slower than the disks of the followers.
-    DiskSlow = 8,
+    DiskSlow = 7,
     /// This node lacks a Kafka listener that others have, so its clients cannot use the groups that this node leads.
-    NoKafkaListener = 9,
+    NoKafkaListener = 8,
 }
 
 impl Condition {
@@ -41,13 +38,12 @@ impl Condition {
     ///
     /// An unavailable bucket outranks a full log: a full leader can still upload and so free every replica's log,
     /// while a leader without its bucket fills them all.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 9] = [
         Self::Stopping,
         Self::Drained,
         Self::DiskStalled,
         Self::BucketUnavailable,
         Self::LogFull,
-        Self::LeaderUnreachable,
         Self::PeerUnreachable,
         Self::ExpressUnavailable,
         Self::NoKafkaListener,
@@ -63,7 +59,6 @@ impl Condition {
             Self::DiskStalled => "disk_stalled",
             Self::BucketUnavailable => "bucket_unavailable",
             Self::LogFull => "log_full",
-            Self::LeaderUnreachable => "leader_unreachable",
             Self::PeerUnreachable => "peer_unreachable",
             Self::ExpressUnavailable => "express_unavailable",
             Self::DiskSlow => "disk_slow",

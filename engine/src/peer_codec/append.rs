@@ -1,7 +1,6 @@
 //! The peer encoding of an append.
 //!
-//! It ends with a byte of flags, which announce the origin and the writer. Without a writer, the bytes are those of
-//! version 0.4.0.
+//! It ends with a byte of flags, which announce the origin and the writer.
 
 use model::writer::{AppendWriter, WRITER_TAG_BYTES, WriterTag};
 

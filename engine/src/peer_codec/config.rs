@@ -1,10 +1,8 @@
 //! The peer encoding of a stream reconfiguration.
-//!
-//! The fields that need feature level 1 come first, behind a marker, and only if they change something.
 
 use std::sync::Arc;
 
-use model::config::{CompactionConfig, Patch, StreamReconfiguration};
+use model::config::{CompactionConfig, StreamReconfiguration};
 
 use super::{Decoder, Encoder, Wire};
 use crate::format::codec::Malformed;
@@ -21,33 +19,24 @@ impl Wire for StreamReconfiguration {
             retention_bytes,
             compaction,
         } = self;
-        if self.needs_feature_level() {
-            out.head.u8(HAS_EXTENSIONS);
-            retention_bytes.put(out);
-            compaction.put(out);
-        }
         storage_class.put(out);
         retention.put(out);
         timestamping_mode.put(out);
         timestamping_uncapped.put(out);
         delete_on_empty_min_age_secs.put(out);
+        retention_bytes.put(out);
+        compaction.put(out);
     }
 
     fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
-        let (retention_bytes, compaction) = if from.head.rest().first() == Some(&HAS_EXTENSIONS) {
-            from.head.u8()?;
-            Wire::get(from)?
-        } else {
-            (Patch::Keep, Patch::Keep)
-        };
         Ok(Self {
             storage_class: Wire::get(from)?,
             retention: Wire::get(from)?,
             timestamping_mode: Wire::get(from)?,
             timestamping_uncapped: Wire::get(from)?,
             delete_on_empty_min_age_secs: Wire::get(from)?,
-            retention_bytes,
-            compaction,
+            retention_bytes: Wire::get(from)?,
+            compaction: Wire::get(from)?,
         })
     }
 }
@@ -61,6 +50,3 @@ impl Wire for Arc<CompactionConfig> {
         get_compaction(&mut from.head).map(Self::new)
     }
 }
-
-/// The marker byte, at the position of the first patch's tag, which never has this value.
-const HAS_EXTENSIONS: u8 = 0x80;

@@ -334,9 +334,8 @@ impl Checkpointer {
         }
         self.may_need_tier = !log.segments().evicted().is_empty();
         if cx.config.has_tier || self.may_need_tier {
-            let ends = groups.last_entries_by_position(uploaded_through);
             let (through, evicted) = (uploaded_through.0, log.segments().evicted().clone());
-            file.push(PieceKind::TieredSegments, TieredSegments { through, evicted, last_indexes: ends }.encode());
+            file.push(PieceKind::TieredSegments, TieredSegments { through, evicted }.encode());
         }
         if let Some(metadata) = groups.slot(GroupId::METADATA) {
             self.basins_index = groups[metadata].metadata_as_of();

@@ -113,7 +113,7 @@ impl BaseLink {
         !self.parts.is_empty()
     }
 
-    /// Returns true if the link needs the *divided* encoding of feature level 3.
+    /// Returns true if the link needs the *divided* encoding.
     pub(crate) const fn is_divided(&self) -> bool {
         self.parts.len() > 1 || self.unfinished.is_some()
     }

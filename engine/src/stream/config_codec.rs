@@ -5,7 +5,7 @@
 //! extension  tag u8 | fields
 //! ```
 //!
-//! Extensions are present only if the highest bit is set, which needs feature level 1. An unknown tag is rejected,
+//! Extensions are present only if the highest bit is set. An unknown tag is rejected,
 //! because ignoring a setting could delete records.
 
 use model::config::{
@@ -79,7 +79,7 @@ struct Internal {
 }
 
 fn put_config(w: &mut Writer, config: &StreamConfig, internal: Internal) {
-    let has_extensions = config.needs_feature_level() || internal != Internal::default();
+    let has_extensions = config.has_extensions() || internal != Internal::default();
     let set = [
         config.storage_class.is_some(),
         config.retention.is_some(),
@@ -171,7 +171,6 @@ const TAG_END: u8 = 0;
 const TAG_RETENTION_BYTES: u8 = 1;
 const TAG_COMPACTION: u8 = 2;
 const TAG_PARTITION: u8 = 3;
-/// Needs feature level 3.
 const TAG_RESTORING: u8 = 4;
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! A compact set of the IDs of the basins that a group has dropped.
 //!
 //! IDs are allocated sequentially, so the set is stored as ranges. It also lists its latest [`LAST_MAX`] IDs. Catalogs
-//! store only those, and version 0.4.0 reads only those.
+//! store only those.
 //!
 //! Beyond [`RANGES_MAX`] ranges, the set forgets those without a listed ID. That depends only on the order of the
 //! drops, and checkpoints and snapshots carry the whole state, so the replicas of a group forget the same basins.
@@ -37,7 +37,7 @@ impl DeletedBasins {
     }
 
     /// Adopts the set of a checkpoint or snapshot, whose `listed` IDs end with the latest ones. Without ranges, as from
-    /// version 0.4.0, the set is incomplete and is added to this one.
+    /// a catalog, the set is incomplete and is added to this one.
     pub(crate) fn adopt(&mut self, listed: &[BasinId], ranges: &[(u64, u64)]) {
         if ranges.is_empty() {
             listed.iter().for_each(|basin| self.insert(*basin));

@@ -523,7 +523,6 @@ mod tests {
                 ops: model::Operations::ALL,
                 ..Scope::default()
             },
-            predates_grants: false,
             expires_sub_ns: 7,
             created_at_ms: 2,
             scram: Some(Box::new(model::token::ScramVerifier { sha256: [4; 64], sha512: [5; 128] })),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use model::token::{OpGroups, Operations, ResourceSet, ScramVerifier};
-use model::{AccessToken, Scope, SecretHash, TokenId};
+use model::{AccessToken, Operation, Scope, SecretHash, TokenId};
 
 use crate::format::codec::{Malformed, Reader, Writer};
 
@@ -11,19 +11,18 @@ use crate::format::codec::{Malformed, Reader, Writer};
 const AUTO_PREFIX: u8 = 1;
 const HAS_SCRAM: u8 = 2;
 const HAS_POLICY: u8 = 4;
-/// Set for the format of feature level 3, which ends with the rest of the operations and three more sets.
+/// Set if the token ends with the rest of the operations and three more sets. See [`from_short_form`].
 const IS_EXTENDED: u8 = 8;
 
 /// Writes a token.
 pub(crate) fn put_token(w: &mut Writer, token: &AccessToken) {
     w.bytes(token.id.as_str().as_bytes()).raw(&token.secret.0).option_u64(token.expires_at_ms);
     w.u32(token.expires_sub_ns).u64(token.created_at_ms);
-    let is_extended = !token.predates_grants || token.scope.has_extensions();
     let flag = |flag: u8, is_set: bool| if is_set { flag } else { 0 };
     w.u8(flag(AUTO_PREFIX, token.auto_prefix_streams)
         | flag(HAS_SCRAM, token.scram.is_some())
         | flag(HAS_POLICY, token.network_policy.is_some())
-        | flag(IS_EXTENDED, is_extended));
+        | IS_EXTENDED);
     let ops = token.scope.ops.bits().to_le_bytes();
     w.u8(token.scope.op_groups.bits()).raw(&ops[..4]);
     for set in [&token.scope.basins, &token.scope.streams, &token.scope.access_tokens] {
@@ -35,12 +34,10 @@ pub(crate) fn put_token(w: &mut Writer, token: &AccessToken) {
     if let Some(policy) = &token.network_policy {
         w.bytes(policy.to_string().as_bytes());
     }
-    if is_extended {
-        w.raw(&ops[4..]);
-        put_set(w, token.scope.groups.as_ref());
-        put_set(w, token.scope.transactional_ids.as_ref());
-        put_set(w, token.scope.consumers.as_ref());
-    }
+    w.raw(&ops[4..]);
+    put_set(w, token.scope.groups.as_ref());
+    put_set(w, token.scope.transactional_ids.as_ref());
+    put_set(w, token.scope.consumers.as_ref());
 }
 
 /// Decodes the output of [`put_token`].
@@ -64,15 +61,12 @@ pub(crate) fn get_token(r: &mut Reader<'_>) -> Result<AccessToken, Malformed> {
         0 => None,
         _ => Some(r.str()?.parse().map_err(|_| Malformed)?),
     };
-    let predates_grants = flags & IS_EXTENDED == 0;
+    let is_short = flags & IS_EXTENDED == 0;
     let (high_ops, groups, transactional_ids, consumers) =
-        if predates_grants { (0, None, None, None) } else { (r.u32()?, get_set(r)?, get_set(r)?, get_set(r)?) };
+        if is_short { (0, None, None, None) } else { (r.u32()?, get_set(r)?, get_set(r)?, get_set(r)?) };
     let ops = Operations::from_bits((u64::from(high_ops) << 32) | u64::from(low_ops)).ok_or(Malformed)?;
     let scope = Scope { basins, streams, access_tokens, groups, transactional_ids, consumers, op_groups, ops };
-    if predates_grants && scope.has_extensions() {
-        return Err(Malformed);
-    }
-    Ok(AccessToken {
+    let token = AccessToken {
         id,
         secret,
         expires_at_ms,
@@ -82,8 +76,30 @@ pub(crate) fn get_token(r: &mut Reader<'_>) -> Result<AccessToken, Malformed> {
         created_at_ms,
         scram,
         network_policy,
-        predates_grants,
-    })
+    };
+    Ok(if is_short { from_short_form(token) } else { token })
+}
+
+/// Completes a token that was stored without consumer groups and transactional IDs, as version 0.5.0 stores the root
+/// token. That form grants all of them, so the scope must state that. The token never gains a permission.
+fn from_short_form(mut token: AccessToken) -> AccessToken {
+    use Operation::*;
+    let (stated, all) = (token.scope.operations(), Some(ResourceSet::all()));
+    if token.is_administrator() || !(stated.has(Read) || stated.has(Append)) {
+        return token;
+    }
+    let implied: [(bool, &[Operation]); 3] = [
+        (stated.has(Read), &[DescribeGroup, ConsumeGroup, DescribeTransaction]),
+        // The form grants the deletion of a group only if the token may read all of the group's topics.
+        (stated.has(Read) && token.scope.streams == all, &[DeleteGroup]),
+        (stated.has(Append), &[DescribeTransaction, UseTransaction]),
+    ];
+    for (_, operations) in implied.into_iter().filter(|(applies, _)| *applies) {
+        token.scope.ops = token.scope.ops.union(Operations::of(operations));
+    }
+    token.scope.groups.clone_from(&all);
+    token.scope.transactional_ids = all;
+    token
 }
 
 fn put_set(w: &mut Writer, set: Option<&ResourceSet>) {
@@ -107,5 +123,49 @@ fn get_set(r: &mut Reader<'_>) -> Result<Option<ResourceSet>, Malformed> {
         1 => Ok(Some(ResourceSet::Exact(name))),
         2 => Ok(Some(ResourceSet::Prefix(name))),
         _ => Err(Malformed),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use model::BasinName;
+    use model::grant::{AccessTarget, GrantIndex};
+
+    use super::*;
+
+    /// Stores a token with this scope in the short form, and reads it.
+    fn read_short(scope: Scope) -> AccessToken {
+        let mut w = Writer::new();
+        w.bytes(b"id").raw(&[0; 32]).option_u64(None).u32(0).u64(0).u8(0);
+        w.u8(scope.op_groups.bits()).raw(&scope.ops.bits().to_le_bytes()[..4]);
+        for set in [&scope.basins, &scope.streams, &scope.access_tokens] {
+            put_set(&mut w, set.as_ref());
+        }
+        get_token(&mut Reader::new(&w.finish())).unwrap()
+    }
+
+    #[test]
+    fn the_root_token_is_the_same_in_the_short_form() {
+        assert_eq!(read_short(Scope::all()).scope, Scope::all());
+    }
+
+    #[test]
+    fn a_token_in_the_short_form_keeps_all_groups_and_transactional_ids() {
+        use Operation::*;
+        let basin = BasinName::try_from("my-basin").unwrap();
+        for (ops, prefix, expected) in [
+            (&[Read][..], "", "describe-group consume-group delete-group describe-transaction"),
+            (&[Read], "team.", "describe-group consume-group describe-transaction"),
+            (&[Append], "team.", "describe-transaction use-transaction"),
+            (&[Read, Append, DeleteStream], "a", "describe-group consume-group describe-transaction use-transaction"),
+            (&[CheckTail], "team.", ""),
+        ] {
+            let (basins, streams) = (Some(ResourceSet::all()), Some(ResourceSet::Prefix(prefix.into())));
+            let token = read_short(Scope { basins, streams, ops: Operations::of(ops), ..Scope::default() });
+            let index = GrantIndex::new(&token.grants());
+            let targets = [AccessTarget::group(&basin, "other"), AccessTarget::transactional_id(&basin, "other")];
+            let names = targets.into_iter().flat_map(|on| index.operations_on(on).iter()).map(Operation::as_str);
+            assert_eq!(names.collect::<Vec<_>>().join(" "), expected);
+        }
     }
 }

@@ -95,21 +95,11 @@ fn a_replica_of_an_earlier_epoch_is_silent() {
     let config = ReplicaConfig::new(Store { epoch: 1, ..store(1) });
     let state = MemberState::of_initial_member(NodeId(1), &[1, 2, 3].map(NodeId));
     let mut silent = Replica::new(&config, state, RecoveredRaftState::default());
-    for kind in [MessageKind::RequestVote, MessageKind::Heartbeat, MessageKind::RequestTerm] {
+    for kind in [MessageKind::RequestVote, MessageKind::Heartbeat] {
         assert_eq!(deliver(&mut silent, 2, Message::new(kind, 1)), []);
     }
     assert!(!campaigns(&mut silent));
     assert_eq!(silent.next_deadline_us(), None);
-}
-
-#[test]
-fn a_term_request_of_version_0_4_0_is_answered_until_the_members_change() {
-    let request = Message { hint: 77, ..Message::new(MessageKind::RequestTerm, 1) };
-    let hard_state = HardState { term: 6, ..HardState::default() };
-    let mut voter = initial_member(3, RecoveredRaftState { hard_state, ..RecoveredRaftState::default() });
-    let response = Message { hint: 77, ..Message::new(MessageKind::RequestTermResponse, 6) };
-    assert_eq!(deliver(&mut voter, 2, request.clone()), [(NodeId(2), response)]);
-    assert_eq!(deliver(&mut replica("VVV", Vec::new()), 2, request), []);
 }
 
 #[test]

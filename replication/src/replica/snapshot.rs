@@ -24,8 +24,8 @@ impl Replica {
     ///
     /// If the configuration is not valid. A decoded one always is.
     pub fn begin_snapshot(&mut self, configuration: Configuration) {
-        // An initial member stores no discarded entry until its group changes, so that its checkpoints keep the format
-        // of version 0.4.0.
+        // An initial member stores no discarded entry until its group changes, so that its checkpoints need no member
+        // section.
         let has_unapplied_change = self.node.store().has_configuration_after(self.node.raft.raft_log.applied);
         if has_unapplied_change || configuration.index.max(self.configuration().index) > 0 {
             self.state.last_discarded = self.state.last_discarded.max(self.last_entry());

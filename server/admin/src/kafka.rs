@@ -27,7 +27,6 @@ use node::service::Services;
 use node::service::basins::auto_create_basin;
 use node::shard_client::router::{Router, check_not_deleting};
 use node::worker::Worker;
-use peers::feature_level::FeatureLevel;
 use s2::http::control::stream_name;
 use s2::operation;
 use s2::response::{self, HttpResponse, encode};
@@ -64,7 +63,6 @@ pub(super) async fn serve(
             create_default_basin(services, &name).await?;
         }
         let basin = current_basin(services, &access, &name).await?;
-        services.require_feature_level(FeatureLevel::Kafka).await?;
         let gateway = Gateway::new(KafkaWorker::new(worker, &admin.kafka_settings), connection, &access, basin);
         call_gateway(&gateway, parts, route, body).await
     };

@@ -98,7 +98,7 @@ async fn list(args: &BackupArgs) -> anyhow::Result<()> {
             |state| (Manifest::incomplete_summary(&name), [state, "-", "-", "-", "-"].map(String::from).to_vec());
         let (summary, mut cells) = match location.state(&name).await {
             Ok(State::Complete(manifest)) if manifest.earlier_backups().iter().all(|it| names.contains(it)) => {
-                let (size, copied) = (format_bytes(manifest.bytes), format_bytes(manifest.copied_bytes()));
+                let (size, copied) = (format_bytes(manifest.bytes), format_bytes(manifest.copied_bytes));
                 let (summary, streams) = (manifest.summary(&name), manifest.streams_count().to_string());
                 (summary, vec!["complete".to_owned(), streams, size, copied, manifest.source])
             }

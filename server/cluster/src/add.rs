@@ -39,7 +39,7 @@ pub async fn add(data: &Path, targets: &[NodeAddress]) -> anyhow::Result<Outcome
         let response =
             client.exchange_with_any(&request).await.map_err(|error| anyhow!("cannot add node {id}: {error}"))?;
         let HandshakeResponse::Admitted { map: Some(map) } = response else { return Err(response.into_error().into()) };
-        node.join(client.initial_cluster(), Some(&map), 0, map.groups_count()).await?;
+        node.join(client.initial_cluster(), Some(&map), map.groups_count()).await?;
         client.merge_map(&map);
     }
     let (cluster, count) = (client.cluster_id(), pluralize(client.map().nodes().len() as u64, "node"));

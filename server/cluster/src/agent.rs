@@ -135,10 +135,7 @@ impl AgentTask {
         if let ClusterRequest::Heartbeat(heartbeat) = &mut request {
             heartbeat.replicas_count += usize::from(self.transfer.delays_removal(&self.peers));
         }
-        let mut response = None;
-        if self.peers.has_controller() {
-            response = self.worker.services.cluster_request(request).await.ok();
-        }
+        let response = self.worker.services.cluster_request(request).await.ok();
         if let Some(ClusterResponse::Refused(refusal)) = &response
             && !refusal.is_transient()
             && self.is_new_problem(refusal.to_string())
@@ -209,7 +206,7 @@ impl AgentTask {
 
 /// Keeps the map in `cluster.toml` current. Never returns.
 ///
-/// The initial map is never written, so version 0.4.0 can read the file until the cluster has reached feature level 3.
+/// The initial map is never written, because it follows from the initial members.
 pub(crate) async fn cache_map(peers: Peers, mut changes: watch::Receiver<()>) {
     let mut cached = peers.file.contents().map;
     loop {

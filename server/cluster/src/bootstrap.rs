@@ -10,7 +10,9 @@ use anyhow::{Context as _, bail};
 use node::settings::listen_address::bind;
 use peers::channel::{self, Caller, Channel};
 use peers::cluster_file::ClusterFile;
-use peers::handshake::{HandshakeRequest, HandshakeResponse, receive_while_waiting, send_handshake};
+use peers::handshake::{
+    HandshakeRequest, HandshakeResponse, is_version_mismatch, receive_while_waiting, send_handshake,
+};
 use telemetry::{log, systemd};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -18,13 +20,13 @@ use tokio::sync::mpsc;
 use crate::join::AutoJoin;
 use crate::join_policy::JoinPolicy;
 use crate::unauthenticated::UnauthenticatedConnections;
-use crate::waiting_node::{Admission, WaitingNode};
+use crate::waiting_node::WaitingNode;
 
 /// The listener of a waiting node.
 struct Bootstrap {
     node: Rc<WaitingNode>,
     policy: JoinPolicy,
-    joined: mpsc::Sender<Admission>,
+    joined: mpsc::Sender<ClusterFile>,
 }
 
 /// Listens on `address`, prints the instructions for joining, and waits until the node has joined a cluster.
@@ -37,7 +39,7 @@ pub(crate) async fn wait_for_membership(
     address: SocketAddr,
     policy: JoinPolicy,
     auto_join: Option<AutoJoin<'_>>,
-) -> anyhow::Result<Admission> {
+) -> anyhow::Result<ClusterFile> {
     let failed = || format!("cannot listen for cluster bootstrap on {address}");
     let (address, mut listeners) = bind(address, 1).with_context(failed)?;
     let listener = TcpListener::from_std(listeners.pop().expect("one listener was requested")).with_context(failed)?;
@@ -59,7 +61,7 @@ pub(crate) async fn wait_for_membership(
         admission = find_cluster => admission,
         never = connections.accept(&listener, serve) => match never {},
     };
-    tracing::info!(cluster = %admission.file.initial_cluster.cluster, node = %node.status().id, "joined the cluster");
+    tracing::info!(cluster = %admission.initial_cluster.cluster, node = %node.status().id, "joined the cluster");
     Ok(admission)
 }
 
@@ -85,16 +87,19 @@ impl Bootstrap {
     async fn serve(self: Rc<Self>, stream: TcpStream) -> io::Result<()> {
         let (mut stream, caller) = channel::accept(stream, &self.node.identity).await?;
         let request = receive_while_waiting(&mut stream).await;
-        // A member hangs up when it sees a key other than the one that it expects at this address.
-        if matches!((&request, caller), (Ok(HandshakeRequest::Connect(_)), _) | (Err(_), Caller::Authenticated(_))) {
+        // A member hangs up when it sees a key other than the one that it expects at this address. A caller of
+        // another version may be a member too.
+        if matches!((&request, caller), (Ok(HandshakeRequest::Connect(_)), _) | (Err(_), Caller::Authenticated(_)))
+            || request.as_ref().is_err_and(is_version_mismatch)
+        {
             self.node.record_sought();
         }
         let reason = "the node has not joined a cluster yet".to_owned();
         let response = match request {
             Ok(HandshakeRequest::Status { .. }) => HandshakeResponse::Node(Box::new(self.node.status())),
-            Ok(HandshakeRequest::Join { initial_cluster, map, code, feature_level, groups_count }) => {
-                let admission = Admission { file: ClusterFile::new(initial_cluster, map), feature_level };
-                return self.join(&mut stream, admission, code.as_deref(), groups_count).await;
+            Ok(HandshakeRequest::Join { initial_cluster, map, code, groups_count }) => {
+                let file = ClusterFile::new(initial_cluster, map);
+                return self.join(&mut stream, file, code.as_deref(), groups_count).await;
             }
             // The node may be an initial member that is about to start.
             Ok(HandshakeRequest::Admit { .. }) => HandshakeResponse::Unavailable { reason },
@@ -105,8 +110,7 @@ impl Bootstrap {
                 | HandshakeRequest::TransferLeadership { .. }
                 | HandshakeRequest::History { .. }
                 | HandshakeRequest::UsageQuery
-                | HandshakeRequest::UsageTransfer
-                | HandshakeRequest::Unknown,
+                | HandshakeRequest::UsageTransfer,
             ) => HandshakeResponse::Rejected { reason },
             // Members that look for an earlier node would fill the log.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
@@ -118,7 +122,7 @@ impl Bootstrap {
     async fn join(
         &self,
         stream: &mut Channel,
-        admission: Admission,
+        file: ClusterFile,
         code: Option<&str>,
         groups_count: u32,
     ) -> io::Result<()> {
@@ -130,14 +134,14 @@ impl Bootstrap {
                      printed at start-up"
                 );
             }
-            self.node.join(&admission.file, groups_count).await
+            self.node.join(&file, groups_count).await
         };
         if let Err(error) = joining.await {
             return send_handshake(stream, &HandshakeResponse::Rejected { reason: format!("{error:#}") }).await;
         }
         // This task may be aborted while it responds, so the admission comes first. A small write does not yield, so
         // the response precedes the end of the bootstrap. If it is lost, a retry finds the node serving as a member.
-        let _ = self.joined.try_send(admission);
+        let _ = self.joined.try_send(file);
         send_handshake(stream, &HandshakeResponse::Joined).await
     }
 }

@@ -13,7 +13,7 @@ use replication::control::{ClusterRequest, ClusterResponse, ControllerStatus};
 /// Keeps [`Peers::controller_status`] current. Never returns.
 pub(crate) async fn watch_controller(services: &Services, peers: &Peers) {
     loop {
-        let is_local = peers.leaders.term_if_local(GroupId::METADATA).is_some() && peers.has_controller();
+        let is_local = peers.leaders.term_if_local(GroupId::METADATA).is_some();
         peers.controller_status.send_replace(if is_local { fetch(services).await } else { None });
         tokio::time::sleep(INTERVAL).await;
     }

@@ -30,7 +30,8 @@ impl Findings<'_> {
     pub(crate) fn health(&self, conditions: &[ClusterCondition]) -> (ClusterHealth, String) {
         // A node that cannot be queried may be ready, and may lead the groups that seem to have no leader.
         if self.survey.contacts.values().any(|contact| contact.certificate_error().is_some()) {
-            let reason = "a node cannot be queried because of a certificate error, but may be serving";
+            let reason =
+                "a node cannot be queried because of its version or because of a certificate error, but may be serving";
             (ClusterHealth::Degraded, format!("DEGRADED: {reason}"))
         } else if let Some(reason) = self.describe_outage() {
             (ClusterHealth::Unavailable, format!("UNAVAILABLE: {reason}"))

@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, anyhow, bail};
 use commands::progress;
 use engine::driver::pluralize;
-use peers::feature_level::require_feature_support;
-use peers::handshake::HandshakeRequest;
+use peers::handshake::{HandshakeRequest, require_feature_support};
 use peers::initial_cluster::{InitialCluster, InitialMember};
 
 use crate::node_address::{Candidate, NodeAddress, request_admission, retry_while_unavailable};
@@ -43,7 +42,7 @@ pub async fn init(addresses: &[NodeAddress], replication_factor: u8, encrypt: bo
         map = retry_while_unavailable(admit)
             .await
             .map_err(|error| anyhow!("cannot add the node at {address}: {error}"))?;
-        node.join(&initial_cluster, Some(&map), 0, map.groups_count()).await?;
+        node.join(&initial_cluster, Some(&map), map.groups_count()).await?;
     }
     let count = pluralize(map.nodes().len() as u64, "node");
     let mut text = format!("cluster {} has {count}; clients can connect to any of them", initial_cluster.cluster);
@@ -78,12 +77,10 @@ pub(crate) async fn found(
         Some(existing) => existing,
         None => new_initial_cluster(nodes, replication_factor, encrypt)?,
     };
-    let level_of = |id| nodes.iter().find(|node| node.status.id == id).map_or(0, |node| node.status.feature_level_max);
-    let feature_level = initial_cluster.ids().map(level_of).min().unwrap_or(0);
     let groups_count = member.or(nodes.first()).map_or(0, |node| node.status.groups_count);
     for node in nodes.iter().rev() {
         if node.status.cluster.is_none() && initial_cluster.has_initial_member(node.status.id, node.status.key) {
-            node.join(&initial_cluster, None, feature_level, groups_count).await?;
+            node.join(&initial_cluster, None, groups_count).await?;
         }
     }
     Ok(initial_cluster)
@@ -102,9 +99,6 @@ fn check_compatible(nodes: &[Candidate]) -> anyhow::Result<()> {
              the others with empty data directories, and run this command once",
             members.join(", ")
         );
-    }
-    if let Some(old) = statuses().find(|status| status.has_data) {
-        bail!("node {} has data and runs version {}. Upgrade that node first", old.id, old.version);
     }
     require_same_tier(statuses())?;
     require_feature_support(statuses())
@@ -139,7 +133,7 @@ fn new_initial_cluster(nodes: &[Candidate], replication_factor: u8, encrypt: boo
     let zones: Vec<_> = nodes.iter().map(|node| node.status.zone.as_str()).collect();
     let initial_member = |position: usize| {
         let Candidate { target, status } = &nodes[position];
-        InitialMember { id: status.id, address: target.address.clone(), key: status.key, is_learner: false }
+        InitialMember { id: status.id, address: target.address.clone(), key: status.key }
     };
     let is_encrypted = encrypt || !nodes.iter().all(|node| node.target.is_local());
     Ok(InitialCluster::new(

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use anyhow::{anyhow, bail};
 use futures_util::future::join_all;
 use peers::cluster_file::ClusterFile;
-use peers::feature_level::FeatureLevel;
 use peers::handshake::{HandshakeRequest, NodeStatus};
 use peers::initial_cluster::InitialCluster;
 
@@ -18,7 +17,7 @@ use crate::init::found;
 use crate::node_address::{Candidate, NodeAddress, request_admission};
 use crate::own_address::OwnAddress;
 use crate::seeds::Seeds;
-use crate::waiting_node::{Admission, WaitingNode};
+use crate::waiting_node::WaitingNode;
 
 /// The search for a cluster.
 pub(crate) struct AutoJoin<'a> {
@@ -41,7 +40,7 @@ impl<'a> AutoJoin<'a> {
     }
 
     /// Retries until the node has joined. The first seed of a new cluster joins through its own listener instead.
-    pub(crate) async fn run(mut self, node: &WaitingNode) -> Admission {
+    pub(crate) async fn run(mut self, node: &WaitingNode) -> ClusterFile {
         let mut last_logged = String::new();
         loop {
             let seeds = self.seeds;
@@ -55,7 +54,7 @@ impl<'a> AutoJoin<'a> {
                 self.found(node, responses).await.map(|()| None)
             };
             match result.map_err(|error| format!("{error:#}")) {
-                Ok(Some(file)) => return Admission { file, feature_level: 0 },
+                Ok(Some(file)) => return file,
                 Err(reason) if reason != last_logged => {
                     if has_cluster {
                         tracing::warn!(%reason, "cannot join the cluster; retrying");
@@ -78,7 +77,6 @@ impl<'a> AutoJoin<'a> {
         let mut file = ClusterFile::new(initial_cluster.clone(), None);
         // An initial member that has missed the request of the first seed needs no admission.
         if !initial_cluster.has_initial_member(me.id, me.key) {
-            require_joinable(member_address, member)?;
             let listed = responses.iter().find(|(_, status)| status.as_ref().is_ok_and(|status| status.id == me.id));
             let address = match listed.filter(|_| self.own_address.configured.is_none()) {
                 Some((address, _)) => (*address).to_owned(),
@@ -134,16 +132,6 @@ fn choose_member<'a>(
         bail!("the nodes in --join belong to different clusters: {}. Correct --join", clusters.join(", "));
     }
     Ok(members[attempt % members.len()])
-}
-
-fn require_joinable(address: &str, member: &NodeStatus) -> anyhow::Result<()> {
-    if member.feature_level_max < FeatureLevel::Scale as u32 {
-        bail!(
-            "the member at {address} runs version {}, which cannot admit this node. Upgrade the cluster first",
-            member.version
-        );
-    }
-    Ok(())
 }
 
 /// Returns the statuses of seeds that have no cluster, if it is certain that they may create one.

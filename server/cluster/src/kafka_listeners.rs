@@ -128,8 +128,13 @@ async fn set_lacking(services: &Services, is_lacking: bool) {
 
 /// Removes all listeners from this node's registration. Returns false if the call must be repeated.
 async fn withdraw(services: &Services, own: &Broker) -> bool {
-    let request =
-        RegistryRequest::RegisterBroker { node: own.node, host: own.host.clone(), port: 0, rack: own.rack.clone() };
+    let request = RegistryRequest::RegisterListeners {
+        node: own.node,
+        host: own.host.clone(),
+        port: 0,
+        rack: own.rack.clone(),
+        named_listeners: Vec::new(),
+    };
     matches!(services.registry_request(request).await, Ok(RegistryResponse::Done))
 }
 

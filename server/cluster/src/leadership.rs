@@ -111,7 +111,7 @@ async fn wait_until_drained(client: &mut ControlClient, node: &NodeFacts) -> any
     }
 }
 
-/// Queries the nodes directly, because the map takes seconds to show a failure, and shows none during an upgrade.
+/// Queries the nodes directly, because the map takes seconds to show a failure.
 async fn survey_neighbors(client: &ControlClient, node: NodeId) -> Statuses {
     let ids = neighbors(client.map(), node).into_iter().chain([node]);
     let fetches = ids.filter_map(|id| client.map().node(id)).map(|node| client.status_of(&node.facts));

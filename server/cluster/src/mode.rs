@@ -15,7 +15,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
-use engine::driver::{Drives, Node, NodeConfig, Superblock, check_has_no_log, init_directory, pluralize};
+use engine::driver::{Drives, Node, NodeConfig, Superblock, init_directory, pluralize};
 use model::NodeId;
 use node::settings::Settings;
 use node::settings::listen_address::bind;
@@ -23,7 +23,6 @@ use peers::Peers;
 use peers::clock_sync::{PeerClocks, metadata_voters};
 use peers::cluster_file::{ClusterFile, SharedClusterFile};
 use peers::compression::PeerCompression;
-use peers::feature_level::FEATURE_LEVEL;
 use peers::handshake::NodeStatus;
 use peers::identity::Identity;
 use peers::incarnation::Incarnations;
@@ -41,14 +40,12 @@ use crate::join_policy::JoinPolicy;
 use crate::own_address::OwnAddress;
 use crate::returning::resume_membership;
 use crate::seeds::Seeds;
-use crate::waiting_node::{Admission, WaitingNode};
+use crate::waiting_node::WaitingNode;
 
 /// The mode in which this process runs: standalone, or as a member of a cluster.
 pub struct ClusterMode {
     /// `None` for a standalone node.
     pub cluster: Option<Cluster>,
-    /// The feature level at which a new data directory or a new cluster starts. It is 0 at any later start.
-    pub initial_feature_level: u32,
 }
 
 /// This node's identity, and its cluster as of its start.
@@ -128,8 +125,7 @@ impl ClusterMode {
                 restored.part()
             );
         }
-        let is_new = check_has_no_log(&settings.data).is_ok();
-        Ok(Self { cluster: None, initial_feature_level: if is_new { FEATURE_LEVEL } else { 0 } })
+        Ok(Self { cluster: None })
     }
 
     async fn member(
@@ -146,8 +142,8 @@ impl ClusterMode {
         let mut join_policy =
             JoinPolicy::new(seeds.secret.clone(), own_address.listen, settings.authenticates_clients(), key)?;
         let part = load_part(&settings.data, is_unused)?;
-        let Admission { file, feature_level } = match file {
-            Some(file) => Admission { file, feature_level: 0 },
+        let file = match file {
+            Some(file) => file,
             None if is_unused || part.as_ref().is_some_and(|part| part.number > 1) => {
                 seeds.require_secret(settings)?;
                 let (proof, zone, tier) = (join_policy.proof(key), settings.zone.clone(), tier.map(str::to_owned));
@@ -166,8 +162,7 @@ impl ClusterMode {
             }
             None => {
                 let restore = part.as_ref().map(|part| part.restore.clone());
-                let file = found_alone(settings, &directory, &identity, own_address, &seeds, restore).await?;
-                Admission { file, feature_level: 0 }
+                found_alone(settings, &directory, &identity, own_address, &seeds, restore).await?
             }
         };
         if part.is_some() {
@@ -199,7 +194,7 @@ impl ClusterMode {
             zone: settings.zone.as_str().into(),
             compression: settings.peer_compression,
         };
-        Ok(Self { cluster: Some(cluster), initial_feature_level: feature_level })
+        Ok(Self { cluster: Some(cluster) })
     }
 }
 
@@ -343,9 +338,8 @@ async fn found_alone(
         );
     }
     let (id, groups_count) = (directory.replica_id(), directory.placement.groups_count);
-    let initial_member =
-        InitialMember { id, address: own_address.towards(None).await, key: identity.fingerprint(), is_learner: false };
-    let origin = Some(OriginNode { node: id, groups_count, is_alone: false });
+    let initial_member = InitialMember { id, address: own_address.towards(None).await, key: identity.fingerprint() };
+    let origin = Some(OriginNode { node: id, groups_count });
     // Nodes on other machines may join later, so the cluster is encrypted even on loopback.
     let file =
         ClusterFile::new(InitialCluster { origin, restore, ..InitialCluster::new(vec![initial_member], true)? }, None);

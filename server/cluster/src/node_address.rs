@@ -96,8 +96,7 @@ impl Candidate {
 
     /// Assigns the waiting node to its cluster. The join code is sent only to the node whose key it matches.
     ///
-    /// An initial member gets no `map`. `feature_level` is the level at which a new cluster starts, or 0 if the cluster
-    /// exists.
+    /// An initial member gets no `map`.
     ///
     /// # Errors
     ///
@@ -106,12 +105,11 @@ impl Candidate {
         &self,
         initial_cluster: &InitialCluster,
         map: Option<&ClusterMap>,
-        feature_level: u32,
         groups_count: u32,
     ) -> anyhow::Result<()> {
         let (address, code) = (&self.target.address, self.target.code.map(|code| code.to_string()));
         let (initial_cluster, map) = (initial_cluster.clone(), map.cloned());
-        let request = HandshakeRequest::Join { initial_cluster, map, code, feature_level, groups_count };
+        let request = HandshakeRequest::Join { initial_cluster, map, code, groups_count };
         let response = async { exchange(&mut channel::open_to(address, self.status.key, None).await?, &request).await };
         let response =
             response.await.map_err(|error| anyhow!("no response from {address}: {error}. Run this command again"))?;
@@ -128,7 +126,7 @@ pub enum StatusError {
     /// No node responds at the address, or a different node does.
     #[error("{0}")]
     Unreachable(String),
-    /// Certificate verification failed. The node may still vote and lead over connections that were opened earlier.
+    /// Certificate verification failed, or the node runs an incompatible version. It may still vote and lead over connections that were opened earlier.
     #[error("{0}")]
     CertificateRejected(String),
 }
@@ -159,8 +157,7 @@ pub(crate) async fn fetch_member_status(member: &NodeFacts, me: Option<&Identity
 
 /// Fetches the status of the node with `key`, or else of any node at `address`. The key in the status is verified.
 ///
-/// With `map_digest`, the status of a member has a map. It is the initial map if the member's has that digest, or if
-/// the member runs version 0.4.0.
+/// With `map_digest`, the status of a member has a map. It is the initial map if the member's has that digest.
 pub(crate) async fn fetch_status_of(
     address: &str,
     key: Option<Fingerprint>,

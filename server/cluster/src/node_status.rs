@@ -6,7 +6,7 @@ use node::health::Health;
 use node::shard_client::router::Router;
 use peers::handshake::{LedGroup, NodeStatus};
 use peers::identity::Fingerprint;
-use peers::{Peers, source_addresses};
+use peers::{Peers, feature_level, source_addresses};
 use telemetry::process;
 
 use super::kafka_listeners::address_conflicts;
@@ -22,7 +22,6 @@ pub(crate) fn member_status(peers: &Peers, health: &Health, router: &Router) -> 
         zone: peers.zone.to_string(),
         non_voting_count: health.non_voting_count(),
         metadata_position: metadata_replica(&peers.leaders).map(|it| (it.state.last_term, it.state.last_index)),
-        feature_level: peers.feature_level(),
         unreachable: peers.connectivity.unreachable(),
         unreachable_secs: peers.connectivity.unreachable_secs(),
         source_addresses: source_addresses::all(),
@@ -74,7 +73,7 @@ fn local_status(key: Fingerprint, health: &Health, router: &Router) -> NodeStatu
         not_ready: health.readiness.check().err().map(|reason| reason.to_string()),
         not_ready_secs: health.readiness.not_ready_secs(),
         tier: health.tier().bucket_identity(),
-        feature_level: router.registry_view().feature_level(),
+        feature_level: feature_level::active(&router.registry_view()),
         started_at_ms: process::started_at_ms(),
         streams_count: Some(shards.iter().map(|shard| shard.streams_count).sum()),
         disk: Some(total_usage(&drives)),

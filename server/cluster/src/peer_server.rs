@@ -19,11 +19,11 @@ use node::worker::Worker;
 use peers::channel::{self, Caller, Channel};
 use peers::clock_sync::ClockReading;
 use peers::handshake::{
-    ConnectRequest, HandshakeRequest, HandshakeResponse, NodeStatus, encode_handshake, receive_handshake, send_encoded,
+    ConnectRequest, HandshakeRequest, HandshakeResponse, NodeStatus, encode_handshake, receive_request, send_encoded,
     send_handshake,
 };
 use peers::identity::Fingerprint;
-use peers::{Peers, source_addresses};
+use peers::{Peers, feature_level, source_addresses};
 use replication::control::ClusterRequest;
 use serde_json::json;
 use telemetry::metrics::history::MetricHistory;
@@ -72,7 +72,7 @@ impl PeerServer {
         if is_member {
             self.unauthenticated.unregister(connection_id);
         }
-        let response = match receive_handshake(&mut stream).await? {
+        let response = match receive_request(&mut stream).await? {
             HandshakeRequest::Connect(request) => {
                 return self.connect(connection_id, request, caller, source, stream).await;
             }
@@ -89,9 +89,6 @@ impl PeerServer {
                 }
             }
             HandshakeRequest::Join { .. } => rejection("the node already belongs to a cluster"),
-            HandshakeRequest::Unknown => {
-                rejection("the node's version does not know this request. Use the `millrace` command of that version")
-            }
             _ if !is_member => rejection("only a cluster member may send this request"),
             HandshakeRequest::Control {
                 request: ClusterRequest::Heartbeat(_) | ClusterRequest::Join(_) | ClusterRequest::JoinWithPart(..),
@@ -132,14 +129,11 @@ impl PeerServer {
     ) -> io::Result<()> {
         let (peers, services) = (&self.peers, &self.worker.services);
         let admitted = admission::authenticate(&request, caller, peers.me, &peers.initial_cluster, &peers.map())
-            .and_then(|()| admission::negotiate(&request, &peers.initial_cluster, peers.feature_level()));
-        let protocol = match admitted {
-            Ok(protocol) => protocol,
-            Err(reason) => {
-                send_handshake(&mut stream, &rejection(&reason.to_string())).await?;
-                return Err(io::Error::other(format!("peer rejected: {reason}")));
-            }
-        };
+            .and_then(|()| admission::require_level(&request, peers.feature_level()));
+        if let Err(reason) = admitted {
+            send_handshake(&mut stream, &rejection(&reason.to_string())).await?;
+            return Err(io::Error::other(format!("peer rejected: {reason}")));
+        }
         self.unauthenticated.unregister(connection_id);
         if let Some(incarnation) = peers.check_incarnations(request.from, &request.incarnations).await {
             return send_handshake(&mut stream, &HandshakeResponse::StaleDirectory { incarnation }).await;
@@ -147,9 +141,10 @@ impl PeerServer {
         if let Caller::Authenticated(key) = caller {
             source_addresses::record(key, source);
         }
+        let feature_level_max = feature_level::supported();
         let (time, class_shards) = (ClockReading::now(), services.shard_client.class_shards_count());
-        send_handshake(&mut stream, &HandshakeResponse::Connected { protocol, time, class_shards }).await?;
-        PeerConnection::new(services, peers, request.from).serve(request.lane, stream).await
+        send_handshake(&mut stream, &HandshakeResponse::Connected { feature_level_max, time, class_shards }).await?;
+        PeerConnection::new(services, peers, request.from).serve(request.kind, stream).await
     }
 
     fn status(&self) -> NodeStatus {

@@ -42,7 +42,6 @@ pub(crate) async fn resume_membership(
     let data = &config.dir;
     let Some(file) = ClusterFile::load(data)? else { return Ok(None) };
     if !file.is_clearing {
-        file.check_upgradable(data)?;
         if let Some(map) = check_member(config, &file, seeds).await? {
             return Ok(Some((file, map)));
         }
@@ -111,8 +110,8 @@ const fn verdict(known: Option<Removal>, confirmed: Option<Removal>, has_seeds: 
 fn require_listed(map: &ClusterMap, me: NodeId, data: &Path) -> anyhow::Result<()> {
     if map.node(me).is_none() {
         bail!(
-            "data directory {} belongs to node {me}, which is not a member of its cluster. If version 0.4.0 removed \
-             the node, start it with an empty data directory. If you recreated its directory, put the original back",
+            "data directory {} belongs to node {me}, which is not a member of its cluster. If you recreated its \
+             directory, put the original back. Otherwise start the node with an empty data directory",
             data.display()
         );
     }

@@ -44,7 +44,7 @@ impl Seeds {
 
     /// Checks that a node which has no cluster yet can use its seeds.
     ///
-    /// A member needs no secret to start, because version 0.4.0 required none on loopback.
+    /// A member needs no secret to start, because it authenticates with its key.
     ///
     /// # Errors
     ///

@@ -62,8 +62,6 @@ fn start_control_plane(worker: &Rc<Worker>, context: &WorkerClusterContext) {
     spawn_essential("cluster map cache", cache_map(peers.clone(), worker.services.router.cluster_changes()));
     spawn_essential("peer handshakes", refresh_handshakes(peers.clone()));
     spawn("metadata refresh", worker, peers, async |worker, _| worker.services.run_metadata_refresh().await);
-    let worker = Rc::clone(worker);
-    tokio::task::spawn_local(async move { worker.services.enable_controller().await });
 }
 
 fn start_monitoring(worker: &Rc<Worker>, peers: &Peers) {

@@ -7,6 +7,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use peers::handshake::is_version_mismatch;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::AbortHandle;
 
@@ -30,8 +31,10 @@ impl UnauthenticatedConnections {
                     connection_id += 1;
                     let (connections, serving) = (Rc::clone(self), serve(connection_id, stream));
                     let task = tokio::task::spawn_local(async move {
-                        if let Err(error) = serving.await {
-                            tracing::info!(%peer, %error, "incoming peer connection closed");
+                        match serving.await {
+                            Err(error) if is_version_mismatch(&error) => tracing::warn!(%peer, %error, "peer refused"),
+                            Err(error) => tracing::info!(%peer, %error, "incoming peer connection closed"),
+                            Ok(()) => {}
                         }
                         connections.unregister(connection_id);
                     });

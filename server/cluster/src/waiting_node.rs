@@ -27,14 +27,6 @@ pub(crate) struct WaitingNode {
     sought_at: Cell<Option<Instant>>,
 }
 
-/// The result of joining.
-pub(crate) struct Admission {
-    /// The recorded `cluster.toml`.
-    pub(crate) file: ClusterFile,
-    /// The feature level at which a new cluster starts, or 0 if the cluster exists.
-    pub(crate) feature_level: u32,
-}
-
 impl WaitingNode {
     pub(crate) fn new(status: NodeStatus, identity: Arc<Identity>, config: NodeConfig, tier_url: String) -> Self {
         Self { status, identity, config, tier_url, has_joined: Mutex::new(false), sought_at: Cell::new(None) }
@@ -107,10 +99,8 @@ impl WaitingNode {
         // An initial member votes at once, which is safe with an empty log only in a cluster that has acknowledged
         // nothing yet.
         let is_initial_member = initial_cluster.ids().any(|initial_member| initial_member == id);
-        if initial_cluster.is_unfinished()
-            || (is_initial_member && (initial_cluster.changes > 0 || initial_cluster.origin.is_some()))
-        {
-            bail!("a cluster of version 0.4.0 cannot add a node of this version. Upgrade all of its nodes first");
+        if is_initial_member && initial_cluster.origin.is_some() {
+            bail!("the cluster started with the data of node {id}, which this data directory has lost");
         }
         let mut map =
             initial_cluster.map(groups_count).context("the cluster has an impossible number of nodes or groups")?;

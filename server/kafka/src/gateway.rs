@@ -30,7 +30,7 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Creates the gateway for an authenticated client. The cluster must have reached `FeatureLevel::Kafka`.
+    /// Creates the gateway for an authenticated client.
     #[must_use]
     pub fn new(kafka: KafkaWorker, connection: &Rc<ClientConnection>, access: &Access, basin: Arc<BasinInfo>) -> Self {
         let cx = RequestContext {

@@ -7,7 +7,6 @@ use model::{BasinName, Failure};
 use node::auth::Access;
 use node::service::Services;
 use node::service::basins::auto_create_basin;
-use peers::feature_level::FeatureLevel;
 
 use super::close_reason::CloseReason;
 use super::context::KafkaWorker;
@@ -23,12 +22,9 @@ impl Identity {
     /// does not exist.
     ///
     /// # Errors
-    /// Fails if the cluster does not support Kafka yet, the basin is missing, or the token is not known to be valid.
+    /// Fails if the basin is missing, or the token is not known to be valid.
     pub(crate) async fn prepare_request(&self, kafka: &KafkaWorker) -> Result<Arc<BasinInfo>, CloseReason> {
         let services = &kafka.worker.services;
-        if !services.has_feature_level(FeatureLevel::Kafka) {
-            Box::pin(services.require_feature_level(FeatureLevel::Kafka)).await?;
-        }
         let mut basin = self.live_basin(services).filter(|_| services.authenticator.tokens().is_up_to_date());
         if basin.is_none() {
             basin = Box::pin(self.refresh_basin(services, self.basin == kafka.settings.kafka_basin.0)).await?;

@@ -4,9 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use engine::event::{BasinInfo, GroupQuery, Op, Reply, StreamStatus, Target};
+use engine::event::{GroupQuery, Op, Reply, StreamStatus, Target};
 use futures_util::future::join_all;
-use model::{Failure, GroupId};
+use model::GroupId;
 use node::auth::Access;
 use node::service::Services;
 
@@ -40,11 +40,7 @@ impl OffsetRange {
 }
 
 /// Returns the range of each of at most `Watch::STREAMS_MAX` partitions, given by the results of `locate_partition`.
-pub(crate) async fn offset_ranges(
-    services: &Services,
-    basin: &BasinInfo,
-    partitions: &[Option<Target>],
-) -> Vec<OffsetRange> {
+pub(crate) async fn offset_ranges(services: &Services, partitions: &[Option<Target>]) -> Vec<OffsetRange> {
     let mut by_group = BTreeMap::<GroupId, (Vec<_>, Vec<_>)>::new();
     for (index, target) in partitions.iter().enumerate().filter_map(|(index, it)| Some((index, it.as_ref()?))) {
         let (indexes, streams) = by_group.entry(target.group).or_default();
@@ -57,7 +53,7 @@ pub(crate) async fn offset_ranges(
     }
     let (mut ranges, groups) = (vec![OffsetRange::default(); partitions.len()], Vec::from_iter(by_group));
     for part in groups.chunks(CONCURRENT_REQUESTS_MAX) {
-        let requests = part.iter().map(|(group, (_, streams))| ranges_in_group(services, basin, *group, streams));
+        let requests = part.iter().map(|(group, (_, streams))| ranges_in_group(services, *group, streams));
         for ((_, (indexes, _)), of_group) in part.iter().zip(join_all(requests).await) {
             indexes.iter().zip(of_group).for_each(|(index, range)| ranges[*index] = range);
         }
@@ -66,37 +62,14 @@ pub(crate) async fn offset_ranges(
 }
 
 /// Returns the range of each stream, or none if the group is unavailable.
-async fn ranges_in_group(
-    services: &Services,
-    basin: &BasinInfo,
-    group: GroupId,
-    streams: &[Target],
-) -> Vec<OffsetRange> {
+async fn ranges_in_group(services: &Services, group: GroupId, streams: &[Target]) -> Vec<OffsetRange> {
     let client = services.shard_client.authorized(&Access::INTERNAL);
-    if group.is_class_group() && client.may_have_old_peers() {
-        return tails_of(services, basin, streams).await;
-    }
     let query = GroupQuery::Statuses { streams: streams.to_vec(), aborted_from: None };
     let Ok(Reply::Watched(statuses)) = client.query_group(Op::QueryGroup { group, query }).await else {
         return Vec::new();
     };
     let range_of = |status: StreamStatus| OffsetRange { end: Some(status.tail.seq_num), status: Some(status) };
     statuses.into_iter().map(|status| status.map(range_of).unwrap_or_default()).collect()
-}
-
-/// Returns only the ends of streams, which is all that the owner of a class shard reports in version 0.4.0.
-async fn tails_of(services: &Services, basin: &BasinInfo, streams: &[Target]) -> Vec<OffsetRange> {
-    let (client, mut ranges) = (services.shard_client.authorized(&Access::INTERNAL), Vec::new());
-    let range_of = |reply: Result<Reply, Failure>| {
-        let end = if let Ok(Reply::Tail(tail)) = reply { Some(tail.seq_num) } else { None };
-        OffsetRange { end, status: None }
-    };
-    for part in streams.chunks(CONCURRENT_REQUESTS_MAX) {
-        let by_name = part.iter().map(|target| services.router.target(basin, target.stream.clone()));
-        let replies = join_all(by_name.map(|target| client.request(Op::CheckTail { target, create: None }))).await;
-        ranges.extend(replies.into_iter().map(range_of));
-    }
-    ranges
 }
 
 const CONCURRENT_REQUESTS_MAX: usize = 64;

@@ -29,7 +29,7 @@ impl Partitions<'_> {
     /// Describes at most `Watch::STREAMS_MAX` partitions, without their sizes.
     pub(crate) async fn describe(self, indexes: &[u32]) -> Vec<TopicPartition> {
         let locations: Vec<_> = indexes.iter().map(|index| self.locate(*index)).collect();
-        let ranges = offset_ranges(self.caller.services, self.basin, &locations).await;
+        let ranges = offset_ranges(self.caller.services, &locations).await;
         let partitions = indexes.iter().zip(locations).zip(ranges);
         partitions
             .map(|((index, location), range)| self.partition(*index, location.map(|it| it.group), range))

@@ -98,8 +98,7 @@ impl Schedule {
 ///
 /// Returns false if the call must be repeated.
 async fn prepare_term(services: &Services, term: u64) -> bool {
-    // At feature level 0, the cluster has never used Kafka, so it has no topics.
-    if services.router.registry_view().feature_level() == 0 || services.refresh_metadata(None).await.is_err() {
+    if services.refresh_metadata(None).await.is_err() {
         return false;
     }
     // A request for a topic also renews the term from which the coordinator detects a restore.

@@ -1,7 +1,4 @@
 //! The registration of this node's Kafka listeners, from which every node learns their addresses (ADR 0080).
-//!
-//! Version 0.4.0 cannot decode a request with named listeners. Until all nodes are upgraded, a node therefore registers
-//! only its default listener.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,11 +7,10 @@ use coordinators::registry::{Broker, DEFAULT_LISTENER, ListenerAddress, Registry
 use model::{Failure, Rejected};
 use node::service::Services;
 use node::settings::kafka_listeners::BoundListener;
-use peers::feature_level::FeatureLevel;
 
 use super::context::KafkaWorker;
 
-/// Keeps this node's addresses registered, which also raises the feature level. Never returns.
+/// Keeps this node's addresses registered. Never returns.
 pub(crate) async fn run_registration(kafka: &KafkaWorker, listeners: &[Arc<BoundListener>]) {
     let (services, own) = (&kafka.worker.services, own_broker(kafka, listeners));
     let mut last_reason = None;
@@ -23,7 +19,7 @@ pub(crate) async fn run_registration(kafka: &KafkaWorker, listeners: &[Arc<Bound
         match register(services, &own).await {
             Ok(()) => last_reason = None,
             Err(Failure::Rejected(reason)) if last_reason.as_ref() != Some(&reason) => {
-                tracing::warn!(error = %reason, "cannot serve Kafka clients yet on every listener; will retry");
+                tracing::warn!(error = %reason, "cannot serve Kafka clients yet; will retry");
                 last_reason = Some(reason);
             }
             Err(error) => tracing::debug!(%error, "cannot register as a Kafka broker; will retry"),
@@ -46,21 +42,8 @@ fn own_broker(kafka: &KafkaWorker, listeners: &[Arc<BoundListener>]) -> Broker {
 }
 
 async fn register(services: &Services, own: &Broker) -> Result<(), Failure> {
-    services.require_feature_level(FeatureLevel::Kafka).await?;
     let Broker { node, host, port, rack, named_listeners, .. } = own.clone();
-    if named_listeners.is_empty() {
-        return send(services, RegistryRequest::RegisterBroker { node, host, port, rack }).await;
-    }
-    if let Err(unsupported) = services.require_feature_level(FeatureLevel::Scale).await {
-        if !is_registered(services, &Broker { named_listeners: Vec::new(), ..own.clone() }) {
-            send(services, RegistryRequest::RegisterBroker { node, host, port, rack }).await?;
-        }
-        return Err(unsupported);
-    }
-    send(services, RegistryRequest::RegisterListeners { node, host, port, rack, named_listeners }).await
-}
-
-async fn send(services: &Services, request: RegistryRequest) -> Result<(), Failure> {
+    let request = RegistryRequest::RegisterListeners { node, host, port, rack, named_listeners };
     if let RegistryResponse::Refused(refusal) = services.registry_request(request).await? {
         return Err(Rejected::Invalid(refusal.message).into());
     }

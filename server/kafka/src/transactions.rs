@@ -16,7 +16,7 @@ mod permissions;
 mod producer;
 
 pub(crate) use admin::{describe_transactions, list_transactions};
-pub(crate) use coordinator::{allocate_producer_id, require_feature_level};
+pub(crate) use coordinator::allocate_producer_id;
 pub(crate) use participants::{WriteApi, confirm_participants};
 pub(crate) use permissions::authorize_end;
 pub(crate) use producer::{add_offsets_to_txn, add_partitions_to_txn, end_txn, init_transactional_producer};

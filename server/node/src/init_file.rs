@@ -86,12 +86,6 @@ impl InitFile {
     pub async fn apply(self, services: &Services) -> anyhow::Result<InitSummary> {
         let Self { path, resources } = self;
         let (client, router) = (services.shard_client.authorized(&Access::INTERNAL), &services.router);
-        let is_needed = resources.basins.iter().any(|basin| {
-            basin.config.needs_feature_level() || basin.streams.iter().any(|stream| stream.config.needs_feature_level())
-        });
-        if let Err(error) = with_retries(|| services.require_feature_level_if(is_needed)).await {
-            bail!("cannot apply the init file {}: {error}", path.display());
-        }
         let mut summary = InitSummary { path, created: 0, updated: 0, unchanged: 0 };
         for basin in resources.basins {
             if let Err((resource, error)) = apply_basin(client, router, basin, &mut summary).await {

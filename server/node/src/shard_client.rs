@@ -30,7 +30,6 @@ use std::time::Duration;
 use engine::driver::WorkerPort;
 use engine::event::{GroupEnvelope, HOME_NODE, Op, Reply, SessionId};
 use model::{Failure, GroupId, NodeId, ShardId, Unavailable};
-use peers::feature_level::{FeatureLevel, UnsupportedPeer};
 use peers::forward::ForwardEvent;
 use peers::{PeerConnectionPool, Peers};
 use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
@@ -62,8 +61,6 @@ struct ShardClientState {
     hints: LocationCache,
     resolved: ResolvedStreams,
     basin_shares: BasinShares,
-    /// Set once [`Peers::has_controller`] has returned true, which takes locks that all workers share.
-    has_controller: Cell<bool>,
 }
 
 /// A request in flight. Dropping it discards the reply, and cancels a follow.
@@ -252,7 +249,6 @@ impl ShardClient {
             hints: LocationCache::default(),
             resolved: ResolvedStreams::default(),
             basin_shares: BasinShares::default(),
-            has_controller: Cell::new(false),
         });
         if let Some(pool) = &state.peer_connections {
             let state = Rc::downgrade(&state);
@@ -275,12 +271,6 @@ impl ShardClient {
     #[must_use]
     pub fn has_peers(&self) -> bool {
         self.0.peer_connections.is_some()
-    }
-
-    /// Returns a member that has not shown support for `level`, if there is one.
-    #[must_use]
-    pub(crate) fn unsupported_peer(&self, level: FeatureLevel) -> Option<UnsupportedPeer> {
-        self.0.peer_connections.as_ref()?.unsupported_peer(level)
     }
 
     /// Returns this node's cluster, or `None` on a single node.

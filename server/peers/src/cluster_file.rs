@@ -1,7 +1,4 @@
 //! `cluster.toml`, the file that makes a data directory a member of a cluster.
-//!
-//! Every field that version 0.4.0 does not know is omitted while it has its default. That version can therefore read
-//! the file until the cluster reaches feature level 3 or the node loses state, and rejects the file afterwards.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -79,7 +76,17 @@ impl ClusterFile {
             return Err(corrupt());
         }
         let too_new = || format!("{} is from a later version of Millrace. Run that version", path.display());
-        toml::from_str(covered).map(Some).with_context(too_new)
+        let mut table: toml::Table = toml::from_str(covered).with_context(too_new)?;
+        // Version 0.5.0 writes this field, and `is_alone = false`. Only version 0.4.0 sets the two flags.
+        table.remove("changes");
+        if covered.lines().any(|line| matches!(line, "is_alone = true" | "is_learner = true")) {
+            bail!(
+                "{} has an unfinished membership change of version 0.4.0. Nothing was modified. Finish the change \
+                 with that version, and then upgrade to version 0.5.0 first",
+                path.display()
+            );
+        }
+        table.try_into().map(Some).with_context(too_new)
     }
 
     /// Writes the file to a data directory atomically.
@@ -102,27 +109,6 @@ impl ClusterFile {
     /// If the file cannot be deleted.
     pub fn delete(data: &Path) -> io::Result<()> {
         atomic_file::remove_durably(data, FILE)
-    }
-
-    /// Checks that version 0.4.0 has left no membership change or recovery unfinished in the directory `data`.
-    ///
-    /// # Errors
-    ///
-    /// A message for the operator, if it has.
-    pub fn check_upgradable(&self, data: &Path) -> anyhow::Result<()> {
-        let has_marker = |name: &str| data.join(name).exists();
-        let (problem, remedy) = if self.initial_cluster.is_unfinished() || has_marker("first") {
-            ("an unfinished membership change", "run the interrupted `millrace cluster` command again, ")
-        } else if has_marker("newcomer") || has_marker("damaged") {
-            ("an unfinished recovery", "")
-        } else {
-            return Ok(());
-        };
-        bail!(
-            "data directory {} has {problem} of version 0.4.0. Nothing was changed. Start this node with version \
-             0.4.0, {remedy}and upgrade it when `millrace cluster status` reports HEALTHY",
-            data.display()
-        )
     }
 
     /// Returns the engine's view of the file, on the node `me`.
@@ -226,21 +212,21 @@ mod tests {
     }
 
     #[test]
-    fn the_file_has_only_the_fields_of_version_0_4_until_a_new_one_is_needed() {
+    fn fields_that_have_their_defaults_are_omitted() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(ClusterFile::load(dir.path()).unwrap(), None);
-        let origin = Some(OriginNode { node: NodeId(1), groups_count: 8, is_alone: false });
+        let origin = Some(OriginNode { node: NodeId(1), groups_count: 8 });
         let file =
             SharedClusterFile::new(dir.path(), ClusterFile::new(InitialCluster { origin, ..initial_cluster(3) }, None));
         file.update(|_| {}).unwrap();
-        assert_eq!(keys(dir.path()), ["changes", "cluster", "is_encrypted", "nodes", "origin"]);
+        assert_eq!(keys(dir.path()), ["cluster", "is_encrypted", "nodes", "origin"]);
         assert_eq!(ClusterFile::load(dir.path()).unwrap(), Some(file.contents()));
 
         file.update(|file| file.map = file.initial_cluster.map(8).as_ref().map(cache_of)).unwrap();
         file.advance_epoch(0).unwrap();
         assert_eq!(
             keys(dir.path()),
-            ["changes", "cluster", "epoch", "intact_since_epoch", "is_encrypted", "map", "nodes", "origin"]
+            ["cluster", "epoch", "intact_since_epoch", "is_encrypted", "map", "nodes", "origin"]
         );
         assert_eq!(ClusterFile::load(dir.path()).unwrap(), Some(file.contents()));
     }
@@ -276,16 +262,16 @@ mod tests {
     }
 
     #[test]
-    fn unfinished_work_of_version_0_4_prevents_the_upgrade() {
-        let (dir, mut file) = (tempfile::tempdir().unwrap(), ClusterFile::new(initial_cluster(3), None));
-        file.check_upgradable(dir.path()).unwrap();
-        for (marker, problem) in [("first", "membership change"), ("newcomer", "recovery"), ("damaged", "recovery")] {
-            fs::write(dir.path().join(marker), "").unwrap();
-            assert!(file.check_upgradable(dir.path()).unwrap_err().to_string().contains(problem));
-            fs::remove_file(dir.path().join(marker)).unwrap();
-        }
-        file.initial_cluster.nodes[2].is_learner = true;
-        assert!(file.check_upgradable(dir.path()).is_err());
+    fn the_fields_of_version_0_5_are_ignored_unless_they_show_unfinished_work() {
+        let (dir, file) = (tempfile::tempdir().unwrap(), ClusterFile::new(initial_cluster(3), None));
+        let load = |last_line: &str| {
+            let covered = format!("changes = 2\n{}{last_line}\n", toml::to_string(&file).unwrap());
+            let checksum = crc32c::crc32c(covered.as_bytes());
+            fs::write(dir.path().join(FILE), format!("{covered}{CHECKSUM}{checksum:08x}\n")).unwrap();
+            ClusterFile::load(dir.path())
+        };
+        assert_eq!(load("").unwrap().as_ref(), Some(&file));
+        assert!(load("is_learner = true").unwrap_err().to_string().contains("unfinished membership change"));
     }
 
     #[test]

@@ -14,8 +14,8 @@ use crate::traffic::SentCounters;
 /// Sends messages to a receiver that pauses before each one. Returns the number of bytes on the wire.
 async fn transmit(setting: PeerCompression, messages: &[Vec<u8>], pause: Duration) -> u64 {
     let sent = Arc::new(SentCounters::default());
-    let outbox = Outbox::new(setting, Arc::clone(&sent), Arc::default(), 10);
-    outbox.set_open(10);
+    let outbox = Outbox::new(setting, Arc::clone(&sent), Arc::default());
+    outbox.set_open();
     let (sender, receiver) = tokio::io::duplex(1 << 10);
     let mut inbox = Inbox::new(receiver);
     for message in messages {

@@ -14,7 +14,6 @@ use model::{Failure, GroupId, NodeId, Unavailable};
 use replication::control::ClusterMap;
 use tokio::sync::Notify;
 
-use super::handshake::ProtocolVersions;
 use super::outbox::{Lane, Outbox, Outboxes};
 
 /// The forwarded requests of one worker.
@@ -189,13 +188,7 @@ impl Forwarder {
 
 /// Returns the reason why a request cannot be sent on a connection, if there is one.
 fn refusal(outbox: &Outbox, op: &Op) -> Option<Failure> {
-    let is_new = matches!(op, Op::Coordinator { request, .. } if request.is_replica_read())
-        || matches!(op, Op::Coordinator { request, .. } if request.is_group_administration())
-        || matches!(
-            op,
-            Op::ListGroupStreams { .. } | Op::QueryGroup { .. } | Op::FollowerRead(_) | Op::ResolveForwarded(_)
-        );
-    if outbox.is_failed() || (is_new && outbox.protocol() < ProtocolVersions::GROUP_READS) {
+    if outbox.is_failed() {
         return Some(Unavailable::NotLeader.into());
     }
     op.group().filter(|group| outbox.is_unknown_group(*group)).map(|group| Redirect::Unclaimed(group).into())

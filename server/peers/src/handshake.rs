@@ -1,7 +1,7 @@
 //! The peer handshake: the first request and response on every connection to the peer port.
 //!
-//! The handshake identifies the caller, states its purpose and negotiates the protocol version. It uses JSON so that
-//! later versions can add fields. The serialized names are part of the protocol and must not change. After the
+//! The handshake identifies the caller, states its purpose and checks its protocol version. It uses JSON so that
+//! later versions can add fields, which then need defaults. The serialized names are part of the protocol. After the
 //! handshake, a peer connection carries the binary messages of `engine::peer_codec`.
 
 use std::io;
@@ -9,6 +9,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use api::admin::{ClusterEvent, DiskUsage, NodeDrive, TierBacklog};
+use bytes::Bytes;
+use coordinators::registry::FEATURE_LEVEL_BASE;
 use engine::peer_codec::EncodedFrame;
 use engine::shard::LedGroupStatus;
 use model::NodeId;
@@ -19,38 +21,32 @@ use telemetry::version;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 
 use super::clock_sync::ClockReading;
-use super::frame;
 use super::identity::Fingerprint;
 use super::incarnation::Incarnation;
-use super::initial_cluster::{ClusterId, Configurations, InitialCluster};
+use super::initial_cluster::{ClusterId, InitialCluster};
+use super::protocol_version::{Hello, VersionMismatch, explain_refusal};
 use super::restored_part::RestoredPart;
+use super::{feature_level, frame};
 
 /// The first message from the side that opened the connection.
 #[derive(Debug, Serialize, Deserialize)]
-#[serde(tag = "hello", rename_all = "kebab-case")]
+#[serde(tag = "type", rename_all = "kebab-case")]
 pub enum HandshakeRequest {
     /// Requests the node's status.
-    #[serde(rename = "who")]
     Status {
-        /// Requests [`NodeStatus::map`] too, unless it has this digest. Version 0.4.0 ignores the field.
-        #[serde(default)]
+        /// Requests [`NodeStatus::map`] too, unless it has this digest.
         map_digest: Option<u64>,
     },
     /// Notifies a waiting node that it is a member of this cluster.
     Join {
         /// The cluster's ID and initial members.
-        #[serde(rename = "membership")]
         initial_cluster: InitialCluster,
-        /// The cache of a map that has the node, unless the node is an initial member. Sent since version 0.5.0.
+        /// The cache of a map that has the node, unless the node is an initial member.
         #[serde(default, with = "super::map_text")]
         map: Option<ClusterMap>,
         /// The join code that the node printed, if it printed one.
         code: Option<String>,
-        /// The feature level at which a new cluster starts, or 0 if the cluster exists. Sent since version 0.5.0.
-        #[serde(default)]
-        feature_level: u32,
-        /// The number of data groups, unless the cluster has an origin. Sent since version 0.5.0.
-        #[serde(default = "groups_count_before_0_5")]
+        /// The number of data groups, unless the cluster has an origin.
         groups_count: u32,
     },
     /// Requests that a member add a waiting node to its cluster.
@@ -70,14 +66,11 @@ pub enum HandshakeRequest {
         request: ClusterRequest,
     },
     /// Drains the node, so that it leads no group that another node can lead, or undoes that. Members only.
-    #[serde(rename = "rest")]
     Drain {
         /// False to undo a drain.
-        #[serde(rename = "is_resting")]
         is_drained: bool,
     },
     /// Transfers the leadership of a group that the node leads. Members only.
-    #[serde(rename = "move")]
     TransferLeadership {
         /// The ID of the Raft group.
         group: u32,
@@ -85,46 +78,33 @@ pub enum HandshakeRequest {
         to: NodeId,
     },
     /// Requests the node's usage counts. The query follows in a separate message. Members only.
-    #[serde(rename = "count")]
     UsageQuery,
     /// Transfers one file of a leaving node's usage counts, which follows the response. Members only.
     UsageTransfer,
     /// Requests the node's metric history, which follows the response. Members only.
     History {
-        /// Selects the samples after this time, in Unix milliseconds. Version 0.4.0 ignores the field.
-        #[serde(default)]
+        /// Selects the samples after this time, in Unix milliseconds.
         since_ms: u64,
     },
     /// Opens a peer connection between two members.
-    #[serde(rename = "link")]
     Connect(ConnectRequest),
-    /// A request that only another version knows.
-    #[serde(other)]
-    Unknown,
 }
 
 /// The request that opens a peer connection.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ConnectRequest {
     /// The kind of traffic that the connection carries.
-    pub lane: ConnectionKind,
+    pub kind: ConnectionKind,
     /// The caller's cluster.
     pub cluster: ClusterId,
     /// The caller.
     pub from: NodeId,
     /// The node that the caller expects to reach.
     pub to: NodeId,
-    /// The protocol versions that the caller supports.
-    pub protocol: ProtocolVersions,
-    /// The version of the caller's binary, for error messages.
-    pub version: String,
-    /// The caller's own incarnations. This field and the next have defaults, so that a node that is too old gets a
-    /// clear rejection.
-    #[serde(default, rename = "lives")]
+    /// The highest feature level that the caller supports.
+    pub feature_level_max: u32,
+    /// The caller's own incarnations.
     pub incarnations: Vec<Incarnation>,
-    /// Identifies the caller's initial members.
-    #[serde(default)]
-    pub configurations: Configurations,
 }
 
 /// The kind of traffic on a peer connection.
@@ -132,63 +112,9 @@ pub struct ConnectRequest {
 #[serde(rename_all = "kebab-case")]
 pub enum ConnectionKind {
     /// Raft messages.
-    #[serde(rename = "mail")]
     Replication,
     /// Forwarded client requests and their responses.
-    #[serde(rename = "asks")]
     Forwarding,
-}
-
-/// The range of peer protocol versions that a node supports. A version covers `engine::peer_codec` and the framing.
-///
-/// - 9: Millrace 0.4.0.
-/// - 10: reads of whole groups and queries for outcomes can be forwarded, and feature level 3, which includes the
-///   control plane.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ProtocolVersions {
-    min: u16,
-    max: u16,
-}
-
-impl ProtocolVersions {
-    /// The versions that this build supports.
-    pub const SUPPORTED: Self = Self { min: 9, max: 10 };
-    /// The first version with the requests that a node without a replica needs, such as reads of whole groups.
-    pub(crate) const GROUP_READS: u16 = 10;
-
-    /// The first version whose nodes can read the formats of feature level 2.
-    pub(crate) const FEATURE_LEVEL_2: u16 = 9;
-    /// The same for feature level 3.
-    const FEATURE_LEVEL_3: u16 = 10;
-
-    /// Returns the highest feature level that a node with these versions supports.
-    #[must_use]
-    pub const fn feature_level(self) -> u32 {
-        Self::feature_level_of(self.max)
-    }
-
-    /// Returns the highest feature level that a node with this protocol version supports.
-    #[must_use]
-    pub(crate) const fn feature_level_of(protocol: u16) -> u32 {
-        match protocol {
-            Self::FEATURE_LEVEL_3.. => 3,
-            Self::FEATURE_LEVEL_2 => 2,
-            _ => 0,
-        }
-    }
-
-    /// Returns the lowest version that any member of a cluster at this feature level speaks.
-    #[must_use]
-    pub(crate) const fn min_at(feature_level: u32) -> u16 {
-        if feature_level >= 3 { Self::FEATURE_LEVEL_3 } else { Self::SUPPORTED.min }
-    }
-
-    /// Returns the highest version that both sides support.
-    #[must_use]
-    pub fn negotiate(self, other: Self) -> Option<u16> {
-        let latest = self.max.min(other.max);
-        (latest >= self.min.max(other.min)).then_some(latest)
-    }
 }
 
 impl HandshakeResponse {
@@ -207,6 +133,9 @@ impl HandshakeResponse {
     pub fn into_error(self) -> io::Error {
         match self {
             Self::Rejected { reason } => io::Error::new(io::ErrorKind::PermissionDenied, reason),
+            Self::IncompatibleVersion { reason } => {
+                io::Error::new(io::ErrorKind::PermissionDenied, explain_refusal(&reason))
+            }
             Self::Unavailable { reason } => io::Error::other(reason),
             Self::Node(_)
             | Self::Joined
@@ -252,25 +181,27 @@ pub enum HandshakeResponse {
     /// The request has been carried out or is under way.
     Done,
     /// The peer connection is accepted.
-    #[serde(rename = "linked")]
     Connected {
-        /// The negotiated protocol version.
-        protocol: u16,
+        /// The highest feature level that the responder supports.
+        feature_level_max: u32,
         /// The responder's clock.
         time: ClockReading,
         /// The number of shards of each storage class.
         class_shards: u8,
     },
     /// The caller's data directory is stale: it has no record of this incarnation, which the responder has seen.
-    #[serde(rename = "forgotten")]
     StaleDirectory {
         /// The incarnation of the caller that its directory lacks.
-        #[serde(rename = "life")]
         incarnation: Incarnation,
     },
     /// The request is rejected.
-    #[serde(rename = "refused")]
     Rejected {
+        /// A message for the operator.
+        reason: String,
+    },
+    /// The two sides have no protocol version in common. Every version, from 0.5.0 on, reads this form.
+    #[serde(rename = "refused")]
+    IncompatibleVersion {
         /// A message for the operator.
         #[serde(rename = "why")]
         reason: String,
@@ -292,96 +223,64 @@ pub struct NodeStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub groups_setting: Option<u32>,
     /// The node's availability zone, or empty if none is configured.
-    #[serde(default)]
     pub zone: String,
     /// The cluster's ID and initial members. `None` until the node has joined a cluster.
     pub cluster: Option<InitialCluster>,
-    /// The node's cluster map, if the caller requested it. Not sent before version 0.5.0.
+    /// The node's cluster map, if the caller requested it.
     #[serde(default, with = "super::map_text")]
     pub map: Option<ClusterMap>,
-    /// True if a waiting node of version 0.4.0 has data. A later version is then a cluster of one.
-    #[serde(default)]
-    pub has_data: bool,
     /// The part of a restore that a waiting node has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub part: Option<RestoredPart>,
     /// True if the node waits to join, and a member of some cluster has lately looked for another node at its address.
-    #[serde(default)]
     pub is_at_member_address: bool,
     /// The term and index of the last entry in the node's replica of group 0, if that replica is complete.
-    #[serde(default)]
     pub metadata_position: Option<(u64, u64)>,
     /// Number of groups in which the node should vote but cannot, because it has lost state or lacks a snapshot.
-    #[serde(default)]
-    #[serde(rename = "mute_count")]
     pub non_voting_count: u64,
     /// The leader of each group, as far as the node knows.
     pub leaders: Vec<(u32, NodeId)>,
     /// Number of groups that the node leads and serves: it has committed an entry of its term, and so all earlier ones.
-    #[serde(default)]
     pub serving_count: u64,
     /// Largest follower lag in the groups that the node serves, in entries. `None` while a follower is unreachable.
-    #[serde(default)]
     pub lag_entries: Option<u64>,
     /// True if the operator has drained the node.
-    #[serde(default)]
-    #[serde(rename = "is_resting")]
     pub is_drained: bool,
     /// Health conditions that need an operator's attention.
-    #[serde(default)]
     pub conditions: Vec<String>,
     /// The reason why `/readyz` fails on this node, if it does.
-    #[serde(default)]
     pub not_ready: Option<String>,
     /// Seconds since the node stopped being ready. `None` if it is ready or has never been.
-    #[serde(default)]
     pub not_ready_secs: Option<u64>,
     /// Peers to which a connection of this node has failed.
-    #[serde(default)]
     pub unreachable: Vec<NodeId>,
     /// Seconds since each unreachable peer was disconnected, if it was ever connected.
-    #[serde(default)]
     pub unreachable_secs: Vec<(NodeId, u64)>,
-    /// The IP address from which each peer last connected to this node. Not sent before version 0.5.0.
-    #[serde(default)]
+    /// The IP address from which each peer last connected to this node.
     pub source_addresses: Vec<(Fingerprint, IpAddr)>,
     /// The identity of the node's tier bucket. Empty if the node has no tier, and `None` while it is unknown.
-    #[serde(default)]
     pub tier: Option<String>,
     /// The groups that the node leads and serves.
-    #[serde(default)]
-    #[serde(rename = "led")]
     pub led_groups: Vec<LedGroup>,
     /// The groups for which the node is installing a snapshot.
-    #[serde(default)]
-    #[serde(rename = "copied")]
     pub installing_snapshots: Vec<u32>,
     /// The feature level that the node's data may need.
-    #[serde(default)]
     pub feature_level: u32,
     /// The highest feature level that the node supports.
-    #[serde(default)]
     pub feature_level_max: u32,
     /// The start time of the process, in Unix milliseconds.
-    #[serde(default)]
     pub started_at_ms: Option<u64>,
     /// The number of streams on the node.
-    #[serde(default)]
     pub streams_count: Option<u64>,
     /// The space that the node's logs use.
-    #[serde(default)]
     pub disk: Option<DiskUsage>,
-    /// The data directory, followed by the other drives. Not sent before version 0.5.0.
-    #[serde(default)]
+    /// The data directory, followed by the other drives.
     pub drives: Option<Vec<NodeDrive>>,
     /// The data that the node has yet to upload.
-    #[serde(default)]
     pub tier_backlog: Option<TierBacklog>,
     /// The node's latest events, newest first.
-    #[serde(default)]
     pub events: Vec<ClusterEvent>,
-    /// The controller's volatile state, if this node leads group 0. Not sent before version 0.5.0.
-    #[serde(default)]
+    /// The controller's volatile state, if this node leads group 0.
     pub controller: Option<ControllerStatus>,
     /// Proof that the node knows the join secret.
     pub proof: Option<String>,
@@ -399,11 +298,9 @@ pub struct LedGroup {
     /// A lower bound on the age of the oldest such entry, in milliseconds.
     pub lag_ms: u64,
     /// The number of reachable replicas that keep up, including the leader.
-    #[serde(rename = "disks")]
     pub in_sync_replicas: u64,
     /// The target of a leadership transfer in progress.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "goes_to")]
     pub transferring_to: Option<NodeId>,
 }
 
@@ -428,7 +325,6 @@ impl NodeStatus {
             zone: String::new(),
             cluster: None,
             map: None,
-            has_data: false,
             part: None,
             is_at_member_address: false,
             metadata_position: None,
@@ -446,8 +342,8 @@ impl NodeStatus {
             tier: None,
             led_groups: Vec::new(),
             installing_snapshots: Vec::new(),
-            feature_level: 0,
-            feature_level_max: ProtocolVersions::SUPPORTED.feature_level(),
+            feature_level: FEATURE_LEVEL_BASE,
+            feature_level_max: feature_level::supported(),
             started_at_ms: None,
             streams_count: None,
             disk: None,
@@ -458,6 +354,33 @@ impl NodeStatus {
             proof: None,
         }
     }
+}
+
+/// Checks that each of `nodes` can read the data of all others, which it must do to form a cluster with them.
+///
+/// # Errors
+///
+/// A message for the operator, if a node is too old.
+pub fn require_feature_support<'a>(nodes: impl IntoIterator<Item = &'a NodeStatus>) -> anyhow::Result<()> {
+    let nodes: Vec<_> = nodes.into_iter().collect();
+    let active = nodes.iter().map(|node| node.feature_level).max().unwrap_or(0);
+    let reason = nodes.iter().find_map(|it| feature_level::rejection_reason(it.id, it.feature_level_max, active));
+    reason.map_or(Ok(()), |reason| Err(anyhow::anyhow!(reason)))
+}
+
+/// Sends the first message of a connection.
+///
+/// # Errors
+///
+/// If the connection is closed.
+pub async fn send_request(to: &mut (impl AsyncWrite + Unpin), request: &HandshakeRequest) -> io::Result<()> {
+    #[derive(Serialize)]
+    struct Message<'a> {
+        #[serde(flatten)]
+        hello: Hello,
+        request: &'a HandshakeRequest,
+    }
+    send_handshake(to, &Message { hello: Hello::own(), request }).await
 }
 
 /// Sends a handshake message as JSON, and flushes it.
@@ -497,13 +420,29 @@ pub async fn receive_handshake<T: DeserializeOwned>(from: &mut (impl AsyncRead +
     receive(from, HANDSHAKE_BYTES_MAX, HANDSHAKE_TIMEOUT).await
 }
 
+/// Receives the first message of a connection on a member.
+///
+/// # Errors
+///
+/// If no message arrives in time, or the message is invalid. A caller of another version is refused, and the error
+/// then satisfies [`is_version_mismatch`].
+pub async fn receive_request(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<HandshakeRequest> {
+    receive_checked(stream, HANDSHAKE_BYTES_MAX).await
+}
+
 /// Receives a request on a node that waits to join a cluster. [`HandshakeRequest::Join`] grows with that cluster.
 ///
 /// # Errors
 ///
-/// If no message arrives in time, or the message is invalid.
-pub async fn receive_while_waiting(from: &mut (impl AsyncRead + Unpin)) -> io::Result<HandshakeRequest> {
-    receive(from, JOIN_BYTES_MAX, HANDSHAKE_TIMEOUT).await
+/// See [`receive_request`].
+pub async fn receive_while_waiting(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<HandshakeRequest> {
+    receive_checked(stream, JOIN_BYTES_MAX).await
+}
+
+/// Returns true if `error` reports that this node has refused a caller of another version.
+#[must_use]
+pub fn is_version_mismatch(error: &io::Error) -> bool {
+    error.get_ref().is_some_and(|inner| inner.is::<VersionMismatch>())
 }
 
 /// Sends a request, and receives its response.
@@ -516,7 +455,7 @@ pub async fn exchange(
     request: &HandshakeRequest,
 ) -> io::Result<HandshakeResponse> {
     let needs_controller = matches!(request, HandshakeRequest::Admit { .. } | HandshakeRequest::Control { .. });
-    send_handshake(stream, request).await?;
+    send_request(stream, request).await?;
     receive(stream, RESPONSE_BYTES_MAX, if needs_controller { CONTROL_TIMEOUT } else { HANDSHAKE_TIMEOUT }).await
 }
 
@@ -533,19 +472,34 @@ pub async fn request_status(
     if let HandshakeResponse::Node(status) = response { Ok(*status) } else { Err(response.into_error()) }
 }
 
+async fn receive_checked(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    bytes_max: usize,
+) -> io::Result<HandshakeRequest> {
+    #[derive(Deserialize)]
+    struct Message {
+        request: HandshakeRequest,
+    }
+    let text = receive_text(stream, bytes_max, HANDSHAKE_TIMEOUT).await?;
+    if let Err(mismatch) = serde_json::from_slice::<Hello>(&text)?.check() {
+        send_handshake(stream, &HandshakeResponse::IncompatibleVersion { reason: mismatch.to_string() }).await?;
+        return Err(io::Error::other(mismatch));
+    }
+    Ok(serde_json::from_slice::<Message>(&text)?.request)
+}
+
 async fn receive<T: DeserializeOwned>(
     from: &mut (impl AsyncRead + Unpin),
     bytes_max: usize,
     timeout: Duration,
 ) -> io::Result<T> {
-    let received = tokio::time::timeout(timeout, frame::read(from, bytes_max)).await;
-    let text = received.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
-    Ok(serde_json::from_slice(&text.ok_or(io::ErrorKind::UnexpectedEof)?)?)
+    Ok(serde_json::from_slice(&receive_text(from, bytes_max, timeout).await?)?)
 }
 
-/// Before version 0.5.0, every cluster without an origin had this number of data groups.
-const fn groups_count_before_0_5() -> u32 {
-    30
+async fn receive_text(from: &mut (impl AsyncRead + Unpin), bytes_max: usize, timeout: Duration) -> io::Result<Bytes> {
+    let received = tokio::time::timeout(timeout, frame::read(from, bytes_max)).await;
+    let text = received.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+    Ok(text.ok_or(io::ErrorKind::UnexpectedEof)?)
 }
 
 /// Time to wait for a handshake message. A working node responds immediately.
@@ -561,49 +515,32 @@ const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
 
-    #[test]
-    fn negotiation_picks_the_highest_common_version() {
-        let versions = |min, max| ProtocolVersions { min, max };
-        assert_eq!(versions(1, 3).negotiate(versions(2, 5)), Some(3));
-        assert_eq!(versions(1, 1).negotiate(versions(1, 1)), Some(1));
-        assert_eq!(versions(1, 2).negotiate(versions(3, 4)), None);
-        assert_eq!(versions(3, 4).negotiate(versions(1, 2)), None);
-    }
-
-    /// The peer server must get as far as the negotiation to give such a node the reason for its rejection.
-    #[test]
-    fn a_node_from_before_version_0_4_is_understood_but_has_no_common_protocol() {
-        let connect = |max: u16| {
-            let request = serde_json::json!({
-                "hello": "link", "lane": "mail", "cluster": ClusterId(1), "from": NodeId(2), "to": NodeId(3),
-                "protocol": { "min": 3, "max": max }, "version": "",
-            });
-            let Ok(HandshakeRequest::Connect(request)) = serde_json::from_value(request) else { panic!() };
-            ProtocolVersions::SUPPORTED.negotiate(request.protocol)
-        };
-        assert_eq!([6, 8, 9].map(connect), [None, None, Some(9)]);
-    }
-
-    #[test]
-    fn the_requests_of_version_0_4_are_understood_or_unknown() {
-        let parse = |text| serde_json::from_str::<HandshakeRequest>(text).unwrap();
-        assert!(matches!(parse(r#"{"hello":"who"}"#), HandshakeRequest::Status { map_digest: None }));
-        assert!(matches!(parse(r#"{"hello":"begin-again"}"#), HandshakeRequest::Unknown));
-        assert!(matches!(parse(r#"{"hello":"change","membership":{}}"#), HandshakeRequest::Unknown));
-    }
-
-    #[test]
-    fn version_0_4_understands_a_request_for_the_status_with_the_map() {
-        #[derive(Deserialize)]
-        #[serde(tag = "hello")]
-        enum OldRequest {
-            #[serde(rename = "who")]
-            Status,
+    #[tokio::test]
+    async fn version_0_5_gets_a_refusal_that_it_can_read() {
+        let link = json!({ "hello": "link", "protocol": { "min": 9, "max": 10 }, "version": "0.5.0" });
+        for (request, named) in [(link, "0.5.0 with peer protocol 10"), (json!({ "hello": "who" }), "0.5.0 or older")] {
+            let (mut old, mut own) = tokio::io::duplex(4096);
+            send_handshake(&mut old, &request).await.unwrap();
+            assert!(is_version_mismatch(&receive_request(&mut own).await.unwrap_err()));
+            let response: Value = receive_handshake(&mut old).await.unwrap();
+            assert_eq!(response["welcome"], "refused");
+            assert!(response["why"].as_str().unwrap().contains(named), "{response}");
         }
-        let request = serde_json::to_string(&HandshakeRequest::Status { map_digest: Some(u64::MAX) }).unwrap();
-        assert!(matches!(serde_json::from_str(&request), Ok(OldRequest::Status)));
+    }
+
+    #[tokio::test]
+    async fn the_refusal_of_version_0_5_is_explained() {
+        let (mut old, mut own) = tokio::io::duplex(4096);
+        let refusal = json!({ "welcome": "refused", "why": "the node's version does not know this request" });
+        send_handshake(&mut old, &refusal).await.unwrap();
+        let error = request_status(&mut own, None).await.unwrap_err().to_string();
+        assert!(error.contains("runs 0.5.0 or older. Stop all nodes"), "{error}");
+        // That version responds only if the message has this field, and executes nothing if it does not know the value.
+        assert_eq!(receive_handshake::<Value>(&mut old).await.unwrap()["hello"], "millrace");
     }
 
     #[test]

@@ -1,8 +1,6 @@
 //! The initial cluster: a cluster's ID, and the nodes with which it started.
 //!
-//! The initial cluster never changes, and is the same on all nodes. Every later change is in the cluster map. In
-//! version 0.4.0, this type was the whole membership. Its serialized form must stay as it was, because that version
-//! rejects unknown fields. The members of an upgraded cluster become its initial members. See ADR 0070.
+//! The initial cluster never changes, and is the same on all nodes. Every later change is in the cluster map. See ADR 0070.
 
 use std::{fmt, io};
 
@@ -21,9 +19,6 @@ pub struct InitialCluster {
     pub cluster: ClusterId,
     /// True if peer connections use TLS. May be false only if all nodes are on one machine.
     pub is_encrypted: bool,
-    /// The number of membership changes that the cluster had with version 0.4.0.
-    #[serde(default)]
-    pub changes: u32,
     /// Set if the cluster started as a single server with data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<OriginNode>,
@@ -46,8 +41,6 @@ pub struct OriginNode {
     pub node: NodeId,
     /// Its number of data groups.
     pub groups_count: u32,
-    /// True while version 0.4.0 has yet to make the other nodes voters.
-    pub is_alone: bool,
 }
 
 /// A node with which a cluster starts.
@@ -59,17 +52,6 @@ pub struct InitialMember {
     pub address: String,
     /// The fingerprint that authenticates it.
     pub key: Fingerprint,
-    /// True while version 0.4.0 has yet to make the node a voter.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_learner: bool,
-}
-
-/// The memberships that a node of version 0.4.0 accepts, each as its number of changes and a hash.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Configurations {
-    active: (u32, u64),
-    /// The membership that such a node has recorded for its next start.
-    next: Option<(u32, u64)>,
 }
 
 impl InitialCluster {
@@ -82,7 +64,6 @@ impl InitialCluster {
         Ok(Self {
             cluster: ClusterId(u128::from_le_bytes(random()?)),
             is_encrypted,
-            changes: 0,
             origin: None,
             restore: None,
             nodes,
@@ -115,28 +96,6 @@ impl InitialCluster {
             && (1..=GROUPS_COUNT_MAX).contains(&groups_count);
         is_valid.then(|| ClusterMap::initial_in_parts(&initial_members, groups_count, parts_count))
     }
-
-    /// Returns true if version 0.4.0 has begun a membership change that only it can finish.
-    #[must_use]
-    pub fn is_unfinished(&self) -> bool {
-        self.origin.is_some_and(|origin| origin.is_alone) || self.nodes.iter().any(|node| node.is_learner)
-    }
-
-    /// Returns the value for the handshake. As in version 0.4.0, the hash is FNV-1a over each initial member's ID and a
-    /// zero byte.
-    #[must_use]
-    pub fn configurations(&self) -> Configurations {
-        let bytes = self.ids().flat_map(|id| id.0.to_le_bytes().into_iter().chain([0]));
-        let hash = bytes.fold(FNV_OFFSET_BASIS, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME));
-        Configurations { active: (self.changes, hash), next: None }
-    }
-
-    /// Returns true if a peer has the same initial members, or will have them after its next start.
-    #[must_use]
-    pub fn agrees_with(&self, peer: Configurations) -> bool {
-        let own = self.configurations().active;
-        peer.active == own || peer.next == Some(own)
-    }
 }
 
 impl fmt::Display for ClusterId {
@@ -159,13 +118,8 @@ impl From<ClusterId> for String {
     }
 }
 
-const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
-const FNV_PRIME: u64 = 0x0100_0000_01b3;
-
 #[cfg(test)]
 pub(crate) mod tests {
-    use serde_json::json;
-
     use super::*;
 
     /// Returns an initial cluster whose nodes have the IDs 1 to `count`.
@@ -174,31 +128,9 @@ pub(crate) mod tests {
             id: NodeId(number.into()),
             address: format!("node-{number}:7070"),
             key: Fingerprint([number; 32]),
-            is_learner: false,
         };
         let nodes = (1..=count).map(initial_member).collect();
-        InitialCluster { cluster: ClusterId(0xc1), is_encrypted: true, changes: 2, origin: None, restore: None, nodes }
-    }
-
-    #[test]
-    fn the_wire_forms_are_those_of_version_0_4() {
-        let key = Fingerprint([1; 32]).to_string();
-        let expected = json!({
-            "cluster": "000000000000000000000000000000c1", "is_encrypted": true, "changes": 2,
-            "nodes": [{ "id": "0000000000000001", "address": "node-1:7070", "key": key }],
-        });
-        assert_eq!(json!(initial_cluster(1)), expected);
-        assert_eq!(
-            json!(initial_cluster(3).configurations()),
-            json!({ "active": [2, 0x0c13_957a_34c8_a24b_u64], "next": null })
-        );
-    }
-
-    #[test]
-    fn a_peer_that_has_other_initial_members_disagrees_until_it_records_these() {
-        let (ours, theirs) = (initial_cluster(3), initial_cluster(5).configurations());
-        assert!(ours.agrees_with(ours.configurations()) && !ours.agrees_with(theirs));
-        assert!(ours.agrees_with(Configurations { next: Some(ours.configurations().active), ..theirs }));
+        InitialCluster { cluster: ClusterId(0xc1), is_encrypted: true, origin: None, restore: None, nodes }
     }
 
     #[test]

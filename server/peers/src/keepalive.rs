@@ -85,7 +85,7 @@ mod tests {
 
     async fn idle_end(stream: DuplexStream) -> io::Error {
         let keepalive = Keepalive::default();
-        let outbox = Outbox::new(PeerCompression::Never, Arc::default(), Arc::default(), 10);
+        let outbox = Outbox::new(PeerCompression::Never, Arc::default(), Arc::default());
         let (read, write) = split(stream);
         let mut inbox = Inbox::new(keepalive.watch(read));
         tokio::select! {

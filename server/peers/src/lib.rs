@@ -24,6 +24,7 @@ pub mod mtls;
 pub mod neighbors;
 pub mod outbox;
 mod pool;
+mod protocol_version;
 pub mod restored_part;
 pub mod source_addresses;
 pub mod traffic;
@@ -35,7 +36,7 @@ use std::time::{Duration, Instant};
 use engine::driver::{ClusterDirectory, Leaders};
 use model::NodeId;
 use replication::control::{ClusterMap, ControllerStatus, NodeFacts};
-use telemetry::{process, version};
+use telemetry::process;
 use tokio::sync::watch;
 
 use self::channel::Channel;
@@ -43,10 +44,9 @@ use self::clock_sync::PeerClocks;
 use self::cluster_file::SharedClusterFile;
 use self::compression::PeerCompression;
 use self::connectivity::Connectivity;
-use self::feature_level::{FeatureLevel, rejection_reason};
+use self::feature_level::{UnsupportedPeer, rejection_reason};
 use self::handshake::{
-    ConnectRequest, ConnectionKind, HandshakeRequest, HandshakeResponse, NodeStatus, ProtocolVersions, exchange,
-    request_status,
+    ConnectRequest, ConnectionKind, HandshakeRequest, HandshakeResponse, NodeStatus, exchange, request_status,
 };
 use self::identity::{Fingerprint, Identity};
 use self::incarnation::{Incarnation, IncarnationCheck, Incarnations};
@@ -103,25 +103,33 @@ impl Peers {
     }
 
     /// Returns the feature level that the cluster is known to have reached.
-    ///
-    /// A node whose replica of group 0 is missing or silent learns it from the map, whose rows need level 3.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
-        let by_map = if self.map().digest() == self.initial_digest { 0 } else { FeatureLevel::Scale as u32 };
-        self.directory.view().feature_level().max(by_map)
+        feature_level::active(&self.directory.view())
     }
 
-    /// Returns true if the cluster has reached feature level 3, and so accepts requests to its controller.
-    #[must_use]
-    pub fn has_controller(&self) -> bool {
-        self.feature_level() >= FeatureLevel::Scale as u32
+    /// Checks that every other member supports the feature level `level`.
+    ///
+    /// # Errors
+    ///
+    /// A member that does not, or that is down and so may return with an older version.
+    pub async fn check_support(&self, level: u32) -> Result<(), UnsupportedPeer> {
+        let map = self.map();
+        for node in map.nodes().map(|node| &node.facts).filter(|node| node.id != self.me) {
+            match async { request_status(&mut self.connect_to(node).await?, None).await }.await {
+                Ok(status) if status.feature_level_max >= level => {}
+                Ok(_) => return Err(UnsupportedPeer::Outdated(node.id, level)),
+                Err(_) => return Err(UnsupportedPeer::Unreachable(node.id, level)),
+            }
+        }
+        Ok(())
     }
 
     /// Creates the outbox for a connection to or from a peer.
     #[must_use]
     pub fn outbox(&self, to: NodeId) -> Outbox {
-        let (sent, protocol) = (self.traffic.counters(to, self.worker), ProtocolVersions::min_at(self.feature_level()));
-        Outbox::new(self.compression, sent, Arc::clone(&self.send_budget), protocol)
+        let sent = self.traffic.counters(to, self.worker);
+        Outbox::new(self.compression, sent, Arc::clone(&self.send_budget))
     }
 
     /// Opens a TLS connection to a member. Both ends are authenticated by their keys.
@@ -170,8 +178,8 @@ impl Peers {
 
     /// Opens a connection and performs the handshake.
     ///
-    /// Also returns the negotiated protocol version, and the peer's number of shards per storage class.
-    async fn open(&self, to: NodeId, kind: ConnectionKind) -> io::Result<(Channel, u16, u8)> {
+    /// Also returns the peer's number of shards per storage class.
+    async fn open(&self, to: NodeId, kind: ConnectionKind) -> io::Result<(Channel, u8)> {
         let map = self.map();
         let node = find(&map, to)?;
         let mut stream = if self.initial_cluster.is_encrypted || PeerCertificates::active().is_some() {
@@ -182,12 +190,12 @@ impl Peers {
         let (request, sent_at, address) = (self.connect_request(to, kind), Instant::now(), &node.address);
         let rejected = |reason: String| io::Error::new(io::ErrorKind::PermissionDenied, reason);
         match exchange(&mut stream, &request).await? {
-            HandshakeResponse::Connected { time, protocol, class_shards } => {
+            HandshakeResponse::Connected { time, feature_level_max, class_shards } => {
                 let clock_check = self.clocks.record_and_check(&map, to, time, sent_at.elapsed());
                 clock_check.map_err(|skew| rejected(skew.to_string()))?;
-                match rejection_reason(to, ProtocolVersions::feature_level_of(protocol), self.feature_level()) {
+                match rejection_reason(to, feature_level_max, self.feature_level()) {
                     Some(reason) => Err(rejected(reason)),
-                    None => Ok((stream, protocol, class_shards)),
+                    None => Ok((stream, class_shards)),
                 }
             }
             HandshakeResponse::StaleDirectory { incarnation } => {
@@ -196,6 +204,9 @@ impl Peers {
             }
             HandshakeResponse::Rejected { reason } => {
                 Err(rejected(format!("{address} rejected the connection: {reason}")))
+            }
+            refusal @ HandshakeResponse::IncompatibleVersion { .. } => {
+                Err(rejected(format!("{address} rejected the connection: {}", refusal.into_error())))
             }
             HandshakeResponse::Node(_)
             | HandshakeResponse::Joined
@@ -206,16 +217,14 @@ impl Peers {
         }
     }
 
-    fn connect_request(&self, to: NodeId, lane: ConnectionKind) -> HandshakeRequest {
+    fn connect_request(&self, to: NodeId, kind: ConnectionKind) -> HandshakeRequest {
         HandshakeRequest::Connect(ConnectRequest {
-            lane,
+            kind,
             cluster: self.initial_cluster.cluster,
             from: self.me,
             to,
-            protocol: ProtocolVersions::SUPPORTED,
-            version: version::full().to_owned(),
+            feature_level_max: feature_level::supported(),
             incarnations: self.incarnations.own_history(),
-            configurations: self.initial_cluster.configurations(),
         })
     }
 

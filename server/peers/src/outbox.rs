@@ -65,7 +65,6 @@ pub struct Outbox {
     state: Cell<State>,
     /// The peer's number of shards per storage class, once its handshake has reported it.
     pub(crate) class_shards: Cell<Option<u8>>,
-    protocol: Cell<u16>,
     /// Set by [`Outboxes::get`], and cleared by the check for an idle connection.
     pub(crate) is_used: Cell<bool>,
     message_queued: Notify,
@@ -124,14 +123,9 @@ impl Outboxes {
 }
 
 impl Outbox {
-    /// Creates the outbox of a connection that is being opened. The peer is known to speak `protocol`.
+    /// Creates the outbox of a connection that is being opened.
     #[must_use]
-    pub(crate) fn new(
-        compression: PeerCompression,
-        sent: Arc<SentCounters>,
-        budget: Arc<SendBudget>,
-        protocol: u16,
-    ) -> Self {
+    pub(crate) fn new(compression: PeerCompression, sent: Arc<SentCounters>, budget: Arc<SendBudget>) -> Self {
         Self {
             compression,
             sent,
@@ -142,7 +136,6 @@ impl Outbox {
             charged_bytes: Cell::new(0),
             state: Cell::new(State::Opening),
             class_shards: Cell::new(None),
-            protocol: Cell::new(protocol),
             is_used: Cell::new(false),
             message_queued: Notify::new(),
             message_sent: Notify::new(),
@@ -150,22 +143,13 @@ impl Outbox {
     }
 
     /// Returns whether `group` belongs to a storage-class shard that the peer is known not to have.
-    ///
-    /// Version 0.4.0 closes the connection on receiving a message for such a group.
     pub fn is_unknown_group(&self, group: GroupId) -> bool {
         group.class_shard().zip(self.class_shards.get()).is_some_and(|(number, count)| number >= count)
     }
 
-    /// Returns the highest protocol version that the peer is known to speak.
-    #[must_use]
-    pub const fn protocol(&self) -> u16 {
-        self.protocol.get()
-    }
-
-    /// Records that the connection has opened, with this protocol version.
-    pub(crate) fn set_open(&self, protocol: u16) {
+    /// Records that the connection has opened.
+    pub(crate) fn set_open(&self) {
         self.state.set(State::Open);
-        self.protocol.set(protocol);
     }
 
     /// Records that the connection has closed or could not be opened, and drops all queued messages.
@@ -294,7 +278,7 @@ mod tests {
 
     fn outboxes() -> Outboxes {
         let budget = Arc::new(SendBudget::default());
-        Outboxes::new(move |_| Outbox::new(PeerCompression::Never, Arc::default(), Arc::clone(&budget), 10))
+        Outboxes::new(move |_| Outbox::new(PeerCompression::Never, Arc::default(), Arc::clone(&budget)))
     }
 
     /// Queues messages of 1 MiB for a peer that reads nothing, and returns how many fit.

@@ -16,7 +16,6 @@ use tokio::time::{Instant, sleep};
 
 use super::Peers;
 use super::channel::Channel;
-use super::feature_level::{FeatureLevel, UnsupportedPeer};
 use super::forward::Forwarder;
 use super::handshake::ConnectionKind;
 use super::identity::random;
@@ -56,17 +55,6 @@ impl PeerConnectionPool {
         Ok(Self { peers, outboxes, forwarder })
     }
 
-    /// Returns a member that has not shown support for `level`, if there is one.
-    pub fn unsupported_peer(&self, level: FeatureLevel) -> Option<UnsupportedPeer> {
-        if self.peers.feature_level() >= level as u32 {
-            return None;
-        }
-        // A node that is down may return with an older version, so only an open connection counts.
-        let connected = |id| Some(self.outboxes.get(id, Lane::Replication)).filter(|outbox| outbox.is_connected());
-        let protocol_of = |id| connected(id).map_or(0, |outbox| outbox.protocol());
-        self.other_initial_members().find_map(|id| UnsupportedPeer::of(id, protocol_of(id), level))
-    }
-
     /// Returns the number of shards per storage class of each other node, once a connection to it has reported that.
     pub fn class_shards_counts(&self) -> Vec<Option<u8>> {
         let map = self.peers.map();
@@ -96,19 +84,7 @@ impl PeerConnectionPool {
 
     /// Runs all connections, and the forwarder's timer. Never returns.
     pub async fn maintain(self: Rc<Self>) {
-        tokio::join!(self.keep_initial_members_connected(), self.open_on_demand(), self.forwarder.run_timer());
-    }
-
-    /// Keeps connections open until feature level 3, so that each worker knows the version of every peer.
-    async fn keep_initial_members_connected(&self) {
-        while !self.peers.has_controller() {
-            for to in self.other_initial_members() {
-                for lane in [Lane::Replication, Lane::Reads, Lane::Requests] {
-                    self.outboxes.get(to, lane);
-                }
-            }
-            sleep(IDLE_TIMEOUT / 2).await;
-        }
+        tokio::join!(self.open_on_demand(), self.forwarder.run_timer());
     }
 
     async fn open_on_demand(self: &Rc<Self>) {
@@ -117,10 +93,6 @@ impl PeerConnectionPool {
             let connection = Connection { pool: Rc::clone(self), to, lane, outbox, used_at: Cell::new(Instant::now()) };
             tokio::task::spawn_local(connection.run());
         }
-    }
-
-    fn other_initial_members(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.peers.initial_cluster.ids().filter(|id| *id != self.peers.me)
     }
 }
 
@@ -168,13 +140,13 @@ impl Connection {
     async fn open_and_serve(&self) -> io::Error {
         let is_replication = matches!(self.lane, Lane::Replication | Lane::Snapshots);
         let kind = if is_replication { ConnectionKind::Replication } else { ConnectionKind::Forwarding };
-        let (stream, protocol, class_shards) = match self.pool.peers.open(self.to, kind).await {
+        let (stream, class_shards) = match self.pool.peers.open(self.to, kind).await {
             Ok(opened) => opened,
             Err(error) => return error,
         };
         self.pool.peers.connectivity.opened(self.to, self.outbox.is_failed());
         self.outbox.class_shards.set(Some(class_shards));
-        self.outbox.set_open(protocol);
+        self.outbox.set_open();
         let ended = self.serve(stream, is_replication.then(DeltaCodec::default)).await;
         ended.err().unwrap_or_else(|| io::Error::other("the peer closed the connection"))
     }

@@ -21,7 +21,6 @@ use node::shard_client::router::{check_not_deleting, stream_spec};
 use node::shard_client::{AuthorizedClient, unexpected_reply};
 use node::usage::worker::MeteredStream;
 use node::worker::Worker;
-use peers::feature_level::FeatureLevel;
 
 pub(crate) use self::stream::SessionStream;
 
@@ -55,15 +54,6 @@ impl<'a> AppendRequestOptions<'a> {
             return Err(ApiError::new(Code::Invalid, "an append with a `writer` needs the `stream_id` from Locate"));
         }
         Ok(Self { stream_id, writer, ..self })
-    }
-
-    /// Ensures that every node can read the formats that the append needs.
-    async fn require_feature_level(&self, worker: &Worker) -> Result<(), Failure> {
-        if self.writer.is_some() {
-            // Boxed, so that the futures of ordinary requests stay small.
-            return Box::pin(worker.services.require_feature_level(FeatureLevel::Scale)).await;
-        }
-        worker.services.require_feature_level_if(self.config.needs_feature_level()).await
     }
 
     fn shard_client<'b>(&'b self, worker: &'b Worker) -> AuthorizedClient<'b> {
@@ -104,7 +94,6 @@ pub(crate) async fn append_batch(
     worker
         .rate_limiter
         .admit(&worker.rate_limiter.keys(options.access.principal(), &basin.name, stream), metered_bytes)?;
-    options.require_feature_level(worker).await?;
     let (client, target) = (options.shard_client(worker), worker.services.router.target(basin, stream.clone()));
     let appended = if options.stream_id == 0 {
         let create = should_create_stream(basin, stream, options.access).then(|| stream_spec(basin, &options.config));
@@ -139,7 +128,7 @@ async fn append_by_id(
     conditions: AppendConditions,
 ) -> Result<Appended, ApiError> {
     // A lookup costs a `ReadIndex` round, and no cache holds a million streams. The shard can do without one, unless
-    // the worker must encrypt. The writer implies a feature level at which every node supports that.
+    // the worker must encrypt.
     let can_skip_lookup = options.writer.is_some() && !encryption::has_key(options.headers);
     let stream = match generation_in(target.group, options.stream_id).filter(|_| can_skip_lookup) {
         Some(generation) => SessionStream::unencrypted(target.with_generation(generation), options.headers),
@@ -237,7 +226,6 @@ pub(crate) async fn resolve_session_stream(
     options: &AppendRequestOptions<'_>,
 ) -> Result<SessionStream, ApiError> {
     check_not_deleting(basin)?;
-    options.require_feature_level(worker).await?;
     let create = should_create_stream(basin, &stream, options.access).then(|| stream_spec(basin, &options.config));
     let (client, target) = (options.shard_client(worker), worker.services.router.target(basin, stream));
     let resolved = match options.stream_id {

@@ -87,7 +87,6 @@ pub(crate) async fn open_read(
     encryption::check_header(headers)?;
     let config = stream_config_header(headers)?;
     check_not_deleting(basin)?;
-    caller.services.require_feature_level_if(config.needs_feature_level()).await?;
     let may_create = basin.config.create_stream_on_read && target.stream_id.is_none();
     let (create, is_routed) = (may_create.then(|| stream_spec(basin, &config)), is_routed(headers));
     // A session begins with one batch if memory is short or reads are throttled.

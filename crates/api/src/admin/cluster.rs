@@ -1,7 +1,7 @@
 //! The status of a cluster or of a single server.
 //!
 //! [`DiskUsage`], [`NodeDrive`], [`TierBacklog`] and [`ClusterEvent`] are also part of the peer handshake, so a new
-//! field in them needs a default. So do the fields that a server of version 0.4.0 does not send.
+//! field in them needs a default.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -87,7 +87,7 @@ impl GroupOp {
     }
 }
 
-/// A response in postcard encoding, which numbers variants and fields by position. Version 0.4.0 knows the first two.
+/// A response in postcard encoding, which numbers variants and fields by position.
 #[derive(Serialize, Deserialize)]
 enum ForwardedResponse {
     /// UNKNOWN_SERVER_ERROR, which is the only way in which a marker fails.

@@ -73,7 +73,7 @@ pub(super) struct MemberRow {
     /// Present if a group of the `consumer` protocol wrote the row.
     #[prost(message, optional, tag = "10")]
     pub(super) consumer: Option<ConsumerRow>,
-    /// The hash of the secret of the member's access token. Absent in the rows of version 0.4.0.
+    /// The hash of the secret of the member's access token.
     #[prost(bytes = "vec", optional, tag = "11")]
     pub(super) token_secret_hash: Option<Vec<u8>>,
     /// The ID of the stored grant that admits a member without an access token.

@@ -1,7 +1,7 @@
 //! The encoding of a partition's producer state in the stream's row (docs/reference/formats.md).
 //!
 //! The transactions follow the producers, behind a value that is no producer ID. A partition that has never had a
-//! transaction omits them, because they need feature level 2.
+//! transaction omits them.
 
 use bytes::{Buf, BufMut};
 

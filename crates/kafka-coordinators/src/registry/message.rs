@@ -7,7 +7,7 @@ use model::grant::StoredGrant;
 use model::kafka::{TopicId, TopicName};
 use model::network_policy::{Cidrs, PolicyId};
 use model::{BasinId, Principal};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
 use super::config::ConfigEdit;
 use super::consumers::{ConsumerChange, ConsumerOutcome};
@@ -28,17 +28,6 @@ pub enum RegistryRequest {
     },
     /// Returns an ID that no producer has had, in `ProducerId`.
     AllocateProducerId,
-    /// Stores the address of a node's default Kafka listener, and removes its named listeners. The response is `Done`.
-    RegisterBroker {
-        /// The node's ID.
-        node: u64,
-        /// The advertised host name or IP address.
-        host: String,
-        /// The advertised port.
-        port: u16,
-        /// The node's zone, if it has one.
-        rack: Option<String>,
-    },
     /// Changes a topic. The response is `Revision`.
     Topic(TopicRequest),
     /// Creates a network policy. The response is `Policy`.
@@ -72,7 +61,7 @@ pub enum RegistryRequest {
         /// The rows of tokens that were revoked or replaced.
         ended: Vec<(String, TokenUse)>,
     },
-    /// Stores the addresses of all Kafka listeners of a node. It needs feature level 3. The response is `Done`.
+    /// Stores the addresses of all Kafka listeners of a node. The response is `Done`.
     RegisterListeners {
         /// The node's ID.
         node: u64,
@@ -99,7 +88,7 @@ pub enum RegistryRequest {
         #[serde(with = "as_rows")]
         grants: Vec<StoredGrant>,
     },
-    /// Changes a named consumer. It needs feature level 3. The response is `Consumer`.
+    /// Changes a named consumer. The response is `Consumer`.
     Consumer {
         /// The consumer's basin.
         #[serde(with = "BasinIdDef")]
@@ -137,9 +126,7 @@ pub enum TopicChange {
         settings: Vec<ConfigEdit>,
         /// True if the client may turn existing streams into partitions.
         may_adopt: bool,
-        /// The number of replicas that the client requested, or `None` for all. Version 0.4.0 does not send this
-        /// field and ignores it, which works because it is the last one of the request.
-        #[serde(deserialize_with = "none_if_absent")]
+        /// The number of replicas that the client requested, or `None` for all.
         replication_factor: Option<u32>,
     },
     /// Changes the topic's settings.
@@ -178,8 +165,7 @@ pub enum TopicChange {
     },
     /// From the reconciler: starts a new revision, because a restore may have left the partitions in another state.
     Resync,
-    /// Creates a topic whose partitions a restore from a backup fills. Idempotent for the same `restore_id`. It needs
-    /// feature level 3.
+    /// Creates a topic whose partitions a restore from a backup fills. Idempotent for the same `restore_id`.
     BeginRestore {
         /// Identifies the backup and the topic in it.
         restore_id: u64,
@@ -252,7 +238,6 @@ impl RegistryRequest {
             | Self::AllocateProducerId
             | Self::SetLimits { .. }
             | Self::RecordTokenUse { .. }
-            | Self::RegisterBroker { .. }
             | Self::RegisterListeners { .. }
             | Self::AddGrants { .. }
             | Self::RemoveGrants { .. }
@@ -298,10 +283,6 @@ impl RegistryResponse {
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         postcard::from_bytes(bytes).ok()
     }
-}
-
-fn none_if_absent<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Error> {
-    Ok(Option::deserialize(from).unwrap_or(None))
 }
 
 mod text {

@@ -10,13 +10,10 @@ use model::lineage::restores_between;
 use prost::Message;
 
 use super::refusal::Refusal;
-use super::rows::{feature_level_key, key, next_counter, read};
+use super::rows::{key, next_counter, read};
 use crate::Time;
 use crate::producers::ProducerStatus;
 use crate::store::{NO_BASIN, RowKind, RowStore};
-
-/// The feature level that introduces transactions and this row.
-const FEATURE_LEVEL_MIN: u32 = 2;
 
 #[derive(Message)]
 pub(super) struct RestoreRow {
@@ -44,7 +41,7 @@ pub(super) fn restore_key() -> Bytes {
 /// Moves the boundary if the cluster was restored since the last call. It must precede every use of the counter.
 pub(super) fn detect_restore(store: &mut dyn RowStore, now: Time) -> Result<(), Refusal> {
     let row: RestoreRow = read(store, &restore_key())?.unwrap_or_default();
-    if row.term == now.term || read::<u32>(store, &feature_level_key())?.unwrap_or(0) < FEATURE_LEVEL_MIN {
+    if row.term == now.term {
         return Ok(());
     }
     let is_restored = restores_between(row.term, now.term) > 0;

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::refusal::Refusal;
 use crate::store::{NO_BASIN, RowKind, RowStore};
 
-/// The name of the listener that `--kafka-listen` defines. Version 0.4.0 has no other.
+/// The name of the listener that `--kafka-listen` defines.
 pub const DEFAULT_LISTENER: &str = "default";
 
 /// A node with a Kafka listener.

@@ -111,19 +111,6 @@ fn clients_see_partitions_only_after_the_reconciler_reports_them() {
 }
 
 #[test]
-fn a_creation_from_version_0_4_0_has_no_replication_factor() {
-    let creation = |replication_factor| {
-        let change =
-            TopicChange::Create { partitions_count: 1, settings: Vec::new(), may_adopt: true, replication_factor };
-        let name = "t".try_into().unwrap();
-        RegistryRequest::Topic(TopicRequest { basin: BASIN, name, id: TopicId(1), validate_only: false, change })
-    };
-    let encoded = creation(Some(2)).encode();
-    assert_eq!(RegistryRequest::decode(&encoded), Some(creation(Some(2))));
-    assert_eq!(RegistryRequest::decode(encoded.strip_suffix(&[1, 2]).unwrap()), Some(creation(None)));
-}
-
-#[test]
 fn a_name_is_free_only_after_the_partitions_are_deleted() {
     let mut cluster = Registry::default();
     cluster.create("t", 1, 1, &[]);
@@ -295,7 +282,13 @@ fn no_stream_belongs_to_two_topics() {
 fn a_node_keeps_its_broker_id_when_its_address_changes() {
     let mut cluster = Registry::default();
     for (node, port) in [(90, 1), (40, 2), (90, 3)] {
-        cluster.request(RegistryRequest::RegisterBroker { node, host: "h".to_owned(), port, rack: None });
+        cluster.request(RegistryRequest::RegisterListeners {
+            node,
+            host: "h".to_owned(),
+            port,
+            rack: None,
+            named_listeners: Vec::new(),
+        });
     }
     let view = cluster.view();
     assert_eq!([90, 40].map(|node| view.broker(node).map(|it| (it.id, it.port))), [Some((1, 3)), Some((2, 2))]);
@@ -312,7 +305,13 @@ fn a_broker_has_an_address_only_on_the_listeners_of_its_latest_registration() {
     let host = "h".to_owned();
     cluster.request(RegistryRequest::RegisterListeners { node: 9, host, port: 1, rack: None, named_listeners });
     assert_eq!(ports(&cluster), [Some(1), Some(2), Some(0)]);
-    cluster.request(RegistryRequest::RegisterBroker { node: 9, host: "h".to_owned(), port: 1, rack: None });
+    cluster.request(RegistryRequest::RegisterListeners {
+        node: 9,
+        host: "h".to_owned(),
+        port: 1,
+        rack: None,
+        named_listeners: Vec::new(),
+    });
     assert_eq!(ports(&cluster), [Some(1), Some(0), Some(0)]);
 }
 
@@ -320,7 +319,13 @@ fn a_broker_has_an_address_only_on_the_listeners_of_its_latest_registration() {
 fn the_id_of_a_removed_broker_is_not_used_again() {
     let mut cluster = Registry::default();
     let register = |cluster: &mut Registry, node| {
-        cluster.request(RegistryRequest::RegisterBroker { node, host: "h".to_owned(), port: 1, rack: None });
+        cluster.request(RegistryRequest::RegisterListeners {
+            node,
+            host: "h".to_owned(),
+            port: 1,
+            rack: None,
+            named_listeners: Vec::new(),
+        });
     };
     register(&mut cluster, 90);
     register(&mut cluster, 40);
@@ -366,8 +371,6 @@ fn restore_separates_earlier_producer_ids_from_later_ones() {
         (id.cast_unsigned(), cluster.view().restored_producer_id_min())
     };
     allocate(&mut cluster, 1);
-    assert_eq!(cluster.0.len(), 2, "the row must not be written below its feature level");
-    handle(&mut cluster.0, at(1000), RegistryRequest::RaiseFeatureLevel { level: 2 });
 
     // Many elections are not a restore.
     let elected = [1, 2, 3].map(|thirds| allocate(&mut cluster, thirds * RESTORE_TERM_STEP / 3));

@@ -99,7 +99,7 @@ impl RegistryView {
         }
     }
 
-    /// Returns the feature level, which is 0 until it is first raised.
+    /// Returns the stored feature level, which is 0 until it is first raised.
     #[must_use]
     pub const fn feature_level(&self) -> u32 {
         self.feature_level

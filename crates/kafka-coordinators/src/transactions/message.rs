@@ -21,7 +21,7 @@ pub enum TransactionRequest {
     Transaction(TransactionKey, TransactionOp),
     /// Like `List`, but reads only the applied rows.
     ReadReplica(ListRequest),
-    /// Makes commits wait, so that a backup can read a cut. The response is `Commits`. Needs feature level 3.
+    /// Makes commits wait, so that a backup can read a cut. The response is `Commits`.
     PauseCommits {
         /// The time after which commits resume by themselves, in milliseconds. 0 resumes them now.
         duration_ms: u32,

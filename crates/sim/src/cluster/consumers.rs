@@ -205,7 +205,7 @@ impl ConsumerWorkload {
     }
 }
 
-/// The feature level that introduces consumers.
+/// Nothing needs this level. Raising it is a write that the regression seeds depend on.
 const FEATURE_LEVEL: u32 = 3;
 /// The prefixes that consumers and subscriptions follow. Every stream name starts with `a` or `b`.
 const PREFIXES: [&str; 4] = ["", "", "a", "b"];

@@ -251,7 +251,7 @@ impl Cluster {
             stays || (member.id.0 == next.index && member.role == Role::Learner)
         };
         let rules = [
-            (self.has_controller(), "the cluster has not reached the feature level of the controller"),
+            (self.has_controller(), "the controller has received no request"),
             (next.index > latest.index, "the other replicas have no such configuration"),
             (is_quorum(latest, has_entry), "no quorum has that entry on disk"),
             (halves(latest)[1] == halves(next)[0], "the voters change without joint consensus"),

@@ -112,7 +112,7 @@ impl Scenario {
     }
 
     /// Returns the time from which the cluster has a controller. Until then it consists of its initial members, and has
-    /// no configuration entries, as during a rolling upgrade from version 0.4.0.
+    /// no configuration entries.
     pub(super) fn controller_from_us(&self, seed: u64, rng: &mut Rng) -> u64 {
         match (self.kind, seed % VARIANTS_COUNT) {
             _ if self.is_large() || self.has_consumers => 0,

@@ -334,7 +334,7 @@ fn transaction_response(reply: Reply) -> Result<TransactionResponse, ScenarioVio
 
 const PRODUCERS: usize = 4;
 
-/// The feature level that allows transactions.
+/// Nothing needs this level. Raising it is a write that the regression seeds depend on.
 const FEATURE_LEVEL: u32 = 2;
 
 /// The number of transactional IDs whose offsets one request fetches.

@@ -13,12 +13,10 @@
 //!
 //! A drive has the same `log` tree and markers for its shards, and a label instead of the superblock.
 
-use std::fs::{self, File};
-use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, io};
 
-use model::ShardId;
 use model::placement::Placement;
 
 use crate::driver::config::{NodeConfig, Superblock};
@@ -26,13 +24,12 @@ use crate::driver::datadir::layout::{DriveId, Layout};
 use crate::driver::datadir::lock::{DirectoryLock, LOCK};
 use crate::driver::datadir::logs::{check_presence, create_logs, has_log, prepare_logs};
 use crate::driver::datadir::placement;
-use crate::driver::datadir::superblock::{Contents, RESTORE_HINT, SuperblockError, SuperblockFile, parse, random_id};
+use crate::driver::datadir::superblock::{Contents, RESTORE_HINT, SuperblockFile, random_id};
 use crate::driver::datadir::survey::{Sighting, survey};
+use crate::driver::datadir::version::check_version;
 use crate::driver::io::probe::file_system_warning;
 use crate::driver::io::segment_files::{LogDir, SUPERBLOCK, create_private_dir};
 use crate::driver::start_error::StartError;
-use crate::format::FORMAT;
-use crate::format::segment::SegmentHeader;
 
 /// An open data directory. No other process can open it until this value is dropped.
 #[derive(Debug)]
@@ -43,6 +40,8 @@ pub(crate) struct DataDirectory {
     pub(crate) warnings: Vec<String>,
     lock: DirectoryLock,
     created: CreatedParts,
+    /// True if the superblock still names version 0.4.0, although version 0.5.0 has upgraded the data.
+    is_upgraded: bool,
 }
 
 /// Records which parts `open` created, so that they can be removed if startup fails.
@@ -79,6 +78,10 @@ impl DataDirectory {
         } else {
             check_settings(config, &contents, &mut directory.warnings)?;
         }
+        if directory.is_upgraded {
+            // With this version in the superblock, later starts need not read the log twice.
+            directory.file.write().map_err(directory.file.failed())?;
+        }
         prepare_logs(dir, &directory.file.layout().created_shards_on(DriveId::DATA))?;
         Ok(directory)
     }
@@ -104,7 +107,7 @@ impl DataDirectory {
     ) -> Result<Self, StartError> {
         let mut created = CreatedParts { dir: !dir.exists(), ..CreatedParts::default() };
         create_private_dir(dir).map_err(StartError::io("create directory", dir))?;
-        check_version(dir)?;
+        let is_upgraded = check_version(dir)?;
         let lock = acquire(dir)?;
         let contents = if let Some(contents) = Contents::read(dir)? {
             contents
@@ -114,7 +117,7 @@ impl DataDirectory {
             Contents::without_shards(random_id()?, Vec::new())
         };
         let file = Arc::new(SuperblockFile::new(dir, contents));
-        Ok(Self { dir: dir.to_owned(), file, warnings: Vec::new(), lock, created })
+        Ok(Self { dir: dir.to_owned(), file, warnings: Vec::new(), lock, created, is_upgraded })
     }
 
     pub(crate) fn superblock(&self) -> Superblock {
@@ -248,35 +251,15 @@ fn check_settings(config: &NodeConfig, contents: &Contents, warnings: &mut Vec<S
     Ok(())
 }
 
-/// Rejects a directory that is too old or too new. This precedes locking, which writes to the lock file, and leaves all
-/// other errors to the checks that follow.
-fn check_version(dir: &Path) -> Result<(), StartError> {
-    let error = match fs::read(dir.join(SUPERBLOCK)).map(|bytes| parse(&bytes)) {
-        Ok(Ok(contents)) if has_older_segment(dir, &contents.superblock) => SuperblockError::OlderVersion,
-        Ok(Err(error @ (SuperblockError::OlderVersion | SuperblockError::NewerFormat(..)))) => error,
-        Ok(Ok(_) | Err(SuperblockError::Corrupt)) | Err(_) => return Ok(()),
-    };
-    Err(error.into_start_error(dir))
-}
-
-/// Returns whether a segment has an older format, which recovery would mistake for corruption. Version 0.4.0 rewrites
-/// the superblock of a directory in format 1, but keeps its segments.
-fn has_older_segment(dir: &Path, superblock: &Superblock) -> bool {
-    let is_older = |path: PathBuf| {
-        let mut header = [0; 64];
-        File::open(path).and_then(|mut file| file.read_exact(&mut header)).is_ok()
-            && SegmentHeader::decode(&header).is_some_and(|header| header.format < FORMAT)
-    };
-    let logs = (0..superblock.placement.shards_count).map(|shard| LogDir::new(dir, ShardId(shard)));
-    let files = logs.filter_map(|log| fs::read_dir(log.path()).ok()).flatten().flatten().map(|file| file.path());
-    files.filter(|path| path.extension().is_some_and(|extension| extension == "seg")).any(is_older)
-}
-
 #[cfg(test)]
 mod tests {
+    use model::ShardId;
+
     use super::*;
     use crate::driver::datadir::lock::{DirectoryUser, directory_user};
-    use crate::driver::datadir::superblock::{CHECKSUM, render};
+    use crate::driver::datadir::superblock::{CHECKSUM, SuperblockError, parse, render};
+    use crate::format::FORMAT;
+    use crate::format::segment::SegmentHeader;
     use crate::log::SegmentNo;
     use crate::shard::CheckpointCopy;
 
@@ -422,6 +405,9 @@ mod tests {
         fs::write(log.segment(SegmentNo(1)), header.encode()).unwrap();
         assert_rejected();
         fs::write(log.segment(SegmentNo(1)), SegmentHeader { format: FORMAT, ..header }.encode()).unwrap();
+        let error = DataDirectory::open(&config).unwrap_err().to_string();
+        assert!(error.contains("version 0.5.0 has not finished upgrading it"), "{error}");
+        fs::write(config.dir.join(SUPERBLOCK), render(&plain(superblock), "0.5.0")).unwrap();
         DataDirectory::open(&config).unwrap();
     }
 

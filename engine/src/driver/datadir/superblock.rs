@@ -1,7 +1,7 @@
 //! The superblock file, `millrace.toml`: the fixed parameters of a data directory, and its layout.
 //!
-//! A directory that has no drives and never gained a shard keeps format 2, which version 0.4.0 reads. Format 3 adds one
-//! line for each drive and each shard.
+//! A directory that has no drives and never gained a shard has format 2. Format 3 adds one line for
+//! each drive and each shard.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -217,7 +217,7 @@ impl SuperblockError {
                 let reason = format!(
                     "a version of Millrace before {major}.{minor}.0 created it, which this version does not support. \
                      Nothing was modified. To keep the data, back it up with version {major}.{minor}.0, and restore \
-                     the backup into a new directory"
+                     the backup into a new directory with version 0.5.0"
                 );
                 StartError::UnsupportedVersion { dir, reason }
             }
@@ -234,7 +234,14 @@ impl SuperblockError {
     }
 }
 
-/// Returns the major and minor number of a version such as `0.4.0`.
+/// Returns true if a version before 0.5.0 wrote this intact superblock file.
+pub(super) fn predates_base_level(bytes: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(bytes);
+    let version = text.lines().find_map(|line| line.strip_prefix("version = \""));
+    version.and_then(major_and_minor).is_some_and(|it| it < (0, 5))
+}
+
+/// Returns the major and minor number of a version such as `0.5.0`.
 fn major_and_minor(version: &str) -> Option<(u32, u32)> {
     let mut numbers = version.split('.').map(|number| number.parse().ok());
     Some((numbers.next()??, numbers.next()??))
@@ -318,7 +325,7 @@ fn has_valid_checksum(text: &str) -> bool {
 
 /// The format of a superblock that lists drives and shards. The formats of all other files are the same as in 2.
 const LAYOUT_FORMAT: u32 = 3;
-/// The major and minor number of the oldest version whose data directories are supported.
+/// The major and minor number of the oldest version whose data directories version 0.5.0 could upgrade.
 const VERSION_MIN: (u32, u32) = (0, 4);
 /// The advice appended to errors about missing or corrupt files.
 pub(super) const RESTORE_HINT: &str = "Acknowledged records may be affected, so nothing was modified. Check that all \

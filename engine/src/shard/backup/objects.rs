@@ -15,15 +15,13 @@ use crate::read::chunk_writer::row_for_frame;
 pub struct BackupGroup {
     /// The group.
     pub id: GroupId,
-    /// True for a backup of version 0.4.0, which has no index and does not compress its catalogs.
-    pub is_format_1: bool,
     /// The number of catalogs.
     pub catalogs_count: u32,
     /// The chunks, oldest first.
     pub chunks: Vec<BackupChunk>,
     /// The number of streams.
     pub streams_count: u64,
-    /// The uncompressed size of the streams' frames in bytes, or 0 in format 1.
+    /// The uncompressed size of the streams' frames in bytes.
     pub records_bytes: u64,
 }
 
@@ -34,9 +32,9 @@ pub struct BackupChunk {
     pub backup: Option<String>,
     /// The chunk's number within its group and folder.
     pub number: u32,
-    /// The size of the object in bytes, or 0 in format 1.
+    /// The size of the object in bytes.
     pub bytes: u64,
-    /// The uncompressed size of its frames in bytes, or 0 in format 1.
+    /// The uncompressed size of its frames in bytes.
     pub frames_bytes: u32,
 }
 
@@ -50,11 +48,11 @@ impl BackupGroup {
 
     /// Returns the name of a catalog. It is outside the tier's catalog folder, so a backup never passes for a tier.
     pub(super) fn catalog_name(&self, number: u32) -> String {
-        format!("{:08x}/{number:08x}.catalog{}", self.id.0, if self.is_format_1 { "" } else { ".zst" })
+        format!("{:08x}/{number:08x}.catalog.zst", self.id.0)
     }
 
     pub(super) fn index_name(&self) -> Option<String> {
-        (!self.is_format_1 && !self.chunks.is_empty()).then(|| format!("{:08x}/index.zst", self.id.0))
+        (!self.chunks.is_empty()).then(|| format!("{:08x}/index.zst", self.id.0))
     }
 }
 

@@ -100,7 +100,7 @@ impl GroupContents {
     }
 
     fn add_catalog(&mut self, group: &BackupGroup, object: &Bytes) -> Result<(), Malformed> {
-        let object = if group.is_format_1 { object.clone() } else { decompress_object(object).ok_or(Malformed)? };
+        let object = decompress_object(object).ok_or(Malformed)?;
         let (_, pieces) = catalog::open(&object)?;
         let page = SnapshotPage::decode(pieces, group.id)?;
         if self.pieces.is_empty() {
@@ -126,7 +126,7 @@ impl GroupContents {
             }
         }
         let chunks = group.chunks.iter().cloned().enumerate();
-        let chunks = chunks.filter(|(at, _)| group.is_format_1 || needed.contains(at)).collect();
+        let chunks = chunks.filter(|(at, _)| needed.contains(at)).collect();
         RecordReader { group: group.id, chunks, cursors }
     }
 }

@@ -51,18 +51,16 @@ impl LoadedCheckpoint {
         self.groups.iter().map(|group| (group.id, row_of(group))).collect()
     }
 
-    /// Returns the progress of a group in a checkpoint of version 0.4.0, of a restore, or of a shard without a tier.
+    /// Returns the progress of a group in a checkpoint of a restore, or of a shard without a tier.
     /// Any segment that existed at the time may have records of the group.
     fn infer_upload_row(&self, group: &GroupRow, geometry: Geometry) -> UploadRow {
-        let TieredSegments { through, last_indexes, .. } = &self.tiered_segments;
+        let through = self.tiered_segments.through;
         let last_segment = geometry.segment(self.durable_lsn.max(self.replay.end));
-        let position = self.groups.iter().filter(|other| other.id < group.id).count();
-        let mut last_entries: BTreeMap<_, _> =
-            last_indexes.iter().filter_map(|(segment, indexes)| Some((*segment, *indexes.get(position)?))).collect();
-        if last_entries.is_empty() && !group.is_partial {
+        let mut last_entries = BTreeMap::new();
+        if !group.is_partial {
             last_entries.insert(last_segment, group.applied_index);
         }
-        let (uploaded_through, tracked_from) = (SegmentNo(*through), SegmentNo(last_segment.0 + 1));
+        let (uploaded_through, tracked_from) = (SegmentNo(through), SegmentNo(last_segment.0 + 1));
         UploadRow { uploaded_through, tracked_from, last_entries, with_records: BTreeSet::new() }
     }
 }

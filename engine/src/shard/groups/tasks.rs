@@ -155,6 +155,5 @@ impl Step<'_> {
     }
 }
 
-/// The maximum number of unconfirmed `DropBasin` messages, exceeded by at most one basin. Before feature level 3, each
-/// takes a place in a queue to the peers, which must also have room for the messages of Raft.
+/// The maximum number of unconfirmed `DropBasin` messages, exceeded by at most one basin.
 const DROP_MESSAGES_MAX: usize = 384;

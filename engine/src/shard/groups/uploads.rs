@@ -145,15 +145,6 @@ impl Groups {
     pub(crate) fn set_segment_bound(&mut self, segment: SegmentNo, slot: GroupSlot, index: u64) {
         self.groups[slot].uploads.bound.get_or_insert((segment, index));
     }
-
-    /// Returns the last entries of the segments after `through` in the form that version 0.4.0 reads.
-    pub(crate) fn last_entries_by_position(&self, through: SegmentNo) -> BTreeMap<SegmentNo, Box<[u64]>> {
-        let listed = self.iter().flat_map(|group| group.uploads.row.last_entries.keys());
-        let segments: BTreeSet<_> = listed.map(|segment| SegmentNo(segment.0.max(through.0 + 1))).collect();
-        let last_entry = |segment, slot| self.groups[slot].uploads.last_entry(segment).unwrap_or(UploadRow::UNKNOWN);
-        let of_all_groups = |segment| (segment, self.slots().map(|slot| last_entry(segment, slot)).collect());
-        segments.into_iter().map(of_all_groups).collect()
-    }
 }
 
 #[cfg(test)]

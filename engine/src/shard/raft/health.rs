@@ -285,7 +285,6 @@ impl Health {
             Condition::DiskStalled => self.disk.is_stalled(),
             Condition::BucketUnavailable => !access.tier,
             Condition::LogFull => self.full_since_us.is_some_and(|since_us| now_us - since_us >= FULL_US),
-            Condition::LeaderUnreachable => false,
             Condition::PeerUnreachable => unreachable_count > 0,
             Condition::ExpressUnavailable => !access.express,
             Condition::DiskSlow => self.disk.is_slow(now_us),
@@ -319,7 +318,7 @@ impl Health {
                 planted!(is_verified, SharedOutageMovesLeaders => true)
             }
             Condition::LogFull => !is_relapsing || has_lasted(RELAPSE_SETTLE_US),
-            Condition::LeaderUnreachable | Condition::PeerUnreachable => has_lasted(LINK_SETTLE_US),
+            Condition::PeerUnreachable => has_lasted(LINK_SETTLE_US),
             Condition::DiskSlow => !is_relapsing,
         };
         // A stalled leader serves nothing, so even a node that has just started is better.
@@ -407,7 +406,6 @@ impl Probation {
                 Condition::Stopping
                 | Condition::NoKafkaListener
                 | Condition::Drained
-                | Condition::LeaderUnreachable
                 | Condition::PeerUnreachable
                 | Condition::DiskStalled => false,
             };

@@ -322,7 +322,6 @@ impl Replicator {
             Some(
                 Condition::BucketUnavailable
                 | Condition::LogFull
-                | Condition::LeaderUnreachable
                 | Condition::PeerUnreachable
                 | Condition::ExpressUnavailable
                 | Condition::NoKafkaListener,

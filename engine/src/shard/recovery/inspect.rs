@@ -1,6 +1,7 @@
 //! Read-only inspection of a log: its segments, extents, frames and checksums, and the result that recovery would
 //! produce.
 
+use coordinators::registry::RegistryView;
 use coordinators::store::RowKind;
 use model::consumer::{ConsumerKey, InstallState};
 use model::{GroupId, ShardId};
@@ -129,6 +130,13 @@ impl Shard {
             last_index: group.replica.last_index(),
             is_exact: group.is_exact(),
         })
+    }
+
+    /// Returns the feature level that this shard's replica of the metadata group stores, or 0.
+    pub(crate) fn feature_level(&self) -> u32 {
+        let (Some(slot), mut view) = (self.groups.slot(GroupId::METADATA), RegistryView::default()) else { return 0 };
+        self.groups[slot].applied.keyed_rows.after(None).for_each(|(key, value)| view.apply(key, Some(&value[..])));
+        view.feature_level()
     }
 
     /// Returns a checksum of a group's replicated state at its applied index. It excludes replica-local state, such as

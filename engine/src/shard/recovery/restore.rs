@@ -266,10 +266,7 @@ pub fn restore(
         all.sort_unstable_by_key(|chunk| (chunk.arrived_s, chunk.id));
         put_tiered(&mut file, id, index, &all);
     }
-    file.push(
-        PieceKind::TieredSegments,
-        TieredSegments { through: last.0, evicted, last_indexes: BTreeMap::new() }.encode(),
-    );
+    file.push(PieceKind::TieredSegments, TieredSegments { through: last.0, evicted }.encode());
     let mut end = PieceWriter::default();
     end.push(PieceKind::End, CheckpointEnd { durable_lsn: replay.end, applied }.encode());
     let checkpoint = [file.finish(), rest.finish(), end.finish()].concat().into();

@@ -94,7 +94,13 @@ fn the_map_in_a_snapshot_is_published_when_the_replica_is_complete() {
 fn a_removed_node_loses_its_broker_row() {
     let mut trio = Trio::with(|_| {});
     for node in [3, 9] {
-        let request = RegistryRequest::RegisterBroker { node, host: "h".to_owned(), port: 1, rack: None };
+        let request = RegistryRequest::RegisterListeners {
+            node,
+            host: "h".to_owned(),
+            port: 1,
+            rack: None,
+            named_listeners: Vec::new(),
+        };
         trio.send_to_metadata_leader(Op::registry(request));
     }
     assert!(trio.rigs[2].view.broker(9).is_some());

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use commands::output::warn;
 
 use super::location::{BackupLocation, DELETED, MANIFEST, STARTED, State, object_name};
-use super::manifest::is_backup_name;
+use super::manifest::{OutdatedBackup, is_backup_name};
 
 /// The size of the objects in the folders of deleted backups.
 #[derive(Debug, Default)]
@@ -78,6 +78,7 @@ impl Plan {
         // A folder with another name may be a backup that was renamed, and still needs its chunks.
         let state = match location.state(name).await {
             Ok(State::Incomplete | State::Deleted) if !is_backup_name(name) => return Ok(()),
+            Err(error) if error.is::<OutdatedBackup>() => return Ok(()),
             Err(error) if !is_backup_name(name) => {
                 warn(&format!("assuming that folder {name} is not a backup: {error:#}"));
                 return Ok(());

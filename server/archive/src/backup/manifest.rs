@@ -1,6 +1,7 @@
 //! The manifest of a backup. It is written last, and a backup without it is incomplete.
 
 use std::collections::BTreeSet;
+use std::fmt;
 
 use anyhow::{Context as _, ensure};
 use engine::shard::backup::{Backup, BackupChunk, BackupGroup};
@@ -22,23 +23,33 @@ pub(crate) struct Manifest {
     finished_at: String,
     /// The total size of the objects that a restore reads, including the chunks of earlier backups.
     pub(crate) bytes: u64,
-    /// The total size of the objects that this backup has written. Format 1 omits it, because it equals `bytes`.
-    copied_bytes: Option<u64>,
+    /// The total size of the objects that this backup has written.
+    pub(super) copied_bytes: u64,
     pub(crate) segment_bytes: u64,
     /// The metadata group and the data groups, in order.
     groups: Vec<GroupEntry>,
 }
 
+/// The error for a backup in format 1. Such a backup shares no chunks with others.
+#[derive(Debug)]
+pub(super) struct OutdatedBackup;
+
+impl fmt::Display for OutdatedBackup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(
+            "version 0.4.0 took this backup, and this version cannot read it. Restore it with version 0.5.0, whose \
+             data directories and backups this version reads",
+        )
+    }
+}
+
+impl std::error::Error for OutdatedBackup {}
+
 #[derive(Debug, Serialize, Deserialize)]
 struct GroupEntry {
     catalogs: u32,
-    /// Format 1 only: the number of chunks.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    chunks: Option<u32>,
-    #[serde(default)]
     chunk_list: Vec<ChunkEntry>,
     streams: u64,
-    #[serde(default)]
     records_bytes: u64,
 }
 
@@ -61,13 +72,12 @@ impl Manifest {
         };
         let entry = |group: &BackupGroup| GroupEntry {
             catalogs: group.catalogs_count,
-            chunks: None,
             chunk_list: group.chunks.iter().cloned().map(chunk).collect(),
             streams: group.streams_count,
             records_bytes: group.records_bytes,
         };
         let (version, groups) = (version::VERSION.to_owned(), backup.groups.iter().map(entry).collect());
-        let (bytes, copied_bytes, segment_bytes) = (backup.bytes, Some(copied), backup.segment_bytes);
+        let (bytes, copied_bytes, segment_bytes) = (backup.bytes, copied, backup.segment_bytes);
         Self { format: FORMAT, version, source, started_at, finished_at, bytes, copied_bytes, segment_bytes, groups }
     }
 
@@ -75,16 +85,15 @@ impl Manifest {
         let value: Value = serde_json::from_slice(bytes).context("it is corrupt")?;
         let is_newer = value["format"].as_u64().is_some_and(|format| format > FORMAT.into());
         ensure!(!is_newer, "it has a newer format; use Millrace {}", value["version"].as_str().unwrap_or("(unknown)"));
+        ensure!(value["format"] != 1, OutdatedBackup);
         let manifest: Self = serde_json::from_value(value).context("it is corrupt")?;
         ensure!(manifest.groups.len() >= 2, "it is corrupt: it lists no data group");
-        let is_valid = manifest.groups.iter().all(|group| group.chunks.is_none_or(|count| count <= CHUNKS_MAX))
-            && manifest.earlier_backups().iter().all(|name| is_backup_name(name));
+        let is_valid = manifest.earlier_backups().iter().all(|name| is_backup_name(name));
         ensure!(is_valid, "it is corrupt: its list of chunks is invalid");
         Ok(manifest)
     }
 
     pub(crate) fn groups(&self) -> Vec<BackupGroup> {
-        let counted = |number| BackupChunk { backup: None, number, bytes: 0, frames_bytes: 0 };
         let listed = |it: &ChunkEntry| BackupChunk {
             backup: it.backup.clone(),
             number: it.number,
@@ -93,9 +102,8 @@ impl Manifest {
         };
         let group = |(id, entry): (u32, &GroupEntry)| BackupGroup {
             id: GroupId(id),
-            is_format_1: self.format == 1,
             catalogs_count: entry.catalogs,
-            chunks: (0..entry.chunks.unwrap_or(0)).map(counted).chain(entry.chunk_list.iter().map(listed)).collect(),
+            chunks: entry.chunk_list.iter().map(listed).collect(),
             streams_count: entry.streams,
             records_bytes: entry.records_bytes,
         };
@@ -105,15 +113,6 @@ impl Manifest {
     /// Returns the names of the other backups whose folders have chunks of this one.
     pub(super) fn earlier_backups(&self) -> BTreeSet<String> {
         self.groups.iter().flat_map(|group| &group.chunk_list).filter_map(|chunk| chunk.backup.clone()).collect()
-    }
-
-    /// Returns false for format 1, which has no index, and whose folders operators may delete by hand.
-    pub(super) const fn is_reusable(&self) -> bool {
-        self.format > 1
-    }
-
-    pub(super) fn copied_bytes(&self) -> u64 {
-        self.copied_bytes.unwrap_or(self.bytes)
     }
 
     pub(crate) fn data_groups_count(&self) -> u32 {
@@ -134,7 +133,7 @@ impl Manifest {
         json!({
             "name": name, "is_complete": true, "source": self.source, "started_at": self.started_at,
             "finished_at": self.finished_at, "streams_count": self.streams_count(), "bytes": self.bytes,
-            "copied_bytes": self.copied_bytes(),
+            "copied_bytes": self.copied_bytes,
         })
     }
 
@@ -155,5 +154,3 @@ pub(super) fn is_backup_name(name: &str) -> bool {
 }
 
 const FORMAT: u32 = 2;
-/// A higher count in format 1 would be 128 TiB in one group.
-const CHUNKS_MAX: u32 = 1 << 22;

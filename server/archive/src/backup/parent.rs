@@ -14,10 +14,10 @@ pub(super) async fn select(location: &BackupLocation, source: &str) -> anyhow::R
     let mut latest = None;
     for name in location.names().await?.into_iter().rev() {
         match location.manifest(&name).await {
-            Ok(Some(manifest)) if manifest.is_reusable() && manifest.source == source => {
+            Ok(Some(manifest)) if manifest.source == source => {
                 return Ok(Some((name, manifest)));
             }
-            Ok(Some(manifest)) if manifest.is_reusable() && latest.is_none() => latest = Some((name, manifest)),
+            Ok(Some(manifest)) if latest.is_none() => latest = Some((name, manifest)),
             Ok(_) => {}
             Err(error) => warn(&format!("{error:#}")),
         }

@@ -77,9 +77,7 @@ pub(super) fn restore_backup(
 /// Returns a message if the records of `part` cannot fit into the free space of the logs.
 fn lack_of_space(config: &NodeConfig, manifest: &Manifest, groups: &[BackupGroup], part: Part) -> Option<String> {
     let in_part = groups.iter().filter(|group| part.contains(group.id, manifest.data_groups_count()));
-    // Format 1 records only the compressed size of all groups.
-    let estimate = if groups[0].is_format_1 { manifest.bytes / u64::from(part.count) } else { 0 };
-    let needed_bytes = in_part.fold(estimate, |sum, group| sum.saturating_add(group.records_bytes));
+    let needed_bytes = in_part.fold(0_u64, |sum, group| sum.saturating_add(group.records_bytes));
     let free_bytes = |dir: &PathBuf| {
         let space = dir.ancestors().chain([Path::new(".")]).find_map(|dir| rustix::fs::statvfs(dir).ok())?;
         Some(space.f_bavail.saturating_mul(space.f_frsize))

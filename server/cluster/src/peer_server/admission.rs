@@ -4,11 +4,10 @@ use anyhow::{anyhow, bail};
 use model::NodeId;
 use peers::channel::Caller;
 use peers::feature_level::rejection_reason;
-use peers::handshake::{ConnectRequest, ProtocolVersions};
+use peers::handshake::ConnectRequest;
 use peers::identity::Fingerprint;
 use peers::initial_cluster::InitialCluster;
 use replication::control::ClusterMap;
-use telemetry::version;
 
 /// Checks that the caller is the member that it claims to be, and that it wants to reach the node `me`.
 ///
@@ -50,32 +49,13 @@ pub(super) fn authenticate(
     Ok(())
 }
 
-/// Returns the protocol version for a member, in a cluster that has reached `feature_level`.
+/// Checks that a member can read the data of a cluster that has reached `feature_level`.
 ///
 /// # Errors
 ///
-/// A message for the operator, if the member is too old, or disagrees about the voters with which the groups started.
-pub(super) fn negotiate(
-    request: &ConnectRequest,
-    initial_cluster: &InitialCluster,
-    feature_level: u32,
-) -> anyhow::Result<u16> {
-    let ConnectRequest { from, to, protocol, configurations, .. } = *request;
-    let negotiated = ProtocolVersions::SUPPORTED.negotiate(protocol).ok_or_else(|| {
-        anyhow!(
-            "version {} is incompatible with version {}: upgrade one minor version at a time",
-            request.version,
-            version::full()
-        )
-    })?;
-    if !initial_cluster.agrees_with(configurations) {
-        bail!(
-            "conflicting cluster configurations: nodes {to} and {from} have different members in cluster.toml. Go back \
-             to version 0.4.0, and finish the interrupted membership change"
-        );
-    }
-    rejection_reason(from, protocol.feature_level(), feature_level)
-        .map_or(Ok(negotiated), |reason| Err(anyhow!(reason)))
+/// A message for the operator, if the member is too old.
+pub(super) fn require_level(request: &ConnectRequest, feature_level: u32) -> anyhow::Result<()> {
+    rejection_reason(request.from, request.feature_level_max, feature_level).map_or(Ok(()), |it| Err(anyhow!(it)))
 }
 
 #[cfg(test)]
@@ -86,8 +66,7 @@ mod tests {
     use super::*;
 
     fn initial_cluster(count: u8) -> InitialCluster {
-        let initial_member =
-            |id: u8| InitialMember { id: NodeId(id.into()), address: String::new(), key: key(id), is_learner: false };
+        let initial_member = |id: u8| InitialMember { id: NodeId(id.into()), address: String::new(), key: key(id) };
         InitialCluster {
             cluster: ClusterId(1),
             ..InitialCluster::new((1..=count).map(initial_member).collect(), true).unwrap()
@@ -100,14 +79,12 @@ mod tests {
 
     fn request(from: u64) -> ConnectRequest {
         ConnectRequest {
-            lane: ConnectionKind::Replication,
+            kind: ConnectionKind::Replication,
             cluster: ClusterId(1),
             from: NodeId(from),
             to: NodeId(1),
-            protocol: ProtocolVersions::SUPPORTED,
-            version: String::new(),
+            feature_level_max: 3,
             incarnations: Vec::new(),
-            configurations: initial_cluster(3).configurations(),
         }
     }
 
@@ -130,11 +107,8 @@ mod tests {
     }
 
     #[test]
-    fn version_0_4_is_admitted_with_the_same_members_and_below_level_3() {
-        let protocol = serde_json::from_str(r#"{"min":3,"max":9}"#).unwrap();
-        let old = ConnectRequest { protocol, ..request(2) };
-        assert_eq!(negotiate(&old, &initial_cluster(3), 2).unwrap(), 9);
-        assert!(negotiate(&old, &initial_cluster(3), 3).unwrap_err().to_string().contains("Upgrade that node"));
-        assert!(negotiate(&old, &initial_cluster(5), 2).unwrap_err().to_string().contains("conflicting"));
+    fn a_member_must_support_the_level_of_the_cluster() {
+        require_level(&request(2), 3).unwrap();
+        assert!(require_level(&request(2), 4).unwrap_err().to_string().contains("Upgrade that node"));
     }
 }

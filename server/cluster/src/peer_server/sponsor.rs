@@ -6,8 +6,7 @@ use model::Failure;
 use node::service::Services;
 use peers::Peers;
 use peers::cluster_file::cache_of;
-use peers::feature_level::require_feature_support;
-use peers::handshake::{HandshakeResponse, NodeStatus};
+use peers::handshake::{HandshakeResponse, NodeStatus, require_feature_support};
 use peers::identity::Fingerprint;
 use replication::control::{ClusterRequest, ClusterResponse, NodeFacts};
 
@@ -23,10 +22,6 @@ pub(super) async fn admit(
     address: String,
     key: Fingerprint,
 ) -> HandshakeResponse {
-    if !peers.has_controller() {
-        let reason = "the cluster is still starting, or not all of its nodes are up and run version 0.5.0".to_owned();
-        return HandshakeResponse::Unavailable { reason };
-    }
     let NodeStatus { id, zone, part, .. } = match check_new_node(peers, own, &address, key).await {
         Ok(status) => status,
         Err(error) => return HandshakeResponse::Rejected { reason: format!("{error:#}") },
@@ -88,7 +83,7 @@ async fn check_new_node(
              or open its port: {error}"
         )
     })?;
-    if status.cluster.is_some() || status.has_data {
+    if status.cluster.is_some() {
         bail!("node {} has data or belongs to a cluster. Start it with an empty data directory", status.id);
     }
     if let Some(part) = &status.part {

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 use api::admin::{GroupReplica, RaftGroup, ReplicaPlacement};
 use model::{GroupId, NodeId};
-use peers::feature_level::FeatureLevel;
 use peers::handshake::LedGroup;
 use replication::control::Group;
 use replication::membership::{Member, Role};
@@ -61,7 +60,7 @@ pub(super) fn describe_placement(survey: &Survey, groups: &[RaftGroup], now_ms: 
         blocked: blocked_groups(controller).into_iter().collect(),
         waiting: match controller {
             Some(controller) => waiting_reason(map, controller, now_ms),
-            None => Some(explain_missing_controller(survey).to_owned()),
+            None => Some("no move starts until group 0 has a leader".to_owned()),
         },
     }
 }
@@ -123,12 +122,4 @@ fn can_elect(survey: &Survey, group: &Group) -> bool {
     let may_be_up =
         |node| survey.is_up(node) || survey.contacts.get(&node).is_some_and(|it| it.certificate_error().is_some());
     configuration.has_quorum(|node| may_be_up(node) && has_state(node))
-}
-
-fn explain_missing_controller(survey: &Survey) -> &'static str {
-    if survey.statuses().any(|status| status.feature_level >= FeatureLevel::Scale as u32) {
-        "no move starts until group 0 has a leader"
-    } else {
-        "no replica moves until all nodes are up and run version 0.5.0 or later"
-    }
 }

@@ -82,7 +82,6 @@ impl Cluster {
             zone: facts(node).zone,
             leaders: self.led_by(node).map(|group| (group.0, NodeId(node))).collect(),
             lag_entries: Some(0),
-            feature_level: 3,
             ..NodeStatus::new(NodeId(node), Fingerprint(facts(node).key), GROUPS_COUNT)
         }
     }

@@ -13,14 +13,11 @@ use kafka_protocol::messages::{
     ListGroupsRequest, ListGroupsResponse,
 };
 use kafka_protocol::protocol::StrBytes;
-use model::Operation;
-use model::grant::{AccessTarget, ResourceKind};
 use model::kafka::ErrorCode;
 
 use super::coordinator::{Coordinator, Group, ResponseMemory, code_of, text};
-use super::stored_offsets::stream_of;
 use crate::context::RequestContext;
-use crate::permissions::{DELETE_GROUP, DESCRIBE_GROUP, check_stream, group_operations};
+use crate::permissions::{DELETE_GROUP, DESCRIBE_GROUP, group_operations};
 use crate::time_slice::pace;
 use crate::topics::led_groups;
 
@@ -161,16 +158,5 @@ fn not_found(version: i16, id: &str) -> DescribedGroup {
 
 async fn delete(cx: &RequestContext, id: &str) -> Result<GroupResponse, ErrorCode> {
     let group = Group::resolve(cx, id, DELETE_GROUP)?;
-    // A token from version 0.4.0 has `delete-group` on all groups, and only its streams limit which ones it may delete.
-    let all_streams = AccessTarget::prefix(&cx.basin.name, ResourceKind::Stream, "");
-    if cx.access.token().is_some_and(|token| token.predates_grants) && !cx.access.permits(Operation::Read, all_streams)
-    {
-        let is_allowed = group.visit_offsets(|(page, _)| {
-            let mut streams = page.items.iter().map(|it| stream_of(cx, &it.partition.topic, it.partition.index));
-            let result = streams.try_for_each(|stream| check_stream(cx, Operation::Read, &stream));
-            result.map_err(|_| ErrorCode::GroupAuthorizationFailed)
-        });
-        is_allowed.await?;
-    }
     group.call(GroupOp::Delete).await
 }

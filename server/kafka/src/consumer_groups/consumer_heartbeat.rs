@@ -20,7 +20,6 @@ use crate::context::RequestContext;
 use crate::permissions::{CONSUME_GROUP, TopicStreams, check_describe};
 use crate::time_slice::{extend_paced, pace};
 use crate::topics::{TopicKey, ready_topic, visible_topics};
-use crate::transactions::require_feature_level;
 
 /// Handles ConsumerGroupHeartbeat.
 pub(crate) async fn consumer_group_heartbeat(
@@ -51,8 +50,6 @@ async fn heartbeat(
     let mut response = group.call(GroupOp::ConsumerHeartbeat(Box::new(heartbeat.clone()))).await?;
     let member_id = heartbeat.member.identity.member_id.clone();
     if let GroupResponse::TopicsRequired(query) = response {
-        // Checking the level here suffices: the coordinator stores no new member before it has the topics.
-        require_feature_level(cx).await?;
         // A topic that is missing from an outdated view would be revoked from its consumers.
         cx.services().refresh_metadata(None).await.map_err(|_| ErrorCode::CoordinatorLoadInProgress)?;
         heartbeat.topics_version = topics_version(cx);

@@ -146,7 +146,7 @@ pub(super) async fn partition_lags(
     positions: &[Position],
 ) -> Vec<PartitionLag> {
     let locate = |position: &Position| locate_partition(&services.router, basin, &position.topic, position.partition);
-    let ranges = offset_ranges(services, basin, &positions.iter().map(locate).collect::<Vec<_>>()).await;
+    let ranges = offset_ranges(services, &positions.iter().map(locate).collect::<Vec<_>>()).await;
     let lags = positions.iter().zip(ranges).map(|(position, range)| PartitionLag {
         topic: position.topic.name.as_str().to_owned(),
         partition: position.partition,

@@ -24,10 +24,9 @@ pub(crate) fn explain(code: ErrorCode, group: &str, topic: &str) -> Refusal {
                                                raise the `kafka-state-bytes-max` setting"
             .to_owned(),
         ErrorCode::CoordinatorLoadInProgress => "a rate limit delays the commit; retry later".to_owned(),
-        ErrorCode::NotCoordinator | ErrorCode::CoordinatorNotAvailable => format!(
-            "the coordinator of consumer group `{group}` is unavailable, or has not been upgraded; check the group, \
-             and retry"
-        ),
+        ErrorCode::NotCoordinator | ErrorCode::CoordinatorNotAvailable => {
+            format!("the coordinator of consumer group `{group}` is unavailable; check the group, and retry")
+        }
         ErrorCode::LeaderNotAvailable | ErrorCode::NotLeaderOrFollower => {
             format!("a partition of topic `{topic}` is unavailable; retry")
         }

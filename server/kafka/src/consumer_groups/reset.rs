@@ -48,7 +48,7 @@ pub(crate) async fn plan_reset(
         pace().await;
         let locate = |it: &Selected| locate_partition(&cx.services().router, &cx.basin, &it.topic, it.index);
         let targets: Vec<_> = part.iter().map(locate).collect();
-        let ranges = offset_ranges(cx.services(), &cx.basin, &targets).await;
+        let ranges = offset_ranges(cx.services(), &targets).await;
         let located = part.iter().zip(targets).zip(ranges);
         let changes = located.map(|((partition, target), range)| change(cx, id, partition, target, range));
         partitions.extend(try_join_all(changes).await?);

@@ -28,7 +28,7 @@ pub(super) enum ConsumerRack {
 impl ConsumerRack {
     pub(super) fn new(cx: &RequestContext, rack_id: &str) -> Self {
         let is_valid = (1..=RACK_BYTES_MAX).contains(&rack_id.len());
-        match cx.services().shard_client.peers().filter(|peers| is_valid && peers.has_controller()) {
+        match cx.services().shard_client.peers().filter(|_| is_valid) {
             None => Self::None,
             Some(peers) if *peers.zone == *rack_id => Self::Same,
             Some(_) => Self::Other(rack_id.to_owned()),

@@ -16,7 +16,6 @@ use model::{BasinId, Failure, GroupId, Rejected};
 use node::auth::Access;
 use node::service::Services;
 use node::shard_client::{AuthorizedClient, unexpected_reply};
-use peers::feature_level::FeatureLevel;
 
 use super::permissions::{authorize_end, may_end_all};
 use crate::context::RequestContext;
@@ -129,7 +128,6 @@ pub(crate) async fn call_leader(
     op: TransactionOp,
 ) -> Result<TransactionResponse, ErrorCode> {
     let request = TransactionRequest::Transaction(TransactionKey::new(cx.basin.id, id)?, op);
-    require_feature_level(cx).await?;
     let data_group = coordinator_group(cx, id);
     let reply = cx.shard_client().request(Op::transaction(data_group, request));
     within_timeout(async { response_of(reply.await) }).await
@@ -155,22 +153,6 @@ pub(crate) async fn find_unfinished(
     };
     visit_data_groups(services, search).await?;
     Ok(found.take())
-}
-
-/// Ensures that all nodes support transactions and the `consumer` group protocol. Clients retry after the error,
-/// without looking for a coordinator.
-pub(crate) async fn require_feature_level(cx: &RequestContext) -> Result<(), ErrorCode> {
-    if cx.services().has_feature_level(FeatureLevel::Transactions) {
-        return Ok(());
-    }
-    // Boxed, so that the futures of ordinary requests stay small.
-    Box::pin(cx.services().require_feature_level(FeatureLevel::Transactions)).await.map_err(|failure| {
-        if cx.kafka.should_warn() {
-            tracing::warn!(client_id = %cx.client_id, reason = %failure,
-                "cannot enable Kafka transactions and the consumer protocol yet");
-        }
-        ErrorCode::CoordinatorLoadInProgress
-    })
 }
 
 /// Returns an ID that no producer has had. Clients retry after the error, without looking for a coordinator.

@@ -22,7 +22,6 @@ use model::{Failure, GroupId, Slot, Unavailable};
 use node::auth::Access;
 use node::service::Services;
 use node::worker::Worker;
-use peers::feature_level::FeatureLevel;
 use tokio::sync::Notify;
 
 use super::coordinator::Coordinator;
@@ -41,8 +40,7 @@ const BUSY_PAUSE_MAX: Duration = Duration::from_millis(100);
 pub(crate) async fn run_marker_delivery(worker: Rc<Worker>, index: u16, workers_count: u16) {
     let services = &worker.services;
     let has_brokers = || services.router.registry_view().has_brokers();
-    let may_have_transactions = || services.has_feature_level(FeatureLevel::Transactions) && has_brokers();
-    services.router.await_registry_view(may_have_transactions).await;
+    services.router.await_registry_view(has_brokers).await;
     let sender = Rc::new(MarkerSender {
         worker: Rc::clone(&worker),
         polled_groups: RefCell::default(),

@@ -1,7 +1,7 @@
 //! The permissions that a client needs to end a transaction, which follow from its participants.
 //!
-//! Kafka checks only the transactional ID. That is not enough here, because an access token from version 0.4.0 may use
-//! every ID of its basin.
+//! Kafka checks only the transactional ID. That is not enough here, because a client may be permitted to use
+//! every ID of its basin, but only some of its streams.
 
 use coordinators::transactions::Participant;
 use model::Operation;

@@ -16,7 +16,7 @@ use kafka_protocol::messages::{
 use model::Operation;
 use model::kafka::{ErrorCode, ProducerEpoch, TransactionOutcome};
 
-use super::coordinator::{allocate_producer_id, call_here, call_to_end, require_feature_level, unexpected};
+use super::coordinator::{allocate_producer_id, call_here, call_to_end, unexpected};
 use crate::context::RequestContext;
 use crate::permissions::{CONSUME_GROUP, USE_TRANSACTION};
 use crate::response_parts::code_of;
@@ -36,7 +36,6 @@ pub(crate) async fn init_transactional_producer(
     id: &str,
     request: &InitProducerIdRequest,
 ) -> Result<ProducerEpoch, ErrorCode> {
-    require_feature_level(cx).await?;
     let current = (request.producer_id.0 != -1).then(|| producer_of(request.producer_id, request.producer_epoch));
     let timeout_ms = request.transaction_timeout_ms;
     let result =

@@ -11,7 +11,6 @@ use futures_util::future::join_all;
 use model::config::RetentionPolicy;
 use model::record::{BatchBuilder, Span};
 use model::{Batch, Failure, StreamConfig, StreamName};
-use peers::feature_level::FeatureLevel;
 use serde_json::json;
 use telemetry::clock::now_ms;
 use tokio::time::sleep;
@@ -71,11 +70,8 @@ impl Services {
         // Changes have no limit on their size, because whoever reached it could remove the record of an earlier one.
         let retention_bytes = (stream != AuditStream::Changes).then_some(ATTEMPTS_BYTES);
         let config = StreamConfig { retention: Some(retention), retention_bytes, ..StreamConfig::default() };
-        retry(stream, async || {
-            self.require_feature_level(FeatureLevel::Scale).await?;
-            ensure_stream(client, &self.router, &basin, name.clone(), &config).await.map(drop)
-        })
-        .await;
+        retry(stream, async || ensure_stream(client, &self.router, &basin, name.clone(), &config).await.map(drop))
+            .await;
         let (target, mut reported_count) = (self.router.target(&basin, name), 0);
         loop {
             let append = Append::new(target.clone(), batch_of(&stream.queue().next_batch().await));

@@ -6,7 +6,7 @@ use api::json::{CreateBasin, EnsureBasin};
 use api::query::ListQuery;
 use api::{ApiError, Code, json};
 use engine::event::{BasinInfo, Op, Provision, Reply};
-use model::config::{BasinReconfiguration, Patch};
+use model::config::BasinReconfiguration;
 use model::token::{AccessTarget, Operation};
 use model::{BasinConfig, BasinName, Failure, NamePrefix, Rejected};
 
@@ -50,7 +50,8 @@ impl Caller<'_> {
         self.access.authorize(Operation::CreateBasin, AccessTarget::basin(&spec.basin))?;
         check_not_reserved(&spec.basin)?;
         self.check_location(spec.location.as_deref())?;
-        self.services.require_feature_level_if(spec.config.needs_feature_level()).await?;
+        #[cfg(feature = "faults")]
+        self.services.require_test_level(&spec.basin).await?;
         let request_key = token.map(|token| request_key(token, &json::basin_config(&spec.config)));
         self.basin_request(Op::CreateBasin { basin: spec.basin, config: spec.config, request_key }).await
     }
@@ -58,7 +59,6 @@ impl Caller<'_> {
     /// Creates a basin, or replaces its configuration.
     pub async fn ensure_basin(&self, basin: BasinName, spec: EnsureBasin) -> Result<(BasinInfo, Provision), ApiError> {
         self.check_location(spec.location.as_deref())?;
-        self.services.require_feature_level_if(spec.config.needs_feature_level()).await?;
         let ensured = ensure_basin(self.shard_client(), basin, spec.config).await?;
         if ensured.1 == Provision::Updated {
             self.services.propagate_metadata().await?;
@@ -79,8 +79,6 @@ impl Caller<'_> {
         basin: BasinName,
         change: BasinReconfiguration,
     ) -> Result<BasinInfo, ApiError> {
-        let is_needed = matches!(&change.default_stream_config, Patch::Set(change) if change.needs_feature_level());
-        self.services.require_feature_level_if(is_needed).await?;
         let (basin, _) = self.basin_request(Op::ReconfigureBasin { basin, change }).await?;
         self.services.propagate_metadata().await?;
         Ok(basin)

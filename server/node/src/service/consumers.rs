@@ -23,7 +23,6 @@ use model::consumer::{
 };
 use model::grant::AccessTarget;
 use model::{BasinId, GroupId, Operation};
-use peers::feature_level::FeatureLevel;
 use ring::rand::{self, SystemRandom};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -40,7 +39,6 @@ impl Caller<'_> {
         let (access, name) = self.authorize_consumer(&[Operation::ManageConsumers], basin, &request.consumer)?;
         let prefix = self.access.add_prefix(&request.prefix)?;
         let access = access.require_prefix(&basin.name, prefix.as_str())?;
-        self.services.require_feature_level(FeatureLevel::Scale).await?;
         let random = rand::generate::<[u8; 32]>(&SystemRandom::new())
             .map_err(|_| ApiError::new(Code::Other, "the system random number generator failed"))?;
         let cursor_key = CursorKey(random.expose());

@@ -13,7 +13,6 @@ use model::grant::{
 use model::kafka::ErrorCode;
 use model::principal::APPLICATION;
 use model::{Grant, Operation, Principal};
-use peers::feature_level::FeatureLevel;
 
 use super::Caller;
 
@@ -139,7 +138,6 @@ impl Caller<'_> {
         if grants.is_empty() {
             return Ok(());
         }
-        self.services.require_feature_level(FeatureLevel::Scale).await?;
         if let RegistryResponse::Refused(refusal) = self.registry_request(request).await? {
             let code = if refusal.code == ErrorCode::PolicyViolation { Code::QuotaExhausted } else { Code::Invalid };
             return Err(ApiError::new(code, refusal.message));

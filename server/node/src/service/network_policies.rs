@@ -11,7 +11,6 @@ use coordinators::registry::{PolicyOutcome, RegistryRequest, RegistryResponse};
 use model::grant::AccessTarget;
 use model::network_policy::{Cidrs, NetworkPolicy, POLICIES_MAX, PolicyId, PolicyRef, PolicySlug};
 use model::{Operation, Rejected};
-use peers::feature_level::FeatureLevel;
 use ring::rand::{self, SystemRandom};
 
 use super::Caller;
@@ -44,7 +43,6 @@ impl Caller<'_> {
 
     /// Creates a network policy.
     pub async fn create_policy(&self, slug: PolicySlug, cidrs: Cidrs) -> Result<NetworkPolicy, ApiError> {
-        self.services.require_feature_level(FeatureLevel::Kafka).await?;
         let random = rand::generate::<[u8; 8]>(&SystemRandom::new())
             .map_err(|_| ApiError::new(Code::Other, "the system random number generator failed"))?;
         let id = PolicyId { slug, nonce: u64::from_le_bytes(random.expose()) };

@@ -7,7 +7,6 @@ use model::grant::{ResourceKind, ResourceSet};
 use model::principal::OIDC_GROUP;
 use model::token::{AccessTarget, Operation};
 use model::{BasinName, InvalidName, Principal};
-use peers::feature_level::FeatureLevel;
 
 use super::Caller;
 use crate::rate_limit::setting::requested_limits;
@@ -66,7 +65,6 @@ impl Caller<'_> {
     }
 
     async fn change_limits(&self, subject: LimitSubject, limits: Option<StoredLimits>) -> Result<(), ApiError> {
-        self.services.require_feature_level(FeatureLevel::Scale).await?;
         let all = ResourceSet::all();
         let on = match subject {
             LimitSubject::Principal(_) => AccessTarget::default().with_names(ResourceKind::Principal, Some(&all)),

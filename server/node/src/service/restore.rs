@@ -19,7 +19,6 @@ use model::kafka::{ErrorCode, TopicId, TopicName};
 use model::resource::ResourceKind;
 use model::token::{AccessTarget, Operation};
 use model::{ResolvedStreamConfig, StreamConfig, StreamId, StreamName};
-use peers::feature_level::FeatureLevel;
 use peers::identity::random;
 use serde_json::Value;
 
@@ -100,7 +99,6 @@ impl Restore<'_> {
     }
 
     async fn request(self, target: Target, action: RestoreAction) -> Result<Reply, ApiError> {
-        self.caller.services.require_feature_level(FeatureLevel::Scale).await?;
         let request = RestoreRequest { target, id: self.id(), action };
         Ok(self.caller.shard_client().request(Op::Restore(Box::new(request))).await?)
     }
@@ -142,7 +140,6 @@ impl Restore<'_> {
     }
 
     async fn change_topic(self, request: RegistryRequest) -> Result<(), ApiError> {
-        self.caller.services.require_feature_level(FeatureLevel::Scale).await?;
         if let RegistryResponse::Refused(refusal) = self.caller.registry_request(request).await? {
             return Err(refused(refusal));
         }

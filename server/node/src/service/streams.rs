@@ -46,7 +46,6 @@ impl Caller<'_> {
     ) -> Result<(json::StreamInfo, Provision), ApiError> {
         self.access.authorize(Operation::CreateStream, AccessTarget::stream(&basin.name, &name))?;
         check_not_deleting(basin)?;
-        self.services.require_feature_level_if(config.needs_feature_level()).await?;
         let request_key = request_token.map(|token| request_key(token, &json::stream_config(&config)));
         let spec = stream_spec(basin, &config);
         let target = self.services.router.target(basin, name);
@@ -61,7 +60,6 @@ impl Caller<'_> {
         config: StreamConfig,
     ) -> Result<(json::StreamInfo, Provision), ApiError> {
         check_not_deleting(basin)?;
-        self.services.require_feature_level_if(config.needs_feature_level()).await?;
         let (stream, provision) =
             ensure_stream(self.shard_client(), &self.services.router, basin, name, &config).await?;
         Ok((self.listed_stream(stream).expect("the name has the client's prefix"), provision))
@@ -84,7 +82,6 @@ impl Caller<'_> {
         name: StreamName,
         change: StreamReconfiguration,
     ) -> Result<Arc<ResolvedStreamConfig>, ApiError> {
-        self.services.require_feature_level_if(change.needs_feature_level()).await?;
         let defaults: StreamConfig = basin.config.default_stream_config.clone().unwrap_or_default();
         let target = self.services.router.target(basin, name);
         let op = Op::ReconfigureStream { target, change: Box::new(change), defaults };

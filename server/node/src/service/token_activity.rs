@@ -12,7 +12,6 @@ use api::usage::Metric;
 use coordinators::registry::{RegistryRequest, TokenUse};
 use model::TokenId;
 use model::token::{AccessTarget, Operation};
-use peers::feature_level::FeatureLevel;
 use telemetry::clock::now_ms;
 use tokio::sync::Notify;
 
@@ -66,7 +65,7 @@ impl Services {
             // Checking more rows than are added keeps their number proportional to the number of tokens.
             let ended = self.ended_tokens(&mut checked_id, 4 * used.len());
             let request = RegistryRequest::RecordTokenUse { used: used.clone(), ended };
-            if self.has_feature_level(FeatureLevel::Scale) && self.registry_request(request).await.is_ok() {
+            if self.registry_request(request).await.is_ok() {
                 tokio::time::sleep(WRITE_INTERVAL).await;
                 continue;
             }

@@ -9,7 +9,6 @@ use engine::event::Op;
 use model::grant::{AccessTarget, ResourceKind, ResourceSet};
 use model::token::ScramVerifier;
 use model::{AccessToken, Grant, Operation, Principal, Rejected, Scope, TokenId};
-use peers::feature_level::FeatureLevel;
 use telemetry::clock::now_ms;
 use zeroize::Zeroizing;
 
@@ -47,20 +46,13 @@ impl Caller<'_> {
             // If the request has no expiry, the issuer's expiry in milliseconds is precise enough.
             expires_sub_ns: spec.expires_sub_ns,
             auto_prefix_streams: spec.auto_prefix_streams,
-            // A policy can exist only once the feature level is raised.
             network_policy: self.policy_for_new_token(spec.network_policy)?,
-            predates_grants: false,
             ..AccessToken::new(spec.id, secret.hash(), self.without_unheld_defaults(spec.scope), now_ms)
         };
-        token.predates_grants = self.services.keeps_old_format(&token);
         self.check_token_within(&token)?;
         if token.id.as_str() == ROOT_ID {
             // The ID is reserved, even if there is no root token.
             return Err(Rejected::TokenExists(token.id).into());
-        }
-        self.services.require_feature_level_if(token.scope.ops.iter().any(Operation::needs_feature_level)).await?;
-        if !token.predates_grants {
-            Box::pin(self.services.require_feature_level(FeatureLevel::Scale)).await?;
         }
         token.scram = self.services.scram_verifier(token.id.as_str(), &secret).await;
         self.shard_client()
@@ -118,24 +110,10 @@ impl Caller<'_> {
     fn check_token_within(&self, token: &AccessToken) -> Result<(), ApiError> {
         for grant in &token.grants() {
             self.check_may_pass_on(grant, "the requested operations exceed the scope of the issuing access token")?;
-            if !token.predates_grants {
-                self.check_group_deletion(grant)?;
-            }
         }
         let stored = self.services.router.cluster_directory().grants().of(&Principal::of_token(&token.id)).cloned();
         let context = format!("a token with the ID `{}` would have the grants of that principal", token.id);
         stored.iter().flat_map(|held| held.grants()).try_for_each(|grant| self.check_may_pass_on(grant, &context))
-    }
-
-    /// A token from version 0.4.0 can delete only groups whose topics it may read. A new token has no such limit, so it
-    /// gets `delete-group` from such a token only for groups that are named like those streams.
-    fn check_group_deletion(&self, grant: &Grant) -> Result<(), ApiError> {
-        let is_limited = self.access.token().is_some_and(|issuer| issuer.predates_grants);
-        if !is_limited || !grant.operations.has(Operation::DeleteGroup) {
-            return Ok(());
-        }
-        let on = AccessTarget::default().in_basins(grant.basins.as_ref());
-        self.access.authorize(Operation::Read, on.with_names(ResourceKind::Stream, grant.groups.as_ref()))
     }
 
     /// Returns the expiry of a new token, which defaults to the issuer's and must not exceed it.
@@ -155,25 +133,9 @@ impl Caller<'_> {
 }
 
 impl Services {
-    /// Returns true if a new token must have the format of version 0.4.0, because a cluster's upgrade is unfinished. A
-    /// single server also keeps that format for a token to which it gives the same permissions.
-    fn keeps_old_format(&self, token: &AccessToken) -> bool {
-        let has_kafka_defaults =
-            [Operation::Read, Operation::Append].iter().any(|op| token.scope.operations().has(*op));
-        let is_same = token.is_administrator() || !has_kafka_defaults;
-        !token.scope.has_extensions()
-            && !self.has_feature_level(FeatureLevel::Scale)
-            && (self.shard_client.has_peers() || is_same)
-    }
-
-    /// Returns the SCRAM verifier for a new token. Returns `None` without a Kafka listener, or while the cluster has a
-    /// node that could not decode the verifier.
+    /// Returns the SCRAM verifier for a new token. Returns `None` without a Kafka listener.
     pub(crate) async fn scram_verifier(&self, id: &str, secret: &Secret) -> Option<Box<ScramVerifier>> {
         if !self.has_kafka_listener {
-            return None;
-        }
-        if let Err(error) = Box::pin(self.require_feature_level(FeatureLevel::Kafka)).await {
-            tracing::warn!(token = id, %error, "issuing an access token that cannot be used with SCRAM");
             return None;
         }
         let (id, secret) = (id.to_owned(), Zeroizing::new(secret.reveal().to_owned()));

@@ -214,7 +214,6 @@ fn registry_change(router: &Router, request: &RegistryRequest) -> Option<Change>
         }
         RegistryRequest::RaiseFeatureLevel { .. }
         | RegistryRequest::AllocateProducerId
-        | RegistryRequest::RegisterBroker { .. }
         | RegistryRequest::RegisterListeners { .. }
         | RegistryRequest::RecordTokenUse { .. } => return None,
     };

@@ -38,8 +38,7 @@ impl ShardClient {
         let leaders = self.0.router.leaders();
         let leader = leaders.leader_of(group).filter(|leader| *leader != leaders.local_id())?;
         let map = self.0.router.cached_map();
-        self.0.has_controller.set(self.0.has_controller.get() || peers.has_controller());
-        if map.node(leader).is_some_and(|node| node.facts.zone == *peers.zone) || !self.0.has_controller.get() {
+        if map.node(leader).is_some_and(|node| node.facts.zone == *peers.zone) {
             return None;
         }
         map.replica_in_zone(group, &peers.zone).filter(|node| !peers.connectivity.is_unreachable(*node))

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use engine::peer_codec::EncodedFrame;
 use model::NodeId;
 use peers::channel::Channel;
-use peers::handshake::{HandshakeRequest, HandshakeResponse, receive_handshake, send_handshake};
+use peers::handshake::{HandshakeRequest, HandshakeResponse, receive_handshake, send_handshake, send_request};
 use peers::{Peers, frame};
 use replication::control::NodeFacts;
 use tokio::io::AsyncWriteExt as _;
@@ -129,7 +129,7 @@ impl RemoteNodes {
 /// Queries another node and returns its result as usage file lines.
 async fn query_node(peers: &Peers, node: &NodeFacts, query: &MeterQuery) -> io::Result<Bytes> {
     let mut stream = peers.connect_to(node).await?;
-    send_handshake(&mut stream, &HandshakeRequest::UsageQuery).await?;
+    send_request(&mut stream, &HandshakeRequest::UsageQuery).await?;
     send_handshake(&mut stream, query).await?;
     let response: HandshakeResponse = receive_handshake(&mut stream).await?;
     response.into_done()?;

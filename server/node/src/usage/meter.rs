@@ -107,10 +107,9 @@ impl Meter {
         Self(OPERATIONS_FROM + operation as u8 - 1)
     }
 
-    /// Returns the meters of the operations that every node knows, in numeric order.
-    pub fn operations(has_feature_level: bool) -> impl Iterator<Item = Self> {
-        let is_known = move |op: &Operation| !op.is_extension() && (has_feature_level || !op.needs_feature_level());
-        Operation::ALL.into_iter().filter(is_known).map(Self::operation)
+    /// Returns the meters of the operations of the S2 API, in numeric order.
+    pub fn operations() -> impl Iterator<Item = Self> {
+        Operation::ALL.into_iter().filter(|op| !op.is_extension()).map(Self::operation)
     }
 
     /// Returns the meter with this stored name.

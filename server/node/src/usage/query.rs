@@ -16,7 +16,6 @@ pub struct MeterQuery {
     /// The account or basin to query, or `None` for all basins.
     pub scope: Option<MeterScope>,
     /// The data to return.
-    #[serde(rename = "wanted")]
     pub selection: MeterSelection,
     /// Start of the range, inclusive, in seconds since the Unix epoch.
     pub start_s: u32,

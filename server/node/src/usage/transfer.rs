@@ -13,7 +13,7 @@ use std::time::Duration;
 use engine::peer_codec::EncodedFrame;
 use model::{GroupId, NodeId};
 use peers::channel::Channel;
-use peers::handshake::{HandshakeRequest, HandshakeResponse, receive_handshake, send_handshake};
+use peers::handshake::{HandshakeRequest, HandshakeResponse, receive_handshake, send_handshake, send_request};
 use peers::{Peers, frame};
 use replication::control::{ClusterMap, NodeFacts};
 use serde::{Deserialize, Serialize};
@@ -94,7 +94,7 @@ async fn send_files(local: &LocalUsageClient, peers: &Peers, to: Option<&NodeFac
 
 async fn send_file(peers: &Peers, to: &NodeFacts, name: String, file: Arc<File>) -> io::Result<()> {
     let mut stream = peers.connect_to(to).await?;
-    send_handshake(&mut stream, &HandshakeRequest::UsageTransfer).await?;
+    send_request(&mut stream, &HandshakeRequest::UsageTransfer).await?;
     receive_done(&mut stream).await?;
     let bytes = file.metadata()?.len();
     send_handshake(&mut stream, &FileHeader { name, bytes }).await?;

@@ -159,7 +159,6 @@ impl GrpcCall<'_> {
             Intent::Append => should_create_stream(basin, name, access),
             Intent::Read => basin.config.create_stream_on_read && may_read(),
         };
-        self.worker.services.require_feature_level_if(should_create && config.needs_feature_level()).await?;
         Ok(should_create.then(|| stream_spec(basin, &config)))
     }
 

@@ -45,10 +45,7 @@ pub(crate) async fn serve(
     let body = read_body(worker, connection, &budget_client, body, Compression::None, limit).await?;
     let invalid = || ApiError::new(Code::Invalid, "the body is not a request of this version of `millrace backup`");
     let request = match BackupRequest::decode(&body.bytes).map_err(|_| invalid())? {
-        BackupRequest::LegacyRead(_) if !services.router.classes().is_empty() => {
-            return Err(ApiError::new(Code::Invalid, OUTDATED_COMMAND));
-        }
-        BackupRequest::Read(request) | BackupRequest::LegacyRead(request) if is_known(worker, request.group) => request,
+        BackupRequest::Read(request) if is_known(worker, request.group) => request,
         BackupRequest::Read(request) if request.group.is_class_group() => {
             return Err(ApiError::new(Code::Invalid, MISSING_CLASS));
         }
@@ -56,7 +53,7 @@ pub(crate) async fn serve(
             let status = services.pause_commits(&access, group, duration_ms).await?;
             return Ok(response::serialized(StatusCode::OK, &status));
         }
-        BackupRequest::Read(_) | BackupRequest::LegacyRead(_) | BackupRequest::PauseCommits { .. } => {
+        BackupRequest::Read(_) | BackupRequest::PauseCommits { .. } => {
             return Err(invalid());
         }
     };
@@ -90,6 +87,3 @@ async fn yield_to_appends(worker: &Worker, group: GroupId, bytes: usize) {
 
 const MISSING_CLASS: &str = "some streams are in a shard of Standard or Express that this node does not have; start it \
                              with the --tier, --tier-express and --class-shards with which they were created";
-/// That command would silently omit the streams of Standard and Express.
-const OUTDATED_COMMAND: &str =
-    "this server has a tier, which version 0.4.0 of `millrace backup` does not support; use the server's version";

@@ -11,7 +11,6 @@ use node::service::{Caller, Services};
 use node::usage::meter::{MeterScope, minute_now};
 use node::usage::query::{MeterQuery, MeterSelection, UsageSeries};
 use node::usage::{Meter, storage};
-use peers::feature_level::FeatureLevel;
 
 /// Returns a metric set of the account.
 ///
@@ -124,11 +123,9 @@ async fn operation_series<S: MetricSet>(
     query: &UsageQuery<S>,
     scope: MeterScope,
 ) -> Result<Vec<Metric>, ApiError> {
-    let selection =
-        MeterSelection::Meters(Meter::operations(services.has_feature_level(FeatureLevel::Kafka)).collect());
+    let selection = MeterSelection::Meters(Meter::operations().collect());
     let series = services.usage_client.run_query(meter_query(query, Some(scope), selection)).await?;
-    let used = Meter::operations(services.has_feature_level(FeatureLevel::Kafka))
-        .filter(|meter| !series.points(*meter).is_empty());
+    let used = Meter::operations().filter(|meter| !series.points(*meter).is_empty());
     Ok(used.map(|meter| accumulation(&series, meter.name(), Unit::Operations, query.interval, meter)).collect())
 }
 

@@ -15,7 +15,6 @@ use node::service::cursors::CursorSigner;
 use node::service::{Caller, Services, encryption};
 use node::shard_client::router::check_not_deleting;
 use node::usage::Meter;
-use peers::feature_level::FeatureLevel;
 
 /// The authorized parameters of a session.
 pub(super) struct SessionSource {
@@ -46,10 +45,6 @@ impl SessionSource {
             Source::Prefix(relative) => {
                 let prefix = caller.access.add_prefix(&relative)?;
                 let access = caller.access.require_prefix(&basin.name, prefix.as_str())?;
-                // Only peers need the level, because nothing is stored. A reader must not prevent a downgrade.
-                if caller.services.shard_client.has_peers() {
-                    caller.services.require_feature_level(FeatureLevel::Scale).await?;
-                }
                 (access, FollowedStreams::Unnamed(prefix))
             }
             Source::Consumer(name) => {

@@ -45,9 +45,6 @@ pub struct Sample {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Counts {
-    /// Batches, records and bytes of all Native streams. Only version 0.4.0, which has every replica, sends them.
-    #[serde(skip_serializing)]
-    replicated: [u64; 3],
     /// Batches, records and bytes of the groups and class shards that the node leads.
     owned: [u64; 3],
     read_bytes: u64,
@@ -97,7 +94,6 @@ impl MetricHistory {
     fn read_counters(&self, (native, classes): &AllShardStats) -> Counts {
         let appends = |it: &ShardStats| [it.appends_total, it.records_total, it.append_metered_bytes_total];
         let mut counts = Counts {
-            replicated: [0; 3],
             owned: sum_arrays(native.iter().chain(classes).map(appends)),
             read_bytes: native.iter().chain(classes).map(|shard| shard.read_metered_bytes_total).sum(),
             requests: self.workers.iter().map(|worker| worker.kafka.requests_total()).sum(),
@@ -124,7 +120,6 @@ impl Counts {
     /// Returns the increase since `earlier`. The counters of a class shard fall when it moves to another node.
     fn since(&self, earlier: &Self) -> Self {
         Self {
-            replicated: [0; 3],
             owned: increase(self.owned, earlier.owned),
             read_bytes: self.read_bytes.saturating_sub(earlier.read_bytes),
             requests: self.requests.saturating_sub(earlier.requests),
@@ -154,10 +149,7 @@ fn merge_interval(time_ms: u64, nodes: &[&Sample]) -> HistoryPoint {
         nodes.iter().map(|node| count(&node.counts) as f64 * 1000.0 / node.elapsed_ms.max(1) as f64).collect()
     };
     let total = |count: &dyn Fn(&Counts) -> u64| rates(count).into_iter().sum::<f64>();
-    // During an upgrade, an old node has counted the appends of all leaders.
-    let appended = |index: usize| {
-        rates(&|counts| counts.replicated[index]).into_iter().fold(total(&|counts| counts.owned[index]), f64::max)
-    };
+    let appended = |index: usize| total(&|counts| counts.owned[index]);
     let rounded = |rate: f64| (rate * 100.0).round() / 100.0;
     HistoryPoint {
         time_ms,
@@ -220,13 +212,6 @@ mod tests {
         assert_eq!((points.len(), points[0].appends_per_sec, points[0].requests_per_sec), (1, 15.0, 3.0));
         assert_eq!(points[0].append_latency, None);
         assert_eq!(merge(&[node(100)], 10_001), [], "another node's sample may be missing");
-    }
-
-    #[test]
-    fn appends_count_once_during_an_upgrade() {
-        let old = sample(10_000, Counts { replicated: [150, 0, 0], ..Counts::default() });
-        let new = sample(10_000, Counts { owned: [50, 0, 0], ..Counts::default() });
-        assert_eq!(merge(&[old.clone(), old, new], 15_000)[0].appends_per_sec, 15.0);
     }
 
     #[test]

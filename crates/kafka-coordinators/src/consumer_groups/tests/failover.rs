@@ -216,7 +216,7 @@ fn operations_of_the_admin_api_can_be_forwarded_but_those_of_members_cannot() {
         GroupOp::Delete,
     ] {
         let request = request(op);
-        assert!(request.may_be_forwarded() && request.is_group_administration());
+        assert!(request.may_be_forwarded());
         assert_eq!(CoordinatorRequest::decode(&request.encode()), Some(request));
     }
     let heartbeat = request(GroupOp::Heartbeat(Membership::NONE));

@@ -130,7 +130,7 @@ fn a_pass_does_not_wait_for_the_tier_and_no_part_is_switched_before_it_is_there(
 }
 
 #[test]
-fn without_the_feature_level_a_link_keeps_the_encoding_of_the_previous_version() {
+fn a_base_of_one_part_has_an_undivided_link() {
     let mut rig = compacted(Rig::new(), eager());
     update(&mut rig, 0..32);
     compact(&mut rig);

@@ -33,12 +33,10 @@ pub(super) struct Layout {
     /// The highest number that a node has had.
     nodes: u8,
     /// The lower numbers that are free, because their nodes were removed.
-    #[serde(default)]
     removed: BTreeSet<u8>,
     /// The port of the nodes' peer addresses. The cluster records these, so it cannot change.
     pub(super) peer_port: u16,
     /// True until the first nodes have formed the cluster.
-    #[serde(default)]
     pub(super) is_forming: bool,
 }
 
@@ -153,8 +151,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_layout_of_version_0_4_grows_and_reuses_numbers() {
-        let mut layout: Layout = serde_json::from_str(r#"{"nodes":5,"peer_port":7070}"#).unwrap();
+    fn a_layout_grows_and_reuses_numbers() {
+        let mut layout: Layout =
+            serde_json::from_str(r#"{"nodes":5,"removed":[],"peer_port":7070,"is_forming":false}"#).unwrap();
         assert!(layout.initial_members().is_empty(), "the cluster exists");
         layout.remove(2);
         assert_eq!(layout.numbers(), [1, 3, 4, 5]);
