@@ -189,7 +189,7 @@ fn describe_fault(disk: DiskUsage) -> &'static str {
 
 fn describe_leadership(node: &ClusterNode) -> String {
     match node {
-        ClusterNode { error: Some(_), .. } => "certificate error".to_owned(),
+        ClusterNode { error: Some(_), .. } => "certificate or version error".to_owned(),
         ClusterNode { is_up: false, .. } => "unreachable".to_owned(),
         ClusterNode { recovering_groups: Some(1..), .. } => "catching up".to_owned(),
         ClusterNode { leads, is_drained, .. } => {

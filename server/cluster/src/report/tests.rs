@@ -72,7 +72,6 @@ impl Cluster {
         let initial_cluster = InitialCluster {
             cluster: ClusterId(1),
             is_encrypted: false,
-            changes: 0,
             origin: None,
             restore: None,
             nodes: Vec::new(),
