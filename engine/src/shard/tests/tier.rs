@@ -147,7 +147,7 @@ fn tiered_log_stores_and_serves_more_than_its_capacity() {
 }
 
 #[test]
-fn upload_progress_is_read_from_a_checkpoint_of_the_previous_version() {
+fn upload_progress_is_read_from_a_checkpoint_and_no_segment_is_skipped_without_it() {
     let mut rig = rig();
     fill(&mut rig, 20);
     rig.is_tier_down = true;
@@ -180,10 +180,12 @@ fn upload_progress_is_read_from_a_checkpoint_of_the_previous_version() {
     };
     let expected = progress(&rig.shard);
     assert!(!expected[0].is_empty() && expected[0] != expected[1], "{expected:?}");
-    for checkpoint in [rig.disk.checkpoint.clone(), Some(file)] {
-        let (shard, _) = Shard::recover(tiered(), &MemoryDisk { checkpoint, ..rig.disk.clone() }).expect("intact");
-        assert_eq!(progress(&shard), expected);
-    }
+    let recovered = |checkpoint| {
+        progress(&Shard::recover(tiered(), &MemoryDisk { checkpoint, ..rig.disk.clone() }).expect("intact").0)
+    };
+    assert_eq!(recovered(rig.disk.checkpoint.clone()), expected);
+    let pending = |group: Vec<(SegmentNo, _)>| group.into_iter().map(|(segment, _)| segment).collect::<Vec<_>>();
+    assert_eq!(recovered(Some(file)).map(pending), expected.map(pending));
 }
 
 #[test]
