@@ -13,6 +13,7 @@ HERE = pathlib.Path(__file__).resolve().parent
 # The tests marked `full` go to the first slice with a pattern that matches their ID.
 SLICES = {
     "planted-bugs": ["sim/*::test_planted_bugs_are_caught"],
+    "new-seeds": ["sim/*::test_new_seeds_*"],
     "simulation": ["sim/*"],
     "applications": [f"kafka/test_{name}.py*" for name in ("applications", "connect", "verifiable_clients")],
     "foreign": ["kafka/test_foreign_suites.py*"],

@@ -19,6 +19,7 @@ jobs:
       matrix:
         slice:
           - simulation
+          - new-seeds
           - planted-bugs
           - fuzz
           - api
@@ -35,6 +36,8 @@ jobs:
       - uses: actions/checkout@v4
       - name: Install the toolchain that rust-toolchain.toml names
         run: rustup toolchain install --no-self-update
+      - name: Install micromamba, with which the tests install MinIO
+        uses: mamba-org/setup-micromamba@v2
       # Loop devices, mounts and namespaces need root.
       - name: Run the slice
         run: sudo --preserve-env env "PATH=$PATH" scripts/test deep ${{ matrix.slice }}

@@ -29,7 +29,7 @@ def pytest(binaries, *arguments, workers=None, driver=None, on_disk=False, first
         environment["S2_TARGET_KIND"] = os.environ.get("S2_TARGET_KIND", "peer")
     if not on_disk and memory_directory_is_usable():
         environment["PYTEST_DEBUG_TEMPROOT"] = MEMORY_DIRECTORY
-    everything = [] if any(each.split("/")[0] == "tests" for each in arguments) else ["tests"]
+    everything = [] if test_paths(arguments) else ["tests"]
     command = [PYTEST, "-c", "tests/pytest.ini", "-q", "-rfEs", "-n", workers, *arguments, *everything]
     return run(*command, environment=environment, accepted=accepted)
 
@@ -49,6 +49,11 @@ def pytest_with_exclusive(binaries, *arguments):
 
 def pytest_deep(binaries, *arguments):
     pytest_with_exclusive(binaries, *DEEP, *arguments)
+
+
+def test_paths(arguments):
+    """Returns the arguments that name tests, files or directories below tests/, relative to the repository."""
+    return [path for path in map(os.path.relpath, filter(None, arguments)) if path.startswith("tests/")]
 
 
 def memory_directory_is_usable():

@@ -1,7 +1,8 @@
 """Runs the deterministic simulator (docs/verification.md). `SIMULATOR_BIN` names a build with planted bugs.
 
 `.ci/run` runs a fixed set of seeds at low priority, on the CPU time that waiting tests leave unused. The slice
-`simulation` adds more fixed seeds, and runs each mode with new seeds on all cores for a fixed time.
+`simulation` adds more fixed seeds, and runs each mode on all cores for a fixed time. `new-seeds` does that with seeds
+that have never run.
 """
 
 import os
@@ -70,6 +71,50 @@ def test_a_few_seeds_violate_no_invariant(arguments):
     simulate(arguments)
 
 
+# Each mode, with the first seed that the tests above do not cover, and the seconds for which it starts new seeds.
+SWEEPS = [
+    ("--minutes 2", 1, 80),
+    ("--nodes 3 --minutes 1", 1, 80),
+    ("--multi-shard --minutes 1", 1, 20),
+    ("--multi-shard --tier --minutes 1", 1, 20),
+    ("--tier --minutes 2", 1, 30),
+    ("--nodes 3 --tier --minutes 1", 1, 30),
+    ("--operator grow --nodes 5 --minutes 1", 1, 20),
+    ("--operator scale --nodes 12 --tier --minutes 2", 1, 30),
+    ("--operator scale --nodes 12 --tier --kafka --minutes 2", 1, 30),
+    ("--operator recover --minutes 2", 3, 20),
+    ("--operator recover --tier --multi-shard --minutes 2", 1, 20),
+    ("--operator backups --minutes 1", 3, 20),
+    ("--operator backups --tier --minutes 1", 1, 20),
+    ("--operator drives --minutes 2", 4, 30),
+    ("--operator drives --nodes 5 --tier --minutes 2", 2, 20),
+    ("--operator drives --nodes 7 --kafka --minutes 2", 1, 20),
+    ("--lasting", 4, 30),
+    ("--lasting --nodes 5", 1, 30),
+    ("--stalled-group", 4, 20),
+    ("--stalled-group --tier", 4, 20),
+    ("--races --multi-shard --minutes 1", 1, 20),
+    ("--races --tier --minutes 1", 1, 20),
+    ("--restore --minutes 1", 9, 20),
+    ("--classes --minutes 1", 3, 20),
+    ("--writers --nodes 3 --tier --minutes 1", 1, 20),
+    ("--writers --operator scale --nodes 12 --minutes 2", 1, 20),
+    ("--consumers --nodes 3 --tier --minutes 1", 1, 20),
+    ("--consumers --operator scale --nodes 12 --minutes 2", 1, 20),
+    ("--consumers --kafka --nodes 3 --minutes 1", 1, 20),
+    ("--consumers --restore --minutes 1", 5, 10),
+    ("--kafka --minutes 1", 2, 15),
+    ("--kafka --nodes 3 --minutes 1", 1, 30),
+    ("--kafka --nodes 3 --tier --minutes 1", 3, 30),
+    ("--kafka --multi-shard --minutes 1", 1, 15),
+    ("--kafka --restore --minutes 1", 4, 15),
+]
+
+
+def sweep(mode, first, seconds):
+    simulate(f"{mode} --seeds {first}..{first + 100_000} {ALL_CORES} --within {seconds}")
+
+
 @pytest.mark.full
 @pytest.mark.exclusive
 @pytest.mark.timeout(0)
@@ -86,49 +131,13 @@ class TestExhaustively:
     def test_fixed_seeds_violate_no_invariant(self, arguments):
         simulate(arguments)
 
-    @pytest.mark.parametrize(
-        ("mode", "seconds"),
-        [
-            ("--minutes 5", 30),
-            ("--minutes 2", 80),
-            ("--nodes 3 --minutes 1", 80),
-            ("--multi-shard --minutes 1", 20),
-            ("--multi-shard --tier --minutes 1", 20),
-            ("--tier --minutes 2", 30),
-            ("--nodes 3 --tier --minutes 1", 30),
-            ("--operator grow --nodes 5 --minutes 1", 20),
-            ("--operator scale --nodes 12 --tier --minutes 2", 30),
-            ("--operator scale --nodes 12 --tier --kafka --minutes 2", 30),
-            ("--operator recover --minutes 2", 20),
-            ("--operator recover --tier --multi-shard --minutes 2", 20),
-            ("--operator backups --minutes 1", 20),
-            ("--operator backups --tier --minutes 1", 20),
-            ("--operator drives --minutes 2", 30),
-            ("--operator drives --nodes 5 --tier --minutes 2", 20),
-            ("--operator drives --nodes 7 --kafka --minutes 2", 20),
-            ("--lasting", 30),
-            ("--lasting --nodes 5", 30),
-            ("--stalled-group", 20),
-            ("--stalled-group --tier", 20),
-            ("--races --multi-shard --minutes 1", 20),
-            ("--races --tier --minutes 1", 20),
-            ("--restore --minutes 1", 20),
-            ("--classes --minutes 1", 20),
-            ("--writers --nodes 3 --tier --minutes 1", 20),
-            ("--writers --operator scale --nodes 12 --minutes 2", 20),
-            ("--consumers --nodes 3 --tier --minutes 1", 20),
-            ("--consumers --operator scale --nodes 12 --minutes 2", 20),
-            ("--consumers --kafka --nodes 3 --minutes 1", 20),
-            ("--consumers --restore --minutes 1", 10),
-            ("--kafka --minutes 1", 15),
-            ("--kafka --nodes 3 --minutes 1", 30),
-            ("--kafka --nodes 3 --tier --minutes 1", 30),
-            ("--kafka --multi-shard --minutes 1", 15),
-            ("--kafka --restore --minutes 1", 15),
-        ],
-    )
+    @pytest.mark.parametrize(("mode", "first", "seconds"), SWEEPS)
+    def test_a_sweep_of_fixed_seeds_violates_no_invariant(self, mode, first, seconds):
+        sweep(mode, first, seconds)
+
+    @pytest.mark.parametrize(("mode", "seconds"), [("--minutes 5", 30), *(each[::2] for each in SWEEPS)])
     def test_new_seeds_violate_no_invariant(self, mode, seconds):
-        simulate(f"{mode} --seeds {FIRST_NEW_SEED}..{FIRST_NEW_SEED + 100_000} {ALL_CORES} --within {seconds}")
+        sweep(mode, FIRST_NEW_SEED, seconds)
 
     def test_planted_bugs_are_caught(self):
         """There is not enough time for all planted bugs, so the starting point rotates daily."""
