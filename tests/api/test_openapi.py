@@ -220,7 +220,7 @@ def call_metrics(account):
 
 
 def call_backup(account):
-    first_page_of_group_1 = b"\x01\0\0\0\x02\0\0\0\x10\x01"
+    first_page_of_group_1 = b"\xff\xff\xff\xff\x01\0\0\0\x02\0\0\0\x10\x01"
     account.send("POST", "/backup", headers={"content-type": "application/octet-stream"}, body=first_page_of_group_1)
 
 
