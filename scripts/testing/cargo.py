@@ -98,18 +98,14 @@ def test(*arguments, filters=()):
 
 def test_crate(name, *filters):
     """Builds and runs the tests of one crate. The filters go to the test program."""
-    package = crates()[name]
-    targets = ["--lib" if has_library(package) else "--bins"]
-    if any("test" in target["kind"] for target in package["targets"]):
-        targets.append("--test=*")
-    run("cargo", "test", "--locked", *select(name), *targets, "--", *filters)
+    run("cargo", "test", "--locked", *select_tests(name), "--", *filters)
 
 
 def test_ignored(reason):
     """Runs the unit tests whose `#[ignore]` gives this reason, with optimisation. Builds only their crates."""
     tests = ignored_tests()[reason]
     packages = sorted({crate for crate, _ in tests})
-    test(*select(*packages), "--profile=checked", "--lib", filters=["--ignored", *(name for _, name in tests)])
+    test(*select_tests(*packages), "--profile=checked", filters=["--ignored", *(name for _, name in tests)])
 
 
 def ignored_tests():
@@ -119,23 +115,23 @@ def ignored_tests():
         folder = pathlib.Path(package["manifest_path"]).parent
         for path in [*folder.glob("src/**/*.rs"), *folder.glob("tests/**/*.rs")]:
             for reason, name in re.findall(r'#\[ignore(?: = "([^":]*))?.*?fn (\w+)', path.read_text(), re.S):
-                if reason not in tests or not has_library(package) or folder / "src" not in path.parents:
-                    raise Failure(
-                        f"{path.relative_to(ROOT)}: no tier runs {name}. An ignored test must be in a library, and "
-                        f"give one of the reasons {IGNORE_REASONS}"
-                    )
+                if reason not in tests:
+                    raise Failure(f"{path.relative_to(ROOT)}: no tier runs {name}; give a reason in {IGNORE_REASONS}")
                 tests[reason].append((crate, name))
     return tests
 
 
-def select(*names):
-    """Returns the arguments that select these crates, with the features of the whole workspace."""
-    features = ["--features=millrace-sim/mutations"] if "sim" in names else []
-    return [*SERVER, *(f"--package=millrace-{name}" for name in names), *features]
-
-
-def has_library(package):
-    return any("lib" in target["kind"] for target in package["targets"])
+def select_tests(*names):
+    """Returns the arguments that select the test programs of these crates, with the features of the whole workspace."""
+    kinds = {kind for name in names for target in crates()[name]["targets"] for kind in target["kind"]}
+    return [
+        *SERVER,
+        *(f"--package=millrace-{name}" for name in names),
+        *(["--features=millrace-sim/mutations"] if "sim" in names else []),
+        *(["--lib"] if "lib" in kinds else []),
+        *(["--bin=millrace"] if "server" in names else []),
+        *(["--test=*"] if "test" in kinds else []),
+    ]
 
 
 def clippy():

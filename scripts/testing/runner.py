@@ -85,9 +85,11 @@ class Runner(contextlib.AbstractContextManager):
         print(f"== {self.tier}: {name}")
         counts.clear()
         started, cpu_before = time.monotonic(), children_cpu_seconds()
-        function()
-        tests = ", ".join(f"{count:,} {outcome}" for outcome, count in counts.items() if count)
-        self.results.append(Result(name, time.monotonic() - started, children_cpu_seconds() - cpu_before, tests))
+        try:
+            function()
+        finally:
+            tests = ", ".join(f"{count:,} {outcome}" for outcome, count in counts.items() if count)
+            self.results.append(Result(name, time.monotonic() - started, children_cpu_seconds() - cpu_before, tests))
 
     def table_row(self):
         """Returns the last part as a row of the table of deep slices."""
@@ -98,7 +100,7 @@ class Runner(contextlib.AbstractContextManager):
 
     def __exit__(self, error_type, *_):
         total = Result(
-            "total" if error_type else "all passed",
+            "failed" if error_type else "all passed",
             sum(result.seconds for result in self.results),
             sum(result.cpu_seconds for result in self.results),
             "",
