@@ -206,7 +206,6 @@ def stop_each_under_load(cluster, client, names):
     return [pipeline.end for pipeline in pipelines if pipeline.end]
 
 
-@pytest.mark.smoke
 def test_leader_crash_is_invisible_to_clients_of_other_nodes(cluster):
     """The forwarding node resolves in-flight appends with the next leader, or resends them to it."""
     first, *others = cluster.nodes

@@ -71,6 +71,7 @@ def locate(client, until=lambda _: True):
     return retry(client, lambda: client.Locate(stream="s"), until)
 
 
+@pytest.mark.smoke
 def test_every_node_names_the_leader_and_a_retry_at_its_successor_is_stored_once(tmp_path, driver):
     with SmallCluster(tmp_path, driver, SMALL_LOG) as cluster, clients_of(cluster, ROUTED) as clients:
         leader, *others = cluster.nodes

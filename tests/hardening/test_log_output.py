@@ -144,7 +144,7 @@ def test_lifecycle_events_are_logged_without_colour_codes(serve):
 
 
 def test_startup_notice_is_logged_once(serve):
-    assert serve().terminate() == 0
+    assert serve("--segment-bytes", "128MiB").terminate() == 0
     server = serve("--segment-bytes", "16MiB")
     assert server.log_path.read_text().count("segments of 134217728 bytes; --segment-bytes is ignored") == 1
 

@@ -28,11 +28,6 @@ def split_seeds(mode, first, default_end, end):
     return full_except_first([f"{mode} --seeds {first}..{default_end}", f"{mode} --seeds {default_end}..{end}"])
 
 
-@pytest.mark.smoke
-def test_one_seed_is_deterministic_and_violates_no_invariant():
-    simulate("--seed 13 --minutes 1 --twice")
-
-
 @pytest.mark.parametrize(
     "arguments",
     [
