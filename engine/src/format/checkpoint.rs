@@ -24,7 +24,7 @@
 //! 11 tiered segments
 //!           through u64: all segments up to this one are in the tier;
 //!           count u32, (segment u64, rows u64)*: segments evicted from the log;
-//!           any further bytes are ignored
+//!           u32, written as 0. It and any further bytes are ignored
 //! 20 keyed  group u32, changes that put rows (see `keyed_rows`); present only if the group has keyed rows
 //! 5 end     durable_lsn u64, (group u32, applied_index u64)*
 //! ```
@@ -382,6 +382,8 @@ impl TieredSegments {
         for (segment, rows_count) in &self.evicted {
             w.u64(segment.0).u64(*rows_count);
         }
+        // Without this count, version 0.5.0 would report the checkpoint as corrupt.
+        w.u32(0);
         w
     }
 
