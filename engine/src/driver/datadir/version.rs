@@ -40,14 +40,17 @@ fn require_upgraded(dir: &Path, Contents { superblock, layout }: &Contents) -> R
     let image = DiskImage::open(&LogDir::new(dir, shard), superblock.segment_bytes)?;
     let config = NodeConfig::new(dir.to_owned()).shard_config(shard, routes, superblock, u64::MAX);
     // Segments may exist only in the tier.
-    let recovered = Shard::recover(ShardConfig { has_tier: true, ..config }, &image);
-    if recovered.is_ok_and(|(shard, _)| shard.feature_level() >= FEATURE_LEVEL_BASE) {
-        return Ok(());
-    }
-    let reason = "version 0.4.0 created it, and version 0.5.0 has not finished upgrading it. Nothing was modified. Run \
-                  version 0.5.0 on it first: in a cluster until all nodes run it and are healthy, and on a single \
-                  server until `millrace append` has stored a record. See docs/guides/upgrade.md";
-    Err(StartError::UnsupportedVersion { dir: dir.to_owned(), reason: reason.to_owned() })
+    let problem = match Shard::recover(ShardConfig { has_tier: true, ..config }, &image) {
+        Ok((shard, _)) if shard.feature_level() >= FEATURE_LEVEL_BASE => return Ok(()),
+        Ok(_) => "version 0.5.0 has not finished upgrading it".to_owned(),
+        Err(error) => format!("either version 0.5.0 has not finished upgrading it, or its log is corrupt ({error})"),
+    };
+    let reason = format!(
+        "version 0.4.0 created it, and {problem}. Nothing was modified. Run version 0.5.0 on it first: in a cluster \
+         until all nodes run it and are healthy, and on a single server until `millrace append` has stored a record. \
+         See docs/guides/upgrade.md"
+    );
+    Err(StartError::UnsupportedVersion { dir: dir.to_owned(), reason })
 }
 
 /// Returns whether a segment has an older format, which recovery would mistake for corruption. Version 0.4.0 rewrites

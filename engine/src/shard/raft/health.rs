@@ -402,7 +402,7 @@ impl Probation {
                 | Condition::LogFull
                 | Condition::ExpressUnavailable
                 | Condition::DiskSlow => true,
-                // Rolling restarts repeat the first five. A stall also counts as a slow disk.
+                // Rolling restarts repeat the first four. A stall also counts as a slow disk.
                 Condition::Stopping
                 | Condition::NoKafkaListener
                 | Condition::Drained
