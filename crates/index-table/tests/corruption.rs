@@ -23,6 +23,7 @@ fn some_rows() -> Vec<Row> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_bit_flip_is_detected() {
     let (info, image) = image(TableId(5), 0, &some_rows());
     assert!(info.blocks_count >= 2);

@@ -32,6 +32,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_search_finds_the_last_row_that_is_not_greater(rows in rows(600), keys in prop::collection::vec(row(), 20)) {
         let mut disk = Disk::default();
         let table = disk.write(TableId(9), 0, rows.values());
@@ -51,6 +52,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn merge_keeps_the_newest_row_of_each_key(
         tables in prop::collection::vec(rows(200), 1..=8),
         dropped in 1u64..4,

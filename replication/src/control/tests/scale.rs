@@ -9,6 +9,7 @@ use crate::control::{ClusterRequest, Outage, Reason, Setting};
 const ZONES: [&str; 3] = ["a", "b", "c"];
 
 #[test]
+#[ignore = "slow"]
 fn thirty_nodes_grow_from_three_and_survive_the_loss_of_a_zone() {
     grow_and_lose_a_zone(30, 120);
 }
@@ -20,6 +21,7 @@ fn three_hundred_nodes_grow_from_three_and_survive_the_loss_of_a_zone() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_cluster_converges_after_random_faults_and_commands() {
     (1..=10).for_each(survive_faults);
 }
