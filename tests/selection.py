@@ -15,6 +15,8 @@ SLICES = {
     "planted-bugs": ["sim/*::test_planted_bugs_are_caught"],
     "new-seeds": ["sim/*::test_new_seeds_*"],
     "simulation": ["sim/*"],
+    "containers": ["deploy/test_kubernetes.py*", "deploy/test_docker.py::test_kafka_clients_on_the_host_*"],
+    "release": ["deploy/*", "faults/*::test_a_default_build_cannot_inject_faults"],
     "applications": [f"kafka/test_{name}.py*" for name in ("applications", "connect", "verifiable_clients")],
     "foreign": ["kafka/test_foreign_suites.py*"],
     "clients": ["clients/*", "console/*", "python/*"],
@@ -22,8 +24,6 @@ SLICES = {
     "kafka": ["kafka/*"],
     "storage": [f"{name}/*" for name in ("backup", "crash", "drives", "faults", "format", "power_loss", "tier")],
     "api": [f"{name}/*" for name in ("api", "bench", "cli", "hardening", "malformed_input", "tools", "verify")],
-    "containers": ["deploy/test_kubernetes.py*", "deploy/test_docker.py::test_kafka_clients_on_the_host_*"],
-    "release": ["deploy/*"],
 }
 TIERS = ["quick", "ci", *SLICES]
 
