@@ -42,7 +42,7 @@ def crates():
 
 
 def build_all(profile, *targets):
-    """Builds every program that the system tests run. Returns the variables that tell the tests where they are."""
+    """Builds every program that the system tests run. Returns the environment variables with their paths."""
     build(*WORKSPACE, f"--profile={profile}", "--bin=millrace", "--bin=millrace-sim", "--examples", *targets)
     return binaries(profile)
 

@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 /// The package version.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// How the binary was built.
+/// The properties of the build of this binary.
 #[derive(Debug, Clone, Copy)]
 pub struct Build {
     /// The commit hash, or `unknown`.
