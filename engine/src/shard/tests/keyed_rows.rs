@@ -219,6 +219,8 @@ fn draining_fails_the_members_that_wait_for_a_rebalance() {
 fn deleting_a_basin_removes_its_rows_for_good() {
     let mut rig = Rig::new();
     rig.request(Op::registry(RegistryRequest::RaiseFeatureLevel { level: 1 }));
+    // This creates the rows of the counter, which belong to no basin.
+    rig.request(Op::registry(RegistryRequest::AllocateProducerId));
     let other_bytes = rig.shard.stats().keyed_rows_bytes;
     rig.request(create_topic_op("t"));
     (0..30).for_each(|number| commit(&mut rig, &format!("g{number}"), 1024, 0));
@@ -231,7 +233,7 @@ fn deleting_a_basin_removes_its_rows_for_good() {
     assert!(matches!(rig.request(commit_op("g0", 1, 1)), Reply::Failed(Failure::Rejected(Rejected::Invalid(_)))));
     for rig in [&Rig::recover(rig.disk.clone()).unwrap().0, &rig] {
         assert!(rig.view.topic(BASIN, "t").is_none() && rig.view.feature_level() == 1);
-        assert!(rig.shard.stats().keyed_rows_bytes < 4 * other_bytes, "only the level and the counter's rows remain");
+        assert!(rig.shard.stats().keyed_rows_bytes < other_bytes + 64, "only the level and the counter's rows remain");
     }
     assert!(rig.shard.groups.iter().all(|group| !group.applied.keyed_rows.has_garbage()));
 }
