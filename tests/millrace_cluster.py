@@ -3,7 +3,6 @@
 import collections
 import contextlib
 import json
-import os
 import pathlib
 import re
 import signal
@@ -12,7 +11,7 @@ import time
 
 import millrace_process
 import raw_http
-from millrace_process import Millrace, wait_until
+from millrace_process import Millrace, faults_binary, wait_until
 
 READY_SECONDS_MAX = 30
 MOVE_SECONDS_MAX = 300
@@ -278,7 +277,7 @@ class Cluster:
     def fault(self, node, fault):
         """Configures a fault for the node's next start. Returns the file whose existence enables the fault."""
         switch = pathlib.Path(f"{node.data}.{fault.replace(':', '-').replace('=', '-')}")
-        node.binary = os.environ.get("MILLRACE_FAULTS_BIN")
+        node.binary = faults_binary()
         node.environment["MILLRACE_FAULTS"] = node.environment.get("MILLRACE_FAULTS", "") + f"{fault}:while={switch},"
         return switch
 

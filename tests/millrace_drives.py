@@ -5,7 +5,6 @@ import contextlib
 import hashlib
 import http.client
 import json
-import os
 import pathlib
 import re
 
@@ -13,7 +12,7 @@ import raw_http
 from acknowledged import Acknowledged
 from backups import finish, spawn
 from millrace_cluster import MOVE_SECONDS_MAX, Cluster
-from millrace_process import Millrace, wait_until
+from millrace_process import Millrace, faults_binary, wait_until
 
 # One shard for each drive. One worker runs them all, so a drive that blocked it would stop the others.
 SMALL = ["--shards", "2", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "256MiB"]
@@ -81,7 +80,7 @@ class DriveServer(Millrace):
     def fault(self, drive, fault):
         """Configures a fault of one drive for the next start. Returns the file whose existence enables it."""
         switch = drive.with_name(f"{drive.name}.fault")
-        self.binary = os.environ.get("MILLRACE_FAULTS_BIN")
+        self.binary = faults_binary()
         earlier = self.environment.get("MILLRACE_FAULTS", "")
         self.environment["MILLRACE_FAULTS"] = f"{earlier}{fault}:dir={drive}:while={switch},"
         return switch

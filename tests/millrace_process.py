@@ -24,6 +24,11 @@ def binary():
     return os.environ.get("MILLRACE_BIN") or str(ROOT / "target" / "debug" / "millrace")
 
 
+def faults_binary():
+    """Returns a build with fault injection. It differs from `binary()` when the tests run a release build."""
+    return os.environ.get("MILLRACE_FAULTS_BIN") or binary()
+
+
 # Below the kernel's ephemeral range, so that no outgoing connection takes a port before its server binds it.
 PORTS = range(10_000, 23_000)
 PORT_RESERVATIONS = collections.deque()

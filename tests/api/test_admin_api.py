@@ -8,7 +8,7 @@ import pytest
 
 import millrace_process
 import raw_http
-from millrace_process import Millrace, free_port, wait_until
+from millrace_process import Millrace, faults_binary, free_port, wait_until
 
 pytestmark = pytest.mark.millrace_only
 
@@ -99,10 +99,9 @@ def test_command_explains_why_it_has_no_status(secured):
 
 
 @pytest.mark.full
-@pytest.mark.skipif("MILLRACE_FAULTS_BIN" not in os.environ, reason="needs a build with fault injection")
 def test_stalled_disk_degrades_a_single_server_until_it_recovers(tmp_path, driver):
     switch, server = tmp_path / "stall", Millrace(tmp_path / "data", driver, SMALL)
-    server.binary = os.environ["MILLRACE_FAULTS_BIN"]
+    server.binary = faults_binary()
     server.environment["MILLRACE_FAULTS"] = f"sync:slow=4000:while={switch}"
     with server:
         stream = raw_http.Account(server.target).create_basin().create_stream()

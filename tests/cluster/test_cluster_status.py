@@ -1,7 +1,6 @@
 """Tests the cluster status and the metric history of the admin API on a cluster."""
 
 import json
-import os
 import signal
 import time
 
@@ -87,7 +86,6 @@ def test_history_counts_each_append_once_on_every_node(tmp_path, driver):
 
 
 @pytest.mark.full
-@pytest.mark.skipif("MILLRACE_FAULTS_BIN" not in os.environ, reason="needs a build with fault injection")
 def test_status_names_a_follower_whose_disk_is_stalled(tmp_path, driver):
     cluster = Cluster(tmp_path, driver, ARGUMENTS)
     leader, _, stalled = cluster.nodes

@@ -81,7 +81,6 @@ def serving_node(cluster):
 
 
 @pytest.mark.full
-@pytest.mark.skipif("MILLRACE_FAULTS_BIN" not in os.environ, reason="needs a build with fault injection")
 def test_history_is_linearizable_under_node_faults(tmp_path):
     cluster = Cluster(tmp_path, os.environ.get("MILLRACE_DRIVER", "auto"), ARGUMENTS)
     first, second, _ = cluster.nodes

@@ -15,9 +15,6 @@ from millrace_process import wait_until
 from test_cluster import ARGUMENTS, LEAD_SECONDS, Writer, wait_until_healthy, leads
 
 DAY_SECONDS = 86_400
-needs_fault_injection = pytest.mark.skipif(
-    "MILLRACE_FAULTS_BIN" not in os.environ, reason="needs a build with fault injection"
-)
 
 
 @pytest.fixture
@@ -106,7 +103,6 @@ def test_directories_moved_while_stopped_are_not_considered_stale(cluster, tmp_p
     assert not any("stale data directory" in node.log_end(20_000) for node in cluster.nodes)
 
 
-@needs_fault_injection
 @pytest.mark.parametrize("from_its_start", [False, True])
 def test_a_clock_that_is_a_month_ahead_expires_nothing(cluster, from_its_start):
     skewed = cluster.nodes[0]
@@ -132,7 +128,6 @@ def test_a_clock_that_is_a_month_ahead_expires_nothing(cluster, from_its_start):
     wait_until_healthy(cluster)
 
 
-@needs_fault_injection
 def test_two_clocks_that_are_a_month_apart_wait_for_a_third(cluster):
     skewed, correct, third = cluster.nodes
     fault = cluster.fault(skewed, f"clock:ahead={30 * DAY_SECONDS}")
@@ -174,7 +169,6 @@ def test_node_with_a_full_log_does_not_block_the_cluster(cluster):
     writer.verify(small)
 
 
-@needs_fault_injection
 def test_partitioned_node_accepts_no_appends_and_serves_no_stale_reads(cluster):
     isolated, other, _ = cluster.nodes
     partition = cluster.fault(isolated, "peers:cut")
@@ -191,7 +185,6 @@ def test_partitioned_node_accepts_no_appends_and_serves_no_stale_reads(cluster):
     assert [record["body"] for record in via_isolated.read(seq_num=0).json()["records"]] == ["elsewhere"]
 
 
-@needs_fault_injection
 def test_node_that_is_behind_lists_the_streams_that_it_lacks(cluster):
     leader, _, behind = cluster.nodes
     stall = cluster.fault(behind, "sync:slow=30000")

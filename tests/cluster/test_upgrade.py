@@ -3,11 +3,9 @@
 Fault injection makes a node pretend to have the peer protocol or the feature level of another version.
 """
 
-import os
 import re
 import shlex
 
-import pytest
 
 import raw_http
 import raw_peer
@@ -15,9 +13,8 @@ from acknowledged import Acknowledged
 from backups import finish, spawn
 from millrace_cluster import Cluster, RetryingBasin
 from millrace_drives import fingerprint
-from millrace_process import ROOT, wait_until
+from millrace_process import ROOT, faults_binary, wait_until
 
-pytestmark = pytest.mark.skipif("MILLRACE_FAULTS_BIN" not in os.environ, reason="needs a build with fault injection")
 
 ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "256MiB"]
 STREAMS = {f"stream-{number}": {} for number in range(4)}
@@ -27,7 +24,7 @@ REFUSAL = "incompatible versions: the caller runs Millrace"
 
 def install(node, version):
     """Makes the node run `version` from its next start on."""
-    node.binary = os.environ["MILLRACE_FAULTS_BIN"]
+    node.binary = faults_binary()
     node.environment["MILLRACE_FAULTS"] = version
 
 

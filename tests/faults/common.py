@@ -1,10 +1,8 @@
 """Shared helpers of the fault tests: a server with fault injection, exit statuses and polling."""
 
-import os
+from millrace_process import Millrace, faults_binary
 
-from millrace_process import Millrace, binary
-
-BINARY = os.environ.get("MILLRACE_FAULTS_BIN") or binary()
+BINARY = faults_binary()
 # One shard and small segments, so that the log spans several files within a second.
 ARGUMENTS = ["--shards", "1", "--segment-bytes", "16MiB"]
 # The exit statuses are documented in docs/reference/errors.md.

@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import os
 import statistics
 import subprocess
 import threading
@@ -11,7 +10,7 @@ import time
 import pytest
 
 import raw_http
-from millrace_process import Millrace, binary
+from millrace_process import Millrace, binary, faults_binary
 
 
 @contextlib.contextmanager
@@ -36,7 +35,7 @@ def appending(stream, pause_seconds):
 def test_catch_up_is_throttled_during_slow_appends_and_then_tails(tmp_path, driver):
     slow_disk = tmp_path / "slow-disk"
     server = Millrace(tmp_path / "data", driver, ["--shards", "1", "--catch-up-rate", "4MiB"])
-    server.binary = os.environ["MILLRACE_FAULTS_BIN"]
+    server.binary = faults_binary()
     server.environment["MILLRACE_FAULTS"] = f"write:slow=8:while={slow_disk}"
     with server:
         basin = raw_http.Account(server.target).create_basin()

@@ -1,7 +1,6 @@
 """A cluster grows and shrinks under `millrace verify` and Kafka clients."""
 
 import contextlib
-import os
 import time
 
 import pytest
@@ -116,7 +115,6 @@ def disturb_moves(cluster, transactions):
     cluster.manage("set", "move-rate", "64MiB")
 
 
-@pytest.mark.skipif("MILLRACE_FAULTS_BIN" not in os.environ, reason="needs a build with fault injection")
 def test_one_node_becomes_three_nine_and_six_despite_kills_and_partitions(tmp_path, driver, seed):
     cluster = KafkaCluster(tmp_path, driver, ARGUMENTS, nodes=1)
     nodes = [*cluster.nodes, *(cluster.node(number) for number in range(2, 10))]

@@ -15,7 +15,7 @@ import pytest
 
 import raw_http
 from markers import full_except_first
-from millrace_process import binary, free_port, wait_until
+from millrace_process import binary, faults_binary, free_port, wait_until
 from run_tool import SMALL, millrace
 
 
@@ -160,9 +160,8 @@ def test_lag_delays_appends_and_clients_leave_a_paused_node(tmp_path):
 
 
 @pytest.mark.full
-@pytest.mark.skipif("MILLRACE_FAULTS_BIN" not in os.environ, reason="needs a build with fault injection")
 def test_a_partition_lasts_until_it_is_healed(tmp_path):
-    with foreground(tmp_path, program=os.environ["MILLRACE_FAULTS_BIN"]):
+    with foreground(tmp_path, program=faults_binary()):
         node = control(tmp_path, "cut", "1")["nodes"][0]
         readiness = lambda: raw_http.request(node["endpoint"], "GET", "/readyz").status
         wait_until(lambda: readiness() == 503, "the node is cut off")
