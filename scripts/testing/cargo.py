@@ -149,8 +149,9 @@ def check_features():
         )
         return {tuple(line.removesuffix(" (*)").split("|")) for line in tree.splitlines() if "|" in line}
 
-    for package, features in sorted(resolve(SERVER) - resolve(WORKSPACE)):
+    if packages := sorted(resolve(SERVER) - resolve(WORKSPACE)):
         raise Failure(
-            f"{package} has more features in the workspace than the server enables ({features}), so it would be "
-            "compiled twice. Add the dependency that enables them to the dev-dependencies in server/Cargo.toml."
+            "these packages have more features in the workspace than the server enables, so they would be compiled "
+            "twice. Add the dependency that enables them to the dev-dependencies in server/Cargo.toml.\n"
+            + "\n".join(f"  {package}: the server enables {features or 'none'}" for package, features in packages)
         )
