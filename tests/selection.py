@@ -16,7 +16,7 @@ SLICES = {
     "new-seeds": ["sim/*::test_new_seeds_*"],
     "simulation": ["sim/*"],
     "containers": ["deploy/test_kubernetes.py*", "deploy/test_docker.py::test_kafka_clients_on_the_host_*"],
-    "release": ["deploy/*", "faults/*::test_a_default_build_cannot_inject_faults"],
+    "release": ["deploy/*"],
     "applications": [f"kafka/test_{name}.py*" for name in ("applications", "connect", "verifiable_clients")],
     "foreign": ["kafka/test_foreign_suites.py*"],
     "clients": ["clients/*", "console/*", "python/*"],

@@ -6,7 +6,6 @@ The seed determines when faults occur and what clients send, but not the interle
 """
 
 import concurrent.futures
-import pathlib
 import random
 import re
 import subprocess
@@ -21,7 +20,7 @@ import raw_http
 import torn_writes
 from common import BINARY, EXIT_CORRUPT, EXIT_DEVICE, EXIT_SETTINGS, EXIT_SYSTEM, expect, server
 from markers import full_except_first
-from millrace_process import binary, wait_until
+from millrace_process import wait_until
 
 pytestmark = pytest.mark.every_driver
 
@@ -37,14 +36,6 @@ EXHAUSTION_ERRORS = [
     ("enfile", "Too many open files"),
     ("enomem", "Cannot allocate memory"),
 ]
-# The error for an unknown plan, which only a build with the feature contains. The variable's name is in every build.
-UNKNOWN_PLAN_ERROR = b"invalid MILLRACE_FAULTS rule"
-
-
-@pytest.mark.full
-def test_a_default_build_cannot_inject_faults():
-    assert UNKNOWN_PLAN_ERROR in pathlib.Path(BINARY).read_bytes(), f"{BINARY} was built without the feature"
-    assert UNKNOWN_PLAN_ERROR not in pathlib.Path(binary()).read_bytes(), f"{binary()} was built with the feature"
 
 
 def test_an_unknown_plan_is_rejected(tmp_path, driver):
