@@ -67,18 +67,24 @@ def run_job(job, bootstrap, logs):
 
 
 def run_jobs(jobs, start_broker, folder, logs, parallel):
-    """Runs jobs on a new broker for each setup. Returns each job with its results."""
-    finished = []
-    for number, setup in enumerate(sorted({job.setup for job in jobs}), 1):
-        with tempfile.TemporaryDirectory(dir=folder) as data:
-            if not (broker := start_broker(pathlib.Path(data), setup)):
-                continue
-            with broker, concurrent.futures.ThreadPoolExecutor(parallel) as pool:
-                selected = [job for job in jobs if job.setup == setup]
-                finished += pool.map(lambda job: (job, run_job(job, broker.bootstrap, logs)), selected)
-                for node in getattr(broker, "nodes", [broker]):
-                    shutil.copy(node.log_path, logs / f"broker-{number}-{node.log_path.name}")
-                    assert node.process.poll() is None, f"the broker has exited; see its log in {logs}"
+    """Runs jobs on a new broker for each setup. Returns each job with its results.
+
+    All brokers run at the same time, so that a long job does not hold up those of the other setups.
+    """
+    with contextlib.ExitStack() as running:
+        brokers = {}
+        for setup in sorted({job.setup for job in jobs}):
+            data = pathlib.Path(running.enter_context(tempfile.TemporaryDirectory(dir=folder)))
+            if broker := start_broker(data, setup):
+                running.enter_context(broker)
+                brokers[setup] = broker
+        selected = [job for job in jobs if job.setup in brokers]
+        with concurrent.futures.ThreadPoolExecutor(parallel) as pool:
+            finished = list(pool.map(lambda job: (job, run_job(job, brokers[job.setup].bootstrap, logs)), selected))
+        for number, broker in enumerate(brokers.values(), 1):
+            for node in getattr(broker, "nodes", [broker]):
+                shutil.copy(node.log_path, logs / f"broker-{number}-{node.log_path.name}")
+                assert node.process.poll() is None, f"the broker has exited; see its log in {logs}"
     return finished
 
 
