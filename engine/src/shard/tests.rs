@@ -25,6 +25,7 @@ mod partition;
 mod partition_retention;
 mod produce;
 mod read;
+mod read_repair;
 mod replicas;
 mod replication;
 mod restored_transactions;

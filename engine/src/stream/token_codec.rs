@@ -84,7 +84,8 @@ pub(crate) fn get_token(r: &mut Reader<'_>) -> Result<AccessToken, Malformed> {
 /// token. That form grants all of them, so the scope must state that. The token never gains a permission.
 fn from_short_form(mut token: AccessToken) -> AccessToken {
     use Operation::*;
-    let (stated, all) = (token.scope.operations(), Some(ResourceSet::all()));
+    let stated = token.scope.operations();
+    let all = Some(ResourceSet::all());
     if token.is_administrator() || !(stated.has(Read) || stated.has(Append)) {
         return token;
     }
@@ -160,7 +161,8 @@ mod tests {
             (&[Read, Append, DeleteStream], "a", "describe-group consume-group describe-transaction use-transaction"),
             (&[CheckTail], "team.", ""),
         ] {
-            let (basins, streams) = (Some(ResourceSet::all()), Some(ResourceSet::Prefix(prefix.into())));
+            let basins = Some(ResourceSet::all());
+            let streams = Some(ResourceSet::Prefix(prefix.into()));
             let token = read_short(Scope { basins, streams, ops: Operations::of(ops), ..Scope::default() });
             let index = GrantIndex::new(&token.grants());
             let targets = [AccessTarget::group(&basin, "other"), AccessTarget::transactional_id(&basin, "other")];

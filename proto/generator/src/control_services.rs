@@ -17,7 +17,9 @@ const DATA_PLANE: [&str; 3] = ["RecordService", "LeaseService", "SubscriptionSer
 /// Returns the code of the module.
 pub(crate) fn generate(descriptors: &FileDescriptorSet) -> crate::Result<String> {
     let services = descriptors.file.iter().flat_map(|file| &file.service);
-    let (mut code, mut names, mut arms) = (IMPORTS.to_owned(), String::new(), String::new());
+    let mut code = IMPORTS.to_owned();
+    let mut names = String::new();
+    let mut arms = String::new();
     for service in services.filter(|service| !DATA_PLANE.contains(&service.name())) {
         let (name, module) = (service.name(), format!("{}_server", snake_case(service.name())));
         let mut builder = Service::builder().package("millrace.v1").name(name);

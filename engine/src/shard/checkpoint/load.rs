@@ -60,8 +60,8 @@ impl LoadedCheckpoint {
         if !group.is_partial {
             last_entries.insert(last_segment, group.applied_index);
         }
-        let (uploaded_through, tracked_from) = (SegmentNo(through), SegmentNo(last_segment.0 + 1));
-        UploadRow { uploaded_through, tracked_from, last_entries, with_records: BTreeSet::new() }
+        let tracked_from = SegmentNo(last_segment.0 + 1);
+        UploadRow { uploaded_through: SegmentNo(through), tracked_from, last_entries, with_records: BTreeSet::new() }
     }
 }
 

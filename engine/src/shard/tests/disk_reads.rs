@@ -119,7 +119,8 @@ fn long_queue_rejects_new_readers_but_serves_those_that_have_started() {
         rig.shard.cx.config.read_bytes_max = 1;
         let (_, requests) = start(&mut rig, follow());
         (0..QUEUED_READS_MAX).for_each(|_| _ = rig.send(read(0, limits())));
-        let (new, started) = (rig.send(read(0, limits())), rig.send(follow()));
+        let new = rig.send(read(0, limits()));
+        let started = rig.send(follow());
         assert!(matches!(rig.replies[&new], Reply::Failed(Failure::Unavailable(Unavailable::Busy { .. }))));
         assert_eq!(numbers(finish(&mut rig, started, requests)), 0..2);
     };

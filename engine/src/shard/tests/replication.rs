@@ -82,14 +82,14 @@ impl Pair {
         self.0[0].replies.remove(&token)
     }
 
-    fn read(&mut self, next: u64) -> Option<Reply> {
+    pub(super) fn read(&mut self, next: u64) -> Option<Reply> {
         let (start, limits) = (ReadStart::SeqNum(next), ReadLimits::default());
         let target = target("s");
         self.request(Op::Read(Read { clamp: false, may_follow: false, ..Read::new(target, start, limits) }))
     }
 
     /// Returns the first byte of each record below `end`.
-    fn read_to(&mut self, end: u64) -> Vec<u8> {
+    pub(super) fn read_to(&mut self, end: u64) -> Vec<u8> {
         let (mut next, mut found) = (0, Vec::new());
         while next < end {
             let reply = self.read(next);
@@ -506,44 +506,6 @@ fn trickle_of_appends_fills_no_log_while_the_bucket_is_unavailable() {
 }
 
 #[test]
-#[ignore = "slow"]
-fn corrupt_row_is_not_declared_lost_while_a_replica_is_unreachable() {
-    let mut pair = Pair::with_config(&ShardConfig { has_tier: true, ..config() });
-    pair.0[0].is_tier_down = true;
-    for n in 0..33u8 {
-        let body = [&[n; 16][..], &[b'x'; 1_000_000]].concat();
-        assert!(matches!(pair.request(Op::Append(append_op("s", batch(&[&body])))), Some(Reply::Appended(_))), "{n}");
-    }
-    let flip = |rig: &mut Rig, (segment, at): (SegmentNo, usize)| {
-        rig.disk.segments.get_mut(&segment).expect("the segment exists")[at] ^= 1;
-    };
-    let locations = [0, 1].map(|at| find_body(&pair.0[at].disk, &[3; 16]));
-    pair.0.iter_mut().zip(locations).for_each(|(rig, location)| flip(rig, location));
-    pair.0[0].is_tier_down = false;
-    // The log is low on space, the record is corrupt on the second node too, and the third node is down.
-    pair.advance_time(300);
-    let stats = pair.0[0].shard.stats();
-    assert!((stats.tier_lost_rows_total, stats.repaired_rows_total) == (0, 0), "{}", pair.0[0].shard.debug_state());
-    assert!(stats.tier_pending_upload_bytes > 0);
-    flip(&mut pair.0[1], locations[1]);
-    pair.advance_time(300);
-    // The record is now in the tier, whichever node leads.
-    let stats = pair.0.each_ref().map(|rig| rig.shard.stats());
-    assert_eq!(
-        (stats[0].tier_lost_rows_total + stats[1].tier_lost_rows_total, stats[0].tier_pending_upload_bytes),
-        (0, 0)
-    );
-    let group = target("s").group;
-    let is_stored = |rig: &Rig| {
-        let chunks = rig.disk.tier.load_chunks(group).expect("the chunks are intact");
-        let mut frames =
-            chunks.iter().map(|(chunk, _)| rig.disk.tier.read_frames(group, chunk).expect("the chunk is intact"));
-        frames.any(|frames| frames.windows(16).any(|part| part == [3; 16]))
-    };
-    assert!(pair.0.iter().any(is_stored));
-}
-
-#[test]
 fn an_append_is_acknowledged_once_another_disk_has_it() {
     let Pair([leader, follower]) = &mut Pair::new();
     let token = leader.send(Op::Append(append_op("s", batch(&[b"one", b"two"]))));
@@ -651,68 +613,6 @@ fn replica_installs_a_snapshot_when_the_log_was_recycled() {
 fn replica_installs_a_snapshot_when_the_leaders_log_is_unreadable() {
     assert_eq!(snapshots_after(20, None), 0, "the replica catches up from the log");
     assert!(snapshots_after(20, Some(SegmentNo(2))) > 0);
-}
-
-/// Covers corruption of a record's bytes, of a whole extent, and of the whole file.
-#[test]
-#[ignore = "slow"]
-fn corrupt_records_are_read_from_another_replica() {
-    let mut pair = Pair::new();
-    let body = |number: u8| vec![number; 300 << 10];
-    for number in 0..8 {
-        let appended = pair.request(Op::Append(append_op("s", batch(&[&body(number), b"small"]))));
-        assert!(matches!(appended, Some(Reply::Appended(_))));
-    }
-    let file = pair.0[0].disk.segments[&SegmentNo(1)].clone();
-    let second = file.windows(1000).position(|bytes| bytes == &body(1)[..1000]).expect("the record is in the segment");
-    for corrupt in [second..second + 1, second - 5000..second + 5000, 0..file.len()] {
-        pair.0[0].disk.segments.get_mut(&SegmentNo(1)).expect("the segment exists")[corrupt]
-            .iter_mut()
-            .for_each(|byte| *byte = 99);
-        let expected: Vec<_> = (0..8).flat_map(|number| [number, b's']).collect();
-        assert_eq!(pair.read_to(16), expected);
-        assert!(std::mem::take(&mut pair.0[0].shard.cx.stats.peer_served_reads_total) > 0);
-    }
-    // Now the follower's copy is corrupt too.
-    pair.0[1].disk.segments.get_mut(&SegmentNo(1)).expect("the segment exists").fill(99);
-    assert!(pair.read(2).is_none(), "the third replica may have the records");
-    pair.advance_time(20);
-    let replies: Vec<_> = pair.0[0].replies.values().collect();
-    assert!(matches!(replies[..], [Reply::Failed(Failure::Corrupt(_))]), "{replies:?}");
-}
-
-/// Corrupt records in a closed segment are rewritten, and the segment becomes free.
-#[test]
-#[ignore = "slow"]
-fn corrupt_records_are_repaired_from_another_replica() {
-    let mut pair = Pair::new();
-    // Pin the leadership to the first node.
-    pair.0[0].request(Op::Leadership(LeadershipCommand::Transfer(target("s").group, NodeId(1))));
-    for number in 0..40 {
-        let appended = pair.request(Op::Append(append_op("s", batch(&[&vec![number; 300 << 10]]))));
-        assert!(matches!(appended, Some(Reply::Appended(_))));
-    }
-    let corrupt = pair.0[0].disk.segments.get_mut(&SegmentNo(1)).expect("the segment exists");
-    corrupt[1 << 20..3 << 20].fill(99);
-    let expected: Vec<u8> = (0..40).collect();
-    assert_eq!(pair.read_to(40), expected);
-    assert!(pair.0[0].shard.cx.stats.peer_served_reads_total > 0);
-    pair.advance_time(400);
-    let stats = pair.0[0].shard.cx.stats;
-    assert!(
-        (3..=10).contains(&stats.repaired_rows_total),
-        "{} {}",
-        stats.repaired_rows_total,
-        pair.0[0].shard.dispatcher.indexer.cleaner().debug_state()
-    );
-    assert!(
-        stats.cleaner_moved_bytes_total < 9 << 20,
-        "records are relocated only once: {}",
-        stats.cleaner_moved_bytes_total
-    );
-    pair.0[0].shard.cx.stats.peer_served_reads_total = 0;
-    assert_eq!(pair.read_to(40), expected);
-    assert_eq!(pair.0[0].shard.cx.stats.peer_served_reads_total, 0, "all records are readable locally again");
 }
 
 #[test]
