@@ -82,7 +82,7 @@ fn add_aborted(ranges: &mut Vec<SeqNumRange>, lookup: &AbortedLookup, frames: &W
 /// Returns the status of a stream, with the aborted ranges from `from_seq_num` on.
 async fn status_of(client: AuthorizedClient<'_>, target: &Target, from_seq_num: u64) -> Result<StreamStatus, ApiError> {
     let query = GroupQuery::Statuses { streams: vec![target.clone()], aborted_from: Some(from_seq_num) };
-    let reply = client.query_group(Op::QueryGroup { group: target.group, query }).await?;
+    let reply = client.request_leader(Op::QueryGroup { group: target.group, query }).await?;
     let Reply::Watched(mut statuses) = reply else { unexpected_reply("a watch", &reply) };
     Ok(statuses.pop().expect("the watch had one stream")?)
 }

@@ -65,7 +65,7 @@ pub(crate) async fn offset_ranges(services: &Services, partitions: &[Option<Targ
 async fn ranges_in_group(services: &Services, group: GroupId, streams: &[Target]) -> Vec<OffsetRange> {
     let client = services.shard_client.authorized(&Access::INTERNAL);
     let query = GroupQuery::Statuses { streams: streams.to_vec(), aborted_from: None };
-    let Ok(Reply::Watched(statuses)) = client.query_group(Op::QueryGroup { group, query }).await else {
+    let Ok(Reply::Watched(statuses)) = client.request_leader(Op::QueryGroup { group, query }).await else {
         return Vec::new();
     };
     let range_of = |status: StreamStatus| OffsetRange { end: Some(status.tail.seq_num), status: Some(status) };

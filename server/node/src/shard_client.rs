@@ -210,7 +210,10 @@ impl AuthorizedClient<'_> {
     }
 
     /// Sends a request to one group. In a cluster, retries for a limited time while the group has no leader.
-    async fn request_leader(self, op: Op) -> Result<Reply, Failure> {
+    ///
+    /// # Errors
+    /// See [`AuthorizedClient::request`].
+    pub async fn request_leader(self, op: Op) -> Result<Reply, Failure> {
         if self.client.0.peer_connections.is_none() {
             return into_result(self.submit(op)?.await);
         }

@@ -69,7 +69,7 @@ impl Coordinator<'_> {
     /// Reads the committed rows, on whichever node coordinates them.
     pub(super) async fn read_replica(self, read: ReplicaRead) -> Result<GroupResponse, ErrorCode> {
         let op = Op::consumer_group(self.data_group, GroupRequest::ReadReplica(read));
-        await_response(self.client.query_group(op)).await
+        await_response(self.client.request_leader(op)).await
     }
 
     /// Like [`Self::call`], on whichever node coordinates the group. The request must be one that nodes forward.

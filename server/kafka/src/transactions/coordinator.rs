@@ -79,7 +79,7 @@ impl<'a> Coordinator<'a> {
         match self.call(TransactionRequest::List(list.clone())).await {
             Err(ErrorCode::NotCoordinator) => {
                 let read = Op::transaction(self.data_group, TransactionRequest::ReadReplica(list));
-                within_timeout(async { response_of(self.client.query_group(read).await) }).await
+                within_timeout(async { response_of(self.client.request_leader(read).await) }).await
             }
             result => result,
         }

@@ -77,7 +77,7 @@ impl Services {
             ListingSource::Leaders => {
                 let list = |group, start_after, limit| {
                     let op = Op::ListGroupStreams { group, basin_id, prefix: range.prefix.clone(), start_after, limit };
-                    async move { client.query_group(op).await.map(rows_of) }
+                    async move { client.request_leader(op).await.map(rows_of) }
                 };
                 merge_groups(self.router.data_groups(), range, list).await
             }

@@ -8,14 +8,6 @@ use model::{Failure, GroupId};
 use super::{AuthorizedClient, unexpected_reply};
 
 impl AuthorizedClient<'_> {
-    /// Sends an [`Op::ListGroupStreams`], an [`Op::QueryGroup`] or a coordinator's read of rows.
-    ///
-    /// # Errors
-    /// See [`AuthorizedClient::request`].
-    pub async fn query_group(self, op: Op) -> Result<Reply, Failure> {
-        self.request_leader(op).await
-    }
-
     /// Returns true if this node is part of a cluster.
     pub(crate) fn has_peers(self) -> bool {
         self.client.has_peers()

@@ -114,7 +114,7 @@ impl StorageSource {
         let reply = match self {
             Self::Shard(shard) => client.request_shard(shard, Op::MeterStorage(subject)).await,
             Self::Group(group) => {
-                client.query_group(Op::QueryGroup { group, query: GroupQuery::Storage(subject) }).await
+                client.request_leader(Op::QueryGroup { group, query: GroupQuery::Storage(subject) }).await
             }
             Self::Class(group) => client.request_class(group, ClassRequest::Storage(subject)).await,
         };
