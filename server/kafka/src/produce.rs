@@ -10,13 +10,14 @@ mod validation;
 mod verification;
 
 use std::future::poll_fn;
+use std::mem;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use coordinators::registry::Topic;
-use engine::event::{Op, Produce, Reply};
+use engine::event::{Appended, Op, Produce, Reply};
 use kafka_protocol::messages::ProduceRequest;
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use model::grant::AccessTarget;
@@ -72,15 +73,21 @@ struct Progress {
     verification: Verification,
     unacknowledged: Rc<Unacknowledged>,
     response: ResponseBuilder,
-    in_flight: Vec<(Place, Arc<Topic>, Submitted)>,
+    in_flight: Vec<(Batch, Submitted)>,
+}
+
+/// A batch for an existing topic that has no result yet.
+struct Batch {
+    place: Place,
+    topic: Arc<Topic>,
+    /// Present if the producer is idempotent.
+    received: Option<Received>,
 }
 
 /// A batch that a shard has received.
 struct Submitted {
     reply: PendingReply,
     stream: MeteredStream,
-    /// Present if the producer is idempotent.
-    received: Option<Received>,
     metered_bytes: u64,
     /// The timestamp of all records, if the topic has `LogAppendTime`.
     append_time_ms: Option<i64>,
@@ -93,20 +100,23 @@ impl Progress {
         let topic_hash = hash_of((data.name.as_bytes(), data.topic_id.as_u128()));
         for partition in data.partition_data {
             pace().await;
-            let producer = partition.records.as_deref().and_then(|batch| BatchHeader::parse(batch).ok()?.producer);
-            let received = producer.map(|producer| self.unacknowledged.receive(topic_hash, partition.index, producer));
+            let header = partition.records.as_deref().and_then(|batch| BatchHeader::parse(batch).ok());
+            let received = header.and_then(|header| self.unacknowledged.receive(topic_hash, partition.index, &header));
             let place = self.response.add_partition(partition.index);
-            let topic = match &topic {
-                Ok(topic) => topic,
+            let batch = match &topic {
+                Ok(topic) => Batch { place, topic: Arc::clone(topic), received },
                 Err(code) => {
+                    if let Some(received) = received {
+                        received.refuse(*code);
+                    }
                     self.response.fail(place, refused(*code));
                     continue;
                 }
             };
-            let submitted = timeout_at(self.deadline, self.submit_partition(topic, partition, received)).await;
+            let submitted = timeout_at(self.deadline, self.submit_partition(&batch, partition)).await;
             match submitted.unwrap_or_else(|_| Err(InvalidBatch::new(ErrorCode::RequestTimedOut, NOT_SUBMITTED))) {
-                Ok(submitted) => self.in_flight.push((place, Arc::clone(topic), submitted)),
-                Err(refusal) => self.response.fail_with_hint(&self.cx, place, topic, refusal),
+                Ok(submitted) => self.in_flight.push((batch, submitted)),
+                Err(refusal) => self.refuse(batch, refusal),
             }
         }
     }
@@ -114,9 +124,8 @@ impl Progress {
     /// Validates and submits one batch. Nothing is written if the future is dropped.
     async fn submit_partition(
         &mut self,
-        topic: &Topic,
+        Batch { topic, received, .. }: &Batch,
         data: PartitionProduceData,
-        received: Option<Received>,
     ) -> Result<Submitted, InvalidBatch> {
         let (index, grants_version) = (data.index, self.cx.grants_version());
         let route = resolve_partition(&self.cx, topic, index, Operation::Append);
@@ -132,7 +141,7 @@ impl Progress {
                 .map_err(|code| self.explain(code, topic, index))?;
         }
         let stream = MeteredStream::new(target.basin_id, &target.stream);
-        let follows_unacknowledged = received.is_some_and(|received| received.follows_unacknowledged);
+        let follows_unacknowledged = received.as_ref().is_some_and(|received| received.follows_unacknowledged);
         let op = Op::Produce(Box::new(Produce {
             target,
             topic_id: topic.id,
@@ -142,7 +151,7 @@ impl Progress {
             follows_unacknowledged,
         }));
         let reply = submit_when_ready(&self.cx, op).await?;
-        Ok(Submitted { reply, stream, received, metered_bytes, append_time_ms })
+        Ok(Submitted { reply, stream, metered_bytes, append_time_ms })
     }
 
     /// Returns the refusal of a partition. It names a missing grant, unless that would reveal a hidden topic.
@@ -174,37 +183,62 @@ impl Progress {
     }
 
     /// Waits for the shards' replies. It does so for `acks=0` too, so that such requests cannot pile up.
-    async fn finish(self) -> ProduceOutcome {
-        let Self { cx, acks, deadline, mut response, in_flight, unacknowledged, .. } = self;
-        for (place, topic, Submitted { reply, stream, received, metered_bytes, append_time_ms }) in in_flight {
+    async fn finish(mut self) -> ProduceOutcome {
+        for (batch, submitted) in mem::take(&mut self.in_flight) {
             pace().await;
-            match timeout_at(deadline, reply).await {
-                Ok(Reply::Appended(appended)) => {
-                    let (services, basin) = (cx.services(), &cx.basin);
-                    cx.worker().metrics.record_append(&appended, services.shard_client.now_us());
-                    services.meters.record_append(
-                        basin.id,
-                        &basin.name,
-                        cx.metered_minutes(),
-                        stream,
-                        &appended,
-                        metered_bytes,
-                    );
-                    response.succeed(place, &appended, append_time_ms);
-                    if let Some(received) = received {
-                        unacknowledged.acknowledge(received);
-                    }
-                }
-                Ok(Reply::Failed(failure)) => response.fail_with_hint(&cx, place, &topic, failed(&failure)),
-                Ok(reply) => unexpected_reply("a produce request", &reply),
-                Err(_) => response.fail(place, InvalidBatch::new(ErrorCode::RequestTimedOut, NOT_CONFIRMED)),
-            }
+            self.finish_batch(batch, submitted).await;
         }
-        match (acks, response.has_failure()) {
+        match (self.acks, self.response.has_failure()) {
             (0, false) => ProduceOutcome::Silent,
             (0, true) => ProduceOutcome::Close,
-            _ => ProduceOutcome::Respond(response.finish()),
+            _ => ProduceOutcome::Respond(self.response.finish()),
         }
+    }
+
+    async fn finish_batch(&mut self, mut batch: Batch, submitted: Submitted) {
+        let Submitted { reply, stream, metered_bytes, append_time_ms } = submitted;
+        match timeout_at(self.deadline, reply).await {
+            Ok(Reply::Appended(appended)) => {
+                self.record_usage(stream, &appended, metered_bytes);
+                self.response.succeed(batch.place, &appended, append_time_ms);
+                if let Some(received) = &batch.received {
+                    self.unacknowledged.acknowledge(received);
+                }
+            }
+            Ok(Reply::Failed(failure)) => {
+                let mut refusal = failed(&failure);
+                if refusal.code == ErrorCode::OutOfOrderSequenceNumber
+                    && let Some(received) = &mut batch.received
+                    && let Some(code) = received.previous_refusal(self.deadline).await
+                {
+                    refusal = InvalidBatch::new(code, PREVIOUS_REFUSED);
+                }
+                self.refuse(batch, refusal);
+            }
+            Ok(reply) => unexpected_reply("a produce request", &reply),
+            Err(_) => self.refuse(batch, InvalidBatch::new(ErrorCode::RequestTimedOut, NOT_CONFIRMED)),
+        }
+    }
+
+    fn record_usage(&self, stream: MeteredStream, appended: &Appended, metered_bytes: u64) {
+        let services = self.cx.services();
+        let basin = &self.cx.basin;
+        self.cx.worker().metrics.record_append(appended, services.shard_client.now_us());
+        services.meters.record_append(
+            basin.id,
+            &basin.name,
+            self.cx.metered_minutes(),
+            stream,
+            appended,
+            metered_bytes,
+        );
+    }
+
+    fn refuse(&mut self, batch: Batch, refusal: InvalidBatch) {
+        if let Some(received) = batch.received {
+            received.refuse(refusal.code);
+        }
+        self.response.fail_with_hint(&self.cx, batch.place, &batch.topic, refusal);
     }
 }
 
@@ -244,4 +278,5 @@ const TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 const NOT_SUBMITTED: &str = "the batch waited too long for a rate limit, a busy server or its transaction \
                              coordinator, and was not written";
+const PREVIOUS_REFUSED: &str = "the producer's previous batch was refused; send both again, in order";
 const NOT_CONFIRMED: &str = "the batch did not become durable in time; it may still be written";

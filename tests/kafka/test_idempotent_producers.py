@@ -1,0 +1,196 @@
+"""Idempotent producers whose batches are refused, and librdkafka's producers while nodes fail.
+
+After OUT_OF_ORDER_SEQUENCE_NUMBER, librdkafka raises its epoch and resends all unacknowledged batches under new
+numbers, which can store them twice (https://github.com/confluentinc/librdkafka/issues/4953). So only a real gap may get
+that code.
+"""
+
+import collections
+import contextlib
+import os
+import random
+import time
+
+import pytest
+
+from applications import WAIT_SECONDS, feeding
+from kafka_clients import close_clients
+from kafka_servers import KafkaCluster
+from millrace_process import wait_until
+from raw_http import unique
+from test_produce import (
+    NOT_LEADER_OR_FOLLOWER,
+    OUT_OF_ORDER_SEQUENCE_NUMBER,
+    UNKNOWN_TOPIC_OR_PARTITION,
+    new_topic,
+    numbered,
+    producer_id,
+    serving_connection,
+    stored,
+)
+
+KAFKA_STORAGE_ERROR = 56
+PARTITIONS = 4
+
+
+def pipeline(connection, topic, producer, sequences):
+    """Sends one batch for each sequence number without waiting, and returns the error codes."""
+    sent = [connection.send_produce(topic, numbered(producer, sequence)) for sequence in sequences]
+    return [connection.receive(each).responses[0].partition_responses[0].error_code for each in sent]
+
+
+def fill_log(node):
+    """Fills the log of a node with one shard. Returns the stream that has to be deleted to free it."""
+    filler = node.basin().create_stream()
+    for size in (200_000, 1_000):
+        assert any(filler.append("x" * size).status == 502 for _ in range(2000))
+    wait_until(lambda: node.metric("millrace_shard_log_full") == 1, "the log is full")
+    return filler
+
+
+class LoggedProducer:
+    """An idempotent librdkafka producer that keeps its debug log of exactly-once events, and its delivery reports."""
+
+    def __init__(self, broker, settings):
+        self.name, self.lines, self.errors = unique("producer"), [], []
+        self.sent = collections.defaultdict(list)
+        defaults = {"debug": "eos", "logger": self, "message.timeout.ms": WAIT_SECONDS * 1000}
+        self.producer = broker.producer(defaults | settings)
+
+    def log(self, _level, template, *arguments):
+        self.lines.append(template % arguments)
+
+    def send(self, topic, partition):
+        values = self.sent[topic, partition]
+        values.append(f"{self.name} {len(values)}".encode())
+        self.producer.produce(topic, values[-1], partition=partition, on_delivery=lambda e, _: self.errors.append(e))
+        self.producer.poll(0)
+
+    def wait_for_progress(self):
+        sent_count = sum(map(len, list(self.sent.values())))
+        wait_until(lambda: len(self.errors) > sent_count, "a new record is acknowledged", WAIT_SECONDS)
+
+    def check(self, broker):
+        """Checks that the producer has kept its first epoch, and that each record is stored once, in order."""
+        assert self.producer.flush(WAIT_SECONDS) == 0 and not any(self.errors), set(self.errors)
+        assert any("Acquired PID" in line for line in self.lines), "the log is incomplete"
+        assert [line for line in self.lines if "ERRSEQ" in line or "epoch bump" in line] == []
+        for (topic, partition), values in self.sent.items():
+            assert [each for each in broker.values(topic, partition) if each.startswith(self.name.encode())] == values
+
+
+@pytest.mark.skipif("KAFKA_TARGET" in os.environ, reason="Apache Kafka accepts any first sequence number")
+def test_a_batch_repeats_a_retriable_refusal_that_did_not_come_from_its_partition(node):
+    topic, connection = unique("topic"), node.connect()
+    producer = producer_id(connection)
+    assert pipeline(connection, topic, producer, [0]) == [UNKNOWN_TOPIC_OR_PARTITION]
+    node.create_topic(name=topic)
+    serving_connection(node, topic)
+    assert pipeline(connection, topic, producer, [1, 2]) == [UNKNOWN_TOPIC_OR_PARTITION] * 2
+    # A producer that has given up its first batch learns of the gap.
+    assert pipeline(connection, topic, producer, [1, 2]) == [OUT_OF_ORDER_SEQUENCE_NUMBER] * 2
+    assert pipeline(connection, topic, producer, [0, 1, 2]) == [0, 0, 0]
+
+
+def test_a_full_log_refuses_all_pipelined_batches_retriably_but_still_reports_a_gap(start_node):
+    node = start_node("--shards", "1", "--log-bytes-max", "64MiB")
+    topic, connection = new_topic(node)
+    producer = producer_id(connection)
+    assert pipeline(connection, topic, producer, [0]) == [0]
+    filler = fill_log(node)
+
+    assert pipeline(connection, topic, producer, [1, 2, 3]) == [KAFKA_STORAGE_ERROR] * 3
+    # The producer may resend its first batch, and add a new one, before it has seen the other refusals.
+    assert pipeline(connection, topic, producer, [1, 4]) == [KAFKA_STORAGE_ERROR] * 2
+    assert pipeline(connection, topic, producer, [1, 7]) == [KAFKA_STORAGE_ERROR, OUT_OF_ORDER_SEQUENCE_NUMBER]
+    assert pipeline(connection, topic, producer, [0]) == [0], "a stored batch is still recognized"
+
+    assert filler.send("DELETE").status == 202
+    wait_until(lambda: pipeline(connection, topic, producer, [1, 2, 3]) == [0, 0, 0], "the log has space", 60)
+    assert [record.value for record in stored(connection, topic)] == [b"0", b"1", b"2", b"3"]
+
+
+def test_librdkafka_keeps_its_epoch_while_the_log_is_full(start_node):
+    node = start_node("--shards", "1", "--log-bytes-max", "64MiB")
+    topic, producer = node.create_topic(), LoggedProducer(node, {"batch.num.messages": 1, "debug": "eos,msg"})
+    producer.send(topic, 0)
+    assert producer.producer.flush(WAIT_SECONDS) == 0
+    filler = fill_log(node)
+
+    for _ in range(5):
+        producer.send(topic, 0)
+
+    def refusals_count():
+        producer.producer.poll(0)
+        return sum("encountered error" in line for line in producer.lines)
+
+    wait_until(lambda: refusals_count() >= 10, "the batches are refused")
+    assert filler.send("DELETE").status == 202
+    producer.check(node)
+
+
+@pytest.mark.full
+def test_a_new_leader_repeats_the_refusal_that_it_sent_as_a_follower(start_cluster):
+    cluster = start_cluster()
+    topic, first = new_topic(cluster)
+    producer, leader = producer_id(first), cluster.leader(topic)
+    assert pipeline(first, topic, producer, [0]) == [0]
+    follower = next(node for node in cluster.nodes if node is not leader)
+    connection = cluster.connect(follower.bootstrap)
+    assert pipeline(connection, topic, producer, [1]) == [NOT_LEADER_OR_FOLLOWER]
+
+    cluster.move_all_leaders_to(follower)
+    wait_until(lambda: connection.list_offset(topic, -1).error_code == 0, "the new leader serves the partition")
+    assert pipeline(connection, topic, producer, [2, 3]) == [NOT_LEADER_OR_FOLLOWER] * 2
+    assert pipeline(connection, topic, producer, [1, 2, 3]) == [0, 0, 0]
+
+
+def disturb(cluster, generator, producers):
+    """Kills, isolates and suspends one node at a time, for longer than the producers' request timeout."""
+    killed, isolated, suspended = generator.choices(cluster.nodes, k=3)
+    killed.kill_running()
+    time.sleep(2)
+    killed.spawn()
+    cluster.wait([killed])
+    isolated.partition.touch()
+    time.sleep(5)
+    isolated.partition.unlink()
+    cluster.pause(suspended, 5)
+    for producer in producers:
+        producer.wait_for_progress()
+
+
+@pytest.mark.full
+@pytest.mark.exclusive
+@pytest.mark.timeout(1800)
+def test_librdkafka_keeps_its_epoch_while_nodes_fail_join_and_are_lost(tmp_path, driver, seed, rounds):
+    cluster = KafkaCluster(tmp_path, driver, ["--groups", "6", "--log-bytes-max", "1GiB"], tier=True)
+    joining, generator = [cluster.node(number) for number in (4, 5)], random.Random(seed)
+    for node in [*cluster.nodes, *joining]:
+        node.partition = cluster.fault(node, "peers:cut")
+    with cluster, contextlib.ExitStack() as running:
+        running.callback(close_clients)
+        topics = [cluster.create_topic(PARTITIONS, {"millrace.storage.class": each}) for each in ("native", "standard")]
+        timeouts = {"request.timeout.ms": 3000, "socket.timeout.ms": 3000}
+        producers = [LoggedProducer(cluster, timeouts | {"linger.ms": linger_ms}) for linger_ms in (0, 5, 50)]
+
+        def write(_):
+            for producer in producers:
+                for topic in topics:
+                    for partition in range(PARTITIONS):
+                        producer.send(topic, partition)
+
+        with feeding(write):
+            for _ in range(rounds()):
+                disturb(cluster, generator, producers)
+            cluster.join(*joining)
+            for _ in range(rounds()):
+                disturb(cluster, generator, producers)
+            cluster.wait_until_healthy()
+            lost = generator.choice(cluster.nodes[:3])
+            lost.kill_running()
+            cluster.remove(lost)
+            disturb(cluster, generator, producers)
+
+        for producer in producers:
+            producer.check(cluster)
