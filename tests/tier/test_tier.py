@@ -96,7 +96,8 @@ def wait_until_restorable(bucket, count, environment=None):
                 return False
             command = [millrace_process.binary(), "inspect", "--streams", "--json", f"{folder}/data"]
             shards = json.loads(subprocess.run(command, capture_output=True, check=True).stdout)["shards"]
-        return sum(stream["tail"] for shard in shards for stream in shard["streams"]) == count
+        # A stream none of whose records is in the tier keeps its tail, and is trimmed up to it.
+        return sum(each["tail"] - each["first_seq_num"] for shard in shards for each in shard["streams"]) == count
 
     wait_until(is_restorable, "the tier has every record", 120)
 
