@@ -9,7 +9,9 @@ if (!target) throw new Error("set S2_TARGET to the server's URL, e.g. http://127
 export const unique = (prefix) => `${prefix}-${randomUUID().slice(0, 18)}`;
 
 export function client(options = {}) {
-  return new S2({ accessToken: "ignored", endpoints: { account: target, basin: target }, ...options });
+  // After its default timeout of 5 s, the SDK repeats an append that a slow machine may have stored.
+  const endpoints = { account: target, basin: target };
+  return new S2({ accessToken: "ignored", endpoints, requestTimeoutMillis: 60_000, ...options });
 }
 
 /** Creates a new basin with one empty stream. */
