@@ -279,6 +279,12 @@ TABLE = [
     ("CreateTopics/settings", [CREATE, RECONFIGURE], create_topic(**{"retention.ms": "3600000"})),
     ("CreatePartitions", [CREATE], create_partitions),
     (
+        "AlterPartitionReassignments",
+        [RECONFIGURE],
+        lambda s: s.code("AlterPartitionReassignments", 1, topics=s.partition(replicas=[1]), timeout_ms=30_000),
+    ),
+    ("ListPartitionReassignments", [], lambda s: s.code("ListPartitionReassignments", 0, topics=None)),
+    (
         "DeleteTopics",
         [on_topic("delete-stream")],
         lambda s: s.code("DeleteTopics", 5, topic_names=[s.topic], timeout_ms=30_000),

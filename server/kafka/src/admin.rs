@@ -14,5 +14,6 @@ pub(crate) mod describe_configs;
 pub(crate) mod metadata;
 pub(crate) mod partitions;
 pub(crate) mod producers;
+pub(crate) mod reassignments;
 pub(crate) mod topic_pages;
 pub(crate) mod wire;

@@ -115,6 +115,8 @@ apis! {
     FindCoordinator 0..=6 serial admin::cluster::find_coordinator;
     CreateTopics 2..=7 serial admin::create_topics::create_topics;
     CreatePartitions 0..=3 serial admin::create_topics::create_partitions;
+    AlterPartitionReassignments 0..=1 serial admin::reassignments::alter_partition_reassignments;
+    ListPartitionReassignments 0..=0 serial admin::reassignments::list_partition_reassignments;
     DeleteTopics 1..=6 serial admin::delete_topics::delete_topics;
     DeleteRecords 0..=2 serial admin::partitions::delete_records;
     DescribeProducers 0..=0 serial admin::producers::describe_producers;

@@ -108,7 +108,7 @@ impl Brokers {
         brokers_count.min(self.map.settings().replication_factor.into()).max(1)
     }
 
-    /// Returns the number of replicas that clients see for a topic that was created with the factor `requested`.
+    /// Returns the number of replicas that clients see for a topic whose client has set the factor `requested`.
     pub(crate) fn replication_factor(&self, requested: Option<u32>) -> u32 {
         self.replicas_count().min(requested.unwrap_or(u32::MAX))
     }

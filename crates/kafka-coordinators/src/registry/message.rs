@@ -176,6 +176,11 @@ pub enum TopicChange {
     },
     /// Hands a restored topic to the reconciler, which makes it visible. All partitions must be complete.
     FinishRestore,
+    /// Changes the number of replicas that clients see.
+    SetReplicationFactor {
+        /// The new number.
+        replication_factor: u32,
+    },
 }
 
 /// The response of the registry.

@@ -53,6 +53,9 @@ pub(super) fn handle(
         TopicChange::Grow { partitions_count, may_adopt } => {
             allow_adoption(grow(changeable(live?)?, partitions_count)?, may_adopt)
         }
+        TopicChange::SetReplicationFactor { replication_factor } => {
+            Topic { replication_factor: Some(replication_factor), ..changeable(live?)? }
+        }
         TopicChange::Delete => Topic { is_deleting: true, is_restoring: false, ..existing? },
         TopicChange::MarkSynced { revision, term, partitions_count, locations } => {
             mark_synced(existing?, revision, term, partitions_count, locations)

@@ -232,6 +232,9 @@ fn topic_change(router: &Router, request: &TopicRequest) -> Option<Change> {
         TopicChange::Grow { partitions_count, .. } => {
             ("add-partitions", json!({ "partitions_count": partitions_count }))
         }
+        TopicChange::SetReplicationFactor { replication_factor } => {
+            ("reconfigure-topic", json!({ "replication_factor": replication_factor }))
+        }
         TopicChange::Delete => ("delete-topic", Value::Null),
         TopicChange::BeginRestore { partitions_count, settings: edits, .. } => {
             ("begin-topic-restore", json!({ "partitions_count": partitions_count, "settings": edits }))

@@ -1,6 +1,7 @@
 // Command sarama produces and consumes with IBM/sarama. test_client_matrix.py describes its arguments.
 //
 // `count BOOTSTRAP TOPIC` produces the numbers from 0 until its input ends, and prints each acknowledged one.
+// `replicate BOOTSTRAP TOPIC FACTOR` changes the replication factor with the requests of Terraform's Kafka provider.
 package main
 
 import (
@@ -10,6 +11,7 @@ import (
 	"io"
 	"log"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -29,6 +31,9 @@ func main() {
 		produce(must(sarama.NewSyncProducer(brokers, config)), topic)
 	case "count":
 		count(must(sarama.NewSyncProducer(brokers, config)), topic)
+	case "replicate":
+		config.Version = sarama.V2_7_0_0
+		replicate(must(sarama.NewClient(brokers, config)), topic, must(strconv.Atoi(os.Args[4])))
 	default:
 		consume(must(sarama.NewConsumerGroup(brokers, os.Args[4], config)), topic, must(strconv.Atoi(os.Args[5])))
 	}
@@ -59,6 +64,20 @@ func count(producer sarama.SyncProducer, topic string) {
 		time.Sleep(5 * time.Millisecond)
 	}
 	check(producer.Close())
+}
+
+func replicate(client sarama.Client, topic string, factor int) {
+	admin := must(sarama.NewClusterAdminFromClient(client))
+	partitions := must(client.Partitions(topic))
+	var replicas []int32
+	for _, broker := range client.Brokers()[:factor] {
+		replicas = append(replicas, broker.ID())
+	}
+	check(admin.AlterPartitionReassignments(topic, slices.Repeat([][]int32{replicas}, len(partitions))))
+	if pending := must(admin.ListPartitionReassignments(topic, partitions)); len(pending) > 0 {
+		log.Fatal("reassignments are in progress: ", pending)
+	}
+	check(admin.Close())
 }
 
 func consume(group sarama.ConsumerGroup, topic string, count int) {
