@@ -310,6 +310,27 @@ def test_without_a_cipher_only_the_key_length_is_checked(stream):
     assert stream.read(with_key("A" * 45), seq_num=0).code == "bad_header"
 
 
+@pytest.mark.millrace_only
+def test_an_append_with_an_ignored_key_is_logged_and_counted(tmp_path, driver):
+    with millrace_process.Millrace(tmp_path / "data", driver) as server:
+        account = raw_http.Account(server.target)
+        encrypted = account.create_basin({"stream_cipher": "aegis-256"}).create_stream()
+        stream = account.create_basin().create_stream()
+        assert encrypted.append("x", headers=with_key()).status == 200
+        assert stream.append("x").status == 200
+        assert stream.read(with_key(), seq_num=0).status == 200
+        assert server.metric("millrace_encryption_keys_ignored_total") == 0
+
+        assert stream.append("x", headers=with_key()).status == 200
+        with Session.append(stream, with_key()) as session:
+            session.send_frame(append_input([append_record(b"x")]))
+            assert session.read_head() == 200
+            session.read_ack()
+        assert server.metric("millrace_encryption_keys_ignored_total") == 2
+        millrace_process.wait_until(lambda: server.log().count("ignoring an encryption key") == 2, "both are logged")
+        assert stream.name in server.log() and KEY not in server.log()
+
+
 # ---------------------------------------------------------------- secrets on disk and in the log
 
 

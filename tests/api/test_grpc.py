@@ -317,6 +317,21 @@ def test_records_are_encrypted_with_the_key_in_the_metadata(api, account, cipher
         assert detail(error, api).code == "decryption_failed"
 
 
+def test_an_append_with_a_key_is_refused_if_the_stream_has_no_cipher(api, basin, stream):
+    with_key = api.in_basin(basin.name, ("s2-encryption-key", KEY))
+    by_id = {"stream_id": with_key.Locate(stream=stream).stream_id}
+    for identity in [{}, by_id, {**by_id, "writer": {"id": 7}}]:
+        session = with_key.AppendSession(one_request(api, stream, "secret", **identity))
+        for error in (
+            expect_session_error(Code.INVALID_ARGUMENT, session),
+            expect_error(Code.INVALID_ARGUMENT, with_key.Append, stream=stream, records=records("secret"), **identity),
+        ):
+            assert detail(error, api).code == "bad_header" and "no cipher" in error.details()
+    assert with_key.CheckTail(stream=stream).tail.seq_num == 0
+    append(api.in_basin(basin.name), stream, "open")
+    assert bodies(with_key.Read(stream=stream, seq_num=0)) == ["open"]
+
+
 def test_auto_created_stream_uses_the_config_in_the_metadata(api, account):
     basin = account.create_basin({"create_stream_on_append": True, "create_stream_on_read": True})
     with_config = api.in_basin(basin.name, ("s2-stream-config", '{"retention_policy":{"age":77}}'))

@@ -10,9 +10,10 @@ use api::proto::public_stream_id;
 use api::{ApiError, AppendConditions, Code, json};
 use engine::event::{Append, Appended, BasinInfo, Op, Reply, StreamSpec, Target};
 use http::{HeaderMap, HeaderName, HeaderValue};
+use model::config::StreamCipher;
 use model::grant::AccessTarget;
 use model::writer::AppendWriter;
-use model::{Batch, Failure, GroupId, Operation, Rejected, StreamConfig, StreamId, StreamName, Unavailable};
+use model::{Batch, Failure, GroupId, Operation, Principal, Rejected, StreamConfig, StreamId, StreamName, Unavailable};
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
 use node::service::encryption;
@@ -33,6 +34,8 @@ pub(crate) struct AppendRequestOptions<'a> {
     stream_id: u64,
     /// Set if the append, or the first one of the session, is idempotent.
     writer: Option<AppendWriter>,
+    /// True if a key for a stream without a cipher is an error. The S2 API must ignore such a key.
+    refuses_unused_key: bool,
 }
 
 impl<'a> AppendRequestOptions<'a> {
@@ -42,18 +45,47 @@ impl<'a> AppendRequestOptions<'a> {
     /// 400 `bad_header`.
     pub(crate) fn from_headers(headers: &'a HeaderMap, access: &'a Access) -> Result<Self, ApiError> {
         encryption::check_header(headers)?;
-        Ok(Self { headers, access, config: stream_config_header(headers)?, stream_id: 0, writer: None })
+        let config = stream_config_header(headers)?;
+        Ok(Self { headers, access, config, stream_id: 0, writer: None, refuses_unused_key: false })
     }
 
-    /// Adds the fields that only a gRPC request has.
+    /// Adds the fields and the rules that only a gRPC request has.
     ///
     /// # Errors
     /// 422 `invalid` for a writer without a stream ID, whose retry could reach a later stream of the same name.
-    pub(crate) fn with_identity(self, stream_id: u64, writer: Option<AppendWriter>) -> Result<Self, ApiError> {
+    pub(crate) fn for_grpc(self, stream_id: u64, writer: Option<AppendWriter>) -> Result<Self, ApiError> {
         if writer.is_some() && stream_id == 0 {
             return Err(ApiError::new(Code::Invalid, "an append with a `writer` needs the `stream_id` from Locate"));
         }
-        Ok(Self { stream_id, writer, ..self })
+        Ok(Self { stream_id, writer, refuses_unused_key: true, ..self })
+    }
+
+    /// Refuses or reports a key for a stream without a cipher, whose client expects an encryption that does not happen.
+    ///
+    /// # Errors
+    /// 400 `bad_header`, only for gRPC.
+    fn check_key_is_used(
+        &self,
+        worker: &Worker,
+        target: &Target,
+        cipher: Option<StreamCipher>,
+    ) -> Result<(), ApiError> {
+        if cipher.is_some() || !encryption::has_key(self.headers) {
+            return Ok(());
+        }
+        if self.refuses_unused_key {
+            let message = "the append has an encryption key, but the stream has no cipher and would store plaintext; \
+                           remove the key, or use a new stream in a basin that has a `stream_cipher`";
+            return Err(ApiError::new(Code::BadHeader, message));
+        }
+        worker.metrics.encryption_keys_ignored_total.add(1);
+        tracing::warn!(
+            basin = target.basin.as_str(),
+            stream = target.stream.as_str(),
+            principal = self.access.principal().map(Principal::as_str),
+            "ignoring an encryption key, because the stream has no cipher; its records are stored in plaintext"
+        );
+        Ok(())
     }
 
     fn shard_client<'b>(&'b self, worker: &'b Worker) -> AuthorizedClient<'b> {
@@ -94,12 +126,12 @@ pub(crate) async fn append_batch(
     worker
         .rate_limiter
         .admit(&worker.rate_limiter.keys(options.access.principal(), &basin.name, stream), metered_bytes)?;
-    let (client, target) = (options.shard_client(worker), worker.services.router.target(basin, stream.clone()));
+    let target = worker.services.router.target(basin, stream.clone());
     let appended = if options.stream_id == 0 {
         let create = should_create_stream(basin, stream, options.access).then(|| stream_spec(basin, &options.config));
-        append_with_cipher(client, options.headers, target, batch, conditions, create).await?
+        append_with_cipher(worker, options, target, batch, conditions, create).await?
     } else {
-        append_by_id(client, options, target, batch, conditions).await?
+        append_by_id(worker, options, target, batch, conditions).await?
     };
     worker.metrics.record_append(&appended, worker.services.shard_client.now_us());
     worker.services.meters.record_append(
@@ -121,18 +153,23 @@ pub(crate) fn should_create_stream(basin: &BasinInfo, stream: &StreamName, acces
 
 /// Appends one batch to the stream with the public ID in `options`.
 async fn append_by_id(
-    client: AuthorizedClient<'_>,
+    worker: &Worker,
     options: &AppendRequestOptions<'_>,
     target: Target,
     batch: Batch,
     conditions: AppendConditions,
 ) -> Result<Appended, ApiError> {
+    let client = options.shard_client(worker);
     // A lookup costs a `ReadIndex` round, and no cache holds a million streams. The shard can do without one, unless
     // the worker must encrypt.
     let can_skip_lookup = options.writer.is_some() && !encryption::has_key(options.headers);
     let stream = match generation_in(target.group, options.stream_id).filter(|_| can_skip_lookup) {
         Some(generation) => SessionStream::unencrypted(target.with_generation(generation), options.headers),
-        None => SessionStream::new(client.resolve_id(target, options.stream_id).await?, options.headers)?,
+        None => {
+            let resolved = client.resolve_id(target, options.stream_id).await?;
+            options.check_key_is_used(worker, &resolved.target, resolved.cipher)?;
+            SessionStream::new(resolved, options.headers)?
+        }
     };
     let append = stream.prepare(batch, conditions, options.writer)?;
     let reply = client.request(Op::Append(append)).await?;
@@ -158,13 +195,15 @@ fn generation_in(group: GroupId, public_id: u64) -> Option<u32> {
 /// # Errors
 /// The append errors of the S2 API.
 async fn append_with_cipher(
-    client: AuthorizedClient<'_>,
-    headers: &HeaderMap,
+    worker: &Worker,
+    options: &AppendRequestOptions<'_>,
     target: Target,
     batch: Batch,
     conditions: AppendConditions,
     create: Option<StreamSpec>,
 ) -> Result<Appended, ApiError> {
+    let client = options.shard_client(worker);
+    let headers = options.headers;
     let AppendConditions { match_seq_num, fencing_token } = conditions;
     // A request that has a key, or would create an encrypted stream, looks up the cipher first, so that its records
     // never leave the worker in plaintext.
@@ -192,6 +231,7 @@ async fn append_with_cipher(
                 (stream, cipher, location)
             }
         };
+        options.check_key_is_used(worker, &target, cipher)?;
         let encrypted = encryption::record_cipher(headers, cipher, &target, stream)?
             .map(|record_cipher| record_cipher.encrypt_batch(&batch));
         let batch = encrypted.transpose()?.unwrap_or_else(|| batch.clone());
@@ -232,6 +272,7 @@ pub(crate) async fn resolve_session_stream(
         0 => client.resolve_name(target, create).await?,
         stream_id => client.resolve_id(target, stream_id).await?,
     };
+    options.check_key_is_used(worker, &resolved.target, resolved.cipher)?;
     SessionStream::new(resolved, options.headers)
 }
 

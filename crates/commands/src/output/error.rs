@@ -138,6 +138,9 @@ const CODE_HINTS: &[(Code, &str)] = &[
     (Code::TopicNotFound, "list the topics with `millrace topic list`, or create one with `millrace topic create`"),
     (Code::ConsumerGroupNotFound, "list the consumer groups with `millrace group list`"),
     (Code::AccessTokenNotFound, "list the access tokens with `millrace token list`"),
-    (Code::BadHeader, "an encrypted stream needs its key in --encryption-key-file or S2_ENCRYPTION_KEY"),
+    (
+        Code::BadHeader,
+        "an encrypted stream needs its key in --encryption-key-file or S2_ENCRYPTION_KEY; others take none",
+    ),
     (Code::DecryptionFailed, "pass the key that the records were appended with"),
 ];

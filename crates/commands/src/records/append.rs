@@ -134,7 +134,7 @@ async fn finish(producer: &Producer, signals: &mut StopSignals) -> AppendTally {
     }
 }
 
-/// Fails if the stream is known to have no cipher, because the server would ignore the key and store plaintext.
+/// Fails if the stream is known to have no cipher. The server would refuse the append, but only after input was read.
 async fn check_encryption(args: &AppendArgs) -> anyhow::Result<()> {
     let StreamAddress { basin, stream } = &args.stream;
     let request = Request::get("/v1/streams").basin(basin.as_str()).query("prefix", stream).query("limit", 1);

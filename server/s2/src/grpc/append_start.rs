@@ -130,7 +130,7 @@ impl AppendStart {
         let (worker, headers, access) = (Rc::clone(&self.worker), self.headers.clone(), self.access.clone());
         let (stream_id, writer) = (first.destination.stream_id, first.writer);
         Ok(Box::pin(async move {
-            let options = AppendRequestOptions::from_headers(&headers, &access)?.with_identity(stream_id, writer)?;
+            let options = AppendRequestOptions::from_headers(&headers, &access)?.for_grpc(stream_id, writer)?;
             worker.services.refresh_metadata(Some(&basin)).await?;
             let basin = worker.services.router.basin_named(&basin)?;
             worker.services.meters.record_basin(basin.id, &basin.name, Meter::operation(Operation::Append), 1);

@@ -47,7 +47,7 @@ impl GrpcCall<'_> {
         }
         let (access, basin) = self.authorize_call(&APPEND_OPERATIONS, &destination.basin, Some(&name))?;
         let options = AppendRequestOptions::from_headers(self.headers(), &access)?;
-        let options = options.with_identity(destination.stream_id, writer)?;
+        let options = options.for_grpc(destination.stream_id, writer)?;
         let appended = append_batch(self.worker, self.connection, &basin, &name, &options, batch, conditions).await?;
         let leader = self.leader_hint(&basin, name, destination.stream_id);
         Ok(CallOutput::Message(append_response(&ack(&appended), leader), None))
