@@ -32,7 +32,9 @@ pub use self::effect::{
 pub use self::layout::{ReplicaState, StoredRange, StreamLayout};
 pub use self::producers::ProducersAction;
 pub use self::read::{Follow, Read, ReadLimits, ReadStart, Watch, WatchMode, WatchedStream};
-pub use self::reply::{AppendTimes, Appended, Provision, ReadBatch, ReadReply, Reply, StreamStatus, WholeFrames};
+pub use self::reply::{
+    AppendTimes, Appended, Losses, Provision, ReadBatch, ReadReply, Reply, StreamStatus, WholeFrames,
+};
 pub use self::request::{
     Append, ClassRequest, FollowerRead, GroupQuery, HOME_NODE, LastAdministrator, LeadershipCommand, LeaseRequest, Op,
     Origin, Produce, ProducersRequest, ReplyTo, Request, SessionId, UsageScope,

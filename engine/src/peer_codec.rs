@@ -38,10 +38,10 @@ use replication::control::{ClusterRequest, ClusterResponse, ReplicaCommand};
 pub use self::delta::DeltaCodec;
 use crate::event::{
     AppendTimes, Appended, BackupMessage, ClassRequest, CompactionRequest, Follow, FollowerRead, GroupEnvelope,
-    GroupMessage, GroupQuery, LastAdministrator, LeadershipCommand, LeaseRequest, Op, Origin, PeerMessage, Produce,
-    ProducersAction, ProducersRequest, Provision, Read, ReadBatch, ReadStart, ReplicaState, Reply, RestoreAction,
-    RestoreProgress, RestoreRequest, ScanResult, SessionId, StoredRange, StreamLayout, StreamSpec, StreamStatus,
-    Target, UsageScope, Watch, WatchMode, WatchedStream, WholeFrames,
+    GroupMessage, GroupQuery, LastAdministrator, LeadershipCommand, LeaseRequest, Losses, Op, Origin, PeerMessage,
+    Produce, ProducersAction, ProducersRequest, Provision, Read, ReadBatch, ReadStart, ReplicaState, Reply,
+    RestoreAction, RestoreProgress, RestoreRequest, ScanResult, SessionId, StoredRange, StreamLayout, StreamSpec,
+    StreamStatus, Target, UsageScope, Watch, WatchMode, WatchedStream, WholeFrames,
 };
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::peer::SnapshotMessage;
@@ -369,7 +369,8 @@ fields!(StreamLayout { info, config, class, group, tail, stored_bytes, replicas,
 fields!(ReplicaState { id, is_leader, lag_entries });
 fields!(StoredRange { start, end, disk_start, tier_end });
 fields!(LeaseInfo { holder, duration, generation, expires_in_ms });
-choices!(Provision { 1 Created; 2 Updated; 3 Noop; });
+choices!(Provision { 1 Created; 2 Updated(losses); 3 Noop; });
+fields!(Losses { shortens_retention, removes_cipher });
 choices!(MeteredClass { 1 Native; 2 Express; 3 Standard; });
 choices!(Failure { 1 Rejected(rejected); 2 Unavailable(unavailable); 3 Corrupt(what); 4 Redirect(elsewhere); });
 choices!(Redirect { 1 Claimed(claim); 2 Unclaimed(group); 3 Vacant; });

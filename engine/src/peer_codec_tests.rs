@@ -315,6 +315,7 @@ fn replies() -> Vec<Reply> {
             open_offset: Some(4),
         }]),
         Reply::Stream(info.clone(), Provision::Created),
+        Reply::Stream(info.clone(), Provision::Updated(Losses { shortens_retention: true, removes_cipher: false })),
         Reply::StreamConfig(Arc::default()),
         Reply::GroupStreams(vec![(info.clone(), Some(GroupId::STANDARD))], true),
         Reply::Streams(vec![info], true),

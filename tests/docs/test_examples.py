@@ -8,9 +8,11 @@ import json
 import os
 import re
 import subprocess
+import sys
 
 import pytest
 
+import raw_http
 from command import run
 from millrace_process import ROOT, Millrace, binary, free_port
 from official_clients import GO_ENVIRONMENT
@@ -41,6 +43,21 @@ def test_shell_examples_succeed(page, tmp_path, driver):
         path = f"{tmp_path}:{os.environ['PATH']}"
         environment = {"no_proxy": server.host, "PATH": path, "S2_ACCOUNT_ENDPOINT": server.target}
         run("bash", "-euxo", "pipefail", "-c", script, cwd=tmp_path, environment=environment)
+
+
+def test_python_example_keeps_the_configuration_of_an_existing_basin_and_stream(tmp_path, driver):
+    [program] = blocks(ROOT / "docs/getting-started/clients.md", "python")
+    with Millrace(tmp_path / "data", driver) as server:
+        environment = {"no_proxy": "*", "S2_ACCOUNT_ENDPOINT": server.target, "S2_BASIN_ENDPOINT": server.target}
+        run(sys.executable, "-c", program, environment=environment)
+        basin = raw_http.Basin(server.target, "python-example")
+        changes = {
+            "/streams/numbers": {"retention_policy": {"infinite": {}}},
+            "/basins/python-example": {"stream_cipher": "aegis-256"},
+        }
+        configs = [basin.send("PATCH", path, change).json() for path, change in changes.items()]
+        run(sys.executable, "-c", program, environment=environment)
+        assert [basin.send("GET", path).json() for path in changes] == configs
 
 
 def test_the_main_pages_have_examples():

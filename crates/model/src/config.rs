@@ -353,6 +353,14 @@ pub struct BasinConfig {
     pub create_stream_on_read: bool,
 }
 
+impl BasinConfig {
+    /// Returns the configuration of a stream that is created without settings of its own.
+    #[must_use]
+    pub fn new_stream_config(&self) -> ResolvedStreamConfig {
+        self.default_stream_config.clone().unwrap_or_default().resolve(&StreamConfig::default())
+    }
+}
+
 /// A PATCH of a basin's configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct BasinReconfiguration {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use coordinators::CoordinatorResponse;
 use coordinators::producers::{AbortedList, ProducerStatus};
 use model::claim::CreateToken;
-use model::config::{Cipher, MeteredClass, ResolvedStreamConfig, StreamCipher};
+use model::config::{BasinConfig, Cipher, MeteredClass, ResolvedStreamConfig, StreamCipher};
 use model::{BasinId, BasinInfo, Failure, GroupId, LeaseInfo, Position, StreamId, StreamInfo};
 use replication::control::ClusterResponse;
 
@@ -232,7 +232,31 @@ pub enum Provision {
     /// The resource was created.
     Created,
     /// The resource existed, and its configuration was changed.
-    Updated,
+    Updated(Losses),
     /// The resource already existed with this configuration.
     Noop,
+}
+
+/// The protection of records that a new configuration has given up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Losses {
+    /// True if the stream, or a new stream of the basin, keeps fewer records.
+    pub shortens_retention: bool,
+    /// True if new streams of the basin are no longer encrypted.
+    pub removes_cipher: bool,
+}
+
+impl Losses {
+    /// Compares two configurations of a stream, whose cipher never changes.
+    pub(crate) fn of_stream(old: &ResolvedStreamConfig, new: &ResolvedStreamConfig) -> Self {
+        Self { shortens_retention: new.retains_less_than(old), removes_cipher: false }
+    }
+
+    /// Compares two configurations of a basin.
+    pub(crate) fn of_basin(old: &BasinConfig, new: &BasinConfig) -> Self {
+        Self {
+            shortens_retention: new.new_stream_config().retains_less_than(&old.new_stream_config()),
+            removes_cipher: old.stream_cipher.is_some() && new.stream_cipher.is_none(),
+        }
+    }
 }

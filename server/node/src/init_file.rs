@@ -50,7 +50,7 @@ impl InitSummary {
     fn count(&mut self, provision: Provision) {
         match provision {
             Provision::Created => self.created += 1,
-            Provision::Updated => self.updated += 1,
+            Provision::Updated(_) => self.updated += 1,
             Provision::Noop => self.unchanged += 1,
         }
     }

@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use engine::driver::WorkerPort;
 use engine::event::{GroupEnvelope, HOME_NODE, Op, Reply, SessionId};
-use model::{Failure, GroupId, NodeId, ShardId, Unavailable};
+use model::{Failure, GroupId, NodeId, Principal, ShardId, Unavailable};
 use peers::forward::ForwardEvent;
 use peers::{PeerConnectionPool, Peers};
 use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
@@ -116,6 +116,11 @@ impl From<SubmitError> for Failure {
 }
 
 impl AuthorizedClient<'_> {
+    /// Returns the client's principal, or `None` for the server itself and without authentication.
+    pub(crate) fn principal(&self) -> Option<&Principal> {
+        self.access.principal()
+    }
+
     /// Submits a request. It is flushed together with all other requests of this runtime iteration.
     ///
     /// It is not recorded in the audit log. Send an administrative change with [`AuthorizedClient::request`].

@@ -9,7 +9,7 @@ use model::config::{BasinConfig, BasinReconfiguration, StreamConfig, StreamRecon
 use model::planted_bugs::planted;
 use model::{BasinName, Failure, GroupId, Rejected};
 
-use crate::event::{BasinInfo, GroupMessage, Provision, Reply, ReplyTo, StreamSpec, Target};
+use crate::event::{BasinInfo, GroupMessage, Losses, Provision, Reply, ReplyTo, StreamSpec, Target};
 use crate::metadata::Basin;
 use crate::shard::Dispatcher;
 use crate::shard::groups::group::ApplyPoint;
@@ -63,12 +63,13 @@ impl Dispatcher {
                     Arc::make_mut(&mut spec.config).partition = Some(binding);
                 }
                 let purpose = WritePurpose::of_reconfiguration(stream.config(), &spec.config);
+                let updated = Provision::Updated(Losses::of_stream(stream.config(), &spec.config));
                 if *stream.config() == spec.config {
                     step.reply_after(apply_point, to, Reply::Stream(info, Provision::Noop));
                 } else if let Err(failure) = step.groups.check_new_config(&step.cx.config, stream_ref, &spec.config) {
                     step.fail(to, failure);
                 } else if self.may_use_space(step, target.group, purpose, to) {
-                    step.stage_configure(stream_ref, spec.config, Some((to, Reply::Stream(info, Provision::Updated))));
+                    step.stage_configure(stream_ref, spec.config, Some((to, Reply::Stream(info, updated))));
                 }
             }
         }
@@ -158,9 +159,10 @@ impl Dispatcher {
                 step.reply_after(apply_point, to, reply);
             }
             Ok(Some((basin, _))) => {
+                let updated = Provision::Updated(Losses::of_basin(&basin.info.config, &config));
                 let (info, key) = (BasinInfo { config, ..BasinInfo::clone(&basin.info) }, basin.request_key);
                 if self.may_use_space(step, GroupId::METADATA, WritePurpose::Control, to) {
-                    step.stage_basin(info, key, to, Provision::Updated);
+                    step.stage_basin(info, key, to, updated);
                 }
             }
         }
@@ -179,8 +181,9 @@ impl Dispatcher {
             Ok(Some((basin, _))) => {
                 let (mut info, key) = (BasinInfo::clone(&basin.info), basin.request_key);
                 change.apply(&mut info.config);
+                let updated = Provision::Updated(Losses::of_basin(&basin.info.config, &info.config));
                 if self.may_use_space(step, GroupId::METADATA, WritePurpose::Control, to) {
-                    step.stage_basin(info, key, to, Provision::Updated);
+                    step.stage_basin(info, key, to, updated);
                 }
             }
         }

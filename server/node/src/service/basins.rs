@@ -5,10 +5,10 @@ use std::sync::Arc;
 use api::json::{CreateBasin, EnsureBasin};
 use api::query::ListQuery;
 use api::{ApiError, Code, json};
-use engine::event::{BasinInfo, Op, Provision, Reply};
+use engine::event::{BasinInfo, Losses, Op, Provision, Reply};
 use model::config::BasinReconfiguration;
 use model::token::{AccessTarget, Operation};
-use model::{BasinConfig, BasinName, Failure, NamePrefix, Rejected};
+use model::{BasinConfig, BasinName, Failure, NamePrefix, Principal, Rejected};
 
 use super::{Caller, request_key};
 use crate::auth::list_filter::{VisibleListing, narrow};
@@ -60,7 +60,7 @@ impl Caller<'_> {
     pub async fn ensure_basin(&self, basin: BasinName, spec: EnsureBasin) -> Result<(BasinInfo, Provision), ApiError> {
         self.check_location(spec.location.as_deref())?;
         let ensured = ensure_basin(self.shard_client(), basin, spec.config).await?;
-        if ensured.1 == Provision::Updated {
+        if matches!(ensured.1, Provision::Updated(_)) {
             self.services.propagate_metadata().await?;
         }
         Ok(ensured)
@@ -119,7 +119,11 @@ pub(crate) async fn ensure_basin(
     config: BasinConfig,
 ) -> Result<(BasinInfo, Provision), Failure> {
     check_not_reserved(&basin)?;
-    Ok(expect_basin(client.request(Op::EnsureBasin { basin, config }).await?))
+    let (basin, provision) = expect_basin(client.request(Op::EnsureBasin { basin, config }).await?);
+    if let Provision::Updated(losses) = provision {
+        log_losses(client, &basin, losses);
+    }
+    Ok((basin, provision))
 }
 
 /// Creates a basin with `create_stream_on_append`, unless it already exists.
@@ -132,6 +136,29 @@ pub async fn auto_create_basin(client: AuthorizedClient<'_>, basin: BasinName) -
     match client.request(Op::CreateBasin { basin, config, request_key: None }).await {
         Ok(_) | Err(Failure::Rejected(Rejected::BasinExists(_))) => Ok(()),
         Err(failure) => Err(failure),
+    }
+}
+
+/// Warns of a replacement that is probably a mistake: a client that only wanted to create the basin if it is missing.
+fn log_losses(client: AuthorizedClient<'_>, basin: &BasinInfo, losses: Losses) {
+    let principal = client.principal().map(Principal::as_str);
+    if losses.shortens_retention {
+        let config = basin.config.new_stream_config();
+        tracing::warn!(
+            basin = basin.name.as_str(),
+            principal,
+            retention_secs = config.retention_age_secs,
+            retention_bytes = config.retention_bytes,
+            is_compacted = config.compaction.is_some(),
+            "a PUT replaced the configuration of a basin, and shortened the retention of its new streams"
+        );
+    }
+    if losses.removes_cipher {
+        tracing::warn!(
+            basin = basin.name.as_str(),
+            principal,
+            "a PUT replaced the configuration of a basin, and removed its cipher; new streams store plaintext"
+        );
     }
 }
 

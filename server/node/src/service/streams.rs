@@ -7,7 +7,7 @@ use api::{ApiError, Code, json};
 use engine::event::{BasinInfo, Op, Provision, Reply, StreamInfo};
 use model::config::StreamReconfiguration;
 use model::token::{AccessTarget, Operation};
-use model::{Failure, Grant, NamePrefix, Position, ResolvedStreamConfig, StreamConfig, StreamName};
+use model::{Failure, Grant, NamePrefix, Position, Principal, ResolvedStreamConfig, StreamConfig, StreamName};
 
 use super::listing::PageRange;
 use super::{Caller, request_key};
@@ -179,7 +179,19 @@ pub(crate) async fn ensure_stream(
 ) -> Result<(StreamInfo, Provision), Failure> {
     let target = router.target(basin, name);
     let spec = stream_spec(basin, config);
+    let config = Arc::clone(&spec.config);
     let reply = client.request(Op::EnsureStream { target, spec }).await?;
     let Reply::Stream(stream, provision) = reply else { unexpected_reply("a stream request", &reply) };
+    if matches!(provision, Provision::Updated(losses) if losses.shortens_retention) {
+        tracing::warn!(
+            basin = basin.name.as_str(),
+            stream = stream.name.as_str(),
+            principal = client.principal().map(Principal::as_str),
+            retention_secs = config.retention_age_secs,
+            retention_bytes = config.retention_bytes,
+            is_compacted = config.compaction.is_some(),
+            "a PUT replaced the configuration of a stream, and shortened its retention"
+        );
+    }
     Ok((stream, provision))
 }

@@ -199,14 +199,14 @@ pub fn stream_name(segment: &str) -> Result<StreamName, ApiError> {
 const fn ensure_status(provision: Provision) -> StatusCode {
     match provision {
         Provision::Created => StatusCode::CREATED,
-        Provision::Updated | Provision::Noop => StatusCode::OK,
+        Provision::Updated(_) | Provision::Noop => StatusCode::OK,
     }
 }
 
 fn provision_response(status: StatusCode, provision: Provision, body: String) -> HttpResponse {
     let result = match provision {
         Provision::Created => "created",
-        Provision::Updated => "updated",
+        Provision::Updated(_) => "updated",
         Provision::Noop => "noop",
     };
     let mut response = response::json(status, body);
