@@ -233,13 +233,7 @@ fn replies() -> Vec<Reply> {
     let at = |seq_num| Position { seq_num, timestamp: seq_num * 10 };
     let info =
         StreamInfo { name: stream.clone(), created_at_ms: 1, deleted_at_ms: Some(2), cipher: None, claimed_by: None };
-    let basin_info = BasinInfo {
-        id: BasinId(4),
-        name: basin.clone(),
-        config: BasinConfig::default(),
-        created_at_ms: 1,
-        deleted_at_ms: None,
-    };
+    let basin_info = BasinInfo::new(BasinId(4), basin.clone(), 1);
     let lease = LeaseInfo {
         holder: "worker".try_into().expect("valid"),
         duration: 5000.try_into().expect("valid"),

@@ -15,6 +15,7 @@ pub mod progress;
 mod records;
 pub mod redact;
 mod resources;
+pub mod retention;
 mod runtime;
 pub mod signals;
 pub mod size;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::config::{BasinConfig, Cipher};
+use crate::config::{BasinConfig, Cipher, RetentionPolicy};
 use crate::name::{BasinName, StreamName};
 use crate::placement::{BasinId, GroupId};
 
@@ -15,10 +15,32 @@ pub struct BasinInfo {
     pub name: BasinName,
     /// Basin configuration.
     pub config: BasinConfig,
+    /// The server's default retention when the basin was created. It applies whenever a client sets none for the basin.
+    pub default_retention: RetentionPolicy,
     /// Creation time in Unix milliseconds.
     pub created_at_ms: u64,
     /// Time of the delete request in Unix milliseconds. Set while deletion is in progress.
     pub deleted_at_ms: Option<u64>,
+}
+
+impl BasinInfo {
+    /// Returns a basin without any settings.
+    #[must_use]
+    pub fn new(id: BasinId, name: BasinName, created_at_ms: u64) -> Self {
+        let config = BasinConfig::default();
+        Self { id, name, config, default_retention: RetentionPolicy::DEFAULT, created_at_ms, deleted_at_ms: None }
+    }
+
+    /// Returns this basin with another configuration, which gets the basin's default retention unless it has one.
+    ///
+    /// S2's default of seven days stays implicit, so that a configuration reads back as it does in S2.
+    #[must_use]
+    pub fn with_config(&self, mut config: BasinConfig) -> Self {
+        if self.default_retention != RetentionPolicy::DEFAULT {
+            config.default_stream_config.get_or_insert_default().retention.get_or_insert(self.default_retention);
+        }
+        Self { config, ..self.clone() }
+    }
 }
 
 /// A change to the committed set of basins. It is visible to any code that observes a later reply.

@@ -76,8 +76,7 @@ mod tests {
         let directory = BasinDirectory::default();
         for (id, name) in (1..).zip(names) {
             let name = BasinName::try_from(*name).unwrap();
-            let info =
-                BasinInfo { id: BasinId(id), name, config: Default::default(), created_at_ms: 0, deleted_at_ms: None };
+            let info = BasinInfo::new(BasinId(id), name, 0);
             directory.apply(BasinChange::Put(Arc::new(info)));
         }
         directory

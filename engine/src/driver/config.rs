@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use coordinators::consumer_groups::GroupConfig;
 use coordinators::transactions::TransactionConfig;
-use model::config::MeteredClass;
+use model::config::{MeteredClass, RetentionPolicy};
 use model::placement::Placement;
 use model::{GroupId, NodeId, Routes, ShardId};
 use replication::control::ClusterMap;
@@ -133,6 +133,8 @@ pub struct NodeConfig {
     pub has_express: bool,
     /// See [`ShardConfig::default_class`].
     pub default_class: MeteredClass,
+    /// See [`ShardConfig::default_retention`].
+    pub default_retention: RetentionPolicy,
     /// Truncate a corrupt log instead of refusing to start. This loses acknowledged records.
     pub accept_data_loss: bool,
     /// The identity of this node, and the initial members of its cluster.
@@ -170,6 +172,7 @@ impl NodeConfig {
             tier_flush_us: 60_000_000,
             has_express: false,
             default_class: MeteredClass::Native,
+            default_retention: RetentionPolicy::DEFAULT,
             accept_data_loss: false,
             membership: NodeMembership::standalone(),
             cluster_map: ClusterMap::default(),
@@ -267,6 +270,7 @@ impl NodeConfig {
             tier_flush_us: self.tier_flush_us,
             has_express: self.has_express,
             default_class: self.default_class,
+            default_retention: self.default_retention,
             accept_data_loss: self.accept_data_loss,
         }
     }

@@ -85,7 +85,7 @@ impl TestMachine {
                 effects.push(Effect::ReadLog { id, segment: SegmentNo(1), offset: block * 4096, len: 4096 });
             }
             Op::CreateBasin { basin, config, .. } => {
-                let info = BasinInfo { id: BasinId(1), name: basin, config, created_at_ms: 1, deleted_at_ms: None };
+                let info = BasinInfo::new(BasinId(1), basin, 1).with_config(config);
                 effects.push(Effect::PublishBasin(BasinChange::Put(Arc::new(info.clone()))));
                 effects.reply(to, Reply::Basin(info, Provision::Created));
             }

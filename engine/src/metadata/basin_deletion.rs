@@ -113,7 +113,7 @@ mod tests {
         let config = model::config::BasinConfig::default();
         let deleted_at_ms = deleted_at_s.map(|at_s| at_s * 1000);
         Basin {
-            info: Arc::new(BasinInfo { id: BasinId(id), name, config, created_at_ms: 0, deleted_at_ms }),
+            info: Arc::new(BasinInfo { config, deleted_at_ms, ..BasinInfo::new(BasinId(id), name, 0) }),
             request_key: None,
         }
     }

@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use coordinators::consumer_groups::GroupConfig;
 use coordinators::transactions::TransactionConfig;
-use model::config::{MeteredClass, ResolvedStreamConfig};
+use model::config::{MeteredClass, ResolvedStreamConfig, RetentionPolicy};
 use model::{GroupId, Routes, ShardId};
 
 use crate::format::FORMAT;
@@ -72,6 +72,8 @@ pub struct ShardConfig {
     pub has_express: bool,
     /// The storage class of streams that do not specify one.
     pub default_class: MeteredClass,
+    /// The retention that the leader of the metadata group copies into each new basin.
+    pub default_retention: RetentionPolicy,
     /// Truncates the log before a corrupt extent instead of failing to start. This loses acknowledged records.
     pub accept_data_loss: bool,
 }
@@ -109,6 +111,7 @@ impl ShardConfig {
             tier_flush_us: 5_000_000,
             has_express: false,
             default_class: MeteredClass::Native,
+            default_retention: RetentionPolicy::DEFAULT,
             accept_data_loss: false,
         }
     }

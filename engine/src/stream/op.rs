@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use coordinators::producers::ProducerEvent;
-use model::config::{BasinConfig, Cipher, ResolvedStreamConfig, StreamConfig};
+use model::config::{BasinConfig, Cipher, ResolvedStreamConfig, RetentionPolicy, StreamConfig};
 use model::consumer::ConsumerKey;
 use model::writer::WriterTag;
 use model::{BasinId, BasinName, Command, NodeId, Position, StreamId, StreamName, TokenId};
@@ -354,6 +354,7 @@ const HAS_ORIGINAL_ID: u8 = 0xa0;
 pub(crate) fn put_basin(w: &mut Writer, info: &BasinInfo) {
     w.u64(info.id.0).bytes(info.name.as_str().as_bytes()).u64(info.created_at_ms).option_u64(info.deleted_at_ms);
     w.u8(u8::from(info.config.create_stream_on_append)).u8(u8::from(info.config.create_stream_on_read));
+    put_default_retention(w, info.default_retention);
     put_cipher(w, info.config.stream_cipher);
     w.u8(u8::from(info.config.default_stream_config.is_some()));
     put_stream_config(w, info.config.default_stream_config.as_ref().unwrap_or(&StreamConfig::default()));
@@ -381,18 +382,41 @@ pub(crate) fn get_basin(r: &mut Reader<'_>) -> Result<BasinInfo, Malformed> {
     let deleted_at_ms = r.option_u64()?;
     let create_stream_on_append = r.u8()? != 0;
     let create_stream_on_read = r.u8()? != 0;
+    let default_retention = get_default_retention(r)?;
     let stream_cipher = get_cipher(r)?;
     let has_default = r.u8()? != 0;
     let default = get_stream_config(r)?;
     let default_stream_config = has_default.then_some(default);
     let config = BasinConfig { default_stream_config, stream_cipher, create_stream_on_append, create_stream_on_read };
-    Ok(BasinInfo { id, name, config, created_at_ms, deleted_at_ms })
+    Ok(BasinInfo { id, name, config, default_retention, created_at_ms, deleted_at_ms })
 }
+
+/// Writes the default retention that may precede a basin's cipher. Seven days are implicit, as in version 0.5.0.
+fn put_default_retention(w: &mut Writer, retention: RetentionPolicy) {
+    let age_secs = match retention {
+        RetentionPolicy::DEFAULT => return,
+        RetentionPolicy::AgeSecs(secs) => Some(secs),
+        RetentionPolicy::Infinite => None,
+    };
+    w.u8(HAS_DEFAULT_RETENTION).option_u64(age_secs);
+}
+
+/// Reads what [`put_default_retention`] wrote.
+fn get_default_retention(r: &mut Reader<'_>) -> Result<RetentionPolicy, Malformed> {
+    if r.rest().first() != Some(&HAS_DEFAULT_RETENTION) {
+        return Ok(RetentionPolicy::DEFAULT);
+    }
+    r.u8()?;
+    Ok(r.option_u64()?.map_or(RetentionPolicy::Infinite, RetentionPolicy::AgeSecs))
+}
+
+/// The marker byte that precedes a basin's default retention. No cipher has this value.
+const HAS_DEFAULT_RETENTION: u8 = 0xa1;
 
 #[cfg(test)]
 mod tests {
     use model::token::ResourceSet;
-    use model::{AccessToken, RetentionPolicy, Scope, SecretHash, TimestampingMode};
+    use model::{AccessToken, Scope, SecretHash, TimestampingMode};
 
     use super::*;
     use crate::stream::base::largest_link;
@@ -414,10 +438,11 @@ mod tests {
             id: BasinId(5),
             name: BasinName::try_from("basin-name").expect("valid"),
             config: BasinConfig { default_stream_config: Some(config), ..BasinConfig::default() },
+            default_retention: RetentionPolicy::Infinite,
             created_at_ms: 1,
             deleted_at_ms: Some(2),
         };
-        let bare = BasinInfo { config: BasinConfig::default(), deleted_at_ms: None, ..info.clone() };
+        let bare = BasinInfo::new(info.id, info.name.clone(), 1);
         let name = StreamName::try_from("a/b").expect("valid");
         vec![
             ControlOp::CreateStream {

@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use api::admin::OffsetChange;
 use api::json::rfc3339;
 use coordinators::store::NO_BASIN;
-use model::{BasinConfig, BasinInfo, BasinName, NodeId, Operation};
+use model::{BasinInfo, BasinName, NodeId, Operation};
 use serde_json::{Value, json};
 use telemetry::clock::now_ms;
 use telemetry::metrics::catalog;
@@ -90,7 +90,7 @@ pub fn is_enabled() -> bool {
 /// Returns the basin with the audit log. No other basin has its ID.
 pub(crate) fn basin() -> Arc<BasinInfo> {
     let name = BasinName::try_from(BASIN).expect("a valid name");
-    Arc::new(BasinInfo { id: NO_BASIN, name, config: BasinConfig::default(), created_at_ms: 0, deleted_at_ms: None })
+    Arc::new(BasinInfo::new(NO_BASIN, name, 0))
 }
 
 /// Returns true for a read of the audit log, which needs `read-audit-log` instead of `operations`.

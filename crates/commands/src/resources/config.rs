@@ -4,10 +4,13 @@
 
 use std::time::Duration;
 
+use model::RetentionPolicy;
 use serde_json::{Map, Value, json};
 
 use super::manager::cell;
+use crate::duration::format_seconds;
 use crate::output::{fields, format_bytes};
+use crate::retention::Retention;
 use crate::size::ByteSize;
 
 /// The configuration of a stream, or the defaults of a basin.
@@ -113,14 +116,6 @@ fn stream_fields(config: &Value) -> Vec<(&'static str, String)> {
     all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
 }
 
-/// Formats a time in the largest unit that divides it, as the flags accept it.
-pub(super) fn format_seconds(secs: u64) -> String {
-    let units = [(86_400, "d"), (3600, "h"), (60, "m")];
-    let (unit_secs, unit) =
-        units.into_iter().find(|(unit_secs, _)| secs.is_multiple_of(*unit_secs)).unwrap_or((1, "s"));
-    format!("{}{unit}", secs / unit_secs)
-}
-
 /// Sets a field if it has a value. The mode of `timestamping` joins the other field of that object.
 fn set(config: &mut Map<String, Value>, name: &str, value: Option<Value>) {
     match (config.get_mut(name), value) {
@@ -131,7 +126,10 @@ fn set(config: &mut Map<String, Value>, name: &str, value: Option<Value>) {
 }
 
 fn parse_retention(text: &str) -> anyhow::Result<Value> {
-    Ok(if text == "infinite" { json!({ "infinite": {} }) } else { json!({ "age": parse_seconds(text)? }) })
+    Ok(match text.parse::<Retention>()?.0 {
+        RetentionPolicy::AgeSecs(secs) => json!({ "age": secs }),
+        RetentionPolicy::Infinite => json!({ "infinite": {} }),
+    })
 }
 
 fn parse_seconds(text: &str) -> anyhow::Result<u64> {

@@ -2,8 +2,8 @@
 
 use serde_json::Value;
 
-use super::config::format_seconds;
 use super::manager::cell;
+use crate::duration::format_seconds;
 use crate::output::{Table, fields, format_bytes, format_timestamp};
 
 /// Returns the fields of the description, followed by a table of the replicas.

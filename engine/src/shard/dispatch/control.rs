@@ -154,15 +154,14 @@ impl Dispatcher {
         match step.groups.find_live_basin(step.cx, &name) {
             Err(failure) => step.fail(to, failure),
             Ok(None) => self.create_new_basin(step, to, name, config, None),
-            Ok(Some((basin, apply_point))) if basin.info.config == config => {
-                let reply = Reply::Basin(BasinInfo::clone(&basin.info), Provision::Noop);
-                step.reply_after(apply_point, to, reply);
-            }
-            Ok(Some((basin, _))) => {
-                let updated = Provision::Updated(Losses::of_basin(&basin.info.config, &config));
-                let (info, key) = (BasinInfo { config, ..BasinInfo::clone(&basin.info) }, basin.request_key);
-                if self.may_use_space(step, GroupId::METADATA, WritePurpose::Control, to) {
-                    step.stage_basin(info, key, to, updated);
+            Ok(Some((basin, apply_point))) => {
+                let info = basin.info.with_config(config);
+                let request_key = basin.request_key;
+                let updated = Provision::Updated(Losses::of_basin(&basin.info.config, &info.config));
+                if info.config == basin.info.config {
+                    step.reply_after(apply_point, to, Reply::Basin(info, Provision::Noop));
+                } else if self.may_use_space(step, GroupId::METADATA, WritePurpose::Control, to) {
+                    step.stage_basin(info, request_key, to, updated);
                 }
             }
         }
@@ -179,11 +178,13 @@ impl Dispatcher {
             Err(failure) => step.fail(to, failure),
             Ok(None) => step.fail(to, (Rejected::BasinNotFound(name.clone()).into(), ApplyPoint::Immediate)),
             Ok(Some((basin, _))) => {
-                let (mut info, key) = (BasinInfo::clone(&basin.info), basin.request_key);
-                change.apply(&mut info.config);
+                let mut config = basin.info.config.clone();
+                change.apply(&mut config);
+                let info = basin.info.with_config(config);
+                let request_key = basin.request_key;
                 let updated = Provision::Updated(Losses::of_basin(&basin.info.config, &info.config));
                 if self.may_use_space(step, GroupId::METADATA, WritePurpose::Control, to) {
-                    step.stage_basin(info, key, to, updated);
+                    step.stage_basin(info, request_key, to, updated);
                 }
             }
         }
@@ -226,8 +227,9 @@ impl Dispatcher {
         }
         let (pending, applied) = step.groups.metadata_mut().pending_and_applied();
         let id = pending.basins.allocate(&applied.metadata);
-        let info = BasinInfo { id, name, config, created_at_ms: step.now.wall_ms, deleted_at_ms: None };
-        step.stage_basin(info, request_key, to, Provision::Created);
+        let default_retention = step.cx.config.default_retention;
+        let info = BasinInfo { default_retention, ..BasinInfo::new(id, name, step.now.wall_ms) };
+        step.stage_basin(info.with_config(config), request_key, to, Provision::Created);
     }
 
     pub(super) fn on_group_message(&mut self, step: &mut Step<'_>, to: GroupId, message: GroupMessage) {

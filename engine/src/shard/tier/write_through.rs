@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::config::{BasinConfig, MeteredClass};
+use model::config::MeteredClass;
 use model::planted_bugs::planted;
 use model::{BasinInfo, GroupId, StreamId, Unavailable};
 use smallvec::SmallVec;
@@ -500,13 +500,7 @@ fn encode_note(cx: &Context, groups: &Groups, slot: GroupSlot, streams: &BTreeSe
         let name =
             group.leader_state.as_ref().and_then(|leader_state| leader_state.write_through.basins.get(&stream.basin));
         if let Some(name) = name {
-            basins.entry(stream.basin).or_insert_with(|| BasinInfo {
-                id: stream.basin,
-                name: name.clone(),
-                config: BasinConfig::default(),
-                created_at_ms: stream.created_ms,
-                deleted_at_ms: None,
-            });
+            basins.entry(stream.basin).or_insert_with(|| BasinInfo::new(stream.basin, name.clone(), stream.created_ms));
         }
     }
     pieces.push(PieceKind::Basins, basins_payload(0, 0, basins.values()));

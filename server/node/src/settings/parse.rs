@@ -7,6 +7,7 @@ use std::str::FromStr;
 
 use anyhow::{Context as _, anyhow, bail};
 use clap::ValueEnum;
+use commands::retention::Retention;
 use commands::size::ByteSize;
 use peers::compression::PeerCompression;
 use telemetry::log::LogFormat;
@@ -115,7 +116,7 @@ macro_rules! parse_with_from_str {
     })+ };
 }
 parse_with_from_str!(ListenAddress OptionalListen ByteSize ScopeLimits AllowedOrigins RootTokenFile);
-parse_with_from_str!(Advertise KafkaAdvertise KafkaBasin KafkaListeners ProxyRanges DrivePaths);
+parse_with_from_str!(Advertise KafkaAdvertise KafkaBasin KafkaListeners ProxyRanges DrivePaths Retention);
 
 impl ParseSetting for RootToken {
     const IS_SECRET: bool = true;

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use api::admin::Setting;
 use commands::redact::redact_urls;
+use commands::retention::Retention;
 use commands::size::ByteSize;
 use peers::compression::PeerCompression;
 use telemetry::log::LogFormat;
@@ -107,6 +108,7 @@ to_toml_quoted! {
     KafkaBasin => |b| b.0.to_string();
     KafkaListeners => |listeners| listeners.to_string();
     ByteSize => |b| b.to_string();
+    Retention => |retention| retention.to_string();
     PathBuf => |p| p.display().to_string();
     ScopeLimits => |l| l.to_string();
     AllowedOrigins => |o| o.to_string();
