@@ -35,6 +35,13 @@ def test_basin_is_created_configured_and_deleted(cli):
     assert "active" not in cli.text("basin", "list", name)
 
 
+def test_basin_commands_show_the_effective_retention(cli, basin):
+    assert "Retention: 7d" in " ".join(cli.text("basin", "describe", basin.name).split())
+    assert "7d" in cli.text("basin", "create", basin.name, "--if-not-exists", "--retention", "infinite")
+    name = raw_http.unique("forever")
+    assert cli.text("basin", "create", name, "--retention", "infinite").endswith("new streams: infinite\n")
+
+
 def test_stream_configuration_changes_only_the_given_fields(cli, basin):
     name = f"{basin.name}/configured"
     cli.run("stream", "create", name, "--retention", "infinite", "--config", '{"timestamping":{"uncapped":true}}')

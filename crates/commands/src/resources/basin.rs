@@ -1,13 +1,14 @@
 //! `millrace basin`: manages basins.
 
-use model::BasinName;
+use model::{BasinName, RetentionPolicy};
 use serde_json::json;
 
-use super::config::{BasinConfigArgs, basin_text};
+use super::config::{BasinConfigArgs, basin_text, retention};
 use super::listing::{Listing, PageArgs, state};
 use super::manager::{ConfirmArgs, Manager, ManagerArgs, cell};
 use crate::address::parse_basin;
 use crate::http::Request;
+use crate::output;
 
 /// The arguments of `basin`.
 #[derive(Debug, clap::Args)]
@@ -70,7 +71,8 @@ pub(crate) async fn run(args: BasinArgs) -> anyhow::Result<()> {
             let mut config = config.into_json();
             config.entry("create_stream_on_append").or_insert(true.into());
             let request = Request::post("/v1/basins").json(&json!({ "basin": basin.as_str(), "config": config }));
-            manager.create(&format!("basin {basin}"), &request, if_not_exists).await
+            manager.create(&format!("basin {basin}"), &request, if_not_exists).await?;
+            print_retention(&mut manager, &Request::get(path(&basin))).await
         }
         BasinCommand::List { prefix, page } => {
             LISTING.print(&mut manager, Request::get("/v1/basins").query_opt("prefix", prefix), page).await
@@ -89,6 +91,18 @@ pub(crate) async fn run(args: BasinArgs) -> anyhow::Result<()> {
             manager.delete(&format!("basin {basin}"), " with all its streams and records", &request, confirm).await
         }
     }
+}
+
+/// Prints when records expire. Only the server knows its default, so `request` reads the configuration of the basin.
+async fn print_retention(manager: &mut Manager, request: &Request) -> anyhow::Result<()> {
+    if manager.output.json {
+        return Ok(());
+    }
+    // The basin exists, so the command has succeeded even if the client may not read the configuration.
+    let Ok(config) = manager.call("read the retention", request).await else { return Ok(()) };
+    let retention = retention(&config["default_stream_config"]);
+    let note = if retention.0 == RetentionPolicy::Infinite { "" } else { " (older records are deleted)" };
+    output::print(&format!("retention of new streams: {retention}{note}"))
 }
 
 const LISTING: Listing = Listing {

@@ -90,23 +90,25 @@ pub(super) fn basin_text(config: &Value) -> String {
         ("Create stream on read", cell(&config["create_stream_on_read"])),
         ("Cipher", config["stream_cipher"].as_str().unwrap_or("none").to_owned()),
     ]);
-    match stream_text(&config["default_stream_config"]).as_str() {
-        "" => text,
-        defaults => format!("{text}\nDefaults for new streams\n{defaults}"),
-    }
+    format!("{text}\nDefaults for new streams\n{}", stream_text(&config["default_stream_config"]))
 }
 
-/// Returns the fields that are set.
+/// Returns the effective retention of a stream's configuration, or of a basin's defaults.
+pub(super) fn retention(config: &Value) -> Retention {
+    let policy = &config["retention_policy"];
+    if policy.get("infinite").is_some() {
+        return Retention(RetentionPolicy::Infinite);
+    }
+    policy["age"].as_u64().map_or(Retention::DEFAULT, |secs| Retention(RetentionPolicy::AgeSecs(secs)))
+}
+
+/// Returns the retention, and the other fields that are set.
 fn stream_fields(config: &Value) -> Vec<(&'static str, String)> {
     let text = |value: &Value| (!value.is_null()).then(|| cell(value));
-    let retention = &config["retention_policy"];
     let deletion = config["delete_on_empty"]["min_age_secs"].as_u64();
     let all = [
         ("Storage class", text(&config["storage_class"])),
-        (
-            "Retention",
-            retention["age"].as_u64().map(format_seconds).or(retention.get("infinite").map(|_| "infinite".into())),
-        ),
+        ("Retention", Some(retention(config).to_string())),
         ("Retention size", config["retention_bytes"].as_u64().map(format_bytes)),
         ("Timestamping", text(&config["timestamping"]["mode"])),
         ("Uncapped timestamps", text(&config["timestamping"]["uncapped"])),
