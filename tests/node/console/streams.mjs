@@ -10,6 +10,7 @@ browserTest("a new user creates a basin and a stream, and sees a record", async 
   await page.field("Name").fill("my-first-basin");
   await page.submit();
   await page.sees("millrace stream create my-first-basin/greetings");
+  await page.sees("New streams keep their records for 7 days.");
   assert.equal((await api("GET", "/basins/my-first-basin")).create_stream_on_append, true);
 
   await page.button("Create stream").click();
@@ -21,6 +22,7 @@ browserTest("a new user creates a basin and a stream, and sees a record", async 
   await page.field("Retention time").fill("12h");
   await page.submit();
   await page.sees("No records yet");
+  await page.sees("This stream keeps its records for 12 hours.");
   const config = await api("GET", "/streams/orders%2Feu", undefined, { "s2-basin": "my-first-basin" });
   assert.deepEqual(config.retention_policy, { age: 43_200 });
 
@@ -66,6 +68,7 @@ browserTest("saving a configuration changes only the edited fields", async (page
   await page.field("Type its name to confirm").fill("events");
   await page.submit();
   await page.sees("Saved the configuration");
+  await page.sees("This stream keeps its records for 77 seconds, unless compaction removes them.");
   const { retention_bytes, ...kept } = before;
   assert.deepEqual(await stream.call("GET", ""), {
     ...kept,
@@ -78,6 +81,7 @@ browserTest("saving a configuration changes only the edited fields", async (page
   await page.field("Retention time").fill("forever");
   await page.button("Save").click();
   await page.sees("Saved the configuration");
+  await page.sees("New streams keep their records forever.");
   const basin = await api("GET", `/basins/${stream.basin}`);
   assert.deepEqual(
     [basin.create_stream_on_read, basin.default_stream_config.retention_policy],

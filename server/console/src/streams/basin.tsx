@@ -20,6 +20,7 @@ import { Listing, useListPage } from "../ui/listing";
 import type { Column } from "../ui/table";
 import { BasinFields, StreamFields, basinChanges, streamChanges, type BasinConfig } from "./config";
 import { OpenByName } from "./open_by_name";
+import { useBasinRetention } from "./retention";
 import { Settings } from "./settings";
 
 interface Stream {
@@ -39,8 +40,15 @@ export function BasinPage({ basin }: { basin: string }) {
   );
   const parent = link(["basins"]);
   const resource = { path: ["basins", basin] };
+  const retention = useBasinRetention(basin);
   const settings = (
-    <Settings noun="basin" target={{ basin }} changes={basinChanges} {...{ resource, fields, parent }} />
+    <Settings
+      noun="basin"
+      target={{ basin }}
+      changes={basinChanges}
+      onSaved={retention.reload}
+      {...{ resource, fields, parent }}
+    />
   );
   const can = usePermissions();
   const prefix = useFollowablePrefix(basin);
@@ -53,7 +61,7 @@ export function BasinPage({ basin }: { basin: string }) {
   };
   const Create = useParameter("tab") === "consumers" && hasConsumers ? CreateConsumer : CreateStream;
   return (
-    <Page title={basin} trail={[["Streams", parent]]} actions={<Create basin={basin} />}>
+    <Page title={basin} description={retention.data} trail={[["Streams", parent]]} actions={<Create basin={basin} />}>
       <Tabs tabs={tabs} />
     </Page>
   );

@@ -23,6 +23,7 @@ interface SettingsProps<Config> {
   losses?: (config: Config, values: FormValues) => string[];
   /** The page to show after the deletion. Without it, the resource cannot be deleted. */
   parent?: string;
+  onSaved: () => void;
 }
 
 export function Settings<Config>(props: SettingsProps<Config>) {
@@ -40,7 +41,7 @@ export function Settings<Config>(props: SettingsProps<Config>) {
   );
 }
 
-function Configuration<Config>({ noun, target, resource, fields, changes, losses }: SettingsProps<Config>) {
+function Configuration<Config>({ noun, target, resource, fields, changes, losses, onSaved }: SettingsProps<Config>) {
   const can = usePermissions();
   const [canGet, canChange] = [can(`get-${noun}-config`, target), can(`reconfigure-${noun}`, target)];
   const loaded = useLoad(canGet && ((signal) => send<Config>(resource, signal)), [resource]);
@@ -48,6 +49,7 @@ function Configuration<Config>({ noun, target, resource, fields, changes, losses
   const onDone = () => {
     toast("Saved the configuration");
     loaded.reload();
+    onSaved();
   };
   return (
     <Card title="Configuration" note={!canChange && `Read-only: you lack the permission reconfigure-${noun}`}>

@@ -19,6 +19,7 @@ import { TextField, valuesOf } from "../ui/fields";
 import { Page, Tabs } from "../ui/layout";
 import { StreamFields, streamChanges, streamLosses, type StreamConfig } from "./config";
 import { Description } from "./description";
+import { useStreamRetention } from "./retention";
 import { Settings } from "./settings";
 
 const EXISTENCE_POLL_MS = 2000;
@@ -28,13 +29,14 @@ export function StreamPage({ basin, stream }: { basin: string; stream: string })
   const [source, setSource] = useState<StreamRef>({ basin, stream });
   const [isEnteringKey, setEnteringKey] = useState(false);
   const existence = useExistence(source);
+  const retention = useStreamRetention(basin, stream, existence === "exists");
   const parent = link(["basins", basin]);
   const enterKey = () => setEnteringKey(true);
   const canRead = usePermissions()("read", source);
   const tabs = {
     Records: canRead ? <StreamRecords source={source} enterKey={enterKey} /> : <NotPermitted operation="read" />,
     Storage: <Description basin={basin} stream={stream} />,
-    Settings: <StreamSettings basin={basin} stream={stream} />,
+    Settings: <StreamSettings basin={basin} stream={stream} onSaved={retention.reload} />,
   };
   const trail: [string, string][] = [
     ["Streams", link(["basins"])],
@@ -47,7 +49,7 @@ export function StreamPage({ basin, stream }: { basin: string; stream: string })
     </>
   );
   return (
-    <Page title={stream} trail={trail} actions={existence === "exists" && actions}>
+    <Page title={stream} description={retention.data} trail={trail} actions={existence === "exists" && actions}>
       {existence === "exists" ? <Tabs tabs={tabs} /> : existence === "unknown" ? <Spinner /> : <Missing {...source} />}
       {isEnteringKey && (
         <KeyDialog close={() => setEnteringKey(false)} use={(key) => setSource({ ...source, encryptionKey: key })} />
@@ -56,7 +58,7 @@ export function StreamPage({ basin, stream }: { basin: string; stream: string })
   );
 }
 
-function StreamSettings({ basin, stream }: StreamRef) {
+function StreamSettings({ basin, stream, onSaved }: StreamRef & { onSaved: () => void }) {
   const topic = useOwningTopic({ basin, stream });
   if (topic === undefined) return <Spinner />;
   const fields = (config: StreamConfig) => (
@@ -80,6 +82,7 @@ function StreamSettings({ basin, stream }: StreamRef) {
       fields={fields}
       changes={streamChanges}
       losses={streamLosses}
+      onSaved={onSaved}
       parent={topic ? undefined : link(["basins", basin])}
     />
   );
