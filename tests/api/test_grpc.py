@@ -556,6 +556,8 @@ def test_access_tokens(tmp_path):
         api = ReflectionClient(channel)
         assert health(channel).Check(service="").status == 1
         assert api.Ping().cluster_id == ""
+        assert detail(expect_error(Code.UNAUTHENTICATED, api.Ping, list_nodes=True), api).code == "authn"
+        assert not api.with_metadata(("authorization", f"Bearer {ROOT}")).Ping(list_nodes=True).nodes
         for caller in (api.in_basin("first-basin"), api.in_basin("first-basin", ("authorization", "Bearer wrong"))):
             assert detail(expect_error(Code.UNAUTHENTICATED, caller.Locate, stream="a"), api).code == "authn"
         root = TokenClient(server.target, "first-basin", ROOT)

@@ -82,6 +82,8 @@ def test_every_node_names_the_leader_and_a_retry_at_its_successor_is_stored_once
         for client in clients.values():
             located = locate(client, lambda found: (found.leader, sorted(found.replicas)) == expected)
         assert located.cluster_id and {client.Ping().cluster_id for client in clients.values()} == {located.cluster_id}
+        assert not first.Ping().nodes
+        retry(first, lambda: first.Ping(list_nodes=True), lambda found: set(found.nodes) == set(map(address, clients)))
         retry(first, lambda: hints(first, located.stream_id), lambda found: found == {""})
         retry(survivor, lambda: hints(survivor, located.stream_id), lambda found: found == {address(leader)})
 

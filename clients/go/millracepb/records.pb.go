@@ -1025,7 +1025,9 @@ func (x *LocateResponse) GetClusterId() string {
 
 // The request of Ping.
 type PingRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Requests `nodes`. The call then needs valid credentials, but no permission.
+	ListNodes     bool `protobuf:"varint,1,opt,name=list_nodes,json=listNodes,proto3" json:"list_nodes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1060,11 +1062,21 @@ func (*PingRequest) Descriptor() ([]byte, []int) {
 	return file_millrace_v1_records_proto_rawDescGZIP(), []int{12}
 }
 
+func (x *PingRequest) GetListNodes() bool {
+	if x != nil {
+		return x.ListNodes
+	}
+	return false
+}
+
 // The response of Ping.
 type PingResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// An opaque identifier of the cluster. It is empty on a single server.
-	ClusterId     string `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	ClusterId string `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	// The advertised addresses of up to 16 nodes that are neither down nor leaving. A client that remembers them can
+	// continue after all nodes that it has used are removed.
+	Nodes         []string `protobuf:"bytes,2,rep,name=nodes,proto3" json:"nodes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1104,6 +1116,13 @@ func (x *PingResponse) GetClusterId() string {
 		return x.ClusterId
 	}
 	return ""
+}
+
+func (x *PingResponse) GetNodes() []string {
+	if x != nil {
+		return x.Nodes
+	}
+	return nil
 }
 
 var File_millrace_v1_records_proto protoreflect.FileDescriptor
@@ -1186,11 +1205,14 @@ const file_millrace_v1_records_proto_rawDesc = "" +
 	"\x06leader\x18\x03 \x01(\tR\x06leader\x12\x1a\n" +
 	"\breplicas\x18\x04 \x03(\tR\breplicas\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x05 \x01(\tR\tclusterId\"\r\n" +
-	"\vPingRequest\"-\n" +
+	"cluster_id\x18\x05 \x01(\tR\tclusterId\",\n" +
+	"\vPingRequest\x12\x1d\n" +
+	"\n" +
+	"list_nodes\x18\x01 \x01(\bR\tlistNodes\"C\n" +
 	"\fPingResponse\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x01 \x01(\tR\tclusterId*D\n" +
+	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x14\n" +
+	"\x05nodes\x18\x02 \x03(\tR\x05nodes*D\n" +
 	"\x06Intent\x12\x16\n" +
 	"\x12INTENT_UNSPECIFIED\x10\x00\x12\x11\n" +
 	"\rINTENT_APPEND\x10\x01\x12\x0f\n" +

@@ -59,8 +59,8 @@ type RecordServiceClient interface {
 	// Returns what a client needs before it appends or reads: the stream's ID, tail and leader. Needs one of the
 	// operations `append`, `trim`, `fence`, `read` and `check-tail`.
 	Locate(ctx context.Context, in *LocateRequest, opts ...grpc.CallOption) (*LocateResponse, error)
-	// Identifies the cluster of this node. Needs no credentials, so a client can check an advertised address before it
-	// sends any.
+	// Identifies the cluster of this node. Without `list_nodes`, it needs no credentials, so a client can check an
+	// advertised address before it sends any.
 	Ping(ctx context.Context, in *PingRequest, opts ...grpc.CallOption) (*PingResponse, error)
 }
 
@@ -185,8 +185,8 @@ type RecordServiceServer interface {
 	// Returns what a client needs before it appends or reads: the stream's ID, tail and leader. Needs one of the
 	// operations `append`, `trim`, `fence`, `read` and `check-tail`.
 	Locate(context.Context, *LocateRequest) (*LocateResponse, error)
-	// Identifies the cluster of this node. Needs no credentials, so a client can check an advertised address before it
-	// sends any.
+	// Identifies the cluster of this node. Without `list_nodes`, it needs no credentials, so a client can check an
+	// advertised address before it sends any.
 	Ping(context.Context, *PingRequest) (*PingResponse, error)
 	mustEmbedUnimplementedRecordServiceServer()
 }

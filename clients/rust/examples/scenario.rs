@@ -1,25 +1,29 @@
 //! The driver of the fault tests. The Go client has a program with the same interface.
 //!
-//! `scenario MODE --endpoints URL[,URL] --basin B [--stream S] [--consumer C] [--token T] [--no-routing]`
+//! `scenario MODE --endpoints URL[,URL] --basin B [OPTIONS]`
+//!
+//! The options are `--stream S`, `--consumer C`, `--token T`, `--token-file FILE`, which is read for each request,
+//! `--ca FILE`, `--retry-secs N` and `--no-routing`.
 //!
 //! | Mode | Action | Output |
 //! |---|---|---|
 //! | `produce` | Sends each input line through a producer | `ack SEQ_NUM BODY` |
 //! | `append` | Sends each input line in a unary append | `ack SEQ_NUM BODY` |
 //! | `read` | Follows the stream from its start | `record STREAM SEQ_NUM BODY` |
-//! | `subscribe` | Follows the consumer, and acknowledges each event | `ready`, then the same `record` lines |
+//! | `subscribe` | Follows the consumer or all streams, and acknowledges each event | `ready`, then `record` lines |
 //! | `lease` | Holds the stream's lease | `token TOKEN`, and `lost` if it is lost |
 //!
 //! Each mode ends when its input does. An error prints `error no_effect|unknown CODE MESSAGE`, and exits with status 1.
+//! The client's log goes to standard error.
 
 use std::collections::HashMap;
 use std::process::ExitCode;
 use std::time::Duration;
-use std::{env, io, thread};
+use std::{env, fs, io, thread};
 
 use millrace_client::{
     BasinClient, Client, LeaseOptions, Outcome, ProducerOptions, Result, SequencedRecord, Start, StreamClient,
-    SubscribeOptions,
+    SubscribeOptions, Tls,
 };
 use tokio::sync::mpsc::{self, Receiver};
 
@@ -30,15 +34,15 @@ async fn main() -> Result<ExitCode, Box<dyn std::error::Error>> {
     let mut flags = HashMap::new();
     while let Some(name) = arguments.next() {
         let value = match name.as_str() {
-            "--endpoints" | "--basin" | "--stream" | "--consumer" | "--token" => arguments.next().ok_or(USAGE)?,
             "--no-routing" => String::new(),
+            name if FLAGS_WITH_VALUE.contains(&name) => arguments.next().ok_or(USAGE)?,
             _ => return Err(USAGE.into()),
         };
         flags.insert(name, value);
     }
     let flag = |name: &str| flags.get(name).map_or("", String::as_str);
-    let builder = Client::builder(flag("--endpoints").split(',')).token(flag("--token"));
-    let basin = builder.routing(!flags.contains_key("--no-routing")).build()?.basin(flag("--basin"));
+    tracing_subscriber::fmt().with_writer(io::stderr).with_ansi(false).init();
+    let basin = build_client(&flags)?.basin(flag("--basin"));
     let (stream, lines) = (basin.stream(flag("--stream")), read_lines());
     let result = match mode.as_str() {
         "produce" => produce(stream, lines).await,
@@ -52,6 +56,23 @@ async fn main() -> Result<ExitCode, Box<dyn std::error::Error>> {
     let outcome = if error.outcome() == Outcome::NoEffect { "no_effect" } else { "unknown" };
     println!("error {outcome} {} {}", error.code(), error.message());
     Ok(ExitCode::FAILURE)
+}
+
+fn build_client(flags: &HashMap<String, String>) -> Result<Client, Box<dyn std::error::Error>> {
+    let mut builder = Client::builder(flags.get("--endpoints").ok_or(USAGE)?.split(','));
+    if let Some(token) = flags.get("--token") {
+        builder = builder.token(token);
+    }
+    if let Some(path) = flags.get("--token-file").cloned() {
+        builder = builder.token_source(move || fs::read_to_string(&path).unwrap_or_default());
+    }
+    if let Some(path) = flags.get("--ca") {
+        builder = builder.tls(Tls::new(Some(path.as_ref()))?);
+    }
+    if let Some(seconds) = flags.get("--retry-secs") {
+        builder = builder.retry_time(Duration::from_secs(seconds.parse()?));
+    }
+    Ok(builder.routing(!flags.contains_key("--no-routing")).build()?)
 }
 
 async fn produce(stream: StreamClient, mut lines: Receiver<String>) -> Result<()> {
@@ -96,7 +117,8 @@ async fn read(stream: StreamClient, mut lines: Receiver<String>) -> Result<()> {
 }
 
 async fn subscribe(basin: BasinClient, consumer: &str, mut lines: Receiver<String>) -> Result<()> {
-    let mut subscription = basin.subscribe(SubscribeOptions::consumer(consumer)).await?;
+    let options = if consumer.is_empty() { SubscribeOptions::prefix("") } else { SubscribeOptions::consumer(consumer) };
+    let mut subscription = basin.subscribe(options).await?;
     println!("ready");
     loop {
         let event = tokio::select! {
@@ -136,5 +158,6 @@ async fn end_of_input(lines: &mut Receiver<String>) {
     while lines.recv().await.is_some() {}
 }
 
-const USAGE: &str = "usage: scenario produce|append|read|subscribe|lease --endpoints URL[,URL] --basin B \
-                     [--stream S] [--consumer C] [--token T] [--no-routing]";
+const FLAGS_WITH_VALUE: [&str; 8] =
+    ["--endpoints", "--basin", "--stream", "--consumer", "--token", "--token-file", "--ca", "--retry-secs"];
+const USAGE: &str = "usage: scenario produce|append|read|subscribe|lease --endpoints URL[,URL] --basin B [OPTIONS]";

@@ -9,8 +9,9 @@ use crate::codec;
 use crate::error::{Error, Outcome, Result};
 use crate::proto::{AppendRecord, Intent};
 use crate::record::{AppendAck, Conditions, check_batch};
-use crate::runtime::{lock, within};
+use crate::runtime::lock;
 use crate::target::Target;
+use crate::watchdog::Transfer;
 use crate::window::{TAIL_AGE_MAX, Window};
 
 /// The writers of a stream handle, once the stream has been located.
@@ -69,7 +70,8 @@ impl Appender {
     }
 
     async fn send(&self, target: &Target, mut writer: ActiveWriter) -> Result<AppendAck> {
-        let mut attempts = target.caller.attempts(Idempotency::Idempotent);
+        let transfer = Transfer::Upload(writer.window.oldest_bytes());
+        let mut attempts = target.caller.attempts(Idempotency::Idempotent).with_transfer(transfer);
         let ack = loop {
             match writer.attempt(target, &mut attempts).await {
                 Ok(ack) => break ack,
@@ -99,7 +101,7 @@ impl ActiveWriter {
         let channel = attempts.connect().await?;
         let message = self.window.next_unsent().ok_or_else(|| Error::closed("the writer has no batch"))?;
         let call = Box::pin(codec::append(channel, target.address(message, self.stream_id)));
-        let response = within(attempts.timeout(), call).await?;
+        let response = attempts.watchdog().guard(call).await?;
         attempts.record_progress();
         attempts.record_leader(&response.leader);
         self.window.acknowledge(&response)

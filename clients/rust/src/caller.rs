@@ -1,7 +1,7 @@
 //! Retries: when to repeat a request, how long to wait, and which node to avoid.
 
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue};
@@ -11,10 +11,13 @@ use tonic::{Code, Response, Status};
 use crate::backoff::Backoff;
 use crate::channel::Channel;
 use crate::config::Token;
+use crate::connection::OpenConnection;
 use crate::error::{Error, ErrorKind, OUTCOME_UNKNOWN, Outcome, Result};
 use crate::node::Node;
+use crate::retry_log::RetryLog;
 use crate::router::{Route, Router};
-use crate::runtime::{lock, within};
+use crate::runtime::lock;
+use crate::watchdog::{Transfer, Watchdog};
 
 /// Whether a call may be repeated. Each method of `millrace.v1` declares its `idempotency_level`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,7 +60,10 @@ impl Caller {
             caller: self.clone(),
             idempotency,
             backoff: Backoff::new(self.retry_time),
+            log: RetryLog::default(),
             node: None,
+            connection: Weak::new(),
+            transfer: Transfer::SMALL,
             tried: Vec::new(),
             base_timeout,
             timeouts: 0,
@@ -85,8 +91,12 @@ pub(crate) struct Attempts {
     caller: Caller,
     idempotency: Idempotency,
     backoff: Backoff,
+    log: RetryLog,
     /// The node of the current attempt.
     node: Option<Arc<Node>>,
+    /// The connection of the current attempt.
+    connection: Weak<OpenConnection>,
+    transfer: Transfer,
     /// The nodes on which attempts have failed since the last progress.
     tried: Vec<Arc<Node>>,
     base_timeout: Duration,
@@ -102,8 +112,24 @@ impl Attempts {
         self
     }
 
+    /// Sets the large message whose progress extends the timeouts.
+    pub(crate) const fn with_transfer(mut self, transfer: Transfer) -> Self {
+        self.transfer = transfer;
+        self
+    }
+
+    /// Starts the timeout for the next response of the current attempt.
+    pub(crate) fn watchdog(&self) -> Watchdog {
+        self.watchdog_for(self.transfer)
+    }
+
+    /// Like [`Self::watchdog`], for a session whose requests differ in size.
+    pub(crate) fn watchdog_for(&self, transfer: Transfer) -> Watchdog {
+        Watchdog::start(Weak::clone(&self.connection), transfer, self.timeout())
+    }
+
     /// Returns the time after which the current attempt is abandoned, unless it makes progress.
-    pub(crate) fn timeout(&self) -> Duration {
+    fn timeout(&self) -> Duration {
         let doubled = self.base_timeout.saturating_mul(2_u32.saturating_pow(self.timeouts));
         doubled.min(TIMEOUT_MAX.max(self.base_timeout))
     }
@@ -120,7 +146,7 @@ impl Attempts {
             node
         };
         self.node = Some(Arc::clone(&node));
-        node.pool.connection().await?;
+        self.connection = Arc::downgrade(&node.pool.connection().await?);
         Ok(Channel::new(vec![node], Arc::clone(&self.caller.token), headers))
     }
 
@@ -128,6 +154,7 @@ impl Attempts {
     pub(crate) fn record_progress(&mut self) {
         self.node.iter().for_each(|node| node.record_success());
         self.backoff.reset();
+        self.log.record_progress();
         self.tried.clear();
         self.timeouts = 0;
         self.may_refresh_token = true;
@@ -163,10 +190,11 @@ impl Attempts {
         }
         // Another node would not help with a limit or a forgotten writer, and the client would leave the leader.
         if error.grpc_code() != Some(Code::ResourceExhausted) && error.code() != OUTCOME_UNKNOWN {
-            self.tried.extend(node);
+            self.tried.extend(node.clone());
         }
         self.timeouts += u32::from(error.kind() == ErrorKind::Timeout);
         let Some(delay) = self.backoff.next_delay(Instant::now(), error.retry_after()) else { return Err(error) };
+        self.log.record_retry(node.as_ref().map_or("", |node| node.pool.address.authority.as_str()), &error);
         if let Some(RetryHook(hook)) = &self.caller.on_retry {
             hook(&error);
         }
@@ -182,7 +210,7 @@ impl Attempts {
         let mut outcome = Outcome::NoEffect;
         loop {
             let result = match self.connect().await {
-                Ok(channel) => within(self.timeout(), Box::pin(rpc(channel, request.clone()))).await,
+                Ok(channel) => self.watchdog().guard(Box::pin(rpc(channel, request.clone()))).await,
                 Err(error) => Err(error),
             };
             let error = match result {

@@ -72,7 +72,9 @@ impl ClientBuilder {
         Self { retry_time, ..self }
     }
 
-    /// Sets a function that is called with each error that will be retried, for logs and metrics. It must not block.
+    /// Sets a function that is called with each error that will be retried, for metrics. It must not block.
+    ///
+    /// The client also logs its retries with `tracing`.
     pub fn on_retry(self, hook: impl Fn(&Error) + Send + Sync + 'static) -> Self {
         Self { on_retry: Some(RetryHook(Arc::new(hook))), ..self }
     }

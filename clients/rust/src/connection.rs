@@ -13,7 +13,6 @@ use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
@@ -22,9 +21,16 @@ use tonic::body::Body;
 use crate::config::Address;
 use crate::error::{Error, Outcome, Result};
 use crate::runtime::lock;
+use crate::socket::{CountingSocket, Traffic};
 
 /// A connection. Each request holds a reference until its response has been dropped, so the references count its load.
-pub(crate) type Connection = Arc<SendRequest<Body>>;
+pub(crate) type Connection = Arc<OpenConnection>;
+
+#[derive(Debug)]
+pub(crate) struct OpenConnection {
+    sender: SendRequest<Body>,
+    pub(crate) traffic: Arc<Traffic>,
+}
 
 /// The connections to one node. Another is opened whenever all have [`REQUESTS_MAX`] requests.
 #[derive(Debug)]
@@ -65,7 +71,7 @@ impl Pool {
         *request.uri_mut() = self.absolute_uri(request.uri())?;
         let mut may_reconnect = true;
         loop {
-            let mut sender = SendRequest::clone(&connection);
+            let mut sender = connection.sender.clone();
             let mut failure = match sender.try_send_request(request).await {
                 Ok(response) => return Ok((response, connection)),
                 Err(failure) => failure,
@@ -92,7 +98,7 @@ impl Pool {
 
     fn find_open(&self) -> Option<Connection> {
         let mut open = lock(&self.open);
-        open.retain(|connection| !connection.is_closed());
+        open.retain(|connection| !connection.sender.is_closed());
         open.iter().find(|connection| Arc::strong_count(connection) <= REQUESTS_MAX).cloned()
     }
 
@@ -108,16 +114,19 @@ impl Pool {
 
     async fn open_new(&self) -> io::Result<Connection> {
         let host = self.address.host();
-        let socket = TcpStream::connect((host, self.address.port)).await?;
-        socket.set_nodelay(true)?;
-        let Some(tls) = &self.tls else { return handshake(socket).await };
+        let socket = CountingSocket::connect(host, self.address.port).await?;
+        let traffic = Arc::clone(&socket.traffic);
+        let Some(tls) = &self.tls else { return handshake(socket, traffic).await };
         let name = ServerName::try_from(host.to_owned());
         let name = name.map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
-        handshake(TlsConnector::from(Arc::clone(tls)).connect(name, socket).await?).await
+        handshake(TlsConnector::from(Arc::clone(tls)).connect(name, socket).await?, traffic).await
     }
 }
 
-async fn handshake(socket: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> io::Result<Connection> {
+async fn handshake(
+    socket: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    traffic: Arc<Traffic>,
+) -> io::Result<Connection> {
     let (sender, connection) = Builder::new(TokioExecutor::new())
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -127,7 +136,7 @@ async fn handshake(socket: impl AsyncRead + AsyncWrite + Unpin + Send + 'static)
         .map_err(io::Error::other)?;
     // An error of the connection also fails each of its requests, and is reported there.
     tokio::spawn(async move { drop(connection.await) });
-    Ok(Arc::new(sender))
+    Ok(Arc::new(OpenConnection { sender, traffic }))
 }
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -11,18 +11,22 @@ mod client;
 mod codec;
 mod config;
 mod connection;
+mod discovery;
 mod error;
 mod lease;
 mod node;
 mod producer;
 mod reader;
 mod record;
+mod retry_log;
 mod router;
 mod runtime;
+mod socket;
 mod stream;
 mod subscription;
 mod target;
 mod tls;
+mod watchdog;
 mod window;
 
 /// The messages and service clients of the gRPC package `millrace.v1`. See [`Client::call`] for an example.

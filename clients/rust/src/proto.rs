@@ -4927,13 +4927,21 @@ pub struct LocateResponse {
 }
 /// The request of Ping.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PingRequest {}
+pub struct PingRequest {
+    /// Requests `nodes`. The call then needs valid credentials, but no permission.
+    #[prost(bool, tag = "1")]
+    pub list_nodes: bool,
+}
 /// The response of Ping.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PingResponse {
     /// An opaque identifier of the cluster. It is empty on a single server.
     #[prost(string, tag = "1")]
     pub cluster_id: ::prost::alloc::string::String,
+    /// The advertised addresses of up to 16 nodes that are neither down nor leaving. A client that remembers them can
+    /// continue after all nodes that it has used are removed.
+    #[prost(string, repeated, tag = "2")]
+    pub nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// The reason for which a client locates a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -5204,8 +5212,8 @@ pub mod record_service_client {
                 .insert(GrpcMethod::new("millrace.v1.RecordService", "Locate"));
             self.inner.unary(req, path, codec).await
         }
-        /// Identifies the cluster of this node. Needs no credentials, so a client can check an advertised address before it
-        /// sends any.
+        /// Identifies the cluster of this node. Without `list_nodes`, it needs no credentials, so a client can check an
+        /// advertised address before it sends any.
         pub async fn ping(
             &mut self,
             request: impl tonic::IntoRequest<super::PingRequest>,

@@ -16,8 +16,8 @@ use crate::proto::error_detail::Cause;
 use crate::proto::record_service_client::RecordServiceClient;
 use crate::proto::{Intent, ReadRequest, ReadResponse, SequencedRecord, read_request};
 use crate::record::{RESPONSE_BYTES_MAX, ReadBatch};
-use crate::runtime::within;
 use crate::target::{Location, Target};
+use crate::watchdog::Transfer;
 
 /// The first record of a read. A start among trimmed records moves to the first retained one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -126,7 +126,7 @@ pub(crate) async fn read(target: &Target, mut options: ReadOptions) -> Result<Re
         options.fix_start(location);
         stream_id = location.stream_id;
     }
-    let mut attempts = target.caller.attempts(Idempotency::ReadOnly).with_timeout(wait + SILENCE_MAX);
+    let mut attempts = read_attempts(target, wait);
     let rpc = |channel, request| async move { service(channel).read(request).await };
     let response = attempts.call(options.request(target, stream_id), rpc).await?;
     attempts.record_leader(&response.leader);
@@ -155,7 +155,7 @@ pub struct Reader {
 
 impl Reader {
     pub(crate) fn new(target: Target, remaining: ReadOptions) -> Self {
-        let attempts = target.caller.attempts(Idempotency::ReadOnly);
+        let attempts = read_attempts(&target, Duration::ZERO);
         let state = Box::new(ReaderState { target, attempts, remaining, stream_id: 0, session: None });
         let batches = stream::try_unfold(state, |mut state| async move {
             let batch = state.next().await.map_err(|error| error.with_outcome(Outcome::NoEffect))?;
@@ -234,7 +234,9 @@ impl ReaderState {
             Some(session) => session,
             None => self.open().await?,
         };
-        let Some(response) = within(SILENCE_MAX, session.responses.message()).await? else { return Ok(None) };
+        let Some(response) = self.attempts.watchdog().guard(session.responses.message()).await? else {
+            return Ok(None);
+        };
         self.attempts.record_progress();
         let is_forwarded = *session.is_forwarded.get_or_insert_with(|| {
             self.attempts.record_leader(&response.leader);
@@ -250,9 +252,14 @@ impl ReaderState {
     async fn open(&mut self) -> Result<Session> {
         let mut service = service(self.attempts.connect().await?);
         let request = self.remaining.request(&self.target, self.stream_id);
-        let responses = within(SILENCE_MAX, service.read_session(request)).await?.into_inner();
+        let responses = self.attempts.watchdog().guard(service.read_session(request)).await?.into_inner();
         Ok(Session { responses, is_forwarded: None })
     }
+}
+
+/// Starts a read whose server may wait for `wait` without sending a heartbeat.
+fn read_attempts(target: &Target, wait: Duration) -> Attempts {
+    target.caller.attempts(Idempotency::ReadOnly).with_timeout(wait + SILENCE_MAX).with_transfer(Transfer::Download)
 }
 
 fn service(channel: Channel) -> RecordServiceClient<Channel> {

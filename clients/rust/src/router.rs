@@ -4,10 +4,12 @@
 //! credentials has confirmed that it belongs to the same cluster. An unreachable hint therefore never delays a call.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use http::HeaderMap;
+use tokio::time::timeout;
 use tokio_rustls::rustls::ClientConfig;
 
 use crate::channel::Channel;
@@ -15,8 +17,8 @@ use crate::config::{Address, Token};
 use crate::connection::Pool;
 use crate::node::Node;
 use crate::proto::record_service_client::RecordServiceClient;
-use crate::proto::{LocateResponse, PingRequest};
-use crate::runtime::{lock, within};
+use crate::proto::{LocateResponse, PingRequest, PingResponse};
+use crate::runtime::lock;
 
 /// The nodes that a client knows.
 #[derive(Debug)]
@@ -24,8 +26,12 @@ pub(crate) struct Router {
     /// Invariant: there is at least one.
     pub(crate) endpoints: Vec<Arc<Node>>,
     pub(crate) is_routing: bool,
+    /// True while the task of [`discovery`](crate::discovery) runs.
+    pub(crate) is_discovering: AtomicBool,
     tls: Option<Arc<ClientConfig>>,
     advertised: Mutex<BTreeMap<String, Arc<Node>>>,
+    /// The advertised nodes that the cluster has listed last. They are probed only when they are needed.
+    members: Mutex<Vec<Arc<Node>>>,
 }
 
 /// The nodes of one stream.
@@ -47,7 +53,14 @@ impl Router {
     pub(crate) fn new(addresses: Vec<Address>, tls: Option<Arc<ClientConfig>>, is_routing: bool) -> Self {
         let endpoint = |address| Arc::new(Node::new(Pool::new(address, tls.clone()), None));
         let endpoints = addresses.into_iter().map(endpoint).collect();
-        Self { endpoints, is_routing, tls, advertised: Mutex::default() }
+        Self {
+            endpoints,
+            is_routing,
+            is_discovering: AtomicBool::new(false),
+            tls,
+            advertised: Mutex::default(),
+            members: Mutex::default(),
+        }
     }
 
     /// Returns the route that `location` describes, and probes its nodes.
@@ -64,18 +77,29 @@ impl Router {
         }
     }
 
+    /// Remembers the nodes that `response` lists.
+    pub(crate) fn set_members(&self, response: &PingResponse) {
+        let addresses = response.nodes.iter().take(MEMBERS_MAX).filter(|address| self.endpoint(address).is_none());
+        let members = addresses.filter_map(|address| self.advertised_node(address, &response.cluster_id)).collect();
+        *lock(&self.members) = members;
+    }
+
     /// Chooses a node that is up and not in `tried`, which is cleared once it has all of them.
     ///
-    /// The order of preference is the leader, the configured endpoints, the stream's replicas, and the other advertised
-    /// nodes. If all are down, the result is the configured endpoint whose failure is oldest.
+    /// The order of preference is the leader, the configured endpoints, the stream's replicas, the listed members, and
+    /// the other advertised nodes. If all are down, the result is the configured endpoint whose failure is oldest.
     pub(crate) fn choose(&self, route: &Route, tried: &mut Vec<Arc<Node>>) -> Arc<Node> {
         if let Some(leader) = route.leader.as_ref().filter(|leader| tried.is_empty() && leader.is_up()) {
             return Arc::clone(leader);
         }
         let preferred = route.leader.iter().chain(&self.endpoints).chain(&route.replicas);
         preferred.clone().for_each(probe_if_due);
+        let members = lock(&self.members);
+        if !tried.is_empty() || !preferred.clone().any(|node| node.is_up()) {
+            members.iter().for_each(probe_if_due);
+        }
         let advertised = lock(&self.advertised);
-        let mut up = preferred.chain(advertised.values()).filter(|node| node.is_up());
+        let mut up = preferred.chain(members.iter()).chain(advertised.values()).filter(|node| node.is_up());
         let untried = up.clone().find(|node| !tried.iter().any(|tried| Arc::ptr_eq(tried, node)));
         let chosen = untried.or_else(|| {
             tried.clear();
@@ -89,10 +113,13 @@ impl Router {
         if !self.is_routing || address.is_empty() || cluster_id.is_empty() {
             return None;
         }
-        let endpoint = self.endpoints.iter().find(|node| node.pool.address.authority == *address);
-        let node = endpoint.cloned().or_else(|| self.advertised_node(address, cluster_id))?;
+        let node = self.endpoint(address).cloned().or_else(|| self.advertised_node(address, cluster_id))?;
         probe_if_due(&node);
         Some(node)
+    }
+
+    fn endpoint(&self, address: &str) -> Option<&Arc<Node>> {
+        self.endpoints.iter().find(|node| node.pool.address.authority == *address)
     }
 
     fn advertised_node(&self, address: &str, cluster_id: &str) -> Option<Arc<Node>> {
@@ -117,9 +144,10 @@ fn probe_if_due(node: &Arc<Node>) {
     let node = Arc::clone(node);
     tokio::spawn(async move {
         let channel = Channel::new(vec![Arc::clone(&node)], Arc::new(Token::NONE), HeaderMap::new());
-        let response = within(PROBE_TIMEOUT, RecordServiceClient::new(channel).ping(PingRequest {})).await;
+        let mut service = RecordServiceClient::new(channel);
+        let response = timeout(PROBE_TIMEOUT, service.ping(PingRequest::default())).await.ok().and_then(Result::ok);
         let is_expected = |cluster_id: &String| node.cluster_id.as_ref().is_none_or(|expected| expected == cluster_id);
-        node.finish_probe(response.is_ok_and(|response| is_expected(&response.get_ref().cluster_id)));
+        node.finish_probe(response.is_some_and(|response| is_expected(&response.get_ref().cluster_id)));
     });
 }
 
@@ -127,6 +155,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// While streams refer to this many advertised addresses, further hints are ignored.
 const ADVERTISED_MAX: usize = 1024;
 const REPLICAS_MAX: usize = 8;
+const MEMBERS_MAX: usize = 16;
 
 #[cfg(test)]
 mod tests {

@@ -5,7 +5,6 @@ mod committer;
 mod event;
 
 use std::fmt;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -19,13 +18,13 @@ pub use self::committer::Committer;
 pub use self::event::{Event, EventKind};
 use crate::caller::{Attempts, Caller, Idempotency};
 use crate::config::EncryptionKey;
+use crate::discovery;
 use crate::error::{Error, Outcome, Result};
 use crate::proto::subscribe_request::Source;
 use crate::proto::subscription_service_client::SubscriptionServiceClient;
 use crate::proto::{SubscribeRequest, SubscribeResponse};
 use crate::record::RESPONSE_BYTES_MAX;
-use crate::runtime::within;
-use crate::target::Target;
+use crate::watchdog::Transfer;
 
 /// The streams that a [`Subscription`] follows.
 #[derive(Debug, Clone)]
@@ -105,19 +104,16 @@ impl Subscription {
         };
         let is_named = consumer.is_some();
         let committer = Committer::new(caller.clone(), basin.clone(), consumer.unwrap_or_default());
-        let locator = is_named.then(|| Caller {
-            route: Arc::default(),
-            retry_time: SILENCE_MAX,
-            on_retry: None,
-            ..caller.clone()
-        });
         if let Some(key) = encryption_key {
             key.add_to(&mut caller.headers);
         }
         let request = SubscribeRequest { basin, source: Some(source), part, parts };
-        let (mut attempts, mut abandoned) = (caller.attempts(Idempotency::ReadOnly), AbandonedCalls::default());
+        let mut attempts =
+            caller.attempts(Idempotency::ReadOnly).with_timeout(SILENCE_MAX).with_transfer(Transfer::Download);
+        let mut abandoned = AbandonedCalls::default();
         let responses = Some(start(&mut attempts, &mut abandoned, &request).await.map_err(without_effect)?);
-        let session = Session { attempts, abandoned, request, is_named, locator, responses, restarts: 0, delivered: 0 };
+        discovery::start(&caller);
+        let session = Session { caller, attempts, abandoned, request, is_named, responses, restarts: 0, delivered: 0 };
         let events = stream::try_unfold(Box::new(session), |mut session| async move {
             Ok(Some((session.next().await.map_err(without_effect)?, session)))
         });
@@ -182,12 +178,11 @@ impl fmt::Debug for Subscription {
 }
 
 struct Session {
+    caller: Caller,
     attempts: Attempts,
     abandoned: AbandonedCalls,
     request: SubscribeRequest,
     is_named: bool,
-    /// Locates the stream of a consumer's first event. That teaches the client other nodes at which it can resume.
-    locator: Option<Caller>,
     responses: Option<Streaming<SubscribeResponse>>,
     /// The number of calls that have failed after their start.
     restarts: u64,
@@ -200,17 +195,18 @@ impl Session {
         loop {
             let mut responses = match self.responses.take() {
                 Some(responses) => responses,
-                None => start(&mut self.attempts, &mut self.abandoned, &self.request).await?,
+                None => {
+                    let responses = start(&mut self.attempts, &mut self.abandoned, &self.request).await?;
+                    // A single server may have restarted as a node of a cluster.
+                    discovery::start(&self.caller);
+                    responses
+                }
             };
-            match receive(&mut responses).await {
+            match receive(&self.attempts, &mut responses).await {
                 Ok(response) => {
                     self.responses = Some(responses);
                     self.delivered += 1;
                     if let Some(event) = Event::new(response, self.restarts, self.delivered) {
-                        if let Some(caller) = self.locator.take() {
-                            let (basin, stream) = (self.request.basin.clone(), event.stream.clone());
-                            tokio::spawn(async move { Target { caller, basin, stream }.find_route().await });
-                        }
                         return Ok(event);
                     }
                 }
@@ -234,8 +230,8 @@ async fn start(
         let attempt = async {
             let service = SubscriptionServiceClient::new(attempts.connect().await?);
             let mut service = service.max_decoding_message_size(RESPONSE_BYTES_MAX);
-            let mut responses = within(SILENCE_MAX, service.subscribe(request.clone())).await?.into_inner();
-            match Event::new(receive(&mut responses).await?, 0, 0) {
+            let mut responses = attempts.watchdog().guard(service.subscribe(request.clone())).await?.into_inner();
+            match Event::new(receive(attempts, &mut responses).await?, 0, 0) {
                 Some(_) => Err(Error::invalid_response("a subscription did not start with a heartbeat")),
                 None => Ok(responses),
             }
@@ -253,8 +249,8 @@ async fn start(
     }
 }
 
-async fn receive(responses: &mut Streaming<SubscribeResponse>) -> Result<SubscribeResponse> {
-    within(SILENCE_MAX, responses.message()).await?.ok_or_else(Error::ended_early)
+async fn receive(attempts: &Attempts, responses: &mut Streaming<SubscribeResponse>) -> Result<SubscribeResponse> {
+    attempts.watchdog().guard(responses.message()).await?.ok_or_else(Error::ended_early)
 }
 
 const fn without_effect(error: Error) -> Error {

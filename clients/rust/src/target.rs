@@ -2,6 +2,7 @@
 
 use crate::caller::{Attempts, Caller, Idempotency};
 use crate::codec::AppendMessage;
+use crate::discovery;
 use crate::error::{Error, OUTCOME_UNKNOWN, Result};
 use crate::proto::record_service_client::RecordServiceClient;
 use crate::proto::{Intent, LocateRequest, LocateResponse, Position};
@@ -30,6 +31,9 @@ impl Target {
         let rpc = |channel, request| async move { RecordServiceClient::new(channel).locate(request).await };
         let response = self.caller.call(Idempotency::ReadOnly, request, rpc).await?;
         *lock(&self.caller.route) = self.caller.router.route(&response);
+        if !response.cluster_id.is_empty() {
+            discovery::start(&self.caller);
+        }
         Ok(response)
     }
 

@@ -54,6 +54,11 @@ impl Window {
         self.batches.is_empty()
     }
 
+    /// Returns the metered size of the oldest batch, or 0 if there is none.
+    pub(crate) fn oldest_bytes(&self) -> usize {
+        self.batches.front().map_or(0, |batch| batch.records.iter().map(AppendRecord::metered_size).sum())
+    }
+
     /// Returns true if a batch may be added. Before its batch numbers overflow, a writer drains and gets a new ID.
     pub(crate) fn has_room(&self) -> bool {
         self.len() < WINDOW_BATCHES_MAX && self.first_batch_num < BATCH_NUM_MAX

@@ -46,7 +46,7 @@ impl Endpoint {
         let client = self.client().with_retry_time(Duration::ZERO);
         let ping = |channel, request| async move { RecordServiceClient::new(channel).ping(request).await };
         // This gives the only attempt the longer timeout.
-        match client.call(Idempotency::NotIdempotent, PingRequest {}, ping).await {
+        match client.call(Idempotency::NotIdempotent, PingRequest::default(), ping).await {
             Err(error) if error.kind() != ErrorKind::Server => Err(error),
             Ok(_) | Err(_) => Ok(client.with_retry_time(retry_time)),
         }

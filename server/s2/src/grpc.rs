@@ -306,7 +306,7 @@ impl GrpcCall<'_> {
             Rpc::ReadSession => self.read_session(bytes).await,
             Rpc::CheckTail => self.check_tail(bytes).await,
             Rpc::Locate => Box::pin(self.locate(bytes)).await,
-            Rpc::Ping => self.ping(bytes),
+            Rpc::Ping => Box::pin(self.ping(bytes)).await,
             Rpc::AcquireLease => self.acquire_lease(bytes).await,
             Rpc::RenewLease => self.renew_lease(bytes).await,
             Rpc::ReleaseLease => self.release_lease(bytes).await,

@@ -1,12 +1,11 @@
 //! The task of a producer. It sends batches in an append session, and opens another after a failure or a new leader.
 
 use std::collections::VecDeque;
-use std::pin::pin;
 use std::sync::Arc;
 
 use futures_util::{StreamExt as _, TryFutureExt as _, stream};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::queue::{Receipt, SharedQueue};
 use crate::caller::{Attempts, Idempotency};
@@ -15,6 +14,7 @@ use crate::error::{Error, Result};
 use crate::proto::{AppendResponse, Intent};
 use crate::record::Conditions;
 use crate::target::Target;
+use crate::watchdog::{Transfer, Watchdog};
 use crate::window::{TAIL_AGE_MAX, Window};
 
 pub(super) struct Sender {
@@ -92,7 +92,7 @@ impl Sender {
         let (requests, mut receiver) = mpsc::unbounded_channel();
         let messages = stream::poll_fn(move |cx| receiver.poll_recv(cx));
         let mut responses = codec::append_session(channel, messages).try_flatten_stream().boxed();
-        let mut stalled = pin!(sleep(self.attempts.timeout()));
+        let mut watchdog = self.watchdog();
         let (mut is_first, mut is_draining) = (true, false);
         loop {
             let was_idle = self.window.is_empty();
@@ -108,13 +108,13 @@ impl Sender {
                 drop(requests.send(if is_first { self.target.address(message, stream_id) } else { message }));
             }
             if was_idle {
-                stalled.as_mut().reset(Instant::now() + self.attempts.timeout());
+                watchdog = self.watchdog();
             }
             let response = tokio::select! {
                 biased;
                 response = responses.next() => response,
                 () = self.queue.changed.notified() => continue,
-                () = &mut stalled, if !self.window.is_empty() => return Err(Error::timeout(self.attempts.timeout())),
+                error = watchdog.expired(), if !self.window.is_empty() => return Err(error),
             };
             match response {
                 Some(Ok(response)) => is_draining |= self.acknowledge(&response)?,
@@ -123,8 +123,13 @@ impl Sender {
                 Some(Err(status)) => return Err(status.into()),
                 None => return Err(Error::ended_early()),
             }
-            stalled.as_mut().reset(Instant::now() + self.attempts.timeout());
+            watchdog = self.watchdog();
         }
+    }
+
+    /// Starts the timeout for the acknowledgement of the oldest batch.
+    fn watchdog(&self) -> Watchdog {
+        self.attempts.watchdog_for(Transfer::Upload(self.window.oldest_bytes()))
     }
 
     fn fill_window(&mut self) {

@@ -12,7 +12,7 @@ use crate::caller::{Caller, Idempotency};
 use crate::error::{Error, Failure, Outcome, Result};
 use crate::proto::CommitRequest;
 use crate::proto::subscription_service_client::SubscriptionServiceClient;
-use crate::runtime::{lock, within};
+use crate::runtime::lock;
 
 /// Acknowledges and commits the events of one [`Subscription`](crate::Subscription) from any task.
 ///
@@ -74,11 +74,12 @@ impl Committer {
         // Each attempt takes the latest acknowledgements, so an unavailable group does not stop those of the others.
         while !lock(acks).0.is_empty() {
             let attempt = async {
-                let (channel, timeout) = (attempts.connect().await?, attempts.timeout());
-                let send = move |cursors| {
+                let channel = attempts.connect().await?;
+                let send = |cursors| {
                     let request = CommitRequest { basin: basin.clone(), consumer: consumer.clone(), cursors };
                     let mut service = SubscriptionServiceClient::new(channel.clone());
-                    async move { within(timeout, Box::pin(service.commit(request))).await.map(drop) }
+                    let watchdog = attempts.watchdog();
+                    async move { watchdog.guard(Box::pin(service.commit(request))).await.map(drop) }
                 };
                 commit_pending(acks, &mut invalid, send).await
             };

@@ -480,7 +480,10 @@ impl ::prost::Name for LocateResponse {
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PingRequest {}
+pub struct PingRequest {
+    #[prost(bool, tag = "1")]
+    pub list_nodes: bool,
+}
 impl ::prost::Name for PingRequest {
     const NAME: &'static str = "PingRequest";
     const PACKAGE: &'static str = "millrace.v1";
@@ -495,6 +498,8 @@ impl ::prost::Name for PingRequest {
 pub struct PingResponse {
     #[prost(string, tag = "1")]
     pub cluster_id: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "2")]
+    pub nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 impl ::prost::Name for PingResponse {
     const NAME: &'static str = "PingResponse";

@@ -117,6 +117,14 @@ impl ShardClient {
         (leader.and_then(|leader| self.client_address(leader)), others.collect())
     }
 
+    /// Returns the advertised addresses of some nodes that are neither down nor leaving.
+    #[must_use]
+    pub fn node_addresses(&self) -> Vec<String> {
+        let map = self.0.router.cached_map();
+        let staying = map.nodes().filter(|node| node.is_active());
+        staying.filter_map(|node| self.client_address(node.facts.id)).take(LISTED_NODES_MAX).collect()
+    }
+
     fn client_address(&self, node: NodeId) -> Option<String> {
         let map = self.0.router.cached_map();
         let node = map.node(node).filter(|node| !node.is_down())?;
@@ -133,5 +141,7 @@ pub fn is_routed(headers: &HeaderMap) -> bool {
 /// The header of a client that has chosen this node because it is the leader.
 pub static ROUTED_HEADER: HeaderName = HeaderName::from_static("millrace-routed");
 
+/// The most nodes that a client learns for failover. It needs only one of them to outlast its next `Ping`.
+const LISTED_NODES_MAX: usize = 16;
 /// The number of streams in a worker's cache.
 const CACHED_STREAMS_MAX: usize = 4096;

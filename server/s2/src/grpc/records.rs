@@ -124,9 +124,15 @@ impl GrpcCall<'_> {
         }))
     }
 
-    pub(super) fn ping(&self, message: Bytes) -> Result<CallOutput, CallError> {
-        decode::<v1::PingRequest>(message)?;
-        Ok(CallOutput::from_message(&v1::PingResponse { cluster_id: self.cluster_id() }))
+    pub(super) async fn ping(&self, message: Bytes) -> Result<CallOutput, CallError> {
+        let request: v1::PingRequest = decode(message)?;
+        let services = &self.worker.services;
+        let mut response = v1::PingResponse { cluster_id: self.cluster_id(), nodes: Vec::new() };
+        if request.list_nodes {
+            services.authenticate(self.headers(), &self.connection.token_cache).await?;
+            response.nodes = services.shard_client.node_addresses();
+        }
+        Ok(CallOutput::from_message(&response))
     }
 
     fn cluster_id(&self) -> String {
