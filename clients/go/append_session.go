@@ -20,12 +20,11 @@ const (
 	partialBatchesInFlightMax = 8
 )
 
-// An appendSession is one call of AppendSession by a producer. The producer's mutex guards the fields after watchdog.
+// An appendSession is one call of AppendSession by a producer. The producer's mutex guards the fields after call.
 type appendSession struct {
 	*Producer
-	node     *node
-	call     grpc.ClientStream
-	watchdog *watchdog
+	attempt *attempt
+	call    grpc.ClientStream
 
 	timeout time.Duration
 	// The number of the producer's batches that this session has sent.
@@ -37,35 +36,31 @@ type appendSession struct {
 
 // runSession sends batches to one node. It returns nil if the session ended with no batch in flight.
 func (p *Producer) runSession(ctx context.Context, retries *retrier) *Error {
-	route := p.stream.route
-	s := &appendSession{Producer: p, timeout: retries.attemptTimeout()}
-	s.watchdog = newWatchdog(ctx, s.timeout)
-	defer s.watchdog.close()
-	callCtx, picked, failure := route.begin(s.watchdog.ctx)
+	a, failure := p.stream.route.begin(ctx)
 	if failure != nil {
 		return failure
 	}
-	call, err := millracepb.NewRecordServiceClient(picked.conn).AppendSession(callCtx)
+	defer a.close()
+	s := &appendSession{Producer: p, attempt: a, timeout: retries.attemptTimeout()}
+	a.watchdog.start(s.timeout, transfer{})
+	call, err := millracepb.NewRecordServiceClient(a.conn).AppendSession(a.ctx)
 	if err != nil {
-		return route.failed(ctx, picked, s.watchdog.explain(err), false)
+		return a.failed(err, false)
 	}
-	s.node, s.call = picked, call
+	s.call = call
 	senderDone := make(chan struct{})
 	go func() {
 		defer close(senderDone)
 		s.sendBatches()
 	}()
-	acks, err := s.receiveAcks()
-	err = s.watchdog.explain(err)
-	s.watchdog.close()
+	acks, err := s.receiveAcks(retries)
+	err = a.explain(err)
+	a.cancel(nil)
 	<-senderDone
-	if acks > 0 {
-		*retries = retrier{}
-	}
 	if acks > 0 && s.inFlight == 0 && (err == io.EOF || status.Code(err) == codes.Canceled) {
 		return nil
 	}
-	failure = route.failed(ctx, picked, err, s.inFlight > 0)
+	failure = a.failed(err, s.inFlight > 0)
 	if acks > 0 && s.inFlight == 0 {
 		// No record is affected. If the cause lasts, it fails the next session.
 		return nil
@@ -79,7 +74,7 @@ func (p *Producer) runSession(ctx context.Context, retries *retrier) *Error {
 }
 
 func (s *appendSession) sendBatches() {
-	for s.watchdog.ctx.Err() == nil {
+	for s.attempt.ctx.Err() == nil {
 		request, isLeaving := s.nextRequest()
 		switch {
 		case isLeaving:
@@ -88,7 +83,7 @@ func (s *appendSession) sendBatches() {
 		case request == nil:
 			select {
 			case <-s.wake:
-			case <-s.watchdog.ctx.Done():
+			case <-s.attempt.ctx.Done():
 			}
 		case s.call.SendMsg(request) != nil:
 			// The receiver gets the reason.
@@ -106,7 +101,7 @@ func (s *appendSession) nextRequest() (request *encodedAppend, isLeaving bool) {
 	}
 	if s.hasSent && s.inFlight == 0 && time.Since(s.tailSeenAt) > tailAgeMax {
 		// The next session starts with a current tail.
-		s.watchdog.cancel(nil)
+		s.attempt.cancel(nil)
 		return nil, false
 	}
 	next := s.batches[s.inFlight]
@@ -121,11 +116,20 @@ func (s *appendSession) nextRequest() (request *encodedAppend, isLeaving bool) {
 		rest.Basin, rest.Stream, rest.StreamId = s.stream.basin, s.stream.name, s.streamID
 	}
 	if s.inFlight == 0 {
-		s.watchdog.timer.Reset(s.timeout)
+		s.startWatchdog()
 	}
 	s.inFlight++
 	s.hasSent = true
 	return &encodedAppend{next.records, rest}, false
+}
+
+// startWatchdog begins the wait for the oldest batch, or for the end of the session. The caller holds the mutex.
+func (s *appendSession) startWatchdog() {
+	var upload transfer
+	if len(s.batches) > 0 {
+		upload.bytes = len(s.batches[0].records)
+	}
+	s.attempt.watchdog.start(s.timeout, upload)
 }
 
 // seal numbers a batch for its first attempt. It returns false if the batch has to wait.
@@ -149,18 +153,15 @@ func (s *appendSession) seal(next *batch) bool {
 }
 
 // receiveAcks returns the number of acknowledgements, and the error that ended the call.
-func (s *appendSession) receiveAcks() (int, error) {
+func (s *appendSession) receiveAcks(retries *retrier) (int, error) {
 	for acks := 0; ; acks++ {
 		var response millracepb.AppendResponse
 		if err := s.call.RecvMsg(&response); err != nil {
 			return acks, err
 		}
-		shouldLeave := false
-		if response.Leader != "" {
-			s.stream.route.setLeader(response.Leader)
-			picked, isLeader := s.stream.route.pick()
-			shouldLeave = isLeader && picked != s.node
-		}
+		retries.recordProgress()
+		s.attempt.recordLeader(response.Leader)
+		shouldLeave := response.Leader != "" && s.attempt.canMoveToLeader()
 		if !s.acknowledge(&response, shouldLeave) {
 			return acks, status.Error(codes.DataLoss, "the server acknowledged a batch that was not sent")
 		}
@@ -179,13 +180,14 @@ func (s *appendSession) acknowledge(response *millracepb.AppendResponse, shouldL
 	s.bufferBytes -= oldest.meteredBytes
 	s.knownTail, s.tailSeenAt = max(s.knownTail, response.Tail.GetSeqNum()), time.Now()
 	s.isLeaving = s.isLeaving || shouldLeave
+	s.timeout = attemptTimeoutMin
 	// Tickets keep the batch, but do not need its records.
 	oldest.records, oldest.startSeqNum = nil, response.Start.GetSeqNum()
 	close(oldest.done)
 	if s.inFlight > 0 || s.isLeaving {
-		s.watchdog.timer.Reset(s.timeout)
+		s.startWatchdog()
 	} else {
-		s.watchdog.timer.Stop()
+		s.attempt.watchdog.stop()
 	}
 	if len(s.batches) > s.inFlight || s.isLeaving {
 		s.wakeSender()

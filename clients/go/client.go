@@ -4,23 +4,25 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
+	"log/slog"
 	"net"
 	"net/url"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/grpc/keepalive"
 
 	"millrace.dev/clients/go/millracepb"
 )
 
 const (
 	defaultRetryTimeout = 30 * time.Second
+	connectTimeout      = 5 * time.Second
 	// The HTTP/2 windows. The first bounds the unread bytes of one session.
 	sessionWindowBytes    = 4 << 20
 	connectionWindowBytes = 64 << 20
@@ -32,11 +34,13 @@ const (
 // Config has the settings of a [Client]. Only Endpoints is required.
 type Config struct {
 	// Endpoints are the URLs of nodes or of a load balancer, such as "https://millrace.example.com:8080". All must have
-	// the same scheme. One is enough, because the client learns the other nodes when it first uses a stream.
+	// the same scheme. One is enough, because the client learns the other nodes once it uses a stream or subscribes.
 	Endpoints []string
 	// Token is an access token or a JWT.
 	Token string
-	// TokenSource replaces Token if it is set. It is called for each attempt, so it should cache its result.
+	// TokenSource replaces Token if it is set. It is called for each attempt, so it should cache its result. If
+	// the server rejects a token, such as when it expires during a session, the client tries once more. An error of the
+	// function is retried like a failed attempt.
 	TokenSource func(context.Context) (string, error)
 	// TLS applies to https endpoints. The default trusts the system's certificate authorities.
 	TLS *tls.Config
@@ -45,6 +49,9 @@ type Config struct {
 	// RetryTimeout is the time for which a call or session is retried without progress. The default is 30 seconds. A
 	// negative value disables retries.
 	RetryTimeout time.Duration
+	// Logger receives a warning while retries last longer than an election, and a debug record for each other retry.
+	// The default is [slog.Default].
+	Logger *slog.Logger
 	// DialOptions are added to those of each connection, for example to install interceptors.
 	DialOptions []grpc.DialOption
 }
@@ -56,7 +63,8 @@ type Client struct {
 	cancel context.CancelFunc
 	nodes  *nodeSet
 	// The route of the calls that concern no stream.
-	route *route
+	route         *route
+	isDiscovering atomic.Bool
 }
 
 // New returns a client. It connects when it is first used, so the only error is an invalid configuration.
@@ -69,22 +77,26 @@ func New(config Config) (*Client, error) {
 		return nil, localError(ErrInvalid, "Config.TLS needs endpoints that start with https://")
 	}
 	config.RetryTimeout = cmp.Or(config.RetryTimeout, defaultRetryTimeout)
-	if config.TokenSource == nil {
-		config.TokenSource = func(context.Context) (string, error) { return config.Token, nil }
+	config.Logger = cmp.Or(config.Logger, slog.Default().With("component", "millrace"))
+	security := insecure.NewCredentials()
+	if usesTLS {
+		security = credentials.NewTLS(config.TLS)
 	}
-	options := dialOptions(config, usesTLS)
-	dial := func(address string) (*grpc.ClientConn, error) {
-		return grpc.NewClient("passthrough:///"+address, options...)
-	}
+	options := dialOptions(config)
+	newPool := func(address string) *pool { return &pool{address: address, security: security, options: options} }
 	client := &Client{config: config}
 	client.ctx, client.cancel = context.WithCancel(context.Background())
-	client.nodes = &nodeSet{ctx: client.ctx, dial: dial, byAddress: map[string]*node{}}
+	client.nodes = &nodeSet{ctx: client.ctx, newPool: newPool, byAddress: map[string]*node{}}
 	client.route = &route{client: client}
 	for _, address := range addresses {
-		if _, err := client.nodes.add(address, true); err != nil {
+		endpoint := client.nodes.add(address, true)
+		// This checks the options.
+		conn, failure := endpoint.pool.acquire()
+		if failure != nil {
 			client.Close()
-			return nil, localError(ErrInvalid, "endpoint %s: %v", address, err)
+			return nil, failure
 		}
+		endpoint.pool.release(conn)
 	}
 	return client, nil
 }
@@ -133,18 +145,10 @@ func parseEndpoints(endpoints []string) (addresses []string, usesTLS bool, err e
 	return addresses, usesTLS, nil
 }
 
-func dialOptions(config Config, usesTLS bool) []grpc.DialOption {
-	security := insecure.NewCredentials()
-	if usesTLS {
-		security = credentials.NewTLS(config.TLS)
-	}
-	// With gRPC's default delays of up to two minutes, a restarted node would stay unused for long.
-	reconnect := backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: time.Second}
+func dialOptions(config Config) []grpc.DialOption {
 	return slices.Concat([]grpc.DialOption{
-		grpc.WithTransportCredentials(security),
 		grpc.WithUserAgent("millrace-go"),
-		grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: 5 * time.Second}),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 30 * time.Second, Timeout: 10 * time.Second}),
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: connectTimeout}),
 		grpc.WithInitialWindowSize(sessionWindowBytes),
 		grpc.WithInitialConnWindowSize(connectionWindowBytes),
 		grpc.WithReadBufferSize(socketBufferBytes),

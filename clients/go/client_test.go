@@ -273,6 +273,34 @@ func TestTokenWithANewlineIsInvalid(t *testing.T) {
 	}
 }
 
+func TestPoolOpensAnotherConnectionWhenOneIsFullOrRetired(t *testing.T) {
+	pool := (&scriptedServer{}).stream(t).route.client.nodes.all[0].pool
+	first, _ := pool.acquire()
+	first.calls.Add(callsMax - 1)
+	second, _ := pool.acquire()
+	pool.retire()
+	third, _ := pool.acquire()
+	if second == first || third == second || len(pool.open) != 3 {
+		t.Errorf("%d connections are open", len(pool.open))
+	}
+	if pool.release(second); slices.Contains(pool.open, second) {
+		t.Error("a retired connection stays open after its last call")
+	}
+}
+
+func TestFailureOfTheTokenSourceIsRetried(t *testing.T) {
+	stream := (&scriptedServer{}).stream(t)
+	var calls atomic.Int64
+	stream.route.client.config.TokenSource = func(context.Context) (string, error) {
+		if calls.Add(1) <= 3 {
+			return "", errors.New("the provider is down")
+		}
+		return "token", nil
+	}
+	_, err := stream.Append(t.Context(), Record{})
+	must(t, err)
+}
+
 func TestCodecAgreesWithTheGeneratedCode(t *testing.T) {
 	record := Record{SeqNum: 7, Timestamp: 1 << 40, Body: make([]byte, 300)}
 	record.Headers = []Header{{[]byte("a"), []byte("b")}}

@@ -54,6 +54,8 @@ const (
 	// ErrClosed means that the client, producer or subscription was closed.
 	ErrClosed Code = "closed"
 
+	errAuthn           Code = "authn"
+	errDraining        Code = "server_draining"
 	errRateLimited     Code = "rate_limited"
 	errUnavailable     Code = "unavailable"
 	errUnwritten       Code = "unwritten"
@@ -75,6 +77,8 @@ type Error struct {
 	Detail *millracepb.ErrorDetail
 
 	cause error
+	// The address to which the last attempt went, if any.
+	node string
 }
 
 // Error returns the code, the message and, if it is unknown, the outcome.
@@ -108,7 +112,8 @@ func attemptError(err error, wasSent bool) *Error {
 		}
 	}
 	switch grpcStatus.Code() {
-	case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled, codes.Internal, codes.Unknown:
+	case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled, codes.Internal, codes.Unknown,
+		codes.ResourceExhausted:
 		result.Retryable = true
 	}
 	return result

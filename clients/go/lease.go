@@ -2,6 +2,7 @@ package millrace
 
 import (
 	"context"
+	"math"
 	"time"
 
 	"millrace.dev/clients/go/millracepb"
@@ -30,8 +31,9 @@ type Lease struct {
 
 // AcquireLease acquires the stream's lease, or fails with [ErrLeaseHeld]. The context applies only to this call.
 func (s *Stream) AcquireLease(ctx context.Context, options LeaseOptions) (*Lease, error) {
-	// This also teaches the client the nodes at which it can renew the lease after a failure.
-	if _, err := s.locate(ctx, millracepb.Intent_INTENT_UNSPECIFIED); err != nil {
+	// This also teaches the client the nodes at which it can renew the lease after a failure. The next call reports a
+	// permanent error itself, or creates the missing stream.
+	if _, err := s.locate(ctx, millracepb.Intent_INTENT_UNSPECIFIED); err != nil && err.Retryable {
 		return nil, err
 	}
 	sentAt := time.Now()
@@ -47,8 +49,8 @@ func (s *Stream) AcquireLease(ctx context.Context, options LeaseOptions) (*Lease
 	// After a long wait, the time at which the server granted the lease is unknown.
 	if time.Since(sentAt) > lease.duration/3 {
 		sentAt = time.Now()
-		if err := lease.renew(ctx); err != nil {
-			return nil, err
+		if err := lease.renew(ctx, sentAt.Add(lease.duration)); err != nil {
+			return nil, err.(*Error).afterAttempts(true)
 		}
 	}
 	lease.ctx, lease.end = context.WithCancelCause(s.route.client.ctx)
@@ -87,19 +89,24 @@ func (l *Lease) keep(renewedAt time.Time) {
 		case <-l.ctx.Done():
 			return
 		}
-		ctx, cancel := context.WithDeadline(l.ctx, renewedAt.Add(l.duration))
+		deadline := renewedAt.Add(l.duration)
 		renewedAt = time.Now()
-		err := l.renew(ctx)
-		cancel()
-		if err != nil {
+		if err := l.renew(l.ctx, deadline); err != nil {
 			l.end(&Error{Code: ErrLeaseLost, Message: "cannot renew the lease: " + err.Error(), NoEffect: true})
 			return
 		}
 	}
 }
 
-func (l *Lease) renew(ctx context.Context) error {
+// renew retries until the deadline, whatever the client's RetryTimeout is.
+func (l *Lease) renew(ctx context.Context, deadline time.Time) error {
+	ctx, cancel := context.WithDeadline(ctx, deadline)
+	defer cancel()
+	route := l.stream.route
+	// A frozen node must leave time for attempts on other nodes.
+	retries := route.client.newRetrier(min(l.duration/6, attemptTimeoutMax))
+	retries.limit = math.MaxInt64
 	request := &millracepb.RenewLeaseRequest{Basin: l.stream.basin, Stream: l.stream.name, Token: l.token}
-	_, err := millracepb.NewLeaseServiceClient(l.stream.route).RenewLease(ctx, request)
-	return err
+	method := millracepb.LeaseService_RenewLease_FullMethodName
+	return route.call(ctx, retries, method, request, &millracepb.RenewLeaseResponse{})
 }

@@ -6,35 +6,34 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/grpc"
-
 	"millrace.dev/clients/go/millracepb"
 )
 
 const (
 	// Beyond this number of nodes, the advertised one that was needed longest ago is dropped.
 	nodesMax      = 256
-	probeTimeout  = 3 * time.Second
+	membersMax    = 16
+	probeTimeout  = 5 * time.Second
 	probeDelayMin = 100 * time.Millisecond
 	probeDelayMax = 30 * time.Second
 	// A node that did not respond comes after the others for this time, even after those that returned an error.
 	unresponsivePenalty = 10 * time.Second
 )
 
-// A node is a configured endpoint or an advertised address. nodeSet.mutex guards the fields after conn.
+// A node is a configured endpoint or an advertised address. nodeSet.mutex guards the fields after pool.
 type node struct {
 	address      string
 	isConfigured bool
-	conn         *grpc.ClientConn
+	pool         *pool
 
-	// True if the node belongs to the cluster, so that it may receive credentials.
-	isTrusted bool
-	// True if a probe has succeeded since the last failure.
+	// True if a probe has found the node in the cluster, and its connection has not failed since. Otherwise an
+	// advertised address receives no credentials.
 	isReachable bool
 	isProbing   bool
-	probeAt     time.Time
-	probeDelay  time.Duration
-	// A call without a reachable leader goes to the trusted node with the earliest time.
+	// Until this time, the node is neither probed nor used as a leader.
+	probeAt    time.Time
+	probeDelay time.Duration
+	// A call without a reachable leader goes to the usable node with the earliest time.
 	avoidUntil time.Time
 	neededAt   time.Time
 }
@@ -42,36 +41,35 @@ type node struct {
 // A nodeSet chooses the node for each attempt. It never waits for a connection: until an advertised address has
 // responded to a probe, calls go to other nodes.
 type nodeSet struct {
-	ctx  context.Context
-	dial func(address string) (*grpc.ClientConn, error)
+	ctx     context.Context
+	newPool func(address string) *pool
 
 	mutex sync.Mutex
 	// The configured endpoints come first.
 	all       []*node
 	byAddress map[string]*node
 	clusterID string
+	// The addresses that the cluster has listed last. They are probed only after a failure.
+	members []string
 }
 
-func (s *nodeSet) add(address string, isConfigured bool) (*node, error) {
-	conn, err := s.dial(address)
-	if err != nil {
-		return nil, err
-	}
-	added := &node{address: address, isConfigured: isConfigured, conn: conn, isTrusted: isConfigured}
-	s.all, s.byAddress[address] = append(s.all, added), added
-	return added, nil
+func (s *nodeSet) add(address string, isConfigured bool) *node {
+	added := &node{address: address, isConfigured: isConfigured, pool: s.newPool(address)}
+	s.all = append(s.all, added)
+	s.byAddress[address] = added
+	return added
 }
 
 // pick returns the leader if it is reachable, and otherwise another node.
 func (s *nodeSet) pick(leader string) (picked *node, isLeader bool) {
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
-	if picked = s.advertised(leader); picked != nil && picked.isReachable {
+	if picked = s.advertised(leader); picked != nil && picked.isReachable && !time.Now().Before(picked.probeAt) {
 		return picked, true
 	}
 	picked = s.all[0]
 	for _, other := range s.all[1:] {
-		if other.isTrusted && other.avoidUntil.Before(picked.avoidUntil) {
+		if (other.isConfigured || other.isReachable) && other.avoidUntil.Before(picked.avoidUntil) {
 			picked = other
 		}
 	}
@@ -89,6 +87,14 @@ func (s *nodeSet) learn(location *millracepb.LocateResponse) {
 	}
 }
 
+// setMembers records the cluster and the nodes that a response to Ping names.
+func (s *nodeSet) setMembers(response *millracepb.PingResponse) {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	s.clusterID = response.ClusterId
+	s.members = response.Nodes[:min(len(response.Nodes), membersMax)]
+}
+
 // fail sends the next attempt to another node, unless the cause would be the same there.
 func (s *nodeSet) fail(failed *node, failure *Error) {
 	if !failure.Retryable || failure.Code == errRateLimited {
@@ -96,10 +102,18 @@ func (s *nodeSet) fail(failed *node, failure *Error) {
 	}
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
-	failed.isReachable, failed.avoidUntil = false, time.Now()
+	failed.avoidUntil = time.Now()
 	failed.probeAt = time.Now().Add(max(failed.probeDelay, probeDelayMin))
+	if failure.Code == ErrNoResponse || failure.Code == errDraining {
+		failed.isReachable = false
+		// A new connection can work where the old one is silent, or lead to another node behind a load balancer.
+		failed.pool.retire()
+	}
 	if failure.Code == ErrNoResponse {
 		failed.avoidUntil = failed.avoidUntil.Add(unresponsivePenalty)
+	}
+	for _, address := range s.members {
+		s.advertised(address)
 	}
 }
 
@@ -111,9 +125,7 @@ func (s *nodeSet) advertised(address string) *node {
 	found := s.byAddress[address]
 	if found == nil {
 		s.makeRoom()
-		if found, _ = s.add(address, false); found == nil {
-			return nil
-		}
+		found = s.add(address, false)
 	}
 	found.neededAt = time.Now()
 	if !found.isReachable && !found.isProbing && !found.neededAt.Before(found.probeAt) {
@@ -131,32 +143,42 @@ func (s *nodeSet) makeRoom() {
 	oldest := slices.MinFunc(s.all[first:], func(a, b *node) int { return a.neededAt.Compare(b.neededAt) })
 	s.all = slices.DeleteFunc(s.all, func(each *node) bool { return each == oldest })
 	delete(s.byAddress, oldest.address)
-	go oldest.conn.Close()
+	oldest.pool.retire()
 }
 
 // probe checks the node's cluster, because an advertised address can lead to another server in the client's network.
 func (s *nodeSet) probe(probed *node) {
-	ctx, cancel := context.WithTimeout(s.ctx, probeTimeout)
-	defer cancel()
-	response, err := millracepb.NewRecordServiceClient(probed.conn).Ping(ctx, &millracepb.PingRequest{})
+	clusterID, err := s.ping(probed)
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
-	probed.isProbing, probed.isReachable = false, err == nil && response.ClusterId == s.clusterID
-	if err == nil {
-		probed.isTrusted = probed.isReachable || probed.isConfigured
-	}
+	probed.isProbing = false
+	probed.isReachable = err == nil && clusterID == s.clusterID
 	if probed.isReachable {
 		probed.probeDelay = 0
-	} else {
-		probed.probeDelay = min(max(2*probed.probeDelay, probeDelayMin), probeDelayMax)
-		probed.probeAt = time.Now().Add(probed.probeDelay)
+		return
 	}
+	probed.pool.retire()
+	probed.probeDelay = min(max(2*probed.probeDelay, probeDelayMin), probeDelayMax)
+	probed.probeAt = time.Now().Add(probed.probeDelay)
+}
+
+// ping returns the ID of the node's cluster. It sends no credentials.
+func (s *nodeSet) ping(probed *node) (string, error) {
+	conn, failure := probed.pool.acquire()
+	if failure != nil {
+		return "", failure
+	}
+	defer probed.pool.release(conn)
+	ctx, cancel := context.WithTimeout(s.ctx, probeTimeout)
+	defer cancel()
+	response, err := millracepb.NewRecordServiceClient(conn).Ping(ctx, &millracepb.PingRequest{})
+	return response.GetClusterId(), err
 }
 
 func (s *nodeSet) close() {
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
 	for _, each := range s.all {
-		each.conn.Close()
+		each.pool.close()
 	}
 }

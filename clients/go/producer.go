@@ -213,21 +213,21 @@ func (p *Producer) wakeSender() {
 
 // run opens one session after another, until the producer is closed or fails.
 func (p *Producer) run(ctx context.Context) {
-	var retries retrier
+	retries := p.stream.route.client.newRetrier(attemptTimeoutMin)
 	var failure *Error
 	for failure == nil && p.awaitBatch(ctx) {
 		if time.Since(p.tailSeenAt) > tailAgeMax {
 			_, failure = p.refreshTail(ctx)
 		}
 		if failure == nil {
-			failure = p.runSession(ctx, &retries)
+			failure = p.runSession(ctx, retries)
 		}
 		if failure != nil && failure.Code == errWriterForgotten {
 			isRefreshed, err := p.refreshTail(ctx)
 			failure.Retryable = isRefreshed
 			failure = cmp.Or(err, failure)
 		}
-		if failure != nil && retries.backOff(ctx, failure, p.stream.route.client.config.RetryTimeout) {
+		if failure != nil && retries.backOff(ctx, failure) {
 			failure = nil
 		}
 	}

@@ -61,12 +61,17 @@ func (s *Stream) Read(ctx context.Context, options ReadOptions) iter.Seq2[Record
 			return
 		}
 		r := &reader{route: s.route, request: s.readRequest(options, location), yield: yield}
-		for {
+		r.retries = s.route.client.newRetrier(readSilenceMax)
+		r.isEndless = options.Follow && options.Count == 0 && options.Until.IsZero()
+		for !r.isComplete {
 			failure := r.runSession(ctx)
-			if failure == nil || failure.Code == errUnwritten && !options.Follow {
+			if failure == nil {
+				continue
+			}
+			if failure.Code == errUnwritten && !options.Follow {
 				return
 			}
-			if !r.retries.backOff(ctx, failure, s.route.client.config.RetryTimeout) {
+			if !r.retries.backOff(ctx, failure) {
 				yield(Record{}, finalError(ctx, failure, false))
 				return
 			}
@@ -106,34 +111,48 @@ type reader struct {
 	// The request for the records that are not delivered yet.
 	request *millracepb.ReadRequest
 	yield   func(Record, error) bool
-	retries retrier
+	retries *retrier
+	// True if the server has no reason to end a session.
+	isEndless bool
+	// True if the read has reached a limit, or the caller has stopped iterating.
+	isComplete bool
 }
 
-// runSession reads from one node. It returns nil if the read is complete, or if the caller has stopped iterating.
+// runSession reads from one node. It returns nil if the read is complete, or if it should continue at the leader.
 func (r *reader) runSession(ctx context.Context) *Error {
-	watchdog := newWatchdog(ctx, r.retries.attemptTimeout())
-	defer watchdog.close()
-	callCtx, picked, failure := r.route.begin(watchdog.ctx)
+	a, failure := r.route.begin(ctx)
 	if failure != nil {
 		return failure
 	}
-	call, err := millracepb.NewRecordServiceClient(picked.conn).ReadSession(callCtx, r.request)
+	defer a.close()
+	a.watchdog.start(r.retries.attemptTimeout(), download)
+	call, err := millracepb.NewRecordServiceClient(a.conn).ReadSession(a.ctx, r.request)
+	if err != nil {
+		return a.failed(err, false)
+	}
 	var response decodedRead
-	for err == nil {
-		watchdog.timer.Reset(readSilenceMax)
-		if err = call.RecvMsg(&response); err == nil {
-			watchdog.timer.Stop()
-			r.retries = retrier{}
-			r.route.setLeader(response.leader)
-			if !r.deliver(response.records) {
-				return nil
-			}
+	isForwarded := false
+	for isFirst := true; ; isFirst = false {
+		if err := call.RecvMsg(&response); err == io.EOF && !r.isEndless {
+			r.isComplete = true
+			return nil
+		} else if err != nil {
+			return a.failed(err, false)
 		}
+		a.watchdog.stop()
+		r.retries.recordProgress()
+		// Only the first response names the leader.
+		if isFirst {
+			a.recordLeader(response.leader)
+			isForwarded = response.leader != ""
+		}
+		r.isComplete = !r.deliver(response.records)
+		// Moving only after records prevents a busy loop between two nodes that each name the other as the leader.
+		if r.isComplete || isForwarded && len(response.records) > 0 && a.canMoveToLeader() {
+			return nil
+		}
+		a.watchdog.start(readSilenceMax, download)
 	}
-	if err == io.EOF {
-		return nil
-	}
-	return r.route.failed(ctx, picked, watchdog.explain(err), false)
 }
 
 // deliver yields records, and returns whether more are wanted.

@@ -44,6 +44,19 @@ func (r Record) meteredBytes() int {
 	return size
 }
 
+// checkBatch rejects records that do not fit into one batch, so that they are not sent in vain.
+func checkBatch(records []Record) *Error {
+	size := 0
+	for _, record := range records {
+		size += record.meteredBytes()
+	}
+	if len(records) == 0 || len(records) > MaxBatchRecords || size > MaxBatchBytes {
+		return localError(ErrInvalid,
+			"the batch has %d records and %d metered bytes, but must have 1 to 1,000 and at most 1 MiB", len(records), size)
+	}
+	return nil
+}
+
 // A Position is a place in a stream.
 type Position struct {
 	SeqNum uint64

@@ -2,56 +2,74 @@ package millrace
 
 import (
 	"context"
+	"log/slog"
 	"math/rand/v2"
 	"time"
-
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 )
 
 const (
-	// An attempt that can be repeated is abandoned after this time without a response, because its node may be frozen.
+	// An attempt that can be repeated is abandoned after this time without progress, because its node may be frozen.
 	attemptTimeoutMin = 3 * time.Second
+	// The time that an attempt may take if it cannot be repeated.
+	attemptTimeoutMax = 30 * time.Second
 	delayMin          = 10 * time.Millisecond
 	// Most failures end with an election, so the delay stays short for as long as one can take.
 	electionTime     = 2 * time.Second
 	electionDelayMax = 100 * time.Millisecond
 	delayMax         = time.Second
+	warningInterval  = 10 * time.Second
 )
 
-// errSilent cancels a session whose server has stopped responding.
-var errSilent = status.Error(codes.DeadlineExceeded, "the server did not respond in time")
-
-// A retrier tracks consecutive failures. Its zero value means that there were none.
+// A retrier decides on the retries of one call or session, and logs them.
 type retrier struct {
-	failingSince time.Time
-	delay        time.Duration
-	timeouts     int
+	config *Config
+	// The time for which failures are retried without progress.
+	limit time.Duration
+	// The time that the first attempt may take.
+	baseTimeout time.Duration
+
+	delay    time.Duration
+	failedAt time.Time
+	failures failures
 }
 
-// attemptTimeout doubles after each timeout, so that a slow server or link can still make progress.
-func (r *retrier) attemptTimeout() time.Duration { return attemptTimeoutMin << min(r.timeouts, 4) }
+// failures describes the attempts since the last progress.
+type failures struct {
+	since, warnedAt time.Time
+	timeouts        int
+	hasRenewedToken bool
+}
+
+func (c *Client) newRetrier(baseTimeout time.Duration) *retrier {
+	return &retrier{config: &c.config, limit: c.config.RetryTimeout, baseTimeout: baseTimeout}
+}
+
+// attemptTimeout doubles after each timeout, so that a slow server can still respond.
+func (r *retrier) attemptTimeout() time.Duration {
+	return min(r.baseTimeout<<min(r.failures.timeouts, 8), max(r.baseTimeout, attemptTimeoutMax))
+}
+
+// recordProgress records a successful response, which restarts the time for retries.
+func (r *retrier) recordProgress() {
+	if !r.failures.warnedAt.IsZero() {
+		r.config.Logger.Info("request has recovered", "failing_secs", int(time.Since(r.failures.since).Seconds()))
+	}
+	r.failures = failures{}
+}
 
 // backOff waits before the next attempt. It returns false if there must be none.
-func (r *retrier) backOff(ctx context.Context, failure *Error, limit time.Duration) bool {
-	if r.failingSince.IsZero() {
-		r.failingSince = time.Now()
-	}
-	failingFor := time.Since(r.failingSince)
-	if !failure.Retryable || failingFor >= limit {
+func (r *retrier) backOff(ctx context.Context, failure *Error) bool {
+	if ctx.Err() != nil || !r.maySucceed(failure) {
 		return false
 	}
-	if status.Code(failure.cause) == codes.DeadlineExceeded {
-		r.timeouts++
+	if failure.cause == errSilent {
+		r.failures.timeouts++
 	}
-	r.delay = min(max(2*r.delay, delayMin), delayMax)
-	if failingFor < electionTime {
-		r.delay = min(r.delay, electionDelayMax)
+	delay, ok := r.nextDelay(time.Duration(failure.Detail.GetRetryAfterMs()) * time.Millisecond)
+	if !ok {
+		return false
 	}
-	delay := r.delay/2 + rand.N(r.delay/2)
-	if failure.Code == errRateLimited {
-		delay = max(delay, time.Duration(failure.Detail.GetRetryAfterMs())*time.Millisecond)
-	}
+	r.log(ctx, failure)
 	select {
 	case <-time.After(delay):
 		return true
@@ -60,27 +78,52 @@ func (r *retrier) backOff(ctx context.Context, failure *Error, limit time.Durati
 	}
 }
 
-// A watchdog cancels a session that stays silent while a response is due.
-type watchdog struct {
-	ctx    context.Context
-	cancel context.CancelCauseFunc
-	timer  *time.Timer
-}
-
-func newWatchdog(ctx context.Context, timeout time.Duration) *watchdog {
-	ctx, cancel := context.WithCancelCause(ctx)
-	return &watchdog{ctx, cancel, time.AfterFunc(timeout, func() { cancel(errSilent) })}
-}
-
-func (w *watchdog) close() {
-	w.timer.Stop()
-	w.cancel(nil)
-}
-
-// explain replaces the cancellation that the watchdog caused with its reason.
-func (w *watchdog) explain(err error) error {
-	if context.Cause(w.ctx) == errSilent {
-		return errSilent
+// maySucceed permits one retry after a rejected token, because the server ends a session when its token expires.
+func (r *retrier) maySucceed(failure *Error) bool {
+	if failure.Retryable {
+		return true
 	}
-	return err
+	if failure.Code != errAuthn || r.config.TokenSource == nil || r.failures.hasRenewedToken {
+		return false
+	}
+	r.failures.hasRenewedToken = true
+	return true
+}
+
+// nextDelay records a failure, and returns false if the time for retries has passed. It prefers the requested delay.
+func (r *retrier) nextDelay(requested time.Duration) (time.Duration, bool) {
+	now := time.Now()
+	if r.failures.since.IsZero() {
+		r.failures.since = now
+		// Sessions that open and then fail at once must not be retried at the shortest delay.
+		if now.Sub(r.failedAt) > delayMax {
+			r.delay = 0
+		}
+	}
+	r.failedAt = now
+	failingFor := now.Sub(r.failures.since)
+	r.delay = min(max(2*r.delay, delayMin), delayMax)
+	if failingFor < electionTime {
+		r.delay = min(r.delay, electionDelayMax)
+	}
+	delay := requested
+	if delay == 0 {
+		delay = r.delay/2 + rand.N(r.delay/2)
+	}
+	return min(delay, r.limit-failingFor), failingFor < r.limit
+}
+
+// log warns of a failure that outlasts an election, because the application would otherwise seem to hang.
+func (r *retrier) log(ctx context.Context, failure *Error) {
+	failingFor := time.Since(r.failures.since)
+	isLong := failure.cause == errSilent || failingFor >= electionTime
+	level := slog.LevelDebug
+	message := "attempt failed; retrying"
+	if isLong && time.Since(r.failures.warnedAt) >= warningInterval {
+		r.failures.warnedAt = time.Now()
+		level = slog.LevelWarn
+		message = "request is failing; retrying"
+	}
+	r.config.Logger.Log(ctx, level, message,
+		"node", failure.node, "error", failure.Error(), "failing_secs", int(failingFor.Seconds()))
 }

@@ -1,16 +1,16 @@
 package millrace
 
 import (
-	"cmp"
 	"context"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
 	"google.golang.org/protobuf/types/descriptorpb"
@@ -23,13 +23,15 @@ type route struct {
 	client        *Client
 	encryptionKey string
 	leader        atomic.Pointer[string]
-	// If set, it replaces the client's RetryTimeout for unary calls.
-	retryTimeout time.Duration
 }
 
 func (r *route) setLeader(address string) {
-	if address != "" && !r.client.config.DisableRouting {
-		r.leader.Store(&address)
+	// The client's own route serves all streams.
+	if address == "" || r.client.config.DisableRouting || r == r.client.route {
+		return
+	}
+	if known := r.leader.Load(); known == nil || *known != address {
+		r.leader.Store(proto.String(address))
 	}
 }
 
@@ -40,109 +42,101 @@ func (r *route) pick() (picked *node, isLeader bool) {
 	return r.client.nodes.pick("")
 }
 
-// begin chooses the node for an attempt, and adds the metadata to its context.
-func (r *route) begin(ctx context.Context) (context.Context, *node, *Error) {
-	if r.client.ctx.Err() != nil {
-		return nil, nil, localError(ErrClosed, "the client is closed")
-	}
-	token, err := r.client.config.TokenSource(ctx)
-	if err != nil {
-		return nil, nil, &Error{Code: "authn", Message: "no token: " + err.Error(), NoEffect: true, cause: err}
-	}
-	// gRPC would report this as an internal error, which is retried.
-	if strings.ContainsFunc(token+r.encryptionKey, func(each rune) bool { return each < ' ' || each > '~' }) {
-		return nil, nil, localError(ErrInvalid, "the token or encryption key has a newline or is not printable ASCII")
-	}
-	picked, isLeader := r.pick()
-	var pairs []string
-	if token != "" {
-		pairs = append(pairs, "authorization", "Bearer "+token)
-	}
-	if r.encryptionKey != "" {
-		pairs = append(pairs, "s2-encryption-key", r.encryptionKey)
-	}
-	if isLeader {
-		pairs = append(pairs, "millrace-routed", "1")
-	}
-	return metadata.AppendToOutgoingContext(ctx, pairs...), picked, nil
-}
-
-// failed describes the failure of an attempt, and blames the node unless the caller's context has ended.
-func (r *route) failed(ctx context.Context, at *node, err error, wasSent bool) *Error {
-	if ctx.Err() != nil {
-		return contextError(ctx.Err(), !wasSent)
-	}
-	failure := attemptError(err, wasSent)
-	r.client.nodes.fail(at, failure)
-	return failure
-}
-
 // Invoke makes a unary call, and retries it as far as that is safe.
 func (r *route) Invoke(ctx context.Context, method string, request, response any, options ...grpc.CallOption) error {
+	return r.call(ctx, r.client.newRetrier(baseTimeout(method, request)), method, request, response, options...)
+}
+
+// call is like Invoke, with other limits for the attempts.
+func (r *route) call(
+	ctx context.Context, retries *retrier, method string, request, response any, options ...grpc.CallOption,
+) error {
 	level := idempotencyLevel(method, request)
-	isRepeatable, mayHaveEffect := level != descriptorpb.MethodOptions_IDEMPOTENCY_UNKNOWN, false
-	var retries retrier
+	isRepeatable := level != descriptorpb.MethodOptions_IDEMPOTENCY_UNKNOWN
+	mayHaveEffect := false
 	for {
-		var timeout time.Duration
-		if isRepeatable {
-			timeout = retries.attemptTimeout()
-			if read, ok := request.(*millracepb.ReadRequest); ok {
-				timeout += time.Duration(read.GetWaitSecs()) * time.Second
-			}
-		}
-		failure := r.attempt(ctx, timeout, func(ctx context.Context, at *node, sentTo *peer.Peer) error {
-			return at.conn.Invoke(ctx, method, request, response, append(slices.Clip(options), grpc.Peer(sentTo))...)
-		})
+		failure := r.callOnce(ctx, retries.attemptTimeout(), method, request, response, options)
 		if failure == nil {
-			if hint, ok := response.(interface{ GetLeader() string }); ok && r != r.client.route {
-				r.setLeader(hint.GetLeader())
-			}
+			retries.recordProgress()
 			return nil
 		}
 		mayHaveEffect = mayHaveEffect || !failure.NoEffect && level != descriptorpb.MethodOptions_NO_SIDE_EFFECTS
 		if batch, ok := request.(*encodedAppend); ok && failure.rulesOutEarlierAttempts(batch.rest.MatchSeqNum) {
 			mayHaveEffect = false
 		}
-		limit := cmp.Or(r.retryTimeout, r.client.config.RetryTimeout)
-		if mayHaveEffect && !isRepeatable || !retries.backOff(ctx, failure, limit) {
+		if mayHaveEffect && !isRepeatable || !retries.backOff(ctx, failure) {
 			return finalError(ctx, failure, mayHaveEffect)
 		}
 	}
 }
 
-// attempt sends a unary call once. A timeout of 0 means none.
-func (r *route) attempt(
-	ctx context.Context, timeout time.Duration, send func(context.Context, *node, *peer.Peer) error,
+func (r *route) callOnce(
+	ctx context.Context, timeout time.Duration, method string, request, response any, options []grpc.CallOption,
 ) *Error {
-	attemptCtx, picked, failure := r.begin(ctx)
+	a, failure := r.begin(ctx)
 	if failure != nil {
 		return failure
 	}
-	if timeout > 0 {
-		var cancel context.CancelFunc
-		attemptCtx, cancel = context.WithTimeout(attemptCtx, timeout)
-		defer cancel()
-	}
+	defer a.close()
+	a.watchdog.start(timeout, unaryTransfer(request))
 	var sentTo peer.Peer
-	if err := send(attemptCtx, picked, &sentTo); err != nil {
-		return r.failed(ctx, picked, err, sentTo.Addr != nil)
+	options = append(slices.Clip(options), grpc.Peer(&sentTo))
+	if err := a.conn.Invoke(a.ctx, method, request, response, options...); err != nil {
+		return a.failed(err, sentTo.Addr != nil)
+	}
+	switch response := response.(type) {
+	case *millracepb.LocateResponse:
+		r.setLeader(response.Leader)
+	case interface{ GetLeader() string }:
+		a.recordLeader(response.GetLeader())
 	}
 	return nil
 }
 
-// NewStream starts a streaming call, without retries.
+// NewStream starts a streaming call, without retries and without a timeout.
 func (r *route) NewStream(
 	ctx context.Context, description *grpc.StreamDesc, method string, options ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	callCtx, picked, failure := r.begin(ctx)
+	a, failure := r.begin(ctx)
 	if failure != nil {
 		return nil, failure
 	}
-	session, err := picked.conn.NewStream(callCtx, description, method, options...)
+	finish := sync.OnceFunc(a.close)
+	options = append(slices.Clip(options), grpc.OnFinish(func(error) { finish() }))
+	session, err := a.conn.NewStream(a.ctx, description, method, options...)
 	if err != nil {
-		return nil, r.failed(ctx, picked, err, false)
+		finish()
+		return nil, a.failed(err, false)
 	}
 	return session, nil
+}
+
+// baseTimeout returns the time that the first attempt of a unary call may take.
+func baseTimeout(method string, request any) time.Duration {
+	// The server rejects or shortens a longer wait.
+	const waitSecsMax = 60
+	switch request := request.(type) {
+	case *millracepb.ReadRequest:
+		return readSilenceMax + time.Duration(min(request.GetWaitSecs(), waitSecsMax))*time.Second
+	case *millracepb.AcquireLeaseRequest:
+		return attemptTimeoutMax + time.Duration(min(request.GetWaitMs(), 1000*waitSecsMax))*time.Millisecond
+	}
+	if idempotencyLevel(method, request) == descriptorpb.MethodOptions_IDEMPOTENCY_UNKNOWN {
+		return attemptTimeoutMax
+	}
+	return attemptTimeoutMin
+}
+
+func unaryTransfer(request any) transfer {
+	switch request := request.(type) {
+	case *encodedAppend:
+		return transfer{bytes: len(request.records)}
+	case *millracepb.AppendRequest:
+		return transfer{bytes: proto.Size(request)}
+	case *millracepb.ReadRequest:
+		return download
+	}
+	return transfer{}
 }
 
 // finalError returns the error of a call that is not retried again. It matches the context's error if that has ended.

@@ -86,6 +86,9 @@ func (s *Stream) Append(ctx context.Context, records ...Record) (Ack, error) {
 // AppendIf is like [Stream.Append], but fails with [ErrSeqNumMismatch] or [ErrFencingTokenMismatch] if a condition does
 // not hold.
 func (s *Stream) AppendIf(ctx context.Context, conditions Conditions, records ...Record) (Ack, error) {
+	if failure := checkBatch(records); failure != nil {
+		return Ack{}, failure
+	}
 	request := &encodedAppend{rest: &millracepb.AppendRequest{
 		Basin: s.basin, Stream: s.name, MatchSeqNum: conditions.MatchSeqNum, FencingToken: conditions.FencingToken,
 	}}
@@ -144,8 +147,9 @@ func (s *Stream) locate(ctx context.Context, intent millracepb.Intent) (*millrac
 		// The call may have created the stream, but the caller's records were not sent.
 		return nil, err.(*Error).afterAttempts(false)
 	}
-	if client := s.route.client; !client.config.DisableRouting {
+	if client := s.route.client; !client.config.DisableRouting && location.ClusterId != "" {
 		client.nodes.learn(location)
+		client.startDiscovery()
 	}
 	s.mutex.Lock()
 	defer s.mutex.Unlock()

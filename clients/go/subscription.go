@@ -93,7 +93,7 @@ type Subscription struct {
 	hasStarted  bool
 	eventsCount uint64
 	session     uint64
-	retries     retrier
+	retries     *retrier
 	// The times at which the latest calls ended without any response, oldest first. A partition or a frozen node can
 	// delay such a call until it supersedes a later session, so each permits one retry after ErrSuperseded.
 	abandoned []time.Time
@@ -140,6 +140,7 @@ func (c *Client) subscribe(
 	s := &Subscription{
 		route: &route{client: c, encryptionKey: options.EncryptionKey}, request: request,
 		started: make(chan struct{}), events: make(chan Event), acknowledged: map[uint64]map[ackKey]cursor{},
+		retries: c.newRetrier(subscriptionSilenceMax),
 	}
 	s.ctx, s.end = context.WithCancelCause(c.ctx)
 	go s.receive()
@@ -186,15 +187,17 @@ func (s *Subscription) Ack(event Event) {
 // After an error, a later commit includes the same events. The exception is [ErrInvalid]: those events are from before
 // a restore of the server, and are forgotten.
 func (s *Subscription) Commit(ctx context.Context) error {
-	var retries retrier
+	retries := s.route.client.newRetrier(attemptTimeoutMin)
 	var invalid error
 	for {
 		err := s.commitPending(ctx, &invalid)
 		failure, ok := err.(*Error)
 		if !ok {
+			retries.recordProgress()
 			return cmp.Or(err, invalid)
 		}
-		if !retries.backOff(ctx, failure, s.route.client.config.RetryTimeout) {
+		// A rejected token has been renewed once already.
+		if !failure.Retryable || !retries.backOff(ctx, failure) {
 			return finalError(ctx, failure, !failure.NoEffect)
 		}
 	}
@@ -210,9 +213,6 @@ func (s *Subscription) commitPending(ctx context.Context, invalid *error) error 
 		pending = append(pending, maps.Clone(s.acknowledged[session]))
 	}
 	s.mutex.Unlock()
-	client := s.route.client
-	brief := &route{client: client, retryTimeout: min(commitRetryTimeout, client.config.RetryTimeout)}
-	service := millracepb.NewSubscriptionServiceClient(brief)
 	byStreamID := func(a, b ackKey) int { return cmp.Compare(a.streamID, b.streamID) }
 	var unavailable error
 	for _, cursors := range slices.Backward(pending) {
@@ -221,7 +221,7 @@ func (s *Subscription) commitPending(ctx context.Context, invalid *error) error 
 			for _, key := range keys {
 				request.Cursors = append(request.Cursors, cursors[key].value)
 			}
-			switch _, err := service.Commit(ctx, request); {
+			switch err := s.sendCommit(ctx, request); {
 			case err == nil:
 				s.forget(keys, cursors)
 			case errors.Is(err, ErrInvalid):
@@ -235,6 +235,14 @@ func (s *Subscription) commitPending(ctx context.Context, invalid *error) error 
 		}
 	}
 	return unavailable
+}
+
+func (s *Subscription) sendCommit(ctx context.Context, request *millracepb.CommitRequest) error {
+	client := s.route.client
+	brief := client.newRetrier(attemptTimeoutMin)
+	brief.limit = min(brief.limit, commitRetryTimeout)
+	method := millracepb.SubscriptionService_Commit_FullMethodName
+	return client.route.call(ctx, brief, method, request, &millracepb.CommitResponse{})
 }
 
 // forget removes the acknowledgements with these keys, but not those that have replaced them.
@@ -280,14 +288,20 @@ func (s *Subscription) commitPeriodically() {
 func (s *Subscription) receive() {
 	for ; ; s.session++ {
 		failure := s.runSession()
-		if s.hasStarted && s.request.GetConsumer() == "" && failure.Retryable {
-			failure.Code, failure.Retryable = ErrSubscriptionLost, false
+		if s.hasStarted && s.request.GetConsumer() == "" {
+			// A new session would silently skip records, even with a new token.
+			if failure.Retryable {
+				failure.Code = ErrSubscriptionLost
+				failure.Retryable = false
+			}
+			s.end(failure.afterAttempts(false))
+			return
 		}
 		if last := len(s.abandoned) - 1; failure.Code == ErrSuperseded && last >= 0 {
 			failure.Retryable = time.Since(s.abandoned[last]) < abandonedDelayMax
 			s.abandoned = s.abandoned[:last]
 		}
-		if !s.retries.backOff(s.ctx, failure, s.route.client.config.RetryTimeout) {
+		if !s.retries.backOff(s.ctx, failure) {
 			s.end(failure.afterAttempts(false))
 			return
 		}
@@ -295,24 +309,27 @@ func (s *Subscription) receive() {
 }
 
 func (s *Subscription) runSession() *Error {
-	watchdog := newWatchdog(s.ctx, s.retries.attemptTimeout())
-	defer watchdog.close()
-	callCtx, picked, failure := s.route.begin(watchdog.ctx)
+	a, failure := s.route.begin(s.ctx)
 	if failure != nil {
 		return failure
 	}
-	call, err := millracepb.NewSubscriptionServiceClient(picked.conn).Subscribe(callCtx, s.request)
+	defer a.close()
+	a.watchdog.start(s.retries.attemptTimeout(), download)
+	call, err := millracepb.NewSubscriptionServiceClient(a.conn).Subscribe(a.ctx, s.request)
 	mayStillArrive := err == nil
 	for err == nil {
-		watchdog.timer.Reset(subscriptionSilenceMax)
 		var response *millracepb.SubscribeResponse
 		if response, err = call.Recv(); err == nil {
-			watchdog.timer.Stop()
-			mayStillArrive = false
+			a.watchdog.stop()
+			if mayStillArrive {
+				mayStillArrive = false
+				s.route.client.startDiscovery()
+			}
 			s.deliver(response)
+			a.watchdog.start(subscriptionSilenceMax, download)
 		}
 	}
-	failure = s.route.failed(s.ctx, picked, watchdog.explain(err), false)
+	failure = a.failed(err, false)
 	if mayStillArrive && failure.Code == ErrNoResponse {
 		s.abandoned = append(s.abandoned, time.Now())
 		s.abandoned = s.abandoned[max(0, len(s.abandoned)-abandonedCallsMax):]
@@ -321,7 +338,7 @@ func (s *Subscription) runSession() *Error {
 }
 
 func (s *Subscription) deliver(response *millracepb.SubscribeResponse) {
-	s.retries = retrier{}
+	s.retries.recordProgress()
 	if !s.hasStarted {
 		s.hasStarted = true
 		close(s.started)
@@ -341,10 +358,6 @@ func (s *Subscription) deliver(response *millracepb.SubscribeResponse) {
 		event.Err = localError(Code(kind.Error.Code), "%s", kind.Error.Message)
 	default:
 		return
-	}
-	if client := s.route.client; s.eventsCount == 0 && s.request.GetConsumer() != "" && !client.config.DisableRouting {
-		// This teaches the client other nodes, at which the consumer can resume if its only endpoint fails.
-		go client.Stream(s.request.Basin, event.Stream).locate(s.ctx, millracepb.Intent_INTENT_UNSPECIFIED)
 	}
 	s.eventsCount++
 	select {

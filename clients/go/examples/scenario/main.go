@@ -1,12 +1,14 @@
 // Command scenario connects the client to standard input and output, for the fault tests that all of Millrace's clients
 // share.
 //
-//	scenario produce|append|read|subscribe|lease --endpoints URL,... --basin NAME [--stream NAME] [--consumer NAME]
+//	scenario produce|append|read|subscribe|lease --endpoints URL,... --basin NAME [OPTIONS]
 package main
 
 import (
 	"bufio"
 	"context"
+	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"flag"
 	"fmt"
@@ -23,8 +25,11 @@ var (
 	endpoints = flag.String("endpoints", "", "URLs of the nodes, separated by commas")
 	basin     = flag.String("basin", "", "name of the basin")
 	stream    = flag.String("stream", "", "name of the stream")
-	consumer  = flag.String("consumer", "", "name of the consumer")
+	consumer  = flag.String("consumer", "", "name of the consumer; without one, subscribe follows all streams")
 	token     = flag.String("token", "", "access token")
+	tokenFile = flag.String("token-file", "", "file with the token, which is read for each request")
+	ca        = flag.String("ca", "", "file with the certificate of the authority")
+	retrySecs = flag.Int("retry-secs", 0, "seconds for which failures are retried")
 	noRouting = flag.Bool("no-routing", false, "connect only to the endpoints")
 )
 
@@ -37,14 +42,41 @@ func main() {
 		log.Fatal("the first argument must be produce, append, read, subscribe or lease")
 	}
 	flag.CommandLine.Parse(os.Args[2:])
-	config := millrace.Config{Endpoints: strings.Split(*endpoints, ","), Token: *token, DisableRouting: *noRouting}
-	client, err := millrace.New(config)
+	client, err := newClient()
 	if err == nil {
 		err = modes[os.Args[1]](context.Background(), client)
 	}
 	if err != nil {
 		fail(err)
 	}
+}
+
+func newClient() (*millrace.Client, error) {
+	config := millrace.Config{
+		Endpoints: strings.Split(*endpoints, ","), Token: *token, DisableRouting: *noRouting,
+		RetryTimeout: time.Duration(*retrySecs) * time.Second,
+	}
+	if *tokenFile != "" {
+		config.TokenSource = func(context.Context) (string, error) {
+			token, err := os.ReadFile(*tokenFile)
+			return string(token), err
+		}
+	}
+	if *ca != "" {
+		certificate, err := os.ReadFile(*ca)
+		if err != nil {
+			return nil, err
+		}
+		config.TLS = &tls.Config{RootCAs: x509.NewCertPool()}
+		config.TLS.RootCAs.AppendCertsFromPEM(certificate)
+	}
+	return millrace.New(config)
+}
+
+func inputLines() *bufio.Scanner {
+	lines := bufio.NewScanner(os.Stdin)
+	lines.Buffer(nil, 4*millrace.MaxBatchBytes)
+	return lines
 }
 
 func fail(err error) {
@@ -73,7 +105,7 @@ func produce(ctx context.Context, client *millrace.Client) error {
 	var sendErr error
 	go func() {
 		defer close(sent)
-		for lines := bufio.NewScanner(os.Stdin); sendErr == nil && lines.Scan(); {
+		for lines := inputLines(); sendErr == nil && lines.Scan(); {
 			var ticket millrace.Ticket
 			if ticket, sendErr = producer.Send(ctx, millrace.Record{Body: lines.Bytes()}); sendErr == nil {
 				sent <- sentLine{lines.Text(), ticket}
@@ -92,7 +124,7 @@ func produce(ctx context.Context, client *millrace.Client) error {
 
 func appendEach(ctx context.Context, client *millrace.Client) error {
 	handle := client.Stream(*basin, *stream)
-	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
+	for lines := inputLines(); lines.Scan(); {
 		ack, err := handle.Append(ctx, millrace.Record{Body: lines.Bytes()})
 		if err != nil {
 			return err
@@ -116,7 +148,11 @@ func read(ctx context.Context, client *millrace.Client) error {
 }
 
 func subscribe(ctx context.Context, client *millrace.Client) error {
-	subscription, err := client.Consume(ctx, *basin, *consumer, millrace.SubscribeOptions{})
+	open := client.Consume
+	if *consumer == "" {
+		open = client.Subscribe
+	}
+	subscription, err := open(ctx, *basin, *consumer, millrace.SubscribeOptions{})
 	if err != nil {
 		return err
 	}

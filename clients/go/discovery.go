@@ -1,0 +1,50 @@
+package millrace
+
+import (
+	"time"
+
+	"millrace.dev/clients/go/millracepb"
+)
+
+const (
+	discoveryInterval = 5 * time.Second
+	// This is generous, because a timeout also makes other calls avoid the node.
+	discoveryTimeout = 10 * time.Second
+)
+
+// startDiscovery keeps the list of nodes current, until the client is closed or finds a single server.
+//
+// A session learns nothing about the cluster while it works. Without discovery, a client would know only removed nodes
+// after all nodes have been exchanged.
+func (c *Client) startDiscovery() {
+	if c.config.DisableRouting || c.isDiscovering.Swap(true) {
+		return
+	}
+	go func() {
+		defer c.isDiscovering.Store(false)
+		for c.refreshNodes() {
+			select {
+			case <-time.After(discoveryInterval):
+			case <-c.ctx.Done():
+				return
+			}
+		}
+	}()
+}
+
+// refreshNodes asks one node for the others, without retries. It returns false if that is a single server.
+func (c *Client) refreshNodes() bool {
+	once := c.newRetrier(discoveryTimeout)
+	once.limit = 0
+	request := &millracepb.PingRequest{ListNodes: true}
+	var response millracepb.PingResponse
+	if err := c.route.call(c.ctx, once, millracepb.RecordService_Ping_FullMethodName, request, &response); err != nil {
+		c.config.Logger.Debug("cannot list the nodes", "error", err.Error())
+		return true
+	}
+	if response.ClusterId == "" {
+		return false
+	}
+	c.nodes.setMembers(&response)
+	return true
+}

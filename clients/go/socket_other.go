@@ -1,0 +1,7 @@
+//go:build !linux
+
+package millrace
+
+import "net"
+
+func limitUnsentBytes(net.Conn) {}
