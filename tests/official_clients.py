@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+import sys
 import threading
 import time
 
@@ -14,11 +15,13 @@ GO_ENVIRONMENT = {"GOTOOLCHAIN": "local", "GOCACHE": str(ROOT / "target/go-build
 LANGUAGES = ["rust", "go"]
 # In a cluster with one data group, this stream has the same leader as every other.
 ANY_STREAM = "any-basin/any-stream"
+# It nearly fills a batch.
+LARGE_BODY = "x" * 1_000_000
 
 
-def one_group_cluster(folder, driver):
+def one_group_cluster(folder, driver, *arguments):
     """Returns three nodes that are not started. All streams have the same leader, so one fault affects them all."""
-    cluster = Cluster(folder, driver, ["--segment-bytes", "16MiB"])
+    cluster = Cluster(folder, driver, ["--segment-bytes", "16MiB", *arguments])
     cluster.groups_count = 1
     return cluster
 
@@ -36,18 +39,27 @@ def build_scenario(language, folder):
 
 
 class Scenario:
-    """One client process. `lines` has its output so far, split into words."""
+    """One client process. `lines` has its output so far, split into words, and `log` the lines of its log."""
 
     def __init__(self, program, mode, endpoint, *arguments):
         command = [program, mode, "--endpoints", endpoint, *arguments]
-        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+        self.process = subprocess.Popen(command, text=True, **pipes)
         self.lines = []
+        self.log = []
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
+        self._log_reader = threading.Thread(target=self._read_log, daemon=True)
+        self._log_reader.start()
 
     def _read(self):
         for line in self.process.stdout:
             self.lines.append(line.split())
+
+    def _read_log(self):
+        for line in self.process.stderr:
+            self.log.append(line)
+            sys.stderr.write(line)
 
     def send(self, *bodies):
         self.process.stdin.writelines(f"{body}\n" for body in bodies)
@@ -72,7 +84,15 @@ class Scenario:
         self.process.stdin.close()
         status = self.process.wait(90)
         self._reader.join()
+        self._log_reader.join()
         return status
+
+    def error(self):
+        """Waits until the client fails, and returns the outcome and the code of its error."""
+        assert self.process.wait(90) == 1
+        self._reader.join()
+        assert self.lines[-1][0] == "error", self.lines[-1]
+        return tuple(self.lines[-1][1:3])
 
     def __enter__(self):
         return self

@@ -1,24 +1,26 @@
-"""The Rust and Go clients store each record once and in order, and read all records, whatever fails."""
+"""The Rust and Go clients store each record once and in order, and read all records, whatever fails.
+
+The marker `rule` names the row of docs/reference/client-rules.md that a test checks.
+"""
 
 import contextlib
 import math
 import signal
-import socket
-import threading
 import time
 
 import pytest
 
+from client_proxies import Relay
+from client_workload import cluster_workloads, stored_bodies, workloads
 from command import run
 from millrace_cluster import RetryingBasin
 from millrace_process import ROOT, Millrace, free_port, wait_until
 from official_clients import (
     ANY_STREAM,
     GO_ENVIRONMENT,
-    LANGUAGES,
+    LARGE_BODY,
     Feeder,
     Scenario,
-    build_scenario,
     one_group_cluster,
     rust_example,
 )
@@ -26,103 +28,8 @@ from raw_subscription import create_consumer
 
 pytestmark = [pytest.mark.millrace_only, pytest.mark.xdist_group("client_faults")]
 
-
-@pytest.fixture(scope="module")
-def programs(tmp_path_factory):
-    return {language: build_scenario(language, tmp_path_factory.mktemp(language)) for language in LANGUAGES}
-
-
-@pytest.fixture(params=LANGUAGES)
-def program(request, programs):
-    return programs[request.param]
-
-
-@pytest.fixture
-def server(tmp_path, driver):
-    with Millrace(tmp_path / "data", driver, ["--segment-bytes", "16MiB"]) as server:
-        yield server
-
-
-@pytest.fixture
-def cluster(tmp_path, driver):
-    with one_group_cluster(tmp_path, driver) as cluster:
-        yield cluster
-
-
-def stored_bodies(stream):
-    bodies, tail = [], stream.tail()["seq_num"]
-    while len(bodies) < tail:
-        bodies += [record["body"] for record in stream.read(seq_num=len(bodies)).json()["records"]]
-    return bodies
-
-
-class Workload:
-    """A producer, a unary writer, a reader of the producer's stream, and a consumer of both streams."""
-
-    def __init__(self, stack, program, endpoint, basin, *flags):
-        self.basin = basin
-
-        def start(mode, *arguments):
-            return stack.enter_context(Scenario(program, mode, endpoint, "--basin", basin.name, *arguments, *flags))
-
-        create_consumer(basin, "all")
-        self.feeders = {}
-        for mode, window in (("produce", 200), ("append", 2)):
-            basin.create_stream(name=mode)
-            self.feeders[mode] = Feeder(start(mode, "--stream", mode), window)
-        self.reader = start("read", "--stream", "produce")
-        self.consumer = start("subscribe", "--consumer", "all")
-
-    def wait_for_progress(self):
-        """Waits until records that are sent from now on are acknowledged and read."""
-        for mode, feeder in self.feeders.items():
-            count = feeder.count + 20
-            feeder.scenario.wait_for_lines(count)
-            self.wait_until_read(mode, count)
-
-    def wait_until_read(self, name, count):
-        last = ["record", name, str(count - 1), str(count - 1)]
-        for client in [self.consumer, *([self.reader] if name == "produce" else [])]:
-            client.wait_for(lambda lines: last in lines, f"record {count - 1} of {name}")
-
-    def verify(self, target):
-        basin = RetryingBasin(target, self.basin.name)
-        for mode, feeder in self.feeders.items():
-            numbers = [str(number) for number in range(feeder.stop())]
-            assert feeder.scenario.finish() == 0, feeder.scenario.lines[-1]
-            assert feeder.scenario.lines == [["ack", number, number] for number in numbers]
-            assert stored_bodies(basin.stream(mode)) == numbers
-            self.wait_until_read(mode, len(numbers))
-            # A consumer may repeat records, but first receives each in order.
-            delivered = [int(line[2]) for line in self.consumer.lines[1:] if line[1] == mode]
-            assert list(dict.fromkeys(delivered)) == list(range(len(numbers)))
-            if mode == "produce":
-                assert self.reader.lines == [["record", mode, number, number] for number in numbers]
-        assert self.reader.finish() == 0 and self.consumer.finish() == 0
-
-
-@contextlib.contextmanager
-def workloads(programs, endpoint, target_of, *flags):
-    """Runs a workload for each language. Yields a function that waits for progress, and verifies them at the end."""
-    with contextlib.ExitStack() as stack:
-        running = [
-            Workload(stack, program, endpoint, RetryingBasin.create(target_of()), *flags)
-            for program in programs.values()
-        ]
-
-        def wait_for_progress():
-            for workload in running:
-                workload.wait_for_progress()
-
-        wait_for_progress()
-        yield wait_for_progress
-        wait_for_progress()
-        for workload in running:
-            workload.verify(target_of())
-
-
-def cluster_workloads(programs, cluster, endpoint):
-    return workloads(programs, endpoint, lambda: next(filter(Millrace.alive, cluster.nodes)).target)
+# Longer than two of the intervals at which a client requests the list of nodes.
+DISCOVERY_SECONDS = 12
 
 
 def leader_of(cluster):
@@ -133,12 +40,14 @@ def all_endpoints(first, cluster):
     return ",".join(node.target for node in sorted(cluster.nodes, key=lambda node: node is not first))
 
 
+@pytest.mark.rule("Failover")
 def test_leader_is_killed(programs, cluster):
     leader = leader_of(cluster)
     with cluster_workloads(programs, cluster, all_endpoints(leader, cluster)):
         leader.kill_running()
 
 
+@pytest.mark.rule("Routing")
 def test_producer_with_one_endpoint_finds_the_leader_and_outlives_that_endpoint(program, cluster):
     seed, leader, _ = cluster.nodes
     stream = RetryingBasin.create(seed.target).create_stream()
@@ -155,6 +64,7 @@ def test_producer_with_one_endpoint_finds_the_leader_and_outlives_that_endpoint(
 
 
 @pytest.mark.full
+@pytest.mark.rule("Silence")
 def test_leader_is_frozen(programs, cluster):
     leader = leader_of(cluster)
     with cluster_workloads(programs, cluster, all_endpoints(leader, cluster)) as wait_for_progress:
@@ -167,6 +77,7 @@ def test_leader_is_frozen(programs, cluster):
 
 @pytest.mark.full
 @pytest.mark.parametrize("stop", [Millrace.terminate, Millrace.kill_running])
+@pytest.mark.rule("Failover")
 def test_each_node_restarts(programs, cluster, stop):
     with cluster_workloads(programs, cluster, cluster.nodes[0].target) as wait_for_progress:
         for node in cluster.nodes:
@@ -189,6 +100,7 @@ def test_replica_of_the_leader_moves(programs, cluster):
 
 
 @pytest.mark.full
+@pytest.mark.rule("Hints")
 def test_advertised_addresses_are_unreachable(programs, tmp_path, driver):
     cluster = one_group_cluster(tmp_path, driver)
     for node in cluster.nodes:
@@ -197,45 +109,120 @@ def test_advertised_addresses_are_unreachable(programs, tmp_path, driver):
         leader_of(cluster).kill_running()
 
 
-class ResponseDropper:
-    """A proxy for a server's client port. After `drop_responses`, each open connection closes at its next response."""
-
-    def __init__(self, server):
-        self.server, self.generation = server, 0
-        self.listener = socket.create_server(("127.0.0.1", 0))
-        self.target = "http://%s:%d" % self.listener.getsockname()
-        threading.Thread(target=self.accept, daemon=True).start()
-
-    def drop_responses(self):
-        self.generation += 1
-
-    def accept(self):
-        with contextlib.suppress(OSError):
-            while True:
-                client, upstream = self.listener.accept()[0], socket.create_connection(("127.0.0.1", self.server.port))
-                for arguments in ((client, upstream, None), (upstream, client, self.generation)):
-                    threading.Thread(target=self.relay, args=arguments, daemon=True).start()
-
-    def relay(self, sender, receiver, generation):
-        with sender, contextlib.suppress(OSError):
-            receiver.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            while (data := sender.recv(1 << 16)) and generation in (None, self.generation):
-                receiver.sendall(data)
-            receiver.shutdown(socket.SHUT_RDWR)
-
-    def close(self):
-        self.listener.shutdown(socket.SHUT_RDWR)
-        self.listener.close()
+@pytest.mark.full
+@pytest.mark.rule("Discovery")
+def test_idle_clients_follow_the_exchange_of_all_nodes(programs, tmp_path, driver):
+    with contextlib.ExitStack() as stack:
+        cluster = stack.enter_context(one_group_cluster(tmp_path, driver, "--shards", "1", "--workers", "1"))
+        old = list(cluster.nodes)
+        clients = {}
+        for program in programs.values():
+            basin = RetryingBasin.create(old[0].target)
+            basin.create_stream(name="s")
+            create_consumer(basin)
+            modes = {"subscribe": ["--consumer", "c"], "read": ["--stream", "s"], "produce": ["--stream", "s"]}
+            clients[basin] = [
+                stack.enter_context(Scenario(program, mode, old[0].target, "--basin", basin.name, *flags))
+                for mode, flags in modes.items()
+            ]
+        for consumer, reader, producer in clients.values():
+            producer.send("before")
+            reader.wait_for_lines(1)
+            consumer.wait_for_lines(2)
+        cluster.grow(3)
+        time.sleep(DISCOVERY_SECONDS)
+        cluster.remove(*old)
+        for consumer, reader, producer in clients.values():
+            producer.send("after")
+            for client in (reader, consumer):
+                client.wait_for(lambda lines: ["record", "s", "1", "after"] in lines, "the new record")
 
 
+@pytest.mark.rule("Routing")
+def test_reader_moves_to_the_leader(program, cluster):
+    seed, leader, _ = cluster.nodes
+    stream = RetryingBasin.create(seed.target).create_stream()
+    cluster.move_leader(ANY_STREAM, leader)
+
+    def is_reading_at_the_leader():
+        stream.append("record")
+        return leader.metric("millrace_sessions ")
+
+    with Scenario(program, "read", seed.target, "--basin", stream.basin.name, "--stream", stream.name):
+        wait_until(is_reading_at_the_leader, "a session at the leader", interval=0.2)
+
+
+@pytest.mark.rule("Silence")
+@pytest.mark.rule("Logging")
+@pytest.mark.parametrize("mode", ["produce", "append"])
+@pytest.mark.standalone
+def test_writer_replaces_a_silent_connection_and_logs_that(program, basin, stream, mode):
+    flags = ["--basin", basin.name, "--stream", stream.name, "--retry-secs", "10"]
+    with Relay(basin.target) as relay, Scenario(program, mode, relay.target, *flags) as writer:
+        writer.send("first")
+        writer.wait_for_lines(1)
+        relay.silence_connections()
+        writer.send("second")
+        assert writer.finish() == 0
+    assert stored_bodies(stream) == ["first", "second"]
+    warning, *_, recovery = writer.log
+    assert "WARN" in warning and "request is failing; retrying" in warning
+    assert relay.target.removeprefix("http://") in warning
+    assert "request has recovered" in recovery
+
+
+@pytest.mark.full
+@pytest.mark.rule("Silence")
+def test_all_sessions_replace_silent_connections(programs, server):
+    with Relay(server.target) as relay, workloads(programs, relay.target, lambda: server.target):
+        relay.silence_connections()
+
+
+@pytest.mark.rule("Slow links")
+@pytest.mark.parametrize("mode", ["produce", pytest.param("append", marks=pytest.mark.full)])
+@pytest.mark.standalone
+def test_upload_may_take_longer_than_its_timeout(programs, basin, mode):
+    """The link needs 12 s. Without counting progress, a client would give up after attempts of 3 and 6 s."""
+    with contextlib.ExitStack() as stack:
+        relay = stack.enter_context(Relay(basin.target, upload_bytes_per_second=len(LARGE_BODY) // 12))
+        writers = []
+        for program in programs.values():
+            flags = ["--basin", basin.name, "--stream", basin.create_stream().name, "--retry-secs", "1"]
+            writers.append(stack.enter_context(Scenario(program, mode, relay.target, *flags)))
+            writers[-1].send(LARGE_BODY)
+        for writer in writers:
+            assert writer.finish() == 0, writer.lines
+
+
+@pytest.mark.full
+@pytest.mark.rule("Slow links")
+@pytest.mark.standalone
+def test_download_may_take_longer_than_its_timeout(programs, account):
+    """The link needs 35 s, which is more than any timeout."""
+    basin = account.create_basin()
+    basin.create_stream(name="s").append(LARGE_BODY)
+    with contextlib.ExitStack() as stack:
+        relay = stack.enter_context(Relay(basin.target, download_bytes_per_second=len(LARGE_BODY) // 35))
+        readers = []
+        for language, program in programs.items():
+            create_consumer(basin, language, start="earliest")
+            for mode, *flags in (["read", "--stream", "s"], ["subscribe", "--consumer", language]):
+                reader = Scenario(program, mode, relay.target, "--basin", basin.name, *flags)
+                readers.append(stack.enter_context(reader))
+        for reader in readers:
+            reader.wait_for(lambda lines: ["record", "s", "0", LARGE_BODY] in lines, "the record")
+
+
+@pytest.mark.rule("Appends")
 def test_responses_are_dropped(programs, server):
-    with contextlib.closing(ResponseDropper(server)) as proxy:
+    with Relay(server.target) as proxy:
         with workloads(programs, proxy.target, lambda: server.target) as wait_for_progress:
             for _ in range(5):
                 proxy.drop_responses()
                 wait_for_progress()
 
 
+@pytest.mark.rule("Consumers")
 def test_single_server_is_killed(programs, server):
     with workloads(programs, server.target, lambda: server.target):
         server.kill_running()
@@ -244,6 +231,7 @@ def test_single_server_is_killed(programs, server):
 
 
 @pytest.mark.parametrize("mode", ["produce", "append"])
+@pytest.mark.rule("Deleted streams")
 def test_append_to_a_deleted_stream_has_no_effect(program, basin, stream, mode):
     with Scenario(program, mode, basin.target, "--basin", basin.name, "--stream", stream.name) as writer:
         writer.send("first")
@@ -254,6 +242,7 @@ def test_append_to_a_deleted_stream_has_no_effect(program, basin, stream, mode):
         assert writer.lines[1][:2] == ["error", "no_effect"] and writer.lines[1][2].startswith("stream_")
 
 
+@pytest.mark.rule("Leases")
 def test_lease_is_renewed_until_another_process_fences_the_stream(program, basin):
     def is_renewed_and_then_lost():
         """Returns false if the lease ends before a renewal, which a stall of two seconds can cause."""
@@ -270,6 +259,22 @@ def test_lease_is_renewed_until_another_process_fences_the_stream(program, basin
             return True
 
     wait_until(is_renewed_and_then_lost, "a renewal")
+
+
+@pytest.mark.rule("Leases")
+@pytest.mark.standalone
+def test_lease_outlasts_a_silent_connection(program, basin):
+    def is_kept():
+        """A stall of the machine can end the lease too, so the test may need several rounds."""
+        flags = ["--basin", basin.name, "--stream", basin.create_stream().name]
+        with Relay(basin.target) as relay, Scenario(program, "lease", relay.target, *flags) as holder:
+            holder.wait_for_lines(1)
+            relay.silence_connections()
+            # The lease lasts 3 s.
+            time.sleep(4)
+            return holder.finish() == 0 and ["lost"] not in holder.lines
+
+    wait_until(is_kept, "a renewal on a new connection")
 
 
 def test_go_unit_tests_and_examples(server):

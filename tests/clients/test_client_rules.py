@@ -1,0 +1,262 @@
+"""The Rust and Go clients decide alike whether to retry, and what to report.
+
+The marker `rule` names the row of docs/reference/client-rules.md that a test checks.
+"""
+
+import contextlib
+import itertools
+import re
+import time
+
+import pytest
+from grpc import StatusCode
+
+import raw_http
+from certificate_authority import Authority
+from client_proxies import ScriptedProxy, after_first_response, end_of_call, lost_response, proxy_error, refusal
+from client_workload import stored_bodies
+from identity_provider import Provider
+from millrace_process import ROOT, Millrace, free_port, wait_until
+from official_clients import LARGE_BODY, Scenario
+from raw_http import proto_bytes_field
+from raw_subscription import create_consumer
+
+# In a cluster, the clients would bypass the proxies and connect to the leader.
+pytestmark = [pytest.mark.millrace_only, pytest.mark.standalone, pytest.mark.xdist_group("client_faults")]
+
+ROOT_TOKEN = "root-token-of-these-tests"
+JWT_SECONDS = 4
+
+
+@pytest.fixture(params=["produce", "append"])
+def mode(request):
+    return request.param
+
+
+@pytest.fixture
+def start(program, stream):
+    """A function that starts a client of `stream`."""
+    flags = ["--basin", stream.basin.name, "--stream", stream.name]
+    with contextlib.ExitStack() as stack:
+        yield lambda mode, endpoint, *more: stack.enter_context(Scenario(program, mode, endpoint, *flags, *more))
+
+
+@pytest.fixture
+def scripted(target):
+    """A function that starts a `ScriptedProxy` for the shared server."""
+    with contextlib.ExitStack() as stack:
+        yield lambda **scripts: stack.enter_context(ScriptedProxy(target, **scripts))
+
+
+def test_each_rule_has_a_test():
+    documented = re.findall(r"^\| \*\*(.+?)\*\* \|", (ROOT / "docs/reference/client-rules.md").read_text(), re.M)
+    sources = "".join(path.read_text() for path in ROOT.glob("tests/clients/test_*.py"))
+    assert set(documented) == set(re.findall(r'^@pytest.mark.rule\("(.+)"\)$', sources, re.M))
+
+
+@pytest.mark.rule("Hints")
+def test_address_in_another_cluster_gets_no_credentials(start, scripted, mode):
+    foreign = scripted()
+
+    def name_foreign_leader(_, forward):
+        return [next(forward()) + proto_bytes_field(3, foreign.address.encode()) + proto_bytes_field(5, b"ours")]
+
+    proxy = scripted(Locate=[name_foreign_leader], Append=[lost_response] * 5)
+    writer = start(mode, proxy.target, "--token", "secret")
+    writer.send("first")
+    wait_until(lambda: foreign.calls, "a probe")
+    writer.send("second")
+    assert writer.finish() == 0
+    assert {(call.method, call.metadata.get("authorization")) for call in foreign.calls} == {("Ping", None)}
+
+
+@pytest.mark.full
+@pytest.mark.rule("Discovery")
+def test_consumer_without_events_learns_a_node_that_joins_later(start, scripted, basin, stream):
+    def pong(*nodes):
+        listed = b"".join(proto_bytes_field(2, node.address.encode()) for node in nodes)
+        return lambda *_: [proto_bytes_field(1, b"ours") + listed]
+
+    create_consumer(basin, stream.name, prefix=stream.name)
+    new = scripted(Ping=itertools.repeat(pong()))
+    with ScriptedProxy(basin.target, Ping=itertools.chain([pong()], itertools.repeat(pong(new)))) as old:
+        consumer = start("subscribe", old.target, "--consumer", stream.name)
+        # The third request shows that the client has received the second response.
+        wait_until(lambda: len(old.calls_of("Ping")) >= 3, "the client asks for the nodes", 60)
+    stream.append("record")
+    consumer.wait_for_lines(2)
+
+
+@pytest.mark.rule("Retries")
+def test_temporary_errors_of_servers_and_proxies_are_retried(start, scripted, stream, mode):
+    names = ["CANCELLED", "DEADLINE_EXCEEDED", "INTERNAL", "RESOURCE_EXHAUSTED", "UNAVAILABLE", "UNKNOWN"]
+    steps = [refusal("hot_server", retryable=True), *(proxy_error(StatusCode[name]) for name in names)]
+    writer = start(mode, scripted(Append=steps).target)
+    writer.send("record")
+    assert writer.finish() == 0 and stored_bodies(stream) == ["record"]
+
+
+@pytest.mark.rule("Retries")
+def test_retries_end_after_the_retry_time(start, mode):
+    writer = start(mode, f"http://127.0.0.1:{free_port()}", "--retry-secs", "1")
+    writer.send("record")
+    assert writer.error()[0] == "no_effect"
+
+
+@pytest.mark.rule("Backoff")
+def test_retry_waits_as_long_as_the_server_requests(start, scripted, mode):
+    proxy = scripted(Append=[refusal("rate_limited", retryable=True, retry_after_ms=500)])
+    writer = start(mode, proxy.target)
+    writer.send("record")
+    assert writer.finish() == 0
+    first, second, *_ = proxy.calls_of("Append")
+    assert second.time - first.time >= 0.5
+
+
+@pytest.mark.rule("Backoff")
+def test_delay_grows_if_sessions_fail_as_soon_as_they_start(start, scripted, basin, stream):
+    create_consumer(basin, stream.name, prefix=stream.name)
+    proxy = scripted(Subscribe=itertools.repeat(after_first_response(proxy_error(StatusCode.UNAVAILABLE))))
+    start("subscribe", proxy.target, "--consumer", stream.name)
+    wait_until(lambda: len(proxy.calls_of("Subscribe")) > 10, "retries")
+    calls = proxy.calls_of("Subscribe")
+    assert calls[10].time - calls[5].time >= 5 * 0.05
+
+
+@pytest.mark.rule("Other changes")
+def test_lease_request_is_repeated_only_while_it_had_no_effect(start, scripted):
+    proxy = scripted(AcquireLease=[refusal("hot_server", retryable=True), lost_response])
+    assert start("lease", proxy.target).error()[0] == "unknown"
+    assert len(proxy.calls_of("AcquireLease")) == 2
+
+
+@pytest.mark.rule("Outcome")
+@pytest.mark.parametrize(
+    ("first_step", "code", "outcome"),
+    [
+        (refusal("hot_server", retryable=True), "permission_denied", "no_effect"),
+        (lost_response, "permission_denied", "unknown"),
+        (lost_response, "fencing_token_mismatch", "no_effect"),
+        (lost_response, "outcome_unknown", "unknown"),
+    ],
+    ids=["refused twice", "lost and refused", "lost and fenced", "lost and forgotten"],
+)
+def test_outcome_covers_all_attempts(start, scripted, mode, first_step, code, outcome):
+    writer = start(mode, scripted(Append=[first_step, refusal(code)]).target)
+    writer.send("record")
+    assert writer.error() == (outcome, code)
+
+
+@pytest.mark.rule("Forgotten writers")
+def test_first_attempt_of_a_forgotten_writer_is_repeated_with_a_new_tail(start, scripted, stream, mode):
+    proxy = scripted(Append=[refusal("outcome_unknown")])
+    writer = start(mode, proxy.target)
+    writer.send("record")
+    assert writer.finish() == 0 and stored_bodies(stream) == ["record"]
+    assert len(proxy.calls_of("Locate")) >= 2
+
+
+@pytest.mark.rule("Batch limits")
+def test_oversized_record_is_not_sent(start, scripted, mode):
+    proxy = scripted()
+    writer = start(mode, proxy.target)
+    writer.send(2 * LARGE_BODY)
+    assert writer.error() == ("no_effect", "invalid")
+    assert not proxy.calls_of("Append")
+
+
+@pytest.mark.rule("Readers")
+def test_reader_resumes_if_its_session_ends_without_an_error(start, scripted, stream):
+    stream.append("first")
+    reader = start("read", scripted(ReadSession=[after_first_response(end_of_call)]).target)
+    reader.wait_for_lines(1)
+    stream.append("second")
+    reader.wait_for_lines(2)
+    assert [line[3] for line in reader.lines] == ["first", "second"]
+
+
+@pytest.mark.rule("Superseded consumers")
+@pytest.mark.parametrize("lost_count", [0, 1, 4])
+def test_each_lost_subscribe_permits_one_retry_up_to_three(start, scripted, basin, stream, lost_count):
+    create_consumer(basin, stream.name, prefix=stream.name)
+    proxy = scripted(Subscribe=[lost_response] * lost_count + [after_first_response(refusal("superseded"))] * 9)
+    assert start("subscribe", proxy.target, "--consumer", stream.name).error() == ("no_effect", "superseded")
+    assert len(proxy.calls_of("Subscribe")) == lost_count + 1 + min(lost_count, 3)
+
+
+@pytest.mark.rule("Unnamed subscriptions")
+@pytest.mark.parametrize("step", [proxy_error(StatusCode.UNAVAILABLE), refusal("authn")], ids=["lost", "expired"])
+def test_unnamed_subscription_ends_instead_of_skipping_records(start, scripted, tmp_path, step):
+    (tmp_path / "token").write_text("any")
+    proxy = scripted(Subscribe=[after_first_response(step)])
+    assert start("subscribe", proxy.target, "--token-file", tmp_path / "token").error()[0] == "no_effect"
+    assert len(proxy.calls_of("Subscribe")) == 1
+
+
+@pytest.mark.rule("Tokens")
+@pytest.mark.parametrize(("flag", "attempts_count"), [("--token", 1), ("--token-file", 2)])
+def test_rejected_token_is_retried_once_if_it_has_a_source(start, scripted, tmp_path, mode, flag, attempts_count):
+    (tmp_path / "token").write_text("any")
+    proxy = scripted(Append=itertools.repeat(refusal("authn")))
+    writer = start(mode, proxy.target, flag, tmp_path / "token")
+    writer.send("record")
+    assert writer.error() == ("no_effect", "authn")
+    assert len(proxy.calls_of("Append")) == attempts_count
+
+
+@pytest.mark.rule("Tokens")
+def test_sessions_continue_when_their_jwts_expire(programs, tmp_path, driver):
+    token_file = tmp_path / "token"
+    with contextlib.ExitStack() as stack:
+        provider = stack.enter_context(Provider())
+        server = stack.enter_context(
+            Millrace(tmp_path / "data", driver, ["--root-token", ROOT_TOKEN, *provider.flags()])
+        )
+        basin = raw_http.Basin(server.target, "jwt-clients")
+        basin.token = ROOT_TOKEN
+        basin.create_basin(name=basin.name)
+        everything = {"prefix": ""}
+        grant = {"ops": ["read", "append", "list-streams", "consume"]}
+        grant |= {"basins": everything, "streams": everything, "consumers": everything}
+        assert basin.send("POST", "/grants", {"principal": f"oidc:{provider.user}", "grant": grant}).status == 200
+
+        def renew(seconds):
+            """Replaces the token, and returns the time at which the new one expires."""
+            expires_at = int(time.time()) + seconds
+            token_file.with_suffix(".new").write_text(provider.token(exp=expires_at))
+            token_file.with_suffix(".new").rename(token_file)
+            return expires_at
+
+        clients = []
+        for language in programs:
+            basin.create_stream(name=language)
+            create_consumer(basin, language, prefix=language)
+        expires_at = renew(JWT_SECONDS)
+        for language, program in programs.items():
+            flags = ["--basin", basin.name, "--stream", language, "--consumer", language, "--token-file", token_file]
+            modes = ["produce", "read", "subscribe"]
+            clients.append([stack.enter_context(Scenario(program, each, server.target, *flags)) for each in modes])
+            clients[-1][0].send("before")
+        # On a slow machine, some sessions open with the second token. The test then checks less, but passes.
+        wait_until(lambda: server.metric("millrace_sessions ") == 6 or time.time() > expires_at - JWT_SECONDS / 2)
+        renew(600)
+        time.sleep(max(0, expires_at + 1 - time.time()))
+        for producer, *readers in clients:
+            producer.send("after")
+            for reader in readers:
+                reader.wait_for(lambda lines: any(line[-1] == "after" for line in lines), "the second record")
+            assert [client.finish() for client in (producer, *readers)] == [0, 0, 0]
+
+
+@pytest.mark.rule("Certificates")
+def test_untrusted_certificate_is_not_retried(program, tmp_path, driver):
+    certificate, key = Authority(tmp_path).issue("server")
+    server = Millrace(tmp_path / "data", driver, ["--tls-cert", str(certificate), "--tls-key", str(key)])
+    server.spawn()
+    flags = ["--basin", "any-basin", "--stream", "s", "--retry-secs", "600", "--ca", Authority(tmp_path, "other").cert]
+    try:
+        with Scenario(program, "read", f"https://127.0.0.1:{server.port}", *flags) as reader:
+            assert reader.error()[0] == "no_effect"
+            assert "certificate" in " ".join(reader.lines[-1])
+    finally:
+        server.kill()
