@@ -13,7 +13,9 @@ import pytest
 
 import fake_s3
 import millrace_process
+import raw_peer
 from acknowledged import Acknowledged
+from certificate_authority import Authority
 from millrace_cluster import Cluster
 from millrace_process import free_port, wait_until
 
@@ -85,6 +87,58 @@ def test_a_cluster_with_access_tokens_admits_no_local_program(cluster):
     intruder.spawn()
     wait_until(lambda: "join code is missing, wrong or expired" in intruder.log(), seconds=60)
     assert len(cluster.status()["nodes"]) == 3
+
+
+def pose_as_member(node):
+    """Introduces a program without a key to `node` as another member, and returns the response."""
+    status = raw_peer.exchange(node.peer, raw_peer.request("status"))
+    other = next(each["id"] for each in status["cluster"]["nodes"] if each["id"] != status["id"])
+    fields = {"cluster": status["cluster"]["cluster"], "from": other, "to": status["id"], "incarnations": []}
+    request = raw_peer.request("connect", feature_level_max=status["feature_level_max"], **fields)
+    request["request"]["kind"] = "forwarding"
+    return raw_peer.exchange_without_tls(node.peer, request)
+
+
+def test_a_node_that_authenticates_anyone_requires_the_keys_of_its_peers(cluster, tmp_path):
+    cluster.groups_count = 6
+    with_tokens, with_secret, still_open = cluster.start().nodes
+    (tmp_path / "secret").write_text("a" * 32)
+    with_tokens.arguments += ["--root-token", "root-token-of-the-test"]
+    with_secret.arguments += ["--join-secret-file", tmp_path / "secret"]
+    for node in (with_tokens, with_secret):
+        assert node.terminate() == 0
+        node.spawn()
+        cluster.wait()
+        assert "did not authenticate" in pose_as_member(node).get("reason", "")
+
+    # In the middle of such a rolling restart, the other nodes must still reach these.
+    acknowledged = Acknowledged(still_open, {"s": {}})
+    cluster.move_leader(f"{acknowledged.basin}/s", with_tokens)
+    wait_until(lambda: acknowledged.stream(still_open, "s").append("forwarded").status == 200, "an append")
+
+
+def test_a_node_does_not_believe_its_removal_from_a_program_without_the_key_of_a_member(cluster, tmp_path):
+    cluster.groups_count = 6
+    victim = cluster.start().add_node_without_replicas()
+    victim.kill()
+    cluster.remove(victim)
+
+    def status_with_the_removal():
+        status = raw_peer.exchange(cluster.nodes[0].peer, raw_peer.request("status", map_digest=0))
+        return victim.peer.encode() not in base64.b64decode(status["map"]) and status
+
+    status = wait_until(status_with_the_removal)
+    for node in cluster.nodes:
+        node.kill()
+    certificate = Authority(tmp_path).issue("impostor")
+    fingerprint = hashlib.sha256(ssl.PEM_cert_to_DER_cert(certificate[0].read_text())).digest()
+    status["key"] = base64.urlsafe_b64encode(fingerprint).decode().rstrip("=")
+    with raw_peer.impostor(certificate, status) as (address, requests):
+        victim.arguments[victim.arguments.index("--join") + 1] = address
+        victim.spawn()
+        # The node queries its seeds once at its start, and then whenever it finds no member.
+        wait_until(lambda: len(requests) >= 3 or not victim.alive(), "the node queries the impostor", 120)
+    assert victim.alive() and "clearing the data directory" not in victim.log()
 
 
 def test_a_directory_with_other_data_cannot_join_and_is_not_changed(cluster):

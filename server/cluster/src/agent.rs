@@ -156,16 +156,17 @@ impl AgentTask {
 
     async fn fetch_map_from_seeds(self: Rc<Self>) {
         for address in &self.seeds.addresses {
-            let Ok(status) = self.seeds.fetch_status(address, Some(self.peers.map().digest())).await else { continue };
+            let known = self.peers.map();
+            let Ok(status) = self.seeds.fetch_status(address, Some(known.digest()), &known).await else { continue };
             if status.id == self.peers.me || status.cluster.is_none() {
                 continue;
             }
             match self.peers.merge_map(&status) {
-                Ok(()) => return,
+                Ok(()) if status.map.is_some() => return,
                 Err(error) if self.is_new_problem(error.to_string()) => {
                     tracing::warn!(%address, %error, "a node in --join belongs to another cluster");
                 }
-                Err(_) => {}
+                Ok(()) | Err(_) => {}
             }
         }
     }

@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 use peers::cluster_file::ClusterFile;
 use peers::handshake::{HandshakeRequest, NodeStatus};
 use peers::initial_cluster::InitialCluster;
+use replication::control::ClusterMap;
 
 use crate::init::found;
 use crate::node_address::{Candidate, NodeAddress, request_admission};
@@ -44,8 +45,11 @@ impl<'a> AutoJoin<'a> {
         let mut last_logged = String::new();
         loop {
             let seeds = self.seeds;
-            let fetches =
-                seeds.addresses.iter().map(|it| async move { (it.as_str(), seeds.fetch_status(it, None).await) });
+            let no_map = &ClusterMap::default();
+            let fetches = seeds
+                .addresses
+                .iter()
+                .map(|it| async move { (it.as_str(), seeds.fetch_status(it, None, no_map).await) });
             let responses = join_all(fetches).await;
             let has_cluster = members(&responses).next().is_some();
             let result = if has_cluster {

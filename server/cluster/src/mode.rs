@@ -55,6 +55,7 @@ pub struct Cluster {
     file: Arc<SharedClusterFile>,
     map: ClusterMap,
     initial_digest: u64,
+    allows_plaintext: bool,
     incarnations: Arc<Incarnations>,
     seeds: Arc<Seeds>,
     join_policy: Arc<JoinPolicy>,
@@ -180,12 +181,14 @@ impl ClusterMode {
         );
         let incarnations = Incarnations::start(&settings.data)
             .with_context(|| format!("cannot read this node's incarnation history in {}", settings.data.display()))?;
+        let allows_plaintext = !file.initial_cluster.is_encrypted && !authenticates_anyone(settings, &seeds);
         let cluster = Cluster {
             me,
             identity,
             file: Arc::new(SharedClusterFile::new(&settings.data, file)),
             map: config.cluster_map.clone(),
             initial_digest,
+            allows_plaintext,
             incarnations: Arc::new(incarnations),
             seeds: Arc::new(seeds),
             join_policy: Arc::new(join_policy),
@@ -288,6 +291,7 @@ impl Cluster {
             me: self.me,
             identity: Arc::clone(&self.identity),
             initial_cluster: Arc::new(initial_cluster),
+            allows_plaintext: self.allows_plaintext,
             initial_digest: self.initial_digest,
             directory: node.cluster_directory(),
             leaders: node.group_leaders(),
@@ -304,6 +308,11 @@ impl Cluster {
             send_budget: Arc::default(),
         }
     }
+}
+
+/// Returns true if this node requires a credential of its clients, of new nodes or of its peers.
+fn authenticates_anyone(settings: &Settings, seeds: &Seeds) -> bool {
+    settings.authenticates_clients() || seeds.secret.is_some() || PeerCertificates::active().is_some()
 }
 
 /// Returns the part of a restore that the directory `data` has. `is_unused` is true if it has no log.
@@ -325,7 +334,7 @@ async fn found_alone(
     seeds: &Seeds,
     restore: Option<Restore>,
 ) -> anyhow::Result<ClusterFile> {
-    if let Some((address, cluster)) = seeds.probe(None).await.other_cluster {
+    if let Some((address, cluster)) = seeds.probe(None, &ClusterMap::default()).await.other_cluster {
         if restore.is_some() {
             bail!(
                 "part 1 of a restore bootstraps its own cluster, but {address} in --join belongs to cluster {cluster}"

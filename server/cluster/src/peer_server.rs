@@ -128,8 +128,15 @@ impl PeerServer {
         mut stream: Channel,
     ) -> io::Result<()> {
         let (peers, services) = (&self.peers, &self.worker.services);
-        let admitted = admission::authenticate(&request, caller, peers.me, &peers.initial_cluster, &peers.map())
-            .and_then(|()| admission::require_level(&request, peers.feature_level()));
+        let admitted = admission::authenticate(
+            &request,
+            caller,
+            peers.allows_plaintext,
+            peers.me,
+            &peers.initial_cluster,
+            &peers.map(),
+        )
+        .and_then(|()| admission::require_level(&request, peers.feature_level()));
         if let Err(reason) = admitted {
             send_handshake(&mut stream, &rejection(&reason.to_string())).await?;
             return Err(io::Error::other(format!("peer rejected: {reason}")));

@@ -73,7 +73,8 @@ async fn check_member(config: &NodeConfig, file: &ClusterFile, seeds: &Seeds) ->
     file.map.iter().for_each(|cached| map.merge(cached));
     for attempt in 0_u64.. {
         let own_facts = map.node(me).map(|node| &node.facts);
-        let (probe, is_unique) = tokio::join!(seeds.probe(Some(cluster)), ensure_not_running(own_facts, &config.dir));
+        let (probe, is_unique) =
+            tokio::join!(seeds.probe(Some(cluster), &map), ensure_not_running(own_facts, &config.dir));
         is_unique?;
         if let Some((address, other)) = probe.other_cluster {
             bail!(
@@ -89,7 +90,10 @@ async fn check_member(config: &NodeConfig, file: &ClusterFile, seeds: &Seeds) ->
                 bail!("node {me} was removed from cluster {cluster}. {}", removal_message(removal))
             }
             Verdict::AwaitConfirmation if attempt == 0 => {
-                tracing::warn!("this node was removed; waiting for a member in --join to confirm that");
+                tracing::warn!(
+                    "this node was removed; waiting for a member in --join to confirm that. If this node knows none of \
+                     them, start it with --join-secret-file, or with an empty data directory"
+                );
             }
             Verdict::AwaitConfirmation => tokio::time::sleep(RETRY_INTERVAL).await,
         }

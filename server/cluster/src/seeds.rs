@@ -1,6 +1,7 @@
 //! The seeds: the addresses in `--join`, through which a node finds its cluster when it knows no member.
 //!
-//! A node has no key for a seed. It trusts a seed that authenticates its TLS key with the join secret.
+//! Any program can listen at the address of a seed, and a map can add members or make this node delete its data. A node
+//! therefore takes a map only from a seed that has the key of a known member, or that has the join secret.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use peers::identity::JoinSecret;
 use peers::initial_cluster::ClusterId;
 use replication::control::ClusterMap;
 
-use crate::node_address::{check_secret, fetch_status_of, is_loopback};
+use crate::node_address::{check_secret, fetch_status_of};
 
 /// The settings `--join` and `--join-secret-file`.
 pub(crate) struct Seeds {
@@ -26,9 +27,9 @@ pub(crate) struct Seeds {
 /// The result of [`Seeds::probe`].
 #[derive(Default)]
 pub(crate) struct Probe {
-    /// The map of a seed in the expected cluster.
+    /// The map of a trusted seed in the expected cluster.
     pub(crate) map: Option<ClusterMap>,
-    /// The address and cluster of a seed in another cluster, if no seed in the expected one has responded.
+    /// The address and cluster of a seed in another cluster, if no trusted seed in the expected one has responded.
     pub(crate) other_cluster: Option<(String, ClusterId)>,
 }
 
@@ -59,33 +60,41 @@ impl Seeds {
         Ok(())
     }
 
-    /// Fetches the status of a seed, with its map unless that has the digest `map_digest`.
+    /// Fetches the status of a seed, with its map unless that has the digest `map_digest`. The map is omitted unless
+    /// the seed is a member in `known`, or has the join secret.
     ///
     /// # Errors
     ///
     /// A message for the operator, if the seed is unreachable or has another secret.
-    pub(crate) async fn fetch_status(&self, address: &str, map_digest: Option<u64>) -> anyhow::Result<NodeStatus> {
+    pub(crate) async fn fetch_status(
+        &self,
+        address: &str,
+        map_digest: Option<u64>,
+        known: &ClusterMap,
+    ) -> anyhow::Result<NodeStatus> {
         let status = fetch_status_of(address, None, None, map_digest).await?;
         check_secret(address, &status, self.secret.as_ref())?;
         if self.secret.is_none() && status.proof.is_some() {
             bail!("the node at {address} has a join secret. Use the same --join-secret-file on all nodes");
         }
-        // A map can make this node delete its data, and without a secret any host can pose as a seed.
-        let is_trusted = self.secret.is_some() || is_loopback(address);
+        let is_member = known.node(status.id).is_some_and(|member| member.facts.key == status.key.0);
+        let is_trusted = is_member || self.secret.is_some();
         Ok(NodeStatus { map: status.map.filter(|_| is_trusted), ..status })
     }
 
-    /// Queries all seeds at once, until one belongs to `cluster` or [`PROBE_TIMEOUT`] has passed.
-    pub(crate) async fn probe(&self, cluster: Option<ClusterId>) -> Probe {
-        let fetches = self.addresses.iter().map(|it| async move { (it, self.fetch_status(it, Some(0)).await) });
+    /// Queries all seeds at once, until a trusted one belongs to `cluster` or [`PROBE_TIMEOUT`] has passed. `known` is
+    /// this node's map of that cluster.
+    pub(crate) async fn probe(&self, cluster: Option<ClusterId>, known: &ClusterMap) -> Probe {
+        let fetches = self.addresses.iter().map(|it| async move { (it, self.fetch_status(it, Some(0), known).await) });
         let (mut responses, mut probe) = (fetches.collect::<FuturesUnordered<_>>(), Probe::default());
         let deadline = tokio::time::Instant::now() + PROBE_TIMEOUT;
         while let Ok(Some((address, status))) = tokio::time::timeout_at(deadline, responses.next()).await {
             let Ok(NodeStatus { cluster: Some(initial_cluster), map, .. }) = status else { continue };
-            if Some(initial_cluster.cluster) == cluster {
+            if Some(initial_cluster.cluster) != cluster {
+                probe.other_cluster = Some((address.clone(), initial_cluster.cluster));
+            } else if map.is_some() {
                 return Probe { map, other_cluster: None };
             }
-            probe.other_cluster = Some((address.clone(), initial_cluster.cluster));
         }
         probe
     }

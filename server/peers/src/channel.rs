@@ -1,8 +1,8 @@
 //! The transport for peer connections: TCP with mutual TLS 1.3.
 //!
 //! Both ends present the self-signed certificate from their data directory, and are identified by its fingerprint.
-//! Nodes on the same machine use plain text, because their traffic does not leave it. For certificates from the
-//! operator's CA, see [`PeerCertificates`].
+//! Nodes on the same machine use plain text, unless they authenticate anyone. For certificates from the operator's CA,
+//! see [`PeerCertificates`].
 
 use std::io;
 use std::pin::pin;

@@ -51,7 +51,6 @@ use self::handshake::{
 use self::identity::{Fingerprint, Identity};
 use self::incarnation::{Incarnation, IncarnationCheck, Incarnations};
 use self::initial_cluster::InitialCluster;
-use self::mtls::PeerCertificates;
 use self::outbox::{Outbox, SendBudget};
 pub use self::pool::PeerConnectionPool;
 use self::traffic::Traffic;
@@ -65,6 +64,9 @@ pub struct Peers {
     pub identity: Arc<Identity>,
     /// The cluster's ID and initial members.
     pub initial_cluster: Arc<InitialCluster>,
+    /// True if this node opens and accepts peer connections without TLS, on which neither end shows its key. It does so
+    /// only in a cluster on one machine, and only if it requires no credentials of any kind.
+    pub allows_plaintext: bool,
     /// The [`ClusterMap::digest`] of the initial map.
     pub initial_digest: u64,
     /// The source of the cluster map and the feature level.
@@ -182,16 +184,32 @@ impl Peers {
     async fn open(&self, to: NodeId, kind: ConnectionKind) -> io::Result<(Channel, u8)> {
         let map = self.map();
         let node = find(&map, to)?;
-        let mut stream = if self.initial_cluster.is_encrypted || PeerCertificates::active().is_some() {
-            self.connect_to(node).await?
-        } else {
-            channel::open_plaintext(&node.address).await?
-        };
-        let (request, sent_at, address) = (self.connect_request(to, kind), Instant::now(), &node.address);
+        if self.allows_plaintext {
+            let stream = channel::open_plaintext(&node.address).await?;
+            match self.introduce(stream, &map, node, kind).await {
+                // The peer may require this node's key, as during the rolling restart that enables access tokens.
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
+                result => return result,
+            }
+        }
+        self.introduce(self.connect_to(node).await?, &map, node, kind).await
+    }
+
+    /// Performs the handshake on a new connection to `node`. A rejection has the kind `PermissionDenied`.
+    async fn introduce(
+        &self,
+        mut stream: Channel,
+        map: &ClusterMap,
+        node: &NodeFacts,
+        kind: ConnectionKind,
+    ) -> io::Result<(Channel, u8)> {
+        let NodeFacts { id: to, ref address, .. } = *node;
+        let request = self.connect_request(to, kind);
+        let sent_at = Instant::now();
         let rejected = |reason: String| io::Error::new(io::ErrorKind::PermissionDenied, reason);
         match exchange(&mut stream, &request).await? {
             HandshakeResponse::Connected { time, feature_level_max, class_shards } => {
-                let clock_check = self.clocks.record_and_check(&map, to, time, sent_at.elapsed());
+                let clock_check = self.clocks.record_and_check(map, to, time, sent_at.elapsed());
                 clock_check.map_err(|skew| rejected(skew.to_string()))?;
                 match rejection_reason(to, feature_level_max, self.feature_level()) {
                     Some(reason) => Err(rejected(reason)),

@@ -9,7 +9,8 @@ use peers::identity::Fingerprint;
 use peers::initial_cluster::InitialCluster;
 use replication::control::ClusterMap;
 
-/// Checks that the caller is the member that it claims to be, and that it wants to reach the node `me`.
+/// Checks that the caller is the member that it claims to be, and that it wants to reach the node `me`. A caller
+/// without TLS shows no key, and is admitted only if this node `allows_plaintext`.
 ///
 /// # Errors
 ///
@@ -17,6 +18,7 @@ use replication::control::ClusterMap;
 pub(super) fn authenticate(
     request: &ConnectRequest,
     caller: Caller,
+    allows_plaintext: bool,
     me: NodeId,
     initial_cluster: &InitialCluster,
     map: &ClusterMap,
@@ -40,7 +42,7 @@ pub(super) fn authenticate(
     };
     let is_authenticated = match caller {
         Caller::Authenticated(key) => key == Fingerprint(member.facts.key),
-        Caller::Local => !initial_cluster.is_encrypted,
+        Caller::Local => allows_plaintext,
         Caller::Anonymous => false,
     };
     if from == me || !is_authenticated {
@@ -92,7 +94,8 @@ mod tests {
     fn only_a_member_with_its_own_key_is_admitted() {
         let (initial_cluster, member) = (initial_cluster(3), Caller::Authenticated(key(2)));
         let map = initial_cluster.map(1).unwrap();
-        authenticate(&request(2), member, NodeId(1), &initial_cluster, &map).unwrap();
+        authenticate(&request(2), member, false, NodeId(1), &initial_cluster, &map).unwrap();
+        authenticate(&request(2), Caller::Local, true, NodeId(1), &initial_cluster, &map).unwrap();
         for (request, caller, expected) in [
             (request(3), member, "did not authenticate"),
             (request(2), Caller::Local, "did not authenticate"),
@@ -101,7 +104,8 @@ mod tests {
             (ConnectRequest { cluster: ClusterId(2), ..request(2) }, member, "belongs to cluster"),
             (ConnectRequest { to: NodeId(3), ..request(2) }, member, "this address belongs to node"),
         ] {
-            let error = authenticate(&request, caller, NodeId(1), &initial_cluster, &map).unwrap_err().to_string();
+            let error =
+                authenticate(&request, caller, false, NodeId(1), &initial_cluster, &map).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
     }
