@@ -4,6 +4,7 @@ import contextlib
 import hmac
 import http.client
 import json
+import re
 import subprocess
 import time
 
@@ -225,6 +226,18 @@ def test_rotation_admits_the_new_key_and_revokes_the_tokens_of_a_removed_one(tmp
         assert statuses == {401}
 
 
+@pytest.mark.parametrize("other_jwks", [[], [{"kty": "unknown"}]], ids=["empty", "unusable"])
+def test_a_provider_without_keys_revokes_all_of_its_tokens(tmp_path, driver, other_jwks):
+    with Provider() as provider, serve(tmp_path, driver, *provider.flags()) as server:
+        grant(server, "oidc:alice")
+        old, unknown = provider.token(), Key().sign(provider.claims())
+        session = follow(server, old)
+        provider.keys, provider.other_jwks = [], other_jwks
+        wait_until(lambda: append(server, unknown).status == 401, "a token with an unknown key causes a fetch")
+        assert final_status(session) == 401 and append(server, old).status != 200
+        assert "all of its tokens are rejected" in health(server)
+
+
 def test_cached_keys_and_the_root_token_outlast_the_provider(tmp_path, driver):
     with Provider() as provider, serve(tmp_path, driver, *provider.flags()) as server:
         grant(server, "oidc:alice")
@@ -338,6 +351,18 @@ def test_changes_to_the_application_keys_apply_without_a_restart(tmp_path, drive
         assert [append(server, each, stream).status for each in (application_token(old), token)] == [401, 200]
         write_applications(path, [new], "users/cy/")
         wait_until(lambda: append(server, token, stream).status == 401, "the narrower scope applies to a cached token")
+
+
+@pytest.mark.parametrize("replacement", ["public-keys = []\n", ""], ids=["empty", "absent"])
+def test_removing_the_only_key_of_an_application_revokes_its_tokens(tmp_path, driver, replacement):
+    path, stream = write_applications(tmp_path / "applications.toml", APPLICATION_KEYS[:1]), "users/bob/inbox"
+    with serve(tmp_path, driver, "--application-keys", path) as server:
+        session = follow(server, application_token(), stream)
+        edited = path.with_suffix(".new")
+        edited.write_text(re.sub(r"public-keys.*\n", replacement, path.read_text()))
+        edited.rename(path)
+        wait_until(lambda: append(server, application_token(), stream).status == 401, "the key is revoked")
+        assert final_status(session) == 401 and "application-keys" not in health(server)
 
 
 @pytest.mark.parametrize(

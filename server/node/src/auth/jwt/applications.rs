@@ -44,6 +44,8 @@ struct Application {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 struct ApplicationToml {
+    /// May be empty or absent, so that the removal of the last key revokes its tokens.
+    #[serde(default)]
     public_keys: Vec<String>,
     audience: String,
     lifetime_secs_max: u64,
@@ -154,7 +156,7 @@ fn parse_application(name: &str, table: ApplicationToml) -> anyhow::Result<Vec<T
     let ApplicationToml { public_keys, audience, lifetime_secs_max, scope } = table;
     let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
     ensure!(is_plain && (1..=64).contains(&name.len()), "the name must be 1 to 64 letters, digits, `-` and `_`");
-    ensure!((1..=KEYS_MAX).contains(&public_keys.len()), "public-keys must list 1 to {KEYS_MAX} keys");
+    ensure!(public_keys.len() <= KEYS_MAX, "public-keys must list at most {KEYS_MAX} keys");
     ensure!(!audience.is_empty(), "audience must not be empty");
     ensure!(
         (1..=LIFETIME_SECS_MAX).contains(&lifetime_secs_max),

@@ -18,7 +18,7 @@ pub enum JwtError {
     Malformed,
     #[error("the JWT's algorithm does not match its key; use RS256, PS256, ES256 or EdDSA with a key of that type")]
     Algorithm,
-    #[error("the JWT's `iss` claim is neither `oidc-issuer` nor an application in `application-keys`")]
+    #[error("the JWT's `iss` claim is neither `oidc-issuer` nor an application that has a key in `application-keys`")]
     Issuer,
     #[error("the JWT's key is not among those of the OpenID Connect provider")]
     UnknownKey,

@@ -2,7 +2,7 @@
 //!
 //! One task makes all requests to the provider. It fetches the keys periodically, and earlier when a token names an
 //! unknown key. Tokens can cause only one fetch in [`FETCH_INTERVAL_MIN`], however many there are. A failed fetch keeps
-//! the previous keys.
+//! the previous keys. A key set without a usable key is not a failure: it revokes all tokens.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -69,6 +69,8 @@ pub(super) struct Provider {
 struct FetchState {
     /// From the last successful fetch.
     discovery: Option<Discovery>,
+    /// True if no key is cached.
+    has_no_keys: bool,
     /// The reason that the last fetch failed.
     error: Option<String>,
     /// The earliest time at which a token can cause a fetch.
@@ -184,10 +186,14 @@ impl Provider {
         }
     }
 
-    /// Returns a line for `/health` if the last fetch failed.
+    /// Returns a line for `/health` if the last fetch failed or returned no key.
     pub(super) fn condition(&self) -> Option<String> {
-        let has_failed = self.state.borrow().error.is_some();
-        has_failed.then(|| "cannot fetch the keys of the OpenID Connect provider; see the server log".to_owned())
+        let state = self.state.borrow();
+        if state.error.is_some() {
+            Some("cannot fetch the keys of the OpenID Connect provider; see the server log".to_owned())
+        } else {
+            state.has_no_keys.then(|| NO_KEYS.to_owned())
+        }
     }
 
     /// Returns `None` if the console has no client ID.
@@ -221,17 +227,24 @@ impl Provider {
     /// Records the result of a fetch, and logs it if it differs from the previous one.
     fn publish(&self, fetched: anyhow::Result<Discovery>, blocked_until: Option<Instant>) {
         let (issuer, error) = (self.issuer(), fetched.as_ref().err().map(|error| format!("{error:#}")));
+        let has_no_keys = self.keys.select(|_| true).is_empty();
         self.state.send_modify(|state| {
             match &error {
                 Some(error) if state.error.as_ref() != Some(error) => {
                     tracing::warn!(issuer, %error, "cannot fetch the OpenID Connect keys; cached keys stay valid");
                 }
-                None if state.error.is_some() || state.discovery.is_none() => {
+                None if has_no_keys => {
+                    if state.error.is_some() || !state.has_no_keys {
+                        tracing::warn!(issuer, "{NO_KEYS}");
+                    }
+                }
+                None if state.error.is_some() || state.has_no_keys || state.discovery.is_none() => {
                     tracing::info!(issuer, "fetched the OpenID Connect keys");
                 }
                 Some(_) | None => {}
             }
-            *state = FetchState { discovery: fetched.ok().or(state.discovery.take()), error, blocked_until };
+            *state =
+                FetchState { discovery: fetched.ok().or(state.discovery.take()), has_no_keys, error, blocked_until };
         });
     }
 
@@ -245,11 +258,7 @@ impl Provider {
         let keys = keys.into_iter().filter_map(|key| serde_json::from_value::<Jwk>(key).ok());
         let keys = keys.filter_map(|jwk| Some(TrustedKey::new(PublicKey::from_jwk(&jwk)?, jwk.common.key_id)));
         let keys: Vec<_> = keys.take(KEYS_MAX + 1).collect();
-        ensure!(
-            (1..=KEYS_MAX).contains(&keys.len()),
-            "{} must have 1 to {KEYS_MAX} RSA, P-256, P-384 or Ed25519 signing keys",
-            discovery.jwks_uri
-        );
+        ensure!(keys.len() <= KEYS_MAX, "{} has more than {KEYS_MAX} signing keys", discovery.jwks_uri);
         Ok((discovery, keys))
     }
 
@@ -269,6 +278,8 @@ fn claim<'a>(claims: &'a Value, name: &str) -> &'a Value {
     if name.starts_with('/') { claims.pointer(name).unwrap_or(&Value::Null) } else { &claims[name] }
 }
 
+const NO_KEYS: &str = "the OpenID Connect provider has no RSA, P-256, P-384 or Ed25519 signing key, so all of its \
+                       tokens are rejected";
 /// Time between periodic fetches, and thus the time for which a removed key stays valid.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(4);
