@@ -231,7 +231,8 @@ impl SaslSession {
         if let Some(jwts) = services.jwts.as_ref().filter(|_| JwtCache::is_jwt(secret)) {
             // Clients do not retry after a refusal, so a token with a new key waits until the keys may be fetched.
             let cache = &self.connection.client.token_cache;
-            return jwts.authenticate(secret, cache, FETCH_INTERVAL_MIN).await.map_err(SaslError::Jwt);
+            let source = cache.source.address.get();
+            return jwts.authenticate(secret, cache, source, FETCH_INTERVAL_MIN).await.map_err(SaslError::Jwt);
         }
         let access = services.authenticator.access_for_secret(secret);
         access.filter(|access| !access.is_revoked_or_expired()).ok_or(SaslError::InvalidCredentials)

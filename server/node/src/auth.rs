@@ -17,6 +17,7 @@ pub mod scram;
 pub mod secret;
 
 use std::cell::{OnceCell, RefCell};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use api::{ApiError, Code};
@@ -31,6 +32,7 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 pub use self::access::{Access, ExternalCredential, LimitedAccess};
 use self::certificate::{CertificateName, CertificateSubject};
 use self::jwt::JwtVerifier;
+use self::jwt::turns::Turns;
 use self::network::{ConnectionSource, NetworkDenial, NetworkGuard};
 
 /// Authenticates the requests of a worker. Clones share their state.
@@ -65,8 +67,8 @@ pub struct TokenCache {
     pub source: ConnectionSource,
     /// The permissions of the client's certificate, if that is a principal.
     certificate: OnceCell<Access>,
-    /// Held while a JWT of this connection is being verified.
-    verification_turn: tokio::sync::Mutex<()>,
+    /// The JWTs of this connection that wait for verification. Only a proxy's connection has several addresses.
+    verification_turns: Turns,
 }
 
 impl TokenCache {
@@ -188,9 +190,14 @@ impl Authenticator {
     /// Applies the network policy to an authenticated client, and records its address.
     pub(crate) fn admit(&self, access: Access, headers: &HeaderMap, cache: &TokenCache) -> Result<Access, ApiError> {
         match self.check_network(&access, cache, headers) {
-            Ok(()) => Ok(access.with_source(self.0.network.source_address(&cache.source, headers))),
+            Ok(()) => Ok(access.with_source(self.source_address(headers, cache))),
             Err(denial) => Err(ApiError::new(Code::NetworkPolicyDenied, denial.to_string())),
         }
+    }
+
+    /// Returns the address of the client of a request, if it is known.
+    pub(crate) fn source_address(&self, headers: &HeaderMap, cache: &TokenCache) -> Option<IpAddr> {
+        self.0.network.source_address(&cache.source, headers)
     }
 
     /// Records in the audit log that a request has failed to authenticate, unless the server was at fault.

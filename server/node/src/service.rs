@@ -119,7 +119,8 @@ impl Services {
         let Some((jwts, token)) = self.jwt_in(headers) else {
             return self.authenticator.authenticate(headers, cache).inspect(|access| self.note_token_use(access));
         };
-        self.authenticator.admit(jwts.authenticate(token, cache, Duration::ZERO).await?, headers, cache)
+        let source = self.authenticator.source_address(headers, cache);
+        self.authenticator.admit(jwts.authenticate(token, cache, source, Duration::ZERO).await?, headers, cache)
     }
 
     /// Returns the bearer token of a request if it is a JWT and the server accepts those.

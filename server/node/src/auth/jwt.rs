@@ -9,6 +9,7 @@ mod crypto;
 pub mod error;
 mod keys;
 pub mod provider;
+pub(super) mod turns;
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -3,22 +3,23 @@
 //! A cached token costs one fast hash and one comparison, whichever connection it arrives on. Only valid tokens enter
 //! the cache. An entry is ignored once its token has expired or its key was removed.
 //!
-//! Helper threads parse and verify all other tokens. Each connection submits one at a time, in order of arrival, so a
-//! connection that sends forged tokens delays each new token of another connection by one verification.
+//! Helper threads parse and verify all other tokens. Addresses take turns, and so do the connections of one address.
+//! Forged tokens from one address therefore delay a new token from another by one verification for each worker.
 
 use std::cell::RefCell;
 use std::hash::{BuildHasher as _, RandomState};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
-use tokio::sync::Mutex;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::JwtVerifier;
 use super::error::{JWT_BYTES_MAX, JwtError};
 use super::keys::{Permissions, Subject};
+use super::turns::Turns;
 use crate::auth::{Access, Authenticator, ExternalCredential, TokenCache, secret};
 use crate::offload::offload;
 
@@ -29,6 +30,7 @@ pub struct JwtCache {
     /// The key is a hash of the token. Its seed is secret, so a client cannot time comparisons with other tokens.
     verified: RefCell<Cache<u64, Entry, EntryBytes>>,
     seed: u64,
+    turns: Turns,
 }
 
 struct Entry {
@@ -56,6 +58,7 @@ impl JwtCache {
             authenticator: authenticator.clone(),
             verified: RefCell::new(Cache::with_weighter(bytes_max / (2 * ENTRY_BYTES), bytes_max as u64, EntryBytes)),
             seed: RandomState::new().hash_one(0_u8),
+            turns: Turns::default(),
         })
     }
 
@@ -65,7 +68,7 @@ impl JwtCache {
         token.contains(&b'.')
     }
 
-    /// Returns the permissions of a token that arrived on `connection`.
+    /// Returns the permissions of a token that arrived on `connection`, from the client at `source`.
     ///
     /// If its key is unknown, the provider's keys are fetched again, unless that cannot start within `delay_max`.
     ///
@@ -75,6 +78,7 @@ impl JwtCache {
         &self,
         token: &[u8],
         connection: &TokenCache,
+        source: Option<IpAddr>,
         delay_max: Duration,
     ) -> Result<Access, JwtError> {
         if token.len() > JWT_BYTES_MAX {
@@ -82,7 +86,7 @@ impl JwtCache {
         }
         match self.cached(token) {
             Some(access) => Ok(access),
-            None => Box::pin(self.authenticate_new(token, &connection.verification_turn, delay_max)).await,
+            None => Box::pin(self.authenticate_new(token, connection, source, delay_max)).await,
         }
     }
 
@@ -92,22 +96,28 @@ impl JwtCache {
         (*entry.token == *token && !entry.access.is_revoked_or_expired()).then(|| entry.access.clone())
     }
 
-    async fn authenticate_new(&self, token: &[u8], turn: &Mutex<()>, delay_max: Duration) -> Result<Access, JwtError> {
+    async fn authenticate_new(
+        &self,
+        token: &[u8],
+        connection: &TokenCache,
+        source: Option<IpAddr>,
+        delay_max: Duration,
+    ) -> Result<Access, JwtError> {
         // The operator chooses the root token, so it may contain a period.
         if let Some(root) = self.authenticator.find(&secret::hash(token)) {
             return Ok(root);
         }
-        match (self.verify(token, turn).await, &self.verifier.provider) {
+        let verify_in_turn = || connection.verification_turns.run(source, self.turns.run(source, self.verify(token)));
+        match (verify_in_turn().await, &self.verifier.provider) {
             (Err(JwtError::UnknownKey), Some(provider)) => {
                 provider.refresh(delay_max).await?;
-                self.verify(token, turn).await
+                verify_in_turn().await
             }
             (result, _) => result,
         }
     }
 
-    async fn verify(&self, token: &[u8], turn: &Mutex<()>) -> Result<Access, JwtError> {
-        let _turn = turn.lock().await;
+    async fn verify(&self, token: &[u8]) -> Result<Access, JwtError> {
         // A client often starts several requests with a new token at once.
         if let Some(access) = self.cached(token) {
             return Ok(access);

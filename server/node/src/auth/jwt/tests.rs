@@ -43,7 +43,8 @@ fn sign(key: &KeyPair, user: usize) -> Vec<u8> {
 /// Returns how many of the tokens are accepted while no signature can be verified.
 async fn cached_count(cache: &JwtCache, verifier: &JwtVerifier, tokens: &[Vec<u8>]) -> usize {
     let (_permit, connection) = (verifier.permits.acquire().await.unwrap(), TokenCache::default());
-    let results = tokens.iter().map(|token| cache.authenticate(token, &connection, Duration::ZERO).now_or_never());
+    let results =
+        tokens.iter().map(|token| cache.authenticate(token, &connection, None, Duration::ZERO).now_or_never());
     results.filter(|result| matches!(result, Some(Ok(_)))).count()
 }
 
@@ -54,7 +55,7 @@ async fn tokens_are_verified_once_as_far_as_the_cache_has_room() {
     for (bytes_max, expected) in [(1 << 20, 100..=100), (16 << 10, 1..=16)] {
         let (cache, verifier) = trusting(&key, bytes_max);
         for (user, token) in tokens.iter().enumerate() {
-            let access = cache.authenticate(token, &connection, Duration::ZERO).await.unwrap();
+            let access = cache.authenticate(token, &connection, None, Duration::ZERO).await.unwrap();
             assert_eq!(access.principal().unwrap().as_str(), format!("app:chat/{user}"));
         }
         assert!(expected.contains(&cached_count(&cache, &verifier, &tokens).await));
@@ -67,9 +68,28 @@ async fn forged_tokens_on_one_connection_delay_another_connection_by_one_verific
     let ((cache, _), forged, valid) = (trusting(&key, 1 << 20), sign(&new_key(), 0), sign(&key, 1));
     let results = std::cell::RefCell::new(Vec::new());
     let authenticate = async |token: &[u8], connection: &TokenCache| {
-        let result = cache.authenticate(token, connection, Duration::ZERO).await;
+        let result = cache.authenticate(token, connection, None, Duration::ZERO).await;
         results.borrow_mut().push(result.err());
     };
     join(join_all((0..20).map(|_| authenticate(&forged, &flooding))), authenticate(&valid, &other)).await;
     assert_eq!(results.borrow()[..3], [Some(JwtError::Signature), None, Some(JwtError::Signature)]);
+}
+
+#[tokio::test]
+async fn forged_tokens_from_one_address_delay_another_address_by_one_verification() {
+    let key = new_key();
+    let (cache, _) = trusting(&key, 1 << 20);
+    let forged = sign(&new_key(), 0);
+    let connections: Vec<_> = (0..20).map(|_| TokenCache::default()).collect();
+    // The second client shares the connection of the first forged token, as it can behind a proxy.
+    for (user, connection) in [&TokenCache::default(), &connections[0]].into_iter().enumerate() {
+        let results = std::cell::RefCell::new(Vec::new());
+        let authenticate = async |token: &[u8], connection: &TokenCache, address: &str| {
+            let result = cache.authenticate(token, connection, address.parse().ok(), Duration::ZERO).await;
+            results.borrow_mut().push(result.err());
+        };
+        let flood = connections.iter().map(|it| authenticate(&forged, it, "192.0.2.1"));
+        join(join_all(flood), authenticate(&sign(&key, user), connection, "192.0.2.2")).await;
+        assert!(results.borrow()[..2].contains(&None));
+    }
 }
