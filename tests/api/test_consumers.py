@@ -171,6 +171,18 @@ def test_the_lag_is_exported_until_the_consumer_is_deleted(server, root):
     wait_until(lambda: f'basin="{root.name}"' not in page(), "the series are gone")
 
 
+def test_the_metrics_page_names_only_the_basins_of_the_token(server, root):
+    def page(basins):
+        client = new_client(root, scope={"basins": basins, "ops": ["account-metrics"]})
+        return raw_http.request(server.target, "GET", "/metrics", client.headers).body.decode()
+
+    assert create(root, "secret-project").status == 201
+    wait_until(lambda: "secret-project" in page({"exact": root.name}), "the lag is exported", interval=0.5)
+    for basins in ({"exact": "another-basin"}, None):
+        foreign = page(basins)
+        assert "millrace_ready 1" in foreign and root.name not in foreign and "secret-project" not in foreign
+
+
 def test_the_audit_log_has_each_creation_and_deletion_once(server, root):
     def changes():
         stream, events = TokenClient(server.target, "millrace-audit", ROOT).stream("changes"), []

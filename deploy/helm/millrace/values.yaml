@@ -100,7 +100,7 @@ serviceMonitor:
   enabled: false
   interval: 15s
   labels: {}
-  # Secret whose key `token` has an access token with the operation account-metrics. Required, unless
+  # Secret whose key `token` has an access token with account-metrics on all basins. Required, unless
   # settings.metrics-no-auth is true.
   tokenSecret: ""
   # With tlsSecret, the tlsConfig of the endpoint, for example its `serverName` and `ca`.

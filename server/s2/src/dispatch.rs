@@ -14,7 +14,7 @@ use http::{HeaderName, HeaderValue, Method, StatusCode, Version};
 use http_body::Body as _;
 use hyper::body::Incoming;
 use model::token::AccessTarget;
-use model::{BasinName, Failure, StreamName, Unavailable};
+use model::{BasinName, Failure, Operation, StreamName, Unavailable};
 use node::auth::Access;
 use node::connection::timeouts::{ClientConnection, OpenRequest};
 use node::health::caught_up::{CaughtUpCheck, CaughtUpScope};
@@ -477,14 +477,7 @@ async fn serve_system_route(
         }
         Route::Live => text("OK".to_owned()),
         Route::Metrics => {
-            if !dispatcher.metrics_no_auth {
-                let (services, cache) = (&worker.services, &connection.token_cache);
-                let record_failure =
-                    |error: &ApiError| services.authenticator.record_failure(error, &parts.headers, cache);
-                let access = services.authenticate_locally(&parts.headers, cache).await.inspect_err(record_failure)?;
-                access.permit_any(operation::required_operations(route, &parts.method), AccessTarget::default())?;
-            }
-            response::full(StatusCode::OK, page::CONTENT_TYPE, dispatcher.exporter.render())
+            response::full(StatusCode::OK, page::CONTENT_TYPE, metrics_page(dispatcher, connection, parts).await?)
         }
         Route::OpenApi => openapi::respond(connection, header(&parts.headers, ACCEPT_ENCODING)),
         Route::Basins
@@ -514,6 +507,26 @@ async fn serve_system_route(
         | Route::Subscription
         | Route::DefaultLocation => unreachable!("the caller handles /v1 routes"),
     })
+}
+
+/// Renders `/metrics`, without the series of the basins on which the client lacks `account-metrics`.
+async fn metrics_page(
+    dispatcher: &Dispatcher,
+    connection: &ClientConnection,
+    parts: &Parts,
+) -> Result<String, ApiError> {
+    if dispatcher.metrics_no_auth {
+        return Ok(dispatcher.exporter.render());
+    }
+    let services = &dispatcher.worker.services;
+    let cache = &connection.token_cache;
+    let record_failure = |error: &ApiError| services.authenticator.record_failure(error, &parts.headers, cache);
+    let access = services.authenticate_locally(&parts.headers, cache).await.inspect_err(record_failure)?;
+    access.permit_any(operation::required_operations(&Route::Metrics, &parts.method), AccessTarget::default())?;
+    Ok(dispatcher.exporter.render_basins(move |name| {
+        BasinName::try_from(name)
+            .is_ok_and(|basin| access.permits(Operation::AccountMetrics, AccessTarget::basin(&basin)))
+    }))
 }
 
 /// Returns true if an HTTP/2 client waits for `100 Continue` before it sends the body. That interim response is

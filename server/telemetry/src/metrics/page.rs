@@ -3,6 +3,7 @@
 //! The registry stores no values. On each scrape, a callback reads them from the components that own them.
 
 use std::fmt;
+use std::sync::Arc;
 
 use engine::shard::LatencyHistogram;
 use prometheus_client::collector::Collector;
@@ -16,27 +17,38 @@ use super::catalog::Metric;
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// A renderer of the `/metrics` page.
-#[derive(Debug)]
-pub struct Exporter(Registry);
+pub struct Exporter(Arc<Collect>);
+
+type Collect = dyn Fn(&mut MetricsPage<'_>) -> fmt::Result + Send + Sync;
+type ShowsBasin = dyn Fn(&str) -> bool + Send + Sync;
 
 impl Exporter {
     /// Creates an exporter that calls `collect` on each scrape.
     pub fn new(collect: impl Fn(&mut MetricsPage<'_>) -> fmt::Result + Send + Sync + 'static) -> Self {
-        let mut registry = Registry::default();
-        registry.register_collector(Box::new(CallbackCollector(collect)));
-        Self(registry)
+        Self(Arc::new(collect))
     }
 
     /// Returns the page with the current values.
     pub fn render(&self) -> String {
+        self.render_basins(|_| true)
+    }
+
+    /// Like [`Self::render`], but omits each series whose label `basin` does not satisfy `shows_basin`.
+    pub fn render_basins(&self, shows_basin: impl Fn(&str) -> bool + Send + Sync + 'static) -> String {
+        let mut registry = Registry::default();
+        registry
+            .register_collector(Box::new(Scrape { collect: Arc::clone(&self.0), shows_basin: Arc::new(shows_basin) }));
         let mut page = String::new();
-        text::encode(&mut page, &self.0).expect("writing to a String cannot fail");
+        text::encode(&mut page, &registry).expect("writing to a String cannot fail");
         page
     }
 }
 
 /// The page of a scrape in progress. Each metric may be written once.
-pub struct MetricsPage<'a>(DescriptorEncoder<'a>);
+pub struct MetricsPage<'a> {
+    encoder: DescriptorEncoder<'a>,
+    shows_basin: Arc<ShowsBasin>,
+}
 
 impl MetricsPage<'_> {
     /// Writes a metric that has no labels.
@@ -45,15 +57,20 @@ impl MetricsPage<'_> {
     }
 
     /// Writes a metric with one series for each item, which consists of the label values and the sample.
+    ///
+    /// A series that names anything in a basin must have the label `basin`, which decides who may see it.
     pub fn family<const N: usize>(
         &mut self,
         metric: &Metric<N>,
         series: impl IntoIterator<Item = ([impl ToString; N], impl Into<Sample>)>,
     ) -> fmt::Result {
+        let shows_basin = Arc::clone(&self.shows_basin);
         let mut encoder = self.describe(metric)?;
         for (values, sample) in series {
             let labels: Vec<_> = metric.labels.into_iter().zip(values.map(|value| value.to_string())).collect();
-            sample.into().encode(metric.kind, &mut encoder.encode_family(&labels)?)?;
+            if labels.iter().all(|(label, value)| *label != "basin" || shows_basin(value)) {
+                sample.into().encode(metric.kind, &mut encoder.encode_family(&labels)?)?;
+            }
         }
         Ok(())
     }
@@ -62,7 +79,7 @@ impl MetricsPage<'_> {
         // The encoder appends `_total` to the samples of a counter.
         let is_counter = matches!(metric.kind, MetricType::Counter);
         let family = metric.name.strip_suffix("_total").filter(|_| is_counter).unwrap_or(metric.name);
-        self.0.encode_descriptor(family, metric.help, None, metric.kind)
+        self.encoder.encode_descriptor(family, metric.help, None, metric.kind)
     }
 }
 
@@ -142,16 +159,20 @@ pub(super) fn seconds(us: u64) -> f64 {
     us as f64 / 1e6
 }
 
-struct CallbackCollector<F>(F);
+/// The collector of one scrape.
+struct Scrape {
+    collect: Arc<Collect>,
+    shows_basin: Arc<ShowsBasin>,
+}
 
-impl<F: Fn(&mut MetricsPage<'_>) -> fmt::Result + Send + Sync + 'static> Collector for CallbackCollector<F> {
+impl Collector for Scrape {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        (self.0)(&mut MetricsPage(encoder))
+        (self.collect)(&mut MetricsPage { encoder, shows_basin: Arc::clone(&self.shows_basin) })
     }
 }
 
-impl<F> fmt::Debug for CallbackCollector<F> {
+impl fmt::Debug for Scrape {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CallbackCollector").finish_non_exhaustive()
+        f.debug_struct("Scrape").finish_non_exhaustive()
     }
 }
