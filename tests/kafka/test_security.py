@@ -7,6 +7,7 @@ import copy
 import datetime
 import hashlib
 import hmac
+import select
 import shutil
 import signal
 import ssl
@@ -24,6 +25,7 @@ from raw_consumer_members import ConsumerMember
 from raw_groups import GroupClient
 from raw_http import unique
 from raw_kafka import record_batch
+from raw_routing import Code
 
 ROOT = "the-root-token-of-these-tests"
 MECHANISMS = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER"]
@@ -256,6 +258,29 @@ def test_expiry_closes_a_connection_unless_it_has_authenticated_again(secured):
     assert secured.connect().authenticate(*token).error_code == scram(secured.connect(), *token).error_code == FAILED
 
 
+@pytest.mark.ci
+def test_a_token_that_expires_during_a_fetch_causes_no_fatal_error(secured):
+    """The broker closes such connections once a second. The expiry times differ, so most fetches end earlier."""
+    topic, polls = secured.create_topic(), []
+    topics = [{"topic": topic, "partitions": [{"partition": 0, "fetch_offset": 0, "partition_max_bytes": 1 << 20}]}]
+    limits = {"max_wait_ms": 100_000, "min_bytes": 1 << 20, "max_bytes": 1 << 20}
+    for index in range(5):
+        connection = secured.connect()
+        if connection.authenticate(*issue(secured, lifetime_seconds=3 + index / 5)).error_code == 0:
+            polls.append((connection, connection.send("Fetch", 12, replica_id=-1, topics=topics, **limits)))
+
+    def append_and_check():
+        assert secured.stream(topic).append("wakes the fetches").status == 200
+        return len(select.select([connection.socket for connection, _ in polls], [], [], 0)[0]) == len(polls)
+
+    wait_until(append_and_check, "all fetches end")
+    for connection, sent in polls:
+        with contextlib.suppress(EOFError, ConnectionResetError):
+            code = connection.receive(sent).responses[0].partitions[0].error_code
+            assert code in (Code.NONE, Code.NOT_LEADER_OR_FOLLOWER)
+        assert connection.is_closed_by_broker()
+
+
 def test_revocation_ends_a_long_poll(secured):
     topic, (user, secret), connection = secured.create_topic(), issue(secured), secured.connect(timeout=10)
     assert connection.authenticate(user, secret).error_code == 0
@@ -264,7 +289,7 @@ def test_revocation_ends_a_long_poll(secured):
     assert secured.basin().send("DELETE", f"/access-tokens/{user}").status == 204
     # If the revocation takes effect while the fetch is starting, the broker rejects the fetch before it closes.
     with contextlib.suppress(EOFError, ConnectionResetError):
-        assert connection.receive(poll).responses[0].partitions[0].error_code == TOPIC_AUTHORIZATION_FAILED
+        assert connection.receive(poll).responses[0].partitions[0].error_code == Code.NOT_LEADER_OR_FOLLOWER
     assert connection.is_closed_by_broker()
     assert secured.connect().authenticate(user, secret).error_code == FAILED
 

@@ -2,6 +2,9 @@
 //!
 //! Clients accept a different set of codes from each family of APIs, and treat any other code as fatal. A transient
 //! failure therefore maps to a code that every client retries for that family.
+//!
+//! A token that ends during a request is such a failure, because the client may already have a new one. Its retry ends
+//! the connection, and it then authenticates again (KIP-368).
 
 use crate::claim::Redirect;
 use crate::kafka::ErrorCode;
@@ -12,7 +15,9 @@ impl ErrorCode {
     #[must_use]
     pub const fn for_partition(failure: &Failure) -> Self {
         match failure {
-            Failure::Rejected(rejected) => Self::for_rejection(rejected, Self::TopicAuthorizationFailed),
+            Failure::Rejected(rejected) => {
+                Self::for_rejection(rejected, Self::TopicAuthorizationFailed, Self::NotLeaderOrFollower)
+            }
             Failure::Unavailable(Unavailable::TierTimeout) => Self::RequestTimedOut,
             Failure::Unavailable(unavailable) if needs_another_node(unavailable) => Self::NotLeaderOrFollower,
             // The stream is not where this node's copy of the topic places it.
@@ -28,7 +33,7 @@ impl ErrorCode {
     pub const fn for_coordinator(failure: &Failure) -> Self {
         match failure {
             Failure::Rejected(Rejected::Kafka(code)) => *code,
-            Failure::Rejected(Rejected::TokenNoLongerValid | Rejected::GrantRemoved) => Self::GroupAuthorizationFailed,
+            Failure::Rejected(Rejected::GrantRemoved) => Self::GroupAuthorizationFailed,
             Failure::Unavailable(unavailable) if needs_another_node(unavailable) => Self::NotCoordinator,
             Failure::Rejected(_) | Failure::Unavailable(_) | Failure::Corrupt(_) | Failure::Redirect(_) => {
                 Self::CoordinatorNotAvailable
@@ -40,7 +45,9 @@ impl ErrorCode {
     #[must_use]
     pub const fn for_admin(failure: &Failure) -> Self {
         match failure {
-            Failure::Rejected(rejected) => Self::for_rejection(rejected, Self::ClusterAuthorizationFailed),
+            Failure::Rejected(rejected) => {
+                Self::for_rejection(rejected, Self::ClusterAuthorizationFailed, Self::NotController)
+            }
             // Clients resend the request after this code, which is safe only if it had no effect.
             Failure::Unavailable(Unavailable::NotLeader | Unavailable::Draining | Unavailable::TokensStale) => {
                 Self::NotController
@@ -52,14 +59,15 @@ impl ErrorCode {
         }
     }
 
-    const fn for_rejection(rejected: &Rejected, unauthorized: Self) -> Self {
+    const fn for_rejection(rejected: &Rejected, unauthorized: Self, retriable: Self) -> Self {
         match rejected {
             Rejected::Kafka(code) => *code,
             Rejected::BasinNotFound(_)
             | Rejected::BasinDeleting(_)
             | Rejected::StreamNotFound(..)
             | Rejected::StreamDeleting(..) => Self::UnknownTopicOrPartition,
-            Rejected::TokenNoLongerValid | Rejected::GrantRemoved => unauthorized,
+            Rejected::GrantRemoved => unauthorized,
+            Rejected::TokenNoLongerValid => retriable,
             Rejected::Unwritten(_) => Self::OffsetOutOfRange,
             Rejected::TooManyBasins { .. } | Rejected::TooManyStreams | Rejected::TooManyTokens => {
                 Self::PolicyViolation
@@ -94,5 +102,18 @@ const fn needs_another_node(unavailable: &Unavailable) -> bool {
         | Unavailable::SessionPoisoned
         | Unavailable::Conflict
         | Unavailable::TierTimeout => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_that_has_ended_gets_a_retriable_code() {
+        let ended = Rejected::TokenNoLongerValid.into();
+        assert_eq!(ErrorCode::for_partition(&ended), ErrorCode::NotLeaderOrFollower);
+        assert_eq!(ErrorCode::for_coordinator(&ended), ErrorCode::CoordinatorNotAvailable);
+        assert_eq!(ErrorCode::for_admin(&ended), ErrorCode::NotController);
     }
 }

@@ -274,11 +274,10 @@ fn refusal_of(error: ApiError) -> Refusal {
     let ErrorBody::Coded(code, message) = error.body else { unreachable!("a grant request has no conditions") };
     let codes = [
         (Code::PermissionDenied, ErrorCode::ClusterAuthorizationFailed),
-        (Code::Authn, ErrorCode::ClusterAuthorizationFailed),
         (Code::Invalid, ErrorCode::InvalidRequest),
         (Code::QuotaExhausted, ErrorCode::PolicyViolation),
     ];
-    // Any other error means that the cluster is unavailable, and the change may still take effect.
+    // After any other error, the client can retry: its token has just ended, or the cluster is unavailable.
     let known = codes.into_iter().find_map(|(http, kafka)| (http == code).then_some(kafka));
     Refusal::new(known.unwrap_or(ErrorCode::RequestTimedOut), message)
 }

@@ -12,7 +12,7 @@ use coordinators::transactions::{
 };
 use engine::event::{Op, Reply};
 use model::kafka::{ErrorCode, ProducerEpoch};
-use model::{BasinId, Failure, GroupId, Rejected};
+use model::{BasinId, Failure, GroupId};
 use node::auth::Access;
 use node::service::Services;
 use node::shard_client::{AuthorizedClient, unexpected_reply};
@@ -180,14 +180,7 @@ async fn within_timeout<T>(call: impl Future<Output = Result<T, ErrorCode>>) -> 
 }
 
 fn response_of(result: Result<Reply, Failure>) -> Result<TransactionResponse, ErrorCode> {
-    let reply = result.map_err(|failure| {
-        let is_unauthorized = matches!(failure, Failure::Rejected(Rejected::TokenNoLongerValid));
-        if is_unauthorized {
-            ErrorCode::TransactionalIdAuthorizationFailed
-        } else {
-            ErrorCode::for_coordinator(&failure)
-        }
-    })?;
+    let reply = result.map_err(|failure| ErrorCode::for_coordinator(&failure))?;
     let Reply::Coordinator(response) = reply else { unexpected_reply("a transaction request", &reply) };
     match *response {
         CoordinatorResponse::Transactions(TransactionResponse::Failed(error)) => Err(error),
