@@ -222,3 +222,35 @@ def test_client_certificate_is_a_principal_on_every_protocol(tmp_path, driver):
 
         options = ["--ca", authority.cert, "--client-cert", billing[0], "--client-key", billing[1]]
         Cli(f"https://localhost:{server.port}").run("append", f"{DEFAULT_BASIN}/granted/0", *options, data=b"b\n")
+
+
+def test_removing_an_authority_ends_the_connections_that_it_has_admitted(tmp_path, driver):
+    old, new = Authority(tmp_path, "old"), Authority(tmp_path, "new")
+    (cert, key), trusted = new.issue("server"), tmp_path / "trusted.crt"
+    clients = {authority: new.context(authority.issue("client")) for authority in (old, new)}
+
+    def trust(*authorities):
+        trusted.with_suffix(".new").write_text("".join(authority.cert.read_text() for authority in authorities))
+        trusted.with_suffix(".new").rename(trusted)
+
+    def connect(authority):
+        over_http = http.client.HTTPSConnection("127.0.0.1", server.port, timeout=30, context=clients[authority])
+        connections = over_http, server.connect(tls=clients[authority])
+        use(*connections)
+        over_http.auto_open = False
+        return connections
+
+    def use(over_http, over_kafka):
+        assert raw_http.request_on(over_http, "GET", "/livez", {}, None).status == 200
+        assert over_kafka.call("ApiVersions", 0).error_code == 0
+
+    trust(old)
+    with KafkaNode(tmp_path, driver, ["--tls-cert", cert, "--tls-key", key, "--tls-client-ca", trusted]) as server:
+        leaving = connect(old)
+        trust(old, new)
+        wait_until(lambda: "certificates reloaded" in server.log())
+        staying = connect(new)
+        use(*leaving)
+        trust(new)
+        assert leaving[1].is_closed_by_broker() and leaving[0].sock.recv(1) == b""
+        use(*staying)

@@ -11,7 +11,7 @@ pub(crate) enum CloseReason {
     Disconnected,
     #[error(transparent)]
     Io(#[from] std::io::Error),
-    #[error("the connection timed out or was evicted, or its access token expired or was revoked")]
+    #[error("the connection timed out or was evicted, or its credential expired or was revoked")]
     Aborted,
     #[error("the server is draining")]
     Draining,

@@ -19,6 +19,7 @@ pub mod secret;
 use std::cell::{OnceCell, RefCell};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use api::{ApiError, Code};
 use engine::driver::{LiveToken, TokenDirectory};
@@ -67,6 +68,8 @@ pub struct TokenCache {
     pub source: ConnectionSource,
     /// The permissions of the client's certificate, if that is a principal.
     certificate: OnceCell<Access>,
+    /// Shared with the credential in `certificate`.
+    is_certificate_revoked: Arc<AtomicBool>,
     /// The JWTs of this connection that wait for verification. Only a proxy's connection has several addresses.
     verification_turns: Turns,
 }
@@ -84,6 +87,11 @@ impl TokenCache {
             Some(site) => site == "same-origin" || site == "none",
             None => !headers.contains_key(ORIGIN),
         })
+    }
+
+    /// Ends the permissions of the client's certificate, also for requests that are running.
+    pub(crate) fn revoke_certificate(&self) {
+        self.is_certificate_revoked.store(true, Ordering::Release);
     }
 }
 
@@ -175,7 +183,7 @@ impl Authenticator {
             uses_stored_grants: true,
             stream_prefix: Arc::default(),
             expires_at_ms: Some(expires_at_ms),
-            is_revoked: Arc::default(),
+            is_revoked: Arc::clone(&cache.is_certificate_revoked),
         }));
     }
 
@@ -219,7 +227,9 @@ impl Authenticator {
     fn identify(&self, headers: &HeaderMap, cache: &TokenCache) -> Result<Access, ApiError> {
         let Some(header) = headers.get(AUTHORIZATION) else {
             return match cache.certificate_for(headers) {
-                Some(access) if access.is_revoked_or_expired() => Err(authn("the client certificate has expired")),
+                Some(access) if access.is_revoked_or_expired() => {
+                    Err(authn("the client certificate has expired, or is no longer trusted"))
+                }
                 Some(access) => Ok(access.clone()),
                 None => self.anonymous_access("a token is required: send `Authorization: Bearer <access token>`"),
             };

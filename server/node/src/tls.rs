@@ -1,6 +1,7 @@
 //! TLS for clients, with certificate files that are reloaded on change or with a self-signed certificate.
 //!
-//! With TLS enabled, a port accepts no plaintext.
+//! With TLS enabled, a port accepts no plaintext. When an authority leaves `tls-client-ca`, the certificates of the
+//! open connections are verified again.
 
 use std::fs;
 use std::io::Write as _;
@@ -12,18 +13,51 @@ use anyhow::Context as _;
 use telemetry::certificates::{
     CertificateContents, CertificateFiles, Certificates, ReloadableCertificates, load_roots,
 };
+use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
-use tokio_rustls::rustls::pki_types::PrivatePkcs8KeyDer;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, UnixTime};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
-use tokio_rustls::rustls::{CipherSuite, ServerConfig};
+use tokio_rustls::rustls::server::danger::ClientCertVerifier;
+use tokio_rustls::rustls::{CipherSuite, RootCertStore, ServerConfig};
 
+use crate::offload::offload;
 use crate::settings::Settings;
 use crate::settings::ports::TlsSettings;
 
 /// The TLS configuration for new client connections.
 #[derive(Clone)]
-pub struct Tls(Arc<Certificates<ServerConfig>>);
+pub struct Tls(Arc<Certificates<TlsConfig>>);
+
+/// The configuration with which one connection performs its handshake.
+pub struct TlsHandshake {
+    /// Performs the handshake.
+    pub acceptor: TlsAcceptor,
+    /// `None` unless the port requires client certificates.
+    pub client_trust: Option<ClientTrust>,
+}
+
+/// The authorities that have admitted a client's certificate.
+pub struct ClientTrust {
+    tls: Tls,
+    authorities: ClientAuthorities,
+    reloaded: watch::Receiver<()>,
+}
+
+/// One version of a port's certificate files.
+struct TlsConfig {
+    server: Arc<ServerConfig>,
+    client_authorities: Option<ClientAuthorities>,
+    /// Sends nothing. A reload drops it, which wakes the receivers.
+    reloaded: watch::Sender<()>,
+}
+
+/// The contents of `tls-client-ca`.
+#[derive(Clone)]
+struct ClientAuthorities {
+    roots: Arc<RootCertStore>,
+    verifier: Arc<dyn ClientCertVerifier>,
+}
 
 /// The TLS configurations of all ports. Ports with the same files share one.
 pub struct TlsSet(Vec<Tls>);
@@ -76,10 +110,10 @@ impl TlsSet {
     pub fn startup_acceptor(&self, tls: &TlsSettings, settings: &Settings) -> anyhow::Result<TlsAcceptor> {
         let files = &tls.files;
         if !tls.is_self_signed {
-            return Ok(self.get(tls).acceptor());
+            return Ok(self.get(tls).handshake().acceptor);
         }
         if files.cert.exists() && files.key.exists() {
-            return Ok(Certificates::read(files.clone(), config)?.active().into());
+            return Ok(Tls(Certificates::read(files.clone(), config)?).handshake().acceptor);
         }
         let generated = generate(settings)?;
         let contents = CertificateContents {
@@ -87,7 +121,7 @@ impl TlsSet {
             key: PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der()).into(),
             roots: files.ca.as_deref().map(load_roots).transpose()?,
         };
-        Ok(Arc::new(config(files, contents)?).into())
+        Ok(config(files, contents)?.server.into())
     }
 
     /// Returns the certificates for the certificate watcher.
@@ -111,9 +145,50 @@ impl TlsSet {
 }
 
 impl Tls {
-    /// Returns an acceptor with the active certificate.
-    pub fn acceptor(&self) -> TlsAcceptor {
-        TlsAcceptor::from(self.0.active())
+    /// Returns the active configuration, for a new connection.
+    #[must_use]
+    pub fn handshake(&self) -> TlsHandshake {
+        let active = self.0.active();
+        let trust = |authorities| ClientTrust { tls: self.clone(), authorities, reloaded: active.reloaded.subscribe() };
+        TlsHandshake {
+            acceptor: Arc::clone(&active.server).into(),
+            client_trust: active.client_authorities.clone().map(trust),
+        }
+    }
+}
+
+impl ClientTrust {
+    /// Completes once `tls-client-ca` no longer admits the client that has presented `chain`.
+    pub async fn wait_until_withdrawn(mut self, chain: Arc<[CertificateDer<'static>]>) {
+        loop {
+            let _ = self.reloaded.changed().await;
+            let Some(next) = self.tls.handshake().client_trust else { return };
+            if !next.authorities.includes(&self.authorities) && !next.authorities.admits(Arc::clone(&chain)).await {
+                return;
+            }
+            self = next;
+        }
+    }
+}
+
+impl ClientAuthorities {
+    fn new(roots: Arc<RootCertStore>, provider: Arc<CryptoProvider>) -> anyhow::Result<Self> {
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider).build();
+        Ok(Self { roots, verifier: verifier.context("tls-client-ca")? })
+    }
+
+    fn includes(&self, other: &Self) -> bool {
+        other.roots.roots.iter().all(|root| self.roots.roots.contains(root))
+    }
+
+    /// Verifies a chain on a helper thread, because all connections of a worker do that at the same time.
+    async fn admits(&self, chain: Arc<[CertificateDer<'static>]>) -> bool {
+        let verifier = Arc::clone(&self.verifier);
+        offload(move || {
+            let Some((leaf, intermediates)) = chain.split_first() else { return false };
+            verifier.verify_client_cert(leaf, intermediates, UnixTime::now()).is_ok()
+        })
+        .await
     }
 }
 
@@ -137,22 +212,20 @@ fn provider() -> CryptoProvider {
 fn config(
     files: &CertificateFiles,
     CertificateContents { chain, key, roots }: CertificateContents,
-) -> anyhow::Result<ServerConfig> {
+) -> anyhow::Result<TlsConfig> {
     let provider = Arc::new(provider());
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .context("no TLS version is usable")?;
-    let builder = match roots {
+    let client_authorities = roots.map(|roots| ClientAuthorities::new(roots, provider)).transpose()?;
+    let builder = match &client_authorities {
         None => builder.with_no_client_auth(),
-        Some(roots) => {
-            let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider).build();
-            builder.with_client_cert_verifier(verifier.context("tls-client-ca")?)
-        }
+        Some(authorities) => builder.with_client_cert_verifier(Arc::clone(&authorities.verifier)),
     };
     let mut config = builder.with_single_cert(chain, key).with_context(|| files.mismatch_context())?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     config.ignore_client_order = true;
-    Ok(config)
+    Ok(TlsConfig { server: Arc::new(config), client_authorities, reloaded: watch::Sender::new(()) })
 }
 
 /// Generates the self-signed certificate and its key, but only if they are missing, so that clients can keep trusting

@@ -18,7 +18,7 @@ use node::settings::Settings;
 use node::settings::kafka_listeners::BoundListener;
 use node::settings::ports::MONITORING_CONNECTIONS_RESERVE;
 use node::shutdown_phase::ShutdownPhase;
-use node::tls::Tls;
+use node::tls::{ClientTrust, Tls, TlsHandshake};
 use node::worker::Worker;
 use rustix::net::sockopt;
 use s2::server::HttpServer;
@@ -26,7 +26,9 @@ use socket2::SockFilter;
 use telemetry::clock;
 use tokio::io::{AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::server::TlsStream;
 
 /// Read buffer of a TLS connection. Without it, rustls reads only 4 KiB at a time.
@@ -162,7 +164,7 @@ impl ClientListener {
         }
         let watched = worker.connections.register(peer);
         let accepted =
-            Accepted { worker, api: self.api.clone(), tls: self.tls.as_ref().map(Tls::acceptor), stream, watched };
+            Accepted { worker, api: self.api.clone(), tls: self.tls.as_ref().map(Tls::handshake), stream, watched };
         if self.proxy_protocol_from.contains(peer.ip()) {
             let last_logged = Rc::clone(&self.last_header_logged);
             self.worker.spawn_isolated(accepted.serve_proxied(peer, last_logged));
@@ -176,7 +178,7 @@ impl ClientListener {
 struct Accepted {
     worker: Rc<Worker>,
     api: PortApi,
-    tls: Option<TlsAcceptor>,
+    tls: Option<TlsHandshake>,
     stream: TcpStream,
     watched: ConnectionGuard,
 }
@@ -199,12 +201,13 @@ impl Accepted {
         watched.connection.token_cache.source.address.set(client.map(|client| client.ip()));
         match tls {
             None => worker.spawn_isolated(api.serve(ClientStream::Plain(stream), watched, peer)),
-            Some(acceptor) => Rc::clone(&worker).spawn_isolated(async move {
-                if let Some(stream) = accept_tls(stream, &watched.connection, acceptor).await {
-                    let chain = stream.get_ref().1.peer_certificates();
-                    worker.services.authenticator.accept_certificate(chain, &watched.connection.token_cache);
-                    api.serve(ClientStream::Tls(stream), watched, peer).await;
-                }
+            Some(TlsHandshake { acceptor, client_trust }) => Rc::clone(&worker).spawn_isolated(async move {
+                let connection = Rc::clone(&watched.connection);
+                let Some(stream) = accept_tls(stream, &connection, acceptor).await else { return };
+                let chain = stream.get_ref().1.peer_certificates();
+                worker.services.authenticator.accept_certificate(chain, &connection.token_cache);
+                let _watcher = client_trust.zip(chain).map(|(trust, chain)| watch_trust(trust, chain, connection));
+                api.serve(ClientStream::Tls(stream), watched, peer).await;
             }),
         }
     }
@@ -251,6 +254,17 @@ async fn accept_tls(
         handshake.as_mut().poll(cx)
     });
     handshake_result.await.inspect_err(|error| tracing::debug!(%error, "TLS handshake failed")).ok().map(Box::new)
+}
+
+/// Starts a task that closes the connection once its certificate is no longer trusted. Dropping the result ends it.
+fn watch_trust(trust: ClientTrust, chain: &[CertificateDer<'static>], connection: Rc<ClientConnection>) -> JoinSet<()> {
+    let withdrawn = trust.wait_until_withdrawn(chain.into());
+    let mut task = JoinSet::new();
+    task.spawn_local(async move {
+        withdrawn.await;
+        connection.revoke_certificate();
+    });
+    task
 }
 
 async fn reject_connection(mut stream: TcpStream, response: &[u8]) {

@@ -336,6 +336,13 @@ impl ClientConnection {
         self.bound_access.replace(access);
     }
 
+    /// Closes the connection, and ends the permissions of its client certificate.
+    pub fn revoke_certificate(&self) {
+        self.token_cache.revoke_certificate();
+        self.is_aborted.set(true);
+        self.wake();
+    }
+
     /// Replaces the read timeouts of HTTP with a deadline on the clock of [`ConnectionMonitor::seconds`].
     pub fn set_deadline(&self, second: u32) {
         self.deadline.set(Some(second));
