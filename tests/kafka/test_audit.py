@@ -6,9 +6,12 @@ import pytest
 
 import raw_grpc
 import raw_http
+import raw_peer
+from certificate_authority import Authority
 from client_command import Cli
+from identity_provider import Key, Provider
 from kafka_servers import KafkaNode
-from millrace_process import wait_until
+from millrace_process import free_port, wait_until
 from raw_http import Session, append_input, unique
 from raw_kafka import record_batch
 from test_security import EVERYTHING, FAILED, ROOT, create_basin, credentials, issue
@@ -137,6 +140,40 @@ def test_failed_authentications_are_recorded_without_the_credential(server):
     for protocol in ("http", "kafka"):
         assert await_event(server, "authentication-failures", protocol=protocol)["source"] == "127.0.0.1"
     assert guess not in json.dumps(events(server, "authentication-failures"))
+
+
+def failures_count(server):
+    return sum(event["count"] for event in events(server, "authentication-failures"))
+
+
+def test_every_refused_credential_is_counted(start_node, tmp_path):
+    authority, untrusted = Authority(tmp_path), Authority(tmp_path, "untrusted")
+    cert, key = authority.issue("server")
+    peer, mutual = (f"127.0.0.1:{free_port()}" for _ in range(2))
+    listener = f"name=mutual,listen={mutual},tls-cert={cert},tls-key={key},tls-client-ca={authority.cert}"
+    with Provider() as provider:
+        server = start_node("--audit-log", "--kafka-listeners", listener, *provider.flags(), root_token=ROOT)
+        # A server with data becomes a cluster of one.
+        server.arguments += ["--peer-listen", peer]
+        server.restart()
+        # Most of these arrive while the server may not fetch the provider's keys again.
+        statuses = [server.basin(token=Key().sign(provider.claims())).send("GET", "/basins").status for _ in range(5)]
+        provider.is_down = True
+        with pytest.raises((EOFError, ConnectionResetError)):
+            server.connect().authenticate("jwt", Key().sign(provider.claims()))
+    assert set(statuses) <= {401, 502}
+    assert server.connect().call("SaslHandshake", 1, mechanism="GSSAPI").error_code != 0
+    with pytest.raises((EOFError, OSError)):
+        server.connect().call("Metadata", 12, topics=[])
+    for client in (None, untrusted.issue("client")):
+        with pytest.raises((EOFError, OSError)):
+            server.connect(mutual, tls=authority.context(client)).call("ApiVersions", 0)
+    for request in (
+        raw_peer.request("drain", is_drained=True),
+        raw_peer.request("admit", address="127.0.0.1:1", key="A" * 43, proof="guess"),
+    ):
+        assert raw_peer.exchange(peer, request)["welcome"] == "rejected"
+    wait_until(lambda: failures_count(server) == 12, "all failures are recorded", 60, 0.5)
 
 
 def test_the_audit_log_is_off_by_default(start_node):

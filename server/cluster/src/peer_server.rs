@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{anyhow, bail};
 use engine::event::{LeadershipCommand, Op, Reply};
 use model::{GroupId, ShardId};
-use node::audit::Change;
+use node::audit::{self, Change};
 use node::usage::{cluster, transfer};
 use node::worker::Worker;
 use peers::channel::{self, Caller, Channel};
@@ -66,7 +66,9 @@ impl PeerServer {
 
     async fn serve(self: Rc<Self>, connection_id: u64, stream: TcpStream) -> io::Result<()> {
         let source = stream.peer_addr()?.ip();
-        let (mut stream, caller) = channel::accept(stream, &self.peers.identity).await?;
+        let accepted = channel::accept(stream, &self.peers.identity).await;
+        let (mut stream, caller) =
+            accepted.inspect_err(|error| audit::handshake_failed(PROTOCOL, error, Some(source)))?;
         let is_member =
             self.peers.map().nodes().any(|node| caller == Caller::Authenticated(Fingerprint(node.facts.key)));
         if is_member {
@@ -81,7 +83,7 @@ impl PeerServer {
             HandshakeRequest::Admit { address, key, proof, code } => {
                 let authorize = || self.join_policy.authorize(caller, key, proof.as_deref(), code.as_deref());
                 if !is_member && let Err(error) = authorize() {
-                    rejection(&error.to_string())
+                    refuse_credential(&error.to_string(), source)
                 } else {
                     self.unauthenticated.unregister(connection_id);
                     self.join_policy.record_admission();
@@ -89,7 +91,7 @@ impl PeerServer {
                 }
             }
             HandshakeRequest::Join { .. } => rejection("the node already belongs to a cluster"),
-            _ if !is_member => rejection("only a cluster member may send this request"),
+            _ if !is_member => refuse_credential("only a cluster member may send this request", source),
             HandshakeRequest::Control {
                 request: ClusterRequest::Heartbeat(_) | ClusterRequest::Join(_) | ClusterRequest::JoinWithPart(..),
             } => rejection("only a running node may send this request"),
@@ -136,6 +138,7 @@ impl PeerServer {
             &peers.initial_cluster,
             &peers.map(),
         )
+        .inspect_err(|reason| audit::authentication_failed(PROTOCOL, &reason.to_string(), Some(source)))
         .and_then(|()| admission::require_level(&request, peers.feature_level()));
         if let Err(reason) = admitted {
             send_handshake(&mut stream, &rejection(&reason.to_string())).await?;
@@ -207,6 +210,14 @@ fn rejection(reason: &str) -> HandshakeResponse {
     HandshakeResponse::Rejected { reason: reason.to_owned() }
 }
 
+/// Like [`rejection`], and counts a failed authentication in the audit log.
+fn refuse_credential(reason: &str, source: IpAddr) -> HandshakeResponse {
+    audit::authentication_failed(PROTOCOL, reason, Some(source));
+    rejection(reason)
+}
+
+/// The name of the peer protocol in the audit log.
+const PROTOCOL: &str = "peer";
 /// The pause after building a status, as a multiple of the time that this took.
 const STATUS_PAUSE_FACTOR: u32 = 9;
 /// Limits the pause when the time was spent waiting for the CPU.

@@ -169,7 +169,9 @@ impl<'a, S: AsyncRead + Unpin> RequestLoop<'a, S> {
         let header = RequestHeader::parse(&frame.bytes)?;
         let Some(handler) = apis::handler_for(header) else { return self.reject_version(header, &frame).await };
         if !matches!(handler, Handler::Negotiation) && self.sasl.identity().is_none() {
-            return Err(CloseReason::Unauthenticated(header.api));
+            let reason = CloseReason::Unauthenticated(header.api);
+            self.sasl.record_failure(&reason);
+            return Err(reason);
         }
         if header.api == ApiKey::AddOffsetsToTxn {
             self.reader.idle_secs_max = ADD_OFFSETS_IDLE_SECS_MAX;

@@ -8,6 +8,7 @@
 mod credentials;
 mod scram;
 
+use std::fmt::Display;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -122,6 +123,9 @@ impl SaslSession {
                 self.exchange = Some(Exchange { mechanism, is_raw: version == 0, stage: Stage::First });
             }
         }
+        if let Some(refusal) = &self.failure {
+            self.record_failure(refusal);
+        }
         SaslHandshakeResponse::default()
             .with_error_code(self.failure.as_ref().map_or(ErrorCode::None, SaslError::code).code())
             .with_mechanisms(offered.map(|(name, _)| StrBytes::from_static_str(name)).collect())
@@ -171,7 +175,8 @@ impl SaslSession {
         }
     }
 
-    fn record_failure(&self, refusal: &SaslError) {
+    /// Counts a failed authentication in the audit log.
+    pub(crate) fn record_failure(&self, refusal: &impl Display) {
         let source = self.connection.client.token_cache.source.address.get();
         node::audit::authentication_failed("kafka", &refusal.to_string(), source);
     }
@@ -214,6 +219,7 @@ impl SaslSession {
             }
             Ok(access) => self.establish(mechanism, access, basin).await.map(|()| (None, String::new())),
             Err(SaslError::Jwt(error)) if error.is_temporary() => {
+                self.record_failure(&error);
                 Err(StepError::Unavailable(CloseReason::AuthenticationFailed(error.to_string())))
             }
             Err(refusal) if mechanism == Mechanism::OAuthBearer => {

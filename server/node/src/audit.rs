@@ -11,10 +11,10 @@ pub(crate) mod attempts;
 pub(crate) mod queue;
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::{fmt, io};
 
 use api::admin::OffsetChange;
 use api::json::rfc3339;
@@ -24,6 +24,7 @@ use serde_json::{Value, json};
 use telemetry::clock::now_ms;
 use telemetry::metrics::catalog;
 use telemetry::metrics::page::MetricsPage;
+use tokio_rustls::rustls;
 
 use self::attempts::{Attempt, AttemptWindow};
 use self::queue::RecordQueue;
@@ -111,6 +112,15 @@ pub fn denied(&Denial { principal, operation, resource, source }: &Denial<'_>) {
 pub fn authentication_failed(protocol: &'static str, reason: &str, source: Option<IpAddr>) {
     if is_enabled() {
         FAILURES_WINDOW.count(Attempt::new(None, source, protocol, reason), now_ms());
+    }
+}
+
+/// Records a failed TLS handshake, if the cause is the client's certificate.
+pub fn handshake_failed(protocol: &'static str, error: &io::Error, source: Option<IpAddr>) {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
+    if matches!(cause, Some(rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented)) {
+        let reason = "the client certificate is missing, invalid, expired, or not signed by a trusted authority";
+        authentication_failed(protocol, reason, source);
     }
 }
 

@@ -208,10 +208,10 @@ impl Authenticator {
         self.0.network.source_address(&cache.source, headers)
     }
 
-    /// Records in the audit log that a request has failed to authenticate, unless the server was at fault.
+    /// Records in the audit log that the credential of a request was refused, even if only for now.
     pub fn record_failure(&self, error: &ApiError, headers: &HeaderMap, cache: &TokenCache) {
-        if let api::status::ErrorBody::Coded(Code::Authn | Code::NetworkPolicyDenied, reason) = &error.body {
-            crate::audit::authentication_failed("http", reason, self.0.network.source_address(&cache.source, headers));
+        if let api::status::ErrorBody::Coded(_, reason) = &error.body {
+            crate::audit::authentication_failed("http", reason, self.source_address(headers, cache));
         }
     }
 

@@ -102,8 +102,13 @@ impl Services {
             Ok(access) if access.is_up_to_date() => Ok(access),
             // Newer metadata cannot make a JWT valid.
             Err(error) if self.jwt_in(headers).is_some() => Err(error),
-            Ok(_) | Err(_) if self.shard_client.has_peers() => {
-                self.refresh_metadata(None).await?;
+            uncertain if self.shard_client.has_peers() => {
+                if let Err(failure) = self.refresh_metadata(None).await {
+                    if let Err(error) = uncertain {
+                        self.authenticator.record_failure(&error, headers, token_cache);
+                    }
+                    return Err(failure.into());
+                }
                 self.authenticate_locally(headers, token_cache).await
             }
             result => result,

@@ -10,6 +10,7 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use kafka::context::KafkaWorker;
+use node::audit;
 use node::auth::network::ProxyRanges;
 use node::connection::proxy_protocol;
 use node::connection::stream::{ClientStream, ConnectionFuture};
@@ -49,6 +50,14 @@ pub(crate) enum PortApi {
 }
 
 impl PortApi {
+    /// Returns the name of the protocol in the audit log.
+    const fn protocol(&self) -> &'static str {
+        match self {
+            Self::Http(_) | Self::Monitoring(_) => "http",
+            Self::Kafka(..) => "kafka",
+        }
+    }
+
     fn serve(self, stream: ClientStream, watched: ConnectionGuard, peer: SocketAddr) -> ConnectionFuture {
         match self {
             Self::Http(server) | Self::Monitoring(server) => server.serve(stream, watched),
@@ -203,7 +212,7 @@ impl Accepted {
             None => worker.spawn_isolated(api.serve(ClientStream::Plain(stream), watched, peer)),
             Some(TlsHandshake { acceptor, client_trust }) => Rc::clone(&worker).spawn_isolated(async move {
                 let connection = Rc::clone(&watched.connection);
-                let Some(stream) = accept_tls(stream, &connection, acceptor).await else { return };
+                let Some(stream) = accept_tls(stream, &connection, acceptor, api.protocol()).await else { return };
                 let chain = stream.get_ref().1.peer_certificates();
                 worker.services.authenticator.accept_certificate(chain, &connection.token_cache);
                 let _watcher = client_trust.zip(chain).map(|(trust, chain)| watch_trust(trust, chain, connection));
@@ -237,6 +246,7 @@ async fn accept_tls(
     stream: TcpStream,
     connection: &ClientConnection,
     acceptor: TlsAcceptor,
+    protocol: &'static str,
 ) -> Option<Box<TlsStream<BufReader<TcpStream>>>> {
     let mut handshake = pin!(async {
         let mut first = [0];
@@ -253,7 +263,11 @@ async fn accept_tls(
         }
         handshake.as_mut().poll(cx)
     });
-    handshake_result.await.inspect_err(|error| tracing::debug!(%error, "TLS handshake failed")).ok().map(Box::new)
+    let record_failure = |error: &std::io::Error| {
+        tracing::debug!(%error, "TLS handshake failed");
+        audit::handshake_failed(protocol, error, connection.token_cache.source.address.get());
+    };
+    handshake_result.await.inspect_err(record_failure).ok().map(Box::new)
 }
 
 /// Starts a task that closes the connection once its certificate is no longer trusted. Dropping the result ends it.
