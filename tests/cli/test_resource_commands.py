@@ -108,6 +108,37 @@ def test_grant_gives_a_token_without_a_scope_its_permissions(cli, target, basin,
     assert "permission_denied" in reader.error("read", address(stream))
 
 
+def permissions_of(target, secret):
+    """Returns the operations of a token, each with the sets of names in its grant."""
+    identity = raw_http.request(target, "GET", "/v1/admin/identity", {"authorization": f"Bearer {secret.strip()}"})
+    return {operation: grant for grant in identity.json()["grants"] for operation in grant["ops"]}
+
+
+@pytest.mark.parametrize("role", ["reader", "writer", "reader,writer", "team-lead"])
+def test_a_role_permits_the_same_in_a_token_and_in_a_grant(cli, target, role):
+    flags, grantee = ["--role", role, "--basins", "some-basin", "--streams", "a.*"], raw_http.unique("grantee")
+    in_token = permissions_of(target, cli.text("token", "issue", raw_http.unique("token"), *flags))
+    secret = cli.text("token", "issue", grantee, "--no-scope")
+    cli.run("grant", "add", grantee, *flags)
+    assert in_token.keys() == permissions_of(target, secret).keys()
+    assert ("consume-group" in in_token) == (role == "team-lead") and "revoke-access-token" not in in_token
+
+
+def test_all_permissions_stay_within_the_given_names(cli, target):
+    def issue(*flags):
+        return permissions_of(target, cli.text("token", "issue", raw_http.unique("token"), "--allow", "all", *flags))
+
+    wide = {"delete-stream", "delete-basin", "revoke-access-token", "delete-network-policy", "alter-grants"}
+    assert wide <= issue().keys()
+    assert wide & issue("--basins", "some-basin").keys() == {"delete-stream", "delete-basin"}
+    assert wide & issue("--streams", "a.*").keys() == {"delete-stream"}
+    delegated = issue("--streams", "a.*", "--tokens", "a-*")
+    assert wide & delegated.keys() == {"delete-stream", "revoke-access-token"}
+    assert delegated["revoke-access-token"]["principals"] == {"prefix": "a-"}
+    assert "delete-basin" in issue("--streams", "a.*", "--allow", "delete-basin")
+    assert "--role" in cli.error("token", "issue", "a", "--allow", "account-write", "--streams", "a.*", status=2)
+
+
 def test_lease_token_fences_appends(cli, stream):
     name = address(stream)
     token = cli.text("lease", "acquire", name, "--holder", "first", "--duration", "10m").strip()

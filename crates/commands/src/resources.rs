@@ -12,5 +12,6 @@ pub(crate) mod limit;
 pub(crate) mod listing;
 pub(crate) mod manager;
 pub(crate) mod network_policy;
+mod role;
 pub(crate) mod stream;
 pub(crate) mod token;

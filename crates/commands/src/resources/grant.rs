@@ -1,11 +1,12 @@
 //! `millrace grant`: manages the permissions that are stored for principals.
 
 use api::grant::PATH;
-use model::Operation;
+use model::{Operation, Operations};
 use serde_json::{Value, json};
 
 use super::listing::{Listing, PageArgs};
 use super::manager::{Manager, ManagerArgs, cell};
+use super::role::{Permissions, Role};
 use super::token::{pattern, resource_set};
 use crate::http::{Request, encode};
 use crate::output::{self, escape};
@@ -39,11 +40,16 @@ enum GrantCommand {
 
 #[derive(Debug, clap::Args)]
 struct AddArgs {
-    /// The ID of an access token, or a name that starts with `oidc:`, `oidc-group:` or `cert:`
+    /// The ID of an access token, or a name that starts with `oidc:`, `oidc-group:` or `cert:`. Issue a token first,
+    /// because any client that takes its ID gets the grant
     principal: String,
-    /// Operations, separated by commas, such as `read`, `append` and `consume-group`
-    #[arg(long, value_name = "OPERATION", required = true, value_delimiter = ',', value_parser = parse_operation)]
-    allow: Vec<&'static str>,
+    /// Roles, separated by commas. They apply only to the names that the other flags give
+    #[arg(long, value_name = "ROLE", value_delimiter = ',')]
+    role: Vec<Role>,
+    /// Single operations, separated by commas, such as `read`, `append` and `consume-group`
+    #[arg(long, value_name = "OPERATION", required_unless_present = "role", value_delimiter = ',')]
+    #[arg(value_parser = parse_operation)]
+    allow: Vec<Operation>,
     /// The basins: a name, or a prefix followed by `*`
     #[arg(long, value_name = "PATTERN")]
     basins: Option<String>,
@@ -91,9 +97,18 @@ pub(crate) async fn run(args: GrantArgs) -> anyhow::Result<()> {
 
 impl AddArgs {
     fn to_json(&self) -> Value {
-        let mut grant = json!({ "ops": self.allow });
-        let patterns =
-            [&self.basins, &self.streams, &self.consumers, &self.groups, &self.transactional_ids, &self.principals];
+        let mut permissions = Permissions {
+            operations: Operations::of(&self.allow),
+            streams: self.streams.clone(),
+            consumers: self.consumers.clone(),
+            groups: self.groups.clone(),
+            transactional_ids: self.transactional_ids.clone(),
+            principals: self.principals.clone(),
+        };
+        permissions.add_roles(&self.role);
+        let mut grant = json!({ "ops": permissions.operation_names() });
+        let Permissions { streams, consumers, groups, transactional_ids, principals, .. } = &permissions;
+        let patterns = [&self.basins, streams, consumers, groups, transactional_ids, principals];
         for (key, pattern) in SETS.into_iter().zip(patterns) {
             grant[key] = pattern.as_deref().map_or(Value::Null, resource_set);
         }
@@ -101,9 +116,9 @@ impl AddArgs {
     }
 }
 
-fn parse_operation(text: &str) -> Result<&'static str, String> {
+fn parse_operation(text: &str) -> Result<Operation, String> {
     let known = || Operation::ALL.map(Operation::as_str).join(", ");
-    Operation::parse(text).map(Operation::as_str).ok_or_else(|| format!("expected one of {}", known()))
+    Operation::parse(text).ok_or_else(|| format!("expected one of {}", known()))
 }
 
 /// The keys of a grant's resource sets.

@@ -2,13 +2,15 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use model::Operation;
+use model::grant::ResourceKind;
+use model::{Operation, Operations};
 use serde_json::{Value, json};
 
 use super::listing::{Listing, PageArgs};
 use super::manager::{ConfirmArgs, Manager, ManagerArgs, cell};
+use super::role::{Permissions, Role};
 use crate::http::{Request, encode};
-use crate::output::{self, escape, format_timestamp};
+use crate::output::{self, CommandError, EXIT_USAGE, escape, format_timestamp};
 
 /// The arguments of `token`.
 #[derive(Debug, clap::Args)]
@@ -43,14 +45,17 @@ enum TokenCommand {
 struct IssueArgs {
     /// A name for the token, of up to 96 bytes
     id: String,
+    /// Roles, separated by commas. They apply only to the names that the other flags give
+    #[arg(long, value_name = "ROLE", value_delimiter = ',')]
+    role: Vec<Role>,
     /// Permissions, separated by commas: operations such as `read` and `append`, groups such as `stream-read` and
-    /// `basin-write`, or `all`
-    #[arg(long, value_name = "PERMISSION", required_unless_present = "no_scope", value_delimiter = ',')]
+    /// `basin-write`, or `all`. With `--basins` or `--streams`, `all` changes nothing outside those names
+    #[arg(long, value_name = "PERMISSION", required_unless_present_any = ["role", "no_scope"], value_delimiter = ',')]
     #[arg(value_parser = parse_permission)]
     allow: Vec<String>,
     /// Give the token no permissions of its own. It has only the grants of its ID; see `millrace grant`
     #[arg(long, conflicts_with_all = ["allow", "basins", "streams", "groups", "transactional_ids", "tokens"])]
-    #[arg(conflicts_with = "consumers")]
+    #[arg(conflicts_with_all = ["consumers", "role"])]
     no_scope: bool,
     /// The basins that the token may use: a name, or a prefix followed by `*`
     #[arg(long, value_name = "PATTERN", default_value = "*")]
@@ -58,16 +63,18 @@ struct IssueArgs {
     /// The streams that the token may use, in the same form
     #[arg(long, value_name = "PATTERN", default_value = "*")]
     streams: String,
-    /// The consumers that the token may use, in the same form. The default is the pattern of `--streams`
+    /// The consumers that the token may use, in the same form. The default is the pattern of `--streams`, or none for
+    /// a reader or writer
     #[arg(long, value_name = "PATTERN")]
     consumers: Option<String>,
-    /// The consumer groups that the token may use, in the same form. The default is the pattern of `--streams`
+    /// The consumer groups that the token may use, in the same form and with the same default
     #[arg(long, value_name = "PATTERN")]
     groups: Option<String>,
-    /// The transactional IDs that the token may use, in the same form. The default is the pattern of `--streams`
+    /// The transactional IDs that the token may use, in the same form and with the same default
     #[arg(long, value_name = "PATTERN")]
     transactional_ids: Option<String>,
     /// The access tokens that the token may manage, in the same form. The default is none, or `*` with `--allow all`
+    /// on all basins and streams
     #[arg(long, value_name = "PATTERN")]
     tokens: Option<String>,
     /// Expiry: a duration from now such as `30d`, or RFC 3339 in UTC. The default is the expiry of the issuing token
@@ -85,7 +92,7 @@ pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
     let mut manager = Manager::new(&args.manager)?;
     match args.command {
         TokenCommand::Issue(issue) => {
-            let (id, request) = (escape(&issue.id), Request::post("/v1/access-tokens").json(&issue.to_json()));
+            let (id, request) = (escape(&issue.id), Request::post("/v1/access-tokens").json(&issue.to_json()?));
             let issued = manager.call(&format!("issue access token {id}"), &request).await?;
             output::note(&format!("issued access token {id}; store its secret now, because it cannot be shown again"));
             manager.output.print(&issued, || escape(&cell(&issued["access_token"])))
@@ -103,32 +110,89 @@ pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
 }
 
 impl IssueArgs {
-    fn to_json(&self) -> Value {
-        let allows = |permission: &str| self.allow.iter().any(|allowed| allowed == permission);
-        let mut groups = json!({});
-        for (name, group, access) in GROUPS {
-            groups[group][access] = (allows("all") || allows(name)).into();
-        }
-        let ops: Vec<_> = self.allow.iter().filter(|name| Operation::parse(name).is_some()).collect();
-        let tokens = self.tokens.as_deref().or(allows("all").then_some("*"));
-        let scope = json!({
-            "basins": resource_set(&self.basins),
-            "streams": resource_set(&self.streams),
-            "consumers": self.consumers.as_deref().map(resource_set),
-            "groups": self.groups.as_deref().map(resource_set),
-            "transactional_ids": self.transactional_ids.as_deref().map(resource_set),
-            "access_tokens": tokens.map(resource_set),
-            "op_groups": groups,
-            "ops": ops,
-        });
-        json!({
+    fn to_json(&self) -> Result<Value, CommandError> {
+        Ok(json!({
             "id": self.id,
             "expires_at": self.expires,
             "auto_prefix_streams": self.auto_prefix_streams,
             "network_policy": self.network_policy,
             "allow_empty_scope": self.no_scope.then_some(true),
-            "scope": if self.no_scope { json!({}) } else { scope },
-        })
+            "scope": if self.no_scope { json!({}) } else { self.scope()? },
+        }))
+    }
+
+    fn scope(&self) -> Result<Value, CommandError> {
+        if self.allows("account-write") && self.streams != EVERYTHING {
+            let message = "`account-write` is not limited by --streams: it can delete a basin with all of its streams";
+            let hint = "use --role team-lead, or name each operation in --allow, such as `delete-basin`";
+            return Err(CommandError::new(message).hint(hint).status(EXIT_USAGE));
+        }
+        let mut groups = json!({});
+        for (name, group, access) in GROUPS {
+            groups[group][access] = (self.has_full_access() || self.allows(name)).into();
+        }
+        let permissions = self.permissions();
+        Ok(json!({
+            "basins": resource_set(&self.basins),
+            "streams": resource_set(&self.streams),
+            "consumers": permissions.consumers.as_deref().map(resource_set),
+            "groups": permissions.groups.as_deref().map(resource_set),
+            "transactional_ids": permissions.transactional_ids.as_deref().map(resource_set),
+            "access_tokens": permissions.principals.as_deref().map(resource_set),
+            "op_groups": groups,
+            "ops": permissions.operation_names(),
+        }))
+    }
+
+    /// Returns the permissions besides the operation groups.
+    fn permissions(&self) -> Permissions {
+        let mut permissions = Permissions {
+            operations: Operations::NONE,
+            streams: Some(self.streams.clone()),
+            consumers: self.consumers.clone(),
+            groups: self.groups.clone(),
+            transactional_ids: self.transactional_ids.clone(),
+            principals: self.tokens.clone(),
+        };
+        if self.has_full_access() {
+            permissions.principals.get_or_insert_with(|| EVERYTHING.to_owned());
+        } else if self.allows("all") {
+            permissions.add_roles(&[Role::TeamLead]);
+            permissions.operations = permissions.operations.without(GRANT_OPERATIONS);
+            if self.streams == EVERYTHING {
+                permissions.operations = permissions.operations.union(BASIN_OPERATIONS);
+            }
+        }
+        permissions.add_roles(&self.role);
+        let named = self.allow.iter().filter_map(|name| Operation::parse(name)).collect();
+        permissions.operations = permissions.operations.union(named);
+        if !self.role.is_empty() && !self.has_full_access() {
+            exclude_implied_operations(&mut permissions);
+        }
+        permissions
+    }
+
+    /// Returns true for `--allow all` on every stream of every basin.
+    fn has_full_access(&self) -> bool {
+        self.allows("all") && self.basins == EVERYTHING && self.streams == EVERYTHING
+    }
+
+    fn allows(&self, permission: &str) -> bool {
+        self.allow.iter().any(|allowed| allowed == permission)
+    }
+}
+
+/// Makes a scope permit the same as a grant. Otherwise `read` and `append` would imply operations on the groups and
+/// transactional IDs that are named like its streams.
+fn exclude_implied_operations(permissions: &mut Permissions) {
+    for (kind, pattern) in [
+        (ResourceKind::Group, &mut permissions.groups),
+        (ResourceKind::TransactionalId, &mut permissions.transactional_ids),
+    ] {
+        if permissions.operations.intersection(kind.operations()).is_empty() {
+            // The empty name matches nothing.
+            *pattern = Some(String::new());
+        }
     }
 }
 
@@ -167,6 +231,18 @@ fn parse_expiry(text: &str) -> Result<String, &'static str> {
         .ok_or("expected a duration such as 30d, or a time such as 2030-01-31T12:00:00Z")?;
     Ok(format_timestamp(u64::try_from(expiry.as_millis()).unwrap_or(u64::MAX)))
 }
+
+/// The pattern that matches every name.
+const EVERYTHING: &str = "*";
+/// The operations that `all` adds if it has every stream of its basins.
+const BASIN_OPERATIONS: Operations = Operations::of(&[
+    Operation::CreateBasin,
+    Operation::ReconfigureBasin,
+    Operation::DeleteBasin,
+    Operation::BasinMetrics,
+]);
+/// The operations of a team lead that `all` omits, because a stored grant outlasts the token that adds it.
+const GRANT_OPERATIONS: Operations = Operations::of(&[Operation::ListGrants, Operation::AlterGrants]);
 
 /// The name of each group on the command line, and its two keys in a scope.
 const GROUPS: [(&str, &str, &str); 6] = [
