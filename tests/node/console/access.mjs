@@ -145,3 +145,18 @@ browserTest("a token can be limited to consuming in some groups", async (page) =
   await page.button("Done").click();
   await page.getByRole("row", { name: /^consumer .*consume-group.*Groups: billing-…/ }).waitFor();
 });
+
+browserTest("a token for some streams does not get write access to the account", async (page) => {
+  await page.open("/tokens");
+  await page.button("Issue token").click();
+  await page.field("ID").fill("team-a");
+  await page.field("Streams").selectOption("prefix");
+  await page.field("Streams: prefix").fill("team-a.");
+  await page.field("Manage whole basins, tokens and policies").check();
+  await page.submit();
+  await page.getByRole("alert").getByText("can delete a basin").waitFor();
+  assert.deepEqual((await api("GET", "/access-tokens?prefix=team-a")).access_tokens, []);
+  await page.field("Manage whole basins, tokens and policies").uncheck();
+  await page.submit();
+  await page.sees("Token issued");
+});

@@ -154,7 +154,7 @@ function AddDialog({ principal, close, onDone }: { principal: string; close: () 
           name="principal"
           required
           initial={principal}
-          hint="A token’s ID, or a name such as oidc:alice, oidc-group:billing or cert:app."
+          hint="The ID of a token that you have issued, or a name such as oidc:alice, oidc-group:billing or cert:app."
         />
         <TextField label="Label" name="label" maxLength={128} placeholder="Optional" />
       </div>

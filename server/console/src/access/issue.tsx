@@ -10,7 +10,7 @@ import { Checkbox, MoreFields, SelectField, TextField, type FormValues } from ".
 import { NameSetField, nameSetOf } from "./name_sets";
 
 const LEVEL_TEXTS = {
-  account: ["Account", "List basins and tokens, see the cluster", "Manage basins, tokens and policies"],
+  account: ["Account", "List basins and tokens, see the cluster", "Manage whole basins, tokens and policies"],
   basin: ["Basin", "List streams", "Manage streams"],
   stream: ["Stream", "Read records", "Append, trim and fence"],
 } as const;
@@ -155,6 +155,11 @@ function issueRequest(values: FormValues): ApiRequest {
     op_groups: Object.fromEntries(LEVELS.map((level) => [level, group(level)])),
     ops: values.all("ops"),
   };
+  if (values("account.write") && values("streams.kind") !== "all" && values("streams.kind") !== "none")
+    throw new Error(
+      "Write access to the account is not limited to the chosen streams: it can delete a basin with all of its " +
+        "streams. Clear that box, and choose single operations if you need them.",
+    );
   const body = {
     id: values("id"),
     expires_at: values("days") ? new Date(Date.now() + Number(values("days")) * DAY_MS).toISOString() : undefined,
