@@ -24,7 +24,7 @@ pub struct TokenArgs {
 #[derive(Debug, clap::Subcommand)]
 enum TokenCommand {
     /// Issue an access token, and print its secret. The secret cannot be retrieved later
-    Issue(IssueArgs),
+    Issue(Box<IssueArgs>),
     /// List access tokens, without their secrets
     List {
         /// List only the IDs with this prefix
