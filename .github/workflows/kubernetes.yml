@@ -42,4 +42,6 @@ jobs:
         run: |
           python3 -m venv target/venv
           target/venv/bin/pip install --quiet --requirement tests/requirements.txt
-          target/venv/bin/pytest -c tests/pytest.ini tests/deploy/test_kubernetes.py --full --kubernetes-image millrace:test
+          # The volumes of kind share one file system, on which a node does not label a replaced drive.
+          target/venv/bin/pytest -c tests/pytest.ini tests/deploy/test_kubernetes.py --full \
+              --kubernetes-image millrace:test -k "not several_drives"
