@@ -218,12 +218,25 @@ def test_bad_upgrade_names_the_failed_check_and_changes_nothing(release, values,
     assert release.pod_ids() == before
 
 
-def test_rollback_repairs_a_pod_that_cannot_start(release):
+def break_release(release):
+    """Gives a pod a setting with which it cannot start. Returns the last revision that worked."""
     history = json.loads(release.shell("helm history millrace -o json"))
     (good,) = [each["revision"] for each in history if each["status"] == "deployed"]
     release.shell(f"{UPGRADE} --set settings.log-formats=json --no-hooks")
     wait_until(lambda: "log-formats" in release.attempt("kubectl logs millrace-2").stdout, "a pod fails", 180, 1)
-    release.shell(f"helm rollback millrace {good}")
+    return good
+
+
+def test_values_from_before_kubectl_scale_repair_a_pod_and_keep_the_scale(release):
+    members = release.wait_until_healthy()
+    # This revision was made while the cluster had six nodes.
+    good = break_release(release)
+    release.shell(release.guide("Upgrade or change values")[1].replace("REVISION", str(good)))
+    assert release.wait_until_healthy() == members
+
+
+def test_rollback_repairs_a_pod_that_cannot_start(release):
+    release.shell(f"helm rollback millrace {break_release(release)}")
     release.wait_until_healthy()
 
 
