@@ -32,7 +32,7 @@ func (c *Client) startDiscovery() {
 	}()
 }
 
-// refreshNodes asks one node for the others, without retries. It returns false if that is a single server.
+// refreshNodes queries one node for the others, without retries. It returns false if that is a single server.
 func (c *Client) refreshNodes() bool {
 	once := c.newRetrier(discoveryTimeout)
 	once.limit = 0

@@ -82,7 +82,7 @@ def test_consumer_without_events_learns_a_node_that_joins_later(start, scripted,
     with ScriptedProxy(basin.target, Ping=itertools.chain([pong()], itertools.repeat(pong(new)))) as old:
         consumer = start("subscribe", old.target, "--consumer", stream.name)
         # The third request shows that the client has received the second response.
-        wait_until(lambda: len(old.calls_of("Ping")) >= 3, "the client asks for the nodes", 60)
+        wait_until(lambda: len(old.calls_of("Ping")) >= 3, "the client requests the nodes", 60)
     stream.append("record")
     consumer.wait_for_lines(2)
 
