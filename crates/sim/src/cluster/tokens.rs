@@ -1,8 +1,9 @@
 //! Access tokens issued and revoked through random nodes, and their visibility to each node's workers.
 //!
-//! The node that acknowledges a change must already have published it. Any other node must publish it after a read
-//! barrier, which also renews its token lease. A revocation does not wait for every node, and a node that it skips must
-//! not accept the token any more.
+//! The node that acknowledges a change must already have published it, and every change that was acknowledged before
+//! the request started. It may lack later ones, because a deposed leader replies when it applies its own entry. Any
+//! other node must publish a change after a read barrier, which also renews its token lease. A revocation does not wait
+//! for every node, and a node that it skips must not accept the token any more.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,12 +26,12 @@ pub(super) struct TokenHistory {
     leaseholders: Leaseholders,
 }
 
-/// An in-flight token operation.
+/// An in-flight token operation, with its start time in microseconds.
 #[derive(Debug)]
 pub(super) enum PendingTokenOp {
-    Issue(TokenId),
-    Revoke(TokenId),
-    /// The two requests of a read barrier, with its start time.
+    Issue(TokenId, u64),
+    Revoke(TokenId, u64),
+    /// The two requests of a read barrier.
     LastEntry(u64),
     CatchUp(u64),
 }
@@ -63,12 +64,12 @@ impl Cluster {
             // The token may disappear at any time from now on.
             self.tokens.active.remove(&id);
             let op = Op::RevokeToken { id: id.clone(), last_administrator: LastAdministrator::Revocable };
-            return (PendingTokenOp::Revoke(id), op);
+            return (PendingTokenOp::Revoke(id, self.now_us), op);
         }
         self.last_token += 1;
         let id = TokenId::try_from(format!("k{}", self.last_token).as_str()).expect("valid");
         let token = AccessToken::new(id.clone(), SecretHash([0; 32]), Scope::default(), 0);
-        (PendingTokenOp::Issue(id), Op::IssueToken { token: Arc::new(token), issuer: None })
+        (PendingTokenOp::Issue(id, self.now_us), Op::IssueToken { token: Arc::new(token), issuer: None })
     }
 
     fn send_token_request(&mut self, node: usize, destination: Destination, pending_op: PendingTokenOp, op: Op) {
@@ -85,24 +86,29 @@ impl Cluster {
     ) -> Result<(), ScenarioViolation> {
         let now_us = self.now_us;
         match (pending_op, reply) {
-            (_, Reply::Failed(Failure::Unavailable(_))) => return Ok(()),
-            (PendingTokenOp::Issue(id), Reply::Done) => drop(self.tokens.active.insert(id, now_us)),
-            (PendingTokenOp::Revoke(id), Reply::Done) => {
+            (_, Reply::Failed(Failure::Unavailable(_))) => Ok(()),
+            (PendingTokenOp::Issue(id, since_us), Reply::Done) => {
+                self.check_published(node, &id, true)?;
+                self.tokens.active.insert(id, now_us);
+                self.check_tokens(node, since_us)
+            }
+            (PendingTokenOp::Revoke(id, since_us), Reply::Done) => {
+                self.check_published(node, &id, false)?;
                 self.check_skipped_nodes(&id)?;
                 self.tokens.revoked.insert(id, now_us);
+                self.check_tokens(node, since_us)
             }
             (PendingTokenOp::LastEntry(since_us), Reply::Applied(index)) => {
                 let op = Op::AwaitApplied { group: GroupId::METADATA, index };
                 self.send_token_request(node, Destination::Local(None), PendingTokenOp::CatchUp(since_us), op);
-                return Ok(());
+                Ok(())
             }
             (PendingTokenOp::CatchUp(since_us), Reply::Done) => {
                 self.renew_token_lease(node, since_us);
-                return self.check_tokens(node, since_us);
+                self.check_tokens(node, since_us)
             }
-            (pending_op, reply) => return Err(violation!("unexpected reply to {pending_op:?}: {reply:?}")),
+            (pending_op, reply) => Err(violation!("unexpected reply to {pending_op:?}: {reply:?}")),
         }
-        self.check_tokens(node, now_us)
     }
 
     /// Renews a node's lease after a barrier that began at `since_us`.
@@ -126,16 +132,21 @@ impl Cluster {
 
     /// Verifies that a node has published all token changes acknowledged by `up_to_us`.
     fn check_tokens(&self, node: usize, up_to_us: u64) -> Result<(), ScenarioViolation> {
-        let Some(Process { tokens: published, .. }) = &self.nodes[node].process else { return Ok(()) };
-        let find_mismatch = |tokens: &BTreeMap<TokenId, u64>, is_published: bool| {
+        for (tokens, is_active) in [(&self.tokens.revoked, false), (&self.tokens.active, true)] {
             let mut known = tokens.iter().filter(|(_, at_us)| **at_us <= up_to_us);
-            known.find(|(id, _)| published.contains(*id) != is_published).map(|(id, _)| id.clone())
-        };
-        if let Some(id) = find_mismatch(&self.tokens.revoked, false) {
-            return Err(violation!("node {node} still publishes token {id}, which was revoked"));
+            known.try_for_each(|(id, _)| self.check_published(node, id, is_active))?;
         }
-        find_mismatch(&self.tokens.active, true)
-            .map_or(Ok(()), |id| Err(violation!("node {node} has not published token {id}")))
+        Ok(())
+    }
+
+    /// Verifies that a node publishes a token if, and only if, it is active.
+    fn check_published(&self, node: usize, id: &TokenId, is_active: bool) -> Result<(), ScenarioViolation> {
+        let Some(process) = &self.nodes[node].process else { return Ok(()) };
+        match (is_active, process.tokens.contains(id)) {
+            (true, false) => Err(violation!("node {node} has not published token {id}")),
+            (false, true) => Err(violation!("node {node} still publishes token {id}, which was revoked")),
+            (true, true) | (false, false) => Ok(()),
+        }
     }
 
     /// Applies a change to the tokens that a node's workers see.
