@@ -19,6 +19,7 @@ jobs:
       matrix:
         slice:
           - simulation
+          - sweeps
           - new-seeds
           - planted-bugs
           - fuzz

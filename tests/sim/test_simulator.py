@@ -1,8 +1,8 @@
 """Runs the deterministic simulator (docs/verification.md). `SIMULATOR_BIN` names a build with planted bugs.
 
 `.ci/run` runs a fixed set of seeds at low priority, on the CPU time that waiting tests leave unused. The slice
-`simulation` adds more fixed seeds, and runs each mode on all cores for a fixed time. `new-seeds` does that with seeds
-that have never run.
+`simulation` adds more fixed seeds, and `sweeps` runs each mode on all cores for a fixed time. `new-seeds` does that
+with seeds that have never run.
 """
 
 import os
