@@ -9,6 +9,7 @@ import collections
 import contextlib
 import os
 import random
+import re
 import time
 
 import pytest
@@ -54,7 +55,7 @@ class LoggedProducer:
     def __init__(self, broker, settings):
         self.name, self.lines, self.errors = unique("producer"), [], []
         self.sent = collections.defaultdict(list)
-        defaults = {"debug": "eos", "logger": self, "message.timeout.ms": WAIT_SECONDS * 1000}
+        defaults = {"debug": "eos,msg", "logger": self, "message.timeout.ms": WAIT_SECONDS * 1000}
         self.producer = broker.producer(defaults | settings)
 
     def log(self, _level, template, *arguments):
@@ -71,12 +72,33 @@ class LoggedProducer:
         wait_until(lambda: len(self.errors) > sent_count, "a new record is acknowledged", WAIT_SECONDS)
 
     def check(self, broker):
-        """Checks that the producer has kept its first epoch, and that each record is stored once, in order."""
+        """Checks that each record is stored in order, and only once unless the producer has caused a real gap."""
         assert self.producer.flush(WAIT_SECONDS) == 0 and not any(self.errors), set(self.errors)
         assert any("Acquired PID" in line for line in self.lines), "the log is incomplete"
-        assert [line for line in self.lines if "ERRSEQ" in line or "epoch bump" in line] == []
+        gaps_count = count_gaps_between_brokers(self.lines)
         for (topic, partition), values in self.sent.items():
-            assert [each for each in broker.values(topic, partition) if each.startswith(self.name.encode())] == values
+            found = [each for each in broker.values(topic, partition) if each.startswith(self.name.encode())]
+            assert (list(dict.fromkeys(found)) if gaps_count else found) == values
+
+
+def count_gaps_between_brokers(lines):
+    """Returns how often librdkafka's log shows a real gap. Fails if the producer raised its epoch for another reason.
+
+    If a batch fails on the old leader, librdkafka can send the next one to the new leader before it repeats the first.
+    """
+    failed_at, count = {}, 0
+    for line in lines:
+        if failure := re.search(r"(\S+): (\S+ \[\d+\]): MessageSet with .* BaseSeq (\d+)\) encountered error", line):
+            failed_at[failure[2], failure[3]] = failure[1]
+        elif "ERRSEQ" in line:
+            address, partition, skipped = re.search(
+                r"(\S+): ProduceRequest for (.+?\]) .* next seq (\d+)", line
+            ).groups()
+            assert failed_at.get((partition, skipped), address) != address, line
+            count += 1
+        elif "epoch bump" in line:
+            assert "skipped sequence numbers" in line, line
+    return count
 
 
 @pytest.mark.skipif("KAFKA_TARGET" in os.environ, reason="Apache Kafka accepts any first sequence number")
@@ -112,7 +134,7 @@ def test_a_full_log_refuses_all_pipelined_batches_retriably_but_still_reports_a_
 
 def test_librdkafka_keeps_its_epoch_while_the_log_is_full(start_node):
     node = start_node("--shards", "1", "--log-bytes-max", "64MiB")
-    topic, producer = node.create_topic(), LoggedProducer(node, {"batch.num.messages": 1, "debug": "eos,msg"})
+    topic, producer = node.create_topic(), LoggedProducer(node, {"batch.num.messages": 1})
     producer.send(topic, 0)
     assert producer.producer.flush(WAIT_SECONDS) == 0
     filler = fill_log(node)
@@ -163,7 +185,9 @@ def disturb(cluster, generator, producers):
 @pytest.mark.full
 @pytest.mark.exclusive
 @pytest.mark.timeout(1800)
-def test_librdkafka_keeps_its_epoch_while_nodes_fail_join_and_are_lost(tmp_path, driver, seed, rounds):
+def test_librdkafka_raises_its_epoch_only_for_real_gaps_while_nodes_fail_join_and_are_lost(
+    tmp_path, driver, seed, rounds
+):
     cluster = KafkaCluster(tmp_path, driver, ["--groups", "6", "--log-bytes-max", "1GiB"], tier=True)
     joining, generator = [cluster.node(number) for number in (4, 5)], random.Random(seed)
     for node in [*cluster.nodes, *joining]:
