@@ -113,12 +113,13 @@ def test_dropped_lines_are_counted_and_reported_when_output_resumes(serve_into):
     # Reading frees space in the pipe.
     reader, text = outputs["an unread pipe"].reader, b""
     os.set_blocking(reader, False)
-    while b"log lines dropped because" not in text:
+    # A read can end in the middle of a line, so wait for the line's end.
+    while not (report := re.search(rb"log lines dropped because.*\n", text)):
         assert time.monotonic() < deadline, text[-2000:]
         with contextlib.suppress(BlockingIOError):
             text = text[-4096:] + os.read(reader, 1 << 16)
         raw_http.request_on(connection, "GET", f"/v1{stream.path}/records/tail", headers)
-    assert re.search(rb"lines=\d+", text.split(b"log lines dropped because")[1])
+    assert re.search(rb"lines=\d+", report[0])
 
 
 def lines_of(server):
