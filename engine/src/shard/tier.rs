@@ -361,8 +361,9 @@ impl Tier {
             return None;
         }
         // The backlog belongs to other leaders, whose own backlog may be waiting for this segment. Back off instead of
-        // stopping, so that two nodes never wait for each other forever.
-        let factor = BACKLOG_BACKOFF.checked_pow(self.backlog_flushes + 1)?;
+        // stopping, so that two nodes never wait for each other forever. The first flush is not delayed: after a
+        // snapshot, a replica can free no segment until the tier has the entries that followed it.
+        let factor = BACKLOG_BACKOFF.checked_pow(self.backlog_flushes)?;
         since_us.checked_add(config.tier_flush_us.checked_mul(factor)?)
     }
 

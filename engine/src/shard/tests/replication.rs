@@ -506,6 +506,23 @@ fn trickle_of_appends_fills_no_log_while_the_bucket_is_unavailable() {
 }
 
 #[test]
+fn the_backlog_of_another_leader_does_not_delay_the_first_flush() {
+    let mut pair = Pair::with_config(&ShardConfig { has_tier: true, tier_flush_us: 300_000, ..config() });
+    pair.request(Op::Leadership(LeadershipCommand::Transfer(target("bulk").group, NodeId(2))));
+    pair.advance_time(2);
+    pair.0[1].is_tier_down = true;
+    while pair.0[0].shard.log.segments().current() < Some(SegmentNo(5)) {
+        let token = pair.0[1].send(Op::Append(append_op("bulk", batch(&[&vec![0; 1_000_000]]))));
+        pair.deliver_messages();
+        assert!(matches!(pair.0[1].replies.remove(&token), Some(Reply::Appended(_))));
+    }
+    assert!(matches!(pair.request(Op::Append(append_op("s", batch(&[b"0"])))), Some(Reply::Appended(_))));
+    pair.advance_time(6);
+    let chunks = pair.0[0].disk.tier.load_chunks(target("s").group).expect("intact");
+    assert_eq!(chunks.len(), 1, "{}", pair.0[0].shard.debug_state());
+}
+
+#[test]
 fn an_append_is_acknowledged_once_another_disk_has_it() {
     let Pair([leader, follower]) = &mut Pair::new();
     let token = leader.send(Op::Append(append_op("s", batch(&[b"one", b"two"]))));
