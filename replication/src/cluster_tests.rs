@@ -19,7 +19,7 @@ use crate::membership::tests::store;
 use crate::membership::{Configuration, Member, Role, Store, Target};
 use crate::message::tests::arbitrary_message;
 use crate::replica::tests::{drain, initial_member, with_bug};
-use crate::{HardState, RecoveredRaftState};
+use crate::{HardState, RecoveredRaftState, Replica};
 
 /// Runs one seed: 20 s of faults, and then the recovery from them.
 fn run_seed(seed: u64) -> Cluster {
@@ -230,6 +230,74 @@ fn a_slow_leader_disk_does_not_delay_commits() {
     let before = cluster.oracle.committed.len();
     cluster.run(400);
     assert!(cluster.oracle.committed.len() > before + 30);
+}
+
+/// Returns three voters with a leader, whose writes from now on take up to `latency_us`.
+fn with_slow_disks(seed: u64, latency_us: u64) -> Cluster {
+    let mut cluster = Cluster::new(seed, 3, 3);
+    cluster.run(1_500);
+    cluster.nodes.iter_mut().for_each(|node| node.write_latency_us = latency_us);
+    cluster
+}
+
+fn highest_term(cluster: &Cluster) -> u64 {
+    (0..cluster.nodes.len()).filter_map(|at| cluster.replica(at)).map(Replica::term).max().unwrap_or(0)
+}
+
+/// Kills the leader, and returns the milliseconds until another leader has committed an entry.
+fn failover_ms(cluster: &mut Cluster) -> u64 {
+    let (leader, term) = (cluster.leader().expect("a leader has been elected"), highest_term(cluster));
+    let killed_us = cluster.now_us;
+    cluster.kill(leader);
+    while cluster.oracle.committed.values().next_back().is_none_or(|entry| entry.term <= term) {
+        assert!(cluster.now_us < killed_us + 60_000_000, "no leader after {} terms", highest_term(cluster) - term);
+        cluster.step();
+    }
+    cluster.start(leader);
+    (cluster.now_us - killed_us) / 1_000
+}
+
+#[test]
+fn slow_disks_on_all_nodes_cause_no_election() {
+    let mut cluster = with_slow_disks(1, 3_000_000);
+    let (term, committed_count) = (highest_term(&cluster), cluster.oracle.committed.len());
+    cluster.run(10_000);
+    assert_eq!(highest_term(&cluster), term);
+    assert!(cluster.oracle.committed.len() > committed_count + 10);
+}
+
+#[test]
+fn nodes_with_slow_disks_elect_a_leader_within_a_few_terms() {
+    for seed in 1..=5 {
+        let mut cluster = with_slow_disks(seed, 3_000_000);
+        let term = highest_term(&cluster);
+        failover_ms(&mut cluster);
+        assert!(highest_term(&cluster) <= term + 4, "seed {seed}: {} terms", highest_term(&cluster) - term);
+    }
+}
+
+#[test]
+fn repeated_crashes_do_not_slow_down_failover() {
+    let mut cluster = with_slow_disks(1, 2_000);
+    for _ in 0..6 {
+        assert!(failover_ms(&mut cluster) < 1_400, "there is time for one split vote");
+        cluster.run(500);
+    }
+    assert!((0..3).filter_map(|at| cluster.replica(at)).all(|replica| !replica.has_raised_election_timeout()));
+}
+
+#[test]
+fn elections_end_when_all_nodes_keep_pausing() {
+    let mut cluster = with_slow_disks(1, 2_000);
+    let mut terms_after = |pauses_count| {
+        for _ in 0..pauses_count {
+            cluster.pause(900);
+            cluster.run(300);
+        }
+        highest_term(&cluster)
+    };
+    let adapted = terms_after(8);
+    assert_eq!(terms_after(8), adapted);
 }
 
 proptest! {

@@ -7,22 +7,25 @@
 //! Messages that depend on the write are released only when the caller passes its number to [`Replica::on_persisted`].
 
 mod config;
+mod election_timeout;
 mod heartbeat;
 mod learners;
 mod peers;
 mod reconfigure;
 mod retention;
 mod snapshot;
+mod timers;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
 pub use config::ReplicaConfig;
+use election_timeout::ElectionTimeout;
 use learners::LearnerThrottle;
 use model::NodeId;
 use model::planted_bugs::planted;
 use peers::Peer;
-use raft::prelude::Message as RaftMessage;
+use raft::prelude::{Message as RaftMessage, MessageType};
 use raft::{Config, RawNode, StateRole};
 pub use reconfigure::MembershipStep;
 
@@ -122,6 +125,9 @@ pub struct Replica {
     term_write: Option<u64>,
     /// Time of the next tick in microseconds, or 0 before the first call to `tick`.
     next_tick_us: u64,
+    election_timeout: ElectionTimeout,
+    /// The heartbeats that this leader has sent since its last CheckQuorum.
+    heartbeats_count: usize,
 }
 
 /// A raft-rs `Ready` batch whose messages wait for persistence.
@@ -173,8 +179,9 @@ impl Replica {
         let unapplied = restored.entries.iter().copied().filter(|entry| entry.index > restored.applied_index);
         let inferred_commit = state.infer_commit(config.store, unapplied).unwrap_or(0);
         restored.hard_state.commit = restored.hard_state.commit.max(inferred_commit);
+        let election_timeout = ElectionTimeout::new(config.election_timeout_us);
         let mut replica = Self {
-            node: restore_raw_node(state.id, &restored),
+            node: restore_raw_node(state.id, &restored, election_timeout.ticks()),
             config: *config,
             state,
             peers: BTreeMap::new(),
@@ -192,6 +199,8 @@ impl Replica {
             last_term_and_vote: (restored.hard_state.term, restored.hard_state.vote),
             term_write: None,
             next_tick_us: 0,
+            election_timeout,
+            heartbeats_count: 0,
         };
         replica.install_configuration();
         replica
@@ -381,6 +390,7 @@ impl Replica {
         if !self.is_valid_message(&message) {
             return Err(InvalidMessage);
         }
+        self.election_timeout.on_message(now_us, &message);
         let candidate_log = EntryId { term: message.index_term, index: message.index };
         match message.kind {
             MessageKind::AppendEntries | MessageKind::SnapshotNeeded if self.is_partial => {}
@@ -416,6 +426,9 @@ impl Replica {
     fn step_raft(&mut self, from: MemberId, message: Message) {
         // raft-rs refuses only responses from a replica that is not a member, which mean nothing here.
         let _ = self.node.step(message.into_raft(from.0, self.state.id.0));
+        if !self.is_leader() {
+            self.heartbeats_count = 0;
+        }
         self.reset_election_timeout();
     }
 
@@ -500,90 +513,6 @@ impl Replica {
         self.node.mut_store().compact_to(index.saturating_sub(retained_count));
     }
 
-    /// Advances a follower's election timer without starting an election, because the message being processed may come
-    /// from the leader.
-    fn advance_election_timer(&mut self, now_us: u64) {
-        if self.is_leader() || self.next_tick_us == 0 || now_us < self.next_tick_us {
-            return;
-        }
-        let ticks = (now_us - self.next_tick_us) / TICK_US + 1;
-        self.next_tick_us += ticks * TICK_US;
-        let raft = &mut self.node.raft;
-        let elapsed = raft.election_elapsed.saturating_add(usize::try_from(ticks).unwrap_or(usize::MAX));
-        raft.election_elapsed = elapsed.min(raft.randomized_election_timeout() - 1).max(raft.election_elapsed);
-    }
-
-    /// Returns the time of the next required [`Replica::tick`] in microseconds, or `None` if the replica is silent
-    /// or leads a group without other members.
-    #[must_use]
-    pub fn next_deadline_us(&self) -> Option<u64> {
-        if !self.needs_timers() {
-            return None;
-        }
-        let raft = &self.node.raft;
-        let ticks = if self.is_leader() {
-            let heartbeat_ticks = HEARTBEAT_TICKS as u64;
-            (heartbeat_ticks - self.next_tick_us / TICK_US % heartbeat_ticks) % heartbeat_ticks
-        } else {
-            let timeout = if self.is_electable() { raft.randomized_election_timeout() } else { ELECTION_TICKS };
-            timeout.saturating_sub(raft.election_elapsed + 1) as u64
-        };
-        Some((self.next_tick_us + ticks * TICK_US).min(self.learners_deadline_us().unwrap_or(u64::MAX)))
-    }
-
-    fn needs_timers(&self) -> bool {
-        !(self.is_silent() || (self.is_leader() && self.peers.is_empty()))
-    }
-
-    /// Advances the election and heartbeat timers to `now_us`. Returns the time of the next required call.
-    pub fn tick(&mut self, now_us: u64) -> Option<u64> {
-        self.campaign_if_sole_voter();
-        if !self.needs_timers() {
-            return None;
-        }
-        let next_us = (now_us / TICK_US + 1) * TICK_US;
-        if self.next_tick_us == 0 {
-            self.next_tick_us = next_us;
-        }
-        // After a long pause, replay at most one election timeout's worth of ticks.
-        for _ in 0..2 * ELECTION_TICKS {
-            if self.next_tick_us > now_us {
-                break;
-            }
-            self.tick_once(now_us);
-        }
-        if self.next_tick_us <= now_us {
-            self.next_tick_us = next_us;
-        }
-        self.flush_to_learners(now_us);
-        self.send_snapshot_needed();
-        self.next_deadline_us()
-    }
-
-    fn tick_once(&mut self, now_us: u64) {
-        // Align the heartbeats of all groups that this node leads, so that a follower wakes once for all of them.
-        let is_heartbeat_due = (self.next_tick_us / TICK_US).is_multiple_of(HEARTBEAT_TICKS as u64);
-        self.next_tick_us += TICK_US;
-        if self.is_leader() {
-            if is_heartbeat_due {
-                self.update_min_match_index(now_us);
-                for _ in 0..HEARTBEAT_TICKS {
-                    self.node.tick();
-                }
-            }
-        } else if self.node.raft.election_elapsed + 1 >= ELECTION_TICKS && !self.may_campaign() {
-            // The election timeout has elapsed. The replica forgets the leader instead of campaigning.
-            self.step_down();
-        } else {
-            self.node.tick();
-        }
-        if self.is_leader() {
-            // Otherwise CheckQuorum would sometimes run after two heartbeats instead of three.
-            self.node.raft.election_elapsed -= self.node.raft.election_elapsed % HEARTBEAT_TICKS;
-        }
-        self.reset_election_timeout();
-    }
-
     /// Returns the next action for the caller, if there is one.
     pub fn poll(&mut self) -> Option<Output> {
         if self.is_silent() {
@@ -648,6 +577,10 @@ impl Replica {
             // A sole voter leads before its term is durable. After a crash it would lead that term again, and could
             // send its learners different entries with the same index and term.
             messages.append(&mut immediate);
+        } else {
+            // A heartbeat response acknowledges no entry, so it need not wait for a slow disk.
+            let is_heartbeat_response = |it: &mut RaftMessage| it.get_msg_type() == MessageType::MsgHeartbeatResponse;
+            immediate.extend(messages.extract_if(.., is_heartbeat_response));
         }
         for state in ready.take_read_states() {
             let number = state.request_ctx.first_chunk().map_or(0, |number| u64::from_le_bytes(*number));
@@ -656,7 +589,9 @@ impl Replica {
         self.node.mut_store().append(&entries);
         self.node.advance_append_async(ready);
         self.send(&immediate);
-        if must_sync || self.pending_readies.len() < PENDING_READIES_MAX {
+        // An empty batch needs no place in the queue, where it could displace a response.
+        let is_awaited = self.pending_readies.is_empty() || !messages.is_empty();
+        if must_sync || (is_awaited && self.pending_readies.len() < PENDING_READIES_MAX) {
             self.pending_readies.push_back(PendingReady { number, must_sync, messages });
         }
         if !must_sync {
@@ -682,20 +617,10 @@ impl Replica {
             self.enqueue(to, message);
         }
     }
-
-    /// Replaces the random election timeout of raft-rs with a hash of the term and member ID. This keeps the replica
-    /// deterministic, while a split vote still repeats only by chance.
-    fn reset_election_timeout(&mut self) {
-        let raft = &mut self.node.raft;
-        let jitter =
-            (raft.term.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ raft.id.wrapping_mul(0xd6e8_feb8_6659_fd93)) >> 40;
-        let jitter = usize::try_from(jitter).expect("a 24-bit value fits in usize") % ELECTION_TICKS;
-        raft.set_randomized_election_timeout(ELECTION_TICKS + jitter);
-    }
 }
 
 /// Returns a raft-rs node with the recovered log and hard state, but no members yet.
-fn restore_raw_node(id: MemberId, restored: &RecoveredRaftState) -> RawNode<RaftLogStorage> {
+fn restore_raw_node(id: MemberId, restored: &RecoveredRaftState, election_ticks: usize) -> RawNode<RaftLogStorage> {
     let RecoveredRaftState { hard_state, applied_index, applied_term, ref entries, is_partial: _ } = *restored;
     let (last_index, last_term) = entries.last().map_or((applied_index, applied_term), |e| (e.index, e.term));
     // If applied entries are included, the first becomes the compaction point and only its term is kept. A follower
@@ -714,10 +639,10 @@ fn restore_raw_node(id: MemberId, restored: &RecoveredRaftState) -> RawNode<Raft
     view.append(&entries.iter().map(to_raft_entry).collect::<Vec<_>>());
     let config = Config {
         id: id.0,
-        election_tick: ELECTION_TICKS,
+        election_tick: election_ticks,
         heartbeat_tick: HEARTBEAT_TICKS,
-        min_election_tick: ELECTION_TICKS,
-        max_election_tick: 2 * ELECTION_TICKS,
+        min_election_tick: election_ticks,
+        max_election_tick: 2 * election_timeout::TICKS_MAX,
         applied: applied_index,
         max_size_per_msg: 1 << 20,
         max_inflight_msgs: IN_FLIGHT_MESSAGES_MAX,
@@ -734,14 +659,11 @@ fn restore_raw_node(id: MemberId, restored: &RecoveredRaftState) -> RawNode<Raft
 /// Bounds the messages that a follower must buffer while it cannot write.
 const IN_FLIGHT_MESSAGES_MAX: usize = 32;
 /// The number of `Ready` batches behind a write at which further responses are dropped, as a network could drop them.
-/// Otherwise a follower with a stalled disk would keep a response for every heartbeat.
+/// Otherwise a follower with a stalled disk would keep a response for every message.
 const PENDING_READIES_MAX: usize = 256;
 /// Length of a Raft tick in microseconds.
 const TICK_US: u64 = 25_000;
-/// Minimum election timeout in ticks. The actual timeout is up to twice as long.
-const ELECTION_TICKS: usize = 13;
-/// Heartbeat interval in ticks. Heartbeats are an idle node's only work. One can be 200 ms late without causing an
-/// election.
+/// Heartbeat interval in ticks. Heartbeats are an idle node's only work.
 const HEARTBEAT_TICKS: usize = 5;
 /// Maximum amount by which a message's term may exceed the current term. It is more elections than a cluster ever
 /// holds, and far from overflow.

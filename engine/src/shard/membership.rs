@@ -15,21 +15,23 @@ pub struct NodeMembership {
     pub has_peers: bool,
     /// See [`ReplicaConfig::retained_entries_max`].
     pub retained_entries_max: usize,
+    /// See [`ReplicaConfig::election_timeout_us`].
+    pub election_timeout_us: u64,
 }
 
 impl NodeMembership {
     /// Returns the membership of a node in a cluster.
     #[must_use]
     pub const fn new(store: Store, initial_members: Vec<NodeId>) -> Self {
-        let retained_entries_max = ReplicaConfig::new(store).retained_entries_max;
-        Self { store, initial_members, has_peers: true, retained_entries_max }
+        let ReplicaConfig { retained_entries_max, election_timeout_us, .. } = ReplicaConfig::new(store);
+        Self { store, initial_members, has_peers: true, retained_entries_max, election_timeout_us }
     }
 
     /// Returns the membership of a single server, or of a storage-class shard.
     #[must_use]
     pub fn standalone() -> Self {
-        let ReplicaConfig { store, retained_entries_max } = ReplicaConfig::single_node();
-        Self { store, initial_members: vec![store.node], has_peers: false, retained_entries_max }
+        let ReplicaConfig { store, retained_entries_max, election_timeout_us } = ReplicaConfig::single_node();
+        Self { store, initial_members: vec![store.node], has_peers: false, retained_entries_max, election_timeout_us }
     }
 
     /// Returns the ID of this node.
@@ -50,6 +52,12 @@ impl NodeMembership {
     }
 
     pub(crate) const fn replica_config(&self) -> ReplicaConfig {
-        ReplicaConfig { store: self.store, retained_entries_max: self.retained_entries_max }
+        let Self { store, retained_entries_max, election_timeout_us, .. } = *self;
+        ReplicaConfig { store, retained_entries_max, election_timeout_us }
+    }
+
+    /// Extends a time limit for round trips to peers by the same factor as the configured election timeout.
+    pub(crate) const fn scale_for_distance(&self, limit_us: u64) -> u64 {
+        limit_us * self.election_timeout_us / ReplicaConfig::ELECTION_TIMEOUT_US_MIN
     }
 }

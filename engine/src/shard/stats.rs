@@ -90,6 +90,8 @@ pub struct ShardStats {
     pub rejected_full_total: u64,
     /// Trims whose grace period for active readers ended early because space was low.
     pub trim_grace_aborts_total: u64,
+    /// Groups whose election timeout is raised because their messages were late.
+    pub election_backoff_groups_count: u64,
     /// Peer messages rejected as invalid.
     pub invalid_peer_messages_total: u64,
     /// Snapshots installed because no replica's log still had the entries that this replica lacked.

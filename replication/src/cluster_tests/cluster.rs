@@ -113,7 +113,7 @@ impl Cluster {
             self.replay(&mut disk, index);
             commit = disk.state.infer_commit(store, disk.log.entries.iter().copied());
         }
-        let config = ReplicaConfig { store, retained_entries_max: self.retained_entries_max };
+        let config = ReplicaConfig { retained_entries_max: self.retained_entries_max, ..ReplicaConfig::new(store) };
         let replica = Replica::new(&config, disk.state.clone(), disk.recovered());
         self.nodes[at].running = Some(Running::new(replica, disk));
     }
@@ -137,6 +137,12 @@ impl Cluster {
 
     pub(super) fn run(&mut self, duration_ms: u64) {
         (0..duration_ms).for_each(|_| self.step());
+    }
+
+    /// Pauses all nodes. Their timers fire before they receive the messages that were in flight.
+    pub(super) fn pause(&mut self, duration_ms: u64) {
+        self.now_us += duration_ms * 1_000;
+        self.network.iter_mut().for_each(|(at_us, ..)| *at_us = self.now_us + 2_000);
     }
 
     /// Advances the simulation by a millisecond.

@@ -144,6 +144,35 @@ fn a_follower_with_a_stalled_disk_keeps_a_bounded_number_of_responses() {
 }
 
 #[test]
+fn a_heartbeat_response_does_not_wait_for_the_write_of_entries() {
+    let mut follower = initial_member(3, with_a_suffix(3));
+    let entries = vec![entry(2, 6, false)];
+    let append = Message { index: 5, index_term: 2, entries, ..Message::new(MessageKind::AppendEntries, 2) };
+    follower.step(1, NodeId(2), append).expect("the message is valid");
+    persist(&mut follower);
+    follower.step(1, NodeId(2), Message::new(MessageKind::Heartbeat, 2)).expect("the heartbeat is valid");
+    let Some(Output::Send(_, response)) = follower.poll() else { panic!("the response must not wait") };
+    assert_eq!((response.kind, follower.poll()), (MessageKind::HeartbeatResponse, None));
+}
+
+#[test]
+fn a_leader_does_not_count_its_own_pause_against_its_followers() {
+    let mut leader = initial_member(3, RecoveredRaftState::default());
+    leader.campaign();
+    for kind in [MessageKind::PreVoteResponse, MessageKind::RequestVoteResponse] {
+        leader.step(1, NodeId(2), Message::new(kind, 1)).expect("the response is valid");
+        drain(&mut leader);
+    }
+    leader.tick(1);
+    leader.tick(10_000_000);
+    assert!(leader.is_leader());
+    for tick in 1..=40 {
+        leader.tick(10_000_000 + tick * TICK_US);
+    }
+    assert!(!leader.is_leader(), "no follower has responded for a second");
+}
+
+#[test]
 fn persisted_commit_index_excludes_entries_of_the_same_write() {
     let mut deposed = initial_member(3, with_a_suffix(3));
     let entries = [4, 5, 6].map(|index| entry(3, index, false)).to_vec();

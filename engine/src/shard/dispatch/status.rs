@@ -46,6 +46,11 @@ impl Shard {
             keyed_rows_bytes: self.groups.keyed_rows_bytes() as u64,
             readers_count: reader.waiting_count() as u64,
             groups: replicator.groups_status(&self.cx.config, &self.groups),
+            election_backoff_groups_count: self
+                .groups
+                .iter()
+                .filter(|group| group.replica.has_raised_election_timeout())
+                .count() as u64,
             health: replicator.health().conditions(),
             cache_bytes: self.log.cache().bytes() as u64,
             index_bytes: (indexer.index_bytes() + indexer.cleaner().memory_bytes()) as u64,

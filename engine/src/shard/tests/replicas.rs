@@ -202,10 +202,11 @@ fn a_move_obeys_the_byte_rate() {
     write_segment(&mut nodes);
     nodes.set_settings(Settings { move_bytes_per_sec: 1_000_000, ..Settings::default() });
     nodes.add_learner(2, &[1, 2]);
-    nodes.run(4000);
+    // Records arrive in windows of 4 MB, and the second window is due after about four seconds.
+    nodes.run(3500);
     let phase = nodes.phase(2);
     assert!(matches!(phase, Some(ReplicaPhase::Partial { copied_bytes: 2_000_000..7_000_000 })), "{phase:?}");
-    nodes.run(8000);
+    nodes.run(8500);
     assert_eq!(nodes.phase(2), Some(ReplicaPhase::Complete));
 }
 

@@ -409,6 +409,12 @@ const REPLICATION: &[ShardMetric] = &[
         |s| s.repaired_rows_total,
     ),
     metric(
+        "millrace_shard_election_backoff_groups",
+        Gauge,
+        "Groups whose election timeout is raised, because a slow network, disk or CPU has delayed their messages.",
+        |s| s.election_backoff_groups_count,
+    ),
+    metric(
         "millrace_shard_invalid_peer_messages_total",
         Counter,
         "Peer messages that were invalid and were ignored.",
