@@ -433,6 +433,11 @@ impl Group {
         !self.is_partial && !self.is_paused && self.rows_as_of.max(self.basins_as_of) <= self.applied_index
     }
 
+    /// Returns the time at which the oldest uncommitted entry was submitted to the log.
+    pub(crate) fn oldest_uncommitted_us(&self) -> Option<u64> {
+        self.log.submitted_us(self.committed + 1).filter(|_| self.replica.last_index() > self.committed)
+    }
+
     /// Returns the index of the last entry that the basins and access tokens reflect.
     pub(crate) fn metadata_as_of(&self) -> u64 {
         self.basins_as_of.max(self.applied_index)

@@ -67,6 +67,8 @@ pub(crate) struct Readings {
     pub(crate) is_log_full: bool,
     /// The age of the oldest committed entry that is not durable here, in microseconds.
     pub(crate) pending_write_us: u64,
+    /// The age of the oldest uncommitted entry of the groups led here, in microseconds.
+    pub(crate) pending_commit_us: u64,
 }
 
 /// A decision to transfer the leadership of a group.
@@ -181,6 +183,7 @@ impl Health {
         let peers: BTreeSet<_> = groups.iter().flat_map(|group| group.peers()).collect();
         self.links.watch(now_us, &peers);
         self.connected = peers.iter().copied().filter(|peer| self.links.is_connected(now_us, *peer)).collect();
+        self.disk.record_commit_delay(readings.pending_commit_us);
         self.disk.poll(now_us, readings.pending_write_us);
         self.full_since_us = readings.is_log_full.then(|| self.full_since_us.unwrap_or(now_us));
         self.own = self.assess(now_us, readings, peers.len() - self.connected.len());

@@ -126,7 +126,8 @@ impl Replicator {
         candidates.sort_by_key(|node| (has_failed(*node), is_slow_follower(now, group, *node), *node != successor));
         if let Some(to) = self.health.choose_healthiest(now.mono_us, health, &candidates) {
             let timeout_us = if has_failed(to) { CATCH_UP_US_MAX } else { BALANCING_CATCH_UP_US_MAX };
-            transfer.pending_transfer = Some(PendingTransfer::new(now.mono_us + timeout_us, slot, to, HINT_STOPPING));
+            transfer.pending_transfer =
+                Some(PendingTransfer::new(deadline_us(step, timeout_us), slot, to, HINT_STOPPING));
         }
     }
 
@@ -168,7 +169,7 @@ impl Replicator {
                 };
                 let Some(slot) = slot.filter(is_eligible) else { return step.effects.reply(to, not_leader_reply()) };
                 self.leader_transfer.pending_transfer =
-                    Some(PendingTransfer::new(step.now.mono_us + CATCH_UP_US_MAX, slot, node, HINT_PINNED));
+                    Some(PendingTransfer::new(deadline_us(step, CATCH_UP_US_MAX), slot, node, HINT_PINNED));
             }
         }
         step.effects.reply(to, Reply::Done);
@@ -251,7 +252,7 @@ impl Replicator {
             && (is_slow || !step.log.stage().has_part(slot))
         {
             pending_transfer.is_requested = true;
-            pending_transfer.until_us = step.now.mono_us + ELECTION_US_MAX;
+            pending_transfer.until_us = deadline_us(step, ELECTION_US_MAX);
             let hint = pending_transfer.hint;
             self.send_timeout_now(step, slot, to, hint);
         }
@@ -271,7 +272,10 @@ impl Replicator {
         let pending = watched.filter_map(|group| {
             group.log.iter().next().filter(|entry| !entry.is_durable && entry.index <= group.committed)
         });
+        let led = step.groups.iter().filter(|group| group.leader_state.is_some());
+        let oldest_uncommitted_us = led.filter_map(Group::oldest_uncommitted_us).min();
         let readings = Readings {
+            pending_commit_us: oldest_uncommitted_us.map_or(0, |since_us| step.now.mono_us.saturating_sub(since_us)),
             has_tier: step.cx.config.has_tier,
             is_stopping: step.cx.is_draining,
             is_log_full: indexer.is_full(&step.cx.config, step.log),
@@ -328,7 +332,7 @@ impl Replicator {
             ) => LONG_BACKOFF_SECONDS,
         };
         self.leader_transfer.pending_transfer =
-            Some(PendingTransfer::new(step.now.mono_us + timeout_us, slot, to, hint));
+            Some(PendingTransfer::new(deadline_us(step, timeout_us), slot, to, hint));
     }
 
     /// Returns the transfer to make if another node should and can lead a group.
@@ -352,6 +356,11 @@ impl Replicator {
         let transfer = transfer.filter(|transfer| transfer.cause.is_some() || !passes.is_any_running());
         transfer.or_else(|| self.health.choose_transfer(now.mono_us, &state.health, &candidates, None))
     }
+}
+
+/// Returns the end of a phase of a transfer that starts now, and may take `limit_us` between nearby nodes.
+const fn deadline_us(step: &Step<'_>, limit_us: u64) -> u64 {
+    step.now.mono_us + step.cx.config.membership.scale_for_distance(limit_us)
 }
 
 /// Returns the other voters that keep their vote and lack few entries, if this node leads the group.

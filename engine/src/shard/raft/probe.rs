@@ -39,7 +39,7 @@ impl Replicator {
             self.is_reachable(config, now.mono_us, node)
                 && group.replica.lag(node).is_some_and(|lag| lag <= uncommitted_count)
         };
-        let pending_since_us = group.log.submitted_us(group.committed + 1).filter(|_| uncommitted_count > 0);
+        let pending_since_us = group.oldest_uncommitted_us();
         let is_stalled = pending_since_us.is_some_and(|since_us| now.mono_us.saturating_sub(since_us) > STALL_US);
         group.replica.configuration().has_quorum(is_current) && !is_stalled
     }

@@ -1,7 +1,8 @@
 //! Detection of a slow or stalled disk.
 //!
 //! The local disk is compared with the followers' disks, not with a fixed latency: a write is late only if a quorum
-//! committed its entry first. If all disks are equally slow, no node is reported.
+//! committed its entry first. If all disks are equally slow, no node is reported. Disks that stall at different
+//! times are equally slow too, so a stall must last much longer than a quorum has recently needed.
 
 /// Observations of the local log device.
 #[derive(Debug, Default)]
@@ -13,6 +14,8 @@ pub(super) struct DiskMonitor {
     window_start_us: u64,
     slow_until_us: u64,
     is_stalled: bool,
+    /// The longest recent wait for a quorum. It halves in about five seconds.
+    commit_delay_us: u64,
 }
 
 impl DiskMonitor {
@@ -22,9 +25,15 @@ impl DiskMonitor {
         self.late_count += u64::from(was_committed && latency_us >= LATE_US);
     }
 
+    /// Records the age of the oldest uncommitted entry. Call this once for each poll.
+    pub(super) fn record_commit_delay(&mut self, delay_us: u64) {
+        let decayed_us = self.commit_delay_us * 31 / 32;
+        self.commit_delay_us = decayed_us.max(delay_us.min(COMMIT_DELAY_US_MAX));
+    }
+
     /// Updates the verdict. `pending_us` is the age of the oldest committed entry that is not durable here.
     pub(super) fn poll(&mut self, now_us: u64, pending_us: u64) {
-        self.is_stalled = pending_us >= STALL_US;
+        self.is_stalled = pending_us >= STALL_US.max(STALL_FACTOR * self.commit_delay_us);
         let mut is_slow = self.is_stalled;
         if now_us - self.window_start_us >= WINDOW_US {
             is_slow |= self.writes_count >= WRITES_MIN && 10 * self.late_count >= 9 * self.writes_count;
@@ -47,6 +56,10 @@ impl DiskMonitor {
 /// A synced write takes a fraction of a millisecond on NVMe, and a few milliseconds on a busy machine.
 const LATE_US: u64 = 5_000;
 const STALL_US: u64 = 150_000;
+/// A write has stalled only if it takes this many times as long as the quorum.
+const STALL_FACTOR: u64 = 6;
+/// A group that cannot commit at all delays the detection of a stall only this much, times the factor.
+const COMMIT_DELAY_US_MAX: u64 = 2_000_000;
 const WINDOW_US: u64 = 1_000_000;
 /// A window with fewer writes gives no verdict.
 const WRITES_MIN: u64 = 20;
@@ -71,5 +84,16 @@ mod tests {
         assert!(disk.is_slow(3 * WINDOW_US + SLOW_US - 1) && !disk.is_slow(3 * WINDOW_US + SLOW_US));
         disk.poll(20 * WINDOW_US, STALL_US);
         assert!(disk.is_stalled() && disk.is_slow(20 * WINDOW_US));
+    }
+
+    #[test]
+    fn a_stall_counts_only_if_the_other_disks_have_been_much_faster() {
+        let mut disk = DiskMonitor::default();
+        disk.record_commit_delay(1_500_000);
+        disk.poll(0, 2_500_000);
+        assert!(!disk.is_stalled());
+        (0..200).for_each(|_| disk.record_commit_delay(0));
+        disk.poll(0, STALL_US);
+        assert!(disk.is_stalled());
     }
 }
