@@ -122,6 +122,9 @@ settings! {
     /// When to compress messages to other nodes. `auto` compresses only on connections that are too slow. Messages
     /// below 4KiB are never compressed
     peer_compression: PeerCompression = PeerCompression::Auto, "peer-compression", "MILLRACE_PEER_COMPRESSION";
+    /// Time without a heartbeat after which a follower may start an election, in milliseconds, from 325 to 5000. Raise
+    /// it on all nodes if a round trip between zones takes over 50 ms. A failover takes up to twice this time
+    election_timeout_ms: u32 = 325, "election-timeout-ms", "MILLRACE_ELECTION_TIMEOUT_MS";
     /// Maximum number of client connections per worker, or fewer if the file descriptor limit requires it. Further
     /// connections get status 429 and are closed
     connections_max: usize = 16_384, "connections-max", "MILLRACE_CONNECTIONS_MAX";

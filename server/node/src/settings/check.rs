@@ -9,6 +9,7 @@ use commands::size::ByteSize;
 use model::claim::CLASS_SHARDS_MAX;
 use model::placement::GROUPS_COUNT_MAX;
 use peers::identity::JoinSecret;
+use replication::ReplicaConfig;
 
 use super::{AuthChoice, Settings, StorageClass, recorded_shards_count};
 
@@ -23,6 +24,7 @@ impl Settings {
         if self.peer_listen.get().is_some() {
             self.check_peer_listen()?;
         }
+        self.check_election_timeout()?;
         self.check_join()?;
         self.check_peer_advertise()?;
         self.check_kafka()?;
@@ -91,6 +93,15 @@ impl Settings {
                 "access tokens are required, so all nodes of the cluster need the same root token. Set it with \
              --root-token-file"
             );
+        }
+        Ok(())
+    }
+
+    fn check_election_timeout(&self) -> anyhow::Result<()> {
+        let min_ms = ReplicaConfig::ELECTION_TIMEOUT_US_MIN / 1000;
+        let max_ms = ReplicaConfig::ELECTION_TIMEOUT_US_MAX / 1000;
+        if !(min_ms..=max_ms).contains(&self.election_timeout_ms.into()) {
+            bail!("election-timeout-ms is {}, but must be from {min_ms} to {max_ms}", self.election_timeout_ms);
         }
         Ok(())
     }
