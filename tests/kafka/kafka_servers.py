@@ -50,6 +50,14 @@ class KafkaNode(Millrace, Clients):
         self.kill_running()
         return self.start()
 
+    def fill_log(self):
+        """Fills the log of a node with one shard. Returns the stream that has to be deleted to free it."""
+        filler = self.basin().create_stream()
+        for size in (200_000, 1_000):
+            assert any(filler.append("x" * size).status == 502 for _ in range(2000))
+        wait_until(lambda: self.metric("millrace_shard_log_full") == 1, "the log is full")
+        return filler
+
     def is_serving(self, broker_count=1):
         """Returns whether Metadata lists that many brokers. With TLS or tokens, it only checks the ports."""
         assert self.alive(), f"exited with status {self.process.returncode}"

@@ -40,15 +40,6 @@ def pipeline(connection, topic, producer, sequences):
     return [connection.receive(each).responses[0].partition_responses[0].error_code for each in sent]
 
 
-def fill_log(node):
-    """Fills the log of a node with one shard. Returns the stream that has to be deleted to free it."""
-    filler = node.basin().create_stream()
-    for size in (200_000, 1_000):
-        assert any(filler.append("x" * size).status == 502 for _ in range(2000))
-    wait_until(lambda: node.metric("millrace_shard_log_full") == 1, "the log is full")
-    return filler
-
-
 class LoggedProducer:
     """An idempotent librdkafka producer that keeps its debug log of exactly-once events, and its delivery reports."""
 
@@ -119,7 +110,7 @@ def test_a_full_log_refuses_all_pipelined_batches_retriably_but_still_reports_a_
     topic, connection = new_topic(node)
     producer = producer_id(connection)
     assert pipeline(connection, topic, producer, [0]) == [0]
-    filler = fill_log(node)
+    filler = node.fill_log()
 
     assert pipeline(connection, topic, producer, [1, 2, 3]) == [KAFKA_STORAGE_ERROR] * 3
     # The producer may resend its first batch, and add a new one, before it has seen the other refusals.
@@ -137,7 +128,7 @@ def test_librdkafka_keeps_its_epoch_while_the_log_is_full(start_node):
     topic, producer = node.create_topic(), LoggedProducer(node, {"batch.num.messages": 1})
     producer.send(topic, 0)
     assert producer.producer.flush(WAIT_SECONDS) == 0
-    filler = fill_log(node)
+    filler = node.fill_log()
 
     for _ in range(5):
         producer.send(topic, 0)

@@ -161,14 +161,12 @@ def test_a_snapshot_carries_open_and_aborted_transactions(start_cluster):
 @pytest.mark.full
 def test_transactions_end_in_a_full_log(start_node):
     node = start_node("--shards", "1", "--log-bytes-max", "64MiB")
-    topic, filler = node.create_topic(3), node.basin().create_stream()
+    topic = node.create_topic(3)
     committing, aborting, abandoned = [TransactionClient(node).start() for _ in range(3)]
     for partition, producer in enumerate([committing, aborting, abandoned]):
         producer.write(topic, [b"value"], partition)
         producer.write_offsets(GROUP, {(topic, partition): 7})
-    for size in (200_000, 1_000):
-        assert any(filler.append("x" * size).status == 502 for _ in range(2000))
-    wait_until(lambda: node.metric("millrace_shard_log_full") == 1, "the log is full")
+    node.fill_log()
 
     committing.commit()
     aborting.abort()
