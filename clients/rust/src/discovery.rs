@@ -31,7 +31,7 @@ async fn run(router: Weak<Router>, token: Arc<Token>) {
     }
 }
 
-/// Asks one node for the others, without retries. Returns false if it is a single server.
+/// Requests the list of nodes from one node, without retries. Returns false if it is a single server.
 async fn refresh(router: Arc<Router>, token: Arc<Token>) -> bool {
     let caller = Caller {
         router,

@@ -92,7 +92,8 @@ pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
     let mut manager = Manager::new(&args.manager)?;
     match args.command {
         TokenCommand::Issue(issue) => {
-            let (id, request) = (escape(&issue.id), Request::post("/v1/access-tokens").json(&issue.to_json()?));
+            let id = escape(&issue.id);
+            let request = Request::post("/v1/access-tokens").json(&issue.to_json()?);
             let issued = manager.call(&format!("issue access token {id}"), &request).await?;
             output::note(&format!("issued access token {id}; store its secret now, because it cannot be shown again"));
             manager.output.print(&issued, || escape(&cell(&issued["access_token"])))
@@ -101,7 +102,8 @@ pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
             LISTING.print(&mut manager, Request::get("/v1/access-tokens").query_opt("prefix", prefix), page).await
         }
         TokenCommand::Revoke { id, confirm } => {
-            let (request, id) = (Request::delete(format!("/v1/access-tokens/{}", encode(&id))), escape(&id));
+            let request = Request::delete(format!("/v1/access-tokens/{}", encode(&id)));
+            let id = escape(&id);
             confirm.ask(&format!("Revoke access token {id}?"))?;
             manager.call(&format!("revoke access token {id}"), &request).await?;
             manager.output.print(&json!({ "revoked": true }), || format!("revoked access token {id}"))
