@@ -167,6 +167,12 @@ impl Tables {
         self.unflushed.get(&segment).is_some_and(|streams| streams.len() > 0)
     }
 
+    /// Returns true if the index entries of all earlier segments are in tables. A segment without entries gets no table,
+    /// so [`Self::indexed_through`] may stay before it.
+    pub(crate) fn is_flushed_before(&self, segment: SegmentNo) -> bool {
+        self.unflushed.range(..segment).next().is_none()
+    }
+
     /// Schedules a segment for flushing even if it has no index entries, for example because rows were relocated to it.
     pub(crate) fn expect_rows(&mut self, segment: SegmentNo) {
         self.unflushed.entry(segment).or_default();

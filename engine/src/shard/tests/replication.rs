@@ -523,6 +523,19 @@ fn the_backlog_of_another_leader_does_not_delay_the_first_flush() {
 }
 
 #[test]
+fn the_tiered_index_of_an_idle_group_passes_a_segment_without_records() {
+    let mut pair = Pair::with_config(&ShardConfig { has_tier: true, tier_flush_us: 300_000, ..config() });
+    assert!(matches!(pair.request(Op::Append(append_op("s", batch(&[b"0"])))), Some(Reply::Appended(_))));
+    pair.advance_time(10);
+    assert!(pair.0[0].shard.log.roll_segment());
+    pair.request(Op::DeleteStream { target: target("s") });
+    pair.advance_time(10);
+    let leader = &pair.0[0];
+    let group = &leader.shard.groups[leader.slot(target("s").group.0)];
+    assert_eq!(group.applied.tiered.up_to, group.applied_index, "{}", leader.shard.debug_state());
+}
+
+#[test]
 fn an_append_is_acknowledged_once_another_disk_has_it() {
     let Pair([leader, follower]) = &mut Pair::new();
     let token = leader.send(Op::Append(append_op("s", batch(&[b"one", b"two"]))));

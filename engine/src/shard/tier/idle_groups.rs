@@ -19,10 +19,9 @@ impl Tier {
     ///
     /// Returns the groups that need an entry for that now.
     pub(crate) fn poll_idle_groups(&mut self, step: &Step<'_>, indexer: &Indexer) -> Vec<GroupSlot> {
-        let is_indexed_before = |current: u64| indexer.tables().indexed_through().0 + 1 >= current;
         // If the current segment has records, it will be closed and uploaded, which advances the index anyway.
         let is_log_idle = self.filling.1.is_none()
-            && step.log.segments().current().is_some_and(|current| is_indexed_before(current.0));
+            && step.log.segments().current().is_some_and(|current| indexer.tables().is_flushed_before(current));
         let is_idle = |slot: &GroupSlot| {
             is_log_idle && needs_idle_entry(&step.groups[*slot], indexer.tables().indexed_through().0, &self.uploads)
         };
