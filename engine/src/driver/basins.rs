@@ -6,17 +6,23 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use model::{BasinId, BasinName, NamePrefix};
 
 use crate::event::{BasinChange, BasinInfo};
 
-/// All basins by name. Shard 0 bounds their number.
+/// All basins, by name and by ID. Shard 0 bounds their number.
 #[derive(Debug, Default)]
 pub struct BasinDirectory {
-    by_name: RwLock<BTreeMap<BasinName, Arc<BasinInfo>>>,
+    basins: RwLock<BasinMaps>,
     generation: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct BasinMaps {
+    by_name: BTreeMap<BasinName, Arc<BasinInfo>>,
+    by_id: BTreeMap<BasinId, Arc<BasinInfo>>,
 }
 
 impl BasinDirectory {
@@ -29,13 +35,13 @@ impl BasinDirectory {
     /// Returns the basin with this name. If it is being deleted, `deleted_at_ms` is set.
     #[must_use]
     pub fn get(&self, basin: &BasinName) -> Option<Arc<BasinInfo>> {
-        self.by_name.read().unwrap_or_else(PoisonError::into_inner).get(basin).cloned()
+        self.read().by_name.get(basin).cloned()
     }
 
-    /// Returns the basin with this ID. It scans all basins, so it is only for background work.
+    /// Returns the basin with this ID. If it is being deleted, `deleted_at_ms` is set.
     #[must_use]
     pub fn get_by_id(&self, id: BasinId) -> Option<Arc<BasinInfo>> {
-        self.by_name.read().unwrap_or_else(PoisonError::into_inner).values().find(|basin| basin.id == id).cloned()
+        self.read().by_id.get(&id).cloned()
     }
 
     /// Returns, in order, up to `limit` basins whose names start with `prefix` and sort after `start_after`. The flag
@@ -44,8 +50,9 @@ impl BasinDirectory {
     pub fn list(&self, prefix: &NamePrefix, start_after: &NamePrefix, limit: usize) -> (Vec<Arc<BasinInfo>>, bool) {
         let (prefix, start_after): (&str, &str) = (prefix.as_ref(), start_after.as_ref());
         let from = if start_after < prefix { Bound::Included(prefix) } else { Bound::Excluded(start_after) };
-        let basins = self.by_name.read().unwrap_or_else(PoisonError::into_inner);
+        let basins = self.read();
         let mut matching = basins
+            .by_name
             .range::<str, _>((from, Bound::Unbounded))
             .take_while(|(name, _)| AsRef::<str>::as_ref(*name).starts_with(prefix))
             .map(|(_, info)| Arc::clone(info));
@@ -55,21 +62,36 @@ impl BasinDirectory {
 
     /// Applies a committed change.
     pub(super) fn apply(&self, change: BasinChange) {
-        let mut basins = self.by_name.write().unwrap_or_else(PoisonError::into_inner);
+        let mut basins = self.basins.write().unwrap_or_else(PoisonError::into_inner);
         self.generation.fetch_add(1, Ordering::Release);
         match change {
             BasinChange::Put(info) => {
-                basins.insert(info.name.clone(), info);
+                // A snapshot can replace a basin by a later one with the same name.
+                basins.remove(&info.name);
+                basins.by_id.insert(info.id, Arc::clone(&info));
+                basins.by_name.insert(info.name.clone(), info);
             }
-            BasinChange::Removed(name) => {
-                basins.remove(&name);
-            }
+            BasinChange::Removed(name) => basins.remove(&name),
+        }
+    }
+
+    fn read(&self) -> RwLockReadGuard<'_, BasinMaps> {
+        self.basins.read().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl BasinMaps {
+    fn remove(&mut self, name: &BasinName) {
+        if let Some(removed) = self.by_name.remove(name) {
+            self.by_id.remove(&removed.id);
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Instant;
+
     use super::*;
 
     fn directory(names: &[&str]) -> BasinDirectory {
@@ -104,7 +126,27 @@ mod tests {
         assert!(directory.get(&name).is_some());
         let generation = directory.generation();
         directory.apply(BasinChange::Removed(name.clone()));
-        assert!(directory.get(&name).is_none());
+        assert!(directory.get(&name).is_none() && directory.get_by_id(BasinId(1)).is_none());
         assert!(directory.generation() > generation, "the workers drop their copies");
+    }
+
+    #[test]
+    fn a_basin_that_is_replaced_under_its_name_has_only_the_new_id() {
+        let directory = directory(&["aaaaaaaa", "aaaaaaaa"]);
+        assert_eq!([1, 2].map(|id| directory.get_by_id(BasinId(id)).is_some()), [false, true]);
+    }
+
+    #[test]
+    fn a_lookup_by_id_costs_the_same_for_the_first_and_the_last_basin() {
+        let names: Vec<_> = (0..10_000).map(|number| format!("basin-{number:05}")).collect();
+        let directory = directory(&names.iter().map(String::as_str).collect::<Vec<_>>());
+        let measure = |id| {
+            let started = Instant::now();
+            assert!(directory.get_by_id(BasinId(id)).is_some());
+            started.elapsed().as_nanos()
+        };
+        // The fastest of many lookups was not interrupted, however busy the machine is.
+        let [first, last] = [1, 10_000].map(|id| (0..100).map(|_| measure(id)).min().unwrap());
+        assert!(last < 50 * first.max(100), "{first} ns for the first basin, and {last} ns for the last");
     }
 }
