@@ -47,6 +47,7 @@ impl Fixture {
             reports: vec![(GROUP.0, Report { leader, term, configuration, in_sync: vec![leader] })],
             samples: Vec::new(),
             inactive: Vec::new(),
+            advancing: Vec::new(),
             drives: DriveReport::default(),
         };
         let request = ClusterRequest::Heartbeat(Box::new(heartbeat));

@@ -149,7 +149,7 @@ pub(super) fn initial_member_replica(group: GroupId, node: NodeId, initial_membe
         last_index: 1,
         configuration: Configuration::of_initial_members(initial_members),
     };
-    ReplicaStatus { state, has_leader: true, bytes: 0, written_bytes: 0, in_sync: None }
+    ReplicaStatus { state, has_leader: true, bytes: 0, written_bytes: 0, in_sync: None, learner_lag_entries: None }
 }
 
 impl StateMachine for TestMachine {

@@ -233,7 +233,7 @@ impl Replicator {
     }
 
     pub(crate) fn record_install_progress(&mut self) {
-        self.snapshots.record_progress();
+        self.snapshots.record_progress(self.step_us);
     }
 
     /// Handles a completed log read. After a transient failure, the range is read again when Raft resends its entries.

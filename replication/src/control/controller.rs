@@ -24,6 +24,7 @@ use super::map::ClusterMap;
 use super::message::{ClusterRequest, ClusterResponse, ControllerStatus, GroupLoad, Install, NodeUsage};
 use super::refusal::Refusal;
 use super::rows::Row;
+use super::shard::ReplicaPhase;
 
 /// The control plane's state machine on the leader of group 0. It lives for one term.
 #[derive(Debug)]
@@ -104,8 +105,11 @@ impl Controller {
             let age_ms = known.seen_ms.map(|seen_ms| state.now().mono_ms.saturating_sub(seen_ms));
             let (used_bytes, needs_in_place_move) = (known.used_bytes, self.planner.needs_in_place_move(state, node));
             nodes.extend(age_ms.map(|age_ms| NodeUsage { node, age_ms, used_bytes, needs_in_place_move }));
-            let copied = known.copied_bytes.iter();
-            installs.extend(copied.map(|(&group, &copied_bytes)| Install { group, node, copied_bytes }));
+            for replica in &known.inactive {
+                if let ReplicaPhase::Partial { copied_bytes } = replica.phase {
+                    installs.push(Install { group: replica.group, node, copied_bytes });
+                }
+            }
         }
         let led = state.map().groups().filter(|group| state.has_leader(group.id));
         let load = |group| {

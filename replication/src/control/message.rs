@@ -87,6 +87,8 @@ pub struct Heartbeat {
     pub samples: Vec<LoadSample>,
     /// Its replicas of data groups that are partial, silent or without a leader.
     pub inactive: Vec<ReplicaState>,
+    /// The IDs of the groups that are moving to it, and that it is copying or will copy in their turn.
+    pub advancing: Vec<u32>,
     /// The members that its drives have lost, or should give up.
     pub drives: DriveReport,
 }
@@ -152,7 +154,7 @@ pub struct Install {
     pub group: GroupId,
     /// The node that receives the snapshot.
     pub node: NodeId,
-    /// The bytes that it has received.
+    /// The bytes that it has received since its process started.
     pub copied_bytes: u64,
 }
 

@@ -24,6 +24,9 @@ pub struct ShardReplicas {
     pub tombstones: BTreeMap<GroupId, MemberId>,
     /// The bytes of the log that cannot be evicted or reused.
     pub used_bytes: u64,
+    /// True if the shard's snapshot install has advanced in the last seconds, or waits only for the move rate. A shard
+    /// installs one group at a time, so its other new replicas are then waiting for their turn.
+    pub is_install_advancing: bool,
     /// The [`ClusterMap::digest`] of the map in the latest [`ReplicaCommand::SetMap`], or 0.
     pub map_digest: u64,
     /// The shard's drive. The shard leaves the default, and the host of the agent fills it in on a node with drives.
@@ -72,6 +75,8 @@ pub struct ReplicaStatus {
     pub written_bytes: u64,
     /// The members that are in sync, if this replica leads.
     pub in_sync: Option<Vec<NodeId>>,
+    /// The most entries that a learner lacks, if this replica leads a data group that has a learner.
+    pub learner_lag_entries: Option<u64>,
 }
 
 /// The part of a replica's status that the controller needs to follow an install, or to choose a survivor.
@@ -101,7 +106,7 @@ pub struct ReplicaState {
 pub enum ReplicaPhase {
     /// It waits for a snapshot, installs one, or lacks the entries that were committed during one.
     Partial {
-        /// The bytes of the snapshot that it has received.
+        /// The bytes of the snapshot that it has received since its process started.
         copied_bytes: u64,
     },
     /// It has a consistent state.
@@ -122,6 +127,8 @@ pub struct LoadSample {
     pub bytes: u64,
     /// The counter of written bytes.
     pub written_bytes: u64,
+    /// The most entries that a learner lacks, if the group has one.
+    pub learner_lag_entries: Option<u64>,
 }
 
 /// A command from the agent to a shard. Member IDs are compared by [`MemberId::added_at`].
@@ -185,7 +192,8 @@ impl ReplicaStatus {
     /// Returns the measurement of a leader.
     pub(super) fn sample(&self) -> Option<LoadSample> {
         let ReplicaState { group, term, .. } = self.state;
-        self.in_sync.as_ref().map(|_| LoadSample { group, term, bytes: self.bytes, written_bytes: self.written_bytes })
+        let Self { bytes, written_bytes, learner_lag_entries, .. } = *self;
+        self.in_sync.as_ref().map(|_| LoadSample { group, term, bytes, written_bytes, learner_lag_entries })
     }
 
     /// Returns the report of a leader on `node`.

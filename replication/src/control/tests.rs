@@ -5,6 +5,7 @@ mod controller;
 mod drives;
 mod leader;
 mod map;
+mod moves;
 mod node;
 mod parts;
 mod placement;

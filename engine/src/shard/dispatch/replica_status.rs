@@ -1,6 +1,8 @@
 //! The status of a shard's replicas, which the node's agent reads and reports to the controller.
 
+use model::GroupId;
 use replication::control::{ClusterMap, ReplicaPhase, ReplicaState, ReplicaStatus, ShardDrive, ShardReplicas};
+use replication::membership::Role;
 
 use crate::event::Now;
 use crate::shard::Shard;
@@ -25,6 +27,7 @@ impl Shard {
                 bytes: group.sizes.frames_bytes(group.applied.streams.usage.total()).min(bytes_max),
                 written_bytes: group.sizes.written_bytes,
                 in_sync: group.leader_state.as_ref().map(|_| group.replica.in_sync(now.mono_us).collect()),
+                learner_lag_entries: learner_lag_entries(group),
             }
         };
         let replicas: Vec<_> = self.groups.slots().map(|slot| status(&self.groups[slot])).collect();
@@ -34,6 +37,7 @@ impl Shard {
         }
         ShardReplicas {
             used_bytes: replicas.iter().map(|replica| replica.bytes).sum(),
+            is_install_advancing: dispatcher.replicator.is_install_advancing(now),
             map_digest: self.cx.map.as_ref().map_or(0, ClusterMap::digest),
             replicas,
             tombstones,
@@ -63,4 +67,13 @@ impl Shard {
             configuration: member.configuration.clone(),
         }
     }
+}
+
+/// Returns the most entries that a learner lacks, if this node leads a data group that has one.
+fn learner_lag_entries(group: &Group) -> Option<u64> {
+    if group.id == GroupId::METADATA {
+        return None;
+    }
+    let learners = group.replica.configuration().members.iter().filter(|member| member.role == Role::Learner);
+    learners.filter_map(|learner| group.replica.lag(learner.store.node)).max()
 }

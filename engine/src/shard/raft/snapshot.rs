@@ -77,6 +77,8 @@ pub(crate) struct Snapshots {
     /// The last install that was suspended. Cleared once no incomplete group has a leader.
     suspended: Option<Suspension>,
     pace: MovePace,
+    /// The time at which an install last received missing records, or finished a row at its first attempt.
+    advanced_us: Option<u64>,
 }
 
 /// A snapshot install in progress. A shard installs one group at a time.
@@ -182,8 +184,13 @@ impl Snapshots {
         self.needs_checkpoint = false;
     }
 
-    pub(super) fn record_progress(&mut self) {
+    /// Records that the install has finished a row.
+    pub(super) fn record_progress(&mut self, now_us: u64) {
         self.install.iter_mut().for_each(|install| install.stalled_count = 0);
+        // An install that cannot get or store its records passes over the same rows after each suspension.
+        if self.suspended.is_none() {
+            self.advanced_us = Some(now_us);
+        }
     }
 
     /// Returns true if repeated requests found no replica that is as far along as the local state.
@@ -512,6 +519,7 @@ impl Replicator {
         let frames = install.fetcher.take_frames(groups[install.slot].id, frames)?;
         install.fetcher.complete(now.mono_us, first, unavailable);
         if !frames.is_empty() {
+            self.snapshots.advanced_us = Some(now.mono_us);
             (install.stalled_count, install.retry_at_us) = (0, now.mono_us + REQUEST_TIMEOUT_US);
         }
         install.frames.extend(frames);

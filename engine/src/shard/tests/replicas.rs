@@ -211,6 +211,22 @@ fn a_move_obeys_the_byte_rate() {
 }
 
 #[test]
+fn an_install_advances_while_it_waits_for_the_byte_rate_but_not_without_a_source() {
+    let mut nodes = Nodes::new(&config(), 2);
+    write_segment(&mut nodes);
+    nodes.set_settings(Settings { move_bytes_per_sec: 1000, ..Settings::default() });
+    nodes.add_learner(2, &[1, 2]);
+    nodes.run(8000);
+    assert!(nodes.status(2).is_install_advancing);
+    let lags: Vec<_> = nodes.status(1).replicas.iter().filter_map(|replica| replica.learner_lag_entries).collect();
+    assert!(matches!(lags[..], [lag] if lag > 0), "{lags:?}");
+    nodes.lost.push(1);
+    nodes.set_settings(Settings::default());
+    nodes.run(6000);
+    assert!(!nodes.status(2).is_install_advancing);
+}
+
+#[test]
 fn a_node_with_a_corrupt_log_is_silent_until_it_is_refilled_under_a_new_id() {
     let mut nodes = Nodes::new(&config(), 3);
     nodes.move_to(&[1, 2, 3]);

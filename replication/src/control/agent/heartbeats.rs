@@ -60,6 +60,7 @@ impl Heartbeats {
             reports,
             samples: of_data().filter_map(ReplicaStatus::sample).collect(),
             inactive: inactive.map(|replica| replica.state.clone()).collect(),
+            advancing: local.advancing_moves(map).map(|group| group.0).collect(),
             drives: DriveReport::default(),
         };
         Some((self.last_id, heartbeat))

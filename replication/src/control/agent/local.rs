@@ -47,6 +47,14 @@ impl<'a> LocalReplicas<'a> {
         replicas.filter(|replica| replica.state.phase != ReplicaPhase::Removing)
     }
 
+    /// Returns the groups that are moving to a shard whose snapshot installs advance.
+    pub(super) fn advancing_moves(&self, map: &ClusterMap) -> impl Iterator<Item = GroupId> {
+        let shards = self.shards.iter().filter(|shard| shard.is_online() && shard.is_install_advancing);
+        let replicas = shards.flat_map(|shard| &shard.replicas).filter(|replica| replica.has_leader);
+        let groups = replicas.filter_map(|replica| map.group(replica.state.group));
+        groups.filter(|group| group.arriving().any(|node| node == self.intact.node)).map(|group| group.id)
+    }
+
     /// Returns the only store for which a replica of `group` may be created now.
     pub(super) fn store_for(&self, group: GroupId) -> Option<Store> {
         if group == GroupId::METADATA { Some(self.intact) } else { self.current }

@@ -1,26 +1,26 @@
-//! The recording of a heartbeat's reports, loads and installs.
+//! The recording of a heartbeat's reports and loads, and of the progress of moves.
 
-use std::collections::BTreeMap;
-
+use model::GroupId;
 use model::planted_bugs::planted;
-use model::{GroupId, NodeId};
 
 use super::state::State;
 use crate::control::group::Report;
 use crate::control::message::{Heartbeat, REPORTS_MAX};
 use crate::control::rows::Record;
-use crate::control::shard::{ReplicaPhase, ReplicaState};
+use crate::control::shard::LoadSample;
 
 /// Records the heartbeat of a registered node.
 pub(super) fn record(state: &mut State, heartbeat: Heartbeat) {
-    let Heartbeat { facts, used_bytes, replicas_count, follows_metadata, reports, samples, mut inactive, drives } =
-        heartbeat;
+    record_progress(state, &heartbeat);
+    let Heartbeat {
+        facts, used_bytes, replicas_count, follows_metadata, reports, samples, mut inactive, drives, ..
+    } = heartbeat;
     for (group, report) in reports.into_iter().take(REPORTS_MAX).filter(|(_, report)| report.leader == facts.id) {
         record_report(state, GroupId(group), report);
     }
     samples.into_iter().for_each(|sample| state.measure(facts.id, sample));
     inactive.retain(|replica| state.map().group(replica.group).is_some());
-    record_installs(state, facts.id, &inactive);
+    state.charge(inactive.len());
     state.needs_survey |= follows_metadata != state.node(facts.id).follows_metadata;
     let (now_ms, node) = (state.now().mono_ms, state.node_mut(facts.id));
     (node.used_bytes, node.replicas_count, node.inactive) = (used_bytes, replicas_count, inactive);
@@ -60,18 +60,23 @@ fn record_report(state: &mut State, id: GroupId, mut report: Report) {
     state.write(Record::Report(id, report));
 }
 
-fn record_installs(state: &mut State, node: NodeId, replicas: &[ReplicaState]) {
-    let mut furthest = BTreeMap::new();
-    for replica in replicas {
-        let ReplicaPhase::Partial { copied_bytes } = replica.phase else { continue };
-        let before = state.node(node).copied_bytes.get(&replica.group).copied().unwrap_or(0);
-        if copied_bytes > before {
-            state.group_mut(replica.group).progress_ms = state.now().mono_ms;
+/// Records the moves that advance. The destination reports that during a snapshot, and the leader shows it afterwards.
+fn record_progress(state: &mut State, heartbeat: &Heartbeat) {
+    let now_ms = state.now().mono_ms;
+    for id in heartbeat.advancing.iter().map(|id| GroupId(*id)) {
+        if state.map().group(id).is_some() {
+            state.group_mut(id).restart_progress(now_ms);
         }
-        furthest.insert(replica.group, copied_bytes.max(before));
     }
-    state.charge(replicas.len());
-    state.node_mut(node).copied_bytes = furthest;
+    for &LoadSample { group: id, learner_lag_entries, .. } in &heartbeat.samples {
+        let Some(lag_entries) = learner_lag_entries.filter(|_| state.map().group(id).is_some()) else { continue };
+        let group = state.group_mut(id);
+        // A learner that receives entries more slowly than the group writes them will never catch up.
+        if group.lag_entries_min.is_none_or(|least| lag_entries < least) {
+            group.lag_entries_min = Some(lag_entries);
+            group.progress_ms = now_ms;
+        }
+    }
 }
 
 /// The range of the time after a voter has fallen out of sync in which no voter is recorded as back in sync.

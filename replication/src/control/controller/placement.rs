@@ -7,7 +7,7 @@ use model::NodeId;
 use super::drives;
 use super::state::{Load, State};
 use super::survey::{Survey, is_ready};
-use crate::control::group::{Group, Reason};
+use crate::control::group::{Group, Reason, future_voters};
 use crate::control::node::Node;
 use crate::membership::Store;
 
@@ -44,7 +44,7 @@ pub(super) fn needed_change(state: &State, survey: &Survey, group: &Group, reaso
     let has_surplus = voters.len() > map.settings().voters_max(group.id, survey.active_count);
     let has_too_few = voters.len() < map.settings().voters_min(group.id, survey.active_count);
     let removed = match reason {
-        Reason::Repair => nodes.find(|node| survey.is_dead(state, *node) || drives::needs_repair(state, group, *node)),
+        Reason::Repair => nodes.find(|node| needs_repair(state, survey, group, *node)),
         Reason::ReplicationFactor if has_too_few && (voters.len() < 3 || !survey.has_outage) => {
             // A group of one gets two voters or none, because two voters are less available than one.
             return Some(Change { removed: None, added_count: if voters.len() == 1 { 2 } else { 1 } });
@@ -69,6 +69,19 @@ pub(super) fn needed_change(state: &State, survey: &Survey, group: &Group, reaso
         | Reason::Nodes => None,
     };
     Some(Change { removed: Some(removed?), added_count: usize::from(!has_surplus) })
+}
+
+/// Returns the voters with which a move in progress replaces a voter that needs a repair, and keeps its source.
+///
+/// A group makes one change at a time, so the repair would otherwise wait for the move and then start a second copy. If
+/// the destination is in the wrong zone for the repair, a later move corrects that.
+pub(super) fn repair_with_move(state: &State, survey: &Survey, group: &Group) -> Option<Vec<Store>> {
+    group.arriving().next()?;
+    let is_broken = |store: &Store| needs_repair(state, survey, group, store.node);
+    let voters = || future_voters(group.configuration());
+    let broken = voters().find(|store| group.target().voters.contains(store) && is_broken(store))?;
+    let source = voters().find(|store| !group.wants_voter(store.node) && !is_broken(store))?;
+    Some(others(group, Some(broken.node)).chain([source]).collect())
 }
 
 /// Returns the voters after a change. A new voter goes to the emptiest zone, and there to the least loaded node.
@@ -165,6 +178,11 @@ pub(super) fn balance_leader(state: &State, survey: &Survey, group: &Group) -> O
 
 pub(super) fn is_active(state: &State, node: NodeId) -> bool {
     state.map().node(node).is_some_and(Node::is_active)
+}
+
+/// Returns true if the group's voter on `node` must be rebuilt.
+fn needs_repair(state: &State, survey: &Survey, group: &Group, node: NodeId) -> bool {
+    survey.is_dead(state, node) || drives::needs_repair(state, group, node)
 }
 
 /// Orders the voters of a group, starting with the one that should give up its replica first.

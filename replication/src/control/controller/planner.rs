@@ -116,7 +116,8 @@ impl Planner {
         }
     }
 
-    /// Replaces a target that the group cannot reach. These changes need no destination, so they never wait.
+    /// Replaces a target that the group cannot reach, or that delays a repair. These changes need no new destination,
+    /// so they never wait.
     fn correct_target(&self, state: &mut State, id: GroupId) {
         let Some(group) = state.map().group(id).filter(|group| group.pending_recovery().is_none()) else { return };
         let is_outdated = |store: &Store| state.reachable_store(group, *store) != *store;
@@ -126,6 +127,8 @@ impl Planner {
             (future_voters(group.configuration()).collect(), Reason::Recovery)
         } else if !stuck.is_empty() {
             (future_voters(group.configuration()).collect(), Reason::Abandoned)
+        } else if let Some(voters) = placement::repair_with_move(state, &self.survey, group) {
+            (voters, Reason::Repair)
         } else if group.target().voters.iter().any(is_outdated) {
             (
                 group.target().voters.clone(),

@@ -47,8 +47,6 @@ pub(super) struct NodeState {
     pub(super) drives: DriveReport,
     /// The time at which it last followed group 0, or came up.
     pub(super) followed_ms: u64,
-    /// The furthest that each of its partial replicas has come. An install that restarts makes no progress.
-    pub(super) copied_bytes: BTreeMap<GroupId, u64>,
     /// The time until which it receives no replicas, because a move to it got stuck.
     pub(super) avoided_until_ms: u64,
     /// The data groups in which it should vote.
@@ -67,6 +65,8 @@ pub(super) struct GroupState {
     meter: Option<Meter>,
     /// The time at which its move last advanced.
     pub(super) progress_ms: u64,
+    /// The fewest entries that its learners have lacked since their snapshots.
+    pub(super) lag_entries_min: Option<u64>,
     /// The time at which a voter last fell out of sync, and for how long after it no voter is recorded as back in sync.
     pub(super) shrunk_ms: u64,
     pub(super) hold_ms: u64,
@@ -292,7 +292,8 @@ impl State {
         let target =
             Target { revision: old.revision.max(group.configuration().revision) + 1, voters, learners, leader };
         let assignment = Assignment { target, reason, revised_ms: self.now.wall_ms, ..group.assignment.clone() };
-        self.group_mut(id).progress_ms = self.now.mono_ms;
+        let now_ms = self.now.mono_ms;
+        self.group_mut(id).restart_progress(now_ms);
         self.write(Record::Assignment(id, assignment));
     }
 
@@ -309,6 +310,14 @@ impl State {
             let sender = nodes.entry(group.report.leader).or_default();
             sender.sending_count = operator(sender.sending_count, 1);
         }
+    }
+}
+
+impl GroupState {
+    /// Records that the group's move has started or is installing a snapshot, so that the catch-up is yet to come.
+    pub(super) const fn restart_progress(&mut self, now_ms: u64) {
+        self.progress_ms = now_ms;
+        self.lag_entries_min = None;
     }
 }
 
@@ -349,7 +358,6 @@ static UNKNOWN_NODE: NodeState = NodeState {
     inactive: Vec::new(),
     drives: DriveReport { state: DriveState::Online, lost: BTreeMap::new(), misplaced: None, may_move_in_place: false },
     followed_ms: 0,
-    copied_bytes: BTreeMap::new(),
     avoided_until_ms: 0,
     voting: Load::ZERO,
     leading: Load::ZERO,

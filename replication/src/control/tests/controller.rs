@@ -31,6 +31,7 @@ impl Harness {
             reports: report.into_iter().map(|report| (1, report)).collect(),
             samples: Vec::new(),
             inactive: Vec::new(),
+            advancing: Vec::new(),
             drives: DriveReport::default(),
         };
         let handled = self.controller.handle(at(now_ms), ClusterRequest::Heartbeat(Box::new(heartbeat)));

@@ -22,6 +22,8 @@ pub(super) struct TestGroup {
     pub(super) write_bytes_per_sec: u64,
     pub(super) written_bytes: u64,
     pub(super) forced_count: u64,
+    /// The entries that a learner lacks after its snapshot. It gets no vote until this is 0.
+    pub(super) learner_lag_entries: u64,
 }
 
 pub(super) struct TestNode {
@@ -35,6 +37,8 @@ pub(super) struct TestNode {
     pub(super) is_up: bool,
     /// True if no install of a data group makes progress.
     pub(super) is_stalled: bool,
+    /// True if each shard installs one data group at a time, as a real one does.
+    pub(super) installs_in_turn: bool,
     pub(super) removal: Option<Removal>,
     /// The number of heartbeats and fetches.
     pub(super) requests_count: u64,
@@ -48,13 +52,14 @@ pub(super) struct TestShard {
     pub(super) tombstones: BTreeMap<GroupId, MemberId>,
     pub(super) map: ClusterMap,
     pub(super) drive: ShardDrive,
+    pub(super) is_install_advancing: bool,
 }
 
 /// Returns a complete replica without a leader.
 pub(super) fn replica(group: GroupId, id: MemberId, epoch: u64) -> ReplicaStatus {
     let (phase, configuration) = (ReplicaPhase::Complete, Configuration::of_initial_members(&[]));
     let state = ReplicaState { group, id, epoch, phase, term: 0, last_term: 0, last_index: 0, configuration };
-    ReplicaStatus { state, has_leader: false, bytes: 0, written_bytes: 0, in_sync: None }
+    ReplicaStatus { state, has_leader: false, bytes: 0, written_bytes: 0, in_sync: None, learner_lag_entries: None }
 }
 
 impl TestNode {
@@ -77,6 +82,7 @@ impl TestNode {
             inbox,
             is_up: true,
             is_stalled: false,
+            installs_in_turn: false,
             removal,
             requests_count: 0,
             created,
@@ -91,6 +97,9 @@ impl TestNode {
         for shard in &mut self.shards {
             shard.map = ClusterMap::default();
             shard.replicas.values_mut().for_each(|replica| (replica.has_leader, replica.in_sync) = (false, None));
+            for replica in shard.replicas.values_mut().filter(|replica| is_partial(replica)) {
+                replica.state.phase = ReplicaPhase::Partial { copied_bytes: 0 };
+            }
         }
         self.published = self.shards.iter().map(TestShard::status).collect();
     }
@@ -132,11 +141,14 @@ impl TestNode {
         }
         let arrived: Vec<_> = self.inbox.extract_if(.., |(at_ms, ..)| *at_ms <= now_ms).collect();
         arrived.into_iter().for_each(|(_, shard, command)| self.execute(usize::from(shard.0), command, groups));
-        for (id, replica) in
-            self.shards.iter_mut().filter(|shard| shard.is_online()).flat_map(|shard| &mut shard.replicas)
-        {
-            let copy_bytes = Some(copy_bytes).filter(|_| !self.is_stalled || *id == GroupId::METADATA);
-            follow(replica, &groups[id.0 as usize], &self.facts, copy_bytes);
+        for shard in self.shards.iter_mut().filter(|shard| shard.is_online()) {
+            shard.is_install_advancing = false;
+            for (id, replica) in &mut shard.replicas {
+                let must_wait = self.is_stalled || (self.installs_in_turn && shard.is_install_advancing);
+                let may_copy = is_partial(replica) && (!must_wait || *id == GroupId::METADATA);
+                follow(replica, &groups[id.0 as usize], &self.facts, may_copy.then_some(copy_bytes));
+                shard.is_install_advancing |= may_copy && replica.has_leader;
+            }
         }
     }
 
@@ -202,10 +214,15 @@ impl TestShard {
             replicas: self.replicas.values().cloned().collect(),
             tombstones: self.tombstones.clone(),
             used_bytes: self.replicas.values().map(|replica| replica.bytes).sum(),
+            is_install_advancing: self.is_install_advancing,
             map_digest: self.map.digest(),
             drive: self.drive,
         }
     }
+}
+
+const fn is_partial(replica: &ReplicaStatus) -> bool {
+    matches!(replica.state.phase, ReplicaPhase::Partial { .. })
 }
 
 fn follow(replica: &mut ReplicaStatus, group: &TestGroup, node: &NodeFacts, copy_bytes: Option<u64>) {
@@ -213,14 +230,16 @@ fn follow(replica: &mut ReplicaStatus, group: &TestGroup, node: &NodeFacts, copy
     let is_this = |member: &Member| member.id == state.id && node.intact_store().covers(member.store);
     replica.has_leader = group.leader.is_some() && group.configuration.member(node.id).is_some_and(is_this);
     replica.in_sync = (replica.has_leader && group.leader == Some(node.id)).then(|| group.in_sync.clone());
+    let has_learner = group.configuration.members.iter().any(|member| member.role == Role::Learner);
+    replica.learner_lag_entries = has_learner.then_some(group.learner_lag_entries);
     if !replica.has_leader {
         return;
     }
     if let (ReplicaPhase::Partial { copied_bytes }, Some(copy_bytes)) = (state.phase, copy_bytes) {
-        replica.bytes = group.bytes.min(copied_bytes + copy_bytes);
+        replica.bytes = group.bytes.min(replica.bytes + copy_bytes);
+        let copied_bytes = copied_bytes + copy_bytes;
         let is_done = replica.bytes == group.bytes;
-        state.phase =
-            if is_done { ReplicaPhase::Complete } else { ReplicaPhase::Partial { copied_bytes: replica.bytes } };
+        state.phase = if is_done { ReplicaPhase::Complete } else { ReplicaPhase::Partial { copied_bytes } };
     }
     if state.phase == ReplicaPhase::Complete {
         (state.term, state.last_term, state.last_index) = (group.term, group.term, group.last_index);

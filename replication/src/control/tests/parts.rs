@@ -63,8 +63,15 @@ fn heartbeat(number: u32) -> ClusterRequest {
         replicas_count: 1,
         follows_metadata: true,
         reports: vec![(number, report)],
-        samples: vec![LoadSample { group: GroupId(number), term: 1, bytes: 0, written_bytes: 0 }],
+        samples: vec![LoadSample {
+            group: GroupId(number),
+            term: 1,
+            bytes: 0,
+            written_bytes: 0,
+            learner_lag_entries: None,
+        }],
         inactive: Vec::new(),
+        advancing: Vec::new(),
         drives: DriveReport::default(),
     }))
 }

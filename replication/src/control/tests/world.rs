@@ -52,6 +52,7 @@ impl World {
             write_bytes_per_sec: 0,
             written_bytes: 0,
             forced_count: 0,
+            learner_lag_entries: 0,
         };
         let mut world = Self {
             now_ms: 0,
@@ -213,12 +214,12 @@ impl World {
         group.in_sync = voters.map(|member| member.store.node).collect();
         group.last_index += 1;
         group.written_bytes += group.write_bytes_per_sec * percent / 100 * STEP_MS / 1000;
+        let is_caught_up = |it: &Member| runs(it) && (it.role != Role::Learner || group.learner_lag_entries == 0);
         let step = match group.leader.filter(|leader| group.in_sync.contains(leader)) {
             None => Some(Step::Transfer(group.in_sync[id.0 as usize % group.in_sync.len()])),
-            Some(leader) => nodes[&leader]
-                .shard_of(id)
-                .and_then(|shard| shard.map.group(id))
-                .and_then(|seen| next_step(&group.configuration, seen.target(), leader, group.last_index, &runs)),
+            Some(leader) => nodes[&leader].shard_of(id).and_then(|shard| shard.map.group(id)).and_then(|seen| {
+                next_step(&group.configuration, seen.target(), leader, group.last_index, &is_caught_up)
+            }),
         };
         match step {
             Some(Step::Configure(configuration)) => group.configuration = configuration,

@@ -57,6 +57,12 @@ pub(super) async fn move_replica(data: &Path, args: &MoveReplicaArgs) -> anyhow:
     client.request(ClusterRequest::MoveReplica { group, from, to }).await?;
     if !args.no_wait {
         await_move(&mut client, group, to, revision).await?;
+        if client.map().group(group).is_some_and(|it| it.target().voters.iter().any(|store| store.node == from)) {
+            bail!(
+                "node {to} has replaced a failed replica of the group instead, so node {from} keeps its replica. To \
+                 move that one, choose another destination"
+            );
+        }
     }
     let verb = if args.no_wait { "started to move" } else { "moved" };
     let message = format!("{verb} the replica of group {} from node {from} to node {to}", args.group);

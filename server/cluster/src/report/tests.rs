@@ -42,7 +42,8 @@ impl Cluster {
         for _ in 0..secs {
             self.now.mono_ms += 1000;
             for node in nodes.clone() {
-                let load = |group| LoadSample { group, term: 0, bytes: 1000, written_bytes: 0 };
+                let load =
+                    |group| LoadSample { group, term: 0, bytes: 1000, written_bytes: 0, learner_lag_entries: None };
                 let heartbeat = Heartbeat {
                     facts: facts(node),
                     used_bytes: node << 20,
@@ -51,6 +52,7 @@ impl Cluster {
                     reports: Vec::new(),
                     samples: self.led_by(node).map(load).collect(),
                     inactive: Vec::new(),
+                    advancing: Vec::new(),
                     drives: DriveReport::default(),
                 };
                 assert_eq!(self.request(ClusterRequest::Heartbeat(Box::new(heartbeat))), ClusterResponse::Done);

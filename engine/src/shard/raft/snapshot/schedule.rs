@@ -49,6 +49,12 @@ impl Replicator {
         pace.bytes_per_sec = bytes_per_sec;
     }
 
+    /// Returns true if an install has advanced lately, or waits only for the rate of moves.
+    pub(crate) fn is_install_advancing(&self, now: Now) -> bool {
+        let snapshots = &self.snapshots;
+        snapshots.advanced_us.is_some_and(|at_us| now.mono_us < at_us.max(snapshots.pace.paid_us) + ADVANCING_US)
+    }
+
     /// Starts installing a snapshot of a group, unless another install is in progress and does not yield to it.
     pub(in crate::shard::raft) fn start_snapshot_install(
         &mut self,
@@ -103,3 +109,5 @@ impl Replicator {
 
 /// The time for which a move may save up its rate. It spans a few ticks, at which a waiting move continues.
 const BURST_US: u64 = 100_000;
+/// The time for which an install counts as advancing after its latest progress. It spans a few heartbeats of the agent.
+const ADVANCING_US: u64 = 5_000_000;
