@@ -252,6 +252,8 @@ impl Health {
     }
 
     /// Returns the best of `candidates` to take over a group from a node that is stopping.
+    ///
+    /// A candidate that is stopping too ignores the request, so two such nodes would wait for each other.
     pub(crate) fn choose_successor(
         &self,
         now_us: u64,
@@ -259,7 +261,8 @@ impl Health {
         candidates: impl Iterator<Item = NodeId>,
     ) -> Option<NodeId> {
         let responsive = candidates.filter(|peer| self.links.is_responsive(now_us, *peer));
-        responsive.min_by_key(|peer| (!self.has_report(now_us, group, *peer), self.fitness(now_us, group, *peer)))
+        let staying = responsive.filter(|peer| !group.status(now_us, *peer).conditions.contains(Condition::Stopping));
+        staying.min_by_key(|peer| (!self.has_report(now_us, group, *peer), self.fitness(now_us, group, *peer)))
     }
 
     /// Returns the first of the healthiest `candidates` to take over a group from a leader that is being demoted.

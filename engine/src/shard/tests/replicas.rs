@@ -249,6 +249,16 @@ fn a_node_with_a_corrupt_log_is_silent_until_it_is_refilled_under_a_new_id() {
 }
 
 #[test]
+fn a_stopping_leader_does_not_wait_for_a_voter_that_is_stopping_too() {
+    let mut nodes = Nodes::new(&config(), 2);
+    nodes.move_to(&[1, 2]);
+    nodes.rig(2).step(Event::Drain);
+    nodes.rig(1).step(Event::Drain);
+    nodes.run(1000);
+    assert!(nodes.rig(1).shard.is_idle());
+}
+
+#[test]
 fn a_forced_survivor_keeps_the_entries_that_it_did_not_know_to_be_committed() {
     let mut nodes = Nodes::new(&config(), 3);
     nodes.move_to(&[1, 2, 3]);
