@@ -94,7 +94,9 @@ def pose_as_member(node):
     status = raw_peer.exchange(node.peer, raw_peer.request("status"))
     other = next(each["id"] for each in status["cluster"]["nodes"] if each["id"] != status["id"])
     fields = {"cluster": status["cluster"]["cluster"], "from": other, "to": status["id"], "incarnations": []}
-    request = raw_peer.request("connect", feature_level_max=status["feature_level_max"], **fields)
+    request = raw_peer.request(
+        "connect", address="127.0.0.1:1", feature_level_max=status["feature_level_max"], **fields
+    )
     request["request"]["kind"] = "forwarding"
     return raw_peer.exchange_without_tls(node.peer, request)
 

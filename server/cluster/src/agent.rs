@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use engine::event::Op;
+use futures_util::{StreamExt as _, stream};
 use model::NodeId;
 use node::usage::transfer::UsageTransfer;
 use node::worker::Worker;
@@ -146,7 +147,7 @@ impl AgentTask {
         self.changed.notify_one();
     }
 
-    /// Fetches the map from a peer. If that fails, it tries the seeds, because every peer in an old map may be gone.
+    /// Fetches the map from a peer. If that fails, it tries the seeds, because the peers may be gone or have moved.
     async fn fetch_map(self: Rc<Self>, node: NodeId) {
         let is_asking_seeds = || self.fetch.borrow().as_ref().is_some_and(|fetch| !fetch.is_finished());
         if self.peers.fetch_map(node).await.is_err() && !is_asking_seeds() {
@@ -154,20 +155,21 @@ impl AgentTask {
         }
     }
 
+    /// Queries every seed. If several members have new addresses, no map has those until the members find each other.
     async fn fetch_map_from_seeds(self: Rc<Self>) {
-        for address in &self.seeds.addresses {
-            let known = self.peers.map();
-            let Ok(status) = self.seeds.fetch_status(address, Some(known.digest()), &known).await else { continue };
-            if status.id == self.peers.me || status.cluster.is_none() {
-                continue;
-            }
-            match self.peers.merge_map(&status) {
-                Ok(()) if status.map.is_some() => return,
-                Err(error) if self.is_new_problem(error.to_string()) => {
-                    tracing::warn!(%address, %error, "a node in --join belongs to another cluster");
-                }
-                Ok(()) | Err(_) => {}
-            }
+        let seeds = stream::iter(&self.seeds.addresses);
+        seeds.for_each_concurrent(SEED_FETCHES_MAX, |address| self.fetch_map_from_seed(address)).await;
+    }
+
+    async fn fetch_map_from_seed(&self, address: &str) {
+        let known = self.peers.map();
+        let Ok(status) = self.seeds.fetch_status(address, Some(known.digest()), &known).await else { return };
+        if status.id != self.peers.me
+            && status.cluster.is_some()
+            && let Err(error) = self.peers.merge_map(&status)
+            && self.is_new_problem(error.to_string())
+        {
+            tracing::warn!(%address, %error, "a node in --join belongs to another cluster");
         }
     }
 
@@ -235,5 +237,7 @@ async fn write_cache(peers: &Peers, map: &ClusterMap) -> bool {
 const PAUSE_FACTOR: u32 = 4;
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// The number of seeds that are queried at a time.
+const SEED_FETCHES_MAX: usize = 4;
 /// The pause after a failed write of `cluster.toml`.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);

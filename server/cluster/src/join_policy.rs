@@ -11,10 +11,8 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use peers::channel::Caller;
+use peers::channel::{Caller, is_loopback};
 use peers::identity::{Fingerprint, JoinCode, JoinSecret};
-
-use crate::node_address::is_loopback;
 
 /// This node's credentials for joining.
 #[derive(Debug, Clone)]

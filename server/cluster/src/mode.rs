@@ -290,6 +290,7 @@ impl Cluster {
     fn first_worker_peers(&self, initial_cluster: InitialCluster, node: &Node) -> Peers {
         Peers {
             me: self.me,
+            address: self.address.as_str().into(),
             identity: Arc::clone(&self.identity),
             initial_cluster: Arc::new(initial_cluster),
             allows_plaintext: self.allows_plaintext,

@@ -1,14 +1,14 @@
 //! Node addresses as `millrace cluster` takes them (`[CODE@]ADDRESS:PORT`), and the status and join requests to them.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail};
 use commands::output;
-use peers::channel;
+use peers::channel::{self, is_loopback};
 use peers::handshake::{HandshakeRequest, HandshakeResponse, NodeStatus, exchange, request_status};
 use peers::identity::{Fingerprint, Identity, InvalidJoinCode, JoinCode, JoinSecret};
 use peers::initial_cluster::InitialCluster;
@@ -241,12 +241,6 @@ pub(crate) async fn retry_while_unavailable<T>(mut attempt: impl AsyncFnMut() ->
             result => return result,
         }
     }
-}
-
-/// Returns whether `address` is a loopback address.
-pub(crate) fn is_loopback(address: &str) -> bool {
-    let host = address.rsplit_once(':').map_or("", |(host, _)| host);
-    host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
 fn has_port(address: &str) -> bool {

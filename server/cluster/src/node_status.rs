@@ -6,7 +6,7 @@ use node::health::Health;
 use node::shard_client::router::Router;
 use peers::handshake::{LedGroup, NodeStatus};
 use peers::identity::Fingerprint;
-use peers::{Peers, feature_level, source_addresses};
+use peers::{Peers, address_hints, feature_level};
 use telemetry::process;
 
 use super::kafka_listeners::address_conflicts;
@@ -24,7 +24,8 @@ pub(crate) fn member_status(peers: &Peers, health: &Health, router: &Router) -> 
         metadata_position: metadata_replica(&peers.leaders).map(|it| (it.state.last_term, it.state.last_index)),
         unreachable: peers.connectivity.unreachable(),
         unreachable_secs: peers.connectivity.unreachable_secs(),
-        source_addresses: source_addresses::all(),
+        address: Some(peers.address.to_string()),
+        address_hints: address_hints::all(),
         led_groups: published.iter().flat_map(|shard| &shard.led).map(LedGroup::from).collect(),
         installing_snapshots: published.iter().filter_map(|shard| Some(shard.installing?.0)).collect(),
         controller: peers.controller_status.borrow().clone(),

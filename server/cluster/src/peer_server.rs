@@ -16,6 +16,7 @@ use model::{GroupId, ShardId};
 use node::audit::{self, Change};
 use node::usage::{cluster, transfer};
 use node::worker::Worker;
+use peers::address_hints::{self, AddressHint};
 use peers::channel::{self, Caller, Channel};
 use peers::clock_sync::ClockReading;
 use peers::handshake::{
@@ -23,7 +24,7 @@ use peers::handshake::{
     send_handshake,
 };
 use peers::identity::Fingerprint;
-use peers::{Peers, feature_level, source_addresses};
+use peers::{Peers, feature_level};
 use replication::control::ClusterRequest;
 use serde_json::json;
 use telemetry::metrics::history::MetricHistory;
@@ -148,8 +149,9 @@ impl PeerServer {
         if let Some(incarnation) = peers.check_incarnations(request.from, &request.incarnations).await {
             return send_handshake(&mut stream, &HandshakeResponse::StaleDirectory { incarnation }).await;
         }
-        if let Caller::Authenticated(key) = caller {
-            source_addresses::record(key, source);
+        if let Some(member) = peers.map().node(request.from) {
+            let hint = AddressHint { advertised: request.address, source: Some(source.to_canonical()) };
+            address_hints::record(Fingerprint(member.facts.key), hint);
         }
         let feature_level_max = feature_level::supported();
         let (time, class_shards) = (ClockReading::now(), services.shard_client.class_shards_count());

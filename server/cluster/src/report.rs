@@ -12,7 +12,7 @@ use model::{GroupId, NodeId};
 use node::health::Health;
 use node::shard_client::router::Router;
 use peers::identity::Fingerprint;
-use peers::{Peers, source_addresses};
+use peers::{Peers, address_hints};
 use replication::control::{ClusterMap, Group, InitialMember, Node};
 use replication::membership::Role;
 use telemetry::clock::now_ms;
@@ -43,10 +43,10 @@ pub async fn report_from_address(address: &str, queried_max: usize) -> anyhow::R
     let Some(map) = reporter.map.take() else {
         bail!("node {} has not joined a cluster yet. Create one with `millrace cluster init`", reporter.id);
     };
-    // Otherwise a member whose DNS record is stale would be reported as down.
-    for (key, source) in &reporter.source_addresses {
+    // Otherwise a member whose address or DNS record is stale would be reported as down.
+    for (key, hint) in &reporter.address_hints {
         if map.nodes().any(|node| Fingerprint(node.facts.key) == *key) {
-            source_addresses::record(*key, *source);
+            address_hints::record(*key, hint.clone());
         }
     }
     let mut survey = Survey::new(reporter, map);

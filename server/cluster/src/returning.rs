@@ -82,7 +82,11 @@ async fn check_member(config: &NodeConfig, file: &ClusterFile, seeds: &Seeds) ->
                  cluster {other}. Nothing was changed. Correct --data or --join, or use an empty data directory"
             );
         }
+        let checked_address = own_facts.map(|facts| facts.address.clone());
         probe.map.iter().for_each(|newer| map.merge(newer));
+        // This directory may be the one that the node left behind when it moved.
+        let moved = map.node(me).map(|node| &node.facts).filter(|it| Some(&it.address) != checked_address.as_ref());
+        ensure_not_running(moved, &config.dir).await?;
         match verdict(map.removal(me), probe.map.and_then(|newer| newer.removal(me)), !seeds.addresses.is_empty()) {
             Verdict::Serve => break,
             Verdict::Clear => return Ok(None),

@@ -1,4 +1,4 @@
-//! The seeds: the addresses in `--join`, through which a node finds its cluster when it knows no member.
+//! The seeds: the addresses in `--join`, through which a node finds its cluster when it can reach no member.
 //!
 //! Any program can listen at the address of a seed, and a map can add members or make this node delete its data. A node
 //! therefore takes a map only from a seed that has the key of a known member, or that has the join secret.
@@ -9,6 +9,7 @@ use anyhow::bail;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use node::settings::Settings;
+use peers::address_hints;
 use peers::handshake::NodeStatus;
 use peers::identity::JoinSecret;
 use peers::initial_cluster::ClusterId;
@@ -61,7 +62,7 @@ impl Seeds {
     }
 
     /// Fetches the status of a seed, with its map unless that has the digest `map_digest`. The map is omitted unless
-    /// the seed is a member in `known`, or has the join secret.
+    /// the seed is a member in `known`, or has the join secret. A member's current address is recorded as a hint.
     ///
     /// # Errors
     ///
@@ -78,6 +79,9 @@ impl Seeds {
             bail!("the node at {address} has a join secret. Use the same --join-secret-file on all nodes");
         }
         let is_member = known.node(status.id).is_some_and(|member| member.facts.key == status.key.0);
+        if let Some(advertised) = status.address.as_deref().filter(|_| is_member) {
+            address_hints::record_advertised(status.key, advertised);
+        }
         let is_trusted = is_member || self.secret.is_some();
         Ok(NodeStatus { map: status.map.filter(|_| is_trusted), ..status })
     }

@@ -5,7 +5,7 @@
 //! see [`PeerCertificates`].
 
 use std::io;
-use std::pin::pin;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,10 +25,10 @@ use tokio_rustls::rustls::{
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
+use super::address_hints;
 use super::frame::{self, PEER_TIMEOUT};
 use super::identity::{Fingerprint, Identity};
 use super::mtls::{ChannelBinding, PeerCertificates, attest, server_name, verify_attestation};
-use super::source_addresses;
 
 /// A bidirectional byte stream, with or without TLS.
 pub type Channel = Box<dyn Duplex>;
@@ -47,6 +47,13 @@ pub enum Caller {
     Authenticated(Fingerprint),
     /// A TLS client without a certificate.
     Anonymous,
+}
+
+/// Returns whether `address`, a host and a port, is a loopback address.
+#[must_use]
+pub fn is_loopback(address: &str) -> bool {
+    let host = address.rsplit_once(':').map_or("", |(host, _)| host);
+    host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
 /// Opens a plain-text connection.
@@ -86,27 +93,39 @@ async fn start_tls(stream: TcpStream, address: &str, me: Option<&Identity>) -> i
 
 /// Opens a TLS connection to the node with the given key.
 ///
-/// If `address` does not lead to the node quickly, its [source address](source_addresses) is tried in parallel, as in
+/// If `address` does not lead to the node quickly, its [other addresses](address_hints) are tried in parallel, as in
 /// Happy Eyeballs (RFC 8305).
 ///
 /// # Errors
 ///
 /// If the connection fails, or the other end has a different key.
 pub async fn open_to(address: &str, key: Fingerprint, me: Option<&Identity>) -> io::Result<Channel> {
-    let mut by_name = pin!(open_via(address, address, key, me));
-    let mut by_source = pin!(async {
-        let source = source_addresses::substitute(address, key)?.to_string();
-        tokio::time::sleep(NAME_HEAD_START).await;
-        open_via(&source, address, key, me).await.ok()
-    });
+    let Some(hint) = address_hints::get(key) else { return open_via(address, address, key, me).await };
+    let advertised = &hint.advertised;
+    let by_hint = |route: Option<String>| async move {
+        let route = route.filter(|route| route != address).ok_or(io::ErrorKind::NotFound)?;
+        tokio::time::sleep(RECORDED_HEAD_START).await;
+        open_via(&route, advertised, key, me).await
+    };
+    let by_recorded = Box::pin(open_via(address, address, key, me));
+    let by_advertised = Box::pin(by_hint(Some(advertised.clone())));
+    let by_source = Box::pin(by_hint(hint.source_route()));
+    first_success(by_recorded, Box::pin(first_success(by_advertised, by_source))).await
+}
+
+/// Runs both attempts until one succeeds. If both fail, it returns the error of `first`.
+async fn first_success(
+    mut first: impl Future<Output = io::Result<Channel>> + Unpin,
+    mut second: impl Future<Output = io::Result<Channel>> + Unpin,
+) -> io::Result<Channel> {
     tokio::select! {
-        opened = &mut by_name => match opened {
+        opened = &mut first => match opened {
             Ok(stream) => Ok(stream),
-            Err(error) => by_source.await.ok_or(error),
+            Err(error) => second.await.map_err(|_| error),
         },
-        opened = &mut by_source => match opened {
-            Some(stream) => Ok(stream),
-            None => by_name.await,
+        opened = &mut second => match opened {
+            Ok(stream) => Ok(stream),
+            Err(_) => first.await,
         },
     }
 }
@@ -381,8 +400,8 @@ const ATTESTATION_BYTES_MAX: usize = 4 << 10;
 /// slow connections.
 const UNSENT_BYTES_MAX: u32 = 256 << 10;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for which only a member's host name is tried. The name is preferred, because a source address may be a proxy's.
-const NAME_HEAD_START: Duration = Duration::from_millis(250);
+/// Time for which only a member's recorded address is tried. A hint may be older, or may be the address of a proxy.
+const RECORDED_HEAD_START: Duration = Duration::from_millis(250);
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[cfg(test)]

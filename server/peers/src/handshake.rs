@@ -5,7 +5,6 @@
 //! handshake, a peer connection carries the binary messages of `engine::peer_codec`.
 
 use std::io;
-use std::net::IpAddr;
 use std::time::Duration;
 
 use api::admin::{ClusterEvent, DiskUsage, NodeDrive, TierBacklog};
@@ -20,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use telemetry::version;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 
+use super::address_hints::AddressHint;
 use super::clock_sync::ClockReading;
 use super::identity::Fingerprint;
 use super::incarnation::Incarnation;
@@ -99,6 +99,8 @@ pub struct ConnectRequest {
     pub cluster: ClusterId,
     /// The caller.
     pub from: NodeId,
+    /// The caller's peer address, which may be newer than the one in the cluster map.
+    pub address: String,
     /// The node that the caller expects to reach.
     pub to: NodeId,
     /// The highest feature level that the caller supports.
@@ -215,6 +217,8 @@ pub struct NodeStatus {
     pub id: NodeId,
     /// The fingerprint of the node's public key.
     pub key: Fingerprint,
+    /// The peer address of a member, which may be newer than the one in the cluster map.
+    pub address: Option<String>,
     /// The version of the node's binary.
     pub version: String,
     /// The number of data groups.
@@ -256,8 +260,8 @@ pub struct NodeStatus {
     pub unreachable: Vec<NodeId>,
     /// Seconds since each unreachable peer was disconnected, if it was ever connected.
     pub unreachable_secs: Vec<(NodeId, u64)>,
-    /// The IP address from which each peer last connected to this node.
-    pub source_addresses: Vec<(Fingerprint, IpAddr)>,
+    /// The addresses that this node has learned from its peers themselves.
+    pub address_hints: Vec<(Fingerprint, AddressHint)>,
     /// The identity of the node's tier bucket. Empty if the node has no tier, and `None` while it is unknown.
     pub tier: Option<String>,
     /// The groups that the node leads and serves.
@@ -319,6 +323,7 @@ impl NodeStatus {
         Self {
             id,
             key,
+            address: None,
             version: version::VERSION.to_owned(),
             groups_count,
             groups_setting: None,
@@ -337,7 +342,7 @@ impl NodeStatus {
             not_ready: None,
             not_ready_secs: None,
             unreachable: Vec::new(),
-            source_addresses: Vec::new(),
+            address_hints: Vec::new(),
             unreachable_secs: Vec::new(),
             tier: None,
             led_groups: Vec::new(),

@@ -4,6 +4,7 @@
 //! forwarded reads, and for other forwarded requests. The node that opens a connection sends on it, and the other end
 //! (`PeerServer`) only responds. See docs/concepts/replication.md and ADR 0070.
 
+pub mod address_hints;
 pub mod atomic_file;
 pub mod channel;
 pub mod clock_sync;
@@ -26,7 +27,6 @@ pub mod outbox;
 mod pool;
 mod protocol_version;
 pub mod restored_part;
-pub mod source_addresses;
 pub mod traffic;
 
 use std::io;
@@ -60,6 +60,8 @@ use self::traffic::Traffic;
 pub struct Peers {
     /// This node's ID.
     pub me: NodeId,
+    /// The address at which the other nodes reach this one. The cluster map may still have an earlier one.
+    pub address: Arc<str>,
     /// The key with which this node authenticates itself.
     pub identity: Arc<Identity>,
     /// The cluster's ID and initial members.
@@ -184,7 +186,9 @@ impl Peers {
     async fn open(&self, to: NodeId, kind: ConnectionKind) -> io::Result<(Channel, u8)> {
         let map = self.map();
         let node = find(&map, to)?;
-        if self.allows_plaintext {
+        // Only the key shows which of two addresses leads to the node.
+        let has_moved = address_hints::get(Fingerprint(node.key)).is_some_and(|hint| hint.advertised != node.address);
+        if self.allows_plaintext && channel::is_loopback(&node.address) && !has_moved {
             let stream = channel::open_plaintext(&node.address).await?;
             match self.introduce(stream, &map, node, kind).await {
                 // The peer may require this node's key, as during the rolling restart that enables access tokens.
@@ -240,6 +244,7 @@ impl Peers {
             kind,
             cluster: self.initial_cluster.cluster,
             from: self.me,
+            address: self.address.to_string(),
             to,
             feature_level_max: feature_level::supported(),
             incarnations: self.incarnations.own_history(),

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use super::clock_sync::metadata_voters;
 use super::handshake::ConnectionKind;
 use super::identity::Fingerprint;
-use super::{Peers, source_addresses};
+use super::{Peers, address_hints};
 
 /// Returns the other nodes that share a data group with `node`, or vote in group 0.
 #[must_use]
@@ -77,7 +77,7 @@ fn forget_removed(peers: &Peers, map: &ClusterMap) {
     peers.traffic.retain(is_member);
     // An old map may lack a member, so an incarnation is kept until the map has a tombstone.
     peers.incarnations.retain(|node| map.removal(node).is_none());
-    source_addresses::retain(&map.nodes().map(|node| Fingerprint(node.facts.key)).collect());
+    address_hints::retain(&map.nodes().map(|node| Fingerprint(node.facts.key)).collect());
 }
 
 /// Interval between periodic handshakes. A copy of a data directory becomes detectably stale after this time.

@@ -84,6 +84,7 @@ mod tests {
             kind: ConnectionKind::Replication,
             cluster: ClusterId(1),
             from: NodeId(from),
+            address: String::new(),
             to: NodeId(1),
             feature_level_max: 3,
             incarnations: Vec::new(),

@@ -5,12 +5,13 @@ use engine::driver::pluralize;
 use model::Failure;
 use node::service::Services;
 use peers::Peers;
+use peers::channel::is_loopback;
 use peers::cluster_file::cache_of;
 use peers::handshake::{HandshakeResponse, NodeStatus, require_feature_support};
 use peers::identity::Fingerprint;
 use replication::control::{ClusterRequest, ClusterResponse, NodeFacts};
 
-use crate::node_address::{fetch_status_of, is_loopback};
+use crate::node_address::fetch_status_of;
 use crate::tier_check::require_same_tier;
 
 /// Adds the waiting node with this address and key. The caller must have authorized the request. `own` is the status of
