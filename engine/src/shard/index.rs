@@ -4,6 +4,7 @@ pub(crate) mod cleaner;
 pub(crate) mod compaction_reserve;
 mod entries;
 pub(crate) mod locate;
+mod packing;
 mod retention;
 mod size_retention;
 pub(crate) mod tables;

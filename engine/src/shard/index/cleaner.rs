@@ -28,6 +28,7 @@ use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::groups::step::Step;
 
+use crate::shard::index::packing::Packing;
 use crate::shard::index::{IndexRead, Indexer};
 use crate::shard::log::Log;
 use crate::shard::log::space::WritePurpose;
@@ -145,6 +146,7 @@ pub(crate) struct Cleaner {
     corrupt_unindexed: BTreeSet<SegmentNo>,
     /// A row and its frames, as fetched from another replica.
     fetched: Option<(Row, Vec<(FrameHeader, Bytes)>)>,
+    packing: Packing,
 }
 
 /// The rows that were relocated to one segment.
@@ -170,9 +172,13 @@ impl Cleaner {
         set.insert(segment);
     }
 
-    /// Returns true if a scan is needed because a corrupt segment can be cleaned.
-    pub(crate) fn has_repairable_corruption(&self) -> bool {
-        self.queue.is_empty() && self.corrupt.iter().any(|segment| self.needs_repair(*segment))
+    /// Returns true if a scan is needed to collect rows, or to choose segments for a repair or for packing.
+    pub(crate) fn needs_scan(&self, log: &Log) -> bool {
+        self.queue.is_empty()
+            && (self.next_batch.has_victims()
+                || self.corrupt.iter().any(|segment| self.needs_repair(*segment))
+                || self.packing.is_running()
+                || self.packing.is_due(log))
     }
 
     /// Returns true if a segment is corrupt and has not yet been cleaned as far as possible. Tables reflect the
@@ -210,14 +216,14 @@ impl Cleaner {
         reserve_bytes: u64,
     ) {
         self.next_batch = RelocationBatch { batch_rows: rows_max.min(BATCH_ROWS_MAX), ..RelocationBatch::default() };
+        let live_bytes = live.values().map(|live| live.bytes).sum();
+        self.packing.on_scan(live_bytes, self.moved_count >= rows_max);
         if !self.queue.is_empty() || self.moved_count >= rows_max {
             return;
         }
         let occupied: Vec<_> = live.iter().filter(|(_, live)| live.rows_count > 0).collect();
-        let (live_bytes, all_bytes) =
-            (occupied.iter().map(|(_, l)| l.bytes).sum::<u64>(), occupied.len() as u64 * segment_bytes);
         // The reserve makes the log full earlier, so the rest has to be packed more tightly.
-        let all_bytes = all_bytes + reserve_bytes;
+        let all_bytes = occupied.len() as u64 * segment_bytes + reserve_bytes;
         // If the log is mostly live or has plenty of space, clean only nearly empty segments. Relocated data is mixed
         // with new appends and has to be relocated again once those are dead.
         let live_fraction_max = match free_space {
@@ -231,14 +237,18 @@ impl Cleaner {
         self.corrupt.retain(|segment| live.get(segment).is_some_and(|live| live.rows_count > 0));
         let is_corrupt = |segment: &SegmentNo| self.needs_repair(*segment);
         let is_sparse = |live: &SegmentLiveness| live.bytes < segment_bytes / FRACTION_SCALE * live_fraction_max;
-        let mut sparse: Vec<_> =
-            occupied.into_iter().filter(|(s, l)| (is_sparse(l) || is_corrupt(s)) && self.may_move(**s)).collect();
+        let is_planned = |segment: &SegmentNo| self.packing.contains(*segment) && free_space != FreeSpaceLevel::Plenty;
+        let mut sparse = occupied;
+        sparse.retain(|(s, l)| (is_sparse(l) || is_corrupt(s) || is_planned(s)) && self.may_move(**s));
         sparse.sort_unstable_by_key(|(segment, live)| (!is_corrupt(segment), live.bytes, **segment));
+        let candidates: BTreeSet<_> = sparse.iter().map(|(segment, _)| **segment).collect();
+        self.packing.retain(|segment| candidates.contains(&segment));
+        let is_packing = self.packing.is_running();
         let (mut rows_count, mut gained, mut victims) = (0, 0, BTreeSet::new());
         for (segment, live) in sparse {
             rows_count += live.rows_count;
-            // A full log may gain nothing from fewer than two victims.
-            let rows_max = if victims.len() < 2 {
+            // A full log may gain nothing from fewer than two victims. Packing continues with another batch instead.
+            let rows_max = if victims.len() < 2 && !is_packing {
                 rows_max.saturating_mul(PAIR_FACTOR).max(PAIR_ROWS_MIN)
             } else {
                 rows_max.min(BATCH_ROWS_MAX)
@@ -250,9 +260,19 @@ impl Cleaner {
             victims.insert(*segment);
         }
         let repairs = victims.iter().any(|segment| self.corrupt.contains(segment));
-        if repairs || free_space.is_worth_cleaning(gained, segment_bytes) {
+        if repairs || is_packing || free_space.is_worth_cleaning(gained, segment_bytes) {
             self.next_batch.victims = victims;
         }
+    }
+
+    /// Plans to pack the log, if it needs that and the cleaner has no other work. Returns true if there is a new plan.
+    fn plan_packing(&mut self, live: &BTreeMap<SegmentNo, SegmentLiveness>, log: &Log) -> bool {
+        if self.next_batch.has_victims() || !self.queue.is_empty() || !self.open.is_empty() || !self.moved.is_empty() {
+            return false;
+        }
+        let movable = live.iter().filter(|(segment, live)| live.rows_count > 0 && self.may_move(**segment));
+        let live_bytes = movable.map(|(segment, live)| (*segment, live.bytes)).collect();
+        self.packing.plan(&live_bytes, log)
     }
 
     /// Queues a batch of rows. If more remain, the next scan collects them.
@@ -263,7 +283,10 @@ impl Cleaner {
             Some(last) if has_more => {
                 RelocationBatch { victims, after: Some(last.key), batch_rows, ..RelocationBatch::default() }
             }
-            Some(_) | None => RelocationBatch::default(),
+            Some(_) | None => {
+                self.packing.retain(|segment| !victims.contains(&segment));
+                RelocationBatch::default()
+            }
         };
         rows.sort_unstable_by_key(|row| std::cmp::Reverse(row.location));
         self.queue = rows;
@@ -313,11 +336,11 @@ impl Cleaner {
 
     /// Describes the cleaner's state for the simulator's diagnostics.
     pub(crate) fn debug_state(&self) -> String {
-        let Self { next_batch, queue, is_reading, retry_at_us, moved, credit, stuck, .. } = self;
+        let Self { next_batch, queue, is_reading, retry_at_us, moved, credit, stuck, packing, .. } = self;
         let moved: Vec<_> = moved.iter().map(|(segment, moved)| (segment.0, moved.rows.len())).collect();
         format!(
             "cleaning {next_batch:?}, {} rows of {} B to move, reading {is_reading}, retry at {retry_at_us:?}, \
-             moved {moved:?}, credit {credit:?}, stuck {stuck:?}",
+             moved {moved:?}, credit {credit:?}, stuck {stuck:?}, {packing:?}",
             queue.len(),
             queue.iter().map(|row| u64::from(row.frames_bytes)).sum::<u64>()
         )
@@ -454,7 +477,11 @@ impl Indexer {
             false => FreeSpaceLevel::Moderate,
         };
         let rows_max = (config.index_bytes_max / MOVED_MEMORY_DIVISOR / size_of::<Row>()).max(MOVED_ROWS_MIN);
-        self.cleaner.choose_victims(live, segment_bytes, free_space, rows_max, log.compaction_reserve_bytes());
+        let reserve_bytes = log.compaction_reserve_bytes();
+        self.cleaner.choose_victims(live, segment_bytes, free_space, rows_max, reserve_bytes);
+        if self.cleaner.plan_packing(live, log) {
+            self.cleaner.choose_victims(live, segment_bytes, free_space, rows_max, reserve_bytes);
+        }
     }
 
     /// Returns the time at which to close the destination segment early.
@@ -464,7 +491,8 @@ impl Indexer {
     /// must free several victims.
     pub(crate) fn close_segment_at_us(&self, config: &ShardConfig, log: &Log, groups: &Groups) -> Option<u64> {
         let moved = self.cleaner.moved.get(&log.segments().current()?)?;
-        if !self.cleaner.queue.is_empty() || self.cleaner.next_batch.after.is_some() || !log.segments().has_ready() {
+        let has_further_batch = self.cleaner.next_batch.after.is_some() || self.cleaner.packing.is_running();
+        if !self.cleaner.queue.is_empty() || has_further_batch || !log.segments().has_ready() {
             return None;
         }
         if is_indexing_blocked_on_commit(config, log, groups) {

@@ -1,9 +1,11 @@
 //! Tests that the log cleaner relocates live records out of sparse segments.
 
+use model::config::BasinConfig;
 use model::{Failure, Unavailable};
 
 use crate::event::{Op, Reply};
-use crate::shard::test_harness::{Rig, append_op, batch, command};
+use crate::shard::ShardConfig;
+use crate::shard::test_harness::{MemoryDisk, Rig, append_op, basin, batch, command, config};
 
 /// Appends a record, advancing time while the log is full.
 fn append(rig: &mut Rig, stream: &str, body: &[u8]) {
@@ -138,6 +140,88 @@ fn full_log_is_cleaned_in_several_batches() {
     }
     let lost = (0..kept_count - 300).find(|kept| rig.read_all(&format!("kept-{kept}"), 0).len() != 1);
     assert_eq!(lost, None);
+}
+
+/// A log in which every segment has the same share of the streams `kept` and `dropped`.
+struct MixedLog {
+    rig: Rig,
+    kept_count: usize,
+}
+
+impl MixedLog {
+    fn new(segments_max: u64) -> Self {
+        let config = ShardConfig { segments_max, ..config() };
+        let mut rig = Rig::recover_with(config, MemoryDisk::default()).expect("an empty log").0;
+        rig.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
+        Self { rig, kept_count: 0 }
+    }
+
+    /// Appends until the log is full or has `kept_max` kept records. One record in four is for `dropped`.
+    fn fill(&mut self, body_bytes: usize, kept_max: usize) {
+        let body = vec![b'x'; body_bytes];
+        while self.kept_count < kept_max && matches!(self.rig.append("kept", &[&body]), Reply::Appended(_)) {
+            self.kept_count += 1;
+            if self.kept_count.is_multiple_of(3) {
+                self.rig.append("dropped", &[&body]);
+            }
+        }
+    }
+
+    fn assert_has_space_and_all_records(mut self) {
+        self.rig.advance_time(20_000);
+        let body = vec![b'x'; 500_000];
+        for _ in 0..16 {
+            append(&mut self.rig, "more", &body);
+        }
+        let config = self.rig.shard.cx.config.clone();
+        let mut rig = Rig::recover_with(config, self.rig.disk).expect("the log is intact").0;
+        assert_eq!(rig.read_all("kept", 0).len(), self.kept_count);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn full_log_is_packed_although_most_of_each_segment_is_live() {
+    let mut log = MixedLog::new(14);
+    log.fill(200_000, usize::MAX);
+    trim_all(&mut log.rig, "dropped", u64::MAX >> 1);
+    log.assert_has_space_and_all_records();
+}
+
+#[test]
+#[ignore = "slow"]
+fn log_is_packed_only_when_it_becomes_full() {
+    let mut log = MixedLog::new(14);
+    log.fill(200_000, 300);
+    trim_all(&mut log.rig, "dropped", u64::MAX >> 1);
+    log.rig.advance_time(200_000);
+    assert_eq!(log.rig.shard.stats().cleaner_moved_bytes_total, 0);
+    log.fill(200_000, usize::MAX);
+    log.assert_has_space_and_all_records();
+}
+
+#[test]
+#[ignore = "slow"]
+fn log_is_packed_although_no_single_batch_frees_a_segment() {
+    let mut log = MixedLog::new(14);
+    log.fill(65_000, usize::MAX);
+    // This limits a batch to 256 rows, which is less than three segments have.
+    log.rig.shard.cx.config.index_bytes_max = 1;
+    trim_all(&mut log.rig, "dropped", u64::MAX >> 1);
+    log.assert_has_space_and_all_records();
+}
+
+#[test]
+#[ignore = "slow"]
+fn fruitless_packing_is_not_repeated() {
+    let mut log = MixedLog::new(24);
+    // Only seven of these records fit into a segment, which leaves an eighth of it unused.
+    log.fill(1_048_000, usize::MAX);
+    log.rig.advance_time(60_000);
+    let moved_bytes = log.rig.shard.stats().cleaner_moved_bytes_total;
+    assert!(moved_bytes > 0);
+    log.rig.advance_time(60_000);
+    assert_eq!(log.rig.shard.stats().cleaner_moved_bytes_total, moved_bytes);
 }
 
 #[test]

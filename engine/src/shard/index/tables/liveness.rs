@@ -94,7 +94,7 @@ impl Indexer {
 
     /// Returns the time of the next scan, if one is only waiting for its pause to end.
     pub(crate) fn next_liveness_scan_us(&self, log: &Log) -> Option<u64> {
-        let wants_rows = self.cleaner.next_batch().is_some() || self.cleaner.has_repairable_corruption();
+        let wants_rows = self.cleaner.needs_scan(log);
         if self.tables.scan.is_some() || (self.tables.dead_bytes == 0 && !wants_rows) {
             return None;
         }
