@@ -75,12 +75,13 @@ pub use tier::{TierHandle, TierRequest};
 pub use tokens::{LiveToken, TokenDirectory};
 pub use worker_port::WorkerPort;
 
-pub use crate::driver::datadir::attach::{METADATA_LOG_FACTOR, default_log_limit};
+pub use crate::driver::datadir::attach::METADATA_LOG_FACTOR;
 pub use crate::driver::datadir::clear::clear_directory;
 pub use crate::driver::datadir::directory::{check_has_no_log, init_directory, set_groups_count};
 pub use crate::driver::datadir::inspect::{Inspection, inspect_directory};
 pub use crate::driver::datadir::layout::{DriveEntry, DriveId, Layout, ShardEntry, Target as DriveTarget};
 pub use crate::driver::datadir::lock::{DirectoryUser, directory_user, holds_directory_lock};
+pub use crate::driver::datadir::log_space::{LogSpace, default_log_limit};
 pub use crate::driver::datadir::manage::{
     DriveListing, DropShards, ListedState, OnMove, RecordedGroups, add_drives, added_drive_capacities, list_drives,
     rebalance_drives, recorded_groups, remove_drive,

@@ -8,6 +8,7 @@ mod label;
 pub(crate) mod label_writers;
 pub(crate) mod layout;
 pub(crate) mod lock;
+pub(crate) mod log_space;
 mod logs;
 pub(crate) mod manage;
 mod placement;

@@ -232,14 +232,14 @@ fn all_shards_count(settings: &Settings, data_shards_count: u16) -> u16 {
 /// Returns the disk space for the logs of the data groups of a new node, in bytes.
 fn log_bytes(settings: &Settings) -> u64 {
     if settings.drives.0.is_empty() {
-        return or_default(settings.log_bytes_max, default_log_limit(false, free_bytes(&settings.data), 0)).0;
+        return or_default(settings.log_bytes_max, default_log_limit(false, free_bytes(&settings.data))).0;
     }
     drives_log_bytes(settings, &settings.drives.0.iter().map(|drive| free_bytes(drive)).collect::<Vec<_>>())
 }
 
 /// Returns the disk space for the logs on empty drives of these sizes, in bytes.
 fn drives_log_bytes(settings: &Settings, sizes: &[u64]) -> u64 {
-    let limits = sizes.iter().map(|bytes| or_default(settings.log_bytes_max, default_log_limit(true, *bytes, 0)).0);
+    let limits = sizes.iter().map(|bytes| or_default(settings.log_bytes_max, default_log_limit(true, *bytes)).0);
     limits.fold(0, u64::saturating_add)
 }
 

@@ -235,8 +235,8 @@ settings! {
     /// requires io_uring). `auto` selects `inline`
     driver: DriverChoice = DriverChoice::Auto, "driver", "MILLRACE_DRIVER";
     /// Maximum disk space for the logs in the data directory, and for those on each drive, in bytes or with a unit such
-    /// as 100GiB. When live data fills it, appends are rejected and reads continue. 0 means half of the free space, or
-    /// 90 % on a drive
+    /// as 100GiB. When live data fills it, appends are rejected and reads continue. 0 means half of the most free space
+    /// that any start has found, or 90 % on a drive
     log_bytes_max: ByteSize = ByteSize(0), "log-bytes-max", "MILLRACE_LOG_BYTES_MAX";
     /// Size of a log segment file, in bytes or with a unit: a multiple of 4KiB, and at least 16MiB. Fixed when the data
     /// directory is created

@@ -13,6 +13,7 @@ use crate::driver::datadir::directory::DataDirectory;
 use crate::driver::datadir::label::{Label, advance_incarnation};
 use crate::driver::datadir::layout::{DriveId, Layout, Target};
 use crate::driver::datadir::lock::DirectoryLock;
+use crate::driver::datadir::log_space::LogSpace;
 use crate::driver::datadir::logs::{create_logs, log_bytes, prepare_logs};
 use crate::driver::datadir::placement;
 use crate::driver::datadir::superblock::SuperblockFile;
@@ -22,14 +23,6 @@ use crate::driver::io::segment_files::{LogDir, is_out_of_space, is_resource_exha
 use crate::driver::start_error::StartError;
 use crate::driver::startup_report::pluralize;
 use crate::shard::segments_min;
-
-/// Returns the limit of a directory's logs without `--log-bytes-max`, in bytes: 90 % of the space that they use or
-/// could use on a drive, and half of it in the data directory. It is never below what they already use.
-#[must_use]
-pub fn default_log_limit(is_drive: bool, free_bytes: u64, used_bytes: u64) -> u64 {
-    let bytes = free_bytes.saturating_add(used_bytes);
-    used_bytes.max(if is_drive { bytes / 100 * 90 } else { bytes / 2 })
-}
 
 /// The drives of a node. No other process can use those that were brought online until this value is dropped.
 #[derive(Debug)]
@@ -251,14 +244,6 @@ struct DriveSetup {
     sharers_count: u64,
 }
 
-/// The space of a file system and of the logs on it, in bytes.
-#[derive(Debug, Clone, Copy)]
-struct Space {
-    total: u64,
-    free: u64,
-    used: u64,
-}
-
 impl DriveSetup {
     fn new(directory: &DataDirectory, config: &NodeConfig, id: DriveId, path: &Path) -> Self {
         Self {
@@ -295,22 +280,22 @@ impl DriveSetup {
         Ok(OnlineDrive { device, log_bytes_max: self.log_limit(space)?, segments_counts, warnings, lock })
     }
 
-    fn space(&self) -> std::io::Result<Space> {
+    fn space(&self) -> std::io::Result<LogSpace> {
         let stats = rustix::fs::statvfs(&self.path)?;
         let logs = self.shards.iter().map(|shard| log_bytes(&LogDir::new(&self.path, *shard)));
         let share = |blocks: u64| blocks.saturating_mul(stats.f_frsize) / self.sharers_count;
-        Ok(Space { total: share(stats.f_blocks), free: share(stats.f_bavail), used: logs.sum::<std::io::Result<_>>()? })
+        Ok(LogSpace {
+            total: share(stats.f_blocks),
+            free: share(stats.f_bavail),
+            used: logs.sum::<std::io::Result<_>>()?,
+        })
     }
 
     /// Returns the limit of the logs in bytes, as a whole number of segments.
-    fn log_limit(&self, Space { total, free, used }: Space) -> Result<u64, StartError> {
+    fn log_limit(&self, space: LogSpace) -> Result<u64, StartError> {
         let shard_bytes_min = segments_min(self.segment_bytes) * self.segment_bytes;
         let needed = shard_bytes_min * self.shards.len() as u64;
-        let mut bytes = self.log_bytes_max.unwrap_or_else(|| match self.id {
-            DriveId::DATA => default_log_limit(false, free, used),
-            // A drive that other files have filled rejects appends, but does not prevent the start.
-            DriveId(_) => default_log_limit(true, free, used).max(needed.min(total)),
-        });
+        let mut bytes = self.log_bytes_max.map_or_else(|| self.default_limit(space, needed), Ok)?;
         if self.id == DriveId::DATA && self.file.layout().is_data_metadata_only() {
             bytes = bytes.min(METADATA_LOG_FACTOR * shard_bytes_min);
         }
@@ -327,8 +312,18 @@ impl DriveSetup {
         Ok(bytes - bytes % self.segment_bytes)
     }
 
+    /// Returns the limit without `--log-bytes-max`, and records the space for later starts. The shards need
+    /// `needed_bytes`.
+    fn default_limit(&self, space: LogSpace, needed_bytes: u64) -> Result<u64, StartError> {
+        let is_drive = self.id != DriveId::DATA;
+        space.record(&self.path).map_err(StartError::io("record the free space in", &self.path))?;
+        let bytes = space.default_limit(&self.path, is_drive);
+        // If other files have filled the file system, appends are rejected. Only a new data directory does not start.
+        Ok(if is_drive || space.used > 0 { bytes.max(needed_bytes.min(space.total)) } else { bytes })
+    }
+
     /// Returns a warning if the drive is unused, or has a log but no space for another segment.
-    fn warning(&self, space: Space) -> Option<String> {
+    fn warning(&self, space: LogSpace) -> Option<String> {
         let path = self.path.display();
         if self.shards.is_empty() {
             return Some(format!("drive {path} has no shard. Stop the server, and run `millrace drive rebalance`"));

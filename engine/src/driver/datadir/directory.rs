@@ -22,6 +22,7 @@ use model::placement::Placement;
 use crate::driver::config::{NodeConfig, Superblock};
 use crate::driver::datadir::layout::{DriveId, Layout};
 use crate::driver::datadir::lock::{DirectoryLock, LOCK};
+use crate::driver::datadir::log_space::delete_record;
 use crate::driver::datadir::logs::{check_presence, create_logs, has_log, prepare_logs};
 use crate::driver::datadir::placement;
 use crate::driver::datadir::superblock::{Contents, RESTORE_HINT, SuperblockFile, random_id};
@@ -146,6 +147,7 @@ impl DataDirectory {
                 let _ = fs::remove_dir(shard.path());
             }
             let _ = fs::remove_dir(self.dir.join("log"));
+            let _ = delete_record(&self.dir);
         }
         if self.created.dir {
             let _ = fs::remove_file(self.dir.join(LOCK));

@@ -8,9 +8,7 @@ use std::path::{Path, PathBuf};
 use commands::mount::Mount;
 use commands::output::format_bytes;
 use commands::size::ByteSize;
-use engine::driver::{
-    DeviceProbe, DirectoryUser, DurabilityOp, METADATA_LOG_FACTOR, default_log_limit, file_system_warning,
-};
+use engine::driver::{DeviceProbe, DirectoryUser, DurabilityOp, METADATA_LOG_FACTOR, file_system_warning};
 use node::settings::{SEGMENTS_MIN, Settings};
 use rustix::fs::{Access, access};
 
@@ -147,7 +145,8 @@ impl LogSpace<'_> {
         let existing = self.dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
         let Ok(space) = rustix::fs::statvfs(existing) else { return Outcome::skip(NO_MOUNT) };
         let (free, used) = (space.f_bavail * space.f_frsize, log_bytes(self.dir));
-        let default_limit = default_log_limit(self.is_drive, free, used);
+        let total = space.f_blocks * space.f_frsize;
+        let default_limit = engine::driver::LogSpace { total, free, used }.default_limit(self.dir, self.is_drive);
         let limit = Some(settings.log_bytes_max.0).filter(|limit| *limit > 0).unwrap_or(default_limit);
         let [free_text, used_text, limit_text] = [free, used, limit].map(format_bytes);
         let found = format!("{free_text} free; the log uses {used_text} and may grow to {limit_text}");
