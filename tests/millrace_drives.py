@@ -7,12 +7,13 @@ import http.client
 import json
 import pathlib
 import re
+import shlex
 
 import raw_http
 from acknowledged import Acknowledged
 from backups import finish, spawn
 from millrace_cluster import MOVE_SECONDS_MAX, Cluster
-from millrace_process import Millrace, faults_binary, wait_until
+from millrace_process import ROOT, Millrace, faults_binary, wait_until
 
 # One shard for each drive. One worker runs them all, so a drive that blocked it would stop the others.
 SMALL = ["--shards", "2", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "256MiB"]
@@ -72,6 +73,20 @@ class DriveServer(Millrace):
         result = self.tool("drive", *arguments)
         assert result.returncode == status, result
         return result.stderr if status else result.stdout
+
+    def follow(self, commands, start):
+        """Runs commands from the guide. `start` stands for the start of the service."""
+        config = self.data.with_name(f"{self.data.name}-settings.toml")
+        config.write_text(f'data = "{self.data}"\ndrives = "{self.drives_flag()[1]}"\n')
+        for words in commands:
+            match words:
+                case ["sudo", "systemctl", "stop", "millrace"]:
+                    assert self.terminate() == 0
+                case ["sudo", "systemctl", "start", "millrace"]:
+                    start()
+                case _:
+                    result = finish(spawn(*words, environment={"MILLRACE_CONFIG": str(config)}))
+                    assert result.returncode == 0, result
 
     def listed(self, field):
         """Returns one field of each drive in `drive list`."""
@@ -201,6 +216,14 @@ class DriveCluster(Cluster):
         next(each for each in self.nodes if each is not node).kill_running()
         acknowledged.append_to_all(node)
         acknowledged.check(node)
+
+
+def printed_commands(title):
+    """Returns the commands of each block in a section of the guide to drives, as lists of words."""
+    guide = (ROOT / "docs/guides/change-drives.md").read_text()
+    section = guide.partition(f"\n## {title}\n")[2].partition("\n## ")[0]
+    blocks = re.findall(r"```console\n(.*?)```", section.replace("\\\n", ""), re.S)
+    return [[shlex.split(line) for line in re.findall(r"^ *\$ (.*)", block, re.M)] for block in blocks]
 
 
 def fill_streams(node, count=32):

@@ -1,13 +1,15 @@
 """Cluster nodes with plain directories as drives: failures, wrong drives and growth."""
 
+import json
 import shutil
 
 import pytest
 
 import raw_http
+from backups import finish, spawn
 from markers import full_except_first
 from millrace_cluster import MOVE_SECONDS_MAX
-from millrace_drives import CAPACITY_BYTES, EXIT_SYSTEM, DriveCluster, fill_streams, fingerprint
+from millrace_drives import CAPACITY_BYTES, EXIT_SYSTEM, DriveCluster, fill_streams, fingerprint, printed_commands
 from millrace_process import wait_until
 from verifying import verifying
 
@@ -112,6 +114,32 @@ def test_a_node_refuses_the_drive_of_another_member(tmp_path, driver):
     before = fingerprint(foreign)
     assert f"drive {foreign}: it belongs to another node" in node.failed_start()
     assert fingerprint(foreign) == before
+
+
+@pytest.mark.parametrize("has_started", [True, pytest.param(False, marks=pytest.mark.full)], ids=["late", "at once"])
+def test_the_guide_fills_an_added_drive_without_replacing_a_replica(tmp_path, driver, has_started):
+    with DriveCluster(tmp_path, driver, drives_count=1) as cluster:
+        node = cluster.nodes[0]
+        acknowledged = fill_streams(node)
+        added = node.new_drive()
+        if has_started:
+            # The drive gets two shards, which stay empty.
+            assert node.terminate() == 0
+            node.drive("add")
+            node.set_flag("--shards", 4)
+            cluster.restart(node)
+            is_advised = lambda: any("drive rebalance" in each for each in cluster.status().get("warnings", []))
+            wait_until(is_advised, "the status names the command", MOVE_SECONDS_MAX, 0.5)
+            assert not node.by_drive("millrace_shard_streams")[added]
+        with acknowledged.appending(cluster.nodes[1:]):
+            node.follow(printed_commands("Add drives to a cluster node")[0], lambda: None)
+            replicas = json.loads(finish(spawn("inspect", "--json", "--replicas", node.data)).stdout)
+            cluster.restart(node)
+        assert [len(shards) for shards in node.listed("shards")] == [2 if has_started else 1] * 2
+        assert sum(len(shard["replicas"]) for shard in replicas["shards"]) == cluster.groups_count + 1
+        node.wait_until_filled()
+        cluster.wait_until_healthy()
+        cluster.check_without_a_peer(node, acknowledged)
 
 
 @pytest.mark.full

@@ -2,7 +2,6 @@
 
 import contextlib
 import re
-import shlex
 import shutil
 
 import pytest
@@ -16,8 +15,11 @@ from millrace_drives import (
     DriveServer,
     fill_streams,
     fingerprint,
+    printed_commands,
 )
-from millrace_process import ROOT, wait_until
+from millrace_process import wait_until
+
+SECTION = "Add drives to a single server"
 
 
 @pytest.fixture
@@ -176,30 +178,12 @@ def test_drives_are_added_listed_and_removed(tmp_path, driver):
         acknowledged.check(server)
 
 
-def printed_commands():
-    """Returns the commands of each block in the guide's section on a single server, as lists of words."""
-    guide = (ROOT / "docs/guides/change-drives.md").read_text()
-    section = guide.partition("\n## Add drives to a single server\n")[2].partition("\n## ")[0]
-    blocks = re.findall(r"```console\n(.*?)```", section.replace("\\\n", ""), re.S)
-    return [[shlex.split(line) for line in re.findall(r"^ *\$ (.*)", block, re.M)] for block in blocks]
-
-
 @pytest.mark.full
-def test_the_guide_moves_shards_to_an_added_drive(server, tmp_path):
+def test_the_guide_moves_shards_to_an_added_drive(server):
     server.set_flag("--shards", 6)
     acknowledged = fill_streams(server.start(), 64)
     server.new_drive()
-    config = tmp_path / "settings.toml"
-    config.write_text(f'data = "{server.data}"\ndrives = "{server.drives_flag()[1]}"\n')
-    for words in printed_commands()[0]:
-        match words:
-            case ["sudo", "systemctl", "stop", "millrace"]:
-                assert server.terminate() == 0
-            case ["sudo", "systemctl", "start", "millrace"]:
-                server.start()
-            case _:
-                result = finish(spawn(*words, environment={"MILLRACE_CONFIG": str(config)}))
-                assert result.returncode == 0, result
+    server.follow(printed_commands(SECTION)[0], server.start)
     assert [len(shards) for shards in server.listed("shards")] == [2, 2, 2]
     assert [len(list(drive.glob("log/*"))) for drive in server.drives] == [2, 2, 2]
     server.wait_until_filled()
@@ -214,7 +198,7 @@ def test_the_guide_restores_a_backup_to_more_shards(server, tmp_path, driver):
     restored = DriveServer(tmp_path / "restored", driver, ["--workers", "1"])
     paths = {"/mnt/backups": tmp_path / "backups", "/var/lib/millrace": restored.data}
     paths["/mnt/millrace/0,/mnt/millrace/1"] = restored.drives_flag()[1]
-    (words,) = printed_commands()[1]
+    (words,) = printed_commands(SECTION)[1]
     assert words[:4] == ["sudo", "-u", "millrace", "millrace"]
     assert set(paths) == {word for word in words if word.startswith("/")}
     result = finish(spawn(*(paths.get(word, word) for word in words[4:]), "--segment-bytes", "16MiB"))

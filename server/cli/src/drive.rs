@@ -30,8 +30,8 @@ enum DriveCommand {
     /// Label the blank directories in --drives, so that the server uses them
     ///
     /// Creates the data directory if necessary. Changes nothing while a drive of the node is absent, because a blank
-    /// directory may be its empty mount point. A cluster node fills a new drive after its next start. On a single
-    /// server that has run before, continue with `millrace drive rebalance`.
+    /// directory may be its empty mount point. If the server has run before, continue with `millrace drive
+    /// rebalance`. A cluster with more nodes than replicas also fills the drive by itself.
     Add {
         /// Only warn if a drive is absent or unusable. Use this in a script that runs before every start
         #[arg(long)]
@@ -62,7 +62,8 @@ enum DriveCommand {
     },
     /// Move shards between the drives until they are in proportion to capacity
     ///
-    /// The command may be interrupted and repeated.
+    /// On a cluster node, each shard counts by its number of replicas. A shard is deleted from its old drive only after
+    /// its copy is durable. The command may be interrupted and repeated.
     Rebalance {
         #[command(flatten)]
         settings: SettingsArgs,
@@ -192,10 +193,17 @@ fn remove(settings: &Settings, name: &str, force: bool) -> anyhow::Result<()> {
 
 fn rebalance(settings: &Settings) -> anyhow::Result<()> {
     check_user(&settings.data)?;
-    rebalance_drives(&settings.data, &settings.drives.0, &mut report_move)?;
+    let cluster = ClusterFile::load(&settings.data)?;
+    let initial_members = cluster.as_ref().map_or_else(Vec::new, |file| file.initial_cluster.ids().collect());
+    rebalance_drives(&settings.data, &settings.drives.0, &initial_members, &mut report_move)?;
     let drives = list_drives(&settings.data, &settings.drives.0)?;
     if drives.iter().any(|drive| drive.shards.is_empty()) {
-        output::warn("some drives have no shard. A single server gets more shards with `millrace restore --shards`");
+        let remedy = if cluster.is_some_and(|file| !file.was_always_alone()) {
+            "The next start adds empty ones, and `millrace cluster status` shows whether the cluster can fill them"
+        } else {
+            "A single server gets more shards with `millrace restore --shards`"
+        };
+        output::warn(&format!("some drives have no shard. {remedy}"));
     }
     output::print(&describe(&drives))
 }

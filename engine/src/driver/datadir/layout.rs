@@ -193,17 +193,34 @@ impl Layout {
         targets.iter().min_by_key(|it| rank(self.shards_on(it.id).len(), it.capacity_bytes)).map(|target| target.id)
     }
 
-    /// Returns a move that brings the shards on `targets` closer to their proportions. Shard 0 never moves.
-    pub(crate) fn next_move(&self, targets: &[Target]) -> Option<(ShardId, DriveId)> {
-        let to = self.next_target(targets)?;
-        let due = rank(self.shards_on(to).len(), targets.iter().find(|target| target.id == to)?.capacity_bytes);
-        let last_shard = |target: &Target| {
-            let shards = self.shards_on(target.id);
-            let last = *shards.last().filter(|shard| shard.0 > 0)?;
-            Some((rank(shards.len() - 1, target.capacity_bytes), last))
-        };
-        let (held, shard) = targets.iter().filter_map(last_shard).max()?;
-        (due < held).then_some((shard, to))
+    /// Returns a move that brings `targets` closer to their proportions. `loads` has a number for each shard, such as
+    /// that of its replicas. The loads are evened first, and then the numbers of shards, with those that have no load.
+    pub(crate) fn next_move(&self, targets: &[Target], loads: &[usize]) -> Option<(ShardId, DriveId)> {
+        let load = |shard: ShardId| loads[usize::from(shard.0)];
+        self.best_move(targets, load, |shard| load(shard) > 0)
+            .or_else(|| self.best_move(targets, |_| 1, |shard| load(shard) == 0))
+    }
+
+    /// Returns a move from the most loaded target that evens the sums of the shards' weights. Shard 0 never moves.
+    fn best_move(
+        &self,
+        targets: &[Target],
+        weight: impl Fn(ShardId) -> usize,
+        may_move: impl Fn(ShardId) -> bool,
+    ) -> Option<(ShardId, DriveId)> {
+        let sum = |target: &Target| self.shards_on(target.id).into_iter().map(&weight).sum::<usize>();
+        let sums: Vec<_> = targets.iter().map(|target| (target, sum(target))).collect();
+        let mut moves = Vec::new();
+        for (from, from_sum) in &sums {
+            for shard in self.shards_on(from.id).into_iter().filter(|shard| shard.0 > 0 && may_move(*shard)) {
+                let weight = weight(shard);
+                let held = weighted_rank(from_sum - weight, weight, from.capacity_bytes);
+                let ranks = sums.iter().map(|(to, sum)| (weighted_rank(*sum, weight, to.capacity_bytes), to.id));
+                let (due, to) = ranks.min_by_key(|(rank, _)| *rank)?;
+                moves.extend((due < held).then_some((held, shard, to)));
+            }
+        }
+        moves.into_iter().max().map(|(_, shard, to)| (shard, to))
     }
 
     /// Divides the data groups among the shards on drives, in proportion to each shard's part of its drive.
@@ -228,7 +245,12 @@ impl Layout {
 
 /// Orders the holders of `count` items each: the lowest receives the next item.
 fn rank(count: usize, capacity_bytes: u64) -> (bool, u128) {
-    (count > 0, ((2 * count as u128 + 1) << 64) / u128::from(capacity_bytes.max(1)))
+    weighted_rank(count, 1, capacity_bytes)
+}
+
+/// Like [`rank`], for items whose weights add up to `sum`, and a next item of `weight`.
+fn weighted_rank(sum: usize, weight: usize, capacity_bytes: u64) -> (bool, u128) {
+    (sum > 0, ((2 * sum as u128 + weight as u128) << 64) / u128::from(capacity_bytes.max(1)))
 }
 
 #[cfg(test)]
@@ -295,12 +317,27 @@ mod tests {
     }
 
     #[test]
+    fn shards_with_replicas_are_exchanged_for_the_empty_ones_of_an_added_drive() {
+        let mut layout = layout(&[1], 4, 12);
+        let all = targets(&[1, 1]);
+        layout.grow(&all, 8);
+        let loads = [0, 5, 1, 3, 3, 0, 0, 0, 0];
+        while let Some((shard, to)) = layout.next_move(&all, &loads) {
+            layout.shard(shard).drive = Some(to);
+        }
+        for shards in all.iter().map(|target| layout.shards_on(target.id)) {
+            assert_eq!(shards.len(), 4);
+            assert_eq!(shards.iter().map(|shard| loads[usize::from(shard.0)]).sum::<usize>(), 6);
+        }
+    }
+
+    #[test]
     fn moves_end_at_the_proportions_and_never_take_shard_0() {
         let mut layout = layout(&[], 7, 56);
         let mut all = targets(&[1, 2]);
         all.push(Target { id: DriveId::DATA, capacity_bytes: 1 });
         let mut moves_count = 0;
-        while let Some((shard, to)) = layout.next_move(&all) {
+        while let Some((shard, to)) = layout.next_move(&all, &[1; 7]) {
             layout.shard(shard).drive = Some(to);
             moves_count += 1;
         }

@@ -7,12 +7,14 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use model::ShardId;
+use model::{NodeId, ShardId};
 
 use crate::driver::datadir::directory::DataDirectory;
+use crate::driver::datadir::inspect::count_replicas;
 use crate::driver::datadir::label::Label;
-use crate::driver::datadir::layout::{DriveId, Layout, Target};
+use crate::driver::datadir::layout::{DriveId, Layout, ShardEntry, Target};
 use crate::driver::datadir::lock::DirectoryLock;
+use crate::driver::datadir::log_space::delete_record;
 use crate::driver::datadir::logs::{check_presence, create_logs, log_bytes, prepare_logs};
 use crate::driver::datadir::superblock::{Contents, sync_dir};
 use crate::driver::datadir::survey::{Condition, Sighting, survey, survey_or_recall, targets};
@@ -204,23 +206,33 @@ pub fn remove_drive(
     }
     file.update(|contents| contents.layout.forget(id, None)).map_err(file.failed())?;
     if mover.is_some() {
-        Label::delete(&sighting.path).map_err(StartError::io("delete the label of", &sighting.path))?;
+        let deleted = delete_record(&sighting.path).and_then(|()| Label::delete(&sighting.path));
+        deleted.map_err(StartError::io("delete the label of", &sighting.path))?;
     }
     Ok(id)
 }
 
 /// Moves shards of the node in `data` until they are in proportion to the capacities of its drives.
 ///
+/// `initial_members` are those of its cluster. A single server has none. The shards of a cluster node count by their
+/// replicas, because those that it has created for an added or replaced drive are empty.
+///
 /// # Errors
 ///
 /// If the data directory is in use, a drive is not intact, or a shard cannot be copied. The call may be repeated.
-pub fn rebalance_drives(data: &Path, paths: &[PathBuf], on_move: OnMove<'_>) -> Result<(), StartError> {
+pub fn rebalance_drives(
+    data: &Path,
+    paths: &[PathBuf],
+    initial_members: &[NodeId],
+    on_move: OnMove<'_>,
+) -> Result<(), StartError> {
     let directory = DataDirectory::open_existing(data)?;
     let mut sightings = survey_or_recall(data, &directory.file.contents(), paths);
     exclude_unfit(&directory.file.layout(), &mut sightings);
     sightings.iter().try_for_each(Sighting::require_intact)?;
     let mover = Mover::new(&directory, &sightings)?;
-    while let Some((shard, to)) = directory.file.layout().next_move(&mover.targets) {
+    let loads = mover.loads(initial_members)?;
+    while let Some((shard, to)) = directory.file.layout().next_move(&mover.targets, &loads) {
         mover.move_shard(shard, to, on_move)?;
     }
     Ok(())
@@ -290,6 +302,20 @@ impl<'a> Mover<'a> {
 
     fn path(&self, id: Option<DriveId>) -> &'a Path {
         self.paths.iter().find(|(known, _)| Some(*known) == id).expect("shards move between intact drives").1
+    }
+
+    /// Returns the number of replicas of each shard, or 1 for each shard of a single server.
+    fn loads(&self, initial_members: &[NodeId]) -> Result<Vec<usize>, StartError> {
+        let load = |(shard, entry): (ShardId, ShardEntry)| {
+            if initial_members.is_empty() {
+                Ok(1)
+            } else if entry.is_created {
+                count_replicas(self.directory, initial_members, shard, self.path(entry.drive))
+            } else {
+                Ok(0)
+            }
+        };
+        (0..).map(ShardId).zip(self.directory.file.layout().shards).map(load).collect()
     }
 
     /// Moves all shards off the drive `id`.

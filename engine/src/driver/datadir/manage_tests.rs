@@ -58,6 +58,10 @@ impl Machine {
         remove_drive(&self.config.dir, &self.config.drives, &name, drop_shards, &mut |_, _| {})
     }
 
+    fn rebalance(&self) -> Result<(), StartError> {
+        rebalance_drives(&self.config.dir, &[], &[], &mut |_, _| {})
+    }
+
     fn start(&self) -> Result<Attachment, StartError> {
         Attachment::new(&DataDirectory::open(&self.config)?, &self.config)
     }
@@ -217,7 +221,7 @@ fn a_single_server_fills_an_added_drive_offline_and_a_cluster_node_adds_shards()
     let mut machine = Machine::used();
     machine.add_drive("c");
     assert_eq!(machine.shards()[3], Some(vec![]));
-    rebalance_drives(&machine.config.dir, &[], &mut |_, _| {}).unwrap();
+    machine.rebalance().unwrap();
     assert_eq!(machine.shards()[3], Some(vec![4]));
     machine.config.shards = Some(6);
     assert!(machine.start().unwrap_err().to_string().contains("created with 4 shards"));
@@ -225,6 +229,30 @@ fn a_single_server_fills_an_added_drive_offline_and_a_cluster_node_adds_shards()
     machine.add_drive("d");
     assert_eq!(machine.shards()[2..], [Some(vec![2, 6]), Some(vec![4]), Some(vec![5])]);
     machine.assert_has_all_logs();
+}
+
+#[test]
+fn a_node_starts_after_a_crash_at_any_step_of_a_move_and_the_next_run_completes_it() {
+    for steps_count in 1..=6 {
+        let mut machine = Machine::used();
+        machine.add_drive("c");
+        let shard = ShardId(4);
+        let [original, copy] = ["b", "c"].map(|name| LogDir::new(&machine.path(name), shard));
+        let steps: [&dyn Fn(); 6] = [
+            &|| create_logs(&machine.path("c"), &[shard]).unwrap(),
+            &|| fs::write(copy.segment(SegmentNo(1)), "torn").unwrap(),
+            &|| copy_log(&original, &copy).unwrap(),
+            &|| machine.update(|it| it.layout.shard(shard).drive = Some(it.layout.drives[2].id)),
+            &|| original.remove_marker().unwrap(),
+            &|| fs::remove_file(original.segment(SegmentNo(1))).unwrap(),
+        ];
+        steps[..steps_count].iter().for_each(|step| step());
+        machine.assert_has_all_logs();
+        machine.rebalance().unwrap();
+        assert_eq!(machine.shards()[3], Some(vec![4]));
+        assert!(!original.path().exists());
+        machine.assert_has_all_logs();
+    }
 }
 
 #[test]
@@ -284,7 +312,7 @@ fn no_shard_moves_from_a_corrupt_drive_or_to_a_released_one() {
     machine.update(|contents| contents.layout.drives[1].is_corrupt = true);
     assert!(machine.remove("b", DropShards::IfReleased).unwrap_err().to_string().contains("cannot be moved"));
     machine.add_drive("c");
-    assert!(rebalance_drives(&machine.config.dir, &[], &mut |_, _| {}).is_err());
+    assert!(machine.rebalance().is_err());
     machine.update(|contents| contents.layout.drives[2].is_released = true);
     assert!(machine.remove("a", DropShards::IfReleased).unwrap_err().to_string().contains("no other drive"));
     // The start finds both drives in order.
