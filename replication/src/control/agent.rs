@@ -181,8 +181,9 @@ impl Agent {
         // A successor on this node needs a later epoch than the replica has.
         self.epoch_guard.is_wanted = misplaced.is_some_and(|replica| replica.epoch == self.facts.epoch);
         let misplaced = misplaced.map(|replica| (replica.group.0, replica.id));
-        heartbeat.drives =
-            DriveReport { misplaced, may_move_in_place, ..self.review_losses(map, local, follows_metadata) };
+        let lacking_bytes = space::lacking_bytes(local.shards, self.facts.capacity_bytes);
+        let losses = self.review_losses(map, local, follows_metadata);
+        heartbeat.drives = DriveReport { misplaced, may_move_in_place, lacking_bytes, ..losses };
         Some(AgentAction::Send { id, request: ClusterRequest::Heartbeat(Box::new(heartbeat)) })
     }
 

@@ -104,6 +104,8 @@ pub struct DriveReport {
     pub misplaced: Option<(u32, MemberId)>,
     /// True if that replica should move even if no other node can take it, provided that the settings allow that.
     pub may_move_in_place: bool,
+    /// The part of [`NodeFacts::capacity_bytes`] that the logs cannot use, because their file systems lack the space.
+    pub lacking_bytes: u64,
 }
 
 /// The load that a group puts on each of its replicas.

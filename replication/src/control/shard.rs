@@ -29,11 +29,12 @@ pub struct ShardReplicas {
     pub is_install_advancing: bool,
     /// The [`ClusterMap::digest`] of the map in the latest [`ReplicaCommand::SetMap`], or 0.
     pub map_digest: u64,
-    /// The shard's drive. The shard leaves the default, and the host of the agent fills it in on a node with drives.
+    /// The shard's drive. The shard leaves the default, and the host of the agent fills it in.
     pub drive: ShardDrive,
 }
 
-/// The drive of a shard. The default stands for the data directory of a node without drives or added shards.
+/// The drive of a shard. The default stands for the data directory of a node without drives or added shards, which sets
+/// only [`Self::free_bytes`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ShardDrive {
     /// The drive's position among the node's drives. The data directory is 0.

@@ -59,5 +59,5 @@ impl EpochGuard {
 
 /// Returns true if the node has drives besides its data directory, or has gained shards.
 pub(super) fn has_drives(shards: &[ShardReplicas]) -> bool {
-    shards.iter().any(|shard| shard.drive != ShardDrive::default())
+    shards.iter().any(|shard| ShardDrive { free_bytes: None, ..shard.drive } != ShardDrive::default())
 }

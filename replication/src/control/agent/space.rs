@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use model::{GroupId, ShardId};
 
+use super::epoch::has_drives;
 use crate::control::SHARD_REPLICAS_MAX;
 use crate::control::shard::{ReplicaStatus, ShardReplicas};
 
@@ -172,6 +173,17 @@ impl Usage {
 pub(super) fn capacity_bytes(shards: &[ShardReplicas]) -> u64 {
     let drives = shards.iter().filter(|shard| shard.takes_data()).map(|it| (it.drive.index, it.drive.capacity_bytes));
     drives.collect::<BTreeMap<_, _>>().into_values().sum()
+}
+
+/// Returns the part of the node's `capacity_bytes` for which the file systems have no room.
+pub(super) fn lacking_bytes(shards: &[ShardReplicas], capacity_bytes: u64) -> u64 {
+    if has_drives(shards) {
+        let room_bytes = Space::new(shards, |_| 0).drives.iter().map(|drive| drive.usage.capacity_bytes).sum();
+        return capacity_bytes.saturating_sub(room_bytes);
+    }
+    let used_bytes = shards.iter().map(|shard| shard.used_bytes).sum();
+    let free_bytes = shards.first().and_then(|shard| shard.drive.free_bytes);
+    free_bytes.map_or(0, |free_bytes| capacity_bytes.saturating_sub(free_bytes.saturating_add(used_bytes)))
 }
 
 /// The use from which a drive receives a replica only if all drives are that full.

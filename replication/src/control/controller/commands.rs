@@ -4,7 +4,7 @@ use model::{GroupId, NodeId};
 
 use super::nodes::find;
 use super::placement::{keeps_spread, others};
-use super::state::{State, replicas_max, usable_bytes};
+use super::state::{State, replicas_max};
 use crate::control::group::Reason;
 use crate::control::node::{Lifecycle, Node};
 use crate::control::refusal::{ByteSize, Refusal};
@@ -107,7 +107,7 @@ fn check_capacity(state: &mut State, leaving: &[NodeId], replicas_count: usize) 
     }
     // However large a node is, it holds only one replica of each group.
     let bytes = state.map().groups().skip(1).map(|group| state.load(group.id).bytes).fold(0, u64::saturating_add);
-    let usable = nodes.clone().map(|node| usable_bytes(node).min(bytes)).fold(0, u64::saturating_add);
+    let usable = nodes.clone().map(|node| state.usable_bytes(node).min(bytes)).fold(0, u64::saturating_add);
     let needed = bytes.saturating_mul(replicas_count as u64);
     if usable < needed {
         return Err(Refusal::TooLittleSpace { nodes_count, needed: ByteSize(needed), usable: ByteSize(usable) });

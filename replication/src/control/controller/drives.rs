@@ -5,7 +5,7 @@
 
 use model::{GroupId, NodeId};
 
-use super::state::{State, usable_bytes};
+use super::state::State;
 use super::survey::{GRACE_MS, is_ready};
 use crate::control::group::{Assignment, Group, LostMember, Reason};
 use crate::control::node::Node;
@@ -72,14 +72,14 @@ pub(super) fn in_place<'a>(state: &'a State, group: &Group, id: NodeId, reason: 
             && state.elapsed_ms(state.group(group.id).degraded_ms) >= repair_delay_ms(state).min(GRACE_MS)
     } else {
         let used_bytes = known.used_bytes.saturating_add(known.arriving.bytes);
-        group.is_lost(member) && used_bytes.saturating_add(state.load(group.id).bytes) <= usable_bytes(node)
+        group.is_lost(member) && used_bytes.saturating_add(state.load(group.id).bytes) <= state.usable_bytes(node)
     };
     (is_possible && member.store.epoch < node.facts.epoch).then_some(node)
 }
 
-/// Returns true if a node has an online drive for data groups.
+/// See [`State::has_capacity`].
 pub(super) fn has_capacity(state: &State, node: NodeId) -> bool {
-    state.map().node(node).is_some_and(|node| node.facts.capacity_bytes > 0)
+    state.map().node(node).is_some_and(|node| state.has_capacity(node))
 }
 
 fn lost_since_ms(group: &Group, node: NodeId) -> Option<u64> {

@@ -75,9 +75,9 @@ fn improve(state: &State, survey: &Survey, group: &Group, voters: &mut Vec<Store
     Some(reason)
 }
 
-/// Returns a learner that has caught up, in the zone with the fewest `voters`.
+/// Returns a learner that has caught up and can write, in the zone with the fewest `voters`.
 fn best_candidate(state: &State, voters: &[Store]) -> Option<Store> {
-    let nodes = state.map().nodes().filter(|node| node.is_active() && !node.is_down());
+    let nodes = state.map().nodes().filter(|node| node.is_active() && !node.is_down() && !state.is_out_of_space(node));
     let stores = nodes.map(|node| node.facts.intact_store());
     let candidates = stores.filter(|store| is_ready(state, store.node) && !has(voters, store.node));
     candidates.min_by_key(|store| state.map().crowding(store.node, voters))

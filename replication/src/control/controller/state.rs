@@ -212,8 +212,25 @@ impl State {
         let (id, known) = (node.facts.id, self.node(node.facts.id));
         // The heartbeat may predate the end of a move, and the loads omit what no group accounts for.
         let used_bytes = known.used_bytes.saturating_add(known.arriving.bytes).max(known.voting.bytes);
-        let has_shard = node.facts.capacity_bytes > 0 && self.map.replicas_count(id) < replicas_max(node);
-        usable_bytes(node).checked_sub(used_bytes).filter(|_| has_shard)
+        let has_shard = self.has_capacity(node) && self.map.replicas_count(id) < replicas_max(node);
+        self.usable_bytes(node).checked_sub(used_bytes).filter(|_| has_shard)
+    }
+
+    /// Returns the bytes up to which moves may fill a node.
+    pub(super) fn usable_bytes(&self, node: &Node) -> u64 {
+        node.facts.capacity_bytes.saturating_sub(self.node(node.facts.id).drives.lacking_bytes) / 100 * 85
+    }
+
+    /// Returns true if a node has an online drive for data groups, and its file systems are not all full.
+    pub(super) fn has_capacity(&self, node: &Node) -> bool {
+        node.facts.capacity_bytes > 0 && !self.is_out_of_space(node)
+    }
+
+    /// Returns true if the file systems of a node's logs are full, although the logs are below their limit.
+    pub(super) fn is_out_of_space(&self, node: &Node) -> bool {
+        let known = self.node(node.facts.id);
+        let lacking_bytes = known.drives.lacking_bytes;
+        lacking_bytes > 0 && known.used_bytes.saturating_add(lacking_bytes) >= node.facts.capacity_bytes
     }
 
     /// Returns the groups whose report the current call has written.
@@ -331,11 +348,6 @@ impl Load {
     }
 }
 
-/// Returns the bytes up to which moves may fill a node.
-pub(super) const fn usable_bytes(node: &Node) -> u64 {
-    node.facts.capacity_bytes / 100 * 85
-}
-
 /// Returns the number of replicas that a node's shards can hold.
 pub(super) fn replicas_max(node: &Node) -> usize {
     usize::from(node.facts.shards_count) * SHARD_REPLICAS_MAX
@@ -356,7 +368,13 @@ static UNKNOWN_NODE: NodeState = NodeState {
     replicas_count: 0,
     follows_metadata: false,
     inactive: Vec::new(),
-    drives: DriveReport { state: DriveState::Online, lost: BTreeMap::new(), misplaced: None, may_move_in_place: false },
+    drives: DriveReport {
+        state: DriveState::Online,
+        lost: BTreeMap::new(),
+        misplaced: None,
+        may_move_in_place: false,
+        lacking_bytes: 0,
+    },
     followed_ms: 0,
     avoided_until_ms: 0,
     voting: Load::ZERO,

@@ -4,7 +4,7 @@ use model::{GroupId, NodeId};
 
 use super::world::World;
 use super::{GIB, MIB, facts};
-use crate::control::{ClusterRequest, NodeFacts, Outage, Reason, Setting};
+use crate::control::{ClusterRequest, NodeFacts, Outage, Reason, Refusal, Setting};
 
 const SIX: [&str; 6] = ["a", "b", "c", "a", "b", "c"];
 
@@ -173,6 +173,54 @@ fn a_nearly_full_node_gives_up_a_replica_although_the_gain_is_within_the_dead_ba
     world.set(Setting::BalancingPaused(false));
     world.settle();
     assert_eq!((world.voting(1).count(), world.voting(4).count()), (19, 21));
+}
+
+/// Lets the file system of a node without drives have room for that many further bytes.
+fn set_free_bytes(world: &mut World, node: u64, free_bytes: Option<u64>) {
+    world.node(node).shards.iter_mut().for_each(|shard| shard.drive.free_bytes = free_bytes);
+    world.run(2);
+}
+
+#[test]
+fn a_node_whose_file_system_is_full_receives_no_replica_and_no_vote_until_it_has_space() {
+    let mut world = World::new(&[""; 3], 6);
+    world.set(Setting::BalancingPaused(true));
+    world.add("");
+    set_free_bytes(&mut world, 4, Some(0));
+    world.remove(&[3]).unwrap();
+    world.run(30);
+    assert_eq!((world.voting(4).count(), world.voters(0)), (0, vec![1, 2, 3]));
+    assert!(world.status().queue.iter().all(|queued| queued.lacks_destination));
+    set_free_bytes(&mut world, 4, None);
+    world.settle();
+    assert_eq!((world.voting(4).count(), world.voters(0)), (6, vec![1, 2, 4]));
+}
+
+#[test]
+fn a_move_is_abandoned_when_the_file_system_of_its_destination_fills_up() {
+    let mut world = World::new(&[""; 3], 2);
+    world.set(Setting::BalancingPaused(true));
+    world.add("");
+    world.node(4).is_stalled = true;
+    world.run(2);
+    world.remove(&[3]).unwrap();
+    world.run(10);
+    world.add("");
+    set_free_bytes(&mut world, 4, Some(0));
+    assert!(world.settle() < 60);
+    assert_eq!((world.voting(4).count(), world.voting(5).count()), (0, 2));
+}
+
+#[test]
+fn a_node_receives_only_what_its_file_system_can_hold() {
+    let mut world = World::new(&[""; 3], 6);
+    world.set(Setting::BalancingPaused(true));
+    world.load(GIB, 0);
+    world.add("");
+    set_free_bytes(&mut world, 4, Some(7 * GIB));
+    assert!(matches!(world.remove(&[3]), Err(Refusal::TooLittleSpace { .. })));
+    set_free_bytes(&mut world, 4, Some(8 * GIB));
+    world.remove(&[3]).unwrap();
 }
 
 #[test]
