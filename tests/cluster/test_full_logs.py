@@ -7,7 +7,7 @@ import time
 import pytest
 
 import raw_http
-from millrace_cluster import Cluster
+from millrace_cluster import MOVE_SECONDS_MAX, Cluster, RetryingBasin
 from millrace_process import wait_until
 from test_cluster import ARGUMENTS, Writer, wait_until_healthy
 
@@ -59,3 +59,26 @@ def test_deletion_frees_space_in_full_logs(cluster):
         wait_until(lambda: via_small.stream(f"large-{number}").send("PUT", value={}).status in (200, 201), seconds=60)
         wait_until(lambda: via_small.stream(f"large-{number}").append(BODY).status == 200, seconds=60)
     writer.verify(small)
+
+
+@pytest.mark.full
+def test_an_added_node_makes_a_full_cluster_writable(tmp_path, driver):
+    arguments = ["--workers", "1", "--groups", "12", "--segment-bytes", "16MiB", "--log-bytes-max", "256MiB"]
+    with Cluster(tmp_path, driver, arguments) as cluster, concurrent.futures.ThreadPoolExecutor(4) as pool:
+        first, body = cluster.nodes[0], "x" * 128_000
+        basin = RetryingBasin.create(first.target)
+        names = [basin.create_stream(name=f"s{number}").name for number in range(96)]
+        streams = [raw_http.Basin(first.target, basin.name).stream(name) for name in names]
+        disks = lambda: [node["disk"] for node in cluster.status()["nodes"][:3] if node["disk"]]
+        # Every segment gets records of every group.
+        append_round = lambda: sum(pool.map(lambda stream: stream.append(body).status == 200, streams))
+        is_quorum_full = lambda: sum(disk["is_full"] for disk in disks()) >= 2
+        wait_until(lambda: not append_round() and is_quorum_full(), "the cluster is full", 400, 0)
+        assert all(0.85 * disk["used_bytes"] < disk["live_bytes"] <= disk["used_bytes"] for disk in disks())
+        full_bytes = min(disk["live_bytes"] for disk in disks())
+
+        cluster.grow(1)
+        has_shrunk = lambda: sum(disk["live_bytes"] < 0.85 * full_bytes for disk in disks()) == 3
+        wait_until(has_shrunk, "each old node has given up replicas", MOVE_SECONDS_MAX, 0.5)
+        for stream in streams:
+            wait_until(lambda: stream.append(body).status == 200, "the append is accepted", 120, 0.2)

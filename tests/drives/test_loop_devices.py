@@ -253,3 +253,21 @@ def test_blank_drives_are_otherwise_left_to_the_operator(cluster, seed):
         cluster.restart(node)
         node.wait_until_filled()
         cluster.wait_until_healthy()
+
+
+def test_a_removal_avoids_a_node_whose_file_system_is_full(tmp_path, driver, mount):
+    with DriveCluster(tmp_path, driver, drives_count=0) as cluster:
+        cluster.manage("balance", "pause")
+        acknowledged = fill_streams(cluster.nodes[0])
+        full, roomy = cluster.node(4), cluster.node(5)
+        with LoopDevice(tmp_path / "volume") as device:
+            full.data = device.path / "data"
+            cluster.join(full, roomy)
+            with device.filled():
+                is_reported = lambda: "the file system is full" in json.dumps(cluster.status()["conditions"])
+                wait_until(is_reported, "the status names the file system", 60, 0.5)
+                assert cluster.status()["health"] == "degraded"
+                cluster.remove(cluster.nodes[2])
+                assert len(cluster.data_groups()[roomy]) == cluster.groups_count
+            acknowledged.check(roomy)
+            full.kill()

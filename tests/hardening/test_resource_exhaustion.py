@@ -17,6 +17,7 @@ import millrace_process
 import pytest
 import raw_http
 from markers import skip_unless_driver_works
+from millrace_process import wait_until
 
 BODY = "f" * 250_000
 ARGUMENTS = ["--shards", "1", "--segment-bytes", "16MiB"]
@@ -80,14 +81,12 @@ def test_idle_connections_up_to_the_limit_do_not_break_the_log(serve):
 
 
 @pytest.fixture
-def small_disk(tmp_path):
-    """A 96 MiB file system that the test fills and frees."""
+def small_disk(tmp_path, request):
+    """A file system that the test fills and frees. It has 96 MiB, unless a parameter gives its size."""
     mount_point = tmp_path / "disk"
     mount_point.mkdir()
-    if (
-        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=96m", "tmpfs", mount_point], capture_output=True).returncode
-        != 0
-    ):
+    size = f"size={getattr(request, 'param', '96m')}"
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", size, "tmpfs", mount_point], capture_output=True).returncode != 0:
         pytest.skip("cannot mount a tmpfs")
     yield mount_point
     subprocess.run(["umount", "-l", mount_point], check=False)
@@ -133,6 +132,25 @@ def test_server_survives_a_completely_full_file_system(small_disk, driver, stop)
     finally:
         if server.alive():
             server.kill()
+
+
+@pytest.mark.parametrize("small_disk", ["256m"], indirect=True)
+def test_a_restart_on_a_full_file_system_keeps_the_default_log_limit(small_disk):
+    server = millrace_process.Millrace(small_disk / "data", arguments=[*ARGUMENTS, "--log-bytes-max", "0"])
+    server.log_path = small_disk.parent / "server.log"
+    readiness = lambda: raw_http.request(server.target, "GET", "/readyz").body.decode()
+    with server:
+        stream = raw_http.Account(server.target).create_basin().create_stream(name="s")
+        assert server.terminate() == 0
+        fill(small_disk)
+        server.start()
+        stream.target = stream.basin.target = server.target
+        wait_until(lambda: "the file system is full" in readiness(), "the condition is reported", 60)
+        os.unlink(small_disk / "filler")
+        # More than the segments that the log had at the restart can hold.
+        for _ in range(240):
+            wait_until(lambda: stream.append(BODY).status == 200, "the append is accepted", 60)
+        wait_until(lambda: "the file system is full" not in readiness(), "the condition has ended", 60)
 
 
 def test_new_directory_is_removed_if_the_disk_is_full(small_disk):

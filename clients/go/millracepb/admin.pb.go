@@ -883,7 +883,9 @@ type DiskUsage struct {
 	// True if the disk is much slower than those of the other nodes, so that the node avoids leadership.
 	IsSlow bool `protobuf:"varint,4,opt,name=is_slow,json=isSlow,proto3" json:"is_slow,omitempty"`
 	// True if a write has recently been pending for seconds.
-	IsStalled     bool `protobuf:"varint,5,opt,name=is_stalled,json=isStalled,proto3" json:"is_stalled,omitempty"`
+	IsStalled bool `protobuf:"varint,5,opt,name=is_stalled,json=isStalled,proto3" json:"is_stalled,omitempty"`
+	// The estimated bytes of the records that are retained. With a tier, only those that await their upload count.
+	LiveBytes     uint64 `protobuf:"varint,6,opt,name=live_bytes,json=liveBytes,proto3" json:"live_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -951,6 +953,13 @@ func (x *DiskUsage) GetIsStalled() bool {
 		return x.IsStalled
 	}
 	return false
+}
+
+func (x *DiskUsage) GetLiveBytes() uint64 {
+	if x != nil {
+		return x.LiveBytes
+	}
+	return 0
 }
 
 // The data on a node that has not been uploaded to the tier.
@@ -2218,7 +2227,7 @@ const file_millrace_v1_admin_proto_rawDesc = "" +
 	"\x04disk\x18\x06 \x01(\v2\x16.millrace.v1.DiskUsageR\x04disk\x12+\n" +
 	"\x0fsync_latency_us\x18\a \x01(\x04H\x01R\rsyncLatencyUs\x88\x01\x01B\t\n" +
 	"\a_reasonB\x12\n" +
-	"\x10_sync_latency_us\"\xa2\x01\n" +
+	"\x10_sync_latency_us\"\xc1\x01\n" +
 	"\tDiskUsage\x12\x1d\n" +
 	"\n" +
 	"used_bytes\x18\x01 \x01(\x04R\tusedBytes\x12%\n" +
@@ -2226,7 +2235,9 @@ const file_millrace_v1_admin_proto_rawDesc = "" +
 	"\ais_full\x18\x03 \x01(\bR\x06isFull\x12\x17\n" +
 	"\ais_slow\x18\x04 \x01(\bR\x06isSlow\x12\x1d\n" +
 	"\n" +
-	"is_stalled\x18\x05 \x01(\bR\tisStalled\"M\n" +
+	"is_stalled\x18\x05 \x01(\bR\tisStalled\x12\x1d\n" +
+	"\n" +
+	"live_bytes\x18\x06 \x01(\x04R\tliveBytes\"M\n" +
 	"\vTierBacklog\x12#\n" +
 	"\rpending_bytes\x18\x01 \x01(\x04R\fpendingBytes\x12\x19\n" +
 	"\blag_secs\x18\x02 \x01(\x04R\alagSecs\"\xd9\x03\n" +

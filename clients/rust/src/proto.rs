@@ -2132,6 +2132,9 @@ pub struct DiskUsage {
     /// True if a write has recently been pending for seconds.
     #[prost(bool, tag = "5")]
     pub is_stalled: bool,
+    /// The estimated bytes of the records that are retained. With a tier, only those that await their upload count.
+    #[prost(uint64, tag = "6")]
+    pub live_bytes: u64,
 }
 /// The data on a node that has not been uploaded to the tier.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -84,6 +84,8 @@ pub struct ShardStats {
     pub log_bytes_max: u64,
     /// Bytes of log capacity that are not writable, because they are in use or the file system is full.
     pub log_bytes_used: u64,
+    /// Approximate bytes of the retained records in the log. With a tier, only those that await their upload count.
+    pub log_bytes_live: u64,
     /// 1 while data appends are rejected for lack of log space or index memory, otherwise 0.
     pub log_full: u64,
     /// Requests rejected because a resource was exhausted.

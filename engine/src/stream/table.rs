@@ -53,38 +53,44 @@ pub struct StreamTable {
 
 /// Stored metered bytes, by basin.
 #[derive(Debug, Default)]
-pub(crate) struct BasinUsage(BTreeMap<BasinId, u64>);
+pub(crate) struct BasinUsage {
+    by_basin: BTreeMap<BasinId, u64>,
+    total: u64,
+}
 
 impl BasinUsage {
     /// Adds appended bytes to a basin's usage.
     pub(crate) fn add(&mut self, basin: BasinId, metered_bytes: u64) {
-        *self.0.entry(basin).or_default() += metered_bytes;
+        *self.by_basin.entry(basin).or_default() += metered_bytes;
+        self.total += metered_bytes;
     }
 
-    /// Subtracts removed bytes from a basin's usage.
+    /// Subtracts removed bytes from a basin's usage, but not more than it has.
     pub(crate) fn subtract(&mut self, basin: BasinId, metered_bytes: u64) {
-        if let Some(stored) = self.0.get_mut(&basin) {
-            *stored = stored.saturating_sub(metered_bytes);
+        if let Some(stored) = self.by_basin.get_mut(&basin) {
+            let removed_bytes = metered_bytes.min(*stored);
+            *stored -= removed_bytes;
+            self.total -= removed_bytes;
             if *stored == 0 {
-                self.0.remove(&basin);
+                self.by_basin.remove(&basin);
             }
         }
     }
 
     /// Returns the non-empty basins after `basin` in order, each with its usage.
     pub(crate) fn basins_after(&self, basin: BasinId) -> impl Iterator<Item = (BasinId, u64)> + '_ {
-        self.0.range((Bound::Excluded(basin), Bound::Unbounded)).map(|(basin, stored)| (*basin, *stored))
+        self.by_basin.range((Bound::Excluded(basin), Bound::Unbounded)).map(|(basin, stored)| (*basin, *stored))
     }
 
     /// Returns the usage of all basins in metered bytes.
-    pub(crate) fn total(&self) -> u64 {
-        self.0.values().sum()
+    pub(crate) const fn total(&self) -> u64 {
+        self.total
     }
 
     /// Returns a basin's usage in metered bytes.
     #[must_use]
     pub(crate) fn get(&self, basin: BasinId) -> u64 {
-        self.0.get(&basin).copied().unwrap_or(0)
+        self.by_basin.get(&basin).copied().unwrap_or(0)
     }
 }
 
@@ -363,7 +369,7 @@ impl StreamTable {
     /// Returns whether streams remain to be removed. That takes longer and happens in the background.
     pub fn drop_basin(&mut self, basin: BasinId) -> bool {
         self.dropped.insert(basin);
-        self.usage.0.remove(&basin);
+        self.usage.subtract(basin, u64::MAX);
         self.names.contains_key(&basin) && self.purging.insert(basin)
     }
 

@@ -65,8 +65,26 @@ impl Findings<'_> {
         conditions
     }
 
+    /// Returns the advice that does not affect the health.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let lines = [self.describe_missing_zones(), self.describe_idle_shards(), self.describe_uneven_drives()];
+        lines.into_iter().flatten().collect()
+    }
+
+    /// Returns a warning if only some nodes have a zone. That is no condition, because a rolling restart that sets the
+    /// zones waits for a healthy cluster after each node.
+    fn describe_missing_zones(&self) -> Option<String> {
+        let nodes = self.survey.map.nodes().filter(|node| node.is_active()).map(|node| node.facts.id);
+        let has_zones = nodes.clone().any(|node| self.survey.zone(node).is_some_and(|zone| !zone.is_empty()));
+        let without = name_nodes(nodes.filter(|node| has_zones && self.survey.zone(*node) == Some("")))?;
+        Some(format!(
+            "the setting `zone` is missing on {without}, although other nodes have it. Nodes without it count as a \
+             further zone, so the loss of one real zone can stop groups. Set --zone, and restart each such node"
+        ))
+    }
+
     /// Returns a warning if there are fewer replicas than shards. That is no condition, because it never clears.
-    pub(crate) fn describe_idle_shards(&self) -> Option<String> {
+    fn describe_idle_shards(&self) -> Option<String> {
         let data_shards = |node: &Node| {
             // A node with drives keeps one shard for group 0. One that was not queried may have drives.
             let status = self.survey.status(node.facts.id);
@@ -86,21 +104,18 @@ impl Findings<'_> {
     }
 
     /// Returns a warning if moves in place are on, or if a node's drives stay uneven because they are off.
-    pub(crate) fn describe_in_place_moves(&self) -> Option<String> {
+    fn describe_uneven_drives(&self) -> Option<String> {
         if self.placement.allows_in_place_moves {
             let message = "moves in place are on, so one failure can stop a group that is moving. Once the drives are \
                            filled, run `millrace cluster set in-place-moves off`";
             return Some(message.to_owned());
         }
-        let mut waiting = self.survey.heartbeats.values().filter(|usage| usage.needs_in_place_move);
-        let first = waiting.next()?.node;
-        let others = match waiting.count() {
-            0 => String::new(),
-            count => format!(" and {}", format_count(count as u64, "other node")),
-        };
+        let waiting = self.survey.heartbeats.values().filter(|usage| usage.needs_in_place_move);
+        let nodes = name_nodes(waiting.map(|usage| usage.node))?;
         Some(format!(
-            "a drive or shard is too empty or too full on node {first}{others}, and only moves in place can correct \
-             that. One failure can stop a group during such a move. To allow them, run `millrace cluster set \
+            "a drive or shard is too empty or too full on {nodes}, and no other node can take its replicas. Stop one \
+             node at a time, and run `millrace drive rebalance`. If this warning stays, only moves in place can \
+             correct it, and one failure can stop a group during such a move. To allow them, run `millrace cluster set \
              in-place-moves on`"
         ))
     }
@@ -231,6 +246,15 @@ impl Findings<'_> {
 fn describe_offline_drive(node: &NodeStatus) -> Option<String> {
     let drive = node.drives.iter().flatten().find(|drive| drive.state != DriveHealth::Online)?;
     Some(format!("drive {} of node {} {}", drive.path, node.id, drive.state.predicate()))
+}
+
+/// Returns a phrase such as "node ID and 2 other nodes", unless there are no nodes.
+fn name_nodes(mut nodes: impl Iterator<Item = NodeId>) -> Option<String> {
+    let first = nodes.next()?;
+    Some(match nodes.count() {
+        0 => format!("node {first}"),
+        count => format!("node {first} and {}", format_count(count as u64, "other node")),
+    })
 }
 
 /// Returns a line such as "12 groups without a quorum: 1, 5, ...", unless there are no groups.

@@ -89,6 +89,7 @@ fn total_usage(drives: &[NodeDrive]) -> DiskUsage {
     let disks = || drives.iter().map(|drive| drive.disk);
     DiskUsage {
         used_bytes: disks().map(|disk| disk.used_bytes).sum(),
+        live_bytes: disks().map(|disk| disk.live_bytes).sum(),
         capacity_bytes: disks().map(|disk| disk.capacity_bytes).sum(),
         is_full: disks().any(|disk| disk.is_full),
         is_slow: disks().any(|disk| disk.is_slow),

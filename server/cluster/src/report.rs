@@ -70,7 +70,7 @@ fn build(survey: &Survey) -> ClusterStatus {
     let leaders_count = groups.iter().filter(|group| group.leader.is_some()).count();
     let findings = Findings { survey, placement: &placement, leaderless_count: groups.len() - leaders_count };
     let conditions = findings.conditions();
-    let warnings = findings.describe_idle_shards().into_iter().chain(findings.describe_in_place_moves()).collect();
+    let warnings = findings.warnings();
     let (health, summary) = findings.health(&conditions);
     let mut events: Vec<_> = survey.statuses().flat_map(|node| &node.events).cloned().collect();
     events.sort_by_key(|event| Reverse(event.time_ms));
@@ -139,7 +139,7 @@ fn describe_node(survey: &Survey, node: &Node, groups: &[RaftGroup]) -> ClusterN
 fn disk_from_heartbeat(survey: &Survey, node: &Node) -> Option<DiskUsage> {
     let used_bytes = survey.heartbeats.get(&node.facts.id).filter(|_| survey.is_up(node.facts.id))?.used_bytes;
     let capacity_bytes = node.facts.capacity_bytes;
-    Some(DiskUsage { used_bytes, capacity_bytes, ..DiskUsage::default() })
+    Some(DiskUsage { used_bytes, live_bytes: used_bytes, capacity_bytes, ..DiskUsage::default() })
 }
 
 /// Maximum number of events in a report. Older events are left out.

@@ -5,6 +5,7 @@ mod disk_stall;
 mod drives;
 pub(crate) mod event_log;
 pub mod events;
+pub mod free_space;
 mod log_usage;
 pub(crate) mod readiness;
 
@@ -12,7 +13,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use api::admin::NodeDrive;
 use engine::driver::Node;
@@ -28,6 +29,7 @@ use telemetry::{clock, version};
 
 use self::drives::{DriveMonitor, DriveSample, WriteHealth};
 use self::event_log::EventLog;
+use self::free_space::{FreeSpace, FreeSpaceMonitor};
 use self::readiness::Readiness;
 use crate::auth::jwt::JwtVerifier;
 
@@ -46,6 +48,7 @@ pub struct Health {
     pub events: Arc<EventLog>,
     /// The latest result of the monitor of each drive.
     writes: Arc<Mutex<Vec<WriteHealth>>>,
+    free_space: Arc<FreeSpaceMonitor>,
 }
 
 impl Health {
@@ -59,16 +62,24 @@ impl Health {
         let events = Arc::new(EventLog::new(NodeId(node.group_leaders().local_id().0)));
         events.info("started", format!("started with version {}", version::VERSION));
         let readiness = Arc::new(Readiness::new(node.leaders().is_some()));
-        Self { node: Arc::downgrade(node), readiness, tier, certificates, jwt, events, writes: Arc::default() }
+        let free_space = Arc::new(FreeSpaceMonitor::new(&node.drives(), node.report().segment_bytes));
+        let writes = Arc::default();
+        Self { node: Arc::downgrade(node), readiness, tier, certificates, jwt, events, writes, free_space }
     }
 
-    /// Reports the outages, stalls and log usage of the drives, until the sender of `stop` is dropped.
+    /// Reports the outages, stalls and log usage of the drives, and measures their free space, until the sender of
+    /// `stop` is dropped.
     ///
     /// This needs a thread of its own, because a stalled write can block a worker.
     pub fn watch_disks(&self, stop: &Receiver<()>) {
         let mut monitors: Vec<_> = self.sample_drives().iter().map(|_| DriveMonitor::default()).collect();
         let started_at = Instant::now();
+        let mut measured_at: Option<Instant> = None;
         while stop.recv_timeout(disk_stall::SAMPLE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            if measured_at.is_none_or(|at| at.elapsed() >= MEASURE_INTERVAL) {
+                measured_at = Some(Instant::now());
+                self.free_space.measure();
+            }
             let (now_secs, drives) =
                 (started_at.elapsed().as_secs().try_into().unwrap_or(u32::MAX), self.sample_drives());
             let monitored = monitors.iter_mut().zip(&drives);
@@ -83,10 +94,16 @@ impl Health {
         self.sample_drives().iter().map(DriveSample::status).collect()
     }
 
+    /// Returns the latest measurement of the file system of a drive. `index` is its position in [`Self::drives`].
+    #[must_use]
+    pub fn free_space(&self, index: usize) -> FreeSpace {
+        self.free_space.latest(index)
+    }
+
     /// Returns nothing while the node is stopping.
     fn sample_drives(&self) -> Vec<DriveSample> {
         let writes = self.writes.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        self.node.upgrade().map(|node| DriveSample::take_all(&node, &writes)).unwrap_or_default()
+        self.node.upgrade().map(|node| DriveSample::take_all(&node, &writes, &self.free_space)).unwrap_or_default()
     }
 
     /// Returns the latest statistics of each shard.
@@ -162,3 +179,6 @@ impl Health {
         lines
     }
 }
+
+/// The time between two measurements of the free space of a drive.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(5);

@@ -176,6 +176,9 @@ impl DriveHealth {
 pub struct DiskUsage {
     /// The bytes in use. With a tier, this normally approaches the capacity, because segments are evicted on demand.
     pub used_bytes: u64,
+    /// The estimated bytes of the records that are retained. With a tier, only those that await their upload count.
+    #[serde(default)]
+    pub live_bytes: u64,
     /// The capacity in bytes.
     pub capacity_bytes: u64,
     /// True if a shard rejects appends for lack of space.

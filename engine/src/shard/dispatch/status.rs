@@ -36,6 +36,9 @@ impl Shard {
             (usage.segments_max * self.log.geometry().segment_bytes).saturating_sub(cleaner_reserve_bytes);
         let compaction_reserve_bytes = self.log.compaction_reserve_bytes();
         let free_bytes = usage.free_bytes.saturating_sub(cleaner_reserve_bytes + compaction_reserve_bytes);
+        let tier_pending_upload_bytes = tier.tier_pending_upload_bytes(&self.cx.config, &self.log, indexer);
+        let retained = self.groups.iter().map(|group| group.sizes.frames_bytes(group.applied.streams.usage.total()));
+        let live_bytes_max = if self.cx.config.has_tier { tier_pending_upload_bytes } else { u64::MAX };
         let led = self.groups.iter().filter(|group| group.leader_state.is_some()).map(|group| &group.applied.streams);
         ShardStats {
             open_transactions_count: led.clone().map(|streams| streams.open_transactions_count() as u64).sum(),
@@ -69,10 +72,11 @@ impl Shard {
             segments_max: usage.segments_max,
             log_bytes_max,
             log_bytes_used: log_bytes_max.saturating_sub(free_bytes),
+            log_bytes_live: retained.sum::<u64>().min(live_bytes_max),
             compaction_reserve_bytes,
             compaction_backlog_bytes: indexer.tables().compacted_bytes.dirty,
             log_full: u64::from(indexer.is_full(&self.cx.config, &self.log)),
-            tier_pending_upload_bytes: tier.tier_pending_upload_bytes(&self.cx.config, &self.log, indexer),
+            tier_pending_upload_bytes,
             tier_only_bytes: indexer.tables().tier_only_bytes(&self.log),
             tier_pending_since_us: tier.pending_since_us(),
             has_tier: self.cx.config.has_tier,

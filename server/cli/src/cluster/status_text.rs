@@ -70,7 +70,7 @@ fn render_zones(nodes: &[ClusterNode]) -> String {
     if zones.len() == nodes.len() || nodes.len() <= 3 {
         return String::new();
     }
-    let mut table = Table::new(&["zone", "nodes up", "replicas", "leaders", "log"]);
+    let mut table = Table::new(&["zone", "nodes up", "replicas", "leaders", "log", "live"]);
     for (zone, nodes) in zones {
         let count = |of: fn(&ClusterNode) -> usize| nodes.iter().map(|node| of(node)).sum::<usize>();
         let bytes = |of: fn(DiskUsage) -> u64| format_bytes(nodes.iter().filter_map(|node| node.disk).map(of).sum());
@@ -80,6 +80,7 @@ fn render_zones(nodes: &[ClusterNode]) -> String {
             count(|node| node.replicas.len()).to_string(),
             count(|node| node.leads.len()).to_string(),
             format!("{} of {}", bytes(|disk| disk.used_bytes), bytes(|disk| disk.capacity_bytes)),
+            bytes(|disk| disk.live_bytes),
         ]);
     }
     format!("\n{}", table.render())
@@ -129,12 +130,13 @@ fn zone_of(node: &ClusterNode) -> Option<String> {
 /// A column's title, and its cell for a node.
 type Column = (&'static str, fn(&ClusterNode) -> Option<String>);
 
-const NODE_COLUMNS: [Column; 8] = [
+const NODE_COLUMNS: [Column; 9] = [
     ("node", |node| Some(node.id.clone())),
     ("address", |node| Some(node.address.clone())),
     ("zone", zone_of),
     ("version", |node| node.version.clone()),
     ("log", |node| node.disk.map(describe_disk)),
+    ("live", |node| node.disk.map(|disk| format_bytes(disk.live_bytes))),
     ("tier backlog", |node| node.tier.map(|tier| format!("{}, {} s", format_bytes(tier.pending_bytes), tier.lag_secs))),
     ("replicas", |node| Some(node.replicas.len().to_string() + if node.is_leaving { " (leaving)" } else { "" })),
     ("leads", |node| Some(describe_leadership(node))),
@@ -163,14 +165,16 @@ fn render_drives(nodes: &[&ClusterNode], lines_max: usize) -> String {
     if drives.len() > lines_max {
         drives.sort_by_key(|(_, drive)| drive.state == DriveHealth::Online && describe_fault(drive.disk).is_empty());
     }
-    let mut table = Table::new(&["node", "drive", "state", "shards", "log", "sync latency"]);
+    let mut table = Table::new(&["node", "drive", "state", "shards", "log", "live", "sync latency"]);
     for &(node, drive) in drives.iter().take(lines_max) {
+        let disk = (drive.state == DriveHealth::Online).then_some(drive.disk);
         table.row(vec![
             node.clone(),
             drive.path.clone(),
             drive.state.name().to_owned(),
             drive.shards_count.to_string(),
-            or_dash((drive.state == DriveHealth::Online).then(|| describe_disk(drive.disk))),
+            or_dash(disk.map(describe_disk)),
+            or_dash(disk.map(|disk| format_bytes(disk.live_bytes))),
             or_dash(drive.sync_latency_us.map(|us| format!("{:.2} ms", us as f64 / 1000.))),
         ]);
     }
@@ -265,7 +269,7 @@ mod tests {
         let node: ClusterNode = serde_json::from_value(node).unwrap();
         let text = render_drives(&[&node], 2);
         let rows: Vec<Vec<_>> = text.lines().skip(2).map(|line| line.split_whitespace().collect()).collect();
-        assert_eq!(rows[0], ["a", "/drive-3", "failed", "2", "-", "-"]);
+        assert_eq!(rows[0], ["a", "/drive-3", "failed", "2", "-", "-", "-"]);
         assert!(rows[1].ends_with(&["0.25", "ms"]) && text.contains("2 drives not shown"), "{text}");
     }
 }

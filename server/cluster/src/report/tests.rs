@@ -199,6 +199,17 @@ fn a_node_that_needs_a_move_in_place_causes_a_warning_with_the_command() {
 }
 
 #[test]
+fn a_node_without_a_zone_causes_a_warning_only_if_others_have_one() {
+    let mut cluster = Cluster::new(3);
+    let mut survey = Survey::new(NodeStatus { zone: String::new(), ..cluster.status(1) }, cluster.survey().map);
+    assert!(build(&survey).warnings.concat().contains(&format!("`zone` is missing on node {},", NodeId(1))));
+    for node in [2, 3] {
+        survey.record(NodeId(node), Ok(NodeStatus { zone: String::new(), ..cluster.status(node) }));
+    }
+    assert!(build(&survey).warnings.is_empty());
+}
+
+#[test]
 fn more_shards_than_replicas_cause_a_warning_that_does_not_affect_the_health() {
     let [enough, too_few] = [18, 19].map(|nodes_count| {
         let mut cluster = Cluster::new(nodes_count);

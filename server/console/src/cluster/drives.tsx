@@ -49,7 +49,7 @@ export function Drives({ status }: { status: ClusterStatus }) {
 }
 
 export function Disk(disk: DiskUsage) {
-  const { used_bytes, capacity_bytes } = disk;
+  const { used_bytes, live_bytes, capacity_bytes } = disk;
   const problem = problemOf(disk);
   return (
     <>
@@ -60,6 +60,7 @@ export function Disk(disk: DiskUsage) {
       <small class="nowrap">
         {formatBytes(used_bytes)} of {formatBytes(capacity_bytes)}
       </small>
+      <small class="nowrap">{formatBytes(live_bytes)} live</small>
     </>
   );
 }

@@ -8,6 +8,7 @@ import { Stat } from "../ui/layout";
 
 export interface DiskUsage {
   used_bytes: number;
+  live_bytes: number;
   capacity_bytes: number;
   is_full: boolean;
   is_slow: boolean;

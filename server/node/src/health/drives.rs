@@ -14,6 +14,7 @@ use telemetry::metrics::page::MetricsPage;
 
 use super::disk_stall::{self, StallDetector};
 use super::event_log::EventLog;
+use super::free_space::{FreeSpace, FreeSpaceMonitor};
 use super::log_usage::{self, LogUsageMonitor, Shards};
 
 /// One drive at one moment.
@@ -27,6 +28,7 @@ pub(super) struct DriveSample {
     is_one_of_several: bool,
     shards: Shards,
     writes: WriteHealth,
+    free_space: FreeSpace,
 }
 
 /// The observations of a [`DriveMonitor`] over time.
@@ -38,7 +40,7 @@ pub(super) struct WriteHealth {
 
 impl DriveSample {
     /// Samples all drives of `node`. `writes` has the latest result of the monitor of each drive.
-    pub(super) fn take_all(node: &Node, writes: &[WriteHealth]) -> Vec<Self> {
+    pub(super) fn take_all(node: &Node, writes: &[WriteHealth], free_space: &FreeSpaceMonitor) -> Vec<Self> {
         let (drives, stats) = (node.drives(), node.stats());
         let sample = |(index, drive): (usize, &Drive)| {
             let (state, reason) = match drive.state() {
@@ -58,6 +60,7 @@ impl DriveSample {
                 is_one_of_several: drives.all().len() > 1,
                 shards: drive.shards.iter().map(|shard| (shard.0, stats_of(shard.0))).collect(),
                 writes: writes.get(index).copied().filter(|_| is_online).unwrap_or_default(),
+                free_space: free_space.latest(index),
             }
         };
         drives.all().iter().enumerate().map(sample).collect()
@@ -73,6 +76,7 @@ impl DriveSample {
             shards_count: u32::try_from(self.shards.len()).expect("shard IDs have 16 bits"),
             disk: DiskUsage {
                 used_bytes: self.sum(|stats| stats.log_bytes_used),
+                live_bytes: self.sum(|stats| stats.log_bytes_live),
                 capacity_bytes: self.sum(|stats| stats.log_bytes_max),
                 is_full: self.shards.values().any(|stats| stats.log_full > 0),
                 is_slow: self.shards.values().any(|stats| stats.health.contains(Condition::DiskSlow)),
@@ -90,7 +94,18 @@ impl DriveSample {
             return vec![outage + advice];
         }
         let stall = self.writes.is_stalled.then(|| disk_stall::CONDITION.to_owned());
-        log_usage::condition(&self.shards).into_iter().chain(stall).map(|line| self.name_in(&line)).collect()
+        let lines = [log_usage::condition(&self.shards), self.describe_full_file_system(), stall];
+        lines.into_iter().flatten().map(|line| self.name_in(&line)).collect()
+    }
+
+    fn describe_full_file_system(&self) -> Option<String> {
+        self.free_space.is_full.then(|| {
+            format!(
+                "the file system is full: its {} MiB of free space are less than one segment. The log cannot grow, and \
+                 takes no new replicas. Delete other files, or enlarge the volume",
+                self.free_space.available_bytes >> 20
+            )
+        })
     }
 
     fn describe_outage(&self) -> Option<String> {
@@ -213,6 +228,7 @@ mod tests {
             is_one_of_several: true,
             shards: [(3, *stats)].into(),
             writes: WriteHealth::default(),
+            free_space: FreeSpace { available_bytes: 1 << 30, is_full: false },
         }
     }
 
@@ -226,6 +242,13 @@ mod tests {
         let full = online(&ShardStats { log_full: 1, ..ShardStats::default() });
         assert!(full.conditions().concat().starts_with("drive /a: shard 3: the log is full"));
         assert!(failed().conditions().concat().starts_with("drive /b has failed: I/O error. Its shards"));
+    }
+
+    #[test]
+    fn a_full_file_system_is_a_condition_although_the_log_is_empty() {
+        let free_space = FreeSpace { available_bytes: 0, is_full: true };
+        let drive = DriveSample { free_space, ..online(&ShardStats::default()) };
+        assert!(drive.conditions().concat().starts_with("drive /a: the file system is full"));
     }
 
     #[test]
