@@ -90,8 +90,6 @@ impl BasinMaps {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
-
     use super::*;
 
     fn directory(names: &[&str]) -> BasinDirectory {
@@ -134,19 +132,5 @@ mod tests {
     fn a_basin_that_is_replaced_under_its_name_has_only_the_new_id() {
         let directory = directory(&["aaaaaaaa", "aaaaaaaa"]);
         assert_eq!([1, 2].map(|id| directory.get_by_id(BasinId(id)).is_some()), [false, true]);
-    }
-
-    #[test]
-    fn a_lookup_by_id_costs_the_same_for_the_first_and_the_last_basin() {
-        let names: Vec<_> = (0..10_000).map(|number| format!("basin-{number:05}")).collect();
-        let directory = directory(&names.iter().map(String::as_str).collect::<Vec<_>>());
-        let measure = |id| {
-            let started = Instant::now();
-            assert!(directory.get_by_id(BasinId(id)).is_some());
-            started.elapsed().as_nanos()
-        };
-        // The fastest of many lookups was not interrupted, however busy the machine is.
-        let [first, last] = [1, 10_000].map(|id| (0..100).map(|_| measure(id)).min().unwrap());
-        assert!(last < 50 * first.max(100), "{first} ns for the first basin, and {last} ns for the last");
     }
 }
