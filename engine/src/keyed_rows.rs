@@ -12,8 +12,9 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
-use coordinators::store::RowKind;
-use model::BasinId;
+use coordinators::store::{RowKind, holder_of};
+use model::pool::Usage;
+use model::{BasinId, Holder};
 
 use crate::consumers::Installations;
 use crate::format::keyed_rows::RowChange;
@@ -23,7 +24,10 @@ use crate::format::keyed_rows::RowChange;
 pub(crate) struct KeyedRows {
     /// No bucket is empty.
     buckets: BTreeMap<Prefix, Bucket>,
-    memory_bytes: usize,
+    /// The approximate memory of each holder's rows, in bytes.
+    memory: Usage,
+    /// The part of `memory` that transactional IDs take.
+    ids_memory: Usage,
     /// The rows of dropped basins. They are invisible, and only wait to be freed.
     garbage: Vec<BTreeMap<Bytes, Bytes>>,
     /// The decoded rows of consumers, which every append consults.
@@ -37,7 +41,7 @@ type Prefix = [u8; 1 + size_of::<u64>()];
 #[derive(Debug, Default)]
 struct Bucket {
     rows: BTreeMap<Bytes, Bytes>,
-    memory_bytes: usize,
+    memory: Usage,
 }
 
 impl KeyedRows {
@@ -56,19 +60,17 @@ impl KeyedRows {
 
     /// Returns the approximate memory that the rows use, in bytes.
     pub(crate) const fn memory_bytes(&self) -> usize {
-        self.memory_bytes
+        self.memory.total()
     }
 
-    /// Returns the part of [`Self::memory_bytes`] that belongs to a basin.
-    pub(crate) fn basin_memory_bytes(&self, basin: BasinId) -> usize {
-        let buckets = RowKind::ALL.iter().filter_map(|kind| self.buckets.get(&prefix_of(&kind.prefix(basin))));
-        buckets.map(|bucket| bucket.memory_bytes).sum()
+    /// Returns [`Self::memory_bytes`] for each holder.
+    pub(crate) const fn memory(&self) -> &Usage {
+        &self.memory
     }
 
-    /// Returns the memory of the rows of one kind in bytes, for each basin that has some.
-    pub(crate) fn kind_memory_bytes(&self, kind: RowKind) -> impl Iterator<Item = (BasinId, usize)> + Clone {
-        let buckets = self.buckets.range(prefix_of(&[kind as u8])..prefix_of(&[kind as u8 + 1]));
-        buckets.map(|(prefix, bucket)| (basin_of(prefix), bucket.memory_bytes))
+    /// Returns the part of [`Self::memory`] that transactional IDs take.
+    pub(crate) const fn ids_memory(&self) -> &Usage {
+        &self.ids_memory
     }
 
     pub(crate) fn get(&self, key: &[u8]) -> Option<&Bytes> {
@@ -109,9 +111,11 @@ impl KeyedRows {
                 Some(value) => bucket.rows.insert(key.clone(), value.clone()),
                 None => bucket.rows.remove(key),
             };
-            let (added, freed) = (row_memory_bytes(key, value.as_ref()), row_memory_bytes(key, previous.as_ref()));
-            bucket.memory_bytes = bucket.memory_bytes + added - freed;
-            self.memory_bytes = self.memory_bytes + added - freed;
+            let ids_memory = (prefix[0] == RowKind::TransactionalId as u8).then_some(&mut self.ids_memory);
+            for usage in [&mut bucket.memory, &mut self.memory].into_iter().chain(ids_memory) {
+                usage.take(row_holder(key, value.as_ref()), row_memory_bytes(key, value.as_ref()));
+                usage.release(row_holder(key, previous.as_ref()), row_memory_bytes(key, previous.as_ref()));
+            }
             if bucket.rows.is_empty() {
                 self.buckets.remove(&prefix);
             }
@@ -123,7 +127,10 @@ impl KeyedRows {
         self.drop_consumers(basin);
         for kind in RowKind::ALL {
             if let Some(bucket) = self.buckets.remove(&prefix_of(&kind.prefix(basin))) {
-                self.memory_bytes -= bucket.memory_bytes;
+                self.memory.release_all(&bucket.memory);
+                if kind == RowKind::TransactionalId {
+                    self.ids_memory.release_all(&bucket.memory);
+                }
                 self.garbage.push(bucket.rows);
             }
         }
@@ -139,7 +146,9 @@ impl KeyedRows {
     /// Removes all rows. [`Self::free_garbage`] frees their memory.
     pub(crate) fn clear(&mut self) {
         self.garbage.extend(std::mem::take(&mut self.buckets).into_values().map(|bucket| bucket.rows));
-        (self.memory_bytes, self.consumers) = (0, Installations::default());
+        self.memory = Usage::new();
+        self.ids_memory = Usage::new();
+        self.consumers = Installations::default();
     }
 
     pub(crate) const fn has_garbage(&self) -> bool {
@@ -179,7 +188,7 @@ impl KeyedRows {
     /// Panics if the memory accounting is wrong. This scans all rows, so it is meant for tests and the simulator.
     pub(crate) fn check(&self) {
         let bytes: usize = self.after(None).map(|(key, value)| row_memory_bytes(key, Some(value))).sum();
-        assert_eq!(bytes, self.memory_bytes, "every keyed row must be counted");
+        assert_eq!(bytes, self.memory_bytes(), "every keyed row must be counted");
         assert!(self.buckets.values().all(|bucket| !bucket.rows.is_empty()), "an empty bucket must be removed");
     }
 }
@@ -188,6 +197,16 @@ impl KeyedRows {
 fn basin_of(key: &[u8]) -> BasinId {
     let [_kind, id @ ..] = prefix_of(key);
     BasinId(u64::from_be_bytes(id))
+}
+
+/// Returns true if a key is of a kind whose rows have a holder.
+fn is_held(key: &[u8]) -> bool {
+    RowKind::HELD.iter().any(|kind| key.first() == Some(&(*kind as u8)))
+}
+
+/// Returns the holder towards whose share a row counts.
+fn row_holder(key: &[u8], value: Option<&Bytes>) -> Holder {
+    value.filter(|_| is_held(key)).map_or(Holder::ANONYMOUS, |value| holder_of(value)).or_basin(basin_of(key))
 }
 
 /// Returns the start of a key. Padding a short key with zeros preserves the order.

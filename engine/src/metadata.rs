@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use model::pool::Usage;
 use model::{BasinId, BasinName};
 
 use crate::event::BasinInfo;
@@ -37,6 +38,8 @@ impl Basin {
 pub struct Metadata {
     basins: BTreeMap<BasinName, Basin>,
     names: BTreeMap<BasinId, BasinName>,
+    /// The number of basins of each holder.
+    counts: Usage,
     last_id: u64,
 }
 
@@ -57,6 +60,11 @@ impl Metadata {
     #[must_use]
     pub fn len(&self) -> usize {
         self.basins.len()
+    }
+
+    /// Returns the number of basins of each holder.
+    pub(crate) const fn counts(&self) -> &Usage {
+        &self.counts
     }
 
     /// Returns whether there are no basins.
@@ -80,13 +88,17 @@ impl Metadata {
     pub fn put(&mut self, basin: Basin) {
         self.last_id = self.last_id.max(basin.info.id.0);
         self.remove(&basin.info.name);
+        self.counts.take(basin.info.holder, 1);
         self.names.insert(basin.info.id, basin.info.name.clone());
         self.basins.insert(basin.info.name.clone(), basin);
     }
 
     /// Removes and returns a basin.
     pub fn remove(&mut self, name: &BasinName) -> Option<Basin> {
-        self.basins.remove(name).inspect(|removed| drop(self.names.remove(&removed.info.id)))
+        let removed = self.basins.remove(name)?;
+        self.names.remove(&removed.info.id);
+        self.counts.release(removed.info.holder, 1);
+        Some(removed)
     }
 
     /// Returns the basins after `name`, in name order.

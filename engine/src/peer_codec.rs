@@ -29,9 +29,9 @@ use model::lease::{LeaseDuration, LeaseHolder};
 use model::limits::BATCH_RECORDS_MAX;
 use model::network_policy::PolicyRef;
 use model::{
-    AccessToken, BasinId, BasinInfo, BasinName, Batch, Failure, FencingToken, GroupId, LeaseInfo, NamePrefix, NodeId,
-    Position, Rejected, RetentionPolicy, StreamConfig, StreamId, StreamInfo, StreamName, TimestampingMode, TokenId,
-    Unavailable,
+    AccessToken, BasinId, BasinInfo, BasinName, Batch, Failure, FencingToken, GroupId, Holder, LeaseInfo, NamePrefix,
+    NodeId, Position, Rejected, RetentionPolicy, StreamConfig, StreamId, StreamInfo, StreamName, TimestampingMode,
+    TokenId, Unavailable,
 };
 use replication::control::{ClusterRequest, ClusterResponse, ReplicaCommand};
 
@@ -233,8 +233,8 @@ choices!(Op {
     14 ListStreams { basin_id, prefix, start_after, limit };
     96 ListGroupStreams { group, basin_id, prefix, start_after, limit };
     15 MeterStorage(of);
-    16 CreateBasin { basin, config, request_key };
-    17 EnsureBasin { basin, config };
+    16 CreateBasin { basin, config, request_key, holder };
+    17 EnsureBasin { basin, config, holder };
     18 ReconfigureBasin { basin, change };
     19 DeleteBasin { basin };
     20 IssueToken { token, issuer };
@@ -247,7 +247,7 @@ choices!(Op {
     112 FollowerRead(read);
     26 Class { group, request };
     27 Probe { group, needs_all };
-    40 Coordinator { group, request };
+    40 Coordinator { group, request, holder };
     30 Produce(produce);
     75 Producers(request);
     60 Compaction(request);
@@ -413,7 +413,9 @@ choices!(Unavailable {
     10 TierUnreachable;
     11 TokensStale;
     12 TierTimeout;
+    13 TooManyChanges { retry_after_ms };
 });
+numbers!(Holder(u32));
 
 fields!(Position { seq_num, timestamp });
 fields!(BasinConfig { default_stream_config, stream_cipher, create_stream_on_append, create_stream_on_read });
@@ -429,12 +431,13 @@ names!(BasinName, StreamName, FencingToken, TokenId, LeaseHolder);
 
 impl Wire for Target {
     fn put(&self, out: &mut Encoder) {
-        let Self { group, basin_id, basin, stream, stream_id, create_token } = self;
+        let Self { group, basin_id, basin, stream, stream_id, create_token, holder } = self;
         group.put(out);
         basin_id.put(out);
         basin.put(out);
         stream.put(out);
         stream_id.put(out);
+        holder.put(out);
         if group.is_class_group() {
             create_token.put(out);
         }
@@ -442,8 +445,9 @@ impl Wire for Target {
 
     fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
         let (group, (basin_id, (basin, (stream, stream_id)))): (GroupId, _) = Wire::get(from)?;
+        let holder = Wire::get(from)?;
         let create_token = if group.is_class_group() { Wire::get(from)? } else { CreateToken::default() };
-        Ok(Self { group, basin_id, basin, stream, stream_id, create_token })
+        Ok(Self { group, basin_id, basin, stream, stream_id, create_token, holder })
     }
 }
 

@@ -3,7 +3,7 @@
 use coordinators::registry::{RegistryRequest, RegistryResponse};
 use model::record::Span;
 use model::writer::{AppendWriter, WriterTag};
-use model::{BatchBuilder, Scope, SecretHash, ShardId};
+use model::{BatchBuilder, Holder, Scope, SecretHash, ShardId};
 use proptest::prelude::*;
 use replication::control::{ClusterMap, InitialMember};
 use replication::membership::MemberId;
@@ -27,6 +27,7 @@ fn target() -> Target {
         stream,
         stream_id: Some(StreamId(7 << 32)),
         create_token: CreateToken::default(),
+        holder: Holder::ANONYMOUS,
     }
 }
 
@@ -45,6 +46,7 @@ fn token() -> Arc<AccessToken> {
         created_at_ms: 4,
         scram: None,
         network_policy: None,
+        issuer: model::Holder(7),
     })
 }
 
@@ -171,8 +173,8 @@ fn ops() -> Vec<Op> {
             limit: 5,
         },
         Op::MeterStorage(UsageScope::Stream(target())),
-        Op::CreateBasin { basin: basin(), config: config(), request_key: None },
-        Op::EnsureBasin { basin: basin(), config: config() },
+        Op::CreateBasin { basin: basin(), config: config(), request_key: None, holder: Holder::ANONYMOUS },
+        Op::EnsureBasin { basin: basin(), config: config(), holder: Holder::ANONYMOUS },
         Op::ReconfigureBasin {
             basin: basin(),
             change: BasinReconfiguration {

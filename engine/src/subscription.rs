@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use model::claim::CreateToken;
 use model::planted_bugs::planted;
-use model::{BasinId, BasinName, Failure, GroupId, Rejected, Unavailable};
+use model::{BasinId, BasinName, Failure, GroupId, Holder, Rejected, Unavailable};
 
 use self::attachment::{Attachment, Change};
 pub use self::attachment::{KnownReplicas, Request, RequestId};
@@ -224,6 +224,7 @@ impl Subscription {
                 stream: turn.name,
                 stream_id: Some(turn.stream),
                 create_token: CreateToken::default(),
+                holder: Holder::ANONYMOUS,
             };
             let (seq_num, tail_seq_num) = (turn.seq_num, turn.tail_seq_num);
             return Some(TurnRead { target, seq_num, tail_seq_num, attachment, number: turn.number });

@@ -17,6 +17,7 @@ use admin::AdminState;
 use cluster::WorkerClusterContext;
 use engine::driver::{Affinity, HostedShard, WorkerPort};
 use kafka::context::KafkaWorker;
+use model::Pool;
 use node::auth::Authenticator;
 use node::auth::jwt::cache::JwtCache;
 use node::connection::timeouts::ConnectionMonitor;
@@ -24,6 +25,7 @@ use node::health::Health;
 use node::health::caught_up::CaughtUpCheck;
 use node::memory::WorkerMemoryBudget;
 use node::origin::OriginPolicy;
+use node::pool::Permits;
 use node::rate_limit::catch_up::CatchUpRate;
 use node::rate_limit::{self, RateLimiter};
 use node::service::Services;
@@ -167,6 +169,7 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
         },
         health,
         connections: Rc::new(ConnectionMonitor::new(memory_budget, Arc::clone(&metrics))),
+        connection_permits: Permits::new(Pool::Connections, settings.connections_max),
         sessions: Rc::new(SessionRegistry::new(settings.sessions_max, Arc::clone(&metrics))),
         rate_limiter: RateLimiter::new(limits, Arc::clone(&metrics)),
         metrics,
@@ -286,7 +289,11 @@ fn start_recording(worker: &Rc<Worker>, settings: &Settings, is_first: bool) {
     spawn_essential("token activity", async move { own.services.run_token_activity().await });
     if is_first {
         let (worker, retention_days) = (Rc::clone(worker), settings.audit_retention_days);
-        spawn_essential("audit log", async move { worker.services.run_audit_log(retention_days).await });
+        let trim_before_ms = settings.audit_trim_before_ms().ok().flatten();
+        spawn_essential(
+            "audit log",
+            async move { worker.services.run_audit_log(retention_days, trim_before_ms).await },
+        );
     }
 }
 

@@ -1,6 +1,8 @@
 """The audit log, the log line of a denial, token activity, and rate limits that are set at run time."""
 
+import datetime
 import json
+import signal
 
 import pytest
 
@@ -12,6 +14,7 @@ from client_command import Cli
 from identity_provider import Key, Provider
 from kafka_servers import KafkaNode
 from millrace_process import free_port, wait_until
+from raw_groups import GroupClient
 from raw_http import Session, append_input, unique
 from raw_kafka import record_batch
 from test_security import EVERYTHING, FAILED, ROOT, create_basin, credentials, issue
@@ -35,8 +38,12 @@ def bearer(secret):
 def events(server, name, **fields):
     """Returns the events of an audit stream that have these fields."""
     stream, found = server.basin(AUDIT).stream(name), []
-    while (response := stream.read(seq_num=len(found))).status == 200 and response.json()["records"]:
-        found += [json.loads(record["body"]) for record in response.json()["records"]]
+    next_seq_num = 0
+    while (response := stream.read(seq_num=next_seq_num)).status == 200 and response.json()["records"]:
+        found += response.json()["records"]
+        next_seq_num = found[-1]["seq_num"] + 1
+    # A record with headers is the command that has trimmed the stream.
+    found = [json.loads(record["body"]) for record in found if not record.get("headers")]
     return [event for event in found if fields.items() <= event.items()]
 
 
@@ -190,6 +197,68 @@ def test_a_full_log_allows_a_deletion_and_records_it_afterwards(start_node):
     wait_until(lambda: stream.append("x" * 900_000).status == 502, "the log is full", 120, 0)
     assert stream.send("DELETE").status == 202
     await_event(server, "changes", operation="delete-stream", stream=stream.name)
+
+
+def test_a_flood_of_changes_is_refused_and_delays_no_other_principal(start_node):
+    server = start_node("--audit-log", "--audit-change-rate", "100", root_token=ROOT)
+    basin = create_basin(server)
+    lead = {"access_tokens": {"prefix": "team."}, "ops": ["issue-access-token"]}
+    (noisy_id, noisy), (quiet_id, quiet) = issue(server, lead), issue(server)
+    issued = server.basin(token=noisy).send("POST", "/access-tokens", {"id": "team.a", "scope": EVERYTHING})
+    name = server.basin(basin).create_stream(name="s" * 512).name
+
+    def change(secret, method="PATCH"):
+        return server.basin(basin, secret).stream(name).send(method, "", {})
+
+    assert all(change(noisy, "PUT").status == 200 for _ in range(60)), "requests that change nothing are free"
+    applied_count = 0
+    while (refusal := change(noisy)).status == 200:
+        applied_count += 1
+        assert applied_count < 1_000
+    assert applied_count >= 25 and refusal.status == 429 and "audit-change-rate" in refusal.json()["message"]
+    assert int(refusal.headers["retry-after-ms"]) > 0
+    assert 429 in [change(issued.json()["access_token"]).status for _ in range(10)], "a token has its issuer's rate"
+    assert change(quiet).status == 200 and all(change(ROOT).status == 200 for _ in range(60))
+    await_event(server, "changes", principal=quiet_id)
+    assert len(events(server, "changes", principal=noisy_id, operation="reconfigure-stream")) == applied_count
+
+
+def test_a_flood_of_denials_cannot_remove_earlier_ones(server):
+    """Only the stream without principals has a size limit."""
+    configured = {event["stream"]: event["details"] for event in events(server, "changes", basin=AUDIT)}
+    assert [name for name, config in configured.items() if "8388608" in str(config)] == ["authentication-failures"]
+
+
+@pytest.mark.full
+def test_the_operator_frees_a_log_that_is_full_of_audit_records(start_node, tmp_path):
+    """Follows docs/guides/audit-log.md. Root fills the log, because its rate has no limit."""
+    settings = tmp_path / "millrace.toml"
+    settings.write_text("")
+    server = start_node("--audit-log", "--config", settings, "--shards", 1, "--log-bytes-max", "64MiB", root_token=ROOT)
+    server.client_settings = credentials("PLAIN", "root", ROOT)
+    stream, topic = server.basin(create_basin(server)).create_stream(), server.create_topic(name="t" * 200)
+    # Each of these deletions becomes a record of about 50 KiB.
+    group = GroupClient(server, connection=server.connect())
+    assert group.connection.authenticate("root", ROOT).error_code == 0
+    grown = {"name": topic, "count": 200, "assignments": None}
+    assert server.call("CreatePartitions", 3, topics=[grown], timeout_ms=30_000).results[0].error_code == 0
+    assert group.commit({(topic, 0): 1}) == [0]
+    while stream.append("record").status == 200:
+        for _ in range(20):
+            group.delete_offsets([(topic, partition) for partition in range(200)])
+
+    now = datetime.datetime.now(datetime.UTC)
+    settings.write_text(f'audit-trim-before = "{now.isoformat()}"\n')
+    server.process.send_signal(signal.SIGHUP)
+    wait_until(lambda: stream.append("record").status == 200, "appends resume", 120)
+    trim = await_event(server, "changes", operation="trim-stream", basin=AUDIT, stream="changes")
+    assert trim["principal"] is None and not events(server, "changes", operation="create-basin")
+    assert '"trim-stream"' in Cli(server.target, S2_ACCESS_TOKEN=ROOT).text("audit")
+
+    # The setting can stay, because it never removes a later record.
+    server.restart()
+    await_event(server, "changes", basin=create_basin(server))
+    assert trim in events(server, "changes", operation="trim-stream")
 
 
 # ---------------------------------------------------------------- token activity

@@ -236,7 +236,7 @@ def test_joins_can_wait_on_every_connection_but_those_of_disconnected_clients_ar
     limits = ("--workers", "1", "--shards", "1", "--connections-max", "100")
     node = start_node(*limits, "--kafka-initial-rebalance-delay-ms", "600000")
     topic, observer = node.create_topic(), GroupClient(node)
-    share = 160  # Four fifths of two permits for each connection.
+    share = 182  # One holder's share of two permits for each connection.
     for first in range(0, share, 16):
         observer.group, count = str(first), min(16, share - first)
         members = [GroupClient(node, observer.group, connection=node.connect()) for _ in range(count)]

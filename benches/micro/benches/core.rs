@@ -17,7 +17,7 @@ use engine::stream::index::StreamIndex;
 use engine::stream::op::BatchOp;
 use model::placement::Placement;
 use model::record::{BatchBuilder, Span};
-use model::{BasinId, BasinName, Batch, Position, Routes, Slot, StreamId, StreamName};
+use model::{BasinId, BasinName, Batch, Holder, Position, Routes, Slot, StreamId, StreamName};
 
 fn main() {
     let mut criterion = Criterion::default().configure_from_args();
@@ -168,6 +168,7 @@ fn appends(criterion: &mut Criterion, streams: usize, records: usize, record_byt
                 stream,
                 stream_id: None,
                 create_token: model::claim::CreateToken::default(),
+                holder: Holder::ANONYMOUS,
             }
         })
         .collect();

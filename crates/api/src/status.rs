@@ -297,7 +297,9 @@ impl From<Unavailable> for ApiError {
     fn from(unavailable: Unavailable) -> Self {
         let message = unavailable.to_string();
         let (code, retry_after_ms) = match unavailable {
-            Unavailable::Busy { retry_after_ms } => (Code::RateLimited, Some(retry_after_ms)),
+            Unavailable::Busy { retry_after_ms } | Unavailable::TooManyChanges { retry_after_ms } => {
+                (Code::RateLimited, Some(retry_after_ms))
+            }
             Unavailable::LogFull => (Code::HotServer, None),
             Unavailable::TierBehind | Unavailable::TierUnreachable => (Code::HotServer, Some(TIER_RETRY_MS)),
             Unavailable::Draining => (Code::ServerDraining, None),

@@ -9,7 +9,6 @@ pub mod producers;
 pub mod registry;
 mod request;
 mod serde_remote;
-pub mod share;
 pub mod store;
 mod time;
 pub mod transactions;

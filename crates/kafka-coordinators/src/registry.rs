@@ -73,8 +73,8 @@ pub fn handle(store: &mut dyn RowStore, now: Time, request: RegistryRequest) -> 
             Ok(RegistryResponse::Policy(network_policies::create(store, wall_ms, &id, &cidrs)))
         }
         RegistryRequest::DeletePolicy { id } => Ok(RegistryResponse::Policy(network_policies::delete(store, &id))),
-        RegistryRequest::SetLimits { subject, limits, is_delegated } => {
-            limits::set(store, &subject, limits, is_delegated).map(|()| RegistryResponse::Done)
+        RegistryRequest::SetLimits { subject, limits } => {
+            limits::set(store, &subject, limits).map(|()| RegistryResponse::Done)
         }
         RegistryRequest::RecordTokenUse { used, ended } => {
             token_activity::record(store, &used, &ended);

@@ -2,11 +2,15 @@
 //!
 //! A coordinator keeps its durable state in *keyed rows*: an ordered map of byte strings that every replica of the
 //! group holds in memory. A new leader can therefore serve requests without loading anything.
+//!
+//! A row that a client has caused starts with its holder, towards whose share it counts (ADR 0091). The host adds that
+//! header. It has the form of a protobuf field, which the decoders of the rows skip.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use model::BasinId;
+use model::pool::Usage;
+use model::{BasinId, Holder, Pool};
 
 /// The keyed rows of one Raft group, as its leader sees them.
 ///
@@ -25,9 +29,15 @@ pub trait RowStore {
     /// Removes a row, if it exists.
     fn remove(&mut self, key: Bytes);
 
-    /// Returns true if the rows have reached their bound. Writes still succeed, but the caller should refuse new state.
+    /// Returns true if the client has used up its share of the memory for rows. Writes still succeed, but the caller
+    /// should refuse new state.
     fn is_full(&self) -> bool {
         false
+    }
+
+    /// Returns the holder of the client whose request is being handled.
+    fn holder(&self) -> Holder {
+        Holder::ANONYMOUS
     }
 }
 
@@ -96,6 +106,20 @@ impl RowKind {
         Self::InstalledConsumer,
     ];
 
+    /// The kinds whose rows have a holder. Grants record their grantor instead.
+    pub const HELD: [Self; 10] = [
+        Self::Topic,
+        Self::ConsumerGroup,
+        Self::GroupMember,
+        Self::CommittedOffset,
+        Self::NetworkPolicy,
+        Self::TransactionalId,
+        Self::GroupTransaction,
+        Self::PendingOffset,
+        Self::Consumer,
+        Self::RateLimit,
+    ];
+
     /// Returns the prefix of the keys of this kind that belong to `basin`. Deleting a basin removes its rows.
     #[must_use]
     pub fn prefix(self, basin: BasinId) -> Vec<u8> {
@@ -111,6 +135,39 @@ pub const WRITE_BYTES_MAX: usize = 2 << 20;
 
 /// The maximum number of rows that one call may write atomically. The host splits a larger write, in order.
 pub const WRITE_ROWS_MAX: usize = 8_192;
+
+/// Splits the value of a row into its holder and the rest. A value without a header is anonymous.
+#[must_use]
+pub fn split_holder(value: &[u8]) -> (Holder, &[u8]) {
+    match value.strip_prefix(&HOLDER_TAG).and_then(<[u8]>::split_first_chunk) {
+        Some((holder, rest)) => (Holder(u32::from_le_bytes(*holder)), rest),
+        None => (Holder::ANONYMOUS, value),
+    }
+}
+
+/// Returns the holder in the value of a row.
+#[must_use]
+pub fn holder_of(value: &[u8]) -> Holder {
+    split_holder(value).0
+}
+
+/// Returns a value that has no header with one for `holder`, unless that is anonymous.
+#[must_use]
+pub fn with_holder(holder: Holder, value: Bytes) -> Bytes {
+    if holder == Holder::ANONYMOUS {
+        return value;
+    }
+    [&HOLDER_TAG[..], &holder.0.to_le_bytes()[..], &value[..]].concat().into()
+}
+
+/// Returns true if the client may add a row to a pool that consists of at most `capacity` rows of one kind.
+pub(crate) fn has_room(store: &dyn RowStore, pool: Pool, kind: RowKind, capacity: usize) -> bool {
+    let usage: Usage = store.scan(&[kind as u8], None, capacity).iter().map(|(_, value)| holder_of(value)).collect();
+    usage.room(pool, store.holder(), capacity) > 0
+}
+
+/// The protobuf tag of field 2047 as a `fixed32`. No other value of a row with a holder starts with these bytes.
+const HOLDER_TAG: [u8; 2] = [0xfd, 0x7f];
 
 impl RowStore for BTreeMap<Bytes, Bytes> {
     fn get(&self, key: &[u8]) -> Option<Bytes> {

@@ -96,6 +96,11 @@ pub enum Unavailable {
         /// Suggested delay in milliseconds, for the `retry-after-ms` header.
         retry_after_ms: u32,
     },
+    /// The client has exceeded its rate of audited changes: 429 `rate_limited`, not applied.
+    TooManyChanges {
+        /// The time until it may make another change, in milliseconds.
+        retry_after_ms: u32,
+    },
     /// The log is full until streams are trimmed or deleted, or the log is enlarged: 502 `hot_server`, not applied,
     /// retryable.
     LogFull,
@@ -128,6 +133,7 @@ impl Unavailable {
     pub const fn outcome(&self) -> Outcome {
         match self {
             Self::Busy { .. }
+            | Self::TooManyChanges { .. }
             | Self::LogFull
             | Self::TierBehind
             | Self::TierUnreachable
@@ -187,16 +193,20 @@ impl fmt::Display for Rejected {
             Self::TokenNotFound(id) => write!(f, "access token `{id}` not found"),
             Self::TokenExists(id) => write!(f, "access token `{id}` already exists"),
             Self::TooManyTokens => {
-                write!(f, "limit of {TOKENS_MAX} access tokens reached; revoke unused tokens")
+                write!(
+                    f,
+                    "limit of {TOKENS_MAX} access tokens reached, or this principal's share of it; revoke unused tokens"
+                )
             }
             Self::TooManyBasins { basins_max } => write!(
                 f,
-                "limit of {basins_max} basins reached (including basins that are being deleted); delete unused \
-                 basins or raise the `basins-max` setting"
+                "limit of {basins_max} basins reached (including basins that are being deleted), or this principal's \
+                 share of it; delete unused basins or raise the `basins-max` setting"
             ),
-            Self::TooManyStreams => {
-                f.write_str("stream limit reached; delete unused streams or raise the `streams-max` setting")
-            }
+            Self::TooManyStreams => f.write_str(
+                "stream limit reached, or this principal's share of it; delete unused streams or raise the \
+                 `streams-max` setting",
+            ),
             Self::TokenNoLongerValid => f.write_str("the access token was revoked or has expired; use another token"),
             Self::GrantRemoved => f.write_str("the grant that permitted this request has been removed"),
             Self::LastAdministrator(id) => write!(
@@ -227,6 +237,10 @@ impl fmt::Display for Unavailable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Busy { .. } => "too many requests in flight; retry shortly",
+            Self::TooManyChanges { .. } => {
+                "this principal makes changes faster than the audit log allows; retry shortly, or raise the \
+                 `audit-change-rate` setting"
+            }
             Self::LogFull => {
                 "the log is full; trim or delete streams, or give the server more log space (reads are not \
                  affected)"

@@ -19,11 +19,6 @@ pub use crate::resource::{AccessTarget, ResourceKind, ResourceSet};
 
 /// Maximum number of stored grants. Adding another fails with 403 `quota_exhausted`.
 pub const GRANTS_MAX: u32 = 20_000;
-/// The number of stored grants from which only a client with `alter-grants` on everything can add more.
-pub const DELEGATED_GRANTS_MAX: u32 = 16_000;
-/// Any other grantor must leave this many of [`DELEGATED_GRANTS_MAX`] free for each grant that it has added. It can
-/// therefore add at most 2,000, and always leaves most of the room to others.
-pub const FREE_PER_DELEGATED_GRANT: u32 = 7;
 /// Maximum number of grants that one request adds or removes.
 pub const GRANTS_PER_CHANGE_MAX: usize = 500;
 /// Maximum length of a grant's label, in bytes.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use crate::config::{BasinConfig, Cipher, RetentionPolicy};
 use crate::name::{BasinName, StreamName};
 use crate::placement::{BasinId, GroupId};
+use crate::pool::Holder;
 
 /// Committed state of a basin.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,6 +22,8 @@ pub struct BasinInfo {
     pub created_at_ms: u64,
     /// Time of the delete request in Unix milliseconds. Set while deletion is in progress.
     pub deleted_at_ms: Option<u64>,
+    /// The holder that created the basin.
+    pub holder: Holder,
 }
 
 impl BasinInfo {
@@ -28,7 +31,15 @@ impl BasinInfo {
     #[must_use]
     pub fn new(id: BasinId, name: BasinName, created_at_ms: u64) -> Self {
         let config = BasinConfig::default();
-        Self { id, name, config, default_retention: RetentionPolicy::DEFAULT, created_at_ms, deleted_at_ms: None }
+        Self {
+            id,
+            name,
+            config,
+            default_retention: RetentionPolicy::DEFAULT,
+            created_at_ms,
+            deleted_at_ms: None,
+            holder: Holder::ANONYMOUS,
+        }
     }
 
     /// Returns this basin with another configuration, which gets the basin's default retention unless it has one.

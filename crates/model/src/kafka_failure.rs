@@ -95,6 +95,7 @@ const fn needs_another_node(unavailable: &Unavailable) -> bool {
             true
         }
         Unavailable::Busy { .. }
+        | Unavailable::TooManyChanges { .. }
         | Unavailable::LogFull
         | Unavailable::TierBehind
         | Unavailable::TierUnreachable

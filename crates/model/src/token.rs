@@ -8,6 +8,8 @@ use std::sync::Arc;
 use crate::grant::Grant;
 use crate::network_policy::PolicyId;
 pub use crate::operation::{OpGroups, Operation, Operations, ReadWrite};
+use crate::pool::Holder;
+use crate::principal::Principal;
 pub use crate::principal::TokenId;
 use crate::resource::ResourceKind;
 pub use crate::resource::{AccessTarget, ResourceSet};
@@ -159,6 +161,9 @@ pub struct AccessToken {
     pub scram: Option<Box<ScramVerifier>>,
     /// The network policy that limits the addresses from which the token may be used.
     pub network_policy: Option<PolicyId>,
+    /// The holder that issued the token. The token, and whatever it uses, count towards that share. It is anonymous if
+    /// an administrator issued the token, which then has a share of its own.
+    pub issuer: Holder,
 }
 
 impl AccessToken {
@@ -175,6 +180,7 @@ impl AccessToken {
             created_at_ms,
             scram: None,
             network_policy: None,
+            issuer: Holder::ANONYMOUS,
         }
     }
 
@@ -188,6 +194,18 @@ impl AccessToken {
             vec![Grant { operations: stated.union(Operations::EXTENSIONS.without(withheld)), ..Grant::all() }]
         } else {
             self.scope.grants()
+        }
+    }
+
+    /// Returns the holder towards whose share the token's clients count.
+    #[must_use]
+    pub fn holder(&self) -> Holder {
+        if self.issuer.has_share() {
+            self.issuer
+        } else if self.is_administrator() {
+            Holder::ROOT
+        } else {
+            Holder::of_principal(&Principal::of_token(&self.id))
         }
     }
 

@@ -13,7 +13,7 @@ use model::config::{BasinConfig, RetentionPolicy};
 use model::placement::Placement;
 use model::record::{BatchBuilder, Span};
 use model::stored::StoredRecords;
-use model::{BasinId, BasinName, Routes, Slot, StreamConfig, StreamName};
+use model::{BasinId, BasinName, Holder, Routes, Slot, StreamConfig, StreamName};
 use table::{Manifest, TableInfo};
 
 use crate::bucket::Bucket;
@@ -63,8 +63,12 @@ impl AgeingScenario {
         let routes = Routes::for_single_node(Placement { groups_count: 2, shards_count: 1 });
         let config = ShardConfig { checkpoint_log_bytes: SEGMENT_BYTES, ..small_shard(routes, true) };
         let mut node = RestoreNode::start(config.clone(), Disk::new(SEGMENT_BYTES), Bucket::default(), 0, 1)?;
-        let reply =
-            node.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None })?;
+        let reply = node.request(Op::CreateBasin {
+            basin: basin(),
+            config: BasinConfig::default(),
+            request_key: None,
+            holder: Holder::ANONYMOUS,
+        })?;
         let Reply::Basin(info, _) = reply else { return Err(violation!("the basin cannot be created: {reply:?}")) };
         Ok(Self { config, node, basin_id: info.id, day: 0 })
     }
@@ -161,7 +165,15 @@ impl AgeingScenario {
     fn target(&self, stream: &str) -> Target {
         let stream = StreamName::try_from(stream).expect("the name is valid");
         let (group, create_token) = (self.config.routes.group(Slot::of(&basin(), &stream)), CreateToken::default());
-        Target { group, basin_id: self.basin_id, basin: basin(), stream, stream_id: None, create_token }
+        Target {
+            group,
+            basin_id: self.basin_id,
+            basin: basin(),
+            stream,
+            stream_id: None,
+            create_token,
+            holder: Holder::ANONYMOUS,
+        }
     }
 }
 

@@ -13,7 +13,7 @@ use model::claim::CreateToken;
 use model::config::{BasinConfig, CompactionConfig, PartitionBinding};
 use model::kafka::{Compression, TopicId};
 use model::placement::Placement;
-use model::{BasinName, Failure, Routes, Slot, StreamConfig, StreamName};
+use model::{BasinName, Failure, Holder, Routes, Slot, StreamConfig, StreamName};
 use records::{NewRecord, Rules, build_batch, validate};
 
 use crate::bucket::Bucket;
@@ -49,15 +49,26 @@ impl FullLogScenario {
         let config = ShardConfig { segments_max: SEGMENTS, ..small_shard(routes, false) };
         let mut node = RestoreNode::start(config.clone(), Disk::new(SEGMENT_BYTES), Bucket::default(), 0, seed)?;
         let basin = BasinName::try_from("full-log-basin").expect("the name is valid");
-        let reply =
-            node.request(Op::CreateBasin { basin: basin.clone(), config: BasinConfig::default(), request_key: None })?;
+        let reply = node.request(Op::CreateBasin {
+            basin: basin.clone(),
+            config: BasinConfig::default(),
+            request_key: None,
+            holder: Holder::ANONYMOUS,
+        })?;
         let Reply::Basin(info, _) = reply else { return Err(violation!("the basin cannot be created: {reply:?}")) };
         let mut targets = Vec::new();
         for index in 0..rng.pick(&[1, 1, 3, 40]) {
             let stream = StreamName::try_from(format!("s{index}").as_str()).expect("the name is valid");
             let (group, create_token) = (config.routes.group(Slot::of(&basin, &stream)), CreateToken::default());
-            let target =
-                Target { group, basin_id: info.id, basin: basin.clone(), stream, stream_id: None, create_token };
+            let target = Target {
+                group,
+                basin_id: info.id,
+                basin: basin.clone(),
+                stream,
+                stream_id: None,
+                create_token,
+                holder: Holder::ANONYMOUS,
+            };
             node.request(Op::EnsureStream { target: target.clone(), spec: partition_spec() })?;
             targets.push(target);
         }

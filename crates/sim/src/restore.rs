@@ -27,7 +27,7 @@ use model::claim::CreateToken;
 use model::config::BasinConfig;
 use model::placement::Placement;
 use model::stored::StoredRecords;
-use model::{BasinId, BasinName, Failure, GroupId, Routes, Slot, StreamId, StreamName};
+use model::{BasinId, BasinName, Failure, GroupId, Holder, Routes, Slot, StreamId, StreamName};
 use tiering::{expect_ready, inventory};
 
 use self::compaction::RestoreCompaction;
@@ -143,8 +143,12 @@ pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl 
 impl RestoreScenario {
     fn new(seed: u64, has_kafka: bool, has_consumers: bool) -> Result<Self, ScenarioViolation> {
         let mut node = RestoreNode::start(config(), Disk::new(SEGMENT_BYTES), Bucket::default(), 0, seed)?;
-        let reply =
-            node.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None })?;
+        let reply = node.request(Op::CreateBasin {
+            basin: basin(),
+            config: BasinConfig::default(),
+            request_key: None,
+            holder: Holder::ANONYMOUS,
+        })?;
         let Reply::Basin(info, _) = reply else { return Err(violation!("the basin cannot be created: {reply:?}")) };
         // The producer waits until a catalog lists all partitions.
         let transactions = (has_kafka && has_transactions(seed))
@@ -405,7 +409,15 @@ fn basin() -> BasinName {
 fn target(index: usize) -> Target {
     let (basin, stream) = (basin(), StreamName::try_from(format!("s{index}").as_str()).expect("the name is valid"));
     let group = config().routes.group(Slot::of(&basin, &stream));
-    Target { group, basin_id: BasinId(1), basin, stream, stream_id: None, create_token: CreateToken::default() }
+    Target {
+        group,
+        basin_id: BasinId(1),
+        basin,
+        stream,
+        stream_id: None,
+        create_token: CreateToken::default(),
+        holder: Holder::ANONYMOUS,
+    }
 }
 
 const GROUPS: [GroupId; 3] = [GroupId::METADATA, GroupId(1), GroupId(2)];

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use model::config::BasinConfig;
 use model::record::{BatchBuilder, Span};
-use model::{BasinId, BasinName, Batch, Failure, GroupId, NamePrefix, Slot, StreamName, Unavailable};
+use model::{BasinId, BasinName, Batch, Failure, GroupId, Holder, NamePrefix, Slot, StreamName, Unavailable};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 
 use super::*;
@@ -103,6 +103,7 @@ fn target() -> Target {
         stream: StreamName::try_from("stream").unwrap(),
         stream_id: None,
         create_token: model::claim::CreateToken::default(),
+        holder: Holder::ANONYMOUS,
     }
 }
 
@@ -173,7 +174,12 @@ fn every_effect_is_executed_and_every_event_delivered() {
             assert!(matches!(call(&mut port, shard, 3, Op::GetStreamConfig { target: target() }), Reply::Done));
             assert!(matches!(call(&mut port, shard, 4, Op::DeleteStream { target: target() }), Reply::Done));
         }
-        let create = Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None };
+        let create = Op::CreateBasin {
+            basin: basin(),
+            config: BasinConfig::default(),
+            request_key: None,
+            holder: Holder::ANONYMOUS,
+        };
         assert!(matches!(call(&mut port, 0, 5, create), Reply::Basin(..)));
         assert!(node.basins().get(&basin()).is_some(), "a change is visible before the reply that follows it");
         assert!(matches!(call(&mut port, 0, 6, Op::DeleteBasin { basin: basin() }), Reply::Done));
@@ -374,8 +380,15 @@ fn reply_in_the_failing_burst() -> Reply {
     run(None, write(100));
     let mut fault = Some(failing_write());
     loop {
-        let reply =
-            run(fault.take(), Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
+        let reply = run(
+            fault.take(),
+            Op::CreateBasin {
+                basin: basin(),
+                config: BasinConfig::default(),
+                request_key: None,
+                holder: Holder::ANONYMOUS,
+            },
+        );
         if !drive.is_online() {
             return reply;
         }
@@ -473,7 +486,7 @@ fn device_failure_and_panic_exit_with_distinct_statuses() {
     let node = start(&config(dir.path(), driver));
     let mut port = node.take_worker_port(0);
     let op = if scenario.ends_with("panic") {
-        Op::EnsureBasin { basin: basin(), config: BasinConfig::default() }
+        Op::EnsureBasin { basin: basin(), config: BasinConfig::default(), holder: Holder::ANONYMOUS }
     } else {
         // A reply to a write implies that the segment is ready.
         assert!(matches!(call(&mut port, 0, 1, write(100)), Reply::Done));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use coordinators::consumer_groups::{GroupKey, GroupOp, GroupRequest, Membership, SyncRequest};
 use model::record::{BatchBuilder, Span};
-use model::{BasinId, BasinName, Failure, GroupId, StreamName};
+use model::{BasinId, BasinName, Failure, GroupId, Holder, StreamName};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::*;
@@ -30,6 +30,7 @@ fn target() -> Target {
         stream: StreamName::try_from("stream").unwrap(),
         stream_id: None,
         create_token: model::claim::CreateToken::default(),
+        holder: Holder::ANONYMOUS,
     }
 }
 

@@ -4,7 +4,7 @@
 //! it. A later poll reports how far the session got. Every request is idempotent.
 
 use model::consumer::{ConsumerKey, ConsumerLag, ConsumerStart, InstallState, StreamPosition};
-use model::{BasinId, GroupId, NamePrefix, StreamId, StreamName};
+use model::{BasinId, GroupId, Holder, NamePrefix, StreamId, StreamName};
 
 /// A request about the consumers or subscriptions of one group.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -13,6 +13,8 @@ pub struct ConsumerRequest {
     pub group: GroupId,
     /// The action.
     pub action: ConsumerAction,
+    /// The holder towards whose share an attachment counts.
+    pub holder: Holder,
 }
 
 /// The actions of a [`ConsumerRequest`].

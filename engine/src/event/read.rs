@@ -1,5 +1,7 @@
 //! The parameters of requests that read records, or wait for them.
 
+use model::Holder;
+
 use crate::event::reply::ReadBatch;
 use crate::event::target::{StreamSpec, Target};
 
@@ -116,6 +118,12 @@ pub struct Watch {
 impl Watch {
     /// Maximum streams in one request, so that the shard can serve it in one step.
     pub const STREAMS_MAX: usize = 1024;
+
+    /// Returns the holder towards whose share the watch counts while it waits.
+    #[must_use]
+    pub fn holder(&self) -> Holder {
+        self.streams.first().map_or(Holder::ANONYMOUS, |watched| watched.target.holder)
+    }
 
     /// Returns a request for the status of one stream, in a mode that does not wait.
     #[must_use]

@@ -11,7 +11,9 @@ use model::config::{BasinConfig, BasinReconfiguration, StreamReconfiguration};
 use model::kafka::{KafkaBatch, Marker, TopicId};
 use model::lease::{LeaseDuration, LeaseHolder};
 use model::writer::AppendWriter;
-use model::{AccessToken, BasinId, BasinName, Batch, FencingToken, GroupId, NamePrefix, NodeId, StreamName, TokenId};
+use model::{
+    AccessToken, BasinId, BasinName, Batch, FencingToken, GroupId, Holder, NamePrefix, NodeId, StreamName, TokenId,
+};
 use replication::control::{ClusterRequest, ReplicaCommand};
 
 use crate::event::backup::BackupMessage;
@@ -200,6 +202,8 @@ pub enum Op {
         config: BasinConfig,
         /// Idempotency key, see [`Op::CreateStream`].
         request_key: Option<u64>,
+        /// The holder towards whose share the basin counts.
+        holder: Holder,
     },
     /// Creates a basin or replaces its configuration (PUT). Replies with `Reply::Basin`.
     EnsureBasin {
@@ -207,6 +211,8 @@ pub enum Op {
         basin: BasinName,
         /// The complete configuration.
         config: BasinConfig,
+        /// The holder towards whose share a new basin counts.
+        holder: Holder,
     },
     /// Changes a basin's configuration (PATCH). Replies with `Reply::Basin`.
     ReconfigureBasin {
@@ -279,6 +285,8 @@ pub enum Op {
         group: GroupId,
         /// The request.
         request: Box<CoordinatorRequest>,
+        /// The holder towards whose share the rows that it writes count.
+        holder: Holder,
     },
     /// Calls the controller on the leader of the metadata group. Replies with `Reply::Cluster`.
     Cluster(Box<ClusterRequest>),
@@ -417,13 +425,13 @@ impl Op {
     /// Returns the operation for a request to the registry.
     #[must_use]
     pub fn registry(request: RegistryRequest) -> Self {
-        Self::Coordinator { group: GroupId::METADATA, request: Box::new(CoordinatorRequest::Registry(request)) }
+        Self::coordinator(GroupId::METADATA, CoordinatorRequest::Registry(request))
     }
 
     /// Returns the operation for a request to the coordinator of the consumer groups in `group`.
     #[must_use]
     pub fn consumer_group(group: GroupId, request: GroupRequest) -> Self {
-        Self::Coordinator { group, request: Box::new(CoordinatorRequest::Groups(request)) }
+        Self::coordinator(group, CoordinatorRequest::Groups(request))
     }
 
     /// Returns the operation for an action on the producers of a partition.
@@ -441,13 +449,35 @@ impl Op {
     /// Returns the operation for a request to the coordinator of the transactions in `group`.
     #[must_use]
     pub fn transaction(group: GroupId, request: TransactionRequest) -> Self {
-        Self::Coordinator { group, request: Box::new(CoordinatorRequest::Transactions(request)) }
+        Self::coordinator(group, CoordinatorRequest::Transactions(request))
+    }
+
+    fn coordinator(group: GroupId, request: CoordinatorRequest) -> Self {
+        Self::Coordinator { group, request: Box::new(request), holder: Holder::ANONYMOUS }
     }
 
     /// Returns the operation for an action on the consumers or subscriptions of `group`.
     #[must_use]
     pub fn consumer(group: GroupId, action: ConsumerAction) -> Self {
-        Self::Consumer(Box::new(ConsumerRequest { group, action }))
+        Self::Consumer(Box::new(ConsumerRequest { group, action, holder: Holder::ANONYMOUS }))
+    }
+
+    /// Makes whatever the operation takes from a pool count towards the share of `client` (ADR 0091).
+    pub fn set_holder(&mut self, client: Holder) {
+        if let Some(target) = self.target_mut() {
+            target.holder = client;
+        } else if let Self::CreateBasin { holder, .. }
+        | Self::EnsureBasin { holder, .. }
+        | Self::Coordinator { holder, .. } = self
+        {
+            *holder = client;
+        } else if let Self::Consumer(request) = self {
+            request.holder = client;
+        } else if let Self::Watch(watch) = self {
+            watch.streams.iter_mut().for_each(|watched| watched.target.holder = client);
+        } else if let Self::FollowerRead(read) = self {
+            read.op.set_holder(client);
+        }
     }
 
     /// Returns whether the operation is a follow or a poll for turns, also inside a follower read. These wait

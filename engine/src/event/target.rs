@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use model::claim::CreateToken;
 use model::config::{Cipher, ResolvedStreamConfig};
-use model::{BasinId, BasinName, GroupId, StreamId, StreamName};
+use model::{BasinId, BasinName, GroupId, Holder, StreamId, StreamName};
 
 /// The stream that a request addresses. The worker has already resolved the basin and the group.
 #[derive(Debug, Clone)]
@@ -21,6 +21,8 @@ pub struct Target {
     pub stream_id: Option<StreamId>,
     /// For a storage-class group, the create token of the claim that routed the request there.
     pub create_token: CreateToken,
+    /// The holder towards whose share a new stream or a waiting reader counts.
+    pub holder: Holder,
 }
 
 impl Target {

@@ -5,7 +5,7 @@ use model::claim::CreateToken;
 use model::config::MeteredClass;
 use model::record::Span;
 use model::writer::{AppendWriter, WriterTag};
-use model::{BasinId, BatchBuilder, Position, StreamId};
+use model::{BasinId, BatchBuilder, Holder, Position, StreamId};
 
 use super::*;
 use crate::event::{Appended, Target};
@@ -112,7 +112,15 @@ impl Rig {
 
 fn target() -> Target {
     let (basin, stream) = ("some-basin".try_into().expect("valid"), "s".try_into().expect("valid"));
-    Target { group: GROUP, basin_id: BasinId(1), basin, stream, stream_id: None, create_token: CreateToken::default() }
+    Target {
+        group: GROUP,
+        basin_id: BasinId(1),
+        basin,
+        stream,
+        stream_id: None,
+        create_token: CreateToken::default(),
+        holder: Holder::ANONYMOUS,
+    }
 }
 
 fn append(session: Option<SessionId>) -> Op {

@@ -10,11 +10,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
 use bytes::Bytes;
-use coordinators::share::BasinUsage;
-use coordinators::store::{RowKind, RowStore, WRITE_BYTES_MAX, WRITE_ROWS_MAX};
-use model::BasinId;
+use coordinators::store::{RowKind, RowStore, WRITE_BYTES_MAX, WRITE_ROWS_MAX, holder_of, with_holder};
+use model::pool::Usage;
+use model::{BasinId, Holder};
 
-use super::{KeyedRows, ROW_OVERHEAD_BYTES, basin_of};
+use super::{KeyedRows, ROW_OVERHEAD_BYTES, basin_of, is_held, row_holder, row_memory_bytes};
 use crate::format::keyed_rows::{RowChange, change_bytes};
 
 /// The writes of one leader that are not applied yet.
@@ -29,7 +29,20 @@ pub(crate) struct PendingRows {
     last_write: u64,
     last_applied: u64,
     /// The approximate memory of the pending writes, in bytes.
-    memory: BasinUsage,
+    memory: Usage,
+}
+
+/// The party on whose behalf a coordinator writes rows.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RowWriter {
+    pub(crate) holder: Holder,
+    /// The memory by which the rows may grow before they count as full, in bytes.
+    pub(crate) room_bytes: usize,
+}
+
+impl RowWriter {
+    /// The server itself, in a call that no limit applies to.
+    pub(crate) const UNLIMITED: Self = Self { holder: Holder::ANONYMOUS, room_bytes: usize::MAX };
 }
 
 impl PendingRows {
@@ -53,14 +66,14 @@ impl PendingRows {
         self.memory.total()
     }
 
-    /// Returns the approximate memory of one basin's pending writes, in bytes.
-    pub(crate) fn basin_memory_bytes(&self, basin: BasinId) -> usize {
-        self.memory.held(basin)
+    /// Returns [`Self::memory_bytes`] for each holder.
+    pub(crate) const fn memory(&self) -> &Usage {
+        &self.memory
     }
 
-    /// Starts a call into a coordinator. `is_full` is true if the rows are at their bound.
-    pub(crate) const fn begin<'a>(&'a self, applied: &'a KeyedRows, is_full: bool) -> Transaction<'a> {
-        Transaction { applied, pending: self, is_full, changes: BTreeMap::new(), reads_count: Cell::new(0) }
+    /// Starts a call into a coordinator.
+    pub(crate) const fn begin<'a>(&'a self, applied: &'a KeyedRows, writer: RowWriter) -> Transaction<'a> {
+        Transaction { applied, pending: self, writer, changes: BTreeMap::new(), reads_count: Cell::new(0) }
     }
 
     /// Makes changes visible and queues them. They become one write unless they exceed the limits of a write.
@@ -87,7 +100,7 @@ impl PendingRows {
     fn push_write(&mut self, write: Vec<RowChange>) {
         self.last_write += 1;
         for change @ (key, value) in &write {
-            self.memory.take(basin_of(key), change_memory_bytes(change));
+            self.memory.take(row_holder(key, value.as_ref()), change_memory_bytes(change));
             self.overlay.insert(key.clone(), (self.last_write, value.clone()));
         }
         self.queue.push_back(write);
@@ -107,8 +120,8 @@ impl PendingRows {
     pub(crate) fn on_applied(&mut self, write: &[RowChange]) {
         assert!(self.last_applied < self.last_staged(), "a leader applies only the writes that it has staged");
         self.last_applied += 1;
-        for change @ (key, _) in write {
-            self.memory.release(basin_of(key), change_memory_bytes(change));
+        for change @ (key, value) in write {
+            self.memory.release(row_holder(key, value.as_ref()), change_memory_bytes(change));
             if self.overlay.get(key).is_some_and(|(number, _)| *number == self.last_applied) {
                 self.overlay.remove(key);
             }
@@ -121,7 +134,7 @@ impl PendingRows {
     /// Panics if writes are queued, because they would follow the drop in the log.
     pub(crate) fn drop_basin(&mut self, applied: &KeyedRows, basin: BasinId) -> bool {
         assert!(self.queue.is_empty(), "queued writes must be staged before a drop");
-        let rows = self.begin(applied, false);
+        let rows = self.begin(applied, RowWriter::UNLIMITED);
         let has_rows = RowKind::ALL.iter().any(|kind| !rows.scan(&kind.prefix(basin), None, 1).is_empty());
         has_rows && self.dropping.insert(basin)
     }
@@ -160,7 +173,7 @@ impl PendingRows {
 pub(crate) struct Transaction<'a> {
     applied: &'a KeyedRows,
     pending: &'a PendingRows,
-    is_full: bool,
+    writer: RowWriter,
     changes: BTreeMap<Bytes, Option<Bytes>>,
     reads_count: Cell<u64>,
 }
@@ -179,6 +192,10 @@ impl Transaction<'_> {
             .collect()
     }
 
+    fn current(&self, key: &[u8]) -> Option<&Bytes> {
+        self.changes.get(key).map_or_else(|| self.pending.get(self.applied, key), Option::as_ref)
+    }
+
     fn count_read(&self) {
         self.reads_count.set(self.reads_count.get() + 1);
     }
@@ -187,7 +204,7 @@ impl Transaction<'_> {
 impl RowStore for Transaction<'_> {
     fn get(&self, key: &[u8]) -> Option<Bytes> {
         self.count_read();
-        self.changes.get(key).map_or_else(|| self.pending.get(self.applied, key), Option::as_ref).cloned()
+        self.current(key).cloned()
     }
 
     fn scan(&self, prefix: &[u8], after: Option<&[u8]>, limit: usize) -> Vec<(Bytes, Bytes)> {
@@ -198,7 +215,14 @@ impl RowStore for Transaction<'_> {
         versions.filter_map(|(key, value)| Some((key.clone(), value?.clone()))).take(limit).collect()
     }
 
-    fn put(&mut self, key: Bytes, value: Bytes) {
+    fn put(&mut self, key: Bytes, mut value: Bytes) {
+        let previous = self.current(&key);
+        if is_held(&key) && holder_of(&value) == Holder::ANONYMOUS {
+            let holder = previous.map_or(Holder::ANONYMOUS, |previous| holder_of(previous));
+            value = with_holder(holder.after_change_by(self.writer.holder), value);
+        }
+        let added_bytes = row_memory_bytes(&key, Some(&value)).saturating_sub(row_memory_bytes(&key, previous));
+        self.writer.room_bytes = self.writer.room_bytes.saturating_sub(added_bytes);
         self.changes.insert(key, Some(value));
     }
 
@@ -207,7 +231,11 @@ impl RowStore for Transaction<'_> {
     }
 
     fn is_full(&self) -> bool {
-        self.is_full
+        self.writer.room_bytes == 0
+    }
+
+    fn holder(&self) -> Holder {
+        self.writer.holder
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use coordinators::store::{RowStore, WRITE_BYTES_MAX, WRITE_ROWS_MAX};
 use proptest::prelude::*;
 
-use super::pending::PendingRows;
+use super::pending::{PendingRows, RowWriter};
 use super::*;
 
 fn key(basin: u64, number: usize) -> Bytes {
@@ -50,7 +50,7 @@ proptest! {
         for action in actions {
             match action {
                 Action::Call(writes) => {
-                    let mut rows = pending.begin(&applied, false);
+                    let mut rows = pending.begin(&applied, RowWriter::UNLIMITED);
                     for (basin, number, value) in writes {
                         for store in [&mut rows as &mut dyn RowStore, &mut expected] {
                             match value {
@@ -69,7 +69,7 @@ proptest! {
                     pending.on_applied(&write);
                 },
             }
-            assert_same_rows(&pending.begin(&applied, false), &expected);
+            assert_same_rows(&pending.begin(&applied, RowWriter::UNLIMITED), &expected);
             applied.check();
             pending.check();
         }
@@ -84,8 +84,8 @@ fn a_dropped_basin_is_hidden_at_once_and_freed_in_slices() {
     pending.push(puts(5..6, "v"));
     let staged = pending.pop_queued().unwrap();
     assert!(pending.drop_basin(&applied, BasinId(1)) && !pending.drop_basin(&applied, BasinId(3)));
-    assert_eq!(pending.begin(&applied, false).scan(&[], None, 9), [(key(2, 0), Bytes::new())]);
-    assert_eq!(pending.begin(&applied, false).get(&key(1, 5)), None);
+    assert_eq!(pending.begin(&applied, RowWriter::UNLIMITED).scan(&[], None, 9), [(key(2, 0), Bytes::new())]);
+    assert_eq!(pending.begin(&applied, RowWriter::UNLIMITED).get(&key(1, 5)), None);
 
     applied.apply(&staged);
     applied.drop_basin(BasinId(1));
@@ -124,8 +124,26 @@ fn a_page_replaces_many_local_rows_in_several_steps() {
 fn pending_writes_count_only_for_their_own_basin() {
     let mut pending = PendingRows::default();
     pending.push(puts(0..3, "value"));
-    assert_eq!([1, 2].map(|basin| pending.basin_memory_bytes(BasinId(basin))), [pending.memory_bytes(), 0]);
+    let held_bytes = |pending: &PendingRows, basin| pending.memory().held(Holder::ANONYMOUS.or_basin(BasinId(basin)));
+    assert_eq!([1, 2].map(|basin| held_bytes(&pending, basin)), [pending.memory_bytes(), 0]);
     let write = pending.pop_queued().expect("one write is queued");
     pending.on_applied(&write);
-    assert_eq!(pending.basin_memory_bytes(BasinId(1)), 0);
+    assert_eq!(held_bytes(&pending, 1), 0);
+}
+
+#[test]
+fn a_row_counts_for_the_last_principal_that_wrote_it() {
+    let (mut applied, pending) = (KeyedRows::default(), PendingRows::default());
+    let key = Bytes::from(RowKind::TransactionalId.prefix(BasinId(1)));
+    for (number, (writer, expected)) in (0..).zip([(1, 1), (5, 5), (0, 5), (1, 5), (6, 6)]) {
+        let mut rows = pending.begin(&applied, RowWriter { holder: Holder(writer), room_bytes: 1 });
+        rows.put(key.clone(), Bytes::from(vec![number]));
+        assert_eq!(rows.is_full(), number == 0, "only growth takes room");
+        let changes = rows.finish();
+        applied.apply(&changes);
+        assert_eq!(applied.memory().held(Holder(expected)), applied.memory_bytes());
+        assert_eq!(applied.ids_memory(), applied.memory());
+    }
+    applied.drop_basin(BasinId(1));
+    assert_eq!([applied.memory(), applied.ids_memory()], [&Usage::new(); 2]);
 }

@@ -7,7 +7,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use model::{AccessToken, BasinId, BasinName, TokenId};
+use model::limits::TOKENS_MAX;
+use model::pool::{Occupancy, Usage};
+use model::{AccessToken, BasinId, BasinName, Holder, Pool, TokenId};
 
 use crate::event::TokenChange;
 use crate::metadata::tokens::AccessTokens;
@@ -153,6 +155,19 @@ impl PendingTokens {
     pub(crate) fn all<'a>(&'a self, applied_state: &'a AccessTokens) -> impl Iterator<Item = &'a Arc<AccessToken>> {
         let applied_state = applied_state.iter().filter(|token| !self.rows.contains_key(&token.id));
         self.rows.values().filter_map(|row| row.token.as_ref()).chain(applied_state)
+    }
+
+    /// Returns true unless `issuer` has used up its share of the tokens that have not expired.
+    #[must_use]
+    pub(crate) fn is_within_share(&self, applied_state: &AccessTokens, issuer: Holder, now_ms: u64) -> bool {
+        let (count, _) = self.count(applied_state);
+        // Usually even an issuer of all tokens would be within its share, which saves the scan.
+        let worst_case = Occupancy { capacity: TOKENS_MAX, used: count, held: count };
+        if !issuer.has_share() || Pool::Tokens.room(issuer, worst_case) > 0 {
+            return true;
+        }
+        let live = self.all(applied_state).filter(|token| !token.is_expired(now_ms));
+        live.map(|token| token.issuer).collect::<Usage>().room(Pool::Tokens, issuer, TOKENS_MAX) > 0
     }
 
     /// Returns the token that expired first, if any has expired.

@@ -9,7 +9,7 @@ use crate::event::{
 };
 use crate::format::codec::Malformed;
 
-fields!(ConsumerRequest { group, action });
+fields!(ConsumerRequest { group, action, holder });
 choices!(ConsumerAction {
     1 Install { consumer, prefix, start };
     2 Uninstall(consumer);

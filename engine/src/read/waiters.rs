@@ -1,7 +1,8 @@
-//! Tailing readers that wait for new records, indexed by stream. The shard rejects readers beyond `readers_max`.
+//! Tailing readers that wait for new records, indexed by stream. They share `readers_max` with watches.
 
 use std::collections::BTreeMap;
 
+use model::pool::Usage;
 use model::{GroupId, StreamId};
 
 use crate::event::{Follow, ReplyTo};
@@ -11,6 +12,7 @@ use crate::event::{Follow, ReplyTo};
 pub struct Waiters {
     by_stream: BTreeMap<(GroupId, StreamId), BTreeMap<ReplyTo, Follow>>,
     streams: BTreeMap<ReplyTo, (GroupId, StreamId)>,
+    counts: Usage,
 }
 
 /// A waiting reader.
@@ -26,6 +28,7 @@ impl Waiters {
     /// Registers a waiting reader.
     pub fn add(&mut self, stream: (GroupId, StreamId), waiter: Waiter) {
         self.streams.insert(waiter.to, stream);
+        self.counts.take(waiter.follow.target.holder, 1);
         self.by_stream.entry(stream).or_default().insert(waiter.to, waiter.follow);
     }
 
@@ -33,7 +36,9 @@ impl Waiters {
     pub fn cancel(&mut self, to: ReplyTo) {
         let Some(stream) = self.streams.remove(&to) else { return };
         let Some(waiters) = self.by_stream.get_mut(&stream) else { return };
-        waiters.remove(&to);
+        if let Some(follow) = waiters.remove(&to) {
+            self.counts.release(follow.target.holder, 1);
+        }
         if waiters.is_empty() {
             self.by_stream.remove(&stream);
         }
@@ -45,6 +50,7 @@ impl Waiters {
         waiters
             .map(|(to, follow)| {
                 self.streams.remove(&to);
+                self.counts.release(follow.target.holder, 1);
                 Waiter { to, follow }
             })
             .collect()
@@ -71,6 +77,11 @@ impl Waiters {
     #[must_use]
     pub fn len(&self) -> usize {
         self.streams.len()
+    }
+
+    /// Returns the number of waiting readers of each holder.
+    pub(crate) const fn counts(&self) -> &Usage {
+        &self.counts
     }
 
     /// Returns whether no reader is waiting.

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use model::pool::Usage;
 use model::{GroupId, StreamId};
 
 use crate::event::{ReplyTo, Watch, WatchMode};
@@ -16,8 +17,10 @@ pub(crate) struct Watches {
     by_stream: BTreeMap<(StreamKey, ReplyTo), u64>,
     /// The watches that are due for a reply, in order. Some of them may have been cancelled since.
     woken: VecDeque<ReplyTo>,
-    /// The sum of the streams of all waiting watches.
-    streams_count: usize,
+    /// The number of waiting watches of each holder.
+    counts: Usage,
+    /// The sum of the streams of each holder's waiting watches.
+    streams_counts: Usage,
 }
 
 #[derive(Debug)]
@@ -35,14 +38,16 @@ impl Watches {
                 if watch.mode == WatchMode::WaitStable { watched.tail_seq_num.saturating_add(1) } else { 0 };
             self.by_stream.insert((*stream, to), stable_min);
         }
-        self.streams_count += streams.len();
+        self.counts.take(watch.holder(), 1);
+        self.streams_counts.take(watch.holder(), streams.len());
         self.waiting.insert(to, WaitingWatch { watch, streams, is_woken: false });
     }
 
     /// Removes and returns a watch.
     pub(crate) fn remove(&mut self, to: ReplyTo) -> Option<Watch> {
         let WaitingWatch { watch, streams, .. } = self.waiting.remove(&to)?;
-        self.streams_count -= streams.len();
+        self.counts.release(watch.holder(), 1);
+        self.streams_counts.release(watch.holder(), streams.len());
         for stream in streams {
             self.by_stream.remove(&(stream, to));
         }
@@ -93,8 +98,12 @@ impl Watches {
         self.waiting.len()
     }
 
-    pub(crate) const fn streams_count(&self) -> usize {
-        self.streams_count
+    pub(crate) const fn counts(&self) -> &Usage {
+        &self.counts
+    }
+
+    pub(crate) const fn streams_counts(&self) -> &Usage {
+        &self.streams_counts
     }
 
     fn wake_range(&mut self, first: StreamKey, last: StreamKey, stable_seq_num: u64) {

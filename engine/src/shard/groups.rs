@@ -33,7 +33,8 @@ use std::sync::Arc;
 
 use model::config::ResolvedStreamConfig;
 use model::planted_bugs::planted;
-use model::{BasinId, BasinName, GroupId, StreamId};
+use model::pool::Occupancy;
+use model::{BasinId, BasinName, GroupId, Holder, Pool, StreamId};
 use slotmap::SlotMap;
 use smallvec::SmallVec;
 
@@ -175,12 +176,16 @@ impl Group {
         let streams = &mut self.applied.streams;
         let parts: Vec<_> = streams.get(id).into_iter().flat_map(Stream::base_parts).collect();
         match op {
-            ControlOp::CreateStream { basin, name, config, cipher, created_ms, request_key, .. } => {
+            ControlOp::CreateStream { basin, name, config, cipher, created_ms, request_key, holder, .. } => {
                 let mut stream = Stream::new(id, *basin, name.clone(), Arc::clone(config), *created_ms);
                 (stream.cipher, stream.request_key) = (*cipher, *request_key);
+                stream.holder = *holder;
                 self.insert_stream(stream, &mut change);
             }
-            ControlOp::CreateBase(new) => self.insert_stream(Stream::new_base(new), &mut change),
+            ControlOp::CreateBase(new) => {
+                let holder = streams.get(new.owner).map_or(Holder::ANONYMOUS, |owner| owner.holder);
+                self.insert_stream(Stream { holder, ..Stream::new_base(new) }, &mut change);
+            }
             ControlOp::ConfigureStream { config, .. } => {
                 let topic_of = |config: &ResolvedStreamConfig| config.partition.map(|binding| binding.topic_id);
                 if streams.get(id).is_some_and(|stream| topic_of(&stream.config) != topic_of(config)) {
@@ -384,6 +389,20 @@ impl Groups {
 
     pub(crate) fn streams_count(&self) -> usize {
         self.groups.values().map(|g| g.applied.streams.len()).sum()
+    }
+
+    /// Returns true if `holder` may create a stream on a shard that can have `streams_max`.
+    pub(crate) fn has_room_for_stream(&self, holder: Holder, streams_max: u64) -> bool {
+        let capacity = usize::try_from(streams_max).unwrap_or(usize::MAX);
+        let mut occupancy = Occupancy::of(self.groups.values().map(|g| g.applied.streams.counts()), holder, capacity);
+        if holder.has_share() {
+            // Otherwise a burst of creations would exceed the share. Any of the pending ones may be this holder's.
+            let leader_states = self.groups.values().filter_map(|group| group.leader_state.as_ref());
+            let pending_count: usize = leader_states.map(|state| state.pending.streams.creations_count()).sum();
+            occupancy.used += pending_count;
+            occupancy.held += pending_count;
+        }
+        Pool::Streams.room(holder, occupancy) > 0
     }
 
     /// Applies a batch of entry `index`, whose frame is at `lsn`.

@@ -9,7 +9,7 @@ use model::config::BasinConfig;
 use model::placement::Placement;
 use model::record::{BatchBuilder, Span};
 use model::stored::StoredRecords;
-use model::{BasinId, BasinName, Batch, FencingToken, GroupId, NodeId, Position, Routes, Slot, StreamName};
+use model::{BasinId, BasinName, Batch, FencingToken, GroupId, Holder, NodeId, Position, Routes, Slot, StreamName};
 use replication::membership::{Role, Store};
 use table::{BlockId, BuiltTable, Row, Table, TableId, TableInfo};
 use tiering::TierError;
@@ -188,6 +188,7 @@ pub(crate) fn target(stream: &str) -> Target {
         stream,
         stream_id: None,
         create_token: model::claim::CreateToken::default(),
+        holder: Holder::ANONYMOUS,
     }
 }
 
@@ -224,7 +225,7 @@ impl Rig {
     pub(crate) fn new() -> Self {
         let mut rig = Self::recover(MemoryDisk::default()).expect("an empty log").0;
         let config = BasinConfig::default();
-        rig.request(Op::CreateBasin { basin: basin(), config, request_key: None });
+        rig.request(Op::CreateBasin { basin: basin(), config, request_key: None, holder: Holder::ANONYMOUS });
         rig
     }
 

@@ -43,7 +43,7 @@ mod writers;
 use std::collections::BTreeMap;
 
 use model::config::{BasinConfig, StreamConfig};
-use model::{Failure, Position, Rejected, RetentionPolicy, Unavailable};
+use model::{Failure, Holder, Position, Rejected, RetentionPolicy, Unavailable};
 use proptest::prelude::*;
 
 use super::test_harness::*;
@@ -222,7 +222,8 @@ fn deleting_a_basin_deletes_its_streams() {
         rig.append(&format!("s{i}"), &[b"x"]);
     }
     assert!(matches!(rig.request(Op::DeleteBasin { basin: basin() }), Reply::Done));
-    let create = || Op::CreateBasin { basin: basin(), config: Default::default(), request_key: None };
+    let create =
+        || Op::CreateBasin { basin: basin(), config: Default::default(), request_key: None, holder: Holder::ANONYMOUS };
     assert!(matches!(rejected(rig.request(create())), Rejected::BasinDeleting(_)));
     rig.advance_time(5000);
     assert_eq!(rig.shard.stats().streams_count, 0);
@@ -249,7 +250,12 @@ fn basin_drop_interrupted_by_a_restart_resumes_in_every_group() {
         restarted.advance_time(5000);
         assert_eq!(restarted.shard.stats().streams_count, 0);
         assert!(matches!(rejected(restarted.append("s1", &[b"x"])), Rejected::BasinDeleting(_)));
-        let create = Op::CreateBasin { basin: basin(), config: Default::default(), request_key: None };
+        let create = Op::CreateBasin {
+            basin: basin(),
+            config: Default::default(),
+            request_key: None,
+            holder: Holder::ANONYMOUS,
+        };
         assert!(matches!(restarted.request(create), Reply::Basin(_, Provision::Created)), "the name is free");
     }
 }
@@ -285,7 +291,12 @@ fn large_basin_disappears_at_once_and_is_removed_in_batches() {
         let mut other = Rig::recover(rig.disk.clone()).expect("intact").0;
         assert_eq!(other.shard.stats().streams_count, 0);
         other.advance_time(3000);
-        let create = Op::CreateBasin { basin: basin(), config: Default::default(), request_key: None };
+        let create = Op::CreateBasin {
+            basin: basin(),
+            config: Default::default(),
+            request_key: None,
+            holder: Holder::ANONYMOUS,
+        };
         assert!(matches!(other.request(create), Reply::Basin(_, Provision::Created)), "the name is free");
     }
     assert!(counts.len() >= 5, "{counts:?}");
@@ -373,8 +384,13 @@ fn an_idle_shard_wakes_up_to_retry_a_failed_checkpoint() {
 #[test]
 fn basin_limit_rejects_creation_but_not_recovery() {
     let named = |n: usize| model::BasinName::try_from(format!("basin-{n:04}").as_str()).expect("valid");
-    let create = |n| Op::CreateBasin { basin: named(n), config: BasinConfig::default(), request_key: Some(1) };
-    let ensure = |n| Op::EnsureBasin { basin: named(n), config: BasinConfig::default() };
+    let create = |n| Op::CreateBasin {
+        basin: named(n),
+        config: BasinConfig::default(),
+        request_key: Some(1),
+        holder: Holder::ANONYMOUS,
+    };
+    let ensure = |n| Op::EnsureBasin { basin: named(n), config: BasinConfig::default(), holder: Holder::ANONYMOUS };
     let full = Rejected::TooManyBasins { basins_max: 10 };
     let mut rig = Rig::new();
     // Pending creations count towards the limit.

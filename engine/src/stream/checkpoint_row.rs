@@ -5,7 +5,7 @@
 //!        | tail seq_num u64 | tail timestamp u64 | trim point u64 | fencing token bytes (empty: none) | written_s u32
 //!        | [b0 count u16 | (consumer u64 | position u64)*]
 //!        | [90 or 98 base link] | [88 producers bytes] | [80 lease] | [a8 writers] | [a0 original id u64]
-//!        | cipher u8 | config | entries u32 | entry* | has cold u8 (0 or 1) | [cold]
+//!        | [b8 holder u32] | cipher u8 | config | entries u32 | entry* | has cold u8 (0 or 1) | [cold]
 //! entry  first_seq_num u64 | first_timestamp u64 | lsn u64 | span_bytes u32 | last_arrived_s u32 | metered_bytes u32
 //!        | frames_bytes u32 | frames u32
 //! cold   first segment u64 | last segment u64 | metered_bytes u64 | arrived_s u32
@@ -21,7 +21,7 @@ use crate::stream::base::BaseLink;
 use crate::stream::config_codec::{get_resolved_config, put_resolved_config};
 use crate::stream::index::{ColdSummary, IndexEntry, StreamIndex};
 use crate::stream::lease::Lease;
-use crate::stream::op::{get_cipher, get_original_id, put_cipher, put_original_id};
+use crate::stream::op::{get_cipher, get_holder, get_original_id, put_cipher, put_holder, put_original_id};
 use crate::stream::positions::Positions;
 use crate::stream::state::{Lifecycle, Stream};
 use crate::stream::writers::Writers;
@@ -66,6 +66,7 @@ fn put_row_with(w: &mut Writer, stream: &Stream, index: &StreamIndex) {
         writers.encode(w.u8(HAS_WRITERS));
     }
     put_original_id(w, stream.stream_cipher().and_then(|cipher| cipher.original_id));
+    put_holder(w, stream.holder);
     put_cipher(w, stream.cipher.filter(|_| !Mutation::CipherNotInCheckpoint.is_on()));
     put_resolved_config(w, &stream.config);
     w.u32(u32::try_from(index.entries().len()).expect("an index is bounded by memory"));
@@ -116,7 +117,9 @@ pub(crate) fn get_row(r: &mut Reader<'_>) -> Result<Stream, Malformed> {
         r.u8()?;
         writers = Some(Box::new(Writers::decode(r)?));
     }
-    let (original_id, cipher) = (get_original_id(r)?, get_cipher(r)?);
+    let original_id = get_original_id(r)?;
+    let holder = get_holder(r)?;
+    let cipher = get_cipher(r)?;
     let config = get_resolved_config(r)?;
     let mut index = Vec::new();
     for _ in 0..r.u32()? {
@@ -146,6 +149,7 @@ pub(crate) fn get_row(r: &mut Reader<'_>) -> Result<Stream, Malformed> {
     (stream.lease, stream.original_id) = (lease, original_id.unwrap_or(id));
     (stream.producers, stream.base) = (producers, base);
     stream.writers = writers;
+    stream.holder = holder;
     stream.index = index;
     Ok(stream)
 }

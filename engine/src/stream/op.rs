@@ -7,7 +7,7 @@ use coordinators::producers::ProducerEvent;
 use model::config::{BasinConfig, Cipher, ResolvedStreamConfig, RetentionPolicy, StreamConfig};
 use model::consumer::ConsumerKey;
 use model::writer::WriterTag;
-use model::{BasinId, BasinName, Command, NodeId, Position, StreamId, StreamName, TokenId};
+use model::{BasinId, BasinName, Command, Holder, NodeId, Position, StreamId, StreamName, TokenId};
 use replication::membership::Configuration;
 use tiering::{Chunk, ChunkId};
 
@@ -65,6 +65,8 @@ pub enum ControlOp {
         created_ms: u64,
         /// Idempotency key of the request.
         request_key: Option<u64>,
+        /// The holder that created the stream.
+        holder: Holder,
     },
     /// Replaces a stream's configuration.
     ConfigureStream {
@@ -190,9 +192,10 @@ impl ControlOp {
     pub fn encode(&self) -> Vec<u8> {
         let mut w = Writer::new();
         match self {
-            Self::CreateStream { id, basin, name, config, cipher, created_ms, request_key } => {
+            Self::CreateStream { id, basin, name, config, cipher, created_ms, request_key, holder } => {
                 w.u8(1).u64(id.0).u64(basin.0).bytes(name.as_str().as_bytes());
                 put_resolved_config(&mut w, config);
+                put_holder(&mut w, *holder);
                 put_cipher(&mut w, *cipher);
                 w.u64(*created_ms).option_u64(*request_key);
             }
@@ -270,6 +273,7 @@ impl ControlOp {
                 basin: BasinId(r.u64()?),
                 name: StreamName::try_from(r.str()?).map_err(|_| Malformed)?,
                 config: Arc::new(get_resolved_config(&mut r)?),
+                holder: get_holder(&mut r)?,
                 cipher: get_cipher(&mut r)?,
                 created_ms: r.u64()?,
                 request_key: r.option_u64()?,
@@ -350,11 +354,31 @@ pub(crate) fn get_original_id(r: &mut Reader<'_>) -> Result<Option<StreamId>, Ma
 /// The marker byte that precedes an original ID. No cipher has this value.
 const HAS_ORIGINAL_ID: u8 = 0xa0;
 
+/// Writes the holder that may precede a cipher. An anonymous one is implicit, as in version 0.5.0.
+pub(crate) fn put_holder(w: &mut Writer, holder: Holder) {
+    if holder != Holder::ANONYMOUS {
+        w.u8(HAS_HOLDER).u32(holder.0);
+    }
+}
+
+/// Reads what [`put_holder`] wrote.
+pub(crate) fn get_holder(r: &mut Reader<'_>) -> Result<Holder, Malformed> {
+    if r.rest().first() != Some(&HAS_HOLDER) {
+        return Ok(Holder::ANONYMOUS);
+    }
+    r.u8()?;
+    r.u32().map(Holder)
+}
+
+/// The marker byte that precedes a holder. No cipher has this value.
+const HAS_HOLDER: u8 = 0xb8;
+
 /// Writes a basin.
 pub(crate) fn put_basin(w: &mut Writer, info: &BasinInfo) {
     w.u64(info.id.0).bytes(info.name.as_str().as_bytes()).u64(info.created_at_ms).option_u64(info.deleted_at_ms);
     w.u8(u8::from(info.config.create_stream_on_append)).u8(u8::from(info.config.create_stream_on_read));
     put_default_retention(w, info.default_retention);
+    put_holder(w, info.holder);
     put_cipher(w, info.config.stream_cipher);
     w.u8(u8::from(info.config.default_stream_config.is_some()));
     put_stream_config(w, info.config.default_stream_config.as_ref().unwrap_or(&StreamConfig::default()));
@@ -383,12 +407,13 @@ pub(crate) fn get_basin(r: &mut Reader<'_>) -> Result<BasinInfo, Malformed> {
     let create_stream_on_append = r.u8()? != 0;
     let create_stream_on_read = r.u8()? != 0;
     let default_retention = get_default_retention(r)?;
+    let holder = get_holder(r)?;
     let stream_cipher = get_cipher(r)?;
     let has_default = r.u8()? != 0;
     let default = get_stream_config(r)?;
     let default_stream_config = has_default.then_some(default);
     let config = BasinConfig { default_stream_config, stream_cipher, create_stream_on_append, create_stream_on_read };
-    Ok(BasinInfo { id, name, config, default_retention, created_at_ms, deleted_at_ms })
+    Ok(BasinInfo { id, name, config, default_retention, created_at_ms, deleted_at_ms, holder })
 }
 
 /// Writes the default retention that may precede a basin's cipher. Seven days are implicit, as in version 0.5.0.
@@ -441,6 +466,7 @@ mod tests {
             default_retention: RetentionPolicy::Infinite,
             created_at_ms: 1,
             deleted_at_ms: Some(2),
+            holder: Holder(6),
         };
         let bare = BasinInfo::new(info.id, info.name.clone(), 1);
         let name = StreamName::try_from("a/b").expect("valid");
@@ -453,6 +479,7 @@ mod tests {
                 cipher: Some(Cipher::Aes256Gcm),
                 created_ms: 8,
                 request_key: Some(1),
+                holder: Holder(6),
             },
             ControlOp::CreateStream {
                 id,
@@ -462,6 +489,7 @@ mod tests {
                 cipher: None,
                 created_ms: 8,
                 request_key: None,
+                holder: Holder::ANONYMOUS,
             },
             ControlOp::ConfigureStream { id, config: resolved },
             ControlOp::ConfigureStream { id, config: largest_config().into() },
@@ -552,6 +580,7 @@ mod tests {
             created_at_ms: 2,
             scram: Some(Box::new(model::token::ScramVerifier { sha256: [4; 64], sha512: [5; 128] })),
             network_policy: Some(format!("{}.{:016x}", "p".repeat(48), 7).parse().expect("valid")),
+            issuer: Holder(6),
         }
     }
 
@@ -573,6 +602,7 @@ mod tests {
             cipher: None,
             created_ms: 1,
             request_key: Some(1),
+            holder: Holder(6),
         };
         let bytes = op.encode().len();
         assert!(bytes <= crate::shard::CONTROL_BYTES_MAX - 2 * crate::format::frame::FRAME_HEADER_BYTES, "{bytes}");

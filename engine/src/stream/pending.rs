@@ -260,6 +260,11 @@ impl PendingStreams {
         assert!(self.streams.insert(id, pending).is_none(), "stream IDs are unique");
     }
 
+    /// Returns the number of streams whose creation is pending.
+    pub(crate) fn creations_count(&self) -> usize {
+        self.names.values().map(BTreeMap::len).sum()
+    }
+
     /// Stages an admitted batch in entry `index`.
     ///
     /// # Panics

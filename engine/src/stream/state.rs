@@ -8,7 +8,7 @@ use coordinators::producers::{AbortedList, Producers};
 use model::config::{Cipher, ResolvedStreamConfig, StreamCipher};
 use model::consumer::ConsumerId;
 use model::planted_bugs::{Mutation, planted};
-use model::{BasinId, Command, FencingToken, Position, StreamId, StreamName};
+use model::{BasinId, Command, FencingToken, Holder, Position, StreamId, StreamName};
 
 use crate::event::StreamInfo;
 use crate::stream::base::{BaseLink, NewBase};
@@ -87,6 +87,8 @@ pub struct Stream {
     pub original_id: StreamId,
     /// The lifecycle state.
     pub lifecycle: Lifecycle,
+    /// The holder that created the stream. It must not change while the stream is in a table.
+    pub holder: Holder,
 }
 
 impl Stream {
@@ -125,7 +127,14 @@ impl Stream {
             cipher: None,
             original_id: id,
             lifecycle: Lifecycle::Active,
+            holder: Holder::ANONYMOUS,
         }
+    }
+
+    /// Returns the holder towards whose share the stream's producers and writers count.
+    #[must_use]
+    pub(crate) fn producers_holder(&self) -> Holder {
+        self.holder.principal_or_basin(self.basin)
     }
 
     /// Returns a new, empty base.

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use model::config::ResolvedStreamConfig;
 use model::planted_bugs::Mutation;
+use model::pool::Usage;
 use model::{BasinId, NamePrefix, StreamId, StreamName};
 
 use self::backlogs::Backlogs;
@@ -41,7 +42,8 @@ pub struct StreamTable {
     /// The size of `configs` at which unused configurations are next removed.
     configs_max: usize,
     generation: u32,
-    count: usize,
+    /// The number of streams of each holder.
+    counts: Usage,
     producer_totals: ProducerTotals,
     backlogs: Backlogs,
     writer_totals: WriterTotals,
@@ -132,7 +134,7 @@ impl StreamTable {
         assert!(names.insert(stream.name.clone(), slot).is_none(), "stream names are unique");
         let cell = &mut self.slots[slot as usize];
         assert!(cell.is_none(), "a slot holds one stream");
-        self.count += 1;
+        self.counts.take(stream.holder, 1);
         self.producer_totals.add(&stream);
         self.backlogs.add(&stream);
         self.writer_totals.add(&stream);
@@ -174,7 +176,6 @@ impl StreamTable {
             }
             is_same
         });
-        self.count = names.len();
         for of_basin in names.chunk_by(|a, b| a.0 == b.0) {
             let names = of_basin.iter().map(|(_, name, id)| (name.clone(), slot_of(*id)));
             self.names.insert(of_basin[0].0, names.collect());
@@ -185,6 +186,7 @@ impl StreamTable {
                 self.free.insert(slot_index);
                 continue;
             };
+            self.counts.take(stream.holder, 1);
             self.usage.add(stream.basin, stream.index.metered_bytes());
             self.producer_totals.add(stream);
             self.backlogs.add(stream);
@@ -301,7 +303,7 @@ impl StreamTable {
         }
         self.free.insert(slot_of(id));
         self.compacted.remove(&slot_of(id));
-        self.count -= 1;
+        self.counts.release(stream.holder, 1);
         self.producer_totals.subtract(&stream);
         self.backlogs.subtract(&stream);
         self.writer_totals.subtract(&stream);
@@ -418,7 +420,12 @@ impl StreamTable {
     /// Returns the number of streams.
     #[must_use]
     pub const fn len(&self) -> usize {
-        self.count
+        self.counts.total()
+    }
+
+    /// Returns the number of streams of each holder.
+    pub(crate) const fn counts(&self) -> &Usage {
+        &self.counts
     }
 
     /// Returns the number of streams of one basin.
@@ -429,7 +436,7 @@ impl StreamTable {
     /// Returns whether there are no streams.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
-        self.count == 0
+        self.len() == 0
     }
 
     /// Returns the number of used and free slots, all of which a full scan must visit.
@@ -482,8 +489,9 @@ impl StreamTable {
                 assert!(self.deadlines.contains(&(stream.deadline_s, slot_of(stream.id))), "a deadline is listed");
             }
         }
-        assert_eq!(self.streams_from_slot(0).count(), self.count, "the count matches the streams");
-        assert_eq!(self.names.values().map(BTreeMap::len).sum::<usize>(), self.count, "every name belongs to a stream");
+        let counts: Usage = self.streams_from_slot(0).map(|(_, stream)| stream.holder).collect();
+        assert_eq!(counts, self.counts, "the counts match the streams");
+        assert_eq!(self.names.values().map(BTreeMap::len).sum::<usize>(), self.len(), "every name belongs to a stream");
         let mut totals = ProducerTotals::default();
         self.streams_from_slot(0).for_each(|(_, stream)| totals.add(stream));
         assert_eq!(totals, self.producer_totals, "the totals match the producers");
@@ -492,7 +500,7 @@ impl StreamTable {
         assert_eq!(totals, self.writer_totals, "the totals match the writers");
         self.check_backlogs();
         assert_eq!(self.deadlines.len(), deadlines, "every deadline belongs to a stream");
-        assert_eq!(self.free.len() + self.count, self.slots.len(), "every slot is either free or occupied");
+        assert_eq!(self.free.len() + self.len(), self.slots.len(), "every slot is either free or occupied");
         assert!(self.free.iter().all(|slot| self.slots[*slot as usize].is_none()), "a free slot has no stream");
         let by_basin =
             |stored: &BasinUsage| stored.basins_after(BasinId(0)).filter(|(_, bytes)| *bytes > 0).collect::<Vec<_>>();

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use model::token::{OpGroups, Operations, ResourceSet, ScramVerifier};
-use model::{AccessToken, Operation, Scope, SecretHash, TokenId};
+use model::{AccessToken, Holder, Operation, Scope, SecretHash, TokenId};
 
 use crate::format::codec::{Malformed, Reader, Writer};
 
@@ -13,6 +13,7 @@ const HAS_SCRAM: u8 = 2;
 const HAS_POLICY: u8 = 4;
 /// Set if the token ends with the rest of the operations and three more sets. See [`from_short_form`].
 const IS_EXTENDED: u8 = 8;
+const HAS_ISSUER: u8 = 16;
 
 /// Writes a token.
 pub(crate) fn put_token(w: &mut Writer, token: &AccessToken) {
@@ -22,6 +23,7 @@ pub(crate) fn put_token(w: &mut Writer, token: &AccessToken) {
     w.u8(flag(AUTO_PREFIX, token.auto_prefix_streams)
         | flag(HAS_SCRAM, token.scram.is_some())
         | flag(HAS_POLICY, token.network_policy.is_some())
+        | flag(HAS_ISSUER, token.issuer != Holder::ANONYMOUS)
         | IS_EXTENDED);
     let ops = token.scope.ops.bits().to_le_bytes();
     w.u8(token.scope.op_groups.bits()).raw(&ops[..4]);
@@ -38,6 +40,9 @@ pub(crate) fn put_token(w: &mut Writer, token: &AccessToken) {
     put_set(w, token.scope.groups.as_ref());
     put_set(w, token.scope.transactional_ids.as_ref());
     put_set(w, token.scope.consumers.as_ref());
+    if token.issuer != Holder::ANONYMOUS {
+        w.u32(token.issuer.0);
+    }
 }
 
 /// Decodes the output of [`put_token`].
@@ -46,7 +51,7 @@ pub(crate) fn get_token(r: &mut Reader<'_>) -> Result<AccessToken, Malformed> {
     let secret = SecretHash(get_array(r)?);
     let (expires_at_ms, expires_sub_ns, created_at_ms) = (r.option_u64()?, r.u32()?, r.u64()?);
     let flags = r.u8()?;
-    if flags & !(AUTO_PREFIX | HAS_SCRAM | HAS_POLICY | IS_EXTENDED) != 0 {
+    if flags & !(AUTO_PREFIX | HAS_SCRAM | HAS_POLICY | IS_EXTENDED | HAS_ISSUER) != 0 {
         return Err(Malformed);
     }
     let auto_prefix_streams = flags & AUTO_PREFIX != 0;
@@ -64,6 +69,7 @@ pub(crate) fn get_token(r: &mut Reader<'_>) -> Result<AccessToken, Malformed> {
     let is_short = flags & IS_EXTENDED == 0;
     let (high_ops, groups, transactional_ids, consumers) =
         if is_short { (0, None, None, None) } else { (r.u32()?, get_set(r)?, get_set(r)?, get_set(r)?) };
+    let issuer = if flags & HAS_ISSUER == 0 { Holder::ANONYMOUS } else { Holder(r.u32()?) };
     let ops = Operations::from_bits((u64::from(high_ops) << 32) | u64::from(low_ops)).ok_or(Malformed)?;
     let scope = Scope { basins, streams, access_tokens, groups, transactional_ids, consumers, op_groups, ops };
     let token = AccessToken {
@@ -76,6 +82,7 @@ pub(crate) fn get_token(r: &mut Reader<'_>) -> Result<AccessToken, Malformed> {
         created_at_ms,
         scram,
         network_policy,
+        issuer,
     };
     Ok(if is_short { from_short_form(token) } else { token })
 }

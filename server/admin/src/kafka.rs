@@ -44,7 +44,7 @@ pub(super) async fn serve(
     body: &[u8],
 ) -> Result<HttpResponse, ApiError> {
     let services = &worker.services;
-    let access = services.authenticate(&parts.headers, &connection.token_cache).await?;
+    let access = worker.authenticate(&parts.headers, connection).await?;
     let name = Router::basin_name(&parts.headers, parts.uri.authority().map(Authority::as_str))?;
     authorize(&access, &name, route, &parts.method)?;
     if parts.method == Method::GET && !matches!(route, KafkaRoute::TopicConfig(_)) {

@@ -74,7 +74,7 @@ async fn serve(
         }
         AdminRoute::Settings => encode(&settings(admin, &authorize().await?)?),
         AdminRoute::Schema(id) => {
-            let access = worker.services.authenticate(&parts.headers, &connection.token_cache).await?;
+            let access = worker.authenticate(&parts.headers, connection).await?;
             let basin = &admin.kafka_settings.kafka_basin.0;
             encode(&schemas::serve(admin.schema_registry.as_ref(), basin, &access, id).await?)
         }
@@ -86,10 +86,12 @@ async fn serve(
 /// Authenticates a request without a quorum. Only a token that this node does not know causes a metadata refresh.
 async fn authenticate(worker: &Worker, connection: &ClientConnection, parts: &Parts) -> Result<Access, ApiError> {
     let (services, cache) = (&worker.services, &connection.token_cache);
-    match services.authenticate_locally(&parts.headers, cache).await {
-        Ok(access) => Ok(access),
-        Err(error) => services.authenticate(&parts.headers, cache).await.map_err(|_| error),
-    }
+    let access = match services.authenticate_locally(&parts.headers, cache).await {
+        Ok(access) => access,
+        Err(error) => services.authenticate(&parts.headers, cache).await.map_err(|_| error)?,
+    };
+    worker.admit(&access, connection)?;
+    Ok(access)
 }
 
 async fn identity(

@@ -15,6 +15,8 @@ pub(crate) enum CloseReason {
     Aborted,
     #[error("the server is draining")]
     Draining,
+    #[error("the principal has used up its share of `connections-max`")]
+    TooManyConnections,
     #[error("a Produce request with acks=0 failed")]
     ProduceFailed,
     #[error(

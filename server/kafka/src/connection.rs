@@ -255,6 +255,8 @@ impl<'a, S: AsyncRead + Unpin> RequestLoop<'a, S> {
 
     async fn context(&mut self, request: &CheckedRequest) -> Result<RequestContext, CloseReason> {
         let identity = self.sasl.identity().ok_or(CloseReason::Unauthenticated(request.header().api))?;
+        // A client with a certificate has had no SASL exchange.
+        self.sasl.count_connection(identity)?;
         let basin = identity.prepare_request(self.kafka).await?;
         self.budget = self.guard.connection.budget_client_for(&identity.access, Some(basin.id));
         Ok(RequestContext {
@@ -346,7 +348,7 @@ fn report(kafka: &KafkaWorker, peer: SocketAddr, reason: &CloseReason) {
             metrics.authentication_failures_total.add(1);
             true
         }
-        CloseReason::BasinMissing(_) | CloseReason::Unavailable(_) => true,
+        CloseReason::TooManyConnections | CloseReason::BasinMissing(_) | CloseReason::Unavailable(_) => true,
         CloseReason::Unencodable(..) => {
             return tracing::error!(%peer, %reason, "closed a Kafka connection because of a bug");
         }

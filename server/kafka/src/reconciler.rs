@@ -158,7 +158,8 @@ async fn sync_partition(
     action: &PartitionAction,
     term: u64,
 ) -> Result<GroupId, Failure> {
-    let target = services.router.target(basin, topic.stream(partition));
+    let mut target = services.router.target(basin, topic.stream(partition));
+    target.holder = topic.holder;
     let deadline = Instant::now() + PARTITION_RETRY_TIME;
     while leader_term(services) == Some(term) {
         let op = Op::SyncPartition { target: target.clone(), action: Box::new(action.clone()) };

@@ -101,6 +101,16 @@ impl SaslSession {
         self.identity.as_ref().filter(|_| self.exchange.is_none() && self.failure.is_none())
     }
 
+    /// Counts the connection towards the shares of `identity`.
+    pub(crate) fn count_connection(&self, identity: &Identity) -> Result<(), CloseReason> {
+        let worker = &self.kafka.worker;
+        if self.connection.client.count_for(&identity.access, &worker.connection_permits) {
+            return Ok(());
+        }
+        worker.metrics.connections_rejected_total.add(1);
+        Err(CloseReason::TooManyConnections)
+    }
+
     /// Returns true if the next frame is a SASL token instead of a request.
     pub(crate) fn expects_raw_token(&self) -> bool {
         self.exchange.as_ref().is_some_and(|exchange| exchange.is_raw)
@@ -260,6 +270,7 @@ impl SaslSession {
         {
             return Err(SaslError::BasinMissing(identity.basin).into());
         }
+        self.count_connection(&identity).map_err(StepError::Unavailable)?;
         if self.identity.as_ref().is_some_and(|previous| !previous.is_same(&identity)) {
             self.connection.clear();
         }

@@ -6,27 +6,32 @@
 //! another.
 //!
 //! The streams are in a basin that no directory lists. Only reads resolve its name, so no request can change them.
+//! Each holder's rate of changes is limited instead, and only the operator's settings remove records.
 
 pub(crate) mod attempts;
+mod change_rate;
 pub(crate) mod queue;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Instant;
 use std::{fmt, io};
 
 use api::admin::OffsetChange;
 use api::json::rfc3339;
 use coordinators::store::NO_BASIN;
-use model::{BasinInfo, BasinName, NodeId, Operation};
+use model::{BasinInfo, BasinName, Failure, Holder, NodeId, Operation, Unavailable};
 use serde_json::{Value, json};
 use telemetry::clock::now_ms;
 use telemetry::metrics::catalog;
 use telemetry::metrics::page::MetricsPage;
+use tokio::sync::Notify;
 use tokio_rustls::rustls;
 
 use self::attempts::{Attempt, AttemptWindow};
+use self::change_rate::ChangeRate;
 use self::queue::RecordQueue;
 
 /// The name of the basin with the audit log. Clients cannot create a basin with this name.
@@ -36,6 +41,8 @@ pub const BASIN: &str = "millrace-audit";
 pub struct Denial<'a> {
     /// The client's principal.
     pub principal: &'a str,
+    /// The holder towards whose share its records count.
+    pub holder: Holder,
     /// The operation that it lacks.
     pub operation: &'a str,
     /// A description of the resource.
@@ -52,6 +59,9 @@ pub struct Denial<'a> {
 pub struct Change {
     /// One JSON object for each resource that the change affects. Empty once the change is finished.
     records: Vec<Value>,
+    holder: Holder,
+    /// The bytes that were charged to the holder's rate of changes.
+    charged_bytes: usize,
 }
 
 /// The streams of the audit log.
@@ -71,6 +81,10 @@ struct Origin {
 
 /// Set if the audit log is enabled.
 static ORIGIN: OnceLock<Origin> = OnceLock::new();
+static CHANGE_RATE: OnceLock<ChangeRate> = OnceLock::new();
+/// The time before which the operator wants all records removed, in Unix milliseconds.
+static TRIM_BEFORE_MS: AtomicU64 = AtomicU64::new(0);
+static TRIM_REQUESTED: Notify = Notify::const_new();
 static CHANGES: RecordQueue = RecordQueue::new(CHANGES_QUEUE_BYTES_MAX);
 static DENIALS: RecordQueue = RecordQueue::new(ATTEMPTS_QUEUE_BYTES_MAX);
 static FAILURES: RecordQueue = RecordQueue::new(ATTEMPTS_QUEUE_BYTES_MAX);
@@ -78,7 +92,8 @@ static DENIALS_WINDOW: AttemptWindow = AttemptWindow::new();
 static FAILURES_WINDOW: AttemptWindow = AttemptWindow::new();
 
 /// Starts recording events. Until then, only denials are written, and only to the server log.
-pub(crate) fn enable(node: NodeId) {
+pub(crate) fn enable(node: NodeId, change_bytes_per_second: u64) {
+    CHANGE_RATE.get_or_init(|| ChangeRate::new(change_bytes_per_second));
     ORIGIN.get_or_init(|| Origin { node, started_at_ms: now_ms(), records_count: AtomicU64::new(0) });
 }
 
@@ -86,6 +101,18 @@ pub(crate) fn enable(node: NodeId) {
 #[must_use]
 pub fn is_enabled() -> bool {
     ORIGIN.get().is_some()
+}
+
+/// Starts the removal of the records from before `time_ms` (Unix milliseconds). Only the settings may cause this.
+pub fn request_trim(time_ms: u64) {
+    TRIM_BEFORE_MS.store(time_ms, Ordering::Release);
+    TRIM_REQUESTED.notify_one();
+}
+
+/// Waits for [`request_trim`], and returns its time.
+pub(crate) async fn trim_requested() -> u64 {
+    TRIM_REQUESTED.notified().await;
+    TRIM_BEFORE_MS.load(Ordering::Acquire)
 }
 
 /// Returns the basin with the audit log. No other basin has its ID.
@@ -101,8 +128,9 @@ pub(crate) fn is_read(operations: &[Operation], basin: &BasinName) -> bool {
 }
 
 /// Records a denial. It also goes to the server log, unless it repeats a recent one or its principal has had many.
-pub fn denied(&Denial { principal, operation, resource, source }: &Denial<'_>) {
-    if DENIALS_WINDOW.count(Attempt::new(Some(principal), source, operation, resource), now_ms()) {
+pub fn denied(&Denial { principal, holder, operation, resource, source }: &Denial<'_>) {
+    let attempt = Attempt { holder, ..Attempt::new(Some(principal), source, operation, resource) };
+    if DENIALS_WINDOW.count(attempt, now_ms()) {
         let source = source.map(tracing::field::display);
         tracing::warn!(principal, operation, resource, source, "request denied");
     }
@@ -151,7 +179,7 @@ impl Change {
         for record in &mut resources {
             record["operation"] = operation.into();
         }
-        Self { records: resources }
+        Self { records: resources, holder: Holder::ANONYMOUS, charged_bytes: 0 }
     }
 
     /// Starts a reset of a consumer group's offsets. Its operation is an ordinary commit, so it needs its own record.
@@ -169,6 +197,24 @@ impl Change {
         self
     }
 
+    /// Charges the change to the rate of `holder`. Call this before the change starts.
+    ///
+    /// # Errors
+    /// 429 `rate_limited` if the holder has exceeded its rate. The change must then not be made.
+    pub fn admit(mut self, holder: Holder) -> Result<Self, Failure> {
+        let Some(rate) = CHANGE_RATE.get() else { return Ok(self) };
+        let bytes_of = |record: &Value| record.to_string().len().min(RECORD_BYTES_MAX) + LATER_FIELDS_BYTES;
+        let bytes = self.records.iter().map(bytes_of).sum();
+        if let Err(wait) = rate.charge(holder, bytes, Instant::now()) {
+            self.finish(false);
+            let retry_after_ms = u32::try_from(wait.as_millis() + 1).unwrap_or(u32::MAX);
+            return Err(Unavailable::TooManyChanges { retry_after_ms }.into());
+        }
+        self.holder = holder;
+        self.charged_bytes = bytes;
+        Ok(self)
+    }
+
     /// Sets the details of the change, such as the configuration that it has resulted in.
     pub(crate) fn with_details(mut self, details: &Value) -> Self {
         for record in &mut self.records {
@@ -181,6 +227,8 @@ impl Change {
     pub fn finish(mut self, is_applied: bool) {
         if is_applied {
             self.record("applied");
+        } else if let Some(rate) = CHANGE_RATE.get() {
+            rate.refund(self.holder, self.charged_bytes);
         }
         self.records.clear();
     }
@@ -188,7 +236,7 @@ impl Change {
     fn record(&mut self, outcome: &str) {
         for mut record in self.records.drain(..) {
             record["outcome"] = outcome.into();
-            AuditStream::Changes.push(record, now_ms());
+            AuditStream::Changes.push(record, self.holder, now_ms());
         }
     }
 }
@@ -231,7 +279,7 @@ impl AuditStream {
     /// Turns the attempts in the stream's window into records, and returns their number.
     pub(crate) fn close_window(self) -> usize {
         let attempts = self.window().map(AttemptWindow::take).unwrap_or_default();
-        for (Attempt { principal, source, action, detail }, tally) in &attempts {
+        for (Attempt { principal, holder, source, action, detail }, tally) in &attempts {
             let count = tally.count;
             let record = if self == Self::Denials {
                 json!({
@@ -240,13 +288,13 @@ impl AuditStream {
             } else {
                 json!({ "source": source, "protocol": action, "reason": detail, "count": count })
             };
-            self.push(record, tally.first_at_ms);
+            self.push(record, *holder, tally.first_at_ms);
         }
         attempts.len()
     }
 
     /// Adds the common fields to a JSON object, and queues it. Does nothing unless the audit log is enabled.
-    pub(crate) fn push(self, mut record: Value, time_ms: u64) {
+    pub(crate) fn push(self, mut record: Value, holder: Holder, time_ms: u64) {
         let Some(Origin { node, started_at_ms, records_count }) = ORIGIN.get() else { return };
         record["time"] = rfc3339(time_ms).into();
         record["node"] = node.to_string().into();
@@ -256,12 +304,14 @@ impl AuditStream {
             record["details"] = "omitted because of their size".into();
             text = record.to_string();
         }
-        self.queue().push(text, record["principal"].as_str());
+        self.queue().push(text, holder);
     }
 }
 
 /// A larger record loses its `details`. Its other fields are names, whose lengths are bounded.
 const RECORD_BYTES_MAX: usize = 64 << 10;
+/// An allowance for the fields that a record gets after its change was admitted.
+const LATER_FIELDS_BYTES: usize = 256;
 /// Room for about 30,000 changes while their stream cannot be written. Later ones are lost and counted.
 const CHANGES_QUEUE_BYTES_MAX: usize = 8 << 20;
 /// Room for at least a quarter of an hour of typical attempts. Later ones are lost and counted.

@@ -4,5 +4,6 @@ pub mod h2_flood_guard;
 pub mod proxy_protocol;
 pub mod recv_buffer;
 pub mod send_fairness;
+mod share;
 pub mod stream;
 pub mod timeouts;

@@ -11,6 +11,7 @@ pub mod init_file;
 pub mod memory;
 pub mod offload;
 pub mod origin;
+pub mod pool;
 pub mod rate_limit;
 pub mod root_token;
 pub mod root_token_output;

@@ -9,8 +9,8 @@
 //!
 //! When a pool is full, the worker evicts the largest connections whose clients make no progress.
 //!
-//! Fair share: a connection may hold as much of a pool as remains free, and a token or basin four times that. One
-//! connection thus gets half of an uncontended pool, and n connections leave 1/(n + 1) of it free.
+//! Fair share: a connection may hold as much of a pool as remains free. One connection thus gets half of an
+//! uncontended pool, and n connections leave 1/(n + 1) of it free. Each holder has a share too (`model::pool`).
 //!
 //! A charge that waits for the client (to send the rest of a body, or to read a response) records the time of its last
 //! progress. Stalls are therefore detected per response, not per connection.
@@ -29,7 +29,8 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use api::ApiError;
-use model::{BasinId, Failure, Unavailable};
+use model::pool::Occupancy;
+use model::{BasinId, Failure, Holder, Pool, Unavailable};
 pub use telemetry::memory_category::MemoryCategory;
 use telemetry::metrics::WorkerMetrics;
 use tokio::sync::Notify;
@@ -90,8 +91,8 @@ pub struct WorkerMemoryBudget {
     pools: [PoolState; MemoryPool::ALL.len()],
     /// The worker's coarse clock, in seconds.
     seconds: Cell<u32>,
-    /// The tokens and basins that hold memory or are about to.
-    shares: RefCell<BTreeMap<ShareKey, Weak<FairShare>>>,
+    /// The holders that have memory or are about to.
+    shares: RefCell<BTreeMap<Holder, Weak<FairShare>>>,
     metrics: Arc<WorkerMetrics>,
     /// Notified when a pool needs eviction.
     eviction_requested: Notify,
@@ -120,28 +121,22 @@ pub(crate) struct ConnectionAccount {
     outbound_stalls: StallAges,
 }
 
-/// The memory that one token or basin holds across all connections of the worker.
+/// The memory that one holder has across all connections of the worker.
 struct FairShare {
     held: PoolUsage,
     budget: Weak<WorkerMemoryBudget>,
-    key: ShareKey,
+    holder: Holder,
 }
 
-/// Identifies a token or basin for fair sharing.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum ShareKey {
-    /// A token, by the hash of its secret.
-    Token([u8; 32]),
-    /// A basin, by its ID.
-    Basin(BasinId),
-}
-
-/// The entity that memory is charged to: a connection, plus the token and basin of a request if they are known.
+/// The entity that memory is charged to: a connection, plus a holder that has a share, if one is known.
 pub struct BudgetClient {
     budget: Rc<WorkerMemoryBudget>,
     account: Rc<ConnectionAccount>,
-    token: Option<Rc<FairShare>>,
-    basin: Option<Rc<FairShare>>,
+    /// The part of the account's memory that was charged to this client.
+    held: PoolUsage,
+    share: RefCell<Option<Rc<FairShare>>>,
+    /// If false, charges count towards `share`, but it does not limit them.
+    is_share_enforced: Cell<bool>,
 }
 
 /// The result of checking a charge against a pool.
@@ -150,7 +145,7 @@ enum Fit {
     Yes,
     /// The pool lacks free memory.
     PoolFull,
-    /// The connection, token or basin would exceed its fair share.
+    /// The connection or the holder would exceed its fair share.
     OverShare {
         /// True if other connections are the cause, not this connection's own usage.
         by_others: bool,
@@ -177,10 +172,20 @@ impl WorkerMemoryBudget {
         })
     }
 
-    /// Creates the budget client of a new connection, without a token or basin.
+    /// Creates the budget client of a new connection, without a holder.
     #[must_use]
     pub fn connect(self: &Rc<Self>) -> Rc<BudgetClient> {
-        Rc::new(BudgetClient { budget: Rc::clone(self), account: Rc::default(), token: None, basin: None })
+        self.client(Rc::default(), Holder::ANONYMOUS)
+    }
+
+    fn client(self: &Rc<Self>, account: Rc<ConnectionAccount>, holder: Holder) -> Rc<BudgetClient> {
+        Rc::new(BudgetClient {
+            budget: Rc::clone(self),
+            account,
+            held: PoolUsage::default(),
+            share: RefCell::new(self.share(holder)),
+            is_share_enforced: Cell::new(true),
+        })
     }
 
     /// Advances the clock. Waiters that are still blocked by other connections request eviction again, because those
@@ -236,14 +241,17 @@ impl WorkerMemoryBudget {
         needs_eviction
     }
 
-    fn share(self: &Rc<Self>, key: ShareKey) -> Rc<FairShare> {
-        let mut shares = self.shares.borrow_mut();
-        if let Some(share) = shares.get(&key).and_then(Weak::upgrade) {
-            return share;
+    fn share(self: &Rc<Self>, holder: Holder) -> Option<Rc<FairShare>> {
+        if !holder.has_share() {
+            return None;
         }
-        let share = Rc::new(FairShare { held: PoolUsage::default(), budget: Rc::downgrade(self), key });
-        shares.insert(key, Rc::downgrade(&share));
-        share
+        let mut shares = self.shares.borrow_mut();
+        if let Some(share) = shares.get(&holder).and_then(Weak::upgrade) {
+            return Some(share);
+        }
+        let share = Rc::new(FairShare { held: PoolUsage::default(), budget: Rc::downgrade(self), holder });
+        shares.insert(holder, Rc::downgrade(&share));
+        Some(share)
     }
 }
 
@@ -267,7 +275,7 @@ impl Drop for FairShare {
     fn drop(&mut self) {
         assert!(self.held.0.iter().all(|held| held.get() == 0), "a share outlives its charges");
         if let Some(budget) = self.budget.upgrade() {
-            budget.shares.borrow_mut().remove(&self.key);
+            budget.shares.borrow_mut().remove(&self.holder);
         }
     }
 }
@@ -310,18 +318,47 @@ impl BudgetClient {
         &self.account
     }
 
-    /// Returns a budget client for the same connection with the token of `access` and `basin`.
+    /// Returns a budget client for the same connection, with the holder of a request by `access` in `basin`.
     #[must_use]
     pub(crate) fn for_request(self: &Rc<Self>, access: &Access, basin: Option<BasinId>) -> Rc<Self> {
-        let token = access.credential_hash().map(|hash| ShareKey::Token(hash.0));
-        let basin = basin.map(ShareKey::Basin);
-        let key_of = |share: &Option<Rc<FairShare>>| share.as_ref().map(|share| share.key);
-        if key_of(&self.token) == token && key_of(&self.basin) == basin {
+        let holder = basin.map_or(access.holder(), |basin| access.holder().or_basin(basin));
+        if self.has_share_of(holder) && (self.is_share_enforced.get() || !holder.has_share()) {
             return Rc::clone(self);
         }
-        let share = |key: Option<ShareKey>| key.map(|key| self.budget.share(key));
-        let (budget, account) = (Rc::clone(&self.budget), Rc::clone(&self.account));
-        Rc::new(Self { budget, account, token: share(token), basin: share(basin) })
+        self.budget.client(Rc::clone(&self.account), holder)
+    }
+
+    /// Moves the client's present and future charges to the share of `holder`. A connection holds memory before its
+    /// client is known. The share limits further charges only if `is_enforced`.
+    pub(crate) fn count_for(&self, holder: Holder, is_enforced: bool) {
+        self.is_share_enforced.set(is_enforced);
+        if self.has_share_of(holder) {
+            return;
+        }
+        let previous = self.share.replace(self.budget.share(holder));
+        for pool in MemoryPool::ALL {
+            let bytes = self.held.get(pool);
+            previous.iter().for_each(|share| share.held.sub(pool, bytes));
+            self.share.borrow().iter().for_each(|share| share.held.add(pool, bytes));
+        }
+    }
+
+    /// Returns true unless the client's holder has used up its share of `pool`.
+    pub(crate) fn has_share_left(&self, pool: MemoryPool) -> bool {
+        self.fits_share(pool, 0, self.budget.pool_state(pool).free())
+    }
+
+    fn has_share_of(&self, holder: Holder) -> bool {
+        self.share.borrow().as_ref().map(|share| share.holder) == holder.has_share().then_some(holder)
+    }
+
+    /// Returns true if the holder may add `bytes` while `free` bytes are free. Its last charge may exceed its share.
+    fn fits_share(&self, pool: MemoryPool, bytes: usize, free: usize) -> bool {
+        self.share.borrow().as_ref().is_none_or(|share| {
+            let capacity = self.budget.pool_state(pool).bytes_max;
+            let occupancy = Occupancy { capacity, used: capacity.saturating_sub(free), held: share.held.get(pool) };
+            occupancy.held + bytes <= SMALL_BYTES || Pool::WorkerMemory.room(share.holder, occupancy) > 0
+        })
     }
 
     /// Charges `bytes` if the pool has room and the fair share allows it.
@@ -386,10 +423,8 @@ impl BudgetClient {
             let is_small = self.account.held.get(pool) + bytes <= SMALL_BYTES;
             return if is_small && used + bytes <= bytes_max + bytes_max / 8 { Fit::Yes } else { Fit::PoolFull };
         }
-        let is_within = |held: &PoolUsage, times: usize| held.get(pool) + bytes <= SMALL_BYTES.max(free * times);
-        let is_fair =
-            |share: &Option<Rc<FairShare>>| share.as_ref().is_none_or(|share| is_within(&share.held, SHARE_TIMES_FREE));
-        match (is_within(&self.account.held, 1), is_fair(&self.token) && is_fair(&self.basin)) {
+        let fits_connection = self.account.held.get(pool) + bytes <= SMALL_BYTES.max(free);
+        match (fits_connection, !self.is_share_enforced.get() || self.fits_share(pool, bytes, free)) {
             (true, true) => Fit::Yes,
             (true, false) => Fit::OverShare { by_others: true },
             (false, _) => {
@@ -405,7 +440,8 @@ impl BudgetClient {
         let state = self.budget.pool_state(pool);
         state.used.set(state.used.get() + bytes);
         self.account.held.add(pool, bytes);
-        [&self.token, &self.basin].into_iter().flatten().for_each(|share| share.held.add(pool, bytes));
+        self.held.add(pool, bytes);
+        self.share.borrow().iter().for_each(|share| share.held.add(pool, bytes));
         self.budget.metrics.buffered_bytes(category).add(bytes as u64);
         if state.used.get() > state.bytes_max {
             self.budget.request_eviction(pool);
@@ -417,7 +453,8 @@ impl BudgetClient {
         let state = self.budget.pool_state(pool);
         state.used.set(state.used.get() - bytes);
         self.account.held.sub(pool, bytes);
-        [&self.token, &self.basin].into_iter().flatten().for_each(|share| share.held.sub(pool, bytes));
+        self.held.sub(pool, bytes);
+        self.share.borrow().iter().for_each(|share| share.held.sub(pool, bytes));
         self.budget.metrics.buffered_bytes(category).sub(bytes as u64);
         self.budget.wake_waiters(pool);
     }
@@ -435,8 +472,6 @@ pub fn memory_busy_error() -> ApiError {
 pub(crate) const REQUEST_BYTES: usize = 9 << 10;
 /// Usage up to this size is always within the fair share, however little is free.
 const SMALL_BYTES: usize = 64 << 10;
-/// A token or basin may hold this multiple of a pool's free memory.
-const SHARE_TIMES_FREE: usize = 4;
 /// Time that a request waits for memory before it gets a 429.
 const MEMORY_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(2);
 /// Retry delay that is sent to a client when memory is exhausted.

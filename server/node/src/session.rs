@@ -8,15 +8,17 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 
 use api::{ApiError, Code};
+use model::Pool;
 use telemetry::metrics::WorkerMetrics;
 
 use crate::auth::Access;
 use crate::connection::timeouts::{ClientConnection, ConnectionMonitor, WRITE_SECS_MAX};
+use crate::pool::{Permit, Permits};
 use crate::rate_limit::{LimitKeys, SessionPermit};
 
 /// The open sessions of a worker.
 pub struct SessionRegistry {
-    max: usize,
+    permits: Permits,
     next_id: Cell<u64>,
     open: RefCell<BTreeMap<u64, Rc<SessionEntry>>>,
     metrics: Arc<WorkerMetrics>,
@@ -43,37 +45,41 @@ pub struct SessionSlot {
     access: Access,
     /// The permit for the session limits of token, basin and stream.
     permit: Option<SessionPermit>,
+    /// The session's part of `sessions-max`.
+    _share: Permit,
 }
 
 impl SessionRegistry {
     /// Creates a registry for at most `max` sessions.
     #[must_use]
     pub fn new(max: usize, metrics: Arc<WorkerMetrics>) -> Self {
-        Self { max, next_id: Cell::new(0), open: RefCell::default(), metrics }
+        Self { permits: Permits::new(Pool::Sessions, max), next_id: Cell::new(0), open: RefCell::default(), metrics }
     }
 
-    /// Registers a new session.
+    /// Registers a new session, and ties it to the token of `access`.
     ///
     /// # Errors
-    /// 429 `rate_limited` if the worker is at its limit. The client may retry.
+    /// 429 `rate_limited` if the client has used up its share of the worker's sessions. The client may retry.
     pub fn register(
         self: &Rc<Self>,
         monitor: &Rc<ConnectionMonitor>,
         connection: &Rc<ClientConnection>,
+        access: &Access,
     ) -> Result<SessionSlot, ApiError> {
-        if self.open.borrow().len() >= self.max {
-            let error =
-                ApiError::new(Code::RateLimited, format!("too many open sessions: at most {} per worker", self.max));
-            return Err(ApiError { retry_after_ms: Some(RETRY_AFTER_MS), ..error });
-        }
+        let Some(share) = self.permits.try_acquire(access.holder()) else {
+            let max = self.permits.capacity();
+            let reason =
+                format!("too many open sessions: at most {max} per worker, of which each principal has a share");
+            return Err(ApiError { retry_after_ms: Some(RETRY_AFTER_MS), ..ApiError::new(Code::RateLimited, reason) });
+        };
         let id = self.next_id.get();
         self.next_id.set(id + 1);
         let session = Rc::new(SessionEntry {
             connection: Rc::clone(connection),
             waker: RefCell::default(),
             yielded_at: Cell::new(None),
-            expires_at_ms: Cell::new(None),
-            access: RefCell::new(Access::INTERNAL),
+            expires_at_ms: Cell::new(access.expires_at_ms()),
+            access: RefCell::new(access.clone()),
         });
         self.open.borrow_mut().insert(id, Rc::clone(&session));
         self.metrics.sessions.add(1);
@@ -82,8 +88,9 @@ impl SessionRegistry {
             monitor: Rc::clone(monitor),
             id,
             session,
-            access: Access::INTERNAL,
+            access: access.clone(),
             permit: None,
+            _share: share,
         })
     }
 
@@ -117,7 +124,7 @@ impl SessionRegistry {
 }
 
 impl SessionSlot {
-    /// Ties the session to the token that opened it.
+    /// Replaces the permissions of the session.
     #[must_use]
     pub fn with_access(mut self, access: &Access) -> Self {
         self.session.expires_at_ms.set(access.expires_at_ms());

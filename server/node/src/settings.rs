@@ -374,6 +374,12 @@ settings! {
     audit_log: bool = false, "audit-log", "MILLRACE_AUDIT_LOG";
     /// Days for which the audit log keeps its records, or 0 to keep them forever. The node that started last decides
     audit_retention_days: u32 = 90, "audit-retention-days", "MILLRACE_AUDIT_RETENTION_DAYS";
+    /// Bytes of audit records per second that the changes of one principal may add on this node, in bursts of 256 times
+    /// as much. Further changes get status 429. Root has no limit. 0 disables the limit
+    audit_change_rate: ByteSize = ByteSize(16 << 10), "audit-change-rate", "MILLRACE_AUDIT_CHANGE_RATE";
+    /// A past time such as 2026-12-30T12:00:00Z. The audit records of all nodes from before it are removed for good, at
+    /// startup and when SIGHUP reloads the settings file
+    audit_trim_before: String = String::new(), "audit-trim-before", "MILLRACE_AUDIT_TRIM_BEFORE";
     ["Limits"]
     /// Rate limits for each access token or other principal, across all workers: a comma-separated list of
     /// appends-per-second=N, bytes-per-second=SIZE, burst-ms=N and sessions=N. Requests above a limit get status 429;

@@ -9,7 +9,7 @@
 //! reply to a cancelled request is dropped even if its slot has been reused. The limits of the [`WorkerPort`] and on
 //! sessions bound the size of the slab.
 
-mod basin_shares;
+mod allowances;
 mod changes;
 pub(crate) mod class;
 mod group_reads;
@@ -29,12 +29,12 @@ use std::time::Duration;
 
 use engine::driver::WorkerPort;
 use engine::event::{GroupEnvelope, HOME_NODE, Op, Reply, SessionId};
-use model::{Failure, GroupId, NodeId, Principal, ShardId, Unavailable};
+use model::{Failure, GroupId, Holder, NodeId, Principal, ShardId, Unavailable};
 use peers::forward::ForwardEvent;
 use peers::{PeerConnectionPool, Peers};
 use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
 
-use self::basin_shares::BasinShares;
+use self::allowances::Allowances;
 use self::class::{LocationCache, StreamLocation};
 use self::leader_wait::LeaderWait;
 use self::locate::ResolvedStreams;
@@ -60,7 +60,7 @@ struct ShardClientState {
     router: Router,
     hints: LocationCache,
     resolved: ResolvedStreams,
-    basin_shares: BasinShares,
+    allowances: Allowances,
 }
 
 /// A request in flight. Dropping it discards the reply, and cancels a follow.
@@ -96,7 +96,7 @@ pub struct AuthorizedClient<'a> {
 pub enum SubmitError {
     /// The shard queue is full; see [`ShardClient::wait_for_queue_space`].
     QueueFull(Box<Op>),
-    /// The client's access token has expired, was revoked, or may have been revoked.
+    /// The client's access token has expired, was revoked or may have been revoked, or it makes too many changes.
     Unauthorized(Failure),
 }
 
@@ -121,6 +121,11 @@ impl AuthorizedClient<'_> {
         self.access.principal()
     }
 
+    /// Returns the holder towards whose shares the client's requests count.
+    pub(crate) fn holder(&self) -> Holder {
+        self.access.holder()
+    }
+
     /// Submits a request. It is flushed together with all other requests of this runtime iteration.
     ///
     /// It is not recorded in the audit log. Send an administrative change with [`AuthorizedClient::request`].
@@ -137,12 +142,28 @@ impl AuthorizedClient<'_> {
     /// # Errors
     /// See [`AuthorizedClient::submit`].
     pub fn submit_in_session(self, shard: ShardId, op: Op) -> Result<PendingReply, SubmitError> {
-        let change = self.change_of(&op);
+        let change = self.change_of(&op).map_err(SubmitError::Unauthorized)?;
         changes::attach(change, self.submit_to(shard, op))
     }
 
-    fn submit_to(self, shard: ShardId, op: Op) -> Result<PendingReply, SubmitError> {
+    /// Checks that the client's token is still valid, and makes `op` count towards the client's shares.
+    fn prepare(self, op: &mut Op) -> Result<(), SubmitError> {
         self.access.check().map_err(SubmitError::Unauthorized)?;
+        // The server's own requests may name a holder themselves.
+        if self.holder() != Holder::ANONYMOUS {
+            op.set_holder(self.holder());
+        }
+        Ok(())
+    }
+
+    /// Sends a request to one node, leader or not, which may be this one.
+    fn send_to(self, node: NodeId, mut op: Op) -> Result<PendingReply, SubmitError> {
+        self.prepare(&mut op)?;
+        self.client.send_to(node, op)
+    }
+
+    fn submit_to(self, shard: ShardId, mut op: Op) -> Result<PendingReply, SubmitError> {
+        self.prepare(&mut op)?;
         let node = self.client.0.peer_connections.as_ref().and_then(|pool| pool.forwarder.route(&op));
         let sent = match node {
             Some(node) => self.client.forward(node, op),
@@ -157,7 +178,7 @@ impl AuthorizedClient<'_> {
     /// # Errors
     /// Returns the shard's failure, `Busy` if the queue is full, or the failure for an ended token.
     pub async fn request(self, op: Op) -> Result<Reply, Failure> {
-        let change = self.change_of(&op);
+        let change = self.change_of(&op)?;
         let result = if self.is_direct(&op) {
             match self.submit(op) {
                 Ok(pending) => into_result(pending.await),
@@ -177,9 +198,9 @@ impl AuthorizedClient<'_> {
     ///
     /// # Errors
     /// Fails if the shard queue is full or the client's token is no longer valid.
-    pub fn submit_here(self, op: Op) -> Result<PendingReply, SubmitError> {
-        self.access.check().map_err(SubmitError::Unauthorized)?;
-        let change = self.change_of(&op);
+    pub fn submit_here(self, mut op: Op) -> Result<PendingReply, SubmitError> {
+        self.prepare(&mut op)?;
+        let change = self.change_of(&op).map_err(SubmitError::Unauthorized)?;
         let sent = self.client.send_local(Some(HOME_NODE), self.client.0.router.shard_for(&op), op);
         changes::attach(change, sent.map_err(SubmitError::queue_full))
     }
@@ -256,7 +277,7 @@ impl ShardClient {
             router: router.clone(),
             hints: LocationCache::default(),
             resolved: ResolvedStreams::default(),
-            basin_shares: BasinShares::default(),
+            allowances: Allowances::default(),
         });
         if let Some(pool) = &state.peer_connections {
             let state = Rc::downgrade(&state);

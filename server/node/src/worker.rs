@@ -7,13 +7,18 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
 
+use api::{ApiError, Code};
+use http::HeaderMap;
 use telemetry::log;
 use telemetry::metrics::WorkerMetrics;
 use telemetry::process::EXIT_WORKER_FAILED;
 
-use crate::connection::timeouts::ConnectionMonitor;
+use crate::auth::Access;
+use crate::connection::timeouts::{ClientConnection, ConnectionMonitor};
 use crate::health::Health;
+use crate::memory::{MemoryPool, memory_busy_error};
 use crate::origin::OriginPolicy;
+use crate::pool::Permits;
 use crate::rate_limit::RateLimiter;
 use crate::rate_limit::catch_up::CatchUpRate;
 use crate::service::Services;
@@ -30,6 +35,8 @@ pub struct Worker {
     pub health: Health,
     /// Open connections and their timeouts.
     pub connections: Rc<ConnectionMonitor>,
+    /// The pool of authenticated connections.
+    pub connection_permits: Permits,
     /// Open sessions.
     pub sessions: Rc<SessionRegistry>,
     /// Rate and session limits of tokens, basins and streams.
@@ -41,6 +48,30 @@ pub struct Worker {
 }
 
 impl Worker {
+    /// Authenticates an HTTP request or a gRPC call, and admits it with [`Self::admit`].
+    ///
+    /// # Errors
+    /// Those of [`Services::authenticate`] and of [`Self::admit`].
+    pub async fn authenticate(&self, headers: &HeaderMap, connection: &ClientConnection) -> Result<Access, ApiError> {
+        let access = self.services.authenticate(headers, &connection.token_cache).await?;
+        self.admit(&access, connection)?;
+        Ok(access)
+    }
+
+    /// Counts the connection of a request, and its open requests, towards the shares of the authenticated client.
+    ///
+    /// # Errors
+    /// 429 `rate_limited` if the client has used up either share.
+    pub fn admit(&self, access: &Access, connection: &ClientConnection) -> Result<(), ApiError> {
+        if !connection.count_for(access, &self.connection_permits) {
+            self.metrics.connections_rejected_total.add(1);
+            let reason = "too many connections: this principal has used up its share of `connections-max`; reuse or \
+                          close connections";
+            return Err(ApiError { retry_after_ms: Some(RETRY_AFTER_MS), ..ApiError::new(Code::RateLimited, reason) });
+        }
+        if connection.budget_client.has_share_left(MemoryPool::Requests) { Ok(()) } else { Err(memory_busy_error()) }
+    }
+
     /// Advances to a later shutdown phase and notifies connections and sessions.
     pub fn enter_phase(&self, phase: ShutdownPhase) {
         self.services.shutdown.enter(phase);
@@ -77,3 +108,6 @@ async fn catch_panic(worker: Rc<Worker>, future: impl Future) {
     })
     .await;
 }
+
+/// Retry delay that is sent to a client that has too many connections.
+const RETRY_AFTER_MS: u32 = 1000;

@@ -257,7 +257,7 @@ async fn route_request(
         | Route::Consumer(_)
         | Route::ConsumerCommit(_)
         | Route::Subscription
-        | Route::DefaultLocation => match worker.services.authenticate(&parts.headers, &connection.token_cache).await {
+        | Route::DefaultLocation => match worker.authenticate(&parts.headers, connection).await {
             Ok(access) => serve_v1(worker, connection, parts, body, route, &access).await.map_err(|mut error| {
                 access.strip_prefix_from_error(&mut error);
                 error

@@ -150,7 +150,7 @@ async fn handle_call(
         return Err(Failure::from(Unavailable::Draining).into());
     }
     let access = if rpc.needs_credentials() {
-        let access = worker.services.authenticate(headers, &connection.token_cache).await;
+        let access = worker.authenticate(headers, connection).await;
         access.map_err(|error| CallError::from(error).without_effect())?
     } else {
         Access::Open

@@ -61,7 +61,7 @@ pub(crate) async fn open(
     check_not_deleting(basin)?;
     let source = SessionSource::authorize(Caller { services, access }, basin, query, headers).await?;
     services.meters.record_basin(basin.id, &basin.name, Meter::operation(Operation::Read), 1);
-    let slot = worker.sessions.register(&worker.connections, connection)?.with_access(&source.access);
+    let slot = worker.sessions.register(&worker.connections, connection, &source.access)?;
     let slot = slot.with_permit(worker.rate_limiter.acquire_basin_permit(access.principal(), &basin.name)?);
     if source.is_named() {
         // The session's epoch is a write to the metadata group, which all basins share.

@@ -1,4 +1,4 @@
-//! Reload on SIGHUP: the certificates, and the log filter unless a flag or an environment variable sets it.
+//! Reload on SIGHUP: the certificates, `audit-trim-before`, and the log filter unless a flag or a variable sets it.
 
 use node::settings::SettingsFile;
 use telemetry::certificates::CertificateWatcher;
@@ -45,6 +45,9 @@ fn reload_settings(file: &SettingsFile) -> anyhow::Result<String> {
         }
         None => "the log filter is unchanged, because a flag or an environment variable sets it".to_owned(),
     };
+    if let Some(time_ms) = reloaded.audit_trim_before_ms {
+        node::audit::request_trim(time_ms);
+    }
     if !reloaded.changed.is_empty() {
         summary += &format!("; these changed settings require a restart: {}", reloaded.changed.join(", "));
     }

@@ -355,6 +355,7 @@ mod tests {
             created_at_ms: 0,
             scram: None,
             network_policy: None,
+            issuer: model::Holder::ANONYMOUS,
         };
         let expected = concat!(
             r#"{"access_tokens":[{"id":"app","expires_at":"2030-01-31T12:00:00.500Z","auto_prefix_streams":true,"#,

@@ -6,15 +6,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use model::BasinId;
 use model::kafka::ErrorCode;
+use model::pool::Usage;
+use model::{BasinId, Holder, Pool};
 
 use super::context::Context;
 use super::group::AnyGroup;
 use super::key::GroupKey;
 use super::limits::{ACTIVE_GROUPS_MAX, PAGE_ITEMS_MAX};
 use super::response::{GroupState, MemberTokens, Page};
-use crate::share::BasinUsage;
+use crate::store::holder_of;
 
 /// The groups that have members or pending members.
 #[derive(Debug)]
@@ -23,9 +24,9 @@ pub(super) struct ActiveGroups<W> {
     /// For each group, a monotonic time that is not later than its next timeout. Heartbeats do not update it.
     timers: BTreeSet<(u64, GroupKey)>,
     /// The memory of the groups in bytes.
-    bytes: BasinUsage,
+    bytes: Usage,
     /// The number of groups.
-    counts: BasinUsage,
+    counts: Usage,
     /// Dead groups whose offsets are being removed. Each has more than a page of offset rows, which bounds this set.
     dead: BTreeSet<GroupKey>,
 }
@@ -34,8 +35,18 @@ pub(super) struct ActiveGroups<W> {
 #[derive(Debug)]
 pub(super) struct Entry<W> {
     pub(super) group: Box<AnyGroup<W>>,
-    /// The timer and the memory that the set has on record for the group. `None` if it was just loaded.
-    recorded: Option<(u64, usize)>,
+    /// The holder towards whose shares the group counts once it has changed.
+    pub(super) holder: Holder,
+    /// `None` if the group was just loaded.
+    recorded: Option<Recorded>,
+}
+
+/// What the set has on record for a group.
+#[derive(Debug, Clone, Copy)]
+struct Recorded {
+    deadline_ms: u64,
+    bytes: usize,
+    holder: Holder,
 }
 
 impl<W: Copy> ActiveGroups<W> {
@@ -43,14 +54,14 @@ impl<W: Copy> ActiveGroups<W> {
         Self {
             groups: BTreeMap::new(),
             timers: BTreeSet::new(),
-            bytes: BasinUsage::new(),
-            counts: BasinUsage::new(),
+            bytes: Usage::new(),
+            counts: Usage::new(),
             dead: BTreeSet::new(),
         }
     }
 
     /// Returns the memory of the groups in bytes.
-    pub(super) const fn bytes(&self) -> &BasinUsage {
+    pub(super) const fn bytes(&self) -> &Usage {
         &self.bytes
     }
 
@@ -74,10 +85,11 @@ impl<W: Copy> ActiveGroups<W> {
 
     /// Takes a group out of the set, or loads it. Loading ignores the bounds, which the group has met before.
     pub(super) fn take(&mut self, cx: &mut Context<'_, W>, key: &GroupKey) -> Result<Entry<W>, ErrorCode> {
-        match self.groups.remove(key) {
-            Some(entry) => Ok(entry),
-            None => Ok(Entry { group: Box::new(AnyGroup::load(cx, key.clone())?), recorded: None }),
+        if let Some(entry) = self.groups.remove(key) {
+            return Ok(entry);
         }
+        let holder = cx.store.get(&key.group_row()).map_or(Holder::ANONYMOUS, |value| holder_of(&value));
+        Ok(Entry { group: Box::new(AnyGroup::load(cx, key.clone())?), holder, recorded: None })
     }
 
     /// Puts a group back. `has_changed` must be true if its memory has changed or a timeout has become earlier.
@@ -94,19 +106,21 @@ impl<W: Copy> ActiveGroups<W> {
             let deadline_ms = entry.group.deadline_ms().expect("an active group has a timeout");
             let bytes = entry.group.bytes();
             self.timers.insert((deadline_ms, key.clone()));
-            self.bytes.take(key.basin(), bytes);
-            self.counts.take(key.basin(), 1);
-            entry.recorded = Some((deadline_ms, bytes));
+            let holder = entry.holder.or_basin(key.basin());
+            self.bytes.take(holder, bytes);
+            self.counts.take(holder, 1);
+            entry.recorded = Some(Recorded { deadline_ms, bytes, holder });
         }
         self.groups.insert(key, entry);
     }
 
     /// Returns the memory that a group which was taken out may use, if all groups together may use `total_max` bytes.
     pub(super) fn bytes_max_of(&self, entry: &Entry<W>, total_max: usize) -> usize {
-        if !entry.group.is_active() && !self.counts.may_take(entry.group.key().basin(), ACTIVE_GROUPS_MAX) {
+        let holder = entry.holder.or_basin(entry.group.key().basin());
+        if !entry.group.is_active() && self.counts.room(Pool::ActiveGroups, holder, ACTIVE_GROUPS_MAX) == 0 {
             return 0;
         }
-        total_max.saturating_sub(self.bytes.total() - entry.recorded.map_or(0, |(_, bytes)| bytes))
+        total_max.saturating_sub(self.bytes.total() - entry.recorded.map_or(0, |recorded| recorded.bytes))
     }
 
     /// Returns the earliest timer, as a monotonic time and a group.
@@ -146,11 +160,11 @@ impl<W: Copy> ActiveGroups<W> {
         (self.groups.len() + self.dead.len(), self.bytes.total())
     }
 
-    fn forget(&mut self, key: &GroupKey, recorded: Option<(u64, usize)>) {
-        if let Some((deadline_ms, bytes)) = recorded {
+    fn forget(&mut self, key: &GroupKey, recorded: Option<Recorded>) {
+        if let Some(Recorded { deadline_ms, bytes, holder }) = recorded {
             self.timers.remove(&(deadline_ms, key.clone()));
-            self.bytes.release(key.basin(), bytes);
-            self.counts.release(key.basin(), 1);
+            self.bytes.release(holder, bytes);
+            self.counts.release(holder, 1);
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use model::BasinId;
 use model::kafka::ErrorCode;
+use model::pool::Usage;
 
 use super::active::ActiveGroups;
 use super::context::{Context, GroupConfig};
@@ -14,7 +15,6 @@ use super::scan::Scan;
 use super::verification::RecentMarkers;
 use super::{offsets, replica, transaction};
 use crate::Time;
-use crate::share::BasinUsage;
 use crate::store::{RowKind, RowStore};
 
 /// The number of groups and members after which a tick handles no further group. It bounds the row writes of a tick:
@@ -58,7 +58,7 @@ impl<W: Copy> GroupCoordinator<W> {
 
     /// Returns an estimate of the memory of the groups with members, in bytes.
     #[must_use]
-    pub const fn members_usage(&self) -> &BasinUsage {
+    pub const fn members_usage(&self) -> &Usage {
         self.active.bytes()
     }
 
@@ -157,6 +157,9 @@ impl<W: Copy> GroupCoordinator<W> {
         }
         let may_change = changes_members || matches!(op, GroupOp::Delete);
         let mut entry = self.active.take(cx, key)?;
+        if matches!(op, GroupOp::Join(_) | GroupOp::Sync(_) | GroupOp::ConsumerHeartbeat(_)) {
+            entry.holder = entry.holder.after_change_by(cx.store.holder());
+        }
         let bytes_max = self.active.bytes_max_of(&entry, self.config.members_bytes_max);
         let result = execute(cx, &mut entry.group, waiter, op, bytes_max, &self.recent_markers);
         if entry.group.exists() {

@@ -27,7 +27,7 @@ pub const GROUP_BYTES_MAX: usize = 8 << 20;
 /// protocol. A larger assignment fails with `UNKNOWN_SERVER_ERROR`, as one above the record size limit does in Kafka.
 pub const MEMBER_ROWS_BYTES_MAX: usize = WRITE_BYTES_MAX / 8 * 7;
 
-/// The maximum number of groups with members in one coordinator. A client whose basin has used up its share gets
+/// The maximum number of groups with members in one coordinator. A client that has used up its share gets
 /// `COORDINATOR_NOT_AVAILABLE`, and retries.
 pub const ACTIVE_GROUPS_MAX: usize = 4_096;
 

@@ -40,14 +40,14 @@ pub(super) fn commit<W: Copy>(
 ) -> Result<Vec<ErrorCode>, ErrorCode> {
     check_size(&request.offsets)?;
     group.admit_commit(cx.now.mono_ms, &request)?;
-    let (is_full, group_key) = (cx.store.is_full(), group.key().clone());
+    let group_key = group.key().clone();
     let pending = PendingOffsets::of(cx.store, &group_key);
     let commit_one = |offset: CommittedOffset| {
         if offset.metadata.len() > OFFSET_METADATA_BYTES_MAX {
             return ErrorCode::OffsetMetadataTooLarge;
         }
         let key = group.key().offset_row(&offset.partition);
-        if is_full && !can_replace(cx.store.get(&key), &offset) {
+        if cx.store.is_full() && !can_replace(cx.store.get(&key), &offset) {
             return ErrorCode::InvalidCommitOffsetSize;
         }
         group.create(cx.store);

@@ -20,7 +20,7 @@ use super::response::GroupResponse;
 use super::rows::{self, OffsetRow, PendingOffsetRow, TransactionRow};
 use super::verification::{RecentMarkers, Verification};
 use crate::Time;
-use crate::store::{RowStore, WRITE_BYTES_MAX, WRITE_ROWS_MAX};
+use crate::store::{RowStore, WRITE_BYTES_MAX, WRITE_ROWS_MAX, holder_of, with_holder};
 
 /// The maximum sum of [`write_bytes`] in a transaction. The rest of a write is enough for the two other rows.
 const TRANSACTION_BYTES_MAX: u64 = WRITE_BYTES_MAX as u64 - 8_192;
@@ -68,13 +68,14 @@ pub(super) fn apply_marker(
         let partition = TopicPartition::of_key_suffix(&partition).ok_or(rows::UNREADABLE)?;
         let key = group.pending_offset_row(&partition, marker.producer.id);
         if let Some(value) = store.get(&key) {
-            pending.push((key, group.offset_row(&partition), rows::decode::<PendingOffsetRow>(value)?.offset));
+            let holder = holder_of(&value);
+            pending.push((key, group.offset_row(&partition), holder, rows::decode::<PendingOffsetRow>(value)?.offset));
         }
     }
-    for (pending_key, committed_key, offset) in pending {
+    for (pending_key, committed_key, holder, offset) in pending {
         store.remove(pending_key);
         if marker.outcome == TransactionOutcome::Commit && offset.rank > committed_rank(store.get(&committed_key)) {
-            store.put(committed_key, rows::encode(&offset));
+            store.put(committed_key, with_holder(holder, rows::encode(&offset)));
         }
     }
     store.remove(group.transaction_row(marker.producer.id));

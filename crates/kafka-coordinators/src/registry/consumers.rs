@@ -9,7 +9,8 @@ use bytes::Bytes;
 use model::consumer::{
     CONSUMERS_PER_BASIN_MAX, CONSUMERS_PER_STREAM_MAX, ConsumerId, ConsumerKey, ConsumerName, ConsumerStart, CursorKey,
 };
-use model::{BasinId, NamePrefix};
+use model::pool::Usage;
+use model::{BasinId, NamePrefix, Pool};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
@@ -18,10 +19,9 @@ use super::restore::detect_restore;
 use super::rows::{key, next_counter, read, split_key};
 use crate::Time;
 use crate::serde_remote::{ConsumerIdDef, ConsumerStartDef, CursorKeyDef};
-use crate::share::share_left;
-use crate::store::{NO_BASIN, RowKind, RowStore};
+use crate::store::{NO_BASIN, RowKind, RowStore, holder_of};
 
-/// The maximum number of consumers in all basins, which get fair shares of it. Further ones are refused.
+/// The maximum number of consumers in all basins. Further ones are refused.
 pub const CONSUMERS_MAX: usize = 1024;
 
 /// A named consumer. Only its state changes.
@@ -120,7 +120,7 @@ pub enum CreationRefusal {
     Malformed,
     /// A consumer with other settings has the name.
     NameTaken,
-    /// The basin has [`CONSUMERS_PER_BASIN_MAX`] consumers, or its share of [`CONSUMERS_MAX`].
+    /// The client has used up its share of [`CONSUMERS_PER_BASIN_MAX`] or of [`CONSUMERS_MAX`].
     TooMany,
     /// More than [`CONSUMERS_PER_STREAM_MAX`] consumers would match some stream name.
     TooManyMatches,
@@ -244,8 +244,7 @@ fn create(store: &mut dyn RowStore, now: Time, basin: BasinId, new: &NewConsumer
         let taken = ConsumerOutcome::Refused(CreationRefusal::NameTaken);
         return Ok(if is_same { ConsumerOutcome::Exists(other.id) } else { taken });
     }
-    let free = CONSUMERS_MAX - store.scan(&[RowKind::Consumer as u8], None, CONSUMERS_MAX).len();
-    if let Err(refusal) = check_room(&others, free, &prefix) {
+    if let Err(refusal) = check_room(store, basin, &others, &prefix) {
         return Ok(ConsumerOutcome::Refused(refusal));
     }
     let last_id = read::<u64>(store, &last_id_key())?.unwrap_or(0);
@@ -258,20 +257,43 @@ fn create(store: &mut dyn RowStore, now: Time, basin: BasinId, new: &NewConsumer
 
 /// Checks the limits for a consumer next to the `others` of its basin. Those that are being deleted still count,
 /// because groups hold their positions.
-fn check_room(others: &[Consumer], free: usize, prefix: &NamePrefix) -> Result<(), CreationRefusal> {
-    let check = |counted: Vec<&str>| {
-        let free = free + others.len() - counted.len();
-        if counted.len() >= CONSUMERS_PER_BASIN_MAX || share_left(counted.len(), free) == 0 {
+fn check_room(
+    store: &dyn RowStore,
+    basin: BasinId,
+    others: &[Consumer],
+    prefix: &NamePrefix,
+) -> Result<(), CreationRefusal> {
+    let check = |counted: Vec<&Consumer>| {
+        if !has_share_left(store, basin, &counted) {
             return Err(CreationRefusal::TooMany);
         }
         // Among the names under the prefix, the most matches are at the prefix itself or at a longer one.
-        let matches_count = |name: &str| counted.iter().filter(|other| name.starts_with(**other)).count();
-        let longer = counted.iter().copied().filter(|other| other.starts_with(prefix.as_str()));
+        let prefixes = || counted.iter().map(|other| other.prefix.as_str());
+        let matches_count = |name: &str| prefixes().filter(|other| name.starts_with(*other)).count();
+        let longer = prefixes().filter(|other| other.starts_with(prefix.as_str()));
         let is_full = longer.chain([prefix.as_str()]).any(|name| matches_count(name) >= CONSUMERS_PER_STREAM_MAX);
         if is_full { Err(CreationRefusal::TooManyMatches) } else { Ok(()) }
     };
-    check(others.iter().filter(|other| !other.is_deleting()).map(|other| other.prefix.as_str()).collect())?;
-    check(others.iter().map(|other| other.prefix.as_str()).collect()).map_err(|_| CreationRefusal::DeletionPending)
+    check(others.iter().filter(|other| !other.is_deleting()).collect())?;
+    if others.iter().any(Consumer::is_deleting) {
+        check(others.iter().collect()).map_err(|_| CreationRefusal::DeletionPending)?;
+    }
+    Ok(())
+}
+
+/// Returns true if the client may add a consumer to `basin`, of whose consumers only `counted` count.
+fn has_share_left(store: &dyn RowStore, basin: BasinId, counted: &[&Consumer]) -> bool {
+    let mut in_all = Usage::new();
+    let mut in_basin = Usage::new();
+    for (key, value) in store.scan(&[RowKind::Consumer as u8], None, CONSUMERS_MAX) {
+        let Some(consumer) = consumer_of(&key) else { continue };
+        if consumer.basin != basin || counted.iter().any(|other| other.id == consumer.id) {
+            in_all.take(holder_of(&value).or_basin(consumer.basin), 1);
+            in_basin.take(holder_of(&value), usize::from(consumer.basin == basin));
+        }
+    }
+    in_all.room(Pool::Consumers, store.holder().or_basin(basin), CONSUMERS_MAX) > 0
+        && in_basin.room(Pool::BasinConsumers, store.holder(), CONSUMERS_PER_BASIN_MAX) > 0
 }
 
 fn retire(store: &mut dyn RowStore, consumer: ConsumerKey) -> Result<ConsumerOutcome, Refusal> {

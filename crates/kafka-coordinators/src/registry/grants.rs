@@ -6,12 +6,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use model::grant::{
-    AccessTarget, DELEGATED_GRANTS_MAX, FREE_PER_DELEGATED_GRANT, GRANTS_MAX, GrantId, GrantIndex, ResourceSet,
-    StoredGrant,
-};
+use model::grant::{AccessTarget, GRANTS_MAX, GrantId, GrantIndex, ResourceSet, StoredGrant};
 use model::kafka::ErrorCode;
-use model::{Grant, Operation, Operations, Principal};
+use model::pool::Occupancy;
+use model::{Grant, Holder, Operation, Operations, Pool, Principal};
 use prost::Message;
 
 use super::refusal::Refusal;
@@ -131,12 +129,13 @@ pub(super) fn add(
         return Ok(());
     }
     let added = u32::try_from(new.len()).unwrap_or(u32::MAX);
-    let total = count_within(store, ALL_GRANTORS, added, grantor.map_or(GRANTS_MAX, |_| DELEGATED_GRANTS_MAX))?;
-    if let Some(grantor) = grantor.map(Principal::as_str) {
-        let own = count_within(store, grantor, added, (DELEGATED_GRANTS_MAX - total) / FREE_PER_DELEGATED_GRANT)?;
-        set_count(store, grantor, own);
+    let total = count_of(store, ALL_GRANTORS)?;
+    let own = grantor.map_or(Ok(0), |grantor| count_of(store, grantor.as_str()))?;
+    check_room(grantor, own, total, added)?;
+    if let Some(grantor) = grantor {
+        set_count(store, grantor.as_str(), own + added);
     }
-    set_count(store, ALL_GRANTORS, total);
+    set_count(store, ALL_GRANTORS, total + added);
     for (id, stored) in new {
         let row = GrantRow { grantor: grantor.map(ToString::to_string), ..GrantRow::from(stored) };
         store.put(grant_key(id), row.encode_to_vec().into());
@@ -160,14 +159,22 @@ pub(super) fn remove(store: &mut dyn RowStore, grants: &[StoredGrant]) {
     }
 }
 
-/// Returns the count of a grantor after `added` more grants, unless that exceeds `max`.
-fn count_within(store: &dyn RowStore, grantor: &str, added: u32, max: u32) -> Result<u32, Refusal> {
-    let count = read::<u32>(store, &count_key(grantor))?.unwrap_or(0).saturating_add(added);
-    if count <= max {
-        return Ok(count);
+fn count_of(store: &dyn RowStore, grantor: &str) -> Result<u32, Refusal> {
+    Ok(read::<u32>(store, &count_key(grantor))?.unwrap_or(0))
+}
+
+/// Checks that a grantor that has `own` of the `total` grants may add more. No grantor stands for an administrator.
+fn check_room(grantor: Option<&Principal>, own: u32, total: u32, added: u32) -> Result<(), Refusal> {
+    let occupancy = Occupancy { capacity: GRANTS_MAX as usize, used: total as usize, held: own as usize };
+    let room = Pool::Grants.room(grantor.map_or(Holder::ROOT, Holder::of_principal), occupancy);
+    if added as usize <= room {
+        return Ok(());
     }
-    let whose = if grantor == ALL_GRANTORS { String::new() } else { format!(" added by `{grantor}`") };
-    let message = format!("limit of {max} grants{whose} reached; remove unused grants, or use prefixes");
+    let limit = match grantor {
+        Some(grantor) => format!("{} grants added by `{grantor}`", occupancy.held + room),
+        None => format!("{GRANTS_MAX} grants"),
+    };
+    let message = format!("limit of {limit} reached; remove unused grants, or use prefixes");
     Err(Refusal::new(ErrorCode::PolicyViolation, message))
 }
 

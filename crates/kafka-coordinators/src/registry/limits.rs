@@ -3,13 +3,14 @@
 //! A basin's row has its name instead of its ID, so that a tenant cannot escape a limit by recreating the basin.
 
 use bytes::Bytes;
+use model::Pool;
 use model::kafka::ErrorCode;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use super::refusal::Refusal;
 use super::rows::key;
-use crate::store::{NO_BASIN, RowKind, RowStore};
+use crate::store::{NO_BASIN, RowKind, RowStore, has_room};
 
 /// The maximum number of principals and basins with limits of their own. Further ones are refused.
 pub const LIMITS_MAX: usize = 4096;
@@ -66,7 +67,6 @@ pub(super) fn set(
     store: &mut dyn RowStore,
     subject: &LimitSubject,
     limits: Option<StoredLimits>,
-    is_delegated: bool,
 ) -> Result<(), Refusal> {
     let key = subject.key();
     let Some(limits) = limits else {
@@ -74,17 +74,17 @@ pub(super) fn set(
         return Ok(());
     };
     let is_new = store.get(&key).is_none();
-    let max = if is_delegated { DELEGATED_LIMITS_MAX } else { LIMITS_MAX };
-    if is_new && store.scan(&RowKind::RateLimit.prefix(NO_BASIN), None, max).len() == max {
-        let message = format!("{max} principals and basins already have rate limits; remove unused limits");
+    if is_new && !has_room(store, Pool::RateLimits, RowKind::RateLimit, LIMITS_MAX) {
+        let message = format!(
+            "limit of {LIMITS_MAX} principals and basins with rate limits reached, or this principal's share of it; \
+             remove unused limits"
+        );
         return Err(Refusal::new(ErrorCode::PolicyViolation, message));
     }
     store.put(key, limits.encode_to_vec().into());
     Ok(())
 }
 
-/// Leaves room for an administrator to limit a tenant that has used up the rest.
-const DELEGATED_LIMITS_MAX: usize = 3072;
 const PRINCIPAL_TAG: u8 = 1;
 const BASIN_TAG: u8 = 2;
 
@@ -99,10 +99,9 @@ mod tests {
         let subject = |n: usize| LimitSubject::Principal(format!("p{n}"));
         let mut rows: BTreeMap<Bytes, Bytes> = (0..LIMITS_MAX).map(|n| (subject(n).key(), Bytes::new())).collect();
         let limits = Some(StoredLimits { sessions: 1, ..StoredLimits::default() });
-        assert!(set(&mut rows, &subject(LIMITS_MAX), limits, false).is_err());
-        assert!(set(&mut rows, &subject(0), limits, false).is_ok());
-        assert!(set(&mut rows, &subject(0), None, true).is_ok());
-        assert!(set(&mut rows, &subject(LIMITS_MAX), limits, true).is_err());
-        assert!(set(&mut rows, &subject(LIMITS_MAX), limits, false).is_ok());
+        assert!(set(&mut rows, &subject(LIMITS_MAX), limits).is_err());
+        assert!(set(&mut rows, &subject(0), limits).is_ok());
+        assert!(set(&mut rows, &subject(0), None).is_ok());
+        assert!(set(&mut rows, &subject(LIMITS_MAX), limits).is_ok());
     }
 }

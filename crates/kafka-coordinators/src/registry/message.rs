@@ -51,8 +51,6 @@ pub enum RegistryRequest {
         subject: LimitSubject,
         /// The new limits, or `None` to return to those in each node's settings.
         limits: Option<StoredLimits>,
-        /// True if the client may limit only some names. It cannot use the last quarter of the room.
-        is_delegated: bool,
     },
     /// Updates the activity of access tokens. The response is `Done`.
     RecordTokenUse {

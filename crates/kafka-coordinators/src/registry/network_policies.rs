@@ -3,12 +3,13 @@
 //! Access tokens are not rows, so the shard that hosts the coordinator enforces the rules that involve both.
 
 use bytes::Bytes;
+use model::Pool;
 use model::network_policy::{Cidrs, NetworkPolicy, POLICIES_MAX, PolicyId, PolicySlug};
 use prost::Message;
 
 use super::message::PolicyOutcome;
 use super::rows::key;
-use crate::store::{NO_BASIN, RowKind, RowStore};
+use crate::store::{NO_BASIN, RowKind, RowStore, has_room};
 
 #[derive(Message)]
 struct PolicyRow {
@@ -32,7 +33,7 @@ pub(super) fn create(store: &mut dyn RowStore, wall_ms: u64, id: &PolicyId, cidr
     if store.get(&key).is_some() {
         return PolicyOutcome::SlugTaken;
     }
-    if store.scan(&RowKind::NetworkPolicy.prefix(NO_BASIN), None, POLICIES_MAX).len() == POLICIES_MAX {
+    if !has_room(store, Pool::NetworkPolicies, RowKind::NetworkPolicy, POLICIES_MAX) {
         return PolicyOutcome::TooMany;
     }
     let row = PolicyRow { nonce: id.nonce, created_at_ms: wall_ms, cidrs: cidrs.to_string() };

@@ -6,12 +6,13 @@ use bytes::Bytes;
 use model::claim::CLASS_SHARDS_MAX;
 use model::config::{MeteredClass, PartitionBinding};
 use model::kafka::{TopicId, TopicName};
-use model::{BasinId, GroupId, StreamName};
+use model::{BasinId, GroupId, Holder, StreamName};
 use prost::Message;
 
 use super::config::TopicConfig;
 use super::message::{RegistryRequest, TopicChange, TopicRequest};
 use super::stream_change::{SettingRevisions, StreamChange};
+use crate::store::holder_of;
 
 /// The maximum number of partitions of one topic.
 pub const PARTITIONS_MAX: u32 = 100_000;
@@ -25,6 +26,8 @@ pub struct Topic {
     pub name: TopicName,
     /// The topic's ID.
     pub id: TopicId,
+    /// The holder of the topic's row. New partitions count towards its share of the streams.
+    pub holder: Holder,
     /// The topic's settings.
     pub config: TopicConfig,
     /// The number of partitions that the topic should have.
@@ -199,6 +202,7 @@ impl Topic {
             basin,
             name,
             id: TopicId(u128::from_be_bytes(row.id.try_into().ok()?)),
+            holder: holder_of(value),
             config: TopicConfig::from_explicit(row.settings),
             partitions_count: row.partitions_count,
             ready_count: row.ready_count,

@@ -11,7 +11,7 @@ use super::refusal::Refusal;
 use super::rows::{history_key, key, next_counter, read};
 use super::stream_change::{SettingRevisions, StreamChange};
 use super::topic::{PARTITIONS_MAX, Topic, topic_of_partition};
-use crate::store::{NO_BASIN, RowKind, RowStore};
+use crate::store::{NO_BASIN, RowKind, RowStore, split_holder};
 
 /// Returns true if the request changes a topic so that it keeps fewer records. That must work in a full log.
 #[must_use]
@@ -100,6 +100,7 @@ fn create(
         basin,
         name,
         id,
+        holder: store.holder(),
         managed_settings: config.managed_settings(),
         setting_revisions: SettingRevisions::default(),
         adoptable_count: 0,
@@ -138,8 +139,8 @@ fn changeable(topic: Topic) -> Result<Topic, Refusal> {
 fn alter(store: &dyn RowStore, topic: Topic, edits: &[ConfigEdit], resets_others: bool) -> Result<Topic, Refusal> {
     let config = topic.config.altered(edits, resets_others)?;
     if store.is_full() && limited_bytes(&config) > limited_bytes(&topic.config).max(FREE_SETTINGS_BYTES) {
-        let message = "the memory for Kafka topics is used up, so the settings of a topic cannot grow; delete unused \
-                       topics, or raise the `kafka-state-bytes-max` setting";
+        let message = "the memory for Kafka topics is used up, or this principal's share of it, so the settings of a \
+                       topic cannot grow; delete unused topics, or raise the `kafka-state-bytes-max` setting";
         return Err(Refusal::new(ErrorCode::PolicyViolation, message));
     }
     Ok(Topic { managed_settings: topic.managed_settings | config.managed_settings(), config, ..topic })
@@ -209,7 +210,7 @@ fn check_streams_are_free(
     name: &TopicName,
     config: &TopicConfig,
 ) -> Result<(), Refusal> {
-    let text = |owner: Bytes| String::from_utf8_lossy(&owner).into_owned();
+    let text = |owner: Bytes| String::from_utf8_lossy(split_holder(&owner).1).into_owned();
     let owner = match &config.exposed_stream {
         None => {
             let prefix = key(RowKind::Topic, basin, format!("{EXPOSED_PARTITION}{name}/").as_bytes());

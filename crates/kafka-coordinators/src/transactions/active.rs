@@ -5,10 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use model::BasinId;
 use model::kafka::ErrorCode;
 use model::lineage::restores_between;
 use model::planted_bugs::planted;
+use model::pool::Usage;
+use model::{BasinId, Holder, Pool};
 
 use super::idle::IdleIds;
 use super::key::TransactionKey;
@@ -18,7 +19,6 @@ use super::outbox::Outbox;
 use super::rows;
 use super::transaction::Transaction;
 use crate::Time;
-use crate::share::BasinUsage;
 use crate::store::RowStore;
 
 /// The time for which the write of a completion waits for the producer's next request, in milliseconds.
@@ -30,7 +30,7 @@ pub(super) struct ActiveTransactions {
     entries: BTreeMap<TransactionKey, Entry>,
     /// The entries that have a deadline.
     timers: BTreeSet<(u64, TransactionKey)>,
-    bytes: BasinUsage,
+    bytes: Usage,
     pub(super) outbox: Outbox,
     /// The other IDs.
     pub(super) idle: IdleIds,
@@ -40,6 +40,7 @@ pub(super) struct ActiveTransactions {
 struct Entry {
     phase: Phase,
     bytes: usize,
+    holder: Holder,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,7 +82,10 @@ impl ActiveTransactions {
     pub(super) fn save(&mut self, store: &mut dyn RowStore, now: Time, key: &TransactionKey, transaction: Transaction) {
         if transaction.is_changed {
             rows::write(store, key, &transaction);
-            self.idle.update(key, &transaction);
+        }
+        let holder = rows::holder(store, key);
+        if transaction.is_changed {
+            self.idle.update(key, holder, &transaction);
         }
         let (before, bytes) = (self.phase(key), transaction.memory_bytes());
         let phase = if let Some(marker) = transaction.marker() {
@@ -99,13 +103,13 @@ impl ActiveTransactions {
             before != Some(Phase::Delivering) || phase == before,
             "a transaction ends only after every participant has acknowledged its marker"
         );
-        self.set(key, phase.map(|phase| Entry { phase, bytes }));
+        self.set(key, phase.map(|phase| Entry { phase, bytes, holder }));
     }
 
     /// Keeps an open transaction from timing out before the monotonic time `until_ms`.
     pub(super) fn postpone_timeout(&mut self, key: &TransactionKey, until_ms: u64) {
-        if let Some(Entry { phase: Phase::Open(deadline_ms), bytes }) = self.entries.get(key).copied() {
-            self.set(key, Some(Entry { phase: Phase::Open(deadline_ms.max(until_ms)), bytes }));
+        if let Some(entry @ Entry { phase: Phase::Open(deadline_ms), .. }) = self.entries.get(key).copied() {
+            self.set(key, Some(Entry { phase: Phase::Open(deadline_ms.max(until_ms)), ..entry }));
         }
     }
 
@@ -139,9 +143,9 @@ impl ActiveTransactions {
         self.timers.first().map(|(deadline_ms, _)| *deadline_ms)
     }
 
-    /// Returns true if a basin's transactions may take more memory.
-    pub(super) fn has_memory(&self, basin: BasinId) -> bool {
-        self.bytes.may_take(basin, UNFINISHED_BYTES_MAX)
+    /// Returns true if a holder's transactions may take more memory.
+    pub(super) fn has_memory(&self, holder: Holder) -> bool {
+        self.bytes.room(Pool::Transactions, holder, UNFINISHED_BYTES_MAX) > 0
     }
 
     pub(super) fn drop_basin(&mut self, basin: BasinId) {
@@ -159,13 +163,13 @@ impl ActiveTransactions {
 
     fn set(&mut self, key: &TransactionKey, entry: Option<Entry>) {
         if let Some(before) = self.entries.remove(key) {
-            self.bytes.release(key.basin(), before.bytes);
+            self.bytes.release(before.holder, before.bytes);
             if let Some(deadline_ms) = before.phase.deadline_ms() {
                 self.timers.remove(&(deadline_ms, key.clone()));
             }
         }
         if let Some(entry) = entry {
-            self.bytes.take(key.basin(), entry.bytes);
+            self.bytes.take(entry.holder, entry.bytes);
             self.timers.extend(entry.phase.deadline_ms().map(|deadline_ms| (deadline_ms, key.clone())));
             self.entries.insert(key.clone(), entry);
         }

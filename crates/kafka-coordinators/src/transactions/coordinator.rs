@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use model::BasinId;
 use model::kafka::{ErrorCode, TransactionOutcome};
+use model::{BasinId, Holder};
 
 use super::active::ActiveTransactions;
 use super::commit_pause::CommitPause;
@@ -194,7 +194,8 @@ impl<W: Copy> TransactionCoordinator<W> {
         key: &TransactionKey,
         op: &TransactionOp,
     ) -> Result<TransactionResponse, Obstacle> {
-        let has_memory = self.active.has_memory(key.basin());
+        let holder = store.holder().or_basin(key.basin());
+        let has_memory = self.active.has_memory(holder);
         let cx = Conditions { now, is_log_full: self.is_log_full, has_memory, new_producer_id: new_producer_id(op) };
         let (transaction, result) = match (self.active.load(store, now, key)?, op) {
             (Some(mut transaction), _) => {
@@ -204,7 +205,7 @@ impl<W: Copy> TransactionCoordinator<W> {
             }
             (None, TransactionOp::Init { timeout_ms, .. }) => {
                 let timeout_ms = self.check_timeout(*timeout_ms)?;
-                let victims = if store.is_full() { self.select_victims(key, now)? } else { Vec::new() };
+                let victims = if store.is_full() { self.select_victims(key, holder, now)? } else { Vec::new() };
                 let transaction = Transaction::new(cx, timeout_ms)?;
                 victims.iter().for_each(|victim| self.active.idle.evict(store, victim));
                 let response = TransactionResponse::Producer(transaction.producer);
@@ -277,8 +278,13 @@ impl<W: Copy> TransactionCoordinator<W> {
     }
 
     /// Returns the IDs that a new one replaces. A new leader knows the oldest ones only after its first scan.
-    fn select_victims(&self, key: &TransactionKey, now: Time) -> Result<Vec<TransactionKey>, ErrorCode> {
-        let victims = self.active.idle.select_victims(key, now.wall_ms).filter(|_| self.scan.has_seen_all());
+    fn select_victims(
+        &self,
+        key: &TransactionKey,
+        holder: Holder,
+        now: Time,
+    ) -> Result<Vec<TransactionKey>, ErrorCode> {
+        let victims = self.active.idle.select_victims(key, holder, now.wall_ms).filter(|_| self.scan.has_seen_all());
         victims.ok_or(ErrorCode::CoordinatorNotAvailable)
     }
 

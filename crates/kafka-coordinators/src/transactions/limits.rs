@@ -36,8 +36,8 @@ pub const PARTICIPANTS_BYTES_MAX: usize = 1 << 20;
 /// rewrites the transaction's row with the IDs of all its groups, and so does its end, even in a full log.
 pub const GROUPS_MAX: usize = 32;
 
-/// The maximum memory of one coordinator's unfinished transactions in bytes. A client whose basin has used up its share
-/// gets `COORDINATOR_NOT_AVAILABLE`, and retries.
+/// The maximum memory of one coordinator's unfinished transactions in bytes. A client that has used up its share gets
+/// `COORDINATOR_NOT_AVAILABLE`, and retries.
 pub const UNFINISHED_BYTES_MAX: usize = 8 << 20;
 
 /// The time for which a request waits for the markers of the previous transaction, in milliseconds. It then gets

@@ -4,13 +4,14 @@
 //! finds those transactions without reading all IDs. See docs/reference/formats.md.
 
 use bytes::Bytes;
+use model::Holder;
 use model::kafka::{ErrorCode, ProducerEpoch, TopicId};
 use prost::Message;
 
 use super::key::TransactionKey;
 use super::message::{Participant, TransactionState};
 use super::transaction::Transaction;
-use crate::store::{RowKind, RowStore};
+use crate::store::{RowKind, RowStore, holder_of};
 
 /// Reads the state of an ID.
 ///
@@ -20,6 +21,12 @@ use crate::store::{RowKind, RowStore};
 pub(super) fn read(store: &dyn RowStore, key: &TransactionKey) -> Result<Option<Transaction>, ErrorCode> {
     let value = store.get(&key.row(RowKind::TransactionalId));
     value.map(|value| decode(value).ok_or(ErrorCode::UnknownServerError)).transpose()
+}
+
+/// Returns the holder of an ID.
+pub(super) fn holder(store: &dyn RowStore, key: &TransactionKey) -> Holder {
+    let value = store.get(&key.row(RowKind::TransactionalId));
+    value.map_or(Holder::ANONYMOUS, |value| holder_of(&value)).or_basin(key.basin())
 }
 
 /// Writes both rows of an ID.

@@ -106,7 +106,7 @@ fn visit(
     store.remove(key.row(RowKind::UnfinishedTransaction));
     match stored {
         Some(stored) if now.wall_ms < stored.updated_at_ms.saturating_add(config.id_expiration_ms) => {
-            active.idle.update(key, &stored);
+            active.idle.update(key, rows::holder(store, key), &stored);
         }
         Some(_) => active.idle.evict(store, key),
         None => {}

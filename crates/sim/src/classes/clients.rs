@@ -11,7 +11,9 @@ use engine::event::{
 use engine::storage_class::{ClassRouter, RoutingStep};
 use model::claim::CreateToken;
 use model::config::MeteredClass;
-use model::{BasinName, Failure, GroupId, Outcome, Rejected, Slot, StreamConfig, StreamId, StreamName, Unavailable};
+use model::{
+    BasinName, Failure, GroupId, Holder, Outcome, Rejected, Slot, StreamConfig, StreamId, StreamName, Unavailable,
+};
 
 use super::names::Observation;
 use super::owners::SimOwnerId;
@@ -123,7 +125,15 @@ impl ClassSim {
     fn target(&self, name: usize) -> Target {
         let (basin, stream) = (basin_name(), StreamName::try_from(format!("s{name}").as_str()).expect("valid"));
         let group = self.routes.group(Slot::of(&basin, &stream));
-        Target { group, basin_id: self.basin, basin, stream, stream_id: None, create_token: CreateToken::default() }
+        Target {
+            group,
+            basin_id: self.basin,
+            basin,
+            stream,
+            stream_id: None,
+            create_token: CreateToken::default(),
+            holder: Holder::ANONYMOUS,
+        }
     }
 
     fn append(&mut self, client_op: ClientOp, target: Target) -> Append {

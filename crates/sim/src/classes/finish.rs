@@ -3,7 +3,7 @@
 
 use engine::event::{Op, ReadStart, Reply};
 use model::config::{BasinConfig, MeteredClass};
-use model::{Failure, Rejected};
+use model::{Failure, Holder, Rejected};
 
 use super::clients::{ClientOpKind, NAMES_COUNT, basin_name};
 use super::{CLIENTS, ClassSim, NAME_SHARD, QUIESCE_US};
@@ -15,6 +15,7 @@ impl ClassSim {
             basin: basin_name(),
             config: BasinConfig::default(),
             request_key: None,
+            holder: Holder::ANONYMOUS,
         });
         match self.await_reply()? {
             Ok(Reply::Basin(info, _)) => self.basin = info.id,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use engine::event::{Append, Op, Reply, StreamSpec, Target};
 use model::config::{BasinConfig, ResolvedStreamConfig};
-use model::{BasinId, BasinName, Failure, FencingToken, GroupId, Slot, StreamConfig, StreamName, Unavailable};
+use model::{BasinId, BasinName, Failure, FencingToken, GroupId, Holder, Slot, StreamConfig, StreamName, Unavailable};
 
 use super::scenario::{Procedure, STREAMS};
 use super::worker::Destination;
@@ -295,6 +295,7 @@ impl Cluster {
             stream,
             stream_id: None,
             create_token: model::claim::CreateToken::default(),
+            holder: Holder::ANONYMOUS,
         }
     }
 
@@ -336,7 +337,8 @@ impl Cluster {
 
     pub(super) fn create_basin(&mut self) -> Result<(), ScenarioViolation> {
         let config = BasinConfig::default();
-        let reply = self.send_with_retries(&Op::EnsureBasin { basin: basin_name(), config })?;
+        let reply =
+            self.send_with_retries(&Op::EnsureBasin { basin: basin_name(), config, holder: Holder::ANONYMOUS })?;
         let Reply::Basin(info, _) = reply else { return Err(violation!("unexpected reply to EnsureBasin: {reply:?}")) };
         self.basin = Some(info.id);
         Ok(())

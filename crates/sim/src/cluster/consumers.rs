@@ -19,7 +19,7 @@ use coordinators::registry::{ConsumerState, RegistryRequest};
 use engine::event::{ConsumerAction, ConsumerReply, InstallState, InstalledConsumer, Op, Reply};
 use model::config::BasinConfig;
 use model::consumer::ConsumerKey;
-use model::{BasinId, BasinName, GroupId};
+use model::{BasinId, BasinName, GroupId, Holder};
 
 use self::history::{History, StreamKey};
 use self::named::{NamedCall, NamedConsumer};
@@ -93,7 +93,11 @@ impl Cluster {
 
     fn ensure_basin(&mut self, name: &str) -> Result<Basin, ScenarioViolation> {
         let name = BasinName::try_from(name).expect("valid");
-        let reply = self.send_with_retries(&Op::EnsureBasin { basin: name.clone(), config: BasinConfig::default() })?;
+        let reply = self.send_with_retries(&Op::EnsureBasin {
+            basin: name.clone(),
+            config: BasinConfig::default(),
+            holder: Holder::ANONYMOUS,
+        })?;
         let Reply::Basin(info, _) = reply else { return Err(violation!("unexpected reply to EnsureBasin: {reply:?}")) };
         Ok(Basin { id: info.id, name })
     }

@@ -2,7 +2,7 @@
 
 use engine::event::{HOME_NODE, Op, Reply};
 use model::config::BasinConfig;
-use model::{BasinName, GroupId, Unavailable};
+use model::{BasinName, GroupId, Holder, Unavailable};
 
 use super::layout::NODE_SHARDS_MAX;
 use super::worker::{ClientRequest, Destination};
@@ -17,7 +17,11 @@ impl Cluster {
             return Ok(());
         }
         let basin = BasinName::try_from(BASIN).expect("valid");
-        let reply = self.send_with_retries(&Op::EnsureBasin { basin, config: BasinConfig::default() })?;
+        let reply = self.send_with_retries(&Op::EnsureBasin {
+            basin,
+            config: BasinConfig::default(),
+            holder: Holder::ANONYMOUS,
+        })?;
         let Reply::Basin(info, _) = reply else { return Err(violation!("unexpected reply to EnsureBasin: {reply:?}")) };
         let workload = KafkaWorkload::new(self.rng.below(u64::MAX), &self.routes, &info, self.scenario.has_tier);
         for op in workload.setup_ops() {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use engine::event::{Append, Op, Reply, StreamSpec, Target};
 use model::config::{BasinConfig, Patch, StreamReconfiguration};
-use model::{BasinId, BasinName, RetentionPolicy, Slot, StreamConfig, StreamName};
+use model::{BasinId, BasinName, Holder, RetentionPolicy, Slot, StreamConfig, StreamName};
 
 use super::{Actor, Cluster};
 use crate::payload::{self, BODY_BYTES_MIN, RecordSpec};
@@ -40,7 +40,7 @@ impl Cluster {
     fn next_change(&mut self) -> Op {
         let basin = BasinName::try_from("passing-basin").expect("valid");
         let Some(basin_id) = self.churner.basin.filter(|_| !self.rng.one_in(200)) else {
-            return Op::EnsureBasin { basin, config: BasinConfig::default() };
+            return Op::EnsureBasin { basin, config: BasinConfig::default(), holder: Holder::ANONYMOUS };
         };
         let stream = StreamName::try_from(format!("x{}", self.rng.below(CHURN_STREAMS)).as_str()).expect("valid");
         let group = self.routes.group(Slot::of(&basin, &stream));
@@ -51,6 +51,7 @@ impl Cluster {
             stream,
             stream_id: None,
             create_token: model::claim::CreateToken::default(),
+            holder: Holder::ANONYMOUS,
         };
         match self.rng.below(40) {
             0 => Op::DeleteBasin { basin },

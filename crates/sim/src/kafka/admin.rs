@@ -8,7 +8,7 @@ use coordinators::registry::{RegistryRequest, TopicChange, TopicRequest};
 use engine::event::{Op, Reply};
 use model::config::BasinConfig;
 use model::kafka::{TopicId, TopicName};
-use model::{BasinId, BasinName, Routes};
+use model::{BasinId, BasinName, Holder, Routes};
 
 use super::group::{committed_offset, group_response};
 use crate::rng::Rng;
@@ -38,7 +38,10 @@ impl Admin {
         // Some requests come from a worker that still knows the previous basin.
         let basin = self.basins.iter().rev().nth(usize::from(rng.one_in(8)));
         let Some(&basin) = basin.filter(|_| !rng.one_in(8)) else {
-            return (AdminCall::Change, Op::EnsureBasin { basin: name, config: BasinConfig::default() });
+            return (
+                AdminCall::Change,
+                Op::EnsureBasin { basin: name, config: BasinConfig::default(), holder: Holder::ANONYMOUS },
+            );
         };
         let group = rng.pick(self.routes.data_groups());
         let op = match rng.below(60) {

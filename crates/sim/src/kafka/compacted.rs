@@ -19,7 +19,7 @@ use model::config::{CompactionConfig, PartitionBinding};
 use model::kafka::{Compression, ProducerSequence, TopicId};
 use model::record::{BatchBuilder, Span};
 use model::stored::{StoredRecord, StoredRecords};
-use model::{Batch, Failure, Rejected, Routes, Slot, StreamConfig, StreamName};
+use model::{Batch, Failure, Holder, Rejected, Routes, Slot, StreamConfig, StreamName};
 use records::{DEFAULT_KEY_HEADER, NewRecord, Rules, TOMBSTONE_HEADER, build_batch, validate};
 
 use super::CLOCK_SKEW_MS;
@@ -77,7 +77,7 @@ impl CompactedHistory {
         let group = routes.group(Slot::of(&basin.name, &stream));
         let (basin_id, basin, create_token) = (basin.id, basin.name.clone(), CreateToken::default());
         Self {
-            target: Target { group, basin_id, basin, stream, stream_id: None, create_token },
+            target: Target { group, basin_id, basin, stream, stream_id: None, create_token, holder: Holder::ANONYMOUS },
             config: Arc::new(config),
             log: BTreeMap::new(),
             last_offsets: BTreeMap::new(),

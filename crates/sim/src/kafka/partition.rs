@@ -15,7 +15,7 @@ use engine::event::{
 use model::claim::CreateToken;
 use model::config::{CompactionConfig, PartitionBinding};
 use model::kafka::{Compression, ProducerSequence, TopicId};
-use model::{Failure, Routes, Slot, StreamConfig, StreamName};
+use model::{Failure, Holder, Routes, Slot, StreamConfig, StreamName};
 use records::{NewRecord, RecordReader, Rules, build_batch, parse_marker, validate};
 
 use crate::payload::{self, RecordSpec};
@@ -61,6 +61,7 @@ impl PartitionHistory {
             stream,
             stream_id: None,
             create_token: CreateToken::default(),
+            holder: Holder::ANONYMOUS,
         };
         let storage_class = is_write_through.then(|| "standard".into());
         let mut config = StreamConfig { storage_class, ..StreamConfig::default() }.resolve(&StreamConfig::default());

@@ -94,6 +94,7 @@ impl SingleNodeSim {
             | Unavailable::TierBehind
             | Unavailable::TierUnreachable
             | Unavailable::TokensStale
+            | Unavailable::TooManyChanges { .. }
             | Unavailable::TierTimeout
             | Unavailable::NotLeader
             | Unavailable::LeaderUnreachable => {

@@ -9,7 +9,7 @@ use engine::event::{
 use model::config::{
     BasinConfig, BasinReconfiguration, Cipher, Patch, RetentionPolicy, StreamConfig, StreamReconfiguration,
 };
-use model::{BasinId, Command, GroupId, NamePrefix, ShardId, Slot, StreamId};
+use model::{BasinId, Command, GroupId, Holder, NamePrefix, ShardId, Slot, StreamId};
 
 use super::history_clients::call_of;
 use super::in_flight::{AppendOptions, ClientRequestKind, PendingClientRequest, StreamRef, fencing_token};
@@ -167,6 +167,7 @@ impl SingleNodeSim {
             stream,
             stream_id: None,
             create_token: model::claim::CreateToken::default(),
+            holder: Holder::ANONYMOUS,
         })
     }
 
@@ -281,7 +282,7 @@ impl SingleNodeSim {
         let request_key = self.rng.one_in(2).then_some(7);
         self.send_request(
             client,
-            Op::CreateBasin { basin: basin.clone(), config, request_key },
+            Op::CreateBasin { basin: basin.clone(), config, request_key, holder: Holder::ANONYMOUS },
             None,
             ClientRequestKind::CreateBasin(basin),
         );
@@ -302,7 +303,7 @@ impl SingleNodeSim {
                 let config = BasinConfig { create_stream_on_read: self.rng.one_in(2), ..BasinConfig::default() };
                 self.send_request(
                     client,
-                    Op::EnsureBasin { basin: basin.clone(), config },
+                    Op::EnsureBasin { basin: basin.clone(), config, holder: Holder::ANONYMOUS },
                     None,
                     ClientRequestKind::EnsureBasin(basin),
                 );

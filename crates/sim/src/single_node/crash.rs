@@ -5,7 +5,7 @@ use engine::event::{
 };
 use engine::log::Lsn;
 use engine::shard::{CheckpointCopy, LogImage, RecoverySummary, Shard, ShardConfig};
-use model::{GroupId, NamePrefix, ShardId, StreamId};
+use model::{GroupId, Holder, NamePrefix, ShardId, StreamId};
 
 use super::{NodeEvent, Repeat, SingleNodeSim};
 use crate::coverage::{CoveragePoint, Fault, Phase};
@@ -306,6 +306,7 @@ pub(super) fn target_of(group: GroupId, id: StreamId, stream: &StreamOracle) -> 
         stream: stream.name.clone(),
         stream_id: Some(id),
         create_token: model::claim::CreateToken::default(),
+        holder: Holder::ANONYMOUS,
     }
 }
 

@@ -212,7 +212,7 @@ impl Dispatcher {
         to: Option<ReplyTo>,
     ) -> Result<StreamRef, PendingFailure> {
         self.check_space(step, target.group, WritePurpose::Data)?;
-        if step.groups.streams_count() as u64 >= step.cx.streams_max {
+        if !step.groups.has_room_for_stream(target.holder, step.cx.streams_max) {
             return Err((Rejected::TooManyStreams.into(), ApplyPoint::Immediate));
         }
         let slot =
@@ -231,6 +231,7 @@ impl Dispatcher {
         };
         let mut stream = Stream::new(id, target.basin_id, target.stream.clone(), spec.config, step.now.wall_ms);
         (stream.cipher, stream.request_key) = (spec.cipher, request_key);
+        stream.holder = target.holder;
         let info = stream.info();
         let op = ControlOp::CreateStream {
             id,
@@ -240,6 +241,7 @@ impl Dispatcher {
             cipher: stream.cipher,
             created_ms: stream.created_ms,
             request_key,
+            holder: target.holder,
         };
         pending.streams.create(stream, index);
         step.groups.remember_basin_name(&step.cx.config, StreamRef { slot, id }, target);

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use model::claim::CreateToken;
-use model::{BasinName, Failure, Unavailable};
+use model::{BasinName, Failure, Holder, Unavailable};
 
 use crate::compaction::schedule::Urgency;
 use crate::event::{CompactionRequest, PassId, Read, ReadLimits, ReadStart, Reply, ReplyTo, Target, Watch, WatchMode};
@@ -82,6 +82,7 @@ impl Dispatcher {
             stream: stream.name.clone(),
             stream_id: Some(stream.id),
             create_token: CreateToken::default(),
+            holder: Holder::ANONYMOUS,
         })
     }
 

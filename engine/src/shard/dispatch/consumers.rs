@@ -1,7 +1,7 @@
 //! Handles the requests of consumers and subscriptions, and drives the scans and removals of consumers (ADR 0085).
 
 use model::consumer::{ConsumerKey, ConsumerLag, ConsumerStart};
-use model::{GroupId, NamePrefix, Rejected, Unavailable};
+use model::{GroupId, Holder, NamePrefix, Rejected, Unavailable};
 
 use crate::consumers::Installation;
 use crate::event::{
@@ -19,7 +19,7 @@ use crate::stream::positions::ConsumerChange;
 
 impl Dispatcher {
     pub(super) fn serve_consumer(&mut self, step: &mut Step<'_>, to: ReplyTo, request: ConsumerRequest) {
-        let ConsumerRequest { group, action } = request;
+        let ConsumerRequest { group, action, holder } = request;
         if let Some(reply) = check_request(group, &action, step.cx.is_draining) {
             return step.effects.reply(to, reply);
         }
@@ -50,7 +50,7 @@ impl Dispatcher {
                 let lag = is_installed.then(|| self.lag_of(group, consumer));
                 Reply::Consumer(lag.map_or(ConsumerReply::NotInstalled, ConsumerReply::Lag))
             }
-            ConsumerAction::Attach(id, source) => self.attach(step, slot, id, source),
+            ConsumerAction::Attach(id, source) => self.attach(step, slot, id, source, holder),
             ConsumerAction::Detach(id) => {
                 self.subscriptions.detach((slot, id), step.effects);
                 Reply::Done
@@ -130,7 +130,14 @@ impl Dispatcher {
         }
     }
 
-    fn attach(&mut self, step: &mut Step<'_>, slot: GroupSlot, id: AttachmentId, source: SubscriptionSource) -> Reply {
+    fn attach(
+        &mut self,
+        step: &mut Step<'_>,
+        slot: GroupSlot,
+        id: AttachmentId,
+        source: SubscriptionSource,
+        holder: Holder,
+    ) -> Reply {
         let (leads, is_current) = (step.groups[slot].leader_state.is_some(), step.groups[slot].may_serve_records());
         match source {
             SubscriptionSource::Named { consumer, epoch } if leads => {
@@ -138,7 +145,7 @@ impl Dispatcher {
             }
             SubscriptionSource::Unnamed { basin, prefix, start } if is_current => {
                 step.groups[slot].request_commit_broadcast(step.now.mono_us, step.effects);
-                self.subscriptions.attach_unnamed(step.now.mono_us, (slot, id), basin, prefix, start)
+                self.subscriptions.attach_unnamed(step.now.mono_us, (slot, id), basin, prefix, start, holder)
             }
             SubscriptionSource::Named { .. } | SubscriptionSource::Unnamed { .. } => not_leader_reply(),
         }

@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use model::config::{BasinConfig, BasinReconfiguration, StreamConfig, StreamReconfiguration};
 use model::planted_bugs::planted;
-use model::{BasinName, Failure, GroupId, Rejected};
+use model::pool::Occupancy;
+use model::{BasinName, Failure, GroupId, Holder, Pool, Rejected};
 
 use crate::event::{BasinInfo, GroupMessage, Losses, Provision, Reply, ReplyTo, StreamSpec, Target};
 use crate::metadata::Basin;
@@ -135,10 +136,11 @@ impl Dispatcher {
         name: BasinName,
         config: BasinConfig,
         request_key: Option<u64>,
+        holder: Holder,
     ) {
         match step.groups.find_live_basin(step.cx, &name) {
             Err(failure) => step.fail(to, failure),
-            Ok(None) => self.create_new_basin(step, to, name, config, request_key),
+            Ok(None) => self.create_new_basin(step, to, name, config, request_key, holder),
             Ok(Some((basin, apply_point))) => {
                 let reply = if request_key.is_some() && basin.request_key == request_key {
                     Reply::Basin(BasinInfo::clone(&basin.info), Provision::Noop)
@@ -150,10 +152,17 @@ impl Dispatcher {
         }
     }
 
-    pub(super) fn ensure_basin(&mut self, step: &mut Step<'_>, to: ReplyTo, name: BasinName, config: BasinConfig) {
+    pub(super) fn ensure_basin(
+        &mut self,
+        step: &mut Step<'_>,
+        to: ReplyTo,
+        name: BasinName,
+        config: BasinConfig,
+        holder: Holder,
+    ) {
         match step.groups.find_live_basin(step.cx, &name) {
             Err(failure) => step.fail(to, failure),
-            Ok(None) => self.create_new_basin(step, to, name, config, None),
+            Ok(None) => self.create_new_basin(step, to, name, config, None, holder),
             Ok(Some((basin, apply_point))) => {
                 let info = basin.info.with_config(config);
                 let request_key = basin.request_key;
@@ -206,7 +215,7 @@ impl Dispatcher {
         }
     }
 
-    /// Creates a basin with an unused name, unless the basin limit has been reached.
+    /// Creates a basin with an unused name, unless the holder has used up its share of the basins.
     fn create_new_basin(
         &mut self,
         step: &mut Step<'_>,
@@ -214,11 +223,14 @@ impl Dispatcher {
         name: BasinName,
         config: BasinConfig,
         request_key: Option<u64>,
+        holder: Holder,
     ) {
         let (pending, applied) = step.groups.metadata_mut().pending_and_applied();
         let (count, index) = pending.basins.count(&applied.metadata);
         let basins_max = step.cx.config.basins_max;
-        if count >= basins_max {
+        // Any of the pending basins may be this holder's.
+        let held = applied.metadata.counts().held(holder) + count.saturating_sub(applied.metadata.len());
+        if Pool::Basins.room(holder, Occupancy { capacity: basins_max, used: count, held }) == 0 {
             return step
                 .fail(to, (Rejected::TooManyBasins { basins_max }.into(), step.groups.metadata_apply_point(index)));
         }
@@ -228,7 +240,7 @@ impl Dispatcher {
         let (pending, applied) = step.groups.metadata_mut().pending_and_applied();
         let id = pending.basins.allocate(&applied.metadata);
         let default_retention = step.cx.config.default_retention;
-        let info = BasinInfo { default_retention, ..BasinInfo::new(id, name, step.now.wall_ms) };
+        let info = BasinInfo { default_retention, holder, ..BasinInfo::new(id, name, step.now.wall_ms) };
         step.stage_basin(info.with_config(config), request_key, to, Provision::Created);
     }
 

@@ -259,8 +259,10 @@ impl Dispatcher {
                 step.effects.reply(to, Reply::GroupStreams(page.into_iter().zip(claims).collect(), has_more));
             }
             Op::MeterStorage(scope) => step.meter_storage(to, scope, None),
-            Op::CreateBasin { basin, config, request_key } => self.create_basin(step, to, basin, config, request_key),
-            Op::EnsureBasin { basin, config } => self.ensure_basin(step, to, basin, config),
+            Op::CreateBasin { basin, config, request_key, holder } => {
+                self.create_basin(step, to, basin, config, request_key, holder)
+            }
+            Op::EnsureBasin { basin, config, holder } => self.ensure_basin(step, to, basin, config, holder),
             Op::ReconfigureBasin { basin, change } => self.reconfigure_basin(step, to, &basin, change),
             Op::DeleteBasin { basin } => self.delete_basin(step, to, &basin),
             Op::IssueToken { token, issuer } => self.issue_token(step, to, token, issuer.as_deref()),
@@ -272,7 +274,7 @@ impl Dispatcher {
             Op::ResolveForwarded(origin) => self.replicator.resolve_forwarded_append(step, to, origin),
             Op::QueryGroup { group, query } => self.query_group(step, to, group, query),
             Op::FollowerRead(read) => self.follower_read(step, to, arrived_us, *read),
-            Op::Coordinator { group, request } => self.call_coordinator(step, to, group, *request),
+            Op::Coordinator { group, request, holder } => self.call_coordinator(step, to, group, *request, holder),
             Op::Cluster(request) => self.call_controller(step, to, *request),
             Op::Replica(command) => self.on_replica_command(step, to, *command),
             Op::Class { request, .. } => step.handle_class_request(to, request),

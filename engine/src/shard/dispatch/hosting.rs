@@ -6,13 +6,13 @@ use coordinators::registry::{RegistryRequest, shortens_retention};
 use coordinators::store::RowStore;
 use coordinators::transactions::{self, TransactionOp, TransactionRequest};
 use coordinators::{CoordinatorRequest, CoordinatorResponse, Time};
-use model::{GroupId, Rejected, Unavailable};
+use model::{GroupId, Holder, Rejected, Unavailable};
 use replication::control::{ClusterRequest, ClusterResponse, Refusal};
 
 use crate::event::{Now, Reply, ReplyTo};
 use crate::format::keyed_rows::encoded_bytes_max;
 use crate::keyed_rows::KeyedRows;
-use crate::keyed_rows::pending::PendingRows;
+use crate::keyed_rows::pending::{PendingRows, RowWriter};
 use crate::shard::Dispatcher;
 use crate::shard::config::CONTROL_BYTES_MAX;
 use crate::shard::group_slot::GroupSlot;
@@ -32,6 +32,7 @@ impl Dispatcher {
         to: ReplyTo,
         group: GroupId,
         request: CoordinatorRequest,
+        holder: Holder,
     ) {
         if let CoordinatorRequest::Groups(GroupRequest::ReadReplica(read)) = request {
             let read = |rows: &dyn RowStore| CoordinatorResponse::Groups(consumer_groups::read_replica(rows, read));
@@ -41,24 +42,22 @@ impl Dispatcher {
             let read = |rows: &dyn RowStore| CoordinatorResponse::Transactions(transactions::read_replica(rows, list));
             return self.read_replica(step, to, group, read);
         }
-        let slot = match self.admit_coordinator_request(step, group, &request) {
+        let slot = match self.admit_coordinator_request(step, group, &request, holder) {
             Ok(slot) => slot,
             Err(failure) => return step.fail(to, failure),
         };
-        let limits = step.groups.consumer_group_limits(step.cx, slot, request.basin());
+        let limits = step.groups.consumer_group_limits(step.cx, slot, holder, request.basin());
         let time = time_of(step.now, &step.groups[slot]);
         let (host, applied) = host_of(&mut step.groups[slot]);
         let work = match request {
-            CoordinatorRequest::Registry(request) => {
-                host.call_registry(applied, time, limits.are_rows_full, to, request)
-            }
+            CoordinatorRequest::Registry(request) => host.call_registry(applied, time, limits.writer, to, request),
             CoordinatorRequest::Groups(request) => {
                 host.call_consumer_groups(applied, time, limits, |groups, rows, out| {
                     groups.handle(rows, time, to, request, out)
                 })
             }
             CoordinatorRequest::Transactions(request) => {
-                self.call_transactions(step, slot, time, limits.are_rows_full, to, request)
+                self.call_transactions(step, slot, time, limits.writer, to, request)
             }
         };
         self.finish_coordinator_call(step, slot, work);
@@ -97,7 +96,7 @@ impl Dispatcher {
         step: &mut Step<'_>,
         slot: GroupSlot,
         time: Time,
-        are_rows_full: bool,
+        mut writer: RowWriter,
         to: ReplyTo,
         request: TransactionRequest,
     ) -> u64 {
@@ -108,11 +107,12 @@ impl Dispatcher {
         } else {
             request.may_resume_work() && (is_backlogged || !self.find_space(step, group, WritePurpose::Control))
         };
-        let creating_basin = request.basin().filter(|_| matches!(request.op(), Some(TransactionOp::Init { .. })));
-        let are_rows_full =
-            are_rows_full || creating_basin.is_some_and(|basin| step.groups.are_transactional_ids_full(step.cx, basin));
+        if let Some(basin) = request.basin().filter(|_| matches!(request.op(), Some(TransactionOp::Init { .. }))) {
+            let ids_room_bytes = step.groups.ids_room_bytes(step.cx, writer.holder.or_basin(basin));
+            writer.room_bytes = writer.room_bytes.min(ids_room_bytes);
+        }
         let (host, applied) = host_of(&mut step.groups[slot]);
-        host.call_transactions(applied, time, step.cx.config.transactions, are_rows_full, |coordinator, rows, out| {
+        host.call_transactions(applied, time, step.cx.config.transactions, writer, |coordinator, rows, out| {
             coordinator.set_log_full(is_log_full);
             coordinator.handle(rows, time, to, request, out);
         })
@@ -131,7 +131,7 @@ impl Dispatcher {
             return step.effects.reply(to, Reply::Failed(Unavailable::NotLeader.into()));
         };
         let no_pending_rows = PendingRows::default();
-        let rows = no_pending_rows.begin(&step.groups[slot].applied.keyed_rows, false);
+        let rows = no_pending_rows.begin(&step.groups[slot].applied.keyed_rows, RowWriter::UNLIMITED);
         let response = read(&rows);
         step.cx.work.add(rows.accessed_count() * ROW_COST);
         step.effects.reply(to, Reply::Coordinator(Box::new(response)));
@@ -143,6 +143,7 @@ impl Dispatcher {
         step: &mut Step<'_>,
         group: GroupId,
         request: &CoordinatorRequest,
+        holder: Holder,
     ) -> Result<GroupSlot, PendingFailure> {
         let invalid = |reason: &str| (Rejected::Invalid(reason.to_owned()).into(), ApplyPoint::Immediate);
         if step.cx.is_draining {
@@ -167,7 +168,9 @@ impl Dispatcher {
         if step.groups[slot].leader_state().coordinators.is_backlogged() {
             return Err((Unavailable::Busy { retry_after_ms: BACKLOG_RETRY_MS }.into(), ApplyPoint::Immediate));
         }
-        if request.needs_memory() && step.groups.are_rows_full(step.cx, slot, request.basin()) {
+        if request.needs_memory()
+            && step.groups.consumer_group_limits(step.cx, slot, holder, request.basin()).writer.room_bytes == 0
+        {
             step.cx.stats.rejected_full_total += 1;
             return Err(invalid(ROWS_FULL));
         }
@@ -181,7 +184,10 @@ impl Dispatcher {
         if request.changes_membership() {
             WritePurpose::Membership
         } else if let CoordinatorRequest::Registry(RegistryRequest::Topic(request)) = request
-            && shortens_retention(&no_pending_rows.begin(&step.groups[slot].applied.keyed_rows, false), request)
+            && shortens_retention(
+                &no_pending_rows.begin(&step.groups[slot].applied.keyed_rows, RowWriter::UNLIMITED),
+                request,
+            )
         {
             WritePurpose::Retention
         } else {
@@ -213,7 +219,8 @@ impl Dispatcher {
 
     /// Ticks the coordinators of one group that are due. Returns the number of rows that they accessed.
     fn tick_host(&mut self, step: &mut Step<'_>, slot: GroupSlot, time: Time) -> u64 {
-        let (limits, config) = (step.groups.consumer_group_limits(step.cx, slot, None), step.cx.config.transactions);
+        let limits = step.groups.consumer_group_limits(step.cx, slot, Holder::ANONYMOUS, None);
+        let config = step.cx.config.transactions;
         let (host, applied) = host_of(&mut step.groups[slot]);
         let is_due = |deadline_ms: Option<u64>| deadline_ms.is_some_and(|ms| ms <= time.mono_ms);
         let mut work = 0;
@@ -221,7 +228,7 @@ impl Dispatcher {
             work += host.call_consumer_groups(applied, time, limits, |groups, rows, out| groups.tick(rows, time, out));
         }
         if is_due(host.transactions_deadline_ms(applied)) {
-            work += host.call_transactions(applied, time, config, limits.are_rows_full, |coordinator, rows, out| {
+            work += host.call_transactions(applied, time, config, limits.writer, |coordinator, rows, out| {
                 coordinator.tick(rows, time, out);
             });
         }
@@ -310,8 +317,8 @@ fn time_of(now: Now, group: &Group) -> Time {
     Time { mono_ms: now.mono_us / 1000, wall_ms: now.wall_ms, term: group.replica.term() }
 }
 
-const ROWS_FULL: &str = "the memory for Kafka topics is used up; delete unused topics, or raise the \
-                         `kafka-state-bytes-max` setting";
+const ROWS_FULL: &str = "the memory for Kafka topics is used up, or this principal's share of it; delete unused \
+                         topics, or raise the `kafka-state-bytes-max` setting";
 
 /// The retry delay while too many writes are pending.
 const BACKLOG_RETRY_MS: u32 = 100;

@@ -7,7 +7,7 @@ use coordinators::registry::has_policy;
 use model::network_policy::PolicyId;
 use model::{AccessToken, Failure, Rejected, Unavailable};
 
-use crate::keyed_rows::pending::PendingRows;
+use crate::keyed_rows::pending::{PendingRows, RowWriter};
 use crate::shard::Dispatcher;
 use crate::shard::groups::step::Step;
 
@@ -29,7 +29,8 @@ impl Dispatcher {
         let Some(id) = &token.network_policy else { return Ok(()) };
         let group = step.groups.metadata();
         let pending = &group.leader_state.as_ref().expect("only a leader issues tokens").coordinators.rows;
-        let exists_in = |rows: &PendingRows| has_policy(&rows.begin(&group.applied.keyed_rows, false), id);
+        let exists_in =
+            |rows: &PendingRows| has_policy(&rows.begin(&group.applied.keyed_rows, RowWriter::UNLIMITED), id);
         match (exists_in(&PendingRows::default()), exists_in(pending)) {
             (true, true) => Ok(()),
             (false, false) => Err(Rejected::PolicyNotFound(id.clone().into()).into()),

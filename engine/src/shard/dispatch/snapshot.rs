@@ -154,7 +154,7 @@ impl Dispatcher {
             self.apply_snapshot_op(step, slot, &ControlOp::TrimStream { id: row.id, up_to: row.trim_point });
         } else {
             let new = Stream::new(row.id, row.basin, row.name.clone(), row.config.clone(), row.created_ms);
-            step.groups[slot].applied.streams.insert(new);
+            step.groups[slot].applied.streams.insert(Stream { holder: row.holder, ..new });
         }
         let stream = step.groups[slot].applied.streams.get_mut(row.id).expect("the stream exists or was just inserted");
         // The stream is not current to any entry until it is complete. After a crash, the source may be a replica that

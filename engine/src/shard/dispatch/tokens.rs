@@ -55,6 +55,9 @@ impl Dispatcher {
         }
         let (pending, applied) = step.groups.metadata_mut().pending_and_applied();
         let (count, index) = pending.tokens.count(&applied.tokens);
+        if !pending.tokens.is_within_share(&applied.tokens, token.issuer, step.now.wall_ms) {
+            return step.fail(to, (Rejected::TooManyTokens.into(), step.groups.metadata_apply_point(index)));
+        }
         if is_new && count >= TOKENS_MAX {
             match pending.tokens.expired(&applied.tokens, step.now.wall_ms) {
                 Some(expired) => step.stage_token(TokenChange::Removed(expired), None),

@@ -9,18 +9,18 @@ use std::collections::VecDeque;
 
 use coordinators::consumer_groups::{GroupConfig, GroupCoordinator, GroupResponse};
 use coordinators::registry::{self, RegistryRequest};
-use coordinators::share::BasinUsage;
 use coordinators::store::{RowKind, RowStore};
 use coordinators::transactions::{TransactionConfig, TransactionCoordinator, TransactionResponse};
 use coordinators::{CoordinatorResponse, Time};
 use model::planted_bugs::planted;
+use model::pool::Usage;
 use model::{BasinId, NodeId, Unavailable};
 use replication::control::{self, ClusterMap, ClusterRequest, Controller, Handled};
 
 use crate::event::{Reply, ReplyTo, RowChange};
 use crate::format::map_rows::{MAP_PREFIX, to_keyed_row};
 use crate::keyed_rows::KeyedRows;
-use crate::keyed_rows::pending::PendingRows;
+use crate::keyed_rows::pending::{PendingRows, RowWriter};
 
 /// The coordinators of one group and their pending state.
 #[derive(Debug, Default)]
@@ -53,7 +53,7 @@ pub(crate) struct HeldResponse {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ConsumerGroupLimits {
     pub(crate) config: GroupConfig,
-    pub(crate) are_rows_full: bool,
+    pub(crate) writer: RowWriter,
 }
 
 /// The responses of one call into the group coordinator.
@@ -68,11 +68,11 @@ impl CoordinatorHost {
         &mut self,
         applied: &KeyedRows,
         now: Time,
-        are_rows_full: bool,
+        writer: RowWriter,
         to: ReplyTo,
         request: RegistryRequest,
     ) -> u64 {
-        let mut rows = self.rows.begin(applied, are_rows_full);
+        let mut rows = self.rows.begin(applied, writer);
         let response = registry::handle(&mut rows, now, request);
         let (accessed_count, changes) = (rows.accessed_count(), rows.finish());
         self.finish_call(changes, [(to, response)], CoordinatorResponse::Registry);
@@ -101,7 +101,7 @@ impl CoordinatorHost {
             Box::new(Controller::new(now, time.term, map))
         });
         let Handled { response, rows: written, work: call_work } = controller.handle(now, request);
-        let mut rows = self.rows.begin(applied, false);
+        let mut rows = self.rows.begin(applied, RowWriter::UNLIMITED);
         written.into_iter().map(to_keyed_row).for_each(|(key, value)| rows.put(key, value));
         if std::mem::replace(&mut self.swept_digest, map.digest()) != map.digest() {
             registry::remove_brokers(&mut rows, |node| map.removal(NodeId(node)).is_some());
@@ -121,7 +121,7 @@ impl CoordinatorHost {
     ) -> u64 {
         let coordinator = self.consumer_groups.get_or_insert_with(|| Box::new(GroupCoordinator::new(now)));
         coordinator.configure(limits.config);
-        let (mut rows, mut responses) = (self.rows.begin(applied, limits.are_rows_full), Vec::new());
+        let (mut rows, mut responses) = (self.rows.begin(applied, limits.writer), Vec::new());
         call(coordinator, &mut rows, &mut responses);
         let work = rows.accessed_count() + responses.len() as u64 + coordinator.take_work();
         let changes = rows.finish();
@@ -135,11 +135,11 @@ impl CoordinatorHost {
         applied: &KeyedRows,
         now: Time,
         config: TransactionConfig,
-        are_rows_full: bool,
+        writer: RowWriter,
         call: impl FnOnce(&mut TransactionCoordinator<ReplyTo>, &mut dyn RowStore, &mut TransactionResponses),
     ) -> u64 {
         let coordinator = self.transactions.get_or_insert_with(|| Box::new(TransactionCoordinator::new(now, config)));
-        let (mut rows, mut responses) = (self.rows.begin(applied, are_rows_full), Vec::new());
+        let (mut rows, mut responses) = (self.rows.begin(applied, writer), Vec::new());
         call(coordinator, &mut rows, &mut responses);
         let (work, changes) = (rows.accessed_count() + responses.len() as u64, rows.finish());
         self.finish_call(changes, responses, CoordinatorResponse::Transactions);
@@ -147,7 +147,7 @@ impl CoordinatorHost {
     }
 
     /// Returns the volatile memory of the consumer groups in bytes, if there is a group coordinator.
-    pub(crate) fn members_usage(&self) -> Option<&BasinUsage> {
+    pub(crate) fn members_usage(&self) -> Option<&Usage> {
         self.consumer_groups.as_ref().map(|coordinator| coordinator.members_usage())
     }
 

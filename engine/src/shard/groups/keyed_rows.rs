@@ -4,13 +4,13 @@
 use std::collections::BTreeSet;
 
 use coordinators::consumer_groups::GroupConfig;
-use coordinators::share::{BasinUsage, share_left};
-use coordinators::store::RowKind;
 use model::planted_bugs::planted;
-use model::{BasinId, GroupId, Rejected};
+use model::pool::{Occupancy, Usage};
+use model::{BasinId, GroupId, Holder, Pool, Rejected};
 
 use crate::event::{Effect, Effects, RowChange};
 use crate::format::map_rows::MAP_PREFIX;
+use crate::keyed_rows::pending::RowWriter;
 use crate::shard::context::Context;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
@@ -63,7 +63,7 @@ impl Group {
         publish_rows(self, rows.map(|(key, value)| (key.clone(), Some(value.clone()))), effects);
     }
 
-    fn members_usage(&self) -> Option<&BasinUsage> {
+    fn members_usage(&self) -> Option<&Usage> {
         self.leader_state.as_ref()?.coordinators.members_usage()
     }
 }
@@ -127,52 +127,46 @@ impl Groups {
         self.groups.values().filter(|group| group.id != GroupId::METADATA).map(Group::rows_bytes).sum()
     }
 
-    /// Returns true if the rows of a group that this node leads must not grow, at all or for `basin`.
+    /// Returns the memory by which a holder's rows may grow in a group that this node leads, in bytes.
     ///
     /// The data groups of a shard share one limit. The metadata group has its own, so that consumers cannot prevent the
     /// administration of topics.
-    pub(crate) fn are_rows_full(&self, cx: &Context, slot: GroupSlot, basin: Option<BasinId>) -> bool {
+    fn rows_room_bytes(&self, cx: &Context, slot: GroupSlot, holder: Holder) -> usize {
         let is_metadata = |group: &Group| group.id == GroupId::METADATA;
         let sharing = self.groups.values().filter(|group| is_metadata(group) == is_metadata(&self.groups[slot]));
-        let applied = sharing.clone().map(|group| &group.applied.keyed_rows);
-        let pending = sharing.filter_map(|group| Some(&group.leader_state.as_ref()?.coordinators.rows));
-        let (bytes, bytes_max) = if is_metadata(&self.groups[slot]) {
-            (self.groups[slot].rows_bytes(), cx.config.keyed_rows_bytes_max)
+        let applied = sharing.clone().map(|group| group.applied.keyed_rows.memory());
+        let pending = sharing.filter_map(|group| Some(group.leader_state.as_ref()?.coordinators.rows.memory()));
+        let parts = applied.chain(pending);
+        if is_metadata(&self.groups[slot]) {
+            Pool::Topics.room(holder, Occupancy::of(parts, holder, cx.config.keyed_rows_bytes_max))
         } else {
-            (self.data_rows_bytes(), cx.data_rows_bytes_max)
-        };
-        let free = bytes_max.saturating_sub(bytes);
-        // Usually even a basin that had all rows would be within its share.
-        share_left(bytes, free) == 0
-            && basin.is_none_or(|basin| {
-                let held = applied.map(|rows| rows.basin_memory_bytes(basin));
-                share_left(held.chain(pending.map(|rows| rows.basin_memory_bytes(basin))).sum(), free) == 0
-            })
+            Pool::Offsets.room(holder, Occupancy::of(parts, holder, cx.data_rows_bytes_max))
+        }
     }
 
-    /// Returns true if a basin has used up its share of the memory for transactional IDs. They get half of the memory
-    /// for rows, so that they cannot lock out consumer groups.
-    pub(crate) fn are_transactional_ids_full(&self, cx: &Context, basin: BasinId) -> bool {
-        let ids = self.groups.values().flat_map(|it| it.applied.keyed_rows.kind_memory_bytes(RowKind::TransactionalId));
-        let held = ids.clone().filter(|(owner, _)| *owner == basin).map(|(_, bytes)| bytes).sum();
-        share_left(held, (cx.data_rows_bytes_max / 2).saturating_sub(ids.map(|(_, bytes)| bytes).sum())) == 0
+    /// Returns the memory by which a holder's transactional IDs may grow, in bytes. They get half of the memory for
+    /// rows, so that they cannot lock out consumer groups.
+    pub(crate) fn ids_room_bytes(&self, cx: &Context, holder: Holder) -> usize {
+        let parts = self.groups.values().map(|group| group.applied.keyed_rows.ids_memory());
+        Pool::TransactionalIds.room(holder, Occupancy::of(parts, holder, cx.data_rows_bytes_max / 2))
     }
 
-    /// Returns the limits for a call into a coordinator. The members of `basin` may grow to its share of the memory
-    /// that the shard's coordinators have together.
+    /// Returns the limits for a call into a coordinator on behalf of `holder`, in `basin`. Its members may grow to its
+    /// share of the memory that the shard's coordinators have together.
     pub(crate) fn consumer_group_limits(
         &self,
         cx: &Context,
         slot: GroupSlot,
+        holder: Holder,
         basin: Option<BasinId>,
     ) -> ConsumerGroupLimits {
-        let config = &cx.config;
-        let usages = self.groups.values().filter_map(Group::members_usage);
-        let free = config.consumer_groups.members_bytes_max.saturating_sub(usages.clone().map(BasinUsage::total).sum());
-        let left = basin.map_or(free, |basin| share_left(usages.map(|usage| usage.held(basin)).sum(), free));
-        let members_bytes_max = self.groups[slot].members_usage().map_or(0, BasinUsage::total) + left;
-        let are_rows_full = self.are_rows_full(cx, slot, basin);
-        ConsumerGroupLimits { config: GroupConfig { members_bytes_max, ..config.consumer_groups }, are_rows_full }
+        let config = cx.config.consumer_groups;
+        let charged = basin.map_or(holder, |basin| holder.or_basin(basin));
+        let parts = self.groups.values().filter_map(Group::members_usage);
+        let room_bytes = Pool::GroupMembers.room(charged, Occupancy::of(parts, charged, config.members_bytes_max));
+        let members_bytes_max = self.groups[slot].members_usage().map_or(0, Usage::total) + room_bytes;
+        let writer = RowWriter { holder, room_bytes: self.rows_room_bytes(cx, slot, charged) };
+        ConsumerGroupLimits { config: GroupConfig { members_bytes_max, ..config }, writer }
     }
 
     /// Rejects a request for a deleted basin, because nothing would ever remove the rows that it writes.

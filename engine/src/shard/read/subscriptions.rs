@@ -10,7 +10,8 @@ use std::ops::Bound;
 
 use model::consumer::{ConsumerKey, ConsumerStart};
 use model::planted_bugs::planted;
-use model::{BasinId, NamePrefix};
+use model::pool::{Occupancy, Usage};
+use model::{BasinId, Holder, NamePrefix, Pool};
 
 use self::attachment::{Attachment, WaitingPoll};
 use crate::consumers::Installation;
@@ -68,7 +69,7 @@ impl Subscriptions {
         Reply::Done
     }
 
-    /// Attaches an unnamed subscription, unless its basin has too many in this group.
+    /// Attaches an unnamed subscription, unless its holder has too many in this basin and group.
     pub(crate) fn attach_unnamed(
         &mut self,
         now_us: u64,
@@ -76,22 +77,34 @@ impl Subscriptions {
         basin: BasinId,
         prefix: NamePrefix,
         start: ConsumerStart,
+        holder: Holder,
     ) -> Reply {
         if self.attachments.contains_key(&key) {
             return Reply::Done;
         }
-        if let Some(index) = self.by_prefix.get(&(key.0, basin))
-            && (self.unnamed_of(key.0, basin).count() >= UNNAMED_MAX
-                || index.matches_max(prefix.as_str()) >= MATCHING_MAX)
-        {
+        if !self.has_room(key.0, basin, prefix.as_str(), holder) {
             return busy_reply();
         }
         let mut attachment = Attachment::new(basin, prefix, None, now_us);
+        attachment.holder = holder;
         if start == ConsumerStart::Earliest {
             attachment.start_at_earliest();
         }
         self.insert(key, attachment);
         Reply::Done
+    }
+
+    /// Returns true if `holder` may have another unnamed attachment with this prefix.
+    fn has_room(&self, slot: GroupSlot, basin: BasinId, prefix: &str, holder: Holder) -> bool {
+        let Some(index) = self.by_prefix.get(&(slot, basin)) else { return true };
+        let unnamed = || self.unnamed_of(slot, basin).map(|(_, attachment)| attachment);
+        let in_basin: Usage = unnamed().map(|attachment| attachment.holder).collect();
+        let overlaps = |other: &str| other.starts_with(prefix) || prefix.starts_with(other);
+        let own_count = unnamed().filter(|it| it.holder == holder && overlaps(it.prefix.as_str())).count();
+        let used = index.matches_max(prefix);
+        let matching = Occupancy { capacity: MATCHING_MAX, used, held: own_count.min(used) };
+        in_basin.room(Pool::Subscriptions, holder, UNNAMED_MAX) > 0
+            && Pool::MatchingSubscriptions.room(holder, matching) > 0
     }
 
     fn insert(&mut self, key: Key, attachment: Attachment) {

@@ -2,7 +2,8 @@
 //! arrive, the stream is deleted, or leadership changes.
 
 use model::planted_bugs::{Mutation, planted};
-use model::{BasinId, GroupId, StreamId};
+use model::pool::Occupancy;
+use model::{BasinId, GroupId, Holder, Pool, StreamId};
 
 use crate::event::{Effects, Follow, Reply, ReplyTo};
 use crate::log::Lsn;
@@ -58,13 +59,19 @@ impl Reader {
             };
             return Some(read);
         }
-        if planted!(self.waiting_count() >= step.cx.config.readers_max, ReadersUnbounded => false) {
+        if planted!(!self.may_wait(target.holder, step.cx.config.readers_max), ReadersUnbounded => false) {
             step.cx.stats.rejected_full_total += 1;
             step.effects.reply(to, busy_reply());
             return None;
         }
         self.waiters.add((target.group, stream_ref.id), Waiter { to, follow });
         None
+    }
+
+    /// Returns true unless `holder` has used up its share of the follows and watches that may wait.
+    pub(super) fn may_wait(&self, holder: Holder, readers_max: usize) -> bool {
+        let occupancy = Occupancy::of([self.waiters.counts(), self.watches.counts()], holder, readers_max);
+        Pool::WaitingReaders.room(holder, occupancy) > 0
     }
 
     /// Cancels a follow, whether it is still waiting or its records are already being fetched.

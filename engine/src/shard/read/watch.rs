@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use model::{Failure, Rejected, Unavailable};
+use model::{Failure, Pool, Rejected, Unavailable};
 
 use crate::event::{Reply, ReplyTo, StreamStatus, Target, Watch, WatchMode, WatchedStream};
 use crate::shard::context::Context;
@@ -42,9 +42,9 @@ impl Reader {
         let streams = may_wait.then(|| watch.streams.iter().zip(&statuses).map(unchanged).collect::<Option<Vec<_>>>());
         let Some(streams) = streams.flatten() else { return step.effects.reply(to, Reply::Watched(statuses)) };
         let readers_max = step.cx.config.readers_max;
-        if self.waiting_count() >= readers_max
-            || self.watches.streams_count() + streams.len() > readers_max.saturating_mul(WATCHED_STREAMS_PER_READER)
-        {
+        let streams_max = readers_max.saturating_mul(WATCHED_STREAMS_PER_READER);
+        let streams_room = self.watches.streams_counts().room(Pool::WatchedPartitions, watch.holder(), streams_max);
+        if !self.may_wait(watch.holder(), readers_max) || streams.len() > streams_room {
             step.cx.stats.rejected_full_total += 1;
             return step.effects.reply(to, busy_reply());
         }

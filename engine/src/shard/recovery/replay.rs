@@ -600,7 +600,16 @@ mod tests {
 
     fn creation(stream: &Stream) -> StagedOp {
         let (id, basin, name, config) = (stream.id, stream.basin, stream.name.clone(), Arc::default());
-        let op = ControlOp::CreateStream { id, basin, name, config, cipher: None, created_ms: 0, request_key: None };
+        let op = ControlOp::CreateStream {
+            id,
+            basin,
+            name,
+            config,
+            cipher: None,
+            created_ms: 0,
+            request_key: None,
+            holder: model::Holder::ANONYMOUS,
+        };
         StagedOp::Control(op, None)
     }
 

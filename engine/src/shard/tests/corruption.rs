@@ -1,8 +1,8 @@
 //! Tests of startup with corrupt or missing files: the shard fails with an error that names them, recovers, or reports
 //! the corruption on read.
 
-use model::Failure;
 use model::config::BasinConfig;
+use model::{Failure, Holder};
 
 use crate::event::{Op, ReadStart, Reply};
 use crate::format::extent::{EXTENT_HEADER_BYTES, ExtentHeader};
@@ -130,7 +130,12 @@ fn id_assigned_in_a_truncated_entry_is_not_reused() {
     let mut rig = Rig::new();
     let create = |rig: &mut Rig, name: &str| {
         let basin = model::BasinName::try_from(name).expect("valid");
-        match rig.request(Op::CreateBasin { basin, config: BasinConfig::default(), request_key: None }) {
+        match rig.request(Op::CreateBasin {
+            basin,
+            config: BasinConfig::default(),
+            request_key: None,
+            holder: Holder::ANONYMOUS,
+        }) {
             Reply::Basin(info, _) => info.id.0,
             other => panic!("{other:?}"),
         }

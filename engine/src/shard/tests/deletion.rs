@@ -1,7 +1,7 @@
 //! The deletion deadline: deleted records leave chunks and class journals in bounded time.
 
 use model::config::{BasinConfig, MeteredClass};
-use model::{GroupId, Routes};
+use model::{GroupId, Holder, Routes};
 use tiering::Compression;
 
 use crate::event::{Append, ClassRequest, Op, Read, ReadLimits, ReadStart, Reply, Target};
@@ -19,7 +19,12 @@ fn start(config: ShardConfig, disk: MemoryDisk) -> Rig {
 
 fn native() -> Rig {
     let mut rig = start(config(), MemoryDisk::default());
-    rig.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
+    rig.request(Op::CreateBasin {
+        basin: basin(),
+        config: BasinConfig::default(),
+        request_key: None,
+        holder: Holder::ANONYMOUS,
+    });
     rig
 }
 

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use model::{Failure, Unavailable};
+use model::{Failure, Holder, Unavailable};
 
 use crate::event::{Effect, Effects, Event, Follow, Op, Read, ReadFailure, ReadLimits, ReadStart, Reply};
 use crate::shard::ShardConfig;
@@ -149,7 +149,12 @@ fn queued_read_continues_on_the_timer_after_a_long_step() {
 fn interleaved(appends_count: u64, gap_bytes: usize) -> Rig {
     let config = ShardConfig { cache_bytes_max: 1, segments_max: 12, ..config() };
     let mut rig = Rig::recover_with(config, MemoryDisk::default()).expect("an empty log").0;
-    rig.request(Op::CreateBasin { basin: basin(), config: Default::default(), request_key: None });
+    rig.request(Op::CreateBasin {
+        basin: basin(),
+        config: Default::default(),
+        request_key: None,
+        holder: Holder::ANONYMOUS,
+    });
     for number in 0..appends_count {
         assert!(matches!(rig.append("s", &[&body(number)]), Reply::Appended(_)));
         assert!(matches!(rig.append("other", &[&vec![0; gap_bytes]]), Reply::Appended(_)));

@@ -1,7 +1,7 @@
 //! Tests of frames from a newer version, and of the limits of the log format.
 
 use model::placement::Placement;
-use model::{GroupId, Routes};
+use model::{GroupId, Holder, Routes};
 
 use crate::event::{Op, Reply};
 use crate::format::extent::ExtentHeader;
@@ -84,8 +84,12 @@ fn maximum_number_of_groups_fits_the_first_extent() {
     let placement = Placement { groups_count: GROUPS_MAX.into(), shards_count: 1 };
     let config = ShardConfig { routes: Routes::for_single_node(placement), ..config() };
     let (mut rig, _) = Rig::recover_with(config.clone(), MemoryDisk::default()).expect("an empty log");
-    let create =
-        Op::CreateBasin { basin: crate::shard::test_harness::basin(), config: Default::default(), request_key: None };
+    let create = Op::CreateBasin {
+        basin: crate::shard::test_harness::basin(),
+        config: Default::default(),
+        request_key: None,
+        holder: Holder::ANONYMOUS,
+    };
     assert!(!matches!(rig.request(create), Reply::Failed(_)));
     for group in 1..=u32::from(GROUPS_MAX) {
         let mut op = append_op(&format!("s-{group}"), batch(&[b"x"]));

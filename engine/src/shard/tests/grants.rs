@@ -3,7 +3,7 @@
 use coordinators::consumer_groups::GroupResponse;
 use model::config::BasinConfig;
 use model::kafka::ErrorCode;
-use model::{Rejected, ShardId};
+use model::{Holder, Rejected, ShardId};
 
 use super::keyed_rows::{commit_op, group_response, start};
 use super::tier::tiered;
@@ -25,7 +25,12 @@ impl SharedNode {
     fn new(config: &ShardConfig) -> Self {
         let mut node = Self::recover(config, vec![MemoryDisk::default(); 2]);
         for rig in &mut node.rigs {
-            rig.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
+            rig.request(Op::CreateBasin {
+                basin: basin(),
+                config: BasinConfig::default(),
+                request_key: None,
+                holder: Holder::ANONYMOUS,
+            });
         }
         node
     }

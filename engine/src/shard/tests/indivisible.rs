@@ -1,7 +1,7 @@
 //! Tests of Kafka frames and sparse frames in tables, the cleaner and read repair, and helpers for other tests.
 
 use model::kafka::Compression;
-use model::{NodeId, Position};
+use model::{Holder, NodeId, Position};
 
 use super::replication::Pair;
 use crate::event::{
@@ -85,7 +85,7 @@ pub(super) fn assert_frames(expected: &[Frame], from: u64, mut read: impl FnMut(
 pub(super) fn rig_with_frames(config: ShardConfig) -> Rig {
     let mut rig = Rig::recover_with(config, MemoryDisk::default()).expect("an empty log").0;
     let (basin, config) = (target("s").basin, model::config::BasinConfig::default());
-    rig.request(Op::CreateBasin { basin, config, request_key: None });
+    rig.request(Op::CreateBasin { basin, config, request_key: None, holder: Holder::ANONYMOUS });
     rig.request(Op::CreateStream { target: target("s"), spec: spec(), request_key: None });
     for frames in mixed_frames().chunks(100) {
         frames.iter().for_each(|frame| stage_frame(&mut rig, &target("s"), frame));

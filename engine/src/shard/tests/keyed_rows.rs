@@ -9,7 +9,7 @@ use coordinators::registry::{ConfigEdit, EditKind, RegistryRequest, RegistryResp
 use coordinators::{CoordinatorRequest, CoordinatorResponse};
 use model::config::{BasinConfig, Patch, RetentionPolicy, StreamReconfiguration};
 use model::kafka::{ErrorCode, TopicId, TopicName};
-use model::{BasinId, Failure, GroupId, Rejected, Unavailable};
+use model::{BasinId, Failure, GroupId, Holder, Rejected, Unavailable};
 
 use crate::event::{CheckpointPart, Effect, Event, Op, Reply};
 use crate::format::checkpoint::{PieceKind, next_piece, open};
@@ -99,7 +99,12 @@ fn offsets(rig: &mut Rig, name: &str) -> Vec<i64> {
 
 pub(super) fn start(config: ShardConfig) -> Rig {
     let mut rig = Rig::recover_with(config, MemoryDisk::default()).unwrap().0;
-    rig.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
+    rig.request(Op::CreateBasin {
+        basin: basin(),
+        config: BasinConfig::default(),
+        request_key: None,
+        holder: Holder::ANONYMOUS,
+    });
     rig
 }
 
@@ -303,15 +308,17 @@ fn in_a_full_log_commits_leave_space_for_joins_and_joins_for_a_shorter_retention
 
 #[test]
 fn at_the_memory_limit_only_existing_offsets_can_be_committed() {
-    let mut rig = start(ShardConfig { keyed_rows_bytes_max: 2_000, ..config() });
+    let mut rig = start(ShardConfig { keyed_rows_bytes_max: 4_000, ..config() });
     commit(&mut rig, "g", 10, 1);
+    let GroupResponse::PerItem(codes) = group_response(rig.request(commit_op("large", 100, 1))) else { panic!() };
+    assert_eq!([codes[0], codes[99]], [ErrorCode::None, ErrorCode::InvalidCommitOffsetSize], "one commit stops too");
     commit(&mut rig, "g", 10, 2);
     let refused = GroupResponse::PerItem(vec![ErrorCode::InvalidCommitOffsetSize]);
     assert_eq!(group_response(rig.request(commit_op("other", 1, 1))), refused);
 
     let is_created =
         |number: &u32| matches!(rig.request(create_topic_op(&format!("t{number}"))), Reply::Coordinator(_));
-    assert!((2..10).contains(&(0..20).take_while(is_created).count()), "topics have a limit of their own");
+    assert!((2..20).contains(&(0..30).take_while(is_created).count()), "topics have a limit of their own");
     let edit =
         ConfigEdit::new("leader.replication.throttled.replicas", EditKind::Set, &["0:1"; 200].join(",")).unwrap();
     let altered = response(rig.request(topic_op("t0", TopicChange::Alter { edits: vec![edit], resets_others: false })));
@@ -340,14 +347,14 @@ fn one_basin_cannot_use_up_the_memory_for_rows() {
 #[test]
 fn one_basin_cannot_use_up_the_memory_for_members() {
     let mut config = config();
-    (config.consumer_groups.members_bytes_max, config.consumer_groups.initial_rebalance_delay_ms) = (100_000, 3_000);
+    (config.consumer_groups.members_bytes_max, config.consumer_groups.initial_rebalance_delay_ms) = (400_000, 3_000);
     let mut rig = start(config);
     let mut is_refused = |op: Op| {
         let token = rig.send(op);
         rig.settle();
         rig.replies.contains_key(&token)
     };
-    assert!((0..100).any(|number| is_refused(join_op(&format!("g{number}"), 1_000))));
+    assert!((0..400).any(|number| is_refused(join_op(&format!("g{number}"), 1_000))));
     assert!(!is_refused(in_other_basin(join_op("g", 5_000))));
 }
 

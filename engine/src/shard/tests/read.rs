@@ -31,7 +31,12 @@ fn append_unrelated(rig: &mut Rig, batches: usize) {
 fn rig(cache_bytes_max: usize) -> Rig {
     let mut rig =
         Rig::recover_with(ShardConfig { cache_bytes_max, ..config() }, MemoryDisk::default()).expect("an empty log").0;
-    rig.request(Op::CreateBasin { basin: basin(), config: model::config::BasinConfig::default(), request_key: None });
+    rig.request(Op::CreateBasin {
+        basin: basin(),
+        config: model::config::BasinConfig::default(),
+        request_key: None,
+        holder: model::Holder::ANONYMOUS,
+    });
     rig
 }
 

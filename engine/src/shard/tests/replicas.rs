@@ -2,7 +2,7 @@
 
 mod nodes;
 
-use model::{BasinId, Failure, GroupId, NodeId, Unavailable};
+use model::{BasinId, Failure, GroupId, Holder, NodeId, Unavailable};
 use replication::control::{Recovery, ReplicaCommand, ReplicaPhase, Settings};
 use replication::membership::MemberId;
 
@@ -187,7 +187,12 @@ fn a_late_upload_of_a_removed_replica_does_not_reach_its_successor() {
 #[test]
 fn a_new_replica_does_not_inherit_the_basins_that_other_groups_have_dropped() {
     let mut nodes = Nodes::new(&config(), 1);
-    nodes.rig(1).request(Op::CreateBasin { basin: basin(), config: Default::default(), request_key: None });
+    nodes.rig(1).request(Op::CreateBasin {
+        basin: basin(),
+        config: Default::default(),
+        request_key: None,
+        holder: Holder::ANONYMOUS,
+    });
     nodes.rig(1).request(Op::DeleteBasin { basin: basin() });
     nodes.run(5000);
     nodes.command(1, remove(INITIAL_MEMBER));
@@ -338,7 +343,12 @@ fn a_crash_undoes_an_unfinished_recovery_of_the_metadata_group() {
     nodes.move_to(&[1, 2, 3]);
     assert_eq!(nodes.leader(), 1);
     nodes.lost = vec![2, 3];
-    nodes.rig(1).send(Op::CreateBasin { basin: basin(), config: Default::default(), request_key: None });
+    nodes.rig(1).send(Op::CreateBasin {
+        basin: basin(),
+        config: Default::default(),
+        request_key: None,
+        holder: Holder::ANONYMOUS,
+    });
     nodes.run(100);
     let basins_count = |nodes: &Nodes| nodes.rigs[0].shard.groups.metadata().applied.metadata.len();
     let mut earlier_checkpoint = nodes.rig(1).with_step(Dispatcher::begin_checkpoint);
@@ -378,7 +388,12 @@ fn a_snapshot_overwrites_the_metadata_that_is_ahead_of_a_forced_survivor() {
     nodes.group = GroupId::METADATA;
     nodes.move_to(&[1, 2, 3]);
     nodes.lost = vec![2];
-    nodes.request(Op::CreateBasin { basin: basin(), config: Default::default(), request_key: None });
+    nodes.request(Op::CreateBasin {
+        basin: basin(),
+        config: Default::default(),
+        request_key: None,
+        holder: Holder::ANONYMOUS,
+    });
     nodes.run(500);
     let basins_count = |nodes: &Nodes| nodes.rigs[2].shard.groups.metadata().applied.metadata.len();
     assert_eq!(basins_count(&nodes), 1);

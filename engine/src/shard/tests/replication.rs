@@ -4,7 +4,7 @@
 use model::config::MeteredClass;
 use model::placement::Placement;
 use model::stored::StoredRecords;
-use model::{Failure, GroupId, NodeId, Routes, Unavailable};
+use model::{Failure, GroupId, Holder, NodeId, Routes, Unavailable};
 use replication::control::ReplicaCommand;
 use replication::{Message, MessageKind};
 
@@ -44,7 +44,8 @@ impl Pair {
             assert!(pair.0[0].now.mono_us < 10_000_000, "no leader was elected in time");
         }
         let config = model::config::BasinConfig::default();
-        let token = pair.0[0].send(Op::CreateBasin { basin: basin(), config, request_key: None });
+        let token =
+            pair.0[0].send(Op::CreateBasin { basin: basin(), config, request_key: None, holder: Holder::ANONYMOUS });
         pair.deliver_messages();
         assert!(matches!(pair.0[0].replies.remove(&token), Some(Reply::Basin(..))));
         pair
@@ -608,7 +609,7 @@ fn snapshots_after(count: u64, lost: Option<SegmentNo>) -> u64 {
     };
     advance_time(&mut pair);
     let config = model::config::BasinConfig::default();
-    pair.0[0].request(Op::CreateBasin { basin: basin(), config, request_key: None });
+    pair.0[0].request(Op::CreateBasin { basin: basin(), config, request_key: None, holder: Holder::ANONYMOUS });
     advance_time(&mut pair);
     let large = vec![7; 900 << 10];
     for number in 1..=count {
@@ -685,7 +686,12 @@ fn frames_that_do_not_match_their_entry_are_rejected() {
 fn single_node_that_joins_a_cluster_recovers_all_entries_that_its_tables_cover() {
     let config = ShardConfig { checkpoint_log_bytes: 1 << 30, ..config() };
     let (mut rig, _) = Rig::recover_with(config.clone(), MemoryDisk::default()).expect("an empty log");
-    rig.request(Op::CreateBasin { basin: basin(), config: model::config::BasinConfig::default(), request_key: None });
+    rig.request(Op::CreateBasin {
+        basin: basin(),
+        config: model::config::BasinConfig::default(),
+        request_key: None,
+        holder: Holder::ANONYMOUS,
+    });
     let applied = |shard: &Shard| -> Vec<u64> { shard.groups.iter().map(|group| group.applied_index).collect() };
     let mut before = applied(&rig.shard);
     for i in 0..=u8::MAX {

@@ -1,7 +1,7 @@
 //! Three replicas, one of which receives its messages late or has a stalled disk.
 
 use model::config::BasinConfig;
-use model::{BasinId, Failure, GroupId, NodeId, Unavailable};
+use model::{BasinId, Failure, GroupId, Holder, NodeId, Unavailable};
 use replication::control::{ClusterMap, InitialMember, ReplicaCommand};
 use replication::membership::Store;
 
@@ -54,7 +54,12 @@ impl Trio {
         let mut trio = Self { rigs, delays_ms: [0; 3], stalled: None, isolated: None, network: Vec::new(), now_ms: 0 };
         trio.run(10_000);
         assert_eq!([0, 1, 2].map(|group| trio.leader(GroupId(group))), [0, 0, 1]);
-        trio.rigs[0].send(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
+        trio.rigs[0].send(Op::CreateBasin {
+            basin: basin(),
+            config: BasinConfig::default(),
+            request_key: None,
+            holder: Holder::ANONYMOUS,
+        });
         trio.run(1);
         trio
     }
@@ -185,7 +190,12 @@ fn a_transfer_pauses_only_its_own_group_and_keeps_the_order_of_appends() {
     trio.start_transfer();
     let paused = [(); 3].map(|()| trio.send_append(group, b"x").1);
     let name = "other-basin".try_into().expect("valid");
-    let other = trio.rigs[0].send(Op::CreateBasin { basin: name, config: BasinConfig::default(), request_key: None });
+    let other = trio.rigs[0].send(Op::CreateBasin {
+        basin: name,
+        config: BasinConfig::default(),
+        request_key: None,
+        holder: Holder::ANONYMOUS,
+    });
     trio.run(1);
     assert!(matches!(trio.rigs[0].replies.remove(&other), Some(Reply::Basin(..))));
     assert!(paused.iter().all(|token| !trio.rigs[0].replies.contains_key(token)));
@@ -205,7 +215,12 @@ fn a_transfer_pauses_only_the_background_tasks_of_its_own_group() {
     trio.delays_ms[1] = 300;
     // The first node leads both groups, and transfers the metadata group.
     let name = "other-basin".try_into().expect("valid");
-    trio.rigs[0].send(Op::CreateBasin { basin: name, config: BasinConfig::default(), request_key: None });
+    trio.rigs[0].send(Op::CreateBasin {
+        basin: name,
+        config: BasinConfig::default(),
+        request_key: None,
+        holder: Holder::ANONYMOUS,
+    });
     trio.run(1);
     trio.rigs[0].send(Op::Leadership(LeadershipCommand::Transfer(GroupId::METADATA, NodeId(2))));
     trio.rigs[0].step(Event::Group { to: GroupId(1), message: GroupMessage::DropBasin(BasinId(9)) });
@@ -252,7 +267,12 @@ fn a_follower_with_a_stalled_disk_queues_bounded_bytes_and_catches_up_later() {
     assert!((busy_bytes_max..busy_bytes_max + (1 << 20)).contains(&queued_bytes), "{queued_bytes}");
     let last_metadata_index = |trio: &Trio| trio.rigs[2].shard.groups.metadata().replica.last_index();
     let (before, name) = (last_metadata_index(&trio), "other-basin".try_into().expect("valid"));
-    trio.rigs[0].send(Op::CreateBasin { basin: name, config: BasinConfig::default(), request_key: None });
+    trio.rigs[0].send(Op::CreateBasin {
+        basin: name,
+        config: BasinConfig::default(),
+        request_key: None,
+        holder: Holder::ANONYMOUS,
+    });
     trio.run(1);
     assert_eq!(last_metadata_index(&trio), before + 1, "the queue accepts the entry of a quiet group");
     trio.stalled = None;

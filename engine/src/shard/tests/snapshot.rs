@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use coordinators::consumer_groups::GroupOp;
 use model::config::BasinConfig;
-use model::{BasinId, GroupId, NodeId};
+use model::{BasinId, GroupId, Holder, NodeId};
 use tiering::{Chunk, ChunkId};
 
 use super::indivisible::{assert_frames, frames_read, mixed_frames, read_locally, stage_frame};
@@ -334,7 +334,12 @@ fn the_install_of_a_data_group_yields_to_the_metadata_group() {
     let mut pair = Pair::new(&config(), 8);
     pair.stall_snapshot(0);
     pair.isolated = Some(GROUP);
-    pair.leader.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
+    pair.leader.request(Op::CreateBasin {
+        basin: basin(),
+        config: BasinConfig::default(),
+        request_key: None,
+        holder: Holder::ANONYMOUS,
+    });
     (0..50).for_each(|number| drop(pair.leader.request(create_topic_op(&format!("t{number}")))));
     pair.leader.to_peers.clear();
     // The first install would be suspended for its silence only after 5 s.
@@ -409,7 +414,12 @@ fn a_snapshot_and_its_checkpoint_carry_a_million_dropped_basins_in_one_range() {
 #[test]
 fn topics_from_a_snapshot_are_published() {
     let mut pair = Pair::new(&config(), 1);
-    pair.leader.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
+    pair.leader.request(Op::CreateBasin {
+        basin: basin(),
+        config: BasinConfig::default(),
+        request_key: None,
+        holder: Holder::ANONYMOUS,
+    });
     (0..50).for_each(|number| drop(pair.leader.request(create_topic_op(&format!("t{number}")))));
     pair.leader.to_peers.clear();
     pair.catch_up(1500, |_| {});

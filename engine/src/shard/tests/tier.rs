@@ -1,7 +1,7 @@
 //! Tests of tiered storage: upload, eviction, reads from the tier, write-through and restore.
 
 use model::config::{BasinConfig, MeteredClass, Patch, StreamReconfiguration};
-use model::{Failure, GroupId, Position, StreamConfig, Unavailable};
+use model::{Failure, GroupId, Holder, Position, StreamConfig, Unavailable};
 use tiering::{Chunk, expect_ready};
 
 use super::indivisible;
@@ -26,7 +26,12 @@ pub(super) fn tiered() -> ShardConfig {
 pub(super) fn rig() -> Rig {
     assert_ne!(target(SMALL).group, target("bulk").group);
     let mut rig = Rig::recover_with(tiered(), MemoryDisk::default()).expect("an empty log").0;
-    rig.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
+    rig.request(Op::CreateBasin {
+        basin: basin(),
+        config: BasinConfig::default(),
+        request_key: None,
+        holder: Holder::ANONYMOUS,
+    });
     rig
 }
 
@@ -254,7 +259,12 @@ fn a_large_stream_has_chunks_of_its_own_and_small_ones_share_theirs() {
 fn existing_log_with_recycled_segments_can_be_tiered() {
     let mut rig =
         Rig::recover_with(ShardConfig { has_tier: false, ..tiered() }, MemoryDisk::default()).expect("empty").0;
-    rig.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
+    rig.request(Op::CreateBasin {
+        basin: basin(),
+        config: BasinConfig::default(),
+        request_key: None,
+        holder: Holder::ANONYMOUS,
+    });
     let mut tail = 0_u64;
     while rig.disk.segments.keys().zip(1..).all(|(segment, number)| segment.0 == number) {
         fill(&mut rig, 20);
@@ -414,7 +424,12 @@ pub(super) fn request_and_wait(rig: &mut Rig, op: Op) -> Reply {
 #[ignore = "slow"]
 fn class_change_waits_only_for_the_streams_earlier_records() {
     let mut rig = Rig::recover_with(standard(), MemoryDisk::default()).expect("an empty log").0;
-    rig.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
+    rig.request(Op::CreateBasin {
+        basin: basin(),
+        config: BasinConfig::default(),
+        request_key: None,
+        holder: Holder::ANONYMOUS,
+    });
     for round in 0..60 {
         for (stream, class) in [(SMALL, "native"), ("bulk", "native"), (SMALL, "standard"), ("bulk", "standard")] {
             let change = StreamReconfiguration { storage_class: Patch::Set(class.into()), ..Default::default() };
@@ -442,7 +457,12 @@ fn class_change_waits_only_for_the_streams_earlier_records() {
 #[ignore = "slow"]
 fn acknowledged_standard_appends_survive_the_loss_of_all_disks() {
     let mut rig = Rig::recover_with(standard(), MemoryDisk::default()).expect("an empty log").0;
-    rig.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
+    rig.request(Op::CreateBasin {
+        basin: basin(),
+        config: BasinConfig::default(),
+        request_key: None,
+        holder: Holder::ANONYMOUS,
+    });
     let mut count = 0;
     for run in 0..4u64 {
         for _ in 0..20 {
@@ -483,8 +503,12 @@ fn basin_known_only_from_notes_is_restored_unless_deleted() {
         all.map(|basin| (basin.info.id.0, basin.info.name.clone())).collect::<Vec<_>>()
     };
     for id in 1..4 {
-        let created =
-            rig.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
+        let created = rig.request(Op::CreateBasin {
+            basin: basin(),
+            config: BasinConfig::default(),
+            request_key: None,
+            holder: Holder::ANONYMOUS,
+        });
         assert!(matches!(created, Reply::Basin(..)), "{created:?}");
         let mut append = append_op(SMALL, batch(&[b"x"]));
         append.target.basin_id = model::BasinId(id);
@@ -523,7 +547,9 @@ fn ids_assigned_after_a_restore_do_not_collide_with_lost_ones() {
     assert!(chunks.iter().flat_map(|(_, rows)| rows).all(|row| row.key.stream != id));
     let config = BasinConfig::default();
     let later = "later-basin".try_into().expect("valid");
-    let Reply::Basin(created, _) = rig.request(Op::CreateBasin { basin: later, config, request_key: None }) else {
+    let Reply::Basin(created, _) =
+        rig.request(Op::CreateBasin { basin: later, config, request_key: None, holder: Holder::ANONYMOUS })
+    else {
         panic!("the basin was not created")
     };
     assert!(created.id.0 > 1 << 32, "groups may hold streams of unknown basins");
@@ -556,7 +582,12 @@ fn tier_outage_does_not_fill_a_nearly_idle_log() {
 #[test]
 fn write_through_appends_fail_during_a_tier_outage() {
     let mut rig = Rig::recover_with(standard(), MemoryDisk::default()).expect("an empty log").0;
-    rig.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
+    rig.request(Op::CreateBasin {
+        basin: basin(),
+        config: BasinConfig::default(),
+        request_key: None,
+        holder: Holder::ANONYMOUS,
+    });
     assert!(matches!(append(&mut rig, SMALL, b"before"), Reply::Appended(_)));
     rig.is_tier_down = true;
     let late = append(&mut rig, SMALL, b"may be there");
@@ -673,7 +704,12 @@ fn mostly_dead_chunk_is_rewritten() {
 #[test]
 fn memory_stays_bounded_during_a_long_tier_outage() {
     let mut rig = Rig::recover_with(standard(), MemoryDisk::default()).expect("an empty log").0;
-    rig.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
+    rig.request(Op::CreateBasin {
+        basin: basin(),
+        config: BasinConfig::default(),
+        request_key: None,
+        holder: Holder::ANONYMOUS,
+    });
     rig.is_tier_down = true;
     for n in 0..20u64 {
         for _ in 0..3 {

@@ -1,7 +1,7 @@
 //! Tests of `Op::Watch`.
 
 use model::kafka::TransactionOutcome::Commit;
-use model::{Failure, Rejected, Unavailable};
+use model::{Failure, Holder, Rejected, Unavailable};
 
 use super::produce::create_partition;
 use super::replication::Pair;
@@ -38,6 +38,21 @@ fn a_watch_waits_until_any_of_its_streams_has_new_records() {
     assert_eq!(tails(rig.replies.remove(&token)), [Ok(2), Ok(2)]);
     rig.append("s", &[b"three"]);
     assert!(rig.replies.is_empty() && rig.shard.dispatcher.reader.waiting_count() == 0);
+}
+
+#[test]
+fn one_holder_cannot_watch_every_stream_that_the_shard_allows() {
+    let mut rig = rig();
+    let mut waits = |holder, streams_count| {
+        let mut op = watch(WatchMode::Wait, &vec![("s", 2); streams_count]);
+        op.set_holder(holder);
+        let token = rig.send(op);
+        rig.settle();
+        !rig.replies.contains_key(&token)
+    };
+    let streams_max = 16 * config().readers_max;
+    assert!(waits(Holder(2), streams_max * 9 / 10) && !waits(Holder(2), 5));
+    assert!(waits(Holder(3), 5) && waits(Holder::ROOT, 5));
 }
 
 #[test]

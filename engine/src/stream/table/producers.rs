@@ -1,20 +1,20 @@
 //! The bound on the idempotent Kafka producers of a Raft group, and the totals of their open transactions (ADR 0054).
 //!
 //! A producer is never evicted while it can still retry. Once the group has many producers, each new one evicts idle
-//! ones. If its basin has still used up its share of the group's memory, the leader refuses the new producer.
+//! ones. If the holder of its stream has still used up its share, the leader refuses the new producer.
 //!
 //! Replicas may evict at different times, because the order of eviction is volatile and checkpoints are fuzzy. That is
 //! safe: a partition records that it has evicted, and then accepts the producer's next batch, as do the other replicas.
 //!
 //! A marker is never refused, so at a second, higher limit it creates no state for an unknown producer. The partition
 //! then cannot recognize a delayed copy of that marker, which could end the producer's next transaction. The distance
-//! between the limits guards against that: the producer is refused until its basin is below the first limit again.
+//! between the limits guards against that: the producer is refused until the holder is below the first limit again.
 
 use std::collections::BTreeSet;
 
 use coordinators::producers::{ProducerEvent, Producers};
-use coordinators::share::BasinUsage;
-use model::{BasinId, StreamId};
+use model::pool::Usage;
+use model::{Holder, Pool, StreamId};
 
 use super::{StreamTable, slot_of};
 use crate::stream::state::Stream;
@@ -35,7 +35,11 @@ impl StreamTable {
                 let count = stream.producers().count();
                 count < PARTITION_PRODUCERS_GUARANTEED
                     || (count + pending_count < limits.partition_max
-                        && streams.producer_totals.shared.may_take(stream.basin, limits.shared_max))
+                        && streams.producer_totals.shared.room(
+                            Pool::Producers,
+                            stream.producers_holder(),
+                            limits.shared_max,
+                        ) > 0)
             })
         };
         if has_space(self) {
@@ -109,7 +113,7 @@ impl StreamTable {
 pub(super) struct ProducerTotals {
     count: usize,
     /// The producers beyond those that each partition is guaranteed.
-    shared: BasinUsage,
+    shared: Usage,
     /// The streams with producers, each with the time from which one of them may be idle, in Unix seconds.
     evictions: BTreeSet<(u32, StreamId)>,
     open_count: usize,
@@ -121,7 +125,7 @@ impl ProducerTotals {
     pub(super) fn add(&mut self, stream: &Stream) {
         let Some(summary) = Summary::of(stream) else { return };
         self.count += summary.count;
-        self.shared.take(summary.basin, summary.shared_count());
+        self.shared.take(summary.holder, summary.shared_count());
         self.evictions.insert((summary.next_eviction_s, summary.id));
         self.open_count += summary.open_count;
         self.oldest_open.extend(summary.oldest_open_s.map(|started_s| (started_s, summary.id)));
@@ -134,7 +138,7 @@ impl ProducerTotals {
     fn subtract_summary(&mut self, summary: Option<Summary>) {
         let Some(summary) = summary else { return };
         self.count -= summary.count;
-        self.shared.release(summary.basin, summary.shared_count());
+        self.shared.release(summary.holder, summary.shared_count());
         self.evictions.remove(&(summary.next_eviction_s, summary.id));
         self.open_count -= summary.open_count;
         if let Some(started_s) = summary.oldest_open_s {
@@ -147,7 +151,7 @@ impl ProducerTotals {
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Summary {
     id: StreamId,
-    basin: BasinId,
+    holder: Holder,
     count: usize,
     next_eviction_s: u32,
     open_count: usize,
@@ -159,7 +163,7 @@ impl Summary {
         let producers = stream.producers.as_deref().filter(|producers| producers.count() > 0)?;
         Some(Self {
             id: stream.id,
-            basin: stream.basin,
+            holder: stream.producers_holder(),
             count: producers.count(),
             next_eviction_s: producers.next_eviction_s(),
             open_count: producers.open_transactions().len(),
@@ -175,17 +179,17 @@ impl Summary {
 /// The numbers of producers from which no new one is added.
 #[derive(Clone, Copy)]
 struct Limits {
-    /// For all basins of a group together. One basin gets four fifths.
+    /// For all holders of a group together.
     shared_max: usize,
     /// For one partition. Its row has up to 156 bytes per producer, and must fit into a peer message of 16 MiB.
     partition_max: usize,
 }
 
 const BATCH_LIMITS: Limits = Limits { shared_max: 1 << 18, partition_max: 1 << 16 };
-/// One basin's share of these limits is below the whole of [`BATCH_LIMITS`], so its markers cannot lock out the others.
+/// One holder's share of these limits is below the whole of [`BATCH_LIMITS`], so its markers cannot lock out others.
 const MARKER_LIMITS: Limits =
     Limits { shared_max: BATCH_LIMITS.shared_max / 8 * 9, partition_max: BATCH_LIMITS.partition_max / 8 * 9 };
-/// The number of producers that a partition may have even if its basin has used up its share.
+/// The number of producers that a partition may have even if its holder has used up its share.
 const PARTITION_PRODUCERS_GUARANTEED: usize = 16;
 /// The number of producers in a group above which idle ones are evicted.
 const EVICTION_PRODUCERS_MIN: usize = 1 << 16;
@@ -197,8 +201,8 @@ mod tests {
     use std::sync::Arc;
 
     use coordinators::producers::{ProducedBatch, SequenceCheck, WrittenMarker};
-    use model::StreamName;
     use model::kafka::{Marker, ProducerEpoch, ProducerSequence, TransactionOutcome};
+    use model::{BasinId, StreamName};
 
     use super::*;
     use crate::stream::pending::PendingStreams;
@@ -270,6 +274,15 @@ mod tests {
         assert_eq!(streams.producer_totals.count, count);
         assert!(streams.admit_new_producer(crowded, 0, LATER_S));
         streams.check();
+    }
+
+    #[test]
+    fn a_partition_that_a_principal_created_has_that_principals_share() {
+        let (mut streams, crowded) = catalog_with(BATCH_LIMITS.shared_max / 16 * 13);
+        let id = add_partition(&mut streams, 1, 100);
+        let stream = streams.remove(id).unwrap();
+        streams.insert(Stream { holder: Holder(2), ..stream });
+        assert_eq!([crowded, id].map(|id| streams.admit_new_producer(id, 0, 0)), [false, true]);
     }
 
     #[test]

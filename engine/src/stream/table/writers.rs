@@ -2,13 +2,13 @@
 //!
 //! No append is refused for them. An evicted writer can continue, but the outcome of its retries may be unknown.
 //!
-//! A group remembers a limited number of batches. Beyond that, the basin with the most loses its idlest writer. This is
-//! max-min fairness: a basin with at most an equal share never loses a writer to another basin.
+//! A group remembers a limited number of batches. Beyond that, the holder whose streams have the most loses its idlest
+//! writer. This is max-min fairness: a holder with at most an equal share never loses a writer to another.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::writer::WriterTag;
-use model::{BasinId, StreamId};
+use model::{Holder, StreamId};
 
 use super::{StreamTable, slot_of};
 use crate::stream::op::BatchOp;
@@ -19,10 +19,11 @@ impl StreamTable {
     /// Records a committed batch of a writer, and evicts writers that exceed a bound.
     pub(crate) fn record_written(&mut self, tag: WriterTag, op: &BatchOp) {
         let Some(stream) = self.get_mut(op.stream) else { return };
-        let (basin, writers) = (stream.basin, stream.writers.get_or_insert_default());
+        let holder = stream.producers_holder();
+        let writers = stream.writers.get_or_insert_default();
         let (before, after) = writers.record(tag, op);
         let excess = if writers.count() > STREAM_WRITERS_MAX { writers.idlest() } else { None };
-        self.writer_totals.update(basin, op.stream, before, Some(after));
+        self.writer_totals.update(holder, op.stream, before, Some(after));
         if let Some(id) = excess {
             self.evict_early(op.stream, id);
         }
@@ -77,8 +78,9 @@ impl StreamTable {
 
     fn evict_writer(&mut self, stream_id: StreamId, id: u64) {
         let stream = self.get_mut(stream_id).expect("a listed writer belongs to a stream");
-        let (basin, evicted) = (stream.basin, stream.writers.as_mut().and_then(|writers| writers.evict(id)));
-        self.writer_totals.update(basin, stream_id, evicted, None);
+        let holder = stream.producers_holder();
+        let evicted = stream.writers.as_mut().and_then(|writers| writers.evict(id));
+        self.writer_totals.update(holder, stream_id, evicted, None);
     }
 }
 
@@ -86,12 +88,12 @@ impl StreamTable {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct WriterTotals {
     by_age: BTreeSet<WriterKey>,
-    by_basin: BTreeSet<(BasinId, WriterKey)>,
-    /// The number of remembered batches, in total and of each basin that has any.
+    by_holder: BTreeSet<(Holder, WriterKey)>,
+    /// The number of remembered batches, in total and of each holder that has any.
     batches_count: usize,
-    basin_batches: BTreeMap<BasinId, usize>,
-    /// The entries of `basin_batches`, ordered by their counts.
-    basins_by_size: BTreeSet<(usize, BasinId)>,
+    holder_batches: BTreeMap<Holder, usize>,
+    /// The entries of `holder_batches`, ordered by their counts.
+    holders_by_size: BTreeSet<(usize, Holder)>,
 }
 
 /// A writer. The idlest one sorts first.
@@ -104,33 +106,37 @@ struct WriterKey {
 
 impl WriterTotals {
     pub(super) fn add(&mut self, stream: &Stream) {
-        stream.writers().summaries().for_each(|writer| self.update(stream.basin, stream.id, None, Some(writer)));
+        for writer in stream.writers().summaries() {
+            self.update(stream.producers_holder(), stream.id, None, Some(writer));
+        }
     }
 
     pub(super) fn subtract(&mut self, stream: &Stream) {
-        stream.writers().summaries().for_each(|writer| self.update(stream.basin, stream.id, Some(writer), None));
+        for writer in stream.writers().summaries() {
+            self.update(stream.producers_holder(), stream.id, Some(writer), None);
+        }
     }
 
     /// Replaces the summary of a writer. The orders by age change at most once a second for each writer.
-    fn update(&mut self, basin: BasinId, stream: StreamId, old: Option<WriterSummary>, new: Option<WriterSummary>) {
+    fn update(&mut self, holder: Holder, stream: StreamId, old: Option<WriterSummary>, new: Option<WriterSummary>) {
         let key = |writer: WriterSummary| WriterKey { active_s: writer.active_s, stream, id: writer.id };
         if old.map(key) != new.map(key) {
             if let Some(key) = old.map(key) {
                 self.by_age.remove(&key);
-                self.by_basin.remove(&(basin, key));
+                self.by_holder.remove(&(holder, key));
             }
             self.by_age.extend(new.map(key));
-            self.by_basin.extend(new.map(|writer| (basin, key(writer))));
+            self.by_holder.extend(new.map(|writer| (holder, key(writer))));
         }
         let [removed, added] = [old, new].map(|writer| writer.map_or(0, |writer| writer.batches_count));
         if removed != added {
             self.batches_count = self.batches_count + added - removed;
-            let before = self.basin_batches.remove(&basin).unwrap_or(0);
-            self.basins_by_size.remove(&(before, basin));
+            let before = self.holder_batches.remove(&holder).unwrap_or(0);
+            self.holders_by_size.remove(&(before, holder));
             let after = before + added - removed;
             if after > 0 {
-                self.basin_batches.insert(basin, after);
-                self.basins_by_size.insert((after, basin));
+                self.holder_batches.insert(holder, after);
+                self.holders_by_size.insert((after, holder));
             }
         }
     }
@@ -140,9 +146,9 @@ impl WriterTotals {
         if self.batches_count <= GROUP_BATCHES_MAX {
             return None;
         }
-        let (_, largest) = *self.basins_by_size.last()?;
+        let (_, largest) = *self.holders_by_size.last()?;
         let first = WriterKey { active_s: 0, stream: StreamId(0), id: 0 };
-        self.by_basin.range((largest, first)..).next().map(|(_, key)| *key)
+        self.by_holder.range((largest, first)..).next().map(|(_, key)| *key)
     }
 }
 
@@ -155,6 +161,7 @@ const GROUP_BATCHES_MAX: usize = 1 << 16;
 mod tests {
     use std::sync::Arc;
 
+    use model::BasinId;
     use model::writer::AppendWriter;
     use model::{Position, Rejected, StreamName};
 

@@ -14,7 +14,7 @@ use engine::event::Target;
 use engine::format::frame::FrameHeader;
 use engine::stream_restore::StreamCopy;
 use model::claim::CreateToken;
-use model::{BasinId, BasinName, GroupId, Position, StreamId, StreamName};
+use model::{BasinId, BasinName, GroupId, Holder, Position, StreamId, StreamName};
 use node::service::encryption::{RecordCipher, reencrypt_run};
 use serde::de::IgnoredAny;
 use serde_json::Value;
@@ -118,7 +118,15 @@ fn ciphers(
     let Some(cipher) = source.row.cipher else { return Ok(Vec::new()) };
     let target = |basin_id: BasinId, basin: &BasinName, stream: StreamName| {
         let (group, create_token) = (GroupId::METADATA, CreateToken::default());
-        Target { group, basin_id, basin: basin.clone(), stream, stream_id: None, create_token }
+        Target {
+            group,
+            basin_id,
+            basin: basin.clone(),
+            stream,
+            stream_id: None,
+            create_token,
+            holder: Holder::ANONYMOUS,
+        }
     };
     let from = target(source.row.basin, &source.basin().name, source.row.name.clone());
     let to = target(BasinId(new.basin_id), basin, StreamName::try_from(new.name.as_str())?);

@@ -121,7 +121,8 @@ impl<'a> Group<'a> {
 
     /// Performs an operation that waits for other members. The group's own timeouts limit the wait.
     pub(super) async fn call_and_wait(&self, cx: &RequestContext, op: GroupOp) -> Result<GroupResponse, ErrorCode> {
-        let permit = cx.worker_state::<WaitPermits>().try_acquire(self.key.basin(), cx.kafka.settings.connections_max);
+        let holder = cx.access.holder().or_basin(self.key.basin());
+        let permit = cx.worker_state::<WaitPermits>().try_acquire(holder, cx.kafka.settings.connections_max);
         let permit = permit.ok_or(ErrorCode::CoordinatorNotAvailable)?;
         let pending = self.coordinator.submit(GroupRequest::Group(self.key.clone(), op))?;
         // The request keeps waiting in the shard if the client disconnects, so it must keep its permit too.

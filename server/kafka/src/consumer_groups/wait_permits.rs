@@ -2,38 +2,22 @@
 //!
 //! A waiting request holds its permit until the other members have obtained theirs, so a bound that connected members
 //! can reach is a deadlock. A connection has at most one such request, and there are permits for all connections. Only
-//! the requests of clients that have disconnected can use up a basin's share.
+//! the requests of clients that have disconnected can use up a holder's share.
 
-use std::cell::RefCell;
-use std::rc::Rc;
+use std::cell::OnceCell;
 
-use coordinators::share::BasinUsage;
-use model::BasinId;
+use model::{Holder, Pool};
+use node::pool::{Permit, Permits};
 
 /// A worker's waiting requests.
 #[derive(Default)]
-pub(super) struct WaitPermits(RefCell<BasinUsage>);
-
-/// The right of one request to wait.
-pub(super) struct WaitPermit {
-    permits: Rc<WaitPermits>,
-    basin: BasinId,
-}
+pub(super) struct WaitPermits(OnceCell<Permits>);
 
 impl WaitPermits {
-    /// Returns a permit, unless the basin has used up its share.
-    pub(super) fn try_acquire(self: &Rc<Self>, basin: BasinId, connections_max: usize) -> Option<WaitPermit> {
-        let mut usage = self.0.borrow_mut();
-        usage.may_take(basin, connections_max.saturating_mul(PERMITS_PER_CONNECTION)).then(|| {
-            usage.take(basin, 1);
-            WaitPermit { permits: Rc::clone(self), basin }
-        })
-    }
-}
-
-impl Drop for WaitPermit {
-    fn drop(&mut self) {
-        self.permits.0.borrow_mut().release(self.basin, 1);
+    /// Returns the right of one request to wait, unless the holder has used up its share.
+    pub(super) fn try_acquire(&self, holder: Holder, connections_max: usize) -> Option<Permit> {
+        let capacity = connections_max.saturating_mul(PERMITS_PER_CONNECTION);
+        self.0.get_or_init(|| Permits::new(Pool::GroupWaits, capacity)).try_acquire(holder)
     }
 }
 
@@ -44,11 +28,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_basin_has_room_for_all_connections_and_leaves_room_for_others() {
-        let permits = Rc::new(WaitPermits::default());
-        let held: Vec<_> = std::iter::from_fn(|| permits.try_acquire(BasinId(1), 100)).collect();
-        assert!(held.len() >= 100 && permits.try_acquire(BasinId(2), 100).is_some());
+    fn one_holder_has_room_for_all_connections_and_leaves_room_for_others() {
+        let permits = WaitPermits::default();
+        let fill = || std::iter::from_fn(|| permits.try_acquire(Holder(2), 100)).collect::<Vec<_>>();
+        let held = fill();
+        let held_count = held.len();
+        assert!(held_count >= 100 && permits.try_acquire(Holder(3), 100).is_some());
         drop(held);
-        assert_eq!(permits.0.borrow().total(), 0);
+        assert_eq!(fill().len(), held_count);
     }
 }

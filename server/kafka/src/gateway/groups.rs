@@ -65,6 +65,7 @@ impl Gateway {
         let (access, basin) = (&self.cx.access, self.cx.basin.name.as_str());
         let change = Change::offset_reset(basin, id, &plan.partitions);
         let change = change.by(access.principal().map(Principal::as_str), access.source());
+        let change = change.admit(access.holder())?;
         let response = offset_commit(&self.cx, commit).await;
         let mut codes = response.topics.iter().flat_map(|topic| &topic.partitions).map(|it| it.error_code);
         // An unfinished change is recorded with an unknown outcome.

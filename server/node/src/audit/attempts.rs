@@ -7,12 +7,14 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 
+use model::Holder;
 use tokio::sync::Notify;
 
 /// A denied request or a failed authentication. A field is `None` if it is unknown or was aggregated away.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Attempt {
     pub(super) principal: Option<String>,
+    pub(super) holder: Holder,
     pub(super) source: Option<IpAddr>,
     /// The operation or the protocol.
     pub(super) action: Option<String>,
@@ -37,6 +39,7 @@ impl Attempt {
     pub(super) fn new(principal: Option<&str>, source: Option<IpAddr>, action: &str, detail: &str) -> Self {
         Self {
             principal: principal.map(str::to_owned),
+            holder: Holder::ANONYMOUS,
             source: source.map(|address| address.to_canonical()),
             action: Some(action.to_owned()),
             detail: Some(detail.chars().take(DETAIL_CHARS_MAX).collect()),
@@ -46,10 +49,14 @@ impl Attempt {
     /// Returns the attempt with only its principal, or without one, with only its address.
     fn client(&self) -> Self {
         let source = self.source.filter(|_| self.principal.is_none());
-        Self { principal: self.principal.clone(), source, ..Self::default() }
+        Self { principal: self.principal.clone(), holder: self.holder, source, ..Self::default() }
     }
 
+    /// Returns true for the same holder, so that a client gains no entries by issuing tokens.
     fn has_same_client(&self, other: &Self) -> bool {
+        if self.holder.has_share() {
+            return self.holder == other.holder;
+        }
         self.principal == other.principal && (self.principal.is_some() || self.source == other.source)
     }
 }
@@ -65,11 +72,13 @@ impl AttemptWindow {
         if tallies.is_empty() {
             self.opened.notify_one();
         }
-        let has_room = |key: &Attempt| tallies.len() < ENTRIES_MAX || tallies.contains_key(key);
-        let is_within_share = tallies.contains_key(&attempt)
-            || tallies.keys().filter(|other| other.has_same_client(&attempt)).count() < CLIENT_ENTRIES_MAX;
-        let has_details = is_within_share && has_room(&attempt);
-        let key = if has_details { attempt } else { Some(attempt.client()).filter(has_room).unwrap_or_default() };
+        let own_count = tallies.keys().filter(|other| other.has_same_client(&attempt)).count();
+        let has_room = |key: &Attempt, own_max: usize| {
+            tallies.contains_key(key) || (tallies.len() < ENTRIES_MAX && own_count < own_max)
+        };
+        let has_details = has_room(&attempt, CLIENT_ENTRIES_MAX);
+        let of_client = || Some(attempt.client()).filter(|key| has_room(key, 2 * CLIENT_ENTRIES_MAX));
+        let key = if has_details { attempt.clone() } else { of_client().unwrap_or_default() };
         let tally = tallies.entry(key).or_insert(Tally { first_at_ms: now_ms, count: 0 });
         tally.count += 1;
         has_details && tally.count == 1
@@ -87,7 +96,7 @@ impl AttemptWindow {
 }
 
 const ENTRIES_MAX: usize = 32;
-/// The entries with details that one client can have in a window.
+/// The entries with details that one client can have in a window. It can have as many without details.
 const CLIENT_ENTRIES_MAX: usize = 4;
 /// The length at which a resource or reason is cut off.
 const DETAIL_CHARS_MAX: usize = 1200;
@@ -106,6 +115,15 @@ mod tests {
         assert_eq!((0..1000).filter(|n| deny(&window, "noisy", &n.to_string())).count(), CLIENT_ENTRIES_MAX);
         assert_eq!([deny(&window, "quiet", "a"), deny(&window, "quiet", "a")], [true, false]);
         assert_eq!(window.take().len(), CLIENT_ENTRIES_MAX + 2);
+    }
+
+    #[test]
+    fn a_flood_from_the_tokens_of_one_issuer_leaves_room_for_another_client() {
+        let window = AttemptWindow::new();
+        for n in 0..1000 {
+            window.count(Attempt { holder: Holder(2), ..Attempt::new(Some(&n.to_string()), None, "read", "a") }, 0);
+        }
+        assert!(deny(&window, "quiet", "a"));
     }
 
     #[test]

@@ -1,15 +1,17 @@
 //! The records of one audit stream that wait to be appended.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use model::limits::BATCH_RECORDS_MAX;
+use model::pool::Usage;
+use model::{Holder, Pool};
 use tokio::sync::Notify;
 
 /// A queue with a bounded size. When it is full, new records are dropped and counted, so that nobody has to wait for
-/// the audit log, and nobody can displace an earlier record. Each principal has only a small share of the second half,
-/// so that one which floods the queue loses its own records.
+/// the audit log, and nobody can displace an earlier record. Each holder has a share, so that one which floods the
+/// queue loses its own records.
 pub(crate) struct RecordQueue {
     bytes_max: usize,
     waiting: Mutex<Waiting>,
@@ -18,35 +20,25 @@ pub(crate) struct RecordQueue {
 }
 
 struct Waiting {
-    records: VecDeque<String>,
-    /// The total length of `records`.
-    bytes: usize,
-    /// The bytes that each principal has added since the queue was last half empty.
-    added_bytes: BTreeMap<String, usize>,
+    records: VecDeque<(Holder, String)>,
+    /// The total length of each holder's records.
+    bytes: Usage,
 }
 
 impl RecordQueue {
     pub(super) const fn new(bytes_max: usize) -> Self {
-        let waiting = Mutex::new(Waiting { records: VecDeque::new(), bytes: 0, added_bytes: BTreeMap::new() });
+        let waiting = Mutex::new(Waiting { records: VecDeque::new(), bytes: Usage::new() });
         Self { bytes_max, waiting, added: Notify::const_new(), lost_total: AtomicU64::new(0) }
     }
 
-    pub(super) fn push(&self, record: String, principal: Option<&str>) {
+    pub(super) fn push(&self, record: String, holder: Holder) {
         let mut waiting = self.lock();
-        let mut has_room = waiting.bytes + record.len() <= self.bytes_max;
-        if waiting.bytes <= self.bytes_max / 2 {
-            waiting.added_bytes.clear();
-        } else if let Some(principal) = principal.filter(|_| has_room) {
-            let added = waiting.added_bytes.entry(principal.to_owned()).or_default();
-            has_room = *added < self.bytes_max / SHARES_COUNT;
-            *added += record.len();
-        }
-        if !has_room {
+        if record.len() > waiting.bytes.room(Pool::AuditQueue, holder, self.bytes_max) {
             self.lost_total.fetch_add(1, Ordering::Relaxed);
             return;
         }
-        waiting.bytes += record.len();
-        waiting.records.push_back(record);
+        waiting.bytes.take(holder, record.len());
+        waiting.records.push_back((holder, record));
         drop(waiting);
         self.added.notify_one();
     }
@@ -70,11 +62,11 @@ impl RecordQueue {
     fn take_batch(&self) -> Vec<String> {
         let (mut waiting, mut batch, mut bytes) = (self.lock(), Vec::new(), 0);
         while bytes < BATCH_BYTES && batch.len() < BATCH_RECORDS_MAX {
-            let Some(record) = waiting.records.pop_front() else { break };
+            let Some((holder, record)) = waiting.records.pop_front() else { break };
+            waiting.bytes.release(holder, record.len());
             bytes += record.len();
             batch.push(record);
         }
-        waiting.bytes -= bytes;
         batch
     }
 
@@ -83,8 +75,6 @@ impl RecordQueue {
     }
 }
 
-/// A principal's share of the second half is the size of the queue divided by this.
-const SHARES_COUNT: usize = 64;
 /// A batch ends with the record that reaches this size.
 const BATCH_BYTES: usize = 256 << 10;
 
@@ -96,9 +86,9 @@ mod tests {
     fn a_flood_from_one_principal_leaves_room_for_another() {
         let queue = RecordQueue::new(128);
         for _ in 0..200 {
-            queue.push("n".to_owned(), Some("noisy"));
+            queue.push("n".to_owned(), Holder(2));
         }
-        queue.push("q".to_owned(), Some("quiet"));
+        queue.push("q".to_owned(), Holder(3));
         assert_eq!(queue.take_batch().last().map(String::as_str), Some("q"));
     }
 
@@ -106,10 +96,10 @@ mod tests {
     fn a_full_queue_keeps_its_records_and_counts_the_new_ones() {
         let queue = RecordQueue::new(2);
         for record in ["a", "b", "c"] {
-            queue.push(record.to_owned(), None);
+            queue.push(record.to_owned(), Holder::ANONYMOUS);
         }
         assert_eq!(queue.take_batch(), ["a", "b"]);
-        queue.push("d".to_owned(), None);
+        queue.push("d".to_owned(), Holder::ANONYMOUS);
         assert_eq!((queue.take_batch(), queue.lost_total()), (vec!["d".to_owned()], 1));
     }
 }

@@ -13,8 +13,8 @@ use coordinators::registry::PrincipalGrants;
 use engine::driver::{ClusterDirectory, LiveToken, TokenDirectory};
 use model::grant::{AccessTarget, ResourceKind, StoredGrant};
 use model::{
-    AccessToken, BasinName, Batch, Command, Failure, Grant, InvalidName, NamePrefix, Operation, Operations, Principal,
-    Rejected, SecretHash, StreamName, TokenId, Unavailable,
+    AccessToken, BasinName, Batch, Command, Failure, Grant, Holder, InvalidName, NamePrefix, Operation, Operations,
+    Principal, Rejected, SecretHash, StreamName, TokenId, Unavailable,
 };
 use telemetry::clock::now_ms;
 
@@ -61,6 +61,7 @@ pub struct ExternalCredential {
 
 struct Client {
     credential: Credential,
+    holder: Holder,
     directory: Arc<ClusterDirectory>,
     stored: Mutex<StoredGrants>,
 }
@@ -102,7 +103,12 @@ impl Access {
     }
 
     fn of_credential(credential: Credential, directory: &Arc<ClusterDirectory>) -> Self {
-        let client = Arc::new(Client { credential, directory: Arc::clone(directory), stored: Mutex::default() });
+        let holder = match &credential {
+            Credential::Token { token, .. } => token.holder(),
+            Credential::External(external, _) => Holder::of_principal(&external.principal),
+        };
+        let client =
+            Arc::new(Client { credential, holder, directory: Arc::clone(directory), stored: Mutex::default() });
         Self::Limited(LimitedAccess { client, source: None, requirement: None })
     }
 
@@ -131,6 +137,12 @@ impl Access {
     #[must_use]
     pub fn principal(&self) -> Option<&Principal> {
         self.client().map(Client::principal)
+    }
+
+    /// Returns the holder towards whose share of each pool the client counts.
+    #[must_use]
+    pub fn holder(&self) -> Holder {
+        self.client().map_or(Holder::ANONYMOUS, |client| client.holder)
     }
 
     /// Returns the access token, if the client presented one.
@@ -358,7 +370,13 @@ impl Access {
     #[must_use]
     pub fn deny_because(&self, operation: Operation, on: AccessTarget<'_>, reason: impl Into<String>) -> ApiError {
         let (principal, resource) = (self.principal().map_or("", Principal::as_str), on.to_string());
-        audit::denied(&Denial { principal, operation: operation.as_str(), resource: &resource, source: self.source() });
+        audit::denied(&Denial {
+            principal,
+            holder: self.holder(),
+            operation: operation.as_str(),
+            resource: &resource,
+            source: self.source(),
+        });
         ApiError::new(Code::PermissionDenied, reason.into())
     }
 

@@ -21,10 +21,12 @@ use crate::auth::{Access, TokenCache};
 use crate::connection::h2_flood_guard::ReceivedFrames;
 use crate::connection::recv_buffer::RecvBuffer;
 use crate::connection::send_fairness::SendScheduler;
+use crate::connection::share::ConnectionShare;
 use crate::memory::eviction::{EvictionCandidate, select_victims};
 use crate::memory::{
     BudgetClient, Charge, MemoryCategory, MemoryPool, REQUEST_BYTES, WorkerMemoryBudget, memory_busy_error,
 };
+use crate::pool::Permits;
 use crate::shutdown_phase::ShutdownPhase;
 use crate::usage::worker::MeteredMinutes;
 
@@ -95,6 +97,7 @@ pub struct ClientConnection {
     deadline: Cell<Option<u32>>,
     /// The permissions with which the whole connection has authenticated. It is closed when they end.
     bound_access: RefCell<Access>,
+    share: ConnectionShare,
     /// True if the connection should close once its open requests are complete.
     is_draining: Cell<bool>,
     is_aborted: Cell<bool>,
@@ -310,6 +313,7 @@ impl ClientConnection {
             blocked_since: Cell::new(None),
             deadline: Cell::new(None),
             bound_access: RefCell::new(Access::Open),
+            share: ConnectionShare::default(),
             is_draining: Cell::new(false),
             is_aborted: Cell::new(false),
             metered_minutes: MeteredMinutes::default(),
@@ -329,6 +333,20 @@ impl ClientConnection {
             *last = Rc::clone(&budget_client);
         }
         budget_client
+    }
+
+    /// Counts the connection and its memory towards the shares of `access`. If the share of `permits` is used up, it
+    /// returns false, and the connection closes after its open requests.
+    #[must_use]
+    pub fn count_for(&self, access: &Access, permits: &Permits) -> bool {
+        if !self.share.count_for(access, permits) {
+            self.is_draining.set(true);
+            self.wake();
+            return false;
+        }
+        // Only an HTTP connection can carry the next request for another client, whom this share must not delay.
+        self.budget_client.count_for(access.holder(), !self.is_http());
+        true
     }
 
     /// Ties the whole connection to the token of `access`.
@@ -400,7 +418,7 @@ impl ClientConnection {
             return false;
         }
         let idle_max = if self.is_h2.get() { IDLE_H2_SECS_MAX } else { IDLE_SECS_MAX };
-        older(self.last_read.get(), idle_max)
+        older(self.last_read.get(), idle_max) || self.share.should_be_freed()
     }
 
     /// Returns true if the connection should close once its open requests are complete.

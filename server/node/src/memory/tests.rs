@@ -56,6 +56,21 @@ fn a_basin_leaves_a_fifth_to_others_on_however_many_connections() {
 }
 
 #[test]
+fn what_a_connection_already_holds_counts_for_its_latest_client() {
+    let (budget, _) = new_budget();
+    let connection = budget.connect();
+    let charge = connection.force_charge(MemoryCategory::Requests, 4 * MIB * 9 / 10);
+    let other = budget.connect();
+    other.count_for(Holder(2), false);
+    connection.count_for(Holder(2), false);
+    assert!(!other.has_share_left(MemoryPool::Requests));
+    assert!(other.can_charge(MemoryCategory::Requests, REQUEST_BYTES), "the next request may be another client's");
+    connection.count_for(Holder(3), false);
+    assert!(other.has_share_left(MemoryPool::Requests));
+    drop(charge);
+}
+
+#[test]
 fn small_holders_may_slightly_exceed_the_limit() {
     let (budget, _) = new_budget();
     let _full = budget.connect().force_charge(MemoryCategory::Bodies, 4 * MIB);

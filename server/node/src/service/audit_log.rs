@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::event::{Append, Op};
+use engine::event::{Append, Op, Read, ReadLimits, ReadStart, Reply};
 use futures_util::future::join_all;
 use model::config::RetentionPolicy;
 use model::record::{BatchBuilder, Span};
-use model::{Batch, Failure, StreamConfig, StreamName};
+use model::{Batch, Failure, Holder, Rejected, StreamConfig, StreamName};
 use serde_json::json;
 use telemetry::clock::now_ms;
 use tokio::time::sleep;
@@ -20,19 +20,23 @@ use super::streams::ensure_stream;
 use crate::audit::{self, AuditStream};
 use crate::auth::Access;
 use crate::settings::Settings;
+use crate::shard_client::unexpected_reply;
 use crate::shutdown_phase::ShutdownPhase;
 
 impl Services {
     /// Starts recording events if the settings enable the audit log. They wait for [`Self::run_audit_log`].
     pub fn enable_audit_log(&self, settings: &Settings) {
         if settings.audit_log {
-            audit::enable(self.router.leaders().local_id());
+            audit::enable(self.router.leaders().local_id(), settings.audit_change_rate.0);
         }
     }
 
     /// Aggregates and appends the events of this node. Never returns. Records are kept for `retention_days`, or forever
-    /// if that is 0.
-    pub async fn run_audit_log(&self, retention_days: u32) {
+    /// if that is 0. Those from before `trim_before_ms` (Unix milliseconds) are removed.
+    pub async fn run_audit_log(&self, retention_days: u32, trim_before_ms: Option<u64>) {
+        if let Some(time_ms) = trim_before_ms {
+            audit::request_trim(time_ms);
+        }
         let retention = match retention_days {
             0 => RetentionPolicy::Infinite,
             days => RetentionPolicy::AgeSecs(u64::from(days) * 86_400),
@@ -42,7 +46,38 @@ impl Services {
         }
         let aggregators = AuditStream::ALL.map(|stream| self.aggregate_attempts(stream));
         let writers = AuditStream::ALL.map(|stream| self.write_audit_stream(stream, retention));
-        tokio::join!(join_all(aggregators), join_all(writers));
+        tokio::join!(join_all(aggregators), join_all(writers), self.trim_on_request());
+    }
+
+    /// Removes old records whenever the operator requests it, even if the audit log is no longer enabled.
+    async fn trim_on_request(&self) {
+        loop {
+            let time_ms = audit::trim_requested().await;
+            join_all(AuditStream::ALL.map(|stream| retry(stream, async move || self.trim(stream, time_ms).await)))
+                .await;
+        }
+    }
+
+    /// Removes the records of a stream from before `time_ms`. The trim is recorded like any other.
+    async fn trim(&self, stream: AuditStream, time_ms: u64) -> Result<(), Failure> {
+        let client = self.shard_client.authorized(&Access::INTERNAL);
+        let target = self.router.target(&audit::basin(), StreamName::try_from(stream.name()).expect("a valid name"));
+        let first_seq_num_from = async |start| {
+            let limits = ReadLimits { count: Some(1), batches: 1, ..ReadLimits::default() };
+            let reply = client.request(Op::Read(Read::new(target.clone(), start, limits))).await?;
+            let Reply::Read(read) = reply else { unexpected_reply("a read", &reply) };
+            Ok::<_, Failure>(read.batches.first().map_or(read.next_seq_num, |batch| batch.last.seq_num))
+        };
+        let first_seq_num = match first_seq_num_from(ReadStart::SeqNum(0)).await {
+            Err(Failure::Rejected(Rejected::StreamNotFound(..))) => return Ok(()),
+            result => result?,
+        };
+        let up_to = first_seq_num_from(ReadStart::Timestamp(time_ms)).await?;
+        if up_to > first_seq_num {
+            client.request(Op::Append(Append::new(target.clone(), trim_batch(up_to)))).await?;
+            tracing::warn!(stream = stream.name(), count = up_to - first_seq_num, "removed audit records");
+        }
+        Ok(())
     }
 
     /// Closes the windows of a stream. A window stays open for a second for each record of the previous one, so a node
@@ -67,8 +102,8 @@ impl Services {
         }
         let (client, basin) = (self.shard_client.authorized(&Access::INTERNAL), audit::basin());
         let name = StreamName::try_from(stream.name()).expect("a valid name");
-        // Changes have no limit on their size, because whoever reached it could remove the record of an earlier one.
-        let retention_bytes = (stream != AuditStream::Changes).then_some(ATTEMPTS_BYTES);
+        // The records of principals have no size limit, because whoever reached it would remove those of others.
+        let retention_bytes = (stream == AuditStream::AuthenticationFailures).then_some(FAILURES_BYTES);
         let config = StreamConfig { retention: Some(retention), retention_bytes, ..StreamConfig::default() };
         retry(stream, async || ensure_stream(client, &self.router, &basin, name.clone(), &config).await.map(drop))
             .await;
@@ -78,7 +113,7 @@ impl Services {
             let lost_count = stream.queue().lost_total();
             if lost_count > reported_count {
                 tracing::error!(stream = stream.name(), count = lost_count - reported_count, "audit records were lost");
-                stream.push(json!({ "lost": lost_count - reported_count }), now_ms());
+                stream.push(json!({ "lost": lost_count - reported_count }), Holder::ANONYMOUS, now_ms());
                 reported_count = lost_count;
             }
             retry(stream, async || client.request(Op::Append(append.clone())).await.map(drop)).await;
@@ -108,8 +143,18 @@ fn batch_of(records: &[String]) -> Batch {
     builder.finish().expect("the queue returns at least one record")
 }
 
-/// The metered bytes that each stream of failed attempts retains.
-const ATTEMPTS_BYTES: u64 = 8 << 20;
+fn trim_batch(up_to: u64) -> Batch {
+    let mut builder = BatchBuilder::new([TRIM_HEADER, &up_to.to_be_bytes()].concat().into());
+    let headers = Span::new(0, TRIM_HEADER.len()).expect("small");
+    let body = Span::new(TRIM_HEADER.len(), size_of::<u64>()).expect("small");
+    builder.push(None, headers, body).expect("a well formed command");
+    builder.finish().expect("one record")
+}
+
+/// The encoded `AppendRecord.headers` of a trim command: an empty name and the value `trim`.
+const TRIM_HEADER: &[u8] = b"\x12\x06\x12\x04trim";
+/// The metered bytes that the stream of failed authentications retains.
+const FAILURES_BYTES: u64 = 8 << 20;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// An election is over sooner, and needs no warning.
 const FAILURES_BEFORE_WARNING: u64 = 5;

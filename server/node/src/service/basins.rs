@@ -53,7 +53,8 @@ impl Caller<'_> {
         #[cfg(feature = "faults")]
         self.services.require_test_level(&spec.basin).await?;
         let request_key = token.map(|token| request_key(token, &json::basin_config(&spec.config)));
-        self.basin_request(Op::CreateBasin { basin: spec.basin, config: spec.config, request_key }).await
+        let holder = self.access.holder();
+        self.basin_request(Op::CreateBasin { basin: spec.basin, config: spec.config, request_key, holder }).await
     }
 
     /// Creates a basin, or replaces its configuration.
@@ -119,7 +120,8 @@ pub(crate) async fn ensure_basin(
     config: BasinConfig,
 ) -> Result<(BasinInfo, Provision), Failure> {
     check_not_reserved(&basin)?;
-    let (basin, provision) = expect_basin(client.request(Op::EnsureBasin { basin, config }).await?);
+    let op = Op::EnsureBasin { basin, config, holder: client.holder() };
+    let (basin, provision) = expect_basin(client.request(op).await?);
     if let Provision::Updated(losses) = provision {
         log_losses(client, &basin, losses);
     }
@@ -133,7 +135,7 @@ pub(crate) async fn ensure_basin(
 pub async fn auto_create_basin(client: AuthorizedClient<'_>, basin: BasinName) -> Result<(), Failure> {
     check_not_reserved(&basin)?;
     let config = BasinConfig { create_stream_on_append: true, ..BasinConfig::default() };
-    match client.request(Op::CreateBasin { basin, config, request_key: None }).await {
+    match client.request(Op::CreateBasin { basin, config, request_key: None, holder: client.holder() }).await {
         Ok(_) | Err(Failure::Rejected(Rejected::BasinExists(_))) => Ok(()),
         Err(failure) => Err(failure),
     }

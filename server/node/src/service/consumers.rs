@@ -22,7 +22,7 @@ use model::consumer::{
     CONSUMERS_PER_BASIN_MAX, CONSUMERS_PER_STREAM_MAX, ConsumerId, ConsumerKey, ConsumerLag, ConsumerName, CursorKey,
 };
 use model::grant::AccessTarget;
-use model::{BasinId, GroupId, Operation};
+use model::{BasinId, GroupId, Holder, Operation};
 use ring::rand::{self, SystemRandom};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -165,10 +165,10 @@ impl Services {
     /// Returns an epoch that is higher than that of every earlier session, even one from before a restore.
     ///
     /// # Errors
-    /// 404 `consumer_not_found`, or 429 if the basin starts too many sessions. Also fails if the metadata group has no
+    /// 404 `consumer_not_found`, or 429 if `holder` starts too many sessions. Also fails if the metadata group has no
     /// leader.
-    pub async fn take_epoch(&self, consumer: &Consumer) -> Result<u64, ApiError> {
-        self.shard_client.admit_epoch(consumer.basin).await?;
+    pub async fn take_epoch(&self, consumer: &Consumer, holder: Holder) -> Result<u64, ApiError> {
+        self.shard_client.admit_epoch(holder.principal_or_basin(consumer.basin)).await?;
         let change = ConsumerChange::TakeEpoch(consumer.id);
         let outcome = self.change_consumer(&Access::INTERNAL, consumer.basin, change).await?;
         let ConsumerOutcome::Epoch(epoch) = outcome else { return Err(not_found(&consumer.name)) };
@@ -276,8 +276,8 @@ fn creation_error(refusal: CreationRefusal, name: &ConsumerName) -> ApiError {
         CreationRefusal::TooMany => (
             Code::QuotaExhausted,
             format!(
-                "the basin has {CONSUMERS_PER_BASIN_MAX} consumers, or its share of the {CONSUMERS_MAX} that all \
-                 basins can have; delete unused consumers"
+                "the basin has {CONSUMERS_PER_BASIN_MAX} consumers, all basins have {CONSUMERS_MAX}, or this \
+                 principal has its share of either; delete unused consumers"
             ),
         ),
         CreationRefusal::TooManyMatches => (

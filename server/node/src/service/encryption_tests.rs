@@ -1,10 +1,10 @@
 //! Tests that encrypted records decrypt only with the same key and for the same stream.
 
 use bytes::Bytes;
-use model::Position;
 use model::limits::BATCH_RECORDS_MAX;
 use model::placement::{BasinId, GroupId};
 use model::stored::{StoredRecords, put_batch};
+use model::{Holder, Position};
 use proptest::prelude::*;
 
 use super::*;
@@ -23,6 +23,7 @@ fn target(basin: &str, stream: &str) -> Target {
         stream: stream.try_into().expect("a name"),
         stream_id: None,
         create_token: model::claim::CreateToken::default(),
+        holder: Holder::ANONYMOUS,
     }
 }
 

@@ -3,18 +3,17 @@
 //! Leases are an extension to the S2 API. Acquiring, renewing and releasing a lease require the `fence` operation of an
 //! access token.
 
-use std::cell::Cell;
-use std::rc::Rc;
 use std::time::Duration;
 
 use api::{ApiError, Code};
 use engine::event::{BasinInfo, LeaseInfo, LeaseRequest, Op, Reply, Target};
 use model::lease::{LeaseDuration, LeaseHolder};
-use model::{Failure, FencingToken, StreamName, Unavailable};
+use model::{Failure, FencingToken, Pool, StreamName, Unavailable};
 use ring::rand::{SecureRandom, SystemRandom};
 use tokio::time::Instant;
 
 use super::Caller;
+use crate::pool::Permits;
 use crate::shard_client::router::check_not_deleting;
 use crate::shard_client::unexpected_reply;
 use crate::shutdown_phase::ShutdownPhase;
@@ -28,26 +27,13 @@ const WAIT_MS_MAX: u64 = 60_000;
 /// Random bytes in a lease token. The hex encoding fits the 36-byte limit of a fencing token.
 const TOKEN_BYTES: usize = 16;
 
-/// Counts the requests of a worker that wait for a lease.
-#[derive(Debug, Default)]
-pub struct LeaseWaiters(Rc<Cell<usize>>);
+/// The requests of a worker that wait for a lease.
+#[derive(Debug)]
+pub struct LeaseWaiters(Permits);
 
-/// Counts one waiting request until dropped.
-struct LeaseWaitGuard(Rc<Cell<usize>>);
-
-impl LeaseWaiters {
-    fn enter(&self) -> Result<LeaseWaitGuard, ApiError> {
-        if self.0.get() >= WAITS_MAX {
-            return Err(Failure::from(Unavailable::Busy { retry_after_ms: RETRY_AFTER_MS }).into());
-        }
-        self.0.set(self.0.get() + 1);
-        Ok(LeaseWaitGuard(Rc::clone(&self.0)))
-    }
-}
-
-impl Drop for LeaseWaitGuard {
-    fn drop(&mut self) {
-        self.0.set(self.0.get() - 1);
+impl Default for LeaseWaiters {
+    fn default() -> Self {
+        Self(Permits::new(Pool::LeaseWaits, WAITS_MAX))
     }
 }
 
@@ -182,7 +168,8 @@ async fn acquire(
             return Err(Failure::from(Unavailable::Draining).into());
         }
         if waiting.is_none() {
-            waiting = Some(caller.services.lease_waits.enter()?);
+            let permit = caller.services.lease_waits.0.try_acquire(caller.access.holder());
+            waiting = Some(permit.ok_or(Unavailable::Busy { retry_after_ms: RETRY_AFTER_MS })?);
         }
         let pause = Duration::from_millis(lease.expires_in_ms.max(1)).min(POLL_INTERVAL).min(remaining);
         // Wake up immediately if the server starts draining.

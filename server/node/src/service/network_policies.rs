@@ -52,7 +52,10 @@ impl Caller<'_> {
                 Err(ApiError::new(Code::ResourceAlreadyExists, format!("network policy `{}` already exists", id.slug)))
             }
             PolicyOutcome::TooMany => {
-                let reason = format!("limit of {POLICIES_MAX} network policies reached; delete unused policies");
+                let reason = format!(
+                    "limit of {POLICIES_MAX} network policies reached, or this principal's share of it; delete unused \
+                     policies"
+                );
                 Err(ApiError::new(Code::QuotaExhausted, reason))
             }
             PolicyOutcome::Deleted | PolicyOutcome::NotFound => unreachable!("not the outcome of a creation"),

@@ -3,7 +3,6 @@
 use api::rate_limit::{ListRateLimitsResponse, RateLimitInfo, SetRateLimitsRequest, SubjectKind};
 use api::{ApiError, Code};
 use coordinators::registry::{LimitSubject, RegistryRequest, RegistryResponse, StoredLimits};
-use model::grant::{ResourceKind, ResourceSet};
 use model::principal::OIDC_GROUP;
 use model::token::{AccessTarget, Operation};
 use model::{BasinName, InvalidName, Principal};
@@ -65,13 +64,7 @@ impl Caller<'_> {
     }
 
     async fn change_limits(&self, subject: LimitSubject, limits: Option<StoredLimits>) -> Result<(), ApiError> {
-        let all = ResourceSet::all();
-        let on = match subject {
-            LimitSubject::Principal(_) => AccessTarget::default().with_names(ResourceKind::Principal, Some(&all)),
-            LimitSubject::Basin(_) => AccessTarget::ALL_BASINS,
-        };
-        let is_delegated = !self.access.permits(Operation::AlterLimits, on);
-        let response = self.registry_request(RegistryRequest::SetLimits { subject, limits, is_delegated }).await?;
+        let response = self.registry_request(RegistryRequest::SetLimits { subject, limits }).await?;
         if let RegistryResponse::Refused(refusal) = response {
             return Err(ApiError::new(Code::QuotaExhausted, refusal.message));
         }

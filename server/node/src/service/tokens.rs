@@ -8,7 +8,7 @@ use api::{ApiError, Code};
 use engine::event::Op;
 use model::grant::{AccessTarget, ResourceKind, ResourceSet};
 use model::token::ScramVerifier;
-use model::{AccessToken, Grant, Operation, Principal, Rejected, Scope, TokenId};
+use model::{AccessToken, Grant, Holder, Operation, Principal, Rejected, Scope, TokenId};
 use telemetry::clock::now_ms;
 use zeroize::Zeroizing;
 
@@ -47,6 +47,7 @@ impl Caller<'_> {
             expires_sub_ns: spec.expires_sub_ns,
             auto_prefix_streams: spec.auto_prefix_streams,
             network_policy: self.policy_for_new_token(spec.network_policy)?,
+            issuer: self.issuer_of_new_token(),
             ..AccessToken::new(spec.id, secret.hash(), self.without_unheld_defaults(spec.scope), now_ms)
         };
         self.check_token_within(&token)?;
@@ -114,6 +115,13 @@ impl Caller<'_> {
         let stored = self.services.router.cluster_directory().grants().of(&Principal::of_token(&token.id)).cloned();
         let context = format!("a token with the ID `{}` would have the grants of that principal", token.id);
         stored.iter().flat_map(|held| held.grants()).try_for_each(|grant| self.check_may_pass_on(grant, &context))
+    }
+
+    /// Returns the holder whose share a new token has, so that nobody gains by issuing tokens. Only the tokens that an
+    /// administrator issues have shares of their own.
+    fn issuer_of_new_token(&self) -> Holder {
+        let holder = self.access.holder();
+        if holder.has_share() && !self.manages_all_grants() { holder } else { Holder::ANONYMOUS }
     }
 
     /// Returns the expiry of a new token, which defaults to the issuer's and must not exceed it.

@@ -10,6 +10,7 @@ use model::claim::CLASS_SHARDS_MAX;
 use model::placement::GROUPS_COUNT_MAX;
 use peers::identity::JoinSecret;
 use replication::ReplicaConfig;
+use telemetry::clock::now_ms;
 
 use super::{AuthChoice, Settings, StorageClass, recorded_shards_count};
 
@@ -30,6 +31,7 @@ impl Settings {
         self.check_kafka()?;
         self.check_tls()?;
         self.check_identities()?;
+        self.audit_trim_before_ms()?;
         if !api::json::is_location(&self.location) {
             bail!("location is `{}`, but must be 1 to 64 letters, digits, colons, periods and hyphens", self.location);
         }
@@ -76,6 +78,20 @@ impl Settings {
             bail!("worker-bytes-max is {}, but must be at least {WORKER_BYTES_MIN}", self.worker_bytes_max);
         }
         Ok(())
+    }
+
+    /// Returns `audit-trim-before` in Unix milliseconds, if it is set.
+    ///
+    /// # Errors
+    ///
+    /// A message for the operator, unless it is a time in the past.
+    pub fn audit_trim_before_ms(&self) -> anyhow::Result<Option<u64>> {
+        let text = &self.audit_trim_before;
+        match api::json::parse_rfc3339(text) {
+            None if text.is_empty() => Ok(None),
+            Some((time_ms, _)) if time_ms <= now_ms() => Ok(Some(time_ms)),
+            Some(_) | None => bail!("audit-trim-before is `{text}`, but must be a past time like 2026-12-30T12:00:00Z"),
+        }
     }
 }
 

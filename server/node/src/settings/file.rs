@@ -71,6 +71,8 @@ pub struct SettingsFile {
 pub struct ReloadedSettings {
     /// The new log filter, unless a flag or an environment variable overrides it.
     pub log_filter: Option<String>,
+    /// The file's `audit-trim-before`, in Unix milliseconds.
+    pub audit_trim_before_ms: Option<u64>,
     /// The other keys whose values have changed since start-up.
     pub changed: Vec<&'static str>,
 }
@@ -93,9 +95,11 @@ impl SettingsFile {
     /// A message for the operator, if the file cannot be read or is invalid.
     pub fn reload(&self) -> anyhow::Result<ReloadedSettings> {
         let file = read_file(&self.path)?;
-        let keys = SETTINGS.iter().map(|info| info.flag).filter(|key| *key != "log-filter");
+        let keys =
+            SETTINGS.iter().map(|info| info.flag).filter(|key| !matches!(*key, "log-filter" | "audit-trim-before"));
         let changed = keys.filter(|key| self.texts.get(key) != file.texts.get(key)).collect();
+        let audit_trim_before_ms = file.settings.audit_trim_before_ms()?;
         let log_filter = self.controls_log_filter.then_some(file.settings.log_filter);
-        Ok(ReloadedSettings { log_filter, changed })
+        Ok(ReloadedSettings { log_filter, audit_trim_before_ms, changed })
     }
 }

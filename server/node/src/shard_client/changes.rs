@@ -25,9 +25,12 @@ use crate::audit::{self, Change};
 
 impl AuthorizedClient<'_> {
     /// Starts the audit record of an operation, if it is an administrative change and the audit log is enabled.
-    pub(super) fn change_of(self, op: &Op) -> Option<Box<Change>> {
-        let change = if audit::is_enabled() { describe(&self.client.0.router, op)? } else { return None };
-        Some(Box::new(change.by(self.access.principal().map(Principal::as_str), self.access.source())))
+    /// Fails if the client has exceeded its rate of changes.
+    pub(super) fn change_of(self, op: &Op) -> Result<Option<Box<Change>>, Failure> {
+        let change = if audit::is_enabled() { describe(&self.client.0.router, op) } else { None };
+        let Some(change) = change else { return Ok(None) };
+        let change = change.by(self.access.principal().map(Principal::as_str), self.access.source());
+        Ok(Some(Box::new(change.admit(self.access.holder())?)))
     }
 }
 

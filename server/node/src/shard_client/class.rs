@@ -66,7 +66,7 @@ impl AuthorizedClient<'_> {
         if self.is_direct(&op) {
             return self.request(op).await.map(|reply| (reply, StreamLocation::BY_NAME));
         }
-        let change = self.change_of(&op);
+        let change = self.change_of(&op)?;
         let result = self.request_routed(op).await;
         if let Some(change) = change {
             super::changes::finish(*change, result.as_ref().map(|(reply, _)| reply));

@@ -9,7 +9,9 @@ use engine::event::{BasinInfo, Op, StreamSpec, Target};
 use http::{HeaderMap, HeaderName};
 use model::claim::CreateToken;
 use model::kafka::TopicId;
-use model::{BasinId, BasinName, GroupId, Operation, Rejected, Routes, ShardId, Slot, StreamConfig, StreamName};
+use model::{
+    BasinId, BasinName, GroupId, Holder, Operation, Rejected, Routes, ShardId, Slot, StreamConfig, StreamName,
+};
 use replication::control::ClusterMap;
 use tokio::sync::watch;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -247,6 +249,7 @@ impl Router {
             stream,
             stream_id: None,
             create_token: CreateToken::default(),
+            holder: Holder::ANONYMOUS,
         }
     }
 }

@@ -23,8 +23,7 @@ impl AuthorizedClient<'_> {
     /// See [`AuthorizedClient::submit`].
     pub fn submit_for_subscription(self, request: Request) -> Result<PendingReply, SubmitError> {
         let Some(node) = request.node else { return self.submit(request.op) };
-        self.access.check().map_err(SubmitError::Unauthorized)?;
-        self.client.send_to(node, request.op)
+        self.send_to(node, request.op)
     }
 
     /// Sends a follow for committed records below `seen_tail` to the nearest replica, and awaits the reply.
@@ -35,13 +34,12 @@ impl AuthorizedClient<'_> {
     /// # Errors
     /// Returns the leader's failure, `Busy` if the queue is full, or the failure for an ended token.
     pub async fn read_turn(self, op: Op, seen_tail: u64) -> Result<Reply, Failure> {
-        self.access.check()?;
         let leaders = self.client.0.router.leaders();
         let is_followed_here = |group: GroupId| {
             !group.is_class_group() && leaders.remote_leader(group).is_some() && leaders.shard_of(group).is_some()
         };
         let nearby = if op.group().is_some_and(is_followed_here) {
-            let pending = self.client.send_to(leaders.local_id(), op.clone().on_follower(0))?;
+            let pending = self.send_to(leaders.local_id(), op.clone().on_follower(0))?;
             Some(pending.await).filter(|reply| matches!(reply, Reply::Read(_)))
         } else {
             self.submit_continuation(op.clone(), Some(seen_tail))?.await

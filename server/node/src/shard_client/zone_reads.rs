@@ -89,8 +89,7 @@ impl AuthorizedClient<'_> {
         let Some(node) = seen_tail.and(op.group()).and_then(|group| self.client.zone_follower(group)) else {
             return Ok(PendingRead { reply: self.submit(op)?, tail_min: None });
         };
-        self.access.check().map_err(SubmitError::Unauthorized)?;
-        Ok(PendingRead { reply: self.client.send_to(node, op.on_follower(0))?, tail_min: seen_tail })
+        Ok(PendingRead { reply: self.send_to(node, op.on_follower(0))?, tail_min: seen_tail })
     }
 
     /// Like [`AuthorizedClient::submit_continuation`], but awaits the reply, and falls back to the leader itself.
@@ -99,8 +98,7 @@ impl AuthorizedClient<'_> {
     /// See [`AuthorizedClient::request`].
     pub async fn continue_read(self, op: Op, seen_tail: u64) -> Result<Reply, Failure> {
         if let Some(node) = op.group().and_then(|group| self.client.zone_follower(group)) {
-            self.access.check()?;
-            let reply = self.client.send_to(node, op.clone().on_follower(0))?;
+            let reply = self.send_to(node, op.clone().on_follower(0))?;
             if let Some(reply) = (PendingRead { reply, tail_min: Some(seen_tail) }).await {
                 return Ok(reply);
             }

@@ -58,7 +58,7 @@ impl GrpcCall<'_> {
         // The permission on the stream is checked when the first message arrives.
         self.access.permit_any(&APPEND_OPERATIONS, AccessTarget::default())?;
         AppendRequestOptions::from_headers(self.headers(), &self.access)?;
-        let slot = self.worker.sessions.register(&self.worker.connections, self.connection)?.with_access(&self.access);
+        let slot = self.worker.sessions.register(&self.worker.connections, self.connection, &self.access)?;
         let permit = self.worker.rate_limiter.acquire_principal_permit(self.access.principal());
         let slot = slot.with_permit(permit.map_err(ApiError::from)?);
         Ok(GrpcBodyState::AppendStarting(Box::new(AppendStart::new(self, slot, body, encoding))))
@@ -81,7 +81,7 @@ impl GrpcCall<'_> {
     pub(super) async fn read_session(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let (read, query) = self.authorize_read(message)?;
         let (worker, AuthorizedRead { access, basin, name, .. }) = (self.worker, &read);
-        let slot = worker.sessions.register(&worker.connections, self.connection)?.with_access(access);
+        let slot = worker.sessions.register(&worker.connections, self.connection, access)?;
         let permit = worker.rate_limiter.acquire_stream_permit(access.principal(), &basin.name, name);
         let slot = slot.with_permit(permit.map_err(ApiError::from)?);
         let opened = self.start_read(&read, query, MemoryCategory::Sessions).await?;

@@ -28,7 +28,7 @@ pub(crate) async fn read(
     parts: &Parts,
     body: RequestBody,
 ) -> Result<BufferedBody, ApiError> {
-    let access = worker.services.authenticate(&parts.headers, &connection.token_cache).await;
+    let access = worker.authenticate(&parts.headers, connection).await;
     match (access, negotiate::content_encoding(header(&parts.headers, CONTENT_ENCODING))) {
         (Ok(access), Ok(encoding)) => {
             let limit = BodyLimit { bytes_max: CONTROL_BYTES_MAX, code: Code::BadJson, content: BodyContent::Document };

@@ -32,7 +32,7 @@ pub(crate) async fn serve(
     body: RequestBody,
 ) -> Result<HttpResponse, ApiError> {
     let services = &worker.services;
-    let access = match services.authenticate(&parts.headers, &connection.token_cache).await.and_then(authorize) {
+    let access = match worker.authenticate(&parts.headers, connection).await.and_then(authorize) {
         Ok(access) => access,
         Err(error) => {
             tokio::task::spawn_local(drain(body));

@@ -82,7 +82,7 @@ pub(crate) async fn read(
             (ReadWire::Sse(format, resumed.unwrap_or_default()), "text/event-stream", query)
         }
     };
-    let slot = worker.sessions.register(&worker.connections, connection)?.with_access(access);
+    let slot = worker.sessions.register(&worker.connections, connection, access)?;
     let slot = slot.with_permit(worker.rate_limiter.acquire_stream_permit(access.principal(), &basin.name, &stream)?);
     let target = worker.services.router.target(basin, stream);
     let opened = open_read(caller, headers, basin, target, query, &budget_client, MemoryCategory::Sessions).await?;

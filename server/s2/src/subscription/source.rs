@@ -70,7 +70,8 @@ impl SessionSource {
                 SubscriptionSource::Unnamed { basin: self.basin_id, prefix: prefix.clone(), start: ConsumerStart::Now }
             }
             FollowedStreams::Named(consumer, _) => {
-                SubscriptionSource::Named { consumer: consumer.key(), epoch: services.take_epoch(consumer).await? }
+                let epoch = services.take_epoch(consumer, self.access.holder()).await?;
+                SubscriptionSource::Named { consumer: consumer.key(), epoch }
             }
         })
     }

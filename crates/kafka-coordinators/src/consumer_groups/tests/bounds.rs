@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use model::kafka::ErrorCode;
+use model::pool::{Holder, Pool, Usage};
 
 use super::harness::*;
 use crate::consumer_groups::GroupState::{Empty, PreparingRebalance, Stable};
@@ -68,7 +69,7 @@ fn pending_members_are_bounded() {
 #[test]
 fn groups_with_members_are_bounded() {
     let mut host = Host::new();
-    for number in 0..(ACTIVE_GROUPS_MAX * 4).div_ceil(5) {
+    for number in 0..Usage::new().room(Pool::ActiveGroups, Holder(2), ACTIVE_GROUPS_MAX) {
         host.key = key(&number.to_string());
         host.send(GroupOp::Join(consumer()));
     }
@@ -77,6 +78,10 @@ fn groups_with_members_are_bounded() {
     host.key = key("one more");
     assert_eq!(host.call(GroupOp::Join(consumer())), failed(ErrorCode::CoordinatorNotAvailable));
     host.key = GroupKey::new(model::BasinId(8), "of another basin").unwrap();
+    host.send(GroupOp::Join(consumer()));
+    assert!(host.responses.is_empty());
+    host.key = key("of a principal in the same basin");
+    host.store.holder = Holder(2);
     host.send(GroupOp::Join(consumer()));
     assert!(host.responses.is_empty());
 }

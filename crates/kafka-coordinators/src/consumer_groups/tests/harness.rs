@@ -19,6 +19,7 @@ pub(super) const DELAY_MS: u64 = GroupConfig::DEFAULT.initial_rebalance_delay_ms
 pub(super) struct Store {
     pub(super) rows: BTreeMap<Bytes, Bytes>,
     pub(super) is_full: bool,
+    pub(super) holder: model::Holder,
     pub(super) written_bytes: usize,
 }
 
@@ -56,6 +57,10 @@ impl RowStore for Store {
 
     fn is_full(&self) -> bool {
         self.is_full
+    }
+
+    fn holder(&self) -> model::Holder {
+        self.holder
     }
 }
 

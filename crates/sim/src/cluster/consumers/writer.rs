@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use engine::event::{Append, Op, Reply, StreamSpec, Target};
 use model::claim::CreateToken;
-use model::{GroupId, Slot, StreamName};
+use model::{GroupId, Holder, Slot, StreamName};
 
 use super::{Caller, ConsumerWorkload};
 use crate::cluster::Cluster;
@@ -79,7 +79,15 @@ impl ConsumerWorkload {
     fn target(&self, cluster: &Cluster, stream: usize) -> Target {
         let (basin, stream) = (self.basin.name.clone(), StreamName::try_from(name_of(stream).as_str()).expect("valid"));
         let group = cluster.routes.group(Slot::of(&basin, &stream));
-        Target { group, basin_id: self.basin.id, basin, stream, stream_id: None, create_token: CreateToken::default() }
+        Target {
+            group,
+            basin_id: self.basin.id,
+            basin,
+            stream,
+            stream_id: None,
+            create_token: CreateToken::default(),
+            holder: Holder::ANONYMOUS,
+        }
     }
 }
 

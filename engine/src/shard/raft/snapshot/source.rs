@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use model::{BasinName, NodeId};
+use model::{BasinName, Holder, NodeId};
 use tiering::{Chunk, ChunkList};
 
 use crate::event::{BackupMessage, Effects, Now, Read, ReadLimits, ReadStart, Reply, ReplyTo, Target};
@@ -280,6 +280,7 @@ impl Replicator {
             stream: stream.name.clone(),
             stream_id: Some(range.stream),
             create_token: model::claim::CreateToken::default(),
+            holder: Holder::ANONYMOUS,
         };
         source.last_id += 1;
         let token = source.last_id;

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use model::consumer::ConsumerId;
 use model::planted_bugs::Mutation;
-use model::{BasinId, NamePrefix, StreamId};
+use model::{BasinId, Holder, NamePrefix, StreamId};
 
 use crate::event::{ReplyTo, Turn, TurnPoll, TurnProgress};
 use crate::stream::state::{Lifecycle, Stream};
@@ -22,6 +22,8 @@ pub(super) struct Attachment {
     pub(super) prefix: NamePrefix,
     /// `None` for an unnamed subscription.
     pub(super) consumer: Option<ConsumerId>,
+    /// The holder of an unnamed subscription.
+    pub(super) holder: Holder,
     /// True while the leader scans the consumer's streams. No stream is tracked until then.
     pub(super) is_scanning: bool,
     pub(super) poll: Option<WaitingPoll>,
@@ -82,6 +84,7 @@ impl Attachment {
             basin,
             prefix,
             consumer,
+            holder: Holder::ANONYMOUS,
             is_scanning: false,
             poll: None,
             is_woken: false,

@@ -1,7 +1,7 @@
-//! Each basin's share of a worker's requests to groups, for the requests of named consumers.
+//! Each holder's fixed allowance of a worker's requests to groups, for the requests of named consumers.
 //!
 //! One commit or query of the lag becomes a request to each of many groups, so a few clients could take all of the
-//! worker's slots. Each pair of a basin and a group therefore has a semaphore. A basin waits only for itself, and an
+//! worker's slots. Each pair of a holder and a group therefore has a semaphore. A holder waits only for itself, and an
 //! unavailable group holds only its own permits.
 
 use std::cell::RefCell;
@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use engine::event::{Op, Reply};
-use model::{BasinId, Failure, GroupId, Unavailable};
+use model::{BasinId, Failure, GroupId, Holder, Unavailable};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
@@ -19,11 +19,11 @@ use super::{AuthorizedClient, ShardClient};
 
 /// The semaphores of one worker. Each exists while a request holds or awaits one of its permits.
 #[derive(Default)]
-pub(super) struct BasinShares(RefCell<HashMap<(BasinId, GroupId), Weak<Semaphore>>>);
+pub(super) struct Allowances(RefCell<HashMap<(Holder, GroupId), Weak<Semaphore>>>);
 
 impl AuthorizedClient<'_> {
-    /// Like [`AuthorizedClient::request`], within the share that `basin` has of the requests to `group`. The caller
-    /// must have a timeout.
+    /// Like [`AuthorizedClient::request`], within the client's allowance of the requests to `group` for `basin`.
+    /// The caller must have a timeout.
     pub(crate) async fn request_in_share(self, basin: BasinId, group: GroupId, op: Op) -> Result<Reply, Failure> {
         let state = &self.client.0;
         let permits_count = if group.is_class_group() {
@@ -31,22 +31,23 @@ impl AuthorizedClient<'_> {
         } else {
             (DATA_REQUESTS_MAX / state.router.data_groups().count().max(1)).max(GROUP_REQUESTS_MIN)
         };
-        let permit = state.basin_shares.acquire(basin, group, permits_count).await;
+        let holder = self.access.holder().principal_or_basin(basin);
+        let permit = state.allowances.acquire(holder, group, permits_count).await;
         let (client, access) = (self.client.clone(), self.access.clone());
         run_with_permit(permit, async move { client.authorized(&access).request(op).await }).await
     }
 }
 
 impl ShardClient {
-    /// Waits until a session of `basin` may write its epoch to the metadata group. Fails with `Busy` after a timeout.
-    pub(crate) async fn admit_epoch(&self, basin: BasinId) -> Result<(), Failure> {
-        self.0.basin_shares.admit_epoch(basin).await
+    /// Waits until a session of `holder` may write its epoch to the metadata group. Fails with `Busy` after a timeout.
+    pub(crate) async fn admit_epoch(&self, holder: Holder) -> Result<(), Failure> {
+        self.0.allowances.admit_epoch(holder).await
     }
 }
 
-impl BasinShares {
-    async fn admit_epoch(&self, basin: BasinId) -> Result<(), Failure> {
-        let acquired = timeout(EPOCH_WAIT_MAX, self.acquire(basin, GroupId::METADATA, EPOCHS_PER_INTERVAL_MAX)).await;
+impl Allowances {
+    async fn admit_epoch(&self, holder: Holder) -> Result<(), Failure> {
+        let acquired = timeout(EPOCH_WAIT_MAX, self.acquire(holder, GroupId::METADATA, EPOCHS_PER_INTERVAL_MAX)).await;
         let permit = acquired.map_err(|_| Unavailable::Busy { retry_after_ms: EPOCH_RETRY_AFTER_MS })?;
         spawn_local(async move {
             sleep(EPOCH_INTERVAL).await;
@@ -56,14 +57,14 @@ impl BasinShares {
     }
 
     /// Waits for one of `permits_count` permits, in the order of arrival.
-    async fn acquire(&self, basin: BasinId, group: GroupId, permits_count: usize) -> OwnedSemaphorePermit {
-        let semaphore = self.semaphore(basin, group, permits_count);
+    async fn acquire(&self, holder: Holder, group: GroupId, permits_count: usize) -> OwnedSemaphorePermit {
+        let semaphore = self.semaphore(holder, group, permits_count);
         semaphore.acquire_owned().await.expect("the semaphore is never closed")
     }
 
-    fn semaphore(&self, basin: BasinId, group: GroupId, permits_count: usize) -> Arc<Semaphore> {
+    fn semaphore(&self, holder: Holder, group: GroupId, permits_count: usize) -> Arc<Semaphore> {
         let mut semaphores = self.0.borrow_mut();
-        if let Some(semaphore) = semaphores.get(&(basin, group)).and_then(Weak::upgrade) {
+        if let Some(semaphore) = semaphores.get(&(holder, group)).and_then(Weak::upgrade) {
             return semaphore;
         }
         if semaphores.len() == semaphores.capacity() {
@@ -73,7 +74,7 @@ impl BasinShares {
             semaphores.reserve(live_count);
         }
         let semaphore = Arc::new(Semaphore::new(permits_count));
-        semaphores.insert((basin, group), Arc::downgrade(&semaphore));
+        semaphores.insert((holder, group), Arc::downgrade(&semaphore));
         semaphore
     }
 }
@@ -87,12 +88,12 @@ async fn run_with_permit<T: 'static>(permit: OwnedSemaphorePermit, request: impl
     task.await.expect("a request does not panic")
 }
 
-/// The outstanding requests of a basin, which are divided equally among the data groups.
+/// The outstanding requests of a holder, which are divided equally among the data groups.
 const DATA_REQUESTS_MAX: usize = 1024;
 const GROUP_REQUESTS_MIN: usize = 2;
-/// The outstanding requests of a basin to one class shard, where each commit waits for a write to the bucket.
+/// The outstanding requests of a holder to one class shard, where each commit waits for a write to the bucket.
 const CLASS_REQUESTS_MAX: usize = 128;
-/// The epochs that the sessions of a basin can take in any [`EPOCH_INTERVAL`].
+/// The epochs that the sessions of a holder can take in any [`EPOCH_INTERVAL`].
 const EPOCHS_PER_INTERVAL_MAX: usize = 10;
 const EPOCH_INTERVAL: Duration = Duration::from_millis(200);
 /// Together with the 5 s for which a session waits for its groups, this stays below the 10 s that clients allow.
@@ -109,11 +110,11 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_abandoned_request_delays_only_its_own_basin_and_group_until_its_reply() {
-        let shares = BasinShares::default();
-        let is_free = |basin, group| shares.acquire(BasinId(basin), GroupId(group), 1).now_or_never().is_some();
+    async fn an_abandoned_request_delays_only_its_own_holder_and_group_until_its_reply() {
+        let shares = Allowances::default();
+        let is_free = |holder, group| shares.acquire(Holder(holder), GroupId(group), 1).now_or_never().is_some();
         let test = async {
-            let permit = shares.acquire(BasinId(1), GroupId(1), 1).await;
+            let permit = shares.acquire(Holder(1), GroupId(1), 1).await;
             let request = run_with_permit(permit, sleep(Duration::from_secs(10)));
             assert!(timeout(Duration::from_secs(2), request).await.is_err());
             assert_eq!([is_free(1, 1), is_free(1, 2), is_free(2, 1)], [false, true, true]);
@@ -124,10 +125,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_flood_of_sessions_takes_few_epochs_and_does_not_delay_another_basin() {
-        let (shares, started) = (BasinShares::default(), Instant::now());
-        let flood = join_all((0..200).map(|_| shares.admit_epoch(BasinId(1))));
-        let other = shares.admit_epoch(BasinId(2)).map(|result| (result.is_ok(), started.elapsed()));
+    async fn a_flood_of_sessions_takes_few_epochs_and_does_not_delay_another_holder() {
+        let (shares, started) = (Allowances::default(), Instant::now());
+        let flood = join_all((0..200).map(|_| shares.admit_epoch(Holder(1))));
+        let other = shares.admit_epoch(Holder(2)).map(|result| (result.is_ok(), started.elapsed()));
         let (flood, other) = LocalSet::new().run_until(async { tokio::join!(flood, other) }).await;
         assert_eq!(flood.into_iter().flatten().count(), 100);
         assert_eq!(other, (true, Duration::ZERO));
@@ -135,12 +136,12 @@ mod tests {
 
     #[test]
     fn only_unused_semaphores_are_forgotten() {
-        let shares = BasinShares::default();
-        let used = shares.semaphore(BasinId(0), GroupId(1), 1);
-        for basin in 1..1000 {
-            shares.semaphore(BasinId(basin), GroupId(1), 1);
+        let shares = Allowances::default();
+        let used = shares.semaphore(Holder(0), GroupId(1), 1);
+        for holder in 1..1000 {
+            shares.semaphore(Holder(holder), GroupId(1), 1);
         }
         assert!(shares.0.borrow().len() < 16);
-        assert!(Arc::ptr_eq(&used, &shares.semaphore(BasinId(0), GroupId(1), 1)));
+        assert!(Arc::ptr_eq(&used, &shares.semaphore(Holder(0), GroupId(1), 1)));
     }
 }
