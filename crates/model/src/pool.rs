@@ -4,7 +4,7 @@
 //! leave. One holder can therefore use nearly all of a pool, but the next one always finds room. Root has no share, and
 //! can use the reserve.
 //!
-//! Each pool is declared in [`list`]. The code that owns the resource counts its use in a [`Usage`], and asks
+//! Each pool is declared in [`list`]. The code that owns the resource counts its use in a [`Usage`], and calls
 //! [`Pool::room`] before it takes more.
 
 mod holder;
@@ -44,7 +44,7 @@ impl Pool {
         }
         let free = free.saturating_sub(self.reserve(capacity));
         let share = percent_of(held.saturating_add(free), self.declaration().share_percent);
-        // Rounding must not keep a newcomer from the last unit.
+        // Rounding must not keep a new holder from the last unit.
         share.max(1).saturating_sub(held).min(free)
     }
 

@@ -51,7 +51,7 @@ impl Worker {
     /// Authenticates an HTTP request or a gRPC call, and admits it with [`Self::admit`].
     ///
     /// # Errors
-    /// Those of [`Services::authenticate`] and of [`Self::admit`].
+    /// The errors of [`Services::authenticate`] and of [`Self::admit`].
     pub async fn authenticate(&self, headers: &HeaderMap, connection: &ClientConnection) -> Result<Access, ApiError> {
         let access = self.services.authenticate(headers, &connection.token_cache).await?;
         self.admit(&access, connection)?;

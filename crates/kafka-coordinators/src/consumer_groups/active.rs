@@ -41,7 +41,7 @@ pub(super) struct Entry<W> {
     recorded: Option<Recorded>,
 }
 
-/// What the set has on record for a group.
+/// The timer, the memory and the holder that the set has on record for a group.
 #[derive(Debug, Clone, Copy)]
 struct Recorded {
     deadline_ms: u64,

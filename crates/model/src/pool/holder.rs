@@ -47,7 +47,7 @@ impl Holder {
     /// Returns the holder of something of this holder after `writer` has changed it.
     ///
     /// A principal takes it over, because its change was checked against its own share. Root and the server do not, so
-    /// that their maintenance frees nobody's share.
+    /// that their maintenance frees no principal's share.
     #[must_use]
     pub fn after_change_by(self, writer: Self) -> Self {
         if writer.has_share() || self == Self::ANONYMOUS { writer } else { self }

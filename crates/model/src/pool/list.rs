@@ -12,9 +12,9 @@ pub struct Declaration {
     pub share_percent: usize,
     /// The percentage of the pool that only root can take.
     pub reserve_percent: usize,
-    /// What happens to a client that has used up its share.
+    /// The effect on a client that has used up its share.
     pub at_limit: &'static str,
-    /// How the operator frees it.
+    /// The operator's way to free it.
     pub remedy: &'static str,
 }
 
@@ -23,7 +23,7 @@ pub struct Declaration {
 pub struct Exception {
     /// The resource.
     pub name: &'static str,
-    /// What keeps one client from harming the others.
+    /// The mechanism that keeps one client from harming the others.
     pub protection: &'static str,
 }
 
@@ -202,7 +202,7 @@ pools! {
     // share must stay below 8/9 because markers may add an eighth.
     Producers {
         name: "Idempotent Kafka producers",
-        size: "262,144 per Raft group, beyond 16 for each partition. They count for whoever created the partition, or \
+        size: "262,144 per Raft group, beyond 16 for each partition. They count for the creator of the partition, or \
                for its basin if that was root",
         share_percent: 80,
         reserve_percent: 0,

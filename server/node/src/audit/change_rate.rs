@@ -72,7 +72,7 @@ mod tests {
     const NOISY: Holder = Holder(2);
 
     #[test]
-    fn a_holder_gets_its_burst_and_then_the_rate_and_delays_nobody_else() {
+    fn a_holder_gets_its_burst_and_then_the_rate_and_delays_no_other_holder() {
         let rate = ChangeRate::new(1000);
         let now = Instant::now();
         assert_eq!((0..1000).filter(|_| rate.charge(NOISY, 1000, now).is_ok()).count(), 257);

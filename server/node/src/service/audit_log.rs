@@ -102,7 +102,7 @@ impl Services {
         }
         let (client, basin) = (self.shard_client.authorized(&Access::INTERNAL), audit::basin());
         let name = StreamName::try_from(stream.name()).expect("a valid name");
-        // The records of principals have no size limit, because whoever reached it would remove those of others.
+        // The records of principals have no size limit, because a flood would then remove those of others.
         let retention_bytes = (stream == AuditStream::AuthenticationFailures).then_some(FAILURES_BYTES);
         let config = StreamConfig { retention: Some(retention), retention_bytes, ..StreamConfig::default() };
         retry(stream, async || ensure_stream(client, &self.router, &basin, name.clone(), &config).await.map(drop))

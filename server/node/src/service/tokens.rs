@@ -117,8 +117,8 @@ impl Caller<'_> {
         stored.iter().flat_map(|held| held.grants()).try_for_each(|grant| self.check_may_pass_on(grant, &context))
     }
 
-    /// Returns the holder whose share a new token has, so that nobody gains by issuing tokens. Only the tokens that an
-    /// administrator issues have shares of their own.
+    /// Returns the holder whose share a new token has, so that no client gains by issuing tokens. Only the tokens that
+    /// an administrator issues have shares of their own.
     fn issuer_of_new_token(&self) -> Holder {
         let holder = self.access.holder();
         if holder.has_share() && !self.manages_all_grants() { holder } else { Holder::ANONYMOUS }
