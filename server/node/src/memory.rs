@@ -321,7 +321,7 @@ impl BudgetClient {
     /// Returns a budget client for the same connection, with the holder of a request by `access` in `basin`.
     #[must_use]
     pub(crate) fn for_request(self: &Rc<Self>, access: &Access, basin: Option<BasinId>) -> Rc<Self> {
-        let holder = basin.map_or(access.holder(), |basin| access.holder().or_basin(basin));
+        let holder = basin.map_or(access.memory_holder(), |basin| access.memory_holder().or_basin(basin));
         if self.has_share_of(holder) && (self.is_share_enforced.get() || !holder.has_share()) {
             return Rc::clone(self);
         }

@@ -18,6 +18,7 @@ use model::{
 };
 use telemetry::clock::now_ms;
 
+use super::ROOT_ID;
 use crate::audit::{self, Denial};
 
 /// The permissions of the client of one request.
@@ -62,6 +63,7 @@ pub struct ExternalCredential {
 struct Client {
     credential: Credential,
     holder: Holder,
+    memory_holder: Holder,
     directory: Arc<ClusterDirectory>,
     stored: Mutex<StoredGrants>,
 }
@@ -107,8 +109,19 @@ impl Access {
             Credential::Token { token, .. } => token.holder(),
             Credential::External(external, _) => Holder::of_principal(&external.principal),
         };
-        let client =
-            Arc::new(Client { credential, holder, directory: Arc::clone(directory), stored: Mutex::default() });
+        let memory_holder = match &credential {
+            Credential::Token { token, principal, .. } if holder == Holder::ROOT && token.id.as_str() != ROOT_ID => {
+                Holder::of_principal(principal)
+            }
+            Credential::Token { .. } | Credential::External(..) => holder,
+        };
+        let client = Arc::new(Client {
+            credential,
+            holder,
+            memory_holder,
+            directory: Arc::clone(directory),
+            stored: Mutex::default(),
+        });
         Self::Limited(LimitedAccess { client, source: None, requirement: None })
     }
 
@@ -143,6 +156,13 @@ impl Access {
     #[must_use]
     pub fn holder(&self) -> Holder {
         self.client().map_or(Holder::ANONYMOUS, |client| client.holder)
+    }
+
+    /// Like [`Self::holder`], for worker memory. A slow client can fill that by accident, so every administrator except
+    /// the root token has a share of it.
+    #[must_use]
+    pub(crate) fn memory_holder(&self) -> Holder {
+        self.client().map_or(Holder::ANONYMOUS, |client| client.memory_holder)
     }
 
     /// Returns the access token, if the client presented one.

@@ -345,7 +345,7 @@ impl ClientConnection {
             return false;
         }
         // Only an HTTP connection can carry the next request for another client, whom this share must not delay.
-        self.budget_client.count_for(access.holder(), !self.is_http());
+        self.budget_client.count_for(access.memory_holder(), !self.is_http());
         true
     }
 
