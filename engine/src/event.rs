@@ -48,6 +48,6 @@ pub use crate::format::peer::PeerMessage;
 pub use crate::log::index_job::{MergeJob, TableDone, TableJob};
 pub use crate::log::segments::PrepareFailure;
 pub use crate::log::tier_job::{
-    BucketAccess, CatalogNote, CatalogPart, ChunkMergeJob, ChunkStreams, Listing, SegmentRange, TierDone, TierJob,
-    UploadJob, UploadedChunk, VerifiedFrames, WriteThrough,
+    Adoption, AdoptionJob, BucketAccess, CatalogNote, CatalogPart, ChunkMergeJob, ChunkStreams, Listing, SegmentRange,
+    TierDone, TierJob, UploadJob, UploadedChunk, VerifiedFrames, WriteThrough,
 };

@@ -283,12 +283,22 @@ choices!(ProducersAction {
     2 Check { producer, guard };
     3 Abort { producer, opened_before };
     4 Describe;
+    5 CommitInDoubt { producer_id, first_offset };
 });
 fields!(Marker { producer, outcome, transaction_number });
 fields!(ProducerEpoch { id, epoch });
 choices!(TransactionOutcome { 1 Abort; 2 Commit; });
 fields!(Guard { tail, is_version_2 });
-fields!(ProducerStatus { producer, last_sequence, last_timestamp, has_marker, open_offset });
+fields!(ProducerStatus {
+    producer,
+    last_sequence,
+    last_timestamp,
+    has_marker,
+    open_offset,
+    is_in_doubt,
+    last_transaction_number,
+    started_s
+});
 fields!(BackupMessage { group, message, frames });
 fields!(RestoreRequest { target, id, action });
 choices!(RestoreAction {

@@ -155,6 +155,7 @@ fn ops() -> Vec<Op> {
         ),
         Op::producers(target(), TopicId(4), ProducersAction::Abort { producer: PRODUCER, opened_before: 8 }),
         Op::producers(target(), TopicId(4), ProducersAction::Describe),
+        Op::producers(target(), TopicId(4), ProducersAction::CommitInDoubt { producer_id: 7, first_offset: 8 }),
         Op::Lease { target: target(), request: LeaseRequest::Inspect },
         Op::Lease {
             target: target(),
@@ -309,6 +310,9 @@ fn replies() -> Vec<Reply> {
             last_timestamp: -1,
             has_marker: true,
             open_offset: Some(4),
+            is_in_doubt: true,
+            last_transaction_number: 5,
+            started_s: 6,
         }]),
         Reply::Stream(info.clone(), Provision::Created),
         Reply::Stream(info.clone(), Provision::Updated(Losses { shortens_retention: true, removes_cipher: false })),

@@ -59,6 +59,8 @@ pub struct TurnRead {
     pub seq_num: u64,
     /// The sequence number of the stream's tail when the turn was granted. It is greater than `seq_num`.
     pub tail_seq_num: u64,
+    /// See [`Turn::term`](crate::event::Turn::term).
+    pub term: u32,
     attachment: AttachmentId,
     number: u64,
 }
@@ -227,7 +229,7 @@ impl Subscription {
                 holder: Holder::ANONYMOUS,
             };
             let (seq_num, tail_seq_num) = (turn.seq_num, turn.tail_seq_num);
-            return Some(TurnRead { target, seq_num, tail_seq_num, attachment, number: turn.number });
+            return Some(TurnRead { target, seq_num, tail_seq_num, term: turn.term, attachment, number: turn.number });
         }
     }
 

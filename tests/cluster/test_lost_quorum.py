@@ -7,8 +7,9 @@ import signal
 import pytest
 
 from acknowledged import Acknowledged
-from millrace_cluster import Cluster
+from millrace_cluster import Cluster, RetryingBasin
 from millrace_process import wait_until
+from raw_subscription import Subscription, commit, create_consumer
 
 LOG_MIB = 128
 ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", f"{LOG_MIB}MiB"]
@@ -61,6 +62,8 @@ def test_one_survivor_of_three_serves_again_and_the_lost_nodes_cannot_return(tmp
         assert not plan["is_executed"] and [group["group"] for group in plan["groups"]] == [1, 2, 3, 4]
         unconfirmed = cluster.try_manage("recover", *lost_peers)
         assert "may lose" in unconfirmed.stdout and "--yes" in unconfirmed.stderr, unconfirmed
+        # The survivor cannot know what the others have done without it.
+        assert "the last writes before the failure" not in unconfirmed.stdout
         assert cluster.placement()["without_quorum"] == [1, 2, 3, 4]
 
         assert sorted(cluster.manage("recover", "--yes", *lost_peers)["lost"]) == lost_ids
@@ -72,6 +75,70 @@ def test_one_survivor_of_three_serves_again_and_the_lost_nodes_cannot_return(tmp
             node.process.wait(60)
             assert "It was declared lost" in node.log() and list(node.data.glob("log/*/*.seg"))
         acknowledged.check(survivor)
+
+
+@pytest.mark.full
+@pytest.mark.timeout(600)
+def test_a_survivor_that_fell_behind_keeps_the_records_whose_chunks_were_merged(tmp_path, driver):
+    cluster = Cluster(tmp_path, driver, [*ARGUMENTS, "--tier", f"file:{tmp_path / 'tier'}", "--tier-flush-secs", "1"])
+    cluster.groups_count = 1
+    with cluster:
+        survivor, *lost = cluster.nodes
+        chunks = lambda: set((tmp_path / "tier").rglob("*.chunk"))
+        acknowledged = Acknowledged(survivor, {"s": {}})
+        wait_until(lambda: acknowledged.append(lost[0], "s") or len(chunks()) >= 5, "five chunks", 60, 0.5)
+        cluster.wait([survivor])
+        survivor.kill()
+        known_chunks, known_records = chunks(), dict(acknowledged.records["s"])
+        wait_until(lambda: acknowledged.append(lost[0], "s") or not known_chunks & chunks(), "a merge", 300, 0.1)
+        for node in lost:
+            node.kill()
+
+        assert cluster.command("recover", "--metadata", "--yes", "--data", survivor.data).returncode == 0
+        survivor.spawn()
+        cluster.manage("recover", "--yes", *(node.peer for node in lost))
+        cluster.forget(*lost)
+        acknowledged.records["s"] = known_records
+        acknowledged.append(survivor, "s")
+        # A new replica has the old records only in the tier.
+        successor, _ = cluster.grow(2)
+        cluster.wait_until_healthy()
+        cluster.move_leader(f"{acknowledged.basin}/s", successor)
+        acknowledged.check(successor)
+
+
+@pytest.mark.full
+def test_a_recovery_without_the_metadata_group_rejects_the_cursors_of_lost_records(tmp_path, driver):
+    cluster = Cluster(tmp_path, driver, ARGUMENTS, nodes=5, zones=5)
+    cluster.groups_count = 4
+    try:
+        groups = start_balanced(cluster)
+        acknowledged, names = one_stream_per_group(cluster)
+        survivor, *lost = (node for node in cluster.nodes if 1 in groups[node])
+        client = next(node for node in cluster.nodes if 1 not in groups[node])
+        basin = RetryingBasin(client.target, acknowledged.basin)
+        create_consumer(basin, prefix=names[1], start="earliest")
+        cluster.wait()
+        survivor.kill()
+        acknowledged.append(client, names[1], " is lost")
+        with Subscription(basin, consumer="c") as session:
+            while not any("is lost" in body for body in session.take(1)[names[1]]):
+                pass
+        for node in lost:
+            node.kill()
+        survivor.spawn()
+        cluster.manage("recover", "--yes", *(node.peer for node in lost))
+
+        # This record has the sequence number of the lost one.
+        del acknowledged.records[names[1]][1]
+        acknowledged.append(client, names[1], " is new")
+        assert "before a restore or a recovery" in commit(basin, session.cursors()).json()["message"]
+        with Subscription(basin, consumer="c") as session:
+            while not any("is new" in body for body in session.take(1)[names[1]]):
+                pass
+        assert commit(basin, session.cursors()).status == 200
+    finally:
+        cluster.__exit__()
 
 
 @pytest.mark.full

@@ -74,10 +74,10 @@ class KafkaNode(Millrace, Clients):
 class KafkaCluster(Cluster, Clients):
     """Three nodes, each in its own zone. Further nodes take turns in those zones."""
 
-    def __init__(self, folder, driver="auto", arguments=(), tier=False, root_token=None, nodes=3):
+    def __init__(self, folder, driver="auto", arguments=(), tier=False, root_token=None, nodes=3, zones=3):
         self.root_token = root_token
         arguments = with_defaults(arguments, CLUSTER_DEFAULTS, pathlib.Path(folder), tier)
-        super().__init__(folder, driver, arguments, nodes, zones=3)
+        super().__init__(folder, driver, arguments, nodes, zones=zones)
 
     def new_server(self, name, host, arguments):
         return KafkaNode(self.folder, self.driver, arguments, False, self.root_token, name, host)

@@ -1,11 +1,13 @@
-"""Transactions across a restore, the rebuild of a storage class, the replacement of a node, and in a full log."""
+"""Transactions across a restore, a recovery, the rebuild of a storage class, a node's replacement, and a full log."""
 
 import contextlib
+import itertools
 import shutil
 
 import pytest
 
 import backups
+from kafka_servers import KafkaCluster
 from markers import full_except_first
 from millrace_process import wait_until
 from raw_routing import Code
@@ -134,6 +136,80 @@ def test_a_producer_continues_after_the_rebuild_of_a_storage_class_has_aborted_i
     producer.abort().write(topic, [b"later"])
     producer.commit()
     assert node.values(topic) == [b"committed", b"later"]
+
+
+@pytest.fixture
+def five_nodes(tmp_path, driver):
+    """A cluster whose groups do not move. Group 0 survives the loss of any two nodes."""
+    cluster = KafkaCluster(tmp_path, driver, nodes=5, zones=5)
+    cluster.groups_count = 6
+    try:
+        cluster.start().wait_until_settled()
+        cluster.manage("balance", "pause")
+        yield cluster.wait_until_settled()
+    finally:
+        cluster.__exit__()
+
+
+def choose_loss(cluster):
+    """Returns a survivor, two nodes to lose, and the groups that these three share. Other groups keep a quorum."""
+    groups = cluster.data_groups()
+    shared = lambda *nodes: set.intersection(*(groups[node] for node in nodes))
+    trios = (trio for trio in itertools.permutations(cluster.nodes, 3) if shared(*trio))
+    survivor, *lost = min(trios, key=lambda trio: len(shared(*trio[1:])))
+    return survivor, lost, shared(survivor, *lost), set.union(*groups.values()) - shared(*lost)
+
+
+def producer_in(cluster, groups, version):
+    """Returns a producer whose coordinator is in one of `groups`."""
+    while True:
+        producer = TransactionClient(cluster, version, timeout_ms=900_000)
+        if cluster.group_of(f"kafka-topics/{producer.transactional_id}") in groups:
+            return producer.start()
+
+
+@pytest.mark.full
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("version", [1, 2])
+def test_a_recovery_ends_transactions_as_they_were_decided_or_else_aborts_and_lists_them(five_nodes, version):
+    cluster = five_nodes
+    survivor, lost, rewound, intact = choose_loss(cluster)
+    topic = cluster.create_topic(48)
+    partition_in = lambda groups: next(n for n in range(48) if cluster.group_of(f"kafka-topics/{topic}/{n}") in groups)
+    partitions = [partition_in(rewound), partition_in(intact)]
+    committed, aborted, undecided, late = (producer_in(cluster, intact, version) for _ in range(4))
+    forgotten = producer_in(cluster, rewound, version)
+
+    def write(producer, value):
+        for partition in partitions:
+            producer.write(topic, [value], partition)
+        return producer
+
+    for producer, value in [(committed, b"committed"), (aborted, b"aborted"), (undecided, b"undecided")]:
+        write(producer, value)
+    cluster.wait()
+    survivor.kill()
+    committed.commit()
+    aborted.abort()
+    write(late, b"late")
+    write(forgotten, b"forgotten")
+    for node in lost:
+        node.kill()
+    survivor.spawn()
+    report = cluster.manage("recover", "--yes", *(node.peer for node in lost))["aborted_transactions"]
+    cluster.forget(*lost)
+
+    fenced = (undecided, late, forgotten)
+    assert {part["transactional_id"] for part in report} == {producer.transactional_id for producer in fenced}
+    for producer in fenced:
+        assert producer.end_txn(commit=True) != Code.NONE
+    # The survivor has not seen the end of their previous transactions.
+    write(aborted, b"later").commit()
+    write(TransactionClient(cluster, version, undecided.transactional_id).start(), b"successor").commit()
+    for partition in partitions:
+        reader = PartitionReader(cluster, topic, partition)
+        wait_until(lambda: reader.list_offset() == reader.list_offset(isolation=READ_UNCOMMITTED), "no transaction")
+        assert cluster.values(topic, partition) == [b"committed", b"later", b"successor"]
 
 
 @pytest.mark.full

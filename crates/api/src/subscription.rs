@@ -141,7 +141,7 @@ pub struct Cursor {
     pub stream: StreamId,
     /// The first sequence number that the cursor does not commit.
     pub next_seq_num: u64,
-    /// The Raft term of the metadata group when the session started, which shows a later restore. 0 if unknown.
+    /// The Raft term of the group when it granted the turn, which shows a later restore or recovery.
     pub term: u32,
     /// The message authentication code of [`Cursor::signed_bytes`].
     pub mac: [u8; MAC_BYTES],

@@ -51,7 +51,7 @@ pub use request::{
 };
 pub use response::{
     ConsumerGroupDescription, ConsumerMemberDescription, GroupDescription, GroupListing, GroupResponse, GroupState,
-    GroupType, Joined, MemberDescription, MemberTokens, Page, Reconciled, Synced,
+    GroupTransaction, GroupType, Joined, MemberDescription, MemberTokens, Page, Reconciled, Synced,
 };
 pub use subscription::{CONSUMER_PROTOCOL_TYPE, encode_assignment, visit_assignment};
 pub use topics::{PartitionId, ResolvedTopics, TopicInfo, TopicMatcher, TopicQuery, indexes_by_topic};

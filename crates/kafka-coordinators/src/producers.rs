@@ -57,6 +57,12 @@ pub struct ProducerStatus {
     pub has_marker: bool,
     /// The first offset of its open transaction.
     pub open_offset: Option<u64>,
+    /// True if a recovery may have lost the marker of that transaction.
+    pub is_in_doubt: bool,
+    /// The transaction number of its last marker, or 0.
+    pub last_transaction_number: u64,
+    /// The arrival time of the first record of its open transaction in Unix seconds, or 0.
+    pub started_s: u32,
 }
 
 impl PartialEq for Producers {
@@ -186,7 +192,7 @@ impl Producers {
     /// Describes the producers, in the order of their IDs.
     #[must_use]
     pub fn describe(&self) -> Vec<ProducerStatus> {
-        self.producers.iter().map(Box::as_ref).map(status_of).collect()
+        self.producers.iter().map(|producer| status_of(producer, self.open_transactions())).collect()
     }
 
     fn transactions(&self) -> &Transactions {
@@ -214,7 +220,8 @@ impl Producers {
     }
 }
 
-fn status_of(producer: &Producer) -> ProducerStatus {
+fn status_of(producer: &Producer, open: &[OpenTransaction]) -> ProducerStatus {
+    let transaction = producer.open_offset.and_then(|_| open.iter().find(|open| open.producer_id == producer.id));
     let last_batch = producer.recent().first();
     let is_latest = |batch: &&RecentBatch| producer.last_marker.is_none_or(|marker| marker.offset < batch.base_offset);
     let active_ms = i64::from(producer.active_s) * 1000;
@@ -224,6 +231,9 @@ fn status_of(producer: &Producer) -> ProducerStatus {
         last_timestamp: last_batch.filter(is_latest).map_or(active_ms, |batch| batch.max_timestamp),
         has_marker: producer.last_marker.is_some(),
         open_offset: producer.open_offset,
+        is_in_doubt: producer.is_in_doubt,
+        last_transaction_number: producer.last_marker.map_or(0, |marker| marker.number),
+        started_s: transaction.map_or(0, |transaction| transaction.started_s),
     }
 }
 

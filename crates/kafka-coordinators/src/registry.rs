@@ -14,7 +14,7 @@ mod limits;
 mod message;
 mod network_policies;
 mod refusal;
-mod restore;
+mod rewinds;
 mod rows;
 mod s2_change;
 mod settings;
@@ -37,8 +37,8 @@ pub use self::limits::{LIMITS_MAX, LimitSubject, StoredLimits};
 pub use self::message::{PolicyOutcome, RegistryRequest, RegistryResponse, TopicChange, TopicRequest};
 pub use self::network_policies::has_policy;
 pub use self::refusal::Refusal;
-use self::restore::detect_restore;
-pub use self::restore::orphaned_producers;
+use self::rewinds::rewind_report_key;
+pub use self::rewinds::{AbortedPart, RewindReport};
 pub use self::rows::{Broker, DEFAULT_LISTENER, ListenerAddress};
 use self::rows::{broker_key, broker_prefix, feature_level_key, next_counter, read, removed_broker_id_key};
 pub use self::s2_change::check_s2_change;
@@ -60,15 +60,13 @@ pub fn handle(store: &mut dyn RowStore, now: Time, request: RegistryRequest) -> 
     let wall_ms = now.wall_ms;
     let result = match request {
         RegistryRequest::RaiseFeatureLevel { level } => raise_feature_level(store, level),
-        RegistryRequest::AllocateProducerId => detect_restore(store, now)
-            .and_then(|()| next_counter(store, wall_ms))
-            .map(|id| RegistryResponse::ProducerId(id.cast_signed())),
+        RegistryRequest::AllocateProducerId => {
+            next_counter(store, wall_ms).map(|id| RegistryResponse::ProducerId(id.cast_signed()))
+        }
         RegistryRequest::RegisterListeners { node, host, port, rack, named_listeners } => {
             register_broker(store, Broker { node, id: 0, host, port, rack, named_listeners })
         }
-        RegistryRequest::Topic(request) => {
-            detect_restore(store, now).and_then(|()| topic_changes::handle(store, wall_ms, request))
-        }
+        RegistryRequest::Topic(request) => topic_changes::handle(store, wall_ms, request),
         RegistryRequest::CreatePolicy { id, cidrs } => {
             Ok(RegistryResponse::Policy(network_policies::create(store, wall_ms, &id, &cidrs)))
         }
@@ -89,6 +87,10 @@ pub fn handle(store: &mut dyn RowStore, now: Time, request: RegistryRequest) -> 
         }
         RegistryRequest::Consumer { basin, change } => {
             consumers::handle(store, now, basin, change).map(RegistryResponse::Consumer)
+        }
+        RegistryRequest::RecordRewinds(report) => {
+            store.put(rewind_report_key(), report.encode_to_vec().into());
+            Ok(RegistryResponse::Done)
         }
     };
     result.unwrap_or_else(RegistryResponse::Refused)

@@ -51,9 +51,11 @@ impl CoordinatorRequest {
     #[must_use]
     pub const fn needs_log_space(&self) -> bool {
         match self {
-            Self::Registry(RegistryRequest::RaiseFeatureLevel { .. } | RegistryRequest::RegisterListeners { .. }) => {
-                false
-            }
+            Self::Registry(
+                RegistryRequest::RaiseFeatureLevel { .. }
+                | RegistryRequest::RegisterListeners { .. }
+                | RegistryRequest::RecordRewinds(_),
+            ) => false,
             Self::Registry(request) => !request.reclaims_space(),
             // The coordinator refuses such writes itself, because the same requests can also end a transaction.
             Self::Transactions(_) => false,

@@ -23,12 +23,13 @@ mod scan;
 #[cfg(test)]
 mod tests;
 mod transaction;
+mod verdict;
 
 pub use coordinator::TransactionCoordinator;
 pub use key::TransactionKey;
 pub use limits::TransactionConfig;
 pub use listing::{ListFilter, read_replica};
 pub use message::{
-    AbortReason, CommitStatus, ListRequest, MarkerDelivery, Participant, TransactionDescription, TransactionOp,
-    TransactionRequest, TransactionResponse, TransactionState, TransactionVersion,
+    AbortReason, CommitStatus, ListRequest, MarkerDelivery, OpenPart, Participant, TransactionDescription,
+    TransactionOp, TransactionRequest, TransactionResponse, TransactionState, TransactionVersion, Verdict,
 };

@@ -426,6 +426,8 @@ mutations! {
     MissingCatalogIgnored, "missing-catalog-ignored", "tiering/src/inventory.rs", "Restore does not report a group without a catalog";
     AbandonedChunksRestored, "abandoned-chunks-restored", "tiering/src/inventory.rs", "A second restore uses chunks that the first one abandoned";
     UnadoptedChunksDeleted, "unadopted-chunks-deleted", "engine/src/shard/tier/gc.rs", "A restored server deletes chunks that it did not adopt";
+    RecoveryKeepsStaleChunks, "recovery-keeps-stale-chunks", "engine/src/shard/dispatch/replicas.rs", "A survivor keeps its chunk list, although the lost replicas have merged or deleted those chunks";
+    CursorSurvivesRecovery, "cursor-survives-recovery", "engine/src/shard/dispatch/consumers.rs", "A group accepts a cursor that it issued before it was recovered";
     CipherIgnored, "cipher-ignored", "engine/src/shard/dispatch/append.rs", "A batch is accepted although it is not encrypted with the stream's cipher";
     CipherNotInCheckpoint, "cipher-not-in-checkpoint", "engine/src/stream/checkpoint_row.rs", "A checkpoint omits the ciphers of streams";
     FencedOwnerReplies, "fenced-owner-replies", "engine/src/storage_class/in_flight.rs", "The owner of a class shard replies without confirming its ownership with the journal";

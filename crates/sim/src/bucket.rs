@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::event::{CatalogPart, Listing, WriteThrough};
+use engine::event::{Adoption, AdoptionJob, CatalogPart, Listing, WriteThrough};
 use engine::format::catalog;
 use engine::shard::{TieredGroup, load_recent_batches};
 use model::GroupId;
@@ -40,6 +40,8 @@ pub(crate) struct TierCounts {
     pub(crate) reads: u64,
     pub(crate) deleted: u64,
     pub(crate) merged: u64,
+    /// The chunks that survivors have copied.
+    pub(crate) adopted: u64,
     /// The size of all chunks and catalogs that were stored, in bytes.
     pub(crate) uploaded_bytes: u64,
 }
@@ -95,6 +97,20 @@ impl Bucket {
             notes.extend(stored.into_iter().map(|(name, note)| ((job.group, name), note)));
         }
         if written.is_acked { Ok(()) } else { Err(slow_down_error()) }
+    }
+
+    /// Performs the adoption of a survivor, and stores its copies of chunks.
+    pub(crate) fn adopt(&mut self, job: &AdoptionJob) -> Result<Adoption, TierError> {
+        let mut copies = Vec::new();
+        let upload = |id, object| {
+            copies.push((id, object));
+            std::future::ready(Ok(()))
+        };
+        let view = RestoreView { bucket: self, omissions: None };
+        let adoption = expect_ready(job.perform(&view, PACKING.compression, upload));
+        self.counts.adopted += copies.len() as u64;
+        copies.into_iter().for_each(|(id, object)| self.chunks.put(job.group, id, object));
+        adoption
     }
 
     /// Lists a group's chunks in all buckets, including chunks that no replica references.

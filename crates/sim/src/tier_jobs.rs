@@ -101,6 +101,7 @@ impl Disk {
                 tier.counts.uploaded_bytes += merged.as_ref().map_or(0, |chunk| chunk.bytes);
                 TierDone::Merged(fail_if(fails, merged))
             }
+            TierJob::Adopt(job) => TierDone::Adopted(job.group, fail_if(fails, tier.adopt(&job))),
             TierJob::Read(id, wanted) => {
                 tier.counts.reads += 1;
                 let rejected = || Err(slow_down_error());

@@ -178,6 +178,7 @@ impl Drop for TierRequest {
             TierJob::ListGcCandidates(_) => TierDone::GcCandidatesListed(Err(error())),
             TierJob::Catalog(_) => TierDone::CatalogWritten(Err(error())),
             TierJob::Merge(_) => TierDone::Merged(Err(error())),
+            TierJob::Adopt(job) => TierDone::Adopted(job.group, Err(error())),
             TierJob::WriteThrough(job) => TierDone::WrittenThrough(job.group, job.id, Err(error())),
             TierJob::Read(id, _) => TierDone::Read(*id, Err(error())),
             TierJob::Probe => TierDone::Probed(BucketAccess::NONE),

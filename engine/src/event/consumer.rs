@@ -42,6 +42,8 @@ pub enum ConsumerAction {
         consumer: ConsumerKey,
         /// At most [`StreamPosition::PER_COMMIT_MAX`] positions.
         positions: Vec<StreamPosition>,
+        /// The lowest [`Turn::term`] of their cursors.
+        term: u32,
     },
     /// Creates an attachment. Replies with `Reply::Done`, [`ConsumerReply::NotInstalled`] or
     /// [`ConsumerReply::Superseded`].
@@ -127,6 +129,9 @@ pub struct Turn {
     pub seq_num: u64,
     /// The sequence number of the stream's tail when the turn was granted.
     pub tail_seq_num: u64,
+    /// The group's Raft term, at most `u32::MAX`. It shows a later restore or recovery, after which the same sequence
+    /// numbers can denote other records.
+    pub term: u32,
 }
 
 /// The end of a turn.

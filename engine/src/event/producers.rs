@@ -25,6 +25,13 @@ pub enum ProducersAction {
         /// A transaction that starts at or after this offset stays open.
         opened_before: u64,
     },
+    /// Commits a transaction whose marker a recovery has lost. Replies with `Reply::Done`, also if it has ended.
+    CommitInDoubt {
+        /// The ID of its producer.
+        producer_id: u64,
+        /// The offset of its first record.
+        first_offset: u64,
+    },
     /// Returns the applied state of all producers in `Reply::Producers`.
     Describe,
 }
@@ -33,6 +40,6 @@ impl ProducersAction {
     /// Returns whether the action may append a marker.
     #[must_use]
     pub const fn is_mutation(&self) -> bool {
-        matches!(self, Self::WriteMarker(_) | Self::Abort { .. })
+        matches!(self, Self::WriteMarker(_) | Self::Abort { .. } | Self::CommitInDoubt { .. })
     }
 }

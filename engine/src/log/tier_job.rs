@@ -1,6 +1,7 @@
 //! Jobs that a shard submits to the tier, and their results. The jobs run off the shard's thread, and upload, read and
 //! maintain each group's chunks.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -8,7 +9,9 @@ use model::config::MeteredClass;
 use model::planted_bugs::planted;
 use model::{GroupId, StreamId};
 use table::{Key, Row, Table};
-use tiering::{Chunk, ChunkId, ChunkListUpdate, ChunkRegistry, MemoryChunkStore, StreamRange, TierError, TierQuery};
+use tiering::{
+    Chunk, ChunkId, ChunkList, ChunkListUpdate, ChunkRegistry, MemoryChunkStore, StreamRange, TierError, TierQuery,
+};
 
 use crate::format::extent::verify_frames_from;
 use crate::format::frame::FrameHeader;
@@ -33,6 +36,8 @@ pub enum TierJob {
     Catalog(CatalogPart),
     /// Merge several chunks into one, and upload it.
     Merge(ChunkMergeJob),
+    /// Compare the survivor of a lost quorum with the bucket, and replace the chunks that the lost replicas dropped.
+    Adopt(AdoptionJob),
     /// Upload appends whose acknowledgements wait for the upload.
     WriteThrough(WriteThrough),
     /// Delete these objects of a group, which no replica references.
@@ -72,6 +77,8 @@ pub enum TierDone {
     CatalogWritten(Result<(), TierError>),
     /// The result of [`TierJob::Merge`].
     Merged(Result<Chunk, TierError>),
+    /// The result of [`TierJob::Adopt`].
+    Adopted(GroupId, Result<Adoption, TierError>),
     /// The result of [`TierJob::WriteThrough`], with the chunk's ID. A failure is not retried, because the data is
     /// uploaded later with its segment.
     WrittenThrough(GroupId, ChunkId, Result<(), TierError>),
@@ -132,6 +139,44 @@ pub struct ChunkMergeJob {
     /// If set, keep only these streams, each from the given sequence number. The list is sorted by stream. All other
     /// records are dead.
     pub live_streams: Option<Arc<[(StreamId, u64)]>>,
+}
+
+/// The committed state of a group's survivor, which a recovery compares with the bucket (ADR 0088).
+#[derive(Debug, Clone)]
+pub struct AdoptionJob {
+    /// The group.
+    pub group: GroupId,
+    /// The index of the last entry that the state reflects.
+    pub(crate) applied_index: u64,
+    /// The term of that entry.
+    pub(crate) applied_term: u64,
+    /// The term in the IDs of new chunks. No leader has it.
+    pub(crate) recovery_term: u64,
+    /// The survivor's chunk list.
+    pub(crate) chunks: ChunkList,
+    /// All of the survivor's streams, including the parts of bases.
+    pub(crate) streams: Arc<Vec<SurvivingStream>>,
+}
+
+/// One stream in an [`AdoptionJob`].
+#[derive(Debug, Clone)]
+pub(crate) struct SurvivingStream {
+    pub(crate) id: StreamId,
+    /// The compacted stream to whose base this one belongs, if it is a part.
+    pub(crate) owner: Option<StreamId>,
+    /// The first sequence number that is not trimmed, which may be in the base.
+    pub(crate) first_seq_num: u64,
+    /// The sequence numbers that the stream stores itself: from its trim point to its tail.
+    pub(crate) stored: Range<u64>,
+}
+
+/// The changes that make a survivor consistent with the bucket.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Adoption {
+    /// The new chunk list, or `None` if the survivor's own is valid.
+    pub(crate) chunks: Option<Vec<Chunk>>,
+    /// The trims that the survivor has missed: streams, each with its first remaining sequence number.
+    pub(crate) trims: Vec<(StreamId, u64)>,
 }
 
 /// A write-through upload of appends to the Standard or Express streams of one group.

@@ -15,7 +15,7 @@ choices!(ConsumerAction {
     2 Uninstall(consumer);
     3 List(first);
     4 Lag(consumer);
-    5 Commit { consumer, positions };
+    5 Commit { consumer, positions, term };
     6 Attach(id, source);
     7 Poll(poll);
     8 Detach(id);
@@ -38,6 +38,6 @@ fields!(ConsumerLag { streams_behind, records_behind, groups, unattached_groups,
 fields!(InstalledConsumer { key, state, lag });
 fields!(StreamPosition { stream, seq_num });
 fields!(TurnPoll { attachment, received, progress, turns_max });
-fields!(Turn { number, stream, name, seq_num, tail_seq_num });
+fields!(Turn { number, stream, name, seq_num, tail_seq_num, term });
 fields!(TurnProgress { turn, next_seq_num });
 numbers!(ConsumerId(u64), AttachmentId(u64));

@@ -3,6 +3,7 @@
 //! `events` is the entry point. An append passes through `append`, `seal` and `commit`. The other modules handle one
 //! kind of request each, or connect one component to the others. No component imports anything from here.
 
+mod adoption;
 mod append;
 mod backup;
 mod checkpoint;

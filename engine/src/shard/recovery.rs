@@ -1,5 +1,6 @@
-//! Recovery from the local log, restore from the tier, and offline inspection.
+//! Recovery from the local log, restore from the tier, adoption of the tier by a survivor, and offline inspection.
 
+mod adoption;
 pub(crate) mod inspect;
 pub(crate) mod recover;
 pub(crate) mod replay;

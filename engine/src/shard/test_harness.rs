@@ -1,6 +1,8 @@
 //! The test harness: a synchronous driver with an in-memory disk, on which a crash may persist any subset of the writes
 //! in flight.
 
+mod inventory;
+
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
@@ -440,6 +442,14 @@ impl Rig {
                 }
                 catalog.extend_from_slice(&part.bytes);
                 self.step(Event::Tier(TierDone::CatalogWritten(Ok(()))));
+            }
+            TierJob::Adopt(job) => {
+                let adoption = if self.is_tier_down {
+                    Err(TierError::Unavailable("503 slow down".to_owned()))
+                } else {
+                    self.disk.adopt(&job, self.packing.compression)
+                };
+                self.step(Event::Tier(TierDone::Adopted(job.group, adoption)));
             }
             TierJob::Probe => {
                 let access = BucketAccess { tier: !self.is_tier_down, express: true };

@@ -82,7 +82,8 @@ impl Session {
 /// Returns turns at sequence number 10, for the streams with the same numbers.
 fn turns(numbers: std::ops::Range<u64>) -> Reply {
     let name = StreamName::try_from("s").unwrap();
-    let turn = |number| Turn { number, stream: StreamId(number), name: name.clone(), seq_num: 10, tail_seq_num: 100 };
+    let turn =
+        |number| Turn { number, stream: StreamId(number), name: name.clone(), seq_num: 10, tail_seq_num: 100, term: 1 };
     Reply::Consumer(ConsumerReply::Turns { turns: numbers.map(turn).collect(), applied_index: 0 })
 }
 

@@ -212,7 +212,9 @@ pub struct Survivor {
     /// The index of its last entry.
     pub last_index: u64,
     /// True if it was in sync at the group's last report. It then probably lacks only the last seconds of writes.
-    pub was_in_sync: bool,
+    ///
+    /// It is `None` if the map may have missed later reports, because group 0 has itself been recovered.
+    pub was_in_sync: Option<bool>,
     /// True if its directory was corrupt or stale, so that it may lack older writes too.
     pub has_lost_state: bool,
 }

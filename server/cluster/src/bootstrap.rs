@@ -110,6 +110,7 @@ impl Bootstrap {
                 | HandshakeRequest::TransferLeadership { .. }
                 | HandshakeRequest::History { .. }
                 | HandshakeRequest::UsageQuery
+                | HandshakeRequest::RewindReport
                 | HandshakeRequest::UsageTransfer,
             ) => HandshakeResponse::Rejected { reason },
             // Members that look for an earlier node would fill the log.

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow, bail};
+pub use coordinators::registry::RewindReport;
 use model::NodeId;
 use peers::channel;
 use peers::clock_sync::metadata_voters;
@@ -15,7 +16,7 @@ use peers::cluster_file::ClusterFile;
 use peers::handshake::{HandshakeRequest, HandshakeResponse, NodeStatus, exchange};
 use peers::identity::{Fingerprint, Identity};
 use peers::initial_cluster::{ClusterId, InitialCluster};
-use replication::control::{ClusterMap, ClusterRequest, ClusterResponse, Node, NodeFacts};
+use replication::control::{ClusterMap, ClusterRequest, ClusterResponse, Group, Node, NodeFacts};
 
 use crate::node_address::{StatusError, fetch_member_status, fetch_status_of, retry_while_unavailable};
 
@@ -106,6 +107,22 @@ impl ControlClient {
         let response = response.map_err(|error| anyhow!("the request to the cluster failed: {error}"))?;
         let HandshakeResponse::Control { response } = response else { return Err(response.into_error().into()) };
         if let ClusterResponse::Refused(refusal) = response { Err(refusal.into()) } else { Ok(response) }
+    }
+
+    /// Returns the report on the transactions that the recoveries in [`Self::map`] have left open, or `None` until the
+    /// cluster has ended them.
+    ///
+    /// # Errors
+    ///
+    /// A message for the operator, if no member responds.
+    pub async fn rewind_report(&self) -> anyhow::Result<Option<RewindReport>> {
+        let response = self.exchange_with_any(&HandshakeRequest::RewindReport).await;
+        let response = response.map_err(|error| anyhow!("the request to the cluster failed: {error}"))?;
+        let HandshakeResponse::RewindReport(report) = response else { return Err(response.into_error().into()) };
+        let is_covered =
+            |group: &Group| group.assignment.recovery.is_none_or(|it| it.term <= report.rewind_of(group.id.0));
+        let is_current = self.map.groups().skip(1).all(is_covered);
+        Ok(is_current.then_some(report))
     }
 
     pub(crate) const fn initial_cluster(&self) -> &InitialCluster {

@@ -105,6 +105,9 @@ impl PeerServer {
                 let shard = self.worker.services.router.shard(GroupId(group));
                 self.command_shards([shard], LeadershipCommand::Transfer(GroupId(group), to)).await.into()
             }
+            HandshakeRequest::RewindReport => {
+                HandshakeResponse::RewindReport((**self.worker.services.router.registry_view().rewind_report()).clone())
+            }
             HandshakeRequest::UsageQuery => {
                 send_handshake(&mut stream, &HandshakeResponse::Done).await?;
                 return cluster::serve_peer_query(self.worker.services.usage_client.local(), &mut stream).await;

@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coordinators::registry::{PartitionAction, SyncPlan, Topic, TopicChange, orphaned_producers};
+use coordinators::registry::{PartitionAction, SyncPlan, Topic, TopicChange};
 use coordinators::transactions::{Participant, TransactionState};
 use engine::event::{BasinInfo, Op, ProducersAction, Reply};
 use futures_util::future::join_all;
@@ -101,7 +101,6 @@ async fn prepare_term(services: &Services, term: u64) -> bool {
     if services.refresh_metadata(None).await.is_err() {
         return false;
     }
-    // A request for a topic also renews the term from which the coordinator detects a restore.
     let is_stale = |topic: &&Arc<Topic>| {
         let synced = topic.synced_term;
         synced > 0 && (restores_between(synced, term) > 0 || needs_renewal(synced, term))
@@ -127,11 +126,7 @@ async fn sync_topic(services: &Services, topic: &Arc<Topic>, term: u64) -> Resul
         while next.get() < topic.partitions_count {
             let partition = next.replace(next.get() + 1);
             let action = plan.borrow().action(partition);
-            let result = async {
-                let group = sync_partition(services, &basin, topic, partition, &action, term).await?;
-                abort_orphaned_transactions(services, &basin, topic, partition, group).await.map(|()| group)
-            };
-            let result = result.await;
+            let result = sync_partition(services, &basin, topic, partition, &action, term).await;
             let group = result.inspect_err(|_| next.set(topic.partitions_count)).map_err(|error| (partition, error))?;
             plan.borrow_mut().record_partition_group(partition, group);
         }
@@ -177,7 +172,7 @@ async fn sync_partition(
                     return Err(Unavailable::Conflict.into());
                 }
                 // The next attempt shows whether a transaction remains.
-                _ = abort_transactions(services, basin, topic, partition, u64::MAX).await;
+                _ = abort_transactions(services, basin, topic, partition).await;
             }
             Err(failure) if is_transient(&failure) && Instant::now() < deadline => {}
             Err(failure) => return Err(failure),
@@ -187,24 +182,7 @@ async fn sync_partition(
     Err(Unavailable::NotLeader.into())
 }
 
-/// Aborts the transactions from before the latest restore in a partition that is stored in `group`.
-///
-/// The restore itself has done that for the Native class, but it leaves the other classes unchanged.
-async fn abort_orphaned_transactions(
-    services: &Services,
-    basin: &BasinInfo,
-    topic: &Topic,
-    partition: u32,
-    group: GroupId,
-) -> Result<(), Failure> {
-    let producer_id_min = services.router.registry_view().restored_producer_id_min();
-    if producer_id_min == 0 || !group.is_class_group() || topic.is_deleting {
-        return Ok(());
-    }
-    abort_transactions(services, basin, topic, partition, producer_id_min).await
-}
-
-/// Aborts the open transactions of the producers with IDs below `producer_id_min`, in one partition only.
+/// Aborts the open transactions of one partition.
 ///
 /// If the topic is being deleted, the producers and their coordinators can still be active. A committed transaction is
 /// then left to its coordinator. The others are aborted with a higher epoch, so that a producer cannot write the rest
@@ -214,7 +192,6 @@ async fn abort_transactions(
     basin: &BasinInfo,
     topic: &Topic,
     partition: u32,
-    producer_id_min: u64,
 ) -> Result<(), Failure> {
     let request = async |action| {
         let target = services.router.target(basin, topic.stream(partition));
@@ -225,7 +202,7 @@ async fn abort_transactions(
     let reply = request(ProducersAction::Describe).await?;
     let Reply::Producers(producers) = reply else { unexpected_reply("a description of producers", &reply) };
     let participant = Participant::Partition { topic_id: topic.id, index: partition };
-    for mut producer in orphaned_producers(&producers, producer_id_min) {
+    for mut producer in producers.iter().filter(|status| status.open_offset.is_some()).map(|status| status.producer) {
         if topic.is_deleting {
             if may_be_committed(services, basin, producer, &participant).await {
                 continue;

@@ -10,12 +10,13 @@ use node::worker::{Worker, spawn_essential};
 
 use crate::consumer_groups::{lag, revocation};
 use crate::context::KafkaWorker;
-use crate::transactions::markers;
+use crate::transactions::{markers, rewinds};
 use crate::{reconciler, registration};
 
-/// Starts the task that a node needs even without a Kafka listener, because it may lead the metadata group.
+/// Starts the tasks that a node needs even without a Kafka listener, because it may lead the metadata group.
 pub fn start_for_node(worker: &Rc<Worker>) {
     spawn_essential("topic reconciler", reconciler::run_reconciler(Rc::clone(worker)));
+    spawn_essential("transactions after a rewind", rewinds::end_after_each_rewind(Rc::clone(worker)));
 }
 
 /// Starts the tasks of worker number `index`. It delivers markers even without a Kafka listener, because its node may

@@ -14,6 +14,7 @@ pub(crate) mod markers;
 mod participants;
 mod permissions;
 mod producer;
+pub(crate) mod rewinds;
 
 pub(crate) use admin::{describe_transactions, list_transactions};
 pub(crate) use coordinator::allocate_producer_id;

@@ -10,6 +10,7 @@ use std::time::Duration;
 use api::admin::{ClusterEvent, DiskUsage, NodeDrive, TierBacklog};
 use bytes::Bytes;
 use coordinators::registry::FEATURE_LEVEL_BASE;
+use coordinators::registry::RewindReport;
 use engine::peer_codec::EncodedFrame;
 use engine::shard::LedGroupStatus;
 use model::NodeId;
@@ -86,6 +87,8 @@ pub enum HandshakeRequest {
         /// Selects the samples after this time, in Unix milliseconds.
         since_ms: u64,
     },
+    /// Requests the report on the transactions that the latest restore or recovery has ended. Members only.
+    RewindReport,
     /// Opens a peer connection between two members.
     Connect(ConnectRequest),
 }
@@ -143,6 +146,7 @@ impl HandshakeResponse {
             | Self::Joined
             | Self::Admitted { .. }
             | Self::Control { .. }
+            | Self::RewindReport(_)
             | Self::Done
             | Self::Connected { .. }
             | Self::StaleDirectory { .. } => io::Error::other("the node sent an unexpected response"),
@@ -175,6 +179,8 @@ pub enum HandshakeResponse {
         /// The controller's response.
         response: ClusterResponse,
     },
+    /// The response to [`HandshakeRequest::RewindReport`].
+    RewindReport(RewindReport),
     /// The cluster cannot handle the request now, but may in a few seconds.
     Unavailable {
         /// A message for the operator.

@@ -232,6 +232,7 @@ impl Peers {
             }
             HandshakeResponse::Node(_)
             | HandshakeResponse::Joined
+            | HandshakeResponse::RewindReport(_)
             | HandshakeResponse::Admitted { .. }
             | HandshakeResponse::Control { .. }
             | HandshakeResponse::Unavailable { .. }

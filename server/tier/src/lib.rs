@@ -21,7 +21,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use engine::driver::{JournalHandle, TierHandle, TierRequest};
 use engine::event::{
-    CatalogPart, ChunkMergeJob, ChunkStreams, Listing, TierDone, TierJob, VerifiedFrames, WriteThrough,
+    AdoptionJob, CatalogPart, ChunkMergeJob, ChunkStreams, Listing, TierDone, TierJob, VerifiedFrames, WriteThrough,
 };
 use engine::shard::write_through_bytes_max;
 use model::config::MeteredClass;
@@ -48,7 +48,7 @@ use tokio_rustls::rustls::crypto::ring::default_provider;
 use crate::check::BucketCheck;
 use crate::concurrency::ConcurrencyLimiter;
 use crate::health_probe::LastProbe;
-use crate::listing::{SMALL_READ_CONCURRENCY, for_each_concurrently};
+use crate::listing::{BucketStore, SMALL_READ_CONCURRENCY, for_each_concurrently};
 use crate::low_priority::{ChunkUploader, run_at_low_priority};
 use crate::memory::ChunkMemory;
 pub use crate::ownership::TierClaim;
@@ -251,6 +251,7 @@ impl Tier {
                 TierJob::ListGcCandidates(group) => threads.spawn(context.list(group, request)),
                 TierJob::Catalog(part) => threads.spawn(context.catalog(part, request)),
                 TierJob::Merge(merge) => threads.spawn(context.merge(merge, request)),
+                TierJob::Adopt(job) => threads.spawn(context.adopt(job, request)),
                 TierJob::WriteThrough(job) => threads.spawn(context.write_through(job, request)),
                 TierJob::Delete(group, chunks) => threads.spawn(context.delete(group, chunks)),
             }
@@ -314,6 +315,22 @@ impl TierContext {
             .run(self.uploader.create(chunk_name(group, id), object.into(), request.throttle.clone()))
             .await?;
         Ok(chunk)
+    }
+
+    async fn adopt(self: Arc<Self>, job: AdoptionJob, request: TierRequest) {
+        let _memory = self.chunk_memory.acquire_for_merge().await;
+        let bucket = Arc::new(self.read_cache.bucket().clone());
+        let store = BucketStore(&bucket);
+        let upload = |id, object: Vec<u8>| {
+            let name = chunk_name(job.group, id);
+            self.upload_limiter.run(self.uploader.create(name, object.into(), request.throttle.clone()))
+        };
+        // The check of the owner keeps an unmounted directory from passing for a tier without a newer catalog.
+        let result = self.claim.guard_upload(&bucket, job.perform(&store, self.packing.compression, upload)).await;
+        if let Err(error) = &result {
+            tracing::warn!(group = job.group.0, %error, "the recovery of a group is waiting for the tier; retrying");
+        }
+        request.complete(TierDone::Adopted(job.group, result));
     }
 
     async fn read(self: Arc<Self>, id: u64, wanted: TierQuery, request: TierRequest) {

@@ -7,7 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::key::{GroupKey, TopicPartition};
 use super::request::{CommitRequest, CommittedOffset, GroupOp, GroupRequest};
-use super::response::{ConsumerGroupDescription, GroupDescription, GroupListing, GroupResponse, Page};
+use super::response::{
+    ConsumerGroupDescription, GroupDescription, GroupListing, GroupResponse, GroupTransaction, Page,
+};
 use crate::serde_remote::error_code;
 
 impl GroupRequest {
@@ -99,6 +101,7 @@ enum ForwardedResponse {
     DescribedConsumerGroup(ConsumerGroupDescription),
     Groups(Page<GroupListing>),
     PerItem(Vec<ForwardedCode>),
+    Transactions(Page<GroupTransaction>),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -117,6 +120,7 @@ impl GroupResponse {
             Self::Described(group) => ForwardedResponse::Described(group),
             Self::DescribedConsumerGroup(group) => ForwardedResponse::DescribedConsumerGroup(group),
             Self::Groups(page) => ForwardedResponse::Groups(page),
+            Self::Transactions(page) => ForwardedResponse::Transactions(page),
             Self::Failed(_)
             | Self::MemberIdRequired(_)
             | Self::Joined(_)
@@ -139,6 +143,7 @@ impl GroupResponse {
             ForwardedResponse::Described(group) => Self::Described(group),
             ForwardedResponse::DescribedConsumerGroup(group) => Self::DescribedConsumerGroup(group),
             ForwardedResponse::Groups(page) => Self::Groups(page),
+            ForwardedResponse::Transactions(page) => Self::Transactions(page),
         })
     }
 }

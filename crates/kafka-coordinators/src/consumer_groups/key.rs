@@ -132,6 +132,12 @@ impl GroupKey {
         Self::new(BasinId(u64::from_be_bytes(*basin)), id).ok()
     }
 
+    /// Parses the key of a transaction row. Returns the group and the producer ID.
+    pub(super) fn of_transaction_row(key: &[u8]) -> Option<(Self, u64)> {
+        let (prefix, producer_id) = key.split_last_chunk()?;
+        Some((Self::of_group_row(prefix)?, u64::from_be_bytes(*producer_id)))
+    }
+
     /// Parses the key of one of this group's member rows.
     pub(super) fn member_of<'a>(&self, key: &'a [u8]) -> Option<&'a str> {
         str::from_utf8(key.get(self.prefix_len()..)?).ok()

@@ -3,15 +3,16 @@
 //! The rows have a group's state, its offsets, and the members that have received an assignment. They do not have the
 //! members that are still joining, and do not distinguish the two phases of a rebalance.
 
-use model::kafka::ErrorCode;
+use model::BasinId;
+use model::kafka::{ErrorCode, ProducerEpoch};
 
 use super::group::AnyGroup;
 use super::key::GroupKey;
 use super::limits::PAGE_ITEMS_MAX;
 use super::offsets;
 use super::request::ReplicaRead;
-use super::response::{GroupListing, GroupResponse, Page};
-use super::rows::{self, GroupRow, UNREADABLE};
+use super::response::{GroupListing, GroupResponse, GroupTransaction, Page};
+use super::rows::{self, GroupRow, TransactionRow, UNREADABLE};
 use crate::store::{RowKind, RowStore};
 
 /// Serves `GroupRequest::ReadReplica`.
@@ -54,5 +55,28 @@ fn try_read(store: &dyn RowStore, read: ReplicaRead) -> Result<GroupResponse, Er
         ReplicaRead::List { basin, after } => {
             list(store, &RowKind::ConsumerGroup.prefix(basin), after.as_ref()).map(GroupResponse::Groups)
         }
+        ReplicaRead::Transactions { basin, after } => {
+            list_transactions(store, basin, after).map(GroupResponse::Transactions)
+        }
     }
 }
+
+fn list_transactions(
+    store: &dyn RowStore,
+    basin: BasinId,
+    after: Option<(GroupKey, u64)>,
+) -> Result<Page<GroupTransaction>, ErrorCode> {
+    let after = after.map(|(key, producer_id)| key.transaction_row(producer_id));
+    let rows = store.scan(&RowKind::GroupTransaction.prefix(basin), after.as_deref(), TRANSACTIONS_MAX);
+    let has_more = rows.len() == TRANSACTIONS_MAX;
+    let items = rows.into_iter().map(|(row_key, value)| {
+        let (key, id) = GroupKey::of_transaction_row(&row_key).ok_or(UNREADABLE)?;
+        let TransactionRow { epoch, last_transaction_number, .. } = rows::decode(value)?;
+        let producer = ProducerEpoch { id, epoch: epoch.try_into().map_err(|_| UNREADABLE)? };
+        Ok(GroupTransaction { key, producer, last_transaction_number })
+    });
+    Ok(Page { items: items.collect::<Result<_, ErrorCode>>()?, has_more })
+}
+
+/// The number of transactions in a page. The row of each can list thousands of partitions.
+const TRANSACTIONS_MAX: usize = 16;

@@ -68,6 +68,14 @@ pub enum ReplicaRead {
         /// The last group of the previous page.
         after: Option<GroupKey>,
     },
+    /// Lists a page of the open transactions in the groups of a basin. The response is `Transactions`.
+    Transactions {
+        /// The basin.
+        #[serde(with = "BasinIdDef")]
+        basin: BasinId,
+        /// The group and the producer ID of the last transaction of the previous page.
+        after: Option<(GroupKey, u64)>,
+    },
 }
 
 /// An operation on one group.
@@ -262,7 +270,9 @@ impl GroupRequest {
             | Self::ReadReplica(
                 ReplicaRead::Offsets(key, _) | ReplicaRead::AllOffsets { key, .. } | ReplicaRead::Describe(key),
             ) => Some(key.basin()),
-            Self::ReadReplica(ReplicaRead::List { basin, .. }) => Some(*basin),
+            Self::ReadReplica(ReplicaRead::List { basin, .. } | ReplicaRead::Transactions { basin, .. }) => {
+                Some(*basin)
+            }
             Self::List { basin, .. } => *basin,
             Self::ListTokens { .. } => None,
         }

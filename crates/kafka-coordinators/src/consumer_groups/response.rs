@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use model::kafka::{ErrorCode, TopicName};
+use model::kafka::{ErrorCode, ProducerEpoch, TopicName};
 use serde::{Deserialize, Serialize};
 
 use super::assignors::Assignor;
@@ -11,7 +11,7 @@ use super::key::{GroupKey, TopicPartition};
 use super::request::{CommittedOffset, MemberAuthority, MemberIdentity};
 use super::topics::{PartitionId, TopicQuery};
 use super::verification::VerificationGuard;
-use crate::serde_remote::byte_string;
+use crate::serde_remote::{ProducerEpochDef, byte_string};
 
 /// The response to a `GroupRequest`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,6 +49,20 @@ pub enum GroupResponse {
     Groups(Page<GroupListing>),
     /// The access tokens of the members of groups.
     MemberTokens(Page<MemberTokens>),
+    /// The transactions that have pending offsets.
+    Transactions(Page<GroupTransaction>),
+}
+
+/// A transaction that has pending offsets in a group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupTransaction {
+    /// The group.
+    pub key: GroupKey,
+    /// The producer.
+    #[serde(with = "ProducerEpochDef")]
+    pub producer: ProducerEpoch,
+    /// The number of the producer's previous transaction, or 0. Only a marker with a higher number ends this one.
+    pub last_transaction_number: u64,
 }
 
 /// The members of one group whose access can end.

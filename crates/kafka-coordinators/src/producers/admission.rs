@@ -32,6 +32,8 @@ pub enum MarkerCheck {
     Empty,
     /// The marker, or a later one, has already been written.
     Obsolete,
+    /// The open transaction is in doubt, and may not be the one that the marker ends. The coordinator must retry.
+    InDoubt,
 }
 
 impl Producers {
@@ -96,6 +98,8 @@ impl Producers {
         let is_repeated = producer.last_marker.is_some_and(|last| marker.transaction_number <= last.number);
         if planted!(is_repeated, StaleMarkerApplied => false) || marker.producer.epoch < producer.epoch {
             MarkerCheck::Obsolete
+        } else if producer.is_in_doubt {
+            MarkerCheck::InDoubt
         } else if producer.open_offset.is_some() {
             MarkerCheck::Ends
         } else {
@@ -123,6 +127,23 @@ impl Producers {
         // Only the coordinator assigns new numbers.
         let transaction_number = state.last_marker.map_or(0, |last| last.number);
         Ok(Some(Marker { producer, outcome: TransactionOutcome::Abort, transaction_number }))
+    }
+
+    /// Returns the marker that commits a producer's transaction, or `None` unless that is in doubt and starts at
+    /// `first_offset`.
+    #[must_use]
+    pub fn commit_in_doubt<'a>(
+        &self,
+        pending: impl Iterator<Item = &'a ProducerEvent>,
+        producer_id: u64,
+        first_offset: u64,
+    ) -> Option<Marker> {
+        let state = self.pending_state(pending, producer_id)?;
+        (state.is_in_doubt && state.open_offset == Some(first_offset)).then(|| Marker {
+            producer: ProducerEpoch { id: producer_id, epoch: state.epoch },
+            outcome: TransactionOutcome::Commit,
+            transaction_number: state.last_marker.map_or(0, |last| last.number),
+        })
     }
 
     /// Returns whether a transaction is open, or a pending event belongs to one.
@@ -169,6 +190,8 @@ impl Producers {
         };
         if producer.is_some_and(|producer| epoch < producer.epoch) {
             Err(ErrorCode::InvalidProducerEpoch)
+        } else if producer.is_some_and(|producer| producer.is_in_doubt) {
+            Err(ErrorCode::ConcurrentTransactions)
         } else if open_epoch == Some(epoch) {
             Ok(())
         } else if guard.is_none_or(|guard| planted!(guard.tail < tail_min, UnverifiedBatchAccepted => false)) {

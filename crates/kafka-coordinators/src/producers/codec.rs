@@ -19,7 +19,7 @@ impl Producers {
         self.producers.iter().for_each(|producer| put_producer(&mut out, producer));
         if let Some(transactions) = &self.transactions {
             out.put_slice(TRANSACTIONS);
-            self.producers.iter().for_each(|producer| put_last_marker(&mut out, producer.last_marker));
+            self.producers.iter().for_each(|producer| put_last_marker(&mut out, producer));
             put_transactions(&mut out, transactions);
         }
         out
@@ -41,7 +41,9 @@ impl Producers {
 
     fn decode_transactions(&mut self, mut bytes: &[u8]) -> Option<()> {
         for producer in &mut self.producers {
-            producer.last_marker = match bytes.try_get_u8().ok()? {
+            let kind = bytes.try_get_u8().ok()?;
+            producer.is_in_doubt = kind & IN_DOUBT != 0;
+            producer.last_marker = match kind & !IN_DOUBT {
                 NO_MARKER => None,
                 kind @ (MARKER | MARKER_OF_EARLIER_EPOCH) => {
                     let [number, offset] = get_numbers(&mut bytes)?;
@@ -91,9 +93,12 @@ fn get_producer(bytes: &mut &[u8]) -> Option<Producer> {
     Some(producer)
 }
 
-fn put_last_marker(out: &mut Vec<u8>, marker: Option<LastMarker>) {
-    let Some(LastMarker { number, offset, ends_earlier_epoch }) = marker else { return out.put_u8(NO_MARKER) };
-    out.put_u8(if ends_earlier_epoch { MARKER_OF_EARLIER_EPOCH } else { MARKER });
+fn put_last_marker(out: &mut Vec<u8>, producer: &Producer) {
+    let flag = if producer.is_in_doubt { IN_DOUBT } else { 0 };
+    let Some(LastMarker { number, offset, ends_earlier_epoch }) = producer.last_marker else {
+        return out.put_u8(flag | NO_MARKER);
+    };
+    out.put_u8(flag | if ends_earlier_epoch { MARKER_OF_EARLIER_EPOCH } else { MARKER });
     put_numbers(out, [number, offset]);
 }
 
@@ -141,3 +146,5 @@ const TRANSACTIONS: &[u8] = &[0xff; 8];
 const NO_MARKER: u8 = 0;
 const MARKER: u8 = 1;
 const MARKER_OF_EARLIER_EPOCH: u8 = 2;
+/// A flag in the same byte: the open transaction of the producer is in doubt.
+const IN_DOUBT: u8 = 0x80;

@@ -32,6 +32,8 @@ pub(super) struct Producer {
     pub(super) batches: [RecentBatch; BATCHES_MAX],
     /// The first offset of the open transaction, which belongs to `epoch`.
     pub(super) open_offset: Option<u64>,
+    /// True if a recovery may have lost the marker of the open transaction.
+    pub(super) is_in_doubt: bool,
     pub(super) last_marker: Option<LastMarker>,
 }
 
@@ -62,6 +64,7 @@ impl Producer {
             batches_count: 0,
             batches: Default::default(),
             open_offset: None,
+            is_in_doubt: false,
             last_marker: None,
         }
     }
@@ -107,6 +110,7 @@ impl Producer {
 
     fn record_marker(&mut self, &WrittenMarker { marker, offset, .. }: &WrittenMarker) {
         let ends_earlier_epoch = self.open_offset.take().is_some() && self.epoch < marker.producer.epoch;
+        self.is_in_doubt = false;
         self.last_marker = Some(LastMarker { number: marker.transaction_number, offset, ends_earlier_epoch });
         self.enter_epoch(marker.producer.epoch);
     }

@@ -1,7 +1,10 @@
-//! Adaptation of a partition's producer state to the records that a restore has recovered.
+//! Adaptation of a partition's producer state to a history that has been rewound.
 //!
 //! A restore aborts every open transaction. It cannot leave that to the coordinators, which are restored from other
 //! points in time: one may not know the transaction, or may commit it with the marker of a later transaction.
+//!
+//! After a recovery, a coordinator may still know the outcome. The transaction is therefore *in doubt*: the partition
+//! accepts no batch or marker of its producer until that coordinator has been consulted. See ADR 0088.
 
 use model::kafka::{Marker, ProducerEpoch, TransactionOutcome};
 
@@ -31,6 +34,11 @@ impl Producers {
         transactions.open.sort_unstable_by_key(|open| open.first_offset);
     }
 
+    /// Puts all open transactions in doubt.
+    pub fn doubt_open_transactions(&mut self) {
+        self.producers.iter_mut().for_each(|producer| producer.is_in_doubt = producer.open_offset.is_some());
+    }
+
     /// Returns the markers that abort all open transactions.
     ///
     /// Each has the next epoch. A producer that is still running must then abort too, instead of continuing the
@@ -56,6 +64,7 @@ impl Producer {
             (self.next_sequence, self.batches_count) = (lost.sequence, self.batches_count - 1);
         }
         self.open_offset.take_if(|first_offset| *first_offset >= offset);
+        self.is_in_doubt &= self.open_offset.is_some();
         // No guard could be valid if the last marker stayed beyond the tail.
         let clip = |last: LastMarker| Some(LastMarker { offset: last.offset.min(offset.checked_sub(1)?), ..last });
         self.last_marker = self.last_marker.and_then(clip);

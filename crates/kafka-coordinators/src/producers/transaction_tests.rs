@@ -262,3 +262,23 @@ fn truncation_never_forgets_that_remaining_records_are_aborted() {
         assert_eq!(found, if stalled_at.is_some() { (PAGE_RANGES_MIN - 5, vec![]) } else { (0, vec![false]) });
     }
 }
+
+#[test]
+fn a_transaction_in_doubt_accepts_no_batch_and_no_marker_of_its_coordinator() {
+    let mut partition = Partition::default();
+    [1, 2].into_iter().for_each(|id| partition.write(id, 0, 0));
+    let later = Marker { transaction_number: 9, ..partition.end(2, 0, Commit) };
+    partition.producers.doubt_open_transactions();
+    partition.producers = Producers::decode(&partition.producers.encode()).unwrap();
+    partition.write(2, 0, 1);
+
+    let check_marker =
+        |id| partition.producers.check_marker([].iter(), &Marker { producer: ProducerEpoch { id, epoch: 0 }, ..later });
+    assert_eq!([1, 2].map(check_marker), [MarkerCheck::InDoubt, MarkerCheck::Ends]);
+    assert_eq!(partition.check(1, 0, 1, partition.guard()), SequenceCheck::Refuse(ErrorCode::ConcurrentTransactions));
+    let may_commit = |(id, offset)| partition.producers.commit_in_doubt([].iter(), id, offset).is_some();
+    assert_eq!([(1, 0), (1, 1), (2, 3)].map(may_commit), [true, false, false]);
+
+    partition.end(1, 0, Commit);
+    partition.write(1, 0, 1);
+}

@@ -15,7 +15,6 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use super::refusal::Refusal;
-use super::restore::detect_restore;
 use super::rows::{key, next_counter, read, split_key};
 use crate::Time;
 use crate::serde_remote::{ConsumerIdDef, ConsumerStartDef, CursorKeyDef};
@@ -202,7 +201,9 @@ pub(super) fn handle(
             Ok(ConsumerOutcome::Done)
         }
         ConsumerChange::TakeEpoch(id) => match find(store, key(id))? {
-            Some(Consumer { state: ConsumerState::Active, .. }) => next_number(store, now).map(ConsumerOutcome::Epoch),
+            Some(Consumer { state: ConsumerState::Active, .. }) => {
+                next_counter(store, now.wall_ms).map(ConsumerOutcome::Epoch)
+            }
             Some(_) | None => Ok(ConsumerOutcome::NotFound),
         },
         ConsumerChange::MarkInstalled(id) => {
@@ -248,7 +249,7 @@ fn create(store: &mut dyn RowStore, now: Time, basin: BasinId, new: &NewConsumer
         return Ok(ConsumerOutcome::Refused(refusal));
     }
     let last_id = read::<u64>(store, &last_id_key())?.unwrap_or(0);
-    let id = ConsumerId(next_number(store, now)?.max(last_id.saturating_add(1)));
+    let id = ConsumerId(next_counter(store, now.wall_ms)?.max(last_id.saturating_add(1)));
     store.put(last_id_key(), id.0.encode_to_vec().into());
     let (start, cursor_key, state) = (new.start, new.cursor_key, ConsumerState::Creating);
     Consumer { basin, id, name, prefix, start, created_at_ms: now.wall_ms, cursor_key, state }.write(store);
@@ -305,11 +306,6 @@ fn retire(store: &mut dyn RowStore, consumer: ConsumerKey) -> Result<ConsumerOut
         store.put(last_id_key(), consumer.id.0.encode_to_vec().into());
     }
     Ok(ConsumerOutcome::Done)
-}
-
-fn next_number(store: &mut dyn RowStore, now: Time) -> Result<u64, Refusal> {
-    detect_restore(store, now)?;
-    next_counter(store, now.wall_ms)
 }
 
 fn find(store: &dyn RowStore, consumer: ConsumerKey) -> Result<Option<Consumer>, Refusal> {

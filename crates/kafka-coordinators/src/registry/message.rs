@@ -14,6 +14,7 @@ use super::consumers::{ConsumerChange, ConsumerOutcome};
 use super::grants::as_rows;
 use super::limits::{LimitSubject, StoredLimits};
 use super::refusal::Refusal;
+use super::rewinds::RewindReport;
 use super::rows::ListenerAddress;
 use super::token_activity::TokenUse;
 use crate::serde_remote::{BasinIdDef, TopicIdDef};
@@ -94,6 +95,8 @@ pub enum RegistryRequest {
         /// The change.
         change: ConsumerChange,
     },
+    /// Records that the transactions which some rewinds have left open are ended. The response is `Done`.
+    RecordRewinds(RewindReport),
 }
 
 /// A change to the topic with a given ID.
@@ -241,6 +244,7 @@ impl RegistryRequest {
             | Self::AllocateProducerId
             | Self::SetLimits { .. }
             | Self::RecordTokenUse { .. }
+            | Self::RecordRewinds(_)
             | Self::RegisterListeners { .. }
             | Self::AddGrants { .. }
             | Self::RemoveGrants { .. }

@@ -363,21 +363,14 @@ fn the_feature_level_and_the_counter_never_decrease() {
 }
 
 #[test]
-fn restore_separates_earlier_producer_ids_from_later_ones() {
+fn the_report_of_the_latest_rewinds_is_published() {
     let mut cluster = Registry::default();
-    let allocate = |cluster: &mut Registry, term: u64| {
-        let response = handle(&mut cluster.0, Time { term, ..at(1000) }, RegistryRequest::AllocateProducerId);
-        let RegistryResponse::ProducerId(id) = response else { panic!("{response:?}") };
-        (id.cast_unsigned(), cluster.view().restored_producer_id_min())
-    };
-    allocate(&mut cluster, 1);
-
-    // Many elections are not a restore.
-    let elected = [1, 2, 3].map(|thirds| allocate(&mut cluster, thirds * RESTORE_TERM_STEP / 3));
-    assert_eq!(elected.map(|(_, boundary)| boundary), [0; 3]);
-    let (first_id, boundary) = allocate(&mut cluster, 2 * RESTORE_TERM_STEP);
-    assert!(elected[2].0 < boundary && boundary <= first_id);
-    assert_eq!(allocate(&mut cluster, 2 * RESTORE_TERM_STEP + 1).1, boundary);
+    let aborted = vec![AbortedPart { producer_id: 7, first_offset: Some(0), ..AbortedPart::default() }];
+    let report = RewindReport { rewinds: vec![0, RESTORE_TERM_STEP], aborted, aborted_count: 1 };
+    let request = RegistryRequest::RecordRewinds(report.clone());
+    cluster.request(RegistryRequest::decode(&request.encode()).unwrap());
+    assert_eq!(**cluster.view().rewind_report(), report);
+    assert_eq!([0, 1, 2].map(|group| report.rewind_of(group)), [0, RESTORE_TERM_STEP, 0]);
 }
 
 const fn at(wall_ms: u64) -> Time {

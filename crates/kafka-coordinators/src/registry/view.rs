@@ -13,7 +13,7 @@ use prost::Message as _;
 use super::consumers::{self, Consumer};
 use super::limits::{LimitSubject, StoredLimits};
 use super::network_policies;
-use super::restore::{RestoreRow, restore_key};
+use super::rewinds::{RewindReport, rewind_report_key};
 use super::rows::{Broker, feature_level_key, removed_broker_id_key, split_key};
 use super::token_activity::TokenUse;
 use super::topic::Topic;
@@ -25,7 +25,7 @@ use crate::store::RowKind;
 #[derive(Debug, Clone, Default)]
 pub struct RegistryView {
     feature_level: u32,
-    restored_producer_id_min: u64,
+    rewind_report: Arc<RewindReport>,
     /// The number of changes to any topic.
     topic_changes_count: u64,
     /// That number at the latest change in each basin that has topics.
@@ -93,9 +93,8 @@ impl RegistryView {
             self.feature_level = value.and_then(|value| u32::decode(value).ok()).unwrap_or(0);
         } else if *key == *removed_broker_id_key() {
             self.has_removed_brokers = value.is_some();
-        } else if *key == *restore_key() {
-            let row = value.and_then(|value| RestoreRow::decode(value).ok());
-            self.restored_producer_id_min = row.map_or(0, |row| row.producer_id_min);
+        } else if *key == *rewind_report_key() {
+            self.rewind_report = Arc::new(value.and_then(|value| RewindReport::decode(value).ok()).unwrap_or_default());
         }
     }
 
@@ -105,10 +104,10 @@ impl RegistryView {
         self.feature_level
     }
 
-    /// Returns the producer ID below which all IDs predate the latest restore, or 0 if the cluster was never restored.
+    /// Returns the latest restores and recoveries whose open transactions have been ended.
     #[must_use]
-    pub const fn restored_producer_id_min(&self) -> u64 {
-        self.restored_producer_id_min
+    pub const fn rewind_report(&self) -> &Arc<RewindReport> {
+        &self.rewind_report
     }
 
     /// Returns a number that increases whenever a topic of `basin` changes. It has no meaning on another node.

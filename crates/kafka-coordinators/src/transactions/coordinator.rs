@@ -19,6 +19,7 @@ use super::message::{
 };
 use super::scan::Scan;
 use super::transaction::{Conditions, Obstacle, Transaction};
+use super::verdict::judge;
 use crate::Time;
 use crate::store::RowStore;
 
@@ -217,6 +218,8 @@ impl<W: Copy> TransactionCoordinator<W> {
                 TransactionOp::Add { .. }
                 | TransactionOp::Verify { .. }
                 | TransactionOp::TimeOut { .. }
+                | TransactionOp::Judge(_)
+                | TransactionOp::Fence { .. }
                 | TransactionOp::End { .. },
             ) => {
                 return Err(ErrorCode::InvalidProducerIdMapping.into());
@@ -266,6 +269,15 @@ impl<W: Copy> TransactionCoordinator<W> {
                     transaction.abort(cx.now, AbortReason::Operator);
                 }
                 Ok(confirmed(transaction, &[]))
+            }
+            TransactionOp::Judge(part) => Ok(TransactionResponse::Judged(judge(transaction, part))),
+            TransactionOp::Fence { producer_id } => {
+                let is_current = transaction.producer.id == *producer_id;
+                let has_aborted = is_current && transaction.state == TransactionState::Ongoing;
+                if is_current {
+                    transaction.retire(cx.now);
+                }
+                Ok(TransactionResponse::Fenced { has_aborted })
             }
             TransactionOp::Init { timeout_ms, current, .. } => {
                 transaction.init(cx, self.check_timeout(*timeout_ms)?, *current).map(TransactionResponse::Producer)
@@ -337,6 +349,8 @@ const fn new_producer_id(op: &TransactionOp) -> Option<u64> {
         TransactionOp::Add { .. }
         | TransactionOp::Verify { .. }
         | TransactionOp::TimeOut { .. }
+        | TransactionOp::Judge(_)
+        | TransactionOp::Fence { .. }
         | TransactionOp::Describe => None,
     }
 }

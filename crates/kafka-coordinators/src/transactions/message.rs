@@ -1,8 +1,7 @@
 //! The requests and responses of the transaction coordinator.
 //!
-//! Nodes forward `Add`, `Verify`, `TimeOut`, `ReadReplica` and `PauseCommits` in postcard encoding, which numbers
-//! variants and fields by position. The forwarded variants must therefore precede the skipped ones, and must not
-//! change.
+//! Nodes forward some of them in postcard encoding, which numbers variants and fields by position. The forwarded
+//! variants must therefore precede the skipped ones, and must not change.
 
 use std::collections::BTreeSet;
 
@@ -71,6 +70,13 @@ pub enum TransactionOp {
         #[serde(with = "ProducerEpochDef")]
         producer: ProducerEpoch,
     },
+    /// Determines the outcome of a transaction that is open in a participant. The response is `Judged`.
+    Judge(OpenPart),
+    /// Aborts the open transaction, and fences all epochs of a producer ID. The response is `Fenced`.
+    Fence {
+        /// The producer ID. The operation has no effect if the transactional ID has another one.
+        producer_id: u64,
+    },
     /// Aborts the open transaction and starts a new epoch. The response is `Producer` or `NeedsProducerId`.
     #[serde(skip)]
     Init {
@@ -119,6 +125,13 @@ pub enum TransactionResponse {
     },
     /// The state of the coordinator's commits.
     Commits(CommitStatus),
+    /// The coordinator's knowledge of an open part.
+    Judged(Verdict),
+    /// The producer is fenced.
+    Fenced {
+        /// True if that has aborted a transaction.
+        has_aborted: bool,
+    },
     /// The request succeeded.
     #[serde(skip)]
     Done,
@@ -137,6 +150,35 @@ pub enum TransactionResponse {
     /// The markers that the caller must deliver and report. Their decisions are committed.
     #[serde(skip)]
     Markers(Vec<MarkerDelivery>),
+}
+
+/// The part of a transaction that is open in one participant.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct OpenPart {
+    /// The producer, with the epoch of the transaction.
+    #[serde(with = "ProducerEpochDef")]
+    pub producer: ProducerEpoch,
+    /// The participant.
+    pub participant: Participant,
+    /// The number of the producer's last transaction that has ended in the participant, or 0.
+    pub last_transaction_number: u64,
+    /// The arrival time of its first record in Unix seconds, or 0.
+    pub started_s: u32,
+    /// True if a recovery may have lost its marker, so that the participant refuses the coordinator's markers.
+    pub is_in_doubt: bool,
+}
+
+/// The knowledge of a coordinator about an [`OpenPart`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Verdict {
+    /// The coordinator will end it with a marker.
+    Pending,
+    /// The transaction was committed.
+    Committed,
+    /// The transaction was aborted.
+    Aborted,
+    /// The coordinator no longer knows the outcome, or the transaction is undecided and may have lost records.
+    Unknown,
 }
 
 /// A partition or a consumer group that gets a marker at the end of a transaction.
@@ -219,7 +261,7 @@ pub enum AbortReason {
     ProducerRecovery,
     /// An operator has requested the abort.
     Operator,
-    /// The transaction was open in the state that a restore recovered.
+    /// The transaction was open when a restore or a recovery rewound its coordinator or a participant.
     Restore,
 }
 
@@ -297,13 +339,13 @@ impl TransactionRequest {
         matches!(self, Self::ReportMarker { is_done: true, .. })
     }
 
-    /// Returns true for the requests that the leader of a participant sends on behalf of a client, for reads, and for
-    /// backups.
+    /// Returns true for the requests that the leader of a participant sends on behalf of a client, for reads, for
+    /// backups, and for the end of transactions after a rewind.
     #[must_use]
     pub const fn may_be_forwarded(&self) -> bool {
-        use TransactionOp::{Add, TimeOut, Verify};
-        matches!(self, Self::Transaction(_, Add { .. } | Verify { .. } | TimeOut { .. }) | Self::ReadReplica(_))
-            || matches!(self, Self::PauseCommits { .. })
+        use TransactionOp::{Add, Fence, Judge, TimeOut, Verify};
+        matches!(self, Self::Transaction(_, Add { .. } | Verify { .. } | TimeOut { .. } | Judge(_) | Fence { .. }))
+            || matches!(self, Self::ReadReplica(_) | Self::PauseCommits { .. })
     }
 }
 

@@ -70,6 +70,10 @@ struct TransactionRow {
     updated_at_ms: u64,
     #[prost(uint64, tag = "12")]
     term: u64,
+    #[prost(uint64, optional, tag = "13")]
+    last_commit_number: Option<u64>,
+    #[prost(uint64, optional, tag = "14")]
+    last_abort_number: Option<u64>,
 }
 
 #[derive(Message)]
@@ -113,6 +117,8 @@ fn encode(transaction: &Transaction) -> Bytes {
         transaction_number: transaction.transaction_number,
         updated_at_ms: transaction.updated_at_ms,
         term: transaction.term,
+        last_commit_number: Some(transaction.last_commit_number),
+        last_abort_number: Some(transaction.last_abort_number),
     };
     for participant in &transaction.participants {
         match participant {
@@ -146,6 +152,9 @@ fn decode(value: Bytes) -> Option<Transaction> {
         started_at_ms: row.started_at_ms,
         marker_producer: row.marker_producer.parse()?,
         transaction_number: row.transaction_number,
+        // Version 0.5.0 stores neither, so any transaction up to the latest may have had either outcome.
+        last_commit_number: row.last_commit_number.unwrap_or(row.transaction_number),
+        last_abort_number: row.last_abort_number.unwrap_or(row.transaction_number),
         updated_at_ms: row.updated_at_ms,
         term: row.term,
         is_changed: false,

@@ -21,7 +21,7 @@ pub(super) struct Transaction {
     pub(super) producer: ProducerEpoch,
     /// The identity that the same producer had before the last bump.
     pub(super) previous: Option<ProducerEpoch>,
-    /// True if a restore has fenced the producer. Its ID may have been used with epochs that the restore lost.
+    /// True if a rewind has fenced the producer. Its ID may have been used with epochs that the rewind lost.
     pub(super) is_retired: bool,
     pub(super) timeout_ms: u32,
     pub(super) state: TransactionState,
@@ -33,6 +33,10 @@ pub(super) struct Transaction {
     pub(super) marker_producer: ProducerEpoch,
     /// The number of the latest decided transaction, or 0.
     pub(super) transaction_number: u64,
+    /// The number of the latest committed transaction, or 0.
+    pub(super) last_commit_number: u64,
+    /// The number of the latest aborted transaction, or 0.
+    pub(super) last_abort_number: u64,
     /// The time of the last change, in Unix milliseconds.
     pub(super) updated_at_ms: u64,
     /// The Raft term of the last change.
@@ -81,6 +85,8 @@ impl Transaction {
             started_at_ms: 0,
             marker_producer: producer,
             transaction_number: 0,
+            last_commit_number: 0,
+            last_abort_number: 0,
             updated_at_ms: cx.now.wall_ms,
             term: cx.now.term,
             is_changed: true,
@@ -183,7 +189,7 @@ impl Transaction {
         self.fence(now, Some(self.producer), reason);
     }
 
-    /// Fences all epochs of the producer ID after a restore, and aborts the open transaction.
+    /// Fences all epochs of the producer ID after a restore or a recovery, and aborts the open transaction.
     pub(super) fn retire(&mut self, now: Time) {
         if self.state == TransactionState::Ongoing {
             self.decide(now, TransactionOutcome::Abort, ProducerEpoch { epoch: FENCING_EPOCH, ..self.producer });
@@ -283,6 +289,10 @@ impl Transaction {
         self.marker_producer = marker_producer;
         // The clock keeps the numbers increasing if a restore has lost the latest ones.
         self.transaction_number = self.transaction_number.saturating_add(1).max(now.wall_ms.saturating_mul(1_000));
+        match outcome {
+            TransactionOutcome::Commit => self.last_commit_number = self.transaction_number,
+            TransactionOutcome::Abort => self.last_abort_number = self.transaction_number,
+        }
         self.touch(now);
         if self.participants.is_empty() {
             self.complete(now);

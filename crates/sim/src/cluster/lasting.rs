@@ -103,6 +103,7 @@ impl Cluster {
             TierJob::ListStreams(..) => TierDone::StreamsListed(Err(slow_down_error())),
             TierJob::ListGcCandidates(_) => TierDone::GcCandidatesListed(Err(slow_down_error())),
             TierJob::Catalog(_) => TierDone::CatalogWritten(Err(slow_down_error())),
+            TierJob::Adopt(job) => TierDone::Adopted(job.group, Err(slow_down_error())),
             TierJob::Merge(_) => TierDone::Merged(Err(slow_down_error())),
             TierJob::UpdateChunks(..) | TierJob::Delete(..) => return true,
         };

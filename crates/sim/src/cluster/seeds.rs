@@ -111,6 +111,8 @@ counts! {
     deleted,
     /// Merges of chunks.
     merged,
+    /// Chunks that survivors have copied in a recovery.
+    adopted,
 }
 
 impl Scenario {
@@ -136,8 +138,8 @@ impl Scenario {
         let Cluster { now_us: simulated_us, counts, oracle, tier, kafka, .. } = cluster;
         let (kafka, terms) =
             (kafka.as_ref().map(KafkaWorkload::counts).unwrap_or_default(), oracle.leaders.len() as u64);
-        let TierCounts { chunks, reads: tier_reads, deleted, merged, uploaded_bytes: _ } = tier.counts;
-        let counts = ClusterCounts { terms, chunks, tier_reads, deleted, merged, kafka, ..counts };
+        let TierCounts { chunks, reads: tier_reads, deleted, merged, adopted, uploaded_bytes: _ } = tier.counts;
+        let counts = ClusterCounts { terms, chunks, tier_reads, deleted, merged, adopted, kafka, ..counts };
         ClusterRunResult { simulated_us, violation, report, counts, digests: oracle.digests }
     }
 }
@@ -247,6 +249,7 @@ impl ClusterCounts {
         if scenario.has_tier {
             let Self { chunks, tier_reads, merged, deleted, .. } = self;
             println!("{chunks} chunks stored in the tier, {tier_reads} reads, {merged} merges, {deleted} deleted");
+            println!("{} chunks copied by survivors", self.adopted);
         }
         if scenario.has_writers {
             println!("{} retries of idempotent writers, {} with an unknown outcome", self.retries, self.forgotten);

@@ -173,6 +173,7 @@ impl Consumer {
             | GroupResponse::Reconciled(_)
             | GroupResponse::TopicsRequired(_)
             | GroupResponse::MemberTokens(_)
+            | GroupResponse::Transactions(_)
             | GroupResponse::Groups(_) => {}
         }
     }

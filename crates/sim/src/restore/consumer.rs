@@ -49,7 +49,9 @@ impl RestoreConsumer {
         }
         let committed = self.committed.entry((group, end.stream)).or_default();
         *committed = end.seq_num.max(*committed);
-        node.request(Op::consumer(group, ConsumerAction::Commit { consumer: self.key, positions: vec![end] })).map(drop)
+        // The client has no session, so it claims the highest term, which no restore can precede.
+        let commit = ConsumerAction::Commit { consumer: self.key, positions: vec![end], term: u32::MAX };
+        node.request(Op::consumer(group, commit)).map(drop)
     }
 
     /// Verifies that a new session receives the uncommitted ones among the restored `records` of a stream.

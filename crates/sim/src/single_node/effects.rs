@@ -553,7 +553,7 @@ impl SingleNodeSim {
                 let written = self.nodes[node].shards[at].disk.tier.write_through(&job, FaultSeverity::Mild);
                 self.enqueue_event(node, shard, Event::Tier(TierDone::WrittenThrough(group, id, written)));
             }
-            DiskJob::Tier(TierJob::Probe) => unreachable!("a node without peers does not probe"),
+            DiskJob::Tier(TierJob::Probe | TierJob::Adopt(_)) => unreachable!("only a cluster has these jobs"),
             DiskJob::Tier(TierJob::UpdateChunks(..) | TierJob::Delete(..)) => {}
             DiskJob::Prepare { segment, recycled, .. } => {
                 // The recycled segment may be unnecessary for the new checkpoint but still needed by the active one.

@@ -179,7 +179,7 @@ impl SingleNodeSim {
                 let written = self.nodes[node].shards[at].disk.tier.write_through(&job, FaultSeverity::Severe);
                 Event::Tier(TierDone::WrittenThrough(job.group, job.id, written))
             }
-            DiskJob::Tier(TierJob::Probe) => unreachable!("a node without peers does not probe"),
+            DiskJob::Tier(TierJob::Probe | TierJob::Adopt(_)) => unreachable!("only a cluster has these jobs"),
             DiskJob::Tier(TierJob::UpdateChunks(..) | TierJob::Delete(..)) => {
                 unreachable!("chunk list updates and deletions are not submitted as jobs")
             }

@@ -1,6 +1,8 @@
 //! Handles the requests of consumers and subscriptions, and drives the scans and removals of consumers (ADR 0085).
 
 use model::consumer::{ConsumerKey, ConsumerLag, ConsumerStart};
+use model::lineage::restores_between;
+use model::planted_bugs::planted;
 use model::{GroupId, Holder, NamePrefix, Rejected, Unavailable};
 
 use crate::consumers::Installation;
@@ -35,7 +37,10 @@ impl Dispatcher {
                 return self.install_consumer(step, to, slot, consumer, Installation { state, prefix });
             }
             ConsumerAction::Uninstall(consumer) => return self.uninstall_consumer(step, to, slot, consumer),
-            ConsumerAction::Commit { consumer, positions } => {
+            ConsumerAction::Commit { term, .. } if is_from_earlier_history(&step.groups[slot], term) => {
+                invalid_reply(EARLIER_HISTORY)
+            }
+            ConsumerAction::Commit { consumer, positions, .. } => {
                 return self.commit_positions(step, to, slot, consumer, &positions);
             }
             ConsumerAction::Poll(poll) => {
@@ -194,6 +199,10 @@ fn check_request(group: GroupId, action: &ConsumerAction, is_draining: bool) -> 
     }
 }
 
+fn is_from_earlier_history(group: &Group, cursor_term: u32) -> bool {
+    planted!(restores_between(cursor_term.into(), group.cursor_term().into()) > 0, CursorSurvivesRecovery => false)
+}
+
 const fn is_live(state: Option<InstallState>) -> bool {
     matches!(state, Some(InstallState::Scanning | InstallState::Active))
 }
@@ -202,6 +211,7 @@ fn invalid_reply(reason: &str) -> Reply {
     Reply::Failed(Rejected::Invalid(reason.to_owned()).into())
 }
 
+const EARLIER_HISTORY: &str = "a cursor is from before a restore or a recovery; discard it, and subscribe again";
 const BEYOND_TAIL: &str = "a cursor is beyond the tail of its stream, so it was issued before the server was restored; \
                            discard it and subscribe again";
 /// The maximum number of consumers in one page of a listing.

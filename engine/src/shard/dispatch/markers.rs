@@ -4,7 +4,7 @@
 //! A marker takes the same path as a batch, but backpressure never delays its reply, and it may use reserved space.
 
 use coordinators::producers::{AbortedPage, Guard, MarkerCheck, SpillContext};
-use model::kafka::{Marker, ProducerEpoch};
+use model::kafka::{ErrorCode, Marker, ProducerEpoch};
 use model::{Rejected, Unavailable};
 
 use crate::event::{ProducersAction, ProducersRequest, Reply, ReplyTo};
@@ -57,9 +57,16 @@ impl Dispatcher {
                 MarkerCheck::Ends => Decision::Write(marker, WritePurpose::Reclaim),
                 MarkerCheck::Empty => Decision::Write(marker, WritePurpose::Control),
                 MarkerCheck::Obsolete => Decision::Reply(Reply::Done, apply_point),
+                MarkerCheck::InDoubt => return Err(refused(ErrorCode::ConcurrentTransactions)),
             },
             ProducersAction::Abort { producer, opened_before } => {
                 match producers.forced_abort(pending, producer, opened_before).map_err(refused)? {
+                    Some(marker) => Decision::Write(marker, WritePurpose::Reclaim),
+                    None => Decision::Reply(Reply::Done, apply_point),
+                }
+            }
+            ProducersAction::CommitInDoubt { producer_id, first_offset } => {
+                match producers.commit_in_doubt(pending, producer_id, first_offset) {
                     Some(marker) => Decision::Write(marker, WritePurpose::Reclaim),
                     None => Decision::Reply(Reply::Done, apply_point),
                 }

@@ -6,12 +6,14 @@
 //!   -> remove: its streams are purged in short steps -> its tombstone is published
 //! ```
 //!
+//! With a tier, a survivor adopts the chunks in the bucket before that checkpoint; see `dispatch::adoption`.
+//!
 //! No command writes to the log, so all of them work when it is full. The commands that arrive before a checkpoint
 //! starts share it. A removed replica keeps its state until that checkpoint is committed, because a crash would bring
 //! it back.
 
 use model::GroupId;
-use model::planted_bugs::Mutation;
+use model::planted_bugs::{Mutation, planted};
 use replication::HardState;
 use replication::control::{ClusterMap, Recovery, ReplicaCommand};
 use replication::membership::{Member, MemberId, MemberState, Role};
@@ -21,10 +23,10 @@ use crate::shard::Dispatcher;
 use crate::shard::config::GROUPS_MAX;
 use crate::shard::dispatch::commit::WokenStreams;
 use crate::shard::group_slot::GroupSlot;
-use crate::shard::groups::group::outcome_unknown;
+use crate::shard::groups::group::{Group, outcome_unknown};
 use crate::shard::groups::step::Step;
 use crate::shard::recovery::restore::{BASIN_IDS_SKIPPED, GENERATIONS_SKIPPED};
-use crate::shard::replica_changes::Change;
+use crate::shard::replica_changes::{AdoptionStep, Change};
 
 impl Dispatcher {
     /// Starts a command, or ignores it if it does not fit the state of the shard. The agent learns the outcome from
@@ -42,7 +44,8 @@ impl Dispatcher {
         };
         let Some(change) = change.filter(|change| self.may_start(step, id, change)) else { return };
         if let Some(slot) = step.groups.slot(id) {
-            self.pause_replica(step, slot, matches!(change, Change::Force(_)));
+            let commit = commit_index_for(&step.groups[slot], &change);
+            self.pause_replica(step, slot, commit);
         }
         self.changes.pending.insert(id, change);
         step.cx.has_replica_news = true;
@@ -76,8 +79,8 @@ impl Dispatcher {
             && !step.groups[slot].replica.has_detected_lost_state()
     }
 
-    /// Makes a replica silent, and fails the requests that wait for it. With `commits_all`, it may apply its whole log.
-    fn pause_replica(&mut self, step: &mut Step<'_>, slot: GroupSlot, commits_all: bool) {
+    /// Makes a replica silent, and fails the requests that wait for it. It may apply the entries up to `commit`.
+    pub(super) fn pause_replica(&mut self, step: &mut Step<'_>, slot: GroupSlot, commit: u64) {
         if let Some(leader_state) = step.groups[slot].leader_state.take() {
             self.step_down(step, slot, leader_state);
         }
@@ -87,7 +90,6 @@ impl Dispatcher {
         // The other replicas may still commit the unapplied entries.
         group.log.take_requesters().for_each(|to| step.effects.reply(to, outcome_unknown()));
         group.time_out_awaited(u64::MAX, step.effects);
-        let commit = if commits_all { group.last().0 } else { group.applied_index };
         group.pause(group.replica.member_state().clone(), HardState { commit, ..group.replica.hard_state() });
         self.reader.redirect_readers(group.id);
         self.subscriptions.detach_group(slot, step.effects);
@@ -106,7 +108,7 @@ impl Dispatcher {
                     step.groups.tombstones.insert(id, member);
                     Change::Saving
                 }
-                Change::Force(_) | Change::Saving | Change::Purging(_) => change,
+                Change::Adopt(..) | Change::Force(_) | Change::Saving | Change::Purging(_) => change,
             };
             self.changes.pending.insert(id, next);
         }
@@ -130,6 +132,7 @@ impl Dispatcher {
         // As after a restore, clients and chunks may have IDs that only the lost replicas knew.
         let (streams, metadata) = (&mut group.applied.streams, &mut group.applied.metadata);
         streams.skip_generations(streams.generation().saturating_add(GENERATIONS_SKIPPED));
+        streams.doubt_open_transactions();
         if id == GroupId::METADATA {
             metadata.skip_ids(metadata.last_id() + BASIN_IDS_SKIPPED);
         }
@@ -177,8 +180,12 @@ impl Dispatcher {
             return;
         }
         let slot = step.groups.slot(id).expect("a replica stays until it has been purged");
+        if matches!(self.changes.pending.get(&id), Some(Change::Adopt(..))) {
+            return self.advance_adoption(step, slot);
+        }
         let Some(Change::Purging(next)) = self.changes.pending.get_mut(&id) else {
-            return self.apply_uncommitted(step, slot);
+            let (last_index, _) = step.groups[slot].last();
+            return self.apply_through(step, slot, last_index);
         };
         match step.groups[slot].purge(next, PURGED_STREAMS_MAX) {
             Some(change) => self.propagate_change(step, id, change),
@@ -186,9 +193,10 @@ impl Dispatcher {
         }
     }
 
-    fn apply_uncommitted(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
+    /// Applies some entries of a survivor, up to `last_index`.
+    pub(super) fn apply_through(&mut self, step: &mut Step<'_>, slot: GroupSlot, last_index: u64) {
         let (mut woken, units_max) = (WokenStreams::new(), step.cx.work.units() + FORCED_WORK_MAX);
-        for index in step.groups[slot].applied_index + 1..=step.groups[slot].last().0 {
+        for index in step.groups[slot].applied_index + 1..=last_index {
             step.groups[slot].committed = index;
             self.apply_committed(step, slot, &mut woken);
             step.cx.work.add(1);
@@ -242,7 +250,22 @@ fn check_force(step: &Step<'_>, id: GroupId, recovery: Recovery) -> Option<Chang
         && recovery.configuration().is_valid()
         && is_new(step, id, recovery.index)
         && group.is_none_or(|it| it.is_complete() && it.last().0 < recovery.index && it.replica.term() < recovery.term);
-    is_valid.then_some(Change::Force(recovery))
+    let has_chunks = step.cx.config.has_tier && group.is_some() && id != GroupId::METADATA;
+    let change = if planted!(has_chunks, RecoveryKeepsStaleChunks => false) {
+        Change::Adopt(recovery, AdoptionStep::Describing(0, Vec::new()))
+    } else {
+        Change::Force(recovery)
+    };
+    is_valid.then_some(change)
+}
+
+/// Returns the last entry that a replica may apply while it is paused for a command.
+fn commit_index_for(group: &Group, change: &Change) -> u64 {
+    match change {
+        Change::Force(_) => group.last().0,
+        Change::Adopt(..) => group.exact_index(),
+        Change::Create(_) | Change::Remove | Change::Saving | Change::Purging(_) => group.applied_index,
+    }
 }
 
 /// Returns true if `index` is above the entries that added the shard's replica of a group, and its removed one.

@@ -93,6 +93,7 @@ impl Dispatcher {
                 });
                 self.tier.on_merge_done(step, chunk);
             }
+            TierDone::Adopted(group, result) => self.on_adopted(group, result.ok()),
             TierDone::WrittenThrough(group, id, result) => {
                 self.tier.on_write_through_done(step.groups, group, id, result.is_ok())
             }

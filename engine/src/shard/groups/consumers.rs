@@ -100,6 +100,11 @@ impl Group {
         pending.copied().unwrap_or_else(|| (0, self.applied.keyed_rows.consumers().state_of(consumer)))
     }
 
+    /// Returns the term that turns and cursors carry.
+    pub(crate) fn cursor_term(&self) -> u32 {
+        u32::try_from(self.applied_term).unwrap_or(u32::MAX)
+    }
+
     /// Returns true if this replica leads, and has streams to scan or positions to remove.
     pub(crate) fn has_unfinished_consumers(&self) -> bool {
         self.leader_state.is_some() && self.applied.keyed_rows.consumers().next_unfinished(None).is_some()

@@ -250,7 +250,7 @@ impl Subscriptions {
         let Some(attachment) = self.attachments.get_mut(&key) else { return };
         let Some(poll) = attachment.poll else { return };
         let group = &step.groups[key.0];
-        let (turns, visited_count) = attachment.take_turns(&group.applied.streams, poll);
+        let (turns, visited_count) = attachment.take_turns(&group.applied.streams, group.cursor_term(), poll);
         step.cx.work.add(1 + visited_count as u64 * POSITION_COST);
         if turns.is_empty() {
             // The search continues in a later step if it has reached its limit.

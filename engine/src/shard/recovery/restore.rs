@@ -300,7 +300,7 @@ fn base_report(report: RestoredStream, owner: Option<&StreamName>) -> Option<Res
     owner.filter(|_| has_losses).map(|owner| RestoredStream { name: format!("{owner} (compacted records)"), ..report })
 }
 
-fn decode_catalog(id: GroupId, catalog: &[u8]) -> Result<SnapshotPage, String> {
+pub(super) fn decode_catalog(id: GroupId, catalog: &[u8]) -> Result<SnapshotPage, String> {
     let corrupt = |_| format!("the catalog of group {} is corrupt or was written by a newer version of Millrace", id.0);
     let (_, pieces) = catalog::open(catalog).map_err(corrupt)?;
     SnapshotPage::decode(pieces, id).map_err(corrupt)

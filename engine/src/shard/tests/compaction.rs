@@ -1,5 +1,6 @@
 //! Tests of key compaction, with the real compactor against a shard.
 
+mod adoption;
 mod backup;
 mod full_log;
 mod interruptions;

@@ -55,7 +55,7 @@ fn position(rig: &Rig, name: &str) -> Option<u64> {
 
 fn commit_op(rig: &Rig, name: &str, seq_num: u64) -> Op {
     let positions = vec![StreamPosition { stream: row(rig, name).id, seq_num }];
-    op(ConsumerAction::Commit { consumer: CONSUMER, positions })
+    op(ConsumerAction::Commit { consumer: CONSUMER, positions, term: 1 })
 }
 
 fn commit(rig: &mut Rig, name: &str, seq_num: u64) {

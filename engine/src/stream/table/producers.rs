@@ -75,6 +75,13 @@ impl StreamTable {
         self.change_producers(id, |current| *current = current.take().and_then(|old| old.rebind(tail)).map(Box::new));
     }
 
+    /// Puts the open transactions of all streams in doubt, because the group's history has been rewound.
+    pub(crate) fn doubt_open_transactions(&mut self) {
+        for (_, id) in self.producer_totals.oldest_open.clone() {
+            self.change_producers(id, |it| it.iter_mut().for_each(|producers| producers.doubt_open_transactions()));
+        }
+    }
+
     /// Returns the number of open transactions, summed over the streams.
     pub(crate) const fn open_transactions_count(&self) -> usize {
         self.producer_totals.open_count

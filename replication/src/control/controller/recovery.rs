@@ -60,7 +60,7 @@ fn plan(state: &State, lost: &[NodeId]) -> Result<Vec<(GroupRecovery, Recovery)>
     for group in map.groups().skip(1).filter(|group| !state.has_leader(group.id) && !group.awaits_part()) {
         let remains = remains.remove(&group.id).unwrap_or_default();
         if needs_order(state, group, &remains, lost)? {
-            orders.push(choose_survivor(group, &remains, hosts.next().ok_or(Refusal::NotReady)?));
+            orders.push(choose_survivor(state, group, &remains, hosts.next().ok_or(Refusal::NotReady)?));
         }
     }
     Ok(orders)
@@ -111,7 +111,7 @@ fn needs_order(state: &State, group: &Group, remains: &Remains<'_>, lost: &[Node
 }
 
 /// Returns the order for the complete replica with the newest log. Without one, the group restarts on `host`.
-fn choose_survivor(group: &Group, remains: &Remains<'_>, host: &Node) -> (GroupRecovery, Recovery) {
+fn choose_survivor(state: &State, group: &Group, remains: &Remains<'_>, host: &Node) -> (GroupRecovery, Recovery) {
     let complete = remains.iter().filter(|(_, replica)| replica.phase == ReplicaPhase::Complete);
     let is_silent = |node: &Node, replica: &ReplicaState| replica.epoch < node.facts.intact_since_epoch;
     let best =
@@ -119,7 +119,7 @@ fn choose_survivor(group: &Group, remains: &Remains<'_>, host: &Node) -> (GroupR
     let survivor = best.map(|(node, replica)| Survivor {
         node: node.facts.id,
         last_index: replica.last_index,
-        was_in_sync: group.report.in_sync.contains(&node.facts.id),
+        was_in_sync: state.has_latest_report(group).then(|| group.report.in_sync.contains(&node.facts.id)),
         has_lost_state: is_silent(node, replica),
     });
     let (configuration, earlier) = (latest_configuration(group, remains), group.assignment.recovery);

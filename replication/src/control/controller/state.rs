@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use model::lineage::restores_between;
 use model::{GroupId, NodeId};
 
 use super::meter::Meter;
@@ -167,6 +168,14 @@ impl State {
     /// Returns true if the group's leader has reported lately.
     pub(super) fn has_leader(&self, group: GroupId) -> bool {
         self.group(group).meter.is_some_and(|meter| self.now.mono_ms < meter.sampled_ms + LEADERLESS_MS)
+    }
+
+    /// Returns true if the map has the last report that the group's leader has delivered to any controller.
+    ///
+    /// A recovery of group 0 rewinds the map. After one, a row counts only if its leader has reported since.
+    pub(super) fn has_latest_report(&self, group: &Group) -> bool {
+        let may_be_rewound = restores_between(0, self.version.term) > 0;
+        group.report.term > 0 && (!may_be_rewound || self.group(group.id).meter.is_some())
     }
 
     pub(super) fn node(&self, id: NodeId) -> &NodeState {

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
-use cluster::control::ControlClient;
+use cluster::control::{ControlClient, RewindReport};
 use cluster::recover::MetadataRecovery;
 use commands::output::{self, CommandError, OutputArgs, Table, format_count};
 use commands::progress;
@@ -96,8 +96,16 @@ async fn recover_data(data: &Path, args: &RecoverArgs, output: OutputArgs) -> an
         NO_WORK_MESSAGE.to_owned()
     };
     let is_executed = has_work && !args.dry_run;
-    let result = json!({ "message": message, "is_executed": is_executed, "lost": lost, "groups": groups });
-    output.print(&result, || message.clone())
+    let report = if args.dry_run { RewindReport::default() } else { await_transactions(&mut client).await? };
+    let result = json!({
+        "message": message,
+        "is_executed": is_executed,
+        "lost": lost,
+        "groups": groups,
+        "aborted_transactions": report.aborted,
+        "aborted_transactions_count": report.aborted_count,
+    });
+    output.print(&result, || describe_aborted(&report) + &message)
 }
 
 /// Returns the groups that a recovery would affect. It waits until the controller has marked `lost` as down.
@@ -167,6 +175,17 @@ async fn await_recovery(
     Ok(())
 }
 
+/// Waits until the cluster has ended the transactions that its latest recovery has left open.
+async fn await_transactions(client: &mut ControlClient) -> anyhow::Result<RewindReport> {
+    let mut watch = Watch::new();
+    loop {
+        if let Some(report) = client.rewind_report().await? {
+            return Ok(report);
+        }
+        watch.poll(client, "waiting for open Kafka transactions to end".to_owned()).await?;
+    }
+}
+
 async fn request(client: &ControlClient, lost: &[NodeId], mode: RecoveryMode) -> anyhow::Result<RecoveryPlan> {
     let response = client.request(ClusterRequest::Recover { lost: lost.to_vec(), mode }).await?;
     let ClusterResponse::Recovery(plan) = response else { bail!("the controller sent an unexpected response") };
@@ -189,14 +208,38 @@ fn describe_plan(groups: &[GroupRecovery], lost: &[NodeId]) -> String {
             Some(Survivor { has_lost_state: true, .. }) => {
                 "any writes, because the survivor's data is corrupt or stale"
             }
-            Some(Survivor { was_in_sync: false, .. }) => "all writes since the survivor fell behind",
-            Some(_) => "the last writes before the failure",
+            Some(Survivor { was_in_sync: None, .. }) => "any writes, because it is unknown if the survivor was in sync",
+            Some(Survivor { was_in_sync: Some(false), .. }) => "all writes since the survivor fell behind",
+            Some(Survivor { was_in_sync: Some(true), .. }) => "the last writes before the failure",
         };
         let node = survivor.map_or_else(|| "none".to_owned(), |survivor| survivor.node.to_string());
         table.row(vec![group.0.to_string(), node, loss.to_owned()]);
     }
     let count = format_count(groups.len() as u64, "group");
     format!("{text}It continues {count} without a quorum:\n\n{}\n{DATA_WARNING}", table.render())
+}
+
+fn describe_aborted(report: &RewindReport) -> String {
+    if report.aborted.is_empty() {
+        return String::new();
+    }
+    let mut table = Table::new(&["basin", "transactional id", "producer id", "aborted in", "from offset"]);
+    for part in &report.aborted {
+        table.row(vec![
+            part.basin.clone(),
+            part.transactional_id.clone().unwrap_or_else(|| "unknown".to_owned()),
+            part.producer_id.to_string(),
+            part.participant.clone(),
+            part.first_offset.map_or_else(|| "-".to_owned(), |offset| offset.to_string()),
+        ]);
+    }
+    let omitted_count = report.aborted_count.saturating_sub(report.aborted.len() as u64);
+    let omitted = if omitted_count > 0 {
+        format!("The log of the leader of group 0 has {omitted_count} more.\n")
+    } else {
+        String::new()
+    };
+    format!("{ABORTED_INTRODUCTION}\n{}\n{omitted}", table.render())
 }
 
 /// Prints a plan to standard output, or to standard error if `--json` has reserved that.
@@ -212,10 +255,12 @@ const DATA_WARNING: &str = "\
 Acknowledged records that a survivor lacks are lost, and their sequence numbers are used again. The same holds for
 fencing tokens, trims, Kafka offsets and transaction markers. To find the group of a stream, run
 `millrace cluster status --stream BASIN/STREAM`.
-Kafka transactions may stay open and block read_committed consumers. Afterwards, find them with
-`kafka-transactions.sh find-hanging --topic TOPIC --max-transaction-timeout 0`, and abort them.
-With a tier, a survivor that fell behind may also fail to read older records, whose chunks the lost nodes had merged.
-Only `millrace restore` finds those records, and only before this recovery or from an earlier copy of the bucket.
+Open Kafka transactions end as their coordinators decided. If that is no longer known, they are aborted and listed, and
+their producers are fenced.
+";
+const ABORTED_INTRODUCTION: &str = "\
+The latest recovery has aborted these transactions, because their outcome was unknown or they may have lost records.
+They may be committed in other partitions. Their producers are fenced, so restart them.
 ";
 const METADATA_WARNING: &str = "\
 Changes that this replica lacks are lost: basins, topics and access tokens may disappear or return, and revoked tokens
@@ -242,16 +287,21 @@ mod tests {
         let survivor = |was_in_sync, has_lost_state| {
             Some(Survivor { node: NodeId(1), last_index: 9, was_in_sync, has_lost_state })
         };
-        let survivors = [survivor(true, false), survivor(false, false), survivor(true, true), None];
+        let survivors = [
+            survivor(Some(true), false),
+            survivor(Some(false), false),
+            survivor(None, false),
+            survivor(Some(true), true),
+            None,
+        ];
         let groups: Vec<_> =
             (1..).zip(survivors).map(|(id, survivor)| GroupRecovery { group: GroupId(id), survivor }).collect();
         let text = describe_plan(&groups, &[NodeId(2), NodeId(3)]);
         assert!(text.starts_with("The recovery removes nodes 0000000000000002, 0000000000000003, which"), "{text}");
         for (row, loss) in
-            text.lines().skip(4).zip(["the last writes", "fell behind", "corrupt or stale", "ALL STREAMS"])
+            text.lines().skip(4).zip(["the last writes", "fell behind", "unknown", "corrupt or stale", "ALL STREAMS"])
         {
             assert!(row.contains(loss), "{text}");
         }
-        assert!(text.contains("find-hanging"), "{text}");
     }
 }

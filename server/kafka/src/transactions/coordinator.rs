@@ -47,6 +47,12 @@ impl<'a> Coordinator<'a> {
         within_timeout(self.call_and_wait(request)).await
     }
 
+    /// Like [`Self::call`], on whichever node leads the group.
+    pub(super) async fn forward(self, request: TransactionRequest) -> Result<TransactionResponse, ErrorCode> {
+        let reply = self.client.request(Op::transaction(self.data_group, request));
+        within_timeout(async { response_of(reply.await) }).await
+    }
+
     /// Like [`Self::call`], without a timeout.
     pub(super) async fn call_and_wait(self, request: TransactionRequest) -> Result<TransactionResponse, ErrorCode> {
         response_of(self.client.request_here(Op::transaction(self.data_group, request)).await)
@@ -128,9 +134,7 @@ pub(crate) async fn call_leader(
     op: TransactionOp,
 ) -> Result<TransactionResponse, ErrorCode> {
     let request = TransactionRequest::Transaction(TransactionKey::new(cx.basin.id, id)?, op);
-    let data_group = coordinator_group(cx, id);
-    let reply = cx.shard_client().request(Op::transaction(data_group, request));
-    within_timeout(async { response_of(reply.await) }).await
+    Coordinator { client: cx.shard_client(), data_group: coordinator_group(cx, id) }.forward(request).await
 }
 
 /// Returns the transaction of `producer` that may still send a marker to `partition`, if there is one.

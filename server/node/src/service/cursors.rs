@@ -3,7 +3,8 @@
 //! A cursor names a group, a stream ID and a position. A forged one could move a consumer past records that it has not
 //! seen, so each carries a MAC under the random key in its consumer's definition. Any node can check it, at any time.
 //!
-//! After a restore, the same stream ID and position can denote other records, so earlier cursors are rejected.
+//! After a restore or a recovery, the same stream ID and position can denote other records. A cursor therefore has the
+//! term of its group, and the group rejects it once its history has been rewound.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,33 +14,29 @@ use api::{ApiError, Code};
 use coordinators::registry::Consumer;
 use engine::event::{ConsumerAction, ConsumerReply, Op, Reply, StreamPosition};
 use futures_util::future::join_all;
-use model::lineage::restores_between;
 use model::{Failure, GroupId, StreamId, Unavailable};
 use ring::hmac;
 use tokio::time::timeout;
 
-use super::{Caller, Services};
+use super::Caller;
 use crate::shard_client::unexpected_reply;
 
 /// Issues and checks the cursors of one consumer.
 pub struct CursorSigner {
     key: hmac::Key,
-    /// See [`Cursor::term`].
-    term: u32,
 }
 
 impl CursorSigner {
     /// Creates the signer of `consumer`.
     #[must_use]
-    pub fn new(services: &Services, consumer: &Consumer) -> Self {
-        let term = u32::try_from(services.router.leaders().term(GroupId::METADATA)).unwrap_or(u32::MAX);
-        Self { key: hmac::Key::new(hmac::HMAC_SHA256, &consumer.cursor_key.0), term }
+    pub fn new(consumer: &Consumer) -> Self {
+        Self { key: hmac::Key::new(hmac::HMAC_SHA256, &consumer.cursor_key.0) }
     }
 
-    /// Returns the cursor that commits all sequence numbers of a stream below `next_seq_num`.
+    /// Returns the cursor that commits all sequence numbers below `next_seq_num` in the stream of a turn.
     #[must_use]
-    pub fn sign(&self, group: GroupId, stream: StreamId, next_seq_num: u64) -> Cursor {
-        let unsigned = Cursor { group, stream, next_seq_num, term: self.term, mac: [0; MAC_BYTES] };
+    pub fn sign(&self, group: GroupId, stream: StreamId, term: u32, next_seq_num: u64) -> Cursor {
+        let unsigned = Cursor { group, stream, next_seq_num, term, mac: [0; MAC_BYTES] };
         Cursor { mac: self.mac_of(&unsigned), ..unsigned }
     }
 
@@ -49,11 +46,6 @@ impl CursorSigner {
         let pairs = self.mac_of(cursor).into_iter().zip(cursor.mac);
         if pairs.fold(0_u8, |difference, (left, right)| difference | (left ^ right)) != 0 {
             return Err(bad_cursor(index));
-        }
-        if cursor.term != 0 && restores_between(cursor.term.into(), self.term.into()) > 0 {
-            let message =
-                format!("the cursor at index {index} is from before a restore; discard it, and subscribe again");
-            return Err(ApiError::new(Code::Invalid, message));
         }
         Ok(())
     }
@@ -69,22 +61,24 @@ impl CursorSigner {
 struct IndexedPosition {
     index: u32,
     position: StreamPosition,
+    term: u32,
 }
 
 impl Caller<'_> {
     /// Commits cursors of `consumer` in all of their groups. The caller must have the permission to consume it.
     ///
     /// # Errors
-    /// 422 `invalid` if a cursor was not issued for the consumer, or predates a restore; nothing is committed then.
+    /// 422 `invalid` if a cursor was not issued for the consumer; nothing is committed then.
+    /// 422 `invalid` if a cursor predates a restore or a recovery of its group; other groups may have committed.
     /// 404 `consumer_not_found`.
     /// 503 `unavailable` if a group fails or does not respond in time; the others have committed their cursors.
     pub async fn commit_cursors(&self, consumer: &Consumer, cursors: &[Cursor]) -> Result<CommitResponse, ApiError> {
-        let signer = CursorSigner::new(self.services, consumer);
+        let signer = CursorSigner::new(consumer);
         cursors.iter().enumerate().try_for_each(|(index, cursor)| signer.check(index, cursor))?;
         let mut by_group = BTreeMap::<GroupId, Vec<IndexedPosition>>::new();
         for (index, cursor) in (0..).zip(cursors) {
             let position = StreamPosition { stream: cursor.stream, seq_num: cursor.next_seq_num };
-            by_group.entry(cursor.group).or_default().push(IndexedPosition { index, position });
+            by_group.entry(cursor.group).or_default().push(IndexedPosition { index, position, term: cursor.term });
         }
         let mut commits = Vec::new();
         for (group, positions) in &by_group {
@@ -109,7 +103,8 @@ impl Caller<'_> {
         chunk: &[IndexedPosition],
     ) -> Result<Vec<u32>, ApiError> {
         let positions = chunk.iter().map(|indexed| indexed.position).collect();
-        let op = Op::consumer(group, ConsumerAction::Commit { consumer: consumer.key(), positions });
+        let term = chunk.iter().map(|indexed| indexed.term).min().unwrap_or(0);
+        let op = Op::consumer(group, ConsumerAction::Commit { consumer: consumer.key(), positions, term });
         let reply = timeout(COMMIT_TIME_MAX, self.shard_client().request_in_share(consumer.basin, group, op)).await;
         let failure: Failure = match reply.unwrap_or_else(|_| Err(Unavailable::LeaderUnreachable.into())) {
             Ok(Reply::Consumer(ConsumerReply::Committed { deleted })) => {

@@ -218,6 +218,7 @@ fn registry_change(router: &Router, request: &RegistryRequest) -> Option<Change>
         RegistryRequest::RaiseFeatureLevel { .. }
         | RegistryRequest::AllocateProducerId
         | RegistryRequest::RegisterListeners { .. }
+        | RegistryRequest::RecordRewinds(_)
         | RegistryRequest::RecordTokenUse { .. } => return None,
     };
     Some(Change::new(operation, resources))

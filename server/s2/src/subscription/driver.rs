@@ -289,7 +289,7 @@ impl Driver {
         };
         let Some(mut error) = error else { return Ok(()) };
         self.source.access.strip_prefix_from_error(&mut error);
-        let event = self.source.event(&read.target, None, EventContent::Error(&error));
+        let event = self.source.event(&read, None, EventContent::Error(&error));
         Ok(self.outbox.borrow_mut().put_event(&event)?)
     }
 
@@ -313,7 +313,7 @@ impl Driver {
                 Event::Batch { batch: None, tail, .. } => EventContent::Batch(&[], *tail),
                 Event::Trimmed(range) => EventContent::Trimmed(range.clone()),
             };
-            outbox.put_event(&self.source.event(&read.target, Some(event.next_seq_num()), content))?;
+            outbox.put_event(&self.source.event(read, Some(event.next_seq_num()), content))?;
         }
         let added_bytes = outbox.queued_bytes() - before;
         outbox.add_pinned(pinned_bytes.saturating_sub(added_bytes));

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use api::subscription::{EventContent, Part, Source, StreamEvent, SubscribeQuery};
 use api::{ApiError, proto};
 use engine::event::{BasinInfo, ReadReply, SubscriptionSource, Target};
+use engine::subscription::TurnRead;
 use http::HeaderMap;
 use model::consumer::ConsumerStart;
 use model::grant::{AccessTarget, ResourceKind};
@@ -50,7 +51,7 @@ impl SessionSource {
             Source::Consumer(name) => {
                 let (access, consumer) = caller.open_consumer(basin, &name).await?;
                 let access = require_streams_of(&access, &basin.name, &consumer)?;
-                let signer = Box::new(CursorSigner::new(caller.services, &consumer));
+                let signer = Box::new(CursorSigner::new(&consumer));
                 (access, FollowedStreams::Named(consumer, signer))
             }
         };
@@ -101,13 +102,16 @@ impl SessionSource {
     /// Returns an event as the client sees it. It has a cursor for `next_seq_num` if the session is named.
     pub(super) fn event<'a>(
         &self,
-        target: &'a Target,
+        read: &'a TurnRead,
         next_seq_num: Option<u64>,
         content: EventContent<'a>,
     ) -> StreamEvent<'a> {
+        let target = &read.target;
         let stream = target.stream_id.expect("a turn has the ID of its stream");
         let cursor = match &self.streams {
-            FollowedStreams::Named(_, signer) => next_seq_num.map(|next| signer.sign(target.group, stream, next)),
+            FollowedStreams::Named(_, signer) => {
+                next_seq_num.map(|next| signer.sign(target.group, stream, read.term, next))
+            }
             FollowedStreams::Unnamed(_) => None,
         };
         let name = target.stream.as_str();

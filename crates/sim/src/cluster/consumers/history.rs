@@ -57,6 +57,8 @@ pub(super) struct Subscriber {
     pub(super) started_us: Option<u64>,
     /// The highest cursors that any session has received.
     pub(super) delivered: SeqNums,
+    /// The term in the latest cursor of each group.
+    pub(super) terms: BTreeMap<GroupId, u32>,
     /// The highest valid positions: the start of the first delivery, or a cursor that was sent in a commit.
     pub(super) resume_max: SeqNums,
     /// The highest cursors whose commits were acknowledged.
@@ -92,10 +94,17 @@ impl History {
 
     /// Adds a subscriber, before its start is requested.
     pub(super) fn add_subscriber(&mut self, number: u64, prefix: &'static str, start: ConsumerStart, is_kafka: bool) {
-        let (initial_ends, delivered, resume_max, committed) = Default::default();
-        let started_us = None;
-        let mut new =
-            Subscriber { prefix, start, is_kafka, initial_ends, started_us, delivered, resume_max, committed };
+        let mut new = Subscriber {
+            prefix,
+            start,
+            is_kafka,
+            initial_ends: SeqNums::new(),
+            started_us: None,
+            delivered: SeqNums::new(),
+            terms: BTreeMap::new(),
+            resume_max: SeqNums::new(),
+            committed: SeqNums::new(),
+        };
         let followed = self.streams.iter().filter(|(_, stream)| new.follows(stream));
         new.initial_ends = followed.map(|(key, stream)| (*key, stream.acked_end)).collect();
         self.subscribers.insert(number, new);
@@ -146,6 +155,7 @@ impl History {
             .map_err(|problem| violation!("subscriber {number} in `{name}` {key:?} at {}: {problem}", read.seq_num))?;
         *next = last.next_seq_num();
         raise(&mut subscriber.delivered, key, *next);
+        subscriber.terms.insert(key.0, read.term);
         Ok(())
     }
 

@@ -125,7 +125,8 @@ impl ConsumerWorkload {
         }
         cursors.iter().for_each(|(key, seq_num)| raise(&mut subscriber.resume_max, *key, *seq_num));
         let positions = cursors.iter().map(|&((_, stream), seq_num)| StreamPosition { stream, seq_num }).collect();
-        let op = Op::consumer(group, ConsumerAction::Commit { consumer, positions });
+        let term = subscriber.terms[&group];
+        let op = Op::consumer(group, ConsumerAction::Commit { consumer, positions, term });
         self.submit(cluster, Caller::Consumer(number, NamedCall::Commit(cursors)), op);
     }
 

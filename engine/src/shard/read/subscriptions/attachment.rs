@@ -164,7 +164,7 @@ impl Attachment {
     }
 
     /// Returns the turns for a poll, starting with those whose reply was lost, and the number of streams visited.
-    pub(super) fn take_turns(&mut self, streams: &StreamTable, poll: WaitingPoll) -> (Vec<Turn>, usize) {
+    pub(super) fn take_turns(&mut self, streams: &StreamTable, term: u32, poll: WaitingPoll) -> (Vec<Turn>, usize) {
         let lost = self.open.range(poll.received..).map(|(_, turn)| turn.clone());
         let mut turns: Vec<Turn> = lost.take(poll.turns_max).collect();
         let mut visited_count = turns.len();
@@ -176,7 +176,7 @@ impl Attachment {
                 Some(walk) => self.next_in_backlog(streams, walk),
                 None => self.next_in_queue(streams),
             };
-            turns.extend(stream.and_then(|stream| self.grant(stream)));
+            turns.extend(stream.and_then(|stream| self.grant(stream, term)));
         }
         (turns, visited_count)
     }
@@ -216,7 +216,7 @@ impl Attachment {
         streams.get(id)
     }
 
-    fn grant(&mut self, stream: &Stream) -> Option<Turn> {
+    fn grant(&mut self, stream: &Stream, term: u32) -> Option<Turn> {
         if !self.is_deliverable(stream) {
             return None;
         }
@@ -228,6 +228,7 @@ impl Attachment {
             name: stream.name.clone(),
             seq_num: tracked.next_seq_num,
             tail_seq_num: stream.tail.seq_num,
+            term,
         };
         self.granted_count += 1;
         self.open.insert(turn.number, turn.clone());

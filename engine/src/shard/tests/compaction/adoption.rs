@@ -1,0 +1,107 @@
+//! The recovery of a survivor whose chunks the lost replicas have merged, compacted or trimmed away.
+
+use model::NodeId;
+use model::config::BasinConfig;
+use replication::control::{Recovery, ReplicaCommand};
+use replication::membership::MemberId;
+
+use super::*;
+use crate::shard::ShardConfig;
+use crate::shard::test_harness::{MemoryDisk, basin, membership};
+use crate::shard::tests::tier::tiered;
+
+fn start(disk: MemoryDisk) -> Rig {
+    Rig::recover_with(ShardConfig { membership: membership(1, 1), ..tiered() }, disk).unwrap().0
+}
+
+fn new_leader() -> Rig {
+    let mut rig = start(MemoryDisk::default());
+    rig.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
+    compacted(rig, eager())
+}
+
+/// Writes each key to a chunk of its own.
+fn append_chunks(rig: &mut Rig, keys: &str, value: &str) {
+    for key in keys.split(' ') {
+        append(rig, &[(key, Some(value))]);
+        rig.advance_time(6_000);
+    }
+}
+
+/// Returns a replica that has stopped now, and finds the bucket as `leader` has left it after `continue_alone`.
+fn survivor_of(mut leader: Rig, continue_alone: impl FnOnce(&mut Rig)) -> Rig {
+    let group = target("s").group;
+    let mut survivor = start(leader.disk.clone());
+    continue_alone(&mut leader);
+    leader.advance_time(600_000);
+    let mut chunks = survivor.shard.groups[survivor.slot(group.0)].applied.tiered.chunks.iter();
+    assert!(chunks.any(|chunk| !leader.disk.tier.contains(group, chunk.id)), "no chunk was deleted");
+    drop(chunks);
+    survivor.disk.tier = leader.disk.tier;
+    survivor.disk.catalogs = leader.disk.catalogs;
+    survivor
+}
+
+fn force(survivor: &mut Rig) {
+    let store = membership(1, 1).store;
+    let recovery = Recovery::after(store, Some(MemberId::of_initial_member(NodeId(1))), 100, 1000, 1000);
+    survivor.request(Op::Replica(Box::new(ReplicaCommand::Force { group: target("s").group, recovery })));
+    survivor.advance_time(5_000);
+}
+
+/// Appends the value `new`, and returns all records once they are only in the tier, after a restart.
+fn continue_and_read(mut survivor: Rig) -> Vec<String> {
+    append_chunks(&mut survivor, "z", "new");
+    for _ in 0..8 {
+        survivor.fill_segment();
+        survivor.advance_time(1_000);
+    }
+    let mut restarted = start(survivor.disk);
+    restarted.advance_time(5_000);
+    let records = read_from(&mut restarted, ReadStart::SeqNum(0));
+    assert!(restarted.shard.stats().tier_reads_total > 0);
+    records.into_iter().map(|(position, value)| format!("{} {value}", position.seq_num)).collect()
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_merged_chunk_is_adopted_without_the_records_beyond_the_survivors_tail() {
+    let mut leader = new_leader();
+    append_chunks(&mut leader, "a b c", "old");
+    let mut survivor = survivor_of(leader, |leader| append_chunks(leader, &["d"; 40].join(" "), "lost"));
+    survivor.is_tier_down = true;
+    force(&mut survivor);
+    assert!(matches!(survivor.tail("s"), Reply::Failed(_)), "the recovery waits for the bucket");
+    survivor.is_tier_down = false;
+    force(&mut survivor);
+    assert_eq!(continue_and_read(survivor), ["0 old", "1 old", "2 old", "3 new"]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn records_are_adopted_from_a_newer_base() {
+    for has_base in [false, true] {
+        let mut leader = new_leader();
+        append_chunks(&mut leader, "a b b c", "old");
+        if has_base {
+            compact(&mut leader);
+        }
+        append_chunks(&mut leader, "c d e", "old");
+        let mut survivor = survivor_of(leader, |leader| {
+            append_chunks(leader, "e f", "lost");
+            compact(leader);
+        });
+        force(&mut survivor);
+        assert_eq!(continue_and_read(survivor), ["0 old", "2 old", "4 old", "5 old", "7 new"]);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_trim_whose_chunks_are_deleted_is_repeated() {
+    let mut leader = new_leader();
+    append_chunks(&mut leader, "a b c d", "old");
+    let mut survivor = survivor_of(leader, |leader| trim(leader, 2));
+    force(&mut survivor);
+    assert_eq!(continue_and_read(survivor), ["2 old", "3 old", "4 new"]);
+}
