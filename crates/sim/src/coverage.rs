@@ -147,7 +147,7 @@ named! {
 }
 
 impl Fault {
-    /// Returns the mean interval in microseconds, before swarm scaling.
+    /// Returns the mean interval in microseconds, before the profile scales it.
     #[must_use]
     pub const fn mean_us(self) -> u64 {
         match self {

@@ -13,7 +13,7 @@ use tiering::TierError;
 use crate::coverage::{Fault, Phase};
 use crate::disk::{Disk, DiskJobId};
 use crate::oracle::ShardOracle;
-use crate::swarm::Swarm;
+use crate::profile::Profile;
 
 /// The clocks of a node.
 #[derive(Debug, Clone, Copy)]
@@ -182,12 +182,12 @@ pub(crate) struct ShardExpectations {
 }
 
 impl SimShard {
-    fn new(swarm: &Swarm, shard: ShardId) -> Self {
+    fn new(profile: &Profile, shard: ShardId) -> Self {
         Self {
-            config: swarm.shard(shard),
+            config: profile.shard(shard),
             shard: None,
-            disk: Disk::new(swarm.segment_bytes),
-            oracle: ShardOracle::new(shard, &swarm.routes, swarm.segment_bytes),
+            disk: Disk::new(profile.segment_bytes),
+            oracle: ShardOracle::new(shard, &profile.routes, profile.segment_bytes),
             inbox: VecDeque::new(),
             is_burst_scheduled: false,
             effects: Effects::default(),
@@ -325,9 +325,9 @@ pub(crate) struct SimNode {
 impl SimNode {
     /// Creates a node with empty disks.
     #[must_use]
-    pub(crate) fn new(swarm: &Swarm) -> Self {
+    pub(crate) fn new(profile: &Profile) -> Self {
         Self {
-            shards: (0..swarm.placement.shards_count).map(|shard| SimShard::new(swarm, ShardId(shard))).collect(),
+            shards: (0..profile.placement.shards_count).map(|shard| SimShard::new(profile, ShardId(shard))).collect(),
             ledger: None,
             spare_segments_total: 0,
             clock: Clock::new(),

@@ -46,8 +46,8 @@ use crate::coverage::{Coverage, Fault};
 use crate::disk::DiskJobId;
 use crate::node::SimNode;
 use crate::plan::Plan;
+use crate::profile::Profile;
 use crate::rng::Rng;
-use crate::swarm::Swarm;
 use crate::trace::{Trace, TraceEntry};
 use crate::violation::Violation;
 
@@ -130,7 +130,7 @@ pub struct RunCounts {
 #[derive(Debug)]
 pub struct SingleNodeSim {
     rng: Rng,
-    swarm: Swarm,
+    profile: Profile,
     now_us: u64,
     end_us: u64,
     queue: BinaryHeap<Reverse<ScheduledEvent>>,
@@ -164,19 +164,19 @@ impl SingleNodeSim {
     #[must_use]
     pub fn new(plan: &Plan, trace: Trace) -> Self {
         let mut rng = Rng::new(plan.seed);
-        let mut swarm = Swarm::new(&mut rng, &plan.faults);
-        swarm.think_us = swarm.think_us * 100 / plan.load_percent;
+        let mut profile = Profile::new(&mut rng, &plan.faults);
+        profile.think_us = profile.think_us * 100 / plan.load_percent;
         if plan.has_tier {
-            swarm.add_tier(&plan.faults);
+            profile.add_tier(&plan.faults);
         }
         // One extra basin holds the streams whose history is recorded.
-        let basins = (0..=swarm.basins_count).map(|n| basin_name(&format!("basin-{n:04}"))).collect();
-        let streams = (0..swarm.streams_count).map(|n| stream_name(&format!("s{n}"))).collect();
-        let client_views = vec![ClientStreamView::default(); (swarm.basins_count + 1) * swarm.streams_count];
-        let clients: Vec<SimClient> = (0..swarm.clients_count).map(SimClient::new).collect();
-        let holders = (0..swarm.holders_count).map(|_| SimClient::holder());
+        let basins = (0..=profile.basins_count).map(|n| basin_name(&format!("basin-{n:04}"))).collect();
+        let streams = (0..profile.streams_count).map(|n| stream_name(&format!("s{n}"))).collect();
+        let client_views = vec![ClientStreamView::default(); (profile.basins_count + 1) * profile.streams_count];
+        let clients: Vec<SimClient> = (0..profile.clients_count).map(SimClient::new).collect();
+        let holders = (0..profile.holders_count).map(|_| SimClient::holder());
         let clients = clients.into_iter().chain([SimClient::on_demand()]).chain(holders).collect();
-        let nodes = vec![SimNode::new(&swarm)];
+        let nodes = vec![SimNode::new(&profile)];
         let mut sim = Self {
             rng,
             now_us: 0,
@@ -200,16 +200,16 @@ impl SingleNodeSim {
             coverage: Coverage::default(),
             counts: RunCounts::default(),
             trace,
-            swarm,
+            profile,
         };
         sim.schedule(0, 0, None, NodeEvent::Restart);
-        let (clients_count, holders_count) = (sim.swarm.clients_count, sim.swarm.holders_count);
+        let (clients_count, holders_count) = (sim.profile.clients_count, sim.profile.holders_count);
         let holders = clients_count + 1..=clients_count + holders_count;
         for client in (0..clients_count).chain(holders) {
             let at_us = sim.rng.below(1_000_000);
             sim.schedule(at_us, 0, None, NodeEvent::Act(client));
         }
-        let faults: Vec<(Fault, u64)> = sim.swarm.faults.iter().map(|(fault, mean_us)| (*fault, *mean_us)).collect();
+        let faults: Vec<(Fault, u64)> = sim.profile.faults.iter().map(|(fault, mean_us)| (*fault, *mean_us)).collect();
         for (fault, mean_us) in faults.into_iter().filter(|(fault, _)| !fault.accompanies_crash()) {
             let at_us = sim.rng.delay_us(mean_us);
             sim.schedule(at_us, 0, None, NodeEvent::Fault(fault, Repeat::Yes));

@@ -123,7 +123,7 @@ impl SingleNodeSim {
             }
             Rejected::TooManyBasins { basins_max } => {
                 self.coverage.point(CoveragePoint::BasinsFull);
-                *basins_max == self.swarm.basins_max && basins.reached_count(*basins_max, since_us)
+                *basins_max == self.profile.basins_max && basins.reached_count(*basins_max, since_us)
             }
             Rejected::TooManyTokens
             | Rejected::PolicyNotFound(_)

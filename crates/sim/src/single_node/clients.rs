@@ -132,7 +132,7 @@ impl SingleNodeSim {
     }
 
     pub(super) fn think_us(&mut self) -> u64 {
-        let mean_us = self.swarm.think_us;
+        let mean_us = self.profile.think_us;
         self.rng.delay_us(mean_us)
     }
 
@@ -140,7 +140,7 @@ impl SingleNodeSim {
         if self.rng.percent(12) {
             return self.random_recorded_stream();
         }
-        let (basins, streams, skew) = (self.swarm.basins_count, self.streams.len(), self.swarm.skew);
+        let (basins, streams, skew) = (self.profile.basins_count, self.streams.len(), self.profile.skew);
         StreamRef { basin: self.rng.index(basins), stream: self.rng.skewed(streams, skew) }
     }
 
@@ -149,9 +149,9 @@ impl SingleNodeSim {
     }
 
     fn random_spec(&mut self) -> StreamSpec {
-        let at = self.rng.index(self.swarm.configs.len());
-        let cipher = self.rng.index(self.swarm.ciphers.len());
-        StreamSpec { config: Arc::clone(&self.swarm.configs[at]), cipher: self.swarm.ciphers[cipher] }
+        let at = self.rng.index(self.profile.configs.len());
+        let cipher = self.rng.index(self.profile.ciphers.len());
+        StreamSpec { config: Arc::clone(&self.profile.configs[at]), cipher: self.profile.ciphers[cipher] }
     }
 
     /// Resolves a stream as a worker would now. Returns `None` if the basin does not exist.
@@ -159,7 +159,7 @@ impl SingleNodeSim {
         let basin = &self.basins[stream_ref.basin];
         let info = self.nodes[0].basins.get(basin)?;
         let stream = self.streams[stream_ref.stream].clone();
-        let group = self.swarm.routes.group(Slot::of(basin, &stream));
+        let group = self.profile.routes.group(Slot::of(basin, &stream));
         Some(Target {
             group,
             basin_id: info.id,
@@ -190,11 +190,11 @@ impl SingleNodeSim {
             let (stream_ref, target) = self.oldest_stream().unwrap_or((stream_ref, target));
             return self.free_log_space(client, stream_ref, target);
         }
-        if self.swarm.has_busy_basins && !self.is_recorded(stream_ref) && self.rng.one_in(8) {
+        if self.profile.has_busy_basins && !self.is_recorded(stream_ref) && self.rng.one_in(8) {
             return self.act_on_basin(client, stream_ref.basin);
         }
         if self.is_recorded(stream_ref) && !self.stream_exists(&target) {
-            let spec = StreamSpec { config: Arc::clone(&self.swarm.history_config), cipher: None };
+            let spec = StreamSpec { config: Arc::clone(&self.profile.history_config), cipher: None };
             let op = Op::CreateStream { target, spec, request_key: None };
             return self.send_request(client, op, Some(stream_ref), ClientRequestKind::CreateStream);
         }
@@ -261,7 +261,7 @@ impl SingleNodeSim {
     }
 
     fn stream_exists(&self, target: &Target) -> bool {
-        let shard = self.swarm.shard_of(target.group);
+        let shard = self.profile.shard_of(target.group);
         let oracle = &self.nodes[0].shards[usize::from(shard.0)].oracle;
         oracle.group(target.group).is_some_and(|g| g.stream_by_name(target.basin_id, &target.stream).is_some())
     }
@@ -292,7 +292,7 @@ impl SingleNodeSim {
         let basin = self.basins[basin].clone();
         match self.rng.below(8) {
             // Deleting a basin deletes all its streams, so do it rarely in runs with many streams.
-            0 if !self.swarm.has_many_streams || self.rng.one_in(20) => self.send_request(
+            0 if !self.profile.has_many_streams || self.rng.one_in(20) => self.send_request(
                 client,
                 Op::DeleteBasin { basin: basin.clone() },
                 None,
@@ -324,20 +324,20 @@ impl SingleNodeSim {
         if self.clients_stopped {
             return;
         }
-        let (on_demand_client, basins_count) = (self.swarm.clients_count, self.swarm.basins_count);
+        let (on_demand_client, basins_count) = (self.profile.clients_count, self.profile.basins_count);
         let basin = self.rng.index(basins_count);
-        if self.swarm.has_busy_basins {
+        if self.profile.has_busy_basins {
             self.act_on_basin(on_demand_client, basin);
             self.act_on_token(on_demand_client);
         }
-        if self.swarm.holders_count > 0 {
+        if self.profile.holders_count > 0 {
             self.contend_for_leases(on_demand_client, basin);
         }
     }
 
     /// Lists streams on one shard. A worker would query all shards, but one suffices here.
     fn list(&mut self, client: usize, basin_id: BasinId) {
-        let shards = self.swarm.placement.shards_count;
+        let shards = self.profile.placement.shards_count;
         let shard = ShardId(u16::try_from(self.rng.below(u64::from(shards))).expect("few shards"));
         let (prefix, start_after) = (NamePrefix::empty(), NamePrefix::empty());
         let op = Op::ListStreams { basin_id, prefix, start_after, limit: 1000 };
@@ -407,17 +407,17 @@ impl SingleNodeSim {
             }
             _ => {}
         }
-        let (records_max, bytes_max) = (self.swarm.records_max, self.swarm.record_bytes_max);
+        let (records_max, bytes_max) = (self.profile.records_max, self.profile.record_bytes_max);
         let mut specs = Vec::new();
-        if self.swarm.has_large_batches && self.rng.one_in(30) {
+        if self.profile.has_large_batches && self.rng.one_in(30) {
             self.coverage.point(CoveragePoint::LargeBatch);
             let bytes = 250_000 + self.rng.index(90_000);
             specs.extend((0..3).map(|_| RecordSpec::Data(bytes, Some(view.timestamp))));
-        } else if self.swarm.has_bursts && self.rng.one_in(4) {
-            let bytes = self.swarm.extent_bytes_max / 3 - self.rng.index(4 << 10);
+        } else if self.profile.has_bursts && self.rng.one_in(4) {
+            let bytes = self.profile.extent_bytes_max / 3 - self.rng.index(4 << 10);
             specs.push(RecordSpec::Data(bytes.min(300_000), Some(view.timestamp)));
         } else {
-            let available = self.swarm.extent_bytes_max - (12 << 10);
+            let available = self.profile.extent_bytes_max - (12 << 10);
             let record_bytes = (available / 2 / records_max - 64).min(bytes_max).max(BODY_BYTES_MIN);
             let omits_timestamps = self.rng.one_in(6);
             for _ in 0..=self.rng.index(records_max) {
@@ -436,8 +436,8 @@ impl SingleNodeSim {
     /// Returns the cipher that clients believe the stream to have. They learn it by trial and error.
     fn presumed_cipher(&mut self, stream_ref: StreamRef) -> Option<Cipher> {
         let is_wrong = !self.is_recorded(stream_ref) && self.rng.one_in(40);
-        let at = self.rng.index(self.swarm.ciphers.len());
-        if is_wrong { self.swarm.ciphers[at] } else { self.client_views[self.view_index(stream_ref)].cipher }
+        let at = self.rng.index(self.profile.ciphers.len());
+        if is_wrong { self.profile.ciphers[at] } else { self.client_views[self.view_index(stream_ref)].cipher }
     }
 
     pub(super) fn append_records(
@@ -527,7 +527,7 @@ impl SingleNodeSim {
         };
         let target = Target { stream_id: Some(incarnation), ..target };
         // Occasionally send enough to have several extents in flight, or to make appends wait for space.
-        let inputs = match (self.swarm.has_bursts && self.rng.one_in(6), self.rng.one_in(8)) {
+        let inputs = match (self.profile.has_bursts && self.rng.one_in(6), self.rng.one_in(8)) {
             (true, _) => 16,
             (false, true) => SESSION_INPUTS_MAX as u64,
             (false, false) => self.rng.between(1, 3),
@@ -559,7 +559,7 @@ impl SingleNodeSim {
     fn end_session(&mut self, client: usize, session: &OpenSession) {
         self.clients[client].session = None;
         let Some(target) = self.target(session.stream_ref) else { return };
-        let shard = self.swarm.shard_of(target.group);
+        let shard = self.profile.shard_of(target.group);
         // Inputs may still be in flight, and this request stays behind them. The session number is never reused.
         self.send(client, 0, shard, Op::EndSession(session.id), None, ClientRequestKind::NoReply);
     }
@@ -617,7 +617,7 @@ impl SingleNodeSim {
         }
         let call = recorded_stream.and_then(|stream_ref| call_of(&op).map(|call| (stream_ref, call)));
         let group = op.group().unwrap_or(GroupId::METADATA);
-        let shard = self.swarm.shard_of(group);
+        let shard = self.profile.shard_of(group);
         if let Some((stream_ref, call)) = call {
             self.record_start(client, self.last_token + 1, stream_ref, call);
         }

@@ -45,7 +45,7 @@ impl SingleNodeSim {
             let now = self.nodes[node].now(self.now_us);
             check_restore(&self.nodes[node].shards[usize::from(shard.0)], now)?;
         }
-        let corruptions: Vec<Fault> = self.swarm.faults.keys().copied().filter(|f| is_corruption(*f)).collect();
+        let corruptions: Vec<Fault> = self.profile.faults.keys().copied().filter(|f| is_corruption(*f)).collect();
         // Each test costs a recovery, so a crash in a common phase gets two kinds, and one in a rare phase gets all.
         let is_common = phases.iter().all(|phase| matches!(phase, Phase::Idle | Phase::OneExtent));
         let chosen = if is_common { [self.rng.below(8), self.rng.below(8)].into() } else { Vec::new() };
@@ -161,7 +161,7 @@ impl SingleNodeSim {
         let sim_shard = &nodes[node].shards[usize::from(shard.0)];
         let mut config = sim_shard.config.clone();
         if fault == Fault::ShardCountChanged {
-            let before = self.swarm.placement;
+            let before = self.profile.placement;
             let shards_count = if before.shards_count == 1 { 2 } else { before.shards_count - 1 };
             let after = Placement { groups_count: before.groups_count.max(2), shards_count };
             config.routes = Routes::for_single_node(after);

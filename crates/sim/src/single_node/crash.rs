@@ -124,11 +124,11 @@ impl SingleNodeSim {
 
     /// Sometimes injects a fault into a rare and short window: just after a start, or with several extents in flight.
     pub(super) fn inject_rare_fault(&mut self, node: usize, one_in: u64) {
-        let faults: Vec<Fault> = self.swarm.faults.keys().copied().filter(|f| !f.accompanies_crash()).collect();
+        let faults: Vec<Fault> = self.profile.faults.keys().copied().filter(|f| !f.accompanies_crash()).collect();
         if faults.is_empty() || !self.rng.one_in(one_in) || self.faults_stopped {
             return;
         }
-        let on_demand_client = self.swarm.clients_count;
+        let on_demand_client = self.profile.clients_count;
         self.schedule_after(1, node, NodeEvent::Act(on_demand_client));
         // Segment creation within such a window is rarer still, so its failure is chosen more often.
         let no_space = faults.contains(&Fault::NoSpaceSegment) && self.rng.one_in(5);

@@ -311,7 +311,7 @@ impl SingleNodeSim {
                         format!("basin {} is dropped before its deletion is durable", basin.0),
                     );
                 }
-                let shard = self.swarm.routes.initial_shard(to).expect("one node has all groups");
+                let shard = self.profile.routes.initial_shard(to).expect("one node has all groups");
                 // Occasionally drop or duplicate the message.
                 let delay_us = self.rng.below(200);
                 if delay_us > 0 {
@@ -449,7 +449,7 @@ impl SingleNodeSim {
         // Sometimes delay an extent until a whole checkpoint has overtaken it.
         let is_overtaken = matches!(work, DiskJob::Write { .. })
             && self.nodes[node].shards[usize::from(shard.0)].checkpoint != CheckpointPhase::None
-            && self.rng.one_in(if self.swarm.has_busy_basins { 3 } else { 10 });
+            && self.rng.one_in(if self.profile.has_busy_basins { 3 } else { 10 });
         let stall_us = if is_overtaken { 50_000 } else { stall_us };
         let base_us = match &work {
             DiskJob::Write { .. } => self.rng.between(60, 260),
@@ -501,7 +501,7 @@ impl SingleNodeSim {
                     self.inject_rare_fault(node, 6);
                 }
                 // Target the shortest crash window: one extent is durable but unreported, and another is in flight.
-                if is_rare_moment && self.swarm.faults.contains_key(&Fault::Kill) && self.rng.one_in(5) {
+                if is_rare_moment && self.profile.faults.contains_key(&Fault::Kill) && self.rng.one_in(5) {
                     let after_us = self.rng.below(20);
                     self.schedule_after(after_us, node, NodeEvent::Fault(Fault::Kill, Repeat::No));
                 }
@@ -516,7 +516,7 @@ impl SingleNodeSim {
                 let done = sim_shard.disk.run_table_job(job);
                 self.enqueue_event(node, shard, Event::TableDone(done));
                 // Crash when a table list is durable but the shard has not been notified.
-                if is_listed && self.swarm.faults.contains_key(&Fault::Kill) && self.rng.one_in(10) {
+                if is_listed && self.profile.faults.contains_key(&Fault::Kill) && self.rng.one_in(10) {
                     let after_us = self.rng.below(50);
                     self.schedule_after(after_us, node, NodeEvent::Fault(Fault::Kill, Repeat::No));
                 }
@@ -559,7 +559,7 @@ impl SingleNodeSim {
                 // The recycled segment may be unnecessary for the new checkpoint but still needed by the active one.
                 let is_between = self.nodes[node].shards[at].checkpoint != CheckpointPhase::None && recycled.is_some();
                 self.enqueue_event(node, shard, Event::SegmentReady { segment });
-                if is_between && self.swarm.faults.contains_key(&Fault::Kill) && self.rng.one_in(3) {
+                if is_between && self.profile.faults.contains_key(&Fault::Kill) && self.rng.one_in(3) {
                     let after_us = self.rng.below(50);
                     self.schedule_after(after_us, node, NodeEvent::Fault(Fault::Kill, Repeat::No));
                 }
@@ -568,7 +568,7 @@ impl SingleNodeSim {
             DiskJob::Checkpoint(part) => {
                 let overtakes = part == CheckpointPart::Commit && self.nodes[node].shards[at].disk.writes_count() > 0;
                 self.enqueue_event(node, shard, Event::CheckpointWritten);
-                if overtakes && self.swarm.faults.contains_key(&Fault::Kill) && self.rng.one_in(5) {
+                if overtakes && self.profile.faults.contains_key(&Fault::Kill) && self.rng.one_in(5) {
                     let after_us = self.rng.below(250);
                     self.schedule_after(after_us, node, NodeEvent::Fault(Fault::Kill, Repeat::No));
                 }

@@ -22,7 +22,7 @@ impl SingleNodeSim {
             return Ok(());
         }
         if repeat == Repeat::Yes {
-            let mean_us = self.swarm.faults.get(&fault).copied().unwrap_or(u64::MAX);
+            let mean_us = self.profile.faults.get(&fault).copied().unwrap_or(u64::MAX);
             let after_us = self.rng.delay_us(mean_us);
             self.schedule(self.now_us + after_us, node, None, NodeEvent::Fault(fault, repeat));
         }

@@ -37,7 +37,7 @@ impl SingleNodeSim {
         self.run_until(self.now_us + 10_000_000)?;
         let acks = self.counts.acks;
         self.run_until(self.now_us + 60_000_000)?;
-        if self.counts.acks == acks && self.swarm.think_us < 1_000_000 {
+        if self.counts.acks == acks && self.profile.think_us < 1_000_000 {
             let states = self.nodes.iter().flat_map(|n| &n.shards).map(describe_shard).collect::<Vec<_>>().join("; ");
             return violated(
                 Rule::Liveness,

@@ -48,7 +48,7 @@ impl SingleNodeSim {
         let sim_node = &self.nodes[node];
         let stats = sim_node.shards.iter().filter_map(|sim_shard| sim_shard.shard.as_ref().map(Shard::stats));
         let held: Vec<_> = stats.map(|stats| stats.segments_count.max(stats.segments_max)).collect();
-        let limit = self.swarm.segments_max * sim_node.shards.len() as u64;
+        let limit = self.profile.segments_max * sim_node.shards.len() as u64;
         if held.iter().sum::<u64>() > limit + sim_node.spare_segments_total {
             return violated(Rule::Budget, format!("the shards hold {held:?} segments, but the node has {limit}"));
         }

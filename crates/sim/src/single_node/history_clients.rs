@@ -15,13 +15,13 @@ use crate::violation::{Rule, Violation, violated};
 impl SingleNodeSim {
     /// Returns true if the stream's history is recorded.
     pub(super) const fn is_recorded(&self, stream_ref: StreamRef) -> bool {
-        stream_ref.basin == self.swarm.basins_count
+        stream_ref.basin == self.profile.basins_count
     }
 
     /// Picks a stream whose history is recorded.
     pub(super) fn random_recorded_stream(&mut self) -> StreamRef {
         let streams_count = RECORDED_STREAMS_MAX.min(self.streams.len());
-        StreamRef { basin: self.swarm.basins_count, stream: self.rng.index(streams_count) }
+        StreamRef { basin: self.profile.basins_count, stream: self.rng.index(streams_count) }
     }
 
     /// Records that a client sent a request.

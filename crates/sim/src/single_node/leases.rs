@@ -117,7 +117,7 @@ impl SingleNodeSim {
     fn seek_lease(&mut self, client: usize) {
         let streams_count = self.streams.len().min(CONTESTED_MAX);
         let stream_ref =
-            StreamRef { basin: self.rng.index(self.swarm.basins_count), stream: self.rng.index(streams_count) };
+            StreamRef { basin: self.rng.index(self.profile.basins_count), stream: self.rng.index(streams_count) };
         let former = self.clients[client].grants.former.clone().filter(|_| self.rng.one_in(4));
         let stream_ref = former.as_ref().map_or(stream_ref, |grant| grant.stream_ref);
         let Some(target) = self.target(stream_ref) else { return };

@@ -23,7 +23,7 @@ impl SingleNodeSim {
         let id = TokenId::try_from(self.rng.pick(&IDS)).expect("valid");
         // Often a second client uses the same ID concurrently.
         if self.rng.one_in(2) {
-            let on_demand_client = self.swarm.clients_count;
+            let on_demand_client = self.profile.clients_count;
             self.send_token_request(on_demand_client, id.clone());
         }
         self.send_token_request(client, id);

@@ -1,4 +1,4 @@
-//! Swarm configuration: the sizes, load and fault rates of a run, derived from its seed.
+//! The profile of a single-node run: its sizes, load and fault rates, derived from its seed.
 //!
 //! Each seed omits some features and exaggerates others (Groce et al., "Swarm Testing", ISSTA '12). An average mix of
 //! everything would never fill a log or saturate a disk.
@@ -16,7 +16,7 @@ use crate::rng::Rng;
 
 /// The configuration of one run.
 #[derive(Debug, Clone)]
-pub(crate) struct Swarm {
+pub(crate) struct Profile {
     /// Numbers of shards and data groups.
     pub placement: Placement,
     /// Routes derived from `placement`.
@@ -75,7 +75,7 @@ pub(crate) struct Swarm {
     pub faults: BTreeMap<Fault, u64>,
 }
 
-impl Swarm {
+impl Profile {
     /// Draws a configuration. Each seed enables a random subset of the `wanted` faults.
     #[must_use]
     pub(crate) fn new(rng: &mut Rng, wanted: &[Fault]) -> Self {
@@ -89,7 +89,7 @@ impl Swarm {
         let log_bytes = rng.pick(&[9 << 20, 12 << 20, 16 << 20, 24 << 20]);
         let records_max = rng.pick(&[1, 3, 20, 100]);
         let is_busy = rng.one_in(10);
-        let mut swarm = Self {
+        let mut profile = Self {
             placement: Placement { groups_count, shards_count },
             routes: Routes::for_single_node(Placement { groups_count, shards_count }),
             segment_bytes,
@@ -126,13 +126,13 @@ impl Swarm {
         };
         // Draw from a clone of the generator, so that all other seeds keep their existing runs.
         if rng.clone().one_in(25) && !has_many_streams {
-            swarm.has_busy_basins = true;
-            swarm.basins_count = 200;
-            swarm.streams_count = swarm.streams_count.min(5);
+            profile.has_busy_basins = true;
+            profile.basins_count = 200;
+            profile.streams_count = profile.streams_count.min(5);
         }
-        let hits_basin_limit = swarm.has_busy_basins && swarm.basins_count > 1;
-        swarm.basins_max = swarm.basins_count + usize::from(!hits_basin_limit);
-        swarm
+        let hits_basin_limit = profile.has_busy_basins && profile.basins_count > 1;
+        profile.basins_max = profile.basins_count + usize::from(!hits_basin_limit);
+        profile
     }
 
     /// Enables the tier, and tier faults if they are wanted.
