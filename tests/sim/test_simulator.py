@@ -40,6 +40,8 @@ def split_seeds(mode, first, default_end, end):
         pytest.param("--nodes 5 --seeds 1..2 --minutes 1 --twice", marks=pytest.mark.full),
         *split_seeds("--operator scale --nodes 12 --multi-shard --minutes 1", 1, 2, 3),
         *split_seeds("--operator recover --minutes 1", 1, 2, 3),
+        # Both seeds have a tier and idempotent writers. The first adds consumers, and the second a recovery.
+        *full_except_first(["--swarm --seed 6 --minutes 1", "--swarm --seed 9 --minutes 1"]),
         pytest.param("--operator backups --seeds 1..3 --minutes 1", marks=pytest.mark.full),
         pytest.param("--operator scale --nodes 12 --tier --seeds 3..4 --minutes 1 --twice", marks=pytest.mark.full),
         *split_seeds("--operator drives --minutes 1", 1, 2, 4),
@@ -68,8 +70,8 @@ def test_a_few_seeds_violate_no_invariant(arguments):
 
 # Each mode, with the first seed that the tests above do not cover, and the seconds for which it starts new seeds.
 SWEEPS = [
-    ("--minutes 2", 1, 80),
-    ("--nodes 3 --minutes 1", 1, 80),
+    ("--minutes 2", 1, 55),
+    ("--nodes 3 --minutes 1", 1, 55),
     ("--multi-shard --minutes 1", 1, 20),
     ("--multi-shard --tier --minutes 1", 1, 20),
     ("--tier --minutes 2", 1, 30),
@@ -79,6 +81,7 @@ SWEEPS = [
     ("--operator scale --nodes 12 --tier --kafka --minutes 2", 1, 30),
     ("--operator recover --minutes 2", 3, 20),
     ("--operator recover --tier --multi-shard --minutes 2", 1, 20),
+    ("--swarm --minutes 2", 24, 20),
     ("--operator backups --minutes 1", 3, 20),
     ("--operator backups --tier --minutes 1", 1, 20),
     ("--operator drives --minutes 2", 4, 30),

@@ -8,11 +8,11 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, anyhow};
 use clap::Args;
 use history::write_jsonl;
 
-use crate::cluster::scenario::{Procedure, Scenario, ScenarioKind};
+use crate::cluster::scenario::{Procedure, Scenario, ScenarioKind, SwarmProcedures};
 use crate::cluster::{SeedRange, run_seeds};
 use crate::coverage::{Coverage, Fault};
 use crate::plan::Plan;
@@ -47,6 +47,9 @@ pub struct SimArgs {
     /// The work that an operator does on a cluster while faults continue
     #[arg(long, value_name = "PROCEDURE", conflicts_with_all = ["classes", "restore", "list"])]
     pub operator: Option<Procedure>,
+    /// Let each seed choose among a tier, Kafka, consumers, writers, several shards, drives, resizing and recovery
+    #[arg(long, conflicts_with_all = ["classes", "operator", "list", "lasting", "stalled_group", "races", "restore"])]
+    pub swarm: bool,
     /// Apply one lasting bucket or network fault to a cluster with a tier, and check that appends continue meanwhile
     #[arg(long, conflicts_with_all = ["classes", "multi_shard", "operator", "list"])]
     pub lasting: bool,
@@ -120,7 +123,7 @@ fn run_all(args: &SimArgs) -> anyhow::Result<ExitCode> {
     let Some(faults) = parse_faults(&args.faults)? else { return Ok(ExitCode::SUCCESS) };
     catch_panics();
     let is_scripted = args.lasting || args.stalled_group || args.races;
-    let is_cluster = args.nodes > 1 || args.multi_shard || is_scripted || args.operator.is_some();
+    let is_cluster = args.nodes > 1 || args.multi_shard || is_scripted || args.swarm || args.operator.is_some();
     if is_cluster || args.classes || args.restore || args.kafka || args.writers || args.consumers {
         return run_scenario(args);
     }
@@ -164,12 +167,9 @@ fn run_all(args: &SimArgs) -> anyhow::Result<ExitCode> {
 
 /// Runs any scenario other than that of a single node.
 fn run_scenario(args: &SimArgs) -> anyhow::Result<ExitCode> {
-    ensure!(
-        !args.kafka || args.operator != Some(Procedure::Recover),
-        "--kafka cannot be used with `--operator recover`, because the Kafka clients accept no loss of records"
-    );
     let kind = match args.operator {
         Some(procedure) => ScenarioKind::Operator(procedure),
+        None if args.swarm => ScenarioKind::Swarm(SwarmProcedures::default()),
         None if args.lasting => ScenarioKind::Lasting,
         None if args.stalled_group => ScenarioKind::StalledGroup,
         None if args.races => ScenarioKind::Races,

@@ -25,7 +25,7 @@ use replication::control::ClusterRequest;
 use self::backups::BackupStep;
 use self::clients::{RequestContext, StreamOutcomes};
 use self::connections::{Connection, ConnectionEvent};
-use self::consumers::{ConsumerCall, ConsumerWorkload};
+use self::consumers::{ConsumerCall, ConsumerWorkload, FollowedStream};
 use self::disk_full::LogFiller;
 use self::leases::{FenceContext, LeaseClient, PendingLeaseOp};
 use self::lifecycle::StreamChurner;
@@ -237,7 +237,11 @@ struct Cluster {
     kafka: Option<KafkaWorkload>,
     /// The node of each recent connection of a Kafka client, oldest first.
     kafka_connections: VecDeque<(crate::kafka::Connection, usize)>,
+    /// The last applied entry of each group when the Kafka clients stopped, if they did so for a recovery.
+    kafka_end: BTreeMap<GroupId, u64>,
     consumers: Option<Box<ConsumerWorkload>>,
+    /// The streams that the consumers have followed, once those have stopped.
+    followed_streams: Vec<FollowedStream>,
     streams: Vec<StreamOutcomes>,
 
     oracle: ClusterOracle,
@@ -286,7 +290,9 @@ impl Cluster {
             log_filler: None,
             kafka: None,
             kafka_connections: VecDeque::new(),
+            kafka_end: BTreeMap::new(),
             consumers: None,
+            followed_streams: Vec::new(),
             streams: (0..scenario.streams_count()).map(|_| StreamOutcomes::default()).collect(),
             oracle: ClusterOracle::new(&initial_members, map),
             counts: ClusterCounts::default(),

@@ -179,6 +179,10 @@ impl KafkaWorkload {
         }
     }
 
+    pub(crate) const fn phase(&self) -> WorkloadPhase {
+        self.phase
+    }
+
     pub(crate) fn set_phase(&mut self, phase: WorkloadPhase) {
         self.phase = phase;
         self.consumers.iter_mut().for_each(Consumer::forget_confirmation);

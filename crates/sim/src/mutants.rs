@@ -166,6 +166,9 @@ impl MutantScenario {
             // Without a tier, few tables live long enough to be merged.
             let has_tier = mutation == Mutation::EarlierReplicaRowsLive;
             Self::Cluster(Scenario { kind: ScenarioKind::Races, has_tier, is_multi_shard, ..cluster })
+        } else if [Mutation::RecoveryKeepsStaleChunks, Mutation::CursorSurvivesRecovery].contains(&mutation) {
+            let has_tier = mutation == Mutation::RecoveryKeepsStaleChunks;
+            Self::Cluster(Scenario { minutes: 2, has_tier, has_consumers: !has_tier, ..operated(Procedure::Recover) })
         } else if mutation == Mutation::TermUsedBeforeDurable {
             Self::Cluster(operated(Procedure::Grow))
         } else if mutation == Mutation::HeartbeatCommitClamped {

@@ -65,7 +65,7 @@ pub(super) struct StreamOutcomes {
 impl Cluster {
     pub(super) fn start_clients(&mut self) {
         // A group that is recovered from a lost quorum may forget a lease.
-        let leases_count = if self.scenario.procedure() == Some(Procedure::Recover) { 0 } else { LEASE_CLIENTS };
+        let leases_count = if self.scenario.has(Procedure::Recover) { 0 } else { LEASE_CLIENTS };
         self.sessions = (0..SESSIONS).map(|_| self.new_session()).collect();
         self.readers = (0..READERS).map(|at| self.new_reader(at)).collect();
         self.lease_clients = (0..leases_count).map(|at| self.new_lease_client(at)).collect();

@@ -10,6 +10,7 @@
 mod history;
 mod named;
 mod reconciler;
+mod retained;
 mod sessions;
 mod writer;
 
@@ -24,6 +25,7 @@ use model::{BasinId, BasinName, GroupId, Holder};
 use self::history::{History, StreamKey};
 use self::named::{NamedCall, NamedConsumer};
 use self::reconciler::{ReconcilerCall, ReconcilerTask};
+pub(super) use self::retained::FollowedStream;
 use self::sessions::{Session, SessionCall};
 use self::writer::AppendCall;
 use super::worker::Destination;
@@ -129,6 +131,14 @@ impl Cluster {
         })
     }
 
+    /// Releases a group from what it has done after an entry, and ends all sessions.
+    pub(super) fn rewind_consumers(&mut self, group: GroupId, index: u64) {
+        let Some(mut workload) = self.consumers.take() else { return };
+        workload.close_sessions(self, |_| true);
+        workload.history.rewind(group, |attempts| self.kept_end(attempts, index));
+        self.consumers = Some(workload);
+    }
+
     /// Calls `act` with the workload, if it runs. Requests are only queued, so no reply can arrive meanwhile.
     fn with_consumers(
         &mut self,
@@ -155,7 +165,10 @@ impl Cluster {
             }
             self.run_for(200_000)?;
         }
-        self.consumers.take().into_iter().for_each(|mut workload| workload.close_sessions(self, |_| true));
+        if let Some(mut workload) = self.consumers.take() {
+            workload.close_sessions(self, |_| true);
+            self.followed_streams = workload.into_followed_streams();
+        }
         Ok(())
     }
 

@@ -39,7 +39,7 @@ impl Cluster {
     /// Sometimes fails the drive of a new replica that has just sent its first message. That is the short time in which
     /// its node could create it again, as a learner.
     pub(super) fn threaten_new_replica(&mut self, node: usize, drive: DriveId) {
-        if self.has_faults && drive != DriveId::DATA && self.rng.one_in(12) {
+        if self.has_faults && !self.is_loss_in_progress() && drive != DriveId::DATA && self.rng.one_in(12) {
             let for_us = self.rng.below(500);
             self.stall_drive(node, drive, for_us);
         }
@@ -120,8 +120,8 @@ impl Cluster {
             && others.all(|other| stays(other) && self.is_intact(group, other))
     }
 
-    /// Mounts every drive that still exists, and then verifies the response to one more failure.
-    pub(super) fn finish_drives(&mut self) -> Result<(), ScenarioViolation> {
+    /// Mounts every drive that still exists.
+    pub(super) fn mount_drives(&mut self) {
         for node in 0..self.nodes.len() {
             let ClusterNode { directory, process, .. } = &mut self.nodes[node];
             directory.drives.absent.retain(|_, state| *state == DriveState::Blank);
@@ -129,6 +129,11 @@ impl Cluster {
                 self.restart_with_drives(node);
             }
         }
+    }
+
+    /// Mounts the drives, and then verifies the response to one more failure.
+    pub(super) fn finish_drives(&mut self) -> Result<(), ScenarioViolation> {
+        self.mount_drives();
         self.change_setting(Setting::BalancingPaused(true))?;
         self.converge(SETTLE_US, Self::append_to_random_stream)?;
         self.verify_drive_failure()?;

@@ -15,11 +15,12 @@ impl Cluster {
             return;
         }
         // A new controller needs 10 s to learn that a node is down, so an operator's work needs longer pauses.
-        let mean_us = match self.scenario.procedure() {
-            None | Some(Procedure::Backups) => 400_000,
-            Some(Procedure::Grow | Procedure::Scale) => 1_000_000,
-            Some(Procedure::Recover | Procedure::Drives) => 3_000_000,
+        let mean_us_for = |procedure| match procedure {
+            Procedure::Backups => FAULT_INTERVAL_US,
+            Procedure::Grow | Procedure::Scale => 1_000_000,
+            Procedure::Recover | Procedure::Drives => 3_000_000,
         };
+        let mean_us = self.scenario.procedures().map(mean_us_for).max().unwrap_or(FAULT_INTERVAL_US);
         let (after_us, node) = (self.rng.delay_us(mean_us), self.rng.index(self.nodes.len()));
         self.schedule_actor(Actor::Faults, after_us);
         self.inject_fault(node);
@@ -42,7 +43,7 @@ impl Cluster {
             11 | 12 => self.move_leadership(node),
             13 | 14 => self.lose_state(node),
             _ => {
-                let full_us_max = if self.scenario.procedure().is_some() { 3_000_000 } else { 20_000_000 };
+                let full_us_max = if self.scenario.procedures().count() > 0 { 3_000_000 } else { 20_000_000 };
                 let full_us = self.rng.between(100_000, full_us_max);
                 self.note(node, format_args!("has a full disk for {} ms", full_us / 1000));
                 self.nodes[node].full_until_us = self.now_us + full_us;
@@ -87,7 +88,7 @@ impl Cluster {
     /// Runs that fill the logs are exempt, because a group on two full logs cannot admit a new replica.
     fn lose_state(&mut self, node: usize) {
         let has_own_losses =
-            matches!(self.scenario.procedure(), Some(Procedure::Backups | Procedure::Recover | Procedure::Drives));
+            [Procedure::Backups, Procedure::Recover, Procedure::Drives].into_iter().any(|it| self.scenario.has(it));
         let node = self.corrupt_node.unwrap_or(node);
         if has_own_losses || self.log_filler.is_some() || self.rng.one_in(2) || !self.claim_loss(node) {
             return;
@@ -144,5 +145,7 @@ impl Cluster {
     }
 }
 
+/// The mean time between two faults, unless an operator needs more.
+const FAULT_INTERVAL_US: u64 = 400_000;
 /// The minimum time between two losses. An entry that promotes the previous victim is decided by then.
 const LOSS_INTERVAL_US: u64 = 5_000_000;

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use engine::event::{LeadershipCommand, Op, Read, ReadLimits, ReadStart, Reply};
 use engine::shard::{NodeMembership, ShardConfig, noted_basins, restore};
-use model::GroupId;
 use model::record::Command;
 use model::stored::StoredRecords;
+use model::{Failure, GroupId};
 use replication::control::{ClusterRequest, Setting};
 
 use super::clients::StreamOutcomes;
@@ -65,6 +65,7 @@ impl Cluster {
         for turn in 0..turns_count.unwrap_or(0) {
             self.groups().try_for_each(|group| self.transfer_to_voter(group, turn))?;
             (0..self.streams.len()).try_for_each(|stream| self.verify_stream(stream))?;
+            self.verify_followed_streams()?;
             self.verify_kafka()?;
         }
         let failed_reads = self.failed_reads();
@@ -215,8 +216,8 @@ impl Cluster {
         }
     }
 
-    /// Reads a stream and returns the first sequence number of each attempt in it. Returns `None` if the read fails and
-    /// no append was acknowledged.
+    /// Reads a stream and returns the first sequence number of each attempt in it. Returns `None` if the read is
+    /// rejected and no append was acknowledged.
     fn read_all(
         &mut self,
         stream: usize,
@@ -227,7 +228,7 @@ impl Cluster {
             let limits = ReadLimits { batches: 16, ..ReadLimits::default() };
             let read = Read::new(self.target(stream), ReadStart::SeqNum(from), limits);
             let reply = send(self, Op::Read(read))?;
-            if matches!(reply, Reply::Failed(_)) && self.streams[stream].acked.is_empty() {
+            if matches!(reply, Reply::Failed(Failure::Rejected(_))) && self.streams[stream].acked.is_empty() {
                 return Ok(None);
             }
             let Reply::Read(read) = reply else {

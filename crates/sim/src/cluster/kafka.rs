@@ -77,9 +77,32 @@ impl Cluster {
         self.on_kafka_reply(call, reply).expect("an unknown outcome violates no rule");
     }
 
+    /// Lets the clients finish their work after a quarter of the run, because they accept no loss of records. Returns
+    /// true once they have stopped, and `kafka_end` has the entries that a recovery must keep.
+    pub(super) fn stop_kafka_early(&mut self) -> bool {
+        let Some(workload) = self.kafka.as_mut().filter(|_| self.kafka_end.is_empty()) else { return true };
+        let is_open = |it: &PendingClusterRequest| matches!(it, PendingClusterRequest::Kafka(it) if !it.is_long_poll());
+        match workload.phase() {
+            WorkloadPhase::Running if self.now_us > self.scenario.minutes * 60_000_000 / 4 => {
+                workload.set_phase(WorkloadPhase::Settling);
+            }
+            WorkloadPhase::Settling if workload.unfinished_work().is_none() => {
+                workload.set_phase(WorkloadPhase::Stopped);
+            }
+            WorkloadPhase::Stopped if !self.pending.values().any(is_open) => {
+                // The oracle has a digest of each applied entry.
+                self.kafka_end = self.oracle.digests.keys().copied().collect();
+            }
+            WorkloadPhase::Running | WorkloadPhase::Settling | WorkloadPhase::Stopped => {}
+        }
+        !self.kafka_end.is_empty()
+    }
+
     /// Verifies that the clients finish their work once the faults have ended, and then stops them.
     pub(super) fn finish_kafka(&mut self) -> Result<(), ScenarioViolation> {
-        let Some(workload) = &mut self.kafka else { return Ok(()) };
+        let Some(workload) = self.kafka.as_mut().filter(|it| it.phase() != WorkloadPhase::Stopped) else {
+            return Ok(());
+        };
         workload.set_phase(WorkloadPhase::Settling);
         let until_us = self.now_us + SETTLE_US_MAX;
         while let Some(work) = self.kafka.as_ref().and_then(KafkaWorkload::unfinished_work) {

@@ -1,20 +1,35 @@
 //! The recovery of data groups that have lost their quorum for good (`millrace-sim --operator recover`).
 //!
-//! Two or three voters of a group die at once. Their groups may then lose acknowledged appends, but only those that no
-//! surviving voter had applied. Group 0 keeps its quorum.
+//! Most voters of a group die at once, often after another one has fallen behind. Their groups may then lose
+//! acknowledged appends, but only those that no surviving voter had applied. Group 0 keeps its quorum.
+
+use std::collections::BTreeMap;
 
 use model::{GroupId, NodeId};
 use replication::control::{ClusterRequest, Group, RecoveryMode};
 use replication::membership::Role;
 
 use super::Cluster;
+use super::clients::LONG_STREAM;
 use super::oracle::is_quorum;
+use super::stalled_group::Isolation;
 use crate::payload::Attempt;
 
-/// The progress of one loss. The numbers are the lost machines.
+/// The progress of one loss. The lists of numbers are the lost machines.
 #[derive(Debug)]
 pub(super) enum LossStep {
     Serving,
+    /// The other operators pause, so that the cluster can become healthy by this time.
+    Preparing {
+        until_us: u64,
+    },
+    /// A group loses its quorum once the cluster is healthy after this time. Until then, one voter may be isolated.
+    Doomed {
+        group: GroupId,
+        from_us: u64,
+    },
+    /// Replies of the lost machines may still be on their way. Each affected group keeps the entries up to its index.
+    Lost(Vec<usize>, Vec<(GroupId, u64)>),
     /// Some group still has a member on these machines.
     Recovering(Vec<usize>),
     /// One of them runs again, with its old directory.
@@ -25,7 +40,28 @@ impl Cluster {
     /// Performs one step. Returns the delay before the next one, in microseconds.
     pub(super) fn continue_loss(&mut self) -> u64 {
         let (next, after_us) = match std::mem::replace(&mut self.loss, LossStep::Serving) {
-            LossStep::Serving => (self.lose_quorum().map_or(LossStep::Serving, LossStep::Recovering), POLL_US),
+            LossStep::Serving if self.has_faults && self.stop_kafka_early() => {
+                self.restore_all_nodes();
+                self.mount_drives();
+                (LossStep::Preparing { until_us: self.now_us + PATIENCE_US }, POLL_US)
+            }
+            LossStep::Preparing { until_us } if self.has_faults && self.now_us < until_us => {
+                (if self.is_ready_for_loss() { self.doom_group() } else { LossStep::Preparing { until_us } }, POLL_US)
+            }
+            LossStep::Doomed { group, from_us } if self.has_faults && self.now_us < from_us + PATIENCE_US => {
+                let lost = (self.now_us >= from_us).then(|| self.lose_quorum(group)).flatten();
+                lost.map_or((LossStep::Doomed { group, from_us }, POLL_US), |lost| (lost, LAST_REPLY_US))
+            }
+            LossStep::Serving => (LossStep::Serving, POLL_US),
+            LossStep::Preparing { .. } | LossStep::Doomed { .. } => {
+                self.isolation = None;
+                (LossStep::Serving, self.rng.between(3_000_000, 10_000_000))
+            }
+            LossStep::Lost(lost, kept) => {
+                kept.into_iter().for_each(|(group, index)| self.forget_appends_after(group, index));
+                self.isolation = None;
+                (LossStep::Recovering(lost), POLL_US)
+            }
             LossStep::Recovering(lost) if self.recover(&lost) => {
                 self.power_on(lost[0]);
                 (LossStep::Returned(lost), self.rng.between(1_000_000, 5_000_000))
@@ -40,38 +76,64 @@ impl Cluster {
         after_us
     }
 
-    /// Returns true from the loss of a quorum until no group has a member on a lost machine.
-    pub(super) const fn has_lost_nodes(&self) -> bool {
-        matches!(self.loss, LossStep::Recovering(_))
+    /// Returns true from the preparation of a loss until the lost machines have been replaced.
+    pub(super) const fn is_loss_in_progress(&self) -> bool {
+        !matches!(self.loss, LossStep::Serving)
     }
 
-    /// Kills most voters of a random data group, if all groups are healthy. Returns their machines.
-    fn lose_quorum(&mut self) -> Option<Vec<usize>> {
-        let group = self.rng.pick(self.routes.data_groups());
+    /// Returns true from the loss of a quorum until no group has a member on a lost machine.
+    pub(super) const fn has_lost_nodes(&self) -> bool {
+        matches!(self.loss, LossStep::Lost(..) | LossStep::Recovering(_))
+    }
+
+    /// Returns true if all nodes run, all groups are redundant, and group 0 can lose two voters.
+    fn is_ready_for_loss(&self) -> bool {
+        self.oracle.configuration(GroupId::METADATA).voters().count() == 5
+            && self.oracle.map.group(GroupId::METADATA).is_some_and(Group::is_settled)
+            && (0..self.nodes.len()).all(|node| self.is_running(node) || self.is_removed(node))
+            && self.groups().all(|group| self.is_redundant(group))
+    }
+
+    /// Chooses the group that will lose its quorum, and usually lets one of its members fall behind first.
+    fn doom_group(&mut self) -> LossStep {
+        let any = self.rng.pick(self.routes.data_groups());
+        let group = self.rng.pick(&[any, self.target(LONG_STREAM).group]);
+        if self.rng.one_in(3) {
+            return LossStep::Doomed { group, from_us: self.now_us };
+        }
+        let node = self.rng.pick(&self.member_nodes(group));
+        self.note(node, format_args!("falls behind in {group:?}"));
+        self.isolation = Some(Isolation { group, recipient: Some(node) });
+        LossStep::Doomed { group, from_us: self.now_us + self.rng.between(15_000_000, 25_000_000) }
+    }
+
+    /// Kills most voters of a data group, or all of them, if the cluster is ready for that.
+    fn lose_quorum(&mut self, group: GroupId) -> Option<LossStep> {
         let mut lost = self.member_nodes(group);
-        lost.truncate(self.rng.pick(&[2, 2, 2, 3]));
+        let majority_count = lost.len() / 2 + 1;
+        lost.retain(|node| self.isolation.is_none_or(|isolation| !isolation.drops(group, *node)));
+        lost.truncate(majority_count + usize::from(self.rng.one_in(4)));
         let ids: Vec<_> = lost.iter().map(|node| self.nodes[*node].id()).collect();
-        let (metadata, row) = (self.oracle.configuration(GroupId::METADATA), self.oracle.map.group(GroupId::METADATA));
-        let keeps_controller = metadata.voters().count() == 5
-            && row.is_some_and(Group::is_settled)
-            && is_quorum(metadata, |id| !ids.contains(&id));
-        let is_healthy =
-            self.running_nodes().len() == self.nodes.len() && self.groups().all(|it| self.is_redundant(it));
-        if !self.has_faults || !keeps_controller || !is_healthy {
+        let kept: Vec<_> = self.groups().skip(1).filter_map(|it| Some((it, self.kept_index(it, &ids)?))).collect();
+        let keeps_controller = is_quorum(self.oracle.configuration(GroupId::METADATA), |id| !ids.contains(&id));
+        let keeps_kafka = kept.iter().all(|(group, index)| self.kafka_end.get(group) <= Some(index));
+        if !self.is_ready_for_loss() || !keeps_controller || !keeps_kafka {
             return None;
         }
         lost.iter().for_each(|node| self.power_off(*node));
-        for group in self.groups().skip(1) {
-            let members = &self.oracle.configuration(group).members;
-            if members.iter().filter(|member| ids.contains(&member.store.node)).count() > 1 {
-                let voters =
-                    members.iter().filter(|it| it.role == Role::Voter).filter_map(|it| self.find_node(it.store.node));
-                let applied = voters.filter_map(|node| self.replica(node, group)).map(|replica| replica.applied_index);
-                let kept_index = applied.max().unwrap_or(0);
-                self.forget_appends_after(group, kept_index);
-            }
-        }
-        Some(lost)
+        kept.iter().for_each(|(group, index)| self.forget_appends_after(*group, *index));
+        Some(LossStep::Lost(lost, kept))
+    }
+
+    /// Returns the last entry that a group is certain to keep without some nodes, or `None` if it keeps its quorum.
+    fn kept_index(&self, group: GroupId, lost: &[NodeId]) -> Option<u64> {
+        let members = &self.oracle.configuration(group).members;
+        let lost_count = members.iter().filter(|member| lost.contains(&member.store.node)).count();
+        // The roles may be about to change, unless all members are voters.
+        let tolerated_count = if members.iter().all(|it| it.role == Role::Voter) { (members.len() - 1) / 2 } else { 1 };
+        let voters = members.iter().filter(|it| it.role == Role::Voter && !lost.contains(&it.store.node));
+        let replicas = voters.filter_map(|voter| self.replica(self.find_node(voter.store.node)?, group));
+        (lost_count > tolerated_count).then(|| replicas.map(|replica| replica.applied_index).max().unwrap_or(0))
     }
 
     /// Repeats the command for as long as it is needed. Returns true once no group has a member on a lost machine.
@@ -89,10 +151,7 @@ impl Cluster {
     pub(super) fn forget_appends_after(&mut self, group: GroupId, index: u64) {
         self.oracle.acknowledged.clear();
         for stream in (0..self.streams.len()).filter(|it| self.target(*it).group == group).collect::<Vec<_>>() {
-            let is_kept = |&(first, attempt): &(&u64, &Attempt)| {
-                self.holders(*attempt, *first).first().is_some_and(|(_, stored)| stored.index <= index)
-            };
-            let end = self.streams[stream].acked.iter().rfind(is_kept).map_or(0, |(first, _)| first + 1);
+            let end = self.kept_end(&self.streams[stream].acked, index);
             let history = &mut self.streams[stream];
             history.acked.retain(|first, _| *first < end);
             history.read.retain(|first, _| *first < end);
@@ -102,8 +161,23 @@ impl Cluster {
             history.inputs.clear();
             self.restart_sessions(stream);
             self.restart_readers(stream);
+            self.restart_writers(stream);
         }
+        self.rewind_consumers(group, index);
+    }
+
+    /// Returns a sequence number that a stream reaches with the entries up to `index`. `attempts` are its known
+    /// batches, by first sequence number.
+    pub(super) fn kept_end(&self, attempts: &BTreeMap<u64, Attempt>, index: u64) -> u64 {
+        let is_kept = |&(first, attempt): &(&u64, &Attempt)| {
+            self.holders(*attempt, *first).first().is_some_and(|(_, stored)| stored.index <= index)
+        };
+        attempts.iter().rfind(is_kept).map_or(0, |(first, _)| first + 1)
     }
 }
 
 const POLL_US: u64 = 500_000;
+/// The time after which the operator gives up waiting for a healthy cluster.
+const PATIENCE_US: u64 = 30_000_000;
+/// The time in which all replies of a dead node have arrived, even through a paused one.
+const LAST_REPLY_US: u64 = 4_000_000;

@@ -83,8 +83,12 @@ pub(super) fn provision(scenario: &Scenario, rng: &mut Rng) -> (Vec<ClusterNode>
     let machine = |id: NodeId| {
         let drives = choose_drives(scenario, id, rng);
         let mut base = small_shard(drives.routes(), scenario.has_tier);
-        if scenario.procedure() == Some(Procedure::Drives) {
+        if scenario.has(Procedure::Drives) {
             base.segments_max = DRIVE_SEGMENTS;
+        }
+        if scenario.has(Procedure::Recover) {
+            // Chunks must be merged and deleted within the time for which a survivor falls behind.
+            base.tier_flush_us = 1_000_000;
         }
         let mut directory = Directory::empty(id, drives);
         directory.cached_map = initial_members.contains(&id).then(|| map.clone());
@@ -102,7 +106,7 @@ fn choose_drives(scenario: &Scenario, id: NodeId, rng: &mut Rng) -> NodeDrives {
     let mut shards_count = shards_count.max(1 + u16::from(scenario.is_multi_shard && id.0 == 1));
     let mut drives_count = 0;
     // The other nodes keep data groups in their data directories, and may gain drives later.
-    if scenario.procedure() == Some(Procedure::Drives) && (id.0 == 1 || !rng.one_in(4)) {
+    if scenario.has(Procedure::Drives) && (id.0 == 1 || !rng.one_in(4)) {
         (shards_count, drives_count) = (rng.pick(&[2, 3, 4]), rng.pick(&[2, 2, 3]));
     }
     NodeDrives::new(Placement { groups_count: scenario.groups_count(), shards_count }, drives_count, rng)
@@ -223,7 +227,9 @@ impl Cluster {
 
     /// Starts a machine with an empty directory, which makes it a new node at the old address.
     pub(super) fn wipe(&mut self, node: usize) {
-        let (id, drives) = (NodeId(self.nodes[node].id().0 + 100), self.nodes[node].directory.drives.clone());
+        let id = NodeId(self.nodes[node].id().0 + 100);
+        let mut drives = self.nodes[node].directory.drives.clone();
+        drives.absent.clear();
         self.replace_directory(node, Directory::empty(id, drives));
         self.corrupt_node.take_if(|corrupt_node| *corrupt_node == node);
         self.note(node, format_args!("gets an empty directory"));

@@ -2,20 +2,18 @@
 
 use replication::control::{ClusterRequest, Setting};
 
-use super::lost_quorum::LossStep;
-use super::scenario::Procedure;
+use super::scenario::{Procedure, ScenarioKind};
 use super::{Actor, Cluster};
 use crate::violation::{ScenarioViolation, violation};
 
 impl Cluster {
     /// Starts the nodes that join later, unless the procedure does that, and schedules the operator's work.
     pub(super) fn start_operator(&mut self) {
-        let procedure = self.scenario.procedure();
-        if procedure != Some(Procedure::Grow) {
+        if !self.scenario.has(Procedure::Grow) {
             (self.initial_members.len()..self.nodes.len()).for_each(|node| self.power_on(node));
         }
-        let backups = (procedure == Some(Procedure::Scale)).then_some(Procedure::Backups);
-        for procedure in procedure.into_iter().chain(backups) {
+        let backups = (self.scenario.kind == ScenarioKind::Operator(Procedure::Scale)).then_some(Procedure::Backups);
+        for procedure in self.scenario.procedures().chain(backups) {
             let after_us = self.rng.between(3_000_000, 10_000_000);
             self.schedule_actor(Actor::Operator(procedure), after_us);
         }
@@ -23,6 +21,7 @@ impl Cluster {
 
     pub(super) fn drive_operator(&mut self, procedure: Procedure) {
         let after_us = match procedure {
+            Procedure::Scale | Procedure::Drives if self.is_loss_in_progress() => Some(1_000_000),
             Procedure::Grow => self.grow(),
             Procedure::Scale => Some(self.scale()),
             Procedure::Backups => self.continue_backup(),
@@ -52,22 +51,25 @@ impl Cluster {
         Some(if node == 2 { self.rng.between(5_000_000, 15_000_000) } else { self.rng.between(1_000, 3_000_000) })
     }
 
-    /// Lets the operator complete the current procedure after the faults have ended.
+    /// Lets the operators complete their procedures after the faults have ended.
     pub(super) fn finish_operating(&mut self) -> Result<(), ScenarioViolation> {
-        for _ in 0..FINISH_SECONDS_MAX {
-            let is_done = match self.scenario.procedure() {
-                None | Some(Procedure::Backups) => true,
-                Some(Procedure::Grow) => self.nodes.iter().all(|node| node.is_powered),
-                Some(Procedure::Scale) => self.zone_outage.is_none(),
-                Some(Procedure::Recover) => matches!(self.loss, LossStep::Serving),
-                Some(Procedure::Drives) => return self.finish_drives(),
-            };
-            if is_done {
-                return Ok(());
+        let until_us = self.now_us + FINISH_SECONDS_MAX * 1_000_000;
+        while !self.scenario.procedures().all(|procedure| self.is_complete(procedure)) {
+            if self.now_us >= until_us {
+                return Err(violation!("the operator is not done after {FINISH_SECONDS_MAX} s: {:?}", self.loss));
             }
             self.run_for(1_000_000)?;
         }
-        Err(violation!("the operator cannot complete the procedure within {FINISH_SECONDS_MAX} s: {:?}", self.loss))
+        if self.scenario.has(Procedure::Drives) { self.finish_drives() } else { Ok(()) }
+    }
+
+    fn is_complete(&self, procedure: Procedure) -> bool {
+        match procedure {
+            Procedure::Backups | Procedure::Drives => true,
+            Procedure::Grow => self.nodes.iter().all(|node| node.is_powered),
+            Procedure::Scale => self.zone_outage.is_none(),
+            Procedure::Recover => !self.is_loss_in_progress(),
+        }
     }
 }
 

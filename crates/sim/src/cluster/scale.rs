@@ -35,6 +35,18 @@ impl Cluster {
         self.rng.between(200_000, 2_000_000)
     }
 
+    /// Ends a zone outage, starts the dead nodes, and lets the machines of removed nodes join again.
+    pub(super) fn restore_all_nodes(&mut self) {
+        self.zone_outage = None;
+        for node in 0..self.nodes.len() {
+            if self.is_removed(node) {
+                self.wipe(node);
+            } else if !self.nodes[node].is_powered {
+                self.power_on(node);
+            }
+        }
+    }
+
     /// Shortens the repair delay, and restores the other settings once the faults have ended.
     fn correct_settings(&mut self) {
         let (settings, default) = (*self.oracle.map.settings(), Settings::default());

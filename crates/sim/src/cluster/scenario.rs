@@ -31,6 +31,8 @@ pub(crate) enum ScenarioKind {
     Faults,
     /// Random faults while an operator works on the cluster.
     Operator(Procedure),
+    /// A random combination of features in each seed, with these procedures at once. See [`Scenario::draw_swarm`].
+    Swarm(SwarmProcedures),
     /// See [`lasting`](super::lasting).
     Lasting,
     /// See [`stalled_group`](super::stalled_group).
@@ -38,6 +40,9 @@ pub(crate) enum ScenarioKind {
     /// See [`races`](super::races).
     Races,
 }
+
+/// The procedures that a seed of the swarm has drawn.
+pub(crate) type SwarmProcedures = [Option<Procedure>; 3];
 
 /// The work of an operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -54,6 +59,16 @@ pub enum Procedure {
     Drives,
 }
 
+impl Procedure {
+    const fn nodes_min(self) -> u16 {
+        match self {
+            Self::Grow | Self::Backups | Self::Drives => 3,
+            Self::Recover => 7,
+            Self::Scale => 9,
+        }
+    }
+}
+
 impl Scenario {
     /// Returns the scenario that a seed runs.
     pub(super) fn resolve(self, seed: u64) -> Self {
@@ -62,22 +77,49 @@ impl Scenario {
         let nodes_count = match kind {
             ScenarioKind::Faults if self.is_multi_shard => nodes_count.max(3),
             ScenarioKind::Faults => nodes_count,
-            ScenarioKind::Operator(Procedure::Grow | Procedure::Backups | Procedure::Drives) => nodes_count.max(3),
-            ScenarioKind::Operator(Procedure::Scale) => nodes_count.max(9),
-            ScenarioKind::Operator(Procedure::Recover) => nodes_count.max(7),
+            ScenarioKind::Operator(procedure) => nodes_count.max(procedure.nodes_min()),
+            ScenarioKind::Swarm(_) => return self.draw_swarm(seed),
             ScenarioKind::Lasting | ScenarioKind::StalledGroup => nodes_count.clamp(3, INITIAL_MEMBERS_MAX),
             ScenarioKind::Races => INITIAL_MEMBERS_MAX,
         };
         let kind = if grows { ScenarioKind::Operator(Procedure::Grow) } else { kind };
-        // A group that is recovered from a lost quorum may lose acknowledged batches.
-        let is_lossless = kind != ScenarioKind::Operator(Procedure::Recover);
-        let (has_writers, has_consumers) = (self.has_writers && is_lossless, self.has_consumers && is_lossless);
         let has_tier = has_tier || kind == ScenarioKind::Lasting;
-        Self { kind, nodes_count, has_tier, has_writers, has_consumers, ..self }
+        Self { kind, nodes_count, has_tier, ..self }
     }
 
-    pub(super) const fn procedure(&self) -> Option<Procedure> {
-        if let ScenarioKind::Operator(procedure) = self.kind { Some(procedure) } else { None }
+    /// Enables each feature with a chance of one half, in addition to those that are enabled already (Groce et al.,
+    /// "Swarm Testing", ISSTA '12).
+    fn draw_swarm(self, seed: u64) -> Self {
+        let mut rng = Rng::new(seed ^ 0x7377_6172);
+        let procedures = [Procedure::Drives, Procedure::Scale, Procedure::Recover];
+        let procedures = procedures.map(|procedure| rng.one_in(2).then_some(procedure));
+        let nodes_min = procedures.into_iter().flatten().map(Procedure::nodes_min).max().unwrap_or(3);
+        Self {
+            kind: ScenarioKind::Swarm(procedures),
+            nodes_count: self.nodes_count.max(nodes_min),
+            minutes: self.minutes,
+            has_tier: rng.one_in(2) || self.has_tier,
+            has_kafka: rng.one_in(2) || self.has_kafka,
+            has_writers: rng.one_in(2) || self.has_writers,
+            has_consumers: rng.one_in(2) || self.has_consumers,
+            is_multi_shard: rng.one_in(2) || self.is_multi_shard,
+        }
+    }
+
+    /// Returns the procedures that operators work on.
+    pub(super) fn procedures(&self) -> impl Iterator<Item = Procedure> + use<> {
+        let procedures = match self.kind {
+            ScenarioKind::Operator(procedure) => [Some(procedure), None, None],
+            ScenarioKind::Swarm(procedures) => procedures,
+            ScenarioKind::Faults | ScenarioKind::Lasting | ScenarioKind::StalledGroup | ScenarioKind::Races => {
+                [None; 3]
+            }
+        };
+        procedures.into_iter().flatten()
+    }
+
+    pub(super) fn has(&self, procedure: Procedure) -> bool {
+        self.procedures().any(|it| it == procedure)
     }
 
     /// Returns true if the cluster has more nodes than can be initial members. It then gets more groups, and less load.
@@ -86,11 +128,12 @@ impl Scenario {
     }
 
     pub(super) fn initial_members_count(&self) -> usize {
-        match self.procedure() {
-            Some(Procedure::Grow) => 1,
-            None if self.kind == ScenarioKind::Races => 1,
-            None | Some(_) if self.is_large() => 3,
-            None | Some(_) => usize::from(self.nodes_count),
+        if self.has(Procedure::Grow) || self.kind == ScenarioKind::Races {
+            1
+        } else if self.is_large() {
+            3
+        } else {
+            usize::from(self.nodes_count)
         }
     }
 
@@ -100,10 +143,10 @@ impl Scenario {
             // Each node is the home of one data group.
             ScenarioKind::Lasting => u32::from(self.nodes_count),
             ScenarioKind::StalledGroup | ScenarioKind::Races => 3,
-            ScenarioKind::Faults | ScenarioKind::Operator(_) if self.is_large() => 10,
-            ScenarioKind::Operator(Procedure::Drives) => 8,
-            ScenarioKind::Faults | ScenarioKind::Operator(_) if self.is_multi_shard => 4,
-            ScenarioKind::Faults | ScenarioKind::Operator(_) => 2,
+            _ if self.is_large() => 10,
+            _ if self.has(Procedure::Drives) => 8,
+            _ if self.is_multi_shard => 4,
+            ScenarioKind::Faults | ScenarioKind::Operator(_) | ScenarioKind::Swarm(_) => 2,
         }
     }
 
@@ -136,6 +179,7 @@ impl fmt::Display for Scenario {
         match self.kind {
             ScenarioKind::Faults => {}
             ScenarioKind::Operator(procedure) => write!(f, " --operator {}", format!("{procedure:?}").to_lowercase())?,
+            ScenarioKind::Swarm(_) => f.write_str(" --swarm")?,
             ScenarioKind::Lasting => f.write_str(" --lasting")?,
             ScenarioKind::StalledGroup => f.write_str(" --stalled-group")?,
             ScenarioKind::Races => f.write_str(" --races")?,

@@ -72,6 +72,8 @@ counts! {
     cursor_commits,
     /// Cursors in them whose streams were deleted.
     deleted_cursors,
+    /// Commits that were rejected because their cursors were from before a recovery.
+    stale_commits,
     /// Named sessions that a newer one has ended.
     superseded,
     /// Unnamed subscriptions that could not continue.
@@ -124,7 +126,7 @@ impl Scenario {
             cluster.start_log_filler();
         }
         let violation = catch(|| match scenario.kind {
-            ScenarioKind::Faults | ScenarioKind::Operator(_) => cluster.run(seed),
+            ScenarioKind::Faults | ScenarioKind::Operator(_) | ScenarioKind::Swarm(_) => cluster.run(seed),
             ScenarioKind::Lasting => lasting::run(&mut cluster, seed),
             ScenarioKind::StalledGroup => stalled_group::run(&mut cluster),
             ScenarioKind::Races => races::run(&mut cluster),
@@ -132,6 +134,7 @@ impl Scenario {
         .err();
         let mut report = String::new();
         if violation.is_some() {
+            report = format!("{scenario:?}\n");
             // A shard that has panicked may do so again. The report then ends there.
             drop(catch(|| cluster.write_report(&mut report).map_err(|error| violation!("{error}"))));
         }
@@ -246,19 +249,21 @@ impl ClusterCounts {
         let Self { forwarded, outcome_queries, follower_reads, configurations, joins, removals, recoveries, .. } = self;
         println!("{forwarded} requests forwarded, {outcome_queries} outcome queries, {follower_reads} follower reads");
         println!("{configurations} configurations, {joins} nodes joined, {removals} removed, {recoveries} recoveries");
-        if scenario.has_tier {
+        let is_swarm = matches!(scenario.kind, ScenarioKind::Swarm(_));
+        if scenario.has_tier || is_swarm {
             let Self { chunks, tier_reads, merged, deleted, .. } = self;
             println!("{chunks} chunks stored in the tier, {tier_reads} reads, {merged} merges, {deleted} deleted");
             println!("{} chunks copied by survivors", self.adopted);
         }
-        if scenario.has_writers {
+        if scenario.has_writers || is_swarm {
             println!("{} retries of idempotent writers, {} with an unknown outcome", self.retries, self.forgotten);
         }
-        if scenario.has_consumers {
+        if scenario.has_consumers || is_swarm {
             println!("consumers and subscriptions:");
             self.consumer_points(scenario).for_each(|(count, point)| println!("  {count:>8}  {point}"));
+            println!("  {:>8}  commits from before a recovery", self.stale_commits);
         }
-        if scenario.has_kafka {
+        if scenario.has_kafka || is_swarm {
             let KafkaCounts { batches, retries, commits, generations, compaction_passes, removals, .. } = self.kafka;
             println!("{batches} Kafka batches acknowledged, {retries} repeatedly; {commits} commits");
             println!("{compaction_passes} compaction passes; {removals} removed records verified");

@@ -18,9 +18,9 @@ use crate::violation::{ScenarioViolation, violation};
 /// The loss of one group's messages.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Isolation {
-    group: GroupId,
+    pub(super) group: GroupId,
     /// The only node whose incoming messages are lost, or `None` for all nodes.
-    recipient: Option<usize>,
+    pub(super) recipient: Option<usize>,
 }
 
 impl Isolation {

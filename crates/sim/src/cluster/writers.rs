@@ -62,6 +62,16 @@ impl Cluster {
         (0..WRITERS).for_each(|at| self.schedule_actor(Actor::Writer(at), 1_000));
     }
 
+    /// Replaces the writers of a stream, whose acknowledged batches a recovery may lose.
+    pub(super) fn restart_writers(&mut self, stream: usize) {
+        for at in 0..self.writers.len() {
+            if self.writers[at].stream == stream {
+                self.end_writer_session(at, Outcome::Unknown);
+                self.writers[at] = self.new_writer(at);
+            }
+        }
+    }
+
     /// Half of the writers share the stream that retains the most records, where the final read finds any duplicate.
     fn new_writer(&mut self, at: usize) -> ClusterWriter {
         let stream = if at.is_multiple_of(2) { LONG_STREAM } else { self.rng.index(self.streams.len()) };

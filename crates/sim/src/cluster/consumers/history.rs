@@ -6,8 +6,10 @@
 //! - a new attachment resumes at or after each acknowledged commit, and never beyond what was committed;
 //! - a stream that is behind gets a turn within a bounded number of other turns;
 //! - after the faults, every acknowledged record is delivered, unless its stream was deleted.
+//!
+//! A recovery releases a group from the entries that its survivor lacks. It must then reject its earlier cursors.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use engine::event::{Appended, ReadBatch};
 use engine::subscription::{Event, TurnRead};
@@ -34,7 +36,7 @@ pub(super) struct History {
 #[derive(Default)]
 pub(super) struct StreamHistory {
     /// Empty until an append is acknowledged.
-    name: String,
+    pub(super) name: String,
     /// The time at which each acknowledged batch was sent, by its first sequence number.
     sent_us: BTreeMap<u64, u64>,
     /// The batch that starts at each sequence number, according to an acknowledgement or a delivery.
@@ -59,6 +61,10 @@ pub(super) struct Subscriber {
     pub(super) delivered: SeqNums,
     /// The term in the latest cursor of each group.
     pub(super) terms: BTreeMap<GroupId, u32>,
+    /// The term of the cursors from before a recovery, which it commits until the group rejects them.
+    pub(super) stale_terms: BTreeMap<GroupId, u32>,
+    /// The groups that may have lost its installation, which the reconciler repeats from the earliest records.
+    pub(super) rewound: BTreeSet<GroupId>,
     /// The highest valid positions: the start of the first delivery, or a cursor that was sent in a commit.
     pub(super) resume_max: SeqNums,
     /// The highest cursors whose commits were acknowledged.
@@ -102,12 +108,35 @@ impl History {
             started_us: None,
             delivered: SeqNums::new(),
             terms: BTreeMap::new(),
+            stale_terms: BTreeMap::new(),
+            rewound: BTreeSet::new(),
             resume_max: SeqNums::new(),
             committed: SeqNums::new(),
         };
         let followed = self.streams.iter().filter(|(_, stream)| new.follows(stream));
         new.initial_ends = followed.map(|(key, stream)| (*key, stream.acked_end)).collect();
         self.subscribers.insert(number, new);
+    }
+
+    pub(super) fn into_streams(self) -> impl Iterator<Item = (StreamKey, StreamHistory)> {
+        self.streams.into_iter()
+    }
+
+    /// Forgets what a recovery of `group` may lose. `kept_end` returns the end of a stream's batches that it must keep.
+    pub(super) fn rewind(&mut self, group: GroupId, kept_end: impl Fn(&BTreeMap<u64, Attempt>) -> u64) {
+        // The Kafka partitions have no known batches, and lose no record.
+        for (key, stream) in self.streams.iter_mut().filter(|(key, it)| key.0 == group && !it.attempts.is_empty()) {
+            let end = kept_end(&stream.attempts);
+            stream.truncate(end);
+            let cursors = self.subscribers.values_mut().filter_map(|subscriber| subscriber.delivered.get_mut(key));
+            cursors.for_each(|cursor| *cursor = end.min(*cursor));
+        }
+        for subscriber in self.subscribers.values_mut() {
+            subscriber.committed.retain(|key, _| key.0 != group);
+            subscriber.initial_ends.retain(|key, _| key.0 != group);
+            subscriber.stale_terms.extend(subscriber.terms.get_key_value(&group));
+            subscriber.rewound.insert(group);
+        }
     }
 
     /// Records that a named session attaches to a group, which then starts at its committed positions.
@@ -189,18 +218,20 @@ impl Subscriber {
         if !read.target.stream.as_str().starts_with(self.prefix) {
             return Err(violation!("the name lacks the prefix `{}`", self.prefix));
         }
-        if let Some(highest) = self.resume_max.get(&key).map(|resume_max| next.max(*resume_max)) {
+        let earliest_max = if self.is_kafka { u64::MAX } else { stream.trimmed };
+        let reinstalled_max = if self.rewound.contains(&key.0) { earliest_max } else { 0 };
+        if let Some(highest) = self.resume_max.get(&key).map(|it| next.max(*it).max(reinstalled_max)) {
             let is_valid = (next..=highest).contains(&from);
             return if is_valid { Ok(()) } else { Err(violation!("delivery must continue in {next}..={highest}")) };
         }
         self.resume_max.insert(key, from);
         let (skips, repeats) = match self.start {
-            ConsumerStart::Earliest => (!self.is_kafka && from > stream.trimmed, false),
+            ConsumerStart::Earliest => (from > earliest_max, false),
             ConsumerStart::Now => {
                 (self.is_owed_below(stream, from), self.initial_ends.get(&key).is_some_and(|end| from < *end))
             }
         };
-        if skips {
+        if skips && from > reinstalled_max {
             Err(violation!("the first delivery skips records"))
         } else if repeats {
             Err(violation!("the first delivery has records from before the start"))
@@ -221,6 +252,17 @@ impl StreamHistory {
         (self.name, self.acked_end) = (name, self.acked_end.max(appended.end.seq_num));
         self.sent_us.insert(appended.start.seq_num, sent_us);
         self.place(appended.start.seq_num, attempt)
+    }
+
+    fn truncate(&mut self, end: u64) {
+        self.attempts.retain(|first, _| *first < end);
+        self.sent_us.retain(|first, _| *first < end);
+        self.acked_end = self.acked_end.min(end);
+        if self.may_be_deleted {
+            // A survivor that has missed a deletion trims the whole stream.
+            self.trimmed = u64::MAX;
+        }
+        self.may_be_deleted |= end == 0;
     }
 
     fn place(&mut self, seq_num: u64, attempt: Attempt) -> Result<(), ScenarioViolation> {
@@ -251,7 +293,12 @@ impl StreamHistory {
     }
 
     /// Verifies the records of a batch, and returns the sequence number after the last one.
-    fn check_records(&mut self, mut next: u64, batch: &ReadBatch, is_kafka: bool) -> Result<u64, ScenarioViolation> {
+    pub(super) fn check_records(
+        &mut self,
+        mut next: u64,
+        batch: &ReadBatch,
+        is_kafka: bool,
+    ) -> Result<u64, ScenarioViolation> {
         for record in batch.runs.iter().flat_map(|run| StoredRecords::new(run)) {
             let record = record.map_err(|error| violation!("{error:?}"))?;
             let seq_num = record.position.seq_num;

@@ -5,7 +5,7 @@ use coordinators::CoordinatorResponse;
 use coordinators::registry::{ConsumerChange, ConsumerOutcome, NewConsumer, RegistryRequest, RegistryResponse};
 use engine::event::{ConsumerAction, ConsumerReply, Op, Reply, StreamPosition, SubscriptionSource};
 use model::consumer::{ConsumerId, ConsumerKey, ConsumerStart, CursorKey};
-use model::{Failure, GroupId};
+use model::{Failure, GroupId, Rejected};
 
 use super::history::{StreamKey, of_group, raise};
 use super::sessions::SessionSpec;
@@ -31,6 +31,8 @@ pub(super) enum NamedCall {
     /// With the highest epoch that was known when the request was sent.
     TakeEpoch(u64),
     Commit(Vec<(StreamKey, u64)>),
+    /// A commit to a group that was recovered after it had issued the cursors.
+    StaleCommit(GroupId),
     /// It is sent only for an active consumer, which every group must have.
     Lag(GroupId),
     Delete,
@@ -125,9 +127,12 @@ impl ConsumerWorkload {
         }
         cursors.iter().for_each(|(key, seq_num)| raise(&mut subscriber.resume_max, *key, *seq_num));
         let positions = cursors.iter().map(|&((_, stream), seq_num)| StreamPosition { stream, seq_num }).collect();
-        let term = subscriber.terms[&group];
+        let term = *subscriber.stale_terms.get(&group).unwrap_or(&subscriber.terms[&group]);
+        let recovery = cluster.oracle.map.group(group).and_then(|row| row.assignment.recovery);
+        let is_stale = recovery.is_some_and(|recovery| recovery.term > term.into());
+        let call = if is_stale { NamedCall::StaleCommit(group) } else { NamedCall::Commit(cursors) };
         let op = Op::consumer(group, ConsumerAction::Commit { consumer, positions, term });
-        self.submit(cluster, Caller::Consumer(number, NamedCall::Commit(cursors)), op);
+        self.submit(cluster, Caller::Consumer(number, call), op);
     }
 
     pub(super) fn on_named_reply(
@@ -142,6 +147,7 @@ impl ConsumerWorkload {
             return Ok(());
         }
         let is_deleting = !self.history.subscribers.contains_key(&number);
+        let is_rewound = |group| self.history.subscribers[&number].rewound.contains(group);
         match (&call, outcome_of(&reply), &reply) {
             (NamedCall::Delete, Some(ConsumerOutcome::Done | ConsumerOutcome::NotFound), _) => {
                 cluster.counts.consumers_deleted += 1;
@@ -160,6 +166,13 @@ impl ConsumerWorkload {
                 cluster.counts.deleted_cursors += deleted.len() as u64;
                 return self.on_committed(number, cursors, deleted);
             }
+            (NamedCall::StaleCommit(group), _, Reply::Failed(Failure::Rejected(Rejected::Invalid(_)))) => {
+                cluster.counts.stale_commits += 1;
+                self.history.subscribers.entry(number).and_modify(|it| _ = it.stale_terms.remove(group));
+            }
+            (NamedCall::Lag(group), _, Reply::Consumer(ConsumerReply::NotInstalled)) if is_rewound(group) => {}
+            (NamedCall::Commit(cursors), _, Reply::Consumer(ConsumerReply::NotInstalled))
+                if is_rewound(&cursors[0].0.0) => {}
             // Deleted consumers take up room for a while, and a new one has no epochs until it is active.
             (NamedCall::Create, Some(ConsumerOutcome::Refused(_)), _)
             | (NamedCall::TakeEpoch(0), Some(ConsumerOutcome::NotFound), _)
