@@ -33,7 +33,9 @@ def one_stream_per_group(cluster):
 
 def start_balanced(cluster):
     """Starts the cluster, and returns the data groups of each node once they no longer move."""
-    cluster.start().wait_until_settled()
+    cluster.start()
+    wait_until(lambda: all(cluster.data_groups().values()), "every node has replicas", 300, 0.3)
+    cluster.wait_until_settled()
     cluster.manage("balance", "pause")
     return cluster.wait_until_settled().data_groups()
 
