@@ -1,7 +1,7 @@
 //! Tests that the log cleaner relocates live records out of sparse segments.
 
 use model::config::BasinConfig;
-use model::{Failure, Unavailable};
+use model::{Failure, Holder, Unavailable};
 
 use crate::event::{Op, Reply};
 use crate::shard::ShardConfig;
@@ -152,7 +152,12 @@ impl MixedLog {
     fn new(segments_max: u64) -> Self {
         let config = ShardConfig { segments_max, ..config() };
         let mut rig = Rig::recover_with(config, MemoryDisk::default()).expect("an empty log").0;
-        rig.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
+        rig.request(Op::CreateBasin {
+            basin: basin(),
+            config: BasinConfig::default(),
+            request_key: None,
+            holder: Holder::ANONYMOUS,
+        });
         Self { rig, kept_count: 0 }
     }
 

@@ -1,8 +1,8 @@
 //! The final read of the streams that the consumers have followed. It must find every retained record.
 
 use engine::event::{Op, Read, ReadLimits, ReadStart, Reply, Target};
-use model::StreamName;
 use model::claim::CreateToken;
+use model::{Holder, StreamName};
 
 use super::ConsumerWorkload;
 use super::history::StreamHistory;
@@ -24,6 +24,7 @@ impl ConsumerWorkload {
                 basin_id: self.basin.id,
                 basin: self.basin.name.clone(),
                 stream: StreamName::try_from(history.name.as_str()).expect("valid"),
+                holder: Holder::ANONYMOUS,
                 stream_id: Some(id),
                 create_token: CreateToken::default(),
             };
@@ -47,11 +48,12 @@ impl Cluster {
         while next < history.acked_end {
             let limits = ReadLimits { batches: 16, ..ReadLimits::default() };
             let read = Op::Read(Read::new(target.clone(), ReadStart::SeqNum(next), limits));
-            let batches = match self.send_with_retries(&read)? {
-                Reply::Read(reply) if !reply.batches.is_empty() => reply.batches,
-                reply => return Err(violation!("the read of record {next} of `{}` gets {reply:?}", history.name)),
-            };
-            for batch in &batches {
+            let reply = self.send_with_retries(&read)?;
+            let batches = if let Reply::Read(read) = &reply { &read.batches[..] } else { &[] };
+            if batches.is_empty() {
+                return Err(violation!("the read of record {next} of `{}` gets {reply:?}", history.name));
+            }
+            for batch in batches {
                 next = history.check_records(next, batch, false)?;
             }
         }

@@ -1,7 +1,7 @@
 //! The recovery of a survivor whose chunks the lost replicas have merged, compacted or trimmed away.
 
-use model::NodeId;
 use model::config::BasinConfig;
+use model::{Holder, NodeId};
 use replication::control::{Recovery, ReplicaCommand};
 use replication::membership::MemberId;
 
@@ -16,7 +16,12 @@ fn start(disk: MemoryDisk) -> Rig {
 
 fn new_leader() -> Rig {
     let mut rig = start(MemoryDisk::default());
-    rig.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
+    rig.request(Op::CreateBasin {
+        basin: basin(),
+        config: BasinConfig::default(),
+        request_key: None,
+        holder: Holder::ANONYMOUS,
+    });
     compacted(rig, eager())
 }
 
