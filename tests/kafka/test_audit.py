@@ -161,6 +161,7 @@ def test_every_refused_credential_is_counted(start_node, tmp_path):
     with Provider() as provider:
         server = start_node("--audit-log", "--kafka-listeners", listener, *provider.flags(), root_token=ROOT)
         # A server with data becomes a cluster of one.
+        server.basin().create_basin()
         server.arguments += ["--peer-listen", peer]
         server.restart()
         # Most of these arrive while the server may not fetch the provider's keys again.
