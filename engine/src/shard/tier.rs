@@ -648,6 +648,13 @@ impl Tier {
         if config.has_tier { segments * log.geometry().segment_bytes } else { 0 }
     }
 
+    /// Returns the pending bytes beyond the few segments that come and go with each flush. The controller would take
+    /// those for a change of the load, and keep moving replicas.
+    pub(crate) fn lasting_backlog_bytes(&self, config: &ShardConfig, log: &Log, indexer: &Indexer) -> u64 {
+        let transient_bytes = BACKLOG_SEGMENTS * log.geometry().segment_bytes;
+        self.tier_pending_upload_bytes(config, log, indexer).saturating_sub(transient_bytes)
+    }
+
     /// Records that a segment was closed early.
     pub(crate) fn on_segment_closed(&mut self, groups: &Groups) {
         self.write_through.on_segment_closed(groups);

@@ -17,7 +17,7 @@ impl Shard {
         let (config, dispatcher) = (&self.cx.config, &self.dispatcher);
         let pending_count = |group: &Group| group.uploads.row().with_records.len() as u64;
         // With a tier, only what awaits its upload cannot be evicted. Each group counts by its number of such segments.
-        let pending_bytes = dispatcher.tier.tier_pending_upload_bytes(config, &self.log, &dispatcher.indexer);
+        let pending_bytes = dispatcher.tier.lasting_backlog_bytes(config, &self.log, &dispatcher.indexer);
         let bytes_per_count = pending_bytes / self.groups.iter().map(pending_count).sum::<u64>().max(1);
         let status = |group: &Group| {
             let bytes_max = if config.has_tier { pending_count(group) * bytes_per_count } else { u64::MAX };

@@ -202,6 +202,16 @@ fn a_new_replica_does_not_inherit_the_basins_that_other_groups_have_dropped() {
 }
 
 #[test]
+fn with_a_tier_only_a_lasting_backlog_counts_as_load() {
+    let mut nodes = Nodes::new(&ShardConfig { has_tier: true, ..config() }, 1);
+    nodes.rig(1).is_tier_down = true;
+    (0..2).for_each(|_| write_segment(&mut nodes));
+    assert_eq!(nodes.status(1).used_bytes, 0);
+    (0..3).for_each(|_| write_segment(&mut nodes));
+    assert!(nodes.status(1).used_bytes > 0);
+}
+
+#[test]
 fn a_move_obeys_the_byte_rate() {
     let mut nodes = Nodes::new(&config(), 2);
     write_segment(&mut nodes);
