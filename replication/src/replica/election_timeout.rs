@@ -1,7 +1,7 @@
 //! The adaptive election timeout, with which a slow cluster keeps its leaders.
 //!
-//! A timer cannot tell a failed peer from a slow one, but a message that arrives after the timer has expired can. Such
-//! a *late* message doubles the timeout, as in an eventually perfect failure detector (Chandra and Toueg, 1996). A
+//! A timer expires for a slow peer as for a failed one, but only a slow peer's message arrives afterwards. Such a
+//! *late* message doubles the timeout, as in an eventually perfect failure detector (Chandra and Toueg, 1996). A
 //! crashed leader and a split vote cause no late message, so they do not slow down the next failover. The timeout
 //! halves again after each [`HOLD_US`] without one.
 

@@ -9,9 +9,9 @@ use model::pool::Usage;
 use model::{Holder, Pool};
 use tokio::sync::Notify;
 
-/// A queue with a bounded size. When it is full, new records are dropped and counted, so that nobody has to wait for
-/// the audit log, and nobody can displace an earlier record. Each holder has a share, so that one which floods the
-/// queue loses its own records.
+/// A queue with a bounded size. When it is full, new records are dropped and counted, so that no request waits for the
+/// audit log, and no client can displace an earlier record. Each holder has a share, so that one which floods the queue
+/// loses its own records.
 pub(crate) struct RecordQueue {
     bytes_max: usize,
     waiting: Mutex<Waiting>,
