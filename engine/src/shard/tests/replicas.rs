@@ -203,7 +203,7 @@ fn a_new_replica_does_not_inherit_the_basins_that_other_groups_have_dropped() {
 
 #[test]
 fn with_a_tier_only_a_lasting_backlog_counts_as_load() {
-    let mut nodes = Nodes::new(&ShardConfig { has_tier: true, ..config() }, 1);
+    let mut nodes = Nodes::new(&ShardConfig { has_tier: true, segments_max: 32, ..config() }, 1);
     nodes.rig(1).is_tier_down = true;
     (0..2).for_each(|_| write_segment(&mut nodes));
     assert_eq!(nodes.status(1).used_bytes, 0);
