@@ -111,7 +111,7 @@ fn ops() -> Vec<Op> {
         Op::Follow(Follow {
             target: target(),
             from_seq_num: 8,
-            limits: ReadLimits { whole_frames: true, end_seq_num: Some(9), ..limits },
+            limits: ReadLimits { whole_frames: true, keeps_fetched: true, end_seq_num: Some(9), ..limits },
         }),
         Op::Watch(Watch { streams: vec![WatchedStream { target: target(), tail_seq_num: 3 }], mode: WatchMode::Wait }),
         Op::CancelFollow(4),

@@ -30,6 +30,9 @@ pub struct ReadLimits {
     pub until: Option<u64>,
     /// Maximum number of batches in one reply, at least 1. This bounds the reply's memory.
     pub batches: usize,
+    /// If true, `batches` only sizes a read from the disk, and the reply holds all of its records, in as many batches
+    /// as they need. Otherwise, the records that do not fit are read from the disk again for the next reply.
+    pub keeps_fetched: bool,
     /// If true, the reply is for another replica. A new batch starts at a large gap in arrival time, gaps in sequence
     /// numbers are returned as frames, and the reply ends before a plain frame that follows a whole one.
     pub split_by_age: bool,

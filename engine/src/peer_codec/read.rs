@@ -11,17 +11,37 @@ use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader};
 
 impl Wire for ReadLimits {
     fn put(&self, out: &mut Encoder) {
-        let Self { count, bytes, until, batches, split_by_age, whole_frames, reports_trim_point, end_seq_num } = *self;
+        let Self {
+            count,
+            bytes,
+            until,
+            batches,
+            keeps_fetched,
+            split_by_age,
+            whole_frames,
+            reports_trim_point,
+            end_seq_num,
+        } = *self;
         (count, (bytes, (until, batches))).put(out);
-        put_flags([split_by_age, whole_frames, end_seq_num.is_some(), reports_trim_point], out);
+        put_flags([split_by_age, whole_frames, end_seq_num.is_some(), reports_trim_point, keeps_fetched], out);
         end_seq_num.iter().for_each(|end| end.put(out));
     }
 
     fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
         let (count, (bytes, (until, batches))) = Wire::get(from)?;
-        let [split_by_age, whole_frames, has_end, reports_trim_point] = get_flags(from)?;
+        let [split_by_age, whole_frames, has_end, reports_trim_point, keeps_fetched] = get_flags(from)?;
         let end_seq_num = has_end.then(|| u64::get(from)).transpose()?;
-        Ok(Self { count, bytes, until, batches, split_by_age, whole_frames, reports_trim_point, end_seq_num })
+        Ok(Self {
+            count,
+            bytes,
+            until,
+            batches,
+            keeps_fetched,
+            split_by_age,
+            whole_frames,
+            reports_trim_point,
+            end_seq_num,
+        })
     }
 }
 

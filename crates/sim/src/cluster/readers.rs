@@ -115,7 +115,7 @@ impl Cluster {
 
     fn next_read(&mut self, at: usize) -> Op {
         let count = self.rng.one_in(4).then(|| 1 + self.rng.below(50));
-        let limits = ReadLimits { count, batches: 1 + self.rng.index(8), ..ReadLimits::default() };
+        let limits = ReadLimits { count, batches: 1 + self.rng.index(8), keeps_fetched: true, ..ReadLimits::default() };
         let TailingReader { stream, next, follows, .. } = self.readers[at];
         let target = self.target(stream);
         if follows.is_some() {

@@ -106,7 +106,11 @@ fn scan_entries(
     };
     let reads_uncommitted = Mutation::ReadUncommitted.is_on() || Mutation::ReadBeforeQuorum.is_on();
     let tail = if reads_uncommitted { view.next() } else { stream.tail };
-    let mut collector = Collector::new(read.next_seq_num, read.seek, tail.seq_num, read.limits);
+    let mut limits = read.limits;
+    if limits.keeps_fetched && matches!(source, LogSource::Disk(_)) {
+        limits.batches = usize::MAX;
+    }
+    let mut collector = Collector::new(read.next_seq_num, read.seek, tail.seq_num, limits);
     let stream_key = (read.target.group, stream.id);
     // Uncommitted frames are in no span, so the planted bug has to scan beyond the last one.
     let beyond = entries

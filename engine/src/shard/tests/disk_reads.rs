@@ -53,6 +53,28 @@ fn read_requests_no_more_than_its_limits_allow() {
 }
 
 #[test]
+fn session_reads_each_byte_from_the_disk_once_although_its_appends_fill_no_batch() {
+    let mut rig = interleaved(1, 100);
+    let bodies: Vec<&[u8]> = vec![&[7; 300]; 600];
+    for _ in 0..20 {
+        assert!(matches!(rig.append("s", &bodies), Reply::Appended(_)));
+    }
+    for batches in [1, 4] {
+        let (mut next, mut delivered_bytes) = (1, 0);
+        rig.read_bytes = 0;
+        while next < 1 + 20 * 600 {
+            let reply = rig.request(read(next, ReadLimits { batches, keeps_fetched: true, ..limits() }));
+            let Reply::Read(reply) = reply else { panic!("{reply:?}") };
+            assert!(reply.batches.iter().all(|batch| batch.records_count <= 1000));
+            delivered_bytes += reply.batches.iter().flat_map(|batch| &batch.runs).map(|run| run.len()).sum::<usize>();
+            next = reply.next_seq_num;
+        }
+        let percent = 100 * rig.read_bytes as usize / delivered_bytes;
+        assert!((100..110).contains(&percent), "{percent} % with {batches} batches");
+    }
+}
+
+#[test]
 fn corrupt_frame_fails_only_its_own_records() {
     // With small gaps, the appends share an index entry.
     for gap_bytes in [300_000, 100] {

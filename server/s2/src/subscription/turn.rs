@@ -43,6 +43,7 @@ pub(super) async fn read_turn(
         count: Some((batches * BATCH_RECORDS_MAX) as u64),
         bytes: is_small.then_some(SMALL_READ_BYTES as u64),
         batches,
+        keeps_fetched: true,
         ..ReadLimits::default()
     };
     let is_too_large = |reply: &ReadReply| is_small && (reply.done || reply.frames.payload_bytes() > SMALL_READ_BYTES);

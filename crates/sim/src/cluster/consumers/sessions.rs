@@ -151,7 +151,8 @@ impl ConsumerWorkload {
                 self.history.check_fairness(&mut session.delivery, &turn)?;
             }
             let count = session.records_max.filter(|_| now_us < self.writes_until_us);
-            let limits = ReadLimits { count, batches: 1 + self.rng.index(4), ..ReadLimits::default() };
+            let limits =
+                ReadLimits { count, batches: 1 + self.rng.index(4), keeps_fetched: true, ..ReadLimits::default() };
             let replicas = known_replicas(cluster, node, turn.target.group);
             let is_local = replicas.has_local && replicas.leader.is_some_and(|leader| leader != replicas.me);
             send_read(cluster, node, number, ReadCall { turn, limits, is_local });
