@@ -90,8 +90,9 @@ pub use crate::driver::datadir::restore::{
     RestoreClassError, clear_interrupted_restore, restore_class, restore_directory,
 };
 pub use crate::driver::datadir::restore_backup::{RestoreBackupError, restore_directory_from_backup};
+pub use crate::driver::io::limit::IoLimit;
+pub use crate::driver::io::mmap::restrict_huge_pages;
 pub use crate::driver::io::probe::{DeviceProbe, DurabilityOp, file_system_warning, probe_device};
-pub use crate::driver::io::throttle::Throttle;
 
 /// Exit status after a failed write or sync of the log, after which the device's durability cannot be trusted.
 pub const EXIT_DEVICE: i32 = 70;

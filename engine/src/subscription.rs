@@ -235,10 +235,8 @@ impl Subscription {
 
     /// Ends a turn, and returns the events to deliver. The reply must have no whole frames; see
     /// [`RecordView`](crate::read::view::RecordView).
-    ///
-    /// The stream gets no further turn before `resume_at_us`, which is `now_us` unless a rate limit applies.
-    pub fn on_read(&mut self, resume_at_us: u64, read: &TurnRead, reply: ReadReply) -> Vec<Event> {
-        let is_current = self.end_turn(resume_at_us, read, Some(reply.next_seq_num));
+    pub fn on_read(&mut self, now_us: u64, read: &TurnRead, reply: ReadReply) -> Vec<Event> {
+        let is_current = self.end_turn(now_us, read, Some(reply.next_seq_num));
         if is_current { events_of(read.seq_num, reply) } else { Vec::new() }
     }
 

@@ -108,7 +108,6 @@ async fn run_round(
         }
         compactor.take_report().iter().for_each(log_report);
         match progress {
-            Progress::Continue if client.is_throttled(shard) => tokio::time::sleep(THROTTLED_PAUSE).await,
             Progress::Continue => {}
             Progress::RetryAfterMs(delay_ms) => tokio::time::sleep(Duration::from_millis(delay_ms.into())).await,
             Progress::Done => return Some(()),
@@ -177,6 +176,4 @@ const STALL_TIME_MAX: Duration = Duration::from_secs(60);
 const FILTERS: [PassFilter; 2] = [PassFilter::All, PassFilter::Short];
 /// The pause between two searches for streams that are due.
 const ROUND_PAUSE: Duration = Duration::from_secs(1);
-/// The pause after each request while append latency suffers. A request reads up to 4 MiB or writes about 1 MiB.
-const THROTTLED_PAUSE: Duration = Duration::from_millis(10);
 const FAILURE_PAUSE: Duration = Duration::from_secs(60);

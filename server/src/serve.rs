@@ -87,7 +87,7 @@ fn run(loaded: &LoadedSettings) -> Result<ExitCode, ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     process::set_process_name();
-    process::disable_huge_pages();
+    engine::driver::restrict_huge_pages();
     let descriptors = DescriptorLimit::raise();
     log::start(filter, settings.log_format).map_err(exit(EXIT_SYSTEM))?;
     descriptors.check(settings.workers).and_then(|()| missing_volume::check(settings)).map_err(exit(EXIT_SYSTEM))?;

@@ -26,7 +26,6 @@ use node::health::caught_up::CaughtUpCheck;
 use node::memory::WorkerMemoryBudget;
 use node::origin::OriginPolicy;
 use node::pool::Permits;
-use node::rate_limit::catch_up::CatchUpRate;
 use node::rate_limit::{self, RateLimiter};
 use node::service::Services;
 use node::service::leases::LeaseWaiters;
@@ -142,7 +141,6 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
     let memory_budget = WorkerMemoryBudget::new(settings.worker_bytes_max.as_usize(), Arc::clone(&metrics));
     let tonic_services = Rc::new(TonicServices::new().await.map_err(std::io::Error::other)?);
     let worker = Rc::new(Worker {
-        catch_up_rate: CatchUpRate::new(settings.catch_up_rate.0),
         origin_policy: OriginPolicy::new(
             authenticator.is_required(),
             settings.listen.ip().is_loopback(),

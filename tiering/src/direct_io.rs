@@ -10,7 +10,7 @@ use std::fmt::{self, Debug, Formatter};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::ops::Range;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -32,7 +32,12 @@ pub(crate) struct Directory {
 /// A callback that paces a large write. It receives the total length and a write function, and chooses the size and
 /// timing of each part. All parts but the last must be whole blocks.
 #[derive(Clone)]
-pub struct WritePacer(pub Arc<WriteAll>);
+pub struct WritePacer {
+    /// The device number (`st_dev`) of the file system on which writes are paced. Elsewhere they delay no append.
+    pub device: Option<u64>,
+    /// The callback.
+    pub pace: Arc<WriteAll>,
+}
 
 type WriteAll = dyn Fn(usize, &mut WritePart<'_>) -> io::Result<()> + Send + Sync;
 type WritePart<'a> = dyn FnMut(Range<usize>) -> io::Result<()> + 'a;
@@ -108,8 +113,9 @@ impl Directory {
 
 fn write_all(mut file: File, object: &[u8], pacer: Option<WritePacer>) -> io::Result<()> {
     let (blocks, rest) = object.split_at(object.len() - object.len() % BLOCK_BYTES);
-    match pacer {
-        Some(WritePacer(pace)) => pace(blocks.len(), &mut |part| file.write_all(&blocks[part]))?,
+    let device = file.metadata()?.dev();
+    match pacer.filter(|pacer| pacer.device == Some(device)) {
+        Some(WritePacer { pace, .. }) => pace(blocks.len(), &mut |part| file.write_all(&blocks[part]))?,
         None => blocks.chunks(WRITE_BYTES).try_for_each(|part| file.write_all(part))?,
     }
     fcntl_setfl(&file, OFlags::empty())?;
@@ -163,9 +169,12 @@ mod tests {
             return eprintln!("skipped: the file system does not support direct I/O");
         }
         let (directory, first) = (Directory::new(folder.path().to_owned()), object(0));
-        let by_blocks = WritePacer(Arc::new(|bytes, write| {
-            (0..bytes).step_by(BLOCK_BYTES).try_for_each(|at| write(at..at + BLOCK_BYTES))
-        }));
+        let by_blocks = WritePacer {
+            device: Some(folder.path().metadata().unwrap().dev()),
+            pace: Arc::new(|bytes, write| {
+                (0..bytes).step_by(BLOCK_BYTES).try_for_each(|at| write(at..at + BLOCK_BYTES))
+            }),
+        };
         assert!(matches!(directory.create("a", &first, Some(by_blocks)).await, Some(Ok(CreateOutcome::Created))));
         assert!(directory.create("a", &object(1), None).await.is_none(), "the name is taken");
         assert!(directory.create("no/folder", &first, None).await.is_none());

@@ -203,14 +203,14 @@ impl NodeConfig {
         Ok(())
     }
 
-    /// Returns the number of large read buffers that a shard keeps for reuse. It is 0 on a small machine.
-    pub(super) const fn idle_read_buffers_max(&self) -> usize {
-        (self.shard_read_bytes_max / LARGE_READ_BYTES).saturating_sub(1)
+    /// Returns the bytes of large read buffers that a shard keeps for reuse. It is 0 on a small machine.
+    pub(super) const fn idle_read_bytes_max(&self) -> usize {
+        self.shard_read_bytes_max.saturating_sub(LARGE_READ_BYTES)
     }
 
     /// Returns the memory of a shard's log reads, including the read that exceeds the budget and the idle buffers.
     const fn shard_read_memory_bytes(&self) -> usize {
-        self.shard_read_bytes_max + (1 + self.idle_read_buffers_max()) * LARGE_READ_BYTES
+        self.shard_read_bytes_max + LARGE_READ_BYTES + self.idle_read_bytes_max()
     }
 
     fn shard_index_bytes_max(&self, shards_count: u16) -> usize {

@@ -28,7 +28,7 @@ pub(super) struct SharedState {
     pub(super) drives: Arc<Drives>,
     pub(super) blocking_write_bytes_max: usize,
     pub(super) pin_threads: bool,
-    pub(super) idle_read_buffers_max: usize,
+    pub(super) idle_read_bytes_max: usize,
     pub(super) routes: Routes,
     pub(super) basins: Arc<BasinDirectory>,
     pub(super) tokens: Arc<TokenDirectory>,

@@ -2,18 +2,18 @@
 //!
 //! The data directory counts as the first drive, so a node without `--drives` has exactly one. See ADR 0074.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
 use model::ShardId;
 
-use super::clock::Clock;
 use super::datadir::attach::{AttachedDrive, Attachment};
 use super::datadir::layout::DriveId;
 use super::datadir::superblock::SuperblockFile;
+use super::io::limit::IoLimit;
 use super::io::probe::{DeviceProbe, DurabilityOp};
-use super::io::throttle::Throttle;
 use super::startup_report::pluralize;
 
 /// The data directory and the drives of a node. All threads share this value.
@@ -42,8 +42,8 @@ pub struct Drive {
     pub is_metadata_only: bool,
     /// The result of the device probe, or `None` for a missing drive.
     pub device: Option<DeviceProbe>,
-    /// The throttle of background work on the drive.
-    pub throttle: Throttle,
+    /// The limit on the reads and background transfers in flight.
+    pub io_limit: IoLimit,
     /// Set at most once, because a drive returns only at a restart.
     offline: OnceLock<DriveStatus>,
     /// True if the next start replaces the drive with a blank one, provided that it has been released.
@@ -62,8 +62,8 @@ pub enum DriveStatus {
 }
 
 impl Drives {
-    pub(super) fn new(attachment: &Attachment, clock: Clock, has_other_nodes: bool) -> Self {
-        let drives: Vec<_> = attachment.drives.iter().map(|drive| Drive::new(drive, clock)).collect();
+    pub(super) fn new(attachment: &Attachment, has_other_nodes: bool) -> Self {
+        let drives: Vec<_> = attachment.drives.iter().map(Drive::new).collect();
         let mut indexes = vec![0; drives.iter().map(|drive| drive.shards.len()).sum()];
         for (index, drive) in drives.iter().enumerate() {
             drive.shards.iter().for_each(|shard| indexes[usize::from(shard.0)] = index);
@@ -126,8 +126,9 @@ impl Drives {
 }
 
 impl Drive {
-    fn new(attached: &AttachedDrive, clock: Clock) -> Self {
+    fn new(attached: &AttachedDrive) -> Self {
         let online = attached.online.as_ref();
+        let metadata = online.ok().and_then(|_| attached.path.metadata().ok());
         Self {
             id: attached.id,
             path: attached.path.clone(),
@@ -135,7 +136,7 @@ impl Drive {
             log_bytes_max: online.map_or(0, |online| online.log_bytes_max),
             is_metadata_only: attached.is_metadata_only,
             device: online.ok().map(|online| online.device),
-            throttle: Throttle::new(clock),
+            io_limit: IoLimit::new(metadata.map(|metadata| metadata.dev())),
             offline: online.err().map_or_else(OnceLock::new, |reason| DriveStatus::Missing(reason.clone()).into()),
             is_replaceable: attached.is_replaceable,
         }

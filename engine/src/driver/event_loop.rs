@@ -20,21 +20,20 @@ use super::context::ShardContext;
 use super::doorbell::IndexSet;
 use super::failure_log::FailureLogLimiter;
 use super::housekeeper::{Housekeeper, HousekeeperJob};
+use super::io::read_buffers::ReadBuffers;
 use super::io::request::{Completion, Device, ExtentWrite, LogRead};
 use super::io::segment_files::ReadSource;
-use super::io::throttle::LatencyMonitor;
 use super::mailbox::ShardResponse;
 use super::shard_files::{FileForRead, ReadRange, ShardFiles};
 use super::snapshot_events::SnapshotEvent;
 use super::tier::TierRequest;
 use crate::event::{
-    Conditions, Effect, Effects, Event, GroupEnvelope, GroupMessage, Now, Op, PeerMessage, PrepareFailure, Reply,
-    ReplyTo, TableJob,
+    Conditions, Effect, Effects, Event, GroupEnvelope, GroupMessage, Now, Op, PeerMessage, PrepareFailure, ReplyTo,
+    TableJob,
 };
 use crate::format::peer::SnapshotMessage;
 use crate::grants::ShardUsage;
 use crate::log::Lsn;
-use crate::log::buffer::BufferPool;
 use crate::shard::{LongestSteps, ReplicationStatus, Shard, ShardStats, SnapshotProgress, StepKind};
 
 /// A state machine that a driver can run: a [`Shard`], or a test double that exercises the I/O without a log format.
@@ -133,7 +132,7 @@ pub(super) struct EventLoop<M, D> {
     machine: M,
     device: D,
     files: ShardFiles,
-    read_buffers: Option<Arc<BufferPool>>,
+    read_buffers: ReadBuffers,
     housekeeper: Housekeeper,
     context: ShardContext,
     effects: Effects,
@@ -179,7 +178,6 @@ pub(super) struct EventLoop<M, D> {
     /// The number of consecutive segments that the drive has failed to prepare.
     broken_segments_count: u32,
     profiler: StepProfiler,
-    latency: LatencyMonitor,
 }
 
 /// Measures the CPU time of steps.
@@ -214,7 +212,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             machine,
             device,
             files,
-            read_buffers: BufferPool::of_any_size(context.shared.idle_read_buffers_max),
+            read_buffers: ReadBuffers::new(context.shared.idle_read_bytes_max),
             housekeeper,
             effects: Effects::default(),
             completions: Vec::new(),
@@ -241,7 +239,6 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             failure_log: FailureLogLimiter::default(),
             broken_segments_count: 0,
             profiler: StepProfiler::default(),
-            latency: LatencyMonitor::new(context.drive().throttle.clone()),
             context,
         }
     }
@@ -579,9 +576,6 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
     fn execute_effect(&mut self, effect: Effect) {
         match effect {
             Effect::Reply { to: ReplyTo { worker, token }, reply } => {
-                if let Reply::Appended(appended) = &reply {
-                    self.latency.record_append(&appended.times);
-                }
                 self.respond(worker, ShardResponse::Reply(token, reply));
             }
             Effect::PublishBasin(change) => self.context.shared.basins.apply(change),
@@ -591,7 +585,6 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             Effect::WriteExtent { lsn, segment, offset, bytes } => {
                 let file = self.files.open.for_write(segment);
                 self.housekeeper.set_written_end(Lsn(lsn.0 + bytes.len() as u64));
-                self.latency.record_write(bytes.len());
                 self.writes.push(ExtentWrite { lsn, file, offset, bytes });
             }
             Effect::ReadLog { id, segment, offset, len } => {
@@ -611,7 +604,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
                 let inbox = Arc::clone(self.context.inbox());
                 tier.submit(TierRequest::new(
                     self.context.shard,
-                    self.context.drive().throttle.clone(),
+                    self.context.drive().io_limit.clone(),
                     job,
                     &self.files.open,
                     inbox,
@@ -685,10 +678,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
 
     fn start_read(&mut self, ReadRange { id, offset, len, .. }: ReadRange, file: FileForRead) {
         match file {
-            Ok(file) => {
-                let read = LogRead::new(id, file, offset, len, self.read_buffers.as_ref());
-                self.device.read(if self.context.drive().throttle.is_active() { read.in_parts() } else { read });
-            }
+            Ok(file) => self.device.read(LogRead::new(id, file, offset, len, &self.read_buffers)),
             Err(failure) => self.completions.push(Completion::Event(Event::LogRead { id, result: Err(failure) })),
         }
     }

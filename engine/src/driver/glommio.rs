@@ -25,6 +25,7 @@ use rustix::fd::{AsFd, OwnedFd};
 use super::context::ShardContext;
 use super::doorbell::Doorbell;
 use super::event_loop::{EventLoop, IdleAction, StateMachine};
+use super::io::limit::IoLimit;
 use super::io::probe::DurabilityOp;
 use super::io::uring::LogRing;
 
@@ -51,7 +52,8 @@ pub(super) fn probe() -> Result<(), ProbeError> {
     let attempt = std::thread::spawn(|| {
         let executor = executor()?;
         let doorbell = Doorbell::new().map_err(ProbeError::Eventfd)?;
-        LogRing::new(doorbell.as_fd(), DurabilityOp::WriteThenSync).map_err(ProbeError::IoUring)?;
+        LogRing::new(doorbell.as_fd(), DurabilityOp::WriteThenSync, &IoLimit::default())
+            .map_err(ProbeError::IoUring)?;
         executor.run(async move {
             let fd = doorbell.as_fd().try_clone_to_owned().map_err(ProbeError::Eventfd)?;
             PollableFd::new(fd).map(drop).map_err(ProbeError::from)

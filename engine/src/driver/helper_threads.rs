@@ -10,6 +10,7 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use crossbeam_queue::ArrayQueue;
 
 use super::abort::ExitOnPanic;
+use super::io::limit::IoLimit;
 use super::io::probe::DurabilityOp;
 use super::io::request::{Completion, Device, ExtentWrite, LogRead};
 use super::mailbox::Inbox;
@@ -37,7 +38,7 @@ struct CompletionQueue {
 
 impl HelperThreads {
     /// Starts the threads, which ring the doorbell of `inbox`.
-    pub(super) fn start(inbox: Arc<Inbox>, durability: DurabilityOp) -> io::Result<Self> {
+    pub(super) fn start(inbox: Arc<Inbox>, durability: DurabilityOp, limit: &IoLimit) -> io::Result<Self> {
         let completions = Arc::new(CompletionQueue { queue: ArrayQueue::new(IN_FLIGHT_MAX + READS_MAX), inbox });
         let (writes, write_queue) = bounded(IN_FLIGHT_MAX);
         let (reads, read_queue) = bounded(READS_MAX);
@@ -46,7 +47,8 @@ impl HelperThreads {
             threads.push(start("log-writer", &write_queue, &completions, move |w: ExtentWrite| w.perform(durability))?);
         }
         for _ in 0..READERS_COUNT {
-            threads.push(start("log-reader", &read_queue, &completions, LogRead::perform)?);
+            let limit = limit.clone();
+            threads.push(start("log-reader", &read_queue, &completions, move |read: LogRead| read.perform(&limit))?);
         }
         let (writes, reads) = (Some(writes), Some(reads));
         Ok(Self { writes, reads, threads, completions, waiting: VecDeque::new(), reads_count: 0, writes_count: 0 })

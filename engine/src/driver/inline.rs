@@ -203,7 +203,8 @@ fn build<M: StateMachine + Send + 'static>(
         let ring = isolation::start_ring(&context).map_err(failed())?;
         return Ok(start_event_loop(EventLoop::new(machine, ring, files, housekeeper, context)));
     }
-    let helpers = HelperThreads::start(inbox, context.drive().durability()).map_err(failed())?;
+    let helpers =
+        HelperThreads::start(inbox, context.drive().durability(), &context.drive().io_limit).map_err(failed())?;
     Ok(start_event_loop(EventLoop::new(machine, helpers, files, housekeeper, context)))
 }
 

@@ -26,7 +26,7 @@ use super::shard_files::ShardFiles;
 /// Creates a shard's ring.
 pub(super) fn start_ring(context: &ShardContext) -> io::Result<LogRing> {
     let inbox = context.inbox();
-    let mut ring = LogRing::new(inbox.doorbell.as_fd(), context.drive().durability())?;
+    let mut ring = LogRing::new(inbox.doorbell.as_fd(), context.drive().durability(), &context.drive().io_limit)?;
     ring.set_watch(inbox.io_watch.clone());
     if context.shared.drives.needs_isolation() {
         ring.start_submitter()?;

@@ -344,10 +344,10 @@ fn create_shared_state(
     let clock = Clock::start();
     Ok(Arc::new(SharedState {
         clock,
-        drives: Arc::new(Drives::new(attachment, clock, config.has_other_nodes)),
+        drives: Arc::new(Drives::new(attachment, config.has_other_nodes)),
         blocking_write_bytes_max: config.blocking_write_bytes_max,
         pin_threads: config.pin_threads,
-        idle_read_buffers_max: config.idle_read_buffers_max(),
+        idle_read_bytes_max: config.idle_read_bytes_max(),
         routes,
         leaders,
         peers,
@@ -377,10 +377,8 @@ fn create_ledger(config: &NodeConfig, superblock: &Superblock, attachment: &Atta
 }
 
 fn create_port(config: &NodeConfig, shared: &SharedState, worker: u16) -> WorkerPort {
-    let shards = (0..=u16::MAX).map(ShardId).take(shared.inboxes.len());
-    let throttles = shards.map(|shard| shared.drives.of_shard(shard).throttle.clone()).collect();
     let (doorbell, peers) = (Arc::clone(&shared.workers[usize::from(worker)]), shared.peers.clone());
-    WorkerPort::new(worker, shared.clock, throttles, doorbell, &shared.inboxes, config.append_bytes_max, peers)
+    WorkerPort::new(worker, shared.clock, doorbell, &shared.inboxes, config.append_bytes_max, peers)
 }
 
 /// Returns the startup report, without the result of recovery.

@@ -18,8 +18,8 @@ use table::{Block, BlockId, Table, TableId};
 use tiering::{ChunkOptions, TierError};
 
 use super::index_builder::TableReadahead;
+use super::io::limit::IoLimit;
 use super::io::segment_files::{LogDir, OpenMode, SegmentFiles, open_log_file};
-use super::io::throttle::Throttle;
 use super::mailbox::Inbox;
 use crate::event::{BucketAccess, Event, SegmentRange, TierDone, TierJob, UploadJob, UploadedChunk};
 use crate::log::SegmentNo;
@@ -37,8 +37,8 @@ pub struct TierRequest {
     pub shard: ShardId,
     /// The job to execute.
     pub job: TierJob,
-    /// Limits the job's disk transfers while append latency suffers.
-    pub throttle: Throttle,
+    /// The limit of the shard's drive, towards which the job's transfers on that drive count.
+    pub io_limit: IoLimit,
     log: LogDir,
     /// True if the log uses `O_DIRECT`.
     is_direct: bool,
@@ -67,13 +67,13 @@ impl Debug for TierHandle {
 impl TierRequest {
     pub(super) fn new(
         shard: ShardId,
-        throttle: Throttle,
+        io_limit: IoLimit,
         job: TierJob,
         files: &SegmentFiles,
         inbox: Arc<Inbox>,
     ) -> Self {
         let (log, is_direct) = (files.log().clone(), files.is_direct());
-        Self { shard, job, throttle, log, is_direct, inbox, is_done: false }
+        Self { shard, job, io_limit, log, is_direct, inbox, is_done: false }
     }
 
     /// Returns the parent of the directory that the job reads. It is the same for all regular shards of a drive.
@@ -103,13 +103,15 @@ impl TierRequest {
                 let read = |part: Range<usize>| {
                     direct.read_exact_at(&mut buffer.as_mut_slice()[part.clone()], offset + part.start as u64)
                 };
-                if self.throttle.in_parts(len, read).is_ok() {
+                if self.io_limit.in_parts(len, read).is_ok() {
                     return Ok(Some(Bytes::from_owner(buffer).slice(..len)));
                 }
             }
             let mut bytes = vec![0; len];
             for _ in 0..READ_ATTEMPTS {
-                match segment.read_exact_at(&mut bytes, offset) {
+                let read =
+                    |part: Range<usize>| segment.read_exact_at(&mut bytes[part.clone()], offset + part.start as u64);
+                match self.io_limit.in_parts(len, read) {
                     Ok(()) => return Ok(Some(Bytes::from(bytes))),
                     // A device error may be transient, so retry.
                     Err(error) if error.raw_os_error() == Some(Errno::IO.raw_os_error()) => sleep(READ_PAUSE),

@@ -25,7 +25,6 @@ use model::{NodeId, ShardId, Unavailable};
 
 use super::clock::Clock;
 use super::doorbell::{Doorbell, IndexSet};
-use super::io::throttle::Throttle;
 use super::mailbox::{Inbox, Lane, ShardResponse};
 use super::peers::PeerLanes;
 use super::slot_pool::SlotPool;
@@ -52,8 +51,6 @@ use crate::stream::pending::IdHasher;
 pub struct WorkerPort {
     worker: u16,
     clock: Clock,
-    /// The throttle of each shard's drive.
-    throttles: Vec<Throttle>,
     doorbell: Arc<Doorbell>,
     lanes: Vec<PortLane>,
     /// The lanes that have received a request since the last flush.
@@ -108,7 +105,6 @@ impl WorkerPort {
     pub(super) fn new(
         worker: u16,
         clock: Clock,
-        throttles: Vec<Throttle>,
         doorbell: Arc<Doorbell>,
         shards: &[Arc<Inbox>],
         append_bytes_max: usize,
@@ -123,7 +119,7 @@ impl WorkerPort {
             })
             .collect();
         let (unflushed, open) = (IndexSet::new(shards.len()), OpenRequests::new(shards.len(), append_bytes_max));
-        Self { worker, clock, throttles, doorbell, lanes, unflushed, open, peers }
+        Self { worker, clock, doorbell, lanes, unflushed, open, peers }
     }
 
     /// Returns the memory in bytes of a port whose slots are all taken, with its lanes to `shards_count` shards.
@@ -302,12 +298,6 @@ impl WorkerPort {
     #[must_use]
     pub fn now_us(&self) -> u64 {
         self.clock.mono_us()
-    }
-
-    /// Returns true while append latency suffers on the drive of `shard`, so that catch-up reads should slow down.
-    #[must_use]
-    pub fn is_throttled(&self, shard: ShardId) -> bool {
-        self.throttles.get(usize::from(shard.0)).is_some_and(Throttle::is_active)
     }
 
     /// Returns the number of small appends that sessions and Kafka producers can send to `shard`. While it is not 0, an

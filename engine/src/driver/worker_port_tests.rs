@@ -19,7 +19,7 @@ fn port(shards_count: usize) -> (WorkerPort, Vec<Arc<Inbox>>) {
     let inboxes: Vec<_> = (0..shards_count).map(|_| Arc::new(Inbox::new(vec![Arc::default()]).unwrap())).collect();
     let doorbell = Arc::new(Doorbell::new().unwrap());
     let clock = Clock::start();
-    (WorkerPort::new(0, clock, vec![Throttle::new(clock)], doorbell, &inboxes, APPEND_BYTES_MAX, None), inboxes)
+    (WorkerPort::new(0, clock, doorbell, &inboxes, APPEND_BYTES_MAX, None), inboxes)
 }
 
 fn target() -> Target {

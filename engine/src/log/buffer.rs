@@ -127,22 +127,6 @@ impl BufferPool {
         Arc::new(Self { free: ArrayQueue::new(buffers_max), buffer_bytes })
     }
 
-    /// Returns a pool that keeps up to `buffers_max` buffers for [`Self::take_sized`], or `None` if that is 0.
-    #[must_use]
-    pub(crate) fn of_any_size(buffers_max: usize) -> Option<Arc<Self>> {
-        (buffers_max > 0).then(|| Self::new(BLOCK_BYTES, buffers_max))
-    }
-
-    /// Like [`Self::take`], but the buffer has at least `bytes`, and about an eighth more at most. Frees a buffer of
-    /// another size, so that the pool follows the sizes in use.
-    #[must_use]
-    pub(crate) fn take_sized(self: &Arc<Self>, bytes: usize) -> AlignedBuf {
-        let fits = |buf: &AlignedBuf| (bytes..=bytes + bytes / 8).contains(&buf.capacity);
-        let mut buf = self.free.pop().filter(fits).unwrap_or_else(|| AlignedBuf::zeroed(bytes + bytes / 16));
-        buf.pool = Some(Arc::clone(self));
-        buf
-    }
-
     /// Returns a buffer, which may still contain the data of its previous use.
     #[must_use]
     pub fn take(self: &Arc<Self>) -> AlignedBuf {
@@ -151,6 +135,14 @@ impl BufferPool {
         buf
     }
 }
+
+/// Returns the memory in bytes that a read of `len` bytes from the log occupies. A large read gets whole huge pages.
+pub(crate) const fn read_buffer_bytes(len: usize) -> usize {
+    if len > HUGE_PAGE_BYTES / 2 { len.next_multiple_of(HUGE_PAGE_BYTES) } else { len }
+}
+
+/// The size of a transparent huge page on x86-64, and on arm64 with pages of 4 KiB.
+pub(crate) const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 #[cfg(test)]
 mod tests {
@@ -170,16 +162,6 @@ mod tests {
                 let bytes = Bytes::from_owner(memory);
                 assert_eq!((bytes.as_ptr(), bytes.len()), (address, round_up(len)));
             }
-        }
-    }
-
-    #[test]
-    fn a_buffer_is_reused_only_for_a_similar_size() {
-        for (bytes, is_reused) in [(1000 << 10, true), (1050 << 10, true), (900 << 10, false), (1200 << 10, false)] {
-            let pool = BufferPool::of_any_size(1).expect("it keeps a buffer");
-            pool.take_sized(1 << 20).as_mut_slice()[0] = 7;
-            let buffer = pool.take_sized(bytes);
-            assert_eq!((buffer.as_slice()[0] == 7, buffer.capacity() >= bytes), (is_reused, true), "{bytes}");
         }
     }
 

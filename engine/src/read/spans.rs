@@ -8,6 +8,7 @@ use model::{GroupId, StreamId};
 
 use crate::format::batch::UnsupportedBatch;
 use crate::log::Lsn;
+use crate::log::buffer::read_buffer_bytes;
 use crate::read::cache::TailCache;
 use crate::read::collect::{Collector, Flow, UnreadableFrame};
 use crate::read::frame_iter::{FrameIter, FrameStep};
@@ -157,7 +158,7 @@ impl LogSource<'_> {
             Self::Disk(buffers) => {
                 let mut later = buffers.iter().enumerate().skip(hint);
                 let (at, (start, bytes)) = later.find(|(_, (start, bytes))| contains(*start, bytes, position))?;
-                collector.begin_buffer(bytes.len());
+                collector.begin_buffer(read_buffer_bytes(bytes.len()));
                 Some(LogWindow { start: *start, bytes: bytes.clone(), hint: at + 1 })
             }
         }

@@ -9,11 +9,11 @@
 //! the tail: it makes the consumer reset its position, so a deposed leader or a follower must not report it before
 //! it has passed a read barrier.
 
+mod admission;
 mod committed;
 mod convert;
 mod gather;
 mod idle;
-mod pacing;
 mod rack;
 mod read_ahead;
 mod reader;
@@ -31,10 +31,10 @@ use node::memory::{Charge, MemoryCategory};
 use node::usage::Meter;
 use tokio::time::Instant;
 
+use self::admission::Admission;
 use self::committed::CommittedView;
 use self::gather::{FetchGoal, Slot, gather};
 use self::idle::{IdleWatch, OpenPartitions};
-use self::pacing::{Pacing, is_throttled};
 use self::rack::{ConsumerRack, Redirects};
 use self::read_ahead::ReadAhead;
 use self::reader::{PartitionReader, ReadBuffer, TakenRecords};
@@ -54,7 +54,7 @@ struct Consumer {
     session_charge: RefCell<Option<Charge>>,
     read_ahead: Rc<ReadAhead>,
     idle: Rc<IdleWatch>,
-    pacing: RefCell<Pacing>,
+    admission: RefCell<Admission>,
     redirects: Redirects,
     /// The first partition that was behind but got no records in the last response.
     left_out: RefCell<Option<PartitionKey>>,
@@ -74,9 +74,11 @@ pub(crate) async fn fetch(cx: &RequestContext, mut request: FetchRequest) -> Fet
     }
     let (order, rack) = (consumer.priority_order(&session, &request), ConsumerRack::new(cx, &request.rack_id));
     drop(request);
-    let throttle = consumer.pacing.borrow_mut().admit(cx).err();
+    let throttle = consumer.admission.borrow_mut().admit(cx).err();
     let mut open = consumer.open_all(cx, &session.partitions, &rack, &mut goal).await;
-    consumer.pause(&mut open, throttle.is_some(), &mut goal);
+    for reader in open.slots.iter_mut().flatten() {
+        reader.is_stopped = throttle.is_some() || reader.preferred_replica.is_some();
+    }
     open.watch = gather(cx, &mut open.slots, &order, goal, open.watch).await;
     open.authorize_again(cx).await;
     let is_idle = open.is_idle();
@@ -190,17 +192,7 @@ impl Consumer {
         })
     }
 
-    /// Stops the readers that a limit holds back, and ends the fetch in time for the first of them to resume.
-    fn pause(&self, open: &mut OpenPartitions, pauses_all: bool, goal: &mut FetchGoal) {
-        let pacing = self.pacing.borrow();
-        for reader in open.slots.iter_mut().flatten() {
-            let resume_at = pacing.paused_until(reader.stream_key());
-            reader.is_stopped = pauses_all || resume_at.is_some() || reader.preferred_replica.is_some();
-            goal.deadline = resume_at.map_or(goal.deadline, |resume_at| resume_at.min(goal.deadline));
-        }
-    }
-
-    /// Meters and paces the records of a response, and notes where the next one should start.
+    /// Meters the records of a response, and notes where the next one should start.
     fn record_response(
         &self,
         cx: &RequestContext,
@@ -209,13 +201,7 @@ impl Consumer {
         records: &[Option<TakenRecords>],
         order: &[usize],
     ) {
-        let mut metered_bytes = 0;
-        for (slot, taken) in slots.iter().zip(records) {
-            if let (Ok(reader), Some(taken)) = (slot, taken) {
-                metered_bytes += taken.metered_bytes;
-                self.pacing.borrow_mut().record_response(cx, reader, taken.bytes);
-            }
-        }
+        let metered_bytes: u64 = records.iter().flatten().map(|taken| taken.metered_bytes).sum();
         if metered_bytes > 0 {
             cx.services().meters.record_basin(cx.basin.id, &cx.basin.name, Meter::READ_BYTES, metered_bytes);
         }
@@ -232,8 +218,7 @@ impl Consumer {
         let mut readers: Vec<_> = slots.into_iter().map(|slot| slot.ok().filter(PartitionReader::is_behind)).collect();
         let (served, waiting): (Vec<usize>, Vec<usize>) = order.iter().copied().partition(|at| is_served[*at]);
         let readers: Vec<_> = waiting.into_iter().chain(served).filter_map(|at| readers[at].take()).collect();
-        let is_paced = readers.iter().any(|reader| is_throttled(cx, reader.stream_key().0));
-        self.read_ahead.keep(cx, readers, if is_paced { 0 } else { bytes });
+        self.read_ahead.keep(cx, readers, bytes);
     }
 }
 

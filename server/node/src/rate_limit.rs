@@ -9,7 +9,6 @@
 
 pub mod append_throttle;
 pub(crate) mod bucket;
-pub mod catch_up;
 pub(crate) mod per_key;
 pub(crate) mod setting;
 

@@ -130,9 +130,6 @@ settings! {
     connections_max: usize = 16_384, "connections-max", "MILLRACE_CONNECTIONS_MAX";
     /// Maximum number of open append, read and SSE sessions per worker. Further sessions get status 429
     sessions_max: usize = 65_536, "sessions-max", "MILLRACE_SESSIONS_MAX";
-    /// Rate limit for all catch-up reads of one worker, in bytes per second. Applies only while append latency is
-    /// elevated. 0 disables the limit
-    catch_up_rate: ByteSize = ByteSize(256 << 20), "catch-up-rate", "MILLRACE_CATCH_UP_RATE";
     /// Allow connections without TLS, and requests without access tokens, on an address other than loopback
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     insecure: bool = false, "insecure", "MILLRACE_INSECURE";

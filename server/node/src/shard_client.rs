@@ -451,18 +451,6 @@ impl ShardClient {
         self.wake_pump();
     }
 
-    /// Returns true while append latency suffers on the drive of `shard`, so that catch-up reads should slow down.
-    #[must_use]
-    pub fn is_throttled(&self, shard: ShardId) -> bool {
-        self.0.port.borrow().is_throttled(shard)
-    }
-
-    /// Like [`ShardClient::is_throttled`], for the shard of this node's replica of `group`.
-    #[must_use]
-    pub fn is_group_throttled(&self, group: GroupId) -> bool {
-        self.is_throttled(self.0.router.shard(group))
-    }
-
     /// Returns the time in microseconds on the clock that arrival times use.
     #[must_use]
     pub fn now_us(&self) -> u64 {

@@ -20,7 +20,6 @@ use crate::memory::{MemoryPool, memory_busy_error};
 use crate::origin::OriginPolicy;
 use crate::pool::Permits;
 use crate::rate_limit::RateLimiter;
-use crate::rate_limit::catch_up::CatchUpRate;
 use crate::service::Services;
 use crate::session::SessionRegistry;
 use crate::shutdown_phase::ShutdownPhase;
@@ -41,8 +40,6 @@ pub struct Worker {
     pub sessions: Rc<SessionRegistry>,
     /// Rate and session limits of tokens, basins and streams.
     pub rate_limiter: RateLimiter,
-    /// Rate limit for catch-up reads, if one is configured.
-    pub catch_up_rate: Option<Rc<CatchUpRate>>,
     /// Host and CORS policy.
     pub origin_policy: OriginPolicy,
 }

@@ -89,17 +89,21 @@ pub(crate) async fn open_read(
     check_not_deleting(basin)?;
     let may_create = basin.config.create_stream_on_read && target.stream_id.is_none();
     let (create, is_routed) = (may_create.then(|| stream_spec(basin, &config)), is_routed(headers));
-    // A session begins with one batch if memory is short or reads are throttled.
-    let should_prefetch =
-        category == MemoryCategory::Sessions && !caller.services.shard_client.is_group_throttled(target.group);
-    let prefetch_charge =
-        if should_prefetch { budget_client.try_charge_optional(category, READ_BYTES_MAX) } else { None };
+    // A session begins with one batch if memory is short.
+    let is_session = category == MemoryCategory::Sessions;
+    let prefetch_charge = if is_session { budget_client.try_charge_optional(category, READ_BYTES_MAX) } else { None };
     let (charge, batches) = match prefetch_charge {
         Some(charge) => (charge, READ_BATCHES),
         None => (budget_client.charge_or_wait(category, BATCH_BYTES_MAX).await?, 1),
     };
-    let limits =
-        ReadLimits { count: query.count, bytes: query.bytes, until: query.until, batches, ..ReadLimits::default() };
+    let limits = ReadLimits {
+        count: query.count,
+        bytes: query.bytes,
+        until: query.until,
+        batches,
+        keeps_fetched: is_session,
+        ..ReadLimits::default()
+    };
     let start = match query.start {
         query::ReadStart::SeqNum(seq_num) => ReadStart::SeqNum(seq_num),
         query::ReadStart::Timestamp(timestamp) => ReadStart::Timestamp(timestamp),

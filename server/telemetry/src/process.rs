@@ -26,14 +26,6 @@ pub fn started_at_ms() -> Option<u64> {
     STARTED.get()?.duration_since(UNIX_EPOCH).ok()?.as_millis().try_into().ok()
 }
 
-/// Disables transparent huge pages.
-///
-/// The kernel zeroes a huge page on first touch, which stalls a shard for up to 3 ms (ADR 0006).
-pub fn disable_huge_pages() {
-    // This fails on a kernel without huge pages, where there is nothing to disable.
-    let _ = rustix::thread::disable_transparent_huge_pages(true);
-}
-
 /// Sets the process name to `millrace`. After a self-restart, process listings would otherwise show `exe`.
 pub fn set_process_name() {
     // A failure is only cosmetic.

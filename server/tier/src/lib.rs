@@ -312,7 +312,7 @@ impl TierContext {
         let (chunk, object) =
             merged.ok_or_else(|| TierError::Unavailable("the chunk merge thread failed".to_owned()))??;
         self.upload_limiter
-            .run(self.uploader.create(chunk_name(group, id), object.into(), request.throttle.clone()))
+            .run(self.uploader.create(chunk_name(group, id), object.into(), request.io_limit.clone()))
             .await?;
         Ok(chunk)
     }
@@ -323,7 +323,7 @@ impl TierContext {
         let store = BucketStore(&bucket);
         let upload = |id, object: Vec<u8>| {
             let name = chunk_name(job.group, id);
-            self.upload_limiter.run(self.uploader.create(name, object.into(), request.throttle.clone()))
+            self.upload_limiter.run(self.uploader.create(name, object.into(), request.io_limit.clone()))
         };
         // The check of the owner keeps an unmounted directory from passing for a tier without a newer catalog.
         let result = self.claim.guard_upload(&bucket, job.perform(&store, self.packing.compression, upload)).await;

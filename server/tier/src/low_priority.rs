@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use engine::driver::Throttle;
+use engine::driver::IoLimit;
 use tiering::bucket::{Bucket, WritePacer};
 use tiering::{TierError, create};
 use tokio::sync::oneshot;
@@ -25,8 +25,11 @@ impl ChunkUploader {
     }
 
     /// See [`create`].
-    pub(crate) async fn create(&self, name: String, object: Bytes, throttle: Throttle) -> Result<(), TierError> {
-        let parts = WritePacer(Arc::new(move |bytes, write| throttle.in_parts(bytes, write)));
+    pub(crate) async fn create(&self, name: String, object: Bytes, io_limit: IoLimit) -> Result<(), TierError> {
+        let parts = WritePacer {
+            device: io_limit.device(),
+            pace: Arc::new(move |bytes, write| io_limit.in_parts(bytes, write)),
+        };
         // Dropping the set cancels the upload if the caller stops waiting.
         let (mut sending, bucket) = (JoinSet::new(), self.bucket.with_write_pacer(parts));
         sending.spawn_on(async move { create(&bucket, &name, object).await }, self.threads.runtime().handle());

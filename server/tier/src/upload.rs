@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use engine::driver::{Throttle, TierRequest};
+use engine::driver::{IoLimit, TierRequest};
 use engine::event::{TierDone, UploadJob, UploadedChunk};
 use tiering::{TierError, chunk_name};
 use tokio::sync::oneshot;
@@ -61,7 +61,7 @@ impl TierContext {
         slot: PipelineSlot,
     ) -> Result<UploadedChunk, TierError> {
         let (PipelineSlot { mut memory, next_job, previous_is_complete, is_complete }, packing) = (slot, self.packing);
-        let throttle = request.throttle.clone();
+        let io_limit = request.io_limit.clone();
         let building = run_at_low_priority(move || {
             // Ignore a read error here, because building the chunk reports the same error.
             let _ = next_job.send(request.next_upload(&job, packing).ok().flatten());
@@ -79,7 +79,7 @@ impl TierContext {
             object.shrink_to_fit();
         }
         memory.shrink_to(object.capacity());
-        self.upload_chunk(job, stored, object, throttle).await
+        self.upload_chunk(job, stored, object, io_limit).await
     }
 
     async fn upload_chunk(
@@ -87,7 +87,7 @@ impl TierContext {
         job: UploadJob,
         stored: UploadedChunk,
         object: Vec<u8>,
-        throttle: Throttle,
+        io_limit: IoLimit,
     ) -> Result<UploadedChunk, TierError> {
         if let Some((key, _)) = job.repair.filter(|_| stored.has_lost_records) {
             tracing::error!(
@@ -101,7 +101,7 @@ impl TierContext {
         if stored.chunk.is_some() {
             let name = chunk_name(job.group, job.id);
             let uploaded =
-                self.upload_limiter.run(self.checked_upload(self.uploader.create(name, object.into(), throttle))).await;
+                self.upload_limiter.run(self.checked_upload(self.uploader.create(name, object.into(), io_limit))).await;
             uploaded.map_err(|failure| TierError::Unavailable(format!("tier upload failed: {failure}")))?;
             self.claim.mark_used();
         }

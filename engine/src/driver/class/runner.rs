@@ -20,12 +20,13 @@ use rustix::fs::{FallocateFlags, fallocate};
 use super::ClassShardSetup;
 use crate::driver::doorbell::Doorbell;
 use crate::driver::index_builder::IndexBuilder;
+use crate::driver::io::limit::IoLimit;
 use crate::driver::io::mmap::DiskImage;
+use crate::driver::io::read_buffers::ReadBuffers;
 use crate::driver::io::request::{Completion, LogRead};
 use crate::driver::io::segment_files::{
     LogDir, OpenMode, ReadSource, SegmentFile, SegmentFiles, create_private_dir, create_private_file, open_log_file,
 };
-use crate::driver::io::throttle::Throttle;
 use crate::driver::journal::{ClassShardError, CreateJournal, FileChange, Journal};
 use crate::driver::mailbox::Inbox;
 use crate::driver::tier::{TierHandle, TierRequest};
@@ -34,7 +35,6 @@ use crate::event::{
     TableJob,
 };
 use crate::log::SegmentNo;
-use crate::log::buffer::BufferPool;
 use crate::shard::{CheckpointCopy, Shard, ShardStats};
 
 pub(super) struct ClassRunner {
@@ -46,9 +46,9 @@ pub(super) struct ClassRunner {
     /// A private inbox for table and tier results, so that a later incarnation never receives results of this one.
     inbox: Arc<Inbox>,
     tier: (TierHandle, ShardId),
-    throttle: Throttle,
+    io_limit: IoLimit,
     files: SegmentFiles,
-    read_buffers: Option<Arc<BufferPool>>,
+    read_buffers: ReadBuffers,
     segment_bytes: u64,
     tables: IndexBuilder,
     /// File changes to commit if the current table job succeeds.
@@ -146,9 +146,9 @@ impl ClassRunner {
             journal,
             completions: Arc::default(),
             tier: (setup.context.shared.tier.clone().expect("a storage class requires a tier"), setup.context.shard),
-            throttle: setup.context.drive().throttle.clone(),
+            io_limit: setup.context.drive().io_limit.clone(),
             files: SegmentFiles::open(log.clone(), false, &recovered.writable_segments).map_err(describe)?,
-            read_buffers: BufferPool::of_any_size(setup.context.shared.idle_read_buffers_max),
+            read_buffers: ReadBuffers::new(setup.context.shared.idle_read_bytes_max),
             segment_bytes,
             tables: IndexBuilder::start(log.clone(), false, Arc::clone(&inbox)).map_err(describe)?,
             inbox,
@@ -251,7 +251,7 @@ impl ClassRunner {
                 let (handle, shard) = &self.tier;
                 handle.submit(TierRequest::new(
                     *shard,
-                    self.throttle.clone(),
+                    self.io_limit.clone(),
                     job,
                     &self.files,
                     Arc::clone(&self.inbox),
@@ -298,7 +298,7 @@ impl ClassRunner {
         match self
             .files
             .for_read(from)
-            .map(|file| LogRead::new(id, file, offset, len, self.read_buffers.as_ref()).perform())
+            .map(|file| LogRead::new(id, file, offset, len, &self.read_buffers).perform(&self.io_limit))
         {
             Ok(Completion::Event(Event::LogRead { result: Err(ReadFailure::Device(reason)), .. })) => {
                 // Close the runner. The next incarnation restores the file from the buckets.

@@ -6,6 +6,8 @@
 //!
 //! One risk remains: the kernel may evict a page between the `pread` and the access, and its sector may fail only on
 //! the second read.
+//!
+//! The module also sets the process's policy for huge pages, which is the only other unsafe call about mappings.
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
@@ -25,6 +27,24 @@ use crate::driver::io::segment_files::{LogDir, is_resource_exhausted};
 use crate::driver::start_error::StartError;
 use crate::log::SegmentNo;
 use crate::shard::{CheckpointCopy, LogImage};
+
+/// Restricts the process's transparent huge pages to the mappings that ask for them, which are the read buffers.
+///
+/// The kernel clears a huge page on first touch, which would stall a shard at each growth of the heap (ADR 0006). Before
+/// Linux 6.18, a system that uses huge pages for all memory allows no such exception, so they are disabled entirely.
+pub fn restrict_huge_pages() {
+    const EXCEPT_ADVISED: libc::c_ulong = 1 << 1;
+    let mode = fs::read_to_string("/sys/kernel/mm/transparent_hugepage/enabled").unwrap_or_default();
+    if mode.contains("[madvise]") {
+        return;
+    }
+    let (disable, unused): (libc::c_ulong, libc::c_ulong) = (1, 0);
+    // SAFETY: the call takes only integers, and only changes the size of the pages that back later mappings.
+    if unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, disable, EXCEPT_ADVISED, unused, unused) } != 0 {
+        // This fails on a kernel without huge pages, where there is nothing to disable.
+        let _ = rustix::thread::disable_transparent_huge_pages(true);
+    }
+}
 
 /// All files of one shard's log, mapped into memory. It must be dropped before the shard runs and writes to them.
 #[derive(Debug)]

@@ -1,7 +1,6 @@
 //! Log I/O requests, their completions, and the interface of the backends that execute them.
 
 use std::io::{self, IoSlice};
-use std::ops::ControlFlow;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
@@ -10,11 +9,11 @@ use rustix::io::{ReadWriteFlags, pwritev2};
 
 #[cfg(feature = "faults")]
 use crate::driver::faults::{self, FaultPoint};
+use crate::driver::io::limit::IoLimit;
 use crate::driver::io::probe::DurabilityOp;
+use crate::driver::io::read_buffers::{ReadBuffer, ReadBuffers};
 use crate::driver::io::segment_files::{SegmentFile, is_resource_exhausted};
-use crate::driver::io::throttle::THROTTLED_PART_BYTES;
 use crate::event::{Event, LogReadId, ReadFailure};
-use crate::log::buffer::{AlignedBuf, BufferPool};
 use crate::log::{BLOCK_BYTES, Lsn, SegmentNo};
 
 /// The result of an operation of the device or the housekeeper.
@@ -95,83 +94,45 @@ impl ExtentWrite {
 pub(crate) struct LogRead {
     id: LogReadId,
     pub(crate) file: Arc<SegmentFile>,
-    offset: u64,
+    pub(crate) offset: u64,
     len: usize,
     /// May be larger than `len`, and contain the data of an earlier read.
-    buffer: AlignedBuf,
-    /// Invariant: a multiple of the block size, and less than the total while the read is in flight.
-    done_bytes: usize,
-    is_throttled: bool,
+    buffer: ReadBuffer,
 }
 
 impl LogRead {
-    /// Creates a read. A large one takes its buffer from `pool`, which saves mapping and zeroing new memory.
-    pub(crate) fn new(
-        id: LogReadId,
-        file: Arc<SegmentFile>,
-        offset: u64,
-        len: u32,
-        pool: Option<&Arc<BufferPool>>,
-    ) -> Self {
+    /// Creates a read of `len` bytes, which must be whole blocks.
+    pub(crate) fn new(id: LogReadId, file: Arc<SegmentFile>, offset: u64, len: u32, buffers: &ReadBuffers) -> Self {
         let len = usize::try_from(len).expect("32 bits fit");
         assert!(len > 0 && len.is_multiple_of(BLOCK_BYTES), "reads are whole blocks");
-        let pool = pool.filter(|_| len >= POOLED_BYTES_MIN);
-        let buffer = pool.map_or_else(|| AlignedBuf::zeroed(len), |pool| pool.take_sized(len));
-        Self { id, file, offset, len, buffer, done_bytes: 0, is_throttled: false }
+        Self { id, file, offset, len, buffer: buffers.take(len) }
     }
 
-    /// Splits the read into small sequential parts, so that a concurrent write waits for at most one part.
-    pub(crate) fn in_parts(self) -> Self {
-        Self { is_throttled: true, ..self }
+    /// Returns the number of bytes to read.
+    pub(crate) const fn len(&self) -> usize {
+        self.len
     }
 
-    /// Returns whether the read may start while `reads_count` others are in flight. Large reads that were split for the
-    /// sake of writes must not fill the device's queue with their parts instead.
-    pub(crate) const fn may_join(&self, reads_count: usize) -> bool {
-        !self.is_throttled || reads_count * self.part_bytes() < THROTTLED_BYTES_MAX
-    }
-
-    const fn part_bytes(&self) -> usize {
-        let remaining = self.len - self.done_bytes;
-        if self.is_throttled && remaining > THROTTLED_PART_BYTES { THROTTLED_PART_BYTES } else { remaining }
-    }
-
-    /// Returns the file offset and the buffer of the next part.
-    pub(crate) fn next_part(&mut self) -> (u64, &mut [u8]) {
-        let bytes = self.part_bytes();
-        (self.offset + self.done_bytes as u64, &mut self.buffer.as_mut_slice()[self.done_bytes..][..bytes])
-    }
-
-    /// Records the result of the current part. Returns the read if parts remain, and otherwise its completion.
-    pub(crate) fn on_part_done(mut self, bytes_read: io::Result<usize>) -> ControlFlow<Completion, Self> {
-        let requested = self.part_bytes();
-        let read = bytes_read.and_then(|bytes_read| {
-            if bytes_read == requested { Ok(()) } else { Err(short_transfer_error(bytes_read, requested)) }
-        });
-        self.done_bytes += requested;
-        if read.is_ok() && self.done_bytes < self.len {
-            return ControlFlow::Continue(self);
-        }
-        ControlFlow::Break(self.into_completion(read))
+    /// Returns the memory to read into. It does not move with the read.
+    pub(crate) fn memory(&mut self) -> &mut [u8] {
+        &mut self.buffer.as_mut()[..self.len]
     }
 
     /// Performs the read on the calling thread.
-    pub(crate) fn perform(mut self) -> Completion {
+    pub(crate) fn perform(mut self, limit: &IoLimit) -> Completion {
         let file = Arc::clone(&self.file);
-        loop {
-            let (offset, buffer) = self.next_part();
-            let bytes_read = file.file.read_exact_at(buffer, offset).map(|()| buffer.len());
+        let result = limit.in_parts(self.len, |part| {
+            let (offset, requested) = (self.offset + part.start as u64, part.len());
+            let bytes_read = file.file.read_exact_at(&mut self.memory()[part], offset).map(|()| requested);
             #[cfg(feature = "faults")]
             let bytes_read = faults::inject_blocking(FaultPoint::Read, &file.path, bytes_read);
-            match self.on_part_done(bytes_read) {
-                ControlFlow::Continue(rest) => self = rest,
-                ControlFlow::Break(completion) => return completion,
-            }
-        }
+            check_transfer(bytes_read, requested)
+        });
+        self.into_completion(result)
     }
 
     /// Converts the finished read into its completion.
-    fn into_completion(self, read: io::Result<()>) -> Completion {
+    pub(crate) fn into_completion(self, read: io::Result<()>) -> Completion {
         let result = match read {
             Ok(()) => Ok(Bytes::from_owner(self.buffer).slice(..self.len)),
             Err(error) => {
@@ -188,8 +149,16 @@ impl LogRead {
     }
 }
 
+/// Returns an error unless a read or write has transferred all of the `requested` bytes.
+pub(crate) fn check_transfer(transferred: io::Result<usize>, requested: usize) -> io::Result<()> {
+    match transferred? {
+        transferred if transferred == requested => Ok(()),
+        transferred => Err(short_transfer_error(transferred, requested)),
+    }
+}
+
 /// Returns the error for a short read or write.
-pub(crate) fn short_transfer_error(transferred: usize, requested: usize) -> io::Error {
+fn short_transfer_error(transferred: usize, requested: usize) -> io::Error {
     io::Error::other(format!("only {transferred} of {requested} bytes were transferred"))
 }
 
@@ -208,8 +177,3 @@ pub(crate) trait Device {
     /// Returns the number of queued operations that have not been reaped.
     fn in_flight(&self) -> usize;
 }
-
-const POOLED_BYTES_MIN: usize = 512 << 10;
-/// While reads are throttled, about this many bytes are at the device. Small reads keep their full concurrency.
-const THROTTLED_BYTES_MAX: usize = 4 * THROTTLED_PART_BYTES;
-const _: () = assert!(THROTTLED_PART_BYTES.is_multiple_of(BLOCK_BYTES));

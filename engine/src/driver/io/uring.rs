@@ -3,13 +3,14 @@
 //! glommio's file API supports neither linked requests nor a configurable queue depth. The ring signals the shard's
 //! doorbell, so that the executor waits on a single descriptor.
 //!
+//! Reads start in the order of their arrival. Each is split into parts, of which as many are in flight as the drive's
+//! [`IoLimit`] allows.
+//!
 //! Buffers are not registered, because the shard allocates its own extents and they would have to be copied first.
-//! Whether registration would pay off has not been measured.
 #![allow(unsafe_code)]
 
 use std::collections::VecDeque;
 use std::io;
-use std::ops::ControlFlow;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::Arc;
 
@@ -22,8 +23,9 @@ use crate::driver::abort::{ExitOnPanic, exit_on_device_failure};
 use crate::driver::doorbell::Doorbell;
 #[cfg(feature = "faults")]
 use crate::driver::faults::{self, DelayedCompletions, FaultPoint};
+use crate::driver::io::limit::{IoLimit, IoShare, PART_BYTES};
 use crate::driver::io::probe::DurabilityOp;
-use crate::driver::io::request::{Completion, Device, ExtentWrite, LogRead, short_transfer_error};
+use crate::driver::io::request::{Completion, Device, ExtentWrite, LogRead, check_transfer};
 use crate::driver::io::stall::{IoWatch, WatchedOperation};
 use crate::event::Event;
 use crate::log::writer::IN_FLIGHT_MAX;
@@ -44,9 +46,13 @@ pub(crate) struct LogRing {
     /// The guard of each occupied slot.
     watched: Vec<Option<WatchedOperation>>,
     free: Vec<usize>,
-    /// Reads that exceed [`READS_MAX`], or the lower limit for throttled reads. See [`Device::read`].
+    /// The reads of which no part has started.
     waiting: VecDeque<LogRead>,
-    reads_count: usize,
+    /// The slot of the read of which only some parts have started.
+    starting: Option<usize>,
+    io_share: IoShare,
+    /// The number of parts of reads in flight. It is 0 only if no read waits.
+    read_parts_count: usize,
     writes_count: usize,
     #[cfg(feature = "faults")]
     delayed: DelayedCompletions,
@@ -54,7 +60,10 @@ pub(crate) struct LogRing {
 
 impl std::fmt::Debug for LogRing {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LogRing").field("writes", &self.writes_count).field("reads", &self.reads_count).finish()
+        f.debug_struct("LogRing")
+            .field("writes", &self.writes_count)
+            .field("read_parts", &self.read_parts_count)
+            .finish()
     }
 }
 
@@ -67,12 +76,23 @@ enum RingOperation {
         /// The first error.
         failure: Option<String>,
     },
-    Read(LogRead),
+    Read(SplitRead),
+}
+
+/// A read of which at least one part has started.
+struct SplitRead {
+    read: LogRead,
+    /// The address of the read's memory. No reference to that memory may be created while the kernel writes to it.
+    address: usize,
+    started_bytes: usize,
+    completed_bytes: usize,
+    /// The first error.
+    result: io::Result<()>,
 }
 
 impl LogRing {
     /// Creates a ring that signals `doorbell` on every completion.
-    pub(crate) fn new(doorbell: BorrowedFd<'_>, durability: DurabilityOp) -> io::Result<Self> {
+    pub(crate) fn new(doorbell: BorrowedFd<'_>, durability: DurabilityOp, limit: &IoLimit) -> io::Result<Self> {
         let ring = IoUring::new(ENTRIES)?;
         ring.submitter().register_eventfd(doorbell.as_raw_fd())?;
         Ok(Self {
@@ -85,7 +105,9 @@ impl LogRing {
             watched: (0..SLOTS_COUNT).map(|_| None).collect(),
             free: (0..SLOTS_COUNT).rev().collect(),
             waiting: VecDeque::new(),
-            reads_count: 0,
+            starting: None,
+            io_share: limit.share(),
+            read_parts_count: 0,
             writes_count: 0,
             #[cfg(feature = "faults")]
             delayed: DelayedCompletions::new(doorbell.try_clone_to_owned()?),
@@ -113,28 +135,61 @@ impl LogRing {
     /// Checks that io_uring is available.
     pub(crate) fn probe() -> io::Result<()> {
         let doorbell = Doorbell::new()?;
-        Self::new(doorbell.as_fd(), DurabilityOp::WriteThenSync).map(drop)
+        Self::new(doorbell.as_fd(), DurabilityOp::WriteThenSync, &IoLimit::default()).map(drop)
     }
 
+    /// Starts as many parts of reads as the limits allow.
     fn start_waiting_reads(&mut self) {
-        while self.reads_count < READS_MAX && self.waiting.front().is_some_and(|read| read.may_join(self.reads_count)) {
-            let read = self.waiting.pop_front().expect("the queue is not empty");
-            self.start_read(read);
+        while self.read_parts_count < READS_MAX
+            && let Some(bytes) = self.next_part_bytes()
+            && self.io_share.try_begin(bytes)
+        {
+            let slot = self.starting.take().unwrap_or_else(|| self.admit_read());
+            self.start_read_part(slot, bytes);
         }
     }
 
-    fn start_read(&mut self, mut read: LogRead) {
+    fn next_part_bytes(&mut self) -> Option<usize> {
+        let remaining_bytes = match self.starting {
+            Some(slot) => {
+                let split = self.split_read(slot);
+                split.read.len() - split.started_bytes
+            }
+            None => self.waiting.front()?.len(),
+        };
+        Some(remaining_bytes.min(PART_BYTES))
+    }
+
+    /// Moves the oldest waiting read into a slot, and returns that slot.
+    fn admit_read(&mut self) -> usize {
+        let mut read = self.waiting.pop_front().expect("a read is waiting");
+        let address = read.memory().as_mut_ptr().expose_provenance();
         let slot = self.allocate_slot();
-        let file = Fd(read.file.file.as_raw_fd());
-        let (offset, memory) = read.next_part();
-        let len = u32::try_from(memory.len()).expect("a read's length fits in 32 bits");
-        let entry = opcode::Read::new(file, memory.as_mut_ptr(), len)
-            .offset(offset)
+        let split = SplitRead { read, address, started_bytes: 0, completed_bytes: 0, result: Ok(()) };
+        self.slots[slot] = Some(RingOperation::Read(split));
+        slot
+    }
+
+    fn start_read_part(&mut self, slot: usize, bytes: usize) {
+        let SplitRead { read, address, started_bytes, .. } = self.split_read(slot);
+        let memory = std::ptr::with_exposed_provenance_mut(*address + *started_bytes);
+        let len = u32::try_from(bytes).expect("a part is small");
+        let entry = opcode::Read::new(Fd(read.file.file.as_raw_fd()), memory, len)
+            .offset(read.offset + *started_bytes as u64)
             .build()
-            .user_data(tag(slot, RequestPart::Transfer));
-        self.slots[slot] = Some(RingOperation::Read(read));
-        self.reads_count += 1;
+            .user_data(Tag { slot, part: RequestPart::Transfer, bytes }.encode());
+        *started_bytes += bytes;
+        assert!(*started_bytes <= read.len(), "a part lies within the memory of its read");
+        if *started_bytes < read.len() {
+            self.starting = Some(slot);
+        }
+        self.read_parts_count += 1;
         self.push(&entry);
+    }
+
+    fn split_read(&mut self, slot: usize) -> &mut SplitRead {
+        let Some(RingOperation::Read(split)) = &mut self.slots[slot] else { unreachable!("the slot holds a read") };
+        split
     }
 
     fn allocate_slot(&mut self) -> usize {
@@ -162,7 +217,7 @@ impl LogRing {
 
     /// Applies a completion queue entry to its slot. Returns the operation's result if this was its last entry.
     fn on_cqe(&mut self, entry: &io_uring::cqueue::Entry) -> Option<Completion> {
-        let (slot, part) = untag(entry.user_data());
+        let Tag { slot, part, bytes } = Tag::decode(entry.user_data());
         let result = outcome(entry.result());
         #[cfg(feature = "faults")]
         let (point, path) = fault_site(&self.slots, entry);
@@ -170,11 +225,9 @@ impl LogRing {
         let result = faults::inject_result(point, path, result);
         match self.slots[slot].as_mut().expect("a completion belongs to an in-flight operation") {
             RingOperation::Write { write, parts_left, failure } => {
-                let error = match (part, result) {
-                    (RequestPart::Transfer, Ok(written)) if written == write.bytes.len() => None,
-                    (RequestPart::Transfer, Ok(written)) => Some(short_transfer_error(written, write.bytes.len())),
-                    (RequestPart::Sync, Ok(_)) => None,
-                    (RequestPart::Transfer | RequestPart::Sync, Err(error)) => Some(error),
+                let error = match part {
+                    RequestPart::Transfer => check_transfer(result, bytes).err(),
+                    RequestPart::Sync => result.err(),
                 };
                 // A failed write cancels the linked sync, so keep only the first error.
                 if let (Some(error), None) = (error, &failure) {
@@ -186,7 +239,7 @@ impl LogRing {
                     return None;
                 }
             }
-            RingOperation::Read(_) => return self.on_read_cqe(slot, result),
+            RingOperation::Read(_) => return self.on_read_cqe(slot, bytes, result),
         }
         self.writes_count -= 1;
         let Some(RingOperation::Write { write, failure, .. }) = self.free_slot(slot) else {
@@ -195,16 +248,21 @@ impl LogRing {
         Some(failure.map_or(Completion::Event(Event::ExtentDurable { lsn: write.lsn }), Completion::Fatal))
     }
 
-    fn on_read_cqe(&mut self, slot: usize, result: io::Result<usize>) -> Option<Completion> {
-        self.reads_count -= 1;
-        let Some(RingOperation::Read(read)) = self.free_slot(slot) else { unreachable!("the slot holds a read") };
-        match read.on_part_done(result) {
-            ControlFlow::Continue(rest) => {
-                self.start_read(rest);
-                None
-            }
-            ControlFlow::Break(completion) => Some(completion),
+    fn on_read_cqe(&mut self, slot: usize, bytes: usize, bytes_read: io::Result<usize>) -> Option<Completion> {
+        self.read_parts_count -= 1;
+        self.io_share.end(bytes);
+        let split = self.split_read(slot);
+        split.completed_bytes += bytes;
+        if split.result.is_ok() {
+            split.result = check_transfer(bytes_read, bytes);
         }
+        if split.completed_bytes < split.read.len() {
+            // The read has made progress, so it has not stalled.
+            self.watched[slot] = Some(self.watch.begin());
+            return None;
+        }
+        let Some(RingOperation::Read(split)) = self.free_slot(slot) else { unreachable!("the slot holds a read") };
+        Some(split.read.into_completion(split.result))
     }
 
     /// Returns the next completion queue entry.
@@ -250,14 +308,14 @@ impl Device for LogRing {
             .offset(write.offset)
             .rw_flags(if self.durability == DurabilityOp::DsyncWrite { RWF_DSYNC } else { 0 })
             .build()
-            .user_data(tag(slot, RequestPart::Transfer));
+            .user_data(Tag { slot, part: RequestPart::Transfer, bytes: write.bytes.len() }.encode());
         let linked_sync = self.durability == DurabilityOp::WriteThenSync;
         self.slots[slot] =
             Some(RingOperation::Write { write, parts_left: if linked_sync { 2 } else { 1 }, failure: None });
         self.writes_count += 1;
         if linked_sync {
-            let sync =
-                opcode::Fsync::new(file).flags(FsyncFlags::DATASYNC).build().user_data(tag(slot, RequestPart::Sync));
+            let tag = Tag { slot, part: RequestPart::Sync, bytes: 0 };
+            let sync = opcode::Fsync::new(file).flags(FsyncFlags::DATASYNC).build().user_data(tag.encode());
             self.push(&transfer.flags(Flags::IO_LINK));
             self.push(&sync);
         } else {
@@ -296,7 +354,7 @@ impl Device for LogRing {
     }
 
     fn in_flight(&self) -> usize {
-        self.reads_count + self.writes_count + self.waiting.len()
+        self.read_parts_count + self.writes_count + self.waiting.len()
     }
 }
 
@@ -308,7 +366,7 @@ impl Drop for LogRing {
         while let Some(entry) = self.delayed.release_next() {
             let _ = self.on_cqe(&entry);
         }
-        while self.reads_count + self.writes_count > 0 {
+        while self.read_parts_count + self.writes_count > 0 {
             self.submit();
             // SAFETY: the call has no pointer argument and submits nothing.
             let waited = unsafe { self.ring.submitter().enter::<()>(0, 1, EnterFlags::GETEVENTS.bits(), None) };
@@ -326,20 +384,33 @@ impl Drop for LogRing {
     }
 }
 
-/// Identifies one of the two requests of a slot.
+/// The identity of a request, which the kernel returns with its completion.
+#[derive(Debug, Clone, Copy)]
+struct Tag {
+    slot: usize,
+    part: RequestPart,
+    /// The number of bytes that the request transfers.
+    bytes: usize,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RequestPart {
     Transfer,
     Sync,
 }
 
-const fn tag(slot: usize, part: RequestPart) -> u64 {
-    (slot as u64) << 1 | matches!(part, RequestPart::Sync) as u64
-}
+impl Tag {
+    const fn encode(self) -> u64 {
+        (self.bytes as u64) << 32 | (self.slot as u64) << 1 | matches!(self.part, RequestPart::Sync) as u64
+    }
 
-fn untag(tag: u64) -> (usize, RequestPart) {
-    let slot = usize::try_from(tag >> 1).expect("the tag holds a slot index");
-    (slot, if tag & 1 == 1 { RequestPart::Sync } else { RequestPart::Transfer })
+    const fn decode(user_data: u64) -> Self {
+        Self {
+            slot: (user_data & 0xffff_ffff) as usize >> 1,
+            part: if user_data & 1 == 1 { RequestPart::Sync } else { RequestPart::Transfer },
+            bytes: (user_data >> 32) as usize,
+        }
+    }
 }
 
 /// Returns the fault point and the file of a completion.
@@ -348,9 +419,9 @@ fn fault_site<'a>(
     slots: &'a [Option<RingOperation>],
     entry: &io_uring::cqueue::Entry,
 ) -> (FaultPoint, &'a std::path::Path) {
-    let (slot, part) = untag(entry.user_data());
+    let Tag { slot, part, .. } = Tag::decode(entry.user_data());
     match (slots[slot].as_ref().expect("a completion belongs to an in-flight operation"), part) {
-        (RingOperation::Read(read), _) => (FaultPoint::Read, read.file.path.as_path()),
+        (RingOperation::Read(split), _) => (FaultPoint::Read, split.read.file.path.as_path()),
         (RingOperation::Write { write, .. }, RequestPart::Transfer) => (FaultPoint::Write, write.file.path.as_path()),
         (RingOperation::Write { write, .. }, RequestPart::Sync) => (FaultPoint::Sync, write.file.path.as_path()),
     }
@@ -368,7 +439,7 @@ fn is_transient(error: &io::Error) -> bool {
     [Errno::INTR, Errno::AGAIN, Errno::BUSY].iter().any(|errno| error.raw_os_error() == Some(errno.raw_os_error()))
 }
 
-/// Maximum number of in-flight reads. Further reads are queued.
+/// Maximum number of parts of reads in flight, and thus of the slots that reads occupy.
 const READS_MAX: usize = 32;
 const SLOTS_COUNT: usize = IN_FLIGHT_MAX + READS_MAX;
 /// Two requests per slot, twice: the kernel frees the entries of a submission only at its end, and with a submitter
@@ -389,6 +460,8 @@ mod tests {
 
     use super::*;
     use crate::driver::doorbell::Doorbell;
+    use crate::driver::io::limit::IN_FLIGHT_BYTES_MAX;
+    use crate::driver::io::read_buffers::ReadBuffers;
     use crate::driver::io::segment_files::{LogDir, SegmentFile, SegmentFiles};
     use crate::event::{LogReadId, ReadFailure};
     use crate::log::buffer::AlignedBuf;
@@ -424,7 +497,11 @@ mod tests {
     }
 
     fn log_read(id: u64, file: &Arc<SegmentFile>, offset: u64, len: u32) -> LogRead {
-        LogRead::new(LogReadId(id), Arc::clone(file), offset, len, None)
+        LogRead::new(LogReadId(id), Arc::clone(file), offset, len, &ReadBuffers::new(0))
+    }
+
+    fn new_ring(doorbell: &Doorbell) -> LogRing {
+        LogRing::new(doorbell.as_fd(), DurabilityOp::WriteThenSync, &IoLimit::default()).unwrap()
     }
 
     #[test]
@@ -434,7 +511,7 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let file = segment(dir.path());
             let doorbell = Doorbell::new().unwrap();
-            let mut ring = LogRing::new(doorbell.as_fd(), durability).unwrap();
+            let mut ring = LogRing::new(doorbell.as_fd(), durability, &IoLimit::default()).unwrap();
             if has_submitter {
                 ring.start_submitter().unwrap();
             }
@@ -472,12 +549,12 @@ mod tests {
         let stored: Vec<u8> = (0..SEGMENT_BYTES).map(|at| (at % 251) as u8).collect();
         std::fs::write(&file.path, &stored).unwrap();
         let doorbell = Doorbell::new().unwrap();
-        let mut ring = LogRing::new(doorbell.as_fd(), DurabilityOp::WriteThenSync).unwrap();
+        let mut ring = new_ring(&doorbell);
         for (offset, expected) in [(8192, Some(&stored[8192..][..600 << 10])), (500 << 10, None)] {
-            let read = || log_read(1, &file, offset, 600 << 10).in_parts();
-            assert!(read().next_part().1.len() < 300 << 10, "the read has three parts");
+            let read = || log_read(1, &file, offset, 600 << 10);
             ring.read(read());
-            for completion in wait(&mut ring, &doorbell, 1).into_iter().chain([read().perform()]) {
+            assert_eq!(ring.read_parts_count, 3);
+            for completion in wait(&mut ring, &doorbell, 1).into_iter().chain([read().perform(&IoLimit::default())]) {
                 let Completion::Event(Event::LogRead { result, .. }) = completion else { panic!("{completion:?}") };
                 assert!(result.ok().as_deref() == expected, "at offset {offset}");
             }
@@ -486,16 +563,33 @@ mod tests {
     }
 
     #[test]
-    fn throttled_reads_run_four_at_a_time_unless_they_are_small() {
+    fn the_shards_of_a_drive_never_exceed_its_limit_by_more_than_a_part_each() {
         let dir = tempfile::tempdir().unwrap();
         let file = segment(dir.path());
         let doorbell = Doorbell::new().unwrap();
-        let mut ring = LogRing::new(doorbell.as_fd(), DurabilityOp::WriteThenSync).unwrap();
-        for (len, concurrency) in [(600 << 10, 4), (8192, READS_MAX)] {
-            (0..40).for_each(|n| ring.read(log_read(n, &file, 0, len).in_parts()));
-            assert_eq!(ring.reads_count, concurrency);
-            assert_eq!(wait(&mut ring, &doorbell, 40).len(), 40);
+        let limit = IoLimit::default();
+        let mut rings = [(); 3].map(|()| LogRing::new(doorbell.as_fd(), DurabilityOp::WriteThenSync, &limit).unwrap());
+        for ring in &mut rings {
+            (0..40).for_each(|n| ring.read(log_read(n, &file, 0, if n % 3 == 0 { 1 << 20 } else { 8192 })));
         }
+        assert_eq!(limit.in_flight_bytes(), IN_FLIGHT_BYTES_MAX + 2 * PART_BYTES);
+        let mut completions = Vec::new();
+        while completions.len() < 3 * 40 {
+            for ring in &mut rings {
+                ring.reap(&mut completions);
+                assert!(limit.in_flight_bytes() <= IN_FLIGHT_BYTES_MAX + 3 * PART_BYTES);
+            }
+        }
+        assert_eq!(limit.in_flight_bytes(), 0);
+    }
+
+    #[test]
+    fn small_reads_keep_their_concurrency() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = segment(dir.path());
+        let mut ring = new_ring(&Doorbell::new().unwrap());
+        (0..40).for_each(|n| ring.read(log_read(n, &file, 0, 8192)));
+        assert_eq!(ring.read_parts_count, READS_MAX);
     }
 
     #[test]
@@ -504,7 +598,7 @@ mod tests {
         let path = segment(dir.path()).path.clone();
         let file = Arc::new(SegmentFile { file: std::fs::File::open(&path).unwrap(), path });
         let doorbell = Doorbell::new().unwrap();
-        let mut ring = LogRing::new(doorbell.as_fd(), DurabilityOp::WriteThenSync).unwrap();
+        let mut ring = new_ring(&doorbell);
         ring.write(ExtentWrite { lsn: Lsn(0), file, offset: 0, bytes: extent(1, 1) });
         let completions = wait(&mut ring, &doorbell, 1);
         let [Completion::Fatal(reason)] = completions.as_slice() else { panic!("{completions:?}") };
@@ -516,7 +610,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = segment(dir.path());
         let doorbell = Doorbell::new().unwrap();
-        let mut ring = LogRing::new(doorbell.as_fd(), DurabilityOp::WriteThenSync).unwrap();
+        let mut ring = new_ring(&doorbell);
         ring.read(log_read(1, &file, SEGMENT_BYTES - 4096, 8192));
         let completions = wait(&mut ring, &doorbell, 1);
         let [Completion::Event(Event::LogRead { result: Err(ReadFailure::Device(reason)), .. })] =
@@ -535,7 +629,7 @@ mod tests {
         let file = Arc::new(SegmentFile { file: std::os::fd::OwnedFd::from(reader).into(), path: "pipe".into() });
         let (doorbell, watch) = (Doorbell::new().unwrap(), IoWatch::default());
         let has_stalled = || (0..100).any(|_| watch.end_period());
-        let mut ring = LogRing::new(doorbell.as_fd(), DurabilityOp::WriteThenSync).unwrap();
+        let mut ring = new_ring(&doorbell);
         ring.set_watch(watch.clone());
         ring.start_submitter().unwrap();
         ring.read(log_read(1, &file, 0, 4096));
@@ -551,7 +645,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = segment(dir.path());
         let doorbell = Doorbell::new().unwrap();
-        let mut ring = LogRing::new(doorbell.as_fd(), DurabilityOp::WriteThenSync).unwrap();
+        let mut ring = new_ring(&doorbell);
         ring.write(ExtentWrite { lsn: Lsn(0), file: Arc::clone(&file), offset: 0, bytes: extent(9, 1) });
         ring.submit();
         drop(ring);

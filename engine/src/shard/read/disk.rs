@@ -13,6 +13,7 @@ use bytes::Bytes;
 use model::limits::BATCH_RECORDS_MAX;
 
 use crate::event::{Effect, ReadFailure, ReadLimits, ReplyTo};
+use crate::log::buffer::{HUGE_PAGE_BYTES, read_buffer_bytes};
 use crate::log::{BLOCK_BYTES, Lsn};
 use crate::shard::config::ShardConfig;
 use crate::shard::groups::step::Step;
@@ -93,7 +94,7 @@ impl Reader {
             let id = step.log.begin_read();
             first_id.get_or_insert(id);
             let len = u32::try_from(end.0 - start.0).expect("a read is at most a few MiB");
-            charged_bytes += CHARGE_BYTES_MIN.max(len as usize);
+            charged_bytes += CHARGE_BYTES_MIN.max(read_buffer_bytes(len as usize));
             step.effects.push(Effect::ReadLog {
                 id,
                 segment: geometry.segment(*start),
@@ -215,8 +216,9 @@ pub(crate) const QUEUED_READS_MAX: usize = 512;
 const CHARGE_BYTES_MIN: usize = 64 << 10;
 /// The maximum number of segments that one read spans, because the driver may have to open each file.
 const SEGMENTS_MAX: usize = 16;
-/// The maximum size of the ranges of one read, before they are extended to whole blocks.
-const READ_BYTES_MAX: u64 = 4 << 20;
+/// The maximum size of the ranges of one read, before they are extended to whole blocks. A single range then still
+/// fits into two huge pages.
+const READ_BYTES_MAX: u64 = (2 * HUGE_PAGE_BYTES - 2 * BLOCK_BYTES) as u64;
 /// The log bytes that a 1 MiB batch takes, including its frame headers.
 const BATCH_READ_BYTES: u64 = 5 << 18;
 /// Reads of at most this many records fetch at most `FEW_BYTES` at once.

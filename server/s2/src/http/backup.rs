@@ -4,7 +4,6 @@ use std::rc::Rc;
 
 use api::backup::CONTENT_TYPE;
 use api::{ApiError, Code, Compression};
-use bytes::Bytes;
 use engine::event::{BackupRequest, Op, Reply};
 use http::StatusCode;
 use http::request::Parts;
@@ -12,10 +11,8 @@ use model::token::AccessTarget;
 use model::{GroupId, Operation};
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
-use node::rate_limit::catch_up::{CatchUp, CatchUpProgress};
 use node::shard_client::unexpected_reply;
 use node::worker::Worker;
-use tokio::time::Instant;
 
 use crate::limits::{BodyContent, BodyLimit, CONTROL_BYTES_MAX, drain, read_body};
 use crate::request_body::RequestBody;
@@ -57,10 +54,9 @@ pub(crate) async fn serve(
             return Err(invalid());
         }
     };
-    let (client, group) = (services.shard_client.authorized(&access), request.group);
+    let client = services.shard_client.authorized(&access);
     let reply = client.request(Op::Backup(Box::new(request))).await?;
     let Reply::Backup(message) = reply else { unexpected_reply("a backup request", &reply) };
-    yield_to_appends(worker, group, message.frames.iter().map(Bytes::len).sum()).await;
     Ok(response::full(StatusCode::OK, CONTENT_TYPE, message.encode()))
 }
 
@@ -73,16 +69,6 @@ fn authorize(access: Access) -> Result<Access, ApiError> {
 fn is_known(worker: &Worker, group: GroupId) -> bool {
     let router = &worker.services.router;
     router.leaders().groups().chain(router.classes().iter().map(|(class, _)| *class)).any(|known| known == group)
-}
-
-/// Holds a response back like a catch-up read, while append latency suffers on the drive of `group`.
-async fn yield_to_appends(worker: &Worker, group: GroupId, bytes: usize) {
-    if let Some(rate) = worker.catch_up_rate.as_ref().filter(|_| worker.services.shard_client.is_group_throttled(group))
-    {
-        // A backup reads up to a fixed tail, so it never has to keep up with a writer.
-        let fixed = CatchUpProgress { next_seq_num: 0, tail_seq_num: 0 };
-        tokio::time::sleep_until(CatchUp::new(Rc::clone(rate), fixed).record_read(Instant::now(), bytes, fixed)).await;
-    }
 }
 
 const MISSING_CLASS: &str = "some streams are in a shard of Standard or Express that this node does not have; start it \

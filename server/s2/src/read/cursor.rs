@@ -15,7 +15,6 @@ use engine::event::{Follow, Op, Read, ReadBatch, ReadLimits, ReadReply, ReadStar
 use model::{Failure, Position, Unavailable};
 use node::auth::Access;
 use node::memory::{BudgetClient, Charge, MemoryCategory, MemoryWaiter};
-use node::rate_limit::catch_up::{CatchUp, CatchUpProgress};
 use node::shard_client::leader_wait::LeaderWait;
 use node::shard_client::zone_reads::PendingRead;
 use node::shard_client::{ELECTION_RETRY_INTERVAL, ShardClient, SubmitError, unexpected_reply};
@@ -25,7 +24,7 @@ use tokio::time::{Instant, Sleep};
 use super::read_ahead::{ReadAhead, ReadPosition};
 use super::unpack::{KeptFrames, Unpacked, unpack};
 
-/// Maximum batches in one read reply from a shard.
+/// The number of full batches for which a shard sizes one read.
 pub(crate) const READ_BATCHES: usize = 4;
 /// Memory reserved for a reply of [`READ_BATCHES`] batches, in bytes.
 pub(crate) const READ_BYTES_MAX: usize = READ_BATCHES * BATCH_BYTES_MAX;
@@ -106,8 +105,6 @@ pub(crate) struct ReadCursor {
     leader_wait: LeaderWait,
     /// Until this time only the leader is used, because a follower could not serve a request.
     leader_only_until: Option<Instant>,
-    /// Catch-up rate limit, if configured. Cleared at the tail.
-    catch_up: Option<CatchUp>,
     /// Whole frames that continue at `next_seq_num`.
     kept_frames: Option<Box<KeptFrames>>,
     /// True if the last reply had indivisible frames. The shard then sizes the next read by bytes, because sequence
@@ -129,7 +126,7 @@ enum ReadCursorState {
     Unpacking(Pin<Box<dyn Future<Output = Result<Unpacked, Failure>>>>, Option<Charge>),
     /// The queue to the shard was full.
     QueueFull,
-    /// Waiting until this timer fires, because of a leader change or the catch-up rate limit.
+    /// Waiting until this timer fires, because of a leader change.
     Paused(Pin<Box<Sleep>>),
     /// At the tail. Following starts only after the client has consumed all pending data. Otherwise a reply could sit
     /// here without being charged to the memory budget.
@@ -169,7 +166,6 @@ impl ReadCursor {
             heartbeat_phase_us: connection_id % HEARTBEAT_SLOTS * (HEARTBEAT_PERIOD_US / HEARTBEAT_SLOTS),
             leader_wait: LeaderWait::new(LEADERLESS_TIME_MAX),
             leader_only_until: None,
-            catch_up: worker.catch_up_rate.clone().map(|rate| CatchUp::new(rate, progress(&first))),
             kept_frames: KeptFrames::new(rest, budget_client),
             reads_frames: false,
             read_ahead: ReadAhead::new(),
@@ -399,7 +395,6 @@ impl ReadCursor {
         self.next_seq_num = reply.next_seq_num;
         self.tail = reply.tail;
         reply.batches.iter().for_each(|batch| self.limits.consume(batch));
-        let resume_at = self.apply_rate_limit(&reply);
         let has_batches = !reply.batches.is_empty();
         // The batch that reaches the tail carries the tail, because a client that is catching up waits for it.
         let (live_tail, last_tail) = (is_live.then_some(reply.tail), self.at_tail().then_some(reply.tail));
@@ -430,25 +425,7 @@ impl ReadCursor {
                 self.wait_until = Some(now + time);
             }
         }
-        match resume_at {
-            Some(resume_at) => self.state = ReadCursorState::Paused(Box::pin(tokio::time::sleep_until(resume_at))),
-            None => self.advance(),
-        }
-    }
-
-    /// Charges a reply to the catch-up rate limit. Returns the time of the next fetch, or `None` if it may start now.
-    fn apply_rate_limit(&mut self, reply: &ReadReply) -> Option<Instant> {
-        if self.at_tail() {
-            self.catch_up = None;
-        }
-        let (catch_up, now) = (self.active_rate_limit().filter(|_| !reply.batches.is_empty())?, Instant::now());
-        let resume_at = catch_up.record_read(now, reply.batches.iter().map(batch_bytes).sum(), progress(reply));
-        (resume_at > now).then_some(resume_at)
-    }
-
-    /// Returns the rate limit, if it applies now.
-    fn active_rate_limit(&self) -> Option<&CatchUp> {
-        self.catch_up.as_ref().filter(|_| self.shard_client.is_group_throttled(self.target.group))
+        self.advance();
     }
 
     const fn at_tail(&self) -> bool {
@@ -465,9 +442,6 @@ impl ReadCursor {
         let position = ReadPosition { seq_num: self.next_seq_num, count: self.limits.count };
         if let Some((pending, charge)) = self.read_ahead.take(position) {
             self.state = ReadCursorState::Fetching(pending, charge);
-        } else if self.active_rate_limit().is_some() {
-            // While throttled, fetch one batch at a time.
-            self.state = ReadCursorState::AwaitingMemory;
         } else if !self.at_tail() {
             match self.budget_client.try_charge_optional(MemoryCategory::Sessions, READ_BYTES_MAX) {
                 Some(charge) => self.fetch(charge, READ_BATCHES),
@@ -481,10 +455,10 @@ impl ReadCursor {
         }
     }
 
-    /// Starts the fetches that probably follow the one at `current`, unless appends or other sessions would suffer.
+    /// Starts the fetches that probably follow the one at `current`, unless other sessions would suffer.
     fn start_read_ahead(&mut self, current: ReadPosition) {
         // The rest of a byte limit cannot be predicted, and whole frames take longer to unpack than to read.
-        if self.limits.bytes.is_some() || self.reads_frames || self.shard_client.is_group_throttled(self.target.group) {
+        if self.limits.bytes.is_some() || self.reads_frames {
             return;
         }
         let seen_tail = self.tail_for_follower();
@@ -537,10 +511,6 @@ impl ReadCursor {
 const LEADERLESS_TIME_MAX: Duration = Duration::from_secs(10);
 /// The time for which a session avoids followers after one has failed it.
 const LEADER_ONLY_TIME: Duration = Duration::from_secs(1);
-
-const fn progress(reply: &ReadReply) -> CatchUpProgress {
-    CatchUpProgress { next_seq_num: reply.next_seq_num, tail_seq_num: reply.tail.seq_num }
-}
 
 /// Returns the size of a batch's records, in bytes.
 fn batch_bytes(batch: &ReadBatch) -> usize {

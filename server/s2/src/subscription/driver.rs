@@ -4,7 +4,7 @@
 //! Polls and reads are follows, which take none of the worker's slots for outstanding requests.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -19,10 +19,9 @@ use futures_util::StreamExt as _;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 use model::limits::{BATCH_RECORDS_MAX, STREAM_NAME_BYTES_MAX};
-use model::{Failure, GroupId, StreamId, Unavailable};
+use model::{Failure, Unavailable};
 use node::auth::Access;
 use node::memory::{Charge, MemoryCategory, MemoryWaiter};
-use node::rate_limit::catch_up::{CatchUp, CatchUpProgress};
 use node::shutdown_phase::ShutdownPhase;
 use node::usage::Meter;
 use node::worker::Worker;
@@ -56,8 +55,6 @@ pub(super) struct Driver {
     memory_waiter: MemoryWaiter,
     /// The size of the last reply in bytes, which predicts that of the next.
     last_reply_bytes: usize,
-    /// The streams to which the catch-up rate limit applies.
-    catch_ups: BTreeMap<(GroupId, StreamId), CatchUp>,
     /// Fires at `timer_at_us`, which is not after the next tick or deadline.
     timer: Pin<Box<Sleep>>,
     timer_at_us: u64,
@@ -90,7 +87,6 @@ impl Driver {
             waiting: VecDeque::new(),
             memory_waiter: MemoryWaiter::with_delayed_eviction(),
             last_reply_bytes: 0,
-            catch_ups: BTreeMap::new(),
             timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
             timer_at_us: u64::MAX,
             tick_at_us: 0,
@@ -263,7 +259,7 @@ impl Driver {
         let is_far_behind =
             read.tail_seq_num - read.seq_num > BATCH_RECORDS_MAX as u64 || self.last_reply_bytes > BATCH_BYTES_MAX / 2;
         let may_read_more = bytes == BATCH_BYTES_MAX && room_bytes >= READ_BYTES_MAX + BATCH_BYTES_MAX;
-        if is_far_behind && may_read_more && !self.worker.services.shard_client.is_group_throttled(read.target.group) {
+        if is_far_behind && may_read_more {
             charge.try_grow_optional(READ_BYTES_MAX - bytes);
         }
         Some(charge)
@@ -298,8 +294,7 @@ impl Driver {
         let pinned_bytes = reply_bytes(&reply);
         let metered_bytes: u64 = reply.batches.iter().map(|batch| batch.metered_bytes).sum();
         self.last_reply_bytes = usize::try_from(metered_bytes).unwrap_or(usize::MAX);
-        let pause_us = self.catch_up_pause_us(read, &reply, self.last_reply_bytes);
-        let events = self.subscription.on_read(now_us + pause_us, read, reply);
+        let events = self.subscription.on_read(now_us, read, reply);
         if events.is_empty() {
             return Ok(());
         }
@@ -318,25 +313,6 @@ impl Driver {
         let added_bytes = outbox.queued_bytes() - before;
         outbox.add_pinned(pinned_bytes.saturating_sub(added_bytes));
         Ok(())
-    }
-
-    /// Charges a reply of `bytes` to the catch-up rate limit, and returns the time until the stream's next turn.
-    fn catch_up_pause_us(&mut self, read: &TurnRead, reply: &ReadReply, bytes: usize) -> u64 {
-        let (group, client) = (read.target.group, &self.worker.services.shard_client);
-        let is_limited = reply.next_seq_num < read.tail_seq_num && client.is_group_throttled(group);
-        let Some(rate) = self.worker.catch_up_rate.as_ref().filter(|_| is_limited) else {
-            self.catch_ups.remove(&(group, reply.stream));
-            return 0;
-        };
-        if self.catch_ups.len() >= CATCH_UPS_MAX {
-            self.catch_ups.pop_first();
-        }
-        let start = CatchUpProgress { next_seq_num: read.seq_num, tail_seq_num: read.tail_seq_num };
-        let catch_up = self.catch_ups.entry((group, reply.stream));
-        let catch_up = catch_up.or_insert_with(|| CatchUp::new(Rc::clone(rate), start));
-        let progress = CatchUpProgress { next_seq_num: reply.next_seq_num, tail_seq_num: reply.tail.seq_num };
-        let now = Instant::now();
-        u64::try_from((catch_up.record_read(now, bytes, progress) - now).as_micros()).expect("a pause is short")
     }
 
     fn fail(&self, error: ApiError) {
@@ -367,8 +343,6 @@ const READS_MAX: usize = 64;
 const RESERVED_BYTES_MAX: usize = 8 << 20;
 /// A turn with more sequence numbers than this is not tried as a small read.
 const SMALL_READ_RECORDS_MAX: u64 = 256;
-/// The streams whose progress under the catch-up rate limit a session remembers. The others restart with each turn.
-const CATCH_UPS_MAX: usize = 256;
 const TICK_US: u64 = 500_000;
 /// A heartbeat follows this many ticks without an event, which are at most 2 s.
 const HEARTBEAT_TICKS: u32 = 4;
