@@ -157,7 +157,8 @@ pub(super) struct EventLoop<M, D> {
     wake_shards: IndexSet,
     /// Counts the bursts, so that the workers take turns at being served first.
     turn: usize,
-    /// Number of requests received since the last write was issued.
+    /// Number of requests that may stage a frame, since the last write was issued. A reader at the tail sends a request
+    /// after each append, but does not wait for the worker meanwhile.
     requests_since_write: usize,
     /// See [`EventLoop::choose_write_mode`].
     blocking_write_requests_max: usize,
@@ -481,13 +482,15 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
     }
 
     fn deliver_requests(&mut self, mut now: Now) -> usize {
-        let Self { machine, context, effects, cancelled, profiler, .. } = self;
+        let Self { machine, context, effects, cancelled, profiler, requests_since_write, .. } = self;
         let mut steps = 0;
         let taken = context.inbox().take_requests(self.turn, |request| {
             if let Op::CancelFollow(token) = request.op {
                 cancelled.push((request.reply_to.worker, token));
             }
-            profiler.step(machine, now, Event::Request(request), effects);
+            let event = Event::Request(request);
+            *requests_since_write += usize::from(matches!(StepKind::of(&event), StepKind::Append | StepKind::Change));
+            profiler.step(machine, now, event, effects);
             steps += 1;
             if steps % CLOCK_STEPS == 0 {
                 now = context.shared.clock.now();
@@ -495,7 +498,6 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             }
         });
         self.turn = self.turn.wrapping_add(1);
-        self.requests_since_write += taken;
         taken
     }
 
