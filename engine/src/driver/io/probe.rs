@@ -53,10 +53,13 @@ pub struct DeviceProbe {
 
 impl DeviceProbe {
     /// Returns the fastest method that is suitable for the device.
+    ///
+    /// Without a volatile cache, the probe's two blocking calls take almost equally long. In an io_uring, however, a
+    /// separate sync always needs a kernel thread.
     #[must_use]
     pub const fn durability(&self) -> DurabilityOp {
-        let dsync_is_one_command = matches!(self.fua, Some(true)) || matches!(self.write_through, Some(true));
-        if dsync_is_one_command && self.dsync_p50_us < self.write_sync_p50_us {
+        let is_fua_faster = matches!(self.fua, Some(true)) && self.dsync_p50_us < self.write_sync_p50_us;
+        if is_fua_faster || matches!(self.write_through, Some(true)) {
             DurabilityOp::DsyncWrite
         } else {
             DurabilityOp::WriteThenSync
@@ -91,8 +94,7 @@ impl fmt::Display for DeviceProbe {
 
 /// Probes the device by writing to a temporary file in `dir` for at most `PROBE_TIME_MAX`.
 ///
-/// A full file system must not prevent startup. In that case nothing is measured, and [`DurabilityOp::WriteThenSync`]
-/// is chosen.
+/// A full file system must not prevent startup. In that case nothing is measured.
 ///
 /// # Errors
 ///
@@ -241,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn dsync_is_only_chosen_where_it_is_one_command_and_faster() {
+    fn dsync_is_chosen_without_a_volatile_cache_or_if_fua_is_faster() {
         let probe = |fua, write_through, dsync_p50_us| DeviceProbe {
             fua,
             write_through,
@@ -253,7 +255,7 @@ mod tests {
             (probe(Some(false), Some(false), 50), DurabilityOp::WriteThenSync),
             (probe(None, None, 50), DurabilityOp::WriteThenSync),
             (probe(Some(true), Some(false), 50), DurabilityOp::DsyncWrite),
-            (probe(Some(false), Some(true), 50), DurabilityOp::DsyncWrite),
+            (probe(Some(false), Some(true), 150), DurabilityOp::DsyncWrite),
             (probe(Some(true), Some(false), 150), DurabilityOp::WriteThenSync),
         ] {
             assert_eq!(probe.durability(), expected, "{probe}");
