@@ -44,12 +44,15 @@ fn micros(time: Duration) -> u64 {
 
 /// Measures the thread CPU time of steps, which excludes other threads on the same core.
 ///
-/// Reading that clock is a system call of about 250 ns. It is therefore read at most once per burst of appends, before
-/// a step that may be long, and after a step that reported much work.
+/// Reading that clock is a system call of about 250 ns. It is therefore read before a step that may be long, and after a
+/// step that reported much work. The steps that every append needs are measured only for a while after one of them was
+/// long, so the first such step has only its units of work.
 #[derive(Debug, Default)]
 pub(super) struct Stopwatch {
     /// Thread CPU time at the start of the potentially long step, in nanoseconds.
     started_ns: Option<u64>,
+    /// The number of further frequent steps to measure.
+    frequent_steps_left: u32,
 }
 
 impl Stopwatch {
@@ -62,12 +65,13 @@ impl Stopwatch {
     pub(super) fn before(&mut self, kind: StepKind) {
         match kind {
             StepKind::Append | StepKind::Seal => {}
-            StepKind::Read
-            | StepKind::Change
-            | StepKind::List
-            | StepKind::Apply
-            | StepKind::LogRead
-            | StepKind::Message => {
+            StepKind::Read | StepKind::Apply | StepKind::Message => {
+                if self.frequent_steps_left > 0 {
+                    self.frequent_steps_left -= 1;
+                    self.started_ns.get_or_insert_with(thread_cpu_ns);
+                }
+            }
+            StepKind::Change | StepKind::List | StepKind::LogRead => {
                 self.started_ns.get_or_insert_with(thread_cpu_ns);
             }
             StepKind::Segment | StepKind::Checkpoint | StepKind::Timer | StepKind::Tables | StepKind::Drain => {
@@ -79,7 +83,13 @@ impl Stopwatch {
     /// Returns the CPU time of the finished step if it did enough work to be measured. The time includes the short
     /// steps since the last clock read.
     pub(super) fn after(&mut self, units: u64) -> Option<u64> {
-        let started_ns = self.started_ns.filter(|_| units >= MEASURED_UNITS_MIN)?;
+        if units < MEASURED_UNITS_MIN {
+            return None;
+        }
+        let Some(started_ns) = self.started_ns else {
+            self.frequent_steps_left = FREQUENT_STEPS_MEASURED;
+            return None;
+        };
         let now_ns = thread_cpu_ns();
         self.started_ns = Some(now_ns);
         Some(now_ns.saturating_sub(started_ns))
@@ -93,6 +103,8 @@ fn thread_cpu_ns() -> u64 {
 
 /// Minimum work units for a step to be measured. Smaller steps take about ten microseconds.
 const MEASURED_UNITS_MIN: u64 = 128;
+/// The number of frequent steps that are measured after a long step was not.
+const FREQUENT_STEPS_MEASURED: u32 = 4096;
 
 #[cfg(test)]
 mod tests {
@@ -101,6 +113,20 @@ mod tests {
     fn work(ms: u64) {
         let started_ns = thread_cpu_ns();
         while thread_cpu_ns() < started_ns + ms * 1_000_000 {}
+    }
+
+    #[test]
+    fn the_steps_of_a_lone_append_do_not_read_the_clock_until_one_is_long() {
+        let mut watch = Stopwatch::default();
+        for kind in [StepKind::Append, StepKind::Seal, StepKind::Message, StepKind::Apply, StepKind::Read] {
+            watch.before(kind);
+            assert_eq!((watch.started_ns, watch.after(MEASURED_UNITS_MIN - 1)), (None, None));
+        }
+        let is_measured = [(); 2].map(|()| {
+            watch.before(StepKind::Apply);
+            watch.after(MEASURED_UNITS_MIN).is_some()
+        });
+        assert_eq!(is_measured, [false, true]);
     }
 
     #[test]
