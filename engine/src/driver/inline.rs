@@ -146,17 +146,15 @@ impl RunningShard {
         }
     }
 
-    /// Reports that the task has woken up. `is_readable` is true if the eventfd was readable.
-    pub fn on_wake(&mut self, is_readable: bool) {
-        if is_readable {
-            self.context.inbox().doorbell.clear();
-        }
+    /// Reports that the task has woken up.
+    pub fn on_wake(&mut self) {
         if let Some(event_loop) = &self.event_loop {
             event_loop.on_wake();
         }
     }
 
-    /// Returns the non-blocking eventfd that becomes readable when I/O completes during sleep.
+    /// Returns the eventfd that is signalled when I/O completes. It is never reset, which saves a system call, so the
+    /// caller must wait for it with edge-triggered epoll.
     #[must_use]
     pub fn eventfd(&self) -> BorrowedFd<'_> {
         self.context.inbox().doorbell.as_fd()

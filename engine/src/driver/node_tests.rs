@@ -85,9 +85,11 @@ fn run_hosted(shard: HostedShard) {
         let (doorbell, waker_fd) = (shard.eventfd(), bell.0.as_fd());
         let mut fds = [PollFd::new(&doorbell, PollFlags::IN), PollFd::new(&waker_fd, PollFlags::IN)];
         poll(&mut fds, timeout.as_ref()).unwrap();
-        let is_readable = !fds[0].revents().is_empty();
-        let _ = rustix::io::read(&bell.0, &mut [0_u8; 8]);
-        shard.on_wake(is_readable);
+        // Unlike a worker's epoll, `poll` is level-triggered.
+        for fd in [doorbell, waker_fd] {
+            let _ = rustix::io::read(fd, &mut [0_u8; 8]);
+        }
+        shard.on_wake();
     }
 }
 

@@ -44,7 +44,7 @@ impl ShardTask {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.is_asleep {
             self.is_asleep = false;
-            self.shard.on_wake(self.take_readiness(cx).is_some());
+            self.shard.on_wake();
         }
         let mut small_bursts = 0..SMALL_BURSTS_MAX;
         let until = loop {
@@ -80,21 +80,11 @@ impl ShardTask {
                 return Poll::Pending;
             }
         }
-        // Clear stale readiness: the eventfd has been drained since it was signalled.
-        while self.take_readiness(cx).is_some() {}
-        Poll::Pending
-    }
-
-    /// Consumes the readiness of the eventfd, or registers the task for it.
-    fn take_readiness(&self, cx: &mut Context<'_>) -> Option<()> {
-        match self.eventfd.poll_read_ready(cx) {
-            Poll::Ready(Ok(mut guard)) => {
-                guard.clear_ready();
-                Some(())
-            }
-            Poll::Ready(Err(error)) => panic!("cannot poll the shard's eventfd: {error}"),
-            Poll::Pending => None,
+        // Clear stale readiness: the shard has seen all completions that were signalled before this poll.
+        while let Poll::Ready(ready) = self.eventfd.poll_read_ready(cx) {
+            ready.expect("the shard's eventfd can be polled").clear_ready();
         }
+        Poll::Pending
     }
 }
 
