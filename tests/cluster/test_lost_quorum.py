@@ -70,6 +70,7 @@ def test_one_survivor_of_three_serves_again_and_the_lost_nodes_cannot_return(tmp
 
         assert sorted(cluster.manage("recover", "--yes", *lost_peers)["lost"]) == lost_ids
         acknowledged.append_to_all(survivor)
+        wait_until(lambda: "only one replica" in " ".join(cluster.status()["warnings"]), "the status warns")
         # Together, these two would be a quorum of the old configuration.
         for node in lost:
             node.spawn()

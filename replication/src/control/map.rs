@@ -182,6 +182,12 @@ impl ClusterMap {
         self.removed.get(&id).map(|(_, removal)| *removal)
     }
 
+    /// Returns true if any node has ever been removed.
+    #[must_use]
+    pub fn has_removed_nodes(&self) -> bool {
+        !self.removed.is_empty()
+    }
+
     /// Returns a group, if the cluster has it.
     #[must_use]
     pub fn group(&self, id: GroupId) -> Option<&Group> {

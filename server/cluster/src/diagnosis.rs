@@ -67,8 +67,37 @@ impl Findings<'_> {
 
     /// Returns the advice that does not affect the health.
     pub(crate) fn warnings(&self) -> Vec<String> {
-        let lines = [self.describe_missing_zones(), self.describe_idle_shards(), self.describe_uneven_drives()];
+        let lines = [
+            self.describe_missing_nodes(),
+            self.describe_missing_zones(),
+            self.describe_retention_mismatch(),
+            self.describe_idle_shards(),
+            self.describe_uneven_drives(),
+        ];
         lines.into_iter().flatten().collect()
+    }
+
+    /// Returns a warning if a cluster is too small for replication, as after a recovery. A single server has none.
+    fn describe_missing_nodes(&self) -> Option<String> {
+        let nodes_count = self.survey.map.nodes().len();
+        let is_cluster = nodes_count > 1 || self.survey.map.has_removed_nodes();
+        (is_cluster && nodes_count < 3).then(|| {
+            "with fewer than three nodes, a group may have only one replica, whose disk must not fail. \
+             Add nodes until there are three"
+                .to_owned()
+        })
+    }
+
+    /// Returns a warning if the retention of a new basin depends on the node that leads group 0.
+    fn describe_retention_mismatch(&self) -> Option<String> {
+        let values: BTreeSet<_> = self.survey.statuses().filter_map(|node| node.default_retention.as_deref()).collect();
+        (values.len() > 1).then(|| {
+            let values = Vec::from_iter(values).join(", ");
+            format!(
+                "the nodes have different values of `default-retention` ({values}), and a new basin may get any of \
+                 them. Restart the nodes with the same value"
+            )
+        })
     }
 
     /// Returns a warning if only some nodes have a zone. That is no condition, because a rolling restart that sets the

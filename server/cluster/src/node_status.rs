@@ -74,6 +74,7 @@ fn local_status(key: Fingerprint, health: &Health, router: &Router) -> NodeStatu
         not_ready: health.readiness.check().err().map(|reason| reason.to_string()),
         not_ready_secs: health.readiness.not_ready_secs(),
         tier: health.tier().bucket_identity(),
+        default_retention: Some(health.default_retention.clone()),
         feature_level: feature_level::active(&router.registry_view()),
         started_at_ms: process::started_at_ms(),
         streams_count: Some(shards.iter().map(|shard| shard.streams_count).sum()),

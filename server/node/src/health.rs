@@ -44,6 +44,8 @@ pub struct Health {
     /// The certificates whose expiry is reported.
     pub certificates: CertificateWatcher,
     jwt: Option<Arc<JwtVerifier>>,
+    /// The value of `default-retention`, which `cluster status` compares with that of the other nodes.
+    pub default_retention: String,
     /// The latest events of this node.
     pub events: Arc<EventLog>,
     /// The latest result of the monitor of each drive.
@@ -58,13 +60,24 @@ impl Health {
         tier: Arc<TierHealth>,
         certificates: CertificateWatcher,
         jwt: Option<Arc<JwtVerifier>>,
+        default_retention: String,
     ) -> Self {
         let events = Arc::new(EventLog::new(NodeId(node.group_leaders().local_id().0)));
         events.info("started", format!("started with version {}", version::VERSION));
         let readiness = Arc::new(Readiness::new(node.leaders().is_some()));
         let free_space = Arc::new(FreeSpaceMonitor::new(&node.drives(), node.report().segment_bytes));
         let writes = Arc::default();
-        Self { node: Arc::downgrade(node), readiness, tier, certificates, jwt, events, writes, free_space }
+        Self {
+            node: Arc::downgrade(node),
+            readiness,
+            tier,
+            certificates,
+            jwt,
+            default_retention,
+            events,
+            writes,
+            free_space,
+        }
     }
 
     /// Reports the outages, stalls and log usage of the drives, and measures their free space, until the sender of

@@ -250,7 +250,7 @@ settings! {
     storage_class: StorageClass = StorageClass::Native, "storage-class", "MILLRACE_STORAGE_CLASS";
     /// Time for which the streams of a new basin keep their records, such as 30d or `infinite`. It is copied into a
     /// basin at its creation, so a change affects no existing basin. Kafka topics use their `retention.ms` instead.
-    /// Must be the same on all nodes
+    /// Must be the same on all nodes; `cluster status` warns otherwise
     default_retention: Retention = Retention::DEFAULT, "default-retention", "MILLRACE_DEFAULT_RETENTION";
     /// Number of shards for each of the Standard and Express storage classes, from 1 to 9. New streams are spread over
     /// the shards, and the shards over the nodes. Each shard writes its own objects. Must be the same on all nodes, and

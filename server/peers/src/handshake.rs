@@ -270,6 +270,8 @@ pub struct NodeStatus {
     pub address_hints: Vec<(Fingerprint, AddressHint)>,
     /// The identity of the node's tier bucket. Empty if the node has no tier, and `None` while it is unknown.
     pub tier: Option<String>,
+    /// The node's value of `default-retention`, once it serves.
+    pub default_retention: Option<String>,
     /// The groups that the node leads and serves.
     pub led_groups: Vec<LedGroup>,
     /// The groups for which the node is installing a snapshot.
@@ -351,6 +353,7 @@ impl NodeStatus {
             address_hints: Vec::new(),
             unreachable_secs: Vec::new(),
             tier: None,
+            default_retention: None,
             led_groups: Vec::new(),
             installing_snapshots: Vec::new(),
             feature_level: FEATURE_LEVEL_BASE,

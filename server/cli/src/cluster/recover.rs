@@ -89,7 +89,7 @@ async fn recover_data(data: &Path, args: &RecoverArgs, output: OutputArgs) -> an
     } else if has_work {
         confirm_and_execute(&mut client, &lost, &groups, args).await?;
         let count = format_count(groups.len() as u64, "group");
-        format!("recovered {count}; `millrace cluster status` shows how the replicas are rebuilt")
+        format!("recovered {count}; now add nodes in place of the lost ones, and follow `millrace cluster status`")
     } else {
         // An earlier run may have been interrupted.
         await_recovery(&mut client, &ClusterMap::default(), &[]).await?;

@@ -210,6 +210,18 @@ fn a_node_without_a_zone_causes_a_warning_only_if_others_have_one() {
 }
 
 #[test]
+fn different_default_retentions_cause_a_warning() {
+    let mut cluster = Cluster::new(3);
+    let mut survey = cluster.survey();
+    for (retention, warnings_count) in [("7d", 0), ("infinite", 1)] {
+        survey.record(NodeId(2), Ok(NodeStatus { default_retention: Some("7d".into()), ..cluster.status(2) }));
+        survey.record(NodeId(3), Ok(NodeStatus { default_retention: Some(retention.into()), ..cluster.status(3) }));
+        assert_eq!(build(&survey).warnings.len(), warnings_count);
+    }
+    assert!(build(&survey).warnings[0].contains("`default-retention` (7d, infinite)"));
+}
+
+#[test]
 fn more_shards_than_replicas_cause_a_warning_that_does_not_affect_the_health() {
     let [enough, too_few] = [18, 19].map(|nodes_count| {
         let mut cluster = Cluster::new(nodes_count);
