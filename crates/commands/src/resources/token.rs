@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use api::Code;
 use model::grant::ResourceKind;
 use model::{Operation, Operations};
 use serde_json::{Value, json};
@@ -9,7 +10,7 @@ use serde_json::{Value, json};
 use super::listing::{Listing, PageArgs};
 use super::manager::{ConfirmArgs, Manager, ManagerArgs, cell};
 use super::role::{Permissions, Role};
-use crate::http::{Request, encode};
+use crate::http::{HttpError, Request, encode};
 use crate::output::{self, CommandError, EXIT_USAGE, escape, format_timestamp};
 
 /// The arguments of `token`.
@@ -94,7 +95,7 @@ pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
         TokenCommand::Issue(issue) => {
             let id = escape(&issue.id);
             let request = Request::post("/v1/access-tokens").json(&issue.to_json()?);
-            let issued = manager.call(&format!("issue access token {id}"), &request).await?;
+            let issued = manager.call(&format!("issue access token {id}"), &request).await.map_err(hint_at_scope)?;
             output::note(&format!("issued access token {id}; store its secret now, because it cannot be shown again"));
             manager.output.print(&issued, || escape(&cell(&issued["access_token"])))
         }
@@ -106,9 +107,20 @@ pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
             let id = escape(&id);
             confirm.ask(&format!("Revoke access token {id}?"))?;
             manager.call(&format!("revoke access token {id}"), &request).await?;
-            manager.output.print(&json!({ "revoked": true }), || format!("revoked access token {id}"))
+            manager.output.print(&json!({ "revoked": true }), || {
+                format!("revoked access token {id}; the tokens that it has issued remain valid")
+            })
         }
     }
+}
+
+/// Advises a client that may not issue a token to request less, because the defaults request every name.
+fn hint_at_scope(error: anyhow::Error) -> anyhow::Error {
+    if error.downcast_ref().and_then(HttpError::code) != Some(Code::PermissionDenied) {
+        return error;
+    }
+    let hint = "a token gets only permissions that its issuer has; --basins and --streams default to `*`";
+    CommandError::new(format!("{error:#}")).hint(hint).into()
 }
 
 impl IssueArgs {
