@@ -43,7 +43,7 @@ const NODE_COLUMNS: Column<ClusterNode>[] = [
   { title: "Replicas", kind: "number", cell: (node) => formatNumber(node.replicas.length) },
   { title: "Leads", kind: "number", cell: (node) => formatCount(node.leads.length, "group") },
   { title: "Streams", kind: "number", cell: (node) => formatNumber(node.streams_count) },
-  { title: "Disk", cell: ({ disk }) => (disk ? <Disk {...disk} /> : MISSING) },
+  { title: "Log", cell: ({ disk }) => (disk ? <Disk {...disk} /> : MISSING) },
   {
     title: "Tier backlog",
     cell: ({ tier }) =>

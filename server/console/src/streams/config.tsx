@@ -21,7 +21,8 @@ export interface BasinConfig {
   create_stream_on_read?: boolean;
 }
 
-const FOREVER = "forever";
+/** The words for a retention without a limit. The first is that of the commands. */
+const INFINITE = ["infinite", "forever"];
 
 /** The fields that a partition has from its topic, or that would remove it from the topic. */
 const TOPIC_FIELDS = ["age", "bytes", "mode", "key_header", "empty"];
@@ -44,7 +45,7 @@ export function StreamFields({ config, isPartition }: { config: StreamConfig; is
   ];
   return (
     <div class="columns">
-      <TextField label="Retention time" {...field("age")} placeholder="Default" hint="Such as 12h, 7d or forever." />
+      <TextField label="Retention time" {...field("age")} placeholder="Default" hint="Such as 12h, 7d or infinite." />
       <TextField label="Retention size" {...field("bytes")} placeholder="No limit" hint="Such as 500MiB or 10GiB." />
       <SelectField label="Timestamps" {...field("mode")} options={modes} />
       <SelectField label="Timestamps in the future" {...field("uncapped")} options={futures} />
@@ -133,7 +134,7 @@ function changed(before: Record<string, unknown>, after: Record<string, unknown>
 function textsOf({ retention_policy: retention, timestamping, ...config }: StreamConfig) {
   return {
     storage_class: config.storage_class ?? "",
-    age: !retention ? "" : "age" in retention ? quantityText(retention.age, SECONDS) : FOREVER,
+    age: !retention ? "" : "age" in retention ? quantityText(retention.age, SECONDS) : "infinite",
     bytes: quantityText(config.retention_bytes, BYTES),
     mode: timestamping?.mode ?? "",
     uncapped: String(timestamping?.uncapped ?? ""),
@@ -145,7 +146,7 @@ function textsOf({ retention_policy: retention, timestamping, ...config }: Strea
 function fromTexts(config: StreamConfig, text: (name: string) => string) {
   const optional = <T,>(name: string, parse: (text: string) => T) => (text(name) ? parse(text(name)) : null);
   const retention = (age: string) =>
-    age.trim().toLowerCase() === FOREVER
+    INFINITE.includes(age.trim().toLowerCase())
       ? { infinite: {} }
       : { age: parseQuantity(age, SECONDS, "The retention time") };
   // The server replaces all compaction settings together, so those without a field are sent back.
