@@ -225,6 +225,14 @@ class Cluster:
     def wait_until_healthy(self):
         wait_until(self.is_healthy, "a healthy cluster", 120, 0.3)
 
+    def start_with_fixed_placement(self):
+        """Starts the cluster, and pauses the balancer once every node has its part of the replicas."""
+        self.start()
+        wait_until(lambda: all(self.data_groups().values()), "every node has replicas", 300, 0.3)
+        self.wait_until_settled()
+        self.manage("balance", "pause")
+        return self.wait_until_settled()
+
     def wait_until_settled(self, interval=0.3):
         """Waits until the cluster is healthy, every node has a fair part of its zone's replicas, and none moves."""
 

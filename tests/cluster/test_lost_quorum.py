@@ -31,15 +31,6 @@ def one_stream_per_group(cluster):
     return acknowledged, names
 
 
-def start_balanced(cluster):
-    """Starts the cluster, and returns the data groups of each node once they no longer move."""
-    cluster.start()
-    wait_until(lambda: all(cluster.data_groups().values()), "every node has replicas", 300, 0.3)
-    cluster.wait_until_settled()
-    cluster.manage("balance", "pause")
-    return cluster.wait_until_settled().data_groups()
-
-
 @pytest.mark.smoke
 def test_one_survivor_of_three_serves_again_and_the_lost_nodes_cannot_return(tmp_path, driver):
     cluster = Cluster(tmp_path, driver, ARGUMENTS)
@@ -115,7 +106,7 @@ def test_a_recovery_without_the_metadata_group_rejects_the_cursors_of_lost_recor
     cluster = Cluster(tmp_path, driver, ARGUMENTS, nodes=5, zones=5)
     cluster.groups_count = 4
     try:
-        groups = start_balanced(cluster)
+        groups = cluster.start_with_fixed_placement().data_groups()
         acknowledged, names = one_stream_per_group(cluster)
         survivor, *lost = (node for node in cluster.nodes if 1 in groups[node])
         client = next(node for node in cluster.nodes if 1 not in groups[node])
@@ -149,7 +140,7 @@ def test_only_the_groups_of_two_lost_nodes_are_recovered_and_rebuilt(tmp_path, d
     cluster = Cluster(tmp_path, driver, ARGUMENTS, nodes=6, zones=3)
     cluster.groups_count = 12
     try:
-        groups = start_balanced(cluster)
+        groups = cluster.start_with_fixed_placement().data_groups()
         first, (acknowledged, _) = cluster.nodes[0], one_stream_per_group(cluster)
         lost = max(
             itertools.combinations(cluster.nodes[1:], 2), key=lambda pair: len(groups[pair[0]] & groups[pair[1]])
@@ -183,7 +174,7 @@ def test_a_group_without_a_survivor_restarts_empty_only_on_request(tmp_path, dri
     cluster = Cluster(tmp_path, driver, ARGUMENTS, nodes=9, zones=3)
     cluster.groups_count = 12
     try:
-        groups = start_balanced(cluster)
+        groups = cluster.start_with_fixed_placement().data_groups()
         acknowledged, names = one_stream_per_group(cluster)
         metadata_voters = {node for node in cluster.nodes if 0 in cluster.member(node)["replicas"]}
         holders = [[node for node in cluster.nodes if group in groups[node]] for group in names]
@@ -214,7 +205,7 @@ def test_groups_with_a_quorum_write_more_than_a_log_while_two_of_nine_nodes_are_
     tier = ["--tier", f"file:{tmp_path / 'tier'}", "--tier-flush-secs", "2"]
     cluster = Cluster(tmp_path, driver, [*ARGUMENTS, *tier], nodes=9, zones=3)
     try:
-        groups = start_balanced(cluster)
+        groups = cluster.start_with_fixed_placement().data_groups()
         cluster.manage("set", "repair-delay", "1h")
         acknowledged, names = one_stream_per_group(cluster)
         dead = max(itertools.combinations(cluster.nodes, 2), key=lambda pair: len(groups[pair[0]] & groups[pair[1]]))

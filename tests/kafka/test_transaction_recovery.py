@@ -144,11 +144,7 @@ def five_nodes(tmp_path, driver):
     cluster = KafkaCluster(tmp_path, driver, nodes=5, zones=5)
     cluster.groups_count = 6
     try:
-        cluster.start()
-        wait_until(lambda: all(cluster.data_groups().values()), "every node has replicas", 300, 0.3)
-        cluster.wait_until_settled()
-        cluster.manage("balance", "pause")
-        yield cluster.wait_until_settled()
+        yield cluster.start_with_fixed_placement()
     finally:
         cluster.__exit__()
 
