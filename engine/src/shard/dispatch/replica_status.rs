@@ -24,7 +24,7 @@ impl Shard {
             ReplicaStatus {
                 state: self.replica_state(group),
                 has_leader: group.replica.leader().is_some(),
-                bytes: group.sizes.frames_bytes(group.applied.streams.usage.total()).min(bytes_max),
+                bytes: group.retained_bytes().min(bytes_max),
                 written_bytes: group.sizes.written_bytes,
                 in_sync: group.leader_state.as_ref().map(|_| group.replica.in_sync(now.mono_us).collect()),
                 learner_lag_entries: learner_lag_entries(group),

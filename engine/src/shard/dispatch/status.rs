@@ -1,5 +1,6 @@
 //! Reports on a whole shard: statistics, replication status, debug output and invariant checks.
 
+use crate::shard::groups::group::Group;
 use crate::shard::log::space::cleaner_reserve_bytes;
 use crate::shard::raft::status::{ReplicationStatus, SnapshotProgress};
 use crate::shard::stats::ShardStats;
@@ -37,7 +38,7 @@ impl Shard {
         let compaction_reserve_bytes = self.log.compaction_reserve_bytes();
         let free_bytes = usage.free_bytes.saturating_sub(cleaner_reserve_bytes + compaction_reserve_bytes);
         let tier_pending_upload_bytes = tier.tier_pending_upload_bytes(&self.cx.config, &self.log, indexer);
-        let retained = self.groups.iter().map(|group| group.sizes.frames_bytes(group.applied.streams.usage.total()));
+        let retained = self.groups.iter().map(Group::retained_bytes);
         let live_bytes_max = if self.cx.config.has_tier { tier_pending_upload_bytes } else { u64::MAX };
         let led = self.groups.iter().filter(|group| group.leader_state.is_some()).map(|group| &group.applied.streams);
         ShardStats {

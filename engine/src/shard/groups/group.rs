@@ -389,6 +389,11 @@ impl Group {
         }
     }
 
+    /// Returns the approximate bytes of the frames of all retained records, wherever they are stored.
+    pub(crate) fn retained_bytes(&self) -> u64 {
+        self.sizes.frames_bytes(self.applied.streams.usage.total())
+    }
+
     /// Returns true if an entry that is durable here has been uncommitted for so long that its requests have timed out.
     pub(crate) fn is_commit_stalled(&self, now_us: u64) -> bool {
         let oldest = self.log.iter().find(|entry| entry.index > self.committed);
