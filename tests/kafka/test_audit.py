@@ -203,7 +203,7 @@ def test_a_full_log_allows_a_deletion_and_records_it_afterwards(start_node):
 def test_a_flood_of_changes_is_refused_and_delays_no_other_principal(start_node):
     server = start_node("--audit-log", "--audit-change-rate", "100", root_token=ROOT)
     basin = create_basin(server)
-    lead = {"access_tokens": {"prefix": "team."}, "ops": ["issue-access-token"]}
+    lead = {"access_tokens": {"prefix": "team."}, "ops": ["issue-access-token", "revoke-access-token"]}
     (noisy_id, noisy), (quiet_id, quiet) = issue(server, lead), issue(server)
     issued = server.basin(token=noisy).send("POST", "/access-tokens", {"id": "team.a", "scope": EVERYTHING})
     name = server.basin(basin).create_stream(name="s" * 512).name
@@ -219,6 +219,7 @@ def test_a_flood_of_changes_is_refused_and_delays_no_other_principal(start_node)
     assert applied_count >= 25 and refusal.status == 429 and "audit-change-rate" in refusal.json()["message"]
     assert int(refusal.headers["retry-after-ms"]) > 0
     assert 429 in [change(issued.json()["access_token"]).status for _ in range(10)], "a token has its issuer's rate"
+    assert server.basin(token=noisy).send("DELETE", "/access-tokens/team.a").status == 204, "a revocation is free"
     assert change(quiet).status == 200 and all(change(ROOT).status == 200 for _ in range(60))
     await_event(server, "changes", principal=quiet_id)
     assert len(events(server, "changes", principal=noisy_id, operation="reconfigure-stream")) == applied_count

@@ -380,3 +380,15 @@ def test_shares_apply_on_every_node_of_a_cluster(start_cluster):
     on_each_node = [Client(node, noisy.name, noisy.secret, noisy.prefix) for node in cluster.nodes]
     assert len(fill(Basins(root), on_each_node)) == 16
     assert not any(map(Basins(root).take, on_each_node)) and Basins(root).take(quiet)
+
+
+def test_a_team_lead_can_revoke_the_token_that_holds_all_its_connections(start_node):
+    server = start_node("--workers", 1, "--connections-max", 20, root_token=ROOT)
+    lead = Client(server, "root", ROOT, "").issue("team.lead", "team.")
+    leaked = lead.issue("team.leaked", "team.")
+    held = list(iter(lambda: Connections(lead).take(leaked), None))
+    assert not is_taken(lead.http.send("GET", "/access-tokens"))
+    assert lead.http.send("DELETE", "/access-tokens/team.leaked").status == 204
+    wait_until(lambda: is_taken(lead.http.send("GET", "/access-tokens")), "the connections are freed")
+    for connection in held:
+        connection.close()

@@ -257,7 +257,7 @@ async fn route_request(
         | Route::Consumer(_)
         | Route::ConsumerCommit(_)
         | Route::Subscription
-        | Route::DefaultLocation => match worker.authenticate(&parts.headers, connection).await {
+        | Route::DefaultLocation => match authenticate(worker, connection, parts, &route).await {
             Ok(access) => serve_v1(worker, connection, parts, body, route, &access).await.map_err(|mut error| {
                 access.strip_prefix_from_error(&mut error);
                 error
@@ -269,6 +269,20 @@ async fn route_request(
         },
     };
     (row, result)
+}
+
+/// Authenticates a request. A revocation frees the shares that a token has with its issuer, so it needs none of them.
+async fn authenticate(
+    worker: &Worker,
+    connection: &ClientConnection,
+    parts: &Parts,
+    route: &Route<'_>,
+) -> Result<Access, ApiError> {
+    let access = worker.services.authenticate(&parts.headers, &connection.token_cache).await?;
+    // A connection beyond its share still closes after this request.
+    let admitted = worker.admit(&access, connection);
+    let is_revocation = matches!(route, Route::AccessToken(_));
+    if is_revocation { Ok(access) } else { admitted.map(|()| access) }
 }
 
 /// Serves a `/v1` route for an authenticated client.

@@ -30,7 +30,9 @@ impl AuthorizedClient<'_> {
         let change = if audit::is_enabled() { describe(&self.client.0.router, op) } else { None };
         let Some(change) = change else { return Ok(None) };
         let change = change.by(self.access.principal().map(Principal::as_str), self.access.source());
-        Ok(Some(Box::new(change.admit(self.access.holder())?)))
+        // A revocation must be able to stop a token that uses up its issuer's rate. Each token has at most one.
+        let is_free = matches!(op, Op::RevokeToken { .. });
+        Ok(Some(Box::new(if is_free { change } else { change.admit(self.access.holder())? })))
     }
 }
 
