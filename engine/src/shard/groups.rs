@@ -391,6 +391,11 @@ impl Groups {
         self.groups.values().map(|g| g.applied.streams.len()).sum()
     }
 
+    /// Returns the number of streams that count towards `streams_max`.
+    pub(crate) fn pooled_streams_count(&self) -> usize {
+        self.groups.values().map(|g| g.applied.streams.counts().total()).sum()
+    }
+
     /// Returns true if `holder` may create a stream on a shard that can have `streams_max`.
     pub(crate) fn has_room_for_stream(&self, holder: Holder, streams_max: u64) -> bool {
         let capacity = usize::try_from(streams_max).unwrap_or(usize::MAX);

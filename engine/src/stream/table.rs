@@ -42,8 +42,7 @@ pub struct StreamTable {
     /// The size of `configs` at which unused configurations are next removed.
     configs_max: usize,
     generation: u32,
-    /// The number of streams of each holder.
-    counts: Usage,
+    counts: StreamCounts,
     producer_totals: ProducerTotals,
     backlogs: Backlogs,
     writer_totals: WriterTotals,
@@ -111,6 +110,32 @@ pub(crate) const fn generation_of(id: StreamId) -> u32 {
     (id.0 >> 32) as u32
 }
 
+/// The number of streams in a table.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct StreamCounts {
+    by_holder: Usage,
+    /// The parts of bases. Compaction never waits for room, so they would take that of other holders if they counted.
+    parts_count: usize,
+}
+
+impl StreamCounts {
+    fn add(&mut self, stream: &Stream) {
+        if stream.is_base {
+            self.parts_count += 1;
+        } else {
+            self.by_holder.take(stream.holder, 1);
+        }
+    }
+
+    fn subtract(&mut self, stream: &Stream) {
+        if stream.is_base {
+            self.parts_count -= 1;
+        } else {
+            self.by_holder.release(stream.holder, 1);
+        }
+    }
+}
+
 impl StreamTable {
     /// Adds a stream under its ID and name.
     ///
@@ -134,7 +159,7 @@ impl StreamTable {
         assert!(names.insert(stream.name.clone(), slot).is_none(), "stream names are unique");
         let cell = &mut self.slots[slot as usize];
         assert!(cell.is_none(), "a slot holds one stream");
-        self.counts.take(stream.holder, 1);
+        self.counts.add(&stream);
         self.producer_totals.add(&stream);
         self.backlogs.add(&stream);
         self.writer_totals.add(&stream);
@@ -186,7 +211,7 @@ impl StreamTable {
                 self.free.insert(slot_index);
                 continue;
             };
-            self.counts.take(stream.holder, 1);
+            self.counts.add(stream);
             self.usage.add(stream.basin, stream.index.metered_bytes());
             self.producer_totals.add(stream);
             self.backlogs.add(stream);
@@ -303,7 +328,7 @@ impl StreamTable {
         }
         self.free.insert(slot_of(id));
         self.compacted.remove(&slot_of(id));
-        self.counts.release(stream.holder, 1);
+        self.counts.subtract(&stream);
         self.producer_totals.subtract(&stream);
         self.backlogs.subtract(&stream);
         self.writer_totals.subtract(&stream);
@@ -420,12 +445,12 @@ impl StreamTable {
     /// Returns the number of streams.
     #[must_use]
     pub const fn len(&self) -> usize {
-        self.counts.total()
+        self.counts.by_holder.total() + self.counts.parts_count
     }
 
-    /// Returns the number of streams of each holder.
+    /// Returns the number of streams of each holder, without the parts of bases.
     pub(crate) const fn counts(&self) -> &Usage {
-        &self.counts
+        &self.counts.by_holder
     }
 
     /// Returns the number of streams of one basin.
@@ -489,7 +514,8 @@ impl StreamTable {
                 assert!(self.deadlines.contains(&(stream.deadline_s, slot_of(stream.id))), "a deadline is listed");
             }
         }
-        let counts: Usage = self.streams_from_slot(0).map(|(_, stream)| stream.holder).collect();
+        let mut counts = StreamCounts::default();
+        self.streams_from_slot(0).for_each(|(_, stream)| counts.add(stream));
         assert_eq!(counts, self.counts, "the counts match the streams");
         assert_eq!(self.names.values().map(BTreeMap::len).sum::<usize>(), self.len(), "every name belongs to a stream");
         let mut totals = ProducerTotals::default();

@@ -12,7 +12,7 @@ impl Shard {
         let (segments, reserve_count) = (self.log.segments(), self.log.reserve_count(replicator.persist_queue_bytes()));
         let used = Resources {
             segments: segments.needed_count(reserve_count) - tier.cached_segments_count(&self.cx.config, &self.log),
-            streams: self.groups.streams_count() as u64,
+            streams: self.groups.pooled_streams_count() as u64,
             keyed_rows_bytes: self.groups.data_rows_bytes() as u64,
         };
         ShardUsage { used, held_segments: segments.held_count(reserve_count) }

@@ -149,7 +149,7 @@ impl Groups {
 impl Step<'_> {
     /// Stages the creation of the next part of a pass that [`Groups::resolve_pass`] has accepted.
     ///
-    /// It may exceed `streams_max`, so that a client that reaches this limit does not stop everyone's compaction.
+    /// Parts do not count towards `streams_max`, so a client at that limit does not stop everyone's compaction.
     pub(crate) fn stage_base(&mut self, slot: GroupSlot, pass: PassId) -> Result<StreamId, Failure> {
         let group = &mut self.groups[slot];
         let index = group.next_index();

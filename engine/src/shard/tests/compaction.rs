@@ -171,11 +171,13 @@ fn streams_count(rig: &Rig) -> u64 {
 }
 
 #[test]
-fn a_pass_runs_at_the_limit_on_streams() {
+fn a_pass_runs_at_the_limit_on_streams_and_takes_no_room() {
     let mut rig = compacted(Rig::new(), eager());
     rig.shard.cx.streams_max = 1;
     append(&mut rig, &[("a", Some("0")), ("a", Some("1"))]);
     assert_eq!(compact(&mut rig), 1);
+    assert!(rig.shard.groups.has_room_for_stream(model::Holder::ROOT, 2));
+    assert_eq!(rig.shard.usage().streams, 1);
 }
 
 #[test]
