@@ -211,6 +211,30 @@ def test_a_recovery_ends_transactions_as_they_were_decided_or_else_aborts_and_li
 
 
 @pytest.mark.full
+@pytest.mark.timeout(600)
+def test_a_recovery_repeats_the_changes_to_topics_that_the_survivor_has_missed(five_nodes):
+    cluster = five_nodes
+    survivor, lost, rewound, _ = choose_loss(cluster)
+    altered = cluster.create_topic(48, config={"retention.ms": 3_600_000})
+    cluster.wait()
+    survivor.kill()
+    edit = {"name": "retention.ms", "config_operation": 0, "value": "-1"}
+    resource = {"resource_type": 2, "resource_name": altered, "configs": [edit]}
+    assert cluster.call("IncrementalAlterConfigs", 1, resources=[resource]).responses[0].error_code == 0
+    created = cluster.create_topic(48, config={"retention.ms": -1})
+    for node in lost:
+        node.kill()
+    survivor.spawn()
+    cluster.manage("recover", "--yes", *(node.peer for node in lost))
+    cluster.forget(*lost)
+
+    for topic in altered, created:
+        partition = next(n for n in range(48) if cluster.group_of(f"kafka-topics/{topic}/{n}") in rewound)
+        stream = cluster.stream(topic, partition)
+        wait_until(lambda: b"infinite" in stream.send("GET").body, f"a partition of {topic} has the new retention")
+
+
+@pytest.mark.full
 def test_a_snapshot_carries_open_and_aborted_transactions(start_cluster):
     cluster = start_cluster()
     topic, other_topic = cluster.create_topic(), cluster.create_topic()

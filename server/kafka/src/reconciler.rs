@@ -101,11 +101,18 @@ async fn prepare_term(services: &Services, term: u64) -> bool {
     if services.refresh_metadata(None).await.is_err() {
         return false;
     }
-    let is_stale = |topic: &&Arc<Topic>| {
+    let is_stale = |topic: &Topic| {
         let synced = topic.synced_term;
         synced > 0 && (restores_between(synced, term) > 0 || needs_renewal(synced, term))
     };
-    let stale: Vec<_> = services.router.registry_view().all_topics().filter(is_stale).cloned().collect();
+    resync_topics(services, is_stale).await
+}
+
+/// Gives each stale topic a new revision, so that the reconciler visits all of its partitions again.
+///
+/// Returns false if the call must be repeated.
+pub(crate) async fn resync_topics(services: &Services, is_stale: impl Fn(&Topic) -> bool) -> bool {
+    let stale: Vec<_> = services.router.registry_view().all_topics().filter(|topic| is_stale(topic)).cloned().collect();
     for topics in stale.chunks(TOPIC_REQUESTS_MAX as usize) {
         let resync = |topic: &Arc<Topic>| services.registry_request(topic.request(TopicChange::Resync, false));
         // A rejection means that the topic's basin is deleted.

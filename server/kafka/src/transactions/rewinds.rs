@@ -8,6 +8,8 @@
 //! 3. It fences the producers of the undecided transactions that may have lost records.
 //! 4. It ends each part as its coordinator decided. If that is unknown, it fences the producer and aborts the part.
 //!
+//! A recovered group can also have lost changes to its partitions, so all topics are synced again first.
+//!
 //! Every step can be repeated. The registry then records the rewinds, with the report for `millrace cluster recover`.
 
 mod participants;
@@ -29,6 +31,7 @@ use telemetry::clock::now_ms;
 
 use self::participants::{Found, Participants};
 use self::verdicts::Coordinators;
+use crate::reconciler::resync_topics;
 
 /// Ends the leftover transactions after each rewind, while this node leads group 0. Never returns.
 pub(crate) async fn end_after_each_rewind(worker: Rc<Worker>) {
@@ -36,6 +39,7 @@ pub(crate) async fn end_after_each_rewind(worker: Rc<Worker>) {
     let mut aborted = BTreeSet::new();
     // The rewinds in progress, and the time at which this node first saw them, in Unix milliseconds.
     let mut seen = None::<(Vec<u64>, u64)>;
+    let mut resynced_after = None;
     loop {
         tokio::time::sleep(if seen.is_some() { RETRY_INTERVAL } else { CHECK_INTERVAL }).await;
         let Some(rewinds) = unhandled_rewinds(services) else {
@@ -44,6 +48,10 @@ pub(crate) async fn end_after_each_rewind(worker: Rc<Worker>) {
         };
         seen.take_if(|(earlier, _)| *earlier != rewinds);
         let (_, seen_ms) = *seen.get_or_insert_with(|| (rewinds.clone(), now_ms()));
+        if resynced_after.as_ref() != Some(&rewinds) && !resync_after_recovery(services, &rewinds).await {
+            continue;
+        }
+        resynced_after = Some(rewinds.clone());
         match end_all(services, rewinds, seen_ms, &mut aborted).await {
             Ok(()) => {
                 aborted.clear();
@@ -65,6 +73,18 @@ fn unhandled_rewinds(services: &Services) -> Option<Vec<u64>> {
     let mut rewinds: Vec<u64> = std::iter::once(restores_between(0, term)).chain(recoveries).collect();
     while rewinds.pop_if(|last| *last == 0).is_some() {}
     (rewinds != services.router.registry_view().rewind_report().rewinds).then_some(rewinds)
+}
+
+/// Syncs all topics again if a data group has been recovered. The reconciler itself notices a rewind of group 0.
+///
+/// Returns false if the call must be repeated.
+async fn resync_after_recovery(services: &Services, rewinds: &[u64]) -> bool {
+    if services.refresh_metadata(None).await.is_err() {
+        return false;
+    }
+    let handled = Arc::clone(services.router.registry_view().rewind_report());
+    let is_recovered = (0..).zip(rewinds).skip(1).any(|(group, rewind)| *rewind != handled.rewind_of(group));
+    !is_recovered || resync_topics(services, |_| true).await
 }
 
 /// Makes one attempt for all basins, and records the report if it succeeds.
