@@ -48,9 +48,11 @@ impl Charge {
         self.grow_if(fit, bytes)
     }
 
-    /// Tries to add `bytes` for optional work. A failure does not trigger eviction.
+    /// Tries to add `bytes` for optional work. A failure does not trigger eviction, and waiters come first.
     pub fn try_grow_optional(&mut self, bytes: usize) -> bool {
-        self.grow_if(self.budget_client.fit(MemoryPool::of(self.category), bytes), bytes)
+        let pool = MemoryPool::of(self.category);
+        let is_promised = self.budget_client.budget.pool_state(pool).wait_queue.borrow().has_reservations();
+        (bytes <= super::SMALL_BYTES || !is_promised) && self.grow_if(self.budget_client.fit(pool, bytes), bytes)
     }
 
     fn grow_if(&mut self, fit: Fit, bytes: usize) -> bool {

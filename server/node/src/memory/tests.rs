@@ -56,6 +56,21 @@ fn a_basin_leaves_a_fifth_to_others_on_however_many_connections() {
 }
 
 #[test]
+fn a_running_session_does_not_overtake_one_that_waits_for_the_same_share() {
+    let (budget, _) = new_budget();
+    let (category, cx) = (MemoryCategory::Sessions, Context::from_waker(Waker::noop()));
+    let [running, starting] = [(); 2].map(|()| basin_client(&budget, 1));
+    let _others = basin_client(&budget, 1).force_charge(category, 2 * MIB);
+    let reply = running.force_charge(category, MIB / 2);
+    let mut waiter = MemoryWaiter::default();
+    assert!(waiter.poll(&starting, category, MIB / 4, &cx).is_pending());
+    drop(reply);
+    assert!(running.try_charge_optional(category, MIB / 2).is_none());
+    assert!(MemoryWaiter::default().poll(&running, category, MIB / 2, &cx).is_pending());
+    assert!(waiter.poll(&starting, category, MIB / 4, &cx).is_ready());
+}
+
+#[test]
 fn what_a_connection_already_holds_counts_for_its_latest_client() {
     let (budget, _) = new_budget();
     let connection = budget.connect();

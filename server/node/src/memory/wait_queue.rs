@@ -66,6 +66,12 @@ impl WaitQueue {
         self.is_blocked
     }
 
+    /// Returns true if memory has been promised to waiters that have not taken it yet. A running session would
+    /// otherwise take back what it has just released, and starve those that wait for the same holder's share.
+    pub(super) const fn has_reservations(&self) -> bool {
+        self.reserved_bytes > 0
+    }
+
     /// Reserves up to `free` bytes for the next waiters and returns their wakers. Scans a bounded number of entries,
     /// and resumes there on the next call.
     pub(super) fn wake_next(&mut self, free: usize, mut fit: impl FnMut(&QueueEntry, usize) -> Fit) -> Vec<Waker> {
@@ -163,10 +169,11 @@ impl MemoryWaiter {
                 let waiter = queue.waiting.get(&slot.number).expect("a slot refers to a queued waiter");
                 (waiter.state == WaiterState::Woken, waiter.evict_from)
             }
-            None => (
-                bytes <= super::SMALL_BYTES || !pool_state.wait_queue.borrow().is_blocked,
-                now + self.eviction_delay_secs,
-            ),
+            None => {
+                let queue = pool_state.wait_queue.borrow();
+                let is_first = !queue.is_blocked() && !queue.has_reservations();
+                (bytes <= super::SMALL_BYTES || is_first, now + self.eviction_delay_secs)
+            }
         };
         let fit = budget_client.fit(pool, bytes);
         if is_eligible && fit == Fit::Yes {
