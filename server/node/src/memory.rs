@@ -380,7 +380,8 @@ impl BudgetClient {
         charge
     }
 
-    /// Charges `bytes`, waiting briefly if necessary.
+    /// Charges `bytes`, waiting briefly if necessary. A new read session waits longer while the queue advances, because
+    /// all running sessions queue for their next reply too.
     ///
     /// # Errors
     /// 429 if the memory does not become available in time.
@@ -388,7 +389,19 @@ impl BudgetClient {
         if let Some(charge) = self.try_charge(category, bytes) {
             return Ok(charge);
         }
-        tokio::time::timeout(MEMORY_WAIT_MAX, self.charge(category, bytes)).await.map_err(|_| memory_busy_error())
+        let served_total = || self.budget.pool_state(MemoryPool::of(category)).wait_queue.borrow().served_total();
+        let waits_count = if category == MemoryCategory::Sessions { SESSION_WAITS_MAX } else { 1 };
+        let mut charging = std::pin::pin!(self.charge(category, bytes));
+        for _ in 0..waits_count {
+            let served_before = served_total();
+            if let Ok(charge) = tokio::time::timeout(MEMORY_WAIT_MAX, &mut charging).await {
+                return Ok(charge);
+            }
+            if served_total() == served_before {
+                break;
+            }
+        }
+        Err(memory_busy_error())
     }
 
     /// Charges `bytes`, waiting as long as necessary. The caller must have a timeout.
@@ -474,5 +487,7 @@ pub(crate) const REQUEST_BYTES: usize = 9 << 10;
 const SMALL_BYTES: usize = 64 << 10;
 /// Time that a request waits for memory before it gets a 429.
 const MEMORY_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(2);
+/// The number of such waits for a new read session. Together they stay below the 20 s after which clients give up.
+const SESSION_WAITS_MAX: usize = 5;
 /// Retry delay that is sent to a client when memory is exhausted.
 const RETRY_AFTER_MS: u32 = 100;

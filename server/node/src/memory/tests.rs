@@ -70,6 +70,24 @@ fn a_running_session_does_not_overtake_one_that_waits_for_the_same_share() {
     assert!(waiter.poll(&starting, category, MIB / 4, &cx).is_ready());
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_new_session_waits_for_as_long_as_the_queue_advances() {
+    let (budget, _) = new_budget();
+    let category = MemoryCategory::Sessions;
+    let _others = budget.connect().force_charge(category, 2 * MIB);
+    let session = async || {
+        let charge = budget.connect().charge_or_wait(category, MIB).await;
+        tokio::time::sleep(MEMORY_WAIT_MAX * 3 / 4).await;
+        charge.is_ok()
+    };
+    assert_eq!(futures_util::future::join_all((0..5).map(|_| session())).await, [true; 5]);
+
+    let _stalled = budget.connect().force_charge(category, MIB);
+    let started = tokio::time::Instant::now();
+    assert!(budget.connect().charge_or_wait(category, MIB).await.is_err());
+    assert_eq!(started.elapsed(), MEMORY_WAIT_MAX);
+}
+
 #[test]
 fn what_a_connection_already_holds_counts_for_its_latest_client() {
     let (budget, _) = new_budget();

@@ -21,6 +21,8 @@ pub(super) struct WaitQueue {
     reserved_bytes: usize,
     /// True if the next waiter needs more than is free.
     is_blocked: bool,
+    /// The number of waiters that have received their memory.
+    served_total: u64,
 }
 
 pub(super) struct QueueEntry {
@@ -59,6 +61,10 @@ struct WaitSlot {
 impl WaitQueue {
     pub(super) fn is_empty(&self) -> bool {
         self.waiting.is_empty()
+    }
+
+    pub(super) const fn served_total(&self) -> u64 {
+        self.served_total
     }
 
     /// Returns true if new charges must join the queue.
@@ -178,6 +184,7 @@ impl MemoryWaiter {
         let fit = budget_client.fit(pool, bytes);
         if is_eligible && fit == Fit::Yes {
             let charge = budget_client.force_charge(category, bytes);
+            pool_state.wait_queue.borrow_mut().served_total += u64::from(self.slot.is_some());
             self.leave();
             return Poll::Ready(charge);
         }
