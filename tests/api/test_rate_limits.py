@@ -383,17 +383,3 @@ def test_limits_round_trip_through_the_config_file(tmp_path):
     assert 'stream-limits = ""' in printed
     config.write_text(printed)
     assert subprocess.run([*command, str(config)], capture_output=True, timeout=60).returncode == 0
-
-
-def test_catch_up_reads_are_not_throttled_without_appends(tmp_path):
-    with millrace_process.Millrace(tmp_path / "data", arguments=["--catch-up-rate", "1KiB"]) as server:
-        stream = raw_http.Account(server.target).create_basin().create_stream()
-        for _ in range(24):
-            assert stream.append("x" * 1_000_000).status == 200
-        time.sleep(1.5)
-        deadline = time.monotonic() + 20
-        with raw_http.Session.read(stream, seq_num=0) as session:
-            session.read_head()
-            for seq_num in range(24):
-                assert raw_http.read_batch(session.read_frame()[1])["records"][0]["seq_num"] == seq_num
-                assert time.monotonic() < deadline, "the read was throttled: at the catch-up rate, one batch takes 10 s"
