@@ -110,6 +110,31 @@ def test_a_node_is_added_and_the_first_one_is_removed(tmp_path, nodes_count):
         assert succeed(lambda: stream.read(seq_num=0)).json()["records"][0]["body"] == "kept"
 
 
+def test_each_node_has_its_own_directory_on_each_drive(tmp_path):
+    folder, drives = tmp_path / "cluster", [tmp_path / "a", tmp_path / "b"]
+    for drive in drives:
+        drive.mkdir()
+    with foreground(folder, flags=["--groups", "6", "--drives", f"{drives[0]},{drives[1]}"]) as (_, banner):
+        stream = create_stream(endpoint(banner))
+        succeed(lambda: stream.append("kept"))
+        assert len(control(folder, "add")["nodes"]) == 4
+        nodes = control(folder, "remove", "1")["nodes"]
+        control(folder, "down")
+    for index, drive in enumerate(drives):
+        (own,) = drive.iterdir()
+        assert str(own) in banner
+        assert sorted(map(str, own.iterdir())) == [node["drives"][index] for node in nodes]
+        assert len(list(own.glob("node-*/millrace-drive.toml"))) == 3
+
+    changed = millrace("cluster", "dev", "--dir", folder, *ports(), "--", "--drives", drives[0])
+    assert changed.returncode == 2 and "other drives" in changed.stderr, changed
+    taken = millrace("cluster", "dev", "--dir", tmp_path / "other", *ports(), "--", "--drives", nodes[0]["drives"][0])
+    assert taken.returncode == 2 and "belongs to a Millrace node" in taken.stderr, taken
+    with foreground(folder) as (_, banner):
+        stream = raw_http.Basin(endpoint(banner), "dev-basin").stream("log")
+        assert succeed(lambda: stream.read(seq_num=0)).json()["records"][0]["body"] == "kept"
+
+
 def test_a_node_is_added_to_a_cluster_with_access_tokens(tmp_path):
     with foreground(tmp_path, "--nodes", "1", flags=["--groups", "6", "--root-token", "root-token-of-the-test"]):
         assert len(control(tmp_path, "add")["nodes"]) == 2

@@ -17,6 +17,7 @@ pub mod redact;
 mod resources;
 pub mod retention;
 mod runtime;
+pub mod serve_flags;
 pub mod signals;
 pub mod size;
 mod time;

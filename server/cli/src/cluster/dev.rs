@@ -10,6 +10,7 @@ mod node;
 mod supervisor;
 mod watchdog;
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io::Read as _;
 use std::net::SocketAddr;
@@ -71,8 +72,8 @@ struct StartOptions {
     /// Delay each message between nodes by this time, with up to 40 % of jitter, to simulate availability zones
     #[arg(long, value_name = "MICROSECONDS", value_parser = value_parser!(u32).range(1..=1_000_000))]
     lag: Option<u32>,
-    /// Further flags of `millrace serve` for every node, in which `{host}` stands for the node's IP address. The nodes
-    /// ignore MILLRACE_* environment variables
+    /// Further flags of `millrace serve` for every node, in which `{host}` stands for the node's IP address. With
+    /// `--drives`, each node gets a new subdirectory of every drive. The nodes ignore MILLRACE_* environment variables
     #[arg(last = true, value_name = "FLAGS")]
     serve_flags: Vec<OsString>,
 }
@@ -124,11 +125,13 @@ fn banner(cluster: &Description, args: &DevArgs) -> String {
         format!("  node {number}   {zone}   {endpoint}   Kafka {kafka}   peers {peer}\n")
     };
     let rows: String = nodes.iter().map(row).collect();
+    let drives: BTreeSet<&Path> = nodes.iter().flat_map(|node| &node.drives).filter_map(|it| it.parent()).collect();
+    let drives: String = drives.iter().map(|drive| format!("\nIt also has data in {}.", drive.display())).collect();
     let token = if args.options.has_serve_flag("--root-token") { "  # the root token" } else { "any" };
     let flag = if args.dir == Path::new(DIR_DEFAULT) { String::new() } else { format!(" --dir {dir}") };
     let stop = if args.detach { format!("run `millrace cluster dev down{flag}`") } else { "press Ctrl-C".to_owned() };
     format!(
-        "A cluster of {count} is ready. Its data and logs are in {dir}.\n\n  \
+        "A cluster of {count} is ready. Its data and logs are in {dir}.{drives}\n\n  \
          HTTP     {endpoint}\n  Kafka    {kafka}\n  Console  {console}\n\n\
          These addresses belong to a load balancer. The nodes are at:\n\n{rows}\n\
          export S2_ACCOUNT_ENDPOINT={endpoint} S2_BASIN_ENDPOINT={endpoint} S2_ACCESS_TOKEN={token}\n\n\

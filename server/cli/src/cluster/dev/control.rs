@@ -92,6 +92,8 @@ pub(super) struct NodeDescription {
     pub(super) kafka: SocketAddr,
     pub(super) peer: SocketAddr,
     pub(super) data: PathBuf,
+    /// The node's directory on each drive.
+    pub(super) drives: Vec<PathBuf>,
     pub(super) log: PathBuf,
 }
 

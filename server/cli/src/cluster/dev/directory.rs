@@ -1,13 +1,15 @@
 //! The directory of a development cluster.
 //!
 //! ```text
-//! DIR/dev-cluster.json    the numbers of the nodes, and their peer port
+//! DIR/dev-cluster.json    the numbers of the nodes, their peer port and their drives
 //! DIR/control.sock        the supervisor's socket
 //! DIR/join-secret         the nodes' join secret
 //! DIR/node-N/             the data directory of node N
 //! DIR/node-N.log          its output
 //! DIR/node-N.FAULT        enables an injected fault while it exists
 //! ```
+//!
+//! With `--drives`, node N also has `DRIVE/millrace-dev-ID/node-N/` on each drive. The ID is random.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, TryLockError};
@@ -38,15 +40,25 @@ pub(super) struct Layout {
     pub(super) peer_port: u16,
     /// True until the first nodes have formed the cluster.
     pub(super) is_forming: bool,
+    /// The cluster's own directory on each drive. A path may contain `{host}`.
+    #[serde(default)]
+    pub(super) drives: Vec<PathBuf>,
 }
 
 /// The maximum number of nodes. Node N has the address 127.0.0.1N.
 pub(super) const NODES_MAX: u8 = 9;
 
 impl Layout {
-    /// Returns the layout of a cluster that does not exist yet.
-    pub(super) const fn new(nodes: u8, peer_port: u16) -> Self {
-        Self { nodes, removed: BTreeSet::new(), peer_port, is_forming: true }
+    /// Returns the layout of a cluster that does not exist yet. `drives` are the directories in `--drives`.
+    pub(super) fn new(nodes: u8, peer_port: u16, drives: &[PathBuf]) -> io::Result<Self> {
+        let name = format!("millrace-dev-{:016x}", u64::from_le_bytes(random()?));
+        let drives = drives.iter().map(|drive| drive.join(&name)).collect();
+        Ok(Self { nodes, removed: BTreeSet::new(), peer_port, is_forming: true, drives })
+    }
+
+    /// Returns the directories that were in `--drives` when the cluster was created.
+    pub(super) fn named_drives(&self) -> Vec<PathBuf> {
+        self.drives.iter().filter_map(|drive| drive.parent().map(Path::to_owned)).collect()
     }
 
     /// Returns the numbers of the nodes, in order.

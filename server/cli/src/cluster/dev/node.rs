@@ -1,6 +1,6 @@
 //! One node of a development cluster: its addresses, its command line and its process.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt as _;
@@ -9,6 +9,8 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
+use commands::serve_flags;
+use engine::driver::add_drives;
 use rustix::process::{Pid, Signal, kill_process};
 use telemetry::log_tail;
 
@@ -22,6 +24,7 @@ pub(super) struct NodeSettings {
     pub(super) kafka_port: u16,
     /// The delay in microseconds, if a proxy listens on each node's peer address.
     pub(super) lag_us: Option<u32>,
+    /// The user's flags, without `--drives`.
     pub(super) serve_flags: Vec<OsString>,
 }
 
@@ -50,6 +53,8 @@ pub(super) struct Node {
     /// The address on which the node listens for them. It differs from `peer` behind a delay proxy.
     pub(super) peer_listen: SocketAddr,
     data: PathBuf,
+    /// The node's directory on each drive, two levels below the one that the user has named.
+    drives: Vec<PathBuf>,
     join_secret_file: PathBuf,
     process: Option<Child>,
     is_paused: bool,
@@ -59,17 +64,40 @@ impl Node {
     /// Returns a node that is not running yet. `dir` is the cluster's directory.
     pub(super) fn new(number: u8, dir: &Path, settings: &NodeSettings) -> Self {
         let peer_host = if settings.lag_us.is_some() { Ipv4Addr::new(127, 0, 0, 20 + number) } else { host(number) };
+        let name = format!("node-{number}");
+        let own_drive = |drive: &PathBuf| Path::new(&with_host(drive.as_os_str(), number)).join(&name);
         Self {
             number,
             http: (host(number), settings.port).into(),
             kafka: (host(number), settings.kafka_port).into(),
             peer: (host(number), settings.layout.peer_port).into(),
             peer_listen: (peer_host, settings.layout.peer_port).into(),
-            data: dir.join(format!("node-{number}")),
+            data: dir.join(&name),
+            drives: settings.layout.drives.iter().map(own_drive).collect(),
             join_secret_file: dir.join(JOIN_SECRET_FILE),
             process: None,
             is_paused: false,
         }
+    }
+
+    /// Checks the directories in which a new node will create its drives.
+    pub(super) fn check_drives(&self) -> anyhow::Result<()> {
+        if self.data.exists() {
+            return Ok(());
+        }
+        self.drives.iter().filter_map(|drive| drive.parent()?.parent()).try_for_each(serve_flags::check_drive)
+    }
+
+    /// Creates and labels the drives of a new node. A drive that disappears later is missing, as on a real machine.
+    fn create_drives(&self) -> anyhow::Result<()> {
+        if self.data.exists() || self.drives.is_empty() {
+            return Ok(());
+        }
+        for drive in &self.drives {
+            fs::create_dir_all(drive).with_context(|| format!("cannot create {}", drive.display()))?;
+        }
+        add_drives(&self.data, &self.drives)?;
+        Ok(())
     }
 
     /// Starts the node in the process group `group`, or resumes it if it is paused.
@@ -77,6 +105,7 @@ impl Node {
         if self.process.is_some() {
             return self.signal(Signal::CONT);
         }
+        self.create_drives()?;
         let log = File::options().create(true).append(true).open(self.log());
         let log = log.with_context(|| format!("cannot open {}", self.log().display()))?;
         let mut command = self.command(settings);
@@ -101,10 +130,10 @@ impl Node {
         if !others.is_empty() && !settings.layout.initial_members().contains(&self.number) {
             command.arg(format!("--join={}", others.join(",")));
         }
-        let own_host = host(self.number).to_string();
-        command.args(settings.serve_flags.iter().map(|flag| {
-            flag.to_str().map_or_else(|| flag.clone(), |text| text.replace(HOST_PLACEHOLDER, &own_host).into())
-        }));
+        if !self.drives.is_empty() {
+            command.arg(serve_flags::drives_flag(&self.drives));
+        }
+        command.args(settings.serve_flags.iter().map(|flag| with_host(flag, self.number)));
         // The variables may describe a real deployment, whose tier this cluster must not use.
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"MILLRACE_")) {
             command.env_remove(name);
@@ -166,8 +195,8 @@ impl Node {
     /// Kills the node, and deletes its data. Its log stays.
     pub(super) fn delete(&mut self) -> anyhow::Result<()> {
         self.kill();
-        if self.data.exists() {
-            fs::remove_dir_all(&self.data).with_context(|| format!("cannot delete {}", self.data.display()))?;
+        for directory in self.drives.iter().chain([&self.data]).filter(|directory| directory.exists()) {
+            fs::remove_dir_all(directory).with_context(|| format!("cannot delete {}", directory.display()))?;
         }
         self.heal()
     }
@@ -226,6 +255,7 @@ impl Node {
             kafka: self.kafka,
             peer: self.peer,
             data: self.data.clone(),
+            drives: self.drives.clone(),
             log: self.log(),
         }
     }
@@ -240,6 +270,12 @@ impl Drop for Node {
 /// Returns the loopback address of a node.
 pub(super) const fn host(number: u8) -> Ipv4Addr {
     Ipv4Addr::new(127, 0, 0, 10 + number)
+}
+
+/// Replaces `{host}` in `text` with the address of a node.
+fn with_host(text: &OsStr, number: u8) -> OsString {
+    let replace = |text: &str| text.replace(HOST_PLACEHOLDER, &host(number).to_string()).into();
+    text.to_str().map_or_else(|| text.to_owned(), replace)
 }
 
 /// Returns a command that runs this binary, even if its file has been replaced since the start.

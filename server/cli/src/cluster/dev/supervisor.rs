@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
@@ -13,6 +13,7 @@ use cluster::dev_balancer::Balancer;
 use cluster::init::init;
 use cluster::node_address::NodeAddress;
 use commands::output::{format_count, note};
+use commands::serve_flags;
 use commands::signals::StopSignals;
 use rustix::process::Signal;
 use telemetry::fd_limit::DescriptorLimit;
@@ -74,9 +75,11 @@ impl Supervisor {
         if options.has_serve_flag("--tls-") {
             bail!("the load balancer of a development cluster does not support TLS. Remove the --tls-* flags");
         }
+        let mut serve_flags = options.serve_flags.clone();
+        let drives = serve_flags::take_drives(&mut serve_flags)?;
         let _ = DescriptorLimit::raise();
         let directory = Directory::lock(dir)?;
-        let layout = choose_layout(&directory, options).await?;
+        let layout = choose_layout(&directory, options, &drives).await?;
         let http = listen((Ipv4Addr::LOCALHOST, options.port).into(), "--port").await?;
         let kafka = listen((Ipv4Addr::LOCALHOST, options.kafka_port).into(), "--kafka-port").await?;
         let settings = NodeSettings {
@@ -84,7 +87,7 @@ impl Supervisor {
             port: http.local_addr()?.port(),
             kafka_port: kafka.local_addr()?.port(),
             lag_us: options.lag,
-            serve_flags: options.serve_flags.clone(),
+            serve_flags,
         };
         let mut balancer = Balancer::default();
         balancer.forward(http, None);
@@ -278,10 +281,10 @@ async fn init_cluster(layout: &Layout, dir: &Path) -> anyhow::Result<()> {
 }
 
 /// Returns the layout of the existing cluster if the options agree with it, or else that of a new cluster.
-async fn choose_layout(directory: &Directory, options: &StartOptions) -> anyhow::Result<Layout> {
+async fn choose_layout(directory: &Directory, options: &StartOptions, drives: &[PathBuf]) -> anyhow::Result<Layout> {
     let Some(layout) = directory.layout()? else {
         let listener = listen((host(1), options.peer_port.unwrap_or(PEER_PORT_DEFAULT)).into(), "--peer-port").await?;
-        return Ok(Layout::new(options.nodes.unwrap_or(3), listener.local_addr()?.port()));
+        return Ok(Layout::new(options.nodes.unwrap_or(3), listener.local_addr()?.port(), drives)?);
     };
     let nodes_count = layout.numbers().len();
     if options.nodes.is_some_and(|nodes| usize::from(nodes) != nodes_count)
@@ -295,13 +298,21 @@ async fn choose_layout(directory: &Directory, options: &StartOptions) -> anyhow:
             layout.peer_port
         );
     }
+    if !drives.is_empty() && drives != layout.named_drives() {
+        bail!(
+            "{} holds a cluster that was created with other drives, which cannot be changed. Omit --drives, or choose \
+             another directory with --dir",
+            directory.path().display()
+        );
+    }
     Ok(layout)
 }
 
-/// Checks that a node's ports are free, starts its delay proxy, and removes the faults of an earlier run.
+/// Checks a node's ports and drives, starts its delay proxy, and removes the faults of an earlier run.
 ///
 /// `proxied` has the numbers whose proxy is running. A proxy outlives its node, and serves the next one.
 async fn prepare_node(node: &Node, lag_us: Option<u32>, proxied: &mut BTreeSet<u8>) -> anyhow::Result<()> {
+    node.check_drives()?;
     listen(node.http, "--port").await?;
     listen(node.kafka, "--kafka-port").await?;
     if !proxied.contains(&node.number) {
