@@ -103,7 +103,7 @@ impl OpenLoop {
             claimed: Cell::new(0),
             released: Semaphore::new(0),
         });
-        let timer = Timer::every(interval)?;
+        let timer = Timer::start(start, interval)?;
         let releasing = Rc::downgrade(&open);
         tokio::task::spawn_local(async move {
             let mut released = 0;
@@ -137,15 +137,14 @@ impl OpenLoop {
 struct Timer(Receiver);
 
 impl Timer {
-    fn every(interval: Duration) -> io::Result<Self> {
+    /// Starts a timer that expires at `first`, and then after each `interval`.
+    fn start(first: Instant, interval: Duration) -> io::Result<Self> {
         let fd = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC)?;
         // More frequent wake-ups would only waste CPU. Ticks that fall due between two wake-ups are released together.
-        let interval = interval.max(WAKE_INTERVAL_MIN);
-        let spec = Timespec {
-            tv_sec: i64::try_from(interval.as_secs()).unwrap_or(i64::MAX),
-            tv_nsec: i64::from(interval.subsec_nanos()),
-        };
-        timerfd_settime(&fd, TimerfdTimerFlags::empty(), &Itimerspec { it_interval: spec, it_value: spec })?;
+        let it_interval = to_timespec(interval.max(WAKE_INTERVAL_MIN));
+        // Zero would disarm the timer.
+        let it_value = to_timespec(first.saturating_duration_since(Instant::now()).max(Duration::from_nanos(1)));
+        timerfd_settime(&fd, TimerfdTimerFlags::empty(), &Itimerspec { it_interval, it_value })?;
         Ok(Self(Receiver::from_file_unchecked(fd.into())?))
     }
 
@@ -158,6 +157,10 @@ impl Timer {
             }
         }
     }
+}
+
+fn to_timespec(duration: Duration) -> Timespec {
+    Timespec { tv_sec: i64::try_from(duration.as_secs()).unwrap_or(i64::MAX), tv_nsec: duration.subsec_nanos().into() }
 }
 
 /// Time after the window in which appends that were due within it are still sent. Without it, the last appends would
@@ -198,6 +201,16 @@ mod tests {
             let second = pace.next(&recorder).await.expect("the window is open");
             assert_eq!(second - first, Duration::from_millis(1), "the stall does not move the schedule");
             assert!(second.elapsed() >= Duration::from_millis(45));
+        });
+    }
+
+    #[test]
+    fn a_staggered_worker_wakes_when_its_own_tick_is_due() {
+        on_a_local_set(async {
+            let recorder = Recorder::for_test(MeasurementWindow::unbounded());
+            // The first tick of this worker is due after 50 ms, and its second one after hours.
+            let pace = Pace::start(Some(20.0), 1, 1_000_000).expect("timer");
+            assert!(tokio::time::timeout(Duration::from_secs(60), pace.next(&recorder)).await.is_ok());
         });
     }
 
