@@ -61,21 +61,28 @@ function workload(row) {
 }
 
 function header() {
-  const subject = server.banner?.[0] ?? settings.endpoint;
+  const subject = server.summary ?? settings.endpoint;
   const date = machine.date.replace("T", " ").replace("Z", " UTC");
   document.title += `, ${date}`;
   const failures = element(results.failures ? "strong.bad" : "span", plural(results.failures, "failure"));
-  fill("summary", [`${subject} · ${machine.cpus} × ${machine.cpu_model || "CPU"} · ${date} · `, failures]);
+  const cpus = `${machine.cpus} × ${machine.cpu_model || "CPU"}`;
+  const place = server.temporary ? cpus : server.summary && settings.endpoint;
+  fill("summary", [[subject, place, date].filter(Boolean).join(" · "), " · ", failures]);
   document.getElementById("headlines").append(...headlines());
   document.querySelector("#warnings ul").append(...results.warnings.map((warning) => element("li", warning)));
   document.getElementById("warnings").hidden = !results.warnings.length;
-  document.getElementById(server.temporary ? "given-server" : "temporary-server").remove();
+  const limits = {
+    "temporary-server": server.temporary, "given-server": !server.temporary, "one-node": server.nodes?.length === 1,
+    "temporary-cluster": server.temporary && server.nodes?.length > 1,
+  };
+  for (const [id, applies] of Object.entries(limits)) document.getElementById(id).hidden = !applies;
 }
 
 function headlines() {
   const valid = (name) => rows.find((row) => row.name === name && !row.failures);
   const card = (label, value, detail) => element("div", label, element("strong", value), element("small", detail));
   const [fixed, sweep, bulk] = [valid("open-loop"), valid("sweep")?.sweep, valid("session-bulk")];
+  const parallel = valid("sessions-64");
   const knee = sweep?.points[sweep.knee];
   const rate = fixed && `at ${number(extra(fixed, "rate"))} appends/s`;
   return [
@@ -83,6 +90,7 @@ function headlines() {
     fixed?.latency && card("p99 latency", duration(fixed.latency.p99_us), rate),
     knee && card("Knee", `${number(knee.offered)}/s`, `with a p99 of ${duration(knee.latency.p99_us)}`),
     bulk && card("Bulk writes", quantity(bulk.value.median, bulk.unit), "in full batches"),
+    parallel && card("Parallel writes", quantity(parallel.value.median, parallel.unit), "to many streams"),
   ].filter(Boolean);
 }
 
@@ -158,26 +166,57 @@ function baselineTables() {
   return baselines.surveys.length ? [table(headings, lines)] : [];
 }
 
+function nodeLine(node) {
+  const drive = ({ path, state, shards_count: shards, capacity_bytes: capacity }) =>
+    element("div", path, element("small", `${state}, ${plural(shards, "shard")}, ${gib(capacity)} for the log`));
+  return [
+    [node.address, node.is_up ? null : element("small.bad", "down")], node.zone || "–", node.version ?? "–",
+    number(node.replicas_count), number(node.leaders_count), element("div.drives", node.drives?.map(drive) ?? "–"),
+  ];
+}
+
+function serverParts() {
+  const overview = definitions("At the start of the run", [
+    ["Location", server.temporary ? "temporary, on the load generator's machine" : settings.endpoint],
+    ["Version", server.version && `${server.version} (${server.commit})`], ["Health", server.health],
+    ["Raft groups", server.groups_count], ["Replication factor", server.replication_factor],
+  ]);
+  const headings = ["Node", "Zone", "Version", "Replicas", "Leaders", "Data directory and drives"];
+  const list = (title, isListed) =>
+    definitions(title, server.settings.filter(isListed).map((each) => [each.name, each.effective ?? each.value]));
+  const nodeSettings = server.settings && [
+    element("div.columns",
+      list("Settings that were set", (each) => each.source !== "default"),
+      list("Settings that the server chose", (each) => each.source === "default" && each.effective != null)),
+    element("p.muted", "These are the endpoint's settings. This page's JSON also has those at their defaults."),
+  ];
+  return [
+    overview,
+    server.nodes && table(headings, server.nodes.map(nodeLine)),
+    nodeSettings,
+    server.omissions.map((omission) => element("p.muted", omission)),
+    server.banner && [element("h3", "Banner"), element("pre", server.banner.join("\n"))],
+  ].flat().filter(Boolean);
+}
+
 function setup() {
   const disk = machine.disk ?? {};
   const flag = (value) => ({ 0: "no", 1: "yes" })[value];
-  const machineList = definitions("Machine of the load generator", [
+  const machineList = definitions("Machine", [
     ["CPUs", `${machine.cpus} × ${machine.cpu_model || "unknown"}`], ["Memory", gib(machine.memory_bytes)],
     ["Kernel", `Linux ${machine.kernel}`], ["Load average", machine.load_average], ["Directory", machine.directory],
     ["File system", machine.file_system], ["Disk", disk.device && `${disk.device}, ${gib(disk.size_bytes)}`],
     ["Write cache", disk.write_cache], ["FUA", flag(disk.fua)], ["I/O scheduler", disk.scheduler],
   ]);
   const settingsList = definitions("Settings", [
-    ["Load generator", `millrace ${results.program.version} (${results.program.commit})`],
-    ["Server", server.temporary ? "temporary, on this machine" : settings.endpoint], ["TLS", flag(+settings.tls)],
+    ["Version", `${results.program.version} (${results.program.commit})`], ["TLS", flag(+settings.tls)],
     ["Repetitions", settings.repeat], ["Warm-up", `${settings.warmup_seconds} s`],
-    ["Duration", `${settings.duration_seconds} s`], ["Generator threads", settings.threads],
+    ["Duration", `${settings.duration_seconds} s`], ["Threads", settings.threads],
     ["Unary protocol", settings.unary], ["Session protocol", settings.session], ["In flight", settings.concurrency],
     ["Record bytes", settings.record_bytes], ["Streams", settings.streams], ["Appends per second", settings.rate],
   ]);
-  const banner = server.banner ? [element("h3", "Server"), element("pre", server.banner.join("\n"))] : [];
   const columns = element("div.columns", machineList, settingsList);
-  return [element("h3", "Command line"), element("pre", results.command_line), columns, ...banner];
+  return [element("h3", "Command line"), element("pre", results.command_line), columns];
 }
 
 header();
@@ -186,6 +225,7 @@ fill("latency", openLoops.flatMap(latencyFigures), "Not measured: use --scenario
 fill("sweep", rows.filter((row) => row.sweep).flatMap(sweepFigures), "Not measured: use --scenario sweep.");
 fill("rows", resultTables());
 fill("baselines", baselineTables(), "Not measured: omit --no-baselines.");
+fill("server", serverParts());
 fill("setup", setup());
 drawFigures();
 

@@ -15,7 +15,9 @@ RUNS = int(os.environ.get("MILLRACE_TURNS", "5"))
 
 
 def bench(node, scenario, *arguments, repeat=1, seconds=2):
-    """Runs `millrace bench` and returns its result rows."""
+    """Runs `millrace bench` and returns its result rows. Without `--grpc`, all load goes to `node`, over HTTP."""
+    # This implies --http, which version 0.5.0 does not know.
+    protocol = [] if "--grpc" in arguments else ["--session-http", "2"]
     out = node.data.with_name(f"{scenario}.json")
     command = [
         os.environ["MILLRACE_BIN"],
@@ -28,6 +30,7 @@ def bench(node, scenario, *arguments, repeat=1, seconds=2):
         out,
         "--dir",
         out.parent,
+        *protocol,
     ]
     result = subprocess.run(
         [*command, "--duration", str(seconds), "--repeat", str(repeat), *arguments], check=False, capture_output=True

@@ -4,20 +4,25 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use commands::duration::{self, InvalidDuration};
 use commands::size::{ByteSize, InvalidSize};
 
 /// Benchmark a server against raw disk and loopback baselines.
 #[derive(Debug, Clone, Args)]
 #[command(args_conflicts_with_subcommands = true)]
+#[command(group = ArgGroup::new("http_api").multiple(true).conflicts_with_all(["grpc", "idempotent"]))]
 pub struct BenchArgs {
     /// A command to run instead of a benchmark.
     #[command(subcommand)]
     pub command: Option<BenchCommand>,
-    /// URL of the server to benchmark. Without it, a temporary server is started, and removed with its data at the end.
+    /// URL of the server to benchmark, or of any node of a cluster. Without it, a temporary server is started, and
+    /// removed with its data at the end.
     #[arg(long, group = "remote")]
     pub endpoint: Option<String>,
+    /// Number of nodes of the temporary server, up to 9. They form a cluster on this machine [default: 1].
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=9), conflicts_with = "remote")]
+    pub nodes: Option<u8>,
     /// Address of one Kafka broker to benchmark with the `kafka-*` scenarios. It can be Millrace or Apache Kafka.
     #[arg(long, value_name = "HOST:PORT", group = "remote", value_parser = parse_broker)]
     pub kafka_bootstrap: Option<String>,
@@ -53,7 +58,7 @@ pub struct BenchArgs {
     #[arg(long, env = "S2_ACCESS_TOKEN", hide_env_values = true)]
     pub token: Option<String>,
     /// Scenarios to run, comma separated [default: open-loop, sweep, unary-latency, session-single, unary-small,
-    /// session-bulk; with --kafka-bootstrap, the `kafka-*` scenarios].
+    /// session-bulk, sessions-64; with --kafka-bootstrap, the `kafka-*` scenarios].
     #[arg(long, value_enum, value_delimiter = ',')]
     pub scenario: Vec<Scenario>,
     /// Run every scenario. With --endpoint or --kafka-bootstrap, run those that use its protocol.
@@ -81,21 +86,26 @@ pub struct BenchArgs {
     /// for `open-loop`; most other scenarios use a closed loop].
     #[arg(long, value_parser = parse_rate)]
     pub rate: Option<f64>,
-    /// Number of load generator threads, each with its own runtime.
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
-    pub threads: u16,
-    /// Send unary appends over HTTP/2 instead of HTTP/1.1.
-    #[arg(long)]
-    pub http2: bool,
-    /// Send appends and append sessions over gRPC instead of REST and s2s. Reads still use s2s.
+    /// Number of load generator threads, each with its own runtime [default: half of the CPUs, and at most 32].
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=256))]
+    pub threads: Option<u16>,
+    /// Send appends and append sessions over gRPC, to the leader of each stream. This is the default. Reads use s2s.
     #[arg(long)]
     pub grpc: bool,
     /// Make the batches of gRPC sessions idempotent. A session then has at most 64 in flight.
-    #[arg(long, requires = "grpc")]
+    #[arg(long)]
     pub idempotent: bool,
-    /// HTTP version of sessions: 2 (prior knowledge) or 1 (chunked, on a connection for each session).
-    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=2))]
-    pub session_http: u8,
+    /// Use only the S2 API instead of gRPC: REST for unary appends, and s2s for sessions. All requests then go to one
+    /// node.
+    #[arg(long, group = "http_api")]
+    pub http: bool,
+    /// Send unary appends over HTTP/2 instead of HTTP/1.1. Implies --http.
+    #[arg(long, group = "http_api")]
+    pub http2: bool,
+    /// HTTP version of sessions: 2 (prior knowledge) or 1 (chunked, on a connection for each session). Implies --http
+    /// [default: 2].
+    #[arg(long, group = "http_api", value_parser = clap::value_parser!(u8).range(1..=2))]
+    pub session_http: Option<u8>,
     /// Skip the disk and loopback baselines.
     #[arg(long)]
     pub no_baselines: bool,
@@ -115,9 +125,17 @@ pub struct BenchArgs {
     /// Run a short smoke test. The results are not meaningful as measurements.
     #[arg(long)]
     pub quick: bool,
-    /// Options of `millrace serve` for the temporary server, e.g. `-- --shards 1`. It ignores MILLRACE_* variables.
+    /// Options of `millrace serve` for the temporary server, e.g. `-- --drives /mnt/a,/mnt/b`. It uses a new
+    /// subdirectory of each drive, and ignores MILLRACE_* variables.
     #[arg(last = true, value_name = "SERVE_OPTIONS", conflicts_with = "remote")]
     pub serve_options: Vec<OsString>,
+}
+
+impl BenchArgs {
+    /// Returns true if a flag selects the HTTP API instead of gRPC.
+    pub(crate) const fn uses_http(&self) -> bool {
+        self.http || self.http2 || self.session_http.is_some()
+    }
 }
 
 /// The subcommands of `millrace bench`.
@@ -226,8 +244,15 @@ impl Scenario {
     }
 
     /// The scenarios that run by default.
-    pub(crate) const DEFAULT: [Self; 6] =
-        [Self::OpenLoop, Self::Sweep, Self::UnaryLatency, Self::SessionSingle, Self::UnarySmall, Self::SessionBulk];
+    pub(crate) const DEFAULT: [Self; 7] = [
+        Self::OpenLoop,
+        Self::Sweep,
+        Self::UnaryLatency,
+        Self::SessionSingle,
+        Self::UnarySmall,
+        Self::SessionBulk,
+        Self::Sessions64,
+    ];
 
     /// Returns the name used on the command line and in the report.
     pub(crate) const fn name(self) -> &'static str {

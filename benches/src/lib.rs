@@ -28,6 +28,7 @@ mod recorder;
 mod report;
 mod run;
 mod scenario;
+mod server_description;
 mod settings;
 mod stats;
 mod sweep;

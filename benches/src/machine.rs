@@ -19,7 +19,7 @@ pub(crate) struct Machine {
     memory_bytes: u64,
     /// The one-minute load average at the start of the run.
     load_average: Option<f64>,
-    /// The directory of the temporary server and the disk baseline. Absent if the run has neither.
+    /// The directory of the disk baseline and of the temporary server, or its first drive. Absent without either.
     directory: Option<String>,
     pub(crate) file_system: Option<String>,
     /// The device that holds the directory.
@@ -47,7 +47,7 @@ impl Machine {
         Self {
             date: utc(SystemTime::now()),
             kernel: read_line(Path::new("/proc/sys/kernel/osrelease")).unwrap_or_default(),
-            cpus: std::thread::available_parallelism().map_or(0, usize::from),
+            cpus: cpus_count(),
             cpu_model: value_of(&cpuinfo, "model name").unwrap_or_default().to_owned(),
             memory_bytes: memory_kib.unwrap_or(0) << 10,
             load_average: read_line(Path::new("/proc/loadavg")).and_then(|line| line.split(' ').next()?.parse().ok()),
@@ -96,6 +96,11 @@ impl DiskInfo {
             physical_block_bytes: queue("physical_block_size"),
         })
     }
+}
+
+/// Returns the number of CPUs that this process may use, within its affinity mask and its cgroup's quota.
+pub(crate) fn cpus_count() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
 }
 
 fn read_line(path: &Path) -> Option<String> {

@@ -1,17 +1,16 @@
 //! A no-op server that acknowledges every request. It reveals the maximum throughput of the load generator itself.
 
 use std::convert::Infallible;
-use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::thread::{self, JoinHandle};
+use std::{io, iter};
 
+use api::grpc::frame::{self, MessageDecoder};
 use api::s2s::FrameDecoder;
 use api::{AppendAck, proto};
-use bytes::{Bytes, BytesMut};
-use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use bytes::{BufMut, Bytes, BytesMut};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body::{Body, Frame};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -20,49 +19,29 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use model::Position;
 use tokio::net::TcpListener;
-use tokio::sync::Notify;
+use tokio::runtime::Runtime;
 
 use crate::payload;
 use crate::transport::codec;
 
-/// A no-op server that runs on its own thread until dropped.
+/// A no-op server that runs on its own threads until dropped.
 #[derive(Debug)]
 pub(crate) struct NullServer {
     pub(crate) address: SocketAddr,
-    stop: Arc<Notify>,
-    thread: Option<JoinHandle<()>>,
+    _runtime: Runtime,
 }
 
 impl NullServer {
-    pub(crate) fn start() -> io::Result<Self> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    pub(crate) fn start(threads_count: usize) -> io::Result<Self> {
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads_count).enable_all().build()?;
         let listener = runtime.block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))?;
         let address = listener.local_addr()?;
-        let stop = Arc::new(Notify::new());
-        let stopped = Arc::clone(&stop);
-        let thread = thread::spawn(move || {
-            runtime.block_on(async {
-                tokio::select! {
-                    () = accept(&listener) => {}
-                    () = stopped.notified() => {}
-                }
-            });
-        });
-        Ok(Self { address, stop, thread: Some(thread) })
+        runtime.spawn(accept(listener));
+        Ok(Self { address, _runtime: runtime })
     }
 }
 
-impl Drop for NullServer {
-    fn drop(&mut self) {
-        self.stop.notify_one();
-        if let Some(thread) = self.thread.take() {
-            // A panic has already been printed and counted as failed requests.
-            let _ = thread.join();
-        }
-    }
-}
-
-async fn accept(listener: &TcpListener) {
+async fn accept(listener: TcpListener) {
     while let Ok((socket, _)) = listener.accept().await {
         // A failure here only lowers the results.
         let _ = socket.set_nodelay(true);
@@ -82,8 +61,14 @@ async fn accept(listener: &TcpListener) {
 async fn handle_request(request: Request<Incoming>) -> Result<Response<NullResponseBody>, Infallible> {
     let content_type = request.headers().get(header::CONTENT_TYPE);
     if content_type.is_some_and(|value| value == "s2s/proto") {
-        let acks = SessionAcks { request: request.into_body(), frames: FrameDecoder::new(), next: 0 };
-        return Ok(Response::new(NullResponseBody::Session(acks)));
+        let acks = SessionAcks::new(request.into_body(), Framing::S2s(FrameDecoder::new()));
+        return Ok(Response::new(NullResponseBody::Session(Box::new(acks))));
+    }
+    if content_type.is_some_and(|value| value == GRPC) {
+        let acks = SessionAcks::new(request.into_body(), Framing::Grpc(MessageDecoder::default()));
+        let mut response = Response::new(NullResponseBody::Session(Box::new(acks)));
+        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(GRPC));
+        return Ok(response);
     }
     if request.method() == Method::PUT {
         let mut created = Response::new(NullResponseBody::Whole(None));
@@ -101,31 +86,76 @@ async fn handle_request(request: Request<Incoming>) -> Result<Response<NullRespo
 
 enum NullResponseBody {
     Whole(Option<Bytes>),
-    Session(SessionAcks),
+    Session(Box<SessionAcks>),
 }
 
-/// A response body with one ack for each request frame.
+/// A response body with one ack for each request message.
 struct SessionAcks {
     request: Incoming,
-    frames: FrameDecoder,
+    framing: Framing,
     next: u64,
+    has_ended: bool,
 }
 
 impl SessionAcks {
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
-        loop {
-            let Some(Ok(frame)) = ready!(Pin::new(&mut self.request).poll_frame(cx)) else { return Poll::Ready(None) };
+    const fn new(request: Incoming, framing: Framing) -> Self {
+        Self { request, framing, next: 0, has_ended: false }
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame<Bytes>>> {
+        while !self.has_ended {
+            let Some(Ok(frame)) = ready!(Pin::new(&mut self.request).poll_frame(cx)) else {
+                self.has_ended = true;
+                return Poll::Ready(self.framing.trailers().map(Frame::trailers));
+            };
             let Ok(chunk) = frame.into_data() else { continue };
-            self.frames.push(chunk);
             let mut acks = BytesMut::new();
-            while let Ok(Some(_)) = codec::next_message(&mut self.frames) {
-                acks.extend_from_slice(&payload::frame(&ack(self.next)));
+            for _ in 0..self.framing.count_messages(chunk) {
+                self.framing.encode(&ack(self.next), &mut acks);
                 self.next += 1;
             }
             if !acks.is_empty() {
-                return Poll::Ready(Some(acks.freeze()));
+                return Poll::Ready(Some(Frame::data(acks.freeze())));
             }
         }
+        Poll::Ready(None)
+    }
+}
+
+/// The framing of a session. A unary gRPC call is a session with one message.
+enum Framing {
+    S2s(FrameDecoder),
+    Grpc(MessageDecoder),
+}
+
+impl Framing {
+    /// Returns the number of messages that end in `chunk`.
+    fn count_messages(&mut self, chunk: Bytes) -> usize {
+        match self {
+            Self::S2s(frames) => {
+                frames.push(chunk);
+                iter::from_fn(|| codec::next_message(frames).ok()?).count()
+            }
+            Self::Grpc(messages) => {
+                messages.push(chunk);
+                iter::from_fn(|| messages.next_message().ok()?).count()
+            }
+        }
+    }
+
+    fn encode(&self, message: &[u8], out: &mut BytesMut) {
+        match self {
+            Self::S2s(_) => out.put_slice(&payload::frame(message)),
+            Self::Grpc(_) => {
+                out.put_slice(&frame::head(message.len()));
+                out.put_slice(message);
+            }
+        }
+    }
+
+    fn trailers(&self) -> Option<HeaderMap> {
+        let success = (HeaderName::from_static("grpc-status"), HeaderValue::from_static("0"));
+        matches!(self, Self::Grpc(_)).then(|| HeaderMap::from_iter([success]))
     }
 }
 
@@ -134,11 +164,11 @@ impl Body for NullResponseBody {
     type Error = Infallible;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let data = match &mut *self {
-            Self::Whole(bytes) => bytes.take(),
+        let frame = match &mut *self {
+            Self::Whole(bytes) => bytes.take().map(Frame::data),
             Self::Session(acks) => ready!(acks.poll(cx)),
         };
-        Poll::Ready(data.map(|bytes| Ok(Frame::data(bytes))))
+        Poll::Ready(frame.map(Ok))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -161,3 +191,5 @@ fn ack(seq_num: u64) -> Vec<u8> {
     let at = |seq_num| Position { seq_num, timestamp: 0 };
     proto::append_ack(&AppendAck { start: at(seq_num), end: at(seq_num + 1), tail: at(seq_num + 1) })
 }
+
+const GRPC: &str = "application/grpc";

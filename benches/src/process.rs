@@ -1,17 +1,38 @@
-//! CPU and memory use of a process, read from `/proc`.
+//! CPU and memory use of the server's processes, read from `/proc`.
 
 use std::fs;
+use std::iter::Sum;
 use std::time::Duration;
 
+/// The process IDs of the server's nodes. Empty if they are unknown.
+#[derive(Debug, Clone)]
+pub(crate) struct ServerProcesses(pub(crate) Vec<u32>);
+
+impl ServerProcesses {
+    /// Returns the CPU time of all nodes together, or `None` if a process is unknown or has exited.
+    pub(crate) fn cpu_time(&self) -> Option<Duration> {
+        self.sum(cpu_time)
+    }
+
+    /// Like [`Self::cpu_time`], for the resident memory in bytes.
+    pub(crate) fn resident_bytes(&self) -> Option<u64> {
+        self.sum(resident_bytes)
+    }
+
+    fn sum<T: Sum>(&self, read: fn(u32) -> Option<T>) -> Option<T> {
+        if self.0.is_empty() { None } else { self.0.iter().copied().map(read).sum() }
+    }
+}
+
 /// Returns the total user and system time of all threads of a process, or `None` if the process does not exist.
-pub(crate) fn cpu_time(pid: u32) -> Option<Duration> {
+fn cpu_time(pid: u32) -> Option<Duration> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let ticks = cpu_ticks(&stat)?;
     Some(Duration::from_secs_f64(ticks as f64 / rustix::param::clock_ticks_per_second() as f64))
 }
 
 /// Returns the resident memory of a process in bytes.
-pub(crate) fn resident_bytes(pid: u32) -> Option<u64> {
+fn resident_bytes(pid: u32) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     Some(line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()? << 10)

@@ -16,6 +16,7 @@ use crate::baseline::{self, Survey};
 use crate::machine::Machine;
 use crate::recorder::StopReason;
 use crate::scenario::Measurement;
+use crate::server_description::ServerDescription;
 use crate::settings::{Protocol, Settings};
 use crate::stats::{Latencies, LatencySummary, Percentile, Spread, ratio};
 use crate::sweep::Curve;
@@ -39,10 +40,14 @@ pub(crate) struct RunDescription {
     pub(crate) program: Program,
     pub(crate) command_line: String,
     pub(crate) machine: Machine,
-    /// The startup banner of the temporary server, if there is one.
+    pub(crate) server: ServerDescription,
+    pub(crate) is_server_temporary: bool,
+    /// The startup banner of a temporary single server.
     pub(crate) server_banner: Option<Vec<String>>,
-    /// Whether the server is an optimised build. `None` if it does not report that, or if only Kafka reaches it.
-    pub(crate) is_server_optimised: Option<bool>,
+    /// True if a drive of the temporary server is in memory.
+    pub(crate) has_drive_in_memory: bool,
+    /// The number of Raft groups that have held an election during the run. It is known only at the end.
+    pub(crate) groups_with_elections: usize,
     /// The raw baselines at the start and at the end. Only a run with an HTML report measures them.
     pub(crate) surveys: Vec<Survey>,
 }
@@ -207,19 +212,19 @@ impl Report {
         settings: &Settings,
         stopped: Option<StopReason>,
     ) -> Vec<String> {
-        [warnings::of_run(run, settings, stopped), warnings::of_rows(&self.rows, settings.threads)].concat()
+        [warnings::of_run(run, settings, stopped), warnings::of_server(run, settings), warnings::of_rows(&self.rows)]
+            .concat()
     }
 
     pub(crate) fn json(&self, run: &RunDescription, settings: &Settings, stopped: Option<StopReason>) -> Value {
+        let mut server = run.server.json();
+        server["temporary"] = json!(run.is_server_temporary);
+        server["banner"] = json!(run.server_banner);
         json!({
             "program": run.program,
             "command_line": run.command_line,
             "machine": run.machine,
-            "server": {
-                "temporary": run.server_banner.is_some(),
-                "banner": run.server_banner,
-                "optimised": run.is_server_optimised,
-            },
+            "server": server,
             "settings": settings_json(settings),
             "baselines": { "surveys": run.surveys, "sync_percentiles": baseline::sync_percentiles(&run.surveys) },
             "interrupted": stopped == Some(StopReason::Interrupted),

@@ -1,8 +1,8 @@
 //! Orchestration of a benchmark run: executes each repetition of each scenario between two baseline measurements, then
 //! prints the report.
 
-use std::ffi::OsString;
 use std::io::Write as _;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -12,6 +12,7 @@ use anyhow::{Context as _, anyhow};
 use commands::output::{EXIT_INTERRUPTED, EXIT_UNREACHABLE, EXIT_USAGE};
 use commands::redact::redact_urls;
 use commands::signals::StopSignals;
+use tokio::runtime::Runtime;
 
 use crate::args::{BenchArgs, BenchCommand, Scenario};
 use crate::baseline::{self, Baseline, BaselineKind, BaselineMeter};
@@ -19,15 +20,18 @@ use crate::client::{ClientError, admin};
 use crate::context::Context;
 use crate::machine::Machine;
 use crate::output::Output;
+use crate::process::ServerProcesses;
 use crate::progress::{ProgressDisplay, RunProgress};
 use crate::recorder::{StopReason, StopSignal};
 use crate::report::{LEGEND, Program, Report, RunDescription};
 use crate::scenario::Measurement;
 use crate::scenario::kafka::partitions_count;
+use crate::server_description::{ServerDescription, fetch_status, is_settled};
 use crate::settings::{Endpoint, Settings, select_scenarios};
-use crate::temporary_server::TemporaryServer;
+use crate::temporary_server::{ServerPlan, TemporaryServer};
+use crate::transport::ClusterNodes;
 use crate::unit::Unit;
-use crate::{command_line, compare, directory, process};
+use crate::{command_line, compare, directory};
 
 /// Runs the selected scenarios and prints the report, or runs a subcommand. The exit status is non-zero if any
 /// operation failed.
@@ -68,27 +72,36 @@ impl BenchRun {
         let output = Output::new(args.json.as_deref(), args.report.as_deref())?;
         let scenarios = select_scenarios(args)?;
         let is_temporary = args.endpoint.is_none() && args.kafka_bootstrap.is_none();
+        let plan = is_temporary.then(|| ServerPlan::new(args, &scenarios)).transpose()?;
+        let drives = plan.as_ref().map(|plan| plan.drives.clone()).unwrap_or_default();
         let needs_dir = is_temporary || !args.no_baselines;
         let dir = needs_dir.then(|| directory::select(args.dir.as_deref())).transpose()?;
-        let machine = Machine::describe(dir.as_deref());
+        // A server with drives keeps no records in its data directory.
+        let measured_dir = drives.first().or(dir.as_ref()).cloned();
+        let machine = Machine::describe(measured_dir.as_deref());
         let stop = StopSignal::default();
         stop_on_signal(stop.clone()).context("cannot install the signal handlers")?;
-        let server = match dir.as_ref().filter(|_| is_temporary) {
-            Some(dir) => Some(TemporaryServer::start(args.server_bin.clone(), dir, &serve_options(args, &scenarios))?),
-            None => None,
+        let server = plan.zip(dir).map(|(plan, dir)| TemporaryServer::start(plan, &dir)).transpose()?;
+        let mut settings = Settings::resolve(args, scenarios, measured_dir, server.as_ref())?;
+        let server_description = if args.kafka_bootstrap.is_some() {
+            ServerDescription::of_kafka_broker()
+        } else {
+            runtime()?.block_on(examine_server(&mut settings, server.as_ref(), &stop))?
         };
-        let settings = Settings::resolve(args, scenarios, dir, server.as_ref())?;
-        let has_http = is_temporary || args.endpoint.is_some();
+        let banner = server.as_ref().and_then(|server| server.startup.banner.as_ref());
+        let is_in_memory =
+            |drive: &PathBuf| directory::file_system(drive).is_some_and(|it| directory::is_in_memory(&it));
         let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs());
         Ok(Self {
             description: RunDescription {
                 program,
                 command_line: command_line::redacted(env::args_os().map(|word| word.to_string_lossy().into_owned())),
                 machine,
-                server_banner: server
-                    .as_ref()
-                    .map(|server| server.banner.iter().map(|line| redact_urls(line)).collect()),
-                is_server_optimised: if has_http { is_server_optimised(&settings) } else { None },
+                server: server_description,
+                is_server_temporary: is_temporary,
+                server_banner: banner.map(|lines| lines.iter().map(|line| redact_urls(line)).collect()),
+                has_drive_in_memory: drives.iter().any(is_in_memory),
+                groups_with_elections: 0,
                 surveys: Vec::new(),
             },
             baselines: prepare_baselines(&settings, output.has_html())?,
@@ -119,6 +132,7 @@ impl BenchRun {
                 display.suspend(|| self.output.print(&text));
             }
         }
+        self.count_elections();
         self.survey_hardware();
         drop(display);
         self.finish()
@@ -126,14 +140,30 @@ impl BenchRun {
 
     fn print_introduction(&self) {
         let Program { version, commit, .. } = self.description.program;
-        let server = match &self.server {
+        let location = match &self.server {
             Some(server) => {
-                format!("a temporary server in {}, which is removed at the end", server.directory().display())
+                let directories: Vec<_> = server.directories().map(Path::to_string_lossy).collect();
+                format!("a temporary server, which is removed at the end, in {}", directories.join(", "))
             }
             None => self.settings.endpoint.authority.clone(),
         };
-        self.output
-            .print(&format!("{}\nmillrace {version} ({commit}) measures {server}\n", self.description.machine.line()));
+        let mut lines =
+            vec![self.description.machine.line(), format!("millrace {version} ({commit}) measures {location}")];
+        lines.extend(self.description.server.summary().map(|summary| format!("server: {summary}")));
+        // The user can then start again with another token, instead of waiting for an incomplete report.
+        lines.extend(self.description.server.omissions.iter().map(|omission| format!("note: {omission}")));
+        self.output.print(&format!("{}\n", lines.join("\n")));
+    }
+
+    /// Counts the Raft groups that have held an election since the start.
+    fn count_elections(&mut self) {
+        if self.stop.is_set() || !self.description.server.is_cluster() {
+            return;
+        }
+        let Ok(runtime) = runtime() else { return };
+        if let Ok(status) = runtime.block_on(fetch_status(&self.settings.endpoint)) {
+            self.description.groups_with_elections = self.description.server.groups_with_elections(&status);
+        }
     }
 
     /// Saves the results and prints the summary. A run without results does not overwrite earlier files.
@@ -168,6 +198,9 @@ impl BenchRun {
     fn unreachable_error(&self) -> anyhow::Error {
         if let Some(server) = &self.server {
             return anyhow!("the temporary server exited during the run. Its log ends with:\n{}", server.log_end());
+        }
+        if self.settings.endpoint.cluster.is_some() {
+            return anyhow!("a node refused a connection during the run. Check `millrace cluster status`");
         }
         let (authority, address) = (&self.settings.endpoint.authority, self.settings.endpoint.address());
         let address_suffix = if *authority == address.to_string() { String::new() } else { format!(" ({address})") };
@@ -237,7 +270,7 @@ impl BenchRun {
             stop: self.stop.clone(),
             progress: Arc::clone(&self.progress),
         };
-        let cpu = CpuMeter::start(settings.server_pid);
+        let cpu = CpuMeter::start(&settings.server_processes);
         let mut measures = scenario.run(&context);
         cpu.read_into(&mut measures);
         let baseline = baseline::average(before, self.measure_baseline(kind, label));
@@ -300,8 +333,7 @@ impl BenchRun {
         if !scenario.needs_server() {
             return Ok(());
         }
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let done: anyhow::Result<()> = runtime.block_on(async {
+        let done: anyhow::Result<()> = runtime()?.block_on(async {
             match tokio::time::timeout(ADMIN_TIMEOUT, request(&self.settings.endpoint)).await {
                 Ok(done) => done.map_err(Into::into),
                 Err(_elapsed) => Err(ClientError::TimedOut.into()),
@@ -315,23 +347,53 @@ impl BenchRun {
     }
 }
 
-/// Returns the options of the temporary server, with a Kafka listener if a scenario needs one.
-fn serve_options(args: &BenchArgs, scenarios: &[Scenario]) -> Vec<OsString> {
-    let mut options = args.serve_options.clone();
-    let has_listener =
-        options.iter().any(|option| option.to_string_lossy().split('=').next() == Some("--kafka-listen"));
-    if !has_listener && scenarios.iter().any(|scenario| scenario.is_kafka()) {
-        options.push("--kafka-listen=127.0.0.1:0".into());
+/// Describes the server, and adds its nodes and its capacity to `settings`.
+///
+/// The first scenario reports a server that does not respond. This fails only for one that responds, but not to gRPC.
+async fn examine_server(
+    settings: &mut Settings,
+    temporary: Option<&TemporaryServer>,
+    stop: &StopSignal,
+) -> anyhow::Result<ServerDescription> {
+    if temporary.is_some() {
+        let quiet_time = if settings.quick { Duration::ZERO } else { LEADERS_QUIET_TIME };
+        wait_until_settled(&settings.endpoint, quiet_time, stop).await;
     }
-    options
+    let description = ServerDescription::fetch(&settings.endpoint).await;
+    if let Some((server, bytes)) = temporary.zip(description.drive_bytes_min()) {
+        settings.stream_bytes_max = Some(bytes / server.plan.space_sharers_count());
+    }
+    if settings.session.is_grpc() && description.has_responded {
+        settings.endpoint.cluster = ClusterNodes::discover(&settings.endpoint).await.map_err(|error| {
+            let server = &settings.endpoint.authority;
+            anyhow!("a gRPC call to {server} failed: {error}. If the server or a proxy lacks gRPC, pass --http")
+        })?;
+    }
+    Ok(description)
 }
 
-/// Returns whether the server is an optimised build. The first scenario reports a server that does not respond.
-fn is_server_optimised(settings: &Settings) -> Option<bool> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-    runtime.block_on(async {
-        tokio::time::timeout(ROOT_PAGE_TIMEOUT, admin::is_optimised(&settings.endpoint)).await.ok()?
-    })
+/// Waits until a new cluster has all its replicas in place, and has kept its leaders for `quiet_time`. After
+/// [`SETTLE_TIME_MAX`], the report warns instead.
+async fn wait_until_settled(endpoint: &Endpoint, quiet_time: Duration, stop: &StopSignal) {
+    let deadline = Instant::now() + SETTLE_TIME_MAX;
+    let mut terms = Vec::new();
+    let mut changed_at = Instant::now();
+    while !stop.is_set() && Instant::now() < deadline {
+        let Ok(status) = fetch_status(endpoint).await else { return };
+        let latest: Vec<_> = status.groups.iter().map(|group| group.term).collect();
+        if latest != terms {
+            terms = latest;
+            changed_at = Instant::now();
+        }
+        if status.cluster.is_none() || (is_settled(&status) && changed_at.elapsed() >= quiet_time) {
+            return;
+        }
+        tokio::time::sleep(SETTLE_POLL_INTERVAL).await;
+    }
+}
+
+fn runtime() -> io::Result<Runtime> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
 /// Creates the scratch file of the disk baselines, unless the run measures none.
@@ -347,22 +409,21 @@ fn prepare_baselines(settings: &Settings, has_html: bool) -> anyhow::Result<Opti
 }
 
 /// Measures the server's CPU use during one repetition.
-struct CpuMeter {
+struct CpuMeter<'a> {
     begin: Instant,
-    /// The server's process ID and its CPU time at the start, if known.
-    server: Option<(u32, Duration)>,
+    processes: &'a ServerProcesses,
+    /// The server's CPU time at the start, if it is known.
+    before: Option<Duration>,
 }
 
-impl CpuMeter {
-    fn start(server_pid: Option<u32>) -> Self {
-        let server = server_pid.and_then(|pid| Some((pid, process::cpu_time(pid)?)));
-        Self { begin: Instant::now(), server }
+impl<'a> CpuMeter<'a> {
+    fn start(processes: &'a ServerProcesses) -> Self {
+        Self { begin: Instant::now(), processes, before: processes.cpu_time() }
     }
 
     /// Adds the average CPU use of the whole repetition, including setup, to every measurement.
     fn read_into(&self, measures: &mut [Measurement]) {
-        let Some((pid, before)) = self.server else { return };
-        let Some(after) = process::cpu_time(pid) else { return };
+        let Some((before, after)) = self.before.zip(self.processes.cpu_time()) else { return };
         let cores = after.saturating_sub(before).as_secs_f64() / self.begin.elapsed().as_secs_f64();
         for measure in measures {
             measure.extra.insert("server_cpu_cores".to_owned(), cores);
@@ -381,7 +442,7 @@ fn failed_measurement(scenario: Scenario, reason: &str) -> Measurement {
 /// Installs the handlers of SIGINT and SIGTERM. The first signal stops the run gracefully, and the second exits
 /// immediately.
 fn stop_on_signal(stop: StopSignal) -> io::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = runtime()?;
     let mut signals = runtime.block_on(async { StopSignals::listen() })?;
     thread::spawn(move || {
         runtime.block_on(signals.recv());
@@ -394,4 +455,7 @@ fn stop_on_signal(stop: StopSignal) -> io::Result<()> {
 }
 
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(30);
-const ROOT_PAGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A new cluster spreads its leaders a few seconds after its first elections.
+const LEADERS_QUIET_TIME: Duration = Duration::from_secs(8);
+const SETTLE_TIME_MAX: Duration = Duration::from_secs(120);
+const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(250);

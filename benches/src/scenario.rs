@@ -82,17 +82,20 @@ impl Measurement {
         self.add_failures(&outcome.load.failures);
         self.extra.insert("operations".to_owned(), outcome.load.operations as f64);
         self.extra.insert("seconds".to_owned(), outcome.seconds);
-        let cores = outcome.cpu_cores();
-        self.extra.insert("generator_cpu_cores".to_owned(), cores);
         if outcome.load.operations > 0 {
             // Assumes that the threads were as busy outside the window as within it.
-            let us_per_operation = cores * outcome.seconds * 1e6 / outcome.load.operations as f64;
+            let us_per_operation = outcome.cpu_cores() * outcome.seconds * 1e6 / outcome.load.operations as f64;
             self.extra.insert("generator_us_per_op".to_owned(), us_per_operation);
         }
         if outcome.load.unsent > 0 {
             self.extra.insert("unsent".to_owned(), outcome.load.unsent as f64);
         }
-        self
+        self.with_generator_cpu(outcome)
+    }
+
+    fn with_generator_cpu<T>(self, outcome: &LoadOutcome<T>) -> Self {
+        self.with_extra("generator_cpu_cores", outcome.cpu_cores())
+            .with_extra("generator_busiest_thread_cores", outcome.busiest_thread_cores())
     }
 
     /// Replaces the latencies, and removes the timeline of the previous ones.

@@ -9,6 +9,8 @@ use model::limits::RECORD_METERED_BYTES_MAX;
 
 use crate::args::{BenchArgs, Scenario};
 use crate::kafka::cluster::{Cluster, Login};
+use crate::machine;
+use crate::process::ServerProcesses;
 use crate::temporary_server::TemporaryServer;
 pub(crate) use crate::transport::Endpoint;
 pub(crate) use crate::transport::session::Protocol;
@@ -36,8 +38,8 @@ pub(crate) struct Settings {
     pub(crate) baseline_dir: Option<PathBuf>,
     pub(crate) catch_up_bytes: u64,
     pub(crate) tails: usize,
-    pub(crate) server_pid: Option<u32>,
-    /// The most that one stream can hold in bytes, if it is known.
+    pub(crate) server_processes: ServerProcesses,
+    /// The most that one stream of the temporary server can hold in bytes, once that server has reported it.
     pub(crate) stream_bytes_max: Option<u64>,
     pub(crate) quick: bool,
 }
@@ -51,7 +53,7 @@ impl Settings {
         server: Option<&TemporaryServer>,
     ) -> anyhow::Result<Self> {
         let endpoint = match server {
-            Some(server) => Endpoint::local(server.address),
+            Some(server) => Endpoint::local(server.startup.address),
             None => remote_endpoint(args)?,
         };
         let has_kafka = scenarios.iter().any(|scenario| scenario.is_kafka());
@@ -63,11 +65,12 @@ impl Settings {
             }
             bytes => bytes.map(|b| usize::try_from(b).expect("at most 1 MiB")),
         };
-        let protocol = |is_http2| match (args.grpc, is_http2) {
-            (true, _) => Protocol::Grpc,
-            (false, true) => Protocol::Http2,
-            (false, false) => Protocol::Http1,
+        let protocol = |is_http2| match (args.uses_http(), is_http2) {
+            (false, _) => Protocol::Grpc,
+            (true, true) => Protocol::Http2,
+            (true, false) => Protocol::Http1,
         };
+        let pids = server.map_or_else(|| args.server_pid.into_iter().collect(), |server| server.startup.pids.clone());
         Ok(Self {
             endpoint: endpoint.with_token(args.token.as_deref())?,
             kafka,
@@ -75,19 +78,19 @@ impl Settings {
             repeat: args.repeat.unwrap_or(if quick { 1 } else { 5 }),
             warmup: Duration::from_millis(if quick { 500 } else { 1000 }),
             duration: args.duration.unwrap_or(Duration::from_secs(if quick { 2 } else { 5 })),
-            threads: usize::from(args.threads),
+            threads: args.threads.map_or_else(|| default_threads(machine::cpus_count()), usize::from),
             concurrency: args.concurrency,
             record_bytes,
             streams: args.streams,
             active_streams: args.active_streams,
             rate: args.rate,
             unary: protocol(args.http2),
-            session: if args.idempotent { Protocol::IdempotentGrpc } else { protocol(args.session_http == 2) },
+            session: if args.idempotent { Protocol::IdempotentGrpc } else { protocol(args.session_http != Some(1)) },
             baseline_dir: dir.filter(|_| !args.no_baselines),
             catch_up_bytes: args.catch_up_bytes.unwrap_or(if quick { 128 << 20 } else { 2 << 30 }),
             tails: args.tails.unwrap_or(if quick { 500 } else { 10_000 }),
-            server_pid: server.map(|server| server.pid).or(args.server_pid),
-            stream_bytes_max: server.and_then(TemporaryServer::log_bytes),
+            server_processes: ServerProcesses(pids),
+            stream_bytes_max: None,
             quick,
         })
     }
@@ -95,6 +98,11 @@ impl Settings {
     /// Returns `--record-bytes` if it was given, and the scenario's `default` otherwise.
     pub(crate) fn record_bytes_or(&self, default: usize) -> usize {
         self.record_bytes.unwrap_or(default)
+    }
+
+    /// Returns a scenario's default number of streams or of appends in flight, raised to keep all threads busy.
+    pub(crate) fn scaled(&self, default: usize) -> usize {
+        default * self.threads.div_ceil(THREADS_PER_DEFAULT_LOAD)
     }
 
     /// Returns the brokers. Only a Kafka scenario may call this.
@@ -122,6 +130,12 @@ pub(crate) fn select_scenarios(args: &BenchArgs) -> anyhow::Result<Vec<Scenario>
     })
 }
 
+/// Returns the number of threads on a machine with `cpus_count` CPUs. The other half is for a server on that machine,
+/// and for the kernel's network processing.
+fn default_threads(cpus_count: usize) -> usize {
+    (cpus_count / 2).clamp(1, DEFAULT_THREADS_MAX)
+}
+
 /// Resolves `--endpoint` or `--kafka-bootstrap`, and loads the certificates.
 fn remote_endpoint(args: &BenchArgs) -> anyhow::Result<Endpoint> {
     let scheme = if args.kafka_tls || args.ca.is_some() || args.client_cert.is_some() { "https" } else { "http" };
@@ -138,7 +152,9 @@ fn remote_endpoint(args: &BenchArgs) -> anyhow::Result<Endpoint> {
 
 fn kafka_cluster(args: &BenchArgs, endpoint: &Endpoint, server: Option<&TemporaryServer>) -> anyhow::Result<Cluster> {
     let bootstrap = match server {
-        Some(server) => Endpoint::local(server.kafka_address().context("the temporary server has no Kafka listener")?),
+        Some(server) => {
+            Endpoint::local(server.startup.kafka_address.context("the temporary server has no Kafka listener")?)
+        }
         None => endpoint.clone(),
     };
     let login = args.kafka_user.clone().zip(args.token.clone()).map(|(user, password)| Login { user, password });
@@ -147,3 +163,16 @@ fn kafka_cluster(args: &BenchArgs, endpoint: &Endpoint, server: Option<&Temporar
 
 /// Metered overhead of a record in bytes, in addition to its body.
 pub(crate) const RECORD_OVERHEAD_BYTES: u64 = 8;
+const DEFAULT_THREADS_MAX: usize = 32;
+/// The number of threads that the default load of a scenario keeps busy.
+const THREADS_PER_DEFAULT_LOAD: usize = 4;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_generator_takes_half_of_the_cpus() {
+        assert_eq!([1, 2, 3, 16, 64, 192].map(default_threads), [1, 1, 1, 8, 32, 32]);
+    }
+}

@@ -1,80 +1,147 @@
-//! The server that `millrace bench` starts when it has no endpoint.
+//! The server or cluster that `millrace bench` starts when it has no endpoint. A cluster is that of `cluster dev`.
 //!
 //! The server and its data must disappear however the benchmark ends, and destructors do not run after a closed pipe or
 //! SIGKILL. A shell therefore supervises the server from its own process group. It waits for the end of its standard
-//! input, which the kernel signals when this process exits, and then kills the server and removes the directory.
+//! input, which the kernel signals when this process exits, and then stops the server and removes the directories.
+//! The directories are always new ones, inside the directories that the user has named.
+
+mod startup;
 
 use std::ffi::OsString;
 use std::io::{BufRead, BufReader};
-use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
-use std::time::{Duration, Instant};
+use std::sync::mpsc::{self, Receiver};
 use std::{env, fs, thread};
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, bail};
+use commands::serve_flags;
 use tempfile::TempDir;
 
-/// A running server. Dropping it kills the server and removes its data.
+use self::startup::Startup;
+use crate::args::{BenchArgs, Scenario};
+use crate::machine;
+
+/// The temporary server that the arguments select.
+#[derive(Debug)]
+pub(crate) struct ServerPlan {
+    binary: PathBuf,
+    pub(crate) nodes_count: u8,
+    /// The directories that the user has named in `--drives`.
+    pub(crate) drives: Vec<PathBuf>,
+    /// The flags of `millrace serve`, without `--drives`.
+    flags: Vec<OsString>,
+}
+
+impl ServerPlan {
+    /// Checks the drives, and adds the flags that the scenarios and the number of nodes need.
+    pub(crate) fn new(args: &BenchArgs, scenarios: &[Scenario]) -> anyhow::Result<Self> {
+        let binary = args.server_bin.clone().map_or_else(env::current_exe, Ok);
+        let mut flags = args.serve_options.clone();
+        let drives = serve_flags::take_drives(&mut flags)?;
+        drives.iter().try_for_each(|drive| serve_flags::check_drive(drive))?;
+        let mut plan = Self {
+            binary: binary.context("cannot find this program's file")?,
+            nodes_count: args.nodes.unwrap_or(1),
+            drives,
+            flags,
+        };
+        if plan.is_cluster() {
+            // The defaults of `cluster dev` are small, and do not depend on the machine.
+            plan.add_default("--workers", &(machine::cpus_count() / usize::from(plan.nodes_count)).max(1).to_string());
+            plan.add_default("--segment-bytes", "128MiB");
+        } else if scenarios.iter().any(|scenario| scenario.is_kafka()) {
+            plan.add_default("--kafka-listen", "127.0.0.1:0");
+        }
+        Ok(plan)
+    }
+
+    /// Returns the number of nodes that each take the same free space for their own.
+    pub(crate) fn space_sharers_count(&self) -> u64 {
+        if serve_flags::contains(&self.flags, "--log-bytes-max") { 1 } else { self.nodes_count.into() }
+    }
+
+    const fn is_cluster(&self) -> bool {
+        self.nodes_count > 1
+    }
+
+    fn add_default(&mut self, flag: &str, value: &str) {
+        if !serve_flags::contains(&self.flags, flag) {
+            self.flags.push(format!("{flag}={value}").into());
+        }
+    }
+
+    /// Appends the server's command line to `command`. `directory` and `drives` are the new directories.
+    fn append_command_line(&self, command: &mut Command, directory: &Path, drives: &[PathBuf]) {
+        if self.is_cluster() {
+            command.arg(&self.binary).args(["cluster", "dev", "--json", "--port=0", "--kafka-port=0", "--peer-port=0"]);
+            command.arg(format!("--nodes={}", self.nodes_count)).arg("--dir").arg(directory.join("cluster")).arg("--");
+        } else {
+            if drives.is_empty() {
+                command.arg(&self.binary).arg("serve");
+            } else {
+                command.args(["/bin/sh", "-c", LABEL_AND_SERVE_SCRIPT]).arg(&self.binary);
+            }
+            command.args(["--listen", "127.0.0.1:0", "--data"]).arg(directory.join("data"));
+        }
+        if !drives.is_empty() {
+            command.arg(serve_flags::drives_flag(drives));
+        }
+        command.args(&self.flags);
+    }
+}
+
+/// A running server or cluster. Dropping it stops the processes and removes their data.
 #[derive(Debug)]
 pub(crate) struct TemporaryServer {
     supervisor: Supervisor,
-    pub(crate) address: SocketAddr,
-    pub(crate) pid: u32,
-    /// The lines that the server printed before it began to listen: its version, driver, sync method and limits.
-    pub(crate) banner: Vec<String>,
+    pub(crate) plan: ServerPlan,
+    pub(crate) startup: Startup,
 }
 
 impl TemporaryServer {
-    /// Starts `binary` (by default, this program) with its data in a new directory in `parent`, and waits until it
-    /// listens.
-    pub(crate) fn start(binary: Option<PathBuf>, parent: &Path, arguments: &[OsString]) -> anyhow::Result<Self> {
-        let binary = binary.map_or_else(env::current_exe, Ok).context("cannot find this program's file")?;
-        let (supervisor, lines) = Supervisor::spawn(&binary, parent, arguments)?;
-        match read_banner(&lines) {
-            Ok((address, pid, banner)) => Ok(Self { supervisor, address, pid, banner }),
+    /// Starts the server with its data directory in `parent`, and waits until it listens.
+    pub(crate) fn start(plan: ServerPlan, parent: &Path) -> anyhow::Result<Self> {
+        let (supervisor, lines) = Supervisor::spawn(&plan, parent)?;
+        let startup = if plan.is_cluster() { Startup::of_cluster(&lines) } else { Startup::of_server(&lines) };
+        match startup {
+            Ok(startup) => Ok(Self { supervisor, plan, startup }),
             Err(error) => bail!("cannot start the temporary server: {error}\n{}", supervisor.log_end()),
         }
     }
 
-    /// Returns the directory that is removed at the end.
-    pub(crate) fn directory(&self) -> &Path {
-        self.supervisor.directory.path()
+    /// Returns the directories that are removed at the end.
+    pub(crate) fn directories(&self) -> impl Iterator<Item = &Path> {
+        self.supervisor.directories.iter().map(TempDir::path)
     }
 
     /// Returns the last lines of the server's log.
     pub(crate) fn log_end(&self) -> String {
         self.supervisor.log_end()
     }
-
-    /// Returns the address of the default Kafka listener, if the server has one.
-    pub(crate) fn kafka_address(&self) -> Option<SocketAddr> {
-        self.banner.iter().find_map(|line| line.strip_prefix("kafka: ")?.split(' ').next()?.parse().ok())
-    }
-
-    /// Returns the capacity of the log, nearly all of which one stream can use.
-    pub(crate) fn log_bytes(&self) -> Option<u64> {
-        self.banner.iter().find_map(|line| parse_log_bytes(line))
-    }
 }
 
 #[derive(Debug)]
 struct Supervisor {
     shell: Child,
-    directory: TempDir,
+    /// The directory with the log and the data directory, followed by one on each drive.
+    directories: Vec<TempDir>,
 }
 
 impl Supervisor {
     /// Starts the shell, and returns the lines that it and the server print.
-    fn spawn(binary: &Path, parent: &Path, arguments: &[OsString]) -> anyhow::Result<(Self, Receiver<String>)> {
-        let directory = tempfile::Builder::new().prefix("millrace-bench-").tempdir_in(parent).with_context(|| {
-            format!("cannot create a data directory in {} (choose another with --dir)", parent.display())
-        })?;
+    fn spawn(plan: &ServerPlan, parent: &Path) -> anyhow::Result<(Self, Receiver<String>)> {
+        let mut directories = vec![create_directory(parent, "--dir")?];
+        for drive in &plan.drives {
+            directories.push(create_directory(drive, "--drives")?);
+        }
+        let paths: Vec<PathBuf> = directories.iter().map(|directory| directory.path().to_owned()).collect();
+        // After SIGTERM, `cluster dev` exits only when its nodes have, so that none writes during the removal.
+        let signal = if plan.is_cluster() { "TERM" } else { "KILL" };
         let mut command = Command::new("/bin/sh");
-        command.args(["-c", SUPERVISOR_SCRIPT, "millrace-bench"]).arg(directory.path()).arg(binary);
-        command.args(["serve", "--listen", "127.0.0.1:0", "--data"]).arg(directory.path().join("data")).args(arguments);
+        command.args(["-c", SUPERVISOR_SCRIPT, "millrace-bench", signal]).arg(paths.len().to_string()).args(&paths);
+        plan.append_command_line(&mut command, &paths[0], &paths[1..]);
         // Inherited settings could connect the server to a production cluster or bucket.
         for (name, _) in env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"MILLRACE_")) {
             command.env_remove(name);
@@ -85,11 +152,11 @@ impl Supervisor {
         let (sender, lines) = mpsc::channel();
         // The thread keeps reading after the receiver is gone, so that the server never blocks on a full pipe.
         thread::spawn(move || output.lines().map_while(Result::ok).for_each(|line| drop(sender.send(line))));
-        Ok((Self { shell, directory }, lines))
+        Ok((Self { shell, directories }, lines))
     }
 
     fn log_end(&self) -> String {
-        let log = fs::read_to_string(self.directory.path().join("server.log")).unwrap_or_default();
+        let log = fs::read_to_string(self.directories[0].path().join("server.log")).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
         lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n")
     }
@@ -102,51 +169,32 @@ impl Drop for Supervisor {
     }
 }
 
-/// Reads lines until it knows the server's address and process ID.
-fn read_banner(lines: &Receiver<String>) -> anyhow::Result<(SocketAddr, u32, Vec<String>)> {
-    let deadline = Instant::now() + START_TIMEOUT;
-    let (mut address, mut pid, mut banner) = (None, None, Vec::new());
-    loop {
-        let line =
-            lines.recv_timeout(deadline.saturating_duration_since(Instant::now())).map_err(|error| match error {
-                RecvTimeoutError::Timeout => anyhow!("it did not listen within {} s", START_TIMEOUT.as_secs()),
-                RecvTimeoutError::Disconnected => anyhow!("it exited"),
-            })?;
-        if let Some(number) = line.strip_prefix("pid ") {
-            pid = number.parse().ok();
-        } else if let Some(url) = line.strip_prefix("listening on ") {
-            let plain = url.strip_prefix("http://").and_then(|address| address.parse().ok());
-            address = Some(plain.with_context(|| format!("it listens on {url}, but only plain HTTP is supported"))?);
-        } else if address.is_none() {
-            banner.push(line);
-        }
-        if let (Some(address), Some(pid)) = (address, pid) {
-            return Ok((address, pid, banner));
-        }
-    }
+/// Creates a directory with a new name in `parent`, which `flag` selects.
+fn create_directory(parent: &Path, flag: &str) -> anyhow::Result<TempDir> {
+    let created = tempfile::Builder::new().prefix("millrace-bench-").tempdir_in(parent);
+    created.with_context(|| format!("cannot create a directory in {} (choose another with {flag})", parent.display()))
 }
 
-fn parse_log_bytes(banner_line: &str) -> Option<u64> {
-    let (before, after) = banner_line.rsplit_once(" segments of ")?;
-    let segments: u64 = before.rsplit(' ').next()?.parse().ok()?;
-    let segment_mib: u64 = after.strip_suffix(" MiB)")?.parse().ok()?;
-    segments.checked_mul(segment_mib)?.checked_mul(1 << 20)
-}
-
-/// The arguments are the directory and the server's command line.
+/// The arguments are the signal that stops the server, the number of directories, those, and the server's command line.
 const SUPERVISOR_SCRIPT: &str = r#"
-directory=$1
-shift
-"$@" </dev/null 2>"$directory/server.log" &
+signal=$1
+count=$2
+shift 2
+(shift "$count" && exec "$@") </dev/null 2>"$1/server.log" &
 trap '' HUP INT TERM PIPE
 echo "pid $!"
 exec >/dev/null
 read -r unused
-kill -s KILL $!
+kill -s "$signal" $!
 wait
-rm -rf -- "$directory"
+while [ "$count" -gt 0 ]; do
+    rm -rf -- "$1"
+    shift
+    count=$((count - 1))
+done
 "#;
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// The arguments are the binary and the flags of `millrace serve`.
+const LABEL_AND_SERVE_SCRIPT: &str = r#""$0" drive add "$@" >/dev/null && exec "$0" serve "$@""#;
 const LOG_LINES_SHOWN: usize = 10;
 
 #[cfg(test)]
@@ -154,17 +202,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_capacity_of_the_log_comes_from_the_banner() {
-        let line = "data directory: /d (2 shards, 16 groups, up to 75 segments of 128 MiB)";
-        assert_eq!(parse_log_bytes(line), Some(75 * (128 << 20)));
-        assert_eq!(parse_log_bytes("workers: 2"), None);
-    }
-
-    #[test]
     fn a_server_that_cannot_start_leaves_nothing() {
         let parent = tempfile::tempdir().expect("a directory");
-        let error = TemporaryServer::start(Some("/no/such/millrace".into()), parent.path(), &[]).expect_err("no file");
-        assert!(error.to_string().contains("/no/such/millrace"), "{error}");
-        assert_eq!(fs::read_dir(parent.path()).expect("readable").count(), 0);
+        for (nodes_count, drives_count) in [(1, 0), (1, 2), (3, 2)] {
+            let drives = vec![parent.path().to_owned(); drives_count];
+            let plan = ServerPlan { binary: "/no/such/millrace".into(), nodes_count, drives, flags: Vec::new() };
+            let error = TemporaryServer::start(plan, parent.path()).expect_err("no file");
+            assert!(error.to_string().contains("/no/such/millrace"), "{error}");
+            assert_eq!(fs::read_dir(parent.path()).expect("readable").count(), 0);
+        }
     }
 }

@@ -4,12 +4,13 @@ pub(crate) mod codec;
 pub(crate) mod connection;
 mod endpoint;
 mod error;
+pub(crate) mod leaders;
 pub(crate) mod rpc;
 pub(crate) mod session;
 mod socket;
 mod target;
 
-pub(crate) use endpoint::Endpoint;
+pub(crate) use endpoint::{ClusterNodes, Endpoint};
 pub(crate) use error::{ClientError, Result};
 pub(crate) use socket::Socket;
 pub(crate) use target::Target;

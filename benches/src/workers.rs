@@ -44,6 +44,8 @@ pub(crate) struct LoadOutcome<T> {
     pub(crate) seconds: f64,
     /// Total CPU time of the workers. This and `elapsed` include setup.
     pub(crate) cpu: Duration,
+    /// CPU time of the worker that used the most.
+    thread_cpu_max: Duration,
     pub(crate) elapsed: Duration,
 }
 
@@ -55,6 +57,11 @@ impl<T> LoadOutcome<T> {
     /// Returns the average number of cores that the workers used.
     pub(crate) fn cpu_cores(&self) -> f64 {
         self.cpu.as_secs_f64() / self.elapsed.as_secs_f64()
+    }
+
+    /// Returns the fraction of a core that the busiest worker used.
+    pub(crate) fn busiest_thread_cores(&self) -> f64 {
+        self.thread_cpu_max.as_secs_f64() / self.elapsed.as_secs_f64()
     }
 
     pub(crate) fn mib_per_second(&self) -> f64 {
@@ -98,10 +105,12 @@ where
         results: Vec::new(),
         seconds,
         cpu: Duration::ZERO,
+        thread_cpu_max: Duration::ZERO,
         elapsed: begin.elapsed(),
     };
     for (load, result, cpu) in outcomes {
         outcome.cpu += cpu;
+        outcome.thread_cpu_max = outcome.thread_cpu_max.max(cpu);
         outcome.load.merge(load);
         outcome.results.extend(result);
     }

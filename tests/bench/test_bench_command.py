@@ -1,11 +1,11 @@
 """`millrace bench`: its reports and comparisons, and the removal of everything that it creates."""
 
-import contextlib
+import http.server
 import json
 import os
 import pathlib
 import signal
-import subprocess
+import threading
 import time
 
 import pytest
@@ -13,9 +13,7 @@ import pytest
 import raw_http
 from command import run
 from millrace_process import Millrace, binary, free_port, wait_until
-
-LIGHT = ["--scenario", "open-loop", "--rate", "200", "--quick", "--no-baselines"]
-SMALL_SERVER = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB"]
+from run_bench import LIGHT, SMALL_SERVER, background, bench, is_clean, results_of, servers_in
 
 
 @pytest.fixture
@@ -29,37 +27,6 @@ def disk(tmp_path):
 def server(tmp_path, driver):
     with Millrace(tmp_path / "data", driver, SMALL_SERVER) as running:
         yield running
-
-
-def bench(*arguments, **options):
-    command = [binary(), "bench", *map(str, arguments)]
-    return subprocess.run(command, capture_output=True, text=True, timeout=300, check=False, **options)
-
-
-@contextlib.contextmanager
-def background(*arguments):
-    command = [binary(), "bench", *map(str, arguments)]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, process_group=0) as process:
-        try:
-            assert any(" measures " in line for line in process.stdout)
-            yield process
-        finally:
-            process.kill()
-
-
-def servers_in(directory):
-    """Returns the IDs of the processes whose data directory is in `directory`, without the supervising shell."""
-    found = []
-    for path in pathlib.Path("/proc").glob("[0-9]*/cmdline"):
-        with contextlib.suppress(OSError):
-            words = path.read_bytes().split(b"\0")
-            if words[1:2] == [b"serve"] and any(word.startswith(bytes(directory)) for word in words):
-                found.append(int(path.parent.name))
-    return found
-
-
-def is_clean(directory):
-    return not list(directory.iterdir()) and not servers_in(directory)
 
 
 def live_basins(server):
@@ -140,16 +107,44 @@ def test_the_subscription_scenario_measures_delivery_and_resuming(server):
     assert live_basins(server) == []
 
 
+@pytest.mark.parametrize(
+    ("flags", "unary", "session"),
+    [
+        ([], "grpc", "grpc"),
+        (["--http"], "http/1.1", "http/2"),
+        (["--http2"], "http/2", "http/2"),
+        (["--session-http", "1"], "http/1.1", "http/1.1"),
+    ],
+    ids=["default", "http", "http2", "session-http"],
+)
+def test_each_protocol_works_with_the_server_and_with_the_no_op_server(server, flags, unary, session):
+    options = [*LIGHT, "--scenario", "unary-latency,null", "--duration", "100ms", "--concurrency", "2", *flags]
+    results = results_of(*options, "--endpoint", server.target)
+    assert (results["settings"]["unary"], results["settings"]["session"]) == (unary, session)
+    assert len(results["rows"]) == 4
+
+
+def test_the_load_grows_with_the_threads(server):
+    rows = quick_rows(server, "--scenario", "open-loop", "--rate", "200", "--threads", "8")
+    assert rows["open-loop"]["repetitions"][0]["extra"]["sessions"] == 8
+
+
+def test_an_endpoint_without_grpc_gets_a_hint():
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), http.server.BaseHTTPRequestHandler) as other:
+        threading.Thread(target=other.serve_forever, daemon=True).start()
+        result = bench(*LIGHT, "--endpoint", f"http://127.0.0.1:{other.server_port}")
+        other.shutdown()
+    assert (result.returncode, "pass --http" in result.stderr) == (2, True), result
+
+
 def test_an_idempotent_session_keeps_at_most_64_batches_in_flight(server):
-    options = ["--grpc", "--idempotent", "--streams", "1", "--concurrency", "500"]
+    options = ["--idempotent", "--streams", "1", "--concurrency", "500"]
     rows = quick_rows(server, "--scenario", "session-single", *options)
     assert list(rows) == ["session-single/1x64"]
 
 
 def test_each_idempotent_session_is_a_writer(server):
-    with background(
-        *LIGHT, "--grpc", "--idempotent", "--streams", "3", "--duration", "5m", "--endpoint", server.target
-    ):
+    with background(*LIGHT, "--idempotent", "--streams", "3", "--duration", "5m", "--endpoint", server.target):
         wait_until(lambda: server.metric("millrace_shard_writers{") == 3, "the server knows three writers")
 
 
@@ -161,7 +156,9 @@ def test_bad_input_gets_a_message_and_a_status(tmp_path, disk):
         (["--dir", tmp_path / "missing"], 2, "cannot use --dir"),
         (["--dir", disk, "--", "--no-such-option"], 2, "--no-such-option"),
         ([*LIGHT, "--endpoint", f"http://127.0.0.1:{free_port()}", "--json", earlier], 3, "no server is listening"),
-        (["--idempotent"], 2, "--grpc"),
+        (["--idempotent", "--http"], 2, "--http"),
+        (["--grpc", "--http2"], 2, "--http2"),
+        (["--nodes", "3", "--endpoint", "http://127.0.0.1:1"], 2, "--nodes"),
         (["compare", earlier, earlier], 2, "was not written by"),
         (["compare", tmp_path / "missing", earlier], 2, "cannot read"),
     ]:
@@ -222,4 +219,5 @@ def test_the_report_renders_in_a_browser_without_the_network(tmp_path, disk):
     assert (shown["problems"], shown["charts"]) == ([], 5)
     for text in ["Offered per second", "Loopback TCP round trip", "--scenario open-loop,sweep", "durability: "]:
         assert text in shown["text"]
+    assert "online, 1 shard" in shown["text"] and "segment-bytes" in shown["text"]
     assert not any(word in shown["text"] for word in ["undefined", "NaN", "Not measured"])

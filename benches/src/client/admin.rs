@@ -1,20 +1,23 @@
-//! Setup and cleanup of the basins and streams that a run uses.
+//! Requests that are not measured: queries about the server, and the setup and cleanup of basins and streams.
 
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use commands::http::stream_path;
 use http::{Method, header};
-use serde_json::{Value, json};
+use serde::de::DeserializeOwned;
+use serde_json::json;
 
 use crate::transport::connection::{Connection, RequestHead};
-use crate::transport::{Endpoint, Result, Target};
+use crate::transport::rpc::RpcConnection;
+use crate::transport::{ClientError, Endpoint, Result, Target};
 
-/// Returns whether the server is an optimised build, or `None` if its root page does not have that field.
-pub(crate) async fn is_optimised(endpoint: &Endpoint) -> Option<bool> {
-    let head = RequestHead::new(endpoint, Method::GET, "/").header(header::ACCEPT, "application/json");
-    let page = send(endpoint, &head, Bytes::new()).await.ok()?;
-    serde_json::from_slice::<Value>(&page).ok()?["optimised"].as_bool()
+/// Returns the JSON document at `path`.
+pub(crate) async fn get_json<T: DeserializeOwned>(endpoint: &Endpoint, path: &str) -> Result<T> {
+    let head = RequestHead::new(endpoint, Method::GET, path).header(header::ACCEPT, "application/json");
+    let response = tokio::time::timeout(DOCUMENT_TIMEOUT, send(endpoint, &head, Bytes::new())).await;
+    let body = response.unwrap_or(Err(ClientError::TimedOut))?;
+    serde_json::from_slice(&body).map_err(|error| ClientError::Undecodable(error.to_string()))
 }
 
 /// Creates a basin that creates streams automatically on append or read.
@@ -50,6 +53,10 @@ pub(crate) async fn wait_for_log_space(endpoint: &Endpoint, used_bytes_max: u64)
 /// Creates a stream if it does not exist. An append would also create it, but a server may reject some of several
 /// concurrent first appends.
 pub(crate) async fn create_stream(endpoint: &Endpoint, target: &Target) -> Result<()> {
+    if endpoint.cluster.is_some() {
+        // Unlike a request of the HTTP API, this call does not draw the stream's leader to the endpoint.
+        return RpcConnection::new(endpoint).locate(target).await.map(drop);
+    }
     let head = RequestHead::new(endpoint, Method::PUT, &stream_path(&target.stream)).basin(&target.basin);
     send(endpoint, &head.header(header::CONTENT_LENGTH, "0"), Bytes::new()).await.map(drop)
 }
@@ -59,6 +66,8 @@ async fn send(endpoint: &Endpoint, head: &RequestHead, body: Bytes) -> Result<By
     Connection::open_http1(endpoint).await?.exchange(head, body).await
 }
 
+/// The cluster status waits 3 s for a node that does not respond.
+const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A server normally frees the space of a deleted basin within two seconds.
 const RECLAIM_TIME_MAX: Duration = Duration::from_secs(8);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

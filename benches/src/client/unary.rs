@@ -1,11 +1,13 @@
 //! Unary protobuf appends, using REST over HTTP/1.1 or HTTP/2, or gRPC.
 
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use http::{Method, header};
 
 use crate::payload::Payload;
 use crate::transport::codec::Ack;
 use crate::transport::connection::{Connection, RequestHead, SharedConnection};
+use crate::transport::leaders::LeaderConnections;
 use crate::transport::rpc::{RpcConnection, append_request};
 use crate::transport::session::Protocol;
 use crate::transport::{Endpoint, Result, Target};
@@ -43,7 +45,23 @@ pub(crate) enum Channel {
 }
 
 impl Channel {
-    /// Opens `count` channels. Each HTTP/1.1 channel has its own connection, while HTTP/2 channels share connections.
+    /// Opens a channel for each of `targets`. With gRPC, it leads to the leader of that stream.
+    pub(crate) async fn open_for(endpoint: &Endpoint, protocol: Protocol, targets: &[Target]) -> Result<Vec<Self>> {
+        if !protocol.is_grpc() {
+            return Self::open_many(endpoint, protocol, targets.len()).await;
+        }
+        let mut channels = Vec::with_capacity(targets.len());
+        for targets in targets.chunks(CHANNELS_PER_HTTP2_CONNECTION) {
+            let leaders = LeaderConnections::new(endpoint);
+            let connections = try_join_all(targets.iter().map(|target| leaders.rpc(target))).await?;
+            channels.extend(connections.into_iter().map(Self::Grpc));
+        }
+        Ok(channels)
+    }
+
+    /// Opens `count` channels to the endpoint, for appends to any stream.
+    ///
+    /// Each HTTP/1.1 channel has its own connection, while HTTP/2 channels share connections.
     pub(crate) async fn open_many(endpoint: &Endpoint, protocol: Protocol, count: usize) -> Result<Vec<Self>> {
         let mut channels = Vec::with_capacity(count);
         while channels.len() < count {
@@ -58,7 +76,8 @@ impl Channel {
                     channels.extend(clones.map(|_| Self::Http2(Connection::Http2(shared.clone()))));
                 }
                 Protocol::Grpc | Protocol::IdempotentGrpc => {
-                    let shared = RpcConnection::open(endpoint).await?;
+                    let shared = RpcConnection::new(endpoint);
+                    shared.connect().await?;
                     channels.extend(clones.map(|_| Self::Grpc(shared.clone())));
                 }
             }

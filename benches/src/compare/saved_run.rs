@@ -53,7 +53,7 @@ impl SavedRun {
 
     /// Returns the date and the server of the run.
     pub(super) fn label(&self) -> String {
-        let server = self.server["banner"][0].as_str().or(self.settings["endpoint"].as_str());
+        let server = self.server["summary"].as_str().or(self.settings["endpoint"].as_str());
         [self.machine["date"].as_str(), server].into_iter().flatten().collect::<Vec<_>>().join(", ")
     }
 

@@ -39,13 +39,15 @@ fn append_with_readers(context: &Context<'_>, readers: usize, records: u64) -> L
     let payload = Payload::single(settings.record_bytes_or(1 << 10));
     let load = UnaryLoad { protocol: settings.unary, in_flight: 1, record_bytes: 0, streams: 1 };
     let window = MeasurementWindow::lasting(settings.warmup, settings.duration);
-    workers::run(context, window, if readers == 0 { 1 } else { 2 }, async |worker| {
+    workers::run(context, window, 1 + settings.threads.min(readers), async |worker| {
         let done = if worker.index == 0 {
             // The appender has its own thread, so that the readers' client-side work does not delay it.
             let alone = WorkerContext { index: 0, count: 1, recorder: Rc::clone(&worker.recorder) };
             append(context, load, &payload, &alone).await.map(|()| 0)
         } else {
-            read_all(context, readers, records, &worker).await
+            let recorder = Rc::clone(&worker.recorder);
+            let reading = WorkerContext { index: worker.index - 1, count: worker.count - 1, recorder };
+            read_all(context, readers, records, &reading).await
         };
         done.unwrap_or_else(|error| {
             worker.recorder.failed(&error);
@@ -59,13 +61,13 @@ async fn append(context: &Context<'_>, load: UnaryLoad, payload: &Payload, worke
     unary::appends(context, load, payload, worker).await
 }
 
-/// Runs the readers. Each has its own connection, starts at a different offset, and wraps around at the end of the
-/// stream.
+/// Runs this worker's share of the readers. Each has its own connection, starts at a different offset, and wraps around
+/// at the end of the stream.
 async fn read_all(context: &Context<'_>, readers: usize, records: u64, worker: &WorkerContext) -> Result<u64> {
     let mut running = JoinSet::new();
-    for reader in 0..readers as u64 {
+    for reader in worker.share(readers) {
         let transport = Transport::open(&context.endpoint, context.settings.session).await?;
-        let first = records * reader / readers as u64;
+        let first = records * reader as u64 / readers as u64;
         running.spawn_local(read(transport, catch_up::target(context), first, records, Rc::clone(&worker.recorder)));
     }
     let mut read_bytes = 0;

@@ -9,7 +9,6 @@ use tokio::task::JoinSet;
 use super::{Context, Measurement};
 use crate::client::session::Transport;
 use crate::client::{ClientError, Result, Target};
-use crate::process;
 use crate::recorder::{MeasurementWindow, OperationSize};
 use crate::unit::Unit;
 use crate::workers::{self, WorkerContext};
@@ -48,7 +47,7 @@ pub(super) fn run(context: &Context<'_>) -> Vec<Measurement> {
     let mut measure = measure.with_outcome(&outcome).with_extra("tails", tails as f64);
     // Heartbeats are not responses to requests, so they have no latency.
     measure.latency = None;
-    if let Some(bytes) = settings.server_pid.and_then(process::resident_bytes) {
+    if let Some(bytes) = settings.server_processes.resident_bytes() {
         measure = measure.with_extra("server_rss_mib", bytes as f64 / f64::from(1 << 20));
     }
     vec![measure]
@@ -68,7 +67,7 @@ async fn measure(
     context.progress.set_label("idle-tails: settling");
     sleep_unless_over(if quick { Duration::from_millis(500) } else { Duration::from_secs(10) }, worker).await;
     context.progress.set_label("idle-tails: measuring");
-    let cpu_time = || context.settings.server_pid.and_then(process::cpu_time);
+    let cpu_time = || context.settings.server_processes.cpu_time();
     let (begin, before) = (Instant::now(), cpu_time());
     sleep_unless_over(if quick { Duration::from_secs(2) } else { Duration::from_secs(30) }, worker).await;
     Some((cpu_time()?.saturating_sub(before?)).as_secs_f64() / begin.elapsed().as_secs_f64())

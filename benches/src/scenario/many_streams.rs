@@ -10,7 +10,6 @@ use super::{Context, Measurement};
 use crate::client::unary::{Channel, Request};
 use crate::client::{Result, Target};
 use crate::payload::Payload;
-use crate::process;
 use crate::recorder::MeasurementWindow;
 use crate::unit::Unit;
 use crate::workers::{self, LoadOutcome, WorkerContext};
@@ -69,13 +68,13 @@ pub(super) fn run(context: &Context<'_>) -> Vec<Measurement> {
 
 pub(super) fn create_a_million(context: &Context<'_>) -> Vec<Measurement> {
     let streams = context.settings.streams.unwrap_or(if context.settings.quick { 10_000 } else { 1_000_000 });
-    let before = context.settings.server_pid.and_then(process::resident_bytes);
+    let before = context.settings.server_processes.resident_bytes();
     let outcome = create(context, streams);
     let mut measure =
         Measurement::new("million-streams", outcome.per_second(outcome.load.operations), Unit::STREAMS_PER_SECOND)
             .with_outcome(&outcome)
             .with_extra("streams", streams as f64);
-    let after = context.settings.server_pid.and_then(process::resident_bytes);
+    let after = context.settings.server_processes.resident_bytes();
     if let (Some(before), Some(after)) = (before, after) {
         measure = measure.with_extra("server_bytes_per_stream", after.saturating_sub(before) as f64 / streams as f64);
     }
@@ -83,7 +82,7 @@ pub(super) fn create_a_million(context: &Context<'_>) -> Vec<Measurement> {
 }
 
 fn with_memory(context: &Context<'_>, measure: Measurement) -> Measurement {
-    match context.settings.server_pid.and_then(process::resident_bytes) {
+    match context.settings.server_processes.resident_bytes() {
         Some(bytes) => measure.with_extra("server_rss_mib", bytes as f64 / f64::from(1 << 20)),
         None => measure,
     }

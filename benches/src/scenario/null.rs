@@ -5,11 +5,11 @@ use super::sessions::{self, SessionLoad};
 use super::{Context, Measurement, unary};
 use crate::null_server::NullServer;
 use crate::payload::Payload;
-use crate::settings::Endpoint;
+use crate::settings::{Endpoint, Protocol};
 use crate::unit::Unit;
 
 pub(super) fn run(context: &Context<'_>) -> Vec<Measurement> {
-    let server = match NullServer::start() {
+    let server = match NullServer::start(context.settings.threads) {
         Ok(server) => server,
         Err(error) => {
             let mut measure = Measurement::new("null", 0.0, Unit::OPERATIONS_PER_SECOND);
@@ -18,7 +18,12 @@ pub(super) fn run(context: &Context<'_>) -> Vec<Measurement> {
             return vec![measure];
         }
     };
-    let context = Context { endpoint: Endpoint::local(server.address), ..context.clone() };
+    let mut settings = context.settings.clone();
+    if settings.session == Protocol::IdempotentGrpc {
+        // The no-op server has no streams that a writer could locate.
+        settings.session = Protocol::Grpc;
+    }
+    let context = Context { settings: &settings, endpoint: Endpoint::local(server.address), ..context.clone() };
     let small = unary::drive(&context, unary::small_load(&context));
     let load =
         SessionLoad { sessions: 1, window: context.settings.concurrency.unwrap_or(sessions::SINGLE_CONCURRENCY) };

@@ -36,7 +36,7 @@ pub(super) fn sweep(context: &Context<'_>) -> Vec<Measurement> {
         let (load, achieved) = (&outcome.load, outcome.per_second(outcome.load.records));
         if achieved > measure.value {
             measure.value = achieved;
-            measure = measure.with_extra("generator_cpu_cores", outcome.cpu_cores());
+            measure = measure.with_generator_cpu(&outcome);
         }
         measure.add_failures(&load.failures);
         let latencies = load.latencies.distribution();
@@ -56,7 +56,8 @@ fn drive(context: &Context<'_>, settings: &Settings, record_bytes: usize) -> Loa
 
 fn load(settings: &Settings) -> SessionLoad {
     let sessions = settings.streams.unwrap_or(SESSIONS.max(settings.threads));
-    SessionLoad { sessions, window: (settings.concurrency.unwrap_or(IN_FLIGHT_MAX) / sessions).max(1) }
+    let in_flight = settings.concurrency.unwrap_or(settings.scaled(IN_FLIGHT_MAX));
+    SessionLoad { sessions, window: (in_flight / sessions).max(1) }
 }
 
 fn with_workload(measure: Measurement, settings: &Settings, record_bytes: usize) -> Measurement {

@@ -10,7 +10,6 @@ use super::unary::{self, UnaryLoad};
 use super::{Context, Measurement};
 use crate::client::session::{FrameWriter, MessageReader, Transport};
 use crate::client::{Result, Target};
-use crate::process;
 use crate::recorder::MeasurementWindow;
 use crate::unit::Unit;
 use crate::workers::{self, LoadOutcome, WorkerContext};
@@ -39,7 +38,7 @@ pub(super) fn run(context: &Context<'_>) -> Vec<Measurement> {
     };
     context.progress.set_label("open-sessions: appending without sessions");
     let alone = unary::drive(context, load);
-    let rss_before = settings.server_pid.and_then(process::resident_bytes);
+    let rss_before = settings.server_processes.resident_bytes();
     let state = Arc::<OpenSessionsState>::default();
     let (with_sessions, rss_with, open) = std::thread::scope(|scope| {
         let holding = scope.spawn(|| {
@@ -54,7 +53,7 @@ pub(super) fn run(context: &Context<'_>) -> Vec<Measurement> {
             std::thread::sleep(POLL_INTERVAL);
         }
         std::thread::sleep(if settings.quick { Duration::from_millis(500) } else { Duration::from_secs(10) });
-        let rss_with = settings.server_pid.and_then(process::resident_bytes);
+        let rss_with = settings.server_processes.resident_bytes();
         context.progress.set_label("open-sessions: appending with sessions open");
         let with_sessions = unary::drive(context, load);
         let open = state.sessions_open.load(Ordering::Relaxed);

@@ -3,11 +3,12 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use tokio::task::JoinSet;
 
 use super::{Context, Measurement};
 use crate::client::pipeline::{self, SessionEnd};
-use crate::client::session::Transport;
+use crate::client::session::{FrameWriter, MessageReader, Transport};
 use crate::client::{Result, Target};
 use crate::payload::Payload;
 use crate::recorder::MeasurementWindow;
@@ -103,26 +104,38 @@ async fn sessions(
 ) -> Result<()> {
     let share: Vec<usize> = worker.share(load.sessions).collect();
     let pace = worker.pace(context.settings.rate)?;
+    // All sessions open before any sends, because opening one would otherwise wait behind the load of the others.
+    let opening = share.chunks(SESSIONS_PER_CONNECTION).map(|indexes| open(context, load, payload, indexes));
+    let sessions = try_join_all(opening).await?;
     let mut running = JoinSet::new();
-    for connection_sessions in share.chunks(SESSIONS_PER_CONNECTION) {
-        let transport = Transport::open(&context.endpoint, context.settings.session).await?;
-        for index in connection_sessions {
-            let stream = format!("session-{}-{index}", load.sessions);
-            let target = Target::new(&context.basin, stream);
-            let session = transport.append(&target).await?;
-            let (payload, pace, recorder) =
-                (pipeline::prepare_payload(&transport, &target, payload), pace.clone(), Rc::clone(&worker.recorder));
-            running.spawn_local(async move {
-                let done = pipeline::drive(session, &payload, load.window, &pace, end, &recorder).await;
-                if let Err(error) = done {
-                    recorder.failed(&error);
-                }
-            });
-        }
+    for (session, payload) in sessions.into_iter().flatten() {
+        let pace = pace.clone();
+        let recorder = Rc::clone(&worker.recorder);
+        running.spawn_local(async move {
+            if let Err(error) = pipeline::drive(session, &payload, load.window, &pace, end, &recorder).await {
+                recorder.failed(&error);
+            }
+        });
     }
     while running.join_next().await.is_some() {}
     pace.record_unsent(&worker.recorder);
     Ok(())
+}
+
+/// Opens the sessions with these indexes on one transport. Returns each with the payload for its stream.
+async fn open(
+    context: &Context<'_>,
+    load: SessionLoad,
+    payload: &Payload,
+    indexes: &[usize],
+) -> Result<Vec<((FrameWriter, MessageReader), Payload)>> {
+    let transport = &Transport::open(&context.endpoint, context.settings.session).await?;
+    let opening = indexes.iter().map(|index| async move {
+        let target = Target::new(&context.basin, format!("session-{}-{index}", load.sessions));
+        let session = transport.append(&target).await?;
+        Ok((session, pipeline::prepare_payload(transport, &target, payload)))
+    });
+    try_join_all(opening).await
 }
 
 pub(super) const SINGLE_CONCURRENCY: usize = 64;

@@ -90,7 +90,7 @@ async fn append(
     let (settings, recorder) = (context.settings, &worker.recorder);
     let payload = Payload::single(settings.record_bytes_or(1 << 10));
     let request = Request::new(&context.endpoint, settings.unary, target, &payload);
-    let mut channels = Channel::open_many(&context.endpoint, settings.unary, 1).await?;
+    let mut channels = Channel::open_for(&context.endpoint, settings.unary, std::slice::from_ref(target)).await?;
     let pace = worker.pace(settings.rate)?;
     while let Some(due_at) = pace.next(recorder).await {
         let ack = channels[0].append(&request, payload.size.records).await?;

@@ -45,9 +45,9 @@ pub(super) fn small_load(context: &Context<'_>) -> UnaryLoad {
     let settings = context.settings;
     UnaryLoad {
         protocol: settings.unary,
-        in_flight: settings.concurrency.unwrap_or(SMALL_CONCURRENCY),
+        in_flight: settings.concurrency.unwrap_or(settings.scaled(SMALL_CONCURRENCY)),
         record_bytes: settings.record_bytes_or(100),
-        streams: settings.streams.unwrap_or(SMALL_STREAMS),
+        streams: settings.streams.unwrap_or(settings.scaled(SMALL_STREAMS)),
     }
 }
 
@@ -90,12 +90,12 @@ pub(super) async fn appends(
     payload: &Payload,
     worker: &WorkerContext,
 ) -> Result<()> {
-    let share = worker.share(load.in_flight);
-    let channels = Channel::open_many(&context.endpoint, load.protocol, share.len()).await?;
+    let targets: Vec<Target> = worker.share(load.in_flight).map(|index| target(context, load, index)).collect();
+    let channels = Channel::open_for(&context.endpoint, load.protocol, &targets).await?;
     let pace = worker.pace(context.settings.rate)?;
     let mut tasks = JoinSet::new();
-    for (index, mut channel) in share.zip(channels) {
-        let request = Request::new(&context.endpoint, load.protocol, &target(context, load, index), payload);
+    for (target, mut channel) in targets.iter().zip(channels) {
+        let request = Request::new(&context.endpoint, load.protocol, target, payload);
         let (pace, recorder, size) = (pace.clone(), worker.recorder.clone(), payload.size);
         tasks.spawn_local(async move {
             while let Some(due_at) = pace.next(&recorder).await {

@@ -12,7 +12,7 @@ use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::sync::mpsc;
 
-use super::endpoint::Endpoint;
+use super::endpoint::{Endpoint, ROUTED_HEADER};
 use super::error::{ClientError, Result};
 use super::socket::Socket;
 use super::target::Target;
@@ -72,6 +72,9 @@ impl RequestHead {
         headers.insert(header::HOST, HeaderValue::from_str(&endpoint.authority).expect("the authority is valid"));
         if let Some(bearer) = &endpoint.bearer {
             headers.insert(header::AUTHORIZATION, bearer.clone());
+        }
+        if endpoint.is_routed {
+            headers.insert(ROUTED_HEADER, HeaderValue::from_static("1"));
         }
         Self { method, uri: path_and_query.parse().expect("names are escaped"), headers }
     }

@@ -1,6 +1,8 @@
 //! The address and credentials of the server under test.
 
+use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs};
+use std::sync::{Arc, Mutex};
 
 use anyhow::{Context as _, ensure};
 use client::{Client, ClientBuilder, Tls};
@@ -22,12 +24,36 @@ pub(crate) struct Endpoint {
     pub(super) bearer: Option<HeaderValue>,
     /// The same settings for the Rust client. Invariant: they are valid.
     builder: ClientBuilder,
+    /// The nodes to which gRPC loads are routed. `None` if all requests go to this endpoint.
+    pub(crate) cluster: Option<Arc<ClusterNodes>>,
+    /// True if this node was chosen because it is a leader. Its requests then carry [`ROUTED_HEADER`].
+    pub(super) is_routed: bool,
+}
+
+/// The nodes of a cluster, which leader routing finds. All threads share it.
+#[derive(Debug)]
+pub(crate) struct ClusterNodes {
+    pub(super) cluster_id: String,
+    /// The endpoint without routing, from which the nodes take their TLS settings and credentials.
+    pub(super) seed: Endpoint,
+    /// The endpoint of each advertised address, or the reason why it is not used.
+    pub(super) probed: Mutex<BTreeMap<String, Result<Endpoint, String>>>,
 }
 
 impl Endpoint {
     /// Resolves the server that `connection` selects, and loads the certificates. The token is not used.
     pub(crate) fn resolve(connection: &ConnectionArgs) -> anyhow::Result<Self> {
-        let (tls, mut builder) = (connection.tls()?, Client::builder([connection.url()]));
+        Self::from_url(&connection.url(), connection.tls()?)
+    }
+
+    /// Resolves the advertised address of a leader. It has the TLS settings of this endpoint, but not its token.
+    pub(super) fn of_leader(&self, address: &str) -> anyhow::Result<Self> {
+        let leader = Self::from_url(&format!("{}://{address}", self.scheme()), self.tls.clone())?;
+        Ok(Self { is_routed: true, ..leader })
+    }
+
+    fn from_url(url: &str, tls: Option<Tls>) -> anyhow::Result<Self> {
+        let mut builder = Client::builder([url]);
         if let Some(tls) = &tls {
             builder = builder.tls(tls.clone());
         }
@@ -39,7 +65,8 @@ impl Endpoint {
         let addresses = (host.as_str(), port).to_socket_addrs();
         let addresses: Vec<_> = addresses.with_context(|| format!("cannot resolve endpoint `{url}`"))?.collect();
         ensure!(!addresses.is_empty(), "endpoint `{url}` resolves to no address");
-        Ok(Self { authority: authority.to_string(), host, addresses, tls, bearer: None, builder })
+        let authority = authority.to_string();
+        Ok(Self { authority, host, addresses, tls, bearer: None, builder, cluster: None, is_routed: false })
     }
 
     /// Returns the endpoint of a server that uses plain HTTP at `address`.
@@ -51,6 +78,8 @@ impl Endpoint {
             tls: None,
             bearer: None,
             builder: Client::builder([format!("http://{address}")]),
+            cluster: None,
+            is_routed: false,
         }
     }
 
@@ -64,6 +93,10 @@ impl Endpoint {
         Ok(self)
     }
 
+    pub(super) fn token(&self) -> Option<&str> {
+        self.bearer.as_ref()?.to_str().ok()?.strip_prefix("Bearer ")
+    }
+
     /// Creates a Rust client with connections of its own.
     pub(crate) fn client(&self) -> Client {
         self.builder.clone().build().expect("the constructors have checked the settings")
@@ -71,7 +104,11 @@ impl Endpoint {
 
     /// Returns the URL, without a final slash.
     pub(super) fn url(&self) -> String {
-        format!("{}://{}", if self.is_tls() { "https" } else { "http" }, self.authority)
+        format!("{}://{}", self.scheme(), self.authority)
+    }
+
+    const fn scheme(&self) -> &'static str {
+        if self.is_tls() { "https" } else { "http" }
     }
 
     pub(crate) const fn is_tls(&self) -> bool {
@@ -83,6 +120,9 @@ impl Endpoint {
         self.addresses[0]
     }
 }
+
+/// Keeps the cluster from moving a leader to the node that receives its requests, which would hold it in place.
+pub(super) const ROUTED_HEADER: &str = "millrace-routed";
 
 #[cfg(test)]
 mod tests {

@@ -1,5 +1,5 @@
 //! Appends to `millrace.v1.RecordService` with tonic. The messages are encoded in advance, so that the generator's
-//! overhead is comparable to that of the other protocols. Calls are neither routed nor retried.
+//! overhead is comparable to that of the other protocols. Calls are never retried.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
@@ -7,9 +7,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::{Buf, BufMut, Bytes};
 use client::proto::record_service_client::RecordServiceClient;
-use client::proto::{AppendRequest, Intent, LocateRequest, Writer};
+use client::proto::{AppendRequest, Intent, LocateRequest, LocateResponse, PingRequest, PingResponse, Writer};
 use client::tonic::client::Grpc;
 use client::tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use client::tonic::metadata::MetadataValue;
 use client::tonic::{Request, Status};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryFutureExt};
@@ -17,7 +18,7 @@ use http::uri::PathAndQuery;
 use prost::Message;
 use tokio::sync::mpsc;
 
-use super::endpoint::Endpoint;
+use super::endpoint::{Endpoint, ROUTED_HEADER};
 use super::error::Result;
 use super::target::Target;
 
@@ -26,28 +27,46 @@ pub(crate) type Responses = BoxStream<'static, Result<Bytes, Status>>;
 
 /// A gRPC connection. Clones share it.
 #[derive(Debug, Clone)]
-pub(crate) struct RpcConnection(client::Client);
+pub(crate) struct RpcConnection {
+    client: client::Client,
+    is_routed: bool,
+}
 
 impl RpcConnection {
-    pub(crate) async fn open(endpoint: &Endpoint) -> Result<Self> {
-        let client = endpoint.client();
-        client.connect().await?;
-        Ok(Self(client))
+    /// Creates a connection that is not open yet.
+    pub(crate) fn new(endpoint: &Endpoint) -> Self {
+        Self { client: endpoint.client(), is_routed: endpoint.is_routed }
+    }
+
+    /// Opens the connection unless it is open, so that no measured call has to.
+    pub(crate) async fn connect(&self) -> Result<()> {
+        Ok(self.client.connect().await?)
+    }
+
+    /// Returns the ID of the cluster, and with `list_nodes` the addresses of some nodes.
+    pub(crate) async fn ping(&self, list_nodes: bool) -> Result<PingResponse> {
+        let response = RecordServiceClient::new(self.client.channel()).ping(PingRequest { list_nodes }).await;
+        Ok(response.map_err(client::Error::from)?.into_inner())
+    }
+
+    /// Locates or creates a stream.
+    pub(crate) async fn locate(&self, target: &Target) -> Result<LocateResponse> {
+        let request =
+            LocateRequest { basin: target.basin.clone(), stream: target.stream.clone(), intent: Intent::Append.into() };
+        let response = RecordServiceClient::new(self.client.channel()).locate(request).await;
+        Ok(response.map_err(client::Error::from)?.into_inner())
     }
 
     /// Sends an `AppendRequest`, and returns the `AppendResponse`.
     pub(crate) async fn append(&self, request: Bytes) -> Result<Bytes> {
         let path = PathAndQuery::from_static("/millrace.v1.RecordService/Append");
-        let response = Grpc::new(self.0.channel()).unary(Request::new(request), path, EncodedMessages(None)).await;
+        let response = Grpc::new(self.client.channel()).unary(self.request(request), path, EncodedMessages(None)).await;
         Ok(response.map_err(client::Error::from)?.into_inner())
     }
 
     /// Locates or creates a stream, and returns a new idempotent writer for it.
     pub(crate) async fn new_writer(&self, target: &Target) -> Result<IdempotentWriter> {
-        let request =
-            LocateRequest { basin: target.basin.clone(), stream: target.stream.clone(), intent: Intent::Append.into() };
-        let response = RecordServiceClient::new(self.0.channel()).locate(request).await;
-        let location = response.map_err(client::Error::from)?.into_inner();
+        let location = self.locate(target).await?;
         let known_tail = location.tail.map_or(0, |tail| tail.seq_num);
         let next = Writer { id: RandomState::new().hash_one(0_u8) | 1, batch_num: 0, unacknowledged: 0, known_tail };
         Ok(IdempotentWriter { stream_id: location.stream_id, next, acks_count: Arc::default() })
@@ -60,14 +79,23 @@ impl RpcConnection {
         writer: Option<IdempotentWriter>,
     ) -> Responses {
         let path = PathAndQuery::from_static("/millrace.v1.RecordService/AppendSession");
-        let (channel, requests) = (self.0.channel(), stream::poll_fn(move |cx| requests.poll_recv(cx)));
+        let channel = self.client.channel();
+        let request = self.request(stream::poll_fn(move |cx| requests.poll_recv(cx)));
         let codec = EncodedMessages(writer);
-        let call = tokio::spawn(async move { Grpc::new(channel).streaming(Request::new(requests), path, codec).await });
+        let call = tokio::spawn(async move { Grpc::new(channel).streaming(request, path, codec).await });
         let opened = async move {
             let response = call.await.map_err(|error| Status::internal(error.to_string()))??;
             Ok::<_, Status>(response.into_inner())
         };
         opened.try_flatten_stream().boxed()
+    }
+
+    fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        if self.is_routed {
+            request.metadata_mut().insert(ROUTED_HEADER, MetadataValue::from_static("1"));
+        }
+        request
     }
 }
 

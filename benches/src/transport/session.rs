@@ -1,5 +1,7 @@
 //! Streaming sessions: s2s over HTTP/1.1 or HTTP/2, and gRPC.
 
+use std::rc::Rc;
+
 use api::s2s::FrameDecoder;
 use bytes::Bytes;
 use futures_util::TryStreamExt;
@@ -12,7 +14,8 @@ use super::codec;
 use super::connection::{Connection, RequestBody, RequestHead, SharedConnection};
 use super::endpoint::Endpoint;
 use super::error::{ClientError, Result};
-use super::rpc::{Responses, RpcConnection};
+use super::leaders::LeaderConnections;
+use super::rpc::Responses;
 use super::target::Target;
 
 /// The protocol of appends.
@@ -29,6 +32,10 @@ pub(crate) enum Protocol {
 }
 
 impl Protocol {
+    pub(crate) const fn is_grpc(self) -> bool {
+        matches!(self, Self::Grpc | Self::IdempotentGrpc)
+    }
+
     /// Returns the maximum number of batches that one session may have in flight.
     pub(crate) const fn window_max(self) -> usize {
         match self {
@@ -45,20 +52,19 @@ pub(crate) enum Transport {
     Http1(Endpoint),
     /// Sessions share the connection.
     Http2(Endpoint, SharedConnection),
-    /// Reads use s2s and share the first connection. Appends use gRPC and share the second. The protocol determines
-    /// whether they are idempotent.
-    Grpc(Endpoint, SharedConnection, RpcConnection, Protocol),
+    /// Sessions share the connections to their leaders. Reads use s2s. The protocol determines whether appends are
+    /// idempotent.
+    Grpc(Rc<LeaderConnections>, Protocol),
 }
 
 impl Transport {
-    /// Opens the shared connections, if the protocol has any.
+    /// Opens the shared connection, if the protocol has only one.
     pub(crate) async fn open(endpoint: &Endpoint, protocol: Protocol) -> Result<Self> {
         Ok(match protocol {
             Protocol::Http1 => Self::Http1(endpoint.clone()),
             Protocol::Http2 => Self::Http2(endpoint.clone(), SharedConnection::open(endpoint).await?),
             Protocol::Grpc | Protocol::IdempotentGrpc => {
-                let reads = SharedConnection::open(endpoint).await?;
-                Self::Grpc(endpoint.clone(), reads, RpcConnection::open(endpoint).await?, protocol)
+                Self::Grpc(Rc::new(LeaderConnections::new(endpoint)), protocol)
             }
         })
     }
@@ -66,10 +72,11 @@ impl Transport {
     /// Opens an append session.
     pub(crate) async fn append(&self, target: &Target) -> Result<(FrameWriter, MessageReader)> {
         let (frames, queue) = mpsc::channel(FRAMES_QUEUED_MAX);
-        let Self::Grpc(.., rpc, protocol) = self else {
+        let Self::Grpc(leaders, protocol) = self else {
             let reader = self.open_s2s(Method::POST, target, "", RequestBody::Session(queue)).await?;
             return Ok((FrameWriter { frames, window_max: usize::MAX }, reader));
         };
+        let rpc = leaders.rpc(target).await?;
         let writer = if *protocol == Protocol::IdempotentGrpc { Some(rpc.new_writer(target).await?) } else { None };
         let reader = MessageReader(ResponseBody::Grpc(rpc.append_session(queue, writer), None));
         Ok((FrameWriter { frames, window_max: protocol.window_max() }, reader))
@@ -81,12 +88,15 @@ impl Transport {
     }
 
     async fn open_s2s(&self, method: Method, target: &Target, query: &str, body: RequestBody) -> Result<MessageReader> {
-        let (Self::Http1(endpoint) | Self::Http2(endpoint, _) | Self::Grpc(endpoint, ..)) = self;
-        let head = RequestHead::for_records(endpoint, method, target, query).header(header::CONTENT_TYPE, "s2s/proto");
+        let head = |endpoint: &Endpoint| {
+            RequestHead::for_records(endpoint, method, target, query).header(header::CONTENT_TYPE, "s2s/proto")
+        };
         let (mut connection, head) = match self {
-            Self::Http1(_) => (Connection::open_http1(endpoint).await?, head),
-            Self::Http2(_, shared) | Self::Grpc(_, shared, ..) => {
-                (Connection::Http2(shared.clone()), head.into_http2(endpoint))
+            Self::Http1(endpoint) => (Connection::open_http1(endpoint).await?, head(endpoint)),
+            Self::Http2(endpoint, shared) => (Connection::Http2(shared.clone()), head(endpoint).into_http2(endpoint)),
+            Self::Grpc(leaders, _) => {
+                let (leader, shared) = leaders.s2s(target).await?;
+                (Connection::Http2(shared), head(&leader).into_http2(&leader))
             }
         };
         Ok(MessageReader(ResponseBody::S2s(connection.send(&head, body).await?, FrameDecoder::new())))
