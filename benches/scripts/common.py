@@ -6,11 +6,15 @@ import pathlib
 import statistics
 import subprocess
 import sys
+import time
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT / "tests"))
 os.environ.setdefault("MILLRACE_BIN", str(ROOT / "target" / "release" / "millrace"))
 
+from millrace_process import wait_until  # noqa: E402
+
+MIB = 1 << 20
 RUNS = int(os.environ.get("MILLRACE_TURNS", "5"))
 
 
@@ -57,3 +61,26 @@ def compare(rows):
 def run_alternating(variants):
     runs = [[measure() for measure in variants.values()] for _ in range(RUNS)]
     return dict(zip(variants, zip(*runs)))
+
+
+def cores(count):
+    """Returns the flags for a machine with that many cores, and 2 GiB for each."""
+    return f"--workers {count} --shards {count} --memory-bytes-max {2 * count}GiB --segment-bytes 16MiB".split()
+
+
+def disk_bytes(server, direction):
+    """Returns the bytes that a server has transferred to or from a disk. `direction` is `read` or `write`."""
+    lines = pathlib.Path(f"/proc/{server.pid}/io").read_text().splitlines()
+    return int(dict(line.split(": ") for line in lines)[f"{direction}_bytes"])
+
+
+def wait_until_prepared(*servers, quiet_seconds=2):
+    """Waits until the new logs have filled their first segments with zeros."""
+    written = lambda: sum(disk_bytes(server, "write") for server in servers)
+
+    def is_quiet():
+        before = written()
+        time.sleep(quiet_seconds)
+        return written() - before < MIB
+
+    wait_until(is_quiet, "the segments are prepared", 600)

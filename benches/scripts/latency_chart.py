@@ -1,4 +1,4 @@
-"""The SVG chart of `benches/scripts/scale-out moves`: append latency over time, with the changes of the cluster."""
+"""SVG charts of append latency: the one of `benches/scripts/scale-out moves`, and the parts that others share."""
 
 import collections
 import html
@@ -29,8 +29,12 @@ text { font: 12px system-ui, sans-serif; fill: #1b232c }
 """
 
 
+def percentile(values, percent):
+    return sorted(values)[math.ceil(percent * len(values) / 100) - 1]
+
+
 def p99(values):
-    return sorted(values)[math.ceil(0.99 * len(values)) - 1]
+    return percentile(values, 99)
 
 
 def svg(samples, phases, note):
@@ -56,29 +60,37 @@ def svg(samples, phases, note):
     def y(latency):
         return BOTTOM - (BOTTOM - TOP) * (math.log10(latency) - lowest) / (highest - lowest)
 
-    title = "Append latency while nodes join, leave and fail"
-    parts = [text(20, 34, title, "title")]
+    parts = []
     for label, start, end in phases:
         size = f'width="{x(end) - x(start):.1f}" height="{BOTTOM - TOP}"'
         parts += [f'<rect class="band" x="{x(start):.1f}" y="{TOP}" {size}/>', text(x(start), TOP - 8, label)]
     for latency in (10.0**power for power in range(lowest, highest + 1)):
-        label = f"{latency:g} s" if latency >= 1 else f"{latency * 1000:g} ms"
+        label = duration_label(latency)
         parts += [path("grid", [(LEFT, y(latency)), (RIGHT, y(latency))]), text(20, y(latency) + 4, label, "muted")]
     for time in range(0, duration, 10 * math.ceil(duration / 120)):
         parts.append(text(x(time) - 6, BOTTOM + 18, f"{time} s", "muted"))
     parts += [path(name, [(x(time), y(value)) for time, value in points]) for name, points in series.items()]
     for name, left, label in (("p99", 20, "p99 of each second"), ("max", 190, "Slowest append of each second")):
         parts += [path(name, [(left, 54), (left + 20, 54)]), text(left + 26, 58, label, "muted")]
+    return page("Append latency while nodes join, leave and fail", parts, BOTTOM, note)
+
+
+def page(title, parts, bottom, note, style=""):
+    """Returns an image with a title above `parts`, and a note below their lower edge `bottom`."""
     lines = textwrap.wrap(note, 140)
-    parts += [text(20, BOTTOM + 44 + 17 * index, line, "muted") for index, line in enumerate(lines)]
-    height = BOTTOM + 44 + 17 * len(lines)
+    footer = [text(20, bottom + 44 + 17 * index, line, "muted") for index, line in enumerate(lines)]
+    height = bottom + 44 + 17 * len(lines)
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" width="{WIDTH}" role="img">\n'
-        f"<title>{title}</title>\n<style>{STYLE}</style>\n"
+        f"<title>{title}</title>\n<style>{STYLE}{style}</style>\n"
         f'<rect class="page" x="0.5" y="0.5" width="{WIDTH - 1}" height="{height - 1}" rx="8"/>\n'
-        + "".join(f"{part}\n" for part in parts)
+        + "".join(f"{part}\n" for part in [text(20, 34, title, "title"), *parts, *footer])
         + "</svg>\n"
     )
+
+
+def duration_label(seconds):
+    return f"{seconds:g} s" if seconds >= 1 else f"{seconds * 1000:g} ms"
 
 
 def text(x, y, content, kind=None):
