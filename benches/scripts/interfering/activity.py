@@ -15,6 +15,8 @@ class Activity:
     requires_tokens = False
     # Whether it is measured until `is_done`, instead of for a fixed time.
     runs_to_completion = False
+    # The multiple of `--seconds` for which it is measured otherwise.
+    duration_factor = 1
     # Whether the time before its first progress is measured too.
     includes_startup = False
     poll_seconds = 1

@@ -78,8 +78,8 @@ class Deployment:
         """Returns the sum over all nodes."""
         return sum(node.metric(name) for node in self.nodes)
 
-    def basin(self, node, name=BASIN):
-        basin = RetryingBasin(node.target, name)
+    def basin(self, node):
+        basin = RetryingBasin(node.target, BASIN)
         basin.token = ROOT_TOKEN
         return basin
 

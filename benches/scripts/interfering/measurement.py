@@ -35,7 +35,7 @@ def measure(activity_class, nodes_count, settings):
         probes = stack.enter_context(Background(run_probes, streams, RECORD_BYTES))
         timer = stack.enter_context(Background(run_timer))
         time.sleep(WARMUP_SECONDS)
-        readings = observe(activity, settings.seconds)
+        readings = observe(activity, activity.duration_factor * settings.seconds)
         check_progress(activity, readings)
         details = activity.verify()
         rejected_count = len(activity.rejections)
@@ -87,8 +87,9 @@ def check_progress(activity, readings):
         return
     assert len(readings) > 2, "it finished too soon to be measured; raise --stored-mib"
     first, middle, last = readings[0], readings[len(readings) // 2], readings[-1]
-    assert first.progress < middle.progress, "it made no progress in the first half of the time; raise --seconds"
-    assert middle.progress < last.progress, "it made no progress in the second half of the time; raise --seconds"
+    assert first.progress < middle.progress < last.progress, (
+        f"it made no progress in half of the time, with {len(activity.rejections)} rejected requests; raise --seconds"
+    )
 
 
 def read(activity, progress=None):

@@ -50,13 +50,16 @@ class CatchUp(Activity):
         """Yields the size of each part of the response. With `MSG_TRUNC`, the kernel does not copy it."""
         session.socket.settimeout(None)
         unused = bytearray(256 << 10)
-        return iter(lambda: session.socket.recv_into(unused, 0, socket.MSG_TRUNC | socket.MSG_WAITALL), 0)
+        yield len(session.received)
+        yield from iter(lambda: session.socket.recv_into(unused, 0, socket.MSG_TRUNC | socket.MSG_WAITALL), 0)
 
     def progress(self):
         return sum(self.received_bytes) / MIB
 
     def verify(self):
-        assert self.deployment.metric("millrace_shard_log_reads_total"), "the records came from the cache"
+        # A read of the log has at most 4 MiB.
+        reads_count = self.deployment.metric("millrace_shard_log_reads_total")
+        assert 4 * reads_count > self.progress() / 2, "most records came from the cache; raise --stored-mib"
         return {"readers_served": sum(map(bool, self.received_bytes))}
 
 

@@ -1,7 +1,7 @@
 """The most expensive requests that a client with an ordinary token can send, in each protocol.
 
-They are valid, and as large as the limits allow (docs/concepts/resource-limits.md). Add a request here when it turns
-out to hold a worker.
+They are valid, and most are close to a limit in docs/concepts/resource-limits.md. Add a request here when it turns out
+to hold a worker.
 """
 
 import collections
@@ -16,7 +16,6 @@ from common import MIB
 
 import raw_grpc
 import raw_http
-from kafka_clients import DEFAULT_BASIN
 from millrace_process import wait_until
 from raw_grpc import field
 from raw_kafka import encode_request, record_batch
@@ -24,11 +23,13 @@ from raw_kafka import encode_request, record_batch
 from .activity import Activity
 from .deployment import BASIN, REJECTED, authorization, text
 
-CLIENTS_COUNT = 4
+# Each starts with another request, so that every request is sent at once.
+CLIENTS_COUNT = 5
 RETRY_SECONDS = 0.01
 # Each counts as three bytes of a record's 1 MiB.
 HEADERS_COUNT = 340_000
-ELEMENTS_COUNT = 250_000
+# The limit is 262,144, but such a request takes a second of CPU time, and too few would finish to give a rate.
+ELEMENTS_COUNT = 100_000
 INFLATED_MIB = 60
 TENANT = "tenant"
 OPERATIONS = "read append trim fence check-tail create-stream delete-stream reconfigure-stream get-stream-config"
@@ -95,7 +96,7 @@ class ExpensiveRequests(Activity):
 
     def verify(self):
         for name, durations in self.durations.items():
-            assert durations, f"no {name} was served; raise --seconds"
+            wait_until(lambda: self.clients.check() or durations, f"one {name} is served", 120)
         return {f"ms, {name}": 1000 * statistics.median(durations) for name, durations in self.durations.items()}
 
 
@@ -170,6 +171,8 @@ class GrpcRequests(ExpensiveRequests):
 class KafkaRequests(ExpensiveRequests):
     name = "kafka-requests"
     label = "Expensive Kafka requests"
+    # The largest ones finish only a few times per second.
+    duration_factor = 2
 
     def flags(self):
         # This is the default with enough memory. It determines the limit for the elements of a request.
@@ -179,7 +182,7 @@ class KafkaRequests(ExpensiveRequests):
         servers = self.deployment.servers
         inflating = servers.create_topic(config={"retention.ms": -1}, name="inflating")
         converted = servers.create_topic(name="converted")
-        stream = self.deployment.basin(self.deployment.nodes[0], DEFAULT_BASIN).stream(converted)
+        stream = servers.stream(converted)
         response = stream.send("POST", "/records", None, {"content-type": "application/protobuf"}, MANY_HEADERS)
         assert response.status == 200, response
         batch = inflating_batch()
