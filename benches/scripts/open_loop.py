@@ -25,16 +25,16 @@ class Background:
     """Runs `function(*arguments, should_stop)` in a child process."""
 
     def __init__(self, function, *arguments):
-        self.pipe, childs_end = multiprocessing.Pipe()
+        self.pipe, child_end = multiprocessing.Pipe()
 
         def run():
             # A collection would look like a slow append.
             gc.disable()
-            childs_end.send(function(*arguments, childs_end.poll))
+            child_end.send(function(*arguments, child_end.poll))
 
         self.process = multiprocessing.get_context("fork").Process(target=run, daemon=True)
         self.process.start()
-        childs_end.close()
+        child_end.close()
 
     def stop(self):
         """Returns the result of the function."""

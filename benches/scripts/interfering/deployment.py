@@ -22,7 +22,7 @@ RECORD_BYTES = 1024
 # measurement include the work that a log does for each segment.
 FLAGS = {"--workers": "0", "--shards": "0", "--groups": "0", "--segment-bytes": "32MiB", "--cache-bytes-max": "16MiB"}
 BATCHES_IN_FLIGHT = 4
-# The statuses with which an overloaded server asks a client to try again.
+# The statuses of an overloaded server, after which a client tries again.
 REJECTED = (429, 502, 503)
 
 
@@ -92,12 +92,12 @@ class Deployment:
         request = raw_grpc.framed(raw_grpc.field(1, BASIN) + raw_grpc.field(2, stream_name) + raw_grpc.field(3, 1))
 
         def locate():
-            asked = self.nodes[0]
-            response = raw_grpc.call(asked.target, "/millrace.v1.RecordService/Locate", request, authorization())
+            first = self.nodes[0]
+            response = raw_grpc.call(first.target, "/millrace.v1.RecordService/Locate", request, authorization())
             if response.status != 0:
                 return None
             (address,) = raw_http.message(response.body[5:]).get(3, [b""])
-            return next((node for node in self.nodes if f"{node.host}:{node.port}" in address.decode()), asked)
+            return next((node for node in self.nodes if f"{node.host}:{node.port}" in address.decode()), first)
 
         return wait_until(locate, f"{stream_name} has a leader")
 

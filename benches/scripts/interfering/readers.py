@@ -65,7 +65,7 @@ class CatchUp(Activity):
 
 class GzipReaders(CatchUp):
     name = "gzip"
-    label = "12 readers that ask for gzip"
+    label = "12 readers that request gzip"
     readers_count = 12
     headers = {"accept-encoding": "gzip"}
 

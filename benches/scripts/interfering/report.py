@@ -31,7 +31,8 @@ STYLE = """
 def markdown(results):
     """With two binaries, each cell has the old value and then the new one."""
     lines = [
-        "| Nodes | Beside the appends | p50, ms | p90, ms | p99, ms | Timer p90, ms | Timer p99, ms | Its own rate | CPUs busy |",
+        "| Nodes | Beside the appends | p50, ms | p90, ms | p99, ms | Timer p90, ms | Timer p99, ms "
+        "| Its own rate | CPUs busy |",
         "|---|---|---:|---:|---:|---:|---:|---:|---:|",
     ]
     for row in results["rows"]:

@@ -196,8 +196,8 @@ class KafkaRequests(ExpensiveRequests):
             f"Produce of {INFLATED_MIB} MiB in gzip": produce,
             "ListOffsets by time in that batch": self.request(inflating, find),
             "Fetch of many S2 headers": self.request(converted, fetch),
-            "ListOffsets of many partitions": self.request(inflating, lambda broker: is_answered(broker, partitions)),
-            "Metadata of many topics": self.request(converted, lambda broker: is_answered(broker, topics)),
+            "ListOffsets of many partitions": self.request(inflating, lambda broker: gets_response(broker, partitions)),
+            "Metadata of many topics": self.request(converted, lambda broker: gets_response(broker, topics)),
         }
 
     def request(self, topic, succeeds):
@@ -228,7 +228,7 @@ def many_elements(api):
     return encode_request(api, 7, replica_id=-1, topics=[{"name": "inflating", "partitions": partitions}])
 
 
-def is_answered(broker, request):
+def gets_response(broker, request):
     """Does not decode the response, which would take Python longer than it takes the server."""
     broker.socket.sendall(request)
     return len(broker.read_frame()) > ELEMENTS_COUNT
