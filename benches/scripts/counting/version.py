@@ -1,0 +1,77 @@
+"""One side of the comparison: a server binary, and a load program with the Go client of the same version."""
+
+import contextlib
+import functools
+import os
+import pathlib
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+
+from common import ROOT
+
+from official_clients import GO_ENVIRONMENT
+
+HERE = pathlib.Path(__file__).parent
+
+
+def output(*command, **options):
+    """Runs a command and returns its output. Exits with its error message if it fails."""
+    try:
+        result = subprocess.run(list(map(str, command)), capture_output=True, text=True, check=False, **options)
+    except FileNotFoundError:
+        sys.exit(f"error: `{command[0]}` is not installed\nhint: install it, or select other counts with --only")
+    if result.returncode != 0:
+        sys.exit(f"error: `{' '.join(map(str, command))}` failed:\n{result.stderr}")
+    return result.stdout
+
+
+class Version:
+    """`source` is a Git revision or a directory with a checkout. None means the commit that the binary reports."""
+
+    def __init__(self, name, binary, source, work_dir):
+        self.name = name
+        self.binary = binary
+        self.source = source
+        self.folder = work_dir / name
+        self.folder.mkdir()
+
+    @contextlib.contextmanager
+    def selected(self):
+        """Makes the test helpers start this binary. Yields a temporary directory."""
+        os.environ["MILLRACE_BIN"] = str(self.binary)
+        with tempfile.TemporaryDirectory(dir=self.folder) as folder:
+            yield pathlib.Path(folder)
+
+    def load_command(self, mode, stream, *numbers):
+        """Returns the command for a mode of load.go."""
+        return [self.load_program, mode, stream.target, stream.basin.name, stream.name, *numbers]
+
+    def load(self, *arguments):
+        return output(*self.load_command(*arguments))
+
+    @functools.cached_property
+    def load_program(self):
+        client = self.folder / "clients/go"
+        if self.source and os.path.isdir(self.source):
+            shutil.copytree(pathlib.Path(self.source, "clients/go"), client)
+        else:
+            output("git", "archive", "--output", self.folder / "source.tar", self.revision(), "clients/go", cwd=ROOT)
+            output("tar", "xf", "source.tar", cwd=self.folder)
+        (client / "load").mkdir()
+        shutil.copy(HERE / "load.go", client / "load")
+        output(
+            "go", "build", "-buildvcs=false", "-o", self.folder, "./load", cwd=client, env=os.environ | GO_ENVIRONMENT
+        )
+        return self.folder / "load"
+
+    def revision(self):
+        revision = self.source or "".join(re.findall(r"\((\w+)", output(self.binary, "--version")))
+        if subprocess.run(["git", "cat-file", "-e", revision], cwd=ROOT, capture_output=True, check=False).returncode:
+            sys.exit(
+                f"error: cannot find the Go client of {self.binary}: this repository has no revision `{revision}`\n"
+                f"hint: name its revision or a checkout with --{self.name}-source"
+            )
+        return revision
