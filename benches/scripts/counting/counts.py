@@ -82,7 +82,7 @@ def page_faults(server):
 
 
 def copies(version, folder):
-    """The batches have a fixed size, because the copies of a growing buffer depend on it."""
+    """A bulk append is a session of the Go producer. Unary appends take another path, so they have their own row."""
     library = folder / "copies.so"
     output("cc", "-O2", "-fno-builtin", "-shared", "-fPIC", "-o", library, HERE / "copies.c")
 
@@ -95,10 +95,12 @@ def copies(version, folder):
     server = Millrace(folder / "data", arguments=[*ONE_WORKER, *SEGMENTS])
     copied = preload(server)
     with server:
-        count = increase(copied, version.load, "batches", new_stream(server), BULK_RECORDS_COUNT, 600)
-    if count < 0.5:
+        in_session = increase(copied, version.load, "bulk", new_stream(server), BULK_RECORDS_COUNT)
+        unary = increase(copied, version.load, "batches", new_stream(server), BULK_RECORDS_COUNT, 600)
+    if in_session < 0.5:
         sys.exit(f"error: cannot count the copies of {version.binary}\nhint: use a dynamically linked build")
-    yield "bulk gRPC append: copies per byte", count
+    yield "unary gRPC appends of 600 records: copies per byte", unary
+    yield "bulk gRPC append: copies per byte", in_session
 
     cluster = one_group_cluster(folder, "auto", *ONE_WORKER)
     counters = [preload(node) for node in cluster.nodes]
@@ -107,7 +109,7 @@ def copies(version, folder):
         cluster.move_leader(ANY_STREAM, leader)
         stream = new_stream(leader)
         before = [counter() for counter in counters]
-        version.load("batches", stream, BULK_RECORDS_COUNT, 600)
+        version.load("bulk", stream, BULK_RECORDS_COUNT)
         cluster.wait()
         on_leader, *on_followers = (counter() - earlier for counter, earlier in zip(counters, before))
     yield "bulk gRPC append: copies per byte on the leader of three nodes", on_leader
