@@ -77,7 +77,9 @@ def run_timer(should_stop):
     """Only sleeps until each scheduled time. Returns those times, and by how many seconds it woke late."""
     samples = []
     for scheduled_at in schedule():
-        time.sleep(max(0, scheduled_at - time.monotonic()))
+        # Even a sleep of no time gives up the CPU, so a late timer would fall further behind.
+        if (remaining := scheduled_at - time.monotonic()) > 0:
+            time.sleep(remaining)
         samples.append((scheduled_at, time.monotonic() - scheduled_at))
         if len(samples) % 100 == 0 and should_stop():
             return samples

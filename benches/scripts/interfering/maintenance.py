@@ -98,6 +98,7 @@ class TierUploads(Activity):
         self.deployment.store(streams, 2 * self.stored_bytes)
 
     def start(self):
+        self.backlog_bytes = self.pending_bytes()
         self.deployment.bucket.unlink()
         self.hidden.rename(self.deployment.bucket)
 
@@ -106,7 +107,11 @@ class TierUploads(Activity):
         return self.deployment.bucket_bytes() // MIB
 
     def is_done(self):
-        return self.deployment.metric("millrace_shard_tier_pending_upload_bytes") == 0
+        """A follower's last segments stay pending until the leaders close theirs, which can take a minute."""
+        return self.pending_bytes() <= max(self.backlog_bytes / 4, self.deployment.nodes_count * 64 * MIB)
+
+    def pending_bytes(self):
+        return self.deployment.metric("millrace_shard_tier_pending_upload_bytes")
 
 
 class Backup(Activity):
@@ -123,7 +128,11 @@ class Backup(Activity):
         self.clients.repeat(self.back_up)
 
     def back_up(self):
-        backups.back_up(self.deployment.nodes[0], self.deployment.bucket)
+        command = backups.spawn_backup(self.deployment.nodes[0], self.deployment.bucket)
+        # Otherwise the last one would create the bucket again after its removal.
+        self.deployment.cleanup.callback(command.wait)
+        self.deployment.cleanup.callback(command.kill)
+        backups.succeeded(backups.finish(command))
         size_bytes = self.deployment.bucket_bytes()
         shutil.rmtree(self.deployment.bucket)
         self.deleted_bytes += size_bytes
