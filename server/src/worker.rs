@@ -48,6 +48,7 @@ use telemetry::clock::{self, now_ms};
 use telemetry::metrics::WorkerMetrics;
 use telemetry::metrics::history::MetricHistory;
 use telemetry::metrics::page::Exporter;
+use telemetry::stalls;
 use tokio::net::TcpListener;
 use tokio::runtime::LocalOptions;
 use tokio::sync::watch;
@@ -104,7 +105,7 @@ pub(crate) fn run(config: WorkerConfig, settings: &Settings) -> std::io::Result<
         // Threads for blocking work must not compete for this thread's CPU.
         .on_thread_start(move || affinity.iter().for_each(Affinity::restore))
         .build_local(LocalOptions::default())?;
-    runtime.block_on(serve(config, settings, affinity))
+    runtime.block_on(stalls::measure("worker", Box::pin(serve(config, settings, affinity))))
 }
 
 async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affinity>) -> std::io::Result<()> {
@@ -256,6 +257,7 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
         let _ = closed.send(());
         std::future::pending().await
     });
+    stalls::start(Arc::clone(&worker.metrics));
     while phase.changed().await.is_ok() {
         let next = *phase.borrow_and_update();
         if next > worker.services.shutdown.phase() {

@@ -2,6 +2,7 @@
 
 use std::io::{Read as _, Write as _};
 
+use bytes::Bytes;
 use zstd::zstd_safe;
 
 /// The compression of a body or frame.
@@ -26,6 +27,15 @@ impl Compression {
             Self::Gzip => Some("gzip"),
         }
     }
+}
+
+/// A received body or message that has not been decompressed yet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Payload {
+    /// The compression of `bytes`.
+    pub compression: Compression,
+    /// The bytes as they were received.
+    pub bytes: Bytes,
 }
 
 /// Compresses payloads with one algorithm and reuses its context.
@@ -104,6 +114,20 @@ impl Decompressor {
         }
     }
 
+    /// Like [`Decompressor::decompress`], but does not copy an uncompressed payload or check its size.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Decompressor::decompress`].
+    pub fn decompress_payload(&mut self, payload: Payload, bytes_max: usize) -> Result<Bytes, &'static str> {
+        match payload.compression {
+            Compression::None => Ok(payload.bytes),
+            Compression::Zstd | Compression::Gzip => {
+                self.decompress(payload.compression, &payload.bytes, bytes_max).map(Bytes::from)
+            }
+        }
+    }
+
     /// Decompresses `bytes`, stopping early when `should_stop` returns true for a piece of the output.
     ///
     /// Only gzip stops early. zstd is fast enough that the check would not save time.
@@ -154,7 +178,7 @@ fn announced_bytes(bytes: &[u8]) -> Option<u64> {
 }
 
 fn gzip(parts: &[&[u8]]) -> Option<Vec<u8>> {
-    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::new(GZIP_LEVEL));
     for part in parts {
         encoder.write_all(part).ok()?;
     }
@@ -195,6 +219,8 @@ const PIECE_BYTES: usize = 256 << 10;
 pub const COMPRESSED_BYTES_MIN: usize = 1024;
 /// The fastest regular level, because a client waits while a batch is compressed.
 const ZSTD_LEVEL: i32 = 1;
+/// The fastest level that adapts its Huffman codes to the data.
+const GZIP_LEVEL: u32 = 2;
 const TOO_LARGE: &str = "decompressed payload exceeds the limit";
 const ZSTD_CORRUPT: &str = "zstd: the payload is corrupt or exceeds the limit";
 const GZIP_CORRUPT: &str = "gzip: the payload is corrupt";

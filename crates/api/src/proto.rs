@@ -39,6 +39,32 @@ pub fn append_input(input: Bytes) -> Result<(Batch, AppendConditions), ApiError>
     }
 }
 
+/// Returns true if an `AppendInput` has so many fields that decoding it may take more than about a millisecond.
+#[must_use]
+pub fn has_many_fields(input: &[u8]) -> bool {
+    // A field takes at least two bytes.
+    if input.len() <= 2 * FEW_FIELDS_MAX {
+        return false;
+    }
+    let mut count = 0;
+    // A malformed field ends the decoding too.
+    for field in Fields::new(input).map_while(Result::ok) {
+        count += 1;
+        let record = if let (1, Value::Bytes(record, _)) = field { record } else { &[] };
+        for field in Fields::new(record).map_while(Result::ok).take(FEW_FIELDS_MAX) {
+            // A header is a message with fields of its own.
+            count += if let (2, Value::Bytes(header, _)) = field { 1 + header.len() / 32 } else { 1 };
+        }
+        if count > FEW_FIELDS_MAX {
+            return true;
+        }
+    }
+    false
+}
+
+/// The fields that an `AppendInput` may have before [`has_many_fields`] returns true.
+const FEW_FIELDS_MAX: usize = 16 << 10;
+
 /// Encodes an `AppendAck`. All three positions are always present.
 #[must_use]
 pub fn append_ack(ack: &AppendAck) -> Vec<u8> {

@@ -165,3 +165,15 @@ fn a_read_batch_is_records_then_tail() {
     assert_eq!((records.len(), records[0].position.seq_num, records[0].body), (1, 1, &b"x"[..]));
     assert_eq!(decode_read_batch(&[]).expect("an empty batch").tail, None);
 }
+
+#[test]
+fn only_a_flood_of_fields_counts_as_many() {
+    let batch = |records_count: usize, headers_count: usize| {
+        let headers = vec![(&b"name"[..], &b"value"[..]); headers_count];
+        let record = AppendRecord { timestamp: Some(1), headers: &headers, body: &[0; 900] };
+        encode_append_input(&vec![record; records_count], &AppendConditions::default())
+    };
+    assert!(!has_many_fields(&batch(1000, 10)));
+    assert!(has_many_fields(&batch(1, 20_000)));
+    assert!(has_many_fields(&[0x78, 1].repeat(20_000)), "unknown fields count too");
+}

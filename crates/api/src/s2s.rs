@@ -13,7 +13,7 @@ use bytes::Bytes;
 use model::Batch;
 use model::limits::RECEIVED_FRAME_BYTES_MAX;
 
-use crate::compression::{Compression, Decompressor};
+use crate::compression::{Compression, Decompressor, Payload};
 use crate::length_prefix::FrameSplitter;
 use crate::status::{ApiError, Code, ErrorBody};
 use crate::{AppendConditions, proto};
@@ -28,8 +28,7 @@ pub enum Frame {
         /// True if the server is about to shut down (flag R).
         reconnect_advised: bool,
     },
-    /// The error that ends a session. Only servers may send it; a server that receives one responds with
-    /// [`unexpected_terminal`].
+    /// The error that ends a session. Only servers may send it.
     Terminal {
         /// HTTP status.
         status: u16,
@@ -70,6 +69,19 @@ impl FrameDecoder {
         self.decode(&frame).map(Some)
     }
 
+    /// Returns the payload of a client's next frame without decompressing it, or `None` if more bytes are needed.
+    ///
+    /// # Errors
+    ///
+    /// 400 `bad_frame`, also for a terminal frame. The rest of the body cannot be decoded.
+    pub fn next_payload(&mut self) -> Result<Option<Payload>, ApiError> {
+        let Some(frame) = self.splitter.next_frame(LENGTH_BYTES, frame_bytes)? else { return Ok(None) };
+        if frame[LENGTH_BYTES] & TERMINAL != 0 {
+            return Err(bad_frame("Unexpected terminal frame as input"));
+        }
+        regular_payload(&frame).map(Some)
+    }
+
     /// Returns the number of buffered bytes.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
@@ -88,31 +100,14 @@ impl FrameDecoder {
     fn decode(&mut self, frame: &Bytes) -> Result<Frame, ApiError> {
         assert!(frame.len() > LENGTH_BYTES, "a frame includes its flags byte");
         let flags = frame[LENGTH_BYTES];
-        let payload = frame.slice(LENGTH_BYTES + 1..);
         if flags & TERMINAL != 0 {
+            let payload = frame.slice(LENGTH_BYTES + 1..);
             let Some(status) = payload.first_chunk() else { return Err(bad_frame("terminal frame without status")) };
             return Ok(Frame::Terminal { status: u16::from_be_bytes(*status), body: payload.slice(2..) });
         }
-        let compression = match flags & COMPRESSION {
-            0 => Compression::None,
-            ZSTD => Compression::Zstd,
-            GZIP => Compression::Gzip,
-            _ => return Err(bad_frame("unknown compression algorithm")),
-        };
-        let payload = match compression {
-            Compression::None => payload,
-            Compression::Zstd | Compression::Gzip => {
-                self.decompressor.decompress(compression, &payload, RECEIVED_FRAME_BYTES_MAX).map_err(bad_frame)?.into()
-            }
-        };
-        Ok(Frame::Regular { payload, reconnect_advised: flags & RECONNECT_ADVISED != 0 })
+        let payload = self.decompressor.decompress_payload(regular_payload(frame)?, RECEIVED_FRAME_BYTES_MAX);
+        Ok(Frame::Regular { payload: payload.map_err(bad_frame)?, reconnect_advised: flags & RECONNECT_ADVISED != 0 })
     }
-}
-
-/// Returns the error for a terminal frame sent by a client.
-#[must_use]
-pub fn unexpected_terminal() -> ApiError {
-    bad_frame("Unexpected terminal frame as input")
 }
 
 /// Decodes the payload of an append session's frame.
@@ -164,6 +159,16 @@ pub fn frame_header(payload_len: usize, flags: Flags) -> [u8; 4] {
 pub fn terminal(error: &ApiError) -> Bytes {
     let json = error.body_json();
     [&header(2 + json.len(), TERMINAL)[..], &error.status().to_be_bytes(), json.as_bytes()].concat().into()
+}
+
+fn regular_payload(frame: &Bytes) -> Result<Payload, ApiError> {
+    let compression = match frame[LENGTH_BYTES] & COMPRESSION {
+        0 => Compression::None,
+        ZSTD => Compression::Zstd,
+        GZIP => Compression::Gzip,
+        _ => return Err(bad_frame("unknown compression algorithm")),
+    };
+    Ok(Payload { compression, bytes: frame.slice(LENGTH_BYTES + 1..) })
 }
 
 fn header(payload_len: usize, flags: u8) -> [u8; 4] {

@@ -97,7 +97,11 @@ impl RecordView {
             frame.is_kafka() && BatchHeader::parse(payload).is_ok_and(|batch| batch.compression != Compression::None)
         };
         let compressed = self.rest.frames.list.iter().filter(is_compressed);
-        compressed.map(|(frame, _)| u64::from(frame.metered_bytes) + DECODER_COST_BYTES).sum::<u64>() > CHEAP_BYTES_MAX
+        // A hostile batch can have much input that yields no records.
+        let cost = |(frame, payload): &(FrameHeader, Bytes)| {
+            u64::from(frame.metered_bytes).max(payload.len() as u64) + DECODER_COST_BYTES
+        };
+        compressed.map(cost).sum::<u64>() > CHEAP_BYTES_MAX
     }
 
     /// Offers frames until the collector is full, and drops those that it has passed.

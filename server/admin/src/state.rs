@@ -9,6 +9,7 @@ use bytes::Bytes;
 use model::BasinName;
 use node::settings::Settings;
 use telemetry::metrics::history::MetricHistory;
+use telemetry::task;
 use tokio::sync::{Mutex, Semaphore};
 
 use super::schemas::SchemaRegistry;
@@ -90,7 +91,7 @@ impl<T: Clone + 'static> SharedResult<T> {
             return result.clone();
         }
         // The query has its own task, so that callers who disconnect cannot make it start again and again.
-        let task = tokio::task::spawn_local(async move {
+        let task = task::spawn("cluster query", async move {
             let result = query.await;
             *latest = Some((Instant::now(), result.clone()));
             result

@@ -16,9 +16,10 @@ use node::worker::Worker;
 use peers::Peers;
 use peers::cluster_file::cache_of;
 use replication::control::{Agent, AgentAction, ClusterMap, ClusterRequest, ClusterResponse, NodeFacts, Now, Removal};
+use telemetry::task;
 use telemetry::{clock, process};
 use tokio::sync::{Notify, watch};
-use tokio::task::{JoinHandle, spawn_blocking, spawn_local};
+use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::agent_drives::AgentDrives;
@@ -97,13 +98,15 @@ impl AgentTask {
         for action in actions {
             match action {
                 AgentAction::Send { id, request } => {
-                    let earlier = self.request.replace(Some(spawn_local(Rc::clone(self).send(id, request))));
+                    let earlier = self
+                        .request
+                        .replace(Some(task::spawn("controller request", Rc::clone(self).send(id, request))));
                     earlier.iter().for_each(JoinHandle::abort);
                 }
                 AgentAction::Command(shard, command) => {
                     drop(self.worker.services.shard_client.send_local(None, shard, Op::Replica(Box::new(command))));
                 }
-                AgentAction::FetchMap(node) => drop(spawn_local(Rc::clone(self).fetch_map(node))),
+                AgentAction::FetchMap(node) => drop(task::spawn("cluster map fetch", Rc::clone(self).fetch_map(node))),
                 AgentAction::MoveToEpoch(epoch) => {
                     self.restart_in_new_epoch(epoch, "the cluster knows a later state of this node").await;
                 }
@@ -151,7 +154,7 @@ impl AgentTask {
     async fn fetch_map(self: Rc<Self>, node: NodeId) {
         let is_asking_seeds = || self.fetch.borrow().as_ref().is_some_and(|fetch| !fetch.is_finished());
         if self.peers.fetch_map(node).await.is_err() && !is_asking_seeds() {
-            self.fetch.replace(Some(spawn_local(Rc::clone(&self).fetch_map_from_seeds())));
+            self.fetch.replace(Some(task::spawn("cluster map fetch", Rc::clone(&self).fetch_map_from_seeds())));
         }
     }
 

@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use peers::handshake::is_version_mismatch;
+use telemetry::task;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::AbortHandle;
 
@@ -30,7 +31,7 @@ impl UnauthenticatedConnections {
                 Ok((stream, peer)) => {
                     connection_id += 1;
                     let (connections, serving) = (Rc::clone(self), serve(connection_id, stream));
-                    let task = tokio::task::spawn_local(async move {
+                    let task = task::spawn("incoming peer connection", async move {
                         match serving.await {
                             Err(error) if is_version_mismatch(&error) => tracing::warn!(%peer, %error, "peer refused"),
                             Err(error) => tracing::info!(%peer, %error, "incoming peer connection closed"),

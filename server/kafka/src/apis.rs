@@ -4,7 +4,8 @@ use std::ops::RangeInclusive;
 
 use api::kafka::{CheckedRequest, DecodeError, Request, RequestHeader};
 use kafka_protocol::messages::ApiKey;
-use node::offload::offload;
+use model::Holder;
+use node::offload::{JobQueue, offload_if};
 
 use super::close_reason::CloseReason;
 use super::context::RequestContext;
@@ -49,7 +50,8 @@ macro_rules! handler {
         Handler::Pipelined(|cx, request| {
             Box::pin(async move {
                 let encoder = Encoder::new(&cx, request.header(), is_large(&request));
-                let completion = super::$($path)::+(cx, decode(request).await?).await;
+                let request = decode(request, cx.budget.holder()).await?;
+                let completion = super::$($path)::+(cx, request).await;
                 let outcome: LocalFuture<Outcome> =
                     Box::pin(async move { completion.await.into_outcome(encoder).await });
                 Ok(outcome)
@@ -60,7 +62,8 @@ macro_rules! handler {
         |cx, request| {
             Box::pin(async move {
                 let (header, is_large) = (request.header(), is_large(&request));
-                let (response, took_long) = detect_long_work(super::$($path)::+(&cx, decode(request).await?)).await;
+                let request = decode(request, cx.budget.holder()).await?;
+                let (response, took_long) = detect_long_work(super::$($path)::+(&cx, request)).await;
                 response.into_outcome(Encoder::new(&cx, header, is_large || took_long)).await
             })
         }
@@ -142,8 +145,8 @@ pub(crate) fn handler_for(header: RequestHeader) -> Option<Handler> {
 }
 
 /// Decodes a request. The decoder cannot yield, so a large request goes to a helper thread.
-async fn decode<R: Request + Send + 'static>(request: CheckedRequest) -> Result<R, DecodeError> {
-    if is_large(&request) { Box::pin(offload(move || request.decode())).await } else { request.decode() }
+async fn decode<R: Request + Send + 'static>(request: CheckedRequest, holder: Holder) -> Result<R, DecodeError> {
+    offload_if(is_large(&request), JobQueue::Requests(holder), move || request.decode()).await
 }
 
 fn is_large(request: &CheckedRequest) -> bool {

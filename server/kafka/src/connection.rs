@@ -23,12 +23,14 @@ use std::time::Duration;
 use api::kafka::{CheckedRequest, DecodeError, RequestHeader, api_versions, api_versions_fallback};
 use bytes::Bytes;
 use kafka_protocol::messages::ApiKey;
+use model::Holder;
 use node::connection::stream::{ClientStream, ConnectionFuture};
 use node::connection::timeouts::{ConnectionGuard, OpenRequest};
 use node::memory::{BudgetClient, Charge, MemoryCategory};
-use node::offload::offload;
+use node::offload::{JobQueue, offload};
 use node::settings::kafka_listeners::BoundListener;
 use node::shutdown_phase::ShutdownPhase;
+use telemetry::stalls::{self, RequestKind};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::Instant;
 
@@ -43,7 +45,6 @@ use super::limits::{
 use super::outcome::{LocalFuture, Outcome, small_outcome};
 use super::response_queue::{ResponseQueue, Ticket};
 use super::sasl::SaslSession;
-use super::time_slice::run_in_slices;
 
 /// Serves a connection until it closes.
 pub fn serve(
@@ -117,7 +118,7 @@ async fn exchange<S: AsyncRead + AsyncWrite + Unpin>(
         cx.waker().wake_by_ref();
         Poll::Pending
     });
-    let reason = run_in_slices(closed, &kafka.worker.metrics.kafka).await;
+    let reason = closed.await;
     queue.borrow_mut().detach_running();
     reason
 }
@@ -167,6 +168,7 @@ impl<'a, S: AsyncRead + Unpin> RequestLoop<'a, S> {
             return Ok(());
         }
         let header = RequestHeader::parse(&frame.bytes)?;
+        stalls::set_request(RequestKind::Kafka(header.api));
         let Some(handler) = apis::handler_for(header) else { return self.reject_version(header, &frame).await };
         if !matches!(handler, Handler::Negotiation) && self.sasl.identity().is_none() {
             let reason = CloseReason::Unauthenticated(header.api);
@@ -180,7 +182,7 @@ impl<'a, S: AsyncRead + Unpin> RequestLoop<'a, S> {
             Handler::Negotiation => RequestLimits::UNAUTHENTICATED.elements_max,
             Handler::Serial(_) | Handler::Waiting(_) | Handler::Pipelined(_) => limits.elements_max,
         };
-        let request = check(&frame.bytes, elements_max).await?;
+        let request = check(&frame.bytes, elements_max, self.budget.holder()).await?;
         if let Handler::Pipelined(start) = handler {
             return self.start_pipelined(start, request, frame).await;
         }
@@ -316,11 +318,11 @@ impl<S> Drop for RequestLoop<'_, S> {
 }
 
 /// Verifies the lengths in a request. A helper thread does so for a request with many elements.
-async fn check(frame: &Bytes, elements_max: usize) -> Result<CheckedRequest, DecodeError> {
+async fn check(frame: &Bytes, elements_max: usize, holder: Holder) -> Result<CheckedRequest, DecodeError> {
     match CheckedRequest::new(frame, elements_max.min(INLINE_ELEMENTS_MAX)) {
         Err(DecodeError::TooManyElements) if elements_max > INLINE_ELEMENTS_MAX => {
             let frame = frame.clone();
-            Box::pin(offload(move || CheckedRequest::new(&frame, elements_max))).await
+            Box::pin(offload(JobQueue::Requests(holder), move || CheckedRequest::new(&frame, elements_max))).await
         }
         result => result,
     }

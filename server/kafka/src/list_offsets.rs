@@ -14,7 +14,7 @@ use kafka_protocol::messages::{ListOffsetsRequest, ListOffsetsResponse};
 use model::Operation;
 use model::kafka::ErrorCode;
 use node::memory::MemoryCategory;
-use node::offload::offload;
+use node::offload::{JobQueue, offload_if};
 use node::shard_client::unexpected_reply;
 use tokio::time::Instant;
 
@@ -164,7 +164,7 @@ async fn run_search(
         charge.resize(reply.pinned_bytes);
         let is_compressed = search::has_compressed_batch(&reply.frames);
         let scan = move || search.scan(&reply).map(|()| search);
-        let scanned = if is_compressed { offload(scan).await } else { scan() };
+        let scanned = offload_if(is_compressed, JobQueue::Reads(charge.holder()), scan).await;
         search = scanned.map_err(|error| {
             tracing::error!(stream = %partition.stream, %error, "cannot decode a stored batch");
             ErrorCode::KafkaStorageError

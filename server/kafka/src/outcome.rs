@@ -7,7 +7,7 @@ use api::kafka::{EncodeError, RequestHeader, Response, encode_fetch_response, en
 use bytes::Bytes;
 use kafka_protocol::messages::{FetchResponse, ProduceResponse};
 use node::memory::Charge;
-use node::offload::offload;
+use node::offload::{JobQueue, offload_if};
 use telemetry::metrics::WorkerMetrics;
 use telemetry::metrics::kafka::KafkaMetrics;
 
@@ -53,6 +53,7 @@ pub(crate) type Outcome = Result<EncodedResponse, CloseReason>;
 pub(crate) struct Encoder {
     header: RequestHeader,
     metrics: Arc<WorkerMetrics>,
+    queue: JobQueue,
     /// True if the response may have many elements.
     is_large: bool,
 }
@@ -65,16 +66,21 @@ pub(crate) trait IntoOutcome {
 
 impl Encoder {
     pub(crate) fn new(cx: &RequestContext, header: RequestHeader, is_large: bool) -> Self {
-        Self { header, metrics: Arc::clone(&cx.worker().metrics), is_large }
+        Self {
+            header,
+            metrics: Arc::clone(&cx.worker().metrics),
+            queue: JobQueue::Responses(cx.budget.holder()),
+            is_large,
+        }
     }
 
     async fn run(
         self,
         encode: impl FnOnce(RequestHeader, &KafkaMetrics) -> Result<Vec<Bytes>, EncodeError> + Send + 'static,
     ) -> Result<Vec<Bytes>, CloseReason> {
-        let Self { header, metrics, is_large } = self;
+        let Self { header, metrics, queue, is_large } = self;
         let encode = move || encode(header, &metrics.kafka);
-        let chunks = if is_large { Box::pin(offload(encode)).await } else { encode() };
+        let chunks = offload_if(is_large, queue, encode).await;
         chunks.map_err(|error| unencodable(header, error))
     }
 }

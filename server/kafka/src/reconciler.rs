@@ -22,6 +22,7 @@ use node::auth::Access;
 use node::service::Services;
 use node::shard_client::unexpected_reply;
 use node::worker::Worker;
+use telemetry::task;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -76,7 +77,10 @@ impl Schedule {
                 && self.running.borrow_mut().insert(topic.id)
             {
                 self.requests_count.set(self.requests_count.get() + concurrency(topic));
-                tokio::task::spawn_local(Rc::clone(self).run_topic(Rc::clone(worker), Arc::clone(topic), term));
+                task::spawn(
+                    "topic reconciliation",
+                    Rc::clone(self).run_topic(Rc::clone(worker), Arc::clone(topic), term),
+                );
             }
         }
     }

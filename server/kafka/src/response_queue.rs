@@ -14,6 +14,7 @@ use node::connection::send_fairness::SendQuota;
 use node::connection::timeouts::{ConnectionGuard, OpenRequest};
 use node::memory::Charge;
 use telemetry::metrics::kafka::KafkaMetrics;
+use telemetry::task;
 use tokio::io::AsyncWrite;
 use tokio::time::Instant;
 
@@ -123,7 +124,7 @@ impl<'a> ResponseQueue<'a> {
     pub(crate) fn detach_running(&mut self) {
         for (_, progress) in self.started.drain(..) {
             if let Progress::Running(outcome) = progress {
-                tokio::task::spawn_local(outcome);
+                task::spawn("abandoned Produce request", outcome);
             }
         }
     }

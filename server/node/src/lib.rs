@@ -20,6 +20,8 @@ pub mod session;
 pub mod settings;
 pub mod shard_client;
 pub mod shutdown_phase;
+pub mod time_slice;
 pub mod tls;
+mod turns;
 pub mod usage;
 pub mod worker;

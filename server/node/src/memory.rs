@@ -134,6 +134,7 @@ pub struct BudgetClient {
     account: Rc<ConnectionAccount>,
     /// The part of the account's memory that was charged to this client.
     held: PoolUsage,
+    holder: Cell<Holder>,
     share: RefCell<Option<Rc<FairShare>>>,
     /// If false, charges count towards `share`, but it does not limit them.
     is_share_enforced: Cell<bool>,
@@ -183,6 +184,7 @@ impl WorkerMemoryBudget {
             budget: Rc::clone(self),
             account,
             held: PoolUsage::default(),
+            holder: Cell::new(holder),
             share: RefCell::new(self.share(holder)),
             is_share_enforced: Cell::new(true),
         })
@@ -318,6 +320,12 @@ impl BudgetClient {
         &self.account
     }
 
+    /// Returns the tenant for which the memory is held.
+    #[must_use]
+    pub const fn holder(&self) -> Holder {
+        self.holder.get()
+    }
+
     /// Returns a budget client for the same connection, with the holder of a request by `access` in `basin`.
     #[must_use]
     pub(crate) fn for_request(self: &Rc<Self>, access: &Access, basin: Option<BasinId>) -> Rc<Self> {
@@ -331,6 +339,7 @@ impl BudgetClient {
     /// Moves the client's present and future charges to the share of `holder`. A connection holds memory before its
     /// client is known. The share limits further charges only if `is_enforced`.
     pub(crate) fn count_for(&self, holder: Holder, is_enforced: bool) {
+        self.holder.set(holder);
         self.is_share_enforced.set(is_enforced);
         if self.has_share_of(holder) {
             return;

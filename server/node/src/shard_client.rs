@@ -33,6 +33,7 @@ use model::{Failure, GroupId, Holder, NodeId, Principal, ShardId, Unavailable};
 use peers::forward::ForwardEvent;
 use peers::{PeerConnectionPool, Peers};
 use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
+use telemetry::task;
 
 use self::allowances::Allowances;
 use self::class::{LocationCache, StreamLocation};
@@ -352,7 +353,7 @@ impl ShardClient {
             ForwardEvent::Reply(token, reply) => return self.complete(token, reply),
             ForwardEvent::Query(token, op) => (token, op),
         };
-        tokio::task::spawn_local(async move {
+        task::spawn("forwarded query", async move {
             let reply = self.send_local_when_ready(None, self.0.router.shard_for(&op), op).await.await;
             if let Some(pool) = &self.0.peer_connections {
                 pool.forwarder.on_response(self.0.router.leaders().local_id(), token, reply);

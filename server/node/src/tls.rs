@@ -21,7 +21,7 @@ use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::{CipherSuite, RootCertStore, ServerConfig};
 
-use crate::offload::offload;
+use crate::offload::{JobQueue, offload};
 use crate::settings::Settings;
 use crate::settings::ports::TlsSettings;
 
@@ -184,7 +184,7 @@ impl ClientAuthorities {
     /// Verifies a chain on a helper thread, because all connections of a worker do that at the same time.
     async fn admits(&self, chain: Arc<[CertificateDer<'static>]>) -> bool {
         let verifier = Arc::clone(&self.verifier);
-        offload(move || {
+        offload(JobQueue::Certificates, move || {
             let Some((leaf, intermediates)) = chain.split_first() else { return false };
             verifier.verify_client_cert(leaf, intermediates, UnixTime::now()).is_ok()
         })

@@ -9,9 +9,9 @@ use std::task::Poll;
 
 use api::{ApiError, Code};
 use http::HeaderMap;
-use telemetry::log;
 use telemetry::metrics::WorkerMetrics;
 use telemetry::process::EXIT_WORKER_FAILED;
+use telemetry::{log, task};
 
 use crate::auth::Access;
 use crate::connection::timeouts::{ClientConnection, ConnectionMonitor};
@@ -77,15 +77,14 @@ impl Worker {
     }
 
     /// Spawns the task of a connection or of an HTTP/2 stream. A panic ends only that task.
-    pub fn spawn_isolated(self: &Rc<Self>, future: impl Future + 'static) {
-        tokio::task::spawn_local(catch_panic(Rc::clone(self), future));
+    pub fn spawn_isolated(self: &Rc<Self>, name: &'static str, future: impl Future + 'static) {
+        task::spawn(name, catch_panic(Rc::clone(self), future));
     }
 }
 
 /// Spawns a task that the worker cannot run without. If the task returns or panics, the process exits.
 pub fn spawn_essential(name: &'static str, future: impl Future<Output = ()> + 'static) {
-    // Boxing lets all essential tasks share one copy of Tokio's code for a task.
-    tokio::task::spawn_local(run_essential(name, Box::pin(future)));
+    task::spawn(name, run_essential(name, Box::pin(future)));
 }
 
 async fn run_essential(name: &'static str, mut future: Pin<Box<dyn Future<Output = ()>>>) {

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use model::{GroupId, NodeId};
 use replication::control::ClusterMap;
 use telemetry::clock;
+use telemetry::task;
 use tokio::io::AsyncWriteExt as _;
 use tokio::task::JoinSet;
 
@@ -44,7 +45,7 @@ pub async fn refresh_handshakes(peers: Peers) {
         nodes.extend(peers.connectivity.unreachable());
         let mut handshakes = JoinSet::new();
         for node in nodes.into_iter().filter(|id| map.node(*id).is_some_and(|node| !node.is_down())) {
-            handshakes.spawn_local(shake_hands(peers.clone(), node));
+            task::spawn_in(&mut handshakes, "peer handshake", shake_hands(peers.clone(), node));
         }
         handshakes.join_all().await;
         peers.clocks.agree(&map);

@@ -11,6 +11,7 @@ use std::time::Duration;
 use engine::event::GroupEnvelope;
 use engine::peer_codec::{DeltaCodec, PeerFrame};
 use model::NodeId;
+use telemetry::task;
 use tokio::io::AsyncRead;
 use tokio::time::{Instant, sleep};
 
@@ -91,7 +92,7 @@ impl PeerConnectionPool {
         loop {
             let (to, lane, outbox) = self.outboxes.next_unopened().await;
             let connection = Connection { pool: Rc::clone(self), to, lane, outbox, used_at: Cell::new(Instant::now()) };
-            tokio::task::spawn_local(connection.run());
+            task::spawn("outgoing peer connection", connection.run());
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Appends, for both HTTP and gRPC: checks, encryption, and finding the stream of a session.
 
+pub(crate) mod input_job;
 pub(crate) mod session;
 mod stream;
 pub(crate) mod wire;
@@ -16,6 +17,7 @@ use model::writer::AppendWriter;
 use model::{Batch, Failure, GroupId, Operation, Principal, Rejected, StreamConfig, StreamId, StreamName, Unavailable};
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
+use node::offload::{JobQueue, offload, offload_if};
 use node::service::encryption;
 use node::shard_client::locate::{ROUTED_HEADER, is_routed};
 use node::shard_client::router::{check_not_deleting, stream_spec};
@@ -86,6 +88,10 @@ impl<'a> AppendRequestOptions<'a> {
             "ignoring an encryption key, because the stream has no cipher; its records are stored in plaintext"
         );
         Ok(())
+    }
+
+    fn job_queue(&self, target: &Target) -> JobQueue {
+        JobQueue::Requests(self.access.holder().or_basin(target.basin_id))
     }
 
     fn shard_client<'b>(&'b self, worker: &'b Worker) -> AuthorizedClient<'b> {
@@ -171,7 +177,12 @@ async fn append_by_id(
             SessionStream::new(resolved, options.headers)?
         }
     };
-    let append = stream.prepare(batch, conditions, options.writer)?;
+    let append = if stream.is_slow_to_prepare(&batch) {
+        let (stream, writer) = (stream.clone(), options.writer);
+        Box::pin(offload(options.job_queue(&stream.target), move || stream.prepare(batch, conditions, writer))).await?
+    } else {
+        stream.prepare(batch, conditions, options.writer)?
+    };
     let reply = client.request(Op::Append(append)).await?;
     if let Reply::CipherMismatch(id, cipher) = reply {
         // This reports a missing key.
@@ -232,9 +243,12 @@ async fn append_with_cipher(
             }
         };
         options.check_key_is_used(worker, &target, cipher)?;
-        let encrypted = encryption::record_cipher(headers, cipher, &target, stream)?
-            .map(|record_cipher| record_cipher.encrypt_batch(&batch));
-        let batch = encrypted.transpose()?.unwrap_or_else(|| batch.clone());
+        let mut batch = batch.clone();
+        if let Some(record_cipher) = encryption::record_cipher(headers, cipher, &target, stream)? {
+            let is_slow = record_cipher.is_slow_to_encrypt(&batch);
+            batch =
+                offload_if(is_slow, options.job_queue(&target), move || record_cipher.encrypt_batch(&batch)).await?;
+        }
         // An encrypted batch is bound to this stream's ID. A plaintext batch may go to any stream with the name.
         let stream_id = cipher.map(|_| stream);
         let target = Target { stream_id, ..target.clone() };

@@ -14,24 +14,29 @@ use http::{HeaderName, HeaderValue, Method, StatusCode, Version};
 use http_body::Body as _;
 use hyper::body::Incoming;
 use model::token::AccessTarget;
-use model::{BasinName, Failure, Operation, StreamName, Unavailable};
+use model::{BasinName, Failure, Holder, Operation, StreamName, Unavailable};
 use node::auth::Access;
 use node::connection::timeouts::{ClientConnection, OpenRequest};
 use node::health::caught_up::{CaughtUpCheck, CaughtUpScope};
 use node::memory::{Charge, MemoryCategory, memory_busy_error};
+use node::offload::{JobQueue, offload};
 use node::service::Caller;
 use node::shard_client::router::Router;
 use node::shutdown_phase::ShutdownPhase;
+use node::time_slice::pace;
 use node::usage::Meter;
 use node::worker::Worker;
 use telemetry::metrics::page::{self, Exporter};
 use telemetry::metrics::routes::UNKNOWN_ROW;
+use telemetry::stalls::{self, RequestKind};
 
 use crate::grpc::control::HttpRoutes;
 use crate::grpc::tonic_services::TonicServices;
 use crate::http::control::{ControlRequest, basin_name, stream_name};
 use crate::http::{admin_body, append, backup, lease, openapi, read, restore, root, subscription};
-use crate::limits::{BodyContent, BodyLimit, BufferedBody, CONTROL_BYTES_MAX, DRAIN_BYTES_MAX, drain, read_body};
+use crate::limits::{
+    BodyContent, BodyLimit, BufferedBody, CONTROL_BYTES_MAX, DRAIN_BYTES_MAX, discard_body, read_body,
+};
 use crate::request_body::RequestBody;
 use crate::response::{self, HttpResponse, header};
 use crate::route::{AdminRoute, Route};
@@ -111,6 +116,8 @@ pub(crate) async fn serve(
         worker.metrics.record_request(UNKNOWN_ROW, response.status().as_u16(), elapsed_us());
         return Ok(response.map(|payload| payload.with_request(open)));
     }
+    // One poll of an HTTP/1.1 connection can serve many pipelined requests.
+    pace().await;
     let admitted = open.admit().await;
     if grpc::is_call(&parts) && !dispatcher.is_monitoring_port {
         let (row, status, response) = match admitted {
@@ -143,11 +150,13 @@ pub(crate) async fn serve(
         Ok((row_override, response)) => (row_override.unwrap_or(row), response),
         Err(error) => (row, response::error(&error)),
     };
-    response = response::compress(response, response::requested_encodings(&parts.headers));
+    // A session has a row of its own.
+    stalls::set_request(RequestKind::Route(row));
     if !response.body_mut().try_charge(&connection.budget_client) {
         response = response::error(&memory_busy_error());
         let _is_small = response.body_mut().try_charge(&connection.budget_client);
     }
+    response::compress(&mut response, response::requested_encodings(&parts.headers)).await;
     if let Some(origin) = worker.origin_policy.cors_origin(&parts) {
         response::allow_origin(&mut response, origin.clone());
     }
@@ -191,6 +200,7 @@ async fn route_request(
         return (UNKNOWN_ROW, admitted.and_then(|()| plain(response::no_such_route())));
     };
     let row = route.metrics_row(&parts.method);
+    stalls::set_request(RequestKind::Route(row));
     if let Err(error) = worker.origin_policy.check(parts) {
         discard_body(body);
         return (row, Err(error));
@@ -471,7 +481,7 @@ async fn serve_system_route(
     let text = |body: String| response::full(StatusCode::OK, "text/plain", body);
     let unavailable = |body: String| response::full(StatusCode::SERVICE_UNAVAILABLE, "text/plain", body);
     Ok(match route {
-        Route::Root => root::respond(&worker.services.authenticator, connection, parts),
+        Route::Root => root::respond(&worker.services.authenticator, connection, parts).await,
         Route::Health | Route::Ready | Route::CaughtUp if worker.services.shutdown.phase() > ShutdownPhase::Serving => {
             unavailable("the server is draining\n".to_owned())
         }
@@ -493,7 +503,7 @@ async fn serve_system_route(
         Route::Metrics => {
             response::full(StatusCode::OK, page::CONTENT_TYPE, metrics_page(dispatcher, connection, parts).await?)
         }
-        Route::OpenApi => openapi::respond(connection, header(&parts.headers, ACCEPT_ENCODING)),
+        Route::OpenApi => openapi::respond(connection, header(&parts.headers, ACCEPT_ENCODING)).await,
         Route::Basins
         | Route::Backup
         | Route::Restore
@@ -529,18 +539,22 @@ async fn metrics_page(
     connection: &ClientConnection,
     parts: &Parts,
 ) -> Result<String, ApiError> {
+    // The page grows with the shards, groups and consumers.
+    let exporter = Arc::clone(&dispatcher.exporter);
     if dispatcher.metrics_no_auth {
-        return Ok(dispatcher.exporter.render());
+        return Ok(offload(JobQueue::Responses(Holder::ANONYMOUS), move || exporter.render()).await);
     }
     let services = &dispatcher.worker.services;
     let cache = &connection.token_cache;
     let record_failure = |error: &ApiError| services.authenticator.record_failure(error, &parts.headers, cache);
     let access = services.authenticate_locally(&parts.headers, cache).await.inspect_err(record_failure)?;
     access.permit_any(operation::required_operations(&Route::Metrics, &parts.method), AccessTarget::default())?;
-    Ok(dispatcher.exporter.render_basins(move |name| {
+    let queue = JobQueue::Responses(access.holder());
+    let shows_basin = move |name: &str| {
         BasinName::try_from(name)
             .is_ok_and(|basin| access.permits(Operation::AccountMetrics, AccessTarget::basin(&basin)))
-    }))
+    };
+    Ok(offload(queue, move || exporter.render_basins(shows_basin)).await)
 }
 
 /// Returns true if an HTTP/2 client waits for `100 Continue` before it sends the body. That interim response is
@@ -626,7 +640,7 @@ async fn serve_control_plane(
         Route::Consumers => Box::pin(request.consumers(&*resolve_basin()?)).await,
         Route::Consumer(segment) => Box::pin(request.consumer(&*resolve_basin()?, segment)).await,
         Route::ConsumerCommit(segment) => Box::pin(request.commit(&*resolve_basin()?, segment)).await,
-        Route::AccessTokens if parts.method == Method::GET => request.list_tokens(),
+        Route::AccessTokens if parts.method == Method::GET => request.list_tokens().await,
         Route::AccessTokens => request.issue_token().await,
         Route::AccessToken(segment) => request.revoke_token(segment).await,
         Route::Grants => request.grants().await,
@@ -672,13 +686,6 @@ fn charge_head(connection: &ClientConnection, bytes: usize) -> Charge {
         charge.mark_waiting_for_client();
     }
     charge
-}
-
-/// Discards the request body in the background. The body must be read so that the client receives the response.
-fn discard_body(body: RequestBody) {
-    if !body.is_end_stream() {
-        tokio::task::spawn_local(drain(body));
-    }
 }
 
 /// Maximum size of a request head. As in HTTP/2, each header counts 32 extra bytes.

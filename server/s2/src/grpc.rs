@@ -25,8 +25,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use api::compression::Compressor;
-use api::grpc::frame::{HEAD_BYTES, MESSAGE_BYTES_MAX, OutgoingMessage, decode_single_message};
+use api::grpc::frame::{HEAD_BYTES, MESSAGE_BYTES_MAX, OutgoingMessage, single_payload};
 use api::grpc::{CONTROL_BYTES_MAX, basin_name, metadata, peek_basin, stream_name};
 use api::{ApiError, Code, Compression};
 use bytes::Bytes;
@@ -40,17 +39,20 @@ use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
 use node::memory::chunk::CHUNK_OVERHEAD_BYTES;
 use node::memory::{Charge, MemoryCategory, memory_busy_error};
+use node::offload::offload_if;
 use node::service::Caller;
 use node::shutdown_phase::ShutdownPhase;
 use node::usage::Meter;
 use node::worker::Worker;
 use telemetry::metrics::routes::GRPC_OTHER_ROW;
+use telemetry::stalls::{self, RequestKind};
 use tokio::time::Instant;
 
-use crate::limits::{BodyContent, BodyLimit, BufferedBody, read_body};
+use crate::compression::{is_slow_to_compress, with_compressor};
+use crate::limits::{BodyContent, BodyLimit, BufferedBody, decompress_body, read_body};
 use crate::request_body::RequestBody;
 use crate::response::{HttpResponse, header};
-use crate::response_body::{ResponseBody, ResponseContent, SMALL_BYTES_MAX};
+use crate::response_body::{ResponseBody, ResponseContent, SMALL_BYTES_MAX, job_queue};
 use body::{GrpcBody, MessageStream};
 use control::HttpRoutes;
 use rpc::Rpc;
@@ -111,14 +113,16 @@ pub(crate) async fn serve(
 ) -> (usize, u16, HttpResponse) {
     let path = parts.uri.path();
     let rpc = Rpc::parse(path);
+    let row = rpc.map_or(GRPC_OTHER_ROW, Rpc::metrics_row);
+    stalls::set_request(RequestKind::Route(row));
     if let Err(error) = worker.origin_policy.check(parts) {
-        return with_metrics_labels(rpc.map_or(GRPC_OTHER_ROW, Rpc::metrics_row), Err(error.into()));
+        return with_metrics_labels(row, Err(error.into()));
     }
     let Some(rpc) = rpc else {
         let result = tonic_services::serve(worker, tonic_services, connection, parts, body).await;
-        return with_metrics_labels(GRPC_OTHER_ROW, result);
+        return with_metrics_labels(row, result);
     };
-    with_metrics_labels(rpc.metrics_row(), handle_call(worker, routes, connection, parts, body, rpc).await)
+    with_metrics_labels(row, handle_call(worker, routes, connection, parts, body, rpc).await)
 }
 
 /// Rejects a call that the memory budget cannot admit.
@@ -182,7 +186,8 @@ async fn handle_call(
         // Check the token here, because a call that is served from memory skips the check on the shard path.
         call.access.check()?;
         has_started.set(true);
-        call.respond(call.dispatch(rpc, message).await?).map_err(CallError::from)
+        let output = call.dispatch(rpc, message).await?;
+        call.respond(output).await.map_err(CallError::from)
     };
     let result = match deadline {
         None => handler.await,
@@ -222,24 +227,21 @@ impl GrpcCall<'_> {
         let budget_client = self.connection.budget_client_for(&self.access, None);
         let body = read_body(self.worker, self.connection, &budget_client, body, Compression::None, limit).await?;
         let BufferedBody { bytes, mut charge } = body;
-        let bytes = decode_single_message(bytes, encoding, bytes_max)?;
-        if !charge.try_grow(bytes.len().saturating_sub(charge.bytes())) {
-            return Err(memory_busy_error());
-        }
+        let (payload, limit) = (single_payload(bytes, encoding)?, BodyLimit { bytes_max, ..limit });
+        let bytes =
+            decompress_body(payload, limit, &mut charge, |reason| ApiError::new(Code::BadFrame, reason)).await?;
         Ok(RequestMessage { bytes, charge })
     }
 
-    fn respond(&self, respond: CallOutput) -> Result<HttpResponse, ApiError> {
+    async fn respond(&self, respond: CallOutput) -> Result<HttpResponse, ApiError> {
         let kind = match respond {
             CallOutput::Message(message, charge) => {
-                let message = Bytes::from(message.into_frame(&mut Compressor::new(self.compression)));
-                let charge = match charge {
-                    Some(mut charge) => {
-                        charge.resize(message.len());
-                        charge
-                    }
-                    None => charge_response(self.connection, message.len())?,
-                };
+                let (compression, bytes) = (self.compression, message.message_bytes());
+                let mut charge = charge.map_or_else(|| charge_response(self.connection, bytes), Ok)?;
+                let frame = move || with_compressor(compression, |compressor| message.into_frame(compressor));
+                let is_slow = is_slow_to_compress(compression, bytes);
+                let message = Bytes::from(offload_if(is_slow, job_queue(&charge), frame).await);
+                charge.resize(message.len() + CHUNK_OVERHEAD_BYTES);
                 body::GrpcBodyState::Unary(message, Some(charge))
             }
             CallOutput::Session(session) => body::GrpcBodyState::Session(session),

@@ -4,6 +4,7 @@
 //! handler use `append`, `read` and `subscription`, and the same request and response bodies.
 
 mod append;
+mod compression;
 pub mod dispatch;
 pub mod grpc;
 pub mod http;

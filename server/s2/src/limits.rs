@@ -6,16 +6,19 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use api::compression::Decompressor;
+use api::compression::Payload;
 use api::{ApiError, Code, Compression};
 use bytes::{Bytes, BytesMut};
 use http_body::Body;
 use model::{Failure, Unavailable};
 use node::connection::timeouts::ClientConnection;
 use node::memory::{BudgetClient, Charge, MemoryCategory, memory_busy_error};
+use node::offload::{JobQueue, offload};
 use node::shutdown_phase::ShutdownPhase;
 use node::worker::Worker;
+use telemetry::task;
 
+use crate::compression::{decompress, decompress_if_small};
 use crate::request_body::RequestBody;
 
 /// Maximum protobuf body of a unary append: a full batch plus the encoding overhead that is not metered.
@@ -82,7 +85,7 @@ pub(crate) async fn read_body(
 ) -> Result<BufferedBody, ApiError> {
     let declared = body.size_hint().lower();
     if declared > limit.bytes_max as u64 {
-        tokio::task::spawn_local(drain(body));
+        discard_body(body);
         return Err(limit.too_large());
     }
     let declared = usize::try_from(declared).unwrap_or(limit.bytes_max);
@@ -95,35 +98,52 @@ pub(crate) async fn read_body(
         worker.services.shutdown.run_until(ShutdownPhase::Ending, timed).await
     };
     let Some(read) = read else {
-        tokio::task::spawn_local(drain(body));
+        discard_body(body);
         return Err(Failure::from(Unavailable::Draining).into());
     };
     let bytes = match read {
         Ok(Ok(bytes)) => bytes,
         Ok(Err(error)) => {
-            tokio::task::spawn_local(drain(body));
+            discard_body(body);
             return Err(error);
         }
         Err(_) => return Err(ApiError::new(Code::RequestTimeout, "timed out waiting for the request body")),
     };
-    let bytes = match encoding {
-        Compression::None => bytes,
-        Compression::Gzip | Compression::Zstd => {
-            let decompressed = match limit.content {
-                BodyContent::Document => Decompressor::default().decompress(encoding, &bytes, limit.bytes_max),
-                BodyContent::JsonRecords => api::json::decompress_input(encoding, &bytes, limit.bytes_max),
-            };
-            let decompressed = decompressed
-                .map_err(|reason| ApiError::new(limit.code, format!("cannot decompress the request body: {reason}")))?;
-            if !charge.try_grow(decompressed.len().saturating_sub(charge.bytes())) {
-                return Err(memory_busy_error());
-            }
-            Bytes::from(decompressed)
-        }
-    };
     charge.mark_waiting_for_server();
+    let payload = Payload { compression: encoding, bytes };
+    let invalid = |reason| ApiError::new(limit.code, format!("cannot decompress the request body: {reason}"));
+    let bytes = decompress_body(payload, limit, &mut charge, invalid).await?;
     charge.resize(bytes.len());
     Ok(BufferedBody { bytes, charge })
+}
+
+/// Decompresses the body or the message that `charge` covers, and charges the output. `invalid` converts the reason why
+/// a payload is corrupt or too large.
+///
+/// # Errors
+/// That of `invalid`, or 429 if memory is exhausted.
+pub(crate) async fn decompress_body(
+    payload: Payload,
+    limit: BodyLimit,
+    charge: &mut Charge,
+    invalid: impl FnOnce(&'static str) -> ApiError,
+) -> Result<Bytes, ApiError> {
+    if payload.compression == Compression::None {
+        return Ok(payload.bytes);
+    }
+    let plain = match decompress_if_small(payload, limit.bytes_max) {
+        Ok(plain) => plain,
+        Err(payload) => {
+            let work = move || match limit.content {
+                BodyContent::Document => decompress(payload, limit.bytes_max),
+                BodyContent::JsonRecords => {
+                    api::json::decompress_input(payload.compression, &payload.bytes, limit.bytes_max).map(Bytes::from)
+                }
+            };
+            Box::pin(offload(JobQueue::Requests(charge.holder()), work)).await.map_err(invalid)?
+        }
+    };
+    if charge.try_grow(plain.len().saturating_sub(charge.bytes())) { Ok(plain) } else { Err(memory_busy_error()) }
 }
 
 /// Reads the body without decompressing it. A body of one frame, the common case, is not copied.
@@ -178,9 +198,15 @@ async fn read_raw(
     Ok(buffer.map_or(first, BytesMut::freeze))
 }
 
-/// Reads and discards the rest of an unwanted body. Closing while the client is still sending would reset the
-/// connection before the client has read its response.
-pub(crate) async fn drain(mut body: RequestBody) {
+/// Reads and discards the rest of an unwanted body in the background. Closing while the client is still sending would
+/// reset the connection before the client has read its response.
+pub(crate) fn discard_body(body: RequestBody) {
+    if !body.is_end_stream() {
+        task::spawn("discarded request body", drain(body));
+    }
+}
+
+async fn drain(mut body: RequestBody) {
     let rest = async {
         let mut len = 0;
         while len < DRAIN_BYTES_MAX {

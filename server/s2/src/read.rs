@@ -1,9 +1,11 @@
 //! Reads, for both HTTP and gRPC: resolving the start position, filling a unary read, and starting a session.
 
 pub(crate) mod cursor;
+pub(crate) mod framing;
 mod read_ahead;
 pub(crate) mod session;
 pub(crate) mod unpack;
+pub(crate) mod wire;
 pub(crate) mod write_buf;
 
 use std::rc::Rc;
@@ -17,6 +19,7 @@ use model::{Failure, Position, Rejected, Unavailable};
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
 use node::memory::{BudgetClient, Charge, MemoryCategory};
+use node::offload::{JobQueue, offload_if};
 use node::service::Caller;
 use node::service::encryption::{self, RecordCipher};
 use node::session::SessionSlot;
@@ -29,8 +32,9 @@ use node::worker::Worker;
 use tokio::time::Instant;
 
 use self::cursor::{BATCH_BYTES_MAX, FirstReply, READ_BATCHES, READ_BYTES_MAX, ReadCursor, TailWait, reply_bytes};
-use self::session::{ReadSession, ReadWire};
+use self::session::ReadSession;
 use self::unpack::unpack;
+use self::wire::ReadWire;
 use crate::append::stream_config_header;
 
 /// A read whose start position has been resolved.
@@ -122,7 +126,7 @@ pub(crate) async fn open_read(
     };
     let record_cipher = encryption::record_cipher(headers, first.cipher, &target, first.stream)?;
     let target = location.redirect(Target { stream_id: Some(first.stream), ..target });
-    let unpacked = unpack(first, start, limits).await?;
+    let unpacked = unpack(first, start, limits, charge.holder()).await?;
     Ok(OpenedRead { query, record_cipher, first: FirstReply { target, limits, unpacked, charge, is_routed } })
 }
 
@@ -220,8 +224,11 @@ pub(crate) async fn read_unary_batch(caller: Caller<'_>, opened: OpenedRead) -> 
         services.meters.record_basin(target.basin_id, &target.basin, Meter::READ_BYTES, batch.metered_bytes);
     }
     let (latest_tail, tail) = (tail.unwrap_or(first_tail), tail.filter(|_| has_waited));
-    let batch = match (batch, &record_cipher) {
-        (Some(batch), Some(record_cipher)) => Some(record_cipher.decrypt_batch(&batch)?),
+    let batch = match (batch, record_cipher) {
+        (Some(batch), Some(cipher)) => {
+            let is_slow = cipher.is_slow_to_decrypt(std::slice::from_ref(&batch));
+            Some(offload_if(is_slow, JobQueue::Reads(charge.holder()), move || cipher.decrypt_batch(&batch)).await?)
+        }
         (batch, _) => batch,
     };
     Ok(UnaryRead { batch, tail, latest_tail, charge })
@@ -234,7 +241,7 @@ async fn unpack_once(
     limits: ReadLimits,
     charge: &mut Charge,
 ) -> Result<ReadReply, Failure> {
-    let (reply, _) = unpack(reply, ReadStart::SeqNum(seq_num), limits).await?;
+    let (reply, _) = unpack(reply, ReadStart::SeqNum(seq_num), limits, charge.holder()).await?;
     charge.resize(reply_bytes(&reply));
     Ok(reply)
 }
@@ -266,7 +273,7 @@ async fn fill_batch(
         if has_frames && next.frames.from_seq_num != seq_num {
             break;
         }
-        let Ok((next, _)) = unpack(next, ReadStart::SeqNum(seq_num), limits).await else { break };
+        let Ok((next, _)) = unpack(next, ReadStart::SeqNum(seq_num), limits, charge.holder()).await else { break };
         reply = next;
         charge.resize(held_bytes + reply_bytes(&reply));
         let Some(next) = reply.batches.pop() else { continue };

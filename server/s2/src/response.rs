@@ -1,6 +1,5 @@
 //! Constructors for HTTP responses. They set few headers, because most requests and responses are small.
 
-use api::compression::Compressor;
 use api::{ApiError, Compression, negotiate};
 use bytes::Bytes;
 use http::header::{
@@ -143,21 +142,16 @@ pub(crate) fn requested_encodings(headers: &HeaderMap) -> Option<&str> {
     header(headers, ACCEPT_ENCODING).filter(|codings| *codings != "gzip" || !is_go_sdk())
 }
 
-/// Compresses a large, complete body with an encoding that the client accepts.
-#[must_use]
-pub(crate) fn compress(mut response: HttpResponse, accept_encoding: Option<&str>) -> HttpResponse {
-    let ResponseContent::Full(body) = response.body().content() else { return response };
-    if response.headers().contains_key(CONTENT_ENCODING) {
-        return response;
-    }
+/// Compresses a large, complete body with an encoding that the client accepts. The body must be charged.
+pub(crate) async fn compress(response: &mut HttpResponse, accept_encoding: Option<&str>) {
+    let ResponseContent::Full(body) = response.body().content() else { return };
     let compression = negotiate::unary_compression(accept_encoding, body.len());
-    if compression == Compression::None {
-        return response;
+    if compression == Compression::None || response.headers().contains_key(CONTENT_ENCODING) {
+        return;
     }
-    let Some(compressed_body) = Compressor::new(compression).compress(&[body]) else { return response };
-    response = response.map(|payload| payload.with_bytes(compressed_body.into()));
-    set_content_encoding(&mut response, compression);
-    response
+    if Box::pin(response.body_mut().compress(compression)).await {
+        set_content_encoding(response, compression);
+    }
 }
 
 /// Sets the headers that describe the body's compression, if any.

@@ -5,13 +5,16 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
+use api::Compression;
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use node::connection::timeouts::OpenRequest;
 use node::memory::chunk::{CHUNK_OVERHEAD_BYTES, ResponseChunk};
 use node::memory::{BudgetClient, Charge, MemoryCategory};
+use node::offload::{JobQueue, offload_if};
 
 use crate::append::session::AppendSession;
+use crate::compression::{is_slow_to_compress, with_compressor};
 use crate::read::session::ReadSession;
 use crate::subscription::SubscriptionSession;
 
@@ -76,13 +79,18 @@ impl ResponseBody {
         &self.content
     }
 
-    /// Replaces the body with another encoding of it, and adjusts the charge.
-    #[must_use]
-    pub(crate) fn with_bytes(mut self, bytes: Bytes) -> Self {
-        if let Some(charge) = &mut self.charge {
-            charge.resize(bytes.len());
-        }
-        Self { content: ResponseContent::Full(bytes), ..self }
+    /// Compresses a complete body that is charged, and adjusts the charge. Returns false if the body stays as it is.
+    pub(crate) async fn compress(&mut self, compression: Compression) -> bool {
+        let (ResponseContent::Full(bytes), Some(charge)) = (&mut self.content, &mut self.charge) else { return false };
+        charge.mark_waiting_for_server();
+        let plain = bytes.clone();
+        let compress = move || with_compressor(compression, |compressor| compressor.compress(&[&plain]));
+        let compressed = offload_if(is_slow_to_compress(compression, bytes.len()), job_queue(charge), compress).await;
+        charge.record_progress();
+        let Some(compressed) = compressed else { return false };
+        charge.resize(compressed.len() + CHUNK_OVERHEAD_BYTES);
+        *bytes = compressed.into();
+        true
     }
 
     /// Attaches the request guard, so that the request stays open until the body is dropped.
@@ -91,6 +99,12 @@ impl ResponseBody {
         self.open_request = Some(open_request);
         self
     }
+}
+
+/// Returns the queue for the jobs on the response that `charge` covers.
+pub(crate) fn job_queue(charge: &Charge) -> JobQueue {
+    let holder = charge.holder();
+    if charge.category() == MemoryCategory::Reads { JobQueue::Reads(holder) } else { JobQueue::Responses(holder) }
 }
 
 impl Body for ResponseBody {

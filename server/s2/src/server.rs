@@ -163,7 +163,7 @@ struct LocalExec(Rc<Worker>);
 
 impl<F: Future + 'static> hyper::rt::Executor<F> for LocalExec {
     fn execute(&self, future: F) {
-        self.0.spawn_isolated(future);
+        self.0.spawn_isolated("HTTP/2 stream", future);
     }
 }
 

@@ -8,6 +8,7 @@ mod driver;
 mod outbox;
 mod source;
 mod turn;
+mod wire;
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -33,8 +34,8 @@ use node::worker::Worker;
 
 use self::driver::Driver;
 use self::outbox::Outbox;
-pub(crate) use self::outbox::SubscriptionWire;
 use self::source::SessionSource;
+pub(crate) use self::wire::SubscriptionWire;
 
 /// The response body of a subscription. Dropping it ends the session.
 pub(crate) struct SubscriptionSession {
@@ -83,7 +84,7 @@ pub(crate) async fn open(
     };
     let subscription = Subscription::new(services.shard_client.now_us(), config, &groups);
     let outbox = Rc::new(RefCell::new(Outbox::new(wire, &budget_client)));
-    worker.spawn_isolated(Driver::new(worker, source, subscription, &outbox, charge).run());
+    worker.spawn_isolated("subscription", Driver::new(worker, source, subscription, &outbox, charge).run());
     let session = SubscriptionSession { worker: Rc::clone(worker), slot, outbox };
     poll_fn(|cx| session.outbox.borrow_mut().poll_started(cx)).await?;
     Ok(session)

@@ -25,6 +25,7 @@ use rustix::net::sockopt;
 use s2::server::HttpServer;
 use socket2::SockFilter;
 use telemetry::clock;
+use telemetry::task;
 use tokio::io::{AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -164,7 +165,7 @@ impl ClientListener {
         };
         if let Some(response) = rejection {
             let is_plain_http = self.tls.is_none() && !matches!(self.api, PortApi::Kafka(..));
-            tokio::task::spawn_local(reject_connection(stream, if is_plain_http { response } else { &[] }));
+            task::spawn("rejected connection", reject_connection(stream, if is_plain_http { response } else { &[] }));
             return;
         }
         if let Err(error) = configure_socket(&stream) {
@@ -176,7 +177,7 @@ impl ClientListener {
             Accepted { worker, api: self.api.clone(), tls: self.tls.as_ref().map(Tls::handshake), stream, watched };
         if self.proxy_protocol_from.contains(peer.ip()) {
             let last_logged = Rc::clone(&self.last_header_logged);
-            self.worker.spawn_isolated(accepted.serve_proxied(peer, last_logged));
+            self.worker.spawn_isolated("connection", accepted.serve_proxied(peer, last_logged));
         } else {
             accepted.serve(peer, Some(peer));
         }
@@ -209,15 +210,17 @@ impl Accepted {
         let Self { worker, api, tls, stream, watched } = self;
         watched.connection.token_cache.source.address.set(client.map(|client| client.ip()));
         match tls {
-            None => worker.spawn_isolated(api.serve(ClientStream::Plain(stream), watched, peer)),
-            Some(TlsHandshake { acceptor, client_trust }) => Rc::clone(&worker).spawn_isolated(async move {
-                let connection = Rc::clone(&watched.connection);
-                let Some(stream) = accept_tls(stream, &connection, acceptor, api.protocol()).await else { return };
-                let chain = stream.get_ref().1.peer_certificates();
-                worker.services.authenticator.accept_certificate(chain, &connection.token_cache);
-                let _watcher = client_trust.zip(chain).map(|(trust, chain)| watch_trust(trust, chain, connection));
-                api.serve(ClientStream::Tls(stream), watched, peer).await;
-            }),
+            None => worker.spawn_isolated("connection", api.serve(ClientStream::Plain(stream), watched, peer)),
+            Some(TlsHandshake { acceptor, client_trust }) => {
+                Rc::clone(&worker).spawn_isolated("connection", async move {
+                    let connection = Rc::clone(&watched.connection);
+                    let Some(stream) = accept_tls(stream, &connection, acceptor, api.protocol()).await else { return };
+                    let chain = stream.get_ref().1.peer_certificates();
+                    worker.services.authenticator.accept_certificate(chain, &connection.token_cache);
+                    let _watcher = client_trust.zip(chain).map(|(trust, chain)| watch_trust(trust, chain, connection));
+                    api.serve(ClientStream::Tls(stream), watched, peer).await;
+                })
+            }
         }
     }
 }
@@ -273,12 +276,12 @@ async fn accept_tls(
 /// Starts a task that closes the connection once its certificate is no longer trusted. Dropping the result ends it.
 fn watch_trust(trust: ClientTrust, chain: &[CertificateDer<'static>], connection: Rc<ClientConnection>) -> JoinSet<()> {
     let withdrawn = trust.wait_until_withdrawn(chain.into());
-    let mut task = JoinSet::new();
-    task.spawn_local(async move {
+    let mut watcher = JoinSet::new();
+    task::spawn_in(&mut watcher, "certificate watcher", async move {
         withdrawn.await;
         connection.revoke_certificate();
     });
-    task
+    watcher
 }
 
 async fn reject_connection(mut stream: TcpStream, response: &[u8]) {

@@ -9,6 +9,8 @@ pub mod log_tail;
 pub mod memory_category;
 pub mod metrics;
 pub mod process;
+pub mod stalls;
 pub mod systemd;
+pub mod task;
 pub mod tier_health;
 pub mod version;

@@ -86,6 +86,8 @@ pub struct WorkerMetrics {
     /// Request latency by route.
     request_times: Box<[Histogram]>,
     append_stages: [Histogram; STAGES.len()],
+    /// The CPU time of each poll of the worker's tasks.
+    pub(crate) poll_times: Histogram,
     /// Rate limit counters by scope and kind.
     rate_limited_total: ByLimit,
     rate_limit_waits_total: ByLimit,
@@ -127,6 +129,7 @@ impl Default for WorkerMetrics {
             requests: ROUTE_NAMES.iter().map(|_| Default::default()).collect(),
             request_times: ROUTE_NAMES.iter().map(|_| Histogram::default()).collect(),
             append_stages: Default::default(),
+            poll_times: Histogram::default(),
             rate_limited_total: Default::default(),
             rate_limit_waits_total: Default::default(),
             connections: Counter::default(),

@@ -1,9 +1,9 @@
 //! Fuzzes gRPC bodies: message framing from arbitrary chunks, and the decoding of requests.
 
-use api::compression::{Compression, Compressor};
+use api::compression::{Compression, Compressor, Decompressor};
 use api::grpc::append::append_request;
 use api::grpc::control::BINDINGS;
-use api::grpc::frame::{MESSAGE_BYTES_MAX, MessageDecoder, OutgoingMessage, decode_single_message};
+use api::grpc::frame::{MESSAGE_BYTES_MAX, MessageDecoder, OutgoingMessage, single_payload};
 use api::grpc::{check_fields, decode, metadata, peek_basin, read, v1};
 use bytes::Bytes;
 
@@ -38,7 +38,8 @@ fn check_body(body: &[u8], encoding: Compression, chunk_sizes: &[usize]) {
     let mut chunks: Vec<Bytes> = chunk_sizes.iter().map(|len| Bytes::copy_from_slice(rest.take(*len))).collect();
     chunks.push(Bytes::copy_from_slice(rest.rest()));
     assert_eq!(decode_all(chunks, encoding), whole, "chunk boundaries do not affect decoding");
-    let only = decode_single_message(Bytes::copy_from_slice(body), encoding, MESSAGE_BYTES_MAX).ok();
+    let payload = single_payload(Bytes::copy_from_slice(body), encoding).ok();
+    let only = payload.and_then(|payload| Decompressor::default().decompress_payload(payload, MESSAGE_BYTES_MAX).ok());
     assert_eq!(only.as_ref(), whole.0.first().filter(|_| whole.1 && whole.0.len() == 1));
     let mut encoded = Vec::new();
     for message in &whole.0 {

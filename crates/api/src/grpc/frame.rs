@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 
-use crate::compression::{Compression, Compressor, Decompressor};
+use crate::compression::{Compression, Compressor, Decompressor, Payload};
 use crate::length_prefix::FrameSplitter;
 use crate::status::{ApiError, Code};
 
@@ -48,23 +48,23 @@ impl MessageDecoder {
     ///
     /// 400 `bad_frame`. The rest of the body cannot be decoded.
     pub fn next_message(&mut self) -> Result<Option<Bytes>, ApiError> {
-        self.next_within(MESSAGE_BYTES_MAX)
+        let Some(payload) = self.next_payload()? else { return Ok(None) };
+        self.decompressor.decompress_payload(payload, MESSAGE_BYTES_MAX).map(Some).map_err(bad_frame)
     }
 
-    fn next_within(&mut self, plain_bytes_max: usize) -> Result<Option<Bytes>, ApiError> {
+    /// Like [`Self::next_message`], but does not decompress the message.
+    ///
+    /// # Errors
+    ///
+    /// 400 `bad_frame`. The rest of the body cannot be decoded.
+    pub fn next_payload(&mut self) -> Result<Option<Payload>, ApiError> {
         let Some(mut frame) = self.splitter.next_frame(HEAD_BYTES, frame_bytes)? else { return Ok(None) };
         let is_compressed = frame[0] == COMPRESSED;
-        let message = frame.split_off(HEAD_BYTES);
-        match (is_compressed, self.encoding) {
-            (false, _) => Ok(Some(message)),
-            (true, Compression::None) => {
-                Err(bad_frame("a message is compressed, but `grpc-encoding` names no algorithm"))
-            }
-            (true, encoding @ (Compression::Zstd | Compression::Gzip)) => {
-                let plain = self.decompressor.decompress(encoding, &message, plain_bytes_max).map_err(bad_frame)?;
-                Ok(Some(plain.into()))
-            }
+        if is_compressed && self.encoding == Compression::None {
+            return Err(bad_frame("a message is compressed, but `grpc-encoding` names no algorithm"));
         }
+        let compression = if is_compressed { self.encoding } else { Compression::None };
+        Ok(Some(Payload { compression, bytes: frame.split_off(HEAD_BYTES) }))
     }
 
     /// Returns the number of buffered bytes.
@@ -83,15 +83,15 @@ impl MessageDecoder {
     }
 }
 
-/// Decodes a complete body that must contain exactly one message. Decompression stops at `plain_bytes_max`.
+/// Returns the only message of a complete body, without decompressing it.
 ///
 /// # Errors
 ///
-/// 400 `bad_frame` if the body has no complete message or more than one, or if the message exceeds that limit.
-pub fn decode_single_message(body: Bytes, encoding: Compression, plain_bytes_max: usize) -> Result<Bytes, ApiError> {
+/// 400 `bad_frame` if the body has no complete message or more than one.
+pub fn single_payload(body: Bytes, encoding: Compression) -> Result<Payload, ApiError> {
     let mut decoder = MessageDecoder::new(encoding);
     decoder.push(body);
-    let message = decoder.next_within(plain_bytes_max)?.ok_or_else(|| bad_frame("the body has no complete message"))?;
+    let message = decoder.next_payload()?.ok_or_else(|| bad_frame("the body has no complete message"))?;
     match decoder.finish() {
         Ok(()) => Ok(message),
         Err(_) => Err(bad_frame("the body has more than one message")),
@@ -119,6 +119,12 @@ impl OutgoingMessage {
         outgoing
     }
 
+    /// Returns the size of the message in bytes, without the prefix.
+    #[must_use]
+    pub const fn message_bytes(&self) -> usize {
+        self.0.len() - HEAD_BYTES
+    }
+
     /// Returns the buffer to which the message is appended.
     pub const fn buffer_mut(&mut self) -> &mut Vec<u8> {
         &mut self.0
@@ -131,15 +137,13 @@ impl OutgoingMessage {
     /// Panics if the message is 4 GiB or larger. Page and batch limits prevent this.
     #[must_use]
     pub fn into_frame(mut self, compressor: &mut Compressor) -> Vec<u8> {
-        let mut flag = PLAIN;
+        let mut prefix = head(self.message_bytes());
         if let Some(compressed) = compressor.compress(&[&self.0[HEAD_BYTES..]]) {
-            flag = COMPRESSED;
+            prefix = compressed_head(compressed.len());
             self.0.truncate(HEAD_BYTES);
             self.0.extend_from_slice(&compressed);
         }
-        let prefix = head(self.0.len() - HEAD_BYTES);
         self.0[..HEAD_BYTES].copy_from_slice(&prefix);
-        self.0[0] = flag;
         self.0
     }
 }
@@ -154,6 +158,14 @@ pub fn head(message_bytes: usize) -> [u8; HEAD_BYTES] {
     let length = u32::try_from(message_bytes).expect("outgoing messages are smaller than 4 GiB");
     let mut head = [PLAIN; HEAD_BYTES];
     head[1..].copy_from_slice(&length.to_be_bytes());
+    head
+}
+
+/// Like [`head`], for a compressed message.
+#[must_use]
+pub fn compressed_head(message_bytes: usize) -> [u8; HEAD_BYTES] {
+    let mut head = head(message_bytes);
+    head[0] = COMPRESSED;
     head
 }
 
@@ -182,6 +194,10 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    fn decode_single_message(body: Bytes, encoding: Compression, bytes_max: usize) -> Result<Bytes, ApiError> {
+        Decompressor::default().decompress_payload(single_payload(body, encoding)?, bytes_max).map_err(bad_frame)
+    }
 
     fn decode_all(wire: &[u8], encoding: Compression, chunk_bytes: usize) -> Result<Vec<Bytes>, ApiError> {
         let mut decoder = MessageDecoder::new(encoding);

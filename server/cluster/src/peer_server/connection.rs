@@ -24,6 +24,7 @@ use peers::handshake::ConnectionKind;
 use peers::inbox::Inbox;
 use peers::keepalive::Keepalive;
 use peers::outbox::Outbox;
+use telemetry::task;
 use tokio::io::AsyncRead;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -116,7 +117,7 @@ impl<'a> PeerConnection<'a> {
             return Ok(());
         };
         let (outbox, follows) = (Rc::clone(&self.outbox), Rc::clone(&self.follows));
-        let task = tokio::task::spawn_local(async move {
+        let task = task::spawn("forwarded request", async move {
             let mut reply = pending.await;
             if let Reply::Appended(appended) = &mut reply {
                 appended.times = relative_times(appended.times);

@@ -13,6 +13,7 @@ use model::kafka::ErrorCode;
 use model::{BasinId, Failure, GroupId, Operation};
 use node::shard_client::{AuthorizedClient, PendingReply, SubmitError, unexpected_reply};
 use ring::rand::{SecureRandom as _, SystemRandom};
+use telemetry::task;
 
 use super::wait_permits::WaitPermits;
 use crate::context::RequestContext;
@@ -126,7 +127,7 @@ impl<'a> Group<'a> {
         let permit = permit.ok_or(ErrorCode::CoordinatorNotAvailable)?;
         let pending = self.coordinator.submit(GroupRequest::Group(self.key.clone(), op))?;
         // The request keeps waiting in the shard if the client disconnects, so it must keep its permit too.
-        let reply = tokio::task::spawn_local(async move {
+        let reply = task::spawn("group coordinator request", async move {
             let _permit = permit;
             pending.await
         });

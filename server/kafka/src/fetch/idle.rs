@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use model::Operation;
 use node::memory::{Charge, MemoryCategory};
+use telemetry::task;
 use tokio::time::Instant;
 
 use super::gather::{FetchGoal, PendingWatch, Slot};
@@ -78,7 +79,7 @@ impl IdleWatch {
         let wanted = wanted.iter().map(|wanted| (wanted.key.clone(), wanted.demand)).collect();
         self.kept.replace(Some(IdlePartitions { wanted, open, _charge: charge }));
         if !self.has_expiry_task.replace(true) {
-            tokio::task::spawn_local(expire(Rc::downgrade(self)));
+            task::spawn("idle fetch expiry", expire(Rc::downgrade(self)));
         }
     }
 

@@ -11,6 +11,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use engine::stream::StreamKey;
+use telemetry::task;
 use tokio::time::Instant;
 
 use super::gather::{LANE_READS_MAX, try_reserve};
@@ -73,7 +74,7 @@ impl ReadAhead {
         let excess = buffers.len().saturating_sub(BUFFERS_MAX);
         buffers.drain(..excess).for_each(|(stream, ..)| self.mark_overdue(stream));
         if !buffers.is_empty() && !self.has_expiry_task.replace(true) {
-            tokio::task::spawn_local(expire(Rc::downgrade(self)));
+            task::spawn("read-ahead expiry", expire(Rc::downgrade(self)));
         }
     }
 

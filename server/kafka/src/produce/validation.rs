@@ -4,20 +4,14 @@
 //! itself. A batch that needs much decompression goes to a helper thread. Its connection waits
 //! meanwhile, which keeps the order.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use coordinators::registry::TopicConfig;
 use engine::driver::cluster_clock;
 use model::kafka::{BatchHeader, Compression, KafkaBatch};
+use node::offload::{JobQueue, offload};
 use records::{InvalidBatch, Rules, Timestamping, validate, validate_within};
-use tokio::sync::Mutex;
 
 use crate::context::RequestContext;
-
-/// The lock that limits a worker to one helper thread, and so bounds the memory for decompression.
-#[derive(Default)]
-struct HelperThread(Arc<Mutex<()>>);
 
 /// Validates the records of one partition against the configuration of its topic.
 pub(super) async fn validate_batch(
@@ -32,13 +26,7 @@ pub(super) async fn validate_batch(
     {
         return result;
     }
-    // The helper holds the lock, because it keeps running if this future is dropped.
-    let lock = Arc::clone(&cx.worker_state::<HelperThread>().0).lock_owned().await;
-    let helper = tokio::task::spawn_blocking(move || {
-        let _lock = lock;
-        validate(bytes, &rules)
-    });
-    helper.await.expect("validation does not panic, and the runtime outlives its connections")
+    offload(JobQueue::KafkaBatches(cx.budget.holder()), move || validate(bytes, &rules)).await
 }
 
 fn rules(config: &TopicConfig, version: i16, now_ms: i64) -> Rules {

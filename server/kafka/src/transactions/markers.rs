@@ -22,6 +22,7 @@ use model::{Failure, GroupId, Slot, Unavailable};
 use node::auth::Access;
 use node::service::Services;
 use node::worker::Worker;
+use telemetry::task;
 use tokio::sync::Notify;
 
 use super::coordinator::Coordinator;
@@ -57,7 +58,7 @@ pub(crate) async fn run_marker_delivery(worker: Rc<Worker>, index: u16, workers_
     loop {
         for &group in &groups {
             if sender.leads(group) && sender.polled_groups.borrow_mut().insert(group) {
-                tokio::task::spawn_local(Rc::clone(&sender).poll_coordinator(group));
+                task::spawn("transaction coordinator poll", Rc::clone(&sender).poll_coordinator(group));
             }
         }
         leader_changed.notified().await;
@@ -89,7 +90,7 @@ impl MarkerSender {
             self.recent_count.set(self.recent_count.get() + due.len());
             for delivery in due {
                 self.log_abort(&delivery);
-                tokio::task::spawn_local(Rc::clone(&self).deliver(group, delivery));
+                task::spawn("transaction marker", Rc::clone(&self).deliver(group, delivery));
             }
             if self.recent_count.get() >= DELIVERIES_BUSY_MIN {
                 _ = tokio::time::timeout(BUSY_PAUSE_MAX, self.capacity_freed.notified()).await;

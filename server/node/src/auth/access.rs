@@ -264,7 +264,20 @@ impl Access {
     /// Returns true if the client is permitted everything that `grant` permits.
     #[must_use]
     pub fn holds(&self, grant: &Grant) -> bool {
-        grant.permissions().all(|(operation, on)| self.permits(operation, on))
+        self.first_missing(grant).is_none()
+    }
+
+    /// Returns the first permission of `grant` that the client lacks.
+    #[must_use]
+    pub fn first_missing<'a>(&self, grant: &'a Grant) -> Option<(Operation, AccessTarget<'a>)> {
+        // The operations of a grant have only a few different targets, and each takes one lookup.
+        let mut lookups: Vec<(AccessTarget<'a>, Operations)> = Vec::new();
+        grant.permissions().find(|(operation, on)| {
+            let known = lookups.iter().find(|(target, _)| target == on).map(|(_, permitted)| *permitted);
+            let permitted = known.unwrap_or_else(|| self.operations_on(*on));
+            lookups.extend(known.is_none().then_some((*on, permitted)));
+            !permitted.has(*operation)
+        })
     }
 
     /// Returns one of the client's stored grants that permits `operation` on the target.

@@ -5,6 +5,8 @@ use std::rc::Rc;
 use super::stall_age::ProgressStamp;
 use super::{BudgetClient, Fit, MemoryCategory, MemoryPool};
 
+use model::Holder;
+
 /// Bytes charged to the memory budget. Released on drop.
 pub struct Charge {
     budget_client: Rc<BudgetClient>,
@@ -37,6 +39,12 @@ impl Charge {
     #[must_use]
     pub const fn budget_client(&self) -> &Rc<BudgetClient> {
         &self.budget_client
+    }
+
+    /// Returns the tenant for which the memory is held.
+    #[must_use]
+    pub fn holder(&self) -> Holder {
+        self.budget_client.holder()
     }
 
     /// Tries to add `bytes`. Returns false if they do not fit, and requests eviction if that could help.

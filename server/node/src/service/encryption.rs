@@ -82,6 +82,7 @@ pub fn reencrypt_run(run: &[u8], ciphers: &[[RecordCipher; 2]]) -> Result<Bytes,
 }
 
 /// Encrypts and decrypts the records of one stream with one key.
+#[derive(Clone)]
 pub struct RecordCipher {
     key: CipherKey,
     /// The associated data, except for the metered size of the record.
@@ -90,6 +91,7 @@ pub struct RecordCipher {
     fingerprint_key: Zeroizing<[u8; KEY_BYTES]>,
 }
 
+#[derive(Clone)]
 enum CipherKey {
     Aegis(Zeroizing<[u8; KEY_BYTES]>),
     Gcm(Box<LessSafeKey>),
@@ -125,6 +127,27 @@ impl RecordCipher {
         let fingerprint = u32::from_le_bytes([first, second, third, fourth]);
         let tag = WriterTag::new(id, batch_num, batch_num - writer.tag.first_unacknowledged(), fingerprint);
         AppendWriter { tag: tag.expect("only the fingerprint differs from a valid tag"), ..writer }
+    }
+
+    /// Returns true if encrypting a batch takes long enough to need a helper thread.
+    #[must_use]
+    pub fn is_slow_to_encrypt(&self, batch: &Batch) -> bool {
+        self.is_slow(batch.records().len() as u64, batch.bytes().len())
+    }
+
+    /// Returns true if decrypting batches takes long enough to need a helper thread.
+    #[must_use]
+    pub fn is_slow_to_decrypt(&self, batches: &[ReadBatch]) -> bool {
+        let runs = batches.iter().flat_map(|batch| &batch.runs);
+        self.is_slow(batches.iter().map(|batch| batch.records_count).sum(), runs.map(Bytes::len).sum())
+    }
+
+    const fn is_slow(&self, records_count: u64, bytes: usize) -> bool {
+        let bytes_max = match self.key {
+            CipherKey::Aegis(_) => AEGIS_INLINE_BYTES_MAX,
+            CipherKey::Gcm(_) => GCM_INLINE_BYTES_MAX,
+        };
+        bytes as u64 + records_count * RECORD_COST_BYTES > bytes_max
     }
 
     const fn cipher(&self) -> Cipher {
@@ -267,6 +290,11 @@ pub const HEADER_BYTES_MAX: usize = 44;
 const KEY_BYTES: usize = 32;
 const TAG_BYTES: usize = 16;
 const AEGIS_NONCE_BYTES: usize = 32;
+/// The bytes that each cipher processes in about half a millisecond. Only AES-GCM uses the CPU's AES instructions.
+const AEGIS_INLINE_BYTES_MAX: u64 = 32 << 10;
+const GCM_INLINE_BYTES_MAX: u64 = 512 << 10;
+/// The fixed cost of a record, as the bytes that a cipher could process in that time.
+const RECORD_COST_BYTES: u64 = 256;
 const GCM_NONCE_BYTES: usize = 12;
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use model::principal::APPLICATION;
 use model::{Grant, Operation, Principal};
 
 use super::Caller;
+use crate::time_slice::pace;
 
 impl Caller<'_> {
     /// Returns the stored grants on whose principal and basins the client has `list-grants`, in the order of their IDs.
@@ -43,13 +44,12 @@ impl Caller<'_> {
         let all: Vec<_> = self.services.router.cluster_directory().grants().all().cloned().collect();
         let start = all.partition_point(|stored| Some(stored.id()) <= start_after);
         let mut selected = Vec::new();
-        for (index, stored) in all.into_iter().skip(start).enumerate() {
+        for stored in all.into_iter().skip(start) {
             if selected.len() == count_max {
                 break;
             }
-            if index % GRANTS_PER_YIELD == GRANTS_PER_YIELD - 1 {
-                tokio::task::yield_now().await;
-            }
+            // A client can make each check slow, with prefixes of many lengths.
+            pace().await;
             let is_wanted = principal.is_none_or(|name| *name == stored.principal);
             if is_wanted && self.access.permits(Operation::ListGrants, target_of(&stored)) {
                 selected.push(stored);
@@ -97,8 +97,7 @@ impl Caller<'_> {
 
     /// Checks that the client may give `grant` to another principal. `context` starts the message of a denial.
     pub(super) fn check_may_pass_on(&self, grant: &Grant, context: &str) -> Result<(), ApiError> {
-        if let Some((operation, on)) = grant.permissions().find(|(operation, on)| !self.access.permits(*operation, *on))
-        {
+        if let Some((operation, on)) = self.access.first_missing(grant) {
             let reason = format!("{context}: {}", self.access.denial_message(operation, on));
             return Err(self.access.deny_because(operation, on, reason));
         }
@@ -134,7 +133,10 @@ impl Caller<'_> {
             let reason = format!("one request can change at most {GRANTS_PER_CHANGE_MAX} grants");
             return Err(ApiError::new(Code::Invalid, reason));
         }
-        grants.iter().try_for_each(|stored| self.check_grant_change(stored))?;
+        for stored in grants {
+            self.check_grant_change(stored)?;
+            pace().await;
+        }
         if grants.is_empty() {
             return Ok(());
         }
@@ -150,7 +152,3 @@ impl Caller<'_> {
 fn target_of(stored: &StoredGrant) -> AccessTarget<'_> {
     AccessTarget::principal(stored.principal.as_str()).in_basins(stored.grant.basins.as_ref())
 }
-
-/// The number of grants that a listing checks before it lets the worker's other tasks run. A client can make each check
-/// slow, with prefixes of many lengths.
-const GRANTS_PER_YIELD: usize = 256;

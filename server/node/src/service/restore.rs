@@ -23,7 +23,7 @@ use peers::identity::random;
 use serde_json::Value;
 
 use super::{Caller, request_key};
-use crate::offload::offload;
+use crate::offload::{JobQueue, offload};
 use crate::rate_limit::RateLimiter;
 use crate::shard_client::router::check_not_deleting;
 use crate::shard_client::unexpected_reply;
@@ -66,7 +66,8 @@ impl Restore<'_> {
                 let new = self.resolve(&destination)?;
                 let keys = self.rate_limiter.keys(self.caller.access.principal(), &self.basin.name, &new.target.stream);
                 self.rate_limiter.admit(&keys, frames.len() as u64)?;
-                let frames = validate_frames(&frames, is_encrypted).await?;
+                let queue = JobQueue::Requests(self.caller.access.holder().or_basin(self.basin.id));
+                let frames = validate_frames(queue, &frames, is_encrypted).await?;
                 (new, RestoreAction::Append { stream: StreamId(stream_id), is_encrypted, frames })
             }
             RestoreStep::Finish { destination, stream_id, first_seq_num, end_seq_num, config } => {
@@ -197,14 +198,18 @@ impl Restore<'_> {
 }
 
 /// Validates frames on a helper thread, which other clients get between the slices of this work.
-async fn validate_frames(bytes: &Bytes, is_encrypted: bool) -> Result<Vec<(FrameHeader, Bytes)>, ApiError> {
+async fn validate_frames(
+    queue: JobQueue,
+    bytes: &Bytes,
+    is_encrypted: bool,
+) -> Result<Vec<(FrameHeader, Bytes)>, ApiError> {
     let mut received = ReceivedFrames::decode(bytes, is_encrypted);
     loop {
         let frames = received.map_err(|error| invalid(error.to_string()))?;
         if let Some(valid) = frames.valid_frames() {
             return Ok(valid.to_vec());
         }
-        received = offload(move || frames.validate_more()).await;
+        received = offload(queue, move || frames.validate_more()).await;
     }
 }
 

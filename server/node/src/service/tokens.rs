@@ -8,21 +8,36 @@ use api::{ApiError, Code};
 use engine::event::Op;
 use model::grant::{AccessTarget, ResourceKind, ResourceSet};
 use model::token::ScramVerifier;
-use model::{AccessToken, Grant, Holder, Operation, Principal, Rejected, Scope, TokenId};
+use model::{AccessToken, Grant, Holder, NamePrefix, Operation, Principal, Rejected, Scope, TokenId};
 use telemetry::clock::now_ms;
 use zeroize::Zeroizing;
 
 use super::{Caller, Services};
 use crate::auth::secret::Secret;
 use crate::auth::{ROOT_ID, scram};
+use crate::time_slice::pace;
 
 impl Caller<'_> {
     /// Returns a page of the tokens that the client may list, and true if there are more.
-    pub fn list_tokens(&self, page: &ListQuery) -> (Vec<Arc<AccessToken>>, bool) {
-        let is_visible = |token: &AccessToken| {
-            self.access.permits(Operation::ListAccessTokens, AccessTarget::principal(token.id.as_str()))
-        };
-        self.services.authenticator.tokens().list(&page.prefix, &page.start_after, page.limit, is_visible)
+    pub async fn list_tokens(&self, page: &ListQuery) -> (Vec<Arc<AccessToken>>, bool) {
+        let directory = self.services.authenticator.tokens();
+        let mut start_after = page.start_after.clone();
+        let mut listed = Vec::new();
+        loop {
+            let (candidates, has_more) = directory.list(&page.prefix, &start_after, TOKENS_PER_LOOKUP, |_| true);
+            for token in &candidates {
+                if self.access.permits(Operation::ListAccessTokens, AccessTarget::principal(token.id.as_str())) {
+                    if listed.len() == page.limit {
+                        return (listed, true);
+                    }
+                    listed.push(Arc::clone(token));
+                }
+                // A client can make each check slow, with prefixes of many lengths.
+                pace().await;
+            }
+            let Some(last) = candidates.last().filter(|_| has_more) else { return (listed, false) };
+            start_after = NamePrefix::of_token(last.id.as_str()).expect("an ID is a prefix");
+        }
     }
 
     /// Issues a token and returns its secret, which cannot be retrieved again.
@@ -50,7 +65,7 @@ impl Caller<'_> {
             issuer: self.issuer_of_new_token(),
             ..AccessToken::new(spec.id, secret.hash(), self.without_unheld_defaults(spec.scope), now_ms)
         };
-        self.check_token_within(&token)?;
+        self.check_token_within(&token).await?;
         if token.id.as_str() == ROOT_ID {
             // The ID is reserved, even if there is no root token.
             return Err(Rejected::TokenExists(token.id).into());
@@ -108,13 +123,17 @@ impl Caller<'_> {
     }
 
     /// Checks that the client holds everything that a new token could do, including the stored grants of its ID.
-    fn check_token_within(&self, token: &AccessToken) -> Result<(), ApiError> {
+    async fn check_token_within(&self, token: &AccessToken) -> Result<(), ApiError> {
         for grant in &token.grants() {
             self.check_may_pass_on(grant, "the requested operations exceed the scope of the issuing access token")?;
         }
         let stored = self.services.router.cluster_directory().grants().of(&Principal::of_token(&token.id)).cloned();
         let context = format!("a token with the ID `{}` would have the grants of that principal", token.id);
-        stored.iter().flat_map(|held| held.grants()).try_for_each(|grant| self.check_may_pass_on(grant, &context))
+        for grant in stored.iter().flat_map(|held| held.grants()) {
+            self.check_may_pass_on(grant, &context)?;
+            pace().await;
+        }
+        Ok(())
     }
 
     /// Returns the holder whose share a new token has, so that no client gains by issuing tokens. Only the tokens that
@@ -150,3 +169,6 @@ impl Services {
         tokio::task::spawn_blocking(move || Box::new(scram::derive(&id, secret.as_bytes()))).await.ok()
     }
 }
+
+/// The tokens that a listing takes from the directory at a time. It checks them without the directory's lock.
+const TOKENS_PER_LOOKUP: usize = 256;

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use engine::event::{Op, Reply};
 use model::{BasinId, Failure, GroupId, Holder, Unavailable};
+use telemetry::task;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 
 use super::{AuthorizedClient, ShardClient};
@@ -49,7 +49,7 @@ impl Allowances {
     async fn admit_epoch(&self, holder: Holder) -> Result<(), Failure> {
         let acquired = timeout(EPOCH_WAIT_MAX, self.acquire(holder, GroupId::METADATA, EPOCHS_PER_INTERVAL_MAX)).await;
         let permit = acquired.map_err(|_| Unavailable::Busy { retry_after_ms: EPOCH_RETRY_AFTER_MS })?;
-        spawn_local(async move {
+        task::spawn("epoch allowance", async move {
             sleep(EPOCH_INTERVAL).await;
             drop(permit);
         });
@@ -81,7 +81,7 @@ impl Allowances {
 
 /// Runs `request` to its end even if the caller stops waiting, because its slot also stays taken until the reply.
 async fn run_with_permit<T: 'static>(permit: OwnedSemaphorePermit, request: impl Future<Output = T> + 'static) -> T {
-    let task = spawn_local(async move {
+    let task = task::spawn("request with an allowance", async move {
         let _permit = permit;
         request.await
     });

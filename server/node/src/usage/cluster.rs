@@ -19,6 +19,7 @@ use peers::channel::Channel;
 use peers::handshake::{HandshakeRequest, HandshakeResponse, receive_handshake, send_handshake, send_request};
 use peers::{Peers, frame};
 use replication::control::NodeFacts;
+use telemetry::task;
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -104,7 +105,7 @@ impl RemoteNodes {
             if id != self.peers.me && !node.is_down() && !self.backoff_until.borrow().contains_key(&id) {
                 missing.insert(id, None);
                 let (peers, node, query) = (self.peers.clone(), node.facts.clone(), query.clone());
-                tasks.spawn_local(async move { (id, query_node(&peers, &node, &query).await) });
+                task::spawn_in(&mut tasks, "usage query", async move { (id, query_node(&peers, &node, &query).await) });
             }
         }
         (tasks, missing)

@@ -16,7 +16,7 @@ use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use api::ApiError;
 use bytes::BytesMut;
@@ -33,10 +33,12 @@ use node::rate_limit::append_throttle::AppendThrottle;
 use node::session::SessionSlot;
 use node::shard_client::{ELECTION_RETRY_INTERVAL, ELECTION_TIME_MAX, PendingReply, SubmitError, unexpected_reply};
 use node::shutdown_phase::ShutdownPhase;
+use node::time_slice::poll_pace;
 use node::usage::worker::MeteredStream;
 use node::worker::Worker;
 use tokio::time::{Instant, Sleep};
 
+use super::input_job::{Input, InputJob};
 use super::stream::SessionStream;
 use super::wire::{AppendWire, DecodedInput, ack};
 use crate::limits;
@@ -64,6 +66,8 @@ pub(crate) struct AppendSession {
     stream: SessionStream,
     input: RequestBodyState,
     wire: AppendWire,
+    /// Encrypts a large input. No further input is read meanwhile.
+    encryption: InputJob<Append>,
     /// An input that is delayed by a rate limit. No further input is read meanwhile, which slows the client down.
     throttled: Option<(Op, InputCost, AppendThrottle)>,
     /// Inputs to resend before any new one: an input that found the shard queue full, or the inputs that a former
@@ -137,6 +141,7 @@ impl AppendSession {
             stream,
             input: RequestBodyState::Open(body),
             wire,
+            encryption: InputJob::new(),
             throttled: None,
             resend_queue: VecDeque::new(),
             leader_wait: None,
@@ -165,9 +170,9 @@ impl AppendSession {
         self.appends_charge.resize(self.appends_bytes);
         self.buffer_charge.resize(self.wire.held_bytes());
         if chunk.is_pending() {
-            // The session waits either for the log, or for the client to send the rest of an input.
+            // The session waits either for the log or a helper thread, or for the client to send the rest of an input.
             self.appends_charge.mark_waiting_for_server();
-            if self.in_flight.is_empty() {
+            if self.in_flight.is_empty() && !self.wire.is_busy() && !self.encryption.is_busy() {
                 self.buffer_charge.mark_waiting_for_client();
             } else {
                 self.buffer_charge.mark_waiting_for_server();
@@ -210,7 +215,7 @@ impl AppendSession {
         if self.is_finished { Poll::Ready(None) } else { Poll::Pending }
     }
 
-    /// Reads and submits inputs until the body has no data, a limit is reached, or the session ends.
+    /// Reads and submits inputs until the body has no data, a limit is reached, or the session or its time slice ends.
     fn read_inputs(&mut self, cx: &mut Context<'_>) {
         if self.worker.services.shutdown.phase() >= ShutdownPhase::Ending
             && matches!(self.input, RequestBodyState::Open(_))
@@ -229,6 +234,7 @@ impl AppendSession {
         if let Some((op, cost, throttle)) = self.throttled.take() {
             self.admit(op, cost, throttle, cx);
         }
+        let mut inputs_count = 0;
         while self.pending_error.is_none()
             && self.resend_queue.is_empty()
             && self.throttled.is_none()
@@ -238,31 +244,63 @@ impl AppendSession {
             if self.worker.services.shard_client.free_append_slots(self.shard) == 0 {
                 return self.worker.services.shard_client.wait_for_queue_space(cx);
             }
-            let RequestBodyState::Open(body) = &mut self.input else { return };
-            match self.wire.next_input() {
-                Ok(Some(input)) => self.append(input, cx),
-                Err(error) => self.end_with(error),
-                Ok(None) => match Pin::new(body).poll_frame(cx) {
-                    Poll::Pending => return,
-                    Poll::Ready(Some(Ok(frame))) => {
-                        if let Ok(data) = frame.into_data() {
-                            self.wire.push(data);
-                            self.buffer_charge.record_progress();
-                        }
+            // A lone input never yields.
+            if matches!(self.input, RequestBodyState::Ended) || (inputs_count > 1 && poll_pace(cx).is_pending()) {
+                return;
+            }
+            match self.poll_append(cx) {
+                Poll::Pending => return,
+                Poll::Ready(Ok(Some(input))) => {
+                    inputs_count += 1;
+                    self.append(input, cx);
+                }
+                Poll::Ready(Err(error)) => self.end_with(error),
+                Poll::Ready(Ok(None)) => {
+                    if self.poll_body(cx).is_pending() {
+                        return;
                     }
-                    Poll::Ready(None) => {
-                        let finished = self.wire.finish();
-                        self.input = RequestBodyState::Ended;
-                        if let Err(error) = finished {
-                            self.end_with(error);
-                        }
-                    }
-                    // The client disconnected or reset the stream. Send the remaining acks in case it can still read
-                    // them.
-                    Poll::Ready(Some(Err(_))) => self.input = RequestBodyState::Ended,
-                },
+                }
             }
         }
+    }
+
+    /// Passes the next chunk of the request body to the decoder, or handles the end of the body.
+    fn poll_body(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let RequestBodyState::Open(body) = &mut self.input else { return Poll::Ready(()) };
+        match ready!(Pin::new(body).poll_frame(cx)) {
+            Some(Ok(frame)) => {
+                if let Ok(data) = frame.into_data() {
+                    self.wire.push(data);
+                    self.buffer_charge.record_progress();
+                }
+            }
+            None => {
+                let finished = self.wire.finish();
+                self.input = RequestBodyState::Ended;
+                if let Err(error) = finished {
+                    self.end_with(error);
+                }
+            }
+            // The client disconnected or reset the stream. Send the remaining acks in case it can still read them.
+            Some(Err(_)) => self.input = RequestBodyState::Ended,
+        }
+        Poll::Ready(())
+    }
+
+    /// Decodes, authorizes and encrypts the next input. Returns `None` if more bytes are needed.
+    fn poll_append(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Input<Append>>, ApiError>> {
+        if !self.encryption.is_busy() {
+            let budget_client = self.buffer_charge.budget_client();
+            let Some(input) = ready!(self.wire.poll_input(budget_client, cx))? else { return Poll::Ready(Ok(None)) };
+            let on = AccessTarget::stream(&self.stream.target.basin, &self.stream.target.stream);
+            self.access.permit_batch(&input.batch, on)?;
+            if !self.stream.is_slow_to_prepare(&input.batch) {
+                return Poll::Ready(prepare(&self.stream, input).map(Some));
+            }
+            let stream = self.stream.clone();
+            self.encryption.start(budget_client, input.bytes, move || prepare(&stream, input));
+        }
+        self.encryption.poll_result(cx).map_ok(Some)
     }
 
     /// Returns true if the session may submit another input.
@@ -279,17 +317,9 @@ impl AppendSession {
                 && self.appends_charge.budget_client().can_charge(MemoryCategory::Acks, 1))
     }
 
-    fn append(&mut self, input: DecodedInput, cx: &mut Context<'_>) {
-        let DecodedInput { bytes, batch, conditions, writer } = input;
-        let on = AccessTarget::stream(&self.stream.target.basin, &self.stream.target.stream);
-        if let Err(error) = self.access.permit_batch(&batch, on) {
-            return self.end_with(error);
-        }
-        let append = match self.stream.prepare(batch, conditions, writer) {
-            Ok(append) => Append { session: Some(self.id), ..append },
-            Err(error) => return self.end_with(error),
-        };
-        let bytes = if self.stream.is_encrypted() { append.batch.bytes().len() } else { bytes };
+    fn append(&mut self, input: Input<Append>, cx: &mut Context<'_>) {
+        let Input { value: mut append, bytes } = input;
+        append.session = Some(self.id);
         let (metered_bytes, held_bytes) = (append.batch.metered_bytes().into(), bytes + INPUT_OVERHEAD_BYTES);
         let cost = InputCost { metered_bytes, held_bytes, retry_op: None };
         self.appends_bytes += cost.held_bytes;
@@ -445,9 +475,17 @@ impl AppendSession {
         }
         self.pending_error.get_or_insert(error);
         if let RequestBodyState::Open(body) = std::mem::replace(&mut self.input, RequestBodyState::Ended) {
-            tokio::task::spawn_local(limits::drain(body));
+            limits::discard_body(body);
         }
     }
+}
+
+/// Returns the append of an input, encrypted if the stream is.
+fn prepare(stream: &SessionStream, input: DecodedInput) -> Result<Input<Append>, ApiError> {
+    let DecodedInput { bytes, batch, conditions, writer } = input;
+    let append = stream.prepare(batch, conditions, writer)?;
+    let bytes = if stream.is_encrypted() { append.batch.bytes().len() } else { bytes };
+    Ok(Input { value: append, bytes })
 }
 
 /// Returns true if a request failed because its leader stopped leading, possibly after it had examined the request.

@@ -9,6 +9,7 @@ use node::service::encryption::{self, RecordCipher};
 use node::shard_client::locate::{ResolvedStream, is_routed};
 
 /// The stream to which a session, or an append with a stream ID, writes.
+#[derive(Clone)]
 pub(crate) struct SessionStream {
     /// Includes the stream's ID, so that appends never continue in a new stream of the same name.
     pub(super) target: Target,
@@ -32,6 +33,11 @@ impl SessionStream {
 
     pub(super) const fn is_encrypted(&self) -> bool {
         self.record_cipher.is_some()
+    }
+
+    /// Returns true if [`Self::prepare`] needs a helper thread.
+    pub(super) fn is_slow_to_prepare(&self, batch: &Batch) -> bool {
+        self.record_cipher.as_ref().is_some_and(|cipher| cipher.is_slow_to_encrypt(batch))
     }
 
     /// Returns the append of a batch outside any session, encrypted if the stream is.

@@ -1,14 +1,27 @@
 //! Wire formats of an append session: s2s frames or gRPC messages.
 
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+
 use api::compression::Compressor;
 use api::grpc::append::{self, AppendInput, Destination};
-use api::grpc::frame::MessageDecoder;
-use api::s2s::{self, Flags, Frame, FrameDecoder};
+use api::grpc::frame::{MESSAGE_BYTES_MAX, MessageDecoder};
+use api::s2s::{self, Flags, FrameDecoder};
 use api::{ApiError, AppendAck, AppendConditions, Code, Compression, proto};
 use bytes::{Bytes, BytesMut};
 use engine::event::Appended;
 use model::Batch;
+use model::limits::RECEIVED_FRAME_BYTES_MAX;
 use model::writer::AppendWriter;
+use node::memory::BudgetClient;
+
+use super::input_job::{Input, InputJob, MessageFormat};
+
+/// The messages of a gRPC `AppendSession`.
+pub(crate) static GRPC_MESSAGES: MessageFormat<AppendInput> =
+    MessageFormat { bytes_max: MESSAGE_BYTES_MAX, decode: |message| append::append_request(&message) };
+static S2S_MESSAGES: MessageFormat<(Batch, AppendConditions)> =
+    MessageFormat { bytes_max: RECEIVED_FRAME_BYTES_MAX, decode: s2s::append_input };
 
 /// Returns the ack of a durable append.
 #[must_use]
@@ -19,7 +32,7 @@ pub(crate) const fn ack(appended: &Appended) -> AppendAck {
 /// The codec of an append session.
 pub(crate) enum AppendWire {
     /// s2s frames.
-    S2s(FrameDecoder),
+    S2s(FrameDecoder, InputJob<(Batch, AppendConditions)>),
     /// Messages of `AppendSession`.
     Grpc(Box<GrpcInputs>),
 }
@@ -27,6 +40,7 @@ pub(crate) enum AppendWire {
 /// Decoder for the inputs of a gRPC `AppendSession`. The first input was already decoded to find the stream.
 pub(crate) struct GrpcInputs {
     decoder: MessageDecoder,
+    job: InputJob<AppendInput>,
     /// The stream that the first input named.
     destination: Destination,
     /// True if the first input had a writer.
@@ -47,15 +61,16 @@ impl AppendWire {
     /// Creates an s2s codec at the start of the body.
     #[must_use]
     pub(crate) fn s2s() -> Self {
-        Self::S2s(FrameDecoder::new())
+        Self::S2s(FrameDecoder::new(), InputJob::new())
     }
 
-    /// Creates a gRPC codec that continues after the `first` input, whose encoded size is `bytes`.
+    /// Creates a gRPC codec that continues after the `first` input.
     #[must_use]
-    pub(crate) fn grpc(decoder: MessageDecoder, bytes: usize, first: AppendInput) -> Self {
-        let AppendInput { destination, batch, conditions, writer } = first;
+    pub(crate) fn grpc(decoder: MessageDecoder, first: Input<AppendInput>) -> Self {
+        let Input { value: AppendInput { destination, batch, conditions, writer }, bytes } = first;
         let first = Some(DecodedInput { bytes, batch, conditions, writer });
-        Self::Grpc(Box::new(GrpcInputs { decoder, destination, is_idempotent: writer.is_some(), first }))
+        let is_idempotent = writer.is_some();
+        Self::Grpc(Box::new(GrpcInputs { decoder, job: InputJob::new(), destination, is_idempotent, first }))
     }
 
     /// Returns true if the inputs have a writer.
@@ -66,7 +81,7 @@ impl AppendWire {
     /// Buffers the next chunk of the request body.
     pub(crate) fn push(&mut self, chunk: Bytes) {
         match self {
-            Self::S2s(decoder) => decoder.push(chunk),
+            Self::S2s(decoder, _) => decoder.push(chunk),
             Self::Grpc(inputs) => inputs.decoder.push(chunk),
         }
     }
@@ -75,18 +90,26 @@ impl AppendWire {
     ///
     /// # Errors
     /// 400 or 422. Decoding cannot continue afterwards.
-    pub(crate) fn next_input(&mut self) -> Result<Option<DecodedInput>, ApiError> {
+    pub(crate) fn poll_input(
+        &mut self,
+        budget_client: &Rc<BudgetClient>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<DecodedInput>, ApiError>> {
         match self {
-            Self::S2s(decoder) => match decoder.next_frame()? {
-                None => Ok(None),
-                Some(Frame::Terminal { .. }) => Err(s2s::unexpected_terminal()),
-                Some(Frame::Regular { payload, .. }) => {
-                    let bytes = payload.len();
-                    let (batch, conditions) = s2s::append_input(payload)?;
-                    Ok(Some(DecodedInput { bytes, batch, conditions, writer: None }))
-                }
-            },
-            Self::Grpc(inputs) => inputs.next(),
+            Self::S2s(decoder, job) => {
+                let input = ready!(job.poll_decode(&S2S_MESSAGES, budget_client, || decoder.next_payload(), cx))?;
+                let Some(Input { value: (batch, conditions), bytes }) = input else { return Poll::Ready(Ok(None)) };
+                Poll::Ready(Ok(Some(DecodedInput { bytes, batch, conditions, writer: None })))
+            }
+            Self::Grpc(inputs) => inputs.poll_next(budget_client, cx),
+        }
+    }
+
+    /// Returns true while an input is with a helper thread.
+    pub(crate) fn is_busy(&self) -> bool {
+        match self {
+            Self::S2s(_, job) => job.is_busy(),
+            Self::Grpc(inputs) => inputs.job.is_busy(),
         }
     }
 
@@ -94,7 +117,7 @@ impl AppendWire {
     #[must_use]
     pub(crate) fn held_bytes(&self) -> usize {
         match self {
-            Self::S2s(decoder) => decoder.held_bytes(),
+            Self::S2s(decoder, _) => decoder.held_bytes(),
             Self::Grpc(inputs) => inputs.decoder.held_bytes(),
         }
     }
@@ -105,7 +128,7 @@ impl AppendWire {
     /// 400 `bad_frame` if the body ended inside a frame.
     pub(crate) fn finish(&self) -> Result<(), ApiError> {
         match self {
-            Self::S2s(decoder) => decoder.finish(),
+            Self::S2s(decoder, _) => decoder.finish(),
             Self::Grpc(inputs) => inputs.decoder.finish(),
         }
     }
@@ -119,7 +142,7 @@ impl AppendWire {
         leader: impl FnOnce() -> String,
     ) {
         match self {
-            Self::S2s(_) => {
+            Self::S2s(..) => {
                 let ack = proto::append_ack(ack);
                 out.extend_from_slice(&s2s::frame_header(ack.len(), Flags { reconnect_advised, ..Flags::default() }));
                 out.extend_from_slice(&ack);
@@ -135,20 +158,27 @@ impl AppendWire {
     /// Encodes the error that ends the session into `out`. Does nothing for gRPC, which sends the error in trailers.
     pub(crate) fn put_error(&self, out: &mut BytesMut, error: &ApiError) {
         match self {
-            Self::S2s(_) => out.extend_from_slice(&s2s::terminal(error)),
+            Self::S2s(..) => out.extend_from_slice(&s2s::terminal(error)),
             Self::Grpc(_) => {}
         }
     }
 }
 
 impl GrpcInputs {
-    fn next(&mut self) -> Result<Option<DecodedInput>, ApiError> {
+    fn poll_next(
+        &mut self,
+        budget_client: &Rc<BudgetClient>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<DecodedInput>, ApiError>> {
         if let Some(first) = self.first.take() {
-            return Ok(Some(first));
+            return Poll::Ready(Ok(Some(first)));
         }
-        let Some(message) = self.decoder.next_message()? else { return Ok(None) };
-        let bytes = message.len();
-        let AppendInput { destination, batch, conditions, writer } = append::append_request(&message)?;
+        let input = ready!(self.job.poll_decode(&GRPC_MESSAGES, budget_client, || self.decoder.next_payload(), cx))?;
+        Poll::Ready(input.map(|input| self.check_later_input(input)).transpose())
+    }
+
+    fn check_later_input(&self, input: Input<AppendInput>) -> Result<DecodedInput, ApiError> {
+        let Input { value: AppendInput { destination, batch, conditions, writer }, bytes } = input;
         if !destination.continues(&self.destination) {
             let reason = "`basin`, `stream` and `stream_id` must be unset or equal to those of the first request";
             return Err(ApiError::new(Code::Invalid, reason));
@@ -156,6 +186,6 @@ impl GrpcInputs {
         if writer.is_some() != self.is_idempotent {
             return Err(ApiError::new(Code::Invalid, "either all requests of a session or none must have a `writer`"));
         }
-        Ok(Some(DecodedInput { bytes, batch, conditions, writer }))
+        Ok(DecodedInput { bytes, batch, conditions, writer })
     }
 }

@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
-use api::grpc::append::{AppendInput, append_request};
+use api::grpc::append::AppendInput;
 use api::grpc::frame::MessageDecoder;
 use api::grpc::{basin_name, stream_name};
 use api::{ApiError, Code, Compression};
@@ -24,8 +24,9 @@ use node::usage::Meter;
 use node::worker::Worker;
 
 use super::GrpcCall;
+use crate::append::input_job::{Input, InputJob};
 use crate::append::session::AppendSession;
-use crate::append::wire::AppendWire;
+use crate::append::wire::{AppendWire, GRPC_MESSAGES};
 use crate::append::{AppendRequestOptions, SessionStream, resolve_session_stream};
 use crate::request_body::RequestBody;
 
@@ -41,14 +42,15 @@ pub(crate) struct AppendStart {
     access: Access,
     /// `None` once the session has taken ownership.
     parts: Option<SessionParts>,
-    /// The stream lookup in progress, and the first input with its size in bytes.
-    resolving: Option<(ResolveFuture, (usize, AppendInput))>,
+    /// The stream lookup in progress, and the first input.
+    resolving: Option<(ResolveFuture, Input<AppendInput>)>,
 }
 
 struct SessionParts {
     slot: SessionSlot,
     body: RequestBody,
     decoder: MessageDecoder,
+    job: InputJob<AppendInput>,
     /// Memory charge for the partial message in the decoder.
     buffer_charge: Charge,
 }
@@ -67,7 +69,13 @@ impl AppendStart {
             connection: Rc::clone(connection),
             headers: AppendRequestOptions::copy_relevant_headers(call.headers()),
             access: access.clone(),
-            parts: Some(SessionParts { slot, body, decoder: MessageDecoder::new(encoding), buffer_charge }),
+            parts: Some(SessionParts {
+                slot,
+                body,
+                decoder: MessageDecoder::new(encoding),
+                job: InputJob::new(),
+                buffer_charge,
+            }),
             resolving: None,
         }
     }
@@ -77,23 +85,23 @@ impl AppendStart {
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Box<AppendSession>>, ApiError>> {
         if self.resolving.is_none() {
             let Some(first) = ready!(self.poll_first(cx))? else { return Poll::Ready(Ok(None)) };
-            self.resolving = Some((self.start_resolve(&first.1)?, first));
+            self.resolving = Some((self.start_resolve(&first.value)?, first));
         }
         let Some((resolving, _)) = &mut self.resolving else { unreachable!("the lookup was started above") };
         let (permit, stream) = ready!(resolving.as_mut().poll(cx))?;
-        let (Some((_, (bytes, first))), Some(parts)) = (self.resolving.take(), self.parts.take()) else {
+        let (Some((_, first)), Some(parts)) = (self.resolving.take(), self.parts.take()) else {
             unreachable!("a session is opened once")
         };
-        let SessionParts { slot, body, decoder, buffer_charge: _ } = parts;
+        let SessionParts { slot, body, decoder, job: _, buffer_charge: _ } = parts;
         let slot = slot.with_permit(permit).with_access(&self.access);
-        let wire = AppendWire::grpc(decoder, bytes, first);
+        let wire = AppendWire::grpc(decoder, first);
         let session = AppendSession::new(&self.worker, &self.connection, slot, stream, &self.access, body, wire);
         Poll::Ready(Ok(Some(Box::new(session))))
     }
 
-    /// Polls for the first message and its size in bytes.
-    fn poll_first(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<(usize, AppendInput)>, ApiError>> {
-        let SessionParts { slot, body, decoder, buffer_charge } =
+    /// Polls for the first message.
+    fn poll_first(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Input<AppendInput>>, ApiError>> {
+        let SessionParts { slot, body, decoder, job, buffer_charge } =
             self.parts.as_mut().expect("the session has not started yet");
         slot.on_poll(cx);
         if self.worker.services.shutdown.phase() >= ShutdownPhase::Ending {
@@ -101,8 +109,14 @@ impl AppendStart {
         }
         slot.check_token()?;
         loop {
-            if let Some(message) = decoder.next_message()? {
-                return Poll::Ready(append_request(&message).map(|input| Some((message.len(), input))));
+            match job.poll_decode(&GRPC_MESSAGES, buffer_charge.budget_client(), || decoder.next_payload(), cx)? {
+                Poll::Ready(None) => {}
+                Poll::Ready(Some(first)) => return Poll::Ready(Ok(Some(first))),
+                Poll::Pending => {
+                    buffer_charge.resize(decoder.held_bytes());
+                    buffer_charge.mark_waiting_for_server();
+                    return Poll::Pending;
+                }
             }
             match ready!(Pin::new(&mut *body).poll_frame(cx)) {
                 Some(Ok(frame)) => {

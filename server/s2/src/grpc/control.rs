@@ -13,9 +13,10 @@ use http::request::Parts;
 use http::{HeaderValue, Method, Uri};
 use node::connection::timeouts::ClientConnection;
 use node::memory::MemoryCategory;
+use node::offload::{JobQueue, offload_if};
 
 use super::status::CallError;
-use super::{CallOutput, GrpcCall, relay};
+use super::{CallOutput, GrpcCall, charge_response, relay};
 use crate::request_body::RequestBody;
 use crate::response::{HttpResponse, header};
 use crate::response_body::ResponseContent;
@@ -23,6 +24,9 @@ use crate::route::Route;
 
 /// The full names of the control plane's services.
 pub(crate) const SERVICES: &[&str] = relay::SERVICES;
+
+/// The bytes of JSON that a worker converts to protobuf itself, which takes about half a millisecond.
+const INLINE_TRANSCODED_BYTES_MAX: usize = 16 << 10;
 
 /// The handlers of the HTTP API.
 pub(crate) trait HttpRoutes {
@@ -98,8 +102,18 @@ impl GrpcCall<'_> {
         if !response.status().is_success() {
             return Err(ApiError::new(Code::Other, format!("the route responded with {}", response.status())));
         }
-        let json = if let ResponseContent::Full(json) = response.body().content() { &json[..] } else { &[] };
-        rpc.0.response(json, header(response.headers(), "s2-provision-result")).map(Bytes::from)
+        let json =
+            if let ResponseContent::Full(json) = response.body().content() { json.clone() } else { Bytes::new() };
+        let provision = header(response.headers(), "s2-provision-result").map(str::to_owned);
+        let is_slow = json.len() > INLINE_TRANSCODED_BYTES_MAX;
+        // Like the response itself, the JSON is charged even if memory is short once a change has been made.
+        let charge = if rpc.is_mutating() {
+            self.connection.budget_client.force_charge(MemoryCategory::Responses, json.len())
+        } else {
+            charge_response(self.connection, json.len())?
+        };
+        let transcode = move || rpc.0.response(&json, provision.as_deref()).map(Bytes::from);
+        offload_if(is_slow, JobQueue::Responses(charge.holder()), transcode).await
     }
 }
 

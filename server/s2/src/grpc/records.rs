@@ -6,7 +6,7 @@ use api::grpc::append::{AppendInput, append_request, append_response};
 use api::grpc::read::{read_query, read_response, response_suffix};
 use api::grpc::{basin_name, decode, v1};
 use api::query::ReadQuery;
-use api::{ApiError, Code, Compression};
+use api::{ApiError, Code, Compression, proto};
 use bytes::Bytes;
 use engine::event::{BasinInfo, Op, Reply, StreamSpec};
 use model::grant::AccessTarget;
@@ -14,6 +14,7 @@ use model::{Operation, StreamName};
 use node::audit;
 use node::auth::Access;
 use node::memory::MemoryCategory;
+use node::offload::{JobQueue, offload_if};
 use node::shard_client::locate::is_routed;
 use node::shard_client::router::{check_not_deleting, stream_spec};
 use node::shard_client::unexpected_reply;
@@ -26,7 +27,7 @@ use super::status::CallError;
 use super::{CallOutput, GrpcCall};
 use crate::append::wire::ack;
 use crate::append::{AppendRequestOptions, append_batch, should_create_stream, stream_config_header};
-use crate::read::session::{GrpcReadEncoder, ReadWire};
+use crate::read::wire::ReadWire;
 use crate::read::{OpenedRead, UnaryRead, open_read, read_unary_batch, start_session};
 use crate::request_body::RequestBody;
 
@@ -40,7 +41,9 @@ struct AuthorizedRead {
 
 impl GrpcCall<'_> {
     pub(super) async fn append(&self, message: Bytes) -> Result<CallOutput, CallError> {
-        let AppendInput { destination, batch, conditions, writer } = append_request(&message)?;
+        let queue = JobQueue::Requests(self.access.holder());
+        let input = offload_if(proto::has_many_fields(&message), queue, move || append_request(&message)).await?;
+        let AppendInput { destination, batch, conditions, writer } = input;
         let (services, name) = (&self.worker.services, self.full_stream_name(&destination.stream)?);
         if services.shard_client.has_peers() {
             services.refresh_metadata(Some(&basin_name(&destination.basin)?)).await?;
@@ -86,7 +89,7 @@ impl GrpcCall<'_> {
         let slot = slot.with_permit(permit.map_err(ApiError::from)?);
         let opened = self.start_read(&read, query, MemoryCategory::Sessions).await?;
         let leader = worker.services.shard_client.leader_hint(opened.target());
-        let wire = ReadWire::Grpc(GrpcReadEncoder::new(self.compression, leader));
+        let wire = ReadWire::Grpc(self.compression, leader);
         Ok(CallOutput::Session(Box::new(start_session(worker, access, self.connection, basin, slot, opened, wire))))
     }
 

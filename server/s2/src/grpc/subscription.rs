@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use api::ApiError;
-use api::compression::Compressor;
 use api::grpc::{basin_name, decode, v1};
 use api::subscription::{SubscribeQuery, decode_cursors};
 use bytes::Bytes;
@@ -23,7 +22,7 @@ impl GrpcCall<'_> {
         let request: v1::SubscribeRequest = decode(message)?;
         let basin = self.subscription_basin(Operation::Read, &request.basin)?;
         let query = SubscribeQuery::from_request(&request)?;
-        let wire = SubscriptionWire::Grpc(Compressor::new(self.compression));
+        let wire = SubscriptionWire::Grpc(self.compression);
         let opened =
             subscription::open(self.worker, self.connection, &self.access, self.headers(), &basin, query, wire);
         // Boxed, so that the futures of the other calls stay small.

@@ -17,6 +17,7 @@ use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
 use node::memory::MemoryCategory;
 use node::worker::Worker;
+use telemetry::task;
 use tokio::sync::mpsc;
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding::{Gzip, Zstd};
@@ -156,7 +157,7 @@ struct ChannelBody(mpsc::Receiver<Bytes>);
 impl ChannelBody {
     fn spawn(mut body: RequestBody) -> Self {
         let (sender, receiver) = mpsc::channel(1);
-        tokio::task::spawn_local(async move {
+        task::spawn("gRPC request body", async move {
             loop {
                 let frame = tokio::select! {
                     frame = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)) => frame,

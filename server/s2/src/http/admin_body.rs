@@ -9,7 +9,7 @@ use http::request::Parts;
 use node::connection::timeouts::ClientConnection;
 use node::worker::Worker;
 
-use crate::limits::{BodyContent, BodyLimit, BufferedBody, CONTROL_BYTES_MAX, drain, read_body};
+use crate::limits::{BodyContent, BodyLimit, BufferedBody, CONTROL_BYTES_MAX, discard_body, read_body};
 use crate::request_body::RequestBody;
 use crate::response::header;
 
@@ -35,7 +35,7 @@ pub(crate) async fn read(
             read_body(worker, connection, &connection.budget_client_for(&access, None), body, encoding, limit).await
         }
         (Err(error), _) | (_, Err(error)) => {
-            tokio::task::spawn_local(drain(body));
+            discard_body(body);
             Err(error)
         }
     }

@@ -12,6 +12,7 @@ use model::{BasinName, Operation, StreamName};
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
 use node::memory::BudgetClient;
+use node::offload::{JobQueue, offload_if};
 use node::service::basins::auto_create_basin;
 use node::shard_client::router::check_not_deleting;
 use node::usage::Meter;
@@ -21,6 +22,7 @@ use telemetry::metrics::routes::{APPEND_ROW, APPEND_SESSION_ROW};
 use crate::append::session::AppendSession;
 use crate::append::wire::{AppendWire, ack};
 use crate::append::{AppendRequestOptions, append_batch, resolve_session_stream};
+use crate::compression::INLINE_JSON_BYTES_MAX;
 use crate::limits::{self, BodyContent, BodyLimit, BufferedBody, JSON_BYTES_MAX, PROTO_BYTES_MAX, read_body};
 use crate::request_body::RequestBody;
 use crate::response::{self, HttpResponse, header};
@@ -47,13 +49,13 @@ pub(crate) async fn append(
             return match open_session(worker, connection, headers, body, stream, access).await {
                 Ok(response) => Ok((APPEND_SESSION_ROW, response)),
                 Err((body, error)) => {
-                    tokio::task::spawn_local(limits::drain(body));
+                    limits::discard_body(body);
                     Err(error)
                 }
             };
         }
         Err(error) => {
-            tokio::task::spawn_local(limits::drain(body));
+            limits::discard_body(body);
             return Err(error);
         }
     };
@@ -68,22 +70,24 @@ pub(crate) async fn append(
     let (basin, stream) = match stream {
         Ok(stream) => stream,
         Err(error) => {
-            tokio::task::spawn_local(limits::drain(body));
+            limits::discard_body(body);
             return Err(error);
         }
     };
     let budget_client = connection.budget_client_for(access, Some(basin.id));
-    let BufferedBody { bytes, charge: _charge } =
+    let BufferedBody { bytes, charge } =
         read_whole_body(worker, connection, &budget_client, headers, body, limit).await?;
     let options = AppendRequestOptions::from_headers(headers, access)?;
+    let queue = JobQueue::Requests(charge.holder());
     let (batch, conditions) = match input {
         BodyEncoding::Json => {
-            let input = json::append_input(&bytes, negotiate::format(header(headers, &S2_FORMAT))?)?;
-            // The parser copied the records, so the body can be freed.
-            drop(bytes);
-            input
+            let format = negotiate::format(header(headers, &S2_FORMAT))?;
+            // The parser copies the records, so the body is freed with the closure.
+            offload_if(bytes.len() > INLINE_JSON_BYTES_MAX, queue, move || json::append_input(&bytes, format)).await?
         }
-        BodyEncoding::Proto => proto::append_input(bytes)?,
+        BodyEncoding::Proto => {
+            offload_if(proto::has_many_fields(&bytes), queue, move || proto::append_input(bytes)).await?
+        }
     };
     let ack = ack(&append_batch(worker, connection, &basin, &stream, &options, batch, conditions).await?);
     let body = match output {
@@ -110,9 +114,12 @@ pub(crate) async fn legacy_append(
     let headers = &parts.headers;
     let limit = BodyLimit { bytes_max: JSON_BYTES_MAX, code: Code::BadJson, content: BodyContent::JsonRecords };
     let budget_client = connection.budget_client_for(access, None);
-    let body = read_whole_body(worker, connection, &budget_client, headers, body, limit).await?;
+    let BufferedBody { bytes, charge } =
+        read_whole_body(worker, connection, &budget_client, headers, body, limit).await?;
     let options = AppendRequestOptions::from_headers(headers, access)?;
-    let input = json::legacy_append_input(&body.bytes);
+    let is_slow = bytes.len() > INLINE_JSON_BYTES_MAX;
+    let input =
+        offload_if(is_slow, JobQueue::Requests(charge.holder()), move || json::legacy_append_input(&bytes)).await;
     if let Some(basin) = missing {
         input.as_ref().map_err(Clone::clone)?;
         worker.services.meters.record_account(Meter::operation(Operation::CreateBasin));

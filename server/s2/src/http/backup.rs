@@ -14,7 +14,7 @@ use node::connection::timeouts::ClientConnection;
 use node::shard_client::unexpected_reply;
 use node::worker::Worker;
 
-use crate::limits::{BodyContent, BodyLimit, CONTROL_BYTES_MAX, drain, read_body};
+use crate::limits::{BodyContent, BodyLimit, CONTROL_BYTES_MAX, discard_body, read_body};
 use crate::request_body::RequestBody;
 use crate::response::{self, HttpResponse};
 
@@ -32,7 +32,7 @@ pub(crate) async fn serve(
     let access = match worker.authenticate(&parts.headers, connection).await.and_then(authorize) {
         Ok(access) => access,
         Err(error) => {
-            tokio::task::spawn_local(drain(body));
+            discard_body(body);
             return Err(error);
         }
     };

@@ -24,7 +24,11 @@ use super::static_body::StaticBody;
 use crate::response::{self, HttpResponse, header};
 
 /// Responds to a request for a path of the console.
-pub(super) fn respond(authenticator: &Authenticator, connection: &ClientConnection, parts: &Parts) -> HttpResponse {
+pub(super) async fn respond(
+    authenticator: &Authenticator,
+    connection: &ClientConnection,
+    parts: &Parts,
+) -> HttpResponse {
     let sign_in = authenticator.jwt_verifier().and_then(|verifier| verifier.console_sign_in()).transpose();
     if parts.uri.path() == "/console/sign-in.json" {
         return sign_in_response(sign_in);
@@ -36,7 +40,7 @@ pub(super) fn respond(authenticator: &Authenticator, connection: &ClientConnecti
     let mut response = if is_cached {
         response::empty(StatusCode::NOT_MODIFIED)
     } else {
-        file.body.respond(connection, header(&parts.headers, ACCEPT_ENCODING))
+        file.body.respond(connection, header(&parts.headers, ACCEPT_ENCODING)).await
     };
     let headers = response.headers_mut();
     headers.insert(ETAG, etag.clone());

@@ -14,25 +14,24 @@ mod records;
 mod server;
 mod subscription;
 
-use std::sync::LazyLock;
+use std::sync::OnceLock;
 
 use api::components;
 use http::Method;
 use node::connection::timeouts::ClientConnection;
 use serde_json::{Map, Value, json};
 
-use super::static_body::StaticBody;
+use super::static_body::{StaticBody, build_once};
 use crate::operation;
 use crate::response::HttpResponse;
 use crate::route::{AdminRoute, KafkaRoute, Route};
 use parts::OperationSpec;
 
 /// Responds with the document, which is built on first use.
-#[must_use]
-pub(crate) fn respond(connection: &ClientConnection, accept_encoding: Option<&str>) -> HttpResponse {
-    static DOCUMENT: LazyLock<StaticBody> =
-        LazyLock::new(|| StaticBody::new("application/json", build().to_string().into()));
-    DOCUMENT.respond(connection, accept_encoding)
+pub(crate) async fn respond(connection: &ClientConnection, accept_encoding: Option<&str>) -> HttpResponse {
+    static DOCUMENT: OnceLock<StaticBody> = OnceLock::new();
+    let document = build_once(&DOCUMENT, || StaticBody::new("application/json", build().to_string().into())).await;
+    document.respond(connection, accept_encoding).await
 }
 
 fn build() -> Value {

@@ -2,9 +2,9 @@
 
 use std::rc::Rc;
 
-use api::compression::Compressor;
 use api::negotiate::{self, ReadKind};
 use api::query::ReadQuery;
+use api::s2s::Flags;
 use api::sse::EventId;
 use api::{ApiError, json};
 use bytes::{Bytes, BytesMut};
@@ -16,13 +16,15 @@ use model::{Position, StreamName};
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
 use node::memory::MemoryCategory;
+use node::offload::{JobQueue, offload_if};
 use node::service::Caller;
 use node::usage::Meter;
 use node::worker::Worker;
 use telemetry::metrics::routes::{READ_ROW, READ_SESSION_ROW};
 
 use super::append::S2_FORMAT;
-use crate::read::session::ReadWire;
+use crate::compression::INLINE_JSON_BYTES_MAX;
+use crate::read::wire::ReadWire;
 use crate::read::{OpenedRead, UnaryRead, open_read, read_unary_batch, start_session};
 use crate::response::{self, HttpResponse, header};
 use crate::response_body::ResponseContent;
@@ -73,7 +75,7 @@ pub(crate) async fn read(
         }
         ReadKind::S2s => {
             let compression = negotiate::session_compression(response::requested_encodings(headers));
-            (ReadWire::S2s(compression, Compressor::new(compression)), "s2s/proto", query)
+            (ReadWire::S2s(Flags { compression, reconnect_advised: false }), "s2s/proto", query)
         }
         ReadKind::Sse => {
             let format = format()?;
@@ -97,7 +99,10 @@ async fn unary_response(
     format: api::Format,
 ) -> Result<HttpResponse, ApiError> {
     let UnaryRead { batch, tail, latest_tail: _, mut charge } = read_unary_batch(caller, opened).await?;
-    let (body, is_zero_copy) = encode(batch, tail, wire, format)?;
+    let stored_bytes: usize = batch.iter().flat_map(|batch| &batch.runs).map(Bytes::len).sum();
+    let is_slow = wire == negotiate::BodyEncoding::Json && stored_bytes > INLINE_JSON_BYTES_MAX;
+    let encoded = offload_if(is_slow, JobQueue::Reads(charge.holder()), move || encode(batch, tail, wire, format));
+    let (body, is_zero_copy) = encoded.await?;
     // A body that shares the shard's buffers is charged for all the memory that it pins.
     charge.resize(if is_zero_copy { charge.bytes().max(body.len()) } else { body.len() });
     let mut response = response::full(StatusCode::OK, wire.content_type(), body);

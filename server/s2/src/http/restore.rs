@@ -13,7 +13,7 @@ use node::service::Caller;
 use node::service::restore::Restore;
 use node::worker::Worker;
 
-use crate::limits::{BodyContent, BodyLimit, drain, read_body};
+use crate::limits::{BodyContent, BodyLimit, discard_body, read_body};
 use crate::request_body::RequestBody;
 use crate::response::{self, HttpResponse};
 
@@ -31,7 +31,7 @@ pub(crate) async fn serve(
     let basin = match basin.and_then(|name| worker.services.router.basin_named(&name)) {
         Ok(basin) => basin,
         Err(error) => {
-            tokio::task::spawn_local(drain(body));
+            discard_body(body);
             return Err(error);
         }
     };

@@ -13,12 +13,15 @@ use super::console;
 use crate::response::{self, HttpResponse, header};
 
 /// Responds to a request for the root page or for a path of the console.
-#[must_use]
-pub(crate) fn respond(authenticator: &Authenticator, connection: &ClientConnection, parts: &Parts) -> HttpResponse {
+pub(crate) async fn respond(
+    authenticator: &Authenticator,
+    connection: &ClientConnection,
+    parts: &Parts,
+) -> HttpResponse {
     if parts.uri.path() == "/" {
         root_page(header(&parts.headers, ACCEPT))
     } else {
-        console::respond(authenticator, connection, parts)
+        console::respond(authenticator, connection, parts).await
     }
 }
 

@@ -1,17 +1,20 @@
 //! Response bodies that never change: the OpenAPI document and the files of the console.
 //!
-//! Each encoding is built on first use. All responses share its bytes, so an unread response costs almost no memory.
+//! A helper thread builds each encoding on first use. All responses share its bytes, so an unread response costs almost
+//! no memory.
 
 use std::sync::OnceLock;
 
-use api::compression::Compressor;
 use api::{Compression, negotiate};
 use bytes::Bytes;
 use http::StatusCode;
+use model::Holder;
 use node::connection::timeouts::ClientConnection;
 use node::memory::MemoryCategory;
 use node::memory::chunk::CHUNK_OVERHEAD_BYTES;
+use node::offload::{JobQueue, offload_if};
 
+use crate::compression::with_compressor;
 use crate::response::{self, HttpResponse};
 
 /// A constant body and its compressed forms.
@@ -30,10 +33,14 @@ impl StaticBody {
     }
 
     /// Returns a 200 response in an encoding that the client accepts.
-    pub(super) fn respond(&self, connection: &ClientConnection, accept_encoding: Option<&str>) -> HttpResponse {
+    pub(super) async fn respond(
+        &'static self,
+        connection: &ClientConnection,
+        accept_encoding: Option<&str>,
+    ) -> HttpResponse {
         let preferred = negotiate::unary_compression(accept_encoding, self.plain.len());
         let (compression, body) =
-            self.compressed(preferred).map_or((Compression::None, &self.plain), |body| (preferred, body));
+            self.compressed(preferred).await.map_or((Compression::None, &self.plain), |body| (preferred, body));
         let mut response = response::full(StatusCode::OK, self.content_type, body.clone());
         let charge = connection.budget_client.force_charge(MemoryCategory::Responses, CHUNK_OVERHEAD_BYTES);
         response.body_mut().set_charge(charge);
@@ -41,12 +48,21 @@ impl StaticBody {
         response
     }
 
-    fn compressed(&self, compression: Compression) -> Option<&Bytes> {
+    async fn compressed(&'static self, compression: Compression) -> Option<&'static Bytes> {
         let cached = match compression {
             Compression::None => return None,
             Compression::Gzip => &self.gzip,
             Compression::Zstd => &self.zstd,
         };
-        cached.get_or_init(|| Compressor::new(compression).compress(&[&self.plain]).map(Bytes::from)).as_ref()
+        let compress = move || with_compressor(compression, |it| it.compress(&[&self.plain])).map(Bytes::from);
+        build_once(cached, compress).await.as_ref()
     }
+}
+
+/// Returns the value in `cell`. A helper thread builds it on first use.
+pub(super) async fn build_once<T: Send + Sync>(
+    cell: &'static OnceLock<T>,
+    build: impl FnOnce() -> T + Send + 'static,
+) -> &'static T {
+    offload_if(cell.get().is_none(), JobQueue::Responses(Holder::ANONYMOUS), move || cell.get_or_init(build)).await
 }

@@ -3,7 +3,6 @@
 use std::rc::Rc;
 
 use api::ApiError;
-use api::compression::Compressor;
 use api::negotiate::{self, ReadKind};
 use api::subscription::{SubscribeQuery, parse_commit};
 use engine::event::BasinInfo;
@@ -37,7 +36,7 @@ pub(crate) async fn subscribe(
     let (wire, content_type) = match negotiate::read_kind(header(headers, CONTENT_TYPE), header(headers, ACCEPT)) {
         ReadKind::S2s => {
             let compression = negotiate::session_compression(response::requested_encodings(headers));
-            (SubscriptionWire::S2s(Compressor::new(compression)), "s2s/proto")
+            (SubscriptionWire::S2s(compression), "s2s/proto")
         }
         ReadKind::Sse | ReadKind::Unary(_) => {
             (SubscriptionWire::Sse(negotiate::format(header(headers, &S2_FORMAT))?), "text/event-stream")

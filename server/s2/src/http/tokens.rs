@@ -14,8 +14,8 @@ impl ControlRequest<'_> {
     ///
     /// # Errors
     /// This and the following handlers return the errors that the S2 API defines.
-    pub(crate) fn list_tokens(&self) -> Result<HttpResponse, ApiError> {
-        let (tokens, has_more) = self.caller().list_tokens(&ListQuery::parse_tokens(self.query())?);
+    pub(crate) async fn list_tokens(&self) -> Result<HttpResponse, ApiError> {
+        let (tokens, has_more) = self.caller().list_tokens(&ListQuery::parse_tokens(self.query())?).await;
         Ok(response::json(StatusCode::OK, json::access_token_list(&tokens, has_more)))
     }
 

@@ -348,9 +348,10 @@ impl ReadCursor {
         }
         let batches = charge.as_ref().map_or(self.limits.batches, |charge| charge.bytes() / BATCH_BYTES_MAX);
         let (start, limits) = (ReadStart::SeqNum(self.next_seq_num), ReadLimits { batches, ..self.limits });
+        let holder = self.budget_client.holder();
         let unpacking = async move {
             let _charge = frames_charge;
-            unpack(reply, start, limits).await
+            unpack(reply, start, limits, holder).await
         };
         self.state = ReadCursorState::Unpacking(Box::pin(unpacking), charge);
     }

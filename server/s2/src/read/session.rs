@@ -4,27 +4,23 @@
 //! fast as the client reads. Only a client that outruns the shard gets up to three more.
 
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
-use api::compression::Compressor;
-use api::grpc::{frame, read as grpc};
-use api::s2s::{self, Flags};
-use api::sse::{self, EventId};
-use api::{ApiError, Compression, Format};
-use bytes::Bytes;
+use api::ApiError;
 use engine::event::ReadBatch;
-use model::stored::tail_field;
+use futures_util::future::LocalBoxFuture;
 use model::{BasinId, BasinName, Failure, Position, Unavailable};
 use node::memory::chunk::{CHUNK_OVERHEAD_BYTES, ResponseChunk};
 use node::memory::{Charge, MemoryCategory};
+use node::offload::{JobQueue, offload};
 use node::service::encryption::RecordCipher;
 use node::session::SessionSlot;
 use node::shutdown_phase::ShutdownPhase;
 use node::usage::Meter;
 use node::worker::Worker;
-use telemetry::clock::now_ms;
 
 use super::cursor::{ReadCursor, ReadStep};
+use super::wire::ReadWire;
 use super::write_buf::WriteBuffer;
 
 /// Encoding pauses once this many bytes are ready to send.
@@ -40,6 +36,8 @@ pub(crate) struct ReadSession {
     cursor: ReadCursor,
     record_cipher: Option<RecordCipher>,
     wire: ReadWire,
+    /// The batch that follows the bytes in `buffer`. The session takes nothing from its cursor meanwhile.
+    job: Option<EncodingJob>,
     buffer: WriteBuffer,
     /// Memory charge for `buffer`.
     buffer_charge: Charge,
@@ -49,42 +47,13 @@ pub(crate) struct ReadSession {
     is_reconnect_advised: bool,
 }
 
-/// The wire format of a read session.
-pub(crate) enum ReadWire {
-    /// s2s frames.
-    S2s(Compression, Compressor),
-    /// Server-sent events, with the delivery progress so far.
-    Sse(Format, EventId),
-    /// Messages of `ReadSession`.
-    Grpc(GrpcReadEncoder),
-}
-
-/// Encoder state of a gRPC `ReadSession`.
-pub(crate) struct GrpcReadEncoder {
-    /// Compressor for the messages, if the client accepts compression.
-    compressor: Option<Compressor>,
-    /// The leader hint, until the first message has taken it.
-    leader: String,
-}
-
-impl GrpcReadEncoder {
-    /// Creates an encoder whose first message has the hint `leader`.
-    pub(crate) fn new(compression: Compression, leader: String) -> Self {
-        Self { compressor: (compression != Compression::None).then(|| Compressor::new(compression)), leader }
-    }
-
-    /// Encodes one message. Without compression, large runs are not copied.
-    fn put(&mut self, buffer: &mut WriteBuffer, runs: &[Bytes], tail: Option<Position>) {
-        let suffix = grpc::response_suffix(tail, std::mem::take(&mut self.leader));
-        if let Some(compressor) = &mut self.compressor {
-            return buffer.put(grpc::read_response(runs, &suffix).into_frame(compressor).into());
-        }
-        buffer.put_slice(&frame::head(runs.iter().map(Bytes::len).sum::<usize>() + suffix.len()));
-        for run in runs {
-            buffer.put(run.clone());
-        }
-        buffer.put_slice(&suffix);
-    }
+/// The encoding of a large batch on a helper thread.
+struct EncodingJob {
+    /// Starts when it is first polled. Yields the encoded batch, and the state of the wire format after it.
+    output: LocalBoxFuture<'static, Result<(WriteBuffer, ReadWire), ApiError>>,
+    metered_bytes: u64,
+    /// Memory charge for the batch.
+    charge: Charge,
 }
 
 impl ReadSession {
@@ -107,6 +76,7 @@ impl ReadSession {
             cursor,
             record_cipher,
             wire,
+            job: None,
             buffer: WriteBuffer::default(),
             is_finished: false,
             final_error: None,
@@ -119,6 +89,7 @@ impl ReadSession {
         self.slot.on_poll(cx);
         self.buffer_charge.mark_waiting_for_server();
         self.cursor.ready_charge().mark_waiting_for_server();
+        self.job.iter_mut().for_each(|job| job.charge.mark_waiting_for_server());
         self.handle_shutdown();
         self.meter_minute();
         if !self.is_finished
@@ -126,15 +97,11 @@ impl ReadSession {
         {
             self.fail(&error);
         }
-        while !self.is_finished && self.buffer.len() < READY_BYTES_MAX {
-            match self.cursor.poll_step(self.buffer.len() == 0, cx) {
-                Poll::Ready(step) => self.encode(step),
-                Poll::Pending => break,
-            }
-        }
+        // The bytes that are ready are sent even if more are pending.
+        let _ = self.poll_fill(cx);
         let ready_bytes = self.buffer.len();
         // Re-encoded data does not pin the shard's buffers.
-        self.buffer_charge.resize(if self.is_zero_copy() {
+        self.buffer_charge.resize(if self.wire.is_zero_copy() && self.record_cipher.is_none() {
             ready_bytes.max(self.buffer_charge.bytes())
         } else {
             ready_bytes
@@ -151,6 +118,7 @@ impl ReadSession {
                 // Until the next poll, the session waits for the client.
                 self.buffer_charge.record_progress();
                 self.cursor.ready_charge().record_progress();
+                self.job.iter_mut().for_each(|job| job.charge.record_progress());
                 Poll::Ready(Some(ResponseChunk::new(chunk, charge)))
             }
             None if self.is_finished => Poll::Ready(None),
@@ -158,11 +126,23 @@ impl ReadSession {
         }
     }
 
-    /// Returns true if records are sent directly from the shard's buffers.
-    const fn is_zero_copy(&self) -> bool {
-        use ReadWire::{Grpc, S2s};
-        matches!(self.wire, S2s(Compression::None, _) | Grpc(GrpcReadEncoder { compressor: None, .. }))
-            && self.record_cipher.is_none()
+    /// Encodes the cursor's output until enough bytes are ready, or the session has ended.
+    fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        while !self.is_finished && self.buffer.len() < READY_BYTES_MAX {
+            if let Some(job) = &mut self.job {
+                // The output has no charge until the session takes it, and a session that returns a chunk may not be
+                // polled again for long.
+                if self.buffer.len() > 0 {
+                    break;
+                }
+                let output = ready!(job.output.as_mut().poll(cx));
+                self.finish_job(output);
+            } else {
+                let step = ready!(self.cursor.poll_step(self.buffer.len() == 0, cx));
+                self.encode(step);
+            }
+        }
+        Poll::Ready(())
     }
 
     /// Meters one streaming read operation per minute. Heartbeats ensure that this runs every minute.
@@ -181,6 +161,7 @@ impl ReadSession {
         match self.worker.services.shutdown.phase() {
             ShutdownPhase::Serving => {}
             ShutdownPhase::Draining => {
+                self.wire.advise_reconnect();
                 if !std::mem::replace(&mut self.is_reconnect_advised, true) {
                     self.cursor.heartbeat_now();
                 }
@@ -195,88 +176,54 @@ impl ReadSession {
 
     fn encode(&mut self, step: ReadStep) {
         match step {
-            ReadStep::Batch(batch, tail, charge) => {
-                match self.record_cipher.as_ref().map(|record_cipher| record_cipher.decrypt_batch(&batch)) {
-                    None => self.encode_batch(&batch, tail),
-                    Some(Ok(decrypted)) => self.encode_batch(&decrypted, tail),
-                    Some(Err(error)) => self.fail(&error),
-                }
-                self.buffer_charge.merge(charge);
-            }
-            ReadStep::Heartbeat(tail) => self.encode_heartbeat(tail),
+            ReadStep::Batch(batch, tail, charge) => self.encode_batch(batch, tail, charge),
+            ReadStep::Heartbeat(tail) => self.wire.put_heartbeat(&mut self.buffer, tail),
             ReadStep::End => {
                 self.is_finished = true;
-                match self.wire {
-                    ReadWire::S2s(..) | ReadWire::Grpc(_) => {}
-                    ReadWire::Sse(..) => self.buffer.put_slice(sse::DONE.as_bytes()),
-                }
+                self.wire.put_end(&mut self.buffer);
             }
             ReadStep::Failed(failure) => self.fail(&failure.into()),
         }
     }
 
-    fn encode_batch(&mut self, encode_batch: &ReadBatch, tail: Option<Position>) {
-        self.meter(Meter::READ_BYTES, encode_batch.metered_bytes);
-        match &mut self.wire {
-            ReadWire::S2s(compression, compressor) => {
-                let tail = tail.map(tail_field).unwrap_or_default();
-                let reconnect_advised = self.is_reconnect_advised;
-                if *compression != Compression::None {
-                    let mut parts: Vec<&[u8]> = encode_batch.runs.iter().map(|run| &**run).collect();
-                    parts.push(&tail);
-                    if let Some(payload) = compressor.compress(&parts) {
-                        let flags = Flags { compression: *compression, reconnect_advised };
-                        self.buffer.put_slice(&s2s::frame_header(payload.len(), flags));
-                        self.buffer.put(payload.into());
-                        return;
-                    }
-                }
-                let len = encode_batch.runs.iter().map(Bytes::len).sum::<usize>() + tail.len();
-                self.buffer
-                    .put_slice(&s2s::frame_header(len, Flags { compression: Compression::None, reconnect_advised }));
-                for run in &encode_batch.runs {
-                    self.buffer.put(run.clone());
-                }
-                self.buffer.put_slice(&tail);
-            }
-            ReadWire::Sse(format, delivered) => {
-                let runs: Vec<&[u8]> = encode_batch.runs.iter().map(|run| &**run).collect();
-                match sse::batch(&runs, tail, *format, delivered) {
-                    Ok(event) => self.buffer.put(event.into()),
-                    Err(failure) => {
-                        tracing::error!(error = ?failure, "cannot decode a stored batch");
-                        self.fail(&failure.into());
-                    }
-                }
-            }
-            ReadWire::Grpc(encoder) => encoder.put(&mut self.buffer, &encode_batch.runs, tail),
+    fn encode_batch(&mut self, batch: ReadBatch, tail: Option<Position>, charge: Charge) {
+        let metered_bytes = batch.metered_bytes;
+        if self.wire.is_slow(&batch, self.record_cipher.as_ref()) {
+            let (mut wire, cipher) = (self.wire.clone(), self.record_cipher.clone());
+            let output = offload(JobQueue::Reads(charge.holder()), move || {
+                let mut buffer = WriteBuffer::default();
+                wire.put_batch(&mut buffer, &batch, tail, cipher.as_ref()).map(|()| (buffer, wire))
+            });
+            self.job = Some(EncodingJob { output: Box::pin(output), metered_bytes, charge });
+            return;
+        }
+        self.buffer_charge.merge(charge);
+        match self.wire.put_batch(&mut self.buffer, &batch, tail, self.record_cipher.as_ref()) {
+            Ok(()) => self.meter(Meter::READ_BYTES, metered_bytes),
+            Err(error) => self.fail(&error),
         }
     }
 
-    fn encode_heartbeat(&mut self, tail: Position) {
-        match &mut self.wire {
-            ReadWire::S2s(..) => {
-                let payload = tail_field(tail);
-                let flags = Flags { compression: Compression::None, reconnect_advised: self.is_reconnect_advised };
-                self.buffer.put_slice(&s2s::frame_header(payload.len(), flags));
-                self.buffer.put_slice(&payload);
+    fn finish_job(&mut self, output: Result<(WriteBuffer, ReadWire), ApiError>) {
+        let EncodingJob { metered_bytes, charge, .. } = self.job.take().expect("a job has finished");
+        self.buffer_charge.merge(charge);
+        match output {
+            Ok((encoded, wire)) => {
+                self.meter(Meter::READ_BYTES, metered_bytes);
+                self.buffer.append(encoded);
+                self.wire = wire;
+                // The drain may have begun during the job.
+                self.handle_shutdown();
             }
-            ReadWire::Sse(..) => {
-                self.buffer.put_slice(sse::ping(now_ms(), tail).as_bytes());
-            }
-            ReadWire::Grpc(encoder) => encoder.put(&mut self.buffer, &[], Some(tail)),
+            Err(error) => self.fail(&error),
         }
     }
 
+    /// Ends the session after the bytes in the buffer.
     fn fail(&mut self, error: &ApiError) {
         self.is_finished = true;
-        let client_error = self.slot.client_error(error);
-        match self.wire {
-            ReadWire::S2s(..) => self.buffer.put(s2s::terminal(&client_error)),
-            ReadWire::Sse(..) => self.buffer.put_slice(sse::error(&client_error).as_bytes()),
-            // gRPC sends the error in trailers.
-            ReadWire::Grpc(_) => {}
-        }
+        self.job = None;
+        self.wire.put_error(&mut self.buffer, &self.slot.client_error(error));
         self.final_error = Some(error.clone());
     }
 

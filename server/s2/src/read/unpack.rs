@@ -6,15 +6,15 @@ use std::rc::Rc;
 
 use engine::event::{ReadLimits, ReadReply, ReadStart};
 use engine::read::view::RecordView;
-use model::Failure;
+use model::{Failure, Holder};
 use node::memory::{BudgetClient, Charge, MemoryCategory};
-use node::offload::offload;
+use node::offload::{JobQueue, offload_if};
 
 /// Frames that a session has read but not delivered yet. Keeping them only saves work, so they are the first memory
 /// that a session gives up.
 pub(crate) struct KeptFrames {
     view: RecordView,
-    _charge: Charge,
+    charge: Charge,
 }
 
 impl KeptFrames {
@@ -22,7 +22,7 @@ impl KeptFrames {
     pub(super) fn new(view: Option<RecordView>, budget_client: &Rc<BudgetClient>) -> Option<Box<Self>> {
         let view = view?;
         let charge = budget_client.try_charge_optional(MemoryCategory::Sessions, view.memory_bytes())?;
-        Some(Box::new(Self { view, _charge: charge }))
+        Some(Box::new(Self { view, charge }))
     }
 
     /// Returns the sequence number at which the frames continue.
@@ -32,8 +32,8 @@ impl KeptFrames {
 
     /// Like [`unpack`], for the kept frames.
     pub(super) async fn unpack(self: Box<Self>, limits: ReadLimits) -> Result<Unpacked, Failure> {
-        let Self { view, _charge } = *self;
-        unpack_view(view, limits).await
+        let Self { view, charge } = *self;
+        unpack_view(view, limits, charge.holder()).await
     }
 }
 
@@ -44,18 +44,23 @@ pub(crate) type Unpacked = (ReadReply, Option<RecordView>);
 ///
 /// # Errors
 /// [`Failure::Corrupt`] if a frame cannot be decoded.
-pub(crate) async fn unpack(reply: ReadReply, start: ReadStart, limits: ReadLimits) -> Result<Unpacked, Failure> {
+pub(crate) async fn unpack(
+    reply: ReadReply,
+    start: ReadStart,
+    limits: ReadLimits,
+    holder: Holder,
+) -> Result<Unpacked, Failure> {
     if reply.frames.list.is_empty() {
         return Ok((reply, None));
     }
     // Boxed, so that reads of plain streams do not pay for the size of this future.
-    Box::pin(unpack_view(RecordView::new(reply, start), limits)).await
+    Box::pin(unpack_view(RecordView::new(reply, start), limits, holder)).await
 }
 
-async fn unpack_view(mut view: RecordView, limits: ReadLimits) -> Result<Unpacked, Failure> {
+async fn unpack_view(mut view: RecordView, limits: ReadLimits, holder: Holder) -> Result<Unpacked, Failure> {
     let (seq_num, is_expensive) = (view.next_seq_num(), view.is_expensive());
     let work = move || view.next_reply(limits).map(|reply| (reply, (!view.is_finished()).then_some(view)));
-    let unpacked = if is_expensive { offload(work).await } else { work() };
+    let unpacked = offload_if(is_expensive, JobQueue::Reads(holder), work).await;
     unpacked.map_err(|error| {
         tracing::error!(seq_num, ?error, "cannot decode a stored frame");
         Failure::Corrupt(format!("cannot decode the records from sequence number {seq_num}"))

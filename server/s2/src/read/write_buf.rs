@@ -41,6 +41,13 @@ impl WriteBuffer {
         self.chunks.push_back(bytes);
     }
 
+    /// Appends all bytes of `other`.
+    pub(crate) fn append(&mut self, mut other: Self) {
+        while let Some(chunk) = other.pop() {
+            self.put(chunk);
+        }
+    }
+
     /// Returns the number of queued bytes.
     #[must_use]
     pub(crate) const fn len(&self) -> usize {

@@ -8,13 +8,13 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use api::subscription::EventContent;
 use api::{ApiError, Code};
+use bytes::Bytes;
 use engine::event::{ReadReply, Reply};
-use engine::subscription::{Event, RequestId, Subscription, SubscriptionEnd, TurnRead};
+use engine::subscription::{RequestId, Subscription, SubscriptionEnd, TurnRead};
 use futures_util::StreamExt as _;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
@@ -22,7 +22,9 @@ use model::limits::{BATCH_RECORDS_MAX, STREAM_NAME_BYTES_MAX};
 use model::{Failure, Unavailable};
 use node::auth::Access;
 use node::memory::{Charge, MemoryCategory, MemoryWaiter};
+use node::offload::{JobQueue, offload};
 use node::shutdown_phase::ShutdownPhase;
+use node::time_slice::poll_pace;
 use node::usage::Meter;
 use node::worker::Worker;
 use tokio::time::{Instant, Sleep};
@@ -31,6 +33,7 @@ use super::outbox::Outbox;
 use super::source::SessionSource;
 use super::turn::{CompletedRead, SMALL_READ_BYTES, read_turn};
 use crate::read::cursor::{BATCH_BYTES_MAX, READ_BYTES_MAX, reply_bytes};
+use crate::read::write_buf::WriteBuffer;
 
 /// Returns the memory in bytes of an idle session with `groups_count` groups.
 pub(super) const fn state_bytes(groups_count: usize) -> usize {
@@ -48,6 +51,8 @@ pub(super) struct Driver {
     idle_bytes: usize,
     requests: FuturesUnordered<LocalBoxFuture<'static, (RequestId, Reply)>>,
     reads: FuturesUnordered<LocalBoxFuture<'static, CompletedRead>>,
+    /// The events of a large read, while a helper thread encodes them. Other reads wait meanwhile, which keeps the order.
+    encoding: Option<LocalBoxFuture<'static, Result<(), Failure>>>,
     /// The memory that is reserved for `reads`, in bytes.
     reserved_bytes: usize,
     /// Turns that wait for memory, each with the bytes that it needs.
@@ -83,6 +88,7 @@ impl Driver {
             state_charge,
             requests: FuturesUnordered::new(),
             reads: FuturesUnordered::new(),
+            encoding: None,
             reserved_bytes: 0,
             waiting: VecDeque::new(),
             memory_waiter: MemoryWaiter::with_delayed_eviction(),
@@ -124,7 +130,6 @@ impl Driver {
             self.start_reads(cx);
             self.state_charge.resize(self.idle_bytes + self.subscription.queued_count() * TURN_BYTES);
             if must_yield {
-                cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
             // A new future must be polled before it can wake this task.
@@ -197,20 +202,30 @@ impl Driver {
         self.timer.as_mut().poll(cx)
     }
 
-    /// Handles the requests and reads that have completed. Returns true if it has stopped early, because encoding takes
-    /// time and the worker's thread also runs a shard.
+    /// Handles the requests and reads that have completed. Returns true if it has stopped at the end of its time slice.
     fn take_results(&mut self, now_us: u64, cx: &mut Context<'_>) -> Result<bool, ApiError> {
         while let Poll::Ready(Some((id, reply))) = self.requests.poll_next_unpin(cx) {
             self.subscription.on_reply(now_us, id, reply);
         }
-        let yield_at_bytes = self.outbox.borrow().queued_bytes() + BATCH_BYTES_MAX;
-        while let Poll::Ready(Some(completed)) = self.reads.poll_next_unpin(cx) {
+        let mut reads_count = 0;
+        while self.poll_encoding(cx)?.is_ready()
+            && let Poll::Ready(Some(completed)) = self.reads.poll_next_unpin(cx)
+        {
             self.finish_read(now_us, completed)?;
-            if self.outbox.borrow().queued_bytes() >= yield_at_bytes {
+            reads_count += 1;
+            if reads_count > 1 && poll_pace(cx).is_pending() {
                 return Ok(true);
             }
         }
         Ok(false)
+    }
+
+    /// Returns ready once no events are being encoded.
+    fn poll_encoding(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Failure>> {
+        let Some(encoding) = &mut self.encoding else { return Poll::Ready(Ok(())) };
+        let result = ready!(encoding.as_mut().poll(cx));
+        self.encoding = None;
+        Poll::Ready(result)
     }
 
     fn send_requests(&mut self, now_us: u64) {
@@ -231,7 +246,13 @@ impl Driver {
             let Some(charge) = self.reserve(&read, bytes, cx) else { return self.waiting.push_front((read, bytes)) };
             self.reserved_bytes += charge.bytes();
             let client = self.worker.services.shard_client.clone();
-            self.reads.push(Box::pin(read_turn(client, self.source.access.clone(), read, charge)));
+            self.reads.push(Box::pin(read_turn(
+                client,
+                self.source.access.clone(),
+                self.source.key_header.clone(),
+                read,
+                charge,
+            )));
         }
     }
 
@@ -266,11 +287,11 @@ impl Driver {
     }
 
     fn finish_read(&mut self, now_us: u64, completed: CompletedRead) -> Result<(), ApiError> {
-        let CompletedRead { read, result, reserved_bytes, charge: _charge } = completed;
+        let CompletedRead { read, result, decryption, reserved_bytes, charge } = completed;
         self.reserved_bytes -= reserved_bytes;
         let error = match result {
-            Ok(Some(mut reply)) => match self.source.decrypt(&read.target, &mut reply) {
-                Ok(()) => return self.deliver(now_us, &read, reply),
+            Ok(Some(reply)) => match decryption {
+                Ok(()) => return self.deliver(now_us, &read, reply, charge),
                 Err(error) => self.subscription.skip_stream(now_us, &read).then_some(error),
             },
             Ok(None) => {
@@ -285,33 +306,38 @@ impl Driver {
         };
         let Some(mut error) = error else { return Ok(()) };
         self.source.access.strip_prefix_from_error(&mut error);
-        let event = self.source.event(&read, None, EventContent::Error(&error));
-        Ok(self.outbox.borrow_mut().put_event(&event)?)
+        let event = self.source.error_event(&read, &error);
+        let wire = self.outbox.borrow().wire();
+        Ok(self.outbox.borrow_mut().put_events(0, |buffer| wire.put_event(buffer, &event))?)
     }
 
-    /// Ends a turn, and puts its events into the outbox.
-    fn deliver(&mut self, now_us: u64, read: &TurnRead, reply: ReadReply) -> Result<(), ApiError> {
+    /// Ends a turn, and puts its events into the outbox. `charge` is the memory of `reply`.
+    fn deliver(&mut self, now_us: u64, read: &TurnRead, reply: ReadReply, mut charge: Charge) -> Result<(), ApiError> {
         let pinned_bytes = reply_bytes(&reply);
         let metered_bytes: u64 = reply.batches.iter().map(|batch| batch.metered_bytes).sum();
         self.last_reply_bytes = usize::try_from(metered_bytes).unwrap_or(usize::MAX);
+        let records_bytes = reply.batches.iter().flat_map(|batch| &batch.runs).map(Bytes::len).sum();
         let events = self.subscription.on_read(now_us, read, reply);
         if events.is_empty() {
             return Ok(());
         }
         self.idle_ticks = 0;
         self.source.meter(&self.worker.services, Meter::READ_BYTES, metered_bytes);
-        let mut outbox = self.outbox.borrow_mut();
-        let before = outbox.queued_bytes();
-        for event in &events {
-            let content = match event {
-                Event::Batch { batch: Some(batch), tail, .. } => EventContent::Batch(&batch.runs, *tail),
-                Event::Batch { batch: None, tail, .. } => EventContent::Batch(&[], *tail),
-                Event::Trimmed(range) => EventContent::Trimmed(range.clone()),
-            };
-            outbox.put_event(&self.source.event(read, Some(event.next_seq_num()), content))?;
+        let (events, wire) = (self.source.turn_events(read, events), self.outbox.borrow().wire());
+        if !wire.is_slow(records_bytes) {
+            return Ok(self.outbox.borrow_mut().put_events(pinned_bytes, |buffer| events.encode(wire, buffer))?);
         }
-        let added_bytes = outbox.queued_bytes() - before;
-        outbox.add_pinned(pinned_bytes.saturating_sub(added_bytes));
+        let outbox = Rc::clone(&self.outbox);
+        charge.resize(pinned_bytes);
+        self.encoding = Some(Box::pin(async move {
+            let encoded = offload(JobQueue::Reads(charge.holder()), move || {
+                let mut buffer = WriteBuffer::default();
+                events.encode(wire, &mut buffer).map(|()| buffer)
+            });
+            let encoded = encoded.await?;
+            outbox.borrow_mut().put_events(pinned_bytes, |buffer| buffer.append(encoded));
+            Ok(())
+        }));
         Ok(())
     }
 

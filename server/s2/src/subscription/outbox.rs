@@ -3,28 +3,12 @@
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-use api::compression::Compressor;
-use api::grpc::frame::{self, OutgoingMessage};
-use api::s2s::{self, Flags};
-use api::subscription::{HEARTBEAT_MESSAGE, StreamEvent, sse_ping};
-use api::{ApiError, Compression, Format, sse};
-use bytes::Bytes;
-use model::Failure;
+use api::ApiError;
 use node::memory::chunk::{CHUNK_OVERHEAD_BYTES, ResponseChunk};
 use node::memory::{BudgetClient, Charge, MemoryCategory};
-use telemetry::clock::now_ms;
 
+use super::wire::SubscriptionWire;
 use crate::read::write_buf::WriteBuffer;
-
-/// The wire format of a subscription.
-pub(crate) enum SubscriptionWire {
-    /// s2s frames, each with a `SubscribeResponse`.
-    S2s(Compressor),
-    /// Server-sent events.
-    Sse(Format),
-    /// gRPC messages.
-    Grpc(Compressor),
-}
 
 /// The state that the two halves of a session share.
 pub(super) struct Outbox {
@@ -79,34 +63,27 @@ impl Outbox {
         if self.is_closed { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Adds an event. Large runs of records are not copied, unless the wire format changes them.
-    pub(super) fn put_event(&mut self, event: &StreamEvent<'_>) -> Result<(), Failure> {
-        let before = self.buffer.len();
-        if let SubscriptionWire::Sse(format) = self.wire {
-            self.buffer.put(event.encode_sse(format)?.into());
-        } else {
-            let (head, runs) = event.encode();
-            self.put_message(&head, runs);
-        }
-        self.on_added(before);
-        Ok(())
+    pub(super) const fn wire(&self) -> SubscriptionWire {
+        self.wire
     }
 
-    /// Charges `bytes` more for the buffers that the events just added keep alive. JSON is a copy, and keeps none.
-    pub(super) fn add_pinned(&mut self, bytes: usize) {
+    /// Adds the events that `put` encodes. They come from buffers of `pinned_bytes`, which they may keep alive.
+    pub(super) fn put_events<T>(&mut self, pinned_bytes: usize, put: impl FnOnce(&mut WriteBuffer) -> T) -> T {
+        let before = self.buffer.len();
+        let result = put(&mut self.buffer);
+        let added_bytes = self.buffer.len() - before;
+        self.on_added(before);
+        // JSON is a copy.
         if !matches!(self.wire, SubscriptionWire::Sse(_)) {
-            self.charge.resize(self.charge.bytes() + bytes);
+            self.charge.resize(self.charge.bytes() + pinned_bytes.saturating_sub(added_bytes));
         }
+        result
     }
 
     /// Adds a heartbeat. The first one starts the response.
     pub(super) fn put_heartbeat(&mut self) {
         let before = self.buffer.len();
-        if let SubscriptionWire::Sse(_) = self.wire {
-            self.buffer.put_slice(sse_ping(now_ms()).as_bytes());
-        } else {
-            self.put_message(HEARTBEAT_MESSAGE, &[]);
-        }
+        self.wire.put_heartbeat(&mut self.buffer);
         self.has_started = true;
         self.on_added(before);
     }
@@ -118,12 +95,7 @@ impl Outbox {
         }
         self.error = Some(error);
         let before = self.buffer.len();
-        match self.wire {
-            SubscriptionWire::S2s(_) => self.buffer.put(s2s::terminal(client_error)),
-            SubscriptionWire::Sse(_) => self.buffer.put_slice(sse::error(client_error).as_bytes()),
-            // gRPC sends the error in trailers.
-            SubscriptionWire::Grpc(_) => {}
-        }
+        self.wire.put_error(&mut self.buffer, client_error);
         self.on_added(before);
     }
 
@@ -166,31 +138,6 @@ impl Outbox {
         if let Some(driver) = self.driver.take() {
             driver.wake();
         }
-    }
-
-    /// Frames the protobuf message that consists of `head` and `runs`.
-    fn put_message(&mut self, head: &[u8], runs: &[Bytes]) {
-        let parts = || std::iter::once(head).chain(runs.iter().map(|run| &run[..]));
-        let message_bytes: usize = parts().map(<[u8]>::len).sum();
-        match &mut self.wire {
-            SubscriptionWire::Grpc(compressor) if compressor.compression() != Compression::None => {
-                let mut message = OutgoingMessage::with_capacity(message_bytes);
-                parts().for_each(|part| message.buffer_mut().extend_from_slice(part));
-                return self.buffer.put(message.into_frame(compressor).into());
-            }
-            SubscriptionWire::Grpc(_) => self.buffer.put_slice(&frame::head(message_bytes)),
-            SubscriptionWire::S2s(compressor) => {
-                if let Some(payload) = compressor.compress(&parts().collect::<Vec<_>>()) {
-                    let flags = Flags { compression: compressor.compression(), reconnect_advised: false };
-                    self.buffer.put_slice(&s2s::frame_header(payload.len(), flags));
-                    return self.buffer.put(payload.into());
-                }
-                self.buffer.put_slice(&s2s::frame_header(message_bytes, Flags::default()));
-            }
-            SubscriptionWire::Sse(_) => unreachable!("server-sent events carry JSON"),
-        }
-        self.buffer.put_slice(head);
-        runs.iter().for_each(|run| self.buffer.put(run.clone()));
     }
 
     /// Charges what was added since the buffer had `before` bytes, and wakes the body.

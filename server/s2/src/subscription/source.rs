@@ -4,18 +4,20 @@ use std::sync::Arc;
 
 use api::subscription::{EventContent, Part, Source, StreamEvent, SubscribeQuery};
 use api::{ApiError, proto};
-use engine::event::{BasinInfo, ReadReply, SubscriptionSource, Target};
-use engine::subscription::TurnRead;
+use engine::event::{BasinInfo, SubscriptionSource, Target};
+use engine::subscription::{Event, TurnRead};
 use http::HeaderMap;
 use model::consumer::ConsumerStart;
 use model::grant::{AccessTarget, ResourceKind};
-use model::{BasinId, BasinName, GroupId, NamePrefix, Operation, Rejected};
+use model::{BasinId, BasinName, GroupId, NamePrefix, Operation, Rejected, StreamId};
 use node::auth::Access;
 use node::service::consumers::Consumer;
 use node::service::cursors::CursorSigner;
 use node::service::{Caller, Services, encryption};
 use node::shard_client::router::check_not_deleting;
 use node::usage::Meter;
+
+use super::wire::TurnEvents;
 
 /// The authorized parameters of a session.
 pub(super) struct SessionSource {
@@ -26,7 +28,7 @@ pub(super) struct SessionSource {
     streams: FollowedStreams,
     part: Part,
     /// The request's encryption key, if it has one, and no other header.
-    key_header: HeaderMap,
+    pub(super) key_header: HeaderMap,
 }
 
 enum FollowedStreams {
@@ -89,39 +91,41 @@ impl SessionSource {
         Ok(groups)
     }
 
-    /// Decrypts the batches of a reply, if its stream is encrypted.
-    pub(super) fn decrypt(&self, target: &Target, reply: &mut ReadReply) -> Result<(), ApiError> {
-        if let Some(cipher) = encryption::record_cipher(&self.key_header, reply.cipher, target, reply.stream)? {
-            for batch in &mut reply.batches {
-                *batch = cipher.decrypt_batch(batch)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns an event as the client sees it. It has a cursor for `next_seq_num` if the session is named.
-    pub(super) fn event<'a>(
-        &self,
-        read: &'a TurnRead,
-        next_seq_num: Option<u64>,
-        content: EventContent<'a>,
-    ) -> StreamEvent<'a> {
+    /// Returns the events of a turn as the client sees them. They have cursors if the session is named.
+    pub(super) fn turn_events(&self, read: &TurnRead, events: Vec<Event>) -> TurnEvents {
         let target = &read.target;
-        let stream = target.stream_id.expect("a turn has the ID of its stream");
-        let cursor = match &self.streams {
+        let cursor = |event: &Event| match &self.streams {
             FollowedStreams::Named(_, signer) => {
-                next_seq_num.map(|next| signer.sign(target.group, stream, read.term, next))
+                Some(signer.sign(target.group, stream_id(target), read.term, event.next_seq_num()))
             }
             FollowedStreams::Unnamed(_) => None,
         };
+        TurnEvents {
+            stream: self.visible_name(target).to_owned(),
+            stream_id: proto::public_stream_id(target.group, stream_id(target)),
+            events: events.into_iter().map(|event| (cursor(&event), event)).collect(),
+        }
+    }
+
+    /// Returns the event that reports why the stream of a turn cannot be read.
+    pub(super) fn error_event<'a>(&self, read: &'a TurnRead, error: &'a ApiError) -> StreamEvent<'a> {
+        let target = &read.target;
+        let stream_id = proto::public_stream_id(target.group, stream_id(target));
+        StreamEvent { stream: self.visible_name(target), stream_id, cursor: None, content: EventContent::Error(error) }
+    }
+
+    fn visible_name<'a>(&self, target: &'a Target) -> &'a str {
         let name = target.stream.as_str();
-        let name = name.strip_prefix(self.access.stream_prefix()).unwrap_or(name);
-        StreamEvent { stream: name, stream_id: proto::public_stream_id(target.group, stream), cursor, content }
+        name.strip_prefix(self.access.stream_prefix()).unwrap_or(name)
     }
 
     pub(super) fn meter(&self, services: &Services, meter: Meter, amount: u64) {
         services.meters.record_basin(self.basin_id, &self.basin, meter, amount);
     }
+}
+
+const fn stream_id(target: &Target) -> StreamId {
+    target.stream_id.expect("a turn has the ID of its stream")
 }
 
 /// Checks that the client may read all streams of a consumer, and has a name for each.

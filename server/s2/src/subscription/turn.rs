@@ -3,12 +3,16 @@
 //! Most turns have a few small records. Reserving a whole batch for each would limit a session to a few concurrent
 //! reads, so such a turn gets a small reservation and a byte limit. If it does not fit, it is read again.
 
-use engine::event::{ReadLimits, ReadReply, ReadStart, Reply};
+use api::ApiError;
+use engine::event::{ReadLimits, ReadReply, ReadStart, Reply, Target};
 use engine::subscription::TurnRead;
-use model::Failure;
+use http::HeaderMap;
 use model::limits::BATCH_RECORDS_MAX;
+use model::{Failure, Holder};
 use node::auth::Access;
 use node::memory::Charge;
+use node::offload::{JobQueue, offload_if};
+use node::service::encryption;
 use node::shard_client::{ShardClient, unexpected_reply};
 
 use crate::read::cursor::{BATCH_BYTES_MAX, reply_bytes};
@@ -22,6 +26,8 @@ pub(super) struct CompletedRead {
     pub(super) read: TurnRead,
     /// The records as batches, or `None` if they need more than a small reservation.
     pub(super) result: Result<Option<ReadReply>, Failure>,
+    /// The result of decrypting the records in `result`.
+    pub(super) decryption: Result<(), ApiError>,
     /// The size of the original reservation in bytes.
     pub(super) reserved_bytes: usize,
     /// The memory for the records.
@@ -32,6 +38,7 @@ pub(super) struct CompletedRead {
 pub(super) async fn read_turn(
     client: ShardClient,
     access: Access,
+    key_header: HeaderMap,
     read: TurnRead,
     mut charge: Charge,
 ) -> CompletedRead {
@@ -47,15 +54,35 @@ pub(super) async fn read_turn(
         ..ReadLimits::default()
     };
     let is_too_large = |reply: &ReadReply| is_small && (reply.done || reply.frames.payload_bytes() > SMALL_READ_BYTES);
-    let result = match client.authorized(&access).read_turn(read.op(limits), read.tail_seq_num).await {
+    let mut result = match client.authorized(&access).read_turn(read.op(limits), read.tail_seq_num).await {
         Ok(Reply::Read(reply)) if is_too_large(&reply) => Ok(None),
         Ok(Reply::Read(reply)) => {
             charge.resize(reserved_bytes.max(reply_bytes(&reply)));
-            let unpacked = unpack(reply, ReadStart::SeqNum(read.seq_num), limits).await;
+            let unpacked = unpack(reply, ReadStart::SeqNum(read.seq_num), limits, charge.holder()).await;
             unpacked.map(|(reply, _rest)| (!is_too_large(&reply)).then_some(reply))
         }
         Ok(reply) => unexpected_reply("a read", &reply),
         Err(failure) => Err(failure),
     };
-    CompletedRead { read, result, reserved_bytes, charge }
+    let decryption = match &mut result {
+        Ok(Some(reply)) => decrypt(&key_header, &read.target, reply, charge.holder()).await,
+        Ok(None) | Err(_) => Ok(()),
+    };
+    CompletedRead { read, result, decryption, reserved_bytes, charge }
+}
+
+/// Decrypts the batches of a reply, if its stream is encrypted.
+async fn decrypt(
+    key_header: &HeaderMap,
+    target: &Target,
+    reply: &mut ReadReply,
+    holder: Holder,
+) -> Result<(), ApiError> {
+    let Some(cipher) = encryption::record_cipher(key_header, reply.cipher, target, reply.stream)? else {
+        return Ok(());
+    };
+    let (is_slow, batches) = (cipher.is_slow_to_decrypt(&reply.batches), reply.batches.clone());
+    let work = move || batches.iter().map(|batch| cipher.decrypt_batch(batch)).collect::<Result<_, _>>();
+    reply.batches = offload_if(is_slow, JobQueue::Reads(holder), work).await?;
+    Ok(())
 }

@@ -85,6 +85,9 @@ catalog! {
          are stored in plaintext. Should be 0.";
     WORKER_BUFFERED_BYTES: Gauge "millrace_worker_buffered_bytes" ["category"]
         "Memory that the workers use to buffer client data, in bytes, by category.";
+    WORKER_POLL_SECONDS: Histogram "millrace_worker_poll_seconds" []
+        "CPU time for which a task ran before it yielded to the other tasks of its worker, in seconds. It may include \
+         up to 5 ms in which the thread waited for a CPU or for a log write.";
 
     ["Client connections", "Values are sums over all workers."]
     CONNECTIONS: Gauge "millrace_connections" []

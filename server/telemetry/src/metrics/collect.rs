@@ -42,6 +42,7 @@ pub fn workers(page: &mut MetricsPage<'_>, workers: &[Arc<WorkerMetrics>]) -> fm
         ([stage], workers.iter().map(|worker| worker.append_stages[index].get()).collect::<Sample>())
     });
     page.family(&catalog::APPEND_SECONDS, stages)?;
+    page.single(&catalog::WORKER_POLL_SECONDS, workers.iter().map(|w| w.poll_times.get()).collect::<Sample>())?;
     page.single(&catalog::CONNECTIONS, sum(workers, |w| &w.connections))?;
     page.single(&catalog::CONNECTIONS_TOTAL, sum(workers, |w| &w.connections_total))?;
     page.single(&catalog::CONNECTIONS_REJECTED_TOTAL, sum(workers, |w| &w.connections_rejected_total))?;

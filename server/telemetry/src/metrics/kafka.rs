@@ -61,9 +61,8 @@ impl KafkaMetrics {
         self.request_times[api as usize].record(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX));
     }
 
-    /// Records the CPU time that a connection has used without yielding.
-    pub fn record_poll(&self, cpu_time: Duration) {
-        let us = u64::try_from(cpu_time.as_micros()).unwrap_or(u64::MAX);
+    /// Records the CPU time that a connection has used without yielding, in microseconds.
+    pub(crate) fn record_poll(&self, us: u64) {
         self.longest_poll_us.add(us.saturating_sub(self.longest_poll_us.get()));
     }
 

@@ -21,7 +21,7 @@ use super::error::{JWT_BYTES_MAX, JwtError};
 use super::keys::{Permissions, Subject};
 use super::turns::Turns;
 use crate::auth::{Access, Authenticator, ExternalCredential, TokenCache, secret};
-use crate::offload::offload;
+use crate::offload::{JobQueue, offload};
 
 /// Authenticates the JWTs that reach one worker.
 pub struct JwtCache {
@@ -125,7 +125,7 @@ impl JwtCache {
         let _permit = self.verifier.permits.acquire().await.expect("the semaphore is never closed");
         let (verifier, authenticator) = (Arc::clone(&self.verifier), self.authenticator.clone());
         let token = Box::<[u8]>::from(token);
-        let entry = offload(move || {
+        let entry = offload(JobQueue::Jwts, move || {
             let credential = credential(verifier.verify(&token)?);
             let parts_bytes = credential.groups.len() * GROUP_BYTES + credential.grants.len() * ENTRY_BYTES;
             let bytes = ENTRY_BYTES + 2 * token.len() + parts_bytes;

@@ -48,7 +48,7 @@ async fn cached_count(cache: &JwtCache, verifier: &JwtVerifier, tokens: &[Vec<u8
     results.filter(|result| matches!(result, Some(Ok(_)))).count()
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "local")]
 async fn tokens_are_verified_once_as_far_as_the_cache_has_room() {
     let (key, connection) = (new_key(), TokenCache::default());
     let tokens: Vec<_> = (0..100).map(|user| sign(&key, user)).collect();
@@ -62,7 +62,7 @@ async fn tokens_are_verified_once_as_far_as_the_cache_has_room() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "local")]
 async fn forged_tokens_on_one_connection_delay_another_connection_by_one_verification() {
     let (key, flooding, other) = (new_key(), TokenCache::default(), TokenCache::default());
     let ((cache, _), forged, valid) = (trusting(&key, 1 << 20), sign(&new_key(), 0), sign(&key, 1));
@@ -75,7 +75,7 @@ async fn forged_tokens_on_one_connection_delay_another_connection_by_one_verific
     assert_eq!(results.borrow()[..3], [Some(JwtError::Signature), None, Some(JwtError::Signature)]);
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "local")]
 async fn forged_tokens_from_one_address_delay_another_address_by_one_verification() {
     let key = new_key();
     let (cache, _) = trusting(&key, 1 << 20);
