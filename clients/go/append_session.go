@@ -127,7 +127,7 @@ func (s *appendSession) nextRequest() (request *encodedAppend, isLeaving bool) {
 func (s *appendSession) startWatchdog() {
 	var upload transfer
 	if len(s.batches) > 0 {
-		upload.bytes = len(s.batches[0].records)
+		upload.bytes = len(s.batches[0].records.data)
 	}
 	s.attempt.watchdog.start(s.timeout, upload)
 }
@@ -181,9 +181,8 @@ func (s *appendSession) acknowledge(response *millracepb.AppendResponse, shouldL
 	s.knownTail, s.tailSeenAt = max(s.knownTail, response.Tail.GetSeqNum()), time.Now()
 	s.isLeaving = s.isLeaving || shouldLeave
 	s.timeout = attemptTimeoutMin
-	// Tickets keep the batch, but do not need its records.
-	oldest.records, oldest.startSeqNum = nil, response.Start.GetSeqNum()
-	close(oldest.done)
+	oldest.startSeqNum = response.Start.GetSeqNum()
+	oldest.finish()
 	if s.inFlight > 0 || s.isLeaving {
 		s.startWatchdog()
 	} else {

@@ -25,6 +25,7 @@ type scriptedServer struct {
 	millracepb.UnimplementedRecordServiceServer
 	millracepb.UnimplementedSubscriptionServiceServer
 	clusterID, leader string
+	options           []grpc.ServerOption
 	locates           atomic.Uint64
 	// Each append takes a value from it, unless it is nil.
 	gate chan struct{}
@@ -65,7 +66,7 @@ func (s *scriptedServer) Append(
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
 	if s.requests = append(s.requests, request); len(s.requests) <= len(s.script) {
-		return nil, s.script[len(s.requests)-1]
+		return &millracepb.AppendResponse{}, s.script[len(s.requests)-1]
 	}
 	return &millracepb.AppendResponse{}, nil
 }
@@ -107,7 +108,7 @@ func (s *scriptedServer) Commit(
 func (s *scriptedServer) start(t *testing.T) (address string) {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	must(t, err)
-	server := grpc.NewServer()
+	server := grpc.NewServer(s.options...)
 	millracepb.RegisterRecordServiceServer(server, s)
 	millracepb.RegisterSubscriptionServiceServer(server, s)
 	go server.Serve(listener)

@@ -31,7 +31,7 @@ const (
 
 // An encodedAppend is an AppendRequest whose records are encoded already, so that a retry does not copy them.
 type encodedAppend struct {
-	records []byte
+	records *recordBuffer
 	// All other fields.
 	rest *millracepb.AppendRequest
 }
@@ -50,8 +50,7 @@ func (codec) Name() string { return grpcproto.Name }
 
 func (codec) Marshal(message any) (mem.BufferSlice, error) {
 	if request, ok := message.(*encodedAppend); ok {
-		rest, err := proto.Marshal(request.rest)
-		return mem.BufferSlice{mem.SliceBuffer(request.records), mem.SliceBuffer(rest)}, err
+		return request.marshal()
 	}
 	return encoding.GetCodecV2(grpcproto.Name).Marshal(message)
 }
@@ -63,8 +62,20 @@ func (codec) Unmarshal(data mem.BufferSlice, message any) error {
 	return encoding.GetCodecV2(grpcproto.Name).Unmarshal(data, message)
 }
 
-// encodeRecord adds a record to the encoding of an AppendRequest.
-func encodeRecord(out []byte, record Record) []byte {
+func (r *encodedAppend) marshal() (mem.BufferSlice, error) {
+	rest, err := proto.Marshal(r.rest)
+	if err != nil {
+		return nil, err
+	}
+	records, err := r.records.share()
+	if err != nil {
+		return nil, err
+	}
+	return mem.BufferSlice{records, mem.SliceBuffer(rest)}, nil
+}
+
+// recordSize returns the length of an encoded AppendRecord.
+func recordSize(record Record) int {
 	size := fieldSize(len(record.Body))
 	if record.Timestamp != 0 {
 		size += 1 + protowire.SizeVarint(record.Timestamp)
@@ -72,7 +83,12 @@ func encodeRecord(out []byte, record Record) []byte {
 	for _, header := range record.Headers {
 		size += fieldSize(headerSize(header))
 	}
-	out = encodeLength(out, recordsField, size)
+	return size
+}
+
+// encodeRecord adds a record to the encoding of an AppendRequest.
+func encodeRecord(out []byte, record Record) []byte {
+	out = encodeLength(out, recordsField, recordSize(record))
 	if record.Timestamp != 0 {
 		out = protowire.AppendTag(out, appendTimestampField, protowire.VarintType)
 		out = protowire.AppendVarint(out, record.Timestamp)

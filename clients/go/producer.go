@@ -51,7 +51,8 @@ type Producer struct {
 }
 
 type batch struct {
-	records                    []byte
+	// It is nil once the batch has its result, because tickets keep the batch.
+	records                    *recordBuffer
 	recordsCount, meteredBytes int
 	// Set at the first attempt, after which the batch takes no more records.
 	writer      *millracepb.Writer
@@ -66,6 +67,13 @@ type batch struct {
 
 func (b *batch) hasRoom(meteredBytes int) bool {
 	return b.recordsCount < MaxBatchRecords && b.meteredBytes+meteredBytes <= MaxBatchBytes
+}
+
+// finish publishes startSeqNum or err.
+func (b *batch) finish() {
+	b.records.release()
+	b.records = nil
+	close(b.done)
 }
 
 // A Ticket is the pending result of one record.
@@ -148,15 +156,16 @@ func (p *Producer) tryAdd(record Record, size int) (Ticket, *batch, error) {
 	}
 	last := p.lastBatch()
 	if last == nil || last.writer != nil || !last.hasRoom(size) {
-		next := &batch{done: make(chan struct{})}
+		capacity := 0
 		if last != nil {
 			// Under load, batches have similar sizes.
-			next.records = make([]byte, 0, len(last.records))
+			capacity = len(last.records.data)
 		}
-		last, p.batches = next, append(p.batches, next)
+		last = &batch{records: newRecordBuffer(capacity), done: make(chan struct{})}
+		p.batches = append(p.batches, last)
 		p.wakeSender()
 	}
-	last.records = encodeRecord(last.records, record)
+	last.records.add(record)
 	last.recordsCount++
 	last.meteredBytes += size
 	p.bufferBytes += size
@@ -286,7 +295,7 @@ func (p *Producer) stop(failure *Error) {
 	for _, each := range p.batches {
 		isRuledOut := failure.rulesOutEarlierAttempts(p.batches[0].matchSeqNum)
 		each.err = failure.afterAttempts(each.mayBeStored && !isRuledOut)
-		close(each.done)
+		each.finish()
 	}
 	if len(p.batches) > 0 {
 		p.err = p.batches[0].err

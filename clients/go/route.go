@@ -130,7 +130,7 @@ func baseTimeout(method string, request any) time.Duration {
 func unaryTransfer(request any) transfer {
 	switch request := request.(type) {
 	case *encodedAppend:
-		return transfer{bytes: len(request.records)}
+		return transfer{bytes: len(request.records.data)}
 	case *millracepb.AppendRequest:
 		return transfer{bytes: proto.Size(request)}
 	case *millracepb.ReadRequest:

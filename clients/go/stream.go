@@ -89,12 +89,10 @@ func (s *Stream) AppendIf(ctx context.Context, conditions Conditions, records ..
 	if failure := checkBatch(records); failure != nil {
 		return Ack{}, failure
 	}
-	request := &encodedAppend{rest: &millracepb.AppendRequest{
+	request := &encodedAppend{records: encodeBatch(records), rest: &millracepb.AppendRequest{
 		Basin: s.basin, Stream: s.name, MatchSeqNum: conditions.MatchSeqNum, FencingToken: conditions.FencingToken,
 	}}
-	for _, record := range records {
-		request.records = encodeRecord(request.records, record)
-	}
+	defer request.records.release()
 	s.mutex.Lock()
 	isLocated := s.id != 0 && time.Since(s.tailSeenAt) <= tailAgeMax
 	s.mutex.Unlock()
