@@ -15,7 +15,7 @@ pub mod grpc;
 pub mod json;
 mod json_writer;
 pub mod kafka;
-mod length_prefix;
+pub mod length_prefix;
 pub mod negotiate;
 pub mod network_policy;
 mod openapi_schemas;

@@ -6,7 +6,8 @@
 use std::io;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use api::length_prefix;
+use bytes::Bytes;
 use engine::peer_codec::EncodedFrame;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
@@ -62,7 +63,7 @@ pub(crate) async fn write_as(
 ///
 /// If the connection fails, or the frame is invalid or not plain.
 pub async fn read(from: &mut (impl AsyncRead + Unpin), bytes_max: usize) -> io::Result<Option<Bytes>> {
-    match read_any(from, bytes_max).await? {
+    match read_frame(from, bytes_max, UNTRUSTED_BYTES_MAX).await? {
         Some((FrameEncoding::Plain, bytes)) => Ok(Some(bytes)),
         Some((FrameEncoding::Compressed | FrameEncoding::Delta, _)) => {
             Err(io::Error::other("received a compressed frame where only plain frames are allowed"))
@@ -71,10 +72,20 @@ pub async fn read(from: &mut (impl AsyncRead + Unpin), bytes_max: usize) -> io::
     }
 }
 
-/// Reads a frame in any encoding. `bytes_max` limits the encoded size; the decoded message may be larger.
+/// Reads a frame in any encoding from a peer that has completed the handshake, and so is trusted to send what it
+/// announces. `bytes_max` limits the encoded size; the decoded message may be larger.
 pub(crate) async fn read_any(
     from: &mut (impl AsyncRead + Unpin),
     bytes_max: usize,
+) -> io::Result<Option<(FrameEncoding, Bytes)>> {
+    read_frame(from, bytes_max, bytes_max).await
+}
+
+/// Reads a frame, and allocates at most `trusted_bytes` before any of its body has arrived.
+async fn read_frame(
+    from: &mut (impl AsyncRead + Unpin),
+    bytes_max: usize,
+    trusted_bytes: usize,
 ) -> io::Result<Option<(FrameEncoding, Bytes)>> {
     let mut header = [0; HEADER_BYTES];
     match from.read_exact(&mut header).await {
@@ -91,10 +102,10 @@ pub(crate) async fn read_any(
     if len > bytes_max {
         return Err(io::Error::other(format!("received a frame of {len} bytes, but the limit is {bytes_max} bytes")));
     }
-    // The announced length is untrusted, so the buffer grows only as data arrives.
-    let mut body = BytesMut::with_capacity(len.min(PREALLOCATION_BYTES_MAX));
+    let mut body = Vec::with_capacity(len.min(trusted_bytes));
     while body.len() < len {
-        body.reserve((len - body.len()).min(PREALLOCATION_BYTES_MAX.max(body.len())));
+        let needed_bytes = body.len() + 1;
+        length_prefix::reserve(&mut body, needed_bytes, len);
         let remaining = len - body.len();
         if (&mut *from).take(remaining as u64).read_buf(&mut body).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -105,7 +116,7 @@ pub(crate) async fn read_any(
     }
     #[cfg(feature = "faults")]
     wait_out_partition().await?;
-    Ok(Some((encoding, body.freeze())))
+    Ok(Some((encoding, body.into())))
 }
 
 /// Blocks during an injected network partition, and fails once a real connection would have timed out.
@@ -128,8 +139,8 @@ pub(crate) const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 const HEADER_BYTES: usize = 8;
 const COMPRESSED: u32 = 1 << 31;
 const DELTA: u32 = 1 << 30;
-/// Maximum allocation, in bytes, on the strength of an announced length alone.
-const PREALLOCATION_BYTES_MAX: usize = 64 << 10;
+/// Maximum allocation, in bytes, on the strength of an announced length alone, before the handshake.
+const UNTRUSTED_BYTES_MAX: usize = 64 << 10;
 
 #[cfg(test)]
 mod tests {

@@ -223,7 +223,7 @@ impl GrpcCall<'_> {
     ) -> Result<RequestMessage, ApiError> {
         let bytes_max = if rpc.needs_credentials() { MESSAGE_BYTES_MAX } else { CONTROL_BYTES_MAX };
         let limit =
-            BodyLimit { bytes_max: HEAD_BYTES + bytes_max, code: Code::BadProto, content: BodyContent::Document };
+            BodyLimit { bytes_max: HEAD_BYTES + bytes_max, code: Code::BadProto, content: BodyContent::GrpcMessage };
         let budget_client = self.connection.budget_client_for(&self.access, None);
         let body = read_body(self.worker, self.connection, &budget_client, body, Compression::None, limit).await?;
         let BufferedBody { bytes, mut charge } = body;

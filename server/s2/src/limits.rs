@@ -7,8 +7,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use api::compression::Payload;
-use api::{ApiError, Code, Compression};
-use bytes::{Bytes, BytesMut};
+use api::{ApiError, Code, Compression, grpc, length_prefix};
+use bytes::Bytes;
 use http_body::Body;
 use model::{Failure, Unavailable};
 use node::connection::timeouts::ClientConnection;
@@ -26,7 +26,7 @@ pub(crate) const PROTO_BYTES_MAX: usize = 2 << 20;
 /// Maximum JSON body of a unary append: a full batch with every byte escaped.
 pub(crate) const JSON_BYTES_MAX: usize = 8 << 20;
 /// Maximum body of a control-plane request.
-pub(crate) const CONTROL_BYTES_MAX: usize = api::grpc::CONTROL_BYTES_MAX;
+pub(crate) const CONTROL_BYTES_MAX: usize = grpc::CONTROL_BYTES_MAX;
 /// Maximum bytes of a rejected body that are read and discarded, so that the client receives the response.
 pub(crate) const DRAIN_BYTES_MAX: usize = 64 << 20;
 /// Maximum time spent discarding a rejected body.
@@ -55,18 +55,28 @@ pub(crate) struct BodyLimit {
     pub(crate) content: BodyContent,
 }
 
-/// The kind of content in a body. Some kinds allow decompression to stop early.
+/// The kind of content in a body. Some kinds declare their length, or allow decompression to stop early.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum BodyContent {
     /// Any content.
     Document,
     /// An `AppendInput` in JSON.
     JsonRecords,
+    /// One gRPC message with its prefix.
+    GrpcMessage,
 }
 
 impl BodyLimit {
     fn too_large(&self) -> ApiError {
         ApiError::new(self.code, format!("request body is too large: at most {} bytes", self.bytes_max))
+    }
+
+    /// Returns the length that a body declares in its first bytes, or 0.
+    fn declared_in(&self, start: &[u8]) -> usize {
+        match self.content {
+            BodyContent::Document | BodyContent::JsonRecords => 0,
+            BodyContent::GrpcMessage => grpc::frame::frame_bytes(start).ok().flatten().unwrap_or(0).min(self.bytes_max),
+        }
     }
 }
 
@@ -135,7 +145,7 @@ pub(crate) async fn decompress_body(
         Ok(plain) => plain,
         Err(payload) => {
             let work = move || match limit.content {
-                BodyContent::Document => decompress(payload, limit.bytes_max),
+                BodyContent::Document | BodyContent::GrpcMessage => decompress(payload, limit.bytes_max),
                 BodyContent::JsonRecords => {
                     api::json::decompress_input(payload.compression, &payload.bytes, limit.bytes_max).map(Bytes::from)
                 }
@@ -154,7 +164,7 @@ async fn read_raw(
     limit: BodyLimit,
 ) -> Result<Bytes, ApiError> {
     let mut first = Bytes::new();
-    let mut buffer: Option<BytesMut> = None;
+    let mut buffer = Vec::new();
     let mut len = 0;
     while !body.is_end_stream() {
         let frame = poll_fn(|cx| {
@@ -184,18 +194,17 @@ async fn read_raw(
             charge.merge(budget_client.charge_or_wait(MemoryCategory::Bodies, data.len()).await?);
         }
         charge.record_progress();
-        match &mut buffer {
-            Some(buffer) => buffer.extend_from_slice(&data),
-            None if first.is_empty() => first = data,
-            None => {
-                let mut combined = BytesMut::with_capacity(declared.max(first.len() + data.len()));
-                combined.extend_from_slice(&first);
-                combined.extend_from_slice(&data);
-                buffer = Some(combined);
-            }
+        if len == data.len() {
+            first = data;
+        } else if !data.is_empty() {
+            let start = if buffer.is_empty() { &first[..] } else { &buffer[..] };
+            let declared = declared.max(limit.declared_in(start));
+            length_prefix::reserve(&mut buffer, len, declared);
+            buffer.extend_from_slice(&std::mem::take(&mut first));
+            buffer.extend_from_slice(&data);
         }
     }
-    Ok(buffer.map_or(first, BytesMut::freeze))
+    Ok(if buffer.is_empty() { first } else { buffer.into() })
 }
 
 /// Reads and discards the rest of an unwanted body in the background. Closing while the client is still sending would

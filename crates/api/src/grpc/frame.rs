@@ -170,7 +170,11 @@ pub fn compressed_head(message_bytes: usize) -> [u8; HEAD_BYTES] {
 }
 
 /// Returns the size, including the prefix, of the frame at the start of `bytes`, or `None` if the prefix is incomplete.
-fn frame_bytes(bytes: &[u8]) -> Result<Option<usize>, ApiError> {
+///
+/// # Errors
+///
+/// 400 `bad_frame` if the prefix is invalid.
+pub fn frame_bytes(bytes: &[u8]) -> Result<Option<usize>, ApiError> {
     let Some([flag, length @ ..]) = bytes.first_chunk::<HEAD_BYTES>() else { return Ok(None) };
     if *flag > COMPRESSED {
         return Err(bad_frame("the flag before a message must be 0 or 1"));
