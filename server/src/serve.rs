@@ -13,7 +13,7 @@ use anyhow::Context as _;
 use cli::exit::{EXIT_ADDRESS, EXIT_CORRUPT, EXIT_IN_USE, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 use cli::{missing_volume, sizing};
 use cluster::{Cluster, ClusterMode};
-use engine::driver::{Node, NodeConfig, StartError};
+use engine::driver::{DriverKind, Node, NodeConfig, StartError};
 use model::config::MeteredClass;
 use node::auth::network::NetworkGuard;
 use node::auth::{Authenticator, ExternalIdentities};
@@ -29,6 +29,7 @@ use node::tls::TlsSet;
 use node::usage::UsageAggregator;
 use peers::Peers;
 use peers::mtls::PeerCertificates;
+use peers::steering::Steering;
 use telemetry::certificates::{CertificateWatcher, Certificates};
 use telemetry::fd_limit::{DescriptorLimit, DescriptorUsers};
 use telemetry::limit_exceeded::SCOPES;
@@ -509,10 +510,13 @@ fn start_workers(
     let limits = rate_limit::SharedLimits::new(limits, node.cluster_directory());
     let map_memory = MapMemory::new(settings, node.report().placement.shards_count);
     let mut contexts = contexts.into_iter();
+    let mut steering = Steering::for_workers(settings.workers).into_iter();
     let mut workers = Vec::new();
     for ((index, ready), metrics) in (0..).zip(barriers).zip(&metrics) {
         let worker_config = WorkerConfig {
             sockets: ports.take_sockets(shared.tls),
+            steering: steering.next().expect("each worker has its channels"),
+            runs_shards: node.report().driver == DriverKind::Inline,
             port: node.take_worker_port(index),
             shards: node.take_hosted_shards(index),
             router: Router::new(node.basins(), node.cluster_directory(), node.group_leaders(), node.routes()),

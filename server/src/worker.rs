@@ -41,6 +41,7 @@ use node::usage::cluster::ClusterUsageClient;
 use node::usage::{WorkerMeters, storage};
 use node::worker::{Worker, spawn_essential};
 use peers::PeerConnectionPool;
+use peers::steering::{SteeredListener, Steering, WorkerId};
 use s2::dispatch::Dispatcher;
 use s2::grpc::tonic_services::TonicServices;
 use s2::server::HttpServer;
@@ -62,6 +63,10 @@ use crate::worker::startup::ready::StartupBarrier;
 pub(crate) struct WorkerConfig {
     /// The worker's listening sockets.
     pub(crate) sockets: WorkerSockets,
+    /// The channels through which the workers exchange the connections of the client port.
+    pub(crate) steering: Steering,
+    /// True if shards run on the workers' threads.
+    pub(crate) runs_shards: bool,
     /// The shards that run on the worker's thread.
     pub(crate) shards: Vec<HostedShard>,
     /// The worker's queues to the shards.
@@ -111,6 +116,8 @@ pub(crate) fn run(config: WorkerConfig, settings: &Settings) -> std::io::Result<
 async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affinity>) -> std::io::Result<()> {
     let WorkerConfig {
         sockets,
+        steering,
+        runs_shards,
         shards,
         port,
         router,
@@ -135,13 +142,15 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
     if let Some(affinity) = affinity {
         affinity.pin(index.into());
     }
-    let listener = TcpListener::from_std(sockets.client.listener)?;
+    let listener = SteeredListener::new(TcpListener::from_std(sockets.client.listener)?, steering);
     let peer_connections = cluster.as_ref().map(|context| PeerConnectionPool::new(context.peers.clone()));
     let peer_connections = peer_connections.transpose()?.map(Rc::new);
     let (is_first, storage_totals) = (ready.is_first(), Arc::clone(&totals));
     let memory_budget = WorkerMemoryBudget::new(settings.worker_bytes_max.as_usize(), Arc::clone(&metrics));
     let tonic_services = Rc::new(TonicServices::new().await.map_err(std::io::Error::other)?);
     let worker = Rc::new(Worker {
+        id: WorkerId { index, workers_count: settings.workers },
+        runs_shards,
         origin_policy: OriginPolicy::new(
             authenticator.is_required(),
             settings.listen.ip().is_loopback(),
@@ -318,7 +327,7 @@ fn start_kafka(
 /// Starts accepting the connections of a port other than the client port.
 fn start_accepting(worker: &Rc<Worker>, api: PortApi, socket: Socket, settings: &Settings) -> std::io::Result<()> {
     let acceptor = ClientListener::new(worker, api, socket.tls, settings);
-    let listener = TcpListener::from_std(socket.listener)?;
+    let listener = SteeredListener::new(TcpListener::from_std(socket.listener)?, Steering::none());
     spawn_essential("accept", async move {
         acceptor.accept(listener).await;
         std::future::pending().await

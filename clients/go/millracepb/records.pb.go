@@ -389,7 +389,9 @@ type AppendResponse struct {
 	// The stream's tail, which is at or after `end`.
 	Tail *Position `protobuf:"bytes,3,opt,name=tail,proto3" json:"tail,omitempty"`
 	// If the batch was forwarded: the leader's advertised address, as HOST:PORT. Otherwise empty.
-	Leader        string `protobuf:"bytes,16,opt,name=leader,proto3" json:"leader,omitempty"`
+	Leader string `protobuf:"bytes,16,opt,name=leader,proto3" json:"leader,omitempty"`
+	// Set if a small append would have been faster on a connection to another worker of this node.
+	WorkerHint    *WorkerHint `protobuf:"bytes,17,opt,name=worker_hint,json=workerHint,proto3" json:"worker_hint,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -452,6 +454,69 @@ func (x *AppendResponse) GetLeader() string {
 	return ""
 }
 
+func (x *AppendResponse) GetWorkerHint() *WorkerHint {
+	if x != nil {
+		return x.WorkerHint
+	}
+	return nil
+}
+
+// A worker thread of a node. A connection from an odd source port goes to worker `port / 2 % workers_count`, unless
+// that worker has too many connections. Every worker serves every call, so a client may ignore the hint.
+type WorkerHint struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of the worker that runs the stream's shard, from 0.
+	Worker uint32 `protobuf:"varint,1,opt,name=worker,proto3" json:"worker,omitempty"`
+	// The number of workers of the node.
+	WorkersCount  uint32 `protobuf:"varint,2,opt,name=workers_count,json=workersCount,proto3" json:"workers_count,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WorkerHint) Reset() {
+	*x = WorkerHint{}
+	mi := &file_millrace_v1_records_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WorkerHint) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WorkerHint) ProtoMessage() {}
+
+func (x *WorkerHint) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_records_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WorkerHint.ProtoReflect.Descriptor instead.
+func (*WorkerHint) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_records_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *WorkerHint) GetWorker() uint32 {
+	if x != nil {
+		return x.Worker
+	}
+	return 0
+}
+
+func (x *WorkerHint) GetWorkersCount() uint32 {
+	if x != nil {
+		return x.WorkersCount
+	}
+	return 0
+}
+
 // A stored record.
 type SequencedRecord struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -469,7 +534,7 @@ type SequencedRecord struct {
 
 func (x *SequencedRecord) Reset() {
 	*x = SequencedRecord{}
-	mi := &file_millrace_v1_records_proto_msgTypes[5]
+	mi := &file_millrace_v1_records_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -481,7 +546,7 @@ func (x *SequencedRecord) String() string {
 func (*SequencedRecord) ProtoMessage() {}
 
 func (x *SequencedRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_records_proto_msgTypes[5]
+	mi := &file_millrace_v1_records_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -494,7 +559,7 @@ func (x *SequencedRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SequencedRecord.ProtoReflect.Descriptor instead.
 func (*SequencedRecord) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_records_proto_rawDescGZIP(), []int{5}
+	return file_millrace_v1_records_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *SequencedRecord) GetSeqNum() uint64 {
@@ -559,7 +624,7 @@ type ReadRequest struct {
 
 func (x *ReadRequest) Reset() {
 	*x = ReadRequest{}
-	mi := &file_millrace_v1_records_proto_msgTypes[6]
+	mi := &file_millrace_v1_records_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -571,7 +636,7 @@ func (x *ReadRequest) String() string {
 func (*ReadRequest) ProtoMessage() {}
 
 func (x *ReadRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_records_proto_msgTypes[6]
+	mi := &file_millrace_v1_records_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -584,7 +649,7 @@ func (x *ReadRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadRequest.ProtoReflect.Descriptor instead.
 func (*ReadRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_records_proto_rawDescGZIP(), []int{6}
+	return file_millrace_v1_records_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ReadRequest) GetBasin() string {
@@ -717,7 +782,7 @@ type ReadResponse struct {
 
 func (x *ReadResponse) Reset() {
 	*x = ReadResponse{}
-	mi := &file_millrace_v1_records_proto_msgTypes[7]
+	mi := &file_millrace_v1_records_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -729,7 +794,7 @@ func (x *ReadResponse) String() string {
 func (*ReadResponse) ProtoMessage() {}
 
 func (x *ReadResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_records_proto_msgTypes[7]
+	mi := &file_millrace_v1_records_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -742,7 +807,7 @@ func (x *ReadResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadResponse.ProtoReflect.Descriptor instead.
 func (*ReadResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_records_proto_rawDescGZIP(), []int{7}
+	return file_millrace_v1_records_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ReadResponse) GetRecords() []*SequencedRecord {
@@ -779,7 +844,7 @@ type CheckTailRequest struct {
 
 func (x *CheckTailRequest) Reset() {
 	*x = CheckTailRequest{}
-	mi := &file_millrace_v1_records_proto_msgTypes[8]
+	mi := &file_millrace_v1_records_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -791,7 +856,7 @@ func (x *CheckTailRequest) String() string {
 func (*CheckTailRequest) ProtoMessage() {}
 
 func (x *CheckTailRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_records_proto_msgTypes[8]
+	mi := &file_millrace_v1_records_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -804,7 +869,7 @@ func (x *CheckTailRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckTailRequest.ProtoReflect.Descriptor instead.
 func (*CheckTailRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_records_proto_rawDescGZIP(), []int{8}
+	return file_millrace_v1_records_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *CheckTailRequest) GetBasin() string {
@@ -834,7 +899,7 @@ type CheckTailResponse struct {
 
 func (x *CheckTailResponse) Reset() {
 	*x = CheckTailResponse{}
-	mi := &file_millrace_v1_records_proto_msgTypes[9]
+	mi := &file_millrace_v1_records_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -846,7 +911,7 @@ func (x *CheckTailResponse) String() string {
 func (*CheckTailResponse) ProtoMessage() {}
 
 func (x *CheckTailResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_records_proto_msgTypes[9]
+	mi := &file_millrace_v1_records_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -859,7 +924,7 @@ func (x *CheckTailResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckTailResponse.ProtoReflect.Descriptor instead.
 func (*CheckTailResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_records_proto_rawDescGZIP(), []int{9}
+	return file_millrace_v1_records_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *CheckTailResponse) GetTail() *Position {
@@ -891,7 +956,7 @@ type LocateRequest struct {
 
 func (x *LocateRequest) Reset() {
 	*x = LocateRequest{}
-	mi := &file_millrace_v1_records_proto_msgTypes[10]
+	mi := &file_millrace_v1_records_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -903,7 +968,7 @@ func (x *LocateRequest) String() string {
 func (*LocateRequest) ProtoMessage() {}
 
 func (x *LocateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_records_proto_msgTypes[10]
+	mi := &file_millrace_v1_records_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -916,7 +981,7 @@ func (x *LocateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocateRequest.ProtoReflect.Descriptor instead.
 func (*LocateRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_records_proto_rawDescGZIP(), []int{10}
+	return file_millrace_v1_records_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *LocateRequest) GetBasin() string {
@@ -960,7 +1025,7 @@ type LocateResponse struct {
 
 func (x *LocateResponse) Reset() {
 	*x = LocateResponse{}
-	mi := &file_millrace_v1_records_proto_msgTypes[11]
+	mi := &file_millrace_v1_records_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -972,7 +1037,7 @@ func (x *LocateResponse) String() string {
 func (*LocateResponse) ProtoMessage() {}
 
 func (x *LocateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_records_proto_msgTypes[11]
+	mi := &file_millrace_v1_records_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -985,7 +1050,7 @@ func (x *LocateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocateResponse.ProtoReflect.Descriptor instead.
 func (*LocateResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_records_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_records_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *LocateResponse) GetStreamId() uint64 {
@@ -1034,7 +1099,7 @@ type PingRequest struct {
 
 func (x *PingRequest) Reset() {
 	*x = PingRequest{}
-	mi := &file_millrace_v1_records_proto_msgTypes[12]
+	mi := &file_millrace_v1_records_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1046,7 +1111,7 @@ func (x *PingRequest) String() string {
 func (*PingRequest) ProtoMessage() {}
 
 func (x *PingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_records_proto_msgTypes[12]
+	mi := &file_millrace_v1_records_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1059,7 +1124,7 @@ func (x *PingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PingRequest.ProtoReflect.Descriptor instead.
 func (*PingRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_records_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_records_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *PingRequest) GetListNodes() bool {
@@ -1083,7 +1148,7 @@ type PingResponse struct {
 
 func (x *PingResponse) Reset() {
 	*x = PingResponse{}
-	mi := &file_millrace_v1_records_proto_msgTypes[13]
+	mi := &file_millrace_v1_records_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1095,7 +1160,7 @@ func (x *PingResponse) String() string {
 func (*PingResponse) ProtoMessage() {}
 
 func (x *PingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_records_proto_msgTypes[13]
+	mi := &file_millrace_v1_records_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1108,7 +1173,7 @@ func (x *PingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PingResponse.ProtoReflect.Descriptor instead.
 func (*PingResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_records_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_records_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *PingResponse) GetClusterId() string {
@@ -1154,12 +1219,18 @@ const file_millrace_v1_records_proto_rawDesc = "" +
 	"\tbatch_num\x18\x02 \x01(\rR\bbatchNum\x12&\n" +
 	"\x0eunacknowledged\x18\x03 \x01(\rR\x0eunacknowledged\x12\x1d\n" +
 	"\n" +
-	"known_tail\x18\x04 \x01(\x04R\tknownTail\"\xa9\x01\n" +
+	"known_tail\x18\x04 \x01(\x04R\tknownTail\"\xe3\x01\n" +
 	"\x0eAppendResponse\x12+\n" +
 	"\x05start\x18\x01 \x01(\v2\x15.millrace.v1.PositionR\x05start\x12'\n" +
 	"\x03end\x18\x02 \x01(\v2\x15.millrace.v1.PositionR\x03end\x12)\n" +
 	"\x04tail\x18\x03 \x01(\v2\x15.millrace.v1.PositionR\x04tail\x12\x16\n" +
-	"\x06leader\x18\x10 \x01(\tR\x06leader\"\x91\x01\n" +
+	"\x06leader\x18\x10 \x01(\tR\x06leader\x128\n" +
+	"\vworker_hint\x18\x11 \x01(\v2\x17.millrace.v1.WorkerHintR\n" +
+	"workerHint\"I\n" +
+	"\n" +
+	"WorkerHint\x12\x16\n" +
+	"\x06worker\x18\x01 \x01(\rR\x06worker\x12#\n" +
+	"\rworkers_count\x18\x02 \x01(\rR\fworkersCount\"\x91\x01\n" +
 	"\x0fSequencedRecord\x12\x17\n" +
 	"\aseq_num\x18\x01 \x01(\x04R\x06seqNum\x12\x1c\n" +
 	"\ttimestamp\x18\x02 \x01(\x04R\ttimestamp\x12-\n" +
@@ -1240,7 +1311,7 @@ func file_millrace_v1_records_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_records_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_millrace_v1_records_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_millrace_v1_records_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
 var file_millrace_v1_records_proto_goTypes = []any{
 	(Intent)(0),               // 0: millrace.v1.Intent
 	(*Header)(nil),            // 1: millrace.v1.Header
@@ -1248,49 +1319,51 @@ var file_millrace_v1_records_proto_goTypes = []any{
 	(*AppendRequest)(nil),     // 3: millrace.v1.AppendRequest
 	(*Writer)(nil),            // 4: millrace.v1.Writer
 	(*AppendResponse)(nil),    // 5: millrace.v1.AppendResponse
-	(*SequencedRecord)(nil),   // 6: millrace.v1.SequencedRecord
-	(*ReadRequest)(nil),       // 7: millrace.v1.ReadRequest
-	(*ReadResponse)(nil),      // 8: millrace.v1.ReadResponse
-	(*CheckTailRequest)(nil),  // 9: millrace.v1.CheckTailRequest
-	(*CheckTailResponse)(nil), // 10: millrace.v1.CheckTailResponse
-	(*LocateRequest)(nil),     // 11: millrace.v1.LocateRequest
-	(*LocateResponse)(nil),    // 12: millrace.v1.LocateResponse
-	(*PingRequest)(nil),       // 13: millrace.v1.PingRequest
-	(*PingResponse)(nil),      // 14: millrace.v1.PingResponse
-	(*Position)(nil),          // 15: millrace.v1.Position
+	(*WorkerHint)(nil),        // 6: millrace.v1.WorkerHint
+	(*SequencedRecord)(nil),   // 7: millrace.v1.SequencedRecord
+	(*ReadRequest)(nil),       // 8: millrace.v1.ReadRequest
+	(*ReadResponse)(nil),      // 9: millrace.v1.ReadResponse
+	(*CheckTailRequest)(nil),  // 10: millrace.v1.CheckTailRequest
+	(*CheckTailResponse)(nil), // 11: millrace.v1.CheckTailResponse
+	(*LocateRequest)(nil),     // 12: millrace.v1.LocateRequest
+	(*LocateResponse)(nil),    // 13: millrace.v1.LocateResponse
+	(*PingRequest)(nil),       // 14: millrace.v1.PingRequest
+	(*PingResponse)(nil),      // 15: millrace.v1.PingResponse
+	(*Position)(nil),          // 16: millrace.v1.Position
 }
 var file_millrace_v1_records_proto_depIdxs = []int32{
 	1,  // 0: millrace.v1.AppendRecord.headers:type_name -> millrace.v1.Header
 	2,  // 1: millrace.v1.AppendRequest.records:type_name -> millrace.v1.AppendRecord
 	4,  // 2: millrace.v1.AppendRequest.writer:type_name -> millrace.v1.Writer
-	15, // 3: millrace.v1.AppendResponse.start:type_name -> millrace.v1.Position
-	15, // 4: millrace.v1.AppendResponse.end:type_name -> millrace.v1.Position
-	15, // 5: millrace.v1.AppendResponse.tail:type_name -> millrace.v1.Position
-	1,  // 6: millrace.v1.SequencedRecord.headers:type_name -> millrace.v1.Header
-	6,  // 7: millrace.v1.ReadResponse.records:type_name -> millrace.v1.SequencedRecord
-	15, // 8: millrace.v1.ReadResponse.tail:type_name -> millrace.v1.Position
-	15, // 9: millrace.v1.CheckTailResponse.tail:type_name -> millrace.v1.Position
-	0,  // 10: millrace.v1.LocateRequest.intent:type_name -> millrace.v1.Intent
-	15, // 11: millrace.v1.LocateResponse.tail:type_name -> millrace.v1.Position
-	3,  // 12: millrace.v1.RecordService.Append:input_type -> millrace.v1.AppendRequest
-	3,  // 13: millrace.v1.RecordService.AppendSession:input_type -> millrace.v1.AppendRequest
-	7,  // 14: millrace.v1.RecordService.Read:input_type -> millrace.v1.ReadRequest
-	7,  // 15: millrace.v1.RecordService.ReadSession:input_type -> millrace.v1.ReadRequest
-	9,  // 16: millrace.v1.RecordService.CheckTail:input_type -> millrace.v1.CheckTailRequest
-	11, // 17: millrace.v1.RecordService.Locate:input_type -> millrace.v1.LocateRequest
-	13, // 18: millrace.v1.RecordService.Ping:input_type -> millrace.v1.PingRequest
-	5,  // 19: millrace.v1.RecordService.Append:output_type -> millrace.v1.AppendResponse
-	5,  // 20: millrace.v1.RecordService.AppendSession:output_type -> millrace.v1.AppendResponse
-	8,  // 21: millrace.v1.RecordService.Read:output_type -> millrace.v1.ReadResponse
-	8,  // 22: millrace.v1.RecordService.ReadSession:output_type -> millrace.v1.ReadResponse
-	10, // 23: millrace.v1.RecordService.CheckTail:output_type -> millrace.v1.CheckTailResponse
-	12, // 24: millrace.v1.RecordService.Locate:output_type -> millrace.v1.LocateResponse
-	14, // 25: millrace.v1.RecordService.Ping:output_type -> millrace.v1.PingResponse
-	19, // [19:26] is the sub-list for method output_type
-	12, // [12:19] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	16, // 3: millrace.v1.AppendResponse.start:type_name -> millrace.v1.Position
+	16, // 4: millrace.v1.AppendResponse.end:type_name -> millrace.v1.Position
+	16, // 5: millrace.v1.AppendResponse.tail:type_name -> millrace.v1.Position
+	6,  // 6: millrace.v1.AppendResponse.worker_hint:type_name -> millrace.v1.WorkerHint
+	1,  // 7: millrace.v1.SequencedRecord.headers:type_name -> millrace.v1.Header
+	7,  // 8: millrace.v1.ReadResponse.records:type_name -> millrace.v1.SequencedRecord
+	16, // 9: millrace.v1.ReadResponse.tail:type_name -> millrace.v1.Position
+	16, // 10: millrace.v1.CheckTailResponse.tail:type_name -> millrace.v1.Position
+	0,  // 11: millrace.v1.LocateRequest.intent:type_name -> millrace.v1.Intent
+	16, // 12: millrace.v1.LocateResponse.tail:type_name -> millrace.v1.Position
+	3,  // 13: millrace.v1.RecordService.Append:input_type -> millrace.v1.AppendRequest
+	3,  // 14: millrace.v1.RecordService.AppendSession:input_type -> millrace.v1.AppendRequest
+	8,  // 15: millrace.v1.RecordService.Read:input_type -> millrace.v1.ReadRequest
+	8,  // 16: millrace.v1.RecordService.ReadSession:input_type -> millrace.v1.ReadRequest
+	10, // 17: millrace.v1.RecordService.CheckTail:input_type -> millrace.v1.CheckTailRequest
+	12, // 18: millrace.v1.RecordService.Locate:input_type -> millrace.v1.LocateRequest
+	14, // 19: millrace.v1.RecordService.Ping:input_type -> millrace.v1.PingRequest
+	5,  // 20: millrace.v1.RecordService.Append:output_type -> millrace.v1.AppendResponse
+	5,  // 21: millrace.v1.RecordService.AppendSession:output_type -> millrace.v1.AppendResponse
+	9,  // 22: millrace.v1.RecordService.Read:output_type -> millrace.v1.ReadResponse
+	9,  // 23: millrace.v1.RecordService.ReadSession:output_type -> millrace.v1.ReadResponse
+	11, // 24: millrace.v1.RecordService.CheckTail:output_type -> millrace.v1.CheckTailResponse
+	13, // 25: millrace.v1.RecordService.Locate:output_type -> millrace.v1.LocateResponse
+	15, // 26: millrace.v1.RecordService.Ping:output_type -> millrace.v1.PingResponse
+	20, // [20:27] is the sub-list for method output_type
+	13, // [13:20] is the sub-list for method input_type
+	13, // [13:13] is the sub-list for extension type_name
+	13, // [13:13] is the sub-list for extension extendee
+	0,  // [0:13] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_records_proto_init() }
@@ -1301,7 +1374,7 @@ func file_millrace_v1_records_proto_init() {
 	file_millrace_v1_position_proto_init()
 	file_millrace_v1_records_proto_msgTypes[1].OneofWrappers = []any{}
 	file_millrace_v1_records_proto_msgTypes[2].OneofWrappers = []any{}
-	file_millrace_v1_records_proto_msgTypes[6].OneofWrappers = []any{
+	file_millrace_v1_records_proto_msgTypes[7].OneofWrappers = []any{
 		(*ReadRequest_SeqNum)(nil),
 		(*ReadRequest_Timestamp)(nil),
 		(*ReadRequest_TailOffset)(nil),
@@ -1312,7 +1385,7 @@ func file_millrace_v1_records_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_records_proto_rawDesc), len(file_millrace_v1_records_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   14,
+			NumMessages:   15,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -4797,6 +4797,20 @@ pub struct AppendResponse {
     /// If the batch was forwarded: the leader's advertised address, as HOST:PORT. Otherwise empty.
     #[prost(string, tag = "16")]
     pub leader: ::prost::alloc::string::String,
+    /// Set if a small append would have been faster on a connection to another worker of this node.
+    #[prost(message, optional, tag = "17")]
+    pub worker_hint: ::core::option::Option<WorkerHint>,
+}
+/// A worker thread of a node. A connection from an odd source port goes to worker `port / 2 % workers_count`, unless
+/// that worker has too many connections. Every worker serves every call, so a client may ignore the hint.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WorkerHint {
+    /// The number of the worker that runs the stream's shard, from 0.
+    #[prost(uint32, tag = "1")]
+    pub worker: u32,
+    /// The number of workers of the node.
+    #[prost(uint32, tag = "2")]
+    pub workers_count: u32,
 }
 /// A stored record.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -13,6 +13,7 @@ use peers::cluster_file::ClusterFile;
 use peers::handshake::{
     HandshakeRequest, HandshakeResponse, is_version_mismatch, receive_while_waiting, send_handshake,
 };
+use peers::steering::{SteeredListener, Steering};
 use telemetry::{log, systemd};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -59,7 +60,7 @@ pub(crate) async fn wait_for_membership(
     let admission = tokio::select! {
         admission = admissions.recv() => admission.expect("the listener owns the sender"),
         admission = find_cluster => admission,
-        never = connections.accept(&listener, serve) => match never {},
+        never = connections.accept(SteeredListener::new(listener, Steering::none()), serve) => match never {},
     };
     tracing::info!(cluster = %admission.initial_cluster.cluster, node = %node.status().id, "joined the cluster");
     Ok(admission)

@@ -29,6 +29,7 @@ use peers::incarnation::Incarnations;
 use peers::initial_cluster::{InitialCluster, InitialMember, OriginNode};
 use peers::mtls::PeerCertificates;
 use peers::restored_part::{Restore, RestoredPart};
+use peers::steering::Steering;
 use replication::control::{ClusterMap, NodeFacts};
 use tier::TierClaim;
 use tokio::runtime::{Builder, LocalOptions};
@@ -72,6 +73,7 @@ pub struct WorkerClusterContext {
     pub peers: Peers,
     /// Accepts connections from peers.
     pub(crate) listener: std::net::TcpListener,
+    pub(crate) steering: Steering,
     pub(crate) facts: NodeFacts,
     pub(crate) drives: Arc<Drives>,
     /// The size of a segment of the log, in bytes.
@@ -245,17 +247,18 @@ impl Cluster {
             epoch,
             intact_since_epoch,
         };
-        let peers = self.first_worker_peers(initial_cluster, node);
-        let new_context = |(listener, worker)| WorkerClusterContext {
+        let peers = self.first_worker_peers(initial_cluster, node, settings.workers);
+        let new_context = |((listener, steering), worker)| WorkerClusterContext {
             peers: Peers { worker, send_budget: Arc::default(), ..peers.clone() },
             listener,
+            steering,
             facts: facts.clone(),
             drives: node.drives(),
             segment_bytes: report.segment_bytes,
             seeds: Arc::clone(&self.seeds),
             join_policy: Arc::clone(&self.join_policy),
         };
-        Ok(listeners.into_iter().zip(0..).map(new_context).collect())
+        Ok(listeners.into_iter().zip(Steering::for_workers(settings.workers)).zip(0..).map(new_context).collect())
     }
 
     /// Returns whether this node may skip a corrupt part of its log, because other replicas have the data.
@@ -287,7 +290,7 @@ impl Cluster {
         format!("node {} at {} in cluster {cluster} of {nodes}", self.me, self.address)
     }
 
-    fn first_worker_peers(&self, initial_cluster: InitialCluster, node: &Node) -> Peers {
+    fn first_worker_peers(&self, initial_cluster: InitialCluster, node: &Node, workers_count: u16) -> Peers {
         Peers {
             me: self.me,
             address: self.address.as_str().into(),
@@ -307,6 +310,7 @@ impl Cluster {
             zone: Arc::clone(&self.zone),
             compression: self.compression,
             worker: 0,
+            workers_count,
             send_budget: Arc::default(),
         }
     }

@@ -24,11 +24,12 @@ use peers::handshake::{
     send_handshake,
 };
 use peers::identity::Fingerprint;
+use peers::steering::SteeredListener;
 use peers::{Peers, feature_level};
 use replication::control::ClusterRequest;
 use serde_json::json;
 use telemetry::metrics::history::MetricHistory;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -61,8 +62,8 @@ impl PeerServer {
     }
 
     /// Accepts peer connections until the worker stops.
-    pub(crate) async fn accept(self: Rc<Self>, listener: TcpListener) {
-        self.unauthenticated.accept(&listener, |id, stream| Rc::clone(&self).serve(id, stream)).await;
+    pub(crate) async fn accept(self: Rc<Self>, listener: SteeredListener) {
+        self.unauthenticated.accept(listener, |id, stream| Rc::clone(&self).serve(id, stream)).await;
     }
 
     async fn serve(self: Rc<Self>, connection_id: u64, stream: TcpStream) -> io::Result<()> {

@@ -7,6 +7,7 @@ use node::health::events;
 use node::usage::transfer::UsageTransfer;
 use node::worker::{Worker, spawn_essential};
 use peers::neighbors::refresh_handshakes;
+use peers::steering::SteeredListener;
 use peers::{PeerConnectionPool, Peers};
 use telemetry::log;
 use telemetry::metrics::history::MetricHistory;
@@ -36,10 +37,10 @@ pub fn start_peer_tasks(
         start_control_plane(worker, &context);
         print_invitation(&context);
     }
-    let WorkerClusterContext { peers, listener, join_policy, .. } = context;
+    let WorkerClusterContext { peers, listener, steering, join_policy, .. } = context;
     let server = Rc::new(PeerServer::new(Rc::clone(worker), peers, join_policy, Arc::clone(history)));
     spawn_essential("peer connections", peer_connections.maintain());
-    spawn_essential("peer listener", server.accept(TcpListener::from_std(listener)?));
+    spawn_essential("peer listener", server.accept(SteeredListener::new(TcpListener::from_std(listener)?, steering)));
     Ok(())
 }
 

@@ -8,8 +8,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use peers::handshake::is_version_mismatch;
+use peers::steering::{ConnectionLoad, SteeredListener};
 use telemetry::task;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::task::AbortHandle;
 
 /// The unauthenticated connections. At the limit the oldest is closed, because a real peer authenticates immediately.
@@ -22,12 +23,13 @@ impl UnauthenticatedConnections {
     /// Accepts connections, and runs `serve` for each in its own task. `serve` also receives the connection's ID.
     pub(crate) async fn accept<F: Future<Output = io::Result<()>> + 'static>(
         self: &Rc<Self>,
-        listener: &TcpListener,
+        mut listener: SteeredListener,
         serve: impl Fn(u64, TcpStream) -> F,
     ) -> Infallible {
         let mut connection_id = 0;
+        let load = || ConnectionLoad { count: self.open.borrow().len(), count_max: UNAUTHENTICATED_MAX };
         loop {
-            match listener.accept().await {
+            match listener.accept(load).await {
                 Ok((stream, peer)) => {
                     connection_id += 1;
                     let (connections, serving) = (Rc::clone(self), serve(connection_id, stream));

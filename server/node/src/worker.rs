@@ -9,6 +9,7 @@ use std::task::Poll;
 
 use api::{ApiError, Code};
 use http::HeaderMap;
+use peers::steering::WorkerId;
 use telemetry::metrics::WorkerMetrics;
 use telemetry::process::EXIT_WORKER_FAILED;
 use telemetry::{log, task};
@@ -26,6 +27,10 @@ use crate::shutdown_phase::ShutdownPhase;
 
 /// The state that the connections of one worker share. It belongs to the worker's thread.
 pub struct Worker {
+    /// This worker's number, and the number of workers.
+    pub id: WorkerId,
+    /// True if shards run on the workers' threads, as they do with the inline driver.
+    pub runs_shards: bool,
     /// The protocol-independent services behind the API.
     pub services: Services,
     /// The metrics of this worker.

@@ -29,6 +29,7 @@ use super::address_hints;
 use super::frame::{self, PEER_TIMEOUT};
 use super::identity::{Fingerprint, Identity};
 use super::mtls::{ChannelBinding, PeerCertificates, attest, server_name, verify_attestation};
+use super::steering::{self, WorkerId};
 
 /// A bidirectional byte stream, with or without TLS.
 pub type Channel = Box<dyn Duplex>;
@@ -61,8 +62,8 @@ pub fn is_loopback(address: &str) -> bool {
 /// # Errors
 ///
 /// If the connection fails.
-pub(crate) async fn open_plaintext(address: &str) -> io::Result<Channel> {
-    let mut stream = connect(address).await?;
+pub(crate) async fn open_plaintext(address: &str, worker: Option<WorkerId>) -> io::Result<Channel> {
+    let mut stream = connect(address, worker).await?;
     stream.write_u8(PLAINTEXT_MARKER).await?;
     Ok(Box::new(stream))
 }
@@ -73,7 +74,7 @@ pub(crate) async fn open_plaintext(address: &str) -> io::Result<Channel> {
 ///
 /// If the connection or the TLS handshake fails.
 pub async fn open(address: &str, me: Option<&Identity>) -> io::Result<(Channel, Fingerprint)> {
-    start_tls(connect(address).await?, address, me).await
+    start_tls(connect(address, None).await?, address, me).await
 }
 
 /// Performs the TLS handshake with the node whose certificate, if a CA has issued it, must name `address`.
@@ -100,14 +101,24 @@ async fn start_tls(stream: TcpStream, address: &str, me: Option<&Identity>) -> i
 ///
 /// If the connection fails, or the other end has a different key.
 pub async fn open_to(address: &str, key: Fingerprint, me: Option<&Identity>) -> io::Result<Channel> {
-    let Some(hint) = address_hints::get(key) else { return open_via(address, address, key, me).await };
+    open_to_worker(address, key, me, None).await
+}
+
+/// Like [`open_to`], from a source port that selects `worker`.
+pub(crate) async fn open_to_worker(
+    address: &str,
+    key: Fingerprint,
+    me: Option<&Identity>,
+    worker: Option<WorkerId>,
+) -> io::Result<Channel> {
+    let Some(hint) = address_hints::get(key) else { return open_via(address, address, key, me, worker).await };
     let advertised = &hint.advertised;
     let by_hint = |route: Option<String>| async move {
         let route = route.filter(|route| route != address).ok_or(io::ErrorKind::NotFound)?;
         tokio::time::sleep(RECORDED_HEAD_START).await;
-        open_via(&route, advertised, key, me).await
+        open_via(&route, advertised, key, me, worker).await
     };
-    let by_recorded = Box::pin(open_via(address, address, key, me));
+    let by_recorded = Box::pin(open_via(address, address, key, me, worker));
     let by_advertised = Box::pin(by_hint(Some(advertised.clone())));
     let by_source = Box::pin(by_hint(hint.source_route()));
     first_success(by_recorded, Box::pin(first_success(by_advertised, by_source))).await
@@ -131,8 +142,14 @@ async fn first_success(
 }
 
 /// Connects to `route`, and checks that the other end is the node with this address and key.
-async fn open_via(route: &str, address: &str, key: Fingerprint, me: Option<&Identity>) -> io::Result<Channel> {
-    let (stream, peer_key) = start_tls(connect(route).await?, address, me).await?;
+async fn open_via(
+    route: &str,
+    address: &str,
+    key: Fingerprint,
+    me: Option<&Identity>,
+    worker: Option<WorkerId>,
+) -> io::Result<Channel> {
+    let (stream, peer_key) = start_tls(connect(route, worker).await?, address, me).await?;
     if peer_key != key {
         return Err(io::Error::other(format!(
             "the node at {address} has an unexpected key: it is a different node, or the connection is intercepted"
@@ -149,7 +166,7 @@ async fn open_via(route: &str, address: &str, key: Fingerprint, me: Option<&Iden
 pub async fn open_unverified(address: &str) -> io::Result<Channel> {
     let mut config = client_config(None, None).map_err(io::Error::other)?;
     Arc::make_mut(&mut config).alpn_protocols.clear();
-    let connecting = TlsConnector::from(config).connect(server_name(address), connect(address).await?);
+    let connecting = TlsConnector::from(config).connect(server_name(address), connect(address, None).await?);
     Ok(Box::new(with_handshake_timeout(connecting).await?))
 }
 
@@ -240,10 +257,10 @@ async fn with_handshake_timeout<T>(future: impl Future<Output = io::Result<T>>) 
 
 /// Connects to the first address of `address` that accepts. Each attempt has its own timeout, and the DNS look-up is
 /// limited only by the resolver's timeouts.
-async fn connect(address: &str) -> io::Result<TcpStream> {
+async fn connect(address: &str, worker: Option<WorkerId>) -> io::Result<TcpStream> {
     let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     for resolved in lookup_host(address).await? {
-        let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(resolved)).await;
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, steering::connect(resolved, worker)).await;
         match connected.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(stream) => return configure_socket(&stream).map(|()| stream),
             Err(error) => last_error = error,
@@ -431,9 +448,9 @@ mod tests {
             assert_eq!(&received, b"hello");
         }
         let accepting = async { accept(listener.accept().await.expect("a connection").0, &server).await };
-        let (accepted, _clear) = tokio::join!(accepting, open_plaintext(&address));
+        let (accepted, _clear) = tokio::join!(accepting, open_plaintext(&address, None));
         assert_eq!(accepted.expect("accepted").1, Caller::Local);
-        let sending = async { connect(&address).await.expect("opened").write_all(b"GET / HTTP/1.1").await };
+        let sending = async { connect(&address, None).await.expect("opened").write_all(b"GET / HTTP/1.1").await };
         let accepting = async { accept(listener.accept().await.expect("a connection").0, &server).await };
         assert!(tokio::join!(accepting, sending).0.is_err(), "neither TLS nor the plain-text marker");
     }

@@ -27,6 +27,7 @@ pub mod outbox;
 mod pool;
 mod protocol_version;
 pub mod restored_part;
+pub mod steering;
 pub mod traffic;
 
 use std::io;
@@ -53,6 +54,7 @@ use self::incarnation::{Incarnation, IncarnationCheck, Incarnations};
 use self::initial_cluster::InitialCluster;
 use self::outbox::{Outbox, SendBudget};
 pub use self::pool::PeerConnectionPool;
+use self::steering::WorkerId;
 use self::traffic::Traffic;
 
 /// A worker's view of its cluster.
@@ -95,6 +97,8 @@ pub struct Peers {
     pub compression: PeerCompression,
     /// The number of this worker.
     pub worker: u16,
+    /// The number of this node's workers.
+    pub workers_count: u16,
     /// The memory of this worker's outboxes.
     pub send_budget: Arc<SendBudget>,
 }
@@ -188,15 +192,19 @@ impl Peers {
         let node = find(&map, to)?;
         // Only the key shows which of two addresses leads to the node.
         let has_moved = address_hints::get(Fingerprint(node.key)).is_some_and(|hint| hint.advertised != node.address);
+        // Nodes are usually alike, so the worker with the same number runs the shard that receives the messages.
+        let worker = Some(WorkerId { index: self.worker, workers_count: self.workers_count });
         if self.allows_plaintext && channel::is_loopback(&node.address) && !has_moved {
-            let stream = channel::open_plaintext(&node.address).await?;
+            let stream = channel::open_plaintext(&node.address, worker).await?;
             match self.introduce(stream, &map, node, kind).await {
                 // The peer may require this node's key, as during the rolling restart that enables access tokens.
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
                 result => return result,
             }
         }
-        self.introduce(self.connect_to(node).await?, &map, node, kind).await
+        let stream =
+            channel::open_to_worker(&node.address, Fingerprint(node.key), Some(&self.identity), worker).await?;
+        self.introduce(stream, &map, node, kind).await
     }
 
     /// Performs the handshake on a new connection to `node`. A rejection has the kind `PermissionDenied`.

@@ -4,6 +4,7 @@ pub(crate) mod input_job;
 pub(crate) mod session;
 mod stream;
 pub(crate) mod wire;
+pub(crate) mod worker_hint;
 
 use std::rc::Rc;
 

@@ -21,6 +21,7 @@ use node::settings::ports::MONITORING_CONNECTIONS_RESERVE;
 use node::shutdown_phase::ShutdownPhase;
 use node::tls::{ClientTrust, Tls, TlsHandshake};
 use node::worker::Worker;
+use peers::steering::{ConnectionLoad, SteeredListener};
 use rustix::net::sockopt;
 use s2::server::HttpServer;
 use socket2::SockFilter;
@@ -103,9 +104,10 @@ impl ClientListener {
     }
 
     /// Accepts connections until the shutdown ends them. Then accepts the backlog and closes the socket.
-    pub(crate) async fn accept(&self, listener: TcpListener) {
+    pub(crate) async fn accept(&self, mut listener: SteeredListener) {
         let shutdown = &self.worker.services.shutdown;
-        while let Some(accepted) = shutdown.run_until(ShutdownPhase::Closing, listener.accept()).await {
+        let load = || ConnectionLoad { count: self.worker.connections.open_count(), count_max: self.connections_max };
+        while let Some(accepted) = shutdown.run_until(ShutdownPhase::Closing, listener.accept(load)).await {
             match accepted {
                 Ok((stream, peer)) => self.start_connection(stream, peer),
                 Err(error) => {
@@ -113,6 +115,10 @@ impl ClientListener {
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             }
+        }
+        let (listener, offered) = listener.finish().await;
+        for (stream, peer) in offered {
+            self.start_connection(stream, peer);
         }
         if let Err(error) = self.close(listener).await {
             tracing::debug!(%error, "listener did not close gracefully; connecting clients may be reset");

@@ -97,6 +97,8 @@ pub struct WorkerMetrics {
     pub connections_total: Counter,
     /// Connections rejected because the worker had `connections-max` open.
     pub connections_rejected_total: Counter,
+    /// Acknowledgements that advised a client to connect to another worker.
+    pub worker_hints_total: Counter,
     /// Failed accepts, caused by a lack of file descriptors or memory.
     pub accept_failures_total: Counter,
     /// Connections closed because the client neither sent nor read data for too long.
@@ -135,6 +137,7 @@ impl Default for WorkerMetrics {
             connections: Counter::default(),
             connections_total: Counter::default(),
             connections_rejected_total: Counter::default(),
+            worker_hints_total: Counter::default(),
             accept_failures_total: Counter::default(),
             connections_stalled_total: Counter::default(),
             connections_flooding_total: Counter::default(),

@@ -82,12 +82,13 @@ pub fn append_request(message: &Bytes) -> Result<AppendInput, ApiError> {
 
 /// Encodes an `AppendResponse`. `leader` is empty unless the batch was forwarded.
 #[must_use]
-pub fn append_response(ack: &AppendAck, leader: String) -> OutgoingMessage {
+pub fn append_response(ack: &AppendAck, leader: String, worker_hint: Option<v1::WorkerHint>) -> OutgoingMessage {
     OutgoingMessage::encode(&v1::AppendResponse {
         start: Some(ack.start.into()),
         end: Some(ack.end.into()),
         tail: Some(ack.tail.into()),
         leader,
+        worker_hint,
     })
 }
 

@@ -309,6 +309,8 @@ pub struct AppendResponse {
     pub tail: ::core::option::Option<Position>,
     #[prost(string, tag = "16")]
     pub leader: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "17")]
+    pub worker_hint: ::core::option::Option<WorkerHint>,
 }
 impl ::prost::Name for AppendResponse {
     const NAME: &'static str = "AppendResponse";
@@ -318,6 +320,23 @@ impl ::prost::Name for AppendResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/millrace.v1.AppendResponse".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WorkerHint {
+    #[prost(uint32, tag = "1")]
+    pub worker: u32,
+    #[prost(uint32, tag = "2")]
+    pub workers_count: u32,
+}
+impl ::prost::Name for WorkerHint {
+    const NAME: &'static str = "WorkerHint";
+    const PACKAGE: &'static str = "millrace.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "millrace.v1.WorkerHint".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/millrace.v1.WorkerHint".into()
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -41,6 +41,7 @@ use tokio::time::{Instant, Sleep};
 use super::input_job::{Input, InputJob};
 use super::stream::SessionStream;
 use super::wire::{AppendWire, DecodedInput, ack};
+use super::worker_hint::worker_hint;
 use crate::limits;
 use crate::request_body::RequestBody;
 
@@ -414,7 +415,10 @@ impl AppendSession {
                 metered_bytes,
             );
             let leader = || self.worker.services.shard_client.leader_hint(&self.stream.target);
-            self.wire.put_ack(&mut acks, &ack(&appended), reconnect_advised, leader);
+            // A session that pipelines its inputs does not wait for thread switches.
+            let is_lone = self.in_flight.is_empty() && acks.is_empty();
+            let worker = || is_lone.then(|| worker_hint(&self.worker, self.stream.target.group, metered_bytes))?;
+            self.wire.put_ack(&mut acks, &ack(&appended), reconnect_advised, leader, worker);
             if acks.len() >= ACKS_BYTES_MAX {
                 break;
             }

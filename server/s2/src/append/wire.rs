@@ -6,6 +6,7 @@ use std::task::{Context, Poll, ready};
 use api::compression::Compressor;
 use api::grpc::append::{self, AppendInput, Destination};
 use api::grpc::frame::{MESSAGE_BYTES_MAX, MessageDecoder};
+use api::grpc::v1::WorkerHint;
 use api::s2s::{self, Flags, FrameDecoder};
 use api::{ApiError, AppendAck, AppendConditions, Code, Compression, proto};
 use bytes::{Bytes, BytesMut};
@@ -133,13 +134,14 @@ impl AppendWire {
         }
     }
 
-    /// Encodes an ack into `out`. `leader` returns the leader hint, which only gRPC sends.
+    /// Encodes an ack into `out`. `leader` and `worker` return the hints, which only gRPC sends.
     pub(crate) fn put_ack(
         &self,
         out: &mut BytesMut,
         ack: &AppendAck,
         reconnect_advised: bool,
         leader: impl FnOnce() -> String,
+        worker: impl FnOnce() -> Option<WorkerHint>,
     ) {
         match self {
             Self::S2s(..) => {
@@ -149,7 +151,8 @@ impl AppendWire {
             }
             // gRPC signals a shutdown with GOAWAY instead of a flag. Acks are too small to compress.
             Self::Grpc(_) => {
-                let ack = append::append_response(ack, leader()).into_frame(&mut Compressor::new(Compression::None));
+                let ack = append::append_response(ack, leader(), worker())
+                    .into_frame(&mut Compressor::new(Compression::None));
                 out.extend_from_slice(&ack);
             }
         }

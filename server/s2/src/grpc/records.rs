@@ -8,7 +8,7 @@ use api::grpc::{basin_name, decode, v1};
 use api::query::ReadQuery;
 use api::{ApiError, Code, Compression, proto};
 use bytes::Bytes;
-use engine::event::{BasinInfo, Op, Reply, StreamSpec};
+use engine::event::{BasinInfo, Op, Reply, StreamSpec, Target};
 use model::grant::AccessTarget;
 use model::{Operation, StreamName};
 use node::audit;
@@ -26,6 +26,7 @@ use super::body::GrpcBodyState;
 use super::status::CallError;
 use super::{CallOutput, GrpcCall};
 use crate::append::wire::ack;
+use crate::append::worker_hint::worker_hint;
 use crate::append::{AppendRequestOptions, append_batch, should_create_stream, stream_config_header};
 use crate::read::wire::ReadWire;
 use crate::read::{OpenedRead, UnaryRead, open_read, read_unary_batch, start_session};
@@ -51,9 +52,12 @@ impl GrpcCall<'_> {
         let (access, basin) = self.authorize_call(&APPEND_OPERATIONS, &destination.basin, Some(&name))?;
         let options = AppendRequestOptions::from_headers(self.headers(), &access)?;
         let options = options.for_grpc(destination.stream_id, writer)?;
+        let metered_bytes = batch.metered_bytes().into();
         let appended = append_batch(self.worker, self.connection, &basin, &name, &options, batch, conditions).await?;
-        let leader = self.leader_hint(&basin, name, destination.stream_id);
-        Ok(CallOutput::Message(append_response(&ack(&appended), leader), None))
+        let target = self.recent_target(&basin, name, destination.stream_id);
+        let leader = services.shard_client.leader_hint(&target);
+        let worker = worker_hint(self.worker, target.group, metered_bytes);
+        Ok(CallOutput::Message(append_response(&ack(&appended), leader, worker), None))
     }
 
     /// Starts an append session. The response starts immediately; the first message names the basin and the stream.
@@ -98,7 +102,7 @@ impl GrpcCall<'_> {
         let name = self.full_stream_name(&request.stream)?;
         let (access, basin) = self.authorize_call(&[Operation::CheckTail], &request.basin, Some(&name))?;
         let tail = self.caller_with(&access).check_tail(&basin, name.clone(), is_routed(self.headers())).await?;
-        let leader = self.leader_hint(&basin, name, 0);
+        let leader = self.worker.services.shard_client.leader_hint(&self.recent_target(&basin, name, 0));
         Ok(CallOutput::from_message(&v1::CheckTailResponse { tail: Some(tail.into()), leader }))
     }
 
@@ -143,14 +147,10 @@ impl GrpcCall<'_> {
         peers.map(|peers| peers.initial_cluster.cluster.to_string()).unwrap_or_default()
     }
 
-    /// Returns the hint for a stream that this worker has just reached. `stream_id` is its public ID, or 0.
-    fn leader_hint(&self, basin: &BasinInfo, name: StreamName, stream_id: u64) -> String {
-        let (client, router) = (&self.worker.services.shard_client, &self.worker.services.router);
-        if !client.has_peers() {
-            return String::new();
-        }
-        let target = router.target(basin, name);
-        client.leader_hint(&client.cached_stream(&target, stream_id).map_or(target, |stream| stream.target))
+    /// Returns the target of a stream that this worker has just reached. `stream_id` is its public ID, or 0.
+    fn recent_target(&self, basin: &BasinInfo, name: StreamName, stream_id: u64) -> Target {
+        let target = self.worker.services.router.target(basin, name);
+        self.worker.services.shard_client.cached_stream(&target, stream_id).map_or(target, |stream| stream.target)
     }
 
     /// Returns the settings with which `Locate` creates a missing stream, if the basin and the client allow that.

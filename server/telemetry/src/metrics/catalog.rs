@@ -96,6 +96,8 @@ catalog! {
         "Client connections accepted since start-up.";
     CONNECTIONS_REJECTED_TOTAL: Counter "millrace_connections_rejected_total" []
         "Client connections rejected because the worker had reached connections-max.";
+    WORKER_HINTS_TOTAL: Counter "millrace_worker_hints_total" []
+        "Acknowledgements that advised a gRPC client to connect to the worker of its stream's shard.";
     CONNECTIONS_STALLED_TOTAL: Counter "millrace_connections_stalled_total" []
         "Client connections closed because the client neither sent nor read data for too long.";
     CONNECTIONS_FLOODING_TOTAL: Counter "millrace_connections_flooding_total" []

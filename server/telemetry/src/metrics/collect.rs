@@ -46,6 +46,7 @@ pub fn workers(page: &mut MetricsPage<'_>, workers: &[Arc<WorkerMetrics>]) -> fm
     page.single(&catalog::CONNECTIONS, sum(workers, |w| &w.connections))?;
     page.single(&catalog::CONNECTIONS_TOTAL, sum(workers, |w| &w.connections_total))?;
     page.single(&catalog::CONNECTIONS_REJECTED_TOTAL, sum(workers, |w| &w.connections_rejected_total))?;
+    page.single(&catalog::WORKER_HINTS_TOTAL, sum(workers, |w| &w.worker_hints_total))?;
     page.single(&catalog::CONNECTIONS_STALLED_TOTAL, sum(workers, |w| &w.connections_stalled_total))?;
     page.single(&catalog::CONNECTIONS_FLOODING_TOTAL, sum(workers, |w| &w.connections_flooding_total))?;
     page.single(&catalog::CONNECTIONS_EVICTED_TOTAL, sum(workers, |w| &w.connections_evicted_total))?;
