@@ -32,6 +32,11 @@ class Relay:
         # Connections are numbered. Those below these numbers have the fault.
         self._accepted = self._dropping_below = self._silent_below = 0
 
+    @property
+    def connections_count(self):
+        """The number of connections so far."""
+        return self._accepted
+
     def drop_responses(self):
         """Closes each open connection at its next response."""
         self._dropping_below = self._accepted

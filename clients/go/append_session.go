@@ -30,7 +30,7 @@ type appendSession struct {
 	// The number of the producer's batches that this session has sent.
 	inFlight int
 	hasSent  bool
-	// True if the session ends once its batches are acknowledged, because the leader is another node.
+	// True if the session ends once its batches are acknowledged, to move to the leader or its worker.
 	isLeaving bool
 }
 
@@ -161,7 +161,8 @@ func (s *appendSession) receiveAcks(retries *retrier) (int, error) {
 		}
 		retries.recordProgress()
 		s.attempt.recordLeader(response.Leader)
-		shouldLeave := response.Leader != "" && s.attempt.canMoveToLeader()
+		canMoveToWorker := s.attempt.recordWorker(response.WorkerHint)
+		shouldLeave := canMoveToWorker || response.Leader != "" && s.attempt.canMoveToLeader()
 		if !s.acknowledge(&response, shouldLeave) {
 			return acks, status.Error(codes.DataLoss, "the server acknowledged a batch that was not sent")
 		}

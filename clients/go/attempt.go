@@ -35,7 +35,8 @@ func (r *route) begin(ctx context.Context) (*attempt, *Error) {
 	if isLeader {
 		pairs = append(pairs, "millrace-routed", "1")
 	}
-	conn, failure := picked.pool.acquire()
+	preferred, _ := r.worker.Load().(worker)
+	conn, failure := picked.pool.acquire(preferred)
 	if failure != nil {
 		return nil, failure
 	}

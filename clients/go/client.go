@@ -91,7 +91,7 @@ func New(config Config) (*Client, error) {
 	for _, address := range addresses {
 		endpoint := client.nodes.add(address, true)
 		// This checks the options.
-		conn, failure := endpoint.pool.acquire()
+		conn, failure := endpoint.pool.acquire(worker{})
 		if failure != nil {
 			client.Close()
 			return nil, failure

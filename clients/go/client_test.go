@@ -25,6 +25,7 @@ type scriptedServer struct {
 	millracepb.UnimplementedRecordServiceServer
 	millracepb.UnimplementedSubscriptionServiceServer
 	clusterID, leader string
+	workerHint        *millracepb.WorkerHint
 	options           []grpc.ServerOption
 	locates           atomic.Uint64
 	// Each append takes a value from it, unless it is nil.
@@ -68,7 +69,7 @@ func (s *scriptedServer) Append(
 	if s.requests = append(s.requests, request); len(s.requests) <= len(s.script) {
 		return &millracepb.AppendResponse{}, s.script[len(s.requests)-1]
 	}
-	return &millracepb.AppendResponse{}, nil
+	return &millracepb.AppendResponse{WorkerHint: s.workerHint}, nil
 }
 
 func (s *scriptedServer) AppendSession(call millracepb.RecordService_AppendSessionServer) error {
@@ -276,11 +277,11 @@ func TestTokenWithANewlineIsInvalid(t *testing.T) {
 
 func TestPoolOpensAnotherConnectionWhenOneIsFullOrRetired(t *testing.T) {
 	pool := (&scriptedServer{}).stream(t).route.client.nodes.all[0].pool
-	first, _ := pool.acquire()
+	first, _ := pool.acquire(worker{})
 	first.calls.Add(callsMax - 1)
-	second, _ := pool.acquire()
+	second, _ := pool.acquire(worker{})
 	pool.retire()
-	third, _ := pool.acquire()
+	third, _ := pool.acquire(worker{})
 	if second == first || third == second || len(pool.open) != 3 {
 		t.Errorf("%d connections are open", len(pool.open))
 	}

@@ -23,6 +23,8 @@ const (
 // A connection is one HTTP/2 connection. gRPC cannot be made to leave a silent one, so each has its own ClientConn.
 type connection struct {
 	*grpc.ClientConn
+	// The worker that the source port selects, or the zero value for a connection that all streams share.
+	worker                   worker
 	sentBytes, receivedBytes atomic.Int64
 	calls                    atomic.Int64
 	// True if the TLS handshake has failed for a reason that a retry does not change.
@@ -43,26 +45,36 @@ type pool struct {
 }
 
 // acquire returns a connection for one call, which must release it. It does not wait for the network.
-func (p *pool) acquire() (*connection, *Error) {
+func (p *pool) acquire(preferred worker) (*connection, *Error) {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
 	if p.isClosed {
 		return nil, localError(ErrClosed, "the client is closed")
 	}
-	for _, conn := range p.open {
-		if !conn.isRetired && conn.calls.Load() < callsMax {
-			conn.calls.Add(1)
-			return conn, nil
+	for _, to := range []worker{preferred, {}} {
+		for _, conn := range p.open {
+			if conn.canServe(to) {
+				conn.calls.Add(1)
+				return conn, nil
+			}
 		}
 	}
-	conn := &connection{}
-	security := grpc.WithTransportCredentials(countingCredentials{p.security, conn})
-	clientConn, err := grpc.NewClient("passthrough:///"+p.address, append([]grpc.DialOption{security}, p.options...)...)
+	conn, failure := p.add(worker{})
+	if failure == nil {
+		conn.calls.Add(1)
+	}
+	return conn, failure
+}
+
+// add creates a connection. The application's options take precedence over these. The caller holds the mutex.
+func (p *pool) add(to worker, options ...grpc.DialOption) (*connection, *Error) {
+	conn := &connection{worker: to}
+	options = append(options, grpc.WithTransportCredentials(countingCredentials{p.security, conn}))
+	clientConn, err := grpc.NewClient("passthrough:///"+p.address, append(options, p.options...)...)
 	if err != nil {
 		return nil, localError(ErrInvalid, "endpoint %s: %v", p.address, err)
 	}
 	conn.ClientConn = clientConn
-	conn.calls.Add(1)
 	p.open = append(p.open, conn)
 	return conn, nil
 }

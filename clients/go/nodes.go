@@ -76,6 +76,13 @@ func (s *nodeSet) pick(leader string) (picked *node, isLeader bool) {
 	return picked, false
 }
 
+// isSingleServer reports whether the located streams belong to no cluster.
+func (s *nodeSet) isSingleServer() bool {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	return s.clusterID == ""
+}
+
 // learn records the cluster and the nodes that a response to Locate names.
 func (s *nodeSet) learn(location *millracepb.LocateResponse) {
 	s.mutex.Lock()
@@ -164,7 +171,7 @@ func (s *nodeSet) probe(probed *node) {
 
 // ping returns the ID of the node's cluster. It sends no credentials.
 func (s *nodeSet) ping(probed *node) (string, error) {
-	conn, failure := probed.pool.acquire()
+	conn, failure := probed.pool.acquire(worker{})
 	if failure != nil {
 		return "", failure
 	}

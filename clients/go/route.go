@@ -23,6 +23,8 @@ type route struct {
 	client        *Client
 	encryptionKey string
 	leader        atomic.Pointer[string]
+	// The worker that ran the stream's shard at the last hint.
+	worker atomic.Value
 }
 
 func (r *route) setLeader(address string) {
@@ -87,6 +89,9 @@ func (r *route) callOnce(
 	switch response := response.(type) {
 	case *millracepb.LocateResponse:
 		r.setLeader(response.Leader)
+	case *millracepb.AppendResponse:
+		a.recordLeader(response.Leader)
+		a.recordWorker(response.WorkerHint)
 	case interface{ GetLeader() string }:
 		a.recordLeader(response.GetLeader())
 	}

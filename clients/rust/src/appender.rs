@@ -104,6 +104,7 @@ impl ActiveWriter {
         let response = attempts.watchdog().guard(call).await?;
         attempts.record_progress();
         attempts.record_leader(&response.leader);
+        attempts.record_worker(response.worker_hint);
         self.window.acknowledge(&response)
     }
 }

@@ -14,9 +14,11 @@ use crate::config::Token;
 use crate::connection::OpenConnection;
 use crate::error::{Error, ErrorKind, OUTCOME_UNKNOWN, Outcome, Result};
 use crate::node::Node;
+use crate::proto::WorkerHint;
 use crate::retry_log::RetryLog;
 use crate::router::{Route, Router};
 use crate::runtime::lock;
+use crate::steering;
 use crate::watchdog::{Transfer, Watchdog};
 
 /// Whether a call may be repeated. Each method of `millrace.v1` declares its `idempotency_level`.
@@ -137,17 +139,22 @@ impl Attempts {
     /// Starts an attempt. It connects first, so that a timeout of the attempt implies that the request was sent.
     pub(crate) async fn connect(&mut self) -> Result<Channel> {
         let mut headers = self.caller.headers.clone();
-        let node = {
+        let (node, worker) = {
             let route = lock(&self.caller.route);
             let node = self.caller.router.choose(&route, &mut self.tried);
             if route.is_led_by(&node) {
                 headers.insert("millrace-routed", HeaderValue::from_static("1"));
             }
-            node
+            (node, route.worker)
         };
         self.node = Some(Arc::clone(&node));
+        let channel = Channel::new(vec![Arc::clone(&node)], Arc::clone(&self.caller.token), headers);
+        if let Some(steered) = worker.and_then(|worker| node.pool.steered(worker)) {
+            self.connection = Arc::downgrade(&steered);
+            return Ok(channel.preferring(&steered));
+        }
         self.connection = Arc::downgrade(&node.pool.connection().await?);
-        Ok(Channel::new(vec![node], Arc::clone(&self.caller.token), headers))
+        Ok(channel)
     }
 
     /// Records that the current attempt has received a successful response.
@@ -169,6 +176,22 @@ impl Attempts {
             // A configured endpoint is not recorded, because it may be a load balancer.
             route.leader = Some(Arc::clone(node));
         }
+    }
+
+    /// Records the `worker_hint` of an acknowledgement, and starts to connect to that worker. Returns true if a new
+    /// attempt would use that connection instead of the current one.
+    pub(crate) fn record_worker(&self, hint: Option<WorkerHint>) -> bool {
+        let (Some(worker), Some(node)) = (hint, &self.node) else { return false };
+        let mut route = lock(&self.caller.route);
+        // Behind a load balancer, another connection could lead to another node.
+        let is_direct = route.is_led_by(node) || route.cluster_id.as_deref() == Some("");
+        if !is_direct || !self.caller.router.is_routing {
+            return false;
+        }
+        route.worker = Some(worker);
+        steering::connect_if_due(node, worker);
+        // If it is the current connection, NAT has changed its port or the server has refused to move it.
+        node.pool.steered(worker).is_some_and(|steered| Arc::as_ptr(&steered) != self.connection.as_ptr())
     }
 
     /// Returns true if a new attempt would go to the leader instead of the current node.

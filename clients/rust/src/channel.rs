@@ -1,6 +1,6 @@
 //! Authenticated requests, for tonic's generated clients and for plain HTTP.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
@@ -13,7 +13,7 @@ use tonic::body::Body;
 use tonic::codegen::Service;
 
 use crate::config::{ConfigError, Token};
-use crate::connection::Connection;
+use crate::connection::{Connection, OpenConnection};
 use crate::error::{Error, Result};
 use crate::node::Node;
 
@@ -27,15 +27,24 @@ pub struct Channel {
     nodes: Vec<Arc<Node>>,
     token: Arc<Token>,
     headers: HeaderMap,
+    /// A connection to the first node, which is used for as long as it is open.
+    preferred: Weak<OpenConnection>,
 }
 
 impl Channel {
     pub(crate) const fn new(nodes: Vec<Arc<Node>>, token: Arc<Token>, headers: HeaderMap) -> Self {
-        Self { nodes, token, headers }
+        Self { nodes, token, headers, preferred: Weak::new() }
+    }
+
+    pub(crate) fn preferring(self, connection: &Connection) -> Self {
+        Self { preferred: Arc::downgrade(connection), ..self }
     }
 
     /// Tries each node once, starting with those that are up. Returns the first error if none can be reached.
     pub(crate) async fn connect(&self) -> Result<(Arc<Node>, Connection)> {
+        if let Some(connection) = self.preferred.upgrade().filter(|connection| !connection.is_closed()) {
+            return Ok((Arc::clone(&self.nodes[0]), connection));
+        }
         let mut nodes = self.nodes.clone();
         nodes.sort_by_cached_key(|node| node.down_since());
         let mut first_error = None;

@@ -13,6 +13,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
@@ -20,6 +21,7 @@ use tonic::body::Body;
 
 use crate::config::Address;
 use crate::error::{Error, Outcome, Result};
+use crate::proto::WorkerHint;
 use crate::runtime::lock;
 use crate::socket::{CountingSocket, Traffic};
 
@@ -32,19 +34,47 @@ pub(crate) struct OpenConnection {
     pub(crate) traffic: Arc<Traffic>,
 }
 
+impl OpenConnection {
+    pub(crate) fn is_closed(&self) -> bool {
+        self.sender.is_closed()
+    }
+}
+
+/// The connection to one worker of a node. See [`steering`](crate::steering).
+#[derive(Debug)]
+struct SteeredConnection {
+    worker: WorkerHint,
+    started_at: Instant,
+    /// `None` until it has been opened.
+    connection: Option<Connection>,
+}
+
+impl SteeredConnection {
+    fn open(&self) -> Option<&Connection> {
+        self.connection.as_ref().filter(|connection| !connection.is_closed())
+    }
+}
+
 /// The connections to one node. Another is opened whenever all have [`REQUESTS_MAX`] requests.
 #[derive(Debug)]
 pub(crate) struct Pool {
     pub(crate) address: Address,
     tls: Option<Arc<ClientConfig>>,
     open: Mutex<Vec<Connection>>,
+    steered: Mutex<Vec<SteeredConnection>>,
     /// Held while connecting, so that concurrent requests share the new connection.
     connecting: tokio::sync::Mutex<()>,
 }
 
 impl Pool {
     pub(crate) fn new(address: Address, tls: Option<Arc<ClientConfig>>) -> Self {
-        Self { address, tls, open: Mutex::default(), connecting: tokio::sync::Mutex::default() }
+        Self {
+            address,
+            tls,
+            open: Mutex::default(),
+            steered: Mutex::default(),
+            connecting: tokio::sync::Mutex::default(),
+        }
     }
 
     /// Returns a connection that has room for a request. The host is resolved for each new connection.
@@ -60,6 +90,32 @@ impl Pool {
     /// Makes later requests use new connections. Requests in progress continue.
     pub(crate) fn clear(&self) {
         lock(&self.open).clear();
+        lock(&self.steered).clear();
+    }
+
+    /// Returns the connection to `worker`, if it is open and has room for a request.
+    pub(crate) fn steered(&self, worker: WorkerHint) -> Option<Connection> {
+        let steered = lock(&self.steered);
+        let connection = steered.iter().find(|steered| steered.worker == worker)?.open()?;
+        (Arc::strong_count(connection) <= REQUESTS_MAX).then(|| Arc::clone(connection))
+    }
+
+    /// Returns true if the caller should connect to `worker`, and then call [`Self::finish_steering`].
+    pub(crate) fn start_steering(&self, worker: WorkerHint) -> bool {
+        let mut steered = lock(&self.steered);
+        steered.retain(|steered| steered.open().is_some() || steered.started_at.elapsed() < STEERING_INTERVAL);
+        let is_valid = worker.worker < worker.workers_count && worker.workers_count <= WORKERS_MAX;
+        let is_due = is_valid && steered.len() < STEERED_MAX && steered.iter().all(|steered| steered.worker != worker);
+        if is_due {
+            steered.push(SteeredConnection { worker, started_at: Instant::now(), connection: None });
+        }
+        is_due
+    }
+
+    pub(crate) fn finish_steering(&self, worker: WorkerHint, connection: Connection) {
+        if let Some(steered) = lock(&self.steered).iter_mut().find(|steered| steered.worker == worker) {
+            steered.connection = Some(connection);
+        }
     }
 
     /// Sends `request` at most once. The caller must keep the connection while it reads the response.
@@ -98,7 +154,7 @@ impl Pool {
 
     fn find_open(&self) -> Option<Connection> {
         let mut open = lock(&self.open);
-        open.retain(|connection| !connection.sender.is_closed());
+        open.retain(|connection| !connection.is_closed());
         open.iter().find(|connection| Arc::strong_count(connection) <= REQUESTS_MAX).cloned()
     }
 
@@ -107,14 +163,15 @@ impl Pool {
         if let Some(connection) = self.find_open() {
             return Ok(connection);
         }
-        let connection = self.open_new().await?;
+        let connection = self.open_new(None).await?;
         lock(&self.open).push(Arc::clone(&connection));
         Ok(connection)
     }
 
-    async fn open_new(&self) -> io::Result<Connection> {
+    /// Opens a connection that the pool does not contain yet.
+    pub(crate) async fn open_new(&self, worker: Option<WorkerHint>) -> io::Result<Connection> {
         let host = self.address.host();
-        let socket = CountingSocket::connect(host, self.address.port).await?;
+        let socket = CountingSocket::connect(host, self.address.port, worker).await?;
         let traffic = Arc::clone(&socket.traffic);
         let Some(tls) = &self.tls else { return handshake(socket, traffic).await };
         let name = ServerName::try_from(host.to_owned());
@@ -142,9 +199,29 @@ async fn handshake(
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of concurrent requests that RFC 9113 advises every server and proxy to allow.
 const REQUESTS_MAX: usize = 100;
+/// The number of workers of one node to which a client opens connections. Other streams use the shared ones.
+const STEERED_MAX: usize = 16;
+/// The least time between two attempts to connect to the same worker.
+const STEERING_INTERVAL: Duration = Duration::from_secs(10);
+/// No server has more workers. This bounds the search for a port.
+const WORKERS_MAX: u32 = 1024;
 /// The most that one reader or subscription buffers.
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 /// Covers the windows of all requests, so that slow readers cannot block acknowledgements.
 const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 /// The largest frame that the server may send. The default is only 16 KiB.
 const FRAME_BYTES_MAX: u32 = 1 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pool_steers_once_to_each_valid_worker_up_to_its_limit() {
+        let pool = Pool::new(Address::parse("a:1", false).unwrap(), None);
+        let start = |worker, workers_count| pool.start_steering(WorkerHint { worker, workers_count });
+        assert!(!start(0, 0) && !start(8, 8) && !start(0, u32::MAX));
+        assert!(start(0, 64) && !start(0, 64));
+        assert_eq!((1..64).filter(|worker| start(*worker, 64)).count(), STEERED_MAX - 1);
+    }
+}

@@ -22,6 +22,7 @@ mod retry_log;
 mod router;
 mod runtime;
 mod socket;
+mod steering;
 mod stream;
 mod subscription;
 mod target;

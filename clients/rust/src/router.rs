@@ -17,7 +17,7 @@ use crate::config::{Address, Token};
 use crate::connection::Pool;
 use crate::node::Node;
 use crate::proto::record_service_client::RecordServiceClient;
-use crate::proto::{LocateResponse, PingRequest, PingResponse};
+use crate::proto::{LocateResponse, PingRequest, PingResponse, WorkerHint};
 use crate::runtime::lock;
 
 /// The nodes that a client knows.
@@ -40,6 +40,8 @@ pub(crate) struct Route {
     /// `None` until the stream has been located.
     pub(crate) cluster_id: Option<String>,
     pub(crate) leader: Option<Arc<Node>>,
+    /// The worker that ran the stream's shard at the last hint.
+    pub(crate) worker: Option<WorkerHint>,
     replicas: Vec<Arc<Node>>,
 }
 
@@ -67,7 +69,7 @@ impl Router {
     pub(crate) fn route(&self, location: &LocateResponse) -> Route {
         let node = |address: &String| self.node(address, &location.cluster_id);
         let replicas = location.replicas.iter().take(REPLICAS_MAX).filter_map(node).collect();
-        Route { cluster_id: Some(location.cluster_id.clone()), leader: node(&location.leader), replicas }
+        Route { cluster_id: Some(location.cluster_id.clone()), leader: node(&location.leader), worker: None, replicas }
     }
 
     /// Replaces the leader of `route` with the one at `address`.

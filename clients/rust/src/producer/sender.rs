@@ -143,7 +143,7 @@ impl Sender {
         }
     }
 
-    /// Completes the oldest batch. Returns true if the session should drain and move to the leader.
+    /// Completes the oldest batch. Returns true if the session should drain and move to the leader or its worker.
     fn acknowledge(&mut self, response: &AppendResponse) -> Result<bool> {
         let ack = self.window.acknowledge(response)?;
         self.tail_seen_at = Instant::now();
@@ -152,7 +152,8 @@ impl Sender {
         }
         self.attempts.record_progress();
         self.attempts.record_leader(&response.leader);
-        Ok(!response.leader.is_empty() && self.attempts.can_move_to_leader())
+        let can_move_to_worker = self.attempts.record_worker(response.worker_hint);
+        Ok(can_move_to_worker || (!response.leader.is_empty() && self.attempts.can_move_to_leader()))
     }
 }
 
