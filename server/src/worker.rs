@@ -3,6 +3,7 @@
 //! This module builds the worker's state, spawns its background tasks and follows the shutdown phases. No other thread
 //! accesses a worker's connections or requests.
 
+mod busy_poll;
 mod listen;
 pub(crate) mod reload;
 pub(crate) mod shard_task;
@@ -54,6 +55,7 @@ use tokio::net::TcpListener;
 use tokio::runtime::LocalOptions;
 use tokio::sync::watch;
 
+use self::busy_poll::BusyPoll;
 use self::listen::{ClientListener, PortApi};
 use crate::compaction::{self, MapMemory};
 use crate::ports::{Socket, WorkerSockets};
@@ -105,15 +107,24 @@ pub(crate) struct WorkerConfig {
 /// Fails if the runtime cannot be created or the listener cannot be registered with it.
 pub(crate) fn run(config: WorkerConfig, settings: &Settings) -> std::io::Result<()> {
     let affinity = settings.pin_threads.then(Affinity::current).flatten();
+    let poll_time = Duration::from_micros(settings.busy_poll_us.into());
+    let busy_poll = Arc::new(BusyPoll::new(poll_time, Arc::clone(&config.metrics)));
+    let hook = Arc::clone(&busy_poll);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         // Threads for blocking work must not compete for this thread's CPU.
         .on_thread_start(move || affinity.iter().for_each(Affinity::restore))
+        .on_thread_park(move || hook.before_sleep())
         .build_local(LocalOptions::default())?;
-    runtime.block_on(stalls::measure("worker", Box::pin(serve(config, settings, affinity))))
+    runtime.block_on(stalls::measure("worker", Box::pin(serve(config, settings, affinity, busy_poll))))
 }
 
-async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affinity>) -> std::io::Result<()> {
+async fn serve(
+    config: WorkerConfig,
+    settings: &Settings,
+    affinity: Option<Affinity>,
+    busy_poll: Arc<BusyPoll>,
+) -> std::io::Result<()> {
     let WorkerConfig {
         sockets,
         steering,
@@ -212,6 +223,8 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
     let monitor = Rc::clone(&worker.connections);
     spawn_essential("send scheduler", async move { monitor.send_scheduler.run().await });
     watch_tokens(&worker);
+    let shard_client = worker.services.shard_client.clone();
+    worker.spawn_isolated("busy poll", async move { busy_poll.run(&shard_client).await });
     // In a cluster, startup may wait for other nodes. A shutdown during that wait follows the normal path.
     let mut stopped = phase.clone();
     let should_serve = tokio::select! {

@@ -56,6 +56,7 @@ struct ShardClientState {
     /// Tasks that found a shard queue full.
     queue_waiters: RefCell<Vec<Waker>>,
     next_session_number: Cell<u64>,
+    local_requests_count: Cell<u64>,
     /// Connections to the other nodes, in a cluster.
     peer_connections: Option<Rc<PeerConnectionPool>>,
     router: Router,
@@ -274,6 +275,7 @@ impl ShardClient {
             pump: RefCell::default(),
             queue_waiters: RefCell::default(),
             next_session_number: Cell::new(0),
+            local_requests_count: Cell::new(0),
             peer_connections,
             router: router.clone(),
             hints: LocationCache::default(),
@@ -394,6 +396,7 @@ impl ShardClient {
         };
         match sent {
             Ok(()) => {
+                self.0.local_requests_count.update(|count| count + 1);
                 self.wake_pump();
                 Ok(PendingReply { client: self.clone(), token, destination, is_complete: false, change: None })
             }
@@ -402,6 +405,12 @@ impl ShardClient {
                 Err(op)
             }
         }
+    }
+
+    /// Returns the number of requests that this worker has sent to local shards.
+    #[must_use]
+    pub fn local_requests_count(&self) -> u64 {
+        self.0.local_requests_count.get()
     }
 
     /// Like `send_local`, but waits for space in the shard queue.

@@ -91,6 +91,8 @@ pub struct WorkerMetrics {
     /// Rate limit counters by scope and kind.
     rate_limited_total: ByLimit,
     rate_limit_waits_total: ByLimit,
+    /// Acknowledged appends of all protocols.
+    pub appends_total: Counter,
     /// Open client connections.
     pub connections: Counter,
     /// Client connections accepted since start-up.
@@ -134,6 +136,7 @@ impl Default for WorkerMetrics {
             poll_times: Histogram::default(),
             rate_limited_total: Default::default(),
             rate_limit_waits_total: Default::default(),
+            appends_total: Counter::default(),
             connections: Counter::default(),
             connections_total: Counter::default(),
             connections_rejected_total: Counter::default(),
@@ -182,6 +185,7 @@ impl WorkerMetrics {
 
     /// Records the stage latencies of an append that is acknowledged at `now_us`.
     pub fn record_append(&self, appended: &Appended, now_us: u64) {
+        self.appends_total.add(1);
         let t = appended.times;
         let stages = [
             t.admitted_us.saturating_sub(t.arrived_us),
