@@ -251,7 +251,7 @@ impl AuthorizedClient<'_> {
                 Err(Failure::Unavailable(Unavailable::NotLeader))
                     if wait.should_retry(tokio::time::Instant::now(), is_follow) =>
                 {
-                    tokio::time::sleep(ELECTION_RETRY_INTERVAL).await;
+                    tokio::time::sleep(wait.retry_delay()).await;
                 }
                 result => return result,
             }
@@ -623,7 +623,5 @@ impl ReplySlots {
 const RETRY_AFTER_MS: u32 = 50;
 /// Time that a request waits for a leader.
 pub const ELECTION_TIME_MAX: Duration = Duration::from_secs(3);
-/// Interval between the retries of a request that waits for a leader.
-pub const ELECTION_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Retry interval for a full shard queue when no replies arrive.
 const QUEUE_RETRY_INTERVAL: Duration = Duration::from_millis(2);

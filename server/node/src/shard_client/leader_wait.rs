@@ -1,4 +1,7 @@
-//! The time limit for retrying a request while its group has no reachable leader.
+//! The backoff and the time limit for retrying a request while its group has no reachable leader.
+//!
+//! A leadership transfer takes a few milliseconds, and an election after a failure takes hundreds. The delay therefore
+//! starts small and doubles.
 //!
 //! A follow gets no reply while its stream is idle, so no reply shows that a leader has accepted it.
 //! Instead, a follow that stayed open for a while counts as accepted, and the next leader change gets the full limit.
@@ -29,12 +32,21 @@ impl LeaderWait {
         now - first < self.limit
     }
 
+    /// Returns the pause before the retry of the latest rejected request.
+    #[must_use]
+    pub fn retry_delay(&self) -> Duration {
+        let waited = self.rejected.map_or(Duration::ZERO, |(first, latest)| latest - first);
+        waited.clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX)
+    }
+
     /// Records that a leader has replied.
     pub const fn reset(&mut self) {
         self.rejected = None;
     }
 }
 
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(20);
 /// A node that is not the leader rejects a follow within one round trip.
 const FOLLOW_ACCEPTED_AFTER: Duration = Duration::from_secs(1);
 
@@ -46,6 +58,17 @@ mod tests {
     fn first_unretried_ms(is_follow: bool, rejections_ms: impl IntoIterator<Item = u64>) -> Option<u64> {
         let (start, mut wait) = (Instant::now(), LeaderWait::new(Duration::from_secs(3)));
         rejections_ms.into_iter().find(|ms| !wait.should_retry(start + Duration::from_millis(*ms), is_follow))
+    }
+
+    #[test]
+    fn retries_come_early_enough_for_a_transfer_and_slow_down_for_an_election() {
+        let (mut now, mut wait) = (Instant::now(), LeaderWait::new(Duration::from_secs(3)));
+        let delays_ms = [(); 8].map(|()| {
+            assert!(wait.should_retry(now, false));
+            now += wait.retry_delay();
+            wait.retry_delay().as_millis()
+        });
+        assert_eq!(delays_ms, [1, 1, 2, 4, 8, 16, 20, 20]);
     }
 
     #[test]

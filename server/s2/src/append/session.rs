@@ -31,7 +31,8 @@ use node::memory::{Charge, MemoryCategory};
 use node::rate_limit::LimitKeys;
 use node::rate_limit::append_throttle::AppendThrottle;
 use node::session::SessionSlot;
-use node::shard_client::{ELECTION_RETRY_INTERVAL, ELECTION_TIME_MAX, PendingReply, SubmitError, unexpected_reply};
+use node::shard_client::leader_wait::LeaderWait;
+use node::shard_client::{ELECTION_TIME_MAX, PendingReply, SubmitError, unexpected_reply};
 use node::shutdown_phase::ShutdownPhase;
 use node::time_slice::poll_pace;
 use node::usage::worker::MeteredStream;
@@ -104,7 +105,7 @@ struct InputCost {
 
 /// The wait for a new leader, while this node knows of none for the stream.
 struct LeaderElectionWait {
-    deadline: Instant,
+    retries: LeaderWait,
     retry_timer: Pin<Box<Sleep>>,
 }
 
@@ -439,15 +440,16 @@ impl AppendSession {
     /// Queues all in-flight inputs for resending under a new session ID, after a non-leader rejected the first and
     /// therefore all of them. Returns false if there has been no leader for too long.
     fn prepare_resend(&mut self, cx: &mut Context<'_>) -> bool {
-        let now = Instant::now();
-        let deadline = self.leader_wait.as_ref().map_or(now + ELECTION_TIME_MAX, |leader_wait| leader_wait.deadline);
-        if now >= deadline {
+        let mut retries = self.leader_wait.take().map_or(LeaderWait::new(ELECTION_TIME_MAX), |wait| wait.retries);
+        if !retries.should_retry(Instant::now(), false) {
             return false;
         }
-        let mut retry_timer = Box::pin(tokio::time::sleep(ELECTION_RETRY_INTERVAL));
+        let mut retry_timer = Box::pin(tokio::time::sleep(retries.retry_delay()));
         // Poll once to register the waker, in case the session is not polled again before the timer fires.
-        let _ = retry_timer.as_mut().poll(cx);
-        self.leader_wait = Some(LeaderElectionWait { deadline, retry_timer });
+        if retry_timer.as_mut().poll(cx).is_ready() {
+            cx.waker().wake_by_ref();
+        }
+        self.leader_wait = Some(LeaderElectionWait { retries, retry_timer });
         self.worker.services.shard_client.end_session(self.shard, self.id);
         self.id = self.worker.services.shard_client.new_session();
         self.shard = self.worker.services.router.shard(self.stream.target.group);

@@ -17,7 +17,7 @@ use node::auth::Access;
 use node::memory::{BudgetClient, Charge, MemoryCategory, MemoryWaiter};
 use node::shard_client::leader_wait::LeaderWait;
 use node::shard_client::zone_reads::PendingRead;
-use node::shard_client::{ELECTION_RETRY_INTERVAL, ShardClient, SubmitError, unexpected_reply};
+use node::shard_client::{ShardClient, SubmitError, unexpected_reply};
 use node::worker::Worker;
 use tokio::time::{Instant, Sleep};
 
@@ -320,7 +320,7 @@ impl ReadCursor {
             && self.leader_wait.should_retry(Instant::now(), is_follow)
         {
             // Retry at the same position: the next leader has all records that were read.
-            self.state = ReadCursorState::Paused(Box::pin(tokio::time::sleep(ELECTION_RETRY_INTERVAL)));
+            self.state = ReadCursorState::Paused(Box::pin(tokio::time::sleep(self.leader_wait.retry_delay())));
             return None;
         }
         self.leader_wait.reset();
