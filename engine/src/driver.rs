@@ -33,6 +33,7 @@ mod failure_log;
 #[cfg(feature = "faults")]
 pub mod faults;
 mod glommio;
+mod heartbeats;
 mod helper_threads;
 mod housekeeper;
 mod index_builder;

@@ -42,6 +42,7 @@ pub use self::request::{
 pub use self::restore::{RestoreAction, RestoreProgress, RestoreRequest};
 pub use self::target::{StreamSpec, Target};
 pub use crate::format::health::{Condition, Conditions, HealthReport};
+pub use crate::format::heartbeat::ShardHeartbeat;
 pub use crate::format::keyed_rows::RowChange;
 pub use crate::format::map_rows::apply_map_rows;
 pub use crate::format::peer::PeerMessage;

@@ -15,6 +15,7 @@ pub mod entry;
 pub mod extent;
 pub mod frame;
 pub mod health;
+pub mod heartbeat;
 pub mod keyed_rows;
 pub mod lsn;
 pub(crate) mod map_rows;

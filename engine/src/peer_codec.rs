@@ -40,8 +40,8 @@ use crate::event::{
     AppendTimes, Appended, BackupMessage, ClassRequest, CompactionRequest, Follow, FollowerRead, GroupEnvelope,
     GroupMessage, GroupQuery, LastAdministrator, LeadershipCommand, LeaseRequest, Losses, Op, Origin, PeerMessage,
     Produce, ProducersAction, ProducersRequest, Provision, Read, ReadBatch, ReadStart, ReplicaState, Reply,
-    RestoreAction, RestoreProgress, RestoreRequest, ScanResult, SessionId, StoredRange, StreamLayout, StreamSpec,
-    StreamStatus, Target, UsageScope, Watch, WatchMode, WatchedStream, WholeFrames,
+    RestoreAction, RestoreProgress, RestoreRequest, ScanResult, SessionId, ShardHeartbeat, StoredRange, StreamLayout,
+    StreamSpec, StreamStatus, Target, UsageScope, Watch, WatchMode, WatchedStream, WholeFrames,
 };
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::peer::SnapshotMessage;
@@ -670,14 +670,12 @@ impl Wire for GroupEnvelope {
                 }
             }
             Self::Batch(messages) => {
-                if let Some(report) = shared_report(messages) {
-                    out.head.u8(4);
-                    report.put(out);
-                    messages.iter().map(|(group, _)| *group).collect::<Vec<_>>().put(out);
-                } else {
-                    out.head.u8(3);
-                    messages.put(out);
-                }
+                out.head.u8(3);
+                messages.put(out);
+            }
+            Self::Heartbeats(heartbeats) => {
+                out.head.u8(6);
+                heartbeats.put(out);
             }
         }
     }
@@ -687,28 +685,22 @@ impl Wire for GroupEnvelope {
             1 => Self::Replica(Wire::get(from)?, Wire::get(from)?, vec![Wire::get(from)?]),
             2 => Self::Groups(vec![Wire::get(from)?]),
             3 => Self::Batch(Wire::get(from)?),
-            4 => {
-                let (report, groups) = <(PeerMessage, Vec<GroupId>)>::get(from)?;
-                if !matches!(report, PeerMessage::Health(_)) || !(1..=REPORTED_GROUPS_MAX).contains(&groups.len()) {
-                    return Err(Malformed);
-                }
-                Self::Batch(groups.into_iter().map(|group| (group, report.clone())).collect())
-            }
             5 => Self::Groups(Wire::get(from)?),
+            6 => Self::Heartbeats(Wire::get(from)?),
             _ => return Err(Malformed),
         })
     }
 }
 
-/// Returns the health report if every message is that same report. A shard emits one copy for each group that it
-/// shares with the peer.
-fn shared_report(messages: &[(GroupId, PeerMessage)]) -> Option<&PeerMessage> {
-    let (_, first) = messages.first().filter(|(_, first)| matches!(first, PeerMessage::Health(_)))?;
-    (messages.len() <= REPORTED_GROUPS_MAX && messages.iter().all(|(_, message)| message == first)).then_some(first)
-}
+impl Wire for ShardHeartbeat {
+    fn put(&self, out: &mut Encoder) {
+        self.encode(&mut out.head);
+    }
 
-/// Bounds the memory that decoding a shared report takes. A shard has fewer groups.
-const REPORTED_GROUPS_MAX: usize = 1024;
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
+        Self::decode(&mut from.head)
+    }
+}
 
 impl Wire for RecordLocation {
     fn put(&self, out: &mut Encoder) {

@@ -343,6 +343,14 @@ fn replies() -> Vec<Reply> {
     failures.map(Reply::Failed).chain(more).collect()
 }
 
+fn renewals() -> GroupEnvelope {
+    use replication::{Renewal, RenewalKind};
+    let response = Renewal { kind: RenewalKind::Response, ids: None, term: 3, commit: 8 };
+    let request = Renewal { kind: RenewalKind::Request { min_match_index: 7 }, ids: Some(MEMBER_IDS), ..response };
+    let renewals = vec![(GroupId(1), request), (GroupId(2), response)];
+    GroupEnvelope::Heartbeats(vec![ShardHeartbeat { disk_pressure: 2, renewals, health: None }])
+}
+
 fn bytes_of(frame: &PeerFrame) -> Bytes {
     let EncodedFrame { head, payload } = frame.encode();
     Bytes::from([head, payload.concat()].concat())
@@ -354,6 +362,7 @@ fn every_frame_type_round_trips() {
         GroupEnvelope::Groups((1..4).map(drop_request).collect()),
         GroupEnvelope::Groups(vec![(GroupId(2), GroupMessage::BasinDropped(BasinId(5), GroupId(4)))]),
         heartbeats(Some(MEMBER_IDS), 7),
+        renewals(),
         GroupEnvelope::Batch((0..3).map(fetch_request).collect()),
     ];
     let frames = (1..).zip(ops()).map(|(id, op)| PeerFrame::Request(id, op));
@@ -496,14 +505,15 @@ proptest! {
 
 #[test]
 fn health_report_for_many_groups_is_encoded_once() {
-    let report = PeerMessage::Health(crate::event::HealthReport {
+    let report = crate::event::HealthReport {
         conditions: [crate::event::Condition::LogFull].into_iter().collect(),
         recent: crate::event::Conditions::default(),
         is_receiving: true,
         probe_age_ms: Some(7),
         connected: vec![NodeId(2), NodeId(3)],
-    });
-    let envelope = GroupEnvelope::Batch((0..31).map(|group| (GroupId(group), report.clone())).collect());
+    };
+    let health = Some((report, (0..31).map(GroupId).collect()));
+    let envelope = GroupEnvelope::Heartbeats(vec![ShardHeartbeat { health, ..ShardHeartbeat::default() }]);
     let bytes = PeerFrame::Envelope(envelope.clone()).encode().head;
     assert!(bytes.len() < 200, "{} bytes", bytes.len());
     assert!(matches!(PeerFrame::decode(&bytes.into()), Ok(PeerFrame::Envelope(decoded)) if decoded == envelope));

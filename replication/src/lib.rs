@@ -22,4 +22,7 @@ mod cluster_tests;
 
 pub use entry::{DESCRIPTOR_BYTES, Descriptor, EntryHeader, HardState, MalformedDescriptor, RecoveredRaftState};
 pub use message::{MalformedMessage, MemberIds, Message, MessageKind};
-pub use replica::{InvalidMessage, MembershipStep, NotLeader, Output, Persist, Replica, ReplicaConfig};
+pub use replica::{
+    InvalidMessage, MembershipStep, NotLeader, Output, Persist, Renewal, RenewalKind, RenewalOutcome, Replica,
+    ReplicaConfig,
+};

@@ -12,6 +12,7 @@ mod heartbeat;
 mod learners;
 mod peers;
 mod reconfigure;
+mod renewal;
 mod retention;
 mod snapshot;
 mod timers;
@@ -28,6 +29,7 @@ use peers::Peer;
 use raft::prelude::{Message as RaftMessage, MessageType};
 use raft::{Config, RawNode, StateRole};
 pub use reconfigure::MembershipStep;
+pub use renewal::{Renewal, RenewalKind, RenewalOutcome};
 
 use crate::entry::{Descriptor, EntryHeader, HardState, RecoveredRaftState};
 use crate::log::RaftLogStorage;
@@ -41,6 +43,8 @@ pub enum Output {
     Persist(Persist),
     /// Send a message to a peer. Delivery need not be reliable.
     Send(NodeId, Message),
+    /// Send a renewal to a peer, for its [`Replica::renew`]. It may be lost, and be reordered with messages.
+    Renew(NodeId, Renewal),
     /// The commit index has advanced to this value. The entries are not necessarily durable on this replica.
     Committed(u64),
     /// A quorum has confirmed this replica's leadership for the ReadIndex request with this number. See
@@ -103,6 +107,7 @@ pub struct Replica {
     /// Outstanding raft-rs `Ready` batches, oldest first.
     pending_readies: VecDeque<PendingReady>,
     outbox: VecDeque<(NodeId, Message)>,
+    renewals: VecDeque<(NodeId, Renewal)>,
     /// The highest confirmed ReadIndex request number that `poll` has not yet returned.
     confirmed_read: Option<u64>,
     /// See [`Output::SnapshotNeeded`].
@@ -128,6 +133,8 @@ pub struct Replica {
     election_timeout: ElectionTimeout,
     /// The heartbeats that this leader has sent since its last CheckQuorum.
     heartbeats_count: usize,
+    /// The time of this follower's next [`RenewalKind::Response`], in microseconds.
+    next_response_us: u64,
 }
 
 /// A raft-rs `Ready` batch whose messages wait for persistence.
@@ -188,6 +195,7 @@ impl Replica {
             throttle: None,
             pending_readies: VecDeque::new(),
             outbox: VecDeque::new(),
+            renewals: VecDeque::new(),
             confirmed_read: None,
             snapshot_source: None,
             retained_after: None,
@@ -201,6 +209,7 @@ impl Replica {
             next_tick_us: 0,
             election_timeout,
             heartbeats_count: 0,
+            next_response_us: 0,
         };
         replica.install_configuration();
         replica
@@ -521,6 +530,9 @@ impl Replica {
         loop {
             if let Some((to, message)) = self.outbox.pop_front() {
                 return Some(Output::Send(to, message));
+            }
+            if let Some((to, renewal)) = self.renewals.pop_front() {
+                return Some(Output::Renew(to, renewal));
             }
             if self.has_ready() {
                 if let Some(persist) = self.handle_ready() {

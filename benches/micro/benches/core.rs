@@ -116,6 +116,7 @@ impl BenchShard {
                     | Effect::ReadTable { .. }
                     | Effect::Tier(_)
                     | Effect::SendPeer { .. }
+                    | Effect::SendHeartbeat { .. }
                     | Effect::SendGroup { .. } => {
                         unreachable!("the benchmark sends only appends")
                     }

@@ -83,6 +83,7 @@ impl RecoveredShard {
                     | Effect::Checkpoint(_)
                     | Effect::SetTimer { .. }
                     | Effect::SendPeer { .. }
+                    | Effect::SendHeartbeat { .. }
                     | Effect::SendGroup { .. } => {}
                 }
             }

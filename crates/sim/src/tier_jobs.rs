@@ -41,6 +41,7 @@ impl DiskJob {
             | Effect::Pause
             | Effect::SetTimer { .. }
             | Effect::SendGroup { .. }
+            | Effect::SendHeartbeat { .. }
             | Effect::SendPeer { .. } => return Err(effect),
         })
     }

@@ -19,6 +19,7 @@ use super::clock::Stopwatch;
 use super::context::ShardContext;
 use super::doorbell::IndexSet;
 use super::failure_log::FailureLogLimiter;
+use super::heartbeats::HeartbeatSender;
 use super::housekeeper::{Housekeeper, HousekeeperJob};
 use super::io::read_buffers::ReadBuffers;
 use super::io::request::{Completion, Device, ExtentWrite, LogRead};
@@ -29,7 +30,7 @@ use super::snapshot_events::SnapshotEvent;
 use super::tier::TierRequest;
 use crate::event::{
     Conditions, Effect, Effects, Event, GroupEnvelope, GroupMessage, Now, Op, PeerMessage, PrepareFailure, ReplyTo,
-    TableJob,
+    ShardHeartbeat, TableJob,
 };
 use crate::format::peer::SnapshotMessage;
 use crate::grants::ShardUsage;
@@ -140,8 +141,7 @@ pub(super) struct EventLoop<M, D> {
     completions: Vec<Completion>,
     /// Raft messages of this burst that carry no frames, batched by peer.
     batched_messages: BTreeMap<NodeId, Vec<(GroupId, PeerMessage)>>,
-    /// The health reports of this burst. They are batched separately, because equal reports are encoded once.
-    health_reports: BTreeMap<NodeId, Vec<(GroupId, PeerMessage)>>,
+    heartbeats: HeartbeatSender,
     /// The messages of this burst for groups that other nodes lead, by leader.
     group_messages: BTreeMap<NodeId, Vec<(GroupId, GroupMessage)>>,
     /// Writes of this burst. Between bursts, holds the write deferred by [`WriteMode::AfterReplication`].
@@ -218,7 +218,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             effects: Effects::default(),
             completions: Vec::new(),
             batched_messages: BTreeMap::new(),
-            health_reports: BTreeMap::new(),
+            heartbeats: HeartbeatSender::default(),
             group_messages: BTreeMap::new(),
             writes: Vec::new(),
             cancelled: Vec::new(),
@@ -263,6 +263,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
         if self.has_deferred_write() {
             self.submit_writes();
         }
+        self.send_coalesced_heartbeats();
         if !self.has_work() {
             return 0;
         }
@@ -306,7 +307,8 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             return IdleAction::Continue;
         }
         let retry_at_us = (!self.outbox.is_empty()).then(|| self.context.shared.clock.mono_us() + RETRY_US);
-        IdleAction::SleepUntil([self.timer_at_us, retry_at_us, publish_at_us].into_iter().flatten().min())
+        let deadlines = [self.timer_at_us, retry_at_us, publish_at_us, self.heartbeats.send_at_us()];
+        IdleAction::SleepUntil(deadlines.into_iter().flatten().min())
     }
 
     /// Reports that the driver has woken up.
@@ -406,6 +408,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             count += 1;
             profiler.step(machine, now, event, effects);
         };
+        inbox.heartbeats.drain().for_each(&mut step);
         device.reap(completions);
         let tier_events = std::iter::from_fn(|| inbox.tier_events.pop()).map(Completion::Event);
         for completion in completions.drain(..).chain(std::iter::from_fn(|| inbox.completions.pop())).chain(tier_events)
@@ -449,6 +452,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
                 GroupEnvelope::Groups(messages) => {
                     messages.into_iter().for_each(|(to, message)| step(Event::Group { to, message }));
                 }
+                GroupEnvelope::Heartbeats(_) => unreachable!("heartbeats have their own queue"),
                 GroupEnvelope::Batch(messages) => {
                     for (group, message) in messages {
                         step(Event::Peer { from, group, message, frames: Bytes::new() });
@@ -545,7 +549,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
 
     /// Sends the messages that this burst has collected for each peer.
     fn send_batches(&mut self) {
-        while let Some((to, messages)) = self.health_reports.pop_first().or_else(|| self.batched_messages.pop_first()) {
+        while let Some((to, messages)) = self.batched_messages.pop_first() {
             self.send_to_peer(to, GroupEnvelope::from_messages(messages));
         }
         while let Some((to, messages)) = self.group_messages.pop_first() {
@@ -636,14 +640,13 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
                 if let PeerMessage::Snapshot(SnapshotMessage::Rows { next: None, .. }) = message {
                     self.context.shared.leaders.snapshot_events.record(SnapshotEvent::Sent(to), group);
                 }
-                if matches!(message, PeerMessage::Health(_)) {
-                    self.health_reports.entry(to).or_default().push((group, message));
-                } else if frames.is_empty() && matches!(message, PeerMessage::Raft(_)) {
+                if frames.is_empty() && matches!(message, PeerMessage::Raft(_)) {
                     self.batched_messages.entry(to).or_default().push((group, message));
                 } else {
                     self.send_to_peer(to, GroupEnvelope::Replica(group, message, frames));
                 }
             }
+            Effect::SendHeartbeat { to, heartbeat } => self.send_heartbeat(to, heartbeat),
             Effect::SendGroup { to, message } => self.send_to_group(to, message),
         }
     }
@@ -657,6 +660,29 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             self.outbox.entry(shard).or_default().push_back((to, message));
             self.send_outbox(shard);
         }
+    }
+
+    fn send_heartbeat(&mut self, to: NodeId, heartbeat: ShardHeartbeat) {
+        let ShardContext { shard, shared } = &self.context;
+        let now_us = shared.clock.mono_us();
+        if let Some(peers) = &shared.peers
+            && shared.inboxes.len() > 1
+            && !self.heartbeats.take_direct_turn(now_us, to)
+        {
+            self.heartbeats.push(&peers.heartbeats, now_us, *shard, to, heartbeat);
+        } else {
+            self.send_to_peer(to, GroupEnvelope::Heartbeats(vec![heartbeat]));
+        }
+    }
+
+    fn send_coalesced_heartbeats(&mut self) {
+        let shared = &self.context.shared;
+        let Some(peers) = shared.peers.as_ref().filter(|_| self.heartbeats.send_at_us().is_some()) else { return };
+        let due = self.heartbeats.take_due(&peers.heartbeats, shared.clock.mono_us());
+        for (to, heartbeats) in due {
+            self.send_to_peer(to, GroupEnvelope::Heartbeats(heartbeats));
+        }
+        self.wake();
     }
 
     fn send_to_peer(&mut self, to: NodeId, envelope: GroupEnvelope) {

@@ -71,6 +71,7 @@ fn retried_failure(event: &Event) -> Option<(RetriedOperation, &str)> {
         | Event::Timer
         | Event::Group { .. }
         | Event::Peer { .. }
+        | Event::Heartbeat { .. }
         | Event::Drain => None,
     }
 }

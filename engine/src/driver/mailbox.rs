@@ -15,6 +15,7 @@ use model::{GroupId, ShardId};
 use smallvec::SmallVec;
 
 use super::doorbell::Doorbell;
+use super::heartbeats::ReceivedHeartbeats;
 use super::io::request::Completion;
 use super::io::stall::IoWatch;
 use super::peers::PeerInbox;
@@ -83,6 +84,8 @@ pub(super) struct Inbox {
     pub(super) messages: ArrayQueue<(GroupId, GroupMessage)>,
     /// Messages from other nodes.
     pub(super) peer_messages: PeerInbox,
+    /// Heartbeats from other nodes. They do not count as input, and wait for the next burst.
+    pub(super) heartbeats: ReceivedHeartbeats,
     /// Results from the housekeeper. The queue never fills because the number of submitted jobs is bounded.
     pub(super) completions: ArrayQueue<Completion>,
     /// Results of tier jobs, bounded by the number of waiting readers plus one chunk.
@@ -106,6 +109,7 @@ impl Inbox {
             lanes,
             messages: ArrayQueue::new(MESSAGES_MAX),
             peer_messages: PeerInbox::new(),
+            heartbeats: ReceivedHeartbeats::default(),
             completions: ArrayQueue::new(COMPLETIONS_MAX),
             tier_events: SegQueue::new(),
             is_grant_outdated: AtomicBool::new(false),

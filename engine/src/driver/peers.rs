@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use crossbeam_queue::ArrayQueue;
 use model::NodeId;
 
+use super::heartbeats::PendingHeartbeats;
 use crate::event::GroupEnvelope;
 
 /// The outgoing peer queues of a node in a cluster.
@@ -17,11 +18,15 @@ use crate::event::GroupEnvelope;
 pub(super) struct PeerLanes {
     /// One queue per worker.
     out: Vec<BoundedQueue<(NodeId, GroupEnvelope)>>,
+    pub(super) heartbeats: PendingHeartbeats,
 }
 
 impl PeerLanes {
     pub(super) fn new(workers_count: u16) -> Self {
-        Self { out: (0..workers_count).map(|_| BoundedQueue::new()).collect() }
+        Self {
+            out: (0..workers_count).map(|_| BoundedQueue::new()).collect(),
+            heartbeats: PendingHeartbeats::default(),
+        }
     }
 
     /// Queues a message that `worker` sends to the peer `to`.

@@ -220,7 +220,7 @@ impl StateMachine for TestMachine {
                     effects.reply(to, Reply::Failed(Failure::from(Unavailable::Draining)));
                 }
             }
-            Event::Peer { .. } => unreachable!("the test machine has no peers"),
+            Event::Peer { .. } | Event::Heartbeat { .. } => unreachable!("the test machine has no peers"),
             Event::SegmentFailed { reason, .. } | Event::CheckpointFailed { reason, .. } => panic!("{reason}"),
         }
     }

@@ -241,6 +241,10 @@ impl WorkerPort {
         if inbox.is_closed() {
             return Ok(());
         }
+        if let GroupEnvelope::Heartbeats(heartbeats) = envelope {
+            heartbeats.into_iter().for_each(|heartbeat| inbox.heartbeats.push(from, self.now_us(), heartbeat));
+            return Ok(());
+        }
         inbox.peer_messages.push(envelope.frames_bytes(), (from, envelope)).map_err(|(_, envelope)| envelope)?;
         inbox.doorbell.ring();
         Ok(())

@@ -9,6 +9,7 @@ use table::TableId;
 
 use super::reply::Reply;
 use super::request::{ReplyTo, Request};
+use crate::format::heartbeat::ShardHeartbeat;
 use crate::format::keyed_rows::RowChange;
 use crate::format::peer::PeerMessage;
 use crate::grants::Resources;
@@ -109,6 +110,16 @@ pub enum Event {
         message: PeerMessage,
         /// The frames of the message's entries in order, or the frames that the message refers to.
         frames: Bytes,
+    },
+    /// The part of another shard's heartbeat that concerns this shard. The driver need not wake the shard for it, but
+    /// must deliver it before the next event.
+    Heartbeat {
+        /// The sender.
+        from: NodeId,
+        /// The time at which it reached this node, on the clock of [`Now::mono_us`].
+        arrived_us: u64,
+        /// The heartbeat.
+        heartbeat: ShardHeartbeat,
     },
     /// The process is shutting down. The shard rejects new appends and finishes the accepted ones.
     Drain,
@@ -213,6 +224,13 @@ pub enum Effect {
         /// The frames of the message's entries in order, or the frames that the message refers to.
         frames: Vec<Bytes>,
     },
+    /// Send a heartbeat to another node. Delivery is unreliable, and may wait a few milliseconds for other shards.
+    SendHeartbeat {
+        /// The recipient.
+        to: NodeId,
+        /// The heartbeat.
+        heartbeat: ShardHeartbeat,
+    },
     /// Send a message to the leader of a group, on whichever shard and node it is. Without a known leader, it is lost.
     SendGroup {
         /// The destination group, which may be on this shard.
@@ -289,9 +307,10 @@ pub enum GroupEnvelope {
     Replica(GroupId, PeerMessage, Vec<Bytes>),
     /// Messages from other groups, each with its destination. Peer protocol 9 allows only one.
     Groups(Vec<(GroupId, GroupMessage)>),
-    /// Messages without frames for several groups. A node batches the heartbeats of all groups that it leads, and their
-    /// responses, in this way.
+    /// Messages without frames for several groups. A shard batches the Raft messages of one burst in this way.
     Batch(Vec<(GroupId, PeerMessage)>),
+    /// The coalesced heartbeats of a node's shards.
+    Heartbeats(Vec<ShardHeartbeat>),
 }
 
 impl GroupEnvelope {
@@ -314,16 +333,21 @@ impl GroupEnvelope {
             Self::Replica(group, ..) => shard_of(group).map(|shard| (shard, self)).into_iter().collect(),
             Self::Groups(messages) => split(messages, shard_of, Self::Groups),
             Self::Batch(messages) => split(messages, shard_of, Self::from_messages),
+            Self::Heartbeats(heartbeats) => {
+                let parts = heartbeats.into_iter().flat_map(|heartbeat| heartbeat.split_by_shard(&shard_of));
+                parts.map(|(shard, part)| (shard, Self::Heartbeats(vec![part]))).collect()
+            }
         }
     }
 
     /// Splits the envelope into the urgent messages, which may overtake queued entries, and the others. The urgent ones
-    /// are Raft's responses and its requests for votes.
+    /// are Raft's responses, its requests for votes, and the heartbeats of shards.
     #[must_use]
     pub fn split_urgent(self) -> (Option<Self>, Option<Self>) {
         let is_urgent = |message: &PeerMessage| matches!(message, PeerMessage::Raft(it) if it.kind.is_urgent());
         match self {
             Self::Replica(_, ref message, _) if is_urgent(message) => (Some(self), None),
+            Self::Heartbeats(_) => (Some(self), None),
             Self::Batch(messages) if messages.iter().any(|(_, message)| is_urgent(message)) => {
                 let (urgent, others): (Vec<_>, Vec<_>) = messages.into_iter().partition(|(_, it)| is_urgent(it));
                 (Some(Self::from_messages(urgent)), (!others.is_empty()).then(|| Self::from_messages(others)))
@@ -344,7 +368,7 @@ impl GroupEnvelope {
     pub fn frames_bytes(&self) -> usize {
         match self {
             Self::Replica(_, _, frames) => frames.iter().map(Bytes::len).sum(),
-            Self::Groups(_) | Self::Batch(_) => 0,
+            Self::Groups(_) | Self::Batch(_) | Self::Heartbeats(_) => 0,
         }
     }
 }

@@ -127,7 +127,7 @@ pub struct HealthReport {
 pub const CONNECTED_MAX: usize = u8::MAX as usize;
 
 impl HealthReport {
-    pub(super) fn put(&self, w: &mut Writer) {
+    pub(crate) fn put(&self, w: &mut Writer) {
         w.u16(self.conditions.0).u16(self.recent.0).u8(u8::from(self.is_receiving));
         w.u16(self.probe_age_ms.unwrap_or(u16::MAX));
         w.u8(u8::try_from(self.connected.len()).expect("at most CONNECTED_MAX"));
@@ -136,7 +136,7 @@ impl HealthReport {
         }
     }
 
-    pub(super) fn get(r: &mut Reader<'_>) -> Result<Self, Malformed> {
+    pub(crate) fn get(r: &mut Reader<'_>) -> Result<Self, Malformed> {
         let (conditions, recent) = (Conditions(r.u16()?), Conditions(r.u16()?));
         let is_receiving = match r.u8()? {
             0 => false,

@@ -9,7 +9,6 @@
 //! 19 records          the same fields; the accompanying frames hold the records from that position
 //! 21 fetch ranges     count u16, (stream u64, from_seq_num u64, end_seq_num u64)*
 //! 22 ranges           first: stream u64, from_seq_num u64; count u16, unavailable: the same pair*
-//! 32 health report    see `HealthReport`
 //! 33 readers waiting  no fields; protocol 10
 //! cursor  1 start | 2 basins, after name bytes (empty: all) | 3 tokens, after id bytes (empty: all)
 //!         | 4 streams, from slot u64 | 5 chunks, index u64, position u64
@@ -21,7 +20,6 @@ use model::{BasinName, StreamId, TokenId};
 use replication::Message;
 
 use crate::format::codec::{Malformed, Reader, Writer};
-use crate::format::health::HealthReport;
 
 /// A message to the replica of a group on another node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,8 +28,6 @@ pub enum PeerMessage {
     Raft(Message),
     /// Part of a snapshot transfer, for a replica that is behind the retained log.
     Snapshot(SnapshotMessage),
-    /// The health of the sender.
-    Health(HealthReport),
     /// The sender serves readers as a follower, and requests each new commit index at once for the next few seconds.
     ReadersWaiting,
 }
@@ -146,7 +142,6 @@ impl PeerMessage {
         let mut w = Writer::new();
         match self {
             Self::Raft(message) => return message.encode(),
-            Self::Health(report) => report.put(w.u8(HEALTH)),
             Self::ReadersWaiting => drop(w.u8(READERS_WAITING)),
             Self::Snapshot(SnapshotMessage::FetchRows(from)) => from.put(w.u8(FETCH_ROWS)),
             Self::Snapshot(SnapshotMessage::Rows { from, next, applied_index, pieces }) => {
@@ -184,10 +179,6 @@ impl PeerMessage {
     pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
         let mut r = Reader::new(bytes);
         let snapshot = match r.u8()? {
-            HEALTH => {
-                let report = HealthReport::get(&mut r)?;
-                return if r.is_empty() { Ok(Self::Health(report)) } else { Err(Malformed) };
-            }
             READERS_WAITING => return if r.is_empty() { Ok(Self::ReadersWaiting) } else { Err(Malformed) },
             FETCH_ROWS => SnapshotMessage::FetchRows(SnapshotCursor::get(&mut r)?),
             ROWS => {
@@ -225,7 +216,6 @@ const FETCH_RECORDS: u8 = 18;
 const RECORDS: u8 = 19;
 const FETCH_RANGES: u8 = 21;
 const RANGES: u8 = 22;
-const HEALTH: u8 = 32;
 const READERS_WAITING: u8 = 33;
 
 #[cfg(test)]

@@ -136,9 +136,9 @@ fn marked<T>(all: impl Iterator<Item = T>, bits: u8) -> impl Iterator<Item = T> 
 /// Number of head slots. It is prime because head lengths grow in regular steps. This and the next two limits are part
 /// of the protocol.
 const HEADS_COUNT: usize = 31;
-/// Maximum head size, about twice that of the batched heartbeats of all groups. Larger heads, and messages above
+/// Maximum head size, about twice that of the heartbeats of 64 shards with 128 groups. Larger heads, and messages above
 /// `BYTES_MAX`, are sent without delta encoding.
-const HEAD_BYTES_MAX: u16 = 4 << 10;
+const HEAD_BYTES_MAX: u16 = 16 << 10;
 const BYTES_MAX: usize = 2 << 20;
 /// If the first frame's payload is larger than this, delta encoding saves less than 1 %.
 const SMALL_BYTES_MAX: usize = 16 << 10;

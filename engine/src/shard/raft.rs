@@ -4,6 +4,7 @@ mod catch_up;
 pub(crate) mod disk_pressure;
 pub(crate) mod forwarded_appends;
 mod health;
+mod heartbeats;
 mod leader_transfer;
 mod log_retention;
 mod outcome_cache;
@@ -22,7 +23,7 @@ use bytes::Bytes;
 use model::NodeId;
 use replication::Message;
 
-use crate::event::{BucketAccess, Effects, LogReadId, Now, ReadFailure, ReplyTo};
+use crate::event::{BucketAccess, Effects, LogReadId, Now, ReadFailure, ReplyTo, ShardHeartbeat};
 use crate::format::health::HealthReport;
 use crate::format::lsn::LogEnd;
 use crate::log::Lsn;
@@ -80,6 +81,8 @@ pub(crate) struct Replicator {
     persist_queue_bytes: u64,
     /// Messages waiting to be sent to peers.
     outbox: VecDeque<(GroupSlot, NodeId, Message)>,
+    /// The heartbeats that the current step sends.
+    heartbeats: BTreeMap<NodeId, ShardHeartbeat>,
     /// The time at which the replicas next need a tick. `last_tick_us` is the time of the previous one.
     next_tick_us: Option<u64>,
     last_tick_us: u64,
@@ -111,6 +114,7 @@ impl Replicator {
             persist_queue,
             persist_queue_bytes: 0,
             outbox,
+            heartbeats: BTreeMap::new(),
             next_tick_us: None,
             last_tick_us: 0,
             step_us: 0,
@@ -165,6 +169,8 @@ impl Replicator {
             leader_transfer: _,
             retention: _,
             relocation: _,
+            // This is empty between steps.
+            heartbeats: _,
             // These refer to no group.
             next_tick_us: _,
             last_tick_us: _,

@@ -104,7 +104,7 @@ impl StepKind {
             Event::CheckpointWritten | Event::CheckpointFailed { .. } => Self::Checkpoint,
             Event::TableDone(_) | Event::TableFailed { .. } | Event::Tier(_) | Event::Resumed => Self::Tables,
             Event::Timer => Self::Timer,
-            Event::Group { .. } | Event::Peer { .. } => Self::Message,
+            Event::Group { .. } | Event::Peer { .. } | Event::Heartbeat { .. } => Self::Message,
             Event::Drain => Self::Drain,
         }
     }

@@ -153,6 +153,7 @@ pub(crate) struct Rig {
     pub(crate) read_bytes: u64,
     /// The messages sent to other replicas.
     pub(crate) to_peers: Vec<(NodeId, GroupId, PeerMessage, Vec<u8>)>,
+    pub(crate) heartbeats: Vec<(NodeId, ShardHeartbeat)>,
     /// The rows of the metadata group, as published to the workers.
     pub(crate) view: coordinators::registry::RegistryView,
     /// The rows of the cluster map among them.
@@ -282,6 +283,7 @@ impl Rig {
             upload_read_bytes: 0,
             read_bytes: 0,
             to_peers: vec![],
+            heartbeats: vec![],
             view: coordinators::registry::RegistryView::default(),
             published_map: Default::default(),
             known: tiering::ChunkRegistry::default(),
@@ -310,9 +312,20 @@ impl Rig {
         self.shard.groups.slot(GroupId(id)).expect("the shard has the group")
     }
 
+    /// Removes the heartbeats that the shard has sent, and returns their events without the `isolated` group.
+    pub(crate) fn take_heartbeats(&mut self, isolated: Option<GroupId>) -> Vec<(NodeId, Event)> {
+        let from = self.shard.cx.config.membership.node();
+        let shard_of = |group| (Some(group) != isolated).then_some(model::ShardId(0));
+        let events = self.heartbeats.drain(..).filter_map(|(to, heartbeat)| {
+            let (_, heartbeat) = heartbeat.split_by_shard(shard_of).pop_first()?;
+            Some((to, Event::Heartbeat { from, arrived_us: u64::MAX, heartbeat }))
+        });
+        events.collect()
+    }
+
     pub(crate) fn step(&mut self, event: Event) {
         // Real drivers also end a burst after peer messages, though they may batch several.
-        let is_burst = matches!(event, Event::Peer { .. });
+        let is_burst = matches!(event, Event::Peer { .. } | Event::Heartbeat { .. });
         let mut effects = Effects::default();
         let scanned_before = self.shard.cx.stats.read_frames_scanned_total;
         self.shard.step(self.now, event, &mut effects);
@@ -421,6 +434,7 @@ impl Rig {
                 Effect::SendPeer { to, group, message, frames } => {
                     self.to_peers.push((to, group, message, frames.concat()));
                 }
+                Effect::SendHeartbeat { to, heartbeat } => self.heartbeats.push((to, heartbeat)),
                 Effect::SendGroup { to, message } => self.step(Event::Group { to, message }),
             }
         }

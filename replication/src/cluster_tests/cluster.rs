@@ -7,7 +7,9 @@ use super::oracle::Oracle;
 use crate::membership::tests::store;
 use crate::membership::{Configuration, EntryId, MemberState, Store, Target};
 use crate::replica::tests::descriptor;
-use crate::{EntryHeader, MembershipStep, Message, MessageKind, Output, Persist, Replica, ReplicaConfig};
+use crate::{
+    EntryHeader, MembershipStep, Message, MessageKind, Output, Persist, Renewal, RenewalOutcome, Replica, ReplicaConfig,
+};
 
 /// A deterministic xorshift random number generator.
 pub(super) struct Rng(u64);
@@ -33,6 +35,13 @@ impl Rng {
     }
 }
 
+/// A message in flight.
+#[derive(Clone)]
+enum Packet {
+    Encoded(Vec<u8>),
+    Renewal(Renewal),
+}
+
 pub(super) struct Cluster {
     pub(super) rng: Rng,
     pub(super) now_us: u64,
@@ -45,8 +54,8 @@ pub(super) struct Cluster {
     pub(super) has_faults: bool,
     pub(super) retained_entries_max: usize,
     pub(super) snapshots_count: usize,
-    /// In-flight messages: arrival time, recipient, sender and encoded message.
-    network: Vec<(u64, usize, usize, Vec<u8>)>,
+    /// In-flight messages: arrival time, recipient, sender and message.
+    network: Vec<(u64, usize, usize, Packet)>,
     /// Nodes that crash at the end of this step.
     doomed: Vec<usize>,
     proposals_count: u32,
@@ -150,11 +159,17 @@ impl Cluster {
         self.now_us += 1_000;
         let now_us = self.now_us;
         let due: Vec<_> = self.network.extract_if(.., |(at_us, ..)| *at_us <= now_us).collect();
-        for (_, to, from, bytes) in due {
+        for (_, to, from, packet) in due {
             let is_cut = self.nodes[to].partitioned_until_us.max(self.nodes[from].partitioned_until_us) > now_us;
             let sender = self.nodes[from].store.node;
             let Some(running) = self.nodes[to].running.as_mut().filter(|_| !is_cut) else { continue };
-            let message = Message::decode(&bytes).expect("the network does not corrupt messages");
+            let message = match packet {
+                Packet::Encoded(bytes) => Message::decode(&bytes).expect("the network does not corrupt messages"),
+                Packet::Renewal(renewal) => match running.replica.renew(now_us, sender, &renewal) {
+                    RenewalOutcome::Heartbeat(heartbeat) => heartbeat,
+                    RenewalOutcome::Accepted | RenewalOutcome::Ignored => continue,
+                },
+            };
             running.replica.step(now_us, sender, message).expect("peers send only valid messages");
             assert!(!running.replica.has_detected_lost_state(), "a replica of the current epoch has lost nothing");
             self.poll(to);
@@ -275,6 +290,7 @@ impl Cluster {
         while let Some(output) = self.running(at).replica.poll() {
             match output {
                 Output::Send(to, message) => self.send(at, position(to), &message),
+                Output::Renew(to, renewal) => self.transmit(at, position(to), &Packet::Renewal(renewal)),
                 Output::Persist(persist) => self.begin_write(at, persist),
                 Output::Committed(index) => {
                     let running = self.nodes[at].running.as_mut().expect("the replica is running");
@@ -328,10 +344,14 @@ impl Cluster {
         for entry in &message.entries {
             self.oracle.observe(entry);
         }
+        self.transmit(from, to, &Packet::Encoded(message.encode()));
+    }
+
+    fn transmit(&mut self, from: usize, to: usize, packet: &Packet) {
         let copies = if self.has_faults { self.rng.pick(&[1, 1, 1, 1, 1, 1, 1, 1, 0, 2]) } else { 1 };
         for _ in 0..copies {
             let delay_us = if self.has_faults && self.rng.one_in(20) { 400_000 } else { 2_000 };
-            self.network.push((self.now_us + 200 + self.rng.below(delay_us), to, from, message.encode()));
+            self.network.push((self.now_us + 200 + self.rng.below(delay_us), to, from, packet.clone()));
         }
     }
 

@@ -95,10 +95,15 @@ impl Replica {
 
     /// Queues a message, unless its recipient has been removed in the meantime.
     pub(super) fn enqueue(&mut self, to: MemberId, message: Message) {
-        let Some(node) = self.peers.get(&to).map(|peer| peer.node) else { return };
-        let (from, initial_members) = (self.state.id, self.initial_member_ids(node));
-        let ids = ((to, from) != (initial_members.from, initial_members.to)).then_some(MemberIds { from, to });
+        let Some((node, ids)) = self.address_of(to) else { return };
         self.outbox.push_back((node, Message { ids, ..message }));
+    }
+
+    /// Returns the node of a peer, and the IDs that a message to it must carry.
+    pub(super) fn address_of(&self, to: MemberId) -> Option<(NodeId, Option<MemberIds>)> {
+        let node = self.peers.get(&to)?.node;
+        let (from, initial_members) = (self.state.id, self.initial_member_ids(node));
+        Some((node, ((to, from) != (initial_members.from, initial_members.to)).then_some(MemberIds { from, to })))
     }
 
     /// Makes the peers match a new configuration.

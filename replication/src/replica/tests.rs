@@ -27,7 +27,7 @@ pub(crate) fn drain(replica: &mut Replica) -> Vec<(NodeId, Message)> {
             Output::Persist(persist) => replica.on_persisted(persist.number),
             Output::Send(to, message) => sent.push((to, message)),
             Output::Committed(index) => replica.on_applied(index),
-            Output::LeadershipConfirmed(_) | Output::SnapshotNeeded(_) => {}
+            Output::Renew(..) | Output::LeadershipConfirmed(_) | Output::SnapshotNeeded(_) => {}
         }
     }
     sent
@@ -54,6 +54,7 @@ fn settle(replica: &mut Replica) -> u64 {
             Output::Persist(persist) => replica.on_persisted(persist.number),
             Output::Committed(index) => replica.on_applied(index),
             Output::Send(to, message) => panic!("unexpected message {message:?} to {to:?}"),
+            Output::Renew(to, renewal) => panic!("unexpected renewal {renewal:?} to {to:?}"),
             Output::LeadershipConfirmed(number) => panic!("unexpected ReadIndex confirmation {number}"),
             Output::SnapshotNeeded(leader) => panic!("unexpected SnapshotNeeded from {leader:?}"),
         }

@@ -34,7 +34,8 @@ impl Replica {
                 if self.is_electable() { raft.randomized_election_timeout() } else { self.election_timeout.ticks() };
             timeout.saturating_sub(raft.election_elapsed + 1) as u64
         };
-        Some((self.next_tick_us + ticks * TICK_US).min(self.learners_deadline_us().unwrap_or(u64::MAX)))
+        let deadlines = [self.learners_deadline_us(), self.response_deadline_us()];
+        Some(deadlines.into_iter().flatten().fold(self.next_tick_us + ticks * TICK_US, u64::min))
     }
 
     /// Advances the election and heartbeat timers to `now_us`. Returns the time of the next required call.
@@ -59,6 +60,7 @@ impl Replica {
         if self.next_tick_us <= now_us {
             self.next_tick_us = next_us;
         }
+        self.respond_to_leader(now_us);
         self.flush_to_learners(now_us);
         self.send_snapshot_needed();
         self.next_deadline_us()
@@ -96,7 +98,7 @@ impl Replica {
     }
 
     /// Returns whether the term or the vote is not durable yet, so that the election waits for this replica.
-    fn is_writing_term(&self) -> bool {
+    pub(super) fn is_writing_term(&self) -> bool {
         self.term_write.is_some() || (self.node.raft.term, self.node.raft.vote) != self.last_term_and_vote
     }
 
@@ -144,6 +146,6 @@ impl Replica {
             check.set_msg_type(MessageType::MsgCheckQuorum);
             self.node.raft.step(check).expect("raft-rs accepts CheckQuorum from a leader");
         }
-        self.node.ping();
+        self.send_heartbeats(now_us);
     }
 }

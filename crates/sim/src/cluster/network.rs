@@ -1,9 +1,10 @@
 //! The network between replicas, which drops, duplicates, delays and partitions messages.
 
 use bytes::Bytes;
-use engine::event::{Event, GroupMessage, PeerMessage};
-use model::{GroupId, NodeId};
+use engine::event::{Event, GroupMessage, PeerMessage, ShardHeartbeat};
+use model::{GroupId, NodeId, ShardId};
 
+use super::node::shard_id;
 use super::shards::ShardEvent;
 use super::{Cluster, ClusterEvent, NodeEvent};
 use crate::violation::{ScenarioViolation, violation};
@@ -13,9 +14,13 @@ use crate::violation::{ScenarioViolation, violation};
 pub(super) struct Delivery {
     from: NodeId,
     to: NodeId,
-    group: GroupId,
-    message: Bytes,
-    frames: Bytes,
+    content: Content,
+}
+
+#[derive(Clone)]
+enum Content {
+    Message { group: GroupId, message: Bytes, frames: Bytes },
+    Heartbeat(ShardHeartbeat),
 }
 
 impl Cluster {
@@ -51,23 +56,64 @@ impl Cluster {
         if self.find_node(to).is_none_or(|to| is_isolated(to) || !self.can_send(from, to)) {
             return;
         }
-        let delivery = Delivery { from: self.nodes[from].id(), to, group, message: message.encode().into(), frames };
+        let content = Content::Message { group, message: message.encode().into(), frames };
+        self.transmit(Delivery { from: self.nodes[from].id(), to, content }, 0);
+    }
+
+    pub(super) fn send_heartbeat(&mut self, from: usize, to: NodeId, heartbeat: ShardHeartbeat) {
+        self.counts.messages += 1;
+        let Some(node) = self.find_node(to).filter(|node| self.can_send(from, *node)) else { return };
+        let is_isolated = |group| self.isolation.is_some_and(|isolation| isolation.drops(group, node));
+        let mut parts = heartbeat.split_by_shard(|group| (!is_isolated(group)).then_some(ShardId(0)));
+        if let Some((_, heartbeat)) = parts.pop_first() {
+            let linger_us = self.rng.below(LINGER_US_MAX);
+            self.transmit(
+                Delivery { from: self.nodes[from].id(), to, content: Content::Heartbeat(heartbeat) },
+                linger_us,
+            );
+        }
+    }
+
+    fn transmit(&mut self, delivery: Delivery, linger_us: u64) {
         let copies_count = if self.has_faults { self.rng.pick(&DELIVERY_COUNTS) } else { 1 };
         for delivery in std::iter::repeat_n(delivery, copies_count) {
             let is_late = self.has_faults && self.rng.one_in(50);
             let after_us = self.rng.between(100, if is_late { 300_000 } else { 900 });
-            self.schedule(after_us, ClusterEvent::Peer(delivery));
+            self.schedule(linger_us + after_us, ClusterEvent::Peer(delivery));
         }
     }
 
     /// Passes a message to the shard of its group. A node without a replica drops it.
     pub(super) fn receive(&mut self, delivery: Delivery) -> Result<(), ScenarioViolation> {
-        let Delivery { from, to, group, message, frames } = delivery;
+        let Delivery { from, to, content } = delivery;
         let Some(node) = self.find_node(to).filter(|node| self.knows(*node, from)) else { return Ok(()) };
+        let (group, message, frames) = match content {
+            Content::Message { group, message, frames } => (group, message, frames),
+            Content::Heartbeat(heartbeat) => {
+                self.queue_heartbeat(node, from, heartbeat);
+                return Ok(());
+            }
+        };
         let Some(shard) = self.process(node).worker.routing.shard_of(group) else { return Ok(()) };
         let message = PeerMessage::decode(&message).map_err(|_| violation!("failed to decode a peer message"))?;
         let event = ShardEvent::Deliver(Box::new(Event::Peer { from, group, message, frames }));
         self.on_node_event(node, NodeEvent::Shard(shard, event))
+    }
+
+    /// Queues the parts of a heartbeat for their shards, without waking them.
+    fn queue_heartbeat(&mut self, node: usize, from: NodeId, heartbeat: ShardHeartbeat) {
+        let now_us = self.now_us;
+        let local_us = self.now(node).mono_us;
+        let process = self.process(node);
+        // A paused process reads its sockets only when it resumes.
+        let arrived_us = local_us + process.paused_until_us.saturating_sub(now_us);
+        let parts = heartbeat.split_by_shard(|group| process.worker.routing.shard_of(group).map(shard_id));
+        for (shard, heartbeat) in parts {
+            let running = &mut process.shards[usize::from(shard.0)];
+            if running.machine.is_some() {
+                running.heartbeats.push(Event::Heartbeat { from, arrived_us, heartbeat });
+            }
+        }
     }
 
     /// Sends a message to the node that the sender believes to lead a group.
@@ -84,5 +130,7 @@ impl Cluster {
     }
 }
 
+/// The longest time for which a heartbeat waits for those of other shards.
+const LINGER_US_MAX: u64 = 5_000;
 /// Distribution of the number of times that a message is delivered.
 const DELIVERY_COUNTS: [usize; 20] = [1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 0, 2];

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use coordinators::registry::RegistryView;
-use engine::event::{Op, Request};
+use engine::event::{Event, Op, Request};
 use engine::grants::Ledger;
 use engine::shard::Shard;
 use model::{GroupId, TokenId};
@@ -45,6 +45,8 @@ pub(super) struct RunningShard {
     pub(super) queue: VecDeque<Request>,
     /// The tokens of the delivered requests that have no reply yet, and whether each is a mutation.
     pub(super) accepted: BTreeMap<u64, bool>,
+    /// The heartbeats that wait for its next event.
+    pub(super) heartbeats: Vec<Event>,
     pub(super) is_burst_scheduled: bool,
     pub(super) timer_us: Option<u64>,
     pub(super) paused_until_us: u64,
@@ -78,6 +80,7 @@ impl RunningShard {
             is_closed: false,
             queue: VecDeque::new(),
             accepted: BTreeMap::new(),
+            heartbeats: Vec::new(),
             is_burst_scheduled: false,
             timer_us: None,
             paused_until_us: 0,

@@ -85,7 +85,11 @@ impl Cluster {
             ShardEvent::IoComplete(_) if running.is_stalled => None,
             ShardEvent::IoComplete(id) => self.complete_io(node, shard, id),
         };
-        event.map_or(Ok(()), |event| self.step(node, shard, event))
+        let Some(event) = event else { return Ok(()) };
+        for heartbeat in std::mem::take(&mut self.process(node).shards[shard].heartbeats) {
+            self.step(node, shard, heartbeat)?;
+        }
+        self.step(node, shard, event)
     }
 
     fn step(&mut self, node: usize, shard: usize, event: Event) -> Result<(), ScenarioViolation> {
@@ -162,6 +166,10 @@ impl Cluster {
                 Err(Effect::SendPeer { to, group, message, frames }) => {
                     self.check_message(node, shard, to, group, &message)?;
                     self.send(node, to, group, &message, Bytes::from(frames.concat()));
+                }
+                Err(Effect::SendHeartbeat { to, heartbeat }) => {
+                    self.check_renewals(node, shard, to, &heartbeat)?;
+                    self.send_heartbeat(node, to, heartbeat);
                 }
                 // Simulated workers do not use published basins.
                 Err(_) => {}

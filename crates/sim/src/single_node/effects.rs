@@ -128,6 +128,7 @@ impl SingleNodeSim {
             | Event::Timer
             | Event::Group { .. }
             | Event::Peer { .. }
+            | Event::Heartbeat { .. }
             | Event::Drain => None,
         };
         let machine = sim_shard.shard.as_mut().expect("only a running node receives events");
@@ -301,7 +302,7 @@ impl SingleNodeSim {
                 Ok(())
             }
             Effect::PublishLeader { .. } | Effect::PublishReplicas => Ok(()),
-            Effect::SendPeer { .. } => unreachable!("a single node has no peers"),
+            Effect::SendPeer { .. } | Effect::SendHeartbeat { .. } => unreachable!("a single node has no peers"),
             Effect::SendGroup { to, message } => {
                 if let GroupMessage::DropBasin(basin) = message
                     && !self.nodes[node].shards[0].oracle.basins.is_deleted(basin)

@@ -267,7 +267,11 @@ impl ClassRunner {
             Effect::SetTimer { at_us } => self.timer_at_us = Some(at_us),
             // Requests follow the leader of the group that hosts the class.
             Effect::PublishLeader { .. } | Effect::PublishReplicas => {}
-            Effect::PublishBasin(_) | Effect::PublishToken(_) | Effect::PublishRows(_) | Effect::SendPeer { .. } => {
+            Effect::PublishBasin(_)
+            | Effect::PublishToken(_)
+            | Effect::PublishRows(_)
+            | Effect::SendPeer { .. }
+            | Effect::SendHeartbeat { .. } => {
                 unreachable!("a storage-class shard has no metadata group and no peers")
             }
         }

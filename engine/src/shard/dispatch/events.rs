@@ -66,7 +66,7 @@ impl Dispatcher {
         step.cx.work.begin(StepKind::of(&event));
         self.replicator.begin_step(step.now);
         // These events are followed by `BurstEnd`, which polls background work once for the whole burst.
-        let is_part_of_burst = matches!(event, Event::Request(_) | Event::Peer { .. });
+        let is_part_of_burst = matches!(event, Event::Request(_) | Event::Peer { .. } | Event::Heartbeat { .. });
         match event {
             Event::Request(request) => self.on_request(step, request),
             Event::BurstEnd => {
@@ -102,6 +102,7 @@ impl Dispatcher {
             Event::Peer { from, group, message, frames } => {
                 self.on_peer_message(step, from, group, message, frames);
             }
+            Event::Heartbeat { from, arrived_us, heartbeat } => self.on_heartbeat(step, from, arrived_us, &heartbeat),
             Event::Drain => {
                 self.drain(step);
                 self.stop_coordinators(step);
@@ -139,6 +140,7 @@ impl Dispatcher {
         self.relocate_entries(step);
         self.replicator.poll_read_index(step);
         self.replicator.flush_peer_messages(step);
+        self.replicator.flush_heartbeats(step);
         if std::mem::take(&mut step.cx.has_replica_news) {
             step.effects.push(Effect::PublishReplicas);
         }

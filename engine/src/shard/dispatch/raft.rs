@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use model::planted_bugs::{Mutation, planted};
 use model::{GroupId, NodeId};
-use replication::{Message, MessageKind};
+use replication::{Message, MessageKind, RenewalKind, RenewalOutcome};
 
-use crate::event::{Effect, Op, PeerMessage, Request};
+use crate::event::{Effect, Op, PeerMessage, Request, ShardHeartbeat};
 use crate::format::entry::HARD_STATE_BYTES;
 use crate::shard::Dispatcher;
 use crate::shard::dispatch::commit::WokenStreams;
@@ -48,15 +48,11 @@ impl Dispatcher {
         message: PeerMessage,
         frames: Bytes,
     ) {
-        self.replicator.record_message(step.now, from);
+        self.replicator.record_message(step.now.mono_us, from);
         // The sender may not know yet that this replica has been removed.
         let Some(slot) = step.groups.slot(group) else { return };
         let message = match message {
             PeerMessage::Snapshot(message) => return self.on_snapshot_message(step, from, slot, message, &frames),
-            PeerMessage::Health(report) => {
-                let local = step.cx.config.membership.node();
-                return self.replicator.record_health_report(step.now.mono_us, local, slot, from, &report);
-            }
             PeerMessage::ReadersWaiting => return step.groups[slot].on_readers_waiting(step.now.mono_us),
             // These messages extend a log that this replica does not have yet.
             PeerMessage::Raft(Message { kind: MessageKind::AppendEntries | MessageKind::SnapshotNeeded, .. })
@@ -86,6 +82,36 @@ impl Dispatcher {
         if step.cx.is_draining {
             // A follower may have just caught up, and can now take over.
             self.replicator.transfer_leadership(step, slot);
+        }
+    }
+
+    /// Handles the renewals and the health report of another node's shard.
+    pub(super) fn on_heartbeat(
+        &mut self,
+        step: &mut Step<'_>,
+        from: NodeId,
+        arrived_us: u64,
+        heartbeat: &ShardHeartbeat,
+    ) {
+        // The driver may have read the clock for this step before the heartbeat arrived.
+        let arrived_us = arrived_us.min(step.now.mono_us);
+        self.replicator.record_message(arrived_us, from);
+        for (group, renewal) in &heartbeat.renewals {
+            let Some(slot) = step.groups.slot(*group) else { continue };
+            match step.groups[slot].replica.renew(arrived_us, from, renewal) {
+                RenewalOutcome::Accepted if renewal.kind == RenewalKind::Response => {
+                    self.replicator.record_peer_pressure(step, slot, from, heartbeat.disk_pressure.into());
+                }
+                RenewalOutcome::Accepted | RenewalOutcome::Ignored => {}
+                RenewalOutcome::Heartbeat(message) => {
+                    self.on_peer_message(step, from, *group, PeerMessage::Raft(message), Bytes::new());
+                }
+            }
+        }
+        let Some((report, groups)) = &heartbeat.health else { return };
+        let local = step.cx.config.membership.node();
+        for slot in groups.iter().filter_map(|group| step.groups.slot(*group)) {
+            self.replicator.record_health_report(arrived_us, local, slot, from, report);
         }
     }
 

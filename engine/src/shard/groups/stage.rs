@@ -347,6 +347,7 @@ fn next_persist(replica: &mut Replica) -> Option<Persist> {
     match replica.poll()? {
         Output::Persist(persist) => Some(persist),
         other @ (Output::Send(..)
+        | Output::Renew(..)
         | Output::Committed(_)
         | Output::LeadershipConfirmed(_)
         | Output::SnapshotNeeded(_)) => {

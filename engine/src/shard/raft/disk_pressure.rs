@@ -127,7 +127,7 @@ impl Replicator {
         Some(message)
     }
 
-    fn local_disk_pressure(&self, log: &Log) -> DiskPressure {
+    pub(super) fn local_disk_pressure(&self, log: &Log) -> DiskPressure {
         let free_bytes = log.free_bytes().saturating_sub(self.persist_queue_bytes);
         if !has_space_to_replicate(log, self.persist_queue_bytes) {
             DiskPressure::Frames
@@ -141,14 +141,14 @@ impl Replicator {
     }
 
     /// Records the disk pressure that a follower's response reports.
-    pub(super) fn record_peer_pressure(&mut self, step: &Step<'_>, slot: GroupSlot, from: NodeId, message: &Message) {
-        let pressure = match message.commit_term {
+    pub(crate) fn record_peer_pressure(&mut self, step: &Step<'_>, slot: GroupSlot, from: NodeId, level: u64) {
+        let pressure = match level {
             0 => DiskPressure::None,
             1 => DiskPressure::Data,
             2 => DiskPressure::Changes,
             _ => DiskPressure::Frames,
         };
-        if is_response(message) && pressure != self.per_group[slot].disk_pressure.of(from) {
+        if pressure != self.per_group[slot].disk_pressure.of(from) {
             self.per_group[slot].disk_pressure.reported.insert(from, (pressure, step.now.mono_us));
             self.update_quorum_pressure(&step.cx.config, step.now, &step.groups[slot]);
         }
@@ -220,7 +220,7 @@ fn needs_space(head: &EntryHeader) -> bool {
     head.descriptor.is_some() && !head.is_configuration()
 }
 
-const fn is_response(message: &Message) -> bool {
+pub(super) const fn is_response(message: &Message) -> bool {
     matches!(message.kind, MessageKind::AppendEntriesResponse | MessageKind::HeartbeatResponse)
 }
 

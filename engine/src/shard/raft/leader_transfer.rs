@@ -20,7 +20,7 @@ use model::{GroupId, NodeId};
 use replication::control::ClusterMap;
 use replication::membership::Role;
 
-use crate::event::{Condition, Effect, HOME_NODE, LeadershipCommand, Now, PeerMessage, Reply, ReplyTo, TierJob};
+use crate::event::{Condition, Effect, HOME_NODE, LeadershipCommand, Now, Reply, ReplyTo, TierJob};
 use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
 use crate::shard::group_slot::GroupSlot;
@@ -296,17 +296,7 @@ impl Replicator {
         }
         self.leader_transfer.backoffs.retain(|node, _| health.links.knows(*node));
         self.leader_transfer.is_review_due = true;
-        self.send_health_reports(step);
-    }
-
-    /// Reports to the other voters of each group. The driver sends one message per peer, which lists the groups.
-    fn send_health_reports(&self, step: &mut Step<'_>) {
-        for group in step.groups.iter() {
-            for to in self.per_group[group.slot].health.peers() {
-                let message = PeerMessage::Health(self.health.report(step.now.mono_us, to));
-                step.effects.push(Effect::SendPeer { to, group: group.id, message, frames: Vec::new() });
-            }
-        }
+        self.queue_health_reports(step);
     }
 
     fn start_next_transfer(&mut self, step: &mut Step<'_>) {

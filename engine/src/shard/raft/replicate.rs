@@ -37,6 +37,7 @@ use crate::shard::log::Log;
 use crate::shard::log::decode::decode_op;
 use crate::shard::log::stage::{Spans, StagedOp};
 use crate::shard::raft::Replicator;
+use crate::shard::raft::disk_pressure::is_response;
 
 /// A persist request from a replica that does not originate from locally staged operations.
 #[derive(Debug)]
@@ -76,7 +77,9 @@ impl Replicator {
         mut message: Message,
     ) -> bool {
         self.truncate_to_free_space(step.log, slot, &mut message);
-        self.record_peer_pressure(step, slot, from, &message);
+        if is_response(&message) {
+            self.record_peer_pressure(step, slot, from, message.commit_term);
+        }
         self.catch_up.on_response(from, slot, &message);
         let replica = &mut step.groups[slot].replica;
         if replica.step(step.now.mono_us, from, message).is_err() {
@@ -89,8 +92,8 @@ impl Replicator {
     }
 
     /// Records that a peer is reachable.
-    pub(crate) fn record_message(&mut self, now: Now, from: NodeId) {
-        self.health.links.record_message(now.mono_us, from);
+    pub(crate) fn record_message(&mut self, arrived_us: u64, from: NodeId) {
+        self.health.links.record_message(arrived_us, from);
     }
 
     /// Returns true if a group is installing a snapshot, or is incomplete and waiting to install one.
@@ -139,6 +142,7 @@ impl Replicator {
                     self.persist_queue.push_back(PersistRequest { slot, number, hard_state, entries });
                 }
                 Output::Send(to, message) => self.outbox.push_back((slot, to, message)),
+                Output::Renew(to, renewal) => self.queue_renewal(to, step.groups[slot].id, renewal),
                 Output::Committed(index) => self.on_committed(&step.cx.config, step.groups, slot, index),
                 Output::LeadershipConfirmed(round) => self.on_leadership_confirmed(slot, round, step.effects),
                 Output::SnapshotNeeded(leader) => self.start_snapshot_install(step, slot, leader),

@@ -60,6 +60,11 @@ impl Pair {
     pub(super) fn deliver_messages_except(&mut self, isolated: Option<GroupId>) {
         loop {
             self.0.iter_mut().for_each(Rig::settle);
+            for from in [0, 1] {
+                for (_, event) in self.0[from].take_heartbeats(isolated).into_iter().filter(|(to, _)| to.0 < 3) {
+                    self.0[1 - from].step(event);
+                }
+            }
             let outgoing = [0, 1].map(|from| std::mem::take(&mut self.0[from].to_peers));
             if outgoing.iter().all(Vec::is_empty) {
                 return;
@@ -132,7 +137,7 @@ fn find_sent(rig: &Rig, kind: MessageKind) -> (GroupId, Message, Vec<u8>) {
     let outgoing = rig.to_peers.iter().filter(|(to, ..)| to.0 < 3);
     let mut outgoing = outgoing.filter_map(|(_, group, message, frames)| match message {
         PeerMessage::Raft(message) if message.kind == kind => Some((*group, message.clone(), frames.clone())),
-        PeerMessage::Raft(_) | PeerMessage::Snapshot(_) | PeerMessage::Health(_) | PeerMessage::ReadersWaiting => None,
+        PeerMessage::Raft(_) | PeerMessage::Snapshot(_) | PeerMessage::ReadersWaiting => None,
     });
     outgoing.next().expect("a message of this kind was sent")
 }
@@ -262,6 +267,11 @@ fn crash_loses_no_snapshot_record_that_is_in_a_table() {
     let mut third = Rig::recover_with(config.clone(), MemoryDisk::default()).expect("an empty log").0;
     let deliver = |from: &mut Rig, to: &mut Rig| {
         from.advance_time(5);
+        for (recipient, event) in from.take_heartbeats(None) {
+            if recipient == to.shard.cx.config.membership.node() {
+                to.step(event);
+            }
+        }
         for (recipient, group, message, frames) in std::mem::take(&mut from.to_peers) {
             if recipient == to.shard.cx.config.membership.node() {
                 to.step(Event::Peer {

@@ -83,9 +83,12 @@ impl Trio {
                 rig.settle();
             }
             let from = rig.shard.cx.config.membership.node();
+            let mut events = rig.take_heartbeats(None);
             for (to, group, message, frames) in rig.to_peers.drain(..) {
+                events.push((to, Event::Peer { from, group, message, frames: frames.into() }));
+            }
+            for (to, event) in events {
                 let to = usize::try_from(to.0 - 1).expect("a small ID");
-                let event = Event::Peer { from, group, message, frames: frames.into() };
                 if self.isolated.is_none_or(|isolated| isolated != node && isolated != to) {
                     self.network.push((self.now_ms + self.delays_ms[to], to, event));
                 }

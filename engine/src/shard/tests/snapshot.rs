@@ -109,6 +109,8 @@ impl Pair {
             rig.advance_time(1);
             rig.settle();
             let (from, due_us) = (rig.shard.cx.config.membership.node(), rig.now.mono_us + self.latency_ms * 1000);
+            self.in_transit
+                .extend(rig.take_heartbeats(self.isolated).into_iter().map(|(to, event)| (due_us, to, event)));
             for (to, group, message, frames) in std::mem::take(&mut rig.to_peers) {
                 let Some(message) = (self.link)(message).filter(|_| Some(group) != self.isolated) else { continue };
                 let bytes = Bytes::from(message.encode());

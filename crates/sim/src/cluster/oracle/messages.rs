@@ -5,7 +5,7 @@
 //! - it grants no vote or pre-vote to a candidate that lacks entries which it has had on disk;
 //! - a leader sends entries only in a term that is durable on its own disk.
 
-use engine::event::PeerMessage;
+use engine::event::{PeerMessage, ShardHeartbeat};
 use model::{GroupId, NodeId};
 use replication::membership::MemberId;
 use replication::{Message, MessageKind};
@@ -36,6 +36,21 @@ impl Cluster {
         } else if request.kind == MessageKind::RequestVote && is_forbidden() {
             history.forbidden_votes.insert(key);
         }
+    }
+
+    /// Verifies the renewals that a shard sends, by the rules for heartbeats.
+    pub(in crate::cluster) fn check_renewals(
+        &mut self,
+        node: usize,
+        shard: usize,
+        to: NodeId,
+        heartbeat: &ShardHeartbeat,
+    ) -> Result<(), ScenarioViolation> {
+        for (group, renewal) in &heartbeat.renewals {
+            let message = Message { ids: renewal.ids, ..Message::new(MessageKind::Heartbeat, renewal.term) };
+            self.check_message(node, shard, to, *group, &PeerMessage::Raft(message))?;
+        }
+        Ok(())
     }
 
     /// Verifies a message that a shard sends. Those of a node on an old backup reach no peer.

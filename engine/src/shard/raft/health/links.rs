@@ -58,7 +58,9 @@ impl PeerConnections {
             // The peer may have restarted, which ends any back-off.
             link.steady_from_us = now_us;
         }
-        (link.received_us, link.has_received) = (now_us, true);
+        // A heartbeat may have arrived before the last message that was recorded.
+        link.received_us = link.received_us.max(now_us);
+        link.has_received = true;
     }
 
     /// Records whether `peer` receives the messages of this node.

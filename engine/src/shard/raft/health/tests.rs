@@ -1,7 +1,7 @@
 //! Placement decisions of several health models that exchange reports.
 
 use super::*;
-use crate::event::PeerMessage;
+use crate::format::codec::{Reader, Writer};
 
 /// Nodes with one group. Node `n` has the id `n + 1`.
 struct Nodes {
@@ -60,8 +60,9 @@ impl Nodes {
                 self.health[from].record_probe(self.access[from]);
             }
             for to in (0..count).filter(|to| *to != from && !self.cuts.contains(&(from, *to))) {
-                let sent = PeerMessage::Health(self.health[from].report(now_us, id(to))).encode();
-                let Ok(PeerMessage::Health(report)) = PeerMessage::decode(&sent.into()) else { panic!("malformed") };
+                let mut sent = Writer::new();
+                self.health[from].report(now_us, id(to)).put(&mut sent);
+                let report = HealthReport::get(&mut Reader::new(&sent.finish())).expect("it was just encoded");
                 self.health[to].links.record_message(now_us, id(from));
                 self.health[to].record_report(now_us, id(to), &mut self.groups[to], id(from), &report);
             }

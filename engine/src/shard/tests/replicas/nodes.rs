@@ -80,8 +80,15 @@ impl Nodes {
 
     fn deliver_messages(&mut self) {
         self.rigs.iter_mut().for_each(Rig::settle);
-        while let Some(at) = self.rigs.iter().position(|rig| !rig.to_peers.is_empty()) {
+        while let Some(at) = self.rigs.iter().position(|rig| !rig.to_peers.is_empty() || !rig.heartbeats.is_empty()) {
             let from = NodeId(at as u64 + 1);
+            for (to, event) in self.rigs[at].take_heartbeats(None) {
+                let is_renewal = matches!(&event, Event::Heartbeat { heartbeat, .. } if !heartbeat.renewals.is_empty());
+                self.sent_counts[at] += usize::from(is_renewal);
+                if !self.lost.contains(&from.0) && !self.lost.contains(&to.0) {
+                    self.rig(to.0).step(event);
+                }
+            }
             for (to, group, message, frames) in std::mem::take(&mut self.rigs[at].to_peers) {
                 self.sent_counts[at] += usize::from(matches!(message, PeerMessage::Raft(_)));
                 if !self.lost.contains(&from.0) && !self.lost.contains(&to.0) {
