@@ -33,6 +33,7 @@ mod reference;
 mod registration;
 mod response_parts;
 mod response_queue;
+mod resync;
 mod sasl;
 pub mod tasks;
 #[cfg(test)]

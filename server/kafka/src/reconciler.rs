@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coordinators::registry::{PartitionAction, SyncPlan, Topic, TopicChange};
+use coordinators::registry::{PartitionAction, SyncPlan, Topic};
 use coordinators::transactions::{Participant, TransactionState};
 use engine::event::{BasinInfo, Op, ProducersAction, Reply};
 use futures_util::future::join_all;
@@ -26,6 +26,7 @@ use telemetry::task;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::resync::resync_topics;
 use super::transactions::coordinator::find_unfinished;
 
 /// Runs the reconciler. Never returns.
@@ -110,22 +111,6 @@ async fn prepare_term(services: &Services, term: u64) -> bool {
         synced > 0 && (restores_between(synced, term) > 0 || needs_renewal(synced, term))
     };
     resync_topics(services, is_stale).await
-}
-
-/// Gives each stale topic a new revision, so that the reconciler visits all of its partitions again.
-///
-/// Returns false if the call must be repeated.
-pub(crate) async fn resync_topics(services: &Services, is_stale: impl Fn(&Topic) -> bool) -> bool {
-    let stale: Vec<_> = services.router.registry_view().all_topics().filter(|topic| is_stale(topic)).cloned().collect();
-    for topics in stale.chunks(TOPIC_REQUESTS_MAX as usize) {
-        let resync = |topic: &Arc<Topic>| services.registry_request(topic.request(TopicChange::Resync, false));
-        // A rejection means that the topic's basin is deleted.
-        let results = join_all(topics.iter().map(resync)).await;
-        if results.iter().any(|result| matches!(result, Err(Failure::Unavailable(_)))) {
-            return false;
-        }
-    }
-    true
 }
 
 /// Applies one revision to all partitions, and reports the result to the registry.

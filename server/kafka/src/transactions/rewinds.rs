@@ -31,7 +31,7 @@ use telemetry::clock::now_ms;
 
 use self::participants::{Found, Participants};
 use self::verdicts::Coordinators;
-use crate::reconciler::resync_topics;
+use crate::resync::resync_topics;
 
 /// Ends the leftover transactions after each rewind, while this node leads group 0. Never returns.
 pub(crate) async fn end_after_each_rewind(worker: Rc<Worker>) {
