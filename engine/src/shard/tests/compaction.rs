@@ -177,7 +177,7 @@ fn a_pass_runs_at_the_limit_on_streams_and_takes_no_room() {
     append(&mut rig, &[("a", Some("0")), ("a", Some("1"))]);
     assert_eq!(compact(&mut rig), 1);
     assert!(rig.shard.groups.has_room_for_stream(model::Holder::ROOT, 2));
-    assert_eq!(rig.shard.usage().streams, 1);
+    assert_eq!(rig.shard.usage().used.streams, 1);
 }
 
 #[test]
