@@ -23,6 +23,6 @@ mod cluster_tests;
 pub use entry::{DESCRIPTOR_BYTES, Descriptor, EntryHeader, HardState, MalformedDescriptor, RecoveredRaftState};
 pub use message::{MalformedMessage, MemberIds, Message, MessageKind};
 pub use replica::{
-    InvalidMessage, MembershipStep, NotLeader, Output, Persist, Renewal, RenewalKind, RenewalOutcome, Replica,
-    ReplicaConfig,
+    HEARTBEAT_US, InvalidMessage, MembershipStep, NotLeader, Output, Persist, Renewal, RenewalKind, RenewalOutcome,
+    Replica, ReplicaConfig,
 };

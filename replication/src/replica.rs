@@ -29,7 +29,7 @@ use peers::Peer;
 use raft::prelude::{Message as RaftMessage, MessageType};
 use raft::{Config, RawNode, StateRole};
 pub use reconfigure::MembershipStep;
-pub use renewal::{Renewal, RenewalKind, RenewalOutcome};
+pub use renewal::{HEARTBEAT_US, Renewal, RenewalKind, RenewalOutcome};
 
 use crate::entry::{Descriptor, EntryHeader, HardState, RecoveredRaftState};
 use crate::log::RaftLogStorage;

@@ -19,7 +19,7 @@ use super::clock::Stopwatch;
 use super::context::ShardContext;
 use super::doorbell::IndexSet;
 use super::failure_log::FailureLogLimiter;
-use super::heartbeats::HeartbeatSender;
+use super::heartbeats::{HeartbeatSender, carrying_worker};
 use super::housekeeper::{Housekeeper, HousekeeperJob};
 use super::io::read_buffers::ReadBuffers;
 use super::io::request::{Completion, Device, ExtentWrite, LogRead};
@@ -678,9 +678,11 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
     fn send_coalesced_heartbeats(&mut self) {
         let shared = &self.context.shared;
         let Some(peers) = shared.peers.as_ref().filter(|_| self.heartbeats.send_at_us().is_some()) else { return };
-        let due = self.heartbeats.take_due(&peers.heartbeats, shared.clock.mono_us());
-        for (to, heartbeats) in due {
-            self.send_to_peer(to, GroupEnvelope::Heartbeats(heartbeats));
+        let now_us = shared.clock.mono_us();
+        let worker = carrying_worker(now_us, shared.workers.len());
+        for (to, heartbeats) in self.heartbeats.take_due(&peers.heartbeats, now_us) {
+            peers.send(worker, to, GroupEnvelope::Heartbeats(heartbeats));
+            self.wake_workers.insert(worker);
         }
         self.wake();
     }

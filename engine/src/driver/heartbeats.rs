@@ -1,8 +1,8 @@
 //! Coalesced heartbeats, as in CockroachDB: one message carries the heartbeats of all shards to a node (ADR 0095).
 //!
 //! All shards of a node tick at the same time. The first to have a heartbeat waits a few milliseconds for the others,
-//! and then sends them all through its own worker. No thread has that role for longer than one tick, so a shard that
-//! hangs withholds only its own heartbeats.
+//! and then sends them all. No thread has that role for longer than one tick, so a shard that hangs withholds only its own
+//! heartbeats.
 //!
 //! A received heartbeat does not wake its shard. It waits for the shard's next burst, with its time of arrival.
 
@@ -11,6 +11,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crossbeam_queue::SegQueue;
 use model::{NodeId, ShardId};
+use replication::HEARTBEAT_US;
 
 use crate::event::{Event, ShardHeartbeat};
 
@@ -36,6 +37,14 @@ pub(super) struct HeartbeatSender {
 /// The heartbeats that a shard has received and not yet processed.
 #[derive(Debug, Default)]
 pub(super) struct ReceivedHeartbeats(SegQueue<(NodeId, u64, ShardHeartbeat)>);
+
+/// Returns the worker whose connections carry the coalesced heartbeats at `now_us`.
+///
+/// The first two workers take turns. If a worker or a connection is stuck at either end, the gaps between renewals are
+/// therefore two ticks, which is less than the election timeout.
+pub(super) fn carrying_worker(now_us: u64, workers_count: usize) -> usize {
+    usize::from(now_us / HEARTBEAT_US % 2 == 1) % workers_count
+}
 
 impl PendingHeartbeats {
     fn lock(&self) -> MutexGuard<'_, Pending> {
@@ -128,6 +137,13 @@ mod tests {
 
     fn sent_shards(sender: &mut HeartbeatSender, pending: &PendingHeartbeats, now_us: u64) -> Vec<u8> {
         sender.take_due(pending, now_us).into_iter().flat_map(|(_, all)| all).map(|it| it.disk_pressure).collect()
+    }
+
+    #[test]
+    fn consecutive_ticks_use_different_workers_if_there_are_two() {
+        let workers = |count| [0, 1, 2].map(|tick| carrying_worker(tick * HEARTBEAT_US + LINGER_US, count));
+        assert_eq!(workers(64), [0, 1, 0]);
+        assert_eq!(workers(1), [0, 0, 0]);
     }
 
     #[test]

@@ -72,12 +72,16 @@ impl ShardHeartbeat {
     /// If the bytes are not a valid heartbeat of this version.
     pub fn decode(r: &mut Reader<'_>) -> Result<Self, Malformed> {
         let disk_pressure = r.u8()?;
-        let renewals = (0..r.u16()?).map(|_| Ok((GroupId(r.u32()?), get_renewal(r)?)));
+        let renewals = (0..get_count(r)?).map(|_| Ok((GroupId(r.u32()?), get_renewal(r)?)));
         let renewals = renewals.collect::<Result<_, Malformed>>()?;
-        let groups: Vec<_> = (0..r.u16()?).map(|_| r.u32().map(GroupId)).collect::<Result<_, _>>()?;
+        let groups: Vec<_> = (0..get_count(r)?).map(|_| r.u32().map(GroupId)).collect::<Result<_, _>>()?;
         let health = if groups.is_empty() { None } else { Some((HealthReport::get(r)?, groups)) };
         Ok(Self { disk_pressure, renewals, health })
     }
+}
+
+fn get_count(r: &mut Reader<'_>) -> Result<u16, Malformed> {
+    Some(r.u16()?).filter(|count| *count <= COUNT_MAX).ok_or(Malformed)
 }
 
 fn put_renewal(w: &mut Writer, renewal: &Renewal) {
@@ -108,5 +112,7 @@ fn get_renewal(r: &mut Reader<'_>) -> Result<Renewal, Malformed> {
     Ok(Renewal { kind, ids, term, commit })
 }
 
+/// The maximum number of renewals, and of reported groups. It is several times the number of groups in a cluster.
+const COUNT_MAX: u16 = 2048;
 const IS_REQUEST: u8 = 1;
 const HAS_IDS: u8 = 2;

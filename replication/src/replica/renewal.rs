@@ -118,10 +118,14 @@ impl Replica {
     }
 
     fn on_response(&mut self, now_us: u64, sender: MemberId, renewal: &Renewal) -> RenewalOutcome {
-        // A leader that has stepped down for lack of responses learns here that they were only late.
-        self.election_timeout.on_message(now_us, &Message::new(MessageKind::HeartbeatResponse, renewal.term));
-        self.reset_election_timeout();
-        if !self.is_leader() || !self.is_current(renewal) {
+        if !self.is_within(sender, now_us, RESPONSE_AGE_US_MAX) {
+            // A leader that has stepped down for lack of responses learns here that they were only late.
+            self.election_timeout.on_message(now_us, &Message::new(MessageKind::HeartbeatResponse, renewal.term));
+            self.reset_election_timeout();
+        }
+        // Acknowledgements take another path than renewals. A leader that gets none cannot commit, and must step down.
+        let owes_acknowledgement = self.matched(sender) < self.last_index() || self.node.raft.pending_read_count() > 0;
+        if !self.is_leader() || !self.is_current(renewal) || owes_acknowledgement {
             return RenewalOutcome::Ignored;
         }
         let Some(progress) = self.node.raft.mut_prs().get_mut(sender.0) else { return RenewalOutcome::Ignored };
@@ -161,7 +165,8 @@ impl Replica {
     }
 }
 
-const HEARTBEAT_US: u64 = HEARTBEAT_TICKS as u64 * TICK_US;
+/// The interval between two heartbeats or renewals, in microseconds.
+pub const HEARTBEAT_US: u64 = HEARTBEAT_TICKS as u64 * TICK_US;
 /// The age of a follower's last response beyond which it gets heartbeats. It is less than two heartbeat intervals.
 const RESPONSE_AGE_US_MAX: u64 = 200_000;
 
@@ -181,6 +186,8 @@ mod tests {
         /// The last renewal that each replica has sent.
         renewals: [Option<Renewal>; 2],
         is_cut: bool,
+        /// True if only renewals reach the leader.
+        drops_acknowledgements: bool,
     }
 
     impl Pair {
@@ -190,7 +197,14 @@ mod tests {
                 let state = MemberState::of_initial_member(NodeId(node), &nodes);
                 Replica::new(&ReplicaConfig::new(store(node)), state, RecoveredRaftState::default())
             });
-            let mut pair = Self { replicas, now_us: 0, heartbeats_count: 0, renewals: [None; 2], is_cut: false };
+            let mut pair = Self {
+                replicas,
+                now_us: 0,
+                heartbeats_count: 0,
+                renewals: [None; 2],
+                is_cut: false,
+                drops_acknowledgements: false,
+            };
             pair.replicas[0].campaign();
             pair.run(1_000);
             pair.heartbeats_count = 0;
@@ -212,6 +226,7 @@ mod tests {
             let Some(output) = self.replicas[at].poll() else { return false };
             match output {
                 Output::Send(to, _) | Output::Renew(to, _) if self.is_cut || to == NodeId(3) => {}
+                Output::Send(..) if at == 1 && self.drops_acknowledgements => {}
                 Output::Send(_, message) => {
                     self.heartbeats_count += usize::from(message.kind == MessageKind::Heartbeat);
                     self.replicas[1 - at].step(self.now_us, from, message).expect("the message is valid");
@@ -235,6 +250,15 @@ mod tests {
         assert_eq!(pair.heartbeats_count, 0);
         assert_eq!(pair.replicas[1].leader(), Some(NodeId(1)));
         assert_eq!(pair.replicas[0].in_sync(pair.now_us).count(), 2);
+    }
+
+    #[test]
+    fn a_leader_that_gets_renewals_but_no_acknowledgements_steps_down() {
+        let mut pair = Pair::idle();
+        pair.drops_acknowledgements = true;
+        pair.replicas[0].propose(descriptor(1)).expect("the first replica leads");
+        pair.run(1_000);
+        assert!(!pair.replicas[0].is_leader());
     }
 
     #[test]
