@@ -1,5 +1,6 @@
 //! The work on a large input of an append session, which a helper thread does while the session reads no further input.
 
+use std::cell::{RefCell, RefMut};
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
@@ -20,7 +21,11 @@ pub(crate) struct Input<T> {
 }
 
 /// A place for one job. Dropping it cancels the job.
-pub(crate) struct InputJob<T>(JoinSet<(Result<Input<T>, ApiError>, Charge)>);
+pub(crate) struct InputJob<T> {
+    task: JoinSet<Result<Input<T>, ApiError>>,
+    /// The memory of the input, and later of the result.
+    charge: Option<Rc<RefCell<Charge>>>,
+}
 
 /// The messages of a wire format.
 pub(crate) struct MessageFormat<T> {
@@ -31,12 +36,17 @@ pub(crate) struct MessageFormat<T> {
 
 impl<T: Send + 'static> InputJob<T> {
     pub(crate) fn new() -> Self {
-        Self(JoinSet::new())
+        Self { task: JoinSet::new(), charge: None }
     }
 
     /// Returns true from the start of a job until its result is taken.
     pub(crate) fn is_busy(&self) -> bool {
-        !self.0.is_empty()
+        !self.task.is_empty()
+    }
+
+    /// Returns the charge of the job, so that the session can record whom it waits for.
+    pub(crate) fn charge(&self) -> Option<RefMut<'_, Charge>> {
+        self.charge.as_ref().map(|charge| charge.borrow_mut())
     }
 
     /// Starts `work`, which holds `bytes` of memory while it waits.
@@ -46,20 +56,23 @@ impl<T: Send + 'static> InputJob<T> {
         bytes: usize,
         work: impl FnOnce() -> Result<Input<T>, ApiError> + Send + 'static,
     ) {
-        let mut charge = budget_client.force_charge(MemoryCategory::Inputs, bytes);
+        let queue = JobQueue::Requests(budget_client.holder());
+        let charge = Rc::new(RefCell::new(budget_client.force_charge(MemoryCategory::Inputs, bytes)));
+        self.charge = Some(Rc::clone(&charge));
         // A session is not polled while its client reads no acks, so a separate task charges the result.
-        task::spawn_in(&mut self.0, "append session input", async move {
-            let result = offload(JobQueue::Requests(charge.holder()), work).await;
-            charge.resize(result.as_ref().map_or(0, |input| input.bytes));
-            charge.record_progress();
-            (result, charge)
+        task::spawn_in(&mut self.task, "append session input", async move {
+            let result = offload(queue, work).await;
+            charge.borrow_mut().resize(result.as_ref().map_or(0, |input| input.bytes));
+            result
         });
     }
 
     /// Polls for the result of the job, which must have been started.
     pub(crate) fn poll_result(&mut self, cx: &mut Context<'_>) -> Poll<Result<Input<T>, ApiError>> {
-        match ready!(self.0.poll_join_next(cx)).expect("a job was started") {
-            Ok((result, _charge)) => Poll::Ready(result),
+        let joined = ready!(self.task.poll_join_next(cx)).expect("a job was started");
+        self.charge = None;
+        match joined {
+            Ok(result) => Poll::Ready(result),
             // The panic hook has logged the reason.
             Err(_) => Poll::Ready(Err(ApiError::new(Code::Other, "cannot process the input; see the server log"))),
         }

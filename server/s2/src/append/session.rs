@@ -171,9 +171,11 @@ impl AppendSession {
         let chunk = self.poll_acks(cx);
         self.appends_charge.resize(self.appends_bytes);
         self.buffer_charge.resize(self.wire.held_bytes());
+        let job_charge = self.wire.job_charge().or_else(|| self.encryption.charge());
         if chunk.is_pending() {
             // The session waits either for the log or a helper thread, or for the client to send the rest of an input.
             self.appends_charge.mark_waiting_for_server();
+            job_charge.into_iter().for_each(|mut charge| charge.mark_waiting_for_server());
             if self.in_flight.is_empty() && !self.wire.is_busy() && !self.encryption.is_busy() {
                 self.buffer_charge.mark_waiting_for_client();
             } else {
@@ -183,6 +185,7 @@ impl AppendSession {
         }
         // Until the next poll, the session waits for the client.
         self.appends_charge.record_progress();
+        job_charge.into_iter().for_each(|mut charge| charge.record_progress());
         chunk.map(|chunk| {
             chunk.map(|acks| {
                 let charge = self

@@ -1,5 +1,6 @@
 //! Wire formats of an append session: s2s frames or gRPC messages.
 
+use std::cell::RefMut;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
@@ -14,7 +15,7 @@ use engine::event::Appended;
 use model::Batch;
 use model::limits::RECEIVED_FRAME_BYTES_MAX;
 use model::writer::AppendWriter;
-use node::memory::BudgetClient;
+use node::memory::{BudgetClient, Charge};
 
 use super::input_job::{Input, InputJob, MessageFormat};
 
@@ -111,6 +112,14 @@ impl AppendWire {
         match self {
             Self::S2s(_, job) => job.is_busy(),
             Self::Grpc(inputs) => inputs.job.is_busy(),
+        }
+    }
+
+    /// Returns the charge of the input that is with a helper thread.
+    pub(crate) fn job_charge(&self) -> Option<RefMut<'_, Charge>> {
+        match self {
+            Self::S2s(_, job) => job.charge(),
+            Self::Grpc(inputs) => inputs.job.charge(),
         }
     }
 
