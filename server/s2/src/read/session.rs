@@ -5,6 +5,7 @@
 
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
+use std::time::Instant;
 
 use api::ApiError;
 use engine::event::ReadBatch;
@@ -16,8 +17,10 @@ use node::offload::{JobQueue, offload};
 use node::service::encryption::RecordCipher;
 use node::session::SessionSlot;
 use node::shutdown_phase::ShutdownPhase;
+use node::time_slice::poll_pace;
 use node::usage::Meter;
 use node::worker::Worker;
+use telemetry::stalls::poll_started_at;
 
 use super::cursor::{ReadCursor, ReadStep};
 use super::wire::ReadWire;
@@ -41,6 +44,8 @@ pub(crate) struct ReadSession {
     buffer: WriteBuffer,
     /// Memory charge for `buffer`.
     buffer_charge: Charge,
+    /// The start of the task's last poll in which a step was encoded. One poll can take many chunks.
+    encoded_in_poll: Option<Instant>,
     is_finished: bool,
     /// The error that ended the session.
     final_error: Option<ApiError>,
@@ -78,6 +83,7 @@ impl ReadSession {
             wire,
             job: None,
             buffer: WriteBuffer::default(),
+            encoded_in_poll: None,
             is_finished: false,
             final_error: None,
             is_reconnect_advised: false,
@@ -126,7 +132,7 @@ impl ReadSession {
         }
     }
 
-    /// Encodes the cursor's output until enough bytes are ready, or the session has ended.
+    /// Encodes the cursor's output until enough bytes are ready, or the session or its time slice has ended.
     fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         while !self.is_finished && self.buffer.len() < READY_BYTES_MAX {
             if let Some(job) = &mut self.job {
@@ -138,7 +144,11 @@ impl ReadSession {
                 let output = ready!(job.output.as_mut().poll(cx));
                 self.finish_job(output);
             } else {
+                if self.encoded_in_poll == Some(poll_started_at()) {
+                    ready!(poll_pace(cx));
+                }
                 let step = ready!(self.cursor.poll_step(self.buffer.len() == 0, cx));
+                self.encoded_in_poll = Some(poll_started_at());
                 self.encode(step);
             }
         }
