@@ -39,7 +39,9 @@ def pytest_runtest_protocol(item):
     try:
         return (yield)
     finally:
-        record_polls(f"tests/{item.nodeid}")
+        # xdist appends the name of a group to the IDs of its tests.
+        test = item.nodeid.rsplit("@", 1)[0] if item.get_closest_marker("xdist_group") else item.nodeid
+        record_polls(f"tests/{test}")
 
 
 def record_polls(test):
