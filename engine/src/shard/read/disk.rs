@@ -189,10 +189,17 @@ pub(super) fn plan_log_read<'a>(
 /// Returns the most bytes of log that one read fetches, and the first sequence number that its reply cannot hold.
 /// `first_bytes` is the rest of the first span.
 fn read_size(read: &PendingRead, first_bytes: u64) -> (u64, u64) {
-    let ReadLimits { batches, bytes, whole_frames, split_by_age, end_seq_num, .. } = read.limits;
+    let ReadLimits { batches, bytes, whole_frames, split_by_age, end_seq_num, keeps_fetched, .. } = read.limits;
     let (batches, records_left) = (batches.max(1), read.records_left());
     let few = batches == 1 && records_left <= FEW_RECORDS;
-    let bytes_max = if few { FEW_BYTES } else { READ_BYTES_MAX.min(batches as u64 * BATCH_READ_BYTES) };
+    let bytes_max = if few {
+        FEW_BYTES
+    } else if batches == 1 && keeps_fetched {
+        // The reader has reserved only 1 MiB, and a larger read takes a whole huge page.
+        first_bytes.clamp((HUGE_PAGE_BYTES / 2 - 2 * BLOCK_BYTES) as u64, BATCH_READ_BYTES)
+    } else {
+        READ_BYTES_MAX.min(batches as u64 * BATCH_READ_BYTES)
+    };
     if whole_frames {
         // Without a record limit, frames fill a reply by their size, however many sequence numbers they cover. A read
         // that ended inside the first span might hold no complete frame.
