@@ -107,8 +107,7 @@ pub(crate) struct WorkerConfig {
 /// Fails if the runtime cannot be created or the listener cannot be registered with it.
 pub(crate) fn run(config: WorkerConfig, settings: &Settings) -> std::io::Result<()> {
     let affinity = settings.pin_threads.then(Affinity::current).flatten();
-    let poll_time = Duration::from_micros(settings.busy_poll_us.into());
-    let busy_poll = Arc::new(BusyPoll::new(poll_time, Arc::clone(&config.metrics)));
+    let busy_poll = Arc::new(BusyPoll::new(settings, Arc::clone(&config.metrics)));
     let hook = Arc::clone(&busy_poll);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -5,6 +5,7 @@
 
 pub mod broken_pipe;
 pub mod cluster;
+pub mod cpu_quota;
 pub mod debug;
 pub mod doctor;
 pub mod drain;

@@ -7,10 +7,13 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use cli::cpu_quota;
+use node::settings::Settings;
 use node::shard_client::ShardClient;
 use telemetry::metrics::WorkerMetrics;
 use tokio::sync::Notify;
@@ -40,7 +43,11 @@ struct CpuContention {
 }
 
 impl BusyPoll {
-    pub(super) fn new(time_max: Duration, metrics: Arc<WorkerMetrics>) -> Self {
+    pub(super) fn new(settings: &Settings, metrics: Arc<WorkerMetrics>) -> Self {
+        // If polling exhausted a quota, the kernel would stop all threads for the rest of the quota's period.
+        let quota_cores = cpu_quota::process_cores(Path::new("/proc/self"));
+        let fits_quota = quota_cores.is_none_or(|cores| cores >= f64::from(settings.workers) + 1.);
+        let time_max = if fits_quota { Duration::from_micros(settings.busy_poll_us.into()) } else { Duration::ZERO };
         Self { time_max, metrics, due_at_appends: AtomicU64::new(NEVER), due: Notify::new() }
     }
 

@@ -9,7 +9,7 @@ use telemetry::fd_limit::{DescriptorLimit, DescriptorUsers};
 
 use super::outcome::{Check, Outcome, split_advice};
 use super::subject::Subject;
-use crate::{memory_limit, sizing};
+use crate::{cpu_quota, memory_limit, sizing};
 
 pub(super) const CHECKS: &[Check] = &[
     Check { name: "file descriptors", wanted: "enough for --connections-max on every worker", run: descriptors },
@@ -69,9 +69,8 @@ fn memory(subject: &Subject) -> Outcome {
 
 fn cpu_quota(subject: &Subject) -> Outcome {
     let workers = subject.settings().workers;
-    let cgroups = memory_limit::cgroup_directories(&subject.process(), "cpu");
     let workers_text = format_count(workers.into(), "worker");
-    let Some(cores) = cgroups.iter().filter_map(|cgroup| quota_cores(cgroup)).reduce(f64::min) else {
+    let Some(cores) = cpu_quota::process_cores(&subject.process()) else {
         return Outcome::pass(format!("no quota, {workers_text}"));
     };
     let found = format!("a quota of {cores:.1} cores, {workers_text}");
@@ -80,15 +79,6 @@ fn cpu_quota(subject: &Subject) -> Outcome {
         return Outcome::pass(found);
     }
     Outcome::warn(found, "raise or remove the quota, or lower --workers: a throttled worker stalls all its appends")
-}
-
-/// Returns the CPU quota of a cgroup in cores, or `None` if it has no quota.
-fn quota_cores(cgroup: &Path) -> Option<f64> {
-    let read = |name: &str| fs::read_to_string(cgroup.join(name)).ok();
-    let text = read("cpu.max").or_else(|| Some(read("cpu.cfs_quota_us")? + &read("cpu.cfs_period_us")?))?;
-    // No quota is `max` in cgroup v2, and -1 in v1.
-    let mut numbers = text.split_whitespace().map(|number| number.parse::<u32>().ok().map(f64::from));
-    Some(numbers.next()?? / numbers.next()??)
 }
 
 fn thread_limit(subject: &Subject) -> Outcome {
@@ -116,22 +106,4 @@ fn resource_limits(subject: &Subject, name: &str) -> Option<[Option<u64>; 2]> {
     let table = fs::read_to_string(subject.process().join("limits")).ok()?;
     let mut limits = table.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace();
     Some([limits.next()?.parse().ok(), limits.next()?.parse().ok()])
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn cpu_quota_is_read_from_both_cgroup_versions() {
-        let quota = |files: &[(&str, &str)]| {
-            let dir = tempfile::tempdir().unwrap();
-            files.iter().for_each(|(name, text)| fs::write(dir.path().join(name), text).unwrap());
-            quota_cores(dir.path())
-        };
-        assert_eq!(quota(&[("cpu.max", "150000 100000\n")]), Some(1.5));
-        assert_eq!(quota(&[("cpu.max", "max 100000\n")]), None);
-        assert_eq!(quota(&[("cpu.cfs_quota_us", "50000\n"), ("cpu.cfs_period_us", "100000\n")]), Some(0.5));
-        assert_eq!(quota(&[("cpu.cfs_quota_us", "-1\n"), ("cpu.cfs_period_us", "100000\n")]), None);
-    }
 }
