@@ -39,6 +39,7 @@ pub const fn header_bytes(name_bytes: usize, value_bytes: usize) -> usize {
 
 /// Parses an encoded `Header` into (name, value), skipping unknown fields.
 #[must_use]
+#[inline]
 pub fn parse_header(header: &[u8]) -> Option<(&[u8], &[u8])> {
     let (mut name, mut value): (&[u8], &[u8]) = (&[], &[]);
     for field in Fields::new(header) {

@@ -63,6 +63,19 @@ fn put_number(out: &mut [u8], at: usize, tag: u8, value: u64) -> usize {
     at + 1 + varint::put(&mut out[at + 1..], value)
 }
 
+/// Copies validated `AppendRecord.headers` that have no redundant byte. Only their tags differ from the stored form.
+fn put_minimal_headers(out: &mut [u8], start: usize, headers: &[u8]) -> usize {
+    let copy = &mut out[start..start + headers.len()];
+    copy.copy_from_slice(headers);
+    let mut at = 0;
+    while at < headers.len() {
+        copy[at] = HEADER;
+        let (len, header_start) = varint::get(headers, at + 1).expect("the builder has parsed these headers");
+        at = header_start + usize::try_from(len).expect("a header is within its batch");
+    }
+    start + headers.len()
+}
+
 /// Encodes one record of `bytes` at the start of `out`, with the given position. Returns the number of bytes written.
 ///
 /// # Panics
@@ -77,7 +90,10 @@ pub fn put_record(out: &mut [u8], bytes: &[u8], record: &RecordSpan, position: P
     let start = 1 + varint::put(&mut out[1..], inner as u64);
     let mut at = put_number(out, start, SEQ_NUM, position.seq_num);
     at = put_number(out, at, TIMESTAMP, position.timestamp);
-    if record.headers_stored_bytes() > 0 {
+    let headers = record.headers.of(bytes);
+    if headers.len() == record.headers_stored_bytes() {
+        at = put_minimal_headers(out, at, headers);
+    } else {
         for (name, value) in record.headers(bytes) {
             out[at] = HEADER;
             let header = field_bytes(name.len()) + field_bytes(value.len());

@@ -92,6 +92,20 @@ fn single_record_batch(headers: &[(&str, &str)], body: &[u8]) -> Result<Batch, I
 }
 
 #[test]
+fn headers_are_stored_without_their_redundant_bytes() {
+    let stored_with = |headers: &'static [u8]| {
+        let mut builder = BatchBuilder::new(Bytes::from_static(headers));
+        builder.push(None, Span::new(0, headers.len()).expect("small"), Span::default()).expect("the record is valid");
+        stored(&builder.finish().expect("the batch is valid"), 0)
+    };
+    let minimal = b"\x0a\x05\x1a\x03\x0a\x01n";
+    assert_eq!(stored_with(b"\x12\x03\x0a\x01n"), minimal);
+    // An explicit empty value, and an unknown field.
+    assert_eq!(stored_with(b"\x12\x05\x0a\x01n\x12\x00"), minimal);
+    assert_eq!(stored_with(b"\x12\x05\x0a\x01n\x48\x07"), minimal);
+}
+
+#[test]
 fn commands_follow_the_s2_specification() {
     let fence = single_record_batch(&[("", "fence")], b"me").expect("valid");
     assert!(matches!(fence.records()[0].command(fence.bytes()), Some(Command::Fence(t)) if t.as_str() == "me"));

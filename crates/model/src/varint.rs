@@ -36,7 +36,16 @@ pub fn push(out: &mut Vec<u8>, mut value: u64) {
 /// Reads a varint at offset `at` and returns it with the offset after it. Returns `None` if it is truncated or exceeds
 /// 64 bits.
 #[must_use]
+#[inline]
 pub fn get(bytes: &[u8], at: usize) -> Option<(u64, usize)> {
+    // Nearly all tags and lengths take one byte.
+    match *bytes.get(at)? {
+        byte @ ..0x80 => Some((byte.into(), at + 1)),
+        _ => get_long(bytes, at),
+    }
+}
+
+fn get_long(bytes: &[u8], at: usize) -> Option<(u64, usize)> {
     let mut value = 0u64;
     for (i, byte) in bytes.get(at..)?.iter().take(10).enumerate() {
         let bits = u64::from(byte & 0x7f);
@@ -88,6 +97,7 @@ impl<'a> Fields<'a> {
         self.at
     }
 
+    #[inline]
     fn field(&mut self) -> Option<(u32, Value<'a>)> {
         let (key, at) = get(self.bytes, self.at)?;
         let number = u32::try_from(key >> 3).ok().filter(|n| *n != 0)?;
@@ -122,6 +132,7 @@ impl<'a> Fields<'a> {
 impl<'a> Iterator for Fields<'a> {
     type Item = Result<(u32, Value<'a>), Malformed>;
 
+    #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         if self.at >= self.bytes.len() {
             return None;
