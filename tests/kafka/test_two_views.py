@@ -142,6 +142,15 @@ def test_kafka_consumers_read_s2_records_and_skip_commands(broker):
     assert all(batch.base_offset == 5 for batch in fetched if batch.is_control_batch), "only the end needs a filler"
 
 
+def test_kafka_consumers_read_s2_records_that_a_helper_thread_converts(broker):
+    topic = broker.create_topic()
+    stream = broker.stream(topic)
+    headers_counts = [1, 40_000, 2]
+    for count in headers_counts:
+        assert stream.append_records([{"headers": [["n", ""]] * count}]).status == 200
+    assert [(each.offset(), len(each.headers())) for each in broker.consume(topic)] == list(enumerate(headers_counts))
+
+
 def test_a_record_survives_a_copy_through_the_other_protocol(node):
     source, copy = node.create_topic(config=KEEP), node.create_topic(config=KEEP)
     headers = [("", b"unnamed"), ("key", b"not the key"), ("millrace.tombstone", b""), ("null", None)]

@@ -50,6 +50,17 @@ pub(super) fn convert(frames: &WholeFrames, bytes_max: usize) -> Result<Vec<Batc
     Ok(converter.out)
 }
 
+/// Returns true if `frames` have so many S2 records and headers that a helper thread should convert them.
+pub(super) fn is_slow_to_convert(frames: &WholeFrames) -> bool {
+    let s2_frames = frames.list.iter().filter(|(frame, _)| !frame.is_kafka());
+    // The stored size of a header exceeds its metered size by at least two bytes.
+    let fields_counts = s2_frames.map(|(frame, payload)| {
+        let records_count = frame.end_seq_num() - frame.first_seq_num;
+        records_count + (payload.len() as u64).saturating_sub(frame.metered_bytes.into()) / 2
+    });
+    fields_counts.sum::<u64>() > INLINE_FIELDS_MAX
+}
+
 impl Batches {
     fn converted(bytes: Vec<u8>, end_offset: u64, metered_bytes: u64) -> Self {
         Self {
@@ -113,6 +124,8 @@ impl Converter<'_> {
     }
 }
 
+/// The number of records and headers that a worker converts in about a millisecond.
+const INLINE_FIELDS_MAX: u64 = 32_000;
 const NO_EPOCH: i32 = -1;
 /// The largest piece of converted records. Small pieces let a response come close to its size limit.
 const PIECE_BYTES_MAX: usize = 128 << 10;

@@ -9,13 +9,16 @@ use bytes::Bytes;
 use engine::event::{Follow, Op, ReadLimits, ReadReply, Reply, StreamStatus, Target};
 use engine::read::committed::AbortedTransactions;
 use engine::stream::StreamKey;
+use futures_util::future::LocalBoxFuture;
 use kafka_protocol::messages::BrokerId;
 use model::kafka::ErrorCode;
 use node::memory::{BudgetClient, Charge, MemoryCategory};
+use node::offload::{JobQueue, offload};
 use node::shard_client::{PendingReply, SubmitError, unexpected_reply};
+use records::CorruptBatch;
 
 use super::committed::CommittedView;
-use super::convert::{Batches, convert};
+use super::convert::{Batches, convert, is_slow_to_convert};
 use super::session::Watermarks;
 use crate::context::RequestContext;
 use crate::isolation::Isolation;
@@ -47,9 +50,17 @@ pub(super) struct ReadBuffer {
     /// The sequence number at which the next read starts.
     next_seq_num: u64,
     /// The read in flight, and the memory that is reserved for its reply.
-    read: Option<(PendingReply, Charge)>,
+    read: Option<(ReadStage, Charge)>,
     /// Present for a `read_committed` consumer. Some of its reads are lookups, which add no batches.
     committed: Option<CommittedView>,
+}
+
+/// The progress of a read.
+enum ReadStage {
+    /// The shard has not replied yet.
+    Submitted(PendingReply),
+    /// A helper thread converts the reply.
+    Converting(LocalBoxFuture<'static, (ReadReply, Result<Vec<Batches>, CorruptBatch>)>),
 }
 
 /// The records of one partition in a response.
@@ -175,34 +186,59 @@ impl PartitionReader {
             SubmitError::QueueFull(_) => ErrorCode::KafkaStorageError,
             SubmitError::Unauthorized(failure) => ErrorCode::for_partition(&failure),
         })?;
-        self.buffer.read = Some((pending, charge));
+        self.buffer.read = Some((ReadStage::Submitted(pending), charge));
         Ok(())
     }
 
     /// Polls the read in flight, and adds its batches to the buffer.
     pub(super) fn poll_read(&mut self, task: &mut Context<'_>) -> Poll<Result<(), ErrorCode>> {
-        let Some((pending, _)) = &mut self.buffer.read else { return Poll::Ready(Ok(())) };
-        let reply = ready!(Pin::new(pending).poll(task));
-        let reservation = self.buffer.read.take();
-        if let Reply::Failed(failure) = &reply {
-            return Poll::Ready(Err(ErrorCode::for_partition(failure)));
+        match &mut self.buffer.read {
+            None => Poll::Ready(Ok(())),
+            Some((ReadStage::Submitted(pending), _)) => {
+                let reply = ready!(Pin::new(pending).poll(task));
+                let (_, reservation) = self.buffer.read.take().expect("a read is in flight");
+                self.on_reply(reply, reservation)?;
+                self.poll_read(task)
+            }
+            Some((ReadStage::Converting(job), _)) => {
+                let (reply, converted) = ready!(job.as_mut().poll(task));
+                let _reservation = self.buffer.read.take();
+                Poll::Ready(self.add_batches(&reply, converted))
+            }
         }
-        if let Some(committed) = self.buffer.committed.as_mut().filter(|committed| committed.is_looking_up()) {
-            return Poll::Ready(committed.on_reply(&self.partition.route.target, self.buffer.next_seq_num, reply));
-        }
-        let Reply::Read(read) = &reply else { unexpected_reply("a read", &reply) };
-        let result = self.add_reply(read);
-        drop(reservation);
-        Poll::Ready(result)
     }
 
-    fn add_reply(&mut self, reply: &ReadReply) -> Result<(), ErrorCode> {
-        let buffer = &mut self.buffer;
-        if reply.frames.list.is_empty() || reply.frames.from_seq_num != buffer.next_seq_num {
+    fn on_reply(&mut self, reply: Reply, reservation: Charge) -> Result<(), ErrorCode> {
+        if let Reply::Failed(failure) = &reply {
+            return Err(ErrorCode::for_partition(failure));
+        }
+        if let Some(committed) = self.buffer.committed.as_mut().filter(|committed| committed.is_looking_up()) {
+            return committed.on_reply(&self.partition.route.target, self.buffer.next_seq_num, reply);
+        }
+        let Reply::Read(reply) = reply else { unexpected_reply("a read", &reply) };
+        if reply.frames.list.is_empty() || reply.frames.from_seq_num != self.buffer.next_seq_num {
             // The shard has skipped records that were trimmed in the meantime.
             return Err(ErrorCode::OffsetOutOfRange);
         }
-        let mut converted = convert(&reply.frames, self.bytes_max).map_err(|error| {
+        let bytes_max = self.bytes_max;
+        if !is_slow_to_convert(&reply.frames) {
+            return self.add_batches(&reply, convert(&reply.frames, bytes_max));
+        }
+        let job = offload(JobQueue::Reads(reservation.holder()), move || {
+            let converted = convert(&reply.frames, bytes_max);
+            (reply, converted)
+        });
+        self.buffer.read = Some((ReadStage::Converting(Box::pin(job)), reservation));
+        Ok(())
+    }
+
+    fn add_batches(
+        &mut self,
+        reply: &ReadReply,
+        converted: Result<Vec<Batches>, CorruptBatch>,
+    ) -> Result<(), ErrorCode> {
+        let buffer = &mut self.buffer;
+        let mut converted = converted.map_err(|error| {
             tracing::error!(stream = %self.partition.route.target.stream, %error, "cannot decode a stored batch");
             ErrorCode::KafkaStorageError
         })?;
