@@ -1,6 +1,6 @@
 //! zstd and gzip compression. Decompression has an output limit, which protects against decompression bombs.
 
-use std::io::{Read as _, Write as _};
+use std::io::Read as _;
 
 use bytes::Bytes;
 use zstd::zstd_safe;
@@ -177,12 +177,15 @@ fn announced_bytes(bytes: &[u8]) -> Option<u64> {
     zstd_safe::get_frame_content_size(bytes).ok().flatten()
 }
 
+/// Returns one gzip member (RFC 1952). At its fastest level, `miniz_oxide` is up to twice as fast as the backend of
+/// `flate2` for the same size.
 fn gzip(parts: &[&[u8]]) -> Option<Vec<u8>> {
-    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::new(GZIP_LEVEL));
-    for part in parts {
-        encoder.write_all(part).ok()?;
-    }
-    encoder.finish().ok()
+    let plain = parts.concat();
+    let deflated = miniz_oxide::deflate::compress_to_vec(&plain, 1);
+    let mut crc = flate2::Crc::new();
+    crc.update(&plain);
+    let plain_bytes = u32::try_from(plain.len()).ok()?;
+    Some([&GZIP_HEADER[..], &deflated, &crc.sum().to_le_bytes(), &plain_bytes.to_le_bytes()].concat())
 }
 
 fn gunzip(bytes: &[u8], bytes_max: usize) -> Result<Vec<u8>, &'static str> {
@@ -219,8 +222,8 @@ const PIECE_BYTES: usize = 256 << 10;
 pub const COMPRESSED_BYTES_MIN: usize = 1024;
 /// The fastest regular level, because a client waits while a batch is compressed.
 const ZSTD_LEVEL: i32 = 1;
-/// The fastest level that adapts its Huffman codes to the data.
-const GZIP_LEVEL: u32 = 2;
+/// The header of a deflate stream without a name or a time, from an unknown operating system.
+const GZIP_HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
 const TOO_LARGE: &str = "decompressed payload exceeds the limit";
 const ZSTD_CORRUPT: &str = "zstd: the payload is corrupt or exceeds the limit";
 const GZIP_CORRUPT: &str = "gzip: the payload is corrupt";
