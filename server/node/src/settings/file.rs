@@ -34,9 +34,7 @@ fn parse(text: &str) -> Result<File, String> {
     let mut file = File::default();
     for (key, value) in table.into_inner() {
         let Some(info) = SETTINGS.iter().find(|info| info.flag == key.get_ref()) else {
-            let known: Vec<_> = SETTINGS.iter().map(|info| format!("`{}`", info.flag)).collect();
-            let reason = format!("unknown field `{}`, expected one of {}", key.get_ref(), known.join(", "));
-            return Err(describe_error(text, Some(key.span()), &reason));
+            return Err(describe_error(text, Some(key.span()), &describe_unknown_key(key.get_ref())));
         };
         let field = (info.field)(&mut file.settings);
         field
@@ -45,6 +43,15 @@ fn parse(text: &str) -> Result<File, String> {
         file.texts.insert(info.flag, field.to_toml());
     }
     Ok(file)
+}
+
+fn describe_unknown_key(key: &str) -> String {
+    if key == "catch-up-rate" {
+        return "`catch-up-rate` was removed, because each drive now limits its reads in flight: delete this line"
+            .into();
+    }
+    let known: Vec<_> = SETTINGS.iter().map(|info| format!("`{}`", info.flag)).collect();
+    format!("unknown field `{key}`, expected one of {}", known.join(", "))
 }
 
 /// Describes an error with its line number. The message of `toml` itself quotes the line, which may hold a secret.
@@ -101,5 +108,16 @@ impl SettingsFile {
         let audit_trim_before_ms = file.settings.audit_trim_before_ms()?;
         let log_filter = self.controls_log_filter.then_some(file.settings.log_filter);
         Ok(ReloadedSettings { log_filter, audit_trim_before_ms, changed })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_error_for_a_removed_setting_names_the_remedy() {
+        let error = parse("workers = 1\ncatch-up-rate = \"64MiB\"").err().expect("the setting is removed");
+        assert!(error.starts_with("line 2") && error.ends_with("delete this line"), "{error}");
     }
 }
