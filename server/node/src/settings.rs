@@ -155,9 +155,9 @@ settings! {
     /// Pin each worker thread and shard thread to one CPU. Use it only if this process has its CPUs to itself
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     pin_threads: bool = false, "pin-threads", "MILLRACE_PIN_THREADS";
-    /// Time for which a worker polls for the next request after an append, before it sleeps, in microseconds. It polls
-    /// rarely if no requests follow that soon or the CPUs are busy, and never under a CPU quota without a spare core. 0
-    /// disables polling
+    /// Time for which a worker polls for the next request after an append, in microseconds. This lowers latency and
+    /// uses more CPU. A worker skips most polls while requests are rare or the CPUs are busy, and all of them under a
+    /// CPU quota without a spare core. 0 disables polling
     busy_poll_us: u16 = 200, "busy-poll-us", "MILLRACE_BUSY_POLL_US";
     ["Kafka"]
     /// Address for Kafka clients, in the same forms as --listen. Enables the Kafka API. The port uses the same TLS and
