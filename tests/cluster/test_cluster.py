@@ -521,7 +521,8 @@ def test_nodes_with_different_tiers_are_rejected_or_reported(tmp_path):
 
 def test_a_copy_of_a_directory_is_rejected_while_its_node_runs(cluster):
     original, copy = cluster.nodes[0], cluster.node(4)
-    shutil.copytree(original.data, copy.data)
+    # The running node may rename its temporary files during the copy.
+    shutil.copytree(original.data, copy.data, ignore=shutil.ignore_patterns("*.tmp"))
     with pytest.raises(RuntimeError, match="is already running"):
         copy.start()
     wait_until_healthy(cluster)
