@@ -210,8 +210,7 @@ impl NodeConfig {
 
     /// Returns the memory of a shard's log reads, including the read that exceeds the budget and the idle buffers.
     const fn shard_read_memory_bytes(&self) -> usize {
-        // Rounding each range up to huge pages can almost double the memory of a read.
-        self.shard_read_bytes_max + 2 * LARGE_READ_BYTES + self.idle_read_bytes_max()
+        self.shard_read_bytes_max + LARGE_READ_BYTES + self.idle_read_bytes_max()
     }
 
     fn shard_index_bytes_max(&self, shards_count: u16) -> usize {

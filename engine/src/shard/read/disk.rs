@@ -183,7 +183,17 @@ pub(super) fn plan_log_read<'a>(
         *end = Lsn(end.0.next_multiple_of(BLOCK_BYTES as u64)).min(geometry.end(geometry.segment(*start)));
         *start = Lsn(start.0 - start.0 % BLOCK_BYTES as u64);
     }
+    ranges.truncate(fitting_ranges_count(&ranges));
     ranges
+}
+
+/// Returns how many of `ranges` fit into the memory of one read, and at least 1. Each large one takes whole huge pages.
+fn fitting_ranges_count(ranges: &[Range<Lsn>]) -> usize {
+    let totals = ranges.iter().scan(0, |total_bytes, range| {
+        *total_bytes += read_buffer_bytes(usize::try_from(range.end.0 - range.start.0).ok()?);
+        Some(*total_bytes)
+    });
+    totals.take_while(|total_bytes| *total_bytes <= READ_BUFFERS_BYTES_MAX).count().max(1)
 }
 
 /// Returns the most bytes of log that one read fetches, and the first sequence number that its reply cannot hold.
@@ -226,6 +236,8 @@ const SEGMENTS_MAX: usize = 16;
 /// The maximum size of the ranges of one read, before they are extended to whole blocks. A single range then still
 /// fits into two huge pages.
 const READ_BYTES_MAX: u64 = (2 * HUGE_PAGE_BYTES - 2 * BLOCK_BYTES) as u64;
+/// The maximum memory of the buffers of one read, including the whole blocks at both ends of each range.
+const READ_BUFFERS_BYTES_MAX: usize = 2 * HUGE_PAGE_BYTES + RANGES_MAX * 2 * BLOCK_BYTES;
 /// The log bytes that a 1 MiB batch takes, including its frame headers.
 const BATCH_READ_BYTES: u64 = 5 << 18;
 /// Reads of at most this many records fetch at most `FEW_BYTES` at once.
@@ -233,3 +245,20 @@ const FEW_RECORDS: u64 = 32;
 const FEW_BYTES: u64 = 128 << 10;
 /// Spans closer than this are read together, because reading the gap costs about as much as another disk request.
 const GAP_BYTES: u64 = 64 << 10;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn fitting(sizes_kib: &[u64]) -> usize {
+        let ranges: Vec<_> = sizes_kib.iter().map(|kib| Lsn(0)..Lsn(kib << 10)).collect();
+        fitting_ranges_count(&ranges)
+    }
+
+    #[test]
+    fn ranges_count_with_the_huge_pages_that_they_take() {
+        assert_eq!(fitting(&[1_000; 4]), 4);
+        assert_eq!(fitting(&[1_100, 1_100, 1_100, 700]), 2);
+        assert_eq!(fitting(&[16_000, 4]), 1);
+    }
+}
