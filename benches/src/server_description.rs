@@ -1,6 +1,6 @@
 //! The version, nodes, drives and settings of the server under test, as its root page and its admin API report them.
 //!
-//! The server removes the secrets from its settings. If it refuses a request, the report lacks that part and says why.
+//! The server removes the secrets from its settings. If it refuses a request, the report warns of the missing part.
 
 use api::admin::{CLUSTER_PATH, ClusterHealth, ClusterNode, ClusterStatus, NodeDrive, NodeSettings, SETTINGS_PATH};
 use commands::output::format_count;

@@ -143,14 +143,14 @@ def test_the_load_goes_to_the_leaders(tmp_path, driver):
 
 
 def test_an_advertised_address_of_another_server_gets_no_load_and_a_warning(tmp_path, driver):
-    with Millrace(tmp_path / "stranger", driver, SMALL_SERVER) as stranger:
-        address = f"{stranger.host}:{stranger.port}"
+    with Millrace(tmp_path / "unrelated", driver, SMALL_SERVER) as unrelated:
+        address = f"{unrelated.host}:{unrelated.port}"
         cluster = Cluster(tmp_path, driver, [*SMALL_SERVER, *SMALL_CLUSTER])
         cluster.nodes[0].arguments += ["--advertise", address]
         with cluster:
             results = measure_through_a_follower(cluster)
             assert record_routes(cluster.nodes[2]) >= {"append_session", "read_session"}
-        assert record_routes(stranger) == set()
+        assert record_routes(unrelated) == set()
     assert any(f"{address} (it belongs to another cluster)" in warning for warning in results["warnings"])
 
 

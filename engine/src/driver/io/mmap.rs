@@ -28,7 +28,7 @@ use crate::driver::start_error::StartError;
 use crate::log::SegmentNo;
 use crate::shard::{CheckpointCopy, LogImage};
 
-/// Restricts the process's transparent huge pages to the mappings that ask for them, which are the read buffers.
+/// Restricts the process's transparent huge pages to the mappings that request them, which are the read buffers.
 ///
 /// The kernel clears a huge page on first touch, which would stall a shard at each growth of the heap (ADR 0006). Before
 /// Linux 6.18, a system that uses huge pages for all memory allows no such exception, so they are disabled entirely.
