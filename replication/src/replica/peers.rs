@@ -102,7 +102,8 @@ impl Replica {
     /// Returns the node of a peer, and the IDs that a message to it must carry.
     pub(super) fn address_of(&self, to: MemberId) -> Option<(NodeId, Option<MemberIds>)> {
         let node = self.peers.get(&to)?.node;
-        let (from, initial_members) = (self.state.id, self.initial_member_ids(node));
+        let from = self.state.id;
+        let initial_members = self.initial_member_ids(node);
         Some((node, ((to, from) != (initial_members.from, initial_members.to)).then_some(MemberIds { from, to })))
     }
 

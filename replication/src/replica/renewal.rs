@@ -268,7 +268,8 @@ mod tests {
         pair.replicas[0].propose(descriptor(1)).expect("the first replica leads");
         pair.run(500);
         for (at, from) in [(0, 1), (1, 0)] {
-            let (replica, node) = (&mut pair.replicas[at], NodeId(from as u64 + 1));
+            let replica = &mut pair.replicas[at];
+            let node = NodeId(from as u64 + 1);
             let current = pair.renewals[from].expect("both replicas renew");
             let ids = Some(MemberIds { from: MemberId::of_initial_member(node), to: MemberId(77) });
             assert_eq!(replica.renew(pair.now_us, node, &earlier[from]), RenewalOutcome::Ignored);

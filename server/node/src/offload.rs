@@ -199,7 +199,8 @@ mod tests {
     #[tokio::test(flavor = "local")]
     async fn tenants_take_turns() {
         let (_running, release) = blocked(JobQueue::KafkaBatches(Holder(1))).await;
-        let (order, mut jobs) = (Arc::new(Mutex::new(Vec::new())), Vec::new());
+        let order = Arc::new(Mutex::new(Vec::new()));
+        let mut jobs = Vec::new();
         for tenant in [1, 1, 1, 2, 2] {
             let order = Arc::clone(&order);
             jobs.push(queued(JobQueue::KafkaBatches(Holder(tenant)), move || order.lock().unwrap().push(tenant)).await);

@@ -122,7 +122,8 @@ impl LogRead {
     pub(crate) fn perform(mut self, limit: &IoLimit) -> Completion {
         let file = Arc::clone(&self.file);
         let result = limit.in_parts(self.len, |part| {
-            let (offset, requested) = (self.offset + part.start as u64, part.len());
+            let offset = self.offset + part.start as u64;
+            let requested = part.len();
             let bytes_read = file.file.read_exact_at(&mut self.memory()[part], offset).map(|()| requested);
             #[cfg(feature = "faults")]
             let bytes_read = faults::inject_blocking(FaultPoint::Read, &file.path, bytes_read);

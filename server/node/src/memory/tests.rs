@@ -58,7 +58,8 @@ fn a_basin_leaves_a_fifth_to_others_on_however_many_connections() {
 #[test]
 fn a_running_session_does_not_overtake_one_that_waits_for_the_same_share() {
     let (budget, _) = new_budget();
-    let (category, cx) = (MemoryCategory::Sessions, Context::from_waker(Waker::noop()));
+    let category = MemoryCategory::Sessions;
+    let cx = Context::from_waker(Waker::noop());
     let [running, starting] = [(); 2].map(|()| basin_client(&budget, 1));
     let _others = basin_client(&budget, 1).force_charge(category, 2 * MIB);
     let reply = running.force_charge(category, MIB / 2);
