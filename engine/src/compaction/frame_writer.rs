@@ -164,8 +164,9 @@ impl FrameWriter {
 
 /// S2 records are merged into frames of up to this many bytes. A read of one record fetches its whole frame.
 const MERGED_BYTES_MAX: usize = 64 << 10;
-/// The size of an append, in bytes. Clients' appends to the same shard wait for it, as for any other batch.
-const APPEND_BYTES: usize = 1 << 20;
+/// The size of an append, in bytes. Clients' appends to the same shard wait for its write, so it is well below the size
+/// of a full batch.
+const APPEND_BYTES: usize = 256 << 10;
 /// The frames in one append, all of which the shard applies in one step.
 pub(crate) const APPEND_FRAMES_MAX: usize = 512;
 /// The sequence numbers that one frame can cover.
