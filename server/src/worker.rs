@@ -112,7 +112,10 @@ pub(crate) fn run(config: WorkerConfig, settings: &Settings) -> std::io::Result<
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         // Threads for blocking work must not compete for this thread's CPU.
-        .on_thread_start(move || affinity.iter().for_each(Affinity::restore))
+        .on_thread_start(move || {
+            affinity.iter().for_each(Affinity::restore);
+            telemetry::process::set_thread_nice(HELPER_NICE);
+        })
         .on_thread_park(move || hook.before_sleep())
         .build_local(LocalOptions::default())?;
     runtime.block_on(stalls::measure("worker", Box::pin(serve(config, settings, affinity, busy_poll))))
@@ -413,3 +416,6 @@ const GRPC_HEALTH_INTERVAL: Duration = Duration::from_millis(250);
 const SESSION_SCAN_INTERVAL_SECS: u32 = 5;
 /// Interval at which open sessions count as a use of their tokens, in seconds.
 const SESSION_USE_INTERVAL_SECS: u32 = 30;
+/// A helper thread that shares a CPU with a worker gets a quarter of it. Clients wait for its jobs, so its priority is
+/// above that of background work.
+const HELPER_NICE: i32 = 5;

@@ -49,13 +49,9 @@ pub(crate) async fn run_at_low_priority<T: Send + 'static>(work: impl FnOnce() -
     result.await.ok()
 }
 
-/// Lowers the priority of the calling thread, if that is permitted.
-///
-/// On Linux the nice value is per thread, and is inherited by the threads that it starts.
+/// Gives the calling thread the priority of background work.
 pub fn lower_thread_priority() {
-    if let Ok(process) = rustix::process::getpriority_process(Some(rustix::process::getpid())) {
-        let _ = rustix::process::setpriority_process(None, process + NICE);
-    }
+    telemetry::process::set_thread_nice(NICE);
 }
 
 const NICE: i32 = 10;
