@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use crate::name::{InvalidName, shown_as_text};
+use crate::name::{InvalidName, StreamName, shown_as_text};
 use crate::placement::{BasinId, StreamId};
 
 /// Maximum length of a consumer's name in bytes.
@@ -11,7 +11,13 @@ pub const CONSUMER_NAME_BYTES_MAX: usize = 128;
 /// Maximum number of consumers in one basin.
 pub const CONSUMERS_PER_BASIN_MAX: usize = 100;
 /// Maximum number of consumers whose prefixes match one stream name. It bounds the positions of a stream.
-pub const CONSUMERS_PER_STREAM_MAX: usize = 8;
+pub const CONSUMERS_PER_STREAM_MAX: usize = 64;
+/// Maximum number of members of one consumer.
+pub const MEMBERS_PER_CONSUMER_MAX: usize = 256;
+/// Maximum length of a member's name in bytes.
+pub const MEMBER_NAME_BYTES_MAX: usize = 128;
+/// The time in seconds after which a member that has sent no request is gone, if its consumer has another member.
+pub const MEMBER_SILENCE_SECS_MAX: u32 = 10;
 
 /// A consumer's name: 1 to 128 bytes of UTF-8 without control characters, and neither `.` nor `..`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -38,6 +44,54 @@ impl TryFrom<&str> for ConsumerName {
 /// ID of a consumer. It is unique among all basins, and never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConsumerId(pub u64);
+
+impl ConsumerId {
+    /// The IDs of named consumers are below this one.
+    pub const TEMPORARY_MIN: Self = Self(1 << 63);
+
+    /// Returns the ID of a temporary consumer, which holds the positions of an unnamed subscription in one group.
+    #[must_use]
+    pub const fn temporary(random: u64) -> Self {
+        Self(random | Self::TEMPORARY_MIN.0)
+    }
+
+    /// Returns true for the ID of a temporary consumer.
+    #[must_use]
+    pub const fn is_temporary(self) -> bool {
+        self.0 >= Self::TEMPORARY_MIN.0
+    }
+}
+
+/// The random ID of a member of a consumer. A member keeps it when it reconnects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct MemberId(pub u64);
+
+impl fmt::Display for MemberId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+/// A member of a consumer, in one group or merged from several.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MemberStatus {
+    /// The member's ID.
+    pub id: MemberId,
+    /// The name that the member has given itself. It may be empty.
+    pub name: Arc<str>,
+    /// The number of streams of which it has received records that are not committed.
+    pub uncommitted_streams: u64,
+    /// True if it has lost its streams, because it has not committed within its commit timeout.
+    pub is_stalled: bool,
+}
+
+impl MemberStatus {
+    /// Adds the member's status in another group.
+    pub const fn merge(&mut self, other: &Self) {
+        self.uncommitted_streams = self.uncommitted_streams.saturating_add(other.uncommitted_streams);
+        self.is_stalled |= other.is_stalled;
+    }
+}
 
 /// The address of a consumer in a data group or class shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -80,9 +134,19 @@ pub struct StreamPosition {
     pub stream: StreamId,
     /// The sequence number.
     pub seq_num: u64,
+    /// Identifies the seek from which the position descends, or 0 for none. A seek invalidates other generations.
+    pub generation: u32,
+    /// A time at or before the arrival of the record `seq_num`, in Unix seconds. 0 means unknown.
+    pub since_s: u32,
 }
 
 impl StreamPosition {
+    /// Returns a position that descends from no seek, and whose time is unknown.
+    #[must_use]
+    pub const fn new(stream: StreamId, seq_num: u64) -> Self {
+        Self { stream, seq_num, generation: 0, since_s: 0 }
+    }
+
     /// Maximum positions in one commit. The shard rejects a larger one.
     pub const PER_COMMIT_MAX: usize = 256;
 }
@@ -105,26 +169,58 @@ pub struct ConsumerLag {
     pub streams_behind: u64,
     /// The number of sequence numbers between the committed positions and the tails.
     pub records_behind: u64,
-    /// The number of groups, including the unavailable ones.
-    pub groups: u32,
-    /// The number of groups from which no session receives records.
-    pub unattached_groups: u32,
-    /// The number of groups that did not respond.
-    pub unavailable_groups: u32,
+    /// An upper bound for the age of the oldest uncommitted record, in seconds. It is 0 if there is none.
+    pub oldest_age_s: u32,
+    /// The number of uncommitted records that were deleted with their streams, since the consumer's creation.
+    pub deleted_records: u64,
+    /// The number of members.
+    pub members_count: u32,
+    /// True if a group did not respond. The other fields do not include its streams.
+    pub is_partial: bool,
 }
 
 impl ConsumerLag {
     /// The lag in one group that did not respond.
-    pub const UNAVAILABLE: Self =
-        Self { streams_behind: 0, records_behind: 0, groups: 1, unattached_groups: 0, unavailable_groups: 1 };
+    pub const UNAVAILABLE: Self = Self {
+        streams_behind: 0,
+        records_behind: 0,
+        oldest_age_s: 0,
+        deleted_records: 0,
+        members_count: 0,
+        is_partial: true,
+    };
 
     /// Adds the lag in other groups.
-    pub const fn merge(&mut self, other: Self) {
+    pub fn merge(&mut self, other: Self) {
         self.streams_behind = self.streams_behind.saturating_add(other.streams_behind);
         self.records_behind = self.records_behind.saturating_add(other.records_behind);
-        self.groups = self.groups.saturating_add(other.groups);
-        self.unattached_groups = self.unattached_groups.saturating_add(other.unattached_groups);
-        self.unavailable_groups = self.unavailable_groups.saturating_add(other.unavailable_groups);
+        self.oldest_age_s = self.oldest_age_s.max(other.oldest_age_s);
+        self.deleted_records = self.deleted_records.saturating_add(other.deleted_records);
+        self.members_count = self.members_count.max(other.members_count);
+        self.is_partial |= other.is_partial;
+    }
+}
+
+/// A stream on which a consumer is behind.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StreamLag {
+    /// The stream's name.
+    pub name: StreamName,
+    /// The first sequence number that the consumer has not committed.
+    pub position: u64,
+    /// The sequence number of the stream's tail.
+    pub tail: u64,
+    /// An upper bound for the age of the record at `position`, in seconds.
+    pub age_s: u32,
+    /// The member that has the stream, if the consumer has any.
+    pub member: Option<MemberId>,
+}
+
+impl StreamLag {
+    /// Returns the number of sequence numbers between the position and the tail.
+    #[must_use]
+    pub const fn records_behind(&self) -> u64 {
+        self.tail.saturating_sub(self.position)
     }
 }
 

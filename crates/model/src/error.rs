@@ -204,8 +204,8 @@ impl fmt::Display for Rejected {
                  share of it; delete unused basins or raise the `basins-max` setting"
             ),
             Self::TooManyStreams => f.write_str(
-                "stream limit reached, or this principal's share of it; delete unused streams or raise the \
-                 `streams-max` setting",
+                "stream limit reached, or this principal's share of it; delete unused streams or consumers, or raise \
+                 the `streams-max` setting",
             ),
             Self::TokenNoLongerValid => f.write_str("the access token was revoked or has expired; use another token"),
             Self::GrantRemoved => f.write_str("the grant that permitted this request has been removed"),

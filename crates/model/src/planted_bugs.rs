@@ -197,7 +197,9 @@ macro_rules! mutations {
                         | Self::TurnsOverlap
                         | Self::DeliveryPrecedesScan
                         | Self::CursorReachesRecreatedStream
-                        | Self::SubscriptionSurvivesSnapshot
+                        | Self::StreamHasTwoMembers
+                        | Self::HandoverLosesStream
+                        | Self::CommitUndoesSeek
                         | Self::AppendDuringTurnMissed
                         | Self::BusyStreamKeepsTurn
                         | Self::ConsumerActivatedEarly
@@ -469,7 +471,7 @@ mutations! {
     PartitionAssignedBeforeRevocation, "partition-assigned-before-revocation", "crates/kafka-coordinators/src/consumer_groups/consumer/reconcile.rs", "A member receives a partition that its previous owner has not revoked";
     TurnReadTwice, "turn-read-twice", "engine/src/subscription/attachment.rs", "A session reads a turn that two polls have returned twice, so two reads of one stream overlap";
     FailedTurnSkipped, "failed-turn-skipped", "engine/src/subscription.rs", "A session reports a turn as read although its read has failed";
-    UnnamedAttachesAgain, "unnamed-attaches-again", "engine/src/subscription.rs", "An unnamed subscription continues after its replica has forgotten it";
+    UnnamedAttachesAgain, "unnamed-attaches-again", "engine/src/subscription/attachment.rs", "An unnamed subscription attaches to a new leader before it has committed what it has delivered";
     MarkerYieldsNoCursor, "marker-yields-no-cursor", "engine/src/subscription/events.rs", "Sequence numbers without records yield no event, so a consumer stays behind";
     TrimNotReported, "trim-not-reported", "engine/src/subscription/events.rs", "A session skips trimmed records without an event";
     RemovalDecidedWhenStaging, "removal-decided-when-staging", "engine/src/shard/groups/consumers.rs", "A commit removes a position that had reached the tail when the commit was staged";
@@ -479,9 +481,11 @@ mutations! {
     ReplayMarksBeforeInstall, "replay-marks-before-install", "engine/src/shard/groups/consumers.rs", "Replay keeps the positions of appends that precede the installation of their consumer";
     CommitIgnoresAsOf, "commit-ignores-as-of", "engine/src/shard/groups/consumers.rs", "Replay applies a commit to a row that already reflects it";
     TurnsOverlap, "turns-overlap", "engine/src/shard/read/subscriptions/attachment.rs", "An append gives a stream a second turn while its first is open";
-    DeliveryPrecedesScan, "delivery-precedes-scan", "engine/src/shard/read/subscriptions.rs", "A consumer that starts at the earliest records gets turns before the scan has ended";
+    DeliveryPrecedesScan, "delivery-precedes-scan", "engine/src/shard/read/subscriptions/members.rs", "A consumer that starts at the earliest records gets turns before the scan has ended";
     CursorReachesRecreatedStream, "cursor-reaches-recreated-stream", "engine/src/shard/groups/consumers.rs", "A commit for a deleted stream moves the position in the stream that took its slot";
-    SubscriptionSurvivesSnapshot, "subscription-survives-snapshot", "engine/src/shard/dispatch/snapshot.rs", "An unnamed subscription continues on a replica that installs a snapshot";
+    StreamHasTwoMembers, "stream-has-two-members", "engine/src/shard/read/subscriptions/assignment.rs", "A stream moves to a new member before the old one has committed its records";
+    HandoverLosesStream, "handover-loses-stream", "engine/src/shard/read/subscriptions/members.rs", "The remaining members do not look for the streams of one that is gone";
+    CommitUndoesSeek, "commit-undoes-seek", "engine/src/stream/positions.rs", "A commit from before a seek raises the position that the seek has set";
     AppendDuringTurnMissed, "append-during-turn-missed", "engine/src/shard/read/subscriptions/attachment.rs", "A stream gets no turn for the records that arrived during its last one";
     BusyStreamKeepsTurn, "busy-stream-keeps-turn", "engine/src/shard/read/subscriptions/attachment.rs", "A stream that is still behind after its turn goes to the front of the queue";
     ConsumerActivatedEarly, "consumer-activated-early", "engine/src/consumer_reconciler.rs", "A consumer becomes active as soon as one group has it";

@@ -92,14 +92,20 @@ pools! {
     }
     Subscriptions {
         name: "Unnamed subscriptions of a basin",
-        size: "256 per replica",
+        size: "256",
         at_limit: "429",
         remedy: REVOKE,
     }
     MatchingSubscriptions {
-        name: "Subscriptions that match one stream",
-        size: "32 per replica",
-        at_limit: "429 for an unnamed subscription",
+        name: "Unnamed subscriptions that match one stream",
+        size: "32",
+        at_limit: "429",
+        remedy: REVOKE,
+    }
+    Members {
+        name: "Members of all consumers",
+        size: "1,024, of which one consumer can have 256",
+        at_limit: "429 for a new member",
         remedy: REVOKE,
     }
     Basins {
@@ -107,6 +113,12 @@ pools! {
         size: "`basins-max`, including those being deleted",
         at_limit: QUOTA_EXHAUSTED,
         remedy: "Delete basins",
+    }
+    Positions {
+        name: "Reserved positions of consumers",
+        size: "Three times `streams-max` per node. The shares are those of basins",
+        at_limit: "403 `quota_exhausted` for a new consumer, and for a new stream that a consumer follows",
+        remedy: "Delete consumers or streams",
     }
     Streams {
         name: "Streams",
