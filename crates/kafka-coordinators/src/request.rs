@@ -3,7 +3,7 @@
 use model::BasinId;
 
 use crate::consumer_groups::{GroupOp, GroupRequest, GroupResponse};
-use crate::registry::{ConsumerChange, RegistryRequest, RegistryResponse};
+use crate::registry::{RegistryRequest, RegistryResponse};
 use crate::transactions::{TransactionOp, TransactionRequest, TransactionResponse};
 
 /// A request to one of the coordinators of a Raft group.
@@ -73,13 +73,12 @@ impl CoordinatorRequest {
         }
     }
 
-    /// Returns true for the requests that a consumer needs to get its partitions, or to open a subscription.
+    /// Returns true for the requests that a consumer needs to get its partitions.
     #[must_use]
     pub const fn changes_membership(&self) -> bool {
         matches!(
             self,
             Self::Groups(GroupRequest::Group(_, GroupOp::Join(_) | GroupOp::Sync(_) | GroupOp::ConsumerHeartbeat(_)))
-                | Self::Registry(RegistryRequest::Consumer { change: ConsumerChange::TakeEpoch(_), .. })
         )
     }
 

@@ -3,7 +3,7 @@
 //! A consumer's positions are in the data groups and class shards. A reconciler installs the consumer in all of them
 //! and then activates the row. A deletion marks the row, and the reconciler removes it once no group has the consumer.
 //!
-//! IDs and epochs come from the registry's counter, so they keep increasing after a restore.
+//! IDs come from the registry's counter, so they keep increasing after a restore.
 
 use bytes::Bytes;
 use model::consumer::{
@@ -69,8 +69,9 @@ pub enum ConsumerChange {
         /// Its name, for the audit log.
         name: String,
     },
-    /// Issues the epoch of a session of an active consumer. The outcome is `Epoch` or `NotFound`.
-    TakeEpoch(#[serde(with = "ConsumerIdDef")] ConsumerId),
+    /// From the reconciler: a group has no room for the positions of a new consumer, which is therefore deleted. The
+    /// outcome is `Done`.
+    Refuse(#[serde(with = "ConsumerIdDef")] ConsumerId),
     /// From the reconciler: every group has the consumer. The outcome is `Done`.
     MarkInstalled(#[serde(with = "ConsumerIdDef")] ConsumerId),
     /// From the reconciler: no group has the deleted consumer. The outcome is `Done`.
@@ -104,8 +105,6 @@ pub enum ConsumerOutcome {
     Exists(#[serde(with = "ConsumerIdDef")] ConsumerId),
     /// The consumer was not created.
     Refused(CreationRefusal),
-    /// An epoch that is higher than all earlier ones.
-    Epoch(u64),
     /// The request succeeded.
     Done,
     /// The consumer does not exist, or is being deleted.
@@ -200,12 +199,12 @@ pub(super) fn handle(
             Consumer { state: ConsumerState::Deleting, ..consumer }.write(store);
             Ok(ConsumerOutcome::Done)
         }
-        ConsumerChange::TakeEpoch(id) => match find(store, key(id))? {
-            Some(Consumer { state: ConsumerState::Active, .. }) => {
-                next_counter(store, now.wall_ms).map(ConsumerOutcome::Epoch)
+        ConsumerChange::Refuse(id) => {
+            if let Some(consumer) = find(store, key(id))?.filter(|it| it.state == ConsumerState::Creating) {
+                Consumer { state: ConsumerState::Deleting, ..consumer }.write(store);
             }
-            Some(_) | None => Ok(ConsumerOutcome::NotFound),
-        },
+            Ok(ConsumerOutcome::Done)
+        }
         ConsumerChange::MarkInstalled(id) => {
             if let Some(consumer) = find(store, key(id))?.filter(|it| it.state == ConsumerState::Creating) {
                 Consumer { state: ConsumerState::Active, ..consumer }.write(store);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::ConsumerOutcome::{Created, Done, Epoch, Exists, NotFound, Refused};
+use super::ConsumerOutcome::{Created, Done, Exists, NotFound, Refused};
 use super::*;
 use crate::registry::{self, RegistryRequest, RegistryResponse};
 
@@ -72,20 +72,14 @@ fn late_reports_neither_revive_a_deleted_consumer_nor_remove_a_live_one() {
 }
 
 #[test]
-fn only_an_active_consumer_gets_epochs_and_they_increase_after_a_restore() {
+fn a_late_refusal_does_not_delete_an_active_consumer() {
     let mut registry = Registry::default();
-    let id = registry.create("c", "");
-    assert_eq!(registry.change(ConsumerChange::TakeEpoch(id)), NotFound);
-    registry.change(ConsumerChange::MarkInstalled(id));
-    let mut restored = Registry { rows: registry.rows.clone(), wall_ms: 1 };
-    let take = |registry: &mut Registry| {
-        let Epoch(epoch) = registry.change(ConsumerChange::TakeEpoch(id)) else { panic!("no epoch") };
-        epoch
-    };
-    let epochs = [take(&mut registry), take(&mut registry), take(&mut restored)];
-    assert!(epochs[0] < epochs[1] && epochs[1] < epochs[2], "{epochs:?}");
-    registry.delete(id);
-    assert_eq!(registry.change(ConsumerChange::TakeEpoch(id)), NotFound);
+    let ids = ["active", "new"].map(|name| registry.create(name, ""));
+    registry.change(ConsumerChange::MarkInstalled(ids[0]));
+    for id in ids {
+        registry.change(ConsumerChange::Refuse(id));
+    }
+    assert_eq!(ids.map(|id| registry.state(id)), [Some(ConsumerState::Active), Some(ConsumerState::Deleting)]);
 }
 
 #[test]
@@ -100,18 +94,18 @@ fn an_id_is_retired_only_without_a_row_and_is_never_issued_afterwards() {
 }
 
 #[test]
-fn at_most_eight_consumers_match_any_name() {
+fn at_most_64_consumers_match_any_name() {
     let mut registry = Registry::default();
-    let ids: Vec<_> = (1..=8).map(|length| registry.create(&format!("c{length}"), &"a".repeat(length))).collect();
-    for prefix in ["", "aaa", "aaaaaaaa/longer"] {
-        assert_eq!(registry.change(creation("ninth", prefix)), Refused(CreationRefusal::TooManyMatches), "{prefix}");
+    let ids: Vec<_> = (1..=64).map(|length| registry.create(&format!("c{length}"), &"a".repeat(length))).collect();
+    for prefix in ["", "aaa", &"a".repeat(70)] {
+        assert_eq!(registry.change(creation("more", prefix)), Refused(CreationRefusal::TooManyMatches), "{prefix}");
     }
-    registry.create("sibling", "aaaaaaab");
-    assert!(matches!(registry.change_in(2, creation("ninth", "")), Created(_)));
+    registry.create("sibling", &format!("{}b", "a".repeat(63)));
+    assert!(matches!(registry.change_in(2, creation("more", "")), Created(_)));
     registry.delete(ids[0]);
-    assert_eq!(registry.change(creation("ninth", "")), Refused(CreationRefusal::DeletionPending));
+    assert_eq!(registry.change(creation("more", "")), Refused(CreationRefusal::DeletionPending));
     registry.change(ConsumerChange::MarkUninstalled(ids[0]));
-    registry.create("ninth", "");
+    registry.create("more", "");
 }
 
 #[test]
