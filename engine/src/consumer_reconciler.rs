@@ -5,7 +5,7 @@
 //! creation, deletion, a new class shard and a restore are all the same work.
 //!
 //! Groups are independent, and so are the consumers in a pass: a failure delays nothing else. The listings also
-//! supply the lag metrics.
+//! supply the lag metrics, and show whether a new consumer fits into the memory for positions.
 //!
 //! A consumer is uninstalled only if its row is marked as deleted, or if the registry has committed that its ID is
 //! retired. The latter covers an installation that arrives after the deletion, and a restore that predates the row.
@@ -166,6 +166,10 @@ impl ConsumerReconciler {
             ConsumerState::Creating => {
                 let has_it = |lane: &GroupLane| lane.is_unused || lane.find(key).is_some();
                 let is_installed = planted!(lanes.all(has_it), ConsumerActivatedEarly => lanes.any(has_it));
+                let mut installations = self.groups.values().filter_map(|lane| lane.find(key));
+                if installations.any(|installed| installed.is_over_budget) {
+                    return Some(ConsumerChange::Refuse(key.id));
+                }
                 is_installed.then_some(ConsumerChange::MarkInstalled(key.id))
             }
             ConsumerState::Active => None,

@@ -5,8 +5,10 @@
 //!
 //! ```text
 //! key    kind u8 | basin u64 (big-endian) | consumer u64 (big-endian)
-//! value  state u8 (1 scanning, 2 active, 3 removing) | prefix bytes
+//! value  state u8 (0x81 scanning, 0x82 active, 0x83 removing) | prefix bytes | holder u32 | deleted records u64
 //! ```
+//!
+//! In a value of version 0.5.0, the state lacks the highest bit, and the prefix is the last field.
 
 pub(crate) mod prefix_index;
 
@@ -16,7 +18,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 use coordinators::store::RowKind;
 use model::consumer::{ConsumerId, ConsumerKey, InstallState};
-use model::{BasinId, NamePrefix, StreamName};
+use model::{BasinId, Holder, NamePrefix, StreamName};
 
 use self::prefix_index::PrefixIndex;
 use crate::format::codec::{Malformed, Reader, Writer};
@@ -29,26 +31,39 @@ pub struct Installation {
     pub state: InstallState,
     /// The prefix of the names of its streams. It is empty during the removal.
     pub prefix: NamePrefix,
+    /// The holder towards whose share a temporary consumer counts.
+    pub holder: Holder,
+    /// The number of uncommitted records that were deleted with their streams.
+    pub deleted_records: u64,
 }
 
 impl Installation {
+    pub(crate) const fn new(state: InstallState, prefix: NamePrefix, holder: Holder) -> Self {
+        Self { state, prefix, holder, deleted_records: 0 }
+    }
+
     pub(crate) fn encode(&self, w: &mut Writer) {
         let state = match self.state {
             InstallState::Scanning => 1,
             InstallState::Active => 2,
             InstallState::Removing => 3,
         };
-        w.u8(state).bytes(self.prefix.as_str().as_bytes());
+        w.u8(state | HAS_COUNTS).bytes(self.prefix.as_str().as_bytes()).u32(self.holder.0).u64(self.deleted_records);
     }
 
     pub(crate) fn decode(r: &mut Reader<'_>) -> Result<Self, Malformed> {
-        let state = match r.u8()? {
+        let tag = r.u8()?;
+        let state = match tag & !HAS_COUNTS {
             1 => InstallState::Scanning,
             2 => InstallState::Active,
             3 => InstallState::Removing,
             _ => return Err(Malformed),
         };
-        Ok(Self { state, prefix: NamePrefix::of_stream(r.str()?).map_err(|_| Malformed)? })
+        let prefix = NamePrefix::of_stream(r.str()?).map_err(|_| Malformed)?;
+        if tag & HAS_COUNTS == 0 {
+            return Ok(Self::new(state, prefix, Holder::ANONYMOUS));
+        }
+        Ok(Self { state, prefix, holder: Holder(r.u32()?), deleted_records: r.u64()? })
     }
 }
 
@@ -72,6 +87,10 @@ pub(crate) struct Installations {
     by_prefix: BTreeMap<BasinId, PrefixIndex<ConsumerId>>,
     /// The consumers for which the leader has to scan streams or remove positions.
     unfinished: BTreeSet<ConsumerKey>,
+    /// The temporary consumers that track appends.
+    temporary: BTreeSet<ConsumerKey>,
+    /// True if a named consumer has changed since [`Self::take_changed`].
+    has_changed: bool,
 }
 
 impl Installations {
@@ -93,9 +112,12 @@ impl Installations {
             }
         }
         self.unfinished.remove(&consumer);
+        self.temporary.remove(&consumer);
+        self.has_changed |= !consumer.id.is_temporary();
         let Some(new) = value.and_then(|value| Installation::decode(&mut Reader::new(value)).ok()) else { return };
         if new.state != InstallState::Removing {
             self.by_prefix.entry(consumer.basin).or_default().insert(new.prefix.clone(), consumer.id);
+            self.temporary.extend(consumer.id.is_temporary().then_some(consumer));
         }
         if new.state != InstallState::Active {
             self.unfinished.insert(consumer);
@@ -111,9 +133,38 @@ impl Installations {
         self.get(consumer).map(|installation| installation.state)
     }
 
-    /// Returns the consumers from `first` on, in order.
-    pub(crate) fn keys_from(&self, first: ConsumerKey) -> impl Iterator<Item = (ConsumerKey, InstallState)> {
-        self.by_key.range(first..).map(|(key, installation)| (*key, installation.state))
+    /// Removes all consumers.
+    pub(crate) fn clear(&mut self) {
+        *self = Self { has_changed: true, ..Self::default() };
+    }
+
+    /// Returns true if a named consumer has changed since the last call.
+    pub(crate) const fn take_changed(&mut self) -> bool {
+        std::mem::replace(&mut self.has_changed, false)
+    }
+
+    /// Returns the named consumers from `first` on, in order.
+    pub(crate) fn named_from(&self, first: ConsumerKey) -> impl Iterator<Item = (ConsumerKey, &Installation)> {
+        let all = self.by_key.range(first..).map(|(key, installation)| (*key, installation));
+        all.filter(|(key, _)| !key.id.is_temporary())
+    }
+
+    /// Returns the first basin from `basin` on that has a temporary consumer.
+    pub(crate) fn next_basin_with_temporary(&self, basin: BasinId) -> Option<BasinId> {
+        self.temporary.range(ConsumerKey { basin, id: ConsumerId(0) }..).next().map(|key| key.basin)
+    }
+
+    /// Returns the temporary consumers of a basin that track appends.
+    pub(crate) fn temporary_of(&self, basin: BasinId) -> impl Iterator<Item = (ConsumerKey, &Installation)> {
+        let keys = self.temporary.range(ConsumerKey { basin, id: ConsumerId(0) }..);
+        keys.take_while(move |key| key.basin == basin).map(|key| (*key, &self.by_key[key]))
+    }
+
+    /// Returns the temporary consumers of a basin that are being removed.
+    pub(crate) fn removing_temporary(&self, basin: BasinId) -> impl Iterator<Item = &Installation> {
+        let keys = self.unfinished.range(ConsumerKey { basin, id: ConsumerId::TEMPORARY_MIN }..);
+        let unfinished = keys.take_while(move |key| key.basin == basin).map(|key| &self.by_key[key]);
+        unfinished.filter(|installation| installation.state == InstallState::Removing)
     }
 
     /// Returns true if any consumer tracks appends in a basin.
@@ -139,3 +190,6 @@ fn consumer_of(key: &[u8]) -> Option<ConsumerKey> {
     let id = ConsumerId(u64::from_be_bytes(id.try_into().ok()?));
     Some(ConsumerKey { basin: BasinId(u64::from_be_bytes(*basin)), id })
 }
+
+/// The bit of the state that announces the fields after the prefix.
+const HAS_COUNTS: u8 = 0x80;

@@ -53,6 +53,11 @@ impl KeyedRows {
         &self.consumers
     }
 
+    /// Returns the consumers if a named one has changed since the last call.
+    pub(crate) fn changed_consumers(&mut self) -> Option<&Installations> {
+        self.consumers.take_changed().then_some(&self.consumers)
+    }
+
     /// Returns true if any basin has a row of this kind.
     pub(crate) fn has_kind(&self, kind: RowKind) -> bool {
         self.buckets.range(prefix_of(&[kind as u8])..).next().is_some_and(|([first, ..], _)| *first == kind as u8)
@@ -148,7 +153,7 @@ impl KeyedRows {
         self.garbage.extend(std::mem::take(&mut self.buckets).into_values().map(|bucket| bucket.rows));
         self.memory = Usage::new();
         self.ids_memory = Usage::new();
-        self.consumers = Installations::default();
+        self.consumers.clear();
     }
 
     pub(crate) const fn has_garbage(&self) -> bool {

@@ -19,6 +19,8 @@ struct World {
     groups: BTreeMap<GroupId, BTreeMap<ConsumerKey, ConsumerStart>>,
     down: Option<GroupId>,
     unused: Option<GroupId>,
+    /// The group that has no room for more positions.
+    full: Option<GroupId>,
     reconciler: ConsumerReconciler,
 }
 
@@ -26,7 +28,7 @@ impl World {
     fn new() -> Self {
         let groups = [1, 2].map(|group| (GroupId(group), BTreeMap::new())).into();
         let (rows, view, reconciler) = (BTreeMap::new(), RegistryView::default(), ConsumerReconciler::new(1));
-        Self { now_ms: 0, rows, view, groups, down: None, unused: None, reconciler }
+        Self { now_ms: 0, rows, view, groups, down: None, unused: None, full: None, reconciler }
     }
 
     fn registry(&mut self, request: RegistryRequest) -> RegistryResponse {
@@ -71,9 +73,11 @@ impl World {
         } else if let ConsumerAction::Uninstall(key) = request.action {
             group.remove(&key);
         } else if let ConsumerAction::List(from) = request.action {
-            let lag = ConsumerLag { records_behind: 5, groups: 1, ..ConsumerLag::default() };
+            let lag = ConsumerLag { records_behind: 5, ..ConsumerLag::default() };
+            let is_over_budget = self.full == Some(request.group);
             let mut keys = group.range(from..).map(|(key, _)| *key);
-            let first = keys.next().map(|key| InstalledConsumer { key, state: InstallState::Active, lag });
+            let first =
+                keys.next().map(|key| InstalledConsumer { key, state: InstallState::Active, lag, is_over_budget });
             return Ok(Reply::Consumer(ConsumerReply::Installed {
                 consumers: Vec::from_iter(first),
                 next: keys.next(),
@@ -121,7 +125,7 @@ fn creation_and_deletion_wait_for_every_group() {
         (world.state(key), world.starts(key)),
         (Some(ConsumerState::Creating), vec![Some(ConsumerStart::Now), None])
     );
-    assert_eq!(world.reconciler.lag(key).unavailable_groups, 1);
+    assert!(world.reconciler.lag(key).is_partial);
     world.down = None;
     world.run(50);
     assert_eq!((world.state(key), world.reconciler.lag(key).records_behind), (Some(ConsumerState::Active), 10));
@@ -139,6 +143,17 @@ fn creation_and_deletion_wait_for_every_group() {
 }
 
 #[test]
+fn only_a_new_consumer_is_deleted_when_a_group_has_no_room_for_positions() {
+    let mut world = World::new();
+    let old = world.create("old");
+    world.run(10);
+    world.full = Some(GroupId(2));
+    let new = world.create("new");
+    world.run(50);
+    assert_eq!([old, new].map(|key| world.state(key)), [Some(ConsumerState::Active), None]);
+}
+
+#[test]
 fn an_unused_class_delays_nothing_and_later_starts_at_its_first_record() {
     let mut world = World::new();
     world.unused = Some(GroupId(2));
@@ -146,7 +161,7 @@ fn an_unused_class_delays_nothing_and_later_starts_at_its_first_record() {
     world.delete(deleted);
     world.run(10);
     assert_eq!((world.state(kept), world.state(deleted)), (Some(ConsumerState::Active), None));
-    assert_eq!(world.reconciler.lag(kept).unavailable_groups, 0);
+    assert!(!world.reconciler.lag(kept).is_partial);
     world.unused = None;
     world.run(50);
     assert_eq!(world.starts(kept), [Some(ConsumerStart::Now), Some(ConsumerStart::Earliest)]);

@@ -49,7 +49,8 @@ impl<T: Copy + PartialEq> PrefixIndex<T> {
         self.0.is_empty()
     }
 
-    pub(crate) fn values(&self) -> impl Iterator<Item = T> {
+    #[cfg(test)]
+    fn values(&self) -> impl Iterator<Item = T> {
         self.0.values().flat_map(|entry| &entry.values).copied()
     }
 

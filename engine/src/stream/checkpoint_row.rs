@@ -3,7 +3,7 @@
 //! ```text
 //! row    id u64 | basin u64 | name bytes | created_ms u64 | request_key opt | deleted_ms u64 (0: not deleted)
 //!        | tail seq_num u64 | tail timestamp u64 | trim point u64 | fencing token bytes (empty: none) | written_s u32
-//!        | [b0 count u16 | (consumer u64 | position u64)*]
+//!        | [c0 count u16 | (consumer u64 | position u64 | generation u32 | since_s u32)*]
 //!        | [90 or 98 base link] | [88 producers bytes] | [80 lease] | [a8 writers] | [a0 original id u64]
 //!        | [b8 holder u32] | cipher u8 | config | entries u32 | entry* | has cold u8 (0 or 1) | [cold]
 //! entry  first_seq_num u64 | first_timestamp u64 | lsn u64 | span_bytes u32 | last_arrived_s u32 | metered_bytes u32
@@ -23,7 +23,7 @@ use crate::stream::index::{ColdSummary, IndexEntry, StreamIndex};
 use crate::stream::lease::Lease;
 use crate::stream::op::{get_cipher, get_holder, get_original_id, put_cipher, put_holder, put_original_id};
 use crate::stream::positions::Positions;
-use crate::stream::state::{Lifecycle, Stream};
+use crate::stream::state::{Lifecycle, Stream, seconds};
 use crate::stream::writers::Writers;
 
 /// Writes a row.
@@ -95,7 +95,7 @@ pub(crate) fn get_row(r: &mut Reader<'_>) -> Result<Stream, Malformed> {
     let token = FencingToken::try_from(r.str()?).map_err(|_| Malformed)?;
     let token = (!token.as_str().is_empty()).then_some(token);
     let written_s = r.u32()?;
-    let positions = get_positions(r, tail.seq_num)?;
+    let positions = get_positions(r, tail.seq_num, created_ms)?;
     let mut base = None;
     if matches!(r.rest().first(), Some(&(HAS_BASE | HAS_DIVIDED_BASE))) {
         let is_divided = r.u8()? == HAS_DIVIDED_BASE;
@@ -154,16 +154,19 @@ pub(crate) fn get_row(r: &mut Reader<'_>) -> Result<Stream, Malformed> {
     Ok(stream)
 }
 
-fn get_positions(r: &mut Reader<'_>, tail_seq_num: u64) -> Result<Option<Box<Positions>>, Malformed> {
-    if r.rest().first() != Some(&HAS_POSITIONS) {
+fn get_positions(r: &mut Reader<'_>, tail_seq_num: u64, created_ms: u64) -> Result<Option<Box<Positions>>, Malformed> {
+    if !matches!(r.rest().first(), Some(&(HAS_POSITIONS | HAS_UNTIMED_POSITIONS))) {
         return Ok(None);
     }
-    r.u8()?;
-    Ok(Positions::decode(r)?.below(tail_seq_num).map(Box::new))
+    let is_timed = r.u8()? == HAS_POSITIONS;
+    let positions = if is_timed { Positions::decode(r) } else { Positions::decode_untimed(r, seconds(created_ms)) };
+    Ok(positions?.below(tail_seq_num).map(Box::new))
 }
 
 /// The marker byte that precedes the positions of consumers, at the position of the cipher.
-const HAS_POSITIONS: u8 = 0xb0;
+const HAS_POSITIONS: u8 = 0xc0;
+/// The same for the positions of version 0.5.0.
+const HAS_UNTIMED_POSITIONS: u8 = 0xb0;
 /// The marker byte that precedes the link to a base, at the position of the cipher.
 const HAS_BASE: u8 = 0x90;
 /// The same for a link in the divided encoding.

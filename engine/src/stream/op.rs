@@ -545,16 +545,19 @@ mod tests {
         ]
     }
 
-    fn consumer_samples() -> [ControlOp; 5] {
+    fn consumer_samples() -> [ControlOp; 6] {
         let consumer = ConsumerKey { basin: BasinId(5), id: model::consumer::ConsumerId(6) };
         let prefix = model::NamePrefix::of_stream("a/").expect("valid");
-        let installation = crate::consumers::Installation { state: model::consumer::InstallState::Scanning, prefix };
+        let installation =
+            crate::consumers::Installation::new(model::consumer::InstallState::Scanning, prefix, Holder(7));
+        let position = model::consumer::StreamPosition { stream: StreamId(1), seq_num: 9, generation: 2, since_s: 3 };
         let changes = [
             ConsumerChange::Install(installation.clone()),
             ConsumerChange::Update(Some(installation)),
             ConsumerChange::Update(None),
             ConsumerChange::Rewind(vec![StreamId(1), StreamId(2)]),
-            ConsumerChange::Commit(vec![model::consumer::StreamPosition { stream: StreamId(1), seq_num: 9 }]),
+            ConsumerChange::Commit(vec![position]),
+            ConsumerChange::Seek(vec![position]),
         ];
         changes.map(|change| ControlOp::ChangeConsumer(consumer, change))
     }

@@ -15,7 +15,7 @@ use crate::stream::base::{BaseLink, NewBase};
 use crate::stream::index::StreamIndex;
 use crate::stream::lease::Lease;
 use crate::stream::op::BatchOp;
-use crate::stream::positions::Positions;
+use crate::stream::positions::{ConsumerPosition, Positions};
 use crate::stream::retention_pace::RetentionPace;
 use crate::stream::writers::Writers;
 
@@ -182,10 +182,22 @@ impl Stream {
         self.base.as_ref().map_or(self.trim_point, |link| link.first_seq_num)
     }
 
-    /// Returns the first sequence number that a consumer has not committed, or `None` if it is not behind.
+    /// Returns the position of a consumer, or `None` if it is not behind.
     #[must_use]
-    pub fn position_of(&self, consumer: ConsumerId) -> Option<u64> {
+    pub fn position_of(&self, consumer: ConsumerId) -> Option<ConsumerPosition> {
         self.positions.as_ref()?.get(consumer)
+    }
+
+    /// Returns the first sequence number that a consumer of this stream has not committed.
+    #[must_use]
+    pub fn committed_by(&self, consumer: ConsumerId) -> u64 {
+        self.position_of(consumer).map_or(self.tail.seq_num, |position| position.seq_num)
+    }
+
+    /// Returns a time at or before the arrival of every record that has not expired, in Unix seconds.
+    pub(crate) fn retained_since_s(&self) -> u32 {
+        let age_s = self.config.retention_age_secs.and_then(|age_s| u32::try_from(age_s).ok());
+        seconds(self.created_ms).max(self.written_s.saturating_sub(age_s.unwrap_or(u32::MAX)))
     }
 
     /// Lets `change` edit the positions of a stream that is in no table, and removes those that have reached the tail.

@@ -2,6 +2,7 @@
 
 mod backlogs;
 mod producers;
+mod reservations;
 mod writers;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +16,8 @@ use model::{BasinId, NamePrefix, StreamId, StreamName};
 
 use self::backlogs::Backlogs;
 use self::producers::ProducerTotals;
+use self::reservations::Reservations;
+pub(crate) use self::reservations::positions_holder;
 use self::writers::WriterTotals;
 use crate::stream::deleted_basins::DeletedBasins;
 use crate::stream::retention_pace::RetentionPace;
@@ -45,6 +48,7 @@ pub struct StreamTable {
     counts: StreamCounts,
     producer_totals: ProducerTotals,
     backlogs: Backlogs,
+    reservations: Reservations,
     writer_totals: WriterTotals,
     /// The writers that were evicted for a bound, and that the shard has not yet counted.
     early_evictions_count: u64,
@@ -162,6 +166,7 @@ impl StreamTable {
         self.counts.add(&stream);
         self.producer_totals.add(&stream);
         self.backlogs.add(&stream);
+        self.reservations.add(&stream);
         self.writer_totals.add(&stream);
         cell.insert(stream)
     }
@@ -215,6 +220,7 @@ impl StreamTable {
             self.usage.add(stream.basin, stream.index.metered_bytes());
             self.producer_totals.add(stream);
             self.backlogs.add(stream);
+            self.reservations.add(stream);
             self.writer_totals.add(stream);
             self.compacted.extend(stream.config.compaction.as_ref().map(|_| slot_index));
             stream.deadline_s = stream.next_deadline_s();
@@ -331,6 +337,7 @@ impl StreamTable {
         self.counts.subtract(&stream);
         self.producer_totals.subtract(&stream);
         self.backlogs.subtract(&stream);
+        self.reservations.subtract(&stream);
         self.writer_totals.subtract(&stream);
         self.usage.subtract(stream.basin, stream.index.metered_bytes());
         Some(*stream)

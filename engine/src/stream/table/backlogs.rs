@@ -8,7 +8,7 @@ use model::consumer::ConsumerId;
 
 use super::{StreamTable, slot_of};
 use crate::consumers::Installations;
-use crate::stream::positions::Positions;
+use crate::stream::positions::{ConsumerPosition, Positions};
 use crate::stream::state::Stream;
 
 /// The backlogs of all consumers of a group. None is empty.
@@ -23,6 +23,8 @@ struct Backlog {
     slots: BTreeSet<u32>,
     /// The sum of the distances from those positions to the tails, modulo 2^64.
     records_count: u64,
+    /// The number of positions with each `since_s`. No number is 0.
+    counts_by_time: BTreeMap<u32, u32>,
 }
 
 impl Backlogs {
@@ -35,25 +37,46 @@ impl Backlogs {
     }
 
     fn replace(&mut self, slot: u32, old: Option<&Positions>, new: Option<&Positions>) {
-        let has = |positions: Option<&Positions>, consumer| positions.is_some_and(|it| it.get(consumer).is_some());
-        for (consumer, lag) in new.into_iter().flat_map(Positions::lags) {
-            let backlog = self.by_consumer.entry(consumer).or_default();
+        for (position, lag) in with_lags(new) {
+            let backlog = self.by_consumer.entry(position.consumer).or_default();
             backlog.records_count = backlog.records_count.wrapping_add(lag);
-            if !has(old, consumer) {
+            let before = old.and_then(|old| old.get(position.consumer));
+            if before.is_none() {
                 backlog.slots.insert(slot);
             }
+            if before.is_none_or(|before| before.since_s != position.since_s) {
+                *backlog.counts_by_time.entry(position.since_s).or_default() += 1;
+            }
         }
-        for (consumer, lag) in old.into_iter().flat_map(Positions::lags) {
-            let backlog = self.by_consumer.get_mut(&consumer).expect("every position is in its consumer's backlog");
+        for (position, lag) in with_lags(old) {
+            let backlog = self.by_consumer.get_mut(&position.consumer).expect("every position is in a backlog");
             backlog.records_count = backlog.records_count.wrapping_sub(lag);
-            if !has(new, consumer) {
+            let after = new.and_then(|new| new.get(position.consumer));
+            if after.is_none() {
                 backlog.slots.remove(&slot);
             }
+            if after.is_none_or(|after| after.since_s != position.since_s) {
+                backlog.forget_time(position.since_s);
+            }
             if backlog.slots.is_empty() {
-                self.by_consumer.remove(&consumer);
+                self.by_consumer.remove(&position.consumer);
             }
         }
     }
+}
+
+impl Backlog {
+    fn forget_time(&mut self, since_s: u32) {
+        let count = self.counts_by_time.get_mut(&since_s).expect("the time of every position is counted");
+        *count -= 1;
+        if *count == 0 {
+            self.counts_by_time.remove(&since_s);
+        }
+    }
+}
+
+fn with_lags(positions: Option<&Positions>) -> impl Iterator<Item = (ConsumerPosition, u64)> {
+    positions.into_iter().flat_map(|all| all.iter().map(|position| (position, all.lag_of(position))))
 }
 
 impl StreamTable {
@@ -62,7 +85,9 @@ impl StreamTable {
     pub(crate) fn track_append(&mut self, id: StreamId, first_seq_num: u64, consumers: &Installations) {
         if self.get(id).is_some_and(|stream| stream.positions.is_some() || consumers.has_basin(stream.basin)) {
             self.change_positions(id, |stream, positions| {
-                consumers.matching(stream.basin, &stream.name).for_each(|it| positions.lower(it, first_seq_num));
+                for consumer in consumers.matching(stream.basin, &stream.name) {
+                    positions.lower(consumer, first_seq_num, stream.written_s);
+                }
             });
         }
     }
@@ -95,6 +120,11 @@ impl StreamTable {
     /// Returns the sequence numbers between a consumer's positions and the tails.
     pub(crate) fn records_behind(&self, consumer: ConsumerId) -> u64 {
         self.backlogs.by_consumer.get(&consumer).map_or(0, |backlog| backlog.records_count)
+    }
+
+    /// Returns a time at or before the arrival of a consumer's oldest uncommitted record, in Unix seconds.
+    pub(crate) fn behind_since_s(&self, consumer: ConsumerId) -> Option<u32> {
+        self.backlogs.by_consumer.get(&consumer)?.counts_by_time.keys().next().copied()
     }
 
     pub(super) fn check_backlogs(&self) {
