@@ -23,8 +23,8 @@ pub use self::compaction::{
     ActiveSegment, CompactionRequest, PassFilter, PassId, PassOutcome, PassPlan, PassSummary, ScanCursor, ScanResult,
 };
 pub use self::consumer::{
-    AttachmentId, ConsumerAction, ConsumerReply, ConsumerRequest, InstalledConsumer, SubscriptionSource, Turn,
-    TurnPoll, TurnProgress,
+    AttachmentId, ConsumerAction, ConsumerReply, ConsumerRequest, Expiry, InstalledConsumer, MemberKey, MemberSession,
+    StreamRange, StreamSelection, Turn, TurnPoll, TurnProgress,
 };
 pub use self::effect::{
     CheckpointPart, Effect, Effects, Event, GroupEnvelope, GroupMessage, LogReadId, Now, ReadFailure,

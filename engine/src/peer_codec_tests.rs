@@ -203,6 +203,10 @@ fn ops() -> Vec<Op> {
         Op::consumer(
             GroupId(3),
             crate::event::ConsumerAction::Poll(crate::event::TurnPoll {
+                member: crate::event::MemberKey {
+                    consumer: model::consumer::ConsumerKey::MIN,
+                    id: model::consumer::MemberId(8),
+                },
                 attachment: crate::event::AttachmentId(4),
                 received: 5,
                 progress: vec![crate::event::TurnProgress { turn: 2, next_seq_num: Some(6) }],
@@ -326,7 +330,7 @@ fn replies() -> Vec<Reply> {
         Reply::LeaseLost,
         Reply::Done,
         Reply::Applied(6),
-        Reply::Consumer(crate::event::ConsumerReply::Committed { deleted: vec![1, 4] }),
+        Reply::Consumer(crate::event::ConsumerReply::Committed { deleted: vec![1, 4], stale: vec![2] }),
         Reply::Restoring(RestoreProgress { stream: StreamId(5), tail: Position::ZERO, is_complete: true }),
         Reply::Backup(backup_message(SnapshotMessage::Records(StreamId(1), 2), vec![Bytes::from_static(b"frames")])),
         Reply::CreateToken(CreateToken(8)),

@@ -48,7 +48,7 @@ mod tier;
 
 use std::collections::{BTreeSet, VecDeque};
 
-use model::GroupId;
+use model::{BasinId, GroupId};
 
 use crate::event::{Effects, Now, Request, SessionId};
 pub use crate::log::recovery::{CheckpointCopy, LogImage};
@@ -136,6 +136,10 @@ pub(crate) struct Timer {
     due_group: Option<GroupId>,
     /// The time at which leaders continue the scans and removals of consumers.
     consumers_at_us: Option<u64>,
+    /// The time of the next search for temporary consumers that have expired.
+    temporary_at_us: Option<u64>,
+    /// The group and the basin at which an unfinished search continues.
+    temporary_from: Option<(GroupId, BasinId)>,
     /// The group that staged the last slice of that work.
     consumers_group: Option<GroupId>,
 }

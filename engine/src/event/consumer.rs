@@ -1,27 +1,32 @@
 //! The requests of consumers and subscriptions to one data group or class shard, and their replies (ADR 0085).
 //!
-//! A session *attaches* to each group and polls it. A poll grants *turns*: a stream and the position at which to read
-//! it. A later poll reports how far the session got. Every request is idempotent.
+//! The session of a *member* *attaches* to each group and polls it. A poll grants *turns*: a stream and the position at
+//! which to read it. A later poll reports how far the session got. Every request is idempotent.
 
-use model::consumer::{ConsumerKey, ConsumerLag, ConsumerStart, InstallState, StreamPosition};
-use model::{BasinId, GroupId, Holder, NamePrefix, StreamId, StreamName};
+use std::sync::Arc;
 
-/// A request about the consumers or subscriptions of one group.
+use model::consumer::{
+    ConsumerKey, ConsumerLag, ConsumerStart, InstallState, MemberId, MemberStatus, StreamLag, StreamPosition,
+};
+use model::{GroupId, Holder, NamePrefix, Position, StreamId, StreamName};
+
+/// A request about the consumers or subscriptions of one group. Only its leader serves it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConsumerRequest {
     /// A data group or the group of a class shard.
     pub group: GroupId,
     /// The action.
     pub action: ConsumerAction,
-    /// The holder towards whose share an attachment counts.
+    /// The holder towards whose share a member or a temporary consumer counts.
     pub holder: Holder,
 }
 
-/// The actions of a [`ConsumerRequest`].
+/// The actions of a [`ConsumerRequest`]. Those that need an installed consumer reply with
+/// [`ConsumerReply::NotInstalled`] without it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConsumerAction {
     /// Installs a consumer, unless the group has it or has dropped its basin. Replies with `Reply::Done` once every
-    /// later append is tracked.
+    /// later append is tracked, or with [`ConsumerReply::AtLimit`] for a temporary consumer.
     Install {
         /// The consumer.
         consumer: ConsumerKey,
@@ -32,11 +37,29 @@ pub enum ConsumerAction {
     },
     /// Starts to remove a consumer and its positions. Replies with `Reply::Done`, also if it is not installed.
     Uninstall(ConsumerKey),
-    /// Lists the installed consumers from this key on. Replies with [`ConsumerReply::Installed`].
+    /// Lists the named consumers from this key on. Replies with [`ConsumerReply::Installed`].
     List(ConsumerKey),
-    /// Replies with [`ConsumerReply::Lag`] or [`ConsumerReply::NotInstalled`].
-    Lag(ConsumerKey),
-    /// Raises positions. Replies with [`ConsumerReply::Committed`] or [`ConsumerReply::NotInstalled`].
+    /// Replies with [`ConsumerReply::Description`].
+    Describe(ConsumerKey),
+    /// Searches a slice of the streams on which a consumer is behind. Replies with [`ConsumerReply::Backlog`].
+    Backlog {
+        /// The consumer.
+        consumer: ConsumerKey,
+        /// The start of the slice: 0, or the `next` of the previous reply.
+        from: u32,
+        /// Streams that are behind by fewer sequence numbers are omitted.
+        records_min: u64,
+        /// Maximum streams in the reply. It has those that are furthest behind.
+        limit: u32,
+    },
+    /// Lists streams of a consumer in preparation of a seek. Replies with [`ConsumerReply::Ranges`].
+    Ranges(ConsumerKey, StreamSelection),
+    /// Sets at most [`StreamPosition::PER_COMMIT_MAX`] positions, and invalidates the earlier cursors of their streams.
+    /// Replies with `Reply::Done`.
+    ///
+    /// The positions are explicit, so that a delayed request cannot skip records that were appended after it was sent.
+    Seek(ConsumerKey, Vec<StreamPosition>),
+    /// Raises positions. Replies with [`ConsumerReply::Committed`].
     Commit {
         /// The consumer.
         consumer: ConsumerKey,
@@ -45,61 +68,79 @@ pub enum ConsumerAction {
         /// The lowest [`Turn::term`] of their cursors.
         term: u32,
     },
-    /// Creates an attachment. Replies with `Reply::Done`, [`ConsumerReply::NotInstalled`] or
-    /// [`ConsumerReply::Superseded`].
-    Attach(AttachmentId, SubscriptionSource),
-    /// Ends turns, and waits for new ones. Replies with [`ConsumerReply::Turns`] or [`ConsumerReply::Detached`]. It is
-    /// cancelled like a follow.
+    /// Tells a member's home group of a commit, which shows that the member is alive. Replies with `Reply::Done` or
+    /// [`ConsumerReply::ProgressDue`].
+    Heartbeat {
+        /// The member.
+        member: MemberKey,
+        /// A hash of the commit's cursors, if it has any. Repeating a commit is no progress.
+        cursors_hash: Option<u64>,
+    },
+    /// Tells a group that a member has committed something, in any group. Replies with `Reply::Done`.
+    Progress(MemberKey),
+    /// Adds a member, or replaces its attachment. Replies with `Reply::Done`, [`ConsumerReply::AtLimit`] or
+    /// [`ConsumerReply::Expired`].
+    Attach(AttachmentId, MemberSession),
+    /// Ends turns, and waits for new ones. Replies with [`ConsumerReply::Turns`], [`ConsumerReply::Detached`] or
+    /// [`ConsumerReply::Expired`]. It is cancelled like a follow.
     Poll(TurnPoll),
-    /// Drops an attachment, if it exists. Replies with `Reply::Done`.
-    Detach(AttachmentId),
+    /// Closes an attachment, if it exists. The member is gone unless it attaches again soon. Replies with
+    /// `Reply::Done`.
+    Detach(MemberKey, AttachmentId),
 }
 
 impl ConsumerAction {
     /// Returns whether the action may write to the log.
     #[must_use]
     pub const fn is_mutation(&self) -> bool {
-        matches!(self, Self::Install { .. } | Self::Uninstall(_) | Self::Commit { .. })
-    }
-
-    /// Returns whether the action concerns only an attachment, which any replica can have.
-    #[must_use]
-    pub const fn is_for_attachment(&self) -> bool {
-        matches!(self, Self::Attach(..) | Self::Poll(_) | Self::Detach(_))
+        matches!(self, Self::Install { .. } | Self::Uninstall(_) | Self::Commit { .. } | Self::Seek(..))
     }
 }
 
-/// The ID of the state that one replica keeps in memory for one session. The session chooses it at random, and uses it
+/// The streams that [`ConsumerAction::Ranges`] lists.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StreamSelection {
+    /// The stream with this name.
+    One(StreamName),
+    /// One page of the streams after this name.
+    After(NamePrefix),
+}
+
+/// The address of a member in a group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct MemberKey {
+    /// The member's consumer.
+    pub consumer: ConsumerKey,
+    /// The member's ID.
+    pub id: MemberId,
+}
+
+/// One session of a member.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MemberSession {
+    /// The member.
+    pub key: MemberKey,
+    /// Orders the sessions of the member: the start of this one, in Unix microseconds. A later one replaces it.
+    pub session: u64,
+    /// The member's name, for operators. It may be empty.
+    pub name: Arc<str>,
+    /// The group that receives the member's heartbeats. Without one, the member needs to send none.
+    pub home: Option<GroupId>,
+    /// The time in seconds for which the member may have records without committing any.
+    pub commit_timeout_s: u32,
+}
+
+/// The ID of the state that a leader keeps in memory for one session. The session chooses it at random, and uses it
 /// only once in each group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AttachmentId(pub u64);
 
-/// The streams that an attachment follows.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum SubscriptionSource {
-    /// A named consumer, from its committed positions. Only the leader accepts it.
-    Named {
-        /// The consumer.
-        consumer: ConsumerKey,
-        /// The session's epoch. The leader serves the highest one that it has seen.
-        epoch: u64,
-    },
-    /// An unnamed subscription, which receives the records that this replica applies from now on.
-    Unnamed {
-        /// The basin.
-        basin: BasinId,
-        /// The prefix of the stream names.
-        prefix: NamePrefix,
-        /// `Earliest` adds the records that the group already has. A session changes to it after
-        /// [`ConsumerReply::UnusedClass`].
-        start: ConsumerStart,
-    },
-}
-
 /// A request for turns.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TurnPoll {
-    /// The attachment.
+    /// The member.
+    pub member: MemberKey,
+    /// The member's attachment.
     pub attachment: AttachmentId,
     /// The number of turns that the session has received. The reply starts with the turn that has this number.
     pub received: u64,
@@ -112,8 +153,8 @@ pub struct TurnPoll {
 impl TurnPoll {
     /// Maximum turns of an attachment that have not ended. At the limit, polls wait.
     pub const OPEN_TURNS_MAX: usize = 256;
-    /// An attachment is dropped if it has had no waiting poll for this long, in microseconds.
-    pub const IDLE_US_MAX: u64 = 30_000_000;
+    /// A member is gone if it has had no waiting poll for this long, in microseconds. Its node has then failed.
+    pub const IDLE_US_MAX: u64 = 3_000_000;
 }
 
 /// The permission to read one stream once. A stream has at most one open turn in an attachment.
@@ -132,6 +173,8 @@ pub struct Turn {
     /// The group's Raft term, at most `u32::MAX`. It shows a later restore or recovery, after which the same sequence
     /// numbers can denote other records.
     pub term: u32,
+    /// See [`StreamPosition::generation`].
+    pub generation: u32,
 }
 
 /// The end of a turn.
@@ -140,7 +183,7 @@ pub struct TurnProgress {
     /// The number of the turn.
     pub turn: u64,
     /// The sequence number at which the next turn starts, or `None` if the stream is deleted or unreadable. The
-    /// attachment then grants no further turn for it.
+    /// attachment then grants no further turn for it, until a seek.
     pub next_seq_num: Option<u64>,
 }
 
@@ -154,29 +197,58 @@ pub enum ConsumerReply {
         /// The key at which the next page starts, if there is one.
         next: Option<ConsumerKey>,
     },
-    /// The consumer's lag in this group.
-    Lag(ConsumerLag),
+    /// The state of a consumer in this group.
+    Description {
+        /// Its lag.
+        lag: ConsumerLag,
+        /// Its members, ordered by ID.
+        members: Vec<MemberStatus>,
+    },
+    /// The streams of one slice that are furthest behind.
+    Backlog {
+        /// The streams, in no particular order.
+        streams: Vec<StreamLag>,
+        /// The start of the next slice, if there is one.
+        next: Option<u32>,
+    },
+    /// One page of streams, ordered by name.
+    Ranges {
+        /// The streams.
+        streams: Vec<StreamRange>,
+        /// The name after which the next page starts, if there may be one.
+        next: Option<NamePrefix>,
+    },
     /// The commit is durable.
     Committed {
         /// The indexes of the positions whose streams no longer exist.
         deleted: Vec<u32>,
+        /// The indexes of the positions that a seek has invalidated.
+        stale: Vec<u32>,
     },
     /// Consecutive turns. There are none if a newer poll has replaced this one.
-    Turns {
-        /// The turns.
-        turns: Vec<Turn>,
-        /// A replica that has applied this index has the records of all these turns.
-        applied_index: u64,
-    },
+    Turns(Vec<Turn>),
+    /// The sender of the heartbeat must send [`ConsumerAction::Progress`] to the other groups.
+    ProgressDue,
     /// The group does not have the consumer, or is removing it.
     NotInstalled,
-    /// The group has seen a higher epoch of the consumer.
-    Superseded,
-    /// The replica does not have the attachment. A named session attaches again, and an unnamed one is lost.
+    /// There is no room for another member or temporary consumer.
+    AtLimit,
+    /// The session must end.
+    Expired(Expiry),
+    /// This node does not have the attachment. The session attaches again.
     Detached,
     /// The reply to any request for a storage class that has never had a stream. It has no journal, so it cannot store
     /// anything. Once it has one, all of its records are new.
     UnusedClass,
+}
+
+/// The reason why the session of a member must end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Expiry {
+    /// Another session of the same member has attached.
+    Replaced,
+    /// The member has sent no heartbeat for too long.
+    Silent,
 }
 
 /// A consumer as one group has it.
@@ -188,4 +260,21 @@ pub struct InstalledConsumer {
     pub state: InstallState,
     /// Its lag in the group. It is incomplete during the scan.
     pub lag: ConsumerLag,
+    /// True if it has streams in the group, and the leader has reserved more positions than it has room for.
+    pub is_over_budget: bool,
+}
+
+/// The records of a stream among which a seek can choose.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StreamRange {
+    /// The stream's ID.
+    pub stream: StreamId,
+    /// The stream's name.
+    pub name: StreamName,
+    /// The first sequence number that has not been trimmed.
+    pub first_seq_num: u64,
+    /// The stream's tail.
+    pub tail: Position,
+    /// True if the consumer has a position in the stream.
+    pub is_behind: bool,
 }

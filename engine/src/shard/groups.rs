@@ -23,6 +23,7 @@ pub(crate) mod sizes;
 mod stage;
 pub(crate) mod step;
 pub(crate) mod tasks;
+pub(crate) mod temporary_consumers;
 pub(crate) mod tiered;
 mod uploads;
 mod usage;
@@ -57,6 +58,7 @@ use crate::stream::index::{IndexEntry, TrimmedEntries};
 use crate::stream::lease::Lease;
 use crate::stream::op::{BatchOp, ControlOp};
 use crate::stream::state::{Lifecycle, Stream, seconds};
+use crate::stream::table::positions_holder;
 
 /// The state of all groups of a shard.
 #[derive(Debug, Default)]
@@ -391,15 +393,40 @@ impl Groups {
         self.groups.values().map(|g| g.applied.streams.len()).sum()
     }
 
-    /// Returns the number of streams that count towards `streams_max`.
+    /// Returns the usage of `streams_max`: the streams, and the memory that is reserved for positions.
     pub(crate) fn pooled_streams_count(&self) -> usize {
-        self.groups.values().map(|g| g.applied.streams.counts().total()).sum()
+        let streams_count: usize = self.groups.values().map(|g| g.applied.streams.counts().total()).sum();
+        streams_count + self.positions_occupancy(Holder::ANONYMOUS, 0).used / POSITIONS_PER_STREAM
+    }
+
+    /// Reserves the positions of the consumers that a recovery or a snapshot has brought.
+    pub(crate) fn update_reservations(&mut self) {
+        self.groups.values_mut().for_each(Group::update_reservations);
+    }
+
+    /// Returns true if a basin may reserve `count` more positions on a shard that can have `streams_max`.
+    pub(crate) fn has_room_for_positions(&self, basin: BasinId, count: usize, streams_max: u64) -> bool {
+        let holder = positions_holder(basin);
+        Pool::Positions.room(holder, self.positions_occupancy(holder, streams_max)) >= count
+    }
+
+    /// Returns true if the reservations are so low that no basin can have used up its share.
+    pub(crate) fn has_few_positions(&self, streams_max: u64) -> bool {
+        let Occupancy { capacity, used, .. } = self.positions_occupancy(Holder::ANONYMOUS, streams_max);
+        used < capacity / 4
+    }
+
+    fn positions_occupancy(&self, holder: Holder, streams_max: u64) -> Occupancy {
+        // The other quarter of the memory stays available to streams that no consumer follows.
+        let capacity = usize::try_from(streams_max).unwrap_or(usize::MAX).saturating_mul(POSITIONS_PER_STREAM - 1);
+        Occupancy::of(self.groups.values().map(|g| g.applied.streams.reserved_positions()), holder, capacity)
     }
 
     /// Returns true if `holder` may create a stream on a shard that can have `streams_max`.
     pub(crate) fn has_room_for_stream(&self, holder: Holder, streams_max: u64) -> bool {
         let capacity = usize::try_from(streams_max).unwrap_or(usize::MAX);
         let mut occupancy = Occupancy::of(self.groups.values().map(|g| g.applied.streams.counts()), holder, capacity);
+        occupancy.used += self.positions_occupancy(holder, streams_max).used / POSITIONS_PER_STREAM;
         if holder.has_share() {
             // Otherwise a burst of creations would exceed the share. Any of the pending ones may be this holder's.
             let leader_states = self.groups.values().filter_map(|group| group.leader_state.as_ref());
@@ -673,3 +700,6 @@ pub(crate) fn now_s(now: Now) -> u32 {
 
 /// The maximum time that a request waits for an entry to be applied locally.
 const AWAIT_APPLIED_TIMEOUT_US: u64 = 3_000_000;
+
+/// This many reserved positions of consumers take as much memory as one stream.
+const POSITIONS_PER_STREAM: usize = 4;

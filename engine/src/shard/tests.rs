@@ -228,7 +228,7 @@ fn deleting_a_basin_deletes_its_streams() {
     rig.advance_time(5000);
     assert_eq!(rig.shard.stats().streams_count, 0);
     assert!(matches!(rejected(rig.append("s1", &[b"x"])), Rejected::BasinDeleting(_)), "the old stream stays deleted");
-    assert!(matches!(rig.request(create()), Reply::Basin(info, Provision::Created) if info.id == model::BasinId(2)));
+    assert!(matches!(rig.request(create()), Reply::Basin(info, Provision::Created) if info.id == BasinId(2)));
     assert_eq!(rig.shard.dispatcher.indexer.index_bytes(), 0);
 }
 

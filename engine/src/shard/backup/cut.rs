@@ -238,7 +238,8 @@ impl CutStream {
     /// deleting that topic could otherwise remove.
     pub(super) fn to_stored_row(&self, registry: &RegistryView) -> Stream {
         let (mut row, first) = (Stream { id: self.id, ..self.row.clone() }, self.row.first_seq_num());
-        row.change_positions(|positions| self.rewound.iter().for_each(|consumer| positions.lower(*consumer, first)));
+        let since_s = row.retained_since_s();
+        row.change_positions(|positions| self.rewound.iter().for_each(|id| positions.lower(*id, first, since_s)));
         row.base.iter_mut().flat_map(|link| &mut link.parts).for_each(|part| part.id = self.backup_id(part.id));
         if row.config.partition.is_some_and(|it| registry.topic_by_id(row.basin, it.topic_id).is_none()) {
             Arc::make_mut(&mut row.config).partition = None;

@@ -212,11 +212,15 @@ impl Dispatcher {
         to: Option<ReplyTo>,
     ) -> Result<StreamRef, PendingFailure> {
         self.check_space(step, target.group, WritePurpose::Data)?;
-        if !step.groups.has_room_for_stream(target.holder, step.cx.streams_max) {
-            return Err((Rejected::TooManyStreams.into(), ApplyPoint::Immediate));
-        }
         let slot =
             step.groups.slot(target.group).expect("the router sends requests to the shard that hosts their group");
+        let followers_count = step.groups[slot].applied.streams.followers_count(target.basin_id, &target.stream);
+        let has_room = step.groups.has_room_for_stream(target.holder, step.cx.streams_max)
+            && (followers_count == 0
+                || step.groups.has_room_for_positions(target.basin_id, followers_count, step.cx.streams_max));
+        if !has_room {
+            return Err((Rejected::TooManyStreams.into(), ApplyPoint::Immediate));
+        }
         if step.groups.rejects_basin(slot, target.basin_id) {
             return Err((Rejected::BasinDeleting(target.basin.clone()).into(), ApplyPoint::Immediate));
         }

@@ -257,7 +257,7 @@ impl Dispatcher {
         if !op.commands.is_empty() || stream.is_some_and(|stream| stream.is_base) {
             self.tier.request_catalog(slot);
         }
-        stream.into_iter().for_each(|stream| self.subscriptions.on_append(slot, stream, op.first.seq_num));
+        stream.into_iter().for_each(|stream| self.subscriptions.on_stream_changed(&step.groups[slot], stream));
         let tail = stream.map_or(op.end, |stream| stream.tail);
         self.propagate_change(step, id, change);
         tail
@@ -286,7 +286,7 @@ impl Dispatcher {
 
     fn on_control_applied(&mut self, step: &mut Step<'_>, slot: GroupSlot, op: &ControlOp) {
         let group = step.groups[slot].id;
-        self.subscriptions.on_control_applied(&step.groups[slot], op, step.effects);
+        self.subscriptions.on_control_applied(&step.groups[slot], op, step.now.mono_us, step.effects);
         self.timer.note_consumers(&step.groups[slot], step.now);
         if let ControlOp::DropBasin { basin } = op {
             self.reader.close_basin_readers(step, group, *basin);

@@ -1,22 +1,25 @@
 //! Handles the requests of consumers and subscriptions, and drives the scans and removals of consumers (ADR 0085).
 
-use model::consumer::{ConsumerKey, ConsumerLag, ConsumerStart};
+mod queries;
+
+use model::consumer::{ConsumerKey, ConsumerStart};
 use model::lineage::restores_between;
 use model::planted_bugs::planted;
-use model::{GroupId, Holder, NamePrefix, Rejected, Unavailable};
+use model::{BasinId, GroupId, Holder, NamePrefix, Rejected, Unavailable};
 
 use crate::consumers::Installation;
 use crate::event::{
-    AttachmentId, ConsumerAction, ConsumerReply, ConsumerRequest, InstallState, InstalledConsumer, Reply, ReplyTo,
-    StreamPosition, SubscriptionSource, TurnPoll,
+    ConsumerAction, ConsumerReply, ConsumerRequest, InstallState, Reply, ReplyTo, StreamPosition, TurnPoll,
 };
 use crate::shard::Dispatcher;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::consumers::{CONSUMER_CHANGE_BYTES_MAX, CheckedCommit};
 use crate::shard::groups::group::{Group, not_leader_reply};
 use crate::shard::groups::step::Step;
+use crate::shard::groups::temporary_consumers::TEMPORARY_MAX;
 use crate::shard::log::space::WritePurpose;
-use crate::shard::step_budget::{LIST_COST, POSITION_COST};
+use crate::shard::read::reply::busy_reply;
+use crate::shard::step_budget::POSITION_COST;
 use crate::stream::positions::ConsumerChange;
 
 impl Dispatcher {
@@ -25,16 +28,18 @@ impl Dispatcher {
         if let Some(reply) = check_request(group, &action, step.cx.is_draining) {
             return step.effects.reply(to, reply);
         }
-        let may_serve = |slot: &GroupSlot| action.is_for_attachment() || step.groups[*slot].leader_state.is_some();
-        let Some(slot) = step.groups.slot(group).filter(may_serve) else {
+        let Some(slot) = step.groups.slot(group).filter(|slot| step.groups[*slot].leader_state.is_some()) else {
             let is_poll = matches!(action, ConsumerAction::Poll(_));
             let reply = if is_poll { Reply::Consumer(ConsumerReply::Detached) } else { not_leader_reply() };
             return step.effects.reply(to, reply);
         };
+        if needs_no_quorum(&action) {
+            self.replicator.forget_request(to);
+        }
         let reply = match action {
             ConsumerAction::Install { consumer, prefix, start } => {
                 let state = if start == ConsumerStart::Now { InstallState::Active } else { InstallState::Scanning };
-                return self.install_consumer(step, to, slot, consumer, Installation { state, prefix });
+                return self.install_consumer(step, to, slot, consumer, Installation::new(state, prefix, holder));
             }
             ConsumerAction::Uninstall(consumer) => return self.uninstall_consumer(step, to, slot, consumer),
             ConsumerAction::Commit { term, .. } if is_from_earlier_history(&step.groups[slot], term) => {
@@ -43,21 +48,24 @@ impl Dispatcher {
             ConsumerAction::Commit { consumer, positions, .. } => {
                 return self.commit_positions(step, to, slot, consumer, &positions);
             }
-            ConsumerAction::Poll(poll) => {
-                // A turn names committed records, so it is valid regardless of who leads.
-                self.replicator.forget_request(to);
-                return self.subscriptions.poll(step, slot, to, &poll);
-            }
+            ConsumerAction::Seek(consumer, targets) => return self.seek_positions(step, to, slot, consumer, targets),
+            ConsumerAction::Poll(poll) => return self.subscriptions.poll(step, slot, to, &poll),
             ConsumerAction::List(first) => self.list_consumers(step, slot, first),
-            ConsumerAction::Lag(consumer) => {
-                let group = &step.groups[slot];
-                let is_installed = is_live(group.applied.keyed_rows.consumers().state_of(consumer));
-                let lag = is_installed.then(|| self.lag_of(group, consumer));
-                Reply::Consumer(lag.map_or(ConsumerReply::NotInstalled, ConsumerReply::Lag))
+            ConsumerAction::Describe(consumer) => self.describe_consumer(step, slot, consumer),
+            ConsumerAction::Backlog { consumer, from, records_min, limit } => {
+                self.search_backlog(step, slot, consumer, queries::BacklogSlice { from, records_min, limit })
             }
-            ConsumerAction::Attach(id, source) => self.attach(step, slot, id, source, holder),
-            ConsumerAction::Detach(id) => {
-                self.subscriptions.detach((slot, id), step.effects);
+            ConsumerAction::Ranges(consumer, selection) => queries::list_ranges(step, slot, consumer, &selection),
+            ConsumerAction::Attach(id, session) => self.subscriptions.attach(step, slot, id, session, holder),
+            ConsumerAction::Heartbeat { member, cursors_hash } => {
+                self.subscriptions.on_heartbeat(step.now.mono_us, &step.groups[slot], member, cursors_hash)
+            }
+            ConsumerAction::Progress(member) => {
+                self.subscriptions.on_progress(step.now.mono_us, slot, member);
+                Reply::Done
+            }
+            ConsumerAction::Detach(member, id) => {
+                self.subscriptions.detach(step, slot, member, id);
                 Reply::Done
             }
         };
@@ -72,21 +80,55 @@ impl Dispatcher {
         consumer: ConsumerKey,
         installation: Installation,
     ) {
-        let (group, (index, state)) = (step.groups[slot].id, step.groups[slot].consumer_state(consumer));
+        let group = step.groups[slot].id;
+        let (index, state) = step.groups[slot].consumer_state(consumer);
         if state.is_some() || step.groups.rejects_basin(slot, consumer.basin) {
-            step.groups[slot].reply_after(index, to, Reply::Done, step.effects);
+            return step.groups[slot].reply_after(index, to, Reply::Done, step.effects);
+        }
+        let Installation { prefix, holder, .. } = &installation;
+        if consumer.id.is_temporary()
+            && !step.groups[slot].has_room_for_temporary(consumer.basin, prefix.as_str(), *holder)
+        {
+            step.effects.reply(to, Reply::Consumer(ConsumerReply::AtLimit));
         } else if self.may_use_space(step, group, WritePurpose::Control, to) {
             step.stage_consumer_change(slot, consumer, ConsumerChange::Install(installation), Some((to, Reply::Done)));
         }
     }
 
     fn uninstall_consumer(&mut self, step: &mut Step<'_>, to: ReplyTo, slot: GroupSlot, consumer: ConsumerKey) {
-        let (group, (index, state)) = (step.groups[slot].id, step.groups[slot].consumer_state(consumer));
+        let group = step.groups[slot].id;
+        let (index, state) = step.groups[slot].consumer_state(consumer);
         if !is_live(state) || step.groups.rejects_basin(slot, consumer.basin) {
             step.groups[slot].reply_after(index, to, Reply::Done, step.effects);
         } else if self.may_use_space(step, group, WritePurpose::Reclaim, to) {
-            let removing = Installation { state: InstallState::Removing, prefix: NamePrefix::empty() };
-            step.stage_consumer_change(slot, consumer, ConsumerChange::Update(Some(removing)), Some((to, Reply::Done)));
+            let change = removal(&step.groups[slot], consumer);
+            step.stage_consumer_change(slot, consumer, change, Some((to, Reply::Done)));
+        }
+    }
+
+    fn seek_positions(
+        &mut self,
+        step: &mut Step<'_>,
+        to: ReplyTo,
+        slot: GroupSlot,
+        consumer: ConsumerKey,
+        mut targets: Vec<StreamPosition>,
+    ) {
+        let group = step.groups[slot].id;
+        let (index, state) = step.groups[slot].consumer_state(consumer);
+        step.cx.work.add(targets.len() as u64 * POSITION_COST);
+        targets.retain(|target| step.groups[slot].is_valid_seek(consumer, target));
+        match state {
+            // The rest of the scan would undo the seek.
+            Some(InstallState::Scanning) => step.effects.reply(to, busy_reply()),
+            Some(InstallState::Removing) | None => {
+                step.groups[slot].reply_after(index, to, Reply::Consumer(ConsumerReply::NotInstalled), step.effects);
+            }
+            Some(InstallState::Active) => {
+                if self.may_use_space(step, group, WritePurpose::Control, to) {
+                    step.stage_consumer_change(slot, consumer, ConsumerChange::Seek(targets), Some((to, Reply::Done)));
+                }
+            }
         }
     }
 
@@ -104,10 +146,11 @@ impl Dispatcher {
             return step.groups[slot].reply_after(index, to, reply, step.effects);
         }
         step.cx.work.add(positions.len() as u64 * POSITION_COST);
-        let Some(CheckedCommit { advancing, deleted }) = step.groups[slot].check_commit(consumer, positions) else {
+        let Some(CheckedCommit { advancing, deleted, stale }) = step.groups[slot].check_commit(consumer, positions)
+        else {
             return step.effects.reply(to, invalid_reply(BEYOND_TAIL));
         };
-        let reply = Reply::Consumer(ConsumerReply::Committed { deleted });
+        let reply = Reply::Consumer(ConsumerReply::Committed { deleted, stale });
         if advancing.is_empty() {
             step.effects.reply(to, reply);
         } else if self.may_use_space(step, group, WritePurpose::Control, to) {
@@ -115,44 +158,32 @@ impl Dispatcher {
         }
     }
 
-    fn list_consumers(&self, step: &mut Step<'_>, slot: GroupSlot, first: ConsumerKey) -> Reply {
-        let group = &step.groups[slot];
-        let mut keys = group.applied.keyed_rows.consumers().keys_from(first);
-        let describe = |(key, state)| InstalledConsumer { key, state, lag: self.lag_of(group, key) };
-        let consumers: Vec<_> = keys.by_ref().take(PAGE_CONSUMERS_MAX).map(describe).collect();
-        let next = keys.next().map(|(key, _)| key);
-        step.cx.work.add((1 + consumers.len() as u64) * LIST_COST);
-        Reply::Consumer(ConsumerReply::Installed { consumers, next })
-    }
-
-    fn lag_of(&self, group: &Group, consumer: ConsumerKey) -> ConsumerLag {
-        ConsumerLag {
-            streams_behind: group.applied.streams.streams_behind(consumer.id),
-            records_behind: group.applied.streams.records_behind(consumer.id),
-            groups: 1,
-            unattached_groups: u32::from(!self.subscriptions.is_attached(group.slot, consumer)),
-            unavailable_groups: 0,
+    /// Removes the temporary consumers that have lost their sessions or are too far behind, if a search is due.
+    pub(super) fn expire_temporary_consumers(&mut self, step: &mut Step<'_>) {
+        let now_us = step.now.mono_us;
+        if self.timer.temporary_at_us.take_if(|at_us| *at_us <= now_us).is_none() || step.cx.is_draining {
+            return;
         }
-    }
-
-    fn attach(
-        &mut self,
-        step: &mut Step<'_>,
-        slot: GroupSlot,
-        id: AttachmentId,
-        source: SubscriptionSource,
-        holder: Holder,
-    ) -> Reply {
-        let (leads, is_current) = (step.groups[slot].leader_state.is_some(), step.groups[slot].may_serve_records());
-        match source {
-            SubscriptionSource::Named { consumer, epoch } if leads => {
-                self.subscriptions.attach_named(step, (slot, id), consumer, epoch)
+        let from = self.timer.temporary_from.take();
+        let mut next = next_with_temporary(step, from.unwrap_or((GroupId::METADATA, BasinId(0))));
+        if from.is_some() || next.is_some() {
+            self.timer.temporary_at_us = Some(now_us + EXPIRY_INTERVAL_US);
+        }
+        for _ in 0..EXPIRY_BASINS_MAX {
+            let Some((slot, basin)) = next else { return };
+            step.cx.work.add(TEMPORARY_MAX as u64 / 2);
+            let is_attached = |consumer| self.subscriptions.members_count(slot, consumer) > 0;
+            for consumer in step.groups[slot].expired_temporary(basin, now_us, is_attached) {
+                if !step.groups.rejects_basin(slot, basin) && self.may_stage(step, slot, WritePurpose::Reclaim) {
+                    let change = removal(&step.groups[slot], consumer);
+                    step.stage_consumer_change(slot, consumer, change, None);
+                }
             }
-            SubscriptionSource::Unnamed { basin, prefix, start } if is_current => {
-                step.groups[slot].request_commit_broadcast(step.now.mono_us, step.effects);
-                self.subscriptions.attach_unnamed(step.now.mono_us, (slot, id), basin, prefix, start, holder)
-            }
-            SubscriptionSource::Named { .. } | SubscriptionSource::Unnamed { .. } => not_leader_reply(),
+            next = next_with_temporary(step, (step.groups[slot].id, BasinId(basin.0.saturating_add(1))));
+        }
+        if let Some((slot, basin)) = next {
+            self.timer.temporary_from = Some((step.groups[slot].id, basin));
+            self.timer.temporary_at_us = Some(now_us + SLICE_PAUSE_US);
         }
     }
 
@@ -166,7 +197,8 @@ impl Dispatcher {
         slots.rotate_left(served_count);
         let mut slices_count = 0;
         for slot in slots.iter().copied() {
-            if slices_count < SLICES_MAX && self.may_stage_slice(step, slot) {
+            // Slices leave the part of a full log that commits need.
+            if slices_count < SLICES_MAX && self.may_stage(step, slot, WritePurpose::Compaction) {
                 step.stage_consumer_slice(slot);
                 self.timer.consumers_group = Some(step.groups[slot].id);
                 slices_count += 1;
@@ -176,12 +208,12 @@ impl Dispatcher {
         self.timer.consumers_at_us = (!slots.is_empty()).then_some(step.now.mono_us + pause_us);
     }
 
-    /// Returns true if a group can take a slice now. Slices leave the part of a full log that commits need.
-    fn may_stage_slice(&mut self, step: &mut Step<'_>, slot: GroupSlot) -> bool {
+    /// Returns true if a group can take a change that no client has requested.
+    fn may_stage(&mut self, step: &mut Step<'_>, slot: GroupSlot, purpose: WritePurpose) -> bool {
         let group = step.groups[slot].id;
         self.replicator.leader_transfer().transferee_of(slot).is_none()
             && !step.groups[slot].is_commit_stalled(step.now.mono_us)
-            && self.find_space(step, group, WritePurpose::Compaction)
+            && self.find_space(step, group, purpose)
             && self.ensure_extent_space(step, CONSUMER_CHANGE_BYTES_MAX)
     }
 }
@@ -189,7 +221,8 @@ impl Dispatcher {
 /// Returns the failure for a request that no replica may serve.
 fn check_request(group: GroupId, action: &ConsumerAction, is_draining: bool) -> Option<Reply> {
     let is_oversized = matches!(action, ConsumerAction::Poll(poll) if poll.progress.len() > TurnPoll::OPEN_TURNS_MAX)
-        || matches!(action, ConsumerAction::Commit { positions: it, .. } if it.len() > StreamPosition::PER_COMMIT_MAX);
+        || matches!(action, ConsumerAction::Commit { positions, .. } | ConsumerAction::Seek(_, positions)
+            if positions.len() > StreamPosition::PER_COMMIT_MAX);
     if group == GroupId::METADATA {
         Some(invalid_reply("the metadata group has no streams to consume"))
     } else if is_oversized {
@@ -197,6 +230,32 @@ fn check_request(group: GroupId, action: &ConsumerAction, is_draining: bool) -> 
     } else {
         (is_draining && action.is_mutation()).then(|| Reply::Failed(Unavailable::Draining.into()))
     }
+}
+
+/// Returns true for the requests whose replies are valid regardless of who leads. A turn names committed records.
+const fn needs_no_quorum(action: &ConsumerAction) -> bool {
+    matches!(
+        action,
+        ConsumerAction::Poll(_)
+            | ConsumerAction::Heartbeat { .. }
+            | ConsumerAction::Progress(_)
+            | ConsumerAction::Detach(..)
+    )
+}
+
+/// Returns the first led group and basin from `from` on that have a temporary consumer.
+fn next_with_temporary(step: &Step<'_>, from: (GroupId, BasinId)) -> Option<(GroupSlot, BasinId)> {
+    let mut led = step.groups.iter().filter(|group| group.id >= from.0 && group.leader_state.is_some());
+    led.find_map(|group| {
+        let first = if group.id == from.0 { from.1 } else { BasinId(0) };
+        Some((group.slot, group.applied.keyed_rows.consumers().next_basin_with_temporary(first)?))
+    })
+}
+
+/// A temporary consumer counts towards the share of its holder until its positions are removed.
+fn removal(group: &Group, consumer: ConsumerKey) -> ConsumerChange {
+    let holder = group.applied.keyed_rows.consumers().get(consumer).map_or(Holder::ANONYMOUS, |it| it.holder);
+    ConsumerChange::Update(Some(Installation::new(InstallState::Removing, NamePrefix::empty(), holder)))
 }
 
 fn is_from_earlier_history(group: &Group, cursor_term: u32) -> bool {
@@ -214,8 +273,10 @@ fn invalid_reply(reason: &str) -> Reply {
 const EARLIER_HISTORY: &str = "a cursor is from before a restore or a recovery; discard it, and subscribe again";
 const BEYOND_TAIL: &str = "a cursor is beyond the tail of its stream, so it was issued before the server was restored; \
                            discard it and subscribe again";
-/// The maximum number of consumers in one page of a listing.
-const PAGE_CONSUMERS_MAX: usize = 1024;
+/// The time between two searches for expired temporary consumers.
+const EXPIRY_INTERVAL_US: u64 = 1_000_000;
+/// The pairs of a group and a basin that one step searches for them.
+const EXPIRY_BASINS_MAX: usize = 8;
 /// The maximum number of slices that one step stages.
 const SLICES_MAX: usize = 2;
 /// The pause between two steps that stage slices.

@@ -228,7 +228,7 @@ impl Dispatcher {
                 self.replicator.forget_request(ReplyTo { worker: to.worker, token });
                 step.groups.cancel_early_ack_waiter(&step.cx.config, ReplyTo { worker: to.worker, token });
                 self.reader.cancel_read(step.cx, step.log, ReplyTo { worker: to.worker, token });
-                self.subscriptions.cancel(ReplyTo { worker: to.worker, token });
+                self.subscriptions.cancel(step.now.mono_us, ReplyTo { worker: to.worker, token });
                 self.replicator.cancel_repair(ReplyTo { worker: to.worker, token });
             }
             Op::CreateStream { target, spec, request_key } => self.create_stream(step, to, &target, spec, request_key),

@@ -43,7 +43,7 @@ impl Dispatcher {
             step.effects.reply(to, not_leader_reply());
         } else if let Op::Watch(watch) = op {
             self.watch_on_follower(step, to, watch);
-        } else if serving.is_some() || matches!(&op, Op::Consumer(request) if request.action.is_for_attachment()) {
+        } else if serving.is_some() {
             self.dispatch_request(step, Request { reply_to: to, arrived_us, forwarded_by: None, op });
         } else {
             step.effects.reply(to, not_leader_reply());

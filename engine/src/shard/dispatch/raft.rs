@@ -233,7 +233,7 @@ impl Dispatcher {
         leader_state.coordinators.into_failures().for_each(|(to, reply)| step.effects.reply(to, reply));
         self.replicator.abort_read_index(slot, step.effects);
         self.reader.redirect_readers(step.groups[slot].id);
-        self.subscriptions.on_step_down(slot, step.effects);
+        self.subscriptions.detach_group(slot, step.effects);
         if !Mutation::SessionOutlivesLeader.is_on() {
             self.poisoned.extend(leader_state.sessions);
         }

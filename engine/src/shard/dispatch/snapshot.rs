@@ -4,7 +4,6 @@
 //! starts the reads for those records.
 
 use bytes::Bytes;
-use model::planted_bugs::Mutation;
 use model::{NodeId, Position};
 
 use crate::format::peer::{RecordRange, SnapshotCursor, SnapshotMessage};
@@ -113,9 +112,6 @@ impl Dispatcher {
             if from == SnapshotCursor::Start {
                 step.groups.publish_chunks(&step.cx.config, slot, step.effects);
                 self.on_role_change(step, slot);
-                if !Mutation::SubscriptionSurvivesSnapshot.is_on() {
-                    self.subscriptions.detach_group(slot, step.effects);
-                }
             }
             for op in ops {
                 self.apply_snapshot_op(step, slot, &op);

@@ -1,5 +1,6 @@
 //! The shard's timer and the work that it drives: record expiry, deletion of empty streams, purges and idle extents.
 
+use model::BasinId;
 use model::planted_bugs::{Mutation, planted};
 
 use crate::event::{Effect, Now};
@@ -24,10 +25,14 @@ impl Timer {
         self.idle_at_us = Some(now.mono_us + IDLE_US);
     }
 
-    /// Schedules the scans and removals of a group's consumers, if this node leads it and there are any.
+    /// Schedules the background work for a group's consumers, if this node leads it and there is any.
     pub(crate) fn note_consumers(&mut self, group: &Group, now: Now) {
         if group.has_unfinished_consumers() {
             self.consumers_at_us.get_or_insert(now.mono_us);
+        }
+        let consumers = group.applied.keyed_rows.consumers();
+        if group.leader_state.is_some() && consumers.next_basin_with_temporary(BasinId(0)).is_some() {
+            self.temporary_at_us.get_or_insert(now.mono_us);
         }
     }
 }
@@ -44,7 +49,9 @@ impl Dispatcher {
         self.process_due_streams(step);
         Self::evict_idle_writers(step);
         self.tick_coordinators(step);
+        step.groups.update_reservations();
         self.advance_consumers(step);
+        self.expire_temporary_consumers(step);
         self.subscriptions.sweep(step);
         self.write_cleaner_extent(step);
         self.retry_deferred(step);
@@ -208,6 +215,7 @@ impl Dispatcher {
             self.has_ready_work(step).then_some(step.now.mono_us),
             step.groups.row_schedule.next_us(step.now.mono_us),
             self.timer.consumers_at_us,
+            self.timer.temporary_at_us,
             self.subscriptions.next_sweep_us(step.now.mono_us),
             self.checkpointer.final_deadline_us(),
             self.checkpointer.retry_at_us(step.now),

@@ -13,12 +13,12 @@ use crate::shard::groups::pending_consumers::SLICE_STREAMS_MAX;
 use crate::shard::groups::step::Step;
 use crate::shard::step_budget::POSITION_COST;
 use crate::stream::op::ControlOp;
-use crate::stream::positions::ConsumerChange;
+use crate::stream::positions::{ConsumerChange, ConsumerPosition};
 use crate::stream::state::Lifecycle;
 use crate::stream::table::StreamTable;
 
 /// The maximum bytes that one change to a consumer adds to the open extent.
-pub(crate) const CONSUMER_CHANGE_BYTES_MAX: usize = CONTROL_BYTES_MAX + 16 * StreamPosition::PER_COMMIT_MAX;
+pub(crate) const CONSUMER_CHANGE_BYTES_MAX: usize = CONTROL_BYTES_MAX + 24 * StreamPosition::PER_COMMIT_MAX;
 
 impl Group {
     /// Applies a change of entry `index`. A stream's row may already reflect that entry.
@@ -44,27 +44,38 @@ impl Group {
                 for id in ids {
                     streams.change_positions(*id, |stream, positions| {
                         if index > stream.as_of && stream.lifecycle == Lifecycle::Active {
-                            positions.lower(consumer.id, stream.first_seq_num());
+                            positions.lower(consumer.id, stream.first_seq_num(), stream.retained_since_s());
                         }
                     });
                 }
             }
-            ConsumerChange::Commit(committed) => {
-                for StreamPosition { stream: id, seq_num } in committed {
-                    streams.change_positions(*id, |stream, positions| {
+            ConsumerChange::Commit(commits) => {
+                for committed in commits {
+                    streams.change_positions(committed.stream, |stream, positions| {
                         if planted!(index > stream.as_of, CommitIgnoresAsOf => true) {
-                            positions.raise(consumer.id, *seq_num);
+                            positions.raise(consumer.id, *committed);
                         }
                     });
                 }
             }
+            ConsumerChange::Seek(targets) => targets.iter().for_each(|it| seek(streams, index, consumer.id, *it)),
+        }
+    }
+
+    /// Makes the reserved positions follow the installed consumers, if those have changed.
+    pub(crate) fn update_reservations(&mut self) {
+        if let Some(installed) = self.applied.keyed_rows.changed_consumers() {
+            self.applied.streams.update_reservations(installed);
         }
     }
 
     fn put_installation(&mut self, index: u64, consumer: ConsumerKey, installation: Option<&Installation>) {
         self.applied.keyed_rows.apply(&[installation_row(consumer, installation)]);
+        self.update_reservations();
         if let Some(leader_state) = &mut self.leader_state {
             let pending = &mut leader_state.pending.consumers;
+            pending.attended_us.remove(&consumer);
+            pending.installing.remove(&consumer);
             if pending.states.get(&consumer).is_some_and(|(staged_index, _)| *staged_index <= index) {
                 pending.states.remove(&consumer);
             }
@@ -74,23 +85,32 @@ impl Group {
     /// Removes the consumers of a dropped basin. Their positions go with the streams.
     pub(super) fn drop_consumers(&mut self, basin: BasinId) {
         self.applied.keyed_rows.drop_consumers(basin);
+        self.update_reservations();
         if let Some(leader_state) = &mut self.leader_state {
             let pending = &mut leader_state.pending.consumers;
             pending.scanned_to.retain(|consumer, _| consumer.basin != basin);
             pending.removed_to.retain(|consumer, _| consumer.basin != basin);
+            pending.attended_us.retain(|consumer, _| consumer.basin != basin);
         }
     }
 
-    /// Removes the positions of a deleted stream. Returns the retained records that were not committed, summed over the
-    /// consumers.
+    /// Removes the positions of a deleted stream. Returns the records that were not committed, summed over the named
+    /// consumers. Expired records count too, because their consumers can no longer be told of the loss.
     pub(super) fn drop_positions(&mut self, id: StreamId) -> u64 {
-        let mut unread_count = 0;
+        let mut total = 0;
+        let mut pending = self.leader_state.as_mut().map(|leader_state| &mut leader_state.pending.consumers);
         self.applied.streams.change_positions(id, |stream, positions| {
-            let unread = |seq_num: u64| stream.tail.seq_num.saturating_sub(seq_num.max(stream.first_seq_num()));
-            unread_count = positions.iter().map(|(_, seq_num)| unread(seq_num)).sum();
+            for position in positions.iter().filter(|position| !position.consumer.is_temporary()) {
+                let count = positions.lag_of(position);
+                total += count;
+                if let Some(pending) = &mut pending {
+                    let consumer = ConsumerKey { basin: stream.basin, id: position.consumer };
+                    *pending.deleted_records.entry(consumer).or_default() += count;
+                }
+            }
             positions.retain(|_| false);
         });
-        unread_count
+        total
     }
 
     /// Returns the state of a consumer including its pending changes, and the index of the entry that a reply about it
@@ -105,23 +125,29 @@ impl Group {
         u32::try_from(self.applied_term).unwrap_or(u32::MAX)
     }
 
-    /// Returns true if this replica leads, and has streams to scan or positions to remove.
+    /// Returns true if this replica leads, and has streams to scan, positions to remove or deleted records to count.
     pub(crate) fn has_unfinished_consumers(&self) -> bool {
-        self.leader_state.is_some() && self.applied.keyed_rows.consumers().next_unfinished(None).is_some()
+        self.leader_state.as_ref().is_some_and(|leader_state| {
+            !leader_state.pending.consumers.deleted_records.is_empty()
+                || self.applied.keyed_rows.consumers().next_unfinished(None).is_some()
+        })
     }
 
     /// Returns the next slice of a scan or removal, which the caller must stage. Consumers take turns.
     fn next_consumer_slice(&mut self) -> Option<(ConsumerKey, ConsumerChange)> {
         let (pending, applied) = self.pending_and_applied();
         let (consumers, streams) = (applied.keyed_rows.consumers(), &applied.streams);
+        if let Some(count) = pending.consumers.next_count(consumers) {
+            return Some(count).filter(|(consumer, _)| !pending.streams.is_dropping(consumer.basin));
+        }
         let consumer = consumers.next_unfinished(pending.consumers.last)?;
         pending.consumers.last = Some(consumer);
         if pending.consumers.states.contains_key(&consumer) || pending.streams.is_dropping(consumer.basin) {
             return None;
         }
-        let Installation { state, prefix } = consumers.get(consumer)?;
-        let change = match state {
-            InstallState::Scanning => pending.consumers.next_scan(streams, consumer, prefix),
+        let installation = consumers.get(consumer)?;
+        let change = match installation.state {
+            InstallState::Scanning => pending.consumers.next_scan(streams, consumer, installation),
             InstallState::Removing => pending.consumers.next_removal(streams, consumer),
             InstallState::Active => return None,
         };
@@ -148,7 +174,12 @@ impl Step<'_> {
             ConsumerChange::Update(None) => {
                 pending.states.insert(consumer, (index, None));
             }
-            ConsumerChange::Rewind(_) | ConsumerChange::Commit(_) => {}
+            ConsumerChange::Rewind(_) | ConsumerChange::Commit(_) | ConsumerChange::Seek(_) => {}
+        }
+        if let ConsumerChange::Install(installation) = &change
+            && consumer.id.is_temporary()
+        {
+            pending.installing.insert(consumer, installation.clone());
         }
         self.stage_control(slot, ControlOp::ChangeConsumer(consumer, change), reply);
     }
@@ -171,6 +202,8 @@ pub(crate) struct CheckedCommit {
     pub(crate) advancing: Vec<StreamPosition>,
     /// The indexes of the positions whose streams no longer exist.
     pub(crate) deleted: Vec<u32>,
+    /// The indexes of the positions that a seek has invalidated.
+    pub(crate) stale: Vec<u32>,
 }
 
 impl Group {
@@ -190,15 +223,36 @@ impl Group {
             if position.seq_num > view.next().seq_num {
                 return None;
             }
-            let tail = view.applied.tail.seq_num;
-            if position.seq_num > view.applied.position_of(consumer.id).unwrap_or(tail) {
-                let removes = Mutation::RemovalDecidedWhenStaging.is_on() && position.seq_num >= tail;
+            if view.applied.position_of(consumer.id).is_some_and(|it| it.invalidates(position.generation)) {
+                checked.stale.push(at);
+            } else if position.seq_num > view.applied.committed_by(consumer.id) {
+                let removes =
+                    Mutation::RemovalDecidedWhenStaging.is_on() && position.seq_num >= view.applied.tail.seq_num;
                 let seq_num = if removes { u64::MAX } else { position.seq_num };
-                checked.advancing.push(StreamPosition { stream: view.applied.id, seq_num });
+                checked.advancing.push(StreamPosition { stream: view.applied.id, seq_num, ..*position });
             }
         }
         Some(checked)
     }
+
+    /// Returns true if a seek may give a consumer this position. A stream that has been deleted meanwhile is skipped.
+    pub(crate) fn is_valid_seek(&self, consumer: ConsumerKey, target: &StreamPosition) -> bool {
+        self.applied.streams.get(target.stream).is_some_and(|stream| {
+            let mut followers = self.applied.keyed_rows.consumers().matching(stream.basin, &stream.name);
+            target.seq_num <= stream.tail.seq_num && followers.any(|id| id == consumer.id)
+        })
+    }
+}
+
+/// Applies the seek of entry `index` to one stream.
+fn seek(streams: &mut StreamTable, index: u64, consumer: ConsumerId, target: StreamPosition) {
+    let generation = 1 + u32::try_from(index % u64::from(u32::MAX)).expect("the remainder has 32 bits");
+    streams.change_positions(target.stream, |stream, positions| {
+        if index > stream.as_of && stream.lifecycle == Lifecycle::Active {
+            let since_s = target.since_s.max(stream.retained_since_s());
+            positions.set(ConsumerPosition { consumer, seq_num: target.seq_num, generation, since_s });
+        }
+    });
 }
 
 /// Removes the positions of a consumer from the streams whose rows precede entry `index`.

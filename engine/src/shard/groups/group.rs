@@ -111,6 +111,8 @@ pub(crate) struct AppliedState {
 /// The volatile state of a group's leader.
 #[derive(Debug)]
 pub(crate) struct LeaderState {
+    /// The time at which this replica began to serve as the leader, in microseconds.
+    pub(crate) since_us: u64,
     /// The effects of entries that are staged but not yet applied.
     pub(crate) pending: PendingState,
     /// Replies that wait until the state that they depend on is durable, by the index of the entry that makes it so.
@@ -150,6 +152,7 @@ impl LeaderState {
         let mut basin_deletions = BasinDeletions::default();
         applied.metadata.iter().for_each(|basin| basin_deletions.add(basin));
         Self {
+            since_us: now_us,
             pending: PendingState::default(),
             held_replies: BTreeMap::new(),
             leases: LeaseDeadlines::new(now_us),

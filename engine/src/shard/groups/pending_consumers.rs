@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use model::NamePrefix;
 use model::consumer::{ConsumerKey, InstallState, StreamPosition};
 
-use crate::consumers::Installation;
+use crate::consumers::{Installation, Installations};
 use crate::stream::positions::ConsumerChange;
 use crate::stream::state::Stream;
 use crate::stream::table::{StreamTable, slot_of};
@@ -23,6 +23,12 @@ pub(crate) struct PendingConsumers {
     pub(super) removed_to: BTreeMap<ConsumerKey, u32>,
     /// The consumer that got the last slice.
     pub(super) last: Option<ConsumerKey>,
+    /// The uncommitted records that were deleted with their streams, and that the consumers' rows do not count yet.
+    pub(super) deleted_records: BTreeMap<ConsumerKey, u64>,
+    /// The temporary consumers whose installations are staged.
+    pub(super) installing: BTreeMap<ConsumerKey, Installation>,
+    /// The last time at which each temporary consumer was known to have its session, in microseconds.
+    pub(super) attended_us: BTreeMap<ConsumerKey, u64>,
 }
 
 impl PendingConsumers {
@@ -30,12 +36,13 @@ impl PendingConsumers {
         &mut self,
         streams: &StreamTable,
         consumer: ConsumerKey,
-        prefix: &NamePrefix,
+        installation: &Installation,
     ) -> ConsumerChange {
+        let prefix = &installation.prefix;
         let after = self.scanned_to.remove(&consumer).unwrap_or_else(NamePrefix::empty);
         let page: Vec<&Stream> = streams.list(consumer.basin, prefix, &after).take(SLICE_STREAMS_MAX).collect();
         let Some(last) = page.last() else {
-            return ConsumerChange::Update(Some(Installation { state: InstallState::Active, prefix: prefix.clone() }));
+            return ConsumerChange::Update(Some(Installation { state: InstallState::Active, ..installation.clone() }));
         };
         let last = NamePrefix::of_stream(last.name.as_str()).expect("a listed name is a valid prefix");
         self.scanned_to.insert(consumer, last);
@@ -44,11 +51,27 @@ impl PendingConsumers {
 
     pub(super) fn next_removal(&mut self, streams: &StreamTable, consumer: ConsumerKey) -> ConsumerChange {
         let behind = streams.behind_from(consumer.id, self.removed_to.remove(&consumer).unwrap_or(0));
-        let removal = |stream: &Stream| StreamPosition { stream: stream.id, seq_num: u64::MAX };
+        let removal = |stream: &Stream| {
+            let generation = stream.position_of(consumer.id).map_or(0, |position| position.generation);
+            StreamPosition { generation, ..StreamPosition::new(stream.id, u64::MAX) }
+        };
         let page: Vec<_> = behind.take(SLICE_STREAMS_MAX).map(removal).collect();
         let Some(last) = page.last() else { return ConsumerChange::Update(None) };
         self.removed_to.insert(consumer, slot_of(last.stream).saturating_add(1));
         ConsumerChange::Commit(page)
+    }
+
+    /// Returns the change that adds deleted records to the row of an active consumer, if one is due. It has the new
+    /// total, so replaying it is harmless.
+    pub(super) fn next_count(&mut self, installed: &Installations) -> Option<(ConsumerKey, ConsumerChange)> {
+        self.deleted_records.retain(|consumer, _| installed.get(*consumer).is_some());
+        let is_due = |consumer: &ConsumerKey, _: &mut u64| {
+            installed.state_of(*consumer) == Some(InstallState::Active) && !self.states.contains_key(consumer)
+        };
+        let (consumer, count) = self.deleted_records.extract_if(.., is_due).next()?;
+        let mut installation = installed.get(consumer)?.clone();
+        installation.deleted_records = installation.deleted_records.saturating_add(count);
+        Some((consumer, ConsumerChange::Update(Some(installation))))
     }
 }
 

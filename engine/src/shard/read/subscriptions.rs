@@ -1,229 +1,243 @@
-//! The shard's side of subscriptions: the attachments of sessions, and their long polls for turns (ADR 0085).
+//! The leader's side of subscriptions: the members of each consumer, and their long polls for turns (ADR 0085).
 //!
-//! All of this is in the memory of one replica. A named session that loses its attachment starts again at its committed
-//! positions. An unnamed one ends, so its attachment must be dropped whenever the replica could miss an append.
+//! All of this is in the leader's memory. After an election, the sessions attach again, and continue at the committed
+//! positions.
 
+mod assignment;
 mod attachment;
+mod members;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
-use model::consumer::{ConsumerKey, ConsumerStart};
-use model::planted_bugs::planted;
-use model::pool::{Occupancy, Usage};
-use model::{BasinId, Holder, NamePrefix, Pool};
+use model::consumer::{ConsumerId, ConsumerKey, MEMBERS_PER_CONSUMER_MAX, MemberId, MemberStatus};
+use model::pool::Usage;
+use model::{BasinId, Holder, Pool, StreamId};
 
-use self::attachment::{Attachment, WaitingPoll};
-use crate::consumers::Installation;
-use crate::consumers::prefix_index::PrefixIndex;
-use crate::event::{AttachmentId, ConsumerReply, Effects, InstallState, Reply, ReplyTo, TurnPoll};
+use self::attachment::WaitingPoll;
+use self::members::{Members, Notices};
+use crate::event::{
+    AttachmentId, ConsumerReply, Effects, Expiry, InstallState, MemberKey, MemberSession, Reply, ReplyTo, TurnPoll,
+};
 use crate::shard::group_slot::GroupSlot;
-use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
 use crate::shard::groups::step::Step;
-use crate::shard::read::reply::busy_reply;
 use crate::shard::step_budget::POSITION_COST;
 use crate::stream::op::ControlOp;
 use crate::stream::positions::ConsumerChange;
 use crate::stream::state::Stream;
 
-/// The attachments of all groups of a shard.
+/// The members in all groups that a shard leads.
 #[derive(Debug, Default)]
 pub(crate) struct Subscriptions {
-    attachments: BTreeMap<Key, Attachment>,
-    /// No index is empty.
-    by_prefix: BTreeMap<(GroupSlot, BasinId), PrefixIndex<AttachmentId>>,
-    /// The highest epoch of each consumer that this leader has seen, and the last attachment that had it.
-    epochs: BTreeMap<(GroupSlot, ConsumerKey), (u64, AttachmentId)>,
-    /// The attachment of each waiting poll.
-    polls: BTreeMap<ReplyTo, Key>,
-    /// The attachments whose polls may get a reply, and some dropped ones.
-    woken: VecDeque<Key>,
+    /// Every value has a member.
+    consumers: BTreeMap<(GroupSlot, ConsumerKey), Members>,
+    /// The members of named consumers in each group.
+    usage: BTreeMap<GroupSlot, Usage>,
+    /// The member of each waiting poll.
+    polls: BTreeMap<ReplyTo, (GroupSlot, MemberKey)>,
+    /// The members whose polls may get a reply, and some that are gone.
+    woken: VecDeque<(GroupSlot, MemberKey)>,
+    /// The time of the next sweep.
     sweep_at_us: u64,
-    /// The last key of `by_prefix` that an unfinished sweep has visited.
-    swept_to: Option<(GroupSlot, BasinId)>,
+    /// The last consumer that an unfinished sweep has visited, and the time of the sweep after it.
+    sweep: Option<((GroupSlot, ConsumerKey), u64)>,
 }
 
-/// A replica, and the ID of one of its attachments.
-pub(crate) type Key = (GroupSlot, AttachmentId);
-
 impl Subscriptions {
-    /// Attaches a session of a named consumer on the leader. It replaces any session that is not newer.
-    pub(crate) fn attach_named(&mut self, step: &mut Step<'_>, key: Key, consumer: ConsumerKey, epoch: u64) -> Reply {
-        let (slot, id) = key;
-        let installation = step.groups[slot].applied.keyed_rows.consumers().get(consumer).cloned();
-        let Some(Installation { state, prefix }) = installation.filter(|it| it.state != InstallState::Removing) else {
-            return Reply::Consumer(ConsumerReply::NotInstalled);
-        };
-        let previous = self.epochs.get(&(slot, consumer)).copied();
-        if previous.is_some_and(|(highest, _)| highest > epoch) {
-            return Reply::Consumer(ConsumerReply::Superseded);
-        }
-        if !self.attachments.contains_key(&key) {
-            previous.into_iter().for_each(|(_, replaced)| self.detach((slot, replaced), step.effects));
-            self.epochs.insert((slot, consumer), (epoch, id));
-            let mut attachment = Attachment::new(consumer.basin, prefix, Some(consumer.id), step.now.mono_us);
-            attachment.is_scanning = planted!(state == InstallState::Scanning, DeliveryPrecedesScan => false);
-            self.insert(key, attachment);
-        }
-        Reply::Done
-    }
-
-    /// Attaches an unnamed subscription, unless its holder has too many in this basin and group.
-    pub(crate) fn attach_unnamed(
+    /// Adds a member, or replaces the attachment of one.
+    pub(crate) fn attach(
         &mut self,
-        now_us: u64,
-        key: Key,
-        basin: BasinId,
-        prefix: NamePrefix,
-        start: ConsumerStart,
+        step: &mut Step<'_>,
+        slot: GroupSlot,
+        id: AttachmentId,
+        session: MemberSession,
         holder: Holder,
     ) -> Reply {
-        if self.attachments.contains_key(&key) {
-            return Reply::Done;
+        let group = &step.groups[slot];
+        let consumer = session.key.consumer;
+        if group.applied.keyed_rows.consumers().state_of(consumer).is_none_or(|it| it == InstallState::Removing) {
+            return Reply::Consumer(ConsumerReply::NotInstalled);
         }
-        if !self.has_room(key.0, basin, prefix.as_str(), holder) {
-            return busy_reply();
+        let members = self.consumers.get(&(slot, consumer));
+        if members.is_some_and(|members| members.was_replaced(&session)) {
+            return Reply::Consumer(ConsumerReply::Expired(Expiry::Replaced));
         }
-        let mut attachment = Attachment::new(basin, prefix, None, now_us);
-        attachment.holder = holder;
-        if start == ConsumerStart::Earliest {
-            attachment.start_at_earliest();
+        let holder = holder.or_basin(consumer.basin);
+        if !consumer.id.is_temporary() && members.is_none_or(|members| !members.contains(session.key.id)) {
+            let usage = self.usage.entry(slot).or_default();
+            if members.map_or(0, Members::len) >= MEMBERS_PER_CONSUMER_MAX
+                || usage.room(Pool::Members, holder, MEMBERS_MAX) == 0
+            {
+                return Reply::Consumer(ConsumerReply::AtLimit);
+            }
+            usage.take(holder, 1);
         }
-        self.insert(key, attachment);
+        let has_peers = step.cx.config.membership.has_peers;
+        let members =
+            self.consumers.entry((slot, consumer)).or_insert_with(|| Members::new(group, consumer, has_peers));
+        let mut notices = Notices::default();
+        members.attach(group, step.now.mono_us, id, session, holder, &mut notices);
+        step.cx.work.add(members.len() as u64);
+        self.pass_on(slot, consumer, notices, step.effects);
         Reply::Done
     }
 
-    /// Returns true if `holder` may have another unnamed attachment with this prefix.
-    fn has_room(&self, slot: GroupSlot, basin: BasinId, prefix: &str, holder: Holder) -> bool {
-        let Some(index) = self.by_prefix.get(&(slot, basin)) else { return true };
-        let unnamed = || self.unnamed_of(slot, basin).map(|(_, attachment)| attachment);
-        let in_basin: Usage = unnamed().map(|attachment| attachment.holder).collect();
-        let overlaps = |other: &str| other.starts_with(prefix) || prefix.starts_with(other);
-        let own_count = unnamed().filter(|it| it.holder == holder && overlaps(it.prefix.as_str())).count();
-        let used = index.matches_max(prefix);
-        let matching = Occupancy { capacity: MATCHING_MAX, used, held: own_count.min(used) };
-        in_basin.room(Pool::Subscriptions, holder, UNNAMED_MAX) > 0
-            && Pool::MatchingSubscriptions.room(holder, matching) > 0
+    /// Closes an attachment, if it exists.
+    pub(crate) fn detach(&mut self, step: &mut Step<'_>, slot: GroupSlot, member: MemberKey, id: AttachmentId) {
+        let Some(members) = self.consumers.get_mut(&(slot, member.consumer)) else { return };
+        let mut notices = Notices::default();
+        members.close(step.now.mono_us, member.id, id, &mut notices);
+        self.pass_on(slot, member.consumer, notices, step.effects);
     }
 
-    fn insert(&mut self, key: Key, attachment: Attachment) {
-        self.by_prefix.entry((key.0, attachment.basin)).or_default().insert(attachment.prefix.clone(), key.1);
-        self.attachments.insert(key, attachment);
-    }
-
-    /// Drops an attachment, if it exists, and notifies its waiting poll.
-    pub(crate) fn detach(&mut self, key: Key, effects: &mut Effects) {
-        let Some(Attachment { basin, prefix, poll, .. }) = self.attachments.remove(&key) else { return };
-        if let Some(index) = self.by_prefix.get_mut(&(key.0, basin)) {
-            index.remove(&prefix, key.1);
-            if index.is_empty() {
-                self.by_prefix.remove(&(key.0, basin));
-            }
-        }
-        if let Some(poll) = poll {
-            self.polls.remove(&poll.to);
-            effects.reply(poll.to, Reply::Consumer(ConsumerReply::Detached));
-        }
-    }
-
-    fn detach_if(&mut self, slot: GroupSlot, effects: &mut Effects, is_dropped: impl Fn(&Attachment) -> bool) {
-        let of_group = self.attachments.range((slot, AttachmentId(0))..=(slot, AttachmentId(u64::MAX)));
-        let dropped: Vec<Key> = of_group.filter(|(_, it)| is_dropped(it)).map(|(key, _)| *key).collect();
-        dropped.into_iter().for_each(|key| self.detach(key, effects));
-    }
-
-    /// Drops the named attachments of a group that this node no longer leads.
-    pub(crate) fn on_step_down(&mut self, slot: GroupSlot, effects: &mut Effects) {
-        self.detach_if(slot, effects, |attachment| attachment.consumer.is_some());
-        self.epochs.retain(|(other, _), _| *other != slot);
-    }
-
-    /// Drops all attachments of a replica whose state is about to change other than by applying entries.
+    /// Drops the members of a group that this node no longer leads.
     pub(crate) fn detach_group(&mut self, slot: GroupSlot, effects: &mut Effects) {
-        self.detach_if(slot, effects, |_| true);
+        self.drop_consumers(slot, ConsumerKey::MIN, LAST_CONSUMER, effects);
+        self.usage.remove(&slot);
     }
 
-    /// Returns true if a session of the consumer is attached.
-    pub(crate) fn is_attached(&self, slot: GroupSlot, consumer: ConsumerKey) -> bool {
-        self.epochs.get(&(slot, consumer)).is_some_and(|(_, id)| self.attachments.contains_key(&(slot, *id)))
+    /// Records a commit of a member whose home is this group. Replies `Detached` if the member has no session.
+    pub(crate) fn on_heartbeat(
+        &mut self,
+        now_us: u64,
+        group: &Group,
+        member: MemberKey,
+        cursors_hash: Option<u64>,
+    ) -> Reply {
+        let members = self.consumers.get_mut(&(group.slot, member.consumer));
+        let Some(members) = members.filter(|members| members.has_session(member.id)) else {
+            // The session may not have found a new leader yet.
+            let is_certain =
+                group.leader_state.as_ref().is_some_and(|it| now_us >= it.since_us + TurnPoll::IDLE_US_MAX);
+            return if is_certain { Reply::Consumer(ConsumerReply::Detached) } else { Reply::Done };
+        };
+        let is_due = members.on_heartbeat(now_us, member.id, cursors_hash);
+        if is_due { Reply::Consumer(ConsumerReply::ProgressDue) } else { Reply::Done }
+    }
+
+    /// Records that a member has committed something. If it was stalled, the next sweep gives it streams again.
+    pub(crate) fn on_progress(&mut self, now_us: u64, slot: GroupSlot, member: MemberKey) {
+        if let Some(members) = self.consumers.get_mut(&(slot, member.consumer)) {
+            members.on_progress(now_us, member.id);
+        }
+    }
+
+    pub(crate) fn members_count(&self, slot: GroupSlot, consumer: ConsumerKey) -> usize {
+        self.consumers.get(&(slot, consumer)).map_or(0, Members::len)
+    }
+
+    pub(crate) fn members_of(&self, slot: GroupSlot, consumer: ConsumerKey) -> Vec<MemberStatus> {
+        self.consumers.get(&(slot, consumer)).map_or_else(Vec::new, Members::statuses)
+    }
+
+    /// Returns the member that has a stream.
+    pub(crate) fn member_with(&self, slot: GroupSlot, consumer: ConsumerKey, stream: StreamId) -> Option<MemberId> {
+        self.consumers.get(&(slot, consumer))?.member_with(stream)
     }
 
     /// Ends the reported turns, and replies with new ones as soon as there are any.
     pub(crate) fn poll(&mut self, step: &mut Step<'_>, slot: GroupSlot, to: ReplyTo, poll: &TurnPoll) {
-        let (key, group) = ((slot, poll.attachment), &step.groups[slot]);
-        let Some(attachment) = self.attachments.get_mut(&key) else {
+        let member = poll.member;
+        let members = self.consumers.get_mut(&(slot, member.consumer));
+        let Some(members) = members.filter(|members| members.is_attached(member.id, poll.attachment)) else {
             return step.effects.reply(to, Reply::Consumer(ConsumerReply::Detached));
         };
         step.cx.work.add(poll.progress.len() as u64 * POSITION_COST);
-        poll.progress.iter().for_each(|progress| attachment.end_turn(&group.applied.streams, *progress));
-        attachment.polled_us = step.now.mono_us;
-        let waiting = WaitingPoll { to, received: poll.received, turns_max: poll.turns_max as usize };
-        if let Some(replaced) = attachment.poll.replace(waiting) {
-            self.polls.remove(&replaced.to);
-            let nothing = ConsumerReply::Turns { turns: Vec::new(), applied_index: group.applied_index };
-            step.effects.reply(replaced.to, Reply::Consumer(nothing));
+        let mut notices = Notices::default();
+        for progress in &poll.progress {
+            members.end_turn(&step.groups[slot].applied.streams, member.id, *progress, &mut notices);
         }
-        self.polls.insert(to, key);
-        self.serve(step, key);
+        let waiting = WaitingPoll { to, received: poll.received, turns_max: poll.turns_max as usize };
+        members.wait(step.now.mono_us, member.id, waiting, &mut notices);
+        self.pass_on(slot, member.consumer, notices, step.effects);
+        self.polls.insert(to, (slot, member));
+        self.serve(step, slot, member);
     }
 
     /// Forgets a poll whose session no longer waits for the reply.
-    pub(crate) fn cancel(&mut self, to: ReplyTo) {
-        if let Some(attachment) = self.polls.remove(&to).and_then(|key| self.attachments.get_mut(&key)) {
-            attachment.poll = None;
+    pub(crate) fn cancel(&mut self, now_us: u64, to: ReplyTo) {
+        if let Some((slot, member)) = self.polls.remove(&to)
+            && let Some(members) = self.consumers.get_mut(&(slot, member.consumer))
+        {
+            members.cancel_poll(now_us, member.id);
         }
     }
 
-    /// Records that a stream has received the records from `first_seq_num` on.
-    pub(crate) fn on_append(&mut self, slot: GroupSlot, stream: &Stream, first_seq_num: u64) {
-        self.for_matching(slot, stream, |attachment| attachment.on_append(stream, first_seq_num));
+    /// Offers a stream to its consumers after an append, a change of its configuration or its deletion.
+    pub(crate) fn on_stream_changed(&mut self, group: &Group, stream: &Stream) {
+        if self.consumers.is_empty() {
+            return;
+        }
+        for id in group.applied.keyed_rows.consumers().matching(stream.basin, &stream.name) {
+            let consumer = ConsumerKey { basin: stream.basin, id };
+            let woken = self.consumers.get_mut(&(group.slot, consumer)).and_then(|members| members.offer(stream));
+            self.woken.extend(woken.map(|id| (group.slot, MemberKey { consumer, id })));
+        }
     }
 
     /// Follows an operation that a group has applied.
-    pub(crate) fn on_control_applied(&mut self, group: &Group, op: &ControlOp, effects: &mut Effects) {
-        let slot = group.slot;
+    pub(crate) fn on_control_applied(&mut self, group: &Group, op: &ControlOp, now_us: u64, effects: &mut Effects) {
         if let ControlOp::DeleteStream { id, .. } | ControlOp::ConfigureStream { id, .. } = op
             && let Some(stream) = group.applied.streams.get(*id)
         {
             // The end of a stream's restore is a change of its configuration.
-            self.for_matching(slot, stream, |attachment| attachment.on_change(stream));
-        } else if let ControlOp::DropBasin { basin } = op {
-            self.detach_if(slot, effects, |attachment| attachment.basin == *basin);
-            self.epochs.retain(|(other, consumer), _| (*other, consumer.basin) != (slot, *basin));
+            self.on_stream_changed(group, stream);
+        } else if let ControlOp::DropBasin { basin } = *op {
+            let first = ConsumerKey { basin, ..ConsumerKey::MIN };
+            self.drop_consumers(group.slot, first, ConsumerKey { basin, ..LAST_CONSUMER }, effects);
         } else if let ControlOp::ChangeConsumer(consumer, change) = op {
-            self.on_consumer_changed(group, *consumer, change, effects);
+            self.on_consumer_changed(group, now_us, *consumer, change, effects);
         }
     }
 
     fn on_consumer_changed(
         &mut self,
         group: &Group,
+        now_us: u64,
         consumer: ConsumerKey,
         change: &ConsumerChange,
         effects: &mut Effects,
     ) {
-        let Some(key) = self.epochs.get(&(group.slot, consumer)).map(|(_, id)| (group.slot, *id)) else { return };
-        let state = group.applied.keyed_rows.consumers().state_of(consumer);
-        if state.is_none_or(|state| state == InstallState::Removing) {
-            self.epochs.remove(&(group.slot, consumer));
-            return self.detach(key, effects);
+        let Some(members) = self.consumers.get_mut(&(group.slot, consumer)) else { return };
+        if group.applied.keyed_rows.consumers().state_of(consumer).is_none_or(|it| it == InstallState::Removing) {
+            return self.drop_consumers(group.slot, consumer, consumer, effects);
         }
-        let Some(attachment) = self.attachments.get_mut(&key) else { return };
-        attachment.is_scanning &= state == Some(InstallState::Scanning);
+        let mut notices = Notices::default();
+        members.start_if_ready(group, now_us, &mut notices);
         if let ConsumerChange::Commit(positions) = change {
-            let committed = positions.iter().filter_map(|position| group.applied.streams.get(position.stream));
-            committed.for_each(|stream| attachment.on_change(stream));
+            // The member's home group reports its progress too, but may be unavailable.
+            positions.iter().for_each(|position| members.on_committed(now_us, position.stream));
         }
-        wake(&mut self.woken, key, attachment);
+        if let ConsumerChange::Commit(positions) | ConsumerChange::Seek(positions) = change {
+            let changed = positions.iter().filter_map(|position| group.applied.streams.get(position.stream));
+            notices.woken.extend(changed.filter_map(|stream| members.offer(stream)));
+        }
+        self.pass_on(group.slot, consumer, notices, effects);
     }
 
-    fn for_matching(&mut self, slot: GroupSlot, stream: &Stream, mut visit: impl FnMut(&mut Attachment)) {
-        let Some(index) = self.by_prefix.get(&(slot, stream.basin)).filter(|_| !stream.is_base) else { return };
-        for id in index.matching(stream.name.as_str()) {
-            let attachment = self.attachments.get_mut(&(slot, id)).expect("only existing attachments are indexed");
-            visit(attachment);
-            wake(&mut self.woken, (slot, id), attachment);
+    /// Drops the members of the consumers from `first` to `last`.
+    fn drop_consumers(&mut self, slot: GroupSlot, first: ConsumerKey, last: ConsumerKey, effects: &mut Effects) {
+        let dropped: Vec<_> = self.consumers.extract_if((slot, first)..=(slot, last), |_, _| true).collect();
+        for ((_, consumer), members) in dropped {
+            self.pass_on(slot, consumer, members.disband(), effects);
+        }
+    }
+
+    /// Carries out the consequences of a change to the members of a consumer.
+    fn pass_on(&mut self, slot: GroupSlot, consumer: ConsumerKey, notices: Notices, effects: &mut Effects) {
+        let Notices { woken, replies, gone, deadline_us } = notices;
+        self.woken.extend(woken.into_iter().map(|id| (slot, MemberKey { consumer, id })));
+        for (to, reply) in replies {
+            self.polls.remove(&to);
+            effects.reply(to, Reply::Consumer(reply));
+        }
+        if let Some(usage) = self.usage.get_mut(&slot).filter(|_| !consumer.id.is_temporary()) {
+            gone.into_iter().for_each(|holder| usage.release(holder, 1));
+        }
+        if let Some(deadline_us) = deadline_us {
+            let next_us = self.sweep.as_mut().map_or(&mut self.sweep_at_us, |(_, next_us)| next_us);
+            *next_us = deadline_us.next_multiple_of(SWEEP_INTERVAL_US_MIN).min(*next_us);
         }
     }
 
@@ -236,120 +250,65 @@ impl Subscriptions {
     pub(crate) fn serve_woken(&mut self, step: &mut Step<'_>) {
         let work_max = step.cx.work.units() + WOKEN_WORK_MAX;
         while step.cx.work.units() < work_max
-            && let Some(key) = self.woken.pop_front()
+            && let Some((slot, member)) = self.woken.pop_front()
         {
-            if let Some(attachment) = self.attachments.get_mut(&key) {
-                attachment.is_woken = false;
-                self.serve(step, key);
+            if let Some(members) = self.consumers.get_mut(&(slot, member.consumer)) {
+                members.clear_woken(member.id);
+                self.serve(step, slot, member);
             }
         }
     }
 
-    /// Replies to the waiting poll of an attachment, if there are turns for it.
-    fn serve(&mut self, step: &mut Step<'_>, key: Key) {
-        let Some(attachment) = self.attachments.get_mut(&key) else { return };
-        let Some(poll) = attachment.poll else { return };
-        let group = &step.groups[key.0];
-        let (turns, visited_count) = attachment.take_turns(&group.applied.streams, group.cursor_term(), poll);
+    /// Replies to the waiting poll of a member, if there are turns for it.
+    fn serve(&mut self, step: &mut Step<'_>, slot: GroupSlot, member: MemberKey) {
+        let Some(members) = self.consumers.get_mut(&(slot, member.consumer)) else { return };
+        let mut notices = Notices::default();
+        let visited_count = members.serve(&step.groups[slot], step.now.mono_us, member.id, &mut notices);
         step.cx.work.add(1 + visited_count as u64 * POSITION_COST);
-        if turns.is_empty() {
-            // The search continues in a later step if it has reached its limit.
-            return wake(&mut self.woken, key, attachment);
-        }
-        (attachment.poll, attachment.polled_us) = (None, step.now.mono_us);
-        self.polls.remove(&poll.to);
-        let applied_index = group.applied_index;
-        step.effects.reply(poll.to, Reply::Consumer(ConsumerReply::Turns { turns, applied_index }));
+        self.pass_on(slot, member.consumer, notices, step.effects);
     }
 
     /// Returns when [`Self::sweep`] is due.
     pub(crate) fn next_sweep_us(&self, now_us: u64) -> Option<u64> {
-        (!self.attachments.is_empty()).then_some(self.sweep_at_us.max(now_us))
+        (!self.consumers.is_empty()).then_some(self.sweep_at_us.max(now_us))
     }
 
-    /// Visits the next slice of the attachments, if a sweep is due. It stays due until it has visited all of them.
+    /// Checks the timeouts of the next slice of the members, if a sweep is due. It stays due until it has visited all.
     pub(crate) fn sweep(&mut self, step: &mut Step<'_>) {
-        if step.now.mono_us < self.sweep_at_us || self.attachments.is_empty() {
+        let now_us = step.now.mono_us;
+        if now_us < self.sweep_at_us || self.consumers.is_empty() {
             return;
         }
         let work_max = step.cx.work.units() + SWEEP_WORK_MAX;
         while step.cx.work.units() < work_max {
-            let after = self.swept_to.map_or(Bound::Unbounded, Bound::Excluded);
-            self.swept_to = self.by_prefix.range((after, Bound::Unbounded)).next().map(|(key, _)| *key);
-            let Some((slot, basin)) = self.swept_to else {
-                self.sweep_at_us = step.now.mono_us + SWEEP_INTERVAL_US;
+            let after = self.sweep.map_or(Bound::Unbounded, |(key, _)| Bound::Excluded(key));
+            let next_us = self.sweep.take().map_or(now_us + SWEEP_INTERVAL_US, |(_, next_us)| next_us);
+            let Some((&key, members)) = self.consumers.range_mut((after, Bound::Unbounded)).next() else {
+                self.sweep_at_us = next_us;
                 return;
             };
-            self.sweep_basin(step, slot, basin);
+            self.sweep = Some((key, next_us));
+            step.cx.work.add(members.len() as u64 * SWEEP_COST);
+            let (slot, consumer) = key;
+            let mut notices = Notices::default();
+            members.check_timeouts(&step.groups[slot], now_us, &mut notices);
+            if members.len() == 0 {
+                self.consumers.remove(&key);
+            }
+            self.pass_on(slot, consumer, notices, step.effects);
         }
-    }
-
-    /// Drops the attachments of a basin in one replica that are abandoned, cut off from the leader or too far behind.
-    /// Keeps the commits coming for the others.
-    fn sweep_basin(&mut self, step: &mut Step<'_>, slot: GroupSlot, basin: BasinId) {
-        let now_us = step.now.mono_us;
-        step.groups[slot].request_commit_broadcast(now_us, step.effects);
-        let is_current = step.groups[slot].may_serve_records();
-        let mut dropped = self.over_bound(step.groups, slot, basin);
-        for id in self.by_prefix[&(slot, basin)].values() {
-            step.cx.work.add(SWEEP_COST);
-            let attachment = self.attachments.get_mut(&(slot, id)).expect("only existing attachments are indexed");
-            if attachment.poll.is_some() {
-                attachment.polled_us = now_us;
-            }
-            if is_current {
-                attachment.current_us = now_us;
-            }
-            if now_us >= (attachment.polled_us + TurnPoll::IDLE_US_MAX).min(attachment.current_us + CUT_OFF_US_MAX) {
-                dropped.push((slot, id));
-            }
-        }
-        dropped.into_iter().for_each(|key| self.detach(key, step.effects));
-    }
-
-    /// Returns the unnamed attachments of a basin that are furthest behind, until the others are within their bound.
-    fn over_bound(&self, groups: &Groups, slot: GroupSlot, basin: BasinId) -> Vec<Key> {
-        let streams_max = TRACKED_MIN + TRACKED_PER_STREAM * groups[slot].applied.streams.basin_streams_count(basin);
-        let mut counts: Vec<_> = self.unnamed_of(slot, basin).map(|(key, it)| (it.streams_count(), key)).collect();
-        counts.sort_unstable();
-        let mut total: usize = 0;
-        let fits = |(count, _): &(usize, Key)| {
-            total += count;
-            total <= streams_max
-        };
-        counts.into_iter().skip_while(fits).map(|(_, key)| key).collect()
-    }
-
-    fn unnamed_of(&self, slot: GroupSlot, basin: BasinId) -> impl Iterator<Item = (Key, &Attachment)> {
-        let ids = self.by_prefix.get(&(slot, basin)).into_iter().flat_map(PrefixIndex::values);
-        let all = ids.filter_map(move |id| Some(((slot, id), self.attachments.get(&(slot, id))?)));
-        all.filter(|(_, attachment)| attachment.consumer.is_none())
     }
 }
 
-fn wake(woken: &mut VecDeque<Key>, key: Key, attachment: &mut Attachment) {
-    if !attachment.is_woken && attachment.may_reply() {
-        attachment.is_woken = true;
-        woken.push_back(key);
-    }
-}
-
-/// The maximum number of unnamed attachments of one basin in one replica. Further ones are rejected as busy.
-const UNNAMED_MAX: usize = 256;
-/// An unnamed attachment is also rejected if this many attachments would match one stream before it. That bounds the
-/// work of applying an append.
-const MATCHING_MAX: usize = 32;
-/// The unnamed attachments of a basin in one replica may together be behind on this many streams, plus
-/// [`TRACKED_PER_STREAM`] for each stream of the basin there.
-const TRACKED_MIN: usize = 16_384;
-const TRACKED_PER_STREAM: usize = 2;
-/// An attachment is dropped if its replica has not kept up with a leader for this long.
-const CUT_OFF_US_MAX: u64 = 10_000_000;
+const LAST_CONSUMER: ConsumerKey = ConsumerKey { basin: BasinId(u64::MAX), id: ConsumerId(u64::MAX) };
+/// The maximum number of members of all named consumers. Every member attaches to every group.
+const MEMBERS_MAX: usize = 1_024;
 const SWEEP_INTERVAL_US: u64 = 1_000_000;
-/// A step sweeps another basin only while its work for the sweep is below this. A basin has at most [`UNNAMED_MAX`]
-/// attachments in a replica, plus one for each of its consumers.
+/// A deadline brings the next sweep forward, to a multiple of this.
+const SWEEP_INTERVAL_US_MIN: u64 = 100_000;
+/// A step sweeps another consumer only while its work for the sweep is below this.
 const SWEEP_WORK_MAX: u64 = 1_024;
-/// The cost of checking one attachment.
+/// The cost of checking one member.
 const SWEEP_COST: u64 = 2;
 /// A step serves another woken poll only while its work for them is below this.
 const WOKEN_WORK_MAX: u64 = 1_024;

@@ -152,8 +152,11 @@ impl Shard {
             add(format!("{:?}", (s.tail, s.trim_point, &s.token, s.written_s, &s.lease, s.cipher, s.lifecycle)));
             // Replicas may differ in the positions of a consumer that is being removed, until they all drop them.
             let state_of = |id| keyed_rows.consumers().state_of(ConsumerKey { basin: s.basin, id });
-            let lags = s.positions.iter().flat_map(|positions| positions.lags());
-            lags.filter(|(id, _)| state_of(*id) != Some(InstallState::Removing)).for_each(|it| add(format!("{it:?}")));
+            for position in s.positions.iter().flat_map(|positions| positions.iter()) {
+                if state_of(position.consumer) != Some(InstallState::Removing) {
+                    add(format!("{:?}", (position.consumer, position.seq_num, position.generation)));
+                }
+            }
             s.base.iter().for_each(|link| add(format!("{link:?}")));
             s.producers.iter().for_each(|it| add(format!("{:?}", (it.open_transactions(), it.aborted_end_offset()))));
         }

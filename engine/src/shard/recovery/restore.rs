@@ -288,9 +288,10 @@ pub fn restore(
 pub(crate) fn restore_positions(stream: &mut Stream, consumers: &Installations, row_tail: u64) {
     let matching: Vec<_> = consumers.matching(stream.basin, &stream.name).collect();
     let marks = stream.lifecycle == Lifecycle::Active && !Mutation::RestoreAddsRecordsWithoutPosition.is_on();
+    let since_s = stream.retained_since_s();
     stream.change_positions(|positions| {
         positions.retain(|consumer| matching.contains(&consumer));
-        matching.iter().filter(|_| marks).for_each(|consumer| positions.lower(*consumer, row_tail));
+        matching.iter().filter(|_| marks).for_each(|consumer| positions.lower(*consumer, row_tail, since_s));
     });
 }
 

@@ -1,8 +1,11 @@
 //! Consumers and subscriptions in one group: positions, commits, turns and lag.
 
 mod durability;
+mod members;
+mod seeks;
+mod temporary;
 
-use model::consumer::{ConsumerId, ConsumerKey, ConsumerStart};
+use model::consumer::{ConsumerId, ConsumerKey, ConsumerLag, ConsumerStart, MemberId};
 use model::{BasinId, NamePrefix, Rejected};
 
 use super::{appended, rejected};
@@ -50,17 +53,17 @@ fn row<'a>(rig: &'a Rig, name: &str) -> &'a Stream {
 }
 
 fn position(rig: &Rig, name: &str) -> Option<u64> {
-    row(rig, name).position_of(CONSUMER.id)
+    row(rig, name).position_of(CONSUMER.id).map(|position| position.seq_num)
 }
 
 fn commit_op(rig: &Rig, name: &str, seq_num: u64) -> Op {
-    let positions = vec![StreamPosition { stream: row(rig, name).id, seq_num }];
+    let positions = vec![StreamPosition::new(row(rig, name).id, seq_num)];
     op(ConsumerAction::Commit { consumer: CONSUMER, positions, term: 1 })
 }
 
 fn commit(rig: &mut Rig, name: &str, seq_num: u64) {
     let op = commit_op(rig, name, seq_num);
-    assert_eq!(consumer_reply(rig.request(op)), ConsumerReply::Committed { deleted: Vec::new() });
+    assert_eq!(consumer_reply(rig.request(op)), ConsumerReply::Committed { deleted: Vec::new(), stale: Vec::new() });
 }
 
 fn consumer_reply(reply: Reply) -> ConsumerReply {
@@ -68,10 +71,15 @@ fn consumer_reply(reply: Reply) -> ConsumerReply {
     reply
 }
 
+fn described(rig: &mut Rig) -> ConsumerLag {
+    let reply = consumer_reply(rig.request(op(ConsumerAction::Describe(CONSUMER))));
+    let ConsumerReply::Description { lag, .. } = reply else { panic!("{reply:?}") };
+    lag
+}
+
 /// Returns the streams and the records that the consumer is behind.
 fn lag(rig: &mut Rig) -> (u64, u64) {
-    let reply = consumer_reply(rig.request(op(ConsumerAction::Lag(CONSUMER))));
-    let ConsumerReply::Lag(lag) = reply else { panic!("{reply:?}") };
+    let lag = described(rig);
     (lag.streams_behind, lag.records_behind)
 }
 
@@ -81,29 +89,31 @@ fn states(rig: &mut Rig) -> Vec<InstallState> {
     consumers.iter().map(|consumer| consumer.state).collect()
 }
 
-fn attach_named(id: u64, epoch: u64) -> Op {
-    op(ConsumerAction::Attach(AttachmentId(id), SubscriptionSource::Named { consumer: CONSUMER, epoch }))
+/// Returns the first session of a member. Its commit timeout is a minute, and it needs no heartbeats.
+fn session(member: u64) -> MemberSession {
+    let key = MemberKey { consumer: CONSUMER, id: MemberId(member) };
+    MemberSession { key, session: 0, name: "".into(), home: None, commit_timeout_s: 60 }
 }
 
-fn attach_unnamed(id: u64, prefix: &str) -> Op {
-    attach_unnamed_at(id, prefix, ConsumerStart::Now)
+/// Returns the attachment of a member, which has the same ID as the member.
+fn attach(member: u64) -> Op {
+    op(ConsumerAction::Attach(AttachmentId(member), session(member)))
 }
 
-fn attach_unnamed_at(id: u64, prefix: &str, start: ConsumerStart) -> Op {
-    let prefix = NamePrefix::of_stream(prefix).unwrap();
-    op(ConsumerAction::Attach(AttachmentId(id), SubscriptionSource::Unnamed { basin: CONSUMER.basin, prefix, start }))
-}
-
-/// Returns a poll of attachment 1. `ended` has the number of each turn that ends, and where it ends.
+/// Returns a poll of member 1. `ended` has the number of each turn that ends, and where it ends.
 fn poll(received: u64, ended: &[(u64, u64)], turns_max: u32) -> Op {
+    op(ConsumerAction::Poll(TurnPoll { turns_max, ..poll_of(1, received, ended) }))
+}
+
+fn poll_of(member: u64, received: u64, ended: &[(u64, u64)]) -> TurnPoll {
     let progress = ended.iter().map(|(turn, next)| TurnProgress { turn: *turn, next_seq_num: Some(*next) }).collect();
-    op(ConsumerAction::Poll(TurnPoll { attachment: AttachmentId(1), received, progress, turns_max }))
+    TurnPoll { member: session(member).key, attachment: AttachmentId(member), received, progress, turns_max: 256 }
 }
 
 /// Returns each turn as `stream@position`.
 fn turns(reply: Reply) -> Vec<String> {
     let reply = consumer_reply(reply);
-    let ConsumerReply::Turns { turns, .. } = reply else { panic!("{reply:?}") };
+    let ConsumerReply::Turns(turns) = reply else { panic!("{reply:?}") };
     turns.iter().map(|turn| format!("{}@{}", turn.name, turn.seq_num)).collect()
 }
 
@@ -158,15 +168,16 @@ fn a_deleted_stream_loses_its_positions_and_its_cursors_do_not_reach_its_success
     rig.request(Op::DeleteStream { target: in_group("s") });
     assert_eq!((lag(&mut rig), rig.shard.cx.stats.unread_records_deleted_total), ((0, 0), 3));
     rig.advance_time(3000);
+    assert_eq!(described(&mut rig).deleted_records, 3);
     append(&mut rig, "s", 3);
-    assert_eq!(consumer_reply(rig.request(stale)), ConsumerReply::Committed { deleted: vec![0] });
+    assert_eq!(consumer_reply(rig.request(stale)), ConsumerReply::Committed { deleted: vec![0], stale: Vec::new() });
     assert_eq!(position(&rig, "s"), Some(0));
 }
 
 #[test]
 fn a_waiting_poll_gets_its_turn_in_the_step_that_applies_the_append() {
     let mut rig = with_consumer();
-    rig.request(attach_named(1, 1));
+    rig.request(attach(1));
     let waiting = rig.send(poll(0, &[], 8));
     rig.send(append_to("s", 1));
     rig.step(Event::BurstEnd);
@@ -179,7 +190,7 @@ fn a_waiting_poll_gets_its_turn_in_the_step_that_applies_the_append() {
 fn an_append_during_a_turn_gets_a_turn_only_after_that_one() {
     let mut rig = with_consumer();
     append(&mut rig, "s", 1);
-    rig.request(attach_named(1, 1));
+    rig.request(attach(1));
     assert_eq!(turns(rig.request(poll(0, &[], 8))), ["s@0"]);
     let replaced = rig.send(poll(1, &[], 8));
     append(&mut rig, "s", 1);
@@ -192,7 +203,10 @@ fn an_append_during_a_turn_gets_a_turn_only_after_that_one() {
 fn a_busy_stream_joins_the_back_of_the_queue() {
     let mut rig = Rig::new();
     append(&mut rig, "s/quiet", 1);
-    rig.request(attach_unnamed(1, "s/"));
+    install(&mut rig, "s/", ConsumerStart::Now);
+    rig.request(attach(1));
+    rig.send(poll(0, &[], 1));
+    rig.send(poll(0, &[], 0));
     for (name, count) in [("s/busy", 9), ("other", 1), ("s/quiet", 1)] {
         append(&mut rig, name, count);
     }
@@ -202,27 +216,9 @@ fn a_busy_stream_joins_the_back_of_the_queue() {
 }
 
 #[test]
-fn an_unnamed_subscription_from_the_earliest_records_gets_each_record_once() {
-    let mut rig = Rig::new();
-    for name in ["other", "s/b", "s/c", "s/deleted", "t"] {
-        append(&mut rig, name, 2);
-    }
-    rig.request(Op::DeleteStream { target: in_group("s/deleted") });
-    rig.request(attach_unnamed_at(1, "s/", ConsumerStart::Earliest));
-    assert_eq!(turns(rig.request(poll(0, &[], 1))), ["s/b@0"]);
-    // The walk has passed the first name, and has not reached the second.
-    append(&mut rig, "s/a", 1);
-    append(&mut rig, "s/c", 1);
-    assert_eq!(turns(rig.request(poll(1, &[(0, 2)], 8))), ["s/c@0", "s/a@0"]);
-    append(&mut rig, "s/b", 1);
-    append(&mut rig, "s/z", 1);
-    assert_eq!(turns(rig.request(poll(3, &[(1, 3), (2, 1)], 8))), ["s/b@2", "s/z@0"]);
-}
-
-#[test]
 fn records_that_were_read_from_a_replica_further_along_get_no_second_turn() {
-    let mut rig = Rig::new();
-    rig.request(attach_unnamed(1, ""));
+    let mut rig = with_consumer();
+    rig.request(attach(1));
     append(&mut rig, "s", 1);
     assert_eq!(turns(rig.request(poll(0, &[], 8))), ["s@0"]);
     let waiting = rig.send(poll(1, &[(0, 2)], 8));
@@ -232,60 +228,31 @@ fn records_that_were_read_from_a_replica_further_along_get_no_second_turn() {
 }
 
 #[test]
-fn a_newer_session_takes_over_at_the_committed_positions() {
+fn the_age_of_the_oldest_record_follows_appends_and_commits() {
     let mut rig = with_consumer();
-    append(&mut rig, "s", 3);
-    rig.request(attach_named(1, 1));
-    rig.request(poll(0, &[], 8));
-    commit(&mut rig, "s", 1);
-    let waiting = rig.send(poll(1, &[(0, 3)], 8));
-    assert!(matches!(rig.request(attach_named(2, 2)), Reply::Done));
-    assert_eq!(consumer_reply(rig.replies.remove(&waiting).unwrap()), ConsumerReply::Detached);
-    assert_eq!(consumer_reply(rig.request(attach_named(3, 1))), ConsumerReply::Superseded);
-    rig.request(attach_named(1, 3));
-    assert_eq!(turns(rig.request(poll(0, &[], 8))), ["s@1"]);
+    rig.advance_time(100_000);
+    append(&mut rig, "s", 2);
+    rig.advance_time(30_000);
+    append(&mut rig, "s", 2);
+    append(&mut rig, "young", 1);
+    assert_eq!(described(&mut rig).oldest_age_s, 30);
+    let position = StreamPosition { since_s: row(&rig, "s").written_s, ..StreamPosition::new(row(&rig, "s").id, 3) };
+    rig.request(op(ConsumerAction::Commit { consumer: CONSUMER, positions: vec![position], term: 1 }));
+    rig.advance_time(5_000);
+    assert_eq!(described(&mut rig).oldest_age_s, 5);
 }
 
 #[test]
-fn an_attachment_expires_only_without_a_waiting_poll() {
+fn a_search_of_the_backlog_returns_the_streams_that_are_furthest_behind() {
     let mut rig = with_consumer();
-    rig.request(attach_named(1, 1));
-    let waiting = rig.send(poll(0, &[], 8));
-    rig.advance_time(60_000);
-    assert!(!rig.replies.contains_key(&waiting));
-    rig.send(Op::CancelFollow(waiting));
-    rig.advance_time(32_000);
-    assert!(!rig.replies.contains_key(&waiting));
-    assert_eq!(consumer_reply(rig.request(poll(0, &[], 8))), ConsumerReply::Detached);
-}
-
-#[test]
-fn many_attachments_expire_over_several_steps() {
-    let mut rig = Rig::new();
-    for id in 0..2_000 {
-        let (prefix, start) = (NamePrefix::empty(), ConsumerStart::Now);
-        let source = SubscriptionSource::Unnamed { basin: BasinId(1 + id), prefix, start };
-        assert!(matches!(rig.request(op(ConsumerAction::Attach(AttachmentId(id), source))), Reply::Done));
+    for (name, count) in [("a", 2), ("b", 9), ("c", 1), ("d", 5)] {
+        append(&mut rig, name, count);
     }
-    let is_detached = |rig: &mut Rig, id| {
-        let poll = TurnPoll { attachment: AttachmentId(id), received: 0, progress: Vec::new(), turns_max: 8 };
-        let token = rig.send(op(ConsumerAction::Poll(poll)));
-        rig.replies.remove(&token).map(consumer_reply) == Some(ConsumerReply::Detached)
-    };
-    rig.now.mono_us += TurnPoll::IDLE_US_MAX;
-    rig.step(Event::Timer);
-    assert_eq!([0, 1_999].map(|id| is_detached(&mut rig, id)), [true, false]);
-    rig.advance_time(10);
-    assert!((0..1_999).all(|id| is_detached(&mut rig, id)));
-}
-
-#[test]
-fn overlapping_unnamed_subscriptions_are_limited() {
-    let mut rig = Rig::new();
-    let accepted = (0..40).filter(|id| matches!(rig.request(attach_unnamed(*id, "a/")), Reply::Done)).count();
-    assert_eq!(accepted, 32);
-    assert!(matches!(rig.request(attach_unnamed(50, "b/")), Reply::Done));
-    assert!(matches!(rig.request(attach_unnamed(51, "")), Reply::Failed(_)));
+    for (records_min, limit, expected) in [(0, 3, &["b", "d", "a"][..]), (6, 3, &["b"])] {
+        let reply = rig.request(op(ConsumerAction::Backlog { consumer: CONSUMER, from: 0, records_min, limit }));
+        let ConsumerReply::Backlog { streams, next: None } = consumer_reply(reply) else { panic!("a last slice") };
+        assert_eq!(streams.iter().map(|stream| stream.name.as_str()).collect::<Vec<_>>(), expected);
+    }
 }
 
 #[test]
@@ -293,7 +260,7 @@ fn a_consumer_from_the_earliest_records_gets_turns_only_after_the_scan() {
     let mut rig = Rig::new();
     create_streams(&mut rig, 600);
     install(&mut rig, "s", ConsumerStart::Earliest);
-    rig.request(attach_named(1, 1));
+    rig.request(attach(1));
     let waiting = rig.send(poll(0, &[], 1));
     append(&mut rig, "s0", 1);
     assert!(!rig.replies.contains_key(&waiting));
@@ -311,12 +278,12 @@ fn removing_a_consumer_ends_its_session_and_frees_its_positions() {
         let groups = &rig.shard.groups;
         groups.slots().map(|slot| groups[slot].applied.streams.streams_behind(CONSUMER.id)).sum::<u64>()
     };
-    rig.request(attach_named(1, 1));
+    rig.request(attach(1));
     let waiting = rig.send(poll(0, &[], 0));
     assert_eq!(streams_behind(&rig), 600);
     rig.request(op(ConsumerAction::Uninstall(CONSUMER)));
     assert_eq!(consumer_reply(rig.replies.remove(&waiting).unwrap()), ConsumerReply::Detached);
-    assert_eq!(consumer_reply(rig.request(attach_named(2, 2))), ConsumerReply::NotInstalled);
+    assert_eq!(consumer_reply(rig.request(attach(2))), ConsumerReply::NotInstalled);
     rig.advance_time(100);
     append(&mut rig, "s0", 1);
     assert!(states(&mut rig).is_empty());
@@ -324,13 +291,37 @@ fn removing_a_consumer_ends_its_session_and_frees_its_positions() {
 }
 
 #[test]
-fn positions_do_not_prevent_new_streams() {
-    let mut rig = with_consumer();
+fn reserved_positions_count_towards_the_limit_on_streams_but_never_stop_an_append() {
+    let mut rig = Rig::new();
     create_streams(&mut rig, 16);
-    rig.shard.cx.streams_max = 17;
-    assert_eq!(rig.shard.usage().used.streams, 16);
+    append(&mut rig, "other", 1);
+    install(&mut rig, "s", ConsumerStart::Now);
+    assert_eq!(rig.shard.usage().used.streams, 17 + 4);
+    rig.shard.cx.streams_max = 20;
+    append(&mut rig, "s0", 1);
+    assert_eq!(rejected(rig.request(append_to("new", 1))), Rejected::TooManyStreams);
+    let reply = consumer_reply(rig.request(op(ConsumerAction::List(ConsumerKey::MIN))));
+    assert!(matches!(reply, ConsumerReply::Installed { consumers, .. } if consumers[0].is_over_budget));
+    rig.request(op(ConsumerAction::Uninstall(CONSUMER)));
+    rig.advance_time(100);
     append(&mut rig, "new", 1);
-    assert_eq!(rejected(rig.request(append_to("last", 1))), Rejected::TooManyStreams);
+}
+
+#[test]
+fn a_basin_at_its_share_of_positions_leaves_room_for_another() {
+    let mut rig = Rig::new();
+    rig.shard.cx.streams_max = 400;
+    let install_in = |rig: &mut Rig, basin, id| {
+        let consumer = ConsumerKey { basin, id: ConsumerId(id) };
+        rig.request(op(ConsumerAction::Install { consumer, prefix: NamePrefix::empty(), start: ConsumerStart::Now }));
+    };
+    (0..64).for_each(|id| install_in(&mut rig, CONSUMER.basin, id));
+    install_in(&mut rig, BasinId(2), 64);
+    let is_created = |number: &u32| matches!(rig.request(append_to(&format!("s{number}"), 1)), Reply::Appended(_));
+    let count = (0..).take_while(is_created).count();
+    assert!((8..=3 * 400 / 64).contains(&count), "{count}");
+    let elsewhere = Target { basin_id: BasinId(2), ..in_group("s") };
+    appended(rig.request(Op::Append(Append { target: elsewhere, ..append_op("s", batch(&[b"x"])) })));
 }
 
 #[test]

@@ -20,6 +20,7 @@ use crate::shard::groups::step::Step;
 use crate::shard::step_budget::ENCODED_BYTES_PER_UNIT;
 use crate::shard::tier::{GroupTier, Tier, is_behind};
 use crate::stream::op::ControlOp;
+use crate::stream::positions::ConsumerChange;
 
 /// The state of catalog uploads. A shard writes one catalog at a time.
 #[derive(Debug, Default)]
@@ -206,9 +207,9 @@ pub(crate) fn needs_prompt_catalog(op: &ControlOp, is_requested: bool, is_upload
     } else if let ControlOp::TrimStream { .. } = op {
         // Expired records expire again after a restore, but those that were never uploaded leave a gap.
         is_requested || !is_uploaded
-    } else if let ControlOp::ChangeConsumer(_, change) = op {
-        // A restore that loses a commit only delivers records again.
-        change.streams_count() == 0
+    } else if let ControlOp::ChangeConsumer(consumer, change) = op {
+        // A restore that loses a commit only delivers records again, and it ends every unnamed subscription.
+        !consumer.id.is_temporary() && !matches!(change, ConsumerChange::Commit(_) | ConsumerChange::Rewind(_))
     } else {
         !matches!(op, ControlOp::Origin { .. } | ControlOp::Reconfigure(_))
     }

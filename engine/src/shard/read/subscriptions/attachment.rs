@@ -1,43 +1,37 @@
-//! The state that a replica keeps for one subscription session: how far each stream has been delivered, and the order
+//! The state that a leader keeps for the session of one member: how far each stream has been delivered, and the order
 //! of the turns.
 //!
-//! Streams are served round-robin. A stream has one turn at a time, and then joins the back of the queue. A named
-//! consumer also walks once through the streams on which it is behind, so attaching takes constant time. An
-//! unnamed subscription that starts at the earliest records walks through all of its streams.
+//! Streams are served round-robin. A stream has one turn at a time, and then joins the back of the queue. The session
+//! also walks through the streams on which its consumer is behind, so attaching takes constant time. It repeats that
+//! walk whenever it may have gained streams.
 
 use std::collections::{BTreeMap, VecDeque};
 
+use model::StreamId;
 use model::consumer::ConsumerId;
 use model::planted_bugs::Mutation;
-use model::{BasinId, Holder, NamePrefix, StreamId};
 
-use crate::event::{ReplyTo, Turn, TurnPoll, TurnProgress};
+use super::assignment::{Assignment, Tenure};
+use crate::event::{AttachmentId, ReplyTo, Turn, TurnPoll, TurnProgress};
+use crate::shard::groups::group::Group;
 use crate::stream::state::{Lifecycle, Stream};
 use crate::stream::table::{StreamTable, slot_of};
 
 /// One session in one group.
 #[derive(Debug)]
 pub(super) struct Attachment {
-    pub(super) basin: BasinId,
-    pub(super) prefix: NamePrefix,
-    /// `None` for an unnamed subscription.
-    pub(super) consumer: Option<ConsumerId>,
-    /// The holder of an unnamed subscription.
-    pub(super) holder: Holder,
-    /// True while the leader scans the consumer's streams. No stream is tracked until then.
-    pub(super) is_scanning: bool,
+    pub(super) id: AttachmentId,
+    /// `None` while the member gets no streams.
+    pub(super) tenure: Option<Tenure>,
     pub(super) poll: Option<WaitingPoll>,
-    /// True if the attachment is in the queue of those to serve.
-    pub(super) is_woken: bool,
-    /// The last time at which a poll was known to wait.
-    pub(super) polled_us: u64,
-    /// The last time at which the replica was known to keep up with a leader.
-    pub(super) current_us: u64,
+    consumer: ConsumerId,
     streams: BTreeMap<StreamId, Tracked>,
-    /// The streams in state `Queued`, and some deleted ones.
+    /// The streams in state `Queued`, and some that are no longer tracked.
     queue: VecDeque<StreamId>,
-    /// `None` if there is no backlog left to visit.
-    walk: Option<Walk>,
+    /// The table slot at which the walk through the backlog continues, if any of it is left.
+    walk_from: Option<u32>,
+    /// True if the last visit went to the queue.
+    is_walk_next: bool,
     /// The turns that have not ended, by number.
     open: BTreeMap<u64, Turn>,
     granted_count: u64,
@@ -51,26 +45,20 @@ pub(super) struct WaitingPoll {
     pub(super) turns_max: usize,
 }
 
-/// The rest of the walk through the backlog, which consists of the records from before the attachment.
-#[derive(Debug)]
-enum Walk {
-    /// The streams on which the consumer is behind, from this table slot on.
-    BehindFrom(u32),
-    /// All matching streams after this name.
-    NamesAfter(NamePrefix),
-}
-
 /// A stream whose delivery cannot be derived from its row.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 struct Tracked {
     /// The first sequence number that has not been delivered.
     next_seq_num: u64,
+    /// The generation of the position from which the delivery has started.
+    generation: u32,
     state: TurnState,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum TurnState {
     /// Nothing can be delivered now.
+    #[default]
     Idle,
     Queued,
     Open,
@@ -79,81 +67,87 @@ enum TurnState {
 }
 
 impl Attachment {
-    pub(super) fn new(basin: BasinId, prefix: NamePrefix, consumer: Option<ConsumerId>, now_us: u64) -> Self {
+    pub(super) const fn new(id: AttachmentId, consumer: ConsumerId) -> Self {
         Self {
-            basin,
-            prefix,
-            consumer,
-            holder: Holder::ANONYMOUS,
-            is_scanning: false,
+            id,
+            tenure: None,
             poll: None,
-            is_woken: false,
-            polled_us: now_us,
-            current_us: now_us,
+            consumer,
             streams: BTreeMap::new(),
             queue: VecDeque::new(),
-            walk: consumer.map(|_| Walk::BehindFrom(0)),
+            walk_from: Some(0),
+            is_walk_next: false,
             open: BTreeMap::new(),
             granted_count: 0,
         }
     }
 
-    /// Makes a new unnamed attachment deliver every matching stream from sequence number 0.
-    pub(super) fn start_at_earliest(&mut self) {
-        self.walk = Some(Walk::NamesAfter(NamePrefix::empty()));
+    /// Starts the walk through the backlog again.
+    pub(super) const fn search_backlog(&mut self) {
+        self.walk_from = Some(0);
     }
 
-    pub(super) fn streams_count(&self) -> usize {
-        self.streams.len()
-    }
-
-    /// Records that a stream has received the records from `first_seq_num` on.
-    pub(super) fn on_append(&mut self, stream: &Stream, first_seq_num: u64) {
-        // The walk delivers a stream from its start, so nothing of it may be delivered before.
-        let awaits_walk = matches!(&self.walk, Some(Walk::NamesAfter(name)) if stream.name.as_str() > name.as_str());
-        if self.is_scanning || awaits_walk {
-            return;
-        }
-        // A named consumer starts at its position, which `is_deliverable` looks up.
-        let next_seq_num = if self.consumer.is_some() { 0 } else { first_seq_num };
-        let tracked = self.streams.entry(stream.id).or_insert(Tracked { next_seq_num, state: TurnState::Idle });
-        if Mutation::TurnsOverlap.is_on() && tracked.state == TurnState::Open {
-            tracked.state = TurnState::Idle;
-        }
-        self.on_change(stream);
-    }
-
-    /// Queues or forgets a stream whose row has changed.
-    pub(super) fn on_change(&mut self, stream: &Stream) {
+    /// Queues a stream whose row or holder has changed, if it has records for this session.
+    pub(super) fn offer(&mut self, stream: &Stream, assignment: &Assignment) {
         if stream.lifecycle != Lifecycle::Active {
             self.streams.remove(&stream.id);
             if self.queue.len() > 2 * self.streams.len() {
                 self.queue.retain(|id| self.streams.contains_key(id));
             }
-        } else if self.state_of(stream.id) == Some(TurnState::Idle) && self.is_deliverable(stream) {
+            return;
+        }
+        if Mutation::TurnsOverlap.is_on() && self.state_of(stream.id) == Some(TurnState::Open) {
+            self.set_state(stream.id, TurnState::Idle);
+        }
+        if self.is_deliverable(stream, assignment) {
             self.set_state(stream.id, TurnState::Queued);
-            self.queue.push_back(stream.id);
+            let keeps_turn = Mutation::BusyStreamKeepsTurn.is_on();
+            if keeps_turn { self.queue.push_front(stream.id) } else { self.queue.push_back(stream.id) }
         }
     }
 
-    /// Ends a turn, unless it has already ended.
-    pub(super) fn end_turn(&mut self, streams: &StreamTable, progress: TurnProgress) {
-        let Some(turn) = self.open.remove(&progress.turn) else { return };
-        let (Some(tracked), Some(stream)) = (self.streams.get_mut(&turn.stream), streams.get(turn.stream)) else {
-            return;
-        };
-        let Some(next_seq_num) = progress.next_seq_num else {
-            tracked.state = TurnState::Failed;
-            return;
-        };
-        *tracked = Tracked { next_seq_num: next_seq_num.max(tracked.next_seq_num), state: TurnState::Idle };
-        if Mutation::AppendDuringTurnMissed.is_on() && next_seq_num >= turn.tail_seq_num {
-            return;
+    /// Forgets a stream that has gone to another member.
+    pub(super) fn forget(&mut self, stream: StreamId) {
+        if self.state_of(stream) != Some(TurnState::Open) {
+            self.streams.remove(&stream);
         }
-        self.on_change(stream);
-        if Mutation::BusyStreamKeepsTurn.is_on() && self.queue.back() == Some(&stream.id) {
-            self.queue.rotate_right(1);
+    }
+
+    /// Gives up all streams. Their open turns still end normally.
+    pub(super) fn forget_all(&mut self) {
+        self.tenure = None;
+        self.streams.retain(|_, tracked| tracked.state == TurnState::Open);
+        self.queue.clear();
+    }
+
+    /// Ends a turn, unless it has already ended. Returns its stream, which the caller must offer to its member.
+    pub(super) fn end_turn<'a>(
+        &mut self,
+        streams: &'a StreamTable,
+        assignment: &mut Assignment,
+        progress: TurnProgress,
+    ) -> Option<&'a Stream> {
+        let turn = self.open.remove(&progress.turn)?;
+        let end_seq_num = progress.next_seq_num.unwrap_or(turn.seq_num);
+        self.tenure.into_iter().for_each(|tenure| assignment.close_turn(tenure, turn.stream, end_seq_num));
+        let tracked = self.streams.get_mut(&turn.stream)?;
+        tracked.next_seq_num = tracked.next_seq_num.max(end_seq_num);
+        tracked.state = if progress.next_seq_num.is_some() { TurnState::Idle } else { TurnState::Failed };
+        if !self.tenure.is_some_and(|tenure| assignment.is_holder(tenure, turn.stream)) {
+            self.streams.remove(&turn.stream);
         }
+        let misses_appends = Mutation::AppendDuringTurnMissed.is_on() && end_seq_num >= turn.tail_seq_num;
+        streams.get(turn.stream).filter(|_| !misses_appends)
+    }
+
+    /// Ends the open turns of an attachment that is being replaced, and returns their streams. Each turn may have
+    /// delivered everything up to the current tail.
+    pub(super) fn abandon_turns<'a>(&self, streams: &'a StreamTable, assignment: &mut Assignment) -> Vec<&'a Stream> {
+        let abandoned: Vec<_> = self.open.values().filter_map(|turn| streams.get(turn.stream)).collect();
+        if let Some(tenure) = self.tenure {
+            abandoned.iter().for_each(|stream| assignment.close_turn(tenure, stream.id, stream.tail.seq_num));
+        }
+        abandoned
     }
 
     /// Returns true if [`Self::take_turns`] may find a turn for the waiting poll.
@@ -163,65 +157,53 @@ impl Attachment {
         })
     }
 
-    /// Returns the turns for a poll, starting with those whose reply was lost, and the number of streams visited.
-    pub(super) fn take_turns(&mut self, streams: &StreamTable, term: u32, poll: WaitingPoll) -> (Vec<Turn>, usize) {
+    /// Returns the turns for the waiting poll, starting with those whose reply was lost, and the number of streams
+    /// visited.
+    pub(super) fn take_turns(&mut self, group: &Group, assignment: &mut Assignment) -> (Vec<Turn>, usize) {
+        let Some(poll) = self.poll else { return (Vec::new(), 0) };
+        let streams = &group.applied.streams;
         let lost = self.open.range(poll.received..).map(|(_, turn)| turn.clone());
         let mut turns: Vec<Turn> = lost.take(poll.turns_max).collect();
         let mut visited_count = turns.len();
         while turns.len() < poll.turns_max && visited_count < VISITED_MAX && self.may_grant() {
             visited_count += 1;
             // The backlog and the queue alternate, so that neither starves the other.
-            let is_backlog_next = self.queue.is_empty() || self.granted_count % 2 == 1;
-            let stream = match self.walk.take_if(|_| is_backlog_next) {
-                Some(walk) => self.next_in_backlog(streams, walk),
+            let is_backlog_next = self.queue.is_empty() || self.is_walk_next;
+            self.is_walk_next = !is_backlog_next;
+            let stream = match self.walk_from.take_if(|_| is_backlog_next) {
+                Some(from) => self.next_in_backlog(streams, from),
                 None => self.next_in_queue(streams),
             };
-            turns.extend(stream.and_then(|stream| self.grant(stream, term)));
+            turns.extend(stream.and_then(|stream| self.grant(stream, group.cursor_term(), assignment)));
         }
         (turns, visited_count)
     }
 
     fn may_grant(&self) -> bool {
-        !self.is_scanning
+        self.tenure.is_some()
             && self.open.len() < TurnPoll::OPEN_TURNS_MAX
-            && (self.walk.is_some() || !self.queue.is_empty())
+            && (self.walk_from.is_some() || !self.queue.is_empty())
     }
 
-    /// Advances the walk by one stream. Returns it unless it is deleted, or an append has made it tracked before.
-    fn next_in_backlog<'a>(&mut self, streams: &'a StreamTable, walk: Walk) -> Option<&'a Stream> {
-        let stream = match walk {
-            Walk::BehindFrom(from) => {
-                let stream = streams.behind_from(self.consumer?, from).next()?;
-                self.walk = slot_of(stream.id).checked_add(1).map(Walk::BehindFrom);
-                stream
-            }
-            Walk::NamesAfter(name) => {
-                let id = streams.list(self.basin, &self.prefix, &name).next()?.id;
-                let stream = streams.get(id).expect("a listed stream exists");
-                let name = NamePrefix::of_stream(stream.name.as_str()).expect("a listed name is a valid prefix");
-                self.walk = Some(Walk::NamesAfter(name));
-                stream
-            }
-        };
-        if stream.lifecycle != Lifecycle::Active || self.streams.contains_key(&stream.id) {
-            return None;
-        }
-        self.streams.insert(stream.id, Tracked { next_seq_num: 0, state: TurnState::Idle });
+    fn next_in_backlog<'a>(&mut self, streams: &'a StreamTable, from: u32) -> Option<&'a Stream> {
+        let stream = streams.behind_from(self.consumer, from).next()?;
+        self.walk_from = slot_of(stream.id).checked_add(1);
         Some(stream)
     }
 
     fn next_in_queue<'a>(&mut self, streams: &'a StreamTable) -> Option<&'a Stream> {
-        let id = self.queue.pop_front()?;
+        let id = self.queue.pop_front().filter(|id| self.state_of(*id) == Some(TurnState::Queued))?;
         self.set_state(id, TurnState::Idle);
         streams.get(id)
     }
 
-    fn grant(&mut self, stream: &Stream, term: u32) -> Option<Turn> {
-        if !self.is_deliverable(stream) {
+    fn grant(&mut self, stream: &Stream, term: u32, assignment: &mut Assignment) -> Option<Turn> {
+        if !self.is_deliverable(stream, assignment) {
             return None;
         }
         let tracked = self.streams.get_mut(&stream.id)?;
         tracked.state = TurnState::Open;
+        assignment.open_turn(self.tenure?, stream.id, tracked.generation);
         let turn = Turn {
             number: self.granted_count,
             stream: stream.id,
@@ -229,26 +211,41 @@ impl Attachment {
             seq_num: tracked.next_seq_num,
             tail_seq_num: stream.tail.seq_num,
             term,
+            generation: tracked.generation,
         };
         self.granted_count += 1;
         self.open.insert(turn.number, turn.clone());
         Some(turn)
     }
 
-    /// Returns true if an idle stream has records to deliver. Forgets the stream if its row shows it is caught up.
-    fn is_deliverable(&mut self, stream: &Stream) -> bool {
-        let Some(tracked) = self.streams.get_mut(&stream.id) else { return false };
-        let tail = stream.tail.seq_num;
-        let position = self.consumer.and_then(|consumer| stream.position_of(consumer));
-        if self.consumer.is_some() {
-            tracked.next_seq_num = tracked.next_seq_num.max(position.unwrap_or(tail));
+    /// Returns true if a stream is idle, and has records for this session. Afterwards, the stream is tracked only if
+    /// that is so, or if the session has anything else to remember about it.
+    fn is_deliverable(&mut self, stream: &Stream, assignment: &Assignment) -> bool {
+        let Some(tenure) = self.tenure else { return false };
+        let mut tracked = self.streams.get(&stream.id).copied().unwrap_or_default();
+        if matches!(tracked.state, TurnState::Queued | TurnState::Open) {
+            return false;
         }
-        // The session may have read beyond this tail, from a replica that is further along.
-        let next_seq_num = tracked.next_seq_num;
-        if next_seq_num == tail && position.is_none() {
+        if let Some(position) = stream.position_of(self.consumer).filter(|it| it.invalidates(tracked.generation)) {
+            tracked = Tracked { generation: position.generation, ..Tracked::default() };
+        }
+        let committed = stream.committed_by(self.consumer);
+        // A commit or a seek can pass the records that could not be read.
+        if tracked.state == TurnState::Failed && committed <= tracked.next_seq_num {
+            return false;
+        }
+        tracked.state = TurnState::Idle;
+        // The session may have read beyond the tail, from a replica that is further along.
+        tracked.next_seq_num = tracked.next_seq_num.max(committed);
+        let is_deliverable = tracked.next_seq_num < stream.tail.seq_num
+            && !stream.config.is_restoring
+            && assignment.permits(tenure, stream.id, tracked.next_seq_num);
+        if is_deliverable || assignment.is_holder(tenure, stream.id) {
+            self.streams.insert(stream.id, tracked);
+        } else {
             self.streams.remove(&stream.id);
         }
-        next_seq_num < tail && !stream.config.is_restoring
+        is_deliverable
     }
 
     fn state_of(&self, id: StreamId) -> Option<TurnState> {

@@ -104,25 +104,22 @@ fn a_new_leader_continues_at_the_committed_positions() {
     let (mut trio, old, _) = cluster_with_consumer();
     let commit = commit_op(&trio.rigs[old], "s", 2);
     request(&mut trio, old, commit);
-    request(&mut trio, old, attach_named(1, 1));
+    request(&mut trio, old, attach(1));
     let waiting = trio.rigs[old].send(poll(0, &[], 0));
     trio.isolated = Some(old);
     trio.run(5000);
     assert_eq!(consumer_reply(trio.rigs[old].replies.remove(&waiting).unwrap()), ConsumerReply::Detached);
     let new = trio.leader(target("s").group);
-    request(&mut trio, new, attach_named(1, 1));
+    request(&mut trio, new, attach(1));
     assert_eq!(turns(request(&mut trio, new, poll(0, &[], 8)).unwrap()), ["s@2"]);
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_snapshot_brings_the_positions_and_ends_unnamed_subscriptions() {
+fn a_snapshot_brings_the_positions() {
     let (mut trio, leader, follower) = cluster_with_consumer();
     trio.run(500);
-    assert!(matches!(request(&mut trio, follower, attach_unnamed(1, "").on_follower(0)), Some(Reply::Done)));
     request(&mut trio, leader, append_to("s", 1));
-    assert_eq!(turns(request(&mut trio, follower, poll(0, &[], 8).on_follower(0)).unwrap()), ["s@3"]);
-    let waiting = trio.rigs[follower].send(poll(1, &[(0, 4)], 8).on_follower(0));
     trio.isolated = Some(follower);
     let commit = commit_op(&trio.rigs[leader], "s", 4);
     trio.rigs[leader].send(commit);
@@ -135,5 +132,5 @@ fn a_snapshot_brings_the_positions_and_ends_unnamed_subscriptions() {
     let rig = &mut trio.rigs[follower];
     assert!(rig.shard.cx.stats.snapshots_installed_total > 0);
     assert_eq!(["s", "other"].map(|name| position(rig, name)), [None, Some(0)]);
-    assert_eq!(consumer_reply(rig.replies.remove(&waiting).unwrap()), ConsumerReply::Detached);
+    assert_eq!(rig.shard.groups[rig.slot(target("s").group.0)].applied.streams.followed_count(CONSUMER), 2);
 }

@@ -1,0 +1,93 @@
+//! Temporary consumers, which hold the positions of unnamed subscriptions (ADR 0096).
+//!
+//! A session installs one in each group, and removes it at its end. The leader limits their number, and removes those
+//! that have lost their session or hold too many positions. No memory is reserved for them.
+
+use model::consumer::{ConsumerId, ConsumerKey};
+use model::pool::{Occupancy, Usage};
+use model::{BasinId, Holder, Pool};
+
+use crate::consumers::Installation;
+use crate::consumers::prefix_index::PrefixIndex;
+use crate::shard::groups::group::Group;
+
+impl Group {
+    /// Returns true if `holder` may install another temporary consumer with this prefix.
+    pub(crate) fn has_room_for_temporary(&self, basin: BasinId, prefix: &str, holder: Holder) -> bool {
+        let mut in_basin = Usage::new();
+        // Otherwise a client that subscribes in a loop could add them faster than they are removed.
+        self.applied.keyed_rows.consumers().removing_temporary(basin).for_each(|other| in_basin.take(other.holder, 1));
+        let mut overlapping = PrefixIndex::<ConsumerId>::default();
+        let mut own_count = 0;
+        for (consumer, other) in self.temporary_consumers(basin) {
+            in_basin.take(other.holder, 1);
+            if other.prefix.as_str().starts_with(prefix) || prefix.starts_with(other.prefix.as_str()) {
+                overlapping.insert(other.prefix.clone(), consumer.id);
+                own_count += usize::from(other.holder == holder);
+            }
+        }
+        let used = overlapping.matches_max(prefix);
+        let matching = Occupancy { capacity: MATCHING_MAX, used, held: own_count.min(used) };
+        in_basin.room(Pool::Subscriptions, holder, TEMPORARY_MAX) > 0
+            && Pool::MatchingSubscriptions.room(holder, matching) > 0
+    }
+
+    /// Returns the temporary consumers of a basin that the leader must remove. `is_attached` returns true for those
+    /// that have their session.
+    pub(crate) fn expired_temporary(
+        &mut self,
+        basin: BasinId,
+        now_us: u64,
+        is_attached: impl Fn(ConsumerKey) -> bool,
+    ) -> Vec<ConsumerKey> {
+        let (pending, applied) = self.pending_and_applied();
+        let mut expired = Vec::new();
+        let mut backlogs = Vec::new();
+        for (consumer, _) in applied.keyed_rows.consumers().temporary_of(basin) {
+            let attended_us = pending.consumers.attended_us.entry(consumer).or_insert(now_us);
+            if is_attached(consumer) {
+                *attended_us = now_us;
+            }
+            if now_us >= *attended_us + UNATTENDED_US_MAX {
+                expired.push(consumer);
+            } else {
+                backlogs.push((applied.streams.streams_behind(consumer.id).saturating_sub(OWN_POSITIONS), consumer));
+            }
+        }
+        let mut room = POSITIONS_MIN + POSITIONS_PER_STREAM * applied.streams.basin_streams_count(basin) as u64;
+        backlogs.sort_unstable();
+        for (positions_count, consumer) in backlogs {
+            match room.checked_sub(positions_count) {
+                Some(rest) => room = rest,
+                None => expired.push(consumer),
+            }
+        }
+        expired.retain(|consumer| !pending.consumers.states.contains_key(consumer));
+        expired
+    }
+
+    /// Returns the temporary consumers of a basin, including those whose installations are staged.
+    fn temporary_consumers(&self, basin: BasinId) -> impl Iterator<Item = (ConsumerKey, &Installation)> {
+        let staged = self.leader_state.iter().flat_map(move |leader_state| {
+            let from_basin =
+                leader_state.pending.consumers.installing.range(ConsumerKey { basin, id: ConsumerId(0) }..);
+            from_basin.take_while(move |(consumer, _)| consumer.basin == basin)
+        });
+        let staged = staged.map(|(consumer, installation)| (*consumer, installation));
+        self.applied.keyed_rows.consumers().temporary_of(basin).chain(staged)
+    }
+}
+
+/// The maximum number of temporary consumers of one basin.
+pub(crate) const TEMPORARY_MAX: usize = 256;
+/// A temporary consumer is also refused if this many would match one stream before it. That bounds the work of applying
+/// an append.
+const MATCHING_MAX: usize = 32;
+/// The time without a session after which a temporary consumer is removed. Its session gives up earlier.
+const UNATTENDED_US_MAX: u64 = 30_000_000;
+/// The positions that each temporary consumer may always have. Its session commits them in batches.
+const OWN_POSITIONS: u64 = 512;
+/// Beyond those, the temporary consumers of a basin may together have this many positions, plus
+/// [`POSITIONS_PER_STREAM`] for each stream of the basin. Those that are furthest behind are removed first.
+const POSITIONS_MIN: u64 = 16_384;
+const POSITIONS_PER_STREAM: u64 = 2;

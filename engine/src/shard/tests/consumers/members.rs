@@ -1,0 +1,182 @@
+//! The members of a consumer: handovers, reconnections, timeouts and limits.
+
+use model::Holder;
+
+use super::*;
+
+/// A poll that waits, with the turns that its member has received before.
+struct Waiting {
+    token: u64,
+}
+
+impl Waiting {
+    fn start(rig: &mut Rig, poll: TurnPoll) -> Self {
+        Self { token: rig.send(op(ConsumerAction::Poll(poll))) }
+    }
+
+    fn reply(&self, rig: &mut Rig) -> Option<Reply> {
+        rig.settle();
+        rig.replies.remove(&self.token)
+    }
+
+    fn turns(&self, rig: &mut Rig) -> Vec<String> {
+        self.reply(rig).map_or_else(Vec::new, turns)
+    }
+}
+
+/// Returns the name of a stream whose assignee is [`JOINER`] once that joins member 1.
+fn moving_stream() -> String {
+    let mut rig = with_consumer();
+    create_streams(&mut rig, 1);
+    rig.request(attach(1));
+    let gets_stream = |member: &u64| {
+        rig.request(attach(*member));
+        Waiting::start(&mut rig, poll_of(*member, 0, &[])).turns(&mut rig).len() == 1
+    };
+    assert_eq!((2..).find(gets_stream), Some(JOINER), "the hash has changed");
+    "s0".to_owned()
+}
+
+/// Returns a rig in which member 1 has received two records of `s0`, and [`JOINER`] waits for that stream.
+fn during_handover() -> (Rig, Waiting, Waiting) {
+    let mut rig = with_consumer();
+    append(&mut rig, &moving_stream(), 2);
+    rig.request(attach(1));
+    assert_eq!(turns(rig.request(poll(0, &[], 8))), ["s0@0"]);
+    let holder = Waiting::start(&mut rig, poll_of(1, 1, &[(0, 2)]));
+    rig.request(attach(JOINER));
+    let joiner = Waiting::start(&mut rig, poll_of(JOINER, 0, &[]));
+    append(&mut rig, "s0", 1);
+    assert!(holder.turns(&mut rig).is_empty() && joiner.turns(&mut rig).is_empty());
+    (rig, holder, joiner)
+}
+
+fn heartbeat(rig: &mut Rig, member: u64, cursors_hash: Option<u64>) -> Reply {
+    rig.request(op(ConsumerAction::Heartbeat { member: session(member).key, cursors_hash }))
+}
+
+#[test]
+fn a_stream_moves_once_its_holder_has_committed_all_that_it_received() {
+    let (mut rig, holder, joiner) = during_handover();
+    commit(&mut rig, "s0", 1);
+    assert!(joiner.turns(&mut rig).is_empty());
+    commit(&mut rig, "s0", 2);
+    assert_eq!(joiner.turns(&mut rig), ["s0@2"]);
+    assert!(holder.turns(&mut rig).is_empty());
+}
+
+#[test]
+fn a_session_that_arrives_after_a_later_one_is_refused() {
+    let mut rig = with_consumer();
+    rig.request(op(ConsumerAction::Attach(AttachmentId(99), MemberSession { session: 1, ..session(1) })));
+    assert_eq!(consumer_reply(rig.request(attach(1))), ConsumerReply::Expired(Expiry::Replaced));
+}
+
+#[test]
+fn a_holder_that_reconnects_receives_its_records_again_and_its_old_session_ends() {
+    let (mut rig, holder, joiner) = during_handover();
+    rig.request(op(ConsumerAction::Attach(AttachmentId(99), MemberSession { session: 1, ..session(1) })));
+    assert_eq!(holder.reply(&mut rig).map(consumer_reply), Some(ConsumerReply::Detached));
+    assert_eq!(consumer_reply(rig.request(attach(1))), ConsumerReply::Expired(Expiry::Replaced));
+    let again = Waiting::start(&mut rig, TurnPoll { attachment: AttachmentId(99), ..poll_of(1, 0, &[]) });
+    assert_eq!(again.turns(&mut rig), ["s0@0"]);
+    assert!(joiner.turns(&mut rig).is_empty());
+}
+
+#[test]
+fn the_streams_of_a_closed_session_move_after_a_second() {
+    let (mut rig, _, joiner) = during_handover();
+    rig.request(op(ConsumerAction::Detach(session(1).key, AttachmentId(1))));
+    rig.advance_time(900);
+    assert!(joiner.turns(&mut rig).is_empty());
+    rig.advance_time(300);
+    assert_eq!(joiner.turns(&mut rig), ["s0@0"]);
+}
+
+#[test]
+fn the_streams_of_a_session_on_a_failed_node_move_after_three_seconds() {
+    let (mut rig, holder, joiner) = during_handover();
+    rig.send(Op::CancelFollow(holder.token));
+    rig.advance_time(2_900);
+    assert!(joiner.turns(&mut rig).is_empty());
+    rig.advance_time(300);
+    assert_eq!(joiner.turns(&mut rig), ["s0@0"]);
+}
+
+#[test]
+fn a_member_that_commits_nothing_loses_its_streams_until_it_commits_again() {
+    let (mut rig, holder, joiner) = during_handover();
+    rig.advance_time(77_000);
+    assert_eq!(joiner.turns(&mut rig), ["s0@0"]);
+    holder.reply(&mut rig);
+    let _waiting =
+        [(1, 2), (JOINER, 1)].map(|(member, received)| Waiting::start(&mut rig, poll_of(member, received, &[])));
+    let stalled_count = |rig: &mut Rig| {
+        let reply = consumer_reply(rig.request(op(ConsumerAction::Describe(CONSUMER))));
+        let ConsumerReply::Description { members, .. } = reply else { panic!("{reply:?}") };
+        members.iter().filter(|member| member.is_stalled).count()
+    };
+    assert_eq!(stalled_count(&mut rig), 1);
+    rig.request(op(ConsumerAction::Progress(session(1).key)));
+    rig.advance_time(1_000);
+    assert_eq!(stalled_count(&mut rig), 0);
+}
+
+#[test]
+fn a_slow_member_that_commits_in_other_groups_keeps_its_stream_and_gets_further_records() {
+    let (mut rig, holder, joiner) = during_handover();
+    for _ in 0..4 {
+        rig.advance_time(15_500);
+        rig.request(op(ConsumerAction::Progress(session(1).key)));
+    }
+    assert_eq!(holder.turns(&mut rig), ["s0@2"]);
+    let _waiting = Waiting::start(&mut rig, poll_of(1, 2, &[(1, 3)]));
+    rig.advance_time(70_000);
+    assert!(joiner.turns(&mut rig).is_empty());
+}
+
+#[test]
+fn a_silent_member_expires_only_if_there_is_another() {
+    let mut rig = with_consumer();
+    let at_home = MemberSession { home: Some(target("s").group), ..session(1) };
+    rig.request(op(ConsumerAction::Attach(AttachmentId(1), at_home)));
+    let waiting = Waiting::start(&mut rig, poll_of(1, 0, &[]));
+    rig.advance_time(60_000);
+    heartbeat(&mut rig, 1, None);
+    rig.request(attach(2));
+    let _other = Waiting::start(&mut rig, poll_of(2, 0, &[]));
+    rig.advance_time(9_000);
+    assert!(waiting.reply(&mut rig).is_none());
+    rig.advance_time(2_000);
+    assert_eq!(waiting.reply(&mut rig).map(consumer_reply), Some(ConsumerReply::Expired(Expiry::Silent)));
+}
+
+#[test]
+fn only_new_cursors_are_progress_and_it_is_announced_rarely() {
+    let mut rig = with_consumer();
+    rig.request(attach(1));
+    let _waiting = Waiting::start(&mut rig, poll_of(1, 0, &[]));
+    let is_due = |rig: &mut Rig, hash| matches!(heartbeat(rig, 1, hash), Reply::Consumer(ConsumerReply::ProgressDue));
+    assert_eq!([None, Some(1), Some(2)].map(|hash| is_due(&mut rig, hash)), [false, true, false]);
+    rig.advance_time(15_000);
+    assert_eq!([Some(2), Some(3)].map(|hash| is_due(&mut rig, hash)), [false, true]);
+}
+
+#[test]
+fn a_principal_at_its_share_of_members_leaves_room_for_another() {
+    let mut rig = Rig::new();
+    let mut join = |consumer, member, holder| {
+        let consumer = ConsumerKey { id: ConsumerId(consumer), ..CONSUMER };
+        rig.request(op(ConsumerAction::Install { consumer, prefix: NamePrefix::empty(), start: ConsumerStart::Now }));
+        let key = MemberKey { consumer, id: MemberId(member) };
+        let mut attach = op(ConsumerAction::Attach(AttachmentId(member), MemberSession { key, ..session(member) }));
+        attach.set_holder(Holder(holder));
+        matches!(rig.request(attach), Reply::Done)
+    };
+    let counts = [1, 2, 3, 4, 5].map(|consumer| (0..).take_while(|member| join(consumer, *member, 7)).count());
+    assert!(counts[0] == 256 && counts[4] == 0, "{counts:?}");
+    assert!(join(5, 0, 8));
+}
+
+/// The member to which the first stream of a group moves from member 1.
+const JOINER: u64 = 7;
