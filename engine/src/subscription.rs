@@ -4,11 +4,16 @@
 //! position. The session reads each turn once, converts the reply into events, and reports its progress with the next
 //! poll. A stream has one turn at a time, so its events are in order. Groups alternate, so none can starve another.
 //!
+//! The session of a named consumer is one of its members, and its client commits. An unnamed subscription installs a
+//! temporary consumer in each group, and commits by itself.
+//!
 //! [`Subscription`] is a pure state machine. The server and the simulator take requests and reads from it, and report
-//! the result of each. They decide how many reads run at once, and how large those are. See ADR 0085.
+//! the result of each. They decide how many reads run at once, and how large those are. See ADRs 0085
+//! and 0096.
 
 mod attachment;
 mod events;
+mod temporary;
 #[cfg(test)]
 mod tests;
 
@@ -16,13 +21,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use model::claim::CreateToken;
 use model::planted_bugs::planted;
-use model::{BasinId, BasinName, Failure, GroupId, Holder, Rejected, Unavailable};
+use model::{BasinId, BasinName, Failure, GroupId, Holder, NamePrefix, Rejected, Unavailable};
 
 use self::attachment::{Attachment, Change};
-pub use self::attachment::{KnownReplicas, Request, RequestId};
-pub use self::events::Event;
+pub use self::attachment::{Request, RequestId};
 use self::events::events_of;
-use crate::event::{AttachmentId, Follow, Op, ReadLimits, ReadReply, Reply, SubscriptionSource, Target, TurnPoll};
+pub use self::events::{BatchEvent, Event};
+use crate::event::{AttachmentId, Expiry, Follow, MemberSession, Op, ReadLimits, ReadReply, Reply, Target, TurnPoll};
 
 /// The parameters of a session.
 #[derive(Debug, Clone)]
@@ -33,17 +38,28 @@ pub struct SubscriptionConfig {
     pub basin: BasinName,
     /// The streams that the session follows.
     pub source: SubscriptionSource,
-    /// True in a cluster.
-    pub has_peers: bool,
-    /// A random number, from which the IDs of the attachments count up.
-    pub first_attachment: u64,
+    /// True if the events include command records, such as fences and trims.
+    pub includes_commands: bool,
+    /// A random number, from which the IDs of the attachments and temporary consumers count up.
+    pub first_id: u64,
+}
+
+/// The streams that a session follows.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SubscriptionSource {
+    /// A member's share of the streams of a named consumer, from their committed positions.
+    Named(MemberSession),
+    /// The streams whose names have this prefix, from now on.
+    Unnamed(NamePrefix),
 }
 
 /// The reason why a session has ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SubscriptionEnd {
-    /// A newer session of the consumer has taken over one of the groups.
-    Superseded,
+    /// A group has ended the session of a member.
+    Expired(Expiry),
+    /// A group has no room for another member or unnamed subscription.
+    AtLimit,
     /// The subscription is unnamed, and cannot continue without skipping records.
     Lost,
     /// The subscription could not start, or a group has rejected it.
@@ -61,6 +77,8 @@ pub struct TurnRead {
     pub tail_seq_num: u64,
     /// See [`Turn::term`](crate::event::Turn::term).
     pub term: u32,
+    /// See [`Turn::generation`](crate::event::Turn::generation).
+    pub generation: u32,
     attachment: AttachmentId,
     number: u64,
 }
@@ -88,9 +106,10 @@ pub struct Subscription {
     start_deadline_us: u64,
     /// The number of turns that have been granted and not yet been given to the caller.
     queued_count: usize,
+    uncommitted_count: usize,
     /// The most turns that the session holds in one group, if it has few groups.
     group_turns_max: usize,
-    next_attachment: u64,
+    next_id: u64,
     end: Option<SubscriptionEnd>,
 }
 
@@ -99,7 +118,7 @@ impl Subscription {
     #[must_use]
     pub fn new(now_us: u64, config: SubscriptionConfig, groups: &[GroupId]) -> Self {
         let mut subscription = Self {
-            next_attachment: config.first_attachment,
+            next_id: config.first_id,
             config,
             groups: BTreeMap::new(),
             wakeups: BTreeSet::new(),
@@ -107,10 +126,11 @@ impl Subscription {
             starting: groups.iter().copied().collect(),
             start_deadline_us: now_us + START_US_MAX,
             queued_count: 0,
+            uncommitted_count: 0,
             group_turns_max: TurnPoll::OPEN_TURNS_MAX,
             end: None,
         };
-        groups.iter().for_each(|group| subscription.attach(now_us, *group));
+        groups.iter().for_each(|group| subscription.follow(now_us, *group));
         subscription
     }
 
@@ -130,7 +150,7 @@ impl Subscription {
         if self.groups.contains_key(&group) {
             return;
         }
-        if self.is_named() { self.attach(now_us, group) } else { self.finish(SubscriptionEnd::Lost) }
+        if self.is_named() { self.follow(now_us, group) } else { self.finish(SubscriptionEnd::Lost) }
     }
 
     /// Returns true once the session delivers every record that is appended from now on.
@@ -162,8 +182,16 @@ impl Subscription {
         self.queued_count
     }
 
-    /// Returns the next request to send. Its reply, or the failure to send it, must be passed to [`Self::on_reply`].
-    pub fn next_request(&mut self, now_us: u64, replicas: impl Fn(GroupId) -> KnownReplicas) -> Option<Request> {
+    /// Returns the number of streams whose deliveries an unnamed subscription has yet to commit. It is bounded by the
+    /// number of groups.
+    #[must_use]
+    pub const fn uncommitted_count(&self) -> usize {
+        self.uncommitted_count
+    }
+
+    /// Returns the next request to send to the leader of its group. Its reply, or the failure to send it, must be
+    /// passed to [`Self::on_reply`].
+    pub fn next_request(&mut self, now_us: u64) -> Option<Request> {
         if !self.has_started() && now_us >= self.start_deadline_us {
             self.give_up_on_start();
         }
@@ -174,10 +202,11 @@ impl Subscription {
             let attachment = self.groups.get_mut(&group).expect("groups are never removed");
             if attachment.is_lost(now_us) {
                 self.finish(SubscriptionEnd::Lost);
-            } else if let Some(request) = attachment.next_request(now_us, turns_max, || replicas(group)) {
+            } else if let Some(request) = attachment.next_request(now_us, turns_max) {
                 return Some(request);
             } else {
                 self.wakeups.remove(&(at_us, group));
+                self.wakeups.extend(attachment.commit_at_us().filter(|at_us| *at_us > now_us).map(|at| (at, group)));
             }
         }
         None
@@ -187,19 +216,20 @@ impl Subscription {
     pub fn on_reply(&mut self, now_us: u64, id: RequestId, reply: Reply) {
         let group = id.group;
         let Some(attachment) = self.groups.get_mut(&group).filter(|attachment| attachment.has_sent(id)) else { return };
-        let queued_before = attachment.queued_count();
+        self.queued_count -= attachment.queued_count();
+        self.uncommitted_count -= attachment.uncommitted_count();
         let change = attachment.on_reply(now_us, id, reply);
-        self.queued_count += attachment.queued_count() - queued_before;
+        if matches!(change, Change::Detached) {
+            attachment.restart(now_us + REATTACH_DELAY_US, AttachmentId(self.next_id));
+            self.next_id = self.next_id.wrapping_add(1);
+        }
+        self.queued_count += attachment.queued_count();
+        self.uncommitted_count += attachment.uncommitted_count();
         let has_started = attachment.has_started();
         self.wakeups.insert((attachment.retry_at_us().max(now_us), group));
         match change {
-            Change::Nothing => self.mark_ready(group),
-            Change::Detached if planted!(self.is_named(), UnnamedAttachesAgain => true) => {
-                self.attach(now_us + REATTACH_DELAY_US, group);
-            }
-            Change::Detached => self.finish(SubscriptionEnd::Lost),
-            Change::Superseded => self.finish(SubscriptionEnd::Superseded),
-            Change::Rejected(failure) => self.finish(SubscriptionEnd::Failed(failure)),
+            Change::Nothing | Change::Detached => self.mark_ready(group),
+            Change::Ended(end) => self.finish(end),
         }
         if self.end.is_none() && (has_started || self.is_named()) {
             self.starting.remove(&group);
@@ -228,8 +258,15 @@ impl Subscription {
                 create_token: CreateToken::default(),
                 holder: Holder::ANONYMOUS,
             };
-            let (seq_num, tail_seq_num) = (turn.seq_num, turn.tail_seq_num);
-            return Some(TurnRead { target, seq_num, tail_seq_num, term: turn.term, attachment, number: turn.number });
+            return Some(TurnRead {
+                target,
+                seq_num: turn.seq_num,
+                tail_seq_num: turn.tail_seq_num,
+                term: turn.term,
+                generation: turn.generation,
+                attachment,
+                number: turn.number,
+            });
         }
     }
 
@@ -237,7 +274,7 @@ impl Subscription {
     /// [`RecordView`](crate::read::view::RecordView).
     pub fn on_read(&mut self, now_us: u64, read: &TurnRead, reply: ReadReply) -> Vec<Event> {
         let is_current = self.end_turn(now_us, read, Some(reply.next_seq_num));
-        if is_current { events_of(read.seq_num, reply) } else { Vec::new() }
+        if is_current { events_of(read.seq_num, reply, self.config.includes_commands) } else { Vec::new() }
     }
 
     /// Ends a turn whose read has failed. Returns true if the stream is unreadable, which the caller must report.
@@ -268,26 +305,20 @@ impl Subscription {
         self.end_turn(now_us, read, None)
     }
 
-    /// Returns the requests that release the session's attachments. Their replies do not matter.
+    /// Returns the requests that release the session's state in its groups. Their replies do not matter.
     pub fn detach_requests(&self) -> impl Iterator<Item = Request> {
         self.groups.values().filter_map(Attachment::detach)
     }
 
     const fn is_named(&self) -> bool {
-        matches!(self.config.source, SubscriptionSource::Named { .. })
+        matches!(self.config.source, SubscriptionSource::Named(_))
     }
 
-    /// Starts a new attachment to `group` at `at_us`. The turns of an earlier one are forgotten.
-    fn attach(&mut self, at_us: u64, group: GroupId) {
-        let id = AttachmentId(self.next_attachment);
-        self.next_attachment = self.next_attachment.wrapping_add(1);
-        let mut attachment = Attachment::new(at_us, group, id, self.config.source.clone(), self.config.has_peers);
-        if let Some(earlier) = self.groups.get(&group) {
-            self.queued_count -= earlier.queued_count();
-            attachment.is_listed = earlier.is_listed;
-        }
-        self.groups.insert(group, attachment);
-        self.wakeups.insert((at_us, group));
+    fn follow(&mut self, now_us: u64, group: GroupId) {
+        let SubscriptionConfig { basin_id, source, .. } = &self.config;
+        self.groups.insert(group, Attachment::new(now_us, group, AttachmentId(self.next_id), *basin_id, source));
+        self.next_id = self.next_id.wrapping_add(1);
+        self.wakeups.insert((now_us, group));
     }
 
     /// Reports a turn's progress at `at_us`. Returns false if the turn is obsolete, so that it must yield no events.
@@ -297,7 +328,9 @@ impl Subscription {
         else {
             return false;
         };
-        attachment.end_turn(at_us, read.number, next_seq_num);
+        self.uncommitted_count -= attachment.uncommitted_count();
+        attachment.end_turn(at_us, read, next_seq_num);
+        self.uncommitted_count += attachment.uncommitted_count();
         self.wakeups.insert((at_us, group));
         self.mark_ready(group);
         self.end.is_none()
@@ -325,7 +358,7 @@ impl Subscription {
 
 /// The time for which the start waits for a group. Clients abandon a session after 10 s of silence.
 const START_US_MAX: u64 = 5_000_000;
-/// The pause before a named session attaches again, so that a group that keeps dropping it causes no busy loop.
+/// The pause before a session attaches again, so that a group that keeps dropping it causes no busy loop.
 const REATTACH_DELAY_US: u64 = 10_000;
 /// The time after which a turn whose read was unavailable is given back. Its stream then joins the end of the queue.
 const READ_RETRY_US: u64 = 100_000;

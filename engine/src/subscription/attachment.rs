@@ -6,32 +6,20 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use model::consumer::ConsumerStart;
 use model::planted_bugs::planted;
-use model::{Failure, GroupId, NodeId, Unavailable};
+use model::{BasinId, Failure, GroupId};
 
+use super::temporary::TemporaryConsumer;
+use super::{SubscriptionEnd, SubscriptionSource, TurnRead};
 use crate::event::{
-    AttachmentId, ConsumerAction, ConsumerReply, Op, Reply, SubscriptionSource, Turn, TurnPoll, TurnProgress,
+    AttachmentId, ConsumerAction, ConsumerReply, MemberSession, Op, Reply, Turn, TurnPoll, TurnProgress,
 };
 
-/// The replicas of a group, as far as the session's node knows them.
-#[derive(Debug, Clone, Copy)]
-pub struct KnownReplicas {
-    /// The session's own node.
-    pub me: NodeId,
-    /// True if that node has a replica.
-    pub has_local: bool,
-    /// The leader.
-    pub leader: Option<NodeId>,
-}
-
-/// A request of a subscription to one of its groups.
+/// A request of a subscription to the leader of one of its groups.
 #[derive(Debug)]
 pub struct Request {
     /// The value to pass back with the reply.
     pub id: RequestId,
-    /// The node that must receive the operation, which may be this one. `None` means the group's leader.
-    pub node: Option<NodeId>,
     /// The operation.
     pub op: Op,
 }
@@ -40,7 +28,8 @@ pub struct Request {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RequestId {
     pub(super) group: GroupId,
-    attachment: AttachmentId,
+    /// `None` for the commit of an unnamed subscription, which concerns all of its attachments to the group.
+    attachment: Option<AttachmentId>,
     /// The number of reports that the group has received once it replies to this request.
     reports_count: u64,
 }
@@ -48,19 +37,18 @@ pub struct RequestId {
 /// The consequence of a reply for the whole session.
 pub(super) enum Change {
     Nothing,
+    /// The caller must call [`Attachment::restart`].
     Detached,
-    Superseded,
-    Rejected(Failure),
+    Ended(SubscriptionEnd),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// An unnamed subscription in a cluster requests the leader's applied index.
-    Barrier,
-    /// The session attaches. If there is an index, it does so on any replica that has applied that index.
-    Attaching(Option<u64>),
-    /// The group is a storage class without streams. The session tries to attach at intervals.
+    /// An unnamed subscription installs its temporary consumer.
+    Installing,
+    /// The group is a storage class without streams. The session tries again at intervals.
     Unused,
+    Attaching,
     Attached,
 }
 
@@ -69,10 +57,11 @@ enum Phase {
 pub(super) struct Attachment {
     group: GroupId,
     id: AttachmentId,
-    source: SubscriptionSource,
+    member: MemberSession,
+    /// `None` for a named consumer.
+    temporary: Option<TemporaryConsumer>,
     phase: Phase,
-    /// The node that has the attachment. `None` means whichever node leads the group.
-    node: Option<NodeId>,
+    /// The number of requests without a reply, apart from a commit.
     outstanding_count: usize,
     /// The number of consecutive failures, and the time of the first.
     failures: Option<(u32, u64)>,
@@ -97,17 +86,32 @@ impl Attachment {
         at_us: u64,
         group: GroupId,
         id: AttachmentId,
-        source: SubscriptionSource,
-        has_peers: bool,
+        basin: BasinId,
+        source: &SubscriptionSource,
     ) -> Self {
-        let is_on_any_replica =
-            has_peers && !group.is_class_group() && matches!(source, SubscriptionSource::Unnamed { .. });
+        match source {
+            SubscriptionSource::Named(member) => Self::attaching(at_us, group, id, member.clone()),
+            SubscriptionSource::Unnamed(prefix) => {
+                let temporary = TemporaryConsumer::new(basin, id.0, prefix.clone());
+                let attachment = Self::attaching(at_us, group, id, temporary.member());
+                Self { temporary: Some(temporary), phase: Phase::Installing, ..attachment }
+            }
+        }
+    }
+
+    /// Forgets all turns, and attaches again at `at_us`.
+    pub(super) fn restart(&mut self, at_us: u64, id: AttachmentId) {
+        let attachment = Self::attaching(at_us, self.group, id, self.member.clone());
+        *self = Self { temporary: self.temporary.take(), is_listed: self.is_listed, ..attachment };
+    }
+
+    const fn attaching(at_us: u64, group: GroupId, id: AttachmentId, member: MemberSession) -> Self {
         Self {
             group,
             id,
-            source,
-            phase: if is_on_any_replica { Phase::Barrier } else { Phase::Attaching(None) },
-            node: None,
+            member,
+            temporary: None,
+            phase: Phase::Attaching,
             outstanding_count: 0,
             failures: None,
             retry_at_us: at_us,
@@ -134,27 +138,33 @@ impl Attachment {
         self.queued.len()
     }
 
-    fn is_attached(&self) -> bool {
-        self.phase == Phase::Attached
+    pub(super) fn uncommitted_count(&self) -> usize {
+        self.temporary.as_ref().map_or(0, TemporaryConsumer::uncommitted_count)
     }
 
-    /// Returns true if no record that is appended from now on can go unnoticed.
+    /// Returns the time at which an unnamed subscription commits next, if it has anything to commit.
+    pub(super) fn commit_at_us(&self) -> Option<u64> {
+        self.temporary.as_ref()?.commit_at_us()
+    }
+
+    /// Returns true if no record that is appended from now on can go unnoticed, and the next gets a turn at once.
     pub(super) const fn has_started(&self) -> bool {
         matches!(self.phase, Phase::Attached | Phase::Unused)
     }
 
     pub(super) fn has_sent(&self, request: RequestId) -> bool {
-        request.attachment == self.id
+        request.attachment.is_none_or(|id| id == self.id)
     }
 
-    /// Returns true if the replica of an unnamed subscription has been unreachable for too long.
+    /// Returns true if an unnamed subscription has not reached the group for too long.
     pub(super) fn is_lost(&self, now_us: u64) -> bool {
-        self.is_unnamed() && self.failures.is_some_and(|(_, since_us)| now_us >= since_us + UNREACHABLE_US_MAX)
+        self.temporary.is_some() && self.failures.is_some_and(|(_, since_us)| now_us >= since_us + UNREACHABLE_US_MAX)
     }
 
     /// Returns true if a turn may be read now.
     pub(super) fn has_turn(&self) -> bool {
-        !self.queued.is_empty() && self.reading_count < READS_MAX
+        let is_full = self.temporary.as_ref().is_some_and(TemporaryConsumer::is_full);
+        !self.queued.is_empty() && self.reading_count < READS_MAX && !is_full
     }
 
     pub(super) fn take_turn(&mut self) -> Option<Turn> {
@@ -166,92 +176,105 @@ impl Attachment {
     }
 
     /// Ends a turn that was taken. The group learns of it at `at_us`.
-    pub(super) fn end_turn(&mut self, at_us: u64, number: u64, next_seq_num: Option<u64>) {
+    pub(super) fn end_turn(&mut self, at_us: u64, read: &TurnRead, next_seq_num: Option<u64>) {
         self.reading_count -= 1;
-        self.postponed.insert((at_us, number), next_seq_num);
+        self.postponed.insert((at_us, read.number), next_seq_num);
+        if let Some(temporary) = &mut self.temporary
+            && let Some(end_seq_num) = next_seq_num.filter(|end| *end > read.seq_num)
+        {
+            temporary.on_delivered(at_us, read.target.stream_id.expect("a turn has the ID of its stream"), end_seq_num);
+        }
     }
 
     /// Returns the next request, if one is due. The attachment holds at most `turns_max` turns.
-    pub(super) fn next_request(
-        &mut self,
-        now_us: u64,
-        turns_max: usize,
-        replicas: impl FnOnce() -> KnownReplicas,
-    ) -> Option<Request> {
+    pub(super) fn next_request(&mut self, now_us: u64, turns_max: usize) -> Option<Request> {
         while let Some(entry) = self.postponed.first_entry().filter(|entry| entry.key().0 <= now_us) {
             let ((_, turn), next_seq_num) = entry.remove_entry();
             self.reports.push_back(TurnProgress { turn, next_seq_num });
         }
-        // After a failure, only the reply to a replaced poll shows that an idle group is reachable again.
-        let has_news = self.sent_count < self.confirmed_count + self.reports.len() as u64 || self.failures.is_some();
-        let outstanding_max = if self.is_attached() && has_news { 2 } else { 1 };
-        if now_us < self.retry_at_us || self.outstanding_count >= outstanding_max {
+        if now_us < self.retry_at_us {
             return None;
         }
-        let action = match self.phase {
-            Phase::Barrier => {
-                self.outstanding_count += 1;
-                return Some(Request { id: self.request_id(), node: None, op: Op::AppliedIndex { group: self.group } });
+        // A new attachment starts at the committed positions, so they must include everything that was delivered.
+        let must_flush =
+            planted!(self.phase == Phase::Attaching, UnnamedAttachesAgain => false) && self.uncommitted_count() > 0;
+        if let Some(commit) = self.temporary.as_mut().and_then(|temporary| temporary.next_commit(now_us, must_flush)) {
+            let request = self.request(commit);
+            return Some(Request { id: RequestId { attachment: None, ..request.id }, ..request });
+        }
+        // After a failure, only the reply to a replaced poll shows that an idle group is reachable again.
+        let has_news = self.sent_count < self.confirmed_count + self.reports.len() as u64 || self.failures.is_some();
+        let outstanding_max = if self.phase == Phase::Attached && has_news { 2 } else { 1 };
+        if must_flush || self.outstanding_count >= outstanding_max {
+            return None;
+        }
+        let action = match (self.phase, &self.temporary) {
+            (Phase::Installing | Phase::Unused, Some(temporary)) => temporary.installation(),
+            (Phase::Installing | Phase::Unused | Phase::Attaching, _) => {
+                ConsumerAction::Attach(self.id, self.member.clone())
             }
-            Phase::Attaching(index) => {
-                self.node = index.map(|_| self.choose_node(now_us, replicas()));
-                ConsumerAction::Attach(self.id, self.source.clone())
-            }
-            Phase::Unused => ConsumerAction::Attach(self.id, self.source.clone()),
-            Phase::Attached => ConsumerAction::Poll(self.poll(turns_max)),
+            (Phase::Attached, _) => ConsumerAction::Poll(self.poll(turns_max)),
         };
         self.outstanding_count += 1;
         Some(self.request(action))
     }
 
     pub(super) fn on_reply(&mut self, now_us: u64, request: RequestId, reply: Reply) -> Change {
+        if request.attachment.is_none() {
+            return self.on_commit_reply(now_us, &reply);
+        }
         self.outstanding_count -= 1;
+        let is_unnamed = self.temporary.is_some();
         match (self.phase, reply) {
-            (Phase::Barrier, Reply::Applied(index)) => self.enter(Phase::Attaching(Some(index))),
-            (Phase::Attaching(_) | Phase::Unused, Reply::Done) => self.enter(Phase::Attached),
-            (Phase::Attaching(_) | Phase::Unused, Reply::Consumer(ConsumerReply::UnusedClass)) => {
-                self.enter(Phase::Unused);
-                self.start_at_earliest();
-                self.retry_at_us = now_us + UNUSED_CHECK_US;
+            (Phase::Installing | Phase::Unused, Reply::Done) if is_unnamed => self.enter(Phase::Attaching),
+            (Phase::Attaching | Phase::Unused, Reply::Done) => self.enter(Phase::Attached),
+            (Phase::Attached, Reply::Consumer(ConsumerReply::Turns(turns))) => return self.on_turns(request, turns),
+            (Phase::Attaching, Reply::Consumer(ConsumerReply::NotInstalled)) if is_unnamed => {
+                return Change::Ended(SubscriptionEnd::Lost);
             }
-            (Phase::Attached, Reply::Consumer(ConsumerReply::Turns { turns, .. })) => self.on_turns(request, turns),
+            (Phase::Installing | Phase::Unused, Reply::Consumer(ConsumerReply::UnusedClass)) => self.on_unused(now_us),
+            (Phase::Attaching, Reply::Consumer(ConsumerReply::UnusedClass)) if !is_unnamed => self.on_unused(now_us),
             (_, Reply::Consumer(ConsumerReply::Detached)) => return Change::Detached,
-            (_, Reply::Consumer(ConsumerReply::Superseded)) => return Change::Superseded,
-            (_, Reply::Failed(failure @ Failure::Rejected(_))) => return Change::Rejected(failure),
-            // The limit on unnamed subscriptions is reached, and waiting would only delay the error.
-            (Phase::Attaching(_), Reply::Failed(failure @ Failure::Unavailable(Unavailable::Busy { .. })))
-                if self.is_unnamed() =>
-            {
-                return Change::Rejected(failure);
+            (_, Reply::Consumer(ConsumerReply::AtLimit)) => return Change::Ended(SubscriptionEnd::AtLimit),
+            (_, Reply::Consumer(ConsumerReply::Expired(why))) => return Change::Ended(SubscriptionEnd::Expired(why)),
+            (_, Reply::Failed(failure @ Failure::Rejected(_))) => {
+                return Change::Ended(SubscriptionEnd::Failed(failure));
             }
-            // This includes a group without the consumer. After a restore, the reconciler installs it again.
+            // This includes a group without the named consumer. After a restore, the reconciler installs it again.
             _ => self.back_off(now_us),
         }
         Change::Nothing
     }
 
-    /// Returns the request that drops the attachment, if the group may have it.
+    /// Returns the request that releases the session's state in the group, if it may have any.
     pub(super) fn detach(&self) -> Option<Request> {
-        (self.phase != Phase::Barrier).then(|| self.request(ConsumerAction::Detach(self.id)))
+        let action = match &self.temporary {
+            Some(_) => ConsumerAction::Uninstall(self.member.key.consumer),
+            None => ConsumerAction::Detach(self.member.key, self.id),
+        };
+        (self.phase != Phase::Unused).then(|| self.request(action))
     }
 
-    const fn is_unnamed(&self) -> bool {
-        matches!(self.source, SubscriptionSource::Unnamed { .. })
-    }
-
-    /// Makes an unnamed subscription include the records that an unused class receives before the next attempt.
-    const fn start_at_earliest(&mut self) {
-        if let SubscriptionSource::Unnamed { start: start @ ConsumerStart::Now, .. } = &mut self.source {
-            *start = ConsumerStart::Earliest;
-            // An earlier attempt that timed out can still arrive, and its attachment would lack those records.
-            self.id = AttachmentId(!self.id.0);
+    fn on_commit_reply(&mut self, now_us: u64, reply: &Reply) -> Change {
+        let temporary = self.temporary.as_mut().expect("only an unnamed subscription commits");
+        let is_committed = matches!(reply, Reply::Consumer(ConsumerReply::Committed { .. }));
+        temporary.end_commit(now_us, is_committed);
+        if matches!(reply, Reply::Consumer(ConsumerReply::NotInstalled) | Reply::Failed(Failure::Rejected(_))) {
+            return Change::Ended(SubscriptionEnd::Lost);
         }
+        if self.phase == Phase::Attaching && !is_committed {
+            self.back_off(now_us);
+        }
+        Change::Nothing
     }
 
-    /// Prefers the local replica, with which the subscription survives the failure of any other node.
-    fn choose_node(&self, now_us: u64, replicas: KnownReplicas) -> NodeId {
-        let is_local_behind = self.failures.is_some_and(|(_, since_us)| now_us >= since_us + LOCAL_WAIT_US_MAX);
-        replicas.leader.filter(|_| is_local_behind || !replicas.has_local).unwrap_or(replicas.me)
+    fn on_unused(&mut self, now_us: u64) {
+        self.enter(Phase::Unused);
+        self.retry_at_us = now_us + UNUSED_CHECK_US;
+        if let Some(temporary) = &mut self.temporary {
+            temporary.start_at_earliest();
+            self.member = temporary.member();
+        }
     }
 
     fn poll(&mut self, turns_max: usize) -> TurnPoll {
@@ -259,28 +282,25 @@ impl Attachment {
         self.sent_count = self.confirmed_count + progress.len() as u64;
         let room = turns_max.saturating_sub(self.queued.len() + self.reading_count + self.postponed.len());
         let turns_max = u32::try_from(room).expect("at most OPEN_TURNS_MAX");
-        TurnPoll { attachment: self.id, received: self.received_count, progress, turns_max }
-    }
-
-    const fn request_id(&self) -> RequestId {
-        RequestId { group: self.group, attachment: self.id, reports_count: self.sent_count }
+        TurnPoll { member: self.member.key, attachment: self.id, received: self.received_count, progress, turns_max }
     }
 
     fn request(&self, action: ConsumerAction) -> Request {
-        let op = Op::consumer(self.group, action);
-        let op = match (self.phase, self.node) {
-            (Phase::Attaching(Some(index)), _) => op.on_follower(index),
-            (_, Some(_)) => op.on_follower(0),
-            (_, None) => op,
-        };
-        Request { id: self.request_id(), node: self.node, op }
+        let id = RequestId { group: self.group, attachment: Some(self.id), reports_count: self.sent_count };
+        Request { id, op: Op::consumer(self.group, action) }
     }
 
     const fn enter(&mut self, phase: Phase) {
-        (self.phase, self.failures) = (phase, None);
+        self.phase = phase;
+        self.failures = None;
     }
 
-    fn on_turns(&mut self, request: RequestId, turns: Vec<Turn>) {
+    fn on_turns(&mut self, request: RequestId, turns: Vec<Turn>) -> Change {
+        if let Some((temporary, turn)) = self.temporary.as_mut().zip(turns.last())
+            && !temporary.accept_term(turn.term)
+        {
+            return Change::Ended(SubscriptionEnd::Lost);
+        }
         self.failures = None;
         while self.confirmed_count < request.reports_count {
             self.reports.pop_front();
@@ -294,6 +314,7 @@ impl Attachment {
                 self.queued.push_back(turn);
             }
         }
+        Change::Nothing
     }
 
     fn back_off(&mut self, now_us: u64) {
@@ -306,13 +327,10 @@ impl Attachment {
 
 /// Maximum concurrent reads of one group, so that a group whose reads hang leaves room for the others.
 const READS_MAX: usize = 32;
-/// The time for which an unnamed subscription retries its polls.
-const UNREACHABLE_US_MAX: u64 = 10_000_000;
+/// The time for which an unnamed subscription retries its requests. A leader keeps its temporary consumer for longer.
+const UNREACHABLE_US_MAX: u64 = 20_000_000;
 /// The interval at which a session checks whether a storage class has come into use.
 const UNUSED_CHECK_US: u64 = 1_000_000;
 /// The pause after the first failure. It doubles with each further one, up to 160 ms.
 const RETRY_US_MIN: u64 = 10_000;
 const RETRY_DOUBLINGS_MAX: u32 = 4;
-/// The time for which an unnamed subscription waits for the local replica before it attaches to the leader. After an
-/// election, a healthy follower refuses until the new leader's report of the in-sync replicas has reached it.
-const LOCAL_WAIT_US_MAX: u64 = 3_000_000;

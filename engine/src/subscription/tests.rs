@@ -1,14 +1,13 @@
 //! Tests of the subscription session, with hand-written replies from its groups.
 
 use bytes::Bytes;
-use model::consumer::{ConsumerId, ConsumerKey, ConsumerStart};
-use model::{NamePrefix, NodeId, Position, StreamId, StreamName};
+use model::consumer::{ConsumerId, ConsumerKey, ConsumerStart, MemberId, StreamPosition};
+use model::lineage::RESTORE_TERM_STEP;
+use model::{Position, StreamId, StreamName};
 
 use super::*;
-use crate::event::{ConsumerAction, ConsumerReply, ReadBatch, Turn, TurnProgress, WholeFrames};
+use crate::event::{ConsumerAction, ConsumerReply, MemberKey, ReadBatch, Turn, TurnProgress, WholeFrames};
 
-const ME: NodeId = NodeId(1);
-const LEADER: NodeId = NodeId(2);
 const FIRST: GroupId = GroupId(1);
 const SECOND: GroupId = GroupId(2);
 const TAIL: Position = Position { seq_num: 100, timestamp: 0 };
@@ -22,23 +21,23 @@ struct Session {
 impl Session {
     fn new(source: SubscriptionSource, groups: &[GroupId]) -> Self {
         let basin = BasinName::try_from("my-basin").unwrap();
-        let config = SubscriptionConfig { basin_id: BasinId(1), basin, source, has_peers: true, first_attachment: 7 };
+        let config = SubscriptionConfig { basin_id: BasinId(1), basin, source, includes_commands: false, first_id: 7 };
         Self { subscription: Subscription::new(0, config, groups), now_us: 0 }
     }
 
     fn named(groups: &[GroupId]) -> Self {
         let consumer = ConsumerKey { basin: BasinId(1), id: ConsumerId(1) };
-        Self::new(SubscriptionSource::Named { consumer, epoch: 1 }, groups)
+        let key = MemberKey { consumer, id: MemberId(1) };
+        let member = MemberSession { key, session: 1, name: "".into(), home: None, commit_timeout_s: 300 };
+        Self::new(SubscriptionSource::Named(member), groups)
     }
 
     fn unnamed(groups: &[GroupId]) -> Self {
-        let (prefix, start) = (NamePrefix::empty(), ConsumerStart::Now);
-        Self::new(SubscriptionSource::Unnamed { basin: BasinId(1), prefix, start }, groups)
+        Self::new(SubscriptionSource::Unnamed(NamePrefix::empty()), groups)
     }
 
     fn requests(&mut self) -> Vec<Request> {
-        let replicas = |_| KnownReplicas { me: ME, has_local: true, leader: Some(LEADER) };
-        std::iter::from_fn(|| self.subscription.next_request(self.now_us, replicas)).collect()
+        std::iter::from_fn(|| self.subscription.next_request(self.now_us)).collect()
     }
 
     fn only_request(&mut self) -> Request {
@@ -59,8 +58,7 @@ impl Session {
     fn start(&mut self) -> Vec<Request> {
         while !self.subscription.has_started() {
             for request in self.requests() {
-                let is_barrier = matches!(request.op, Op::AppliedIndex { .. });
-                self.reply(&request, if is_barrier { Reply::Applied(9) } else { Reply::Done });
+                self.reply(&request, Reply::Done);
             }
         }
         self.requests()
@@ -81,10 +79,21 @@ impl Session {
 
 /// Returns turns at sequence number 10, for the streams with the same numbers.
 fn turns(numbers: std::ops::Range<u64>) -> Reply {
+    turns_of_term(numbers, 1)
+}
+
+fn turns_of_term(numbers: std::ops::Range<u64>, term: u32) -> Reply {
     let name = StreamName::try_from("s").unwrap();
-    let turn =
-        |number| Turn { number, stream: StreamId(number), name: name.clone(), seq_num: 10, tail_seq_num: 100, term: 1 };
-    Reply::Consumer(ConsumerReply::Turns { turns: numbers.map(turn).collect(), applied_index: 0 })
+    let turn = |number| Turn {
+        number,
+        stream: StreamId(number),
+        name: name.clone(),
+        seq_num: 10,
+        tail_seq_num: 100,
+        term,
+        generation: 0,
+    };
+    Reply::Consumer(ConsumerReply::Turns(numbers.map(turn).collect()))
 }
 
 fn not_leader() -> Reply {
@@ -126,11 +135,11 @@ fn records(seq_nums: &[u8], trim_point: u64, next_seq_num: u64) -> ReadReply {
 /// Returns the kind and the cursor of each event of a read from sequence number 10.
 fn cursors(reply: ReadReply) -> Vec<(&'static str, u64)> {
     let kind = |event: &Event| match event {
-        Event::Batch { batch: Some(_), .. } => "records",
-        Event::Batch { batch: None, .. } => "empty",
+        Event::Batch(batch) if batch.runs.is_empty() => "empty",
+        Event::Batch(_) => "records",
         Event::Trimmed(_) => "trimmed",
     };
-    events_of(10, reply).iter().map(|event| (kind(event), event.next_seq_num())).collect()
+    events_of(10, reply, false).iter().map(|event| (kind(event), event.next_seq_num())).collect()
 }
 
 #[test]
@@ -146,6 +155,17 @@ fn events_cover_every_sequence_number_of_a_read() {
 #[test]
 fn records_in_the_grace_period_are_not_reported_as_trimmed() {
     assert_eq!(cursors(records(&[10], 50, 11)), [("records", 11)]);
+}
+
+#[test]
+fn command_records_are_counted_but_left_out_unless_they_are_requested() {
+    let mut reply = records(&[10], 0, 13);
+    let plain = reply.batches[0].runs[0].clone();
+    let fence = [&[0x0a, 13, 0x08, 11, 0x10, 9, 0x1a, 7, 0x12, 5][..], b"fence"].concat();
+    reply.batches[0].runs = vec![[&plain[..], &fence, &plain].concat().into(), fence.into()];
+    let [Event::Batch(batch)] = &events_of(10, reply.clone(), false)[..] else { panic!("one batch") };
+    assert_eq!((&batch.runs[..], batch.omitted_commands, batch.next_seq_num), (&[plain.clone(), plain][..], 2, 13));
+    assert!(matches!(&events_of(10, reply.clone(), true)[..], [Event::Batch(it)] if it.runs == reply.batches[0].runs));
 }
 
 #[test]
@@ -231,8 +251,8 @@ fn named_session_attaches_again_and_forgets_its_turns() {
     session.wait_for_deadline();
     let attach = session.only_request();
     assert!(matches!(action(&attach), ConsumerAction::Attach(id, _) if *id != poll_of(&waiting).attachment));
-    session.reply(&attach, Reply::Consumer(ConsumerReply::Superseded));
-    assert_eq!(session.subscription.end(), Some(&SubscriptionEnd::Superseded));
+    session.reply(&attach, Reply::Consumer(ConsumerReply::Expired(Expiry::Replaced)));
+    assert_eq!(session.subscription.end(), Some(&SubscriptionEnd::Expired(Expiry::Replaced)));
 }
 
 #[test]
@@ -243,61 +263,69 @@ fn only_a_named_session_starts_without_one_of_its_groups() {
     assert!(named.subscription.has_started());
 
     let mut unnamed = Session::unnamed(&[FIRST]);
-    let barrier = unnamed.only_request();
-    unnamed.reply(&barrier, not_leader());
+    let install = unnamed.only_request();
+    unnamed.reply(&install, not_leader());
     unnamed.now_us = START_US_MAX;
     assert!(unnamed.requests().is_empty() && !unnamed.subscription.has_started());
     assert!(matches!(unnamed.subscription.end(), Some(SubscriptionEnd::Failed(_))));
 }
 
 #[test]
-fn unnamed_session_attaches_behind_a_barrier_and_leaves_a_lagging_local_replica() {
-    let mut session = Session::unnamed(&[FIRST]);
-    let barrier = session.only_request();
-    session.reply(&barrier, Reply::Applied(9));
-    let mut attach = session.only_request();
-    assert!(matches!(&attach.op, Op::FollowerRead(read) if read.min_index == 9));
-    while attach.node == Some(ME) {
-        session.reply(&attach, not_leader());
+fn unnamed_session_commits_late_but_before_it_attaches_to_a_new_leader() {
+    let delivered = [StreamPosition::new(StreamId(0), 11)];
+    let commits =
+        |it: &Request| matches!(action(it), ConsumerAction::Commit { positions, .. } if *positions == delivered);
+    let (mut session, read, waiting) = Session::unnamed(&[FIRST]).reading();
+    session.subscription.on_read(0, &read, records(&[10], 0, 11));
+    assert!(!commits(&session.only_request()));
+    assert_eq!(session.subscription.deadline_us(), Some(5 * SECOND_US));
+    session.reply(&waiting, Reply::Consumer(ConsumerReply::Detached));
+    for reply in [not_leader(), Reply::Consumer(ConsumerReply::Committed { deleted: Vec::new(), stale: Vec::new() })] {
         session.wait_for_deadline();
-        attach = session.only_request();
+        let commit = session.only_request();
+        assert!(commits(&commit));
+        session.reply(&commit, reply);
     }
-    assert_eq!(session.now_us / SECOND_US, 3, "the wait outlasts the report of a new leader");
-    session.reply(&attach, Reply::Done);
-    assert_eq!(session.only_request().node, Some(LEADER));
+    assert!(matches!(action(&session.only_request()), ConsumerAction::Attach(..)));
+    assert_eq!(session.subscription.uncommitted_count(), 0);
 }
 
 #[test]
 fn unnamed_session_starts_at_the_earliest_records_of_a_class_that_was_unused() {
-    let attach_of = |request: &Request| {
-        let ConsumerAction::Attach(id, SubscriptionSource::Unnamed { start, .. }) = action(request) else {
-            panic!("{request:?}")
-        };
-        (*id, *start)
+    let installation = |request: &Request| {
+        let ConsumerAction::Install { consumer, start, .. } = action(request) else { panic!("{request:?}") };
+        (*consumer, *start)
     };
     let mut session = Session::unnamed(&[GroupId::STANDARD]);
-    let mut attach = session.only_request();
-    let (first_id, start) = attach_of(&attach);
+    let mut install = session.only_request();
+    let (first, start) = installation(&install);
     assert_eq!(start, ConsumerStart::Now);
     for _ in 0..2 {
-        session.reply(&attach, Reply::Consumer(ConsumerReply::UnusedClass));
+        session.reply(&install, Reply::Consumer(ConsumerReply::UnusedClass));
         assert!(session.subscription.has_started() && session.requests().is_empty());
         session.wait_for_deadline();
-        attach = session.only_request();
+        install = session.only_request();
     }
-    let (id, start) = attach_of(&attach);
+    let (consumer, start) = installation(&install);
     assert_eq!(start, ConsumerStart::Earliest);
-    assert_ne!(id, first_id, "a delayed first attempt must not create this attachment");
-    session.reply(&attach, Reply::Done);
-    assert_eq!(poll_of(&session.only_request()).attachment, id);
+    assert_ne!(consumer, first, "a delayed first attempt must not create this consumer");
+    session.reply(&install, Reply::Done);
+    assert!(matches!(action(&session.only_request()), ConsumerAction::Attach(_, it) if it.key.consumer == consumer));
 }
 
 #[test]
-fn unnamed_session_is_lost_with_its_attachment_or_with_a_new_group() {
+fn unnamed_session_is_lost_with_its_consumer_after_a_recovery_or_with_a_new_group() {
     let (mut session, read, waiting) = Session::unnamed(&[FIRST]).reading();
     session.reply(&waiting, Reply::Consumer(ConsumerReply::Detached));
-    assert_eq!(session.subscription.end(), Some(&SubscriptionEnd::Lost));
     assert!(session.subscription.on_read(0, &read, records(&[10], 0, 11)).is_empty());
+    session.wait_for_deadline();
+    let attach = session.only_request();
+    session.reply(&attach, Reply::Consumer(ConsumerReply::NotInstalled));
+    assert_eq!(session.subscription.end(), Some(&SubscriptionEnd::Lost));
+
+    let (mut session, _, waiting) = Session::unnamed(&[FIRST]).reading();
+    session.reply(&waiting, turns_of_term(1..2, u32::try_from(1 + RESTORE_TERM_STEP).unwrap()));
+    assert_eq!(session.subscription.end(), Some(&SubscriptionEnd::Lost));
 
     let (mut session, ..) = Session::unnamed(&[FIRST]).reading();
     session.subscription.add_group(0, FIRST);
@@ -307,7 +335,7 @@ fn unnamed_session_is_lost_with_its_attachment_or_with_a_new_group() {
 }
 
 #[test]
-fn unnamed_session_is_lost_only_after_ten_seconds_of_consecutive_failures() {
+fn unnamed_session_is_lost_only_after_twenty_seconds_of_consecutive_failures() {
     let mut session = Session::unnamed(&[FIRST]);
     let poll = session.start().remove(0);
     session.reply(&poll, not_leader());
@@ -321,6 +349,6 @@ fn unnamed_session_is_lost_only_after_ten_seconds_of_consecutive_failures() {
         session.wait_for_deadline();
         polls = session.requests();
     }
-    assert_eq!(session.now_us / SECOND_US, 70);
+    assert_eq!(session.now_us / SECOND_US, 80);
     assert_eq!(session.subscription.end(), Some(&SubscriptionEnd::Lost));
 }
