@@ -230,8 +230,7 @@ impl RestoreScenario {
             stream.id = Some(appended.stream);
             stream.records.insert(appended.start.seq_num, (!is_trim).then_some(self.last_attempt));
             stream.trim_point = stream.trim_point.max(if is_trim { tail } else { 0 });
-            let (group, end) =
-                (target(index).group, StreamPosition { stream: appended.stream, seq_num: appended.end.seq_num });
+            let (group, end) = (target(index).group, StreamPosition::new(appended.stream, appended.end.seq_num));
             self.consumer.iter_mut().try_for_each(|consumer| consumer.on_appended(&mut self.node, group, end))?;
         }
         Ok(())

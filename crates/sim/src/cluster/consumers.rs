@@ -1,17 +1,18 @@
 //! Named consumers and unnamed subscriptions (`millrace-sim --consumers`), with the production sessions and reconciler.
 //!
-//! A writer appends to, trims, deletes and recreates the streams of a separate basin. Consumers are created, divided
-//! into parts, superseded, paused and deleted. With `--kafka`, one more consumer follows the Kafka partitions, which
-//! have transaction markers and are compacted.
+//! A writer appends to, trims, deletes and recreates the streams of a separate basin. Consumers are created, paused,
+//! moved by seeks and deleted. Their members join, reconnect, fall silent and leave. With `--kafka`, one more consumer
+//! follows the Kafka partitions, which have transaction markers and are compacted.
 //!
-//! [`history`] has the rules for deliveries. The digest of a replica covers its positions. After the faults, each group
-//! must have exactly the consumers of the registry, and their lag must reach zero.
+//! [`history`] and [`sharing`] have the rules for deliveries. The digest of a replica covers its positions. After the
+//! faults, each group must have exactly the consumers of the registry, and their lag must reach zero.
 
 mod history;
 mod named;
 mod reconciler;
 mod retained;
 mod sessions;
+mod sharing;
 mod writer;
 
 use std::collections::BTreeMap;
@@ -109,7 +110,7 @@ impl Cluster {
             cluster.schedule(TICK_US, ClusterEvent::ConsumerTick);
             workload.drive_writer(cluster);
             (0..cluster.nodes.len()).for_each(|node| workload.drive_reconciler(cluster, node));
-            workload.drive_consumers(cluster);
+            workload.drive_consumers(cluster)?;
             workload.drive_sessions(cluster)
         })
     }
@@ -122,7 +123,7 @@ impl Cluster {
     ) -> Result<(), ScenarioViolation> {
         self.with_consumers(|workload, cluster| match call.0 {
             Caller::Writer(call) => workload.on_append_reply(call, &reply),
-            Caller::Consumer(number, call) => workload.on_named_reply(cluster, node, number, call, reply),
+            Caller::Consumer(number, call) => workload.on_named_reply(cluster, number, call, reply),
             Caller::Session(number, call) => workload.on_session_reply(cluster, number, call, reply),
             Caller::Reconciler(call) => {
                 workload.on_reconciler_reply(cluster, node, call, reply);

@@ -74,10 +74,14 @@ counts! {
     deleted_cursors,
     /// Commits that were rejected because their cursors were from before a recovery.
     stale_commits,
-    /// Named sessions that a newer one has ended.
-    superseded,
-    /// Unnamed subscriptions that could not continue.
-    subscriptions_lost,
+    /// Sessions of members that a group has ended.
+    expired_sessions,
+    /// Streams that went from one member to another while both were known to be alive.
+    handovers,
+    /// Seeks after which a stream was delivered again.
+    replays,
+    /// Attachments of unnamed subscriptions after their start.
+    unnamed_reattachments,
     consumers_deleted,
     /// Installations that arrived after the removal of their consumer.
     late_installations,
@@ -234,8 +238,10 @@ impl ClusterCounts {
             (self.trim_events, "trims reported"),
             (self.cursor_commits, "commits"),
             (self.deleted_cursors, "cursors of deleted streams"),
-            (self.superseded, "sessions superseded"),
-            (self.subscriptions_lost, "unnamed subscriptions lost"),
+            (self.expired_sessions, "sessions expired"),
+            (self.handovers, "streams handed over"),
+            (self.replays, "replays after a seek"),
+            (self.unnamed_reattachments, "unnamed subscriptions attached again"),
             (self.consumers_deleted, "consumers deleted"),
             (self.late_installations, "late installations"),
         ];

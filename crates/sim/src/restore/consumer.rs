@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 
 use engine::event::{
-    AttachmentId, ConsumerAction, ConsumerReply, InstallState, Op, Reply, StreamPosition, SubscriptionSource, Turn,
-    TurnPoll,
+    AttachmentId, ConsumerAction, ConsumerReply, InstallState, MemberKey, MemberSession, Op, Reply, StreamPosition,
+    Turn, TurnPoll,
 };
-use model::consumer::{ConsumerId, ConsumerKey, ConsumerStart};
+use model::consumer::{ConsumerId, ConsumerKey, ConsumerStart, MemberId};
 use model::{BasinId, GroupId, NamePrefix, StreamId};
 
 use super::node::RestoreNode;
@@ -84,11 +84,13 @@ impl RestoreConsumer {
             return Ok(Some(Vec::new()));
         }
         let attachment = AttachmentId(self.rng.below(u64::MAX));
-        let source = SubscriptionSource::Named { consumer: self.key, epoch: 1 };
-        node.request(Op::consumer(group, ConsumerAction::Attach(attachment, source)))?;
-        let poll = TurnPoll { attachment, received: 0, progress: Vec::new(), turns_max: u32::MAX };
+        let member = MemberKey { consumer: self.key, id: MemberId(1) };
+        let session =
+            MemberSession { key: member, session: 1, name: "".into(), home: None, commit_timeout_s: u32::MAX };
+        node.request(Op::consumer(group, ConsumerAction::Attach(attachment, session)))?;
+        let poll = TurnPoll { member, attachment, received: 0, progress: Vec::new(), turns_max: u32::MAX };
         let reply = node.request(Op::consumer(group, ConsumerAction::Poll(poll)))?;
-        let Reply::Consumer(ConsumerReply::Turns { turns, .. }) = reply else {
+        let Reply::Consumer(ConsumerReply::Turns(turns)) = reply else {
             return Err(violation!("unexpected reply to a poll: {reply:?}"));
         };
         Ok(Some(turns))

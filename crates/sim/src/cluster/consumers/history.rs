@@ -11,12 +11,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::event::{Appended, ReadBatch};
+use bytes::Bytes;
+use engine::event::Appended;
 use engine::subscription::{Event, TurnRead};
-use model::consumer::ConsumerStart;
+use model::consumer::{ConsumerStart, MemberId};
 use model::stored::StoredRecords;
 use model::{GroupId, StreamId};
 
+use super::sharing::{Receipt, Sharing};
+use crate::cluster::Cluster;
 use crate::payload::{self, Attempt};
 use crate::violation::{ScenarioViolation, violation};
 
@@ -69,12 +72,17 @@ pub(super) struct Subscriber {
     pub(super) resume_max: SeqNums,
     /// The highest cursors whose commits were acknowledged.
     pub(super) committed: SeqNums,
+    pub(super) sharing: Sharing,
 }
 
 /// The events that one session has received.
 #[derive(Default)]
 pub(super) struct Delivery {
     pub(super) subscriber: u64,
+    /// `None` for an unnamed subscription.
+    pub(super) member: Option<MemberId>,
+    /// True if its commit timeout is so short that it can lose its streams at any time.
+    pub(super) may_stall: bool,
     /// The lowest sequence numbers at which the next events may start.
     next: SeqNums,
     /// The streams whose tails the current attachments are known to have seen.
@@ -112,6 +120,7 @@ impl History {
             rewound: BTreeSet::new(),
             resume_max: SeqNums::new(),
             committed: SeqNums::new(),
+            sharing: Sharing::default(),
         };
         let followed = self.streams.iter().filter(|(_, stream)| new.follows(stream));
         new.initial_ends = followed.map(|(key, stream)| (*key, stream.acked_end)).collect();
@@ -136,6 +145,7 @@ impl History {
             subscriber.initial_ends.retain(|key, _| key.0 != group);
             subscriber.stale_terms.extend(subscriber.terms.get_key_value(&group));
             subscriber.rewound.insert(group);
+            subscriber.sharing.rewind(group);
         }
     }
 
@@ -171,6 +181,7 @@ impl History {
     /// Verifies the events of one turn.
     pub(super) fn on_events(
         &mut self,
+        cluster: &mut Cluster,
         delivery: &mut Delivery,
         read: &TurnRead,
         events: &[Event],
@@ -178,9 +189,22 @@ impl History {
         let (number, key, name) = (delivery.subscriber, key_of(read), &read.target.stream);
         let (Some(subscriber), Some(last)) = (self.subscribers.get_mut(&number), events.last()) else { return Ok(()) };
         let (stream, next) = (self.streams.entry(key).or_default(), delivery.next.entry(key).or_default());
-        subscriber
-            .check_start(stream, read, *next)
-            .and_then(|()| stream.check_events(read.seq_num, events, subscriber.is_kafka))
+        let mut check = || {
+            stream.check_events(read.seq_num, events, subscriber.is_kafka)?;
+            if subscriber.sharing.is_sought(key) {
+                cluster.counts.replays += u64::from(subscriber.sharing.check_replay(read, last.next_seq_num())?);
+                return Ok(());
+            }
+            let repeated_from = if delivery.may_stall { read.seq_num.min(*next) } else { *next };
+            subscriber.check_start(stream, read, repeated_from)?;
+            let Some(member) = delivery.member else { return Ok(()) };
+            let alive_until_us = if delivery.may_stall { 0 } else { stream.granted_after_us(read) + ALIVE_US_MIN };
+            let receipt = Receipt { member, term: read.term, end_seq_num: last.next_seq_num(), alive_until_us };
+            let is_handover =
+                subscriber.sharing.check_handover(cluster.now_us, read, receipt, subscriber.resume_max[&key]);
+            is_handover.map(|is_handover| cluster.counts.handovers += u64::from(is_handover))
+        };
+        check()
             .map_err(|problem| violation!("subscriber {number} in `{name}` {key:?} at {}: {problem}", read.seq_num))?;
         *next = last.next_seq_num();
         raise(&mut subscriber.delivered, key, *next);
@@ -191,6 +215,9 @@ impl History {
     /// Describes an acknowledged record that a subscriber has yet to receive, if there is one.
     pub(super) fn find_undelivered(&self) -> Option<String> {
         self.subscribers.iter().find_map(|(number, subscriber)| {
+            if let Some(key) = subscriber.sharing.pending_replays().find(|key| !self.streams[key].may_be_deleted) {
+                return Some(format!("subscriber {number} has not received {key:?} again after a seek"));
+            }
             let delivered = |key: &StreamKey| subscriber.delivered.get(key).copied().unwrap_or(0);
             let (key, stream) = self.streams.iter().find(|(key, stream)| {
                 let is_owed = subscriber.start == ConsumerStart::Earliest || subscriber.is_owed_below(stream, u64::MAX);
@@ -254,6 +281,11 @@ impl StreamHistory {
         self.place(appended.start.seq_num, attempt)
     }
 
+    /// Returns a time before the grant of a turn: that at which an acknowledged batch below its tail was sent.
+    fn granted_after_us(&self, read: &TurnRead) -> u64 {
+        self.sent_us.range(..read.tail_seq_num).next_back().map_or(0, |(_, sent_us)| *sent_us)
+    }
+
     fn truncate(&mut self, end: u64) {
         self.attempts.retain(|first, _| *first < end);
         self.sent_us.retain(|first, _| *first < end);
@@ -278,9 +310,9 @@ impl StreamHistory {
             let end = event.next_seq_num();
             let is_valid = match event {
                 Event::Trimmed(range) => range.start == next && (is_kafka || end <= self.trimmed),
-                Event::Batch { batch: None, .. } => is_kafka,
-                Event::Batch { batch: Some(batch), .. } => {
-                    let records_end = self.check_records(next, batch, is_kafka)?;
+                Event::Batch(batch) if batch.runs.is_empty() => is_kafka,
+                Event::Batch(batch) => {
+                    let records_end = self.check_records(next, &batch.runs, is_kafka)?;
                     records_end == end || (is_kafka && records_end < end)
                 }
             };
@@ -296,10 +328,10 @@ impl StreamHistory {
     pub(super) fn check_records(
         &mut self,
         mut next: u64,
-        batch: &ReadBatch,
+        runs: &[Bytes],
         is_kafka: bool,
     ) -> Result<u64, ScenarioViolation> {
-        for record in batch.runs.iter().flat_map(|run| StoredRecords::new(run)) {
+        for record in runs.iter().flat_map(|run| StoredRecords::new(run)) {
             let record = record.map_err(|error| violation!("{error:?}"))?;
             let seq_num = record.position.seq_num;
             if seq_num < next || (seq_num > next && !is_kafka) {
@@ -332,3 +364,5 @@ pub(super) fn raise(seq_nums: &mut SeqNums, key: StreamKey, seq_num: u64) {
 /// A stream waits at most for the backlog and then for the queue. They alternate, and each has at most the 12 streams
 /// of the basin, which makes 48 turns.
 const PASSED_MAX: u32 = 100;
+/// A member is gone at least a second after the grant of a turn. This leaves a margin for the leader's clock.
+const ALIVE_US_MIN: u64 = 700_000;

@@ -1,25 +1,35 @@
-//! The client of a named consumer. It creates the consumer, starts a session for each part, commits cursors, and
+//! The client of a named consumer. It creates the consumer, runs its members, commits cursors, seeks, and
 //! finally deletes the consumer. It repeats a request by time, whether or not an earlier one is still in flight.
 
 use coordinators::CoordinatorResponse;
-use coordinators::registry::{ConsumerChange, ConsumerOutcome, NewConsumer, RegistryRequest, RegistryResponse};
-use engine::event::{ConsumerAction, ConsumerReply, Op, Reply, StreamPosition, SubscriptionSource};
-use model::consumer::{ConsumerId, ConsumerKey, ConsumerStart, CursorKey};
+use coordinators::registry::{
+    ConsumerChange, ConsumerOutcome, ConsumerState, NewConsumer, RegistryRequest, RegistryResponse,
+};
+use engine::event::{ConsumerAction, ConsumerReply, MemberKey, MemberSession, Op, Reply, StreamPosition};
+use engine::subscription::SubscriptionSource;
+use model::consumer::{ConsumerId, ConsumerKey, ConsumerStart, CursorKey, MemberId};
 use model::{Failure, GroupId, Rejected};
 
 use super::history::{StreamKey, of_group, raise};
-use super::sessions::SessionSpec;
+use super::sessions::{STALLING_TIMEOUT_S, SessionSpec};
 use super::{Basin, Caller, ConsumerWorkload, PREFIXES};
 use crate::cluster::Cluster;
+use crate::cluster::worker::Destination;
 use crate::violation::{ScenarioViolation, violation};
 
 pub(super) struct NamedConsumer {
     basin: Basin,
     id: Option<ConsumerId>,
     is_permanent: bool,
-    parts_count: u32,
-    /// The highest epoch that a reply has contained.
-    pub(super) last_epoch: u64,
+    /// The ID of each of its processes. A consumer with one process always has the same member.
+    members: Vec<MemberId>,
+    /// True if it starts sessions before it is active.
+    is_eager: bool,
+    is_active: bool,
+    /// True once one of its processes has left for good, near the end of the run.
+    has_shrunk: bool,
+    /// The number of commits, which stands for the hash of their cursors.
+    pub(super) commits_count: u64,
     deleted_at_us: u64,
     next_request_us: u64,
 }
@@ -28,9 +38,8 @@ pub(super) struct NamedConsumer {
 #[derive(Debug)]
 pub(super) enum NamedCall {
     Create,
-    /// With the highest epoch that was known when the request was sent.
-    TakeEpoch(u64),
-    Commit(Vec<(StreamKey, u64)>),
+    Commit(GroupId, Vec<StreamPosition>),
+    Seek(StreamKey),
     /// A commit to a group that was recovered after it had issued the cursors.
     StaleCommit(GroupId),
     /// It is sent only for an active consumer, which every group must have.
@@ -50,51 +59,114 @@ impl ConsumerWorkload {
         let prefix = if is_permanent { "" } else { self.rng.pick(&PREFIXES) };
         let start = self.rng.pick(&[ConsumerStart::Now, ConsumerStart::Earliest]);
         self.history.add_subscriber(number, prefix, start, is_kafka);
+        let members_count = self.rng.pick(&[1, 2, 3]);
         let consumer = NamedConsumer {
             basin,
             id: None,
             is_permanent,
-            parts_count: self.rng.pick(&[1, 1, 2]),
-            last_epoch: 0,
+            members: (0..members_count).map(|_| MemberId(self.rng.below(u64::MAX))).collect(),
+            is_eager: !self.rng.one_in(3),
+            is_active: false,
+            has_shrunk: members_count == 1,
+            commits_count: 0,
             deleted_at_us: u64::MAX,
             next_request_us: 0,
         };
         self.consumers.insert(number, consumer);
     }
 
-    pub(super) fn drive_consumers(&mut self, cluster: &mut Cluster) {
+    pub(super) fn drive_consumers(&mut self, cluster: &mut Cluster) -> Result<(), ScenarioViolation> {
         if cluster.has_faults && self.consumers.values().filter(|it| !it.is_permanent).count() < TEMPORARY_COUNT {
             self.add_consumer(self.basin.clone(), false);
         }
         let due = self.consumers.iter().filter(|(_, consumer)| consumer.next_request_us <= cluster.now_us);
         for number in due.map(|(number, _)| *number).collect::<Vec<_>>() {
             self.drive_consumer(cluster, number);
+            self.drive_members(cluster, number)?;
         }
+        Ok(())
     }
 
     fn drive_consumer(&mut self, cluster: &mut Cluster, number: u64) {
         let consumer = self.consumers.get_mut(&number).expect("the consumer is due");
-        // During a long pause, trims overtake the consumer.
+        // During a long pause, trims overtake the consumer, and members stall.
         let pauses = cluster.has_faults && self.rng.one_in(150);
         let pause_us = if pauses { self.rng.below(PAUSE_US_MAX) } else { self.rng.delay_us(REQUEST_INTERVAL_US) };
         consumer.next_request_us = cluster.now_us + pause_us;
-        let (last_epoch, is_expired) = (consumer.last_epoch, cluster.now_us >= consumer.deleted_at_us);
         let Some(key) = consumer.key() else { return self.create_consumer(cluster, number) };
-        if is_expired {
+        if cluster.now_us >= consumer.deleted_at_us {
             self.history.subscribers.remove(&number);
             let change = ConsumerChange::Delete { id: key.id, name: name_of(number) };
             return self.change_consumer(cluster, number, NamedCall::Delete, change);
         }
-        let supersedes = cluster.has_faults && self.rng.one_in(50);
-        if last_epoch == 0 || supersedes || self.find_free_part(number).is_some() {
-            self.change_consumer(cluster, number, NamedCall::TakeEpoch(last_epoch), ConsumerChange::TakeEpoch(key.id));
-        }
+        consumer.is_active |= is_active_anywhere(cluster, key);
+        let is_active = consumer.is_active;
         let group = self.rng.pick(cluster.routes.data_groups());
-        self.commit(cluster, number, key, group);
-        if last_epoch > 0 && cluster.has_faults {
-            let op = Op::consumer(group, ConsumerAction::Lag(key));
-            self.submit(cluster, Caller::Consumer(number, NamedCall::Lag(group)), op);
+        let Some(node) = self.pick_node(cluster) else { return };
+        if is_active {
+            let subscriber = self.history.subscribers.get_mut(&number).expect("the deletion has not been requested");
+            subscriber.started_us.get_or_insert(cluster.now_us);
         }
+        if is_active && cluster.has_faults {
+            let op = Op::consumer(group, ConsumerAction::Describe(key));
+            self.submit(cluster, Caller::Consumer(number, NamedCall::Lag(group)), op);
+            if key.basin == self.basin.id && self.rng.one_in(20) {
+                self.seek(cluster, node, number, key, group);
+            }
+        }
+        // Through the same node, a commit often reaches the group while the seek is still being written.
+        self.commit(cluster, node, number, key, group);
+    }
+
+    /// Starts a session for one process, if that has none. During the faults, it sometimes replaces one.
+    fn drive_members(&mut self, cluster: &mut Cluster, number: u64) -> Result<(), ScenarioViolation> {
+        let Some(consumer) = self.consumers.get_mut(&number) else { return Ok(()) };
+        let Some(key) = consumer.key().filter(|_| consumer.is_active || consumer.is_eager) else { return Ok(()) };
+        let is_ending = !cluster.has_faults && cluster.now_us + LAST_LEAVE_US >= self.writes_until_us;
+        if is_ending && !std::mem::replace(&mut consumer.has_shrunk, true) {
+            // No later append or election reminds the others of its streams.
+            let leaving = consumer.members.pop();
+            self.close_sessions(cluster, |session| session.member() == leaving);
+            return Ok(());
+        }
+        let index = self.rng.index(consumer.members.len());
+        let id = consumer.members[index];
+        let is_running = self.sessions.values().any(|session| session.member() == Some(id));
+        if is_running && !(cluster.has_faults && self.rng.one_in(25)) {
+            return Ok(());
+        }
+        let is_alone = consumer.has_shrunk && consumer.members.len() == 1;
+        if !is_alone && self.rng.one_in(2) {
+            consumer.members[index] = MemberId(self.rng.below(u64::MAX));
+        }
+        let member = MemberKey { consumer: key, id: consumer.members[index] };
+        let basin = consumer.basin.clone();
+        self.abandon_sessions(cluster, id, member.id == id);
+        let groups = cluster.routes.data_groups();
+        let session = MemberSession {
+            key: member,
+            session: cluster.now_us,
+            name: "".into(),
+            home: Some(groups[usize::from(member.id.0.to_le_bytes()[0]) % groups.len()]),
+            commit_timeout_s: if !is_alone && member.id.0.is_multiple_of(5) { STALLING_TIMEOUT_S } else { 3_600 },
+        };
+        let spec = SessionSpec { subscriber: number, basin, source: SubscriptionSource::Named(session), is_alone };
+        self.pick_node(cluster).map_or(Ok(()), |node| self.open_session(cluster, node, spec))
+    }
+
+    /// Moves one stream of a group back by a few records.
+    fn seek(&mut self, cluster: &mut Cluster, node: usize, number: u64, consumer: ConsumerKey, group: GroupId) {
+        let subscriber = self.history.subscribers.get_mut(&number).expect("the deletion has not been requested");
+        let is_candidate = |(key, delivered): &(StreamKey, u64)| *delivered > 0 && !subscriber.sharing.is_sought(*key);
+        let candidates: Vec<_> = of_group(&subscriber.delivered, group).filter(is_candidate).collect();
+        if candidates.is_empty() || subscriber.rewound.contains(&group) {
+            return;
+        }
+        let (key, delivered) = self.rng.pick(&candidates);
+        let target = delivered.saturating_sub(self.rng.between(1, 5));
+        subscriber.sharing.on_seek_sent(key, target, delivered);
+        let op = Op::consumer(group, ConsumerAction::Seek(consumer, vec![StreamPosition::new(key.1, target)]));
+        cluster.submit_for(node, Destination::Leader, Caller::Consumer(number, NamedCall::Seek(key)), op);
     }
 
     fn create_consumer(&mut self, cluster: &mut Cluster, number: u64) {
@@ -115,30 +187,34 @@ impl ConsumerWorkload {
     }
 
     /// Commits cursors of one group. During the faults it omits some, and repeats others, also of deleted streams.
-    fn commit(&mut self, cluster: &mut Cluster, number: u64, consumer: ConsumerKey, group: GroupId) {
+    fn commit(&mut self, cluster: &mut Cluster, node: usize, number: u64, consumer: ConsumerKey, group: GroupId) {
         let subscriber = self.history.subscribers.get_mut(&number).expect("the deletion has not been requested");
         let chosen = of_group(&subscriber.delivered, group).filter(|(key, seq_num)| {
             let is_new = subscriber.committed.get(key) < Some(seq_num);
-            if cluster.has_faults { self.rng.percent(if is_new { 70 } else { 10 }) } else { is_new }
+            let is_chosen = if cluster.has_faults { self.rng.percent(if is_new { 70 } else { 10 }) } else { is_new };
+            is_chosen && !subscriber.sharing.is_sought(*key)
         });
-        let cursors: Vec<_> = chosen.take(StreamPosition::PER_COMMIT_MAX).collect();
-        if cursors.is_empty() {
+        let chosen = chosen.map(|((_, stream), seq_num)| StreamPosition::new(stream, seq_num));
+        let positions: Vec<_> =
+            chosen.chain(subscriber.sharing.sought_cursors(group)).take(StreamPosition::PER_COMMIT_MAX).collect();
+        if positions.is_empty() {
             return;
         }
-        cursors.iter().for_each(|(key, seq_num)| raise(&mut subscriber.resume_max, *key, *seq_num));
-        let positions = cursors.iter().map(|&((_, stream), seq_num)| StreamPosition { stream, seq_num }).collect();
+        positions
+            .iter()
+            .for_each(|position| raise(&mut subscriber.resume_max, (group, position.stream), position.seq_num));
+        self.consumers.entry(number).and_modify(|consumer| consumer.commits_count += 1);
         let term = *subscriber.stale_terms.get(&group).unwrap_or(&subscriber.terms[&group]);
         let recovery = cluster.oracle.map.group(group).and_then(|row| row.assignment.recovery);
         let is_stale = recovery.is_some_and(|recovery| recovery.term > term.into());
-        let call = if is_stale { NamedCall::StaleCommit(group) } else { NamedCall::Commit(cursors) };
+        let call = if is_stale { NamedCall::StaleCommit(group) } else { NamedCall::Commit(group, positions.clone()) };
         let op = Op::consumer(group, ConsumerAction::Commit { consumer, positions, term });
-        self.submit(cluster, Caller::Consumer(number, call), op);
+        cluster.submit_for(node, Destination::Leader, Caller::Consumer(number, call), op);
     }
 
     pub(super) fn on_named_reply(
         &mut self,
         cluster: &mut Cluster,
-        node: usize,
         number: u64,
         call: NamedCall,
         reply: Reply,
@@ -156,27 +232,28 @@ impl ConsumerWorkload {
             }
             _ if is_deleting => {}
             (NamedCall::Create, Some(ConsumerOutcome::Created(id) | ConsumerOutcome::Exists(id)), _) => {
-                return self.on_created(cluster, node, number, id);
+                self.on_created(cluster, number, id);
             }
-            (NamedCall::TakeEpoch(known), Some(ConsumerOutcome::Epoch(epoch)), _) if epoch > *known => {
-                return self.on_epoch(cluster, node, number, epoch);
+            (NamedCall::Seek(key), _, Reply::Done) => {
+                self.history.subscribers.entry(number).and_modify(|it| it.sharing.on_seek_acknowledged(*key));
             }
-            (NamedCall::Commit(cursors), _, Reply::Consumer(ConsumerReply::Committed { deleted })) => {
+            (NamedCall::Commit(group, positions), _, Reply::Consumer(ConsumerReply::Committed { deleted, stale })) => {
                 cluster.counts.cursor_commits += 1;
                 cluster.counts.deleted_cursors += deleted.len() as u64;
-                return self.on_committed(number, cursors, deleted);
+                return self.on_committed(number, *group, positions, deleted, stale);
             }
             (NamedCall::StaleCommit(group), _, Reply::Failed(Failure::Rejected(Rejected::Invalid(_)))) => {
                 cluster.counts.stale_commits += 1;
                 self.history.subscribers.entry(number).and_modify(|it| _ = it.stale_terms.remove(group));
             }
-            (NamedCall::Lag(group), _, Reply::Consumer(ConsumerReply::NotInstalled)) if is_rewound(group) => {}
-            (NamedCall::Commit(cursors), _, Reply::Consumer(ConsumerReply::NotInstalled))
-                if is_rewound(&cursors[0].0.0) => {}
-            // Deleted consumers take up room for a while, and a new one has no epochs until it is active.
+            (
+                NamedCall::Lag(group) | NamedCall::Commit(group, _) | NamedCall::Seek((group, _)),
+                _,
+                Reply::Consumer(ConsumerReply::NotInstalled),
+            ) if is_rewound(group) => {}
+            // Deleted consumers take up room for a while.
             (NamedCall::Create, Some(ConsumerOutcome::Refused(_)), _)
-            | (NamedCall::TakeEpoch(0), Some(ConsumerOutcome::NotFound), _)
-            | (NamedCall::Lag(_), _, Reply::Consumer(ConsumerReply::Lag(_))) => {}
+            | (NamedCall::Lag(_), _, Reply::Consumer(ConsumerReply::Description { .. })) => {}
             (NamedCall::Lag(group), ..) => {
                 return Err(violation!("consumer {number} is active, but {group:?} replies {reply:?}"));
             }
@@ -185,75 +262,44 @@ impl ConsumerWorkload {
         Ok(())
     }
 
-    /// Some consumers get a session at once. It meets groups that lack the consumer or are still scanning, as a
-    /// session of a server does after a restore and in a new class shard.
-    fn on_created(
-        &mut self,
-        cluster: &mut Cluster,
-        node: usize,
-        number: u64,
-        id: ConsumerId,
-    ) -> Result<(), ScenarioViolation> {
-        let Some(consumer) = self.consumers.get_mut(&number).filter(|it| it.id.is_none()) else { return Ok(()) };
+    fn on_created(&mut self, cluster: &Cluster, number: u64, id: ConsumerId) {
+        let Some(consumer) = self.consumers.get_mut(&number).filter(|it| it.id.is_none()) else { return };
         consumer.id = Some(id);
+        // The first session of an eager consumer meets groups that lack it or are still scanning, as a session of a
+        // server does after a restore and in a new class shard.
+        consumer.next_request_us = cluster.now_us;
         if !consumer.is_permanent {
             consumer.deleted_at_us = cluster.now_us + self.rng.between(2_000_000, 10_000_000);
         }
-        if self.rng.one_in(3) { Ok(()) } else { self.open_part(cluster, node, number, 0, 0) }
-    }
-
-    fn on_epoch(
-        &mut self,
-        cluster: &mut Cluster,
-        node: usize,
-        number: u64,
-        epoch: u64,
-    ) -> Result<(), ScenarioViolation> {
-        let consumer = self.consumers.get_mut(&number).expect("the consumer exists");
-        let is_first = consumer.last_epoch == 0;
-        consumer.last_epoch = consumer.last_epoch.max(epoch);
-        let subscriber = self.history.subscribers.get_mut(&number).expect("the deletion has not been requested");
-        subscriber.started_us.get_or_insert(cluster.now_us);
-        let taken = (cluster.has_faults && !is_first).then_some(0);
-        let Some(part) = self.find_free_part(number).or(taken) else { return Ok(()) };
-        self.open_part(cluster, node, number, part, epoch)
     }
 
     fn on_committed(
         &mut self,
         number: u64,
-        cursors: &[(StreamKey, u64)],
+        group: GroupId,
+        positions: &[StreamPosition],
         deleted: &[u32],
+        stale: &[u32],
     ) -> Result<(), ScenarioViolation> {
-        for (index, &(key, seq_num)) in (0u32..).zip(cursors) {
+        for (index, position) in (0u32..).zip(positions) {
+            let key = (group, position.stream);
             if deleted.contains(&index) && !self.history.stream(key).may_be_deleted {
                 return Err(violation!("a commit of consumer {number} reports {key:?} as deleted"));
             }
             let subscriber = self.history.subscribers.get_mut(&number).expect("the deletion has not been requested");
-            raise(&mut subscriber.committed, key, seq_num);
+            if stale.contains(&index) && !subscriber.sharing.is_sought(key) {
+                return Err(violation!("a commit of consumer {number} reports a seek of {key:?}"));
+            }
+            raise(&mut subscriber.committed, key, position.seq_num);
         }
         Ok(())
     }
+}
 
-    /// Returns a part of a consumer that has no session.
-    fn find_free_part(&self, number: u64) -> Option<u32> {
-        let is_served = |part: u32| self.sessions.values().any(|it| it.subscriber() == number && it.part() == part);
-        (0..self.consumers[&number].parts_count).find(|part| !is_served(*part))
-    }
-
-    fn open_part(
-        &mut self,
-        cluster: &mut Cluster,
-        node: usize,
-        number: u64,
-        part: u32,
-        epoch: u64,
-    ) -> Result<(), ScenarioViolation> {
-        let consumer = &self.consumers[&number];
-        let source = SubscriptionSource::Named { consumer: consumer.key().expect("the consumer exists"), epoch };
-        let (basin, parts_count) = (consumer.basin.clone(), consumer.parts_count);
-        self.open_session(cluster, node, SessionSpec { subscriber: number, basin, source, part, parts_count })
-    }
+/// Returns true if a running node knows that every group has had the consumer.
+fn is_active_anywhere(cluster: &Cluster, key: ConsumerKey) -> bool {
+    let mut views = cluster.nodes.iter().filter_map(|node| node.process.as_ref()).map(|process| &process.registry);
+    views.any(|view| view.consumer(key).is_some_and(|consumer| consumer.state == ConsumerState::Active))
 }
 
 fn outcome_of(reply: &Reply) -> Option<ConsumerOutcome> {
@@ -270,3 +316,5 @@ fn name_of(number: u64) -> String {
 const TEMPORARY_COUNT: usize = 3;
 const REQUEST_INTERVAL_US: u64 = 100_000;
 const PAUSE_US_MAX: u64 = 12_000_000;
+/// The time before the writer's end at which a process leaves for good. Its member is gone only after that end.
+const LAST_LEAVE_US: u64 = 600_000;

@@ -54,7 +54,7 @@ impl Cluster {
                 return Err(violation!("the read of record {next} of `{}` gets {reply:?}", history.name));
             }
             for batch in batches {
-                next = history.check_records(next, batch, false)?;
+                next = history.check_records(next, &batch.runs, false)?;
             }
         }
         Ok(())

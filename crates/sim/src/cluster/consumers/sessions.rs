@@ -1,11 +1,13 @@
 //! The driver of subscription sessions. Each runs the production [`Subscription`] on the worker of one node.
 
-use engine::event::{ConsumerAction, Op, ReadLimits, ReadReply, ReadStart, Reply, SubscriptionSource};
+use engine::event::{
+    ConsumerAction, ConsumerReply, MemberKey, MemberSession, Op, ReadLimits, ReadReply, ReadStart, Reply,
+};
 use engine::read::view::records_of;
 use engine::subscription::{
-    Event, KnownReplicas, Request, RequestId, Subscription, SubscriptionConfig, SubscriptionEnd, TurnRead,
+    Event, RequestId, Subscription, SubscriptionConfig, SubscriptionEnd, SubscriptionSource, TurnRead,
 };
-use model::consumer::ConsumerStart;
+use model::consumer::{ConsumerStart, MemberId};
 use model::{Failure, GroupId, NamePrefix};
 
 use super::history::{Delivery, key_of};
@@ -19,16 +21,20 @@ pub(super) struct SessionSpec {
     pub(super) subscriber: u64,
     pub(super) basin: Basin,
     pub(super) source: SubscriptionSource,
-    pub(super) part: u32,
-    pub(super) parts_count: u32,
+    /// True if no other member ever shares its streams.
+    pub(super) is_alone: bool,
 }
 
 pub(super) struct Session {
     node: usize,
     incarnation: u32,
     /// `None` for an unnamed subscription.
-    epoch: Option<u64>,
-    part: u32,
+    member: Option<MemberSession>,
+    is_alone: bool,
+    /// True if its client has reconnected, and its node has not noticed. Its events reach nobody.
+    is_abandoned: bool,
+    /// True if its client sends no heartbeats during the faults.
+    is_silent: bool,
     machine: Subscription,
     delivery: Delivery,
     /// The turns that it may hold in each group.
@@ -47,6 +53,7 @@ pub(super) enum SessionCall {
     /// Any other request of the state machine.
     Attach(RequestId),
     Read(Box<ReadCall>),
+    Heartbeat(MemberKey),
 }
 
 #[derive(Debug)]
@@ -62,8 +69,9 @@ impl Session {
         self.delivery.subscriber
     }
 
-    pub(super) const fn part(&self) -> u32 {
-        self.part
+    /// Returns the member whose client reads this session.
+    pub(super) fn member(&self) -> Option<MemberId> {
+        self.delivery.member.filter(|_| !self.is_abandoned)
     }
 
     fn is_alive(&self, cluster: &Cluster) -> bool {
@@ -78,21 +86,27 @@ impl ConsumerWorkload {
         node: usize,
         spec: SessionSpec,
     ) -> Result<(), ScenarioViolation> {
-        let SessionSpec { subscriber, basin, source, part, parts_count } = spec;
-        let groups: Vec<_> = cluster.groups().skip(1).filter(|group| group.0 % parts_count == part).collect();
-        let epoch = if let SubscriptionSource::Named { epoch, .. } = &source { Some(*epoch) } else { None };
+        let SessionSpec { subscriber, basin, source, is_alone } = spec;
+        let groups: Vec<_> = cluster.groups().skip(1).collect();
+        let member = if let SubscriptionSource::Named(member) = &source { Some(member.clone()) } else { None };
+        let mut delivery = Delivery::new(subscriber);
+        delivery.member = member.as_ref().map(|member| member.key.id);
+        delivery.may_stall = member.as_ref().is_some_and(|member| member.commit_timeout_s == STALLING_TIMEOUT_S);
         // The Kafka producers write too much for small reads.
         let records_max = self.rng.pick(&[Some(1), Some(1), Some(4), None]).filter(|_| basin.id == self.basin.id);
-        let (has_peers, first_attachment) = (!cluster.is_standalone, self.rng.below(u64::MAX));
-        let config = SubscriptionConfig { basin_id: basin.id, basin: basin.name, source, has_peers, first_attachment };
+        let first_id = self.rng.below(u64::MAX);
+        let config =
+            SubscriptionConfig { basin_id: basin.id, basin: basin.name, source, includes_commands: true, first_id };
         let turns_max = self.rng.pick(&[1, 1, 3, usize::MAX]);
         let session = Session {
             node,
             incarnation: cluster.nodes[node].incarnation,
-            epoch,
-            part,
+            member,
+            is_alone,
+            is_abandoned: false,
+            is_silent: self.rng.one_in(5),
             machine: Subscription::new(cluster.now_us, config, &groups).with_group_turns_max(turns_max),
-            delivery: Delivery::new(subscriber),
+            delivery,
             turns_max,
             records_max,
             is_slow: self.rng.one_in(3),
@@ -106,9 +120,20 @@ impl ConsumerWorkload {
     pub(super) fn drive_sessions(&mut self, cluster: &mut Cluster) -> Result<(), ScenarioViolation> {
         for number in self.sessions.keys().copied().collect::<Vec<_>>() {
             let session = self.sessions.get_mut(&number).expect("a session closes no other one");
-            if !session.is_alive(cluster) || (cluster.has_faults && self.rng.one_in(TICKS_PER_SESSION)) {
+            let ends = if cluster.has_faults { self.rng.one_in(TICKS_PER_SESSION) } else { session.is_abandoned };
+            if ends || !session.is_alive(cluster) {
                 self.close_session(cluster, number);
                 continue;
+            }
+            if let Some(member) = &session.member
+                && self.rng.one_in(TICKS_PER_HEARTBEAT)
+                && !(session.is_abandoned || (session.is_silent && cluster.has_faults))
+            {
+                let cursors_hash = self.consumers.get(&session.subscriber()).map(|consumer| consumer.commits_count);
+                let heartbeat = ConsumerAction::Heartbeat { member: member.key, cursors_hash };
+                let caller = Caller::Session(number, SessionCall::Heartbeat(member.key));
+                let home = member.home.expect("a named member has a home");
+                cluster.submit_for(session.node, Destination::Leader, caller, Op::consumer(home, heartbeat));
             }
             let released = if self.rng.one_in(4) { std::mem::take(&mut session.held) } else { Vec::new() };
             for (turn, reply) in released {
@@ -116,45 +141,56 @@ impl ConsumerWorkload {
             }
             self.advance_session(cluster, number)?;
         }
-        let unnamed_count = self.sessions.values().filter(|session| session.epoch.is_none()).count();
+        let unnamed_count = self.sessions.values().filter(|session| session.member.is_none()).count();
         let is_due = unnamed_count < UNNAMED_COUNT && cluster.now_us < self.writes_until_us && self.rng.one_in(20);
         let Some(node) = self.pick_node(cluster).filter(|_| is_due) else { return Ok(()) };
         let (subscriber, prefix, basin) = (self.next_number(), self.rng.pick(&PREFIXES), self.basin.clone());
         self.history.add_subscriber(subscriber, prefix, ConsumerStart::Now, false);
         let prefix = NamePrefix::of_stream(prefix).expect("valid");
-        let source = SubscriptionSource::Unnamed { basin: basin.id, prefix, start: ConsumerStart::Now };
-        self.open_session(cluster, node, SessionSpec { subscriber, basin, source, part: 0, parts_count: 1 })
+        let source = SubscriptionSource::Unnamed(prefix);
+        self.open_session(cluster, node, SessionSpec { subscriber, basin, source, is_alone: true })
+    }
+
+    /// Ends the sessions of a member for its client. If `may_linger`, their nodes sometimes do not notice that.
+    pub(super) fn abandon_sessions(&mut self, cluster: &mut Cluster, member: MemberId, may_linger: bool) {
+        if may_linger && self.rng.one_in(2) {
+            let sessions = self.sessions.values_mut().filter(|session| session.member() == Some(member));
+            sessions.for_each(|session| session.is_abandoned = true);
+        } else {
+            self.close_sessions(cluster, |session| session.member() == Some(member));
+        }
     }
 
     /// Sends the requests and reads that are due, and closes the session if it has ended.
     fn advance_session(&mut self, cluster: &mut Cluster, number: u64) -> Result<(), ScenarioViolation> {
         let Some(session) = self.sessions.get_mut(&number).filter(|it| it.is_alive(cluster)) else { return Ok(()) };
         let (node, now_us) = (session.node, cluster.now_us);
-        while let Some(request) = session.machine.next_request(now_us, |group| known_replicas(cluster, node, group)) {
-            if let Some(group) = attached_by(&request.op).filter(|_| session.epoch.is_some()) {
-                self.history.on_attach(&mut session.delivery, group);
+        while let Some(request) = session.machine.next_request(now_us) {
+            match attached_by(&request.op) {
+                Some(group) if session.member.is_some() => self.history.on_attach(&mut session.delivery, group),
+                Some(_) => cluster.counts.unnamed_reattachments += u64::from(session.machine.has_started()),
+                None => {}
             }
             let call =
                 if request.op.is_follow() { SessionCall::Poll(request.id) } else { SessionCall::Attach(request.id) };
-            cluster.submit_for(node, destination_of(&request), Caller::Session(number, call), request.op);
+            cluster.submit_for(node, Destination::Leader, Caller::Session(number, call), request.op);
         }
         if let Some(end) = session.machine.end().cloned() {
             return self.on_end(cluster, number, &end);
         }
-        if session.epoch.is_none() && session.machine.has_started() {
+        if session.member.is_none() && session.machine.has_started() {
             let subscriber = self.history.subscribers.get_mut(&session.subscriber());
             subscriber.expect("it lasts as long as its session").started_us.get_or_insert(now_us);
         }
         while let Some(turn) = session.machine.next_read() {
             cluster.counts.turns += 1;
-            if session.turns_max == 1 {
+            if session.turns_max == 1 && session.is_alone && !session.is_abandoned {
                 self.history.check_fairness(&mut session.delivery, &turn)?;
             }
             let count = session.records_max.filter(|_| now_us < self.writes_until_us);
             let limits =
                 ReadLimits { count, batches: 1 + self.rng.index(4), keeps_fetched: true, ..ReadLimits::default() };
-            let replicas = known_replicas(cluster, node, turn.target.group);
-            let is_local = replicas.has_local && replicas.leader.is_some_and(|leader| leader != replicas.me);
+            let is_local = is_followed_on(cluster, node, turn.target.group);
             send_read(cluster, node, number, ReadCall { turn, limits, is_local });
         }
         Ok(())
@@ -163,14 +199,14 @@ impl ConsumerWorkload {
     fn on_end(&mut self, cluster: &mut Cluster, number: u64, end: &SubscriptionEnd) -> Result<(), ScenarioViolation> {
         let session = &self.sessions[&number];
         let subscriber = session.subscriber();
-        let last_epoch = self.consumers.get(&subscriber).map(|consumer| consumer.last_epoch);
-        match (end, session.epoch) {
-            (SubscriptionEnd::Superseded, Some(epoch)) if Some(epoch) < last_epoch => cluster.counts.superseded += 1,
-            (SubscriptionEnd::Lost, None) => cluster.counts.subscriptions_lost += 1,
-            (SubscriptionEnd::Failed(Failure::Unavailable(_)), None) => {}
-            (_, epoch) => {
-                return Err(violation!("a session of subscriber {subscriber}, epoch {epoch:?}, ends: {end:?}"));
-            }
+        match (end, &session.member) {
+            (SubscriptionEnd::Expired(_), Some(_)) => cluster.counts.expired_sessions += 1,
+            // The temporary consumers of sessions that have crashed take up room for a while.
+            (
+                SubscriptionEnd::Lost | SubscriptionEnd::AtLimit | SubscriptionEnd::Failed(Failure::Unavailable(_)),
+                None,
+            ) => {}
+            (_, member) => return Err(violation!("a session of subscriber {subscriber}, {member:?}, ends: {end:?}")),
         }
         self.close_session(cluster, number);
         Ok(())
@@ -188,6 +224,14 @@ impl ConsumerWorkload {
             (SessionCall::Poll(id) | SessionCall::Attach(id), reply) => {
                 session.machine.on_reply(cluster.now_us, id, reply);
             }
+            (SessionCall::Heartbeat(member), Reply::Consumer(ConsumerReply::ProgressDue)) => {
+                for group in cluster.routes.data_groups().to_vec() {
+                    let token = cluster.next_token(session.node);
+                    let progress = Op::consumer(group, ConsumerAction::Progress(member));
+                    cluster.submit_to(session.node, Destination::Leader, token, progress);
+                }
+            }
+            (SessionCall::Heartbeat(_), _) => {}
             (SessionCall::Read(call), Reply::Read(reply)) => {
                 let ReadCall { turn, limits, .. } = *call;
                 let reply = records_of(reply, ReadStart::SeqNum(turn.seq_num), limits);
@@ -218,11 +262,14 @@ impl ConsumerWorkload {
     ) -> Result<(), ScenarioViolation> {
         let session = self.sessions.get_mut(&number).expect("the session is open");
         let events = session.machine.on_read(cluster.now_us, turn, reply);
+        if session.is_abandoned {
+            return Ok(());
+        }
         for event in &events {
             cluster.counts.trim_events += u64::from(matches!(event, Event::Trimmed(_)));
-            cluster.counts.empty_events += u64::from(matches!(event, Event::Batch { batch: None, .. }));
+            cluster.counts.empty_events += u64::from(matches!(event, Event::Batch(batch) if batch.runs.is_empty()));
         }
-        self.history.on_events(&mut session.delivery, turn, &events)
+        self.history.on_events(cluster, &mut session.delivery, turn, &events)
     }
 
     /// A session gives up on a stream whose read is rejected, so a rejection needs a cause.
@@ -256,7 +303,7 @@ impl ConsumerWorkload {
     /// Cancels the requests of a session that may wait indefinitely, and usually releases its attachments.
     fn close_session(&mut self, cluster: &mut Cluster, number: u64) {
         let session = self.sessions.remove(&number).expect("the session is open");
-        if session.epoch.is_none() {
+        if session.member.is_none() {
             self.history.subscribers.remove(&session.subscriber());
         }
         if !session.is_alive(cluster) {
@@ -266,14 +313,14 @@ impl ConsumerWorkload {
             let PendingClusterRequest::Consumer(ConsumerCall(Caller::Session(owner, call))) = request else {
                 return false;
             };
-            *owner == number && !matches!(call, SessionCall::Attach(_))
+            *owner == number && matches!(call, SessionCall::Poll(_) | SessionCall::Read(_))
         };
         for (token, _) in cluster.pending.extract_if(.., may_wait).collect::<Vec<_>>() {
             cluster.submit_and_forget(session.node, Op::CancelFollow(token));
         }
         for request in session.machine.detach_requests().filter(|_| !self.rng.one_in(4)) {
             let token = cluster.next_token(session.node);
-            cluster.submit_to(session.node, destination_of(&request), token, request.op);
+            cluster.submit_to(session.node, Destination::Leader, token, request.op);
         }
     }
 }
@@ -285,14 +332,10 @@ fn send_read(cluster: &mut Cluster, node: usize, session: u64, call: ReadCall) {
     cluster.submit_for(node, destination, Caller::Session(session, SessionCall::Read(Box::new(call))), op);
 }
 
-fn known_replicas(cluster: &Cluster, node: usize, group: GroupId) -> KnownReplicas {
+/// Returns true if a node has a replica of a group, and knows that another node leads it.
+fn is_followed_on(cluster: &Cluster, node: usize, group: GroupId) -> bool {
     let leaders = &cluster.nodes[node].process.as_ref().expect("the node runs").worker.routing.leaders;
-    let has_local = leaders.shard_of(group).is_some();
-    KnownReplicas { me: leaders.local_id(), has_local, leader: leaders.leader_of(group) }
-}
-
-fn destination_of(request: &Request) -> Destination {
-    request.node.map_or(Destination::Leader, Destination::Node)
+    leaders.shard_of(group).is_some() && leaders.remote_leader(group).is_some()
 }
 
 /// Returns the group to which `op` attaches a session, if it does.
@@ -304,3 +347,6 @@ fn attached_by(op: &Op) -> Option<GroupId> {
 const UNNAMED_COUNT: usize = 3;
 /// The mean number of ticks after which a client closes its session during the faults.
 const TICKS_PER_SESSION: u64 = 1_500;
+const TICKS_PER_HEARTBEAT: u64 = 100;
+/// The commit timeout of the members that stall when their consumer pauses.
+pub(super) const STALLING_TIMEOUT_S: u32 = 2;
