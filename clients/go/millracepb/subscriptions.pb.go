@@ -21,7 +21,7 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Where a new consumer starts in existing streams.
+// Where a consumer starts or continues in existing streams.
 type ConsumerStart int32
 
 const (
@@ -86,12 +86,18 @@ type SubscribeRequest struct {
 	//	*SubscribeRequest_Prefix
 	//	*SubscribeRequest_Consumer
 	Source isSubscribeRequest_Source `protobuf_oneof:"source"`
-	// The part that this session receives, from 0 to `parts` - 1.
-	Part uint32 `protobuf:"varint,4,opt,name=part,proto3" json:"part,omitempty"`
-	// The number of processes that share the streams; 0 means 1. Each stream belongs to exactly one part.
-	Parts         uint32 `protobuf:"varint,5,opt,name=parts,proto3" json:"parts,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// For a consumer: the ID from the first heartbeat of the member's previous session, or empty for a new member. The
+	// call fails with `member_not_found` if the ID was issued for another consumer or principal.
+	MemberId string `protobuf:"bytes,6,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`
+	// For a consumer: a name of at most 128 bytes by which operators recognize the member, such as its host name.
+	MemberName string `protobuf:"bytes,7,opt,name=member_name,json=memberName,proto3" json:"member_name,omitempty"`
+	// For a consumer: the time for which the member may have records without committing any. Its streams then go to the
+	// other members. At most 86,400; 0 means 300.
+	CommitTimeoutSecs uint32 `protobuf:"varint,8,opt,name=commit_timeout_secs,json=commitTimeoutSecs,proto3" json:"commit_timeout_secs,omitempty"`
+	// If true, batches include command records, such as fences and trims.
+	IncludeCommands bool `protobuf:"varint,9,opt,name=include_commands,json=includeCommands,proto3" json:"include_commands,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *SubscribeRequest) Reset() {
@@ -156,18 +162,32 @@ func (x *SubscribeRequest) GetConsumer() string {
 	return ""
 }
 
-func (x *SubscribeRequest) GetPart() uint32 {
+func (x *SubscribeRequest) GetMemberId() string {
 	if x != nil {
-		return x.Part
+		return x.MemberId
+	}
+	return ""
+}
+
+func (x *SubscribeRequest) GetMemberName() string {
+	if x != nil {
+		return x.MemberName
+	}
+	return ""
+}
+
+func (x *SubscribeRequest) GetCommitTimeoutSecs() uint32 {
+	if x != nil {
+		return x.CommitTimeoutSecs
 	}
 	return 0
 }
 
-func (x *SubscribeRequest) GetParts() uint32 {
+func (x *SubscribeRequest) GetIncludeCommands() bool {
 	if x != nil {
-		return x.Parts
+		return x.IncludeCommands
 	}
-	return 0
+	return false
 }
 
 type isSubscribeRequest_Source interface {
@@ -205,9 +225,13 @@ type SubscribeResponse struct {
 	//	*SubscribeResponse_Trimmed
 	//	*SubscribeResponse_Error
 	//	*SubscribeResponse_Heartbeat
-	Event         isSubscribeResponse_Event `protobuf_oneof:"event"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Event isSubscribeResponse_Event `protobuf_oneof:"event"`
+	// For a batch or a trimmed range: the sequence number at which the stream's next event starts.
+	EndSeqNum uint64 `protobuf:"varint,8,opt,name=end_seq_num,json=endSeqNum,proto3" json:"end_seq_num,omitempty"`
+	// For a batch: the number of command records that were left out.
+	OmittedCommands uint32 `protobuf:"varint,9,opt,name=omitted_commands,json=omittedCommands,proto3" json:"omitted_commands,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *SubscribeResponse) Reset() {
@@ -304,12 +328,26 @@ func (x *SubscribeResponse) GetHeartbeat() *Heartbeat {
 	return nil
 }
 
+func (x *SubscribeResponse) GetEndSeqNum() uint64 {
+	if x != nil {
+		return x.EndSeqNum
+	}
+	return 0
+}
+
+func (x *SubscribeResponse) GetOmittedCommands() uint32 {
+	if x != nil {
+		return x.OmittedCommands
+	}
+	return 0
+}
+
 type isSubscribeResponse_Event interface {
 	isSubscribeResponse_Event()
 }
 
 type SubscribeResponse_Batch struct {
-	// The next records of the stream. There are none if the skipped sequence numbers had no records.
+	// The next records of the stream. There are none if the skipped sequence numbers had only commands or markers.
 	Batch *ReadResponse `protobuf:"bytes,4,opt,name=batch,proto3,oneof"`
 }
 
@@ -448,7 +486,9 @@ func (x *StreamError) GetMessage() string {
 
 // A sign that a subscription is alive.
 type Heartbeat struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// In the first heartbeat of a consumer's session: the member's ID, for its commits and its next session.
+	MemberId      string `protobuf:"bytes,1,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -483,6 +523,13 @@ func (*Heartbeat) Descriptor() ([]byte, []int) {
 	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{4}
 }
 
+func (x *Heartbeat) GetMemberId() string {
+	if x != nil {
+		return x.MemberId
+	}
+	return ""
+}
+
 // The request of Commit.
 type CommitRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -491,7 +538,9 @@ type CommitRequest struct {
 	// The name of the consumer.
 	Consumer string `protobuf:"bytes,2,opt,name=consumer,proto3" json:"consumer,omitempty"`
 	// At most 1,000 cursors, from any session of the consumer. A cursor never moves a position backwards.
-	Cursors       [][]byte `protobuf:"bytes,3,rep,name=cursors,proto3" json:"cursors,omitempty"`
+	Cursors [][]byte `protobuf:"bytes,3,rep,name=cursors,proto3" json:"cursors,omitempty"`
+	// The ID of the member that commits. It may be empty if the consumer has no other member.
+	MemberId      string `protobuf:"bytes,4,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -547,11 +596,20 @@ func (x *CommitRequest) GetCursors() [][]byte {
 	return nil
 }
 
+func (x *CommitRequest) GetMemberId() string {
+	if x != nil {
+		return x.MemberId
+	}
+	return ""
+}
+
 // The response of Commit.
 type CommitResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The indexes in `cursors` of those whose stream has been deleted. They changed nothing; the others are committed.
-	Deleted       []uint32 `protobuf:"varint,1,rep,packed,name=deleted,proto3" json:"deleted,omitempty"`
+	// The indexes in `cursors` of those whose stream has been deleted. They changed nothing.
+	Deleted []uint32 `protobuf:"varint,1,rep,packed,name=deleted,proto3" json:"deleted,omitempty"`
+	// The indexes of those from before a seek of their stream. They changed nothing.
+	Stale         []uint32 `protobuf:"varint,2,rep,packed,name=stale,proto3" json:"stale,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -593,6 +651,13 @@ func (x *CommitResponse) GetDeleted() []uint32 {
 	return nil
 }
 
+func (x *CommitResponse) GetStale() []uint32 {
+	if x != nil {
+		return x.Stale
+	}
+	return nil
+}
+
 // A named consumer.
 type Consumer struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -605,7 +670,9 @@ type Consumer struct {
 	// The time of its creation, in milliseconds since the Unix epoch.
 	CreatedAt uint64 `protobuf:"varint,4,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
 	// Its lag.
-	Lag           *ConsumerLag `protobuf:"bytes,5,opt,name=lag,proto3" json:"lag,omitempty"`
+	Lag *ConsumerLag `protobuf:"bytes,5,opt,name=lag,proto3" json:"lag,omitempty"`
+	// Its members, ordered by ID. Only GetConsumer returns them.
+	Members       []*ConsumerMember `protobuf:"bytes,6,rep,name=members,proto3" json:"members,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -675,6 +742,86 @@ func (x *Consumer) GetLag() *ConsumerLag {
 	return nil
 }
 
+func (x *Consumer) GetMembers() []*ConsumerMember {
+	if x != nil {
+		return x.Members
+	}
+	return nil
+}
+
+// A session of a consumer, with the sessions that it has replaced.
+type ConsumerMember struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The first 16 characters of its `member_id`.
+	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The name that it has given itself, if any.
+	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	// The number of streams of which it has received records that are not committed.
+	UncommittedStreams uint64 `protobuf:"varint,3,opt,name=uncommitted_streams,json=uncommittedStreams,proto3" json:"uncommitted_streams,omitempty"`
+	// True if it has lost streams, because it committed nothing within its commit timeout.
+	Stalled       bool `protobuf:"varint,4,opt,name=stalled,proto3" json:"stalled,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ConsumerMember) Reset() {
+	*x = ConsumerMember{}
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ConsumerMember) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ConsumerMember) ProtoMessage() {}
+
+func (x *ConsumerMember) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ConsumerMember.ProtoReflect.Descriptor instead.
+func (*ConsumerMember) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *ConsumerMember) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *ConsumerMember) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ConsumerMember) GetUncommittedStreams() uint64 {
+	if x != nil {
+		return x.UncommittedStreams
+	}
+	return 0
+}
+
+func (x *ConsumerMember) GetStalled() bool {
+	if x != nil {
+		return x.Stalled
+	}
+	return false
+}
+
 // The work that a consumer has not committed.
 type ConsumerLag struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -682,19 +829,21 @@ type ConsumerLag struct {
 	StreamsBehind uint64 `protobuf:"varint,1,opt,name=streams_behind,json=streamsBehind,proto3" json:"streams_behind,omitempty"`
 	// The number of sequence numbers between the committed positions and the tails.
 	RecordsBehind uint64 `protobuf:"varint,2,opt,name=records_behind,json=recordsBehind,proto3" json:"records_behind,omitempty"`
-	// The number of replication groups over which the streams are spread. It is the highest useful number of parts.
-	Groups uint32 `protobuf:"varint,3,opt,name=groups,proto3" json:"groups,omitempty"`
-	// The number of groups from which no session receives records.
-	UnattachedGroups uint32 `protobuf:"varint,4,opt,name=unattached_groups,json=unattachedGroups,proto3" json:"unattached_groups,omitempty"`
-	// The number of groups that did not respond. The other numbers do not include them.
-	UnavailableGroups uint32 `protobuf:"varint,5,opt,name=unavailable_groups,json=unavailableGroups,proto3" json:"unavailable_groups,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// The age of the oldest uncommitted record in seconds, or 0 if there is none. It can be too high, but not too low.
+	OldestAgeSecs uint32 `protobuf:"varint,6,opt,name=oldest_age_secs,json=oldestAgeSecs,proto3" json:"oldest_age_secs,omitempty"`
+	// The number of uncommitted records that were deleted with their streams, since the consumer was created.
+	DeletedRecords uint64 `protobuf:"varint,7,opt,name=deleted_records,json=deletedRecords,proto3" json:"deleted_records,omitempty"`
+	// The number of members.
+	MemberCount uint32 `protobuf:"varint,8,opt,name=member_count,json=memberCount,proto3" json:"member_count,omitempty"`
+	// True if some streams are unavailable. The other fields do not include them.
+	Partial       bool `protobuf:"varint,9,opt,name=partial,proto3" json:"partial,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ConsumerLag) Reset() {
 	*x = ConsumerLag{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[8]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -706,7 +855,7 @@ func (x *ConsumerLag) String() string {
 func (*ConsumerLag) ProtoMessage() {}
 
 func (x *ConsumerLag) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[8]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -719,7 +868,7 @@ func (x *ConsumerLag) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumerLag.ProtoReflect.Descriptor instead.
 func (*ConsumerLag) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{8}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ConsumerLag) GetStreamsBehind() uint64 {
@@ -736,25 +885,32 @@ func (x *ConsumerLag) GetRecordsBehind() uint64 {
 	return 0
 }
 
-func (x *ConsumerLag) GetGroups() uint32 {
+func (x *ConsumerLag) GetOldestAgeSecs() uint32 {
 	if x != nil {
-		return x.Groups
+		return x.OldestAgeSecs
 	}
 	return 0
 }
 
-func (x *ConsumerLag) GetUnattachedGroups() uint32 {
+func (x *ConsumerLag) GetDeletedRecords() uint64 {
 	if x != nil {
-		return x.UnattachedGroups
+		return x.DeletedRecords
 	}
 	return 0
 }
 
-func (x *ConsumerLag) GetUnavailableGroups() uint32 {
+func (x *ConsumerLag) GetMemberCount() uint32 {
 	if x != nil {
-		return x.UnavailableGroups
+		return x.MemberCount
 	}
 	return 0
+}
+
+func (x *ConsumerLag) GetPartial() bool {
+	if x != nil {
+		return x.Partial
+	}
+	return false
 }
 
 // The request of CreateConsumer.
@@ -764,7 +920,7 @@ type CreateConsumerRequest struct {
 	Basin string `protobuf:"bytes,1,opt,name=basin,proto3" json:"basin,omitempty"`
 	// The name of the consumer.
 	Consumer string `protobuf:"bytes,2,opt,name=consumer,proto3" json:"consumer,omitempty"`
-	// The prefix of the names of its streams. An empty prefix matches all streams. At most eight consumers may match one
+	// The prefix of the names of its streams. An empty prefix matches all streams. At most 64 consumers may match one
 	// stream name.
 	Prefix string `protobuf:"bytes,3,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// Where it starts in existing streams.
@@ -775,7 +931,7 @@ type CreateConsumerRequest struct {
 
 func (x *CreateConsumerRequest) Reset() {
 	*x = CreateConsumerRequest{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[9]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -787,7 +943,7 @@ func (x *CreateConsumerRequest) String() string {
 func (*CreateConsumerRequest) ProtoMessage() {}
 
 func (x *CreateConsumerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[9]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -800,7 +956,7 @@ func (x *CreateConsumerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateConsumerRequest.ProtoReflect.Descriptor instead.
 func (*CreateConsumerRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{9}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *CreateConsumerRequest) GetBasin() string {
@@ -842,7 +998,7 @@ type CreateConsumerResponse struct {
 
 func (x *CreateConsumerResponse) Reset() {
 	*x = CreateConsumerResponse{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[10]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -854,7 +1010,7 @@ func (x *CreateConsumerResponse) String() string {
 func (*CreateConsumerResponse) ProtoMessage() {}
 
 func (x *CreateConsumerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[10]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -867,7 +1023,7 @@ func (x *CreateConsumerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateConsumerResponse.ProtoReflect.Descriptor instead.
 func (*CreateConsumerResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{10}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *CreateConsumerResponse) GetConsumer() *Consumer {
@@ -890,7 +1046,7 @@ type GetConsumerRequest struct {
 
 func (x *GetConsumerRequest) Reset() {
 	*x = GetConsumerRequest{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[11]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -902,7 +1058,7 @@ func (x *GetConsumerRequest) String() string {
 func (*GetConsumerRequest) ProtoMessage() {}
 
 func (x *GetConsumerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[11]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -915,7 +1071,7 @@ func (x *GetConsumerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetConsumerRequest.ProtoReflect.Descriptor instead.
 func (*GetConsumerRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *GetConsumerRequest) GetBasin() string {
@@ -943,7 +1099,7 @@ type GetConsumerResponse struct {
 
 func (x *GetConsumerResponse) Reset() {
 	*x = GetConsumerResponse{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[12]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -955,7 +1111,7 @@ func (x *GetConsumerResponse) String() string {
 func (*GetConsumerResponse) ProtoMessage() {}
 
 func (x *GetConsumerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[12]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -968,7 +1124,7 @@ func (x *GetConsumerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetConsumerResponse.ProtoReflect.Descriptor instead.
 func (*GetConsumerResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *GetConsumerResponse) GetConsumer() *Consumer {
@@ -995,7 +1151,7 @@ type ListConsumersRequest struct {
 
 func (x *ListConsumersRequest) Reset() {
 	*x = ListConsumersRequest{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[13]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1007,7 +1163,7 @@ func (x *ListConsumersRequest) String() string {
 func (*ListConsumersRequest) ProtoMessage() {}
 
 func (x *ListConsumersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[13]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1020,7 +1176,7 @@ func (x *ListConsumersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListConsumersRequest.ProtoReflect.Descriptor instead.
 func (*ListConsumersRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ListConsumersRequest) GetBasin() string {
@@ -1064,7 +1220,7 @@ type ListConsumersResponse struct {
 
 func (x *ListConsumersResponse) Reset() {
 	*x = ListConsumersResponse{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[14]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1076,7 +1232,7 @@ func (x *ListConsumersResponse) String() string {
 func (*ListConsumersResponse) ProtoMessage() {}
 
 func (x *ListConsumersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[14]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1089,7 +1245,7 @@ func (x *ListConsumersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListConsumersResponse.ProtoReflect.Descriptor instead.
 func (*ListConsumersResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ListConsumersResponse) GetConsumers() []*Consumer {
@@ -1119,7 +1275,7 @@ type DeleteConsumerRequest struct {
 
 func (x *DeleteConsumerRequest) Reset() {
 	*x = DeleteConsumerRequest{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[15]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1131,7 +1287,7 @@ func (x *DeleteConsumerRequest) String() string {
 func (*DeleteConsumerRequest) ProtoMessage() {}
 
 func (x *DeleteConsumerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[15]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1144,7 +1300,7 @@ func (x *DeleteConsumerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteConsumerRequest.ProtoReflect.Descriptor instead.
 func (*DeleteConsumerRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DeleteConsumerRequest) GetBasin() string {
@@ -1170,7 +1326,7 @@ type DeleteConsumerResponse struct {
 
 func (x *DeleteConsumerResponse) Reset() {
 	*x = DeleteConsumerResponse{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[16]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1182,7 +1338,7 @@ func (x *DeleteConsumerResponse) String() string {
 func (*DeleteConsumerResponse) ProtoMessage() {}
 
 func (x *DeleteConsumerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[16]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1195,21 +1351,386 @@ func (x *DeleteConsumerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteConsumerResponse.ProtoReflect.Descriptor instead.
 func (*DeleteConsumerResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{16}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{17}
+}
+
+// The request of ListConsumerStreams.
+type ListConsumerStreamsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the basin.
+	Basin string `protobuf:"bytes,1,opt,name=basin,proto3" json:"basin,omitempty"`
+	// The name of the consumer.
+	Consumer string `protobuf:"bytes,2,opt,name=consumer,proto3" json:"consumer,omitempty"`
+	// The maximum number of streams, at most 1,000; 0 means 100.
+	Limit         uint32 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListConsumerStreamsRequest) Reset() {
+	*x = ListConsumerStreamsRequest{}
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListConsumerStreamsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListConsumerStreamsRequest) ProtoMessage() {}
+
+func (x *ListConsumerStreamsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListConsumerStreamsRequest.ProtoReflect.Descriptor instead.
+func (*ListConsumerStreamsRequest) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *ListConsumerStreamsRequest) GetBasin() string {
+	if x != nil {
+		return x.Basin
+	}
+	return ""
+}
+
+func (x *ListConsumerStreamsRequest) GetConsumer() string {
+	if x != nil {
+		return x.Consumer
+	}
+	return ""
+}
+
+func (x *ListConsumerStreamsRequest) GetLimit() uint32 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+// The response of ListConsumerStreams.
+type ListConsumerStreamsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The streams with the most uncommitted records, in descending order.
+	Streams []*ConsumerStream `protobuf:"bytes,1,rep,name=streams,proto3" json:"streams,omitempty"`
+	// True if some streams are unavailable, and were not considered.
+	Partial       bool `protobuf:"varint,2,opt,name=partial,proto3" json:"partial,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListConsumerStreamsResponse) Reset() {
+	*x = ListConsumerStreamsResponse{}
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListConsumerStreamsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListConsumerStreamsResponse) ProtoMessage() {}
+
+func (x *ListConsumerStreamsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListConsumerStreamsResponse.ProtoReflect.Descriptor instead.
+func (*ListConsumerStreamsResponse) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *ListConsumerStreamsResponse) GetStreams() []*ConsumerStream {
+	if x != nil {
+		return x.Streams
+	}
+	return nil
+}
+
+func (x *ListConsumerStreamsResponse) GetPartial() bool {
+	if x != nil {
+		return x.Partial
+	}
+	return false
+}
+
+// A stream on which a consumer is behind.
+type ConsumerStream struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the stream.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The first sequence number that the consumer has not committed. Read from it to see the pending records.
+	Position uint64 `protobuf:"varint,2,opt,name=position,proto3" json:"position,omitempty"`
+	// The number of sequence numbers between the position and the tail.
+	RecordsBehind uint64 `protobuf:"varint,3,opt,name=records_behind,json=recordsBehind,proto3" json:"records_behind,omitempty"`
+	// The age of the record at the position in seconds. It can be too high, but not too low.
+	AgeSecs uint32 `protobuf:"varint,4,opt,name=age_secs,json=ageSecs,proto3" json:"age_secs,omitempty"`
+	// The `id` of the member that has the stream, or empty if the consumer has no members.
+	Member        string `protobuf:"bytes,5,opt,name=member,proto3" json:"member,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ConsumerStream) Reset() {
+	*x = ConsumerStream{}
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ConsumerStream) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ConsumerStream) ProtoMessage() {}
+
+func (x *ConsumerStream) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ConsumerStream.ProtoReflect.Descriptor instead.
+func (*ConsumerStream) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *ConsumerStream) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ConsumerStream) GetPosition() uint64 {
+	if x != nil {
+		return x.Position
+	}
+	return 0
+}
+
+func (x *ConsumerStream) GetRecordsBehind() uint64 {
+	if x != nil {
+		return x.RecordsBehind
+	}
+	return 0
+}
+
+func (x *ConsumerStream) GetAgeSecs() uint32 {
+	if x != nil {
+		return x.AgeSecs
+	}
+	return 0
+}
+
+func (x *ConsumerStream) GetMember() string {
+	if x != nil {
+		return x.Member
+	}
+	return ""
+}
+
+// The request of SeekConsumer.
+type SeekConsumerRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the basin.
+	Basin string `protobuf:"bytes,1,opt,name=basin,proto3" json:"basin,omitempty"`
+	// The name of the consumer.
+	Consumer string `protobuf:"bytes,2,opt,name=consumer,proto3" json:"consumer,omitempty"`
+	// The name of the stream to move. If it is absent, all streams of the consumer move.
+	Stream *string `protobuf:"bytes,3,opt,name=stream,proto3,oneof" json:"stream,omitempty"`
+	// The new position. It is required.
+	//
+	// Types that are valid to be assigned to Target:
+	//
+	//	*SeekConsumerRequest_To
+	//	*SeekConsumerRequest_Timestamp
+	Target        isSeekConsumerRequest_Target `protobuf_oneof:"target"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SeekConsumerRequest) Reset() {
+	*x = SeekConsumerRequest{}
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SeekConsumerRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SeekConsumerRequest) ProtoMessage() {}
+
+func (x *SeekConsumerRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SeekConsumerRequest.ProtoReflect.Descriptor instead.
+func (*SeekConsumerRequest) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *SeekConsumerRequest) GetBasin() string {
+	if x != nil {
+		return x.Basin
+	}
+	return ""
+}
+
+func (x *SeekConsumerRequest) GetConsumer() string {
+	if x != nil {
+		return x.Consumer
+	}
+	return ""
+}
+
+func (x *SeekConsumerRequest) GetStream() string {
+	if x != nil && x.Stream != nil {
+		return *x.Stream
+	}
+	return ""
+}
+
+func (x *SeekConsumerRequest) GetTarget() isSeekConsumerRequest_Target {
+	if x != nil {
+		return x.Target
+	}
+	return nil
+}
+
+func (x *SeekConsumerRequest) GetTo() ConsumerStart {
+	if x != nil {
+		if x, ok := x.Target.(*SeekConsumerRequest_To); ok {
+			return x.To
+		}
+	}
+	return ConsumerStart_CONSUMER_START_UNSPECIFIED
+}
+
+func (x *SeekConsumerRequest) GetTimestamp() uint64 {
+	if x != nil {
+		if x, ok := x.Target.(*SeekConsumerRequest_Timestamp); ok {
+			return x.Timestamp
+		}
+	}
+	return 0
+}
+
+type isSeekConsumerRequest_Target interface {
+	isSeekConsumerRequest_Target()
+}
+
+type SeekConsumerRequest_To struct {
+	// The first retained record, or the tail.
+	To ConsumerStart `protobuf:"varint,4,opt,name=to,proto3,enum=millrace.v1.ConsumerStart,oneof"`
+}
+
+type SeekConsumerRequest_Timestamp struct {
+	// The first record with at least this timestamp, or the tail if there is none. Timestamps are usually in
+	// milliseconds since the Unix epoch.
+	Timestamp uint64 `protobuf:"varint,5,opt,name=timestamp,proto3,oneof"`
+}
+
+func (*SeekConsumerRequest_To) isSeekConsumerRequest_Target() {}
+
+func (*SeekConsumerRequest_Timestamp) isSeekConsumerRequest_Target() {}
+
+// The response of SeekConsumer.
+type SeekConsumerResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of streams whose positions were set. Those that were at their tail and stay there do not count.
+	StreamCount   uint64 `protobuf:"varint,1,opt,name=stream_count,json=streamCount,proto3" json:"stream_count,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SeekConsumerResponse) Reset() {
+	*x = SeekConsumerResponse{}
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SeekConsumerResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SeekConsumerResponse) ProtoMessage() {}
+
+func (x *SeekConsumerResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SeekConsumerResponse.ProtoReflect.Descriptor instead.
+func (*SeekConsumerResponse) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *SeekConsumerResponse) GetStreamCount() uint64 {
+	if x != nil {
+		return x.StreamCount
+	}
+	return 0
 }
 
 var File_millrace_v1_subscriptions_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_subscriptions_proto_rawDesc = "" +
 	"\n" +
-	"\x1fmillrace/v1/subscriptions.proto\x12\vmillrace.v1\x1a\x19millrace/v1/records.proto\"\x94\x01\n" +
+	"\x1fmillrace/v1/subscriptions.proto\x12\vmillrace.v1\x1a\x19millrace/v1/records.proto\"\x8f\x02\n" +
 	"\x10SubscribeRequest\x12\x14\n" +
 	"\x05basin\x18\x01 \x01(\tR\x05basin\x12\x18\n" +
 	"\x06prefix\x18\x02 \x01(\tH\x00R\x06prefix\x12\x1c\n" +
-	"\bconsumer\x18\x03 \x01(\tH\x00R\bconsumer\x12\x12\n" +
-	"\x04part\x18\x04 \x01(\rR\x04part\x12\x14\n" +
-	"\x05parts\x18\x05 \x01(\rR\x05partsB\b\n" +
-	"\x06source\"\xb8\x02\n" +
+	"\bconsumer\x18\x03 \x01(\tH\x00R\bconsumer\x12\x1b\n" +
+	"\tmember_id\x18\x06 \x01(\tR\bmemberId\x12\x1f\n" +
+	"\vmember_name\x18\a \x01(\tR\n" +
+	"memberName\x12.\n" +
+	"\x13commit_timeout_secs\x18\b \x01(\rR\x11commitTimeoutSecs\x12)\n" +
+	"\x10include_commands\x18\t \x01(\bR\x0fincludeCommandsB\b\n" +
+	"\x06sourceJ\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\x83\x03\n" +
 	"\x11SubscribeResponse\x12\x16\n" +
 	"\x06stream\x18\x01 \x01(\tR\x06stream\x12\x1b\n" +
 	"\tstream_id\x18\x02 \x01(\x04R\bstreamId\x12\x16\n" +
@@ -1217,34 +1738,46 @@ const file_millrace_v1_subscriptions_proto_rawDesc = "" +
 	"\x05batch\x18\x04 \x01(\v2\x19.millrace.v1.ReadResponseH\x00R\x05batch\x120\n" +
 	"\atrimmed\x18\x05 \x01(\v2\x14.millrace.v1.TrimmedH\x00R\atrimmed\x120\n" +
 	"\x05error\x18\x06 \x01(\v2\x18.millrace.v1.StreamErrorH\x00R\x05error\x126\n" +
-	"\theartbeat\x18\a \x01(\v2\x16.millrace.v1.HeartbeatH\x00R\theartbeatB\a\n" +
+	"\theartbeat\x18\a \x01(\v2\x16.millrace.v1.HeartbeatH\x00R\theartbeat\x12\x1e\n" +
+	"\vend_seq_num\x18\b \x01(\x04R\tendSeqNum\x12)\n" +
+	"\x10omitted_commands\x18\t \x01(\rR\x0fomittedCommandsB\a\n" +
 	"\x05event\"M\n" +
 	"\aTrimmed\x12\"\n" +
 	"\rstart_seq_num\x18\x01 \x01(\x04R\vstartSeqNum\x12\x1e\n" +
 	"\vend_seq_num\x18\x02 \x01(\x04R\tendSeqNum\";\n" +
 	"\vStreamError\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\tR\x04code\x12\x18\n" +
-	"\amessage\x18\x02 \x01(\tR\amessage\"\v\n" +
-	"\tHeartbeat\"[\n" +
+	"\amessage\x18\x02 \x01(\tR\amessage\"(\n" +
+	"\tHeartbeat\x12\x1b\n" +
+	"\tmember_id\x18\x01 \x01(\tR\bmemberId\"x\n" +
 	"\rCommitRequest\x12\x14\n" +
 	"\x05basin\x18\x01 \x01(\tR\x05basin\x12\x1a\n" +
 	"\bconsumer\x18\x02 \x01(\tR\bconsumer\x12\x18\n" +
-	"\acursors\x18\x03 \x03(\fR\acursors\"*\n" +
+	"\acursors\x18\x03 \x03(\fR\acursors\x12\x1b\n" +
+	"\tmember_id\x18\x04 \x01(\tR\bmemberId\"@\n" +
 	"\x0eCommitResponse\x12\x18\n" +
-	"\adeleted\x18\x01 \x03(\rR\adeleted\"\xb3\x01\n" +
+	"\adeleted\x18\x01 \x03(\rR\adeleted\x12\x14\n" +
+	"\x05stale\x18\x02 \x03(\rR\x05stale\"\xea\x01\n" +
 	"\bConsumer\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06prefix\x18\x02 \x01(\tR\x06prefix\x120\n" +
 	"\x05start\x18\x03 \x01(\x0e2\x1a.millrace.v1.ConsumerStartR\x05start\x12\x1d\n" +
 	"\n" +
 	"created_at\x18\x04 \x01(\x04R\tcreatedAt\x12*\n" +
-	"\x03lag\x18\x05 \x01(\v2\x18.millrace.v1.ConsumerLagR\x03lag\"\xcf\x01\n" +
+	"\x03lag\x18\x05 \x01(\v2\x18.millrace.v1.ConsumerLagR\x03lag\x125\n" +
+	"\amembers\x18\x06 \x03(\v2\x1b.millrace.v1.ConsumerMemberR\amembers\"\x7f\n" +
+	"\x0eConsumerMember\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12/\n" +
+	"\x13uncommitted_streams\x18\x03 \x01(\x04R\x12uncommittedStreams\x12\x18\n" +
+	"\astalled\x18\x04 \x01(\bR\astalled\"\xfb\x01\n" +
 	"\vConsumerLag\x12%\n" +
 	"\x0estreams_behind\x18\x01 \x01(\x04R\rstreamsBehind\x12%\n" +
-	"\x0erecords_behind\x18\x02 \x01(\x04R\rrecordsBehind\x12\x16\n" +
-	"\x06groups\x18\x03 \x01(\rR\x06groups\x12+\n" +
-	"\x11unattached_groups\x18\x04 \x01(\rR\x10unattachedGroups\x12-\n" +
-	"\x12unavailable_groups\x18\x05 \x01(\rR\x11unavailableGroups\"\x93\x01\n" +
+	"\x0erecords_behind\x18\x02 \x01(\x04R\rrecordsBehind\x12&\n" +
+	"\x0foldest_age_secs\x18\x06 \x01(\rR\roldestAgeSecs\x12'\n" +
+	"\x0fdeleted_records\x18\a \x01(\x04R\x0edeletedRecords\x12!\n" +
+	"\fmember_count\x18\b \x01(\rR\vmemberCount\x12\x18\n" +
+	"\apartial\x18\t \x01(\bR\apartialJ\x04\b\x03\x10\x04J\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\x93\x01\n" +
 	"\x15CreateConsumerRequest\x12\x14\n" +
 	"\x05basin\x18\x01 \x01(\tR\x05basin\x12\x1a\n" +
 	"\bconsumer\x18\x02 \x01(\tR\bconsumer\x12\x16\n" +
@@ -1269,19 +1802,44 @@ const file_millrace_v1_subscriptions_proto_rawDesc = "" +
 	"\x15DeleteConsumerRequest\x12\x14\n" +
 	"\x05basin\x18\x01 \x01(\tR\x05basin\x12\x1a\n" +
 	"\bconsumer\x18\x02 \x01(\tR\bconsumer\"\x18\n" +
-	"\x16DeleteConsumerResponse*d\n" +
+	"\x16DeleteConsumerResponse\"d\n" +
+	"\x1aListConsumerStreamsRequest\x12\x14\n" +
+	"\x05basin\x18\x01 \x01(\tR\x05basin\x12\x1a\n" +
+	"\bconsumer\x18\x02 \x01(\tR\bconsumer\x12\x14\n" +
+	"\x05limit\x18\x03 \x01(\rR\x05limit\"n\n" +
+	"\x1bListConsumerStreamsResponse\x125\n" +
+	"\astreams\x18\x01 \x03(\v2\x1b.millrace.v1.ConsumerStreamR\astreams\x12\x18\n" +
+	"\apartial\x18\x02 \x01(\bR\apartial\"\x9a\x01\n" +
+	"\x0eConsumerStream\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
+	"\bposition\x18\x02 \x01(\x04R\bposition\x12%\n" +
+	"\x0erecords_behind\x18\x03 \x01(\x04R\rrecordsBehind\x12\x19\n" +
+	"\bage_secs\x18\x04 \x01(\rR\aageSecs\x12\x16\n" +
+	"\x06member\x18\x05 \x01(\tR\x06member\"\xc7\x01\n" +
+	"\x13SeekConsumerRequest\x12\x14\n" +
+	"\x05basin\x18\x01 \x01(\tR\x05basin\x12\x1a\n" +
+	"\bconsumer\x18\x02 \x01(\tR\bconsumer\x12\x1b\n" +
+	"\x06stream\x18\x03 \x01(\tH\x01R\x06stream\x88\x01\x01\x12,\n" +
+	"\x02to\x18\x04 \x01(\x0e2\x1a.millrace.v1.ConsumerStartH\x00R\x02to\x12\x1e\n" +
+	"\ttimestamp\x18\x05 \x01(\x04H\x00R\ttimestampB\b\n" +
+	"\x06targetB\t\n" +
+	"\a_stream\"9\n" +
+	"\x14SeekConsumerResponse\x12!\n" +
+	"\fstream_count\x18\x01 \x01(\x04R\vstreamCount*d\n" +
 	"\rConsumerStart\x12\x1e\n" +
 	"\x1aCONSUMER_START_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12CONSUMER_START_NOW\x10\x01\x12\x1b\n" +
 	"\x17CONSUMER_START_EARLIEST\x10\x022\xab\x01\n" +
 	"\x13SubscriptionService\x12L\n" +
 	"\tSubscribe\x12\x1d.millrace.v1.SubscribeRequest\x1a\x1e.millrace.v1.SubscribeResponse0\x01\x12F\n" +
-	"\x06Commit\x12\x1a.millrace.v1.CommitRequest\x1a\x1b.millrace.v1.CommitResponse\"\x03\x90\x02\x022\x80\x03\n" +
+	"\x06Commit\x12\x1a.millrace.v1.CommitRequest\x1a\x1b.millrace.v1.CommitResponse\"\x03\x90\x02\x022\xc4\x04\n" +
 	"\x0fConsumerService\x12^\n" +
 	"\x0eCreateConsumer\x12\".millrace.v1.CreateConsumerRequest\x1a#.millrace.v1.CreateConsumerResponse\"\x03\x90\x02\x02\x12U\n" +
 	"\vGetConsumer\x12\x1f.millrace.v1.GetConsumerRequest\x1a .millrace.v1.GetConsumerResponse\"\x03\x90\x02\x01\x12[\n" +
 	"\rListConsumers\x12!.millrace.v1.ListConsumersRequest\x1a\".millrace.v1.ListConsumersResponse\"\x03\x90\x02\x01\x12Y\n" +
-	"\x0eDeleteConsumer\x12\".millrace.v1.DeleteConsumerRequest\x1a#.millrace.v1.DeleteConsumerResponseB7\n" +
+	"\x0eDeleteConsumer\x12\".millrace.v1.DeleteConsumerRequest\x1a#.millrace.v1.DeleteConsumerResponse\x12m\n" +
+	"\x13ListConsumerStreams\x12'.millrace.v1.ListConsumerStreamsRequest\x1a(.millrace.v1.ListConsumerStreamsResponse\"\x03\x90\x02\x01\x12S\n" +
+	"\fSeekConsumer\x12 .millrace.v1.SeekConsumerRequest\x1a!.millrace.v1.SeekConsumerResponseB7\n" +
 	"\x0fdev.millrace.v1P\x01Z\"millrace.dev/clients/go/millracepbb\x06proto3"
 
 var (
@@ -1297,56 +1855,69 @@ func file_millrace_v1_subscriptions_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_subscriptions_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_millrace_v1_subscriptions_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
+var file_millrace_v1_subscriptions_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
 var file_millrace_v1_subscriptions_proto_goTypes = []any{
-	(ConsumerStart)(0),             // 0: millrace.v1.ConsumerStart
-	(*SubscribeRequest)(nil),       // 1: millrace.v1.SubscribeRequest
-	(*SubscribeResponse)(nil),      // 2: millrace.v1.SubscribeResponse
-	(*Trimmed)(nil),                // 3: millrace.v1.Trimmed
-	(*StreamError)(nil),            // 4: millrace.v1.StreamError
-	(*Heartbeat)(nil),              // 5: millrace.v1.Heartbeat
-	(*CommitRequest)(nil),          // 6: millrace.v1.CommitRequest
-	(*CommitResponse)(nil),         // 7: millrace.v1.CommitResponse
-	(*Consumer)(nil),               // 8: millrace.v1.Consumer
-	(*ConsumerLag)(nil),            // 9: millrace.v1.ConsumerLag
-	(*CreateConsumerRequest)(nil),  // 10: millrace.v1.CreateConsumerRequest
-	(*CreateConsumerResponse)(nil), // 11: millrace.v1.CreateConsumerResponse
-	(*GetConsumerRequest)(nil),     // 12: millrace.v1.GetConsumerRequest
-	(*GetConsumerResponse)(nil),    // 13: millrace.v1.GetConsumerResponse
-	(*ListConsumersRequest)(nil),   // 14: millrace.v1.ListConsumersRequest
-	(*ListConsumersResponse)(nil),  // 15: millrace.v1.ListConsumersResponse
-	(*DeleteConsumerRequest)(nil),  // 16: millrace.v1.DeleteConsumerRequest
-	(*DeleteConsumerResponse)(nil), // 17: millrace.v1.DeleteConsumerResponse
-	(*ReadResponse)(nil),           // 18: millrace.v1.ReadResponse
+	(ConsumerStart)(0),                  // 0: millrace.v1.ConsumerStart
+	(*SubscribeRequest)(nil),            // 1: millrace.v1.SubscribeRequest
+	(*SubscribeResponse)(nil),           // 2: millrace.v1.SubscribeResponse
+	(*Trimmed)(nil),                     // 3: millrace.v1.Trimmed
+	(*StreamError)(nil),                 // 4: millrace.v1.StreamError
+	(*Heartbeat)(nil),                   // 5: millrace.v1.Heartbeat
+	(*CommitRequest)(nil),               // 6: millrace.v1.CommitRequest
+	(*CommitResponse)(nil),              // 7: millrace.v1.CommitResponse
+	(*Consumer)(nil),                    // 8: millrace.v1.Consumer
+	(*ConsumerMember)(nil),              // 9: millrace.v1.ConsumerMember
+	(*ConsumerLag)(nil),                 // 10: millrace.v1.ConsumerLag
+	(*CreateConsumerRequest)(nil),       // 11: millrace.v1.CreateConsumerRequest
+	(*CreateConsumerResponse)(nil),      // 12: millrace.v1.CreateConsumerResponse
+	(*GetConsumerRequest)(nil),          // 13: millrace.v1.GetConsumerRequest
+	(*GetConsumerResponse)(nil),         // 14: millrace.v1.GetConsumerResponse
+	(*ListConsumersRequest)(nil),        // 15: millrace.v1.ListConsumersRequest
+	(*ListConsumersResponse)(nil),       // 16: millrace.v1.ListConsumersResponse
+	(*DeleteConsumerRequest)(nil),       // 17: millrace.v1.DeleteConsumerRequest
+	(*DeleteConsumerResponse)(nil),      // 18: millrace.v1.DeleteConsumerResponse
+	(*ListConsumerStreamsRequest)(nil),  // 19: millrace.v1.ListConsumerStreamsRequest
+	(*ListConsumerStreamsResponse)(nil), // 20: millrace.v1.ListConsumerStreamsResponse
+	(*ConsumerStream)(nil),              // 21: millrace.v1.ConsumerStream
+	(*SeekConsumerRequest)(nil),         // 22: millrace.v1.SeekConsumerRequest
+	(*SeekConsumerResponse)(nil),        // 23: millrace.v1.SeekConsumerResponse
+	(*ReadResponse)(nil),                // 24: millrace.v1.ReadResponse
 }
 var file_millrace_v1_subscriptions_proto_depIdxs = []int32{
-	18, // 0: millrace.v1.SubscribeResponse.batch:type_name -> millrace.v1.ReadResponse
+	24, // 0: millrace.v1.SubscribeResponse.batch:type_name -> millrace.v1.ReadResponse
 	3,  // 1: millrace.v1.SubscribeResponse.trimmed:type_name -> millrace.v1.Trimmed
 	4,  // 2: millrace.v1.SubscribeResponse.error:type_name -> millrace.v1.StreamError
 	5,  // 3: millrace.v1.SubscribeResponse.heartbeat:type_name -> millrace.v1.Heartbeat
 	0,  // 4: millrace.v1.Consumer.start:type_name -> millrace.v1.ConsumerStart
-	9,  // 5: millrace.v1.Consumer.lag:type_name -> millrace.v1.ConsumerLag
-	0,  // 6: millrace.v1.CreateConsumerRequest.start:type_name -> millrace.v1.ConsumerStart
-	8,  // 7: millrace.v1.CreateConsumerResponse.consumer:type_name -> millrace.v1.Consumer
-	8,  // 8: millrace.v1.GetConsumerResponse.consumer:type_name -> millrace.v1.Consumer
-	8,  // 9: millrace.v1.ListConsumersResponse.consumers:type_name -> millrace.v1.Consumer
-	1,  // 10: millrace.v1.SubscriptionService.Subscribe:input_type -> millrace.v1.SubscribeRequest
-	6,  // 11: millrace.v1.SubscriptionService.Commit:input_type -> millrace.v1.CommitRequest
-	10, // 12: millrace.v1.ConsumerService.CreateConsumer:input_type -> millrace.v1.CreateConsumerRequest
-	12, // 13: millrace.v1.ConsumerService.GetConsumer:input_type -> millrace.v1.GetConsumerRequest
-	14, // 14: millrace.v1.ConsumerService.ListConsumers:input_type -> millrace.v1.ListConsumersRequest
-	16, // 15: millrace.v1.ConsumerService.DeleteConsumer:input_type -> millrace.v1.DeleteConsumerRequest
-	2,  // 16: millrace.v1.SubscriptionService.Subscribe:output_type -> millrace.v1.SubscribeResponse
-	7,  // 17: millrace.v1.SubscriptionService.Commit:output_type -> millrace.v1.CommitResponse
-	11, // 18: millrace.v1.ConsumerService.CreateConsumer:output_type -> millrace.v1.CreateConsumerResponse
-	13, // 19: millrace.v1.ConsumerService.GetConsumer:output_type -> millrace.v1.GetConsumerResponse
-	15, // 20: millrace.v1.ConsumerService.ListConsumers:output_type -> millrace.v1.ListConsumersResponse
-	17, // 21: millrace.v1.ConsumerService.DeleteConsumer:output_type -> millrace.v1.DeleteConsumerResponse
-	16, // [16:22] is the sub-list for method output_type
-	10, // [10:16] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	10, // 5: millrace.v1.Consumer.lag:type_name -> millrace.v1.ConsumerLag
+	9,  // 6: millrace.v1.Consumer.members:type_name -> millrace.v1.ConsumerMember
+	0,  // 7: millrace.v1.CreateConsumerRequest.start:type_name -> millrace.v1.ConsumerStart
+	8,  // 8: millrace.v1.CreateConsumerResponse.consumer:type_name -> millrace.v1.Consumer
+	8,  // 9: millrace.v1.GetConsumerResponse.consumer:type_name -> millrace.v1.Consumer
+	8,  // 10: millrace.v1.ListConsumersResponse.consumers:type_name -> millrace.v1.Consumer
+	21, // 11: millrace.v1.ListConsumerStreamsResponse.streams:type_name -> millrace.v1.ConsumerStream
+	0,  // 12: millrace.v1.SeekConsumerRequest.to:type_name -> millrace.v1.ConsumerStart
+	1,  // 13: millrace.v1.SubscriptionService.Subscribe:input_type -> millrace.v1.SubscribeRequest
+	6,  // 14: millrace.v1.SubscriptionService.Commit:input_type -> millrace.v1.CommitRequest
+	11, // 15: millrace.v1.ConsumerService.CreateConsumer:input_type -> millrace.v1.CreateConsumerRequest
+	13, // 16: millrace.v1.ConsumerService.GetConsumer:input_type -> millrace.v1.GetConsumerRequest
+	15, // 17: millrace.v1.ConsumerService.ListConsumers:input_type -> millrace.v1.ListConsumersRequest
+	17, // 18: millrace.v1.ConsumerService.DeleteConsumer:input_type -> millrace.v1.DeleteConsumerRequest
+	19, // 19: millrace.v1.ConsumerService.ListConsumerStreams:input_type -> millrace.v1.ListConsumerStreamsRequest
+	22, // 20: millrace.v1.ConsumerService.SeekConsumer:input_type -> millrace.v1.SeekConsumerRequest
+	2,  // 21: millrace.v1.SubscriptionService.Subscribe:output_type -> millrace.v1.SubscribeResponse
+	7,  // 22: millrace.v1.SubscriptionService.Commit:output_type -> millrace.v1.CommitResponse
+	12, // 23: millrace.v1.ConsumerService.CreateConsumer:output_type -> millrace.v1.CreateConsumerResponse
+	14, // 24: millrace.v1.ConsumerService.GetConsumer:output_type -> millrace.v1.GetConsumerResponse
+	16, // 25: millrace.v1.ConsumerService.ListConsumers:output_type -> millrace.v1.ListConsumersResponse
+	18, // 26: millrace.v1.ConsumerService.DeleteConsumer:output_type -> millrace.v1.DeleteConsumerResponse
+	20, // 27: millrace.v1.ConsumerService.ListConsumerStreams:output_type -> millrace.v1.ListConsumerStreamsResponse
+	23, // 28: millrace.v1.ConsumerService.SeekConsumer:output_type -> millrace.v1.SeekConsumerResponse
+	21, // [21:29] is the sub-list for method output_type
+	13, // [13:21] is the sub-list for method input_type
+	13, // [13:13] is the sub-list for extension type_name
+	13, // [13:13] is the sub-list for extension extendee
+	0,  // [0:13] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_subscriptions_proto_init() }
@@ -1365,13 +1936,17 @@ func file_millrace_v1_subscriptions_proto_init() {
 		(*SubscribeResponse_Error)(nil),
 		(*SubscribeResponse_Heartbeat)(nil),
 	}
+	file_millrace_v1_subscriptions_proto_msgTypes[21].OneofWrappers = []any{
+		(*SeekConsumerRequest_To)(nil),
+		(*SeekConsumerRequest_Timestamp)(nil),
+	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_subscriptions_proto_rawDesc), len(file_millrace_v1_subscriptions_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   17,
+			NumMessages:   23,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

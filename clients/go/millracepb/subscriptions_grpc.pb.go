@@ -32,8 +32,9 @@ type SubscriptionServiceClient interface {
 	// Delivers the records of all streams under a prefix, including streams that are created later. Each stream arrives
 	// in order, and streams take turns. The first response is a heartbeat, which means that the subscription has started.
 	//
-	// The session of a named consumer starts at the committed positions, so a client resumes by calling Subscribe again.
-	// It ends with `superseded` if a newer session takes over its part; do not retry then.
+	// The session of a named consumer is one of its members. The server divides the streams among the members, and each
+	// stream is with one member at a time. A session starts at the committed positions, so a client resumes after any
+	// retryable error by calling Subscribe again, with its `member_id`. To leave, commit and then cancel the call.
 	//
 	// An unnamed subscription starts now. It ends with `subscription_lost` if the server cannot continue without skipping
 	// records.
@@ -43,6 +44,9 @@ type SubscriptionServiceClient interface {
 	Subscribe(ctx context.Context, in *SubscribeRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SubscribeResponse], error)
 	// Stores a consumer's progress. A cursor commits its own event and all earlier events of the same stream. Fails with
 	// `invalid`, and commits nothing, if a cursor was not issued for this consumer. Needs the operation `consume`.
+	//
+	// A commit with a `member_id` also shows that the member is alive. Send one every second, even without cursors. After
+	// 10 seconds without one, the member's session ends with `session_expired` if its consumer has another member.
 	Commit(ctx context.Context, in *CommitRequest, opts ...grpc.CallOption) (*CommitResponse, error)
 }
 
@@ -92,8 +96,9 @@ type SubscriptionServiceServer interface {
 	// Delivers the records of all streams under a prefix, including streams that are created later. Each stream arrives
 	// in order, and streams take turns. The first response is a heartbeat, which means that the subscription has started.
 	//
-	// The session of a named consumer starts at the committed positions, so a client resumes by calling Subscribe again.
-	// It ends with `superseded` if a newer session takes over its part; do not retry then.
+	// The session of a named consumer is one of its members. The server divides the streams among the members, and each
+	// stream is with one member at a time. A session starts at the committed positions, so a client resumes after any
+	// retryable error by calling Subscribe again, with its `member_id`. To leave, commit and then cancel the call.
 	//
 	// An unnamed subscription starts now. It ends with `subscription_lost` if the server cannot continue without skipping
 	// records.
@@ -103,6 +108,9 @@ type SubscriptionServiceServer interface {
 	Subscribe(*SubscribeRequest, grpc.ServerStreamingServer[SubscribeResponse]) error
 	// Stores a consumer's progress. A cursor commits its own event and all earlier events of the same stream. Fails with
 	// `invalid`, and commits nothing, if a cursor was not issued for this consumer. Needs the operation `consume`.
+	//
+	// A commit with a `member_id` also shows that the member is alive. Send one every second, even without cursors. After
+	// 10 seconds without one, the member's session ends with `session_expired` if its consumer has another member.
 	Commit(context.Context, *CommitRequest) (*CommitResponse, error)
 	mustEmbedUnimplementedSubscriptionServiceServer()
 }
@@ -193,10 +201,12 @@ var SubscriptionService_ServiceDesc = grpc.ServiceDesc{
 }
 
 const (
-	ConsumerService_CreateConsumer_FullMethodName = "/millrace.v1.ConsumerService/CreateConsumer"
-	ConsumerService_GetConsumer_FullMethodName    = "/millrace.v1.ConsumerService/GetConsumer"
-	ConsumerService_ListConsumers_FullMethodName  = "/millrace.v1.ConsumerService/ListConsumers"
-	ConsumerService_DeleteConsumer_FullMethodName = "/millrace.v1.ConsumerService/DeleteConsumer"
+	ConsumerService_CreateConsumer_FullMethodName      = "/millrace.v1.ConsumerService/CreateConsumer"
+	ConsumerService_GetConsumer_FullMethodName         = "/millrace.v1.ConsumerService/GetConsumer"
+	ConsumerService_ListConsumers_FullMethodName       = "/millrace.v1.ConsumerService/ListConsumers"
+	ConsumerService_DeleteConsumer_FullMethodName      = "/millrace.v1.ConsumerService/DeleteConsumer"
+	ConsumerService_ListConsumerStreams_FullMethodName = "/millrace.v1.ConsumerService/ListConsumerStreams"
+	ConsumerService_SeekConsumer_FullMethodName        = "/millrace.v1.ConsumerService/SeekConsumer"
 )
 
 // ConsumerServiceClient is the client API for ConsumerService service.
@@ -209,12 +219,19 @@ type ConsumerServiceClient interface {
 	// `resource_already_exists` if the name is taken by a consumer with other settings. Needs the operation
 	// `manage-consumers`, and `read` and `list-streams` on the whole prefix.
 	CreateConsumer(ctx context.Context, in *CreateConsumerRequest, opts ...grpc.CallOption) (*CreateConsumerResponse, error)
-	// Returns a consumer and its lag. Needs the operation `consume` or `manage-consumers`.
+	// Returns a consumer with its lag and members. Needs the operation `consume` or `manage-consumers`.
 	GetConsumer(ctx context.Context, in *GetConsumerRequest, opts ...grpc.CallOption) (*GetConsumerResponse, error)
 	// Lists the consumers of a basin on which the caller has `consume` or `manage-consumers`, ordered by name.
 	ListConsumers(ctx context.Context, in *ListConsumersRequest, opts ...grpc.CallOption) (*ListConsumersResponse, error)
 	// Deletes a consumer and its positions, and ends its sessions. Needs the operation `manage-consumers`.
 	DeleteConsumer(ctx context.Context, in *DeleteConsumerRequest, opts ...grpc.CallOption) (*DeleteConsumerResponse, error)
+	// Lists the streams on which a consumer is furthest behind. Needs the operation `consume` or `manage-consumers`, and
+	// `list-streams` on the whole prefix.
+	ListConsumerStreams(ctx context.Context, in *ListConsumerStreamsRequest, opts ...grpc.CallOption) (*ListConsumerStreamsResponse, error)
+	// Moves a consumer's position in one stream or in all of them, also while members run. It never skips a record that
+	// is appended after the response. After an error, some streams may have moved; repeat the call. Needs the operation
+	// `manage-consumers`, and `read` on the whole prefix.
+	SeekConsumer(ctx context.Context, in *SeekConsumerRequest, opts ...grpc.CallOption) (*SeekConsumerResponse, error)
 }
 
 type consumerServiceClient struct {
@@ -265,6 +282,26 @@ func (c *consumerServiceClient) DeleteConsumer(ctx context.Context, in *DeleteCo
 	return out, nil
 }
 
+func (c *consumerServiceClient) ListConsumerStreams(ctx context.Context, in *ListConsumerStreamsRequest, opts ...grpc.CallOption) (*ListConsumerStreamsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListConsumerStreamsResponse)
+	err := c.cc.Invoke(ctx, ConsumerService_ListConsumerStreams_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *consumerServiceClient) SeekConsumer(ctx context.Context, in *SeekConsumerRequest, opts ...grpc.CallOption) (*SeekConsumerResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SeekConsumerResponse)
+	err := c.cc.Invoke(ctx, ConsumerService_SeekConsumer_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // ConsumerServiceServer is the server API for ConsumerService service.
 // All implementations must embed UnimplementedConsumerServiceServer
 // for forward compatibility.
@@ -275,12 +312,19 @@ type ConsumerServiceServer interface {
 	// `resource_already_exists` if the name is taken by a consumer with other settings. Needs the operation
 	// `manage-consumers`, and `read` and `list-streams` on the whole prefix.
 	CreateConsumer(context.Context, *CreateConsumerRequest) (*CreateConsumerResponse, error)
-	// Returns a consumer and its lag. Needs the operation `consume` or `manage-consumers`.
+	// Returns a consumer with its lag and members. Needs the operation `consume` or `manage-consumers`.
 	GetConsumer(context.Context, *GetConsumerRequest) (*GetConsumerResponse, error)
 	// Lists the consumers of a basin on which the caller has `consume` or `manage-consumers`, ordered by name.
 	ListConsumers(context.Context, *ListConsumersRequest) (*ListConsumersResponse, error)
 	// Deletes a consumer and its positions, and ends its sessions. Needs the operation `manage-consumers`.
 	DeleteConsumer(context.Context, *DeleteConsumerRequest) (*DeleteConsumerResponse, error)
+	// Lists the streams on which a consumer is furthest behind. Needs the operation `consume` or `manage-consumers`, and
+	// `list-streams` on the whole prefix.
+	ListConsumerStreams(context.Context, *ListConsumerStreamsRequest) (*ListConsumerStreamsResponse, error)
+	// Moves a consumer's position in one stream or in all of them, also while members run. It never skips a record that
+	// is appended after the response. After an error, some streams may have moved; repeat the call. Needs the operation
+	// `manage-consumers`, and `read` on the whole prefix.
+	SeekConsumer(context.Context, *SeekConsumerRequest) (*SeekConsumerResponse, error)
 	mustEmbedUnimplementedConsumerServiceServer()
 }
 
@@ -302,6 +346,12 @@ func (UnimplementedConsumerServiceServer) ListConsumers(context.Context, *ListCo
 }
 func (UnimplementedConsumerServiceServer) DeleteConsumer(context.Context, *DeleteConsumerRequest) (*DeleteConsumerResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeleteConsumer not implemented")
+}
+func (UnimplementedConsumerServiceServer) ListConsumerStreams(context.Context, *ListConsumerStreamsRequest) (*ListConsumerStreamsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListConsumerStreams not implemented")
+}
+func (UnimplementedConsumerServiceServer) SeekConsumer(context.Context, *SeekConsumerRequest) (*SeekConsumerResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SeekConsumer not implemented")
 }
 func (UnimplementedConsumerServiceServer) mustEmbedUnimplementedConsumerServiceServer() {}
 func (UnimplementedConsumerServiceServer) testEmbeddedByValue()                         {}
@@ -396,6 +446,42 @@ func _ConsumerService_DeleteConsumer_Handler(srv interface{}, ctx context.Contex
 	return interceptor(ctx, in, info, handler)
 }
 
+func _ConsumerService_ListConsumerStreams_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListConsumerStreamsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ConsumerServiceServer).ListConsumerStreams(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: ConsumerService_ListConsumerStreams_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ConsumerServiceServer).ListConsumerStreams(ctx, req.(*ListConsumerStreamsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _ConsumerService_SeekConsumer_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SeekConsumerRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ConsumerServiceServer).SeekConsumer(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: ConsumerService_SeekConsumer_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ConsumerServiceServer).SeekConsumer(ctx, req.(*SeekConsumerRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // ConsumerService_ServiceDesc is the grpc.ServiceDesc for ConsumerService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -418,6 +504,14 @@ var ConsumerService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "DeleteConsumer",
 			Handler:    _ConsumerService_DeleteConsumer_Handler,
+		},
+		{
+			MethodName: "ListConsumerStreams",
+			Handler:    _ConsumerService_ListConsumerStreams_Handler,
+		},
+		{
+			MethodName: "SeekConsumer",
+			Handler:    _ConsumerService_SeekConsumer_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -5814,12 +5814,20 @@ pub struct SubscribeRequest {
     /// The name of the basin.
     #[prost(string, tag = "1")]
     pub basin: ::prost::alloc::string::String,
-    /// The part that this session receives, from 0 to `parts` - 1.
-    #[prost(uint32, tag = "4")]
-    pub part: u32,
-    /// The number of processes that share the streams; 0 means 1. Each stream belongs to exactly one part.
-    #[prost(uint32, tag = "5")]
-    pub parts: u32,
+    /// For a consumer: the ID from the first heartbeat of the member's previous session, or empty for a new member. The
+    /// call fails with `member_not_found` if the ID was issued for another consumer or principal.
+    #[prost(string, tag = "6")]
+    pub member_id: ::prost::alloc::string::String,
+    /// For a consumer: a name of at most 128 bytes by which operators recognize the member, such as its host name.
+    #[prost(string, tag = "7")]
+    pub member_name: ::prost::alloc::string::String,
+    /// For a consumer: the time for which the member may have records without committing any. Its streams then go to the
+    /// other members. At most 86,400; 0 means 300.
+    #[prost(uint32, tag = "8")]
+    pub commit_timeout_secs: u32,
+    /// If true, batches include command records, such as fences and trims.
+    #[prost(bool, tag = "9")]
+    pub include_commands: bool,
     /// What to follow. It is required.
     #[prost(oneof = "subscribe_request::Source", tags = "2, 3")]
     pub source: ::core::option::Option<subscribe_request::Source>,
@@ -5849,6 +5857,12 @@ pub struct SubscribeResponse {
     /// For a named consumer: the value to commit once the event is processed. Heartbeats and errors have none.
     #[prost(bytes = "bytes", tag = "3")]
     pub cursor: ::prost::bytes::Bytes,
+    /// For a batch or a trimmed range: the sequence number at which the stream's next event starts.
+    #[prost(uint64, tag = "8")]
+    pub end_seq_num: u64,
+    /// For a batch: the number of command records that were left out.
+    #[prost(uint32, tag = "9")]
+    pub omitted_commands: u32,
     /// The event. A client must ignore kinds that it does not know.
     #[prost(oneof = "subscribe_response::Event", tags = "4, 5, 6, 7")]
     pub event: ::core::option::Option<subscribe_response::Event>,
@@ -5858,7 +5872,7 @@ pub mod subscribe_response {
     /// The event. A client must ignore kinds that it does not know.
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Event {
-        /// The next records of the stream. There are none if the skipped sequence numbers had no records.
+        /// The next records of the stream. There are none if the skipped sequence numbers had only commands or markers.
         #[prost(message, tag = "4")]
         Batch(super::ReadResponse),
         /// Records that were trimmed or expired before they were delivered.
@@ -5893,8 +5907,12 @@ pub struct StreamError {
     pub message: ::prost::alloc::string::String,
 }
 /// A sign that a subscription is alive.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Heartbeat {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Heartbeat {
+    /// In the first heartbeat of a consumer's session: the member's ID, for its commits and its next session.
+    #[prost(string, tag = "1")]
+    pub member_id: ::prost::alloc::string::String,
+}
 /// The request of Commit.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CommitRequest {
@@ -5907,16 +5925,22 @@ pub struct CommitRequest {
     /// At most 1,000 cursors, from any session of the consumer. A cursor never moves a position backwards.
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub cursors: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The ID of the member that commits. It may be empty if the consumer has no other member.
+    #[prost(string, tag = "4")]
+    pub member_id: ::prost::alloc::string::String,
 }
 /// The response of Commit.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CommitResponse {
-    /// The indexes in `cursors` of those whose stream has been deleted. They changed nothing; the others are committed.
+    /// The indexes in `cursors` of those whose stream has been deleted. They changed nothing.
     #[prost(uint32, repeated, tag = "1")]
     pub deleted: ::prost::alloc::vec::Vec<u32>,
+    /// The indexes of those from before a seek of their stream. They changed nothing.
+    #[prost(uint32, repeated, tag = "2")]
+    pub stale: ::prost::alloc::vec::Vec<u32>,
 }
 /// A named consumer.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Consumer {
     /// The name, which is unique in its basin.
     #[prost(string, tag = "1")]
@@ -5933,6 +5957,25 @@ pub struct Consumer {
     /// Its lag.
     #[prost(message, optional, tag = "5")]
     pub lag: ::core::option::Option<ConsumerLag>,
+    /// Its members, ordered by ID. Only GetConsumer returns them.
+    #[prost(message, repeated, tag = "6")]
+    pub members: ::prost::alloc::vec::Vec<ConsumerMember>,
+}
+/// A session of a consumer, with the sessions that it has replaced.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConsumerMember {
+    /// The first 16 characters of its `member_id`.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// The name that it has given itself, if any.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// The number of streams of which it has received records that are not committed.
+    #[prost(uint64, tag = "3")]
+    pub uncommitted_streams: u64,
+    /// True if it has lost streams, because it committed nothing within its commit timeout.
+    #[prost(bool, tag = "4")]
+    pub stalled: bool,
 }
 /// The work that a consumer has not committed.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5943,15 +5986,18 @@ pub struct ConsumerLag {
     /// The number of sequence numbers between the committed positions and the tails.
     #[prost(uint64, tag = "2")]
     pub records_behind: u64,
-    /// The number of replication groups over which the streams are spread. It is the highest useful number of parts.
-    #[prost(uint32, tag = "3")]
-    pub groups: u32,
-    /// The number of groups from which no session receives records.
-    #[prost(uint32, tag = "4")]
-    pub unattached_groups: u32,
-    /// The number of groups that did not respond. The other numbers do not include them.
-    #[prost(uint32, tag = "5")]
-    pub unavailable_groups: u32,
+    /// The age of the oldest uncommitted record in seconds, or 0 if there is none. It can be too high, but not too low.
+    #[prost(uint32, tag = "6")]
+    pub oldest_age_secs: u32,
+    /// The number of uncommitted records that were deleted with their streams, since the consumer was created.
+    #[prost(uint64, tag = "7")]
+    pub deleted_records: u64,
+    /// The number of members.
+    #[prost(uint32, tag = "8")]
+    pub member_count: u32,
+    /// True if some streams are unavailable. The other fields do not include them.
+    #[prost(bool, tag = "9")]
+    pub partial: bool,
 }
 /// The request of CreateConsumer.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5962,7 +6008,7 @@ pub struct CreateConsumerRequest {
     /// The name of the consumer.
     #[prost(string, tag = "2")]
     pub consumer: ::prost::alloc::string::String,
-    /// The prefix of the names of its streams. An empty prefix matches all streams. At most eight consumers may match one
+    /// The prefix of the names of its streams. An empty prefix matches all streams. At most 64 consumers may match one
     /// stream name.
     #[prost(string, tag = "3")]
     pub prefix: ::prost::alloc::string::String,
@@ -5971,7 +6017,7 @@ pub struct CreateConsumerRequest {
     pub start: i32,
 }
 /// The response of CreateConsumer.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateConsumerResponse {
     /// The consumer, without its lag.
     #[prost(message, optional, tag = "1")]
@@ -5988,7 +6034,7 @@ pub struct GetConsumerRequest {
     pub consumer: ::prost::alloc::string::String,
 }
 /// The response of GetConsumer.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetConsumerResponse {
     /// The consumer.
     #[prost(message, optional, tag = "1")]
@@ -6033,7 +6079,86 @@ pub struct DeleteConsumerRequest {
 /// The response of DeleteConsumer.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteConsumerResponse {}
-/// Where a new consumer starts in existing streams.
+/// The request of ListConsumerStreams.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListConsumerStreamsRequest {
+    /// The name of the basin.
+    #[prost(string, tag = "1")]
+    pub basin: ::prost::alloc::string::String,
+    /// The name of the consumer.
+    #[prost(string, tag = "2")]
+    pub consumer: ::prost::alloc::string::String,
+    /// The maximum number of streams, at most 1,000; 0 means 100.
+    #[prost(uint32, tag = "3")]
+    pub limit: u32,
+}
+/// The response of ListConsumerStreams.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListConsumerStreamsResponse {
+    /// The streams with the most uncommitted records, in descending order.
+    #[prost(message, repeated, tag = "1")]
+    pub streams: ::prost::alloc::vec::Vec<ConsumerStream>,
+    /// True if some streams are unavailable, and were not considered.
+    #[prost(bool, tag = "2")]
+    pub partial: bool,
+}
+/// A stream on which a consumer is behind.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConsumerStream {
+    /// The name of the stream.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The first sequence number that the consumer has not committed. Read from it to see the pending records.
+    #[prost(uint64, tag = "2")]
+    pub position: u64,
+    /// The number of sequence numbers between the position and the tail.
+    #[prost(uint64, tag = "3")]
+    pub records_behind: u64,
+    /// The age of the record at the position in seconds. It can be too high, but not too low.
+    #[prost(uint32, tag = "4")]
+    pub age_secs: u32,
+    /// The `id` of the member that has the stream, or empty if the consumer has no members.
+    #[prost(string, tag = "5")]
+    pub member: ::prost::alloc::string::String,
+}
+/// The request of SeekConsumer.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SeekConsumerRequest {
+    /// The name of the basin.
+    #[prost(string, tag = "1")]
+    pub basin: ::prost::alloc::string::String,
+    /// The name of the consumer.
+    #[prost(string, tag = "2")]
+    pub consumer: ::prost::alloc::string::String,
+    /// The name of the stream to move. If it is absent, all streams of the consumer move.
+    #[prost(string, optional, tag = "3")]
+    pub stream: ::core::option::Option<::prost::alloc::string::String>,
+    /// The new position. It is required.
+    #[prost(oneof = "seek_consumer_request::Target", tags = "4, 5")]
+    pub target: ::core::option::Option<seek_consumer_request::Target>,
+}
+/// Nested message and enum types in `SeekConsumerRequest`.
+pub mod seek_consumer_request {
+    /// The new position. It is required.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Target {
+        /// The first retained record, or the tail.
+        #[prost(enumeration = "super::ConsumerStart", tag = "4")]
+        To(i32),
+        /// The first record with at least this timestamp, or the tail if there is none. Timestamps are usually in
+        /// milliseconds since the Unix epoch.
+        #[prost(uint64, tag = "5")]
+        Timestamp(u64),
+    }
+}
+/// The response of SeekConsumer.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SeekConsumerResponse {
+    /// The number of streams whose positions were set. Those that were at their tail and stay there do not count.
+    #[prost(uint64, tag = "1")]
+    pub stream_count: u64,
+}
+/// Where a consumer starts or continues in existing streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum ConsumerStart {
@@ -6151,8 +6276,9 @@ pub mod subscription_service_client {
         /// Delivers the records of all streams under a prefix, including streams that are created later. Each stream arrives
         /// in order, and streams take turns. The first response is a heartbeat, which means that the subscription has started.
         ///
-        /// The session of a named consumer starts at the committed positions, so a client resumes by calling Subscribe again.
-        /// It ends with `superseded` if a newer session takes over its part; do not retry then.
+        /// The session of a named consumer is one of its members. The server divides the streams among the members, and each
+        /// stream is with one member at a time. A session starts at the committed positions, so a client resumes after any
+        /// retryable error by calling Subscribe again, with its `member_id`. To leave, commit and then cancel the call.
         ///
         /// An unnamed subscription starts now. It ends with `subscription_lost` if the server cannot continue without skipping
         /// records.
@@ -6185,6 +6311,9 @@ pub mod subscription_service_client {
         }
         /// Stores a consumer's progress. A cursor commits its own event and all earlier events of the same stream. Fails with
         /// `invalid`, and commits nothing, if a cursor was not issued for this consumer. Needs the operation `consume`.
+        ///
+        /// A commit with a `member_id` also shows that the member is alive. Send one every second, even without cursors. After
+        /// 10 seconds without one, the member's session ends with `session_expired` if its consumer has another member.
         pub async fn commit(
             &mut self,
             request: impl tonic::IntoRequest<super::CommitRequest>,
@@ -6319,7 +6448,7 @@ pub mod consumer_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Returns a consumer and its lag. Needs the operation `consume` or `manage-consumers`.
+        /// Returns a consumer with its lag and members. Needs the operation `consume` or `manage-consumers`.
         pub async fn get_consumer(
             &mut self,
             request: impl tonic::IntoRequest<super::GetConsumerRequest>,
@@ -6394,6 +6523,61 @@ pub mod consumer_service_client {
                 .insert(
                     GrpcMethod::new("millrace.v1.ConsumerService", "DeleteConsumer"),
                 );
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the streams on which a consumer is furthest behind. Needs the operation `consume` or `manage-consumers`, and
+        /// `list-streams` on the whole prefix.
+        pub async fn list_consumer_streams(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListConsumerStreamsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListConsumerStreamsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.ConsumerService/ListConsumerStreams",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("millrace.v1.ConsumerService", "ListConsumerStreams"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+        /// Moves a consumer's position in one stream or in all of them, also while members run. It never skips a record that
+        /// is appended after the response. After an error, some streams may have moved; repeat the call. Needs the operation
+        /// `manage-consumers`, and `read` on the whole prefix.
+        pub async fn seek_consumer(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SeekConsumerRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SeekConsumerResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.ConsumerService/SeekConsumer",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.ConsumerService", "SeekConsumer"));
             self.inner.unary(req, path, codec).await
         }
     }

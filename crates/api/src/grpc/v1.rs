@@ -563,10 +563,14 @@ impl Intent {
 pub struct SubscribeRequest {
     #[prost(string, tag = "1")]
     pub basin: ::prost::alloc::string::String,
-    #[prost(uint32, tag = "4")]
-    pub part: u32,
-    #[prost(uint32, tag = "5")]
-    pub parts: u32,
+    #[prost(string, tag = "6")]
+    pub member_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "7")]
+    pub member_name: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "8")]
+    pub commit_timeout_secs: u32,
+    #[prost(bool, tag = "9")]
+    pub include_commands: bool,
     #[prost(oneof = "subscribe_request::Source", tags = "2, 3")]
     pub source: ::core::option::Option<subscribe_request::Source>,
 }
@@ -598,6 +602,10 @@ pub struct SubscribeResponse {
     pub stream_id: u64,
     #[prost(bytes = "bytes", tag = "3")]
     pub cursor: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "8")]
+    pub end_seq_num: u64,
+    #[prost(uint32, tag = "9")]
+    pub omitted_commands: u32,
     #[prost(oneof = "subscribe_response::Event", tags = "4, 5, 6, 7")]
     pub event: ::core::option::Option<subscribe_response::Event>,
 }
@@ -659,8 +667,11 @@ impl ::prost::Name for StreamError {
         "/millrace.v1.StreamError".into()
     }
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Heartbeat {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Heartbeat {
+    #[prost(string, tag = "1")]
+    pub member_id: ::prost::alloc::string::String,
+}
 impl ::prost::Name for Heartbeat {
     const NAME: &'static str = "Heartbeat";
     const PACKAGE: &'static str = "millrace.v1";
@@ -679,6 +690,8 @@ pub struct CommitRequest {
     pub consumer: ::prost::alloc::string::String,
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub cursors: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    #[prost(string, tag = "4")]
+    pub member_id: ::prost::alloc::string::String,
 }
 impl ::prost::Name for CommitRequest {
     const NAME: &'static str = "CommitRequest";
@@ -694,6 +707,8 @@ impl ::prost::Name for CommitRequest {
 pub struct CommitResponse {
     #[prost(uint32, repeated, tag = "1")]
     pub deleted: ::prost::alloc::vec::Vec<u32>,
+    #[prost(uint32, repeated, tag = "2")]
+    pub stale: ::prost::alloc::vec::Vec<u32>,
 }
 impl ::prost::Name for CommitResponse {
     const NAME: &'static str = "CommitResponse";
@@ -705,7 +720,7 @@ impl ::prost::Name for CommitResponse {
         "/millrace.v1.CommitResponse".into()
     }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Consumer {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
@@ -717,6 +732,8 @@ pub struct Consumer {
     pub created_at: u64,
     #[prost(message, optional, tag = "5")]
     pub lag: ::core::option::Option<ConsumerLag>,
+    #[prost(message, repeated, tag = "6")]
+    pub members: ::prost::alloc::vec::Vec<ConsumerMember>,
 }
 impl ::prost::Name for Consumer {
     const NAME: &'static str = "Consumer";
@@ -728,18 +745,41 @@ impl ::prost::Name for Consumer {
         "/millrace.v1.Consumer".into()
     }
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConsumerMember {
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub uncommitted_streams: u64,
+    #[prost(bool, tag = "4")]
+    pub stalled: bool,
+}
+impl ::prost::Name for ConsumerMember {
+    const NAME: &'static str = "ConsumerMember";
+    const PACKAGE: &'static str = "millrace.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "millrace.v1.ConsumerMember".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/millrace.v1.ConsumerMember".into()
+    }
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConsumerLag {
     #[prost(uint64, tag = "1")]
     pub streams_behind: u64,
     #[prost(uint64, tag = "2")]
     pub records_behind: u64,
-    #[prost(uint32, tag = "3")]
-    pub groups: u32,
-    #[prost(uint32, tag = "4")]
-    pub unattached_groups: u32,
-    #[prost(uint32, tag = "5")]
-    pub unavailable_groups: u32,
+    #[prost(uint32, tag = "6")]
+    pub oldest_age_secs: u32,
+    #[prost(uint64, tag = "7")]
+    pub deleted_records: u64,
+    #[prost(uint32, tag = "8")]
+    pub member_count: u32,
+    #[prost(bool, tag = "9")]
+    pub partial: bool,
 }
 impl ::prost::Name for ConsumerLag {
     const NAME: &'static str = "ConsumerLag";
@@ -772,7 +812,7 @@ impl ::prost::Name for CreateConsumerRequest {
         "/millrace.v1.CreateConsumerRequest".into()
     }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateConsumerResponse {
     #[prost(message, optional, tag = "1")]
     pub consumer: ::core::option::Option<Consumer>,
@@ -804,7 +844,7 @@ impl ::prost::Name for GetConsumerRequest {
         "/millrace.v1.GetConsumerRequest".into()
     }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetConsumerResponse {
     #[prost(message, optional, tag = "1")]
     pub consumer: ::core::option::Option<Consumer>,
@@ -884,6 +924,111 @@ impl ::prost::Name for DeleteConsumerResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/millrace.v1.DeleteConsumerResponse".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListConsumerStreamsRequest {
+    #[prost(string, tag = "1")]
+    pub basin: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub consumer: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "3")]
+    pub limit: u32,
+}
+impl ::prost::Name for ListConsumerStreamsRequest {
+    const NAME: &'static str = "ListConsumerStreamsRequest";
+    const PACKAGE: &'static str = "millrace.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "millrace.v1.ListConsumerStreamsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/millrace.v1.ListConsumerStreamsRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListConsumerStreamsResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub streams: ::prost::alloc::vec::Vec<ConsumerStream>,
+    #[prost(bool, tag = "2")]
+    pub partial: bool,
+}
+impl ::prost::Name for ListConsumerStreamsResponse {
+    const NAME: &'static str = "ListConsumerStreamsResponse";
+    const PACKAGE: &'static str = "millrace.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "millrace.v1.ListConsumerStreamsResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/millrace.v1.ListConsumerStreamsResponse".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConsumerStream {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub position: u64,
+    #[prost(uint64, tag = "3")]
+    pub records_behind: u64,
+    #[prost(uint32, tag = "4")]
+    pub age_secs: u32,
+    #[prost(string, tag = "5")]
+    pub member: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ConsumerStream {
+    const NAME: &'static str = "ConsumerStream";
+    const PACKAGE: &'static str = "millrace.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "millrace.v1.ConsumerStream".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/millrace.v1.ConsumerStream".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SeekConsumerRequest {
+    #[prost(string, tag = "1")]
+    pub basin: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub consumer: ::prost::alloc::string::String,
+    #[prost(string, optional, tag = "3")]
+    pub stream: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(oneof = "seek_consumer_request::Target", tags = "4, 5")]
+    pub target: ::core::option::Option<seek_consumer_request::Target>,
+}
+/// Nested message and enum types in `SeekConsumerRequest`.
+pub mod seek_consumer_request {
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Target {
+        #[prost(enumeration = "super::ConsumerStart", tag = "4")]
+        To(i32),
+        #[prost(uint64, tag = "5")]
+        Timestamp(u64),
+    }
+}
+impl ::prost::Name for SeekConsumerRequest {
+    const NAME: &'static str = "SeekConsumerRequest";
+    const PACKAGE: &'static str = "millrace.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "millrace.v1.SeekConsumerRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/millrace.v1.SeekConsumerRequest".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SeekConsumerResponse {
+    #[prost(uint64, tag = "1")]
+    pub stream_count: u64,
+}
+impl ::prost::Name for SeekConsumerResponse {
+    const NAME: &'static str = "SeekConsumerResponse";
+    const PACKAGE: &'static str = "millrace.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "millrace.v1.SeekConsumerResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/millrace.v1.SeekConsumerResponse".into()
     }
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

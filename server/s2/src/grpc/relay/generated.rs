@@ -3966,6 +3966,12 @@ impl consumer_service_server::ConsumerService for Relay {
     async fn delete_consumer(&self, request: Request) -> Reply {
         self.relay(request).await
     }
+    async fn list_consumer_streams(&self, request: Request) -> Reply {
+        self.relay(request).await
+    }
+    async fn seek_consumer(&self, request: Request) -> Reply {
+        self.relay(request).await
+    }
 }
 /// Generated server implementations.
 pub mod consumer_service_server {
@@ -3994,6 +4000,14 @@ pub mod consumer_service_server {
             request: tonic::Request<bytes::Bytes>,
         ) -> std::result::Result<tonic::Response<bytes::Bytes>, tonic::Status>;
         async fn delete_consumer(
+            &self,
+            request: tonic::Request<bytes::Bytes>,
+        ) -> std::result::Result<tonic::Response<bytes::Bytes>, tonic::Status>;
+        async fn list_consumer_streams(
+            &self,
+            request: tonic::Request<bytes::Bytes>,
+        ) -> std::result::Result<tonic::Response<bytes::Bytes>, tonic::Status>;
+        async fn seek_consumer(
             &self,
             request: tonic::Request<bytes::Bytes>,
         ) -> std::result::Result<tonic::Response<bytes::Bytes>, tonic::Status>;
@@ -4234,6 +4248,96 @@ pub mod consumer_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DeleteConsumerSvc(inner);
+                        let codec = super::BytesCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/millrace.v1.ConsumerService/ListConsumerStreams" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListConsumerStreamsSvc<T: ConsumerService>(pub Arc<T>);
+                    impl<T: ConsumerService> tonic::server::UnaryService<bytes::Bytes>
+                    for ListConsumerStreamsSvc<T> {
+                        type Response = bytes::Bytes;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<bytes::Bytes>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ConsumerService>::list_consumer_streams(
+                                        &inner,
+                                        request,
+                                    )
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListConsumerStreamsSvc(inner);
+                        let codec = super::BytesCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/millrace.v1.ConsumerService/SeekConsumer" => {
+                    #[allow(non_camel_case_types)]
+                    struct SeekConsumerSvc<T: ConsumerService>(pub Arc<T>);
+                    impl<T: ConsumerService> tonic::server::UnaryService<bytes::Bytes>
+                    for SeekConsumerSvc<T> {
+                        type Response = bytes::Bytes;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<bytes::Bytes>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ConsumerService>::seek_consumer(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SeekConsumerSvc(inner);
                         let codec = super::BytesCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
