@@ -14,6 +14,7 @@ use model::Batch;
 use model::limits::RECEIVED_FRAME_BYTES_MAX;
 
 use crate::compression::{Compression, Decompressor, Payload};
+use crate::grpc::append::writer_fields;
 use crate::length_prefix::FrameSplitter;
 use crate::status::{ApiError, Code, ErrorBody};
 use crate::{AppendConditions, proto};
@@ -114,9 +115,14 @@ impl FrameDecoder {
 ///
 /// # Errors
 ///
-/// The same as [`proto::append_input`], except that malformed protobuf is 400 `bad_frame`.
+/// The same as [`proto::append_input`], except that malformed protobuf is 400 `bad_frame`. 422 `invalid` if the
+/// batch has a writer.
 pub fn append_input(payload: Bytes) -> Result<(Batch, AppendConditions), ApiError> {
-    proto::append_input(payload).map_err(|mut error| {
+    let decoded = proto::append_input(payload.clone()).and_then(|(batch, conditions)| {
+        writer_fields(&payload, &batch)?.refuse_in("a session of the S2 API")?;
+        Ok((batch, conditions))
+    });
+    decoded.map_err(|mut error| {
         if let ErrorBody::Coded(code @ Code::BadProto, _) = &mut error.body {
             *code = Code::BadFrame;
         }

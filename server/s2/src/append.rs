@@ -9,18 +9,21 @@ pub(crate) mod worker_hint;
 use std::rc::Rc;
 
 use api::proto::public_stream_id;
+use api::writer::WriterFields;
 use api::{ApiError, AppendConditions, Code, json};
 use engine::event::{Append, Appended, BasinInfo, Op, Reply, StreamSpec, Target};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use model::config::StreamCipher;
 use model::grant::AccessTarget;
 use model::writer::AppendWriter;
-use model::{Batch, Failure, GroupId, Operation, Principal, Rejected, StreamConfig, StreamId, StreamName, Unavailable};
+use model::{
+    Batch, Failure, GroupId, Operation, Position, Principal, Rejected, StreamConfig, StreamId, StreamName, Unavailable,
+};
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
 use node::offload::{JobQueue, offload, offload_if};
 use node::service::encryption;
-use node::shard_client::locate::{ROUTED_HEADER, is_routed};
+use node::shard_client::locate::{ROUTED_HEADER, ResolvedStream, is_routed};
 use node::shard_client::router::{check_not_deleting, stream_spec};
 use node::shard_client::{AuthorizedClient, unexpected_reply};
 use node::usage::worker::MeteredStream;
@@ -52,15 +55,24 @@ impl<'a> AppendRequestOptions<'a> {
         Ok(Self { headers, access, config, stream_id: 0, writer: None, refuses_unused_key: false })
     }
 
-    /// Adds the fields and the rules that only a gRPC request has.
+    /// Adds the fields of an idempotent append.
     ///
     /// # Errors
     /// 422 `invalid` for a writer without a stream ID, whose retry could reach a later stream of the same name.
-    pub(crate) fn for_grpc(self, stream_id: u64, writer: Option<AppendWriter>) -> Result<Self, ApiError> {
+    pub(crate) fn with_writer(self, WriterFields { stream_id, writer }: WriterFields) -> Result<Self, ApiError> {
         if writer.is_some() && stream_id == 0 {
             return Err(ApiError::new(Code::Invalid, "an append with a `writer` needs the `stream_id` from Locate"));
         }
-        Ok(Self { stream_id, writer, refuses_unused_key: true, ..self })
+        // A writer is not part of S2's API, so it gets the stricter rule of gRPC.
+        Ok(Self { stream_id, writer, refuses_unused_key: self.refuses_unused_key || writer.is_some(), ..self })
+    }
+
+    /// Adds the fields of a gRPC request, and the rules that apply only to those.
+    ///
+    /// # Errors
+    /// See [`Self::with_writer`].
+    pub(crate) fn for_grpc(self, stream_id: u64, writer: Option<AppendWriter>) -> Result<Self, ApiError> {
+        Self { refuses_unused_key: true, ..self }.with_writer(WriterFields { stream_id, writer })
     }
 
     /// Refuses or reports a key for a stream without a cipher, whose client expects an encryption that does not happen.
@@ -156,6 +168,21 @@ pub(crate) async fn append_batch(
 /// but not `create-stream`. A token that may only trim or fence creates nothing.
 pub(crate) fn should_create_stream(basin: &BasinInfo, stream: &StreamName, access: &Access) -> bool {
     basin.config.create_stream_on_append && access.permits(Operation::Append, AccessTarget::stream(&basin.name, stream))
+}
+
+/// Returns the stream that has the name of `target` now, and its tail. A missing stream is created with `create`.
+///
+/// # Errors
+/// The errors of a request for the tail, and those of a creation.
+pub(crate) async fn locate_stream(
+    client: AuthorizedClient<'_>,
+    target: Target,
+    create: Option<StreamSpec>,
+) -> Result<(ResolvedStream, Position), ApiError> {
+    let stream = client.resolve_name(target, create).await?;
+    let reply = client.request(Op::CheckTail { target: stream.target.clone(), create: None }).await?;
+    let Reply::Tail(tail) = reply else { unexpected_reply("a check-tail", &reply) };
+    Ok((stream, tail))
 }
 
 /// Appends one batch to the stream with the public ID in `options`.

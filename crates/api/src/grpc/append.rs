@@ -7,12 +7,13 @@ use model::Batch;
 use model::limits::{BATCH_METERED_BYTES_MAX, BATCH_RECORDS_MAX};
 use model::record::TOO_MANY_RECORDS;
 use model::varint::{Fields, Malformed, Value};
-use model::writer::{AppendWriter, WriterTag};
+use model::writer::AppendWriter;
 
 use super::frame::OutgoingMessage;
 use super::strict::unknown_field;
 use super::{invalid, v1};
 use crate::status::{ApiError, Code};
+use crate::writer::WriterFields;
 use crate::{AppendAck, AppendConditions, proto};
 
 /// A decoded `AppendRequest`.
@@ -75,9 +76,27 @@ pub fn append_request(message: &Bytes) -> Result<AppendInput, ApiError> {
         }
     }
     let (batch, conditions) = proto::append_input(message.clone())?;
-    let writer = writer.map(|writer| identify(writer, &batch)).transpose()?;
+    let WriterFields { writer, .. } = WriterFields::new(stream_id, writer, &batch)?;
     let destination = Destination { basin: text(basin)?, stream: text(stream)?, stream_id };
     Ok(AppendInput { destination, batch, conditions, writer })
+}
+
+/// Decodes the fields `stream_id` and `writer` of an `AppendRequest`, in a message of the HTTP API that has `batch`.
+///
+/// # Errors
+///
+/// 400 `bad_proto` if a field is malformed, or 422 `invalid` if it is out of range.
+pub fn writer_fields(message: &[u8], batch: &Batch) -> Result<WriterFields, ApiError> {
+    let mut stream_id = 0;
+    let mut writer = None::<v1::Writer>;
+    for field in Fields::new(message) {
+        match field? {
+            (18, Value::Varint(id)) => stream_id = id,
+            (19, Value::Bytes(bytes, _)) => merge_writer(writer.get_or_insert_default(), bytes)?,
+            _ => {}
+        }
+    }
+    WriterFields::new(stream_id, writer, batch)
 }
 
 /// Encodes an `AppendResponse`. `leader` is empty unless the batch was forwarded.
@@ -127,11 +146,6 @@ fn merge_writer(writer: &mut v1::Writer, bytes: &[u8]) -> Result<(), ApiError> {
         }
     }
     Ok(())
-}
-
-fn identify(writer: v1::Writer, batch: &Batch) -> Result<AppendWriter, ApiError> {
-    let tag = WriterTag::new(writer.id, writer.batch_num, writer.unacknowledged, batch.fingerprint())?;
-    Ok(AppendWriter { tag, known_tail: writer.known_tail })
 }
 
 fn text(bytes: &[u8]) -> Result<String, ApiError> {

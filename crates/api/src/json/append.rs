@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use crate::json_writer::Format;
 use crate::schema::{self, fencing_token, list_of, nullable, object, text, with_optional};
 use crate::status::{ApiError, Code};
+use crate::writer::{JsonId, WriterFields, WriterJson};
 use crate::{AppendConditions, proto};
 
 /// Decodes an `AppendInput`.
@@ -24,7 +25,7 @@ use crate::{AppendConditions, proto};
 /// # Errors
 ///
 /// 400 `bad_json` if the body is malformed, or 422 `invalid` if it exceeds a limit or contains invalid base64.
-pub fn append_input(body: &[u8], format: Format) -> Result<(Batch, AppendConditions), ApiError> {
+pub fn append_input(body: &[u8], format: Format) -> Result<(Batch, AppendConditions, WriterFields), ApiError> {
     decode_input(body, format, AppendSyntax::Standard)
 }
 
@@ -41,7 +42,7 @@ pub(super) fn decode_input(
     body: &[u8],
     format: Format,
     syntax: AppendSyntax,
-) -> Result<(Batch, AppendConditions), ApiError> {
+) -> Result<(Batch, AppendConditions, WriterFields), ApiError> {
     let mut sink = BatchSink {
         format,
         syntax,
@@ -51,6 +52,8 @@ pub(super) fn decode_input(
         metered_bytes: 0,
         is_bad_base64: false,
         invalid: None,
+        stream_id: None,
+        writer: None,
     };
     let mut json = serde_json::Deserializer::from_slice(body);
     let conditions =
@@ -66,7 +69,10 @@ pub(super) fn decode_input(
     for (timestamp, headers, body) in sink.records {
         builder.push(timestamp, headers, body)?;
     }
-    Ok((builder.finish()?, conditions))
+    let batch = builder.finish()?;
+    let stream_id = sink.stream_id.flatten().map_or(0, |id| id.0);
+    let fields = WriterFields::new(stream_id, sink.writer.flatten().map(Into::into), &batch)?;
+    Ok((batch, conditions, fields))
 }
 
 /// Returns the schema of an `AppendInput`, which has the keys of [`InputKey`] and [`RecordKey`].
@@ -134,6 +140,9 @@ struct BatchSink {
     is_bad_base64: bool,
     /// The message for an exceeded limit. It aborts parsing and is returned to the client.
     invalid: Option<&'static str>,
+    /// The values of the keys with these names, if they have occurred. They may be null.
+    stream_id: Option<Option<JsonId>>,
+    writer: Option<Option<WriterJson>>,
 }
 
 impl BatchSink {
@@ -172,6 +181,8 @@ enum InputKey {
     MatchSeqNum,
     FencingToken,
     LatestSeqNum,
+    StreamId,
+    Writer,
     #[serde(other)]
     Other,
 }
@@ -200,6 +211,8 @@ impl<'de> Visitor<'de> for InputVisitor<'_> {
                 }
                 InputKey::MatchSeqNum => next_value_once(&mut match_seq_num, "match_seq_num", &mut map)?,
                 InputKey::FencingToken => next_value_once(&mut fencing_token, "fencing_token", &mut map)?,
+                InputKey::StreamId => next_value_once(&mut self.0.stream_id, "stream_id", &mut map)?,
+                InputKey::Writer => next_value_once(&mut self.0.writer, "writer", &mut map)?,
                 InputKey::LatestSeqNum if syntax == AppendSyntax::Legacy => {
                     next_value_once(&mut latest_seq_num, "latest_seq_num", &mut map)?
                 }

@@ -18,7 +18,7 @@ fn show(batch: &Batch) -> String {
 }
 
 fn decode(body: &str, format: Format) -> Result<(Batch, AppendConditions), ApiError> {
-    append_input(body.as_bytes(), format)
+    append_input(body.as_bytes(), format).map(|(batch, conditions, _)| (batch, conditions))
 }
 
 #[test]
@@ -125,7 +125,7 @@ proptest! {
                 json!({ "body": text(body), "timestamp": timestamp, "headers": headers })
             }).collect();
             let body = json!({ "records": json }).to_string();
-            let (batch, _) = append_input(body.as_bytes(), format).expect("valid");
+            let (batch, ..) = append_input(body.as_bytes(), format).expect("valid");
             prop_assert_eq!(batch.records().len(), records.len());
             for (span, (timestamp, headers, body)) in batch.records().iter().zip(&records) {
                 prop_assert_eq!(span.timestamp, *timestamp);

@@ -24,7 +24,9 @@ use crate::{AppendAck, AppendConditions};
 /// 400 `bad_json` if the body is malformed. 422 `invalid` if it exceeds a limit, contains invalid base64, or has both
 /// `latest_seq_num` and `match_seq_num`.
 pub fn legacy_append_input(body: &[u8]) -> Result<(Batch, AppendConditions), ApiError> {
-    decode_input(body, Format::Base64, AppendSyntax::Legacy)
+    let (batch, conditions, fields) = decode_input(body, Format::Base64, AppendSyntax::Legacy)?;
+    fields.refuse_in("a legacy append")?;
+    Ok((batch, conditions))
 }
 
 /// Returns the request schema: `AppendInput` with the two legacy extensions.

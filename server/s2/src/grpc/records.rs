@@ -8,7 +8,7 @@ use api::grpc::{basin_name, decode, v1};
 use api::query::ReadQuery;
 use api::{ApiError, Code, Compression, proto};
 use bytes::Bytes;
-use engine::event::{BasinInfo, Op, Reply, StreamSpec, Target};
+use engine::event::{BasinInfo, StreamSpec, Target};
 use model::grant::AccessTarget;
 use model::{Operation, StreamName};
 use node::audit;
@@ -17,7 +17,6 @@ use node::memory::MemoryCategory;
 use node::offload::{JobQueue, offload_if};
 use node::shard_client::locate::is_routed;
 use node::shard_client::router::{check_not_deleting, stream_spec};
-use node::shard_client::unexpected_reply;
 use node::usage::Meter;
 use v1::Intent;
 
@@ -27,7 +26,7 @@ use super::status::CallError;
 use super::{CallOutput, GrpcCall};
 use crate::append::wire::ack;
 use crate::append::worker_hint::worker_hint;
-use crate::append::{AppendRequestOptions, append_batch, should_create_stream, stream_config_header};
+use crate::append::{AppendRequestOptions, append_batch, locate_stream, should_create_stream, stream_config_header};
 use crate::read::wire::ReadWire;
 use crate::read::{OpenedRead, UnaryRead, open_read, read_unary_batch, start_session};
 use crate::request_body::RequestBody;
@@ -118,9 +117,7 @@ impl GrpcCall<'_> {
         let create = self.stream_to_create(&access, &basin, &name, intent).await?;
         // A client that locates a stream connects to its leader next, so this call must not attract the leader.
         let client = services.shard_client.authorized(&access).routed(true);
-        let stream = client.resolve_name(services.router.target(&basin, name), create).await?;
-        let reply = client.request(Op::CheckTail { target: stream.target.clone(), create: None }).await?;
-        let Reply::Tail(tail) = reply else { unexpected_reply("a check-tail", &reply) };
+        let (stream, tail) = locate_stream(client, services.router.target(&basin, name), create).await?;
         let (leader, replicas) = services.shard_client.replica_addresses(&stream);
         Ok(CallOutput::from_message(&v1::LocateResponse {
             stream_id: stream.public_id(),

@@ -3,25 +3,32 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use api::grpc::append::writer_fields;
 use api::negotiate::{self, AppendKind, BodyEncoding};
-use api::{ApiError, Code, json, proto};
+use api::writer::{LocateResponse, WriterFields};
+use api::{ApiError, AppendConditions, Code, json, proto};
+use bytes::Bytes;
 use engine::event::BasinInfo;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, StatusCode};
-use model::{BasinName, Operation, StreamName};
+use model::{BasinName, Batch, Operation, StreamName};
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
 use node::memory::BudgetClient;
 use node::offload::{JobQueue, offload_if};
 use node::service::basins::auto_create_basin;
-use node::shard_client::router::check_not_deleting;
+use node::shard_client::router::{check_not_deleting, stream_spec};
 use node::usage::Meter;
 use node::worker::Worker;
 use telemetry::metrics::routes::{APPEND_ROW, APPEND_SESSION_ROW};
 
+use super::control::ControlRequest;
 use crate::append::session::AppendSession;
 use crate::append::wire::{AppendWire, ack};
-use crate::append::{AppendRequestOptions, append_batch, resolve_session_stream};
+use crate::append::{
+    AppendRequestOptions, append_batch, locate_stream, resolve_session_stream, should_create_stream,
+    stream_config_header,
+};
 use crate::compression::INLINE_JSON_BYTES_MAX;
 use crate::limits::{self, BodyContent, BodyLimit, BufferedBody, JSON_BYTES_MAX, PROTO_BYTES_MAX, read_body};
 use crate::request_body::RequestBody;
@@ -79,22 +86,43 @@ pub(crate) async fn append(
         read_whole_body(worker, connection, &budget_client, headers, body, limit).await?;
     let options = AppendRequestOptions::from_headers(headers, access)?;
     let queue = JobQueue::Requests(charge.holder());
-    let (batch, conditions) = match input {
+    let (batch, conditions, writer) = match input {
         BodyEncoding::Json => {
             let format = negotiate::format(header(headers, &S2_FORMAT))?;
             // The parser copies the records, so the body is freed with the closure.
             offload_if(bytes.len() > INLINE_JSON_BYTES_MAX, queue, move || json::append_input(&bytes, format)).await?
         }
-        BodyEncoding::Proto => {
-            offload_if(proto::has_many_fields(&bytes), queue, move || proto::append_input(bytes)).await?
-        }
+        BodyEncoding::Proto => offload_if(proto::has_many_fields(&bytes), queue, move || decode_proto(&bytes)).await?,
     };
+    let options = options.with_writer(writer)?;
     let ack = ack(&append_batch(worker, connection, &basin, &stream, &options, batch, conditions).await?);
     let body = match output {
         BodyEncoding::Json => json::append_ack(&ack).into_bytes(),
         BodyEncoding::Proto => proto::append_ack(&ack),
     };
     Ok((APPEND_ROW, response::full(StatusCode::OK, output.content_type(), body)))
+}
+
+fn decode_proto(input: &Bytes) -> Result<(Batch, AppendConditions, WriterFields), ApiError> {
+    let (batch, conditions) = proto::append_input(input.clone())?;
+    let writer = writer_fields(input, &batch)?;
+    Ok((batch, conditions, writer))
+}
+
+impl ControlRequest<'_> {
+    /// Handles POST `/streams/{stream}/locate`, with which an idempotent writer starts.
+    ///
+    /// # Errors
+    /// The errors of a request for the tail, and those of a creation.
+    pub(crate) async fn locate(&self, basin: &BasinInfo, name: StreamName) -> Result<HttpResponse, ApiError> {
+        check_not_deleting(basin)?;
+        let config = stream_config_header(&self.parts.headers)?;
+        let create = should_create_stream(basin, &name, &self.access).then(|| stream_spec(basin, &config));
+        let services = &self.worker.services;
+        let client = services.shard_client.authorized(&self.access);
+        let (stream, tail) = locate_stream(client, services.router.target(basin, name), create).await?;
+        Ok(response::serialized(StatusCode::OK, &LocateResponse::new(stream.public_id(), tail)))
+    }
 }
 
 /// Handles the legacy append, POST `/{basin}/{stream}`, with any content type. Creates the basin named by `missing`, if

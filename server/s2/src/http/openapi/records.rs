@@ -94,6 +94,16 @@ pub(super) fn append() -> OperationSpec {
         .raw_response(200, ack)
         .raw_response(412, condition_failed())
         .errors(&[BadJson, BadProto, BadFrame, Invalid, TransactionConflict, Other])
+        .errors(&[api::Code::OutcomeUnknown, api::Code::WriterConflict])
+}
+
+pub(super) fn locate() -> OperationSpec {
+    let description = "Returns the stream's ID and tail, which an idempotent append needs. A missing stream is created \
+     if an append by this client would create it. Not part of the S2 API.";
+    record_operation("locate", "Prepare idempotent appends", description)
+        .header(stream_config())
+        .response(200, "The stream's ID and tail.", reference("LocateResponse"))
+        .errors(&[Invalid, TransactionConflict])
 }
 
 pub(super) fn read() -> OperationSpec {
