@@ -12,7 +12,7 @@ use model::Pool;
 use telemetry::metrics::WorkerMetrics;
 
 use crate::auth::Access;
-use crate::connection::timeouts::{ClientConnection, ConnectionMonitor, WRITE_SECS_MAX};
+use crate::connection::timeouts::{ClientConnection, ConnectionMonitor};
 use crate::pool::{Permit, Permits};
 use crate::rate_limit::{LimitKeys, SessionPermit};
 
@@ -115,11 +115,12 @@ impl SessionRegistry {
 
     /// Closes the connections of clients that did not read their last chunk in time.
     pub fn close_stalled(&self, monitor: &ConnectionMonitor, now: u32) {
-        let stalled =
-            |s: &&Rc<SessionEntry>| s.yielded_at.get().is_some_and(|at| now.saturating_sub(at) > WRITE_SECS_MAX);
+        let stalled = |s: &&Rc<SessionEntry>| {
+            s.yielded_at.get().is_some_and(|at| now.saturating_sub(at) > s.connection.write_secs_max())
+        };
         let connections: Vec<_> =
             self.open.borrow().values().filter(stalled).map(|s| Rc::clone(&s.connection)).collect();
-        connections.iter().for_each(|connection| monitor.abort_stalled(connection));
+        connections.iter().for_each(|it| monitor.abort_stalled(it));
     }
 }
 

@@ -36,7 +36,9 @@ const HEAD_SECS_MAX: u32 = 10;
 /// Timeout between two chunks of a unary request body, in seconds.
 const BODY_SECS_MAX: u32 = 30;
 /// Timeout for a client that reads nothing while there is data to send, in seconds.
-pub(crate) const WRITE_SECS_MAX: u32 = 60;
+const WRITE_SECS_MAX: u32 = 60;
+/// The same while the connection has a subscription.
+const SLOW_WRITE_SECS_MAX: u32 = 3_600;
 /// Idle timeout between HTTP/1.1 requests, in seconds. Clients keep idle connections for 90 s.
 const IDLE_SECS_MAX: u32 = 180;
 /// Idle timeout of an HTTP/2 connection without open streams, in seconds. Any byte, even a ping, resets it.
@@ -87,6 +89,8 @@ pub struct ClientConnection {
     open_requests: Cell<u32>,
     /// Number of unary bodies that are being read.
     bodies: Cell<u32>,
+    /// The number of sessions that have extended the write timeout.
+    slow_readers: Cell<u32>,
     last_read: Cell<u32>,
     /// Number of HTTP/2 socket reads. Wraps around.
     reads: Cell<u32>,
@@ -307,6 +311,7 @@ impl ClientConnection {
             sent_draining: Cell::new(false),
             open_requests: Cell::new(0),
             bodies: Cell::new(0),
+            slow_readers: Cell::new(0),
             last_read: Cell::new(now),
             reads: Cell::new(0),
             head_since: Cell::new(Some(now)),
@@ -398,11 +403,11 @@ impl ClientConnection {
 
     fn is_stalled(&self, now: u32) -> bool {
         let older = |since: u32, max: u32| now.saturating_sub(since) > max;
-        if self.blocked_since.get().is_some_and(|s| older(s, WRITE_SECS_MAX)) {
-            return true;
-        }
         // Each response has its own timeout. Progress on other responses does not reset it.
-        if self.budget_client.account().has_stalled_output(now, WRITE_SECS_MAX) {
+        let write_secs_max = self.write_secs_max();
+        if self.blocked_since.get().is_some_and(|s| older(s, write_secs_max))
+            || self.budget_client.account().has_stalled_output(now, write_secs_max)
+        {
             return true;
         }
         if let Some(deadline) = self.deadline.get() {
@@ -498,10 +503,33 @@ impl ClientConnection {
         }
     }
 
+    /// Extends the write timeout until the returned guard is dropped.
+    ///
+    /// A client that reads a few records per second from megabytes of buffers opens its window only after minutes, so
+    /// it looks stalled. It is still evicted when memory is short.
+    pub fn allow_slow_reading(self: &Rc<Self>) -> SlowReadingGuard {
+        self.slow_readers.update(|count| count + 1);
+        SlowReadingGuard(Rc::clone(self))
+    }
+
+    /// Returns the time after which the connection is closed if its client reads nothing, in seconds.
+    pub(crate) const fn write_secs_max(&self) -> u32 {
+        if self.slow_readers.get() == 0 { WRITE_SECS_MAX } else { SLOW_WRITE_SECS_MAX }
+    }
+
     /// Counts a unary body as being read, until the returned guard is dropped.
     pub fn reading_body(self: &Rc<Self>) -> impl Drop + use<> {
         self.bodies.set(self.bodies.get() + 1);
         BodyReadGuard(Rc::clone(self))
+    }
+}
+
+/// See [`ClientConnection::allow_slow_reading`].
+pub struct SlowReadingGuard(Rc<ClientConnection>);
+
+impl Drop for SlowReadingGuard {
+    fn drop(&mut self) {
+        self.0.slow_readers.update(|count| count - 1);
     }
 }
 
