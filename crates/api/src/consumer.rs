@@ -1,7 +1,7 @@
 //! JSON bodies of the endpoints that manage named consumers (docs/reference/http-api.md).
 
 pub use model::consumer::ConsumerLag;
-use model::consumer::{CONSUMER_NAME_BYTES_MAX, ConsumerStart};
+use model::consumer::{CONSUMER_NAME_BYTES_MAX, ConsumerStart, MemberStatus};
 use model::limits::STREAM_NAME_BYTES_MAX;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Serialize, Serializer};
@@ -9,6 +9,8 @@ use serde_json::{Value, json};
 
 use crate::json::strict::NoUnknownFields;
 use crate::json::{Object, bad_json, rfc3339};
+use crate::query::{invalid, pairs, set_once};
+use crate::schema::{self, Parameter};
 use crate::status::ApiError;
 
 /// POST `/consumers`. The service validates the names, because it must first add the token's prefix.
@@ -41,6 +43,80 @@ pub struct ConsumerInfo {
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "put_lag")]
     #[schemars(with = "Option<LagJson>")]
     pub lag: Option<ConsumerLag>,
+    /// Its members, ordered by ID. Only the response for a single consumer has them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub members: Option<Vec<ConsumerMember>>,
+}
+
+/// A session of a consumer, with the sessions that it has replaced.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct ConsumerMember {
+    /// The first 16 characters of its `member_id`.
+    pub id: String,
+    /// The name that it has given itself. It may be empty.
+    pub name: String,
+    /// The number of streams of which it has received records that are not committed.
+    pub uncommitted_streams: u64,
+    /// True if it has lost streams, because it committed nothing within its commit timeout.
+    pub stalled: bool,
+}
+
+impl From<MemberStatus> for ConsumerMember {
+    fn from(MemberStatus { id, name, uncommitted_streams, is_stalled }: MemberStatus) -> Self {
+        Self { id: id.to_string(), name: name.to_string(), uncommitted_streams, stalled: is_stalled }
+    }
+}
+
+/// The streams on which a consumer is furthest behind.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct ListConsumerStreamsResponse {
+    /// The streams with the most uncommitted records, in descending order.
+    pub streams: Vec<ConsumerStream>,
+    /// True if some streams are unavailable, and were not considered.
+    pub partial: bool,
+}
+
+/// A stream on which a consumer is behind.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct ConsumerStream {
+    /// The name of the stream.
+    pub name: String,
+    /// The first sequence number that the consumer has not committed. Read from it to see the pending records.
+    pub position: u64,
+    /// The number of sequence numbers between the position and the tail.
+    pub records_behind: u64,
+    /// The age of the record at the position in seconds. It can be too high, but not too low.
+    pub age_secs: u32,
+    /// The `id` of the member that has the stream. It is absent if the consumer has no members.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub member: Option<String>,
+}
+
+/// POST `/consumers/{consumer}/seek`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Seek {
+    /// The name of the stream to move, as the client sent it. `None` means all streams.
+    pub stream: Option<String>,
+    /// The new position.
+    pub target: SeekTarget,
+}
+
+/// The position to which a seek moves a stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SeekTarget {
+    /// The first retained record.
+    Earliest,
+    /// The tail.
+    Now,
+    /// The first record with at least this timestamp, or else the tail.
+    Timestamp(u64),
+}
+
+/// The result of a seek.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct SeekResponse {
+    /// The number of streams whose positions were set. Those that were at their tail and stay there do not count.
+    pub stream_count: u64,
 }
 
 /// One page of consumers, sorted by name.
@@ -63,7 +139,57 @@ pub fn parse_create(body: &[u8]) -> Result<CreateConsumer, ApiError> {
         None | Some(StartJson::Now) => ConsumerStart::Now,
         Some(StartJson::Earliest) => ConsumerStart::Earliest,
     };
-    Ok(CreateConsumer { consumer, prefix: prefix.unwrap_or_default(), start })
+    let prefix = prefix.unwrap_or_default();
+    check_prefix(&prefix)?;
+    Ok(CreateConsumer { consumer, prefix, start })
+}
+
+/// Refuses the form `rooms/*`, in which grants and commands show a prefix. It would silently match nothing.
+pub(crate) fn check_prefix(prefix: &str) -> Result<(), ApiError> {
+    let plain = prefix.trim_end_matches('*');
+    if plain == prefix {
+        return Ok(());
+    }
+    Err(invalid(&format!("a prefix is not a pattern, and must not end with `*`; use `{}`", plain.escape_debug())))
+}
+
+/// Decodes POST `/consumers/{consumer}/seek`.
+///
+/// # Errors
+///
+/// 400 `bad_json` if the body is malformed, or 422 `invalid` unless it has exactly one target.
+pub fn parse_seek(body: &[u8]) -> Result<Seek, ApiError> {
+    let Object(SeekJson { stream, to, timestamp, .. }) = serde_json::from_slice(body).map_err(bad_json)?;
+    let target = match (to, timestamp) {
+        (Some(StartJson::Earliest), None) => SeekTarget::Earliest,
+        (Some(StartJson::Now), None) => SeekTarget::Now,
+        (None, Some(timestamp)) => SeekTarget::Timestamp(timestamp),
+        (None, None) | (Some(_), Some(_)) => return Err(invalid("exactly one of `to` and `timestamp` is required")),
+    };
+    Ok(Seek { stream, target })
+}
+
+/// Returns the number of streams that the query of GET `/consumers/{consumer}/streams` asks for.
+///
+/// # Errors
+///
+/// 400 `bad_query` if the limit is malformed or duplicated.
+pub fn parse_streams_limit(query: &str) -> Result<u32, ApiError> {
+    let mut limit = None::<u32>;
+    for pair in pairs(query) {
+        let (name, value) = pair?;
+        if name == "limit" {
+            set_once(&mut limit, "limit", &value)?;
+        }
+    }
+    Ok(limit.filter(|limit| *limit > 0).unwrap_or(STREAMS_DEFAULT).min(STREAMS_MAX))
+}
+
+/// Describes the parameters of [`parse_streams_limit`] for OpenAPI.
+#[must_use]
+pub fn streams_parameters() -> Vec<Parameter> {
+    let description = "The maximum number of streams. Absent or 0 means 100, and larger values than 1,000 mean 1,000.";
+    vec![Parameter::optional("limit", description, schema::u32("A number of streams."))]
 }
 
 /// Returns the name of a start in JSON.
@@ -92,11 +218,29 @@ pub fn name_schema() -> Value {
 pub(crate) struct CreateJson {
     #[schemars(schema_with = "name_field")]
     consumer: String,
-    /// The prefix of the names of its streams. Empty, null or absent matches all streams.
+    /// The prefix of the names of its streams. Empty, null or absent matches all streams. It must not end with `*`.
     #[schemars(regex(pattern = r"^[^\u0000]*$"), length(max = STREAM_NAME_BYTES_MAX))]
     prefix: Option<String>,
     /// Where it starts in existing streams. Null or absent means `now`.
     start: Option<StartJson>,
+    #[serde(flatten)]
+    _unknown: NoUnknownFields,
+}
+
+/// A request to move a consumer's positions. It must have either `to` or `timestamp`.
+#[derive(Deserialize, JsonSchema)]
+#[schemars(rename = "SeekRequest", extend("oneOf" = [
+    { "required": ["to"], "properties": { "to": { "type": "string" } } },
+    { "required": ["timestamp"], "properties": { "timestamp": { "type": "integer" } } },
+]))]
+pub(crate) struct SeekJson {
+    /// The name of the stream to move. Null or absent means all streams of the consumer.
+    stream: Option<String>,
+    /// Moves to the tail, or to the first retained record.
+    to: Option<StartJson>,
+    /// Moves to the first record with at least this timestamp, or to the tail if there is none. Timestamps are usually
+    /// in milliseconds since the Unix epoch.
+    timestamp: Option<u64>,
     #[serde(flatten)]
     _unknown: NoUnknownFields,
 }
@@ -118,12 +262,14 @@ struct LagJson {
     streams_behind: u64,
     /// The number of sequence numbers between the committed positions and the tails.
     records_behind: u64,
-    /// The number of replication groups over which the streams are spread. It is the highest useful number of parts.
-    groups: u32,
-    /// The number of groups from which no session receives records.
-    unattached_groups: u32,
-    /// The number of groups that did not respond. The other numbers do not include their streams.
-    unavailable_groups: u32,
+    /// The age of the oldest uncommitted record in seconds, or 0 if there is none. It can be too high, but not too low.
+    oldest_age_secs: u32,
+    /// The number of uncommitted records that were deleted with their streams, since the consumer was created.
+    deleted_records: u64,
+    /// The number of members.
+    member_count: u32,
+    /// True if some streams are unavailable. The other fields do not include them.
+    partial: bool,
 }
 
 fn name_field(_: &mut SchemaGenerator) -> Schema {
@@ -139,8 +285,16 @@ fn put_time<S: Serializer>(unix_ms: &u64, to: S) -> Result<S::Ok, S::Error> {
 }
 
 fn put_lag<S: Serializer>(lag: &Option<ConsumerLag>, to: S) -> Result<S::Ok, S::Error> {
-    let to_json = |ConsumerLag { streams_behind, records_behind, groups, unattached_groups, unavailable_groups }| {
-        LagJson { streams_behind, records_behind, groups, unattached_groups, unavailable_groups }
+    let to_json = |lag: ConsumerLag| LagJson {
+        streams_behind: lag.streams_behind,
+        records_behind: lag.records_behind,
+        oldest_age_secs: lag.oldest_age_s,
+        deleted_records: lag.deleted_records,
+        member_count: lag.members_count,
+        partial: lag.is_partial,
     };
     lag.map(to_json).serialize(to)
 }
+
+const STREAMS_DEFAULT: u32 = 100;
+const STREAMS_MAX: u32 = 1000;

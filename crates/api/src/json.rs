@@ -56,7 +56,7 @@ pub(crate) fn describe_requests(generator: &mut SchemaGenerator) {
 /// Returns the hand-written schemas: all responses, and the two request bodies that have custom decoders.
 pub(crate) fn response_schemas() -> Vec<(&'static str, Value)> {
     let mut schemas = vec![
-        ("AppendInput", append::input_schema()),
+        ("AppendInput", crate::writer::add_to_schema(append::input_schema())),
         ("FirstFormInput", legacy_append::input_schema()),
         ("FirstFormAck", legacy_append::ack_schema()),
         ("LocationInfo", location::response_schema()),

@@ -29,6 +29,7 @@ pub mod sse;
 pub mod status;
 pub mod subscription;
 pub mod usage;
+pub mod writer;
 
 pub use compression::Compression;
 pub use json_writer::Format;

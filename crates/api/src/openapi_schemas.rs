@@ -16,6 +16,7 @@ pub fn components() -> Map<String, Value> {
     json::describe_requests(&mut generator);
     admin::describe_requests(&mut generator);
     generator.subschema_for::<crate::consumer::CreateJson>();
+    generator.subschema_for::<crate::consumer::SeekJson>();
     generator.subschema_for::<crate::grant::AddJson>();
     generator.subschema_for::<network_policy::CreateJson>();
     generator.subschema_for::<crate::rate_limit::SetRateLimitsRequest>();
@@ -28,6 +29,9 @@ pub fn components() -> Map<String, Value> {
     let mut responses = response_generator();
     admin::describe_responses(&mut responses);
     responses.subschema_for::<crate::consumer::ListConsumersResponse>();
+    responses.subschema_for::<crate::consumer::ListConsumerStreamsResponse>();
+    responses.subschema_for::<crate::consumer::SeekResponse>();
+    responses.subschema_for::<crate::writer::LocateResponse>();
     responses.subschema_for::<crate::grant::ListGrantsResponse>();
     responses.subschema_for::<network_policy::ListNetworkPoliciesResponse>();
     responses.subschema_for::<crate::rate_limit::ListRateLimitsResponse>();

@@ -67,6 +67,8 @@ codes! {
     HotServer = "hot_server", 502;
     /// The request is well-formed but invalid. The message gives the reason.
     Invalid = "invalid", 422;
+    /// The member ID was not issued for this consumer and principal. Subscribe without one.
+    MemberNotFound = "member_not_found", 404;
     /// The access token's network policy does not allow the client's address.
     NetworkPolicyDenied = "network_policy_denied", 403;
     /// An access token is bound to the network policy.
@@ -93,6 +95,8 @@ codes! {
     SchemaNotFound = "schema_not_found", 404;
     /// The server is shutting down. The request had no effect; reconnect and retry.
     ServerDraining = "server_draining", 503;
+    /// The member sent no commit for too long, or has opened another session. Subscribe again.
+    SessionExpired = "session_expired", 409;
     /// The log failed or cannot be read. The request may have taken effect.
     Storage = "storage", 500;
     /// The stream is being deleted.
@@ -101,8 +105,6 @@ codes! {
     StreamNotFound = "stream_not_found", 404;
     /// An unnamed subscription cannot continue without skipping records. Use a named consumer to survive this.
     SubscriptionLost = "subscription_lost", 410;
-    /// A newer session of the same consumer has taken over this part. Do not retry.
-    Superseded = "superseded", 409;
     /// The Kafka topic does not exist in this basin, or the access token may not see it.
     TopicNotFound = "topic_not_found", 404;
     /// The request conflicted with a concurrent change and had no effect; retry.

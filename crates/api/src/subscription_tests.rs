@@ -9,8 +9,12 @@ use crate::status::Code;
 /// The second record of a stream: body `hi`, at time 9.
 const RUN: Bytes = Bytes::from_static(&[0x0a, 8, 0x08, 1, 0x10, 9, 0x22, 2, b'h', b'i']);
 const TAIL: Position = Position { seq_num: 2, timestamp: 9 };
-const CURSOR: Cursor =
-    Cursor { group: GroupId(3), stream: StreamId(1 << 40), next_seq_num: 2, term: 5, mac: [0xfb; 16] };
+const POSITION: StreamPosition = StreamPosition { stream: StreamId(1 << 40), seq_num: 2, generation: 6, since_s: 7 };
+const CURSOR: Cursor = Cursor { group: GroupId(3), position: POSITION, term: 5, mac: [0xfb; 16] };
+
+fn batch(runs: &[Bytes]) -> EventContent<'_> {
+    EventContent::Batch { runs, end_seq_num: 2, omitted_commands: 1, tail: TAIL }
+}
 
 fn event(content: EventContent<'_>) -> StreamEvent<'_> {
     StreamEvent { stream: "a\"b", stream_id: u64::MAX, cursor: Some(CURSOR), content }
@@ -27,26 +31,28 @@ fn decoded(content: EventContent<'_>) -> Event {
 
 #[test]
 fn generated_code_decodes_every_event() {
-    let Event::Batch(batch) = decoded(EventContent::Batch(&[RUN, RUN], TAIL)) else { panic!("a batch") };
+    let Event::Batch(batch) = decoded(batch(&[RUN, RUN])) else { panic!("a batch") };
     assert_eq!((batch.records.len(), &batch.records[1].body[..], batch.tail), (2, &b"hi"[..], Some(TAIL.into())));
     let trimmed = v1::Trimmed { start_seq_num: 0, end_seq_num: 300 };
     assert_eq!(decoded(EventContent::Trimmed(0..300)), Event::Trimmed(trimmed));
     let error = v1::StreamError { code: "storage".to_owned(), message: "why".to_owned() };
     assert_eq!(decoded(EventContent::Error(&ApiError::new(Code::Storage, "why"))), Event::Error(error));
-    let heartbeat = v1::SubscribeResponse::decode(HEARTBEAT_MESSAGE).expect("valid");
-    assert_eq!(heartbeat.event, Some(Event::Heartbeat(v1::Heartbeat {})));
+    for member_id in ["", "ab"] {
+        let heartbeat = v1::SubscribeResponse::decode(&heartbeat_message(member_id)[..]).expect("valid");
+        assert_eq!(heartbeat.event, Some(Event::Heartbeat(v1::Heartbeat { member_id: member_id.to_owned() })));
+    }
 }
 
 #[test]
 fn cursor_of_a_server_sent_event_can_be_committed() {
-    let bytes = event(EventContent::Batch(&[RUN], TAIL)).encode_sse(Format::Raw).expect("valid");
+    let bytes = event(batch(&[RUN])).encode_sse(Format::Raw).expect("valid");
     let text = String::from_utf8(bytes).expect("text");
     let data = text.strip_prefix("event: batch\ndata: ").expect("a batch");
     let data: serde_json::Value = serde_json::from_str(data).expect("JSON");
     assert_eq!(data["stream_id"], u64::MAX.to_string());
     assert_eq!(data["records"][0]["body"], "hi");
     let body = serde_json::json!({ "cursors": [data["cursor"]] }).to_string();
-    assert_eq!(parse_commit(body.as_bytes()), Ok(vec![CURSOR]));
+    assert_eq!(parse_commit(body.as_bytes()).map(|commit| commit.cursors), Ok(vec![CURSOR]));
 }
 
 #[test]
@@ -61,17 +67,17 @@ fn malformed_commits_are_rejected() {
 }
 
 #[test]
-fn query_needs_one_source_and_an_existing_part() {
+fn query_needs_one_source_and_options_that_fit_it() {
     assert_eq!(SubscribeQuery::parse("prefix=").map(|query| query.source), Ok(Source::Prefix(String::new())));
-    for bad in ["", "prefix=a&consumer=b", "consumer=b&part=1", "consumer=b&part=2&parts=2", "prefix=&parts=-1"] {
+    for bad in [
+        "",
+        "prefix=a&consumer=b",
+        "prefix=a/*",
+        "prefix=&member_name=a",
+        "consumer=b&parts=2",
+        "consumer=b&member_name=%0A",
+        "consumer=b&commit_timeout_secs=86401",
+    ] {
         assert!(SubscribeQuery::parse(bad).is_err(), "{bad}");
-    }
-}
-
-#[test]
-fn each_group_is_in_exactly_one_part() {
-    let part = |index| SubscribeQuery::parse(&format!("consumer=c&part={index}&parts=3")).expect("valid").part;
-    for group in [1, 2, 3, 100, u32::MAX] {
-        assert_eq!((0..3).filter(|index| part(*index).contains(GroupId(group))).count(), 1);
     }
 }

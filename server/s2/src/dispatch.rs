@@ -259,6 +259,7 @@ async fn route_request(
         | Route::NetworkPolicies
         | Route::NetworkPolicy(_)
         | Route::Description(_)
+        | Route::Locate(_)
         | Route::Usage(..)
         | Route::RateLimits
         | Route::Locations
@@ -266,6 +267,8 @@ async fn route_request(
         | Route::Consumers
         | Route::Consumer(_)
         | Route::ConsumerCommit(_)
+        | Route::ConsumerStreams(_)
+        | Route::ConsumerSeek(_)
         | Route::Subscription
         | Route::DefaultLocation => match authenticate(worker, connection, parts, &route).await {
             Ok(access) => serve_v1(worker, connection, parts, body, route, &access).await.map_err(|mut error| {
@@ -365,12 +368,15 @@ async fn serve_v1(
         | Route::NetworkPolicies
         | Route::NetworkPolicy(_)
         | Route::Description(_)
+        | Route::Locate(_)
         | Route::Usage(..)
         | Route::RateLimits
         | Route::Locations
         | Route::Consumers
         | Route::Consumer(_)
         | Route::ConsumerCommit(_)
+        | Route::ConsumerStreams(_)
+        | Route::ConsumerSeek(_)
         | Route::DefaultLocation => serve_control_plane(worker, connection, parts, body, route, names, access)
             .await
             .map(|response| (None, response)),
@@ -410,6 +416,7 @@ fn authorize_names(access: &Access, parts: &Parts, route: &Route<'_>) -> Result<
         | Route::Tail(segment)
         | Route::Stream(segment)
         | Route::Lease(segment)
+        | Route::Locate(segment)
         | Route::Description(segment) => {
             let stream = stream(segment)?;
             ResourceNames { basin: header()?, stream }
@@ -419,6 +426,8 @@ fn authorize_names(access: &Access, parts: &Parts, route: &Route<'_>) -> Result<
         | Route::Consumers
         | Route::Consumer(_)
         | Route::ConsumerCommit(_)
+        | Route::ConsumerStreams(_)
+        | Route::ConsumerSeek(_)
         | Route::Subscription => ResourceNames { basin: header()?, stream: None },
         Route::Basin(segment) | Route::Usage(Some(segment), None) => {
             ResourceNames { basin: Some(basin_name(segment)?), stream: None }
@@ -521,6 +530,7 @@ async fn serve_system_route(
         | Route::NetworkPolicies
         | Route::NetworkPolicy(_)
         | Route::Description(_)
+        | Route::Locate(_)
         | Route::Usage(..)
         | Route::Admin(_)
         | Route::RateLimits
@@ -528,6 +538,8 @@ async fn serve_system_route(
         | Route::Consumers
         | Route::Consumer(_)
         | Route::ConsumerCommit(_)
+        | Route::ConsumerStreams(_)
+        | Route::ConsumerSeek(_)
         | Route::Subscription
         | Route::DefaultLocation => unreachable!("the caller handles /v1 routes"),
     })
@@ -602,7 +614,8 @@ async fn serve_control_plane(
         discard_body(body);
         (Bytes::new(), None)
     } else {
-        let limit = BodyLimit { bytes_max: CONTROL_BYTES_MAX, code: Code::BadJson, content: BodyContent::Document };
+        let bytes_max = if matches!(route, Route::ConsumerCommit(_)) { COMMIT_BYTES_MAX } else { CONTROL_BYTES_MAX };
+        let limit = BodyLimit { bytes_max, code: Code::BadJson, content: BodyContent::Document };
         let budget_client = connection.budget_client_for(access, None);
         let BufferedBody { bytes, charge } =
             read_body(worker, connection, &budget_client, body, encoding, limit).await?;
@@ -618,7 +631,8 @@ async fn serve_control_plane(
         }
         Ok::<_, ApiError>(basin)
     };
-    let is_in_basin = matches!(route, Route::Streams | Route::Stream(_) | Route::Lease(_) | Route::Description(_));
+    let is_in_basin =
+        matches!(route, Route::Streams | Route::Stream(_) | Route::Lease(_) | Route::Description(_) | Route::Locate(_));
     if !is_in_basin && !metered.is_extension() {
         worker.services.meters.record_account(Meter::operation(metered));
     }
@@ -639,6 +653,9 @@ async fn serve_control_plane(
         Route::Description(_) => request.description(&*resolve_basin()?, stream.expect("the route has a stream")).await,
         Route::Consumers => Box::pin(request.consumers(&*resolve_basin()?)).await,
         Route::Consumer(segment) => Box::pin(request.consumer(&*resolve_basin()?, segment)).await,
+        Route::ConsumerStreams(segment) => Box::pin(request.consumer_streams(&*resolve_basin()?, segment)).await,
+        Route::ConsumerSeek(segment) => Box::pin(request.seek(connection, &*resolve_basin()?, segment)).await,
+        Route::Locate(_) => Box::pin(request.locate(&*resolve_basin()?, stream.expect("the route has a stream"))).await,
         Route::ConsumerCommit(segment) => Box::pin(request.commit(&*resolve_basin()?, segment)).await,
         Route::AccessTokens if parts.method == Method::GET => request.list_tokens().await,
         Route::AccessTokens => request.issue_token().await,
@@ -690,6 +707,8 @@ fn charge_head(connection: &ClientConnection, bytes: usize) -> Charge {
 
 /// Maximum size of a request head. As in HTTP/2, each header counts 32 extra bytes.
 pub(crate) const HEAD_BYTES_MAX: u32 = 64 << 10;
+/// The maximum size of the body of a commit. Its 1,000 cursors take 67 bytes each, and more with indentation.
+const COMMIT_BYTES_MAX: usize = 128 << 10;
 /// Request heads above this size are unusually large.
 const LARGE_HEAD_BYTES: usize = 4096;
 /// Request heads up to this size are covered by the fixed charge for an open request.

@@ -45,6 +45,10 @@ pub fn required_operations(route: &Route<'_>, method: &Method) -> &'static [Oper
         (Route::Consumers | Route::Consumer(_), &Method::GET) => &[Consume, ManageConsumers],
         (Route::Consumers | Route::Consumer(_), _) => &[ManageConsumers],
         (Route::ConsumerCommit(_), _) => &[Consume],
+        // The handlers check the permissions on the consumer's streams.
+        (Route::ConsumerStreams(_), _) => &[Consume, ManageConsumers],
+        (Route::ConsumerSeek(_), _) => &[ManageConsumers],
+        (Route::Locate(_), _) => &[CheckTail, Read, Append, Trim, Fence],
         // The handler checks `read` and `list-streams` on the whole prefix.
         (Route::Subscription, _) => &[Read],
         (Route::AccessTokens, &Method::GET) => &[ListAccessTokens],

@@ -45,12 +45,18 @@ pub enum Route<'a> {
     Lease(&'a str),
     /// `/v1/streams/{stream}/description`
     Description(&'a str),
+    /// `/v1/streams/{stream}/locate`
+    Locate(&'a str),
     /// `/v1/consumers`
     Consumers,
     /// `/v1/consumers/{consumer}`
     Consumer(&'a str),
     /// `/v1/consumers/{consumer}/commit`
     ConsumerCommit(&'a str),
+    /// `/v1/consumers/{consumer}/streams`
+    ConsumerStreams(&'a str),
+    /// `/v1/consumers/{consumer}/seek`
+    ConsumerSeek(&'a str),
     /// `/v1/subscription`
     Subscription,
     /// `/v1/access-tokens`
@@ -146,10 +152,13 @@ impl<'a> Route<'a> {
             ("streams", [Some(stream), Some("records"), Some("tail"), None]) => Some(Self::Tail(stream)),
             ("streams", [Some(stream), Some("lease"), None, None]) => Some(Self::Lease(stream)),
             ("streams", [Some(stream), Some("description"), None, None]) => Some(Self::Description(stream)),
+            ("streams", [Some(stream), Some("locate"), None, None]) => Some(Self::Locate(stream)),
             ("streams", [Some(stream), None, None, None]) => Some(Self::Stream(stream)),
             ("streams", [None, None, None, None]) => Some(Self::Streams),
             ("consumers", [consumer, None, None, None]) => Some(consumer.map_or(Self::Consumers, Self::Consumer)),
             ("consumers", [Some(consumer), Some("commit"), None, None]) => Some(Self::ConsumerCommit(consumer)),
+            ("consumers", [Some(consumer), Some("streams"), None, None]) => Some(Self::ConsumerStreams(consumer)),
+            ("consumers", [Some(consumer), Some("seek"), None, None]) => Some(Self::ConsumerSeek(consumer)),
             ("subscription", [None, None, None, None]) => Some(Self::Subscription),
             ("backup", [None, None, None, None]) => Some(Self::Backup),
             ("restore", [None, None, None, None]) => Some(Self::Restore),
@@ -186,12 +195,17 @@ impl<'a> Route<'a> {
             Self::Basin(_) | Self::Stream(_) => "GET, PUT, PATCH, DELETE",
             Self::Lease(_) => "GET, POST, PUT, DELETE",
             Self::AccessToken(_) | Self::Grant(_) => "DELETE",
-            Self::Description(_) | Self::Subscription => "GET",
+            Self::Description(_) | Self::ConsumerStreams(_) | Self::Subscription => "GET",
             Self::NetworkPolicies | Self::Grants | Self::Consumers => "GET, POST",
             Self::NetworkPolicy(_) | Self::Consumer(_) => "GET, DELETE",
             Self::RateLimits => "GET, PUT, DELETE",
             Self::DefaultLocation => "GET, PUT",
-            Self::LegacyAppend(..) | Self::Backup | Self::Restore | Self::ConsumerCommit(_) => "POST",
+            Self::LegacyAppend(..)
+            | Self::Backup
+            | Self::Restore
+            | Self::Locate(_)
+            | Self::ConsumerCommit(_)
+            | Self::ConsumerSeek(_) => "POST",
         }
     }
 
@@ -227,10 +241,13 @@ impl<'a> Route<'a> {
             Self::Records(_) => Route::Tail("{stream}"),
             Self::Tail(_) => Route::Lease("{stream}"),
             Self::Lease(_) => Route::Description("{stream}"),
-            Self::Description(_) => Route::Consumers,
+            Self::Description(_) => Route::Locate("{stream}"),
+            Self::Locate(_) => Route::Consumers,
             Self::Consumers => Route::Consumer("{consumer}"),
             Self::Consumer(_) => Route::ConsumerCommit("{consumer}"),
-            Self::ConsumerCommit(_) => Route::Subscription,
+            Self::ConsumerCommit(_) => Route::ConsumerStreams("{consumer}"),
+            Self::ConsumerStreams(_) => Route::ConsumerSeek("{consumer}"),
+            Self::ConsumerSeek(_) => Route::Subscription,
             Self::Subscription => Route::AccessTokens,
             Self::AccessTokens => Route::AccessToken("{id}"),
             Self::AccessToken(_) => Route::Grants,
@@ -262,7 +279,7 @@ impl<'a> Route<'a> {
             Self::LegacyAppend(..) => APPEND_ROW,
             Self::Records(_) if method == Method::POST => APPEND_ROW,
             Self::Records(_) => READ_ROW,
-            Self::Tail(_) => 8,
+            Self::Tail(_) | Self::Locate(_) => 8,
             Self::AccessTokens => 9,
             Self::AccessToken(_) => 10,
             Self::Usage(..) => 11,
@@ -278,7 +295,7 @@ impl<'a> Route<'a> {
             Self::NetworkPolicies | Self::NetworkPolicy(_) => 25,
             Self::Backup => 26,
             Self::Restore => 27,
-            Self::Consumers | Self::Consumer(_) => CONSUMERS_ROW,
+            Self::Consumers | Self::Consumer(_) | Self::ConsumerStreams(_) | Self::ConsumerSeek(_) => CONSUMERS_ROW,
             Self::ConsumerCommit(_) => COMMIT_ROW,
             Self::Subscription => SUBSCRIPTION_ROW,
         }

@@ -15,16 +15,17 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
-use api::subscription::{CommitResponse, Cursor, SubscribeQuery};
-use api::{ApiError, Code};
-use engine::event::BasinInfo;
+use api::ApiError;
+use api::subscription::{Commit, CommitResponse, SubscribeQuery};
+use engine::event::{BasinInfo, MemberKey};
 use engine::subscription::{Subscription, SubscriptionConfig};
 use http::HeaderMap;
 use model::Operation;
 use node::auth::Access;
-use node::connection::timeouts::ClientConnection;
+use node::connection::timeouts::{ClientConnection, SlowReadingGuard};
 use node::memory::chunk::ResponseChunk;
 use node::memory::{MemoryCategory, memory_busy_error};
+use node::service::cursors::CursorSigner;
 use node::service::{Caller, encryption};
 use node::session::SessionSlot;
 use node::shard_client::router::check_not_deleting;
@@ -34,7 +35,7 @@ use node::worker::Worker;
 
 use self::driver::Driver;
 use self::outbox::Outbox;
-use self::source::SessionSource;
+use self::source::{SessionSource, random};
 pub(crate) use self::wire::SubscriptionWire;
 
 /// The response body of a subscription. Dropping it ends the session.
@@ -42,12 +43,14 @@ pub(crate) struct SubscriptionSession {
     worker: Rc<Worker>,
     slot: SessionSlot,
     outbox: Rc<RefCell<Outbox>>,
+    _slow_reading: SlowReadingGuard,
 }
 
 /// Checks the permissions for a subscription, starts it, and returns once it has started.
 ///
 /// # Errors
-/// 403, 404 `consumer_not_found`, 429 at a limit, 502 if an unnamed subscription cannot reach all of its groups.
+/// 403, 404 `consumer_not_found` or `member_not_found`, 429 at a limit, 502 if an unnamed subscription cannot reach all
+/// of its groups.
 pub(crate) async fn open(
     worker: &Rc<Worker>,
     connection: &Rc<ClientConnection>,
@@ -60,53 +63,65 @@ pub(crate) async fn open(
     let services = &worker.services;
     encryption::check_header(headers)?;
     check_not_deleting(basin)?;
-    let source = SessionSource::authorize(Caller { services, access }, basin, query, headers).await?;
+    let source = SessionSource::authorize(Caller { services, access }, basin, query.source, headers).await?;
     services.meters.record_basin(basin.id, &basin.name, Meter::operation(Operation::Read), 1);
     let slot = worker.sessions.register(&worker.connections, connection, &source.access)?;
     let slot = slot.with_permit(worker.rate_limiter.acquire_basin_permit(access.principal(), &basin.name)?);
-    if source.is_named() {
-        // The session's epoch is a write to the metadata group, which all basins share.
-        let keys = worker.rate_limiter.basin_keys(access.principal(), &basin.name);
-        worker.rate_limiter.admit(&keys, LOGGED_BYTES_PER_EPOCH)?;
-    }
+    worker.rate_limiter.admit(&worker.rate_limiter.basin_keys(access.principal(), &basin.name), 0)?;
+    services.shard_client.admit_subscription(access.holder().principal_or_basin(basin.id)).await?;
     let groups = source.groups(services)?;
     let budget_client = connection.budget_client_for(access, Some(basin.id));
     let state_bytes = driver::state_bytes(groups.len());
     let charge = budget_client.try_charge(MemoryCategory::Requests, state_bytes).ok_or_else(memory_busy_error)?;
-    let random = peers::identity::random::<8>().map_err(|error| ApiError::new(Code::Other, error.to_string()))?;
     let config = SubscriptionConfig {
         basin_id: basin.id,
         basin: basin.name.clone(),
-        // This comes after the limits, because a session that is refused must not supersede another.
-        source: source.activate(services).await?,
-        has_peers: services.shard_client.has_peers(),
-        first_attachment: u64::from_le_bytes(random),
+        source: source.to_engine(),
+        includes_commands: query.includes_commands,
+        first_id: random()?,
     };
     let subscription = Subscription::new(services.shard_client.now_us(), config, &groups);
     let outbox = Rc::new(RefCell::new(Outbox::new(wire, &budget_client)));
     worker.spawn_isolated("subscription", Driver::new(worker, source, subscription, &outbox, charge).run());
-    let session = SubscriptionSession { worker: Rc::clone(worker), slot, outbox };
+    let session =
+        SubscriptionSession { worker: Rc::clone(worker), slot, outbox, _slow_reading: connection.allow_slow_reading() };
     poll_fn(|cx| session.outbox.borrow_mut().poll_started(cx)).await?;
     Ok(session)
 }
 
-/// Commits cursors of the consumer that the client calls `name`. It counts as an append for the rate limits.
+/// Commits cursors of the consumer that the client calls `name`, and keeps the committing member alive. With cursors,
+/// it counts as an append for the rate limits.
 ///
 /// # Errors
-/// 403, 429 at a rate limit, and the errors of [`Caller::commit_cursors`].
+/// 403, 404 `member_not_found`, 429 at a rate limit, and the errors of [`Caller::commit_cursors`]. Without cursors,
+/// also those of [`Caller::send_heartbeat`].
 pub(crate) async fn commit(
     worker: &Worker,
     access: &Access,
     basin: &BasinInfo,
     name: &str,
-    cursors: &[Cursor],
+    Commit { cursors, member_id }: Commit,
 ) -> Result<CommitResponse, ApiError> {
     let caller = Caller { services: &worker.services, access };
     let (permitted, consumer) = caller.open_consumer(basin, name).await?;
-    let keys = worker.rate_limiter.basin_keys(access.principal(), &basin.name);
-    worker.rate_limiter.admit(&keys, cursors.len() as u64 * LOGGED_BYTES_PER_CURSOR)?;
     let caller = Caller { services: &worker.services, access: &permitted };
-    caller.commit_cursors(&consumer, cursors).await
+    let check_member = || CursorSigner::new(&consumer).check_member(&member_id, access.principal());
+    let member = (!member_id.is_empty()).then(check_member).transpose()?;
+    // A member is alive even if its commit fails.
+    let heartbeat = async {
+        let Some(id) = member else { return Ok(()) };
+        caller.send_heartbeat(MemberKey { consumer: consumer.key(), id }, &cursors).await
+    };
+    let commit = async {
+        if !cursors.is_empty() {
+            let keys = worker.rate_limiter.basin_keys(access.principal(), &basin.name);
+            worker.rate_limiter.admit(&keys, cursors.len() as u64 * LOGGED_BYTES_PER_CURSOR)?;
+        }
+        caller.commit_cursors(&consumer, &cursors).await
+    };
+    let (has_session, response) = tokio::join!(heartbeat, commit);
+    // Cursors are valid without a session.
+    if cursors.is_empty() { has_session.and(response) } else { response }
 }
 
 impl SubscriptionSession {
@@ -138,6 +153,4 @@ impl Drop for SubscriptionSession {
 }
 
 /// A commit writes a stream ID and a position to the log for each cursor.
-const LOGGED_BYTES_PER_CURSOR: u64 = 16;
-/// A named session writes a counter and its key to the log.
-const LOGGED_BYTES_PER_EPOCH: u64 = 16;
+const LOGGED_BYTES_PER_CURSOR: u64 = 24;

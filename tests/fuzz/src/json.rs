@@ -19,7 +19,7 @@ pub fn json(input: &[u8]) {
         return check_long_body(parts);
     }
     for format in [Format::Raw, Format::Base64] {
-        if let Some((batch, conditions)) = ok_or_client_error(append_input(input, format)) {
+        if let Some((batch, conditions, _)) = ok_or_client_error(append_input(input, format)) {
             check_input(&batch, &conditions);
         }
     }
@@ -27,7 +27,7 @@ pub fn json(input: &[u8]) {
     if let Some((batch, conditions)) = &legacy {
         check_input(batch, conditions);
     }
-    if let (Some((batch, conditions)), Ok((same, other_conditions))) = (&legacy, append_input(input, Format::Base64))
+    if let (Some((batch, conditions)), Ok((same, other_conditions, _))) = (&legacy, append_input(input, Format::Base64))
         && conditions.match_seq_num == other_conditions.match_seq_num
     {
         assert_eq!(*batch, same, "both append formats decode to the same batch");
@@ -40,7 +40,9 @@ pub fn json(input: &[u8]) {
         let _is_valid = stored.grant.validate();
         assert!(model::grant::GrantIndex::new([&stored.grant]).holds(&stored.grant), "{stored:?}");
     }
-    if let Some(cursors) = ok_or_client_error(api::subscription::parse_commit(input)) {
+    let _ = ok_or_client_error(api::consumer::parse_seek(input));
+    if let Some(api::subscription::Commit { cursors, .. }) = ok_or_client_error(api::subscription::parse_commit(input))
+    {
         let encoded = cursors.iter().map(api::subscription::Cursor::encode);
         assert_eq!(api::subscription::decode_cursors(encoded).as_ref(), Ok(&cursors));
     }
@@ -91,7 +93,9 @@ fn check_long_body(parts: &[u8]) {
     let Some(packed) = Compressor::new(Compression::Gzip).compress(&[&whole]) else { return };
     let plain = decompress_input(Compression::Gzip, &packed, whole.len()).expect("the target compressed this body");
     assert!(whole.starts_with(&plain), "the output is a prefix of the original");
-    let kind = |decoded: Result<_, ApiError>| decoded.map_err(|error| error.code());
+    fn kind<T>(decoded: Result<T, ApiError>) -> Result<T, Option<api::Code>> {
+        decoded.map_err(|error| error.code())
+    }
     for format in [Format::Raw, Format::Base64] {
         assert_eq!(kind(append_input(&plain, format)), kind(append_input(&whole, format)));
     }

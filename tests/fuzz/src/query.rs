@@ -27,9 +27,8 @@ pub fn query(input: &[u8]) {
         assert_eq!(id.resume(all).count, Some(5u64.saturating_sub(id.count)));
         assert_eq!(EventId::parse(&format!("{},{},{}", id.seq_num, id.count, id.bytes)), Ok(id));
     }
-    if let Ok(subscription) = SubscribeQuery::parse(text) {
-        let _ = subscription.part.contains(model::GroupId(1));
-    }
+    let _ = SubscribeQuery::parse(text);
+    let _ = api::consumer::parse_streams_limit(text);
     let _ = json::stream_config_header(text);
     let _ = (
         negotiate::format(Some(text)),

@@ -125,6 +125,7 @@ const fn is_retryable(code: Code) -> bool {
             | Code::RateLimited
             | Code::RequestTimeout
             | Code::ServerDraining
+            | Code::SessionExpired
             | Code::Storage
             | Code::TransactionConflict
             | Code::Unavailable
@@ -138,6 +139,7 @@ const fn status_code(code: Code) -> StatusCode {
         Code::AccessTokenNotFound
         | Code::BasinNotFound
         | Code::ConsumerNotFound
+        | Code::MemberNotFound
         | Code::NetworkPolicyNotFound
         | Code::StreamNotFound
         | Code::GrantNotFound
@@ -168,7 +170,7 @@ const fn status_code(code: Code) -> StatusCode {
         Code::RequestTimeout | Code::UpstreamTimeout => StatusCode::DeadlineExceeded,
         Code::ResourceAlreadyExists => StatusCode::AlreadyExists,
         Code::SubscriptionLost => StatusCode::DataLoss,
-        Code::Superseded | Code::TransactionConflict => StatusCode::Aborted,
+        Code::SessionExpired | Code::TransactionConflict => StatusCode::Aborted,
     }
 }
 

@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     fn run_of(input: &str) -> Vec<u8> {
-        let (batch, _) = crate::json::append_input(input.as_bytes(), Format::Raw).expect("valid");
+        let (batch, ..) = crate::json::append_input(input.as_bytes(), Format::Raw).expect("valid");
         let mut timestamps = [0; BATCH_RECORDS_MAX];
         timestamps[1] = 9;
         let mut run = vec![0; batch.stored_bytes_max()];

@@ -2,7 +2,9 @@
 //!
 //! The methods of [`Caller`] take names as the client sent them, and check the permissions themselves.
 
+mod backlog;
 mod reconciler;
+mod seek;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,9 +22,10 @@ use engine::event::{BasinInfo, ConsumerAction, ConsumerReply, Op, Reply};
 use futures_util::{StreamExt as _, stream};
 use model::consumer::{
     CONSUMERS_PER_BASIN_MAX, CONSUMERS_PER_STREAM_MAX, ConsumerId, ConsumerKey, ConsumerLag, ConsumerName, CursorKey,
+    MemberId, MemberStatus,
 };
 use model::grant::AccessTarget;
-use model::{BasinId, GroupId, Holder, Operation};
+use model::{BasinId, GroupId, Operation};
 use ring::rand::{self, SystemRandom};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -46,30 +49,30 @@ impl Caller<'_> {
         let id = match self.services.change_consumer(&access, basin.id, ConsumerChange::Create(new)).await? {
             ConsumerOutcome::Created(id) | ConsumerOutcome::Exists(id) => id,
             ConsumerOutcome::Refused(refusal) => return Err(creation_error(refusal, &name)),
-            outcome @ (ConsumerOutcome::Epoch(_) | ConsumerOutcome::Done | ConsumerOutcome::NotFound) => {
+            outcome @ (ConsumerOutcome::Done | ConsumerOutcome::NotFound) => {
                 unreachable!("unexpected outcome of a creation: {outcome:?}")
             }
         };
-        let active = async {
-            self.services.refresh_metadata(None).await.ok()?;
-            self.services.await_active(ConsumerKey { basin: basin.id, id }, CREATION_TIME_MAX).await
-        };
-        let consumer = active.await.ok_or_else(|| {
-            let reason = format!(
-                "consumer `{name}` is not ready, because a group is unavailable or the consumer was deleted \
-                 meanwhile; repeat the request"
-            );
-            ApiError::new(Code::Unavailable, reason)
-        })?;
-        Ok(self.consumer_info(&consumer, None))
+        let key = ConsumerKey { basin: basin.id, id };
+        self.services.refresh_metadata(None).await?;
+        if let Some(consumer) = self.services.await_active(key, CREATION_TIME_MAX).await {
+            return Ok(self.consumer_info(&consumer, None));
+        }
+        if self.services.router.registry_view().consumer(key).is_none_or(|consumer| consumer.is_deleting()) {
+            return Err(ApiError::new(Code::QuotaExhausted, NO_ROOM_FOR_POSITIONS));
+        }
+        let reason =
+            format!("consumer `{name}` is not ready, because some streams are unavailable; repeat the request");
+        Err(ApiError::new(Code::Unavailable, reason))
     }
 
-    /// Returns a consumer with its current lag.
+    /// Returns a consumer with its current lag and members.
     pub async fn get_consumer(&self, basin: &BasinInfo, name: &str) -> Result<ConsumerInfo, ApiError> {
         let (_, name) = self.authorize_consumer(&VIEW, basin, name)?;
         let consumer = self.find_consumer(basin.id, &name).await?;
-        let lags = self.services.consumer_lags(&[consumer.key()]).await;
-        Ok(self.consumer_info(&consumer, lags.get(&consumer.key()).copied()))
+        let (lag, members) = self.services.describe_consumer(consumer.key()).await;
+        let members = Some(members.into_values().map(Into::into).collect());
+        Ok(ConsumerInfo { members, ..self.consumer_info(&consumer, Some(lag)) })
     }
 
     /// Returns a page of the consumers that the client may use or manage, with their current lag.
@@ -112,7 +115,16 @@ impl Caller<'_> {
     /// Returns an active consumer for a session or a commit, and a handle that ends with the client's permission to
     /// `consume` it.
     pub async fn open_consumer(&self, basin: &BasinInfo, name: &str) -> Result<(Access, Arc<Consumer>), ApiError> {
-        let (access, name) = self.authorize_consumer(&[Operation::Consume], basin, name)?;
+        self.open_for(&[Operation::Consume], basin, name).await
+    }
+
+    async fn open_for(
+        &self,
+        operations: &[Operation],
+        basin: &BasinInfo,
+        name: &str,
+    ) -> Result<(Access, Arc<Consumer>), ApiError> {
+        let (access, name) = self.authorize_consumer(operations, basin, name)?;
         let key = self.find_consumer(basin.id, &name).await?.key();
         let consumer = self.services.await_active(key, BRIEF_WAIT_MAX).await.ok_or_else(|| {
             ApiError::new(Code::HotServer, format!("consumer `{name}` is still being created; retry later"))
@@ -157,24 +169,11 @@ impl Caller<'_> {
     fn consumer_info(&self, consumer: &Consumer, lag: Option<ConsumerLag>) -> ConsumerInfo {
         let (name, prefix) = self.relative_names(consumer).expect("the client sees the consumer");
         let Consumer { start, created_at_ms, .. } = *consumer;
-        ConsumerInfo { name: name.to_owned(), prefix: prefix.to_owned(), start, created_at_ms, lag }
+        ConsumerInfo { name: name.to_owned(), prefix: prefix.to_owned(), start, created_at_ms, lag, members: None }
     }
 }
 
 impl Services {
-    /// Returns an epoch that is higher than that of every earlier session, even one from before a restore.
-    ///
-    /// # Errors
-    /// 404 `consumer_not_found`, or 429 if `holder` starts too many sessions. Also fails if the metadata group has no
-    /// leader.
-    pub async fn take_epoch(&self, consumer: &Consumer, holder: Holder) -> Result<u64, ApiError> {
-        self.shard_client.admit_epoch(holder.principal_or_basin(consumer.basin)).await?;
-        let change = ConsumerChange::TakeEpoch(consumer.id);
-        let outcome = self.change_consumer(&Access::INTERNAL, consumer.basin, change).await?;
-        let ConsumerOutcome::Epoch(epoch) = outcome else { return Err(not_found(&consumer.name)) };
-        Ok(epoch)
-    }
-
     /// Returns [`Self::subscription_groups`] while a consumer exists. A new class shard gets the consumer shortly
     /// after it appears here.
     ///
@@ -219,6 +218,38 @@ impl Services {
         current().filter(|consumer| consumer.state == ConsumerState::Active)
     }
 
+    /// Returns the lag and the members of a consumer, merged from all groups.
+    async fn describe_consumer(&self, key: ConsumerKey) -> (ConsumerLag, BTreeMap<MemberId, MemberStatus>) {
+        let deadline = Instant::now() + LAG_TIME_MAX;
+        let query = |group| timeout_at(deadline, self.query(key.basin, group, ConsumerAction::Describe(key)));
+        let mut replies = stream::iter(self.subscription_groups()).map(query).buffer_unordered(LAG_REQUESTS_MAX);
+        let mut sum = ConsumerLag::default();
+        let mut merged = BTreeMap::<MemberId, MemberStatus>::new();
+        while let Some(reply) = replies.next().await {
+            match reply.ok().flatten() {
+                Some(ConsumerReply::Description { lag, members }) => {
+                    sum.merge(lag);
+                    for member in members {
+                        merged.entry(member.id).and_modify(|known| known.merge(&member)).or_insert(member);
+                    }
+                }
+                Some(ConsumerReply::UnusedClass) => {}
+                _ => sum.merge(ConsumerLag::UNAVAILABLE),
+            }
+        }
+        (sum, merged)
+    }
+
+    /// Sends a query about the consumers of `basin` to a group. Returns `None` if it fails. It needs a timeout.
+    async fn query(&self, basin: BasinId, group: GroupId, action: ConsumerAction) -> Option<ConsumerReply> {
+        let client = self.shard_client.authorized(&Access::INTERNAL);
+        let Ok(Reply::Consumer(reply)) = client.request_in_share(basin, group, Op::consumer(group, action)).await
+        else {
+            return None;
+        };
+        Some(reply)
+    }
+
     /// Returns the lag of consumers of one basin, summed over all groups.
     async fn consumer_lags(&self, keys: &[ConsumerKey]) -> BTreeMap<ConsumerKey, ConsumerLag> {
         let deadline = Instant::now() + LAG_TIME_MAX;
@@ -237,27 +268,17 @@ impl Services {
 
     /// Returns the lag in one group of those consumers that it has, or `None` if it does not respond.
     async fn lags_in(&self, group: GroupId, keys: &[ConsumerKey]) -> Option<BTreeMap<ConsumerId, ConsumerLag>> {
-        let client = self.shard_client.authorized(&Access::INTERNAL);
-        let (mut lags, mut from, last) = (BTreeMap::new(), keys.iter().min().copied(), *keys.iter().max()?);
+        let mut lags = BTreeMap::new();
+        let mut from = keys.iter().min().copied();
+        let last = *keys.iter().max()?;
         while let Some(key) = from.filter(|key| *key <= last) {
-            let action = if keys.len() == 1 { ConsumerAction::Lag(key) } else { ConsumerAction::List(key) };
-            let reply = client.request_in_share(last.basin, group, Op::consumer(group, action)).await;
-            let Ok(Reply::Consumer(reply)) = reply else { return None };
-            match reply {
-                ConsumerReply::Installed { consumers, next } => {
-                    lags.extend(consumers.into_iter().map(|installed| (installed.key.id, installed.lag)));
-                    from = next;
-                }
-                ConsumerReply::Lag(lag) => return Some([(key.id, lag)].into()),
-                ConsumerReply::UnusedClass => {
-                    return Some(keys.iter().map(|key| (key.id, ConsumerLag::default())).collect());
-                }
-                ConsumerReply::NotInstalled
-                | ConsumerReply::Committed { .. }
-                | ConsumerReply::Turns { .. }
-                | ConsumerReply::Superseded
-                | ConsumerReply::Detached => return None,
+            let reply = self.query(last.basin, group, ConsumerAction::List(key)).await?;
+            if reply == ConsumerReply::UnusedClass {
+                return Some(keys.iter().map(|key| (key.id, ConsumerLag::default())).collect());
             }
+            let ConsumerReply::Installed { consumers, next } = reply else { return None };
+            lags.extend(consumers.into_iter().map(|installed| (installed.key.id, installed.lag)));
+            from = next;
         }
         Some(lags)
     }
@@ -294,6 +315,9 @@ fn creation_error(refusal: CreationRefusal, name: &ConsumerName) -> ApiError {
     ApiError::new(code, reason)
 }
 
+/// The reconciler deletes a new consumer for this reason.
+const NO_ROOM_FOR_POSITIONS: &str = "there is no memory for a position of the consumer in each of its streams, unless \
+     another client has just deleted it; delete unused consumers or streams, or raise the `streams-max` setting";
 /// The operations of which a client needs one to see a consumer.
 const VIEW: [Operation; 2] = [Operation::Consume, Operation::ManageConsumers];
 /// The time after which a creation fails. The reconciler still completes it.

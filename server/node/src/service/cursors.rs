@@ -1,10 +1,13 @@
-//! The cursors of named consumers: issuing them, and committing them.
+//! The cursors and member IDs of named consumers: issuing them, and the commits that bring them back.
 //!
 //! A cursor names a group, a stream ID and a position. A forged one could move a consumer past records that it has not
 //! seen, so each carries a MAC under the random key in its consumer's definition. Any node can check it, at any time.
 //!
 //! After a restore or a recovery, the same stream ID and position can denote other records. A cursor therefore has the
 //! term of its group, and the group rejects it once its history has been rewound.
+//!
+//! A member ID has a MAC too, which covers the principal. No other client can therefore end a member's session, or keep
+//! a dead member alive.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,16 +15,17 @@ use std::time::Duration;
 use api::subscription::{CommitResponse, Cursor, MAC_BYTES, bad_cursor};
 use api::{ApiError, Code};
 use coordinators::registry::Consumer;
-use engine::event::{ConsumerAction, ConsumerReply, Op, Reply, StreamPosition};
+use engine::event::{ConsumerAction, ConsumerReply, MemberKey, Op, Reply, StreamPosition};
 use futures_util::future::join_all;
-use model::{Failure, GroupId, StreamId, Unavailable};
+use model::consumer::MemberId;
+use model::{Failure, GroupId, Principal, Unavailable};
 use ring::hmac;
 use tokio::time::timeout;
 
-use super::Caller;
+use super::{Caller, Services};
 use crate::shard_client::unexpected_reply;
 
-/// Issues and checks the cursors of one consumer.
+/// Issues and checks the cursors and member IDs of one consumer.
 pub struct CursorSigner {
     key: hmac::Key,
 }
@@ -33,38 +37,91 @@ impl CursorSigner {
         Self { key: hmac::Key::new(hmac::HMAC_SHA256, &consumer.cursor_key.0) }
     }
 
-    /// Returns the cursor that commits all sequence numbers below `next_seq_num` in the stream of a turn.
+    /// Returns the cursor that commits `position`, for a turn that `group` has granted in `term`.
     #[must_use]
-    pub fn sign(&self, group: GroupId, stream: StreamId, term: u32, next_seq_num: u64) -> Cursor {
-        let unsigned = Cursor { group, stream, next_seq_num, term, mac: [0; MAC_BYTES] };
-        Cursor { mac: self.mac_of(&unsigned), ..unsigned }
+    pub fn sign(&self, group: GroupId, term: u32, position: StreamPosition) -> Cursor {
+        let unsigned = Cursor { group, position, term, mac: [0; MAC_BYTES] };
+        Cursor { mac: self.mac_of(&unsigned.signed_bytes()), ..unsigned }
+    }
+
+    /// Returns the ID that a client of `principal` receives for a member: 16 hexadecimal digits, and 16 of a MAC.
+    #[must_use]
+    pub fn sign_member(&self, id: MemberId, principal: Option<&Principal>) -> String {
+        // No cursor starts like this, because no group has such an ID.
+        let signed = format!("member {id} {}", principal.map_or("", Principal::as_str));
+        format!("{id}{:016x}", u128::from_be_bytes(self.mac_of(signed.as_bytes())) >> 64)
+    }
+
+    /// Returns the member for which [`Self::sign_member`] has returned `text`.
+    ///
+    /// # Errors
+    /// 404 `member_not_found` if it was not issued for this consumer and principal.
+    pub fn check_member(&self, text: &str, principal: Option<&Principal>) -> Result<MemberId, ApiError> {
+        let id = text.get(..16).and_then(|digits| u64::from_str_radix(digits, 16).ok()).map(MemberId);
+        id.filter(|id| is_equal(self.sign_member(*id, principal).as_bytes(), text.as_bytes())).ok_or_else(|| {
+            let reason = "the member ID was not issued for this consumer and principal; subscribe without one";
+            ApiError::new(Code::MemberNotFound, reason)
+        })
     }
 
     /// Checks the cursor at `index` of a commit.
     fn check(&self, index: usize, cursor: &Cursor) -> Result<(), ApiError> {
-        // The time of the comparison must not reveal how many bytes match.
-        let pairs = self.mac_of(cursor).into_iter().zip(cursor.mac);
-        if pairs.fold(0_u8, |difference, (left, right)| difference | (left ^ right)) != 0 {
-            return Err(bad_cursor(index));
+        if is_equal(&self.mac_of(&cursor.signed_bytes()), &cursor.mac) { Ok(()) } else { Err(bad_cursor(index)) }
+    }
+
+    fn mac_of(&self, bytes: &[u8]) -> [u8; MAC_BYTES] {
+        *hmac::sign(&self.key, bytes).as_ref().first_chunk().expect("a tag of SHA-256 has 32 bytes")
+    }
+}
+
+/// Compares two MACs in a time that does not reveal how many bytes match.
+fn is_equal(left: &[u8], right: &[u8]) -> bool {
+    let difference = left.iter().zip(right).fold(0, |difference, (left, right)| difference | (left ^ right));
+    left.len() == right.len() && difference == 0
+}
+
+/// A cursor, with its index in its commit.
+#[derive(Clone, Copy)]
+struct IndexedCursor<'a> {
+    index: u32,
+    cursor: &'a Cursor,
+}
+
+impl Services {
+    /// Returns the group that receives the heartbeats of a member. The members spread over all data groups.
+    #[must_use]
+    pub fn home_of(&self, member: MemberId) -> GroupId {
+        let count = self.router.data_groups().count() as u64;
+        let index = usize::try_from(member.0 % count).expect("below the number of groups");
+        self.router.data_groups().nth(index).expect("the index is in range")
+    }
+}
+
+impl Caller<'_> {
+    /// Tells the groups that a member is alive and is committing `cursors`. An unavailable group is ignored, because
+    /// the next commit repeats this, and a new leader restarts its timeouts.
+    ///
+    /// # Errors
+    /// 409 `session_expired` if the member has no session. A client that reads slowly would otherwise learn that only
+    /// after the events in its buffers, which other members have taken over.
+    pub async fn send_heartbeat(&self, member: MemberKey, cursors: &[Cursor]) -> Result<(), ApiError> {
+        let send = |group, action| {
+            self.shard_client().request_in_share(member.consumer.basin, group, Op::consumer(group, action))
+        };
+        let macs = cursors.iter().map(|cursor| (u128::from_be_bytes(cursor.mac) >> 64) as u64);
+        let heartbeat = ConsumerAction::Heartbeat { member, cursors_hash: macs.reduce(u64::wrapping_add) };
+        let home = self.services.home_of(member.id);
+        let reply = timeout(HEARTBEAT_TIME_MAX, send(home, heartbeat)).await;
+        if matches!(reply, Ok(Ok(Reply::Consumer(ConsumerReply::ProgressDue)))) {
+            let others = self.services.subscription_groups().into_iter().filter(|group| *group != home);
+            let announced = join_all(others.map(|group| send(group, ConsumerAction::Progress(member))));
+            let _ = timeout(HEARTBEAT_TIME_MAX, announced).await;
+        } else if matches!(reply, Ok(Ok(Reply::Consumer(ConsumerReply::Detached)))) {
+            return Err(ApiError::new(Code::SessionExpired, "the member's session has ended; subscribe again"));
         }
         Ok(())
     }
 
-    fn mac_of(&self, cursor: &Cursor) -> [u8; MAC_BYTES] {
-        let tag = hmac::sign(&self.key, &cursor.signed_bytes());
-        *tag.as_ref().first_chunk().expect("a tag of SHA-256 has 32 bytes")
-    }
-}
-
-/// The position of a cursor, with the cursor's index in its commit.
-#[derive(Clone, Copy)]
-struct IndexedPosition {
-    index: u32,
-    position: StreamPosition,
-    term: u32,
-}
-
-impl Caller<'_> {
     /// Commits cursors of `consumer` in all of their groups. The caller must have the permission to consume it.
     ///
     /// # Errors
@@ -75,40 +132,44 @@ impl Caller<'_> {
     pub async fn commit_cursors(&self, consumer: &Consumer, cursors: &[Cursor]) -> Result<CommitResponse, ApiError> {
         let signer = CursorSigner::new(consumer);
         cursors.iter().enumerate().try_for_each(|(index, cursor)| signer.check(index, cursor))?;
-        let mut by_group = BTreeMap::<GroupId, Vec<IndexedPosition>>::new();
+        let mut by_group = BTreeMap::<GroupId, Vec<IndexedCursor<'_>>>::new();
         for (index, cursor) in (0..).zip(cursors) {
-            let position = StreamPosition { stream: cursor.stream, seq_num: cursor.next_seq_num };
-            by_group.entry(cursor.group).or_default().push(IndexedPosition { index, position, term: cursor.term });
+            by_group.entry(cursor.group).or_default().push(IndexedCursor { index, cursor });
         }
         let mut commits = Vec::new();
-        for (group, positions) in &by_group {
-            for chunk in positions.chunks(StreamPosition::PER_COMMIT_MAX) {
+        for (group, cursors) in &by_group {
+            for chunk in cursors.chunks(StreamPosition::PER_COMMIT_MAX) {
                 commits.push(self.commit_in_group(consumer, *group, chunk));
             }
         }
-        let mut deleted: Vec<u32> = Vec::new();
+        let mut response = CommitResponse::default();
         // Every group gets its cursors even if another fails, so that one unavailable group does not stall the rest.
         for result in join_all(commits).await {
-            deleted.extend(result?);
+            let CommitResponse { deleted, stale } = result?;
+            response.deleted.extend(deleted);
+            response.stale.extend(stale);
         }
-        deleted.sort_unstable();
-        Ok(CommitResponse { deleted })
+        response.deleted.sort_unstable();
+        response.stale.sort_unstable();
+        Ok(response)
     }
 
-    /// Returns the indexes of the cursors whose streams have been deleted.
     async fn commit_in_group(
         &self,
         consumer: &Consumer,
         group: GroupId,
-        chunk: &[IndexedPosition],
-    ) -> Result<Vec<u32>, ApiError> {
-        let positions = chunk.iter().map(|indexed| indexed.position).collect();
-        let term = chunk.iter().map(|indexed| indexed.term).min().unwrap_or(0);
+        chunk: &[IndexedCursor<'_>],
+    ) -> Result<CommitResponse, ApiError> {
+        let positions = chunk.iter().map(|indexed| indexed.cursor.position).collect();
+        let term = chunk.iter().map(|indexed| indexed.cursor.term).min().unwrap_or(0);
         let op = Op::consumer(group, ConsumerAction::Commit { consumer: consumer.key(), positions, term });
         let reply = timeout(COMMIT_TIME_MAX, self.shard_client().request_in_share(consumer.basin, group, op)).await;
         let failure: Failure = match reply.unwrap_or_else(|_| Err(Unavailable::LeaderUnreachable.into())) {
-            Ok(Reply::Consumer(ConsumerReply::Committed { deleted })) => {
-                return Ok(deleted.into_iter().filter_map(|at| chunk.get(at as usize)).map(|it| it.index).collect());
+            Ok(Reply::Consumer(ConsumerReply::Committed { deleted, stale })) => {
+                let in_commit = |in_chunk: Vec<u32>| {
+                    in_chunk.into_iter().filter_map(|at| chunk.get(at as usize)).map(|it| it.index).collect()
+                };
+                return Ok(CommitResponse { deleted: in_commit(deleted), stale: in_commit(stale) });
             }
             // Unless the consumer was deleted, the group has been restored, and is about to get the consumer again.
             Ok(Reply::Consumer(ConsumerReply::NotInstalled)) => {
@@ -121,7 +182,7 @@ impl Caller<'_> {
         };
         Err(match failure {
             Failure::Unavailable(_) | Failure::Redirect(_) => {
-                let message = format!("cannot commit the cursors of group {}: {failure}; repeat the commit", group.0);
+                let message = format!("cannot commit the cursors of some streams: {failure}; repeat the commit");
                 ApiError::new(Code::Unavailable, message)
             }
             Failure::Rejected(_) | Failure::Corrupt(_) => failure.into(),
@@ -132,3 +193,5 @@ impl Caller<'_> {
 /// The time for which a commit waits for a group. After 3 s, the official clients would blame this node instead. A
 /// slow group still completes the request, so that a repeated commit succeeds.
 const COMMIT_TIME_MAX: Duration = Duration::from_secs(2);
+/// The time for which a commit waits for each of the two steps of its heartbeat. The requests continue afterwards.
+const HEARTBEAT_TIME_MAX: Duration = Duration::from_millis(500);

@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use engine::event::{Op, Reply};
+use engine::event::{ConsumerAction, Op, Reply};
 use model::{BasinId, Failure, GroupId, Holder, Unavailable};
 use telemetry::task;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -19,7 +19,18 @@ use super::{AuthorizedClient, ShardClient};
 
 /// The semaphores of one worker. Each exists while a request holds or awaits one of its permits.
 #[derive(Default)]
-pub(super) struct Allowances(RefCell<HashMap<(Holder, GroupId), Weak<Semaphore>>>);
+pub(super) struct Allowances(RefCell<HashMap<(Holder, Queue), Weak<Semaphore>>>);
+
+/// The requests of one holder that wait for each other.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Queue {
+    /// The commits, seeks and queries for a group.
+    Requests(GroupId),
+    /// The heartbeats for a group. Behind slow commits, they would be late, and their members would expire.
+    Heartbeats(GroupId),
+    /// The starts of subscriptions.
+    Starts,
+}
 
 impl AuthorizedClient<'_> {
     /// Like [`AuthorizedClient::request`], within the client's allowance of the requests to `group` for `basin`.
@@ -32,39 +43,43 @@ impl AuthorizedClient<'_> {
             (DATA_REQUESTS_MAX / state.router.data_groups().count().max(1)).max(GROUP_REQUESTS_MIN)
         };
         let holder = self.access.holder().principal_or_basin(basin);
-        let permit = state.allowances.acquire(holder, group, permits_count).await;
+        let queue = if is_heartbeat(&op) { Queue::Heartbeats(group) } else { Queue::Requests(group) };
+        let permit = state.allowances.acquire(holder, queue, permits_count).await;
         let (client, access) = (self.client.clone(), self.access.clone());
         run_with_permit(permit, async move { client.authorized(&access).request(op).await }).await
     }
 }
 
 impl ShardClient {
-    /// Waits until a session of `holder` may write its epoch to the metadata group. Fails with `Busy` after a timeout.
-    pub(crate) async fn admit_epoch(&self, holder: Holder) -> Result<(), Failure> {
-        self.0.allowances.admit_epoch(holder).await
+    /// Waits until `holder` may start a subscription, which sends requests to every group.
+    ///
+    /// # Errors
+    /// `Busy` after a timeout.
+    pub async fn admit_subscription(&self, holder: Holder) -> Result<(), Failure> {
+        self.0.allowances.admit_subscription(holder).await
     }
 }
 
 impl Allowances {
-    async fn admit_epoch(&self, holder: Holder) -> Result<(), Failure> {
-        let acquired = timeout(EPOCH_WAIT_MAX, self.acquire(holder, GroupId::METADATA, EPOCHS_PER_INTERVAL_MAX)).await;
-        let permit = acquired.map_err(|_| Unavailable::Busy { retry_after_ms: EPOCH_RETRY_AFTER_MS })?;
-        task::spawn("epoch allowance", async move {
-            sleep(EPOCH_INTERVAL).await;
+    async fn admit_subscription(&self, holder: Holder) -> Result<(), Failure> {
+        let acquired = timeout(START_WAIT_MAX, self.acquire(holder, Queue::Starts, STARTS_PER_INTERVAL_MAX)).await;
+        let permit = acquired.map_err(|_| Unavailable::Busy { retry_after_ms: START_RETRY_AFTER_MS })?;
+        task::spawn("subscription allowance", async move {
+            sleep(START_INTERVAL).await;
             drop(permit);
         });
         Ok(())
     }
 
     /// Waits for one of `permits_count` permits, in the order of arrival.
-    async fn acquire(&self, holder: Holder, group: GroupId, permits_count: usize) -> OwnedSemaphorePermit {
-        let semaphore = self.semaphore(holder, group, permits_count);
+    async fn acquire(&self, holder: Holder, queue: Queue, permits_count: usize) -> OwnedSemaphorePermit {
+        let semaphore = self.semaphore(holder, queue, permits_count);
         semaphore.acquire_owned().await.expect("the semaphore is never closed")
     }
 
-    fn semaphore(&self, holder: Holder, group: GroupId, permits_count: usize) -> Arc<Semaphore> {
+    fn semaphore(&self, holder: Holder, queue: Queue, permits_count: usize) -> Arc<Semaphore> {
         let mut semaphores = self.0.borrow_mut();
-        if let Some(semaphore) = semaphores.get(&(holder, group)).and_then(Weak::upgrade) {
+        if let Some(semaphore) = semaphores.get(&(holder, queue)).and_then(Weak::upgrade) {
             return semaphore;
         }
         if semaphores.len() == semaphores.capacity() {
@@ -74,9 +89,14 @@ impl Allowances {
             semaphores.reserve(live_count);
         }
         let semaphore = Arc::new(Semaphore::new(permits_count));
-        semaphores.insert((holder, group), Arc::downgrade(&semaphore));
+        semaphores.insert((holder, queue), Arc::downgrade(&semaphore));
         semaphore
     }
+}
+
+fn is_heartbeat(op: &Op) -> bool {
+    let Op::Consumer(request) = op else { return false };
+    matches!(request.action, ConsumerAction::Heartbeat { .. } | ConsumerAction::Progress(_))
 }
 
 /// Runs `request` to its end even if the caller stops waiting, because its slot also stays taken until the reply.
@@ -93,12 +113,12 @@ const DATA_REQUESTS_MAX: usize = 1024;
 const GROUP_REQUESTS_MIN: usize = 2;
 /// The outstanding requests of a holder to one class shard, where each commit waits for a write to the bucket.
 const CLASS_REQUESTS_MAX: usize = 128;
-/// The epochs that the sessions of a holder can take in any [`EPOCH_INTERVAL`].
-const EPOCHS_PER_INTERVAL_MAX: usize = 10;
-const EPOCH_INTERVAL: Duration = Duration::from_millis(200);
+/// The subscriptions that a holder can start in any [`START_INTERVAL`].
+const STARTS_PER_INTERVAL_MAX: usize = 10;
+const START_INTERVAL: Duration = Duration::from_millis(200);
 /// Together with the 5 s for which a session waits for its groups, this stays below the 10 s that clients allow.
-const EPOCH_WAIT_MAX: Duration = Duration::from_millis(1900);
-const EPOCH_RETRY_AFTER_MS: u32 = 1000;
+const START_WAIT_MAX: Duration = Duration::from_millis(1900);
+const START_RETRY_AFTER_MS: u32 = 1000;
 
 #[cfg(test)]
 mod tests {
@@ -112,9 +132,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_abandoned_request_delays_only_its_own_holder_and_group_until_its_reply() {
         let shares = Allowances::default();
-        let is_free = |holder, group| shares.acquire(Holder(holder), GroupId(group), 1).now_or_never().is_some();
+        let is_free =
+            |holder, group| shares.acquire(Holder(holder), Queue::Requests(GroupId(group)), 1).now_or_never().is_some();
         let test = async {
-            let permit = shares.acquire(Holder(1), GroupId(1), 1).await;
+            let permit = shares.acquire(Holder(1), Queue::Requests(GroupId(1)), 1).await;
             let request = run_with_permit(permit, sleep(Duration::from_secs(10)));
             assert!(timeout(Duration::from_secs(2), request).await.is_err());
             assert_eq!([is_free(1, 1), is_free(1, 2), is_free(2, 1)], [false, true, true]);
@@ -125,10 +146,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_flood_of_sessions_takes_few_epochs_and_does_not_delay_another_holder() {
+    async fn a_flood_of_subscriptions_starts_slowly_and_does_not_delay_another_holder() {
         let (shares, started) = (Allowances::default(), Instant::now());
-        let flood = join_all((0..200).map(|_| shares.admit_epoch(Holder(1))));
-        let other = shares.admit_epoch(Holder(2)).map(|result| (result.is_ok(), started.elapsed()));
+        let flood = join_all((0..200).map(|_| shares.admit_subscription(Holder(1))));
+        let other = shares.admit_subscription(Holder(2)).map(|result| (result.is_ok(), started.elapsed()));
         let (flood, other) = LocalSet::new().run_until(async { tokio::join!(flood, other) }).await;
         assert_eq!(flood.into_iter().flatten().count(), 100);
         assert_eq!(other, (true, Duration::ZERO));
@@ -137,11 +158,11 @@ mod tests {
     #[test]
     fn only_unused_semaphores_are_forgotten() {
         let shares = Allowances::default();
-        let used = shares.semaphore(Holder(0), GroupId(1), 1);
+        let used = shares.semaphore(Holder(0), Queue::Requests(GroupId(1)), 1);
         for holder in 1..1000 {
-            shares.semaphore(Holder(holder), GroupId(1), 1);
+            shares.semaphore(Holder(holder), Queue::Requests(GroupId(1)), 1);
         }
         assert!(shares.0.borrow().len() < 16);
-        assert!(Arc::ptr_eq(&used, &shares.semaphore(Holder(0), GroupId(1), 1)));
+        assert!(Arc::ptr_eq(&used, &shares.semaphore(Holder(0), Queue::Requests(GroupId(1)), 1)));
     }
 }

@@ -258,7 +258,7 @@ fn consumer_change(router: &Router, basin: BasinId, change: &ConsumerChange) -> 
             ("create-consumer", &new.name, json!({ "prefix": new.prefix, "start": start_name(new.start) }))
         }
         ConsumerChange::Delete { name, .. } => ("delete-consumer", name, Value::Null),
-        ConsumerChange::TakeEpoch(_)
+        ConsumerChange::Refuse(_)
         | ConsumerChange::MarkInstalled(_)
         | ConsumerChange::MarkUninstalled(_)
         | ConsumerChange::Retire(_) => return None,

@@ -1,31 +1,11 @@
-//! Sends the requests and reads of a subscription session (`engine::subscription`).
+//! Sends the reads of a subscription session (`engine::subscription`).
 
 use engine::event::{Op, Reply};
-use engine::subscription::{KnownReplicas, Request};
 use model::{Failure, GroupId};
 
-use super::{AuthorizedClient, PendingReply, ShardClient, SubmitError, into_result};
-
-impl ShardClient {
-    /// Returns the replicas of `group` that a subscription can attach to.
-    #[must_use]
-    pub fn known_replicas(&self, group: GroupId) -> KnownReplicas {
-        let leaders = self.0.router.leaders();
-        let has_local = leaders.shard_of(group).is_some();
-        KnownReplicas { me: leaders.local_id(), has_local, leader: leaders.leader_of(group) }
-    }
-}
+use super::{AuthorizedClient, into_result};
 
 impl AuthorizedClient<'_> {
-    /// Submits a request of a subscription, to the node that it names or else to the leader.
-    ///
-    /// # Errors
-    /// See [`AuthorizedClient::submit`].
-    pub fn submit_for_subscription(self, request: Request) -> Result<PendingReply, SubmitError> {
-        let Some(node) = request.node else { return self.submit(request.op) };
-        self.send_to(node, request.op)
-    }
-
     /// Sends a follow for committed records below `seen_tail` to the nearest replica, and awaits the reply.
     ///
     /// A local follower learns of a commit at about the time when the leader's grant of the turn arrives, so it saves a

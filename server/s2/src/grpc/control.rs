@@ -149,6 +149,7 @@ mod tests {
             Route::Records(_)
                 | Route::Tail(_)
                 | Route::LegacyAppend(..)
+                | Route::Locate(_)
                 | Route::Lease(_)
                 | Route::Subscription
                 | Route::ConsumerCommit(_)

@@ -5,7 +5,7 @@ use std::task::{Context, Poll};
 
 use api::ApiError;
 use api::grpc::{basin_name, decode, v1};
-use api::subscription::{SubscribeQuery, decode_cursors};
+use api::subscription::{Commit, CommitResponse, SubscribeQuery, decode_cursors};
 use bytes::Bytes;
 use engine::event::BasinInfo;
 use model::Operation;
@@ -21,7 +21,7 @@ impl GrpcCall<'_> {
     pub(super) async fn subscribe(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let request: v1::SubscribeRequest = decode(message)?;
         let basin = self.subscription_basin(Operation::Read, &request.basin)?;
-        let query = SubscribeQuery::from_request(&request)?;
+        let query = SubscribeQuery::from_request(request)?;
         let wire = SubscriptionWire::Grpc(self.compression);
         let opened =
             subscription::open(self.worker, self.connection, &self.access, self.headers(), &basin, query, wire);
@@ -32,10 +32,10 @@ impl GrpcCall<'_> {
     pub(super) async fn commit(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let request: v1::CommitRequest = decode(message)?;
         let basin = self.subscription_basin(Operation::Consume, &request.basin)?;
-        let cursors = decode_cursors(request.cursors.iter())?;
-        let committed = subscription::commit(self.worker, &self.access, &basin, &request.consumer, &cursors);
-        let deleted = Box::pin(committed).await?.deleted;
-        Ok(CallOutput::from_message(&v1::CommitResponse { deleted }))
+        let commit = Commit { cursors: decode_cursors(request.cursors.iter())?, member_id: request.member_id };
+        let committed = subscription::commit(self.worker, &self.access, &basin, &request.consumer, commit);
+        let CommitResponse { deleted, stale } = Box::pin(committed).await?;
+        Ok(CallOutput::from_message(&v1::CommitResponse { deleted, stale }))
     }
 
     /// Looks up a basin, if `operation` is permitted on anything in it. The caller must check the resource itself.

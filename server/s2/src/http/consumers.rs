@@ -1,10 +1,13 @@
-//! REST handlers for named consumers: list, create, get and delete.
+//! REST handlers for named consumers: list, create, get, delete and seek.
+
+use std::rc::Rc;
 
 use api::ApiError;
-use api::consumer::parse_create;
+use api::consumer::{parse_create, parse_seek, parse_streams_limit};
 use api::query::ListQuery;
 use engine::event::BasinInfo;
 use http::{Method, StatusCode};
+use node::connection::timeouts::ClientConnection;
 
 use super::control::ControlRequest;
 use crate::response::{self, HttpResponse};
@@ -14,7 +17,7 @@ impl ControlRequest<'_> {
     /// Handles `/consumers`.
     ///
     /// # Errors
-    /// This and the following handler return the errors in docs/reference/errors.md.
+    /// This and the following handlers return the errors in docs/reference/errors.md.
     pub(crate) async fn consumers(&self, basin: &BasinInfo) -> Result<HttpResponse, ApiError> {
         if self.parts.method == Method::GET {
             let page = self.caller().list_consumers(basin, &ListQuery::parse_streams(self.query())?).await?;
@@ -32,5 +35,27 @@ impl ControlRequest<'_> {
         }
         self.caller().delete_consumer(basin, &name).await?;
         Ok(response::empty(StatusCode::NO_CONTENT))
+    }
+
+    /// Handles `/consumers/{consumer}/streams`.
+    pub(crate) async fn consumer_streams(&self, basin: &BasinInfo, segment: &str) -> Result<HttpResponse, ApiError> {
+        let limit = parse_streams_limit(self.query())?;
+        let streams = self.caller().list_consumer_streams(basin, &decode_segment(segment)?, limit).await?;
+        Ok(response::serialized(StatusCode::OK, &streams))
+    }
+
+    /// Handles `/consumers/{consumer}/seek`.
+    pub(crate) async fn seek(
+        &self,
+        connection: &Rc<ClientConnection>,
+        basin: &BasinInfo,
+        segment: &str,
+    ) -> Result<HttpResponse, ApiError> {
+        let seek = parse_seek(self.required_json()?)?;
+        let limiter = &self.worker.rate_limiter;
+        limiter.admit(&limiter.basin_keys(self.access.principal(), &basin.name), 0)?;
+        let budget = connection.budget_client_for(&self.access, Some(basin.id));
+        let moved = self.caller().seek_consumer(basin, &decode_segment(segment)?, seek, &budget).await?;
+        Ok(response::serialized(StatusCode::OK, &moved))
     }
 }

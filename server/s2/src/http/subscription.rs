@@ -53,8 +53,8 @@ impl ControlRequest<'_> {
     /// See [`subscription::commit`].
     pub(crate) async fn commit(&self, basin: &BasinInfo, segment: &str) -> Result<HttpResponse, ApiError> {
         let name = decode_segment(segment)?;
-        let cursors = parse_commit(self.required_json()?)?;
-        let committed = subscription::commit(self.worker, &self.access, basin, &name, &cursors).await?;
+        let commit = parse_commit(self.required_json()?)?;
+        let committed = subscription::commit(self.worker, &self.access, basin, &name, commit).await?;
         Ok(response::serialized(StatusCode::OK, &committed))
     }
 }

@@ -13,11 +13,12 @@ use std::time::Duration;
 
 use api::{ApiError, Code};
 use bytes::Bytes;
-use engine::event::{ReadReply, Reply};
+use engine::event::{Expiry, ReadReply, Reply};
 use engine::subscription::{RequestId, Subscription, SubscriptionEnd, TurnRead};
 use futures_util::StreamExt as _;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
+use model::consumer::{MEMBER_SILENCE_SECS_MAX, MEMBERS_PER_CONSUMER_MAX};
 use model::limits::{BATCH_RECORDS_MAX, STREAM_NAME_BYTES_MAX};
 use model::{Failure, Unavailable};
 use node::auth::Access;
@@ -109,7 +110,7 @@ impl Driver {
         // The client's permissions may have ended. An attachment that is not released expires by itself.
         let access = Access::INTERNAL;
         for request in self.subscription.detach_requests() {
-            drop(self.worker.services.shard_client.authorized(&access).submit_for_subscription(request));
+            drop(self.worker.services.shard_client.authorized(&access).submit(request.op));
         }
     }
 
@@ -128,7 +129,9 @@ impl Driver {
             self.send_requests(now_us);
             self.check_subscription()?;
             self.start_reads(cx);
-            self.state_charge.resize(self.idle_bytes + self.subscription.queued_count() * TURN_BYTES);
+            let turns_bytes = self.subscription.queued_count() * TURN_BYTES;
+            self.state_charge
+                .resize(self.idle_bytes + turns_bytes + self.subscription.uncommitted_count() * POSITION_BYTES);
             if must_yield {
                 return Poll::Pending;
             }
@@ -156,18 +159,18 @@ impl Driver {
     fn check_subscription(&self) -> Result<(), ApiError> {
         let Some(end) = self.subscription.end() else {
             if self.subscription.has_started() && !self.outbox.borrow().has_started() {
-                self.outbox.borrow_mut().put_heartbeat();
+                self.outbox.borrow_mut().put_heartbeat(&self.source.member_id());
             }
             return Ok(());
         };
         // The deletion of the basin or the consumer is the better explanation.
         self.source.groups(&self.worker.services)?;
         Err(match end {
-            SubscriptionEnd::Superseded => ApiError::new(
-                Code::Superseded,
-                "a newer session of the consumer has taken over; give each process its own `part`, and do not retry",
-            ),
-            SubscriptionEnd::Lost => lost_error("a replica has stopped or moved, or the client is too far behind"),
+            SubscriptionEnd::Expired(expiry) => expiry_error(*expiry),
+            SubscriptionEnd::AtLimit => limit_error(self.source.is_named()),
+            SubscriptionEnd::Lost => {
+                lost_error("streams were unavailable or restored, or the client is too far behind")
+            }
             SubscriptionEnd::Failed(failure) => failure.clone().into(),
         })
     }
@@ -187,7 +190,7 @@ impl Driver {
         self.idle_ticks = if outbox.has_started() && outbox.queued_bytes() == 0 { self.idle_ticks + 1 } else { 0 };
         if self.idle_ticks == HEARTBEAT_TICKS {
             self.idle_ticks = 0;
-            outbox.put_heartbeat();
+            outbox.put_heartbeat("");
         }
         Ok(())
     }
@@ -230,9 +233,9 @@ impl Driver {
 
     fn send_requests(&mut self, now_us: u64) {
         let client = &self.worker.services.shard_client;
-        while let Some(request) = self.subscription.next_request(now_us, |group| client.known_replicas(group)) {
+        while let Some(request) = self.subscription.next_request(now_us) {
             let id = request.id;
-            match client.authorized(&self.source.access).submit_for_subscription(request) {
+            match client.authorized(&self.source.access).submit(request.op) {
                 Ok(pending) => self.requests.push(Box::pin(async move { (id, pending.await) })),
                 Err(error) => self.subscription.on_reply(now_us, id, Reply::Failed(error.into())),
             }
@@ -355,6 +358,31 @@ impl Drop for Driver {
     }
 }
 
+fn expiry_error(expiry: Expiry) -> ApiError {
+    let message = match expiry {
+        Expiry::Replaced => "another session has the same member ID; give each process its own".to_owned(),
+        Expiry::Silent => format!(
+            "the member has sent no commit for {MEMBER_SILENCE_SECS_MAX} seconds; subscribe again, and send a commit \
+             with the `member_id` every second, even without cursors"
+        ),
+    };
+    ApiError::new(Code::SessionExpired, message)
+}
+
+fn limit_error(is_named: bool) -> ApiError {
+    let message = if is_named {
+        format!(
+            "the consumer has {MEMBERS_PER_CONSUMER_MAX} members, or this principal has its share of the members of \
+             all consumers; stop some of them"
+        )
+    } else {
+        "the basin or some of these streams have too many unnamed subscriptions, or this principal has its share of \
+         them; end some of them, or use a named consumer"
+            .to_owned()
+    };
+    ApiError { retry_after_ms: Some(AT_LIMIT_RETRY_AFTER_MS), ..ApiError::new(Code::RateLimited, message) }
+}
+
 fn lost_error(reason: &str) -> ApiError {
     let message = format!(
         "the subscription cannot continue without skipping records, because {reason}; subscribe again, or use a named \
@@ -376,3 +404,6 @@ const HEARTBEAT_TICKS: u32 = 4;
 const SESSION_BYTES: usize = 16 << 10;
 const GROUP_BYTES: usize = 1 << 10;
 const TURN_BYTES: usize = STREAM_NAME_BYTES_MAX + 64;
+/// The same for each stream that an unnamed subscription has yet to commit.
+const POSITION_BYTES: usize = 48;
+const AT_LIMIT_RETRY_AFTER_MS: u32 = 1000;

@@ -80,10 +80,10 @@ impl Outbox {
         result
     }
 
-    /// Adds a heartbeat. The first one starts the response.
-    pub(super) fn put_heartbeat(&mut self) {
+    /// Adds a heartbeat. The first one starts the response, and has the `member_id` of a named session.
+    pub(super) fn put_heartbeat(&mut self, member_id: &str) {
         let before = self.buffer.len();
-        self.wire.put_heartbeat(&mut self.buffer);
+        self.wire.put_heartbeat(&mut self.buffer, member_id);
         self.has_started = true;
         self.on_added(before);
     }

@@ -1,13 +1,14 @@
 //! The streams that a subscription session follows, and its permissions and keys.
 
 use std::sync::Arc;
+use std::time::SystemTime;
 
-use api::subscription::{EventContent, Part, Source, StreamEvent, SubscribeQuery};
-use api::{ApiError, proto};
-use engine::event::{BasinInfo, SubscriptionSource, Target};
-use engine::subscription::{Event, TurnRead};
+use api::subscription::{EventContent, MemberOptions, Source, StreamEvent};
+use api::{ApiError, Code, proto};
+use engine::event::{BasinInfo, MemberKey, MemberSession, StreamPosition, Target};
+use engine::subscription::{Event, SubscriptionSource, TurnRead};
 use http::HeaderMap;
-use model::consumer::ConsumerStart;
+use model::consumer::MemberId;
 use model::grant::{AccessTarget, ResourceKind};
 use model::{BasinId, BasinName, GroupId, NamePrefix, Operation, Rejected, StreamId};
 use node::auth::Access;
@@ -26,77 +27,109 @@ pub(super) struct SessionSource {
     basin_id: BasinId,
     basin: BasinName,
     streams: FollowedStreams,
-    part: Part,
     /// The request's encryption key, if it has one, and no other header.
     pub(super) key_header: HeaderMap,
 }
 
 enum FollowedStreams {
     Unnamed(NamePrefix),
-    Named(Arc<Consumer>, Box<CursorSigner>),
+    Named(Box<Member>),
+}
+
+/// The session of a named consumer.
+struct Member {
+    consumer: Arc<Consumer>,
+    signer: CursorSigner,
+    session: MemberSession,
+}
+
+impl Member {
+    /// Continues as the member that `options` name, or else starts a new one.
+    fn new(caller: Caller<'_>, consumer: Arc<Consumer>, options: &MemberOptions) -> Result<Self, ApiError> {
+        let signer = CursorSigner::new(&consumer);
+        let id = match options.id.as_str() {
+            "" => MemberId(random()?),
+            text => signer.check_member(text, caller.access.principal())?,
+        };
+        let session = MemberSession {
+            key: MemberKey { consumer: consumer.key(), id },
+            session: SystemTime::UNIX_EPOCH
+                .elapsed()
+                .map_or(0, |time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX)),
+            name: options.name.as_str().into(),
+            home: Some(caller.services.home_of(id)),
+            commit_timeout_s: options.commit_timeout_s(),
+        };
+        Ok(Self { consumer, signer, session })
+    }
 }
 
 impl SessionSource {
-    /// Checks that the client may follow what `query` names.
+    /// Checks that the client may follow what `source` names.
     pub(super) async fn authorize(
         caller: Caller<'_>,
         basin: &BasinInfo,
-        query: SubscribeQuery,
+        source: Source,
         headers: &HeaderMap,
     ) -> Result<Self, ApiError> {
-        let (access, streams) = match query.source {
+        let (access, streams) = match source {
             Source::Prefix(relative) => {
                 let prefix = caller.access.add_prefix(&relative)?;
                 let access = caller.access.require_prefix(&basin.name, prefix.as_str())?;
                 (access, FollowedStreams::Unnamed(prefix))
             }
-            Source::Consumer(name) => {
+            Source::Consumer(name, options) => {
                 let (access, consumer) = caller.open_consumer(basin, &name).await?;
                 let access = require_streams_of(&access, &basin.name, &consumer)?;
-                let signer = Box::new(CursorSigner::new(&consumer));
-                (access, FollowedStreams::Named(consumer, signer))
+                (access, FollowedStreams::Named(Box::new(Member::new(caller, consumer, &options)?)))
             }
         };
         let key = headers.get(&encryption::HEADER).map(|key| (encryption::HEADER.clone(), key.clone()));
         let key_header = key.into_iter().collect();
-        Ok(Self { access, basin_id: basin.id, basin: basin.name.clone(), streams, part: query.part, key_header })
+        Ok(Self { access, basin_id: basin.id, basin: basin.name.clone(), streams, key_header })
     }
 
     pub(super) const fn is_named(&self) -> bool {
-        matches!(self.streams, FollowedStreams::Named(..))
+        matches!(self.streams, FollowedStreams::Named(_))
     }
 
-    /// Returns what the session's attachments follow. A named session takes a new epoch, which supersedes earlier ones.
-    pub(super) async fn activate(&self, services: &Services) -> Result<SubscriptionSource, ApiError> {
-        Ok(match &self.streams {
-            FollowedStreams::Unnamed(prefix) => {
-                SubscriptionSource::Unnamed { basin: self.basin_id, prefix: prefix.clone(), start: ConsumerStart::Now }
-            }
-            FollowedStreams::Named(consumer, _) => {
-                let epoch = services.take_epoch(consumer, self.access.holder()).await?;
-                SubscriptionSource::Named { consumer: consumer.key(), epoch }
-            }
-        })
+    pub(super) fn to_engine(&self) -> SubscriptionSource {
+        match &self.streams {
+            FollowedStreams::Unnamed(prefix) => SubscriptionSource::Unnamed(prefix.clone()),
+            FollowedStreams::Named(member) => SubscriptionSource::Named(member.session.clone()),
+        }
     }
 
-    /// Returns the current groups of the session's part. Fails once its consumer or its basin is deleted.
+    /// Returns the member ID for the client. It is empty for an unnamed subscription.
+    pub(super) fn member_id(&self) -> String {
+        match &self.streams {
+            FollowedStreams::Unnamed(_) => String::new(),
+            FollowedStreams::Named(member) => member.signer.sign_member(member.session.key.id, self.access.principal()),
+        }
+    }
+
+    /// Returns the current groups. Fails once the session's consumer or its basin is deleted.
     pub(super) fn groups(&self, services: &Services) -> Result<Vec<GroupId>, ApiError> {
         let basin = services.router.basin(&self.basin).filter(|basin| basin.id == self.basin_id);
         check_not_deleting(&*basin.ok_or_else(|| Rejected::BasinNotFound(self.basin.clone()))?)?;
-        let mut groups = match &self.streams {
-            FollowedStreams::Unnamed(_) => services.subscription_groups(),
-            FollowedStreams::Named(consumer, _) => services.consumer_groups(consumer)?,
-        };
-        groups.retain(|group| self.part.contains(*group));
-        Ok(groups)
+        match &self.streams {
+            FollowedStreams::Unnamed(_) => Ok(services.subscription_groups()),
+            FollowedStreams::Named(member) => services.consumer_groups(&member.consumer),
+        }
     }
 
     /// Returns the events of a turn as the client sees them. They have cursors if the session is named.
     pub(super) fn turn_events(&self, read: &TurnRead, events: Vec<Event>) -> TurnEvents {
         let target = &read.target;
         let cursor = |event: &Event| match &self.streams {
-            FollowedStreams::Named(_, signer) => {
-                Some(signer.sign(target.group, stream_id(target), read.term, event.next_seq_num()))
+            FollowedStreams::Named(member) => {
+                let position = StreamPosition {
+                    stream: stream_id(target),
+                    seq_num: event.next_seq_num(),
+                    generation: read.generation,
+                    since_s: event.next_since_s(),
+                };
+                Some(member.signer.sign(target.group, read.term, position))
             }
             FollowedStreams::Unnamed(_) => None,
         };
@@ -122,6 +155,11 @@ impl SessionSource {
     pub(super) fn meter(&self, services: &Services, meter: Meter, amount: u64) {
         services.meters.record_basin(self.basin_id, &self.basin, meter, amount);
     }
+}
+
+pub(super) fn random() -> Result<u64, ApiError> {
+    let bytes = peers::identity::random::<8>().map_err(|error| ApiError::new(Code::Other, error.to_string()))?;
+    Ok(u64::from_le_bytes(bytes))
 }
 
 const fn stream_id(target: &Target) -> StreamId {

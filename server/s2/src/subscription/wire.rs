@@ -1,7 +1,7 @@
 //! Wire formats of a subscription: s2s frames, server-sent events or gRPC messages.
 
 use api::s2s::{self, Flags};
-use api::subscription::{Cursor, EventContent, HEARTBEAT_MESSAGE, StreamEvent, sse_ping};
+use api::subscription::{Cursor, EventContent, StreamEvent, heartbeat_message, sse_ping};
 use api::{ApiError, Compression, Format, sse};
 use engine::subscription::Event;
 use model::Failure;
@@ -35,8 +35,12 @@ impl TurnEvents {
     pub(super) fn encode(self, wire: SubscriptionWire, buffer: &mut WriteBuffer) -> Result<(), Failure> {
         for (cursor, event) in self.events {
             let content = match &event {
-                Event::Batch { batch: Some(batch), tail, .. } => EventContent::Batch(&batch.runs, *tail),
-                Event::Batch { batch: None, tail, .. } => EventContent::Batch(&[], *tail),
+                Event::Batch(batch) => EventContent::Batch {
+                    runs: &batch.runs,
+                    end_seq_num: batch.next_seq_num,
+                    omitted_commands: batch.omitted_commands,
+                    tail: batch.tail,
+                },
                 Event::Trimmed(range) => EventContent::Trimmed(range.clone()),
             };
             wire.put_event(buffer, &StreamEvent { stream: &self.stream, stream_id: self.stream_id, cursor, content })?;
@@ -66,11 +70,11 @@ impl SubscriptionWire {
         Ok(())
     }
 
-    pub(super) fn put_heartbeat(self, buffer: &mut WriteBuffer) {
+    pub(super) fn put_heartbeat(self, buffer: &mut WriteBuffer, member_id: &str) {
         match self {
-            Self::S2s(_) => Framing::S2s(Flags::default()).put(buffer, HEARTBEAT_MESSAGE, &[], &[]),
-            Self::Sse(_) => buffer.put_slice(sse_ping(now_ms()).as_bytes()),
-            Self::Grpc(_) => Framing::Grpc(Compression::None).put(buffer, HEARTBEAT_MESSAGE, &[], &[]),
+            Self::S2s(_) => Framing::S2s(Flags::default()).put(buffer, &heartbeat_message(member_id), &[], &[]),
+            Self::Sse(_) => buffer.put_slice(sse_ping(now_ms(), member_id).as_bytes()),
+            Self::Grpc(_) => Framing::Grpc(Compression::None).put(buffer, &heartbeat_message(member_id), &[], &[]),
         }
     }
 

@@ -1,9 +1,10 @@
 //! OpenAPI descriptions of the operations that manage named consumers.
 
 use api::Code::{
-    BadPath, BasinDeletionPending, ConsumerNotFound, Invalid, Other, QuotaExhausted, ResourceAlreadyExists,
-    TransactionConflict, Unavailable,
+    BadPath, BasinDeletionPending, ConsumerNotFound, Invalid, Other, QuotaExhausted, ResourceAlreadyExists, Storage,
+    StreamNotFound, TransactionConflict, Unavailable,
 };
+use api::consumer::streams_parameters;
 use api::query::ListQuery;
 use api::schema::{NameKind, reference};
 use http::Method;
@@ -29,7 +30,7 @@ pub(super) fn consumers(method: &Method) -> OperationSpec {
 
 pub(super) fn consumer(method: &Method) -> OperationSpec {
     let operation = if method == Method::GET {
-        let description = "Returns the consumer's settings and its current lag.";
+        let description = "Returns the consumer's settings, its current lag and its members.";
         let operation = OperationSpec::new(SUBSCRIPTIONS, "get_consumer", "Get a consumer", description);
         operation.response(200, "The consumer.", reference("ConsumerInfo"))
     } else {
@@ -39,4 +40,25 @@ pub(super) fn consumer(method: &Method) -> OperationSpec {
             .errors(&[Other])
     };
     operation.in_basin().errors(&[BadPath, Invalid, ConsumerNotFound, BasinDeletionPending, Unavailable])
+}
+
+pub(super) fn streams() -> OperationSpec {
+    let description = "Returns the streams with the most uncommitted records. It also needs `list-streams` on the \
+        consumer's whole prefix.";
+    OperationSpec::new(SUBSCRIPTIONS, "list_consumer_streams", "List the streams furthest behind", description)
+        .in_basin()
+        .query(streams_parameters())
+        .response(200, "The streams.", reference("ListConsumerStreamsResponse"))
+        .errors(&[BadPath, Invalid, ConsumerNotFound, BasinDeletionPending, Unavailable])
+}
+
+pub(super) fn seek() -> OperationSpec {
+    let description = "Moves the consumer's position in one stream or in all of them, also while members run. It never \
+        skips a record that is appended after the response. After an error, some streams may have moved; repeat the \
+        request. It also needs `read` on the consumer's whole prefix.";
+    OperationSpec::new(SUBSCRIPTIONS, "seek_consumer", "Move a consumer's positions", description)
+        .in_basin()
+        .json("SeekRequest")
+        .response(200, "The positions are durable.", reference("SeekResponse"))
+        .errors(&[BadPath, Invalid, ConsumerNotFound, StreamNotFound, BasinDeletionPending, Storage, Unavailable])
 }
