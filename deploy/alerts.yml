@@ -505,19 +505,28 @@ groups:
 
   - name: millrace-subscriptions
     rules:
-      - alert: MillraceNamedConsumerLagGrowing
-        expr: >-
-          max by (basin, consumer) (millrace_consumer_records_behind{job="millrace"}) > 1000
-          and max by (basin, consumer) (millrace_consumer_records_behind{job="millrace"})
-          > max by (basin, consumer) (millrace_consumer_records_behind{job="millrace"} offset 15m)
-        for: 30m
+      - alert: MillraceNamedConsumerBehind
+        expr: max by (basin, consumer) (millrace_consumer_oldest_age_seconds{job="millrace"}) > 900
+        for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Consumer {{ $labels.consumer }} in basin {{ $labels.basin }} falls behind"
+          summary: "Consumer {{ $labels.consumer }} in basin {{ $labels.basin }} is behind"
           description: >-
-            Its lag has grown for 30 minutes, to {{ $value }} records. If millrace_consumer_unattached_groups is above
-            0, some of its processes are not running. Otherwise they are too slow, or do not commit. Delete the consumer
-            if it is no longer used. Records that are trimmed or expire before they are delivered are lost to it.
+            Its oldest uncommitted record is {{ $value | humanizeDuration }} old. `millrace consumer lag` shows the
+            streams and their members. Delete the consumer if it is no longer used. Records that are trimmed or expire
+            before they are delivered are lost to it.
+
+      - alert: MillraceNamedConsumerLostRecords
+        expr: >-
+          max by (basin, consumer) (millrace_consumer_deleted_records_total{job="millrace"})
+          > max by (basin, consumer)
+          (max_over_time(millrace_consumer_deleted_records_total{job="millrace"}[1h] offset 1h))
+        labels: {severity: warning}
+        annotations:
+          summary: "Consumer {{ $labels.consumer }} in basin {{ $labels.basin }} has lost records"
+          description: >-
+            Streams were deleted before the consumer had committed their records. If `delete_on_empty` deleted them,
+            raise their retention, or keep the consumer running.
 
   - name: millrace-kafka
     rules:

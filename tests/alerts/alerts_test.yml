@@ -356,22 +356,35 @@ tests:
         exp_samples:
           - {labels: '{alertname="MillraceConsumerLagGrowing", consumer_group="slow"}', value: 1}
 
-  - name: only a named consumer that keeps falling behind raises an alert, even across a failover
+  - name: only a named consumer with an old uncommitted record raises an alert, even across a failover
     interval: 1m
     input_series:
-      - series: 'millrace_consumer_records_behind{job="millrace",instance="a",basin="b",consumer="slow"}'
-        values: "0+500x30 stale"
-      - series: 'millrace_consumer_records_behind{job="millrace",instance="b",basin="b",consumer="slow"}'
-        values: "_x31 15500+500x29"
-      - series: 'millrace_consumer_records_behind{job="millrace",instance="a",basin="b",consumer="new"}'
-        values: "90000-500x60"
-      - series: 'millrace_consumer_records_behind{job="millrace",instance="a",basin="b",consumer="fast"}'
-        values: "0+10x60"
+      - series: 'millrace_consumer_oldest_age_seconds{job="millrace",instance="a",basin="b",consumer="stuck"}'
+        values: "0+60x25 stale"
+      - series: 'millrace_consumer_oldest_age_seconds{job="millrace",instance="b",basin="b",consumer="stuck"}'
+        values: "_x26 1560+60x20"
+      - series: 'millrace_consumer_oldest_age_seconds{job="millrace",instance="a",basin="b",consumer="new"}'
+        values: "_x25 90000-9000x10 0x10"
+      - series: 'millrace_consumer_oldest_age_seconds{job="millrace",instance="a",basin="b",consumer="fast"}'
+        values: "2x45"
     promql_expr_test:
       - expr: 'count by (alertname, consumer) (ALERTS{alertstate="firing"})'
-        eval_time: 55m
+        eval_time: 33m
         exp_samples:
-          - {labels: '{alertname="MillraceNamedConsumerLagGrowing", consumer="slow"}', value: 1}
+          - {labels: '{alertname="MillraceNamedConsumerBehind", consumer="stuck"}', value: 1}
+
+  - name: only a recent loss of a named consumer's records raises an alert
+    interval: 1m
+    input_series:
+      - series: 'millrace_consumer_deleted_records_total{job="millrace",instance="a",basin="b",consumer="recent"}'
+        values: "0x100 7x30"
+      - series: 'millrace_consumer_deleted_records_total{job="millrace",instance="a",basin="b",consumer="old"}'
+        values: "0x10 7x120"
+    promql_expr_test:
+      - expr: 'count by (alertname, consumer) (ALERTS{alertstate="firing"})'
+        eval_time: 120m
+        exp_samples:
+          - {labels: '{alertname="MillraceNamedConsumerLostRecords", consumer="recent"}', value: 1}
 
   - name: only a transaction that outlives the maximum timeout raises an alert
     interval: 1m

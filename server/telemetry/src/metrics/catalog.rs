@@ -132,10 +132,14 @@ catalog! {
         "Streams that have records which a named consumer has not committed.";
     CONSUMER_RECORDS_BEHIND: Gauge "millrace_consumer_records_behind" ["basin", "consumer"]
         "Sequence numbers between the committed positions of a named consumer and the tails, summed over its streams.";
-    CONSUMER_UNATTACHED_GROUPS: Gauge "millrace_consumer_unattached_groups" ["basin", "consumer"]
-        "Raft groups and class shards from which no session of a named consumer receives records.";
-    CONSUMER_UNAVAILABLE_GROUPS: Gauge "millrace_consumer_unavailable_groups" ["basin", "consumer"]
-        "Raft groups and class shards that did not report the lag of a named consumer. Its other metrics omit them.";
+    CONSUMER_OLDEST_AGE_SECONDS: Gauge "millrace_consumer_oldest_age_seconds" ["basin", "consumer"]
+        "Age of the oldest record that a named consumer has not committed, or 0. It can be too high, but not too low.";
+    CONSUMER_MEMBERS: Gauge "millrace_consumer_members" ["basin", "consumer"]
+        "Members that share the streams of a named consumer.";
+    CONSUMER_DELETED_RECORDS_TOTAL: Counter "millrace_consumer_deleted_records_total" ["basin", "consumer"]
+        "Records that a named consumer had not committed when their stream was deleted, also by `delete_on_empty`.";
+    CONSUMER_LAG_PARTIAL: Gauge "millrace_consumer_lag_partial" ["basin", "consumer"]
+        "1 if some streams of a named consumer are unavailable, so that its other metrics omit them. Otherwise 0.";
 
     ["Kafka consumer groups", "A node samples the groups that it coordinates, every `--kafka-lag-interval-secs`."]
     KAFKA_CONSUMER_GROUPS: Gauge "millrace_kafka_consumer_groups" ["state"]

@@ -45,6 +45,11 @@ pub(super) fn collect(page: &mut MetricsPage<'_>, samples: &[Arc<Vec<ConsumerSam
     };
     page.family(&catalog::CONSUMER_STREAMS_BEHIND, series(|lag| lag.streams_behind))?;
     page.family(&catalog::CONSUMER_RECORDS_BEHIND, series(|lag| lag.records_behind))?;
-    page.family(&catalog::CONSUMER_UNATTACHED_GROUPS, series(|lag| u64::from(lag.unattached_groups)))?;
-    page.family(&catalog::CONSUMER_UNAVAILABLE_GROUPS, series(|lag| u64::from(lag.unavailable_groups)))
+    page.family(&catalog::CONSUMER_OLDEST_AGE_SECONDS, series(|lag| u64::from(lag.oldest_age_s)))?;
+    page.family(&catalog::CONSUMER_MEMBERS, series(|lag| u64::from(lag.members_count)))?;
+    page.family(&catalog::CONSUMER_LAG_PARTIAL, series(|lag| u64::from(lag.is_partial)))?;
+    // A partial sum would look like a reset of the counter.
+    let complete = consumers.clone().filter(|consumer| !consumer.lag.is_partial);
+    let deleted = complete.map(|it| ([it.basin.as_str(), it.name.as_str()], it.lag.deleted_records));
+    page.family(&catalog::CONSUMER_DELETED_RECORDS_TOTAL, deleted)
 }
