@@ -135,9 +135,10 @@ def select_tests(*names):
 
 
 def clippy():
-    """Checks the code with the test features, and the server also as users build it."""
+    """Checks the code with the test features, and the server and the client also as users build them."""
     run("cargo", "clippy", "--locked", "--workspace", "--all-targets", "--all-features", "--", "-Dwarnings")
     run("cargo", "clippy", "--locked", "--package=millrace-server", "--", "-Dwarnings")
+    run("cargo", "clippy", "--locked", "--package=millrace-client", "--", "-Dwarnings")
 
 
 def check_features():

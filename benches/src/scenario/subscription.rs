@@ -7,8 +7,9 @@ use std::cell::Cell;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use client::proto::ConsumerStart;
-use client::{BasinClient, EventKind, ReadOptions, Reader, SequencedRecord, Start, SubscribeOptions, Subscription};
+use client::{
+    BasinClient, ConsumerStart, EventKind, ReadOptions, Reader, SequencedRecord, Start, SubscribeOptions, Subscription,
+};
 use futures_util::future::try_join_all;
 
 use super::{Context, Measurement, many_streams};
@@ -206,7 +207,7 @@ impl Source {
         match self {
             Self::Tail(reader) => Ok((0, Reader::next(reader).await?.ok_or(ClientError::Closed)?.records)),
             Self::Consumer(subscription) => {
-                let event = Subscription::next(subscription).await?;
+                let event = subscription.recv().await?;
                 subscription.ack(&event);
                 match event.kind {
                     EventKind::Batch(batch) => Ok((event.stream_id, batch.records)),

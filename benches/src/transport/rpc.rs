@@ -184,7 +184,7 @@ mod tests {
         let input = proto::encode_append_input(&[record], &AppendConditions::default());
         let request = AppendRequest::decode(append_request(&Target::new("some-basin", "s"), &input)).expect("valid");
         assert_eq!((request.basin.as_str(), request.stream.as_str()), ("some-basin", "s"));
-        assert_eq!(request.records, [client::AppendRecord::new("ab")]);
+        assert_eq!(request.records, [client::proto::AppendRecord { body: "ab".into(), ..<_>::default() }]);
     }
 
     #[test]

@@ -5,18 +5,14 @@
 
 use std::env;
 
-use millrace_client::proto::StreamConfig;
-use millrace_client::{Client, ProducerOptions, SubscribeOptions};
+use millrace_client::{BasinConfig, Client, ProducerOptions, StreamConfig, SubscribeOptions};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let endpoint = env::var("MILLRACE_ENDPOINT").unwrap_or_else(|_| "http://127.0.0.1:8080".to_owned());
-    let basin = Client::new(&endpoint)?.ensure_basin("quick-start").await?;
+    let basin = Client::new(&endpoint)?.ensure_basin("quick-start", BasinConfig::default()).await?;
     for name in ["rooms/lobby", "rooms/kitchen"] {
-        match basin.create_stream(name, StreamConfig::default()).await {
-            Err(error) if error.code() != "resource_already_exists" => return Err(error.into()),
-            Ok(_) | Err(_) => {}
-        }
+        basin.ensure_stream(name, StreamConfig::default()).await?;
     }
     let mut subscription = basin.subscribe(SubscribeOptions::prefix("rooms/")).await?;
 
@@ -31,7 +27,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let mut received = 0;
     while received < 4 {
-        let event = subscription.next().await?;
+        let event = subscription.recv().await?;
         for record in event.records() {
             println!("{} {} {}", event.stream, record.seq_num, String::from_utf8_lossy(&record.body));
             received += 1;

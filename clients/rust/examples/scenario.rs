@@ -64,7 +64,7 @@ fn build_client(flags: &HashMap<String, String>) -> Result<Client, Box<dyn std::
         builder = builder.token(token);
     }
     if let Some(path) = flags.get("--token-file").cloned() {
-        builder = builder.token_source(move || fs::read_to_string(&path).unwrap_or_default());
+        builder = builder.token_source(move || std::future::ready(fs::read_to_string(&path)));
     }
     if let Some(path) = flags.get("--ca") {
         builder = builder.tls(Tls::new(Some(path.as_ref()))?);
@@ -123,7 +123,7 @@ async fn subscribe(basin: BasinClient, consumer: &str, mut lines: Receiver<Strin
     loop {
         let event = tokio::select! {
             () = end_of_input(&mut lines) => break,
-            event = subscription.next() => event?,
+            event = subscription.recv() => event?,
         };
         print_records(&event.stream, event.records());
         subscription.ack(&event);

@@ -7,8 +7,10 @@ use tokio::time::Instant;
 use crate::caller::{Attempts, Idempotency};
 use crate::codec;
 use crate::error::{Error, Outcome, Result};
-use crate::proto::{AppendRecord, Intent};
+use crate::error_code::ErrorCode;
+use crate::proto::Intent;
 use crate::record::{AppendAck, Conditions, check_batch};
+use crate::record::{AppendRecord, share_batch};
 use crate::runtime::lock;
 use crate::target::Target;
 use crate::watchdog::Transfer;
@@ -41,13 +43,13 @@ impl Appender {
         conditions: Conditions,
     ) -> Result<AppendAck> {
         check_batch(&records)?;
-        let records = Arc::new(records);
+        let records = share_batch(records);
         let pooled = self.take_pooled(Instant::now());
         if let Some(mut writer) = pooled {
             writer.window.push(Arc::clone(&records), conditions.clone());
             match self.send(target, writer).await {
                 // Another stream may have the name by now.
-                Err(error) if error.code() == "stream_not_found" && error.outcome() == Outcome::NoEffect => {}
+                Err(error) if error.code() == ErrorCode::StreamNotFound && error.outcome() == Outcome::NoEffect => {}
                 result => return result,
             }
         }

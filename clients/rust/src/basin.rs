@@ -2,18 +2,20 @@
 
 use crate::caller::{Caller, Idempotency};
 use crate::error::{Error, Result};
+use crate::error_code::ErrorCode;
+use crate::listing::{Consumer, ConsumerStart, Page, StreamInfo};
 use crate::proto::consumer_service_client::ConsumerServiceClient;
 use crate::proto::stream_service_client::StreamServiceClient;
 use crate::proto::{
-    Consumer, ConsumerStart, CreateConsumerRequest, CreateStreamRequest, DeleteConsumerRequest, DeleteStreamRequest,
-    GetConsumerRequest, ListConsumersRequest, ListConsumersResponse, ListStreamsRequest, ListStreamsResponse,
-    StreamConfig,
+    CreateConsumerRequest, CreateStreamRequest, DeleteConsumerRequest, DeleteStreamRequest, GetConsumerRequest,
+    ListConsumersRequest, ListStreamsRequest,
 };
+use crate::resource_config::StreamConfig;
 use crate::runtime::random;
 use crate::stream::StreamClient;
 use crate::subscription::{SubscribeOptions, Subscription};
 
-/// Manages the streams and consumers of one basin. Use [`Client::call`](crate::Client::call) for other operations.
+/// Manages the streams and consumers of one basin.
 #[derive(Debug, Clone)]
 pub struct BasinClient {
     caller: Caller,
@@ -44,10 +46,22 @@ impl BasinClient {
     pub async fn create_stream(&self, name: &str, config: StreamConfig) -> Result<StreamClient> {
         let (basin, stream) = (self.name.clone(), name.to_owned());
         let request_token = format!("{:016x}{:016x}", random(), random());
-        let request = CreateStreamRequest { basin, stream, config: Some(config), request_token };
+        let request = CreateStreamRequest { basin, stream, config: Some(config.into_proto()), request_token };
         let rpc = |channel, request| async move { StreamServiceClient::new(channel).create_stream(request).await };
         self.caller.call(Idempotency::Idempotent, request, rpc).await?;
         Ok(self.stream(name))
+    }
+
+    /// Creates a stream with `config`, unless it exists. An existing stream keeps its configuration.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name or the configuration is invalid, or if the credentials lack the operation `create-stream`.
+    pub async fn ensure_stream(&self, name: &str, config: StreamConfig) -> Result<StreamClient> {
+        match self.create_stream(name, config).await {
+            Err(error) if error.code() == ErrorCode::ResourceAlreadyExists => Ok(self.stream(name)),
+            created => created,
+        }
     }
 
     /// Starts deleting a stream. Its name stays in use until the deletion is complete.
@@ -66,11 +80,12 @@ impl BasinClient {
     /// # Errors
     ///
     /// Fails with `basin_not_found` if the basin does not exist.
-    pub async fn list_streams(&self, prefix: &str, start_after: &str) -> Result<ListStreamsResponse> {
+    pub async fn list_streams(&self, prefix: &str, start_after: &str) -> Result<Page<StreamInfo>> {
         let (prefix, start_after) = (prefix.to_owned(), start_after.to_owned());
         let request = ListStreamsRequest { basin: self.name.clone(), prefix, start_after, limit: 0 };
         let rpc = |channel, request| async move { StreamServiceClient::new(channel).list_streams(request).await };
-        self.caller.call(Idempotency::ReadOnly, request, rpc).await
+        let page = self.caller.call(Idempotency::ReadOnly, request, rpc).await?;
+        Ok(Page { items: page.streams.into_iter().map(StreamInfo::from_proto).collect(), has_more: page.has_more })
     }
 
     /// Creates a consumer of the streams under `prefix`. Succeeds if it already exists with the same settings.
@@ -80,9 +95,11 @@ impl BasinClient {
     /// Fails with `resource_already_exists` if the consumer exists with other settings.
     pub async fn create_consumer(&self, name: &str, prefix: &str, start: ConsumerStart) -> Result<Consumer> {
         let (consumer, prefix) = (name.to_owned(), prefix.to_owned());
-        let request = CreateConsumerRequest { basin: self.name.clone(), consumer, prefix, start: start.into() };
+        let request =
+            CreateConsumerRequest { basin: self.name.clone(), consumer, prefix, start: start.into_proto().into() };
         let rpc = |channel, request| async move { ConsumerServiceClient::new(channel).create_consumer(request).await };
-        self.caller.call(Idempotency::Idempotent, request, rpc).await?.consumer.ok_or_else(missing_consumer)
+        let response = self.caller.call(Idempotency::Idempotent, request, rpc).await?;
+        response.consumer.map(Consumer::from_proto).ok_or_else(missing_consumer)
     }
 
     /// Returns a consumer and its lag.
@@ -93,7 +110,8 @@ impl BasinClient {
     pub async fn get_consumer(&self, name: &str) -> Result<Consumer> {
         let request = GetConsumerRequest { basin: self.name.clone(), consumer: name.to_owned() };
         let rpc = |channel, request| async move { ConsumerServiceClient::new(channel).get_consumer(request).await };
-        self.caller.call(Idempotency::ReadOnly, request, rpc).await?.consumer.ok_or_else(missing_consumer)
+        let response = self.caller.call(Idempotency::ReadOnly, request, rpc).await?;
+        response.consumer.map(Consumer::from_proto).ok_or_else(missing_consumer)
     }
 
     /// Lists up to 1,000 consumers by name. Pass an empty `start_after` first, and then the last name of each page.
@@ -101,11 +119,12 @@ impl BasinClient {
     /// # Errors
     ///
     /// Fails with `basin_not_found` if the basin does not exist.
-    pub async fn list_consumers(&self, prefix: &str, start_after: &str) -> Result<ListConsumersResponse> {
+    pub async fn list_consumers(&self, prefix: &str, start_after: &str) -> Result<Page<Consumer>> {
         let (prefix, start_after) = (prefix.to_owned(), start_after.to_owned());
         let request = ListConsumersRequest { basin: self.name.clone(), prefix, start_after, limit: 0 };
         let rpc = |channel, request| async move { ConsumerServiceClient::new(channel).list_consumers(request).await };
-        self.caller.call(Idempotency::ReadOnly, request, rpc).await
+        let page = self.caller.call(Idempotency::ReadOnly, request, rpc).await?;
+        Ok(Page { items: page.consumers.into_iter().map(Consumer::from_proto).collect(), has_more: page.has_more })
     }
 
     /// Deletes a consumer and its positions, and ends its subscriptions.

@@ -12,7 +12,8 @@ use crate::backoff::Backoff;
 use crate::channel::Channel;
 use crate::config::Token;
 use crate::connection::OpenConnection;
-use crate::error::{Error, ErrorKind, OUTCOME_UNKNOWN, Outcome, Result};
+use crate::error::{Error, ErrorKind, Outcome, Result};
+use crate::error_code::ErrorCode;
 use crate::node::Node;
 use crate::proto::WorkerHint;
 use crate::retry_log::RetryLog;
@@ -23,6 +24,7 @@ use crate::watchdog::{Transfer, Watchdog};
 
 /// Whether a call may be repeated. Each method of `millrace.v1` declares its `idempotency_level`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[cfg_attr(not(feature = "raw"), expect(unreachable_pub, reason = "only that feature exports it"))]
 pub enum Idempotency {
     /// The call changes nothing. It is retried like an idempotent one, and its errors have no effect.
     ReadOnly,
@@ -212,7 +214,7 @@ impl Attempts {
             return Err(error);
         }
         // Another node would not help with a limit or a forgotten writer, and the client would leave the leader.
-        if error.grpc_code() != Some(Code::ResourceExhausted) && error.code() != OUTCOME_UNKNOWN {
+        if error.grpc_code() != Some(Code::ResourceExhausted) && error.code() != ErrorCode::OutcomeUnknown {
             self.tried.extend(node.clone());
         }
         self.timeouts += u32::from(error.kind() == ErrorKind::Timeout);
@@ -253,7 +255,7 @@ impl Attempts {
     fn may_succeed(&mut self, error: &Error, node: Option<&Node>) -> bool {
         // A bad certificate or a foreign server at an advertised address implies nothing about the other nodes.
         let is_bad_hint = error.is_node_failure() && node.is_some_and(|node| node.cluster_id.is_some());
-        let is_expired = error.code() == "authn" && matches!(*self.caller.token, Token::Source(_));
+        let is_expired = error.code() == ErrorCode::Authn && matches!(*self.caller.token, Token::Source(_));
         error.is_retryable() || is_bad_hint || (is_expired && std::mem::take(&mut self.may_refresh_token))
     }
 }

@@ -17,11 +17,12 @@ use crate::connection::{Connection, OpenConnection};
 use crate::error::{Error, Result};
 use crate::node::Node;
 
-/// The transport for the generated service clients in [`proto`](crate::proto).
+/// The transport for the generated service clients in the module `proto`.
 ///
 /// It adds the credentials and reconnects, but it never repeats a request. Convert a [`tonic::Status`] into an
 /// [`Error`] to get its code and outcome.
 #[derive(Debug, Clone)]
+#[cfg_attr(not(feature = "raw"), expect(unreachable_pub, reason = "only that feature exports it"))]
 pub struct Channel {
     /// The nodes to try. Invariant: there is at least one.
     nodes: Vec<Arc<Node>>,
@@ -62,8 +63,7 @@ impl Channel {
     }
 
     pub(crate) async fn send(self, mut request: Request<Body>) -> Result<Response<HttpBody>> {
-        let bearer = self.token.header().map_err(|error| Error::invalid_input(error.to_string()))?;
-        if let Some(bearer) = bearer {
+        if let Some(bearer) = self.token.header().await? {
             request.headers_mut().entry(AUTHORIZATION).or_insert(bearer);
         }
         let (node, connection) = self.connect().await?;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use http::HeaderMap;
 use http_body_util::Full;
 use tonic::body::Body;
@@ -13,8 +14,10 @@ use crate::caller::{Caller, Idempotency, RetryHook};
 use crate::channel::{Channel, HttpBody};
 use crate::config::{Address, ConfigError, Token};
 use crate::error::{Error, Result};
+use crate::error_code::ErrorCode;
 use crate::proto::CreateBasinRequest;
 use crate::proto::basin_service_client::BasinServiceClient;
+use crate::resource_config::BasinConfig;
 use crate::router::Router;
 use crate::tls::Tls;
 
@@ -48,10 +51,17 @@ impl ClientBuilder {
         Self { token: Token::Fixed(token.into()), ..self }
     }
 
-    /// Sets a function that returns the current token. It is called for each request, and must not block.
+    /// Sets an asynchronous function that returns the current token. It is called for each request, so it should cache
+    /// the token.
     ///
-    /// If the server rejects a token, such as when it expires during a session, the client tries once more.
-    pub fn token_source(self, source: impl Fn() -> String + Send + Sync + 'static) -> Self {
+    /// If the function fails, the request is retried like one that could not connect. If the server rejects a token,
+    /// such as when it expires during a session, the client tries once more.
+    pub fn token_source<F, E>(self, source: impl Fn() -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<String, E>> + Send + 'static,
+        E: Into<Box<dyn std::error::Error + Send + Sync>>,
+    {
+        let source = move || source().map(|token| token.map_err(|error| Error::token_source(&*error.into()))).boxed();
         Self { token: Token::Source(Arc::new(source)), ..self }
     }
 
@@ -97,7 +107,7 @@ impl ClientBuilder {
             }
             Some(_) | None => None,
         };
-        self.token.header()?;
+        self.token.check()?;
         let caller = Caller {
             router: Arc::new(Router::new(addresses, tls, self.is_routing)),
             token: Arc::new(self.token),
@@ -157,7 +167,7 @@ impl Client {
     ///
     /// Fails if one attempt for each endpoint has failed.
     pub async fn connect(&self) -> Result<()> {
-        self.channel().connect().await.map(drop)
+        self.endpoints().connect().await.map(drop)
     }
 
     /// Returns the handle of a basin, without checking that it exists.
@@ -165,16 +175,17 @@ impl Client {
         BasinClient::new(self.caller.clone(), name.into())
     }
 
-    /// Creates a basin with the default configuration, unless it exists. An existing basin keeps its configuration.
+    /// Creates a basin with `config`, unless it exists. An existing basin keeps its configuration.
     ///
     /// # Errors
     ///
     /// Fails if the name is invalid, or if the credentials lack the operation `create-basin`.
-    pub async fn ensure_basin(&self, name: &str) -> Result<BasinClient> {
-        let request = CreateBasinRequest { basin: name.to_owned(), ..CreateBasinRequest::default() };
+    pub async fn ensure_basin(&self, name: &str, config: BasinConfig) -> Result<BasinClient> {
+        let config = Some(config.into_proto());
+        let request = CreateBasinRequest { basin: name.to_owned(), config, ..CreateBasinRequest::default() };
         let rpc = |channel, request| async move { BasinServiceClient::new(channel).create_basin(request).await };
-        match self.call(Idempotency::Idempotent, request, rpc).await {
-            Err(error) if error.code() != "resource_already_exists" => Err(error),
+        match self.caller.call(Idempotency::Idempotent, request, rpc).await {
+            Err(error) if error.code() != ErrorCode::ResourceAlreadyExists => Err(error),
             Ok(_) | Err(_) => Ok(self.basin(name)),
         }
     }
@@ -196,6 +207,7 @@ impl Client {
     /// # Errors
     ///
     /// Returns the error of the last attempt, with the outcome of all attempts.
+    #[cfg(feature = "raw")]
     pub async fn call<R: Clone, T, F>(
         &self,
         idempotency: Idempotency,
@@ -210,8 +222,9 @@ impl Client {
 
     /// Returns a transport to the endpoints for a generated service client. Its calls have no retries and no timeout.
     #[must_use]
+    #[cfg(feature = "raw")]
     pub fn channel(&self) -> Channel {
-        Channel::new(self.caller.router.endpoints.clone(), Arc::clone(&self.caller.token), HeaderMap::new())
+        self.endpoints()
     }
 
     /// Sends a request of the HTTP API at most once, to the first endpoint that can be reached.
@@ -223,7 +236,11 @@ impl Client {
     ///
     /// Fails if no response arrives. A response with an error status is not an error.
     pub async fn send_http(&self, request: http::Request<Bytes>) -> Result<http::Response<HttpBody>> {
-        self.channel().send(request.map(|body| Body::new(Full::new(body)))).await
+        self.endpoints().send(request.map(|body| Body::new(Full::new(body)))).await
+    }
+
+    fn endpoints(&self) -> Channel {
+        Channel::new(self.caller.router.endpoints.clone(), Arc::clone(&self.caller.token), HeaderMap::new())
     }
 }
 
@@ -240,6 +257,17 @@ mod tests {
         assert!(matches!(Client::builder([""; 0]).build(), Err(ConfigError::NoEndpoint)));
     }
 
+    #[tokio::test]
+    async fn failure_of_the_token_source_has_no_effect_and_is_temporary() {
+        let builder = Client::builder(["http://127.0.0.1:0"]).token_source(|| async { Err("the vault is sealed") });
+        let error = builder.build().unwrap().send_http(http::Request::default()).await.unwrap_err();
+        assert_eq!(
+            (error.code(), error.outcome(), error.is_retryable()),
+            (ErrorCode::TokenSource, Outcome::NoEffect, true)
+        );
+        assert_eq!(error.to_string(), "cannot get an access token: the vault is sealed");
+    }
+
     /// Spawning also checks that the futures are `Send`.
     #[tokio::test]
     async fn requests_that_were_never_sent_have_no_effect() {
@@ -249,7 +277,7 @@ mod tests {
             let stream = basin.stream("stream");
             let producer = stream.producer(ProducerOptions::default());
             [
-                client.ensure_basin("basin").await.unwrap_err(),
+                client.ensure_basin("basin", BasinConfig::default()).await.unwrap_err(),
                 client.send_http(http::Request::default()).await.unwrap_err(),
                 basin.delete_stream("stream").await.unwrap_err(),
                 basin.subscribe(SubscribeOptions::prefix("")).await.unwrap_err(),

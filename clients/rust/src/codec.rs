@@ -80,14 +80,16 @@ const RECORDS_KEY: u8 = (1 << 3) | 2;
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::record::share_batch;
 
     #[test]
     fn encoding_equals_that_of_the_generated_message() {
-        let records = vec![AppendRecord::new("a").with_timestamp(7), AppendRecord::new(""), AppendRecord::trim(3)];
+        let timed = crate::AppendRecord::new("a").with_timestamp(7);
+        let records = share_batch(vec![timed, "".into(), crate::AppendRecord::trim(3)]);
         let head = AppendRequest { basin: "basin".into(), match_seq_num: Some(0), ..<_>::default() };
-        let expected = AppendRequest { records: records.clone(), ..head.clone() };
+        let expected = AppendRequest { records: records.to_vec(), ..head.clone() };
         let mut encoded = Vec::new();
-        AppendMessage { head, records: Arc::new(records) }.encode(&mut encoded).unwrap();
+        AppendMessage { head, records }.encode(&mut encoded).unwrap();
         assert_eq!(encoded, expected.encode_to_vec());
     }
 }

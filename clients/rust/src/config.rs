@@ -4,8 +4,11 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use http::HeaderValue;
 use http::uri::Authority;
+
+use crate::error::Error;
 
 /// An invalid setting of a client.
 #[derive(Debug, thiserror::Error)]
@@ -74,21 +77,26 @@ impl EncryptionKey {
 #[derive(Clone)]
 pub(crate) enum Token {
     Fixed(String),
-    Source(Arc<dyn Fn() -> String + Send + Sync>),
+    Source(Arc<dyn Fn() -> BoxFuture<'static, Result<String, Error>> + Send + Sync>),
 }
 
 impl Token {
     pub(crate) const NONE: Self = Self::Fixed(String::new());
 
     /// Returns the value of the `authorization` header, or `None` if the token is empty.
-    pub(crate) fn header(&self) -> Result<Option<HeaderValue>, ConfigError> {
-        let bearer = |token: &str| match token {
-            "" => Ok(None),
-            token => secret(&format!("Bearer {token}")).map(Some).ok_or(ConfigError::InvalidToken),
-        };
-        match self {
+    pub(crate) async fn header(&self) -> Result<Option<HeaderValue>, Error> {
+        let header = match self {
             Self::Fixed(token) => bearer(token),
-            Self::Source(source) => bearer(&source()),
+            Self::Source(source) => bearer(&source().await?),
+        };
+        header.map_err(|error| Error::invalid_input(error.to_string()))
+    }
+
+    /// Checks a fixed token.
+    pub(crate) fn check(&self) -> Result<(), ConfigError> {
+        match self {
+            Self::Fixed(token) => bearer(token).map(drop),
+            Self::Source(_) => Ok(()),
         }
     }
 }
@@ -138,6 +146,13 @@ impl Address {
     }
 }
 
+fn bearer(token: &str) -> Result<Option<HeaderValue>, ConfigError> {
+    match token {
+        "" => Ok(None),
+        token => secret(&format!("Bearer {token}")).map(Some).ok_or(ConfigError::InvalidToken),
+    }
+}
+
 fn secret(text: &str) -> Option<HeaderValue> {
     let mut value = HeaderValue::from_str(text).ok().filter(|value| value.to_str().is_ok())?;
     value.set_sensitive(true);
@@ -158,12 +173,12 @@ mod tests {
         }
     }
 
-    #[test]
-    fn secrets_are_sent_but_redacted_in_debug_output() {
+    #[tokio::test]
+    async fn secrets_are_sent_but_redacted_in_debug_output() {
         let token = Token::Fixed("abc".into());
-        assert_eq!(token.header().unwrap().unwrap(), "Bearer abc");
+        assert_eq!(token.header().await.unwrap().unwrap(), "Bearer abc");
         assert!(!format!("{token:?} {:?}", EncryptionKey::new("abc")).contains("abc"));
-        assert!(Token::NONE.header().unwrap().is_none());
-        assert!(Token::Fixed("a\nb".into()).header().is_err());
+        assert!(Token::NONE.header().await.unwrap().is_none());
+        assert!(Token::Fixed("a\nb".into()).header().await.is_err());
     }
 }

@@ -9,7 +9,9 @@ use prost::Message as _;
 use tokio::sync::SetOnce;
 use tonic::{Code, Status};
 
-use crate::proto::ErrorDetail;
+use crate::error_code::ErrorCode;
+use crate::proto::{self, error_detail};
+use crate::record::Position;
 
 /// The result of a request.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -58,29 +60,75 @@ pub enum ErrorKind {
     InvalidInput,
     /// A response violates the protocol.
     InvalidResponse,
+    /// The application's token source failed.
+    TokenSource,
     /// The producer, subscription or lease has been stopped.
     Closed,
+}
+
+/// The state of a stream that made a request fail.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ErrorDetail {
+    /// For [`ErrorCode::FencingTokenMismatch`]: the stream's fencing token.
+    FencingToken(String),
+    /// For [`ErrorCode::SeqNumMismatch`]: the sequence number that the stream's next record will get.
+    NextSeqNum(u64),
+    /// For [`ErrorCode::Unwritten`]: the stream's tail.
+    Tail(Position),
+    /// For [`ErrorCode::LeaseHeld`]: the current lease.
+    Lease {
+        /// The name that the holder gave itself.
+        holder: String,
+        /// The time after which the lease expires unless it is renewed.
+        expires_in: Duration,
+    },
+}
+
+impl ErrorDetail {
+    fn new(cause: error_detail::Cause) -> Self {
+        match cause {
+            error_detail::Cause::FencingToken(token) => Self::FencingToken(token),
+            error_detail::Cause::NextSeqNum(seq_num) => Self::NextSeqNum(seq_num),
+            error_detail::Cause::Tail(tail) => Self::Tail(Position::from_proto(tail)),
+            error_detail::Cause::Lease(lease) => {
+                Self::Lease { holder: lease.holder, expires_in: Duration::from_millis(lease.expires_in_ms) }
+            }
+        }
+    }
 }
 
 #[derive(Debug)]
 struct Cause {
     kind: ErrorKind,
     message: String,
+    code: ErrorCode,
     detail: Option<ErrorDetail>,
+    retry_after: Option<Duration>,
     grpc_code: Option<Code>,
     io_kind: Option<io::ErrorKind>,
 }
 
 impl Cause {
     fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), detail: None, grpc_code: None, io_kind: None }
+        let code = match kind {
+            ErrorKind::Server => ErrorCode::Unrecognized,
+            ErrorKind::Connect => ErrorCode::Connect,
+            ErrorKind::Transport => ErrorCode::Transport,
+            ErrorKind::Timeout => ErrorCode::Timeout,
+            ErrorKind::InvalidInput => ErrorCode::Invalid,
+            ErrorKind::InvalidResponse => ErrorCode::InvalidResponse,
+            ErrorKind::TokenSource => ErrorCode::TokenSource,
+            ErrorKind::Closed => ErrorCode::Closed,
+        };
+        Self { kind, message: message.into(), code, detail: None, retry_after: None, grpc_code: None, io_kind: None }
     }
 }
 
 impl Error {
-    /// Creates the error that a server reports with `detail`. Use it to test code that handles errors.
-    pub fn from_detail(detail: ErrorDetail, message: impl Into<String>) -> Self {
-        Self::server(detail, message.into(), None)
+    /// Creates an error of the server that cannot be retried. Use it to test code that handles errors.
+    pub fn from_code(code: ErrorCode, outcome: Outcome, message: impl Into<String>) -> Self {
+        Self::new(Cause { code, ..Cause::new(ErrorKind::Server, message) }, outcome, false)
     }
 
     /// Returns the origin of the error.
@@ -101,19 +149,10 @@ impl Error {
         self.is_retryable
     }
 
-    /// Returns the server's error code, such as `stream_not_found`. The client's own errors have the codes `connect`,
-    /// `transport`, `timeout`, `invalid`, `invalid_response` and `closed`.
+    /// Returns the reason for the error.
     #[must_use]
-    pub fn code(&self) -> &str {
-        match self.kind() {
-            ErrorKind::Server => self.detail().map_or("", |detail| &detail.code),
-            ErrorKind::Connect => "connect",
-            ErrorKind::Transport => "transport",
-            ErrorKind::Timeout => "timeout",
-            ErrorKind::InvalidInput => "invalid",
-            ErrorKind::InvalidResponse => "invalid_response",
-            ErrorKind::Closed => "closed",
-        }
+    pub fn code(&self) -> ErrorCode {
+        self.cause.code
     }
 
     /// Returns a description for people.
@@ -132,22 +171,26 @@ impl Error {
         }
     }
 
-    /// Returns the server's description of the last attempt. Its `cause` has the state that made a condition fail.
+    /// Returns the state that made a condition fail in the last attempt.
     #[must_use]
     pub fn detail(&self) -> Option<&ErrorDetail> {
         self.cause.detail.as_ref()
-    }
-
-    /// Returns the gRPC status code, if there was a status.
-    #[must_use]
-    pub fn grpc_code(&self) -> Option<Code> {
-        self.cause.grpc_code
     }
 
     /// Returns why connecting failed. A failed TLS handshake is [`io::ErrorKind::InvalidData`].
     #[must_use]
     pub fn io_kind(&self) -> Option<io::ErrorKind> {
         self.cause.io_kind
+    }
+
+    /// Returns the gRPC status code, if there was a status.
+    pub(crate) fn grpc_code(&self) -> Option<Code> {
+        self.cause.grpc_code
+    }
+
+    pub(crate) fn token_source(error: &dyn std::error::Error) -> Self {
+        let cause = Cause::new(ErrorKind::TokenSource, format!("cannot get an access token: {error}"));
+        Self::new(cause, Outcome::NoEffect, true)
     }
 
     pub(crate) fn connect(url: &str, error: &io::Error) -> Self {
@@ -197,33 +240,39 @@ impl Error {
 
     /// Returns the delay that the server requested.
     pub(crate) fn retry_after(&self) -> Option<Duration> {
-        let delay_ms = self.detail()?.retry_after_ms;
-        (delay_ms > 0).then(|| Duration::from_millis(delay_ms.into()))
+        self.cause.retry_after
     }
 
     /// Returns true if other requests to the same node would probably fail as well.
     pub(crate) fn is_node_failure(&self) -> bool {
         let is_unreachable = matches!(self.kind(), ErrorKind::Connect | ErrorKind::Transport | ErrorKind::Timeout);
-        is_unreachable || self.code() == "server_draining"
+        is_unreachable || self.code() == ErrorCode::ServerDraining
     }
 
     fn new(cause: Cause, outcome: Outcome, is_retryable: bool) -> Self {
         Self { cause: Arc::new(cause), outcome, is_retryable }
     }
 
-    pub(crate) fn server(detail: ErrorDetail, message: String, grpc_code: Option<Code>) -> Self {
+    pub(crate) fn server(detail: proto::ErrorDetail, mut message: String, grpc_code: Option<Code>) -> Self {
+        let code = ErrorCode::from_name(&detail.code);
+        if code == ErrorCode::Unrecognized {
+            message = format!("{}: {message}", detail.code);
+        }
         let outcome = if detail.no_effect { Outcome::NoEffect } else { Outcome::Unknown };
         // Some codes describe a state that may change, but the application must decide whether to wait for that.
-        let is_final = matches!(&*detail.code, "lease_held" | "unwritten" | "superseded" | OUTCOME_UNKNOWN);
-        let is_retryable = detail.retryable && !is_final;
-        let cause = Cause { detail: Some(detail), grpc_code, ..Cause::new(ErrorKind::Server, message) };
-        Self::new(cause, outcome, is_retryable)
+        let is_final = matches!(code, ErrorCode::LeaseHeld | ErrorCode::Unwritten | ErrorCode::OutcomeUnknown);
+        let cause = Cause {
+            code,
+            detail: detail.cause.map(ErrorDetail::new),
+            retry_after: (detail.retry_after_ms > 0).then(|| Duration::from_millis(detail.retry_after_ms.into())),
+            grpc_code,
+            ..Cause::new(ErrorKind::Server, message)
+        };
+        Self::new(cause, outcome, detail.retryable && !is_final)
     }
-}
 
-impl From<Status> for Error {
-    fn from(status: Status) -> Self {
-        if let Some(source) = std::error::Error::source(&status) {
+    pub(crate) fn from_status(status: &Status) -> Self {
+        if let Some(source) = std::error::Error::source(status) {
             return source.downcast_ref::<Self>().cloned().unwrap_or_else(|| Self::transport(source));
         }
         let code = status.code();
@@ -238,12 +287,36 @@ impl From<Status> for Error {
     }
 }
 
+#[cfg(feature = "raw")]
+impl From<Status> for Error {
+    fn from(status: Status) -> Self {
+        Self::from_status(&status)
+    }
+}
+
+/// Converts the failure of a call. Unlike `From`, this trait does not make tonic's `Status` part of the public API.
+pub(crate) trait IntoError {
+    fn into_error(self) -> Error;
+}
+
+impl IntoError for Error {
+    fn into_error(self) -> Error {
+        self
+    }
+}
+
+impl IntoError for Status {
+    fn into_error(self) -> Error {
+        Error::from_status(&self)
+    }
+}
+
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.detail() {
-            Some(detail) => write!(f, "{} ({})", self.message(), detail.code),
-            None => f.write_str(self.message()),
+        if self.kind() == ErrorKind::Server {
+            return write!(f, "{} ({})", self.message(), self.code());
         }
+        f.write_str(self.message())
     }
 }
 
@@ -267,9 +340,6 @@ impl Failure {
         self.0.wait().await.clone()
     }
 }
-
-/// The error code for a writer that the server may have forgotten.
-pub(crate) const OUTCOME_UNKNOWN: &str = "outcome_unknown";
 
 /// The statuses with which proxies and tonic report a broken connection or an unavailable server.
 const TEMPORARY_CODES: [Code; 6] = [
@@ -297,10 +367,10 @@ struct Any {
     value: Bytes,
 }
 
-fn decode_detail(status: &[u8]) -> Option<ErrorDetail> {
+fn decode_detail(status: &[u8]) -> Option<proto::ErrorDetail> {
     let details = RpcStatus::decode(status).ok()?.details;
     let detail = details.into_iter().find(|any| any.type_url.ends_with("/millrace.v1.ErrorDetail"))?;
-    ErrorDetail::decode(detail.value).ok()
+    proto::ErrorDetail::decode(detail.value).ok()
 }
 
 #[cfg(test)]
@@ -309,21 +379,23 @@ mod tests {
 
     #[test]
     fn only_a_status_with_a_detail_can_have_no_effect() {
-        let detail = ErrorDetail { code: "rate_limited".into(), no_effect: true, retryable: true, ..<_>::default() };
+        let detail =
+            proto::ErrorDetail { code: "rate_limited".into(), no_effect: true, retryable: true, ..<_>::default() };
         let type_url = "type.googleapis.com/millrace.v1.ErrorDetail".into();
         let details = RpcStatus { details: vec![Any { type_url, value: detail.encode_to_vec().into() }] };
-        let error = Error::from(Status::with_details(Code::ResourceExhausted, "wait", details.encode_to_vec().into()));
+        let error =
+            Error::from_status(&Status::with_details(Code::ResourceExhausted, "wait", details.encode_to_vec().into()));
         assert_eq!((error.outcome(), error.is_retryable()), (Outcome::NoEffect, true));
         assert_eq!(error.to_string(), "wait (rate_limited)");
 
-        let error = Error::from(Status::resource_exhausted("from a proxy"));
-        assert_eq!((error.outcome(), error.code()), (Outcome::Unknown, "transport"));
+        let error = Error::from_status(&Status::resource_exhausted("from a proxy"));
+        assert_eq!((error.outcome(), error.code()), (Outcome::Unknown, ErrorCode::Transport));
     }
 
     #[test]
     fn connect_error_keeps_its_outcome_when_it_passes_through_tonic() {
         let error = Error::connect("http://a", &io::ErrorKind::ConnectionRefused.into());
-        let error = Error::from(Status::from_error(Box::new(error)));
+        let error = Error::from_status(&Status::from_error(Box::new(error)));
         assert_eq!((error.kind(), error.outcome()), (ErrorKind::Connect, Outcome::NoEffect));
     }
 }

@@ -8,8 +8,9 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::caller::{Caller, Idempotency, TIMEOUT_MAX};
 use crate::error::{Error, Failure, Outcome, Result};
+use crate::error_code::ErrorCode;
 use crate::proto::lease_service_client::LeaseServiceClient;
-use crate::proto::{AcquireLeaseRequest, ErrorDetail, ReleaseLeaseRequest, RenewLeaseRequest};
+use crate::proto::{AcquireLeaseRequest, ReleaseLeaseRequest, RenewLeaseRequest};
 use crate::runtime::lock;
 use crate::target::Target;
 
@@ -170,6 +171,5 @@ impl State {
 }
 
 fn expired() -> Error {
-    let detail = ErrorDetail { code: "lease_lost".to_owned(), ..ErrorDetail::default() };
-    Error::from_detail(detail, "the lease could not be renewed before it expired")
+    Error::from_code(ErrorCode::LeaseLost, Outcome::Unknown, "the lease could not be renewed before it expired")
 }

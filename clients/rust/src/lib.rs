@@ -13,11 +13,14 @@ mod config;
 mod connection;
 mod discovery;
 mod error;
+mod error_code;
 mod lease;
+mod listing;
 mod node;
 mod producer;
 mod reader;
 mod record;
+mod resource_config;
 mod retry_log;
 mod router;
 mod runtime;
@@ -30,28 +33,47 @@ mod tls;
 mod watchdog;
 mod window;
 
-/// The messages and service clients of the gRPC package `millrace.v1`. See [`Client::call`] for an example.
 #[allow(missing_docs, unreachable_pub, unused_qualifications, elided_lifetimes_in_paths, reason = "generated")]
 #[allow(clippy::all, clippy::pedantic, clippy::nursery, clippy::restriction, rustdoc::all, reason = "generated")]
+#[allow(dead_code, reason = "only the feature `raw` exports all of it")]
+#[path = "proto.rs"]
 #[rustfmt::skip]
-pub mod proto;
+mod generated;
+
+/// The messages and service clients of the gRPC package `millrace.v1`. See [`Client::call`] for an example.
+#[cfg(feature = "raw")]
+pub mod proto {
+    pub use crate::generated::*;
+}
 
 pub use bytes::Bytes;
+pub use http;
 pub use tokio_rustls::rustls;
-pub use {http, tonic};
+#[cfg(feature = "raw")]
+pub use tonic;
 
 pub use self::backoff::Backoff;
 pub use self::basin::BasinClient;
+#[cfg(feature = "raw")]
 pub use self::caller::Idempotency;
-pub use self::channel::{Channel, HttpBody};
+#[cfg(feature = "raw")]
+pub use self::channel::Channel;
+pub use self::channel::HttpBody;
 pub use self::client::{Client, ClientBuilder};
 pub use self::config::{ConfigError, EncryptionKey};
-pub use self::error::{Error, ErrorKind, Outcome, Result};
+pub use self::error::{Error, ErrorDetail, ErrorKind, Outcome, Result};
+pub use self::error_code::ErrorCode;
+#[cfg(not(feature = "raw"))]
+use self::generated as proto;
 pub use self::lease::{Lease, LeaseOptions};
+pub use self::listing::{Consumer, ConsumerLag, ConsumerStart, Page, StreamInfo};
 pub use self::producer::{Producer, ProducerOptions, RecordAck, Tally, Ticket};
-pub use self::proto::{AppendRecord, Header, Position, SequencedRecord};
 pub use self::reader::{ReadOptions, Reader, Start};
-pub use self::record::{AppendAck, BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Conditions, ReadBatch};
+pub use self::record::{
+    AppendAck, AppendRecord, BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Conditions, Header, Position, ReadBatch,
+    SequencedRecord,
+};
+pub use self::resource_config::{BasinConfig, Cipher, Compaction, Retention, StreamConfig, Timestamping};
 pub use self::stream::StreamClient;
 pub use self::subscription::{Committer, Event, EventKind, SubscribeOptions, Subscription};
 pub use self::tls::Tls;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use self::queue::SharedQueue;
 pub use self::queue::{RecordAck, Tally, Ticket};
 use crate::error::{Error, Result};
-use crate::proto::AppendRecord;
+use crate::record::AppendRecord;
 use crate::record::{BATCH_RECORDS_MAX, Conditions, check_batch};
 use crate::target::Target;
 use crate::window::WINDOW_BATCHES_MAX;

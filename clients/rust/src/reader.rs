@@ -11,8 +11,7 @@ use tonic::Streaming;
 
 use crate::caller::{Attempts, Idempotency};
 use crate::channel::Channel;
-use crate::error::{Error, Outcome, Result};
-use crate::proto::error_detail::Cause;
+use crate::error::{Error, ErrorDetail, Outcome, Result};
 use crate::proto::record_service_client::RecordServiceClient;
 use crate::proto::{Intent, ReadRequest, ReadResponse, SequencedRecord, read_request};
 use crate::record::{RESPONSE_BYTES_MAX, ReadBatch};
@@ -108,8 +107,7 @@ impl ReadOptions {
 
     /// Returns true if `error` only means that the read has reached the tail.
     fn is_at_tail(&self, error: &Error) -> bool {
-        let cause = error.detail().and_then(|detail| detail.cause.as_ref());
-        matches!(cause, Some(Cause::Tail(tail)) if self.start == Start::SeqNum(tail.seq_num))
+        matches!(error.detail(), Some(ErrorDetail::Tail(tail)) if self.start == Start::SeqNum(tail.seq_num))
     }
 }
 
@@ -130,7 +128,7 @@ pub(crate) async fn read(target: &Target, mut options: ReadOptions) -> Result<Re
     let rpc = |channel, request| async move { service(channel).read(request).await };
     let response = attempts.call(options.request(target, stream_id), rpc).await?;
     attempts.record_leader(&response.leader);
-    Ok(response.into())
+    Ok(ReadBatch::from_proto(response))
 }
 
 /// Reads one stream in order. After a failure, it resumes behind the last record that it returned.
@@ -216,7 +214,7 @@ impl ReaderState {
             let error = match self.receive().await {
                 Ok(Some(response)) => {
                     self.remaining.advance(&response.records)?;
-                    return Ok(Some(response.into()));
+                    return Ok(Some(ReadBatch::from_proto(response)));
                 }
                 Ok(None) if self.remaining.is_endless() => Error::ended_early(),
                 Ok(None) => break,

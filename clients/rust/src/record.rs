@@ -1,9 +1,11 @@
 //! Records, batches and their limits.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use crate::error::{Error, Result};
-use crate::proto::{AppendRecord, Header, Position, ReadResponse, SequencedRecord};
+use crate::proto;
 
 /// The maximum number of records in a batch.
 pub const BATCH_RECORDS_MAX: usize = 1000;
@@ -11,6 +13,54 @@ pub const BATCH_RECORDS_MAX: usize = 1000;
 pub const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The largest response with records that the client accepts. A batch from a Kafka producer can exceed 1 MiB.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 128 << 20;
+
+/// A record to append.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AppendRecord {
+    /// The time in milliseconds since the Unix epoch. By default, the server uses the time of arrival.
+    pub timestamp: Option<u64>,
+    /// The headers, in order.
+    pub headers: Vec<Header>,
+    /// The body.
+    pub body: Bytes,
+}
+
+/// A record that a stream has stored.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SequencedRecord {
+    /// The sequence number. Numbers skip where records were compacted, and at Kafka's transaction markers.
+    pub seq_num: u64,
+    /// The time in milliseconds since the Unix epoch. It never decreases within a stream.
+    pub timestamp: u64,
+    /// The headers, in order.
+    pub headers: Vec<Header>,
+    /// The body.
+    pub body: Bytes,
+}
+
+/// A header of a record. Several headers may have the same name.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Header {
+    /// The name. It is empty only in a command record.
+    pub name: Bytes,
+    /// The value.
+    pub value: Bytes,
+}
+
+/// A position in a stream.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Position {
+    /// The sequence number. A stream's first record has the number 0.
+    pub seq_num: u64,
+    /// The timestamp in milliseconds since the Unix epoch. For an end or a tail, it is that of the preceding record.
+    pub timestamp: u64,
+}
+
+impl Position {
+    pub(crate) const fn from_proto(position: proto::Position) -> Self {
+        Self { seq_num: position.seq_num, timestamp: position.timestamp }
+    }
+}
 
 /// The conditions of an append. If one does not hold, the append fails and has no effect.
 #[derive(Debug, Clone, Default)]
@@ -33,7 +83,7 @@ pub struct AppendAck {
 }
 
 /// Consecutive records of one stream.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadBatch {
     /// The records, in order. Their bodies share one buffer, so copy a body to keep it for a long time.
     pub records: Vec<SequencedRecord>,
@@ -41,9 +91,10 @@ pub struct ReadBatch {
     pub tail: Option<Position>,
 }
 
-impl From<ReadResponse> for ReadBatch {
-    fn from(response: ReadResponse) -> Self {
-        Self { records: response.records, tail: response.tail }
+impl ReadBatch {
+    pub(crate) fn from_proto(response: proto::ReadResponse) -> Self {
+        let records = response.records.into_iter().map(SequencedRecord::from_proto).collect();
+        Self { records, tail: response.tail.map(Position::from_proto) }
     }
 }
 
@@ -82,7 +133,12 @@ impl AppendRecord {
     /// Returns the size that counts towards limits, in bytes.
     #[must_use]
     pub fn metered_size(&self) -> usize {
-        metered_size(&self.headers, &self.body)
+        metered_size(self.headers.iter().map(|header| header.name.len() + header.value.len()), &self.body)
+    }
+
+    fn into_proto(self) -> proto::AppendRecord {
+        let headers = self.headers.into_iter().map(|Header { name, value }| proto::Header { name, value }).collect();
+        proto::AppendRecord { timestamp: self.timestamp, headers, body: self.body }
     }
 }
 
@@ -90,7 +146,24 @@ impl SequencedRecord {
     /// Returns the size that counts towards limits, in bytes.
     #[must_use]
     pub fn metered_size(&self) -> usize {
-        metered_size(&self.headers, &self.body)
+        metered_size(self.headers.iter().map(|header| header.name.len() + header.value.len()), &self.body)
+    }
+
+    fn from_proto(record: proto::SequencedRecord) -> Self {
+        let headers = record.headers.into_iter().map(|proto::Header { name, value }| Header { name, value }).collect();
+        Self { seq_num: record.seq_num, timestamp: record.timestamp, headers, body: record.body }
+    }
+}
+
+impl proto::AppendRecord {
+    pub(crate) fn metered_size(&self) -> usize {
+        metered_size(self.headers.iter().map(|header| header.name.len() + header.value.len()), &self.body)
+    }
+}
+
+impl proto::SequencedRecord {
+    pub(crate) fn metered_size(&self) -> usize {
+        metered_size(self.headers.iter().map(|header| header.name.len() + header.value.len()), &self.body)
     }
 }
 
@@ -120,6 +193,11 @@ pub(crate) fn check_batch(records: &[AppendRecord]) -> Result<usize> {
     Ok(bytes)
 }
 
-fn metered_size(headers: &[Header], body: &[u8]) -> usize {
-    8 + headers.iter().map(|header| 2 + header.name.len() + header.value.len()).sum::<usize>() + body.len()
+/// Converts a batch to the form in which it is sent, and kept for retries.
+pub(crate) fn share_batch(records: Vec<AppendRecord>) -> Arc<Vec<proto::AppendRecord>> {
+    Arc::new(records.into_iter().map(AppendRecord::into_proto).collect())
+}
+
+fn metered_size(header_bytes: impl Iterator<Item = usize>, body: &[u8]) -> usize {
+    8 + header_bytes.map(|bytes| 2 + bytes).sum::<usize>() + body.len()
 }

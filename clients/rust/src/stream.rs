@@ -10,10 +10,10 @@ use crate::config::{ConfigError, EncryptionKey};
 use crate::error::{Error, Result};
 use crate::lease::{Lease, LeaseOptions};
 use crate::producer::{Producer, ProducerOptions};
+use crate::proto::CheckTailRequest;
 use crate::proto::record_service_client::RecordServiceClient;
-use crate::proto::{AppendRecord, CheckTailRequest, Intent, LocateResponse, Position};
 use crate::reader::{self, ReadOptions, Reader};
-use crate::record::{AppendAck, Conditions, ReadBatch};
+use crate::record::{AppendAck, AppendRecord, Conditions, Position, ReadBatch};
 use crate::target::Target;
 
 /// Appends to and reads one stream.
@@ -115,7 +115,7 @@ impl StreamClient {
         let mut attempts = self.target.caller.attempts(Idempotency::ReadOnly);
         let response = attempts.call(request, rpc).await?;
         attempts.record_leader(&response.leader);
-        response.tail.ok_or_else(|| Error::invalid_response("the tail is missing"))
+        response.tail.map(Position::from_proto).ok_or_else(|| Error::invalid_response("the tail is missing"))
     }
 
     /// Returns the stream's ID, tail and leader. Other methods call this by themselves.
@@ -123,7 +123,8 @@ impl StreamClient {
     /// # Errors
     ///
     /// Fails with `stream_not_found` if the stream does not exist, and the basin does not create it for `intent`.
-    pub async fn locate(&self, intent: Intent) -> Result<LocateResponse> {
+    #[cfg(feature = "raw")]
+    pub async fn locate(&self, intent: crate::proto::Intent) -> Result<crate::proto::LocateResponse> {
         self.target.call_locate(intent).await
     }
 

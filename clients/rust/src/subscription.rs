@@ -1,28 +1,28 @@
 //! Subscriptions to all streams under a prefix.
 
-mod abandoned;
 mod committer;
 mod event;
 
 use std::fmt;
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
+use futures_util::{Stream, StreamExt as _};
 use tokio::sync::oneshot;
-use tokio::time::Instant;
 use tonic::Streaming;
 
-use self::abandoned::AbandonedCalls;
 pub use self::committer::Committer;
 pub use self::event::{Event, EventKind};
 use crate::caller::{Attempts, Caller, Idempotency};
 use crate::config::EncryptionKey;
 use crate::discovery;
 use crate::error::{Error, Outcome, Result};
+use crate::error_code::ErrorCode;
 use crate::proto::subscribe_request::Source;
 use crate::proto::subscription_service_client::SubscriptionServiceClient;
-use crate::proto::{SubscribeRequest, SubscribeResponse};
+use crate::proto::{SubscribeRequest, SubscribeResponse, subscribe_response};
 use crate::record::RESPONSE_BYTES_MAX;
 use crate::watchdog::Transfer;
 
@@ -31,29 +31,40 @@ use crate::watchdog::Transfer;
 #[must_use]
 pub struct SubscribeOptions {
     source: Source,
-    part: u32,
-    parts: u32,
+    member_name: String,
+    commit_timeout_secs: u32,
+    includes_commands: bool,
     encryption_key: Option<EncryptionKey>,
 }
 
 impl SubscribeOptions {
-    /// Follows the streams whose names start with `prefix`, from now on. The subscription stores no positions, so it
-    /// ends with an error when its session fails.
+    /// Follows the streams whose names start with `prefix`, from now on. The subscription cannot resume, so it ends
+    /// with an error when its connection fails.
     pub fn prefix(prefix: impl Into<String>) -> Self {
         Self::new(Source::Prefix(prefix.into()))
     }
 
-    /// Follows the streams of a named consumer from its committed positions. The subscription reconnects after a
-    /// failure, and then delivers uncommitted events again.
+    /// Joins a named consumer as one of its members, among which the server divides the streams. The subscription
+    /// reconnects after a failure, and then delivers uncommitted events again.
     pub fn consumer(name: impl Into<String>) -> Self {
         Self::new(Source::Consumer(name.into()))
     }
 
-    /// Receives only the streams of `part`, from 0 to `parts` - 1, so that `parts` processes share the work.
-    pub const fn part(mut self, part: u32, parts: u32) -> Self {
-        self.part = part;
-        self.parts = parts;
-        self
+    /// Sets the name by which operators recognize this member, such as its host name. It has at most 128 bytes.
+    pub fn member_name(self, name: impl Into<String>) -> Self {
+        Self { member_name: name.into(), ..self }
+    }
+
+    /// Sets the time for which this member may have events without acknowledging any. Its streams then go to the other
+    /// members. It is rounded up to seconds. The default is five minutes, and the maximum is one day.
+    pub fn commit_timeout(self, timeout: Duration) -> Self {
+        let commit_timeout_secs = u32::try_from(timeout.as_millis().div_ceil(1000).max(1)).unwrap_or(u32::MAX);
+        Self { commit_timeout_secs, ..self }
+    }
+
+    /// Includes command records, such as fences and trims, in the batches.
+    pub fn include_commands(self) -> Self {
+        Self { includes_commands: true, ..self }
     }
 
     /// Sets the key of all encrypted streams.
@@ -62,24 +73,32 @@ impl SubscribeOptions {
     }
 
     const fn new(source: Source) -> Self {
-        Self { source, part: 0, parts: 0, encryption_key: None }
+        Self {
+            source,
+            member_name: String::new(),
+            commit_timeout_secs: 0,
+            includes_commands: false,
+            encryption_key: None,
+        }
     }
 }
 
 /// Delivers the records of many streams. Each stream arrives in order, and streams take turns.
 ///
 /// A named consumer gets each record at least once. Acknowledge an event after processing it. Acknowledgements are
-/// committed in the background every second.
+/// committed in the background every second, which also shows the server that the member is alive.
+///
+/// It is a [`Stream`] of events, which ends after its first error.
 ///
 /// ```no_run
 /// # async fn example(basin: millrace_client::BasinClient) -> millrace_client::Result<()> {
 /// use millrace_client::SubscribeOptions;
-/// use millrace_client::proto::ConsumerStart;
+/// use millrace_client::ConsumerStart;
 ///
 /// basin.create_consumer("indexer", "rooms/", ConsumerStart::Earliest).await?;
 /// let mut subscription = basin.subscribe(SubscribeOptions::consumer("indexer")).await?;
 /// loop {
-///     let event = subscription.next().await?;
+///     let event = subscription.recv().await?;
 ///     for record in event.records() {
 ///         println!("{} {}: {:?}", event.stream, record.seq_num, record.body);
 ///     }
@@ -88,7 +107,7 @@ impl SubscribeOptions {
 /// # }
 /// ```
 pub struct Subscription {
-    /// Owns the call in progress, which makes [`Self::next`] cancel-safe.
+    /// Owns the call in progress, which makes [`Self::recv`] cancel-safe.
     events: BoxStream<'static, Result<Event>>,
     committer: Committer,
     /// Dropping it ends the background commits.
@@ -97,7 +116,7 @@ pub struct Subscription {
 
 impl Subscription {
     pub(crate) async fn open(mut caller: Caller, basin: String, options: SubscribeOptions) -> Result<Self> {
-        let SubscribeOptions { source, part, parts, encryption_key } = options;
+        let SubscribeOptions { source, member_name, commit_timeout_secs, includes_commands, encryption_key } = options;
         let consumer = match &source {
             Source::Consumer(name) => Some(name.clone()),
             Source::Prefix(_) => None,
@@ -107,15 +126,35 @@ impl Subscription {
         if let Some(key) = encryption_key {
             key.add_to(&mut caller.headers);
         }
-        let request = SubscribeRequest { basin, source: Some(source), part, parts };
-        let mut attempts =
+        let request = SubscribeRequest {
+            basin,
+            source: Some(source),
+            member_id: String::new(),
+            member_name,
+            commit_timeout_secs,
+            include_commands: includes_commands,
+        };
+        let attempts =
             caller.attempts(Idempotency::ReadOnly).with_timeout(SILENCE_MAX).with_transfer(Transfer::Download);
-        let mut abandoned = AbandonedCalls::default();
-        let responses = Some(start(&mut attempts, &mut abandoned, &request).await.map_err(without_effect)?);
-        discovery::start(&caller);
-        let session = Session { caller, attempts, abandoned, request, is_named, responses, restarts: 0, delivered: 0 };
-        let events = stream::try_unfold(Box::new(session), |mut session| async move {
-            Ok(Some((session.next().await.map_err(without_effect)?, session)))
+        let mut session = Box::new(Session {
+            caller,
+            attempts,
+            committer: committer.clone(),
+            request,
+            is_named,
+            responses: None,
+            restarts: 0,
+            delivered: 0,
+        });
+        session.responses = Some(session.start().await.map_err(without_effect)?);
+        let events = stream::try_unfold(session, |mut session| async move {
+            let committer = session.committer.clone();
+            let event = tokio::select! {
+                biased;
+                error = committer.rejected() => Err(error),
+                event = session.next() => event.map_err(without_effect),
+            };
+            Ok(Some((event?, session)))
         });
         let (stop, stopped) = oneshot::channel();
         if is_named {
@@ -128,17 +167,11 @@ impl Subscription {
     ///
     /// # Errors
     ///
-    /// Fails if the subscription cannot continue, or if the server has rejected a background commit. The code
-    /// `superseded` means that another process has taken over this part. After an error, an unnamed subscription has
-    /// missed the records that follow its last event.
-    pub async fn next(&mut self) -> Result<Event> {
-        tokio::select! {
-            biased;
-            error = self.committer.rejected() => Err(error),
-            event = self.events.next() => event.unwrap_or_else(|| {
-                Err(without_effect(Error::closed("the subscription has ended; subscribe again")))
-            }),
-        }
+    /// Fails if the subscription cannot continue, or if the server has rejected a background commit. After an error, an
+    /// unnamed subscription has missed the records that follow its last event.
+    pub async fn recv(&mut self) -> Result<Event> {
+        let ended = || Err(without_effect(Error::closed("the subscription has ended; subscribe again")));
+        self.events.next().await.unwrap_or_else(ended)
     }
 
     /// Marks `event` and all earlier events of its stream as processed. Does nothing in an unnamed subscription.
@@ -155,7 +188,8 @@ impl Subscription {
         self.committer.commit().await
     }
 
-    /// Commits the acknowledged events, and ends the subscription. Dropping it does the same in the background.
+    /// Commits the acknowledged events, and ends the subscription. The other members continue after those events.
+    /// Dropping it does the same in the background.
     ///
     /// # Errors
     ///
@@ -171,6 +205,14 @@ impl Subscription {
     }
 }
 
+impl Stream for Subscription {
+    type Item = Result<Event>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.events.poll_next_unpin(cx)
+    }
+}
+
 impl fmt::Debug for Subscription {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Subscription").finish_non_exhaustive()
@@ -180,7 +222,7 @@ impl fmt::Debug for Subscription {
 struct Session {
     caller: Caller,
     attempts: Attempts,
-    abandoned: AbandonedCalls,
+    committer: Committer,
     request: SubscribeRequest,
     is_named: bool,
     responses: Option<Streaming<SubscribeResponse>>,
@@ -193,14 +235,12 @@ struct Session {
 impl Session {
     async fn next(&mut self) -> Result<Event> {
         loop {
+            if self.responses.take_if(|_| self.committer.is_expired()).is_some() {
+                self.restarts += 1;
+            }
             let mut responses = match self.responses.take() {
                 Some(responses) => responses,
-                None => {
-                    let responses = start(&mut self.attempts, &mut self.abandoned, &self.request).await?;
-                    // A single server may have restarted as a node of a cluster.
-                    discovery::start(&self.caller);
-                    responses
-                }
+                None => self.start().await?,
             };
             match receive(&self.attempts, &mut responses).await {
                 Ok(response) => {
@@ -212,40 +252,43 @@ impl Session {
                 }
                 Err(error) if self.is_named => {
                     self.restarts += 1;
-                    self.attempts.retry(self.abandoned.allow_retry(error, Instant::now())).await?;
+                    self.attempts.retry(error).await?;
                 }
                 Err(error) => return Err(error),
             }
         }
     }
-}
 
-/// Opens a session, with retries, and consumes the heartbeat with which it starts.
-async fn start(
-    attempts: &mut Attempts,
-    abandoned: &mut AbandonedCalls,
-    request: &SubscribeRequest,
-) -> Result<Streaming<SubscribeResponse>> {
-    loop {
-        let attempt = async {
-            let service = SubscriptionServiceClient::new(attempts.connect().await?);
-            let mut service = service.max_decoding_message_size(RESPONSE_BYTES_MAX);
-            let mut responses = attempts.watchdog().guard(service.subscribe(request.clone())).await?.into_inner();
-            match Event::new(receive(attempts, &mut responses).await?, 0, 0) {
-                Some(_) => Err(Error::invalid_response("a subscription did not start with a heartbeat")),
-                None => Ok(responses),
-            }
-        };
-        match attempt.await {
-            Ok(responses) => {
-                attempts.record_progress();
-                return Ok(responses);
-            }
-            Err(error) => {
-                abandoned.record(&error, Instant::now());
-                attempts.retry(abandoned.allow_retry(error, Instant::now())).await?;
+    /// Opens a session, with retries, and consumes the heartbeat with which it starts.
+    async fn start(&mut self) -> Result<Streaming<SubscribeResponse>> {
+        loop {
+            let member_id = self.committer.member_id();
+            match self.call(SubscribeRequest { member_id: member_id.clone(), ..self.request.clone() }).await {
+                Ok(responses) => {
+                    self.attempts.record_progress();
+                    // A single server may have restarted as a node of a cluster.
+                    discovery::start(&self.caller);
+                    return Ok(responses);
+                }
+                // The token is now that of another principal, or the consumer has been created again.
+                Err(error) if error.code() == ErrorCode::MemberNotFound && !member_id.is_empty() => {
+                    self.committer.forget_member(&member_id);
+                }
+                Err(error) => self.attempts.retry(error).await?,
             }
         }
+    }
+
+    async fn call(&mut self, request: SubscribeRequest) -> Result<Streaming<SubscribeResponse>> {
+        let service = SubscriptionServiceClient::new(self.attempts.connect().await?);
+        let mut service = service.max_decoding_message_size(RESPONSE_BYTES_MAX);
+        let mut responses = self.attempts.watchdog().guard(service.subscribe(request)).await?.into_inner();
+        let first = receive(&self.attempts, &mut responses).await?;
+        let Some(subscribe_response::Event::Heartbeat(heartbeat)) = first.event else {
+            return Err(Error::invalid_response("a subscription did not start with a heartbeat"));
+        };
+        self.committer.start_session(heartbeat.member_id);
+        Ok(responses)
     }
 }
 

@@ -3,7 +3,8 @@
 use crate::caller::{Attempts, Caller, Idempotency};
 use crate::codec::AppendMessage;
 use crate::discovery;
-use crate::error::{Error, OUTCOME_UNKNOWN, Result};
+use crate::error::{Error, Result};
+use crate::error_code::ErrorCode;
 use crate::proto::record_service_client::RecordServiceClient;
 use crate::proto::{Intent, LocateRequest, LocateResponse, Position};
 use crate::runtime::lock;
@@ -68,7 +69,7 @@ impl Target {
         stream_id: u64,
         error: Error,
     ) -> Result<()> {
-        let needs_tail = error.code() == OUTCOME_UNKNOWN;
+        let needs_tail = error.code() == ErrorCode::OutcomeUnknown;
         let error = window.fail_attempt(error);
         attempts.retry(error).await?;
         if needs_tail { self.refresh_tail(window, stream_id).await } else { Ok(()) }

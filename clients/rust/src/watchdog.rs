@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 use crate::connection::OpenConnection;
-use crate::error::{Error, Result};
+use crate::error::{Error, IntoError, Result};
 
 /// The message that must cross the link before a response is complete.
 #[derive(Debug, Clone, Copy)]
@@ -49,14 +49,11 @@ impl Watchdog {
     }
 
     /// Waits for `future`, unless the time runs out first.
-    pub(crate) async fn guard<T, E>(mut self, future: impl Future<Output = Result<T, E>>) -> Result<T>
-    where
-        Error: From<E>,
-    {
+    pub(crate) async fn guard<T, E: IntoError>(mut self, future: impl Future<Output = Result<T, E>>) -> Result<T> {
         let future = pin!(future);
         tokio::select! {
             biased;
-            result = future => Ok(result?),
+            result = future => result.map_err(E::into_error),
             error = self.expired() => Err(error),
         }
     }

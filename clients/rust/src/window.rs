@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::codec::AppendMessage;
-use crate::error::{Error, OUTCOME_UNKNOWN, Outcome, Result};
-use crate::proto::error_detail::Cause;
+use crate::error::{Error, ErrorDetail, Outcome, Result};
+use crate::error_code::ErrorCode;
 use crate::proto::{AppendRecord, AppendRequest, AppendResponse, Writer};
-use crate::record::{AppendAck, Conditions};
+use crate::record::{AppendAck, Conditions, Position};
 use crate::runtime::random;
 
 /// The number of batches that the server remembers for each writer.
@@ -105,6 +105,7 @@ impl Window {
         if self.is_empty() && !self.has_room() {
             *self = Self { known_tail: self.known_tail, ..Self::new() };
         }
+        let [start, end, tail] = [start, end, tail].map(Position::from_proto);
         Ok(AppendAck { start, end, tail })
     }
 
@@ -112,23 +113,25 @@ impl Window {
     pub(crate) fn fail_attempt(&mut self, error: Error) -> Error {
         let sent = std::mem::take(&mut self.sent);
         let mut is_retryable = error.is_retryable();
-        match error.code() {
-            // The stream can still reach the expected number before a delayed attempt arrives.
-            "seq_num_mismatch" if self.expects_later_seq_num(&error) => {}
+        let code = error.code();
+        // The stream can still reach a later expected number before a delayed attempt arrives.
+        let has_failed_condition = code == ErrorCode::FencingTokenMismatch
+            || (code == ErrorCode::SeqNumMismatch && !self.expects_later_seq_num(&error));
+        if has_failed_condition {
             // The server recognizes a stored batch before it checks conditions.
-            "fencing_token_mismatch" | "seq_num_mismatch" => self.in_doubt = 0,
+            self.in_doubt = 0;
+        } else if error.outcome() == Outcome::Unknown {
+            self.in_doubt = self.in_doubt.max(sent);
+        } else if code == ErrorCode::OutcomeUnknown {
             // This attempt stored nothing. If no other can have, the batch is sent again with a newer tail.
-            OUTCOME_UNKNOWN if error.outcome() == Outcome::NoEffect => is_retryable = self.in_doubt == 0,
-            _ if error.outcome() == Outcome::Unknown => self.in_doubt = self.in_doubt.max(sent),
-            _ => {}
+            is_retryable = self.in_doubt == 0;
         }
         error.with_outcome(self.outcome(0)).with_retryable(is_retryable)
     }
 
     fn expects_later_seq_num(&self, error: &Error) -> bool {
         let expected = self.batches.front().and_then(|batch| batch.conditions.match_seq_num);
-        let cause = error.detail().and_then(|detail| detail.cause.as_ref());
-        matches!((expected, cause), (Some(expected), Some(Cause::NextSeqNum(next))) if *next < expected)
+        matches!((expected, error.detail()), (Some(expected), Some(ErrorDetail::NextSeqNum(next))) if *next < expected)
     }
 
     /// Returns the outcome of the batch at `index`, if it is not sent again.
@@ -142,10 +145,13 @@ const BATCH_NUM_MAX: u32 = 1 << 31;
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::proto::error_detail::Cause;
     use crate::proto::{ErrorDetail, Position};
 
     fn push(window: &mut Window, batches: usize) {
-        (0..batches).for_each(|_| window.push(Arc::new(vec!["a".into()]), Conditions::default()));
+        (0..batches).for_each(|_| {
+            window.push(Arc::new(vec![AppendRecord { body: "a".into(), ..<_>::default() }]), Conditions::default())
+        });
     }
 
     /// Returns the number, the unacknowledged predecessors and the known tail of each batch.
@@ -160,7 +166,7 @@ mod tests {
     }
 
     fn refusal(code: &str) -> Error {
-        Error::from_detail(ErrorDetail { code: code.into(), no_effect: true, ..<_>::default() }, "")
+        Error::server(ErrorDetail { code: code.into(), no_effect: true, ..<_>::default() }, String::new(), None)
     }
 
     fn in_doubt(batches: usize) -> Window {
@@ -208,7 +214,8 @@ mod tests {
             window.batches[0].conditions.match_seq_num = Some(5);
             send(&mut window);
             let (code, cause) = ("seq_num_mismatch".into(), Some(Cause::NextSeqNum(next)));
-            let error = Error::from_detail(ErrorDetail { code, no_effect: true, cause, ..<_>::default() }, "");
+            let error =
+                Error::server(ErrorDetail { code, no_effect: true, cause, ..<_>::default() }, String::new(), None);
             assert_eq!(window.fail_attempt(error).outcome(), expected);
         }
     }
@@ -219,7 +226,7 @@ mod tests {
         push(&mut fresh, 1);
         for (mut window, expected) in [(fresh, (true, Outcome::NoEffect)), (in_doubt(1), (false, Outcome::Unknown))] {
             send(&mut window);
-            let error = window.fail_attempt(refusal(OUTCOME_UNKNOWN));
+            let error = window.fail_attempt(refusal("outcome_unknown"));
             assert_eq!((error.is_retryable(), error.outcome()), expected);
         }
     }

@@ -10,7 +10,7 @@ use futures_util::future::Shared;
 use tokio::sync::{Notify, Semaphore, oneshot};
 
 use crate::error::{Error, Failure, Outcome, Result};
-use crate::proto::AppendRecord;
+use crate::record::AppendRecord;
 use crate::record::{AppendAck, BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
 use crate::runtime::lock;
 
@@ -240,7 +240,7 @@ const STOPPED: &str = "the runtime of the producer has stopped";
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::Position;
+    use crate::record::Position;
 
     /// Returns `None` if the record has to wait for room.
     fn push(queue: &SharedQueue, body_bytes: usize) -> Option<Result<Ticket>> {

@@ -13,6 +13,7 @@ use crate::codec;
 use crate::error::{Error, Result};
 use crate::proto::{AppendResponse, Intent};
 use crate::record::Conditions;
+use crate::record::share_batch;
 use crate::target::Target;
 use crate::watchdog::{Transfer, Watchdog};
 use crate::window::{TAIL_AGE_MAX, Window};
@@ -120,7 +121,7 @@ impl Sender {
                 Some(Ok(response)) => is_draining |= self.acknowledge(&response)?,
                 // Servers and proxies close idle sessions.
                 Some(Err(_)) | None if self.window.is_empty() => return Ok(()),
-                Some(Err(status)) => return Err(status.into()),
+                Some(Err(status)) => return Err(Error::from_status(&status)),
                 None => return Err(Error::ended_early()),
             }
             watchdog = self.watchdog();
@@ -138,7 +139,7 @@ impl Sender {
             let conditions = self.conditions.clone();
             let count = batch.records.len() as u64;
             self.conditions.match_seq_num = conditions.match_seq_num.map(|seq_num| seq_num.saturating_add(count));
-            self.window.push(Arc::new(batch.records), conditions);
+            self.window.push(share_batch(batch.records), conditions);
             self.receipts.push_back(batch.receipt);
         }
     }

@@ -1,4 +1,4 @@
-//! Acknowledgements of a named consumer, and their commits.
+//! Acknowledgements of a named consumer, their commits, and the member's heartbeats.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
+use tonic::Response;
 
-use super::event::{Event, EventKind};
+use super::event::Event;
 use crate::caller::{Caller, Idempotency};
 use crate::error::{Error, Failure, Outcome, Result};
+use crate::error_code::ErrorCode;
 use crate::proto::CommitRequest;
 use crate::proto::subscription_service_client::SubscriptionServiceClient;
 use crate::runtime::lock;
@@ -25,12 +27,23 @@ struct State {
     caller: Caller,
     basin: String,
     consumer: String,
+    member: Mutex<Member>,
     acks: Mutex<Acks>,
     /// The error that ended the background commits.
     rejection: Failure,
 }
 
-/// The acknowledgements that are not committed. Each is the furthest of those with its key.
+#[derive(Debug, Default, Clone)]
+struct Member {
+    /// Empty until a session has started.
+    id: String,
+    /// The number of sessions that have started.
+    sessions_count: u64,
+    /// True if the server has reported the end of the latest session.
+    is_expired: bool,
+}
+
+/// The acknowledgements that are not committed. Each is the latest of those with its key.
 #[derive(Debug, Default)]
 struct Acks(BTreeMap<AckKey, Ack>);
 
@@ -40,21 +53,46 @@ struct AckKey {
     /// A restore of the server invalidates all cursors of a session together.
     session: u64,
     stream_id: u64,
-    /// False for an empty batch, which does not show its sequence numbers.
-    has_end: bool,
+    /// True for a later event that ends before the furthest one. After an election, the furthest cursor commits more.
+    /// After a seek, only the later one is valid.
+    is_replayed: bool,
 }
 
 #[derive(Debug, Clone)]
 struct Ack {
     key: AckKey,
-    /// The sequence number after the event, and then its number. After an election, a later event can end earlier.
-    rank: (Option<u64>, u64),
+    end_seq_num: u64,
+    /// See [`Event::number`].
+    number: u64,
     cursor: Bytes,
 }
 
 impl Committer {
     pub(super) fn new(caller: Caller, basin: String, consumer: String) -> Self {
-        Self(Arc::new(State { caller, basin, consumer, acks: Mutex::default(), rejection: Failure::default() }))
+        let member = Mutex::default();
+        Self(Arc::new(State { caller, basin, consumer, member, acks: Mutex::default(), rejection: Failure::default() }))
+    }
+
+    pub(super) fn member_id(&self) -> String {
+        lock(&self.0.member).id.clone()
+    }
+
+    pub(super) fn start_session(&self, id: String) {
+        let mut member = lock(&self.0.member);
+        *member = Member { id, sessions_count: member.sessions_count + 1, is_expired: false };
+    }
+
+    /// Returns true if the events that the latest session still has in its buffers belong to other members.
+    pub(super) fn is_expired(&self) -> bool {
+        lock(&self.0.member).is_expired
+    }
+
+    /// Forgets a member ID that the server has refused, unless a new session has replaced it.
+    pub(super) fn forget_member(&self, refused: &str) {
+        let mut member = lock(&self.0.member);
+        if member.id == refused {
+            member.id.clear();
+        }
     }
 
     /// Marks `event` and all earlier events of its stream as processed. Does nothing in an unnamed subscription.
@@ -69,19 +107,32 @@ impl Committer {
     /// Fails if the server rejects the commit, or if the retry time passes. A later commit includes the same events,
     /// unless the code is `invalid`: they are then from before a restore of the server, and are forgotten.
     pub async fn commit(&self) -> Result<()> {
-        let State { caller, basin, consumer, acks, .. } = &*self.0;
-        let (mut attempts, mut invalid) = (caller.attempts(Idempotency::Idempotent), None);
+        if lock(&self.0.acks).0.is_empty() {
+            return Ok(());
+        }
+        let mut attempts = self.0.caller.attempts(Idempotency::Idempotent);
+        let mut invalid = None;
         // Each attempt takes the latest acknowledgements, so an unavailable group does not stop those of the others.
-        while !lock(acks).0.is_empty() {
+        loop {
             let attempt = async {
                 let channel = attempts.connect().await?;
                 let send = |cursors| {
-                    let request = CommitRequest { basin: basin.clone(), consumer: consumer.clone(), cursors };
+                    let request = self.request(self.member_id(), cursors);
                     let mut service = SubscriptionServiceClient::new(channel.clone());
                     let watchdog = attempts.watchdog();
-                    async move { watchdog.guard(Box::pin(service.commit(request))).await.map(drop) }
+                    async move {
+                        let member_id = request.member_id.clone();
+                        match watchdog.guard(Box::pin(service.commit(request))).await {
+                            // The cursors are valid without it. The session will expire, and the next gets a new ID.
+                            Err(error) if error.code() == ErrorCode::MemberNotFound => {
+                                self.forget_member(&member_id);
+                                Err(error.with_retryable(true))
+                            }
+                            result => result.map(drop),
+                        }
+                    }
                 };
-                commit_pending(acks, &mut invalid, send).await
+                commit_pending(&self.0.acks, &mut invalid, send).await
             };
             let Err(error) = attempt.await else {
                 attempts.record_progress();
@@ -92,17 +143,51 @@ impl Committer {
         invalid.map_or(Ok(()), Err)
     }
 
-    /// Commits every second, and once more when `stopped` resolves.
+    /// Commits and sends a heartbeat every second. Commits once more when `stopped` resolves.
     pub(super) async fn commit_periodically(self, mut stopped: oneshot::Receiver<()>) {
-        let is_final = |error: &Error| !error.is_retryable() && error.code() != INVALID;
-        let mut is_stopped = false;
-        while !is_stopped {
-            is_stopped = tokio::time::timeout(COMMIT_INTERVAL, &mut stopped).await.is_ok();
-            if let Some(error) = self.commit().await.err().filter(is_final) {
-                self.0.rejection.set(error);
-                return;
+        let is_final = |error: &Error| !error.is_retryable() && error.code() != ErrorCode::Invalid;
+        let commits = async {
+            let mut is_stopped = false;
+            while !is_stopped {
+                is_stopped = tokio::time::timeout(COMMIT_INTERVAL, &mut stopped).await.is_ok();
+                self.commit().await.or_else(|error| if is_final(&error) { Err(error) } else { Ok(()) })?;
             }
+            Ok(())
+        };
+        // A commit can wait for a long time, for example at a rate limit.
+        let heartbeats = async {
+            loop {
+                tokio::time::sleep(COMMIT_INTERVAL).await;
+                self.send_heartbeat().await;
+            }
+        };
+        let committed: Result<()> = tokio::select! {
+            committed = commits => committed,
+            never = heartbeats => never,
+        };
+        if let Err(error) = committed {
+            self.0.rejection.set(error);
         }
+    }
+
+    /// Sends a commit without cursors. The session reports the errors that matter, so this ignores them.
+    async fn send_heartbeat(&self) {
+        let Member { id, sessions_count, .. } = lock(&self.0.member).clone();
+        let rpc = |channel, request| async move {
+            match SubscriptionServiceClient::new(channel).commit(request).await {
+                Err(status) if Error::from_status(&status).code() == ErrorCode::SessionExpired => {
+                    Ok(Response::new(true))
+                }
+                result => result.map(|response| response.map(|_| false)),
+            }
+        };
+        let is_expired = self.0.caller.call(Idempotency::ReadOnly, self.request(id, Vec::new()), rpc).await;
+        let mut member = lock(&self.0.member);
+        member.is_expired |= matches!(is_expired, Ok(true)) && member.sessions_count == sessions_count;
+    }
+
+    fn request(&self, member_id: String, cursors: Vec<Bytes>) -> CommitRequest {
+        CommitRequest { basin: self.0.basin.clone(), consumer: self.0.consumer.clone(), cursors, member_id }
     }
 
     /// Waits until a background commit has failed permanently.
@@ -131,11 +216,11 @@ where
         let cursors = chunk.iter().map(|ack| ack.cursor.clone()).collect();
         match send(cursors).await {
             Ok(()) => lock(acks).remove(chunk),
-            Err(error) if error.code() == INVALID => {
+            Err(error) if error.code() == ErrorCode::Invalid => {
                 lock(acks).remove(chunk);
                 *invalid = Some(error);
             }
-            Err(error) if error.code() == UNAVAILABLE => unavailable = Err(error),
+            Err(error) if error.code() == ErrorCode::Unavailable => unavailable = Err(error),
             Err(error) => return Err(error),
         }
     }
@@ -144,22 +229,22 @@ where
 
 impl Acks {
     fn insert(&mut self, event: &Event) {
-        let end = match &event.kind {
-            EventKind::Trimmed(range) => Some(range.end),
-            EventKind::Batch(_) | EventKind::Unreadable(_) => event.records().last().map(|last| last.seq_num + 1),
-        };
-        let key = AckKey { session: event.session, stream_id: event.stream_id, has_end: end.is_some() };
-        let rank = (end, event.number);
-        if !event.cursor.is_empty() && self.0.get(&key).is_none_or(|furthest| furthest.rank < rank) {
+        let Event { session, stream_id, end_seq_num, number, .. } = *event;
+        let furthest_key = AckKey { session, stream_id, is_replayed: false };
+        let furthest = self.0.get(&furthest_key);
+        let key = AckKey { is_replayed: furthest.is_some_and(|it| it.end_seq_num > end_seq_num), ..furthest_key };
+        let is_latest = [furthest, self.0.get(&key)].into_iter().flatten().all(|other| other.number < number);
+        let is_further = furthest.is_some_and(|it| it.end_seq_num < end_seq_num);
+        if !event.cursor.is_empty() && (is_latest || is_further) {
             // The original would keep the buffer of the records alive.
-            self.0.insert(key, Ack { key, rank, cursor: Bytes::copy_from_slice(&event.cursor) });
+            self.0.insert(key, Ack { key, end_seq_num, number, cursor: Bytes::copy_from_slice(&event.cursor) });
         }
     }
 
     /// Removes the `committed` acknowledgements, but not those that have replaced them.
     fn remove(&mut self, committed: &[Ack]) {
         for ack in committed {
-            if self.0.get(&ack.key).is_some_and(|furthest| furthest.rank <= ack.rank) {
+            if self.0.get(&ack.key).is_some_and(|current| current.number == ack.number) {
                 self.0.remove(&ack.key);
             }
         }
@@ -169,38 +254,40 @@ impl Acks {
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 /// The server's limit for one commit.
 const CURSORS_MAX: usize = 1000;
-/// The code of a commit whose cursors will never be accepted.
-const INVALID: &str = "invalid";
-/// The code of a commit that some groups have not stored.
-const UNAVAILABLE: &str = "unavailable";
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::{ErrorDetail, ReadResponse, SequencedRecord};
+    use crate::EventKind;
+    use crate::proto::ErrorDetail;
 
-    /// Acknowledges the event `number`, a batch that ends with the record `last`.
-    fn ack(acks: &mut Acks, session: u64, number: u64, last: Option<u64>) {
-        let records = last.map(|seq_num| SequencedRecord { seq_num, ..SequencedRecord::default() });
-        let batch = ReadResponse { records: records.into_iter().collect(), ..ReadResponse::default() };
-        let (kind, cursor) = (EventKind::Batch(batch.into()), Bytes::from_static(b"cursor"));
-        acks.insert(&Event { stream: String::new(), stream_id: 1, kind, cursor, session, number });
+    fn ack(acks: &mut Acks, session: u64, number: u64, end_seq_num: u64) {
+        acks.insert(&Event {
+            stream: String::new(),
+            stream_id: 1,
+            kind: EventKind::Trimmed(0..end_seq_num),
+            end_seq_num,
+            omitted_commands: 0,
+            cursor: Bytes::from_static(b"cursor"),
+            session,
+            number,
+        });
     }
 
     fn numbers(acks: &Acks) -> Vec<u64> {
-        acks.0.values().map(|ack| ack.rank.1).collect()
+        acks.0.values().map(|ack| ack.number).collect()
     }
 
     #[tokio::test]
     async fn commit_continues_after_an_unavailable_group() {
         let mut acks = Acks::default();
         for stream_id in 0..3000 {
-            let key = AckKey { session: 0, stream_id, has_end: false };
+            let key = AckKey { session: 0, stream_id, is_replayed: false };
             let cursor = Bytes::from(if stream_id == 2999 { "unavailable" } else { "healthy" });
-            acks.0.insert(key, Ack { key, rank: (None, stream_id), cursor });
+            acks.0.insert(key, Ack { key, end_seq_num: 1, number: stream_id, cursor });
         }
         let send = |cursors: Vec<Bytes>| {
-            let detail = ErrorDetail { code: UNAVAILABLE.to_owned(), retryable: true, ..ErrorDetail::default() };
+            let detail = ErrorDetail { code: "unavailable".into(), retryable: true, ..ErrorDetail::default() };
             let error = Error::server(detail, String::new(), None);
             std::future::ready(if cursors.contains(&Bytes::from("unavailable")) { Err(error) } else { Ok(()) })
         };
@@ -212,17 +299,19 @@ mod tests {
     #[test]
     fn acknowledgement_stays_until_it_is_committed_or_a_further_one_replaces_it() {
         let mut acks = Acks::default();
-        ack(&mut acks, 0, 1, Some(99));
-        ack(&mut acks, 0, 2, Some(9));
-        ack(&mut acks, 0, 3, None);
-        assert_eq!(numbers(&acks), [3, 1]);
+        ack(&mut acks, 0, 2, 99);
+        ack(&mut acks, 0, 1, 50);
+        assert_eq!(numbers(&acks), [2]);
+        // After a seek, the server ignores the furthest cursor.
+        ack(&mut acks, 0, 3, 9);
+        ack(&mut acks, 0, 4, 19);
+        assert_eq!(numbers(&acks), [2, 4]);
         let committed: Vec<_> = acks.0.values().cloned().collect();
-        // The same records, but the cursor may also cover a transaction marker after them.
-        ack(&mut acks, 0, 4, Some(99));
+        ack(&mut acks, 0, 5, 99);
         acks.remove(&committed);
-        assert_eq!(numbers(&acks), [4]);
+        assert_eq!(numbers(&acks), [5]);
         // After a restore, only the lower cursor of the new session is valid.
-        ack(&mut acks, 1, 5, Some(9));
-        assert_eq!(numbers(&acks), [4, 5]);
+        ack(&mut acks, 1, 6, 9);
+        assert_eq!(numbers(&acks), [5, 6]);
     }
 }

@@ -1,0 +1,102 @@
+//! The descriptions of streams and consumers.
+
+use std::time::Duration;
+
+use crate::proto;
+
+/// One page of a listing, ordered by name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Page<T> {
+    /// The items.
+    pub items: Vec<T>,
+    /// Whether more items follow. Pass the last name as `start_after` to get them.
+    pub has_more: bool,
+}
+
+/// A stream in a listing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StreamInfo {
+    /// The name.
+    pub name: String,
+    /// The time of its creation, in milliseconds since the Unix epoch.
+    pub created_at: u64,
+    /// If it is being deleted, the time at which that started, in milliseconds since the Unix epoch.
+    pub deleted_at: Option<u64>,
+}
+
+/// A named consumer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Consumer {
+    /// The name, which is unique in its basin.
+    pub name: String,
+    /// The prefix of the names of its streams.
+    pub prefix: String,
+    /// Its start in the streams that existed when it was created.
+    pub start: ConsumerStart,
+    /// The time of its creation, in milliseconds since the Unix epoch.
+    pub created_at: u64,
+    /// The work that it has not committed. The response to its creation has none.
+    pub lag: Option<ConsumerLag>,
+}
+
+/// The start of a consumer in existing streams.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ConsumerStart {
+    /// At the tail.
+    Now,
+    /// At the first retained record.
+    Earliest,
+}
+
+/// The work that a consumer has not committed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ConsumerLag {
+    /// The number of streams with uncommitted records.
+    pub streams_behind: u64,
+    /// The number of sequence numbers between the committed positions and the tails.
+    pub records_behind: u64,
+    /// The age of the oldest uncommitted record. It can be too high, but not too low.
+    pub oldest_age: Duration,
+    /// The number of uncommitted records that were deleted with their streams, since the consumer was created.
+    pub deleted_records: u64,
+    /// The number of members.
+    pub member_count: u32,
+    /// Whether some streams are unavailable. The other fields do not include them.
+    pub is_partial: bool,
+}
+
+impl StreamInfo {
+    pub(crate) fn from_proto(info: proto::StreamInfo) -> Self {
+        Self { name: info.name, created_at: info.created_at, deleted_at: info.deleted_at }
+    }
+}
+
+impl Consumer {
+    pub(crate) fn from_proto(consumer: proto::Consumer) -> Self {
+        let start = match consumer.start() {
+            proto::ConsumerStart::Unspecified | proto::ConsumerStart::Now => ConsumerStart::Now,
+            proto::ConsumerStart::Earliest => ConsumerStart::Earliest,
+        };
+        let lag = consumer.lag.map(|lag| ConsumerLag {
+            streams_behind: lag.streams_behind,
+            records_behind: lag.records_behind,
+            oldest_age: Duration::from_secs(lag.oldest_age_secs.into()),
+            deleted_records: lag.deleted_records,
+            member_count: lag.member_count,
+            is_partial: lag.partial,
+        });
+        Self { name: consumer.name, prefix: consumer.prefix, start, created_at: consumer.created_at, lag }
+    }
+}
+
+impl ConsumerStart {
+    pub(crate) const fn into_proto(self) -> proto::ConsumerStart {
+        match self {
+            Self::Now => proto::ConsumerStart::Now,
+            Self::Earliest => proto::ConsumerStart::Earliest,
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! The configurations of basins and streams. A field that is `None` gets the server's default, or the basin's.
+
+use std::time::Duration;
+
+use crate::proto::{self, retention_policy};
+
+/// The configuration of a basin.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct BasinConfig {
+    /// The defaults for the fields that the configuration of a new stream leaves out.
+    pub default_stream_config: StreamConfig,
+    /// The cipher of new streams. By default, they are not encrypted.
+    pub stream_cipher: Option<Cipher>,
+    /// Whether an append to a stream that does not exist creates it.
+    pub create_stream_on_append: bool,
+    /// Whether a read of a stream that does not exist creates it.
+    pub create_stream_on_read: bool,
+}
+
+/// The algorithm that encrypts records with a key that the client supplies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Cipher {
+    /// AEGIS-256.
+    Aegis256,
+    /// AES-256 in Galois/Counter Mode.
+    Aes256Gcm,
+}
+
+/// The configuration of a stream.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct StreamConfig {
+    /// The storage class: `native`, `express` or `standard`.
+    pub storage_class: Option<String>,
+    /// The time for which records are retained. The default is seven days.
+    pub retention: Option<Retention>,
+    /// The oldest records are trimmed while the others have at least this many metered bytes.
+    pub retention_bytes: Option<u64>,
+    /// The source of the records' timestamps.
+    pub timestamping: Option<Timestamping>,
+    /// Whether a client's timestamp may be in the future. By default, it is capped at the time of arrival.
+    pub uncapped_timestamps: Option<bool>,
+    /// An empty stream is deleted this long after its last append, in whole seconds. Zero disables that.
+    pub delete_on_empty: Option<Duration>,
+    /// Enables key compaction.
+    pub compaction: Option<Compaction>,
+}
+
+/// The time for which a stream retains its records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Retention {
+    /// Records expire at this age, in whole seconds.
+    Age(Duration),
+    /// Records stay until they are trimmed.
+    Infinite,
+}
+
+/// The source of the timestamps of records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Timestamping {
+    /// The client's timestamp if there is one, and otherwise the time of arrival. This is the default.
+    ClientPrefer,
+    /// The client's timestamp. A record without one is rejected.
+    ClientRequire,
+    /// The time of arrival.
+    Arrival,
+}
+
+/// Key compaction, which keeps only the newest record of each key. The retention still applies.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Compaction {
+    /// The name of the header that holds a record's key. The default is `key`.
+    pub key_header: Option<String>,
+    /// The minimum age of a record before compaction may remove it.
+    pub min_lag: Option<Duration>,
+    /// The age at which records are compacted regardless of `min_dirty_ratio`.
+    pub max_lag: Option<Duration>,
+    /// The time for which a tombstone stays after it was first compacted. The default is one day.
+    pub tombstone_retention: Option<Duration>,
+    /// The uncompacted share of the stream's bytes at which compaction starts, from 0 to 1. The default is 0.5.
+    pub min_dirty_ratio: Option<f64>,
+    /// The uncompacted bytes below which the ratio starts no compaction. The default is 16 MiB.
+    pub min_dirty_bytes: Option<u64>,
+    /// The age of the uncompacted records at which `min_dirty_bytes` no longer applies. The default is 10 minutes.
+    pub min_dirty_age: Option<Duration>,
+}
+
+impl BasinConfig {
+    pub(crate) fn into_proto(self) -> proto::BasinConfig {
+        let cipher = match self.stream_cipher {
+            None => proto::Cipher::Unspecified,
+            Some(Cipher::Aegis256) => proto::Cipher::Aegis256,
+            Some(Cipher::Aes256Gcm) => proto::Cipher::Aes256Gcm,
+        };
+        let has_defaults = self.default_stream_config != StreamConfig::default();
+        proto::BasinConfig {
+            default_stream_config: has_defaults.then(|| self.default_stream_config.into_proto()),
+            stream_cipher: cipher.into(),
+            create_stream_on_append: Some(self.create_stream_on_append),
+            create_stream_on_read: Some(self.create_stream_on_read),
+        }
+    }
+}
+
+impl StreamConfig {
+    pub(crate) fn into_proto(self) -> proto::StreamConfig {
+        let policy = self.retention.map(|retention| match retention {
+            Retention::Age(age) => retention_policy::Policy::Age(age.as_secs()),
+            Retention::Infinite => retention_policy::Policy::Infinite(proto::InfiniteRetention {}),
+        });
+        let mode = match self.timestamping {
+            None => proto::TimestampingMode::Unspecified,
+            Some(Timestamping::ClientPrefer) => proto::TimestampingMode::ClientPrefer,
+            Some(Timestamping::ClientRequire) => proto::TimestampingMode::ClientRequire,
+            Some(Timestamping::Arrival) => proto::TimestampingMode::Arrival,
+        };
+        let timestamping = proto::Timestamping { mode: mode.into(), uncapped: self.uncapped_timestamps };
+        proto::StreamConfig {
+            storage_class: self.storage_class,
+            retention_policy: policy.map(|policy| proto::RetentionPolicy { policy: Some(policy) }),
+            timestamping: (timestamping != proto::Timestamping::default()).then_some(timestamping),
+            delete_on_empty: self.delete_on_empty.map(|age| proto::DeleteOnEmpty { min_age_secs: Some(age.as_secs()) }),
+            retention_bytes: self.retention_bytes,
+            compaction: self.compaction.map(Compaction::into_proto),
+        }
+    }
+}
+
+impl Compaction {
+    fn into_proto(self) -> proto::Compaction {
+        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        proto::Compaction {
+            key_header: self.key_header,
+            min_lag_ms: self.min_lag.map(millis),
+            max_lag_ms: self.max_lag.map(millis),
+            tombstone_retention_ms: self.tombstone_retention.map(millis),
+            min_dirty_ratio: self.min_dirty_ratio,
+            min_dirty_bytes: self.min_dirty_bytes,
+            min_dirty_age_ms: self.min_dirty_age.map(millis),
+        }
+    }
+}
