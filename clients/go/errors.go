@@ -45,8 +45,10 @@ const (
 	ErrLeaseHeld Code = "lease_held"
 	// ErrLeaseLost means that the lease has expired or has a new holder.
 	ErrLeaseLost Code = "lease_lost"
-	// ErrSuperseded means that a newer session has taken over this part of the consumer.
-	ErrSuperseded Code = "superseded"
+	// The server did not issue the member ID for this consumer and principal.
+	errMemberNotFound Code = "member_not_found"
+	// The session of a member has ended.
+	errSessionExpired Code = "session_expired"
 	// ErrSubscriptionLost means that an unnamed subscription cannot continue without skipping records.
 	ErrSubscriptionLost Code = "subscription_lost"
 	// ErrNoResponse means that the connection failed, the server did not respond in time, or the context ended.

@@ -5,10 +5,12 @@ import (
 	"context"
 	"errors"
 	"maps"
+	"math"
 	"slices"
 	"sync"
 	"time"
 
+	"google.golang.org/protobuf/proto"
 	"millrace.dev/clients/go/millracepb"
 )
 
@@ -21,13 +23,6 @@ const (
 	commitRetryTimeout = time.Second
 )
 
-const (
-	// This limits how often a subscription can take its part back from another process.
-	abandonedCallsMax = 3
-	// The time for which Linux retransmits a request by default.
-	abandonedDelayMax = 15 * time.Minute
-)
-
 // An Event is the next piece of one stream in a [Subscription].
 type Event struct {
 	// Stream is the name of the stream.
@@ -36,6 +31,8 @@ type Event struct {
 	StreamID uint64
 	// Records are the next records, in order. An event can have none, and must still be acknowledged.
 	Records []Record
+	// OmittedCommands is the number of command records that were left out of Records.
+	OmittedCommands int
 	// Trimmed, if set, has the records that were trimmed or expired before they could be delivered.
 	Trimmed *Range
 	// Err, if set, is the reason why this stream cannot be read. The subscription continues with the other streams.
@@ -55,25 +52,27 @@ type cursor struct {
 	session uint64
 	// The number of earlier events in the subscription.
 	order uint64
-	// The sequence number after the event, or 0 if the event does not show it.
+	// The sequence number after the event.
 	end uint64
 }
 
-// replaces reports whether c commits more than old. After an election, a later event can end earlier.
-func (c cursor) replaces(old cursor) bool {
-	return len(c.value) > 0 && cmp.Or(cmp.Compare(c.end, old.end), cmp.Compare(c.order, old.order)) >= 0
-}
-
-// An ackKey identifies the cursors of one session that can be compared, although they are opaque.
+// An ackKey identifies the cursors of one session that replace each other.
 type ackKey struct {
 	streamID uint64
-	hasEnd   bool
+	// True for a later event that ends before the furthest one. After an election, the furthest cursor commits more.
+	// After a seek, only the later one is valid.
+	isReplayed bool
 }
 
 // SubscribeOptions are the settings of a [Subscription]. The zero value is valid.
 type SubscribeOptions struct {
-	// Parts is the number of processes that share the streams, and Part is this process's, from 0 to Parts - 1.
-	Part, Parts uint32
+	// MemberName lets operators recognize this member of a consumer, for example by its host name.
+	MemberName string
+	// CommitTimeout is the time for which this member of a consumer may have events without acknowledging any. Its
+	// streams then go to the other members. It is rounded up to seconds. The default is five minutes.
+	CommitTimeout time.Duration
+	// IncludeCommands adds command records, such as fences and trims, to the events.
+	IncludeCommands bool
 	// EncryptionKey, in base64, decrypts all streams.
 	EncryptionKey string
 }
@@ -94,11 +93,14 @@ type Subscription struct {
 	eventsCount uint64
 	session     uint64
 	retries     *retrier
-	// The times at which the latest calls ended without any response, oldest first. A partition or a frozen node can
-	// delay such a call until it supersedes a later session, so each permits one retry after ErrSuperseded.
-	abandoned []time.Time
 
 	mutex sync.Mutex
+	// The ID from the first heartbeat of a consumer's latest session.
+	memberID string
+	// The number of sessions that have started.
+	sessionsCount uint64
+	// True if the server has reported the end of the latest session. Its buffered events then belong to other members.
+	isExpired bool
 	// The furthest acknowledged cursors, until they are committed. They are grouped by session, because a restore of
 	// the server invalidates all cursors of a session together.
 	acknowledged map[uint64]map[ackKey]cursor
@@ -117,17 +119,17 @@ func (c *Client) CreateConsumer(ctx context.Context, basin, consumer, prefix str
 
 // Subscribe follows the streams under a prefix from now on. It delivers every record that is appended after it returns.
 //
-// The server stores no positions for it, so it cannot resume. After a failure it ends with [ErrSubscriptionLost]. The
-// context applies only to this call.
+// It cannot resume, so it ends with [ErrSubscriptionLost] when its connection fails. The context
+// applies only to this call.
 func (c *Client) Subscribe(ctx context.Context, basin, prefix string, options SubscribeOptions) (*Subscription, error) {
 	source := &millracepb.SubscribeRequest_Prefix{Prefix: prefix}
 	return c.subscribe(ctx, &millracepb.SubscribeRequest{Basin: basin, Source: source}, options)
 }
 
-// Consume follows the streams of a named consumer from its committed positions, with at-least-once delivery.
+// Consume joins a named consumer as one of its members, among which the server divides the streams. Delivery starts
+// at the committed positions, and is at least once.
 //
-// After a failure it resumes from those positions, so events can repeat. It ends with [ErrSuperseded] if another
-// process takes over its part. The context applies only to this call.
+// After a failure it resumes from those positions, so events can repeat. The context applies only to this call.
 func (c *Client) Consume(ctx context.Context, basin, consumer string, options SubscribeOptions) (*Subscription, error) {
 	source := &millracepb.SubscribeRequest_Consumer{Consumer: consumer}
 	return c.subscribe(ctx, &millracepb.SubscribeRequest{Basin: basin, Source: source}, options)
@@ -136,7 +138,9 @@ func (c *Client) Consume(ctx context.Context, basin, consumer string, options Su
 func (c *Client) subscribe(
 	ctx context.Context, request *millracepb.SubscribeRequest, options SubscribeOptions,
 ) (*Subscription, error) {
-	request.Part, request.Parts = options.Part, options.Parts
+	request.MemberName = options.MemberName
+	request.CommitTimeoutSecs = uint32(min(math.Ceil(max(options.CommitTimeout, 0).Seconds()), math.MaxUint32))
+	request.IncludeCommands = options.IncludeCommands
 	s := &Subscription{
 		route: &route{client: c, encryptionKey: options.EncryptionKey}, request: request,
 		started: make(chan struct{}), events: make(chan Event), acknowledged: map[uint64]map[ackKey]cursor{},
@@ -146,7 +150,10 @@ func (c *Client) subscribe(
 	go s.receive()
 	select {
 	case <-s.started:
-		go s.commitPeriodically()
+		if request.GetConsumer() != "" {
+			go s.commitPeriodically()
+			go s.sendHeartbeats()
+		}
 		return s, nil
 	case <-s.ctx.Done():
 		return nil, s.err()
@@ -173,12 +180,18 @@ func (s *Subscription) Next(ctx context.Context) (Event, error) {
 func (s *Subscription) Ack(event Event) {
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
-	session, key := event.cursor.session, ackKey{event.StreamID, event.cursor.end != 0}
-	if event.cursor.replaces(s.acknowledged[session][key]) {
-		if s.acknowledged[session] == nil {
-			s.acknowledged[session] = map[ackKey]cursor{}
-		}
-		s.acknowledged[session][key] = event.cursor
+	acked := event.cursor
+	if len(acked.value) == 0 {
+		return
+	}
+	if s.acknowledged[acked.session] == nil {
+		s.acknowledged[acked.session] = map[ackKey]cursor{}
+	}
+	cursors := s.acknowledged[acked.session]
+	furthest := cursors[ackKey{event.StreamID, false}]
+	key := ackKey{event.StreamID, acked.end < furthest.end}
+	if acked.end > furthest.end || acked.order >= max(furthest.order, cursors[key].order) {
+		cursors[key] = acked
 	}
 }
 
@@ -242,7 +255,29 @@ func (s *Subscription) sendCommit(ctx context.Context, request *millracepb.Commi
 	brief := client.newRetrier(attemptTimeoutMin)
 	brief.limit = min(brief.limit, commitRetryTimeout)
 	method := millracepb.SubscriptionService_Commit_FullMethodName
-	return client.route.call(ctx, brief, method, request, &millracepb.CommitResponse{})
+	request.MemberId = s.member()
+	err := client.route.call(ctx, brief, method, request, &millracepb.CommitResponse{})
+	if errors.Is(err, errMemberNotFound) && request.MemberId != "" {
+		// The cursors are valid without it. The session will expire, and the next gets a new ID.
+		s.forgetMember(request.MemberId)
+		return s.sendCommit(ctx, request)
+	}
+	return err
+}
+
+func (s *Subscription) member() string {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	return s.memberID
+}
+
+// forgetMember forgets a member ID that the server has refused, unless a new session has replaced it.
+func (s *Subscription) forgetMember(refused string) {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	if s.memberID == refused {
+		s.memberID = ""
+	}
 }
 
 // forget removes the acknowledgements with these keys, but not those that have replaced them.
@@ -260,9 +295,9 @@ func (s *Subscription) forget(keys []ackKey, cursors map[ackKey]cursor) {
 	}
 }
 
-// Close ends the subscription, and commits the acknowledged events.
+// Close commits the acknowledged events, and ends the subscription. The other members continue after those events.
 func (s *Subscription) Close(ctx context.Context) error {
-	s.end(nil)
+	defer s.end(nil)
 	return s.Commit(ctx)
 }
 
@@ -271,6 +306,36 @@ func (s *Subscription) err() error {
 		return failure
 	}
 	return localError(ErrClosed, "the subscription is closed")
+}
+
+// sendHeartbeats shows the server that the member is alive, with commits that have no cursors. Other commits can wait
+// for a long time, for example at a rate limit.
+func (s *Subscription) sendHeartbeats() {
+	for ticks := time.Tick(commitInterval); s.ctx.Err() == nil; {
+		select {
+		case <-ticks:
+			s.mutex.Lock()
+			sessionsCount := s.sessionsCount
+			request := &millracepb.CommitRequest{Basin: s.request.Basin, Consumer: s.request.GetConsumer()}
+			request.MemberId = s.memberID
+			s.mutex.Unlock()
+			client := s.route.client
+			once := client.newRetrier(attemptTimeoutMin)
+			once.limit = 0
+			method := millracepb.SubscriptionService_Commit_FullMethodName
+			err := client.route.call(s.ctx, once, method, request, &millracepb.CommitResponse{})
+			s.mutex.Lock()
+			s.isExpired = s.isExpired || (errors.Is(err, errSessionExpired) && s.sessionsCount == sessionsCount)
+			s.mutex.Unlock()
+		case <-s.ctx.Done():
+		}
+	}
+}
+
+func (s *Subscription) hasExpired() bool {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	return s.isExpired
 }
 
 func (s *Subscription) commitPeriodically() {
@@ -287,7 +352,8 @@ func (s *Subscription) commitPeriodically() {
 
 func (s *Subscription) receive() {
 	for ; ; s.session++ {
-		failure := s.runSession()
+		memberID := s.member()
+		failure := s.runSession(memberID)
 		if s.hasStarted && s.request.GetConsumer() == "" {
 			// A new session would silently skip records, even with a new token.
 			if failure.Retryable {
@@ -297,9 +363,10 @@ func (s *Subscription) receive() {
 			s.end(failure.afterAttempts(false))
 			return
 		}
-		if last := len(s.abandoned) - 1; failure.Code == ErrSuperseded && last >= 0 {
-			failure.Retryable = time.Since(s.abandoned[last]) < abandonedDelayMax
-			s.abandoned = s.abandoned[:last]
+		if failure.Code == errMemberNotFound && memberID != "" {
+			// The token is now that of another principal, or the consumer has been created again.
+			s.forgetMember(memberID)
+			continue
 		}
 		if !s.retries.backOff(s.ctx, failure) {
 			s.end(failure.afterAttempts(false))
@@ -308,33 +375,38 @@ func (s *Subscription) receive() {
 	}
 }
 
-func (s *Subscription) runSession() *Error {
+func (s *Subscription) runSession(memberID string) *Error {
 	a, failure := s.route.begin(s.ctx)
 	if failure != nil {
 		return failure
 	}
 	defer a.close()
 	a.watchdog.start(s.retries.attemptTimeout(), download)
-	call, err := millracepb.NewSubscriptionServiceClient(a.conn).Subscribe(a.ctx, s.request)
-	mayStillArrive := err == nil
-	for err == nil {
+	request := proto.CloneOf(s.request)
+	request.MemberId = memberID
+	call, err := millracepb.NewSubscriptionServiceClient(a.conn).Subscribe(a.ctx, request)
+	for isFirst := true; err == nil; isFirst = false {
 		var response *millracepb.SubscribeResponse
 		if response, err = call.Recv(); err == nil {
 			a.watchdog.stop()
-			if mayStillArrive {
-				mayStillArrive = false
+			if isFirst {
+				s.mutex.Lock()
+				s.memberID = response.GetHeartbeat().GetMemberId()
+				s.sessionsCount++
+				s.isExpired = false
+				s.mutex.Unlock()
 				s.route.client.startDiscovery()
+			}
+			if s.hasExpired() {
+				failure := localError(errSessionExpired, "the member's session has ended")
+				failure.Retryable = true
+				return failure
 			}
 			s.deliver(response)
 			a.watchdog.start(subscriptionSilenceMax, download)
 		}
 	}
-	failure = a.failed(err, false)
-	if mayStillArrive && failure.Code == ErrNoResponse {
-		s.abandoned = append(s.abandoned, time.Now())
-		s.abandoned = s.abandoned[max(0, len(s.abandoned)-abandonedCallsMax):]
-	}
-	return failure
+	return a.failed(err, false)
 }
 
 func (s *Subscription) deliver(response *millracepb.SubscribeResponse) {
@@ -343,17 +415,13 @@ func (s *Subscription) deliver(response *millracepb.SubscribeResponse) {
 		s.hasStarted = true
 		close(s.started)
 	}
-	event := Event{Stream: response.Stream, StreamID: response.StreamId}
-	event.cursor = cursor{value: response.Cursor, session: s.session, order: s.eventsCount}
+	event := Event{Stream: response.Stream, StreamID: response.StreamId, OmittedCommands: int(response.OmittedCommands)}
+	event.cursor = cursor{value: response.Cursor, session: s.session, order: s.eventsCount, end: response.EndSeqNum}
 	switch kind := response.Event.(type) {
 	case *millracepb.SubscribeResponse_Batch:
 		event.Records = newRecords(kind.Batch.Records)
-		if count := len(event.Records); count > 0 {
-			event.cursor.end = event.Records[count-1].SeqNum + 1
-		}
 	case *millracepb.SubscribeResponse_Trimmed:
 		event.Trimmed = &Range{kind.Trimmed.StartSeqNum, kind.Trimmed.EndSeqNum}
-		event.cursor.end = event.Trimmed.End
 	case *millracepb.SubscribeResponse_Error:
 		event.Err = localError(Code(kind.Error.Code), "%s", kind.Error.Message)
 	default:

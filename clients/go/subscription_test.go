@@ -1,9 +1,9 @@
 package millrace
 
 import (
-	"errors"
+	"context"
 	"net"
-	"sync/atomic"
+	"slices"
 	"testing"
 
 	"google.golang.org/grpc"
@@ -11,53 +11,58 @@ import (
 	"millrace.dev/clients/go/millracepb"
 )
 
-// A supersedingServer fails the first calls with the errors in its script. It starts all others, and supersedes them.
-type supersedingServer struct {
+// A memberServer reports the member ID of each call. It starts and expires the first session, and refuses the second.
+type memberServer struct {
 	millracepb.UnimplementedSubscriptionServiceServer
-	script []error
-	calls  atomic.Int64
+	ids   chan string
+	calls int
 }
 
-func (s *supersedingServer) Subscribe(
-	_ *millracepb.SubscribeRequest, call millracepb.SubscriptionService_SubscribeServer,
+func (s *memberServer) Subscribe(
+	request *millracepb.SubscribeRequest, call millracepb.SubscriptionService_SubscribeServer,
 ) error {
-	if index := int(s.calls.Add(1)) - 1; index < len(s.script) {
-		return s.script[index]
+	s.calls++
+	s.ids <- request.MemberId
+	if s.calls == 2 {
+		return refusal(errMemberNotFound, true, false)
 	}
-	call.Send(&millracepb.SubscribeResponse{Event: &millracepb.SubscribeResponse_Heartbeat{}})
-	return refusal(ErrSuperseded, true, false)
+	heartbeat := &millracepb.SubscribeResponse_Heartbeat{Heartbeat: &millracepb.Heartbeat{MemberId: "issued"}}
+	call.Send(&millracepb.SubscribeResponse{Event: heartbeat})
+	if s.calls == 1 {
+		return refusal("session_expired", true, true)
+	}
+	<-call.Context().Done()
+	return nil
 }
 
-func TestEachCallWithoutAResponsePermitsOneRetryAfterSuperseded(t *testing.T) {
-	lost := lostResponse
-	for name, row := range map[string]struct {
-		script  []error
-		retries int
-	}{
-		"no failure":      {nil, 0},
-		"a refusal":       {[]error{refusal("unavailable", true, true)}, 0},
-		"a lost response": {[]error{lost}, 1},
-		"many":            {[]error{lost, lost, lost, lost, lost}, abandonedCallsMax},
-	} {
-		t.Run(name, func(t *testing.T) {
-			listener, err := net.Listen("tcp", "127.0.0.1:0")
-			must(t, err)
-			server, service := grpc.NewServer(), &supersedingServer{script: row.script}
-			millracepb.RegisterSubscriptionServiceServer(server, service)
-			go server.Serve(listener)
-			defer server.Stop()
-			client, err := New(Config{Endpoints: []string{"http://" + listener.Addr().String()}})
-			must(t, err)
-			defer client.Close()
+func (s *memberServer) Commit(context.Context, *millracepb.CommitRequest) (*millracepb.CommitResponse, error) {
+	return &millracepb.CommitResponse{}, nil
+}
 
-			subscription, err := client.Consume(t.Context(), "a-basin-1", "a-consumer", SubscribeOptions{})
-			if err == nil {
-				_, err = subscription.Next(t.Context())
-			}
-			retries := int(service.calls.Load()) - len(row.script) - 1
-			if !errors.Is(err, ErrSuperseded) || retries != row.retries {
-				t.Errorf("got %v after %d retries", err, retries)
-			}
-		})
+func TestMemberKeepsItsIDUntilTheServerRefusesIt(t *testing.T) {
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	must(t, err)
+	server, service := grpc.NewServer(), &memberServer{ids: make(chan string, 3)}
+	millracepb.RegisterSubscriptionServiceServer(server, service)
+	go server.Serve(listener)
+	defer server.Stop()
+	client, err := New(Config{Endpoints: []string{"http://" + listener.Addr().String()}})
+	must(t, err)
+	defer client.Close()
+
+	_, err = client.Consume(t.Context(), "a-basin-1", "a-consumer", SubscribeOptions{})
+	must(t, err)
+	if ids := []string{<-service.ids, <-service.ids, <-service.ids}; !slices.Equal(ids, []string{"", "issued", ""}) {
+		t.Errorf("got %q", ids)
+	}
+}
+
+func TestAcknowledgementAfterASeekIsKeptBesideTheFurthestOne(t *testing.T) {
+	s := &Subscription{acknowledged: map[uint64]map[ackKey]cursor{}}
+	for order, end := range []uint64{99, 9, 19} {
+		s.Ack(Event{StreamID: 1, cursor: cursor{value: []byte("cursor"), order: uint64(order), end: end}})
+	}
+	if cursors := s.acknowledged[0]; cursors[ackKey{1, false}].end != 99 || cursors[ackKey{1, true}].end != 19 {
+		t.Errorf("got %v", cursors)
 	}
 }

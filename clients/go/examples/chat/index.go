@@ -23,20 +23,16 @@ const (
 	wordBytesMax = 100
 )
 
-// index adds the messages of one part of the rooms to the index, until the context ends.
-func index(ctx context.Context, client *millrace.Client, part, parts string) error {
-	var options millrace.SubscribeOptions
-	if _, err := fmt.Sscan(part+" "+parts, &options.Part, &options.Parts); err != nil {
-		return errors.New(usage)
-	}
-	if err := client.EnsureBasin(ctx, basin); err != nil {
+// index adds the messages of this process's share of the rooms to the index, until the context ends.
+func index(ctx context.Context, client *millrace.Client, name string) error {
+	if err := client.EnsureBasin(ctx, basin, nil); err != nil {
 		return err
 	}
 	const fromEarliest = true
 	if err := client.CreateConsumer(ctx, basin, "indexer", roomPrefix, fromEarliest); err != nil {
 		return err
 	}
-	subscription, err := client.Consume(ctx, basin, "indexer", options)
+	subscription, err := client.Consume(ctx, basin, "indexer", millrace.SubscribeOptions{MemberName: name})
 	if err != nil {
 		return err
 	}

@@ -1,4 +1,4 @@
-// Chat is the application of the tutorial docs/getting-started/chat.md. Each room is a stream, and one indexer follows
+// Chat is the application of the tutorial docs/getting-started/chat.md. Each room is a stream, and the indexers share
 // all rooms.
 package main
 
@@ -17,7 +17,7 @@ import (
 const usage = `usage:
   chat post ROOM AUTHOR     post each line of standard input
   chat follow ROOM          print the last ten messages, and then new ones
-  chat index [PART PARTS]   index all rooms, or one part of them
+  chat index NAME           index a share of the rooms, as the indexer with this name
   chat search WORD          print the messages that contain a word`
 
 func main() {
@@ -45,10 +45,8 @@ func run(ctx context.Context, arguments []string) error {
 		return post(ctx, client, arguments[1], arguments[2])
 	case count == 2 && arguments[0] == "follow":
 		return follow(ctx, client, arguments[1])
-	case count == 1 && arguments[0] == "index":
-		return index(ctx, client, "0", "1")
-	case count == 3 && arguments[0] == "index":
-		return index(ctx, client, arguments[1], arguments[2])
+	case count == 2 && arguments[0] == "index":
+		return index(ctx, client, arguments[1])
 	case count == 2 && arguments[0] == "search":
 		return search(ctx, client, arguments[1])
 	}
