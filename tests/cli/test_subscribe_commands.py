@@ -45,7 +45,7 @@ def lag(cli, basin):
 
     def complete_lag():
         found = cli.json("consumer", "describe", f"{basin.name}/indexer")["lag"]
-        return found["unavailable_groups"] == 0 and found
+        return not found["partial"] and found
 
     return wait_until(complete_lag, "every group reports its lag")
 
@@ -132,12 +132,13 @@ def test_stream_with_another_key_is_reported_and_the_others_continue(cli, target
         assert read_line(process.stdout) == b"ours\tb\n"
 
 
-def test_parts_print_each_stream_once(cli, basin):
+def test_members_print_each_stream_once(cli, basin):
     arguments, names = create_consumer(cli, basin), [f"s{number}" for number in range(8)]
     with (
-        subscribed(cli, *arguments, "--part", 0, "--parts", 2) as first,
-        subscribed(cli, *arguments, "--part", 1, "--parts", 2) as second,
+        subscribed(cli, *arguments, "--member-name", "first-pod") as first,
+        subscribed(cli, *arguments) as second,
     ):
+        assert "first-pod" in cli.text("consumer", "describe", f"{basin.name}/indexer")
         for name in names:
             basin.create_stream(name=name).append("a")
         wait_until(lambda: lag(cli, basin)["streams_behind"] == 0, "all records are committed")
@@ -148,20 +149,34 @@ def test_parts_print_each_stream_once(cli, basin):
 
 
 def test_consumer_is_listed_described_and_deleted(cli, basin):
-    name, arguments = f"{basin.name}/indexer", create_consumer(cli, basin, "--prefix", "rooms/")
+    name, arguments = f"{basin.name}/indexer", create_consumer(cli, basin, "--prefix", "rooms/*")
     assert "resource_already_exists" in cli.error("consumer", "create", name, "--prefix", "other/")
     basin.create_stream(name="rooms/a").append("a", "b")
     wait_until(lambda: lag(cli, basin)["records_behind"] == 2, "the lag includes the records")
     assert "Records behind: 2 " in " ".join(cli.text("consumer", "describe", name).split())
     row = cli.text("consumer", "list", basin.name).splitlines()[1].split()
-    assert row[:2] + row[-2:] == ["indexer", "rooms/*", "1", "2"]
+    assert row[:5] == ["indexer", "rooms/*", "0", "1", "2"]
     assert "--yes" in cli.error("consumer", "delete", name, status=2)
     cli.run("consumer", "delete", name, "--yes")
     assert cli.json("consumer", "list", basin.name) == []
     assert "millrace consumer list" in cli.error("subscribe", *arguments)
 
 
+def test_lag_and_peek_leave_the_positions_and_seek_moves_them(cli, basin, stream):
+    name = f"{basin.name}/indexer"
+    stream.append("old")
+    create_consumer(cli, basin)
+    stream.fence("owner")
+    stream.append("a")
+    assert cli.text("consumer", "peek", name) == f"{stream.name}\ta\n"
+    assert cli.text("consumer", "lag", name).splitlines()[1].split()[:3] == [stream.name, "1", "2"]
+    assert "--yes" in cli.error("consumer", "seek", name, "--to", "now", status=2)
+    cli.run("consumer", "seek", name, "--to", "24h", "--yes")
+    assert cli.text("consumer", "peek", name, "-n", 2) == f"{stream.name}\told\n{stream.name}\ta\n"
+    cli.run("consumer", "seek", name, "--to", "now", "--stream", stream.name, "--yes")
+    assert "committed all records" in cli.text("consumer", "lag", name)
+
+
 def test_contradictory_arguments_are_rejected(cli):
     assert "its own prefix" in cli.error("subscribe", "logs-basin/rooms/", "--consumer", "indexer", status=2)
-    assert "less than --parts" in cli.error("subscribe", "logs-basin", "--part", 2, "--parts", 2, status=2)
     assert "BASIN/CONSUMER" in cli.error("consumer", "describe", "logs-basin", status=2)

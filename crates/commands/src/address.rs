@@ -58,11 +58,16 @@ pub(crate) fn parse_basin(text: &str) -> Result<BasinName, InvalidName> {
 /// Parses `BASIN` or `BASIN/PREFIX`.
 pub(crate) fn parse_basin_and_prefix(text: &str) -> Result<(BasinName, String), InvalidName> {
     let (basin, prefix) = split(text);
-    Ok((basin.try_into()?, prefix.to_owned()))
+    Ok((basin.try_into()?, plain_prefix(prefix).to_owned()))
+}
+
+/// Removes a final `*`. Grants need that form of a prefix, and the commands print it.
+pub(crate) fn plain_prefix(prefix: &str) -> &str {
+    prefix.strip_suffix('*').unwrap_or(prefix)
 }
 
 /// Splits at the first slash, because a stream name may contain more.
-fn split(text: &str) -> (&str, &str) {
+pub(crate) fn split(text: &str) -> (&str, &str) {
     let text = text.strip_prefix("s2://").unwrap_or(text);
     text.split_once('/').unwrap_or((text, ""))
 }

@@ -7,6 +7,7 @@ pub(crate) mod flags;
 mod input;
 mod json_lines;
 mod outage;
+pub(crate) mod peek;
 mod printer;
 pub(crate) mod read;
 pub(crate) mod subscribe;

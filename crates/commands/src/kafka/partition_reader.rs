@@ -5,8 +5,7 @@ use std::ops::Range;
 use anyhow::{Context, ensure};
 use api::admin::{AbortedRecords, SeqNumRange};
 use api::proto::decode_read_batch;
-use client::proto::ReadResponse;
-use client::{ReadOptions, Start};
+use client::{Header, ReadOptions, SequencedRecord, Start, proto};
 use model::stored::StoredRecord;
 use prost::Message;
 
@@ -78,10 +77,16 @@ async fn read_first(session: &Session, stream: &str, start: Start) -> anyhow::Re
     while let Some(batch) = read.next_batch().await.map_err(HttpError::Client)? {
         if !batch.records.is_empty() {
             // A `ReadResponse` has the encoding of a `ReadBatch`.
-            return Ok(Some(ReadResponse { records: batch.records, ..ReadResponse::default() }.encode_to_vec()));
+            let records = batch.records.into_iter().map(into_proto).collect();
+            return Ok(Some(proto::ReadResponse { records, ..proto::ReadResponse::default() }.encode_to_vec()));
         }
     }
     Ok(None)
+}
+
+fn into_proto(record: SequencedRecord) -> proto::SequencedRecord {
+    let headers = record.headers.into_iter().map(|Header { name, value }| proto::Header { name, value }).collect();
+    proto::SequencedRecord { seq_num: record.seq_num, timestamp: record.timestamp, headers, body: record.body }
 }
 
 /// Returns the records of an encoded `ReadBatch`.

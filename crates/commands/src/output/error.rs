@@ -5,8 +5,7 @@ use std::io;
 use std::process::ExitCode;
 
 use api::Code;
-use client::proto::error_detail::Cause;
-use client::{ConfigError, ErrorKind};
+use client::{ConfigError, ErrorDetail, ErrorKind};
 
 use super::format::escape;
 use super::streams::{ClosedPipe, note};
@@ -73,12 +72,16 @@ pub fn report(error: &anyhow::Error) -> ExitCode {
 
 /// Returns the message of a failed call, with the state that made a condition fail.
 fn describe_call(error: &client::Error) -> String {
-    let text = match error.detail().and_then(|detail| detail.cause.as_ref()) {
-        Some(Cause::FencingToken(token)) => format!("the fencing token of the stream is `{token}`"),
-        Some(Cause::NextSeqNum(next)) => format!("the next sequence number of the stream is {next}"),
-        Some(Cause::Tail(tail)) => format!("the start is beyond the tail, which is sequence number {}", tail.seq_num),
-        Some(Cause::Lease(lease)) => format!("`{}` holds the lease for {} ms", lease.holder, lease.expires_in_ms),
-        None => return error.to_string(),
+    let text = match error.detail() {
+        Some(ErrorDetail::FencingToken(token)) => format!("the fencing token of the stream is `{token}`"),
+        Some(ErrorDetail::NextSeqNum(next)) => format!("the next sequence number of the stream is {next}"),
+        Some(ErrorDetail::Tail(tail)) => {
+            format!("the start is beyond the tail, which is sequence number {}", tail.seq_num)
+        }
+        Some(ErrorDetail::Lease { holder, expires_in }) => {
+            format!("`{holder}` holds the lease for {} ms", expires_in.as_millis())
+        }
+        Some(_) | None => return error.to_string(),
     };
     format!("{text} ({})", error.code())
 }
@@ -101,11 +104,11 @@ fn diagnose(error: &anyhow::Error) -> (u8, Option<&'static str>) {
 
 fn diagnose_call(error: &client::Error) -> (u8, Option<&'static str>) {
     match error.kind() {
-        ErrorKind::Server => (EXIT_FAILURE, code_hint(error.code())),
+        ErrorKind::Server => (EXIT_FAILURE, code_hint(error.code().as_str())),
         ErrorKind::Connect => (EXIT_UNREACHABLE, Some(connect_hint(error.io_kind()))),
         ErrorKind::Transport | ErrorKind::Timeout => (EXIT_UNREACHABLE, Some(CHECK_CONNECTION)),
         ErrorKind::InvalidResponse => (EXIT_FAILURE, Some(CHECK_SERVER)),
-        ErrorKind::InvalidInput | ErrorKind::Closed => (EXIT_FAILURE, None),
+        ErrorKind::InvalidInput | ErrorKind::TokenSource | ErrorKind::Closed => (EXIT_FAILURE, None),
     }
 }
 
@@ -144,3 +147,15 @@ const CODE_HINTS: &[(Code, &str)] = &[
     ),
     (Code::DecryptionFailed, "pass the key that the records were appended with"),
 ];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn client_knows_every_code_of_the_server() {
+        for code in Code::ALL {
+            assert_eq!(client::ErrorCode::from_name(code.as_str()).as_str(), code.as_str());
+        }
+    }
+}

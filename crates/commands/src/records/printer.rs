@@ -12,7 +12,7 @@ use crate::output::{self, OutputArgs};
 pub(super) struct PrintArgs {
     /// Also print trim and fence commands. They count as records even if they are not printed
     #[arg(long, requires = "json")]
-    commands: bool,
+    pub(super) commands: bool,
     #[command(flatten)]
     pub(super) output: OutputArgs,
 }
@@ -51,6 +51,6 @@ pub(super) fn warn_of_removal(stream: &str, start: u64, end: u64) {
     output::warn(&format!("records {start} to {last} were removed from {stream} before they were read"));
 }
 
-fn is_command(record: &SequencedRecord) -> bool {
+pub(super) fn is_command(record: &SequencedRecord) -> bool {
     matches!(&record.headers[..], [header] if header.name.is_empty())
 }

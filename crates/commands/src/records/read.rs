@@ -4,9 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use anyhow::Context;
-use api::Code;
-use client::proto::error_detail::Cause;
-use client::{ReadBatch, ReadOptions, Reader, Start, StreamClient};
+use client::{ErrorCode, ErrorDetail, ReadBatch, ReadOptions, Reader, Start, StreamClient};
 use serde_json::json;
 
 use super::flags::{KeyArgs, keyed_handle};
@@ -117,7 +115,7 @@ pub(crate) async fn audit(AuditArgs { kind, since, follow, connection }: AuditAr
     let stream = format!("millrace-audit/{kind}").parse()?;
     let args = CommonArgs { stream, follow, key: KeyArgs::default(), print: PrintArgs::default(), connection };
     let result = Source::open(&args).await?.print_range(Start::Timestamp(since.unwrap_or(0)), None, None).await;
-    let is_missing = |error: &client::Error| error.code() == Code::StreamNotFound.as_str();
+    let is_missing = |error: &client::Error| error.code() == ErrorCode::StreamNotFound;
     match result {
         Err(error) if error.downcast_ref().is_some_and(is_missing) => {
             anyhow::bail!("the audit log is not enabled; start every node with --audit-log")
@@ -230,7 +228,7 @@ impl Read {
 
     /// Returns true if `error` only means that no records remain.
     fn is_at_tail(&self, error: &client::Error) -> bool {
-        let Some(Cause::Tail(tail)) = error.detail().and_then(|detail| detail.cause.as_ref()) else { return false };
+        let Some(ErrorDetail::Tail(tail)) = error.detail() else { return false };
         !self.follow && !matches!(self.start, Start::SeqNum(start) if start > tail.seq_num)
     }
 }

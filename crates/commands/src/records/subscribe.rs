@@ -25,15 +25,13 @@ pub struct SubscribeArgs {
     /// The basin, and optionally a prefix of the names of the streams to follow
     #[arg(value_name = "BASIN[/PREFIX]", value_parser = parse_basin_and_prefix)]
     selection: (BasinName, String),
-    /// Follow the streams of this consumer from its positions, and commit the printed records
+    /// Join this consumer: take a share of its streams from its other members, and commit the printed records. To only
+    /// look, use `millrace consumer peek`
     #[arg(short, long, value_name = "NAME")]
     consumer: Option<String>,
-    /// The part of the streams that this process receives, from 0
-    #[arg(long, value_name = "INDEX", requires = "parts")]
-    part: Option<u32>,
-    /// The number of processes that share the streams
-    #[arg(long, value_name = "COUNT", requires = "part")]
-    parts: Option<u32>,
+    /// The name under which `millrace consumer describe` shows this member
+    #[arg(long, value_name = "NAME", requires = "consumer", default_value = "millrace subscribe")]
+    member_name: String,
     /// Stop after this many records. A consumer commits whole batches, so it also prints the rest of the last one
     #[arg(short = 'n', long)]
     count: Option<usize>,
@@ -69,27 +67,26 @@ pub(crate) async fn subscribe(args: SubscribeArgs) -> anyhow::Result<()> {
 impl SubscribeArgs {
     fn options(&self) -> anyhow::Result<SubscribeOptions> {
         let (basin, prefix) = &self.selection;
-        let (part, parts) = (self.part.unwrap_or(0), self.parts.unwrap_or(1));
-        if part >= parts {
-            return Err(CommandError::new("--part must be less than --parts").status(EXIT_USAGE).into());
-        }
         let options = match &self.consumer {
             None => SubscribeOptions::prefix(prefix.as_str()),
-            Some(consumer) if prefix.is_empty() => SubscribeOptions::consumer(consumer.as_str()),
+            Some(consumer) if prefix.is_empty() => {
+                SubscribeOptions::consumer(consumer.as_str()).member_name(self.member_name.as_str())
+            }
             Some(_) => {
                 let error = CommandError::new("a consumer has its own prefix").status(EXIT_USAGE);
                 return Err(error.hint(format!("pass only the basin, `{basin}`, with --consumer")).into());
             }
         };
+        let options = if self.print.commands { options.include_commands() } else { options };
         Ok(match self.key.key()? {
-            Some(key) => options.part(part, parts).encryption_key(key),
-            None => options.part(part, parts),
+            Some(key) => options.encryption_key(key),
+            None => options,
         })
     }
 
     fn follow_error(&self, error: client::Error) -> anyhow::Error {
         let mut context = CommandError::new(format!("cannot follow {}", self.label()));
-        let is_lost = error.kind() != client::ErrorKind::Server || error.code() == "subscription_lost";
+        let is_lost = error.kind() != client::ErrorKind::Server || error.code() == client::ErrorCode::SubscriptionLost;
         if self.consumer.is_none() && is_lost {
             context = context.hint("a new subscription misses the records in between; to resume, use --consumer");
         }
@@ -124,7 +121,7 @@ async fn print_events(
             () = signals.recv() => break,
             // Idle streams cause no write that would reveal a closed pipe.
             error = &mut closed => return Err(error),
-            event = subscription.next() => event.map_err(|error| args.follow_error(error))?,
+            event = subscription.recv() => event.map_err(|error| args.follow_error(error))?,
         };
         outage.end();
         warn_of_missing_records(&args.selection.0, &event);
@@ -154,7 +151,7 @@ fn warn_of_missing_records(basin: &BasinName, event: &Event) {
         EventKind::Batch(_) => {}
         EventKind::Trimmed(range) => warn_of_removal(&stream(), range.start, range.end),
         EventKind::Unreadable(error) => {
-            let reason = escape(&format!("{} ({})", error.message, error.code));
+            let reason = escape(&error.to_string());
             output::warn(&format!("cannot read {}: {reason}; continuing without that stream", stream()));
         }
     }

@@ -1,7 +1,6 @@
 //! `millrace trim`: removes the oldest records of a stream.
 
 use anyhow::Context;
-use api::Code;
 use client::{AppendRecord, Client};
 use serde_json::json;
 
@@ -53,7 +52,7 @@ async fn check_trim_point(client: &Client, stream: &StreamAddress, before: u64) 
         }
         Ok(_) => Ok(()),
         // A token may permit trims but not tail checks.
-        Err(error) if error.code() == Code::PermissionDenied.as_str() => Ok(()),
+        Err(error) if error.code() == client::ErrorCode::PermissionDenied => Ok(()),
         Err(error) => Err(error.into()),
     }
 }

@@ -2,15 +2,18 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::time::Duration;
 
 use model::{BasinName, InvalidName};
 use serde_json::{Value, json};
 
 use super::listing::{Listing, PageArgs};
 use super::manager::{ConfirmArgs, Manager, ManagerArgs, cell};
-use crate::address::parse_basin_and_prefix;
+use crate::address::{parse_basin_and_prefix, plain_prefix, split};
 use crate::http::{Request, encode};
-use crate::output::{escape, fields};
+use crate::output::{self, Table, escape, fields, format_count, format_timestamp};
+use crate::records::peek::PeekArgs;
+use crate::time::parse_time;
 
 /// The arguments of `consumer`.
 #[derive(Debug, clap::Args)]
@@ -28,7 +31,7 @@ enum ConsumerCommand {
         /// The consumer to create
         #[arg(value_name = "BASIN/CONSUMER")]
         consumer: ConsumerAddress,
-        /// The prefix of the names of its streams. The default is all streams of the basin
+        /// The prefix of the names of its streams, such as `rooms/` or `rooms/*`. The default is all streams
         #[arg(long)]
         prefix: Option<String>,
         /// Start existing streams at their tail, or at their first retained record
@@ -43,11 +46,38 @@ enum ConsumerCommand {
         #[command(flatten)]
         page: PageArgs,
     },
-    /// Show the settings and lag of a consumer
+    /// Show the settings, lag and members of a consumer
     Describe {
         /// The consumer to describe
         #[arg(value_name = "BASIN/CONSUMER")]
         consumer: ConsumerAddress,
+    },
+    /// List the streams on which a consumer is furthest behind
+    Lag {
+        #[command(flatten)]
+        backlog: BacklogArgs,
+    },
+    /// Print the next uncommitted records of the streams that are furthest behind, without disturbing the consumer
+    Peek {
+        #[command(flatten)]
+        backlog: BacklogArgs,
+        #[command(flatten)]
+        peek: PeekArgs,
+    },
+    /// Move a consumer to other records, also while its members run
+    Seek {
+        /// The consumer to move
+        #[arg(value_name = "BASIN/CONSUMER")]
+        consumer: ConsumerAddress,
+        /// The new position: `earliest`, `now`, or a time as RFC 3339, Unix milliseconds, or a duration before now such
+        /// as `24h`
+        #[arg(long, value_name = "TARGET", value_parser = parse_target)]
+        to: Target,
+        /// Move only the stream with this name. The default is all streams of the consumer
+        #[arg(long, value_name = "NAME")]
+        stream: Option<String>,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
     },
     /// Delete a consumer with its positions, and end its sessions. No record is deleted
     Delete {
@@ -57,6 +87,25 @@ enum ConsumerCommand {
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
+}
+
+/// Selects the streams on which a consumer is furthest behind.
+#[derive(Debug, clap::Args)]
+struct BacklogArgs {
+    /// The consumer
+    #[arg(value_name = "BASIN/CONSUMER")]
+    consumer: ConsumerAddress,
+    /// The maximum number of streams, at most 1,000
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    limit: u32,
+}
+
+/// The position to which a seek moves.
+#[derive(Debug, Clone, Copy)]
+enum Target {
+    Earliest,
+    Now,
+    UnixMs(u64),
 }
 
 /// The full name of a consumer.
@@ -70,7 +119,8 @@ pub(crate) async fn run(args: ConsumerArgs) -> anyhow::Result<()> {
     let mut manager = Manager::new(&args.manager)?;
     match args.command {
         ConsumerCommand::Create { consumer, prefix, start } => {
-            let body = json!({ "consumer": consumer.name, "prefix": prefix.unwrap_or_default(), "start": start });
+            let prefix = plain_prefix(prefix.as_deref().unwrap_or_default());
+            let body = json!({ "consumer": consumer.name, "prefix": prefix, "start": start });
             let request = Request::post(PATH).basin(consumer.basin.as_str()).json(&body);
             manager.create(&format!("consumer {consumer}"), &request, false).await
         }
@@ -78,19 +128,86 @@ pub(crate) async fn run(args: ConsumerArgs) -> anyhow::Result<()> {
             LISTING.print(&mut manager, Request::get(PATH).basin(basin.as_str()).query("prefix", prefix), page).await
         }
         ConsumerCommand::Describe { consumer } => {
-            let info = manager.call(&format!("describe consumer {consumer}"), &consumer.request(Request::get)).await?;
+            let info = consumer.describe(&mut manager).await?;
             manager.output.print(&info, || text(&info))
         }
+        ConsumerCommand::Lag { backlog } => {
+            let listing = backlog.fetch(&mut manager).await?;
+            // Only the table shows the names of members.
+            let info = if manager.output.json { Value::Null } else { backlog.consumer.describe(&mut manager).await? };
+            manager.output.print(&listing, || backlog_text(elements(&listing["streams"]), elements(&info["members"])))
+        }
+        ConsumerCommand::Peek { backlog, peek } => {
+            let listing = backlog.fetch(&mut manager).await?;
+            let streams = elements(&listing["streams"]);
+            if streams.is_empty() {
+                output::note(NOTHING_UNCOMMITTED);
+            }
+            let positions =
+                streams.iter().filter_map(|stream| stream["name"].as_str().zip(stream["position"].as_u64()));
+            peek.print(&args.manager.connection, manager.output, &backlog.consumer.basin, positions).await
+        }
+        ConsumerCommand::Seek { consumer, to, stream, confirm } => {
+            seek(&mut manager, &consumer, to, stream, confirm).await
+        }
         ConsumerCommand::Delete { consumer, confirm } => {
-            let request = consumer.request(Request::delete);
+            let request = consumer.request(Request::delete, "");
             manager.delete(&format!("consumer {consumer}"), " with its positions", &request, confirm).await
         }
     }
 }
 
+async fn seek(
+    manager: &mut Manager,
+    consumer: &ConsumerAddress,
+    target: Target,
+    stream: Option<String>,
+    confirm: ConfirmArgs,
+) -> anyhow::Result<()> {
+    let (mut body, position, consequence) = match target {
+        Target::Earliest => {
+            (json!({ "to": "earliest" }), "the earliest record".to_owned(), "delivers all records again")
+        }
+        Target::Now => (json!({ "to": "now" }), "now".to_owned(), "skips all uncommitted records"),
+        Target::UnixMs(ms) => {
+            (json!({ "timestamp": ms }), format_timestamp(ms), "skips earlier records, and delivers later ones again")
+        }
+    };
+    let streams = stream.as_deref().map_or_else(|| "all streams".to_owned(), |name| format!("stream {}", escape(name)));
+    confirm.ask(&format!("Move consumer {consumer} to {position} in {streams}, which {consequence}?"))?;
+    body["stream"] = stream.into();
+    let request = consumer.request(Request::post, "/seek").json(&body).timeout(SEEK_TIME_MAX);
+    let moved = manager.call(&format!("move consumer {consumer}"), &request).await?;
+    let count = format_count(moved["stream_count"].as_u64().unwrap_or(0), "stream");
+    manager.output.print(&moved, || format!("moved consumer {consumer} to {position} in {count}"))
+}
+
+fn parse_target(text: &str) -> Result<Target, String> {
+    match text {
+        "earliest" => Ok(Target::Earliest),
+        "now" => Ok(Target::Now),
+        time => parse_time(time).map(Target::UnixMs).map_err(|error| format!("{error}, or `earliest` or `now`")),
+    }
+}
+
+impl BacklogArgs {
+    async fn fetch(&self, manager: &mut Manager) -> anyhow::Result<Value> {
+        let request = self.consumer.request(Request::get, "/streams").query("limit", self.limit);
+        let listing = manager.call(&format!("list the streams of consumer {}", self.consumer), &request).await?;
+        if listing["partial"] == true {
+            output::warn("some streams are unavailable, and are not listed");
+        }
+        Ok(listing)
+    }
+}
+
 impl ConsumerAddress {
-    fn request(&self, method: fn(String) -> Request) -> Request {
-        method(format!("{PATH}/{}", encode(&self.name))).basin(self.basin.as_str())
+    fn request(&self, method: fn(String) -> Request, suffix: &str) -> Request {
+        method(format!("{PATH}/{}{suffix}", encode(&self.name))).basin(self.basin.as_str())
+    }
+
+    async fn describe(&self, manager: &mut Manager) -> anyhow::Result<Value> {
+        manager.call(&format!("describe consumer {self}"), &self.request(Request::get, "")).await
     }
 }
 
@@ -98,11 +215,11 @@ impl FromStr for ConsumerAddress {
     type Err = InvalidName;
 
     fn from_str(text: &str) -> Result<Self, InvalidName> {
-        let (basin, name) = parse_basin_and_prefix(text)?;
+        let (basin, name) = split(text);
         if name.is_empty() {
             return Err(InvalidName("expected BASIN/CONSUMER, such as logs-basin/indexer"));
         }
-        Ok(Self { basin, name })
+        Ok(Self { basin: basin.try_into()?, name: name.to_owned() })
     }
 }
 
@@ -114,42 +231,102 @@ impl fmt::Display for ConsumerAddress {
 
 fn text(consumer: &Value) -> String {
     let lag = &consumer["lag"];
-    fields(&[
+    let mut rows = vec![
         ("Name", cell(&consumer["name"])),
         ("Streams", streams(consumer)),
         ("Start", cell(&consumer["start"])),
         ("Created", cell(&consumer["created_at"])),
         ("Streams behind", behind(lag, "streams_behind")),
         ("Records behind", behind(lag, "records_behind")),
-        ("Raft groups", cell(&lag["groups"])),
-        ("Without a session", cell(&lag["unattached_groups"])),
-        ("Unavailable", cell(&lag["unavailable_groups"])),
-    ])
+        ("Oldest record", oldest_age(lag)),
+        ("Members", cell(&lag["member_count"])),
+    ];
+    if lag["deleted_records"] != 0 {
+        rows.push(("Lost records", behind(lag, "deleted_records") + ", deleted with their streams before a commit"));
+    }
+    if lag["partial"] == true {
+        rows.push(("Warning", "some streams are unavailable, and are not counted".to_owned()));
+    }
+    let members = elements(&consumer["members"]);
+    if members.is_empty() { fields(&rows) } else { format!("{}\n\n{}", fields(&rows), members_text(members)) }
+}
+
+fn members_text(members: &[Value]) -> String {
+    let mut table = Table::new(&["MEMBER", "NAME", "STATE", "UNCOMMITTED STREAMS"]);
+    for member in members {
+        let state = if member["stalled"] == true { "stalled" } else { "active" };
+        table.row(vec![
+            cell(&member["id"]),
+            cell(&member["name"]),
+            state.to_owned(),
+            cell(&member["uncommitted_streams"]),
+        ]);
+    }
+    table.render().trim_end().to_owned()
+}
+
+fn backlog_text(streams: &[Value], members: &[Value]) -> String {
+    if streams.is_empty() {
+        return NOTHING_UNCOMMITTED.to_owned();
+    }
+    let mut table = Table::new(&["STREAM", "POSITION", "RECORDS BEHIND", "AGE", "MEMBER"]);
+    for stream in streams {
+        let named = members.iter().find(|member| member["id"] == stream["member"] && member["name"] != "");
+        table.row(vec![
+            cell(&stream["name"]),
+            cell(&stream["position"]),
+            cell(&stream["records_behind"]),
+            age(&stream["age_secs"]),
+            cell(named.map_or(&stream["member"], |member| &member["name"])),
+        ]);
+    }
+    table.render().trim_end().to_owned()
+}
+
+fn elements(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn oldest_age(lag: &Value) -> String {
+    if lag["streams_behind"] == 0 { "-".to_owned() } else { age(&lag["oldest_age_secs"]) }
+}
+
+/// Formats a number of seconds in its two largest units.
+fn age(seconds: &Value) -> String {
+    match seconds.as_u64().unwrap_or(0) {
+        seconds @ ..60 => format!("{seconds}s"),
+        seconds @ ..3600 => format!("{}m {}s", seconds / 60, seconds % 60),
+        seconds @ ..86_400 => format!("{}h {}m", seconds / 3600, seconds / 60 % 60),
+        seconds => format!("{}d {}h", seconds / 86_400, seconds / 3600 % 24),
+    }
 }
 
 fn streams(consumer: &Value) -> String {
     format!("{}*", cell(&consumer["prefix"]))
 }
 
-/// Formats a number of the lag, which omits the groups that did not respond.
+/// Formats a number of the lag, which omits the streams that are unavailable.
 fn behind(lag: &Value, key: &str) -> String {
-    let is_partial = lag["unavailable_groups"].as_u64().is_some_and(|count| count > 0);
-    format!("{}{}", if is_partial { "at least " } else { "" }, cell(&lag[key]))
+    format!("{}{}", if lag["partial"] == true { "at least " } else { "" }, cell(&lag[key]))
 }
 
 const PATH: &str = "/v1/consumers";
+const NOTHING_UNCOMMITTED: &str = "the consumer has committed all records";
+/// A seek to a time reads a record of each stream. The server fails it if it stops making progress.
+const SEEK_TIME_MAX: Duration = Duration::from_secs(86_400);
 
 const LISTING: Listing = Listing {
     entries: "consumers",
     key: "name",
-    header: &["NAME", "STREAMS", "CREATED", "STREAMS BEHIND", "RECORDS BEHIND"],
+    header: &["NAME", "STREAMS", "MEMBERS", "STREAMS BEHIND", "RECORDS BEHIND", "OLDEST RECORD"],
     row: |consumer| {
         vec![
             cell(&consumer["name"]),
             streams(consumer),
-            cell(&consumer["created_at"]),
+            cell(&consumer["lag"]["member_count"]),
             behind(&consumer["lag"], "streams_behind"),
             behind(&consumer["lag"], "records_behind"),
+            oldest_age(&consumer["lag"]),
         ]
     },
 };
@@ -159,9 +336,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lag_is_a_lower_bound_while_a_group_is_unavailable() {
-        let shown =
-            |groups: u32| behind(&json!({ "records_behind": 7, "unavailable_groups": groups }), "records_behind");
-        assert_eq!([shown(0), shown(1)], ["7", "at least 7"]);
+    fn lag_is_a_lower_bound_while_streams_are_unavailable() {
+        let shown = |partial: bool| behind(&json!({ "records_behind": 7, "partial": partial }), "records_behind");
+        assert_eq!([shown(false), shown(true)], ["7", "at least 7"]);
+    }
+
+    #[test]
+    fn an_age_has_its_two_largest_units() {
+        assert_eq!([59, 60, 3_725, 90_000].map(|seconds| age(&seconds.into())), ["59s", "1m 0s", "1h 2m", "1d 1h"]);
     }
 }
