@@ -7,6 +7,7 @@ import pytest
 import raw_http
 from backups import back_up, finish, spawn, stalled_restore, succeeded
 from millrace_process import Millrace, wait_until
+from raw_subscription import create_consumer, lag
 
 SMALL = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB"]
 KEYS = [base64.b64encode(bytes([number]) * 32).decode() for number in range(3)]
@@ -39,6 +40,20 @@ def records_of(stream):
         records += response.json()["records"]
         seq_num = records[-1]["seq_num"] + 1
     return records
+
+
+def test_a_restore_under_the_prefix_of_a_consumer_needs_confirmation(server, tmp_path):
+    basin = raw_http.Account(server.target).create_basin()
+    source, copy = basin.create_stream(name="rooms/a"), basin.stream("rooms/copy")
+    assert source.append("old").status == 200
+    create_consumer(basin, "indexer", prefix="rooms/")
+    back_up(server, tmp_path / "backups")
+    refused = restore_stream(source, copy, tmp_path / "backups")
+    assert refused.returncode == 2 and "indexer" in refused.stderr and "--yes" in refused.stderr
+    succeeded(restore_stream(source, basin.stream("archive/a"), tmp_path / "backups"))
+    assert lag(basin, "indexer")["records_behind"] == 0
+    succeeded(restore_stream(source, copy, tmp_path / "backups", "--yes"))
+    assert lag(basin, "indexer")["records_behind"] == 1
 
 
 @pytest.mark.smoke

@@ -4,6 +4,7 @@
 //! The commands keep no state. The server reports how far an earlier run has come, and they continue from there.
 
 mod connection;
+mod consumers;
 mod records;
 mod source;
 
@@ -22,6 +23,7 @@ use node::settings::kafka::KafkaBasin;
 use serde_json::json;
 
 use self::connection::Connection;
+use self::consumers::confirm_replay;
 use self::records::{load_keys, restore_records};
 use self::source::SourceBackup;
 
@@ -69,6 +71,9 @@ struct CommonArgs {
     /// Name of the backup [default: the latest complete backup]
     #[arg(long, value_name = "NAME")]
     backup: Option<String>,
+    /// Do not prompt for confirmation if named consumers would receive the restored records
+    #[arg(short, long)]
+    yes: bool,
     #[command(flatten)]
     connection: ConnectionArgs,
     #[command(flatten)]
@@ -93,6 +98,7 @@ async fn copy_stream(args: &RestoreStreamArgs) -> anyhow::Result<()> {
     let group = backup.load_group_of(&stream.stream).await?;
     let source = group.stream(&stream.stream)?;
     let keys = load_keys(&source, &args.encryption_key_file)?;
+    confirm_replay(&common.connection, &to.basin, std::slice::from_ref(&to.stream), common.yes).await?;
     let mut connection = Connection::new(&common.connection, &to.basin, backup.identify("stream", &stream.stream))?;
     let restored = restore_records(&mut connection, &source, Destination::Stream(to.stream.to_string()), &keys).await;
     let removal = format!("millrace stream delete {to}");
@@ -111,6 +117,8 @@ async fn copy_topic(args: &RestoreTopicArgs) -> anyhow::Result<()> {
     let backup = SourceBackup::open(&common.from, common.backup.as_deref(), &args.basin).await?;
     let topic = backup.topic(&args.topic)?;
     let basin = args.to_basin.as_ref().unwrap_or(&args.basin);
+    let partitions: Vec<_> = (0..topic.ready_count).map(|index| to.partition_stream(index)).collect();
+    confirm_replay(&common.connection, basin, &partitions, common.yes).await?;
     let mut connection = Connection::new(&common.connection, basin, backup.identify("topic", &topic.name))?;
     let restored = restore_partitions(&mut connection, &backup, &topic, to).await;
     let removal = format!("millrace topic delete {to} --basin {basin}");
