@@ -6,6 +6,7 @@ import {
   KeyRound,
   Keyboard,
   Layers,
+  ListChecks,
   LogIn,
   LogOut,
   Moon,
@@ -31,7 +32,7 @@ import { Facts } from "../ui/layout";
 
 export function Sidebar({ signIn }: { signIn: () => void }) {
   const hasOverview = usePermissions()("account-metrics");
-  const section = segmentsOf(useStore(currentUrl))?.[0] ?? (hasOverview ? "" : "basins");
+  const section = sectionOf(useStore(currentUrl)) ?? (hasOverview ? "" : "basins");
   const nav = useRef<HTMLElement>(null);
   // On a narrow screen, the navigation is one row that scrolls.
   useEffect(() => {
@@ -49,6 +50,7 @@ export function Sidebar({ signIn }: { signIn: () => void }) {
       <nav aria-label="Main" ref={nav}>
         {hasOverview && item("", ChartLine, "Overview")}
         {item("basins", Layers, "Streams")}
+        {item("consumers", ListChecks, "Consumers")}
         {item("cluster", Server, "Cluster")}
         <h2>Kafka</h2>
         {item("topics", Rows3, "Topics")}
@@ -65,6 +67,12 @@ export function Sidebar({ signIn }: { signIn: () => void }) {
       </footer>
     </aside>
   );
+}
+
+/** Returns the entry of the sidebar to which a view belongs. The views of consumers are below their basin. */
+function sectionOf(url: URL): string | undefined {
+  const [first, , third] = segmentsOf(url) ?? [];
+  return first === "basins" && (third ?? url.searchParams.get("tab")) === "consumers" ? "consumers" : first;
 }
 
 export function Brand() {

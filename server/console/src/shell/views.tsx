@@ -16,7 +16,7 @@ import { link, segmentsOf } from "../lib/router";
 import { BasinPage } from "../streams/basin";
 import { BasinsPage } from "../streams/basins";
 import { StreamPage } from "../streams/stream";
-import { ConsumerPage } from "../subscriptions/consumers";
+import { ConsumerPage, ConsumersPage } from "../subscriptions/consumers";
 import { Empty, ErrorNotice } from "../ui/feedback";
 
 export function View({ url }: { url: URL }) {
@@ -38,6 +38,8 @@ export function View({ url }: { url: URL }) {
       return <StreamPage basin={name} stream={child} />;
     case "basins/*/consumers/*":
       return <ConsumerPage basin={name} name={child} />;
+    case "consumers":
+      return <ConsumersPage />;
     case "topics":
       return <TopicsPage />;
     case "topics/*":

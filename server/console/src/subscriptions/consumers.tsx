@@ -1,20 +1,21 @@
-// The named consumers of a basin, and their lag.
+// The named consumers of a basin, their members, and their lag.
 
 import { ListChecks, Plus, Trash2 } from "lucide-preact";
 import { Names } from "../access/name_sets";
 import { send, type ApiRequest } from "../api/http";
 import { usePermissions } from "../api/identity";
-import { MISSING, formatCount, formatNumber, type U64 } from "../lib/format";
+import { MISSING, formatCount, formatDuration, formatNumber, printable, type U64 } from "../lib/format";
 import { useLoad } from "../lib/load";
-import { link, navigate } from "../lib/router";
+import { link, navigate, streamLink } from "../lib/router";
 import { millrace } from "../lib/shell";
+import { OpenByName } from "../streams/open_by_name";
 import { Action } from "../ui/button";
 import { DeleteDialog, RequestDialog } from "../ui/dialog";
 import { Await, Empty, NotPermitted, Notice, Snippet } from "../ui/feedback";
 import { SelectField, TextField, type FormValues } from "../ui/fields";
-import { Age, Badge, Card, Facts, Name, Page, Stat, type Tone } from "../ui/layout";
+import { Age, Badge, Card, Facts, Name, Page, Stat } from "../ui/layout";
 import { Listing, REFRESH_MS, useListPage } from "../ui/listing";
-import type { Column } from "../ui/table";
+import { LongTable, type Column } from "../ui/table";
 import { useCanFollow, useFollowablePrefix } from "./live";
 
 interface Consumer {
@@ -23,28 +24,71 @@ interface Consumer {
   start: keyof typeof STARTS;
   created_at: string;
   lag?: Lag;
+  /** A listing omits them. */
+  members?: Member[];
 }
 
 interface Lag {
   streams_behind: U64;
   records_behind: U64;
-  groups: number;
-  unattached_groups: number;
-  /** The other numbers do not include these groups. */
-  unavailable_groups: number;
+  oldest_age_secs: number;
+  deleted_records: U64;
+  member_count: number;
+  /** True if the other numbers omit streams that are unavailable. */
+  partial: boolean;
 }
 
+interface Member {
+  id: string;
+  name: string;
+  uncommitted_streams: U64;
+  stalled: boolean;
+}
+
+interface StreamLag {
+  name: string;
+  position: U64;
+  records_behind: U64;
+  age_secs: number;
+  member: string | null;
+}
+
+const SHOWN_ROWS = 10;
+
 const STARTS = { now: "At the tail of existing streams", earliest: "At the oldest record of existing streams" };
+
+/** The page of the sidebar's entry. Consumers belong to a basin, so it lists the basins. */
+export function ConsumersPage() {
+  const canList = usePermissions()("list-basins");
+  const page = useListPage<{ name: string }>(canList && { path: ["basins"] }, "basins");
+  const columns: Column<{ name: string }>[] = [
+    { title: "Basin", cell: ({ name }) => <Name name={name} href={consumersLink(name)} /> },
+  ];
+  const empty = (
+    <Empty icon={ListChecks} title="No basins yet" command={millrace("basin", "create", "my-first-basin")}>
+      A consumer follows the streams of a basin.
+    </Empty>
+  );
+  return (
+    <Page title="Consumers" description="A consumer follows the streams under a prefix. Choose a basin.">
+      {canList ? (
+        <Listing noun="basins" nameOf={({ name }) => name} {...{ page, columns, empty }} />
+      ) : (
+        <OpenByName noun="basin" operation="list-basins" linkTo={consumersLink} />
+      )}
+    </Page>
+  );
+}
 
 export function Consumers({ basin }: { basin: string }) {
   const page = useListPage<Consumer>({ path: ["consumers"], basin }, "consumers");
   const columns: Column<Consumer>[] = [
     { title: "Consumer", cell: ({ name }) => <Name name={name} href={consumerLink(basin, name)} /> },
     { title: "Streams", cell: ({ prefix }) => <Names set={{ prefix }} /> },
-    { title: "State", cell: ({ lag }) => <Badge tone={stateOf(lag).tone}>{stateOf(lag).label}</Badge> },
+    { title: "Members", kind: "number", cell: ({ lag }) => formatNumber(lag?.member_count) },
     { title: "Streams behind", kind: "number", cell: ({ lag }) => behind(lag, "streams_behind") },
     { title: "Records behind", kind: "number", cell: ({ lag }) => behind(lag, "records_behind") },
-    { title: "Created", cell: (consumer) => <Age at={consumer.created_at} /> },
+    { title: "Oldest record", kind: "number", cell: ({ lag }) => oldestAge(lag) },
   ];
   const empty = (
     <Empty icon={ListChecks} title="No consumers yet" command={millrace("consumer", "create", `${basin}/indexer`)}>
@@ -61,7 +105,7 @@ export function CreateConsumer({ basin }: { basin: string }) {
     method: "POST",
     path: ["consumers"],
     basin,
-    body: { consumer: values("name"), prefix: values("prefix"), start: values("start") },
+    body: { consumer: values("name"), prefix: values("prefix").replace(/\*$/, ""), start: values("start") },
   });
   const onDone = ({ name }: Consumer) => navigate(consumerLink(basin, name));
   const dialog = (close: () => void) => (
@@ -94,7 +138,7 @@ export function ConsumerPage({ basin, name }: { basin: string; name: string }) {
   const canView = can("consume", target) || can("manage-consumers", target);
   const request = { path: ["consumers", name], basin };
   const loaded = useLoad(canView && ((signal) => send<Consumer>(request, signal)), [request], REFRESH_MS);
-  const parent = link(["basins", basin], { tab: "consumers" });
+  const parent = consumersLink(basin);
   const remove = (close: () => void) => (
     <DeleteDialog noun="consumer" {...{ name, request, close }} onDone={() => navigate(parent)}>
       Deletes the consumer’s positions, and ends its sessions. The streams keep their records.
@@ -106,9 +150,8 @@ export function ConsumerPage({ basin, name }: { basin: string; name: string }) {
     </Action>
   );
   const trail: [string, string][] = [
-    ["Streams", link(["basins"])],
-    [basin, link(["basins", basin])],
-    ["Consumers", parent],
+    ["Consumers", link(["consumers"])],
+    [basin, parent],
   ];
   return (
     <Page title={name} trail={trail} actions={loaded.data && actions}>
@@ -121,15 +164,16 @@ export function ConsumerPage({ basin, name }: { basin: string; name: string }) {
   );
 }
 
-function Details({ basin, name, prefix, start, created_at, lag }: Consumer & { basin: string }) {
+function Details({ basin, name, prefix, start, created_at, lag, members = [] }: Consumer & { basin: string }) {
   const liveView = useCanFollow(basin)(prefix) && (
     <a href={link(["basins", basin], { tab: "live-view", prefix })}>Open the live view</a>
   );
-  // The name is joined to its flag, because it may start with a hyphen.
-  const consumer = name.startsWith("-") ? [`--consumer=${name}`] : ["--consumer", name];
+  const canListStreams = usePermissions()("list-streams", { basin, prefix });
   return (
     <>
       <LagSummary lag={lag} />
+      {canListStreams && <Backlog {...{ basin, name, members }} />}
+      <Members members={members} />
       <Card title="Definition" note={liveView}>
         <Facts
           facts={[
@@ -139,13 +183,12 @@ function Details({ basin, name, prefix, start, created_at, lag }: Consumer & { b
           ]}
         />
       </Card>
-      <Card title="Consume from a terminal">
+      <Card title="From a terminal">
         <div class="stack padded">
-          <Snippet text={millrace("subscribe", basin, ...consumer)} />
-          <p class="muted">
-            The command commits the records that it prints, and replaces the consumer’s running sessions. To divide the
-            streams among processes, add <code class="nowrap">--part</code> and <code class="nowrap">--parts</code>.
-          </p>
+          <p class="muted">Print the next uncommitted records. This does not disturb the consumer.</p>
+          <Snippet text={millrace("consumer", "peek", `${basin}/${name}`)} />
+          <p class="muted">Deliver the records of the last day again, also while members run.</p>
+          <Snippet text={millrace("consumer", "seek", `${basin}/${name}`, "--to", "24h")} />
         </div>
       </Card>
     </>
@@ -153,17 +196,19 @@ function Details({ basin, name, prefix, start, created_at, lag }: Consumer & { b
 }
 
 function LagSummary({ lag }: { lag?: Lag }) {
-  const state = stateOf(lag);
   return (
     <>
-      {lag && lag.unavailable_groups > 0 && (
+      {lag?.partial && (
+        <Notice tone="warning">Some streams are unavailable, so the lag may be higher than shown.</Notice>
+      )}
+      {lag && lag.deleted_records !== 0 && (
         <Notice tone="warning">
-          {formatCount(lag.unavailable_groups, "Raft group")} did not respond, so the lag may be higher than shown.
+          Streams were deleted with {formatCount(lag.deleted_records, "record")} that this consumer had not committed.
         </Notice>
       )}
       <div class="stats">
-        <Stat label="State" note={state.note}>
-          {state.label}
+        <Stat label="Members" note="Sessions that share the streams">
+          {formatNumber(lag?.member_count)}
         </Stat>
         <Stat label="Streams behind" note="With uncommitted records">
           {behind(lag, "streams_behind")}
@@ -171,25 +216,74 @@ function LagSummary({ lag }: { lag?: Lag }) {
         <Stat label="Records behind" note="After the committed positions">
           {behind(lag, "records_behind")}
         </Stat>
+        <Stat label="Oldest record" note="The age of the oldest uncommitted one">
+          {oldestAge(lag)}
+        </Stat>
       </div>
     </>
   );
 }
 
-/** Describes whether sessions receive the records of all groups. */
-function stateOf(lag?: Lag): { label: string; tone?: Tone; note?: string } {
-  const responding = lag ? lag.groups - lag.unavailable_groups : 0;
-  if (!lag || responding === 0) return { label: "Unknown", tone: "bad" };
-  const attached = responding - lag.unattached_groups;
-  const note = `Sessions read ${formatNumber(attached)} of ${formatCount(lag.groups, "Raft group")}`;
-  if (attached === 0) return { label: "Not attached", note };
-  return attached === lag.groups
-    ? { label: "Attached", tone: "good", note }
-    : { label: "Partly attached", tone: "warning", note };
+function Backlog({ basin, name, members }: { basin: string; name: string; members: Member[] }) {
+  const request = { path: ["consumers", name, "streams"], basin };
+  const loaded = useLoad((signal) => send<{ streams: StreamLag[] }>(request, signal), [request], REFRESH_MS);
+  const memberName = (id: string | null) => members.find((member) => member.id === id)?.name || id || MISSING;
+  const columns: Column<StreamLag>[] = [
+    {
+      title: "Stream",
+      cell: (row) => <Name name={row.name} href={streamLink(basin, row.name, { seq_num: row.position })} />,
+    },
+    { title: "Member", cell: (row) => <span class="wrap">{printable(memberName(row.member))}</span> },
+    { title: "Position", kind: "number", cell: (row) => formatNumber(row.position) },
+    { title: "Records behind", kind: "number", cell: (row) => formatNumber(row.records_behind) },
+    { title: "Oldest record", kind: "number", cell: (row) => formatDuration(row.age_secs) },
+  ];
+  return (
+    <Card title="Streams furthest behind" note="Open a stream to see its uncommitted records">
+      <Await loaded={loaded}>
+        {({ streams }) =>
+          streams.length === 0 ? (
+            <p class="muted padded">The consumer has committed all records.</p>
+          ) : (
+            <LongTable limit={SHOWN_ROWS} columns={columns} rows={streams} rowKey={(row) => row.name} />
+          )
+        }
+      </Await>
+    </Card>
+  );
+}
+
+function Members({ members }: { members: Member[] }) {
+  const columns: Column<Member>[] = [
+    { title: "Name", cell: ({ name }) => <span class="wrap">{printable(name || MISSING)}</span> },
+    { title: "ID", cell: ({ id }) => <span class="mono">{id}</span> },
+    {
+      title: "State",
+      cell: ({ stalled }) => (stalled ? <Badge tone="warning">Stalled</Badge> : <Badge tone="good">Active</Badge>),
+    },
+    { title: "Uncommitted streams", kind: "number", cell: (member) => formatNumber(member.uncommitted_streams) },
+  ];
+  return (
+    <Card title="Members">
+      {members.length === 0 ? (
+        <p class="muted padded">No process is subscribed to this consumer.</p>
+      ) : (
+        <LongTable limit={SHOWN_ROWS} columns={columns} rows={members} rowKey={({ id }) => id} />
+      )}
+    </Card>
+  );
 }
 
 function behind(lag: Lag | undefined, field: "streams_behind" | "records_behind"): string {
-  return lag ? (lag.unavailable_groups > 0 ? "≥ " : "") + formatNumber(lag[field]) : MISSING;
+  return lag ? (lag.partial ? "≥ " : "") + formatNumber(lag[field]) : MISSING;
+}
+
+function oldestAge(lag?: Lag): string {
+  return lag && lag.streams_behind !== 0 ? formatDuration(lag.oldest_age_secs) : MISSING;
+}
+
+function consumersLink(basin: string): string {
+  return link(["basins", basin], { tab: "consumers" });
 }
 
 function consumerLink(basin: string, name: string): string {

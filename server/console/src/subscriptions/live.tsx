@@ -37,7 +37,7 @@ export function useFollowablePrefix(basin: string): string | undefined {
 }
 
 export function LiveView({ basin, defaultPrefix }: { basin: string; defaultPrefix: string }) {
-  const prefix = useParameter("prefix") || defaultPrefix;
+  const prefix = useParameter("prefix").replace(/\*$/, "") || defaultPrefix;
   const [encryptionKey, setKey] = useState<string>();
   const [restarts, setRestarts] = useState(0);
   const selection = { basin, prefix, encryptionKey };
