@@ -31,6 +31,7 @@ class Relay:
         self.target = f"{scheme}://127.0.0.1:{self._listener.getsockname()[1]}"
         # Connections are numbered. Those below these numbers have the fault.
         self._accepted = self._dropping_below = self._silent_below = 0
+        self._drops_next = False
 
     @property
     def connections_count(self):
@@ -40,6 +41,10 @@ class Relay:
     def drop_responses(self):
         """Closes each open connection at its next response."""
         self._dropping_below = self._accepted
+
+    def drop_next_response(self):
+        """Closes the connection of the next response, even if it is not open yet."""
+        self._drops_next = True
 
     def silence_connections(self):
         """Discards the data of each open connection without closing it, like a NAT gateway that has lost its flows."""
@@ -68,7 +73,8 @@ class Relay:
         with sender, contextlib.suppress(OSError):
             receiver.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             while data := sender.recv(8 << 10 if rate else 64 << 10):
-                if is_response and index < self._dropping_below:
+                if is_response and (self._drops_next or index < self._dropping_below):
+                    self._drops_next = False
                     break
                 if index >= self._silent_below:
                     receiver.sendall(data)

@@ -1,6 +1,9 @@
 // Tests the live view of a prefix, the pages of named consumers, and their permissions.
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
+import { readFileSync } from "node:fs";
+import { createServer } from "node:http";
 import { api, browserTest, eventually, newBasin, newStream, rootToken, signInAs, target } from "./harness.mjs";
 
 const streamsShown = (page) => page.locator("[role=option] .record-stream").allTextContents();
@@ -69,26 +72,33 @@ browserTest("a lost subscription keeps its records until it is restarted", async
   await page.sees("after the restart");
 });
 
-browserTest("a consumer is created, shows its lag and its session, and is deleted", async (page) => {
+browserTest("a consumer is created, shows its lag and its member, and is deleted", async (page) => {
   const { basin, append } = await newStream({ name: "rooms/a" });
   await append([{ body: "one" }, { body: "two" }]);
   await page.open(`/basins/${basin}?tab=consumers`);
   await page.button("Create consumer").click();
   await page.field("Name").fill("search/indexer");
-  await page.field("Stream prefix").fill("rooms/");
+  await page.field("Stream prefix").fill("rooms/*");
   await page.field("Start").selectOption("earliest");
   await page.submit();
-  await page.sees(`millrace subscribe ${basin} --consumer search/indexer`);
-  await page.getByRole("link", { name: "Consumers", exact: true }).click();
+  await page.sees(`millrace consumer peek ${basin}/search/indexer`);
+  await page.locator(".sidebar").getByRole("link", { name: "Consumers", exact: true }).click();
+  await page.getByRole("searchbox").fill(basin);
+  await page.getByRole("link", { name: basin }).click();
   const row = async () => (await page.cells())[0]?.slice(0, 5);
-  await eventually(row, ["search/indexer", "rooms/…", "Not attached", "1", "2"]);
+  await eventually(row, ["search/indexer", "rooms/…", "0", "1", "2"]);
 
   const headers = { authorization: `Bearer ${rootToken}`, "s2-basin": basin };
-  const session = await fetch(`${target}/v1/subscription?consumer=search%2Findexer`, { headers });
-  await eventually(row, ["search/indexer", "rooms/…", "Attached", "1", "2"]);
+  const session = await fetch(`${target}/v1/subscription?consumer=search%2Findexer&member_name=pod-1`, { headers });
+  await eventually(row, ["search/indexer", "rooms/…", "1", "1", "2"]);
+  await page.getByRole("link", { name: "search/indexer" }).click();
+  await eventually(async () => (await page.cells())[0]?.slice(0, 4), ["rooms/a", "pod-1", "0", "2"]);
+  await page.getByRole("row", { name: /^pod-1 .*Active/ }).waitFor();
+  await page.getByRole("link", { name: "rooms/a" }).click();
+  await page.sees("two");
+  await page.goBack();
   await session.body.cancel();
 
-  await page.getByRole("link", { name: "search/indexer" }).click();
   await page.button("Delete consumer").click();
   await page.submit();
   await page.sees("The name does not match");
@@ -136,7 +146,7 @@ browserTest(
     await page.open(`/basins/${basin}?tab=live-view`);
     await isLive(page);
     assert.equal(await page.field("Stream prefix").inputValue(), "rooms/");
-    await page.getByRole("link", { name: "Consumers", exact: true }).click();
+    await page.locator(".tabs").getByRole("link", { name: "Consumers", exact: true }).click();
     assert.ok(await page.button("Create consumer").isDisabled());
     await page.getByRole("link", { name: "rooms/indexer" }).click();
     assert.ok(await page.button("Delete consumer").isDisabled());
@@ -144,4 +154,31 @@ browserTest(
     await page.sees("You do not have permission for this view");
   },
   { token: null },
+);
+
+const example = readFileSync(new URL("../../../clients/examples/follow.html", import.meta.url));
+const site = createServer((_, response) => response.writeHead(200, { "content-type": "text/html" }).end(example));
+await once(site.listen(0, "127.0.0.1").unref(), "listening");
+const otherOrigin = `http://127.0.0.1:${site.address().port}`;
+
+browserTest(
+  "the example page follows a stream from another origin, until its token is revoked",
+  async (page) => {
+    const { basin, append } = await newStream();
+    const scope = { basins: { exact: basin }, streams: { exact: "events" }, ops: ["read"] };
+    const { access_token } = await api("POST", "/access-tokens", { id: "example-page", scope });
+    await append([{ body: "earlier" }]);
+    await page.goto(otherOrigin);
+    for (const [label, value] of Object.entries({ Endpoint: target, Basin: basin, Stream: "events" })) {
+      await page.field(label).fill(value);
+    }
+    await page.field("Token").fill(access_token);
+    await page.button("Follow").click();
+    await page.sees("earlier");
+    await append([{ body: "<b>later</b>" }]);
+    await eventually(() => page.getByRole("listitem").allTextContents(), ["earlier", "<b>later</b>"]);
+    await api("DELETE", "/access-tokens/example-page");
+    await page.sees("authn");
+  },
+  { token: null, otherOrigin },
 );
