@@ -20,7 +20,9 @@ class Subscription(raw_http.Conversation):
         headers = {"s2-basin": basin.name, **getattr(basin, "headers", {}), **(headers or {})}
         self.send_head("GET", "/v1/subscription?" + urllib.parse.urlencode(query), headers)
         if self.read_head() == 200:
-            assert self.read_event()["event"] == "ping"
+            first = self.read_event()
+            assert first["event"] == "ping"
+            self.member_id = first.get("member_id")
 
     def __enter__(self):
         assert self.status == 200, self.received_body()
@@ -76,27 +78,34 @@ def create_consumer(basin, name="c", **fields):
     assert response.status == 201, response
 
 
-def commit(basin, cursors, name="c"):
+def commit(basin, cursors, name="c", **fields):
     """Returns the response to a commit. It is repeated while a group is unavailable or stalled."""
 
     def attempt():
-        response = basin.send("POST", f"/consumers/{raw_http.segment(name)}/commit", {"cursors": cursors})
+        response = basin.send("POST", f"/consumers/{raw_http.segment(name)}/commit", {"cursors": cursors, **fields})
         return response.status != 503 and response
 
     return wait_until(attempt, "every group responds to the commit")
 
 
-def lag(basin, name="c"):
-    """Returns the lag in all groups. A response omits the groups that were stalled, so the request is then repeated."""
+def describe(basin, name):
+    """Returns a consumer. A response omits the groups that were stalled, so the request is then repeated."""
 
-    def complete_lag():
+    def complete_description():
         response = basin.send("GET", f"/consumers/{raw_http.segment(name)}")
         assert response.status == 200, response
-        found = response.json()["lag"]
-        return found["unavailable_groups"] == 0 and found
+        return not response.json()["lag"]["partial"] and response.json()
 
-    return wait_until(complete_lag, "every group reports its lag")
+    return wait_until(complete_description, "every group reports its lag")
 
 
-def wait_until_attached(basin, name="c"):
-    wait_until(lambda: lag(basin, name)["unattached_groups"] == 0, "a session in every group")
+def lag(basin, name="c"):
+    return describe(basin, name)["lag"]
+
+
+def members_of(basin, name="c"):
+    return describe(basin, name)["members"]
+
+
+def wait_for_members(basin, count, name="c"):
+    wait_until(lambda: lag(basin, name)["member_count"] == count, f"the consumer has {count} members", 60)

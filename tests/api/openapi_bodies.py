@@ -350,6 +350,8 @@ def body_cases(account):
     assert basin.send("POST", "/consumers", {"consumer": "committer", "prefix": "committed/"}).status == 201
     commits = [{"cursors": cursors} for cursors in ([], None, "", [5], [""] * 1001)]
     yield "POST", "/consumers/committer/commit", [*commits, {"cursors": [], "unknown": 1}, {}, [], None], basin_header
+    seeks = [{"to": to} for to in ("now", "earliest", "later", None)] + [{"timestamp": at} for at in (0, -1, "1")]
+    yield "POST", "/consumers/committer/seek", [*seeks, {"to": "now", "timestamp": 1}, {}, None], basin_header
     yield "POST", "/grants", list(grant_bodies()), {}
     yield "PUT", "/rate-limits?principal=" + raw_http.unique("principal"), list(rate_limit_bodies()), {}
     yield "POST", "/admin/kafka/topics", list(topic_bodies()), basin_header

@@ -9,7 +9,6 @@ import raw_http
 from millrace_cluster import Cluster
 from millrace_process import Millrace, wait_until
 from raw_http import Basin, segment
-from raw_subscription import lag
 from test_access_tokens import ROOT, TokenClient, assert_error, new_client
 from test_grants import grant, new_root, remove, user
 
@@ -47,9 +46,9 @@ def names(client, query=""):
 def await_lag(client, name, streams, records):
     def has_lag():
         found = get(client, name).json().get("lag", {})
-        return [found.get(key) for key in ("streams_behind", "records_behind", "unavailable_groups")] == expected
+        return [found.get(key) for key in ("streams_behind", "records_behind", "partial")] == expected
 
-    expected = [streams, records, 0]
+    expected = [streams, records, False]
     wait_until(has_lag, f"consumer {name} has the lag {expected}")
 
 
@@ -64,13 +63,12 @@ def test_a_consumer_is_behind_on_the_records_under_its_prefix_since_its_start(ro
     await_lag(root, "earliest", 2, 3)
 
     def listing_agrees():
+        described = [get(root, name).json() for name in ("earliest", "now")]
         return root.send("GET", "/consumers").json()["consumers"] == [
-            get(root, it).json() for it in ("earliest", "now")
+            {key: value for key, value in consumer.items() if key != "members"} for consumer in described
         ]
 
     wait_until(listing_agrees, "the listing has the same lags")
-    found = lag(root, "earliest")
-    assert found["unattached_groups"] == found["groups"] > 0
 
 
 def test_a_repeated_creation_keeps_the_positions_and_a_deletion_drops_them(root):
@@ -96,13 +94,13 @@ def test_consumers_are_listed_in_pages(root):
     assert names(root, "prefix=b/") == (["b/1", "b/2"], False)
 
 
-def test_a_ninth_consumer_of_a_stream_name_needs_a_deletion_first(server, root):
-    for number in range(8):
+def test_a_65th_consumer_of_a_stream_name_needs_a_deletion_first(server, root):
+    for number in range(64):
         assert create(root, f"c{number}", prefix="rooms/").status == 201
-    assert_error(create(root, "ninth"), 403, "quota_exhausted", "8 consumers")
-    assert create(root, "elsewhere", prefix="users/").status == create(new_root(server), "ninth").status == 201
+    assert_error(create(root, "another"), 403, "quota_exhausted", "64 consumers")
+    assert create(root, "elsewhere", prefix="users/").status == create(new_root(server), "another").status == 201
     assert delete(root, "c0").status == 204
-    wait_until(lambda: create(root, "ninth").status == 201, "the deleted consumer no longer counts")
+    wait_until(lambda: create(root, "another").status == 201, "the deleted consumer no longer counts")
 
 
 def test_a_deleted_basin_has_no_consumers(root):
@@ -120,6 +118,34 @@ def test_a_creation_needs_the_whole_prefix_and_a_listing_shows_only_permitted_na
     assert create(client, "mine-1", prefix="rooms/a").status == create(root, "theirs").status == 201
     assert names(client) == (["mine-1"], False)
     assert_error(get(client, "theirs"), 403, "permission_denied")
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body", "on_streams"),
+    [("POST", "/seek", {"to": "earliest"}, "read"), ("GET", "/streams", None, "list-streams")],
+)
+def test_a_seek_and_a_listing_of_streams_need_the_whole_prefix(root, method, path, body, on_streams):
+    assert create(root, "c", prefix="rooms/").status == 201
+    client = user(root)
+    grant(root, client.principal, "manage-consumers", consumers="")
+    grant(root, client.principal, on_streams, streams="rooms/a")
+    assert_error(client.send(method, "/consumers/c" + path, body), 403, "permission_denied", "every stream `rooms/*`")
+    grant(root, client.principal, on_streams, streams="rooms/")
+    assert client.send(method, "/consumers/c" + path, body).status == 200
+
+
+def test_reserved_positions_limit_new_consumers_and_streams_but_never_appends(tmp_path, driver):
+    with Millrace(tmp_path / "data", driver, ["--streams-max", "200", "--shards", "1"]) as server:
+        basin = raw_http.Account(server.target).create_basin()
+        streams = [basin.create_stream(name=f"rooms/{number}") for number in range(60)]
+        created_count = 0
+        while (response := create(basin, f"c{created_count}", prefix="rooms/")).status == 201:
+            created_count += 1
+        assert response.code == "quota_exhausted" and 2 <= created_count < 10, (created_count, response)
+        assert all(stream.append("x").status == 200 for stream in streams)
+        await_lag(basin, "c0", len(streams), len(streams))
+        assert delete(basin, "c0").status == 204
+        wait_until(lambda: create(basin, "another", prefix="rooms/").status == 201, "the deletion has made room")
 
 
 @pytest.mark.parametrize("removed", ["read", "list-streams", "consume"])
@@ -183,7 +209,7 @@ def test_the_metrics_page_names_only_the_basins_of_the_token(server, root):
         assert "millrace_ready 1" in foreign and root.name not in foreign and "secret-project" not in foreign
 
 
-def test_the_audit_log_has_each_creation_and_deletion_once(server, root):
+def test_the_audit_log_has_each_creation_seek_and_deletion_once(server, root):
     def changes():
         stream, events = TokenClient(server.target, "millrace-audit", ROOT).stream("changes"), []
         while (response := stream.read(seq_num=len(events))).status == 200 and response.json()["records"]:
@@ -193,9 +219,11 @@ def test_the_audit_log_has_each_creation_and_deletion_once(server, root):
 
     for prefix in ("a/", "a/", "b/"):
         create(root, "c", prefix=prefix)
+    root.send("POST", "/consumers/c/seek", {"timestamp": 7})
     delete(root, "c")
-    created, deleted = wait_until(changes, "the deletion is recorded")
+    created, moved, deleted = wait_until(changes, "the deletion is recorded")
     assert (created["operation"], created["details"]) == ("create-consumer", {"prefix": "a/", "start": "now"})
+    assert (moved["operation"], moved["details"]["timestamp"]) == ("seek-consumer", 7)
     assert (deleted["consumer"], deleted["principal"]) == ("c", "root")
 
 

@@ -18,6 +18,7 @@ import pytest
 import millrace_process
 import raw_http
 from raw_http import Session
+from raw_subscription import Subscription, create_consumer
 
 pytestmark = pytest.mark.millrace_only
 
@@ -40,6 +41,7 @@ STATUSES = {
     "grant_not_found": 404,
     "hot_server": 502,
     "invalid": 422,
+    "member_not_found": 404,
     "network_policy_denied": 403,
     "network_policy_in_use": 409,
     "network_policy_not_found": 404,
@@ -53,11 +55,11 @@ STATUSES = {
     "resource_already_exists": 409,
     "schema_not_found": 404,
     "server_draining": 503,
+    "session_expired": 409,
     "storage": 500,
     "stream_deletion_pending": 409,
     "stream_not_found": 404,
     "subscription_lost": 410,
-    "superseded": 409,
     "topic_not_found": 404,
     "transaction_conflict": 409,
     "unavailable": 503,
@@ -219,15 +221,24 @@ def terminal_response(session):
     return raw_http.Response(status, JSON, json.dumps(body).encode())
 
 
-def superseded(account):
+def session_expired(account):
     basin = account.create_basin()
-    assert basin.send("POST", "/consumers", {"consumer": "c"}).status == 201
-    with open_subscription(basin, "consumer=c") as older, open_subscription(basin, "consumer=c"):
+    create_consumer(basin)
+    with Subscription(basin, consumer="c") as first:
+        query = f"consumer=c&member_id={first.member_id}"
+    with open_subscription(basin, query) as older, open_subscription(basin, query):
         return terminal_response(older)
 
 
+def member_not_found(account):
+    basin = account.create_basin()
+    create_consumer(basin)
+    return basin.send("POST", "/consumers/c/commit", {"cursors": [], "member_id": "0" * 32})
+
+
 TRIGGERS = [
-    superseded,
+    session_expired,
+    member_not_found,
     access_token_not_found,
     bad_header,
     bad_json,

@@ -260,7 +260,7 @@ def test_streams(api, get, refusal):
     assert refusal(Code.NOT_FOUND, api.GetStream, stream="absent")[0] == "stream_not_found"
 
 
-def test_consumers(api, get, refusal):
+def test_consumers(server, api, get, refusal):
     name = unique("consumer/")
     created = api.CreateConsumer(consumer=name, prefix="rooms/", start="CONSUMER_START_EARLIEST").consumer
     assert from_message(created) == {
@@ -271,6 +271,13 @@ def test_consumers(api, get, refusal):
     }
     eventually_same(lambda: api.GetConsumer(consumer=name).consumer, lambda: get(f"/consumers/{segment(name)}"))
     eventually_same(lambda: api.ListConsumers(prefix=name), lambda: get(f"/consumers?prefix={segment(name)}"))
+    room = unique("rooms/")
+    api.CreateStream(stream=room)
+    assert TokenClient(server.target, BASIN, ROOT).stream(room).append("a", "b").status == 200
+    assert api.SeekConsumer(consumer=name, stream=room, to="CONSUMER_START_NOW").stream_count == 1
+    assert api.SeekConsumer(consumer=name, stream=room, timestamp=0).stream_count == 1
+    behind = {stream.name: stream.records_behind for stream in api.ListConsumerStreams(consumer=name).streams}
+    assert behind[room] == 2
     api.DeleteConsumer(consumer=name)
     assert refusal(Code.NOT_FOUND, api.GetConsumer, consumer=name)[0] == "consumer_not_found"
 

@@ -129,6 +129,7 @@ def call_records(account):
     stream.send("POST", "/records", None, proto, append_input([b"c"]))
     stream.send("POST", "/records", None, {"content-type": "s2s/proto"}, frame(append_input([b"d"])))
     stream.send("GET", "/records/tail")
+    stream.send("POST", "/locate")
     stream.send("GET", "/description")
     path = f"/{stream.basin.name}/{raw_http.segment(stream.name)}"
     account.send("POST", path, {"records": [{"body": "aGk="}]})
@@ -165,6 +166,9 @@ def call_consumers(account):
     basin.send("POST", "/consumers", {"consumer": "c", "prefix": "a/", "start": "earliest"})
     assert basin.send("GET", "/consumers").json()["consumers"]
     basin.send("GET", "/consumers/c")
+    basin.create_stream(name="a/1").append("x")
+    basin.send("GET", "/consumers/c/streams")
+    basin.send("POST", "/consumers/c/seek", {"to": "now"})
     basin.send("DELETE", "/consumers/c")
 
 
@@ -175,10 +179,10 @@ def call_subscriptions(account):
         raw_subscription.commit(basin, [], name)
         with concurrent.futures.ThreadPoolExecutor(1) as pool:
             response = pool.submit(basin.send, "GET", f"/subscription?consumer={name}", None, headers)
-            raw_subscription.wait_until_attached(basin, name)
-            # The response is complete once its session has been superseded.
-            with raw_subscription.Subscription(basin, consumer=name):
-                assert response.result().status == 200
+            raw_subscription.wait_for_members(basin, 1, name)
+            # The response is complete once its consumer has been deleted.
+            basin.send("DELETE", f"/consumers/{name}")
+            assert response.result().status == 200
 
 
 def call_grants(account):
@@ -410,8 +414,10 @@ PARAMETERS = {
     "basin": NAMES,
     "topic": NAMES,
     "consumer": NAMES,
-    "part": NUMBERS,
-    "parts": NUMBERS,
+    "member_id": ["", "x", "0" * 32],
+    "member_name": ["", "a", "a" * 128, "a" * 129],
+    "commit_timeout_secs": NUMBERS,
+    "include_commands": ["true", "false", "yes", "", "1"],
     "token_id": NAMES,
     "principal": [*NAMES, "a" * 256, "a" * 257],
     "partitions": [*NUMBERS, "0,1", "0,", "0, 1"],
@@ -495,8 +501,9 @@ def test_server_accepts_every_parameter_that_the_document_permits(account, docum
                     and name not in ("seq_num", "timestamp", "tail_offset")
                     else COMPANIONS.get(name, "")
                 )
-                # A session would not end, so the request names a part that does not exist.
-                query = "?part=1" if template == "/v1/subscription" and name not in ("part", "parts") else query
+                if template == "/v1/subscription" and name != "consumer":
+                    # A session would not end, so the request must fail for another reason.
+                    query = "?member_name=only-for-members" if name == "prefix" else "?consumer=none"
                 if location == "header":
                     headers[name] = text
                 else:

@@ -12,7 +12,7 @@ import backups
 import grpc_client
 import raw_http
 from millrace_process import Millrace, wait_until
-from raw_subscription import Subscription, commit, create_consumer, lag, wait_until_attached
+from raw_subscription import Subscription, commit, create_consumer, lag
 from test_access_tokens import ROOT, new_client
 from test_grants import new_root
 
@@ -98,7 +98,7 @@ def test_a_consumer_resumes_at_its_committed_positions(basin):
         append(basin, "a", "1")
         append(basin, "b", "0")
         first.take(2)
-    assert commit(basin, early).json() == {"deleted": []}
+    assert commit(basin, early).json() == {"deleted": [], "stale": []}
     with Subscription(basin, consumer="c") as second:
         assert second.take(2) == {"a": ["1"], "b": ["0"]}
     assert commit(basin, second.cursors()).status == 200
@@ -137,9 +137,9 @@ def test_a_recreated_stream_has_a_new_id_and_ignores_old_cursors(basin):
         wait_until(lambda: basin.stream("s").append("new").status == 200, "the name is free")
         new = session.next()
     assert new["stream_id"] != old["stream_id"] and new["records"][0]["seq_num"] == 0
-    assert commit(basin, [old["cursor"]]).json() == {"deleted": [0]}
-    assert lag(basin)["records_behind"] == 1
-    assert commit(basin, [new["cursor"], old["cursor"]]).json() == {"deleted": [1]}
+    assert commit(basin, [old["cursor"]]).json()["deleted"] == [0]
+    assert (lag(basin)["records_behind"], lag(basin)["deleted_records"]) == (1, 1)
+    assert commit(basin, [new["cursor"], old["cursor"]]).json()["deleted"] == [1]
     assert lag(basin)["records_behind"] == 0
 
 
@@ -165,30 +165,21 @@ def test_a_forged_or_foreign_cursor_commits_nothing(basin):
     assert commit(basin, [cursor]).code == "invalid", "the new consumer of that name has another key"
 
 
-def test_each_stream_is_in_exactly_one_part(basin):
+def test_commands_are_left_out_unless_they_are_requested_and_cause_no_lag(basin):
     create_consumer(basin)
-    for number in range(20):
-        append(basin, f"s{number}", "x")
-    seen = []
-    with Subscription(basin, consumer="c", parts=2) as even, Subscription(basin, consumer="c", part=1, parts=2) as odd:
-
-        def drain_both():
-            for session in (even, odd):
-                while (event := session.read_event())["event"] != "ping":
-                    seen.append(event["stream"])
-            return len(seen) >= 20
-
-        wait_until(drain_both, "all streams")
-    assert sorted(seen) == sorted(f"s{number}" for number in range(20))
+    with Subscription(basin, consumer="c") as plain, Subscription(basin, prefix="", include_commands="true") as full:
+        assert basin.stream("s").fence("owner").status == 200
+        event = plain.next()
+        assert (event["records"], event["omitted_commands"], event["end_seq_num"]) == ([], 1, 1)
+        assert full.next()["records"][0]["headers"] == [["", "fence"]]
+    assert commit(basin, plain.cursors()).status == 200
+    assert lag(basin)["records_behind"] == 0
 
 
-def test_a_newer_session_supersedes_only_the_same_part(basin):
-    create_consumer(basin)
-    with Subscription(basin, consumer="c", parts=2) as even, Subscription(basin, consumer="c", part=1, parts=2) as odd:
-        wait_until_attached(basin)
-        with Subscription(basin, consumer="c", part=1, parts=2):
-            assert odd.end() == "superseded"
-            assert even.read_event()["event"] == "ping"
+def test_a_prefix_that_looks_like_a_pattern_is_refused_with_a_hint(basin):
+    response = basin.send("POST", "/consumers", {"consumer": "c", "prefix": "rooms/*"})
+    assert response.code == "invalid" and "`rooms/`" in response.json()["message"]
+    assert Subscription(basin, prefix="rooms/*").refusal() == (422, "invalid")
 
 
 def test_a_session_ends_with_its_consumer_or_basin(account, basin):
@@ -201,9 +192,9 @@ def test_a_session_ends_with_its_consumer_or_basin(account, basin):
 
 
 def test_an_invalid_request_is_refused_before_the_session_starts(basin):
-    for query in ({}, {"prefix": "", "consumer": "c"}, {"prefix": "", "part": 1}, {"prefix": "x" * 513}):
+    for query in ({}, {"prefix": "", "consumer": "c"}, {"prefix": "", "member_name": "m"}, {"prefix": "x" * 513}):
         assert Subscription(basin, **query).refusal() == (422, "invalid"), query
-    assert Subscription(basin, prefix="", parts="x").refusal() == (400, "bad_query")
+    assert Subscription(basin, consumer="c", commit_timeout_secs="x").refusal() == (400, "bad_query")
     assert Subscription(basin, consumer="absent").refusal() == (404, "consumer_not_found")
 
 
@@ -234,11 +225,11 @@ def test_s2s_frames_carry_the_messages_of_grpc(api, basin):
     assert (response.stream, response.batch.records[0].body, response.batch.tail.seq_num) == ("s", b"x" * 10_000, 1)
 
 
-def test_grpc_delivers_commits_and_reports_supersession(api, basin):
+def test_grpc_delivers_commits_and_reports_a_replaced_session(api, basin):
     create_consumer(basin)
     caller = api.in_basin(basin.name)
     session = caller.Subscribe(consumer="c")
-    assert next(session).WhichOneof("event") == "heartbeat"
+    member_id = next(session).heartbeat.member_id
     append(basin, "s", "a", "b")
     response = next(it for it in session if it.stream)
     assert [record.body for record in response.batch.records] == [b"a", b"b"]
@@ -246,12 +237,12 @@ def test_grpc_delivers_commits_and_reports_supersession(api, basin):
     with pytest.raises(grpc.RpcError) as forged:
         caller.Commit(consumer="c", cursors=[response.cursor[::-1]])
     assert grpc_client.detail(forged.value, api).code == "invalid"
-    assert not caller.Commit(consumer="c", cursors=[response.cursor]).deleted
+    assert not caller.Commit(consumer="c", cursors=[response.cursor], member_id=member_id).deleted
     assert lag(basin)["records_behind"] == 0
-    with Subscription(basin, consumer="c"), pytest.raises(grpc.RpcError) as ended:
+    with Subscription(basin, consumer="c", member_id=member_id), pytest.raises(grpc.RpcError) as ended:
         list(session)
     detail = grpc_client.detail(ended.value, api)
-    assert (detail.code, detail.retryable) == ("superseded", False)
+    assert (detail.code, detail.retryable) == ("session_expired", True)
 
 
 # ---------------------------------------------------------------- dedicated servers
@@ -271,7 +262,7 @@ def test_a_token_follows_only_its_whole_prefix_and_only_until_it_is_revoked(tmp_
             assert session.end() == "authn"
 
 
-def test_a_flood_of_named_sessions_is_rate_limited_and_supersedes_nobody(tmp_path, driver):
+def test_a_flood_of_named_sessions_is_rate_limited_and_ends_no_other(tmp_path, driver):
     with Millrace(tmp_path / "data", driver, ["--basin-limits", "appends-per-second=1, burst-ms=1"]) as server:
         basin = raw_http.Account(server.target).create_basin()
         create_consumer(basin)
@@ -359,5 +350,5 @@ def test_one_session_follows_every_storage_class(tmp_path, driver):
                 for name in classes:
                     assert basin.stream(name).append("again").status == 200
                 assert named.take(3) == unnamed.take(3) == later.take(3) == {name: ["again"] for name in classes}
-        assert commit(basin, named.cursors()).json() == {"deleted": []}
+        assert commit(basin, named.cursors()).json() == {"deleted": [], "stale": []}
         assert lag(basin)["streams_behind"] == 0

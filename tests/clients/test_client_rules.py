@@ -19,7 +19,7 @@ from identity_provider import Provider
 from millrace_process import ROOT, Millrace, free_port, wait_until
 from official_clients import LARGE_BODY, Scenario
 from raw_http import proto_bytes_field
-from raw_subscription import create_consumer
+from raw_subscription import create_consumer, members_of
 
 # In a cluster, the clients would bypass the proxies and connect to the leader.
 pytestmark = [pytest.mark.millrace_only, pytest.mark.standalone, pytest.mark.xdist_group("client_faults")]
@@ -175,13 +175,28 @@ def test_reader_resumes_if_its_session_ends_without_an_error(start, scripted, st
     assert [line[3] for line in reader.lines] == ["first", "second"]
 
 
-@pytest.mark.rule("Superseded consumers")
-@pytest.mark.parametrize("lost_count", [0, 1, 4])
-def test_each_lost_subscribe_permits_one_retry_up_to_three(start, scripted, basin, stream, lost_count):
+@pytest.mark.rule("Members")
+def test_member_sends_heartbeats_and_keeps_its_id_when_its_session_expires(start, scripted, basin, stream):
     create_consumer(basin, stream.name, prefix=stream.name)
-    proxy = scripted(Subscribe=[lost_response] * lost_count + [after_first_response(refusal("superseded"))] * 9)
-    assert start("subscribe", proxy.target, "--consumer", stream.name).error() == ("no_effect", "superseded")
-    assert len(proxy.calls_of("Subscribe")) == lost_count + 1 + min(lost_count, 3)
+    proxy = scripted(Subscribe=[after_first_response(refusal("session_expired", retryable=True))])
+    member = start("subscribe", proxy.target, "--consumer", stream.name)
+    [first] = wait_until(lambda: members_of(basin, stream.name), "the member has joined")
+    wait_until(lambda: len(proxy.calls_of("Commit")) >= 2, "the idle member sends heartbeats")
+    stream.append("a")
+    member.wait_for_lines(2)
+    assert len(proxy.calls_of("Subscribe")) >= 2
+    assert [each["id"] for each in members_of(basin, stream.name)] == [first["id"]]
+
+
+@pytest.mark.rule("Members")
+def test_member_reconnects_when_a_heartbeat_reports_the_end_of_its_session(start, scripted, basin, stream):
+    create_consumer(basin, stream.name, prefix=stream.name)
+    proxy = scripted(Commit=[refusal("session_expired", retryable=True)])
+    member = start("subscribe", proxy.target, "--consumer", stream.name)
+    wait_until(lambda: len(proxy.calls_of("Commit")) >= 2, "the member has handled the first heartbeat")
+    stream.append("a")
+    member.wait_for_lines(2)
+    wait_until(lambda: len(proxy.calls_of("Subscribe")) == 2, "the member has reconnected")
 
 
 @pytest.mark.rule("Unnamed subscriptions")

@@ -1,4 +1,7 @@
-"""Tests that subscriptions continue when a node of their cluster fails."""
+"""Tests that subscriptions continue when a node of their cluster fails, joins or leaves."""
+
+import concurrent.futures
+import itertools
 
 import pytest
 
@@ -42,11 +45,7 @@ def test_sessions_survive_the_death_of_a_leader_and_a_consumer_moves_to_another_
         basin = RetryingBasin.create(mine.target, config={"create_stream_on_append": True})
         create_consumer(basin)
         named_at, unnamed_at = dict.fromkeys(STREAMS, 0), dict.fromkeys(STREAMS, 0)
-        # An unnamed subscription depends on the leader of a group whose local replica lags while it starts.
-        victim.terminate()
         with Subscription(basin, consumer="c") as named, Subscription(basin, prefix="") as unnamed:
-            victim.spawn()
-            cluster.wait()
             append_to_all(basin, 0)
             follow(named, named_at, 1)
             cluster.move_leader(f"{basin.name}/s0", victim)
@@ -56,13 +55,36 @@ def test_sessions_survive_the_death_of_a_leader_and_a_consumer_moves_to_another_
             assert follow(unnamed, unnamed_at, 2) == 0
             elsewhere = RetryingBasin(other.target, basin.name)
             commit_all(elsewhere, named)
-            with Subscription(elsewhere, consumer="c") as successor:
-                assert named.end() == "superseded"
+            with Subscription(elsewhere, consumer="c", member_id=named.member_id) as successor:
+                assert named.end() == "session_expired"
                 append_to_all(basin, 2)
                 follow(successor, named_at, 3)
         assert {record["seq_num"] for event in successor.events for record in event["records"]} == {2}
         commit_all(basin, successor)
         assert lag(basin)["records_behind"] == 0
+
+
+@pytest.mark.full
+def test_an_unnamed_subscription_has_each_record_once_while_the_other_nodes_are_exchanged(tmp_path, driver):
+    with Cluster(tmp_path, driver) as cluster:
+        mine, *others = cluster.nodes
+        basin = RetryingBasin.create(mine.target, config={"create_stream_on_append": True})
+        next_seq_nums = dict.fromkeys(STREAMS, 0)
+
+        def exchange_nodes():
+            cluster.grow(len(others))
+            cluster.remove(*others)
+            cluster.wait_until_settled()
+
+        with Subscription(basin, prefix="") as session, concurrent.futures.ThreadPoolExecutor(1) as pool:
+            exchange = pool.submit(exchange_nodes)
+            for seq_num in itertools.count():
+                is_last = exchange.done()
+                append_to_all(basin, seq_num)
+                assert follow(session, next_seq_nums, seq_num + 1) == 0
+                if is_last:
+                    break
+            exchange.result()
 
 
 @pytest.mark.full
