@@ -2,7 +2,7 @@
 //!
 //! | The member | Its streams go to the others |
 //! |---|---|
-//! | closes its session, or its process dies | after [`CLOSED_US_MAX`], unless it reconnects |
+//! | closes its session, or its process dies | at once if it holds none, and otherwise after [`CLOSED_US_MAX`] |
 //! | has a session on a node that fails | after [`TurnPoll::IDLE_US_MAX`], unless it reconnects |
 //! | sends no heartbeat | once its *home* group has ended the session, after [`MEMBER_SILENCE_SECS_MAX`] |
 //! | has records but commits none | after its commit timeout. It is *stalled* until it commits again |
@@ -149,7 +149,7 @@ impl Members {
     /// Records the end of a session.
     pub(super) fn close(&mut self, now_us: u64, id: MemberId, attachment: AttachmentId, notices: &mut Notices) {
         if let Some(member) = self.by_id.get_mut(&id).filter(|it| it.attachment.id == attachment && !it.is_closed) {
-            member.close(now_us, ConsumerReply::Detached, notices);
+            member.close(now_us, ConsumerReply::Detached, &self.assignment, notices);
         }
     }
 
@@ -286,7 +286,7 @@ impl Members {
         let mut recovered = Vec::new();
         for (id, member) in &mut self.by_id {
             if has_others && member.session.home == Some(group.id) && member.is_silent(now_us) {
-                member.close(now_us, ConsumerReply::Expired(Expiry::Silent), notices);
+                member.close(now_us, ConsumerReply::Expired(Expiry::Silent), &self.assignment, notices);
             } else if member.attachment.poll.is_none() {
                 notices.check_at(member.gone_at_us);
             }
@@ -355,10 +355,11 @@ impl Member {
         notices.replies.extend(self.attachment.poll.take().map(|poll| (poll.to, reply)));
     }
 
-    fn close(&mut self, now_us: u64, reply: ConsumerReply, notices: &mut Notices) {
+    fn close(&mut self, now_us: u64, reply: ConsumerReply, assignment: &Assignment, notices: &mut Notices) {
         self.end_poll(reply, notices);
         self.is_closed = true;
-        self.gone_at_us = now_us + CLOSED_US_MAX;
+        let has_holds = self.attachment.tenure.is_some_and(|tenure| assignment.holds_count(tenure) > 0);
+        self.gone_at_us = if has_holds { now_us + CLOSED_US_MAX } else { now_us };
         notices.check_at(self.gone_at_us);
     }
 
@@ -402,7 +403,8 @@ impl Notices {
     }
 }
 
-/// The time for which a member keeps its streams after its session has ended, so that it can reconnect.
+/// The time for which a member with uncommitted records keeps its streams after its session has ended, so that it can
+/// reconnect and commit them.
 const CLOSED_US_MAX: u64 = 1_000_000;
 /// The time for which a new leader grants no turns. Sessions retry at least every 160 ms.
 const NEW_LEADER_WAIT_US: u64 = 250_000;

@@ -94,6 +94,18 @@ fn the_streams_of_a_closed_session_move_after_a_second() {
 }
 
 #[test]
+fn a_member_that_holds_nothing_is_gone_as_soon_as_it_closes_its_session() {
+    let mut rig = with_consumer();
+    rig.request(attach(JOINER));
+    rig.request(attach(1));
+    rig.request(op(ConsumerAction::Detach(session(JOINER).key, AttachmentId(JOINER))));
+    append(&mut rig, &moving_stream(), 1);
+    let waiting = Waiting::start(&mut rig, poll_of(1, 0, &[]));
+    rig.advance_time(200);
+    assert_eq!(waiting.turns(&mut rig), ["s0@0"]);
+}
+
+#[test]
 fn the_streams_of_a_session_on_a_failed_node_move_after_three_seconds() {
     let (mut rig, holder, joiner) = during_handover();
     rig.send(Op::CancelFollow(holder.token));
@@ -106,11 +118,12 @@ fn the_streams_of_a_session_on_a_failed_node_move_after_three_seconds() {
 #[test]
 fn a_member_that_commits_nothing_loses_its_streams_until_it_commits_again() {
     let (mut rig, holder, joiner) = during_handover();
-    rig.advance_time(77_000);
+    rig.advance_time(62_000);
+    assert_eq!(holder.turns(&mut rig), ["s0@2"], "the handover has timed out");
+    let _holder = Waiting::start(&mut rig, poll_of(1, 2, &[(1, 3)]));
+    rig.advance_time(15_000);
     assert_eq!(joiner.turns(&mut rig), ["s0@0"]);
-    holder.reply(&mut rig);
-    let _waiting =
-        [(1, 2), (JOINER, 1)].map(|(member, received)| Waiting::start(&mut rig, poll_of(member, received, &[])));
+    let _joiner = Waiting::start(&mut rig, poll_of(JOINER, 1, &[]));
     let stalled_count = |rig: &mut Rig| {
         let reply = consumer_reply(rig.request(op(ConsumerAction::Describe(CONSUMER))));
         let ConsumerReply::Description { members, .. } = reply else { panic!("{reply:?}") };
