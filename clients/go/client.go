@@ -112,9 +112,13 @@ func (c *Client) Close() error {
 // calls as far as that is safe, and returns their failures as [*Error].
 func (c *Client) Conn() grpc.ClientConnInterface { return c.route }
 
-// EnsureBasin creates a basin with config, which may be nil, unless the basin exists. An existing basin keeps its
-// configuration.
-func (c *Client) EnsureBasin(ctx context.Context, basin string, config *millracepb.BasinConfig) error {
+// EnsureBasin creates a basin with the default configuration, unless the basin exists.
+func (c *Client) EnsureBasin(ctx context.Context, basin string) error {
+	return c.EnsureBasinWith(ctx, basin, nil)
+}
+
+// EnsureBasinWith creates a basin with config, unless the basin exists. An existing basin keeps its configuration.
+func (c *Client) EnsureBasinWith(ctx context.Context, basin string, config *millracepb.BasinConfig) error {
 	request := &millracepb.CreateBasinRequest{Basin: basin, Config: config}
 	_, err := millracepb.NewBasinServiceClient(c.route).CreateBasin(ctx, request)
 	return ignoreAlreadyExists(err)

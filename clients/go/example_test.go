@@ -29,7 +29,7 @@ func TestMain(m *testing.M) {
 		var err error
 		client, err = millrace.New(millrace.Config{Endpoints: []string{endpoint}})
 		check(err)
-		check(client.EnsureBasin(ctx, basin, nil))
+		check(client.EnsureBasin(ctx, basin))
 	}
 	m.Run()
 }
@@ -44,9 +44,9 @@ func Example() {
 	client, err := millrace.New(millrace.Config{Endpoints: []string{os.Getenv("MILLRACE_ENDPOINT")}})
 	check(err)
 	defer client.Close()
-	check(client.EnsureBasin(ctx, "my-first-basin", nil))
+	check(client.EnsureBasin(ctx, "my-first-basin"))
 	stream := client.Stream("my-first-basin", "greetings")
-	check(stream.Ensure(ctx, nil))
+	check(stream.Ensure(ctx))
 
 	_, err = stream.Append(ctx, millrace.Record{Body: []byte("hi")}, millrace.Record{Body: []byte("bye")})
 	check(err)
@@ -62,7 +62,7 @@ func Example() {
 
 func ExampleProducer() {
 	stream := client.Stream(basin, "measurements")
-	check(stream.Ensure(ctx, nil))
+	check(stream.Ensure(ctx))
 	producer, err := stream.NewProducer(ctx, millrace.ProducerOptions{})
 	check(err)
 	for number := range 10_000 {
@@ -85,7 +85,7 @@ func ExampleProducer() {
 func ExampleClient_Consume() {
 	check(client.CreateConsumer(ctx, basin, "indexer", "rooms/", false))
 	room := client.Stream(basin, "rooms/lobby")
-	check(room.Ensure(ctx, nil))
+	check(room.Ensure(ctx))
 	_, err := room.Append(ctx, millrace.Record{Body: []byte("hello")})
 	check(err)
 
@@ -107,7 +107,7 @@ func ExampleClient_Subscribe() {
 	defer subscription.Close(ctx)
 
 	device := client.Stream(basin, "devices/17")
-	check(device.Ensure(ctx, nil))
+	check(device.Ensure(ctx))
 	unit := millrace.Header{Name: []byte("unit"), Value: []byte("kelvin")}
 	_, err = device.Append(ctx, millrace.Record{Headers: []millrace.Header{unit}, Body: []byte("293")})
 	check(err)
@@ -120,7 +120,7 @@ func ExampleClient_Subscribe() {
 
 func ExampleStream_AcquireLease() {
 	stream := client.Stream(basin, "orders")
-	check(stream.Ensure(ctx, nil))
+	check(stream.Ensure(ctx))
 	lease, err := stream.AcquireLease(ctx, millrace.LeaseOptions{Holder: "writer-1", Duration: time.Minute})
 	check(err)
 	_, err = stream.AppendIf(lease.Context(), lease.Conditions(), millrace.Record{Body: []byte("first")})
@@ -138,10 +138,24 @@ func ExampleStream_AcquireLease() {
 }
 
 func ExampleClient_Conn() {
-	check(client.Stream(basin, "jobs/1").Ensure(ctx, nil))
+	check(client.Stream(basin, "jobs/1").Ensure(ctx))
 	streams := millracepb.NewStreamServiceClient(client.Conn())
 	page, err := streams.ListStreams(ctx, &millracepb.ListStreamsRequest{Basin: basin, Prefix: "jobs/"})
 	check(err)
 	fmt.Println(page.Streams[0].Name)
 	// Output: jobs/1
+}
+
+func ExampleStream_EnsureWith() {
+	stream := client.Stream(basin, "metrics")
+	for _, bytes := range []uint64{1 << 30, 1 << 20} {
+		check(stream.EnsureWith(ctx, &millracepb.StreamConfig{RetentionBytes: &bytes}))
+	}
+
+	// The second call has changed nothing.
+	request := &millracepb.GetStreamRequest{Basin: basin, Stream: "metrics"}
+	response, err := millracepb.NewStreamServiceClient(client.Conn()).GetStream(ctx, request)
+	check(err)
+	fmt.Println(response.GetConfig().GetRetentionBytes())
+	// Output: 1073741824
 }

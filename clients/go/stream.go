@@ -62,9 +62,13 @@ func (s *Stream) WithEncryptionKey(key string) *Stream {
 	return &Stream{basin: s.basin, name: s.name, route: &route{client: s.route.client, encryptionKey: key}}
 }
 
-// Ensure creates the stream with config, unless it exists. An existing stream keeps its configuration. If config is
-// nil, the stream gets the defaults of its basin.
-func (s *Stream) Ensure(ctx context.Context, config *millracepb.StreamConfig) error {
+// Ensure creates the stream with the defaults of its basin, unless it exists.
+func (s *Stream) Ensure(ctx context.Context) error {
+	return s.EnsureWith(ctx, nil)
+}
+
+// EnsureWith creates the stream with config, unless it exists. An existing stream keeps its configuration.
+func (s *Stream) EnsureWith(ctx context.Context, config *millracepb.StreamConfig) error {
 	request := &millracepb.CreateStreamRequest{Basin: s.basin, Stream: s.name, Config: config}
 	_, err := millracepb.NewStreamServiceClient(s.route).CreateStream(ctx, request)
 	return ignoreAlreadyExists(err)

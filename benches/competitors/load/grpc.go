@@ -23,10 +23,10 @@ func openGrpc(ctx context.Context, settings options) (stream, error) {
 		return nil, err
 	}
 	opened := &grpcStream{stream: client.Stream(basin, settings.stream)}
-	if err = client.EnsureBasin(ctx, basin, nil); err != nil {
+	if err = client.EnsureBasin(ctx, basin); err != nil {
 		return nil, err
 	}
-	if err = opened.stream.Ensure(ctx, nil); err != nil {
+	if err = opened.stream.Ensure(ctx); err != nil {
 		return nil, err
 	}
 	opened.producer, err = opened.stream.NewProducer(ctx, millrace.ProducerOptions{})

@@ -25,7 +25,7 @@ const (
 
 // index adds the messages of this process's share of the rooms to the index, until the context ends.
 func index(ctx context.Context, client *millrace.Client, name string) error {
-	if err := client.EnsureBasin(ctx, basin, nil); err != nil {
+	if err := client.EnsureBasin(ctx, basin); err != nil {
 		return err
 	}
 	const fromEarliest = true

@@ -24,11 +24,11 @@ func openRoom(ctx context.Context, client *millrace.Client, room string) (*millr
 	if !validRoom.MatchString(room) {
 		return nil, errors.New("the name of a room has 1 to 64 lowercase letters, digits and hyphens")
 	}
-	if err := client.EnsureBasin(ctx, basin, nil); err != nil {
+	if err := client.EnsureBasin(ctx, basin); err != nil {
 		return nil, err
 	}
 	stream := client.Stream(basin, roomPrefix+room)
-	return stream, stream.Ensure(ctx, nil)
+	return stream, stream.Ensure(ctx)
 }
 
 // post appends each line of standard input to a room. If it succeeds, all of them are durable.
