@@ -10,8 +10,8 @@ use tokio::sync::SetOnce;
 use tonic::{Code, Status};
 
 use crate::error_code::ErrorCode;
+use crate::position::Position;
 use crate::proto::{self, error_detail};
-use crate::record::Position;
 
 /// The result of a request.
 pub type Result<T, E = Error> = std::result::Result<T, E>;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::error::{Error, Result};
+use crate::position::Position;
 use crate::proto;
 
 /// The maximum number of records in a batch.
@@ -45,21 +46,6 @@ pub struct Header {
     pub name: Bytes,
     /// The value.
     pub value: Bytes,
-}
-
-/// A position in a stream.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Position {
-    /// The sequence number. A stream's first record has the number 0.
-    pub seq_num: u64,
-    /// The timestamp in milliseconds since the Unix epoch. For an end or a tail, it is that of the preceding record.
-    pub timestamp: u64,
-}
-
-impl Position {
-    pub(crate) const fn from_proto(position: proto::Position) -> Self {
-        Self { seq_num: position.seq_num, timestamp: position.timestamp }
-    }
 }
 
 /// The conditions of an append. If one does not hold, the append fails and has no effect.

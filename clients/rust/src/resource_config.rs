@@ -139,3 +139,17 @@ impl Compaction {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_fields_that_are_set_are_sent() {
+        assert_eq!(StreamConfig::default().into_proto(), proto::StreamConfig::default());
+        let config = StreamConfig { retention: Some(Retention::Age(Duration::from_secs(90))), ..<_>::default() };
+        let basin = BasinConfig { default_stream_config: config, ..<_>::default() }.into_proto();
+        let retention_policy = Some(proto::RetentionPolicy { policy: Some(retention_policy::Policy::Age(90)) });
+        assert_eq!(basin.default_stream_config, Some(proto::StreamConfig { retention_policy, ..<_>::default() }));
+    }
+}

@@ -9,11 +9,12 @@ use crate::caller::{Caller, Idempotency};
 use crate::config::{ConfigError, EncryptionKey};
 use crate::error::{Error, Result};
 use crate::lease::{Lease, LeaseOptions};
+use crate::position::Position;
 use crate::producer::{Producer, ProducerOptions};
 use crate::proto::CheckTailRequest;
 use crate::proto::record_service_client::RecordServiceClient;
 use crate::reader::{self, ReadOptions, Reader};
-use crate::record::{AppendAck, AppendRecord, Conditions, Position, ReadBatch};
+use crate::record::{AppendAck, AppendRecord, Conditions, ReadBatch};
 use crate::target::Target;
 
 /// Appends to and reads one stream.

@@ -7,8 +7,9 @@ use std::time::Duration;
 use crate::codec::AppendMessage;
 use crate::error::{Error, ErrorDetail, Outcome, Result};
 use crate::error_code::ErrorCode;
+use crate::position::Position;
 use crate::proto::{AppendRecord, AppendRequest, AppendResponse, Writer};
-use crate::record::{AppendAck, Conditions, Position};
+use crate::record::{AppendAck, Conditions};
 use crate::runtime::random;
 
 /// The number of batches that the server remembers for each writer.

@@ -7,7 +7,6 @@ use serde::{Deserialize, Deserializer, Serialize, de};
 use serde_json::{Value, json};
 
 use crate::description::Tail;
-use crate::grpc::v1;
 use crate::schema::{self, nullable, object, with_optional};
 use crate::status::{ApiError, Code};
 
@@ -26,9 +25,9 @@ impl WriterFields {
     /// # Errors
     ///
     /// 422 `invalid` if a field of the writer is out of range.
-    pub(crate) fn new(stream_id: u64, writer: Option<v1::Writer>, batch: &Batch) -> Result<Self, ApiError> {
-        let identify = |writer: v1::Writer| {
-            let tag = WriterTag::new(writer.id, writer.batch_num, writer.unacknowledged, batch.fingerprint())?;
+    pub(crate) fn new(stream_id: u64, writer: Option<SentWriter>, batch: &Batch) -> Result<Self, ApiError> {
+        let identify = |writer: SentWriter| {
+            let tag = WriterTag::new(writer.id.0, writer.batch_num, writer.unacknowledged, batch.fingerprint())?;
             Ok::<_, ApiError>(AppendWriter { tag, known_tail: writer.known_tail })
         };
         Ok(Self { stream_id, writer: writer.map(identify).transpose()? })
@@ -61,21 +60,15 @@ impl LocateResponse {
     }
 }
 
-/// The key `writer` of a JSON append.
+/// The field `writer` of an append, before it is checked.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct WriterJson {
-    id: JsonId,
-    batch_num: u32,
+pub(crate) struct SentWriter {
+    pub(crate) id: JsonId,
+    pub(crate) batch_num: u32,
     #[serde(default)]
-    unacknowledged: u32,
-    known_tail: u64,
-}
-
-impl From<WriterJson> for v1::Writer {
-    fn from(WriterJson { id, batch_num, unacknowledged, known_tail }: WriterJson) -> Self {
-        Self { id: id.0, batch_num, unacknowledged, known_tail }
-    }
+    pub(crate) unacknowledged: u32,
+    pub(crate) known_tail: u64,
 }
 
 /// A 64-bit ID as a string of digits. JavaScript would round it if it were a number.

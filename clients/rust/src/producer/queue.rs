@@ -240,7 +240,7 @@ const STOPPED: &str = "the runtime of the producer has stopped";
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::Position;
+    use crate::position::Position;
 
     /// Returns `None` if the record has to wait for room.
     fn push(queue: &SharedQueue, body_bytes: usize) -> Option<Result<Ticket>> {

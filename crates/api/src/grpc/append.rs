@@ -13,7 +13,7 @@ use super::frame::OutgoingMessage;
 use super::strict::unknown_field;
 use super::{invalid, v1};
 use crate::status::{ApiError, Code};
-use crate::writer::WriterFields;
+use crate::writer::{JsonId, SentWriter, WriterFields};
 use crate::{AppendAck, AppendConditions, proto};
 
 /// A decoded `AppendRequest`.
@@ -76,7 +76,7 @@ pub fn append_request(message: &Bytes) -> Result<AppendInput, ApiError> {
         }
     }
     let (batch, conditions) = proto::append_input(message.clone())?;
-    let WriterFields { writer, .. } = WriterFields::new(stream_id, writer, &batch)?;
+    let WriterFields { writer, .. } = WriterFields::new(stream_id, writer.map(sent_writer), &batch)?;
     let destination = Destination { basin: text(basin)?, stream: text(stream)?, stream_id };
     Ok(AppendInput { destination, batch, conditions, writer })
 }
@@ -96,7 +96,11 @@ pub fn writer_fields(message: &[u8], batch: &Batch) -> Result<WriterFields, ApiE
             _ => {}
         }
     }
-    WriterFields::new(stream_id, writer, batch)
+    WriterFields::new(stream_id, writer.map(sent_writer), batch)
+}
+
+const fn sent_writer(v1::Writer { id, batch_num, unacknowledged, known_tail }: v1::Writer) -> SentWriter {
+    SentWriter { id: JsonId(id), batch_num, unacknowledged, known_tail }
 }
 
 /// Encodes an `AppendResponse`. `leader` is empty unless the batch was forwarded.

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use crate::json_writer::Format;
 use crate::schema::{self, fencing_token, list_of, nullable, object, text, with_optional};
 use crate::status::{ApiError, Code};
-use crate::writer::{JsonId, WriterFields, WriterJson};
+use crate::writer::{JsonId, SentWriter, WriterFields};
 use crate::{AppendConditions, proto};
 
 /// Decodes an `AppendInput`.
@@ -71,7 +71,7 @@ pub(super) fn decode_input(
     }
     let batch = builder.finish()?;
     let stream_id = sink.stream_id.flatten().map_or(0, |id| id.0);
-    let fields = WriterFields::new(stream_id, sink.writer.flatten().map(Into::into), &batch)?;
+    let fields = WriterFields::new(stream_id, sink.writer.flatten(), &batch)?;
     Ok((batch, conditions, fields))
 }
 
@@ -142,7 +142,7 @@ struct BatchSink {
     invalid: Option<&'static str>,
     /// The values of the keys with these names, if they have occurred. They may be null.
     stream_id: Option<Option<JsonId>>,
-    writer: Option<Option<WriterJson>>,
+    writer: Option<Option<SentWriter>>,
 }
 
 impl BatchSink {

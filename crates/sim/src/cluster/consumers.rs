@@ -13,6 +13,7 @@ mod reconciler;
 mod retained;
 mod sessions;
 mod sharing;
+mod stream_key;
 mod writer;
 
 use std::collections::BTreeMap;
@@ -23,11 +24,12 @@ use model::config::BasinConfig;
 use model::consumer::ConsumerKey;
 use model::{BasinId, BasinName, GroupId, Holder};
 
-use self::history::{History, StreamKey};
+use self::history::History;
 use self::named::{NamedCall, NamedConsumer};
 use self::reconciler::{ReconcilerCall, ReconcilerTask};
 pub(super) use self::retained::FollowedStream;
 use self::sessions::{Session, SessionCall};
+use self::stream_key::StreamKey;
 use self::writer::AppendCall;
 use super::worker::Destination;
 use super::{Cluster, ClusterEvent, PendingClusterRequest};

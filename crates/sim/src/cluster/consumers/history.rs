@@ -14,17 +14,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use engine::event::Appended;
 use engine::subscription::{Event, TurnRead};
+use model::GroupId;
 use model::consumer::{ConsumerStart, MemberId};
 use model::stored::StoredRecords;
-use model::{GroupId, StreamId};
 
 use super::sharing::{Receipt, Sharing};
+use super::stream_key::{StreamKey, key_of};
 use crate::cluster::Cluster;
 use crate::payload::{self, Attempt};
 use crate::violation::{ScenarioViolation, violation};
-
-/// Identifies a stream among all basins, and among the streams that have had its name.
-pub(super) type StreamKey = (GroupId, StreamId);
 
 /// A sequence number for each of some streams.
 pub(super) type SeqNums = BTreeMap<StreamKey, u64>;
@@ -346,10 +344,6 @@ impl StreamHistory {
         }
         Ok(next)
     }
-}
-
-pub(super) fn key_of(read: &TurnRead) -> StreamKey {
-    (read.target.group, read.target.stream_id.expect("a turn has the ID of its stream"))
 }
 
 pub(super) fn of_group(seq_nums: &SeqNums, group: GroupId) -> impl Iterator<Item = (StreamKey, u64)> {

@@ -10,8 +10,9 @@ use engine::subscription::SubscriptionSource;
 use model::consumer::{ConsumerId, ConsumerKey, ConsumerStart, CursorKey, MemberId};
 use model::{Failure, GroupId, Rejected};
 
-use super::history::{StreamKey, of_group, raise};
+use super::history::{of_group, raise};
 use super::sessions::{STALLING_TIMEOUT_S, SessionSpec};
+use super::stream_key::StreamKey;
 use super::{Basin, Caller, ConsumerWorkload, PREFIXES};
 use crate::cluster::Cluster;
 use crate::cluster::worker::Destination;

@@ -10,7 +10,8 @@ use engine::subscription::{
 use model::consumer::{ConsumerStart, MemberId};
 use model::{Failure, GroupId, NamePrefix};
 
-use super::history::{Delivery, key_of};
+use super::history::Delivery;
+use super::stream_key::key_of;
 use super::{Basin, Caller, ConsumerCall, ConsumerWorkload, PREFIXES};
 use crate::cluster::worker::Destination;
 use crate::cluster::{Cluster, PendingClusterRequest};

@@ -10,7 +10,7 @@ use engine::subscription::TurnRead;
 use model::GroupId;
 use model::consumer::{MemberId, StreamPosition};
 
-use super::history::{StreamKey, key_of};
+use super::stream_key::{StreamKey, key_of};
 use crate::violation::{ScenarioViolation, violation};
 
 #[derive(Default)]

@@ -1,0 +1,18 @@
+//! Positions in a stream.
+
+use crate::proto;
+
+/// A position in a stream.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Position {
+    /// The sequence number. A stream's first record has the number 0.
+    pub seq_num: u64,
+    /// The timestamp in milliseconds since the Unix epoch. For an end or a tail, it is that of the preceding record.
+    pub timestamp: u64,
+}
+
+impl Position {
+    pub(crate) const fn from_proto(position: proto::Position) -> Self {
+        Self { seq_num: position.seq_num, timestamp: position.timestamp }
+    }
+}
