@@ -256,6 +256,7 @@ impl Cursor {
 pub(crate) struct CommitRequest {
     /// Cursors from any session of the consumer. Each commits its own event and all earlier events of its stream.
     #[schemars(length(max = 1000))]
+    #[serde(default)]
     cursors: Vec<String>,
     /// The ID of the member that commits, from the first `ping` of its session. The request shows that the member is
     /// alive, also without cursors. It may be omitted if the consumer has no other member.

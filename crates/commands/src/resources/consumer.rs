@@ -170,7 +170,8 @@ async fn seek(
         }
         Target::Now => (json!({ "to": "now" }), "now".to_owned(), "skips all uncommitted records"),
         Target::UnixMs(ms) => {
-            (json!({ "timestamp": ms }), format_timestamp(ms), "skips earlier records, and delivers later ones again")
+            let position = format!("{} (or the tail, if no record is that new)", format_timestamp(ms));
+            (json!({ "timestamp": ms }), position, "skips earlier records, and delivers later ones again")
         }
     };
     let streams = stream.as_deref().map_or_else(|| "all streams".to_owned(), |name| format!("stream {}", escape(name)));
@@ -178,8 +179,10 @@ async fn seek(
     body["stream"] = stream.into();
     let request = consumer.request(Request::post, "/seek").json(&body).timeout(SEEK_TIME_MAX);
     let moved = manager.call(&format!("move consumer {consumer}"), &request).await?;
-    let count = format_count(moved["stream_count"].as_u64().unwrap_or(0), "stream");
-    manager.output.print(&moved, || format!("moved consumer {consumer} to {position} in {count}"))
+    manager.output.print(&moved, || match moved["stream_count"].as_u64().unwrap_or(0) {
+        0 => format!("consumer {consumer} is at the tail of {streams}, and stays there"),
+        count => format!("moved consumer {consumer} to {position} in {}", format_count(count, "stream")),
+    })
 }
 
 fn parse_target(text: &str) -> Result<Target, String> {

@@ -70,7 +70,8 @@ impl Caller<'_> {
         let full_name = StreamName::try_from(name).and_then(|name| self.access.add_stream_prefix(name));
         let full_name = full_name.map_err(|error| ApiError::new(Code::Invalid, error.0))?;
         if !full_name.as_str().starts_with(consumer.prefix.as_str()) {
-            return Err(ApiError::new(Code::Invalid, "the name of the stream does not have the consumer's prefix"));
+            let message = format!("the consumer does not follow stream `{name}`; give the name without its basin");
+            return Err(ApiError::new(Code::Invalid, message));
         }
         Ok(full_name)
     }
