@@ -27,7 +27,7 @@ class Program:
     """A running program. `lines` has the words of each line of its output, and `times` the time of its arrival."""
 
     def __init__(self, command, endpoints, *arguments):
-        environment = {**os.environ, "no_proxy": "*", "MILLRACE_ENDPOINTS": ",".join(endpoints)}
+        environment = {**os.environ, "no_proxy": "*", "S2_ACCOUNT_ENDPOINT": ",".join(endpoints)}
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         self.process = subprocess.Popen([*command, *arguments], env=environment, text=True, **pipes)
         self.lines = []

@@ -2,13 +2,13 @@
 //
 //     npx tsx member.mts BASIN CONSUMER
 //
-// MILLRACE_ENDPOINTS has the URLs of some nodes, separated by commas. S2_ACCESS_TOKEN has the access token.
+// S2_ACCOUNT_ENDPOINT has the URL of a node, or those of several with commas. S2_ACCESS_TOKEN has the access token.
 
 import { hostname } from "node:os";
 import { setTimeout as sleep } from "node:timers/promises";
 
 const [basin, consumer] = process.argv.slice(2);
-const endpoints = (process.env.MILLRACE_ENDPOINTS ?? "http://127.0.0.1:8080").split(",");
+const endpoints = (process.env.S2_ACCOUNT_ENDPOINT ?? "http://127.0.0.1:8080").split(",");
 const headers = {
   authorization: `Bearer ${process.env.S2_ACCESS_TOKEN ?? "any"}`,
   "content-type": "application/json",

@@ -2,7 +2,7 @@
 
     python3 member.py BASIN CONSUMER
 
-MILLRACE_ENDPOINTS has the URLs of some nodes, separated by commas. S2_ACCESS_TOKEN has the access token.
+S2_ACCOUNT_ENDPOINT has the URL of a node, or those of several with commas. S2_ACCESS_TOKEN has the access token.
 """
 
 import collections
@@ -19,7 +19,7 @@ import urllib.parse
 import urllib.request
 
 basin, consumer = sys.argv[1:]
-endpoints = collections.deque(os.environ.get("MILLRACE_ENDPOINTS", "http://127.0.0.1:8080").split(","))
+endpoints = collections.deque(os.environ.get("S2_ACCOUNT_ENDPOINT", "http://127.0.0.1:8080").split(","))
 headers = {
     "authorization": "Bearer " + os.environ.get("S2_ACCESS_TOKEN", "any"),
     "content-type": "application/json",

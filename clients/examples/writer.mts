@@ -2,7 +2,7 @@
 //
 //     npx tsx writer.mts BASIN STREAM
 //
-// MILLRACE_ENDPOINTS has the URLs of some nodes, separated by commas. S2_ACCESS_TOKEN has the access token.
+// S2_ACCOUNT_ENDPOINT has the URL of a node, or those of several with commas. S2_ACCESS_TOKEN has the access token.
 
 import { randomBytes } from "node:crypto";
 import { createInterface } from "node:readline";
@@ -13,7 +13,7 @@ interface Position {
 }
 
 const [basin, stream] = process.argv.slice(2);
-const endpoints = (process.env.MILLRACE_ENDPOINTS ?? "http://127.0.0.1:8080").split(",");
+const endpoints = (process.env.S2_ACCOUNT_ENDPOINT ?? "http://127.0.0.1:8080").split(",");
 const headers = {
   authorization: `Bearer ${process.env.S2_ACCESS_TOKEN ?? "any"}`,
   "content-type": "application/json",
@@ -32,6 +32,7 @@ async function post<T>(action: string, value: object): Promise<T> {
     if (status === 200) return JSON.parse(text);
     if (status < 500 && status !== 408 && status !== 429) throw new Error(text);
     if (Date.now() > deadline) throw new Error(`${text}; the last line may or may not be stored`);
+    console.error(`retrying: ${text}`);
     endpoints.push(endpoints.shift()!);
     await sleep(100);
   }
