@@ -86,6 +86,10 @@ pub(super) fn events_of(seq_num: u64, reply: ReadReply, includes_commands: bool)
 impl BatchEvent {
     /// Adds the pieces of a run between its command records. A malformed rest is kept, so that its reader reports it.
     fn push_without_commands(&mut self, run: &Bytes) {
+        // A search for the names of the commands is much faster than parsing each record.
+        if COMMAND_NAMES.iter().all(|name| memchr::memmem::find(run, name).is_none()) {
+            return self.runs.push(run.clone());
+        }
         let mut records = StoredRecords::new(run);
         let mut from = 0;
         while let Some(Ok(record)) = records.next() {
@@ -103,3 +107,6 @@ impl BatchEvent {
 fn first_seq_num(batch: &ReadBatch) -> Option<u64> {
     Some(StoredRecords::new(batch.runs.first()?).next()?.ok()?.position.seq_num)
 }
+
+/// Every command record has one of these as the value of its header.
+const COMMAND_NAMES: [&[u8]; 2] = [b"fence", b"trim"];
