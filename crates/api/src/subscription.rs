@@ -141,6 +141,7 @@ impl SubscribeQuery {
                     "type": "string",
                     "minLength": 1,
                     "maxLength": CONSUMER_NAME_BYTES_MAX,
+                    "pattern": "^[^\\u0000-\\u001f\\u007f-\\u009f]*$",
                     "not": { "enum": [".", ".."] },
                 }),
             ),
