@@ -230,7 +230,8 @@ impl RestoreScenario {
             stream.id = Some(appended.stream);
             stream.records.insert(appended.start.seq_num, (!is_trim).then_some(self.last_attempt));
             stream.trim_point = stream.trim_point.max(if is_trim { tail } else { 0 });
-            let (group, end) = (target(index).group, StreamPosition::new(appended.stream, appended.end.seq_num));
+            let group = target(index).group;
+            let end = StreamPosition::new(appended.stream, appended.end.seq_num);
             self.consumer.iter_mut().try_for_each(|consumer| consumer.on_appended(&mut self.node, group, end))?;
         }
         Ok(())
