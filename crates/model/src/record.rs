@@ -317,6 +317,11 @@ fn parse_headers(bytes: &[u8]) -> impl Iterator<Item = Option<(&[u8], &[u8])>> {
     })
 }
 
+/// The operation names that [`parse_command`] accepts. Bytes that contain none of them hold no command record.
+pub const COMMAND_NAMES: [&[u8]; 2] = [FENCE_NAME, TRIM_NAME];
+const FENCE_NAME: &[u8] = b"fence";
+const TRIM_NAME: &[u8] = b"trim";
+
 /// Parses a command from its operation name and body.
 ///
 /// # Errors
@@ -324,14 +329,14 @@ fn parse_headers(bytes: &[u8]) -> impl Iterator<Item = Option<(&[u8], &[u8])>> {
 /// Fails if the operation is unknown or the body is not a valid argument for it.
 pub fn parse_command(op: &[u8], body: &[u8]) -> Result<Command, InvalidBatch> {
     match op {
-        b"fence" => {
+        FENCE_NAME => {
             let token = std::str::from_utf8(body)
                 .map_err(|_| InvalidBatch("invalid `fence` command: fencing token must be UTF-8".into()))?;
             let token =
                 FencingToken::try_from(token).map_err(|e| InvalidBatch(format!("invalid `fence` command: {e}")))?;
             Ok(Command::Fence(token))
         }
-        b"trim" => match <[u8; 8]>::try_from(body) {
+        TRIM_NAME => match <[u8; 8]>::try_from(body) {
             Ok(raw) => Ok(Command::Trim(u64::from_be_bytes(raw))),
             Err(_) => invalid(format!(
                 "invalid `trim` command: earliest sequence number to trim to was {} bytes, must be 8",

@@ -5,6 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use model::Position;
 use model::planted_bugs::planted;
+use model::record::COMMAND_NAMES;
 use model::stored::StoredRecords;
 
 use crate::event::{ReadBatch, ReadReply};
@@ -107,6 +108,3 @@ impl BatchEvent {
 fn first_seq_num(batch: &ReadBatch) -> Option<u64> {
     Some(StoredRecords::new(batch.runs.first()?).next()?.ok()?.position.seq_num)
 }
-
-/// Every command record has one of these as the value of its header.
-const COMMAND_NAMES: [&[u8]; 2] = [b"fence", b"trim"];
