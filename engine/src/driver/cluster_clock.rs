@@ -7,7 +7,7 @@
 //! clock does not change an origin. See ADR 0026.
 
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustix::time::{ClockId, clock_gettime};
 
@@ -15,15 +15,21 @@ use rustix::time::{ClockId, clock_gettime};
 #[must_use]
 pub fn now_ms() -> u64 {
     let system_ms = system_ms();
-    cluster_ms().filter(|cluster_ms| cluster_ms.abs_diff(system_ms) > SKEW_MS_MAX).unwrap_or(system_ms)
+    correction_of(system_ms).unwrap_or(system_ms)
+}
+
+/// Returns the same clock as [`now_ms`], in microseconds. It advances in whole milliseconds while the system clock is
+/// skewed.
+#[must_use]
+pub fn now_us() -> u64 {
+    let system_us = u64::try_from(system_time().as_micros()).unwrap_or(u64::MAX);
+    correction_of(system_us / 1000).map_or(system_us, |cluster_ms| cluster_ms.saturating_mul(1000))
 }
 
 /// Returns the system clock in milliseconds since the Unix epoch. A time before 1970 is returned as 0.
 #[must_use]
 pub fn system_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    #[cfg(feature = "faults")]
-    let now = now + super::faults::clock_offset();
+    let now = system_time();
     now.as_secs() * 1000 + u64::from(now.subsec_millis())
 }
 
@@ -43,6 +49,18 @@ pub fn origin_ms(now_ms: u64) -> i64 {
 /// Sets the cluster's time to the origin on which a majority of nodes agree.
 pub fn set_cluster_origin(origin_ms: i64) {
     CLUSTER_ORIGIN_MS.store(origin_ms, Ordering::Relaxed);
+}
+
+/// Returns the cluster's time in milliseconds, if `system_ms` is too far from it.
+fn correction_of(system_ms: u64) -> Option<u64> {
+    cluster_ms().filter(|cluster_ms| cluster_ms.abs_diff(system_ms) > SKEW_MS_MAX)
+}
+
+fn system_time() -> Duration {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    #[cfg(feature = "faults")]
+    let now = now + super::faults::clock_offset();
+    now
 }
 
 fn uptime_ms() -> i64 {

@@ -1,10 +1,10 @@
 //! The streams that a subscription session follows, and its permissions and keys.
 
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use api::subscription::{EventContent, MemberOptions, Source, StreamEvent};
 use api::{ApiError, Code, proto};
+use engine::driver::cluster_clock;
 use engine::event::{BasinInfo, MemberKey, MemberSession, StreamPosition, Target};
 use engine::subscription::{Event, SubscriptionSource, TurnRead};
 use http::HeaderMap;
@@ -53,9 +53,8 @@ impl Member {
         };
         let session = MemberSession {
             key: MemberKey { consumer: consumer.key(), id },
-            session: SystemTime::UNIX_EPOCH
-                .elapsed()
-                .map_or(0, |time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX)),
+            // The earlier session may be on another node. The cluster clock bounds the skew between the two nodes.
+            session: cluster_clock::now_us(),
             name: options.name.as_str().into(),
             home: Some(caller.services.home_of(id)),
             commit_timeout_s: options.commit_timeout_s(),
