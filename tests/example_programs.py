@@ -49,7 +49,7 @@ class Program:
         assert len(self.lines) >= count, f"the program has exited with status {self.process.returncode}"
 
     def stop(self):
-        """Asks a member to leave, and waits until it has."""
+        """Makes a member leave, and waits until it has."""
         self.process.terminate()
         assert self.process.wait(60) == 0
         self._reader.join()

@@ -169,7 +169,7 @@ pub fn parse_seek(body: &[u8]) -> Result<Seek, ApiError> {
     Ok(Seek { stream, target })
 }
 
-/// Returns the number of streams that the query of GET `/consumers/{consumer}/streams` asks for.
+/// Returns the number of streams that the query of GET `/consumers/{consumer}/streams` requests.
 ///
 /// # Errors
 ///

@@ -68,7 +68,7 @@ pub enum ConsumerAction {
         /// The lowest [`Turn::term`] of their cursors.
         term: u32,
     },
-    /// Tells a member's home group of a commit, which shows that the member is alive. Replies with `Reply::Done` or
+    /// Notifies a member's home group of a commit, which shows that the member is alive. Replies with `Reply::Done` or
     /// [`ConsumerReply::ProgressDue`].
     Heartbeat {
         /// The member.
@@ -76,7 +76,7 @@ pub enum ConsumerAction {
         /// A hash of the commit's cursors, if it has any. Repeating a commit is no progress.
         cursors_hash: Option<u64>,
     },
-    /// Tells a group that a member has committed something, in any group. Replies with `Reply::Done`.
+    /// Notifies a group that a member has committed something, in any group. Replies with `Reply::Done`.
     Progress(MemberKey),
     /// Adds a member, or replaces its attachment. Replies with `Reply::Done`, [`ConsumerReply::AtLimit`] or
     /// [`ConsumerReply::Expired`].

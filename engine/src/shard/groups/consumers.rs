@@ -95,7 +95,7 @@ impl Group {
     }
 
     /// Removes the positions of a deleted stream. Returns the records that were not committed, summed over the named
-    /// consumers. Expired records count too, because their consumers can no longer be told of the loss.
+    /// consumers. Expired records count too, because their consumers can no longer be notified of the loss.
     pub(super) fn drop_positions(&mut self, id: StreamId) -> u64 {
         let mut total = 0;
         let mut pending = self.leader_state.as_mut().map(|leader_state| &mut leader_state.pending.consumers);

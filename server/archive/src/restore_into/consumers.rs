@@ -8,7 +8,7 @@ use commands::output::{confirm, escape, warn};
 use model::{BasinName, StreamName};
 use serde_json::Value;
 
-/// Asks for confirmation if a consumer of `basin` would receive the old records of `streams`.
+/// Prompts for confirmation if a consumer of `basin` would receive the old records of `streams`.
 pub(super) async fn confirm_replay(
     connection: &ConnectionArgs,
     basin: &BasinName,

@@ -98,7 +98,7 @@ impl Services {
 }
 
 impl Caller<'_> {
-    /// Tells the groups that a member is alive and is committing `cursors`. An unavailable group is ignored, because
+    /// Notifies the groups that a member is alive and is committing `cursors`. An unavailable group is ignored, because
     /// the next commit repeats this, and a new leader restarts its timeouts.
     ///
     /// # Errors

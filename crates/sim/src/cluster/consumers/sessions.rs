@@ -32,7 +32,7 @@ pub(super) struct Session {
     /// `None` for an unnamed subscription.
     member: Option<MemberSession>,
     is_alone: bool,
-    /// True if its client has reconnected, and its node has not noticed. Its events reach nobody.
+    /// True if its client has reconnected, and its node has not noticed. Its events reach no client.
     is_abandoned: bool,
     /// True if its client sends no heartbeats during the faults.
     is_silent: bool,

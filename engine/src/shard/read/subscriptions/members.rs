@@ -59,7 +59,7 @@ struct Member {
     /// The time at which the member is gone, unless a poll waits.
     gone_at_us: u64,
     /// The time of the last heartbeat, or of the start of the session.
-    heard_us: u64,
+    heartbeat_us: u64,
     /// The last time at which the member committed something, or had nothing to commit.
     progress_us: u64,
     /// The last time at which this group, as the member's home, had its progress sent to the other groups.
@@ -180,7 +180,7 @@ impl Members {
     /// Records a commit of a member. Returns true if the other groups must learn of its progress.
     pub(super) fn on_heartbeat(&mut self, now_us: u64, id: MemberId, cursors_hash: Option<u64>) -> bool {
         let Some(member) = self.by_id.get_mut(&id) else { return false };
-        member.heard_us = now_us;
+        member.heartbeat_us = now_us;
         if cursors_hash.is_none() || cursors_hash == member.last_cursors_hash {
             return false;
         }
@@ -329,7 +329,7 @@ impl Member {
             is_woken: false,
             is_closed: false,
             gone_at_us: now_us + TurnPoll::IDLE_US_MAX,
-            heard_us: now_us,
+            heartbeat_us: now_us,
             progress_us: now_us,
             announced_us: None,
             last_cursors_hash: None,
@@ -342,7 +342,7 @@ impl Member {
         self.attachment.tenure = earlier.attachment.tenure;
         self.progress_us = earlier.progress_us;
         if self.session.session == earlier.session.session {
-            self.heard_us = earlier.heard_us;
+            self.heartbeat_us = earlier.heartbeat_us;
         }
     }
 
@@ -363,9 +363,9 @@ impl Member {
         notices.check_at(self.gone_at_us);
     }
 
-    /// Only a waiting poll can tell the session that it must end.
+    /// Only a waiting poll can notify the session that it must end.
     fn is_silent(&self, now_us: u64) -> bool {
-        self.attachment.poll.is_some() && now_us >= self.heard_us + u64::from(MEMBER_SILENCE_SECS_MAX) * 1_000_000
+        self.attachment.poll.is_some() && now_us >= self.heartbeat_us + u64::from(MEMBER_SILENCE_SECS_MAX) * 1_000_000
     }
 
     /// Applies the commit timeout. Returns true if that makes streams available.
