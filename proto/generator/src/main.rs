@@ -2,8 +2,6 @@
 //!
 //! With `--check`, it changes nothing, and fails if a committed file is out of date.
 
-mod control_services;
-
 use std::error::Error;
 use std::fs;
 use std::path::Path;
@@ -25,7 +23,6 @@ fn main() -> Result<()> {
     let outputs = [
         ("crates/api/src/grpc/descriptors.bin", compiler.encode_file_descriptor_set()),
         ("crates/api/src/grpc/v1.rs", module(server_messages(descriptors.clone())?)),
-        ("server/s2/src/grpc/relay/generated.rs", module(control_services::generate(&descriptors)?)),
         ("clients/rust/src/proto.rs", module(client(descriptors)?)),
     ];
     for (path, contents) in outputs {

@@ -5,8 +5,8 @@
 //! body.
 //!
 //! `api::grpc` provides the messages and framing, and the handlers share their logic with REST. Health and reflection
-//! need no worker state, so they use tonic's stock services. The control plane passes through tonic's generated
-//! services (`relay`) to the handlers of the HTTP API (`control`).
+//! need no worker state, so they use tonic's stock services. The control plane is transcoded to the handlers of the
+//! HTTP API (`control`).
 
 pub(crate) mod anonymous;
 pub(crate) mod append_start;
@@ -14,7 +14,6 @@ pub(crate) mod body;
 pub(crate) mod control;
 pub(crate) mod lease;
 mod records;
-mod relay;
 pub(crate) mod rpc;
 pub(crate) mod status;
 mod subscription;

@@ -16,14 +16,26 @@ use node::memory::MemoryCategory;
 use node::offload::{JobQueue, offload_if};
 
 use super::status::CallError;
-use super::{CallOutput, GrpcCall, charge_response, relay};
+use super::{CallOutput, GrpcCall, charge_response};
 use crate::request_body::RequestBody;
 use crate::response::{HttpResponse, header};
 use crate::response_body::ResponseContent;
 use crate::route::Route;
 
 /// The full names of the control plane's services.
-pub(crate) const SERVICES: &[&str] = relay::SERVICES;
+pub(crate) const SERVICES: &[&str] = &[
+    "millrace.v1.AccessTokenService",
+    "millrace.v1.GrantService",
+    "millrace.v1.NetworkPolicyService",
+    "millrace.v1.RateLimitService",
+    "millrace.v1.LocationService",
+    "millrace.v1.UsageService",
+    "millrace.v1.AdminService",
+    "millrace.v1.BasinService",
+    "millrace.v1.KafkaService",
+    "millrace.v1.StreamService",
+    "millrace.v1.ConsumerService",
+];
 
 /// The bytes of JSON that a worker converts to protobuf itself, which takes about half a millisecond.
 const INLINE_TRANSCODED_BYTES_MAX: usize = 16 << 10;
@@ -77,8 +89,7 @@ impl ControlRpc {
 impl GrpcCall<'_> {
     /// Serves a call of the control plane.
     pub(super) async fn control(&self, rpc: ControlRpc, message: Bytes) -> Result<CallOutput, CallError> {
-        let handler = |message| self.call_route(rpc, message);
-        let response = relay::call(rpc.0.service, &self.parts.uri, &message, handler).await?;
+        let response = self.call_route(rpc, message).await?;
         let mut outgoing = OutgoingMessage::with_capacity(response.len());
         outgoing.buffer_mut().extend_from_slice(&response);
         // After a change, a lack of memory must not become an error, because that would report "no effect".
