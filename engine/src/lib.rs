@@ -1,14 +1,12 @@
 //! The Millrace storage engine: a shard with its log, streams and reads, and the drivers that run it.
 //!
 //! The modules are layered, from the bottom: [`mod@format`] and [`grants`]; [`log`], [`stream`], [`metadata`] and
-//! [`event`]; [`storage_class`], [`read`] and [`peer_codec`]; [`forwarding`], [`subscription`] and [`shard`];
-//! [`driver`].
+//! [`event`]; [`storage_class`], [`read`] and [`peer_codec`]; [`forwarding`], [`tasks`] and [`shard`]; [`driver`].
 //!
 //! Code below `driver` is deterministic, and never blocks, reads a clock or touches a file. Code in `driver` makes no
 //! decisions about streams or the log.
 
 pub mod compaction;
-pub mod consumer_reconciler;
 pub mod consumers;
 pub mod driver;
 pub mod event;
@@ -23,5 +21,4 @@ pub mod read;
 pub mod shard;
 pub mod storage_class;
 pub mod stream;
-pub mod stream_restore;
-pub mod subscription;
+pub mod tasks;

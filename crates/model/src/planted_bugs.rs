@@ -469,11 +469,11 @@ mutations! {
     CompactionMapsAbortedRecords, "compaction-maps-aborted-records", "engine/src/compaction/source.rs", "Compaction lets an aborted value replace a committed one";
     CompactionKeepsMarkers, "compaction-keeps-markers", "engine/src/compaction/rewrite.rs", "Compaction never removes the markers of transactions";
     PartitionAssignedBeforeRevocation, "partition-assigned-before-revocation", "crates/kafka-coordinators/src/consumer_groups/consumer/reconcile.rs", "A member receives a partition that its previous owner has not revoked";
-    TurnReadTwice, "turn-read-twice", "engine/src/subscription/attachment.rs", "A session reads a turn that two polls have returned twice, so two reads of one stream overlap";
-    FailedTurnSkipped, "failed-turn-skipped", "engine/src/subscription.rs", "A session reports a turn as read although its read has failed";
-    UnnamedAttachesAgain, "unnamed-attaches-again", "engine/src/subscription/attachment.rs", "An unnamed subscription attaches to a new leader before it has committed what it has delivered";
-    MarkerYieldsNoCursor, "marker-yields-no-cursor", "engine/src/subscription/events.rs", "Sequence numbers without records yield no event, so a consumer stays behind";
-    TrimNotReported, "trim-not-reported", "engine/src/subscription/events.rs", "A session skips trimmed records without an event";
+    TurnReadTwice, "turn-read-twice", "engine/src/tasks/subscription/attachment.rs", "A session reads a turn that two polls have returned twice, so two reads of one stream overlap";
+    FailedTurnSkipped, "failed-turn-skipped", "engine/src/tasks/subscription.rs", "A session reports a turn as read although its read has failed";
+    UnnamedAttachesAgain, "unnamed-attaches-again", "engine/src/tasks/subscription/attachment.rs", "An unnamed subscription attaches to a new leader before it has committed what it has delivered";
+    MarkerYieldsNoCursor, "marker-yields-no-cursor", "engine/src/tasks/subscription/events.rs", "Sequence numbers without records yield no event, so a consumer stays behind";
+    TrimNotReported, "trim-not-reported", "engine/src/tasks/subscription/events.rs", "A session skips trimmed records without an event";
     RemovalDecidedWhenStaging, "removal-decided-when-staging", "engine/src/shard/groups/consumers.rs", "A commit removes a position that had reached the tail when the commit was staged";
     FollowersDoNotMark, "followers-do-not-mark", "engine/src/shard/groups.rs", "Only the leader gives a consumer a position when it applies an append";
     PositionsNotInCheckpoint, "positions-not-in-checkpoint", "engine/src/stream/checkpoint_row.rs", "A stream's row omits the positions of consumers";
@@ -488,8 +488,8 @@ mutations! {
     CommitUndoesSeek, "commit-undoes-seek", "engine/src/stream/positions.rs", "A commit from before a seek raises the position that the seek has set";
     AppendDuringTurnMissed, "append-during-turn-missed", "engine/src/shard/read/subscriptions/attachment.rs", "A stream gets no turn for the records that arrived during its last one";
     BusyStreamKeepsTurn, "busy-stream-keeps-turn", "engine/src/shard/read/subscriptions/attachment.rs", "A stream that is still behind after its turn goes to the front of the queue";
-    ConsumerActivatedEarly, "consumer-activated-early", "engine/src/consumer_reconciler.rs", "A consumer becomes active as soon as one group has it";
-    LateInstallationKept, "late-installation-kept", "engine/src/consumer_reconciler.rs", "A group keeps a consumer whose installation arrives after its deletion";
+    ConsumerActivatedEarly, "consumer-activated-early", "engine/src/tasks/consumer_reconciler.rs", "A consumer becomes active as soon as one group has it";
+    LateInstallationKept, "late-installation-kept", "engine/src/tasks/consumer_reconciler.rs", "A group keeps a consumer whose installation arrives after its deletion";
     MissingDriveStartsEmpty, "missing-drive-starts-empty", "engine/src/driver/datadir/layout.rs", "The shards of a lost drive start as on a new node, with empty replicas of their initial groups";
     FailedShardAcknowledges, "failed-shard-acknowledges", "engine/src/driver/event_loop.rs", "A shard sends the replies of the burst in which its drive has failed";
     LowerReplicaIdWins, "lower-replica-id-wins", "replication/src/control/shard.rs", "A replica on a drive that has returned takes precedence over its successor on another drive";

@@ -18,7 +18,7 @@ use std::task::{Context, Poll};
 use api::ApiError;
 use api::subscription::{Commit, CommitResponse, SubscribeQuery};
 use engine::event::{BasinInfo, MemberKey};
-use engine::subscription::{Subscription, SubscriptionConfig};
+use engine::tasks::subscription::{Subscription, SubscriptionConfig};
 use http::HeaderMap;
 use model::Operation;
 use node::auth::Access;

@@ -18,7 +18,7 @@ use crate::read::test_frames::{Frame, kafka};
 use crate::read::view;
 use crate::shard::test_harness::{Rig, append_op, batch, command, config, records_of, spec, target};
 use crate::stream::state::Stream;
-use crate::stream_restore::{CopyError, ReceivedFrames, StreamCopy, encode_frames};
+use crate::tasks::stream_restore::{CopyError, ReceivedFrames, StreamCopy, encode_frames};
 
 const ID: u64 = 7;
 

@@ -12,7 +12,7 @@ use commands::http::{HttpClient, Request};
 use commands::output::warn;
 use commands::progress::{self, Progress};
 use engine::format::frame::FrameHeader;
-use engine::stream_restore::encode_frames;
+use engine::tasks::stream_restore::encode_frames;
 use model::BasinName;
 use serde::de::DeserializeOwned;
 

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use commands::output::{CommandError, EXIT_USAGE};
 use engine::event::Target;
 use engine::format::frame::FrameHeader;
-use engine::stream_restore::StreamCopy;
+use engine::tasks::stream_restore::StreamCopy;
 use model::claim::CreateToken;
 use model::{BasinId, BasinName, GroupId, Holder, Position, StreamId, StreamName};
 use node::service::encryption::{RecordCipher, reencrypt_run};

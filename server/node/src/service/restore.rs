@@ -13,7 +13,7 @@ use coordinators::registry::{
 };
 use engine::event::{BasinInfo, Op, Reply, RestoreAction, RestoreProgress, RestoreRequest, StreamSpec, Target};
 use engine::format::frame::FrameHeader;
-use engine::stream_restore::ReceivedFrames;
+use engine::tasks::stream_restore::ReceivedFrames;
 use model::config::{Cipher, PartitionBinding};
 use model::kafka::{ErrorCode, TopicId, TopicName};
 use model::resource::ResourceKind;

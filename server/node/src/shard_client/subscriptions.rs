@@ -1,4 +1,4 @@
-//! Sends the reads of a subscription session (`engine::subscription`).
+//! Sends the reads of a subscription session (`engine::tasks::subscription`).
 
 use engine::event::{Op, Reply};
 use model::{Failure, GroupId};

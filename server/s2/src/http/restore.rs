@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use api::restore::{HEAD_BYTES_MAX, RestoreRequest};
 use api::{ApiError, Code, Compression};
-use engine::stream_restore::FRAMES_BYTES_MAX;
+use engine::tasks::stream_restore::FRAMES_BYTES_MAX;
 use http::StatusCode;
 use model::BasinName;
 use node::auth::Access;

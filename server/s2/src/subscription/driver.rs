@@ -14,7 +14,7 @@ use std::time::Duration;
 use api::{ApiError, Code};
 use bytes::Bytes;
 use engine::event::{Expiry, ReadReply, Reply};
-use engine::subscription::{RequestId, Subscription, SubscriptionEnd, TurnRead};
+use engine::tasks::subscription::{RequestId, Subscription, SubscriptionEnd, TurnRead};
 use futures_util::StreamExt as _;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;

@@ -6,7 +6,7 @@ use api::subscription::{EventContent, MemberOptions, Source, StreamEvent};
 use api::{ApiError, Code, proto};
 use engine::driver::cluster_clock;
 use engine::event::{BasinInfo, MemberKey, MemberSession, StreamPosition, Target};
-use engine::subscription::{Event, SubscriptionSource, TurnRead};
+use engine::tasks::subscription::{Event, SubscriptionSource, TurnRead};
 use http::HeaderMap;
 use model::consumer::MemberId;
 use model::grant::{AccessTarget, ResourceKind};

@@ -5,7 +5,7 @@
 
 use api::ApiError;
 use engine::event::{ReadLimits, ReadReply, ReadStart, Reply, Target};
-use engine::subscription::TurnRead;
+use engine::tasks::subscription::TurnRead;
 use http::HeaderMap;
 use model::limits::BATCH_RECORDS_MAX;
 use model::{Failure, Holder};

@@ -3,7 +3,7 @@
 use api::s2s::{self, Flags};
 use api::subscription::{Cursor, EventContent, StreamEvent, heartbeat_message, sse_ping};
 use api::{ApiError, Compression, Format, sse};
-use engine::subscription::Event;
+use engine::tasks::subscription::Event;
 use model::Failure;
 use telemetry::clock::now_ms;
 

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use engine::event::Appended;
-use engine::subscription::{Event, TurnRead};
+use engine::tasks::subscription::{Event, TurnRead};
 use model::GroupId;
 use model::consumer::{ConsumerStart, MemberId};
 use model::stored::StoredRecords;

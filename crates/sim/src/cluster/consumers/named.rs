@@ -6,7 +6,7 @@ use coordinators::registry::{
     ConsumerChange, ConsumerOutcome, ConsumerState, NewConsumer, RegistryRequest, RegistryResponse,
 };
 use engine::event::{ConsumerAction, ConsumerReply, MemberKey, MemberSession, Op, Reply, StreamPosition};
-use engine::subscription::SubscriptionSource;
+use engine::tasks::subscription::SubscriptionSource;
 use model::consumer::{ConsumerId, ConsumerKey, ConsumerStart, CursorKey, MemberId};
 use model::{Failure, GroupId, Rejected};
 

@@ -2,8 +2,8 @@
 
 use coordinators::CoordinatorRequest;
 use coordinators::registry::{ConsumerChange, RegistryRequest};
-use engine::consumer_reconciler::ConsumerReconciler;
 use engine::event::{ConsumerAction, Op, Reply};
+use engine::tasks::consumer_reconciler::ConsumerReconciler;
 use model::GroupId;
 use model::consumer::ConsumerKey;
 

@@ -4,7 +4,7 @@ use engine::event::{
     ConsumerAction, ConsumerReply, MemberKey, MemberSession, Op, ReadLimits, ReadReply, ReadStart, Reply,
 };
 use engine::read::view::records_of;
-use engine::subscription::{
+use engine::tasks::subscription::{
     Event, RequestId, Subscription, SubscriptionConfig, SubscriptionEnd, SubscriptionSource, TurnRead,
 };
 use model::consumer::{ConsumerStart, MemberId};

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use engine::subscription::TurnRead;
+use engine::tasks::subscription::TurnRead;
 use model::GroupId;
 use model::consumer::{MemberId, StreamPosition};
 

@@ -1,6 +1,6 @@
 //! The identity of a stream in the oracles of consumers.
 
-use engine::subscription::TurnRead;
+use engine::tasks::subscription::TurnRead;
 use model::{GroupId, StreamId};
 
 /// Identifies a stream among all basins, and among the streams that have had its name.

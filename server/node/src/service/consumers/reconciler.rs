@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use engine::consumer_reconciler::ConsumerReconciler;
 use engine::event::{Op, Reply};
+use engine::tasks::consumer_reconciler::ConsumerReconciler;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use model::{Failure, GroupId, Unavailable};
