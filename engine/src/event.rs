@@ -29,7 +29,7 @@ pub use self::consumer::{
 pub use self::effect::{
     CheckpointPart, Effect, Effects, Event, GroupEnvelope, GroupMessage, LogReadId, Now, ReadFailure,
 };
-pub use self::layout::{ReplicaState, StoredRange, StreamLayout};
+pub use self::layout::{ReplicaLag, StoredRange, StreamLayout};
 pub use self::producers::ProducersAction;
 pub use self::read::{Follow, Read, ReadLimits, ReadStart, Watch, WatchMode, WatchedStream};
 pub use self::reply::{

@@ -39,7 +39,7 @@ pub use self::delta::DeltaCodec;
 use crate::event::{
     AppendTimes, Appended, BackupMessage, ClassRequest, CompactionRequest, Follow, FollowerRead, GroupEnvelope,
     GroupMessage, GroupQuery, LastAdministrator, LeadershipCommand, LeaseRequest, Losses, Op, Origin, PeerMessage,
-    Produce, ProducersAction, ProducersRequest, Provision, Read, ReadBatch, ReadStart, ReplicaState, Reply,
+    Produce, ProducersAction, ProducersRequest, Provision, Read, ReadBatch, ReadStart, ReplicaLag, Reply,
     RestoreAction, RestoreProgress, RestoreRequest, ScanResult, SessionId, ShardHeartbeat, StoredRange, StreamLayout,
     StreamSpec, StreamStatus, Target, UsageScope, Watch, WatchMode, WatchedStream, WholeFrames,
 };
@@ -376,7 +376,7 @@ fields!(Appended { start, end, tail, stream, class, times } without trim_point);
 fields!(AppendTimes { arrived_us, admitted_us, submitted_us, durable_us });
 fields!(ReadBatch { runs, records_count, metered_bytes, last, arrived_s });
 fields!(StreamLayout { info, config, class, group, tail, stored_bytes, replicas, base, own });
-fields!(ReplicaState { id, is_leader, lag_entries });
+fields!(ReplicaLag { id, is_leader, lag_entries });
 fields!(StoredRange { start, end, disk_start, tier_end });
 fields!(LeaseInfo { holder, duration, generation, expires_in_ms });
 choices!(Provision { 1 Created; 2 Updated(losses); 3 Noop; });

@@ -9,7 +9,7 @@ use std::{fmt, io};
 
 use model::ShardId;
 
-use super::datadir::attach::{AttachedDrive, Attachment};
+use super::datadir::attach::{AttachedDrive, AttachedDrives};
 use super::datadir::layout::DriveId;
 use super::datadir::superblock::SuperblockFile;
 use super::io::limit::IoLimit;
@@ -62,7 +62,7 @@ pub enum DriveStatus {
 }
 
 impl Drives {
-    pub(super) fn new(attachment: &Attachment, has_other_nodes: bool) -> Self {
+    pub(super) fn new(attachment: &AttachedDrives, has_other_nodes: bool) -> Self {
         let drives: Vec<_> = attachment.drives.iter().map(Drive::new).collect();
         let mut indexes = vec![0; drives.iter().map(|drive| drive.shards.len()).sum()];
         for (index, drive) in drives.iter().enumerate() {

@@ -20,7 +20,7 @@ use super::clock::Clock;
 use super::cluster_directory::ClusterDirectory;
 use super::config::{Driver, NodeConfig, Superblock};
 use super::context::{PublishedStats, ShardContext, ShardSetup, SharedState};
-use super::datadir::attach::{Attachment, is_drive_fault, unusable_reason};
+use super::datadir::attach::{AttachedDrives, is_drive_fault, unusable_reason};
 use super::datadir::directory::DataDirectory;
 use super::datadir::label_writers::LabelWriters;
 use super::doorbell::Doorbell;
@@ -58,7 +58,7 @@ pub struct Node {
     /// Dropped after the shards have stopped, and before the directory is closed.
     _label_writers: LabelWriters,
     /// Keeps the drives locked.
-    _attachment: Attachment,
+    _attachment: AttachedDrives,
     /// Keeps the directory locked while any thread may write to it.
     directory: DataDirectory,
 }
@@ -81,7 +81,7 @@ impl Node {
         config.check()?;
         let driver = choose_driver(config.driver)?;
         let directory = DataDirectory::open(config)?;
-        let mut attachment = match Attachment::new(&directory, config) {
+        let mut attachment = match AttachedDrives::new(&directory, config) {
             Ok(attachment) => attachment,
             Err(error) => {
                 directory.remove_created();
@@ -327,7 +327,7 @@ pub fn choose_driver(requested: Driver) -> Result<SelectedDriver, StartError> {
 fn create_shared_state(
     config: &NodeConfig,
     directory: &DataDirectory,
-    attachment: &Attachment,
+    attachment: &AttachedDrives,
 ) -> Result<Arc<SharedState>, StartError> {
     let superblock = directory.superblock();
     let shards_count = superblock.placement.shards_count;
@@ -362,7 +362,7 @@ fn create_shared_state(
     }))
 }
 
-fn create_ledger(config: &NodeConfig, superblock: &Superblock, attachment: &Attachment) -> Ledger {
+fn create_ledger(config: &NodeConfig, superblock: &Superblock, attachment: &AttachedDrives) -> Ledger {
     let (shards_count, segment_bytes) = (superblock.placement.shards_count, superblock.segment_bytes);
     let (mut files_counts, mut drives) = (vec![0; shards_count.into()], Vec::new());
     for drive in &attachment.drives {
@@ -407,7 +407,7 @@ fn describe(config: &NodeConfig, driver: SelectedDriver, directory: &DataDirecto
 fn shard_setups(
     config: &NodeConfig,
     directory: &DataDirectory,
-    attachment: &Attachment,
+    attachment: &AttachedDrives,
     shared: &Arc<SharedState>,
 ) -> Vec<Option<ShardSetup>> {
     let superblock = directory.superblock();
@@ -465,7 +465,7 @@ fn start_shards<M: StateMachine + Send + 'static>(
 }
 
 /// Marks the drives whose logs could not be recovered as missing. Returns false if there are none.
-fn exclude_failed_drives(attachment: &mut Attachment, drives: &Drives) -> bool {
+fn exclude_failed_drives(attachment: &mut AttachedDrives, drives: &Drives) -> bool {
     let mut is_any = false;
     for (attached, drive) in attachment.drives.iter_mut().zip(drives.all()) {
         if let Some(reason) = drive.state().reason().filter(|_| attached.online.is_ok()) {

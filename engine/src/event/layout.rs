@@ -21,7 +21,7 @@ pub struct StreamLayout {
     /// Metered bytes of the stored records.
     pub stored_bytes: u64,
     /// The members of the group. Empty on a single node and in a storage-class shard.
-    pub replicas: Vec<ReplicaState>,
+    pub replicas: Vec<ReplicaLag>,
     /// The records that compaction has rewritten, if there are any.
     pub base: Option<StoredRange>,
     /// The other records, up to the tail.
@@ -30,7 +30,7 @@ pub struct StreamLayout {
 
 /// A member of a group, as its leader sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ReplicaState {
+pub struct ReplicaLag {
     /// The member.
     pub id: NodeId,
     /// True for the leader itself.

@@ -18,7 +18,7 @@ use crate::format::keyed_rows::{RowChange, get_row_changes, put_row_changes};
 use crate::stream::base::{BaseLink, NewBase};
 use crate::stream::config_codec::{get_resolved_config, get_stream_config, put_resolved_config, put_stream_config};
 use crate::stream::lease::{LeaseGrant, get_lease_grant, put_lease_grant};
-use crate::stream::positions::ConsumerChange;
+use crate::stream::positions::ConsumerOp;
 use crate::stream::token_codec::{get_token, put_token};
 
 /// An appended batch of one stream, as described by its frame.
@@ -149,7 +149,7 @@ pub enum ControlOp {
         basin: BasinId,
     },
     /// Installs or removes a consumer, or changes its positions.
-    ChangeConsumer(ConsumerKey, ConsumerChange),
+    ChangeConsumer(ConsumerKey, ConsumerOp),
     /// Marks the preceding batch as forwarded by another node.
     Origin {
         /// The forwarding node.
@@ -305,7 +305,7 @@ impl ControlOp {
             }
             20 => Self::ChangeRows(get_row_changes(&mut r)?),
             21 => Self::DropRows { basin: BasinId(r.u64()?) },
-            50 => ConsumerChange::decode(&mut r).map(|(consumer, change)| Self::ChangeConsumer(consumer, change))?,
+            50 => ConsumerOp::decode(&mut r).map(|(consumer, change)| Self::ChangeConsumer(consumer, change))?,
             40 => Self::Reconfigure(Configuration::decode(r.bytes()?).map_err(|_| Malformed)?),
             _ => return Err(Malformed),
         };
@@ -552,12 +552,12 @@ mod tests {
             crate::consumers::Installation::new(model::consumer::InstallState::Scanning, prefix, Holder(7));
         let position = model::consumer::StreamPosition { stream: StreamId(1), seq_num: 9, generation: 2, since_s: 3 };
         let changes = [
-            ConsumerChange::Install(installation.clone()),
-            ConsumerChange::Update(Some(installation)),
-            ConsumerChange::Update(None),
-            ConsumerChange::Rewind(vec![StreamId(1), StreamId(2)]),
-            ConsumerChange::Commit(vec![position]),
-            ConsumerChange::Seek(vec![position]),
+            ConsumerOp::Install(installation.clone()),
+            ConsumerOp::Update(Some(installation)),
+            ConsumerOp::Update(None),
+            ConsumerOp::Rewind(vec![StreamId(1), StreamId(2)]),
+            ConsumerOp::Commit(vec![position]),
+            ConsumerOp::Seek(vec![position]),
         ];
         changes.map(|change| ControlOp::ChangeConsumer(consumer, change))
     }

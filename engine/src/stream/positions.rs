@@ -134,7 +134,7 @@ impl Positions {
 
 /// A logged change to one consumer of a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ConsumerChange {
+pub enum ConsumerOp {
     /// Adds the consumer. It tracks the appends that follow in the log.
     Install(Installation),
     /// Changes the consumer's state, or removes a consumer that has no positions left.
@@ -147,7 +147,7 @@ pub enum ConsumerChange {
     Seek(Vec<StreamPosition>),
 }
 
-impl ConsumerChange {
+impl ConsumerOp {
     /// Returns the number of streams that the change visits.
     pub(crate) const fn streams_count(&self) -> usize {
         match self {

@@ -23,7 +23,7 @@ use model::claim::CreateToken;
 use model::planted_bugs::planted;
 use model::{BasinId, BasinName, Failure, GroupId, Holder, NamePrefix, Rejected, Unavailable};
 
-use self::attachment::{Attachment, Change};
+use self::attachment::{Change, SessionAttachment};
 pub use self::attachment::{Request, RequestId};
 use self::events::events_of;
 pub use self::events::{BatchEvent, Event};
@@ -96,7 +96,7 @@ impl TurnRead {
 #[derive(Debug)]
 pub struct Subscription {
     config: SubscriptionConfig,
-    groups: BTreeMap<GroupId, Attachment>,
+    groups: BTreeMap<GroupId, SessionAttachment>,
     /// The times at which groups may have a request to send, in microseconds.
     wakeups: BTreeSet<(u64, GroupId)>,
     /// The groups that may have a turn to read, in the order in which they are served. None is listed twice.
@@ -307,7 +307,7 @@ impl Subscription {
 
     /// Returns the requests that release the session's state in its groups. Their replies do not matter.
     pub fn detach_requests(&self) -> impl Iterator<Item = Request> {
-        self.groups.values().filter_map(Attachment::detach)
+        self.groups.values().filter_map(SessionAttachment::detach)
     }
 
     const fn is_named(&self) -> bool {
@@ -316,7 +316,7 @@ impl Subscription {
 
     fn follow(&mut self, now_us: u64, group: GroupId) {
         let SubscriptionConfig { basin_id, source, .. } = &self.config;
-        self.groups.insert(group, Attachment::new(now_us, group, AttachmentId(self.next_id), *basin_id, source));
+        self.groups.insert(group, SessionAttachment::new(now_us, group, AttachmentId(self.next_id), *basin_id, source));
         self.next_id = self.next_id.wrapping_add(1);
         self.wakeups.insert((now_us, group));
     }

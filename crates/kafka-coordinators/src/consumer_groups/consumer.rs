@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::kafka::ErrorCode;
 
-pub(super) use self::heartbeat::{Refusal, check_heartbeat};
+pub(super) use self::heartbeat::{HeartbeatRefusal, check_heartbeat};
 use self::member::{MEMBER_OVERHEAD_BYTES, Member, Settings};
 use self::topic_table::TopicTable;
 pub use self::topic_table::check_subscription_size;

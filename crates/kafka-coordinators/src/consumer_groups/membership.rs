@@ -2,7 +2,7 @@
 
 use model::kafka::ErrorCode;
 
-use super::consumer::{ConsumerGroup, Refusal, check_heartbeat};
+use super::consumer::{ConsumerGroup, HeartbeatRefusal, check_heartbeat};
 use super::context::Context;
 use super::group::AnyGroup;
 use super::request::{ConsumerHeartbeat, JOIN_EPOCH, JoinRequest, MemberIdentity, Membership, SyncRequest};
@@ -68,8 +68,8 @@ impl<W: Copy> AnyGroup<W> {
         check_heartbeat(request)?;
         match self.reconcile(cx, request, bytes_max) {
             Ok(reconciled) => Ok(GroupResponse::Reconciled(reconciled)),
-            Err(Refusal::TopicsRequired(query)) => Ok(GroupResponse::TopicsRequired(query)),
-            Err(Refusal::Failed(error)) => Err(error),
+            Err(HeartbeatRefusal::TopicsRequired(query)) => Ok(GroupResponse::TopicsRequired(query)),
+            Err(HeartbeatRefusal::Failed(error)) => Err(error),
         }
     }
 
@@ -86,7 +86,7 @@ impl<W: Copy> AnyGroup<W> {
         cx: &mut Context<'_, W>,
         request: &ConsumerHeartbeat,
         bytes_max: usize,
-    ) -> Result<Reconciled, Refusal> {
+    ) -> Result<Reconciled, HeartbeatRefusal> {
         let epoch = request.member.generation;
         match self {
             Self::Consumer(group) if epoch < JOIN_EPOCH => {

@@ -26,7 +26,7 @@ use crate::shard::segments_min;
 
 /// The drives of a node. No other process can use those that were brought online until this value is dropped.
 #[derive(Debug)]
-pub(crate) struct Attachment {
+pub(crate) struct AttachedDrives {
     pub(crate) superblock: Arc<SuperblockFile>,
     /// The data directory, followed by the drives in the order of `--drives`.
     pub(crate) drives: Vec<AttachedDrive>,
@@ -58,7 +58,7 @@ pub(crate) struct OnlineDrive {
     pub(crate) lock: Option<Arc<DirectoryLock>>,
 }
 
-impl Attachment {
+impl AttachedDrives {
     /// Brings the drives of `directory` online. A node with other nodes proceeds without those that are lost.
     pub(crate) fn new(directory: &DataDirectory, config: &NodeConfig) -> Result<Self, StartError> {
         let file = &directory.file;

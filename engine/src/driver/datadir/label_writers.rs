@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 
-use crate::driver::datadir::attach::Attachment;
+use crate::driver::datadir::attach::AttachedDrives;
 use crate::driver::datadir::label::advance_incarnation;
 use crate::driver::start_error::StartError;
 
@@ -23,7 +23,7 @@ pub(crate) struct LabelWriters {
 impl LabelWriters {
     /// Starts a thread for each online drive. It stops once `is_online` returns false for the drive's index.
     pub(crate) fn start(
-        attachment: &Attachment,
+        attachment: &AttachedDrives,
         is_online: impl Fn(usize) -> bool + Clone + Send + 'static,
     ) -> Result<Self, StartError> {
         let (running, ended) = bounded::<()>(0);

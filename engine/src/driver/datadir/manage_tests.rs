@@ -4,7 +4,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::driver::config::NodeConfig;
-use crate::driver::datadir::attach::Attachment;
+use crate::driver::datadir::attach::AttachedDrives;
 use crate::driver::datadir::clear::clear_directory;
 use crate::driver::datadir::superblock::{SuperblockError, parse};
 use crate::driver::io::segment_files::SUPERBLOCK;
@@ -62,8 +62,8 @@ impl Machine {
         rebalance_drives(&self.config.dir, &[], &[], &mut |_, _| {})
     }
 
-    fn start(&self) -> Result<Attachment, StartError> {
-        Attachment::new(&DataDirectory::open(&self.config)?, &self.config)
+    fn start(&self) -> Result<AttachedDrives, StartError> {
+        AttachedDrives::new(&DataDirectory::open(&self.config)?, &self.config)
     }
 
     /// Starts the node, and returns the shards of each drive, or `None` for a missing drive.

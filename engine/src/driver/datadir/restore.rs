@@ -8,7 +8,7 @@ use bytes::Bytes;
 use model::ShardId;
 
 use crate::driver::config::NodeConfig;
-use crate::driver::datadir::attach::Attachment;
+use crate::driver::datadir::attach::AttachedDrives;
 use crate::driver::datadir::clear::clear_directory;
 use crate::driver::datadir::directory::{DataDirectory, RESTORE_MARKER, check_has_no_log};
 use crate::driver::datadir::manage::add_drives;
@@ -84,7 +84,7 @@ fn remove_marker(dir: &Path) -> io::Result<()> {
 pub(super) fn open_for_restore(
     config: &NodeConfig,
     groups_count: usize,
-) -> Result<(DataDirectory, Attachment), StartError> {
+) -> Result<(DataDirectory, AttachedDrives), StartError> {
     config.check()?;
     if !config.drives.is_empty() {
         add_drives(&config.dir, &config.drives)?;
@@ -101,7 +101,7 @@ pub(super) fn open_for_restore(
         return Err(StartError::Directory { dir: directory.dir.clone(), reason });
     }
     // The log limit is a setting of the server, which checks it when it starts.
-    let attachment = Attachment::new(&directory, &NodeConfig { log_bytes_max: Some(u64::MAX), ..config.clone() })?;
+    let attachment = AttachedDrives::new(&directory, &NodeConfig { log_bytes_max: Some(u64::MAX), ..config.clone() })?;
     let marked = write_file(&directory.dir.join(RESTORE_MARKER), &[], 0).and_then(|()| sync_dir(&directory.dir));
     marked.map_err(StartError::io("write to", &directory.dir))?;
     Ok((directory, attachment))

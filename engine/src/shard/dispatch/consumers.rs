@@ -20,7 +20,7 @@ use crate::shard::groups::temporary_consumers::TEMPORARY_MAX;
 use crate::shard::log::space::WritePurpose;
 use crate::shard::read::reply::busy_reply;
 use crate::shard::step_budget::POSITION_COST;
-use crate::stream::positions::ConsumerChange;
+use crate::stream::positions::ConsumerOp;
 
 impl Dispatcher {
     pub(super) fn serve_consumer(&mut self, step: &mut Step<'_>, to: ReplyTo, request: ConsumerRequest) {
@@ -91,7 +91,7 @@ impl Dispatcher {
         {
             step.effects.reply(to, Reply::Consumer(ConsumerReply::AtLimit));
         } else if self.may_use_space(step, group, WritePurpose::Control, to) {
-            step.stage_consumer_change(slot, consumer, ConsumerChange::Install(installation), Some((to, Reply::Done)));
+            step.stage_consumer_change(slot, consumer, ConsumerOp::Install(installation), Some((to, Reply::Done)));
         }
     }
 
@@ -126,7 +126,7 @@ impl Dispatcher {
             }
             Some(InstallState::Active) => {
                 if self.may_use_space(step, group, WritePurpose::Control, to) {
-                    step.stage_consumer_change(slot, consumer, ConsumerChange::Seek(targets), Some((to, Reply::Done)));
+                    step.stage_consumer_change(slot, consumer, ConsumerOp::Seek(targets), Some((to, Reply::Done)));
                 }
             }
         }
@@ -154,7 +154,7 @@ impl Dispatcher {
         if advancing.is_empty() {
             step.effects.reply(to, reply);
         } else if self.may_use_space(step, group, WritePurpose::Control, to) {
-            step.stage_consumer_change(slot, consumer, ConsumerChange::Commit(advancing), Some((to, reply)));
+            step.stage_consumer_change(slot, consumer, ConsumerOp::Commit(advancing), Some((to, reply)));
         }
     }
 
@@ -253,9 +253,9 @@ fn next_with_temporary(step: &Step<'_>, from: (GroupId, BasinId)) -> Option<(Gro
 }
 
 /// A temporary consumer counts towards the share of its holder until its positions are removed.
-fn removal(group: &Group, consumer: ConsumerKey) -> ConsumerChange {
+fn removal(group: &Group, consumer: ConsumerKey) -> ConsumerOp {
     let holder = group.applied.keyed_rows.consumers().get(consumer).map_or(Holder::ANONYMOUS, |it| it.holder);
-    ConsumerChange::Update(Some(Installation::new(InstallState::Removing, NamePrefix::empty(), holder)))
+    ConsumerOp::Update(Some(Installation::new(InstallState::Removing, NamePrefix::empty(), holder)))
 }
 
 fn is_from_earlier_history(group: &Group, cursor_term: u32) -> bool {

@@ -13,7 +13,7 @@ use crate::shard::groups::pending_consumers::SLICE_STREAMS_MAX;
 use crate::shard::groups::step::Step;
 use crate::shard::step_budget::POSITION_COST;
 use crate::stream::op::ControlOp;
-use crate::stream::positions::{ConsumerChange, ConsumerPosition};
+use crate::stream::positions::{ConsumerOp, ConsumerPosition};
 use crate::stream::state::Lifecycle;
 use crate::stream::table::StreamTable;
 
@@ -22,10 +22,10 @@ pub(crate) const CONSUMER_CHANGE_BYTES_MAX: usize = CONTROL_BYTES_MAX + 24 * Str
 
 impl Group {
     /// Applies a change of entry `index`. A stream's row may already reflect that entry.
-    pub(super) fn change_consumer(&mut self, index: u64, consumer: ConsumerKey, change: &ConsumerChange) {
+    pub(super) fn change_consumer(&mut self, index: u64, consumer: ConsumerKey, change: &ConsumerOp) {
         let streams = &mut self.applied.streams;
         match change {
-            ConsumerChange::Install(installation) => {
+            ConsumerOp::Install(installation) => {
                 // The keyed rows of a checkpoint or snapshot can be newer than a stream's row. Replay then finds the
                 // consumer installed too early.
                 if planted!(index <= self.rows_as_of, ReplayMarksBeforeInstall => false) {
@@ -33,14 +33,14 @@ impl Group {
                 }
                 self.put_installation(index, consumer, Some(installation));
             }
-            ConsumerChange::Update(Some(installation)) => self.put_installation(index, consumer, Some(installation)),
-            ConsumerChange::Update(None) => {
+            ConsumerOp::Update(Some(installation)) => self.put_installation(index, consumer, Some(installation)),
+            ConsumerOp::Update(None) => {
                 // A replica that replays with a newer keyed row does not track the consumer's last appends. If it then
                 // leads, its removal misses those positions on the other replicas.
                 remove_early_positions(streams, index, consumer.id);
                 self.put_installation(index, consumer, None);
             }
-            ConsumerChange::Rewind(ids) => {
+            ConsumerOp::Rewind(ids) => {
                 for id in ids {
                     streams.change_positions(*id, |stream, positions| {
                         if index > stream.as_of && stream.lifecycle == Lifecycle::Active {
@@ -49,7 +49,7 @@ impl Group {
                     });
                 }
             }
-            ConsumerChange::Commit(commits) => {
+            ConsumerOp::Commit(commits) => {
                 for committed in commits {
                     streams.change_positions(committed.stream, |stream, positions| {
                         if planted!(index > stream.as_of, CommitIgnoresAsOf => true) {
@@ -58,7 +58,7 @@ impl Group {
                     });
                 }
             }
-            ConsumerChange::Seek(targets) => targets.iter().for_each(|it| seek(streams, index, consumer.id, *it)),
+            ConsumerOp::Seek(targets) => targets.iter().for_each(|it| seek(streams, index, consumer.id, *it)),
         }
     }
 
@@ -134,7 +134,7 @@ impl Group {
     }
 
     /// Returns the next slice of a scan or removal, which the caller must stage. Consumers take turns.
-    fn next_consumer_slice(&mut self) -> Option<(ConsumerKey, ConsumerChange)> {
+    fn next_consumer_slice(&mut self) -> Option<(ConsumerKey, ConsumerOp)> {
         let (pending, applied) = self.pending_and_applied();
         let (consumers, streams) = (applied.keyed_rows.consumers(), &applied.streams);
         if let Some(count) = pending.consumers.next_count(consumers) {
@@ -161,22 +161,22 @@ impl Step<'_> {
         &mut self,
         slot: GroupSlot,
         consumer: ConsumerKey,
-        change: ConsumerChange,
+        change: ConsumerOp,
         reply: Option<(ReplyTo, Reply)>,
     ) {
         let index = self.groups[slot].next_index();
         let pending = &mut self.groups[slot].leader_state().pending.consumers;
         match &change {
-            ConsumerChange::Install(installation) | ConsumerChange::Update(Some(installation)) => {
+            ConsumerOp::Install(installation) | ConsumerOp::Update(Some(installation)) => {
                 pending.scanned_to.remove(&consumer);
                 pending.states.insert(consumer, (index, Some(installation.state)));
             }
-            ConsumerChange::Update(None) => {
+            ConsumerOp::Update(None) => {
                 pending.states.insert(consumer, (index, None));
             }
-            ConsumerChange::Rewind(_) | ConsumerChange::Commit(_) | ConsumerChange::Seek(_) => {}
+            ConsumerOp::Rewind(_) | ConsumerOp::Commit(_) | ConsumerOp::Seek(_) => {}
         }
-        if let ConsumerChange::Install(installation) = &change
+        if let ConsumerOp::Install(installation) = &change
             && consumer.id.is_temporary()
         {
             pending.installing.insert(consumer, installation.clone());
@@ -188,7 +188,7 @@ impl Step<'_> {
     pub(crate) fn stage_consumer_slice(&mut self, slot: GroupSlot) {
         self.cx.work.add(SLICE_STREAMS_MAX as u64 * POSITION_COST);
         let slice = self.groups[slot].next_consumer_slice();
-        let is_empty = |change: &ConsumerChange| matches!(change, ConsumerChange::Rewind(ids) if ids.is_empty());
+        let is_empty = |change: &ConsumerOp| matches!(change, ConsumerOp::Rewind(ids) if ids.is_empty());
         if let Some((consumer, change)) = slice.filter(|(_, change)| !is_empty(change)) {
             self.stage_consumer_change(slot, consumer, change, None);
         }

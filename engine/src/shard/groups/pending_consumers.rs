@@ -7,7 +7,7 @@ use model::NamePrefix;
 use model::consumer::{ConsumerKey, InstallState, StreamPosition};
 
 use crate::consumers::{Installation, Installations};
-use crate::stream::positions::ConsumerChange;
+use crate::stream::positions::ConsumerOp;
 use crate::stream::state::Stream;
 use crate::stream::table::{StreamTable, slot_of};
 
@@ -37,33 +37,33 @@ impl PendingConsumers {
         streams: &StreamTable,
         consumer: ConsumerKey,
         installation: &Installation,
-    ) -> ConsumerChange {
+    ) -> ConsumerOp {
         let prefix = &installation.prefix;
         let after = self.scanned_to.remove(&consumer).unwrap_or_else(NamePrefix::empty);
         let page: Vec<&Stream> = streams.list(consumer.basin, prefix, &after).take(SLICE_STREAMS_MAX).collect();
         let Some(last) = page.last() else {
-            return ConsumerChange::Update(Some(Installation { state: InstallState::Active, ..installation.clone() }));
+            return ConsumerOp::Update(Some(Installation { state: InstallState::Active, ..installation.clone() }));
         };
         let last = NamePrefix::of_stream(last.name.as_str()).expect("a listed name is a valid prefix");
         self.scanned_to.insert(consumer, last);
-        ConsumerChange::Rewind(page.iter().filter(|stream| !stream.is_empty()).map(|stream| stream.id).collect())
+        ConsumerOp::Rewind(page.iter().filter(|stream| !stream.is_empty()).map(|stream| stream.id).collect())
     }
 
-    pub(super) fn next_removal(&mut self, streams: &StreamTable, consumer: ConsumerKey) -> ConsumerChange {
+    pub(super) fn next_removal(&mut self, streams: &StreamTable, consumer: ConsumerKey) -> ConsumerOp {
         let behind = streams.behind_from(consumer.id, self.removed_to.remove(&consumer).unwrap_or(0));
         let removal = |stream: &Stream| {
             let generation = stream.position_of(consumer.id).map_or(0, |position| position.generation);
             StreamPosition { generation, ..StreamPosition::new(stream.id, u64::MAX) }
         };
         let page: Vec<_> = behind.take(SLICE_STREAMS_MAX).map(removal).collect();
-        let Some(last) = page.last() else { return ConsumerChange::Update(None) };
+        let Some(last) = page.last() else { return ConsumerOp::Update(None) };
         self.removed_to.insert(consumer, slot_of(last.stream).saturating_add(1));
-        ConsumerChange::Commit(page)
+        ConsumerOp::Commit(page)
     }
 
     /// Returns the change that adds deleted records to the row of an active consumer, if one is due. It has the new
     /// total, so replaying it is harmless.
-    pub(super) fn next_count(&mut self, installed: &Installations) -> Option<(ConsumerKey, ConsumerChange)> {
+    pub(super) fn next_count(&mut self, installed: &Installations) -> Option<(ConsumerKey, ConsumerOp)> {
         self.deleted_records.retain(|consumer, _| installed.get(*consumer).is_some());
         let is_due = |consumer: &ConsumerKey, _: &mut u64| {
             installed.state_of(*consumer) == Some(InstallState::Active) && !self.states.contains_key(consumer)
@@ -71,7 +71,7 @@ impl PendingConsumers {
         let (consumer, count) = self.deleted_records.extract_if(.., is_due).next()?;
         let mut installation = installed.get(consumer)?.clone();
         installation.deleted_records = installation.deleted_records.saturating_add(count);
-        Some((consumer, ConsumerChange::Update(Some(installation))))
+        Some((consumer, ConsumerOp::Update(Some(installation))))
     }
 }
 

@@ -5,7 +5,7 @@
 
 use model::{GroupId, NodeId};
 
-use crate::event::{Now, ReplicaState};
+use crate::event::{Now, ReplicaLag};
 use crate::shard::config::ShardConfig;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
@@ -115,10 +115,10 @@ impl Replicator {
     }
 
     /// Returns the state of each member of a group that this node leads, or nothing on a single node.
-    pub(crate) fn replica_states(&self, config: &ShardConfig, group: &Group) -> Vec<ReplicaState> {
+    pub(crate) fn replica_states(&self, config: &ShardConfig, group: &Group) -> Vec<ReplicaLag> {
         let state = |id: NodeId| {
             let lag_entries = group.replica.lag(id).filter(|_| self.is_reachable(config, self.step_us, id));
-            ReplicaState { id, is_leader: id == config.membership.node(), lag_entries }
+            ReplicaLag { id, is_leader: id == config.membership.node(), lag_entries }
         };
         let members = group.replica.configuration().members.iter().filter(|_| config.membership.has_peers);
         members.map(|member| state(member.store.node)).collect()

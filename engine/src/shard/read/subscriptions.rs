@@ -24,7 +24,7 @@ use crate::shard::groups::group::Group;
 use crate::shard::groups::step::Step;
 use crate::shard::step_budget::POSITION_COST;
 use crate::stream::op::ControlOp;
-use crate::stream::positions::ConsumerChange;
+use crate::stream::positions::ConsumerOp;
 use crate::stream::state::Stream;
 
 /// The members in all groups that a shard leads.
@@ -196,7 +196,7 @@ impl Subscriptions {
         group: &Group,
         now_us: u64,
         consumer: ConsumerKey,
-        change: &ConsumerChange,
+        change: &ConsumerOp,
         effects: &mut Effects,
     ) {
         let Some(members) = self.consumers.get_mut(&(group.slot, consumer)) else { return };
@@ -205,11 +205,11 @@ impl Subscriptions {
         }
         let mut notices = Notices::default();
         members.start_if_ready(group, now_us, &mut notices);
-        if let ConsumerChange::Commit(positions) = change {
+        if let ConsumerOp::Commit(positions) = change {
             // The member's home group reports its progress too, but may be unavailable.
             positions.iter().for_each(|position| members.on_committed(now_us, position.stream));
         }
-        if let ConsumerChange::Commit(positions) | ConsumerChange::Seek(positions) = change {
+        if let ConsumerOp::Commit(positions) | ConsumerOp::Seek(positions) = change {
             let changed = positions.iter().filter_map(|position| group.applied.streams.get(position.stream));
             notices.woken.extend(changed.filter_map(|stream| members.offer(stream)));
         }

@@ -20,7 +20,7 @@ use crate::shard::groups::step::Step;
 use crate::shard::step_budget::ENCODED_BYTES_PER_UNIT;
 use crate::shard::tier::{GroupTier, Tier, is_behind};
 use crate::stream::op::ControlOp;
-use crate::stream::positions::ConsumerChange;
+use crate::stream::positions::ConsumerOp;
 
 /// The state of catalog uploads. A shard writes one catalog at a time.
 #[derive(Debug, Default)]
@@ -209,7 +209,7 @@ pub(crate) fn needs_prompt_catalog(op: &ControlOp, is_requested: bool, is_upload
         is_requested || !is_uploaded
     } else if let ControlOp::ChangeConsumer(consumer, change) = op {
         // A restore that loses a commit only delivers records again, and it ends every unnamed subscription.
-        !consumer.id.is_temporary() && !matches!(change, ConsumerChange::Commit(_) | ConsumerChange::Rewind(_))
+        !consumer.id.is_temporary() && !matches!(change, ConsumerOp::Commit(_) | ConsumerOp::Rewind(_))
     } else {
         !matches!(op, ControlOp::Origin { .. } | ControlOp::Reconfigure(_))
     }

@@ -37,7 +37,7 @@ pub struct RequestId {
 /// The consequence of a reply for the whole session.
 pub(super) enum Change {
     Nothing,
-    /// The caller must call [`Attachment::restart`].
+    /// The caller must call [`SessionAttachment::restart`].
     Detached,
     Ended(SubscriptionEnd),
 }
@@ -54,7 +54,7 @@ enum Phase {
 
 /// The session's state for one group.
 #[derive(Debug)]
-pub(super) struct Attachment {
+pub(super) struct SessionAttachment {
     group: GroupId,
     id: AttachmentId,
     member: MemberSession,
@@ -80,7 +80,7 @@ pub(super) struct Attachment {
     pub(super) is_listed: bool,
 }
 
-impl Attachment {
+impl SessionAttachment {
     /// Creates an attachment that sends its first request at `at_us`.
     pub(super) fn new(
         at_us: u64,

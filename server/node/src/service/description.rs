@@ -2,7 +2,7 @@
 
 use api::description::{Replica, Retention, Role, SeqRange, StreamDescription, Tail};
 use api::{ApiError, json};
-use engine::event::{BasinInfo, Op, ReplicaState, Reply, StoredRange, StreamLayout};
+use engine::event::{BasinInfo, Op, ReplicaLag, Reply, StoredRange, StreamLayout};
 use model::StreamName;
 use model::config::MeteredClass;
 use peers::Peers;
@@ -56,10 +56,10 @@ impl Caller<'_> {
 fn cluster_replicas(peers: &Peers, layout: &StreamLayout) -> Vec<Replica> {
     // A class shard has no replicas, and runs on the node to which its requests are forwarded.
     let owner = peers.leaders.remote_leader(layout.group).unwrap_or(peers.me);
-    let owner = [ReplicaState { id: owner, is_leader: true, lag_entries: Some(0) }];
+    let owner = [ReplicaLag { id: owner, is_leader: true, lag_entries: Some(0) }];
     let states = if layout.replicas.is_empty() { &owner[..] } else { &layout.replicas };
     let map = peers.map();
-    let describe = |state: &ReplicaState| {
+    let describe = |state: &ReplicaLag| {
         // During a move, the leader can know a member that this node's map does not have yet.
         let member = map.group(layout.group).and_then(|group| group.configuration().member(state.id));
         let role = match (state.is_leader, member.is_some_and(|member| member.role != membership::Role::Learner)) {

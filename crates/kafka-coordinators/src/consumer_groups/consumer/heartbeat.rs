@@ -28,12 +28,12 @@ pub(in crate::consumer_groups) struct Admission {
 }
 
 /// The reason why a heartbeat is not admitted.
-pub(in crate::consumer_groups) enum Refusal {
+pub(in crate::consumer_groups) enum HeartbeatRefusal {
     Failed(ErrorCode),
     TopicsRequired(TopicQuery),
 }
 
-impl From<ErrorCode> for Refusal {
+impl From<ErrorCode> for HeartbeatRefusal {
     fn from(error: ErrorCode) -> Self {
         Self::Failed(error)
     }
@@ -70,7 +70,7 @@ impl ConsumerGroup {
         cx: &mut Context<'_, W>,
         request: &ConsumerHeartbeat,
         bytes_max: usize,
-    ) -> Result<Admission, Refusal> {
+    ) -> Result<Admission, HeartbeatRefusal> {
         let (id, old_id) = (&request.member.identity.member_id, self.identify(cx, request)?);
         let old = old_id.as_ref().map(|old_id| &self.members[old_id].settings);
         let changed = changed_settings(old, request);
@@ -87,7 +87,7 @@ impl ConsumerGroup {
             cx.work += self.topics.topics_count();
             let names = self.topics.names().chain(&subscription.names).cloned().collect();
             let regex = subscription.regex().cloned();
-            return Err(Refusal::TopicsRequired(TopicQuery { names, regex, changes_member }));
+            return Err(HeartbeatRefusal::TopicsRequired(TopicQuery { names, regex, changes_member }));
         };
         cx.work += self.items_count() + resolved.matches.len();
         let subscriptions = self.settings_with(old_id.as_deref(), settings).map(|it| &it.subscription);

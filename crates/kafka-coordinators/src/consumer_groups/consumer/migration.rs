@@ -9,7 +9,7 @@ use prost::Message as _;
 
 use super::ConsumerGroup;
 use super::classic_members::subscription_of;
-use super::heartbeat::Refusal;
+use super::heartbeat::HeartbeatRefusal;
 use super::member::{Member, Settings};
 use super::topic_table::TopicTable;
 use crate::consumer_groups::classic::ClassicGroup;
@@ -32,7 +32,7 @@ impl ConsumerGroup {
         classic: &ClassicGroup<W>,
         request: &ConsumerHeartbeat,
         bytes_max: usize,
-    ) -> Result<(Self, Reconciled), Refusal> {
+    ) -> Result<(Self, Reconciled), HeartbeatRefusal> {
         if classic.state() == GroupState::Dead || (!classic.exists() && cx.store.is_full()) {
             return Err(ErrorCode::CoordinatorNotAvailable.into());
         }
