@@ -16,9 +16,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use bytes::Bytes;
-use coordinators::store::RowKind;
 use model::consumer::{ConsumerId, ConsumerKey, InstallState};
 use model::{BasinId, Holder, NamePrefix, StreamName};
+use registry::store::RowKind;
 
 use self::prefix_index::PrefixIndex;
 use crate::format::codec::{Malformed, Reader, Writer};

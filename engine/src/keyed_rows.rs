@@ -12,9 +12,9 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
-use coordinators::store::{RowKind, holder_of};
 use model::pool::Usage;
 use model::{BasinId, Holder};
+use registry::store::{RowKind, holder_of};
 
 use crate::consumers::Installations;
 use crate::format::keyed_rows::RowChange;

@@ -16,7 +16,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coordinators::producers::{AbortedList, AbortedPage, AbortedRange, Guard, ProducerStatus};
-use coordinators::registry::{PartitionAction, SettingRevisions, StreamChange};
 use coordinators::{CoordinatorRequest, CoordinatorResponse};
 use model::claim::{Claim, CreateToken, Redirect};
 use model::config::{
@@ -33,6 +32,7 @@ use model::{
     NodeId, Position, Rejected, RetentionPolicy, StreamConfig, StreamId, StreamInfo, StreamName, TimestampingMode,
     TokenId, Unavailable,
 };
+use registry::{PartitionAction, SettingRevisions, StreamChange};
 use replication::control::{ClusterRequest, ClusterResponse, ReplicaCommand};
 
 pub use self::delta::DeltaCodec;

@@ -1,10 +1,10 @@
 //! Tests of the peer codec: round trips, and rejection of malformed input.
 
-use coordinators::registry::{RegistryRequest, RegistryResponse};
 use model::record::Span;
 use model::writer::{AppendWriter, WriterTag};
 use model::{BatchBuilder, Holder, Scope, SecretHash, ShardId};
 use proptest::prelude::*;
+use registry::{RegistryRequest, RegistryResponse};
 use replication::control::{ClusterMap, InitialMember};
 use replication::membership::MemberId;
 use replication::{MemberIds, Message, MessageKind};

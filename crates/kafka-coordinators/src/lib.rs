@@ -1,4 +1,4 @@
-//! The deterministic state machines behind the Kafka API: topics, consumer groups, producers and transactions.
+//! The deterministic state machines behind the Kafka API: consumer groups, producers and transactions.
 //!
 //! A shard hosts them on the leader of a Raft group. They use no I/O, clock or randomness, and know nothing of the wire
 //! format, so the simulator runs the same code as the server.
@@ -6,12 +6,8 @@
 pub mod consumer_groups;
 mod pattern;
 pub mod producers;
-pub mod registry;
 mod request;
 mod serde_remote;
-pub mod store;
-mod time;
 pub mod transactions;
 
 pub use request::{CoordinatorRequest, CoordinatorResponse};
-pub use time::Time;

@@ -1,9 +1,9 @@
 //! The requests that a shard passes to its coordinators, and their responses.
 
 use model::BasinId;
+use registry::{RegistryRequest, RegistryResponse};
 
 use crate::consumer_groups::{GroupOp, GroupRequest, GroupResponse};
-use crate::registry::{RegistryRequest, RegistryResponse};
 use crate::transactions::{TransactionOp, TransactionRequest, TransactionResponse};
 
 /// A request to one of the coordinators of a Raft group.

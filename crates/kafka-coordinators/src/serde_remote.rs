@@ -1,7 +1,6 @@
 //! Serde definitions for the foreign types that appear in forwarded requests and their responses.
 
 use model::BasinId;
-use model::consumer::{ConsumerId, ConsumerStart, CursorKey};
 use model::kafka::{ProducerEpoch, TopicId};
 use serde::{Deserialize, Serialize};
 
@@ -19,21 +18,6 @@ pub(crate) struct ProducerEpochDef {
     id: u64,
     epoch: u16,
 }
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "ConsumerId")]
-pub(crate) struct ConsumerIdDef(u64);
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "ConsumerStart")]
-pub(crate) enum ConsumerStartDef {
-    Now,
-    Earliest,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "CursorKey")]
-pub(crate) struct CursorKeyDef([u8; 32]);
 
 pub(crate) mod byte_string {
     use bytes::Bytes;

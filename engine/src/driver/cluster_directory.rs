@@ -7,9 +7,9 @@ use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
-use coordinators::registry::{GrantsView, RegistryView};
 use model::Routes;
 use model::placement::Placement;
+use registry::{GrantsView, RegistryView};
 use replication::control::ClusterMap;
 
 use super::leaders::Leaders;

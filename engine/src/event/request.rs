@@ -5,7 +5,6 @@ use std::sync::Arc;
 use coordinators::CoordinatorRequest;
 use coordinators::consumer_groups::GroupRequest;
 use coordinators::producers::Guard;
-use coordinators::registry::{PartitionAction, RegistryRequest};
 use coordinators::transactions::TransactionRequest;
 use model::config::{BasinConfig, BasinReconfiguration, StreamReconfiguration};
 use model::kafka::{KafkaBatch, Marker, TopicId};
@@ -14,6 +13,7 @@ use model::writer::AppendWriter;
 use model::{
     AccessToken, BasinId, BasinName, Batch, FencingToken, GroupId, Holder, NamePrefix, NodeId, StreamName, TokenId,
 };
+use registry::{PartitionAction, RegistryRequest};
 use replication::control::{ClusterRequest, ReplicaCommand};
 
 use crate::event::backup::BackupMessage;

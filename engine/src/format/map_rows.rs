@@ -5,7 +5,7 @@
 //! ```
 
 use bytes::Bytes;
-use coordinators::store::RowKind;
+use registry::store::RowKind;
 use replication::control::{ClusterMap, Row, Undecodable};
 
 use crate::format::keyed_rows::RowChange;

@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
 use bytes::Bytes;
-use coordinators::store::{RowKind, RowStore, WRITE_BYTES_MAX, WRITE_ROWS_MAX, holder_of, with_holder};
 use model::pool::Usage;
 use model::{BasinId, Holder};
+use registry::store::{RowKind, RowStore, WRITE_BYTES_MAX, WRITE_ROWS_MAX, holder_of, with_holder};
 
 use super::{KeyedRows, ROW_OVERHEAD_BYTES, basin_of, is_held, row_holder, row_memory_bytes};
 use crate::format::keyed_rows::{RowChange, change_bytes};

@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use coordinators::store::{RowStore, WRITE_BYTES_MAX, WRITE_ROWS_MAX};
 use proptest::prelude::*;
+use registry::store::{RowStore, WRITE_BYTES_MAX, WRITE_ROWS_MAX};
 
 use super::pending::{PendingRows, RowWriter};
 use super::*;

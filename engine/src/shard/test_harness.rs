@@ -155,7 +155,7 @@ pub(crate) struct Rig {
     pub(crate) to_peers: Vec<(NodeId, GroupId, PeerMessage, Vec<u8>)>,
     pub(crate) heartbeats: Vec<(NodeId, ShardHeartbeat)>,
     /// The rows of the metadata group, as published to the workers.
-    pub(crate) view: coordinators::registry::RegistryView,
+    pub(crate) view: registry::RegistryView,
     /// The rows of the cluster map among them.
     pub(crate) published_map: replication::control::ClusterMap,
     known: tiering::ChunkRegistry,
@@ -284,7 +284,7 @@ impl Rig {
             read_bytes: 0,
             to_peers: vec![],
             heartbeats: vec![],
-            view: coordinators::registry::RegistryView::default(),
+            view: registry::RegistryView::default(),
             published_map: Default::default(),
             known: tiering::ChunkRegistry::default(),
             partial_checkpoint: None,

@@ -13,13 +13,13 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use coordinators::CoordinatorResponse;
-use coordinators::registry::{
-    Consumer, ConsumerChange, ConsumerOutcome, ConsumerState, RegistryRequest, RegistryResponse, RegistryView,
-};
 use model::consumer::{ConsumerKey, ConsumerLag, ConsumerStart};
 use model::lineage::restores_between;
 use model::planted_bugs::{Mutation, planted};
 use model::{Failure, GroupId};
+use registry::{
+    Consumer, ConsumerChange, ConsumerOutcome, ConsumerState, RegistryRequest, RegistryResponse, RegistryView,
+};
 
 use crate::event::{ConsumerAction, ConsumerReply, InstallState, InstalledConsumer, Op, Reply};
 

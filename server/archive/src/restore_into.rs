@@ -16,10 +16,10 @@ use anyhow::Context as _;
 use api::restore::{Destination, RestoreStep, TopicProgress};
 use commands::output::{OutputArgs, format_count};
 use commands::{ConnectionArgs, StreamAddress};
-use coordinators::registry::{EXPOSED_STREAM, Topic};
 use model::BasinName;
 use model::kafka::TopicName;
 use node::settings::kafka::KafkaBasin;
+use registry::{EXPOSED_STREAM, Topic};
 use serde_json::json;
 
 use self::connection::Connection;

@@ -8,7 +8,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow, bail};
-pub use coordinators::registry::RewindReport;
 use model::NodeId;
 use peers::channel;
 use peers::clock_sync::metadata_voters;
@@ -16,6 +15,7 @@ use peers::cluster_file::ClusterFile;
 use peers::handshake::{HandshakeRequest, HandshakeResponse, NodeStatus, exchange};
 use peers::identity::{Fingerprint, Identity};
 use peers::initial_cluster::{ClusterId, InitialCluster};
+pub use registry::RewindReport;
 use replication::control::{ClusterMap, ClusterRequest, ClusterResponse, Group, Node, NodeFacts};
 
 use crate::node_address::{StatusError, fetch_member_status, fetch_status_of, retry_while_unavailable};

@@ -11,12 +11,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coordinators::registry::{Broker, DEFAULT_LISTENER, ListenerAddress, RegistryRequest, RegistryResponse};
 use engine::event::{LeadershipCommand, Op};
 use model::NodeId;
 use node::service::Services;
 use node::shard_client::router::Router;
 use peers::Peers;
+use registry::{Broker, DEFAULT_LISTENER, ListenerAddress, RegistryRequest, RegistryResponse};
 use replication::control::Lifecycle;
 
 /// Follows the registered brokers, and reacts to a missing listener or a shared address. Never returns.

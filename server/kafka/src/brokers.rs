@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coordinators::registry::{Broker, Topic};
 use kafka_protocol::messages::BrokerId;
 use model::kafka::ErrorCode;
 use model::{GroupId, NodeId};
 use node::service::Services;
+use registry::{Broker, Topic};
 use replication::control::{ClusterMap, Group};
 use replication::membership::Member;
 use telemetry::clock::now_ms;

@@ -11,12 +11,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use api::{ApiError, Code};
-use coordinators::registry::Refusal;
 use engine::event::BasinInfo;
 use kafka_protocol::messages::TopicName;
 use model::kafka::ErrorCode;
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
+use registry::Refusal;
 
 use crate::context::{ConnectionState, KafkaWorker, RequestContext};
 use crate::response_parts::text;

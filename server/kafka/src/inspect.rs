@@ -5,13 +5,13 @@
 use api::admin::{PartitionQuery, TopicDescription, TopicList, TopicSummary};
 use api::query::ListQuery;
 use api::{ApiError, Code};
-use coordinators::registry::Topic;
 use engine::event::{BasinInfo, Watch};
 use model::Operation;
 use model::grant::AccessTarget;
 use model::limits::LIST_ITEMS_MAX;
 use node::auth::Access;
 use node::service::{Caller, Services};
+use registry::Topic;
 
 use super::partition_details::Partitions;
 use super::permissions::{Permission, sees_stream};

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use api::admin::TopicPartition;
-use coordinators::registry::Topic;
 use engine::event::{BasinInfo, Op, Reply, StreamStatus, Target, UsageScope};
 use futures_util::future::join_all;
 use model::token::AccessTarget;
@@ -12,6 +11,7 @@ use model::{GroupId, Operation};
 use node::service::Caller;
 use node::shard_client::router::Router;
 use records::DEFAULT_KEY_HEADER;
+use registry::Topic;
 use tokio::time::{Instant, timeout_at};
 
 use super::offset_range::{OffsetRange, offset_ranges};

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use coordinators::registry::Topic;
 use engine::event::{Op, Reply, StreamStatus, Watch, WatchMode, WatchedStream};
 use futures_util::future::join_all;
 use model::kafka::{ErrorCode, TopicId};
 use model::{Failure, GroupId, Operation, ShardId, Unavailable};
 use node::shard_client::{AuthorizedClient, unexpected_reply};
+use registry::Topic;
 
 use super::context::RequestContext;
 use super::isolation::Isolation;

@@ -5,11 +5,11 @@
 //!
 //! The functions that return an error also record the denial. Those that return a `bool` do not, and are for filters.
 
-use coordinators::registry::{Refusal, Topic};
 use model::grant::{AccessTarget, ResourceKind};
 use model::kafka::{ErrorCode, TopicName};
 use model::{BasinName, Operation, Operations, StreamName};
 use node::auth::Access;
+use registry::{Refusal, Topic};
 
 use super::context::RequestContext;
 

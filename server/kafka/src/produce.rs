@@ -16,7 +16,6 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use coordinators::registry::Topic;
 use engine::event::{Appended, Op, Produce, Reply};
 use kafka_protocol::messages::ProduceRequest;
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
@@ -27,6 +26,7 @@ use node::rate_limit::append_throttle::AppendThrottle;
 use node::shard_client::{PendingReply, SubmitError, unexpected_reply};
 use node::usage::worker::MeteredStream;
 use records::InvalidBatch;
+use registry::Topic;
 use tokio::time::{Instant, timeout_at};
 
 use self::response::{Place, ResponseBuilder, failed, refused};

@@ -11,7 +11,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coordinators::registry::{PartitionAction, SyncPlan, Topic};
 use coordinators::transactions::{Participant, TransactionState};
 use engine::event::{BasinInfo, Op, ProducersAction, Reply};
 use futures_util::future::join_all;
@@ -22,6 +21,7 @@ use node::auth::Access;
 use node::service::Services;
 use node::shard_client::unexpected_reply;
 use node::worker::Worker;
+use registry::{PartitionAction, SyncPlan, Topic};
 use telemetry::task;
 use tokio::sync::Notify;
 use tokio::time::Instant;

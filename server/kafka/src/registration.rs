@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coordinators::registry::{Broker, DEFAULT_LISTENER, ListenerAddress, RegistryRequest, RegistryResponse};
 use model::{Failure, Rejected};
 use node::service::Services;
 use node::settings::kafka_listeners::BoundListener;
+use registry::{Broker, DEFAULT_LISTENER, ListenerAddress, RegistryRequest, RegistryResponse};
 
 use super::context::KafkaWorker;
 

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use coordinators::registry::{Topic, TopicChange};
 use futures_util::future::join_all;
 use model::Failure;
 use node::service::Services;
+use registry::{Topic, TopicChange};
 
 /// The maximum number of requests to the registry in flight.
 const REQUESTS_MAX: usize = 128;

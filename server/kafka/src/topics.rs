@@ -5,13 +5,13 @@
 
 use std::sync::Arc;
 
-use coordinators::registry::{Broker, Topic};
 use engine::event::{BasinInfo, Target};
 use futures_util::future::try_join_all;
 use model::kafka::{ErrorCode, TopicId, TopicName};
 use model::{GroupId, NodeId, Operation, Slot, StreamName};
 use node::service::Services;
 use node::shard_client::router::Router;
+use registry::{Broker, Topic};
 use replication::control::Node;
 
 use super::context::RequestContext;

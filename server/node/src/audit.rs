@@ -21,8 +21,8 @@ use std::{fmt, io};
 
 use api::admin::OffsetChange;
 use api::json::rfc3339;
-use coordinators::store::NO_BASIN;
 use model::{BasinInfo, BasinName, Failure, Holder, NodeId, Operation, Unavailable};
+use registry::store::NO_BASIN;
 use serde_json::{Value, json};
 use telemetry::clock::now_ms;
 use telemetry::metrics::catalog;

@@ -18,9 +18,9 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
-use coordinators::registry::{LimitSubject, StoredLimits};
 use engine::driver::ClusterDirectory;
 use model::{BasinName, Principal, StreamName};
+use registry::{LimitSubject, StoredLimits};
 pub(crate) use telemetry::limit_exceeded::{LimitExceeded, LimitKind, LimitScope, SCOPES};
 use telemetry::metrics::WorkerMetrics;
 

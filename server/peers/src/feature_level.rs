@@ -3,8 +3,8 @@
 //! A feature level names a set of stored formats, and includes the lower levels. A version that adds a format raises
 //! [`supported`]. Each node states its highest level in its status and in the handshake of a peer connection.
 
-use coordinators::registry::{FEATURE_LEVEL_BASE, RegistryView};
 use model::NodeId;
+use registry::{FEATURE_LEVEL_BASE, RegistryView};
 
 /// A member that prevents the feature level from being raised.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

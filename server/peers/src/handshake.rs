@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use api::admin::{ClusterEvent, DiskUsage, NodeDrive, TierBacklog};
 use bytes::Bytes;
-use coordinators::registry::FEATURE_LEVEL_BASE;
-use coordinators::registry::RewindReport;
 use engine::peer_codec::EncodedFrame;
 use engine::shard::LedGroupStatus;
 use model::NodeId;
+use registry::FEATURE_LEVEL_BASE;
+use registry::RewindReport;
 use replication::control::{ClusterMap, ClusterRequest, ClusterResponse, ControllerStatus};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

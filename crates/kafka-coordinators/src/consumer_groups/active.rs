@@ -9,13 +9,13 @@ use std::ops::Bound;
 use model::kafka::ErrorCode;
 use model::pool::Usage;
 use model::{BasinId, Holder, Pool};
+use registry::store::holder_of;
 
 use super::context::Context;
 use super::group::AnyGroup;
 use super::key::GroupKey;
 use super::limits::{ACTIVE_GROUPS_MAX, PAGE_ITEMS_MAX};
 use super::response::{GroupState, MemberTokens, Page};
-use crate::store::holder_of;
 
 /// The groups that have members or pending members.
 #[derive(Debug)]

@@ -1,10 +1,10 @@
 //! The configuration of a group coordinator, and the environment of one call into it.
 
 use model::kafka::ErrorCode;
+use registry::Time;
+use registry::store::RowStore;
 
 use super::response::GroupResponse;
-use crate::Time;
-use crate::store::RowStore;
 
 /// The settings of a group coordinator. The default times are those of Apache Kafka.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

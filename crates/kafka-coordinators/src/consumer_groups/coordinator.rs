@@ -3,6 +3,8 @@
 use model::BasinId;
 use model::kafka::ErrorCode;
 use model::pool::Usage;
+use registry::Time;
+use registry::store::{RowKind, RowStore};
 
 use super::active::ActiveGroups;
 use super::context::{Context, GroupConfig};
@@ -14,8 +16,6 @@ use super::restore_sweep::RestoreSweep;
 use super::scan::Scan;
 use super::verification::RecentMarkers;
 use super::{offsets, replica, transaction};
-use crate::Time;
-use crate::store::{RowKind, RowStore};
 
 /// The number of groups and members after which a tick handles no further group. It bounds the row writes of a tick:
 /// those for this many members, plus those of the last group, which may be of the maximum size.

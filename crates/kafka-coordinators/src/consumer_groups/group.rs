@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use model::kafka::ErrorCode;
 use model::lineage::{needs_renewal, restores_between};
+use registry::store::RowStore;
 
 use super::classic::ClassicGroup;
 use super::consumer::ConsumerGroup;
@@ -12,7 +13,6 @@ use super::key::GroupKey;
 use super::request::{CommitRequest, CommittedOffset, Membership};
 use super::response::{GroupListing, GroupResponse, GroupState, MemberTokens};
 use super::rows::{self, GroupRow, StoredState};
-use crate::store::RowStore;
 
 /// A group of either protocol. `Classic` also represents a group that does not exist yet, or is being deleted.
 #[derive(Debug)]

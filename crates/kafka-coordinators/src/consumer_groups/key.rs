@@ -5,11 +5,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use model::BasinId;
 use model::kafka::{ErrorCode, TopicName};
+use registry::store::{RowKind, RowStore};
 use serde::{Deserialize, Serialize};
 
 use super::limits::{GROUP_ID_BYTES_MAX, MEMBERS_MAX};
 use crate::serde_remote::BasinIdDef;
-use crate::store::{RowKind, RowStore};
 
 /// The identity of a consumer group: its basin, and the group ID that clients use.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -1,6 +1,6 @@
 //! The fixed bounds of the group coordinator. `GroupConfig` has the adjustable ones.
 
-use crate::store::WRITE_BYTES_MAX;
+use registry::store::WRITE_BYTES_MAX;
 
 /// The maximum length of a group ID in bytes. A longer one gets `INVALID_GROUP_ID`.
 pub const GROUP_ID_BYTES_MAX: usize = 512;

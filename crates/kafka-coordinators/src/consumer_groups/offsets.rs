@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use model::kafka::{ErrorCode, TopicId};
+use registry::store::{RowKind, RowStore, WRITE_BYTES_MAX};
 
 use super::context::Context;
 use super::group::AnyGroup;
@@ -11,7 +12,6 @@ use super::pending::{self, PendingOffsets};
 use super::request::{CommitRequest, CommittedOffset};
 use super::response::{GroupResponse, GroupState, Page};
 use super::rows::{self, OffsetRow, UNREADABLE};
-use crate::store::{RowKind, RowStore, WRITE_BYTES_MAX};
 
 /// The maximum size of the metadata of one commit in bytes. The other half of a write is enough for keys and numbers.
 const COMMIT_METADATA_BYTES_MAX: usize = WRITE_BYTES_MAX / 2;

@@ -5,11 +5,11 @@
 
 use bytes::Bytes;
 use model::planted_bugs::planted;
+use registry::store::{RowKind, RowStore};
 
 use super::key::{GroupKey, TopicPartition};
 use super::limits::PARTITION_TRANSACTIONS_MAX;
 use super::rows::{self, PendingOffsetRow};
-use crate::store::{RowKind, RowStore};
 
 /// The pending offsets of one group, for lookups by partition.
 pub(super) struct PendingOffsets<'a> {

@@ -5,6 +5,7 @@
 
 use model::BasinId;
 use model::kafka::{ErrorCode, ProducerEpoch};
+use registry::store::{RowKind, RowStore};
 
 use super::group::AnyGroup;
 use super::key::GroupKey;
@@ -13,7 +14,6 @@ use super::offsets;
 use super::request::ReplicaRead;
 use super::response::{GroupListing, GroupResponse, GroupTransaction, Page};
 use super::rows::{self, GroupRow, TransactionRow, UNREADABLE};
-use crate::store::{RowKind, RowStore};
 
 /// Serves `GroupRequest::ReadReplica`.
 #[must_use]

@@ -5,9 +5,9 @@
 
 use bytes::Bytes;
 use model::lineage::restores_between;
+use registry::store::{RowKind, RowStore};
 
 use super::rows::{self, PendingOffsetRow, TransactionRow};
-use crate::store::{RowKind, RowStore};
 
 /// The number of rows that one step examines.
 const STEP_ROWS_MAX: usize = 256;

@@ -4,12 +4,12 @@
 //! that their members time out, and it finds the deletions that were interrupted.
 
 use bytes::Bytes;
+use registry::store::RowKind;
 
 use super::active::ActiveGroups;
 use super::context::Context;
 use super::expiry::{self, Progress};
 use super::key::GroupKey;
-use crate::store::RowKind;
 
 /// The number of rows after which a step ends.
 const STEP_ROWS_MAX: usize = 256;

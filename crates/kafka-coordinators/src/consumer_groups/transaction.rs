@@ -8,6 +8,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use model::kafka::{ErrorCode, Marker, TransactionOutcome};
 use model::lineage::restores_between;
+use registry::Time;
+use registry::store::{RowStore, WRITE_BYTES_MAX, WRITE_ROWS_MAX, holder_of, with_holder};
 
 use super::context::Context;
 use super::group::AnyGroup;
@@ -19,8 +21,6 @@ use super::request::{CommittedOffset, TransactionalCommit};
 use super::response::GroupResponse;
 use super::rows::{self, OffsetRow, PendingOffsetRow, TransactionRow};
 use super::verification::{RecentMarkers, Verification};
-use crate::Time;
-use crate::store::{RowStore, WRITE_BYTES_MAX, WRITE_ROWS_MAX, holder_of, with_holder};
 
 /// The maximum sum of [`write_bytes`] in a transaction. The rest of a write is enough for the two other rows.
 const TRANSACTION_BYTES_MAX: u64 = WRITE_BYTES_MAX as u64 - 8_192;

@@ -10,6 +10,8 @@ use model::lineage::restores_between;
 use model::planted_bugs::planted;
 use model::pool::Usage;
 use model::{BasinId, Holder, Pool};
+use registry::Time;
+use registry::store::RowStore;
 
 use super::idle::IdleIds;
 use super::key::TransactionKey;
@@ -18,8 +20,6 @@ use super::message::{AbortReason, MarkerDelivery, TransactionState};
 use super::outbox::Outbox;
 use super::rows;
 use super::transaction::Transaction;
-use crate::Time;
-use crate::store::RowStore;
 
 /// The time for which the write of a completion waits for the producer's next request, in milliseconds.
 const COMPLETION_DELAY_MS: u64 = 50;

@@ -7,6 +7,8 @@ use std::collections::{BTreeSet, VecDeque};
 
 use model::kafka::{ErrorCode, TransactionOutcome};
 use model::{BasinId, Holder};
+use registry::Time;
+use registry::store::RowStore;
 
 use super::active::ActiveTransactions;
 use super::commit_pause::CommitPause;
@@ -20,8 +22,6 @@ use super::message::{
 use super::scan::Scan;
 use super::transaction::{Conditions, Obstacle, Transaction};
 use super::verdict::judge;
-use crate::Time;
-use crate::store::RowStore;
 
 /// The volatile state of the leader that coordinates the transactions of one Raft group.
 ///

@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::{BasinId, Holder};
+use registry::store::{RowKind, RowStore};
 
 use super::key::TransactionKey;
 use super::transaction::Transaction;
-use crate::store::{RowKind, RowStore};
 
 /// The idle IDs that this leader has seen. It is complete after the first scan of all IDs.
 #[derive(Debug, Default)]

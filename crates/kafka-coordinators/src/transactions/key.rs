@@ -5,11 +5,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use model::BasinId;
 use model::kafka::ErrorCode;
+use registry::store::RowKind;
 use serde::{Deserialize, Serialize};
 
 use super::limits::TRANSACTIONAL_ID_BYTES_MAX;
 use crate::serde_remote::BasinIdDef;
-use crate::store::RowKind;
 
 /// A transactional ID and its basin.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

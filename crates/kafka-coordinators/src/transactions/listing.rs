@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use model::kafka::ErrorCode;
 use regex_lite::Regex;
+use registry::store::{RowKind, RowStore};
 
 use super::key::TransactionKey;
 use super::limits::{PATTERN_BYTES_MAX, STEP_ITEMS_MAX};
 use super::message::{ListRequest, TransactionDescription, TransactionResponse, TransactionState};
 use super::rows;
 use super::transaction::Transaction;
-use crate::store::{RowKind, RowStore};
 
 /// The maximum size of a compiled pattern in bytes, which bounds the time for a match.
 const COMPILED_PATTERN_BYTES_MAX: usize = 16 << 10;

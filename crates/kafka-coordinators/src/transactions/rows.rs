@@ -7,11 +7,11 @@ use bytes::Bytes;
 use model::Holder;
 use model::kafka::{ErrorCode, ProducerEpoch, TopicId};
 use prost::Message;
+use registry::store::{RowKind, RowStore, holder_of};
 
 use super::key::TransactionKey;
 use super::message::{Participant, TransactionState};
 use super::transaction::Transaction;
-use crate::store::{RowKind, RowStore, holder_of};
 
 /// Reads the state of an ID.
 ///

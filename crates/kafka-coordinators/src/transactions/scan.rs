@@ -5,14 +5,14 @@
 
 use bytes::Bytes;
 use model::planted_bugs::planted;
+use registry::Time;
+use registry::store::{RowKind, RowStore};
 
 use super::active::ActiveTransactions;
 use super::key::TransactionKey;
 use super::limits::{STEP_ITEMS_MAX, TransactionConfig};
 use super::message::TransactionState;
 use super::rows;
-use crate::Time;
-use crate::store::{RowKind, RowStore};
 
 /// The cost of examining an ID, in items.
 const ID_COST: usize = 2;

@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 
 use model::kafka::{ErrorCode, Marker, ProducerEpoch, TransactionOutcome};
 use model::planted_bugs::planted;
+use registry::Time;
 
 use super::key::TransactionKey;
 use super::limits::{FENCING_EPOCH, GROUPS_MAX, PARTICIPANTS_BYTES_MAX, TRANSACTION_BYTES};
 use super::message::{AbortReason, Participant, TransactionDescription, TransactionState, TransactionVersion};
-use crate::Time;
 
 /// A transactional ID's producer and its latest transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]

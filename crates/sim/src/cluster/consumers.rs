@@ -18,11 +18,11 @@ mod writer;
 
 use std::collections::BTreeMap;
 
-use coordinators::registry::{ConsumerState, RegistryRequest};
 use engine::event::{ConsumerAction, ConsumerReply, InstallState, InstalledConsumer, Op, Reply};
 use model::config::BasinConfig;
 use model::consumer::ConsumerKey;
 use model::{BasinId, BasinName, GroupId, Holder};
+use registry::{ConsumerState, RegistryRequest};
 
 use self::history::History;
 use self::named::{NamedCall, NamedConsumer};

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use coordinators::registry::RegistryView;
 use engine::event::{Event, Op, Request};
 use engine::grants::Ledger;
 use engine::shard::Shard;
 use model::{GroupId, TokenId};
+use registry::RegistryView;
 use replication::control::{Agent, NodeFacts, ShardDrive, ShardReplicas};
 
 use super::worker::Worker;

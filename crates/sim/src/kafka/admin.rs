@@ -4,11 +4,11 @@
 //! basin has a new ID, its predecessor is purged, and no coordinator may still have a group of it.
 
 use coordinators::consumer_groups::{CommitRequest, GroupKey, GroupOp, GroupRequest, GroupResponse, Membership};
-use coordinators::registry::{RegistryRequest, TopicChange, TopicRequest};
 use engine::event::{Op, Reply};
 use model::config::BasinConfig;
 use model::kafka::{TopicId, TopicName};
 use model::{BasinId, BasinName, Holder, Routes};
+use registry::{RegistryRequest, TopicChange, TopicRequest};
 
 use super::group::{committed_offset, group_response};
 use crate::rng::Rng;

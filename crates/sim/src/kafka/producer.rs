@@ -7,10 +7,10 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
 use coordinators::CoordinatorResponse;
-use coordinators::registry::{RegistryRequest, RegistryResponse};
 use engine::event::{Op, Reply};
 use model::kafka::{ErrorCode, ProducerSequence};
 use model::{Failure, Rejected};
+use registry::{RegistryRequest, RegistryResponse};
 
 use super::partition::PartitionHistory;
 use crate::rng::Rng;

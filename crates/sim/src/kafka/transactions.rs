@@ -25,11 +25,11 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use coordinators::CoordinatorResponse;
-use coordinators::registry::RegistryRequest;
 use coordinators::transactions::{ListRequest, TransactionRequest, TransactionResponse, TransactionVersion};
 use engine::event::{BasinInfo, Op, Reply, Target};
 use model::kafka::TransactionOutcome;
 use model::{BasinId, GroupId, Routes, Unavailable};
+use registry::RegistryRequest;
 
 use self::abort_burst::{AbortBursts, BurstCall};
 use self::call::TransactionCall;

@@ -4,8 +4,8 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use coordinators::registry::FEATURE_LEVEL_BASE;
 use model::ShardId;
+use registry::FEATURE_LEVEL_BASE;
 
 use crate::driver::config::{NodeConfig, Superblock};
 use crate::driver::datadir::lock::DirectoryLock;

@@ -10,8 +10,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use coordinators::registry::RegistryView;
 use model::{GroupId, StreamId};
+use registry::RegistryView;
 use tiering::{ChunkOptions, compress_object};
 
 use crate::format::catalog;

@@ -14,11 +14,11 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coordinators::registry::RegistryView;
 use coordinators::transactions::CommitStatus;
 use coordinators::transactions::limits::COMMIT_PAUSE_MS_MAX;
 use model::consumer::{ConsumerId, ConsumerKey};
 use model::{GroupId, StreamId};
+use registry::RegistryView;
 
 use crate::consumers::Installations;
 use crate::event::InstallState;

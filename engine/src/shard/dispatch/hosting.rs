@@ -2,11 +2,11 @@
 //! their timers, stages their writes and sends their responses.
 
 use coordinators::consumer_groups::{self, GroupRequest};
-use coordinators::registry::{RegistryRequest, shortens_retention};
-use coordinators::store::RowStore;
 use coordinators::transactions::{self, TransactionOp, TransactionRequest};
-use coordinators::{CoordinatorRequest, CoordinatorResponse, Time};
+use coordinators::{CoordinatorRequest, CoordinatorResponse};
 use model::{GroupId, Holder, Rejected, Unavailable};
+use registry::store::RowStore;
+use registry::{RegistryRequest, Time, shortens_retention};
 use replication::control::{ClusterRequest, ClusterResponse, Refusal};
 
 use crate::event::{Now, Reply, ReplyTo};

@@ -3,9 +3,9 @@
 //! Both belong to the metadata group, and each change is checked against the pending state of the other kind. Of a
 //! concurrent issue and deletion, only the one that reaches the leader first can therefore succeed.
 
-use coordinators::registry::has_policy;
 use model::network_policy::PolicyId;
 use model::{AccessToken, Failure, Rejected, Unavailable};
+use registry::has_policy;
 
 use crate::keyed_rows::pending::{PendingRows, RowWriter};
 use crate::shard::Dispatcher;
@@ -55,8 +55,8 @@ mod tests {
     use std::sync::Arc;
 
     use coordinators::CoordinatorResponse;
-    use coordinators::registry::{PolicyOutcome, RegistryRequest, RegistryResponse};
     use model::{Scope, SecretHash, TokenId};
+    use registry::{PolicyOutcome, RegistryRequest, RegistryResponse};
 
     use super::*;
     use crate::event::{LastAdministrator, Op, Reply};

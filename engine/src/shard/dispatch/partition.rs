@@ -5,10 +5,10 @@
 
 use std::sync::Arc;
 
-use coordinators::registry::{PartitionAction, StreamChange};
 use model::config::PartitionBinding;
 use model::kafka::{ErrorCode, TopicId};
 use model::{Failure, Rejected, ResolvedStreamConfig};
+use registry::{PartitionAction, StreamChange};
 
 use crate::event::{Reply, ReplyTo, StreamSpec, Target};
 use crate::shard::Dispatcher;

@@ -7,10 +7,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coordinators::registry::check_s2_change;
 use model::config::{Cipher, CompactionConfig, ResolvedStreamConfig};
 use model::planted_bugs::planted;
 use model::{Failure, Rejected, StreamId, Unavailable};
+use registry::check_s2_change;
 
 use crate::compaction::schedule::{
     DirtyRecords, KEPT_TOMBSTONE_MS, Urgency, active_segment, are_records_due, is_base_due, is_space_needed,

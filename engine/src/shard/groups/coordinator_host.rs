@@ -7,14 +7,14 @@
 
 use std::collections::VecDeque;
 
+use coordinators::CoordinatorResponse;
 use coordinators::consumer_groups::{GroupConfig, GroupCoordinator, GroupResponse};
-use coordinators::registry::{self, RegistryRequest};
-use coordinators::store::{RowKind, RowStore};
 use coordinators::transactions::{TransactionConfig, TransactionCoordinator, TransactionResponse};
-use coordinators::{CoordinatorResponse, Time};
 use model::planted_bugs::planted;
 use model::pool::Usage;
 use model::{BasinId, NodeId, Unavailable};
+use registry::store::{RowKind, RowStore};
+use registry::{RegistryRequest, Time};
 use replication::control::{self, ClusterMap, ClusterRequest, Controller, Handled};
 
 use crate::event::{Reply, ReplyTo, RowChange};

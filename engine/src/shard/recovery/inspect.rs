@@ -1,10 +1,10 @@
 //! Read-only inspection of a log: its segments, extents, frames and checksums, and the result that recovery would
 //! produce.
 
-use coordinators::registry::RegistryView;
-use coordinators::store::RowKind;
 use model::consumer::{ConsumerKey, InstallState};
 use model::{GroupId, ShardId};
+use registry::RegistryView;
+use registry::store::RowKind;
 use replication::membership::MemberState;
 
 use crate::format::FORMAT;

@@ -9,10 +9,10 @@ use std::io;
 
 use bytes::Bytes;
 use coordinators::CoordinatorResponse;
-use coordinators::registry::{RegistryRequest, TopicChange, TopicRequest};
 use coordinators::transactions::{CommitStatus, TransactionRequest, TransactionResponse};
 use futures_util::FutureExt as _;
 use model::{Failure, GroupId, Unavailable};
+use registry::{RegistryRequest, TopicChange, TopicRequest};
 use replication::membership::MemberState;
 use tiering::{ChunkId, ChunkOptions, chunk_name, expect_ready};
 

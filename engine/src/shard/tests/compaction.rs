@@ -387,7 +387,7 @@ fn bases_are_hidden_and_removed_with_their_use() {
     assert_eq!(stored_bytes(&mut rig, UsageScope::Stream(target("s"))), 19);
     assert_eq!(stored_bytes(&mut rig, UsageScope::Basin(BasinId(1))), 19);
 
-    let action = Box::new(coordinators::registry::PartitionAction::Delete(TopicId(77)));
+    let action = Box::new(registry::PartitionAction::Delete(TopicId(77)));
     rig.request(Op::SyncPartition { target: target("s"), action });
     rig.advance_time(5_000);
     assert_eq!(streams_count(&rig), 0);

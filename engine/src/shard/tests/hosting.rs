@@ -1,7 +1,7 @@
 //! The controller on the leader of the metadata group, and the publication of its rows.
 
-use coordinators::registry::RegistryRequest;
 use model::{GroupId, NodeId};
+use registry::RegistryRequest;
 use replication::control::{ClusterRequest, ClusterResponse, Refusal, ReplicaCommand, Setting};
 
 use super::slow_follower::{Trio, initial_map};

@@ -5,11 +5,11 @@ use coordinators::consumer_groups::{
     CommitRequest, CommittedOffset, GroupKey, GroupOp, GroupRequest, GroupResponse, JoinRequest, Membership, Protocol,
     SyncRequest, TopicPartition,
 };
-use coordinators::registry::{ConfigEdit, EditKind, RegistryRequest, RegistryResponse, TopicChange, TopicRequest};
 use coordinators::{CoordinatorRequest, CoordinatorResponse};
 use model::config::{BasinConfig, Patch, RetentionPolicy, StreamReconfiguration};
 use model::kafka::{ErrorCode, TopicId, TopicName};
 use model::{BasinId, Failure, GroupId, Holder, Rejected, Unavailable};
+use registry::{ConfigEdit, EditKind, RegistryRequest, RegistryResponse, TopicChange, TopicRequest};
 
 use crate::event::{CheckpointPart, Effect, Event, Op, Reply};
 use crate::format::checkpoint::{PieceKind, next_piece, open};

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use coordinators::registry::{PartitionAction, SettingRevisions, StreamChange};
 use model::config::{CompactionConfig, PartitionBinding, Patch, StreamReconfiguration};
 use model::kafka::{ErrorCode, TopicId};
 use model::{Failure, Rejected, ResolvedStreamConfig, RetentionPolicy, StreamConfig};
+use registry::{PartitionAction, SettingRevisions, StreamChange};
 
 use crate::event::{Op, Reply, StreamSpec};
 use crate::shard::test_harness::{Rig, spec, target};

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use coordinators::producers::Producers;
-use coordinators::registry::{PartitionAction, StreamChange};
 use model::config::{PartitionBinding, ResolvedStreamConfig};
 use model::kafka::{BatchHeader, Compression, ErrorCode, ProducerSequence, TopicId};
 use model::{Position, Rejected};
 use records::{NewRecord, Rules, build_batch, validate};
+use registry::{PartitionAction, StreamChange};
 
 use super::tier::{request_and_wait, restored, rig, standard, tiered};
 use super::{appended, rejected};

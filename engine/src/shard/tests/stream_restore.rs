@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use coordinators::registry::PartitionAction;
 use model::kafka::TransactionOutcome::{Abort, Commit};
 use model::kafka::{BatchHeader, Compression, TopicId};
 use model::{Position, Rejected, RetentionPolicy, StreamConfig, StreamId};
+use registry::PartitionAction;
 
 use super::indivisible::{frames_read, rig_with_frames, stage_frame};
 use super::markers::{abort_all, batch as transactional, end};

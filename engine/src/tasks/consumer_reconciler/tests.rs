@@ -1,11 +1,11 @@
 //! Tests of the reconciler, with the real registry and a model of the groups.
 
 use bytes::Bytes;
-use coordinators::registry::{self, NewConsumer};
-use coordinators::{CoordinatorRequest, Time};
+use coordinators::CoordinatorRequest;
 use model::consumer::CursorKey;
 use model::lineage::RESTORE_TERM_STEP;
 use model::{BasinId, Unavailable};
+use registry::{NewConsumer, Time};
 
 use super::*;
 

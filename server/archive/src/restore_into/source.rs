@@ -8,13 +8,13 @@ use api::Code;
 use bytes::Bytes;
 use commands::http::HttpError;
 use commands::output::{CommandError, EXIT_USAGE};
-use coordinators::registry::{RegistryView, Topic};
 use engine::format::frame::FrameHeader;
 use engine::shard::backup::{BackupGroup, GroupContents, RecordReader};
 use engine::stream::state::Stream;
 use model::kafka::TopicName;
 use model::placement::Placement;
 use model::{BasinInfo, BasinName, GroupId, Routes, Slot, StreamId, StreamName};
+use registry::{RegistryView, Topic};
 
 use crate::backup::location::{BackupLocation, FoundBackup};
 

@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use api::status::ErrorBody;
 use api::{ApiError, Code};
-use coordinators::registry::Refusal;
 use kafka_protocol::messages::create_acls_request::AclCreation;
 use kafka_protocol::messages::create_acls_response::AclCreationResult;
 use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
@@ -26,6 +25,7 @@ use kafka_protocol::protocol::StrBytes;
 use model::Operation;
 use model::grant::{GRANTS_PER_CHANGE_MAX, StoredGrant};
 use model::kafka::ErrorCode;
+use registry::Refusal;
 
 use self::binding::{ALLOW, Acl, Resource, USER_PREFIX, WILDCARD};
 use self::filter::Filter;

@@ -1,6 +1,5 @@
 //! AlterConfigs, which replaces all settings of a topic, and IncrementalAlterConfigs, which changes some of them.
 
-use coordinators::registry::{ConfigEdit, EditKind, Refusal, TopicChange, TopicRequest};
 use kafka_protocol::messages::{
     AlterConfigsRequest, AlterConfigsResponse, IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse,
     alter_configs_response, incremental_alter_configs_response,
@@ -8,6 +7,7 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 use model::Operation;
 use model::kafka::ErrorCode;
+use registry::{ConfigEdit, EditKind, Refusal, TopicChange, TopicRequest};
 
 use super::changes::{Deadline, apply_changes, authorized_topic, check_not_repeated, refresh_view, request_for};
 use super::wire::{TOPIC_RESOURCE, distinct, error_fields};

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coordinators::registry::{Refusal, RegistryRequest, RegistryResponse, Topic, TopicChange, TopicRequest};
 use futures_util::future::join_all;
 use model::kafka::{ErrorCode, TopicId, TopicName};
 use model::{Failure, Operation, Rejected};
 use node::usage::Meter;
+use registry::{Refusal, RegistryRequest, RegistryResponse, Topic, TopicChange, TopicRequest};
 use tokio::time::{Instant, timeout_at};
 
 use crate::context::RequestContext;

@@ -2,7 +2,6 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use coordinators::registry::Refusal;
 use engine::event::BasinInfo;
 use kafka_protocol::messages::describe_cluster_response::DescribeClusterBroker;
 use kafka_protocol::messages::find_coordinator_response::Coordinator;
@@ -11,6 +10,7 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use model::kafka::ErrorCode;
+use registry::Refusal;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::wire::{OPERATIONS_OMITTED, cluster_operations, text};

@@ -6,9 +6,6 @@
 
 use std::collections::BTreeSet;
 
-use coordinators::registry::{
-    ConfigEdit, EditKind, Refusal, STORAGE_CLASS, TOPIC_SETTINGS, TopicChange, TopicConfig, TopicRequest,
-};
 use engine::event::{Op, Reply};
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
 use kafka_protocol::messages::create_partitions_response::CreatePartitionsTopicResult;
@@ -20,6 +17,7 @@ use kafka_protocol::messages::{
 use model::kafka::{ErrorCode, TopicId, TopicName};
 use model::{Failure, Operation, Rejected, StreamName};
 use peers::identity::random;
+use registry::{ConfigEdit, EditKind, Refusal, STORAGE_CLASS, TOPIC_SETTINGS, TopicChange, TopicConfig, TopicRequest};
 use uuid::Uuid;
 
 use super::changes::{

@@ -1,11 +1,11 @@
 //! DeleteTopics.
 
-use coordinators::registry::{Refusal, TopicChange, TopicRequest};
 use kafka_protocol::messages::delete_topics_request::DeleteTopicState;
 use kafka_protocol::messages::delete_topics_response::DeletableTopicResult;
 use kafka_protocol::messages::{DeleteTopicsRequest, DeleteTopicsResponse, TopicName};
 use model::Operation;
 use model::kafka::{ErrorCode, TopicId};
+use registry::{Refusal, TopicChange, TopicRequest};
 use uuid::Uuid;
 
 use super::changes::{Deadline, apply_changes, authorized_topic, check_not_repeated, refresh_view, request_for};

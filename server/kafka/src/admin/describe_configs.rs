@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coordinators::registry::{Broker, Refusal, Setting, SettingKind, TOPIC_SETTINGS, Topic, TopicConfig};
 use engine::event::{Op, Reply};
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::describe_configs_response::{
@@ -17,6 +16,7 @@ use kafka_protocol::protocol::StrBytes;
 use model::Operation;
 use model::kafka::ErrorCode;
 use node::shard_client::unexpected_reply;
+use registry::{Broker, Refusal, Setting, SettingKind, TOPIC_SETTINGS, Topic, TopicConfig};
 
 use super::changes::{Deadline, TOPICS_MAX, authorized_topic, parse_name, refresh_view, too_many_topics};
 use super::wire::{BROKER_RESOURCE, TOPIC_RESOURCE, distinct, error_fields, text};

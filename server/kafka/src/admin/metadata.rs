@@ -5,7 +5,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coordinators::registry::{Refusal, Topic, TopicRequest};
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::metadata_response::{
     MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic,
@@ -13,6 +12,7 @@ use kafka_protocol::messages::metadata_response::{
 use kafka_protocol::messages::{BrokerId, MetadataRequest, MetadataResponse};
 use model::Operation;
 use model::kafka::{ErrorCode, TopicId, TopicName};
+use registry::{Refusal, Topic, TopicRequest};
 use uuid::Uuid;
 
 use super::changes::{Deadline, apply_changes, refresh_view};

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coordinators::registry::Topic;
 use engine::event::{Op, Reply, UsageScope};
 use futures_util::future::join_all;
 use kafka_protocol::messages::delete_records_request::DeleteRecordsPartition;
@@ -18,6 +17,7 @@ use kafka_protocol::messages::{
 use model::Operation;
 use model::kafka::ErrorCode;
 use node::shard_client::unexpected_reply;
+use registry::Topic;
 
 use super::changes::Deadline;
 use super::wire::{text, topic_name};

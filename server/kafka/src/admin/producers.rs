@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use coordinators::producers::ProducerStatus;
-use coordinators::registry::Refusal;
 use engine::event::{Op, ProducersAction, Reply};
 use kafka_protocol::messages::describe_producers_response::{PartitionResponse, ProducerState, TopicResponse};
 use kafka_protocol::messages::{DescribeProducersRequest, DescribeProducersResponse};
 use model::Operation;
 use model::kafka::{ErrorCode, TopicId};
 use node::shard_client::unexpected_reply;
+use registry::Refusal;
 
 use super::changes::Deadline;
 use crate::context::RequestContext;

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeSet;
 
-use coordinators::registry::{Refusal, Topic, TopicChange, TopicRequest};
 use kafka_protocol::messages::alter_partition_reassignments_request::{ReassignablePartition, ReassignableTopic};
 use kafka_protocol::messages::alter_partition_reassignments_response::{
     ReassignablePartitionResponse, ReassignableTopicResponse,
@@ -17,6 +16,7 @@ use kafka_protocol::messages::{
 };
 use model::Operation;
 use model::kafka::ErrorCode;
+use registry::{Refusal, Topic, TopicChange, TopicRequest};
 
 use super::changes::{Deadline, apply_changes, authorized_topic, check_not_repeated, refresh_view, request_for};
 use super::wire::{distinct, error_fields};

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use coordinators::registry::{Refusal, Topic};
 use kafka_protocol::messages::TopicName;
 use kafka_protocol::protocol::StrBytes;
 use model::Operation;
 use model::grant::{AccessTarget, ResourceKind};
+use registry::{Refusal, Topic};
 
 use crate::context::RequestContext;
 use crate::permissions::{AclOperation, TopicStreams, authorized_operations};

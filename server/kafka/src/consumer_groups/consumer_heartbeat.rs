@@ -7,11 +7,11 @@ use coordinators::consumer_groups::{
     Assignor, ConsumerHeartbeat, GroupOp, GroupResponse, JOIN_EPOCH, PartitionId, Reconciled, ResolvedTopics,
     TopicInfo, TopicMatcher, TopicQuery, check_subscription_size, indexes_by_topic,
 };
-use coordinators::registry::Topic;
 use kafka_protocol::messages::consumer_group_heartbeat_response::{Assignment, TopicPartitions};
 use kafka_protocol::messages::{ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse};
 use model::Operation;
 use model::kafka::{ErrorCode, TopicId, TopicName};
+use registry::Topic;
 use uuid::Uuid;
 
 use super::coordinator::{Group, ResponseMemory, authority_in, membership, random_bits, text, unexpected};

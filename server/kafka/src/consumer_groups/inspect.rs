@@ -18,10 +18,10 @@ use coordinators::consumer_groups::{
     self, CONSUMER_PROTOCOL_TYPE, GroupDescription, GroupKey, GroupResponse, GroupState, GroupType, MemberIdentity,
     Page, PartitionId, ReplicaRead, visit_assignment,
 };
-use coordinators::registry::Topic;
 use model::grant::AccessTarget;
 use model::kafka::ErrorCode;
 use model::{GroupId, Operation, Slot};
+use registry::Topic;
 
 use super::coordinator::{Coordinator, unexpected};
 use super::lag::{Position, partition_lags};

@@ -10,12 +10,12 @@ use std::time::Duration;
 use api::admin::PartitionLag;
 use coordinators::consumer_groups::limits::PAGE_ITEMS_MAX;
 use coordinators::consumer_groups::{CommittedOffset, GroupListing, GroupOp, GroupState, Page};
-use coordinators::registry::Topic;
 use engine::event::{BasinInfo, Watch};
 use model::{BasinId, NamePrefix};
 use node::auth::Access;
 use node::service::Services;
 use node::worker::Worker;
+use registry::Topic;
 use telemetry::metrics::consumer_groups::{GroupSample, GroupsSample, TopicLag};
 
 use super::coordinator::{Coordinator, Group};

@@ -1,7 +1,7 @@
 //! Messages for the errors of group requests, which Kafka's responses carry only as codes.
 
-use coordinators::registry::Refusal;
 use model::kafka::ErrorCode;
+use registry::Refusal;
 
 /// Explains the error of an administrative request for `group`. `topic` is the topic that it concerns, if any.
 #[expect(clippy::wildcard_enum_match_arm, reason = "few of Kafka's errors can occur here")]

@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use api::admin::{OffsetChange, OffsetReset, OffsetTarget, ResetOffsetsResponse};
 use coordinators::consumer_groups::{GroupOp, GroupResponse, TopicPartition};
-use coordinators::registry::{Refusal, Topic};
 use engine::event::Target;
 use futures_util::future::try_join_all;
 use model::kafka::ErrorCode;
+use registry::{Refusal, Topic};
 
 use super::coordinator::{Group, unexpected};
 use super::offset_writes::to_offset;

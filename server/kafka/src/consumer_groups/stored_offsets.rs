@@ -6,10 +6,10 @@
 use std::sync::Arc;
 
 use coordinators::consumer_groups::{CommittedOffset, TopicPartition};
-use coordinators::registry::Topic;
 use model::kafka::TopicName;
 use model::{BasinId, Operation, StreamName};
 use node::shard_client::router::Router;
+use registry::Topic;
 
 use crate::context::RequestContext;
 use crate::permissions::permits_stream;

@@ -2,7 +2,6 @@
 
 use api::ApiError;
 use api::admin::{ConfigureTopicRequest, CreateTopicRequest, TopicSetting, TopicSettings, TopicSummary};
-use coordinators::registry::{Refusal, Setting};
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
 use kafka_protocol::messages::create_topics_request::{CreatableTopic, CreatableTopicConfig};
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
@@ -12,6 +11,7 @@ use kafka_protocol::messages::{
     IncrementalAlterConfigsRequest,
 };
 use kafka_protocol::protocol::StrBytes;
+use registry::{Refusal, Setting};
 
 use super::{Gateway, api_error, error_of, topic_name};
 use crate::admin::alter_configs::{DELETE, SET, incremental_alter_configs};

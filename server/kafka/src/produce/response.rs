@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use coordinators::registry::Topic;
 use engine::event::Appended;
 use kafka_protocol::messages::ProduceResponse;
 use kafka_protocol::messages::produce_request::TopicProduceData;
@@ -13,6 +12,7 @@ use kafka_protocol::protocol::StrBytes;
 use model::kafka::ErrorCode;
 use model::{Failure, Rejected};
 use records::{InvalidBatch, RECORD_ERRORS_MAX, RecordError};
+use registry::Topic;
 
 use crate::context::RequestContext;
 use crate::topics::{PartitionLeader, current_leader};

@@ -5,11 +5,11 @@
 //! meanwhile, which keeps the order.
 
 use bytes::Bytes;
-use coordinators::registry::TopicConfig;
 use engine::driver::cluster_clock;
 use model::kafka::{BatchHeader, Compression, KafkaBatch};
 use node::offload::{JobQueue, offload};
 use records::{InvalidBatch, Rules, Timestamping, validate, validate_within};
+use registry::TopicConfig;
 
 use crate::context::RequestContext;
 

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coordinators::CoordinatorResponse;
-use coordinators::registry::{RegistryRequest, RegistryResponse};
 use coordinators::transactions::{
     ListRequest, Participant, TransactionDescription, TransactionKey, TransactionOp, TransactionRequest,
     TransactionResponse,
@@ -16,6 +15,7 @@ use model::{BasinId, Failure, GroupId};
 use node::auth::Access;
 use node::service::Services;
 use node::shard_client::{AuthorizedClient, unexpected_reply};
+use registry::{RegistryRequest, RegistryResponse};
 
 use super::permissions::{authorize_end, may_end_all};
 use crate::context::RequestContext;

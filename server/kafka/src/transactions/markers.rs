@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use coordinators::CoordinatorResponse;
 use coordinators::consumer_groups::{GroupKey, GroupRequest, GroupResponse};
-use coordinators::registry::Topic;
 use coordinators::transactions::limits::MARKER_TIMEOUT_MS;
 use coordinators::transactions::{AbortReason, MarkerDelivery, Participant, TransactionRequest, TransactionResponse};
 use engine::event::{BasinInfo, Op, Reply};
@@ -22,6 +21,7 @@ use model::{Failure, GroupId, Slot, Unavailable};
 use node::auth::Access;
 use node::service::Services;
 use node::worker::Worker;
+use registry::Topic;
 use telemetry::task;
 use tokio::sync::Notify;
 

@@ -20,13 +20,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coordinators::registry::{AbortedPart, RegistryRequest, RewindReport, Topic};
 use coordinators::transactions::{Participant, TransactionDescription, Verdict};
 use model::kafka::ErrorCode;
 use model::lineage::restores_between;
 use model::{BasinId, GroupId};
 use node::service::Services;
 use node::worker::Worker;
+use registry::{AbortedPart, RegistryRequest, RewindReport, Topic};
 use telemetry::clock::now_ms;
 
 use self::participants::{Found, Participants};

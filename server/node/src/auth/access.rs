@@ -9,13 +9,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use api::{ApiError, Code};
-use coordinators::registry::PrincipalGrants;
 use engine::driver::{ClusterDirectory, LiveToken, TokenDirectory};
 use model::grant::{AccessTarget, ResourceKind, StoredGrant};
 use model::{
     AccessToken, BasinName, Batch, Command, Failure, Grant, Holder, InvalidName, NamePrefix, Operation, Operations,
     Principal, Rejected, SecretHash, StreamName, TokenId, Unavailable,
 };
+use registry::PrincipalGrants;
 use telemetry::clock::now_ms;
 
 use super::ROOT_ID;

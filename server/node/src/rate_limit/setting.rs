@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use api::rate_limit::SetRateLimitsRequest;
 use commands::size::{ByteSize, InvalidSize};
-use coordinators::registry::StoredLimits;
+use registry::StoredLimits;
 use serde::Deserialize;
 
 use super::bucket::Rate;

@@ -13,11 +13,6 @@ use std::time::Duration;
 use api::consumer::{ConsumerInfo, CreateConsumer, ListConsumersResponse};
 use api::query::ListQuery;
 use api::{ApiError, Code};
-pub use coordinators::registry::Consumer;
-use coordinators::registry::{
-    CONSUMERS_MAX, ConsumerChange, ConsumerOutcome, ConsumerState, CreationRefusal, NewConsumer, RegistryRequest,
-    RegistryResponse,
-};
 use engine::event::{BasinInfo, ConsumerAction, ConsumerReply, Op, Reply};
 use futures_util::{StreamExt as _, stream};
 use model::consumer::{
@@ -26,6 +21,11 @@ use model::consumer::{
 };
 use model::grant::AccessTarget;
 use model::{BasinId, GroupId, Operation};
+pub use registry::Consumer;
+use registry::{
+    CONSUMERS_MAX, ConsumerChange, ConsumerOutcome, ConsumerState, CreationRefusal, NewConsumer, RegistryRequest,
+    RegistryResponse,
+};
 use ring::rand::{self, SystemRandom};
 use tokio::time::{Instant, timeout, timeout_at};
 

@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use api::subscription::{CommitResponse, Cursor, MAC_BYTES, bad_cursor};
 use api::{ApiError, Code};
-use coordinators::registry::Consumer;
 use engine::event::{ConsumerAction, ConsumerReply, MemberKey, Op, Reply, StreamPosition};
 use futures_util::future::join_all;
 use model::consumer::MemberId;
 use model::{Failure, GroupId, Principal, Unavailable};
+use registry::Consumer;
 use ring::hmac;
 use tokio::time::timeout;
 

@@ -7,10 +7,10 @@
 //! The level is stored in the metadata group and never falls. The nodes reject a peer that does not support it.
 
 use coordinators::CoordinatorResponse;
-use coordinators::registry::{RegistryRequest, RegistryResponse};
 use engine::event::{Op, Reply};
 use model::{Failure, Rejected};
 use peers::feature_level;
+use registry::{RegistryRequest, RegistryResponse};
 
 use super::{Caller, Services};
 use crate::auth::Access;

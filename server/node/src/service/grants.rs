@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use api::grant::{GrantInfo, GrantQuery, ListGrantsResponse};
 use api::{ApiError, Code};
-use coordinators::registry::{RegistryRequest, RegistryResponse};
 use model::grant::{
     AccessTarget, GRANTS_PER_CHANGE_MAX, GrantId, LABEL_BYTES_MAX, ResourceKind, ResourceSet, StoredGrant,
 };
 use model::kafka::ErrorCode;
 use model::principal::APPLICATION;
 use model::{Grant, Operation, Principal};
+use registry::{RegistryRequest, RegistryResponse};
 
 use super::Caller;
 use crate::time_slice::pace;

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use api::network_policy::{ListNetworkPoliciesResponse, NetworkPolicyInfo};
 use api::query::ListQuery;
 use api::{ApiError, Code};
-use coordinators::registry::{PolicyOutcome, RegistryRequest, RegistryResponse};
 use model::grant::AccessTarget;
 use model::network_policy::{Cidrs, NetworkPolicy, POLICIES_MAX, PolicyId, PolicyRef, PolicySlug};
 use model::{Operation, Rejected};
+use registry::{PolicyOutcome, RegistryRequest, RegistryResponse};
 use ring::rand::{self, SystemRandom};
 
 use super::Caller;

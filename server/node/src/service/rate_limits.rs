@@ -2,10 +2,10 @@
 
 use api::rate_limit::{ListRateLimitsResponse, RateLimitInfo, SetRateLimitsRequest, SubjectKind};
 use api::{ApiError, Code};
-use coordinators::registry::{LimitSubject, RegistryRequest, RegistryResponse, StoredLimits};
 use model::principal::OIDC_GROUP;
 use model::token::{AccessTarget, Operation};
 use model::{BasinName, InvalidName, Principal};
+use registry::{LimitSubject, RegistryRequest, RegistryResponse, StoredLimits};
 
 use super::Caller;
 use crate::rate_limit::setting::requested_limits;

@@ -8,9 +8,6 @@ use std::time::Duration;
 use api::restore::{Destination, RestoreStep, StreamProgress, TopicProgress, parse_cipher};
 use api::{ApiError, Code, json};
 use bytes::Bytes;
-use coordinators::registry::{
-    ConfigEdit, EditKind, Refusal, RegistryRequest, RegistryResponse, Topic, TopicChange, TopicRequest,
-};
 use engine::event::{BasinInfo, Op, Reply, RestoreAction, RestoreProgress, RestoreRequest, StreamSpec, Target};
 use engine::format::frame::FrameHeader;
 use engine::tasks::stream_restore::ReceivedFrames;
@@ -20,6 +17,7 @@ use model::resource::ResourceKind;
 use model::token::{AccessTarget, Operation};
 use model::{ResolvedStreamConfig, StreamConfig, StreamId, StreamName};
 use peers::identity::random;
+use registry::{ConfigEdit, EditKind, Refusal, RegistryRequest, RegistryResponse, Topic, TopicChange, TopicRequest};
 use serde_json::Value;
 
 use super::{Caller, request_key};

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use api::ApiError;
 use api::usage::Metric;
-use coordinators::registry::{RegistryRequest, TokenUse};
 use model::TokenId;
 use model::token::{AccessTarget, Operation};
+use registry::{RegistryRequest, TokenUse};
 use telemetry::clock::now_ms;
 use tokio::sync::Notify;
 

@@ -7,9 +7,9 @@ use std::str::FromStr;
 use anyhow::{Context as _, anyhow, bail};
 use coordinators::consumer_groups::GroupConfig;
 use coordinators::consumer_groups::limits::SESSION_TIMEOUT_MS_MAX;
-use coordinators::registry::PARTITIONS_MAX;
 use coordinators::transactions::TransactionConfig;
 use model::BasinName;
+use registry::PARTITIONS_MAX;
 use serde::Deserialize;
 
 use super::Settings;

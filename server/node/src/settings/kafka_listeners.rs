@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use anyhow::{Context as _, bail, ensure};
-pub use coordinators::registry::DEFAULT_LISTENER;
+pub use registry::DEFAULT_LISTENER;
 use serde::Deserialize;
 use telemetry::certificates::{CertificateFiles, optional_path};
 

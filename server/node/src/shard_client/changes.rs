@@ -7,15 +7,15 @@ use api::consumer::start_name;
 use api::grant::GrantInfo;
 use api::json::{access_token_info, basin_config, resolved_stream_config};
 use coordinators::consumer_groups::{GroupOp, GroupRequest, GroupResponse};
-use coordinators::registry::{
-    ConsumerChange, ConsumerOutcome, LimitSubject, PolicyOutcome, RegistryRequest, RegistryResponse, TopicChange,
-    TopicRequest,
-};
 use coordinators::{CoordinatorRequest, CoordinatorResponse};
 use engine::event::{Op, ProducersAction, Provision, Reply, RestoreAction, StreamSpec, Target};
 use model::grant::StoredGrant;
 use model::kafka::ErrorCode;
 use model::{BasinId, Command, Failure, Outcome, Principal};
+use registry::{
+    ConsumerChange, ConsumerOutcome, LimitSubject, PolicyOutcome, RegistryRequest, RegistryResponse, TopicChange,
+    TopicRequest,
+};
 use replication::control::{ClusterRequest, ClusterResponse, RecoveryMode};
 use serde_json::{Value, json};
 

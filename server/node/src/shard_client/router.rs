@@ -3,7 +3,6 @@
 use std::sync::{Arc, RwLockReadGuard};
 
 use api::{ApiError, Code};
-use coordinators::registry::{RegistryView, Topic};
 use engine::driver::{BasinDirectory, ClusterDirectory, Leaders};
 use engine::event::{BasinInfo, Op, StreamSpec, Target};
 use http::{HeaderMap, HeaderName};
@@ -12,6 +11,7 @@ use model::kafka::TopicId;
 use model::{
     BasinId, BasinName, GroupId, Holder, Operation, Rejected, Routes, ShardId, Slot, StreamConfig, StreamName,
 };
+use registry::{RegistryView, Topic};
 use replication::control::ClusterMap;
 use tokio::sync::watch;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};

@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use model::kafka::ErrorCode;
 use prost::Message;
+use registry::Time;
+use registry::store::RowStore;
 
 use super::member::Member;
 use super::{ClassicGroup, Phase};
-use crate::Time;
 use crate::consumer_groups::context::Context;
 use crate::consumer_groups::key::GroupKey;
 use crate::consumer_groups::rows::{self, GroupRow, MemberRow, StoredState, UNREADABLE};
-use crate::store::RowStore;
 
 impl<W: Copy> ClassicGroup<W> {
     /// Returns an empty group that has no row yet.

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use model::kafka::{ErrorCode, TopicName};
+use registry::store::RowStore;
 
 use super::ConsumerGroup;
 use super::member::{Member, Settings};
@@ -15,7 +16,6 @@ use crate::consumer_groups::limits::{MEMBER_ID_BYTES_MAX, NAME_BYTES_MAX, REGEX_
 use crate::consumer_groups::request::{ConsumerHeartbeat, JOIN_EPOCH, LEAVE_EPOCH, STATIC_LEAVE_EPOCH};
 use crate::consumer_groups::response::Reconciled;
 use crate::consumer_groups::topics::TopicQuery;
-use crate::store::RowStore;
 
 /// The changes that an admitted request makes.
 pub(in crate::consumer_groups) struct Admission {

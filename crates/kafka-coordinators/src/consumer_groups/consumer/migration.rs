@@ -6,6 +6,7 @@
 
 use model::kafka::ErrorCode;
 use prost::Message as _;
+use registry::store::RowStore;
 
 use super::ConsumerGroup;
 use super::classic_members::subscription_of;
@@ -19,7 +20,6 @@ use crate::consumer_groups::request::ConsumerHeartbeat;
 use crate::consumer_groups::response::{GroupState, Reconciled};
 use crate::consumer_groups::rows::{self, GroupRow, MemberRow, StoredState};
 use crate::consumer_groups::subscription;
-use crate::store::RowStore;
 
 /// The error for a classic group that cannot be converted. Kafka reports that there is no group of the requested kind.
 const NOT_CONVERTIBLE: ErrorCode = ErrorCode::GroupIdNotFound;

@@ -3,6 +3,7 @@
 use std::cmp::Ordering;
 
 use model::kafka::ErrorCode;
+use registry::store::RowStore;
 
 use super::ConsumerGroup;
 use super::member::Member;
@@ -12,7 +13,6 @@ use crate::consumer_groups::request::{
     CommitRequest, CommittedOffset, MemberAuthority, MemberIdentity, Membership, STATIC_LEAVE_EPOCH,
 };
 use crate::consumer_groups::topics::PartitionId;
-use crate::store::RowStore;
 
 impl ConsumerGroup {
     /// Handles a heartbeat with a negative epoch. A static member can keep its partitions until its session ends.

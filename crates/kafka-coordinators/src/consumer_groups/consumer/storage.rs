@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::kafka::ErrorCode;
+use registry::store::RowStore;
 
 use super::ConsumerGroup;
 use super::member::Member;
@@ -16,7 +17,6 @@ use crate::consumer_groups::key::GroupKey;
 use crate::consumer_groups::response::GroupState;
 use crate::consumer_groups::rows::{self, GroupRow, MemberRow, StoredState, UNREADABLE};
 use crate::consumer_groups::subscription::CONSUMER_PROTOCOL_TYPE;
-use crate::store::RowStore;
 
 impl ConsumerGroup {
     /// Returns the group that a row describes, without loading its members.

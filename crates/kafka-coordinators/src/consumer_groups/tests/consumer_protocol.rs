@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use model::kafka::ErrorCode;
 use proptest::collection::vec;
 use proptest::prelude::*;
+use registry::store::RowKind;
 
 use super::consumers::{Cluster, Consumer};
 use super::harness::*;
 use crate::consumer_groups::limits::GROUP_PARTITIONS_MAX;
 use crate::consumer_groups::*;
-use crate::store::RowKind;
 
 const CONSUMER_SESSION_MS: u64 = GroupConfig::DEFAULT.consumer_session_timeout_ms as u64;
 

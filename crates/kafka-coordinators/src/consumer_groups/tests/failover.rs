@@ -4,12 +4,12 @@ use bytes::Bytes;
 use model::BasinId;
 use model::kafka::ErrorCode;
 use model::lineage::RESTORE_TERM_STEP;
+use registry::store::RowKind;
 
 use super::consumers::{Cluster, Consumer};
 use super::harness::*;
 use crate::consumer_groups::GroupState::{Empty, PreparingRebalance, Stable};
 use crate::consumer_groups::*;
-use crate::store::RowKind;
 use crate::{CoordinatorRequest, CoordinatorResponse};
 
 #[test]

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use model::BasinId;
 use model::kafka::{ErrorCode, TopicId};
+use registry::Time;
+use registry::store::{RowKind, RowStore, WRITE_BYTES_MAX};
 
-use crate::Time;
 use crate::consumer_groups::*;
-use crate::store::{RowKind, RowStore, WRITE_BYTES_MAX};
 
 pub(super) const BASIN: BasinId = BasinId(7);
 pub(super) const SESSION_MS: u64 = 10_000;

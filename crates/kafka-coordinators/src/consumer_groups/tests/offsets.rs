@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use model::kafka::ErrorCode;
+use registry::store::RowKind;
 
 use super::harness::*;
 use crate::consumer_groups::GroupState::{Dead, Empty};
 use crate::consumer_groups::*;
-use crate::store::RowKind;
 
 const RETENTION_MS: u64 = 3_600_000;
 const SCAN_INTERVAL_MS: u64 = 600_000;

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use model::kafka::ErrorCode;
 use proptest::prelude::*;
+use registry::store::RowKind;
 
 use super::harness::*;
 use crate::consumer_groups::*;
-use crate::store::RowKind;
 
 /// Clients 0 to 2 are dynamic. Clients 3 and 4 share an instance ID, and client 5 has its own.
 const INSTANCES: [Option<&str>; 6] = [None, None, None, Some("a"), Some("a"), Some("b")];

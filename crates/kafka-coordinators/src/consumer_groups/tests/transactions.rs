@@ -4,11 +4,11 @@ use bytes::Bytes;
 use model::kafka::TransactionOutcome::{Abort, Commit};
 use model::kafka::{ErrorCode, Marker, ProducerEpoch, TransactionOutcome};
 use model::lineage::RESTORE_TERM_STEP;
+use registry::store::RowKind;
 
 use super::harness::*;
 use crate::consumer_groups::limits::{OFFSET_METADATA_BYTES_MAX, PARTITION_TRANSACTIONS_MAX, TRANSACTION_OFFSETS_MAX};
 use crate::consumer_groups::*;
-use crate::store::RowKind;
 use crate::{CoordinatorRequest, CoordinatorResponse};
 
 const A: ProducerEpoch = ProducerEpoch { id: 1, epoch: 3 };

@@ -1,9 +1,9 @@
 //! Tests of failovers and restores.
 
 use model::lineage::RESTORE_TERM_STEP;
+use registry::store::RowKind;
 
 use super::harness::*;
-use crate::store::RowKind;
 
 #[test]
 fn a_new_leader_finishes_a_commit_without_any_request() {

@@ -7,8 +7,8 @@ use model::BasinId;
 pub(super) use model::kafka::TransactionOutcome::{Abort, Commit};
 pub(super) use model::kafka::{ErrorCode, ProducerEpoch};
 use model::kafka::{TopicId, TransactionOutcome};
+use registry::Time;
 
-use crate::Time;
 pub(super) use crate::transactions::TransactionVersion::{V1, V2};
 pub(super) use crate::transactions::*;
 

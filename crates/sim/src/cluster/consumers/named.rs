@@ -2,13 +2,11 @@
 //! finally deletes the consumer. It repeats a request by time, whether or not an earlier one is still in flight.
 
 use coordinators::CoordinatorResponse;
-use coordinators::registry::{
-    ConsumerChange, ConsumerOutcome, ConsumerState, NewConsumer, RegistryRequest, RegistryResponse,
-};
 use engine::event::{ConsumerAction, ConsumerReply, MemberKey, MemberSession, Op, Reply, StreamPosition};
 use engine::tasks::subscription::SubscriptionSource;
 use model::consumer::{ConsumerId, ConsumerKey, ConsumerStart, CursorKey, MemberId};
 use model::{Failure, GroupId, Rejected};
+use registry::{ConsumerChange, ConsumerOutcome, ConsumerState, NewConsumer, RegistryRequest, RegistryResponse};
 
 use super::history::{of_group, raise};
 use super::sessions::{STALLING_TIMEOUT_S, SessionSpec};

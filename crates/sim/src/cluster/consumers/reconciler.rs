@@ -1,11 +1,11 @@
 //! The driver of the production [`ConsumerReconciler`], which runs on the leader of group 0.
 
 use coordinators::CoordinatorRequest;
-use coordinators::registry::{ConsumerChange, RegistryRequest};
 use engine::event::{ConsumerAction, Op, Reply};
 use engine::tasks::consumer_reconciler::ConsumerReconciler;
 use model::GroupId;
 use model::consumer::ConsumerKey;
+use registry::{ConsumerChange, RegistryRequest};
 
 use super::{Caller, ConsumerWorkload};
 use crate::cluster::worker::{ClientRequest, Destination};

@@ -3,11 +3,11 @@
 use coordinators::CoordinatorResponse;
 use coordinators::consumer_groups::{GroupResponse, Verification};
 use coordinators::producers::Guard;
-use coordinators::registry::RegistryResponse;
 use coordinators::transactions::{TransactionResponse, TransactionVersion};
 use engine::event::Reply;
 use model::kafka::{ErrorCode, ProducerEpoch};
 use model::{Failure, Rejected};
+use registry::RegistryResponse;
 
 use super::histories::Histories;
 use super::ledger::{InitTicket, Witness};

@@ -5,10 +5,10 @@
 
 use std::collections::VecDeque;
 
-use coordinators::registry::RegistryRequest;
 use coordinators::transactions::{Participant, TransactionOp, TransactionVersion};
 use engine::event::{Op, ProducersAction, Reply};
 use model::kafka::{ErrorCode, ProducerEpoch, TransactionOutcome};
+use registry::RegistryRequest;
 
 use super::call::{StepResult, TransactionCall};
 use super::histories::Histories;

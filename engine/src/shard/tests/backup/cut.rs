@@ -1,10 +1,10 @@
 //! Tests of the conditions under which a backup discards its cut.
 
-use coordinators::store::RowKind;
 use coordinators::transactions::{Participant, TransactionKey, TransactionOp, TransactionVersion};
 use model::BasinId;
 use model::kafka::ProducerEpoch;
 use model::kafka::TransactionOutcome::Commit;
+use registry::store::RowKind;
 
 use super::*;
 use crate::shard::tests::keyed_rows::topic_op;

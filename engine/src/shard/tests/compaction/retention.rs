@@ -42,7 +42,7 @@ fn records_expire_by_their_original_arrival_even_after_compaction_is_disabled() 
     append(&mut rig, &[("c", Some("newest"))]);
     assert_eq!(compact(&mut rig), 0);
     // A partition would wait for its next round of retention.
-    let action = Box::new(coordinators::registry::PartitionAction::Unbind(crate::shard::tests::produce::TOPIC));
+    let action = Box::new(registry::PartitionAction::Unbind(crate::shard::tests::produce::TOPIC));
     assert!(matches!(rig.request(Op::SyncPartition { target: target("s"), action }), Reply::Done));
 
     for (wait_ms, expected) in [(9_000, &[1, 3, 5, 6][..]), (4_000, &[3, 5, 6]), (60_000, &[6]), (30_000, &[])] {

@@ -4,11 +4,11 @@
 //! alone do not determine them, and tools such as Terraform must read back exactly what they have created. Any other
 //! grant appears as the ACLs that it includes.
 
-use coordinators::registry::Refusal;
 use kafka_protocol::messages::create_acls_request::AclCreation;
 use model::grant::{GrantIndex, ResourceSet, StoredGrant};
 use model::kafka::{ErrorCode, TopicName};
 use model::{BasinName, Grant, Operation, Operations, Principal};
+use registry::Refusal;
 
 use crate::permissions::AclOperation;
 

@@ -1,9 +1,9 @@
 //! The filters of DescribeAcls and DeleteAcls, which match as in Apache Kafka.
 
-use coordinators::registry::Refusal;
 use kafka_protocol::messages::DescribeAclsRequest;
 use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
 use model::kafka::ErrorCode;
+use registry::Refusal;
 
 use super::binding::{ALLOW, Acl, PatternType, Resource, USER_PREFIX, WILDCARD};
 

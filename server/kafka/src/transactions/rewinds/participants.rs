@@ -7,7 +7,6 @@ use std::time::Duration;
 use coordinators::CoordinatorResponse;
 use coordinators::consumer_groups::{GroupRequest, GroupResponse, GroupTransaction, Page, ReplicaRead};
 use coordinators::producers::ProducerStatus;
-use coordinators::registry::Topic;
 use coordinators::transactions::{OpenPart, Participant};
 use engine::event::{BasinInfo, Op, ProducersAction, Reply};
 use futures_util::{StreamExt as _, stream};
@@ -16,6 +15,7 @@ use model::{Failure, GroupId, Slot, Unavailable};
 use node::auth::Access;
 use node::service::Services;
 use node::shard_client::unexpected_reply;
+use registry::Topic;
 
 use crate::topics::locate_partition;
 use crate::transactions::markers::write_to_group;

@@ -1,4 +1,4 @@
-//! The interface between a coordinator and the Raft group that stores its state.
+//! The interface between a coordinator, such as the registry, and the Raft group that stores its state.
 //!
 //! A coordinator keeps its durable state in *keyed rows*: an ordered map of byte strings that every replica of the
 //! group holds in memory. A new leader can therefore serve requests without loading anything.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::ConsumerOutcome::{Created, Done, Exists, NotFound, Refused};
 use super::*;
-use crate::registry::{self, RegistryRequest, RegistryResponse};
+use crate::{RegistryRequest, RegistryResponse};
 
 #[derive(Default)]
 struct Registry {
@@ -16,7 +16,7 @@ impl Registry {
     fn change_in(&mut self, basin: u64, change: ConsumerChange) -> ConsumerOutcome {
         let request = RegistryRequest::Consumer { basin: BasinId(basin), change };
         let request = RegistryRequest::decode(&request.encode()).unwrap();
-        let response = registry::handle(&mut self.rows, Time { mono_ms: 0, wall_ms: self.wall_ms, term: 1 }, request);
+        let response = crate::handle(&mut self.rows, Time { mono_ms: 0, wall_ms: self.wall_ms, term: 1 }, request);
         let Some(RegistryResponse::Consumer(outcome)) = RegistryResponse::decode(&response.encode()) else {
             panic!("{response:?}")
         };

@@ -1,8 +1,8 @@
-//! The registry: topics, brokers, producer IDs, network policies, grants, named consumers and the feature level. It
-//! has the role of Kafka's controller.
+//! The registry: grants, rate limits, network policies, named consumers, token activity and the feature level. For the
+//! Kafka API, it also has the topics, brokers and producer IDs. It uses no I/O, clock or randomness.
 //!
-//! Its state is the keyed rows of the metadata group, and [`handle`] is the only code that changes them. Every node
-//! decodes the applied rows into a [`RegistryView`], from which its workers serve lookups.
+//! Its state is the keyed rows ([`store`]) of the metadata group, and [`handle`] is the only code that changes them.
+//! Every node decodes the applied rows into a [`RegistryView`], from which its workers serve lookups.
 //!
 //! A topic row states what the topic should be. The partitions are streams in other Raft groups, so a reconciler brings
 //! them up to date and then records the revision that it has reached (see [`SyncPlan`]).
@@ -17,9 +17,12 @@ mod refusal;
 mod rewinds;
 mod rows;
 mod s2_change;
+mod serde_remote;
 mod settings;
+pub mod store;
 mod stream_change;
 mod sync;
+mod time;
 mod token_activity;
 mod topic;
 mod topic_changes;
@@ -43,14 +46,14 @@ pub use self::rows::{Broker, DEFAULT_LISTENER, ListenerAddress};
 use self::rows::{broker_key, broker_prefix, feature_level_key, next_counter, read, removed_broker_id_key};
 pub use self::s2_change::check_s2_change;
 pub use self::settings::{EXPOSED_STREAM, MESSAGE_BYTES_MAX, STORAGE_CLASS, Setting, SettingKind, TOPIC_SETTINGS};
+use self::store::RowStore;
 pub use self::stream_change::{SettingRevisions, StreamChange};
 pub use self::sync::{PartitionAction, SyncPlan};
+pub use self::time::Time;
 pub use self::token_activity::TokenUse;
 pub use self::topic::{PARTITIONS_MAX, Topic};
 pub use self::topic_changes::shortens_retention;
 pub use self::view::RegistryView;
-use crate::Time;
-use crate::store::RowStore;
 
 /// The feature level of version 0.5.0. It applies to all data that stores no level or a lower one.
 pub const FEATURE_LEVEL_BASE: u32 = 3;
