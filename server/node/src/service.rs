@@ -16,6 +16,7 @@ pub mod leases;
 mod listing;
 mod network_policies;
 mod rate_limits;
+mod registry;
 pub mod restore;
 pub(crate) mod streams;
 pub mod token_activity;

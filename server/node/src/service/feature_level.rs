@@ -6,15 +6,11 @@
 //!
 //! The level is stored in the metadata group and never falls. The nodes reject a peer that does not support it.
 
-use coordinators::CoordinatorResponse;
-use engine::event::{Op, Reply};
 use model::{Failure, Rejected};
 use peers::feature_level;
-use registry::{RegistryRequest, RegistryResponse};
+use registry::RegistryRequest;
 
-use super::{Caller, Services};
-use crate::auth::Access;
-use crate::shard_client::unexpected_reply;
+use super::Services;
 
 impl Services {
     /// Ensures that the cluster may write the formats of `level`. Returns at once if it already does.
@@ -46,30 +42,5 @@ impl Services {
             return Ok(());
         }
         Box::pin(self.require_feature_level(feature_level::supported())).await
-    }
-
-    /// Sends a request to the registry, on whichever node leads the metadata group.
-    ///
-    /// # Errors
-    /// Fails if the group has no leader, or has no space for the change.
-    pub async fn registry_request(&self, request: RegistryRequest) -> Result<RegistryResponse, Failure> {
-        Caller { services: self, access: &Access::INTERNAL }.registry_request(request).await
-    }
-}
-
-impl Caller<'_> {
-    /// Like [`Services::registry_request`], on behalf of the client. The audit log attributes the change to it.
-    ///
-    /// # Errors
-    /// Also fails if the client's credential is no longer valid.
-    pub async fn registry_request(&self, request: RegistryRequest) -> Result<RegistryResponse, Failure> {
-        let reply = self.shard_client().request(Op::registry(request)).await?;
-        let Reply::Coordinator(response) = reply else { unexpected_reply("a cluster request", &reply) };
-        match *response {
-            CoordinatorResponse::Registry(response) => Ok(response),
-            CoordinatorResponse::Groups(_) | CoordinatorResponse::Transactions(_) => {
-                unexpected_reply("a cluster request", &Reply::Coordinator(response))
-            }
-        }
     }
 }
