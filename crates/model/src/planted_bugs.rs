@@ -325,7 +325,7 @@ mutations! {
     FailedSegmentUsed, "failed-segment-used", "engine/src/log/segments.rs", "A segment that could not be created is written to";
     FailedSegmentForgotten, "failed-segment-forgotten", "engine/src/log/segments.rs", "A recycled segment that could not be prepared is dropped from tracking although its file exists";
     SegmentsUnbounded, "segments-unbounded", "engine/src/log/segments.rs", "The number of segments exceeds its limit";
-    GrantIgnoresHeld, "grant-ignores-held", "engine/src/grants.rs", "A shard is granted log space that another shard still holds";
+    GrantIgnoresHeld, "grant-ignores-held", "engine/src/allowances.rs", "A shard is granted log space that another shard still holds";
     InFlightUnbounded, "in-flight-unbounded", "engine/src/log/writer.rs", "The number of in-flight extents exceeds its limit";
     ReadersUnbounded, "readers-unbounded", "engine/src/shard/read/tailing.rs", "The number of waiting readers exceeds its limit";
     ReplayedNotSynced, "replayed-not-synced", "engine/src/shard/recovery/recover.rs", "Replayed entries are served as durable before they are synced";

@@ -117,7 +117,7 @@ named! {
         IndefiniteFound, "an unacknowledged append survives a crash";
         IndefiniteGone, "an unacknowledged append is lost in a crash";
         Deferred, "requests wait for space in the extent";
-        SegmentRemoved, "a segment beyond the grant is deleted";
+        SegmentRemoved, "a segment beyond the allowance is deleted";
         LargeBatch, "a batch of more than half an extent";
         CorruptionFailsRecovery, "corruption makes recovery fail";
         CorruptionReported, "corruption is reported to a reader";

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use engine::allowances::{Ledger, Resources};
 use engine::event::{BasinInfo, CheckpointPart, Effects, Event, Now, TableJob, UploadJob, UploadedChunk};
-use engine::grants::{Ledger, Resources};
 use engine::log::{Lsn, SegmentNo};
 use engine::shard::{Shard, ShardConfig, segments_min};
 use model::{AccessToken, BasinName, GroupId, ShardId, StreamId, TokenId};
@@ -296,7 +296,7 @@ impl SimShard {
 pub(crate) struct SimNode {
     /// Shards of the node.
     pub shards: Vec<SimShard>,
-    /// The grants of the shards, if there are several.
+    /// The allowances of the shards, if there are several.
     pub ledger: Option<Ledger>,
     /// Number of segments that shards have created beyond their limits.
     pub spare_segments_total: u64,

@@ -4,7 +4,7 @@
 //! The submodules cover these areas:
 //!
 //! - Workload: clients that append, read and manage streams, lease holders, and access token clients.
-//! - Driver: delivery of events to shards in bursts, execution of their effects, disk completions, and grants.
+//! - Driver: delivery of events to shards in bursts, execution of their effects, disk completions, and allowances.
 //! - Faults: timed faults, crashes and restarts, and corruption that must be detected.
 //! - Checks: every reply and error is compared with the oracle, and the clients of two streams record a history for the
 //!   linearizability checker.
@@ -14,6 +14,7 @@
     reason = "each check matches a few of many kinds of replies, faults and jobs"
 )]
 
+mod allowances;
 mod check_durability;
 mod check_errors;
 mod check_replies;
@@ -24,7 +25,6 @@ mod crash;
 mod effects;
 mod faults;
 mod finish;
-mod grants;
 mod history_clients;
 mod in_flight;
 mod leases;
@@ -64,8 +64,8 @@ enum NodeEvent {
     Arrive(ShardId, Box<Request>),
     /// A message reaches a group of a shard.
     Message(ShardId, GroupId, GroupMessage),
-    /// A shard renews its grant.
-    RenewGrant(ShardId),
+    /// A shard renews its allowance.
+    RenewAllowance(ShardId),
     /// A client performs its next action.
     Act(usize),
     /// A fault is injected, once or repeatedly.
@@ -263,7 +263,7 @@ impl SingleNodeSim {
                 self.enqueue_event(node, shard, engine::event::Event::Group { to, message });
                 Ok(())
             }
-            NodeEvent::RenewGrant(shard) => self.renew_grant(node, shard),
+            NodeEvent::RenewAllowance(shard) => self.renew_allowance(node, shard),
             NodeEvent::Act(client) => {
                 self.act(client);
                 Ok(())

@@ -14,7 +14,7 @@ use super::start_error::StartError;
 use super::startup_report::MemoryBudget;
 use super::tier::TierHandle;
 use super::worker_port::WorkerPort;
-use crate::grants::Resources;
+use crate::allowances::Resources;
 use crate::log::writer::IN_FLIGHT_MAX;
 use crate::shard::{
     EXTENT_BYTES_MIN, NodeMembership, OUTCOME_CACHE_BYTES, PERSIST_QUEUE_BYTES_MAX, SEGMENT_BYTES_MIN, ShardConfig,
@@ -222,7 +222,7 @@ impl NodeConfig {
         self.limits.keyed_rows_bytes_max / (usize::from(shards_count) + 1).min(4)
     }
 
-    /// Returns the limits that the shards share through grants.
+    /// Returns the limits that the shards share through allowances.
     pub(super) fn shared_limits(&self, shards_count: u16, segments_max: u64) -> Resources {
         Resources {
             segments: segments_max,

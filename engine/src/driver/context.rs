@@ -18,7 +18,7 @@ use super::mailbox::Inbox;
 use super::peers::PeerLanes;
 use super::tier::TierHandle;
 use super::tokens::TokenDirectory;
-use crate::grants::{Ledger, Resources, ShardUsage};
+use crate::allowances::{Ledger, Resources, ShardUsage};
 use crate::shard::{ShardConfig, ShardStats};
 
 /// State shared by all threads of a node.
@@ -33,7 +33,7 @@ pub(super) struct SharedState {
     pub(super) basins: Arc<BasinDirectory>,
     pub(super) tokens: Arc<TokenDirectory>,
     pub(super) cluster: Arc<ClusterDirectory>,
-    /// The grants of the shards, except those of storage classes.
+    /// The allowances of the shards, except those of storage classes.
     pub(super) ledger: Mutex<Ledger>,
     /// The inbox of each shard.
     pub(super) inboxes: Arc<[Arc<Inbox>]>,
@@ -101,15 +101,15 @@ impl ShardContext {
         self.shared.ledger.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Calls [`Ledger::renew`], and wakes the shards whose grants that has made outdated.
-    pub(super) fn renew_grant(&self, usage: ShardUsage) -> Option<Resources> {
+    /// Calls [`Ledger::renew`], and wakes the shards whose allowances that has made outdated.
+    pub(super) fn renew_allowance(&self, usage: ShardUsage) -> Option<Resources> {
         let mut ledger = self.ledger();
-        let grant = ledger.renew(self.shard, usage)?;
+        let allowance = ledger.renew(self.shard, usage)?;
         self.notify_outdated(ledger);
-        Some(grant)
+        Some(allowance)
     }
 
-    fn retire_grant(&self) {
+    fn retire_allowance(&self) {
         let mut ledger = self.ledger();
         ledger.retire(self.shard);
         self.notify_outdated(ledger);
@@ -119,7 +119,7 @@ impl ShardContext {
         let outdated = ledger.take_outdated();
         drop(ledger);
         for inbox in outdated.into_iter().map(|shard| &self.shared.inboxes[usize::from(shard.0)]) {
-            inbox.set_flag(&inbox.is_grant_outdated);
+            inbox.set_flag(&inbox.is_allowance_outdated);
         }
     }
 
@@ -147,7 +147,7 @@ impl ShardContext {
         shared.leaders.set_offline(self.shard, state);
         self.inbox().close(self.shard, &shared.workers);
         self.published_stats().publish(ShardStats::default(), true);
-        self.retire_grant();
+        self.retire_allowance();
         // A storage-class shard closes when this node no longer leads its host group.
         shared.routes.classes().iter().for_each(|(_, class)| shared.inboxes[usize::from(class.0)].doorbell.ring());
     }

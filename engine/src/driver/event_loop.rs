@@ -28,12 +28,12 @@ use super::mailbox::ShardResponse;
 use super::shard_files::{FileForRead, ReadRange, ShardFiles};
 use super::snapshot_events::SnapshotEvent;
 use super::tier::TierRequest;
+use crate::allowances::ShardUsage;
 use crate::event::{
     Conditions, Effect, Effects, Event, GroupEnvelope, GroupMessage, Now, Op, PeerMessage, PrepareFailure, ReplyTo,
     ShardHeartbeat, TableJob,
 };
 use crate::format::peer::SnapshotMessage;
-use crate::grants::ShardUsage;
 use crate::log::Lsn;
 use crate::shard::{LongestSteps, ReplicationStatus, Shard, ShardStats, SnapshotProgress, StepKind};
 
@@ -166,7 +166,7 @@ pub(super) struct EventLoop<M, D> {
     stats_published_us: u64,
     /// True if nothing has happened since the statistics were last published.
     are_stats_current: bool,
-    /// The usage at the last renewal of the grant, or `None` if the grant is outdated.
+    /// The usage at the last renewal of the allowance, or `None` if the allowance is outdated.
     renewed_usage: Option<ShardUsage>,
     replicas_published_us: u64,
     /// True if the shard has announced a change of its replicas in this burst.
@@ -341,26 +341,26 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
         None
     }
 
-    /// Renews the shard's grant, and delivers it in a burst of its own if anything has changed.
-    fn renew_grant(&mut self) {
+    /// Renews the shard's allowance, and delivers it in a burst of its own if anything has changed.
+    fn renew_allowance(&mut self) {
         let usage = self.machine.usage();
-        // The ledger has one lock for all shards, and a renewal recomputes every grant.
+        // The ledger has one lock for all shards, and a renewal recomputes every allowance.
         if self.renewed_usage.replace(usage) == Some(usage) {
             return;
         }
-        let Some(grant) = self.context.renew_grant(usage) else { return };
+        let Some(allowance) = self.context.renew_allowance(usage) else { return };
         let now = self.context.shared.clock.now();
         self.profiler.watch.reset();
-        for event in [Event::Granted(grant), Event::BurstEnd] {
+        for event in [Event::Allowance(allowance), Event::BurstEnd] {
             self.profiler.step(&mut self.machine, now, event, &mut self.effects);
         }
         self.execute_effects();
     }
 
-    /// Publishes the statistics. The grant is renewed at the same pace.
+    /// Publishes the statistics. The allowance is renewed at the same pace.
     fn publish_stats(&mut self, now_us: u64) {
-        self.renew_grant();
-        // A new grant may have changed the usage, which needs another renewal.
+        self.renew_allowance();
+        // A new allowance may have changed the usage, which needs another renewal.
         (self.stats_published_us, self.are_stats_current) = (now_us, self.renewed_usage == Some(self.machine.usage()));
         let drained = self.is_drain_delivered && self.machine.is_idle() && self.outbox.is_empty();
         let mut stats = self.machine.stats();
@@ -469,15 +469,15 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             step(Event::Drain);
         }
         count += usize::from(!self.outbox.is_empty() && self.retry_outbox());
-        count += usize::from(self.take_grant_notice());
+        count += usize::from(self.take_allowance_notice());
         count += self.deliver_requests(now);
         // After a single event, reuse the timestamp: reading the clock costs as much as the step.
         (count, if count > 1 { self.context.shared.clock.now() } else { now })
     }
 
-    /// Returns whether the grant is outdated. That counts as an event, so that a renewal follows the burst.
-    fn take_grant_notice(&mut self) -> bool {
-        let flag = &self.context.inbox().is_grant_outdated;
+    /// Returns whether the allowance is outdated. That counts as an event, so that a renewal follows the burst.
+    fn take_allowance_notice(&mut self) -> bool {
+        let flag = &self.context.inbox().is_allowance_outdated;
         let is_outdated = flag.load(Ordering::Relaxed) && flag.swap(false, Ordering::Acquire);
         if is_outdated {
             self.renewed_usage = None;
@@ -754,7 +754,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
 
 /// Number of requests between two clock reads.
 const CLOCK_STEPS: usize = 64;
-/// Maximum age of a busy shard's published statistics and of its grant, in microseconds.
+/// Maximum age of a busy shard's published statistics and of its allowance, in microseconds.
 pub(super) const STATS_INTERVAL_US: u64 = 50_000;
 /// The age at which a shard in a cluster publishes its replicas again, in microseconds. The health poll wakes it often
 /// enough for that.

@@ -63,7 +63,7 @@ fn retried_failure(event: &Event) -> Option<(RetriedOperation, &str)> {
         | Event::ExtentDurable { .. }
         | Event::SegmentReady { .. }
         | Event::SegmentRemoved(Ok(()))
-        | Event::Granted(_)
+        | Event::Allowance(_)
         | Event::CheckpointWritten
         | Event::TableDone(_)
         | Event::Tier(_)

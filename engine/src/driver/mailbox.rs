@@ -90,8 +90,8 @@ pub(super) struct Inbox {
     pub(super) completions: ArrayQueue<Completion>,
     /// Results of tier jobs, bounded by the number of waiting readers plus one chunk.
     pub(super) tier_events: SegQueue<Event>,
-    /// Set when the shard must renew its grant, because the usage of another shard has changed.
-    pub(super) is_grant_outdated: AtomicBool,
+    /// Set when the shard must renew its allowance, because the usage of another shard has changed.
+    pub(super) is_allowance_outdated: AtomicBool,
     /// Set when the process starts a graceful shutdown. The shard receives one `Drain` event.
     pub(super) drain: AtomicBool,
     /// Set when the shard's thread must exit.
@@ -112,7 +112,7 @@ impl Inbox {
             heartbeats: ReceivedHeartbeats::default(),
             completions: ArrayQueue::new(COMPLETIONS_MAX),
             tier_events: SegQueue::new(),
-            is_grant_outdated: AtomicBool::new(false),
+            is_allowance_outdated: AtomicBool::new(false),
             drain: AtomicBool::new(false),
             stop: AtomicBool::new(false),
             io_watch: IoWatch::default(),
@@ -127,7 +127,7 @@ impl Inbox {
             || !self.tier_events.is_empty()
             || !self.messages.is_empty()
             || !self.peer_messages.is_empty()
-            || self.is_grant_outdated.load(Ordering::Acquire)
+            || self.is_allowance_outdated.load(Ordering::Acquire)
             || self.stop.load(Ordering::Acquire)
             || (!is_drain_delivered && self.drain.load(Ordering::Acquire))
     }

@@ -41,7 +41,7 @@ use super::startup_report::{DriverKind, NodeReport};
 use super::tokens::TokenDirectory;
 use super::watchdog;
 use super::worker_port::WorkerPort;
-use crate::grants::{DriveSpace, Ledger};
+use crate::allowances::{DriveSpace, Ledger};
 use crate::log::SegmentNo;
 use crate::shard::{LogImage, RecoveryError, RecoverySummary, Shard, ShardConfig, ShardStats, segments_min};
 

@@ -9,10 +9,10 @@ use table::TableId;
 
 use super::reply::Reply;
 use super::request::{ReplyTo, Request};
+use crate::allowances::Resources;
 use crate::format::heartbeat::ShardHeartbeat;
 use crate::format::keyed_rows::RowChange;
 use crate::format::peer::PeerMessage;
-use crate::grants::Resources;
 use crate::log::index_job::{TableDone, TableJob};
 use crate::log::segments::PrepareFailure;
 use crate::log::tier_job::{TierDone, TierJob};
@@ -65,8 +65,8 @@ pub enum Event {
     },
     /// An [`Effect::RemoveSegment`] has ended. After an error, whose message is to be logged, the shard retries later.
     SegmentRemoved(Result<(), String>),
-    /// The shard's part of the node's limits has changed. See [`crate::grants::Ledger::renew`].
-    Granted(Resources),
+    /// The shard's part of the node's limits has changed. See [`crate::allowances::Ledger::renew`].
+    Allowance(Resources),
     /// An [`Effect::Table`] has succeeded.
     TableDone(TableDone),
     /// An [`Effect::Table`] has failed. The shard retries later.

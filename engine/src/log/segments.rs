@@ -9,8 +9,8 @@
 //! The log has at most `segments_max` segments. When all are in use, the log is full and appends are rejected.
 //! Operations that free space (trims, deletions and expiry) can still use the reserve.
 //!
-//! The limit follows the shard's [grant](crate::grants). It falls only as far as the log keeps its reserves, and free
-//! segments beyond it are deleted.
+//! The limit follows the shard's [allowance](crate::allowances). It falls only as far as the log keeps its reserves,
+//! and free segments beyond it are deleted.
 //!
 //! Every append queries the free space, so that query takes constant time however many segments there are.
 
@@ -24,9 +24,9 @@ use crate::log::{Geometry, Lsn, SegmentNo};
 #[derive(Debug)]
 pub struct SegmentManager {
     geometry: Geometry,
-    /// The limit on segments. It exceeds `granted_count` while the log cannot give up the difference.
+    /// The limit on segments. It exceeds `allowed_count` while the log cannot give up the difference.
     segments_max: u64,
-    granted_count: u64,
+    allowed_count: u64,
     /// The segment in which recovery would start. Earlier segments are not replayed.
     replay_from: SegmentNo,
     /// Every written segment that exists, with the number of index entries that point into it.
@@ -129,7 +129,7 @@ impl SegmentManager {
         let mut manager = Self {
             geometry,
             segments_max,
-            granted_count: segments_max,
+            allowed_count: segments_max,
             replay_from,
             free: BTreeSet::new(),
             awaiting_checkpoint: BTreeSet::new(),
@@ -439,7 +439,8 @@ impl SegmentManager {
         self.occupied_count().max(1) + self.unwritten_count().max(reserve_count)
     }
 
-    /// Returns the number of files that the log may have at most after a grant of nothing, without new spare segments.
+    /// Returns the number of files that the log may have at most after an allowance of nothing, without new spare
+    /// segments.
     #[must_use]
     pub fn held_count(&self, reserve_count: u64) -> u64 {
         self.segments_count().max(self.lowest_limit(reserve_count))
@@ -449,16 +450,16 @@ impl SegmentManager {
         self.segments_max.min(self.needed_count(reserve_count))
     }
 
-    /// Moves the limit to `granted_count`, as far as that takes nothing of the next `reserve_count` segments.
-    pub fn set_grant(&mut self, granted_count: u64, reserve_count: u64) {
-        self.segments_max = granted_count.max(self.lowest_limit(reserve_count));
-        self.granted_count = granted_count;
+    /// Moves the limit to `allowed_count`, as far as that takes nothing of the next `reserve_count` segments.
+    pub fn set_allowance(&mut self, allowed_count: u64, reserve_count: u64) {
+        self.segments_max = allowed_count.max(self.lowest_limit(reserve_count));
+        self.allowed_count = allowed_count;
     }
 
-    /// Returns the bytes that the log has or may use beyond its grant.
+    /// Returns the bytes that the log has or may use beyond its allowance.
     #[must_use]
     pub fn excess_bytes(&self) -> u64 {
-        (self.segments_max.max(self.kept_count()) - self.granted_count) * self.geometry.segment_bytes
+        (self.segments_max.max(self.kept_count()) - self.allowed_count) * self.geometry.segment_bytes
     }
 
     /// Returns the next segment to delete. That is a free one beyond the limit, unless the reserve needs it.

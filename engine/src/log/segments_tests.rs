@@ -75,7 +75,7 @@ fn a_stuck_log_gets_two_spare_segments() {
     assert_eq!((counts(&space), space.spare_bytes()), ((5, 2), 2 * SEGMENT));
     space.set_stuck(false);
     space.advance().expect("ready");
-    assert_eq!(space.prepare(0), None, "the spare segments are granted only once");
+    assert_eq!(space.prepare(0), None, "the spare segments are allowed only once");
 }
 
 #[test]
@@ -237,22 +237,22 @@ fn a_recount_during_a_checkpoint_frees_only_segments_that_were_already_empty() {
 }
 
 #[test]
-fn a_smaller_grant_takes_neither_the_reserve_nor_prepared_segments() {
+fn a_smaller_allowance_takes_neither_the_reserve_nor_prepared_segments() {
     let mut space = space(20, 1..=5);
-    space.set_grant(0, 3);
+    space.set_allowance(0, 3);
     assert_eq!((space.segments_max(), space.held_count(3), space.excess_bytes()), (8, 8, 8 * SEGMENT));
     assert_eq!(prepare_all(&mut space).len(), 2);
-    space.set_grant(0, 1);
+    space.set_allowance(0, 1);
     assert_eq!(space.segments_max(), 7);
-    space.set_grant(0, 5);
-    assert_eq!(space.segments_max(), 7, "only a grant raises the limit");
+    space.set_allowance(0, 5);
+    assert_eq!(space.segments_max(), 7, "only an allowance raises the limit");
 }
 
 #[test]
 fn a_surplus_segment_counts_until_its_removal_has_succeeded() {
     let mut space = written_to(10, 10);
     assert_eq!(space.remove_surplus(0, 3), None);
-    space.set_grant(9, 3);
+    space.set_allowance(9, 3);
     assert_eq!(space.remove_surplus(0, 3), Some(SegmentNo(1)));
     assert_eq!((space.remove_surplus(0, 3), space.held_count(3), space.spare_bytes()), (None, 10, 0));
     space.on_removal_ended(false, 0);

@@ -24,10 +24,11 @@ pub struct ShardConfig {
     pub directory_id: u128,
     /// The size of a segment file, at least [`SEGMENT_BYTES_MIN`]. Fixed when the data directory is created.
     pub segment_bytes: u64,
-    /// An equal part of its drive's segments. It is the limit of a shard that receives no [grants](crate::grants). When
-    /// all segments within the limit hold live data, appends fail with "log full".
+    /// An equal part of its drive's segments. It is the limit of a shard that receives no
+    /// [allowances](crate::allowances). When all segments within the limit hold live data, appends fail with "log
+    /// full".
     pub segments_max: u64,
-    /// The limit on segments until the first grant, if that differs. See [`crate::grants::Ledger::new`].
+    /// The limit on segments until the first allowance, if that differs. See [`crate::allowances::Ledger::new`].
     pub initial_segments_max: Option<u64>,
     /// The number of shards that share the segments of this shard's drive. `None` stands for all shards of the node.
     pub drive_shards_count: Option<u64>,
@@ -50,10 +51,10 @@ pub struct ShardConfig {
     /// The maximum number of basins. A log that already has more is still served, but no basin can be created. Applies
     /// only to the shard that hosts the metadata group.
     pub basins_max: usize,
-    /// The maximum number of streams on this shard until the first grant. A log that already has more is still served,
-    /// but no stream can be created.
+    /// The maximum number of streams on this shard until the first allowance. A log that already has more is still
+    /// served, but no stream can be created.
     pub streams_max: usize,
-    /// The memory limit for the keyed rows of the metadata group. Until the first grant, the same limit applies
+    /// The memory limit for the keyed rows of the metadata group. Until the first allowance, the same limit applies
     /// separately to all data groups on this shard. At the limit, requests that add rows are rejected.
     pub keyed_rows_bytes_max: usize,
     /// The settings of Kafka consumer groups. All data groups on this shard share their memory limit.

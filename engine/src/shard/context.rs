@@ -12,9 +12,9 @@ pub(crate) struct Context {
     pub(crate) config: ShardConfig,
     /// The cluster map that the agent sent last. A server without peers has none.
     pub(crate) map: Option<ClusterMap>,
-    /// The granted number of streams.
+    /// The allowed number of streams.
     pub(crate) streams_max: u64,
-    /// The granted memory for the keyed rows of all data groups, in bytes.
+    /// The allowed memory for the keyed rows of all data groups, in bytes.
     pub(crate) data_rows_bytes_max: usize,
     pub(crate) stats: ShardStats,
     pub(crate) work: StepBudget,

@@ -4,6 +4,7 @@
 //! kind of request each, or connect one component to the others. No component imports anything from here.
 
 mod adoption;
+mod allowances;
 mod append;
 mod backup;
 mod checkpoint;
@@ -14,7 +15,6 @@ mod control;
 mod describe;
 mod events;
 mod follower_read;
-mod grants;
 mod hosting;
 mod index;
 mod lease;

@@ -78,7 +78,7 @@ pub struct ShardStats {
     pub segments_count: u64,
     /// The number of segments that hold no live data.
     pub segments_free_count: u64,
-    /// The current limit on segments, which follows the shard's grant.
+    /// The current limit on segments, which follows the shard's allowance.
     pub segments_max: u64,
     /// The same limit in bytes, excluding the space reserved for the log cleaner.
     pub log_bytes_max: u64,

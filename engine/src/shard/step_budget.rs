@@ -98,9 +98,10 @@ impl StepKind {
             Event::BurstEnd => Self::Seal,
             Event::ExtentDurable { .. } => Self::Apply,
             Event::LogRead { .. } | Event::Tier(TierDone::Read(..)) => Self::LogRead,
-            Event::SegmentReady { .. } | Event::SegmentFailed { .. } | Event::SegmentRemoved(_) | Event::Granted(_) => {
-                Self::Segment
-            }
+            Event::SegmentReady { .. }
+            | Event::SegmentFailed { .. }
+            | Event::SegmentRemoved(_)
+            | Event::Allowance(_) => Self::Segment,
             Event::CheckpointWritten | Event::CheckpointFailed { .. } => Self::Checkpoint,
             Event::TableDone(_) | Event::TableFailed { .. } | Event::Tier(_) | Event::Resumed => Self::Tables,
             Event::Timer => Self::Timer,

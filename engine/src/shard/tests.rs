@@ -1,6 +1,7 @@
 //! End-to-end tests of a shard on an in-memory disk: acknowledgement, visibility, durability and deletion.
 
 mod age;
+mod allowances;
 mod backup;
 mod claims;
 mod compaction;
@@ -13,7 +14,6 @@ mod encryption;
 mod follower_reads;
 mod format;
 mod forwarded;
-mod grants;
 mod hosting;
 mod identity;
 mod indivisible;

@@ -1,9 +1,9 @@
 //! The parts of a simulated node's driver that deal with drives: finding them at a start, stopping the shards of one
 //! that fails, recording epochs, and releasing drives that no group needs. See ADR 0074 and ADR 0075.
 
+use engine::allowances::{DriveSpace, Ledger, Resources};
 use engine::driver::DriveId;
 use engine::event::Reply;
-use engine::grants::{DriveSpace, Ledger, Resources};
 use engine::shard::segments_min;
 use model::Unavailable;
 use replication::control::{DriveState, ShardDrive, ShardReplicas};
@@ -48,7 +48,7 @@ impl Cluster {
         drives.layout.forget(id, successor);
     }
 
-    /// Returns the grants of a node that starts, unless it has only one shard.
+    /// Returns the allowances of a node that starts, unless it has only one shard.
     pub(super) fn new_ledger(&self, node: usize) -> Option<Ledger> {
         let ClusterNode { config, directory: Directory { drives, shards, .. }, .. } = &self.nodes[node];
         let space = |id| DriveSpace {

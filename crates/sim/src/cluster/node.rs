@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use engine::allowances::Ledger;
 use engine::event::{Effects, Now};
 use engine::forwarding::TICK_US;
-use engine::grants::Ledger;
 use engine::log::{Geometry, Lsn, SegmentNo};
 use engine::shard::{NodeMembership, RecoveryError, RecoverySummary, Shard, ShardConfig};
 use model::placement::Placement;

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use engine::allowances::Ledger;
 use engine::event::{Event, Op, Request};
-use engine::grants::Ledger;
 use engine::shard::Shard;
 use model::{GroupId, TokenId};
 use registry::RegistryView;
@@ -16,7 +16,7 @@ pub(super) struct Process {
     pub(super) shards: Vec<RunningShard>,
     /// The status that each shard has published last.
     pub(super) statuses: Vec<ShardReplicas>,
-    /// The grants of the shards, if there are several.
+    /// The allowances of the shards, if there are several.
     pub(super) ledger: Option<Ledger>,
     pub(super) worker: Worker,
     /// A standalone server has no agent.
@@ -53,7 +53,7 @@ pub(super) struct RunningShard {
     /// Applied index of each group at the last check.
     pub(super) applied: BTreeMap<GroupId, u64>,
     pub(super) snapshots_installed: u64,
-    /// The earliest time at which the shard renews its grant.
+    /// The earliest time at which the shard renews its allowance.
     pub(super) renewal_us: u64,
     /// The time at which it published its status.
     pub(super) published_us: u64,

@@ -113,7 +113,7 @@ impl Cluster {
         if needs_burst {
             self.schedule_on(node, 5, NodeEvent::Shard(shard, ShardEvent::Burst));
         }
-        if is_end { self.renew_grant(node, shard) } else { Ok(()) }
+        if is_end { self.renew_allowance(node, shard) } else { Ok(()) }
     }
 
     fn check_stats(&mut self, node: usize, shard: usize) -> Result<(), ScenarioViolation> {
@@ -218,15 +218,15 @@ impl Cluster {
         Ok(())
     }
 
-    /// Renews the grant of a shard, at the pace of the real driver.
-    fn renew_grant(&mut self, node: usize, shard: usize) -> Result<(), ScenarioViolation> {
+    /// Renews the allowance of a shard, at the pace of the real driver.
+    fn renew_allowance(&mut self, node: usize, shard: usize) -> Result<(), ScenarioViolation> {
         let now_us = self.now_us;
         let Process { shards, ledger, .. } = self.process(node);
         let running = &mut shards[shard];
         let Some(ledger) = ledger.as_mut().filter(|_| now_us >= running.renewal_us) else { return Ok(()) };
         running.renewal_us = now_us + RENEWAL_US;
-        let grant = ledger.renew(shard_id(shard), running.machine().usage());
-        grant.map_or(Ok(()), |grant| self.step(node, shard, Event::Granted(grant)))
+        let allowance = ledger.renew(shard_id(shard), running.machine().usage());
+        allowance.map_or(Ok(()), |allowance| self.step(node, shard, Event::Allowance(allowance)))
     }
 
     fn start_io(&mut self, node: usize, shard: usize, work: DiskJob) {

@@ -123,7 +123,7 @@ impl SingleNodeSim {
             | Event::TableFailed { .. }
             | Event::Tier(_)
             | Event::SegmentRemoved(_)
-            | Event::Granted(_)
+            | Event::Allowance(_)
             | Event::Resumed
             | Event::Timer
             | Event::Group { .. }

@@ -94,7 +94,7 @@ impl Dispatcher {
                 step.log.on_segment_failed(segment, failure, step.now.mono_us)
             }
             Event::SegmentRemoved(result) => step.log.on_removal_ended(result.is_ok(), step.now),
-            Event::Granted(grant) => self.on_granted(step, grant),
+            Event::Allowance(allowance) => self.on_allowance(step, allowance),
             Event::CheckpointWritten => self.checkpoint_written(step),
             Event::CheckpointFailed { is_transient, reason: _ } => self.checkpoint_failed(step, is_transient),
             Event::Timer => self.on_timer(step),

@@ -52,7 +52,7 @@ impl Indexer {
         if !has_compacted || config.has_tier {
             return log.set_compaction_reserve(0);
         }
-        let (segment_bytes, capacity_bytes) = (config.segment_bytes, log.granted_data_bytes());
+        let (segment_bytes, capacity_bytes) = (config.segment_bytes, log.allowed_data_bytes());
         let CompactedBytes { dirty, linked, unlinked } = self.tables.compacted_bytes;
         // Any segment that the scan has not seen may be full of compacted records.
         let unscanned_bytes = (unscanned_count + self.tables.unflushed_segments_count()) * segment_bytes;
@@ -64,7 +64,8 @@ impl Indexer {
     }
 }
 
-/// The largest reserve, as a percentage of the grant. If half of the grant is live, it holds half of the survivors.
+/// The largest reserve, as a percentage of the allowance. If half of the allowance is live, it holds half of the
+/// survivors.
 const RESERVE_PERCENT_MAX: u64 = 25;
 /// A scan is due once more than one in this many segments of the log have been indexed since the last.
 const UNSCANNED_DIVISOR: u64 = 32;

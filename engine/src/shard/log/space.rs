@@ -1,8 +1,8 @@
 //! Free space in the log, and how much of it each kind of write must leave.
 //!
-//! The free space of a shard is an equal part of the node's (see [`crate::grants`]). Compared with an equal part of the
-//! node's capacity, it therefore shows how full the node is. Thresholds for background work use that capacity, and not
-//! the shard's grant, of which a large shard has little free even in an almost empty node.
+//! The free space of a shard is an equal part of the node's (see [`crate::allowances`]). Compared with an equal part of
+//! the node's capacity, it therefore shows how full the node is. Thresholds for background work use that capacity, and
+//! not the shard's allowance, of which a large shard has little free even in an almost empty node.
 
 use model::ResolvedStreamConfig;
 
@@ -74,22 +74,22 @@ impl Log {
     }
 
     /// Like [`Self::data_capacity_bytes`], for the current limit of this log.
-    pub(crate) const fn granted_data_bytes(&self) -> u64 {
+    pub(crate) const fn allowed_data_bytes(&self) -> u64 {
         let segment_bytes = self.geometry.segment_bytes;
         (self.space.segments_max() * segment_bytes).saturating_sub(full_threshold_bytes(segment_bytes))
     }
 
-    /// Returns the segments that no grant may take away: those for the reserves, and for the writes that are already
-    /// admitted. `queued_bytes` of these are not in an extent yet.
+    /// Returns the segments that no allowance may take away: those for the reserves, and for the writes that are
+    /// already admitted. `queued_bytes` of these are not in an extent yet.
     pub(crate) fn reserve_count(&self, queued_bytes: u64) -> u64 {
         let segment_bytes = self.geometry.segment_bytes;
         let reserved_bytes = full_threshold_bytes(segment_bytes) + self.compaction_reserve_bytes;
         (reserved_bytes + self.writer.pending_bytes() + queued_bytes).div_ceil(segment_bytes)
     }
 
-    /// Applies a grant of `segments_count` segments. See [`Self::reserve_count`] for `queued_bytes`.
-    pub(crate) fn set_grant(&mut self, segments_count: u64, queued_bytes: u64) {
-        self.space.set_grant(segments_count, self.reserve_count(queued_bytes));
+    /// Applies an allowance of `segments_count` segments. See [`Self::reserve_count`] for `queued_bytes`.
+    pub(crate) fn set_allowance(&mut self, segments_count: u64, queued_bytes: u64) {
+        self.space.set_allowance(segments_count, self.reserve_count(queued_bytes));
     }
 
     /// Deletes a free segment if the log has more than its limit. See [`Self::reserve_count`] for `queued_bytes`.

@@ -93,7 +93,7 @@ impl Eviction {
 }
 
 impl Tier {
-    /// Evicts the oldest uploaded segments when space is low, or the log exceeds its grant.
+    /// Evicts the oldest uploaded segments when space is low, or the log exceeds its allowance.
     pub(crate) fn evict_uploaded_segments(
         &mut self,
         config: &ShardConfig,

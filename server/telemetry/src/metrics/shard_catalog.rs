@@ -177,7 +177,7 @@ const LOG: &[ShardMetric] = &[
     metric(
         "millrace_shard_segments_max",
         Gauge,
-        "Log segment files that the shard is currently granted. The grants of a node add up to its limit.",
+        "Log segment files that the shard may currently use. The allowances of a node add up to its limit.",
         |s| s.segments_max,
     ),
     metric(
@@ -189,7 +189,7 @@ const LOG: &[ShardMetric] = &[
     metric(
         "millrace_shard_log_bytes_max",
         Gauge,
-        "Log space that the shard is currently granted, in bytes. Appends are rejected a few MiB below it. Sum over \
+        "Log space that the shard may currently use, in bytes. Appends are rejected a few MiB below it. Sum over \
          the shards for the capacity of the node.",
         |s| s.log_bytes_max,
     ),

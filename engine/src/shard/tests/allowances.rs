@@ -1,4 +1,4 @@
-//! Tests of two shards that share the limits of a node through grants.
+//! Tests of two shards that share the limits of a node through allowances.
 
 use coordinators::consumer_groups::GroupResponse;
 use model::config::BasinConfig;
@@ -8,14 +8,14 @@ use model::{Holder, Rejected, ShardId};
 use super::keyed_rows::{commit_op, group_response, start};
 use super::tier::tiered;
 use super::{appended, rejected, tail};
+use crate::allowances::{Ledger, Resources};
 use crate::event::{Event, Op, Reply};
-use crate::grants::{Ledger, Resources};
 use crate::shard::test_harness::{MemoryDisk, Rig, append_op, basin, batch, command, config};
 use crate::shard::{ShardConfig, segments_min};
 
 const LIMITS: Resources = Resources { segments: 24, streams: 10, keyed_rows_bytes: 1 << 20 };
 
-/// Two shards, each with the groups of a whole node, and the part of a driver that renews their grants.
+/// Two shards, each with the groups of a whole node, and the part of a driver that renews their allowances.
 struct SharedNode {
     rigs: Vec<Rig>,
     ledger: Ledger,
@@ -54,13 +54,13 @@ impl SharedNode {
         Self::recover(config, self.rigs.into_iter().map(|rig| rig.disk).collect())
     }
 
-    /// Advances the time, and renews the grants often enough for space to move from one shard to the other.
+    /// Advances the time, and renews the allowances often enough for space to move from one shard to the other.
     fn advance_time(&mut self, ms: u64) {
         self.rigs.iter_mut().for_each(|rig| rig.advance_time(ms));
         for shard in [0, 1, 0, 1, 0, 1] {
             let rig = &mut self.rigs[usize::from(shard)];
-            if let Some(grant) = self.ledger.renew(ShardId(shard), rig.shard.usage()) {
-                rig.step(Event::Granted(grant));
+            if let Some(allowance) = self.ledger.renew(ShardId(shard), rig.shard.usage()) {
+                rig.step(Event::Allowance(allowance));
                 rig.settle();
             }
             let held = |rig: &Rig| rig.shard.stats().segments_max.max(rig.disk.segments.len() as u64);
@@ -160,10 +160,10 @@ fn one_shard_can_have_nearly_all_streams() {
 }
 
 #[test]
-fn a_grant_changes_the_memory_for_the_rows_of_data_groups() {
+fn an_allowance_changes_the_memory_for_the_rows_of_data_groups() {
     let mut rig = start(config());
     for (keyed_rows_bytes, code) in [(0, ErrorCode::InvalidCommitOffsetSize), (1 << 20, ErrorCode::None)] {
-        rig.step(Event::Granted(Resources { keyed_rows_bytes, ..LIMITS }));
+        rig.step(Event::Allowance(Resources { keyed_rows_bytes, ..LIMITS }));
         assert_eq!(group_response(rig.request(commit_op("g", 1, 1))), GroupResponse::PerItem(vec![code]));
     }
     assert!(rig.shard.usage().used.keyed_rows_bytes > 0);

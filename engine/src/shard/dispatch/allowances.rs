@@ -1,6 +1,6 @@
-//! The shard's side of [grants](crate::grants): reports what it uses, and applies what it is granted.
+//! The shard's side of [allowances](crate::allowances): reports what it uses, and applies its allowance.
 
-use crate::grants::{Resources, ShardUsage};
+use crate::allowances::{Resources, ShardUsage};
 use crate::shard::groups::step::Step;
 use crate::shard::{Dispatcher, Shard};
 
@@ -20,9 +20,9 @@ impl Shard {
 }
 
 impl Dispatcher {
-    pub(super) fn on_granted(&self, step: &mut Step<'_>, grant: Resources) {
-        step.log.set_grant(grant.segments, self.replicator.persist_queue_bytes());
-        step.cx.streams_max = grant.streams;
-        step.cx.data_rows_bytes_max = usize::try_from(grant.keyed_rows_bytes).unwrap_or(usize::MAX);
+    pub(super) fn on_allowance(&self, step: &mut Step<'_>, allowance: Resources) {
+        step.log.set_allowance(allowance.segments, self.replicator.persist_queue_bytes());
+        step.cx.streams_max = allowance.streams;
+        step.cx.data_rows_bytes_max = usize::try_from(allowance.keyed_rows_bytes).unwrap_or(usize::MAX);
     }
 }

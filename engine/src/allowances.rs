@@ -1,4 +1,4 @@
-//! Grants: the division of a node's log space, streams and memory for keyed rows among its shards.
+//! Allowances: the division of a node's log space, streams and memory for keyed rows among its shards.
 //!
 //! Each shard is due what it uses plus an equal part of what is free. One shard can therefore grow to nearly the whole
 //! limit, and all shards run short at the same time.
@@ -8,8 +8,8 @@
 //!                   -> B renews again -> A is notified -> A renews, and gets the space
 //! ```
 //!
-//! A shard receives only what no other shard holds, so the node stays within its limits while a grant shrinks. Nothing
-//! is stored: after a restart, each shard holds the files that it has. See ADR 0067.
+//! A shard receives only what no other shard holds, so the node stays within its limits while an allowance shrinks.
+//! Nothing is stored: after a restart, each shard holds the files that it has. See ADR 0067.
 //!
 //! The exception is the limit on streams, which N shards can exceed by N - 1.
 //!
@@ -34,7 +34,7 @@ pub struct Resources {
 pub struct ShardUsage {
     /// The amounts that the shard needs. The segments include its reserves, but not those that only cache the tier.
     pub used: Resources,
-    /// The segments that the shard keeps for now, however small its next grant is.
+    /// The segments that the shard keeps for now, however small its next allowance is.
     pub held_segments: u64,
 }
 
@@ -47,7 +47,7 @@ pub struct DriveSpace {
     pub shards: Vec<ShardId>,
 }
 
-/// The usage and the grants of all shards of a node.
+/// The usage and the allowances of all shards of a node.
 #[derive(Debug)]
 pub struct Ledger {
     limits: Resources,
@@ -62,8 +62,8 @@ struct Account {
     usage: ShardUsage,
     initial_segments_max: u64,
     /// `None` before the first renewal.
-    grant: Option<Resources>,
-    /// True if the shard was notified to renew its grant, and has not done so yet.
+    allowance: Option<Resources>,
+    /// True if the shard was notified to renew its allowance, and has not done so yet.
     is_notified: bool,
 }
 
@@ -71,7 +71,7 @@ struct Account {
 #[derive(Debug, Clone, Copy)]
 struct Holding {
     used: u64,
-    /// The amount that the shard has, or may take without renewing its grant.
+    /// The amount that the shard has, or may take without renewing its allowance.
     held: u64,
 }
 
@@ -91,7 +91,7 @@ impl Ledger {
         let account = |_| Account {
             usage: ShardUsage::default(),
             initial_segments_max: segments_min,
-            grant: None,
+            allowance: None,
             is_notified: false,
         };
         let mut accounts: Vec<_> = files_counts.iter().map(account).collect();
@@ -111,7 +111,7 @@ impl Ledger {
         self.running.retain(|other| *other != shard);
     }
 
-    /// Returns the limit on segments that a shard has until its first grant.
+    /// Returns the limit on segments that a shard has until its first allowance.
     #[must_use]
     pub fn initial_segments_max(&self, shard: ShardId) -> u64 {
         self.accounts[usize::from(shard.0)].initial_segments_max
@@ -122,57 +122,58 @@ impl Ledger {
         self.accounts[usize::from(shard.0)].usage = usage;
     }
 
-    /// Records a shard's current usage, and returns its grant. Returns `None` if neither has changed.
+    /// Records a shard's current usage, and returns its allowance. Returns `None` if neither has changed.
     ///
-    /// The shard must receive the grant before any other event, because other shards may get what it gives up at once.
+    /// The shard must receive the allowance before any other event, because other shards may get what it gives up at
+    /// once.
     pub fn renew(&mut self, shard: ShardId, usage: ShardUsage) -> Option<Resources> {
         let at = usize::from(shard.0);
         let is_same_usage = std::mem::replace(&mut self.accounts[at].usage, usage) == usage;
-        let grant = self.grants()[at];
+        let allowance = self.allowances()[at];
         let account = &mut self.accounts[at];
         account.is_notified = false;
-        let is_same_grant = account.grant.replace(grant) == Some(grant);
-        (!is_same_usage || !is_same_grant).then_some(grant)
+        let is_same_allowance = account.allowance.replace(allowance) == Some(allowance);
+        (!is_same_usage || !is_same_allowance).then_some(allowance)
     }
 
-    /// Returns the shards that must be notified to renew their grants. Each is returned once until it has done so.
+    /// Returns the shards that must be notified to renew their allowances. Each is returned once until it has done so.
     pub fn take_outdated(&mut self) -> Vec<ShardId> {
-        let (grants, mut outdated) = (self.grants(), Vec::new());
+        let (allowances, mut outdated) = (self.allowances(), Vec::new());
         for &shard in &self.running {
-            let (account, grant) = (&mut self.accounts[usize::from(shard.0)], grants[usize::from(shard.0)]);
-            if account.grant != Some(grant) && !std::mem::replace(&mut account.is_notified, true) {
+            let (account, allowance) = (&mut self.accounts[usize::from(shard.0)], allowances[usize::from(shard.0)]);
+            if account.allowance != Some(allowance) && !std::mem::replace(&mut account.is_notified, true) {
                 outdated.push(shard);
             }
         }
         outdated
     }
 
-    /// Returns the grant that each shard would get if it were the next to renew.
-    fn grants(&self) -> Vec<Resources> {
+    /// Returns the allowance that each shard would get if it were the next to renew.
+    fn allowances(&self) -> Vec<Resources> {
         let of = |shards: &[ShardId], limit: u64, amount: fn(Resources) -> u64, kept: fn(ShardUsage) -> u64| {
             let holding = |shard: &ShardId| {
                 let account = &self.accounts[usize::from(shard.0)];
                 let initial = Resources { segments: account.initial_segments_max, ..Resources::default() };
-                let granted = amount(account.grant.unwrap_or(initial));
-                Holding { used: amount(account.usage.used), held: kept(account.usage).max(granted) }
+                let allowed = amount(account.allowance.unwrap_or(initial));
+                Holding { used: amount(account.usage.used), held: kept(account.usage).max(allowed) }
             };
             divide(limit, &shards.iter().map(holding).collect::<Vec<_>>())
         };
-        let mut grants = vec![Resources::default(); self.accounts.len()];
+        let mut allowances = vec![Resources::default(); self.accounts.len()];
         for drive in &self.drives {
             let segments = of(&drive.shards, drive.segments_max, |all| all.segments, |usage| usage.held_segments);
             for (shard, segments) in drive.shards.iter().zip(segments) {
-                grants[usize::from(shard.0)].segments = segments;
+                allowances[usize::from(shard.0)].segments = segments;
             }
         }
         let (shards, rows_bytes_max) = (&self.running[..], self.limits.keyed_rows_bytes);
         let streams = of(shards, self.rounded_streams_limit(), |all| all.streams, |usage| usage.used.streams);
         let rows = of(shards, rows_bytes_max, |all| all.keyed_rows_bytes, |usage| usage.used.keyed_rows_bytes);
         for (at, shard) in shards.iter().enumerate() {
-            let grant = &mut grants[usize::from(shard.0)];
-            (grant.streams, grant.keyed_rows_bytes) = (streams[at], rows[at]);
+            let allowance = &mut allowances[usize::from(shard.0)];
+            (allowance.streams, allowance.keyed_rows_bytes) = (streams[at], rows[at]);
         }
-        grants
+        allowances
     }
 
     /// Returns the limit on streams, raised until the free ones divide evenly. A client cannot choose the shard of a
@@ -187,15 +188,15 @@ impl Ledger {
 /// Returns for each shard what it uses plus an equal part of what is free, as far as the others do not hold that.
 fn divide(limit: u64, holdings: &[Holding]) -> Vec<u64> {
     let free = limit.saturating_sub(holdings.iter().map(|holding| holding.used).sum());
-    // Without a limit, the grants add up to `u64::MAX`, and a shard can hold more than its grant.
+    // Without a limit, the allowances add up to `u64::MAX`, and a shard can hold more than its allowance.
     let held: u128 = holdings.iter().map(|holding| u128::from(holding.held)).sum();
     let shards_count = holdings.len() as u64;
-    let grant = |(shard, holding): (u64, &Holding)| {
+    let allowance = |(shard, holding): (u64, &Holding)| {
         let due = holding.used + free / shards_count + u64::from(shard < free % shards_count);
         let held_by_others = u64::try_from(held - u128::from(holding.held)).unwrap_or(u64::MAX);
         planted!(due.min(limit.saturating_sub(held_by_others)), GrantIgnoresHeld => due)
     };
-    (0..).zip(holdings).map(grant).collect()
+    (0..).zip(holdings).map(allowance).collect()
 }
 
 #[cfg(test)]
@@ -210,21 +211,21 @@ mod tests {
         ShardUsage { used: Resources { segments, streams: segments, keyed_rows_bytes: 10 * segments }, held_segments }
     }
 
-    fn grants(limit: u64, shards: &[(u64, u64)]) -> Vec<u64> {
+    fn allowances(limit: u64, shards: &[(u64, u64)]) -> Vec<u64> {
         divide(limit, &shards.iter().map(|&(used, held)| Holding { used, held }).collect::<Vec<_>>())
     }
 
     #[test]
     fn a_shard_gets_what_it_uses_and_an_equal_part_of_the_rest() {
-        assert_eq!(grants(100, &[(4, 4), (60, 60), (4, 4)]), [15, 71, 14]);
-        assert_eq!(grants(100, &[(4, 4), (96, 96)]), [4, 96]);
-        assert_eq!(grants(100, &[(103, 102)]), [100]);
+        assert_eq!(allowances(100, &[(4, 4), (60, 60), (4, 4)]), [15, 71, 14]);
+        assert_eq!(allowances(100, &[(4, 4), (96, 96)]), [4, 96]);
+        assert_eq!(allowances(100, &[(103, 102)]), [100]);
     }
 
     #[test]
     fn a_shard_gets_nothing_that_another_still_holds() {
-        assert_eq!(grants(100, &[(40, 50), (4, 50)]), [50, 32]);
-        assert_eq!(grants(100, &[(40, 50), (4, 45)]), [55, 32]);
+        assert_eq!(allowances(100, &[(40, 50), (4, 50)]), [50, 32]);
+        assert_eq!(allowances(100, &[(40, 50), (4, 45)]), [55, 32]);
     }
 
     #[test]
@@ -239,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_is_notified_once_and_only_if_its_grant_would_change() {
+    fn a_shard_is_notified_once_and_only_if_its_allowance_would_change() {
         let (first, second) = (ShardId(0), ShardId(1));
         let mut ledger = Ledger::new(LIMITS, 4, &[0, 0]);
         for shard in [first, second] {
@@ -251,8 +252,8 @@ mod tests {
         assert_eq!((ledger.take_outdated(), ledger.take_outdated()), (vec![second], vec![]));
         ledger.renew(second, usage(4, 4));
         assert_eq!(ledger.take_outdated(), [first]);
-        let grant = ledger.renew(first, usage(24, 24)).expect("the grant has changed");
-        assert_eq!((grant.segments, grant.keyed_rows_bytes, ledger.take_outdated()), (60, 600, vec![]));
+        let allowance = ledger.renew(first, usage(24, 24)).expect("the allowance has changed");
+        assert_eq!((allowance.segments, allowance.keyed_rows_bytes, ledger.take_outdated()), (60, 600, vec![]));
     }
 
     #[test]
@@ -263,11 +264,12 @@ mod tests {
         };
         let mut ledger = Ledger::for_drives(LIMITS, 4, &[0, 40, 0], vec![drive(60, &[0, 2]), drive(40, &[1])]);
         ledger.register(ShardId(1), usage(40, 40));
-        let grants =
-            |ledger: &Ledger| ledger.grants().iter().map(|it| (it.segments, it.keyed_rows_bytes)).collect::<Vec<_>>();
-        assert_eq!(grants(&ledger), [(30, 200), (40, 600), (30, 200)]);
+        let allowances = |ledger: &Ledger| {
+            ledger.allowances().iter().map(|it| (it.segments, it.keyed_rows_bytes)).collect::<Vec<_>>()
+        };
+        assert_eq!(allowances(&ledger), [(30, 200), (40, 600), (30, 200)]);
         ledger.retire(ShardId(1));
-        assert_eq!(grants(&ledger), [(30, 500), (40, 0), (30, 500)]);
+        assert_eq!(allowances(&ledger), [(30, 500), (40, 0), (30, 500)]);
     }
 
     #[test]
@@ -280,8 +282,8 @@ mod tests {
                 let used = Resources { streams: used_by(shard), ..Resources::default() };
                 ledger.renew(ShardId(shard), ShardUsage { used, held_segments: 0 });
             }
-            let granted: Vec<_> = ledger.grants().iter().map(|grant| grant.streams).collect();
-            assert_eq!(granted, (0..16).map(|shard| used_by(shard) + room).collect::<Vec<_>>());
+            let allowed: Vec<_> = ledger.allowances().iter().map(|allowance| allowance.streams).collect();
+            assert_eq!(allowed, (0..16).map(|shard| used_by(shard) + room).collect::<Vec<_>>());
         }
     }
 
@@ -295,15 +297,15 @@ mod tests {
                 let at = usize::from(shard);
                 used[at] = held[at] * used_percent / 100;
                 let kept = used[at].max(held[at] * kept_percent / 100);
-                if let Some(grant) = ledger.renew(ShardId(shard), usage(used[at], kept)) {
-                    held[at] = grant.segments.max(kept);
+                if let Some(allowance) = ledger.renew(ShardId(shard), usage(used[at], kept)) {
+                    held[at] = allowance.segments.max(kept);
                 }
                 prop_assert!(held.iter().sum::<u64>() <= LIMITS.segments, "{held:?}");
             }
             for at in (0..4).chain(0..4).chain(0..4) {
                 let used = used[usize::from(at)];
-                if let Some(grant) = ledger.renew(ShardId(at), usage(used, used)) {
-                    held[usize::from(at)] = grant.segments;
+                if let Some(allowance) = ledger.renew(ShardId(at), usage(used, used)) {
+                    held[usize::from(at)] = allowance.segments;
                 }
             }
             let free = LIMITS.segments - used.iter().sum::<u64>();

@@ -1,4 +1,5 @@
-//! Grants: the shards of a node share its log space through the real ledger, and must stay within the limit together.
+//! Allowances: the shards of a node share its log space through the real ledger, and must stay within the limit
+//! together.
 
 use engine::event::Event;
 use engine::log::segments::SPARE_SEGMENTS;
@@ -13,20 +14,20 @@ impl SingleNodeSim {
     pub(super) fn register_usage(&mut self, node: usize, shard: ShardId, machine: &Shard) {
         if let Some(ledger) = &mut self.nodes[node].ledger {
             ledger.register(shard, machine.usage());
-            self.schedule_after(0, node, NodeEvent::RenewGrant(shard));
+            self.schedule_after(0, node, NodeEvent::RenewAllowance(shard));
         }
     }
 
-    /// Renews the grant of a shard, which receives it before any queued event.
-    pub(super) fn renew_grant(&mut self, node: usize, shard: ShardId) -> Result<(), Violation> {
+    /// Renews the allowance of a shard, which receives it before any queued event.
+    pub(super) fn renew_allowance(&mut self, node: usize, shard: ShardId) -> Result<(), Violation> {
         let after_us = self.rng.between(1_000, RENEWAL_US_MAX);
-        self.schedule_after(after_us, node, NodeEvent::RenewGrant(shard));
+        self.schedule_after(after_us, node, NodeEvent::RenewAllowance(shard));
         let sim_node = &mut self.nodes[node];
         let sim_shard = &mut sim_node.shards[usize::from(shard.0)];
         let (Some(ledger), Some(machine)) = (&mut sim_node.ledger, &sim_shard.shard) else { return Ok(()) };
-        let Some(grant) = ledger.renew(shard, machine.usage()) else { return Ok(()) };
-        sim_shard.inbox.push_front(Event::Granted(grant));
-        self.trace_event(node, shard, "grant", [grant.segments, 0, 0]);
+        let Some(allowance) = ledger.renew(shard, machine.usage()) else { return Ok(()) };
+        sim_shard.inbox.push_front(Event::Allowance(allowance));
+        self.trace_event(node, shard, "allowance", [allowance.segments, 0, 0]);
         self.run_burst(node, shard)?;
         self.check_node_segments(node)
     }
@@ -56,5 +57,5 @@ impl SingleNodeSim {
     }
 }
 
-/// The longest time between two renewals of a shard's grant.
+/// The longest time between two renewals of a shard's allowance.
 const RENEWAL_US_MAX: u64 = 200_000;
