@@ -9,13 +9,13 @@
 //! reply to a cancelled request is dropped even if its slot has been reused. The limits of the [`WorkerPort`] and on
 //! sessions bound the size of the slab.
 
-mod allowances;
 mod changes;
 pub(crate) mod class;
 mod group_reads;
 pub mod leader_wait;
 mod local_copies;
 pub mod locate;
+mod permits;
 pub mod router;
 mod subscriptions;
 pub mod zone_reads;
@@ -35,10 +35,10 @@ use peers::{PeerConnectionPool, Peers};
 use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
 use telemetry::task;
 
-use self::allowances::Allowances;
 use self::class::{LocationCache, StreamLocation};
 use self::leader_wait::LeaderWait;
 use self::locate::ResolvedStreams;
+use self::permits::HolderPermits;
 use crate::audit::Change;
 use crate::auth::Access;
 use crate::shard_client::router::Router;
@@ -62,7 +62,7 @@ struct ShardClientState {
     router: Router,
     hints: LocationCache,
     resolved: ResolvedStreams,
-    allowances: Allowances,
+    permits: HolderPermits,
 }
 
 /// A request in flight. Dropping it discards the reply, and cancels a follow.
@@ -280,7 +280,7 @@ impl ShardClient {
             router: router.clone(),
             hints: LocationCache::default(),
             resolved: ResolvedStreams::default(),
-            allowances: Allowances::default(),
+            permits: HolderPermits::default(),
         });
         if let Some(pool) = &state.peer_connections {
             let state = Rc::downgrade(&state);

@@ -1,4 +1,4 @@
-//! Each holder's fixed allowance of a worker's requests to groups, for the requests of named consumers.
+//! Each holder's fixed share of a worker's requests to groups, for the requests of named consumers.
 //!
 //! One commit or query of the lag becomes a request to each of many groups, so a few clients could take all of the
 //! worker's slots. Each pair of a holder and a group therefore has a semaphore. A holder waits only for itself, and an
@@ -19,7 +19,7 @@ use super::{AuthorizedClient, ShardClient};
 
 /// The semaphores of one worker. Each exists while a request holds or awaits one of its permits.
 #[derive(Default)]
-pub(super) struct Allowances(RefCell<HashMap<(Holder, Queue), Weak<Semaphore>>>);
+pub(super) struct HolderPermits(RefCell<HashMap<(Holder, Queue), Weak<Semaphore>>>);
 
 /// The requests of one holder that wait for each other.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -33,7 +33,7 @@ enum Queue {
 }
 
 impl AuthorizedClient<'_> {
-    /// Like [`AuthorizedClient::request`], within the client's allowance of the requests to `group` for `basin`.
+    /// Like [`AuthorizedClient::request`], within the client's share of the requests to `group` for `basin`.
     /// The caller must have a timeout.
     pub(crate) async fn request_in_share(self, basin: BasinId, group: GroupId, op: Op) -> Result<Reply, Failure> {
         let state = &self.client.0;
@@ -44,7 +44,7 @@ impl AuthorizedClient<'_> {
         };
         let holder = self.access.holder().principal_or_basin(basin);
         let queue = if is_heartbeat(&op) { Queue::Heartbeats(group) } else { Queue::Requests(group) };
-        let permit = state.allowances.acquire(holder, queue, permits_count).await;
+        let permit = state.permits.acquire(holder, queue, permits_count).await;
         let (client, access) = (self.client.clone(), self.access.clone());
         run_with_permit(permit, async move { client.authorized(&access).request(op).await }).await
     }
@@ -56,15 +56,15 @@ impl ShardClient {
     /// # Errors
     /// `Busy` after a timeout.
     pub async fn admit_subscription(&self, holder: Holder) -> Result<(), Failure> {
-        self.0.allowances.admit_subscription(holder).await
+        self.0.permits.admit_subscription(holder).await
     }
 }
 
-impl Allowances {
+impl HolderPermits {
     async fn admit_subscription(&self, holder: Holder) -> Result<(), Failure> {
         let acquired = timeout(START_WAIT_MAX, self.acquire(holder, Queue::Starts, STARTS_PER_INTERVAL_MAX)).await;
         let permit = acquired.map_err(|_| Unavailable::Busy { retry_after_ms: START_RETRY_AFTER_MS })?;
-        task::spawn("subscription allowance", async move {
+        task::spawn("subscription permit", async move {
             sleep(START_INTERVAL).await;
             drop(permit);
         });
@@ -101,7 +101,7 @@ fn is_heartbeat(op: &Op) -> bool {
 
 /// Runs `request` to its end even if the caller stops waiting, because its slot also stays taken until the reply.
 async fn run_with_permit<T: 'static>(permit: OwnedSemaphorePermit, request: impl Future<Output = T> + 'static) -> T {
-    let task = task::spawn("request with an allowance", async move {
+    let task = task::spawn("request with a permit", async move {
         let _permit = permit;
         request.await
     });
@@ -131,7 +131,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_abandoned_request_delays_only_its_own_holder_and_group_until_its_reply() {
-        let shares = Allowances::default();
+        let shares = HolderPermits::default();
         let is_free =
             |holder, group| shares.acquire(Holder(holder), Queue::Requests(GroupId(group)), 1).now_or_never().is_some();
         let test = async {
@@ -147,7 +147,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_flood_of_subscriptions_starts_slowly_and_does_not_delay_another_holder() {
-        let (shares, started) = (Allowances::default(), Instant::now());
+        let (shares, started) = (HolderPermits::default(), Instant::now());
         let flood = join_all((0..200).map(|_| shares.admit_subscription(Holder(1))));
         let other = shares.admit_subscription(Holder(2)).map(|result| (result.is_ok(), started.elapsed()));
         let (flood, other) = LocalSet::new().run_until(async { tokio::join!(flood, other) }).await;
@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn only_unused_semaphores_are_forgotten() {
-        let shares = Allowances::default();
+        let shares = HolderPermits::default();
         let used = shares.semaphore(Holder(0), Queue::Requests(GroupId(1)), 1);
         for holder in 1..1000 {
             shares.semaphore(Holder(holder), Queue::Requests(GroupId(1)), 1);
