@@ -3,6 +3,8 @@
 pub mod command;
 mod dev;
 mod kubernetes;
+mod leadership;
+mod metadata_recovery;
 mod placement;
 mod recover;
 mod remove;

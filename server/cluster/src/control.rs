@@ -143,7 +143,7 @@ impl ControlClient {
     }
 
     /// Sends a request that a particular member must carry out.
-    pub(crate) async fn command(&self, node: &NodeFacts, request: &HandshakeRequest) -> anyhow::Result<()> {
+    pub async fn command(&self, node: &NodeFacts, request: &HandshakeRequest) -> anyhow::Result<()> {
         let address = &node.address;
         let response = self.exchange_with(node, request).await;
         let response =
@@ -176,7 +176,7 @@ impl ControlClient {
 }
 
 /// Loads the identity and `cluster.toml` from a member's data directory.
-pub(crate) fn load_member(data: &Path) -> anyhow::Result<(Arc<Identity>, ClusterFile)> {
+pub fn load_member(data: &Path) -> anyhow::Result<(Arc<Identity>, ClusterFile)> {
     let file = ClusterFile::load(data)?.with_context(|| {
         format!(
             "{} is not the data directory of a cluster member. Run this command on a member's machine, and pass that \

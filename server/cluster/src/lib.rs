@@ -16,7 +16,6 @@ pub mod init;
 mod join;
 mod join_policy;
 mod kafka_listeners;
-pub mod leadership;
 pub mod leave;
 pub mod metrics;
 mod mode;

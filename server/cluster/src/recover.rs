@@ -1,75 +1,26 @@
-//! The recovery of group 0 from a lost quorum, which is the offline half of `millrace cluster recover`.
+//! The recovery of group 0 from a lost quorum, as ordered by `millrace cluster recover`.
 //!
 //! Without group 0 there is no controller to give the order. The operator therefore stops one node and records the
 //! order in its `cluster.toml`. At its next start, the node makes its replica the only voter. Every node has a replica
 //! of group 0, so any node can do this, but the one with the newest log loses the least.
 
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail};
-use engine::driver::{Leaders, StartError, inspect_directory};
+use anyhow::{Context as _, bail};
+use engine::driver::Leaders;
 use engine::event::Op;
 use futures_util::StreamExt as _;
 use futures_util::stream;
 use model::{GroupId, NodeId};
 use node::shard_client::ShardClient;
 use peers::Peers;
-use peers::cluster_file::ClusterFile;
 use peers::handshake::NodeStatus;
 use peers::identity::Identity;
 use replication::control::{ClusterMap, NodeFacts, Recovery, ReplicaCommand, ReplicaPhase, ReplicaStatus};
 use replication::membership::Store;
 
-use crate::control::load_member;
 use crate::node_address::{StatusError, fetch_member_status};
-
-/// A checked plan to make a stopped node the only voter of group 0.
-#[derive(Debug)]
-pub struct MetadataRecovery {
-    data: PathBuf,
-    /// The other nodes that do not respond. Changes to basins, tokens and topics that only they have are lost.
-    pub unreachable: Vec<NodeFacts>,
-}
-
-impl MetadataRecovery {
-    /// Checks that the stopped node whose data directory is `data` should recover group 0. Changes nothing.
-    ///
-    /// # Errors
-    ///
-    /// A message for the operator, if the node is running, if group 0 has a leader, or if another node is better.
-    pub async fn plan(data: &Path) -> anyhow::Result<Self> {
-        let (identity, file) = load_member(data)?;
-        let map = file.map.as_ref().context(
-            "the cluster has not reached feature level 3, so it cannot be recovered in place. Use `millrace restore`",
-        )?;
-        let initial_members: Vec<_> = file.initial_cluster.ids().collect();
-        let inspection = inspect_directory(data, &[], &initial_members).map_err(|error| {
-            let is_running = matches!(error, StartError::InUse { .. });
-            anyhow!("{error}{}", if is_running { ". Stop the node first" } else { "" })
-        })?;
-        let me = inspection.superblock.replica_id();
-        let mut replicas = inspection.shards.iter().flat_map(|shard| &shard.replicas);
-        let own = replicas.find(|replica| replica.group == GroupId::METADATA && !replica.is_partial);
-        let own = own.filter(|_| map.node(me).is_some()).with_context(|| {
-            format!("node {me} was removed, or has no complete replica of group 0. Run this command on another node")
-        })?;
-        let (statuses, unreachable) = survey(map, me, &identity).await?;
-        check_survivor((own.last_term, own.last_index), &statuses)?;
-        Ok(Self { data: data.to_owned(), unreachable })
-    }
-
-    /// Records the order, which the node executes at its next start.
-    ///
-    /// # Errors
-    ///
-    /// A message for the operator, if `cluster.toml` cannot be written.
-    pub fn record(&self) -> anyhow::Result<()> {
-        let file = ClusterFile { recovers_metadata: true, ..load_member(&self.data)?.1 };
-        file.record(&self.data).with_context(|| format!("cannot write cluster.toml in {}", self.data.display()))
-    }
-}
 
 /// Executes a recorded order, or drops it if it is no longer right. The agent must not start before this returns.
 ///
@@ -135,7 +86,7 @@ async fn force(peers: &Peers, shard_client: &ShardClient, recovery: Recovery) {
 }
 
 /// Returns the statuses of the other nodes, and the nodes that do not respond.
-async fn survey(
+pub async fn survey(
     map: &ClusterMap,
     me: NodeId,
     identity: &Identity,
@@ -157,7 +108,7 @@ async fn survey(
 /// Checks that no running node leads group 0, or has a log that is newer than the term and index in `position`.
 ///
 /// The other nodes keep their applied state, so it must not be ahead of the survivor's log.
-fn check_survivor(position: (u64, u64), others: &[NodeStatus]) -> anyhow::Result<()> {
+pub fn check_survivor(position: (u64, u64), others: &[NodeStatus]) -> anyhow::Result<()> {
     if let Some(leader) = others.iter().find(|node| node.led_groups.iter().any(|led| led.group == GroupId::METADATA.0))
     {
         bail!("group 0 has a leader, node {}, so it needs no recovery", leader.id);

@@ -8,7 +8,6 @@ use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, Subcommand};
 use cluster::add::add;
 use cluster::init::init;
-use cluster::leadership::{drain, move_leader};
 use cluster::leave::leave;
 use cluster::node_address::NodeAddress;
 use cluster::outcome::Outcome;
@@ -18,6 +17,7 @@ use serde_json::json;
 
 use crate::cluster::dev::{self, DevArgs};
 use crate::cluster::kubernetes;
+use crate::cluster::leadership::{drain, move_leader};
 use crate::cluster::placement::{self, Balancing, MoveReplicaArgs, SettingName};
 use crate::cluster::recover::{RecoverArgs, recover};
 use crate::cluster::remove::{self, RemoveArgs};

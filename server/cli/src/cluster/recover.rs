@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use cluster::control::{ControlClient, RewindReport};
-use cluster::recover::MetadataRecovery;
 use commands::output::{self, CommandError, OutputArgs, Table, format_count};
 use commands::progress;
 use model::NodeId;
@@ -17,6 +16,7 @@ use replication::control::{
 };
 use serde_json::json;
 
+use super::metadata_recovery::MetadataRecovery;
 use super::remove::{find_nodes, name_nodes};
 use super::watch::Watch;
 

@@ -5,6 +5,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail};
+use cluster::control::ControlClient;
+use cluster::outcome::Outcome;
 use commands::progress;
 use engine::event::LeadershipCommand;
 use futures_util::future::join_all;
@@ -12,9 +14,6 @@ use model::{GroupId, NodeId};
 use peers::handshake::{HandshakeRequest, NodeStatus};
 use peers::neighbors::neighbors;
 use replication::control::{ClusterMap, Group, NodeFacts};
-
-use crate::control::ControlClient;
-use crate::outcome::Outcome;
 
 /// The statuses of the nodes that have responded.
 type Statuses = BTreeMap<NodeId, NodeStatus>;
@@ -24,7 +23,7 @@ type Statuses = BTreeMap<NodeId, NodeStatus>;
 /// # Errors
 ///
 /// A message for the operator, if a group needs the node for a quorum or the transfer times out.
-pub async fn drain(data: &Path, node: &str, is_undone: bool) -> anyhow::Result<Outcome> {
+pub(super) async fn drain(data: &Path, node: &str, is_undone: bool) -> anyhow::Result<Outcome> {
     let mut client = ControlClient::connect(data).await?;
     let node = client.find_node(node)?.facts.clone();
     if !is_undone {
@@ -45,7 +44,7 @@ pub async fn drain(data: &Path, node: &str, is_undone: bool) -> anyhow::Result<O
 /// # Errors
 ///
 /// A message for the operator, if the node does not vote in the group or the transfer times out.
-pub async fn move_leader(data: &Path, group: u32, node: &str) -> anyhow::Result<Outcome> {
+pub(super) async fn move_leader(data: &Path, group: u32, node: &str) -> anyhow::Result<Outcome> {
     let client = ControlClient::connect(data).await?;
     let (map, to) = (client.map(), &client.find_node(node)?.facts);
     let Some(members) = map.group(GroupId(group)).map(Group::configuration) else {
