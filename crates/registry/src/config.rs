@@ -5,11 +5,11 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use model::config::{CompactionConfig, Patch, RetentionPolicy, StreamReconfiguration, TimestampingMode};
-use model::kafka::{Compression, ErrorCode};
+use model::kafka::Compression;
 use model::{ResolvedStreamConfig, StreamName};
 use serde::{Deserialize, Serialize};
 
-use super::refusal::Refusal;
+use super::refusal::{RefusalReason, RegistryRefusal};
 use super::settings::{EXPOSED_STREAM, MESSAGE_BYTES_MAX, STORAGE_CLASS, Setting, SettingKind, list_items};
 
 /// A valid topic configuration. The public fields are the values that requests need, with defaults applied.
@@ -65,7 +65,7 @@ impl ConfigEdit {
     /// # Errors
     ///
     /// INVALID_CONFIG if the setting is unknown or the value is too long.
-    pub fn new(name: &str, kind: EditKind, value: &str) -> Result<Self, Refusal> {
+    pub fn new(name: &str, kind: EditKind, value: &str) -> Result<Self, RegistryRefusal> {
         find_setting(name)?;
         check_length(name, value)?;
         Ok(Self { name: name.to_owned(), kind, value: value.to_owned() })
@@ -76,12 +76,12 @@ impl ConfigEdit {
     /// # Errors
     ///
     /// The first error among the edits, or INVALID_REQUEST if a setting is repeated.
-    pub fn collect(edits: impl Iterator<Item = Result<Self, Refusal>>) -> Result<Vec<Self>, Refusal> {
+    pub fn collect<E: From<RegistryRefusal>>(edits: impl Iterator<Item = Result<Self, E>>) -> Result<Vec<Self>, E> {
         let mut collected: Vec<Self> = Vec::new();
         for edit in edits {
             let edit = edit?;
             if collected.iter().any(|other| other.name == edit.name) {
-                return Err(repeated(&edit.name));
+                return Err(repeated(&edit.name).into());
             }
             collected.push(edit);
         }
@@ -101,7 +101,7 @@ impl TopicConfig {
     /// # Errors
     ///
     /// INVALID_CONFIG if a setting is unknown or a value is invalid, and INVALID_REQUEST if a setting is repeated.
-    pub fn new(settings: &[ConfigEdit]) -> Result<Self, Refusal> {
+    pub fn new(settings: &[ConfigEdit]) -> Result<Self, RegistryRefusal> {
         Self::edited(BTreeMap::new(), settings)
     }
 
@@ -145,7 +145,7 @@ impl TopicConfig {
     }
 
     /// Returns this configuration after a client's changes.
-    pub(super) fn altered(&self, edits: &[ConfigEdit], resets_others: bool) -> Result<Self, Refusal> {
+    pub(super) fn altered(&self, edits: &[ConfigEdit], resets_others: bool) -> Result<Self, RegistryRefusal> {
         let mut kept = self.explicit.clone();
         kept.retain(|name, _| !resets_others || Setting::find(name).is_some_and(Setting::is_fixed));
         let altered = Self::edited(kept, edits)?;
@@ -215,7 +215,7 @@ impl TopicConfig {
         }
     }
 
-    fn edited(mut explicit: BTreeMap<String, String>, edits: &[ConfigEdit]) -> Result<Self, Refusal> {
+    fn edited(mut explicit: BTreeMap<String, String>, edits: &[ConfigEdit]) -> Result<Self, RegistryRefusal> {
         let mut seen = BTreeSet::new();
         for edit in edits {
             let setting = find_setting(&edit.name)?;
@@ -262,7 +262,7 @@ fn parse<T: FromStr>(explicit: &BTreeMap<String, String>, name: &str) -> Option<
 }
 
 /// Returns a setting's canonical value after an edit, or `None` for the default.
-fn edited_value(setting: &Setting, current: &str, edit: &ConfigEdit) -> Result<Option<String>, Refusal> {
+fn edited_value(setting: &Setting, current: &str, edit: &ConfigEdit) -> Result<Option<String>, RegistryRefusal> {
     let (name, operand) = (setting.name, edit.value.as_str());
     let is_in = |list: &str, item: &str| list_items(list).any(|other| other == item);
     let value = match edit.kind {
@@ -284,23 +284,23 @@ fn edited_value(setting: &Setting, current: &str, edit: &ConfigEdit) -> Result<O
         .map_err(|valid| invalid(format!("Invalid value {value} for configuration {name}: use {valid}")))
 }
 
-fn find_setting(name: &str) -> Result<&'static Setting, Refusal> {
+fn find_setting(name: &str) -> Result<&'static Setting, RegistryRefusal> {
     Setting::find(name).ok_or_else(|| invalid(format!("Unknown topic config name: {name:.100}")))
 }
 
-fn check_length(name: &str, value: &str) -> Result<(), Refusal> {
+fn check_length(name: &str, value: &str) -> Result<(), RegistryRefusal> {
     if value.len() > VALUE_BYTES_MAX {
         return Err(invalid(format!("the value of {name} must not exceed {VALUE_BYTES_MAX} bytes")));
     }
     Ok(())
 }
 
-fn repeated(name: &str) -> Refusal {
-    Refusal::new(ErrorCode::InvalidRequest, format!("{name} is given twice"))
+fn repeated(name: &str) -> RegistryRefusal {
+    RegistryRefusal::new(RefusalReason::InvalidRequest, format!("{name} is given twice"))
 }
 
-fn invalid(message: String) -> Refusal {
-    Refusal::new(ErrorCode::InvalidConfig, message)
+fn invalid(message: String) -> RegistryRefusal {
+    RegistryRefusal::new(RefusalReason::InvalidConfig, message)
 }
 
 /// The maximum length of a setting's value, in bytes.

@@ -14,7 +14,7 @@ use model::{BasinId, NamePrefix, Pool};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use super::refusal::Refusal;
+use super::refusal::RegistryRefusal;
 use super::rows::{key, next_counter, read, split_key};
 use crate::Time;
 use crate::serde_remote::{ConsumerIdDef, ConsumerStartDef, CursorKeyDef};
@@ -188,7 +188,7 @@ pub(super) fn handle(
     now: Time,
     basin: BasinId,
     change: ConsumerChange,
-) -> Result<ConsumerOutcome, Refusal> {
+) -> Result<ConsumerOutcome, RegistryRefusal> {
     let key = |id| ConsumerKey { basin, id };
     match change {
         ConsumerChange::Create(new) => create(store, now, basin, &new),
@@ -232,13 +232,18 @@ pub(super) fn consumer_of(row_key: &[u8]) -> Option<ConsumerKey> {
     Some(ConsumerKey { basin, id: ConsumerId(u64::from_be_bytes(suffix.try_into().ok()?)) })
 }
 
-fn create(store: &mut dyn RowStore, now: Time, basin: BasinId, new: &NewConsumer) -> Result<ConsumerOutcome, Refusal> {
+fn create(
+    store: &mut dyn RowStore,
+    now: Time,
+    basin: BasinId,
+    new: &NewConsumer,
+) -> Result<ConsumerOutcome, RegistryRefusal> {
     let (Ok(name), Ok(prefix)) = (ConsumerName::try_from(new.name.as_str()), NamePrefix::of_stream(&new.prefix)) else {
         return Ok(ConsumerOutcome::Refused(CreationRefusal::Malformed));
     };
     let rows = store.scan(&RowKind::Consumer.prefix(basin), None, CONSUMERS_PER_BASIN_MAX);
     let others: Option<Vec<_>> = rows.iter().map(|(key, value)| Consumer::decode(consumer_of(key)?, value)).collect();
-    let others = others.ok_or_else(Refusal::undecodable_row)?;
+    let others = others.ok_or_else(RegistryRefusal::undecodable_row)?;
     if let Some(other) = others.iter().find(|other| other.name == name && !other.is_deleting()) {
         let is_same = other.prefix == prefix && other.start == new.start;
         let taken = ConsumerOutcome::Refused(CreationRefusal::NameTaken);
@@ -296,7 +301,7 @@ fn has_share_left(store: &dyn RowStore, basin: BasinId, counted: &[&Consumer]) -
         && in_basin.room(Pool::BasinConsumers, store.holder(), CONSUMERS_PER_BASIN_MAX) > 0
 }
 
-fn retire(store: &mut dyn RowStore, consumer: ConsumerKey) -> Result<ConsumerOutcome, Refusal> {
+fn retire(store: &mut dyn RowStore, consumer: ConsumerKey) -> Result<ConsumerOutcome, RegistryRefusal> {
     // A row that cannot be decoded protects its consumer too.
     if store.get(&row_key(consumer)).is_some() {
         return Ok(ConsumerOutcome::Exists(consumer.id));
@@ -307,9 +312,9 @@ fn retire(store: &mut dyn RowStore, consumer: ConsumerKey) -> Result<ConsumerOut
     Ok(ConsumerOutcome::Done)
 }
 
-fn find(store: &dyn RowStore, consumer: ConsumerKey) -> Result<Option<Consumer>, Refusal> {
+fn find(store: &dyn RowStore, consumer: ConsumerKey) -> Result<Option<Consumer>, RegistryRefusal> {
     let value = store.get(&row_key(consumer));
-    value.map(|value| Consumer::decode(consumer, &value).ok_or_else(Refusal::undecodable_row)).transpose()
+    value.map(|value| Consumer::decode(consumer, &value).ok_or_else(RegistryRefusal::undecodable_row)).transpose()
 }
 
 fn row_key(consumer: ConsumerKey) -> Bytes {

@@ -7,12 +7,11 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use model::grant::{AccessTarget, GRANTS_MAX, GrantId, GrantIndex, ResourceSet, StoredGrant};
-use model::kafka::ErrorCode;
 use model::pool::Occupancy;
 use model::{Grant, Holder, Operation, Operations, Pool, Principal};
 use prost::Message;
 
-use super::refusal::Refusal;
+use super::refusal::{RefusalReason, RegistryRefusal};
 use super::rows::{key, read, split_key};
 use crate::store::{NO_BASIN, RowKind, RowStore};
 
@@ -112,7 +111,7 @@ pub(super) fn add(
     store: &mut dyn RowStore,
     grants: &[StoredGrant],
     grantor: Option<&Principal>,
-) -> Result<(), Refusal> {
+) -> Result<(), RegistryRefusal> {
     let mut new = BTreeMap::new();
     for stored in grants {
         let existing = store.get(&grant_key(stored.id())).map(|value| decode(&value));
@@ -122,7 +121,7 @@ pub(super) fn add(
         };
         if is_collision {
             let message = format!("another grant has the ID {}; choose a different label", stored.id());
-            return Err(Refusal::new(ErrorCode::InvalidRequest, message));
+            return Err(RegistryRefusal::new(RefusalReason::InvalidRequest, message));
         }
     }
     if new.is_empty() {
@@ -159,12 +158,12 @@ pub(super) fn remove(store: &mut dyn RowStore, grants: &[StoredGrant]) {
     }
 }
 
-fn count_of(store: &dyn RowStore, grantor: &str) -> Result<u32, Refusal> {
+fn count_of(store: &dyn RowStore, grantor: &str) -> Result<u32, RegistryRefusal> {
     Ok(read::<u32>(store, &count_key(grantor))?.unwrap_or(0))
 }
 
 /// Checks that a grantor that has `own` of the `total` grants may add more. No grantor stands for an administrator.
-fn check_room(grantor: Option<&Principal>, own: u32, total: u32, added: u32) -> Result<(), Refusal> {
+fn check_room(grantor: Option<&Principal>, own: u32, total: u32, added: u32) -> Result<(), RegistryRefusal> {
     let occupancy = Occupancy { capacity: GRANTS_MAX as usize, used: total as usize, held: own as usize };
     let room = Pool::Grants.room(grantor.map_or(Holder::ROOT, Holder::of_principal), occupancy);
     if added as usize <= room {
@@ -175,7 +174,7 @@ fn check_room(grantor: Option<&Principal>, own: u32, total: u32, added: u32) -> 
         None => format!("{GRANTS_MAX} grants"),
     };
     let message = format!("limit of {limit} reached; remove unused grants, or use prefixes");
-    Err(Refusal::new(ErrorCode::PolicyViolation, message))
+    Err(RegistryRefusal::new(RefusalReason::NotAllowed, message))
 }
 
 fn set_count(store: &mut dyn RowStore, grantor: &str, count: u32) {

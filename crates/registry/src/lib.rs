@@ -28,7 +28,6 @@ mod topic;
 mod topic_changes;
 mod view;
 
-use model::kafka::ErrorCode;
 use prost::Message as _;
 
 pub use self::config::{ConfigEdit, EditKind, TopicConfig};
@@ -39,7 +38,7 @@ pub use self::grants::{GrantsView, PrincipalGrants};
 pub use self::limits::{LIMITS_MAX, LimitSubject, StoredLimits};
 pub use self::message::{PolicyOutcome, RegistryRequest, RegistryResponse, TopicChange, TopicRequest};
 pub use self::network_policies::has_policy;
-pub use self::refusal::Refusal;
+pub use self::refusal::{RefusalReason, RegistryRefusal};
 use self::rewinds::rewind_report_key;
 pub use self::rewinds::{AbortedPart, RewindReport};
 pub use self::rows::{Broker, DEFAULT_LISTENER, ListenerAddress};
@@ -99,7 +98,7 @@ pub fn handle(store: &mut dyn RowStore, now: Time, request: RegistryRequest) -> 
     result.unwrap_or_else(RegistryResponse::Refused)
 }
 
-fn raise_feature_level(store: &mut dyn RowStore, level: u32) -> Result<RegistryResponse, Refusal> {
+fn raise_feature_level(store: &mut dyn RowStore, level: u32) -> Result<RegistryResponse, RegistryRefusal> {
     if read::<u32>(store, &feature_level_key())?.unwrap_or(0) < level {
         store.put(feature_level_key(), level.encode_to_vec().into());
     }
@@ -107,7 +106,7 @@ fn raise_feature_level(store: &mut dyn RowStore, level: u32) -> Result<RegistryR
 }
 
 /// Stores a node's addresses. A node keeps its broker ID, and a new node gets one that was never used.
-fn register_broker(store: &mut dyn RowStore, broker: Broker) -> Result<RegistryResponse, Refusal> {
+fn register_broker(store: &mut dyn RowStore, broker: Broker) -> Result<RegistryResponse, RegistryRefusal> {
     let known = brokers(store)?;
     let id = match known.iter().find(|other| other.node == broker.node) {
         Some(before) => before.id,
@@ -116,7 +115,7 @@ fn register_broker(store: &mut dyn RowStore, broker: Broker) -> Result<RegistryR
         }
         None => {
             let message = format!("the cluster already has {BROKERS_MAX} brokers");
-            return Err(Refusal::new(ErrorCode::PolicyViolation, message));
+            return Err(RegistryRefusal::new(RefusalReason::NotAllowed, message));
         }
     };
     let broker = Broker { id, ..broker };
@@ -139,12 +138,12 @@ pub fn remove_brokers(store: &mut dyn RowStore, is_removed: impl Fn(u64) -> bool
     }
 }
 
-fn brokers(store: &dyn RowStore) -> Result<Vec<Broker>, Refusal> {
+fn brokers(store: &dyn RowStore) -> Result<Vec<Broker>, RegistryRefusal> {
     let rows = store.scan(&broker_prefix(), None, BROKERS_MAX);
-    rows.iter().map(|(_, value)| Broker::decode(value).ok_or_else(Refusal::undecodable_row)).collect()
+    rows.iter().map(|(_, value)| Broker::decode(value).ok_or_else(RegistryRefusal::undecodable_row)).collect()
 }
 
-fn removed_broker_id(store: &dyn RowStore) -> Result<i32, Refusal> {
+fn removed_broker_id(store: &dyn RowStore) -> Result<i32, RegistryRefusal> {
     Ok(read::<i32>(store, &removed_broker_id_key())?.unwrap_or(0))
 }
 

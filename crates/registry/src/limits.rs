@@ -4,11 +4,10 @@
 
 use bytes::Bytes;
 use model::Pool;
-use model::kafka::ErrorCode;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use super::refusal::Refusal;
+use super::refusal::{RefusalReason, RegistryRefusal};
 use super::rows::key;
 use crate::store::{NO_BASIN, RowKind, RowStore, has_room};
 
@@ -67,7 +66,7 @@ pub(super) fn set(
     store: &mut dyn RowStore,
     subject: &LimitSubject,
     limits: Option<StoredLimits>,
-) -> Result<(), Refusal> {
+) -> Result<(), RegistryRefusal> {
     let key = subject.key();
     let Some(limits) = limits else {
         store.remove(key);
@@ -79,7 +78,7 @@ pub(super) fn set(
             "limit of {LIMITS_MAX} principals and basins with rate limits reached, or this principal's share of it; \
              remove unused limits"
         );
-        return Err(Refusal::new(ErrorCode::PolicyViolation, message));
+        return Err(RegistryRefusal::new(RefusalReason::NotAllowed, message));
     }
     store.put(key, limits.encode_to_vec().into());
     Ok(())

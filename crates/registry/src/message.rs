@@ -13,7 +13,7 @@ use super::config::ConfigEdit;
 use super::consumers::{ConsumerChange, ConsumerOutcome};
 use super::grants::as_rows;
 use super::limits::{LimitSubject, StoredLimits};
-use super::refusal::Refusal;
+use super::refusal::RegistryRefusal;
 use super::rewinds::RewindReport;
 use super::rows::ListenerAddress;
 use super::token_activity::TokenUse;
@@ -194,7 +194,7 @@ pub enum RegistryResponse {
     /// The topic's revision. The change is complete once the partitions have reached it.
     Revision(u64),
     /// The request had no effect.
-    Refused(Refusal),
+    Refused(RegistryRefusal),
     /// The outcome of a request about a network policy.
     Policy(PolicyOutcome),
     /// The outcome of a request about a named consumer.

@@ -7,7 +7,7 @@ use model::BasinId;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use super::refusal::Refusal;
+use super::refusal::RegistryRefusal;
 use crate::store::{NO_BASIN, RowKind, RowStore};
 
 /// The name of the listener that `--kafka-listen` defines.
@@ -141,8 +141,8 @@ pub(super) fn broker_key(node: u64) -> Bytes {
 }
 
 /// Returns the decoded value of a row, if the row exists.
-pub(super) fn read<M: Message + Default>(store: &dyn RowStore, key: &[u8]) -> Result<Option<M>, Refusal> {
-    store.get(key).map(|value| M::decode(value).map_err(|_| Refusal::undecodable_row())).transpose()
+pub(super) fn read<M: Message + Default>(store: &dyn RowStore, key: &[u8]) -> Result<Option<M>, RegistryRefusal> {
+    store.get(key).map(|value| M::decode(value).map_err(|_| RegistryRefusal::undecodable_row())).transpose()
 }
 
 /// Advances the counter that gives out producer IDs, topic revisions, and the IDs and epochs of consumers, and returns
@@ -150,7 +150,7 @@ pub(super) fn read<M: Message + Default>(store: &dyn RowStore, key: &[u8]) -> Re
 ///
 /// The counter never falls behind the clock in microseconds. A restore from an old catalog therefore repeats no value,
 /// unless the clock has gone back by more than the age of that catalog.
-pub(super) fn next_counter(store: &mut dyn RowStore, wall_ms: u64) -> Result<u64, Refusal> {
+pub(super) fn next_counter(store: &mut dyn RowStore, wall_ms: u64) -> Result<u64, RegistryRefusal> {
     let key = key(RowKind::Cluster, NO_BASIN, &[2]);
     let last = read::<u64>(store, &key)?.unwrap_or(0);
     let next = (last + 1).max(wall_ms.saturating_mul(1000).min(COUNTER_FROM_CLOCK_MAX));

@@ -27,17 +27,3 @@ pub(crate) enum ConsumerStartDef {
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "CursorKey")]
 pub(crate) struct CursorKeyDef([u8; 32]);
-
-pub(crate) mod error_code {
-    use model::kafka::ErrorCode;
-    use serde::{Deserialize as _, Deserializer, Serializer};
-
-    pub(crate) fn serialize<S: Serializer>(code: &ErrorCode, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_i16(code.code())
-    }
-
-    /// Decodes an error code. A newer node may send one that this version does not know.
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<ErrorCode, D::Error> {
-        Ok(ErrorCode::from_code(i16::deserialize(from)?).unwrap_or(ErrorCode::UnknownServerError))
-    }
-}

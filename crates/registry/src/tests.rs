@@ -26,14 +26,20 @@ impl Registry {
         RegistryResponse::decode(&response.encode()).unwrap()
     }
 
-    fn change(&mut self, name: &str, id: u128, change: TopicChange) -> ErrorCode {
+    fn change(&mut self, name: &str, id: u128, change: TopicChange) -> Option<RefusalReason> {
         let (name, id) = (name.try_into().unwrap(), TopicId(id));
         let request = TopicRequest { basin: BASIN, name, id, validate_only: false, change };
         let response = self.request(RegistryRequest::Topic(request));
-        if let RegistryResponse::Refused(refusal) = response { refusal.code } else { ErrorCode::None }
+        if let RegistryResponse::Refused(refusal) = response { Some(refusal.reason) } else { None }
     }
 
-    fn create(&mut self, name: &str, id: u128, partitions_count: u32, settings: &[(&str, &str)]) -> ErrorCode {
+    fn create(
+        &mut self,
+        name: &str,
+        id: u128,
+        partitions_count: u32,
+        settings: &[(&str, &str)],
+    ) -> Option<RefusalReason> {
         let settings = settings.iter().map(|(name, value)| edit(name, EditKind::Set, value)).collect();
         self.change(
             name,
@@ -42,7 +48,7 @@ impl Registry {
         )
     }
 
-    fn alter(&mut self, name: &str, kind: EditKind, value: &str) -> ErrorCode {
+    fn alter(&mut self, name: &str, kind: EditKind, value: &str) -> Option<RefusalReason> {
         self.change("t", 1, TopicChange::Alter { edits: vec![edit(name, kind, value)], resets_others: false })
     }
 
@@ -99,7 +105,7 @@ fn clients_see_partitions_only_after_the_reconciler_reports_them() {
     let mut first = cluster.plan("t");
     let class_group = GroupId::STANDARD.shards(9).last().unwrap();
     first.record_partition_group(1, class_group);
-    assert_eq!(cluster.change("t", 1, TopicChange::Grow { partitions_count: 5, may_adopt: true }), ErrorCode::None);
+    assert_eq!(cluster.change("t", 1, TopicChange::Grow { partitions_count: 5, may_adopt: true }), None);
     let first = first.finish(1);
     cluster.request(first.clone());
     let topic = cluster.topic("t");
@@ -114,18 +120,18 @@ fn clients_see_partitions_only_after_the_reconciler_reports_them() {
 fn a_name_is_free_only_after_the_partitions_are_deleted() {
     let mut cluster = Registry::default();
     cluster.create("t", 1, 1, &[]);
-    assert_eq!(cluster.create("t", 1, 1, &[]), ErrorCode::None, "a retry succeeds");
+    assert_eq!(cluster.create("t", 1, 1, &[]), None, "a retry succeeds");
     let stale = cluster.plan("t").finish(1);
-    assert_eq!(cluster.change("t", 2, TopicChange::Delete), ErrorCode::UnknownTopicOrPartition);
+    assert_eq!(cluster.change("t", 2, TopicChange::Delete), Some(RefusalReason::UnknownTopic));
     cluster.change("t", 1, TopicChange::Delete);
     cluster.request(stale);
-    assert_eq!(cluster.create("t", 2, 1, &[]), ErrorCode::TopicAlreadyExists);
+    assert_eq!(cluster.create("t", 2, 1, &[]), Some(RefusalReason::TopicExists));
     assert_eq!(cluster.plan("t").action(0), PartitionAction::Delete(TopicId(1)));
     let RegistryResponse::ProducerId(old_producer) = cluster.request(RegistryRequest::AllocateProducerId) else {
         panic!("no producer ID")
     };
     cluster.sync("t");
-    assert_eq!(cluster.create("t", 2, 1, &[]), ErrorCode::None);
+    assert_eq!(cluster.create("t", 2, 1, &[]), None);
     assert!(cluster.topic("t").new_producer_id_min > old_producer);
 }
 
@@ -231,7 +237,7 @@ fn partitions_that_a_client_adds_without_the_right_to_adopt_do_not_inherit_it() 
 #[test]
 fn collecting_edits_stops_at_the_first_repeated_setting() {
     let endless = std::iter::repeat_with(|| ConfigEdit::new("retention.ms", EditKind::Set, "1"));
-    assert_eq!(ConfigEdit::collect(endless).unwrap_err().code, ErrorCode::InvalidRequest);
+    assert_eq!(ConfigEdit::collect(endless).unwrap_err().reason, RefusalReason::InvalidRequest);
 }
 
 #[test]
@@ -248,7 +254,7 @@ fn invalid_settings_are_refused() {
         (STORAGE_CLASS, EditKind::Reset, ""),
         (EXPOSED_STREAM, EditKind::Set, "s"),
     ] {
-        assert_eq!(cluster.alter(name, kind, value), ErrorCode::InvalidConfig, "{name}={value}");
+        assert_eq!(cluster.alter(name, kind, value), Some(RefusalReason::InvalidConfig), "{name}={value}");
     }
     cluster.change("t", 1, TopicChange::Alter { edits: vec![], resets_others: true });
     assert_eq!(cluster.topic("t").config.explicit.keys().collect::<Vec<_>>(), [STORAGE_CLASS]);
@@ -266,16 +272,16 @@ fn the_settings_are_sorted_and_their_defaults_are_canonical() {
 fn no_stream_belongs_to_two_topics() {
     let mut cluster = Registry::default();
     cluster.create("t", 1, 1, &[]);
-    assert_eq!(cluster.create("a", 2, 1, &[(EXPOSED_STREAM, "t/5")]), ErrorCode::PolicyViolation);
-    assert_eq!(cluster.create("a", 2, 2, &[(EXPOSED_STREAM, "u/5")]), ErrorCode::InvalidPartitions);
-    assert_eq!(cluster.create("a", 2, 1, &[(EXPOSED_STREAM, "u/5")]), ErrorCode::None);
-    assert_eq!(cluster.create("b", 3, 1, &[(EXPOSED_STREAM, "u/5")]), ErrorCode::PolicyViolation);
-    assert_eq!(cluster.create("b", 3, 1, &[(EXPOSED_STREAM, "u/log")]), ErrorCode::None);
-    assert_eq!(cluster.create("u", 4, 1, &[]), ErrorCode::PolicyViolation);
+    assert_eq!(cluster.create("a", 2, 1, &[(EXPOSED_STREAM, "t/5")]), Some(RefusalReason::NotAllowed));
+    assert_eq!(cluster.create("a", 2, 2, &[(EXPOSED_STREAM, "u/5")]), Some(RefusalReason::InvalidPartitions));
+    assert_eq!(cluster.create("a", 2, 1, &[(EXPOSED_STREAM, "u/5")]), None);
+    assert_eq!(cluster.create("b", 3, 1, &[(EXPOSED_STREAM, "u/5")]), Some(RefusalReason::NotAllowed));
+    assert_eq!(cluster.create("b", 3, 1, &[(EXPOSED_STREAM, "u/log")]), None);
+    assert_eq!(cluster.create("u", 4, 1, &[]), Some(RefusalReason::NotAllowed));
     cluster.change("a", 2, TopicChange::Delete);
     assert_eq!(cluster.plan("a").action(0), PartitionAction::Unbind(TopicId(2)));
     cluster.sync("a");
-    assert_eq!(cluster.create("u", 4, 1, &[]), ErrorCode::None);
+    assert_eq!(cluster.create("u", 4, 1, &[]), None);
 }
 
 #[test]
@@ -382,15 +388,15 @@ fn a_topic_is_neither_reconciled_nor_changed_until_its_restore_finishes_or_it_is
     let begin = |restore_id| TopicChange::BeginRestore { restore_id, partitions_count: 2, settings: Vec::new() };
     for end in [TopicChange::FinishRestore, TopicChange::Delete] {
         let mut cluster = Registry::default();
-        assert_eq!(cluster.change("t", 1, begin(7)), ErrorCode::None);
-        assert_eq!(cluster.change("t", 2, begin(7)), ErrorCode::None, "another run continues it");
-        assert_eq!(cluster.change("t", 3, begin(8)), ErrorCode::TopicAlreadyExists);
-        assert_eq!(cluster.create("t", 4, 1, &[]), ErrorCode::TopicAlreadyExists);
-        assert_eq!(cluster.alter("retention.ms", EditKind::Set, "1"), ErrorCode::PolicyViolation);
+        assert_eq!(cluster.change("t", 1, begin(7)), None);
+        assert_eq!(cluster.change("t", 2, begin(7)), None, "another run continues it");
+        assert_eq!(cluster.change("t", 3, begin(8)), Some(RefusalReason::TopicExists));
+        assert_eq!(cluster.create("t", 4, 1, &[]), Some(RefusalReason::TopicExists));
+        assert_eq!(cluster.alter("retention.ms", EditKind::Set, "1"), Some(RefusalReason::NotAllowed));
         let grow = TopicChange::Grow { partitions_count: 3, may_adopt: true };
-        assert_eq!(cluster.change("t", 1, grow), ErrorCode::PolicyViolation);
+        assert_eq!(cluster.change("t", 1, grow), Some(RefusalReason::NotAllowed));
         assert_eq!(cluster.view().unsynced_topics().count(), 0);
-        assert_eq!(cluster.change("t", 1, end), ErrorCode::None);
+        assert_eq!(cluster.change("t", 1, end), None);
         assert_eq!(cluster.view().unsynced_topics().count(), 1);
     }
 }

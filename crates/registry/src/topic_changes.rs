@@ -1,13 +1,13 @@
 //! The life of a topic row: creation, changes, progress reports from the reconciler, and deletion.
 
 use bytes::Bytes;
-use model::kafka::{ErrorCode, TopicId, TopicName};
+use model::kafka::{TopicId, TopicName};
 use model::{BasinId, ResolvedStreamConfig, StreamConfig, StreamName};
 use prost::Message as _;
 
 use super::config::{ConfigEdit, TopicConfig};
 use super::message::{RegistryResponse, TopicChange, TopicRequest};
-use super::refusal::Refusal;
+use super::refusal::{RefusalReason, RegistryRefusal};
 use super::rows::{history_key, key, next_counter, read};
 use super::stream_change::{SettingRevisions, StreamChange};
 use super::topic::{PARTITIONS_MAX, Topic, topic_of_partition};
@@ -29,7 +29,7 @@ pub(super) fn handle(
     store: &mut dyn RowStore,
     wall_ms: u64,
     request: TopicRequest,
-) -> Result<RegistryResponse, Refusal> {
+) -> Result<RegistryResponse, RegistryRefusal> {
     let TopicRequest { basin, name, id, validate_only, change } = request;
     let mut before = load(store, basin, &name)?;
     let existing = before.clone().filter(|topic| topic.id == id).ok_or_else(|| unknown_topic(&name));
@@ -92,7 +92,7 @@ fn create(
     id: TopicId,
     partitions_count: u32,
     settings: &[ConfigEdit],
-) -> Result<Topic, Refusal> {
+) -> Result<Topic, RegistryRefusal> {
     let config = TopicConfig::new(settings)?;
     check_partitions_count(&config, partitions_count)?;
     check_streams_are_free(store, basin, &name, &config)?;
@@ -120,28 +120,36 @@ fn create(
     })
 }
 
-fn restoring(topic: Topic, restore_id: u64) -> Result<Topic, Refusal> {
+fn restoring(topic: Topic, restore_id: u64) -> Result<Topic, RegistryRefusal> {
     if topic.config.exposed_stream.is_some() {
-        return Err(Refusal::new(ErrorCode::InvalidConfig, "a restored topic cannot expose an existing stream"));
+        return Err(RegistryRefusal::new(
+            RefusalReason::InvalidConfig,
+            "a restored topic cannot expose an existing stream",
+        ));
     }
     Ok(Topic { restore_id: Some(restore_id), is_restoring: true, ..topic })
 }
 
 /// Refuses a client's change to a topic that is being restored.
-fn changeable(topic: Topic) -> Result<Topic, Refusal> {
+fn changeable(topic: Topic) -> Result<Topic, RegistryRefusal> {
     if topic.is_restoring {
         let message = format!("topic `{}` is being restored from a backup; change it afterwards", topic.name);
-        return Err(Refusal::new(ErrorCode::PolicyViolation, message));
+        return Err(RegistryRefusal::new(RefusalReason::NotAllowed, message));
     }
     Ok(topic)
 }
 
-fn alter(store: &dyn RowStore, topic: Topic, edits: &[ConfigEdit], resets_others: bool) -> Result<Topic, Refusal> {
+fn alter(
+    store: &dyn RowStore,
+    topic: Topic,
+    edits: &[ConfigEdit],
+    resets_others: bool,
+) -> Result<Topic, RegistryRefusal> {
     let config = topic.config.altered(edits, resets_others)?;
     if store.is_full() && limited_bytes(&config) > limited_bytes(&topic.config).max(FREE_SETTINGS_BYTES) {
         let message = "the memory for Kafka topics is used up, or this principal's share of it, so the settings of a \
                        topic cannot grow; delete unused topics, or raise the `kafka-state-bytes-max` setting";
-        return Err(Refusal::new(ErrorCode::PolicyViolation, message));
+        return Err(RegistryRefusal::new(RefusalReason::NotAllowed, message));
     }
     Ok(Topic { managed_settings: topic.managed_settings | config.managed_settings(), config, ..topic })
 }
@@ -163,11 +171,11 @@ fn start_revision(topic: &mut Topic, before: Option<&Topic>, revision: u64) {
     (topic.revision, topic.failure) = (revision, None);
 }
 
-fn grow(topic: Topic, partitions_count: u32) -> Result<Topic, Refusal> {
+fn grow(topic: Topic, partitions_count: u32) -> Result<Topic, RegistryRefusal> {
     if partitions_count <= topic.partitions_count {
         let Topic { name, partitions_count: count, .. } = topic;
         let message = format!("topic `{name}` already has {count} partitions, and their number can only increase");
-        return Err(Refusal::new(ErrorCode::InvalidPartitions, message));
+        return Err(RegistryRefusal::new(RefusalReason::InvalidPartitions, message));
     }
     check_partitions_count(&topic.config, partitions_count)?;
     Ok(Topic { partitions_count, ..topic })
@@ -192,7 +200,7 @@ fn affects_partitions(before: &Topic, after: &Topic) -> bool {
     wanted(before) != wanted(after)
 }
 
-fn check_partitions_count(config: &TopicConfig, count: u32) -> Result<(), Refusal> {
+fn check_partitions_count(config: &TopicConfig, count: u32) -> Result<(), RegistryRefusal> {
     let message = if config.exposed_stream.is_some() && count != 1 {
         "a topic with the `millrace.stream` setting must have exactly one partition".to_owned()
     } else if !(1..=PARTITIONS_MAX).contains(&count) {
@@ -200,7 +208,7 @@ fn check_partitions_count(config: &TopicConfig, count: u32) -> Result<(), Refusa
     } else {
         return Ok(());
     };
-    Err(Refusal::new(ErrorCode::InvalidPartitions, message))
+    Err(RegistryRefusal::new(RefusalReason::InvalidPartitions, message))
 }
 
 /// Ensures that no stream belongs to two topics. A topic reserves the names of all partitions that it could ever have.
@@ -209,7 +217,7 @@ fn check_streams_are_free(
     basin: BasinId,
     name: &TopicName,
     config: &TopicConfig,
-) -> Result<(), Refusal> {
+) -> Result<(), RegistryRefusal> {
     let text = |owner: Bytes| String::from_utf8_lossy(split_holder(&owner).1).into_owned();
     let owner = match &config.exposed_stream {
         None => {
@@ -224,17 +232,17 @@ fn check_streams_are_free(
     };
     owner.map_or(Ok(()), |owner| {
         let message = format!("topic `{name}` cannot use a stream name that is reserved for topic `{owner}`");
-        Err(Refusal::new(ErrorCode::PolicyViolation, message))
+        Err(RegistryRefusal::new(RefusalReason::NotAllowed, message))
     })
 }
 
-fn load(store: &dyn RowStore, basin: BasinId, name: &TopicName) -> Result<Option<Topic>, Refusal> {
-    let decode = |value: Bytes| Topic::decode(basin, name.clone(), &value).ok_or_else(Refusal::undecodable_row);
+fn load(store: &dyn RowStore, basin: BasinId, name: &TopicName) -> Result<Option<Topic>, RegistryRefusal> {
+    let decode = |value: Bytes| Topic::decode(basin, name.clone(), &value).ok_or_else(RegistryRefusal::undecodable_row);
     store.get(&topic_key(basin, name)).map(decode).transpose()
 }
 
 /// Writes a topic's rows, or removes them once its deletion is complete.
-fn save(store: &mut dyn RowStore, wall_ms: u64, topic: Topic) -> Result<(), Refusal> {
+fn save(store: &mut dyn RowStore, wall_ms: u64, topic: Topic) -> Result<(), RegistryRefusal> {
     let key = topic_key(topic.basin, &topic.name);
     let exposed_key = topic.config.exposed_stream.as_ref().map(|stream| exposed_key(topic.basin, stream));
     if topic.is_deleting && topic.is_synced() {
@@ -260,17 +268,17 @@ fn exposed_key(basin: BasinId, stream: &StreamName) -> Bytes {
     key(RowKind::Topic, basin, format!("{marker}{stream}").as_bytes())
 }
 
-fn unknown_topic(name: &TopicName) -> Refusal {
-    Refusal::new(ErrorCode::UnknownTopicOrPartition, format!("topic `{name}` does not exist"))
+fn unknown_topic(name: &TopicName) -> RegistryRefusal {
+    RegistryRefusal::new(RefusalReason::UnknownTopic, format!("topic `{name}` does not exist"))
 }
 
-fn already_exists(topic: &Topic) -> Refusal {
+fn already_exists(topic: &Topic) -> RegistryRefusal {
     let state = match (topic.is_deleting, topic.is_restoring) {
         (true, _) => "is marked for deletion",
         (false, true) => "is being restored from a backup",
         (false, false) => "already exists",
     };
-    Refusal::new(ErrorCode::TopicAlreadyExists, format!("Topic '{}' {state}.", topic.name))
+    RegistryRefusal::new(RefusalReason::TopicExists, format!("Topic '{}' {state}.", topic.name))
 }
 
 /// The size up to which a topic's settings may grow even if the rows are at their bound, in bytes.

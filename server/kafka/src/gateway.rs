@@ -16,9 +16,9 @@ use kafka_protocol::messages::TopicName;
 use model::kafka::ErrorCode;
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
-use registry::Refusal;
 
 use crate::context::{ConnectionState, KafkaWorker, RequestContext};
+use crate::error::KafkaError;
 use crate::response_parts::text;
 
 /// An HTTP client in the role of a Kafka client, for one request.
@@ -56,7 +56,7 @@ fn error_of(code: i16) -> Option<ErrorCode> {
     (code != 0).then(|| ErrorCode::from_code(code).unwrap_or(ErrorCode::UnknownServerError))
 }
 
-fn api_error(Refusal { code, message }: Refusal) -> ApiError {
+fn api_error(KafkaError { code, message }: KafkaError) -> ApiError {
     let mapped = CODES.iter().find(|(_, kafka_codes)| kafka_codes.contains(&code));
     ApiError::new(mapped.map_or(Code::Invalid, |(mapped, _)| *mapped), message)
 }

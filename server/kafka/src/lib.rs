@@ -11,6 +11,7 @@ mod close_reason;
 pub mod connection;
 pub mod consumer_groups;
 pub mod context;
+mod error;
 mod fetch;
 mod frame_reader;
 pub mod gateway;

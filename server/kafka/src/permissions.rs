@@ -9,9 +9,10 @@ use model::grant::{AccessTarget, ResourceKind};
 use model::kafka::{ErrorCode, TopicName};
 use model::{BasinName, Operation, Operations, StreamName};
 use node::auth::Access;
-use registry::{Refusal, Topic};
+use registry::Topic;
 
 use super::context::RequestContext;
+use crate::error::KafkaError;
 
 /// Permits viewing a group with its members and offsets.
 pub(crate) const DESCRIBE_GROUP: Permission =
@@ -74,7 +75,7 @@ impl Permission {
     }
 
     /// Like [`Self::check`], with a message that names the missing grant.
-    pub(crate) fn require(self, cx: &RequestContext, id: &str) -> Result<(), Refusal> {
+    pub(crate) fn require(self, cx: &RequestContext, id: &str) -> Result<(), KafkaError> {
         if self.is_held(&cx.access, &cx.basin.name, id) {
             return Ok(());
         }
@@ -126,12 +127,12 @@ impl TopicStreams {
     ///
     /// # Errors
     /// TOPIC_AUTHORIZATION_FAILED.
-    pub(crate) fn require(&self, cx: &RequestContext, operation: Operation) -> Result<(), Refusal> {
+    pub(crate) fn require(&self, cx: &RequestContext, operation: Operation) -> Result<(), KafkaError> {
         if self.permits(cx, operation) { Ok(()) } else { Err(self.deny(cx, operation)) }
     }
 
     /// Records that the client lacks `operation` on these streams, and returns TOPIC_AUTHORIZATION_FAILED.
-    pub(crate) fn deny(&self, cx: &RequestContext, operation: Operation) -> Refusal {
+    pub(crate) fn deny(&self, cx: &RequestContext, operation: Operation) -> KafkaError {
         deny(cx, operation, self.target(&cx.basin.name), ErrorCode::TopicAuthorizationFailed)
     }
 }
@@ -179,7 +180,7 @@ pub(crate) fn check_describe(cx: &RequestContext, stream: &StreamName) -> Result
 ///
 /// # Errors
 /// CLUSTER_AUTHORIZATION_FAILED.
-pub(crate) fn require_on_basin(cx: &RequestContext, operation: Operation) -> Result<(), Refusal> {
+pub(crate) fn require_on_basin(cx: &RequestContext, operation: Operation) -> Result<(), KafkaError> {
     let on = AccessTarget::basin(&cx.basin.name);
     if cx.access.permits(operation, on) {
         return Ok(());
@@ -204,9 +205,9 @@ pub(crate) fn group_operations(cx: &RequestContext, id: &str) -> i32 {
 }
 
 /// Records a denial, and returns `code` with a message that names the missing grant.
-fn deny(cx: &RequestContext, operation: Operation, on: AccessTarget<'_>, code: ErrorCode) -> Refusal {
+fn deny(cx: &RequestContext, operation: Operation, on: AccessTarget<'_>, code: ErrorCode) -> KafkaError {
     drop(cx.access.deny(operation, on));
-    Refusal::new(code, cx.access.denial_message(operation, on))
+    KafkaError::new(code, cx.access.denial_message(operation, on))
 }
 
 /// The operations of which any one lets a client see a topic.

@@ -9,7 +9,7 @@ use coordinators::{CoordinatorRequest, CoordinatorResponse};
 use model::config::{BasinConfig, Patch, RetentionPolicy, StreamReconfiguration};
 use model::kafka::{ErrorCode, TopicId, TopicName};
 use model::{BasinId, Failure, GroupId, Holder, Rejected, Unavailable};
-use registry::{ConfigEdit, EditKind, RegistryRequest, RegistryResponse, TopicChange, TopicRequest};
+use registry::{ConfigEdit, EditKind, RefusalReason, RegistryRequest, RegistryResponse, TopicChange, TopicRequest};
 
 use crate::event::{CheckpointPart, Effect, Event, Op, Reply};
 use crate::format::checkpoint::{PieceKind, next_piece, open};
@@ -323,7 +323,7 @@ fn at_the_memory_limit_only_existing_offsets_can_be_committed() {
         ConfigEdit::new("leader.replication.throttled.replicas", EditKind::Set, &["0:1"; 200].join(",")).unwrap();
     let altered = response(rig.request(topic_op("t0", TopicChange::Alter { edits: vec![edit], resets_others: false })));
     let CoordinatorResponse::Registry(RegistryResponse::Refused(refusal)) = altered else { panic!("{altered:?}") };
-    assert_eq!(refusal.code, ErrorCode::PolicyViolation);
+    assert_eq!(refusal.reason, RefusalReason::NotAllowed);
     rig.request(group_op("g", GroupOp::Delete));
     commit(&mut rig, "other", 1, 1);
 }

@@ -25,13 +25,13 @@ use kafka_protocol::protocol::StrBytes;
 use model::Operation;
 use model::grant::{GRANTS_PER_CHANGE_MAX, StoredGrant};
 use model::kafka::ErrorCode;
-use registry::Refusal;
 
 use self::binding::{ALLOW, Acl, Resource, USER_PREFIX, WILDCARD};
 use self::filter::Filter;
 use super::changes::Deadline;
 use super::wire::{error_fields, text};
 use crate::context::RequestContext;
+use crate::error::KafkaError;
 use crate::permissions::require_on_basin;
 use crate::response_parts::ResponseMemory;
 use crate::time_slice::{collect_paced, extend_paced, pace};
@@ -85,13 +85,13 @@ struct ErrorFields {
 }
 
 impl ErrorFields {
-    fn of<T>(result: &Result<T, Refusal>) -> Self {
+    fn of<T>(result: &Result<T, KafkaError>) -> Self {
         let (code, message) = error_fields(result);
         Self { code, message }
     }
 }
 
-async fn describe(cx: &RequestContext, request: DescribeAclsRequest) -> Result<Vec<DescribeAclsResource>, Refusal> {
+async fn describe(cx: &RequestContext, request: DescribeAclsRequest) -> Result<Vec<DescribeAclsResource>, KafkaError> {
     begin(cx, Operation::ListGrants, 1).await?;
     let (filter, mut memory) = (Filter::of_describe(request)?, ResponseMemory::new(cx));
     let entries = load(cx, &mut memory).await?;
@@ -119,9 +119,9 @@ async fn describe(cx: &RequestContext, request: DescribeAclsRequest) -> Result<V
     Ok(resources)
 }
 
-async fn create(cx: &RequestContext, creations: &[AclCreation]) -> Result<Vec<Result<(), Refusal>>, Refusal> {
+async fn create(cx: &RequestContext, creations: &[AclCreation]) -> Result<Vec<Result<(), KafkaError>>, KafkaError> {
     let deadline = begin(cx, Operation::AlterGrants, creations.len()).await?;
-    let check = |creation: &AclCreation| -> Result<StoredGrant, Refusal> {
+    let check = |creation: &AclCreation| -> Result<StoredGrant, KafkaError> {
         let stored = Acl::parse(creation)?.to_grant(&cx.basin.name);
         cx.caller().check_grant_change(&stored).map_err(refusal_of)?;
         Ok(stored)
@@ -130,7 +130,10 @@ async fn create(cx: &RequestContext, creations: &[AclCreation]) -> Result<Vec<Re
     Ok(apply(checked, deadline, async |grants: &[StoredGrant]| cx.caller().add_grants(grants).await).await)
 }
 
-async fn delete(cx: &RequestContext, filters: Vec<DeleteAclsFilter>) -> Result<Vec<DeleteAclsFilterResult>, Refusal> {
+async fn delete(
+    cx: &RequestContext,
+    filters: Vec<DeleteAclsFilter>,
+) -> Result<Vec<DeleteAclsFilterResult>, KafkaError> {
     let deadline = begin(cx, Operation::AlterGrants, filters.len()).await?;
     // The filters select only among the grants that the client may list.
     require_on_basin(cx, Operation::ListGrants)?;
@@ -164,15 +167,18 @@ async fn delete(cx: &RequestContext, filters: Vec<DeleteAclsFilter>) -> Result<V
 }
 
 /// Authorizes a request with `count` ACLs or filters, brings this node's grants up to date, and returns the deadline.
-async fn begin(cx: &RequestContext, operation: Operation, count: usize) -> Result<Deadline, Refusal> {
+async fn begin(cx: &RequestContext, operation: Operation, count: usize) -> Result<Deadline, KafkaError> {
     if cx.access.is_open() {
         let message = "this server admits anonymous clients, whom no ACL restricts; start it with \
                        `--auth required`";
-        return Err(Refusal::new(ErrorCode::SecurityDisabled, message));
+        return Err(KafkaError::new(ErrorCode::SecurityDisabled, message));
     }
     require_on_basin(cx, operation)?;
     if count > ITEMS_MAX {
-        return Err(Refusal::new(ErrorCode::PolicyViolation, format!("a request may have at most {ITEMS_MAX} items")));
+        return Err(KafkaError::new(
+            ErrorCode::PolicyViolation,
+            format!("a request may have at most {ITEMS_MAX} items"),
+        ));
     }
     let deadline = Deadline::after(TIME_MAX);
     deadline.run(cx.services().refresh_metadata(None)).await??;
@@ -180,7 +186,7 @@ async fn begin(cx: &RequestContext, operation: Operation, count: usize) -> Resul
 }
 
 /// Returns the grants that the client may see and that give any ACL in its basin.
-async fn load(cx: &RequestContext, memory: &mut ResponseMemory) -> Result<Vec<Entry>, Refusal> {
+async fn load(cx: &RequestContext, memory: &mut ResponseMemory) -> Result<Vec<Entry>, KafkaError> {
     let mut entries = Vec::new();
     for stored in cx.caller().list_grants().await.map_err(refusal_of)? {
         pace().await;
@@ -198,7 +204,7 @@ async fn select<'a>(
     entries: &'a [Entry],
     filter: &Filter,
     memory: &mut ResponseMemory,
-) -> Result<Vec<Selected<'a>>, Refusal> {
+) -> Result<Vec<Selected<'a>>, KafkaError> {
     let mut selected = Vec::new();
     for (at, entry) in entries.iter().enumerate() {
         pace().await;
@@ -213,35 +219,39 @@ async fn select<'a>(
 
 /// Returns the grant to remove for `selected_count` of an entry's ACLs. A grant is removed as a whole, so it must
 /// permit nothing that the request has not selected.
-fn check_removal(cx: &RequestContext, entry: &Entry, selected_count: usize) -> Result<StoredGrant, Refusal> {
+fn check_removal(cx: &RequestContext, entry: &Entry, selected_count: usize) -> Result<StoredGrant, KafkaError> {
     let Entry { stored, acls } = entry;
     cx.caller().check_grant_change(stored).map_err(refusal_of)?;
     if selected_count < acls.len() || !Acl::cover(acls, &cx.basin.name, &stored.grant) {
         let id = stored.id();
         let message = format!("the ACL is part of a grant that permits more; use `millrace grant remove {id}`");
-        return Err(Refusal::new(ErrorCode::InvalidRequest, message));
+        return Err(KafkaError::new(ErrorCode::InvalidRequest, message));
     }
     Ok(StoredGrant::clone(stored))
 }
 
 /// Passes the grants that have passed their check to `change`, in parts, and returns the result for each.
 async fn apply(
-    checked: Vec<Result<StoredGrant, Refusal>>,
+    checked: Vec<Result<StoredGrant, KafkaError>>,
     deadline: Deadline,
     change: impl AsyncFn(&[StoredGrant]) -> Result<(), ApiError>,
-) -> Vec<Result<(), Refusal>> {
+) -> Vec<Result<(), KafkaError>> {
     let mut results = Vec::new();
     for part in checked.chunks(GRANTS_PER_CHANGE_MAX) {
         pace().await;
         let grants: Vec<_> = part.iter().flatten().cloned().collect();
         let result = deadline.run(change(&grants)).await.and_then(|result| result.map_err(refusal_of));
-        results.extend(part.iter().map(|item| item.as_ref().map_err(Refusal::clone).and_then(|_| result.clone())));
+        results.extend(part.iter().map(|item| item.as_ref().map_err(KafkaError::clone).and_then(|_| result.clone())));
     }
     results
 }
 
 /// Returns the error of a whole request once for each of its items. They share the memory of the message.
-async fn repeat_error<T, R>(outcome: &Result<T, Refusal>, count: usize, result: impl Fn(ErrorFields) -> R) -> Vec<R> {
+async fn repeat_error<T, R>(
+    outcome: &Result<T, KafkaError>,
+    count: usize,
+    result: impl Fn(ErrorFields) -> R,
+) -> Vec<R> {
     collect_paced(std::iter::repeat_n(ErrorFields::of(outcome), count).map(result)).await
 }
 
@@ -270,7 +280,7 @@ fn principal_of(acl: &Acl) -> StrBytes {
     StrBytes::from_string(format!("{USER_PREFIX}{}", acl.principal))
 }
 
-fn refusal_of(error: ApiError) -> Refusal {
+fn refusal_of(error: ApiError) -> KafkaError {
     let ErrorBody::Coded(code, message) = error.body else { unreachable!("a grant request has no conditions") };
     let codes = [
         (Code::PermissionDenied, ErrorCode::ClusterAuthorizationFailed),
@@ -279,11 +289,11 @@ fn refusal_of(error: ApiError) -> Refusal {
     ];
     // After any other error, the client can retry: its token has just ended, or the cluster is unavailable.
     let known = codes.into_iter().find_map(|(http, kafka)| (http == code).then_some(kafka));
-    Refusal::new(known.unwrap_or(ErrorCode::RequestTimedOut), message)
+    KafkaError::new(known.unwrap_or(ErrorCode::RequestTimedOut), message)
 }
 
-fn lacks_memory() -> Refusal {
-    Refusal::new(ErrorCode::PolicyViolation, "the server lacks the memory for this many ACLs; use a narrower filter")
+fn lacks_memory() -> KafkaError {
+    KafkaError::new(ErrorCode::PolicyViolation, "the server lacks the memory for this many ACLs; use a narrower filter")
 }
 
 /// The maximum number of ACLs or filters in one request.

@@ -7,11 +7,12 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 use model::Operation;
 use model::kafka::ErrorCode;
-use registry::{ConfigEdit, EditKind, Refusal, TopicChange, TopicRequest};
+use registry::{ConfigEdit, EditKind, TopicChange, TopicRequest};
 
 use super::changes::{Deadline, apply_changes, authorized_topic, check_not_repeated, refresh_view, request_for};
 use super::wire::{TOPIC_RESOURCE, distinct, error_fields};
 use crate::context::RequestContext;
+use crate::error::KafkaError;
 use crate::time_slice::collect_paced;
 use crate::topics::TopicKey;
 
@@ -49,7 +50,7 @@ pub(crate) async fn incremental_alter_configs(
 struct Resource {
     kind: i8,
     name: StrBytes,
-    edits: Result<Vec<ConfigEdit>, Refusal>,
+    edits: Result<Vec<ConfigEdit>, KafkaError>,
 }
 
 /// The type and the name of a resource, with its error code and message.
@@ -63,11 +64,11 @@ async fn alter(
 ) -> Vec<ResourceResult> {
     refresh_view(cx).await;
     let resources = distinct(resources, |resource| (resource.kind, &resource.name)).await;
-    let prepare = |(resource, is_repeated): &(&Resource, bool)| -> Result<TopicRequest, Refusal> {
+    let prepare = |(resource, is_repeated): &(&Resource, bool)| -> Result<TopicRequest, KafkaError> {
         check_not_repeated(*is_repeated)?;
         if resource.kind != TOPIC_RESOURCE {
             let message = "only topics can be reconfigured through the Kafka API; change the server's settings instead";
-            return Err(Refusal::new(ErrorCode::InvalidRequest, message));
+            return Err(KafkaError::new(ErrorCode::InvalidRequest, message));
         }
         let topic = authorized_topic(cx, TopicKey::Name(&resource.name), Operation::ReconfigureStream)?;
         Ok(request_for(&topic, TopicChange::Alter { edits: resource.edits.clone()?, resets_others }, validate_only))
@@ -79,13 +80,13 @@ async fn alter(
         .await
 }
 
-fn parse_edit(name: &str, operation: i8, value: Option<&StrBytes>) -> Result<ConfigEdit, Refusal> {
-    let invalid = |message: &str| Err(Refusal::new(ErrorCode::InvalidRequest, message));
+fn parse_edit(name: &str, operation: i8, value: Option<&StrBytes>) -> Result<ConfigEdit, KafkaError> {
+    let invalid = |message: &str| Err(KafkaError::new(ErrorCode::InvalidRequest, message));
     match (operation, value) {
-        (DELETE, _) => ConfigEdit::new(name, EditKind::Reset, ""),
-        (SET, Some(value)) => ConfigEdit::new(name, EditKind::Set, value),
-        (APPEND, Some(value)) => ConfigEdit::new(name, EditKind::Append, value),
-        (SUBTRACT, Some(value)) => ConfigEdit::new(name, EditKind::Subtract, value),
+        (DELETE, _) => Ok(ConfigEdit::new(name, EditKind::Reset, "")?),
+        (SET, Some(value)) => Ok(ConfigEdit::new(name, EditKind::Set, value)?),
+        (APPEND, Some(value)) => Ok(ConfigEdit::new(name, EditKind::Append, value)?),
+        (SUBTRACT, Some(value)) => Ok(ConfigEdit::new(name, EditKind::Subtract, value)?),
         (SET | APPEND | SUBTRACT, None) => invalid("the value of a topic setting must not be null"),
         _ => invalid("unknown configuration operation"),
     }

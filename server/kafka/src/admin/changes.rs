@@ -8,10 +8,11 @@ use futures_util::future::join_all;
 use model::kafka::{ErrorCode, TopicId, TopicName};
 use model::{Failure, Operation, Rejected};
 use node::usage::Meter;
-use registry::{Refusal, RegistryRequest, RegistryResponse, Topic, TopicChange, TopicRequest};
+use registry::{RegistryRequest, RegistryResponse, Topic, TopicChange, TopicRequest};
 use tokio::time::{Instant, timeout_at};
 
 use crate::context::RequestContext;
+use crate::error::KafkaError;
 use crate::permissions::{TopicStreams, may_describe};
 use crate::time_slice::{extend_paced, pace};
 use crate::topics::{TopicKey, find_topic, unknown_topic};
@@ -49,8 +50,9 @@ impl Deadline {
     ///
     /// # Errors
     /// REQUEST_TIMED_OUT. The step is not started if the deadline has passed.
-    pub(super) async fn run<T>(self, step: impl Future<Output = T>) -> Result<T, Refusal> {
-        let timed_out = || Refusal::new(ErrorCode::RequestTimedOut, "the request timed out, but may still take effect");
+    pub(super) async fn run<T>(self, step: impl Future<Output = T>) -> Result<T, KafkaError> {
+        let timed_out =
+            || KafkaError::new(ErrorCode::RequestTimedOut, "the request timed out, but may still take effect");
         if Instant::now() >= self.at {
             return Err(timed_out());
         }
@@ -68,7 +70,7 @@ pub(super) fn authorized_topic(
     cx: &RequestContext,
     key: TopicKey<'_>,
     operation: Operation,
-) -> Result<Arc<Topic>, Refusal> {
+) -> Result<Arc<Topic>, KafkaError> {
     let topic = find_topic(cx, key).filter(|topic| !topic.is_deleting);
     let name = match key {
         TopicKey::Name(name) => TopicName::try_from(name).ok(),
@@ -82,12 +84,12 @@ pub(super) fn authorized_topic(
         (Some(_), Some(name)) => Err(TopicStreams::all(&name).deny(cx, operation)),
         (Some(topic), None) => {
             let message = format!("the client lacks a grant of `{}` on the topic with this ID", operation.as_str());
-            Err(Refusal { message, ..TopicStreams::of(&topic).deny(cx, operation) })
+            Err(KafkaError { message, ..TopicStreams::of(&topic).deny(cx, operation) })
         }
         (None, Some(name)) if !may_describe(cx, &name.partition_stream(0)) => {
             Err(TopicStreams::all(&name).deny(cx, operation))
         }
-        (None, _) => Err(Refusal::new(unknown_topic(cx, key), "the topic does not exist")),
+        (None, _) => Err(KafkaError::new(unknown_topic(cx, key), "the topic does not exist")),
     }
 }
 
@@ -102,9 +104,9 @@ pub(super) fn request_for(topic: &Topic, change: TopicChange, validate_only: boo
 pub(super) async fn apply_changes(
     cx: &RequestContext,
     operation: Operation,
-    changes: &[Result<TopicRequest, Refusal>],
+    changes: &[Result<TopicRequest, KafkaError>],
     deadline: Deadline,
-) -> Vec<Result<(), Refusal>> {
+) -> Vec<Result<(), KafkaError>> {
     let (allowed, excess) = changes.split_at(changes.len().min(TOPICS_MAX));
     let mut submitted = Vec::new();
     for chunk in allowed.chunks(CONCURRENT_CHANGES_MAX) {
@@ -132,37 +134,37 @@ pub(super) async fn apply_changes(
 }
 
 /// Parses a topic name.
-pub(super) fn parse_name(name: &str) -> Result<TopicName, Refusal> {
-    TopicName::try_from(name).map_err(|invalid| Refusal::new(ErrorCode::InvalidTopicException, invalid.0))
+pub(super) fn parse_name(name: &str) -> Result<TopicName, KafkaError> {
+    TopicName::try_from(name).map_err(|invalid| KafkaError::new(ErrorCode::InvalidTopicException, invalid.0))
 }
 
 /// Refuses a topic that a request names more than once.
-pub(super) fn check_not_repeated(is_repeated: bool) -> Result<(), Refusal> {
+pub(super) fn check_not_repeated(is_repeated: bool) -> Result<(), KafkaError> {
     if is_repeated {
-        Err(Refusal::new(ErrorCode::InvalidRequest, "the request names this topic twice"))
+        Err(KafkaError::new(ErrorCode::InvalidRequest, "the request names this topic twice"))
     } else {
         Ok(())
     }
 }
 
-pub(super) fn too_many_topics() -> Refusal {
-    Refusal::new(ErrorCode::PolicyViolation, format!("a request may name at most {TOPICS_MAX} topics"))
+pub(super) fn too_many_topics() -> KafkaError {
+    KafkaError::new(ErrorCode::PolicyViolation, format!("a request may name at most {TOPICS_MAX} topics"))
 }
 
 /// Commits one change. Returns the topic and the revision to wait for, unless the change was only validated.
 async fn submit(
     cx: &RequestContext,
     operation: Operation,
-    change: &Result<TopicRequest, Refusal>,
+    change: &Result<TopicRequest, KafkaError>,
     deadline: Deadline,
-) -> Result<Option<(TopicId, u64)>, Refusal> {
+) -> Result<Option<(TopicId, u64)>, KafkaError> {
     let change = change.clone()?;
     let (id, validate_only) = (change.id, change.validate_only);
     cx.access.check()?;
     cx.services().meters.record_basin(cx.basin.id, &cx.basin.name, Meter::operation(operation), 1);
     match deadline.run(cx.caller().registry_request(RegistryRequest::Topic(change))).await? {
         Ok(RegistryResponse::Revision(revision)) => Ok((!validate_only).then_some((id, revision))),
-        Ok(RegistryResponse::Refused(refusal)) => Err(refusal),
+        Ok(RegistryResponse::Refused(refusal)) => Err(refusal.into()),
         Ok(
             response @ (RegistryResponse::Done
             | RegistryResponse::ProducerId(_)
@@ -170,7 +172,7 @@ async fn submit(
             | RegistryResponse::Consumer(_)),
         ) => unreachable!("unexpected response to a topic request: {response:?}"),
         // The memory for topics is used up, or the basin is deleted.
-        Err(Failure::Rejected(Rejected::Invalid(reason))) => Err(Refusal::new(ErrorCode::PolicyViolation, reason)),
+        Err(Failure::Rejected(Rejected::Invalid(reason))) => Err(KafkaError::new(ErrorCode::PolicyViolation, reason)),
         Err(failure) => Err(failure.into()),
     }
 }
@@ -182,13 +184,13 @@ async fn await_revision(
     revision: u64,
     is_view_current: bool,
     deadline: Deadline,
-) -> Result<(), Refusal> {
+) -> Result<(), KafkaError> {
     let outcome = || match find_topic(cx, TopicKey::Id(id)) {
         None => is_view_current.then_some(Ok(())),
         Some(topic) if topic.synced_revision >= revision => Some(Ok(())),
         Some(topic) => topic.failure.as_ref().filter(|_| topic.revision >= revision).map(|reason| {
             let message = format!("{reason}. The server keeps retrying; remove the cause, or delete the topic");
-            Err(Refusal::new(ErrorCode::PolicyViolation, message))
+            Err(KafkaError::new(ErrorCode::PolicyViolation, message))
         }),
     };
     let waited = deadline.run(cx.services().router.await_registry_view(|| outcome().is_some())).await;

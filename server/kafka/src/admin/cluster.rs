@@ -10,12 +10,12 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use model::kafka::ErrorCode;
-use registry::Refusal;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::wire::{OPERATIONS_OMITTED, cluster_operations, text};
 use crate::brokers::Brokers;
 use crate::context::RequestContext;
+use crate::error::KafkaError;
 use crate::permissions::{DESCRIBE_GROUP, DESCRIBE_TRANSACTION};
 use crate::time_slice::collect_paced;
 use crate::topics::{coordinator_group, group_leader};
@@ -74,7 +74,7 @@ fn coordinator(cx: &RequestContext, key_type: i8, key: StrBytes) -> Coordinator 
     let permitted = match key_type {
         GROUP_KEY => DESCRIBE_GROUP.require(cx, &key),
         TRANSACTION_KEY => DESCRIBE_TRANSACTION.require(cx, &key),
-        _ => Err(Refusal::new(ErrorCode::InvalidRequest, "the key must be a group ID or a transactional ID")),
+        _ => Err(KafkaError::new(ErrorCode::InvalidRequest, "the key must be a group ID or a transactional ID")),
     };
     let message = permitted.as_ref().err().map(|refusal| text(&refusal.message));
     let find = |()| group_leader(cx, coordinator_group(cx, &key)).ok_or(ErrorCode::CoordinatorNotAvailable);

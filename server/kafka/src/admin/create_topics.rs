@@ -17,7 +17,7 @@ use kafka_protocol::messages::{
 use model::kafka::{ErrorCode, TopicId, TopicName};
 use model::{Failure, Operation, Rejected, StreamName};
 use peers::identity::random;
-use registry::{ConfigEdit, EditKind, Refusal, STORAGE_CLASS, TOPIC_SETTINGS, TopicChange, TopicConfig, TopicRequest};
+use registry::{ConfigEdit, EditKind, STORAGE_CLASS, TOPIC_SETTINGS, TopicChange, TopicConfig, TopicRequest};
 use uuid::Uuid;
 
 use super::changes::{
@@ -27,6 +27,7 @@ use super::describe_configs::topic_entries;
 use super::wire::{distinct, error_fields};
 use crate::brokers::Brokers;
 use crate::context::RequestContext;
+use crate::error::KafkaError;
 use crate::permissions::TopicStreams;
 use crate::time_slice::{collect_paced, pace};
 use crate::topics::{TopicKey, find_topic};
@@ -41,7 +42,7 @@ pub(crate) async fn create_topics(cx: &RequestContext, request: CreateTopicsRequ
         let change = async {
             check_not_repeated(*is_repeated)?;
             let change = deadline.run(prepare_creation(cx, topic, &brokers)).await??;
-            Ok::<_, Refusal>(TopicRequest { validate_only: request.validate_only, ..change })
+            Ok::<_, KafkaError>(TopicRequest { validate_only: request.validate_only, ..change })
         };
         changes.push(change.await);
     }
@@ -84,7 +85,7 @@ pub(super) fn new_topic(
     partitions_count: u32,
     replication_factor: Option<u32>,
     mut settings: Vec<ConfigEdit>,
-) -> Result<TopicRequest, Refusal> {
+) -> Result<TopicRequest, KafkaError> {
     let streams = TopicStreams::new(&name, partitions_count);
     streams.require(cx, Operation::CreateStream)?;
     let config = TopicConfig::new(&settings)?;
@@ -100,7 +101,7 @@ pub(super) fn new_topic(
         check_basin(cx, &config)?;
         settings.extend(inherited_class(cx, &config));
     }
-    let id = random().map_err(|error| Refusal::new(ErrorCode::UnknownServerError, error.to_string()))?;
+    let id = random().map_err(|error| KafkaError::new(ErrorCode::UnknownServerError, error.to_string()))?;
     let id = TopicId(u128::from_be_bytes(id));
     let change = TopicChange::Create { partitions_count, settings, may_adopt, replication_factor };
     Ok(TopicRequest { basin: cx.basin.id, name, id: tool_safe(id), validate_only: false, change })
@@ -110,11 +111,11 @@ async fn prepare_creation(
     cx: &RequestContext,
     topic: &CreatableTopic,
     brokers: &Brokers,
-) -> Result<TopicRequest, Refusal> {
+) -> Result<TopicRequest, KafkaError> {
     let name = parse_name(&topic.name)?;
     let settings = topic.configs.iter().map(|config| match &config.value {
-        Some(value) => ConfigEdit::new(&config.name, EditKind::Set, value),
-        None => Err(Refusal::new(ErrorCode::InvalidConfig, "the value of a topic setting must not be null")),
+        Some(value) => Ok(ConfigEdit::new(&config.name, EditKind::Set, value)?),
+        None => Err(KafkaError::new(ErrorCode::InvalidConfig, "the value of a topic setting must not be null")),
     });
     let settings = ConfigEdit::collect(settings)?;
     let exposed_stream = TopicConfig::new(&settings)?.exposed_stream;
@@ -131,18 +132,18 @@ async fn prepare_creation(
 }
 
 /// Returns the requested number of partitions, or `None` for the default.
-fn partitions_count(topic: &CreatableTopic) -> Result<Option<u32>, Refusal> {
+fn partitions_count(topic: &CreatableTopic) -> Result<Option<u32>, KafkaError> {
     if topic.assignments.is_empty() {
         // The coordinator refuses a count of 0.
         return Ok((topic.num_partitions != -1).then(|| u32::try_from(topic.num_partitions).unwrap_or(0)));
     }
     if topic.num_partitions != -1 || topic.replication_factor != -1 {
         let message = "with a replica assignment, the number of partitions and the replication factor must be -1";
-        return Err(Refusal::new(ErrorCode::InvalidRequest, message));
+        return Err(KafkaError::new(ErrorCode::InvalidRequest, message));
     }
     let indexes: BTreeSet<_> = topic.assignments.iter().map(|assignment| assignment.partition_index).collect();
     if !indexes.into_iter().eq((0..).take(topic.assignments.len())) {
-        return Err(Refusal::new(
+        return Err(KafkaError::new(
             ErrorCode::InvalidReplicaAssignment,
             "partitions must be numbered from 0 without gaps",
         ));
@@ -151,7 +152,7 @@ fn partitions_count(topic: &CreatableTopic) -> Result<Option<u32>, Refusal> {
 }
 
 /// Returns the requested number of replicas, or `None` for the default.
-fn replication_factor(topic: &CreatableTopic, brokers: &Brokers) -> Result<Option<u32>, Refusal> {
+fn replication_factor(topic: &CreatableTopic, brokers: &Brokers) -> Result<Option<u32>, KafkaError> {
     if let Some(first) = topic.assignments.first() {
         let factor = u32::try_from(first.broker_ids.len()).unwrap_or(u32::MAX);
         topic.assignments.iter().try_for_each(|assignment| check_replicas(&assignment.broker_ids, factor, brokers))?;
@@ -162,7 +163,7 @@ fn replication_factor(topic: &CreatableTopic, brokers: &Brokers) -> Result<Optio
         let message = format!(
             "the replication factor must be from 1 to {factor_max}, the number of replicas in this cluster, or -1"
         );
-        return Err(Refusal::new(ErrorCode::InvalidReplicationFactor, message));
+        return Err(KafkaError::new(ErrorCode::InvalidReplicationFactor, message));
     }
     Ok(factor)
 }
@@ -172,7 +173,7 @@ fn prepare_growth(
     request: &CreatePartitionsTopic,
     brokers: &Brokers,
     validate_only: bool,
-) -> Result<TopicRequest, Refusal> {
+) -> Result<TopicRequest, KafkaError> {
     let topic = authorized_topic(cx, TopicKey::Name(&request.name), Operation::CreateStream)?;
     let streams = TopicStreams::all(&topic.name);
     streams.require(cx, Operation::CreateStream)?;
@@ -185,7 +186,7 @@ fn prepare_growth(
     if let Some(assignments) = request.assignments.as_ref().filter(|list| added_count > 0 && !list.is_empty()) {
         if assignments.len() != added_count {
             let message = format!("{added_count} partitions are added, but {} are assigned", assignments.len());
-            return Err(Refusal::new(ErrorCode::InvalidReplicaAssignment, message));
+            return Err(KafkaError::new(ErrorCode::InvalidReplicaAssignment, message));
         }
         let factor = brokers.replication_factor(topic.replication_factor);
         assignments.iter().try_for_each(|assignment| check_replicas(&assignment.broker_ids, factor, brokers))?;
@@ -193,31 +194,31 @@ fn prepare_growth(
     Ok(request_for(&topic, TopicChange::Grow { partitions_count, may_adopt }, validate_only))
 }
 
-fn check_replicas(ids: &[BrokerId], factor: u32, brokers: &Brokers) -> Result<(), Refusal> {
+fn check_replicas(ids: &[BrokerId], factor: u32, brokers: &Brokers) -> Result<(), KafkaError> {
     let known: BTreeSet<_> = ids.iter().filter(|id| brokers.get(id.0).is_some()).collect();
     if ids.is_empty() || known.len() != ids.len() {
         let message = "each partition must be assigned to one or more distinct, existing brokers";
-        return Err(Refusal::new(ErrorCode::InvalidReplicaAssignment, message));
+        return Err(KafkaError::new(ErrorCode::InvalidReplicaAssignment, message));
     }
     if ids.len() != factor as usize {
         let message = format!("each partition of this topic must be assigned to {factor} brokers");
-        return Err(Refusal::new(ErrorCode::InvalidReplicaAssignment, message));
+        return Err(KafkaError::new(ErrorCode::InvalidReplicaAssignment, message));
     }
     Ok(())
 }
 
 /// Checks that the basin can hold new partitions with this configuration.
-fn check_basin(cx: &RequestContext, config: &TopicConfig) -> Result<(), Refusal> {
+fn check_basin(cx: &RequestContext, config: &TopicConfig) -> Result<(), KafkaError> {
     if cx.basin.config.stream_cipher.is_some() {
         let message = "Kafka clients cannot send encryption keys; use a basin without `stream_cipher`";
-        return Err(Refusal::new(ErrorCode::PolicyViolation, message));
+        return Err(KafkaError::new(ErrorCode::PolicyViolation, message));
     }
     let classes = &cx.services().storage_classes;
     if config.storage_class().is_some_and(|class| !classes.contains(&class)) {
         let offered = classes.join(", ");
         let message =
             format!("{STORAGE_CLASS} must be one of: {offered}; the other classes need --tier or --tier-express");
-        return Err(Refusal::new(ErrorCode::InvalidConfig, message));
+        return Err(KafkaError::new(ErrorCode::InvalidConfig, message));
     }
     Ok(())
 }
@@ -230,13 +231,13 @@ fn inherited_class(cx: &RequestContext, config: &TopicConfig) -> Option<ConfigEd
 }
 
 /// Checks that a stream exists and is not encrypted, so that the topic is not created in vain.
-async fn check_exposable(cx: &RequestContext, stream: StreamName) -> Result<(), Refusal> {
+async fn check_exposable(cx: &RequestContext, stream: StreamName) -> Result<(), KafkaError> {
     let target = cx.services().router.target(&cx.basin, stream);
     match cx.shard_client().request(Op::OpenSession { target, create: None }).await {
         Ok(Reply::SessionOpened(_, None)) => Ok(()),
-        Ok(_) => Err(Refusal::new(ErrorCode::InvalidConfig, "an encrypted stream cannot be exposed as a topic")),
+        Ok(_) => Err(KafkaError::new(ErrorCode::InvalidConfig, "an encrypted stream cannot be exposed as a topic")),
         Err(Failure::Rejected(reason @ (Rejected::StreamNotFound(..) | Rejected::StreamDeleting(..)))) => {
-            Err(Refusal::new(ErrorCode::InvalidConfig, reason.to_string()))
+            Err(KafkaError::new(ErrorCode::InvalidConfig, reason.to_string()))
         }
         Err(failure) => Err(failure.into()),
     }

@@ -5,12 +5,13 @@ use kafka_protocol::messages::delete_topics_response::DeletableTopicResult;
 use kafka_protocol::messages::{DeleteTopicsRequest, DeleteTopicsResponse, TopicName};
 use model::Operation;
 use model::kafka::{ErrorCode, TopicId};
-use registry::{Refusal, TopicChange, TopicRequest};
+use registry::{TopicChange, TopicRequest};
 use uuid::Uuid;
 
 use super::changes::{Deadline, apply_changes, authorized_topic, check_not_repeated, refresh_view, request_for};
 use super::wire::{distinct, error_fields, text};
 use crate::context::RequestContext;
+use crate::error::KafkaError;
 use crate::time_slice::collect_paced;
 use crate::topics::TopicKey;
 
@@ -39,12 +40,12 @@ pub(crate) async fn delete_topics(cx: &RequestContext, request: DeleteTopicsRequ
     DeleteTopicsResponse::default().with_responses(collect_paced(results).await)
 }
 
-fn prepare(cx: &RequestContext, request: &DeleteTopicState) -> Result<TopicRequest, Refusal> {
+fn prepare(cx: &RequestContext, request: &DeleteTopicState) -> Result<TopicRequest, KafkaError> {
     let key = match (&request.name, request.topic_id.as_u128()) {
         (Some(name), 0) => TopicKey::Name(name),
         (None, id @ 1..) => TopicKey::Id(TopicId(id)),
         (Some(_), 1..) | (None, 0) => {
-            return Err(Refusal::new(ErrorCode::InvalidRequest, "give either the name or the ID of a topic"));
+            return Err(KafkaError::new(ErrorCode::InvalidRequest, "give either the name or the ID of a topic"));
         }
     };
     let topic = authorized_topic(cx, key, Operation::DeleteStream)?;

@@ -16,12 +16,13 @@ use kafka_protocol::protocol::StrBytes;
 use model::Operation;
 use model::kafka::ErrorCode;
 use node::shard_client::unexpected_reply;
-use registry::{Broker, Refusal, Setting, SettingKind, TOPIC_SETTINGS, Topic, TopicConfig};
+use registry::{Broker, Setting, SettingKind, TOPIC_SETTINGS, Topic, TopicConfig};
 
 use super::changes::{Deadline, TOPICS_MAX, authorized_topic, parse_name, refresh_view, too_many_topics};
 use super::wire::{BROKER_RESOURCE, TOPIC_RESOURCE, distinct, error_fields, text};
 use crate::brokers::Brokers;
 use crate::context::RequestContext;
+use crate::error::KafkaError;
 use crate::time_slice::{extend_paced, pace};
 use crate::topics::{TopicKey, visible_topics};
 
@@ -111,7 +112,7 @@ async fn find<'a>(
     resource: &DescribeConfigsResource,
     brokers: &'a Brokers,
     deadline: Deadline,
-) -> Result<Subject<'a>, Refusal> {
+) -> Result<Subject<'a>, KafkaError> {
     let name = resource.resource_name.as_str();
     match resource.resource_type {
         TOPIC_RESOURCE => {
@@ -122,14 +123,14 @@ async fn find<'a>(
         BROKER_RESOURCE if name.is_empty() => Ok(Subject::BrokerDefaults),
         BROKER_RESOURCE => match name.parse().ok().and_then(|id| brokers.get(id)) {
             Some(broker) => Ok(Subject::Broker(broker)),
-            None => Err(Refusal::new(ErrorCode::InvalidRequest, "no broker has this ID")),
+            None => Err(KafkaError::new(ErrorCode::InvalidRequest, "no broker has this ID")),
         },
-        _ => Err(Refusal::new(ErrorCode::InvalidRequest, "only topics and brokers have a configuration")),
+        _ => Err(KafkaError::new(ErrorCode::InvalidRequest, "only topics and brokers have a configuration")),
     }
 }
 
 /// Returns a topic's configuration. An exposed stream has its own retention and compaction, which are looked up.
-async fn effective_config(cx: &RequestContext, topic: &Topic, deadline: Deadline) -> Result<TopicConfig, Refusal> {
+async fn effective_config(cx: &RequestContext, topic: &Topic, deadline: Deadline) -> Result<TopicConfig, KafkaError> {
     let Some(stream) = topic.config.exposed_stream.clone() else { return Ok(topic.config.clone()) };
     let target = cx.services().router.target(&cx.basin, stream);
     let reply = deadline.run(cx.shard_client().request(Op::GetStreamConfig { target })).await??;

@@ -12,7 +12,7 @@ use kafka_protocol::messages::metadata_response::{
 use kafka_protocol::messages::{BrokerId, MetadataRequest, MetadataResponse};
 use model::Operation;
 use model::kafka::{ErrorCode, TopicId, TopicName};
-use registry::{Refusal, Topic, TopicRequest};
+use registry::{Topic, TopicRequest};
 use uuid::Uuid;
 
 use super::changes::{Deadline, apply_changes, refresh_view};
@@ -21,6 +21,7 @@ use super::create_topics::new_topic;
 use super::wire::{OPERATIONS_OMITTED, cluster_operations, distinct, text, topic_name, topic_operations};
 use crate::brokers::Brokers;
 use crate::context::RequestContext;
+use crate::error::KafkaError;
 use crate::permissions::{check_describe, may_describe};
 use crate::time_slice::{collect_paced, pace};
 use crate::topics::{TopicKey, find_topic, ready_topic, unknown_topic, visible_topics};
@@ -138,7 +139,7 @@ async fn create_missing(cx: &RequestContext, found: &mut [Found<'_>]) {
 }
 
 /// Returns the request that creates a missing topic, or `None` if the topic must not be created automatically.
-fn creation(cx: &RequestContext, name: &str) -> Option<Result<TopicRequest, Refusal>> {
+fn creation(cx: &RequestContext, name: &str) -> Option<Result<TopicRequest, KafkaError>> {
     if KAFKA_INTERNAL_TOPICS.contains(&name) || find_topic(cx, TopicKey::Name(name)).is_some() {
         return None;
     }

@@ -9,10 +9,10 @@ use kafka_protocol::messages::{DescribeProducersRequest, DescribeProducersRespon
 use model::Operation;
 use model::kafka::{ErrorCode, TopicId};
 use node::shard_client::unexpected_reply;
-use registry::Refusal;
 
 use super::changes::Deadline;
 use crate::context::RequestContext;
+use crate::error::KafkaError;
 use crate::time_slice::pace;
 use crate::topics::{PartitionRoute, TopicKey, resolve_partition, resolve_topic};
 
@@ -28,7 +28,7 @@ pub(crate) async fn describe_producers(
         for index in topic.partition_indexes {
             pace().await;
             let result = deadline.run(describe(cx, topic.name.as_str(), index, &mut remaining)).await;
-            partitions.push(partition_response(index, result.unwrap_or_else(|Refusal { code, .. }| Err(code))));
+            partitions.push(partition_response(index, result.unwrap_or_else(|KafkaError { code, .. }| Err(code))));
         }
         topics.push(TopicResponse::default().with_name(topic.name).with_partitions(partitions));
         pace().await;

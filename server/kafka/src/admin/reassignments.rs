@@ -16,12 +16,13 @@ use kafka_protocol::messages::{
 };
 use model::Operation;
 use model::kafka::ErrorCode;
-use registry::{Refusal, Topic, TopicChange, TopicRequest};
+use registry::{Topic, TopicChange, TopicRequest};
 
 use super::changes::{Deadline, apply_changes, authorized_topic, check_not_repeated, refresh_view, request_for};
 use super::wire::{distinct, error_fields};
 use crate::brokers::Brokers;
 use crate::context::RequestContext;
+use crate::error::KafkaError;
 use crate::time_slice::{collect_paced, pace};
 use crate::topics::TopicKey;
 
@@ -70,7 +71,7 @@ async fn prepare_reassignment(
     request: &ReassignableTopic,
     brokers: &Brokers,
     may_change_factor: bool,
-) -> Result<TopicRequest, Refusal> {
+) -> Result<TopicRequest, KafkaError> {
     let topic = authorized_topic(cx, TopicKey::Name(&request.name), Operation::ReconfigureStream)?;
     let old_factor = brokers.replication_factor(topic.replication_factor);
     let mut new_factor = None;
@@ -80,7 +81,7 @@ async fn prepare_reassignment(
         let factor = u32::try_from(replicas.len()).unwrap_or(u32::MAX);
         if *new_factor.get_or_insert(factor) != factor {
             let message = "all partitions of a topic must have the same number of replicas";
-            return Err(Refusal::new(ErrorCode::InvalidReplicaAssignment, message));
+            return Err(KafkaError::new(ErrorCode::InvalidReplicaAssignment, message));
         }
         if factor == old_factor {
             let current = brokers.replicas(cx, &topic, partition.partition_index.cast_unsigned());
@@ -96,29 +97,29 @@ async fn prepare_reassignment(
     Ok(request_for(&topic, TopicChange::SetReplicationFactor { replication_factor }, is_unchanged))
 }
 
-fn requested_replicas<'a>(topic: &Topic, partition: &'a ReassignablePartition) -> Result<&'a [BrokerId], Refusal> {
+fn requested_replicas<'a>(topic: &Topic, partition: &'a ReassignablePartition) -> Result<&'a [BrokerId], KafkaError> {
     if !topic.has_partition(partition.partition_index) {
         let message = format!("the topic has no partition {}", partition.partition_index);
-        return Err(Refusal::new(ErrorCode::UnknownTopicOrPartition, message));
+        return Err(KafkaError::new(ErrorCode::UnknownTopicOrPartition, message));
     }
     match partition.replicas.as_deref() {
-        None => Err(Refusal::new(ErrorCode::NoReassignmentInProgress, "there is no reassignment to cancel")),
-        Some([]) => Err(Refusal::new(ErrorCode::InvalidReplicaAssignment, "a partition needs at least one replica")),
+        None => Err(KafkaError::new(ErrorCode::NoReassignmentInProgress, "there is no reassignment to cancel")),
+        Some([]) => Err(KafkaError::new(ErrorCode::InvalidReplicaAssignment, "a partition needs at least one replica")),
         Some(replicas) => Ok(replicas),
     }
 }
 
 /// Refuses a move, so that an operator does not believe that a broker has been emptied.
-fn check_same_brokers(requested: &[BrokerId], current: &[BrokerId]) -> Result<(), Refusal> {
+fn check_same_brokers(requested: &[BrokerId], current: &[BrokerId]) -> Result<(), KafkaError> {
     if BTreeSet::from_iter(requested) == BTreeSet::from_iter(current) {
         return Ok(());
     }
     let message = "a reassignment can change only the number of replicas; to move one, use `millrace cluster \
                    move-replica`";
-    Err(Refusal::new(ErrorCode::InvalidReplicaAssignment, message))
+    Err(KafkaError::new(ErrorCode::InvalidReplicaAssignment, message))
 }
 
-fn check_new_factor(factor: u32, brokers: &Brokers, may_change_factor: bool) -> Result<(), Refusal> {
+fn check_new_factor(factor: u32, brokers: &Brokers, may_change_factor: bool) -> Result<(), KafkaError> {
     let factor_max = brokers.replicas_count();
     let message = if !may_change_factor {
         "the request changes the replication factor, but does not allow that".to_owned()
@@ -127,10 +128,10 @@ fn check_new_factor(factor: u32, brokers: &Brokers, may_change_factor: bool) -> 
     } else {
         return Ok(());
     };
-    Err(Refusal::new(ErrorCode::InvalidReplicationFactor, message))
+    Err(KafkaError::new(ErrorCode::InvalidReplicationFactor, message))
 }
 
-async fn topic_response(topic: &ReassignableTopic, result: &Result<(), Refusal>) -> ReassignableTopicResponse {
+async fn topic_response(topic: &ReassignableTopic, result: &Result<(), KafkaError>) -> ReassignableTopicResponse {
     let (code, message) = error_fields(result);
     let partitions = topic.partitions.iter().map(|partition| {
         ReassignablePartitionResponse::default()

@@ -6,9 +6,10 @@ use kafka_protocol::messages::TopicName;
 use kafka_protocol::protocol::StrBytes;
 use model::Operation;
 use model::grant::{AccessTarget, ResourceKind};
-use registry::{Refusal, Topic};
+use registry::Topic;
 
 use crate::context::RequestContext;
+use crate::error::KafkaError;
 use crate::permissions::{AclOperation, TopicStreams, authorized_operations};
 use crate::time_slice::pace;
 
@@ -28,7 +29,7 @@ pub(super) fn topic_name(topic: &Topic) -> TopicName {
 }
 
 /// Returns the error code and the error message of a result.
-pub(super) fn error_fields<T>(result: &Result<T, Refusal>) -> (i16, Option<StrBytes>) {
+pub(super) fn error_fields<T>(result: &Result<T, KafkaError>) -> (i16, Option<StrBytes>) {
     result.as_ref().map_or_else(|refusal| (refusal.code.code(), Some(text(&refusal.message))), |_| (0, None))
 }
 

@@ -1,11 +1,12 @@
 //! Messages for the errors of group requests, which Kafka's responses carry only as codes.
 
 use model::kafka::ErrorCode;
-use registry::Refusal;
+
+use crate::error::KafkaError;
 
 /// Explains the error of an administrative request for `group`. `topic` is the topic that it concerns, if any.
 #[expect(clippy::wildcard_enum_match_arm, reason = "few of Kafka's errors can occur here")]
-pub(crate) fn explain(code: ErrorCode, group: &str, topic: &str) -> Refusal {
+pub(crate) fn explain(code: ErrorCode, group: &str, topic: &str) -> KafkaError {
     let message = match code {
         ErrorCode::NonEmptyGroup | ErrorCode::UnknownMemberId | ErrorCode::RebalanceInProgress => {
             format!("consumer group `{group}` has members; stop its consumers, and wait until it is empty")
@@ -32,5 +33,5 @@ pub(crate) fn explain(code: ErrorCode, group: &str, topic: &str) -> Refusal {
         }
         _ => format!("the request for consumer group `{group}` failed with {code}"),
     };
-    Refusal::new(code, message)
+    KafkaError::new(code, message)
 }

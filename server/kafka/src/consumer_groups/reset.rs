@@ -10,13 +10,14 @@ use coordinators::consumer_groups::{GroupOp, GroupResponse, TopicPartition};
 use engine::event::Target;
 use futures_util::future::try_join_all;
 use model::kafka::ErrorCode;
-use registry::{Refusal, Topic};
+use registry::Topic;
 
 use super::coordinator::{Group, unexpected};
 use super::offset_writes::to_offset;
 use super::refusals::explain;
 use super::stored_offsets::{may_use, topic_of};
 use crate::context::RequestContext;
+use crate::error::KafkaError;
 use crate::list_offsets::offset_at_time;
 use crate::offset_range::{OffsetRange, offset_ranges};
 use crate::permissions::CONSUME_GROUP;
@@ -39,7 +40,7 @@ pub(crate) async fn plan_reset(
     cx: &RequestContext,
     id: &str,
     resets: &[OffsetReset],
-) -> Result<ResetOffsetsResponse, Refusal> {
+) -> Result<ResetOffsetsResponse, KafkaError> {
     CONSUME_GROUP.require(cx, id)?;
     let (members_count, committed) = read_group(cx, id).await.map_err(|code| explain(code, id, ""))?;
     let selected = select(cx, id, resets, &committed).await?;
@@ -62,7 +63,7 @@ pub(crate) async fn select_partitions(
     id: &str,
     name: &str,
     indexes: Option<&[u32]>,
-) -> Result<(Arc<Topic>, Vec<u32>), Refusal> {
+) -> Result<(Arc<Topic>, Vec<u32>), KafkaError> {
     let topic = resolve_topic(cx, TopicKey::Name(name)).map_err(|code| explain(code, id, name))?;
     let indexes = indexes.map_or_else(|| (0..topic.ready_count).collect(), <[u32]>::to_vec);
     for index in &indexes {
@@ -105,7 +106,7 @@ async fn select(
     id: &str,
     resets: &[OffsetReset],
     committed: &Committed,
-) -> Result<Vec<Selected>, Refusal> {
+) -> Result<Vec<Selected>, KafkaError> {
     let mut selected = BTreeMap::new();
     for reset in resets {
         let partitions: Vec<_> = match (&reset.topic, reset.partitions.as_deref()) {
@@ -140,7 +141,7 @@ async fn change(
     partition: &Selected,
     target: Option<Target>,
     range: OffsetRange,
-) -> Result<OffsetChange, Refusal> {
+) -> Result<OffsetChange, KafkaError> {
     let (name, &Selected { index, previous_offset, to, .. }) = (partition.name(), partition);
     let (target, status) = target.zip(range.status).ok_or_else(|| explain(ErrorCode::LeaderNotAvailable, id, name))?;
     let (start_offset, end_offset) = (status.trim_point, status.tail.seq_num);
@@ -167,8 +168,8 @@ impl Selected {
     }
 }
 
-fn invalid(message: impl Into<String>) -> Refusal {
-    Refusal::new(ErrorCode::InvalidRequest, message)
+fn invalid(message: impl Into<String>) -> KafkaError {
+    KafkaError::new(ErrorCode::InvalidRequest, message)
 }
 
 /// The maximum number of partitions in one reset. It bounds the response, which lists them.

@@ -11,7 +11,7 @@ use kafka_protocol::messages::{
     IncrementalAlterConfigsRequest,
 };
 use kafka_protocol::protocol::StrBytes;
-use registry::{Refusal, Setting};
+use registry::Setting;
 
 use super::{Gateway, api_error, error_of, topic_name};
 use crate::admin::alter_configs::{DELETE, SET, incremental_alter_configs};
@@ -19,6 +19,7 @@ use crate::admin::create_topics::{create_partitions, create_topics};
 use crate::admin::delete_topics::delete_topics;
 use crate::admin::describe_configs::{DEFAULT_SOURCE, describe_configs};
 use crate::admin::wire::TOPIC_RESOURCE;
+use crate::error::KafkaError;
 use crate::response_parts::text;
 
 impl Gateway {
@@ -109,7 +110,7 @@ impl Gateway {
 
 fn check(code: i16, message: Option<&StrBytes>) -> Result<(), ApiError> {
     let Some(code) = error_of(code) else { return Ok(()) };
-    Err(api_error(Refusal::new(code, message.map_or(code.name(), StrBytes::as_str))))
+    Err(api_error(KafkaError::new(code, message.map_or(code.name(), StrBytes::as_str))))
 }
 
 /// Converts a number of partitions. The registry refuses one that saturates.

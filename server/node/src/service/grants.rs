@@ -9,10 +9,9 @@ use api::{ApiError, Code};
 use model::grant::{
     AccessTarget, GRANTS_PER_CHANGE_MAX, GrantId, LABEL_BYTES_MAX, ResourceKind, ResourceSet, StoredGrant,
 };
-use model::kafka::ErrorCode;
 use model::principal::APPLICATION;
 use model::{Grant, Operation, Principal};
-use registry::{RegistryRequest, RegistryResponse};
+use registry::{RefusalReason, RegistryRequest, RegistryResponse};
 
 use super::Caller;
 use crate::time_slice::pace;
@@ -141,7 +140,7 @@ impl Caller<'_> {
             return Ok(());
         }
         if let RegistryResponse::Refused(refusal) = self.registry_request(request).await? {
-            let code = if refusal.code == ErrorCode::PolicyViolation { Code::QuotaExhausted } else { Code::Invalid };
+            let code = if refusal.reason == RefusalReason::NotAllowed { Code::QuotaExhausted } else { Code::Invalid };
             return Err(ApiError::new(code, refusal.message));
         }
         Ok(self.services.propagate_metadata().await?)

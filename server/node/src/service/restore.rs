@@ -12,12 +12,15 @@ use engine::event::{BasinInfo, Op, Reply, RestoreAction, RestoreProgress, Restor
 use engine::format::frame::FrameHeader;
 use engine::tasks::stream_restore::ReceivedFrames;
 use model::config::{Cipher, PartitionBinding};
-use model::kafka::{ErrorCode, TopicId, TopicName};
+use model::kafka::{TopicId, TopicName};
 use model::resource::ResourceKind;
 use model::token::{AccessTarget, Operation};
 use model::{ResolvedStreamConfig, StreamConfig, StreamId, StreamName};
 use peers::identity::random;
-use registry::{ConfigEdit, EditKind, Refusal, RegistryRequest, RegistryResponse, Topic, TopicChange, TopicRequest};
+use registry::{
+    ConfigEdit, EditKind, RefusalReason, RegistryRefusal, RegistryRequest, RegistryResponse, Topic, TopicChange,
+    TopicRequest,
+};
 use serde_json::Value;
 
 use super::{Caller, request_key};
@@ -224,8 +227,8 @@ fn to_json(progress: impl serde::Serialize) -> Value {
     serde_json::json!(progress)
 }
 
-fn refused(Refusal { code, message }: Refusal) -> ApiError {
-    let exists = code == ErrorCode::TopicAlreadyExists;
+fn refused(RegistryRefusal { reason, message }: RegistryRefusal) -> ApiError {
+    let exists = reason == RefusalReason::TopicExists;
     ApiError::new(if exists { Code::ResourceAlreadyExists } else { Code::Invalid }, message)
 }
 

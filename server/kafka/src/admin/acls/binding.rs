@@ -8,8 +8,8 @@ use kafka_protocol::messages::create_acls_request::AclCreation;
 use model::grant::{GrantIndex, ResourceSet, StoredGrant};
 use model::kafka::{ErrorCode, TopicName};
 use model::{BasinName, Grant, Operation, Operations, Principal};
-use registry::Refusal;
 
+use crate::error::KafkaError;
 use crate::permissions::AclOperation;
 
 /// The only host of an ACL, and the name that matches all resources.
@@ -65,7 +65,7 @@ impl Acl {
     ///
     /// # Errors
     /// INVALID_REQUEST, with the reason why no grant corresponds to it.
-    pub(super) fn parse(request: &AclCreation) -> Result<Self, Refusal> {
+    pub(super) fn parse(request: &AclCreation) -> Result<Self, KafkaError> {
         if request.permission_type != ALLOW {
             return Err(invalid("only ALLOW is supported; instead of a DENY rule, allow a narrower name or prefix"));
         }
@@ -133,7 +133,7 @@ impl Acl {
 }
 
 impl Resource {
-    fn parse(request: &AclCreation) -> Result<Self, Refusal> {
+    fn parse(request: &AclCreation) -> Result<Self, KafkaError> {
         let kind = ResourceType::ALL.into_iter().find(|kind| *kind as i8 == request.resource_type);
         let kind = kind.ok_or_else(|| invalid("the resource must be a topic, group, transactional ID or cluster"))?;
         let patterns = [PatternType::Literal, PatternType::Prefixed];
@@ -222,7 +222,7 @@ impl ResourceType {
     }
 }
 
-fn parse_principal(principal: &str) -> Result<Principal, Refusal> {
+fn parse_principal(principal: &str) -> Result<Principal, KafkaError> {
     match principal.strip_prefix(USER_PREFIX) {
         None => Err(invalid("the principal must have the form `User:NAME`; a group is `User:oidc-group:NAME`")),
         Some(WILDCARD) => Err(invalid("`User:*` is not supported; create the ACL for each principal")),
@@ -230,8 +230,8 @@ fn parse_principal(principal: &str) -> Result<Principal, Refusal> {
     }
 }
 
-fn invalid(message: impl Into<String>) -> Refusal {
-    Refusal::new(ErrorCode::InvalidRequest, message)
+fn invalid(message: impl Into<String>) -> KafkaError {
+    KafkaError::new(ErrorCode::InvalidRequest, message)
 }
 
 const fn rule(operation: AclOperation, name: &'static str, grants: &'static [Operation]) -> Rule {
@@ -289,7 +289,7 @@ mod tests {
         BasinName::try_from("kafka-topics").unwrap()
     }
 
-    fn parse(resource_type: i8, name: &'static str, pattern: i8, operation: i8) -> Result<Acl, Refusal> {
+    fn parse(resource_type: i8, name: &'static str, pattern: i8, operation: i8) -> Result<Acl, KafkaError> {
         let request = AclCreation::default()
             .with_resource_type(resource_type)
             .with_resource_name(name.into())

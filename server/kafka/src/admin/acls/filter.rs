@@ -3,9 +3,9 @@
 use kafka_protocol::messages::DescribeAclsRequest;
 use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
 use model::kafka::ErrorCode;
-use registry::Refusal;
 
 use super::binding::{ALLOW, Acl, PatternType, Resource, USER_PREFIX, WILDCARD};
+use crate::error::KafkaError;
 
 /// A filter whose numbers are all known to Kafka.
 pub(super) struct Filter(DeleteAclsFilter);
@@ -15,7 +15,7 @@ impl Filter {
     ///
     /// # Errors
     /// INVALID_REQUEST.
-    pub(super) fn new(filter: DeleteAclsFilter) -> Result<Self, Refusal> {
+    pub(super) fn new(filter: DeleteAclsFilter) -> Result<Self, KafkaError> {
         let numbers = [
             (filter.resource_type_filter, RESOURCE_TYPE_MAX),
             (filter.pattern_type_filter, PatternType::Prefixed as i8),
@@ -26,11 +26,11 @@ impl Filter {
             return Ok(Self(filter));
         }
         let message = "the filter has an unknown resource type, pattern type, operation or permission type";
-        Err(Refusal::new(ErrorCode::InvalidRequest, message))
+        Err(KafkaError::new(ErrorCode::InvalidRequest, message))
     }
 
     /// Like [`Self::new`], for DescribeAcls, whose request has the same fields.
-    pub(super) fn of_describe(request: DescribeAclsRequest) -> Result<Self, Refusal> {
+    pub(super) fn of_describe(request: DescribeAclsRequest) -> Result<Self, KafkaError> {
         let filter = DeleteAclsFilter::default()
             .with_resource_type_filter(request.resource_type_filter)
             .with_resource_name_filter(request.resource_name_filter)
