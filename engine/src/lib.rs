@@ -1,12 +1,14 @@
 //! The Millrace storage engine: a shard with its log, streams and reads, and the drivers that run it.
 //!
 //! The modules are layered, from the bottom: [`mod@format`] and [`allowances`]; [`log`], [`stream`], [`metadata`] and
-//! [`event`]; [`storage_class`], [`read`] and [`peer_codec`]; [`forwarding`], [`tasks`] and [`shard`]; [`driver`].
+//! [`event`]; [`call`], [`storage_class`], [`read`] and [`peer_codec`]; [`forwarding`], [`tasks`] and [`shard`];
+//! [`driver`].
 //!
 //! Code below `driver` is deterministic, and never blocks, reads a clock or touches a file. Code in `driver` makes no
 //! decisions about streams or the log.
 
 pub mod allowances;
+pub mod call;
 pub mod compaction;
 pub mod consumers;
 pub mod driver;

@@ -73,17 +73,35 @@ pub enum LookupError {
     MissingPage(u64),
 }
 
+/// The request to the shard for a [`LookupStep`].
+#[derive(Debug)]
+pub enum LookupCall {
+    /// Queries the status of the stream, with its aborted ranges.
+    Watch(Watch),
+    /// Reads records, or a page of aborted ranges.
+    Follow(Follow),
+}
+
 impl LookupStep {
-    /// Returns the operation for this step of a reader at `from_seq_num`, whose reads of records have `limits`.
+    /// Like [`LookupStep::call`], but returns the operation.
     #[must_use]
     pub fn op(self, target: Target, from_seq_num: u64, limits: ReadLimits) -> Op {
+        match self.call(target, from_seq_num, limits) {
+            LookupCall::Watch(watch) => Op::Watch(watch),
+            LookupCall::Follow(follow) => Op::Follow(follow),
+        }
+    }
+
+    /// Returns the request for this step of a reader at `from_seq_num`, whose reads of records have `limits`.
+    #[must_use]
+    pub fn call(self, target: Target, from_seq_num: u64, limits: ReadLimits) -> LookupCall {
         let (from_seq_num, end_seq_num, batches) = match self {
-            Self::Query => return Op::Watch(Watch::of_one(target, WatchMode::Aborted { from_seq_num })),
+            Self::Query => return LookupCall::Watch(Watch::of_one(target, WatchMode::Aborted { from_seq_num })),
             Self::ReadPage { seq_num } => (seq_num, seq_num + 1, 1),
             Self::Read { end_seq_num } => (from_seq_num, end_seq_num, limits.batches),
         };
         let limits = ReadLimits { end_seq_num: Some(end_seq_num), batches, ..limits };
-        Op::Follow(Follow { target, from_seq_num, limits })
+        LookupCall::Follow(Follow { target, from_seq_num, limits })
     }
 }
 
