@@ -84,11 +84,11 @@ pub struct TurnRead {
 }
 
 impl TurnRead {
-    /// Returns the operation that reads the turn. It is a follow, which needs no ReadIndex round below the tail.
+    /// Returns the request that reads the turn. It is a follow, which needs no ReadIndex round below the tail.
     #[must_use]
-    pub fn op(&self, limits: ReadLimits) -> Op {
+    pub fn follow(&self, limits: ReadLimits) -> Follow {
         let limits = ReadLimits { reports_trim_point: true, ..limits };
-        Op::Follow(Follow { target: self.target.clone(), from_seq_num: self.seq_num, limits })
+        Follow { target: self.target.clone(), from_seq_num: self.seq_num, limits }
     }
 }
 

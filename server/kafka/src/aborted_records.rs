@@ -5,11 +5,12 @@
 
 use api::admin::{AbortedQuery, AbortedRecords, SeqNumRange};
 use api::{ApiError, Code};
-use engine::event::{GroupQuery, Op, ReadLimits, Reply, StreamStatus, Target, WholeFrames};
+use engine::call;
+use engine::event::{ReadLimits, StreamStatus, Target, WholeFrames};
 use engine::format::batch::BatchPayload;
-use engine::read::committed::{AbortedLookup, BatchRole, LookupError, LookupStep, PageCache};
+use engine::read::committed::{AbortedLookup, BatchRole, LookupCall, LookupError, LookupStep, PageCache};
 use model::StreamName;
-use node::shard_client::{AuthorizedClient, unexpected_reply};
+use node::shard_client::AuthorizedClient;
 
 use super::inspect::Inspector;
 
@@ -32,7 +33,7 @@ pub async fn list_aborted(
     let Inspector { services, access, basin } = inspector;
     let target = services.router.target(basin, stream);
     let client = services.shard_client.authorized(access);
-    let check_tail = Op::CheckTail { target: target.clone(), create: None };
+    let check_tail = call::CheckTail { target: target.clone(), create: None };
     let target = client.request_and_locate(check_tail).await?.1.redirect(target);
     let limits = ReadLimits { bytes: Some(READ_BYTES), batches: 1, whole_frames: true, ..ReadLimits::default() };
     let status = status_of(client, &target, query.seq_num).await?;
@@ -47,14 +48,14 @@ pub async fn list_aborted(
         }
         let step = match lookup.next_step(next, &pages) {
             LookupStep::Read { end_seq_num } => LookupStep::Read { end_seq_num: end_seq_num.min(end) },
-            step @ LookupStep::ReadPage { .. } => step,
-            LookupStep::Query => {
-                lookup.on_status(next, status_of(client, &target, next).await?).map_err(lookup_error)?;
-                continue;
-            }
+            step @ (LookupStep::ReadPage { .. } | LookupStep::Query) => step,
         };
-        let reply = client.request(step.op(target.clone(), next, limits)).await?;
-        let Reply::Read(read) = &reply else { unexpected_reply("a read", &reply) };
+        let LookupCall::Follow(follow) = step.call(target.clone(), next, limits) else {
+            // A watch would run on this node, which may not have the stream.
+            lookup.on_status(next, status_of(client, &target, next).await?).map_err(lookup_error)?;
+            continue;
+        };
+        let read = client.request(follow).await?;
         if let LookupStep::Read { end_seq_num } = step {
             add_aborted(&mut ranges, &lookup, &read.frames, end_seq_num);
             next = read.next_seq_num;
@@ -81,9 +82,9 @@ fn add_aborted(ranges: &mut Vec<SeqNumRange>, lookup: &AbortedLookup, frames: &W
 
 /// Returns the status of a stream, with the aborted ranges from `from_seq_num` on.
 async fn status_of(client: AuthorizedClient<'_>, target: &Target, from_seq_num: u64) -> Result<StreamStatus, ApiError> {
-    let query = GroupQuery::Statuses { streams: vec![target.clone()], aborted_from: Some(from_seq_num) };
-    let reply = client.request_leader(Op::QueryGroup { group: target.group, query }).await?;
-    let Reply::Watched(mut statuses) = reply else { unexpected_reply("a watch", &reply) };
+    let query =
+        call::QueryStatuses { group: target.group, streams: vec![target.clone()], aborted_from: Some(from_seq_num) };
+    let mut statuses = client.request_leader(query).await?;
     Ok(statuses.pop().expect("the watch had one stream")?)
 }
 

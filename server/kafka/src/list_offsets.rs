@@ -7,7 +7,7 @@ mod search;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use engine::event::{Op, Read, ReadLimits, ReadReply, ReadStart, Reply, StreamStatus, Target};
+use engine::event::{Read, ReadLimits, ReadReply, ReadStart, StreamStatus, Target};
 use futures_util::future::join_all;
 use kafka_protocol::messages::list_offsets_response::{ListOffsetsPartitionResponse, ListOffsetsTopicResponse};
 use kafka_protocol::messages::{ListOffsetsRequest, ListOffsetsResponse};
@@ -15,7 +15,6 @@ use model::Operation;
 use model::kafka::ErrorCode;
 use node::memory::MemoryCategory;
 use node::offload::{JobQueue, offload_if};
-use node::shard_client::unexpected_reply;
 use tokio::time::Instant;
 
 use self::search::{FoundOffset, TimeSearch};
@@ -175,13 +174,10 @@ async fn run_search(
 
 async fn read(cx: &RequestContext, target: Target, start: ReadStart, bytes: u64) -> Result<ReadReply, ErrorCode> {
     let limits = ReadLimits { bytes: Some(bytes), batches: 1, whole_frames: true, ..ReadLimits::default() };
-    let (client, op) = (cx.shard_client(), Op::Read(Read::new(target, start, limits)));
-    let reply = if cx.connection.is_gateway { client.request(op).await } else { client.request_here(op).await };
-    match reply {
-        Ok(Reply::Read(reply)) => Ok(reply),
-        Ok(reply) => unexpected_reply("a read", &reply),
-        Err(failure) => Err(ErrorCode::for_partition(&failure)),
-    }
+    let client = cx.shard_client();
+    let read = Read::new(target, start, limits);
+    let reply = if cx.connection.is_gateway { client.request(read).await } else { client.request_here(read).await };
+    reply.map_err(|failure| ErrorCode::for_partition(&failure))
 }
 
 fn partition_response(version: i16, result: Result<Option<FoundOffset>, ErrorCode>) -> ListOffsetsPartitionResponse {

@@ -4,7 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use engine::event::{GroupQuery, Op, Reply, StreamStatus, Target};
+use engine::call;
+use engine::event::{StreamStatus, Target};
 use futures_util::future::join_all;
 use model::GroupId;
 use node::auth::Access;
@@ -64,10 +65,8 @@ pub(crate) async fn offset_ranges(services: &Services, partitions: &[Option<Targ
 /// Returns the range of each stream, or none if the group is unavailable.
 async fn ranges_in_group(services: &Services, group: GroupId, streams: &[Target]) -> Vec<OffsetRange> {
     let client = services.shard_client.authorized(&Access::INTERNAL);
-    let query = GroupQuery::Statuses { streams: streams.to_vec(), aborted_from: None };
-    let Ok(Reply::Watched(statuses)) = client.request_leader(Op::QueryGroup { group, query }).await else {
-        return Vec::new();
-    };
+    let query = call::QueryStatuses { group, streams: streams.to_vec(), aborted_from: None };
+    let Ok(statuses) = client.request_leader(query).await else { return Vec::new() };
     let range_of = |status: StreamStatus| OffsetRange { end: Some(status.tail.seq_num), status: Some(status) };
     statuses.into_iter().map(|status| status.map(range_of).unwrap_or_default()).collect()
 }

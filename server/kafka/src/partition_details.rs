@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use api::admin::TopicPartition;
-use engine::event::{BasinInfo, Op, Reply, StreamStatus, Target, UsageScope};
+use engine::call;
+use engine::event::{BasinInfo, StreamStatus, Target, UsageScope};
 use futures_util::future::join_all;
 use model::token::AccessTarget;
 use model::{GroupId, Operation};
@@ -47,8 +48,8 @@ impl Partitions<'_> {
             let on = AccessTarget::stream(&self.basin.name, &target.stream);
             self.caller.access.permits(Operation::StreamMetrics, on).then_some(())?;
             let by_name = self.caller.services.router.target(self.basin, target.stream);
-            let request = self.caller.shard_client().request(Op::MeterStorage(UsageScope::Stream(by_name)));
-            let Ok(Ok(Reply::StorageUsage(usage))) = timeout_at(deadline, request).await else { return None };
+            let request = self.caller.shard_client().request(call::MeterStorage { scope: UsageScope::Stream(by_name) });
+            let Ok(Ok(usage)) = timeout_at(deadline, request).await else { return None };
             Some(usage.iter().map(|(_, bytes)| bytes).sum::<u64>())
         };
         for part in indexes.chunks(CONCURRENT_REQUESTS_MAX).take_while(|_| Instant::now() < deadline) {

@@ -8,11 +8,12 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use engine::event::{Op, Reply, StreamStatus, Watch, WatchMode, WatchedStream};
+use engine::call::{self, TypedOp};
+use engine::event::{StreamStatus, Watch, WatchMode, WatchedStream};
 use futures_util::future::join_all;
 use model::kafka::{ErrorCode, TopicId};
 use model::{Failure, GroupId, Operation, ShardId, Unavailable};
-use node::shard_client::{AuthorizedClient, unexpected_reply};
+use node::shard_client::AuthorizedClient;
 use registry::Topic;
 
 use super::context::RequestContext;
@@ -133,7 +134,7 @@ pub(crate) async fn confirmed_statuses(
             let is_current = cx.shard_client().sync_local_replica(group).await;
             return (!is_current).then_some((key, ErrorCode::OffsetNotAvailable));
         }
-        let applied = cx.shard_client().request_here(Op::AppliedIndex { group });
+        let applied = cx.shard_client().request_here(call::AppliedIndex { group });
         let result =
             tokio::time::timeout(CONFIRM_TIME_MAX, applied).await.unwrap_or(Err(Unavailable::NotLeader.into()));
         result.err().map(|failure| (key, ErrorCode::for_partition(&failure)))
@@ -197,10 +198,9 @@ impl WatchRequest {
 
     async fn send(self, client: AuthorizedClient<'_>, mode: WatchMode) -> StatusChanges {
         let Self { shard: _, is_on_follower, streams, partitions } = self;
-        let op = Op::Watch(Watch { streams, mode });
-        let statuses = match client.request_here(if is_on_follower { op.on_follower(0) } else { op }).await {
-            Ok(Reply::Watched(statuses)) => statuses,
-            Ok(reply) => unexpected_reply("a watch", &reply),
+        let watch = TypedOp::new(Watch { streams, mode }).on_follower_if(is_on_follower);
+        let statuses = match client.request_here(watch).await {
+            Ok(statuses) => statuses,
             // The shard has too many waiting readers, so this one polls instead.
             Err(Failure::Unavailable(Unavailable::Busy { .. }))
                 if matches!(mode, WatchMode::Wait | WatchMode::WaitStable) =>

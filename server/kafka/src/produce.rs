@@ -16,14 +16,15 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use engine::event::{Appended, Op, Produce, Reply};
+use engine::call::{Call, TypedOp};
+use engine::event::{Appended, Produce};
 use kafka_protocol::messages::ProduceRequest;
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use model::grant::AccessTarget;
 use model::kafka::{BatchHeader, ErrorCode, TopicId};
 use model::{Operation, StreamName};
 use node::rate_limit::append_throttle::AppendThrottle;
-use node::shard_client::{PendingReply, SubmitError, unexpected_reply};
+use node::shard_client::{PendingCall, SubmitError};
 use node::usage::worker::MeteredStream;
 use records::InvalidBatch;
 use registry::Topic;
@@ -86,7 +87,7 @@ struct Batch {
 
 /// A batch that a shard has received.
 struct Submitted {
-    reply: PendingReply,
+    reply: PendingCall<Appended>,
     stream: MeteredStream,
     metered_bytes: u64,
     /// The timestamp of all records, if the topic has `LogAppendTime`.
@@ -142,15 +143,8 @@ impl Progress {
         }
         let stream = MeteredStream::new(target.basin_id, &target.stream);
         let follows_unacknowledged = received.as_ref().is_some_and(|received| received.follows_unacknowledged);
-        let op = Op::Produce(Box::new(Produce {
-            target,
-            topic_id: topic.id,
-            batch,
-            leader_epoch,
-            guard,
-            follows_unacknowledged,
-        }));
-        let reply = submit_when_ready(&self.cx, op).await?;
+        let produce = Produce { target, topic_id: topic.id, batch, leader_epoch, guard, follows_unacknowledged };
+        let reply = submit_when_ready(&self.cx, produce).await?;
         Ok(Submitted { reply, stream, metered_bytes, append_time_ms })
     }
 
@@ -198,14 +192,14 @@ impl Progress {
     async fn finish_batch(&mut self, mut batch: Batch, submitted: Submitted) {
         let Submitted { reply, stream, metered_bytes, append_time_ms } = submitted;
         match timeout_at(self.deadline, reply).await {
-            Ok(Reply::Appended(appended)) => {
+            Ok(Ok(appended)) => {
                 self.record_usage(stream, &appended, metered_bytes);
                 self.response.succeed(batch.place, &appended, append_time_ms);
                 if let Some(received) = &batch.received {
                     self.unacknowledged.acknowledge(received);
                 }
             }
-            Ok(Reply::Failed(failure)) => {
+            Ok(Err(failure)) => {
                 let mut refusal = failed(&failure);
                 if refusal.code == ErrorCode::OutOfOrderSequenceNumber
                     && let Some(received) = &mut batch.received
@@ -215,7 +209,6 @@ impl Progress {
                 }
                 self.refuse(batch, refusal);
             }
-            Ok(reply) => unexpected_reply("a produce request", &reply),
             Err(_) => self.refuse(batch, InvalidBatch::new(ErrorCode::RequestTimedOut, NOT_CONFIRMED)),
         }
     }
@@ -253,17 +246,18 @@ fn requested_topic(cx: &RequestContext, acks: i16, data: &TopicProduceData) -> R
 }
 
 /// Submits a request to a local shard. Waits while its queue is full, because a refusal could reorder batches.
-async fn submit_when_ready(cx: &RequestContext, op: Op) -> Result<PendingReply, InvalidBatch> {
+async fn submit_when_ready<C: Call>(cx: &RequestContext, call: C) -> Result<PendingCall<C::Output>, InvalidBatch> {
+    let call = TypedOp::new(call);
     let client = &cx.services().shard_client;
     poll_fn(|task| {
-        if client.free_append_slots(cx.services().router.shard_for(&op)) > 0 {
+        if client.free_append_slots(cx.services().router.shard_for(call.op())) > 0 {
             return Poll::Ready(());
         }
         client.wait_for_queue_space(task);
         Poll::Pending
     })
     .await;
-    cx.shard_client().submit_here(op).map_err(|error| match error {
+    cx.shard_client().submit_here(call).map_err(|error| match error {
         SubmitError::Unauthorized(failure) => failed(&failure),
         // The replica has just left the shard that had free slots.
         SubmitError::QueueFull(_) => refused(ErrorCode::NotLeaderOrFollower),

@@ -12,14 +12,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coordinators::transactions::{Participant, TransactionState};
-use engine::event::{BasinInfo, Op, ProducersAction, Reply};
+use engine::call::{self, Call};
+use engine::event::{BasinInfo, Op, ProducersAction};
 use futures_util::future::join_all;
 use model::kafka::{ErrorCode, ProducerEpoch, TopicId};
 use model::lineage::{needs_renewal, restores_between};
 use model::{Failure, GroupId, Rejected, Unavailable};
 use node::auth::Access;
 use node::service::Services;
-use node::shard_client::unexpected_reply;
 use node::worker::Worker;
 use registry::{PartitionAction, SyncPlan, Topic};
 use telemetry::task;
@@ -189,14 +189,8 @@ async fn abort_transactions(
     topic: &Topic,
     partition: u32,
 ) -> Result<(), Failure> {
-    let request = async |action| {
-        let target = services.router.target(basin, topic.stream(partition));
-        let client = services.shard_client.authorized(&Access::INTERNAL);
-        let reply = client.request(Op::producers(target, topic.id, action));
-        tokio::time::timeout(REQUEST_TIME_MAX, reply).await.unwrap_or(Err(Unavailable::LeaderUnreachable.into()))
-    };
-    let reply = request(ProducersAction::Describe).await?;
-    let Reply::Producers(producers) = reply else { unexpected_reply("a description of producers", &reply) };
+    let target = services.router.target(basin, topic.stream(partition));
+    let producers = request(services, call::DescribeProducers { target: target.clone(), topic_id: topic.id }).await?;
     let participant = Participant::Partition { topic_id: topic.id, index: partition };
     for mut producer in producers.iter().filter(|status| status.open_offset.is_some()).map(|status| status.producer) {
         if topic.is_deleting {
@@ -205,12 +199,19 @@ async fn abort_transactions(
             }
             producer = producer.bumped();
         }
-        request(ProducersAction::Abort { producer, opened_before: u64::MAX }).await?;
+        let abort = ProducersAction::Abort { producer, opened_before: u64::MAX };
+        request(services, Op::producers(target.clone(), topic.id, abort)).await?;
         let reason = if topic.is_deleting { "topic deleted" } else { "restore" };
         tracing::info!(basin = %basin.name, topic = %topic.name, partition, producer_id = producer.id, reason,
             "aborted a transaction in one partition");
     }
     Ok(())
+}
+
+/// Sends a request with the server's own permissions, and waits for at most [`REQUEST_TIME_MAX`].
+async fn request<C: Call>(services: &Services, call: C) -> Result<C::Output, Failure> {
+    let reply = services.shard_client.authorized(&Access::INTERNAL).request(call);
+    tokio::time::timeout(REQUEST_TIME_MAX, reply).await.unwrap_or(Err(Unavailable::LeaderUnreachable.into()))
 }
 
 /// Returns true if the producer's transaction is committed and its marker for the partition is still pending.

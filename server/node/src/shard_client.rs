@@ -1,4 +1,4 @@
-//! The asynchronous client for the shards: a worker sends an [`Op`] and awaits the [`Reply`]. In a cluster, the client
+//! The asynchronous client for the shards: a worker sends a [`Call`] and awaits its output. In a cluster, the client
 //! forwards a request to the node that leads its group. Replicas move, so it finds the node and the shard for each
 //! request again.
 //!
@@ -27,8 +27,10 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use engine::call::{AppendOutcome, Call};
 use engine::driver::WorkerPort;
-use engine::event::{GroupEnvelope, HOME_NODE, Op, Reply, SessionId};
+use engine::event::{Append, GroupEnvelope, HOME_NODE, Op, Reply, SessionId};
+use futures_util::TryFutureExt as _;
 use model::{Failure, GroupId, Holder, NodeId, Principal, ShardId, Unavailable};
 use peers::forward::ForwardEvent;
 use peers::{PeerConnectionPool, Peers};
@@ -73,6 +75,12 @@ pub struct PendingReply {
     is_complete: bool,
     /// The audit record, if the request is an administrative change.
     change: Option<Box<Change>>,
+}
+
+/// A [`Call`] in flight, whose output is a `T`. Dropping it has the same effect as dropping a [`PendingReply`].
+pub struct PendingCall<T> {
+    reply: PendingReply,
+    decode: fn(Reply) -> Result<T, Failure>,
 }
 
 /// The destination of a request, which determines what must be notified on cancellation.
@@ -143,9 +151,10 @@ impl AuthorizedClient<'_> {
     ///
     /// # Errors
     /// See [`AuthorizedClient::submit`].
-    pub fn submit_in_session(self, shard: ShardId, op: Op) -> Result<PendingReply, SubmitError> {
+    pub fn submit_in_session(self, shard: ShardId, op: Op) -> Result<PendingCall<AppendOutcome>, SubmitError> {
+        debug_assert!(matches!(op, Op::Append(_)), "a session sends only appends");
         let change = self.change_of(&op).map_err(SubmitError::Unauthorized)?;
-        changes::attach(change, self.submit_to(shard, op))
+        changes::attach(change, self.submit_to(shard, op)).map(PendingCall::new::<Append>)
     }
 
     /// Checks that the client's token is still valid, and makes `op` count towards the client's shares.
@@ -179,11 +188,16 @@ impl AuthorizedClient<'_> {
     ///
     /// # Errors
     /// Returns the shard's failure, `Busy` if the queue is full, or the failure for an ended token.
-    pub async fn request(self, op: Op) -> Result<Reply, Failure> {
+    pub fn request<C: Call>(self, call: C) -> impl Future<Output = Result<C::Output, Failure>> {
+        // An `async fn` would store the request twice in its future, and be compiled once for each call.
+        self.request_op(call.into_op()).map_ok(C::output_of)
+    }
+
+    async fn request_op(self, op: Op) -> Result<Reply, Failure> {
         let change = self.change_of(&op)?;
         let result = if self.is_direct(&op) {
             match self.submit(op) {
-                Ok(pending) => into_result(pending.await),
+                Ok(pending) => Op::result_of(pending.await),
                 Err(error) => Err(error.into()),
             }
         } else {
@@ -200,7 +214,11 @@ impl AuthorizedClient<'_> {
     ///
     /// # Errors
     /// Fails if the shard queue is full or the client's token is no longer valid.
-    pub fn submit_here(self, mut op: Op) -> Result<PendingReply, SubmitError> {
+    pub fn submit_here<C: Call>(self, call: C) -> Result<PendingCall<C::Output>, SubmitError> {
+        self.submit_op_here(call.into_op()).map(PendingCall::new::<C>)
+    }
+
+    fn submit_op_here(self, mut op: Op) -> Result<PendingReply, SubmitError> {
         self.prepare(&mut op)?;
         let change = self.change_of(&op).map_err(SubmitError::Unauthorized)?;
         let sent = self.client.send_local(Some(HOME_NODE), self.client.0.router.shard_for(&op), op);
@@ -211,14 +229,14 @@ impl AuthorizedClient<'_> {
     ///
     /// # Errors
     /// Returns the shard's failure, `Busy` if the queue is full, or the failure for an ended token.
-    pub async fn request_here(self, op: Op) -> Result<Reply, Failure> {
-        into_result(self.submit_here(op)?.await)
+    pub async fn request_here<C: Call>(self, call: C) -> Result<C::Output, Failure> {
+        self.submit_here(call)?.await
     }
 
     /// Sends a request that concerns all replicas of a local shard, and awaits the reply.
-    pub(crate) async fn request_shard(self, shard: ShardId, op: Op) -> Result<Reply, Failure> {
+    pub(crate) async fn request_shard<C: Call>(self, shard: ShardId, call: C) -> Result<C::Output, Failure> {
         self.access.check()?;
-        into_result(self.client.send_local(None, shard, op).map_err(SubmitError::queue_full)?.await)
+        C::result_of(self.client.send_local(None, shard, call.into_op()).map_err(SubmitError::queue_full)?.await)
     }
 
     /// Returns true if a request goes to a local shard exactly once, without retries or redirects.
@@ -233,7 +251,7 @@ impl AuthorizedClient<'_> {
             if self.may_be_in_class(&op) {
                 return self.search(op).await;
             }
-            self.request_leader(op).await.map(|reply| (reply, StreamLocation::BY_NAME))
+            self.request_leader_op(op).await.map(|reply| (reply, StreamLocation::BY_NAME))
         })
     }
 
@@ -241,13 +259,17 @@ impl AuthorizedClient<'_> {
     ///
     /// # Errors
     /// See [`AuthorizedClient::request`].
-    pub async fn request_leader(self, op: Op) -> Result<Reply, Failure> {
+    pub fn request_leader<C: Call>(self, call: C) -> impl Future<Output = Result<C::Output, Failure>> {
+        self.request_leader_op(call.into_op()).map_ok(C::output_of)
+    }
+
+    async fn request_leader_op(self, op: Op) -> Result<Reply, Failure> {
         if self.client.0.peer_connections.is_none() {
-            return into_result(self.submit(op)?.await);
+            return Op::result_of(self.submit(op)?.await);
         }
         let (mut wait, is_follow) = (LeaderWait::new(ELECTION_TIME_MAX), op.is_follow());
         loop {
-            match into_result(self.submit(op.clone())?.await) {
+            match Op::result_of(self.submit(op.clone())?.await) {
                 Err(Failure::Unavailable(Unavailable::NotLeader))
                     if wait.should_retry(tokio::time::Instant::now(), is_follow) =>
                 {
@@ -257,10 +279,6 @@ impl AuthorizedClient<'_> {
             }
         }
     }
-}
-
-fn into_result(reply: Reply) -> Result<Reply, Failure> {
-    if let Reply::Failed(failure) = reply { Err(failure) } else { Ok(reply) }
 }
 
 impl ShardClient {
@@ -573,9 +591,18 @@ impl Drop for PendingReply {
     }
 }
 
-/// Panics on a reply of the wrong kind. A shard replies to each kind of request with the matching reply or a failure.
-pub fn unexpected_reply(request: &str, reply: &Reply) -> ! {
-    panic!("unexpected reply to {request}: {reply:?}")
+impl<T> PendingCall<T> {
+    fn new<C: Call<Output = T>>(reply: PendingReply) -> Self {
+        Self { reply, decode: C::result_of }
+    }
+}
+
+impl<T> Future for PendingCall<T> {
+    type Output = Result<T, Failure>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.reply).poll(cx).map(self.decode)
+    }
 }
 
 /// The pending requests. A token is a generational key, so a late reply never reaches a later request.

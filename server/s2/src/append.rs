@@ -11,7 +11,8 @@ use std::rc::Rc;
 use api::proto::public_stream_id;
 use api::writer::WriterFields;
 use api::{ApiError, AppendConditions, Code, json};
-use engine::event::{Append, Appended, BasinInfo, Op, Reply, StreamSpec, Target};
+use engine::call::{self, AppendOutcome};
+use engine::event::{Append, Appended, BasinInfo, StreamSpec, Target};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use model::config::StreamCipher;
 use model::grant::AccessTarget;
@@ -23,9 +24,9 @@ use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
 use node::offload::{JobQueue, offload, offload_if};
 use node::service::encryption;
+use node::shard_client::AuthorizedClient;
 use node::shard_client::locate::{ROUTED_HEADER, ResolvedStream, is_routed};
 use node::shard_client::router::{check_not_deleting, stream_spec};
-use node::shard_client::{AuthorizedClient, unexpected_reply};
 use node::usage::worker::MeteredStream;
 use node::worker::Worker;
 
@@ -180,8 +181,7 @@ pub(crate) async fn locate_stream(
     create: Option<StreamSpec>,
 ) -> Result<(ResolvedStream, Position), ApiError> {
     let stream = client.resolve_name(target, create).await?;
-    let reply = client.request(Op::CheckTail { target: stream.target.clone(), create: None }).await?;
-    let Reply::Tail(tail) = reply else { unexpected_reply("a check-tail", &reply) };
+    let tail = client.request(call::CheckTail { target: stream.target.clone(), create: None }).await?;
     Ok((stream, tail))
 }
 
@@ -211,14 +211,14 @@ async fn append_by_id(
     } else {
         stream.prepare(batch, conditions, options.writer)?
     };
-    let reply = client.request(Op::Append(append)).await?;
-    if let Reply::CipherMismatch(id, cipher) = reply {
-        // This reports a missing key.
-        encryption::record_cipher(options.headers, cipher, &stream.target, id)?;
-        return Err(Failure::from(Unavailable::Conflict).into());
+    match client.request(append).await? {
+        AppendOutcome::Appended(appended) => Ok(appended),
+        AppendOutcome::CipherMismatch(id, cipher) => {
+            // This reports a missing key.
+            encryption::record_cipher(options.headers, cipher, &stream.target, id)?;
+            Err(Failure::from(Unavailable::Conflict).into())
+        }
     }
-    let Reply::Appended(appended) = reply else { unexpected_reply("an append", &reply) };
-    Ok(appended)
 }
 
 /// Returns the generation in a public stream ID, if the ID belongs to `group`.
@@ -249,24 +249,22 @@ async fn append_with_cipher(
     if !encryption::has_key(headers) && create.as_ref().is_none_or(|spec| spec.cipher.is_none()) {
         // Without a key there is only one attempt, so the batch need not be cloned.
         let append = Append { match_seq_num, fencing_token, create, ..Append::new(target.clone(), batch) };
-        let reply = client.request(Op::Append(append)).await?;
-        if let Reply::CipherMismatch(stream, cipher) = reply {
-            encryption::record_cipher(headers, cipher, &target, stream)?;
-            unreachable!("only an encrypted stream rejects a plaintext batch, and the request has no key");
+        match client.request(append).await? {
+            AppendOutcome::Appended(appended) => return Ok(appended),
+            AppendOutcome::CipherMismatch(stream, cipher) => {
+                encryption::record_cipher(headers, cipher, &target, stream)?;
+                unreachable!("only an encrypted stream rejects a plaintext batch, and the request has no key");
+            }
         }
-        let Reply::Appended(appended) = reply else { unexpected_reply("an append", &reply) };
-        return Ok(appended);
     }
     let mut resolved = None;
     for _ in 0..CIPHER_ATTEMPTS_MAX {
         let (stream, cipher, location) = match resolved {
             Some(known) => known,
             None => {
-                let op = Op::OpenSession { target: target.clone(), create: create.clone() };
-                let (reply, location) = client.request_and_locate(op).await?;
-                let Reply::SessionOpened(stream, cipher) = reply else {
-                    unexpected_reply("an open-session request", &reply)
-                };
+                let open = call::OpenSession { target: target.clone(), create: create.clone() };
+                let (opened, location) = client.request_and_locate(open).await?;
+                let (stream, cipher) = opened;
                 (stream, cipher, location)
             }
         };
@@ -283,12 +281,11 @@ async fn append_with_cipher(
         let target = if stream_id.is_some() { location.redirect(target) } else { target };
         let (fencing_token, create) = (fencing_token.clone(), create.clone());
         let append = Append { match_seq_num, fencing_token, create, ..Append::new(target, batch) };
-        match client.request_and_locate(Op::Append(append)).await {
-            Ok((Reply::Appended(appended), _)) => return Ok(appended),
-            Ok((Reply::CipherMismatch(stream, cipher), new_location)) => {
+        match client.request_and_locate(append).await {
+            Ok((AppendOutcome::Appended(appended), _)) => return Ok(appended),
+            Ok((AppendOutcome::CipherMismatch(stream, cipher), new_location)) => {
                 resolved = Some((stream, cipher, if stream_id.is_some() { location } else { new_location }));
             }
-            Ok((reply, _)) => unexpected_reply("an append", &reply),
             // The stream was deleted, and a new stream may have taken its name.
             Err(Failure::Rejected(Rejected::StreamNotFound(..))) if stream_id.is_some() => resolved = None,
             Err(failure) => return Err(failure.into()),

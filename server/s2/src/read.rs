@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use api::ApiError;
 use api::query::{self, ReadQuery};
-use engine::event::{BasinInfo, Follow, Op, Read, ReadBatch, ReadLimits, ReadReply, ReadStart, Reply, Target};
+use engine::call;
+use engine::event::{BasinInfo, Follow, Read, ReadBatch, ReadLimits, ReadReply, ReadStart, Target};
 use http::HeaderMap;
 use model::{Failure, Position, Rejected, Unavailable};
 use node::auth::Access;
@@ -23,9 +24,9 @@ use node::offload::{JobQueue, offload_if};
 use node::service::Caller;
 use node::service::encryption::{self, RecordCipher};
 use node::session::SessionSlot;
+use node::shard_client::AuthorizedClient;
 use node::shard_client::locate::is_routed;
 use node::shard_client::router::{check_not_deleting, stream_spec};
-use node::shard_client::{AuthorizedClient, unexpected_reply};
 use node::shutdown_phase::ShutdownPhase;
 use node::usage::Meter;
 use node::worker::Worker;
@@ -118,7 +119,7 @@ pub(crate) async fn open_read(
     let may_follow = query.may_follow() || query.has_zero_limit();
     let read = Read { target: target.clone(), create, start, clamp, may_follow, is_continuation: false, limits };
     let (first, location) = match caller.shard_client().routed(is_routed).start_read(read).await {
-        Ok((reply, location)) => (read_reply(reply), location),
+        Ok(started) => started,
         Err(failure) => {
             check_key_before_revealing_tail(caller, headers, &target, &failure).await?;
             return Err(failure.into());
@@ -140,16 +141,11 @@ async fn check_key_before_revealing_tail(
     if !matches!(failure, Failure::Rejected(Rejected::Unwritten(_))) {
         return Ok(());
     }
-    let op = Op::OpenSession { target: target.clone(), create: None };
-    if let Ok(Reply::SessionOpened(stream, cipher)) = caller.shard_client().request(op).await {
+    let open = call::OpenSession { target: target.clone(), create: None };
+    if let Ok((stream, cipher)) = caller.shard_client().request(open).await {
         encryption::record_cipher(headers, cipher, target, stream)?;
     }
     Ok(())
-}
-
-fn read_reply(reply: Reply) -> ReadReply {
-    let Reply::Read(read) = reply else { unexpected_reply("a read", &reply) };
-    read
 }
 
 /// The result of a unary read.
@@ -188,7 +184,7 @@ pub(crate) async fn read_unary_batch(caller: Caller<'_>, opened: OpenedRead) -> 
             }
             if is_at_tail {
                 let follow = Follow { target: target.clone(), from_seq_num: seq_num, limits };
-                reply = read_reply(client.continue_read(Op::Follow(follow), reply.tail.seq_num).await?);
+                reply = client.continue_read(follow, reply.tail.seq_num).await?;
                 has_waited = true;
                 if charge.try_grow(reply_bytes(&reply)) {
                     reply = unpack_once(reply, seq_num, limits, &mut charge).await?;
@@ -199,7 +195,7 @@ pub(crate) async fn read_unary_batch(caller: Caller<'_>, opened: OpenedRead) -> 
             let budget_client = Rc::clone(charge.budget_client());
             charge.merge(budget_client.charge_or_wait(charge.category(), BATCH_BYTES_MAX).await?);
             let read = Read::continuation(target.clone(), seq_num, limits);
-            reply = read_reply(client.continue_read(Op::Read(read), reply.tail.seq_num).await?);
+            reply = client.continue_read(read, reply.tail.seq_num).await?;
             reply = unpack_once(reply, seq_num, limits, &mut charge).await?;
             has_waited = is_at_tail;
         }
@@ -267,8 +263,8 @@ async fn fill_batch(
         charge.merge(more);
         let seq_num = reply.next_seq_num;
         let read = Read::continuation(target.clone(), seq_num, limits);
-        let next_reply = client.continue_read(Op::Read(read), reply.tail.seq_num);
-        let Ok(Ok(Reply::Read(next))) = tokio::time::timeout_at(until, next_reply).await else { break };
+        let next_reply = client.continue_read(read, reply.tail.seq_num);
+        let Ok(Ok(next)) = tokio::time::timeout_at(until, next_reply).await else { break };
         let has_frames = next.batches.is_empty() && !next.frames.list.is_empty();
         if has_frames && next.frames.from_seq_num != seq_num {
             break;

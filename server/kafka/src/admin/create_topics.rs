@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use engine::event::{Op, Reply};
+use engine::call;
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
 use kafka_protocol::messages::create_partitions_response::CreatePartitionsTopicResult;
 use kafka_protocol::messages::create_topics_request::CreatableTopic;
@@ -233,8 +233,8 @@ fn inherited_class(cx: &RequestContext, config: &TopicConfig) -> Option<ConfigEd
 /// Checks that a stream exists and is not encrypted, so that the topic is not created in vain.
 async fn check_exposable(cx: &RequestContext, stream: StreamName) -> Result<(), KafkaError> {
     let target = cx.services().router.target(&cx.basin, stream);
-    match cx.shard_client().request(Op::OpenSession { target, create: None }).await {
-        Ok(Reply::SessionOpened(_, None)) => Ok(()),
+    match cx.shard_client().request(call::OpenSession { target, create: None }).await {
+        Ok((_, None)) => Ok(()),
         Ok(_) => Err(KafkaError::new(ErrorCode::InvalidConfig, "an encrypted stream cannot be exposed as a topic")),
         Err(Failure::Rejected(reason @ (Rejected::StreamNotFound(..) | Rejected::StreamDeleting(..)))) => {
             Err(KafkaError::new(ErrorCode::InvalidConfig, reason.to_string()))

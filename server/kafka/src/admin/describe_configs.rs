@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use engine::event::{Op, Reply};
+use engine::call;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::describe_configs_response::{
     DescribeConfigsResourceResult as Entry, DescribeConfigsResult, DescribeConfigsSynonym,
@@ -15,7 +15,6 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 use model::Operation;
 use model::kafka::ErrorCode;
-use node::shard_client::unexpected_reply;
 use registry::{Broker, Setting, SettingKind, TOPIC_SETTINGS, Topic, TopicConfig};
 
 use super::changes::{Deadline, TOPICS_MAX, authorized_topic, parse_name, refresh_view, too_many_topics};
@@ -133,8 +132,7 @@ async fn find<'a>(
 async fn effective_config(cx: &RequestContext, topic: &Topic, deadline: Deadline) -> Result<TopicConfig, KafkaError> {
     let Some(stream) = topic.config.exposed_stream.clone() else { return Ok(topic.config.clone()) };
     let target = cx.services().router.target(&cx.basin, stream);
-    let reply = deadline.run(cx.shard_client().request(Op::GetStreamConfig { target })).await??;
-    let Reply::StreamConfig(stream) = reply else { unexpected_reply("a stream config request", &reply) };
+    let stream = deadline.run(cx.shard_client().request(call::GetStreamConfig { target })).await??;
     Ok(topic.config.with_values_of(&stream))
 }
 

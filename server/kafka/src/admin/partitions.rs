@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::event::{Op, Reply, UsageScope};
+use engine::call;
+use engine::event::UsageScope;
 use futures_util::future::join_all;
 use kafka_protocol::messages::delete_records_request::DeleteRecordsPartition;
 use kafka_protocol::messages::delete_records_response::{DeleteRecordsPartitionResult, DeleteRecordsTopicResult};
@@ -16,7 +17,6 @@ use kafka_protocol::messages::{
 };
 use model::Operation;
 use model::kafka::ErrorCode;
-use node::shard_client::unexpected_reply;
 use registry::Topic;
 
 use super::changes::Deadline;
@@ -79,20 +79,17 @@ async fn trim(
     }
     let up_to = (request.offset != HIGH_WATERMARK).then(|| u64::try_from(request.offset));
     let up_to = up_to.transpose().map_err(|_| ErrorCode::OffsetOutOfRange)?;
-    let op = Op::TrimStream { target, topic_id: Box::new(topic.id), up_to };
-    let reply = deadline.run(cx.shard_client().request_here(op)).await.map_err(|refusal| refusal.code)?;
-    let reply = reply.map_err(|failure| ErrorCode::for_partition(&failure))?;
-    let Reply::Trimmed(start_offset) = reply else { unexpected_reply("a trim", &reply) };
-    Ok(start_offset)
+    let trim = call::TrimStream { target, topic_id: topic.id, up_to };
+    let reply = deadline.run(cx.shard_client().request_here(trim)).await.map_err(|refusal| refusal.code)?;
+    reply.map_err(|failure| ErrorCode::for_partition(&failure))
 }
 
 async fn measure(cx: &RequestContext, topic: &Topic, partition: i32, deadline: Deadline) -> Option<u64> {
     // Omitting a partition from a listing is not a denial.
     permits_stream(cx, Operation::StreamMetrics, &topic.stream(partition.cast_unsigned())).then_some(())?;
     let PartitionRoute { target, .. } = resolve_partition(cx, topic, partition, Operation::StreamMetrics).ok()?;
-    let request = cx.shard_client().request_here(Op::MeterStorage(UsageScope::Stream(target)));
-    let reply = deadline.run(request).await.ok()?.ok()?;
-    let Reply::StorageUsage(usage) = reply else { unexpected_reply("a usage request", &reply) };
+    let request = cx.shard_client().request_here(call::MeterStorage { scope: UsageScope::Stream(target) });
+    let usage = deadline.run(request).await.ok()?.ok()?;
     Some(usage.iter().map(|(_, bytes)| bytes).sum())
 }
 

@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use coordinators::producers::ProducerStatus;
-use engine::event::{Op, ProducersAction, Reply};
+use engine::call;
 use kafka_protocol::messages::describe_producers_response::{PartitionResponse, ProducerState, TopicResponse};
 use kafka_protocol::messages::{DescribeProducersRequest, DescribeProducersResponse};
 use model::Operation;
 use model::kafka::{ErrorCode, TopicId};
-use node::shard_client::unexpected_reply;
 
 use super::changes::Deadline;
 use crate::context::RequestContext;
@@ -43,11 +42,8 @@ pub(super) async fn producers_of(
     topic_id: TopicId,
     route: &PartitionRoute,
 ) -> Result<Vec<ProducerStatus>, ErrorCode> {
-    let op = Op::producers(route.target.clone(), topic_id, ProducersAction::Describe);
-    let reply = cx.shard_client().request_here(op).await;
-    let reply = reply.map_err(|failure| ErrorCode::for_partition(&failure))?;
-    let Reply::Producers(producers) = reply else { unexpected_reply("a request for producers", &reply) };
-    Ok(producers)
+    let describe = call::DescribeProducers { target: route.target.clone(), topic_id };
+    cx.shard_client().request_here(describe).await.map_err(|failure| ErrorCode::for_partition(&failure))
 }
 
 /// Describes one partition, unless it has more producers than `remaining`, from which it subtracts them.

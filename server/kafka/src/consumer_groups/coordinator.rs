@@ -2,16 +2,15 @@
 
 use std::time::Duration;
 
-use coordinators::CoordinatorResponse;
 use coordinators::consumer_groups::{
     CommittedOffset, GroupKey, GroupListing, GroupOp, GroupRequest, GroupResponse, MemberAuthority, MemberIdentity,
     Membership, Page, ReplicaRead, TopicPartition,
 };
-use engine::event::{Op, Reply};
+use engine::call;
 use model::grant::AccessTarget;
 use model::kafka::ErrorCode;
 use model::{BasinId, Failure, GroupId, Operation};
-use node::shard_client::{AuthorizedClient, PendingReply, SubmitError, unexpected_reply};
+use node::shard_client::{AuthorizedClient, PendingCall, SubmitError};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use telemetry::task;
 
@@ -69,14 +68,14 @@ impl Coordinator<'_> {
 
     /// Reads the committed rows, on whichever node coordinates them.
     pub(super) async fn read_replica(self, read: ReplicaRead) -> Result<GroupResponse, ErrorCode> {
-        let op = Op::consumer_group(self.data_group, GroupRequest::ReadReplica(read));
-        await_response(self.client.request_leader(op)).await
+        let read = call::GroupCoordinator { group: self.data_group, request: GroupRequest::ReadReplica(read) };
+        await_response(self.client.request_leader(read)).await
     }
 
     /// Like [`Self::call`], on whichever node coordinates the group. The request must be one that nodes forward.
     async fn forward(self, request: GroupRequest) -> Result<GroupResponse, ErrorCode> {
         // Boxed, so that the futures of Kafka requests stay small.
-        Box::pin(await_response(self.client.request(Op::consumer_group(self.data_group, request)))).await
+        Box::pin(await_response(self.client.request(call::GroupCoordinator { group: self.data_group, request }))).await
     }
 
     /// Sends a request, within a timeout.
@@ -85,8 +84,9 @@ impl Coordinator<'_> {
         response_of(reply.map_err(|_| ErrorCode::CoordinatorNotAvailable)?)
     }
 
-    fn submit(self, request: GroupRequest) -> Result<PendingReply, ErrorCode> {
-        self.client.submit_here(Op::consumer_group(self.data_group, request)).map_err(|error| match error {
+    fn submit(self, request: GroupRequest) -> Result<PendingCall<GroupResponse>, ErrorCode> {
+        self.client.submit_here(call::GroupCoordinator { group: self.data_group, request }).map_err(|error| match error
+        {
             SubmitError::QueueFull(_) => ErrorCode::CoordinatorNotAvailable,
             SubmitError::Unauthorized(failure) => ErrorCode::for_coordinator(&failure),
         })
@@ -198,9 +198,11 @@ pub(super) fn unexpected(response: &dyn std::fmt::Debug) -> ! {
     panic!("unexpected response of the group coordinator: {response:?}")
 }
 
-async fn await_response(reply: impl Future<Output = Result<Reply, Failure>>) -> Result<GroupResponse, ErrorCode> {
+async fn await_response(
+    reply: impl Future<Output = Result<GroupResponse, Failure>>,
+) -> Result<GroupResponse, ErrorCode> {
     let reply = tokio::time::timeout(REQUEST_TIMEOUT, reply).await;
-    response_of(reply.map_err(|_| ErrorCode::CoordinatorNotAvailable)?.unwrap_or_else(Reply::Failed))
+    response_of(reply.map_err(|_| ErrorCode::CoordinatorNotAvailable)?)
 }
 
 fn offsets_of(response: GroupResponse) -> OffsetsPage {
@@ -208,14 +210,10 @@ fn offsets_of(response: GroupResponse) -> OffsetsPage {
     (page, unstable)
 }
 
-fn response_of(reply: Reply) -> Result<GroupResponse, ErrorCode> {
-    if let Reply::Failed(failure) = &reply {
-        return Err(ErrorCode::for_coordinator(failure));
-    }
-    let Reply::Coordinator(response) = reply else { unexpected_reply("a group request", &reply) };
-    match *response {
-        CoordinatorResponse::Groups(GroupResponse::Failed(error)) => Err(error),
-        CoordinatorResponse::Groups(response) => Ok(response),
-        response @ (CoordinatorResponse::Registry(_) | CoordinatorResponse::Transactions(_)) => unexpected(&response),
+fn response_of(result: Result<GroupResponse, Failure>) -> Result<GroupResponse, ErrorCode> {
+    match result {
+        Ok(GroupResponse::Failed(error)) => Err(error),
+        Ok(response) => Ok(response),
+        Err(failure) => Err(ErrorCode::for_coordinator(&failure)),
     }
 }

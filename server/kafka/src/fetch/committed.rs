@@ -5,12 +5,11 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use engine::event::{Reply, StreamStatus, Target};
+use engine::event::{StreamStatus, Target, WholeFrames};
 use engine::read::committed::{AbortedLookup, BatchRole, LookupError, LookupStep, PageCache};
 use model::kafka::ErrorCode;
 use model::{GroupId, StreamId};
 use node::memory::{Charge, MemoryCategory};
-use node::shard_client::unexpected_reply;
 
 use crate::context::RequestContext;
 
@@ -42,15 +41,24 @@ impl CommittedView {
         step
     }
 
-    /// Handles the reply to a step of the lookup.
-    pub(super) fn on_reply(&mut self, target: &Target, from_seq_num: u64, reply: Reply) -> Result<(), ErrorCode> {
-        let result = if let Reply::Read(read) = &reply {
-            self.lookup.on_page(&read.frames, &mut self.pages.borrow_mut())
-        } else {
-            let Reply::Watched(mut statuses) = reply else { unexpected_reply("a watch", &reply) };
-            let status = statuses.pop().expect("the watch had one stream");
-            self.lookup.on_status(from_seq_num, status.map_err(|failure| ErrorCode::for_partition(&failure))?)
-        };
+    /// Handles the reply to the lookup's query.
+    pub(super) fn on_status(
+        &mut self,
+        target: &Target,
+        from_seq_num: u64,
+        status: StreamStatus,
+    ) -> Result<(), ErrorCode> {
+        let result = self.lookup.on_status(from_seq_num, status);
+        self.finish_step(target, result)
+    }
+
+    /// Handles the reply to the lookup's read of a page.
+    pub(super) fn on_page(&mut self, target: &Target, frames: &WholeFrames) -> Result<(), ErrorCode> {
+        let result = self.lookup.on_page(frames, &mut self.pages.borrow_mut());
+        self.finish_step(target, result)
+    }
+
+    fn finish_step(&mut self, target: &Target, result: Result<(), LookupError>) -> Result<(), ErrorCode> {
         self.charge.resize(self.lookup.memory_bytes());
         result.map_err(|error| match error {
             LookupError::Trimmed { .. } => ErrorCode::OffsetOutOfRange,

@@ -6,15 +6,17 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use engine::event::{Follow, Op, ReadLimits, ReadReply, Reply, StreamStatus, Target};
-use engine::read::committed::AbortedTransactions;
+use engine::call::TypedOp;
+use engine::event::{Follow, ReadLimits, ReadReply, StreamStatus, Target};
+use engine::read::committed::{AbortedTransactions, LookupCall};
 use engine::stream::StreamKey;
 use futures_util::future::LocalBoxFuture;
 use kafka_protocol::messages::BrokerId;
+use model::Failure;
 use model::kafka::ErrorCode;
 use node::memory::{BudgetClient, Charge, MemoryCategory};
 use node::offload::{JobQueue, offload};
-use node::shard_client::{PendingReply, SubmitError, unexpected_reply};
+use node::shard_client::{PendingCall, SubmitError};
 use records::CorruptBatch;
 
 use super::committed::CommittedView;
@@ -58,7 +60,9 @@ pub(super) struct ReadBuffer {
 /// The progress of a read.
 enum ReadStage {
     /// The shard has not replied yet.
-    Submitted(PendingReply),
+    Submitted(PendingCall<ReadReply>),
+    /// The shard is queried for the aborted transactions, before any records are read.
+    Querying(PendingCall<Vec<Result<StreamStatus, Failure>>>),
     /// A helper thread converts the reply.
     Converting(LocalBoxFuture<'static, (ReadReply, Result<Vec<Batches>, CorruptBatch>)>),
 }
@@ -177,16 +181,25 @@ impl PartitionReader {
         let (bytes, batches) = (Some(bytes as u64), READ_BYTES_MAX >> 20);
         let limits = ReadLimits { bytes, batches, whole_frames: true, ..ReadLimits::default() };
         let from_seq_num = self.buffer.next_seq_num;
-        let op = match &mut self.buffer.committed {
-            Some(committed) => committed.next_step(from_seq_num, &self.status).op(target, from_seq_num, limits),
-            None => Op::Follow(Follow { target, from_seq_num, limits }),
+        let request = match &mut self.buffer.committed {
+            Some(committed) => committed.next_step(from_seq_num, &self.status).call(target, from_seq_num, limits),
+            None => LookupCall::Follow(Follow { target, from_seq_num, limits }),
         };
-        let op = if self.partition.is_on_follower() { op.on_follower(0) } else { op };
-        let pending = cx.shard_client().submit_here(op).map_err(|error| match error {
+        let client = cx.shard_client();
+        let is_on_follower = self.partition.is_on_follower();
+        let submitted = match request {
+            LookupCall::Watch(watch) => {
+                client.submit_here(TypedOp::new(watch).on_follower_if(is_on_follower)).map(ReadStage::Querying)
+            }
+            LookupCall::Follow(follow) => {
+                client.submit_here(TypedOp::new(follow).on_follower_if(is_on_follower)).map(ReadStage::Submitted)
+            }
+        };
+        let stage = submitted.map_err(|error| match error {
             SubmitError::QueueFull(_) => ErrorCode::KafkaStorageError,
             SubmitError::Unauthorized(failure) => ErrorCode::for_partition(&failure),
         })?;
-        self.buffer.read = Some((ReadStage::Submitted(pending), charge));
+        self.buffer.read = Some((stage, charge));
         Ok(())
     }
 
@@ -197,8 +210,16 @@ impl PartitionReader {
             Some((ReadStage::Submitted(pending), _)) => {
                 let reply = ready!(Pin::new(pending).poll(task));
                 let (_, reservation) = self.buffer.read.take().expect("a read is in flight");
-                self.on_reply(reply, reservation)?;
+                self.on_reply(reply.map_err(|failure| ErrorCode::for_partition(&failure))?, reservation)?;
                 self.poll_read(task)
+            }
+            Some((ReadStage::Querying(pending), _)) => {
+                let reply = ready!(Pin::new(pending).poll(task));
+                let _reservation = self.buffer.read.take();
+                let status = reply.and_then(|mut statuses| statuses.pop().expect("the watch had one stream"));
+                let status = status.map_err(|failure| ErrorCode::for_partition(&failure))?;
+                let committed = self.buffer.committed.as_mut().expect("only a lookup sends a query");
+                Poll::Ready(committed.on_status(&self.partition.route.target, self.buffer.next_seq_num, status))
             }
             Some((ReadStage::Converting(job), _)) => {
                 let (reply, converted) = ready!(job.as_mut().poll(task));
@@ -208,14 +229,10 @@ impl PartitionReader {
         }
     }
 
-    fn on_reply(&mut self, reply: Reply, reservation: Charge) -> Result<(), ErrorCode> {
-        if let Reply::Failed(failure) = &reply {
-            return Err(ErrorCode::for_partition(failure));
-        }
+    fn on_reply(&mut self, reply: ReadReply, reservation: Charge) -> Result<(), ErrorCode> {
         if let Some(committed) = self.buffer.committed.as_mut().filter(|committed| committed.is_looking_up()) {
-            return committed.on_reply(&self.partition.route.target, self.buffer.next_seq_num, reply);
+            return committed.on_page(&self.partition.route.target, &reply.frames);
         }
-        let Reply::Read(reply) = reply else { unexpected_reply("a read", &reply) };
         if reply.frames.list.is_empty() || reply.frames.from_seq_num != self.buffer.next_seq_num {
             // The shard has skipped records that were trimmed in the meantime.
             return Err(ErrorCode::OffsetOutOfRange);

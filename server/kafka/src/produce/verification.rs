@@ -8,11 +8,10 @@ use std::collections::BTreeMap;
 
 use coordinators::producers::Guard;
 use coordinators::transactions::Participant;
-use engine::event::{Op, ProducersAction, Reply};
+use engine::call;
 use kafka_protocol::messages::ProduceRequest;
 use model::Operation;
 use model::kafka::{BatchHeader, ErrorCode, ProducerEpoch, TopicId};
-use node::shard_client::unexpected_reply;
 use records::InvalidBatch;
 
 use super::response::{TRANSACTION_VERSION_2, failed, refused};
@@ -112,8 +111,8 @@ impl Verification {
         for candidate in all {
             pace().await;
             let Candidate { partition: (topic_id, _), ref route, guard } = candidate;
-            let op = Op::producers(route.target.clone(), topic_id, ProducersAction::Check { producer, guard });
-            match submit_when_ready(cx, op).await {
+            let check = call::CheckTransaction { target: route.target.clone(), topic_id, producer, guard };
+            match submit_when_ready(cx, check).await {
                 Ok(reply) => submitted.push((candidate, reply)),
                 Err(refusal) => drop(self.results.insert(candidate.partition, Err(refusal))),
             }
@@ -121,16 +120,14 @@ impl Verification {
         let mut unconfirmed = Vec::new();
         for (candidate, reply) in submitted {
             pace().await;
-            #[expect(clippy::wildcard_enum_match_arm, reason = "a check has no other replies")]
             let result = match reply.await {
-                Reply::Tail(tail) => {
+                Ok(Some(tail)) => {
                     let guard = Guard { tail: tail.seq_num, is_version_2: cx.version >= TRANSACTION_VERSION_2 };
                     unconfirmed.push(Candidate { guard: Some(guard), ..candidate });
                     continue;
                 }
-                Reply::Done => Ok(candidate.guard),
-                Reply::Failed(failure) => Err(failed(&failure)),
-                reply => unexpected_reply("the check of a transaction", &reply),
+                Ok(None) => Ok(candidate.guard),
+                Err(failure) => Err(failed(&failure)),
             };
             self.results.insert(candidate.partition, result);
         }

@@ -4,17 +4,16 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coordinators::CoordinatorResponse;
 use coordinators::transactions::{
     ListRequest, Participant, TransactionDescription, TransactionKey, TransactionOp, TransactionRequest,
     TransactionResponse,
 };
-use engine::event::{Op, Reply};
+use engine::call;
 use model::kafka::{ErrorCode, ProducerEpoch};
 use model::{BasinId, Failure, GroupId};
 use node::auth::Access;
 use node::service::Services;
-use node::shard_client::{AuthorizedClient, unexpected_reply};
+use node::shard_client::AuthorizedClient;
 use registry::{RegistryRequest, RegistryResponse};
 
 use super::permissions::{authorize_end, may_end_all};
@@ -49,13 +48,13 @@ impl<'a> Coordinator<'a> {
 
     /// Like [`Self::call`], on whichever node leads the group.
     pub(super) async fn forward(self, request: TransactionRequest) -> Result<TransactionResponse, ErrorCode> {
-        let reply = self.client.request(Op::transaction(self.data_group, request));
+        let reply = self.client.request(call::TransactionCoordinator { group: self.data_group, request });
         within_timeout(async { response_of(reply.await) }).await
     }
 
     /// Like [`Self::call`], without a timeout.
     pub(super) async fn call_and_wait(self, request: TransactionRequest) -> Result<TransactionResponse, ErrorCode> {
-        response_of(self.client.request_here(Op::transaction(self.data_group, request)).await)
+        response_of(self.client.request_here(call::TransactionCoordinator { group: self.data_group, request }).await)
     }
 
     /// Passes each page of a basin's transactional IDs to `visit`. They come from the coordinator if it is on this
@@ -84,7 +83,8 @@ impl<'a> Coordinator<'a> {
     async fn list(self, list: ListRequest) -> Result<TransactionResponse, ErrorCode> {
         match self.call(TransactionRequest::List(list.clone())).await {
             Err(ErrorCode::NotCoordinator) => {
-                let read = Op::transaction(self.data_group, TransactionRequest::ReadReplica(list));
+                let request = TransactionRequest::ReadReplica(list);
+                let read = call::TransactionCoordinator { group: self.data_group, request };
                 within_timeout(async { response_of(self.client.request_leader(read).await) }).await
             }
             result => result,
@@ -183,12 +183,10 @@ async fn within_timeout<T>(call: impl Future<Output = Result<T, ErrorCode>>) -> 
     tokio::time::timeout(REQUEST_TIMEOUT, call).await.unwrap_or(Err(ErrorCode::CoordinatorNotAvailable))
 }
 
-fn response_of(result: Result<Reply, Failure>) -> Result<TransactionResponse, ErrorCode> {
-    let reply = result.map_err(|failure| ErrorCode::for_coordinator(&failure))?;
-    let Reply::Coordinator(response) = reply else { unexpected_reply("a transaction request", &reply) };
-    match *response {
-        CoordinatorResponse::Transactions(TransactionResponse::Failed(error)) => Err(error),
-        CoordinatorResponse::Transactions(response) => Ok(response),
-        response @ (CoordinatorResponse::Registry(_) | CoordinatorResponse::Groups(_)) => unexpected(&response),
+fn response_of(result: Result<TransactionResponse, Failure>) -> Result<TransactionResponse, ErrorCode> {
+    match result {
+        Ok(TransactionResponse::Failed(error)) => Err(error),
+        Ok(response) => Ok(response),
+        Err(failure) => Err(ErrorCode::for_coordinator(&failure)),
     }
 }

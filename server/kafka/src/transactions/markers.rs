@@ -11,11 +11,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coordinators::CoordinatorResponse;
 use coordinators::consumer_groups::{GroupKey, GroupRequest, GroupResponse};
 use coordinators::transactions::limits::MARKER_TIMEOUT_MS;
 use coordinators::transactions::{AbortReason, MarkerDelivery, Participant, TransactionRequest, TransactionResponse};
-use engine::event::{BasinInfo, Op, Reply};
+use engine::call;
+use engine::event::{BasinInfo, Op};
 use model::kafka::{Marker, TopicId};
 use model::{Failure, GroupId, Slot, Unavailable};
 use node::auth::Access;
@@ -182,8 +182,7 @@ pub(super) async fn write_to_group(
     // A group with an invalid ID cannot have offsets.
     let Ok(key) = GroupKey::new(basin.id, id) else { return Ok(()) };
     let group = services.router.group(Slot::of_consumer_group(&basin.name, id));
-    let op = Op::consumer_group(group, GroupRequest::WriteMarker(key, marker));
-    let reply = services.shard_client.authorized(&Access::INTERNAL).request(op).await?;
-    let is_done = matches!(reply, Reply::Coordinator(it) if *it == CoordinatorResponse::Groups(GroupResponse::Done));
-    if is_done { Ok(()) } else { Err(Unavailable::Conflict.into()) }
+    let write = call::GroupCoordinator { group, request: GroupRequest::WriteMarker(key, marker) };
+    let response = services.shard_client.authorized(&Access::INTERNAL).request(write).await?;
+    if response == GroupResponse::Done { Ok(()) } else { Err(Unavailable::Conflict.into()) }
 }

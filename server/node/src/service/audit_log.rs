@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::event::{Append, Op, Read, ReadLimits, ReadStart, Reply};
+use engine::event::{Append, Op, Read, ReadLimits, ReadStart};
 use futures_util::future::join_all;
 use model::config::RetentionPolicy;
 use model::record::{BatchBuilder, Span};
@@ -20,7 +20,6 @@ use super::streams::ensure_stream;
 use crate::audit::{self, AuditStream};
 use crate::auth::Access;
 use crate::settings::Settings;
-use crate::shard_client::unexpected_reply;
 use crate::shutdown_phase::ShutdownPhase;
 
 impl Services {
@@ -64,8 +63,7 @@ impl Services {
         let target = self.router.target(&audit::basin(), StreamName::try_from(stream.name()).expect("a valid name"));
         let first_seq_num_from = async |start| {
             let limits = ReadLimits { count: Some(1), batches: 1, ..ReadLimits::default() };
-            let reply = client.request(Op::Read(Read::new(target.clone(), start, limits))).await?;
-            let Reply::Read(read) = reply else { unexpected_reply("a read", &reply) };
+            let read = client.request(Read::new(target.clone(), start, limits)).await?;
             Ok::<_, Failure>(read.batches.first().map_or(read.next_seq_num, |batch| batch.last.seq_num))
         };
         let first_seq_num = match first_seq_num_from(ReadStart::SeqNum(0)).await {

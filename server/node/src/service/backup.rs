@@ -1,13 +1,11 @@
 //! The pause of Kafka commits for `millrace backup` (ADR 0081).
 
-use coordinators::CoordinatorResponse;
-use coordinators::transactions::{CommitStatus, TransactionRequest, TransactionResponse};
-use engine::event::{Op, Reply};
+use coordinators::transactions::CommitStatus;
+use engine::call;
 use model::{Failure, GroupId};
 
 use super::Services;
 use crate::auth::Access;
-use crate::shard_client::unexpected_reply;
 
 impl Services {
     /// Pauses the commits of the transaction coordinator in `group` for up to `duration_ms`, or resumes them if that is
@@ -21,13 +19,6 @@ impl Services {
         group: GroupId,
         duration_ms: u32,
     ) -> Result<CommitStatus, Failure> {
-        let op = Op::transaction(group, TransactionRequest::PauseCommits { duration_ms });
-        let reply = self.shard_client.authorized(access).request(op).await?;
-        if let Reply::Coordinator(response) = &reply
-            && let CoordinatorResponse::Transactions(TransactionResponse::Commits(status)) = **response
-        {
-            return Ok(status);
-        }
-        unexpected_reply("a pause of commits", &reply)
+        self.shard_client.authorized(access).request(call::PauseCommits { group, duration_ms }).await
     }
 }

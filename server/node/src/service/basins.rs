@@ -5,15 +5,16 @@ use std::sync::Arc;
 use api::json::{CreateBasin, EnsureBasin};
 use api::query::ListQuery;
 use api::{ApiError, Code, json};
-use engine::event::{BasinInfo, Losses, Op, Provision, Reply};
+use engine::call;
+use engine::event::{BasinInfo, Losses, Op, Provision};
 use model::config::BasinReconfiguration;
 use model::token::{AccessTarget, Operation};
 use model::{BasinConfig, BasinName, Failure, NamePrefix, Principal, Rejected};
 
 use super::{Caller, request_key};
 use crate::auth::list_filter::{VisibleListing, narrow};
+use crate::shard_client::AuthorizedClient;
 use crate::shard_client::router::check_not_deleting;
-use crate::shard_client::{AuthorizedClient, unexpected_reply};
 
 impl Caller<'_> {
     /// Returns a page of the basins that the client may list, and true if there are more.
@@ -54,7 +55,8 @@ impl Caller<'_> {
         self.services.require_test_level(&spec.basin).await?;
         let request_key = token.map(|token| request_key(token, &json::basin_config(&spec.config)));
         let holder = self.access.holder();
-        self.basin_request(Op::CreateBasin { basin: spec.basin, config: spec.config, request_key, holder }).await
+        let create = call::CreateBasin { basin: spec.basin, config: spec.config, request_key, holder };
+        Ok(self.shard_client().request(create).await?)
     }
 
     /// Creates a basin, or replaces its configuration.
@@ -80,7 +82,7 @@ impl Caller<'_> {
         basin: BasinName,
         change: BasinReconfiguration,
     ) -> Result<BasinInfo, ApiError> {
-        let (basin, _) = self.basin_request(Op::ReconfigureBasin { basin, change }).await?;
+        let basin = self.shard_client().request(call::ReconfigureBasin { basin, change }).await?;
         self.services.propagate_metadata().await?;
         Ok(basin)
     }
@@ -104,10 +106,6 @@ impl Caller<'_> {
             Some(_) | None => Ok(()),
         }
     }
-
-    async fn basin_request(&self, op: Op) -> Result<(BasinInfo, Provision), ApiError> {
-        Ok(expect_basin(self.shard_client().request(op).await?))
-    }
 }
 
 /// Creates a basin, or replaces the configuration of an existing one.
@@ -120,8 +118,8 @@ pub(crate) async fn ensure_basin(
     config: BasinConfig,
 ) -> Result<(BasinInfo, Provision), Failure> {
     check_not_reserved(&basin)?;
-    let op = Op::EnsureBasin { basin, config, holder: client.holder() };
-    let (basin, provision) = expect_basin(client.request(op).await?);
+    let ensure = call::EnsureBasin { basin, config, holder: client.holder() };
+    let (basin, provision) = client.request(ensure).await?;
     if let Provision::Updated(losses) = provision {
         log_losses(client, &basin, losses);
     }
@@ -135,7 +133,7 @@ pub(crate) async fn ensure_basin(
 pub async fn auto_create_basin(client: AuthorizedClient<'_>, basin: BasinName) -> Result<(), Failure> {
     check_not_reserved(&basin)?;
     let config = BasinConfig { create_stream_on_append: true, ..BasinConfig::default() };
-    match client.request(Op::CreateBasin { basin, config, request_key: None, holder: client.holder() }).await {
+    match client.request(call::CreateBasin { basin, config, request_key: None, holder: client.holder() }).await {
         Ok(_) | Err(Failure::Rejected(Rejected::BasinExists(_))) => Ok(()),
         Err(failure) => Err(failure),
     }
@@ -169,9 +167,4 @@ fn check_not_reserved(basin: &BasinName) -> Result<(), Failure> {
         return Err(Rejected::Invalid(format!("the name `{basin}` is reserved for the audit log; use another")).into());
     }
     Ok(())
-}
-
-fn expect_basin(reply: Reply) -> (BasinInfo, Provision) {
-    let Reply::Basin(basin, provision) = reply else { unexpected_reply("a basin request", &reply) };
-    (basin, provision)
 }

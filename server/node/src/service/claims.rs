@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use engine::event::{BasinInfo, ClassRequest, Op, Reply, StreamInfo};
+use engine::call;
+use engine::event::{BasinInfo, StreamInfo};
 use futures_util::future::join_all;
 use model::{Failure, GroupId, NamePrefix, StreamName};
 
@@ -58,10 +59,8 @@ impl Services {
             names.entry(group).or_default().push(row.name.clone());
         }
         let request = |(group, names)| async move {
-            let reply = client.request_class(group, ClassRequest::Streams { basin_id: basin.id, names });
-            let Ok(Ok(Reply::Streams(streams, _))) = tokio::time::timeout(CLASS_TIME_MAX, reply).await else {
-                return None;
-            };
+            let reply = client.request_class(group, call::FindClassStreams { group, basin_id: basin.id, names });
+            let streams = tokio::time::timeout(CLASS_TIME_MAX, reply).await.ok()?.ok()?;
             Some((group, streams.into_iter().map(|stream| (stream.name.clone(), stream)).collect()))
         };
         join_all(names.into_iter().map(request)).await.into_iter().flatten().collect()
@@ -101,7 +100,7 @@ impl Services {
             // Any request for such a stream releases its claim as a side effect.
             let request = |name: &StreamName| {
                 let target = self.router.target(basin, name.clone());
-                client.request(Op::GetStreamConfig { target })
+                client.request(call::GetStreamConfig { target })
             };
             for names in page.orphaned_claims.chunks(RELEASES_MAX) {
                 join_all(names.iter().map(request)).await;

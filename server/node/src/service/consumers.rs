@@ -13,7 +13,8 @@ use std::time::Duration;
 use api::consumer::{ConsumerInfo, CreateConsumer, ListConsumersResponse};
 use api::query::ListQuery;
 use api::{ApiError, Code};
-use engine::event::{BasinInfo, ConsumerAction, ConsumerReply, Op, Reply};
+use engine::call;
+use engine::event::{BasinInfo, ConsumerAction, ConsumerReply};
 use futures_util::{StreamExt as _, stream};
 use model::consumer::{
     CONSUMERS_PER_BASIN_MAX, CONSUMERS_PER_STREAM_MAX, ConsumerId, ConsumerKey, ConsumerLag, ConsumerName, CursorKey,
@@ -243,11 +244,7 @@ impl Services {
     /// Sends a query about the consumers of `basin` to a group. Returns `None` if it fails. It needs a timeout.
     async fn query(&self, basin: BasinId, group: GroupId, action: ConsumerAction) -> Option<ConsumerReply> {
         let client = self.shard_client.authorized(&Access::INTERNAL);
-        let Ok(Reply::Consumer(reply)) = client.request_in_share(basin, group, Op::consumer(group, action)).await
-        else {
-            return None;
-        };
-        Some(reply)
+        client.request_in_share(basin, group, call::ConsumerCall { group, action }).await.ok()?
     }
 
     /// Returns the lag of consumers of one basin, summed over all groups.

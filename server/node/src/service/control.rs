@@ -2,14 +2,12 @@
 
 use std::time::Duration;
 
-use engine::event::{Op, Reply};
 use model::{Failure, Rejected, Unavailable};
 use replication::control::{ClusterRequest, ClusterResponse};
 use tokio::time::timeout;
 
 use super::Services;
 use crate::auth::Access;
-use crate::shard_client::unexpected_reply;
 
 impl Services {
     /// Sends a request to the controller, on whichever node leads the metadata group. Every request is idempotent.
@@ -20,10 +18,8 @@ impl Services {
         if !self.shard_client.has_peers() {
             return Err(Rejected::Invalid(NO_CONTROLLER.to_owned()).into());
         }
-        let reply = self.shard_client.authorized(&Access::INTERNAL).request(Op::Cluster(Box::new(request)));
-        let reply = timeout(REQUEST_TIMEOUT, reply).await.map_err(|_| Unavailable::LeaderUnreachable)??;
-        let Reply::Cluster(response) = reply else { unexpected_reply("a request to the controller", &reply) };
-        Ok(*response)
+        let reply = self.shard_client.authorized(&Access::INTERNAL).request(request);
+        timeout(REQUEST_TIMEOUT, reply).await.map_err(|_| Unavailable::LeaderUnreachable)?
     }
 }
 

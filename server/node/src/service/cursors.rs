@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use api::subscription::{CommitResponse, Cursor, MAC_BYTES, bad_cursor};
 use api::{ApiError, Code};
-use engine::event::{ConsumerAction, ConsumerReply, MemberKey, Op, Reply, StreamPosition};
+use engine::call;
+use engine::event::{ConsumerAction, ConsumerReply, MemberKey, StreamPosition};
 use futures_util::future::join_all;
 use model::consumer::MemberId;
 use model::{Failure, GroupId, Principal, Unavailable};
@@ -23,7 +24,6 @@ use ring::hmac;
 use tokio::time::timeout;
 
 use super::{Caller, Services};
-use crate::shard_client::unexpected_reply;
 
 /// Issues and checks the cursors and member IDs of one consumer.
 pub struct CursorSigner {
@@ -106,17 +106,17 @@ impl Caller<'_> {
     /// after the events in its buffers, which other members have taken over.
     pub async fn send_heartbeat(&self, member: MemberKey, cursors: &[Cursor]) -> Result<(), ApiError> {
         let send = |group, action| {
-            self.shard_client().request_in_share(member.consumer.basin, group, Op::consumer(group, action))
+            self.shard_client().request_in_share(member.consumer.basin, group, call::ConsumerCall { group, action })
         };
         let macs = cursors.iter().map(|cursor| (u128::from_be_bytes(cursor.mac) >> 64) as u64);
         let heartbeat = ConsumerAction::Heartbeat { member, cursors_hash: macs.reduce(u64::wrapping_add) };
         let home = self.services.home_of(member.id);
         let reply = timeout(HEARTBEAT_TIME_MAX, send(home, heartbeat)).await;
-        if matches!(reply, Ok(Ok(Reply::Consumer(ConsumerReply::ProgressDue)))) {
+        if matches!(reply, Ok(Ok(Some(ConsumerReply::ProgressDue)))) {
             let others = self.services.subscription_groups().into_iter().filter(|group| *group != home);
             let announced = join_all(others.map(|group| send(group, ConsumerAction::Progress(member))));
             let _ = timeout(HEARTBEAT_TIME_MAX, announced).await;
-        } else if matches!(reply, Ok(Ok(Reply::Consumer(ConsumerReply::Detached)))) {
+        } else if matches!(reply, Ok(Ok(Some(ConsumerReply::Detached)))) {
             return Err(ApiError::new(Code::SessionExpired, "the member's session has ended; subscribe again"));
         }
         Ok(())
@@ -162,22 +162,21 @@ impl Caller<'_> {
     ) -> Result<CommitResponse, ApiError> {
         let positions = chunk.iter().map(|indexed| indexed.cursor.position).collect();
         let term = chunk.iter().map(|indexed| indexed.cursor.term).min().unwrap_or(0);
-        let op = Op::consumer(group, ConsumerAction::Commit { consumer: consumer.key(), positions, term });
-        let reply = timeout(COMMIT_TIME_MAX, self.shard_client().request_in_share(consumer.basin, group, op)).await;
+        let commit = call::CommitPositions { group, consumer: consumer.key(), positions, term };
+        let reply = timeout(COMMIT_TIME_MAX, self.shard_client().request_in_share(consumer.basin, group, commit)).await;
         let failure: Failure = match reply.unwrap_or_else(|_| Err(Unavailable::LeaderUnreachable.into())) {
-            Ok(Reply::Consumer(ConsumerReply::Committed { deleted, stale })) => {
+            Ok(Some(call::Committed { deleted, stale })) => {
                 let in_commit = |in_chunk: Vec<u32>| {
                     in_chunk.into_iter().filter_map(|at| chunk.get(at as usize)).map(|it| it.index).collect()
                 };
                 return Ok(CommitResponse { deleted: in_commit(deleted), stale: in_commit(stale) });
             }
             // Unless the consumer was deleted, the group has been restored, and is about to get the consumer again.
-            Ok(Reply::Consumer(ConsumerReply::NotInstalled)) => {
+            Ok(None) => {
                 self.services.refresh_metadata(None).await?;
                 self.services.consumer_groups(consumer)?;
                 Unavailable::NotLeader.into()
             }
-            Ok(reply) => unexpected_reply("a commit", &reply),
             Err(failure) => failure,
         };
         Err(match failure {

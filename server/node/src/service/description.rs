@@ -2,14 +2,14 @@
 
 use api::description::{Replica, Retention, Role, SeqRange, StreamDescription, Tail};
 use api::{ApiError, json};
-use engine::event::{BasinInfo, Op, ReplicaLag, Reply, StoredRange, StreamLayout};
+use engine::call;
+use engine::event::{BasinInfo, ReplicaLag, StoredRange, StreamLayout};
 use model::StreamName;
 use model::config::MeteredClass;
 use peers::Peers;
 use replication::membership;
 
 use super::Caller;
-use crate::shard_client::unexpected_reply;
 
 impl Caller<'_> {
     /// Describes a stream, on whichever node it is served.
@@ -18,8 +18,7 @@ impl Caller<'_> {
     /// The same errors as for the stream's configuration.
     pub async fn describe_stream(&self, basin: &BasinInfo, name: StreamName) -> Result<StreamDescription, ApiError> {
         let target = self.services.router.target(basin, name);
-        let reply = self.shard_client().request(Op::DescribeStream { target }).await?;
-        let Reply::Layout(layout) = reply else { unexpected_reply("a stream description", &reply) };
+        let layout = self.shard_client().request(call::DescribeStream { target }).await?;
         let replicas = match self.services.shard_client.peers() {
             Some(peers) => cluster_replicas(peers, &layout),
             None => {

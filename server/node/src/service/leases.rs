@@ -6,7 +6,8 @@
 use std::time::Duration;
 
 use api::{ApiError, Code};
-use engine::event::{BasinInfo, LeaseInfo, LeaseRequest, Op, Reply, Target};
+use engine::call::{self, Acquisition};
+use engine::event::{BasinInfo, LeaseInfo};
 use model::lease::{LeaseDuration, LeaseHolder};
 use model::{Failure, FencingToken, Pool, StreamName, Unavailable};
 use ring::rand::{SecureRandom, SystemRandom};
@@ -15,7 +16,6 @@ use tokio::time::Instant;
 use super::Caller;
 use crate::pool::Permits;
 use crate::shard_client::router::check_not_deleting;
-use crate::shard_client::unexpected_reply;
 use crate::shutdown_phase::ShutdownPhase;
 
 /// Maximum requests per worker that wait for a lease. Further requests get a 429.
@@ -116,53 +116,36 @@ pub async fn execute_lease_command(
 ) -> Result<LeaseOutcome, ApiError> {
     check_not_deleting(basin)?;
     let target = caller.services.router.target(basin, stream);
-    let (reply, token) = match command {
+    let client = caller.shard_client();
+    Ok(match command {
         LeaseCommand::Acquire(holder, duration, wait) => {
-            let token = new_token()?;
-            let request = LeaseRequest::Acquire { holder, duration, token: token.clone() };
-            (acquire(caller, &target, request, wait).await?, Some(token))
+            let request = call::AcquireLease { target, holder, duration, token: new_token()? };
+            acquire(caller, request, wait).await?
         }
         LeaseCommand::Renew(token, duration) => {
-            (send_lease_request(caller, &target, LeaseRequest::Renew { token, duration }).await?, None)
+            let renewed = client.request(call::RenewLease { target, token, duration }).await?;
+            renewed.map_or(LeaseOutcome::Lost, LeaseOutcome::Renewed)
         }
         LeaseCommand::Release(token) => {
-            (send_lease_request(caller, &target, LeaseRequest::Release { token }).await?, None)
+            let was_held = client.request(call::ReleaseLease { target, token }).await?;
+            if was_held { LeaseOutcome::Released } else { LeaseOutcome::Lost }
         }
-        LeaseCommand::Inspect => {
-            let reply = send_lease_request(caller, &target, LeaseRequest::Inspect).await?;
-            let Reply::Lease(lease) = reply else { unexpected_reply("a lease inspection", &reply) };
-            return Ok(LeaseOutcome::Inspected(lease));
-        }
-    };
-    Ok(match (reply, token) {
-        (Reply::Lease(Some(lease)), Some(token)) => LeaseOutcome::Acquired(lease, token),
-        (Reply::Lease(Some(lease)), None) => LeaseOutcome::Renewed(lease),
-        (Reply::LeaseHeld(lease), _) => LeaseOutcome::Held(lease),
-        (Reply::LeaseLost, _) => LeaseOutcome::Lost,
-        (Reply::Done, _) => LeaseOutcome::Released,
-        (reply, _) => unexpected_reply("a lease request", &reply),
+        LeaseCommand::Inspect => LeaseOutcome::Inspected(client.request(call::InspectLease { target }).await?),
     })
 }
 
-async fn send_lease_request(caller: Caller<'_>, target: &Target, request: LeaseRequest) -> Result<Reply, Failure> {
-    caller.shard_client().request(Op::Lease { target: target.clone(), request }).await
-}
-
 /// Retries until the lease is granted or the wait expires. Waiters are not queued: the first to retry gets the lease.
-async fn acquire(
-    caller: Caller<'_>,
-    target: &Target,
-    request: LeaseRequest,
-    wait: Duration,
-) -> Result<Reply, ApiError> {
+async fn acquire(caller: Caller<'_>, request: call::AcquireLease, wait: Duration) -> Result<LeaseOutcome, ApiError> {
     let until = Instant::now() + wait;
     let mut waiting = None;
     loop {
-        let reply = send_lease_request(caller, target, request.clone()).await?;
-        let Reply::LeaseHeld(lease) = &reply else { return Ok(reply) };
+        let lease = match caller.shard_client().request(request.clone()).await? {
+            Acquisition::Acquired(lease) => return Ok(LeaseOutcome::Acquired(lease, request.token)),
+            Acquisition::Held(lease) => lease,
+        };
         let remaining = until.saturating_duration_since(Instant::now());
         if remaining.is_zero() {
-            return Ok(reply);
+            return Ok(LeaseOutcome::Held(lease));
         }
         if caller.services.shutdown.phase() > ShutdownPhase::Serving {
             return Err(Failure::from(Unavailable::Draining).into());

@@ -3,12 +3,13 @@
 //! A single server merges one page from each shard. In a cluster, each group's leader supplies the names of its group.
 //! Names hash evenly, so a page needs only a few from each. A group that has more of them is queried again.
 
-use engine::event::{Op, Reply, StreamInfo};
+use engine::call;
+use engine::event::StreamInfo;
 use futures_util::future::join_all;
 use model::{BasinId, Failure, GroupId, NamePrefix};
 
 use super::Services;
-use crate::shard_client::{AuthorizedClient, unexpected_reply};
+use crate::shard_client::AuthorizedClient;
 
 /// The replicas that serve a listing.
 #[derive(Debug, Clone, Copy)]
@@ -63,10 +64,10 @@ impl Services {
         match source {
             ListingSource::Local => {
                 let (prefix, start_after) = (range.prefix.clone(), range.start_after.clone());
-                let op = Op::ListStreams { basin_id, prefix, start_after, limit: range.limit };
+                let request = call::ListStreams { basin_id, prefix, start_after, limit: range.limit };
                 let mut page = Rows::default();
                 let shards = self.router.online_shards().into_iter();
-                for reply in join_all(shards.map(|shard| client.request_shard(shard, op.clone()))).await {
+                for reply in join_all(shards.map(|shard| client.request_shard(shard, request.clone()))).await {
                     let Rows { rows, has_more } = rows_of(reply?);
                     page.rows.extend(rows);
                     page.has_more |= has_more;
@@ -76,8 +77,9 @@ impl Services {
             }
             ListingSource::Leaders => {
                 let list = |group, start_after, limit| {
-                    let op = Op::ListGroupStreams { group, basin_id, prefix: range.prefix.clone(), start_after, limit };
-                    async move { client.request_leader(op).await.map(rows_of) }
+                    let request =
+                        call::ListGroupStreams { group, basin_id, prefix: range.prefix.clone(), start_after, limit };
+                    async move { client.request_leader(request).await.map(rows_of) }
                 };
                 merge_groups(self.router.data_groups(), range, list).await
             }
@@ -119,13 +121,8 @@ pub(super) fn cursor_after(row: &StreamInfo) -> NamePrefix {
     NamePrefix::of_stream(row.name.as_str()).expect("a name is a prefix")
 }
 
-fn rows_of(reply: Reply) -> Rows {
-    if let Reply::GroupStreams(rows, has_more) = reply {
-        let rows = rows.into_iter().map(|(row, claimed_by)| StreamInfo { claimed_by, ..row }).collect();
-        return Rows { rows, has_more };
-    }
-    let Reply::Streams(rows, has_more) = reply else { unexpected_reply("a listing", &reply) };
-    Rows { rows, has_more }
+fn rows_of(listed: call::ListedStreams) -> Rows {
+    Rows { rows: listed.streams, has_more: listed.has_more }
 }
 
 /// The rows that a group supplies beyond twice its share of a page, so that a second query is rare.

@@ -1,13 +1,10 @@
 //! Requests to the registry, which stores grants, rate limits, network policies, named consumers and topics.
 
-use coordinators::CoordinatorResponse;
-use engine::event::{Op, Reply};
 use model::Failure;
 use registry::{RegistryRequest, RegistryResponse};
 
 use super::{Caller, Services};
 use crate::auth::Access;
-use crate::shard_client::unexpected_reply;
 
 impl Services {
     /// Sends a request to the registry, on whichever node leads the metadata group.
@@ -25,13 +22,6 @@ impl Caller<'_> {
     /// # Errors
     /// Also fails if the client's credential is no longer valid.
     pub async fn registry_request(&self, request: RegistryRequest) -> Result<RegistryResponse, Failure> {
-        let reply = self.shard_client().request(Op::registry(request)).await?;
-        let Reply::Coordinator(response) = reply else { unexpected_reply("a cluster request", &reply) };
-        match *response {
-            CoordinatorResponse::Registry(response) => Ok(response),
-            CoordinatorResponse::Groups(_) | CoordinatorResponse::Transactions(_) => {
-                unexpected_reply("a cluster request", &Reply::Coordinator(response))
-            }
-        }
+        self.shard_client().request(request).await
     }
 }

@@ -8,7 +8,8 @@ use std::time::Duration;
 use api::restore::{Destination, RestoreStep, StreamProgress, TopicProgress, parse_cipher};
 use api::{ApiError, Code, json};
 use bytes::Bytes;
-use engine::event::{BasinInfo, Op, Reply, RestoreAction, RestoreProgress, RestoreRequest, StreamSpec, Target};
+use engine::call;
+use engine::event::{BasinInfo, Op, RestoreAction, RestoreProgress, RestoreRequest, StreamSpec, Target};
 use engine::format::frame::FrameHeader;
 use engine::tasks::stream_restore::ReceivedFrames;
 use model::config::{Cipher, PartitionBinding};
@@ -27,7 +28,6 @@ use super::{Caller, request_key};
 use crate::offload::{JobQueue, offload};
 use crate::rate_limit::RateLimiter;
 use crate::shard_client::router::check_not_deleting;
-use crate::shard_client::unexpected_reply;
 
 /// One request of a restore.
 #[derive(Clone, Copy)]
@@ -76,7 +76,8 @@ impl Restore<'_> {
                 (self.resolve(&destination)?, RestoreAction::Finish { stream, first_seq_num, end_seq_num, config })
             }
         };
-        self.request(destination.target, action).await?;
+        let request = RestoreRequest { target: destination.target, id: self.id(), action };
+        self.caller.shard_client().request(Op::Restore(Box::new(request))).await?;
         Ok(serde_json::json!({}))
     }
 
@@ -92,17 +93,10 @@ impl Restore<'_> {
         self.check_basin(cipher)?;
         config.partition = partition;
         let (name, spec) = (target.stream.to_string(), StreamSpec { config: Arc::new(config), cipher });
-        let reply = self.request(target, RestoreAction::Begin(spec)).await?;
-        let Reply::Restoring(RestoreProgress { stream, tail, is_complete }) = reply else {
-            unexpected_reply("the start of a restore", &reply)
-        };
+        let begin = call::BeginRestore { target, id: self.id(), spec };
+        let RestoreProgress { stream, tail, is_complete } = self.caller.shard_client().request(begin).await?;
         let (seq_num, timestamp) = (tail.seq_num, tail.timestamp);
         Ok(StreamProgress { name, basin_id: self.basin.id.0, stream_id: stream.0, seq_num, timestamp, is_complete })
-    }
-
-    async fn request(self, target: Target, action: RestoreAction) -> Result<Reply, ApiError> {
-        let request = RestoreRequest { target, id: self.id(), action };
-        Ok(self.caller.shard_client().request(Op::Restore(Box::new(request))).await?)
     }
 
     async fn reserve_topic(

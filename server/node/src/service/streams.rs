@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use api::query::ListQuery;
 use api::{ApiError, Code, json};
-use engine::event::{BasinInfo, Op, Provision, Reply, StreamInfo};
+use engine::call;
+use engine::event::{BasinInfo, Op, Provision, StreamInfo};
 use model::config::StreamReconfiguration;
 use model::token::{AccessTarget, Operation};
 use model::{Failure, Grant, NamePrefix, Position, Principal, ResolvedStreamConfig, StreamConfig, StreamName};
@@ -12,8 +13,8 @@ use model::{Failure, Grant, NamePrefix, Position, Principal, ResolvedStreamConfi
 use super::listing::PageRange;
 use super::{Caller, request_key};
 use crate::auth::list_filter::{VisibleListing, narrow};
+use crate::shard_client::AuthorizedClient;
 use crate::shard_client::router::{Router, check_not_deleting, stream_spec};
-use crate::shard_client::{AuthorizedClient, unexpected_reply};
 
 impl Caller<'_> {
     /// Returns a page of the streams that the client may list, without the token's prefix, and true if there are more.
@@ -49,7 +50,8 @@ impl Caller<'_> {
         let request_key = request_token.map(|token| request_key(token, &json::stream_config(&config)));
         let spec = stream_spec(basin, &config);
         let target = self.services.router.target(basin, name);
-        self.expect_stream(self.shard_client().request(Op::CreateStream { target, spec, request_key }).await?)
+        let (stream, provision) = self.shard_client().request(call::CreateStream { target, spec, request_key }).await?;
+        Ok((self.listed_stream(stream).expect("the name has the client's prefix"), provision))
     }
 
     /// Creates a stream, or replaces its configuration.
@@ -72,7 +74,7 @@ impl Caller<'_> {
         name: StreamName,
     ) -> Result<Arc<ResolvedStreamConfig>, ApiError> {
         let target = self.services.router.target(basin, name);
-        expect_config(self.shard_client().request(Op::GetStreamConfig { target }).await?)
+        Ok(self.shard_client().request(call::GetStreamConfig { target }).await?)
     }
 
     /// Changes a stream's configuration. Reset fields get the basin's current defaults.
@@ -84,8 +86,8 @@ impl Caller<'_> {
     ) -> Result<Arc<ResolvedStreamConfig>, ApiError> {
         let defaults: StreamConfig = basin.config.default_stream_config.clone().unwrap_or_default();
         let target = self.services.router.target(basin, name);
-        let op = Op::ReconfigureStream { target, change: Box::new(change), defaults };
-        expect_config(self.shard_client().request(op).await?)
+        let request = call::ReconfigureStream { target, change: Box::new(change), defaults };
+        Ok(self.shard_client().request(request).await?)
     }
 
     /// Starts deleting a stream.
@@ -100,9 +102,7 @@ impl Caller<'_> {
         check_not_deleting(basin)?;
         let create = basin.config.create_stream_on_read.then(|| stream_spec(basin, &StreamConfig::default()));
         let target = self.services.router.target(basin, name);
-        let reply = self.shard_client().routed(is_routed).request(Op::CheckTail { target, create }).await?;
-        let Reply::Tail(tail) = reply else { unexpected_reply("a check-tail", &reply) };
-        Ok(tail)
+        Ok(self.shard_client().routed(is_routed).request(call::CheckTail { target, create }).await?)
     }
 
     /// Adds the token's prefix to a list query, and restricts it to the streams that the client may list.
@@ -154,16 +154,6 @@ impl Caller<'_> {
         let StreamInfo { name, created_at_ms, deleted_at_ms, cipher, claimed_by: _ } = stream;
         Some(json::StreamInfo { name: self.access.strip_stream_prefix(name)?, created_at_ms, deleted_at_ms, cipher })
     }
-
-    fn expect_stream(&self, reply: Reply) -> Result<(json::StreamInfo, Provision), ApiError> {
-        let Reply::Stream(stream, provision) = reply else { unexpected_reply("a stream request", &reply) };
-        Ok((self.listed_stream(stream).expect("the name has the client's prefix"), provision))
-    }
-}
-
-fn expect_config(reply: Reply) -> Result<Arc<ResolvedStreamConfig>, ApiError> {
-    let Reply::StreamConfig(config) = reply else { unexpected_reply("a stream config request", &reply) };
-    Ok(config)
 }
 
 /// Creates a stream, or replaces the configuration of an existing one. The basin must not be being deleted.
@@ -180,8 +170,7 @@ pub(crate) async fn ensure_stream(
     let target = router.target(basin, name);
     let spec = stream_spec(basin, config);
     let config = Arc::clone(&spec.config);
-    let reply = client.request(Op::EnsureStream { target, spec }).await?;
-    let Reply::Stream(stream, provision) = reply else { unexpected_reply("a stream request", &reply) };
+    let (stream, provision) = client.request(call::EnsureStream { target, spec }).await?;
     if matches!(provision, Provision::Updated(losses) if losses.shortens_retention) {
         tracing::warn!(
             basin = basin.name.as_str(),

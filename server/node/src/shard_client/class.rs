@@ -5,8 +5,10 @@ use std::cell::RefCell;
 use std::pin::Pin;
 use std::time::Duration;
 
-use engine::event::{ClassRequest, Op, Reply, Target};
+use engine::call::Call;
+use engine::event::{Op, Reply, Target};
 use engine::storage_class::{ClassRouter, RoutingStep};
+use futures_util::TryFutureExt as _;
 use model::claim::Redirect;
 use model::{Failure, GroupId, Unavailable};
 use tokio::time::Instant;
@@ -62,9 +64,16 @@ impl AuthorizedClient<'_> {
     ///
     /// # Errors
     /// See [`AuthorizedClient::request`].
-    pub async fn request_and_locate(self, op: Op) -> Result<(Reply, StreamLocation), Failure> {
+    pub fn request_and_locate<C: Call>(
+        self,
+        call: C,
+    ) -> impl Future<Output = Result<(C::Output, StreamLocation), Failure>> {
+        self.request_and_locate_op(call.into_op()).map_ok(|(reply, location)| (C::output_of(reply), location))
+    }
+
+    async fn request_and_locate_op(self, op: Op) -> Result<(Reply, StreamLocation), Failure> {
         if self.is_direct(&op) {
-            return self.request(op).await.map(|reply| (reply, StreamLocation::BY_NAME));
+            return self.request_op(op).await.map(|reply| (reply, StreamLocation::BY_NAME));
         }
         let change = self.change_of(&op)?;
         let result = self.request_routed(op).await;
@@ -89,7 +98,7 @@ impl AuthorizedClient<'_> {
             let (result, found) = loop {
                 let class = op.group().filter(|group| group.is_class_group());
                 let result = match class.map_or(Ok(()), |group| self.check_class(group)) {
-                    Ok(()) => self.request_leader(op).await,
+                    Ok(()) => self.request_leader_op(op).await,
                     Err(failure) => Err(failure),
                 };
                 op = match search.on_result(result, || self.placement_shards_count()) {
@@ -116,9 +125,9 @@ impl AuthorizedClient<'_> {
     ///
     /// # Errors
     /// Fails if the class is currently unavailable.
-    pub(crate) async fn request_class(self, group: GroupId, request: ClassRequest) -> Result<Reply, Failure> {
+    pub(crate) async fn request_class<C: Call>(self, group: GroupId, call: C) -> Result<C::Output, Failure> {
         self.check_class(group)?;
-        self.request_leader(Op::Class { group, request }).await
+        self.request_leader(call).await
     }
 
     /// Returns the class groups that can be queried: those that no other node is known to lack.

@@ -2,10 +2,10 @@
 //!
 //! Each group is read once, on its leader, so a replica that is arriving or leaving cannot be counted twice or missed.
 
-use engine::event::{Op, Reply};
+use engine::call;
 use model::{Failure, GroupId};
 
-use super::{AuthorizedClient, unexpected_reply};
+use super::AuthorizedClient;
 
 impl AuthorizedClient<'_> {
     /// Returns true if this node is part of a cluster.
@@ -15,8 +15,6 @@ impl AuthorizedClient<'_> {
 
     /// Returns the applied index of the group's leader, which covers everything that any client has observed.
     pub(crate) async fn applied_index(self, group: GroupId) -> Result<u64, Failure> {
-        let reply = self.request_leader(Op::AppliedIndex { group }).await?;
-        let Reply::Applied(index) = reply else { unexpected_reply("an applied-index request", &reply) };
-        Ok(index)
+        self.request_leader(call::AppliedIndex { group }).await
     }
 }

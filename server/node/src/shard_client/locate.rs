@@ -3,13 +3,14 @@
 use std::cell::RefCell;
 
 use api::proto::public_stream_id;
-use engine::event::{Op, Reply, StreamSpec, Target};
+use engine::call;
+use engine::event::{StreamSpec, Target};
 use http::{HeaderMap, HeaderName};
 use model::config::StreamCipher;
 use model::{Failure, NodeId, Rejected, StreamId};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{AuthorizedClient, ShardClient, unexpected_reply};
+use super::{AuthorizedClient, ShardClient};
 
 /// One incarnation of a stream.
 #[derive(Debug, Clone)]
@@ -67,8 +68,8 @@ impl AuthorizedClient<'_> {
     /// # Errors
     /// See [`AuthorizedClient::request`].
     pub async fn resolve_name(self, target: Target, create: Option<StreamSpec>) -> Result<ResolvedStream, Failure> {
-        let (reply, location) = self.request_and_locate(Op::OpenSession { target: target.clone(), create }).await?;
-        let Reply::SessionOpened(id, cipher) = reply else { unexpected_reply("an open-session request", &reply) };
+        let (opened, location) = self.request_and_locate(call::OpenSession { target: target.clone(), create }).await?;
+        let (id, cipher) = opened;
         Ok(ResolvedStream { target: location.redirect(Target { stream_id: Some(id), ..target }), id, cipher })
     }
 

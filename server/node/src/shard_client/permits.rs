@@ -9,7 +9,8 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use engine::event::{ConsumerAction, Op, Reply};
+use engine::call::Call;
+use engine::event::{ConsumerAction, Op};
 use model::{BasinId, Failure, GroupId, Holder, Unavailable};
 use telemetry::task;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -35,7 +36,13 @@ enum Queue {
 impl AuthorizedClient<'_> {
     /// Like [`AuthorizedClient::request`], within the client's share of the requests to `group` for `basin`.
     /// The caller must have a timeout.
-    pub(crate) async fn request_in_share(self, basin: BasinId, group: GroupId, op: Op) -> Result<Reply, Failure> {
+    pub(crate) async fn request_in_share<C: Call>(
+        self,
+        basin: BasinId,
+        group: GroupId,
+        call: C,
+    ) -> Result<C::Output, Failure> {
+        let op = call.into_op();
         let state = &self.client.0;
         let permits_count = if group.is_class_group() {
             CLASS_REQUESTS_MAX
@@ -46,7 +53,7 @@ impl AuthorizedClient<'_> {
         let queue = if is_heartbeat(&op) { Queue::Heartbeats(group) } else { Queue::Requests(group) };
         let permit = state.permits.acquire(holder, queue, permits_count).await;
         let (client, access) = (self.client.clone(), self.access.clone());
-        run_with_permit(permit, async move { client.authorized(&access).request(op).await }).await
+        run_with_permit(permit, async move { client.authorized(&access).request_op(op).await }).await.map(C::output_of)
     }
 }
 

@@ -1,9 +1,10 @@
 //! Sends the reads of a subscription session (`engine::tasks::subscription`).
 
-use engine::event::{Op, Reply};
+use engine::call::Call as _;
+use engine::event::{Follow, ReadReply};
 use model::{Failure, GroupId};
 
-use super::{AuthorizedClient, into_result};
+use super::AuthorizedClient;
 
 impl AuthorizedClient<'_> {
     /// Sends a follow for committed records below `seen_tail` to the nearest replica, and awaits the reply.
@@ -13,20 +14,20 @@ impl AuthorizedClient<'_> {
     ///
     /// # Errors
     /// Returns the leader's failure, `Busy` if the queue is full, or the failure for an ended token.
-    pub async fn read_turn(self, op: Op, seen_tail: u64) -> Result<Reply, Failure> {
+    pub async fn read_turn(self, follow: Follow, seen_tail: u64) -> Result<ReadReply, Failure> {
         let leaders = self.client.0.router.leaders();
         let is_followed_here = |group: GroupId| {
             !group.is_class_group() && leaders.remote_leader(group).is_some() && leaders.shard_of(group).is_some()
         };
-        let nearby = if op.group().is_some_and(is_followed_here) {
-            let pending = self.send_to(leaders.local_id(), op.clone().on_follower(0))?;
-            Some(pending.await).filter(|reply| matches!(reply, Reply::Read(_)))
+        let nearby = if is_followed_here(follow.target.group) {
+            let pending = self.send_to(leaders.local_id(), follow.clone().into_op().on_follower(0))?;
+            Follow::result_of(pending.await).ok().map(Ok)
         } else {
-            self.submit_continuation(op.clone(), Some(seen_tail))?.await
+            self.submit_continuation(follow.clone(), Some(seen_tail))?.await
         };
         match nearby {
-            Some(reply) => into_result(reply),
-            None => into_result(self.submit(op)?.await),
+            Some(result) => result,
+            None => Follow::result_of(self.submit(follow.into_op())?.await),
         }
     }
 }

@@ -8,11 +8,12 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use engine::event::{Op, Read, Reply};
+use engine::call::Call;
+use engine::event::{Op, Read, ReadReply, Reply};
 use model::{Failure, GroupId, NodeId, Rejected, Unavailable};
 
 use super::class::StreamLocation;
-use super::{AuthorizedClient, PendingReply, ShardClient, SubmitError, into_result};
+use super::{AuthorizedClient, PendingReply, ShardClient, SubmitError};
 
 /// A request that continues a read. It yields `None` if a follower could not serve it, so that the leader has to.
 pub struct PendingRead {
@@ -22,11 +23,11 @@ pub struct PendingRead {
 }
 
 impl Future for PendingRead {
-    type Output = Option<Reply>;
+    type Output = Option<Result<ReadReply, Failure>>;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Reply>> {
-        let reply = ready!(Pin::new(&mut self.reply).poll(cx));
-        let is_current = |tail_min| matches!(&reply, Reply::Read(read) if read.tail.seq_num >= tail_min);
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let reply = Read::result_of(ready!(Pin::new(&mut self.reply).poll(cx)));
+        let is_current = |tail_min| matches!(&reply, Ok(read) if read.tail.seq_num >= tail_min);
         Poll::Ready(self.tail_min.is_none_or(is_current).then_some(reply))
     }
 }
@@ -55,14 +56,14 @@ impl AuthorizedClient<'_> {
     ///
     /// # Errors
     /// See [`AuthorizedClient::request`].
-    pub async fn start_read(self, read: Read) -> Result<(Reply, StreamLocation), Failure> {
+    pub async fn start_read(self, read: Read) -> Result<(ReadReply, StreamLocation), Failure> {
         if let Some(node) = self.client.zone_follower(read.target.group)
             && self.client.0.hints.get(&read.target).is_none()
             && let Some(reply) = Box::pin(self.read_on_follower(node, Read { create: None, ..read.clone() })).await?
         {
-            return into_result(reply).map(|reply| (reply, StreamLocation::BY_NAME));
+            return Read::result_of(reply).map(|reply| (reply, StreamLocation::BY_NAME));
         }
-        self.request_and_locate(Op::Read(read)).await
+        self.request_and_locate(read).await
     }
 
     /// Returns `None` if the leader must serve the read, for example to create the stream or to redirect the read.
@@ -85,7 +86,12 @@ impl AuthorizedClient<'_> {
     ///
     /// # Errors
     /// See [`AuthorizedClient::submit`].
-    pub fn submit_continuation(self, op: Op, seen_tail: Option<u64>) -> Result<PendingRead, SubmitError> {
+    pub fn submit_continuation(
+        self,
+        read: impl Call<Output = ReadReply>,
+        seen_tail: Option<u64>,
+    ) -> Result<PendingRead, SubmitError> {
+        let op = read.into_op();
         let Some(node) = seen_tail.and(op.group()).and_then(|group| self.client.zone_follower(group)) else {
             return Ok(PendingRead { reply: self.submit(op)?, tail_min: None });
         };
@@ -96,14 +102,19 @@ impl AuthorizedClient<'_> {
     ///
     /// # Errors
     /// See [`AuthorizedClient::request`].
-    pub async fn continue_read(self, op: Op, seen_tail: u64) -> Result<Reply, Failure> {
+    pub async fn continue_read(
+        self,
+        read: impl Call<Output = ReadReply>,
+        seen_tail: u64,
+    ) -> Result<ReadReply, Failure> {
+        let op = read.into_op();
         if let Some(node) = op.group().and_then(|group| self.client.zone_follower(group)) {
             let reply = self.send_to(node, op.clone().on_follower(0))?;
             if let Some(reply) = (PendingRead { reply, tail_min: Some(seen_tail) }).await {
-                return Ok(reply);
+                return reply;
             }
         }
-        self.request(op).await
+        self.request_op(op).await.map(Read::output_of)
     }
 
     /// Returns true once this node's replica has everything that any client had observed before the call, or false if

@@ -6,7 +6,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::event::{BasinInfo, ClassRequest, GroupQuery, Op, Reply, UsageScope};
+use engine::call;
+use engine::event::{BasinInfo, UsageScope};
 use futures_util::future::join_all;
 use model::{BasinId, Failure, GroupId, NamePrefix, ShardId, StreamName};
 
@@ -14,7 +15,7 @@ use super::aggregator::UsageTotals;
 use super::meter::{Meter, MeterScope, UsageKey, minute_now};
 use crate::auth::Access;
 use crate::shard_client::router::Router;
-use crate::shard_client::{AuthorizedClient, ShardClient, unexpected_reply};
+use crate::shard_client::{AuthorizedClient, ShardClient};
 
 /// Returns the stored metered bytes of a basin.
 ///
@@ -41,7 +42,7 @@ pub async fn stream_bytes(
     stream: StreamName,
 ) -> Result<u64, Failure> {
     let target = router.target(basin, stream);
-    Ok(total(&expect_stored(client.request(Op::MeterStorage(UsageScope::Stream(target))).await?)))
+    Ok(total(&client.request(call::MeterStorage { scope: UsageScope::Stream(target) }).await?))
 }
 
 /// Records the stored bytes of every basin now and at the start of each hour. Never returns.
@@ -109,16 +110,13 @@ impl StorageSource {
     async fn query_bytes(
         self,
         client: AuthorizedClient<'_>,
-        subject: UsageScope,
+        scope: UsageScope,
     ) -> Result<Vec<(BasinId, u64)>, Failure> {
-        let reply = match self {
-            Self::Shard(shard) => client.request_shard(shard, Op::MeterStorage(subject)).await,
-            Self::Group(group) => {
-                client.request_leader(Op::QueryGroup { group, query: GroupQuery::Storage(subject) }).await
-            }
-            Self::Class(group) => client.request_class(group, ClassRequest::Storage(subject)).await,
-        };
-        reply.map(expect_stored)
+        match self {
+            Self::Shard(shard) => client.request_shard(shard, call::MeterStorage { scope }).await,
+            Self::Group(group) => client.request_leader(call::MeterGroupStorage { group, scope }).await,
+            Self::Class(group) => client.request_class(group, call::MeterClassStorage { group, scope }).await,
+        }
     }
 }
 
@@ -137,11 +135,6 @@ fn usage_entries(router: &Router, minute: u32, stored: &HashMap<BasinId, u64>) -
             Some(_) | None => return entries,
         }
     }
-}
-
-fn expect_stored(reply: Reply) -> Vec<(BasinId, u64)> {
-    let Reply::StorageUsage(stored) = reply else { unexpected_reply("a storage usage query", &reply) };
-    stored
 }
 
 fn total(stored: &[(BasinId, u64)]) -> u64 {

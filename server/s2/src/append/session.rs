@@ -20,7 +20,8 @@ use std::task::{Context, Poll, ready};
 
 use api::ApiError;
 use bytes::BytesMut;
-use engine::event::{Append, Op, Reply, SessionId};
+use engine::call::AppendOutcome;
+use engine::event::{Append, Op, SessionId};
 use http_body::Body;
 use model::grant::AccessTarget;
 use model::{Failure, ShardId, Unavailable};
@@ -32,7 +33,7 @@ use node::rate_limit::LimitKeys;
 use node::rate_limit::append_throttle::AppendThrottle;
 use node::session::SessionSlot;
 use node::shard_client::leader_wait::LeaderWait;
-use node::shard_client::{ELECTION_TIME_MAX, PendingReply, SubmitError, unexpected_reply};
+use node::shard_client::{ELECTION_TIME_MAX, PendingCall, SubmitError};
 use node::shutdown_phase::ShutdownPhase;
 use node::time_slice::poll_pace;
 use node::usage::worker::MeteredStream;
@@ -76,7 +77,7 @@ pub(crate) struct AppendSession {
     /// leader rejected.
     resend_queue: VecDeque<(Op, InputCost)>,
     leader_wait: Option<LeaderElectionWait>,
-    in_flight: VecDeque<(PendingReply, InputCost)>,
+    in_flight: VecDeque<(PendingCall<AppendOutcome>, InputCost)>,
     in_flight_bytes: u64,
     /// Memory charge for inputs that are in flight, waiting to be sent, or unacknowledged because the client reads no
     /// acks.
@@ -397,16 +398,18 @@ impl AppendSession {
             self.appends_bytes -= held_bytes;
             self.in_flight_bytes -= metered_bytes;
             self.in_flight.pop_front();
-            if let Reply::Failed(failure) = reply {
-                self.fail(failure);
-                break;
-            }
-            if matches!(reply, Reply::CipherMismatch(..)) {
-                // The stream was recreated after the session opened. The batch was not appended.
-                self.fail(Unavailable::Conflict.into());
-                break;
-            }
-            let Reply::Appended(appended) = reply else { unexpected_reply("an append", &reply) };
+            let appended = match reply {
+                Ok(AppendOutcome::Appended(appended)) => appended,
+                Ok(AppendOutcome::CipherMismatch(..)) => {
+                    // The stream was recreated after the session opened. The batch was not appended.
+                    self.fail(Unavailable::Conflict.into());
+                    break;
+                }
+                Err(failure) => {
+                    self.fail(failure);
+                    break;
+                }
+            };
             self.leader_wait = None;
             self.may_have_stored &= !(self.in_flight.is_empty() && self.resend_queue.is_empty());
             self.worker.metrics.record_append(&appended, self.worker.services.shard_client.now_us());
@@ -434,8 +437,8 @@ impl AppendSession {
     ///
     /// A leadership change also poisons the session, so a node that regains leadership rejects its inputs with
     /// `SessionPoisoned`. A poisoning by an earlier input is ruled out, because that failure would have arrived first.
-    fn is_leader_change(&self, reply: &Reply) -> bool {
-        let Reply::Failed(Failure::Unavailable(reason)) = reply else { return false };
+    fn is_leader_change(&self, reply: &Result<AppendOutcome, Failure>) -> bool {
+        let Err(Failure::Unavailable(reason)) = reply else { return false };
         self.worker.services.shard_client.has_peers()
             && matches!(reason, Unavailable::NotLeader | Unavailable::SessionPoisoned)
     }
@@ -498,9 +501,9 @@ fn prepare(stream: &SessionStream, input: DecodedInput) -> Result<Input<Append>,
 }
 
 /// Returns true if a request failed because its leader stopped leading, possibly after it had examined the request.
-const fn is_interruption(reply: &Reply) -> bool {
+const fn is_interruption(reply: &Result<AppendOutcome, Failure>) -> bool {
     use Unavailable::{Draining, NotLeader, SessionPoisoned};
-    matches!(reply, Reply::Failed(Failure::Unavailable(Draining | NotLeader | SessionPoisoned)))
+    matches!(reply, Err(Failure::Unavailable(Draining | NotLeader | SessionPoisoned)))
 }
 
 impl Drop for AppendSession {

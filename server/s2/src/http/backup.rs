@@ -4,14 +4,13 @@ use std::rc::Rc;
 
 use api::backup::CONTENT_TYPE;
 use api::{ApiError, Code, Compression};
-use engine::event::{BackupRequest, Op, Reply};
+use engine::event::BackupRequest;
 use http::StatusCode;
 use http::request::Parts;
 use model::token::AccessTarget;
 use model::{GroupId, Operation};
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
-use node::shard_client::unexpected_reply;
 use node::worker::Worker;
 
 use crate::limits::{BodyContent, BodyLimit, CONTROL_BYTES_MAX, discard_body, read_body};
@@ -55,8 +54,7 @@ pub(crate) async fn serve(
         }
     };
     let client = services.shard_client.authorized(&access);
-    let reply = client.request(Op::Backup(Box::new(request))).await?;
-    let Reply::Backup(message) = reply else { unexpected_reply("a backup request", &reply) };
+    let message = client.request(request).await?;
     Ok(response::full(StatusCode::OK, CONTENT_TYPE, message.encode()))
 }
 

@@ -11,13 +11,14 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::event::{Follow, Op, Read, ReadBatch, ReadLimits, ReadReply, ReadStart, Reply, Target};
+use engine::call::Call;
+use engine::event::{Follow, Read, ReadBatch, ReadLimits, ReadReply, ReadStart, Target};
 use model::{Failure, Position, Unavailable};
 use node::auth::Access;
 use node::memory::{BudgetClient, Charge, MemoryCategory, MemoryWaiter};
 use node::shard_client::leader_wait::LeaderWait;
 use node::shard_client::zone_reads::PendingRead;
-use node::shard_client::{ShardClient, SubmitError, unexpected_reply};
+use node::shard_client::{ShardClient, SubmitError};
 use node::worker::Worker;
 use tokio::time::{Instant, Sleep};
 
@@ -307,7 +308,7 @@ impl ReadCursor {
         }
     }
 
-    fn handle_reply(&mut self, reply: Option<Reply>, charge: Option<Charge>) -> Option<Failure> {
+    fn handle_reply(&mut self, reply: Option<Result<ReadReply, Failure>>, charge: Option<Charge>) -> Option<Failure> {
         let Some(reply) = reply else {
             drop(charge);
             self.leader_only_until = Some(Instant::now() + LEADER_ONLY_TIME);
@@ -316,7 +317,7 @@ impl ReadCursor {
             return None;
         };
         let is_follow = matches!(self.state, ReadCursorState::Following(_));
-        if matches!(reply, Reply::Failed(Failure::Unavailable(Unavailable::NotLeader)))
+        if matches!(reply, Err(Failure::Unavailable(Unavailable::NotLeader)))
             && self.leader_wait.should_retry(Instant::now(), is_follow)
         {
             // Retry at the same position: the next leader has all records that were read.
@@ -324,11 +325,13 @@ impl ReadCursor {
             return None;
         }
         self.leader_wait.reset();
-        if let Reply::Failed(failure) = reply {
-            self.state = ReadCursorState::Finished;
-            return Some(failure);
-        }
-        let Reply::Read(read) = reply else { unexpected_reply("a read", &reply) };
+        let read = match reply {
+            Ok(read) => read,
+            Err(failure) => {
+                self.state = ReadCursorState::Finished;
+                return Some(failure);
+            }
+        };
         self.reads_frames = read.frames.list.iter().any(|(frame, _)| frame.is_indivisible());
         if read.frames.list.is_empty() {
             self.buffer_reply(read, charge);
@@ -468,7 +471,7 @@ impl ReadCursor {
             let budget_client = has_spare.then_some(&self.budget_client)?;
             let charge = budget_client.try_charge_optional(MemoryCategory::Sessions, READ_BYTES_MAX)?;
             let limits = ReadLimits { count, batches: READ_BATCHES, ..self.limits };
-            let read = Op::Read(Read::continuation(self.target.clone(), seq_num, limits));
+            let read = Read::continuation(self.target.clone(), seq_num, limits);
             let client = self.shard_client.authorized(&self.access).routed(self.is_routed);
             Some((client.submit_continuation(read, seen_tail).ok()?, charge))
         });
@@ -479,14 +482,14 @@ impl ReadCursor {
         self.leader_only_until.is_none_or(|until| until <= Instant::now()).then_some(self.tail.seq_num)
     }
 
-    fn submit(&self, op: Op) -> Result<PendingRead, SubmitError> {
+    fn submit(&self, read: impl Call<Output = ReadReply>) -> Result<PendingRead, SubmitError> {
         let client = self.shard_client.authorized(&self.access).routed(self.is_routed);
-        client.submit_continuation(op, self.tail_for_follower())
+        client.submit_continuation(read, self.tail_for_follower())
     }
 
     fn follow(&mut self) {
         let follow = Follow { target: self.target.clone(), from_seq_num: self.next_seq_num, limits: self.limits };
-        self.state = match self.submit(Op::Follow(follow)) {
+        self.state = match self.submit(follow) {
             Ok(pending) => ReadCursorState::Following(pending),
             Err(SubmitError::QueueFull(_)) => ReadCursorState::QueueFull,
             Err(SubmitError::Unauthorized(denial)) => ReadCursorState::Unauthorized(denial),
@@ -500,7 +503,7 @@ impl ReadCursor {
             return;
         }
         let read = Read::continuation(self.target.clone(), self.next_seq_num, limits);
-        self.state = match self.submit(Op::Read(read)) {
+        self.state = match self.submit(read) {
             Ok(pending) => ReadCursorState::Fetching(pending, charge),
             Err(SubmitError::QueueFull(_)) => ReadCursorState::QueueFull,
             Err(SubmitError::Unauthorized(denial)) => ReadCursorState::Unauthorized(denial),

@@ -4,7 +4,7 @@
 //! reads, so such a turn gets a small reservation and a byte limit. If it does not fit, it is read again.
 
 use api::ApiError;
-use engine::event::{ReadLimits, ReadReply, ReadStart, Reply, Target};
+use engine::event::{ReadLimits, ReadReply, ReadStart, Target};
 use engine::tasks::subscription::TurnRead;
 use http::HeaderMap;
 use model::limits::BATCH_RECORDS_MAX;
@@ -13,7 +13,7 @@ use node::auth::Access;
 use node::memory::Charge;
 use node::offload::{JobQueue, offload_if};
 use node::service::encryption;
-use node::shard_client::{ShardClient, unexpected_reply};
+use node::shard_client::ShardClient;
 
 use crate::read::cursor::{BATCH_BYTES_MAX, reply_bytes};
 use crate::read::unpack::unpack;
@@ -54,14 +54,13 @@ pub(super) async fn read_turn(
         ..ReadLimits::default()
     };
     let is_too_large = |reply: &ReadReply| is_small && (reply.done || reply.frames.payload_bytes() > SMALL_READ_BYTES);
-    let mut result = match client.authorized(&access).read_turn(read.op(limits), read.tail_seq_num).await {
-        Ok(Reply::Read(reply)) if is_too_large(&reply) => Ok(None),
-        Ok(Reply::Read(reply)) => {
+    let mut result = match client.authorized(&access).read_turn(read.follow(limits), read.tail_seq_num).await {
+        Ok(reply) if is_too_large(&reply) => Ok(None),
+        Ok(reply) => {
             charge.resize(reserved_bytes.max(reply_bytes(&reply)));
             let unpacked = unpack(reply, ReadStart::SeqNum(read.seq_num), limits, charge.holder()).await;
             unpacked.map(|(reply, _rest)| (!is_too_large(&reply)).then_some(reply))
         }
-        Ok(reply) => unexpected_reply("a read", &reply),
         Err(failure) => Err(failure),
     };
     let decryption = match &mut result {

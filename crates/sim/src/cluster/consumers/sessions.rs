@@ -327,7 +327,7 @@ impl ConsumerWorkload {
 }
 
 fn send_read(cluster: &mut Cluster, node: usize, session: u64, call: ReadCall) {
-    let op = call.turn.op(call.limits);
+    let op = Op::Follow(call.turn.follow(call.limits));
     let (destination, op) =
         if call.is_local { (Destination::Local(None), op.on_follower(0)) } else { (Destination::Leader, op) };
     cluster.submit_for(node, destination, Caller::Session(session, SessionCall::Read(Box::new(call))), op);

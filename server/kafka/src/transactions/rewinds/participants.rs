@@ -4,17 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coordinators::CoordinatorResponse;
 use coordinators::consumer_groups::{GroupRequest, GroupResponse, GroupTransaction, Page, ReplicaRead};
 use coordinators::producers::ProducerStatus;
 use coordinators::transactions::{OpenPart, Participant};
-use engine::event::{BasinInfo, Op, ProducersAction, Reply};
+use engine::call::{self, Call};
+use engine::event::{BasinInfo, Op, ProducersAction, Target};
 use futures_util::{StreamExt as _, stream};
 use model::kafka::{ErrorCode, Marker, ProducerEpoch, TopicId, TransactionOutcome};
 use model::{Failure, GroupId, Slot, Unavailable};
 use node::auth::Access;
 use node::service::Services;
-use node::shard_client::unexpected_reply;
 use registry::Topic;
 
 use crate::topics::locate_partition;
@@ -74,7 +73,8 @@ impl<'a> Participants<'a> {
         let Participant::Partition { topic_id, index } = found.part.participant else { return Ok(()) };
         let Some(first_offset) = found.first_offset else { return Ok(()) };
         let action = ProducersAction::CommitInDoubt { producer_id: found.part.producer.id, first_offset };
-        self.request(topic_id, index, action).await.map(drop).map_err(|failure| ErrorCode::for_coordinator(&failure))
+        let commit = Op::producers(self.target(topic_id, index), topic_id, action);
+        self.request(commit).await.map(drop).map_err(|failure| ErrorCode::for_coordinator(&failure))
     }
 
     /// Aborts a part with a marker of `producer`. That has no effect on a later transaction.
@@ -82,7 +82,8 @@ impl<'a> Participants<'a> {
         let result = match &found.part.participant {
             Participant::Partition { topic_id, index } => {
                 let opened_before = found.first_offset.map_or(0, |offset| offset + 1);
-                self.request(*topic_id, *index, ProducersAction::Abort { producer, opened_before }).await.map(drop)
+                let action = ProducersAction::Abort { producer, opened_before };
+                self.request(Op::producers(self.target(*topic_id, *index), *topic_id, action)).await.map(drop)
             }
             Participant::Group(id) => {
                 let transaction_number = found.part.last_transaction_number + 1;
@@ -114,9 +115,9 @@ impl<'a> Participants<'a> {
     }
 
     async fn find_in_partition(&self, topic_id: TopicId, index: u32) -> Result<Vec<Found>, Failure> {
-        let producers = match self.request(topic_id, index, ProducersAction::Describe).await {
-            Ok(Reply::Producers(producers)) => producers,
-            Ok(reply) => unexpected_reply("a description of producers", &reply),
+        let describe = call::DescribeProducers { target: self.target(topic_id, index), topic_id };
+        let producers = match self.request(describe).await {
+            Ok(producers) => producers,
             // The partition has no stream, so it has no transactions.
             Err(Failure::Rejected(_)) => Vec::new(),
             Err(failure) => return Err(failure),
@@ -150,20 +151,21 @@ impl<'a> Participants<'a> {
     }
 
     async fn list(&self, data_group: GroupId, read: ReplicaRead) -> Result<Page<GroupTransaction>, Failure> {
-        let op = Op::consumer_group(data_group, GroupRequest::ReadReplica(read));
-        let reply = within_timeout(self.services.shard_client.authorized(&Access::INTERNAL).request_leader(op)).await?;
-        if let Reply::Coordinator(response) = reply
-            && let CoordinatorResponse::Groups(GroupResponse::Transactions(page)) = *response
-        {
+        let list = call::GroupCoordinator { group: data_group, request: GroupRequest::ReadReplica(read) };
+        let reply =
+            within_timeout(self.services.shard_client.authorized(&Access::INTERNAL).request_leader(list)).await?;
+        if let GroupResponse::Transactions(page) = reply {
             return Ok(page);
         }
         Err(Unavailable::Conflict.into())
     }
 
-    async fn request(&self, topic_id: TopicId, index: u32, action: ProducersAction) -> Result<Reply, Failure> {
-        let target = self.services.router.target(self.basin, self.topics[&topic_id].stream(index));
-        let client = self.services.shard_client.authorized(&Access::INTERNAL);
-        within_timeout(client.request(Op::producers(target, topic_id, action))).await
+    async fn request<C: Call>(&self, call: C) -> Result<C::Output, Failure> {
+        within_timeout(self.services.shard_client.authorized(&Access::INTERNAL).request(call)).await
+    }
+
+    fn target(&self, topic_id: TopicId, index: u32) -> Target {
+        self.services.router.target(self.basin, self.topics[&topic_id].stream(index))
     }
 }
 

@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use api::consumer::{Seek, SeekResponse, SeekTarget};
 use api::{ApiError, Code};
+use engine::call::{self, Call};
 use engine::event::{
-    BasinInfo, ConsumerAction, ConsumerReply, Op, Read, ReadLimits, ReadStart, Reply, StreamPosition, StreamRange,
+    BasinInfo, ConsumerAction, ConsumerReply, Read, ReadLimits, ReadStart, StreamPosition, StreamRange,
     StreamSelection, Target,
 };
 use engine::read::view::records_of;
@@ -26,7 +27,6 @@ use crate::audit::{self, Change};
 use crate::memory::{BudgetClient, MemoryCategory};
 use crate::offload::{JobQueue, offload_if};
 use crate::service::Caller;
-use crate::shard_client::unexpected_reply;
 
 impl Caller<'_> {
     /// Moves one stream of a consumer, or all of them. Reads run concurrently as far as `budget` allows.
@@ -146,15 +146,9 @@ impl SeekRun<'_> {
         group: GroupId,
         selection: StreamSelection,
     ) -> Result<(Vec<StreamRange>, Option<NamePrefix>), ApiError> {
-        let action = ConsumerAction::Ranges(self.consumer.key(), selection);
-        let reply = self.request(group, Op::consumer(group, action)).await?;
-        if matches!(reply, Reply::Consumer(ConsumerReply::UnusedClass)) {
-            return Ok((Vec::new(), None));
-        }
-        let Reply::Consumer(ConsumerReply::Ranges { streams, next }) = reply else {
-            unexpected_reply("a listing for a seek", &reply)
-        };
-        Ok((streams, next))
+        let list = call::ListRanges { group, consumer: self.consumer.key(), selection };
+        let page = self.request(group, list, |page| page).await?;
+        Ok((page.streams, page.next))
     }
 
     async fn move_streams(&self, group: GroupId, streams: Vec<StreamRange>) -> Result<(), ApiError> {
@@ -165,7 +159,10 @@ impl SeekRun<'_> {
         }
         if !positions.is_empty() {
             self.moved_count.update(|count| count + positions.len() as u64);
-            self.request(group, Op::consumer(group, ConsumerAction::Seek(self.consumer.key(), positions))).await?;
+            let action = ConsumerAction::Seek(self.consumer.key(), positions);
+            let if_installed =
+                |reply: Option<ConsumerReply>| (reply != Some(ConsumerReply::NotInstalled)).then_some(());
+            self.request(group, call::ConsumerCall { group, action }, if_installed).await?;
         }
         Ok(())
     }
@@ -181,9 +178,8 @@ impl SeekRun<'_> {
         let by_name = self.caller.services.router.target(self.basin, range.name.clone());
         let target = Target { group, stream_id: Some(range.stream), ..by_name };
         let limits = ReadLimits { count: Some(1), batches: 1, ..ReadLimits::default() };
-        let reply = match self.request(group, Op::Read(Read::new(target, start, limits))).await {
-            Ok(Reply::Read(reply)) => reply,
-            Ok(reply) => unexpected_reply("a read", &reply),
+        let reply = match self.request(group, Read::new(target, start, limits), Some).await {
+            Ok(reply) => reply,
             Err(error) if matches!(error.code(), Some(Code::StreamNotFound | Code::StreamDeletionPending)) => {
                 return Ok(at_tail);
             }
@@ -198,18 +194,28 @@ impl SeekRun<'_> {
     }
 
     /// Sends a request, and repeats it while the group is briefly unavailable.
-    async fn request(&self, group: GroupId, op: Op) -> Result<Reply, ApiError> {
+    ///
+    /// `if_installed` returns `None` for a reply which shows that the group does not have the consumer.
+    async fn request<C: Call + Clone, T>(
+        &self,
+        group: GroupId,
+        call: C,
+        if_installed: impl Fn(C::Output) -> Option<T>,
+    ) -> Result<T, ApiError> {
         let deadline = Instant::now() + REQUEST_TIME_MAX;
         loop {
-            let sent = self.caller.shard_client().request_in_share(self.basin.id, group, op.clone());
+            let sent = self.caller.shard_client().request_in_share(self.basin.id, group, call.clone());
             let reason = match timeout(REQUEST_TIME_MAX, sent).await {
-                Ok(Ok(Reply::Consumer(ConsumerReply::NotInstalled))) => {
+                Ok(Ok(reply)) => {
+                    if let Some(output) = if_installed(reply) {
+                        return Ok(output);
+                    }
                     self.caller.services.refresh_metadata(None).await?;
                     self.caller.services.consumer_groups(self.consumer)?;
                     Unavailable::NotLeader
                 }
                 Ok(Err(Failure::Unavailable(reason))) => reason,
-                Ok(result) => return Ok(result?),
+                Ok(Err(failure)) => return Err(failure.into()),
                 Err(_) => Unavailable::LeaderUnreachable,
             };
             if Instant::now() >= deadline {
