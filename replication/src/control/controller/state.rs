@@ -9,7 +9,7 @@ use model::lineage::restores_between;
 use model::{GroupId, NodeId};
 
 use super::meter::Meter;
-use crate::control::group::{Assignment, Group, Reason};
+use crate::control::group::{Assignment, Group, Reason, future_voters};
 use crate::control::map::ClusterMap;
 use crate::control::message::DriveReport;
 use crate::control::node::Node;
@@ -105,6 +105,7 @@ impl State {
     }
 
     pub(super) fn begin_call(&mut self, now: Now) {
+        assert!(self.written.is_empty(), "the previous call has returned all its rows");
         // If no request has arrived at all, the fault is with this node, not with all the others.
         if now.mono_ms > self.now.mono_ms + SILENCE_MS {
             self.listening_since_ms = now.mono_ms;
@@ -247,7 +248,13 @@ impl State {
         self.written.iter().filter_map(|key| if let Key::Report(group) = key { Some(*group) } else { None }).collect()
     }
 
+    /// Puts a row into the map, and adds it to the rows of the current call.
     pub(super) fn write(&mut self, record: Record) {
+        if let Record::Assignment(id, assignment) = &record
+            && let Some(group) = self.map.group(*id)
+        {
+            assert_valid_successor(group, &assignment.target);
+        }
         let key = record.key();
         let data_group = match key {
             Key::Assignment(group) | Key::Report(group) => Some(group).filter(|group| *group != GroupId::METADATA),
@@ -255,6 +262,7 @@ impl State {
         };
         self.needs_survey |= data_group.is_none();
         self.version.sequence += 1;
+        assert!(self.version > self.map.latest_version(), "the map would ignore a row with an old version");
         data_group.into_iter().for_each(|group| self.tally(group, u64::wrapping_sub));
         self.map.put(self.version, record);
         data_group.into_iter().for_each(|group| self.tally(group, u64::wrapping_add));
@@ -360,6 +368,32 @@ impl Load {
 /// Returns the number of replicas that a node's shards can hold.
 pub(super) fn replicas_max(node: &Node) -> usize {
     usize::from(node.facts.shards_count) * SHARD_REPLICAS_MAX
+}
+
+/// Asserts the rules for the next target of a group.
+///
+/// The current target and configuration come from storage and from a peer, and must not be able to stop the process.
+/// Each rule therefore applies only to what the controller changes.
+fn assert_valid_successor(group: &Group, new: &Target) {
+    let old = group.target();
+    let id = group.id.0;
+    assert!(new.revision >= old.revision, "the revision of group {id} must not fall");
+    if new.revision == old.revision {
+        assert!(new.voters == old.voters && new.learners == old.learners, "new members of group {id} need a revision");
+    }
+    if new != old {
+        assert!(new.voters.iter().any(|voter| voter.node == new.leader), "the leader of group {id} must be a voter");
+    }
+    if are_on_different_nodes(old.voters.iter().copied())
+        && are_on_different_nodes(future_voters(group.configuration()))
+    {
+        assert!(are_on_different_nodes(new.voters.iter().copied()), "group {id} has two voters on one node: {new:?}");
+    }
+}
+
+fn are_on_different_nodes(mut stores: impl Iterator<Item = Store>) -> bool {
+    let mut nodes = BTreeSet::new();
+    stores.all(|store| nodes.insert(store.node))
 }
 
 /// The silence after which a node is marked as down.
