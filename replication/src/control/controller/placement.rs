@@ -1,6 +1,6 @@
 //! The placement policy for data groups: which replica should move, and where to. These functions change nothing.
 
-use std::cmp::Reverse;
+use std::cmp::{Ordering, Reverse};
 
 use model::NodeId;
 
@@ -32,6 +32,38 @@ pub(super) enum Obstacle {
     Busy,
     /// No node can take the replica.
     NoDestination,
+}
+
+/// A node that could take a new voter.
+struct Candidate<'a> {
+    node: &'a Node,
+    /// The number of the group's other voters in the node's zone.
+    crowding: usize,
+    /// True if the node would replace its own voter.
+    is_in_place: bool,
+    /// True if the node cannot receive a replica yet.
+    is_busy: bool,
+    /// The increase of the cluster's imbalance.
+    cost: f64,
+}
+
+impl Candidate<'_> {
+    /// Orders candidates, starting with the best.
+    fn compare(&self, other: &Self) -> Ordering {
+        self.crowding
+            .cmp(&other.crowding)
+            .then(self.is_in_place.cmp(&other.is_in_place))
+            .then(self.is_busy.cmp(&other.is_busy))
+            .then(self.cost.total_cmp(&other.cost))
+    }
+}
+
+/// A move of one voter that balancing considers.
+struct Move {
+    /// The decrease of the cluster's imbalance.
+    gain: f64,
+    from: NodeId,
+    to: Store,
 }
 
 /// Returns the change that a group needs for `reason`, if it needs one and can make it.
@@ -105,18 +137,22 @@ pub(super) fn place(
         let nodes = elsewhere.chain(in_place.filter(|node| survey.destinations.contains(&node.facts.id)));
         let ranked = nodes.filter(|node| !voters.contains(&node.facts.store())).map(|node| {
             let id = node.facts.id;
-            let cost = survey.cost(node, state.node(id).voting, load);
-            ((map.crowding(id, &voters), change.removed == Some(id), !can_receive(state, id)), cost, node)
+            Candidate {
+                node,
+                crowding: map.crowding(id, &voters),
+                is_in_place: change.removed == Some(id),
+                is_busy: !can_receive(state, id),
+                cost: survey.cost(node, state.node(id).voting, load),
+            }
         });
-        let best = ranked.min_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
-        let Some(((_, _, is_busy), _, node)) = best.filter(|((crowding, ..), ..)| *crowding < crowding_limit) else {
+        let Some(best) = ranked.min_by(Candidate::compare).filter(|best| best.crowding < crowding_limit) else {
             let is_dropped = change.removed.is_some_and(|node| drives::blocks_blank_drive(state, group, node));
             return if is_dropped { Ok(voters) } else { Err(Obstacle::NoDestination) };
         };
-        if is_busy || !can_send(state, group) {
+        if best.is_busy || !can_send(state, group) {
             return Err(Obstacle::Busy);
         }
-        voters.push(node.facts.store());
+        voters.push(best.node.facts.store());
     }
     Ok(voters)
 }
@@ -148,15 +184,15 @@ pub(super) fn balance_replicas(
     let sources: Vec<_> = sources.collect();
     let moves = candidates.filter_map(|id| with_room(state, group, id)).filter_map(|to| {
         let cost = survey.cost(to, state.node(to.facts.id).voting, load);
-        let gains = sources.iter().map(|&(from, saving)| (saving - cost, from, to.facts.store()));
-        let useful = gains.filter(|&(gain, from, to)| gain > 0.0 && keeps_spread(state, group, from, to.node));
-        useful.max_by(|a, b| a.0.total_cmp(&b.0))
+        let gains = sources.iter().map(|&(from, saving)| Move { gain: saving - cost, from, to: to.facts.store() });
+        let useful = gains.filter(|it| it.gain > 0.0 && keeps_spread(state, group, it.from, it.to.node));
+        useful.max_by(|a, b| a.gain.total_cmp(&b.gain))
     });
     let moves: Vec<_> = moves.collect();
     // A move that is much worse than one to a busy node would probably have to be corrected later.
-    let gain_min = moves.iter().map(|(gain, ..)| gain / 2.0).fold(0.0, f64::max);
-    let possible = moves.into_iter().filter(|(gain, _, to)| *gain >= gain_min && can_receive(state, to.node));
-    let (_, from, to) = possible.max_by(|a, b| a.0.total_cmp(&b.0))?;
+    let gain_min = moves.iter().map(|it| it.gain / 2.0).fold(0.0, f64::max);
+    let possible = moves.into_iter().filter(|it| it.gain >= gain_min && can_receive(state, it.to.node));
+    let Move { from, to, .. } = possible.max_by(|a, b| a.gain.total_cmp(&b.gain))?;
     Some(others(group, Some(from)).chain([to]).collect())
 }
 
