@@ -27,7 +27,7 @@ use self::attachment::{Change, SessionAttachment};
 pub use self::attachment::{Request, RequestId};
 use self::events::events_of;
 pub use self::events::{BatchEvent, Event};
-use crate::event::{AttachmentId, Expiry, Follow, MemberSession, Op, ReadLimits, ReadReply, Reply, Target, TurnPoll};
+use crate::event::{AttachmentId, Expiry, Follow, MemberSession, ReadLimits, ReadReply, Reply, Target, TurnPoll};
 
 /// The parameters of a session.
 #[derive(Debug, Clone)]

@@ -6,7 +6,7 @@ use model::lineage::RESTORE_TERM_STEP;
 use model::{Position, StreamId, StreamName};
 
 use super::*;
-use crate::event::{ConsumerAction, ConsumerReply, MemberKey, ReadBatch, Turn, TurnProgress, WholeFrames};
+use crate::event::{ConsumerAction, ConsumerReply, MemberKey, Op, ReadBatch, Turn, TurnProgress, WholeFrames};
 
 const FIRST: GroupId = GroupId(1);
 const SECOND: GroupId = GroupId(2);
