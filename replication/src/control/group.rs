@@ -1,4 +1,10 @@
 //! The description of a group in the cluster map: where it should be, and where it is.
+//!
+//! The controller writes the *target*: the members that the Raft group should have. The group's leader changes its Raft
+//! *configuration* step by step towards the target, and sends a *report* of it. The group is *settled* when the two
+//! match. Until then, their difference is a *move*.
+//!
+//! Both list their members as [`Store`]s: a node together with an epoch, which rises when the node may have lost data.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,8 @@
 //! The interface between a node's agent and its shards.
 //!
+//! The agent is the control plane's part on each node. It compares the replicas that the shards publish
+//! ([`ShardReplicas`]) with the cluster map, and corrects each difference with a [`ReplicaCommand`].
+//!
 //! Commands may be lost, delayed or repeated, and statuses may lag. A shard therefore checks each command against its
 //! own state, and ignores it if the condition in the command's description does not hold.
 
@@ -88,7 +91,7 @@ pub struct ReplicaState {
     pub group: GroupId,
     /// The replica's ID. A new one appears before it is durable, and the replica has no leader until then.
     pub id: MemberId,
-    /// The epoch of the replica's store. If the node has lost state since, the replica is silent.
+    /// The epoch of the replica's store. If the node has lost state since, the replica is *silent*: it must not vote.
     pub epoch: u64,
     /// The phase.
     pub phase: ReplicaPhase,

@@ -59,7 +59,7 @@ impl Candidate<'_> {
 }
 
 /// A move of one voter that balancing considers.
-struct Move {
+struct PossibleMove {
     /// The decrease of the cluster's imbalance.
     gain: f64,
     from: NodeId,
@@ -184,7 +184,8 @@ pub(super) fn balance_replicas(
     let sources: Vec<_> = sources.collect();
     let moves = candidates.filter_map(|id| with_room(state, group, id)).filter_map(|to| {
         let cost = survey.cost(to, state.node(to.facts.id).voting, load);
-        let gains = sources.iter().map(|&(from, saving)| Move { gain: saving - cost, from, to: to.facts.store() });
+        let gains =
+            sources.iter().map(|&(from, saving)| PossibleMove { gain: saving - cost, from, to: to.facts.store() });
         let useful = gains.filter(|it| it.gain > 0.0 && keeps_spread(state, group, it.from, it.to.node));
         useful.max_by(|a, b| a.gain.total_cmp(&b.gain))
     });
@@ -192,7 +193,7 @@ pub(super) fn balance_replicas(
     // A move that is much worse than one to a busy node would probably have to be corrected later.
     let gain_min = moves.iter().map(|it| it.gain / 2.0).fold(0.0, f64::max);
     let possible = moves.into_iter().filter(|it| it.gain >= gain_min && can_receive(state, it.to.node));
-    let Move { from, to, .. } = possible.max_by(|a, b| a.gain.total_cmp(&b.gain))?;
+    let PossibleMove { from, to, .. } = possible.max_by(|a, b| a.gain.total_cmp(&b.gain))?;
     Some(others(group, Some(from)).chain([to]).collect())
 }
 

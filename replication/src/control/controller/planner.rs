@@ -1,6 +1,7 @@
-//! The scheduling of moves, in slices of bounded work.
+//! The controller's scheduler, which decides when a replica moves to another node. `placement` decides where to.
 //!
-//! Three loops each continue where the previous call stopped:
+//! The controller runs on a shard, so each call does only a bounded slice of work. Three loops each continue where the
+//! previous call stopped:
 //!
 //! 1. The *sweep* reviews every data group once a second, and queues the changes that it needs. A group whose report
 //!    has just arrived is reviewed at once.
@@ -45,10 +46,13 @@ pub(super) struct Planner {
 /// A cursor that goes round the data groups.
 #[derive(Debug, Default)]
 struct Lap {
+    /// The ID of the group that was visited last.
     last: u32,
+    /// The number of groups to visit before the cursor rests.
     remaining_count: u32,
 }
 
+/// The position of an unfinished pass over the queue.
 #[derive(Debug, Default, Clone, Copy)]
 struct Pass {
     last: Option<(Reason, GroupId)>,
@@ -100,6 +104,7 @@ impl Planner {
         self.survey.is_informed && relocation::needs_in_place_move(state, &self.survey, node)
     }
 
+    /// Corrects the rows of a group, and queues the changes of voters that it needs.
     fn review(&mut self, state: &mut State, id: GroupId) {
         state.charge(REVIEW_COST);
         drives::record_losses(state, id);
@@ -196,6 +201,8 @@ impl Planner {
         Ok(())
     }
 
+    /// Makes at most one optional change to a group: a move between drives, a move between nodes, or a new preferred
+    /// leader.
     fn balance(&mut self, state: &mut State, id: GroupId) {
         let destinations = &self.survey.destinations;
         let sample_count = destinations.len().min(SAMPLE_NODES_MAX);
@@ -206,6 +213,7 @@ impl Planner {
         } else if !placement::is_at_rest(state, group) {
             return;
         }
+        // Knuth's linear congruential generator keeps the controller deterministic. Its high bits are the most random.
         self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         let first = (self.random >> 40) as usize;
         let sample = (first..first + sample_count).map(|position| destinations[position % destinations.len()]);
@@ -237,6 +245,7 @@ fn in_slice(state: &mut State, mut step: impl FnMut(&mut State) -> Option<()>) {
 const SURVEY_INTERVAL_MS: u64 = 1000;
 /// The work of each loop in one call, in units of 100 ns. Writes count too, so this also bounds the rows.
 const SLICE_WORK_MAX: u64 = 2500;
+/// The work of reviewing one group, and of rating one destination, in units of 100 ns.
 const REVIEW_COST: usize = 6;
 const DESTINATION_COST: usize = 2;
 /// The number of destinations that balancing considers for a group in one visit. A larger cluster is sampled.

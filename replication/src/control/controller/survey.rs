@@ -1,4 +1,7 @@
-//! The facts about the whole cluster that each decision needs. They are computed once a second, and after changes.
+//! The controller's summary of all nodes, and the cost function with which it balances replicas among them.
+//!
+//! Every placement decision needs these facts, and computing them visits every node. The controller therefore updates
+//! them only once a second, and after a change.
 
 use model::NodeId;
 use model::planted_bugs::planted;
@@ -14,9 +17,11 @@ pub(super) struct Survey {
     pub(super) is_informed: bool,
     /// True if the write rates are known well enough for balancing.
     pub(super) has_rates: bool,
+    /// True if so many nodes are down together that repairs and balancing wait for them to return.
     pub(super) has_outage: bool,
     /// The time of the latest survey that found an outage.
     outage_ms: Option<u64>,
+    /// The number of nodes that are not leaving the cluster.
     pub(super) active_count: usize,
     /// The nodes that may receive replicas, now or shortly.
     pub(super) destinations: Vec<NodeId>,
@@ -66,9 +71,10 @@ impl Survey {
         let Some(down_since_ms) = node.down_since_ms else { return false };
         let delay_ms = u64::from(state.map().settings().repair_delay_secs) * 1000;
         // The nodes of an outage do not all return in the same second.
-        let is_calm = self.outage_ms.is_none_or(|outage_ms| state.elapsed_ms(outage_ms) >= delay_ms.min(GRACE_MS));
+        let is_outage_over =
+            self.outage_ms.is_none_or(|outage_ms| state.elapsed_ms(outage_ms) >= delay_ms.min(GRACE_MS));
         let is_overdue = state.now().wall_ms >= down_since_ms.saturating_add(delay_ms) && state.has_listened();
-        !node.is_active() || (is_overdue && !self.has_outage && is_calm)
+        !node.is_active() || (is_overdue && !self.has_outage && is_outage_over)
     }
 
     /// Returns the cost of adding `load` to a node that has `held`.
