@@ -1,4 +1,8 @@
 //! The deletion of a data directory's logs, after its node was removed from a cluster.
+//!
+//! The *superblock* is the file that identifies the node and lists its drives. Each drive has a *label*, a file that
+//! names the data directory to which it belongs. Both are deleted, because a removed node cannot return under its old
+//! identity.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,7 @@
 //! Read-only inspection of a data directory that no server is using.
+//!
+//! Offline commands, such as `millrace inspect`, use it. It runs each shard's recovery in memory, so it reports what
+//! the next start of the server would find.
 
 use std::path::{Path, PathBuf};
 

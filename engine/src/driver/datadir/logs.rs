@@ -1,4 +1,7 @@
 //! The logs in a data directory or on a drive: creating, checking, measuring and deleting their directories.
+//!
+//! Each shard has a directory of segment files under `log/`. A *marker* is a file beside `log/` which records that a
+//! log has had a segment. It distinguishes a log whose files were lost from one that is new.
 
 use std::fs;
 use std::io;

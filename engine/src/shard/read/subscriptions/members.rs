@@ -8,6 +8,10 @@
 //! | has records but commits none | after its commit timeout. It is *stalled* until it commits again |
 //!
 //! Only the home group receives heartbeats, so an idle member costs one request for each, not one for each group.
+//!
+//! A member's *attachment* is this leader's state for its session. The session keeps a *poll* waiting, and the leader
+//! replies with *turns*: streams to read, each with a position. A member has a *tenure* while it can get streams, and
+//! *holds* a stream while it has uncommitted records of it. [`Assignment`] decides which member gets which stream.
 
 use std::collections::BTreeMap;
 
@@ -50,6 +54,7 @@ pub(super) struct Notices {
 #[derive(Debug)]
 struct Member {
     session: MemberSession,
+    /// The client towards whose share of all members this one counts.
     holder: Holder,
     attachment: Attachment,
     /// True if the member is in the queue of those to serve.
@@ -64,6 +69,7 @@ struct Member {
     progress_us: u64,
     /// The last time at which this group, as the member's home, had its progress sent to the other groups.
     announced_us: Option<u64>,
+    /// A hash of the cursors in the last commit. A commit that repeats them is no progress.
     last_cursors_hash: Option<u64>,
 }
 
@@ -363,7 +369,8 @@ impl Member {
         notices.check_at(self.gone_at_us);
     }
 
-    /// Only a waiting poll can notify the session that it must end.
+    /// Returns true if the member's heartbeats have stopped and a poll waits. Only that poll can notify the session
+    /// that it must end.
     fn is_silent(&self, now_us: u64) -> bool {
         self.attachment.poll.is_some() && now_us >= self.heartbeat_us + u64::from(MEMBER_SILENCE_SECS_MAX) * 1_000_000
     }
@@ -383,7 +390,8 @@ impl Member {
         assignment.end_handovers(tenure, |since_us| now_us >= since_us + self.commit_timeout_us())
     }
 
-    /// A group learns of commits in other groups late, by up to the interval of the announcements.
+    /// Returns true if the commit timeout has passed. A group learns of commits in other groups late, by up to the
+    /// interval of the announcements.
     fn is_overdue(&self, now_us: u64) -> bool {
         now_us >= self.progress_us + self.commit_timeout_us() + self.announce_interval_us()
     }
