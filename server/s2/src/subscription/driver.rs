@@ -1,6 +1,12 @@
 //! The task of a subscription session. It performs the requests and reads of a [`Subscription`] within the worker's
 //! memory budget, and puts the events into the session's outbox.
 //!
+//! ```text
+//! poll each group -> turn (a stream and a position) -> reserve memory -> read -> encode -> outbox -> client
+//! ```
+//!
+//! No read starts while the outbox is full, so a slow client causes backpressure instead of using more memory.
+//!
 //! Polls and reads are follows, which take none of the worker's slots for outstanding requests.
 
 use std::cell::RefCell;
@@ -52,7 +58,8 @@ pub(super) struct Driver {
     idle_bytes: usize,
     requests: FuturesUnordered<LocalBoxFuture<'static, (RequestId, Reply)>>,
     reads: FuturesUnordered<LocalBoxFuture<'static, CompletedRead>>,
-    /// The events of a large read, while a helper thread encodes them. Other reads wait meanwhile, which keeps the order.
+    /// The events of a large read, while a helper thread encodes them. Other reads wait meanwhile, which keeps the
+    /// order.
     encoding: Option<LocalBoxFuture<'static, Result<(), Failure>>>,
     /// The memory that is reserved for `reads`, in bytes.
     reserved_bytes: usize,
@@ -289,6 +296,7 @@ impl Driver {
         Some(charge)
     }
 
+    /// Delivers the records of a read, repeats it with more memory, or reports that its stream cannot be read.
     fn finish_read(&mut self, now_us: u64, completed: CompletedRead) -> Result<(), ApiError> {
         let CompletedRead { read, result, decryption, reserved_bytes, charge } = completed;
         self.reserved_bytes -= reserved_bytes;
@@ -397,6 +405,7 @@ const READS_MAX: usize = 64;
 const RESERVED_BYTES_MAX: usize = 8 << 20;
 /// A turn with more sequence numbers than this is not tried as a small read.
 const SMALL_READ_RECORDS_MAX: u64 = 256;
+/// The interval between two calls of [`Driver::tick`], in microseconds.
 const TICK_US: u64 = 500_000;
 /// A heartbeat follows this many ticks without an event, which are at most 2 s.
 const HEARTBEAT_TICKS: u32 = 4;

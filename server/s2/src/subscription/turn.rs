@@ -1,7 +1,8 @@
 //! Reads one turn of a subscription, within the memory that was reserved for it.
 //!
-//! Most turns have a few small records. Reserving a whole batch for each would limit a session to a few concurrent
-//! reads, so such a turn gets a small reservation and a byte limit. If it does not fit, it is read again.
+//! A *turn* is a leader's instruction to read one stream from a position. Most turns have a few small records.
+//! Reserving a whole batch for each would limit a session to a few concurrent reads, so such a turn gets a small
+//! reservation and a byte limit. If it does not fit, it is read again.
 
 use api::ApiError;
 use engine::event::{ReadLimits, ReadReply, ReadStart, Target};
@@ -53,6 +54,7 @@ pub(super) async fn read_turn(
         keeps_fetched: true,
         ..ReadLimits::default()
     };
+    // `done` means that the read has reached one of its limits.
     let is_too_large = |reply: &ReadReply| is_small && (reply.done || reply.frames.payload_bytes() > SMALL_READ_BYTES);
     let mut result = match client.authorized(&access).read_turn(read.follow(limits), read.tail_seq_num).await {
         Ok(reply) if is_too_large(&reply) => Ok(None),
