@@ -454,7 +454,11 @@ impl Wire for Target {
     }
 
     fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
-        let (group, (basin_id, (basin, (stream, stream_id)))): (GroupId, _) = Wire::get(from)?;
+        let group = GroupId::get(from)?;
+        let basin_id = Wire::get(from)?;
+        let basin = Wire::get(from)?;
+        let stream = Wire::get(from)?;
+        let stream_id = Wire::get(from)?;
         let holder = Wire::get(from)?;
         let create_token = if group.is_class_group() { Wire::get(from)? } else { CreateToken::default() };
         Ok(Self { group, basin_id, basin, stream, stream_id, create_token, holder })
@@ -480,11 +484,16 @@ impl Wire for StreamInfo {
     fn put(&self, out: &mut Encoder) {
         let Self { name, created_at_ms, deleted_at_ms, cipher, claimed_by: _ } = self;
         name.put(out);
-        (*created_at_ms, (*deleted_at_ms, *cipher)).put(out);
+        created_at_ms.put(out);
+        deleted_at_ms.put(out);
+        cipher.put(out);
     }
 
     fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
-        let (name, (created_at_ms, (deleted_at_ms, cipher))) = Wire::get(from)?;
+        let name = Wire::get(from)?;
+        let created_at_ms = Wire::get(from)?;
+        let deleted_at_ms = Wire::get(from)?;
+        let cipher = Wire::get(from)?;
         Ok(Self { name, created_at_ms, deleted_at_ms, cipher, claimed_by: None })
     }
 }
@@ -705,11 +714,17 @@ impl Wire for ShardHeartbeat {
 impl Wire for RecordLocation {
     fn put(&self, out: &mut Encoder) {
         let Self { timestamp, headers, body, is_encrypted } = self;
-        (*timestamp, (*headers, (*body, *is_encrypted))).put(out);
+        timestamp.put(out);
+        headers.put(out);
+        body.put(out);
+        is_encrypted.put(out);
     }
 
     fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
-        let (timestamp, (headers, (body, is_encrypted))) = Wire::get(from)?;
+        let timestamp = Wire::get(from)?;
+        let headers = Wire::get(from)?;
+        let body = Wire::get(from)?;
+        let is_encrypted = Wire::get(from)?;
         Ok(Self { timestamp, headers, body, is_encrypted })
     }
 }

@@ -22,13 +22,19 @@ impl Wire for ReadLimits {
             reports_trim_point,
             end_seq_num,
         } = *self;
-        (count, (bytes, (until, batches))).put(out);
+        count.put(out);
+        bytes.put(out);
+        until.put(out);
+        batches.put(out);
         put_flags([split_by_age, whole_frames, end_seq_num.is_some(), reports_trim_point, keeps_fetched], out);
         end_seq_num.iter().for_each(|end| end.put(out));
     }
 
     fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
-        let (count, (bytes, (until, batches))) = Wire::get(from)?;
+        let count = Wire::get(from)?;
+        let bytes = Wire::get(from)?;
+        let until = Wire::get(from)?;
+        let batches = Wire::get(from)?;
         let [split_by_age, whole_frames, has_end, reports_trim_point, keeps_fetched] = get_flags(from)?;
         let end_seq_num = has_end.then(|| u64::get(from)).transpose()?;
         Ok(Self {

@@ -49,13 +49,14 @@ impl TailCache {
     pub fn at(&self, lsn: Lsn, hint: usize) -> Option<CachedExtent<'_>> {
         let containing =
             |at: usize| self.extents.get(at).filter(|(start, e)| *start <= lsn && lsn.0 < start.0 + e.len() as u64);
-        let (at, searched, (start, extent)) = match containing(hint) {
+        let (at, searched, found) = match containing(hint) {
             Some(found) => (hint, false, found),
             None => {
                 let at = self.extents.partition_point(|(start, _)| *start <= lsn).checked_sub(1)?;
                 (at, true, containing(at)?)
             }
         };
+        let (start, extent) = found;
         Some(CachedExtent { position: at, searched, start: *start, extent, memory_bytes: self.cost(extent) })
     }
 

@@ -43,7 +43,12 @@ pub(super) struct MergeBackoff {
 }
 
 /// A group, a chunk, and the first live sequence number of each stream to keep.
-type ChunkRewrite = (GroupSlot, Chunk, Vec<(StreamId, u64)>);
+#[derive(Debug)]
+struct ChunkRewrite {
+    slot: GroupSlot,
+    chunk: Chunk,
+    kept: Vec<(StreamId, u64)>,
+}
 
 /// A merge in progress for a group that this node leads.
 #[derive(Debug)]
@@ -62,7 +67,7 @@ impl ChunkMerger {
 
     /// Queues a chunk to be rewritten with only the `kept` records.
     pub(super) fn queue_rewrite(&mut self, slot: GroupSlot, chunk: Chunk, kept: Vec<(StreamId, u64)>) {
-        (self.pending_rewrite, self.is_due) = (Some((slot, chunk, kept)), true);
+        (self.pending_rewrite, self.is_due) = (Some(ChunkRewrite { slot, chunk, kept }), true);
     }
 
     /// Returns true while a chunk is waiting to be rewritten or is being rewritten.
@@ -114,11 +119,10 @@ impl Tier {
                 continue;
             }
             let chunks = &group.applied.tiered.chunks;
-            let of_group = pending_rewrite
-                .take_if(|(rewrite_group, chunk, _)| *rewrite_group == slot && chunks.contains(chunk.id));
+            let of_group = pending_rewrite.take_if(|rewrite| rewrite.slot == slot && chunks.contains(rewrite.chunk.id));
             let youngest: Vec<_> = chunks.iter_from(chunks.len().saturating_sub(CANDIDATES_MAX)).copied().collect();
             let (chunks, kept) = match (of_group, mergeable(&youngest)) {
-                (Some((_, chunk, kept)), _) => (vec![chunk], Some(kept.into())),
+                (Some(rewrite), _) => (vec![rewrite.chunk], Some(rewrite.kept.into())),
                 (None, Some(eight)) => (youngest[eight].to_vec(), None),
                 (None, None) => continue,
             };

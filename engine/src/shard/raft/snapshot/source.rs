@@ -31,8 +31,8 @@ use crate::stream::index::IndexEntry;
 /// The requests of other replicas that this shard is serving.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotSource {
-    /// By an ID: the recipient, the group, and the response.
-    responses: BTreeMap<u64, (Recipient, GroupSlot, RecordsResponse)>,
+    /// The responses that are being assembled, by an ID.
+    responses: BTreeMap<u64, OpenResponse>,
     /// Outstanding reads by their token: the ID of the response, and the position of the part in it.
     reads: BTreeMap<u64, (u64, usize)>,
     last_id: u64,
@@ -54,15 +54,23 @@ pub(in crate::shard::raft) struct SnapshotHead {
     has_keyed_rows: bool,
 }
 
+/// A response that has not been sent yet.
+#[derive(Debug)]
+struct OpenResponse {
+    to: Recipient,
+    slot: GroupSlot,
+    response: RecordsResponse,
+}
+
 impl SnapshotSource {
     fn add_response(&mut self, to: Recipient, slot: GroupSlot, response: RecordsResponse) {
         self.last_id += 1;
-        self.responses.insert(self.last_id, (to, slot, response));
+        self.responses.insert(self.last_id, OpenResponse { to, slot, response });
     }
 
     /// Drops the responses for a group. A replica repeats its request after a timeout.
     pub(super) fn remove_group(&mut self, slot: GroupSlot, effects: &mut Effects) {
-        for (_, (to, ..)) in self.responses.extract_if(.., |_, (_, other, _)| *other == slot) {
+        for (_, OpenResponse { to, .. }) in self.responses.extract_if(.., |_, open| open.slot == slot) {
             if let Recipient::Backup(to) = to {
                 effects.reply(to, not_leader_reply());
             }
@@ -73,13 +81,13 @@ impl SnapshotSource {
     fn next_to_read(&self, now_us: u64) -> Option<u64> {
         let has_slot = |response: &RecordsResponse| response.is_idle() || self.reads.len() < READS_MAX;
         let mut responses = self.responses.iter();
-        responses.find(|(_, (.., response))| has_slot(response) && response.wants_read(now_us)).map(|(id, _)| *id)
+        responses.find(|(_, open)| has_slot(&open.response) && open.response.wants_read(now_us)).map(|(id, _)| *id)
     }
 
     /// Ends the read with this token. Returns its response, and the position of its part.
     fn end_read(&mut self, token: u64) -> Option<(&mut RecordsResponse, usize)> {
         let (id, part) = self.reads.remove(&token)?;
-        Some((&mut self.responses.get_mut(&id)?.2, part))
+        Some((&mut self.responses.get_mut(&id)?.response, part))
     }
 }
 
@@ -215,8 +223,8 @@ impl Replicator {
     pub(crate) fn send_complete_responses(&mut self, step: &mut Step<'_>) {
         let is_complete = |response: &RecordsResponse| response.is_idle() && !response.wants_read(step.now.mono_us);
         let responses = &mut self.snapshots.source.responses;
-        let complete: Vec<_> = responses.extract_if(.., |_, (.., response)| is_complete(response)).collect();
-        for (_, (to, slot, response)) in complete {
+        let complete: Vec<_> = responses.extract_if(.., |_, open| is_complete(&open.response)).collect();
+        for (_, OpenResponse { to, slot, response }) in complete {
             match to {
                 Recipient::Replica(to) => {
                     if let Some((message, frames)) = response.finish() {
@@ -255,7 +263,7 @@ impl Replicator {
     ) -> Option<(ReplyTo, Read)> {
         cx.work.add(READ_COST);
         let source = &mut self.snapshots.source;
-        let (_, slot, response) = source.responses.get_mut(&id)?;
+        let OpenResponse { slot, response, .. } = source.responses.get_mut(&id)?;
         let (part, range, mut limits) = response.start_read()?;
         let group = &groups[*slot];
         // Records that were trimmed after the receiver got the row become a gap, and the receiver replays the trim
@@ -296,7 +304,9 @@ impl Replicator {
             return false;
         };
         // A backup must not depend on the tier.
-        let Some((Recipient::Replica(_), _, response)) = source.responses.get(id) else { return false };
+        let Some(OpenResponse { to: Recipient::Replica(_), response, .. }) = source.responses.get(id) else {
+            return false;
+        };
         let Some((row, end)) = read.rows().next().filter(|_| response.kind != RequestKind::Records) else {
             return false;
         };
