@@ -42,9 +42,9 @@ impl OffsetRange {
 
 /// Returns the range of each of at most `Watch::STREAMS_MAX` partitions, given by the results of `locate_partition`.
 pub(crate) async fn offset_ranges(services: &Services, partitions: &[Option<Target>]) -> Vec<OffsetRange> {
-    let mut by_group = BTreeMap::<GroupId, (Vec<_>, Vec<_>)>::new();
+    let mut by_group = BTreeMap::<GroupId, GroupPartitions>::new();
     for (index, target) in partitions.iter().enumerate().filter_map(|(index, it)| Some((index, it.as_ref()?))) {
-        let (indexes, streams) = by_group.entry(target.group).or_default();
+        let GroupPartitions { indexes, streams } = by_group.entry(target.group).or_default();
         indexes.push(index);
         streams.push(target.clone());
     }
@@ -54,12 +54,20 @@ pub(crate) async fn offset_ranges(services: &Services, partitions: &[Option<Targ
     }
     let (mut ranges, groups) = (vec![OffsetRange::default(); partitions.len()], Vec::from_iter(by_group));
     for part in groups.chunks(CONCURRENT_REQUESTS_MAX) {
-        let requests = part.iter().map(|(group, (_, streams))| ranges_in_group(services, *group, streams));
-        for ((_, (indexes, _)), of_group) in part.iter().zip(join_all(requests).await) {
-            indexes.iter().zip(of_group).for_each(|(index, range)| ranges[*index] = range);
+        let requests = part.iter().map(|(group, partitions)| ranges_in_group(services, *group, &partitions.streams));
+        for ((_, partitions), of_group) in part.iter().zip(join_all(requests).await) {
+            partitions.indexes.iter().zip(of_group).for_each(|(index, range)| ranges[*index] = range);
         }
     }
     ranges
+}
+
+/// The requested partitions that are in one Raft group.
+#[derive(Default)]
+struct GroupPartitions {
+    /// The position of each in the request.
+    indexes: Vec<usize>,
+    streams: Vec<Target>,
 }
 
 /// Returns the range of each stream, or none if the group is unavailable.

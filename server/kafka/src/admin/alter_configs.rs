@@ -22,7 +22,7 @@ pub(crate) async fn alter_configs(cx: &RequestContext, request: AlterConfigsRequ
         Resource { kind: resource.resource_type, name: resource.resource_name, edits: ConfigEdit::collect(edits) }
     });
     let results = alter(cx, &collect_paced(resources).await, true, request.validate_only).await;
-    let responses = results.into_iter().map(|(kind, name, (code, message))| {
+    let responses = results.into_iter().map(|ResourceResult { kind, name, code, message }| {
         let response = alter_configs_response::AlterConfigsResourceResponse::default();
         response.with_resource_type(kind).with_resource_name(name).with_error_code(code).with_error_message(message)
     });
@@ -39,7 +39,7 @@ pub(crate) async fn incremental_alter_configs(
         Resource { kind: resource.resource_type, name: resource.resource_name, edits: ConfigEdit::collect(edits) }
     });
     let results = alter(cx, &collect_paced(resources).await, false, request.validate_only).await;
-    let responses = results.into_iter().map(|(kind, name, (code, message))| {
+    let responses = results.into_iter().map(|ResourceResult { kind, name, code, message }| {
         let response = incremental_alter_configs_response::AlterConfigsResourceResponse::default();
         response.with_resource_type(kind).with_resource_name(name).with_error_code(code).with_error_message(message)
     });
@@ -54,7 +54,12 @@ struct Resource {
 }
 
 /// The type and the name of a resource, with its error code and message.
-type ResourceResult = (i8, StrBytes, (i16, Option<StrBytes>));
+struct ResourceResult {
+    kind: i8,
+    name: StrBytes,
+    code: i16,
+    message: Option<StrBytes>,
+}
 
 async fn alter(
     cx: &RequestContext,
@@ -75,9 +80,11 @@ async fn alter(
     };
     let changes = collect_paced(resources.iter().map(prepare)).await;
     let results = apply_changes(cx, Operation::ReconfigureStream, &changes, Deadline::without_timeout()).await;
-    let results = resources.iter().zip(results);
-    collect_paced(results.map(|((resource, _), result)| (resource.kind, resource.name.clone(), error_fields(&result))))
-        .await
+    let results = resources.iter().map(|(resource, _)| resource).zip(results).map(|(resource, result)| {
+        let (code, message) = error_fields(&result);
+        ResourceResult { kind: resource.kind, name: resource.name.clone(), code, message }
+    });
+    collect_paced(results).await
 }
 
 fn parse_edit(name: &str, operation: i8, value: Option<&StrBytes>) -> Result<ConfigEdit, KafkaError> {

@@ -48,7 +48,8 @@ pub(crate) async fn create_topics(cx: &RequestContext, request: CreateTopicsRequ
     }
     let results = apply_changes(cx, Operation::CreateStream, &changes, deadline).await;
     cx.wait_for_response_space(results.iter().flatten().count() * TOPIC_SETTINGS.len()).await;
-    let results = topics.iter().zip(changes).zip(results).map(|(((topic, _), change), result)| {
+    let topics = topics.iter().map(|(topic, _)| topic);
+    let results = topics.zip(changes).zip(results).map(|((topic, change), result)| {
         let (code, message) = error_fields(&result);
         let response = match result.and(change) {
             Ok(change) => describe_created(&change, &brokers),

@@ -25,7 +25,8 @@ pub(crate) async fn delete_topics(cx: &RequestContext, request: DeleteTopicsRequ
         topics.iter().map(|(topic, is_repeated)| check_not_repeated(*is_repeated).and_then(|()| prepare(cx, topic)));
     let changes = collect_paced(changes).await;
     let results = apply_changes(cx, Operation::DeleteStream, &changes, deadline).await;
-    let results = topics.iter().zip(changes).zip(results).map(|(((topic, _), change), result)| {
+    let topics = topics.iter().map(|(topic, _)| topic);
+    let results = topics.zip(changes).zip(results).map(|((topic, change), result)| {
         let (name, id) = match change {
             Ok(change) => (Some(TopicName(text(change.name.as_str()))), Uuid::from_u128(change.id.0)),
             Err(_) => (topic.name.clone(), topic.topic_id),
