@@ -148,7 +148,8 @@ pub fn unary_compression(accept_encoding: Option<&str>, body_len: usize) -> Comp
             .max()
             .unwrap_or(0)
     };
-    let (zstd, gzip) = (weight("zstd"), weight("gzip"));
+    let zstd = weight("zstd");
+    let gzip = weight("gzip");
     if zstd == 0 && gzip == 0 {
         Compression::None
     } else if zstd >= gzip {

@@ -55,7 +55,8 @@ proptest! {
 
     #[test]
     fn field_order_does_not_matter(fields in prop::collection::vec((0..4u8, any::<u8>()), 0..12)) {
-        let (mut record, mut expected) = (Vec::new(), (None, Vec::new(), Vec::new()));
+        let mut record = Vec::new();
+        let mut expected = (None, Vec::new(), Vec::new());
         for (kind, byte) in fields {
             match kind {
                 0 => { record.extend([0x08, byte & 0x7f]); expected.0 = Some(u64::from(byte & 0x7f)) }

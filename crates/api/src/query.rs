@@ -57,8 +57,14 @@ impl ReadQuery {
     ///
     /// 400 `bad_query` if a value is malformed or duplicated, or 422 `invalid` if values conflict.
     pub fn parse(query: &str) -> Result<Self, ApiError> {
-        let (mut seq_num, mut timestamp, mut tail_offset) = (None, None, None);
-        let (mut clamp, mut count, mut bytes, mut until, mut wait_secs) = (None, None, None, None, None);
+        let mut seq_num = None;
+        let mut timestamp = None;
+        let mut tail_offset = None;
+        let mut clamp = None;
+        let mut count = None;
+        let mut bytes = None;
+        let mut until = None;
+        let mut wait_secs = None;
         for pair in pairs(query) {
             let (name, value) = pair?;
             match &*name {
@@ -213,7 +219,9 @@ impl ListQuery {
     }
 
     fn parse(query: &str, parse_prefix: impl Fn(&str) -> Result<NamePrefix, InvalidName>) -> Result<Self, ApiError> {
-        let (mut prefix, mut start_after, mut limit) = (None::<String>, None::<String>, None::<usize>);
+        let mut prefix = None::<String>;
+        let mut start_after = None::<String>;
+        let mut limit = None::<usize>;
         for pair in pairs(query) {
             let (name, value) = pair?;
             match &*name {

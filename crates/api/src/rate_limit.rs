@@ -79,7 +79,8 @@ pub fn parse_set(body: &[u8]) -> Result<SetRateLimitsRequest, ApiError> {
 ///
 /// 400 `bad_query` unless it names exactly one.
 pub fn parse_subject(query: &str) -> Result<(SubjectKind, String), ApiError> {
-    let (mut principal, mut basin) = (None::<String>, None::<String>);
+    let mut principal = None::<String>;
+    let mut basin = None::<String>;
     for pair in pairs(query) {
         let (key, value) = pair?;
         match &*key {

@@ -141,7 +141,8 @@ impl<S: MetricSet> UsageQuery<S> {
             let intervals: Vec<&str> = intervals.iter().map(|interval| interval.name()).collect();
             let _ = write!(description, "\n- `{name}`: {}", intervals.join(", "));
         }
-        let (sets, intervals) = (S::SETS.iter().map(|(name, _, _)| *name), Interval::ALL.iter().map(|i| i.name()));
+        let sets = S::SETS.iter().map(|(name, _, _)| *name);
+        let intervals = Interval::ALL.iter().map(|i| i.name());
         vec![
             Parameter::required("set", description, one_of("A metric set.", sets)),
             Parameter::required(
@@ -169,7 +170,10 @@ impl<S: MetricSet> UsageQuery<S> {
     ///
     /// 400 `bad_query` if a value is malformed or unknown, or 422 `invalid` if the range or interval is not supported.
     pub fn parse(query: &str, now_s: u32) -> Result<Self, ApiError> {
-        let (mut name, mut start, mut end, mut interval) = (None::<String>, None::<u32>, None::<u32>, None::<String>);
+        let mut name = None::<String>;
+        let mut start = None::<u32>;
+        let mut end = None::<u32>;
+        let mut interval = None::<String>;
         for pair in pairs(query) {
             let (key, value) = pair?;
             match &*key {
@@ -213,7 +217,8 @@ impl<S: MetricSet> UsageQuery<S> {
 ///
 /// 400 `bad_query` if an ID is malformed, or 422 `invalid` unless there are 1 to 50.
 pub fn parse_token_activity(query: &str) -> Result<Option<Vec<TokenId>>, ApiError> {
-    let (mut set, mut names) = (None::<String>, Vec::new());
+    let mut set = None::<String>;
+    let mut names = Vec::new();
     for pair in pairs(query) {
         let (key, value) = pair?;
         match &*key {
@@ -316,7 +321,8 @@ pub fn response(metrics: &[Metric]) -> String {
         out.push_str(if i > 0 { "," } else { "" });
         match metric {
             Metric::Accumulation { name, unit, interval, values } => {
-                let (unit, interval) = (unit_name(*unit), interval.name());
+                let unit = unit_name(*unit);
+                let interval = interval.name();
                 let head = "{\"accumulation\":{\"name\":";
                 let _ = write!(out, "{head}\"{name}\",\"unit\":\"{unit}\",\"interval\":\"{interval}\",\"values\":");
                 write_points(&mut out, values);

@@ -212,7 +212,8 @@ impl AbortedQuery {
     ///
     /// 400 `bad_query` if a value is malformed or duplicated.
     pub fn parse(query: &str) -> Result<Self, ApiError> {
-        let (mut seq_num, mut end_seq_num) = (None, None);
+        let mut seq_num = None;
+        let mut end_seq_num = None;
         for pair in pairs(query) {
             let (name, value) = pair?;
             match &*name {
@@ -281,7 +282,9 @@ impl PartitionQuery {
     ///
     /// 400 `bad_query` if a value is malformed or duplicated.
     pub fn parse(query: &str) -> Result<Self, ApiError> {
-        let (mut offset, mut limit, mut sizes) = (None, None, None);
+        let mut offset = None;
+        let mut limit = None;
+        let mut sizes = None;
         for pair in pairs(query) {
             let (name, value) = pair?;
             match &*name {

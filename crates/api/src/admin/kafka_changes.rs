@@ -152,7 +152,8 @@ impl DeleteOffsetsQuery {
     /// 400 `bad_query` if a value is missing, malformed or duplicated. An unknown parameter is an error too, because a
     /// misspelled `partitions` would delete all offsets of the topic.
     pub fn parse(query: &str) -> Result<Self, ApiError> {
-        let (mut topic, mut list) = (None, None::<String>);
+        let mut topic = None;
+        let mut list = None::<String>;
         for pair in pairs(query) {
             let (name, value) = pair?;
             match &*name {

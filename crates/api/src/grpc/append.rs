@@ -56,9 +56,12 @@ impl Destination {
 ///
 /// 400 `bad_proto` if the message is malformed, or 422 `invalid` if it exceeds a limit or has an unknown field.
 pub fn append_request(message: &Bytes) -> Result<AppendInput, ApiError> {
-    let (mut records_count, mut headers_count) = (0, 0);
-    let (mut basin, mut stream): (&[u8], &[u8]) = (&[], &[]);
-    let (mut stream_id, mut writer) = (0, None::<v1::Writer>);
+    let mut records_count = 0;
+    let mut headers_count = 0;
+    let mut basin: &[u8] = &[];
+    let mut stream: &[u8] = &[];
+    let mut stream_id = 0;
+    let mut writer = None::<v1::Writer>;
     for field in Fields::new(message) {
         match field? {
             (1, Value::Bytes(..)) if records_count == BATCH_RECORDS_MAX => return Err(invalid(TOO_MANY_RECORDS)),

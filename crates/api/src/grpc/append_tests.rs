@@ -27,7 +27,8 @@ fn to_message(input: AppendInput) -> AppendRequest {
         headers: record.headers(bytes).map(header).collect(),
         body: record.body(bytes).to_vec().into(),
     });
-    let (records, match_seq_num) = (records.collect(), conditions.match_seq_num);
+    let records = records.collect();
+    let match_seq_num = conditions.match_seq_num;
     let fencing_token = conditions.fencing_token.map(|token| token.as_str().to_owned());
     let writer = writer.map(|AppendWriter { tag, known_tail }| Writer {
         id: tag.id(),

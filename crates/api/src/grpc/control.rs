@@ -119,7 +119,8 @@ impl Binding {
         if bytes.len() > CONTROL_BYTES_MAX {
             return Err(ApiError::new(Code::BadProto, "the message is too large: at most 64 KiB"));
         }
-        let (descriptor, mut fields) = (self.message("Request"), Object::new());
+        let descriptor = self.message("Request");
+        let mut fields = Object::new();
         transcode::decode(descriptor, bytes, &mut fields)?;
         let headers = self.take_headers(&mut fields)?;
         let mut target = self.take_path(&mut fields);
@@ -140,7 +141,8 @@ impl Binding {
     ///
     /// 500 `other` if the body does not fit the message, which is a bug.
     pub fn response(&self, body: &[u8], provision_result: Option<&str>) -> Result<Vec<u8>, ApiError> {
-        let (descriptor, mut out) = (self.message("Response"), Vec::new());
+        let descriptor = self.message("Response");
+        let mut out = Vec::new();
         let Some(first) = descriptor.field.first() else { return Ok(out) };
         let mut json: Value = serde_json::from_slice(body)
             .map_err(|error| ApiError::new(Code::Other, format!("cannot convert the response: {error}")))?;

@@ -64,7 +64,8 @@ mod tests {
         let (batch, _) = proto::append_input(input.into()).expect("valid");
         let mut run = vec![0; batch.stored_bytes_max()];
         let len = stored::put_batch(&mut run, &batch, 127, &[9; BATCH_RECORDS_MAX]);
-        let (run, tail) = (Bytes::from(run).slice(..len), Position { seq_num: 128, timestamp: 9 });
+        let run = Bytes::from(run).slice(..len);
+        let tail = Position { seq_num: 128, timestamp: 9 };
 
         let response = read_response(&[run.clone(), run], &response_suffix(Some(tail), "node:1".to_owned()));
         let framed = response.into_frame(&mut Compressor::new(Compression::None));

@@ -120,11 +120,13 @@ fn decode_value(
     bytes: &mut &[u8],
     previous: Option<Value>,
 ) -> Result<Value, ApiError> {
-    let (kind, context) = (field.r#type(), DecodeContext::default());
+    let kind = field.r#type();
+    let context = DecodeContext::default();
     if kind == Type::Message {
         let mut nested: Vec<u8> = Vec::new();
         encoding::bytes::merge(wire_type, &mut nested, bytes, context).map_err(malformed)?;
-        let (descriptor, mut object) = (message(field.type_name()), into_object(previous));
+        let descriptor = message(field.type_name());
+        let mut object = into_object(previous);
         decode(descriptor, &nested, &mut object)?;
         let bound = if descriptor.name() == "OffsetTarget" { object.remove("bound") } else { None };
         Ok(bound.unwrap_or(Value::Object(object)))
@@ -161,7 +163,8 @@ fn varint_to_json(field: &FieldDescriptorProto, number: u64) -> Result<Value, Ap
 }
 
 fn encode_value(field: &FieldDescriptorProto, value: &Value, out: &mut Vec<u8>) -> Result<(), ApiError> {
-    let (kind, tag) = (field.r#type(), field.number().cast_unsigned());
+    let kind = field.r#type();
+    let tag = field.number().cast_unsigned();
     if kind == Type::Message {
         let mut nested = Vec::new();
         encode(message(field.type_name()), value, &mut nested)?;

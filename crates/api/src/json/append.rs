@@ -327,7 +327,9 @@ impl<'de> Visitor<'de> for RecordSeed<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-        let (mut timestamp, mut headers, mut body) = (None, None, None);
+        let mut timestamp = None;
+        let mut headers = None;
+        let mut body = None;
         let mut record_bytes = 0;
         self.0.meter(&mut record_bytes, RECORD_METERED_BYTES)?;
         while let Some(key) = map.next_key()? {
@@ -375,7 +377,8 @@ impl<'de> Visitor<'de> for HeadersSeed<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<(), A::Error> {
-        let (mut has_previous, mut has_unnamed) = (false, false);
+        let mut has_previous = false;
+        let mut has_unnamed = false;
         while let Some(HeaderSummary { metered_bytes, is_unnamed }) = seq.next_element_seed(HeaderSeed(self.0))? {
             has_unnamed |= is_unnamed;
             if has_previous && has_unnamed {
@@ -441,7 +444,8 @@ impl<'de> Visitor<'de> for HeaderSeed<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<HeaderSummary, A::Error> {
         let BatchSink { format, out, header, is_bad_base64, .. } = self.0;
         header.clear();
-        let (mut name, mut value) = (None, None);
+        let mut name = None;
+        let mut value = None;
         while let Some(key) = map.next_key()? {
             let (part, key) = match key {
                 HeaderKey::Name => (&mut name, "name"),
@@ -458,7 +462,8 @@ impl<'de> Visitor<'de> for HeaderSeed<'_> {
             map.next_value_seed(TextSeed { format: *format, out: header, is_bad_base64 })?;
             *part = Some(start..header.len());
         }
-        let (name, value) = (&header[name.unwrap_or_default()], &header[value.unwrap_or_default()]);
+        let name = &header[name.unwrap_or_default()];
+        let value = &header[value.unwrap_or_default()];
         proto::push_header(out, name, value);
         Ok(HeaderSummary { metered_bytes: HEADER_METERED_BYTES + header.len(), is_unnamed: name.is_empty() })
     }

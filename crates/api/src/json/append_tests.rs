@@ -54,8 +54,10 @@ fn valid_inputs_are_decoded() {
 
 #[test]
 fn invalid_inputs_have_the_expected_code_and_message() {
-    let (raw, base64) = (Format::Raw, Format::Base64);
-    let (bad_json, invalid) = (Code::BadJson, Code::Invalid);
+    let raw = Format::Raw;
+    let base64 = Format::Base64;
+    let bad_json = Code::BadJson;
+    let invalid = Code::Invalid;
     let many = format!(r#"{{"records":[{}]}}"#, vec!["{}"; 1002].join(","));
     let large = format!(r#"{{"records":[{{"body":"{}"}}]}}"#, "x".repeat((1 << 20) - 7));
     let half = format!(r#"{{"body":"{}"}}"#, "x".repeat(600_000));

@@ -51,7 +51,8 @@ impl RecordCounter {
                 b'{' | b'[' => {
                     self.depth += 1;
                     if self.depth == 2 {
-                        (self.in_records, self.records_count) = (byte == b'[' && self.key == RECORDS, 0);
+                        self.in_records = byte == b'[' && self.key == RECORDS;
+                        self.records_count = 0;
                     }
                 }
                 b'}' | b']' => self.depth = self.depth.saturating_sub(1),

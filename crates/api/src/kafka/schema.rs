@@ -129,7 +129,8 @@ impl<'a> Walk<'a> {
     fn skip_tagged_fields(&mut self, fields: &[Field]) -> Result<(), DecodeError> {
         for _ in 0..self.varint()? {
             self.count_elements(ELEMENTS_PER_TAGGED_FIELD)?;
-            let (tag, len) = (self.varint()?, self.varint()? as usize);
+            let tag = self.varint()?;
+            let len = self.varint()? as usize;
             let Some(known) = fields.iter().find(|field| field.tag == Some(tag) && field.is_in(self.version)) else {
                 self.take(len)?;
                 continue;

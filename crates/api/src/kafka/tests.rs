@@ -197,7 +197,8 @@ fn api_versions_finalizes_the_features_and_advertises_produce_from_version_0() {
 
 #[test]
 fn chunked_fetch_response_equals_the_copied_encoding_and_shares_large_slices() {
-    let (small, large) = (Bytes::from(vec![1; 127]), Bytes::from(vec![2; 20_000]));
+    let small = Bytes::from(vec![1; 127]);
+    let large = Bytes::from(vec![2; 20_000]);
     let records = vec![vec![small.clone()], vec![], vec![large.clone(), large.clone(), small], vec![large.clone()]];
     let partition = |slices: &Vec<Bytes>| {
         let aborted = Some(vec![AbortedTransaction::default(); slices.len()]);
