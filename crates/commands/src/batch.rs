@@ -39,7 +39,8 @@ mod tests {
     use super::*;
 
     fn batch_sizes(body_bytes: usize, count: usize) -> Vec<usize> {
-        let (mut builder, record) = (BatchBuilder::default(), AppendRecord::new(vec![0_u8; body_bytes]));
+        let mut builder = BatchBuilder::default();
+        let record = AppendRecord::new(vec![0_u8; body_bytes]);
         let mut batches: Vec<_> = (0..count).filter_map(|_| builder.push(record.clone()).expect("fits")).collect();
         batches.extend(builder.flush());
         batches.iter().map(Vec::len).collect()

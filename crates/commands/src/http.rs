@@ -74,7 +74,8 @@ impl HttpClient {
     /// A transient failure is retried for five seconds, unless the request may have changed something, or the server is
     /// unreachable.
     pub async fn call(&mut self, request: &Request) -> Result<Response, HttpError> {
-        let (mut backoff, mut is_first) = (Backoff::new(RETRY_TIME_MAX), true);
+        let mut backoff = Backoff::new(RETRY_TIME_MAX);
+        let mut is_first = true;
         loop {
             let error = match self.send(request).await.and_then(Response::into_success) {
                 Ok(response) => return Ok(response),

@@ -44,7 +44,8 @@ impl InputThread {
     /// labels the progress indicator.
     pub(crate) fn spawn(file: File, activity: &'static str, sink: impl LineSink) -> io::Result<Self> {
         let progress = InputProgress::start(&file, activity);
-        let (shared, mut reader) = (progress.0.clone(), LineReader { sink, partial: Vec::new(), line_number: 1 });
+        let shared = progress.0.clone();
+        let mut reader = LineReader { sink, partial: Vec::new(), line_number: 1 };
         let read = move || {
             let read = reader.read_all(&file, &shared);
             reader.sink.flush()?;

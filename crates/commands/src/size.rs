@@ -44,7 +44,8 @@ impl FromStr for ByteSize {
     fn from_str(text: &str) -> Result<Self, InvalidSize> {
         let text = text.trim();
         let split = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-        let (digits, unit) = (&text[..split], text[split..].trim());
+        let digits = &text[..split];
+        let unit = text[split..].trim();
         let unit = if unit.is_empty() { "B" } else { unit };
         let unit =
             UNITS.iter().find(|(name, _)| unit.eq_ignore_ascii_case(name) || unit.eq_ignore_ascii_case(&name[..1]));

@@ -81,7 +81,8 @@ pub(super) async fn consume(session: &mut Session, args: &ConsumeArgs) -> anyhow
     if session.manager.output.json && args.format.is_some() {
         return Err(CommandError::new("--format cannot be used with --json").status(EXIT_USAGE).into());
     }
-    let (client, template) = (HttpClient::new(session.endpoint.clone()), args.format.clone().unwrap_or_default());
+    let client = HttpClient::new(session.endpoint.clone());
+    let template = args.format.clone().unwrap_or_default();
     let remaining = args.count.unwrap_or(u64::MAX);
     let mut consumer = Consumer { session, args, client, template, positions: BTreeMap::new(), remaining };
     tokio::select! {
@@ -96,7 +97,8 @@ impl Consumer<'_> {
     async fn run(&mut self) -> anyhow::Result<()> {
         let partitions = self.describe().await?;
         self.start(&partitions).await.with_context(|| format!("cannot consume {}", topic_label(&self.args.topic)))?;
-        let (mut round, mut is_failing) = (self.consume_round(&partitions).await, false);
+        let mut round = self.consume_round(&partitions).await;
+        let mut is_failing = false;
         loop {
             let is_last = !self.args.follow || self.remaining == 0;
             match round {
@@ -121,7 +123,8 @@ impl Consumer<'_> {
 
     /// Returns the selected partitions.
     async fn describe(&mut self) -> anyhow::Result<Vec<TopicPartition>> {
-        let (mut topic, wanted) = (self.session.topic(&self.args.topic, false).await?, &self.args.partitions);
+        let mut topic = self.session.topic(&self.args.topic, false).await?;
+        let wanted = &self.args.partitions;
         topic.partitions.retain(|partition| wanted.is_empty() || wanted.contains(&partition.partition));
         if let Some(index) = wanted.iter().find(|index| !topic.partitions.iter().any(|it| it.partition == **index)) {
             bail!("{} has no partition {index} that the client may see", topic_label(&self.args.topic));
@@ -133,7 +136,8 @@ impl Consumer<'_> {
     async fn start(&mut self, partitions: &[TopicPartition]) -> anyhow::Result<()> {
         let committed = self.committed_offsets(partitions).await?;
         for partition in partitions {
-            let (index, first) = (partition.partition, partition.start_offset.unwrap_or(0));
+            let index = partition.partition;
+            let first = partition.start_offset.unwrap_or(0);
             let end = self.end_of(partition);
             let end =
                 end.with_context(|| format!("partition {index} is unavailable, or the client may not read it"))?;
@@ -167,7 +171,8 @@ impl Consumer<'_> {
     async fn consume_round(&mut self, partitions: &[TopicPartition]) -> anyhow::Result<()> {
         for partition in partitions {
             let Some(end) = self.end_of(partition) else { continue };
-            let (index, topic) = (partition.partition, &self.args.topic);
+            let index = partition.partition;
+            let topic = &self.args.topic;
             let consumed = self.consume_partition(partition, end).await;
             consumed.with_context(|| format!("cannot consume partition {index} of {}", topic_label(topic)))?;
         }
@@ -175,13 +180,15 @@ impl Consumer<'_> {
     }
 
     async fn consume_partition(&mut self, partition: &TopicPartition, end: u64) -> anyhow::Result<()> {
-        let (index, first) = (partition.partition, partition.start_offset.unwrap_or(0));
+        let index = partition.partition;
+        let first = partition.start_offset.unwrap_or(0);
         let position = self.positions.entry(index).or_default();
         ensure!(end >= position.end, "its end has moved back, so the topic was deleted and created again, or restored");
         if position.next < first {
             output::warn(&format!("offsets {} to {} of partition {index} have been removed", position.next, first - 1));
         }
-        (position.next, position.end) = (position.next.max(first), end);
+        position.next = position.next.max(first);
+        position.end = end;
         let mut next = position.next;
         let mut window = Window::uncommitted(if self.args.read_committed { next } else { end });
         while next < end && self.remaining > 0 {
@@ -201,7 +208,9 @@ impl Consumer<'_> {
     /// Prints the records of a batch that are in `window`, and returns the offset at which to continue.
     fn print(&mut self, partition: &TopicPartition, window: &Window, batch: &[u8]) -> anyhow::Result<u64> {
         let key_header = partition.key_header.as_ref().map_or(DEFAULT_KEY_HEADER, String::as_bytes);
-        let (mut out, mut next, is_terminal) = (Vec::new(), window.end, io::stdout().is_terminal());
+        let mut out = Vec::new();
+        let mut next = window.end;
+        let is_terminal = io::stdout().is_terminal();
         for record in records_of(batch)? {
             let record = record?;
             let offset = record.position.seq_num;

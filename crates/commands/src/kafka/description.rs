@@ -71,7 +71,8 @@ pub(super) fn group(description: &ConsumerGroupDescription) -> String {
 pub(super) fn offset_changes(changes: &[OffsetChange]) -> String {
     let mut table = Table::new(&["TOPIC", "PARTITION", "CURRENT", "NEW", "NEW LAG"]);
     for it in changes {
-        let (new, lag) = (it.new_offset.to_string(), it.end_offset.saturating_sub(it.new_offset).to_string());
+        let new = it.new_offset.to_string();
+        let lag = it.end_offset.saturating_sub(it.new_offset).to_string();
         table.row(vec![it.topic.clone(), it.partition.to_string(), or_hyphen(it.previous_offset), new, lag]);
     }
     table.render()
@@ -81,7 +82,8 @@ fn partition_table(topic: &TopicDescription) -> String {
     let mut table = Table::new(&["PARTITION", "START", "END", "SIZE", "LEADER", "REPLICAS"]);
     for it in &topic.partitions {
         let [start, end] = [it.start_offset, it.end_offset].map(or_hyphen);
-        let (size, leader) = (or_hyphen(it.size_bytes.map(format_bytes)), or_hyphen(it.leader.as_ref()));
+        let size = or_hyphen(it.size_bytes.map(format_bytes));
+        let leader = or_hyphen(it.leader.as_ref());
         let replicas = or_hyphen((!it.replicas.is_empty()).then(|| it.replicas.join(",")));
         table.row(vec![it.partition.to_string(), start, end, size, leader, replicas]);
     }

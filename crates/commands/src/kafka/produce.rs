@@ -101,7 +101,8 @@ struct PartitionBatches<'a> {
 }
 
 pub(super) async fn produce(session: &mut Session, args: &ProduceArgs) -> anyhow::Result<()> {
-    let (output, label) = (session.manager.output, topic_label(&args.topic));
+    let output = session.manager.output;
+    let label = topic_label(&args.topic);
     let streams = BTreeMap::new();
     let mut producer = Producer { session, args, streams, sticky: now().subsec_micros(), tally: Tally::default() };
     let mut signals = StopSignals::listen()?;
@@ -122,14 +123,16 @@ pub(super) async fn produce(session: &mut Session, args: &ProduceArgs) -> anyhow
 impl Producer<'_> {
     async fn run(&mut self) -> anyhow::Result<()> {
         let file = open_input(self.args.input.as_deref())?;
-        let (mut topic, mut described_at) = (self.session.topic(&self.args.topic, false).await?, Instant::now());
+        let mut topic = self.session.topic(&self.args.topic, false).await?;
+        let mut described_at = Instant::now();
         let (sender, mut chunks) = mpsc::channel(1);
         let chunker = Chunker { args: self.args.clone(), chunk: Vec::new(), chunk_bytes: 0, chunks: sender };
         let reading = InputThread::spawn(file, "producing", chunker)?;
         while let Some(chunk) = chunks.recv().await {
             // The topic may have more partitions by now. If it was deleted, an append could create a stray stream.
             if described_at.elapsed() > DESCRIPTION_AGE_MAX {
-                (topic, described_at) = (self.session.topic(&self.args.topic, false).await?, Instant::now());
+                topic = self.session.topic(&self.args.topic, false).await?;
+                described_at = Instant::now();
             }
             self.send_chunk(&topic, &chunk).await?;
         }
@@ -138,7 +141,8 @@ impl Producer<'_> {
 
     /// Sends the records of a chunk, up to the first invalid one.
     async fn send_chunk(&mut self, topic: &TopicDescription, chunk: &[(u64, NewRecord)]) -> anyhow::Result<()> {
-        let (mut partitions, mut last_line) = (BTreeMap::new(), self.tally.complete_lines);
+        let mut partitions = BTreeMap::new();
+        let mut last_line = self.tally.complete_lines;
         self.sticky = self.sticky.wrapping_add(1);
         let encoded = chunk.iter().try_for_each(|(line, record)| {
             let pushed = self.choose_partition(topic, record).and_then(|it| push(&mut partitions, it, record));
@@ -191,11 +195,13 @@ fn push<'t>(
 ) -> anyhow::Result<()> {
     let index = partition.partition;
     let key_header = partition.key_header.as_ref().with_context(|| format!("partition {index} is unavailable"))?;
-    let (own, mut headers) = (record.headers.iter().map(|(name, value)| (&name[..], value.as_deref())), Vec::new());
+    let own = record.headers.iter().map(|(name, value)| (&name[..], value.as_deref()));
+    let mut headers = Vec::new();
     visit_content_headers(record.key.as_deref(), own, record.value.is_none(), key_header.as_bytes(), |a, b, value| {
         headers.push(client::Header { name: [a, b].concat().into(), value: value.to_vec().into() });
     });
-    let (timestamp, body) = (u64::try_from(now().as_millis()).ok(), record.value.clone().unwrap_or_default().into());
+    let timestamp = u64::try_from(now().as_millis()).ok();
+    let body = record.value.clone().unwrap_or_default().into();
     let batches = partitions.entry(index).or_insert_with(|| PartitionBatches {
         stream: &partition.stream,
         builder: BatchBuilder::default(),
@@ -213,7 +219,8 @@ impl LineSink for Chunker {
             (LineFormat::Lines, None) => NewRecord { value: Some(line.to_vec()), ..NewRecord::default() },
             (LineFormat::Lines, Some(separator)) => {
                 let at = memchr::memmem::find(line, separator.as_bytes()).context("the key separator is missing")?;
-                let (key, value) = (line[..at].to_vec(), line[at + separator.len()..].to_vec());
+                let key = line[..at].to_vec();
+                let value = line[at + separator.len()..].to_vec();
                 NewRecord { key: Some(key), value: Some(value), headers: Vec::new() }
             }
         };

@@ -33,7 +33,8 @@ impl FromStr for Template {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, &'static str> {
-        let (mut characters, mut pieces) = (text.chars(), Vec::new());
+        let mut characters = text.chars();
+        let mut pieces = Vec::new();
         while let Some(first) = characters.next() {
             if first != '%' && first != '\\' {
                 pieces.push(Piece::Literal(first));

@@ -62,7 +62,8 @@ impl FromStr for TopicSelection {
 }
 
 pub(super) async fn reset(session: &mut Session, args: &ResetArgs) -> anyhow::Result<()> {
-    let (output, label) = (session.manager.output, group_label(&args.group));
+    let output = session.manager.output;
+    let label = group_label(&args.group);
     let mut plan = session.set_offsets(&args.group, args.resets()?, true).await?;
     let table = description::offset_changes(&plan.partitions);
     if args.dry_run {

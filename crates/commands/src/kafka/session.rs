@@ -84,7 +84,8 @@ impl Session {
 
     /// Describes a group with all partitions that the client may see.
     pub(super) async fn group(&mut self, id: &str) -> anyhow::Result<ConsumerGroupDescription> {
-        let (action, request) = (format!("describe {}", group_label(id)), self.group_request(Request::get, id, ""));
+        let action = format!("describe {}", group_label(id));
+        let request = self.group_request(Request::get, id, "");
         let mut group: ConsumerGroupDescription = self.call(&action, &request).await?;
         while group.has_more {
             let next = request.clone().query("offset", group.partitions.len());

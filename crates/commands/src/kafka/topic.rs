@@ -106,7 +106,8 @@ pub(crate) async fn run(args: TopicArgs) -> anyhow::Result<()> {
         }
         TopicCommand::Configure { topic, set, reset } => {
             let body = json!({ "set": Value::from_iter(set), "reset": reset });
-            let (label, request) = (topic_label(&topic), session.topic_request(Request::patch, &topic, "/config"));
+            let label = topic_label(&topic);
+            let request = session.topic_request(Request::patch, &topic, "/config");
             session.manager.call(&format!("configure {label}"), &request.json(&body)).await?;
             session.manager.output.print(&body, || format!("configured {label}"))
         }
@@ -121,7 +122,8 @@ pub(crate) async fn run(args: TopicArgs) -> anyhow::Result<()> {
 }
 
 async fn add_partitions(session: &mut Session, name: &str, total: u32) -> anyhow::Result<()> {
-    let (label, body) = (topic_label(name), json!({ "partitions_count": total }));
+    let label = topic_label(name);
+    let body = json!({ "partitions_count": total });
     let request = session.topic_request(Request::post, name, "/partitions").json(&body);
     session.manager.call(&format!("add partitions to {label}"), &request).await?;
     session.manager.output.print(&body, || format!("{label} now has {}", format_count(total.into(), "partition")))
@@ -143,7 +145,8 @@ async fn settings(session: &mut Session, name: &str) -> anyhow::Result<TopicSett
 }
 
 async fn consumers(session: &mut Session, name: &str) -> anyhow::Result<Vec<ConsumerGroup>> {
-    let (action, mut groups) = (format!("list the consumers of {}", topic_label(name)), Vec::<ConsumerGroup>::new());
+    let action = format!("list the consumers of {}", topic_label(name));
+    let mut groups = Vec::<ConsumerGroup>::new();
     loop {
         let request = session.request(Request::get, "groups").query("topic", name);
         let request = request.query_opt("start_after", groups.last().map(|last| &last.id));

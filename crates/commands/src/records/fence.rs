@@ -30,7 +30,8 @@ pub struct FenceArgs {
 }
 
 pub(crate) async fn fence(args: FenceArgs) -> anyhow::Result<()> {
-    let (stream, token) = (&args.stream, args.new_token.as_str());
+    let stream = &args.stream;
+    let token = args.new_token.as_str();
     let client = args.connection.endpoint()?.connect(RETRY_TIME).await.context(format!("cannot fence {stream}"))?;
     let seq_num =
         append_command(&client, stream, "fence", AppendRecord::fence(token), args.conditions.conditions()).await?;

@@ -22,7 +22,8 @@ impl PrintArgs {
     ///
     /// A terminal receives no control characters, and other outputs receive the exact bytes of a body.
     pub(super) fn lines(self, stream: Option<&str>, records: &[SequencedRecord]) -> anyhow::Result<Vec<u8>> {
-        let (mut lines, is_terminal) = (Vec::new(), io::stdout().is_terminal());
+        let mut lines = Vec::new();
+        let is_terminal = io::stdout().is_terminal();
         // The escapes keep a name from containing the separator or a newline.
         let label = stream.map(|name| output::escape(name) + "\t").unwrap_or_default();
         for record in records.iter().filter(|record| self.commands || !is_command(record)) {

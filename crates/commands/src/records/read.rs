@@ -132,7 +132,8 @@ impl CommonArgs {
 
 impl<'a> Source<'a> {
     async fn open(args: &'a CommonArgs) -> anyhow::Result<Self> {
-        let (key, outage) = (args.key.key()?, Outage::default());
+        let key = args.key.key()?;
+        let outage = Outage::default();
         let retry_time = if args.follow { Duration::MAX } else { RETRY_TIME };
         let client = outage.watch(args.connection.endpoint()?).connect(retry_time).await;
         let stream = keyed_handle(&client.with_context(|| args.failure())?, &args.stream, key);
@@ -214,7 +215,8 @@ pub(crate) struct Read {
 impl Read {
     /// Starts a read. `follow` replaces `options.wait`.
     pub(crate) fn new(stream: &StreamClient, options: ReadOptions, follow: bool) -> Self {
-        let (start, wait) = (options.start, Some(if follow { Duration::MAX } else { Duration::ZERO }));
+        let start = options.start;
+        let wait = Some(if follow { Duration::MAX } else { Duration::ZERO });
         Self { reader: stream.reader(ReadOptions { wait, ..options }), start, follow }
     }
 

@@ -44,7 +44,8 @@ pub struct SubscribeArgs {
 }
 
 pub(crate) async fn subscribe(args: SubscribeArgs) -> anyhow::Result<()> {
-    let (options, label) = (args.options()?, args.label());
+    let options = args.options()?;
+    let label = args.label();
     let outage = Outage::default();
     let opened = open(&args, options, &outage).await;
     let mut subscription = opened.with_context(|| format!("cannot subscribe to {label}"))?;
@@ -114,7 +115,8 @@ async fn print_events(
     signals: &mut StopSignals,
     outage: &Outage,
 ) -> anyhow::Result<()> {
-    let (mut remaining, mut closed) = (args.count.unwrap_or(usize::MAX), pin!(output::until_closed()));
+    let mut remaining = args.count.unwrap_or(usize::MAX);
+    let mut closed = pin!(output::until_closed());
     while remaining > 0 {
         let event = tokio::select! {
             biased;

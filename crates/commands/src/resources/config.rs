@@ -67,7 +67,8 @@ pub(super) struct BasinConfigArgs {
 
 impl BasinConfigArgs {
     pub(super) fn into_json(self) -> Map<String, Value> {
-        let (mut config, defaults) = (Map::new(), self.defaults.into_json());
+        let mut config = Map::new();
+        let defaults = self.defaults.into_json();
         set(&mut config, "create_stream_on_append", self.create_stream_on_append.map(Value::from));
         set(&mut config, "create_stream_on_read", self.create_stream_on_read.map(Value::from));
         set(

@@ -88,7 +88,8 @@ pub(crate) async fn run(args: GrantArgs) -> anyhow::Result<()> {
             LISTING.print(&mut manager, Request::get(PATH).query_opt("principal", principal), page).await
         }
         GrantCommand::Remove { id } => {
-            let (request, id) = (Request::delete(format!("{PATH}/{}", encode(&id))), escape(&id));
+            let request = Request::delete(format!("{PATH}/{}", encode(&id)));
+            let id = escape(&id);
             manager.call(&format!("remove grant {id}"), &request).await?;
             manager.output.print(&json!({ "removed": true }), || format!("removed grant {id}"))
         }

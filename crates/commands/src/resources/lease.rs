@@ -83,7 +83,8 @@ pub(crate) async fn run(args: LeaseArgs) -> anyhow::Result<()> {
 
 /// Returns the result of a command as JSON and as text.
 async fn execute(client: &Client, address: &StreamAddress, command: LeaseCommand) -> client::Result<(Value, String)> {
-    let (basin, stream) = (address.basin.as_str().to_owned(), address.stream.as_str().to_owned());
+    let basin = address.basin.as_str().to_owned();
+    let stream = address.stream.as_str().to_owned();
     match command {
         LeaseCommand::Acquire { holder, duration, wait, .. } => acquire(client, address, holder, duration, wait).await,
         LeaseCommand::Renew { fencing_token: token, duration: duration_ms, .. } => {
@@ -114,7 +115,8 @@ async fn acquire(
     duration_ms: u64,
     wait_ms: u64,
 ) -> client::Result<(Value, String)> {
-    let (duration, wait) = (Duration::from_millis(duration_ms), Duration::from_millis(wait_ms));
+    let duration = Duration::from_millis(duration_ms);
+    let wait = Duration::from_millis(wait_ms);
     // Dropping the lease stops its renewals, and does not release it.
     let held = address.handle(client).acquire_lease(LeaseOptions { holder: holder.clone(), duration, wait }).await?;
     let mut value = to_json(&Lease { holder, generation: held.generation(), duration_ms, expires_in_ms: duration_ms });

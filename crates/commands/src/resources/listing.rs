@@ -34,7 +34,8 @@ impl Listing {
     /// Prints the entries of all pages of `request`, as one table or as one JSON array.
     pub(crate) async fn print(&self, manager: &mut Manager, request: Request, args: PageArgs) -> anyhow::Result<()> {
         let noun = self.entries.replace('_', " ");
-        let (mut start_after, mut remaining) = (args.start_after, args.limit.unwrap_or(u64::MAX));
+        let mut start_after = args.start_after;
+        let mut remaining = args.limit.unwrap_or(u64::MAX);
         let mut printer = Printer { table: Table::new(self.header), is_json: manager.output.json, is_empty: true };
         while remaining > 0 {
             let limit = remaining.min(LIST_ITEMS_MAX as u64);
@@ -47,7 +48,8 @@ impl Listing {
             }
             let last = entries.last().and_then(|entry| entry[self.key].as_str()).map(str::to_owned);
             ensure!(last > start_after, "the server's listing of the {noun} does not advance");
-            (start_after, remaining) = (last, remaining.saturating_sub(entries.len() as u64));
+            start_after = last;
+            remaining = remaining.saturating_sub(entries.len() as u64);
         }
         printer.finish(&noun)
     }
