@@ -36,7 +36,8 @@ pub(super) struct ActiveToken<'a> {
 
 impl<'a> Fences<'a> {
     pub(super) fn build(history: &'a StreamHistory, slots: &RecordSlots<'_>) -> Self {
-        let (mut placed, mut unplaced) = (Vec::new(), BTreeMap::new());
+        let mut placed = Vec::new();
+        let mut unplaced = BTreeMap::new();
         for op in history.ops() {
             let Some(append) = Op::possible_append(op) else { continue };
             let Some(token) = append.sets_fencing_token.as_deref() else { continue };
@@ -48,10 +49,12 @@ impl<'a> Fences<'a> {
         }
         placed.sort_unstable_by_key(|fence| fence.start);
         let mut active_ranges: BTreeMap<&str, Vec<(u64, u64)>> = BTreeMap::new();
-        let (mut token, mut since) = ("", 0);
+        let mut token = "";
+        let mut since = 0;
         for fence in &placed {
             active_ranges.entry(token).or_default().push((since, fence.start));
-            (token, since) = (fence.token, fence.end);
+            token = fence.token;
+            since = fence.end;
         }
         active_ranges.entry(token).or_default().push((since, u64::MAX));
         Self { placed, active_ranges, unplaced }

@@ -259,7 +259,8 @@ fn read_of_acked(history: &StreamHistory, rng: &mut SplitMix64) -> Option<(OpId,
     let acked = acked(history);
     let mut found = Vec::new();
     for (read, result) in reads(history) {
-        let (first, last) = (result.records.first()?.seq_num, result.records.last()?.seq_num);
+        let first = result.records.first()?.seq_num;
+        let last = result.records.last()?.seq_num;
         for (append, ack) in &acked {
             let is_before = history.op(*append).ended() < history.op(read).started;
             if is_before && first <= ack.start && ack.end <= last + 1 && result.tail.is_some() {
@@ -286,11 +287,13 @@ fn swap_two(history: &mut StreamHistory, rng: &mut SplitMix64) -> Option<()> {
     let (read, mut result, _, ack) = read_of_acked(history, rng)?;
     let other = result.records.iter().position(|record| record.seq_num < ack.start)?;
     let mine = result.records.iter().position(|record| record.seq_num == ack.start)?;
-    let (a, b) = (result.records[other].body, result.records[mine].body);
+    let a = result.records[other].body;
+    let b = result.records[mine].body;
     if a == b {
         return None;
     }
-    (result.records[other].body, result.records[mine].body) = (b, a);
+    result.records[other].body = b;
+    result.records[mine].body = a;
     set_read_result(history, read, result);
     Some(())
 }

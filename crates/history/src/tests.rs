@@ -258,7 +258,8 @@ fn appends_keep_their_real_time_order() {
         h.appended("b", 0);
     });
     assert_valid(|h| {
-        let (a, b) = (h.begin(batch("a")), h.begin(batch("b")));
+        let a = h.begin(batch("a"));
+        let b = h.begin(batch("b"));
         h.ack(a, 1);
         h.ack(b, 0);
     });

@@ -95,7 +95,9 @@ impl fmt::Display for HistoryViolation {
 
 impl fmt::Display for Op {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (number, client, started) = (self.id.0, self.client, self.started);
+        let number = self.id.0;
+        let client = self.client;
+        let started = self.started;
         match &self.finished {
             Some((at, outcome)) => {
                 write!(f, "op {number} of client {client}, [{started}, {at}]: {} -> {outcome}", self.call)
@@ -162,7 +164,8 @@ impl fmt::Display for ReadResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.records.first(), self.records.last()) {
             (Some(first), Some(last)) => {
-                let (from, to) = (first.seq_num, last.seq_num);
+                let from = first.seq_num;
+                let to = last.seq_num;
                 write!(f, "{} records, {from} {} to {to} {}", self.records.len(), first.body, last.body)?;
             }
             (None, _) | (_, None) => f.write_str("no records")?,
