@@ -245,13 +245,21 @@ mod tests {
 
     fn row(seq_num: u64) -> Row {
         let key = Key { group: GroupId(1), stream: StreamId(1), first_seq_num: seq_num };
-        let (span_bytes, frames_bytes, frames_count, records_count) = (9, 9, 1, 1);
-        Row { key, end_seq_num: seq_num + 1, span_bytes, frames_bytes, frames_count, records_count, ..Row::NONE }
+        Row {
+            key,
+            end_seq_num: seq_num + 1,
+            span_bytes: 9,
+            frames_bytes: 9,
+            frames_count: 1,
+            records_count: 1,
+            ..Row::NONE
+        }
     }
 
     /// Encodes rows into a block without validating them.
     fn block(rows: impl IntoIterator<Item = Row>) -> (Vec<u8>, Fence) {
-        let (mut builder, mut bytes) = (BlockBuilder::new(), Vec::new());
+        let mut builder = BlockBuilder::new();
+        let mut bytes = Vec::new();
         assert!(rows.into_iter().all(|row| builder.push(&row)));
         let fence = builder.finish(TableId(1), 0, &mut bytes);
         (bytes, fence)
@@ -275,8 +283,10 @@ mod tests {
     fn block_that_does_not_match_its_fence_is_rejected() {
         let (bytes, fence) = block([row(3), row(4)]);
         let parse = |fence| Block::parse(TableId(1), 0, &bytes, &fence).is_ok();
-        let (mut later, mut newer) = (fence, fence);
-        (later.max_timestamp, newer.max_arrived_s) = (1, 1);
+        let mut later = fence;
+        let mut newer = fence;
+        later.max_timestamp = 1;
+        newer.max_arrived_s = 1;
         assert!(parse(fence));
         assert!(!parse(later));
         assert!(!parse(newer));

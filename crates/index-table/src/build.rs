@@ -147,7 +147,8 @@ impl TableBuilder {
         };
         let (bytes, crc) = footer.encode();
         self.out.extend_from_slice(&bytes);
-        let (first_file, last_file) = (self.files.first_key_value()?, self.files.last_key_value()?);
+        let first_file = self.files.first_key_value()?;
+        let last_file = self.files.last_key_value()?;
         let info = TableInfo::new(&footer, crc, *first_file.0, *last_file.0);
         Some(BuiltTable { info, bytes: self.out })
     }

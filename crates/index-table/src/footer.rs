@@ -85,7 +85,8 @@ impl Fence {
 
     /// Decodes a fence from 32 bytes.
     pub(crate) fn decode(bytes: &[u8]) -> Self {
-        let (max_timestamp, max_arrived_s) = (u64_at(bytes, 20), u32_at(bytes, 28));
+        let max_timestamp = u64_at(bytes, 20);
+        let max_arrived_s = u32_at(bytes, 28);
         Self { max_timestamp, max_arrived_s, ..Self::new(key_at(bytes, 0)) }
     }
 }
@@ -267,7 +268,8 @@ pub(crate) fn u64_at(bytes: &[u8], at: usize) -> u64 {
 }
 
 pub(crate) fn key_at(bytes: &[u8], at: usize) -> Key {
-    let (group, stream) = (GroupId(u32_at(bytes, at)), StreamId(u64_at(bytes, at + 4)));
+    let group = GroupId(u32_at(bytes, at));
+    let stream = StreamId(u64_at(bytes, at + 4));
     Key { group, stream, first_seq_num: u64_at(bytes, at + 12) }
 }
 

@@ -108,14 +108,17 @@ pub(crate) fn decode(bytes: &[u8], at: usize, row: &mut Row) -> Option<usize> {
         let (high_base, low_base) = stream_base(group, row);
         let high = high_base.checked_add(fields.u32()?)?;
         let low = u32::try_from(i64::from(low_base).checked_add(unzigzag(fields.u64()?))?).ok()?;
-        (row.key.group, row.key.stream) = (group, StreamId(u64::from(high) << 32 | u64::from(low)));
+        row.key.group = group;
+        row.key.stream = StreamId(u64::from(high) << 32 | u64::from(low));
     }
     row.key.first_seq_num =
         if has_flag(CONSECUTIVE) { base_seq_num } else { base_seq_num.checked_add(fields.u64()?)? };
     row.first_timestamp = row.last_timestamp.wrapping_add_signed(unzigzag(fields.u64()?));
     if has_flag(SINGLE_RECORD) {
         row.end_seq_num = row.key.first_seq_num.checked_add(1)?;
-        (row.records_count, row.frames_count, row.last_timestamp) = (1, 1, row.first_timestamp);
+        row.records_count = 1;
+        row.frames_count = 1;
+        row.last_timestamp = row.first_timestamp;
     } else {
         let seq_nums_count = fields.u64()?;
         row.end_seq_num = row.key.first_seq_num.checked_add(seq_nums_count)?;
@@ -130,7 +133,8 @@ pub(crate) fn decode(bytes: &[u8], at: usize, row: &mut Row) -> Option<usize> {
     }
     row.location.offset = offset_base.wrapping_add_signed(unzigzag(fields.u64()?));
     if !has_flag(SAME_SIZE) {
-        (row.span_bytes, row.metered_bytes) = (fields.u32()?, fields.u32()?);
+        row.span_bytes = fields.u32()?;
+        row.metered_bytes = fields.u32()?;
     }
     let foreign_bytes = if has_flag(CONTIGUOUS) { 0 } else { fields.u32()? };
     row.frames_bytes = row.span_bytes.checked_sub(foreign_bytes)?;

@@ -128,7 +128,8 @@ impl Log {
         let parts = parts.min(left);
         let middle = row.first_timestamp.midpoint(row.last_timestamp);
         for part in 0..parts {
-            let (from, to) = (first + left * part / parts, first + left * (part + 1) / parts);
+            let from = first + left * part / parts;
+            let to = first + left * (part + 1) / parts;
             self.put(Row {
                 key: Key { first_seq_num: from, ..row.key },
                 end_seq_num: to,
@@ -148,7 +149,8 @@ impl Log {
         let (info, image) = image(id, 0, &rows);
         self.install(&ManifestEdit { add: vec![info], remove: vec![] }, [open(&image)]);
         self.disk.store(info, image);
-        (self.current, self.offset) = (self.current + 1, 0);
+        self.current += 1;
+        self.offset = 0;
     }
 
     fn install(&mut self, edit: &ManifestEdit, opened: impl IntoIterator<Item = Table>) {
@@ -160,7 +162,8 @@ impl Log {
     fn merge(&mut self, plan: &MergePlan) {
         let id = self.set.manifest().next_id();
         let mut merge = self.set.merge(plan, id).expect("the inputs exist");
-        let (files, trims) = (&self.files, &self.trims);
+        let files = &self.files;
+        let trims = &self.trims;
         let keep = |row: &Row| {
             let trim = trims.get(&row.key.stream.0).copied().unwrap_or(0);
             row.end_seq_num > trim && files.contains_key(&row.location.file)
@@ -255,7 +258,8 @@ proptest! {
         log.seal();
         for (stream, part, part_of_time, arrived_s) in queries {
             let tail = log.tails.get(&stream).copied().unwrap_or_default();
-            let (seq_num, timestamp) = (tail.0 * part / 1000, tail.1 * part_of_time / 1000);
+            let seq_num = tail.0 * part / 1000;
+            let timestamp = tail.1 * part_of_time / 1000;
             // Reads never start below the trim point, where relocated rows may be missing.
             let from_seq_num = seq_num.max(log.trims.get(&stream).copied().unwrap_or(0));
             for goal in [SeekGoal::Any, SeekGoal::Timestamp(timestamp), SeekGoal::ArrivedAfter(arrived_s)] {

@@ -101,7 +101,8 @@ pub(crate) fn row() -> impl Strategy<Value = Row> {
     let place = (number(), number(), small(u32::MAX), any::<u32>());
     let counts = (small(u32::MAX), any::<u32>(), any::<u32>());
     (key, records, timestamps, place, counts).prop_map(|(key, records, timestamps, place, counts)| {
-        let (mut first, numbers) = (key.2, u64::from(records.0).saturating_add(records.1));
+        let mut first = key.2;
+        let numbers = u64::from(records.0).saturating_add(records.1);
         first = first.min(u64::MAX - numbers);
         let span_bytes = place.2;
         Row {
