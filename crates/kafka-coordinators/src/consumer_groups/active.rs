@@ -72,7 +72,8 @@ impl<W: Copy> ActiveGroups<W> {
     /// Returns the access tokens of the members, for a page of the groups after `after`.
     pub(super) fn member_tokens(&self, cx: &mut Context<'_, W>, after: Option<&GroupKey>) -> Page<MemberTokens> {
         let mut groups = self.groups.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
-        let (mut items, mut cost) = (Vec::new(), 0);
+        let mut items = Vec::new();
+        let mut cost = 0;
         while cost < PAGE_ITEMS_MAX
             && let Some((_, entry)) = groups.next()
         {

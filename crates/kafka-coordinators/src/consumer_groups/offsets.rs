@@ -19,7 +19,9 @@ const COMMIT_METADATA_BYTES_MAX: usize = WRITE_BYTES_MAX / 2;
 /// Splits offsets into the fewest consecutive parts that each fit in one commit. There is always at least one part.
 #[must_use]
 pub fn split_commit(offsets: Vec<CommittedOffset>) -> Vec<Vec<CommittedOffset>> {
-    let (mut parts, mut part, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut part = Vec::new();
+    let mut bytes = 0;
     for offset in offsets {
         if part.len() == PAGE_ITEMS_MAX || bytes + stored_metadata_bytes(&offset) > COMMIT_METADATA_BYTES_MAX {
             parts.push(std::mem::take(&mut part));

@@ -148,7 +148,8 @@ fn open_transaction(
     recent_markers: &RecentMarkers,
     request: &TransactionalCommit,
 ) -> Result<Option<TransactionRow>, ErrorCode> {
-    let (id, epoch) = (request.producer.id, u32::from(request.producer.epoch));
+    let id = request.producer.id;
+    let epoch = u32::from(request.producer.epoch);
     let verification = request.verification.filter(|it| recent_markers.is_valid(it.guard, term, id));
     match (load(store, term, group, id)?, verification) {
         (Some(row), _) if row.epoch == epoch => Ok(Some(row)),

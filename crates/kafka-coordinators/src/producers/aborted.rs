@@ -202,19 +202,23 @@ impl AbortedIndex {
 
 /// Appends ranges that are ordered by last offset. Each is encoded relative to the previous one.
 pub(super) fn encode_ranges(out: &mut Vec<u8>, ranges: &[AbortedRange]) {
-    let (mut previous_id, mut previous_offset) = (0, 0);
+    let mut previous_id = 0;
+    let mut previous_offset = 0;
     for &AbortedRange { producer_id, first_offset, last_offset } in ranges {
         varint::push(out, producer_id ^ previous_id);
         varint::push(out, last_offset - previous_offset);
         varint::push(out, last_offset - first_offset);
-        (previous_id, previous_offset) = (producer_id, last_offset);
+        previous_id = producer_id;
+        previous_offset = last_offset;
     }
 }
 
 /// Decodes the result of [`encode_ranges`], which must be all of `bytes`.
 pub(super) fn decode_ranges(bytes: &[u8]) -> Option<Vec<AbortedRange>> {
-    let (mut ranges, mut at) = (Vec::new(), 0);
-    let (mut producer_id, mut last_offset) = (0, 0u64);
+    let mut ranges = Vec::new();
+    let mut at = 0;
+    let mut producer_id = 0;
+    let mut last_offset = 0u64;
     while at < bytes.len() {
         let mut field = || varint::get(bytes, at).inspect(|(_, end)| at = *end).map(|(value, _)| value);
         producer_id ^= field()?;

@@ -118,7 +118,8 @@ impl Producer {
     /// Restarts the sequence numbers if the epoch changes.
     fn enter_epoch(&mut self, epoch: u16) {
         if epoch != self.epoch {
-            (self.epoch, self.next_sequence) = (epoch, 0);
+            self.epoch = epoch;
+            self.next_sequence = 0;
             if planted!(true, SequencesSurviveEpoch => false) {
                 (self.batches, self.batches_count) = Default::default();
             }

@@ -61,7 +61,8 @@ impl Producer {
         while let Some(lost) = self.recent().first().copied().filter(|batch| batch.base_offset >= offset) {
             self.batches[0] = RecentBatch::default();
             self.batches.rotate_left(1);
-            (self.next_sequence, self.batches_count) = (lost.sequence, self.batches_count - 1);
+            self.next_sequence = lost.sequence;
+            self.batches_count -= 1;
         }
         self.open_offset.take_if(|first_offset| *first_offset >= offset);
         self.is_in_doubt &= self.open_offset.is_some();

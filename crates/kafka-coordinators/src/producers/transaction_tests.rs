@@ -137,7 +137,8 @@ fn an_evicted_producer_of_version_2_must_start_at_zero() {
 fn a_marker_without_producer_state_stops_overtaken_batches_and_spills_ranges() {
     let mut partition = Partition::default();
     partition.abort_all(0..PAGE_RANGES_MIN);
-    let (offset, overtaken) = (partition.tail, partition.guard());
+    let offset = partition.tail;
+    let overtaken = partition.guard();
     let context = SpillContext { entry_index: offset, restorable_index: u64::MAX, has_space: true };
     let index_change = IndexChange::decode(&partition.producers.next_attachment([].iter(), context), offset);
     let marker = Marker { producer: ProducerEpoch { id: 2, epoch: 0 }, outcome: Abort, transaction_number: 1 };

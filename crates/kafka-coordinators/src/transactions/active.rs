@@ -87,7 +87,8 @@ impl ActiveTransactions {
         if transaction.is_changed {
             self.idle.update(key, holder, &transaction);
         }
-        let (before, bytes) = (self.phase(key), transaction.memory_bytes());
+        let before = self.phase(key);
+        let bytes = transaction.memory_bytes();
         let phase = if let Some(marker) = transaction.marker() {
             if before != Some(Phase::Delivering) {
                 self.outbox.insert(key, marker, transaction.abort_reason, transaction.participants, now.mono_ms);

@@ -21,7 +21,8 @@ impl CommitPause {
         if duration_ms == 0 {
             self.end_ms = self.end_ms.min(now_ms);
         } else if now_ms >= self.end_ms + (self.end_ms - self.start_ms) {
-            (self.start_ms, self.end_ms) = (now_ms, now_ms + u64::from(duration_ms.min(COMMIT_PAUSE_MS_MAX)));
+            self.start_ms = now_ms;
+            self.end_ms = now_ms + u64::from(duration_ms.min(COMMIT_PAUSE_MS_MAX));
         }
     }
 

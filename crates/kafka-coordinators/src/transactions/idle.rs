@@ -63,7 +63,8 @@ impl IdleIds {
     ) -> Option<Vec<TransactionKey>> {
         let of_holder = self.0.get(&new.basin())?.by_time.get(&holder)?;
         let unprotected = of_holder.iter().take_while(|(until_ms, _)| *until_ms <= wall_ms);
-        let (mut victims, mut freed_bytes) = (Vec::new(), 0);
+        let mut victims = Vec::new();
+        let mut freed_bytes = 0;
         for (_, key) in unprotected {
             if freed_bytes > memory_bytes(new) {
                 break;

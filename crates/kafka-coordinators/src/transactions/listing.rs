@@ -28,8 +28,10 @@ pub(super) fn page(
     load: impl Fn(&TransactionKey) -> Result<Option<Transaction>, ErrorCode>,
 ) -> TransactionResponse {
     let kind = if request.only_unfinished { RowKind::UnfinishedTransaction } else { RowKind::TransactionalId };
-    let (prefix, mut after) = (kind.prefix(request.basin), request.after.as_ref().map(|key| key.row(kind)));
-    let (mut items, mut cost) = (Vec::new(), 0);
+    let prefix = kind.prefix(request.basin);
+    let mut after = request.after.as_ref().map(|key| key.row(kind));
+    let mut items = Vec::new();
+    let mut cost = 0;
     while let Some(row_key) = rows::next_key(store, &prefix, after.as_deref()) {
         let Some(key) = TransactionKey::of_row(after.insert(row_key)) else { continue };
         let item = load(&key).ok().flatten().map(|transaction| transaction.describe(&key));

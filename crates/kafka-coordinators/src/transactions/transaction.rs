@@ -117,7 +117,9 @@ impl Transaction {
         if !is_retry || self.state != TransactionState::CompleteCommit {
             self.state = TransactionState::Empty;
         }
-        (self.previous, self.is_retired, self.timeout_ms) = (current, false, timeout_ms);
+        self.previous = current;
+        self.is_retired = false;
+        self.timeout_ms = timeout_ms;
         self.touch(cx.now);
         Ok(self.producer)
     }
@@ -139,7 +141,8 @@ impl Transaction {
             return Err(ErrorCode::CoordinatorNotAvailable.into());
         }
         if self.state != TransactionState::Ongoing {
-            (self.state, self.started_at_ms) = (TransactionState::Ongoing, cx.now.wall_ms);
+            self.state = TransactionState::Ongoing;
+            self.started_at_ms = cx.now.wall_ms;
         }
         self.participants.extend(new.into_iter().cloned());
         self.touch(cx.now);
@@ -179,7 +182,8 @@ impl Transaction {
             TransactionVersion::V1 => (self.producer, self.producer, None),
             TransactionVersion::V2 => (self.producer.bumped(), self.next_producer(cx)?, Some(self.producer)),
         };
-        (self.producer, self.previous) = (next, previous);
+        self.producer = next;
+        self.previous = previous;
         self.decide(cx.now, outcome, marker_producer);
         Ok(next)
     }
@@ -273,7 +277,9 @@ impl Transaction {
     /// Aborts the open transaction with a new epoch, which only `previous` may adopt.
     fn fence(&mut self, now: Time, previous: Option<ProducerEpoch>, reason: AbortReason) {
         assert_eq!(self.state, TransactionState::Ongoing, "only an open transaction is aborted");
-        (self.producer, self.previous, self.abort_reason) = (self.producer.bumped(), previous, Some(reason));
+        self.producer = self.producer.bumped();
+        self.previous = previous;
+        self.abort_reason = Some(reason);
         self.decide(now, TransactionOutcome::Abort, self.producer);
     }
 
@@ -322,7 +328,9 @@ impl Transaction {
     }
 
     const fn touch(&mut self, now: Time) {
-        (self.updated_at_ms, self.term, self.is_changed) = (now.wall_ms, now.term, true);
+        self.updated_at_ms = now.wall_ms;
+        self.term = now.term;
+        self.is_changed = true;
     }
 }
 

@@ -8,7 +8,8 @@ use super::*;
 type Targets = Vec<BTreeSet<PartitionId>>;
 
 fn assign(assignor: Assignor, sizes: &[u32], subscriptions: &[BTreeSet<u128>], previous: &Targets) -> Targets {
-    let (sizes, none) = ((0..).map(TopicId).zip(sizes.iter().copied()).collect(), BTreeSet::new());
+    let sizes = (0..).map(TopicId).zip(sizes.iter().copied()).collect();
+    let none = BTreeSet::new();
     let members = subscriptions.iter().enumerate().map(|(at, topics)| Subscriber {
         topics: topics.iter().copied().map(TopicId).collect(),
         previous: previous.get(at).unwrap_or(&none),

@@ -65,7 +65,8 @@ impl<'a> Balancer<'a> {
     /// Takes partitions from each member while that is possible. Returns true if any has moved.
     fn balance(&mut self) -> bool {
         let mut loads: BTreeSet<_> = (0..self.members.len()).map(|member| self.load(member)).collect();
-        let (mut donors, mut has_moved) = (loads.clone(), false);
+        let mut donors = loads.clone();
+        let mut has_moved = false;
         self.steps_count += loads.len();
         while self.steps_count < BALANCING_STEPS_MAX
             && let Some((_, donor)) = donors.pop_last()
@@ -86,7 +87,8 @@ impl<'a> Balancer<'a> {
 
     /// Returns the member with the lowest load that should take a partition from `donor`, and that partition.
     fn find_move(&mut self, donor: usize, loads: &BTreeSet<(usize, usize)>) -> Option<(usize, Slot)> {
-        let (slots, mut tried_classes) = (&self.slots[donor], BTreeSet::new());
+        let slots = &self.slots[donor];
+        let mut tried_classes = BTreeSet::new();
         for (_, receiver) in loads.iter().take_while(|(load, _)| load + 2 <= slots.len()) {
             self.steps_count += 1;
             if !tried_classes.insert(self.classes[*receiver]) {

@@ -94,10 +94,12 @@ impl<W: Copy> ClassicGroup<W> {
         self.generation = self.generation.checked_add(1).unwrap_or(1);
         self.protocol_name = self.select_protocol();
         if self.members.is_empty() {
-            (self.phase, self.emptied_at_ms) = (Phase::Empty, cx.now.wall_ms);
+            self.phase = Phase::Empty;
+            self.emptied_at_ms = cx.now.wall_ms;
             self.leader.clear();
         } else {
-            (self.phase, self.sync_deadline_ms) = (Phase::Completing, cx.after(self.rebalance_timeout_ms()));
+            self.phase = Phase::Completing;
+            self.sync_deadline_ms = cx.after(self.rebalance_timeout_ms());
         }
         // The responses are sent after this write is durable, so no later coordinator can repeat the generation.
         self.store_group(cx.store);

@@ -71,7 +71,8 @@ impl<W: Copy> ClassicGroup<W> {
         let export = |(id, member): (&String, &Member<W>)| {
             let stored: MemberRow = rows::decode(store.get(&self.key.member_row(id)).unwrap_or_default())?;
             let protocols = member.protocols.iter().map(Into::into).collect();
-            let (assignment, consumer) = (stored.assignment, stored.consumer);
+            let assignment = stored.assignment;
+            let consumer = stored.consumer;
             Ok((id.clone(), MemberRow { assignment, protocols, consumer, ..member.to_row(self.protocol()) }))
         };
         self.members.iter().map(export).collect()
@@ -89,7 +90,8 @@ impl<W: Copy> ClassicGroup<W> {
         self.pending.clear();
         if !has_offsets {
             store.remove(self.key.group_row());
-            (self.phase, self.is_stored) = (Phase::Empty, false);
+            self.phase = Phase::Empty;
+            self.is_stored = false;
         } else if self.phase != Phase::Dead {
             self.phase = Phase::Dead;
             self.store_group(store);

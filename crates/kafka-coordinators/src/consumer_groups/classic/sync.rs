@@ -22,7 +22,8 @@ impl<W: Copy> ClassicGroup<W> {
     ) -> Result<(), ErrorCode> {
         let is_consistent = request.protocol_type.as_ref().is_none_or(|it| *it == self.protocol_type)
             && (request.protocol_name.is_none() || request.protocol_name == self.protocol_name);
-        let (phase, synced) = (self.phase, self.synced());
+        let phase = self.phase;
+        let synced = self.synced();
         let member = self.current_member(&request.member)?;
         if !is_consistent {
             return Err(ErrorCode::InconsistentGroupProtocol);

@@ -71,11 +71,13 @@ impl ConsumerGroup {
         request: &ConsumerHeartbeat,
         bytes_max: usize,
     ) -> Result<Admission, HeartbeatRefusal> {
-        let (id, old_id) = (&request.member.identity.member_id, self.identify(cx, request)?);
+        let id = &request.member.identity.member_id;
+        let old_id = self.identify(cx, request)?;
         let old = old_id.as_ref().map(|old_id| &self.members[old_id].settings);
         let changed = changed_settings(old, request);
         let settings = changed.as_ref().or(old).expect("a new member has new settings");
-        let (subscription, version) = (&settings.subscription, request.topics_version);
+        let subscription = &settings.subscription;
+        let version = request.topics_version;
         let changes_member = changed.is_some() || old_id.as_ref() != Some(id);
         let pattern = subscription.pattern.as_ref();
         cx.work += request.topic_names.as_ref().map_or(0, BTreeSet::len);
@@ -121,7 +123,8 @@ impl ConsumerGroup {
         let Admission { old_id, settings, topics } = admission;
         if let Some(topics) = topics {
             self.needs_assignment |= !self.topics.is_equivalent(&topics);
-            (self.topics, self.has_changed) = (topics, true);
+            self.topics = topics;
+            self.has_changed = true;
         }
         if settings.is_none() && old_id.as_deref() == Some(id) {
             return false;
@@ -135,11 +138,13 @@ impl ConsumerGroup {
             member.restart(JOIN_EPOCH);
         }
         if let Some(settings) = settings {
-            let (old, new) = (&member.settings.subscription, &settings.subscription);
+            let old = &member.settings.subscription;
+            let new = &settings.subscription;
             if is_new || old.names != new.names || old.regex() != new.regex() {
                 self.start_epoch();
             }
-            (member.settings, self.needs_assignment) = (settings, true);
+            member.settings = settings;
+            self.needs_assignment = true;
         }
         self.instances.extend(member.settings.instance_id.clone().map(|instance_id| (instance_id, id.to_owned())));
         self.members.insert(id.to_owned(), member);

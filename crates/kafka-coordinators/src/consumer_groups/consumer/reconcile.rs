@@ -47,7 +47,8 @@ impl ConsumerGroup {
         if !self.needs_assignment || cx.now.mono_ms < self.next_assignment_ms || !self.topics.is_resolved() {
             return;
         }
-        let (assignor, table) = (self.assignor(), &self.topics);
+        let assignor = self.assignor();
+        let table = &self.topics;
         let sizes: TopicSizes = table.existing().map(|(_, topic)| (topic.id, topic.partitions_count)).collect();
         // A static member keeps its position, and so its ranges, when it returns with another member ID.
         let mut members: Vec<&mut Member> = self.members.values_mut().collect();
@@ -57,7 +58,8 @@ impl ConsumerGroup {
             members.iter().map(|member| Subscriber { topics: topics_of(member), previous: &member.target }).collect();
         let items_count = table.partitions_count() + subscribers.iter().map(|it| it.topics.len()).sum::<usize>();
         cx.work += items_count;
-        let (targets, mut has_new_target) = (assignor.assign(&sizes, &subscribers), false);
+        let targets = assignor.assign(&sizes, &subscribers);
+        let mut has_new_target = false;
         for (member, target) in members.into_iter().zip(targets) {
             has_new_target |= member.target != target;
             member.target = target;
@@ -65,7 +67,8 @@ impl ConsumerGroup {
         if has_new_target && self.epoch == self.assignment_epoch {
             self.start_epoch();
         }
-        (self.assignment_epoch, self.needs_assignment) = (self.epoch, false);
+        self.assignment_epoch = self.epoch;
+        self.needs_assignment = false;
         self.next_assignment_ms = cx.after((items_count.saturating_sub(PAUSE_ITEMS_MIN) / PAUSE_ITEMS_PER_MS) as u64);
         self.store_group(cx);
     }
@@ -74,7 +77,8 @@ impl ConsumerGroup {
 impl Member {
     /// Forgets the epochs of a static member's process, and keeps its partitions for the next process.
     pub(super) fn restart(&mut self, epoch: i32) {
-        (self.epoch, self.previous_epoch) = (epoch, 0);
+        self.epoch = epoch;
+        self.previous_epoch = 0;
         self.assigned.values_mut().for_each(|since| *since = 0);
     }
 
@@ -103,7 +107,8 @@ impl Member {
         if self.is_reconciled(assignment_epoch) || may_own(&self.revoking) {
             return false;
         }
-        let (epoch, mut has_moved) = (self.epoch, self.finish_revocation(held));
+        let epoch = self.epoch;
+        let mut has_moved = self.finish_revocation(held);
         self.revoking = self.assigned.extract_if(.., |partition, _| !self.target.contains(partition)).collect();
         has_moved |= !self.revoking.is_empty();
         if may_own(&self.revoking) {

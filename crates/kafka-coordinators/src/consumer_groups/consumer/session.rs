@@ -21,7 +21,8 @@ impl ConsumerGroup {
         cx: &mut Context<'_, W>,
         claim: &Membership,
     ) -> Result<(), ErrorCode> {
-        let (id, epoch) = (&claim.identity.member_id, self.member(&claim.identity)?.epoch);
+        let id = &claim.identity.member_id;
+        let epoch = self.member(&claim.identity)?.epoch;
         if claim.generation != STATIC_LEAVE_EPOCH {
             self.remove_member(cx.store, id);
             self.finish_removals(cx);

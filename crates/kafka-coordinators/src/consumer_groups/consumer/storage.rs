@@ -64,7 +64,8 @@ impl ConsumerGroup {
     ) -> Result<bool, ErrorCode> {
         let mut is_consistent = true;
         for (key, value) in self.key.member_rows(store) {
-            let (id, row) = (self.key.member_of(&key).ok_or(UNREADABLE)?, rows::decode::<MemberRow>(value)?);
+            let id = self.key.member_of(&key).ok_or(UNREADABLE)?;
+            let row = rows::decode::<MemberRow>(value)?;
             is_consistent &= row.consumer.as_ref().is_some_and(|consumer| consumer.epoch <= self.epoch);
             if row.consumer.is_some() {
                 is_consistent &= self.insert_member(id.to_owned(), Member::from_row(row)?);
@@ -105,7 +106,9 @@ impl ConsumerGroup {
         if row != self.row {
             cx.store.put(self.key.group_row(), rows::encode(&row));
         }
-        (self.row, self.state, self.has_changed) = (row, state, true);
+        self.row = row;
+        self.state = state;
+        self.has_changed = true;
     }
 
     pub(super) fn store_member(&self, store: &mut dyn RowStore, id: &str) {

@@ -128,7 +128,8 @@ fn largest_commits_are_split_to_fit_a_write() {
     for metadata_bytes in [1_024, OFFSET_METADATA_BYTES_MAX] {
         let mut host = Host::new();
         host.key = key(&"g".repeat(GROUP_ID_BYTES_MAX));
-        let (topic, metadata) = ("t".repeat(249), Bytes::from(vec![b'x'; metadata_bytes]));
+        let topic = "t".repeat(249);
+        let metadata = Bytes::from(vec![b'x'; metadata_bytes]);
         let largest = |index| CommittedOffset { metadata: metadata.clone(), ..offset(&topic, index, i64::MAX) };
         let offsets: Vec<_> = (0..1_500).map(largest).collect();
         assert_eq!(host.commit(&Membership::NONE, offsets.clone()), ErrorCode::InvalidCommitOffsetSize);

@@ -17,7 +17,8 @@ const CONSUMER_SESSION_MS: u64 = GroupConfig::DEFAULT.consumer_session_timeout_m
 /// Returns a group in which `a` must revoke two of its four partitions for `b`.
 fn revoking() -> (Cluster, Consumer, Consumer) {
     let mut cluster = Cluster::new(4);
-    let (mut a, b) = (cluster.join(Consumer::new("a")), cluster.join(Consumer::new("b")));
+    let mut a = cluster.join(Consumer::new("a"));
+    let b = cluster.join(Consumer::new("b"));
     assert_eq!(cluster.beat(&mut a), ErrorCode::None);
     assert_eq!((a.member.generation, a.indexes(), b.member.generation, b.indexes()), (2, vec![0, 1], 3, vec![]));
     (cluster, a, b)
@@ -76,7 +77,8 @@ fn earlier_epoch_commits_only_partitions_that_the_member_has_held_since() {
 fn stable_group_survives_a_failover_without_a_write() {
     let (mut cluster, mut a, mut b) = revoking();
     cluster.settle([&mut a, &mut b]);
-    let (before, written_bytes) = (cluster.describe(), cluster.host.store.written_bytes);
+    let before = cluster.describe();
+    let written_bytes = cluster.host.store.written_bytes;
     cluster.host.fail_over();
     cluster.settle([&mut a, &mut b]);
     assert_eq!((cluster.describe(), cluster.host.store.written_bytes), (before.clone(), written_bytes));
@@ -97,9 +99,11 @@ fn abandoned_group_expires_after_a_failover_and_leaves_nothing() {
 #[test]
 fn static_member_keeps_its_partitions_across_a_restart() {
     let mut cluster = Cluster::new(4);
-    let (mut a, mut b) = (cluster.join(Consumer::new_static("a", "i")), cluster.join(Consumer::new("b")));
+    let mut a = cluster.join(Consumer::new_static("a", "i"));
+    let mut b = cluster.join(Consumer::new("b"));
     cluster.settle([&mut a, &mut b]);
-    let (before, mut next) = (a.clone(), Consumer::new_static("z", "i"));
+    let before = a.clone();
+    let mut next = Consumer::new_static("z", "i");
     assert_eq!(cluster.beat(&mut next), ErrorCode::UnreleasedInstanceId);
     assert_eq!(cluster.leave(&mut a, STATIC_LEAVE_EPOCH), ErrorCode::None);
     assert_eq!(cluster.settle([&mut b, &mut next]), [2, 2]);
@@ -122,7 +126,8 @@ fn assignment_follows_new_partitions_and_deleted_topics() {
 fn regular_expression_matches_only_topics_that_its_member_may_read() {
     let mut cluster = Cluster::new(1);
     let consumer = |id, readable| Consumer { topics: vec![], regex: Some("x.*".into()), readable, ..Consumer::new(id) };
-    let (mut all, mut limited) = (cluster.join(consumer("a", "")), cluster.join(consumer("b", "x-public")));
+    let mut all = cluster.join(consumer("a", ""));
+    let mut limited = cluster.join(consumer("b", "x-public"));
     cluster.resize("x-secret", 4);
     assert_eq!(cluster.settle([&mut limited, &mut all]), [0, 4]);
     cluster.resize("x-public", 2);
@@ -157,7 +162,8 @@ fn rejected_join_creates_nothing() {
 #[test]
 fn large_group_pauses_between_assignments() {
     let mut cluster = Cluster::new(GROUP_PARTITIONS_MAX.try_into().unwrap());
-    let (mut a, mut b) = (cluster.join(Consumer::new("a")), cluster.join(Consumer::new("b")));
+    let mut a = cluster.join(Consumer::new("a"));
+    let mut b = cluster.join(Consumer::new("b"));
     assert_eq!(cluster.describe().state, GroupState::Assigning);
     cluster.host.advance(1_000);
     assert_eq!(cluster.settle([&mut a, &mut b]), [GROUP_PARTITIONS_MAX / 2; 2]);

@@ -189,7 +189,8 @@ fn reads_of_rows_and_their_responses_can_be_forwarded() {
     let mut host = Host::new();
     let members = host.form([consumer(), static_consumer("a")]);
     assert_eq!(host.commit(&members[0], vec![offset("t", 0, 1)]), ErrorCode::None);
-    let (key, basin) = (host.key.clone(), host.key.basin());
+    let key = host.key.clone();
+    let basin = host.key.basin();
     for read in [
         ReplicaRead::Describe(key.clone()),
         ReplicaRead::Describe(GroupKey::new(basin, "missing").unwrap()),

@@ -79,7 +79,8 @@ impl Host {
 
     pub(super) fn submit(&mut self, request: GroupRequest) -> u64 {
         self.requests_count += 1;
-        let (waiter, now) = (self.requests_count, self.now);
+        let waiter = self.requests_count;
+        let now = self.now;
         self.waiting.insert(waiter);
         self.run(|coordinator, store, out| coordinator.handle(store, now, waiter, request, out));
         waiter
@@ -150,7 +151,8 @@ impl Host {
         &mut self,
         call: impl FnOnce(&mut GroupCoordinator<u64>, &mut Store, &mut Vec<(u64, GroupResponse)>),
     ) {
-        let (mut out, written_before) = (Vec::new(), self.store.written_bytes);
+        let mut out = Vec::new();
+        let written_before = self.store.written_bytes;
         call(&mut self.coordinator, &mut self.store, &mut out);
         assert!(self.store.written_bytes - written_before <= WRITE_BYTES_MAX);
         for (waiter, response) in out {

@@ -173,7 +173,8 @@ fn offsets_of_other_protocol_types_do_not_expire_while_there_are_members() {
 fn retention_of_an_old_client_replaces_the_configured_one() {
     let mut host = host_with_short_retention();
     for (index, retention_ms) in [(0, 1), (1, 3 * RETENTION_MS)] {
-        let (retention_ms, offsets) = (Some(retention_ms), vec![offset("t", index, 1)]);
+        let retention_ms = Some(retention_ms);
+        let offsets = vec![offset("t", index, 1)];
         host.call(GroupOp::Commit(CommitRequest { retention_ms, ..CommitRequest::new(Membership::NONE, offsets) }));
     }
     host.advance(SCAN_INTERVAL_MS);

@@ -82,7 +82,8 @@ impl World {
     fn act(&mut self, action: Action) {
         match action {
             Action::Join(client, names) => {
-                let (protocols, supports_member_id_required) = (protocols(PREFERENCES[names]), client > 0);
+                let protocols = protocols(PREFERENCES[names]);
+                let supports_member_id_required = client > 0;
                 let request = JoinRequest { protocols, supports_member_id_required, ..rejoin(&self.claim(client)) };
                 self.send(client, GroupOp::Join(request));
             }

@@ -57,7 +57,8 @@ fn a_listing_is_paged() {
         }
     }
     for (only_unfinished, expected) in [(false, vec![192, 192, 192, 24]), (true, vec![128, 72])] {
-        let (mut request, mut sizes) = (ListRequest { basin: BASIN, after: None, only_unfinished }, Vec::new());
+        let mut request = ListRequest { basin: BASIN, after: None, only_unfinished };
+        let mut sizes = Vec::new();
         while sizes.is_empty() || request.after.is_some() {
             let TransactionResponse::Listed { items, resume_after } = read_replica(&host.rows, &request) else {
                 panic!()

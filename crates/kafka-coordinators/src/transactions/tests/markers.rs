@@ -99,7 +99,8 @@ fn a_large_transaction_does_not_delay_a_small_one() {
 fn a_deleted_basin_leaves_no_markers_or_waiting_requests() {
     let (mut host, producer) = Host::with_open_transaction();
     host.end(producer, Commit, V1).unwrap();
-    let (add, mut responses) = (host.send_op(add_op(producer, [0])), Vec::new());
+    let add = host.send_op(add_op(producer, [0]));
+    let mut responses = Vec::new();
     host.coordinator.drop_basin(BASIN, &mut responses);
     host.rows.clear();
     assert_eq!(responses, [(add, TransactionResponse::Failed(ErrorCode::NotCoordinator))]);
