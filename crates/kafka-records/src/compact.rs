@@ -63,10 +63,12 @@ pub fn visit_kafka_keys(
     mut visit: impl FnMut(&KeyedRecord<'_>),
 ) -> Result<(), CorruptBatch> {
     let mut reader = RecordReader::new(batch)?;
-    let (is_command, mut timestamp) = (reader.header().is_control(), first_timestamp);
+    let is_command = reader.header().is_control();
+    let mut timestamp = first_timestamp;
     while let Some(record) = reader.next_record()? {
         timestamp = running_max(timestamp, record.timestamp);
-        let (position, key) = (Position { seq_num: record.offset, timestamp }, record.key.filter(|_| !is_command));
+        let position = Position { seq_num: record.offset, timestamp };
+        let key = record.key.filter(|_| !is_command);
         visit(&KeyedRecord { position, key, is_tombstone: record.value.is_none(), is_command });
     }
     Ok(())
@@ -119,7 +121,8 @@ pub fn retain_stored(
     key_header: &[u8],
     mut keep: impl FnMut(&KeyedRecord<'_>) -> bool,
 ) -> Result<Retained<Survivors>, CorruptBatch> {
-    let (mut survivors, mut at) = (None, 0);
+    let mut survivors = None;
+    let mut at = 0;
     for record in StoredRecords::new(run) {
         let record = record.map_err(|_| CorruptBatch::Record)?;
         if keep(&keyed(&record, key_header)?) {

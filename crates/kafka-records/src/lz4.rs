@@ -51,7 +51,8 @@ impl Lz4Frame {
     fn parse_header(mut input: Bytes) -> Option<Self> {
         let descriptor = input.strip_prefix(MAGIC)?;
         let mut rest = descriptor;
-        let (flags, block_size) = (rest.try_get_u8().ok()?, rest.try_get_u8().ok()?);
+        let flags = rest.try_get_u8().ok()?;
+        let block_size = rest.try_get_u8().ok()?;
         let declared_bytes = if flags & HAS_CONTENT_SIZE == 0 { None } else { Some(rest.try_get_u64_le().ok()?) };
         let descriptor_bytes = descriptor.len() - rest.len();
         let checksum = XxHash32::oneshot(0, &descriptor[..descriptor_bytes]).to_le_bytes()[1];
@@ -163,7 +164,8 @@ mod tests {
 
     /// Returns the content and the size of the decoder's buffer.
     fn decode(frame: &[u8]) -> Option<(Vec<u8>, usize)> {
-        let (mut decoder, mut content) = (Lz4Frame::open(Bytes::copy_from_slice(frame)).ok()?, Vec::new());
+        let mut decoder = Lz4Frame::open(Bytes::copy_from_slice(frame)).ok()?;
+        let mut content = Vec::new();
         let mut out = [0; 5000];
         while let read @ 1.. = decoder.read(&mut out).ok()? {
             content.extend_from_slice(&out[..read]);

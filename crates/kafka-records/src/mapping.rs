@@ -127,7 +127,10 @@ impl<'a> KafkaFields<'a> {
     /// Maps a record that is neither a command nor encrypted. A repeated reserved header is an ordinary header.
     #[must_use]
     pub fn of(record: &StoredRecord<'a>, key_header: &[u8]) -> Self {
-        let (mut timestamp, mut key, mut value, mut headers) = (None, None, Some(record.body), Vec::new());
+        let mut timestamp = None;
+        let mut key = None;
+        let mut value = Some(record.body);
+        let mut headers = Vec::new();
         for (name, header_value) in record.headers() {
             if key.is_none() && name == key_header {
                 key = Some(header_value);

@@ -151,7 +151,8 @@ impl Window {
     fn refill(&mut self, at: usize, wanted: usize) -> Result<(), CorruptBatch> {
         let consumed = at - self.start;
         self.buffer.copy_within(consumed..self.filled, 0);
-        (self.start, self.filled) = (at, self.filled - consumed);
+        self.start = at;
+        self.filled -= consumed;
         if self.buffer.len() < wanted {
             // The slack avoids one reallocation for each record that is slightly larger than all before it.
             let capacity = wanted + wanted / 8;

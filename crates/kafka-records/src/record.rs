@@ -32,7 +32,8 @@ impl<'a> Record<'a> {
         let timestamp = if batch.is_log_append_time() { batch.max_timestamp } else { timestamp };
         let offset = batch.base_offset + u64::try_from(input.int()?).ok()?;
         let content = input.0;
-        let (key, value) = (input.nullable()?, input.nullable()?);
+        let key = input.nullable()?;
+        let value = input.nullable()?;
         let headers_count = u32::try_from(input.int()?).ok()?;
         let headers = input.0;
         for _ in 0..headers_count {
@@ -60,7 +61,8 @@ pub(crate) fn parse_length(bytes: &[u8]) -> Option<(usize, usize)> {
 
 /// Appends the fields that precede a record's key. `content_bytes` is the encoded size of the key, value and headers.
 pub(crate) fn put_prefix(out: &mut Vec<u8>, timestamp_delta: i64, offset_delta: u32, content_bytes: usize) {
-    let (timestamp_delta, offset_delta) = (zigzag(timestamp_delta), zigzag(offset_delta.into()));
+    let timestamp_delta = zigzag(timestamp_delta);
+    let offset_delta = zigzag(offset_delta.into());
     put_length(out, 1 + varint::len(timestamp_delta) + varint::len(offset_delta) + content_bytes);
     out.push(0);
     varint::push(out, timestamp_delta);

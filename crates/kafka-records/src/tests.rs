@@ -37,7 +37,8 @@ fn batch(records: &[Owned], compression: Compression) -> Bytes {
 
 /// Splits a sequence of batches, and verifies their CRCs.
 fn split(batches: &[u8]) -> Vec<(BatchHeader, Bytes)> {
-    let (mut rest, mut split) = (Bytes::copy_from_slice(batches), Vec::new());
+    let mut rest = Bytes::copy_from_slice(batches);
+    let mut split = Vec::new();
     while !rest.is_empty() {
         let header = BatchHeader::parse(&rest).unwrap();
         let batch = rest.split_to(header.batch_bytes as usize);
@@ -54,7 +55,8 @@ fn consume(batches: &[u8]) -> Vec<(u64, Owned)> {
         let mut reader = RecordReader::new(batch).unwrap();
         while let Some(r) = reader.next_record().unwrap() {
             let headers = r.headers().map(|(name, value)| (name.to_vec(), value.map(Vec::from))).collect();
-            let (key, value) = (r.key.map(Vec::from), r.value.map(Vec::from));
+            let key = r.key.map(Vec::from);
+            let value = r.value.map(Vec::from);
             records.push((r.offset, Owned { timestamp: r.timestamp, key, value, headers }));
         }
     }

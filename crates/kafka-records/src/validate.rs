@@ -133,7 +133,8 @@ fn check_size(bytes: &[u8], rules: &Rules) -> Result<BatchHeader, InvalidBatch> 
         return Err(InvalidBatch::new(ErrorCode::InvalidRecord, ONE_BATCH));
     }
     let header = BatchHeader::parse(bytes)?;
-    let (batch_bytes, bytes_max) = (header.batch_bytes as usize, rules.batch_bytes_max.min(KafkaBatch::BYTES_MAX));
+    let batch_bytes = header.batch_bytes as usize;
+    let bytes_max = rules.batch_bytes_max.min(KafkaBatch::BYTES_MAX);
     let (code, message) = if batch_bytes > bytes.len() {
         (ErrorCode::CorruptMessage, "the record batch is shorter than its header declares".to_owned())
     } else if batch_bytes < bytes.len() {
@@ -226,7 +227,8 @@ fn finish(bytes: &Bytes, received: BatchHeader, rules: &Rules, summary: Summary)
         compress(rules.compression, &records, &mut compressed);
         // A batch that grew could exceed the size limits.
         if compressed.len() < records.len() {
-            (corrected.compression, records) = (rules.compression, compressed.into());
+            corrected.compression = rules.compression;
+            records = compressed.into();
         }
     }
     let header = match bytes.first_chunk() {

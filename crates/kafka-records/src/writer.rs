@@ -40,7 +40,8 @@ pub fn build_transactional_batch(
     compression: Compression,
     producer: ProducerSequence,
 ) -> Bytes {
-    let (flags, producer) = (BatchHeader::TRANSACTIONAL, Some(producer));
+    let flags = BatchHeader::TRANSACTIONAL;
+    let producer = Some(producer);
     build(BatchHeader { compression, flags, producer, ..empty_header(0, records[0].timestamp, -1) }, records)
 }
 

@@ -21,7 +21,8 @@ fn stored(records: &[Owned], compression: Compression, base_offset: u64) -> Byte
 }
 
 fn to_s2(batch: Bytes, first_timestamp: u64) -> Vec<u8> {
-    let (mut reader, mut run) = (S2Reader::new(batch, first_timestamp, DEFAULT_KEY_HEADER).unwrap(), Vec::new());
+    let mut reader = S2Reader::new(batch, first_timestamp, DEFAULT_KEY_HEADER).unwrap();
+    let mut run = Vec::new();
     while let Some(record) = reader.next_record().unwrap() {
         let start = run.len();
         record.encode(&mut run);
@@ -196,7 +197,8 @@ proptest! {
     #[test]
     fn both_encodings_list_the_same_keys(records in records(), codec in compression()) {
         let batch = stored(&records, codec, 0);
-        let (mut kafka, mut s2) = (Vec::new(), Vec::new());
+        let mut kafka = Vec::new();
+        let mut s2 = Vec::new();
         let owned = |r: &KeyedRecord<'_>| (r.position, r.key.map(Vec::from), r.is_tombstone);
         visit_kafka_keys(batch.clone(), 5, |record| kafka.push(owned(record))).unwrap();
         visit_stored_keys(&to_s2(batch, 5), DEFAULT_KEY_HEADER, |record| s2.push(owned(record))).unwrap();

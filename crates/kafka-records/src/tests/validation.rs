@@ -20,7 +20,8 @@ fn code(bytes: Bytes) -> ErrorCode {
 
 /// Returns `batch` with a changed header and changed bytes after it, and a correct length and CRC.
 fn edited(batch: &[u8], edit: impl FnOnce(&mut BatchHeader, &mut Vec<u8>)) -> Bytes {
-    let (mut header, mut records) = (BatchHeader::parse(batch).unwrap(), batch[BatchHeader::BYTES..].to_vec());
+    let mut header = BatchHeader::parse(batch).unwrap();
+    let mut records = batch[BatchHeader::BYTES..].to_vec();
     edit(&mut header, &mut records);
     let mut batch = [&batch[..BatchHeader::BYTES], &records].concat();
     seal(header, &mut batch);
