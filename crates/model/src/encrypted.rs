@@ -61,7 +61,8 @@ pub fn encrypt<E>(
             encrypt(metered_bytes, &plaintext, &mut out)?;
             encrypted.headers = Span::default();
             encrypted.body = span(start, out.len());
-            (encrypted.headers_stored_bytes, encrypted.is_encrypted) = (0, true);
+            encrypted.headers_stored_bytes = 0;
+            encrypted.is_encrypted = true;
         }
         stored_bytes_max += encrypted.stored_bytes_max();
         records.push(encrypted);
@@ -138,7 +139,8 @@ pub fn replace_envelopes<E>(
     run: &[u8],
     mut replace: impl FnMut(u32, &mut [u8]) -> Result<(), E>,
 ) -> Result<Vec<u8>, DecryptError<E>> {
-    let (mut out, mut end) = (run.to_vec(), 0);
+    let mut out = run.to_vec();
+    let mut end = 0;
     for record in StoredRecords::new(run) {
         let record = record.map_err(|_| DecryptError::Malformed)?;
         end += record.stored_bytes;

@@ -41,7 +41,8 @@ pub const fn header_bytes(name_bytes: usize, value_bytes: usize) -> usize {
 #[must_use]
 #[inline]
 pub fn parse_header(header: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (mut name, mut value): (&[u8], &[u8]) = (&[], &[]);
+    let mut name: &[u8] = &[];
+    let mut value: &[u8] = &[];
     for field in Fields::new(header) {
         match field.ok()? {
             (1, Value::Bytes(raw, _)) => name = raw,

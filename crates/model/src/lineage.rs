@@ -38,7 +38,8 @@ mod tests {
 
     #[test]
     fn elections_never_add_up_to_a_restore_and_renewal_never_confirms_one() {
-        let (mut confirmed, last) = (0, 5 * RESTORE_TERM_STEP);
+        let mut confirmed = 0;
+        let last = 5 * RESTORE_TERM_STEP;
         for term in (1..=last).step_by(1000) {
             assert!(!awaits_confirmation(1, term, confirmed), "term {term}");
             confirmed = if needs_renewal(confirmed, term) { term } else { confirmed };
@@ -49,7 +50,9 @@ mod tests {
 
     #[test]
     fn only_a_confirmation_of_the_latest_restore_releases_objects() {
-        let (original, first, second) = (7, RESTORE_TERM_STEP + 9, 2 * RESTORE_TERM_STEP + 12);
+        let original = 7;
+        let first = RESTORE_TERM_STEP + 9;
+        let second = 2 * RESTORE_TERM_STEP + 12;
         assert!(!awaits_confirmation(original, original + 1000, 0));
         assert!(awaits_confirmation(original, first, 0));
         assert!(!awaits_confirmation(original, first + 5, first));

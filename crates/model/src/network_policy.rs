@@ -97,7 +97,8 @@ fn parse_range(text: &str) -> Result<IpNet, InvalidCidr> {
     })?;
     // Dropping the extra bits would silently allow a whole network where one host may have been meant.
     if range != range.trunc() {
-        let (network, host) = (range.trunc(), range.addr());
+        let network = range.trunc();
+        let host = range.addr();
         return Err(InvalidCidr(format!(
             "`{text}` has bits set after its prefix; use {network} for the network, or {host} for the single address"
         )));

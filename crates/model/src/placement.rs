@@ -150,7 +150,8 @@ impl Routes {
             None => group,
             Some(0) => GroupId::METADATA,
             Some(number) => {
-                let (ninth, count) = (number % 3 * 3 + number / 3, self.data_groups.len());
+                let ninth = number % 3 * 3 + number / 3;
+                let count = self.data_groups.len();
                 self.data_groups[(ninth * count).div_ceil(9).min(count - 1)]
             }
         }

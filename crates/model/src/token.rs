@@ -108,7 +108,8 @@ impl Scope {
             (ResourceKind::TransactionalId, &[Read], &[DescribeTransaction]),
             (ResourceKind::TransactionalId, &[Append], &[DescribeTransaction, UseTransaction]),
         ];
-        let (mut grant, stated) = (self.stated_grant(), self.operations());
+        let mut grant = self.stated_grant();
+        let stated = self.operations();
         for (kind, needed, implied) in IMPLIED {
             let has_no_names = grant.names(kind).or(self.streams.as_ref()).is_none_or(ResourceSet::is_empty);
             let names_operations = !stated.intersection(kind.operations()).is_empty();

@@ -100,7 +100,8 @@ fn token(ops: &[Operation], names: &str) -> AccessToken {
 
 /// Returns the names of the operations that a token has on the group and the transactional ID `name`.
 fn kafka_operations(token: &AccessToken, name: &str) -> String {
-    let (index, basin) = (GrantIndex::new(&token.grants()), BasinName::try_from("my-basin").expect("valid"));
+    let index = GrantIndex::new(&token.grants());
+    let basin = BasinName::try_from("my-basin").expect("valid");
     let targets = [AccessTarget::group(&basin, name), AccessTarget::transactional_id(&basin, name)];
     let names = targets.into_iter().flat_map(|on| index.operations_on(on).iter()).map(Operation::as_str);
     names.collect::<Vec<_>>().join(" ")
@@ -181,7 +182,8 @@ fn auto_prefixing_needs_a_stream_prefix() {
 
 #[test]
 fn a_token_that_lists_every_required_operation_is_an_administrator() {
-    let (administrator, other) = (token(&Operation::ALL[..24], ""), token(&Operation::ALL[1..28], ""));
+    let administrator = token(&Operation::ALL[..24], "");
+    let other = token(&Operation::ALL[1..28], "");
     assert!(administrator.is_administrator() && !other.is_administrator());
     assert!(administrator.grants()[0].operations.has_all(Operations::EXTENSIONS));
     let expiring = AccessToken { expires_at_ms: Some(1), ..administrator.clone() };

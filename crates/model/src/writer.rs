@@ -91,7 +91,8 @@ impl WriterTag {
         let (id, rest) = bytes.split_first_chunk::<8>()?;
         let (batch_num, rest) = rest.split_first_chunk::<4>()?;
         let packed = u32::from_le_bytes(*rest.first_chunk::<4>()?);
-        let (id, batch_num) = (u64::from_le_bytes(*id), u32::from_le_bytes(*batch_num));
+        let id = u64::from_le_bytes(*id);
+        let batch_num = u32::from_le_bytes(*batch_num);
         Self::new(id, batch_num, packed & UNACKNOWLEDGED_MAX, packed >> UNACKNOWLEDGED_BITS).ok()
     }
 }

@@ -19,7 +19,8 @@ fn on_streams(operation: Operation, basin: &str, prefix: &str) -> Grant {
 fn an_operation_of_one_grant_does_not_apply_to_a_resource_of_another() {
     let index = GrantIndex::new(&[on_streams(Read, "basin-one", "orders/"), on_streams(Append, "basin-two", "bills/")]);
     let on = |basin: &str, stream: &str| {
-        let (basin, stream) = (BasinName::try_from(basin).unwrap(), StreamName::try_from(stream).unwrap());
+        let basin = BasinName::try_from(basin).unwrap();
+        let stream = StreamName::try_from(stream).unwrap();
         index.operations_on(AccessTarget::stream(&basin, &stream))
     };
     assert_eq!(on("basin-one", "orders/0"), Operations::of(&[Read]));

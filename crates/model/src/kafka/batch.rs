@@ -126,8 +126,10 @@ impl BatchHeader {
         let base_offset = unsigned(fields.get_i64())?;
         let batch_bytes = u32::try_from(i64::from(fields.get_i32()) + i64::from(LENGTH_END)).ok();
         let batch_bytes = batch_bytes.filter(|bytes| *bytes as usize >= Self::BYTES).ok_or(InvalidHeader::Truncated)?;
-        let (leader_epoch, _magic, crc, attributes) =
-            (fields.get_i32(), fields.get_u8(), fields.get_u32(), fields.get_u16());
+        let leader_epoch = fields.get_i32();
+        let _magic = fields.get_u8();
+        let crc = fields.get_u32();
+        let attributes = fields.get_u16();
         let compression = Compression::ALL.get(usize::from(attributes & CODEC_MASK));
         Ok(Self {
             base_offset,
@@ -287,7 +289,9 @@ impl KafkaBatch {
 }
 
 fn parse_producer(fields: &mut &[u8], is_control: bool) -> Result<Option<ProducerSequence>, InvalidHeader> {
-    let (id, epoch, sequence) = (fields.get_i64(), fields.get_i16(), fields.get_i32());
+    let id = fields.get_i64();
+    let epoch = fields.get_i16();
+    let sequence = fields.get_i32();
     // Clients that are not idempotent send arbitrary epochs and sequence numbers.
     let Ok(id) = u64::try_from(id) else { return Ok(None) };
     let sequence = if is_control && sequence == -1 { ProducerSequence::NO_SEQUENCE } else { unsigned(sequence)? };
