@@ -263,7 +263,8 @@ fn parse<T: FromStr>(explicit: &BTreeMap<String, String>, name: &str) -> Option<
 
 /// Returns a setting's canonical value after an edit, or `None` for the default.
 fn edited_value(setting: &Setting, current: &str, edit: &ConfigEdit) -> Result<Option<String>, RegistryRefusal> {
-    let (name, operand) = (setting.name, edit.value.as_str());
+    let name = setting.name;
+    let operand = edit.value.as_str();
     let is_in = |list: &str, item: &str| list_items(list).any(|other| other == item);
     let value = match edit.kind {
         EditKind::Reset => return Ok(None),

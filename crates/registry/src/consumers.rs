@@ -255,7 +255,9 @@ fn create(
     let last_id = read::<u64>(store, &last_id_key())?.unwrap_or(0);
     let id = ConsumerId(next_counter(store, now.wall_ms)?.max(last_id.saturating_add(1)));
     store.put(last_id_key(), id.0.encode_to_vec().into());
-    let (start, cursor_key, state) = (new.start, new.cursor_key, ConsumerState::Creating);
+    let start = new.start;
+    let cursor_key = new.cursor_key;
+    let state = ConsumerState::Creating;
     Consumer { basin, id, name, prefix, start, created_at_ms: now.wall_ms, cursor_key, state }.write(store);
     Ok(ConsumerOutcome::Created(id))
 }

@@ -222,7 +222,8 @@ impl From<&StoredGrant> for GrantRow {
             Some(ResourceSet::Exact(name)) => format!("={name}"),
             Some(ResourceSet::Prefix(prefix)) => format!("*{prefix}"),
         });
-        let (principal, label) = (stored.principal.to_string(), stored.label.to_string());
+        let principal = stored.principal.to_string();
+        let label = stored.label.to_string();
         Self { principal, label, operations: operations.bits(), sets: sets.into(), grantor: None }
     }
 }
@@ -291,9 +292,11 @@ mod tests {
     #[test]
     fn grantors_at_their_limit_leave_room_for_others() {
         let mut rows = BTreeMap::<Bytes, Bytes>::new();
-        let (mut count, extra) = (0, grants(GRANTS_MAX..GRANTS_MAX + 1));
+        let mut count = 0;
+        let extra = grants(GRANTS_MAX..GRANTS_MAX + 1);
         for team in 0..20 {
-            let (grantor, before) = (name(&format!("team-{team}")), count);
+            let grantor = name(&format!("team-{team}"));
+            let before = count;
             while add(&mut rows, &grants(count..count + 100), Some(&grantor)).is_ok() {
                 count += 100;
             }
@@ -305,8 +308,10 @@ mod tests {
 
     #[test]
     fn the_view_rebuilds_a_principals_index_after_a_removal() {
-        let (mut rows, mut view) = (BTreeMap::<Bytes, Bytes>::new(), GrantsView::default());
-        let (stored, alice) = (grants(0..2), name("alice"));
+        let mut rows = BTreeMap::<Bytes, Bytes>::new();
+        let mut view = GrantsView::default();
+        let stored = grants(0..2);
+        let alice = name("alice");
         assert_eq!(add(&mut rows, &stored, None), Ok(()));
         rows.iter().for_each(|(key, value)| view.apply(key, Some(value)));
         let holds_first = |view: &GrantsView| view.of(&alice).map(|held| held.index().holds(&stored[0].grant));

@@ -127,7 +127,8 @@ fn register_broker(store: &mut dyn RowStore, broker: Broker) -> Result<RegistryR
 
 /// Deletes the brokers of the nodes that have been removed from the cluster. Their IDs are never used again.
 pub fn remove_brokers(store: &mut dyn RowStore, is_removed: impl Fn(u64) -> bool) {
-    let (Ok(known), Ok(id_before)) = (brokers(store), removed_broker_id(store)) else { return };
+    let Ok(known) = brokers(store) else { return };
+    let Ok(id_before) = removed_broker_id(store) else { return };
     let mut id_max = id_before;
     for broker in known.into_iter().filter(|broker| is_removed(broker.node)) {
         id_max = id_max.max(broker.id);

@@ -63,7 +63,9 @@ impl StreamChange {
 
     /// Returns the revisions of the settings, with `revision` for those that differ from `before`.
     pub(super) fn revisions_after(&self, before: &Self, revision: u64) -> SettingRevisions {
-        let (new, old, last) = (&self.settings, &before.settings, self.revisions);
+        let new = &self.settings;
+        let old = &before.settings;
+        let last = self.revisions;
         let pick = |is_same: bool, last: u64| if is_same { last } else { revision };
         SettingRevisions {
             age: pick(new.retention == old.retention && self.is_default_age == before.is_default_age, last.age),

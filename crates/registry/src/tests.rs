@@ -20,14 +20,16 @@ struct Registry(BTreeMap<Bytes, Bytes>);
 
 impl Registry {
     fn request(&mut self, request: RegistryRequest) -> RegistryResponse {
-        let (before, request) = (self.0.clone(), RegistryRequest::decode(&request.encode()).unwrap());
+        let before = self.0.clone();
+        let request = RegistryRequest::decode(&request.encode()).unwrap();
         let response = handle(&mut self.0, at(1000), request);
         assert!(!matches!(response, RegistryResponse::Refused(_)) || self.0 == before, "a refusal writes nothing");
         RegistryResponse::decode(&response.encode()).unwrap()
     }
 
     fn change(&mut self, name: &str, id: u128, change: TopicChange) -> Option<RefusalReason> {
-        let (name, id) = (name.try_into().unwrap(), TopicId(id));
+        let name = name.try_into().unwrap();
+        let id = TopicId(id);
         let request = TopicRequest { basin: BASIN, name, id, validate_only: false, change };
         let response = self.request(RegistryRequest::Topic(request));
         if let RegistryResponse::Refused(refusal) = response { Some(refusal.reason) } else { None }
@@ -164,7 +166,8 @@ fn retention_applies_to_a_compacted_topic_only_with_the_delete_policy() {
 
 #[test]
 fn a_stream_receives_a_setting_only_when_a_client_changes_it() {
-    let (mut cluster, mut stream) = (Registry::default(), None);
+    let mut cluster = Registry::default();
+    let mut stream = None;
     cluster.create("t", 1, 1, &[("retention.ms", "1000")]);
     assert_eq!(cluster.bind(&mut stream), Some(1));
     stream.as_mut().unwrap().retention_age_secs = Some(500);
@@ -184,7 +187,8 @@ fn a_stream_receives_a_setting_only_when_a_client_changes_it() {
 
 #[test]
 fn a_restored_topic_does_not_harm_the_streams_of_its_successor() {
-    let (mut cluster, mut stream) = (Registry::default(), None);
+    let mut cluster = Registry::default();
+    let mut stream = None;
     cluster.create("t", 1, 1, &[("retention.ms", "1000"), ("cleanup.policy", "compact,delete")]);
     let mut live = Registry(cluster.0.clone());
     cluster.change("t", 1, TopicChange::Delete);
@@ -205,7 +209,8 @@ fn a_restored_topic_does_not_harm_the_streams_of_its_successor() {
 fn the_default_retention_shortens_only_that_of_a_stream_which_the_topic_created() {
     let infinite = StreamConfig { retention: Some(RetentionPolicy::Infinite), ..StreamConfig::default() };
     let existing = Some(infinite.resolve(&StreamConfig::default()));
-    let (compact, exposed) = (("cleanup.policy", "compact"), (EXPOSED_STREAM, "s"));
+    let compact = ("cleanup.policy", "compact");
+    let exposed = (EXPOSED_STREAM, "s");
     for (settings, mut stream, expected) in [
         (vec![compact], None, Some(WEEK_SECS)),
         (vec![compact], existing.clone(), None),
@@ -349,7 +354,8 @@ fn the_topics_version_of_a_basin_ignores_other_basins_and_never_falls() {
     cluster.create("a", 1, 1, &[]);
     let (key, value) = cluster.0.iter().find(|(key, _)| key[0] == RowKind::Topic as u8).expect("a topic row");
     let mut view = cluster.view();
-    let (basin, other) = (view.all_topics().next().expect("a topic").basin, BasinId(u64::MAX));
+    let basin = view.all_topics().next().expect("a topic").basin;
+    let other = BasinId(u64::MAX);
     let created = view.topics_version(basin);
     view.apply(&rows::key(RowKind::Topic, other, b"a"), Some(value));
     assert_eq!(view.topics_version(basin), created);

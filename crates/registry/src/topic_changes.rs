@@ -168,7 +168,8 @@ fn allow_adoption(topic: Topic, may_adopt: bool) -> Topic {
 fn start_revision(topic: &mut Topic, before: Option<&Topic>, revision: u64) {
     let before = before.map_or_else(StreamChange::default, Topic::stream_change);
     topic.setting_revisions = topic.stream_change().revisions_after(&before, revision);
-    (topic.revision, topic.failure) = (revision, None);
+    topic.revision = revision;
+    topic.failure = None;
 }
 
 fn grow(topic: Topic, partitions_count: u32) -> Result<Topic, RegistryRefusal> {

@@ -43,7 +43,8 @@ impl Registry {
 }
 
 fn creation(name: &str, prefix: &str) -> ConsumerChange {
-    let (name, prefix) = (name.to_owned(), prefix.to_owned());
+    let name = name.to_owned();
+    let prefix = prefix.to_owned();
     ConsumerChange::Create(NewConsumer { name, prefix, start: ConsumerStart::Now, cursor_key: CursorKey([7; 32]) })
 }
 
