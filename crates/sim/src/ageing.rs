@@ -91,7 +91,9 @@ impl AgeingScenario {
     }
 
     fn run_day(&mut self) -> Result<Costs, ScenarioViolation> {
-        let (day, started_us, uploaded_before) = (self.day, self.node.now_us, self.node.uploaded_bytes());
+        let day = self.day;
+        let started_us = self.node.now_us;
+        let uploaded_before = self.node.uploaded_bytes();
         for seq_num in day * DAY_SEGMENTS..(day + 1) * DAY_SEGMENTS {
             self.append("forever", RetentionPolicy::Infinite, seq_num)?;
             for number in 0..STREAMS {
@@ -110,7 +112,8 @@ impl AgeingScenario {
     }
 
     fn measure(&self, uploaded_bytes: u64) -> Result<Costs, ScenarioViolation> {
-        let (stats, disk) = (self.node.shard().stats(), self.node.disk());
+        let stats = self.node.shard().stats();
+        let disk = self.node.disk();
         let manifest =
             disk.tables().map(|list| Manifest::decode(list).expect("the list is intact")).unwrap_or_default();
         let tables_bytes: u64 = manifest.tables().iter().map(TableInfo::image_bytes).sum();
@@ -140,7 +143,8 @@ impl AgeingScenario {
 
     /// Checks that a stream has all records from `first_day` on, and at most two days more.
     fn check_records(&mut self, stream: &str, first_day: u64) -> Result<(), ScenarioViolation> {
-        let (mut bodies, mut next) = (Vec::new(), 0);
+        let mut bodies = Vec::new();
+        let mut next = 0;
         loop {
             let reply = self.node.request(read_from(self.target(stream), next))?;
             let Reply::Read(read) = reply else { return Err(violation!("day {}: {reply:?}", self.day)) };
@@ -164,14 +168,14 @@ impl AgeingScenario {
 
     fn target(&self, stream: &str) -> Target {
         let stream = StreamName::try_from(stream).expect("the name is valid");
-        let (group, create_token) = (self.config.routes.group(Slot::of(&basin(), &stream)), CreateToken::default());
+        let group = self.config.routes.group(Slot::of(&basin(), &stream));
         Target {
             group,
             basin_id: self.basin_id,
             basin: basin(),
             stream,
             stream_id: None,
-            create_token,
+            create_token: CreateToken::default(),
             holder: Holder::ANONYMOUS,
         }
     }

@@ -129,7 +129,8 @@ impl Attempts {
     /// Removes the appends lost in a crash, after the recovered log has been scanned. An append not found by then can
     /// never appear. Returns the numbers of appends found and not found.
     pub(crate) fn forget(&mut self, lost: impl IntoIterator<Item = Attempt>) -> (u64, u64) {
-        let (mut found, mut vanished) = (0, 0);
+        let mut found = 0;
+        let mut vanished = 0;
         for attempt in lost {
             self.leases.settle(attempt);
             match self.in_flight.remove(&attempt) {

@@ -109,7 +109,8 @@ pub(crate) fn run(seed: u64, minutes: u64, trace: Option<File>) -> ClassRunResul
 
 /// Runs many seeds. `init_thread` is called on each thread first. The first seed is traced if `trace` is set.
 pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl Fn() + Sync) -> ExitCode {
-    let (results, minutes) = (Mutex::new(Vec::new()), all.scenario.minutes);
+    let results = Mutex::new(Vec::new());
+    let minutes = all.scenario.minutes;
     let code = all.for_each(trace, init_thread, |seed, trace| {
         let result = run(seed, minutes, trace);
         let differs = || (all.twice && run(seed, minutes, None) != result).then(|| violation!("two runs differ"));
@@ -178,11 +179,13 @@ impl ClassSim {
 
     /// Runs clients and faults for `for_us`, then waits until every request has a reply.
     fn run_with_faults(&mut self, for_us: u64) -> Result<(), ScenarioViolation> {
-        (self.has_faults, self.has_load) = (true, true);
+        self.has_faults = true;
+        self.has_load = true;
         (0..CLIENTS).for_each(|client| self.schedule(1_000, ClassEvent::Act(client)));
         self.schedule(100_000, ClassEvent::Fault);
         self.run_for(for_us)?;
-        (self.has_faults, self.has_load) = (false, false);
+        self.has_faults = false;
+        self.has_load = false;
         self.run_for(QUIESCE_US)?;
         self.pending.values().next().map_or(Ok(()), |(owner, _)| Err(violation!("{owner} never replied to a request")))
     }

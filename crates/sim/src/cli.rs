@@ -103,7 +103,8 @@ pub struct SimArgs {
 fn parse_seeds(text: &str) -> anyhow::Result<(u64, u64)> {
     let (from, to) = text.split_once("..").context("expected a seed range of the form A..B")?;
     let number = |n: &str| n.trim().parse::<u64>().map_err(|e| anyhow!("invalid seed `{n}`: {e}"));
-    let (from, to) = (number(from)?, number(to)?);
+    let from = number(from)?;
+    let to = number(to)?;
     if from < to { Ok((from, to)) } else { Err(anyhow!("the seed range is empty")) }
 }
 
@@ -133,12 +134,15 @@ fn run_all(args: &SimArgs) -> anyhow::Result<ExitCode> {
         None => {
             let seed = args.seed.unwrap_or(1);
             let (from, to) = args.seeds.unwrap_or((seed, seed + 1));
-            let (minutes, load_percent, has_tier) = (args.minutes, args.load, args.tier);
+            let minutes = args.minutes;
+            let load_percent = args.load;
+            let has_tier = args.tier;
             let plan = move |seed| Plan { seed, minutes, faults: faults.clone(), load_percent, has_tier };
             Box::new((from..to).map(plan))
         }
     };
-    let (plans, total) = (Mutex::new(plans), Mutex::new(CampaignTotals::default()));
+    let plans = Mutex::new(plans);
+    let total = Mutex::new(CampaignTotals::default());
     let should_stop = AtomicBool::new(false);
     let work = || -> anyhow::Result<()> {
         #[cfg(feature = "mutations")]
@@ -177,7 +181,9 @@ fn run_scenario(args: &SimArgs) -> anyhow::Result<ExitCode> {
     };
     let SimArgs { nodes: nodes_count, minutes, tier: has_tier, kafka: has_kafka, multi_shard: is_multi_shard, .. } =
         *args;
-    let (seed, has_writers, has_consumers) = (args.seed.unwrap_or(1), args.writers, args.consumers);
+    let seed = args.seed.unwrap_or(1);
+    let has_writers = args.writers;
+    let has_consumers = args.consumers;
     let seeds = SeedRange {
         seeds: args.seeds.unwrap_or((seed, seed + 1)),
         scenario: Scenario {
@@ -254,7 +260,8 @@ fn read_plans(path: &Path) -> anyhow::Result<Vec<Plan>> {
     let plan_of = |(number, line): (usize, &str)| {
         let mut words = line.split_whitespace();
         let mut number_of = || words.next().and_then(|word| word.parse().ok());
-        let (seed, minutes) = (number_of(), number_of());
+        let seed = number_of();
+        let minutes = number_of();
         let (faults, has_tier) = match words.next() {
             Some(word) => (Some(word.trim_end_matches("+tier")), word.ends_with("+tier")),
             None => (None, false),

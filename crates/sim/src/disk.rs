@@ -454,7 +454,8 @@ impl Disk {
     /// Sectors from an earlier crash that were never synced are lost now, as in a power loss. Returns the numbers of
     /// sectors written and lost.
     pub(crate) fn crash(&mut self, tear: TearMode, rng: &mut Rng) -> (u64, u64) {
-        let (mut kept, mut lost) = (0, 0);
+        let mut kept = 0;
+        let mut lost = 0;
         for (file, at, before) in std::mem::take(&mut self.unsynced).into_iter().rev() {
             if let Some(file) = self.files.get_mut(&file) {
                 file[at..at + before.len()].copy_from_slice(&before);

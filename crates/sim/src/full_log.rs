@@ -59,14 +59,14 @@ impl FullLogScenario {
         let mut targets = Vec::new();
         for index in 0..rng.pick(&[1, 1, 3, 40]) {
             let stream = StreamName::try_from(format!("s{index}").as_str()).expect("the name is valid");
-            let (group, create_token) = (config.routes.group(Slot::of(&basin, &stream)), CreateToken::default());
+            let group = config.routes.group(Slot::of(&basin, &stream));
             let target = Target {
                 group,
                 basin_id: info.id,
                 basin: basin.clone(),
                 stream,
                 stream_id: None,
-                create_token,
+                create_token: CreateToken::default(),
                 holder: Holder::ANONYMOUS,
             };
             node.request(Op::EnsureStream { target: target.clone(), spec: partition_spec() })?;
@@ -99,8 +99,11 @@ impl FullLogScenario {
                 return Ok(());
             }
         }
-        let (streams, keys, shard) = (self.targets.len(), self.keys_count, self.node.shard());
-        let (reserve, state) = (shard.stats().compaction_reserve_bytes, shard.debug_state());
+        let streams = self.targets.len();
+        let keys = self.keys_count;
+        let shard = self.node.shard();
+        let reserve = shard.stats().compaction_reserve_bytes;
+        let state = shard.debug_state();
         Err(violation!("the log stays full with {keys} keys in {streams} streams, reserve {reserve} B; {state}"))
     }
 
@@ -124,7 +127,8 @@ impl FullLogScenario {
         let is_new = self.written_count < self.keys_count;
         let key = if is_new { self.written_count } else { self.rng.below(self.keys_count) };
         let target = self.targets[usize::try_from(key).expect("there are few keys") % self.targets.len()].clone();
-        let (key, value) = (key.to_be_bytes(), vec![7; VALUE_BYTES]);
+        let key = key.to_be_bytes();
+        let value = vec![7; VALUE_BYTES];
         let record = NewRecord { key: Some(&key), value: Some(&value), ..NewRecord::default() };
         let batch = validate(build_batch(&[record], Compression::None, None), &Rules::default()).expect("valid");
         let produce =

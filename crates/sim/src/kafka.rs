@@ -135,7 +135,8 @@ impl KafkaWorkload {
         if *phase == WorkloadPhase::Stopped {
             return Vec::new();
         }
-        let (mut requests, is_running) = (Vec::new(), *phase == WorkloadPhase::Running);
+        let mut requests = Vec::new();
+        let is_running = *phase == WorkloadPhase::Running;
         for (at, producer) in producers.iter_mut().enumerate() {
             let sent = producer.poll(now_us, is_running, partitions, rng);
             requests.extend(sent.into_iter().map(|(call, op)| (Call::Producer(at, call), op)));
@@ -230,7 +231,8 @@ impl KafkaWorkload {
     /// Returns a request of a client that keeps no state between requests.
     fn poll_tools(&mut self) -> Option<(Call, Op)> {
         let Self { rng, partitions, groups, admin, .. } = self;
-        let (group, partition) = (rng.index(GROUPS), rng.index(PARTITIONS));
+        let group = rng.index(GROUPS);
+        let partition = rng.index(PARTITIONS);
         match rng.below(40) {
             0..8 if group > 0 => {
                 let (call, op) = groups[group].commit_random(rng);

@@ -49,7 +49,8 @@ mod tests {
     fn same_seed_produces_the_same_trace() {
         for seed in [3, 4] {
             let plan = Plan { seed, minutes: 1, faults: Fault::ALL.to_vec(), load_percent: 100, has_tier: false };
-            let (first, second) = (run(&plan, None), run(&plan, None));
+            let first = run(&plan, None);
+            let second = run(&plan, None);
             assert!(first.violation.is_none(), "{:?}", first.violation);
             assert!(first.entries_count > 1000, "{}", first.entries_count);
             assert_eq!((first.hash, first.entries_count), (second.hash, second.entries_count));

@@ -146,8 +146,10 @@ enum MutantScenario {
 impl MutantScenario {
     /// Returns the scenario that can reveal the bug.
     fn for_mutation(mutation: Mutation) -> Self {
-        let (has_tier, has_kafka) = (mutation.needs_tier(), mutation.needs_kafka());
-        let (has_writers, has_consumers) = (mutation.needs_writers(), mutation.needs_consumers());
+        let has_tier = mutation.needs_tier();
+        let has_kafka = mutation.needs_kafka();
+        let has_writers = mutation.needs_writers();
+        let has_consumers = mutation.needs_consumers();
         let cluster = Scenario {
             kind: ScenarioKind::Faults,
             nodes_count: 3,
@@ -262,7 +264,8 @@ impl MutantRunner {
             if let Some(violation) = violation
                 && self.control(scenario_seed).is_none()
             {
-                let (rule, message) = (violation.rule, violation.message);
+                let rule = violation.rule;
+                let message = violation.message;
                 return Verdict::Caught(Detection { seeds: seed, simulated_us, rule, message });
             }
         }

@@ -177,7 +177,8 @@ impl ShardOracle {
     /// The latter happens if that segment's first extent was in flight during a checkpoint and was then lost.
     #[must_use]
     pub(crate) const fn may_continue_at(&self, lsn: Lsn) -> bool {
-        let (end, geometry) = (self.end(), self.geometry());
+        let end = self.end();
+        let geometry = self.geometry();
         let last = geometry.segment(Lsn(end.0 - 1));
         lsn.0 == end.0 || lsn.0 == geometry.start(SegmentNo(last.0 + 1)).0
     }

@@ -116,7 +116,8 @@ pub(crate) fn identify(record: &StoredRecord<'_>, cipher: Option<Cipher>) -> Opt
         (Some(_), None) | (None, Some(_)) => return None,
     };
     let key = key_of(cipher);
-    let (metered_bytes, envelope) = (encrypted::metered_bytes(sealed)?, sealed.get(4..)?);
+    let metered_bytes = encrypted::metered_bytes(sealed)?;
+    let envelope = sealed.get(4..)?;
     let plaintext: Vec<u8> = envelope.strip_prefix(&[key])?.iter().map(|byte| byte ^ key).collect();
     // The plaintext is just `22 len body`, because generated records have no headers. The length takes one to three
     // bytes.
@@ -131,7 +132,8 @@ fn identify_body(body: &[u8]) -> Option<(Attempt, u32)> {
     let (attempt, rest) = body.split_first_chunk::<8>()?;
     let (index, rest) = rest.split_first_chunk::<4>()?;
     let (bytes, rest) = rest.split_first_chunk::<4>()?;
-    let (attempt, index) = (u64::from_le_bytes(*attempt), u32::from_le_bytes(*index));
+    let attempt = u64::from_le_bytes(*attempt);
+    let index = u32::from_le_bytes(*index);
     let is_whole = u32::from_le_bytes(*bytes) as usize == body.len();
     let byte = fill(attempt, index);
     (is_whole && rest.iter().all(|b| *b == byte)).then_some((attempt, index))

@@ -30,7 +30,8 @@ impl RecoveredShard {
     /// Fails if recovery rejects the disk.
     pub(crate) fn recover(config: ShardConfig, disk: &Disk, now: Now) -> Result<Self, RecoveryError> {
         let (mut shard, recovered) = Shard::recover(config, disk)?;
-        let (mut effects, mut known_chunks) = (Effects::default(), ChunkRegistry::default());
+        let mut effects = Effects::default();
+        let mut known_chunks = ChunkRegistry::default();
         shard.start(now, &mut effects);
         for effect in effects.drain() {
             if let Effect::Tier(TierJob::UpdateChunks(group, change)) = effect {
@@ -61,7 +62,9 @@ impl RecoveredShard {
         self.shard.step(self.now, Event::Request(request), &mut effects);
         let mut log_reads = Vec::new();
         loop {
-            let (mut next_block, mut next_tiered, mut pauses) = (None, None, false);
+            let mut next_block = None;
+            let mut next_tiered = None;
+            let mut pauses = false;
             for effect in effects.drain() {
                 match effect {
                     Effect::Reply { to, reply } if to == reply_to => return Some(reply),

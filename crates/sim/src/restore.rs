@@ -88,12 +88,14 @@ struct RestoreScenario {
 
 /// Runs one seed. Call [`crate::run::catch_panics`] first.
 pub(crate) fn run(seed: u64, minutes: u64, has_kafka: bool, has_consumers: bool) -> RestoreRunResult {
-    let (mut simulated_us, mut counts) = (0, RestoreCounts::default());
+    let mut simulated_us = 0;
+    let mut counts = RestoreCounts::default();
     let violation = catch(|| {
         let mut scenario = RestoreScenario::new(seed, has_kafka, has_consumers)?;
         while simulated_us < minutes * 60_000_000 {
             let result = scenario.run_round();
-            (simulated_us, counts) = (scenario.node.now_us, scenario.counts);
+            simulated_us = scenario.node.now_us;
+            counts = scenario.counts;
             result?;
         }
         counts.transactions = scenario.finish_transactions()?;
@@ -104,7 +106,8 @@ pub(crate) fn run(seed: u64, minutes: u64, has_kafka: bool, has_consumers: bool)
 
 /// Runs many seeds and prints a summary. Each thread calls `init_thread` first. The scenario writes no trace.
 pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl Fn() + Sync) -> ExitCode {
-    let (outcomes, minutes) = (Mutex::new(Vec::new()), all.scenario.minutes);
+    let outcomes = Mutex::new(Vec::new());
+    let minutes = all.scenario.minutes;
     let code = all.for_each(trace, init_thread, |seed, _| {
         let run_seed = || run(seed, minutes, all.scenario.has_kafka, all.scenario.has_consumers);
         let outcome = run_seed();
@@ -205,7 +208,10 @@ impl RestoreScenario {
 
     /// Verifies that the transactions complete, if the run has any.
     fn finish_transactions(&mut self) -> Result<TransactionCounts, ScenarioViolation> {
-        let (Some(transactions), Some(compaction)) = (&mut self.transactions, &mut self.compaction) else {
+        let Some(transactions) = &mut self.transactions else {
+            return Ok(TransactionCounts::default());
+        };
+        let Some(compaction) = &mut self.compaction else {
             return Ok(TransactionCounts::default());
         };
         transactions.finish(&mut self.node, |node| compaction.step_compactor(node))?;
@@ -252,7 +258,8 @@ impl RestoreScenario {
             node.wait_for_catalogs()?;
         }
         for (index, stream) in self.streams.iter().enumerate() {
-            let (Some(consumer), Some(id)) = (&mut self.consumer, stream.id) else { continue };
+            let Some(consumer) = &mut self.consumer else { continue };
+            let Some(id) = stream.id else { continue };
             consumer.check_stream(&mut node, target(index).group, id, stream.records.keys().copied())?;
         }
         self.producer.iter_mut().try_for_each(|producer| producer.retry_after_restore(&mut node))?;
@@ -370,12 +377,14 @@ impl RestoreScenario {
 
 /// Reads a whole stream. Unreadable records are skipped if `has_losses`, and are a violation otherwise.
 fn read_stream(node: &mut RestoreNode, index: usize, has_losses: bool) -> Result<StreamModel, ScenarioViolation> {
-    let (mut found, mut next) = (StreamModel::default(), 0);
+    let mut found = StreamModel::default();
+    let mut next = 0;
     let Reply::Tail(tail) = node.request(Op::CheckTail { target: target(index), create: None })? else {
         return Ok(found);
     };
     while next < tail.seq_num {
-        let (start, limits) = (ReadStart::SeqNum(next), ReadLimits { batches: 16, ..ReadLimits::default() });
+        let start = ReadStart::SeqNum(next);
+        let limits = ReadLimits { batches: 16, ..ReadLimits::default() };
         let read = Read::new(target(index), start, limits);
         let reply = node.request(Op::Read(read))?;
         if has_losses && matches!(reply, Reply::Failed(Failure::Corrupt(_))) {
@@ -387,7 +396,8 @@ fn read_stream(node: &mut RestoreNode, index: usize, has_losses: bool) -> Result
             let record = record.map_err(|error| violation!("s{index}: {error:?}"))?;
             found.records.insert(record.position.seq_num, payload::identify(&record, None).map(|(attempt, _)| attempt));
         }
-        (found.id, next) = (Some(read.stream), read.next_seq_num.max(next + 1));
+        found.id = Some(read.stream);
+        next = read.next_seq_num.max(next + 1);
     }
     Ok(found)
 }
@@ -407,7 +417,8 @@ fn basin() -> BasinName {
 }
 
 fn target(index: usize) -> Target {
-    let (basin, stream) = (basin(), StreamName::try_from(format!("s{index}").as_str()).expect("the name is valid"));
+    let basin = basin();
+    let stream = StreamName::try_from(format!("s{index}").as_str()).expect("the name is valid");
     let group = config().routes.group(Slot::of(&basin, &stream));
     Target {
         group,

@@ -203,7 +203,8 @@ impl SingleNodeSim {
             profile,
         };
         sim.schedule(0, 0, None, NodeEvent::Restart);
-        let (clients_count, holders_count) = (sim.profile.clients_count, sim.profile.holders_count);
+        let clients_count = sim.profile.clients_count;
+        let holders_count = sim.profile.holders_count;
         let holders = clients_count + 1..=clients_count + holders_count;
         for client in (0..clients_count).chain(holders) {
             let at_us = sim.rng.below(1_000_000);

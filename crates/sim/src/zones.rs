@@ -54,7 +54,8 @@ pub(crate) fn write(
     severity: FaultSeverity,
     rng: &mut Rng,
 ) -> WriteThroughResult {
-    let (mut quorum, mut buckets) = (WriteQuorum::new(buckets_count, objects), Vec::new());
+    let mut quorum = WriteQuorum::new(buckets_count, objects);
+    let mut buckets = Vec::new();
     // The exceptional zone: the only one down under mild faults, and the only one up under severe faults.
     let exceptional = (buckets_count > 1 && rng.one_in(2)).then(|| rng.index(buckets_count));
     for at in 0..buckets_count {
@@ -81,8 +82,8 @@ pub(crate) fn write(
         }
         buckets.push(std::mem::take(&mut zone.inner().0));
     }
-    let (complete_count, is_acked) =
-        (buckets.iter().filter(|has| has.len() == objects.len()).count(), quorum.is_reached());
+    let complete_count = buckets.iter().filter(|has| has.len() == objects.len()).count();
+    let is_acked = quorum.is_reached();
     assert!(
         !is_acked || 2 * complete_count > buckets_count,
         "the write was acknowledged but is in only {complete_count} of {buckets_count} buckets"

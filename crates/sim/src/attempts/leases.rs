@@ -136,15 +136,14 @@ mod tests {
 
     #[test]
     fn identical_renewals_are_interchangeable() {
-        let (stream, held) = (
-            StreamName::try_from("s").expect("valid"),
-            LeaseGrant { holder: "h".try_into().expect("valid"), duration: 5000.try_into().expect("valid") },
-        );
+        let stream = StreamName::try_from("s").expect("valid");
+        let held = LeaseGrant { holder: "h".try_into().expect("valid"), duration: 5000.try_into().expect("valid") };
         let mut leases = LeaseRequests::default();
         for (attempt, duration_ms) in [(1, None), (2, Some(5000)), (3, Some(9000))] {
             leases.send(attempt, renewal(duration_ms));
         }
-        let (basin, other) = (BasinId(1), 7000.try_into().expect("valid"));
+        let basin = BasinId(1);
+        let other = 7000.try_into().expect("valid");
         assert_eq!(leases.find_renewal(basin, &stream, "other", held.duration, held.duration), None);
         assert_eq!(
             leases.find_renewal(basin, &stream, "t", other, held.duration),

@@ -82,7 +82,8 @@ impl ClassSim {
             return self.send_input(client);
         }
         let name = self.rng.index(NAMES_COUNT);
-        let (class, is_permanent) = (self.rng.pick(&CLASSES), name < PERMANENT_NAMES_COUNT);
+        let class = self.rng.pick(&CLASSES);
+        let is_permanent = name < PERMANENT_NAMES_COUNT;
         let class = if is_permanent { CLASSES[name % 2] } else { class };
         let kind = match self.rng.below(16) {
             0 | 1 => ClientOpKind::Create(class),
@@ -98,7 +99,8 @@ impl ClassSim {
     }
 
     pub(super) fn start_op(&mut self, client: usize, name: usize, kind: ClientOpKind) {
-        let (client_op, target) = (ClientOp { client, name, kind, start_id: self.next_id() }, self.target(name));
+        let client_op = ClientOp { client, name, kind, start_id: self.next_id() };
+        let target = self.target(name);
         let op = match kind {
             ClientOpKind::Create(class) => Op::CreateStream { target, spec: spec(class), request_key: None },
             ClientOpKind::Ensure(class) => Op::EnsureStream { target, spec: spec(class) },
@@ -123,7 +125,8 @@ impl ClassSim {
     }
 
     fn target(&self, name: usize) -> Target {
-        let (basin, stream) = (basin_name(), StreamName::try_from(format!("s{name}").as_str()).expect("valid"));
+        let basin = basin_name();
+        let stream = StreamName::try_from(format!("s{name}").as_str()).expect("valid");
         let group = self.routes.group(Slot::of(&basin, &stream));
         Target {
             group,
@@ -154,14 +157,16 @@ impl ClassSim {
     }
 
     fn send_to(&mut self, owner: SimOwnerId, requester: Option<Requester>, op: Op) {
-        let (token, arrived_us) = (self.next_id(), self.now(owner.node).mono_us);
+        let token = self.next_id();
+        let arrived_us = self.now(owner.node).mono_us;
         self.pending.extend(requester.map(|requester| (token, (owner, requester))));
         self.deliver(owner, Request { reply_to: ReplyTo { worker: 0, token }, arrived_us, forwarded_by: None, op });
     }
 
     fn try_start_session(&mut self, client: usize) -> bool {
         let Some(stream) = self.clients[client].stream.filter(|_| self.rng.one_in(30)) else { return false };
-        let (id, owner) = (SessionId { worker: 0, number: self.next_id() }, self.presumed_owner(stream.1));
+        let id = SessionId { worker: 0, number: self.next_id() };
+        let owner = self.presumed_owner(stream.1);
         let unsent_count = self.rng.between(2, 12);
         self.clients[client].session =
             Some(ClassSession { id, owner, stream, unsent_count, open_count: 0, failed: None });
@@ -171,7 +176,9 @@ impl ClassSim {
     /// Sends the session's next input. The worker is slow to notice a failure and end the session.
     fn send_input(&mut self, client: usize) {
         let session = self.clients[client].session.as_mut().expect("the client has a session");
-        let (id, owner, (name, group, stream)) = (session.id, session.owner, session.stream);
+        let id = session.id;
+        let owner = session.owner;
+        let (name, group, stream) = session.stream;
         if session.unsent_count > 0 {
             session.unsent_count -= 1;
             session.open_count += 1;
@@ -283,7 +290,8 @@ impl ClassSim {
         group: GroupId,
         result: Result<Reply, Failure>,
     ) -> Result<(), ScenarioViolation> {
-        let (interval, client) = (client_op.start_id..self.next_id(), &mut self.clients[client_op.client]);
+        let interval = client_op.start_id..self.next_id();
+        let client = &mut self.clients[client_op.client];
         match (&result, client_op.kind) {
             (Ok(Reply::Appended(appended)), _) => {
                 self.counts.acks += 1;

@@ -28,7 +28,8 @@ impl ClassSim {
     pub(super) fn verify_names(&mut self) -> Result<(), ScenarioViolation> {
         // Reopening also invalidates all outstanding create tokens.
         self.open_all()?;
-        let (mut names_count, mut claims_count) = (0, 0);
+        let mut names_count = 0;
+        let mut claims_count = 0;
         for name in 0..NAMES_COUNT {
             if let Some(class) = self.read_all(name)? {
                 names_count += 1;

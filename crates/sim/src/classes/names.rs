@@ -70,7 +70,8 @@ fn verify(observations: &[(Range<u64>, Observation)]) -> Result<(), ScenarioViol
     let mut moments: Vec<_> =
         (0..).zip(observations).flat_map(|(at, (interval, _))| [(interval.start, at), (interval.end, at)]).collect();
     moments.sort_unstable();
-    let (mut open, mut candidates) = (Vec::new(), BTreeSet::from([(None, BTreeSet::new())]));
+    let mut open = Vec::new();
+    let mut candidates = BTreeSet::from([(None, BTreeSet::new())]);
     for (moment, at) in moments {
         let (interval, observation): &(Range<u64>, Observation) = &observations[at];
         if moment == interval.start {

@@ -137,7 +137,9 @@ impl ClassSim {
 
     pub(super) fn inject_fault(&mut self) {
         let groups: Vec<_> = self.journals.keys().copied().collect();
-        let (group, node, for_us) = (self.rng.pick(&groups), self.rng.below(NODES), self.rng.below(PAUSE_US));
+        let group = self.rng.pick(&groups);
+        let node = self.rng.below(NODES);
+        let for_us = self.rng.below(PAUSE_US);
         let id = self.owner_of(group);
         match self.rng.below(6) {
             0 => self.kill(id),
@@ -233,7 +235,8 @@ impl ClassSim {
             checkpoint_log_bytes: SEGMENT_BYTES,
             ..small_shard(routes, true)
         };
-        let (now, journal) = (self.now(id.node), self.journal(id));
+        let now = self.now(id.node);
+        let journal = self.journal(id);
         journal.epoch += 1;
         // An incomplete file upload leaves nothing behind.
         journal.files.discard_volatile_state();
@@ -278,7 +281,8 @@ impl ClassSim {
     }
 
     fn take_requests(&mut self, id: SimOwnerId, effects: &mut Effects) {
-        let (is_owner, epoch) = (self.owner_of(id.group) == id, self.journal(id).epoch);
+        let is_owner = self.owner_of(id.group) == id;
+        let epoch = self.journal(id).epoch;
         let incarnation =
             self.owners[&id].incarnation.as_ref().map(|incarnation| (incarnation.is_ready, incarnation.epoch));
         if incarnation.map_or(is_owner, |(is_ready, _)| !is_ready) {
@@ -298,7 +302,8 @@ impl ClassSim {
         if !matches!(event, Event::BurstEnd) {
             self.trace(id, "receives", &event);
         }
-        let (now, incarnation) = (self.now(id.node), self.incarnation(id));
+        let now = self.now(id.node);
+        let incarnation = self.incarnation(id);
         incarnation.is_ready |= matches!(event, Event::ExtentDurable { .. });
         incarnation.shard.step(now, event, effects);
     }
@@ -360,7 +365,8 @@ impl ClassSim {
     }
 
     fn start_io(&mut self, id: SimOwnerId, work: DiskJob) {
-        let (after_us, incarnation) = (self.rng.delay_us(ROUND_US), self.incarnation(id));
+        let after_us = self.rng.delay_us(ROUND_US);
+        let incarnation = self.incarnation(id);
         let work_id = incarnation.disk.submit(work.clone());
         match work {
             DiskJob::Write { .. } | DiskJob::Prepare { .. } | DiskJob::Remove(_) => {
@@ -375,7 +381,8 @@ impl ClassSim {
 
     /// Starts a journal commit unless one is in flight.
     fn begin_commit(&mut self, id: SimOwnerId) {
-        let (after_us, includes_puts) = (self.rng.delay_us(ROUND_US), self.rng.one_in(3));
+        let after_us = self.rng.delay_us(ROUND_US);
+        let includes_puts = self.rng.one_in(3);
         let SimOwner { in_flight, incarnation: Some(incarnation), .. } = self.sim_owner(id) else { return };
         incarnation.wants_confirmation |= in_flight.begin_ownership_check();
         if incarnation.is_committing

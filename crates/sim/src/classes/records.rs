@@ -25,8 +25,8 @@ impl RecordPositions {
         attempt: Attempt,
         position: RecordPosition,
     ) -> Result<(), ScenarioViolation> {
-        let (known_attempt, known_position) =
-            (*self.by_position.entry(position).or_insert(attempt), *self.positions.entry(attempt).or_insert(position));
+        let known_attempt = *self.by_position.entry(position).or_insert(attempt);
+        let known_position = *self.positions.entry(attempt).or_insert(position);
         if (known_attempt, known_position) != (attempt, position) {
             return Err(violation!(
                 "record {attempt} is at {position:?}, but that position held {known_attempt} and the record was previously at \

@@ -32,7 +32,8 @@ impl Cluster {
     }
 
     pub(super) fn poll_agent(&mut self, node: usize) -> Result<(), ScenarioViolation> {
-        let (now, now_us) = (self.agent_time(node), self.now_us);
+        let now = self.agent_time(node);
+        let now_us = self.now_us;
         let Process { agent: Some(task), worker, statuses, .. } = self.process(node) else { return Ok(()) };
         task.is_poll_scheduled = false;
         if now_us < task.stalled_until_us {
@@ -148,7 +149,8 @@ impl Cluster {
     /// Sends a request to the controller through any node. The caller must repeat it if it has no effect.
     pub(super) fn command(&mut self, request: ClusterRequest) {
         let Some(node) = self.any_running_node().filter(|_| self.has_controller()) else { return };
-        let (token, request) = (self.next_token(node), Box::new(request));
+        let token = self.next_token(node);
+        let request = Box::new(request);
         self.pending.insert(token, PendingClusterRequest::Command(request.clone()));
         self.submit(node, token, Op::Cluster(request));
     }

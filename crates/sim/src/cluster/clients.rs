@@ -94,11 +94,13 @@ impl Cluster {
         if self.pending.values().filter(is_own).count() >= IN_FLIGHT_MAX {
             return;
         }
-        let (node, stream) = (self.clients[client], self.rng.index(self.streams.len()));
+        let node = self.clients[client];
+        let stream = self.rng.index(self.streams.len());
         if !self.is_running(node) || self.rng.one_in(100) {
             return self.switch_node(client);
         }
-        let (attempt, context) = (self.next_token(node), self.request_context(client, stream));
+        let attempt = self.next_token(node);
+        let context = self.request_context(client, stream);
         let (pending_request, op) = if self.rng.one_in(8) {
             (PendingClusterRequest::Tail(context), Op::CheckTail { target: self.target(stream), create: None })
         } else {
@@ -285,7 +287,8 @@ impl Cluster {
     }
 
     pub(super) fn target(&self, stream: usize) -> Target {
-        let (basin, name) = (basin_name(), format!("s{stream}"));
+        let basin = basin_name();
+        let name = format!("s{stream}");
         let stream = StreamName::try_from(name.as_str()).expect("valid");
         let group = self.routes.group(Slot::of(&basin, &stream));
         Target {
@@ -312,7 +315,8 @@ impl Cluster {
         op: &Op,
         choose: impl Fn(&Self) -> Option<usize>,
     ) -> Result<Reply, ScenarioViolation> {
-        let (until_us, mut last) = (self.now_us + RETRY_US_MAX, None);
+        let until_us = self.now_us + RETRY_US_MAX;
+        let mut last = None;
         while self.now_us < until_us {
             if let Some(node) = choose(self).filter(|node| self.is_running(*node)) {
                 match self.call(node, destination, op.clone())? {
@@ -327,7 +331,8 @@ impl Cluster {
 
     /// Sends a request, and runs until its reply arrives or [`CALL_US_MAX`] have passed.
     fn call(&mut self, node: usize, destination: Destination, op: Op) -> Result<Option<Reply>, ScenarioViolation> {
-        let (token, until_us) = (self.next_token(node), self.now_us + CALL_US_MAX);
+        let token = self.next_token(node);
+        let until_us = self.now_us + CALL_US_MAX;
         self.submit_to(node, destination, token, op);
         while self.now_us < until_us && !self.replies.contains_key(&token) {
             self.run_for(2_000)?;

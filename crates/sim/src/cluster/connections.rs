@@ -52,7 +52,8 @@ impl Cluster {
         };
         let Some(connection) = self.connections.get_mut(&id) else { return };
         connection.requests.push_back(encode(frame));
-        let (to, after_us) = (connection.to, self.rng.between(100, 900));
+        let to = connection.to;
+        let after_us = self.rng.between(100, 900);
         self.schedule_on(to, after_us, NodeEvent::Connection(ConnectionEvent::Request(id)));
         self.maybe_break_connection(id);
     }
@@ -65,7 +66,8 @@ impl Cluster {
         }
         connection.follows.remove(&token);
         connection.responses.push_back(encode(&PeerFrame::Response(token, reply)));
-        let (from, after_us) = (connection.from, self.rng.between(100, 900));
+        let from = connection.from;
+        let after_us = self.rng.between(100, 900);
         self.schedule_on(from, after_us, NodeEvent::Connection(ConnectionEvent::Response(id)));
         self.maybe_break_connection(id);
     }
@@ -91,7 +93,8 @@ impl Cluster {
             }
             ConnectionEvent::Response(id) => {
                 let connection = self.connections.get_mut(&id).expect("the connection is usable");
-                let (peer, frame) = (self.nodes[connection.to].id(), decode_next(&mut connection.responses)?);
+                let peer = self.nodes[connection.to].id();
+                let frame = decode_next(&mut connection.responses)?;
                 let PeerFrame::Response(token, reply) = frame else {
                     return Err(violation!("{frame:?} is no response"));
                 };
@@ -110,7 +113,8 @@ impl Cluster {
 
     /// Returns the ID of a new connection. If it cannot be opened, the worker learns that a little later.
     fn open_connection(&mut self, from: usize, peer: NodeId, kind: RequestKind) -> u64 {
-        let (id, origin) = (self.next_token(from), self.nodes[from].id());
+        let id = self.next_token(from);
+        let origin = self.nodes[from].id();
         self.process(from).worker.connections.insert((peer, kind), id);
         if let Some(to) = self.find_node(peer).filter(|to| self.can_exchange(from, *to)) {
             let (requests, responses, sessions, follows) = Default::default();

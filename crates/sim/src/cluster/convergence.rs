@@ -25,7 +25,8 @@ impl Cluster {
 
     /// Calls `load` once in a round, until placement has been at its goal for `quiet_us`.
     pub(super) fn converge(&mut self, quiet_us: u64, load: fn(&mut Self)) -> Result<(), ScenarioViolation> {
-        let (deadline_us, mut settled_us) = (self.now_us + CONVERGENCE_US_MAX, self.now_us);
+        let deadline_us = self.now_us + CONVERGENCE_US_MAX;
+        let mut settled_us = self.now_us;
         while self.now_us < settled_us.max(self.oracle.changed_us) + quiet_us {
             let defect = self.find_node_defect().or_else(|| self.groups().find_map(|it| self.find_group_defect(it)));
             if defect.is_some() {
@@ -43,13 +44,15 @@ impl Cluster {
 
     pub(super) fn append_to_random_stream(&mut self) {
         let Some(node) = self.any_running_node() else { return };
-        let (stream, body_bytes) = (self.rng.index(self.streams.len()), self.rng.pick(&[100, 1_000, 4_000]));
+        let stream = self.rng.index(self.streams.len());
+        let body_bytes = self.rng.pick(&[100, 1_000, 4_000]);
         self.append_through(node, stream, body_bytes);
     }
 
     /// Sends an append of one record to a running node.
     pub(super) fn append_through(&mut self, node: usize, stream: usize, body_bytes: usize) {
-        let (attempt, body) = (self.next_token(node), RecordSpec::Data(body_bytes, None));
+        let attempt = self.next_token(node);
+        let body = RecordSpec::Data(body_bytes, None);
         self.pending.insert(attempt, PendingClusterRequest::Append(self.request_context(0, stream)));
         self.submit(node, attempt, Op::Append(self.build_append(attempt, stream, &[body])));
     }

@@ -17,7 +17,8 @@ impl ShardFiles {
     fn flip_bit(&mut self, config: &ShardConfig, allow_latent: bool, rng: &mut Rng) -> Option<bool> {
         let geometry = Geometry { segment_bytes: config.segment_bytes };
         let lsn = self.durable_log.random_inner_extent(rng)?;
-        let (segment, offset) = (geometry.segment(lsn), to_usize(geometry.offset(lsn)) + rng.index(EXTENT_BYTES));
+        let segment = geometry.segment(lsn);
+        let offset = to_usize(geometry.offset(lsn)) + rng.index(EXTENT_BYTES);
         let flip = |files: &mut Self| {
             if let Some(byte) = files.disk.bytes_mut(segment).and_then(|bytes| bytes.get_mut(offset)) {
                 *byte ^= 1;
@@ -54,8 +55,8 @@ impl Cluster {
     pub(super) fn corrupt_log(&mut self, node: usize) {
         self.kill(node);
         let shard = self.rng.index(self.nodes[node].directory.shards.len());
-        let (config, allow_latent) =
-            (self.shard_config(node, shard), self.corrupt_node.is_some() || self.rng.one_in(8));
+        let config = self.shard_config(node, shard);
+        let allow_latent = self.corrupt_node.is_some() || self.rng.one_in(8);
         let directory = &mut self.nodes[node].directory;
         let Some(affects_recovery) = directory.shards[shard].flip_bit(&config, allow_latent, &mut self.rng) else {
             return;

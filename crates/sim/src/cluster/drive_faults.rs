@@ -54,7 +54,8 @@ impl Cluster {
         match self.rng.below(12) {
             0..5 if !ids.is_empty() => {
                 // A write fails at once, or the watchdog ends a stall.
-                let (id, for_us_max) = (self.rng.pick(&ids), self.rng.pick(&[0, 2_000, 100_000, 8_000_000]));
+                let id = self.rng.pick(&ids);
+                let for_us_max = self.rng.pick(&[0, 2_000, 100_000, 8_000_000]);
                 let for_us = self.rng.between(0, for_us_max);
                 return self.stall_drive(node, id, for_us);
             }
@@ -99,7 +100,8 @@ impl Cluster {
 
     fn restart_with_drives(&mut self, node: usize) {
         let drives = &self.nodes[node].directory.drives;
-        let (all, absent): (Vec<_>, _) = (drives.all().collect(), drives.absent.clone());
+        let all: Vec<_> = drives.all().collect();
+        let absent = drives.absent.clone();
         self.note(node, format_args!("is restarted with {all:?}, of which these are absent: {absent:?}"));
         self.kill(node);
     }
@@ -109,7 +111,8 @@ impl Cluster {
     /// The controller must know of the loss, and must not be replacing another voter on its own node. Such a move
     /// demotes that voter first, and so counts on this one.
     fn is_expendable(&self, group: GroupId, member: &Member) -> bool {
-        let (configuration, Some(row)) = (self.oracle.configuration(group), self.oracle.map.group(group)) else {
+        let configuration = self.oracle.configuration(group);
+        let Some(row) = self.oracle.map.group(group) else {
             return false;
         };
         let stays = |it: &Member| it.role == Role::Voter && row.target().voters.contains(&it.store);
@@ -151,7 +154,8 @@ impl Cluster {
             return Err(violation!("no drive has a replica"));
         }
         let (node, id) = self.rng.pick(&used);
-        let (lost, incarnation) = (self.members_on(node, id), self.nodes[node].incarnation);
+        let lost = self.members_on(node, id);
+        let incarnation = self.nodes[node].incarnation;
         self.stall_drive(node, id, 1_000);
         self.run_for(10_000)?;
         self.verify_routes()?;

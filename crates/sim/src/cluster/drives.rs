@@ -90,7 +90,8 @@ impl Cluster {
         for shard in self.nodes[node].directory.drives.shards_on(id) {
             let Process { shards, statuses, .. } = self.process(node);
             let drive = ShardDrive { state: DriveState::Failed, ..shards[shard].drive };
-            (shards[shard].machine, shards[shard].drive) = (None, drive);
+            shards[shard].machine = None;
+            shards[shard].drive = drive;
             statuses[shard] = ShardReplicas { drive, ..ShardReplicas::default() };
             self.nodes[node].directory.shards[shard].crash(tear, &mut self.rng);
             let after_us = self.rng.between(5, 2_000);

@@ -114,7 +114,9 @@ impl DurableLog {
     /// Handles a crash: adds any further extents that survived and that recovery would accept.
     pub(super) fn on_crash(&mut self, disk: &dyn LogImage) {
         self.out_of_order.clear();
-        let (mut found, mut lsns, mut epoch) = (Vec::new(), Vec::new(), self.end.epoch);
+        let mut found = Vec::new();
+        let mut lsns = Vec::new();
+        let mut epoch = self.end.epoch;
         // Ignore scan errors here, because recovery reports the corruption.
         let end = scan(disk, self.geometry, self.end, Lsn(0), |extent| {
             epoch = extent.header.epoch;
@@ -144,9 +146,11 @@ impl DurableLog {
 
     /// Records the frames of one extent, and returns its configuration entries.
     fn apply_frames(&mut self, frames: &[VerifiedFrame<'_>]) -> Vec<(GroupId, Configuration)> {
-        let (mut uncovered, mut proposals) = (BTreeMap::<GroupId, Vec<_>>::new(), Vec::new());
+        let mut uncovered = BTreeMap::<GroupId, Vec<_>>::new();
+        let mut proposals = Vec::new();
         for verified @ (frame, payload, _) in frames {
-            let (group, open) = (frame.group, uncovered.entry(frame.group).or_default());
+            let group = frame.group;
+            let open = uncovered.entry(frame.group).or_default();
             match frame.kind {
                 FrameKind::Batch | FrameKind::Control => open.push(verified),
                 FrameKind::Entry => {

@@ -21,7 +21,8 @@ impl Cluster {
             Procedure::Recover | Procedure::Drives => 3_000_000,
         };
         let mean_us = self.scenario.procedures().map(mean_us_for).max().unwrap_or(FAULT_INTERVAL_US);
-        let (after_us, node) = (self.rng.delay_us(mean_us), self.rng.index(self.nodes.len()));
+        let after_us = self.rng.delay_us(mean_us);
+        let node = self.rng.index(self.nodes.len());
         self.schedule_actor(Actor::Faults, after_us);
         self.inject_fault(node);
     }

@@ -49,7 +49,8 @@ impl Cluster {
         self.has_faults = false;
         self.partitions.clear();
         for node in 0..self.nodes.len() {
-            (self.nodes[node].slow_until_us, self.nodes[node].full_until_us) = (0, 0);
+            self.nodes[node].slow_until_us = 0;
+            self.nodes[node].full_until_us = 0;
             let agent = self.nodes[node].process.as_mut().and_then(|process| process.agent.as_mut());
             agent.into_iter().for_each(|task| task.stalled_until_us = 0);
             self.submit_and_forget(node, Op::Leadership(LeadershipCommand::Drain(false)));
@@ -132,7 +133,10 @@ impl Cluster {
     fn verify_published_rows(&self) -> Result<(), ScenarioViolation> {
         let mut by_index = BTreeMap::new();
         for (node, machine) in self.nodes.iter().enumerate() {
-            let (Some(process), Some(replica)) = (&machine.process, self.replica(node, GroupId::METADATA)) else {
+            let Some(process) = &machine.process else {
+                continue;
+            };
+            let Some(replica) = self.replica(node, GroupId::METADATA) else {
                 continue;
             };
             let (first, rows) = *by_index.entry(replica.applied_index).or_insert((node, &process.published_rows));
@@ -223,7 +227,10 @@ impl Cluster {
         stream: usize,
         mut send: impl FnMut(&mut Self, Op) -> Result<Reply, ScenarioViolation>,
     ) -> Result<Option<BTreeMap<Attempt, u64>>, ScenarioViolation> {
-        let (mut found, mut from, mut current_token, mut next) = (BTreeMap::new(), 0, None, None);
+        let mut found = BTreeMap::new();
+        let mut from = 0;
+        let mut current_token = None;
+        let mut next = None;
         loop {
             let limits = ReadLimits { batches: 16, ..ReadLimits::default() };
             let read = Read::new(self.target(stream), ReadStart::SeqNum(from), limits);

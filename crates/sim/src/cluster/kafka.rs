@@ -42,11 +42,13 @@ impl Cluster {
                 self.on_kafka_reply_lost(call);
                 continue;
             }
-            let (token, destination) = (self.next_token(node), Destination::Local(Some(HOME_NODE)));
+            let token = self.next_token(node);
+            let destination = Destination::Local(Some(HOME_NODE));
             self.pending.insert(token, PendingClusterRequest::Kafka(call));
             if self.has_faults && self.rng.one_in(50) {
                 // The client gives up on a slow connection, whose request still arrives.
-                let (request, after_us) = (ClientRequest { token, destination, op }, self.rng.delay_us(LATE_US));
+                let request = ClientRequest { token, destination, op };
+                let after_us = self.rng.delay_us(LATE_US);
                 self.schedule_on(node, after_us, NodeEvent::LateRequest(Box::new(request)));
             } else {
                 self.submit_to(node, destination, token, op);

@@ -86,7 +86,10 @@ pub(super) fn run(cluster: &mut Cluster, seed: u64) -> Result<(), ScenarioViolat
 impl Cluster {
     /// Fails a tier job if the node's bucket is unavailable. Returns false if the job is unaffected.
     pub(super) fn fail_in_outage(&mut self, node: usize, shard: usize, work: &DiskJob) -> bool {
-        let (DiskJob::Tier(job), Some(&Outage { access, delay_us })) = (work, self.outages.get(&node)) else {
+        let DiskJob::Tier(job) = work else {
+            return false;
+        };
+        let Some(&Outage { access, delay_us }) = self.outages.get(&node) else {
             return false;
         };
         let done = match job {
@@ -188,7 +191,8 @@ impl LastingScenario<'_> {
     /// Checks liveness under bulk load first, because the placement rules only exist to preserve it.
     fn run_partial_fault(&mut self) -> Result<(), ScenarioViolation> {
         self.apply_load(DETECTION_US, Load::Bulk)?;
-        let (evacuated, terms_before) = (self.leaders(), self.terms());
+        let evacuated = self.leaders();
+        let terms_before = self.terms();
         self.apply_load(SETTLING_US, Load::Bulk)?;
         let settled_terms = self.terms();
         self.apply_load(STEADY_US, Load::Bulk)?;
@@ -235,7 +239,8 @@ impl LastingScenario<'_> {
             self.cluster.run_for(ROUND_US)?;
             let is_bucket_down = self.cluster.outages.len() == self.cluster.nodes.len();
             for writer in &mut self.writers {
-                let (end, now_us) = (self.cluster.streams[writer.stream].acked_end, self.cluster.now_us);
+                let end = self.cluster.streams[writer.stream].acked_end;
+                let now_us = self.cluster.now_us;
                 let needs_bucket = self.cluster.is_write_through(writer.stream);
                 if std::mem::replace(&mut writer.acked_end, end) < end || (needs_bucket && is_bucket_down) {
                     writer.acked_us = now_us;
@@ -254,19 +259,22 @@ impl LastingScenario<'_> {
     }
 
     fn append(&mut self, at: usize, load: Load) {
-        let (cluster, writer) = (&mut *self.cluster, &mut self.writers[at]);
+        let cluster = &mut *self.cluster;
+        let writer = &mut self.writers[at];
         let is_waiting = writer.attempt.is_some_and(|attempt| cluster.pending.contains_key(&attempt));
         let is_bulk = load == Load::Bulk && !cluster.is_write_through(writer.stream);
         if is_waiting || !(is_bulk || cluster.rng.one_in(LIGHT_ROUNDS)) {
             return;
         }
         let Some(leader) = cluster.leader_of(cluster.target(writer.stream).group) else { return };
-        let (attempt, context) = (cluster.next_token(leader), cluster.request_context(0, writer.stream));
+        let attempt = cluster.next_token(leader);
+        let context = cluster.request_context(0, writer.stream);
         let body = RecordSpec::Data(if is_bulk { writer.body_bytes } else { SMALL_BYTES }, None);
         cluster.pending.insert(attempt, PendingClusterRequest::Append(context));
         // Clients that are spread take the nodes in turn, so that no node attracts a group by chance.
         let entry_node = self.entry_node.unwrap_or(to_usize(writer.acked_end) % cluster.nodes.len());
-        let (via, append) = (cluster.nodes[entry_node].id(), cluster.build_append(attempt, writer.stream, &[body]));
+        let via = cluster.nodes[entry_node].id();
+        let append = cluster.build_append(attempt, writer.stream, &[body]);
         cluster.submit_to(leader, Destination::Local(Some(via)), attempt, Op::Append(append));
         writer.attempt = Some(attempt);
     }

@@ -108,7 +108,8 @@ impl Cluster {
 
     fn append_fenced(&mut self, at: usize, held: HeldLease) {
         let LeaseClient { stream, node, .. } = self.lease_clients[at];
-        let (attempt, context) = (self.next_token(node), self.request_context(at, stream));
+        let attempt = self.next_token(node);
+        let context = self.request_context(at, stream);
         let mut append = self.batch(attempt, stream);
         append.fencing_token = Some(held.token.clone());
         let fence = FenceContext {
@@ -197,7 +198,8 @@ impl Cluster {
             // The stream has not been created yet.
             (_, Reply::Failed(Failure::Rejected(Rejected::StreamNotFound(..)))) if acked_before == 0 => Ok(()),
             (LeaseRequest::Acquire { token, .. }, Reply::Lease(Some(info))) => {
-                let (generation, until_us) = (info.generation, sent_us + duration_us(info.duration));
+                let generation = info.generation;
+                let until_us = sent_us + duration_us(info.duration);
                 self.check_grant(stream, known_lease, &info, until_us)?;
                 self.lease_clients[at].held = Some(HeldLease { generation, token, since_us: self.now_us, until_us });
                 Ok(())
@@ -239,7 +241,8 @@ impl Cluster {
         info: &LeaseInfo,
         until_us: u64,
     ) -> Result<(), ScenarioViolation> {
-        let (generation, now_us) = (info.generation, self.now_us);
+        let generation = info.generation;
+        let now_us = self.now_us;
         let history = &mut self.streams[stream];
         if generation <= known_lease.0 || !history.leases.insert(generation) {
             return Err(violation!(
@@ -293,7 +296,8 @@ impl Cluster {
         let until_us = self.now_us + EXPIRY_US_MAX;
         for stream in 0..LEASES {
             loop {
-                let (known_lease, sent_us) = (self.streams[stream].lease, self.now_us);
+                let known_lease = self.streams[stream].lease;
+                let sent_us = self.now_us;
                 let request = self.acquisition();
                 let reply = self.send_with_retries(&Op::Lease { target: self.target(stream), request })?;
                 if let Reply::Lease(Some(info)) = &reply {

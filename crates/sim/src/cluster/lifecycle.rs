@@ -31,7 +31,8 @@ impl Cluster {
         {
             self.churner.basin = Some(info.id);
         }
-        let (op, Some(node)) = (self.next_change(), self.any_running_node()) else { return };
+        let op = self.next_change();
+        let Some(node) = self.any_running_node() else { return };
         let token = self.next_token(node);
         self.churner.pending_token = Some(token);
         self.submit(node, token, op);

@@ -73,7 +73,8 @@ type RecoveredLog = (Shard, RecoverySummary);
 
 /// Returns the machines of a scenario, the IDs of its initial members, and their map.
 pub(super) fn provision(scenario: &Scenario, rng: &mut Rng) -> (Vec<ClusterNode>, Vec<NodeId>, ClusterMap) {
-    let (checkpoint_log_bytes, groups_count) = (rng.pick(&[1 << 20, NEVER, NEVER]), scenario.groups_count());
+    let checkpoint_log_bytes = rng.pick(&[1 << 20, NEVER, NEVER]);
+    let groups_count = scenario.groups_count();
     let cache_bytes_max = rng.pick(&[64 << 10, 1 << 20, 64 << 20]);
     let retained_entries_max = rng.pick(&[3, 50, 500, 5000]);
     let initial_members: Vec<_> = (1..).map(NodeId).take(scenario.initial_members_count()).collect();
@@ -107,7 +108,8 @@ fn choose_drives(scenario: &Scenario, id: NodeId, rng: &mut Rng) -> NodeDrives {
     let mut drives_count = 0;
     // The other nodes keep data groups in their data directories, and may gain drives later.
     if scenario.has(Procedure::Drives) && (id.0 == 1 || !rng.one_in(4)) {
-        (shards_count, drives_count) = (rng.pick(&[2, 3, 4]), rng.pick(&[2, 2, 3]));
+        shards_count = rng.pick(&[2, 3, 4]);
+        drives_count = rng.pick(&[2, 2, 3]);
     }
     NodeDrives::new(Placement { groups_count: scenario.groups_count(), shards_count }, drives_count, rng)
 }
@@ -134,7 +136,8 @@ impl ClusterNode {
 
 impl Directory {
     fn empty(node: NodeId, drives: NodeDrives) -> Self {
-        let (store, shards) = (Store { node, epoch: 0 }, vec![ShardFiles::empty(); drives.layout.shards.len()]);
+        let store = Store { node, epoch: 0 };
+        let shards = vec![ShardFiles::empty(); drives.layout.shards.len()];
         Self { store, epoch: 0, drives, cached_map: None, shards, is_corrupt: false, restored_epoch: None }
     }
 
@@ -208,7 +211,8 @@ impl Cluster {
         let drive = drives.log_of(shard).drive;
         let segments_max =
             drives.limit_bytes(config, drive) / config.segment_bytes / drives.shards_on(drive).len() as u64;
-        let (shard, directory_id) = (shard_id(shard), store.node.0.into());
+        let shard = shard_id(shard);
+        let directory_id = store.node.0.into();
         let drive_shards_count = Some(drives.shards_on(drive).len() as u64);
         ShardConfig { shard, directory_id, membership, segments_max, drive_shards_count, ..config.clone() }
     }
@@ -251,7 +255,8 @@ impl Cluster {
         self.note(node, format_args!("moves to epoch {epoch}"));
         self.kill(node);
         let directory = &mut self.nodes[node].directory;
-        (directory.store.epoch, directory.epoch) = (epoch, epoch);
+        directory.store.epoch = epoch;
+        directory.epoch = epoch;
     }
 
     /// Ends a node's process, if it has one, and schedules the next start.
@@ -302,7 +307,8 @@ impl Cluster {
     }
 
     fn start_shard(&mut self, node: usize, shard: usize) -> Result<(), ScenarioViolation> {
-        let (now, mut effects) = (self.now(node), Effects::default());
+        let now = self.now(node);
+        let mut effects = Effects::default();
         let Process { shards, statuses, .. } = self.process(node);
         let Some(machine) = &mut shards[shard].machine else { return self.close_shard(node, shard) };
         machine.start(now, &mut effects);

@@ -125,7 +125,9 @@ impl Cluster {
         let Some(process) = &mut nodes[node].process else { return Ok(()) };
         let RunningShard { machine: Some(machine), applied, .. } = &mut process.shards[shard] else { return Ok(()) };
         for replica in machine.replica_reports() {
-            let (group, term, index) = (replica.group, replica.term, replica.applied_index);
+            let group = replica.group;
+            let term = replica.term;
+            let index = replica.applied_index;
             let leader = if replica.is_leader { *oracle.leaders.entry((group, term)).or_insert(node) } else { node };
             if leader != node {
                 return Err(violation!("nodes {leader} and {node} both lead {group:?} in term {term}"));
@@ -153,8 +155,10 @@ impl Cluster {
         reply: &Reply,
     ) -> Result<(), ScenarioViolation> {
         use PendingClusterRequest::{Append, Fenced, Idempotent, Input};
-        let (Reply::Appended(appended), Some(request)) = (reply, self.pending.get(&token)) else { return Ok(()) };
-        let (first, mut attempt) = (appended.start.seq_num, token);
+        let Reply::Appended(appended) = reply else { return Ok(()) };
+        let Some(request) = self.pending.get(&token) else { return Ok(()) };
+        let first = appended.start.seq_num;
+        let mut attempt = token;
         if let Idempotent(request) = request {
             attempt = request.attempt;
             match self.oracle.written.insert(attempt, first) {
@@ -220,12 +224,14 @@ impl Cluster {
         group: GroupId,
         next: &Configuration,
     ) -> Result<(), ScenarioViolation> {
-        let (history, latest) = (self.oracle.history(group), self.oracle.configuration(group));
+        let history = self.oracle.history(group);
+        let latest = self.oracle.configuration(group);
         if next.index < history.forced_index || history.configurations.get(&next.index) == Some(next) {
             return Ok(());
         }
         if let Some(problem) = self.find_illegal_change(group, latest, next) {
-            let (latest, next) = (Members(latest), Members(next));
+            let latest = Members(latest);
+            let next = Members(next);
             return Err(violation!("node {node} has applied {next} to {group:?} after {latest}, but {problem}"));
         }
         let change = Change::between(latest, next);

@@ -34,7 +34,8 @@ pub(super) fn run(cluster: &mut Cluster) -> Result<(), ScenarioViolation> {
 
     cluster.has_faults = true;
     cluster.start_clients();
-    let (until_us, first) = (cluster.now_us + cluster.scenario.minutes * 60_000_000, cluster.rng.index(RACES.len()));
+    let until_us = cluster.now_us + cluster.scenario.minutes * 60_000_000;
+    let first = cluster.rng.index(RACES.len());
     cluster.move_during_basin_deletion()?;
     for race in RACES.iter().cycle().skip(first) {
         if cluster.now_us >= until_us {
@@ -57,7 +58,8 @@ impl Cluster {
     pub(super) fn race_heartbeat(&mut self, node: usize, request: &ClusterRequest) {
         let has_reports = matches!(request, ClusterRequest::Heartbeat(heartbeat) if !heartbeat.reports.is_empty());
         if self.is_racing() && has_reports && self.rng.one_in(4) {
-            let (token, op) = (self.next_token(node), Op::Cluster(Box::new(request.clone())));
+            let token = self.next_token(node);
+            let op = Op::Cluster(Box::new(request.clone()));
             let request = Box::new(ClientRequest { token, destination: Destination::Leader, op });
             let after_us = self.rng.delay_us(500_000);
             self.schedule_on(node, after_us, NodeEvent::LateRequest(request));

@@ -55,7 +55,8 @@ impl Cluster {
         } else if pending_token.is_some() {
             return;
         }
-        let (token, mut context) = (self.next_token(node), self.request_context(at, stream));
+        let token = self.next_token(node);
+        let mut context = self.request_context(at, stream);
         if follows.is_none() || uses_followers {
             self.readers[at].acked_at_open = context.acked_before;
         }
@@ -65,7 +66,8 @@ impl Cluster {
         self.readers[at].pending_token = Some(token);
         self.pending.insert(token, PendingClusterRequest::Read(context));
         if uses_followers {
-            let (query, group) = (self.next_token(node), self.target(stream).group);
+            let query = self.next_token(node);
+            let group = self.target(stream).group;
             self.pending.insert(query, PendingClusterRequest::ReadIndex(token, Box::new(op)));
             self.submit(node, query, Op::AppliedIndex { group });
         } else {
@@ -81,7 +83,10 @@ impl Cluster {
         op: Op,
         reply: Reply,
     ) -> Result<(), ScenarioViolation> {
-        let (Reply::Applied(index), Some(group)) = (&reply, op.group()) else {
+        let Reply::Applied(index) = &reply else {
+            return self.on_reply(node, token, reply);
+        };
+        let Some(group) = op.group() else {
             return self.on_reply(node, token, reply);
         };
         let members = &self.oracle.configuration(group).members;
@@ -127,9 +132,13 @@ impl Cluster {
 
     /// Moves the reader to another node after a lost or failed request.
     pub(super) fn reconnect_reader(&mut self, at: usize) {
-        let (node, uses_followers) = (self.entry_node(), self.has_controller() && self.rng.one_in(2));
+        let node = self.entry_node();
+        let uses_followers = self.has_controller() && self.rng.one_in(2);
         let reader = &mut self.readers[at];
-        (reader.pending_token, reader.follows, reader.node, reader.uses_followers) = (None, None, node, uses_followers);
+        reader.pending_token = None;
+        reader.follows = None;
+        reader.node = node;
+        reader.uses_followers = uses_followers;
     }
 
     pub(super) fn on_read_reply(&mut self, context: RequestContext, reply: Reply) -> Result<(), ScenarioViolation> {
@@ -162,7 +171,8 @@ impl Cluster {
 
     fn check_records(&mut self, at: usize, read: &ReadReply) -> Result<(), ScenarioViolation> {
         let reader = &mut self.readers[at];
-        let (stream, history) = (reader.stream, &mut self.streams[reader.stream]);
+        let stream = reader.stream;
+        let history = &mut self.streams[reader.stream];
         let advance = |next: &mut u64, at: u64| {
             // A gap is allowed only if it was trimmed.
             let is_next = at == *next || (at > *next && at <= history.trimmed);

@@ -29,7 +29,8 @@ impl Display for Members<'_> {
 impl Cluster {
     /// Records a fault, a command or a change of membership.
     pub(super) fn note(&mut self, node: usize, text: fmt::Arguments<'_>) {
-        let (now_us, id) = (self.now_us, self.nodes[node].id().0);
+        let now_us = self.now_us;
+        let id = self.nodes[node].id().0;
         if let Some(trace) = &mut self.trace {
             write_line(trace, now_us, format_args!("n{node}"), &text);
         }
@@ -52,19 +53,23 @@ impl Cluster {
 
     fn describe_group(&self, group: GroupId, out: &mut String) -> fmt::Result {
         let streams: Vec<_> = (0..self.streams.len()).filter(|it| self.target(*it).group == group).take(9).collect();
-        let (committed, leader) = (Members(self.oracle.configuration(group)), self.leader_of(group));
+        let committed = Members(self.oracle.configuration(group));
+        let leader = self.leader_of(group);
         writeln!(out, "  {group:?} with streams {streams:?}: {committed}, led by node {leader:?}")?;
         let Some(row) = self.oracle.map.group(group) else { return Ok(()) };
-        let (report, reported) = (&row.report, Members(row.configuration()));
+        let report = &row.report;
+        let reported = Members(row.configuration());
         writeln!(out, "    reported by ID {} in term {}: {reported}", report.leader.0, report.term)?;
         if row.is_settled() { Ok(()) } else { writeln!(out, "    moving towards {:?}", row.assignment) }
     }
 
     fn describe_node(&self, node: usize, out: &mut String) -> fmt::Result {
         let ClusterNode { directory, process, is_powered, .. } = &self.nodes[node];
-        let (store, map) = (directory.store, &self.oracle.map);
+        let store = directory.store;
+        let map = &self.oracle.map;
         let row = map.node(store.node).map(|row| (row.lifecycle, row.is_down())).ok_or_else(|| map.removal(store.node));
-        let (zone, is_stale) = (zone_of(node), directory.is_stale());
+        let zone = zone_of(node);
+        let is_stale = directory.is_stale();
         writeln!(out, "node {node} in zone {zone}: {store:?}, powered {is_powered}, stale {is_stale}, row {row:?}")?;
         if directory.drives.has_drives() {
             writeln!(

@@ -49,7 +49,8 @@ impl Cluster {
 
     /// Shortens the repair delay, and restores the other settings once the faults have ended.
     fn correct_settings(&mut self) {
-        let (settings, default) = (*self.oracle.map.settings(), Settings::default());
+        let settings = *self.oracle.map.settings();
+        let default = Settings::default();
         if settings.repair_delay_secs == default.repair_delay_secs {
             let delay_secs = self.rng.pick(&[1, 5, 10]);
             self.command(ClusterRequest::Set(Setting::RepairDelaySecs(delay_secs)));
@@ -60,7 +61,8 @@ impl Cluster {
 
     fn take_random_action(&mut self) {
         let node = self.rng.index(self.nodes.len());
-        let (id, is_dispensable) = (self.nodes[node].id(), self.is_dispensable(node));
+        let id = self.nodes[node].id();
+        let is_dispensable = self.is_dispensable(node);
         match self.rng.below(40) {
             0..8 => self.reuse_removed_machine(),
             8..14 if is_dispensable => self.command(ClusterRequest::Remove(vec![id])),

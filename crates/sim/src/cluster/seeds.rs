@@ -143,8 +143,8 @@ impl Scenario {
             drop(catch(|| cluster.write_report(&mut report).map_err(|error| violation!("{error}"))));
         }
         let Cluster { now_us: simulated_us, counts, oracle, tier, kafka, .. } = cluster;
-        let (kafka, terms) =
-            (kafka.as_ref().map(KafkaWorkload::counts).unwrap_or_default(), oracle.leaders.len() as u64);
+        let kafka = kafka.as_ref().map(KafkaWorkload::counts).unwrap_or_default();
+        let terms = oracle.leaders.len() as u64;
         let TierCounts { chunks, reads: tier_reads, deleted, merged, adopted, uploaded_bytes: _ } = tier.counts;
         let counts = ClusterCounts { terms, chunks, tier_reads, deleted, merged, adopted, kafka, ..counts };
         ClusterRunResult { simulated_us, violation, report, counts, digests: oracle.digests }
@@ -176,8 +176,10 @@ impl SeedRange {
         init_thread: impl Fn() + Sync,
         run: impl Fn(u64, Option<File>) -> bool + Sync,
     ) -> ExitCode {
-        let (started, next) = (Instant::now(), AtomicU64::new(self.seeds.0));
-        let (has_failed, trace) = (AtomicBool::new(false), Mutex::new(trace));
+        let started = Instant::now();
+        let next = AtomicU64::new(self.seeds.0);
+        let has_failed = AtomicBool::new(false);
+        let trace = Mutex::new(trace);
         let work = || {
             init_thread();
             while self.within.is_none_or(|within| started.elapsed() < within) {
@@ -196,13 +198,16 @@ impl SeedRange {
 
 /// Runs the cluster simulation for each seed; see [`SeedRange::for_each`].
 pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl Fn() + Sync) -> ExitCode {
-    let (scenario, started, total) = (all.scenario, Instant::now(), Mutex::new((0, ClusterCounts::default())));
+    let scenario = all.scenario;
+    let started = Instant::now();
+    let total = Mutex::new((0, ClusterCounts::default()));
     let code = all.for_each(trace, init_thread, |seed, trace| {
         let result = scenario.run(seed, trace);
         let differs = || all.twice && scenario.run(seed, None).digests != result.digests;
         let violation = result.violation.clone().or_else(|| differs().then(|| violation!("two runs differ")));
         if let Some(message) = &violation {
-            let (report, after_ms) = (&result.report, result.simulated_us / 1000);
+            let report = &result.report;
+            let after_ms = result.simulated_us / 1000;
             println!(
                 "{report}\nseed {seed}, after {after_ms} ms: INVARIANT VIOLATED\n  {message}\n\nto reproduce:\n  \
                  millrace-sim --seed {seed} {scenario}\n"
@@ -214,7 +219,8 @@ pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl 
         violation.is_none()
     });
     let (simulated_us, counts) = total.into_inner().expect("lock is not poisoned");
-    let (hours, seconds) = (simulated_us as f64 / 3.6e9, started.elapsed().as_secs_f64().max(0.001));
+    let hours = simulated_us as f64 / 3.6e9;
+    let seconds = started.elapsed().as_secs_f64().max(0.001);
     let speed = hours * 3600.0 / seconds / all.jobs as f64;
     println!("{hours:.1} simulated hours in {seconds:.1} s: {speed:.0} times real time per thread");
     counts.print_workload(&scenario);

@@ -40,7 +40,9 @@ struct SessionInput {
 
 impl Cluster {
     pub(super) fn new_session(&mut self) -> ClusterSession {
-        let (stream, node, id) = (self.rng.index(self.streams.len()), self.entry_node(), self.session_id());
+        let stream = self.rng.index(self.streams.len());
+        let node = self.entry_node();
+        let id = self.session_id();
         let incarnation = self.nodes[node].incarnation;
         ClusterSession { number: id.number, stream, node, incarnation, id, inputs: VecDeque::new(), inputs_count: 0 }
     }
@@ -87,7 +89,8 @@ impl Cluster {
 
     fn send_input(&mut self, at: usize, input_id: SessionInputId) {
         let ClusterSession { stream, node, id, .. } = self.sessions[at];
-        let (attempt, context) = (self.next_token(node), self.request_context(at, stream));
+        let attempt = self.next_token(node);
+        let context = self.request_context(at, stream);
         let mut append = self.batch(attempt, stream);
         append.session = Some(id);
         if self.rng.one_in(100) {
@@ -166,9 +169,12 @@ impl Cluster {
         }
         self.end_session(at);
         self.counts.resumed += 1;
-        let (incarnation, id) = (self.nodes[node].incarnation, self.session_id());
+        let incarnation = self.nodes[node].incarnation;
+        let id = self.session_id();
         let session = &mut self.sessions[at];
-        (session.node, session.incarnation, session.id) = (node, incarnation, id);
+        session.node = node;
+        session.incarnation = incarnation;
+        session.id = id;
         let unacked = std::mem::take(&mut session.inputs);
         unacked.into_iter().for_each(|input| self.send_input(at, input.input_id));
     }

@@ -58,7 +58,8 @@ impl Cluster {
 
     /// Sends a request to a shard. Requests arrive in order, as they do on the queue from a worker.
     pub(super) fn send_to_shard(&mut self, node: usize, shard: usize, token: u64, via: Option<NodeId>, op: Op) {
-        let (reply_to, arrived_us) = (ReplyTo { worker: 0, token }, self.now(node).mono_us);
+        let reply_to = ReplyTo { worker: 0, token };
+        let arrived_us = self.now(node).mono_us;
         self.process(node).shards[shard].queue.push_back(Request { reply_to, arrived_us, forwarded_by: via, op });
         let after_us = self.rng.between(5, 150);
         self.schedule_on(node, after_us, NodeEvent::Shard(shard, ShardEvent::Request));
@@ -93,7 +94,9 @@ impl Cluster {
     }
 
     fn step(&mut self, node: usize, shard: usize, event: Event) -> Result<(), ScenarioViolation> {
-        let (now, is_end, mut effects) = (self.now(node), matches!(event, Event::BurstEnd), Effects::default());
+        let now = self.now(node);
+        let is_end = matches!(event, Event::BurstEnd);
+        let mut effects = Effects::default();
         if !is_end {
             self.trace(node, shard, "receives", &event);
         }
@@ -180,7 +183,8 @@ impl Cluster {
 
     /// Passes a shard's status to the oracle, the routing table and the agent.
     pub(super) fn publish_replicas(&mut self, node: usize, shard: usize) -> Result<(), ScenarioViolation> {
-        let (now, now_us) = (self.now(node), self.now_us);
+        let now = self.now(node);
+        let now_us = self.now_us;
         let Process { shards, statuses, worker, .. } = self.process(node);
         let status = ShardReplicas { drive: shards[shard].drive, ..shards[shard].machine().replicas(now) };
         shards[shard].published_us = now_us;
@@ -252,7 +256,8 @@ impl Cluster {
     }
 
     fn complete_io(&mut self, node: usize, shard: usize, id: DiskJobId) -> Option<Event> {
-        let (fails, is_filling_logs) = (self.has_faults && self.rng.clone().one_in(10), self.is_filling_logs());
+        let fails = self.has_faults && self.rng.clone().one_in(10);
+        let is_filling_logs = self.is_filling_logs();
         let ClusterNode { directory, full_until_us, .. } = &mut self.nodes[node];
         let ShardFiles { disk, durable_log, .. } = &mut directory.shards[shard];
         if *full_until_us > self.now_us

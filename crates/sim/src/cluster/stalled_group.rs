@@ -122,8 +122,10 @@ impl StalledGroupScenario<'_> {
 
     /// Sends the next append of a writer, and fails if it has made no progress for too long.
     fn drive_writer(&mut self, at: usize) -> Result<(), ScenarioViolation> {
-        let (cluster, writer) = (&*self.cluster, &mut self.writers[at]);
-        let (stream, acks_count) = (writer.stream, cluster.streams[writer.stream].acked.len());
+        let cluster = &*self.cluster;
+        let writer = &mut self.writers[at];
+        let stream = writer.stream;
+        let acks_count = cluster.streams[writer.stream].acked.len();
         if std::mem::replace(&mut writer.acks_count, acks_count) < acks_count {
             writer.acked_us = cluster.now_us;
         }
@@ -139,14 +141,16 @@ impl StalledGroupScenario<'_> {
     /// Sends an append to the stream's leader, if there is one. Without a tier, it also trims all older records but a
     /// few.
     fn append(&mut self, stream: usize, body_bytes: usize) -> Option<Attempt> {
-        let (leader, cluster) = (self.leader(stream)?, &mut *self.cluster);
+        let leader = self.leader(stream)?;
+        let cluster = &mut *self.cluster;
         let mut parts = vec![RecordSpec::Data(body_bytes, None)];
         if !cluster.scenario.has_tier {
             let outcomes = &mut cluster.streams[stream];
             outcomes.trimmed = outcomes.acked_end.saturating_sub(RETAINED_RECORDS);
             parts.push(RecordSpec::Trim(outcomes.trimmed));
         }
-        let (attempt, context) = (cluster.next_token(leader), cluster.request_context(0, stream));
+        let attempt = cluster.next_token(leader);
+        let context = cluster.request_context(0, stream);
         cluster.pending.insert(attempt, PendingClusterRequest::Append(context));
         cluster.submit(leader, attempt, Op::Append(cluster.build_append(attempt, stream, &parts)));
         Some(attempt)

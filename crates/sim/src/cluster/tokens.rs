@@ -46,7 +46,8 @@ impl Cluster {
         self.schedule_actor(Actor::TokenIssuer, after_us);
         self.tokens.leaseholders.update(&self.oracle.map, self.now_us / 1000);
         if let Some(node) = self.any_running_node() {
-            let (barrier, op) = (PendingTokenOp::LastEntry(self.now_us), Op::AppliedIndex { group: GroupId::METADATA });
+            let barrier = PendingTokenOp::LastEntry(self.now_us);
+            let op = Op::AppliedIndex { group: GroupId::METADATA };
             self.send_token_request(node, Destination::Leader, barrier, op);
         }
         let node = self.presumed_leader(GroupId::METADATA);

@@ -127,7 +127,9 @@ impl Cluster {
     }
 
     pub(super) fn dispatch(&mut self, node: usize, request: ClientRequest) -> Result<(), ScenarioViolation> {
-        let (ClientRequest { token, destination, op }, now, me) = (request, self.now(node), self.nodes[node].id());
+        let ClientRequest { token, destination, op } = request;
+        let now = self.now(node);
+        let me = self.nodes[node].id();
         let Worker { forwarder, routing, .. } = &mut self.process(node).worker;
         if let Op::CancelFollow(follow) = op {
             forwarder.cancel(follow);

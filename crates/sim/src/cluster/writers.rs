@@ -109,11 +109,13 @@ impl Cluster {
     }
 
     fn add_batch(&mut self, at: usize) {
-        let (stream, count) = (self.writers[at].stream, self.writers[at].batches.len());
+        let stream = self.writers[at].stream;
+        let count = self.writers[at].batches.len();
         if count == BATCHES_MAX {
             return;
         }
-        let (attempt, context) = (self.next_token(0), self.request_context(at, stream));
+        let attempt = self.next_token(0);
+        let context = self.request_context(at, stream);
         let parts = vec![RecordSpec::Data(BODY_BYTES_MIN + self.rng.index(200), None); 1 + self.rng.index(2)];
         // The condition holds unless another append comes first, and never holds again once the batch is stored.
         let match_seq_num = (count == 0 && self.rng.one_in(5)).then_some(context.acked_before);
@@ -133,7 +135,8 @@ impl Cluster {
             if self.writers[at].batches[position].token.is_some() {
                 continue;
             }
-            let (token, unacknowledged) = (self.next_token(session.node), u32::try_from(position).expect("small"));
+            let token = self.next_token(session.node);
+            let unacknowledged = u32::try_from(position).expect("small");
             let ClusterWriter { id, first_num, batches, .. } = &mut self.writers[at];
             let batch = &mut batches[position];
             batch.token = Some(token);
@@ -149,7 +152,8 @@ impl Cluster {
     }
 
     fn open_writer_session(&mut self) -> Option<WriterSession> {
-        let (node, id) = (self.entry_node(), self.session_id());
+        let node = self.entry_node();
+        let id = self.session_id();
         self.is_running(node).then(|| WriterSession { node, incarnation: self.nodes[node].incarnation, id })
     }
 
@@ -157,7 +161,8 @@ impl Cluster {
     fn end_writer_session(&mut self, at: usize, outcome: Outcome) {
         for batch in &mut self.writers[at].batches {
             batch.may_be_stored |= batch.token.is_some() && outcome == Outcome::Unknown;
-            (batch.token, batch.reply) = (None, None);
+            batch.token = None;
+            batch.reply = None;
         }
         let session = self.writers[at].session.take();
         if let Some(session) = session.filter(|session| self.is_alive(*session)) {
@@ -200,8 +205,10 @@ impl Cluster {
         let outcome = if let Failure::Unavailable(reason) = failure { reason.outcome() } else { Outcome::NotApplied };
         self.end_writer_session(at, outcome);
         let ClusterWriter { stream, batches, .. } = &mut self.writers[at];
-        let (history, first) = (&mut self.streams[*stream], &batches[0]);
-        let (attempt, may_be_stored) = (first.attempt, first.may_be_stored);
+        let history = &mut self.streams[*stream];
+        let first = &batches[0];
+        let attempt = first.attempt;
+        let may_be_stored = first.may_be_stored;
         match failure {
             Failure::Unavailable(_) => return Ok(()),
             Failure::Rejected(Rejected::OutcomeUnknown) if !may_be_stored => {

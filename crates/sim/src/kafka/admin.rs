@@ -62,7 +62,8 @@ impl Admin {
         {
             self.basins.push(info.id);
         }
-        let (AdminCall::ListGroups(known_count), Reply::Coordinator(_)) = (call, &reply) else { return Ok(()) };
+        let AdminCall::ListGroups(known_count) = call else { return Ok(()) };
+        let Reply::Coordinator(_) = &reply else { return Ok(()) };
         let GroupResponse::Groups(page) = group_response(reply)? else {
             return Err(violation!("a coordinator cannot list its groups"));
         };

@@ -75,9 +75,18 @@ impl CompactedHistory {
     pub(crate) fn new(routes: &Routes, basin: &BasinInfo, index: usize, config: CompactionConfig) -> Self {
         let stream = StreamName::try_from(format!("compacted/{index}").as_str()).expect("valid");
         let group = routes.group(Slot::of(&basin.name, &stream));
-        let (basin_id, basin, create_token) = (basin.id, basin.name.clone(), CreateToken::default());
+        let basin_id = basin.id;
+        let basin = basin.name.clone();
         Self {
-            target: Target { group, basin_id, basin, stream, stream_id: None, create_token, holder: Holder::ANONYMOUS },
+            target: Target {
+                group,
+                basin_id,
+                basin,
+                stream,
+                stream_id: None,
+                create_token: CreateToken::default(),
+                holder: Holder::ANONYMOUS,
+            },
             config: Arc::new(config),
             log: BTreeMap::new(),
             last_offsets: BTreeMap::new(),
@@ -140,7 +149,8 @@ impl CompactedHistory {
     }
 
     pub(crate) fn read(&self, now_us: u64, from: u64) -> (CompactedRead, Op) {
-        let (target, start) = (self.target.clone(), ReadStart::SeqNum(from));
+        let target = self.target.clone();
+        let start = ReadStart::SeqNum(from);
         let read = Read::new(target, start, limits());
         (CompactedRead { from, sent_us: now_us }, Op::Read(read))
     }
@@ -193,26 +203,31 @@ impl CompactedHistory {
         now_us: u64,
         send: &mut impl FnMut(Op) -> Result<Reply, ScenarioViolation>,
     ) -> Result<(), ScenarioViolation> {
-        let (mut end, mut next) = (0, Some(0));
+        let mut end = 0;
+        let mut next = Some(0);
         while let Some(from) = next {
             let (call, op) = self.read(0, from);
             let (present, reached, tail) = self.check_values(call, send(op)?)?;
             end = present.last().map_or(end, |offset| offset + 1);
-            (next, self.tail) = (Some(reached).filter(|reached| (from + 1..tail).contains(reached)), tail);
+            next = Some(reached).filter(|reached| (from + 1..tail).contains(reached));
+            self.tail = tail;
         }
         if self.tail < self.compacted_end {
-            let (name, compacted_end, tail) = (&self.target.stream, self.compacted_end, self.tail);
+            let name = &self.target.stream;
+            let compacted_end = self.compacted_end;
+            let tail = self.tail;
             return Err(violation!("{name} was compacted up to {compacted_end}, but is restored only up to {tail}"));
         }
         // The last records that a pass relied on may be expired tombstones. `verify` rejects any other absence.
         let end = end.max(self.compacted_end);
         self.log.retain(|offset, _| *offset < end);
         for record in self.log.values_mut() {
-            (record.successor, record.missed_us) = (record.successor.filter(|offset| *offset < end), None);
+            record.successor = record.successor.filter(|offset| *offset < end);
+            record.missed_us = None;
         }
         self.last_offsets = self.log.iter().map(|(offset, record)| (record.key, *offset)).collect();
-        (self.unacknowledged, self.producer) =
-            (None, ProducerSequence { id: self.producer.id + 1, epoch: 0, sequence: 0 });
+        self.unacknowledged = None;
+        self.producer = ProducerSequence { id: self.producer.id + 1, epoch: 0, sequence: 0 };
         self.verify(now_us, send)
     }
 
@@ -244,7 +259,8 @@ impl CompactedHistory {
     }
 
     fn check_removal(&mut self, now_us: u64, offset: u64) -> Result<(), ScenarioViolation> {
-        let (name, record) = (&self.target.stream, self.log.get_mut(&offset).expect("the offset is in the log"));
+        let name = &self.target.stream;
+        let record = self.log.get_mut(&offset).expect("the offset is in the log");
         let is_first_miss = record.missed_us.is_none();
         record.missed_us.get_or_insert(now_us);
         if offset < self.trimmed || !is_first_miss {
@@ -271,7 +287,8 @@ impl CompactedHistory {
         // Some keys change constantly, and others stay in the base for many passes.
         let keys_count = rng.pick(&[4, 4, 40, 400]);
         let key = u16::try_from(rng.below(keys_count)).expect("a few keys");
-        let (seed, bytes) = (rng.below(u64::MAX), 8 + rng.skewed(1_500, 2));
+        let seed = rng.below(u64::MAX);
+        let bytes = 8 + rng.skewed(1_500, 2);
         let value = (!rng.one_in(8)).then(|| seed.to_le_bytes().into_iter().cycle().take(bytes).collect());
         if let Some(previous) = self.last_offsets.insert(key, self.tail) {
             self.log.get_mut(&previous).expect("the offset is in the log").successor = Some(self.tail);
@@ -282,7 +299,8 @@ impl CompactedHistory {
 
     fn append_op(&self, first: u64) -> Op {
         let batch = s2_batch(self.log.range(first..).map(|(_, record)| record));
-        let (target, match_seq_num) = (self.target.clone(), Some(first));
+        let target = self.target.clone();
+        let match_seq_num = Some(first);
         Op::Append(Append { match_seq_num, ..Append::new(target, batch) })
     }
 
@@ -315,10 +333,13 @@ impl SentRecord {
 }
 
 fn s2_batch<'a>(records: impl Iterator<Item = &'a SentRecord>) -> Batch {
-    let (mut raw, mut spans) = (Vec::new(), Vec::new());
+    let mut raw = Vec::new();
+    let mut spans = Vec::new();
     let length = |bytes: usize| u8::try_from(bytes).expect("a short header");
     for record in records {
-        let (start, key, body) = (raw.len(), record.key.to_be_bytes(), record.value.as_deref().unwrap_or_default());
+        let start = raw.len();
+        let key = record.key.to_be_bytes();
+        let body = record.value.as_deref().unwrap_or_default();
         let marker = record.value.is_none().then_some((TOMBSTONE_HEADER, &b"1"[..]));
         for (name, value) in [(DEFAULT_KEY_HEADER, &key[..])].into_iter().chain(marker) {
             // The protobuf encoding of `AppendRecord.headers`.

@@ -75,12 +75,14 @@ impl CompactionWorkload {
     /// Returns the requests of the clients. Unless `is_running`, they start no new batch.
     pub(crate) fn poll(&mut self, now_us: u64, is_running: bool) -> Vec<(CompactionCall, Op)> {
         self.now_us = now_us + super::POLL_US;
-        let (rng, mut requests) = (&mut self.rng, Vec::new());
+        let rng = &mut self.rng;
+        let mut requests = Vec::new();
         for (at, Partition { history, write_at_us, sweep, clean_sweeps }) in self.partitions.iter_mut().enumerate() {
             if now_us >= *write_at_us && (is_running || !history.is_idle()) {
                 let (first, op) = history.write(now_us, rng);
                 requests.push((CompactionCall::Write(at, first), op));
-                (*write_at_us, *clean_sweeps) = (now_us + WRITE_TIMEOUT_US, 0);
+                *write_at_us = now_us + WRITE_TIMEOUT_US;
+                *clean_sweeps = 0;
             }
             if rng.one_in(20) {
                 let (call, op) = history.read(now_us, if rng.one_in(3) { history.random_offset(rng) } else { sweep.0 });
@@ -111,7 +113,8 @@ impl CompactionWorkload {
         }
         let op = compactor.round.get_or_insert_with(|| random_compactor(&mut self.rng, filter)).request();
         self.last_request += 1;
-        (compactor.awaited, compactor.due_us) = (Some(self.last_request), now_us + COMPACTOR_TIMEOUT_US);
+        compactor.awaited = Some(self.last_request);
+        compactor.due_us = now_us + COMPACTOR_TIMEOUT_US;
         Some((CompactionCall::Compactor((shard, filter), self.last_request), op))
     }
 

@@ -201,7 +201,8 @@ impl Consumer {
             let indexes = (0..=u8::MAX).take(partitions_count).skip(at).step_by(joined.members.len());
             (identity.member_id.clone(), tag.into_iter().chain(indexes).collect())
         });
-        let (member, assignments) = (self.member.clone(), assignments.collect());
+        let member = self.member.clone();
+        let assignments = assignments.collect();
         SyncRequest { member, protocol_type: None, protocol_name: None, assignments }
     }
 }

@@ -79,7 +79,9 @@ struct Process {
 
 impl GroupWorkload {
     pub(super) fn new(seed: u64, routes: &Routes, basin: &BasinInfo) -> Self {
-        let (mut rng, topics, protocol) = (Rng::new(seed ^ 0x0000_0848), Topics::new(), GroupProtocol::Consumer);
+        let mut rng = Rng::new(seed ^ 0x0000_0848);
+        let topics = Topics::new();
+        let protocol = GroupProtocol::Consumer;
         let process = |at| {
             let member = Member::new(protocol, instance_id(at), &topics, &mut rng);
             Process { member, awaited: None, in_flight: 0, due_us: 0, taken: None, is_confirmed: false }
@@ -117,7 +119,8 @@ impl GroupWorkload {
     }
 
     pub(super) fn on_reply(&mut self, call: MemberCall, reply: Reply) -> Result<(), ScenarioViolation> {
-        let (at, process) = (call.process, &mut self.processes[call.process]);
+        let at = call.process;
+        let process = &mut self.processes[call.process];
         process.in_flight -= 1;
         if process.awaited.take_if(|number| *number == call.number).is_none() {
             return Ok(());
@@ -127,7 +130,8 @@ impl GroupWorkload {
         if transient_failure(&reply).is_some() || self.rng.one_in(20) {
             return Ok(());
         }
-        let (response, owned_count) = (group_response(reply)?, process.member.owned.len());
+        let response = group_response(reply)?;
+        let owned_count = process.member.owned.len();
         let received = (process.in_flight == 0).then_some(self.last_call);
         let change = process.member.on_response(response.clone(), received, &mut self.rng);
         let change = change.ok_or_else(|| violation!("unexpected response to member {at}: {response:?}"))?;
@@ -168,7 +172,8 @@ impl GroupWorkload {
         self.last_call += 1;
         let process = &mut self.processes[at];
         process.due_us = self.now_us + if matches!(op, GroupOp::Join(_)) { JOIN_TIMEOUT_US } else { TIMEOUT_US };
-        (process.awaited, process.in_flight) = (is_awaited.then_some(self.last_call), process.in_flight + 1);
+        process.awaited = is_awaited.then_some(self.last_call);
+        process.in_flight += 1;
         let op = Op::consumer_group(self.group, GroupRequest::Group(self.key.clone(), op));
         Some((MemberCall { process: at, number: self.last_call }, op))
     }
@@ -176,9 +181,11 @@ impl GroupWorkload {
     /// Replaces a member. Returns its request to leave, unless it crashes.
     fn restart(&mut self, at: usize) -> Option<GroupOp> {
         let protocol = if self.rng.one_in(8) { self.protocol.other() } else { self.protocol };
-        let (member, process) =
-            (Member::new(protocol, instance_id(at), &self.topics, &mut self.rng), &mut self.processes[at]);
-        (process.awaited, process.taken, process.is_confirmed) = (None, None, false);
+        let member = Member::new(protocol, instance_id(at), &self.topics, &mut self.rng);
+        let process = &mut self.processes[at];
+        process.awaited = None;
+        process.taken = None;
+        process.is_confirmed = false;
         let leave = std::mem::replace(&mut process.member, member).leave_request();
         (!self.rng.one_in(5)).then_some(leave)
     }

@@ -94,7 +94,8 @@ impl GroupHistory {
         offsets: BTreeMap<u32, i64>,
         metadata_bytes: usize,
     ) -> (GroupCall, Op) {
-        let (number, is_fenced) = (self.commits.len(), (0..self.generation()).contains(&member.generation));
+        let number = self.commits.len();
+        let is_fenced = (0..self.generation()).contains(&member.generation);
         let committed = |(index, offset): (&u32, &i64)| CommittedOffset {
             leader_epoch: i32::try_from(number).expect("a run has fewer commits"),
             metadata: vec![b'm'; metadata_bytes].into(),
@@ -188,8 +189,8 @@ impl GroupHistory {
             return Err(violation!("{name} has lost its committed offset for partition {lost}"));
         }
         for fetched in offsets {
-            let (index, number) =
-                (fetched.partition.index, usize::try_from(fetched.leader_epoch).unwrap_or(usize::MAX));
+            let index = fetched.partition.index;
+            let number = usize::try_from(fetched.leader_epoch).unwrap_or(usize::MAX);
             let commit = self.commits.get(number).filter(|it| it.offsets.get(&index) == Some(&fetched.offset));
             let Some(commit) = commit.filter(|commit| !commit.is_refused) else {
                 return Err(violation!(

@@ -67,9 +67,16 @@ impl PartitionHistory {
         let mut config = StreamConfig { storage_class, ..StreamConfig::default() }.resolve(&StreamConfig::default());
         config.partition =
             Some(PartitionBinding { topic_id: TOPIC_ID, revision: 1, new_producer_id_min: 0, is_adopted: false });
-        let (spec, records, placed) =
-            (StreamSpec { config: Arc::new(config), cipher: None }, Vec::new(), BTreeMap::new());
-        Self { target, spec, records, placed, trimmed: 0, acks_count: 0, repeated_acks_count: 0 }
+        let spec = StreamSpec { config: Arc::new(config), cipher: None };
+        Self {
+            target,
+            spec,
+            records: Vec::new(),
+            placed: BTreeMap::new(),
+            trimmed: 0,
+            acks_count: 0,
+            repeated_acks_count: 0,
+        }
     }
 
     /// Makes the partition a compacted one. [`Self::on_read`] then takes a removed record for a lost one.
@@ -102,7 +109,8 @@ impl PartitionHistory {
     ) -> (Range<usize>, Op) {
         let numbers = self.records.len()..self.records.len() + 1 + rng.skewed(5, 1);
         for _ in numbers.clone() {
-            let (key, value_bytes) = (rng.pick(KEYS), size_of::<u64>() + rng.skewed(1_500, 2));
+            let key = rng.pick(KEYS);
+            let value_bytes = size_of::<u64>() + rng.skewed(1_500, 2);
             self.records.push(SentRecord { producer_id: producer.id, key, value_bytes, offset: None });
         }
         let contents: Vec<_> =
@@ -232,7 +240,8 @@ impl PartitionHistory {
 
     /// Places the records of a stored batch, and returns their offsets.
     pub(crate) fn place_batch(&mut self, batch: &Bytes) -> Result<Vec<u64>, ScenarioViolation> {
-        let (mut offsets, name) = (Vec::new(), self.target.stream.clone());
+        let mut offsets = Vec::new();
+        let name = self.target.stream.clone();
         let corrupt = |error| violation!("{name} has a corrupt batch: {error:?}");
         let mut reader = RecordReader::new(batch.clone()).map_err(corrupt)?;
         while let Some(record) = reader.next_record().map_err(corrupt)? {

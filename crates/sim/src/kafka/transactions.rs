@@ -84,7 +84,8 @@ pub(crate) struct TransactionCounts {
 
 impl TransactionWorkload {
     pub(crate) fn new(seed: u64, routes: &Routes, basin: &BasinInfo, has_write_through: bool) -> Self {
-        let (mut rng, mut histories) = (Rng::new(seed ^ 0x0074_786e), Histories::new(routes, basin, has_write_through));
+        let mut rng = Rng::new(seed ^ 0x0074_786e);
+        let mut histories = Histories::new(routes, basin, has_write_through);
         let versions = [TransactionVersion::V1, TransactionVersion::V2].into_iter().cycle().take(PRODUCERS);
         Self {
             basin: basin.id,
@@ -113,7 +114,8 @@ impl TransactionWorkload {
 
     /// Returns the requests that are due. Unless `is_running`, each producer stops after one more commit.
     pub(crate) fn poll(&mut self, now_us: u64, is_running: bool) -> Vec<(WorkloadCall, Op)> {
-        (self.histories.now_us, self.is_running) = (now_us, is_running);
+        self.histories.now_us = now_us;
+        self.is_running = is_running;
         let due = self.delayed.extract_if(.., |(at_us, ..)| *at_us <= now_us);
         let mut requests: Vec<_> = due.map(|(_, call, op)| (call, op)).collect();
         self.poll_producers(&mut requests);
@@ -275,7 +277,8 @@ impl TransactionWorkload {
         partition: usize,
         send: &mut impl FnMut(Op) -> Result<Reply, ScenarioViolation>,
     ) -> Result<(), ScenarioViolation> {
-        let (mut reader, index) = (CommittedReader::new(partition), self.histories.partitions[partition].index);
+        let mut reader = CommittedReader::new(partition);
+        let index = self.histories.partitions[partition].index;
         let mut fetched_at = None;
         loop {
             match reader.on_reply(send(reader.request(&self.histories))?, &mut self.histories)? {

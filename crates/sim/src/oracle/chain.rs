@@ -107,7 +107,9 @@ impl ExtentChain {
             );
         }
         self.end = header.end();
-        (self.prev_lsn, self.prev_header_crc, self.epoch) = (header.lsn, crc, header.epoch);
+        self.prev_lsn = header.lsn;
+        self.prev_header_crc = crc;
+        self.epoch = header.epoch;
         self.extents.push_back(extent);
         if self.extents.len() > EXTENTS_MAX {
             self.extents.pop_front();

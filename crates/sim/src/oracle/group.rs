@@ -164,7 +164,9 @@ impl GroupOracle {
             );
             return violated(Rule::Consensus, message);
         }
-        (self.term, self.vote, self.commit) = (term, vote, commit);
+        self.term = term;
+        self.vote = vote;
+        self.commit = commit;
         Ok(())
     }
 
@@ -200,7 +202,8 @@ impl GroupOracle {
             );
             return violated(Rule::Consensus, message);
         }
-        (self.index, self.entry_lsn) = (index, context.lsn);
+        self.index = index;
+        self.entry_lsn = context.lsn;
         if descriptor.is_empty() {
             return Ok(0);
         }
@@ -445,7 +448,8 @@ impl GroupOracle {
         }
         let is_empty = stream.is_empty_too_long(at_ms) && at_ms <= context.wall_ms_max;
         stream.deleted_ms = Some(at_ms);
-        let (basin, name) = (stream.basin, stream.name.clone());
+        let basin = stream.basin;
+        let name = stream.name.clone();
         let delete_requests = self.names.get_mut(&(basin, name.clone())).map_or(0, |n| n.deletes);
         self.observed.emptied |= delete_requests == 0;
         if delete_requests == 0 && !is_empty {

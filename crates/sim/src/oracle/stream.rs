@@ -222,9 +222,11 @@ impl StreamOracle {
             );
         }
         let frame_bytes = u32::try_from(frame.frame_bytes()).expect("an extent is a few MiB");
-        let (timestamps, commands) = (timestamps.into(), commands.into());
+        let timestamps = timestamps.into();
+        let commands = commands.into();
         let first = self.tail.seq_num;
-        let (arrived_s, metered_bytes) = (frame.arrived_s, frame.metered_bytes);
+        let arrived_s = frame.arrived_s;
+        let metered_bytes = frame.metered_bytes;
         let copies = Vec::new();
         Ok(LoggedBatch { first, attempt, timestamps, commands, lsn, copies, frame_bytes, arrived_s, metered_bytes })
     }

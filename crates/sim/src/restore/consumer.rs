@@ -98,7 +98,8 @@ impl RestoreConsumer {
 
     /// Sends the request with which the reconciler repairs a group whose catalog predates the consumer.
     fn install(&self, node: &mut RestoreNode, group: GroupId) -> Result<(), ScenarioViolation> {
-        let (prefix, start) = (NamePrefix::of_stream("s").expect("valid"), ConsumerStart::Earliest);
+        let prefix = NamePrefix::of_stream("s").expect("valid");
+        let start = ConsumerStart::Earliest;
         node.request(Op::consumer(group, ConsumerAction::Install { consumer: self.key, prefix, start })).map(drop)
     }
 }

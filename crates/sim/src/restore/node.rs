@@ -78,7 +78,8 @@ impl RestoreNode {
             terms: BTreeMap::new(),
             protected: BTreeSet::new(),
         };
-        let (now, mut effects) = (node.now(), Effects::default());
+        let now = node.now();
+        let mut effects = Effects::default();
         node.shard.start(now, &mut effects);
         effects.drain().try_for_each(|effect| node.execute(effect))?;
         // An adopted chunk is protected too, because it may contain records of a stream that the restore missed.
@@ -101,7 +102,8 @@ impl RestoreNode {
 
     /// Starts the process again from its disk after a crash.
     pub(crate) fn restart(&mut self) -> Result<(), ScenarioViolation> {
-        let (disk, bucket) = (std::mem::take(&mut self.disk), std::mem::take(&mut self.bucket));
+        let disk = std::mem::take(&mut self.disk);
+        let bucket = std::mem::take(&mut self.bucket);
         let node = Self::start(self.config.clone(), disk, bucket, self.now_us, self.rng.below(u64::MAX))?;
         *self = Self { protected: std::mem::take(&mut self.protected), ..node };
         Ok(())
@@ -172,7 +174,8 @@ impl RestoreNode {
             self.run_for(1000)?;
         }
         self.queue.clear();
-        (self.now_us, self.timer_us) = (self.now_us + duration_us, None);
+        self.now_us += duration_us;
+        self.timer_us = None;
         self.step(Event::Timer)
     }
 
@@ -227,7 +230,8 @@ impl RestoreNode {
     }
 
     fn step(&mut self, event: Event) -> Result<(), ScenarioViolation> {
-        let (now, mut effects) = (self.now(), Effects::default());
+        let now = self.now();
+        let mut effects = Effects::default();
         self.shard.step(now, event, &mut effects);
         self.shard.step(now, Event::BurstEnd, &mut effects);
         self.shard.check_invariants();
@@ -294,7 +298,8 @@ impl RestoreNode {
 
     /// Completes or fails one upload. Returns the result of its job if it was the last one.
     fn finish_upload(&mut self, upload: Upload) -> Option<Event> {
-        let (group, position) = (upload.group, upload.position);
+        let group = upload.group;
+        let position = upload.position;
         let result = if self.rng.one_in(12) { Err(slow_down_error()) } else { Ok(upload.stored) };
         // A request that fails may still have created the object.
         if result.is_ok() || self.rng.one_in(3) {

@@ -24,7 +24,8 @@ impl SingleNodeSim {
         self.schedule_after(after_us, node, NodeEvent::RenewAllowance(shard));
         let sim_node = &mut self.nodes[node];
         let sim_shard = &mut sim_node.shards[usize::from(shard.0)];
-        let (Some(ledger), Some(machine)) = (&mut sim_node.ledger, &sim_shard.shard) else { return Ok(()) };
+        let Some(ledger) = &mut sim_node.ledger else { return Ok(()) };
+        let Some(machine) = &sim_shard.shard else { return Ok(()) };
         let Some(allowance) = ledger.renew(shard, machine.usage()) else { return Ok(()) };
         sim_shard.inbox.push_front(Event::Allowance(allowance));
         self.trace_event(node, shard, "allowance", [allowance.segments, 0, 0]);
@@ -36,7 +37,8 @@ impl SingleNodeSim {
     pub(super) fn check_new_segment(&mut self, node: usize, shard: ShardId) -> Result<(), Violation> {
         let machine = self.nodes[node].shards[usize::from(shard.0)].shard.as_ref();
         let stats = machine.expect("only a running shard has effects").stats();
-        let (count, max) = (stats.segments_count, stats.segments_max);
+        let count = stats.segments_count;
+        let max = stats.segments_max;
         self.nodes[node].spare_segments_total += u64::from(count > max);
         if count > max + SPARE_SEGMENTS {
             return violated(Rule::Budget, format!("{count} segments exceed the limit of {max}"));

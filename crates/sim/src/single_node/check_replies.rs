@@ -18,7 +18,8 @@ impl SingleNodeSim {
     pub(super) fn register(&mut self, token: u64, mut pending: PendingClientRequest) {
         let now_us = self.now_us;
         let now = self.nodes[0].now(now_us);
-        (pending.sent_mono_us, pending.sent_wall_ms) = (now.mono_us, now.wall_ms);
+        pending.sent_mono_us = now.mono_us;
+        pending.sent_wall_ms = now.wall_ms;
         let oracle = &mut self.nodes[0].shards[usize::from(pending.shard.0)].oracle;
         if let Some(RequestTarget { group, basin, stream }) = &pending.request_target
             && let Some(group) = oracle.group_mut(*group)
@@ -402,7 +403,8 @@ impl SingleNodeSim {
             return violated(Rule::Encrypted, message);
         }
         let mut next = None;
-        let (mut count, mut metered) = (0, 0);
+        let mut count = 0;
+        let mut metered = 0;
         for batch in &read.batches {
             let bytes = batch.runs.concat();
             let mut in_batch = 0;
@@ -494,7 +496,10 @@ impl SingleNodeSim {
         read: &ReadReply,
     ) -> Result<(), Violation> {
         let (group, request_target) = self.group_and_target(node, pending);
-        let (Some(stream), Some(first)) = (group.stream_or_removed(read.stream), first_seq_num(read)) else {
+        let Some(stream) = group.stream_or_removed(read.stream) else {
+            return Ok(());
+        };
+        let Some(first) = first_seq_num(read) else {
             return Ok(());
         };
         let trimmed_us = |seq_num: u64| stream.trimmed_us(seq_num).filter(|_| seq_num < stream.trim_point);

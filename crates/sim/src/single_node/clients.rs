@@ -140,7 +140,9 @@ impl SingleNodeSim {
         if self.rng.percent(12) {
             return self.random_recorded_stream();
         }
-        let (basins, streams, skew) = (self.profile.basins_count, self.streams.len(), self.profile.skew);
+        let basins = self.profile.basins_count;
+        let streams = self.streams.len();
+        let skew = self.profile.skew;
         StreamRef { basin: self.rng.index(basins), stream: self.rng.skewed(streams, skew) }
     }
 
@@ -215,7 +217,8 @@ impl SingleNodeSim {
                 );
             }
             850..880 => {
-                let (spec, request_key) = (self.random_spec(), self.rng.one_in(3).then_some(stream_ref.stream as u64));
+                let spec = self.random_spec();
+                let request_key = self.rng.one_in(3).then_some(stream_ref.stream as u64);
                 self.send_request(
                     client,
                     Op::CreateStream { target, spec, request_key },
@@ -324,7 +327,8 @@ impl SingleNodeSim {
         if self.clients_stopped {
             return;
         }
-        let (on_demand_client, basins_count) = (self.profile.clients_count, self.profile.basins_count);
+        let on_demand_client = self.profile.clients_count;
+        let basins_count = self.profile.basins_count;
         let basin = self.rng.index(basins_count);
         if self.profile.has_busy_basins {
             self.act_on_basin(on_demand_client, basin);
@@ -339,7 +343,8 @@ impl SingleNodeSim {
     fn list(&mut self, client: usize, basin_id: BasinId) {
         let shards = self.profile.placement.shards_count;
         let shard = ShardId(u16::try_from(self.rng.below(u64::from(shards))).expect("few shards"));
-        let (prefix, start_after) = (NamePrefix::empty(), NamePrefix::empty());
+        let prefix = NamePrefix::empty();
+        let start_after = NamePrefix::empty();
         let op = Op::ListStreams { basin_id, prefix, start_after, limit: 1000 };
         self.send(client, 0, shard, op, None, ClientRequestKind::List(basin_id, shard));
     }
@@ -407,7 +412,8 @@ impl SingleNodeSim {
             }
             _ => {}
         }
-        let (records_max, bytes_max) = (self.profile.records_max, self.profile.record_bytes_max);
+        let records_max = self.profile.records_max;
+        let bytes_max = self.profile.record_bytes_max;
         let mut specs = Vec::new();
         if self.profile.has_large_batches && self.rng.one_in(30) {
             self.coverage.point(CoveragePoint::LargeBatch);
@@ -507,7 +513,8 @@ impl SingleNodeSim {
             batches: if self.rng.percent(75) { 1 } else { 1 + self.rng.index(4) },
             ..ReadLimits::default()
         };
-        let (clamp, may_follow) = (self.rng.one_in(2), self.rng.one_in(2));
+        let clamp = self.rng.one_in(2);
+        let may_follow = self.rng.one_in(2);
         let create = self.rng.one_in(10).then(|| self.random_spec());
         let op = Op::Read(Read { target, create, start, clamp, may_follow, is_continuation: false, limits });
         self.send_request(client, op, Some(stream_ref), ClientRequestKind::Read { start, clamp, may_follow, limits });
@@ -704,7 +711,8 @@ impl SingleNodeSim {
         let view = &mut self.client_views[at];
         match reply {
             Reply::Appended(appended) => {
-                (view.tail, view.timestamp) = (appended.tail.seq_num, appended.tail.timestamp);
+                view.tail = appended.tail.seq_num;
+                view.timestamp = appended.tail.timestamp;
                 if let ClientRequestKind::Append { sets_token: Some(token), .. } = &pending.kind {
                     view.token.clone_from(token);
                 }
@@ -718,7 +726,10 @@ impl SingleNodeSim {
                 view.cipher = cipher.map(|it| it.cipher)
             }
             Reply::Read(read) => view.cipher = read.cipher.map(|it| it.cipher),
-            Reply::Tail(tail) => (view.tail, view.timestamp) = (tail.seq_num, tail.timestamp),
+            Reply::Tail(tail) => {
+                view.tail = tail.seq_num;
+                view.timestamp = tail.timestamp;
+            }
             Reply::Failed(model::Failure::Rejected(model::Rejected::SeqNumMismatch(next))) => view.tail = *next,
             Reply::Failed(model::Failure::Rejected(model::Rejected::FencingTokenMismatch(token))) => {
                 token.as_str().clone_into(&mut view.token);

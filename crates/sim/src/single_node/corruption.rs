@@ -79,7 +79,8 @@ impl SingleNodeSim {
                 }
                 let extent = extents[rng.skewed(extents.len(), 1)];
                 let len = usize::try_from(extent.end.0 - extent.lsn.0).expect("an extent is a few MiB");
-                let (segment, start) = (geometry.segment(extent.lsn), offset_of(extent.lsn));
+                let segment = geometry.segment(extent.lsn);
+                let start = offset_of(extent.lsn);
                 let bytes = sim_shard.disk.bytes_mut(segment)?;
                 let undo = CorruptionUndo::Bytes(segment, vec![(start, bytes.get(start..start + len)?.to_vec())]);
                 match fault {
@@ -91,7 +92,8 @@ impl SingleNodeSim {
                     _ => {
                         // A misdirected write: valid data of another extent lands at this position.
                         let other = extents[rng.index(extents.len())];
-                        let (from, from_segment) = (offset_of(other.lsn), geometry.segment(other.lsn));
+                        let from = offset_of(other.lsn);
+                        let from_segment = geometry.segment(other.lsn);
                         let source = sim_shard.disk.bytes(from_segment).get(from..from + 4096)?.to_vec();
                         sim_shard.disk.bytes_mut(segment)?[start..start + 4096].copy_from_slice(&source);
                     }
@@ -109,7 +111,8 @@ impl SingleNodeSim {
                     if rng.one_in(3) {
                         continue;
                     }
-                    let (start, end) = (offset_of(extent.lsn), offset_of(Lsn(extent.end.0 - 1)) + 1);
+                    let start = offset_of(extent.lsn);
+                    let end = offset_of(Lsn(extent.end.0 - 1)) + 1;
                     before.push((start, bytes[start..end].to_vec()));
                     let whole = rng.one_in(2);
                     for sector in bytes[start..end].chunks_mut(SECTOR_BYTES) {
@@ -194,7 +197,8 @@ impl SingleNodeSim {
             coverage.point(CoveragePoint::CopyUsed);
         }
         let used = recovered_shard.recovered.checkpoint_repair_source.unwrap_or(CheckpointCopy::First);
-        let (end, oracle) = (recovered_shard.recovered.end, &sim_shard.oracle);
+        let end = recovered_shard.recovered.end;
+        let oracle = &sim_shard.oracle;
         if end > oracle.end() && !oracle.may_continue_at(end) {
             return violated(
                 Rule::CorruptionReported,

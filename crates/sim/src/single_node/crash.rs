@@ -145,7 +145,8 @@ impl SingleNodeSim {
             Ok(recovered) => recovered,
             Err(error) => return violated(Rule::Recovery, error.to_string()),
         };
-        let (end, streams) = (sim_shard.oracle.end(), sim_shard.oracle.streams().count() as u64);
+        let end = sim_shard.oracle.end();
+        let streams = sim_shard.oracle.streams().count() as u64;
         if !sim_shard.oracle.may_continue_at(recovered.end) {
             let message =
                 format!("recovery ends at {}, but the chain of synced extents ends at {}", recovered.end.0, end.0);
@@ -191,7 +192,8 @@ impl SingleNodeSim {
         }
         let basins: std::collections::BTreeSet<_> = sim_shard.oracle.streams().map(|(_, _, s)| s.basin).collect();
         for basin_id in basins {
-            let (prefix, start_after) = (NamePrefix::empty(), NamePrefix::empty());
+            let prefix = NamePrefix::empty();
+            let start_after = NamePrefix::empty();
             let Some(Reply::Streams(listed, _)) =
                 request_fn(Op::ListStreams { basin_id, prefix, start_after, limit: 1000 })
             else {

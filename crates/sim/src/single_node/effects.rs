@@ -76,7 +76,8 @@ impl SingleNodeSim {
     fn check_segments(&self, node: usize, shard: ShardId) -> Result<(), Violation> {
         let sim_shard = &self.nodes[node].shards[usize::from(shard.0)];
         let known = sim_shard.shard.as_ref().map_or(0, |machine| machine.stats().segments_count);
-        let (files, creating) = (sim_shard.disk.segments_count(), u64::from(sim_shard.preparing == Some(false)));
+        let files = sim_shard.disk.segments_count();
+        let creating = u64::from(sim_shard.preparing == Some(false));
         if known == files + creating {
             return Ok(());
         }
@@ -154,7 +155,8 @@ impl SingleNodeSim {
     fn check_budgets(&mut self, node: usize, shard: ShardId) -> Result<(), Violation> {
         let sim_shard = &self.nodes[node].shards[usize::from(shard.0)];
         let machine = sim_shard.shard.as_ref().expect("the shard has just stepped");
-        let (stats, config) = (machine.stats(), &sim_shard.config);
+        let stats = machine.stats();
+        let config = &sim_shard.config;
         // An index entry is smaller than its frame, and the entries of four segments stay in memory regardless of the
         // limit.
         let index_bytes_max = (config.index_bytes_max + INDEX_SLACK_BYTES) as u64 + 4 * config.segment_bytes;
@@ -204,14 +206,16 @@ impl SingleNodeSim {
             Effect::ReadLog { id, segment, offset, len } => {
                 self.coverage.point(CoveragePoint::DeviceRead);
                 self.trace_event(node, shard, "read log", [segment.0, offset, u64::from(len)]);
-                let (offset, len) = (usize::try_from(offset).expect("segments fit memory"), len as usize);
+                let offset = usize::try_from(offset).expect("segments fit memory");
+                let len = len as usize;
                 self.start_io(node, shard, DiskJob::Read { id, segment, offset, len });
                 Ok(())
             }
             Effect::ReadTable { id, table, offset, len } => {
                 self.coverage.point(CoveragePoint::TableRead);
                 self.trace_event(node, shard, "read table", [table.0, offset, u64::from(len)]);
-                let (offset, len) = (usize::try_from(offset).expect("tables fit memory"), len as usize);
+                let offset = usize::try_from(offset).expect("tables fit memory");
+                let len = len as usize;
                 self.start_io(node, shard, DiskJob::ReadTable { id, table, offset, len });
                 Ok(())
             }
@@ -491,7 +495,8 @@ impl SingleNodeSim {
         match work {
             DiskJob::Write { lsn, segment, offset, bytes } => {
                 self.trace_event(node, shard, "extent durable", [lsn.0, 0, 0]);
-                let (start, end) = (offset, offset + bytes.len());
+                let start = offset;
+                let end = offset + bytes.len();
                 let sim_shard = &mut self.nodes[node].shards[at];
                 sim_shard.bit_rot.retain(|rot| rot.segment != segment || rot.offset < start || rot.offset >= end);
                 sim_shard.undelivered_completions += 1;
@@ -550,7 +555,8 @@ impl SingleNodeSim {
             }
             DiskJob::Tier(TierJob::WriteThrough(job)) => {
                 self.coverage.point(CoveragePoint::WrittenThrough);
-                let (group, id) = (job.group, job.id);
+                let group = job.group;
+                let id = job.id;
                 let written = self.nodes[node].shards[at].disk.tier.write_through(&job, FaultSeverity::Mild);
                 self.enqueue_event(node, shard, Event::Tier(TierDone::WrittenThrough(group, id, written)));
             }
@@ -582,7 +588,8 @@ impl SingleNodeSim {
     pub(super) fn update_oracle(&mut self, node: usize, shard: ShardId) -> Result<(), Violation> {
         let Self { nodes, attempts, now_us, .. } = self;
         let node = &mut nodes[node];
-        let (wall_ms_max, sim_shard) = (node.wall_ms_max, &mut node.shards[usize::from(shard.0)]);
+        let wall_ms_max = node.wall_ms_max;
+        let sim_shard = &mut node.shards[usize::from(shard.0)];
         sim_shard.oracle.scan(&sim_shard.disk, *now_us, wall_ms_max, attempts).map(drop)
     }
 }

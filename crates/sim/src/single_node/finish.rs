@@ -55,9 +55,10 @@ impl SingleNodeSim {
             return violated(Rule::RepliedOnce, message);
         }
         for (token, pending) in &self.pending {
-            let (ClientRequestKind::Follow { from, .. }, Some(request_target)) =
-                (&pending.kind, &pending.request_target)
-            else {
+            let ClientRequestKind::Follow { from, .. } = &pending.kind else {
+                continue;
+            };
+            let Some(request_target) = &pending.request_target else {
                 continue;
             };
             let oracle = &self.nodes[0].shards[usize::from(pending.shard.0)].oracle;

@@ -112,7 +112,8 @@ fn read_result_of(read: &ReadReply) -> ReadResult {
     for batch in &read.batches {
         // A record never spans two runs.
         for record in batch.runs.iter().flat_map(|run| StoredRecords::new(run)).filter_map(Result::ok) {
-            let (seq_num, timestamp) = (record.position.seq_num, record.position.timestamp);
+            let seq_num = record.position.seq_num;
+            let timestamp = record.position.timestamp;
             records.push(ObservedRecord { seq_num, timestamp, body: BodyHash::of(record.body) });
         }
     }

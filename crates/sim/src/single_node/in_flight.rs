@@ -106,10 +106,11 @@ impl PendingClientRequest {
         kind: ClientRequestKind,
         now_us: u64,
     ) -> Self {
-        let (target, creates) = (op.target(), op.creates_stream());
+        let target = op.target();
+        let creates = op.creates_stream();
         let request_target =
             target.map(|t| RequestTarget { group: t.group, basin: t.basin_id, stream: t.stream.clone() });
-        let (sent_us, sent_mono_us, sent_wall_ms) = (now_us, 0, 0);
+        let sent_us = now_us;
         Self {
             client,
             shard,
@@ -118,8 +119,8 @@ impl PendingClientRequest {
             request_target,
             creates,
             sent_us,
-            sent_mono_us,
-            sent_wall_ms,
+            sent_mono_us: 0,
+            sent_wall_ms: 0,
             before: None,
         }
     }

@@ -181,7 +181,8 @@ impl SingleNodeSim {
 
     fn acquire(&mut self, client: usize, stream_ref: StreamRef, target: Target) {
         let holder = LeaseHolder::try_from(format!("worker-{client}").as_str()).expect("short");
-        let (duration, token) = (self.random_lease_duration(), format!("{LEASE_TOKEN_PREFIX}{}", self.last_token + 1));
+        let duration = self.random_lease_duration();
+        let token = format!("{LEASE_TOKEN_PREFIX}{}", self.last_token + 1);
         self.send_lease_request(client, stream_ref, target, LeaseOperation::Acquire { holder, duration, token });
     }
 
@@ -204,7 +205,8 @@ impl SingleNodeSim {
 
     fn send_lease_request(&mut self, client: usize, stream_ref: StreamRef, target: Target, operation: LeaseOperation) {
         let attempt = self.last_token + 1;
-        let (basin, stream) = (target.basin_id, target.stream.clone());
+        let basin = target.basin_id;
+        let stream = target.stream.clone();
         let (request, fence) = match &operation {
             LeaseOperation::Acquire { holder, duration, token } => {
                 let token = fencing_token(token);
@@ -223,7 +225,7 @@ impl SingleNodeSim {
         };
         if let Some((sets, fencing_token)) = fence {
             let lone_command = Some(Command::Fence(sets));
-            let (basin, stream) = (basin, stream.clone());
+            let stream = stream.clone();
             let sent = SentAppend {
                 records_count: 1,
                 lone_command,
@@ -331,7 +333,8 @@ impl SingleNodeSim {
         pending: &PendingClientRequest,
         lease: &LeaseInfo,
     ) -> Result<(), Violation> {
-        let (sent_us, now_us) = (pending.sent_mono_us, self.mono_us(node));
+        let sent_us = pending.sent_mono_us;
+        let now_us = self.mono_us(node);
         let incarnation = self.nodes[node].shards[usize::from(pending.shard.0)].oracle.incarnation();
         let predicate = |holding: &Option<LeaseOracle>| {
             let Some(LeaseOracle { held, generation, .. }) = holding else { return false };
@@ -358,7 +361,8 @@ impl SingleNodeSim {
         pending: &PendingClientRequest,
         token: Option<&str>,
     ) -> Result<(), Violation> {
-        let (sent_us, now_us) = (pending.sent_mono_us, self.mono_us(node));
+        let sent_us = pending.sent_mono_us;
+        let now_us = self.mono_us(node);
         let incarnation = self.nodes[node].shards[usize::from(pending.shard.0)].oracle.incarnation();
         let predicate = |holding: &Option<LeaseOracle>| {
             holding.as_ref().is_none_or(|holding| {

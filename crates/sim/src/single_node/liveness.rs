@@ -78,8 +78,10 @@ impl SingleNodeSim {
     pub(super) fn check_closed(&self, node: usize, shard: ShardId, token: u64) -> Result<(), Violation> {
         let sim_shard = &self.nodes[node].shards[usize::from(shard.0)];
         let Some(pending) = self.pending.get(&token) else { return Ok(()) };
-        let (ClientRequestKind::Follow { from, .. }, Some(request_target)) = (&pending.kind, &pending.request_target)
-        else {
+        let ClientRequestKind::Follow { from, .. } = &pending.kind else {
+            return Ok(());
+        };
+        let Some(request_target) = &pending.request_target else {
             return Ok(());
         };
         let Some(group) = sim_shard.oracle.group(request_target.group) else { return Ok(()) };
@@ -110,7 +112,8 @@ fn next_due_action(stream: &StreamOracle) -> Option<(&'static str, u64)> {
         return config.retention_age_secs.map(|age| ("expire", written_s.saturating_add(age)));
     }
     // Expiry may have emptied the stream only just now.
-    let (min_age, max_age) = (config.delete_on_empty_min_age_secs, config.retention_age_secs.unwrap_or(0));
+    let min_age = config.delete_on_empty_min_age_secs;
+    let max_age = config.retention_age_secs.unwrap_or(0);
     (min_age > 0).then_some(("be deleted", written_s.saturating_add(min_age.max(max_age))))
 }
 

@@ -41,7 +41,9 @@ impl SingleNodeSim {
         let now = self.nodes[node].now(now_us);
         let Self { nodes, coverage, rng, .. } = self;
         let sim_shard = &mut nodes[node].shards[usize::from(shard.0)];
-        let (oracle, geometry, end) = (&sim_shard.oracle, sim_shard.oracle.geometry(), sim_shard.oracle.log_end());
+        let oracle = &sim_shard.oracle;
+        let geometry = sim_shard.oracle.geometry();
+        let end = sim_shard.oracle.log_end();
         let Some(unreported_lsn) = oracle.extents().find(|extent| extent.found_us == now_us).map(|extent| extent.lsn)
         else {
             return Ok(());
@@ -54,7 +56,8 @@ impl SingleNodeSim {
         };
         let is_committed = rng.one_in(2);
         let extent = build_new_leader_extent(group, &overwritten, end, is_committed);
-        let (segment, start) = (geometry.segment(end.end), geometry.offset(end.end));
+        let segment = geometry.segment(end.end);
+        let start = geometry.offset(end.end);
         let start = usize::try_from(start).expect("segments fit memory");
         let Some(target) = sim_shard.disk.bytes_mut(segment).and_then(|file| file.get_mut(start..start + extent.len()))
         else {
@@ -82,7 +85,8 @@ fn find_overwritable_batch(group: &GroupOracle) -> Option<OverwrittenBatch<'_>> 
     let from = group.last_entry().lsn;
     group.streams().find_map(|(id, stream)| {
         let at = stream.batches.iter().position(|batch| batch.lsn >= from)?;
-        let (before, batch) = (stream.batches.get(at.checked_sub(1)?)?, &stream.batches[at]);
+        let before = stream.batches.get(at.checked_sub(1)?)?;
+        let batch = &stream.batches[at];
         (before.end() == batch.first).then_some(OverwrittenBatch { id: *id, stream, batch })
     })
 }
@@ -113,7 +117,8 @@ fn build_new_leader_extent(
         stored::put_batch(buffer, &batch, overwritten.batch.first, &[timestamp; BATCH_RECORDS_MAX])
     });
     let last = group.last_entry();
-    let (term, index) = (last.term + 1, last.index);
+    let term = last.term + 1;
+    let index = last.index;
     let hard_state = HardState { term, vote: 2, commit: if is_committed { index } else { 0 } };
     open.put_bytes(FrameHeader::new(FrameKind::HardState, group.id()), &encode_hard_state(hard_state));
     let descriptor = Some(Descriptor { frames_count: 1, frames_bytes: 0, frames_crc: 0, is_configuration: false });

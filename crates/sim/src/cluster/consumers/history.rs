@@ -161,7 +161,8 @@ impl History {
 
     /// Verifies that a turn starves no other stream. The session must hold only one turn of the group at a time.
     pub(super) fn check_fairness(&mut self, delivery: &mut Delivery, read: &TurnRead) -> Result<(), ScenarioViolation> {
-        let (number, key) = (delivery.subscriber, key_of(read));
+        let number = delivery.subscriber;
+        let key = key_of(read);
         let Some(subscriber) = self.subscribers.get(&number) else { return Ok(()) };
         for (other, waiting) in delivery.waiting.iter_mut().filter(|(other, _)| other.0 == key.0 && **other != key) {
             let stream = self.streams.entry(*other).or_default();
@@ -184,9 +185,13 @@ impl History {
         read: &TurnRead,
         events: &[Event],
     ) -> Result<(), ScenarioViolation> {
-        let (number, key, name) = (delivery.subscriber, key_of(read), &read.target.stream);
-        let (Some(subscriber), Some(last)) = (self.subscribers.get_mut(&number), events.last()) else { return Ok(()) };
-        let (stream, next) = (self.streams.entry(key).or_default(), delivery.next.entry(key).or_default());
+        let number = delivery.subscriber;
+        let key = key_of(read);
+        let name = &read.target.stream;
+        let Some(subscriber) = self.subscribers.get_mut(&number) else { return Ok(()) };
+        let Some(last) = events.last() else { return Ok(()) };
+        let stream = self.streams.entry(key).or_default();
+        let next = delivery.next.entry(key).or_default();
         let mut check = || {
             stream.check_events(read.seq_num, events, subscriber.is_kafka)?;
             if subscriber.sharing.is_sought(key) {
@@ -239,7 +244,8 @@ impl Subscriber {
 
     /// Verifies the start of a turn. `next` is the lowest valid one for its session.
     fn check_start(&mut self, stream: &StreamHistory, read: &TurnRead, next: u64) -> Result<(), ScenarioViolation> {
-        let (key, from) = (key_of(read), read.seq_num);
+        let key = key_of(read);
+        let from = read.seq_num;
         if !read.target.stream.as_str().starts_with(self.prefix) {
             return Err(violation!("the name lacks the prefix `{}`", self.prefix));
         }
@@ -274,7 +280,8 @@ impl StreamHistory {
         sent_us: u64,
         appended: &Appended,
     ) -> Result<(), ScenarioViolation> {
-        (self.name, self.acked_end) = (name, self.acked_end.max(appended.end.seq_num));
+        self.name = name;
+        self.acked_end = self.acked_end.max(appended.end.seq_num);
         self.sent_us.insert(appended.start.seq_num, sent_us);
         self.place(appended.start.seq_num, attempt)
     }

@@ -54,7 +54,8 @@ impl NamedConsumer {
 
 impl ConsumerWorkload {
     pub(super) fn add_consumer(&mut self, basin: Basin, is_permanent: bool) {
-        let (number, is_kafka) = (self.next_number(), basin.id != self.basin.id);
+        let number = self.next_number();
+        let is_kafka = basin.id != self.basin.id;
         let prefix = if is_permanent { "" } else { self.rng.pick(&PREFIXES) };
         let start = self.rng.pick(&[ConsumerStart::Now, ConsumerStart::Earliest]);
         self.history.add_subscriber(number, prefix, start, is_kafka);
@@ -175,7 +176,8 @@ impl ConsumerWorkload {
             return;
         }
         let subscriber = &self.history.subscribers[&number];
-        let (prefix, start) = (subscriber.prefix.to_owned(), subscriber.start);
+        let prefix = subscriber.prefix.to_owned();
+        let start = subscriber.start;
         let new = NewConsumer { name: name_of(number), prefix, start, cursor_key: CursorKey([0; 32]) };
         self.change_consumer(cluster, number, NamedCall::Create, ConsumerChange::Create(new));
     }

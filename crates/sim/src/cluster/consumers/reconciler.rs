@@ -33,7 +33,8 @@ impl ConsumerWorkload {
         let Some(term) = term else { return };
         let start = || ReconcilerTask { term, machine: ConsumerReconciler::new(term) };
         let task = self.reconcilers.entry(node).or_insert_with(start);
-        let (now_ms, groups) = (cluster.now_us / 1000, cluster.routes.data_groups().to_vec());
+        let now_ms = cluster.now_us / 1000;
+        let groups = cluster.routes.data_groups().to_vec();
         let requests = task.machine.poll(now_ms, &cluster.process(node).registry, &groups);
         for (lane, op) in requests {
             if let Some(key) = uninstalled_by(&op).filter(|_| cluster.has_faults && self.rng.one_in(2)) {

@@ -145,7 +145,9 @@ impl ConsumerWorkload {
         let unnamed_count = self.sessions.values().filter(|session| session.member.is_none()).count();
         let is_due = unnamed_count < UNNAMED_COUNT && cluster.now_us < self.writes_until_us && self.rng.one_in(20);
         let Some(node) = self.pick_node(cluster).filter(|_| is_due) else { return Ok(()) };
-        let (subscriber, prefix, basin) = (self.next_number(), self.rng.pick(&PREFIXES), self.basin.clone());
+        let subscriber = self.next_number();
+        let prefix = self.rng.pick(&PREFIXES);
+        let basin = self.basin.clone();
         self.history.add_subscriber(subscriber, prefix, ConsumerStart::Now, false);
         let prefix = NamePrefix::of_stream(prefix).expect("valid");
         let source = SubscriptionSource::Unnamed(prefix);
@@ -165,7 +167,8 @@ impl ConsumerWorkload {
     /// Sends the requests and reads that are due, and closes the session if it has ended.
     fn advance_session(&mut self, cluster: &mut Cluster, number: u64) -> Result<(), ScenarioViolation> {
         let Some(session) = self.sessions.get_mut(&number).filter(|it| it.is_alive(cluster)) else { return Ok(()) };
-        let (node, now_us) = (session.node, cluster.now_us);
+        let node = session.node;
+        let now_us = cluster.now_us;
         while let Some(request) = session.machine.next_request(now_us) {
             match attached_by(&request.op) {
                 Some(group) if session.member.is_some() => self.history.on_attach(&mut session.delivery, group),

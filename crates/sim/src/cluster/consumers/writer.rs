@@ -54,7 +54,8 @@ impl ConsumerWorkload {
 
     /// Returns an append that creates its stream if necessary, or one that also trims a known stream.
     fn next_append(&mut self, cluster: &mut Cluster, stream: usize) -> (AppendCall, Op) {
-        let (mut target, attempt) = (self.target(cluster, stream), cluster.next_token(0));
+        let mut target = self.target(cluster, stream);
+        let attempt = cluster.next_token(0);
         let call = AppendCall { stream, group: target.group, attempt, sent_us: cluster.now_us };
         let mut parts = vec![RecordSpec::Data(BODY_BYTES_MIN + self.rng.index(200), None); 1 + self.rng.index(3)];
         let mut create = Some(StreamSpec { config: Arc::default(), cipher: None });
@@ -64,7 +65,8 @@ impl ConsumerWorkload {
             let up_to = history.acked_end.saturating_sub(retained);
             history.trimmed = history.trimmed.max(up_to);
             parts.push(RecordSpec::Trim(up_to));
-            (target.stream_id, create) = (Some(key.1), None);
+            target.stream_id = Some(key.1);
+            create = None;
         }
         (call, Op::Append(Append { create, ..Append::new(target, payload::batch(attempt, &parts, None)) }))
     }
@@ -77,7 +79,8 @@ impl ConsumerWorkload {
     }
 
     fn target(&self, cluster: &Cluster, stream: usize) -> Target {
-        let (basin, stream) = (self.basin.name.clone(), StreamName::try_from(name_of(stream).as_str()).expect("valid"));
+        let basin = self.basin.name.clone();
+        let stream = StreamName::try_from(name_of(stream).as_str()).expect("valid");
         let group = cluster.routes.group(Slot::of(&basin, &stream));
         Target {
             group,

@@ -55,7 +55,8 @@ impl Cluster {
     }
 
     fn observe_group_rows(&mut self, node: usize, old: &Group, new: &Group) -> Result<(), ScenarioViolation> {
-        let (group, reason) = (new.id, new.assignment.reason);
+        let group = new.id;
+        let reason = new.assignment.reason;
         if new.report.term < old.report.term || new.configuration().index < old.configuration().index {
             return Err(violation!("the report of {group:?} went back from {:?} to {:?}", old.report, new.report));
         }
@@ -63,8 +64,8 @@ impl Cluster {
             return Ok(());
         }
         self.oracle.changed_us = self.now_us;
-        let (voters, leader) =
-            (new.target().voters.iter().map(|it| it.node.0).collect::<Vec<_>>(), new.target().leader.0);
+        let voters = new.target().voters.iter().map(|it| it.node.0).collect::<Vec<_>>();
+        let leader = new.target().leader.0;
         self.note(node, format_args!("applies the target {voters:?} of {group:?}, led by {leader}: {reason:?}"));
         if let Some(recovery) = new.assignment.recovery.filter(|order| Some(*order) != old.assignment.recovery) {
             self.observe_recovery(group, &recovery)?;

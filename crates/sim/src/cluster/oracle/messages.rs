@@ -26,11 +26,13 @@ impl Cluster {
         group: GroupId,
         request: &Message,
     ) {
-        let (voter, log) = (self.nodes[node].id(), &self.nodes[node].directory.shards[shard].durable_log);
+        let voter = self.nodes[node].id();
+        let log = &self.nodes[node].directory.shards[shard].durable_log;
         let is_ahead = |last: (u64, u64)| last.0 < request.term && last > (request.index_term, request.index);
         let is_forbidden =
             || log.last_entry(group).is_some_and(is_ahead) && log.configuration_indexes(group).next().is_some();
-        let (history, key) = (self.oracle.history_mut(group), (request.term, voter, candidate));
+        let history = self.oracle.history_mut(group);
+        let key = (request.term, voter, candidate);
         if request.kind == MessageKind::PreVote {
             *history.forbidden_pre_votes.entry(key).or_insert(true) &= is_forbidden();
         } else if request.kind == MessageKind::RequestVote && is_forbidden() {
@@ -65,7 +67,8 @@ impl Cluster {
         let directory = &self.nodes[node].directory;
         let (PeerMessage::Raft(message), false) = (message, directory.is_stale()) else { return Ok(()) };
         let Message { kind, term, is_rejected, ids, .. } = *message;
-        let (store, history) = (directory.store, self.oracle.history_mut(group));
+        let store = directory.store;
+        let history = self.oracle.history_mut(group);
         let id = ids.map_or(MemberId::of_initial_member(store.node), |ids| ids.from);
         let Some(member) = history.members.get_mut(&id).filter(|member| directory.has_store(member.store)) else {
             return Err(violation!("node {node} sends {kind:?} as {id:?} of {group:?}, which is not on {store:?}"));

@@ -47,7 +47,8 @@ impl ClassicStage {
                 Change::Lost
             }
             (Self::Join, GroupResponse::Joined(joined)) => {
-                (member.identity.member_id, member.generation) = (joined.member_id.clone(), joined.generation);
+                member.identity.member_id = joined.member_id.clone();
+                member.generation = joined.generation;
                 *self = Self::Sync(Box::new(joined));
                 Change::Lost
             }
@@ -93,7 +94,8 @@ fn sync_request(member: &Membership, joined: &Joined, topics: &Topics) -> SyncRe
 
 /// Encodes a subscription of version 1 to the first topic, without user data and without owned partitions.
 fn encode_subscription() -> Vec<u8> {
-    let (mut out, name) = (Vec::new(), name_of(FIRST_TOPIC));
+    let mut out = Vec::new();
+    let name = name_of(FIRST_TOPIC);
     out.put_i16(1);
     out.put_i32(1);
     out.put_i16(name.as_str().len().try_into().expect("a short name"));
@@ -105,7 +107,8 @@ fn encode_subscription() -> Vec<u8> {
 
 /// Returns the partitions of the first topic in an assignment. An empty assignment has none.
 fn decode_assignment(assignment: &[u8]) -> BTreeSet<PartitionId> {
-    let (mut partitions, first) = (BTreeSet::new(), name_of(FIRST_TOPIC));
+    let mut partitions = BTreeSet::new();
+    let first = name_of(FIRST_TOPIC);
     visit_assignment(assignment, |name, index| {
         partitions.extend((name == first.as_str()).then_some(PartitionId { topic_id: FIRST_TOPIC, index }));
     });

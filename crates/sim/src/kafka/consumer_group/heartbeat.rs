@@ -24,8 +24,8 @@ pub(super) struct Heartbeats {
 
 impl Heartbeats {
     pub(super) fn new(topics: &Topics, rng: &mut Rng) -> Self {
-        let (subscription, assignor) =
-            (topics.random_subscription(rng), rng.pick(&[Assignor::Uniform, Assignor::Range]));
+        let subscription = topics.random_subscription(rng);
+        let assignor = rng.pick(&[Assignor::Uniform, Assignor::Range]);
         Self { subscription, assignor, reported: None, sent: BTreeSet::new(), query: None }
     }
 
@@ -34,7 +34,9 @@ impl Heartbeats {
     }
 
     pub(super) fn subscribe(&mut self, subscription: Subscription) {
-        (self.subscription, self.reported, self.query) = (subscription, None, None);
+        self.subscription = subscription;
+        self.reported = None;
+        self.query = None;
     }
 
     pub(super) fn request(&mut self, member: &Membership, owned: BTreeSet<PartitionId>, topics: &Topics) -> GroupOp {
@@ -61,7 +63,8 @@ impl Heartbeats {
     /// Handles the response to the latest heartbeat. Returns `None` if it does not belong to this protocol.
     pub(super) fn on_response(&mut self, member: &mut Membership, response: GroupResponse) -> Option<Change> {
         if let GroupResponse::Reconciled(reconciled) = response {
-            (member.generation, self.reported) = (reconciled.member_epoch, Some(std::mem::take(&mut self.sent)));
+            member.generation = reconciled.member_epoch;
+            self.reported = Some(std::mem::take(&mut self.sent));
             return Some(reconciled.assignment.map_or(Change::Confirmed, Change::Assigned));
         }
         if let GroupResponse::TopicsRequired(query) = response {

@@ -38,7 +38,8 @@ impl AbortBursts {
 
     /// Continues with a new producer ID, and leaves any open transaction to the restore.
     pub(super) const fn restart(&mut self) {
-        (self.producer, self.retry_at_us) = (ProducerEpoch { id: self.producer.id + 1, epoch: 0 }, None);
+        self.producer = ProducerEpoch { id: self.producer.id + 1, epoch: 0 };
+        self.retry_at_us = None;
     }
 
     /// Returns the requests that are due. Starts a burst only if `is_running`.
@@ -76,7 +77,8 @@ impl AbortBursts {
 
     fn transaction(&mut self, histories: &mut Histories, rng: &mut Rng) -> [(BurstCall, Op); 2] {
         let ProducerEpoch { id, epoch } = self.producer;
-        let (transaction, producer) = (histories.ledger.begin(), ProducerSequence { id, epoch, sequence: 0 });
+        let transaction = histories.ledger.begin();
+        let producer = ProducerSequence { id, epoch, sequence: 0 };
         let (records, op) = histories.partitions[self.partition].new_batch(transaction, producer, rng);
         self.producer.epoch += 1;
         // The epoch alone refuses a batch that its marker has overtaken.
@@ -85,7 +87,8 @@ impl AbortBursts {
     }
 
     fn marker(&self, histories: &Histories) -> (BurstCall, Op) {
-        let (producer, outcome) = (self.producer, TransactionOutcome::Abort);
+        let producer = self.producer;
+        let outcome = TransactionOutcome::Abort;
         let marker = Marker { producer, outcome, transaction_number: producer.epoch.into() };
         let target = histories.partitions[self.partition].history.target().clone();
         (BurstCall::Marker(producer), Op::write_marker(target, TOPIC_ID, marker))

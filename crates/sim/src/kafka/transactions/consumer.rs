@@ -37,8 +37,15 @@ enum ConsumerPhase {
 
 impl CommittedConsumer {
     pub(super) fn new(partition: usize) -> Self {
-        let (reader, latest) = (CommittedReader::new(partition), FetchCall::default());
-        Self { reader, partition, latest, is_waiting: false, due_us: 0, phase: ConsumerPhase::Following }
+        let reader = CommittedReader::new(partition);
+        Self {
+            reader,
+            partition,
+            latest: FetchCall::default(),
+            is_waiting: false,
+            due_us: 0,
+            phase: ConsumerPhase::Following,
+        }
     }
 
     pub(super) fn is_finished(&self) -> bool {
@@ -65,7 +72,8 @@ impl CommittedConsumer {
             self.reader.cancel_fetch();
             self.end_fetch();
         }
-        (self.is_waiting, self.due_us) = (true, histories.now_us + TIMEOUT_US);
+        self.is_waiting = true;
+        self.due_us = histories.now_us + TIMEOUT_US;
         self.latest.request += 1;
         Some((self.latest, self.reader.request(histories)))
     }
@@ -80,7 +88,8 @@ impl CommittedConsumer {
         if call != self.latest {
             return Ok(());
         }
-        (self.is_waiting, self.due_us) = (false, 0);
+        self.is_waiting = false;
+        self.due_us = 0;
         let progress = self.reader.on_reply(reply, histories)?;
         if progress == FetchProgress::Continue {
             return Ok(());
@@ -111,7 +120,8 @@ impl CommittedConsumer {
     }
 
     const fn end_fetch(&mut self) {
-        (self.latest, self.is_waiting) = (FetchCall { fetch: self.latest.fetch + 1, request: 0 }, false);
+        self.latest = FetchCall { fetch: self.latest.fetch + 1, request: 0 };
+        self.is_waiting = false;
     }
 }
 

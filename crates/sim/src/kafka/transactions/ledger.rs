@@ -75,7 +75,8 @@ impl Ledger {
 
     pub(super) fn on_init_sent(&mut self, id: usize) -> InitTicket {
         let id = &mut self.ids[id];
-        (id.inits_count, id.inits_in_flight) = (id.inits_count + 1, id.inits_in_flight + 1);
+        id.inits_count += 1;
+        id.inits_in_flight += 1;
         InitTicket((id.inits_in_flight == 1).then_some(id.inits_count))
     }
 

@@ -36,7 +36,8 @@ impl MarkerTask {
 
     pub(super) fn poll(&mut self, now_us: u64) -> Vec<(MarkerCall, Op)> {
         if now_us >= self.poll_at_us {
-            (self.last_poll, self.poll_at_us) = (self.last_poll + 1, now_us + POLL_TIMEOUT_US);
+            self.last_poll += 1;
+            self.poll_at_us = now_us + POLL_TIMEOUT_US;
             let op = Op::transaction(self.group, TransactionRequest::TakeMarkers);
             self.due.push((MarkerCall::Take(self.last_poll), op));
         }

@@ -78,7 +78,8 @@ impl TransactionalPartition {
         &mut self,
         send: &mut impl FnMut(Op) -> Result<Reply, ScenarioViolation>,
     ) -> Result<(), ScenarioViolation> {
-        let (mut open, unmarked) = (BTreeMap::new(), &mut self.unmarked);
+        let mut open = BTreeMap::new();
+        let unmarked = &mut self.unmarked;
         self.history.reload(&mut |op| {
             let reply = send(op)?;
             if let Reply::Read(read) = &reply {

@@ -92,7 +92,8 @@ impl Numbering {
         histories: &mut Histories,
         rng: &mut Rng,
     ) -> VecDeque<Step> {
-        let (mut steps, is_version_1) = (VecDeque::new(), version == TransactionVersion::V1);
+        let mut steps = VecDeque::new();
+        let is_version_1 = version == TransactionVersion::V1;
         let has_delayed_batch = is_running && rng.one_in(10);
         if rng.one_in(2) {
             steps.extend(is_version_1.then(|| Step::Add(OffsetHistory::participant())));
@@ -112,7 +113,8 @@ impl Numbering {
     }
 
     fn new_write(&mut self, transaction: usize, is_delayed: bool, histories: &mut Histories, rng: &mut Rng) -> Write {
-        let (partition, ProducerEpoch { id, epoch }) = (rng.index(PARTITIONS), self.producer);
+        let partition = rng.index(PARTITIONS);
+        let ProducerEpoch { id, epoch } = self.producer;
         let producer = ProducerSequence { id, epoch, sequence: self.sequences[partition] };
         let (records, op) = histories.partitions[partition].new_batch(transaction, producer, rng);
         self.sequences[partition] += u32::try_from(records.len()).expect("a few records");

@@ -81,7 +81,8 @@ impl TransactionalProducer {
     pub(super) fn on_restore(&mut self) {
         self.session.iter_mut().for_each(|session| session.is_before_restore = true);
         self.steps = self.steps.iter().map(Step::restarted).collect();
-        (self.new_producer_id, self.is_finished) = (None, false);
+        self.new_producer_id = None;
+        self.is_finished = false;
     }
 
     /// Returns the next request, if one is due. Unless `is_running`, the producer stops after one more commit.
@@ -106,12 +107,14 @@ impl TransactionalProducer {
         if matches!(step, Step::End(TransactionOutcome::Commit)) {
             histories.ledger.on_commit_requested(self.transaction);
         }
-        (self.last_call, self.in_flight) = (self.last_call + 1, self.in_flight + 1);
+        self.last_call += 1;
+        self.in_flight += 1;
         self.due_us = histories.now_us + rng.pick(&TIMEOUTS_US);
         let call = TransactionCall { number: self.last_call, id: self.id, transaction: self.transaction, step, ticket };
         if call.is_delayed() {
             self.steps.pop_front();
-            (self.last_call, self.due_us) = (self.last_call + 1, 0);
+            self.last_call += 1;
+            self.due_us = 0;
         }
         Some((call, op))
     }
@@ -130,7 +133,8 @@ impl TransactionalProducer {
         if call.number != self.last_call || (is_running && call.may_repeat() && rng.one_in(12)) {
             return Ok(());
         }
-        (self.last_call, self.due_us) = (self.last_call + 1, 0);
+        self.last_call += 1;
+        self.due_us = 0;
         match result {
             StepResult::Retry => self.due_us = histories.now_us + RETRY_US,
             StepResult::Done | StepResult::Appended(_) => drop(self.steps.pop_front()),
@@ -164,7 +168,8 @@ impl TransactionalProducer {
 
     /// Returns the operation of a step, or `None` if the producer must crash.
     fn op(&self, step: &Step, histories: &Histories) -> Option<Op> {
-        let (version, new_producer_id) = (self.version, self.new_producer_id);
+        let version = self.version;
+        let new_producer_id = self.new_producer_id;
         let current = self.session.as_ref().map(|session| session.numbering.producer);
         let op = match step {
             Step::Abandon => return None,
@@ -251,7 +256,9 @@ impl TransactionalProducer {
             1 => histories.ledger.new_id(),
             _ => histories.ledger.ids_count().saturating_sub(1 + rng.index(4)),
         };
-        (self.session, self.new_producer_id, self.last_call) = (None, None, self.last_call + 1);
+        self.session = None;
+        self.new_producer_id = None;
+        self.last_call += 1;
         self.steps.clear();
     }
 }

@@ -61,7 +61,9 @@ impl CommittedReader {
     }
 
     pub(super) fn seek(&mut self, position: u64, fetch_bytes: u64) {
-        (self.position, self.fetch_bytes, self.has_seen_leftovers) = (position, fetch_bytes, false);
+        self.position = position;
+        self.fetch_bytes = fetch_bytes;
+        self.has_seen_leftovers = false;
         self.cancel_fetch();
     }
 
@@ -84,7 +86,8 @@ impl CommittedReader {
         reply: Reply,
         histories: &mut Histories,
     ) -> Result<FetchProgress, ScenarioViolation> {
-        let (fetch, index) = (self.fetch.take(), histories.partitions[self.partition].index);
+        let fetch = self.fetch.take();
+        let index = histories.partitions[self.partition].index;
         if transient_failure(&reply).is_some() {
             return Ok(FetchProgress::Done);
         }
@@ -129,7 +132,9 @@ impl CommittedReader {
     /// Builds a response as the worker does, and checks the records that the consumer takes from it.
     fn consume(&mut self, read: &ReadReply, histories: &mut Histories) -> Result<FetchProgress, ScenarioViolation> {
         let lookup = self.lookup.as_ref().expect("a fetch starts with a lookup");
-        let (mut aborted, mut batches, mut end) = (AbortedTransactions::default(), Vec::new(), read.next_seq_num);
+        let mut aborted = AbortedTransactions::default();
+        let mut batches = Vec::new();
+        let mut end = read.next_seq_num;
         for batch in kafka_batches(&read.frames) {
             let role = lookup.classify(batch);
             if !aborted.admit(role) {
@@ -139,7 +144,8 @@ impl CommittedReader {
             self.has_seen_leftovers |= matches!(role, BatchRole::Aborted { .. } | BatchRole::Marker { .. });
             batches.push(batch);
         }
-        let (delivered, offsets) = (filter_as_client(batches, aborted.into_entries())?, self.position..end);
+        let delivered = filter_as_client(batches, aborted.into_entries())?;
+        let offsets = self.position..end;
         self.position = end;
         histories.partitions[self.partition].on_consumed(offsets, &delivered, &mut histories.ledger)?;
         Ok(FetchProgress::Done)
@@ -150,7 +156,8 @@ impl CommittedReader {
 ///
 /// It drops a producer's transactional batches from the first offset of a listed transaction until an abort marker.
 fn filter_as_client(batches: Vec<&Bytes>, mut aborted: Vec<(u64, u64)>) -> Result<Vec<&Bytes>, ScenarioViolation> {
-    let (mut delivered, mut dropped_producers) = (Vec::new(), BTreeSet::new());
+    let mut delivered = Vec::new();
+    let mut dropped_producers = BTreeSet::new();
     for batch in batches {
         let header = parse_header(batch)?;
         let last_offset = header.base_offset + u64::from(header.last_offset_delta);
