@@ -43,7 +43,8 @@ async fn main() -> Result<ExitCode, Box<dyn std::error::Error>> {
     let flag = |name: &str| flags.get(name).map_or("", String::as_str);
     tracing_subscriber::fmt().with_writer(io::stderr).with_ansi(false).init();
     let basin = build_client(&flags)?.basin(flag("--basin"));
-    let (stream, lines) = (basin.stream(flag("--stream")), read_lines());
+    let stream = basin.stream(flag("--stream"));
+    let lines = read_lines();
     let result = match mode.as_str() {
         "produce" => produce(stream, lines).await,
         "append" => append(stream, lines).await,

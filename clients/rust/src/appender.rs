@@ -65,7 +65,8 @@ impl Appender {
 
     async fn locate(&self, target: &Target) -> Result<ActiveWriter> {
         let location = target.locate(Intent::Append).await.map_err(|error| error.with_outcome(Outcome::NoEffect))?;
-        let (stream_id, tail) = (location.stream_id, location.tail.seq_num);
+        let stream_id = location.stream_id;
+        let tail = location.tail.seq_num;
         let mut pool = lock(&self.0);
         let idle = pool.take().filter(|pool| pool.stream_id == stream_id).map(|pool| pool.idle).unwrap_or_default();
         Ok(pool.insert(WriterPool { stream_id, tail, tail_seen_at: Instant::now(), idle }).take())
@@ -81,7 +82,8 @@ impl Appender {
             }
         };
         if let Some(pool) = lock(&self.0).as_mut().filter(|pool| pool.stream_id == writer.stream_id) {
-            (pool.tail, pool.tail_seen_at) = (ack.tail.seq_num, Instant::now());
+            pool.tail = ack.tail.seq_num;
+            pool.tail_seen_at = Instant::now();
             if pool.idle.len() < IDLE_WRITERS_MAX {
                 pool.idle.push(writer.window);
             }

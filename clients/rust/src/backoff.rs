@@ -64,11 +64,15 @@ mod tests {
 
     #[test]
     fn delays_are_short_during_an_election_and_end_with_the_retry_time() {
-        let (start, time_max) = (Instant::now(), Duration::from_secs(30));
-        let (mut backoff, mut elapsed, mut longest) = (Backoff::new(time_max), Duration::ZERO, Duration::ZERO);
+        let start = Instant::now();
+        let time_max = Duration::from_secs(30);
+        let mut backoff = Backoff::new(time_max);
+        let mut elapsed = Duration::ZERO;
+        let mut longest = Duration::ZERO;
         while let Some(delay) = backoff.next_delay(start + elapsed, None) {
             assert!(delay <= if elapsed < EARLY_PERIOD { EARLY_DELAY_MAX } else { DELAY_MAX });
-            (elapsed, longest) = (elapsed + delay, longest.max(delay));
+            elapsed += delay;
+            longest = longest.max(delay);
         }
         assert_eq!(elapsed, time_max);
         assert!(longest >= DELAY_MAX / 2);

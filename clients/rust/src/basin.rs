@@ -44,7 +44,8 @@ impl BasinClient {
     ///
     /// Fails with `resource_already_exists` if the name is taken.
     pub async fn create_stream(&self, name: &str, config: StreamConfig) -> Result<StreamClient> {
-        let (basin, stream) = (self.name.clone(), name.to_owned());
+        let basin = self.name.clone();
+        let stream = name.to_owned();
         let request_token = format!("{:016x}{:016x}", random(), random());
         let request = CreateStreamRequest { basin, stream, config: Some(config.into_proto()), request_token };
         let rpc = |channel, request| async move { StreamServiceClient::new(channel).create_stream(request).await };
@@ -81,7 +82,8 @@ impl BasinClient {
     ///
     /// Fails with `basin_not_found` if the basin does not exist.
     pub async fn list_streams(&self, prefix: &str, start_after: &str) -> Result<Page<StreamInfo>> {
-        let (prefix, start_after) = (prefix.to_owned(), start_after.to_owned());
+        let prefix = prefix.to_owned();
+        let start_after = start_after.to_owned();
         let request = ListStreamsRequest { basin: self.name.clone(), prefix, start_after, limit: 0 };
         let rpc = |channel, request| async move { StreamServiceClient::new(channel).list_streams(request).await };
         let page = self.caller.call(Idempotency::ReadOnly, request, rpc).await?;
@@ -94,7 +96,8 @@ impl BasinClient {
     ///
     /// Fails with `resource_already_exists` if the consumer exists with other settings.
     pub async fn create_consumer(&self, name: &str, prefix: &str, start: ConsumerStart) -> Result<Consumer> {
-        let (consumer, prefix) = (name.to_owned(), prefix.to_owned());
+        let consumer = name.to_owned();
+        let prefix = prefix.to_owned();
         let request =
             CreateConsumerRequest { basin: self.name.clone(), consumer, prefix, start: start.into_proto().into() };
         let rpc = |channel, request| async move { ConsumerServiceClient::new(channel).create_consumer(request).await };
@@ -120,7 +123,8 @@ impl BasinClient {
     ///
     /// Fails with `basin_not_found` if the basin does not exist.
     pub async fn list_consumers(&self, prefix: &str, start_after: &str) -> Result<Page<Consumer>> {
-        let (prefix, start_after) = (prefix.to_owned(), start_after.to_owned());
+        let prefix = prefix.to_owned();
+        let start_after = start_after.to_owned();
         let request = ListConsumersRequest { basin: self.name.clone(), prefix, start_after, limit: 0 };
         let rpc = |channel, request| async move { ConsumerServiceClient::new(channel).list_consumers(request).await };
         let page = self.caller.call(Idempotency::ReadOnly, request, rpc).await?;

@@ -183,7 +183,8 @@ impl Attempts {
     /// Records the `worker_hint` of an acknowledgement, and starts to connect to that worker. Returns true if a new
     /// attempt would use that connection instead of the current one.
     pub(crate) fn record_worker(&self, hint: Option<WorkerHint>) -> bool {
-        let (Some(worker), Some(node)) = (hint, &self.node) else { return false };
+        let Some(worker) = hint else { return false };
+        let Some(node) = &self.node else { return false };
         let mut route = lock(&self.caller.route);
         // Behind a load balancer, another connection could lead to another node.
         let is_direct = route.is_led_by(node) || route.cluster_id.as_deref() == Some("");

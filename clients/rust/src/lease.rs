@@ -69,7 +69,8 @@ impl Lease {
     pub(crate) async fn acquire(target: Target, options: LeaseOptions) -> Result<Self> {
         let LeaseOptions { holder, duration, wait } = options;
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let (basin, stream) = (target.basin.clone(), target.stream.clone());
+        let basin = target.basin.clone();
+        let stream = target.stream.clone();
         let request =
             AcquireLeaseRequest { basin, stream, holder, duration_ms: millis(duration), wait_ms: millis(wait) };
         target.find_route().await?;
@@ -121,7 +122,8 @@ impl Lease {
     pub async fn release(self) -> Result<()> {
         self.renewals.abort();
         let State { target, token, .. } = &*self.state;
-        let (basin, stream) = (target.basin.clone(), target.stream.clone());
+        let basin = target.basin.clone();
+        let stream = target.stream.clone();
         let request = ReleaseLeaseRequest { basin, stream, token: token.clone() };
         let rpc = |channel, request| async move { LeaseServiceClient::new(channel).release_lease(request).await };
         target.caller.call(Idempotency::NotIdempotent, request, rpc).await.map(drop)
@@ -154,7 +156,8 @@ impl State {
 
     /// Renews the lease, with retries until `deadline`.
     async fn renew(&self, deadline: Instant) -> Result<()> {
-        let (basin, stream) = (self.target.basin.clone(), self.target.stream.clone());
+        let basin = self.target.basin.clone();
+        let stream = self.target.stream.clone();
         let request = RenewLeaseRequest { basin, stream, token: self.token.clone(), duration_ms: None };
         let caller = Caller { retry_time: Duration::MAX, ..self.target.caller.clone() };
         // A frozen node must leave time for attempts on other nodes.

@@ -68,7 +68,8 @@ impl ReadOptions {
         });
         let wait_secs = self.wait.map(|wait| u32::try_from(wait.as_millis().div_ceil(1000)).unwrap_or(u32::MAX));
         let Self { clamp, count, bytes, until, .. } = *self;
-        let (basin, stream) = (target.basin.clone(), target.stream.clone());
+        let basin = target.basin.clone();
+        let stream = target.stream.clone();
         ReadRequest { basin, stream, stream_id, start, clamp, count, bytes, until, wait_secs }
     }
 
@@ -85,7 +86,8 @@ impl ReadOptions {
 
     /// Leaves the part of the read that follows `records`.
     fn advance(&mut self, records: &[SequencedRecord]) -> Result<()> {
-        let (Some(first), Some(last)) = (records.first(), records.last()) else { return Ok(()) };
+        let Some(first) = records.first() else { return Ok(()) };
+        let Some(last) = records.last() else { return Ok(()) };
         if matches!(self.start, Start::SeqNum(next) if first.seq_num < next) {
             return Err(Error::invalid_response("a record is out of order"));
         }

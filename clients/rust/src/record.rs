@@ -167,7 +167,8 @@ record_from_body!(Bytes, Vec<u8>, String, &'static str);
 
 /// Returns the metered size of `records`, or an error unless they fit into one batch.
 pub(crate) fn check_batch(records: &[AppendRecord]) -> Result<usize> {
-    let (count, bytes) = (records.len(), records.iter().map(AppendRecord::metered_size).sum());
+    let count = records.len();
+    let bytes = records.iter().map(AppendRecord::metered_size).sum();
     if !(1..=BATCH_RECORDS_MAX).contains(&count) {
         return Err(Error::invalid_input(format!("a batch must have 1 to {BATCH_RECORDS_MAX} records, not {count}")));
     }

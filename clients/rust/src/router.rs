@@ -167,7 +167,8 @@ mod tests {
     fn locate(endpoints: &[&str], is_routing: bool) -> (Router, Route) {
         let addresses = endpoints.iter().map(|address| Address::parse(address, false).unwrap()).collect();
         let router = Router::new(addresses, None, is_routing);
-        let (leader, replicas) = ("leader:1".into(), vec!["replica:1".into()]);
+        let leader = "leader:1".into();
+        let replicas = vec!["replica:1".into()];
         let route = router.route(&LocateResponse { leader, replicas, cluster_id: "c".into(), ..<_>::default() });
         (router, route)
     }

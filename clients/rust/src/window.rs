@@ -43,8 +43,8 @@ struct Batch {
 
 impl Window {
     pub(crate) fn new() -> Self {
-        let (writer_id, batches) = (random().max(1), VecDeque::new());
-        Self { writer_id, first_batch_num: 0, known_tail: 0, batches, sent: 0, in_doubt: 0 }
+        let writer_id = random().max(1);
+        Self { writer_id, first_batch_num: 0, known_tail: 0, batches: VecDeque::new(), sent: 0, in_doubt: 0 }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -214,7 +214,8 @@ mod tests {
             let mut window = in_doubt(1);
             window.batches[0].conditions.match_seq_num = Some(5);
             send(&mut window);
-            let (code, cause) = ("seq_num_mismatch".into(), Some(Cause::NextSeqNum(next)));
+            let code = "seq_num_mismatch".into();
+            let cause = Some(Cause::NextSeqNum(next));
             let error =
                 Error::server(ErrorDetail { code, no_effect: true, cause, ..<_>::default() }, String::new(), None);
             assert_eq!(window.fail_attempt(error).outcome(), expected);

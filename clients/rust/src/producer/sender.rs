@@ -35,8 +35,17 @@ pub(super) struct Sender {
 impl Sender {
     pub(super) fn new(target: Target, queue: Arc<SharedQueue>, conditions: Conditions, in_flight_max: usize) -> Self {
         let attempts = target.caller.attempts(Idempotency::Idempotent);
-        let (window, receipts) = (Window::new(), VecDeque::new());
-        Self { target, queue, attempts, window, receipts, conditions, in_flight_max, tail_seen_at: Instant::now() }
+        let window = Window::new();
+        Self {
+            target,
+            queue,
+            attempts,
+            window,
+            receipts: VecDeque::new(),
+            conditions,
+            in_flight_max,
+            tail_seen_at: Instant::now(),
+        }
     }
 
     pub(super) async fn run(mut self) {
@@ -94,7 +103,8 @@ impl Sender {
         let messages = stream::poll_fn(move |cx| receiver.poll_recv(cx));
         let mut responses = codec::append_session(channel, messages).try_flatten_stream().boxed();
         let mut watchdog = self.watchdog();
-        let (mut is_first, mut is_draining) = (true, false);
+        let mut is_first = true;
+        let mut is_draining = false;
         loop {
             let was_idle = self.window.is_empty();
             if was_idle && (is_draining || self.queue.is_finished() || self.is_tail_old()) {
