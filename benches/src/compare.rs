@@ -13,7 +13,8 @@ use crate::unit::Better;
 
 /// Reads both runs, and prints their comparison.
 pub(crate) fn run(args: &CompareArgs) -> anyhow::Result<()> {
-    let (a, b) = (SavedRun::read(&args.a)?, SavedRun::read(&args.b)?);
+    let a = SavedRun::read(&args.a)?;
+    let b = SavedRun::read(&args.b)?;
     let (rows, warnings) = compare(&a, &b);
     anyhow::ensure!(!rows.is_empty(), "the two files have no result in common: run both with the same --scenario");
     if args.json {
@@ -90,7 +91,8 @@ impl Row {
 fn compare(a: &SavedRun, b: &SavedRun) -> (Vec<Row>, Vec<String>) {
     let mut warnings = differences("setting", &a.settings, &b.settings, &["endpoint", "repeat"]);
     warnings.extend(differences("machine's", &a.machine, &b.machine, &["date", "load_average", "directory"]));
-    let (all_a, all_b) = (a.series(), b.series());
+    let all_a = a.series();
+    let all_b = b.series();
     let mut rows = Vec::new();
     for a in &all_a {
         match all_b.iter().find(|b| a.measures_the_same_as(b)) {

@@ -16,7 +16,8 @@ pub(crate) struct Ratio {
 impl Ratio {
     /// Estimates the ratio. Returns `None` unless both sides have values, and all are positive.
     pub(crate) fn estimate(a: &[f64], b: &[f64]) -> Option<Self> {
-        let (a, b) = (LogSample::of(a)?, LogSample::of(b)?);
+        let a = LogSample::of(a)?;
+        let b = LogSample::of(b)?;
         let difference = b.mean - a.mean;
         let interval = margin(a, b).map(|margin| ((difference - margin).exp(), (difference + margin).exp()));
         Some(Self { a: a.mean.exp(), b: b.mean.exp(), interval })

@@ -76,7 +76,8 @@ fn refresh(bar: &Progress, progress: &RunProgress, stopped: &mpsc::Receiver<()>)
         let seconds = last.elapsed().as_secs_f64();
         last = Instant::now();
         let rate = |counter: &AtomicU64| counter.swap(0, Ordering::Relaxed) as f64 / seconds;
-        let (operations, mib) = (rate(&progress.operations), rate(&progress.bytes) / f64::from(1 << 20));
+        let operations = rate(&progress.operations);
+        let mib = rate(&progress.bytes) / f64::from(1 << 20);
         let mut message = progress.label.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if operations > 0.0 {
             message += &format!(", {operations:.0} op/s, {mib:.1} MiB/s");

@@ -275,7 +275,8 @@ fn sweep_table(curve: &Curve) -> String {
             true => "",
             false => "not sustained",
         };
-        let (p50, p99) = (number(point.latency.p50_us), number(point.latency.p99_us));
+        let p50 = number(point.latency.p50_us);
+        let p99 = number(point.latency.p99_us);
         [point.offered.to_string(), number(point.achieved), p50, p99, note.to_owned()]
     });
     table::table(["  offered/s", "achieved/s", "p50 us", "p99 us", ""], &[4], rows)

@@ -202,7 +202,8 @@ impl BenchRun {
         if self.settings.endpoint.cluster.is_some() {
             return anyhow!("a node refused a connection during the run. Check `millrace cluster status`");
         }
-        let (authority, address) = (&self.settings.endpoint.authority, self.settings.endpoint.address());
+        let authority = &self.settings.endpoint.authority;
+        let address = self.settings.endpoint.address();
         let address_suffix = if *authority == address.to_string() { String::new() } else { format!(" ({address})") };
         let flag = if self.settings.kafka.is_some() { "--kafka-bootstrap" } else { "--endpoint" };
         anyhow!(
@@ -295,7 +296,8 @@ impl BenchRun {
     /// Creates a basin, or the topic of a Kafka scenario.
     fn create_basin(&self, scenario: Scenario, name: &str) -> anyhow::Result<()> {
         if scenario.is_kafka() {
-            let (cluster, count) = (self.settings.kafka(), partitions_count(scenario, &self.settings));
+            let cluster = self.settings.kafka();
+            let count = partitions_count(scenario, &self.settings);
             self.admin(scenario, async |_| cluster.create_topic(name, count).await).context("cannot create a topic")
         } else {
             self.admin(scenario, async |e| admin::create_basin(e, name).await).context("cannot create a basin")

@@ -114,7 +114,8 @@ impl Measurement {
     fn add_failures(&mut self, failures: &Failures) {
         let mut all = Failures { count: self.failures, kinds: std::mem::take(&mut self.failure_kinds) };
         all.merge(failures);
-        (self.failures, self.failure_kinds) = (all.count, all.kinds);
+        self.failures = all.count;
+        self.failure_kinds = all.kinds;
     }
 
     /// Sets a reference value, in the same unit, as the baseline.

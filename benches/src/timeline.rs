@@ -71,7 +71,8 @@ mod tests {
     #[test]
     fn a_stall_appears_in_the_interval_in_which_the_operation_was_scheduled() {
         let ms = Duration::from_millis;
-        let (mut first, mut second) = (Timeline::new(ms(5000)), Timeline::new(ms(5000)));
+        let mut first = Timeline::new(ms(5000));
+        let mut second = Timeline::new(ms(5000));
         first.record(ms(10), ms(1));
         first.record(ms(1230), ms(1));
         second.record(ms(1299), ms(900));

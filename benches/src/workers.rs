@@ -86,7 +86,8 @@ where
     let outcomes: Vec<(LoadStats, Option<T>, Duration)> = thread::scope(|scope| {
         let handles: Vec<_> = (0..threads)
             .map(|index| {
-                let (work, stop) = (&work, context.stop.clone());
+                let work = &work;
+                let stop = context.stop.clone();
                 let progress = context.progress.clone();
                 scope.spawn(move || {
                     let recorder = Rc::new(Recorder::new(window, stop.clone(), progress));

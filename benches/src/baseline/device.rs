@@ -107,7 +107,8 @@ impl Device {
     pub(crate) fn random_reads(&self, bytes: usize, depth: usize, duration: Duration) -> io::Result<f64> {
         let begin = Instant::now();
         let read_bytes = bytes.max(1).next_multiple_of(ALIGN_BYTES);
-        let (reads_count, places_count) = (AtomicU64::new(0), self.file_bytes / read_bytes as u64);
+        let reads_count = AtomicU64::new(0);
+        let places_count = self.file_bytes / read_bytes as u64;
         on_threads(depth, |_| {
             let mut buffer = AlignedBuffer::new(read_bytes);
             loop {

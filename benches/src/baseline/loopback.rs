@@ -18,7 +18,8 @@ pub(crate) fn round_trip(
     let (mut client, server) = socket_pair()?;
     thread::scope(|scope| {
         scope.spawn(move || serve(server, request_bytes, response_bytes, work));
-        let (request, mut response) = (vec![0; request_bytes], vec![0; response_bytes]);
+        let request = vec![0; request_bytes];
+        let mut response = vec![0; response_bytes];
         let deadline = Instant::now() + duration;
         let mut latencies = Latencies::new();
         let result = loop {
@@ -43,7 +44,8 @@ pub(super) fn serve(
     response_bytes: usize,
     mut work: impl FnMut() -> io::Result<()>,
 ) {
-    let (mut request, response) = (vec![0; request_bytes], vec![0; response_bytes]);
+    let mut request = vec![0; request_bytes];
+    let response = vec![0; response_bytes];
     while stream.read_exact(&mut request).is_ok() && work().is_ok() && stream.write_all(&response).is_ok() {}
 }
 

@@ -23,7 +23,9 @@ pub(super) fn bare_quorum(device: &Device, request_bytes: usize, duration: Durat
             scope.spawn(move || serve(follower_end, request_bytes, 1, write));
             followers.push(Follower { stream: leader_end, acks: 0 });
         }
-        let (request, mut write, mut sent) = (vec![0; request_bytes], device.synced_writer(WRITE_BYTES, 0), 0);
+        let request = vec![0; request_bytes];
+        let mut write = device.synced_writer(WRITE_BYTES, 0);
+        let mut sent = 0;
         round_trip(request_bytes, 100, duration, move || {
             followers.iter_mut().try_for_each(|follower| follower.stream.write_all(&request))?;
             write()?;

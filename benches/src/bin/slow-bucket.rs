@@ -125,9 +125,12 @@ fn list_objects(objects: &BTreeMap<String, (Bytes, SystemTime)>, path: &str, que
     let bucket = path.trim_end_matches('/');
     let prefix = query.split('&').find_map(|pair| pair.strip_prefix("prefix=")).unwrap_or_default();
     let prefix = percent_decode_str(prefix).decode_utf8().ok()?;
-    let (start, mut folders, mut xml) = (format!("{bucket}/{prefix}"), Vec::new(), String::new());
+    let start = format!("{bucket}/{prefix}");
+    let mut folders = Vec::new();
+    let mut xml = String::new();
     for (name, (object, at)) in objects.range(start.clone()..).take_while(|(name, _)| name.starts_with(&start)) {
-        let (key, below) = (&name[bucket.len() + 1..], &name[start.len()..]);
+        let key = &name[bucket.len() + 1..];
+        let below = &name[start.len()..];
         match below.split_once('/').filter(|_| query.contains("delimiter=")) {
             Some((folder, _)) => folders.push(format!("{prefix}{folder}/")),
             None => {
@@ -151,7 +154,8 @@ fn list_objects(objects: &BTreeMap<String, (Bytes, SystemTime)>, path: &str, que
 fn get_object(object: &Bytes, range: Option<&str>) -> Option<Response<Full<Bytes>>> {
     let Some(range) = range else { return Some(new_response(StatusCode::OK, object.clone())) };
     let (first, last) = range.strip_prefix("bytes=")?.split_once('-')?;
-    let (first, last) = (first.parse::<usize>().ok()?, last.parse::<usize>().ok()?.min(object.len().checked_sub(1)?));
+    let first = first.parse::<usize>().ok()?;
+    let last = last.parse::<usize>().ok()?.min(object.len().checked_sub(1)?);
     if first > last {
         return Some(new_response(StatusCode::RANGE_NOT_SATISFIABLE, Bytes::new()));
     }

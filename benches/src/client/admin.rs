@@ -35,7 +35,8 @@ pub(crate) async fn delete_basin(endpoint: &Endpoint, basin: &str) -> Result<()>
 
 /// Waits until the logs of a Millrace server hold at most `used_bytes_max`, or until [`RECLAIM_TIME_MAX`] has passed.
 pub(crate) async fn wait_for_log_space(endpoint: &Endpoint, used_bytes_max: u64) -> Result<()> {
-    let (head, started) = (RequestHead::new(endpoint, Method::GET, "/metrics"), Instant::now());
+    let head = RequestHead::new(endpoint, Method::GET, "/metrics");
+    let started = Instant::now();
     while started.elapsed() < RECLAIM_TIME_MAX {
         // The pause comes first, because the metrics may not include the latest writes yet.
         tokio::time::sleep(POLL_INTERVAL).await;

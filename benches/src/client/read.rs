@@ -30,7 +30,8 @@ impl ReadVerifier {
         let mut size = OperationSize { records: 0, bytes: 0 };
         for record in api::proto::decode_read_batch(message)?.records {
             let record = record.map_err(|_| ClientError::InvalidResponse("a record is not valid protobuf"))?;
-            let (seq_num, body) = (record.position.seq_num, record.body);
+            let seq_num = record.position.seq_num;
+            let body = record.body;
             if self.next != seq_num {
                 return Err(ClientError::InvalidResponse("a record is missing or duplicated"));
             }

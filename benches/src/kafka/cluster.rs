@@ -52,7 +52,9 @@ impl Cluster {
             tokio::time::sleep(RETRY_DELAY).await;
         }
         let request = Request::new(Api::CREATE_TOPICS).array(1).string(topic).int32(partitions_count.try_into()?);
-        let (replication_factor, assignments_count, validate_only) = (-1, 0, 0);
+        let replication_factor = -1;
+        let assignments_count = 0;
+        let validate_only = 0;
         let mut request = request.int16(replication_factor).array(assignments_count).array(self.topic_config.len());
         for (name, value) in &self.topic_config {
             request = request.string(name).string(value);
@@ -68,7 +70,8 @@ impl Cluster {
 
     /// Waits until a partition has a leader.
     pub(crate) async fn find_leader(&self, topic: &str, partition: i32) -> Result<Leader> {
-        let (mut connection, started_at) = (self.connect_to_bootstrap().await?, Instant::now());
+        let mut connection = self.connect_to_bootstrap().await?;
+        let started_at = Instant::now();
         loop {
             let allow_creation = 0;
             let request = Request::new(Api::METADATA).array(1).string(topic).int8(allow_creation);
@@ -113,7 +116,10 @@ fn decode_brokers(response: &mut Response) -> Result<BTreeMap<i32, (String, i32)
     let _throttle_ms = response.int32()?;
     let mut brokers = BTreeMap::new();
     for _ in 0..response.array()? {
-        let (id, host, port, _rack) = (response.int32()?, response.string()?, response.int32()?, response.string()?);
+        let id = response.int32()?;
+        let host = response.string()?;
+        let port = response.int32()?;
+        let _rack = response.string()?;
         brokers.insert(id, (host, port));
     }
     Ok(brokers)
@@ -122,13 +128,18 @@ fn decode_brokers(response: &mut Response) -> Result<BTreeMap<i32, (String, i32)
 /// Decodes a Metadata response for one topic.
 fn decode_leader(mut response: Response, partition: i32) -> Result<Option<Leader>> {
     let mut brokers = decode_brokers(&mut response)?;
-    let (_cluster_id, _controller_id) = (response.string()?, response.int32()?);
+    let _cluster_id = response.string()?;
+    let _controller_id = response.int32()?;
     response.single()?;
     response.error_code()?;
-    let (_topic, _is_internal) = (response.string()?, response.take(1)?);
+    let _topic = response.string()?;
+    let _is_internal = response.take(1)?;
     for _ in 0..response.array()? {
-        let (_error_code, index, leader_id) = (response.int16()?, response.int32()?, response.int32()?);
-        let (replicas_count, _in_sync_count) = (response.skip_array(4)?, response.skip_array(4)?);
+        let _error_code = response.int16()?;
+        let index = response.int32()?;
+        let leader_id = response.int32()?;
+        let replicas_count = response.skip_array(4)?;
+        let _in_sync_count = response.skip_array(4)?;
         if index == partition
             && let Some((host, port)) = brokers.remove(&leader_id)
         {

@@ -30,7 +30,8 @@ pub(crate) struct Producer<'a> {
 
 impl<'a> Producer<'a> {
     pub(crate) async fn connect(partition: Partition<'a>) -> Result<Self> {
-        let (no_transactional_id, acks) = (-1, -1);
+        let no_transactional_id = -1;
+        let acks = -1;
         let request = Request::new(Api::PRODUCE).int16(no_transactional_id).int16(acks).int32(REQUEST_TIMEOUT_MS);
         let request = request.array(1).string(partition.topic).array(1).int32(partition.index);
         let channel = Channel::open(partition, request.bytes(&partition.batch.encoded).finish()).await?;
@@ -70,7 +71,8 @@ impl<'a> Consumer<'a> {
 
     /// Waits for at least one record, verifies the records, and returns their size.
     pub(crate) async fn poll(&mut self) -> Result<OperationSize> {
-        let (partition, started_at) = (self.channel.partition, Instant::now());
+        let partition = self.channel.partition;
+        let started_at = Instant::now();
         loop {
             let size = partition.batch.verify(self.channel.receive(decode_fetch).await?, self.offset)?;
             self.offset += size.records;
@@ -132,7 +134,9 @@ fn decode_produce(mut response: Response) -> Result<u64> {
 }
 
 fn encode_fetch(partition: Partition<'_>, offset: u64) -> Vec<u8> {
-    let (no_replica_id, bytes_min, read_uncommitted) = (-1, 1, 0);
+    let no_replica_id = -1;
+    let bytes_min = 1;
+    let read_uncommitted = 0;
     let request = Request::new(Api::FETCH).int32(no_replica_id).int32(FETCH_WAIT_MS).int32(bytes_min);
     let request = request.int32(FETCH_BYTES_MAX).int8(read_uncommitted).array(1).string(partition.topic);
     request.array(1).int32(partition.index).offset(offset).int32(FETCH_BYTES_MAX).finish()
@@ -142,7 +146,8 @@ fn encode_fetch(partition: Partition<'_>, offset: u64) -> Vec<u8> {
 fn decode_fetch(mut response: Response) -> Result<Bytes> {
     let _throttle_ms = response.int32()?;
     response.single_partition()?;
-    let (_high_watermark, _last_stable_offset) = (response.offset()?, response.offset()?);
+    let _high_watermark = response.offset()?;
+    let _last_stable_offset = response.offset()?;
     let _aborted_count = response.skip_array(16)?;
     response.bytes()
 }

@@ -89,7 +89,8 @@ async fn write(context: &Context<'_>, payload: &Payload, batches: u64, worker: &
 /// Reads `records` records, split evenly over `sessions` sessions that each have their own connection.
 async fn read_parts(context: &Context<'_>, records: u64, sessions: usize, worker: &WorkerContext) -> Result<()> {
     let start = |session: usize| records * session as u64 / sessions as u64;
-    let (mut running, body_crcs) = (JoinSet::new(), payload(context).body_crcs);
+    let mut running = JoinSet::new();
+    let body_crcs = payload(context).body_crcs;
     for session in worker.share(sessions) {
         let transport = Transport::open(&context.endpoint, context.settings.session).await?;
         let part = start(session)..start(session + 1);

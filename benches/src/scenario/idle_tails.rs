@@ -68,7 +68,8 @@ async fn measure(
     sleep_unless_over(if quick { Duration::from_millis(500) } else { Duration::from_secs(10) }, worker).await;
     context.progress.set_label("idle-tails: measuring");
     let cpu_time = || context.settings.server_processes.cpu_time();
-    let (begin, before) = (Instant::now(), cpu_time());
+    let begin = Instant::now();
+    let before = cpu_time();
     sleep_unless_over(if quick { Duration::from_secs(2) } else { Duration::from_secs(30) }, worker).await;
     Some((cpu_time()?.saturating_sub(before?)).as_secs_f64() / begin.elapsed().as_secs_f64())
 }
@@ -94,7 +95,8 @@ async fn hold(
     for connection_tails in all.chunks(TAILS_PER_CONNECTION) {
         let connection_tails = connection_tails.to_vec();
         let transport = Transport::open(&context.endpoint, context.settings.session).await?;
-        let (basin, recorder) = (context.basin.clone(), Rc::clone(&worker.recorder));
+        let basin = context.basin.clone();
+        let recorder = Rc::clone(&worker.recorder);
         opening.spawn_local(async move {
             let mut readers = Vec::with_capacity(connection_tails.len());
             for index in connection_tails {

@@ -14,7 +14,8 @@ use crate::workers::{self, WorkerContext};
 
 pub(super) fn run(context: &Context<'_>) -> Vec<Measurement> {
     let settings = context.settings;
-    let (streams, record_bytes) = (settings.streams.unwrap_or(STREAMS), record_bytes(settings));
+    let streams = settings.streams.unwrap_or(STREAMS);
+    let record_bytes = record_bytes(settings);
     let rounds = settings.catch_up_bytes.div_ceil((streams * record_bytes.max(1)) as u64).max(1);
     let written = (context.repetition == 0).then(|| {
         context.progress.set_label(format!("writing {streams} streams to read"));

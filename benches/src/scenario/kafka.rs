@@ -27,7 +27,8 @@ pub(super) fn end_to_end(context: &Context<'_>) -> Vec<Measurement> {
 }
 
 pub(super) fn produce_bulk(context: &Context<'_>) -> Vec<Measurement> {
-    let (settings, load) = (context.settings, TopicLoad::new(context, Scenario::KafkaProduce, BULK_BATCH_BYTES));
+    let settings = context.settings;
+    let load = TopicLoad::new(context, Scenario::KafkaProduce, BULK_BATCH_BYTES);
     let (warmup, batches) = sessions::bulk_limits(settings, load.round_bytes());
     let workload = Workload::Produce { window: load.window(BULK_WINDOW), batches: batches.unwrap_or(u64::MAX) };
     let outcome = load.drive(workload, MeasurementWindow::lasting(warmup, settings.duration), settings.rate);
@@ -141,7 +142,8 @@ impl<'a> TopicLoad<'a> {
     async fn drive_share(&self, workload: Workload, pace: &Pace, worker: &WorkerContext) {
         let recorder: &Recorder = &worker.recorder;
         let tasks = worker.share(self.partitions_count).map(|index| async move {
-            let (cluster, topic) = (self.context.settings.kafka(), self.context.basin.as_str());
+            let cluster = self.context.settings.kafka();
+            let topic = self.context.basin.as_str();
             let index = i32::try_from(index).expect("--streams is at most ten million");
             let partition = Partition { cluster, topic, index, batch: &self.batch };
             let done = match workload {

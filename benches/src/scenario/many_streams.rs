@@ -131,10 +131,14 @@ async fn appends(context: &Context<'_>, load: RoundRobinLoad, payload: &Payload,
     let failures = Rc::new(Cell::new(0));
     let mut tasks = JoinSet::new();
     for mut channel in channels {
-        let (pace, payload, next_index, failures) =
-            (pace.clone(), Rc::clone(&payload), Rc::clone(&next_index), Rc::clone(&failures));
-        let (recorder, share) = (Rc::clone(&worker.recorder), share.clone());
-        let (endpoint, basin) = (context.endpoint.clone(), context.basin.clone());
+        let pace = pace.clone();
+        let payload = Rc::clone(&payload);
+        let next_index = Rc::clone(&next_index);
+        let failures = Rc::clone(&failures);
+        let recorder = Rc::clone(&worker.recorder);
+        let share = share.clone();
+        let endpoint = context.endpoint.clone();
+        let basin = context.basin.clone();
         tasks.spawn_local(async move {
             while let Some(due_at) = pace.next(&recorder).await {
                 let index = next_index.get();

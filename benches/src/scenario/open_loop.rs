@@ -33,7 +33,8 @@ pub(super) fn sweep(context: &Context<'_>) -> Vec<Measurement> {
         let outcome = drive(context, &settings, record_bytes);
         // The first step has created the streams.
         settings.warmup = context.settings.warmup / 3;
-        let (load, achieved) = (&outcome.load, outcome.per_second(outcome.load.records));
+        let load = &outcome.load;
+        let achieved = outcome.per_second(outcome.load.records);
         if achieved > measure.value {
             measure.value = achieved;
             measure = measure.with_generator_cpu(&outcome);

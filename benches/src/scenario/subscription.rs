@@ -184,7 +184,8 @@ impl<'a> Load<'a> {
         let nanos = u64::try_from((due_at - self.origin).as_nanos()).expect("a run is shorter than centuries");
         let mut body = self.body.clone();
         body[..SEND_TIME_BYTES].copy_from_slice(&nanos.to_le_bytes());
-        let (context, target) = (self.context, &self.targets[index % self.targets.len()]);
+        let context = self.context;
+        let target = &self.targets[index % self.targets.len()];
         Request::new(&context.endpoint, context.settings.unary, target, &Payload::of_bodies(&[body]))
     }
 

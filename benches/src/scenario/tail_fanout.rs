@@ -102,7 +102,8 @@ async fn write(
     admin::create_stream(&context.endpoint, target).await?;
     state.is_created.store(true, Ordering::Relaxed);
     let transport = Transport::open(&context.endpoint, settings.session).await?;
-    let (session, payload) = (transport.append(target).await?, &pipeline::prepare_payload(&transport, target, payload));
+    let session = transport.append(target).await?;
+    let payload = &pipeline::prepare_payload(&transport, target, payload);
     while state.readers_open.load(Ordering::Relaxed) < readers && !worker.recorder.is_over() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }

@@ -87,7 +87,8 @@ async fn append(
     delivered: &DeliveryProgress,
     deliveries: &mut Latencies,
 ) -> Result<()> {
-    let (settings, recorder) = (context.settings, &worker.recorder);
+    let settings = context.settings;
+    let recorder = &worker.recorder;
     let payload = Payload::single(settings.record_bytes_or(1 << 10));
     let request = Request::new(&context.endpoint, settings.unary, target, &payload);
     let mut channels = Channel::open_for(&context.endpoint, settings.unary, std::slice::from_ref(target)).await?;

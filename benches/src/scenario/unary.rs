@@ -96,7 +96,9 @@ pub(super) async fn appends(
     let mut tasks = JoinSet::new();
     for (target, mut channel) in targets.iter().zip(channels) {
         let request = Request::new(&context.endpoint, load.protocol, target, payload);
-        let (pace, recorder, size) = (pace.clone(), worker.recorder.clone(), payload.size);
+        let pace = pace.clone();
+        let recorder = worker.recorder.clone();
+        let size = payload.size;
         tasks.spawn_local(async move {
             while let Some(due_at) = pace.next(&recorder).await {
                 match channel.append(&request, size.records).await {

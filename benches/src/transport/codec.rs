@@ -28,7 +28,8 @@ impl Ack {
     /// Decodes an ack and checks that it covers `records` records.
     pub(crate) fn decode(message: &[u8], records: u64) -> Result<Self> {
         let ack = proto::decode_append_ack(message)?;
-        let (start, end) = (ack.start.seq_num, ack.end.seq_num);
+        let start = ack.start.seq_num;
+        let end = ack.end.seq_num;
         if end.checked_sub(start) == Some(records) {
             Ok(Self { start, end })
         } else {

@@ -162,7 +162,8 @@ impl Connection {
                 sender.send_request(head.with_body(body)).await?
             }
         };
-        let (status, body) = (response.status(), response.into_body());
+        let status = response.status();
+        let body = response.into_body();
         if status.is_success() {
             Ok(body)
         } else {
