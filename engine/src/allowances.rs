@@ -138,9 +138,11 @@ impl Ledger {
 
     /// Returns the shards that must be notified to renew their allowances. Each is returned once until it has done so.
     pub fn take_outdated(&mut self) -> Vec<ShardId> {
-        let (allowances, mut outdated) = (self.allowances(), Vec::new());
+        let allowances = self.allowances();
+        let mut outdated = Vec::new();
         for &shard in &self.running {
-            let (account, allowance) = (&mut self.accounts[usize::from(shard.0)], allowances[usize::from(shard.0)]);
+            let account = &mut self.accounts[usize::from(shard.0)];
+            let allowance = allowances[usize::from(shard.0)];
             if account.allowance != Some(allowance) && !std::mem::replace(&mut account.is_notified, true) {
                 outdated.push(shard);
             }
@@ -166,12 +168,14 @@ impl Ledger {
                 allowances[usize::from(shard.0)].segments = segments;
             }
         }
-        let (shards, rows_bytes_max) = (&self.running[..], self.limits.keyed_rows_bytes);
+        let shards = &self.running[..];
+        let rows_bytes_max = self.limits.keyed_rows_bytes;
         let streams = of(shards, self.rounded_streams_limit(), |all| all.streams, |usage| usage.used.streams);
         let rows = of(shards, rows_bytes_max, |all| all.keyed_rows_bytes, |usage| usage.used.keyed_rows_bytes);
         for (at, shard) in shards.iter().enumerate() {
             let allowance = &mut allowances[usize::from(shard.0)];
-            (allowance.streams, allowance.keyed_rows_bytes) = (streams[at], rows[at]);
+            allowance.streams = streams[at];
+            allowance.keyed_rows_bytes = rows[at];
         }
         allowances
     }
@@ -180,7 +184,8 @@ impl Ledger {
     /// stream, so each shard must be able to take the last one.
     fn rounded_streams_limit(&self) -> u64 {
         let used: u64 = self.running.iter().map(|shard| self.accounts[usize::from(shard.0)].usage.used.streams).sum();
-        let (free, shards_count) = (self.limits.streams.saturating_sub(used), self.running.len().max(1) as u64);
+        let free = self.limits.streams.saturating_sub(used);
+        let shards_count = self.running.len().max(1) as u64;
         self.limits.streams.saturating_add((shards_count - free % shards_count) % shards_count)
     }
 }
@@ -241,7 +246,8 @@ mod tests {
 
     #[test]
     fn a_shard_is_notified_once_and_only_if_its_allowance_would_change() {
-        let (first, second) = (ShardId(0), ShardId(1));
+        let first = ShardId(0);
+        let second = ShardId(1);
         let mut ledger = Ledger::new(LIMITS, 4, &[0, 0]);
         for shard in [first, second] {
             ledger.register(shard, usage(4, 4));
@@ -292,7 +298,9 @@ mod tests {
         fn renewals_in_any_order_stay_within_the_limit_and_converge(
             steps in prop::collection::vec((0..4_u16, 0..=100_u64, 0..=100_u64), 0..60),
         ) {
-            let (mut ledger, mut held, mut used) = (Ledger::new(LIMITS, 4, &[0; 4]), [25; 4], [0; 4]);
+            let mut ledger = Ledger::new(LIMITS, 4, &[0; 4]);
+            let mut held = [25; 4];
+            let mut used = [0; 4];
             for (shard, used_percent, kept_percent) in steps {
                 let at = usize::from(shard);
                 used[at] = held[at] * used_percent / 100;

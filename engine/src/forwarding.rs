@@ -157,7 +157,9 @@ impl Forwarder {
             *count += 1;
         }
         let origin = self.tag_origin(topology, &mut op);
-        let (kind, role, is_write) = (RequestKind::of(&op), TargetRole::of(&op), op.is_mutation());
+        let kind = RequestKind::of(&op);
+        let role = TargetRole::of(&op);
+        let is_write = op.is_mutation();
         let is_idempotent = matches!(&op, Op::Append(append) if append.writer.is_some());
         let request =
             ForwardedRequest { to, kind, role, sent: now, is_write, is_follow, is_idempotent, origin, stale_ticks: 0 };
@@ -238,7 +240,8 @@ impl Forwarder {
     /// Gives up on targets that have lost their role, and advances the resolutions. It must be called every
     /// [`TICK_US`], unless the forwarder [is idle](Self::is_idle).
     pub fn tick(&mut self, now: Now, topology: &impl Topology) {
-        let (map, mut stale) = (topology.map(), Vec::new());
+        let map = topology.map();
+        let mut stale = Vec::new();
         for (token, request) in &mut self.requests {
             let has_role = request.role.is_held_by(request.to, topology, &map);
             request.stale_ticks = if has_role { 0 } else { request.stale_ticks.saturating_add(1) };
@@ -282,7 +285,8 @@ impl Forwarder {
     /// Tags an append with its origin, so that it can be found in the log later.
     fn tag_origin(&mut self, topology: &impl Topology, op: &mut Op) -> Option<Origin> {
         let Op::Append(append) = op else { return None };
-        let (group, number) = (append.target.group, self.next_number);
+        let group = append.target.group;
+        let number = self.next_number;
         if group.is_class_group() {
             // A storage class has no replica that could resolve the outcome.
             return None;

@@ -580,7 +580,8 @@ macro_rules! plain {
     ($($type:ty: |$value:ident, $out:ident| $put:expr, |$from:ident| $get:expr;)+) => {$(
         impl Wire for $type {
             fn put(&self, out: &mut Encoder) {
-                let ($value, $out) = (self, &mut out.head);
+                let $value = self;
+                let $out = &mut out.head;
                 $put;
             }
 

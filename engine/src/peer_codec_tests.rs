@@ -18,8 +18,10 @@ const MEMBER_IDS: MemberIds = MemberIds { from: MemberId(5), to: MemberId(6) };
 const PRODUCER: ProducerEpoch = ProducerEpoch { id: 1 << 50, epoch: 2 };
 
 fn target() -> Target {
-    let (basin, stream) = ("some-basin".try_into(), "a/stream".try_into());
-    let (basin, stream) = (basin.expect("valid"), stream.expect("valid"));
+    let basin = "some-basin".try_into();
+    let stream = "a/stream".try_into();
+    let basin = basin.expect("valid");
+    let stream = stream.expect("valid");
     Target {
         group: GroupId(3),
         basin_id: BasinId(9),
@@ -236,7 +238,9 @@ fn ops() -> Vec<Op> {
 }
 
 fn replies() -> Vec<Reply> {
-    let (basin, stream, id) = (target().basin, target().stream, token().id.clone());
+    let basin = target().basin;
+    let stream = target().stream;
+    let id = token().id.clone();
     let at = |seq_num| Position { seq_num, timestamp: seq_num * 10 };
     let info =
         StreamInfo { name: stream.clone(), created_at_ms: 1, deleted_at_ms: Some(2), cipher: None, claimed_by: None };

@@ -104,7 +104,8 @@ impl FrameWriter {
 
     /// Takes the frames for one append: either a single frame, or at most [`APPEND_BYTES`].
     pub(crate) fn take(&mut self) -> Vec<(FrameHeader, Bytes)> {
-        let (mut frames, mut bytes) = (Vec::new(), 0);
+        let mut frames = Vec::new();
+        let mut bytes = 0;
         while let Some((header, _)) = self.complete.front()
             && (frames.is_empty() || (bytes + header.frame_bytes() <= APPEND_BYTES && frames.len() < APPEND_FRAMES_MAX))
         {
@@ -208,7 +209,8 @@ mod tests {
         writer.push(PayloadKind::Sequenced, piece(0, 0, 5));
         writer.push(PayloadKind::Sequenced, piece(far, far, 6));
         writer.close(far + 1);
-        let (second, third) = (1 + NUMBERS_MAX, 1 + 2 * NUMBERS_MAX);
+        let second = 1 + NUMBERS_MAX;
+        let third = 1 + 2 * NUMBERS_MAX;
         assert_eq!(
             take(&mut writer),
             [(0, 1, 5), (1, second, 0), (second, third, 0), (third, far, 0), (far, far + 1, 6)]

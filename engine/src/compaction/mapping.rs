@@ -74,7 +74,9 @@ impl Mapping {
         self.active.after_bytes = self.own_bytes - active_bytes;
         self.map.clear();
         (self.source, self.summary) = Self::start(plan);
-        (self.own_bytes, self.has_overflowed, self.cache) = (0, false, FrameCache::new(plan.dirty_seq_num));
+        self.own_bytes = 0;
+        self.has_overflowed = false;
+        self.cache = FrameCache::new(plan.dirty_seq_num);
         self.source.next_read(plan)
     }
 
@@ -90,7 +92,8 @@ impl Mapping {
         if frame.numbers.start >= plan.owner_first_seq_num {
             let is_active = self.own_bytes >= self.active.after_bytes && arrived_s >= self.active.since_s;
             if is_active || plan.min_lag_cutoff_s.is_some_and(|cutoff_s| arrived_s >= cutoff_s) {
-                (self.summary.end_seq_num, self.summary.next_arrived_s) = (frame.numbers.start, Some(arrived_s));
+                self.summary.end_seq_num = frame.numbers.start;
+                self.summary.next_arrived_s = Some(arrived_s);
                 self.is_stopped = true;
                 return Ok(());
             }

@@ -38,7 +38,8 @@ pub(super) struct Rewrite {
 
 impl Rewrite {
     pub(super) fn new(plan: &PassPlan, mapping: Mapping) -> Self {
-        let (summary, writer) = (mapping.summary(), FrameWriter::new(plan.first_seq_num));
+        let summary = mapping.summary();
+        let writer = FrameWriter::new(plan.first_seq_num);
         let (mapped_seq_num, source) = if mapping.has_overflowed {
             (plan.first_seq_num, Source::new(plan, 0..0))
         } else {
@@ -105,7 +106,8 @@ impl Rewrite {
             return Ok(Some(CompactionRequest::Append { pass: plan.id, frames }));
         }
         Ok(part_end.map(|end_seq_num| {
-            (self.writer, self.parts_count) = (FrameWriter::new(end_seq_num), self.parts_count + 1);
+            self.writer = FrameWriter::new(end_seq_num);
+            self.parts_count += 1;
             CompactionRequest::CompletePart { pass: plan.id, summary: self.summarize_part(end_seq_num) }
         }))
     }
@@ -130,7 +132,8 @@ impl Rewrite {
         let (window, skipped_seq_num) = scan.finish();
         self.summary.skipped_seq_num =
             self.summary.skipped_seq_num.max(self.source.skipped_seq_num()).max(skipped_seq_num);
-        (self.mapped_seq_num, self.source) = (window.end, Source::new(plan, window));
+        self.mapped_seq_num = window.end;
+        self.source = Source::new(plan, window);
     }
 
     fn filter(&mut self, plan: &PassPlan, frame: SourceFrame) -> Result<(), PassError> {

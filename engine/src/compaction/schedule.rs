@@ -60,9 +60,10 @@ pub(crate) fn active_segment(config: &CompactionConfig, dirty: DirtyRecords, now
     let oldest_ms = u64::from(dirty.oldest_s) * 1000;
     let age_ms = now_ms.saturating_sub(oldest_ms);
     let segment_ms = config.min_dirty_age_ms.min(config.max_lag_ms.unwrap_or(u64::MAX));
-    let (Some(active_bytes), Some(active_ms)) =
-        (dirty.bytes.checked_rem(config.min_dirty_bytes), age_ms.checked_rem(segment_ms))
-    else {
+    let Some(active_bytes) = dirty.bytes.checked_rem(config.min_dirty_bytes) else {
+        return ActiveSegment::EMPTY;
+    };
+    let Some(active_ms) = age_ms.checked_rem(segment_ms) else {
         return ActiveSegment::EMPTY;
     };
     let since_s = if age_ms < segment_ms { 0 } else { (now_ms - active_ms) / 1000 };

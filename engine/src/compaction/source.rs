@@ -95,7 +95,8 @@ impl FrameCache {
         while self.bytes > CACHE_BYTES_MAX
             && let Some(evicted) = self.frames.pop_front()
         {
-            (self.first_seq_num, self.bytes) = (evicted.numbers.end, self.bytes - bytes_of(&evicted));
+            self.first_seq_num = evicted.numbers.end;
+            self.bytes -= bytes_of(&evicted);
         }
     }
 }
@@ -117,9 +118,16 @@ pub(super) struct Source {
 
 impl Source {
     pub(super) fn new(plan: &PassPlan, numbers: Range<u64>) -> Self {
-        let (lookup, pages) = (AbortedLookup::new((plan.id.group, plan.id.stream)), PageCache::default());
-        let (frames, cached) = (VecDeque::new(), VecDeque::new());
-        Self { unread: numbers, frames, cached, skipped_seq_num: 0, lookup, pages, step: LookupStep::Query }
+        let lookup = AbortedLookup::new((plan.id.group, plan.id.stream));
+        Self {
+            unread: numbers,
+            frames: VecDeque::new(),
+            cached: VecDeque::new(),
+            skipped_seq_num: 0,
+            lookup,
+            pages: PageCache::default(),
+            step: LookupStep::Query,
+        }
     }
 
     /// Returns the frames from `first_seq_num` to the end of `cache`, and reads only those that precede the cache.
@@ -132,7 +140,8 @@ impl Source {
         if self.unread.is_empty() {
             return None;
         }
-        let (pass, from_seq_num) = (plan.id, self.unread.start);
+        let pass = plan.id;
+        let from_seq_num = self.unread.start;
         if from_seq_num >= plan.aborted_end_seq_num {
             self.lookup.start_window(self.unread.clone(), AbortedList::default());
         }
@@ -184,7 +193,8 @@ impl Source {
     }
 
     fn add_frames(&mut self, plan: &PassPlan, reply: ReadReply) -> Result<(), PassError> {
-        let (requested, frames) = (self.unread.start, reply.frames);
+        let requested = self.unread.start;
+        let frames = reply.frames;
         let first = frames.list.first().map(|(header, _)| header.first_seq_num.max(frames.from_seq_num));
         self.skip_to(plan, first.unwrap_or(reply.next_seq_num));
         for (header, payload) in frames.list {

@@ -48,7 +48,8 @@ impl BasinDirectory {
     /// is true if more basins match.
     #[must_use]
     pub fn list(&self, prefix: &NamePrefix, start_after: &NamePrefix, limit: usize) -> (Vec<Arc<BasinInfo>>, bool) {
-        let (prefix, start_after): (&str, &str) = (prefix.as_ref(), start_after.as_ref());
+        let prefix: &str = prefix.as_ref();
+        let start_after: &str = start_after.as_ref();
         let from = if start_after < prefix { Bound::Included(prefix) } else { Bound::Excluded(start_after) };
         let basins = self.read();
         let mut matching = basins

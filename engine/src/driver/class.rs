@@ -168,7 +168,8 @@ impl ClassShardOwner {
         // Let accepted writes finish first. Each either becomes durable or is rejected by the journal.
         if term != self.term && !self.in_flight.is_busy() {
             self.in_flight.fail_all(&self.not_owner_reason(), &Unavailable::LeaderUnreachable);
-            (self.term, self.state) = (term, ClassShardState::Closed { until_us: 0 });
+            self.term = term;
+            self.state = ClassShardState::Closed { until_us: 0 };
         }
         self.open_if_due(now);
         self.reject_unservable(now, term);
@@ -258,7 +259,8 @@ impl ClassShardOwner {
         let begin =
             if self.waiting.iter().any(wants_create_token) { CreateJournal::IfMissing } else { CreateJournal::Never };
         self.incarnations_count += 1;
-        let (setup, dir) = (self.setup.clone(), self.setup.dir.join(self.incarnations_count.to_string()));
+        let setup = self.setup.clone();
+        let dir = self.setup.dir.join(self.incarnations_count.to_string());
         let (done, opened) = bounded(1);
         // The thread is never joined: the bucket may be slow, and abandoning the attempt at shutdown loses nothing.
         let opening = thread::Builder::new().name("class-opens".to_owned()).spawn(move || {
@@ -282,7 +284,8 @@ impl ClassShardOwner {
                     "acquired storage-class shard"
                 );
                 runner.start(now);
-                (self.state, self.failure_logged_us) = (ClassShardState::Open(runner), None);
+                self.state = ClassShardState::Open(runner);
+                self.failure_logged_us = None;
             }
             Ok(Ok(None)) => {
                 self.state = ClassShardState::Unused;

@@ -36,8 +36,18 @@ impl ClusterDirectory {
     pub(super) fn new(map: ClusterMap, leaders: Arc<Leaders>) -> Self {
         leaders.set_map(&map);
         let (view, merges_count, view_generation, grants_version, map_generation, listeners) = Default::default();
-        let (grants, map) = (RwLock::default(), Mutex::new(map));
-        Self { view, grants, map, merges_count, view_generation, grants_version, map_generation, leaders, listeners }
+        let map = Mutex::new(map);
+        Self {
+            view,
+            grants: RwLock::default(),
+            map,
+            merges_count,
+            view_generation,
+            grants_version,
+            map_generation,
+            leaders,
+            listeners,
+        }
     }
 
     /// Returns the current view. The guard blocks the shard, so it must never be held across an await.

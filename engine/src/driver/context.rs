@@ -126,7 +126,8 @@ impl ShardContext {
     /// Reports that the shard's drive has failed. Exits the process, unless the node can continue without the drive. In
     /// that case, each shard of the drive stops, and then calls [`ShardContext::go_offline`]. Any thread may call this.
     pub(super) fn fail_drive(&self, reason: &str) {
-        let (drive, drives) = (self.drive(), &self.shared.drives);
+        let drive = self.drive();
+        let drives = &self.shared.drives;
         let path = drive.path.display();
         if drives.all().len() == 1 {
             exit_on_device_failure(reason);

@@ -114,10 +114,12 @@ pub(super) struct MarkedLanes(u64);
 impl MarkedLanes {
     /// Returns the index of each marked lane, out of `lanes_count`.
     pub(super) fn indexes(self, lanes_count: usize) -> impl Iterator<Item = usize> {
-        let (mut bits, mut first) = (self.0, 0);
+        let mut bits = self.0;
+        let mut first = 0;
         std::iter::from_fn(move || {
             if bits == 0 {
-                (bits, first) = (self.0, first + MARK_BITS);
+                bits = self.0;
+                first += MARK_BITS;
             }
             let index = first + bits.trailing_zeros() as usize;
             (bits != 0 && index < lanes_count).then(|| {

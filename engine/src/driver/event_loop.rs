@@ -332,7 +332,8 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
         if self.are_stats_current {
             return None;
         }
-        let (now_us, due_us) = (self.context.shared.clock.mono_us(), self.stats_published_us + STATS_INTERVAL_US);
+        let now_us = self.context.shared.clock.mono_us();
+        let due_us = self.stats_published_us + STATS_INTERVAL_US;
         if !self.is_drain_delivered && now_us < due_us {
             // In a cluster, the next heartbeat wakes the loop soon enough.
             return self.context.shared.peers.is_none().then_some(due_us);
@@ -361,11 +362,13 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
     fn publish_stats(&mut self, now_us: u64) {
         self.renew_allowance();
         // A new allowance may have changed the usage, which needs another renewal.
-        (self.stats_published_us, self.are_stats_current) = (now_us, self.renewed_usage == Some(self.machine.usage()));
+        self.stats_published_us = now_us;
+        self.are_stats_current = self.renewed_usage == Some(self.machine.usage());
         let drained = self.is_drain_delivered && self.machine.is_idle() && self.outbox.is_empty();
         let mut stats = self.machine.stats();
         stats.longest_steps = LongestSteps { work: stats.longest_steps.work, ..self.profiler.longest };
-        let (conditions, previous) = (stats.health, std::mem::replace(&mut self.health, stats.health));
+        let conditions = stats.health;
+        let previous = std::mem::replace(&mut self.health, stats.health);
         if conditions != previous {
             tracing::info!(shard = self.context.shard.0, ?conditions, ?previous, "health conditions changed");
         }
@@ -532,7 +535,8 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             WriteMode::Blocking => {
                 // Wake the workers first, so that finished replies do not wait for the write.
                 self.wake();
-                let (published, _operation) = (self.context.published_stats(), self.context.inbox().io_watch.begin());
+                let published = self.context.published_stats();
+                let _operation = self.context.inbox().io_watch.begin();
                 for write in self.writes.drain(..) {
                     published.set_blocking_write_bytes(write.bytes.len());
                     self.completions.push(write.perform(self.context.drive().durability()));

@@ -39,7 +39,8 @@ impl FailureLogLimiter {
         if is_same && now_us < *at_us + FAILURE_LOG_INTERVAL_US {
             return false;
         }
-        (*last_reason, *at_us) = (reason.to_owned(), now_us);
+        *last_reason = reason.to_owned();
+        *at_us = now_us;
         true
     }
 }

@@ -371,7 +371,10 @@ fn parse(text: &str) -> Result<FaultRule, FaultPlanError> {
     };
     for when in parts {
         match when.split_once('=') {
-            Some(("at", n)) => (rule.first, rule.last) = (number(n)?, number(n)?),
+            Some(("at", n)) => {
+                rule.first = number(n)?;
+                rule.last = number(n)?;
+            }
             Some(("after", n)) => rule.first = number(n)? + 1,
             Some(("p", n)) => rule.percent = number(n)?,
             Some(("seed", n)) => rule.seed = number(n)?,

@@ -50,7 +50,8 @@ impl HelperThreads {
             let limit = limit.clone();
             threads.push(start("log-reader", &read_queue, &completions, move |read: LogRead| read.perform(&limit))?);
         }
-        let (writes, reads) = (Some(writes), Some(reads));
+        let writes = Some(writes);
+        let reads = Some(reads);
         Ok(Self { writes, reads, threads, completions, waiting: VecDeque::new(), reads_count: 0, writes_count: 0 })
     }
 
@@ -68,7 +69,8 @@ fn start<W: Send + 'static>(
     completions: &Arc<CompletionQueue>,
     perform: impl Fn(W) -> Completion + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
-    let (queue, completions) = (queue.clone(), Arc::clone(completions));
+    let queue = queue.clone();
+    let completions = Arc::clone(completions);
     thread::Builder::new().name(name.to_owned()).spawn(move || {
         let _guard = ExitOnPanic;
         for work in &queue {
@@ -126,7 +128,8 @@ impl Device for HelperThreads {
 
 impl Drop for HelperThreads {
     fn drop(&mut self) {
-        (self.writes, self.reads) = (None, None);
+        self.writes = None;
+        self.reads = None;
         for thread in self.threads.drain(..) {
             // A panic in the thread has already exited the process.
             let _ = thread.join();

@@ -260,7 +260,8 @@ impl HousekeeperState {
     /// Opens the file of a free segment and renames it to the new segment's temporary name. Opening comes first, so
     /// that a failure to open changes nothing.
     fn recycle(&self, segment: SegmentNo, recycled: SegmentNo) -> io::Result<File> {
-        let (old, tmp) = (self.log.segment(recycled), self.log.segment_tmp(segment));
+        let old = self.log.segment(recycled);
+        let tmp = self.log.segment_tmp(segment);
         let file = match open_log_file(&old, self.direct, OpenMode::ReadWrite) {
             Ok(file) => {
                 fs::rename(&old, &tmp)?;
@@ -333,8 +334,8 @@ impl HousekeeperState {
             && !self.inbox.stop.load(Ordering::Acquire)
         {
             let before = std::mem::replace(last_sample, (Instant::now(), self.written_end.load(Ordering::Relaxed)));
-            let (appended, ms) =
-                (last_sample.1.saturating_sub(before.1), last_sample.0.duration_since(before.0).as_millis());
+            let appended = last_sample.1.saturating_sub(before.1);
+            let ms = last_sample.0.duration_since(before.0).as_millis();
             if u128::from(appended) < LOW_APPEND_BYTES_PER_MS * ms {
                 return;
             }

@@ -207,7 +207,8 @@ impl TableFileWriter {
         if self.used == 0 {
             return Ok(());
         }
-        let (start, _operation) = (Instant::now(), self.watch.begin());
+        let start = Instant::now();
+        let _operation = self.watch.begin();
         self.file.write_all_at(&self.buffer.as_slice()[..self.used], self.written)?;
         self.written += self.used as u64;
         self.used = 0;

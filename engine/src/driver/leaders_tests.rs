@@ -101,7 +101,8 @@ fn the_later_of_two_replicas_has_the_route_until_its_shard_goes_offline() {
 
 #[test]
 fn a_node_without_a_replica_follows_the_reports_but_never_takes_the_lead_from_them() {
-    let (mut node, calls) = (Fixture::new(), Arc::new(AtomicUsize::new(0)));
+    let mut node = Fixture::new();
+    let calls = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&calls);
     node.leaders.subscribe(move || _ = counter.fetch_add(1, Ordering::Relaxed));
     assert_eq!(node.leader(), (None, 0));

@@ -145,7 +145,8 @@ impl Inbox {
         let (last, first) = marked.split_at(turn % marked.len().max(1));
         let mut count = 0;
         for index in first.iter().chain(last).copied() {
-            let (lane, quota) = (&self.lanes[index], BURST_REQUESTS_MAX / marked.len());
+            let lane = &self.lanes[index];
+            let quota = BURST_REQUESTS_MAX / marked.len();
             for request in std::iter::from_fn(|| lane.pop_request()).take(quota) {
                 on_request(request);
                 count += 1;

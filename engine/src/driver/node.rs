@@ -363,8 +363,10 @@ fn create_shared_state(
 }
 
 fn create_ledger(config: &NodeConfig, superblock: &Superblock, attachment: &AttachedDrives) -> Ledger {
-    let (shards_count, segment_bytes) = (superblock.placement.shards_count, superblock.segment_bytes);
-    let (mut files_counts, mut drives) = (vec![0; shards_count.into()], Vec::new());
+    let shards_count = superblock.placement.shards_count;
+    let segment_bytes = superblock.segment_bytes;
+    let mut files_counts = vec![0; shards_count.into()];
+    let mut drives = Vec::new();
     for drive in &attachment.drives {
         let Ok(online) = &drive.online else { continue };
         for (shard, count) in drive.shards.iter().zip(&online.segments_counts) {
@@ -377,7 +379,8 @@ fn create_ledger(config: &NodeConfig, superblock: &Superblock, attachment: &Atta
 }
 
 fn create_port(config: &NodeConfig, shared: &SharedState, worker: u16) -> WorkerPort {
-    let (doorbell, peers) = (Arc::clone(&shared.workers[usize::from(worker)]), shared.peers.clone());
+    let doorbell = Arc::clone(&shared.workers[usize::from(worker)]);
+    let peers = shared.peers.clone();
     WorkerPort::new(worker, shared.clock, doorbell, &shared.inboxes, config.append_bytes_max, peers)
 }
 
@@ -412,7 +415,8 @@ fn shard_setups(
 ) -> Vec<Option<ShardSetup>> {
     let superblock = directory.superblock();
     let setup = |shard: ShardId| {
-        let (context, drive) = (ShardContext { shard, shared: Arc::clone(shared) }, attachment.drive_of(shard));
+        let context = ShardContext { shard, shared: Arc::clone(shared) };
+        let drive = attachment.drive_of(shard);
         let online = match &drive.online {
             Ok(online) => online,
             Err(reason) => {
@@ -469,7 +473,8 @@ fn exclude_failed_drives(attachment: &mut AttachedDrives, drives: &Drives) -> bo
     let mut is_any = false;
     for (attached, drive) in attachment.drives.iter_mut().zip(drives.all()) {
         if let Some(reason) = drive.state().reason().filter(|_| attached.online.is_ok()) {
-            (attached.online, is_any) = (Err(reason.to_owned()), true);
+            attached.online = Err(reason.to_owned());
+            is_any = true;
             // `millrace drive` must not move these logs, because they would take a healthy drive offline.
             if let Err(error) = attachment.superblock.update_drive(drive.id, |entry| entry.is_corrupt = true) {
                 tracing::warn!(drive = %drive.path.display(), %error, "failed to record that a drive is corrupt");

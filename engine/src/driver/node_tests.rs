@@ -82,7 +82,8 @@ fn run_hosted(shard: HostedShard) {
             }
         };
         let timeout = timeout.map(|timeout| Timespec::try_from(timeout).unwrap());
-        let (doorbell, waker_fd) = (shard.eventfd(), bell.0.as_fd());
+        let doorbell = shard.eventfd();
+        let waker_fd = bell.0.as_fd();
         let mut fds = [PollFd::new(&doorbell, PollFlags::IN), PollFd::new(&waker_fd, PollFlags::IN)];
         poll(&mut fds, timeout.as_ref()).unwrap();
         // Unlike a worker's epoll, `poll` is level-triggered.
@@ -115,7 +116,8 @@ fn basin() -> BasinName {
 
 /// Returns an operation that makes the test machine write this many bytes.
 fn write(bytes: usize) -> Op {
-    let (prefix, start_after) = (NamePrefix::empty(), NamePrefix::empty());
+    let prefix = NamePrefix::empty();
+    let start_after = NamePrefix::empty();
     Op::ListStreams { basin_id: BasinId(1), prefix, start_after, limit: bytes }
 }
 
@@ -201,7 +203,8 @@ fn concurrent_requests_from_two_workers_all_get_replies() {
             for worker in [0, 1] {
                 let mut port = node.take_worker_port(worker);
                 scope.spawn(move || {
-                    let (mut sent, mut replied) = (0, 0);
+                    let mut sent = 0;
+                    let mut replied = 0;
                     while replied < REQUESTS {
                         while sent < REQUESTS && sent - replied < 100 {
                             let shard = ShardId(u16::try_from(sent % 2).unwrap());
@@ -321,7 +324,8 @@ fn failing_write() -> Op {
 fn lose_first_drive(driver: Driver, fault: impl FnOnce(&Node, &mut WorkerPort, ShardId)) -> String {
     let dir = tempfile::tempdir().unwrap();
     let node = start(&config_with_drives(dir.path(), driver, true));
-    let (drives, mut port) = (node.drives(), node.take_worker_port(0));
+    let drives = node.drives();
+    let mut port = node.take_worker_port(0);
     let lost = &drives.all()[1];
     for shard in 0..5 {
         assert!(matches!(call(&mut port, shard, 1, write(100)), Reply::Done));
@@ -337,7 +341,8 @@ fn lose_first_drive(driver: Driver, fault: impl FnOnce(&Node, &mut WorkerPort, S
         wait_for_replies(&mut port, |_, reply| assert!(is_redirect(&reply), "{reply:?}"));
     }
     for (shard, status) in (0..5).zip(node.group_leaders().shard_replicas()) {
-        let (is_lost, reply) = (lost.shards.contains(&ShardId(shard)), call(&mut port, shard, 2, write(100)));
+        let is_lost = lost.shards.contains(&ShardId(shard));
+        let reply = call(&mut port, shard, 2, write(100));
         assert!(if is_lost { is_redirect(&reply) } else { matches!(reply, Reply::Done) }, "{shard}: {reply:?}");
         assert_eq!(status.drive.state == DriveState::Failed, is_lost);
     }
@@ -361,8 +366,10 @@ fn reply_in_the_failing_burst() -> Reply {
     let dir = tempfile::tempdir().unwrap();
     let config = config_with_drives(dir.path(), Driver::Inline, true);
     let node = Node::start_machines(&config, TestMachine::recover).unwrap_or_else(|error| panic!("{error}"));
-    let (drives, mut port) = (node.drives(), node.take_worker_port(0));
-    let (drive, mut hosted) = (&drives.all()[1], (0..config.workers).flat_map(|it| node.take_hosted_shards(it)));
+    let drives = node.drives();
+    let mut port = node.take_worker_port(0);
+    let drive = &drives.all()[1];
+    let mut hosted = (0..config.workers).flat_map(|it| node.take_hosted_shards(it));
     let mut shard = hosted.find(|shard| shard.shard() == drive.shards[0]).unwrap().start().unwrap();
     let mut run = |fault: Option<Op>, op: Op| {
         fault.into_iter().for_each(|fault| port.send(drive.shards[0], 1, 0, fault).unwrap());
@@ -451,9 +458,11 @@ fn a_single_server_exits_when_a_drive_fails_and_any_node_when_its_data_directory
         }
         return;
     };
-    let (dir, is_cluster) = (tempfile::tempdir().unwrap(), scenario == "cluster");
+    let dir = tempfile::tempdir().unwrap();
+    let is_cluster = scenario == "cluster";
     let node = start(&config_with_drives(dir.path(), Driver::Inline, is_cluster));
-    let (mut port, shard) = (node.take_worker_port(0), u16::from(!is_cluster));
+    let mut port = node.take_worker_port(0);
+    let shard = u16::from(!is_cluster);
     assert!(matches!(call(&mut port, shard, 1, write(100)), Reply::Done));
     let _ = call(&mut port, shard, 2, failing_write());
     unreachable!("the process has exited");
@@ -520,7 +529,8 @@ fn shard_cpu_ticks() -> std::collections::BTreeMap<String, u64> {
     stats
         .filter(|stat| stat.contains("(shard"))
         .map(|stat| {
-            let (id, fields) = (stat.split(' ').next().unwrap(), stat.rsplit(')').next().unwrap());
+            let id = stat.split(' ').next().unwrap();
+            let fields = stat.rsplit(')').next().unwrap();
             let fields: Vec<&str> = fields.split_whitespace().collect();
             (id.to_owned(), fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap())
         })
@@ -552,7 +562,8 @@ fn benchmark_drivers() {
                 let node = start(&one);
                 let mut port = node.take_worker_port(0);
                 let _ = call(&mut port, 0, 0, write(100));
-                let (mut latencies_us, start) = (Vec::new(), Instant::now());
+                let mut latencies_us = Vec::new();
+                let start = Instant::now();
                 let mut free = open;
                 while start.elapsed() < RUN {
                     for n in 0..std::mem::take(&mut free) {

@@ -64,8 +64,11 @@ impl ShardFiles {
             return Ok(Self { open, thread: None });
         }
         open.keep_evicted();
-        let ((jobs, job_queue), (results, opened)) = (unbounded(), unbounded());
-        let (log, direct, inbox) = (open.log().clone(), open.is_direct(), Arc::clone(inbox));
+        let (jobs, job_queue) = unbounded();
+        let (results, opened) = unbounded();
+        let log = open.log().clone();
+        let direct = open.is_direct();
+        let inbox = Arc::clone(inbox);
         thread::Builder::new().name("log-files".to_owned()).spawn(move || {
             let _guard = ExitOnPanic;
             for job in job_queue {
@@ -182,7 +185,8 @@ mod tests {
     }
 
     fn wait_for_files(files: &mut ShardFiles, count: usize) -> Vec<FileForRead> {
-        let (start, mut ready) = (Instant::now(), Vec::new());
+        let start = Instant::now();
+        let mut ready = Vec::new();
         while ready.len() < count {
             assert!(start.elapsed() < Duration::from_secs(30), "the files were not opened");
             thread::sleep(Duration::from_millis(1));

@@ -64,7 +64,8 @@ mod tests {
 
     /// Takes slots one at a time until none is free, and returns their number.
     fn fill(pool: &mut SlotPool, shard: u16) -> usize {
-        let (expected, mut count) = (pool.free(ShardId(shard)), 0);
+        let expected = pool.free(ShardId(shard));
+        let mut count = 0;
         while pool.free(ShardId(shard)) > 0 {
             pool.take(ShardId(shard), 1);
             count += 1;

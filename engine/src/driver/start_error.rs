@@ -113,7 +113,8 @@ impl std::error::Error for StartError {}
 impl StartError {
     /// Returns a function for `map_err` that wraps an error in [`StartError::Io`].
     pub(super) fn io(operation: &str, path: &std::path::Path) -> impl FnOnce(std::io::Error) -> Self {
-        let (operation, path) = (operation.to_owned(), path.to_owned());
+        let operation = operation.to_owned();
+        let path = path.to_owned();
         move |source| Self::Io { operation, path, source }
     }
 }

@@ -106,7 +106,8 @@ impl TestMachine {
             Op::EndSession(_) => {}
             Op::MeterStorage(_) => {
                 // An offset beyond the maximum file size.
-                let (offset, bytes) = (1 << 62, Bytes::from_owner(AlignedBuf::zeroed(4096)));
+                let offset = 1 << 62;
+                let bytes = Bytes::from_owner(AlignedBuf::zeroed(4096));
                 effects.push(Effect::WriteExtent { lsn: Lsn(offset), segment: SegmentNo(1), offset, bytes });
             }
             _ => panic!("the driver tests do not use this operation"),

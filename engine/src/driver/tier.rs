@@ -72,7 +72,8 @@ impl TierRequest {
         files: &SegmentFiles,
         inbox: Arc<Inbox>,
     ) -> Self {
-        let (log, is_direct) = (files.log().clone(), files.is_direct());
+        let log = files.log().clone();
+        let is_direct = files.is_direct();
         Self { shard, job, io_limit, log, is_direct, inbox, is_done: false }
     }
 

@@ -189,7 +189,8 @@ impl TokenDirectory {
         limit: usize,
         is_visible: impl Fn(&AccessToken) -> bool,
     ) -> (Vec<Arc<AccessToken>>, bool) {
-        let (prefix, start_after): (&str, &str) = (prefix.as_ref(), start_after.as_ref());
+        let prefix: &str = prefix.as_ref();
+        let start_after: &str = start_after.as_ref();
         let from = if start_after < prefix { Bound::Included(prefix) } else { Bound::Excluded(start_after) };
         let tokens = self.tokens.read().unwrap_or_else(PoisonError::into_inner);
         let mut matching = tokens
@@ -258,7 +259,8 @@ mod tests {
     use super::*;
 
     fn put(directory: &TokenDirectory, id: &str, secret: u8) {
-        let (id, secret) = (TokenId::try_from(id).unwrap(), SecretHash([secret; 32]));
+        let id = TokenId::try_from(id).unwrap();
+        let secret = SecretHash([secret; 32]);
         let token = AccessToken::new(id, secret, Scope::all(), 1);
         directory.apply(TokenChange::Put(Arc::new(token)));
     }

@@ -118,7 +118,8 @@ impl WorkerPort {
                 is_abandoned: false,
             })
             .collect();
-        let (unflushed, open) = (IndexSet::new(shards.len()), OpenRequests::new(shards.len(), append_bytes_max));
+        let unflushed = IndexSet::new(shards.len());
+        let open = OpenRequests::new(shards.len(), append_bytes_max);
         Self { worker, clock, doorbell, lanes, unflushed, open, peers }
     }
 

@@ -147,7 +147,8 @@ fn a_full_lane_rejects_requests_until_a_reply_arrives() {
 #[test]
 fn stalled_shards_hold_only_a_part_of_the_memory_for_appends() {
     let (mut port, _inboxes) = port(64);
-    let (bytes, append) = (64 << 10, session_append(64 << 10));
+    let bytes = 64 << 10;
+    let append = session_append(64 << 10);
     let held: usize = (0..16).map(|shard| fill(&mut port, shard, &append)).sum();
     assert!(held * bytes < APPEND_BYTES_MAX * 2 / 3, "{held} appends");
     assert!(fill(&mut port, 16, &append) > 0, "another shard accepts appends");
@@ -195,7 +196,8 @@ fn a_closed_shard_delivers_its_replies_and_fails_all_other_requests() {
         outcomes.sort_by_key(|(token, _)| *token);
         outcomes
     };
-    let (unknown, refused) = (Some(Unavailable::LeaderUnreachable), || Some(Unavailable::NotLeader));
+    let unknown = Some(Unavailable::LeaderUnreachable);
+    let refused = || Some(Unavailable::NotLeader);
     assert_eq!(outcomes(&mut port), [(0, None), (1, unknown), (2, refused()), (3, refused())]);
     port.send(ShardId(0), 5, 0, session_append(1)).unwrap();
     assert_eq!(outcomes(&mut port), [(5, refused())]);
@@ -290,7 +292,8 @@ fn a_busy_side_is_not_signalled() {
 #[test]
 fn a_request_that_waits_for_other_members_takes_no_slot() {
     let (mut port, _inboxes) = port(1);
-    let (member, key) = (Membership::NONE, GroupKey::new(BasinId(1), "g").unwrap());
+    let member = Membership::NONE;
+    let key = GroupKey::new(BasinId(1), "g").unwrap();
     let sync = SyncRequest { member, protocol_type: None, protocol_name: None, assignments: Vec::new() };
     let outstanding = fill(&mut port, 0, &get_config());
     let op = Op::consumer_group(GroupId(1), GroupRequest::Group(key, GroupOp::Sync(sync)));

@@ -415,7 +415,8 @@ mod tests {
 
     #[test]
     fn responses_and_votes_are_urgent_and_a_leaders_messages_stay_in_order() {
-        let (urgent, others) = (envelope(&[AppendEntriesResponse, PreVote]), envelope(&[Heartbeat, AppendEntries]));
+        let urgent = envelope(&[AppendEntriesResponse, PreVote]);
+        let others = envelope(&[Heartbeat, AppendEntries]);
         assert_eq!(urgent.clone().split_urgent(), (Some(urgent.clone()), None));
         assert_eq!(others.clone().split_urgent(), (None, Some(others.clone())));
         let mixed = envelope(&[Heartbeat, AppendEntriesResponse, AppendEntries, PreVote]);

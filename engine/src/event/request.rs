@@ -682,8 +682,16 @@ impl Append {
     /// Returns an unconditional append to an existing stream, outside any session.
     #[must_use]
     pub const fn new(target: Target, batch: Batch) -> Self {
-        let (match_seq_num, fencing_token) = (None, None);
-        Self { target, batch, match_seq_num, fencing_token, create: None, session: None, origin: None, writer: None }
+        Self {
+            target,
+            batch,
+            match_seq_num: None,
+            fencing_token: None,
+            create: None,
+            session: None,
+            origin: None,
+            writer: None,
+        }
     }
 }
 

@@ -83,7 +83,8 @@ pub fn producer_event(frame: &FrameHeader, payload: &[u8]) -> Option<ProducerEve
     if !frame.is_kafka() || frame.flags != 0 {
         return None;
     }
-    let (header, offset) = (BatchHeader::parse(payload).ok()?, frame.first_seq_num);
+    let header = BatchHeader::parse(payload).ok()?;
+    let offset = frame.first_seq_num;
     if !header.is_control() {
         return ProducedBatch::of(&header, offset).map(ProducerEvent::Batch);
     }

@@ -73,12 +73,14 @@ pub fn open(catalog: &[u8]) -> Result<(u32, &[u8]), Malformed> {
 /// If the catalog is corrupt.
 pub fn chunks(catalog: &[u8]) -> Result<Vec<Chunk>, Malformed> {
     let (_, pieces) = open(catalog)?;
-    let (mut r, mut chunks) = (Reader::new(pieces), Vec::new());
+    let mut r = Reader::new(pieces);
+    let mut chunks = Vec::new();
     while !r.is_empty() {
         let (kind, payload) = next_piece(&mut r)?;
         if kind == PieceKind::Tiered as u8 {
             let mut p = Reader::new(payload);
-            let (_group, _up_to) = (p.u32()?, p.u64()?);
+            let _group = p.u32()?;
+            let _up_to = p.u64()?;
             chunks = get_chunks(&mut p)?;
         }
     }

@@ -107,7 +107,9 @@ pub fn open(file: &[u8]) -> Option<Reader<'_>> {
 ///
 /// If the piece is truncated or corrupt.
 pub fn next_piece<'a>(r: &mut Reader<'a>) -> Result<(u8, &'a [u8]), Malformed> {
-    let (kind, payload_bytes, crc) = (r.u8()?, r.u32()?, r.u32()?);
+    let kind = r.u8()?;
+    let payload_bytes = r.u32()?;
+    let crc = r.u32()?;
     let payload = r.take(payload_bytes as usize)?;
     if crc32c::crc32c(payload) == crc { Ok((kind, payload)) } else { Err(Malformed) }
 }
@@ -125,7 +127,8 @@ impl CheckpointHeader {
     /// Encodes the payload of the piece.
     #[must_use]
     pub fn encode(&self) -> Writer {
-        let (Self { identity: (directory_id, shard, segment_bytes), replay }, mut w) = (self, Writer::new());
+        let Self { identity: (directory_id, shard, segment_bytes), replay } = self;
+        let mut w = Writer::new();
         w.u128(*directory_id).u16(shard.0).u64(*segment_bytes);
         w.u64(replay.end.0).u64(replay.prev_lsn.0).u32(replay.prev_header_crc).u32(replay.epoch);
         w
@@ -139,7 +142,8 @@ impl CheckpointHeader {
     pub fn decode(payload: &[u8]) -> Result<Self, Malformed> {
         let mut p = Reader::new(payload);
         let identity = (p.u128()?, ShardId(p.u16()?), p.u64()?);
-        let (end, prev_lsn) = (Lsn(p.u64()?), Lsn(p.u64()?));
+        let end = Lsn(p.u64()?);
+        let prev_lsn = Lsn(p.u64()?);
         Ok(Self { identity, replay: LogEnd { end, prev_lsn, prev_header_crc: p.u32()?, epoch: p.u32()? } })
     }
 }
@@ -249,7 +253,8 @@ impl GroupRow {
                 DROPPED_RANGES => self.dropped_ranges = get_pairs(p)?,
                 UPLOADS => self.uploads = Some(UploadRow::get(p)?),
                 MEMBER => {
-                    let (created_at, state) = (Lsn(p.u64()?), MemberState::decode(p.bytes()?));
+                    let created_at = Lsn(p.u64()?);
+                    let state = MemberState::decode(p.bytes()?);
                     self.member = Some(MemberRow { created_at, state: state.map_err(|_| Malformed)? });
                 }
                 _ => return Err(Malformed),
@@ -266,7 +271,8 @@ impl GroupRow {
     pub fn decode(payload: &[u8]) -> Result<Self, Malformed> {
         let mut p = Reader::new(payload);
         let id = GroupId(p.u32()?);
-        let (applied_index, applied_term) = (p.u64()?, p.u64()?);
+        let applied_index = p.u64()?;
+        let applied_term = p.u64()?;
         let hard_state = HardState { term: p.u64()?, vote: p.u64()?, commit: p.u64()? };
         let generation = p.u32()?;
         let dropped = (0..p.u32()?).map(|_| p.u64().map(BasinId)).collect::<Result<_, _>>()?;
@@ -458,7 +464,8 @@ pub fn encode_tombstones(tombstones: &Tombstones) -> Writer {
 ///
 /// If the payload ends within a field.
 pub fn decode_tombstones(payload: &[u8]) -> Result<Tombstones, Malformed> {
-    let (mut p, mut tombstones) = (Reader::new(payload), Tombstones::new());
+    let mut p = Reader::new(payload);
+    let mut tombstones = Tombstones::new();
     while !p.is_empty() {
         tombstones.insert(GroupId(p.u32()?), MemberId(p.u64()?));
     }

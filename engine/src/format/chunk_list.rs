@@ -44,11 +44,14 @@ impl ChunkListEncoder {
     /// Processes up to [`PAGE_CHUNKS`] chunks. Returns the next bytes of the file, which are empty during most of a
     /// first pass, and the number of bytes processed. The file must get no other bytes until the encoder is done.
     pub(crate) fn next_part(&mut self) -> (Vec<u8>, usize) {
-        let (mut out, mut budget, mut processed_bytes) = (Writer::new(), PAGE_CHUNKS, 0);
+        let mut out = Writer::new();
+        let mut budget = PAGE_CHUNKS;
+        let mut processed_bytes = 0;
         while budget > 0
             && let Some((group, up_to, chunks)) = self.lists.front()
         {
-            let (len, mut page) = (chunks.len(), Writer::new());
+            let len = chunks.len();
+            let mut page = Writer::new();
             if self.position == 0 {
                 page.u32(group.0).u64(*up_to).u32(u32::try_from(len).expect("fewer than four billion chunks"));
             }
@@ -78,6 +81,7 @@ impl ChunkListEncoder {
             let bytes = u32::try_from(bytes).expect("a group has fewer than 134 million chunks");
             out.u8(PieceKind::Tiered as u8).u32(bytes).u32(crc);
         }
-        (self.position, self.is_second_pass) = (0, !self.is_second_pass);
+        self.position = 0;
+        self.is_second_pass = !self.is_second_pass;
     }
 }

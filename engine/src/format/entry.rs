@@ -42,7 +42,8 @@ impl EntryPayload {
     /// If the bytes are not a valid entry.
     pub fn decode(payload: &[u8]) -> Result<Self, Malformed> {
         let mut r = Reader::new(payload);
-        let (term, index) = (r.u64()?, r.u64()?);
+        let term = r.u64()?;
+        let index = r.u64()?;
         let descriptor = match payload.len() {
             EMPTY_ENTRY_BYTES => None,
             ENTRY_BYTES => Some(Descriptor::decode(r.take(DESCRIPTOR_BYTES)?).map_err(|_| Malformed)?),

@@ -150,7 +150,8 @@ pub fn verify_frames<'a>(header: &ExtentHeader, extent: &'a [u8]) -> Result<Vec<
 
 /// Verifies the frames in `bytes` from offset `at` to the end. Returns them with the CRC of their headers.
 pub(crate) fn verify_frames_from(bytes: &[u8], mut at: usize) -> Result<(Vec<VerifiedFrame<'_>>, u32), InvalidExtent> {
-    let (mut frames, mut crc) = (Vec::new(), 0);
+    let mut frames = Vec::new();
+    let mut crc = 0;
     while at < bytes.len() {
         let frame = FrameHeader::decode(&bytes[at..]).map_err(|_: FrameDecodeError| InvalidExtent::CorruptFrames)?;
         let payload =

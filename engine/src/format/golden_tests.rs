@@ -48,7 +48,9 @@ fn format_2_control_operation_decodes() {
 fn format_2_checkpoint_decodes() {
     let mut pieces =
         open(include_bytes!("../../tests/fixtures/format-2/checkpoint.bin")).expect("the magic number is valid");
-    let (mut kinds, mut groups, mut end) = (Vec::new(), Vec::new(), None);
+    let mut kinds = Vec::new();
+    let mut groups = Vec::new();
+    let mut end = None;
     while !pieces.is_empty() {
         let (kind, payload) = next_piece(&mut pieces).expect("the piece is valid");
         kinds.push(kind);
@@ -56,7 +58,8 @@ fn format_2_checkpoint_decodes() {
             1 => {
                 let head = CheckpointHeader::decode(payload).expect("a head");
                 assert_eq!(head.identity, (DIRECTORY_ID, ShardId(0), SEGMENT_BYTES));
-                let (end, prev_lsn) = (Lsn(0x228a_b000), Lsn(0x2281_8000));
+                let end = Lsn(0x228a_b000);
+                let prev_lsn = Lsn(0x2281_8000);
                 assert_eq!(head.replay, LogEnd { end, prev_lsn, prev_header_crc: 0xd37b_d29f, epoch: 1 });
             }
             2 => {
@@ -68,7 +71,8 @@ fn format_2_checkpoint_decodes() {
             9 => {
                 let mut rows = Reader::new(&payload[16..]);
                 while !rows.is_empty() {
-                    let (before, mut encoded) = (rows.rest(), Writer::new());
+                    let before = rows.rest();
+                    let mut encoded = Writer::new();
                     put_row(&mut encoded, &get_row(&mut rows).expect("a row"));
                     assert_eq!(encoded.finish(), before[..before.len() - rows.rest().len()]);
                 }
@@ -77,7 +81,8 @@ fn format_2_checkpoint_decodes() {
         }
     }
     assert_eq!(kinds, [vec![1, 8], vec![2; 9], vec![4], vec![9; 9], vec![5]].concat());
-    let (ids, indices) = ([0, 1, 3, 5, 7, 9, 11, 13, 15], [6, 6, 6, 2, 11, 939, 2, 13, 21]);
+    let ids = [0, 1, 3, 5, 7, 9, 11, 13, 15];
+    let indices = [6, 6, 6, 2, 11, 939, 2, 13, 21];
     let generations = [0, 1, 2, 0, 1, 1, 0, 1, 2];
     let expected: Vec<_> = (0..9).map(|at| (ids[at], indices[at], generations[at])).collect();
     assert_eq!(groups, expected);

@@ -137,7 +137,8 @@ impl HealthReport {
     }
 
     pub(crate) fn get(r: &mut Reader<'_>) -> Result<Self, Malformed> {
-        let (conditions, recent) = (Conditions(r.u16()?), Conditions(r.u16()?));
+        let conditions = Conditions(r.u16()?);
+        let recent = Conditions(r.u16()?);
         let is_receiving = match r.u8()? {
             0 => false,
             1 => true,

@@ -70,7 +70,8 @@ impl Resolution {
     pub(super) fn on_response(&mut self, now: Now, from: NodeId, reply: &Reply) -> ResolutionStep {
         self.queried.take_if(|queried| *queried == from);
         if let Reply::Appended(appended) = *reply {
-            let (arrived_us, at_us) = (self.sent.mono_us, now.mono_us);
+            let arrived_us = self.sent.mono_us;
+            let at_us = now.mono_us;
             let times = AppendTimes { arrived_us, admitted_us: at_us, submitted_us: at_us, durable_us: at_us };
             return ResolutionStep::Done(Reply::Appended(Appended { times, ..appended }));
         }

@@ -111,7 +111,8 @@ impl Rig {
 }
 
 fn target() -> Target {
-    let (basin, stream) = ("some-basin".try_into().expect("valid"), "s".try_into().expect("valid"));
+    let basin = "some-basin".try_into().expect("valid");
+    let stream = "s".try_into().expect("valid");
     Target {
         group: GROUP,
         basin_id: BasinId(1),
@@ -130,7 +131,8 @@ fn append(session: Option<SessionId>) -> Op {
 }
 
 fn appended() -> Reply {
-    let (at, stream, times) = (Position::ZERO, StreamId(1), AppendTimes::default());
+    let at = Position::ZERO;
+    let stream = StreamId(1);
     Reply::Appended(Appended {
         start: at,
         end: at,
@@ -138,7 +140,7 @@ fn appended() -> Reply {
         trim_point: 0,
         stream,
         class: MeteredClass::Native,
-        times,
+        times: AppendTimes::default(),
     })
 }
 
@@ -223,7 +225,8 @@ fn an_append_that_a_removed_replica_has_lost_track_of_is_resolved() {
 
 #[test]
 fn only_a_write_that_may_have_been_sent_has_an_unknown_outcome() {
-    let (write, read) = (Op::DeleteStream { target: target() }, Op::GetStreamConfig { target: target() });
+    let write = Op::DeleteStream { target: target() };
+    let read = Op::GetStreamConfig { target: target() };
     for (op, disconnect, reason) in [
         (write.clone(), Disconnect::Lost, Unavailable::LeaderUnreachable),
         (write, Disconnect::NeverOpened, Unavailable::NotLeader),

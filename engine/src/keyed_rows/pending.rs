@@ -81,7 +81,8 @@ impl PendingRows {
     /// # Panics
     /// Panics if a single row exceeds [`WRITE_BYTES_MAX`].
     pub(crate) fn push(&mut self, changes: Vec<RowChange>) {
-        let (mut write, mut write_bytes) = (Vec::new(), 0);
+        let mut write = Vec::new();
+        let mut write_bytes = 0;
         for change in changes {
             let bytes = change_bytes(&change);
             assert!(bytes <= WRITE_BYTES_MAX, "a coordinator must limit the size of its rows");
@@ -247,7 +248,8 @@ fn merge<'a>(
     newer: impl Iterator<Item = Version<'a>>,
     older: impl Iterator<Item = Version<'a>>,
 ) -> impl Iterator<Item = Version<'a>> {
-    let (mut newer, mut older) = (newer.peekable(), older.peekable());
+    let mut newer = newer.peekable();
+    let mut older = older.peekable();
     std::iter::from_fn(move || match newer.peek().zip(older.peek()).map(|(new, old)| new.0.cmp(old.0)) {
         Some(Ordering::Less) => newer.next(),
         Some(Ordering::Greater) => older.next(),

@@ -45,8 +45,10 @@ proptest! {
     #[test]
     #[ignore = "slow"]
     fn a_call_sees_all_earlier_writes_whether_or_not_they_are_applied(actions in prop::collection::vec(action(), 0..40)) {
-        let (mut applied, mut pending) = (KeyedRows::default(), PendingRows::default());
-        let (mut staged, mut expected) = (VecDeque::new(), BTreeMap::<Bytes, Bytes>::new());
+        let mut applied = KeyedRows::default();
+        let mut pending = PendingRows::default();
+        let mut staged = VecDeque::new();
+        let mut expected = BTreeMap::<Bytes, Bytes>::new();
         for action in actions {
             match action {
                 Action::Call(writes) => {
@@ -78,7 +80,8 @@ proptest! {
 
 #[test]
 fn a_dropped_basin_is_hidden_at_once_and_freed_in_slices() {
-    let (mut applied, mut pending) = (KeyedRows::default(), PendingRows::default());
+    let mut applied = KeyedRows::default();
+    let mut pending = PendingRows::default();
     applied.apply(&puts(0..5, "v"));
     applied.apply(&[(key(2, 0), Some(Bytes::new()))]);
     pending.push(puts(5..6, "v"));
@@ -107,14 +110,17 @@ fn changes_beyond_the_limits_of_a_write_are_split() {
 
 #[test]
 fn a_page_replaces_many_local_rows_in_several_steps() {
-    let (mut local, source) = (KeyedRows::default(), puts((0..20_000).step_by(1001), "new"));
+    let mut local = KeyedRows::default();
+    let source = puts((0..20_000).step_by(1001), "new");
     local.apply(&puts(0..10_000, "old"));
-    let (mut after, mut steps_count) = (None::<Bytes>, 0);
+    let mut after = None::<Bytes>;
+    let mut steps_count = 0;
     while steps_count == 0 || after.is_some() {
         let page = source.iter().filter(|(key, _)| Some(key) > after.as_ref()).cloned().collect();
         let (changes, cut) = local.changes_to_match(after.as_deref(), None, page);
         local.apply(&changes);
-        (after, steps_count) = (cut, steps_count + 1);
+        after = cut;
+        steps_count += 1;
     }
     assert_eq!(steps_count, 3);
     assert!(local.after(None).map(|(key, value)| (key.clone(), Some(value.clone()))).eq(source));
@@ -133,7 +139,8 @@ fn pending_writes_count_only_for_their_own_basin() {
 
 #[test]
 fn a_row_counts_for_the_last_principal_that_wrote_it() {
-    let (mut applied, pending) = (KeyedRows::default(), PendingRows::default());
+    let mut applied = KeyedRows::default();
+    let pending = PendingRows::default();
     let key = Bytes::from(RowKind::TransactionalId.prefix(BasinId(1)));
     for (number, (writer, expected)) in (0..).zip([(1, 1), (5, 5), (0, 5), (1, 5), (6, 6)]) {
         let mut rows = pending.begin(&applied, RowWriter { holder: Holder(writer), room_bytes: 1 });

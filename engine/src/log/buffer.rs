@@ -178,7 +178,8 @@ mod tests {
         std::thread::spawn(move || drop(part)).join().expect("no panic");
         let again = pool.take();
         assert_eq!(again.as_slice().as_ptr() as usize, address);
-        let (extra, more) = (pool.take(), pool.take());
+        let extra = pool.take();
+        let more = pool.take();
         drop((again, extra, more));
         assert_eq!(pool.free.len(), 1, "the pool does not exceed its capacity");
     }

@@ -114,7 +114,8 @@ impl OpenExtent {
     ///
     /// If the frames do not fit or are invalid. They must have been verified on receipt.
     pub fn put_frames(&mut self, frames: &[u8]) -> u32 {
-        let (offset, end) = (self.len, self.len + frames.len());
+        let offset = self.len;
+        let end = self.len + frames.len();
         assert!(end <= self.buf.capacity(), "the caller seals a full extent first");
         self.buf.as_mut_slice()[offset..end].copy_from_slice(frames);
         self.len = end;

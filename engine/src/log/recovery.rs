@@ -322,7 +322,8 @@ impl<'a> Scanner<'a> {
             next += frame.frame_bytes();
         }
         let segment = self.geometry.segment(lsn);
-        let (offset, is_missing) = (self.geometry.offset(lsn), !self.has_segment(segment));
+        let offset = self.geometry.offset(lsn);
+        let is_missing = !self.has_segment(segment);
         Corruption { segment, offset, lsn, valid_end: at.end, evidence, is_missing, streams }
     }
 }

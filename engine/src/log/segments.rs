@@ -651,7 +651,8 @@ impl SegmentManager {
             Some(current) => self.geometry.end(current).0.saturating_sub(end.0),
             None => 0,
         };
-        let (creation_fails, recycling_fails) = (self.create_failure.is_some(), self.recycle_failure.is_some());
+        let creation_fails = self.create_failure.is_some();
+        let recycling_fails = self.recycle_failure.is_some();
         let is_preparing_counted =
             self.preparing.is_some_and(|p| if p.recycled.is_some() { !recycling_fails } else { !creation_fails });
         let recyclable = if recycling_fails { 0 } else { self.free.len() as u64 };

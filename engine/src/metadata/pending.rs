@@ -237,9 +237,11 @@ mod tests {
 
     #[test]
     fn a_change_is_visible_in_the_overlay_before_it_is_applied() {
-        let (mut tokens, mut pending) = (AccessTokens::default(), PendingTokens::default());
+        let mut tokens = AccessTokens::default();
+        let mut pending = PendingTokens::default();
         let a = token("a", None);
-        let (put, removed) = (TokenChange::Put(Arc::clone(&a)), TokenChange::Removed(a.id.clone()));
+        let put = TokenChange::Put(Arc::clone(&a));
+        let removed = TokenChange::Removed(a.id.clone());
         pending.stage(&tokens, &put, 3);
         assert_eq!((pending.get(&tokens, &a.id).0.is_some(), pending.count(&tokens)), (true, (1, 3)));
         assert!(ids(&tokens).is_empty());
@@ -261,7 +263,8 @@ mod tests {
 
     #[test]
     fn expired_returns_the_token_that_expired_first() {
-        let (mut tokens, mut pending) = (AccessTokens::default(), PendingTokens::default());
+        let mut tokens = AccessTokens::default();
+        let mut pending = PendingTokens::default();
         for (id, at) in [("a", None), ("b", Some(30)), ("c", Some(20)), ("d", Some(90))] {
             tokens.apply(&TokenChange::Put(token(id, at)));
         }

@@ -24,8 +24,12 @@ impl Wire for Append {
     }
 
     fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
-        let (target, batch, match_seq_num) = (Wire::get(from)?, Wire::get(from)?, Wire::get(from)?);
-        let (fencing_token, create, session) = (Wire::get(from)?, Wire::get(from)?, Wire::get(from)?);
+        let target = Wire::get(from)?;
+        let batch = Wire::get(from)?;
+        let match_seq_num = Wire::get(from)?;
+        let fencing_token = Wire::get(from)?;
+        let create = Wire::get(from)?;
+        let session = Wire::get(from)?;
         let [has_origin, has_writer] = get_flags(from)?;
         let origin = if has_origin { Some(Wire::get(from)?) } else { None };
         let writer = if has_writer { Some(Wire::get(from)?) } else { None };

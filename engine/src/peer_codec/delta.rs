@@ -180,7 +180,8 @@ mod tests {
         fn messages_round_trip_although_some_bypass_the_codec(
             messages in vec((vec(0..3_u8, 0..140), vec((0..600_u64, vec(any::<u8>(), 0..9)), 0..4), 8..300_usize, any::<bool>()), 1..40),
         ) {
-            let (mut sender, mut receiver) = (DeltaCodec::default(), DeltaCodec::default());
+            let mut sender = DeltaCodec::default();
+            let mut receiver = DeltaCodec::default();
             for (head, frames, piece_bytes, is_whole) in messages {
                 let mut payload: Vec<u8> = frames.iter().flat_map(|(first, payload)| frame(*first, payload)).collect();
                 payload.extend((!is_whole).then_some(1));

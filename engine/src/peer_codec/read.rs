@@ -67,7 +67,9 @@ impl Wire for ReadReply {
     }
 
     fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
-        let (stream, cipher, batches) = (Wire::get(from)?, Wire::get(from)?, Vec::<ReadBatch>::get(from)?);
+        let stream = Wire::get(from)?;
+        let cipher = Wire::get(from)?;
+        let batches = Vec::<ReadBatch>::get(from)?;
         let (next_seq_num, tail) = Wire::get(from)?;
         let [done, has_frames, has_trim_point] = get_flags(from)?;
         let frames = if has_frames { WholeFrames::get(from)? } else { WholeFrames::NONE };

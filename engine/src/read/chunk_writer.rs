@@ -78,7 +78,9 @@ impl UploadJob {
     ) -> Result<(UploadedChunk, Vec<u8>), TierError> {
         let mut rows = ChunkPlanner::new(self, packing, block);
         let mut chunk = ChunkBuilder::new(self.group, self.id, packing.compression);
-        let (mut last, mut corrupt_row, mut has_lost_records) = (self.after, None, false);
+        let mut last = self.after;
+        let mut corrupt_row = None;
+        let mut has_lost_records = false;
         'rows: while let Some(batch) = Some(rows.take(SORTED_BYTES)?).filter(|batch| !batch.is_empty()) {
             if rows.is_large_stream() && last == self.after {
                 chunk.reserve(packing.chunk_bytes + packing.dedicated_chunk_threshold_bytes());
@@ -117,7 +119,8 @@ impl UploadJob {
         packing: ChunkOptions,
         block: impl FnMut(&Table, BlockId) -> Result<Block, TierError>,
     ) -> Result<Option<Self>, TierError> {
-        let (mut rows, mut last) = (ChunkPlanner::new(self, packing, block), None);
+        let mut rows = ChunkPlanner::new(self, packing, block);
+        let mut last = None;
         while let Some(row) = rows.take(SORTED_BYTES)?.last() {
             last = Some(row.key);
         }
@@ -203,8 +206,8 @@ impl UploadJob {
         is_read_once: bool,
         log: &mut impl FnMut(SegmentRange) -> Result<Option<Bytes>, TierError>,
     ) -> Result<Option<(Lsn, Bytes)>, TierError> {
-        let (start, end) =
-            (part.start - part.start % BLOCK_BYTES as u64, part.end.next_multiple_of(BLOCK_BYTES as u64));
+        let start = part.start - part.start % BLOCK_BYTES as u64;
+        let end = part.end.next_multiple_of(BLOCK_BYTES as u64);
         let piece = log(SegmentRange {
             offset: start,
             len: usize::try_from(end - start).expect("a row is a few MiB"),
@@ -219,7 +222,8 @@ fn without_frames_below(mut row: Row, frames: &[u8], first_live_seq_num: u64) ->
     let first_frame = |row: &Row| row_for_encoded_frame(frames.get(usize::try_from(row.location.offset).ok()?..)?);
     // A frame that cannot be decoded stays in the row, and fails verification later.
     while let Some(frame) = first_frame(&row) {
-        (row.key.first_seq_num, row.first_timestamp) = (frame.key.first_seq_num, frame.first_timestamp);
+        row.key.first_seq_num = frame.key.first_seq_num;
+        row.first_timestamp = frame.first_timestamp;
         if frame.end_seq_num > first_live_seq_num || frame.span_bytes >= row.span_bytes {
             break;
         }

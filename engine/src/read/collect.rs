@@ -249,7 +249,8 @@ impl Collector {
             self.close_batch();
         }
         self.arrived_s = frame.arrived_s;
-        let (count, metered) = (u64::from(frame.numbers_count), u64::from(frame.metered_bytes));
+        let count = u64::from(frame.numbers_count);
+        let metered = u64::from(frame.metered_bytes);
         let whole = frame.flags & FLAG_SPARSE == 0
             && self.seek.is_none()
             && frame.first_seq_num >= self.next
@@ -303,7 +304,8 @@ impl Collector {
         // An upper bound, because each record has at least 8 metered bytes.
         let records_count = (frame.end_seq_num() - self.next).min(u64::from(frame.metered_bytes) / 8);
         self.count_left = self.count_left.saturating_sub(records_count);
-        (self.next, self.seek) = (frame.end_seq_num(), None);
+        self.next = frame.end_seq_num();
+        self.seek = None;
         self.is_closed = self.count_left == 0
             || self.payload_bytes >= bytes_max
             || self.frames.list.len() >= batches_left.saturating_mul(FRAMES_PER_BATCH);

@@ -104,7 +104,8 @@ fn a_seek_stops_at_the_first_record_that_reaches_the_timestamp() {
 
 #[test]
 fn missing_records_are_reported_as_corruption() {
-    let (first, later) = (frame(5, 5, 2), frame(20, 5, 2));
+    let first = frame(5, 5, 2);
+    let later = frame(20, 5, 2);
     let mut collector = Collector::new(7, None, 25, ReadLimits { batches: 1, ..ReadLimits::default() });
     assert_eq!(collector.offer(&first.0, &first.1), Ok(Flow::More));
     assert_eq!(collector.offer(&later.0, &later.1), Err(UnreadableFrame::Corrupt));

@@ -200,7 +200,9 @@ impl AbortedLookup {
 
     /// Replaces the window. `list` must have all of its aborted ranges.
     pub(crate) fn start_window(&mut self, window: Range<u64>, list: AbortedList) {
-        (self.window, self.ranges, self.pages) = (window, Vec::new(), list.pages);
+        self.window = window;
+        self.ranges = Vec::new();
+        self.pages = list.pages;
         self.pages.sort_unstable_by_key(|page| Reverse(page.first_offset));
         self.add_ranges(&list.ranges);
     }

@@ -57,7 +57,8 @@ impl FrameIter {
         stream: StreamId,
     ) -> Self {
         let offset_of = |lsn: Lsn| usize::try_from(lsn.0 - base.0).unwrap_or(usize::MAX);
-        let (at, end) = (offset_of(from), offset_of(until).min(bytes.len()));
+        let at = offset_of(from);
+        let end = offset_of(until).min(bytes.len());
         Self { bytes, base, at, end, verifies, group, streams: stream..=stream, from_seq_num: 0 }
     }
 

@@ -38,7 +38,8 @@ pub(crate) fn select_row_frames(
     mut candidates: impl Iterator<Item = (FrameHeader, Bytes)>,
 ) -> Option<Vec<(FrameHeader, Bytes)>> {
     let mut frames = Vec::with_capacity(row.frames_count as usize);
-    let (mut next, mut bytes) = (row.key.first_seq_num, 0);
+    let mut next = row.key.first_seq_num;
+    let mut bytes = 0;
     while next < row.end_seq_num {
         let (header, payload) = candidates.next()?;
         // Skip frames that were moved into this segment. They are interleaved with the row's frames, but have lower
@@ -59,7 +60,8 @@ pub(crate) fn select_row_frames(
 /// Returns the intact frames of a corrupt row, with [`LOST`] frames in place of the missing records so that readers get
 /// an error for those.
 pub(crate) fn salvage_row(row: &Row, piece: Option<(Lsn, Bytes)>, geometry: Geometry) -> Vec<(FrameHeader, Bytes)> {
-    let (group, stream) = (row.key.group, row.key.stream);
+    let group = row.key.group;
+    let stream = row.key.stream;
     let gap = |from, to| {
         let header = FrameHeader::new(FrameKind::Batch, group).without_records(LOST, stream, from, to);
         (FrameHeader { arrived_s: row.arrived_s, ..header }, Bytes::new())

@@ -77,7 +77,8 @@ impl RetainedTrims {
             if entry.first_seq_num != end {
                 break;
             }
-            (end, count) = (*next_end, count + 1);
+            end = *next_end;
+            count += 1;
         }
         (seq_num < self.entries[at].1).then(|| (self.entries.range(at..at + count).map(|(entry, _)| entry), end))
     }

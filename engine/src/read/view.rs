@@ -62,10 +62,12 @@ impl RecordView {
             self.rest.frames.from_seq_num = collected.next_seq_num;
             self.seek = self.seek.filter(|_| collected.seeking);
             batches.append(&mut collected.batches);
-            (done, pinned_bytes) = (collected.done, pinned_bytes + collected.pinned_bytes);
+            done = collected.done;
+            pinned_bytes += collected.pinned_bytes;
         }
         let ReadReply { stream, cipher, tail, trim_point, .. } = self.rest;
-        let (next_seq_num, is_exhausted) = (self.next_seq_num(), self.rest.frames.list.is_empty());
+        let next_seq_num = self.next_seq_num();
+        let is_exhausted = self.rest.frames.list.is_empty();
         let done = done || (is_exhausted && self.rest.done);
         self.is_finished = done || is_exhausted;
         let frames = WholeFrames::NONE;

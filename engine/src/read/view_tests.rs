@@ -119,7 +119,8 @@ fn only_much_compressed_data_is_expensive() {
 #[test]
 fn a_truncated_batch_is_reported_as_corrupt() {
     let (header, payload) = kafka(0..10, 100, Compression::None);
-    let (start, limits) = (ReadStart::SeqNum(0), ReadLimits::default());
+    let start = ReadStart::SeqNum(0);
+    let limits = ReadLimits::default();
     let reply = shard_reply(&[(header, payload.slice(..500))], start, limits);
     assert_eq!(records_of(reply, start, limits), Err(UnreadableFrame::Corrupt));
 }

@@ -89,7 +89,8 @@ impl Watches {
 
     /// Returns true if a watch that has not been woken waits on a stream of `group`.
     pub(crate) fn is_group_watched(&self, group: GroupId) -> bool {
-        let (first, last) = ((group, StreamId(0)), (group, StreamId(u64::MAX)));
+        let first = (group, StreamId(0));
+        let last = (group, StreamId(u64::MAX));
         self.by_stream.range((first, FIRST)..=(last, LAST)).any(|((_, to), _)| !self.waiting[to].is_woken)
     }
 

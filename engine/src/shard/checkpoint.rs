@@ -217,7 +217,8 @@ impl Checkpointer {
 
     /// Starts a new checkpoint file.
     pub(crate) fn start_checkpoint(&mut self, log: &Log, effects: &mut Effects) {
-        (self.phase, self.written_bytes) = (CheckpointPhase::Started, 0);
+        self.phase = CheckpointPhase::Started;
+        self.written_bytes = 0;
         self.last_started = (log.writer().end(), self.last_started.0);
         effects.push(Effect::Checkpoint(CheckpointPart::Begin));
     }
@@ -280,7 +281,8 @@ impl Checkpointer {
     /// Records that the checkpoint is durable.
     pub(crate) fn finish_checkpoint(&mut self, cx: &mut Context, now: Now) {
         self.phase = CheckpointPhase::Idle;
-        (self.last_bytes, self.committed_us) = (self.written_bytes, now.mono_us);
+        self.last_bytes = self.written_bytes;
+        self.committed_us = now.mono_us;
         // Segments become free, so deferred requests can proceed.
         cx.work.reclassify(StepKind::Segment);
         self.is_resource_exhausted = false;
@@ -334,7 +336,8 @@ impl Checkpointer {
         }
         self.may_need_tier = !log.segments().evicted().is_empty();
         if cx.config.has_tier || self.may_need_tier {
-            let (through, evicted) = (uploaded_through.0, log.segments().evicted().clone());
+            let through = uploaded_through.0;
+            let evicted = log.segments().evicted().clone();
             file.push(PieceKind::TieredSegments, TieredSegments { through, evicted }.encode());
         }
         if let Some(metadata) = groups.slot(GroupId::METADATA) {
@@ -437,7 +440,8 @@ impl Checkpointer {
 
     /// Panics if an invariant that holds between steps is violated.
     pub(crate) fn check_invariants(&self, log: &Log) {
-        let (end, (last, previous)) = (log.writer().end(), self.last_started);
+        let end = log.writer().end();
+        let (last, previous) = self.last_started;
         assert!(self.active_replay_start <= end, "replay must start within the log");
         assert!(previous <= last && last <= end, "checkpoints must start within the log, in order");
         assert!(

@@ -145,7 +145,8 @@ impl Group {
     }
 
     fn put_basin(&mut self, basin: Basin, index: u64) -> ApplyEffects {
-        let (name, info) = (basin.info.name.clone(), Arc::clone(&basin.info));
+        let name = basin.info.name.clone();
+        let info = Arc::clone(&basin.info);
         let metadata = &mut self.applied.metadata;
         let grown = isize::from(metadata.get(&name).is_none());
         if let Some(leader_state) = &mut self.leader_state {
@@ -180,7 +181,8 @@ impl Group {
         match op {
             ControlOp::CreateStream { basin, name, config, cipher, created_ms, request_key, holder, .. } => {
                 let mut stream = Stream::new(id, *basin, name.clone(), Arc::clone(config), *created_ms);
-                (stream.cipher, stream.request_key) = (*cipher, *request_key);
+                stream.cipher = *cipher;
+                stream.request_key = *request_key;
                 stream.holder = *holder;
                 self.insert_stream(stream, &mut change);
             }
@@ -247,7 +249,8 @@ impl Group {
     /// Lets `trim` move a stream's trim point, and releases the records below it without a grace period.
     fn trim_with(&mut self, id: StreamId, change: &mut ApplyEffects, trim: impl FnOnce(&mut Stream)) {
         let Some(stream) = self.applied.streams.get_mut(id) else { return };
-        let (basin, from) = (stream.basin, stream.trim_point);
+        let basin = stream.basin;
+        let from = stream.trim_point;
         trim(stream);
         change.cold_bytes = stream.cold_bytes_below(from, stream.trim_point);
         let dropped = stream.index.trim(stream.trim_point, stream.tail.seq_num);
@@ -462,7 +465,8 @@ impl Groups {
             streams.record_written(tag, op);
         }
         let stream = streams.get_mut(op.stream).expect("records are committed only to existing streams");
-        let (basin, mut dropped) = (stream.basin, TrimmedEntries::default());
+        let basin = stream.basin;
+        let mut dropped = TrimmedEntries::default();
         let from = stream.trim_point;
         let parts = if op.commands.is_empty() { Vec::new() } else { stream.base_parts().collect() };
         let trimmed = stream.commit(op);
@@ -483,7 +487,8 @@ impl Groups {
         if let Some(to) = trimmed {
             change.cold_bytes = stream.cold_bytes_below(from, to);
             dropped = stream.index.trim(to, stream.tail.seq_num);
-            let (reaches_cold, dropped_to) = (dropped.reaches_cold, stream.index.first_hot(stream.tail.seq_num));
+            let reaches_cold = dropped.reaches_cold;
+            let dropped_to = stream.index.first_hot(stream.tail.seq_num);
             change.trim = Some(Trim { stream: op.stream, from, to, reaches_cold, dropped_to });
         }
         let deadline_s = stream.next_deadline_s();
@@ -682,10 +687,13 @@ impl Groups {
         group.applied.streams.replace_writers(row.id, row.writers);
         let stream = group.applied.streams.get_mut(row.id).expect("a stream with installed records exists");
         assert_eq!(stream.tail.seq_num, row.tail.seq_num, "a row is installed only after all of its records");
-        let (config, producers) = (Arc::clone(&stream.config), stream.producers.take());
-        let (index, writers) = (std::mem::take(&mut stream.index), stream.writers.take());
+        let config = Arc::clone(&stream.config);
+        let producers = stream.producers.take();
+        let index = std::mem::take(&mut stream.index);
+        let writers = stream.writers.take();
         let as_of = planted!(row_index, SnapshotRowReapplied => 0);
-        let (deadline_s, last_tailed_s) = (stream.deadline_s, stream.last_tailed_s);
+        let deadline_s = stream.deadline_s;
+        let last_tailed_s = stream.last_tailed_s;
         *stream = Stream { index, config, producers, writers, deadline_s, last_tailed_s, as_of, ..row };
         let id = stream.id;
         group.applied.streams.refresh_deadline(id);

@@ -177,7 +177,9 @@ impl Indexer {
         self.cleaner.check_invariants(|segment| log.segments().contains(segment));
         assert!(self.index_bytes.is_multiple_of(ENTRY_BYTES), "index memory must consist of whole entries");
         assert!(!self.has_flushed, "a flush must be reported in the step that performs it");
-        let (mut expiries_count, mut scans_count, mut cleaner_count) = (0, 0, 0);
+        let mut expiries_count = 0;
+        let mut scans_count = 0;
+        let mut cleaner_count = 0;
         for read in self.index_reads.values() {
             match read {
                 IndexRead::Expiry(..) | IndexRead::Size(..) => expiries_count += 1,

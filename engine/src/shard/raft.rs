@@ -108,12 +108,11 @@ pub(crate) struct Replicator {
 
 impl Replicator {
     pub(crate) fn new(groups: &Groups, extents: VecDeque<LogEnd>, retained_from: LogEnd) -> Self {
-        let (persist_queue, outbox, read_index) = (VecDeque::new(), VecDeque::new(), ReadIndexTracker::default());
         Self {
             per_group: groups.slots().map(|slot| (slot, GroupReplication::default())).collect(),
-            persist_queue,
+            persist_queue: VecDeque::new(),
             persist_queue_bytes: 0,
-            outbox,
+            outbox: VecDeque::new(),
             heartbeats: BTreeMap::new(),
             next_tick_us: None,
             last_tick_us: 0,
@@ -121,7 +120,7 @@ impl Replicator {
             latencies: ReplicationLatencies::default(),
             extents,
             retained_from,
-            read_index,
+            read_index: ReadIndexTracker::default(),
             catch_up: CatchUp::default(),
             peer_reads: BTreeMap::new(),
             repair_fetches: RepairFetches::default(),

@@ -148,7 +148,9 @@ impl PendingRead {
 
     /// Discards everything that is known about the location of the next record.
     fn forget_location(&mut self) {
-        (self.resume_at, self.bytes_min, self.table_rows) = (Lsn(0), 0, None);
+        self.resume_at = Lsn(0);
+        self.bytes_min = 0;
+        self.table_rows = None;
     }
 
     /// Returns the next sequence number to read.
@@ -284,7 +286,8 @@ impl Reader {
                 step.fail(read.to, (stream_deleting(&read.target), ApplyPoint::Immediate));
                 return None;
             }
-            let (owner, base_before) = (stream.applied, read.base);
+            let owner = stream.applied;
+            let base_before = read.base;
             let stream = match route_read(&step.groups[stream_ref.slot].applied.streams, &mut read, owner) {
                 Ok(stored) if stored.is_base => StreamView::from_applied(stored),
                 Ok(_) => stream,
@@ -295,7 +298,8 @@ impl Reader {
             };
             buffers.take_if(|_| read.base != base_before);
             // Rows that were relocated while the read waited must be looked up again.
-            let (segments, geometry) = (step.log.segments(), step.log.geometry());
+            let segments = step.log.segments();
+            let geometry = step.log.geometry();
             let is_relocated = |entry: &IndexEntry| !segments.is_local_or_evicted(geometry.segment(entry.lsn));
             read.table_rows.take_if(|found| found.entries.iter().any(is_relocated));
             if let Some(query) = table_query_for(indexer, &mut read, stream.applied) {
@@ -418,7 +422,6 @@ pub(crate) fn position_read(
         return None;
     }
     let target = Target { stream_id: Some(stream_ref.id), ..target };
-    let (entry_seq_num, bytes_min, is_cancelled, table_rows) = (0, 0, false, None);
     let read = PendingRead {
         base: None,
         to,
@@ -429,11 +432,11 @@ pub(crate) fn position_read(
         may_follow,
         is_continuation,
         resume_at: Lsn(0),
-        entry_seq_num,
+        entry_seq_num: 0,
         arrived_s: 0,
-        bytes_min,
-        is_cancelled,
-        table_rows,
+        bytes_min: 0,
+        is_cancelled: false,
+        table_rows: None,
     };
     Some(read)
 }
@@ -541,7 +544,8 @@ fn search_tables(
         None => indexer.tables().lookup(seek, segments.0..=segments.1),
     };
     let mut entries = Vec::new();
-    let (mut end, mut last_timestamp) = (seek.from_seq_num, 0);
+    let mut end = seek.from_seq_num;
+    let mut last_timestamp = 0;
     let mut scan_budget = FRAMES_SCANNED_MAX;
     // Each row may need a range of its own.
     let rows_max = read.records_left().clamp(TABLE_ROWS_MIN, RANGES_MAX as u64);
@@ -561,7 +565,8 @@ fn search_tables(
             }
             CursorStep::Found(row) => {
                 entries.push(IndexEntry::from_row(&row, log.geometry()));
-                (end, last_timestamp) = (row.end_seq_num, row.last_timestamp);
+                end = row.end_seq_num;
+                last_timestamp = row.last_timestamp;
             }
             CursorStep::NeedBlock(at) if entries.is_empty() => {
                 // Keep the lookup's progress until the block arrives.

@@ -164,7 +164,8 @@ pub(crate) struct StepBudget {
 
 impl StepBudget {
     pub(crate) const fn begin(&mut self, kind: StepKind) {
-        (self.kind, self.units) = (kind, 0);
+        self.kind = kind;
+        self.units = 0;
         self.steps_total += 1;
     }
 

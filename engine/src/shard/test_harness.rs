@@ -238,7 +238,8 @@ impl Rig {
         for member in state.configuration.members.iter_mut().filter(|it| learners.contains(&it.store.node.0)) {
             member.role = Role::Learner;
         }
-        let (mut file, replay) = (PieceWriter::begin(), first_extent(Geometry { segment_bytes: config.segment_bytes }));
+        let mut file = PieceWriter::begin();
+        let replay = first_extent(Geometry { segment_bytes: config.segment_bytes });
         let identity = (config.directory_id, config.shard, config.segment_bytes);
         file.push(PieceKind::Header, CheckpointHeader { identity, replay }.encode());
         for id in config.routes.initial_groups_of(config.shard) {
@@ -470,7 +471,8 @@ impl Rig {
                 self.step(Event::Tier(TierDone::Probed(access)));
             }
             TierJob::ListGcCandidates(group) => {
-                let (chunks, confirmed_term) = (self.disk.tier.chunk_ids(group).collect(), self.disk.confirmed_term);
+                let chunks = self.disk.tier.chunk_ids(group).collect();
+                let confirmed_term = self.disk.confirmed_term;
                 self.step(Event::Tier(TierDone::GcCandidatesListed(Ok(Listing { chunks, confirmed_term }))));
             }
             TierJob::Merge(merge) => {
@@ -621,8 +623,8 @@ impl Rig {
 
     pub(crate) fn read(&mut self, stream: &str, start: ReadStart) -> Reply {
         let limits = ReadLimits { batches: 4, ..ReadLimits::default() };
-        let (target, is_continuation) = (target(stream), false);
-        self.request(Op::Read(Read { clamp: false, is_continuation, ..Read::new(target, start, limits) }))
+        let target = target(stream);
+        self.request(Op::Read(Read { clamp: false, is_continuation: false, ..Read::new(target, start, limits) }))
     }
 
     /// Reads all records of a stream starting at `from`, with as many reads as needed.

@@ -608,7 +608,8 @@ fn a_group_with_many_deadlines_does_not_hold_up_the_others() {
         }
         names
     };
-    let (many, few) = (of_group(1, 300), of_group(2, 1));
+    let many = of_group(1, 300);
+    let few = of_group(2, 1);
     for name in many.iter().chain(&few) {
         rig.request(Op::DeleteStream { target: target(name) });
     }

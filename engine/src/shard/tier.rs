@@ -299,9 +299,12 @@ impl Tier {
 
     /// Cancels all periodic work, because the shard is shutting down.
     pub(crate) fn stop_maintenance(&mut self) {
-        (self.retry_at_us, self.garbage, self.catalogs) =
-            (None, GarbageCollector::default(), CatalogUploads::default());
-        (self.filling, self.retry_blocked_us, self.idle_check_us) = ((None, None), None, None);
+        self.retry_at_us = None;
+        self.garbage = GarbageCollector::default();
+        self.catalogs = CatalogUploads::default();
+        self.filling = (None, None);
+        self.retry_blocked_us = None;
+        self.idle_check_us = None;
         self.per_group.values_mut().for_each(|state| *state = GroupTier::default());
         self.merger.stop();
         self.scrub = Scrub::default();
@@ -339,7 +342,9 @@ impl Tier {
     pub(crate) fn tier_debug_state(&self, groups: &Groups) -> String {
         let lines = groups.iter().map(|group| {
             let stored = group.leader_state.as_ref().map(|leader_state| leader_state.uploaded_through.0);
-            let (id, up_to, row) = (group.id.0, group.applied.tiered.up_to, group.uploads.row());
+            let id = group.id.0;
+            let up_to = group.applied.tiered.up_to;
+            let row = group.uploads.row();
             format!("group {id} tiered to {up_to}, applied {}, {row:?}, as leader {stored:?}", group.applied_index)
         });
         let lines: Vec<_> = lines.collect();
@@ -348,7 +353,9 @@ impl Tier {
 
     /// Returns the time at which the current segment is due to be closed early.
     fn next_flush_us(&self, step: &Step<'_>, indexer: &Indexer) -> Option<u64> {
-        let (config, log, groups) = (&step.cx.config, &*step.log, &*step.groups);
+        let config = &step.cx.config;
+        let log = &*step.log;
+        let groups = &*step.groups;
         let is_ready = log.segments().has_ready() && log.writer().may_seal();
         let is_wanted = || self.write_through.wants_segment(groups);
         let since_us = self.filling.1.filter(|_| is_ready)?;
@@ -523,7 +530,8 @@ impl Tier {
                 unreachable!("the group has no uploaded chunks to record")
             }
         };
-        let (UploadInfo { segment, id, .. }, stored) = (info, all[0]);
+        let UploadInfo { segment, id, .. } = info;
+        let stored = all[0];
         if !step.groups.leads_in(step.cx, slot, id.term) {
             // The current leader uploads the data again. These objects are orphans.
             if Mutation::ZombieChunkCounted.is_on() && entry_index.is_none() {
@@ -690,7 +698,8 @@ impl Tier {
 
 /// Returns the groups that this node leads, except for those that cannot commit the entries that record their chunks.
 fn uploading_groups<'a>(step: &'a Step<'_>) -> impl Iterator<Item = &'a Group> {
-    let (groups, now_us) = (&*step.groups, step.now.mono_us);
+    let groups = &*step.groups;
+    let now_us = step.now.mono_us;
     groups.iter().filter(move |group| group.leader_state.is_some() && !group.is_commit_stalled(now_us))
 }
 

@@ -168,7 +168,8 @@ impl ClassRouter {
     fn readdressed_op(&self, group: GroupId, create_token: CreateToken) -> Op {
         let mut op = self.op.clone();
         let to = op.target_mut().expect("the operation targets a stream");
-        (to.group, to.create_token) = (group, create_token);
+        to.group = group;
+        to.create_token = create_token;
         op
     }
 }

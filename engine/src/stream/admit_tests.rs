@@ -104,7 +104,8 @@ fn a_stream_under_gcm_ends_before_its_nonces_repeat() {
         (None, end, true),
     ] {
         let mut stream = stream(StreamConfig::default());
-        (stream.cipher, stream.tail.seq_num) = (cipher, next);
+        stream.cipher = cipher;
+        stream.tail.seq_num = next;
         let admitted = admit(
             StreamView::from_applied(&stream),
             &batch(&[None, None]),

@@ -73,8 +73,17 @@ impl BaseLink {
     /// Returns a link without parts, to which a stream's first pass adds them.
     pub(crate) fn empty(first_seq_num: u64, key_header: Arc<str>) -> Self {
         let (arrivals, tombstones, sizes) = Default::default();
-        let (parts, clean_seq_num) = (Vec::new(), first_seq_num);
-        Self { parts, first_seq_num, clean_seq_num, key_header, arrivals, tombstones, sizes, unfinished: None }
+        let clean_seq_num = first_seq_num;
+        Self {
+            parts: Vec::new(),
+            first_seq_num,
+            clean_seq_num,
+            key_header,
+            arrivals,
+            tombstones,
+            sizes,
+            unfinished: None,
+        }
     }
 
     /// Returns the end of the last part.
@@ -139,7 +148,9 @@ impl BaseLink {
     }
 
     pub(crate) fn decode(r: &mut Reader<'_>, is_divided: bool) -> Result<Self, Malformed> {
-        let (id, first_seq_num, end_seq_num) = (StreamId(r.u64()?), r.u64()?, r.u64()?);
+        let id = StreamId(r.u64()?);
+        let first_seq_num = r.u64()?;
+        let end_seq_num = r.u64()?;
         let mut link = Self {
             parts: Vec::with_capacity(1),
             first_seq_num,
@@ -188,7 +199,8 @@ impl NewBase {
 
     /// Returns the configuration of every base. Its owner decides on retention, and it is never written through.
     pub(crate) fn config() -> Arc<ResolvedStreamConfig> {
-        let (storage_class, retention) = (Some("native".into()), Some(RetentionPolicy::Infinite));
+        let storage_class = Some("native".into());
+        let retention = Some(RetentionPolicy::Infinite);
         Arc::new(StreamConfig { storage_class, retention, ..StreamConfig::default() }.resolve(&StreamConfig::default()))
     }
 
@@ -219,7 +231,9 @@ pub(crate) fn largest_link() -> BaseLink {
     let mut marks = RecordMarks::default();
     (1..100).for_each(|n| marks.push(n, n));
     let key_header = "k".repeat(model::config::CompactionConfig::KEY_HEADER_BYTES_MAX).into();
-    let (arrivals, tombstones, sizes) = (marks.clone(), marks.clone(), marks);
+    let arrivals = marks.clone();
+    let tombstones = marks.clone();
+    let sizes = marks;
     let parts = (1..=BaseLink::PARTS_MAX as u64).map(|n| BasePart { id: StreamId(n), end_seq_num: 2 * n }).collect();
     let unfinished = Some(UnfinishedPass { next_seq_num: 10, end_seq_num: 120, expired_seq_num: 30 });
     BaseLink { parts, first_seq_num: 0, clean_seq_num: 50, key_header, arrivals, tombstones, sizes, unfinished }

@@ -85,7 +85,8 @@ fn put_row_with(w: &mut Writer, stream: &Stream, index: &StreamIndex) {
 
 /// Decodes a row.
 pub(crate) fn get_row(r: &mut Reader<'_>) -> Result<Stream, Malformed> {
-    let (id, basin) = (StreamId(r.u64()?), BasinId(r.u64()?));
+    let id = StreamId(r.u64()?);
+    let basin = BasinId(r.u64()?);
     let name = StreamName::from_stored(r.str()?).map_err(|_| Malformed)?;
     let created_ms = r.u64()?;
     let request_key = r.option_u64()?;
@@ -135,7 +136,8 @@ pub(crate) fn get_row(r: &mut Reader<'_>) -> Result<Stream, Malformed> {
         });
     }
     let cold = if r.u8()? != 0 {
-        let (first, last) = (SegmentNo(r.u64()?), SegmentNo(r.u64()?));
+        let first = SegmentNo(r.u64()?);
+        let last = SegmentNo(r.u64()?);
         Some(ColdSummary { first, last, metered_bytes: r.u64()?, arrived_s: r.u32()? })
     } else {
         None
@@ -143,11 +145,18 @@ pub(crate) fn get_row(r: &mut Reader<'_>) -> Result<Stream, Malformed> {
     let index = StreamIndex::try_from_parts(index, cold).ok_or(Malformed)?;
     let mut stream = Stream::new(id, basin, name, config.into(), created_ms);
     stream.lifecycle = if deleted_ms == 0 { Lifecycle::Active } else { Lifecycle::Deleting };
-    (stream.request_key, stream.deleted_ms, stream.cipher) = (request_key, deleted_ms, cipher);
-    (stream.tail, stream.trim_point, stream.token) = (tail, trim_point, token);
-    (stream.written_s, stream.positions) = (written_s, positions);
-    (stream.lease, stream.original_id) = (lease, original_id.unwrap_or(id));
-    (stream.producers, stream.base) = (producers, base);
+    stream.request_key = request_key;
+    stream.deleted_ms = deleted_ms;
+    stream.cipher = cipher;
+    stream.tail = tail;
+    stream.trim_point = trim_point;
+    stream.token = token;
+    stream.written_s = written_s;
+    stream.positions = positions;
+    stream.lease = lease;
+    stream.original_id = original_id.unwrap_or(id);
+    stream.producers = producers;
+    stream.base = base;
     stream.writers = writers;
     stream.holder = holder;
     stream.index = index;

@@ -35,7 +35,8 @@ pub(crate) fn put_resolved_config(w: &mut Writer, config: &ResolvedStreamConfig)
 pub(crate) fn get_resolved_config(r: &mut Reader<'_>) -> Result<ResolvedStreamConfig, Malformed> {
     let (config, Internal { partition, is_restoring }) = get_config(r)?;
     let mut resolved = config.resolve(&StreamConfig::default());
-    (resolved.partition, resolved.is_restoring) = (partition, is_restoring);
+    resolved.partition = partition;
+    resolved.is_restoring = is_restoring;
     Ok(resolved)
 }
 
@@ -157,8 +158,10 @@ fn get_extensions(r: &mut Reader<'_>, config: &mut StreamConfig) -> Result<Inter
             TAG_RETENTION_BYTES => config.retention_bytes = Some(r.u64()?),
             TAG_COMPACTION => config.compaction = Some(get_compaction(r)?.into()),
             TAG_PARTITION => {
-                let (topic_id, revision) = (TopicId(r.u128()?), r.u64()?);
-                let (new_producer_id_min, is_adopted) = (r.u64()?.cast_signed(), r.u8()? != 0);
+                let topic_id = TopicId(r.u128()?);
+                let revision = r.u64()?;
+                let new_producer_id_min = r.u64()?.cast_signed();
+                let is_adopted = r.u8()? != 0;
                 internal.partition = Some(PartitionBinding { topic_id, revision, new_producer_id_min, is_adopted });
             }
             TAG_RESTORING => internal.is_restoring = true,

@@ -54,7 +54,8 @@ impl DeletedBasins {
             && end.saturating_add(1) >= first
         {
             self.ranges.remove(&start);
-            (first, last) = (first.min(start), last.max(end));
+            first = first.min(start);
+            last = last.max(end);
         }
         self.ranges.insert(first, last);
     }
@@ -144,7 +145,8 @@ mod tests {
     #[test]
     fn a_replica_that_adopts_the_set_forgets_the_same_ids() {
         let ids: Vec<u64> = (0..4000).rev().map(|n| 2 * n).collect();
-        let (mut source, mut replica) = (deleted(&ids[..2000]), deleted(&ids[..100]));
+        let mut source = deleted(&ids[..2000]);
+        let mut replica = deleted(&ids[..100]);
         replica.adopt(&source.recent().collect::<Vec<_>>(), &source.ranges());
         for id in &ids[2000..] {
             source.insert(BasinId(*id));

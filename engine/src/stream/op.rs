@@ -387,11 +387,14 @@ pub(crate) fn put_basin(w: &mut Writer, info: &BasinInfo) {
 /// Encodes basins as the payload of a checkpoint piece, without idempotency keys. `index` is the entry up to which they
 /// are current, and `last_id` is the last allocated ID.
 pub(crate) fn basins_payload<'a>(index: u64, last_id: u64, basins: impl Iterator<Item = &'a BasinInfo>) -> Writer {
-    let (mut rows, mut count, mut last_id) = (Writer::new(), 0, last_id);
+    let mut rows = Writer::new();
+    let mut count = 0;
+    let mut last_id = last_id;
     for info in basins {
         put_basin(&mut rows, info);
         rows.option_u64(None);
-        (count, last_id) = (count + 1, last_id.max(info.id.0));
+        count += 1;
+        last_id = last_id.max(info.id.0);
     }
     let mut w = Writer::new();
     w.u64(index).u64(last_id).u32(count).raw(&rows.finish());

@@ -252,7 +252,9 @@ impl PendingStreams {
     ///
     /// If another pending stream has the same name.
     pub(crate) fn create(&mut self, stream: Stream, index: u64) {
-        let (id, basin, next) = (stream.id, stream.basin, stream.tail);
+        let id = stream.id;
+        let basin = stream.basin;
+        let next = stream.tail;
         let before = self.names.entry(basin).or_default().insert(stream.name.clone(), id);
         assert!(before.is_none(), "stream names are unique");
         let pending =

@@ -32,7 +32,8 @@ pub(crate) fn admit_produce(
     if stream.applied.cipher.is_some() {
         return Err(ErrorCode::InvalidTopicException);
     }
-    let (header, next) = (batch.header(), stream.next());
+    let header = batch.header();
+    let next = stream.next();
     let count = u64::from(header.records_count);
     if let Some(produced) = ProducedBatch::of(&header, next.seq_num) {
         let producers = stream.applied.producers();

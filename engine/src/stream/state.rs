@@ -249,7 +249,8 @@ impl Stream {
     pub fn switch_base(&mut self, link: &BaseLink) {
         let old_end = self.base.as_ref().map_or(self.trim_point, |old| old.end_seq_num());
         if (old_end..=self.tail.seq_num).contains(&link.end_seq_num()) {
-            let (first_seq_num, mut link) = (self.first_seq_num(), Box::new(link.clone()));
+            let first_seq_num = self.first_seq_num();
+            let mut link = Box::new(link.clone());
             self.set_trim_point(self.trim_point.max(link.end_seq_num()));
             self.base = link.trim(first_seq_num).then_some(link);
         }
@@ -343,7 +344,10 @@ impl Stream {
     fn expiry_s(&self) -> u32 {
         let in_base = self.base.as_ref().and_then(|link| link.arrivals.first_value()).map(seconds);
         let oldest_s = in_base.or_else(|| self.index.arrived_s());
-        let (Some(age_secs), Some(oldest_s)) = (self.config.retention_age_secs, oldest_s) else {
+        let Some(age_secs) = self.config.retention_age_secs else {
+            return 0;
+        };
+        let Some(oldest_s) = oldest_s else {
             return 0;
         };
         u32::try_from(u64::from(oldest_s).saturating_add(age_secs).saturating_add(1)).unwrap_or(0)
@@ -386,7 +390,8 @@ impl Stream {
     pub fn cold_bytes_below(&self, from: u64, to: u64) -> u64 {
         let Some(cold) = self.index.cold() else { return 0 };
         let end = self.index.first_hot(self.tail.seq_num);
-        let (all, taken) = (end.saturating_sub(from), to.min(end).saturating_sub(from));
+        let all = end.saturating_sub(from);
+        let taken = to.min(end).saturating_sub(from);
         let part = u128::from(cold.metered_bytes) * u128::from(taken) / u128::from(all.max(1));
         u64::try_from(part).unwrap_or(u64::MAX).max(u64::from(taken > 0))
     }

@@ -246,7 +246,8 @@ impl StreamTable {
 
     /// Replaces a stream's configuration.
     pub fn configure(&mut self, id: StreamId, config: Arc<ResolvedStreamConfig>) {
-        let (is_compacted, config) = (config.compaction.is_some(), self.intern(config));
+        let is_compacted = config.compaction.is_some();
+        let config = self.intern(config);
         let Some(stream) = self.get_mut(id) else { return };
         stream.config = config;
         // A new limit applies at once.
@@ -479,7 +480,8 @@ impl StreamTable {
 
     /// Returns the streams in a range of slots, each with its slot.
     pub fn streams_in_slots(&self, range: Range<usize>) -> impl Iterator<Item = (usize, &Stream)> {
-        let (start, end) = (range.start, range.end.min(self.slots.len()));
+        let start = range.start;
+        let end = range.end.min(self.slots.len());
         let slots = self.slots.get(start..end).unwrap_or_default();
         slots.iter().enumerate().filter_map(move |(at, s)| Some((start + at, s.as_deref()?)))
     }

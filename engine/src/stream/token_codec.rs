@@ -49,7 +49,9 @@ pub(crate) fn put_token(w: &mut Writer, token: &AccessToken) {
 pub(crate) fn get_token(r: &mut Reader<'_>) -> Result<AccessToken, Malformed> {
     let id = TokenId::try_from(r.str()?).map_err(|_| Malformed)?;
     let secret = SecretHash(get_array(r)?);
-    let (expires_at_ms, expires_sub_ns, created_at_ms) = (r.option_u64()?, r.u32()?, r.u64()?);
+    let expires_at_ms = r.option_u64()?;
+    let expires_sub_ns = r.u32()?;
+    let created_at_ms = r.u64()?;
     let flags = r.u8()?;
     if flags & !(AUTO_PREFIX | HAS_SCRAM | HAS_POLICY | IS_EXTENDED | HAS_ISSUER) != 0 {
         return Err(Malformed);
@@ -57,7 +59,9 @@ pub(crate) fn get_token(r: &mut Reader<'_>) -> Result<AccessToken, Malformed> {
     let auto_prefix_streams = flags & AUTO_PREFIX != 0;
     let op_groups = OpGroups::from_bits(r.u8()?).ok_or(Malformed)?;
     let low_ops = r.u32()?;
-    let (basins, streams, access_tokens) = (get_set(r)?, get_set(r)?, get_set(r)?);
+    let basins = get_set(r)?;
+    let streams = get_set(r)?;
+    let access_tokens = get_set(r)?;
     let scram = match flags & HAS_SCRAM {
         0 => None,
         _ => Some(Box::new(ScramVerifier { sha256: get_array(r)?, sha512: get_array(r)? })),

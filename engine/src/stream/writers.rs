@@ -91,7 +91,8 @@ impl Writers {
         tail: u64,
         writer: &AppendWriter,
     ) -> Result<Option<StoredBatch>, Rejected> {
-        let (tag, num) = (writer.tag, writer.tag.batch_num());
+        let tag = writer.tag;
+        let num = writer.tag.batch_num();
         let mut staged = staged.filter(|batch| batch.tag.id() == tag.id()).peekable();
         let known = self.find(tag.id());
         let last_staged = staged.peek().map(|last| (last.tag.batch_num(), last.tag.first_unacknowledged()));
@@ -147,7 +148,8 @@ impl Writers {
         if writer.batches.capacity() > SPARE_FACTOR * writer.batches.len() {
             writer.batches.shrink_to_fit();
         }
-        (writer.last_num, writer.first_unacknowledged) = (tag.batch_num(), tag.first_unacknowledged());
+        writer.last_num = tag.batch_num();
+        writer.first_unacknowledged = tag.first_unacknowledged();
         writer.active_s = writer.active_s.max(op.arrived_s);
         (before, writer.summary())
     }
@@ -233,7 +235,10 @@ impl WriterState {
     }
 
     fn decode(r: &mut Reader<'_>) -> Result<Self, Malformed> {
-        let (id, active_s, last_num, first_unacknowledged) = (r.u64()?, r.u32()?, r.u32()?, r.u32()?);
+        let id = r.u64()?;
+        let active_s = r.u32()?;
+        let last_num = r.u32()?;
+        let first_unacknowledged = r.u32()?;
         let count = r.u8()?;
         if !(1..=UNACKNOWLEDGED_MAX + 1).contains(&u32::from(count)) {
             return Err(Malformed);

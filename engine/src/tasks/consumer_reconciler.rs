@@ -93,7 +93,8 @@ impl ConsumerReconciler {
         self.track(groups);
         if std::mem::replace(&mut self.seen_version, view.consumers_version()) != view.consumers_version() {
             for lane in self.groups.values_mut() {
-                (lane.next_pass_at_ms, lane.pause_ms) = (0, 0);
+                lane.next_pass_at_ms = 0;
+                lane.pause_ms = 0;
             }
         }
         let mut requests = Vec::from_iter(self.next_report(now_ms, view).map(|op| (GroupId::METADATA, op)));
@@ -156,12 +157,14 @@ impl ConsumerReconciler {
         let later = view.all_consumers().filter(|consumer| consumer.key() > last);
         let mut in_turn = later.chain(view.all_consumers());
         let (key, change) = in_turn.find_map(|consumer| Some((consumer.key(), self.report_for(consumer)?)))?;
-        (self.report_at_ms, self.last_reported) = (None, key);
+        self.report_at_ms = None;
+        self.last_reported = key;
         Some(Op::registry(RegistryRequest::Consumer { basin: key.basin, change }))
     }
 
     fn report_for(&self, consumer: &Consumer) -> Option<ConsumerChange> {
-        let (key, mut lanes) = (consumer.key(), self.groups.values());
+        let key = consumer.key();
+        let mut lanes = self.groups.values();
         match consumer.state {
             ConsumerState::Creating => {
                 let has_it = |lane: &GroupLane| lane.is_unused || lane.find(key).is_some();
@@ -202,12 +205,14 @@ impl GroupLane {
             Step::List(_) => {
                 self.is_unused = matches!(result, Ok(Reply::Consumer(ConsumerReply::UnusedClass)));
                 if self.is_unused {
-                    (self.installed, self.has_only_new_records) = (Some(BTreeMap::new()), true);
+                    self.installed = Some(BTreeMap::new());
+                    self.has_only_new_records = true;
                     self.next_pass_at_ms = now_ms + PAUSE_MS_MAX;
                     return;
                 }
                 let Ok(Reply::Consumer(ConsumerReply::Installed { consumers, next })) = result else {
-                    (self.installed, self.pages) = (None, Vec::new());
+                    self.installed = None;
+                    self.pages = Vec::new();
                     self.pause_ms = self.pause_ms.max(FAILURE_PAUSE_MS);
                     return self.schedule_retry(now_ms);
                 };
@@ -238,7 +243,8 @@ impl GroupLane {
         self.steps.extend(self.installing.iter().copied().map(Step::Install));
         if self.steps.is_empty() && installed.values().all(|it| it.state == InstallState::Active) {
             let interval_ms = if installed.is_empty() { IDLE_INTERVAL_MS } else { PASS_INTERVAL_MS };
-            (self.next_pass_at_ms, self.pause_ms) = (self.next_pass_at_ms.min(now_ms + interval_ms), 0);
+            self.next_pass_at_ms = self.next_pass_at_ms.min(now_ms + interval_ms);
+            self.pause_ms = 0;
         } else {
             self.schedule_retry(now_ms);
         }

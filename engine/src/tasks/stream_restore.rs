@@ -134,13 +134,16 @@ impl StreamCopy {
     }
 
     fn push_run(&mut self, numbers: &Range<u64>, run: &Bytes) -> Result<(), CorruptBatch> {
-        let (mut piece, mut at) = (None::<Piece<Range<usize>>>, 0);
+        let mut piece = None::<Piece<Range<usize>>>;
+        let mut at = 0;
         for record in StoredRecords::new(run) {
             let record = record.map_err(|_| CorruptBatch::Record)?;
-            let (first, end) = (record.position, at + record.stored_bytes);
+            let first = record.position;
+            let end = at + record.stored_bytes;
             if numbers.contains(&first.seq_num) {
                 let piece = piece.get_or_insert(Piece { payload: at..at, metered_bytes: 0, first, last: first });
-                (piece.payload.end, piece.last) = (end, record.position);
+                piece.payload.end = end;
+                piece.last = record.position;
                 piece.metered_bytes += u32::try_from(record.metered_bytes).map_err(|_| CorruptBatch::TooLarge)?;
             }
             at = end;

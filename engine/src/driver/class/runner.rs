@@ -116,7 +116,8 @@ impl ClassRunner {
         dir: PathBuf,
         begin: CreateJournal,
     ) -> Result<Option<Self>, ClassShardError> {
-        let (log, dir) = (LogDir::at(dir.clone()), ScratchDir(dir));
+        let log = LogDir::at(dir.clone());
+        let dir = ScratchDir(dir);
         let describe = |error: io::Error| ClassShardError::Io(log.path().to_owned(), error);
         let create_dir = || create_private_dir(log.path()).map(|()| log.path().to_owned()).map_err(describe);
         let Some(journal) = setup.journals.open(setup.group, begin, &create_dir)? else { return Ok(None) };

@@ -85,7 +85,8 @@ impl AttachedDrives {
         }];
         for (sighting, online) in sightings.iter().zip(bring_all_online(directory, config, &sightings)?) {
             let id = sighting.id.expect("a path that stands for no drive was rejected");
-            let (path, shards) = (sighting.path.clone(), layout.shards_on(id));
+            let path = sighting.path.clone();
+            let shards = layout.shards_on(id);
             let is_replaceable = is_replaceable(sighting, config);
             drives.push(AttachedDrive { id, path, shards, is_metadata_only: false, is_replaceable, online });
         }
@@ -147,7 +148,8 @@ fn replace_if_released(file: &SuperblockFile, sighting: &mut Sighting) -> Result
     });
     replaced.map_err(file.failed())?;
     tracing::warn!(path = %sighting.path.display(), %lost, drive = %id, "replaced a lost drive with a blank one");
-    (sighting.id, sighting.condition) = (Some(id), Condition::Intact);
+    sighting.id = Some(id);
+    sighting.condition = Condition::Intact;
     Ok(())
 }
 
@@ -156,10 +158,17 @@ fn update_layout(directory: &DataDirectory, config: &NodeConfig, sightings: &[Si
     let file = &directory.file;
     for sighting in sightings.iter().filter(|sighting| sighting.condition == Condition::Intact) {
         let Some(id) = sighting.id else { continue };
-        file.update_drive(id, |it| (it.is_released, it.is_corrupt) = (false, false)).map_err(file.failed())?;
+        file.update_drive(id, |it| {
+            it.is_released = false;
+            it.is_corrupt = false;
+        })
+        .map_err(file.failed())?;
         let found = sighting.entry(id)?;
         // These fields are only informational, so a full file system must not prevent the start.
-        match file.update_drive(id, |it| (it.path, it.capacity_bytes) = (found.path, found.capacity_bytes)) {
+        match file.update_drive(id, |it| {
+            it.path = found.path;
+            it.capacity_bytes = found.capacity_bytes;
+        }) {
             Err(error) if !is_out_of_space(&error) => return Err(file.failed()(error)),
             Ok(()) | Err(_) => {}
         }
@@ -170,7 +179,8 @@ fn update_layout(directory: &DataDirectory, config: &NodeConfig, sightings: &[Si
         let reason = "its last drive was removed. List a new one in --drives, and run `millrace drive add`".to_owned();
         return Err(StartError::Directory { dir: directory.dir.clone(), reason });
     }
-    let (targets, count) = (targets(&directory.dir, &layout, sightings), layout.data_shards_count());
+    let targets = targets(&directory.dir, &layout, sightings);
+    let count = layout.data_shards_count();
     if config.has_other_nodes {
         layout.assign(&targets);
         let has_added_drive = targets.iter().any(|target| layout.shards_on(target.id).is_empty());
@@ -258,7 +268,9 @@ impl DriveSetup {
     }
 
     fn bring_online(&self) -> Result<OnlineDrive, StartError> {
-        let (path, mut lock, mut warnings) = (&self.path, None, Vec::new());
+        let path = &self.path;
+        let mut lock = None;
+        let mut warnings = Vec::new();
         let created = self.file.layout().created_shards_on(self.id);
         // Opening the data directory has locked and checked it.
         if self.id != DriveId::DATA {

@@ -45,7 +45,8 @@ pub fn inspect_directory(dir: &Path, drives: &[PathBuf], initial_members: &[Node
         return Err(StartError::Directory { dir: dir.to_owned(), reason: "no server has used it yet".to_owned() });
     }
     let config = offline_config(&directory, initial_members);
-    let (mut shards, mut drive_errors) = (inspect_logs(&config, &contents, DriveId::DATA, dir)?, Vec::new());
+    let mut shards = inspect_logs(&config, &contents, DriveId::DATA, dir)?;
+    let mut drive_errors = Vec::new();
     for sighting in survey_or_recall(dir, &contents, drives) {
         let inspected = sighting.require_intact().and_then(|()| {
             let _lock = DirectoryLock::acquire_read_only(&sighting.path)?;

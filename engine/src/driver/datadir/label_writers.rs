@@ -31,8 +31,11 @@ impl LabelWriters {
         for (index, drive) in attachment.drives.iter().enumerate() {
             let Some(lock) = drive.online.as_ref().ok().and_then(|online| online.lock.clone()) else { continue };
             let (sender, finished) = bounded(1);
-            let (file, id, path) = (Arc::clone(&attachment.superblock), drive.id, drive.path.clone());
-            let (running, is_online) = (running.clone(), is_online.clone());
+            let file = Arc::clone(&attachment.superblock);
+            let id = drive.id;
+            let path = drive.path.clone();
+            let running = running.clone();
+            let is_online = is_online.clone();
             let run = move || {
                 while finished.recv_timeout(INTERVAL) != Err(RecvTimeoutError::Disconnected) && is_online(index) {
                     if let Err(error) = advance_incarnation(&file, id, &path) {

@@ -100,7 +100,8 @@ impl Layout {
     /// one more for group 0.
     #[must_use]
     pub fn new(drives: Vec<DriveEntry>, placement: Placement) -> Self {
-        let (groups_count, shards_count) = (placement.groups_count, u32::from(placement.shards_count));
+        let groups_count = placement.groups_count;
+        let shards_count = u32::from(placement.shards_count);
         if drives.is_empty() {
             let count = |shard| groups_count / shards_count + u32::from(shard < groups_count % shards_count);
             let entry = |shard| ShardEntry { initial_groups_count: count(shard), ..ShardEntry::IN_DATA };
@@ -165,7 +166,8 @@ impl Layout {
         self.drives.retain(|drive| drive.id != id);
         for shard in self.shards.iter_mut().filter(|shard| shard.drive == Some(id)) {
             shard.is_recreated |= planted!(shard.is_created, MissingDriveStartsEmpty => false);
-            (shard.drive, shard.is_created) = (successor, false);
+            shard.drive = successor;
+            shard.is_created = false;
         }
     }
 

@@ -181,7 +181,8 @@ pub fn holds_directory_lock(process: u32, dir: Option<&Path>) -> io::Result<bool
 /// Returns the process that holds the lock on `file`, if `/proc/locks` shows it.
 fn holder(file: &File) -> Option<u32> {
     let file = file.metadata().ok()?;
-    let (major, minor) = (rustix::fs::major(file.dev()), rustix::fs::minor(file.dev()));
+    let major = rustix::fs::major(file.dev());
+    let minor = rustix::fs::minor(file.dev());
     let inode_key = format!("{major:02x}:{minor:02x}:{}", file.ino());
     holder_in(&fs::read_to_string("/proc/locks").ok()?, &inode_key)
 }

@@ -156,7 +156,8 @@ pub fn add_drives(data: &Path, paths: &[PathBuf]) -> Result<Vec<(DriveId, PathBu
         return Ok(Vec::new());
     }
     let directory = DataDirectory::lock(data, DirectoryLock::acquire_read_only)?;
-    let (file, mut added) = (&directory.file, Vec::new());
+    let file = &directory.file;
+    let mut added = Vec::new();
     // A label is valid only if the superblock has its directory ID.
     file.write().map_err(file.failed())?;
     for sighting in find_blank(Some(&file.contents()))? {
@@ -183,7 +184,8 @@ pub fn remove_drive(
     on_move: OnMove<'_>,
 ) -> Result<DriveId, StartError> {
     let directory = DataDirectory::open_existing(data)?;
-    let (file, contents) = (&directory.file, directory.file.contents());
+    let file = &directory.file;
+    let contents = directory.file.contents();
     let mut sightings = survey_or_recall(data, &contents, paths);
     if sightings.iter().any(|sighting| sighting.condition == Condition::NotListed) {
         // The operator may have taken the drive out of the list first.
@@ -334,16 +336,19 @@ impl<'a> Mover<'a> {
     fn move_shard(&self, shard: ShardId, to: DriveId, on_move: OnMove<'_>) -> Result<(), StartError> {
         let file = &self.directory.file;
         let entry = file.layout().shards[usize::from(shard.0)];
-        let (source, target) = (self.path(entry.drive), self.path(Some(to)));
+        let source = self.path(entry.drive);
+        let target = self.path(Some(to));
         if entry.is_created {
             prepare_logs(source, &[shard])?;
-            let (original, copy) = (LogDir::new(source, shard), LogDir::new(target, shard));
+            let original = LogDir::new(source, shard);
+            let copy = LogDir::new(target, shard);
             check_space(&original, target)?;
             create_logs(target, &[shard])?;
             if let Err(error) = copy_log(&original, &copy) {
                 // The partial copy would be in the way if the shard is given up, and then starts empty on this drive.
                 delete_log(target, shard)?;
-                let (shard, target) = (shard.0, target.display());
+                let shard = shard.0;
+                let target = target.display();
                 let reason = format!(
                     "shard {shard} cannot be copied to {target}: {error}. If this drive has failed in a cluster, mount \
                      a blank one in its place and start the node with --replace-blank-drives, or remove it with --force"
@@ -364,7 +369,9 @@ fn check_space(log: &LogDir, target: &Path) -> Result<(), StartError> {
         rustix::fs::statvfs(target).map_err(|errno| StartError::io("check free space in", target)(errno.into()))?;
     let free = stats.f_bavail.saturating_mul(stats.f_frsize);
     if needed > free {
-        let (log, needed, free) = (log.path().display(), needed >> 20, free >> 20);
+        let log = log.path().display();
+        let needed = needed >> 20;
+        let free = free >> 20;
         let reason = format!("{log} needs {needed} MiB, but only {free} MiB are free. Free space or add a drive");
         return Err(StartError::Drive { path: target.to_owned(), reason });
     }

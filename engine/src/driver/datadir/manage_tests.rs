@@ -151,7 +151,8 @@ fn a_blank_drive_stops_a_single_server_and_is_missing_on_a_cluster_node() {
     machine.erase("b");
     machine.assert_refused("b", "has no label");
     // Even a released drive is not replaced by a directory on the data directory's device.
-    (machine.config.has_other_nodes, machine.config.replace_blank_drives) = (true, true);
+    machine.config.has_other_nodes = true;
+    machine.config.replace_blank_drives = true;
     machine.update(|contents| contents.layout.drives[1].is_released = true);
     assert_eq!(machine.shards(), [Some(vec![0]), Some(vec![1, 3]), None]);
     assert!(files(&machine.path("b")).is_empty());
@@ -159,7 +160,8 @@ fn a_blank_drive_stops_a_single_server_and_is_missing_on_a_cluster_node() {
 
 #[test]
 fn foreign_duplicate_unlisted_and_orphaned_drives_are_refused_even_in_a_cluster() {
-    let (mut machine, other) = (Machine::used(), Machine::used());
+    let mut machine = Machine::used();
+    let other = Machine::used();
     machine.config.has_other_nodes = true;
     fs::rename(other.path("a"), machine.path("foreign")).unwrap();
     std::os::unix::fs::symlink(machine.path("a"), machine.path("link")).unwrap();
@@ -258,7 +260,8 @@ fn a_node_starts_after_a_crash_at_any_step_of_a_move_and_the_next_run_completes_
 #[test]
 fn a_cluster_node_grows_to_the_default_number_of_shards_only_when_it_gains_a_drive() {
     let mut machine = Machine::used();
-    (machine.config.has_other_nodes, machine.config.shards_default) = (true, 6);
+    machine.config.has_other_nodes = true;
+    machine.config.shards_default = 6;
     assert_eq!(machine.shards()[1..], [Some(vec![1, 3]), Some(vec![2, 4])]);
     machine.remove("b", DropShards::Always).unwrap();
     machine.erase("b");
@@ -273,7 +276,8 @@ fn a_cluster_node_grows_to_the_default_number_of_shards_only_when_it_gains_a_dri
 #[test]
 fn shards_that_do_not_fit_are_not_recorded() {
     let mut machine = Machine::used();
-    (machine.config.has_other_nodes, machine.config.shards) = (true, Some(200));
+    machine.config.has_other_nodes = true;
+    machine.config.shards = Some(200);
     assert!(machine.start().unwrap_err().to_string().contains("cannot add shards"));
     machine.config.shards = None;
     assert_eq!(machine.shards()[1..], [Some(vec![1, 3]), Some(vec![2, 4])]);

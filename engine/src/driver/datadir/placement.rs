@@ -76,7 +76,8 @@ fn with_groups(config: &NodeConfig, shards_default: u16, groups_count: u32) -> R
     let is_initial_member = config.membership.is_initial_member();
     let shards_max = u16::try_from(groups_count).ok().filter(|_| is_initial_member).unwrap_or(u16::MAX);
     let shards_count = config.shards.unwrap_or(shards_default.min(shards_max)).max(drives_count(config));
-    let (groups, shards) = (pluralize(groups_count.into(), "group"), pluralize(shards_count.into(), "shard"));
+    let groups = pluralize(groups_count.into(), "group");
+    let shards = pluralize(shards_count.into(), "shard");
     let shards_min = groups_count.div_ceil(GROUPS_MAX.into());
     let problem = if !(1..=GROUPS_COUNT_MAX).contains(&groups_count) {
         format!("the number of groups is {groups_count}, but must be from 1 to {GROUPS_COUNT_MAX}")

@@ -129,7 +129,8 @@ pub fn restore_class(
     dir: &Path,
     skipped: u32,
 ) -> Result<(Vec<FileChange>, Vec<RestoredStream>), RestoreClassError> {
-    let (log, config) = (LogDir::at(dir.to_owned()), NodeConfig::new(dir.to_owned()).class_config(group.id));
+    let log = LogDir::at(dir.to_owned());
+    let config = NodeConfig::new(dir.to_owned()).class_config(group.id);
     let (files, streams) = restore(&config, vec![group], &[], skipped).map_err(RestoreClassError::Corrupt)?;
     let written = create_private_dir(dir).and_then(|()| write_log(&log, &files, config.segment_bytes));
     written.map_err(|error| RestoreClassError::Write(dir.to_owned(), error))?;

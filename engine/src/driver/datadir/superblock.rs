@@ -123,7 +123,8 @@ impl SuperblockFile {
 
 /// Atomically and durably creates or replaces the file `name` in `dir`.
 pub(super) fn write_atomically(dir: &Path, name: &str, text: &str) -> io::Result<()> {
-    let (file, tmp) = (dir.join(name), dir.join(format!("{name}.tmp")));
+    let file = dir.join(name);
+    let tmp = dir.join(format!("{name}.tmp"));
     let is_new = !file.exists();
     let mut new = create_private_file(&tmp)?;
     new.write_all(text.as_bytes())?;

@@ -75,12 +75,14 @@ pub(super) fn survey(data: &Path, contents: Option<&Contents>, paths: &[PathBuf]
         match reading.and_then(|reading| reading) {
             Ok(reading) => {
                 (sighting.id, sighting.condition) = judge(&reading, contents);
-                (sighting.device, sighting.capacity_bytes) = (reading.device, reading.capacity_bytes);
+                sighting.device = reading.device;
+                sighting.capacity_bytes = reading.capacity_bytes;
                 let inode = (reading.device, reading.inode);
                 let same_directory = seen.iter().find(|(other, _)| *other == inode).map(|(_, path)| path);
                 let same_label = sightings.iter().find(|other| other.id.is_some() && other.id == sighting.id);
                 if let Some(other) = same_directory.or(same_label.map(|other| &other.path)) {
-                    (sighting.id, sighting.condition) = (None, Condition::Twice(other.clone()));
+                    sighting.id = None;
+                    sighting.condition = Condition::Twice(other.clone());
                 }
                 seen.push((inode, path.clone()));
             }
@@ -88,7 +90,8 @@ pub(super) fn survey(data: &Path, contents: Option<&Contents>, paths: &[PathBuf]
             Err(error) => sighting.condition = Condition::Unreadable(error.to_string()),
         }
         if sightings.iter().any(|other| other.path == *path) {
-            (sighting.id, sighting.condition) = (None, Condition::Twice(path.clone()));
+            sighting.id = None;
+            sighting.condition = Condition::Twice(path.clone());
         }
         sightings.push(sighting);
     }
@@ -123,7 +126,8 @@ where
         let (sender, result) = bounded(1);
         thread::Builder::new().name("drive".to_owned()).spawn(move || drop(sender.send(job()))).map(|_| result)
     };
-    let (started, deadline) = (jobs.into_iter().map(start).collect::<Vec<_>>(), Instant::now() + RESPONSE_TIMEOUT);
+    let started = jobs.into_iter().map(start).collect::<Vec<_>>();
+    let deadline = Instant::now() + RESPONSE_TIMEOUT;
     let timed_out = |_| io::Error::other(format!("it did not respond within {} s", RESPONSE_TIMEOUT.as_secs()));
     started.into_iter().map(|result| result?.recv_deadline(deadline).map_err(timed_out)).collect()
 }
@@ -194,7 +198,8 @@ impl Sighting {
 }
 
 fn read(path: &Path) -> io::Result<Reading> {
-    let (metadata, label) = (fs::metadata(path)?, Label::read(path)?);
+    let metadata = fs::metadata(path)?;
+    let label = Label::read(path)?;
     let has_data = has_log(path)? || path.join(SUPERBLOCK).exists();
     Ok(Reading {
         device: metadata.dev(),

@@ -38,7 +38,8 @@ pub fn restrict_huge_pages() {
     if mode.contains("[madvise]") {
         return;
     }
-    let (disable, unused): (libc::c_ulong, libc::c_ulong) = (1, 0);
+    let disable: libc::c_ulong = 1;
+    let unused: libc::c_ulong = 0;
     // SAFETY: the call takes only integers, and only changes the size of the pages that back later mappings.
     if unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, disable, EXCEPT_ADVISED, unused, unused) } != 0 {
         // This fails on a kernel without huge pages, where there is nothing to disable.
@@ -64,7 +65,8 @@ impl DiskImage {
     /// is fully allocated.
     pub(crate) fn open(log: &LogDir, segment_bytes: u64) -> Result<Self, StartError> {
         let list = || StartError::io("list", log.path());
-        let (mut segments, mut tables) = (BTreeMap::new(), BTreeMap::new());
+        let mut segments = BTreeMap::new();
+        let mut tables = BTreeMap::new();
         for entry in fs::read_dir(log.path()).map_err(list())? {
             let entry = entry.map_err(list())?;
             let name = entry.file_name();
@@ -91,7 +93,8 @@ impl DiskImage {
         }
         let list = log.tables();
         let list = if list.exists() { Some(ImageFile::open(list)?) } else { None };
-        let (read_error, checkpoint_read_error) = (RefCell::new(None), RefCell::new(None));
+        let read_error = RefCell::new(None);
+        let checkpoint_read_error = RefCell::new(None);
         Ok(Self { segments, checkpoints, list, tables, read_error, checkpoint_read_error })
     }
 

@@ -130,7 +130,8 @@ fn measure(path: &Path) -> io::Result<(bool, u64, u64)> {
     file.write_all_at(block.as_slice(), 0)?;
     file.sync_all()?;
     let block = &block.as_slice()[..BLOCK_BYTES];
-    let (mut syncs_us, mut dsyncs_us) = (Vec::new(), Vec::new());
+    let mut syncs_us = Vec::new();
+    let mut dsyncs_us = Vec::new();
     let start = Instant::now();
     for round in 0..PROBE_ROUNDS_MAX {
         let offset = (round % PROBE_BLOCKS_COUNT * BLOCK_BYTES) as u64;
@@ -208,7 +209,8 @@ fn median(mut values: Vec<u64>) -> u64 {
 /// disk.
 fn sysfs_queue_dir(dir: &Path) -> Option<PathBuf> {
     let device = fs::metadata(dir).ok()?.dev();
-    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+    let major = rustix::fs::major(device);
+    let minor = rustix::fs::minor(device);
     let block = fs::canonicalize(format!("/sys/dev/block/{major}:{minor}")).ok()?;
     [block.join("queue"), block.parent()?.join("queue")].into_iter().find(|queue| queue.is_dir())
 }

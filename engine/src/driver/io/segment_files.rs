@@ -135,7 +135,8 @@ impl LogDir {
     /// Replaces the other checkpoint copy with a duplicate of `used`. If there is no space, removes the other copy
     /// instead, because an older checkpoint may refer to segments that have been recycled.
     pub(crate) fn repair_checkpoint(&self, used: CheckpointCopy) -> io::Result<()> {
-        let (tmp, other) = (self.checkpoint_tmp(used.other()), self.checkpoint(used.other()));
+        let tmp = self.checkpoint_tmp(used.other());
+        let other = self.checkpoint(used.other());
         let copied = fs::copy(self.checkpoint(used), &tmp).and_then(|_| File::open(&tmp)?.sync_all());
         match copied {
             Ok(()) => fs::rename(&tmp, &other)?,
@@ -412,7 +413,8 @@ mod tests {
     #[test]
     fn a_kept_file_is_released_only_after_its_last_read() {
         let dir = tempfile::tempdir().unwrap();
-        let (log, segment) = (LogDir::at(dir.path().to_owned()), ReadSource::Segment(SegmentNo(1)));
+        let log = LogDir::at(dir.path().to_owned());
+        let segment = ReadSource::Segment(SegmentNo(1));
         fs::write(log.segment(SegmentNo(1)), b"").unwrap();
         let mut files = SegmentFiles::open(log, false, &[]).unwrap();
         files.keep_evicted();

@@ -627,7 +627,8 @@ mod tests {
     fn a_request_that_never_completes_is_reported_as_stalled() {
         let (reader, mut writer) = io::pipe().unwrap();
         let file = Arc::new(SegmentFile { file: std::os::fd::OwnedFd::from(reader).into(), path: "pipe".into() });
-        let (doorbell, watch) = (Doorbell::new().unwrap(), IoWatch::default());
+        let doorbell = Doorbell::new().unwrap();
+        let watch = IoWatch::default();
         let has_stalled = || (0..100).any(|_| watch.end_period());
         let mut ring = new_ring(&doorbell);
         ring.set_watch(watch.clone());

@@ -52,7 +52,8 @@ impl<'a> Coalescer<'a> {
     pub(super) fn push(&mut self, mut row: Row) -> Option<Row> {
         let anchor = FileOffset { file: self.tiered.anchor(), offset: 0 };
         if self.tiered.contains(row.location.file) {
-            (row.location, row.span_bytes) = (anchor, row.frames_bytes);
+            row.location = anchor;
+            row.span_bytes = row.frames_bytes;
         }
         let is_extensible = |open: &Row| {
             open.location == anchor && open.records_count > 0 && open.key.belongs_to(row.key.group, row.key.stream)

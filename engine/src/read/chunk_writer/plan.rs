@@ -47,7 +47,8 @@ impl<'a, B: FnMut(&Table, BlockId) -> Result<Block, TierError>> ChunkPlanner<'a,
 
     /// Returns the next rows, until their frames total `bytes`. The result is empty at the end of the chunk.
     pub(super) fn take(&mut self, bytes: usize) -> Result<Vec<Row>, TierError> {
-        let (mut rows, end) = (Vec::new(), self.bytes + bytes);
+        let mut rows = Vec::new();
+        let end = self.bytes + bytes;
         while self.bytes < end
             && let Some(row) = self.next()?
         {

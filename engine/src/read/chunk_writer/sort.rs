@@ -29,7 +29,8 @@ impl SortedFrames {
     ) -> Result<Self, TierError> {
         let Some((first, last)) = rows.first().zip(rows.last()) else { return Ok(Self::default()) };
         let is_wanted = |stream: StreamId| rows.binary_search_by_key(&stream, |row| row.key.stream).is_ok();
-        let (base, mut frames) = (job.base(), Vec::new());
+        let base = job.base();
+        let mut frames = Vec::new();
         let spans = disjoint_spans(rows);
         let mut rest = &spans[..];
         while let Some(Range { start, .. }) = rest.first() {

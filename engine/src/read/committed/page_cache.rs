@@ -49,7 +49,8 @@ mod tests {
 
     #[test]
     fn the_oldest_page_is_evicted_at_the_bound() {
-        let (mut cache, stream) = (PageCache::default(), (GroupId(1), StreamId(1)));
+        let mut cache = PageCache::default();
+        let stream = (GroupId(1), StreamId(1));
         let range = AbortedRange { producer_id: 1, first_offset: 0, last_offset: 1 };
         for offset in [10, 20, 20, 30] {
             cache.insert(stream, offset, vec![range; PageCache::BYTES_MAX / 2 / size_of::<AbortedRange>()]);

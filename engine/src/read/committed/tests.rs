@@ -92,7 +92,8 @@ fn a_window_ends_where_too_many_ranges_start() {
 
 #[test]
 fn a_missing_page_repeats_the_query_once() {
-    let (mut lookup, mut cache) = (AbortedLookup::new(STREAM), PageCache::default());
+    let mut lookup = AbortedLookup::new(STREAM);
+    let mut cache = PageCache::default();
     for expected in [Ok(()), Err(LookupError::MissingPage(100))] {
         assert_eq!(lookup.next_step(50, &cache), LookupStep::Query);
         let list = AbortedList { ranges: Vec::new(), pages: vec![page(100, 10)] };

@@ -128,7 +128,8 @@ impl GroupCopy {
 
     fn begin(&mut self, cut: GroupCut) {
         self.index = keep_continued(std::mem::take(&mut self.index), &cut.streams);
-        (self.cut, self.overtaken) = (cut, None);
+        self.cut = cut;
+        self.overtaken = None;
     }
 
     async fn reuse<I: BackupIo>(&mut self, io: &mut I, parent: &ParentBackup) -> Result<(), I::Error> {
@@ -165,7 +166,8 @@ impl GroupCopy {
             };
             let seq_num = missing.numbers.start;
             if self.missing_ranges(&current).any(|range| (range.id, range.numbers.start) == (missing.id, seq_num)) {
-                let (group, stream) = (stream.source, stream.row.name.to_string());
+                let group = stream.source;
+                let stream = stream.row.name.to_string();
                 return Err(BackupError::Unreadable { group, stream, seq_num }.into());
             }
             // A pass switches once for each part. Its further progress does not count as an attempt.
@@ -191,7 +193,8 @@ impl GroupCopy {
         io: &mut I,
         streams: impl Iterator<Item = &'a CutStream>,
     ) -> Result<(), I::Error> {
-        let (mut wanted, mut owners) = (WantedRanges::default(), BTreeMap::new());
+        let mut wanted = WantedRanges::default();
+        let mut owners = BTreeMap::new();
         for stream in streams {
             for CutRange { id, source_id, numbers } in self.missing_ranges(stream) {
                 wanted.insert(stream.source, RecordRange { stream: source_id, from: numbers.start, end: numbers.end });
@@ -243,7 +246,8 @@ impl GroupCopy {
     }
 
     async fn store_chunk<I: BackupIo>(&mut self, io: &mut I) -> Result<(), I::Error> {
-        let (number, frames) = (self.own_chunks_count, std::mem::take(&mut self.frames));
+        let number = self.own_chunks_count;
+        let frames = std::mem::take(&mut self.frames);
         self.frames_bytes = 0;
         let built = build_chunk(self.group.id, chunk_id(number), self.options.compression, frames);
         let Some((built, object)) = built.map_err(|_| BackupError::InvalidResponse)? else { return Ok(()) };
@@ -259,7 +263,8 @@ impl GroupCopy {
         let GroupCut { id, head, streams, applied_index, .. } =
             std::mem::replace(&mut self.cut, GroupCut::new(self.group.id));
         let encode = |batch: &[CutStream]| {
-            let (mut encoder, mut pieces) = (RowEncoder::new(id, applied_index), PieceWriter::default());
+            let mut encoder = RowEncoder::new(id, applied_index);
+            let mut pieces = PieceWriter::default();
             batch.iter().for_each(|stream| encoder.push(&stream.to_stored_row(&server.registry), &mut pieces));
             encoder.end(&mut pieces);
             pieces.finish()
@@ -274,7 +279,8 @@ impl GroupCopy {
             return Err(BackupError::InvalidResponse.into());
         }
         self.group.chunks = keep_needed_chunks(&mut index, std::mem::take(&mut self.group.chunks));
-        (self.group.streams_count, self.group.records_bytes) = (streams.len() as u64, covered_bytes(&index));
+        self.group.streams_count = streams.len() as u64;
+        self.group.records_bytes = covered_bytes(&index);
         self.bytes += self.group.chunks.iter().map(|chunk| chunk.bytes).sum::<u64>();
         let Some(name) = self.group.index_name() else { return Ok(()) };
         self.store_state(io, name, encode_index(&index)).await

@@ -94,7 +94,8 @@ pub(super) async fn take_cut<I: BackupIo>(
 }
 
 async fn read_metadata<I: BackupIo>(io: &mut I) -> Result<(GroupCut, RegistryView), I::Error> {
-    let (mut metadata, mut registry) = (GroupCut::new(GroupId::METADATA), RegistryView::default());
+    let mut metadata = GroupCut::new(GroupId::METADATA);
+    let mut registry = RegistryView::default();
     metadata.read_head(io, |key, value| registry.apply(key, value)).await?;
     Ok((metadata, registry))
 }
@@ -138,7 +139,8 @@ async fn pause_commits<I: BackupIo>(ios: &mut [I], groups: &mut [GroupCut], paus
 /// Replaces each claim with its stream. Every stream has a claim, but a claim may outlive or precede its stream.
 fn resolve_claims(groups: &mut [GroupCut], classes: Vec<GroupCut>) {
     let key = |class: GroupId, row: &Stream| (class, row.basin, row.name.clone());
-    let (mut by_name, mut installed) = (BTreeMap::new(), BTreeMap::new());
+    let mut by_name = BTreeMap::new();
+    let mut installed = BTreeMap::new();
     for GroupCut { id, streams, consumers, .. } in classes {
         by_name.extend(streams.into_iter().map(|stream| (key(id, &stream.row), stream)));
         installed.insert(id, consumers);
@@ -147,7 +149,8 @@ fn resolve_claims(groups: &mut [GroupCut], classes: Vec<GroupCut>) {
         let consumers = &group.consumers;
         let resolve = |claim: CutStream| {
             let Some(class) = claim.row.config.claimed_by() else { return Some(claim) };
-            let (basin, in_class): (_, &Installations) = (claim.row.basin, installed.get(&class)?);
+            let basin = claim.row.basin;
+            let in_class: &Installations = installed.get(&class)?;
             let is_active = |id| in_class.state_of(ConsumerKey { basin, id }) == Some(InstallState::Active);
             let rewound = consumers.matching(basin, &claim.row.name).filter(|id| !is_active(*id)).collect();
             Some(CutStream { id: claim.id, rewound, ..by_name.remove(&key(class, &claim.row))? })
@@ -158,8 +161,15 @@ fn resolve_claims(groups: &mut [GroupCut], classes: Vec<GroupCut>) {
 
 impl GroupCut {
     pub(super) fn new(id: GroupId) -> Self {
-        let (head, streams, consumers) = (Vec::new(), Vec::new(), Installations::default());
-        Self { id, head, streams, applied_index: 0, status: None, is_consistent: false, consumers }
+        Self {
+            id,
+            head: Vec::new(),
+            streams: Vec::new(),
+            applied_index: 0,
+            status: None,
+            is_consistent: false,
+            consumers: Installations::default(),
+        }
     }
 
     async fn pause_commits<I: BackupIo>(&mut self, io: &mut I, pause_ms: u32) -> Result<(), I::Error> {
@@ -206,10 +216,12 @@ impl GroupCut {
                 if let Some(previous) = self.streams.last().filter(|previous| previous.row.config == row.config) {
                     row.config = Arc::clone(&previous.row.config);
                 }
-                let (source, term) = (self.id, group.hard_state.term);
+                let source = self.id;
+                let term = group.hard_state.term;
                 self.streams.push(CutStream { id: row.id, source, term, row, rewound: Vec::new() });
             }
-            (self.applied_index, next) = (page.applied_index, page.next);
+            self.applied_index = page.applied_index;
+            next = page.next;
         }
         Ok(())
     }
@@ -237,7 +249,8 @@ impl CutStream {
     /// Returns the row as the backup stores it. It loses the binding to a topic that is not in `registry`, which only
     /// deleting that topic could otherwise remove.
     pub(super) fn to_stored_row(&self, registry: &RegistryView) -> Stream {
-        let (mut row, first) = (Stream { id: self.id, ..self.row.clone() }, self.row.first_seq_num());
+        let mut row = Stream { id: self.id, ..self.row.clone() };
+        let first = self.row.first_seq_num();
         let since_s = row.retained_since_s();
         row.change_positions(|positions| self.rewound.iter().for_each(|id| positions.lower(*id, first, since_s)));
         row.base.iter_mut().flat_map(|link| &mut link.parts).for_each(|part| part.id = self.backup_id(part.id));

@@ -112,9 +112,11 @@ pub(super) fn encode_index(index: &Index) -> Bytes {
 /// Decodes the index of a group with `chunks_count` chunks.
 pub(super) fn decode_index(object: &[u8], chunks_count: usize) -> Result<Index, Malformed> {
     let bytes = decompress_object(object).ok_or(Malformed)?;
-    let (mut r, mut index) = (Reader::new(&bytes), Index::new());
+    let mut r = Reader::new(&bytes);
+    let mut index = Index::new();
     while !r.is_empty() {
-        let (id, mut range) = (StreamId(r.u64()?), StoredRange::new(r.u64()?, r.u64()?, r.u64()?));
+        let id = StreamId(r.u64()?);
+        let mut range = StoredRange::new(r.u64()?, r.u64()?, r.u64()?);
         range.last_frame =
             LastFrame { probe_seq_num: r.u64()?, end_seq_num: r.u64()?, timestamp: r.u64()?, arrived_s: r.u32()? };
         for _ in 0..r.u32()? {

@@ -131,12 +131,14 @@ impl RecordWriter {
         let open = std::mem::replace(&mut self.open, self.log.open_extent());
         let lsn = self.log.seal(open);
         self.write_full_segments(io, TABLE_ROWS)?;
-        let (segment, offset) = (self.geometry.segment(lsn), self.geometry.offset(lsn));
+        let segment = self.geometry.segment(lsn);
+        let offset = self.geometry.offset(lsn);
         *self.rows_counts.entry(segment).or_default() += self.open_rows.len() as u64;
         for (row, _) in self.open_rows.drain(..) {
             let first = ColdSummary { first: segment, last: segment, metered_bytes: 0, arrived_s: row.arrived_s };
             let summary = self.summaries.entry(row.key.stream).or_insert(first);
-            (summary.last, summary.arrived_s) = (segment, summary.arrived_s.min(row.arrived_s));
+            summary.last = segment;
+            summary.arrived_s = summary.arrived_s.min(row.arrived_s);
             summary.metered_bytes += u64::from(row.metered_bytes);
             let location = FileOffset { file: FileId(segment.0), offset: offset + row.location.offset };
             self.rows.push(Row { location, ..row });

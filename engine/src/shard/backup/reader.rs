@@ -116,7 +116,8 @@ impl GroupContents {
     }
 
     fn reader(&self, group: &BackupGroup, is_wanted: impl Fn(&Stream, StreamId) -> bool) -> RecordReader {
-        let (mut cursors, mut needed) = (BTreeMap::new(), BTreeSet::new());
+        let mut cursors = BTreeMap::new();
+        let mut needed = BTreeSet::new();
         for row in &self.streams {
             for (id, numbers) in ranges_of(row).filter(|(id, numbers)| !numbers.is_empty() && is_wanted(row, *id)) {
                 let spans = self.index.get(&id).map_or(&[][..], |stored| &stored.spans[..]);
@@ -165,7 +166,8 @@ impl RecordReader {
     ///
     /// [`RestoreError::Corrupt`].
     pub fn decode(&mut self, object: Bytes) -> Result<Vec<(FrameHeader, Bytes)>, RestoreError> {
-        let (group, mut frames) = (self.group, Vec::new());
+        let group = self.group;
+        let mut frames = Vec::new();
         let Some((at, chunk)) = self.chunks.pop_front() else { return Ok(frames) };
         let corrupt = || RestoreError::Corrupt(format!("{} is corrupt", chunk.name(group)));
         let bytes = chunk_frames(group, chunk.number, object).ok_or_else(corrupt)?;

@@ -43,7 +43,9 @@ pub fn restore_backup(
     skipped: u32,
     io: &mut dyn RestoreIo,
 ) -> Result<RestoredLog, RestoreError> {
-    let (mut writer, mut pieces, mut restored) = (RecordWriter::new(config), PieceWriter::default(), Vec::new());
+    let mut writer = RecordWriter::new(config);
+    let mut pieces = PieceWriter::default();
+    let mut restored = Vec::new();
     let member = (!config.membership.is_initial_member())
         .then(|| MemberRow { created_at: Lsn(0), state: MemberState::of_restored(config.membership.node()) });
     for group in groups {
@@ -54,7 +56,8 @@ pub fn restore_backup(
         restored.push((GroupRow { member: member.clone(), ..row }, final_frames));
     }
     let WrittenLog { mut log, cold, tables } = writer.finish(io)?;
-    let (mut head, replay) = (PieceWriter::begin(), log.end());
+    let mut head = PieceWriter::begin();
+    let replay = log.end();
     let identity = (config.directory_id, config.shard, config.segment_bytes);
     head.push(PieceKind::Header, CheckpointHeader { identity, replay }.encode());
     head.push(PieceKind::Cold, cold.encode());
@@ -115,7 +118,8 @@ impl RestoringGroup {
         }
         // Clients may have seen later terms and IDs than the backup has, so those are skipped.
         let hard_state = HardState { term: row.hard_state.term + RESTORE_TERM_STEP, vote: 0, commit: index };
-        let (applied_term, generation) = (row.applied_term, row.generation.saturating_add(GENERATIONS_SKIPPED));
+        let applied_term = row.applied_term;
+        let generation = row.generation.saturating_add(GENERATIONS_SKIPPED);
         let empty = GroupRow::new(group.id);
         let row = GroupRow { applied_index: index, applied_term, hard_state, generation, end_index: index, ..empty };
         let (row, streams) = add_bases(row, streams);
@@ -128,7 +132,8 @@ impl RestoringGroup {
         let mut frames = self.records.decode(read_object(read, &name)?)?;
         for (frame, _) in &mut frames {
             let stream = self.streams.get_mut(&frame.stream).expect("the reader returns only the frames of these rows");
-            (frame.stream, stream.arrived_s) = (stream.row.id, stream.arrived_s.max(frame.arrived_s));
+            frame.stream = stream.row.id;
+            stream.arrived_s = stream.arrived_s.max(frame.arrived_s);
             if stream.row.is_base {
                 stream.row.tail.timestamp = frame.last_timestamp;
             }
@@ -140,11 +145,13 @@ impl RestoringGroup {
 /// Creates the base of each compacted stream. Each part gets a new ID, because two that were copied at different
 /// times may have had the same slot.
 fn add_bases(mut group: GroupRow, rows: Vec<Stream>) -> (GroupRow, Streams) {
-    let (mut streams, mut slot) = (Streams::new(), rows.last().map_or(0, |last| slot_of(last.id)));
+    let mut streams = Streams::new();
+    let mut slot = rows.last().map_or(0, |last| slot_of(last.id));
     for mut row in rows {
         let mut first_seq_num = row.first_seq_num();
         for part in row.base.iter_mut().flat_map(|link| &mut link.parts) {
-            (group.generation, slot) = (group.generation.saturating_add(1), slot + 1);
+            group.generation = group.generation.saturating_add(1);
+            slot += 1;
             let id = stream_id(group.generation, slot);
             let new = NewBase { id, owner: row.id, basin: row.basin, first_seq_num, created_ms: row.created_ms };
             let base = Stream { tail: Position { seq_num: part.end_seq_num, timestamp: 0 }, ..Stream::new_base(&new) };
@@ -181,7 +188,8 @@ fn copy_records(
 /// Adds the rows of `streams` to `checkpoint`. Returns the frames that make them skip `skipped` sequence numbers, and
 /// that abort their open transactions.
 fn encode_streams(group: &GroupRow, streams: Streams, skipped: u32, checkpoint: &mut PieceWriter) -> FinalFrames {
-    let (mut encoder, mut final_frames) = (RowEncoder::new(group.id, group.applied_index), FinalFrames::new(group.id));
+    let mut encoder = RowEncoder::new(group.id, group.applied_index);
+    let mut final_frames = FinalFrames::new(group.id);
     for Restoring { mut row, arrived_s } in streams.into_values() {
         let next = row.tail.seq_num;
         row.forget_writers(next);

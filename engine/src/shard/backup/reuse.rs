@@ -61,7 +61,8 @@ pub(super) fn keep_continued(mut index: Index, streams: &[CutStream]) -> Index {
             let is_same_history = stored.created_ms == stream.row.created_ms
                 && stored.term <= stream.term
                 && restores_between(stored.term, stream.term) == 0;
-            let (start, end) = (range.numbers.start, stored.end_seq_num());
+            let start = range.numbers.start;
+            let end = stored.end_seq_num();
             if is_same_history && (stored.first_seq_num..end).contains(&start) && end <= range.numbers.end {
                 stored.trim(start);
                 stored.term = stream.term;
@@ -94,11 +95,14 @@ async fn drop_other_histories<I: BackupIo>(
     index: &mut Index,
     streams: &[CutStream],
 ) -> Result<(), I::Error> {
-    let (mut wanted, mut probes, mut confirmed) = (WantedRanges::default(), BTreeMap::new(), BTreeSet::new());
+    let mut wanted = WantedRanges::default();
+    let mut probes = BTreeMap::new();
+    let mut confirmed = BTreeSet::new();
     for stream in streams {
         for range in stream.ranges() {
             let Some(stored) = index.get(&range.id) else { continue };
-            let (expected, end_seq_num) = (stored.last_frame, stored.end_seq_num());
+            let expected = stored.last_frame;
+            let end_seq_num = stored.end_seq_num();
             if range.source_id == stream.row.id && ends_with(&stream.row, expected) {
                 confirmed.insert(range.id);
             } else if expected.end_seq_num > range.numbers.start {

@@ -144,7 +144,8 @@ impl WantedRanges {
     fn accept(&mut self, group: GroupId, response: BackupMessage) -> Option<Vec<(FrameHeader, Bytes)>> {
         let SnapshotMessage::Ranges { unavailable, .. } = response.message else { return None };
         let bytes = if let [whole] = &response.frames[..] { whole.clone() } else { response.frames.concat().into() };
-        let (ranges_count, mut frames) = (self.0.len(), Vec::new());
+        let ranges_count = self.0.len();
+        let mut frames = Vec::new();
         for (frame, payload, _) in verify_frames_from(&bytes, 0).ok()?.0 {
             let key = (frame.group, frame.stream);
             let range = self.0.get_mut(&key)?;
@@ -168,7 +169,8 @@ pub(super) async fn for_each<I: BackupIo, T>(
     items: &mut [T],
     work: impl AsyncFn(&mut I, &mut T) -> Result<(), I::Error>,
 ) -> Result<(), I::Error> {
-    let (remaining, work) = (RefCell::new(items.iter_mut()), &work);
+    let remaining = RefCell::new(items.iter_mut());
+    let work = &work;
     let take_item = || remaining.borrow_mut().next();
     let workers = ios.iter_mut().map(|io| async move {
         while let Some(item) = take_item() {

@@ -44,8 +44,10 @@ pub fn copy_to_tier(groups: &[BackupGroup], segment_bytes: u64, io: &mut dyn Tie
     for group in groups {
         let mut pieces = PieceWriter::default();
         let mut restoring = RestoringGroup::open(&mut |name| io.read(name), group, &mut pieces)?;
-        let (term, index) = (restoring.row.hard_state.term, restoring.row.applied_index);
-        let (mut chunks, mut id) = (Vec::new(), ChunkId { term, number: 0 });
+        let term = restoring.row.hard_state.term;
+        let index = restoring.row.applied_index;
+        let mut chunks = Vec::new();
+        let mut id = ChunkId { term, number: 0 };
         while let Some(frames) = restoring.next_frames(&mut |name| io.read(name))? {
             let built = build_chunk(group.id, id, ChunkOptions::default().compression, frames);
             if let Some((chunk, object)) = built.map_err(|error| RestoreError::Corrupt(error.to_string()))? {

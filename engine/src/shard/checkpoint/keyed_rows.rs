@@ -18,7 +18,8 @@ pub(super) fn put_keyed_rows(
     file: &mut PieceWriter,
     after: Option<&[u8]>,
 ) -> Option<Bytes> {
-    let (mut page, mut page_bytes) = (Vec::new(), 0);
+    let mut page = Vec::new();
+    let mut page_bytes = 0;
     let mut rows = group.applied.keyed_rows.after(after).peekable();
     while let Some((key, value)) = rows.next_if(|_| page.len() < PAGE_ROWS_MAX && page_bytes < PAGE_BYTES) {
         let row = (key.clone(), Some(value.clone()));

@@ -137,7 +137,8 @@ pub(super) fn get_tiered(p: &mut Reader<'_>) -> Result<(GroupId, u64, Vec<Chunk>
 }
 
 pub(super) fn get_rows(p: &mut Reader<'_>, streams: &mut Vec<(GroupId, u64, Box<Stream>)>) -> Result<(), Malformed> {
-    let (group, applied_index) = (GroupId(p.u32()?), p.u64()?);
+    let group = GroupId(p.u32()?);
+    let applied_index = p.u64()?;
     for _ in 0..p.u32()? {
         streams.push((group, applied_index, Box::new(get_row(p)?)));
     }
@@ -145,7 +146,8 @@ pub(super) fn get_rows(p: &mut Reader<'_>, streams: &mut Vec<(GroupId, u64, Box<
 }
 
 fn get_basins(p: &mut Reader<'_>, loaded: &mut LoadedCheckpoint) -> Result<(), Malformed> {
-    (loaded.basins_index, loaded.last_basin_id) = (p.u64()?, p.u64()?);
+    loaded.basins_index = p.u64()?;
+    loaded.last_basin_id = p.u64()?;
     loaded.basins.extend(get_basin_rows(p)?);
     Ok(())
 }

@@ -29,7 +29,8 @@ pub(crate) struct SnapshotPage {
 
 impl SnapshotPage {
     pub(crate) fn decode(pieces: &[u8], group: GroupId) -> Result<Self, Malformed> {
-        let (mut page, mut r) = (Self::default(), Reader::new(pieces));
+        let mut page = Self::default();
+        let mut r = Reader::new(pieces);
         while !r.is_empty() {
             let (kind, payload) = next_piece(&mut r)?;
             let mut p = Reader::new(payload);
@@ -38,7 +39,8 @@ impl SnapshotPage {
             } else if kind == PieceKind::Tiered as u8 {
                 (_, page.tiered_up_to, page.chunks) = get_tiered(&mut p)?;
             } else if kind == PieceKind::Basins as u8 {
-                (_, page.last_basin_id) = (p.u64()?, p.u64()?);
+                let _basins_index = p.u64()?;
+                page.last_basin_id = p.u64()?;
                 page.known_basin_id.get_or_insert(page.last_basin_id);
                 page.basins.extend(get_basin_rows(&mut p)?);
             } else if kind == PieceKind::Tokens as u8 {

@@ -91,7 +91,9 @@ pub(super) fn put_basins(
     index: u64,
     after: Option<&BasinName>,
 ) -> Option<BasinName> {
-    let (mut rows, mut count, mut next) = (Writer::new(), 0u32, None);
+    let mut rows = Writer::new();
+    let mut count = 0u32;
+    let mut next = None;
     let basins = &groups.metadata().applied.metadata;
     for Basin { info, request_key } in basins.after(after) {
         put_basin(&mut rows, info);
@@ -117,7 +119,9 @@ pub(super) fn put_tokens(
     file: &mut PieceWriter,
     after: Option<&TokenId>,
 ) -> Option<TokenId> {
-    let (mut rows, mut count, mut next) = (Writer::new(), 0u32, None);
+    let mut rows = Writer::new();
+    let mut count = 0u32;
+    let mut next = None;
     let tokens = groups.metadata().applied.tokens.after(after);
     for token in tokens.filter(|_| !Mutation::TokenNotInCheckpoint.is_on()) {
         put_token(&mut rows, token);
@@ -148,8 +152,11 @@ pub(super) fn put_rows(
     let is_last = slots.end >= group.applied.streams.slots_count();
     let mut next = (!is_last).then_some(slots.end);
     // All rows of a piece are current to the same entry.
-    let (mut rows, mut count, mut as_of) = (Writer::new(), 0, group.applied_index);
-    let (mut bytes, mut all_count) = (0, 0);
+    let mut rows = Writer::new();
+    let mut count = 0;
+    let mut as_of = group.applied_index;
+    let mut bytes = 0;
+    let mut all_count = 0;
     let mut push = |rows: Writer, count: u32, as_of: u64| {
         let mut w = Writer::new();
         w.u32(group.id.0).u64(as_of).u32(count).raw(&rows.finish());

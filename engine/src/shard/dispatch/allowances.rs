@@ -9,7 +9,8 @@ impl Shard {
     #[must_use]
     pub fn usage(&self) -> ShardUsage {
         let Dispatcher { replicator, tier, .. } = &self.dispatcher;
-        let (segments, reserve_count) = (self.log.segments(), self.log.reserve_count(replicator.persist_queue_bytes()));
+        let segments = self.log.segments();
+        let reserve_count = self.log.reserve_count(replicator.persist_queue_bytes());
         let used = Resources {
             segments: segments.needed_count(reserve_count) - tier.cached_segments_count(&self.cx.config, &self.log),
             streams: self.groups.pooled_streams_count() as u64,

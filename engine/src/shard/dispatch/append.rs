@@ -81,8 +81,8 @@ impl Dispatcher {
         }
         step.groups.remember_basin_name(&step.cx.config, stream_ref, &target);
         let stream = step.groups[stream_ref.slot].view(stream_ref.id).expect("just resolved");
-        let (apply_point, cipher) =
-            (ApplyPoint::Entry { slot: stream_ref.slot, index: stream.last_index() }, stream.applied.cipher);
+        let apply_point = ApplyPoint::Entry { slot: stream_ref.slot, index: stream.last_index() };
+        let cipher = stream.applied.cipher;
         if planted!(batch.cipher() != cipher, CipherIgnored => false) {
             return Ok(Some(stream_ref));
         }
@@ -234,7 +234,8 @@ impl Dispatcher {
             return Err((Rejected::Invalid(reason.to_owned()).into(), ApplyPoint::Immediate));
         };
         let mut stream = Stream::new(id, target.basin_id, target.stream.clone(), spec.config, step.now.wall_ms);
-        (stream.cipher, stream.request_key) = (spec.cipher, request_key);
+        stream.cipher = spec.cipher;
+        stream.request_key = request_key;
         stream.holder = target.holder;
         let info = stream.info();
         let op = ControlOp::CreateStream {

@@ -41,7 +41,9 @@ impl Dispatcher {
 
     fn backup_page(&mut self, step: &mut Step<'_>, slot: GroupSlot, from: SnapshotCursor) -> Option<Reply> {
         let (rows, next) = self.checkpointer.encode_rows_from(step.cx, step.groups, slot, &from)?;
-        let (group, applied_index, config) = (step.groups[slot].id, step.groups[slot].applied_index, &step.cx.config);
+        let group = step.groups[slot].id;
+        let applied_index = step.groups[slot].applied_index;
+        let config = &step.cx.config;
         let pieces =
             catalog::wrap(&rows, config.routes.data_groups().len(), group, applied_index, config.segment_bytes);
         let message = SnapshotMessage::Rows { from, next, applied_index, pieces };

@@ -113,7 +113,8 @@ impl Dispatcher {
         if self.replicator.is_awaiting_snapshot(step.groups, slot) {
             return;
         }
-        let (commit, has_peers) = (step.groups[slot].committed, step.cx.config.membership.has_peers);
+        let commit = step.groups[slot].committed;
+        let has_peers = step.cx.config.membership.has_peers;
         let configuration_index = step.groups[slot].replica.configuration().index;
         while let Some(entry) = step.groups[slot].log.pop_committed(commit) {
             let group = &step.groups[slot];
@@ -147,7 +148,9 @@ impl Dispatcher {
     fn apply_entry(&mut self, step: &mut Step<'_>, slot: GroupSlot, entry: LogEntry, woken: &mut WokenStreams) {
         let group_id = step.groups[slot].id;
         let index = entry.index;
-        let (lsn, submitted_us, durable_us) = (entry.lsn, entry.submitted_us, step.now.mono_us);
+        let lsn = entry.lsn;
+        let submitted_us = entry.submitted_us;
+        let durable_us = step.now.mono_us;
         step.cx.work.add(entry.ops.iter().map(StagedOp::ops_count).sum::<usize>() as u64 * APPLY_COST);
         let mut last = None;
         let may_be_reflected = index <= step.groups[slot].rows_as_of.max(step.groups[slot].basins_as_of);
@@ -163,7 +166,8 @@ impl Dispatcher {
             }
             match op {
                 StagedOp::Batch(op, to, mut times) => {
-                    (times.submitted_us, times.durable_us) = (submitted_us, durable_us);
+                    times.submitted_us = submitted_us;
+                    times.durable_us = durable_us;
                     let frame_lsn = lsn.plus(u64::from(op.offset));
                     let tail = self.apply_batch(step, slot, index, &op, frame_lsn);
                     let ack_timing = self.tier.buffer_write_through_batch(step, slot, index, &op, frame_lsn);
@@ -174,7 +178,9 @@ impl Dispatcher {
                     let written = step.groups[slot].applied.streams.get(op.stream);
                     let class = written
                         .map_or(step.cx.config.default_class, |written| step.cx.config.class_of(&written.config));
-                    let (start, end, trim_point) = (op.first, op.end, written.map_or(0, |written| written.trim_point));
+                    let start = op.first;
+                    let end = op.end;
+                    let trim_point = written.map_or(0, |written| written.trim_point);
                     let appended = Appended { start, end, tail, trim_point, stream: op.stream, class, times };
                     last = Some((op.stream, appended));
                     match to {
@@ -245,7 +251,8 @@ impl Dispatcher {
         };
         let change = step.groups.apply_batch(slot, index, op, lsn, indexing);
         step.cx.stats.writers_evicted_early_total += step.groups[slot].applied.streams.take_early_evictions();
-        let (id, stream) = (step.groups[slot].id, step.groups[slot].applied.streams.get(op.stream));
+        let id = step.groups[slot].id;
+        let stream = step.groups[slot].applied.streams.get(op.stream);
         // Only the leader counts, so that the sum over all nodes has each append once.
         let is_leader = !step.cx.config.membership.has_peers || step.groups[slot].leader_state.is_some();
         if is_leader && stream.is_none_or(|stream| !stream.is_base && !stream.config.is_restoring) {

@@ -56,7 +56,8 @@ impl Dispatcher {
     }
 
     fn compaction_urgency(&self, step: &Step<'_>) -> Urgency {
-        let (config, log) = (&step.cx.config, &*step.log);
+        let config = &step.cx.config;
+        let log = &*step.log;
         if config.has_tier {
             // The log is only a cache of the tier, and is normally almost full.
             Urgency::Normal
@@ -140,7 +141,8 @@ pub(super) fn compaction_bytes_max(request: &CompactionRequest) -> usize {
 }
 
 fn pass_read(target: Target, from_seq_num: u64, end_seq_num: u64) -> Read {
-    let (start, end_seq_num) = (ReadStart::SeqNum(from_seq_num), Some(end_seq_num));
+    let start = ReadStart::SeqNum(from_seq_num);
+    let end_seq_num = Some(end_seq_num);
     let limits = ReadLimits { batches: READ_BATCHES, whole_frames: true, end_seq_num, ..ReadLimits::default() };
     Read { clamp: false, may_follow: false, ..Read::new(target, start, limits) }
 }

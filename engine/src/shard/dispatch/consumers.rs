@@ -140,7 +140,8 @@ impl Dispatcher {
         consumer: ConsumerKey,
         positions: &[StreamPosition],
     ) {
-        let (group, (index, state)) = (step.groups[slot].id, step.groups[slot].consumer_state(consumer));
+        let group = step.groups[slot].id;
+        let (index, state) = step.groups[slot].consumer_state(consumer);
         if !is_live(state) {
             let reply = Reply::Consumer(ConsumerReply::NotInstalled);
             return step.groups[slot].reply_after(index, to, reply, step.effects);

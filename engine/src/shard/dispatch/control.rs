@@ -59,7 +59,8 @@ impl Dispatcher {
             }
             Ok(Some(stream_ref)) => {
                 let stream = step.groups.stream(stream_ref);
-                let (info, apply_point) = (stream.applied.info(), step.groups.apply_point(stream_ref));
+                let info = stream.applied.info();
+                let apply_point = step.groups.apply_point(stream_ref);
                 if let Some(binding) = stream.config().partition {
                     Arc::make_mut(&mut spec.config).partition = Some(binding);
                 }

@@ -47,10 +47,12 @@ impl Dispatcher {
             return Err((Unavailable::NotLeader.into(), ApplyPoint::Immediate));
         }
         let stream_ref = step.groups.require_stream(step.cx, &request.target)?;
-        let (stream, apply_point) = (step.groups.stream(stream_ref), step.groups.apply_point(stream_ref));
+        let stream = step.groups.stream(stream_ref);
+        let apply_point = step.groups.apply_point(stream_ref);
         let refused = |code| (Rejected::Kafka(code).into(), apply_point);
         require_binding(stream, request.topic_id).map_err(refused)?;
-        let (producers, pending) = (stream.applied.producers(), stream.pending_events());
+        let producers = stream.applied.producers();
+        let pending = stream.pending_events();
         let decision = match request.action {
             // The number of open transactions is bounded, but a client can cause any number of empty ones.
             ProducersAction::WriteMarker(marker) => match producers.check_marker(pending, &marker) {
@@ -92,7 +94,8 @@ impl Dispatcher {
 
     /// Returns the attachment with which the next marker of a stream spills aborted ranges.
     fn marker_attachment(&self, step: &Step<'_>, stream_ref: StreamRef) -> Vec<u8> {
-        let (group, stream) = (&step.groups[stream_ref.slot], step.groups.stream(stream_ref));
+        let group = &step.groups[stream_ref.slot];
+        let stream = step.groups.stream(stream_ref);
         let context = SpillContext {
             entry_index: group.next_index(),
             restorable_index: if step.cx.config.has_tier { group.applied.tiered.up_to } else { u64::MAX },

@@ -52,7 +52,8 @@ impl Dispatcher {
             Err(failure) => return step.fail(to, failure),
         };
         let stream = step.groups.stream(stream_ref);
-        let (trim_point, tail) = (stream.applied.first_seq_num(), stream.applied.tail.seq_num);
+        let trim_point = stream.applied.first_seq_num();
+        let tail = stream.applied.tail.seq_num;
         let up_to = up_to.unwrap_or(tail);
         let reply = if !self.is_bound_to(step, stream_ref, topic_id) {
             Reply::Failed(not_found(target))
@@ -62,7 +63,8 @@ impl Dispatcher {
             Reply::Trimmed(trim_point)
         } else {
             if self.may_use_space(step, target.group, WritePurpose::Reclaim, to) {
-                let (op, reply) = (ControlOp::TrimStream { id: stream_ref.id, up_to }, (to, Reply::Trimmed(up_to)));
+                let op = ControlOp::TrimStream { id: stream_ref.id, up_to };
+                let reply = (to, Reply::Trimmed(up_to));
                 step.stage_control(stream_ref.slot, op, Some(reply));
             }
             return;

@@ -94,9 +94,11 @@ impl Dispatcher {
     ) {
         step.cx.stats.duplicate_batches_total += 1;
         let stream = step.groups.stream(stream_ref);
-        let (config, now_us) = (Arc::clone(stream.config()), step.now.mono_us);
+        let config = Arc::clone(stream.config());
+        let now_us = step.now.mono_us;
         let times = AppendTimes { arrived_us, admitted_us: now_us, submitted_us: now_us, durable_us: now_us };
-        let (tail, class) = (stream.next(), step.cx.config.class_of(&config));
+        let tail = stream.next();
+        let class = step.cx.config.class_of(&config);
         let trim_point = stream.applied.trim_point;
         let reply = Reply::Appended(Appended { start, end, tail, trim_point, stream: stream_ref.id, class, times });
         if step.cx.config.writes_through(&config).is_some() {

@@ -201,13 +201,15 @@ impl Dispatcher {
         if !was_leader && step.groups[slot].leader_state.is_some() {
             // The previous leader may have left data to upload, and no further write may come to trigger that.
             self.tier.request_check();
-            (step.cx.has_replica_news, self.are_targets_due) = (true, true);
+            step.cx.has_replica_news = true;
+            self.are_targets_due = true;
             let deadline_ms = step.groups[slot].coordinator_deadline_ms();
             step.groups.row_schedule.tick_by(deadline_ms);
             self.timer.note_consumers(&step.groups[slot], step.now);
         }
         let group = &mut step.groups[slot];
-        let (leader, term) = (group.replica.leader(), group.replica.term());
+        let leader = group.replica.leader();
+        let term = group.replica.term();
         let published = std::mem::replace(&mut group.published_leader, (leader, term));
         if published != (leader, term) {
             step.effects.push(Effect::PublishLeader { group: group.id, leader, term });
@@ -254,8 +256,8 @@ impl Dispatcher {
             return false;
         }
         let append = if let Op::Append(append) = &request.op { Some(append) } else { None };
-        let (session, origin) =
-            (append.and_then(|append| append.session), append.and_then(|append| append.origin.as_deref()));
+        let session = append.and_then(|append| append.session);
+        let origin = append.and_then(|append| append.origin.as_deref());
         if let Some(group) = slot.map(|slot| &mut step.groups[slot])
             && let Some(leader_state) = &mut group.leader_state
             // The sender of an append addressed to another term treats it as failed, or soon will.

@@ -48,7 +48,8 @@ impl Dispatcher {
 
     /// Handles the outputs of a replica that has applied a configuration. The new quorum may commit further entries.
     pub(super) fn on_reconfigured(&mut self, step: &mut Step<'_>, slot: GroupSlot, woken: &mut WokenStreams) {
-        (step.cx.has_replica_news, self.are_targets_due) = (true, true);
+        step.cx.has_replica_news = true;
+        self.are_targets_due = true;
         if !step.groups[slot].replica.configuration().is_joint() {
             // A replica that restarted in the joint configuration would need the votes of its old half again.
             step.log.request_applied_indexes();

@@ -14,7 +14,8 @@ impl Shard {
     /// [`Effect::PublishReplicas`](crate::event::Effect::PublishReplicas), and at least once a second.
     #[must_use]
     pub fn replicas(&self, now: Now) -> ShardReplicas {
-        let (config, dispatcher) = (&self.cx.config, &self.dispatcher);
+        let config = &self.cx.config;
+        let dispatcher = &self.dispatcher;
         let pending_count = |group: &Group| group.uploads.row().with_records.len() as u64;
         // With a tier, only what awaits its upload cannot be evicted. Each group counts by its number of such segments.
         let pending_bytes = dispatcher.tier.lasting_backlog_bytes(config, &self.log, &dispatcher.indexer);
@@ -46,7 +47,8 @@ impl Shard {
     }
 
     fn replica_state(&self, group: &Group) -> ReplicaState {
-        let (member, replicator) = (group.replica.member_state(), &self.dispatcher.replicator);
+        let member = group.replica.member_state();
+        let replicator = &self.dispatcher.replicator;
         let change = self.dispatcher.changes.pending.get(&group.id);
         let phase = if matches!(change, Some(Change::Remove)) || self.groups.is_removed(group) {
             ReplicaPhase::Removing

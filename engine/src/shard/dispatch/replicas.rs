@@ -52,13 +52,16 @@ impl Dispatcher {
     }
 
     fn set_map(&mut self, step: &mut Step<'_>, map: ClusterMap) {
-        let (node, shards_count) = (step.cx.config.membership.node(), step.cx.config.routes.shards().len());
+        let node = step.cx.config.membership.node();
+        let shards_count = step.cx.config.routes.shards().len();
         let data_groups = map.groups_of(node).filter(|group| group.id != GroupId::METADATA);
         let members = data_groups.filter_map(|group| group.configuration().member(node));
         // The rate is that of the node. Each of its shards installs one snapshot at a time.
         let installs_count = members.filter(|member| member.role == Role::Learner).count().clamp(1, shards_count);
         self.replicator.set_move_rate(map.settings().move_bytes_per_sec.div_ceil(installs_count as u64));
-        (step.cx.map, step.cx.has_replica_news, self.are_targets_due) = (Some(map), true, true);
+        step.cx.map = Some(map);
+        step.cx.has_replica_news = true;
+        self.are_targets_due = true;
         self.retry_deferred(step);
     }
 
@@ -130,7 +133,8 @@ impl Dispatcher {
         let group = &mut step.groups[slot];
         group.force(recovery, step.log.applied_end());
         // As after a restore, clients and chunks may have IDs that only the lost replicas knew.
-        let (streams, metadata) = (&mut group.applied.streams, &mut group.applied.metadata);
+        let streams = &mut group.applied.streams;
+        let metadata = &mut group.applied.metadata;
         streams.skip_generations(streams.generation().saturating_add(GENERATIONS_SKIPPED));
         streams.doubt_open_transactions();
         if id == GroupId::METADATA {
@@ -151,7 +155,8 @@ impl Dispatcher {
         let created_at = step.log.applied_end();
         let slot = step.groups.insert(id, self.indexer.tables().indexed_through());
         let group = &mut step.groups[slot];
-        (group.created_at, group.overwritten_to) = (created_at, created_at);
+        group.created_at = created_at;
+        group.overwritten_to = created_at;
         group.applied.streams.merge_dropped(&[], &inherited);
         self.indexer.add_group(id, step.log.geometry().segment(created_at));
         self.replicator.add_group(slot);
@@ -195,7 +200,8 @@ impl Dispatcher {
 
     /// Applies some entries of a survivor, up to `last_index`.
     pub(super) fn apply_through(&mut self, step: &mut Step<'_>, slot: GroupSlot, last_index: u64) {
-        let (mut woken, units_max) = (WokenStreams::new(), step.cx.work.units() + FORCED_WORK_MAX);
+        let mut woken = WokenStreams::new();
+        let units_max = step.cx.work.units() + FORCED_WORK_MAX;
         for index in step.groups[slot].applied_index + 1..=last_index {
             step.groups[slot].committed = index;
             self.apply_committed(step, slot, &mut woken);
@@ -209,7 +215,8 @@ impl Dispatcher {
 
     /// Forgets a purged replica. Its I/O in flight is ignored when it completes. Its chunks belong to the group.
     fn drop_replica(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
-        let (id, tiered) = (step.groups[slot].id, std::mem::take(&mut step.groups[slot].applied.tiered));
+        let id = step.groups[slot].id;
+        let tiered = std::mem::take(&mut step.groups[slot].applied.tiered);
         if Mutation::RemovalDeletesChunks.is_on() && step.cx.config.has_tier {
             step.effects.push(Effect::Tier(TierJob::Delete(id, tiered.chunks.iter().map(|chunk| chunk.id).collect())));
         }

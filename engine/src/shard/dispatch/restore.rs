@@ -57,7 +57,8 @@ impl Dispatcher {
             Some(stream_ref) => stream_ref,
             None => self.stage_create(step, target, while_restoring(spec), Some(id), None)?,
         };
-        let (stream, apply_point) = (step.groups.stream(stream_ref), step.groups.apply_point(stream_ref));
+        let stream = step.groups.stream(stream_ref);
+        let apply_point = step.groups.apply_point(stream_ref);
         let topic_of = |config: &ResolvedStreamConfig| config.partition.map(|binding| binding.topic_id);
         if topic_of(&spec.config).is_some_and(|topic| topic_of(stream.config()) != Some(topic)) {
             return Err((already_exists(target), apply_point));
@@ -77,7 +78,8 @@ impl Dispatcher {
         is_encrypted: bool,
         frames: &[(FrameHeader, Bytes)],
     ) -> Result<(), PendingFailure> {
-        let (stream, apply_point) = (step.groups.stream(stream_ref), step.groups.apply_point(stream_ref));
+        let stream = step.groups.stream(stream_ref);
+        let apply_point = step.groups.apply_point(stream_ref);
         // A retry, or another run of the same restore, can repeat frames.
         let next_seq_num = stream.next().seq_num;
         let frames = &frames[frames.partition_point(|(header, _)| header.end_seq_num() <= next_seq_num)..];
@@ -108,7 +110,8 @@ impl Dispatcher {
         numbers: Range<u64>,
         config: Arc<ResolvedStreamConfig>,
     ) -> Result<(), PendingFailure> {
-        let (stream, apply_point) = (step.groups.stream(stream_ref), step.groups.apply_point(stream_ref));
+        let stream = step.groups.stream(stream_ref);
+        let apply_point = step.groups.apply_point(stream_ref);
         if !stream.config().is_restoring {
             step.reply_after(apply_point, to, Reply::Done);
             return Ok(());
@@ -124,7 +127,8 @@ impl Dispatcher {
         }
         let mut config = Arc::unwrap_or_clone(config);
         config.storage_class.clone_from(&stream.config().storage_class);
-        (config.partition, config.is_restoring) = (stream.config().partition, false);
+        config.partition = stream.config().partition;
+        config.is_restoring = false;
         check_compactable(&config, stream.applied.cipher).map_err(|failure| (failure, ApplyPoint::Immediate))?;
         self.check_space(step, step.groups[stream_ref.slot].id, WritePurpose::Control)?;
         step.stage_control(stream_ref.slot, ControlOp::TrimStream { id: stream_ref.id, up_to: numbers.start }, None);
@@ -155,10 +159,12 @@ fn find_restored(step: &Step<'_>, target: &Target, id: u64) -> Result<Option<Str
 
 /// Returns the settings of the unfinished stream, under which nothing removes its records or the stream itself.
 fn while_restoring(spec: &StreamSpec) -> StreamSpec {
-    let (storage_class, retention) = (spec.config.storage_class.clone(), Some(RetentionPolicy::Infinite));
+    let storage_class = spec.config.storage_class.clone();
+    let retention = Some(RetentionPolicy::Infinite);
     let mut config =
         StreamConfig { storage_class, retention, ..StreamConfig::default() }.resolve(&StreamConfig::default());
-    (config.partition, config.is_restoring) = (spec.config.partition, true);
+    config.partition = spec.config.partition;
+    config.is_restoring = true;
     StreamSpec { config: Arc::new(config), cipher: spec.cipher }
 }
 

@@ -42,7 +42,8 @@ impl Dispatcher {
         step.cx.work.add(step.groups.len() as u64);
         let (parts, mut persists) = step.log.take_staged();
         for part in &parts {
-            let (replica, frames) = (&mut step.groups[part.slot].replica, part.frames);
+            let replica = &mut step.groups[part.slot].replica;
+            let frames = part.frames;
             let proposed =
                 if frames.is_configuration { replica.propose_configuration(frames) } else { replica.propose(frames) };
             proposed.expect("only a leader stages");

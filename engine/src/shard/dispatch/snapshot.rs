@@ -122,7 +122,8 @@ impl Dispatcher {
 
     /// Applies a synthetic operation that brings the local state in line with the snapshot.
     fn apply_snapshot_op(&mut self, step: &mut Step<'_>, slot: GroupSlot, op: &ControlOp) {
-        let (group, index) = (step.groups[slot].id, step.groups[slot].applied_index);
+        let group = step.groups[slot].id;
+        let index = step.groups[slot].applied_index;
         let change = step.groups.apply_control(slot, index, op);
         self.replicator.pin_released(step.log, &mut self.indexer, op, &change);
         self.on_rows_changed(step, slot, op);

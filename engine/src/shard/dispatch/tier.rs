@@ -127,7 +127,8 @@ impl Dispatcher {
     fn mark_fully_tiered(&mut self, step: &mut Step<'_>, mut slots: Vec<GroupSlot>) {
         slots.retain(|slot| {
             let has_capacity = step.log.writer().has_slot() && step.log.has_extent_capacity(CONTROL_BYTES_MAX);
-            let (applied_index, up_to) = (step.groups[*slot].applied_index, step.groups[*slot].next_index());
+            let applied_index = step.groups[*slot].applied_index;
+            let up_to = step.groups[*slot].next_index();
             let is_staged = has_capacity && up_to == applied_index + 1 && !step.log.stage().has_part(*slot);
             if is_staged {
                 step.stage_control(*slot, ControlOp::ChangeChunks { put: None, up_to, removed: Vec::new() }, None);

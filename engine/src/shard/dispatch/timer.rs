@@ -73,8 +73,10 @@ impl Dispatcher {
     /// Handles streams whose deadline has passed. At most [`DUE_MAX`] are handled per call so that appends are not
     /// delayed, and groups take turns so that a busy one cannot starve the others.
     fn process_due_streams(&mut self, step: &mut Step<'_>) {
-        let (now_s, groups) = (now_s(step.now), step.groups.len());
-        let (mut budget, mut idle_groups) = (DUE_MAX, 0);
+        let now_s = now_s(step.now);
+        let groups = step.groups.len();
+        let mut budget = DUE_MAX;
+        let mut idle_groups = 0;
         while idle_groups < groups {
             let Some(slot) =
                 self.timer.due_group.and_then(|id| step.groups.first_from(id)).or_else(|| step.groups.slots().next())
@@ -88,7 +90,8 @@ impl Dispatcher {
                 if budget == 0 || !self.ensure_extent_space(step, SWITCH_BYTES_MAX) {
                     return;
                 }
-                (budget, idle_groups) = (budget - 1, 0);
+                budget -= 1;
+                idle_groups = 0;
                 step.cx.work.add(STAGE_COST);
                 self.process_due_stream(step, StreamRef { slot, id });
             } else {

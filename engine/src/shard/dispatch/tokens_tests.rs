@@ -11,7 +11,9 @@ fn id(text: &str) -> TokenId {
 }
 
 fn token(text: &str, expires_at_ms: Option<u64>) -> Arc<AccessToken> {
-    let (id, secret, scope) = (id(text), SecretHash([9; 32]), Scope::all());
+    let id = id(text);
+    let secret = SecretHash([9; 32]);
+    let scope = Scope::all();
     Arc::new(AccessToken { expires_at_ms, ..AccessToken::new(id, secret, scope, 5) })
 }
 
@@ -149,7 +151,8 @@ fn last_administrator_token_cannot_be_revoked() {
         rig.request(issue(token));
     }
     // The second revocation sees the first as pending.
-    let (first, second) = (rig.send(guarded_revoke("a")), rig.send(guarded_revoke("b")));
+    let first = rig.send(guarded_revoke("a"));
+    let second = rig.send(guarded_revoke("b"));
     rig.settle();
     assert!(matches!(rig.replies[&first], Reply::Done));
     assert_eq!(

@@ -51,9 +51,12 @@ impl Dispatcher {
         arrived_us: u64,
     ) -> Result<(), PendingFailure> {
         let stream = step.groups.stream(stream_ref);
-        let (config, now_us, end) = (Arc::clone(stream.config()), step.now.mono_us, original.end());
+        let config = Arc::clone(stream.config());
+        let now_us = step.now.mono_us;
+        let end = original.end();
         let times = AppendTimes { arrived_us, admitted_us: now_us, submitted_us: now_us, durable_us: now_us };
-        let (trim_point, class) = (stream.applied.trim_point, step.cx.config.class_of(&config));
+        let trim_point = stream.applied.trim_point;
+        let class = step.cx.config.class_of(&config);
         // This node may have been deposed, so it reports the tail that the original has caused.
         let appended =
             Appended { start: original.first, end, tail: end, trim_point, stream: stream_ref.id, class, times };

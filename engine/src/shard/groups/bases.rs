@@ -34,14 +34,16 @@ pub(crate) struct TierProgress {
 impl Step<'_> {
     /// Stages the next operation for a part whose deadline is due. Returns false if it needs no further check.
     pub(crate) fn process_due_base(&mut self, StreamRef { slot, id }: StreamRef, tier: TierProgress) -> bool {
-        let (group, index) = (&self.groups[slot], self.groups[slot].next_index());
+        let group = &self.groups[slot];
+        let index = self.groups[slot].next_index();
         let Some((view, owner_id)) = group.view(id).and_then(|view| Some((view, owner_of(&view.applied.name)?))) else {
             return false;
         };
         if view.is_deadline_handled() {
             return true;
         }
-        let (base, owner) = (view.applied, group.applied.streams.get(owner_id));
+        let base = view.applied;
+        let owner = group.applied.streams.get(owner_id);
         if let Some(numbers) = owner.and_then(|owner| owner.base.as_deref()?.range_of(id)) {
             let up_to = numbers.start.min(base.tail.seq_num);
             let lags = up_to > base.trim_point;
@@ -66,7 +68,8 @@ impl Step<'_> {
     /// Stages the switch of a stream to those of its complete parts that would survive a restore.
     pub(crate) fn switch_if_ready(&mut self, StreamRef { slot, id }: StreamRef, tier: TierProgress) {
         let group = &mut self.groups[slot];
-        let (index, config) = (group.next_index(), group.compaction_config(id).cloned());
+        let index = group.next_index();
+        let config = group.compaction_config(id).cloned();
         let progress = group.progress(id);
         progress.pass.take_if(|pass| config.as_ref() != Some(&pass.plan.config));
         let is_writing = progress.pass.as_ref().is_some_and(|pass| pass.active_us.is_some());

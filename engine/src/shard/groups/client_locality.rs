@@ -41,8 +41,8 @@ impl ClientLocality {
             if let Some((busiest, count)) =
                 counts.into_iter().max_by_key(|(_, count)| *count).filter(|_| total >= WINDOW_REQUESTS_MIN)
             {
-                (self.preferred, self.last_busy_us) =
-                    (Some(if 4 * count >= 3 * total { busiest } else { HOME_NODE }), now_us);
+                self.preferred = Some(if 4 * count >= 3 * total { busiest } else { HOME_NODE });
+                self.last_busy_us = now_us;
             } else if self.preferred.is_none() || now_us - self.last_busy_us >= IDLE_US {
                 self.preferred = Some(HOME_NODE);
             }
@@ -96,7 +96,8 @@ mod tests {
 
     #[test]
     fn leadership_follows_clients_and_returns_home_when_idle() {
-        let (mut locality, mut now_us) = (ClientLocality::default(), 1);
+        let mut locality = ClientLocality::default();
+        let mut now_us = 1;
         assert_eq!(locality.preferred_leader(now_us, |node| node), None, "the first window has not ended");
         assert_eq!(run_window(&mut locality, &mut now_us, 10, 90), Some(OTHER));
         assert_eq!(run_window(&mut locality, &mut now_us, 0, 0), Some(OTHER), "a pause");

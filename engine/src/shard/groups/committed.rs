@@ -30,7 +30,8 @@ impl Groups {
         let Group { id, log, leader_state, applied, committed, applied_index, .. } = &mut self.groups[slot];
         let Some(leader_state) = leader_state else { return Vec::new() };
         leader_state.early_acks.unapplied_streams.retain(|_, last| *last > *applied_index);
-        let (mut acks, acked_up_to) = (Vec::new(), leader_state.early_acks.up_to);
+        let mut acks = Vec::new();
+        let acked_up_to = leader_state.early_acks.up_to;
         for entry in log.committed_mut(*committed).filter(|entry| entry.index > acked_up_to) {
             if *id != GroupId::METADATA {
                 // A follower may apply the entry first, and serve it to a reader.
@@ -55,7 +56,9 @@ impl Groups {
                 let BatchReply::Ack(to) = mem::replace(reply, BatchReply::NoReply) else { continue };
                 let times = AppendTimes { submitted_us: entry.submitted_us, durable_us: now.mono_us, ..*times };
                 let class = config.class_of(&stream.config);
-                let (start, end, trim_point) = (op.first, op.end, stream.trim_point);
+                let start = op.first;
+                let end = op.end;
+                let trim_point = stream.trim_point;
                 let appended = Appended { start, end, tail: end, trim_point, stream: op.stream, class, times };
                 acks.push(AppendAck { to, appended, group: *id, frame_bytes: op.frame_bytes });
             }

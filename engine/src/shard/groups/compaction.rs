@@ -204,8 +204,10 @@ impl Group {
 
     fn begin_pass_if_due(&mut self, now: Now, id: StreamId, filter: PassFilter, urgency: Urgency) -> Option<PassPlan> {
         let config = Arc::clone(self.compaction_config(id)?);
-        let (streams, passes) = (&self.applied.streams, &mut self.leader_state.as_mut()?.passes);
-        let (stream, progress) = (streams.get(id)?, passes.progress(id));
+        let streams = &self.applied.streams;
+        let passes = &mut self.leader_state.as_mut()?.passes;
+        let stream = streams.get(id)?;
+        let progress = passes.progress(id);
         // A compactor runs one pass at a time, so it has abandoned one that is still writing.
         progress.pass.take_if(|pass| pass.filter == filter && pass.active_us.is_some());
         if progress.pass.is_some() || progress.switch_index > self.applied_index || now.mono_us < progress.retry_at_us {
@@ -245,7 +247,8 @@ impl Group {
     /// Verifies that the open part of a pass replaces all records that its switch would drop.
     fn verify_part(&mut self, now: Now, id: PassId, summary: &PassSummary) -> Result<(), Failure> {
         let Pass { plan, open, .. } = self.writing_pass(now, id);
-        let (ends, open) = (plan.owner_first_seq_num..=plan.stable_seq_num, *open);
+        let ends = plan.owner_first_seq_num..=plan.stable_seq_num;
+        let open = *open;
         let part = open.and_then(|part| self.view(part)).ok_or_else(|| invalid_pass("it wrote no part"))?;
         let owner = self.applied.streams.get(id.stream).expect("the pass was just resolved");
         let PassSummary { written_seq_num, end_seq_num, skipped_seq_num, .. } = *summary;

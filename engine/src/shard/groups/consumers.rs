@@ -136,7 +136,8 @@ impl Group {
     /// Returns the next slice of a scan or removal, which the caller must stage. Consumers take turns.
     fn next_consumer_slice(&mut self) -> Option<(ConsumerKey, ConsumerOp)> {
         let (pending, applied) = self.pending_and_applied();
-        let (consumers, streams) = (applied.keyed_rows.consumers(), &applied.streams);
+        let consumers = applied.keyed_rows.consumers();
+        let streams = &applied.streams;
         if let Some(count) = pending.consumers.next_count(consumers) {
             return Some(count).filter(|(consumer, _)| !pending.streams.is_dropping(consumer.basin));
         }

@@ -74,7 +74,8 @@ impl CoordinatorHost {
     ) -> u64 {
         let mut rows = self.rows.begin(applied, writer);
         let response = registry::handle(&mut rows, now, request);
-        let (accessed_count, changes) = (rows.accessed_count(), rows.finish());
+        let accessed_count = rows.accessed_count();
+        let changes = rows.finish();
         self.finish_call(changes, [(to, response)], CoordinatorResponse::Registry);
         accessed_count
     }
@@ -90,7 +91,8 @@ impl CoordinatorHost {
         to: ReplyTo,
         request: ClusterRequest,
     ) -> u64 {
-        let (now, mut work) = (control::Now { mono_ms: time.mono_ms, wall_ms: time.wall_ms }, 0);
+        let now = control::Now { mono_ms: time.mono_ms, wall_ms: time.wall_ms };
+        let mut work = 0;
         let controller = self.controller.get_or_insert_with(|| {
             let mut map = map.clone();
             for (key, value) in applied.with_prefix(&MAP_PREFIX) {
@@ -106,7 +108,8 @@ impl CoordinatorHost {
         if std::mem::replace(&mut self.swept_digest, map.digest()) != map.digest() {
             registry::remove_brokers(&mut rows, |node| map.removal(NodeId(node)).is_some());
         }
-        let (accessed_count, changes) = (rows.accessed_count(), rows.finish());
+        let accessed_count = rows.accessed_count();
+        let changes = rows.finish();
         self.hold(changes, [(to, Reply::Cluster(Box::new(response)))]);
         work + call_work + accessed_count
     }
@@ -121,7 +124,8 @@ impl CoordinatorHost {
     ) -> u64 {
         let coordinator = self.consumer_groups.get_or_insert_with(|| Box::new(GroupCoordinator::new(now)));
         coordinator.configure(limits.config);
-        let (mut rows, mut responses) = (self.rows.begin(applied, limits.writer), Vec::new());
+        let mut rows = self.rows.begin(applied, limits.writer);
+        let mut responses = Vec::new();
         call(coordinator, &mut rows, &mut responses);
         let work = rows.accessed_count() + responses.len() as u64 + coordinator.take_work();
         let changes = rows.finish();
@@ -139,9 +143,11 @@ impl CoordinatorHost {
         call: impl FnOnce(&mut TransactionCoordinator<ReplyTo>, &mut dyn RowStore, &mut TransactionResponses),
     ) -> u64 {
         let coordinator = self.transactions.get_or_insert_with(|| Box::new(TransactionCoordinator::new(now, config)));
-        let (mut rows, mut responses) = (self.rows.begin(applied, writer), Vec::new());
+        let mut rows = self.rows.begin(applied, writer);
+        let mut responses = Vec::new();
         call(coordinator, &mut rows, &mut responses);
-        let (work, changes) = (rows.accessed_count() + responses.len() as u64, rows.finish());
+        let work = rows.accessed_count() + responses.len() as u64;
+        let changes = rows.finish();
         self.finish_call(changes, responses, CoordinatorResponse::Transactions);
         work
     }
@@ -205,7 +211,8 @@ impl CoordinatorHost {
 
     /// Returns a failure for every open request, after this node has lost leadership.
     pub(crate) fn into_failures(mut self) -> impl Iterator<Item = (ReplyTo, Reply)> {
-        let (waiters, last_staged) = (self.take_waiters(), self.rows.last_staged());
+        let waiters = self.take_waiters();
+        let last_staged = self.rows.last_staged();
         let held = self.held.into_iter().map(move |held| {
             let may_commit = held.own_write.is_some_and(|first| first <= last_staged);
             (held.to, if may_commit { Unavailable::LeaderUnreachable } else { Unavailable::NotLeader })

@@ -554,7 +554,8 @@ impl Group {
     pub(crate) fn advance(&mut self, index: u64, term: u64) {
         assert_eq!(index, self.applied_index + 1, "entries must be applied consecutively");
         assert!(term >= self.applied_term, "terms must not decrease");
-        (self.applied_index, self.applied_term) = (index, term);
+        self.applied_index = index;
+        self.applied_term = term;
     }
 
     /// Campaigns in a group with a single voter, which wins immediately and starts with fresh leader state.
@@ -629,7 +630,8 @@ impl Group {
         assert!(self.log.is_empty() || !self.is_partial, "an incomplete group must have no unapplied entries");
         assert!(self.leader_state.is_none() || self.replica.is_leader(), "only a leader has pending state");
         let Some(leader_state) = &self.leader_state else { return };
-        let (applied_index, last) = (self.applied_index, self.next_index());
+        let applied_index = self.applied_index;
+        let last = self.next_index();
         leader_state.pending.streams.check(&self.applied.streams, applied_index, last);
         leader_state.pending.basins.check(&self.applied.metadata, applied_index, last);
         leader_state.pending.tokens.check(&self.applied.tokens, applied_index, last);

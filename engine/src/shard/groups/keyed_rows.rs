@@ -52,7 +52,8 @@ impl Group {
     /// Returns when a coordinator next has work, in monotonic milliseconds, if this replica leads a data group.
     pub(crate) fn coordinator_deadline_ms(&self) -> Option<u64> {
         let leader_state = self.leader_state.as_ref().filter(|_| self.id != GroupId::METADATA)?;
-        let (host, rows) = (&leader_state.coordinators, &self.applied.keyed_rows);
+        let host = &leader_state.coordinators;
+        let rows = &self.applied.keyed_rows;
         host.consumer_groups_deadline_ms(rows).into_iter().chain(host.transactions_deadline_ms(rows)).min()
     }
 

@@ -47,7 +47,8 @@ impl Step<'_> {
             Err(failure) => self.fail(to, failure),
             Ok(stream_ref) => {
                 let stream = self.groups.stream(stream_ref);
-                let (config, apply_point) = (Arc::clone(stream.config()), self.groups.apply_point(stream_ref));
+                let config = Arc::clone(stream.config());
+                let apply_point = self.groups.apply_point(stream_ref);
                 let apply_point = planted!(apply_point, ConfigReturnedEarly => ApplyPoint::Immediate);
                 self.reply_after(apply_point, to, Reply::StreamConfig(config));
             }

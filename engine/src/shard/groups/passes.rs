@@ -153,7 +153,8 @@ impl Pass {
         link.trim(first_seq_num);
         link.clean_seq_num = plan.dirty_seq_num;
         if link.key_header != *key_header {
-            (link.key_header, link.tombstones) = (Arc::clone(key_header), RecordMarks::default());
+            link.key_header = Arc::clone(key_header);
+            link.tombstones = RecordMarks::default();
         }
         Self {
             filter,
@@ -192,7 +193,8 @@ impl Pass {
 
     fn link_part(&mut self, now: Now, part: CompletePart) -> PassSummary {
         let CompletePart { id, numbers, mut sizes, summary, .. } = part;
-        let (link, next_seq_num) = (&mut self.link, numbers.end);
+        let link = &mut self.link;
+        let next_seq_num = numbers.end;
         link.replace(id, numbers);
         link.clean_seq_num = link.clean_seq_num.max(next_seq_num);
         sizes.extend_totals(&link.sizes, next_seq_num);
@@ -200,7 +202,8 @@ impl Pass {
         link.arrivals.extend(&summary.arrivals);
         // Trailing sequence numbers that have no frame expire with the last records.
         link.arrivals.push(next_seq_num, link.arrivals.last_value().unwrap_or(now.wall_ms));
-        let (end_seq_num, expired_seq_num) = (summary.end_seq_num, self.plan.expired_seq_num);
+        let end_seq_num = summary.end_seq_num;
+        let expired_seq_num = self.plan.expired_seq_num;
         link.unfinished =
             (next_seq_num < end_seq_num).then_some(UnfinishedPass { next_seq_num, end_seq_num, expired_seq_num });
         if link.unfinished.is_none() {

@@ -49,7 +49,8 @@ impl Group {
                 let applies = (index > stream.as_of || Mutation::OldOperationsReplayed.is_on()) && !creates;
                 match op {
                     StagedOp::Batch(op, ..) if applies && op.first.seq_num != next => {
-                        let (name, first) = (&stream.name, op.first.seq_num);
+                        let name = &stream.name;
+                        let first = op.first.seq_num;
                         Err(format!("stream `{name}` has a batch at sequence number {first}, but its tail is {next}"))
                     }
                     StagedOp::Batch(..) | StagedOp::Control(..) => Ok(applies),

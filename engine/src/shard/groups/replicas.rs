@@ -56,7 +56,8 @@ impl Group {
 
     /// Lets a paused replica take part in its group. Its state must be durable.
     pub(crate) fn resume(&mut self, membership: &NodeMembership) {
-        let (state, hard_state) = (self.replica.member_state().clone(), self.replica.hard_state());
+        let state = self.replica.member_state().clone();
+        let hard_state = self.replica.hard_state();
         self.restart_replica(&membership.replica_config(), state, hard_state);
         self.is_paused = false;
     }
@@ -75,7 +76,9 @@ impl Group {
         assert!(self.log.is_empty(), "a survivor keeps every entry that it has");
         let Recovery { store, term, index, revision, survivor: _ } = *recovery;
         let (state, forced) = MemberState::of_sole_voter(store, EntryId { term, index }, revision);
-        (self.applied_index, self.applied_term, self.log_start) = (index, term, log_end);
+        self.applied_index = index;
+        self.applied_term = term;
+        self.log_start = log_end;
         self.log = GroupLog::default();
         // Only the checkpoint may record the new term and index. Without it, they would apply to the old log.
         self.written_hard_state = forced.hard_state;
@@ -86,7 +89,8 @@ impl Group {
     /// else some keyed rows. Returns `None` once nothing is left.
     pub(crate) fn purge(&mut self, next: &mut usize, streams_max: usize) -> Option<ApplyEffects> {
         let streams = self.applied.streams.streams_from_slot(*next).take(streams_max);
-        let (ids, mut change): (Vec<_>, _) = (streams.map(|(_, stream)| stream.id).collect(), ApplyEffects::default());
+        let ids: Vec<_> = streams.map(|(_, stream)| stream.id).collect();
+        let mut change = ApplyEffects::default();
         let Some(last) = ids.last() else {
             self.applied.keyed_rows.clear();
             return (!self.applied.keyed_rows.free_garbage(streams_max).is_empty()).then_some(change);

@@ -80,7 +80,8 @@ pub(crate) fn extract_entry_frames(pieces: Vec<Bytes>, group: GroupId, descripto
     if pieces.iter().map(Bytes::len).sum::<usize>() == descriptor.frames_bytes as usize {
         return Some(pieces);
     }
-    let (mut pieces, mut own) = (VecDeque::from(pieces), Vec::new());
+    let mut pieces = VecDeque::from(pieces);
+    let mut own = Vec::new();
     while let Some(piece) = pieces.front() {
         let header = if piece.len() >= FRAME_HEADER_BYTES {
             FrameHeader::decode(piece)
@@ -132,7 +133,8 @@ mod tests {
             let header = FrameHeader { payload_bytes: 9, ..FrameHeader::new(kind, GroupId(group)) };
             [&header.encode()[..], b"a payload"].concat()
         };
-        let (first, last) = (frame(FrameKind::Control, 1), frame(FrameKind::Batch, 1));
+        let first = frame(FrameKind::Control, 1);
+        let last = frame(FrameKind::Batch, 1);
         let others = [frame(FrameKind::Batch, 2), frame(FrameKind::Moved, 1), frame(FrameKind::HardState, 1)];
         let mut log = [&first[..], &others.concat(), &last].concat();
         let descriptor = Descriptor { frames_count: 2, frames_bytes: 146, frames_crc: 0, is_configuration: false };

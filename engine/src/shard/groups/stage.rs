@@ -175,7 +175,8 @@ impl Step<'_> {
         let batch = records::build_marker(marker, self.now.wall_ms.cast_signed(), attachment);
         // The frame keeps the stream's timestamp, so that later records with older event times keep theirs too.
         let first = self.groups.stream(stream_ref).next();
-        let (offset, end) = (first.seq_num, Position { seq_num: first.seq_num + 1, ..first });
+        let offset = first.seq_num;
+        let end = Position { seq_num: first.seq_num + 1, ..first };
         // The leader epoch of a storage class is not the term of its shard, and -1 stands for an unknown one.
         let term = Some(self.groups[stream_ref.slot].replica.term()).filter(|_| self.cx.config.class_group().is_none());
         let leader_epoch = term.map_or(-1, |term| i32::try_from(term).unwrap_or(i32::MAX));
@@ -197,7 +198,8 @@ impl Step<'_> {
     /// Writes sparse frames that continue a stream. The last is acknowledged like an append, with its backpressure.
     pub(crate) fn stage_frames(&mut self, stream_ref: StreamRef, frames: &[(FrameHeader, Bytes)], to: ReplyTo) {
         let StreamRef { slot, id: stream } = stream_ref;
-        let (group, now_us) = (self.groups[slot].id, self.now.mono_us);
+        let group = self.groups[slot].id;
+        let now_us = self.now.mono_us;
         let times = AppendTimes { arrived_us: now_us, admitted_us: now_us, ..AppendTimes::default() };
         for (position, (header, payload)) in frames.iter().enumerate() {
             // The tier finds a frame by its arrival time, so that must be the time of this write.
@@ -305,8 +307,8 @@ impl Groups {
                 let part = parts.iter().position(|p| p.slot == slot).filter(|_| descriptor.is_some());
                 let part = part.map(|part| parts.swap_remove(part));
                 let (ops, spans) = part.map_or_else(Default::default, |part| (part.ops, part.spans));
-                let (is_durable, submitted_us) = (false, now.mono_us);
-                group.log.push(LogEntry { index, term, descriptor, lsn, spans, is_durable, submitted_us, ops });
+                let submitted_us = now.mono_us;
+                group.log.push(LogEntry { index, term, descriptor, lsn, spans, is_durable: false, submitted_us, ops });
             }
             persists.push(PersistId { slot, number: persist.number });
         }

@@ -47,7 +47,8 @@ impl Groups {
     /// Publishes the chunk list of one group.
     pub(crate) fn publish_chunks(&self, config: &ShardConfig, slot: GroupSlot, effects: &mut Effects) {
         if config.has_tier {
-            let (id, applied) = (self.groups[slot].id, &self.groups[slot].applied);
+            let id = self.groups[slot].id;
+            let applied = &self.groups[slot].applied;
             effects.push(Effect::Tier(TierJob::UpdateChunks(
                 id,
                 ChunkListUpdate::Replace(applied.tiered.chunks.iter().copied().collect()),

@@ -29,9 +29,14 @@ pub(crate) struct UploadProgress {
 impl UploadProgress {
     /// Returns the progress of an empty group, whose entries will all be in segments after `uploaded_through`.
     pub(super) fn new(uploaded_through: SegmentNo) -> Self {
-        let (last_entries, with_records) = (BTreeMap::from([(uploaded_through, 0)]), BTreeSet::new());
+        let last_entries = BTreeMap::from([(uploaded_through, 0)]);
         Self {
-            row: UploadRow { uploaded_through, tracked_from: SegmentNo(0), last_entries, with_records },
+            row: UploadRow {
+                uploaded_through,
+                tracked_from: SegmentNo(0),
+                last_entries,
+                with_records: BTreeSet::new(),
+            },
             bound: None,
         }
     }

@@ -244,7 +244,9 @@ impl Cleaner {
         let candidates: BTreeSet<_> = sparse.iter().map(|(segment, _)| **segment).collect();
         self.packing.retain(|segment| candidates.contains(&segment));
         let is_packing = self.packing.is_running();
-        let (mut rows_count, mut gained, mut victims) = (0, 0, BTreeSet::new());
+        let mut rows_count = 0;
+        let mut gained = 0;
+        let mut victims = BTreeSet::new();
         for (segment, live) in sparse {
             rows_count += live.rows_count;
             // A full log may gain nothing from fewer than two victims. Packing continues with another batch instead.
@@ -379,7 +381,8 @@ impl Indexer {
             self.cleaner.retry_at_us = Some(step.now.mono_us + PAUSE_US);
             return None;
         }
-        let (mut bytes_budget, mut frames_budget) = (BYTES_PER_EXTENT, FRAMES_SCANNED_MAX);
+        let mut bytes_budget = BYTES_PER_EXTENT;
+        let mut frames_budget = FRAMES_SCANNED_MAX;
         while let Some(row) = self.cleaner.queue.last().copied() {
             if self.cleaner.credit.0 < CREDIT_BYTES_MIN || bytes_budget == 0 || frames_budget == 0 {
                 return None;
@@ -567,7 +570,8 @@ impl Indexer {
         if self.cleaner.open.is_empty() {
             return;
         }
-        let (segment, offset) = (log.geometry().segment(lsn), log.geometry().offset(lsn));
+        let segment = log.geometry().segment(lsn);
+        let offset = log.geometry().offset(lsn);
         let file = table::FileId(segment.0);
         let rows = std::mem::take(&mut self.cleaner.open).into_iter();
         let rows = rows.map(|row| Row { location: FileOffset { file, offset: offset + row.location.offset }, ..row });
@@ -594,8 +598,8 @@ impl Indexer {
         self.index_reads.insert(id, IndexRead::Cleaner(base));
         self.cleaner.is_reading = true;
         step.cx.stats.log_reads_total += 1;
-        let (offset, len) =
-            (step.log.geometry().offset(base), u32::try_from(len).expect("a read is at most a few MiB"));
+        let offset = step.log.geometry().offset(base);
+        let len = u32::try_from(len).expect("a read is at most a few MiB");
         step.effects.push(Effect::ReadLog { id, segment, offset, len });
     }
 

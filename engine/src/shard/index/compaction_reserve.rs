@@ -52,7 +52,8 @@ impl Indexer {
         if !has_compacted || config.has_tier {
             return log.set_compaction_reserve(0);
         }
-        let (segment_bytes, capacity_bytes) = (config.segment_bytes, log.allowed_data_bytes());
+        let segment_bytes = config.segment_bytes;
+        let capacity_bytes = log.allowed_data_bytes();
         let CompactedBytes { dirty, linked, unlinked } = self.tables.compacted_bytes;
         // Any segment that the scan has not seen may be full of compacted records.
         let unscanned_bytes = (unscanned_count + self.tables.unflushed_segments_count()) * segment_bytes;

@@ -81,7 +81,8 @@ impl LayoutSearch {
         let Self { to, mut layout, parts, .. } = self;
         let (own, base) = parts.split_at(1);
         for (range, parts) in [&mut layout.own].into_iter().chain(&mut layout.base).zip([own, base]) {
-            (range.disk_start, range.tier_end) = (range.start, range.start);
+            range.disk_start = range.start;
+            range.tier_end = range.start;
             let mut start = range.start;
             for part in parts {
                 // During a pass, the first parts are the newest, and the layout may omit some of their copies.
@@ -189,7 +190,8 @@ impl Indexer {
         seq_num: u64,
         fetched: Option<&(BlockId, Block)>,
     ) -> Probe {
-        let (resumed, entries) = (search.lookup.take(), stream.index.entries());
+        let resumed = search.lookup.take();
+        let entries = stream.index.entries();
         let Some(cold) = stream.index.cold().filter(|_| seq_num < stream.index.first_hot(stream.tail.seq_num)) else {
             let at = stream.index.entry_of(seq_num).unwrap_or(0);
             let end = entries.get(at + 1).map_or(stream.tail.seq_num, |next| next.first_seq_num);
@@ -225,7 +227,8 @@ mod tests {
 
     #[test]
     fn both_boundaries_of_a_huge_stream_are_found_with_few_probes() {
-        let (evicted_to, uploaded_to) = (123_456_789_000, u64::MAX / 3 / 1000 * 1000);
+        let evicted_to = 123_456_789_000;
+        let uploaded_to = u64::MAX / 3 / 1000 * 1000;
         let mut part = Boundaries { stream: StreamId(1), end_seq_num: 0, evicted: 7..u64::MAX, uploaded: 7..u64::MAX };
         let mut probes_count = 0;
         while let Some(seq_num) = part.next_probe() {

@@ -64,9 +64,11 @@ impl SizeSearch {
 impl Indexer {
     /// Starts a search for the records by which a stream exceeds its size limit, unless too many searches are running.
     pub(crate) fn start_size_search(&mut self, step: &mut Step<'_>, stream_ref: StreamRef) {
-        let (stream_key, view) = ((step.groups[stream_ref.slot].id, stream_ref.id), step.groups.stream(stream_ref));
+        let stream_key = (step.groups[stream_ref.slot].id, stream_ref.id);
+        let view = step.groups.stream(stream_ref);
         let stream = view.applied;
-        let (Some(cold), Some(limit_bytes)) = (stream.index.cold(), view.config().retention_bytes) else { return };
+        let Some(cold) = stream.index.cold() else { return };
+        let Some(limit_bytes) = view.config().retention_bytes else { return };
         if self.tables.expiries.len() >= EXPIRIES_MAX || !self.tables.expiries.insert(stream_key) {
             return;
         }
@@ -133,7 +135,8 @@ impl Indexer {
             && stream.index.first_hot(stream.tail.seq_num) == search.end_seq_num;
         let removed_bytes = if is_complete { stream.index.recount_cold(search.seen_metered_bytes) } else { 0 };
         stream.record_retention(now_s(now));
-        let (basin, timed_s) = (stream.basin, stream.timed_deadline_s());
+        let basin = stream.basin;
+        let timed_s = stream.timed_deadline_s();
         let has_grown = !is_complete || stream.tail.seq_num > search.tail_seq_num;
         streams.usage.subtract(basin, removed_bytes);
         match search.trim_point() {

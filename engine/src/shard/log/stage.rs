@@ -217,7 +217,8 @@ impl Log {
 
     /// Requests an extent that records the applied index of every group.
     pub(crate) fn request_applied_indexes(&mut self) {
-        (self.stage.records_applied, self.stage.must_seal) = (true, true);
+        self.stage.records_applied = true;
+        self.stage.must_seal = true;
     }
 
     pub(crate) fn take_records_applied(&mut self) -> bool {
@@ -268,7 +269,8 @@ impl Log {
 
     /// Encodes a batch into the open extent, after its writer's tag, with the timestamps in [`Self::timestamps_mut`].
     pub(crate) fn put_batch(&mut self, header: FrameHeader, tag: Option<WriterTag>, batch: &Batch) -> StagedFrame {
-        let (first_seq_num, timestamps) = (header.first_seq_num, &self.timestamps);
+        let first_seq_num = header.first_seq_num;
+        let timestamps = &self.timestamps;
         let offset = if tag.is_some() { WRITER_TAG_BYTES } else { 0 };
         self.writer.open().put(header, offset + batch.stored_bytes_max(), |buffer| {
             if let Some(tag) = tag {
@@ -319,7 +321,8 @@ impl Log {
     /// Submits a sealed extent to the device, which satisfies any request to seal.
     pub(crate) fn write_extent(&mut self, lsn: Lsn, bytes: Bytes, effects: &mut Effects) {
         self.stage.must_seal = false;
-        let (segment, offset) = (self.geometry.segment(lsn), self.geometry.offset(lsn));
+        let segment = self.geometry.segment(lsn);
+        let offset = self.geometry.offset(lsn);
         effects.push(Effect::WriteExtent { lsn, segment, offset, bytes });
     }
 

@@ -164,7 +164,8 @@ impl CatchUp {
     ) -> Vec<(Lsn, Lsn)> {
         let follower = self.0.entry(to).or_default();
         follower.ranges.retain(|_, range| range.end > from);
-        let (mut next, mut missing) = (from, Vec::new());
+        let mut next = from;
+        let mut missing = Vec::new();
         while next < end || follower.ranges.len() <= follower.extra_window.min(READAHEAD_RANGES_MAX) {
             next = match follower.range_at(next) {
                 Some((_, range)) => range.end,
@@ -351,7 +352,8 @@ mod tests {
 
     #[test]
     fn window_grows_for_a_follower_that_does_not_catch_up() {
-        let (mut follower, mut now) = (FollowerCatchUp::default(), Now { mono_us: 1, wall_ms: 0 });
+        let mut follower = FollowerCatchUp::default();
+        let mut now = Now { mono_us: 1, wall_ms: 0 };
         let mut adjust_window = |follower: &mut FollowerCatchUp, lag| {
             now.mono_us += CHECK_INTERVAL_US;
             follower.has_responded = lag > 0;

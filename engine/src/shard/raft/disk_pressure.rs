@@ -180,7 +180,8 @@ impl Replicator {
     /// The free space of an unreachable or lagging replica is of no use, but its absence alone is not pressure. It
     /// therefore counts as the highest pressure that any voter has reported.
     fn quorum_disk_pressure(&self, config: &ShardConfig, now: Now, group: &Group) -> DiskPressure {
-        let (configuration, pressure) = (group.replica.configuration(), &self.per_group[group.slot].disk_pressure);
+        let configuration = group.replica.configuration();
+        let pressure = &self.per_group[group.slot].disk_pressure;
         let is_responsive = |id: &NodeId| self.health.links.is_responsive(now.mono_us, *id);
         let reported = |id| pressure.of(id);
         let worst = configuration.voters().map(reported).max().unwrap_or_default();

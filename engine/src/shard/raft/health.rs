@@ -194,7 +194,8 @@ impl Health {
     fn compare(&self, now_us: u64, group: &mut GroupHealth) {
         let is_connected = |peer: &NodeId| self.connected.binary_search(peer).is_ok();
         group.unreachable_count = group.peers().filter(|peer| !is_connected(peer)).count();
-        let (own, unreachable_count) = (self.own_in(group).rank(), group.unreachable_count);
+        let own = self.own_in(group).rank();
+        let unreachable_count = group.unreachable_count;
         for (peer, replica) in &mut group.replicas {
             let status = replica.current(now_us).unwrap_or(HealthStatus::unreported(unreachable_count));
             let cause = deciding_condition(own, status.rank()).filter(|_| is_connected(peer));

@@ -114,7 +114,9 @@ impl Replicator {
     /// The caller repeats this until the group has moved. The first attempt gives the transferee little time to catch
     /// up, so that the writes barely pause. After a failure, other voters come first, and a retry gets more time.
     pub(crate) fn transfer_to(&mut self, step: &mut Step<'_>, slot: GroupSlot, successor: NodeId) {
-        let (now, group, transfer) = (step.now, &step.groups[slot], &mut self.leader_transfer);
+        let now = step.now;
+        let group = &step.groups[slot];
+        let transfer = &mut self.leader_transfer;
         if planted!(transfer.is_in_progress() || step.cx.is_draining, TransferBeforeDemotionSkipped => true) {
             return;
         }
@@ -232,7 +234,9 @@ impl Replicator {
             self.start_next_transfer(step);
             return false;
         };
-        let (slot, to, is_rejected) = (pending_transfer.slot, pending_transfer.to, pending_transfer.is_rejected);
+        let slot = pending_transfer.slot;
+        let to = pending_transfer.to;
+        let is_rejected = pending_transfer.is_rejected;
         let is_slow = self.health.conditions().contains(Condition::DiskSlow);
         let is_leading = step.groups.get(slot).is_some_and(|group| group.leader_state.is_some());
         let is_timed_out = step.now.mono_us >= pending_transfer.until_us;
@@ -363,7 +367,8 @@ fn near_voters(group: &Group) -> impl Iterator<Item = NodeId> + '_ {
 /// Returns the node that should lead a group of this leader when all nodes are healthy, if that is known.
 fn preferred_leader(cx: &Context, now: Now, group: &mut Group) -> Option<NodeId> {
     let Group { id, replica, leader_state, .. } = group;
-    let (locality, map) = (&mut leader_state.as_mut()?.client_locality, cx.map.as_ref()?);
+    let locality = &mut leader_state.as_mut()?.client_locality;
+    let map = cx.map.as_ref()?;
     let target = map.group(*id)?.target();
     let votes = |node| replica.configuration().member(node).is_some_and(|member| member.role == Role::Voter);
     let staying = target.voters.iter().map(|store| store.node).filter(|node| votes(*node));
@@ -431,11 +436,13 @@ mod tests {
 
     /// Returns a map in which node `n + 1` is in `zones[n]`.
     fn map_with_zones(zones: &[&str]) -> ClusterMap {
-        let (now, key) = (control::Now { mono_ms: 0, wall_ms: 0 }, [0; 32]);
+        let now = control::Now { mono_ms: 0, wall_ms: 0 };
+        let key = [0; 32];
         let mut map = ClusterMap::initial(&[InitialMember { id: NodeId(1), key, address: NodeId(1).to_string() }], 1);
         let mut controller = Controller::new(now, 1, map.clone());
         for (id, zone) in (1..).map(NodeId).zip(zones) {
-            let (address, zone) = (id.to_string(), (*zone).to_owned());
+            let address = id.to_string();
+            let zone = (*zone).to_owned();
             let facts = NodeFacts {
                 id,
                 key,

@@ -53,7 +53,8 @@ impl Replicator {
 
     /// Starts to retain the log of a group that this node leads, from its applied index on.
     pub(super) fn retain_log_for(&mut self, step: &mut Step<'_>, slot: GroupSlot, follower: NodeId) {
-        let (followers, now_us) = (&mut self.per_group[slot].retained_followers, self.step_us);
+        let followers = &mut self.per_group[slot].retained_followers;
+        let now_us = self.step_us;
         // A follower that repeats its request may still receive the first response, with the earlier index.
         if followers.get(&follower).is_some_and(|earlier| now_us < earlier.requested_us + REPEATED_US) {
             return;
@@ -69,12 +70,14 @@ impl Replicator {
         if self.retention.is_empty() {
             return;
         }
-        let (is_short, current) = (step.log.needs_trimmed_space(), step.log.segments().current());
+        let is_short = step.log.needs_trimmed_space();
+        let current = step.log.segments().current();
         let mut entries_left = step.cx.config.index_bytes_max as u64 / ENTRY_BYTES;
         let mut first_segment = None::<SegmentNo>;
         self.retention.has_followers = false;
         for (slot, state) in self.per_group.iter_mut().filter(|(_, state)| !state.retained_followers.is_empty()) {
-            let (group, mut retained_after) = (&mut step.groups[slot], None::<u64>);
+            let group = &mut step.groups[slot];
+            let mut retained_after = None::<u64>;
             state.retained_followers.retain(|id, follower| {
                 let Some(lag) = group.replica.lag(*id) else { return false };
                 let matched = group.replica.last_index() - lag;

@@ -129,7 +129,9 @@ impl Replicator {
         if !step.cx.config.membership.has_peers {
             return;
         }
-        let (read_index, groups, per_group) = (&mut self.read_index, &*step.groups, &self.per_group);
+        let read_index = &mut self.read_index;
+        let groups = &*step.groups;
+        let per_group = &self.per_group;
         let held = step.effects.extract_replies(|to, reply| read_index.must_hold(groups, per_group, to, reply));
         for (to, reply) in held {
             let (slot, round) = *read_index.requests.get(&to).expect("only replies to registered requests are held");
@@ -145,7 +147,8 @@ impl Replicator {
         for slot in needs_round {
             let rounds = self.per_group[slot].read_index.rounds.get_or_insert_default();
             if rounds.started == rounds.confirmed {
-                (rounds.started, rounds.started_us) = (rounds.started + 1, self.step_us);
+                rounds.started += 1;
+                rounds.started_us = self.step_us;
                 step.groups[slot].replica.read_index(rounds.started);
                 self.read_index.needs_round.remove(&slot);
                 self.handle_ready(step, slot, &mut Vec::new());

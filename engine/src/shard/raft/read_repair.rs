@@ -116,7 +116,8 @@ impl Replicator {
         consumer: RepairConsumer,
         wanted: WantedRecords,
     ) -> Option<FetchedRow> {
-        let (local, group) = (step.cx.config.membership.node(), step.groups.get(wanted.stream.slot));
+        let local = step.cx.config.membership.node();
+        let group = step.groups.get(wanted.stream.slot);
         let mut peers_left: Vec<_> = group.into_iter().flat_map(Group::other_voters).collect();
         // Each node starts with its successor, which spreads the requests.
         peers_left.sort_by_key(|peer| Reverse((*peer < local, *peer)));

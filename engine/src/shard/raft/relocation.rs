@@ -51,7 +51,8 @@ impl Relocation {
         let now_us = step.now.mono_us;
         // After a restart, the leaders usually decide the recovered entries at once.
         if self.group.is_none() && now_us >= *self.next_us.get_or_insert(now_us + RETRY_US) {
-            (self.group, self.next_us) = (group_to_relocate(step), Some(now_us + CHECK_INTERVAL_US));
+            self.group = group_to_relocate(step);
+            self.next_us = Some(now_us + CHECK_INTERVAL_US);
         }
         let (slot, from) = self.group?;
         let log = step.groups.get(slot).map(|group| &group.log).filter(|log| log.first_lsn() == Some(from));
@@ -65,7 +66,9 @@ impl Relocation {
     }
 
     fn end(&mut self, next_us: u64) {
-        (self.group, self.buffer, self.next_us) = (None, Default::default(), Some(next_us));
+        self.group = None;
+        self.buffer = Default::default();
+        self.next_us = Some(next_us);
     }
 
     /// Returns a part of an entry's extent, if it has been read.
@@ -77,9 +80,11 @@ impl Relocation {
 
     /// Returns the read of an entry's frames, and of the log after them, where the next entries are likely to be.
     fn start_read(&mut self, step: &Step<'_>, id: LogReadId, entry: &LogEntry) -> Effect {
-        let (geometry, hull) = (step.log.geometry(), entry.spans.hull());
+        let geometry = step.log.geometry();
+        let hull = entry.spans.hull();
         let base = entry.lsn.plus(u64::from(hull.start) / BLOCK_BYTES as u64 * BLOCK_BYTES as u64);
-        let (segment, offset) = (geometry.segment(base), geometry.offset(base));
+        let segment = geometry.segment(base);
+        let offset = geometry.offset(base);
         let wanted_end = entry.lsn.plus(round_up(hull.end as usize) as u64).max(base.plus(READ_BYTES_MIN));
         let end = wanted_end.min(geometry.end(segment)).min(step.log.applied_end());
         self.read = Some((id, base));
@@ -115,7 +120,8 @@ impl Replicator {
         let group = &mut step.groups[slot];
         let entry = group.log.next_to_copy().expect("an entry has no copy");
         let pieces: Vec<_> = entry.spans.iter().filter_map(|span| self.relocation.buffered(entry, span)).collect();
-        let (frames, expected_crc) = (pieces.concat(), entry.descriptor.map_or(0, |descriptor| descriptor.frames_crc));
+        let frames = pieces.concat();
+        let expected_crc = entry.descriptor.map_or(0, |descriptor| descriptor.frames_crc);
         step.cx.work.add((1 + entry.ops.len() + frames.len() / COPIED_BYTES_PER_UNIT) as u64);
         let Some((verified, _)) = verify_frames_from(&frames, 0).ok().filter(|(_, crc)| *crc == expected_crc) else {
             // The entries stay in place. The next recovery finds the corruption, and has the replica repaired.

@@ -285,8 +285,9 @@ fn write_replicated_entry(log: &mut Log, groups: &mut Groups, now: Now, slot: Gr
     let payload = EntryPayload { term, index, descriptor }.encode();
     log.put_frame(FrameHeader::new(FrameKind::Entry, groups[slot].id), &payload);
     log.count_ops(ops.iter().map(StagedOp::ops_count).sum());
-    let (lsn, is_durable, submitted_us) = (UNPLACED, false, now.mono_us);
-    let entry = LogEntry { index, term, descriptor, lsn, spans, is_durable, submitted_us, ops };
+    let lsn = UNPLACED;
+    let submitted_us = now.mono_us;
+    let entry = LogEntry { index, term, descriptor, lsn, spans, is_durable: false, submitted_us, ops };
     groups[slot].log.push(entry);
     log.request_seal();
 }

@@ -105,7 +105,8 @@ impl Replicator {
         slot: GroupSlot,
         entries: &[EntryHeader],
     ) -> (Vec<Bytes>, usize, StopReason) {
-        let (mut frames, mut bytes_left) = (Vec::new(), MESSAGE_BYTES_MAX);
+        let mut frames = Vec::new();
+        let mut bytes_left = MESSAGE_BYTES_MAX;
         for (count, head) in entries.iter().enumerate() {
             let Some(descriptor) = head.descriptor else { continue };
             bytes_left = match bytes_left.checked_sub(descriptor.frames_bytes) {
@@ -169,7 +170,8 @@ impl Replicator {
         };
         for (base, end) in self.catch_up.plan_reads(to, from, end, range_end) {
             let id = log.begin_read();
-            let (segment, offset) = (log.geometry().segment(base), log.geometry().offset(base));
+            let segment = log.geometry().segment(base);
+            let offset = log.geometry().offset(base);
             let len = u32::try_from(end.0 - base.0).expect("a range fits in u32");
             self.peer_reads.insert(id, (to, base));
             effects.push(Effect::ReadLog { id, segment, offset, len });

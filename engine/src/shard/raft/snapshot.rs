@@ -281,8 +281,9 @@ impl SnapshotInstall {
 
     /// Requests the group's row and chunk list again. Streams that were copied stay where they are newer.
     fn restart(&mut self) {
-        (self.requested, self.chunks, self.page_timeouts) =
-            (Some(SnapshotCursor::FIRST_PAGE), IndexedChunkList::default(), 0);
+        self.requested = Some(SnapshotCursor::FIRST_PAGE);
+        self.chunks = IndexedChunkList::default();
+        self.page_timeouts = 0;
     }
 
     /// Returns true if rows from this cursor are the response to the outstanding request.
@@ -339,7 +340,8 @@ impl Replicator {
 
     fn request_snapshot_rows(&mut self, step: &mut Step<'_>, requested: SnapshotCursor) {
         let Some(install) = &mut self.snapshots.install else { return };
-        let (source, slot) = (install.source, install.slot);
+        let source = install.source;
+        let slot = install.slot;
         install.requested = Some(requested.clone());
         install.retry_at_us = step.now.mono_us + REQUEST_TIMEOUT_US;
         send_snapshot_message(
@@ -359,7 +361,8 @@ impl Replicator {
             && let Some(ranges) = install.fetcher.next_request(step.now.mono_us)
         {
             install.retry_at_us = step.now.mono_us + REQUEST_TIMEOUT_US;
-            let (source, slot) = (install.source, install.slot);
+            let source = install.source;
+            let slot = install.slot;
             send_snapshot_message(
                 step.groups,
                 source,
@@ -374,7 +377,8 @@ impl Replicator {
     /// Takes the next row to install. When a page has no rows left, requests the next one or ends the transfer.
     pub(crate) fn next_install_step(&mut self, step: &mut Step<'_>) -> InstallStep {
         let Some(install) = &mut self.snapshots.install else { return InstallStep::Wait };
-        let (slot, is_fetched) = (install.slot, install.is_fetched);
+        let slot = install.slot;
+        let is_fetched = install.is_fetched;
         let is_receiving = install.requested.is_some() || install.fetcher.missing_count() > 0;
         match install.state {
             InstallPhase::Transferring if is_receiving || !install.frames.is_empty() || !install.written.is_empty() => {
@@ -422,7 +426,8 @@ impl Replicator {
         let has_space = self.has_space_for_snapshot(log, now);
         let Some(install) = &mut self.snapshots.install else { return };
         missing.into_iter().filter(|_| has_space).for_each(|(id, records)| install.fetcher.add(id, records));
-        (install.rows, install.is_fetched) = (rows, true);
+        install.rows = rows;
+        install.is_fetched = true;
     }
 
     /// Returns true if the install may store records. Once it has skipped any, it skips all the rest.
@@ -520,7 +525,8 @@ impl Replicator {
         install.fetcher.complete(now.mono_us, first, unavailable);
         if !frames.is_empty() {
             self.snapshots.advanced_us = Some(now.mono_us);
-            (install.stalled_count, install.retry_at_us) = (0, now.mono_us + REQUEST_TIMEOUT_US);
+            install.stalled_count = 0;
+            install.retry_at_us = now.mono_us + REQUEST_TIMEOUT_US;
         }
         install.frames.extend(frames);
         Some(())
@@ -568,7 +574,8 @@ impl Replicator {
                 };
                 let initial_members = || Configuration::of_initial_members(&step.cx.config.membership.initial_members);
                 replica.begin_snapshot(group.member.map_or_else(initial_members, |source| source.state.configuration));
-                (*is_partial, step.cx.has_replica_news) = (true, true);
+                *is_partial = true;
+                step.cx.has_replica_news = true;
                 install.log_start = if step.log.writer().has_frames() { UNPLACED } else { step.log.writer().end() };
                 install.snapshot_point = (group.applied_index, group.applied_term);
                 install.chunks.extend(page.chunks);
@@ -621,7 +628,8 @@ impl Replicator {
                 if install.next.is_none() && end < applied.streams.slots_count() {
                     install.next = Some(SnapshotCursor::Streams(end as u64));
                 }
-                (install.rows, install.is_fetched) = (page.rows.into(), false);
+                install.rows = page.rows.into();
+                install.is_fetched = false;
                 for id in deleted.into_iter().filter(|id| !ids.contains(id)) {
                     ops.push(ControlOp::PurgeStream { id });
                 }
@@ -684,7 +692,8 @@ impl Replicator {
             window_bytes: if shares_entry { indexer.window_bytes(&step.cx.config) } else { 0 },
             indexed_through: indexer.tables().indexed_through(),
         };
-        let (group, index) = (step.groups[slot].id, step.groups[slot].applied_index);
+        let group = step.groups[slot].id;
+        let index = step.groups[slot].applied_index;
         let change = step.groups.apply_batch(slot, index, &op, frame_lsn, indexing);
         step.cx.work.add(APPLY_COST);
         indexer.record_snapshot_write(step.log.geometry().segment(extent));
@@ -704,8 +713,9 @@ impl Replicator {
         }
         assert!(group.is_partial, "only a snapshot whose first page has arrived can complete");
         install.state = planted!(InstallPhase::Complete, SnapshotNotCheckpointed => InstallPhase::Durable);
-        (group.applied_index, group.applied_term, group.log_start) =
-            (install.snapshot_point.0, install.snapshot_point.1, install.log_start);
+        group.applied_index = install.snapshot_point.0;
+        group.applied_term = install.snapshot_point.1;
+        group.log_start = install.log_start;
         group.is_partial = false;
         group.publish_map(step.effects);
         group.log = GroupLog::default();
@@ -721,7 +731,8 @@ impl Replicator {
             return;
         }
         let group = &mut step.groups[slot];
-        let (applied_index, applied_term) = (group.applied_index, group.applied_term);
+        let applied_index = group.applied_index;
+        let applied_term = group.applied_term;
         let snapshot_point = self.snapshots.install.as_ref().map(|install| install.snapshot_point);
         assert_eq!(snapshot_point, Some((applied_index, applied_term)), "Raft resumes exactly where the snapshot ends");
         group.set_replica(group.replica.after_snapshot(applied_index, applied_term));

@@ -94,7 +94,8 @@ impl LatencyHistogram {
 impl Replicator {
     pub(crate) fn led_group_status(&self, config: &ShardConfig, groups: &Groups, slot: GroupSlot) -> LedGroupStatus {
         let Group { id, replica, log, .. } = &groups[slot];
-        let (leader_transfer, now_us) = (&self.leader_transfer, self.step_us);
+        let leader_transfer = &self.leader_transfer;
+        let now_us = self.step_us;
         let transferring_to = leader_transfer.transferee_of(slot);
         let mut led = LedGroupStatus {
             id: *id,
@@ -108,7 +109,8 @@ impl Replicator {
         for lag_entries in reachable.filter_map(|node| replica.lag(node)) {
             let since_us = log.submitted_us(replica.last_index() + 1 - lag_entries);
             let lag_us = since_us.map_or(0, |since_us| now_us.saturating_sub(since_us));
-            (led.lag_entries, led.lag_us) = (led.lag_entries.max(lag_entries), led.lag_us.max(lag_us));
+            led.lag_entries = led.lag_entries.max(lag_entries);
+            led.lag_us = led.lag_us.max(lag_us);
             led.in_sync_count += u64::from(lag_us <= IN_SYNC_LAG_US);
         }
         led

@@ -89,7 +89,9 @@ impl Reader {
         if !self.has_budget(&step.cx.config) {
             return self.enqueue(step, read);
         }
-        let (geometry, mut first_id, mut charged_bytes) = (step.log.geometry(), None, 0);
+        let geometry = step.log.geometry();
+        let mut first_id = None;
+        let mut charged_bytes = 0;
         for Range { start, end } in &ranges {
             let id = step.log.begin_read();
             first_id.get_or_insert(id);
@@ -155,7 +157,8 @@ pub(super) fn plan_log_read<'a>(
     let first_bytes = spans.next().map_or(1, |first| first.end().0 - from.0);
     let (bytes_max, unwanted) = read_size(read, first_bytes);
     let mut bytes = first_bytes.min(bytes_max).max(read.bytes_min as u64);
-    let (mut ranges, mut open) = (Vec::new(), from..from.plus(bytes));
+    let mut ranges = Vec::new();
+    let mut open = from..from.plus(bytes);
     let mut segments_count = 1;
     for entry in spans.take_while(|entry| entry.first_seq_num < unwanted) {
         let segment = geometry.segment(entry.lsn);
@@ -200,7 +203,8 @@ fn fitting_ranges_count(ranges: &[Range<Lsn>]) -> usize {
 /// `first_bytes` is the rest of the first span.
 fn read_size(read: &PendingRead, first_bytes: u64) -> (u64, u64) {
     let ReadLimits { batches, bytes, whole_frames, split_by_age, end_seq_num, keeps_fetched, .. } = read.limits;
-    let (batches, records_left) = (batches.max(1), read.records_left());
+    let batches = batches.max(1);
+    let records_left = read.records_left();
     let few = batches == 1 && records_left <= FEW_RECORDS;
     let bytes_max = if few {
         FEW_BYTES

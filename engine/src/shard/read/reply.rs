@@ -25,7 +25,9 @@ pub(super) fn read_reply(stream: &Stream, collected: CollectedRecords) -> Reply 
     if !frames.list.is_empty() {
         frames.key_header = stream.config.compaction.as_ref().map(|compaction| compaction.key_header.clone());
     }
-    let (id, cipher, tail) = (stream.id, stream.stream_cipher(), stream.tail);
+    let id = stream.id;
+    let cipher = stream.stream_cipher();
+    let tail = stream.tail;
     Reply::Read(ReadReply {
         stream: id,
         cipher,
@@ -50,8 +52,10 @@ pub(super) fn with_trim_point(mut reply: Reply, stream: &Stream, limits: ReadLim
 }
 
 pub(super) const fn empty_read_reply(stream: &Stream) -> ReadReply {
-    let (id, cipher, tail) = (stream.id, stream.stream_cipher(), stream.tail);
-    let (next_seq_num, done, pinned_bytes) = (tail.seq_num, false, 0);
+    let id = stream.id;
+    let cipher = stream.stream_cipher();
+    let tail = stream.tail;
+    let next_seq_num = tail.seq_num;
     ReadReply {
         stream: id,
         cipher,
@@ -60,8 +64,8 @@ pub(super) const fn empty_read_reply(stream: &Stream) -> ReadReply {
         next_seq_num,
         tail,
         trim_point: 0,
-        done,
-        pinned_bytes,
+        done: false,
+        pinned_bytes: 0,
     }
 }
 

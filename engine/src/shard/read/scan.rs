@@ -101,7 +101,8 @@ fn scan_entries(
     let may_be_cached = || *scan_budget > 0 && !is_coalesced() && !(is_peer_read(read.to) && is_tiered());
     let memory = || Some(LogSource::Memory(step.log.cache())).filter(|memory| may_be_cached() && memory.contains(from));
     let Some(source) = disk.or_else(memory) else {
-        (read.entry_seq_num, read.resume_at) = (entry.first_seq_num, from);
+        read.entry_seq_num = entry.first_seq_num;
+        read.resume_at = from;
         return ReadProgress::Fetch(plan_log_read(step.log, spans, from, read));
     };
     let reads_uncommitted = Mutation::ReadUncommitted.is_on() || Mutation::ReadBeforeQuorum.is_on();
@@ -168,7 +169,8 @@ fn finish_scan(
         ScanOutcome::Truncated(lsn, bytes)
             if lsn.plus(bytes as u64) <= step.log.geometry().end(step.log.geometry().segment(lsn)) =>
         {
-            (read.resume_at, read.bytes_min) = (lsn, bytes);
+            read.resume_at = lsn;
+            read.bytes_min = bytes;
         }
         ScanOutcome::Truncated(lsn, _) => {
             return on_unreadable_frame(step, indexer, read, stream, lsn, "are corrupt");
@@ -213,7 +215,8 @@ fn on_unreadable_frame(
         read.resume_at = Lsn(0);
         return ReadProgress::Retry;
     }
-    let (segment, offset) = (step.log.geometry().segment(lsn), step.log.geometry().offset(lsn));
+    let segment = step.log.geometry().segment(lsn);
+    let offset = step.log.geometry().offset(lsn);
     let problem = format!(
         "shard {} segment {:016x}.seg offset {offset}: records of stream `{}` in basin `{}` from sequence \
              number {} {description}",

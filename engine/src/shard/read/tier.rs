@@ -13,7 +13,8 @@ impl Reader {
     /// Starts fetching a read's records from the tier.
     pub(crate) fn read_tier(&mut self, step: &mut Step<'_>, read: PendingRead) {
         let id = step.log.begin_read();
-        let (target, limits) = (read.target(), read.limits());
+        let target = read.target();
+        let limits = read.limits();
         let batches = limits.batches.clamp(1, BATCHES_MAX) as u64;
         let at_most = |limit: u64, per_batch: u64| {
             u32::try_from(limit.min(batches * per_batch)).expect("a reply is at most a few MiB")

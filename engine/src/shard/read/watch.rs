@@ -106,7 +106,8 @@ fn status_of(cx: &mut Context, groups: &Groups, target: &Target, mode: WatchMode
         PendingStatus::Creating | PendingStatus::CreateAndDeletePending => return Err(not_found(target)),
         PendingStatus::Deleting => return Err(stream_deleting(target)),
     }
-    let (stream, stable_seq_num) = (view.applied, view.applied.last_stable_offset());
+    let stream = view.applied;
+    let stable_seq_num = view.applied.last_stable_offset();
     let aborted = match mode {
         WatchMode::Aborted { from_seq_num } => Some(Box::new(stream.aborted_in(from_seq_num..stable_seq_num))),
         WatchMode::Poll | WatchMode::Wait | WatchMode::WaitStable | WatchMode::Measure | WatchMode::Replica => None,

@@ -134,7 +134,8 @@ impl Shard {
 
     /// Returns the feature level that this shard's replica of the metadata group stores, or 0.
     pub(crate) fn feature_level(&self) -> u32 {
-        let (Some(slot), mut view) = (self.groups.slot(GroupId::METADATA), RegistryView::default()) else { return 0 };
+        let Some(slot) = self.groups.slot(GroupId::METADATA) else { return 0 };
+        let mut view = RegistryView::default();
         self.groups[slot].applied.keyed_rows.after(None).for_each(|(key, value)| view.apply(key, Some(&value[..])));
         view.feature_level()
     }

@@ -132,7 +132,10 @@ impl Shard {
             // It is unknown which earlier parts of the log were overwritten, so assume that any may have been.
             replayer.state.iter_mut().for_each(|group| group.overwritten_to = from.end);
         }
-        let (mut replayed, mut at, mut discarded, mut cleaner) = (Vec::new(), from, None, Cleaner::default());
+        let mut replayed = Vec::new();
+        let mut at = from;
+        let mut discarded = None;
+        let mut cleaner = Cleaner::default();
         let end = loop {
             let scanned = scan(image, geometry, at, durable_lsn, |extent| {
                 let segment = geometry.segment(extent.header.lsn);
@@ -175,7 +178,8 @@ impl Shard {
                 replayer.require_snapshots();
             }
             // The checkpoint may have rows that point into the corrupt range.
-            let (first, last) = (geometry.segment(corruption.valid_end), geometry.segment(next.end));
+            let first = geometry.segment(corruption.valid_end);
+            let last = geometry.segment(next.end);
             (first.0..=last.0).for_each(|segment| cleaner.mark_corrupt(SegmentNo(segment), indexed_through));
             at = next;
         };

@@ -105,16 +105,21 @@ impl Replayer {
         let group = &mut self.state[slot];
         group.applied.streams.skip_generations(row.generation);
         group.applied.streams.merge_dropped(&row.dropped, &row.dropped_ranges);
-        (group.applied_index, group.applied_term) = (row.applied_index, row.applied_term);
-        (group.rows_as_of, group.is_partial, group.log_start) = (row.end_index, row.is_partial, row.valid_from);
+        group.applied_index = row.applied_index;
+        group.applied_term = row.applied_term;
+        group.rows_as_of = row.end_index;
+        group.is_partial = row.is_partial;
+        group.log_start = row.valid_from;
         group.created_at = row.member.as_ref().map_or(Lsn(0), |member| member.created_at);
         let member = row.member.map_or_else(|| self.membership.initial_member_state(), |member| member.state);
-        let (hard_state, commit) = (row.hard_state, row.applied_index.max(row.end_index).max(row.hard_state.commit));
+        let hard_state = row.hard_state;
+        let commit = row.applied_index.max(row.end_index).max(row.hard_state.commit);
         self.groups.insert(slot, GroupReplay { member, hard_state, pending: Vec::new(), copies: Vec::new(), commit });
     }
 
     fn load_state(&mut self, loaded: LoadedCheckpoint) {
-        let (state, IndexingParams { geometry, indexed_through, .. }) = (&mut self.state, self.indexing);
+        let state = &mut self.state;
+        let IndexingParams { geometry, indexed_through, .. } = self.indexing;
         state.tombstones = loaded.tombstones;
         for (group, applied_index, mut stream) in loaded.streams {
             stream.as_of = applied_index;
@@ -230,7 +235,9 @@ impl Replayer {
         }
         self.extents.clear();
         for group in self.state.iter_mut() {
-            (group.log, group.overwritten_range, group.revivable) = (GroupLog::default(), None, None);
+            group.log = GroupLog::default();
+            group.overwritten_range = None;
+            group.revivable = None;
         }
     }
 
@@ -254,11 +261,13 @@ impl Replayer {
         let replayed = &mut self.groups[slot];
         match frame.kind {
             FrameKind::Batch | FrameKind::Control => {
-                let (op, frame_bytes) = (decode_op(frame, payload, offset)?, u32::try_from(frame.frame_bytes()).ok()?);
+                let op = decode_op(frame, payload, offset)?;
+                let frame_bytes = u32::try_from(frame.frame_bytes()).ok()?;
                 replayed.pending.push((op, u32::try_from(offset).ok()?, frame_bytes));
             }
             FrameKind::HardState => {
-                let (hard_state, before) = (decode_hard_state(payload).ok()?, replayed.hard_state);
+                let hard_state = decode_hard_state(payload).ok()?;
+                let before = replayed.hard_state;
                 // A checkpoint may know of later ones than the log that it wants to have replayed.
                 let is_newer = (hard_state.term, hard_state.vote) >= (before.term, before.vote);
                 let commit = hard_state.commit.max(before.commit);
@@ -282,7 +291,9 @@ impl Replayer {
     /// Decodes the entry whose frame is at `lsn` in `extent`, and takes the operations that it covers.
     fn take_entry(&mut self, slot: GroupSlot, payload: &[u8], extent: Lsn, lsn: Lsn) -> Option<LogEntry> {
         let EntryPayload { term, index, descriptor } = EntryPayload::decode(payload).ok()?;
-        let (mut ops, mut spans, pending) = (Vec::new(), Spans::default(), &mut self.groups[slot].pending);
+        let mut ops = Vec::new();
+        let mut spans = Spans::default();
+        let pending = &mut self.groups[slot].pending;
         if let Some(Descriptor { frames_count, .. }) = descriptor {
             // Any earlier frames belong to a deposed leader that wrote no entry for them.
             let orphaned = pending.len().checked_sub(frames_count as usize)?;
@@ -301,7 +312,8 @@ impl Replayer {
     /// between two copies would truncate entries that this replica has acknowledged.
     fn replay_copy(&mut self, slot: GroupSlot, copy: LogEntry, flags: u16, lsn: Lsn) -> Option<()> {
         (flags & !(FLAG_FIRST_COPY | FLAG_LAST_COPY) == 0).then_some(())?;
-        let (replayed, extent) = (&mut self.groups[slot], copy.lsn);
+        let replayed = &mut self.groups[slot];
+        let extent = copy.lsn;
         self.state[slot].overwritten_to = lsn;
         if flags & FLAG_FIRST_COPY != 0 {
             replayed.copies.clear();
@@ -316,7 +328,9 @@ impl Replayer {
             replayed.commit = replayed.commit.max(copies[0].index.saturating_sub(1));
             copies.into_iter().for_each(|copy| self.add_entry(slot, copy, lsn));
             let group = &mut self.state[slot];
-            (group.log_start, group.overwritten_range, group.revivable) = (extent, None, None);
+            group.log_start = extent;
+            group.overwritten_range = None;
+            group.revivable = None;
         }
         Some(())
     }
@@ -334,7 +348,8 @@ impl Replayer {
     fn add_entry(&mut self, slot: GroupSlot, entry: LogEntry, lsn: Lsn) {
         let group = &mut self.state[slot];
         let id = group.id.0;
-        let ((last_index, last_term), applied_index) = (group.last(), group.applied_index);
+        let (last_index, last_term) = group.last();
+        let applied_index = group.applied_index;
         // A single server finds applied entries only if it last ran as a cluster of one, which overwrites none.
         let may_be_applied = self.membership.has_peers || entry.term <= group.applied_term;
         if may_be_applied && entry.index <= applied_index && group.log.is_empty() {
@@ -389,8 +404,11 @@ impl Replayer {
                 self.infer_commits_from_recycled_segments(slot, segments);
             }
             self.infer_commits_from_members(slot);
-            let (group, replayed) = (&mut self.state[slot], &self.groups[slot]);
-            let (applied_index, applied_term, is_partial) = (group.applied_index, group.applied_term, group.is_partial);
+            let group = &mut self.state[slot];
+            let replayed = &self.groups[slot];
+            let applied_index = group.applied_index;
+            let applied_term = group.applied_term;
+            let is_partial = group.is_partial;
             group.log.reset_retained_unless_at((applied_index, applied_term));
             let entries = group.log.retained().chain(group.log.iter().map(LogEntry::head)).collect();
             let hard_state = HardState { commit: applied_index, ..replayed.hard_state };
@@ -406,7 +424,8 @@ impl Replayer {
     fn infer_commits_from_members(&mut self, slot: GroupSlot) {
         loop {
             self.apply_committed(slot);
-            let (unapplied, replayed) = (self.state[slot].log.iter().map(LogEntry::head), &mut self.groups[slot]);
+            let unapplied = self.state[slot].log.iter().map(LogEntry::head);
+            let replayed = &mut self.groups[slot];
             let Some(commit) = replayed.member.infer_commit(self.membership.store, unapplied) else { return };
             replayed.commit = replayed.commit.max(commit);
         }
@@ -500,7 +519,8 @@ impl Replayer {
             // truncation. Keep them if peers may still send entries that a snapshot row already reflects.
             if !self.membership.has_peers || group.rows_as_of.max(group.basins_as_of) <= group.applied_index {
                 group.applied.streams.reset_as_of();
-                (group.rows_as_of, group.basins_as_of) = (0, 0);
+                group.rows_as_of = 0;
+                group.basins_as_of = 0;
             }
         }
         self.state
@@ -599,12 +619,14 @@ mod tests {
     }
 
     fn creation(stream: &Stream) -> StagedOp {
-        let (id, basin, name, config) = (stream.id, stream.basin, stream.name.clone(), Arc::default());
+        let id = stream.id;
+        let basin = stream.basin;
+        let name = stream.name.clone();
         let op = ControlOp::CreateStream {
             id,
             basin,
             name,
-            config,
+            config: Arc::default(),
             cipher: None,
             created_ms: 0,
             request_key: None,
@@ -656,9 +678,17 @@ mod tests {
             let mut replayer = replayer(vec![]);
             let slot = replayer.state.slot(GroupId(1)).expect("the group is on this shard");
             for index in 101..=210 {
-                let (lsn, spans, ops) = (Lsn(8192), Spans::default(), Vec::new());
-                let entry =
-                    LogEntry { index, term: 1, descriptor: None, lsn, spans, is_durable: true, submitted_us: 0, ops };
+                let lsn = Lsn(8192);
+                let entry = LogEntry {
+                    index,
+                    term: 1,
+                    descriptor: None,
+                    lsn,
+                    spans: Spans::default(),
+                    is_durable: true,
+                    submitted_us: 0,
+                    ops: Vec::new(),
+                };
                 replayer.replay_entry(slot, entry, lsn);
             }
             replayer.discard_after_checkpoint(is_after_checkpoint);
@@ -671,9 +701,17 @@ mod tests {
         let mut replayer = replayer(vec![]);
         let slot = replayer.state.slot(GroupId(1)).expect("the group is on this shard");
         let mut last_index_after = |lsn: u64| {
-            let (lsn, spans, ops) = (Lsn(lsn), Spans::default(), Vec::new());
-            let entry =
-                LogEntry { index: 101, term: 1, descriptor: None, lsn, spans, is_durable: true, submitted_us: 0, ops };
+            let lsn = Lsn(lsn);
+            let entry = LogEntry {
+                index: 101,
+                term: 1,
+                descriptor: None,
+                lsn,
+                spans: Spans::default(),
+                is_durable: true,
+                submitted_us: 0,
+                ops: Vec::new(),
+            };
             replayer.replay_entry(slot, entry, lsn);
             replayer.state[slot].last().0
         };

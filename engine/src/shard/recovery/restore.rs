@@ -158,8 +158,11 @@ pub fn restore(
         CheckpointHeader { identity: (config.directory_id, config.shard, config.segment_bytes), replay }.encode(),
     );
     file.push(PieceKind::Cold, ColdSegments { last, rows: BTreeMap::new() }.encode());
-    let (mut table, mut evicted) = (TableBuilder::new(TableId(1), 0), BTreeMap::<SegmentNo, u64>::new());
-    let (mut rest, mut applied, mut restored) = (PieceWriter::default(), Vec::new(), Vec::new());
+    let mut table = TableBuilder::new(TableId(1), 0);
+    let mut evicted = BTreeMap::<SegmentNo, u64>::new();
+    let mut rest = PieceWriter::default();
+    let mut applied = Vec::new();
+    let mut restored = Vec::new();
     let mut log = LogBuilder::new(config, replay);
     let mut groups = groups;
     groups.sort_unstable_by_key(|group| group.id);
@@ -173,7 +176,8 @@ pub fn restore(
             None if catalog.is_none() => GroupRow::new(id),
             None => return Err(format!("the catalog of group {} belongs to a different group", id.0)),
         };
-        let (mut rows, consumers) = (page.rows, Installations::from_rows(&page.keyed_rows));
+        let mut rows = page.rows;
+        let consumers = Installations::from_rows(&page.keyed_rows);
         for note in &notes {
             // A stream that was noted before the catalog started, but is not in the catalog, has been deleted.
             rows.extend(decode_catalog(id, note)?.rows.into_iter().filter(|(as_of, _)| *as_of > row.applied_index));
@@ -222,7 +226,8 @@ pub fn restore(
             rows.iter().flat_map(|(_, stream)| stream.base_parts().map(|id| (id, stream.name.clone()))).collect();
         let mut streams = Vec::with_capacity(rows.len());
         for (_, mut stream) in rows {
-            let (first, catalog_tail) = (stream.trim_point, stream.tail.seq_num);
+            let first = stream.trim_point;
+            let catalog_tail = stream.tail.seq_num;
             let candidates = found.remove(&stream.id).unwrap_or_default();
             let AdoptedRows { rows: kept, lost_count: lost, abandoned } = adopt(id, &mut stream, candidates, &losses);
             stream.forget_writers(catalog_tail);
@@ -245,7 +250,8 @@ pub fn restore(
             };
             streams.push((stream, report, abandoned));
         }
-        let (mut pieces, mut final_frames) = (RowEncoder::new(id, index), FinalFrames::new(id));
+        let mut pieces = RowEncoder::new(id, index);
+        let mut final_frames = FinalFrames::new(id);
         for (mut stream, report, abandoned) in streams {
             // A chunk that is adopted for another stream still contains the abandoned rows. Reads and compaction
             // could confuse them with new records, so their sequence numbers are not reissued.
@@ -310,7 +316,8 @@ pub(super) fn decode_catalog(id: GroupId, catalog: &[u8]) -> Result<SnapshotPage
 /// Keeps the newest row of each stream, and the latest of the streams that shared a slot or a name.
 fn keep_newest(rows: &mut Vec<(u64, Box<Stream>)>) {
     rows.sort_unstable_by_key(|(as_of, stream)| Reverse((generation_of(stream.id), *as_of)));
-    let (mut slots, mut names) = (BTreeSet::new(), BTreeSet::new());
+    let mut slots = BTreeSet::new();
+    let mut names = BTreeSet::new();
     rows.retain(|(_, stream)| slots.insert(slot_of(stream.id)) && names.insert((stream.basin, stream.name.clone())));
     rows.sort_unstable_by_key(|(_, stream)| stream.id);
 }
@@ -356,7 +363,8 @@ fn rows_by_stream(
     let listed: BTreeSet<_> = listed.iter().map(|chunk| chunk.id).collect();
     let mut found = BTreeMap::<StreamId, Vec<Candidate>>::new();
     for (Chunk { id, .. }, rows) in chunks {
-        let (place, is_listed) = (location_of(id), listed.contains(&id));
+        let place = location_of(id);
+        let is_listed = listed.contains(&id);
         let restores_count = restores_between(catalog_term, id.term);
         for row in rows {
             let candidate = Candidate { row: Row { location: place, ..row }, is_listed, restores_count };

@@ -162,7 +162,8 @@ pub(super) fn stream<'a>(rig: &'a Rig, name: &str) -> Option<&'a Stream> {
 
 /// Returns everything that is stored about a stream, except the locations of its records and the IDs of its parts.
 pub(super) fn row_bytes(rig: &Rig, name: &str) -> Vec<u8> {
-    let (mut row, mut w) = (stream(rig, name).unwrap().clone(), Writer::new());
+    let mut row = stream(rig, name).unwrap().clone();
+    let mut w = Writer::new();
     row.base.iter_mut().flat_map(|link| &mut link.parts).for_each(|part| part.id = row.id);
     put_row_without_index(&mut w, &row);
     w.finish()
@@ -176,7 +177,8 @@ fn trim(rig: &mut Rig, name: &str, up_to: u64) {
 pub(super) fn create_topic(rig: &mut Rig) {
     let change =
         TopicChange::Create { partitions_count: 1, settings: Vec::new(), may_adopt: true, replication_factor: None };
-    let (basin, name) = (target("p").basin_id, "t".try_into().unwrap());
+    let basin = target("p").basin_id;
+    let name = "t".try_into().unwrap();
     rig.request(Op::registry(RegistryRequest::Topic(TopicRequest {
         basin,
         name,
@@ -282,7 +284,8 @@ fn a_group_is_copied_while_another_waits_for_the_destination() {
 fn a_later_part_has_only_its_groups_and_commits_their_final_frames_alone() {
     let mut rig = Rig::new();
     appended(rig.append("s", &[b"record"]));
-    let (stored, id) = (back_up_idle(&mut rig), target("s").group);
+    let stored = back_up_idle(&mut rig);
+    let id = target("s").group;
     let joiner = || ShardConfig { membership: membership(2, 1), ..config() };
     let disk = stored.disk_of(&joiner(), std::slice::from_ref(&stored.backup.groups[id.0 as usize]), 100).unwrap();
     let (part, _) = Rig::recover_with(joiner(), disk).unwrap();
@@ -331,7 +334,8 @@ fn a_stream_ends_at_its_row_however_much_is_appended_and_later_streams_are_omitt
 #[test]
 fn a_stream_that_is_created_while_later_groups_offsets_are_copied_is_included() {
     let name = (0..).map(|number| format!("s{number}")).find(|name| target(name).group == GroupId(1)).unwrap();
-    let (mut rig, mut heads_count) = (Rig::new(), 0);
+    let mut rig = Rig::new();
+    let mut heads_count = 0;
     let stored = back_up_while(&mut rig, |rig, message| {
         if *message == SnapshotMessage::FetchRows(SnapshotCursor::Start) {
             heads_count += 1;

@@ -105,7 +105,8 @@ fn create_token_is_consumed_by_any_reply_that_releases_its_claim() {
     let for_another_class = issue_token(&mut class);
     assert_eq!(create(&mut class, target_with_token(for_another_class), spec()), VACANT);
     assert_eq!(create(&mut class, target_with_token(for_another_class), of_class("standard")), VACANT);
-    let (old, new) = (issue_token(&mut class), issue_token(&mut class));
+    let old = issue_token(&mut class);
+    let new = issue_token(&mut class);
     assert_eq!(create(&mut class, target_with_token(old), of_class("standard")), None);
     assert_eq!(failure(class.request(Op::DeleteStream { target: target_with_token(new) })), None);
     class.advance_time(5000);

@@ -56,7 +56,8 @@ fn compacted(mut rig: Rig, config: CompactionConfig) -> Rig {
 
 /// Appends one S2 batch, with the keys in the header `name`.
 fn append_under(rig: &mut Rig, name: &str, entries: &[Entry<'_>]) {
-    let (mut raw, mut spans) = (Vec::new(), Vec::new());
+    let mut raw = Vec::new();
+    let mut spans = Vec::new();
     for (key, value) in entries {
         let start = raw.len();
         let marker = value.is_none().then_some((TOMBSTONE_HEADER, &b"1"[..]));
@@ -64,7 +65,8 @@ fn append_under(rig: &mut Rig, name: &str, entries: &[Entry<'_>]) {
             raw.extend([0x12, (4 + name.len() + value.len()) as u8, 0x0a, name.len() as u8]);
             raw.extend([name, &[0x12, value.len() as u8], value].concat());
         }
-        let (headers, body) = (Span::new(start, raw.len() - start).unwrap(), value.unwrap_or(""));
+        let headers = Span::new(start, raw.len() - start).unwrap();
+        let body = value.unwrap_or("");
         spans.push((headers, Span::new(raw.len(), body.len()).unwrap()));
         raw.extend(body.as_bytes());
     }
@@ -258,7 +260,8 @@ fn an_expired_tombstone_stays_while_it_is_the_last_record_and_starts_no_further_
 #[test]
 fn the_active_segment_is_compacted_only_after_it_is_full_or_old() {
     let config = CompactionConfig { min_dirty_bytes: 4_000, min_dirty_age_ms: 60_000, ..eager() };
-    let (mut rig, value) = (compacted(Rig::new(), config), "x".repeat(1_000));
+    let mut rig = compacted(Rig::new(), config);
+    let value = "x".repeat(1_000);
     let mut update = |count| {
         (0..count).for_each(|_| append(&mut rig, &[("a", Some(&value))]));
         compact(&mut rig);
@@ -321,7 +324,8 @@ fn survivors_are_written_once_even_if_the_keys_exceed_the_map_forty_times() {
 #[test]
 fn a_pass_reads_only_the_dirty_records_twice_that_exceed_its_cache() {
     for (records_count, expected_count) in [(4, 4), (6, 8)] {
-        let (mut rig, value) = (compacted(Rig::new(), eager()), "x".repeat(1_000_000));
+        let mut rig = compacted(Rig::new(), eager());
+        let value = "x".repeat(1_000_000);
         (0..records_count).for_each(|key| append(&mut rig, &[(&key.to_string(), Some(&value))]));
         compact(&mut rig);
         assert_eq!(rig.shard.stats().read_metered_bytes_total / 1_000_000, expected_count);
@@ -337,7 +341,8 @@ fn short_passes_overtake_a_long_one_without_disturbing_it() {
     rig.append("small", &[b"no key"]);
     let change = StreamReconfiguration { compaction: Patch::Set(Arc::new(eager())), ..Default::default() };
     let run_short = |rig: &mut Rig| {
-        let (mut short, mut streams) = (Compactor::new([1; 16], 1 << 20, PassFilter::Short), Vec::new());
+        let mut short = Compactor::new([1; 16], 1 << 20, PassFilter::Short);
+        let mut streams = Vec::new();
         while step(rig, &mut short) {
             streams.extend(short.take_report().map(|report| report.stream.to_string()));
         }
@@ -374,7 +379,8 @@ fn bases_are_hidden_and_removed_with_their_use() {
         append(&mut rig, &[("a", Some("value")); 100]);
         compact(&mut rig);
     }
-    let (prefix, start_after) = (NamePrefix::empty(), NamePrefix::empty());
+    let prefix = NamePrefix::empty();
+    let start_after = NamePrefix::empty();
     let Reply::Streams(listed, _) =
         rig.request(Op::ListStreams { basin_id: BasinId(1), prefix, start_after, limit: 9 })
     else {
@@ -437,7 +443,8 @@ proptest! {
         map_slots in 2..20usize,
     ) {
         let mut rig = compacted(Rig::new(), CompactionConfig { tombstone_retention_ms: 0, ..eager() });
-        let (mut last, mut tail) = (BTreeMap::new(), 0);
+        let mut last = BTreeMap::new();
+        let mut tail = 0;
         for (records, action, steps_max) in batches {
             let keys: Vec<_> = records.iter().map(|(key, _)| key.to_string()).collect();
             let values = records.iter().map(|(_, is_set)| is_set.then_some("v"));

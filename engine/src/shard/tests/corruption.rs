@@ -47,7 +47,9 @@ fn maximum_epoch_on_disk_does_not_prevent_startup() {
     let offset = usize::try_from(rig.shard.log.geometry().offset(end)).expect("a segment is small");
     let file = rig.disk.segments.get_mut(&rig.shard.log.geometry().segment(end)).expect("written");
     let (mut orphan, _) = ExtentHeader::decode(&file[BLOCK_BYTES..]).expect("the first extent");
-    (orphan.epoch, orphan.lsn, orphan.durable_lsn) = (u32::MAX, end, Lsn(0));
+    orphan.epoch = u32::MAX;
+    orphan.lsn = end;
+    orphan.durable_lsn = Lsn(0);
     file[offset..offset + EXTENT_HEADER_BYTES].copy_from_slice(&orphan.encode().0);
     let (mut rig, recovered) = Rig::recover(rig.disk).expect("nothing marks the extent as durable");
     assert_eq!((recovered.torn_count, rig.read_all("s", 0).len()), (1, 1));
@@ -56,7 +58,8 @@ fn maximum_epoch_on_disk_does_not_prevent_startup() {
 #[test]
 fn batch_with_overflowing_sequence_numbers_is_invalid() {
     let mut frame = FrameHeader { payload_kind: 1, ..FrameHeader::new(FrameKind::Batch, GroupId(0)) };
-    (frame.first_seq_num, frame.numbers_count) = (u64::MAX - 1, 1);
+    frame.first_seq_num = u64::MAX - 1;
+    frame.numbers_count = 1;
     assert!(decode::batch_op(&frame, &[], 0).is_some());
     frame.numbers_count = 2;
     assert_eq!(decode::batch_op(&frame, &[], 0), None);
@@ -205,7 +208,8 @@ fn recovery_uses_the_newest_intact_checkpoint_copy() {
         assert!(matches!(restarted.tail("s"), Reply::Tail(tail) if tail.seq_num == 6));
         Ok::<_, RecoveryError>((recovered.checkpoint_repair_source, recovered.checkpoint_corruption))
     };
-    let (first, second) = (Some(CheckpointCopy::First), Some(CheckpointCopy::Second));
+    let first = Some(CheckpointCopy::First);
+    let second = Some(CheckpointCopy::Second);
     assert_eq!(recover_from(newer.clone(), newer.clone()), Ok((None, None)));
     assert_eq!(recover_from(newer.clone(), None), Ok((first, None)), "one copy is sufficient");
     assert_eq!(recover_from(None, newer.clone()), Ok((second, None)));

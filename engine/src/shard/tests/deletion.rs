@@ -99,7 +99,8 @@ fn an_idle_class_journal_drops_its_old_segments_and_then_stays_idle() {
     assert_eq!(rig.shard.stats().extents_total, extents_total);
 
     let mut rig = start(class(), rig.disk);
-    let (start, limits) = (ReadStart::SeqNum(0), ReadLimits { batches: 1, ..ReadLimits::default() });
+    let start = ReadStart::SeqNum(0);
+    let limits = ReadLimits { batches: 1, ..ReadLimits::default() };
     let read = Read { clamp: false, ..Read::new(kept, start, limits) };
     let Reply::Read(reply) = rig.request(Op::Read(read)) else { panic!("the live record is not readable") };
     assert_eq!(records_of(&reply)[0].1, b"kept");

@@ -13,13 +13,15 @@ use crate::shard::test_harness::*;
 fn scattered_appends_are_requested_at_once_and_may_arrive_in_any_order() {
     // The appends fill more than a segment, so some are indexed in a table and the others in memory.
     let mut rig = interleaved(40, 300_000);
-    let (mut next, mut replies_count) = (0, 0);
+    let mut next = 0;
+    let mut replies_count = 0;
     while next < 40 {
         let (token, mut requests) = start(&mut rig, read(next, limits()));
         let end = next + requests.len() as u64;
         requests.reverse();
         assert_eq!(numbers(finish(&mut rig, token, requests)), next..end);
-        (next, replies_count) = (end, replies_count + 1);
+        next = end;
+        replies_count += 1;
     }
     assert_eq!(replies_count, 2, "one for the table and one for memory");
     assert!(rig.read_bytes <= 40 * 8192, "the gaps are not read: {}", rig.read_bytes);
@@ -60,7 +62,8 @@ fn session_reads_each_byte_from_the_disk_once_although_its_appends_fill_no_batch
         assert!(matches!(rig.append("s", &bodies), Reply::Appended(_)));
     }
     for batches in [1, 4] {
-        let (mut next, mut delivered_bytes) = (1, 0);
+        let mut next = 1;
+        let mut delivered_bytes = 0;
         rig.read_bytes = 0;
         while next < 1 + 20 * 600 {
             let reply = rig.request(read(next, ReadLimits { batches, keeps_fetched: true, ..limits() }));

@@ -26,7 +26,8 @@ fn read() -> Read {
 }
 
 fn follow(trio: &Trio, node: usize, from_seq_num: u64) -> Op {
-    let (rig, target) = (&trio.rigs[node], target("s"));
+    let rig = &trio.rigs[node];
+    let target = target("s");
     let stream_id = rig.shard.groups[rig.slot(target.group.0)].find(target.basin_id, &target.stream);
     Op::Follow(Follow { target: Target { stream_id, ..target }, from_seq_num, limits: ReadLimits::default() })
 }

@@ -22,7 +22,8 @@ fn rewrite_log(disk: &MemoryDisk, change: impl Fn(&mut FrameHeader)) -> MemoryDi
     file[..BLOCK_BYTES].copy_from_slice(&header.encode());
     let mut at = crate::shard::recovery::recover::first_extent(geometry);
     let scanned = scan(disk, geometry, at, Lsn(0), |extent| {
-        let (mut frames_crc, mut frames) = (0, Vec::new());
+        let mut frames_crc = 0;
+        let mut frames = Vec::new();
         for (mut frame, payload, _) in extent.frames {
             change(&mut frame);
             frames_crc = crc32c::crc32c_append(frames_crc, &frame.encode());
@@ -42,7 +43,9 @@ fn rewrite_log(disk: &MemoryDisk, change: impl Fn(&mut FrameHeader)) -> MemoryDi
         let offset = usize::try_from(geometry.offset(at.end)).expect("small");
         let bytes = [&encoded[..], &frames].concat();
         file[offset..offset + bytes.len()].copy_from_slice(&bytes);
-        (at.end, at.prev_lsn, at.prev_header_crc) = (header.end(), header.lsn, crc);
+        at.end = header.end();
+        at.prev_lsn = header.lsn;
+        at.prev_header_crc = crc;
     });
     scanned.expect("the log is intact");
     let mut rewritten = MemoryDisk::default();

@@ -57,7 +57,10 @@ fn the_map_reaches_every_node_and_survives_a_new_leader_and_a_restart() {
 #[test]
 #[ignore = "slow"]
 fn the_map_is_writable_when_the_log_and_the_keyed_rows_are_full() {
-    let mut trio = Trio::with(|config| (config.segments_max, config.keyed_rows_bytes_max) = (4, 0));
+    let mut trio = Trio::with(|config| {
+        config.segments_max = 4;
+        config.keyed_rows_bytes_max = 0;
+    });
     let body = vec![7; 900_000];
     let is_rejected = |_| {
         let append = append_op("s", batch(&[&body]));

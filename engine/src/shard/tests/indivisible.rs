@@ -84,7 +84,8 @@ pub(super) fn assert_frames(expected: &[Frame], from: u64, mut read: impl FnMut(
 /// Returns a single node whose stream `s` has the frames of [`mixed_frames`].
 pub(super) fn rig_with_frames(config: ShardConfig) -> Rig {
     let mut rig = Rig::recover_with(config, MemoryDisk::default()).expect("an empty log").0;
-    let (basin, config) = (target("s").basin, model::config::BasinConfig::default());
+    let basin = target("s").basin;
+    let config = model::config::BasinConfig::default();
     rig.request(Op::CreateBasin { basin, config, request_key: None, holder: Holder::ANONYMOUS });
     rig.request(Op::CreateStream { target: target("s"), spec: spec(), request_key: None });
     for frames in mixed_frames().chunks(100) {

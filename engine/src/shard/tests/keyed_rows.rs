@@ -39,7 +39,8 @@ pub(super) fn commit_op(name: &str, count: u32, offset: i64) -> Op {
 }
 
 pub(super) fn topic_op(name: &str, change: TopicChange) -> Op {
-    let (id, name) = (TopicId(crc32c::crc32c(name.as_bytes()).into()), TopicName::try_from(name).unwrap());
+    let id = TopicId(crc32c::crc32c(name.as_bytes()).into());
+    let name = TopicName::try_from(name).unwrap();
     Op::registry(RegistryRequest::Topic(TopicRequest { basin: BASIN, name, id, validate_only: false, change }))
 }
 
@@ -171,7 +172,8 @@ fn rows_are_recovered_from_a_checkpoint_of_many_pages_and_published_again() {
 fn changes_between_the_pages_of_a_checkpoint_converge_in_recovery() {
     let mut rig = Rig::new();
     (0..4).for_each(|number| commit(&mut rig, &format!("g{number}"), 1024, 0));
-    let (mut file, mut number) = (Vec::new(), 0);
+    let mut file = Vec::new();
+    let mut number = 0;
     rig.no_checkpoints = true;
     let mut effects = rig.with_step(Dispatcher::begin_checkpoint);
     while rig.shard.dispatcher.checkpointer.is_in_progress() {
@@ -347,7 +349,8 @@ fn one_basin_cannot_use_up_the_memory_for_rows() {
 #[test]
 fn one_basin_cannot_use_up_the_memory_for_members() {
     let mut config = config();
-    (config.consumer_groups.members_bytes_max, config.consumer_groups.initial_rebalance_delay_ms) = (400_000, 3_000);
+    config.consumer_groups.members_bytes_max = 400_000;
+    config.consumer_groups.initial_rebalance_delay_ms = 3_000;
     let mut rig = start(config);
     let mut is_refused = |op: Op| {
         let token = rig.send(op);

@@ -273,7 +273,8 @@ fn foreign_fence_ends_a_pending_lease() {
     let mut rig = Rig::new();
     rig.append("s", &[b"x"]);
     let acquire = |holder: &str, given: &str| {
-        let (holder, duration) = (holder.try_into().expect("a holder"), 5000.try_into().expect("a duration"));
+        let holder = holder.try_into().expect("a holder");
+        let duration = 5000.try_into().expect("a duration");
         Op::Lease { target: target("s"), request: LeaseRequest::Acquire { holder, duration, token: token(given) } }
     };
     let first = rig.send(acquire("a", "t1"));

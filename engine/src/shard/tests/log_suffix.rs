@@ -27,7 +27,8 @@ struct LogTail {
 }
 
 fn log_tail(disk: &MemoryDisk) -> LogTail {
-    let (mut batch, mut entry) = (None, None);
+    let mut batch = None;
+    let mut entry = None;
     let from = LogEnd { end: GEOMETRY.start(SegmentNo(1)), prev_lsn: Lsn(0), prev_header_crc: 0, epoch: 0 };
     let end = scan(disk, GEOMETRY, from, Lsn(0), |extent| {
         for (frame, payload, _) in &extent.frames {
@@ -138,7 +139,8 @@ fn new_term_starts_without_pending_state() {
         (id("s").map(next), id(&neighbour).is_some())
     };
     assert_eq!(seen(group), (Some(2), true));
-    let (applied_index, applied_term) = (group.applied_index, group.applied_term);
+    let applied_index = group.applied_index;
+    let applied_term = group.applied_term;
     let hard_state = group.replica.hard_state();
     group.leader_state = None;
     assert_eq!(seen(group), (Some(1), false), "a follower sees only applied state");

@@ -117,7 +117,8 @@ fn spilled_ranges_are_in_the_partition_and_survive_replay_and_checkpoints() {
     let mut rig = with_partition(Rig::new());
     abort_all(&mut rig, 0..400);
     appended(rig.request(batch(400, 800)));
-    let (before, AbortedList { ranges, pages }) = (producers_of(&rig, "p"), aborted(&rig));
+    let before = producers_of(&rig, "p");
+    let AbortedList { ranges, pages } = aborted(&rig);
     let Reply::Read(read) = rig.read("p", ReadStart::SeqNum(pages[0].offset)) else { panic!("the page is readable") };
     let spilled = aborted_page(&read.frames.list[0].1).expect("the marker has a page");
     assert!(spilled.iter().chain(&ranges).map(|range| range.first_offset).eq((0..800).step_by(2)));

@@ -11,7 +11,8 @@ use crate::event::{Op, Produce, Reply};
 use crate::shard::test_harness::{Rig, target};
 
 fn set_limits(rig: &mut Rig, age_secs: u64, bytes: u64) {
-    let (retention, retention_bytes) = (Patch::Set(RetentionPolicy::AgeSecs(age_secs)), Patch::Set(bytes));
+    let retention = Patch::Set(RetentionPolicy::AgeSecs(age_secs));
+    let retention_bytes = Patch::Set(bytes);
     let change = StreamReconfiguration { retention, retention_bytes, ..Default::default() }.into();
     let reply = rig.request(Op::ReconfigureStream { target: target("p"), change, defaults: StreamConfig::default() });
     assert!(matches!(reply, Reply::StreamConfig(_)), "{reply:?}");

@@ -97,7 +97,8 @@ fn a_batch_is_stored_with_its_offset_and_has_running_maxima_as_timestamps() {
     let mut produce = |timestamps: &[i64]| {
         let record = |timestamp: &i64| NewRecord { timestamp: *timestamp, ..NewRecord::default() };
         let produce = produce_records("p", None, &timestamps.iter().map(record).collect::<Vec<_>>());
-        let (batch, ack) = (produce.batch.clone(), appended(rig.request(Op::Produce(Box::new(produce)))));
+        let batch = produce.batch.clone();
+        let ack = appended(rig.request(Op::Produce(Box::new(produce))));
         find_body(&rig.disk, &batch.to_bytes(ack.start.seq_num, 9));
         [ack.start, ack.end].map(|Position { seq_num, timestamp }| (seq_num, timestamp))
     };

@@ -134,7 +134,8 @@ fn tail_cache_keeps_extents_of_300_kb_up_to_its_size() {
 }
 
 fn read_from(stream: &str, seq_num: u64, limits: ReadLimits) -> Read {
-    let (target, start) = (target(stream), ReadStart::SeqNum(seq_num));
+    let target = target(stream);
+    let start = ReadStart::SeqNum(seq_num);
     Read { clamp: false, is_continuation: true, ..Read::new(target, start, limits) }
 }
 

@@ -428,7 +428,8 @@ fn a_single_server_becomes_an_initial_member_and_keeps_its_format_until_a_group_
     nodes.rig(1).disk = single.disk;
     nodes.restart(1);
     nodes.rig(1).fill_segment();
-    let (config, checkpoint) = (config(), nodes.rig(1).disk.checkpoint.clone().expect("a segment was written"));
+    let config = config();
+    let checkpoint = nodes.rig(1).disk.checkpoint.clone().expect("a segment was written");
     let loaded = load(&checkpoint, (config.directory_id, config.shard, config.segment_bytes)).expect("intact");
     assert!(loaded.groups.iter().all(|row| row.member.is_none()));
     assert!(Shard::recover(config.clone(), &nodes.rig(1).disk).is_ok());
@@ -443,7 +444,9 @@ fn a_single_server_becomes_an_initial_member_and_keeps_its_format_until_a_group_
 fn a_restore_drops_the_rows_of_the_cluster_map() {
     let (of_map, value) = to_keyed_row(("key".into(), "value".into()));
     let other = (bytes::Bytes::from(vec![1; 12]), Some(value.clone()));
-    let (mut payload, mut catalog, mut restored) = (Writer::new(), PieceWriter::default(), PieceWriter::default());
+    let mut payload = Writer::new();
+    let mut catalog = PieceWriter::default();
+    let mut restored = PieceWriter::default();
     put_row_changes(payload.u32(0), &[other.clone(), (of_map, Some(value))]);
     catalog.push(PieceKind::KeyedRows, payload);
     copy_unchanged_pieces(&catalog.finish(), &mut restored);

@@ -89,14 +89,16 @@ impl Pair {
     }
 
     pub(super) fn read(&mut self, next: u64) -> Option<Reply> {
-        let (start, limits) = (ReadStart::SeqNum(next), ReadLimits::default());
+        let start = ReadStart::SeqNum(next);
+        let limits = ReadLimits::default();
         let target = target("s");
         self.request(Op::Read(Read { clamp: false, may_follow: false, ..Read::new(target, start, limits) }))
     }
 
     /// Returns the first byte of each record below `end`.
     pub(super) fn read_to(&mut self, end: u64) -> Vec<u8> {
-        let (mut next, mut found) = (0, Vec::new());
+        let mut next = 0;
+        let mut found = Vec::new();
         while next < end {
             let reply = self.read(next);
             let Some(Reply::Read(reply)) = reply else { panic!("{next} {reply:?}") };
@@ -344,7 +346,9 @@ fn waiting_readers_do_not_attract_leadership() {
     let follow = follow_at_tail(&mut pair);
     let at_tail = Read::continuation(target("s"), 1, ReadLimits::default());
     let open = Op::Read(Read { is_continuation: false, ..at_tail.clone() });
-    let (leader, home, other) = (&mut pair.0[0], HOME_NODE, NodeId(2));
+    let leader = &mut pair.0[0];
+    let home = HOME_NODE;
+    let other = NodeId(2);
     let slot = leader.shard.groups.slot(target("s").group).expect("the shard has all groups");
     let mut now_us = leader.now.mono_us;
     let mut preferred_after = |op: &Op| {
@@ -376,7 +380,8 @@ fn leader_rejects_appends_but_accepts_trims_when_no_quorum_has_space() {
 #[test]
 fn disk_pressure_of_a_quorum_rejects_only_the_appends_of_its_group() {
     let mut pair = Pair::new();
-    let (leader, group) = (&mut pair.0[0], target("s").group);
+    let leader = &mut pair.0[0];
+    let group = target("s").group;
     let term = leader.shard.groups[leader.slot(group.0)].replica.term();
     let full = Message { commit_term: DiskPressure::Data as u64, ..Message::new(MessageKind::HeartbeatResponse, term) };
     leader.step(Event::Peer { from: NodeId(2), group, message: PeerMessage::Raft(full), frames: Vec::new().into() });
@@ -400,7 +405,8 @@ fn full_replica_accepts_a_deletion_when_the_replica_with_space_is_lost() {
                 index: group.applied_index,
                 ..Message::new(MessageKind::AppendEntriesResponse, group.applied_term)
             };
-            let (group, message) = (group.id, PeerMessage::Raft(ack));
+            let group = group.id;
+            let message = PeerMessage::Raft(ack);
             pair.0[0].step(Event::Peer { from: NodeId(3), group, message, frames: Vec::new().into() });
         }
     }

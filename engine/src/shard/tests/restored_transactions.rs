@@ -80,7 +80,8 @@ fn aborted(rig: &mut Rig) -> Vec<(u64, u64, u64)> {
 fn a_restore_applies_newer_markers_and_aborts_what_stays_open() {
     let [old, _, new] = three_uploads();
     for (catalogs, skipped) in [(&old, 0), (&new, 0), (&old, 100)] {
-        let (mut rig, marker_offset) = (restored_rig(catalogs, &new, &[], skipped), 5 + u64::from(skipped));
+        let mut rig = restored_rig(catalogs, &new, &[], skipped);
+        let marker_offset = 5 + u64::from(skipped);
         assert_eq!(aborted(&mut rig), [(1, 0, 1), (2, 3, marker_offset)]);
         assert_eq!(write(&mut rig, 3, 0), marker_offset + 1);
     }

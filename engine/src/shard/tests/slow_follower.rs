@@ -114,10 +114,12 @@ impl Trio {
 
     /// Sends an append to the leader, as a client that prefers the group's home. Returns the leader and the token.
     fn send_append(&mut self, group: GroupId, body: &[u8]) -> (usize, u64) {
-        let (leader, op) = (self.leader(group), Op::Append(append_op(&stream_of(group), batch(&[body]))));
+        let leader = self.leader(group);
+        let op = Op::Append(append_op(&stream_of(group), batch(&[body])));
         let rig = &mut self.rigs[leader];
         rig.last_token += 1;
-        let (reply_to, arrived_us) = (ReplyTo { worker: 0, token: rig.last_token }, rig.now.mono_us);
+        let reply_to = ReplyTo { worker: 0, token: rig.last_token };
+        let arrived_us = rig.now.mono_us;
         rig.step(Event::Request(Request { reply_to, arrived_us, forwarded_by: Some(HOME_NODE), op }));
         (leader, rig.last_token)
     }
@@ -142,7 +144,8 @@ impl Trio {
 #[test]
 #[ignore = "slow"]
 fn load_balancing_skips_a_slow_home_until_it_recovers() {
-    let (mut trio, group) = (Trio::new(), GroupId(2));
+    let mut trio = Trio::new();
+    let group = GroupId(2);
     trio.rigs[1].send(Op::Leadership(LeadershipCommand::Drain(true)));
     trio.run(1_000);
     trio.delays_ms[1] = 30;
@@ -158,7 +161,8 @@ fn load_balancing_skips_a_slow_home_until_it_recovers() {
 #[ignore = "slow"]
 fn a_transfer_to_a_slow_follower_takes_one_term() {
     for delay_ms in [30, 140] {
-        let (mut trio, group) = (Trio::new(), GroupId(1));
+        let mut trio = Trio::new();
+        let group = GroupId(1);
         trio.delays_ms[1] = delay_ms;
         trio.count_late_appends(group, 200);
         let term = trio.term(group);
@@ -172,11 +176,13 @@ fn a_transfer_to_a_slow_follower_takes_one_term() {
 #[ignore = "slow"]
 fn a_demoted_leader_transfers_in_one_term_to_its_successor_unless_that_is_slow_or_drained() {
     for (delay_ms, is_drained, expected) in [(0, false, 1), (100, false, 2), (0, true, 2)] {
-        let (mut trio, group) = (Trio::new(), GroupId(1));
+        let mut trio = Trio::new();
+        let group = GroupId(1);
         trio.delays_ms[1] = delay_ms;
         trio.rigs[1].send(Op::Leadership(LeadershipCommand::Drain(is_drained)));
         trio.count_late_appends(group, 500);
-        let (term, slot) = (trio.term(group), trio.rigs[0].slot(group.0));
+        let term = trio.term(group);
+        let slot = trio.rigs[0].slot(group.0);
         trio.rigs[0].with_step(|dispatcher, step| dispatcher.replicator.transfer_to(step, slot, NodeId(2)));
         let late_count = trio.count_late_appends(group, 50);
         assert_eq!((trio.leader(group), trio.term(group)), (expected, term + 1), "{delay_ms} ms, {is_drained}");
@@ -187,7 +193,8 @@ fn a_demoted_leader_transfers_in_one_term_to_its_successor_unless_that_is_slow_o
 #[test]
 #[ignore = "slow"]
 fn a_transfer_pauses_only_its_own_group_and_keeps_the_order_of_appends() {
-    let (mut trio, group) = (Trio::new(), GroupId(1));
+    let mut trio = Trio::new();
+    let group = GroupId(1);
     trio.delays_ms[1] = 300;
     trio.count_late_appends(group, 10);
     trio.start_transfer();
@@ -236,8 +243,11 @@ fn a_transfer_pauses_only_the_background_tasks_of_its_own_group() {
 #[test]
 #[ignore = "slow"]
 fn a_deposed_leader_with_a_stalled_disk_holds_no_waiting_writes() {
-    let (mut trio, group, body) = (Trio::new(), GroupId(2), vec![7; 900_000]);
-    (trio.stalled, trio.isolated) = (Some(1), Some(1));
+    let mut trio = Trio::new();
+    let group = GroupId(2);
+    let body = vec![7; 900_000];
+    trio.stalled = Some(1);
+    trio.isolated = Some(1);
     let mut waiting = trio.send_append(group, &body).1;
     while trio.rigs[1].shard.stats().deferred_count < 2 {
         waiting = trio.send_append(group, &body).1;
@@ -257,7 +267,8 @@ fn a_deposed_leader_with_a_stalled_disk_holds_no_waiting_writes() {
 #[test]
 #[ignore = "slow"]
 fn a_follower_with_a_stalled_disk_queues_bounded_bytes_and_catches_up_later() {
-    let (mut trio, body) = (Trio::new(), vec![7; 900_000]);
+    let mut trio = Trio::new();
+    let body = vec![7; 900_000];
     trio.stalled = Some(2);
     for group in [GroupId(1), GroupId(2)].repeat(30) {
         let (leader, token) = trio.send_append(group, &body);
@@ -269,7 +280,8 @@ fn a_follower_with_a_stalled_disk_queues_bounded_bytes_and_catches_up_later() {
     let busy_bytes_max = PERSIST_QUEUE_BYTES_MAX - PERSIST_QUEUE_RESERVE_BYTES;
     assert!((busy_bytes_max..busy_bytes_max + (1 << 20)).contains(&queued_bytes), "{queued_bytes}");
     let last_metadata_index = |trio: &Trio| trio.rigs[2].shard.groups.metadata().replica.last_index();
-    let (before, name) = (last_metadata_index(&trio), "other-basin".try_into().expect("valid"));
+    let before = last_metadata_index(&trio);
+    let name = "other-basin".try_into().expect("valid");
     trio.rigs[0].send(Op::CreateBasin {
         basin: name,
         config: BasinConfig::default(),

@@ -48,12 +48,12 @@ impl Pair {
             let stream = format!("s{number}").as_str().try_into().expect("a valid name");
             Append { target: Target { group: GROUP, stream, ..first.target.clone() }, ..first.clone() }
         };
-        let (in_transit, load) = (VecDeque::new(), (0..streams_count).map(append).collect());
+        let load = (0..streams_count).map(append).collect();
         let mut pair = Self {
             leader: rig(1),
             learner: rig(2),
             latency_ms: 20,
-            in_transit,
+            in_transit: VecDeque::new(),
             link: Some,
             isolated: None,
             load,
@@ -66,7 +66,8 @@ impl Pair {
 
     /// Appends one record to the next stream, in an extent of its own. The record holds its sequence number.
     fn append(&mut self) {
-        let (seq_num, stream) = (self.appends_count / self.load.len(), self.appends_count % self.load.len());
+        let seq_num = self.appends_count / self.load.len();
+        let stream = self.appends_count % self.load.len();
         let append = Append { batch: batch(&[&(seq_num as u64).to_le_bytes()]), ..self.load[stream].clone() };
         assert!(matches!(self.leader.request(Op::Append(append)), Reply::Appended(_)));
         self.appends_count += 1;
@@ -108,7 +109,8 @@ impl Pair {
         for rig in [&mut self.leader, &mut self.learner] {
             rig.advance_time(1);
             rig.settle();
-            let (from, due_us) = (rig.shard.cx.config.membership.node(), rig.now.mono_us + self.latency_ms * 1000);
+            let from = rig.shard.cx.config.membership.node();
+            let due_us = rig.now.mono_us + self.latency_ms * 1000;
             self.in_transit
                 .extend(rig.take_heartbeats(self.isolated).into_iter().map(|(to, event)| (due_us, to, event)));
             for (to, group, message, frames) in std::mem::take(&mut rig.to_peers) {
@@ -164,7 +166,9 @@ impl Pair {
 fn read_bodies(rig: &mut Rig, target: &Target) -> Vec<Vec<u8>> {
     let mut bodies = Vec::new();
     loop {
-        let (target, start, limits) = (target.clone(), ReadStart::SeqNum(bodies.len() as u64), ReadLimits::default());
+        let target = target.clone();
+        let start = ReadStart::SeqNum(bodies.len() as u64);
+        let limits = ReadLimits::default();
         let read = Read { clamp: false, ..Read::new(target, start, limits) };
         let mut effects =
             rig.with_step(|dispatcher, step| dispatcher.read(step, ReplyTo { worker: 0, token: 0 }, read));
@@ -206,7 +210,8 @@ fn a_snapshot_starts_although_a_checkpoint_is_always_due() {
     pair.append_unseen(50);
     pair.learner.no_checkpoints = true;
     // These settings are the lower and the upper limit of the interval between checkpoints.
-    (pair.learner.shard.cx.config.checkpoint_log_bytes, pair.learner.shard.cx.config.segments_max) = (0, 0);
+    pair.learner.shard.cx.config.checkpoint_log_bytes = 0;
+    pair.learner.shard.cx.config.segments_max = 0;
     pair.catch_up(5000, |pair| {
         if pair.learner.shard.dispatcher.checkpointer.is_in_progress() {
             pair.learner.step(Event::CheckpointWritten);

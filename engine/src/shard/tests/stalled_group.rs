@@ -101,7 +101,8 @@ fn overwrite(rig: &mut Rig, index: u64) {
         entries,
         ..Message::new(MessageKind::AppendEntries, term)
     };
-    let (group, message) = (stalled_id(), PeerMessage::Raft(message));
+    let group = stalled_id();
+    let message = PeerMessage::Raft(message);
     rig.step(Event::Peer { from: NodeId(2), group, message, frames: Vec::new().into() });
 }
 
@@ -204,7 +205,8 @@ fn an_overwrite_at_any_point_of_a_relocation_survives_a_crash() {
 #[test]
 fn a_corrupt_entry_is_not_relocated() {
     let mut rig = start_relocation();
-    let (originals, (segment, at)) = (unapplied(&rig.shard), find_body(&rig.disk, &[2; 64]));
+    let originals = unapplied(&rig.shard);
+    let (segment, at) = find_body(&rig.disk, &[2; 64]);
     rig.disk.segments.get_mut(&segment).expect("the segment exists")[at] ^= 1;
     for _ in 0..UNDECIDED_COUNT {
         copy_next(&mut rig);

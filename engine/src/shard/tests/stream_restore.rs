@@ -30,7 +30,8 @@ fn row_of(rig: &Rig, stream: &str) -> Stream {
 
 fn frames_of(rig: &mut Rig, stream: &str) -> Vec<Frame> {
     let row = row_of(rig, stream);
-    let (mut frames, mut next) = (Vec::new(), row.trim_point);
+    let mut frames = Vec::new();
+    let mut next = row.trim_point;
     while next < row.tail.seq_num {
         let Reply::Read(reply) = rig.request(Op::Read(frames_read(&target(stream), next))) else { panic!("no read") };
         next = reply.next_seq_num;
@@ -41,7 +42,8 @@ fn frames_of(rig: &mut Rig, stream: &str) -> Vec<Frame> {
 
 /// Returns the records that an S2 client reads from the start of a stream.
 fn records(rig: &mut Rig, stream: &str) -> Vec<(Position, Vec<u8>)> {
-    let (mut records, mut next) = (Vec::new(), 0);
+    let mut records = Vec::new();
+    let mut next = 0;
     while next < row_of(rig, stream).tail.seq_num {
         let start = ReadStart::SeqNum(next);
         let Reply::Read(reply) = rig.read(stream, start) else { panic!("no read") };
@@ -65,7 +67,8 @@ fn begin(rig: &mut Rig, source: &Stream) -> RestoreProgress {
 
 /// Returns the appends that copy a stream from `from` on, as they leave the worker.
 fn appends(rig: &mut Rig, stream: &str, from: Position) -> Vec<Vec<Frame>> {
-    let (row, frames) = (row_of(rig, stream), frames_of(rig, stream));
+    let row = row_of(rig, stream);
+    let frames = frames_of(rig, stream);
     let mut copy = StreamCopy::new(&row, from);
     frames.iter().for_each(|(frame, payload)| copy.find_page(frame, payload));
     for (_, numbers) in copy.sources(&row) {
@@ -85,7 +88,9 @@ fn append(rig: &mut Rig, stream: StreamId, frames: &[Frame]) -> Reply {
 }
 
 fn finish(rig: &mut Rig, stream: StreamId, source: &Stream) -> Reply {
-    let (first_seq_num, end_seq_num, config) = (source.first_seq_num(), source.tail.seq_num, source.config.clone());
+    let first_seq_num = source.first_seq_num();
+    let end_seq_num = source.tail.seq_num;
+    let config = source.config.clone();
     restore(rig, ID, RestoreAction::Finish { stream, first_seq_num, end_seq_num, config })
 }
 
@@ -157,7 +162,8 @@ fn only_committed_transactions_are_copied_even_if_aborted_ones_have_left_the_row
         appended(rig.request(transactional(sequence, 2 * u64::from(sequence))));
         outcome.into_iter().for_each(|outcome| end(&mut rig, outcome, u64::from(sequence) + 1));
     }
-    let (source, frames) = (row_of(&rig, "p"), frames_of(&mut rig, "p"));
+    let source = row_of(&rig, "p");
+    let frames = frames_of(&mut rig, "p");
     let without_pages = StreamCopy::new(&source, Position::ZERO).push(&(0..1), &frames[0].0, &frames[0].1);
     assert!(matches!(without_pages, Err(CopyError::MissingPage(_))), "{without_pages:?}");
     copy_of(&mut rig, "p");

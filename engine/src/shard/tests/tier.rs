@@ -74,9 +74,17 @@ pub(super) fn restored_without(
         let (missing, chunks): (Vec<_>, Vec<_>) = chunks.partition(|(chunk, _)| missing_chunks.contains(chunk));
         let missing = missing.into_iter().map(|(chunk, _)| chunk).collect();
         let term_max = source.tier.chunk_ids(id).map(|chunk| chunk.term).max().unwrap_or(0);
-        let (corrupt, batch_heads) = (Vec::new(), Vec::new());
-        let mut group =
-            TieredGroup { id, catalog, catalog_age: None, notes, chunks, missing, corrupt, term_max, batch_heads };
+        let mut group = TieredGroup {
+            id,
+            catalog,
+            catalog_age: None,
+            notes,
+            chunks,
+            missing,
+            corrupt: Vec::new(),
+            term_max,
+            batch_heads: Vec::new(),
+        };
         let read_frames = async |chunk| source.tier.read_frames(id, &chunk);
         expect_ready(load_recent_batches_with(&mut group, read_frames)).expect("intact");
         group
@@ -162,8 +170,8 @@ fn upload_progress_is_read_from_a_checkpoint_and_no_segment_is_skipped_without_i
     rig.fill_segment();
     let mut effects = rig.with_step(Dispatcher::begin_checkpoint);
     rig.execute(&mut effects);
-    let (mut pieces, mut old) =
-        (rig.disk.checkpoint.as_deref().and_then(open).expect("a checkpoint"), PieceWriter::begin());
+    let mut pieces = rig.disk.checkpoint.as_deref().and_then(open).expect("a checkpoint");
+    let mut old = PieceWriter::begin();
     let mut file = Vec::new();
     while !pieces.is_empty() {
         let before = pieces.rest();
@@ -291,7 +299,8 @@ fn a_tier_added_after_a_crash_uploads_the_segments_after_the_checkpoint() {
     rig.execute(&mut effects);
     rig.advance_time(1000);
     assert!(rig.disk.checkpoint.is_some());
-    let (checkpoint, second_checkpoint) = (rig.disk.checkpoint.clone(), rig.disk.second_checkpoint.clone());
+    let checkpoint = rig.disk.checkpoint.clone();
+    let second_checkpoint = rig.disk.second_checkpoint.clone();
     (0..3).for_each(|_| rig.fill_segment());
     let (shard, _) =
         Shard::recover(tiered(), &MemoryDisk { checkpoint, second_checkpoint, ..rig.disk }).expect("intact");
@@ -373,9 +382,10 @@ fn restored_log_does_not_reuse_sequence_numbers() {
     }
     // A snapshot read returns the gap as a frame without records.
     let limits = ReadLimits { batches: 4, split_by_age: true, ..ReadLimits::default() };
-    let (target, create, start) = (target(SMALL), None, ReadStart::SeqNum(700));
+    let target = target(SMALL);
+    let start = ReadStart::SeqNum(700);
     let group = target.group;
-    let read = Read { target, create, start, clamp: false, may_follow: false, is_continuation: false, limits };
+    let read = Read { target, create: None, start, clamp: false, may_follow: false, is_continuation: false, limits };
     let Reply::Read(read) = rig.request(Op::Read(read)) else { panic!("the read failed") };
     let end = Position { seq_num: read.next_seq_num, ..read.tail };
 
@@ -529,11 +539,13 @@ fn ids_assigned_after_a_restore_do_not_collide_with_lost_ones() {
     fill(&mut rig, 20);
     rig.advance_time(60_000);
     // A stream created from now on has records in the tier but is in no catalog.
-    let (catalogs, group) = (rig.disk.catalogs.clone(), target(SMALL).group);
+    let catalogs = rig.disk.catalogs.clone();
+    let group = target(SMALL).group;
     let name_in_group = |from: u32| {
         (from..).map(|n| format!("n{n}")).find(|name| target(name).group == group).expect("there are only two groups")
     };
-    let (lost, new) = (name_in_group(0), name_in_group(1000));
+    let lost = name_in_group(0);
+    let new = name_in_group(1000);
     append(&mut rig, &lost, b"of a lost stream");
     fill(&mut rig, 20);
     let (disk, streams) = restored(&MemoryDisk { catalogs, ..rig.disk }, 0);

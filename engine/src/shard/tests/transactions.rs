@@ -26,14 +26,16 @@ fn response(reply: Reply) -> TransactionResponse {
 
 #[test]
 fn a_waiting_request_starts_no_transaction_in_a_full_log() {
-    let (mut rig, producer) = (Rig::new(), ProducerEpoch { id: 5, epoch: 0 });
+    let mut rig = Rig::new();
+    let producer = ProducerEpoch { id: 5, epoch: 0 };
     let add = || transaction_op(TransactionOp::Add { producer, participants: vec![Participant::Group("g".into())] });
     rig.request(transaction_op(TransactionOp::Init { timeout_ms: 60_000, current: None, new_producer_id: Some(5) }));
     assert!(matches!(response(rig.request(add())), TransactionResponse::Confirmed { .. }));
     while matches!(rig.append("bulk", &[&vec![b'x'; 1_000_000]]), Reply::Appended(_)) {}
     assert!((0..1000).any(|offset| matches!(rig.request(commit_op("g", 1024, offset)), Reply::Failed(_))));
 
-    let (outcome, version) = (TransactionOutcome::Commit, TransactionVersion::V1);
+    let outcome = TransactionOutcome::Commit;
+    let version = TransactionVersion::V1;
     let end = transaction_op(TransactionOp::End { producer, outcome, version, new_producer_id: None });
     assert_eq!(response(rig.request(end)), TransactionResponse::Producer(producer));
     let waiting = rig.send(add());
@@ -65,7 +67,8 @@ fn idle_ids_leave_room_for_groups_and_the_oldest_are_evicted_for_new_ones() {
     commit(&mut rig, "g", 10, 1);
 
     rig.advance_time(61_000);
-    let (producer, participants) = (ProducerEpoch { id: 0, epoch: 0 }, vec![Participant::Group("g".into())]);
+    let producer = ProducerEpoch { id: 0, epoch: 0 };
+    let participants = vec![Participant::Group("g".into())];
     assert!(succeeds(&mut rig, 0, TransactionOp::Add { producer, participants }));
     assert!(succeeds(&mut rig, refused, init(refused)));
     let exist = [0, 1, 2, 3].map(|number| succeeds(&mut rig, number, TransactionOp::Describe));

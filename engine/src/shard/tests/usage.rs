@@ -81,7 +81,8 @@ fn basin_usage_is_paged_without_duplicates() {
             }
         }
     }
-    let (mut reported, mut after) = (Vec::new(), BasinId(0));
+    let mut reported = Vec::new();
+    let mut after = BasinId(0);
     loop {
         // Call the method directly, because a step would check invariants and these basins have no streams.
         let to = ReplyTo { worker: 0, token: 1 };

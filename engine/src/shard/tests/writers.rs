@@ -43,7 +43,8 @@ fn rejection(rig: &mut Rig, append: Append) -> Rejected {
 #[test]
 fn a_retry_returns_the_original_positions_although_its_conditions_no_longer_hold() {
     let mut rig = with_stream(Rig::new());
-    let (match_seq_num, fencing_token) = (Some(1), Some(model::FencingToken::empty()));
+    let match_seq_num = Some(1);
+    let fencing_token = Some(model::FencingToken::empty());
     let append = Append { match_seq_num, fencing_token, ..tagged(batch(&[b"a", b"b"]), 0, 0) };
     let original = appended(rig.request(Op::Append(append.clone())));
     rig.advance_time(1000);

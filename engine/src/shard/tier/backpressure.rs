@@ -72,7 +72,8 @@ impl Tier {
     /// Acknowledges an append, immediately or after its stream's throttling delay.
     pub(crate) fn ack_with_backpressure(&mut self, step: &mut Step<'_>, replicator: &mut Replicator, ack: AppendAck) {
         let AppendAck { to, appended, group, frame_bytes } = ack;
-        let (stream, reply) = ((group, appended.stream), Reply::Appended(appended));
+        let stream = (group, appended.stream);
+        let reply = Reply::Appended(appended);
         // Send the due replies first, so that this one overtakes none of its stream.
         self.release_throttled_acks(step, replicator);
         let percent = if step.cx.config.has_tier && !step.cx.is_draining {
@@ -125,7 +126,8 @@ fn cached_count(log: &Log, uploaded: SegmentNo, held_count: u64) -> u64 {
 /// earlier segments. The result is at most what it would be if every shard had the backlog of this one.
 fn backlog_percent(config: &ShardConfig, log: &Log, uploaded: SegmentNo, held_count: u64) -> u64 {
     let segment_bytes = log.geometry().segment_bytes;
-    let (end, stored_to) = (log.writer().end(), (uploaded.0 + 1) * segment_bytes);
+    let end = log.writer().end();
+    let stored_to = (uploaded.0 + 1) * segment_bytes;
     // The capacity is an equal part of the drive, so it shrinks by an equal part of the held segments.
     let shards_count = config.drive_shards_count.unwrap_or_else(|| config.routes.shards_count().into());
     let held_bytes = held_count * segment_bytes / shards_count;
@@ -166,7 +168,8 @@ mod tests {
         let routes = Routes::for_single_node(Placement { groups_count: 16, shards_count: 16 });
         let config = ShardConfig { routes, ..config() };
         let percent = |held_count| backlog_percent(&config, &rig.shard.log, SegmentNo(0), held_count);
-        let (without_held, with_held) = (percent(0), percent(config.segments_max));
+        let without_held = percent(0);
+        let with_held = percent(config.segments_max);
         assert!(with_held > without_held / 2, "{with_held} % instead of about {without_held} %");
     }
 }

@@ -131,10 +131,12 @@ impl Tier {
             }
             return;
         };
-        let (term, index) = (group.replica.term(), group.applied_index);
+        let term = group.replica.term();
+        let index = group.applied_index;
         self.per_group[group.slot].catalog_changes = CatalogChanges::default();
         let mut chunks = ChunkListEncoder::default();
-        let (listed_index, next) = (group.applied.tiered.up_to, Some(SnapshotCursor::Start));
+        let listed_index = group.applied.tiered.up_to;
+        let next = Some(SnapshotCursor::Start);
         chunks.push(group.id, listed_index, group.applied.tiered.chunks.snapshot());
         catalogs.upload = Some(CatalogUpload { slot: group.slot, term, index, next, chunks, listed_index, bytes: 0 });
         self.write_catalog(step, checkpointer);

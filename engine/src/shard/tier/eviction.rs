@@ -104,7 +104,8 @@ impl Tier {
         let wanted = full_threshold_bytes(segment_bytes)
             + log.segments().excess_bytes()
             + (FREE_SEGMENTS_MIN * segment_bytes).max(log.half_capacity_bytes(config) / FREE_SPACE_DIVISOR);
-        let (free_bytes, last) = (log.free_bytes(), self.eviction.last_uploaded);
+        let free_bytes = log.free_bytes();
+        let last = self.eviction.last_uploaded;
         if free_bytes + log.segments().freeable_by_checkpoint(true) * segment_bytes >= wanted
             || self.eviction.evicted_through >= last
         {

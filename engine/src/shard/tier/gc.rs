@@ -139,7 +139,8 @@ impl Tier {
             let (from, position) = self.garbage.next.unwrap_or((GroupId::METADATA, 0));
             let Some(slot) = step.groups.first_from(from) else {
                 let garbage = &mut self.garbage;
-                (garbage.next, garbage.rounds) = (None, garbage.rounds + 1);
+                garbage.next = None;
+                garbage.rounds += 1;
                 garbage.at_us = step.now.mono_us + ROUND_US;
                 return None;
             };
@@ -215,7 +216,8 @@ impl Tier {
         if let Some(StreamRange { stream, end_seq_num: end, .. }) = live_ref {
             let first = LiveRef { stream: *stream, end: *end, purge: PurgeSchedule::new(step.now) };
             let live_ref = self.per_group[slot].live_refs.entry(chunk.id).or_insert(first);
-            (live_ref.stream, live_ref.end) = (*stream, *end);
+            live_ref.stream = *stream;
+            live_ref.end = *end;
             return None;
         }
         let group = step.groups[slot].id;
@@ -246,7 +248,8 @@ impl Tier {
         mut usage: ChunkUsage,
         page: ChunkStreams,
     ) {
-        let (ChunkStreams { streams, has_more }, term) = (page, step.groups[slot].replica.term());
+        let ChunkStreams { streams, has_more } = page;
+        let term = step.groups[slot].replica.term();
         for slice in &streams {
             usage.add(slice, needed_from(step.groups, indexer, slot, slice.stream, slice.end_seq_num));
         }
@@ -383,7 +386,8 @@ impl Tier {
             self.per_group[slot].live_refs.remove(chunk);
         }
         if step.groups[slot].leader_state.is_some() {
-            let (index, term) = (step.groups[slot].applied_index, step.groups[slot].replica.term());
+            let index = step.groups[slot].applied_index;
+            let term = step.groups[slot].replica.term();
             // A chunk from before a restore may also hold records that the restore missed. It is left as an orphan,
             // which is deleted only after an operator has confirmed the restore.
             let written_since = chunks.iter().copied().filter(|id| restores_between(id.term, term) == 0);
@@ -423,7 +427,8 @@ mod tests {
     fn a_long_listing_is_checked_in_pages_and_only_its_orphans_are_deleted() {
         let config = ShardConfig { has_tier: true, ..config() };
         let mut rig = Rig::recover_with(config, MemoryDisk::default()).expect("an empty log").0;
-        let (slot, group) = (rig.slot(1), GroupId(1));
+        let slot = rig.slot(1);
+        let group = GroupId(1);
         let listing: Vec<_> = (0..20_000).map(|number| ChunkId { term: 0, number }).collect();
         listing.iter().for_each(|id| rig.disk.tier.put(group, *id, Vec::new()));
         let is_orphan = |id: &ChunkId| id.number.is_multiple_of(3000);

@@ -67,7 +67,8 @@ impl ChunkMerger {
 
     /// Queues a chunk to be rewritten with only the `kept` records.
     pub(super) fn queue_rewrite(&mut self, slot: GroupSlot, chunk: Chunk, kept: Vec<(StreamId, u64)>) {
-        (self.pending_rewrite, self.is_due) = (Some(ChunkRewrite { slot, chunk, kept }), true);
+        self.pending_rewrite = Some(ChunkRewrite { slot, chunk, kept });
+        self.is_due = true;
     }
 
     /// Returns true while a chunk is waiting to be rewritten or is being rewritten.
@@ -78,7 +79,8 @@ impl ChunkMerger {
 
     /// Starts no further merges.
     pub(super) const fn stop(&mut self) {
-        (self.is_due, self.retry_at_us) = (false, None);
+        self.is_due = false;
+        self.retry_at_us = None;
     }
 
     pub(super) fn next_us(&self) -> Option<u64> {
@@ -105,7 +107,8 @@ impl Tier {
         {
             return;
         }
-        (merger.is_due, merger.retry_at_us) = (true, None);
+        merger.is_due = true;
+        merger.retry_at_us = None;
         if self.is_upload_urgent(&step.cx.config, step.log) {
             // Uploads have priority. Merging resumes when they have caught up.
             return;

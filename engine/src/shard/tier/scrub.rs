@@ -39,7 +39,8 @@ impl Tier {
 
     pub(crate) fn begin_scrub(&mut self, cx: &Context, last: Option<SegmentNo>) {
         let scrub = &mut self.scrub;
-        (scrub.last_segment, scrub.records_total) = (last, Some(cx.stats.records_total));
+        scrub.last_segment = last;
+        scrub.records_total = Some(cx.stats.records_total);
     }
 
     /// Sets the time of the next scrub, or of the next step of the one in progress.

@@ -270,7 +270,8 @@ impl Tier {
         let bytes_max = write_through_bytes_max(step.cx.config.routes.shards_count());
         match frame.filter(|(_, frame)| *bytes + frame.len() <= bytes_max) {
             Some(frame) => {
-                (flow.buffered.bytes, *bytes) = (flow.buffered.bytes + frame.1.len(), *bytes + frame.1.len());
+                flow.buffered.bytes += frame.1.len();
+                *bytes += frame.1.len();
                 flow.buffered.frames.push(frame);
             }
             // The frame is no longer in the tail cache, or the buffer is full.
@@ -296,8 +297,8 @@ impl Tier {
             // restore would end the stream there.
             self.write_through.flows.entry((slot, *class)).or_default().buffered.streams.insert(*id);
         }
-        let (creates, configures) =
-            (matches!(op, ControlOp::CreateStream { .. }), matches!(op, ControlOp::ConfigureStream { .. }));
+        let creates = matches!(op, ControlOp::CreateStream { .. });
+        let configures = matches!(op, ControlOp::ConfigureStream { .. });
         let needs_note = creates || configures || matches!(op, ControlOp::DeleteStream { .. });
         let id = op.stream().filter(|_| config.has_tier && needs_note);
         let Some(stream) = id.and_then(|id| groups[slot].applied.streams.get(id)) else {
@@ -307,7 +308,8 @@ impl Tier {
             // If a restore brings the claim back, it has no stream and is removed again.
             return AckTiming::Now;
         }
-        let (id, class) = (stream.id, config.writes_through(&stream.config));
+        let id = stream.id;
+        let class = config.writes_through(&stream.config);
         let Some(leader_state) = &mut groups[slot].leader_state else {
             return class.map_or(AckTiming::Now, |_| AckTiming::OutcomeUnknown);
         };
@@ -429,7 +431,8 @@ impl Tier {
 
     fn start_write_through(&mut self, step: &mut Step<'_>, replicator: &mut Replicator, key: FlowKey) {
         let (slot, class) = key;
-        let (flow, up_to) = (&self.write_through.flows[&key], step.groups[slot].applied.tiered.up_to);
+        let flow = &self.write_through.flows[&key];
+        let up_to = step.groups[slot].applied.tiered.up_to;
         if !flow.is_ready(up_to) || (step.now.mono_us < flow.next_us && !step.cx.is_draining) {
             return;
         }

@@ -273,7 +273,8 @@ mod tests {
     #[test]
     fn a_basin_beyond_its_share_gets_no_new_producers_until_others_are_idle() {
         let (mut streams, crowded) = catalog_with(BATCH_LIMITS.shared_max / 16 * 13);
-        let (empty, other) = (add_partition(&mut streams, 1, 0), add_partition(&mut streams, 2, 100));
+        let empty = add_partition(&mut streams, 1, 0);
+        let other = add_partition(&mut streams, 2, 100);
         let count = streams.producer_totals.count;
         assert!(!streams.admit_new_producer(crowded, 0, LATER_S - 1));
         assert!(streams.admit_new_producer(empty, 0, LATER_S - 1), "every partition may have a few");

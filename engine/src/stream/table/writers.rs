@@ -198,7 +198,8 @@ mod tests {
         };
         streams.record_written(tag, &op);
         let row = streams.get_mut(stream).unwrap();
-        (row.tail, row.trim_point) = (end, end.seq_num);
+        row.tail = end;
+        row.trim_point = end.seq_num;
     }
 
     /// Returns the sequence number at which a batch is stored, or `None` if it is new.
@@ -224,7 +225,8 @@ mod tests {
     #[test]
     fn a_basin_that_fills_the_group_evicts_only_its_own_writers() {
         let mut streams = StreamTable::default();
-        let (quiet, crowded) = (add_stream(&mut streams, 1), add_stream(&mut streams, 2));
+        let quiet = add_stream(&mut streams, 1);
+        let crowded = add_stream(&mut streams, 2);
         write(&mut streams, quiet, tag(1, 0, 0), 0);
         for writer in 1..=u32::try_from(GROUP_BATCHES_MAX / 64).unwrap() + 10 {
             (0..64).for_each(|num| write(&mut streams, crowded, tag(writer.into(), num, num), writer));

@@ -27,8 +27,17 @@ struct World {
 impl World {
     fn new() -> Self {
         let groups = [1, 2].map(|group| (GroupId(group), BTreeMap::new())).into();
-        let (rows, view, reconciler) = (BTreeMap::new(), RegistryView::default(), ConsumerReconciler::new(1));
-        Self { now_ms: 0, rows, view, groups, down: None, unused: None, full: None, reconciler }
+        let reconciler = ConsumerReconciler::new(1);
+        Self {
+            now_ms: 0,
+            rows: BTreeMap::new(),
+            view: RegistryView::default(),
+            groups,
+            down: None,
+            unused: None,
+            full: None,
+            reconciler,
+        }
     }
 
     fn registry(&mut self, request: RegistryRequest) -> RegistryResponse {
@@ -41,7 +50,8 @@ impl World {
     }
 
     fn create(&mut self, name: &str) -> ConsumerKey {
-        let (start, cursor_key) = (ConsumerStart::Now, CursorKey([0; 32]));
+        let start = ConsumerStart::Now;
+        let cursor_key = CursorKey([0; 32]);
         let change =
             ConsumerChange::Create(NewConsumer { name: name.to_owned(), prefix: String::new(), start, cursor_key });
         let response = self.registry(RegistryRequest::Consumer { basin: BASIN, change });
@@ -157,7 +167,8 @@ fn only_a_new_consumer_is_deleted_when_a_group_has_no_room_for_positions() {
 fn an_unused_class_delays_nothing_and_later_starts_at_its_first_record() {
     let mut world = World::new();
     world.unused = Some(GroupId(2));
-    let (kept, deleted) = (world.create("kept"), world.create("deleted"));
+    let kept = world.create("kept");
+    let deleted = world.create("deleted");
     world.delete(deleted);
     world.run(10);
     assert_eq!((world.state(kept), world.state(deleted)), (Some(ConsumerState::Active), None));
@@ -174,7 +185,8 @@ fn an_unused_class_delays_nothing_and_later_starts_at_its_first_record() {
 fn a_successor_finishes_the_work_and_undoes_late_requests() {
     for rounds_count in 0..10 {
         let mut world = World::new();
-        let (kept, deleted) = (world.create("kept"), world.create("deleted"));
+        let kept = world.create("kept");
+        let deleted = world.create("deleted");
         world.run(rounds_count);
         let late = world.poll();
         world.reconciler = ConsumerReconciler::new(2);
@@ -208,7 +220,8 @@ fn a_consumer_that_only_the_view_lacks_keeps_its_positions() {
     let stale = world.view.clone();
     let key = world.create("c");
     world.run(20);
-    (world.view, world.reconciler) = (stale, ConsumerReconciler::new(2));
+    world.view = stale;
+    world.reconciler = ConsumerReconciler::new(2);
     world.run(150);
     assert_eq!(world.starts(key), [Some(ConsumerStart::Now); 2]);
 }

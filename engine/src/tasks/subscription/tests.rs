@@ -72,7 +72,8 @@ impl Session {
     fn reading(mut self) -> (Self, TurnRead, Request) {
         let poll = self.start().remove(0);
         self.reply(&poll, turns(0..1));
-        let (read, poll) = (self.reads().remove(0), self.only_request());
+        let read = self.reads().remove(0);
+        let poll = self.only_request();
         (self, read, poll)
     }
 }

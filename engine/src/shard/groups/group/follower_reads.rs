@@ -34,7 +34,8 @@ impl Group {
 
     /// Checks whether this replica is lagging, and ends a commit broadcast that no follower needs any more.
     pub(crate) fn poll_follower_reads(&mut self, now_us: u64, map: Option<&ClusterMap>) {
-        let (state, local) = (&mut self.follower_reads, self.replica.member_state().store.node);
+        let state = &mut self.follower_reads;
+        let local = self.replica.member_state().store.node;
         let polled_index = std::mem::replace(&mut state.polled_index, self.applied_index);
         if self.applied_index != polled_index || self.applied_index >= self.replica.last_index() {
             state.progressed_us = now_us;
@@ -50,7 +51,8 @@ impl Group {
 
     /// Requests a commit broadcast from the leader, unless this replica leads or has done so recently.
     pub(crate) fn request_commit_broadcast(&mut self, now_us: u64, effects: &mut Effects) {
-        let (term, requested) = (self.replica.term(), &mut self.follower_reads.requested);
+        let term = self.replica.term();
+        let requested = &mut self.follower_reads.requested;
         let is_recent = requested.is_some_and(|(in_term, at_us)| in_term == term && now_us < at_us + REQUEST_PERIOD_US);
         if let Some(to) = self.replica.leader().filter(|_| !is_recent && !self.replica.is_leader()) {
             *requested = Some((term, now_us));

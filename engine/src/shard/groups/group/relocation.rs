@@ -45,7 +45,8 @@ impl GroupLog {
     fn switch_to_copies(&mut self) {
         self.relocated_from = self.first_lsn();
         for (entry, copy) in self.unapplied.iter_mut().zip(std::mem::take(&mut self.copies)) {
-            (entry.lsn, entry.spans) = (copy.lsn, copy.spans);
+            entry.lsn = copy.lsn;
+            entry.spans = copy.spans;
             for (op, offset) in entry.ops.iter_mut().zip(copy.offsets) {
                 if let StagedOp::Batch(op, ..) = op {
                     op.offset = offset;
@@ -72,15 +73,16 @@ impl Group {
     pub(crate) fn copy_next_entry(&mut self, log: &mut Log, frames: &[u8], sizes: impl Iterator<Item = usize>) {
         assert!(!log.stage().has_part(self.slot) && !log.has_pending_persist(self.slot), "the group must be idle");
         let EntryHeader { term, index, descriptor } = self.log.next_to_copy().expect("an entry has no copy").head();
-        let (mut copy, mut offset) =
-            (EntryCopy { lsn: UNPLACED, spans: Spans::default(), offsets: Vec::new() }, log.put_frames(frames));
+        let mut copy = EntryCopy { lsn: UNPLACED, spans: Spans::default(), offsets: Vec::new() };
+        let mut offset = log.put_frames(frames);
         for bytes in sizes.map(|bytes| u32::try_from(bytes).expect("an extent is at most a few MiB")) {
             copy.spans.add(offset, bytes);
             copy.offsets.push(offset);
             offset += bytes;
         }
         self.log.copies.push(copy);
-        let (is_first, is_last) = (self.log.copies.len() == 1, self.log.next_to_copy().is_none());
+        let is_first = self.log.copies.len() == 1;
+        let is_last = self.log.next_to_copy().is_none();
         let flags = (u16::from(is_first) * FLAG_FIRST_COPY) | (u16::from(is_last) * FLAG_LAST_COPY);
         let header = FrameHeader { flags, ..FrameHeader::new(FrameKind::Relocated, self.id) };
         log.put_frame(header, &EntryPayload { term, index, descriptor }.encode());

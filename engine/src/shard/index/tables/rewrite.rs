@@ -98,7 +98,8 @@ impl RewritePlanner {
             }
             joins
         };
-        let (mut runs, mut freed_bytes) = (VecDeque::new(), 0);
+        let mut runs = VecDeque::new();
+        let mut freed_bytes = 0;
         for run in self.tables.chunk_by(are_one_run).filter(|run| is_candidate(&run[0])) {
             let removable_count: u64 = run.iter().map(TableGarbage::removable_count).sum();
             if removable_count >= REMOVABLE_ROWS_MIN {

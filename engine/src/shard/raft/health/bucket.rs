@@ -30,7 +30,8 @@ impl BucketMonitor {
         if self.is_probing || !is_due {
             return false;
         }
-        (self.started_us, self.is_probing) = (Some(now_us), true);
+        self.started_us = Some(now_us);
+        self.is_probing = true;
         true
     }
 

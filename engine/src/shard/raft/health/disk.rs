@@ -37,7 +37,9 @@ impl DiskMonitor {
         let mut is_slow = self.is_stalled;
         if now_us - self.window_start_us >= WINDOW_US {
             is_slow |= self.writes_count >= WRITES_MIN && 10 * self.late_count >= 9 * self.writes_count;
-            (self.window_start_us, self.writes_count, self.late_count) = (now_us, 0, 0);
+            self.window_start_us = now_us;
+            self.writes_count = 0;
+            self.late_count = 0;
         }
         if is_slow {
             self.slow_until_us = now_us + SLOW_US;

@@ -46,7 +46,8 @@ impl Nodes {
 
     fn tick(&mut self) {
         self.now_us += POLL_US;
-        let (now_us, count) = (self.now_us, self.health.len());
+        let now_us = self.now_us;
+        let count = self.health.len();
         for from in 0..count {
             let others = |count| (0..count).filter(move |node| *node != from && from < count).map(id);
             self.groups[from].set_peers(others(self.voters_count));
@@ -149,7 +150,8 @@ fn full_leader_does_not_transfer_to_a_node_without_a_bucket() {
     let mut nodes = Nodes::new(3);
     nodes.access[2] = NO_TIER;
     nodes.run(15);
-    (nodes.readings[0].is_log_full, nodes.readings[1].is_log_full) = (true, true);
+    nodes.readings[0].is_log_full = true;
+    nodes.readings[1].is_log_full = true;
     nodes.assert_stable(30, &[0, 1]);
     assert!(nodes.target(2, None).is_some());
 }
@@ -185,7 +187,8 @@ fn broken_link_to_a_voter_of_another_group_moves_nothing() {
 
 #[test]
 fn new_voter_has_time_for_its_first_report_and_a_former_one_is_forgotten() {
-    let (mut health, mut group) = (Health::default(), GroupHealth::default());
+    let mut health = Health::default();
+    let mut group = GroupHealth::default();
     let mut is_healthy = |now_us, peers: &[NodeId]| {
         group.set_peers(peers.iter().copied());
         health.poll(now_us, Readings::default(), vec![&mut group]);

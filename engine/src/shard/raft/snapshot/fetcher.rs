@@ -162,7 +162,8 @@ impl Fetcher {
 /// A placeholder for records in the tier cannot be cut; the receiver then finds its row outdated and requests it again.
 /// An indivisible frame never crosses a tail.
 fn truncate(header: FrameHeader, payload: Bytes, tail: Position) -> Option<(FrameHeader, Bytes)> {
-    let (from, count) = (header.first_seq_num, tail.seq_num - header.first_seq_num);
+    let from = header.first_seq_num;
+    let count = tail.seq_num - header.first_seq_num;
     if header.is_gap() {
         // A gap carries the timestamp of the record after it, which may be later than the row.
         let gap = FrameHeader {

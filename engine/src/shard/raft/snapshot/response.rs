@@ -111,7 +111,8 @@ impl RecordsResponse {
                 self.reads_count -= 1;
                 return;
             }
-            let (group, reached) = (self.group, Position { seq_num: read.next_seq_num, ..read.tail });
+            let group = self.group;
+            let reached = Position { seq_num: read.next_seq_num, ..read.tail };
             self.add(at, reached, |part| part.push_reply(group, read));
         } else if let Reply::Failed(Failure::Rejected(Rejected::Unwritten(tail))) = reply {
             // The stream has no records from there on.
@@ -126,8 +127,10 @@ impl RecordsResponse {
 
     /// Ends a read with placeholders for consecutive rows whose records are in the tier.
     pub(super) fn add_placeholders(&mut self, at: usize, rows: &[Row]) {
-        let (Some(first), Some(last)) = (rows.first(), rows.last()) else { return self.add_unavailable(at) };
-        let (group, reached) = (self.group, Position { seq_num: last.end_seq_num, timestamp: last.last_timestamp });
+        let Some(first) = rows.first() else { return self.add_unavailable(at) };
+        let Some(last) = rows.last() else { return self.add_unavailable(at) };
+        let group = self.group;
+        let reached = Position { seq_num: last.end_seq_num, timestamp: last.last_timestamp };
         let first = Position { seq_num: first.key.first_seq_num, timestamp: first.first_timestamp };
         self.add(at, reached, |part| {
             if !part.encode(group) {
@@ -158,7 +161,8 @@ impl RecordsResponse {
     /// Returns the message and its frames, or `None` if all reads failed transiently.
     pub(super) fn finish(mut self) -> Option<(SnapshotMessage, Vec<Bytes>)> {
         let first = self.parts.first().map(|part| (part.range.stream, part.range.from))?;
-        let (mut frames, mut unavailable) = (Vec::new(), Vec::new());
+        let mut frames = Vec::new();
+        let mut unavailable = Vec::new();
         for part in &mut self.parts {
             part.encode(self.group);
             if part.is_unavailable {
@@ -235,14 +239,16 @@ impl RangePart {
     /// Appends batches, and merges small ones: each frame costs the receiver an index entry. Returns the bytes and
     /// frames that were added.
     fn push_batches(&mut self, batches: Vec<ReadBatch>) -> (usize, usize) {
-        let (before, bytes) = (self.batches.len(), batches.iter().flat_map(|batch| &batch.runs).map(Bytes::len).sum());
+        let before = self.batches.len();
+        let bytes = batches.iter().flat_map(|batch| &batch.runs).map(Bytes::len).sum();
         for batch in batches {
             match self.batches.last_mut().filter(|last| can_merge(last, &batch)) {
                 Some(last) => {
                     last.runs.extend(batch.runs);
                     last.records_count += batch.records_count;
                     last.metered_bytes += batch.metered_bytes;
-                    (last.last, last.arrived_s) = (batch.last, last.arrived_s.max(batch.arrived_s));
+                    last.last = batch.last;
+                    last.arrived_s = last.arrived_s.max(batch.arrived_s);
                 }
                 None => self.batches.push(batch),
             }
@@ -275,7 +281,8 @@ impl RangePart {
 
     /// Turns the batches into frames. Returns false, and marks the rest of the range unavailable, if one is malformed.
     fn encode(&mut self, group: GroupId) -> bool {
-        let (batches, whole) = (std::mem::take(&mut self.batches), std::mem::take(&mut self.frames));
+        let batches = std::mem::take(&mut self.batches);
+        let whole = std::mem::take(&mut self.frames);
         let Some(frames) = batches_to_frames(group, self.range.stream, &batches, &whole, self.encoded_to, self.reached)
         else {
             self.is_unavailable = true;

@@ -137,7 +137,8 @@ impl Replicator {
         }
         let SnapshotCursor::Chunks { index, position } = from else { return };
         let position = usize::try_from(position).unwrap_or(usize::MAX);
-        let (id, tiered) = (group.id, &group.applied.tiered);
+        let id = group.id;
+        let tiered = &group.applied.tiered;
         if position == 0 {
             let head = SnapshotHead {
                 row: GroupRow {
@@ -153,7 +154,8 @@ impl Replicator {
         }
         let is_requested = |head: &&SnapshotHead| position == 0 || (head.row.id, head.row.applied_index) == (id, index);
         let Some(head) = self.per_group[slot].snapshot_heads.get(&to).filter(is_requested) else { return };
-        let (applied_index, end) = (head.row.applied_index, position.saturating_add(PAGE_CHUNKS));
+        let applied_index = head.row.applied_index;
+        let end = position.saturating_add(PAGE_CHUNKS);
         let next = if end < head.chunks.len() {
             SnapshotCursor::Chunks { index: applied_index, position: end as u64 }
         } else {
@@ -278,7 +280,8 @@ impl Replicator {
         };
         if range.end <= stream.trim_point {
             // The whole range is a gap, which ends at the first frame that is left.
-            (limits.end_seq_num, limits.count) = (None, Some(1));
+            limits.end_seq_num = None;
+            limits.count = Some(1);
         }
         let target = Target {
             group: group.id,

@@ -24,7 +24,8 @@ impl Replicator {
     /// Suspends the install if no replica has responded to it for a while. Returns true if it did.
     pub(crate) fn suspend_if_silent(&mut self, step: &mut Step<'_>) -> bool {
         let Some(install) = &mut self.snapshots.install else { return false };
-        let (slot, now_us) = (install.slot, step.now.mono_us);
+        let slot = install.slot;
+        let now_us = step.now.mono_us;
         let is_waiting = (install.requested.is_some() || install.fetcher.is_waiting())
             && install.frames.is_empty()
             && install.written.is_empty();
@@ -43,14 +44,16 @@ impl Replicator {
     }
 
     fn suspend_install(&mut self, step: &mut Step<'_>, slot: GroupSlot, pause_us: u64, lacks_space: bool) {
-        let (group, until_us) = (step.groups[slot].id, step.now.mono_us + pause_us);
+        let group = step.groups[slot].id;
+        let until_us = step.now.mono_us + pause_us;
         self.snapshots.suspended = Some(Suspension { group, until_us, lacks_space });
         self.interrupt_install(step, slot);
     }
 
     /// Ends the install of a group before its transfer is complete.
     pub(super) fn interrupt_install(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
-        let (snapshots, group) = (&mut self.snapshots, &step.groups[slot]);
+        let snapshots = &mut self.snapshots;
+        let group = &step.groups[slot];
         snapshots.install = None;
         if !group.is_partial {
             return;

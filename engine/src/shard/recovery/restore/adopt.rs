@@ -89,7 +89,8 @@ pub(super) fn adopt(
     });
     let listed_end = candidates.iter().filter(|it| it.is_listed).map(|it| it.row.end_seq_num).max().unwrap_or(0);
     let mut adopted = AdoptedRows::default();
-    let (mut end, mut arrived_s) = (Position { seq_num: stream.trim_point, timestamp: 0 }, 0);
+    let mut end = Position { seq_num: stream.trim_point, timestamp: 0 };
+    let mut arrived_s = 0;
     for Candidate { row, .. } in candidates {
         let first = row.key.first_seq_num;
         if row.end_seq_num <= end.seq_num {
@@ -101,7 +102,8 @@ pub(super) fn adopt(
             if let Some((lost_s, place)) = missing.or_else(|| is_loss.then_some((row.arrived_s, row.location))) {
                 adopted.add_lost(group, stream.id, end, first, lost_s, place);
             } else if Mutation::UploadGapTakenForTrim.is_on() {
-                (stream.trim_point, adopted) = (first, AdoptedRows::default());
+                stream.trim_point = first;
+                adopted = AdoptedRows::default();
             } else {
                 adopted.abandoned.push(row);
                 continue;
@@ -110,7 +112,8 @@ pub(super) fn adopt(
         // A chunk that was compacted after a restore can have one row in place of several earlier ones.
         adopted.rows.truncate(adopted.rows.partition_point(|earlier| earlier.key < row.key));
         adopted.rows.push(row);
-        (end, arrived_s) = (Position { seq_num: row.end_seq_num, timestamp: row.last_timestamp }, row.arrived_s);
+        end = Position { seq_num: row.end_seq_num, timestamp: row.last_timestamp };
+        arrived_s = row.arrived_s;
     }
     adopted.abandoned.retain(|row| row.end_seq_num > end.seq_num);
     if !adopted.rows.is_empty() {

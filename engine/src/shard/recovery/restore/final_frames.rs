@@ -39,7 +39,8 @@ impl FinalFrames {
             let gap = self.header().gap(stream.id, first, Position { seq_num: end, ..first });
             self.frames.push((gap, Vec::new()));
         } else {
-            (stream.trim_point, stream.tail.seq_num) = (end, end);
+            stream.trim_point = end;
+            stream.tail.seq_num = end;
         }
     }
 

@@ -29,7 +29,8 @@ pub(crate) struct LogBuilder {
 impl LogBuilder {
     /// Starts a log at `at`, which must be the start of a segment.
     pub(crate) fn new(config: &ShardConfig, at: LogEnd) -> Self {
-        let (header, geometry) = (segment_header(config), Geometry { segment_bytes: config.segment_bytes });
+        let header = segment_header(config);
+        let geometry = Geometry { segment_bytes: config.segment_bytes };
         let pool = BufferPool::new(EXTENT_BYTES_MIN, 1);
         let mut log = Self { header, geometry, pool, at, segments: Vec::new() };
         log.start_segment(geometry.segment(at.end));

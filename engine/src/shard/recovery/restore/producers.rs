@@ -159,7 +159,8 @@ fn stream_tails(group: &TieredGroup) -> (Tails, Tails) {
         let (_, pieces) = catalog::open(bytes).ok()?;
         SnapshotPage::decode(pieces, group.id).ok()
     });
-    let (mut bound, mut unbound) = (Tails::new(), Tails::new());
+    let mut bound = Tails::new();
+    let mut unbound = Tails::new();
     for (_, stream) in pages.flat_map(|page| page.rows) {
         let tails = if stream.config.partition.is_some() { &mut bound } else { &mut unbound };
         let tail = tails.entry(stream.id).or_insert(0);

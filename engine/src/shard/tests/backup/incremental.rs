@@ -79,11 +79,13 @@ fn sequence_numbers_that_an_old_copy_of_the_directory_reissues_are_copied_again(
 fn nothing_is_reused_across_a_restore_even_if_all_times_are_equal() {
     let mut rig = Rig::new();
     appended(rig.append("s", &[b"common"]));
-    let (mut restored, now) = (back_up_idle(&mut rig).restore(), rig.now);
+    let mut restored = back_up_idle(&mut rig).restore();
+    let now = rig.now;
     restored.now = now;
     appended(rig.append("s", &[b"lost"]));
     appended(restored.append("s", &[b"other"]));
-    let (original, later) = (back_up_idle(&mut rig), back_up_idle(&mut restored));
+    let original = back_up_idle(&mut rig);
+    let later = back_up_idle(&mut restored);
     assert_eq!(back_up_again(&mut restored, &original, &["s"]).1, 0);
     assert_eq!(back_up_again(&mut rig, &later, &["s"]).1, 0);
 }
@@ -101,7 +103,8 @@ fn a_chunk_that_is_mostly_dead_is_replaced() {
 #[test]
 fn a_chain_of_backups_starts_again_after_64() {
     let mut rig = Rig::new();
-    let (mut stored, mut longest) = (back_up_idle(&mut rig), 0);
+    let mut stored = back_up_idle(&mut rig);
+    let mut longest = 0;
     for _ in 0..66 {
         appended(rig.append("s", &[b"daily"]));
         stored = Source::new(&mut rig, |_: &mut Rig, _: &SnapshotMessage| {}).back_up(Some(&stored)).unwrap();

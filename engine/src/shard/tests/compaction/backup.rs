@@ -35,7 +35,8 @@ fn any_change() -> impl Strategy<Value = Change> {
 
 fn apply(rig: &mut Rig, change: Change) {
     let row = stream(rig, "s").unwrap();
-    let (first, value) = (row.first_seq_num(), row.tail.seq_num.to_string());
+    let first = row.first_seq_num();
+    let value = row.tail.seq_num.to_string();
     match change {
         Change::Append(key) => append(rig, &[(KEYS[key], Some(&value)), (KEYS[key / 2], Some(&value))]),
         Change::Produce(key) => {
@@ -68,7 +69,8 @@ proptest! {
         let mut rig = compacted(Rig::new(), eager());
         create_topic(&mut rig);
         before.into_iter().for_each(|change| apply(&mut rig, change));
-        let (mut states, mut races) = (vec![state(&mut rig)], races.into_iter());
+        let mut states = vec![state(&mut rig)];
+        let mut races = races.into_iter();
         let stored = back_up_while(&mut rig, |rig, message| {
             if matches!(message, SnapshotMessage::FetchRanges(_)) {
                 races.next().into_iter().flatten().for_each(|change| apply(rig, change));

@@ -17,7 +17,8 @@ fn half_compacted(rig: Rig) -> Rig {
 /// Calls `interrupt` after each number of requests of a pass, with the shard and the compactor at that point.
 fn at_every_step(mut interrupt: impl FnMut(Rig, Compactor)) {
     for steps_count in 1.. {
-        let (mut rig, mut compactor) = (half_compacted(Rig::new()), new_compactor(1 << 10));
+        let mut rig = half_compacted(Rig::new());
+        let mut compactor = new_compactor(1 << 10);
         if !(0..steps_count).all(|_| step(&mut rig, &mut compactor)) {
             return assert!(steps_count > 4, "a pass reads, appends and finishes");
         }

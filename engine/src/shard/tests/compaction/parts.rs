@@ -45,7 +45,8 @@ fn survivors() -> Vec<u64> {
 fn a_pass_needs_space_for_only_one_part() {
     let mut rig = with_updates(Rig::new());
     let basin_bytes = |rig: &mut Rig| stored_bytes(rig, UsageScope::Basin(BasinId(1)));
-    let (before, mut compactor) = (basin_bytes(&mut rig), dividing_compactor(1 << 20));
+    let before = basin_bytes(&mut rig);
+    let mut compactor = dividing_compactor(1 << 20);
     while step(&mut rig, &mut compactor) {
         rig.advance_time(2_000);
         assert!(basin_bytes(&mut rig) <= before + before / 8);
@@ -60,7 +61,8 @@ fn a_pass_needs_space_for_only_one_part() {
 fn a_pass_continues_after_a_crash_without_writing_its_finished_parts_again() {
     let mut rig = with_updates(Rig::new());
     interrupt_after_parts(&mut rig, 7);
-    let (before, finished) = (numbers(&mut rig), link(&rig).unwrap().parts[..7].to_vec());
+    let before = numbers(&mut rig);
+    let finished = link(&rig).unwrap().parts[..7].to_vec();
     assert!(!before.contains(&30), "the finished parts are in effect");
 
     let mut rig = Rig::recover(rig.disk).unwrap().0;

@@ -71,7 +71,8 @@ fn the_size_limit_counts_the_base_and_keeps_at_least_the_limit() {
 fn a_stream_whose_records_are_all_in_its_base_is_not_empty() {
     let mut rig = Rig::new();
     append(&mut rig, &[("a", Some("0"))]);
-    let (compaction, delete_on_empty_min_age_secs) = (Patch::Set(Arc::new(eager())), Patch::Set(1));
+    let compaction = Patch::Set(Arc::new(eager()));
+    let delete_on_empty_min_age_secs = Patch::Set(1);
     reconfigure(&mut rig, StreamReconfiguration { compaction, delete_on_empty_min_age_secs, ..Default::default() });
     assert_eq!(compact(&mut rig), 1);
     rig.advance_time(10_000);

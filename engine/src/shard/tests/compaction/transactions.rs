@@ -64,9 +64,13 @@ fn status(rig: &mut Rig) -> StreamStatus {
 
 /// Reads as Fetch does. Returns the first offset of each committed batch, and the numbers of markers and page reads.
 fn read_committed(rig: &mut Rig) -> (Vec<u64>, usize, usize) {
-    let (status, mut cache) = (status(rig), PageCache::default());
-    let (mut lookup, mut offset) = (AbortedLookup::new((target("s").group, status.stream)), status.trim_point);
-    let (mut committed, mut markers_count, mut pages_count) = (Vec::new(), 0, 0);
+    let status = status(rig);
+    let mut cache = PageCache::default();
+    let mut lookup = AbortedLookup::new((target("s").group, status.stream));
+    let mut offset = status.trim_point;
+    let mut committed = Vec::new();
+    let mut markers_count = 0;
+    let mut pages_count = 0;
     while offset < status.stable_seq_num {
         let step = lookup.next_step(offset, &cache);
         let limits = ReadLimits { batches: 1, whole_frames: true, ..ReadLimits::default() };
@@ -93,7 +97,8 @@ fn read_committed(rig: &mut Rig) -> (Vec<u64>, usize, usize) {
 
 #[test]
 fn an_aborted_value_replaces_nothing_and_is_removed_with_the_markers() {
-    let (rig, mut writer) = (&mut compacted(Rig::new(), eager()), Writer::new(1));
+    let rig = &mut compacted(Rig::new(), eager());
+    let mut writer = Writer::new(1);
     writer.write(rig, &["a", "b"]);
     writer.commit(rig);
     writer.write(rig, &["a", "c"]);
@@ -108,7 +113,8 @@ fn an_aborted_value_replaces_nothing_and_is_removed_with_the_markers() {
 
 #[test]
 fn a_pass_ends_at_an_open_transaction_and_is_not_repeated_while_that_stays_open() {
-    let (rig, mut writer) = (&mut compacted(Rig::new(), eager()), Writer::new(1));
+    let rig = &mut compacted(Rig::new(), eager());
+    let mut writer = Writer::new(1);
     append(rig, &[("a", Some("0")), ("a", Some("1"))]);
     writer.write(rig, &["a"]);
     append(rig, &[("a", Some("3"))]);
@@ -121,7 +127,8 @@ fn a_pass_ends_at_an_open_transaction_and_is_not_repeated_while_that_stays_open(
 #[test]
 fn an_aborted_range_that_straddles_the_end_of_a_pass_still_applies_after_it() {
     let rig = &mut compacted(Rig::new(), eager());
-    let (mut straddling, mut open) = (Writer::new(1), Writer::new(2));
+    let mut straddling = Writer::new(1);
+    let mut open = Writer::new(2);
     straddling.write(rig, &["a"]);
     straddling.commit(rig);
     straddling.write(rig, &["a"]);
@@ -137,7 +144,8 @@ fn an_aborted_range_that_straddles_the_end_of_a_pass_still_applies_after_it() {
 
 #[test]
 fn a_trim_after_a_pass_gives_no_grace_period_to_the_aborted_records_that_it_replaced() {
-    let (rig, mut writer) = (&mut compacted(Rig::new(), eager()), Writer::new(1));
+    let rig = &mut compacted(Rig::new(), eager());
+    let mut writer = Writer::new(1);
     writer.write(rig, &["a"]);
     writer.abort(rig);
     read_committed(rig);
@@ -154,7 +162,9 @@ fn a_trim_after_a_pass_gives_no_grace_period_to_the_aborted_records_that_it_repl
 #[ignore = "slow"]
 fn readers_and_passes_find_the_aborted_ranges_that_have_moved_to_pages() {
     let rig = &mut compacted(Rig::new(), eager());
-    let (mut long, mut short, mut committed) = (Writer::new(1), Writer::new(2), Vec::new());
+    let mut long = Writer::new(1);
+    let mut short = Writer::new(2);
+    let mut committed = Vec::new();
     for n in 0..560 {
         let key = (n / 100).to_string();
         if n % 100 == 0 {

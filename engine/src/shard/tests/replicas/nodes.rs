@@ -34,7 +34,8 @@ impl Nodes {
     pub(super) fn new(config: &ShardConfig, count: u64) -> Self {
         let rig = |node| Rig::with_learners(ShardConfig { membership: membership(node, 1), ..config.clone() }, &[]);
         let map = ClusterMap::initial(&[InitialMember { id: NodeId(1), key: [0; 32], address: String::new() }], 2);
-        let (rigs, sent_counts) = ((1..=count).map(rig).collect(), vec![0; count as usize]);
+        let rigs = (1..=count).map(rig).collect();
+        let sent_counts = vec![0; count as usize];
         let mut nodes = Self { rigs, group: group(), lost: Vec::new(), sent_counts, map, version: 0 };
         nodes.run(100);
         nodes
@@ -140,7 +141,8 @@ impl Nodes {
     /// Makes `voters` the target of the group, creates its new replicas, and waits until it has reached the target.
     pub(super) fn move_to(&mut self, voters: &[u64]) {
         for node in voters {
-            let (replicas, epoch) = (self.status(*node).replicas, self.store(*node).epoch);
+            let replicas = self.status(*node).replicas;
+            let epoch = self.store(*node).epoch;
             if !replicas.iter().any(|it| (it.state.group, it.state.epoch) == (self.group, epoch)) {
                 self.add_learner(*node, voters);
             }
@@ -153,14 +155,16 @@ impl Nodes {
 
     /// Makes `voters` the target of the group, and creates the learner that the leader adds on `node`.
     pub(super) fn add_learner(&mut self, node: u64, voters: &[u64]) -> Member {
-        let (leader, voters) = (NodeId(voters[0]), voters.iter().map(|node| self.store(*node)).collect());
+        let leader = NodeId(voters[0]);
+        let voters = voters.iter().map(|node| self.store(*node)).collect();
         let revision = self.version.max(self.configuration().revision) + 1;
         let target = Target { revision, voters, learners: Vec::new(), leader };
         let assignment =
             Assignment { target, reason: Reason::Operator, revised_ms: 0, recovery: None, lost: Vec::new() };
         self.put_row(3, postcard::to_extend(&(self.group.0, assignment), Vec::new()));
         self.run(1000);
-        let (leader, configuration) = (NodeId(self.leader()), self.configuration());
+        let leader = NodeId(self.leader());
+        let configuration = self.configuration();
         let member = *configuration.member(NodeId(node)).expect("the leader has added a learner");
         let report = Report { leader, term: 1, configuration, in_sync: vec![leader] };
         self.put_row(4, postcard::to_extend(&(self.group.0, report), Vec::new()));
