@@ -39,7 +39,8 @@ fn run_seed(seed: u64) -> Cluster {
     }
     cluster.has_faults = false;
     for at in 0..cluster.nodes.len() {
-        (cluster.nodes[at].partitioned_until_us, cluster.nodes[at].write_latency_us) = (0, 2_000);
+        cluster.nodes[at].partitioned_until_us = 0;
+        cluster.nodes[at].write_latency_us = 2_000;
         if !cluster.nodes[at].is_up {
             cluster.start(at);
         }
@@ -53,7 +54,8 @@ fn choose_target(cluster: &mut Cluster, size: usize, has_learners: bool) {
     let mut stores: Vec<_> = cluster.nodes.iter().map(|node| node.store).collect();
     stores.sort_by_key(|store| !cluster.target().voters.contains(store));
     for _ in 0..cluster.rng.pick(&[1, 1, 9]) {
-        let (voter, any) = (cluster.rng.position(size), cluster.rng.position(stores.len()));
+        let voter = cluster.rng.position(size);
+        let any = cluster.rng.position(stores.len());
         stores.swap(voter, any);
     }
     let others = stores.split_off(size);
@@ -99,7 +101,8 @@ fn lose_state(cluster: &mut Cluster, at: usize) {
         disk.hard_state = HardState { term, vote: 0, commit: 0 };
     }
     let renew = |stores: &[Store]| stores.iter().map(|store| cluster.nodes[position(store.node)].store).collect();
-    let (voters, learners) = (renew(&cluster.target().voters), renew(&cluster.target().learners));
+    let voters = renew(&cluster.target().voters);
+    let learners = renew(&cluster.target().learners);
     cluster.set_target(voters, learners);
 }
 
@@ -107,7 +110,8 @@ fn lose_state(cluster: &mut Cluster, at: usize) {
 /// entries.
 fn assert_converges(cluster: &mut Cluster) {
     let has_converged = |cluster: &Cluster, index: u64| {
-        let (target, configuration) = (cluster.target(), cluster.oracle.latest());
+        let target = cluster.target();
+        let configuration = cluster.oracle.latest();
         cluster.nodes.iter().all(|node| {
             let role = [(&target.voters, Role::Voter), (&target.learners, Role::Learner)]
                 .into_iter()
@@ -118,7 +122,8 @@ fn assert_converges(cluster: &mut Cluster) {
         })
     };
     let committed = |cluster: &Cluster| cluster.oracle.committed.keys().next_back().copied().unwrap_or(0);
-    let (index, until_us) = (committed(cluster), cluster.now_us + 15_000_000);
+    let index = committed(cluster);
+    let until_us = cluster.now_us + 15_000_000;
     let has_seen_target =
         |cluster: &Cluster| cluster.nodes.iter().all(|node| !node.is_up || node.target_at + 1 == cluster.targets.len());
     while !(has_seen_target(cluster) && has_converged(cluster, index + 100)) {
@@ -128,7 +133,8 @@ fn assert_converges(cluster: &mut Cluster) {
         }
         cluster.run(50);
     }
-    let (changes_count, index) = (cluster.oracle.configurations.len(), committed(cluster));
+    let changes_count = cluster.oracle.configurations.len();
+    let index = committed(cluster);
     cluster.run(1_000);
     assert!(has_converged(cluster, index) && cluster.oracle.configurations.len() == changes_count, "the group stays");
 }
@@ -136,7 +142,9 @@ fn assert_converges(cluster: &mut Cluster) {
 #[test]
 #[ignore = "slow"]
 fn replicas_agree_while_members_change_under_faults_and_then_reach_the_target() {
-    let (mut snapshots_count, mut losses_count, mut joints_count) = (0, 0, 0);
+    let mut snapshots_count = 0;
+    let mut losses_count = 0;
+    let mut joints_count = 0;
     for seed in 1..=SEEDS_COUNT {
         let cluster = catch_unwind(|| run_seed(seed)).unwrap_or_else(|_| panic!("seed {seed} failed"));
         snapshots_count += cluster.snapshots_count as u64;
@@ -184,8 +192,10 @@ fn a_survivor_serves_again_and_the_lost_voters_cannot_disturb_it() {
     cluster.oracle.on_configuration_applied(&state.configuration);
     cluster.nodes[survivor].tombstone = state.id.added_at();
     let revision = state.configuration.revision + 1;
-    (disk.state, disk.hard_state) = (state, forced.hard_state);
-    (disk.log.applied.index, disk.log.applied.term) = (forced.applied_index, forced.applied_term);
+    disk.state = state;
+    disk.hard_state = forced.hard_state;
+    disk.log.applied.index = forced.applied_index;
+    disk.log.applied.term = forced.applied_term;
     cluster.nodes[survivor].disk = Some(disk);
     cluster.targets.push(Target { revision, voters: stores.to_vec(), learners: Vec::new(), leader: stores[0].node });
     (0..5).for_each(|at| cluster.start(at));
@@ -246,7 +256,8 @@ fn highest_term(cluster: &Cluster) -> u64 {
 
 /// Kills the leader, and returns the milliseconds until another leader has committed an entry.
 fn failover_ms(cluster: &mut Cluster) -> u64 {
-    let (leader, term) = (cluster.leader().expect("a leader has been elected"), highest_term(cluster));
+    let leader = cluster.leader().expect("a leader has been elected");
+    let term = highest_term(cluster);
     let killed_us = cluster.now_us;
     cluster.kill(leader);
     while cluster.oracle.committed.values().next_back().is_none_or(|entry| entry.term <= term) {
@@ -260,7 +271,8 @@ fn failover_ms(cluster: &mut Cluster) -> u64 {
 #[test]
 fn slow_disks_on_all_nodes_cause_no_election() {
     let mut cluster = with_slow_disks(1, 3_000_000);
-    let (term, committed_count) = (highest_term(&cluster), cluster.oracle.committed.len());
+    let term = highest_term(&cluster);
+    let committed_count = cluster.oracle.committed.len();
     cluster.run(10_000);
     assert_eq!(highest_term(&cluster), term);
     assert!(cluster.oracle.committed.len() > committed_count + 10);

@@ -48,7 +48,8 @@ impl Descriptor {
     pub fn decode(bytes: &[u8]) -> Result<Self, MalformedDescriptor> {
         let bytes: &[u8; DESCRIPTOR_BYTES] = bytes.try_into().map_err(|_| MalformedDescriptor)?;
         let u32_at = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
-        let (frames_count, is_configuration) = (u32_at(0) & !CONFIGURATION_BIT, u32_at(0) & CONFIGURATION_BIT != 0);
+        let frames_count = u32_at(0) & !CONFIGURATION_BIT;
+        let is_configuration = u32_at(0) & CONFIGURATION_BIT != 0;
         Ok(Self { frames_count, frames_bytes: u32_at(4), frames_crc: u32_at(8), is_configuration })
     }
 }

@@ -184,7 +184,8 @@ impl Configuration {
     }
 
     pub(crate) fn has_quorum_of(&self, agrees: impl Fn(&Member) -> bool) -> bool {
-        let (mut old_margin, mut new_margin) = (0, 0);
+        let mut old_margin = 0;
+        let mut new_margin = 0;
         for member in self.members.iter().filter(|member| member.role != Role::Learner) {
             let vote = if agrees(member) { 1 } else { -1 };
             old_margin += vote * i32::from(member.role.is_old_voter());

@@ -126,9 +126,19 @@ impl Message {
     /// Returns a message with the given kind and term, and all other fields empty.
     #[must_use]
     pub const fn new(kind: MessageKind, term: u64) -> Self {
-        let (index, index_term, commit, commit_term, hint) = (0, 0, 0, 0, 0);
         let entries = Vec::new();
-        Self { kind, ids: None, is_rejected: false, term, index, index_term, commit, commit_term, hint, entries }
+        Self {
+            kind,
+            ids: None,
+            is_rejected: false,
+            term,
+            index: 0,
+            index_term: 0,
+            commit: 0,
+            commit_term: 0,
+            hint: 0,
+            entries,
+        }
     }
 
     /// Encodes the message for a peer.

@@ -409,7 +409,8 @@ impl Replica {
             MessageKind::SnapshotNeeded => self.handle_snapshot_needed(sender, &message),
             MessageKind::Heartbeat => match self.checked_commit(&message) {
                 Some(commit) => {
-                    (message.commit, self.min_match_index) = (commit, message.commit_term);
+                    message.commit = commit;
+                    self.min_match_index = message.commit_term;
                     self.step_raft(sender, message);
                 }
                 None => self.fall_silent(),
@@ -454,7 +455,8 @@ impl Replica {
     /// Returns whether the message is safe to pass to raft-rs, which trusts its peers and panics on impossible input.
     /// Messages of earlier terms are stale and harmless.
     fn is_valid_message(&self, message: &Message) -> bool {
-        let (raft, log) = (&self.node.raft, &self.node.raft.raft_log);
+        let raft = &self.node.raft;
+        let log = &self.node.raft.raft_log;
         let Message { kind, term, index, index_term, hint, is_rejected, ref entries, .. } = *message;
         if term == 0 || term > raft.term.saturating_add(TERM_JUMP_MAX) {
             return false;
@@ -578,13 +580,15 @@ impl Replica {
 
     fn handle_ready(&mut self) -> Option<Persist> {
         let mut ready = self.node.ready();
-        let (number, must_sync) = (ready.number(), ready.must_sync());
+        let number = ready.number();
+        let must_sync = ready.must_sync();
         let term_and_vote = (self.node.raft.term, self.node.raft.vote);
         if std::mem::replace(&mut self.last_term_and_vote, term_and_vote) != term_and_vote {
             self.term_write = Some(number);
         }
         let entries = ready.take_entries();
-        let (mut immediate, mut messages) = (ready.take_messages(), ready.take_persisted_messages());
+        let mut immediate = ready.take_messages();
+        let mut messages = ready.take_persisted_messages();
         if planted!(self.term_write.is_some(), TermUsedBeforeDurable => false) {
             // A sole voter leads before its term is durable. After a crash it would lead that term again, and could
             // send its learners different entries with the same index and term.

@@ -116,7 +116,8 @@ impl Cluster {
     pub(super) fn start(&mut self, at: usize) {
         let node = &mut self.nodes[at];
         node.is_up = true;
-        let (Some(mut disk), store) = (node.disk.clone(), node.store) else { return };
+        let Some(mut disk) = node.disk.clone() else { return };
+        let store = node.store;
         let mut commit = Some(disk.hard_state.commit);
         while let Some(index) = commit {
             self.replay(&mut disk, index);
@@ -141,7 +142,8 @@ impl Cluster {
         for _ in 0..self.rng.below(3) {
             self.complete_write(at, u64::MAX);
         }
-        (self.nodes[at].is_up, self.nodes[at].running) = (false, None);
+        self.nodes[at].is_up = false;
+        self.nodes[at].running = None;
     }
 
     pub(super) fn run(&mut self, duration_ms: u64) {
@@ -204,7 +206,8 @@ impl Cluster {
             node.disk = Some(Disk { state, is_partial, hard_state, log: Log { applied, ..Log::default() } });
             self.start(at);
         } else if report.index > node.tombstone && report.member(node.store.node).is_none() {
-            (node.disk, node.running) = (None, None);
+            node.disk = None;
+            node.running = None;
         }
     }
 
@@ -234,7 +237,8 @@ impl Cluster {
     /// Completes the node's oldest write if it is due, and returns its number.
     fn complete_write(&mut self, at: usize, now_us: u64) -> Option<u64> {
         let node = &mut self.nodes[at];
-        let (running, disk) = (node.running.as_mut()?, node.disk.as_mut()?);
+        let running = node.running.as_mut()?;
+        let disk = node.disk.as_mut()?;
         running.writes.front().filter(|(at_us, _)| *at_us <= now_us)?;
         let (_, persist) = running.writes.pop_front()?;
         disk.write(&persist, self.rng.one_in(100));
@@ -246,7 +250,8 @@ impl Cluster {
 
     /// Takes the next membership step, or proposes an ordinary entry.
     fn lead(&mut self, at: usize) {
-        let (now_us, node) = (self.now_us, &mut self.nodes[at]);
+        let now_us = self.now_us;
+        let node = &mut self.nodes[at];
         let Running { replica, paused_until_us, .. } = node.running.as_mut().expect("the replica is running");
         let target = &self.targets[node.target_at];
         match self.rng.one_in(5).then(|| replica.next_membership_step(now_us, target)).flatten() {
@@ -358,12 +363,14 @@ impl Cluster {
     /// Starts to install the applied state of node `source`, if that believes to be the leader.
     fn begin_install(&mut self, at: usize, source: usize) {
         let Some(source) = self.nodes[source].running.as_ref().filter(|it| it.replica.is_leader()) else { return };
-        let (last, configuration) = (source.log.applied, source.replica.configuration().clone());
+        let last = source.log.applied;
+        let configuration = source.replica.configuration().clone();
         let done_us = self.now_us + self.rng.below(if self.has_faults { 400_000 } else { 20_000 });
         let running = self.running(at);
         if (running.is_partial || last.index > running.log.applied.index) && last.term <= running.replica.term() {
             running.replica.begin_snapshot(configuration);
-            (running.is_partial, running.install) = (true, Some((done_us, last)));
+            running.is_partial = true;
+            running.install = Some((done_us, last));
             if self.rng.one_in(2) {
                 self.nodes[at].checkpoint();
             }
@@ -382,9 +389,11 @@ impl Cluster {
 
     fn end_install(&mut self, at: usize, last: EntryId) {
         let replica = self.running(at).replica.after_snapshot(last.index, last.term);
-        let (hard_state, log) = (replica.hard_state(), Log { applied: last, ..Log::default() });
+        let hard_state = replica.hard_state();
+        let log = Log { applied: last, ..Log::default() };
         let disk = Disk { hard_state, log, ..Disk::new(replica.member_state().clone()) };
-        (self.nodes[at].disk, self.nodes[at].running) = (Some(disk.clone()), Some(Running::new(replica, disk)));
+        self.nodes[at].disk = Some(disk.clone());
+        self.nodes[at].running = Some(Running::new(replica, disk));
         self.snapshots_count += 1;
     }
 }

@@ -95,8 +95,8 @@ impl Disk {
 impl Running {
     pub(super) fn new(replica: Replica, disk: Disk) -> Self {
         let Disk { log, is_partial, .. } = disk;
-        let (committed, writes) = (log.applied.index, VecDeque::new());
-        Self { replica, log, committed, is_partial, writes, install: None, paused_until_us: 0 }
+        let committed = log.applied.index;
+        Self { replica, log, committed, is_partial, writes: VecDeque::new(), install: None, paused_until_us: 0 }
     }
 
     /// Removes the next entry if it is committed and durable.
@@ -110,9 +110,11 @@ impl Running {
 impl Node {
     /// Writes a checkpoint of the applied state.
     pub(super) fn checkpoint(&mut self) {
-        let (Some(disk), Some(running)) = (&mut self.disk, &self.running) else { return };
+        let Some(disk) = &mut self.disk else { return };
+        let Some(running) = &self.running else { return };
         while disk.log.pop(running.log.applied.index).is_some() {}
-        (disk.state, disk.is_partial) = (running.replica.member_state().clone(), running.is_partial);
+        disk.state = running.replica.member_state().clone();
+        disk.is_partial = running.is_partial;
         if disk.is_partial {
             disk.log.entries.clear();
         }

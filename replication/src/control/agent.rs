@@ -206,7 +206,8 @@ impl Agent {
 
     /// Returns a replica that should leave its drive or shard. There is none until earlier moves show their effect.
     fn misplaced<'a>(&self, now: Now, map: &ClusterMap, local: &LocalReplicas<'a>) -> Option<Misplaced<'a>> {
-        let (node, mut replicas) = (self.facts.id, local.shards.iter().flat_map(|shard| &shard.replicas));
+        let node = self.facts.id;
+        let mut replicas = local.shards.iter().flat_map(|shard| &shard.replicas);
         let is_at_rest = has_drives(local.shards)
             && self.reconciler.is_idle()
             && replicas.all(|replica| replica.state.phase == ReplicaPhase::Complete)
@@ -217,7 +218,8 @@ impl Agent {
     }
 
     fn send_maps(&mut self, now_ms: u64, map: &ClusterMap, shards: &[ShardReplicas]) -> Vec<AgentAction> {
-        let (digest, mut actions) = (map.digest(), Vec::new());
+        let digest = map.digest();
+        let mut actions = Vec::new();
         for ((sent, status), shard) in self.sent_maps.iter_mut().zip(shards).zip(0..) {
             let is_in_flight = sent.is_some_and(|(sent, at_ms)| sent == digest && now_ms < at_ms + RETRY_MS);
             if status.is_online() && status.map_digest != digest && !is_in_flight {
@@ -233,7 +235,8 @@ impl Agent {
         if now_ms < self.next_fetch_ms {
             return None;
         }
-        (self.next_fetch_ms, self.fetches_count) = (now_ms + RETRY_MS, self.fetches_count.wrapping_add(1));
+        self.next_fetch_ms = now_ms + RETRY_MS;
+        self.fetches_count = self.fetches_count.wrapping_add(1);
         let mut peers = map.nodes().map(|node| node.facts.id).filter(|node| *node != self.facts.id);
         let position = self.fetches_count.checked_rem(peers.clone().count() as u64)?;
         peers.nth(usize::try_from(position).ok()?)

@@ -99,11 +99,14 @@ impl Controller {
     }
 
     fn status(&mut self) -> ControllerStatus {
-        let (state, mut nodes, mut installs) = (&self.state, Vec::new(), Vec::new());
+        let state = &self.state;
+        let mut nodes = Vec::new();
+        let mut installs = Vec::new();
         for node in state.map().nodes().filter(|node| !node.is_down()).map(|node| node.facts.id) {
             let known = state.node(node);
             let age_ms = known.seen_ms.map(|seen_ms| state.now().mono_ms.saturating_sub(seen_ms));
-            let (used_bytes, needs_in_place_move) = (known.used_bytes, self.planner.needs_in_place_move(state, node));
+            let used_bytes = known.used_bytes;
+            let needs_in_place_move = self.planner.needs_in_place_move(state, node);
             nodes.extend(age_ms.map(|age_ms| NodeUsage { node, age_ms, used_bytes, needs_in_place_move }));
             for replica in &known.inactive {
                 if let ReplicaPhase::Partial { copied_bytes } = replica.phase {

@@ -183,7 +183,8 @@ impl Group {
         if self.is_settled {
             return None;
         }
-        let (configuration, wanted) = (self.configuration(), wanted(self.target()));
+        let configuration = self.configuration();
+        let wanted = wanted(self.target());
         let actual = actual(configuration);
         let is_promoted = |&(store, is_voter): &(Store, bool)| !is_voter && wanted.contains(&(store, true));
         let from = actual.difference(&wanted).filter(|old| !is_promoted(old)).map(|(store, _)| store.node).collect();
@@ -268,7 +269,9 @@ impl Recovery {
     /// The lost replicas may have used higher ones, which reports, member IDs and object names must not repeat.
     #[must_use]
     pub const fn after(store: Store, survivor: Option<MemberId>, term: u64, index: u64, revision: u64) -> Self {
-        let (term, index, revision) = (term + RESTORE_TERM_STEP, index + RECOVERY_STEP, revision + RECOVERY_STEP);
+        let term = term + RESTORE_TERM_STEP;
+        let index = index + RECOVERY_STEP;
+        let revision = revision + RECOVERY_STEP;
         Self { store, survivor, term, index, revision }
     }
 

@@ -299,7 +299,8 @@ impl ClusterMap {
 
     /// Stores the origin. The first time, it also derives the rows that were never written.
     fn put_origin(&mut self, version: Version, origin: Origin) {
-        let (origin, unwritten) = (Arc::new(origin), Version::default());
+        let origin = Arc::new(origin);
+        let unwritten = Version::default();
         if self.origin.replace((version, Arc::clone(&origin))).is_some() {
             return;
         }
@@ -322,7 +323,8 @@ impl ClusterMap {
     fn update_group(&mut self, id: GroupId, update: impl FnOnce(&GroupRows) -> GroupRows) {
         let groups = Arc::make_mut(&mut self.groups);
         for missing in (0..=id.0).skip(groups.len()) {
-            let (group, version) = (Group::of_initial_members(GroupId(missing), &[], 0), Version::default());
+            let group = Group::of_initial_members(GroupId(missing), &[], 0);
+            let version = Version::default();
             groups.push(Arc::new(GroupRows { group, assignment_version: version, report_version: version }));
         }
         let rows = &mut groups[id.0 as usize];

@@ -202,7 +202,8 @@ impl ReplicaStatus {
 
     /// Returns the report of a leader on `node`.
     pub(super) fn report(&self, node: NodeId) -> Option<Report> {
-        let (in_sync, configuration) = (self.in_sync.as_ref()?, self.state.configuration.clone());
+        let in_sync = self.in_sync.as_ref()?;
+        let configuration = self.state.configuration.clone();
         let in_sync = configuration.voters().filter(|voter| *voter == node || in_sync.contains(voter)).collect();
         Some(Report { leader: node, term: self.state.term, configuration, in_sync })
     }

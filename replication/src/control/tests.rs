@@ -22,7 +22,9 @@ const GIB: u64 = 1 << 30;
 
 /// Returns the facts of a node with two shards and 100 GiB.
 fn facts(id: u64, zone: &str) -> NodeFacts {
-    let (mut key, address, zone) = ([0; 32], format!("node-{id}:7000"), zone.to_owned());
+    let mut key = [0; 32];
+    let address = format!("node-{id}:7000");
+    let zone = zone.to_owned();
     key[..8].copy_from_slice(&id.to_be_bytes());
     NodeFacts {
         id: NodeId(id),

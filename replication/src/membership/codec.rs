@@ -72,7 +72,8 @@ impl MemberState {
     /// [`MalformedMembership`] if the bytes were not produced by [`MemberState::encode`].
     pub fn decode(mut bytes: &[u8]) -> Result<Self, MalformedMembership> {
         let [id, node, epoch, term, index] = take_words(&mut bytes)?;
-        let (store, configuration) = (Store { node: NodeId(node), epoch }, Configuration::decode(bytes)?);
+        let store = Store { node: NodeId(node), epoch };
+        let configuration = Configuration::decode(bytes)?;
         let state = Self { id: MemberId(id), store, configuration, last_discarded: EntryId { term, index } };
         (id != 0).then_some(state).ok_or(MalformedMembership)
     }
@@ -82,7 +83,8 @@ fn take_words<const N: usize>(bytes: &mut &[u8]) -> Result<[u64; N], MalformedMe
     let mut words = [0; N];
     for word in &mut words {
         let (first, rest) = bytes.split_first_chunk().ok_or(MalformedMembership)?;
-        (*word, *bytes) = (u64::from_le_bytes(*first), rest);
+        *word = u64::from_le_bytes(*first);
+        *bytes = rest;
     }
     Ok(words)
 }

@@ -84,7 +84,8 @@ impl MemberState {
     #[must_use]
     pub fn infer_commit(&self, store: Store, unapplied: impl IntoIterator<Item = EntryHeader>) -> Option<u64> {
         let mut is_quorum = self.configuration.is_sole_voter(self.id);
-        let (mut commit, mut last_change) = (None, None);
+        let mut commit = None;
+        let mut last_change = None;
         for entry in unapplied {
             if is_quorum && entry.index > self.configuration.index {
                 commit = Some(entry.index);

@@ -36,7 +36,8 @@ const LETTERS: [(char, Role); 4] =
 
 /// Returns the configurations through which node 1 leads a group, while the nodes in `down` do not respond.
 fn path(from: &str, to: &str, down: &[u64]) -> Vec<String> {
-    let (target, leader) = (target(to), MemberId::of_initial_member(NodeId(1)));
+    let target = target(to);
+    let leader = MemberId::of_initial_member(NodeId(1));
     let is_up = |member: &Member| !down.contains(&member.store.node.0);
     let next = |it: &Configuration| it.step_towards(&target, it.index + 1, leader, is_up);
     let letter = |member: &Member| {

@@ -38,7 +38,8 @@ impl Replica {
 
     /// Handles a response, which may have advanced the commit index or shown that a learner is behind.
     pub(super) fn on_response_in_large_group(&mut self, now_us: u64, from: MemberId) {
-        let (Some(throttle), raft) = (&mut self.throttle, &self.node.raft) else { return };
+        let Some(throttle) = &mut self.throttle else { return };
+        let raft = &self.node.raft;
         let is_behind = raft.prs().get(from.0).is_some_and(|progress| progress.matched < raft.raft_log.committed);
         throttle.has_lagging_learner |= is_behind && raft.prs().conf().learners().contains(&from.0);
         self.flush_to_learners(now_us);
@@ -50,7 +51,8 @@ impl Replica {
             return;
         }
         let raft = &mut self.node.raft;
-        let (next_flush_us, committed) = (now_us + FLUSH_INTERVAL_US, raft.raft_log.committed);
+        let next_flush_us = now_us + FLUSH_INTERVAL_US;
+        let committed = raft.raft_log.committed;
         self.throttle = Some(LearnerThrottle { next_flush_us, flushed_commit: committed, has_lagging_learner: false });
         for member in self.state.configuration.members.iter().filter(|member| member.role == Role::Learner) {
             let id = member.id.0;

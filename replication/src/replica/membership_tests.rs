@@ -144,7 +144,8 @@ fn a_partial_replica_neither_campaigns_nor_accepts_entries() {
 #[test]
 fn an_initial_member_keeps_its_initial_state_through_a_snapshot_until_it_has_seen_a_change() {
     let keeps_state = |is_configuration| {
-        let (hard_state, entries) = (HardState { term: 1, vote: 0, commit: 0 }, vec![entry(1, 1, is_configuration)]);
+        let hard_state = HardState { term: 1, vote: 0, commit: 0 };
+        let entries = vec![entry(1, 1, is_configuration)];
         let mut voter = initial_member(3, RecoveredRaftState { hard_state, entries, ..RecoveredRaftState::default() });
         let initial = voter.member_state().clone();
         voter.begin_snapshot(initial.configuration.clone());

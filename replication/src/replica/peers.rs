@@ -58,10 +58,12 @@ impl Replica {
 
     /// Records how far a follower that has just responded is behind this leader.
     pub(super) fn record_progress(&mut self, now_us: u64, id: MemberId) {
-        let (matched, committed) = (self.matched(id), self.node.raft.raft_log.committed);
+        let matched = self.matched(id);
+        let committed = self.node.raft.raft_log.committed;
         let Some(peer) = self.peers.get_mut(&id) else { return };
         if matched >= committed {
-            (peer.caught_up_us, peer.goal) = (Some(now_us), None);
+            peer.caught_up_us = Some(now_us);
+            peer.goal = None;
         } else if peer.goal.is_none_or(|(_, index)| matched >= index) {
             let reached = peer.goal.replace((now_us, committed));
             peer.caught_up_us = reached.map(|(at_us, _)| at_us).or(peer.caught_up_us);
@@ -109,7 +111,8 @@ impl Replica {
 
     /// Makes the peers match a new configuration.
     pub(super) fn update_peers(&mut self) {
-        let (configuration, mut earlier) = (&self.state.configuration, std::mem::take(&mut self.peers));
+        let configuration = &self.state.configuration;
+        let mut earlier = std::mem::take(&mut self.peers);
         for Member { id, store, .. } in configuration.members.iter().filter(|member| member.id != self.state.id) {
             let peer = earlier.remove(id).filter(|peer| peer.node == store.node);
             self.peers.insert(*id, peer.unwrap_or_else(|| Peer::new(store.node)));

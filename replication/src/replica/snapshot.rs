@@ -30,7 +30,8 @@ impl Replica {
         if has_unapplied_change || configuration.index.max(self.configuration().index) > 0 {
             self.state.last_discarded = self.state.last_discarded.max(self.last_entry());
         }
-        (self.state.configuration, self.is_partial) = (configuration, true);
+        self.state.configuration = configuration;
+        self.is_partial = true;
         // These responses would acknowledge entries that may now never be written.
         self.pending_readies.iter_mut().for_each(|ready| ready.messages.clear());
         if self.is_leader() {

@@ -111,7 +111,8 @@ impl Replica {
         // Align the heartbeats of all groups that this node leads, so that a follower wakes once for all of them.
         let is_heartbeat_due = (self.next_tick_us / TICK_US).is_multiple_of(HEARTBEAT_TICKS as u64);
         self.next_tick_us += TICK_US;
-        let (term, was_expecting) = (self.term(), self.expects_messages());
+        let term = self.term();
+        let was_expecting = self.expects_messages();
         if !self.is_leader() {
             self.tick_election();
         } else if is_heartbeat_due {

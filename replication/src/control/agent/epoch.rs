@@ -53,7 +53,9 @@ impl EpochGuard {
 
     /// Notes that a new epoch is durable. No member has it yet, so it also covers failures since its request.
     pub(super) const fn on_recorded(&mut self) {
-        (self.is_due, self.is_wanted, self.retry_ms) = (false, false, 0);
+        self.is_due = false;
+        self.is_wanted = false;
+        self.retry_ms = 0;
     }
 }
 

@@ -48,7 +48,9 @@ impl Heartbeats {
         self.next_ms = if reports.len() > REPORTS_MAX { now_ms } else { now_ms + INTERVAL_MS };
         reports.truncate(REPORTS_MAX);
         self.sent.extend(reports.iter().map(|(group, report)| (GroupId(*group), (report.clone(), now_ms))));
-        (self.last_id, self.is_in_flight, self.blocked_until_ms) = (self.last_id + 1, true, now_ms + TIMEOUT_MS);
+        self.last_id += 1;
+        self.is_in_flight = true;
+        self.blocked_until_ms = now_ms + TIMEOUT_MS;
         self.follows_metadata = follows_metadata;
         let of_data = || local.iter().filter(|replica| replica.state.group != GroupId::METADATA);
         let inactive = of_data().filter(|replica| !replica.is_active(facts.intact_since_epoch));
@@ -100,7 +102,8 @@ impl Heartbeats {
         map: &ClusterMap,
         local: &LocalReplicas<'_>,
     ) -> (Vec<(u32, Report)>, bool) {
-        let (mut news, mut others) = (Vec::new(), Vec::new());
+        let mut news = Vec::new();
+        let mut others = Vec::new();
         for replica in local.iter() {
             let id = replica.state.group;
             let Some((report, group)) = replica.report(facts.id).zip(map.group(id)) else { continue };

@@ -23,10 +23,12 @@ pub(super) struct LocalReplicas<'a> {
 
 impl<'a> LocalReplicas<'a> {
     pub(super) fn new(shards: &'a [ShardReplicas], intact: Store, current: Option<Store>) -> Self {
-        let (mut by_group, mut superseded) = (BTreeMap::new(), Vec::new());
+        let mut by_group = BTreeMap::new();
+        let mut superseded = Vec::new();
         for (status, shard) in shards.iter().zip(0..).filter(|(status, _)| status.is_online()) {
             for replica in &status.replicas {
-                let (group, new) = (replica.state.group, (ShardId(shard), replica));
+                let group = replica.state.group;
+                let new = (ShardId(shard), replica);
                 let Some(old) = by_group.insert(group, new) else { continue };
                 let is_later = replica.state.precedence() > old.1.state.precedence();
                 let (later, earlier) = if is_later { (new, old) } else { (old, new) };

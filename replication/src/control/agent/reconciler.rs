@@ -40,7 +40,8 @@ impl Reconciler {
     ) -> Vec<(ShardId, ReplicaCommand)> {
         let is_online = |shard: ShardId| local.shards[usize::from(shard.0)].is_online();
         self.unconfirmed.retain(|group, (shard, index)| is_online(*shard) && !local.has_reached(*group, *index));
-        let (mut before, mut commands) = (std::mem::take(&mut self.sent), Vec::new());
+        let mut before = std::mem::take(&mut self.sent);
+        let mut commands = Vec::new();
         for (key @ (_, shard), command) in self.needed_commands(map, local) {
             let recent = before.remove(&key).filter(|(sent, at_ms)| *sent == command && now_ms < at_ms + RETRY_MS);
             if recent.is_none() {
@@ -135,7 +136,9 @@ impl Reconciler {
 
 /// Returns true if the replica must be removed.
 fn is_obsolete(group: &Group, replica: &ReplicaState, local: &LocalReplicas<'_>) -> bool {
-    let (configuration, added_at, node) = (group.configuration(), replica.id.added_at(), local.intact.node);
+    let configuration = group.configuration();
+    let added_at = replica.id.added_at();
+    let node = local.intact.node;
     // A node loses group 0 only when it leaves the cluster, which deals with its whole directory.
     if group.id == GroupId::METADATA {
         return false;

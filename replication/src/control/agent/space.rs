@@ -66,7 +66,8 @@ impl<'a> Space<'a> {
         for (status, id) in shards.iter().zip((0..).map(ShardId)).filter(|(status, _)| status.takes_data()) {
             let Drive { usage, shards } = by_index.entry(status.drive.index).or_default();
             let count = status.replicas.len() + new_count(id);
-            (usage.count, usage.bytes) = (usage.count + count, usage.bytes + status.used_bytes);
+            usage.count += count;
+            usage.bytes += status.used_bytes;
             let possible_bytes = status.drive.free_bytes.map_or(u64::MAX, |free| usage.bytes.saturating_add(free));
             usage.capacity_bytes = status.drive.capacity_bytes.min(possible_bytes);
             shards.push(Shard { id, count, status });
@@ -107,7 +108,8 @@ impl<'a> Space<'a> {
     /// Returns why a replica of this size should leave `shard`, which is on the drive at position `from`, if it should.
     fn cause(&self, from: usize, shard: &Shard<'_>, bytes: u64) -> Option<Cause> {
         let to = self.choose_drive(Some((from, bytes)))?;
-        let (source, after) = (&self.drives[from], self.drives[to].usage.with(bytes));
+        let source = &self.drives[from];
+        let after = self.drives[to].usage.with(bytes);
         let is_much_less = |after: f64, before: f64| after <= (1.0 - DEAD_BAND) * before;
         let is_crowded =
             source.emptiest_shard().is_some_and(|it| is_much_less((it.count + 1) as f64, shard.count as f64));

@@ -42,7 +42,8 @@ pub(super) fn set(state: &mut State, setting: Setting) -> Result<(), Refusal> {
         Setting::RepairDelaySecs(secs) => settings.repair_delay_secs = secs,
         Setting::InPlaceMoves(is_allowed) => settings.allows_in_place_moves = is_allowed,
     }
-    let (before, nodes_count) = (*state.map().settings(), state.map().active_count());
+    let before = *state.map().settings();
+    let nodes_count = state.map().active_count();
     let replicas_count = settings.voters_min(GroupId(1), nodes_count);
     if replicas_count > before.voters_min(GroupId(1), nodes_count) {
         check_capacity(state, &[], replicas_count)?;
@@ -55,7 +56,8 @@ pub(super) fn set(state: &mut State, setting: Setting) -> Result<(), Refusal> {
 
 /// Starts a move at once, even if its nodes are busy with others.
 pub(super) fn move_replica(state: &mut State, id: GroupId, from: NodeId, to: NodeId) -> Result<(), Refusal> {
-    let (map, number) = (state.map(), id.0);
+    let map = state.map();
+    let number = id.0;
     let group = map.group(id).filter(|_| id != GroupId::METADATA);
     let group = group.ok_or(Refusal::NotADataGroup { group: number, groups_count: map.groups_count() })?;
     let destination = find(state, to)?;
@@ -81,13 +83,16 @@ fn set_lifecycle(state: &mut State, nodes: Vec<Node>, lifecycle: Lifecycle) {
 }
 
 fn check_destination(state: &State, group: GroupId, node: &Node) -> Result<(), Refusal> {
-    let (id, needed, free) = (node.facts.id, state.load(group).bytes, state.free_bytes(node));
+    let id = node.facts.id;
+    let needed = state.load(group).bytes;
+    let free = state.free_bytes(node);
     if node.is_down() || !node.is_active() {
         Err(Refusal::Unavailable(id))
     } else if !state.is_informed() {
         Err(Refusal::NotReady)
     } else if free < Some(needed) {
-        let (free, replicas_count) = (ByteSize(free.unwrap_or(0)), state.map().replicas_count(id));
+        let free = ByteSize(free.unwrap_or(0));
+        let replicas_count = state.map().replicas_count(id);
         Err(Refusal::NoRoom { node: id, needed: ByteSize(needed), free, replicas_count })
     } else {
         Ok(())

@@ -17,7 +17,8 @@ use crate::membership::Member;
 pub(super) fn record_losses(state: &mut State, id: GroupId) {
     let Some(group) = state.map().group(id) else { return };
     let since_ms = |member: &Member| {
-        let (known, recorded_ms) = (state.node(member.store.node), group.lost_since_ms(member));
+        let known = state.node(member.store.node);
+        let recorded_ms = group.lost_since_ms(member);
         // A node that does not follow group 0 may not know which members it should have.
         if !known.follows_metadata {
             return recorded_ms;
@@ -52,7 +53,8 @@ pub(super) fn blocks_blank_drive(state: &State, group: &Group, node: NodeId) -> 
 /// Returns the node whose voter should leave its drive, if the group can spare that voter.
 pub(super) fn misplaced_voter(state: &State, group: &Group) -> Option<NodeId> {
     let is_due = |member: &&Member| {
-        let (node, known) = (member.store.node, state.node(member.store.node));
+        let node = member.store.node;
+        let known = state.node(member.store.node);
         known.drives.misplaced == Some((group.id.0, member.id))
             && known.arriving.count == 0
             && is_ready(state, node)
@@ -64,7 +66,9 @@ pub(super) fn misplaced_voter(state: &State, group: &Group) -> Option<NodeId> {
 
 /// Returns a node if it can replace its own voter of a group.
 pub(super) fn in_place<'a>(state: &'a State, group: &Group, id: NodeId, reason: Reason) -> Option<&'a Node> {
-    let (node, member, known) = (state.map().node(id)?, group.configuration().member(id)?, state.node(id));
+    let node = state.map().node(id)?;
+    let member = group.configuration().member(id)?;
+    let known = state.node(id);
     let is_possible = if reason == Reason::Drives {
         // The group has one voter fewer during the copy, so this must not start between two steps of a rolling restart.
         state.map().settings().allows_in_place_moves

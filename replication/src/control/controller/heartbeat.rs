@@ -22,9 +22,13 @@ pub(super) fn record(state: &mut State, heartbeat: Heartbeat) {
     inactive.retain(|replica| state.map().group(replica.group).is_some());
     state.charge(inactive.len());
     state.needs_survey |= follows_metadata != state.node(facts.id).follows_metadata;
-    let (now_ms, node) = (state.now().mono_ms, state.node_mut(facts.id));
-    (node.used_bytes, node.replicas_count, node.inactive) = (used_bytes, replicas_count, inactive);
-    (node.follows_metadata, node.drives) = (follows_metadata, drives);
+    let now_ms = state.now().mono_ms;
+    let node = state.node_mut(facts.id);
+    node.used_bytes = used_bytes;
+    node.replicas_count = replicas_count;
+    node.inactive = inactive;
+    node.follows_metadata = follows_metadata;
+    node.drives = drives;
     if follows_metadata {
         node.followed_ms = now_ms;
     }
@@ -35,7 +39,8 @@ fn record_report(state: &mut State, id: GroupId, mut report: Report) {
     if planted!(!report.follows(old), OldReportAccepted => false) {
         return;
     }
-    let (now_ms, mut group) = (state.now().mono_ms, state.group(id).clone());
+    let now_ms = state.now().mono_ms;
+    let mut group = state.group(id).clone();
     if report.has_same_members(old) {
         // As in BGP's route flap damping, bad news is written at once, and good news waits longer each time.
         if now_ms < group.shrunk_ms + group.hold_ms {

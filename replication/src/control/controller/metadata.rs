@@ -17,7 +17,8 @@ use crate::membership::Store;
 
 /// Updates the target of group 0.
 pub(super) fn plan(state: &mut State, survey: &Survey) {
-    let (id, map) = (GroupId::METADATA, state.map());
+    let id = GroupId::METADATA;
+    let map = state.map();
     let Some(group) = map.group(id) else { return };
     // Only a recovery of group 0 puts the configuration ahead of the target.
     let was_recovered = group.configuration().revision > group.target().revision;
@@ -38,7 +39,8 @@ pub(super) fn plan(state: &mut State, survey: &Survey) {
 
 /// Makes the most urgent change to the voters, and returns its reason.
 fn improve(state: &State, survey: &Survey, group: &Group, voters: &mut Vec<Store>) -> Option<Reason> {
-    let (map, nodes_count) = (state.map(), survey.active_count);
+    let map = state.map();
+    let nodes_count = survey.active_count;
     let keep_rank = |voters: &[Store], node: NodeId| (Reverse(map.crowding(node, voters)), node == group.report.leader);
     let voters_max = map.settings().voters_max(group.id, nodes_count);
     if voters.len() > voters_max {

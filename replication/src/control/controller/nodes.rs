@@ -15,7 +15,8 @@ use crate::control::rows::{Key, Record};
 /// A heartbeat can admit a node too. Only a member can send one, so its row was lost in a recovery of group 0.
 pub(super) fn register(state: &mut State, facts: &NodeFacts) -> Result<(), Refusal> {
     check(state, facts)?;
-    let (id, now_ms) = (facts.id, state.now().mono_ms);
+    let id = facts.id;
+    let now_ms = state.now().mono_ms;
     let known = state.map().node(id);
     let is_back = !state.has_seen(id) || known.is_none_or(Node::is_down);
     let is_current = known.is_some_and(|node| node.facts == *facts && !node.is_down());
@@ -32,7 +33,8 @@ pub(super) fn register(state: &mut State, facts: &NodeFacts) -> Result<(), Refus
     let node = state.node_mut(id);
     node.seen_ms = Some(now_ms);
     if is_back {
-        (node.follows_metadata, node.followed_ms) = (false, now_ms);
+        node.follows_metadata = false;
+        node.followed_ms = now_ms;
     }
     Ok(())
 }
@@ -40,7 +42,8 @@ pub(super) fn register(state: &mut State, facts: &NodeFacts) -> Result<(), Refus
 /// Registers a node that has a part of a restore. It is the sole voter of those groups, so a second copy of the part
 /// would fork them. Another node may bring the part only if the first was removed before it reported any group.
 pub(super) fn register_with_part(state: &mut State, facts: &NodeFacts, part: Part) -> Result<(), Refusal> {
-    let (map, unexpected) = (state.map(), || Refusal::UnexpectedPart(part));
+    let map = state.map();
+    let unexpected = || Refusal::UnexpectedPart(part);
     let mut origin = map.origin().filter(|origin| origin.parts_count() == part.count).ok_or_else(unexpected)?.clone();
     let holder = part.number.checked_sub(2).and_then(|position| origin.later_parts.get_mut(position as usize));
     let is_awaited = map.groups().all(|group| group.awaits_part() || !part.contains(group.id, map.groups_count()));
@@ -119,7 +122,8 @@ fn take_address(state: &mut State, facts: &NodeFacts) -> Result<(), Refusal> {
 /// A leader with an old target may still add the node. But no agent creates a replica before a report shows it, so that
 /// member never becomes a voter.
 fn is_drained(state: &State, node: &Node) -> bool {
-    let (map, id) = (state.map(), node.facts.id);
+    let map = state.map();
+    let id = node.facts.id;
     let is_unused = || {
         let is_empty = node.is_down() || state.node(id).replicas_count == 0;
         planted!(is_empty && map.replicas_count(id) == 0, NodeRemovedEarly => state.node(id).voting.count == 0)

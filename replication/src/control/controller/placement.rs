@@ -71,7 +71,8 @@ pub(super) fn needed_change(state: &State, survey: &Survey, group: &Group, reaso
     if !group.is_settled() || !state.has_leader(group.id) {
         return None;
     }
-    let (map, voters) = (state.map(), &group.target().voters);
+    let map = state.map();
+    let voters = &group.target().voters;
     let mut nodes = voters.iter().map(|voter| voter.node);
     let has_surplus = voters.len() > map.settings().voters_max(group.id, survey.active_count);
     let has_too_few = voters.len() < map.settings().voters_min(group.id, survey.active_count);
@@ -126,7 +127,8 @@ pub(super) fn place(
     reason: Reason,
     change: Change,
 ) -> Result<Vec<Store>, Obstacle> {
-    let (map, load) = (state.map(), state.load(group.id));
+    let map = state.map();
+    let load = state.load(group.id);
     let mut voters: Vec<_> = others(group, change.removed).collect();
     let optional = change.removed.filter(|_| matches!(reason, Reason::Zones | Reason::Drives));
     let crowding_limit =
@@ -170,7 +172,9 @@ pub(super) fn balance_replicas(
     group: &Group,
     candidates: impl Iterator<Item = NodeId>,
 ) -> Option<Vec<Store>> {
-    let (map, voters, load) = (state.map(), &group.target().voters, state.load(group.id));
+    let map = state.map();
+    let voters = &group.target().voters;
+    let load = state.load(group.id);
     // Spreading groups without redundancy would only make each node's failure fatal.
     if group.is_pinned(state.now().wall_ms) || voters.len() < 3 || !can_send(state, group) {
         return None;
@@ -205,7 +209,8 @@ pub(super) fn keeps_spread(state: &State, group: &Group, from: NodeId, to: NodeI
 
 /// Returns the voter that should become the preferred leader, if that improves the balance.
 pub(super) fn balance_leader(state: &State, survey: &Survey, group: &Group) -> Option<NodeId> {
-    let (map, leader) = (state.map(), group.target().leader);
+    let map = state.map();
+    let leader = group.target().leader;
     let load = Load { bytes: 0, ..state.load(group.id) };
     let saving = survey.saving(map.node(leader)?, state.node(leader).leading, load);
     let nodes = others(group, Some(leader)).filter_map(|voter| map.node(voter.node));

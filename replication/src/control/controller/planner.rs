@@ -63,7 +63,8 @@ struct Pass {
 impl Planner {
     /// Does the planning of one call.
     pub(super) fn run(&mut self, state: &mut State) {
-        let (now_ms, groups_count) = (state.now().mono_ms, state.map().groups_count());
+        let now_ms = state.now().mono_ms;
+        let groups_count = state.map().groups_count();
         let reported = state.reported();
         let is_survey_due = state.needs_survey || now_ms >= self.next_survey_ms;
         if is_survey_due {
@@ -75,7 +76,8 @@ impl Planner {
             self.sweep.remaining_count = groups_count;
         }
         if is_survey_due || !reported.is_empty() {
-            (self.is_pass_due, self.balancing.remaining_count) = (true, groups_count);
+            self.is_pass_due = true;
+            self.balancing.remaining_count = groups_count;
         }
         reported.into_iter().filter(|group| *group != GroupId::METADATA).for_each(|group| self.review(state, group));
         in_slice(state, |state| self.sweep.next(groups_count).map(|group| self.review(state, group)));
@@ -182,7 +184,8 @@ impl Planner {
             Err(obstacle) => {
                 self.queue.insert((reason, id), obstacle);
                 if obstacle == Obstacle::Busy {
-                    (pass.waiting, self.is_congested) = (Some(reason), true);
+                    pass.waiting = Some(reason);
+                    self.is_congested = true;
                 }
             }
         }

@@ -55,7 +55,8 @@ fn plan(state: &State, lost: &[NodeId]) -> Result<Vec<(GroupRecovery, Recovery)>
         }
     }
     let hosts = running.iter().copied().filter(|node| node.facts.capacity_bytes > 0);
-    let (mut hosts, mut orders) = (hosts.cycle(), Vec::new());
+    let mut hosts = hosts.cycle();
+    let mut orders = Vec::new();
     // The backup still has the groups of a missing part, so they never restart empty.
     for group in map.groups().skip(1).filter(|group| !state.has_leader(group.id) && !group.awaits_part()) {
         let remains = remains.remove(&group.id).unwrap_or_default();
@@ -122,7 +123,8 @@ fn choose_survivor(state: &State, group: &Group, remains: &Remains<'_>, host: &N
         was_in_sync: state.has_latest_report(group).then(|| group.report.in_sync.contains(&node.facts.id)),
         has_lost_state: is_silent(node, replica),
     });
-    let (configuration, earlier) = (latest_configuration(group, remains), group.assignment.recovery);
+    let configuration = latest_configuration(group, remains);
+    let earlier = group.assignment.recovery;
     let terms = remains.iter().map(|(_, replica)| replica.term).chain(earlier.map(|order| order.term));
     let indexes = remains.iter().map(|(_, replica)| replica.last_index).chain(earlier.map(|order| order.index));
     let recovery = Recovery::after(

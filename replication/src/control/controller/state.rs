@@ -88,7 +88,8 @@ type Operator = fn(u64, u64) -> u64;
 
 impl State {
     pub(super) fn new(now: Now, term: u64, map: ClusterMap) -> Self {
-        let (latest, groups_count) = (map.latest_version(), map.groups_count());
+        let latest = map.latest_version();
+        let groups_count = map.groups_count();
         let mut state = Self {
             map,
             version: Version { term: term.max(latest.term), ..latest },
@@ -204,7 +205,8 @@ impl State {
 
     /// Records a sample from `leader`, if the report of its group agrees.
     pub(super) fn measure(&mut self, leader: NodeId, sample: LoadSample) {
-        let (id, now_ms) = (sample.group, self.now.mono_ms);
+        let id = sample.group;
+        let now_ms = self.now.mono_ms;
         if self.map.group(id).is_none_or(|group| (group.report.leader, group.report.term) != (leader, sample.term)) {
             return;
         }
@@ -219,7 +221,8 @@ impl State {
 
     /// Returns the bytes that a node can still receive, or `None` if it cannot even take an empty replica.
     pub(super) fn free_bytes(&self, node: &Node) -> Option<u64> {
-        let (id, known) = (node.facts.id, self.node(node.facts.id));
+        let id = node.facts.id;
+        let known = self.node(node.facts.id);
         // The heartbeat may predate the end of a move, and the loads omit what no group accounts for.
         let used_bytes = known.used_bytes.saturating_add(known.arriving.bytes).max(known.voting.bytes);
         let has_shard = self.has_capacity(node) && self.map.replicas_count(id) < replicas_max(node);
@@ -313,7 +316,8 @@ impl State {
     pub(super) fn set_members(&mut self, id: GroupId, voters: &[Store], learners: Vec<Store>, reason: Reason) {
         let Some(group) = self.map.group(id) else { return };
         let reachable = |store: &Store| self.reachable_store(group, *store);
-        let (voters, old): (Vec<_>, _) = (voters.iter().map(reachable).collect(), group.target());
+        let voters: Vec<_> = voters.iter().map(reachable).collect();
+        let old = group.target();
         let is_same = voters.len() == old.voters.len() && voters.iter().all(|voter| old.voters.contains(voter));
         if is_same && learners == old.learners && old.revision >= group.configuration().revision {
             return;
@@ -334,7 +338,8 @@ impl State {
     /// Adds a data group to the sums of its nodes, or subtracts it.
     fn tally(&mut self, id: GroupId, operator: Operator) {
         let Some(group) = self.map.group(id).filter(|_| id != GroupId::METADATA) else { return };
-        let (load, nodes) = (self.load(id), &mut self.nodes);
+        let load = self.load(id);
+        let nodes = &mut self.nodes;
         for voter in &group.target().voters {
             nodes.entry(voter.node).or_default().voting.combine(load, operator);
         }

@@ -38,7 +38,8 @@ impl Survey {
     pub(super) fn update(&mut self, state: &mut State) {
         let work = 8 * state.map().nodes().len();
         state.charge(work);
-        let (map, now_ms) = (state.map(), state.now().mono_ms);
+        let map = state.map();
+        let now_ms = state.now().mono_ms;
         let is_destination = |node: &&Node| {
             let known = state.node(node.facts.id);
             let is_working = state.has_seen(node.facts.id) && !node.is_down() && !is_lagging(state, node.facts.id);
@@ -48,7 +49,8 @@ impl Survey {
         let mut total = Load::default();
         nodes.iter().for_each(|node| total.combine(state.node(node.facts.id).voting, u64::wrapping_add));
         let capacity_bytes: f64 = nodes.iter().map(|node| node.facts.capacity_bytes as f64).sum();
-        let (nodes_count, replicas_count) = (nodes.len().max(1) as f64, total.count.max(1) as f64);
+        let nodes_count = nodes.len().max(1) as f64;
+        let replicas_count = total.count.max(1) as f64;
         let has_outage = planted!(map.outage().is_some(), OutageIgnored => false);
         let is_idle = (total.write_bytes_per_sec as f64) < WRITE_RATE_MIN * nodes_count;
         *self = Self {

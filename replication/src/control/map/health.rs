@@ -80,7 +80,8 @@ impl ClusterMap {
 
     /// Returns the groups that have fewer in-sync voters than they should have.
     pub fn under_replicated(&self) -> impl Iterator<Item = &Group> {
-        let (settings, nodes_count) = (self.settings(), self.active_count());
+        let settings = self.settings();
+        let nodes_count = self.active_count();
         self.groups().filter(move |group| {
             let kept_count = group.target().voters.len().min(settings.voters_max(group.id, nodes_count));
             self.in_sync_voters(group).count() < kept_count.max(settings.voters_min(group.id, nodes_count))
@@ -112,14 +113,16 @@ impl ClusterMap {
         // A dead node whose data has been rebuilt does not count, or forgotten nodes would add up to an outage.
         let has_data = |node: &Node| self.groups_of(node.facts.id).any(|group| group.id != GroupId::METADATA);
         let nodes = self.nodes().filter(|node| node.is_active() && (!node.is_down() || has_data(node)));
-        let (all, down) = (ZoneSizes::of(nodes.clone()).0, ZoneSizes::of(nodes.filter(|node| node.is_down())).0);
+        let all = ZoneSizes::of(nodes.clone()).0;
+        let down = ZoneSizes::of(nodes.filter(|node| node.is_down())).0;
         // A zone of one node is only a node, provided that the other zones suffice for every replica.
         let has_spare_zone = all.len() > usize::from(self.settings().replication_factor);
         let is_lost = |zone: &String, count: usize| 5 * count >= 4 * all[zone] && (count > 1 || !has_spare_zone);
         if let Some((zone, _)) = down.iter().find(|(zone, count)| is_lost(zone, **count)) {
             return Some(Outage::Zone(zone.clone()));
         }
-        let (down_count, nodes_count): (usize, usize) = (down.values().sum(), all.values().sum());
+        let down_count: usize = down.values().sum();
+        let nodes_count: usize = all.values().sum();
         (down_count > 0 && 3 * down_count >= nodes_count).then_some(Outage::Nodes { down_count, nodes_count })
     }
 

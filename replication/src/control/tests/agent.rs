@@ -232,7 +232,9 @@ fn a_refusal_ends_a_stale_or_removed_node() {
         node.agent.on_response(at(0), id, Some(&ClusterResponse::Refused(refusal)));
         node.poll(1)
     };
-    let (node, known_epoch, removal) = (ME.node, u64::MAX / 2, Removal::Lost);
+    let node = ME.node;
+    let known_epoch = u64::MAX / 2;
+    let removal = Removal::Lost;
     assert_eq!(after(Refusal::StaleEpoch { node, epoch: 0, known_epoch }), [AgentAction::MoveToEpoch(known_epoch + 1)]);
     assert_eq!(after(Refusal::Removed { node, removal }), [AgentAction::Removed(removal)]);
 }

@@ -124,7 +124,8 @@ fn a_node_with_another_key_an_old_epoch_or_a_busy_address_is_refused() {
     let mut world = World::new(&["a", "b", "c"], 4);
     world.node(3).lose_state(7);
     world.settle();
-    let (node, address) = (NodeId(3), facts(3, "c").address);
+    let node = NodeId(3);
+    let address = facts(3, "c").address;
     assert_eq!(world.join(NodeFacts { key: [9; 32], ..facts(3, "c") }), Err(Refusal::WrongKey(node)));
     assert_eq!(world.join(facts(3, "c")), Err(Refusal::StaleEpoch { node, epoch: 0, known_epoch: 7 }));
     let twin = NodeFacts { address: address.clone(), ..facts(4, "c") };
@@ -167,7 +168,8 @@ fn a_superseded_node_that_returns_in_time_takes_its_place_back() {
 #[test]
 fn a_node_that_lost_state_is_refilled_in_place() {
     let mut world = World::grown(&["a", "b", "c", "a", "b", "c"], 12);
-    let (shares, before) = (world.shares(), world.node(4).shards.clone());
+    let shares = world.shares();
+    let before = world.node(4).shards.clone();
     world.node(4).lose_state(1);
     world.settle();
     assert_eq!((world.shares(), &world.moves), (shares, &vec![Reason::LostState; 6]));
@@ -249,7 +251,8 @@ fn a_move_that_breaks_a_rule_is_refused() {
     let mut world = World::new(&["a", "b", "c"], 2);
     world.set(Setting::BalancingPaused(true));
     world.load(10 * GIB, 0);
-    let (other_zone, down) = (world.add("b"), world.add("a"));
+    let other_zone = world.add("b");
+    let down = world.add("a");
     let small = world.join(NodeFacts { capacity_bytes: 10 * GIB, ..facts(6, "a") }).unwrap();
     world.stop(&[down.0]);
     world.settle();

@@ -54,7 +54,8 @@ fn maps_merge_to_the_newest_rows_in_any_order() {
 
 #[test]
 fn groups_stay_hidden_until_the_origin_arrives() {
-    let (full, mut map) = (World::new(&["a"], 2).map, ClusterMap::default());
+    let full = World::new(&["a"], 2).map;
+    let mut map = ClusterMap::default();
     let mut apply = |key| {
         let (key, value) = full.row(key).unwrap();
         map.apply(&key, &value).unwrap();
@@ -111,10 +112,13 @@ fn a_move_shows_its_reason_phases_and_progress() {
     let mut world = World::new(&["a", "b", "c"], 2);
     world.set(Setting::BalancingPaused(true));
     world.load(4 * GIB, 0);
-    let (group, from, to) = (GroupId(1), NodeId(2), world.add("b"));
+    let group = GroupId(1);
+    let from = NodeId(2);
+    let to = world.add("b");
     world.settle();
     world.request(ClusterRequest::MoveReplica { group, from, to }).unwrap();
-    let (mut phases, mut copied_bytes) = (Vec::new(), 0);
+    let mut phases = Vec::new();
+    let mut copied_bytes = 0;
     while let Some(current) = world.map.group(group).unwrap().current_move() {
         assert_eq!((current.reason, current.from), (Reason::Operator, vec![from]));
         assert_eq!(current.to.contains(&to), current.phase != MovePhase::Finishing);

@@ -57,7 +57,8 @@ pub(super) struct TestShard {
 
 /// Returns a complete replica without a leader.
 pub(super) fn replica(group: GroupId, id: MemberId, epoch: u64) -> ReplicaStatus {
-    let (phase, configuration) = (ReplicaPhase::Complete, Configuration::of_initial_members(&[]));
+    let phase = ReplicaPhase::Complete;
+    let configuration = Configuration::of_initial_members(&[]);
     let state = ReplicaState { group, id, epoch, phase, term: 0, last_term: 0, last_index: 0, configuration };
     ReplicaStatus { state, has_leader: false, bytes: 0, written_bytes: 0, in_sync: None, learner_lag_entries: None }
 }
@@ -71,32 +72,36 @@ impl TestNode {
                 shard.replicas.insert(id, replica(id, MemberId::of_initial_member(facts.id), 0));
             }
         }
-        let (agent, published) = (Agent::new(facts.clone()), shards.iter().map(TestShard::status).collect());
-        let (inbox, removal, created) = (Vec::new(), None, BTreeSet::new());
+        let agent = Agent::new(facts.clone());
+        let published = shards.iter().map(TestShard::status).collect();
         Self {
             facts,
             agent,
             map,
             shards,
             published,
-            inbox,
+            inbox: Vec::new(),
             is_up: true,
             is_stalled: false,
             installs_in_turn: false,
-            removal,
+            removal: None,
             requests_count: 0,
-            created,
+            created: BTreeSet::new(),
         }
     }
 
     /// Starts a new process, which has only the shards' state and the cached map.
     pub(super) fn restart(&mut self) {
-        (self.agent, self.is_up) = (Agent::new(self.facts.clone()), true);
+        self.agent = Agent::new(self.facts.clone());
+        self.is_up = true;
         self.map = ClusterMap::decode(&self.map.encode_cache()).unwrap();
         self.inbox.clear();
         for shard in &mut self.shards {
             shard.map = ClusterMap::default();
-            shard.replicas.values_mut().for_each(|replica| (replica.has_leader, replica.in_sync) = (false, None));
+            shard.replicas.values_mut().for_each(|replica| {
+                replica.has_leader = false;
+                replica.in_sync = None;
+            });
             for replica in shard.replicas.values_mut().filter(|replica| is_partial(replica)) {
                 replica.state.phase = ReplicaPhase::Partial { copied_bytes: 0 };
             }
@@ -106,7 +111,8 @@ impl TestNode {
 
     /// Restarts in an epoch in which all replicas are silent.
     pub(super) fn lose_state(&mut self, epoch: u64) {
-        (self.facts.epoch, self.facts.intact_since_epoch) = (epoch, epoch);
+        self.facts.epoch = epoch;
+        self.facts.intact_since_epoch = epoch;
         self.restart();
     }
 
@@ -177,8 +183,10 @@ impl TestNode {
                 if survivor == recovery.survivor && self.insert(shard, voter) {
                     let group = &mut groups[group.0 as usize];
                     assert!(recovery.term > group.term && recovery.index > group.last_index);
-                    (group.term, group.last_index) = (recovery.term, recovery.index);
-                    (group.configuration, group.forced_count) = (recovery.configuration(), group.forced_count + 1);
+                    group.term = recovery.term;
+                    group.last_index = recovery.index;
+                    group.configuration = recovery.configuration();
+                    group.forced_count += 1;
                 }
             }
         }
@@ -186,7 +194,8 @@ impl TestNode {
 
     /// Adds or replaces a replica, if its ID is new to the shard.
     fn insert(&mut self, shard: usize, new: ReplicaStatus) -> bool {
-        let (group, state) = (new.state.group, &self.shards[shard]);
+        let group = new.state.group;
+        let state = &self.shards[shard];
         let current = state.replicas.get(&group).map(|replica| &replica.state);
         let mut known = current.map(|state| state.id).into_iter().chain(state.tombstones.get(&group).copied());
         let is_removing = current.is_some_and(|state| state.phase == ReplicaPhase::Removing);
@@ -242,8 +251,11 @@ fn follow(replica: &mut ReplicaStatus, group: &TestGroup, node: &NodeFacts, copy
         state.phase = if is_done { ReplicaPhase::Complete } else { ReplicaPhase::Partial { copied_bytes } };
     }
     if state.phase == ReplicaPhase::Complete {
-        (state.term, state.last_term, state.last_index) = (group.term, group.term, group.last_index);
-        (replica.bytes, replica.written_bytes) = (group.bytes, group.written_bytes);
+        state.term = group.term;
+        state.last_term = group.term;
+        state.last_index = group.last_index;
+        replica.bytes = group.bytes;
+        replica.written_bytes = group.written_bytes;
         state.configuration.clone_from(&group.configuration);
     }
 }

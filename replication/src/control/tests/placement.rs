@@ -108,7 +108,8 @@ fn the_nodes_of_a_huge_or_hot_group_get_less_of_the_rest_and_then_nothing_moves(
         let mut world = World::grown(&SIX, 30);
         world.set(Setting::BalancingPaused(true));
         world.load(GIB, MIB);
-        (world.groups[7].bytes, world.groups[7].write_bytes_per_sec) = (bytes, rate);
+        world.groups[7].bytes = bytes;
+        world.groups[7].write_bytes_per_sec = rate;
         world.run(2);
         world.set(Setting::BalancingPaused(false));
         world.run(120);
@@ -309,7 +310,8 @@ fn a_dead_node_with_a_zone_of_its_own_is_repaired_if_enough_zones_remain() {
 fn a_stuck_move_is_abandoned_for_another_destination() {
     let mut world = World::new(&["", "", ""], 4);
     world.set(Setting::BalancingPaused(true));
-    let (stalled, _) = (world.add(""), world.add(""));
+    let stalled = world.add("");
+    world.add("");
     world.node(stalled.0).is_stalled = true;
     world.settle();
     world.remove(&[1]).unwrap();

@@ -30,7 +30,8 @@ fn each_group_without_a_quorum_is_forced_once_and_the_lost_nodes_cannot_return()
     let mut world = World::grown(&[""; 7], 14);
     let [first, second, survivor] = world.voters(1)[..] else { panic!() };
     lose(&mut world, &[first, second]);
-    let (stranded, digest): (Vec<_>, _) = (world.map.without_quorum().map(|it| it.id).collect(), world.map.digest());
+    let stranded: Vec<_> = world.map.without_quorum().map(|it| it.id).collect();
+    let digest = world.map.digest();
     let plan = recover(&mut world, &[first, second], RecoveryMode::DryRun).unwrap();
     assert!(plan.groups.iter().map(|group| group.group).eq(stranded.iter().copied()));
     assert_eq!((survivor_of_group_1(&plan), world.map.digest()), (Some(survivor), digest));
@@ -108,12 +109,14 @@ fn all_nodes_agree_again_after_group_0_is_recovered_from_an_old_replica() {
     ["a", "b", "c"].into_iter().for_each(|zone| _ = world.add(zone));
     world.set(Setting::RepairDelaySecs(5));
     world.settle();
-    let (group, node) = (world.groups[0].clone(), world.nodes.get_mut(&NodeId(1)).unwrap());
+    let group = world.groups[0].clone();
+    let node = world.nodes.get_mut(&NodeId(1)).unwrap();
     let survivor = node.replica(GroupId(0)).map(|replica| replica.state.id);
     let recovery =
         Recovery::after(node.facts.store(), survivor, group.term, group.last_index, group.configuration.revision);
     node.execute(0, ReplicaCommand::Force { group: GroupId(0), recovery }, &mut world.groups);
-    (world.map, world.groups[0].leader) = (old, None);
+    world.map = old;
+    world.groups[0].leader = None;
     world.settle();
     assert_eq!((world.shares(), world.voters(0).len()), (vec![4; 6], 5));
     assert!(world.nodes.values().all(|node| node.map.digest() == world.map.digest()));

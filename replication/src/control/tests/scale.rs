@@ -33,7 +33,8 @@ fn the_cluster_converges_after_many_more_random_faults_and_commands() {
 }
 
 fn grow_and_lose_a_zone(nodes_count: u64, groups_count: u32) {
-    let (mut world, replicas_count) = (World::new(&ZONES, groups_count), 3 * u64::from(groups_count));
+    let mut world = World::new(&ZONES, groups_count);
+    let replicas_count = 3 * u64::from(groups_count);
     world.load(60 * GIB / u64::from(groups_count), MIB);
     world.noise_percent = 50;
     world.set(Setting::RepairDelaySecs(30));
@@ -47,7 +48,8 @@ fn grow_and_lose_a_zone(nodes_count: u64, groups_count: u32) {
     world.set(Setting::BalancingPaused(true));
     world.settle();
 
-    let (rows_count, lost): (_, Vec<_>) = (world.rows_count, (1..=nodes_count).step_by(3).collect());
+    let rows_count = world.rows_count;
+    let lost: Vec<_> = (1..=nodes_count).step_by(3).collect();
     world.stop(&lost);
     world.moves.clear();
     world.run(90);
@@ -66,12 +68,15 @@ fn grow_and_lose_a_zone(nodes_count: u64, groups_count: u32) {
 fn measure(world: &mut World, phase: &str, moves_max: u64, change: impl FnOnce(&mut World)) {
     world.nodes.values_mut().for_each(|node| node.requests_count = 0);
     world.moves.clear();
-    let (start_ms, start_rows) = (world.now_ms, world.rows_count);
+    let start_ms = world.now_ms;
+    let start_rows = world.rows_count;
     change(world);
     world.settle();
-    let (secs, moves_count) = ((world.now_ms - start_ms) / 1000, world.moves.len() as u64);
+    let secs = (world.now_ms - start_ms) / 1000;
+    let moves_count = world.moves.len() as u64;
     let requests_count = world.nodes.values().map(|node| node.requests_count).max().unwrap();
-    let (rows_count, work) = (world.rows_count - start_rows, world.work_max);
+    let rows_count = world.rows_count - start_rows;
+    let work = world.work_max;
     let costs =
         format!("{phase}: {secs} s, {moves_count} moves, {rows_count} rows, {requests_count} requests, {work} work");
     println!("{costs}");
@@ -83,7 +88,8 @@ fn assert_balanced(world: &World, nodes: impl Iterator<Item = u64>) {
     world.assert_healthy();
     let led = |node| world.groups[1..].iter().filter(|group| group.leader == Some(NodeId(node))).count();
     let shares: Vec<_> = nodes.map(|node| (world.voting(node).count(), led(node))).collect();
-    let (replicas, leaders) = (3 * (world.groups.len() - 1) / shares.len(), (world.groups.len() - 1) / shares.len());
+    let replicas = 3 * (world.groups.len() - 1) / shares.len();
+    let leaders = (world.groups.len() - 1) / shares.len();
     let is_fair = |share: &(usize, usize)| share.0.abs_diff(replicas) <= 2 && share.1.abs_diff(leaders) <= 2;
     assert!(shares.iter().all(is_fair), "{shares:?}");
 }

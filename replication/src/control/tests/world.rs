@@ -125,7 +125,8 @@ impl World {
     /// Sets the bytes and the write rate of every data group.
     pub(super) fn load(&mut self, bytes: u64, write_bytes_per_sec: u64) {
         for group in &mut self.groups[1..] {
-            (group.bytes, group.write_bytes_per_sec) = (bytes, write_bytes_per_sec);
+            group.bytes = bytes;
+            group.write_bytes_per_sec = write_bytes_per_sec;
         }
     }
 
@@ -162,7 +163,8 @@ impl World {
 
     /// Runs until no group moves and no row has changed for a while. Returns the seconds until the last change.
     pub(super) fn settle(&mut self) -> u64 {
-        let (start_ms, mut changed_ms) = (self.now_ms, self.now_ms);
+        let start_ms = self.now_ms;
+        let mut changed_ms = self.now_ms;
         while self.now_ms < changed_ms + QUIET_MS {
             let rows_count = self.rows_count;
             self.run(1);
@@ -205,7 +207,8 @@ impl World {
 
     fn step_group(&mut self, id: GroupId) {
         let percent = 100 - self.noise_percent + self.below(2 * self.noise_percent + 1);
-        let (nodes, group) = (&self.nodes, &mut self.groups[id.0 as usize]);
+        let nodes = &self.nodes;
+        let group = &mut self.groups[id.0 as usize];
         let runs = |member: &Member| nodes[&member.store.node].runs(id, member);
         if !has_quorum(&group.configuration, runs) {
             return group.leader = None;
@@ -223,13 +226,17 @@ impl World {
         };
         match step {
             Some(Step::Configure(configuration)) => group.configuration = configuration,
-            Some(Step::Transfer(to)) => (group.leader, group.term) = (Some(to), group.term + 1),
+            Some(Step::Transfer(to)) => {
+                group.leader = Some(to);
+                group.term += 1;
+            }
             None => {}
         }
     }
 
     fn step_node(&mut self, id: NodeId) {
-        let (is_map_late, is_small) = (self.is_faulty(), self.is_small());
+        let is_map_late = self.is_faulty();
+        let is_small = self.is_small();
         let late_shards: Vec<_> = (0..self.nodes[&id].shards.len()).map(|_| self.is_faulty()).collect();
         let node = self.nodes.get_mut(&id).unwrap();
         node.advance(self.now_ms, &mut self.groups, COPY_BYTES_PER_SEC * STEP_MS / 1000);
@@ -247,7 +254,9 @@ impl World {
     }
 
     fn perform(&mut self, id: NodeId, action: AgentAction) {
-        let (is_lost, is_late, now_ms) = (self.is_faulty(), self.is_faulty(), self.now_ms);
+        let is_lost = self.is_faulty();
+        let is_late = self.is_faulty();
+        let now_ms = self.now_ms;
         match action {
             AgentAction::Send { id: request_id, request } => {
                 self.node(id.0).requests_count += 1;
@@ -279,14 +288,17 @@ impl World {
             AgentAction::Removed(removal) => {
                 let votes = self.groups.iter().any(|group| group.configuration.voters().any(|voter| voter == id));
                 assert!(removal == Removal::Lost || !votes, "node {id} clears its directory, but is a voter");
-                (self.node(id.0).is_up, self.node(id.0).removal) = (false, Some(removal));
+                self.node(id.0).is_up = false;
+                self.node(id.0).removal = Some(removal);
             }
         }
     }
 
     /// Calls the controller, if group 0 has a leader, and commits its rows.
     fn call(&mut self, mut request: ClusterRequest) -> Option<ClusterResponse> {
-        let (now, term, is_small) = (at(self.now_ms), self.groups[0].term, self.is_small());
+        let now = at(self.now_ms);
+        let term = self.groups[0].term;
+        let is_small = self.is_small();
         self.groups[0].leader?;
         self.controller.take_if(|(of, _)| *of != term);
         let (_, controller) =
