@@ -254,7 +254,9 @@ impl Bucket {
             |message: &str| Err(BucketCheckError::Incompatible(format!("{message} (test object: {path})")));
         // Some stores check for the name and then write, non-atomically. Only concurrent writes reveal this.
         let race = |writer: u8| {
-            let (store, path, object) = (Arc::clone(&self.store), path.clone(), [&b"millrace"[..], &[writer]].concat());
+            let store = Arc::clone(&self.store);
+            let path = path.clone();
+            let object = [&b"millrace"[..], &[writer]].concat();
             async move { store.put_opts(&path, object.into(), PutMode::Create.into()).await }
         };
         let results = (0..PROBE_WRITERS).map(race).collect::<JoinSet<_>>().join_all().await;
@@ -424,7 +426,8 @@ impl Bucket {
             let parts = path.prefix_match(&self.prefix)?;
             Some(parts.map(|part| part.as_ref().to_owned()).collect::<Vec<_>>().join("/"))
         };
-        let (mut folders, mut names) = (vec![String::new()], Vec::new());
+        let mut folders = vec![String::new()];
+        let mut names = Vec::new();
         while let Some(folder) = folders.pop() {
             let listed = self.list_folder(&folder).await?;
             folders.extend(listed.common_prefixes.iter().filter_map(relative_name));

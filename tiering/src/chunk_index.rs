@@ -77,7 +77,8 @@ impl<'a> Iterator for Nearest<'a> {
     type Item = (u32, &'a Chunk);
 
     fn next(&mut self) -> Option<Self::Item> {
-        let (index, arrived_s) = (self.index, self.arrived_s);
+        let index = self.index;
+        let arrived_s = self.arrived_s;
         loop {
             let Reverse((distance, page, position)) = self.queue.pop()?;
             let chunks = &index.pages[page].chunks;

@@ -61,7 +61,8 @@ impl Directory {
 
     /// Reads [`PAGE_LEN`] bytes of an object, starting at `start`. Returns `None` on any failure.
     pub(crate) async fn read_page(self: &Arc<Self>, name: &str, start: u64) -> Option<Bytes> {
-        let (path, directory) = (self.path.join(name), Arc::clone(self));
+        let path = self.path.join(name);
+        let directory = Arc::clone(self);
         let read = move || {
             let file = File::options().read(true).custom_flags(DIRECT).open(path).ok()?;
             let bytes = directory.free_buffers().pop().unwrap_or_else(|| vec![0; PAGE_LEN + 2 * BLOCK_BYTES]);
@@ -88,7 +89,9 @@ impl Directory {
             return None;
         }
         // `object_store` omits names with such a suffix from listings, and numbers its own staging files from 1.
-        let (path, staged, object) = (self.path.join(name), self.path.join(format!("{name}#0")), object.clone());
+        let path = self.path.join(name);
+        let staged = self.path.join(format!("{name}#0"));
+        let object = object.clone();
         let create = move || {
             let file = match File::options().write(true).create_new(true).custom_flags(DIRECT).open(&staged) {
                 Ok(file) => file,
@@ -168,7 +171,8 @@ mod tests {
         {
             return eprintln!("skipped: the file system does not support direct I/O");
         }
-        let (directory, first) = (Directory::new(folder.path().to_owned()), object(0));
+        let directory = Directory::new(folder.path().to_owned());
+        let first = object(0);
         let by_blocks = WritePacer {
             device: Some(folder.path().metadata().unwrap().dev()),
             pace: Arc::new(|bytes, write| {

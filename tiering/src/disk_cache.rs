@@ -59,7 +59,8 @@ impl Ring {
     /// Allocates `len` bytes, evicting the oldest entries. Returns the ring position and the file offset, or `None` if
     /// `len` exceeds the capacity.
     fn allocate(&mut self, len: usize) -> Option<(u64, u64)> {
-        let (len, left) = (len as u64, self.bytes_max - self.position % self.bytes_max);
+        let len = len as u64;
+        let left = self.bytes_max - self.position % self.bytes_max;
         if len > self.bytes_max {
             return None;
         }
@@ -83,8 +84,14 @@ impl DiskCache {
     #[must_use]
     pub fn new(bytes_max: u64, open: impl Fn() -> io::Result<File> + Send + Sync + 'static) -> Self {
         let pages = usize::try_from(bytes_max / PAGE_BYTES).unwrap_or(usize::MAX).max(PAGES_MIN);
-        let (entries_max, entries) = (ENTRIES_PER_PAGE * pages, BTreeMap::new());
-        let ring = Ring { bytes_max: bytes_max.max(1), entries_max, entries, order: VecDeque::new(), position: 0 };
+        let entries_max = ENTRIES_PER_PAGE * pages;
+        let ring = Ring {
+            bytes_max: bytes_max.max(1),
+            entries_max,
+            entries: BTreeMap::new(),
+            order: VecDeque::new(),
+            position: 0,
+        };
         Self {
             open: Box::new(open),
             file: OnceLock::new(),
@@ -119,7 +126,8 @@ impl DiskCache {
         if self.seen.get(&key).is_none() {
             return self.seen.insert(key, ());
         }
-        let (cache, bytes) = (Arc::clone(self), bytes.clone());
+        let cache = Arc::clone(self);
+        let bytes = bytes.clone();
         tokio::spawn(async move {
             let Ok(_permit) = cache.write_permits.try_acquire() else { return };
             let writer = Arc::clone(&cache);
@@ -141,7 +149,8 @@ impl DiskCache {
             let opened = (self.open)().map(Arc::new);
             opened.inspect_err(|error| tracing::warn!(%error, "cannot create tier disk cache; caching disabled")).ok()
         });
-        let (Some(file), Some((position, offset))) = (opened, self.ring().allocate(bytes.len())) else { return };
+        let Some(file) = opened else { return };
+        let Some((position, offset)) = self.ring().allocate(bytes.len()) else { return };
         if file.write_all_at(bytes, offset).is_ok() {
             let mut ring = self.ring();
             ring.entries.insert(key, CacheEntry { position, offset, len: bytes.len(), crc: crc32c::crc32c(bytes) });

@@ -86,7 +86,8 @@ impl Monitor {
         Observers::current().report(Duration::ZERO);
         let ended = self.outage(operation).end(Instant::now());
         if let Some((failures, duration)) = ended {
-            let (operation, outage_secs) = (operation.label(), duration.as_secs());
+            let operation = operation.label();
+            let outage_secs = duration.as_secs();
             tracing::info!(bucket = %self.url, operation, failures, outage_secs, "bucket recovered");
         }
     }
@@ -119,7 +120,8 @@ impl Outage {
 
     /// Returns the number of failures and their duration if they caused a warning.
     fn end(&mut self, now: Instant) -> Option<(u64, Duration)> {
-        let (started, failures) = (self.started.take()?, std::mem::take(&mut self.failures));
+        let started = self.started.take()?;
+        let failures = std::mem::take(&mut self.failures);
         self.warned.is_some_and(|warned| warned >= started).then(|| (failures, now - started))
     }
 }
@@ -133,7 +135,8 @@ mod tests {
 
     #[test]
     fn flapping_bucket_logs_one_warning_and_one_recovery_per_interval() {
-        let (mut outage, start) = (Outage::default(), Instant::now());
+        let mut outage = Outage::default();
+        let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         assert_eq!([outage.fail(at(0)), outage.fail(at(1))], [Some(1), None]);
         assert_eq!([outage.end(at(2)), outage.end(at(3))], [Some((2, Duration::from_secs(2))), None]);

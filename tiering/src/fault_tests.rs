@@ -76,7 +76,8 @@ async fn write_succeeds_only_if_two_of_three_zones_have_all_objects() {
         stores.iter().zip(faults).for_each(|(store, faults)| store.inject_next(faults));
         Zones::new(buckets).create(&objects).await.is_ok()
     };
-    let (down, fails_after_one): (&[_], &[_]) = (&[Fault::Refused; 4], &[Fault::None, Fault::Refused, Fault::Refused]);
+    let down: &[_] = &[Fault::Refused; 4];
+    let fails_after_one: &[_] = &[Fault::None, Fault::Refused, Fault::Refused];
     assert!(is_acknowledged([&[], down, &[]]).await);
     assert!(is_acknowledged([&[Fault::Hangs], &[Fault::ResponseLost], &[]]).await);
     assert!(!is_acknowledged([&[], down, down]).await);
@@ -166,9 +167,11 @@ async fn pages_are_prefetched_for_each_reader_even_when_reads_are_small() {
 /// Stores one chunk per second from time 1 on. Each has the next record of the stream given for it.
 async fn cache_with_small_chunks(streams: impl Iterator<Item = StreamId>) -> (Arc<FaultyStore>, Arc<ReadCache>) {
     let (store, bucket) = FaultyStore::bucket();
-    let (cache, mut tails) = (Arc::new(ReadCache::new(bucket.clone(), 128 << 20, None)), BTreeMap::new());
+    let cache = Arc::new(ReadCache::new(bucket.clone(), 128 << 20, None));
+    let mut tails = BTreeMap::new();
     for (number, stream) in (1..).zip(streams) {
-        let (id, tail) = (ChunkId { term: 1, number }, tails.entry(stream).or_insert(0));
+        let id = ChunkId { term: 1, number };
+        let tail = tails.entry(stream).or_insert(0);
         let row = Row {
             key: Key { group: GROUP, stream, first_seq_num: *tail },
             end_seq_num: *tail + 1,
@@ -219,7 +222,8 @@ async fn search_for_a_missing_record_is_bounded_and_fails_permanently() {
 
 #[tokio::test(start_paused = true)]
 async fn bucket_receives_no_write_before_its_gate_opens() {
-    let ((_, bucket), gate) = (FaultyStore::bucket(), BucketGate::default());
+    let (_, bucket) = FaultyStore::bucket();
+    let gate = BucketGate::default();
     let gated = bucket.with_gate(gate.clone());
     assert!(matches!(gated.put_if_absent("name", "x".into()).await, Err(TierError::Unavailable(_))), "undecided");
     gate.close("unsafe".to_owned());

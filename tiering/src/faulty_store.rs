@@ -100,7 +100,8 @@ impl FaultyStore {
             let (next, always) = &mut *self.faults.lock().unwrap();
             next.pop_front().or(*always).or(random_fault).unwrap_or(Fault::None)
         };
-        let (path, source) = (path.to_string(), format!("{fault:?}").into());
+        let path = path.to_string();
+        let source = format!("{fault:?}").into();
         match fault {
             Fault::Refused => Err(Error::Generic { store: "faulty store", source }),
             Fault::Forbidden => Err(Error::PermissionDenied { path, source }),

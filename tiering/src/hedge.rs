@@ -21,7 +21,8 @@ impl LatencyEstimate {
         &self,
         send_request: impl Fn() -> F,
     ) -> Result<T, E> {
-        let (started, average_us) = (Instant::now(), self.0.load(Ordering::Relaxed));
+        let started = Instant::now();
+        let average_us = self.0.load(Ordering::Relaxed);
         let mut first = pin!(send_request());
         let hedge_delay = Duration::from_micros(average_us * HEDGE_FACTOR).max(HEDGE_DELAY_MIN);
         let response = match timeout(hedge_delay, &mut first).await {
@@ -59,7 +60,8 @@ mod tests {
 
     #[tokio::test]
     async fn stalled_request_is_hedged() {
-        let (estimate, requests_count) = (LatencyEstimate::default(), AtomicU64::new(0));
+        let estimate = LatencyEstimate::default();
+        let requests_count = AtomicU64::new(0);
         let send_request = || async {
             match requests_count.fetch_add(1, Ordering::Relaxed) {
                 0 => pending().await,

@@ -138,7 +138,8 @@ pub async fn load(store: &impl InventoryStore, summarize: Summarize) -> Result<V
             None => load_group(store, id, summarize).await?,
         };
         if Mutation::GroupListingTrusted.is_on() && !listed.contains(&id) {
-            (group.catalog, group.chunks) = (None, Vec::new());
+            group.catalog = None;
+            group.chunks = Vec::new();
         }
         groups.push(group);
     }
@@ -172,11 +173,16 @@ pub async fn load_group(
     let terms = catalogs.iter().chain(&notes).map(|object| object.term).chain(objects.iter().map(|(id, _)| id.term));
     let term_max = terms.max().unwrap_or(0);
 
-    let (mut corrupt, mut newest, mut catalog, mut listed) = (Vec::new(), None, None, Vec::new());
+    let mut corrupt = Vec::new();
+    let mut newest = None;
+    let mut catalog = None;
+    let mut listed = Vec::new();
     for object in catalogs {
         let bytes = store.read(vec![object.name.clone()]).await?.pop().map(|(_, bytes)| bytes);
         if let Some(summary) = bytes.as_deref().and_then(summarize) {
-            (newest, catalog, listed) = (Some(object), bytes, summary.chunks);
+            newest = Some(object);
+            catalog = bytes;
+            listed = summary.chunks;
             break;
         }
         corrupt.push(object.name);
@@ -211,7 +217,8 @@ pub async fn load_group(
     for (chunk, _) in &chunks {
         expected.remove(&chunk.id);
     }
-    let (catalog_age, missing) = (newest.map(|object| object.age), expected.into_values().collect());
+    let catalog_age = newest.map(|object| object.age);
+    let missing = expected.into_values().collect();
     Ok(TieredGroup { id, catalog, catalog_age, notes, chunks, missing, corrupt, term_max, batch_heads: Vec::new() })
 }
 
@@ -222,7 +229,8 @@ pub fn split_catalogs_and_notes<'a>(
     group: GroupId,
     files: impl Iterator<Item = (&'a str, Duration)>,
 ) -> (Vec<CatalogObject>, Vec<CatalogObject>) {
-    let (mut catalogs, mut notes) = (Vec::new(), Vec::new());
+    let mut catalogs = Vec::new();
+    let mut notes = Vec::new();
     for (file, age) in files {
         let numbers: Option<Vec<_>> = file.split('-').map(|digits| u64::from_str_radix(digits, 16).ok()).collect();
         let (list, index, term) = match numbers.as_deref() {

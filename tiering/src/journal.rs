@@ -183,7 +183,8 @@ impl Journal {
     /// Uploads a whole file, concurrently with commits. The file must not change during the upload.
     pub fn upload(&mut self, path: PathBuf) -> impl Future<Output = Result<UploadedFile, TierError>> + use<> {
         self.blobs_count += 1;
-        let (location, blob) = (Arc::clone(&self.location), Blob { epoch: self.next.epoch, number: self.blobs_count });
+        let location = Arc::clone(&self.location);
+        let blob = Blob { epoch: self.next.epoch, number: self.blobs_count };
         async move {
             let failed = |error: &dyn std::fmt::Display| TierError::Unavailable(format!("{}: {error}", path.display()));
             let file = Arc::new(File::open(&path).map_err(|error| failed(&error))?);
@@ -276,7 +277,8 @@ impl Journal {
             }
         }
         downloads.extend(self.contents.referenced_slots().map(JournalDownload::Object));
-        let (mut in_flight, mut bytes) = (JoinSet::new(), 0);
+        let mut in_flight = JoinSet::new();
+        let mut bytes = 0;
         loop {
             while in_flight.len() < FETCHES_MAX
                 && bytes < FETCH_BYTES_MAX
@@ -308,7 +310,8 @@ impl Journal {
             StoredFile::Incremental { .. } => None,
         });
         let referenced: BTreeSet<_> = blobs.flatten().map(|(name, _)| name).collect();
-        let (folder, epoch_prefix) = (location.blobs_folder(), format!("{:08x}", next.epoch));
+        let folder = location.blobs_folder();
+        let epoch_prefix = format!("{:08x}", next.epoch);
         let parts = location
             .home
             .list_sizes(&folder)
@@ -357,8 +360,8 @@ impl JournalDownload {
 async fn retry_with_timeout<F: Future<Output = Result<(), TierError>>>(
     attempt: impl Fn() -> F,
 ) -> Result<(), TierError> {
-    let (deadline, mut last_error) =
-        (Instant::now() + RETRY_TIMEOUT, "timed out waiting for a majority of the buckets".to_owned());
+    let deadline = Instant::now() + RETRY_TIMEOUT;
+    let mut last_error = "timed out waiting for a majority of the buckets".to_owned();
     while Instant::now() < deadline {
         match progress::timeout(RETRY_TIMEOUT, attempt()).await {
             Some(Err(TierError::Unavailable(reason))) => last_error = reason,

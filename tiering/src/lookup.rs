@@ -241,7 +241,8 @@ pub async fn locate<S: ChunkSource + Sync>(
     chunks: &ChunkIndex,
     query: TierQuery,
 ) -> Result<FrameLocation, TierError> {
-    let (mut first_corruption, mut distant_count) = (None, 0);
+    let mut first_corruption = None;
+    let mut distant_count = 0;
     for (distance_s, chunk) in chunks.nearest(query.arrived_s) {
         if distance_s > 0 && first_corruption.is_some() {
             break;
@@ -280,7 +281,8 @@ pub async fn read_rows<S: ChunkSource + Sync>(
 ) -> Result<Vec<Row>, TierError> {
     let open = source.open(group, chunk).await?;
     let mut cursor = MergingCursor::new([open.table.clone()]);
-    let (mut fetched, mut rows) = (None, Vec::new());
+    let mut fetched = None;
+    let mut rows = Vec::new();
     loop {
         let get_block = |at| cached_block(&fetched, at);
         match cursor.step(get_block, |_| true, &mut u32::MAX.clone()) {
@@ -308,7 +310,8 @@ pub async fn list_streams<S: ChunkSource + Sync>(
     let start_key =
         Key { group, stream: after.unwrap_or(StreamId(0)), first_seq_num: if after.is_some() { u64::MAX } else { 0 } };
     let mut rows = MergingCursor::starting_at([open.table.clone()], &start_key);
-    let (mut fetched, mut streams) = (None, Vec::<StreamRange>::new());
+    let mut fetched = None;
+    let mut streams = Vec::<StreamRange>::new();
     loop {
         let get_block = |at| cached_block(&fetched, at);
         match rows.step(get_block, |row| after.is_none_or(|after| row.key.stream > after), &mut u32::MAX.clone()) {
@@ -317,7 +320,8 @@ pub async fn list_streams<S: ChunkSource + Sync>(
                 let bytes = u64::from(row.span_bytes);
                 let Row { key, end_seq_num, .. } = row;
                 if let Some(last) = streams.last_mut().filter(|last| last.stream == key.stream) {
-                    (last.end_seq_num, last.bytes) = (end_seq_num, last.bytes + bytes);
+                    last.end_seq_num = end_seq_num;
+                    last.bytes += bytes;
                     continue;
                 }
                 if streams.len() == streams_max {
@@ -357,7 +361,8 @@ pub(crate) async fn locate_in_chunk<S: ChunkSource + Sync>(
     let TierQuery { group, stream, from_seq_num, .. } = query;
     let open = source.open(group, chunk).await?;
     let mut lookup = Lookup::new(Seek { group, stream, from_seq_num, goal: SeekGoal::Any }, [open.table.clone()]);
-    let (mut fetched, mut run) = (None, None::<RowRun>);
+    let mut fetched = None;
+    let mut run = None::<RowRun>;
     loop {
         let mut budget = u32::MAX;
         let get_block = |at| cached_block(&fetched, at);
@@ -408,7 +413,8 @@ impl RowRun {
             && self.records_count < u64::from(query.records_max)
             && self.frames_count < u64::from(query.frames_max);
         if can_extend {
-            (self.range.end, self.end_seq_num) = (end, row.end_seq_num);
+            self.range.end = end;
+            self.end_seq_num = row.end_seq_num;
             self.records_count += u64::from(row.records_count);
             self.frames_count += u64::from(row.frames_count);
         }

@@ -27,7 +27,8 @@ pub fn merge(
     retain: impl Fn(Row, &[u8]) -> Option<Row>,
     is_valid: impl Fn(&[u8]) -> bool,
 ) -> Result<(Chunk, Vec<u8>), TierError> {
-    let (mut frames, mut rows) = (Vec::<(ChunkId, Bytes)>::new(), Vec::<(Row, usize)>::new());
+    let mut frames = Vec::<(ChunkId, Bytes)>::new();
+    let mut rows = Vec::<(Row, usize)>::new();
     for (chunk, object) in parts {
         let mut memory = MemoryChunkStore::default();
         memory.put(group, chunk.id, object);
@@ -38,7 +39,8 @@ pub fn merge(
     }
     // Among rows with the same key, sort the longest first: a table cannot hold a row that ends before its predecessor.
     rows.sort_unstable_by_key(|(row, _)| (row.key, Reverse(row.end_seq_num)));
-    let (mut merged, mut last) = (ChunkBuilder::new(group, id, compression), None::<Row>);
+    let mut merged = ChunkBuilder::new(group, id, compression);
+    let mut last = None::<Row>;
     for (row, from) in rows {
         let is_duplicate = last.is_some_and(|last| {
             last.key.belongs_to(row.key.group, row.key.stream) && row.end_seq_num <= last.end_seq_num

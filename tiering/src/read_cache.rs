@@ -176,8 +176,9 @@ impl ReadCache {
         located: &FrameLocation,
         known_reader: Option<ReaderHandle>,
     ) {
-        let (is_sequential, reader, returned) =
-            (known_reader.is_some(), known_reader.unwrap_or_default(), prefetch_run(located));
+        let is_sequential = known_reader.is_some();
+        let reader = known_reader.unwrap_or_default();
+        let returned = prefetch_run(located);
         let count =
             self.readers().record_read(Instant::now(), query, query.from_seq_num..returned.end_seq_num, &reader);
         let bytes_max = WINDOW_BYTES_MAX.min(self.pages.capacity() / 3 / count.max(1) as u64);
@@ -277,7 +278,8 @@ impl ReadCache {
         let chunks_max = 1 + affordable.min(PREFETCH_CHUNKS_MAX);
         while prefetch.bytes > 0 {
             let bytes_max = u32::try_from(prefetch.bytes.min(RUN_BYTES)).expect("a run is short");
-            let (records_max, frames_max) = (u32::MAX, u32::MAX);
+            let records_max = u32::MAX;
+            let frames_max = u32::MAX;
             let query = TierQuery { from_seq_num: prefetch.from_seq_num, bytes_max, records_max, frames_max, ..query };
             // Stop at the end of the stream's tiered records.
             let Ok(Some(located)) = self.locate_from(shard, prefetch.after, chunks_max, query).await else { break };
@@ -303,7 +305,8 @@ impl ReadCache {
         let id = open.chunk().id;
         for number in numbers.filter(|number| !self.pages.contains_key(&(group, id, PageKind::Frames(*number)))) {
             let Ok(permit) = Arc::clone(&self.prefetch_permits).try_acquire_owned() else { return false };
-            let (cache, open) = (Arc::clone(self), open.clone());
+            let cache = Arc::clone(self);
+            let open = open.clone();
             tokio::spawn(async move {
                 let _ = cache.read_page(group, &open, number).await;
                 drop(permit);
@@ -370,7 +373,8 @@ impl ChunkSource for ReadCache {
 
     async fn read_range(&self, group: GroupId, chunk: &Chunk, range: Range<u64>) -> Result<Bytes, TierError> {
         let from_end = |at: u64| chunk.bytes.saturating_sub(at);
-        let (first, last) = (from_end(range.start).div_ceil(RAW_RANGE_BYTES), from_end(range.end) / RAW_RANGE_BYTES);
+        let first = from_end(range.start).div_ceil(RAW_RANGE_BYTES);
+        let last = from_end(range.end) / RAW_RANGE_BYTES;
         let mut bytes = BytesMut::new();
         for number in (last..first).rev() {
             let part = self.read_raw_range(group, chunk, number).await?;
@@ -387,7 +391,8 @@ impl ChunkSource for ReadCache {
     }
 
     async fn read_page(&self, group: GroupId, open: &OpenChunk, number: u64) -> Result<Bytes, TierError> {
-        let (id, chunk) = (open.chunk().id, open.chunk());
+        let id = open.chunk().id;
+        let chunk = open.chunk();
         let fetch = fetch_and_decode_page(group, open, number, |range| self.read_stored_page(group, chunk, range));
         self.pages.get_or_insert_async(&(group, id, PageKind::Frames(number)), self.with_stall_timeout(fetch)).await
     }

@@ -128,7 +128,8 @@ impl ReadAheadState {
         if self.is_busy || bytes + RUN_BYTES > window_bytes {
             return None;
         }
-        (self.is_busy, self.window_bytes) = (true, window_bytes);
+        self.is_busy = true;
+        self.window_bytes = window_bytes;
         let last = self.runs.back().unwrap_or(&returned);
         Some(PrefetchRequest { from_seq_num: last.end_seq_num, after: last.chunk, bytes: window_bytes - bytes })
     }
@@ -168,7 +169,8 @@ mod tests {
         let start = Instant::now();
         let mut readers = ReaderTracker::new(start);
         let mut read = |seconds, returned: Range<u64>| {
-            let (query, now) = (query_from(returned.start), start + Duration::from_secs(seconds));
+            let query = query_from(returned.start);
+            let now = start + Duration::from_secs(seconds);
             let known = readers.find_reader(query);
             (known.is_some(), readers.record_read(now, query, returned, &known.unwrap_or_default()))
         };

@@ -131,7 +131,8 @@ impl Slots {
         listed: &SlotListing,
         ours: u64,
     ) -> Result<(Option<JournalObject>, SlotListing), TierError> {
-        let (mut fences, mut last) = (BTreeMap::new(), None);
+        let mut fences = BTreeMap::new();
+        let mut last = None;
         for epoch in (1..ours).rev() {
             let fence;
             (fence, last) = self.seal_epoch(listed, epoch).await?;
@@ -157,7 +158,8 @@ impl Slots {
         let responses_count = listed.0.len();
         let filled = listed.filled().filter(|slot| slot.epoch == epoch).map(|slot| slot.number).max();
         // Skip ahead with a growing stride to overtake an owner that is still writing.
-        let (mut fence, mut stride) = (filled.unwrap_or(0) + 1, 1);
+        let mut fence = filled.unwrap_or(0) + 1;
+        let mut stride = 1;
         while self.fence(Slot { epoch, number: fence }, responses_count).await?.is_some() {
             fence += stride;
             stride = STRIDE_MAX.min(2 * stride);
@@ -211,7 +213,8 @@ impl Slots {
         loop {
             // Try the next bucket if this one fails or stalls.
             let has_next = buckets.next().is_some_and(|(_, bucket)| {
-                let (bucket, name) = (bucket.clone(), name.clone());
+                let bucket = bucket.clone();
+                let name = name.clone();
                 reads.spawn(async move { bucket.get_object(&name).await });
                 true
             });
@@ -254,8 +257,8 @@ impl Slots {
             let request = send_request(bucket.clone());
             requests.spawn(async move { request.await.map(|response| (zone, response)) });
         }
-        let (mut responses, mut last_error) =
-            (BTreeMap::new(), TierError::Unavailable("no bucket responded".to_owned()));
+        let mut responses = BTreeMap::new();
+        let mut last_error = TierError::Unavailable("no bucket responded".to_owned());
         while 2 * responses.len() <= self.buckets().len() {
             match requests.join_next().await {
                 Some(Ok(Ok((zone, response)))) => drop(responses.insert(zone, response)),

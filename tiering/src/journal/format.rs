@@ -152,7 +152,8 @@ impl JournalObject {
         let number = reader.u64()?;
         let runs = reader.list(|reader| Some((Slot { epoch: reader.u64()?, number: reader.u64()? }, reader.u64()?)))?;
         let files = reader.list(|reader| {
-            let (name, bytes) = (reader.name()?, reader.u64()?);
+            let name = reader.name()?;
+            let bytes = reader.u64()?;
             let stored = match reader.0.try_get_u8().ok()? {
                 0 => StoredFile::Incremental {
                     bytes,

@@ -128,7 +128,8 @@ async fn journal_survives_losing_each_bucket_in_turn() {
 #[tokio::test(start_paused = true)]
 async fn journal_is_not_opened_when_two_of_three_buckets_are_different_ones() {
     let (mut buckets, _) = TestBuckets::with_journal(3, "a").await;
-    (buckets.zones[1], buckets.zones[2]) = (FaultyStore::bucket(), FaultyStore::bucket());
+    buckets.zones[1] = FaultyStore::bucket();
+    buckets.zones[2] = FaultyStore::bucket();
     assert!(matches!(buckets.open(2).await, Err(TierError::Lost(reason)) if reason.contains("in other buckets")));
 }
 
@@ -216,14 +217,16 @@ async fn run_owner(
 #[ignore = "slow"]
 async fn concurrent_owners_under_random_faults_neither_lose_nor_duplicate_commits() {
     let seeds: u64 = std::env::var("JOURNAL_SEEDS").map_or(150, |seeds| seeds.parse().unwrap());
-    let (mut entries_count, mut owners_count) = (0, 0);
+    let mut entries_count = 0;
+    let mut owners_count = 0;
     for seed in 1..=seeds {
-        let (buckets, acknowledged) =
-            (Rc::new(TestBuckets::new(if seed % 4 == 0 { 1 } else { 3 })), Rc::new(RefCell::default()));
+        let buckets = Rc::new(TestBuckets::new(if seed % 4 == 0 { 1 } else { 3 }));
+        let acknowledged = Rc::new(RefCell::default());
         (0..).zip(&buckets.zones).for_each(|(zone, (store, _))| store.set_random_faults(Some(3 * seed + zone)));
         let owners = async {
             let owner = |me: u8| {
-                let (buckets, acknowledged) = (Rc::clone(&buckets), Rc::clone(&acknowledged));
+                let buckets = Rc::clone(&buckets);
+                let acknowledged = Rc::clone(&acknowledged);
                 spawn_local(async move {
                     sleep(Duration::from_millis(u64::from(me).pow(2) * (seed % 50) * 20)).await;
                     // Most owners get fenced. A stalled owner is abandoned.
