@@ -106,7 +106,8 @@ async fn limit_time(
 
 async fn inspect(inspector: Inspector<'_>, route: KafkaRoute<'_>, query: &str) -> Result<Bytes, ApiError> {
     // A group ID has the same maximum length as a stream name.
-    let (names, partitions) = (|| ListQuery::parse_streams(query), || PartitionQuery::parse(query));
+    let names = || ListQuery::parse_streams(query);
+    let partitions = || PartitionQuery::parse(query);
     let topic = || TopicFilter::parse(query).map(|filter| filter.0);
     Ok(match route {
         KafkaRoute::Topics => encode(&list_topics(inspector, &names()?)),

@@ -85,7 +85,8 @@ async fn serve(
 
 /// Authenticates a request without a quorum. Only a token that this node does not know causes a metadata refresh.
 async fn authenticate(worker: &Worker, connection: &ClientConnection, parts: &Parts) -> Result<Access, ApiError> {
-    let (services, cache) = (&worker.services, &connection.token_cache);
+    let services = &worker.services;
+    let cache = &connection.token_cache;
     let access = match services.authenticate_locally(&parts.headers, cache).await {
         Ok(access) => access,
         Err(error) => services.authenticate(&parts.headers, cache).await.map_err(|_| error)?,
@@ -130,7 +131,8 @@ async fn identity(
 }
 
 async fn cluster_status(worker: Rc<Worker>, address: SocketAddr) -> Bytes {
-    let (health, router) = (&worker.health, &worker.services.router);
+    let health = &worker.health;
+    let router = &worker.services.router;
     encode(&match worker.services.shard_client.peers() {
         None => report_standalone(address.to_string(), health, router),
         Some(peers) => report_as_member(peers, health, router).await,
@@ -138,7 +140,8 @@ async fn cluster_status(worker: Rc<Worker>, address: SocketAddr) -> Bytes {
 }
 
 async fn history(admin: &AdminState, worker: &Worker, query: HistoryQuery) -> History {
-    let (local, peers) = (Arc::clone(&admin.history), worker.services.shard_client.peers().cloned());
+    let local = Arc::clone(&admin.history);
+    let peers = worker.services.shard_client.peers().cloned();
     let previous = admin.cluster_history.latest().await;
     let merged = async move { Arc::new(cluster_history(&local, peers.as_ref(), previous.as_deref()).await) };
     let mut history = History::clone(&*admin.cluster_history.get(merged).await);
@@ -149,6 +152,7 @@ async fn history(admin: &AdminState, worker: &Worker, query: HistoryQuery) -> Hi
 /// Returns the settings. They name basins and buckets, so a token for some basins may not see them.
 fn settings(admin: &AdminState, access: &Access) -> Result<NodeSettings, ApiError> {
     access.authorize(Operation::AccountMetrics, AccessTarget::ALL_BASINS)?;
-    let (version, commit) = (version::VERSION.to_owned(), version::commit().to_owned());
+    let version = version::VERSION.to_owned();
+    let commit = version::commit().to_owned();
     Ok(NodeSettings { version, commit, settings: admin.settings.clone() })
 }

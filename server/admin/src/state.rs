@@ -111,7 +111,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn callers_share_one_query_even_if_its_first_caller_leaves() {
-        let (shared, started_count) = (SharedResult::new(Duration::from_secs(3600)), Rc::new(Cell::new(0)));
+        let shared = SharedResult::new(Duration::from_secs(3600));
+        let started_count = Rc::new(Cell::new(0));
         let query = || {
             let started_count = Rc::clone(&started_count);
             async move {
