@@ -79,7 +79,8 @@ async fn take(args: &BackupArgs) -> anyhow::Result<()> {
     let manifest = Manifest::new(&backup, args.connection.url(), rfc3339(started_ms), rfc3339(now_ms()), bytes);
     location.commit(&name, &manifest).await?;
     args.output.print(&manifest.summary(&name), || {
-        let (streams, size) = (format_count(manifest.streams_count(), "stream"), format_bytes(manifest.bytes));
+        let streams = format_count(manifest.streams_count(), "stream");
+        let size = format_bytes(manifest.bytes);
         format!(
             "backup {name} is complete: {streams}, {size}, {} copied\nto restore it, run `millrace restore --from {} \
              --backup {name} --data DIR`",
@@ -92,14 +93,17 @@ async fn take(args: &BackupArgs) -> anyhow::Result<()> {
 async fn list(args: &BackupArgs) -> anyhow::Result<()> {
     let location = BackupLocation::open(&args.to).map_err(usage_error)?;
     let mut table = Table::new(&["NAME", "STATE", "STREAMS", "SIZE", "COPIED", "SOURCE"]);
-    let (names, mut summaries) = (location.names().await?, Vec::new());
+    let names = location.names().await?;
+    let mut summaries = Vec::new();
     for name in names.clone() {
         let unusable =
             |state| (Manifest::incomplete_summary(&name), [state, "-", "-", "-", "-"].map(String::from).to_vec());
         let (summary, mut cells) = match location.state(&name).await {
             Ok(State::Complete(manifest)) if manifest.earlier_backups().iter().all(|it| names.contains(it)) => {
-                let (size, copied) = (format_bytes(manifest.bytes), format_bytes(manifest.copied_bytes));
-                let (summary, streams) = (manifest.summary(&name), manifest.streams_count().to_string());
+                let size = format_bytes(manifest.bytes);
+                let copied = format_bytes(manifest.copied_bytes);
+                let summary = manifest.summary(&name);
+                let streams = manifest.streams_count().to_string();
                 (summary, vec!["complete".to_owned(), streams, size, copied, manifest.source])
             }
             Ok(State::Complete(_)) => {
@@ -135,7 +139,8 @@ async fn delete_backups(args: &BackupArgs) -> anyhow::Result<()> {
     let result =
         json!({ "deleted": args.delete, "freed_bytes": deletion.freed_bytes, "kept_bytes": deletion.kept_bytes });
     args.output.print(&result, || {
-        let (freed, kept) = (format_bytes(deletion.freed_bytes), format_bytes(deletion.kept_bytes));
+        let freed = format_bytes(deletion.freed_bytes);
+        let kept = format_bytes(deletion.kept_bytes);
         format!("deleted {backups}: freed {freed}, and kept {kept} that other backups need")
     })
 }

@@ -320,7 +320,8 @@ async fn verify(
     }
     let progress = progress::items("verifying chunks", Some(chunks.len() as u64));
     let read = |(group, id)| {
-        let (bucket, progress) = (Arc::clone(bucket), progress.clone());
+        let bucket = Arc::clone(bucket);
+        let progress = progress.clone();
         async move { verify_chunk(&bucket, group, id).await.inspect(|()| progress.inc(1)) }
     };
     let verified = for_each_concurrently(chunks, CHUNK_READ_CONCURRENCY, read).await;
@@ -341,7 +342,8 @@ async fn verify(
 ///
 /// Any two of the three buckets together have every acknowledged record.
 async fn copy_express_objects(tier: &Arc<Bucket>, express: &[Bucket], is_forced: bool) -> anyhow::Result<()> {
-    let (mut reachable_count, mut last_error) = (0, String::new());
+    let mut reachable_count = 0;
+    let mut last_error = String::new();
     for bucket in express {
         match bucket.list_all().await {
             Ok(mut names) => {
@@ -351,7 +353,8 @@ async fn copy_express_objects(tier: &Arc<Bucket>, express: &[Bucket], is_forced:
                 reachable_count += 1;
                 names.retain(|name| !name.starts_with("probe/") && !name.starts_with(JOURNALS));
                 let copy = |name: String| {
-                    let (bucket, tier) = (bucket.clone(), Arc::clone(tier));
+                    let bucket = bucket.clone();
+                    let tier = Arc::clone(tier);
                     async move { create(tier.as_ref(), &name, bucket.get_object(&name).await?).await }
                 };
                 for_each_concurrently(names, CHUNK_READ_CONCURRENCY, copy).await?;

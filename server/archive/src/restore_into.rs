@@ -103,7 +103,8 @@ async fn copy_stream(args: &RestoreStreamArgs) -> anyhow::Result<()> {
     let restored = restore_records(&mut connection, &source, Destination::Stream(to.stream.to_string()), &keys).await;
     let removal = format!("millrace stream delete {to}");
     let is_new = restored.map_err(|error| backup.explain(error, &format!("stream {to}"), &removal))?;
-    let (first, tail) = (source.row.first_seq_num(), source.row.tail.seq_num);
+    let first = source.row.first_seq_num();
+    let tail = source.row.tail.seq_num;
     let result = json!({
         "backup": backup.name(), "basin": to.basin.as_str(), "stream": to.stream.as_str(), "first_seq_num": first,
         "next_seq_num": tail, "was_already_restored": !is_new,
@@ -138,7 +139,8 @@ async fn restore_partitions(
     topic: &Topic,
     to: &TopicName,
 ) -> anyhow::Result<bool> {
-    let (partitions_count, settings) = (topic.ready_count, settings_of(backup, topic).await?);
+    let partitions_count = topic.ready_count;
+    let settings = settings_of(backup, topic).await?;
     let reserve = RestoreStep::ReserveTopic { topic: to.to_string(), partitions_count, settings };
     let mut progress: TopicProgress = connection.call(reserve, &[]).await?;
     let is_new = !progress.is_published;
@@ -149,8 +151,8 @@ async fn restore_partitions(
     for indexes in by_group.into_values() {
         let group = backup.load_group_of(&topic.stream(indexes[0])).await?;
         for index in indexes {
-            let (source, destination) =
-                (group.stream(&topic.stream(index))?, Destination::Partition(to.to_string(), index));
+            let source = group.stream(&topic.stream(index))?;
+            let destination = Destination::Partition(to.to_string(), index);
             let restored = restore_records(connection, &source, destination, &[]).await;
             restored.with_context(|| format!("the topic is reserved, but partition {index} failed"))?;
         }

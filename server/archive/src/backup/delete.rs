@@ -44,7 +44,8 @@ pub(super) async fn delete(location: &BackupLocation, names: &[String]) -> anyho
         let mut is_empty = true;
         for (object, bytes) in location.group_objects(folder).await? {
             if plan.needed_objects.contains(&object) || plan.needed_folders.contains(folder) {
-                (is_empty, deletion.kept_bytes) = (false, deletion.kept_bytes + bytes);
+                is_empty = false;
+                deletion.kept_bytes += bytes;
             } else {
                 location.delete(&object).await?;
                 deletion.freed_bytes += bytes;

@@ -128,7 +128,8 @@ impl BackupLocation {
                 None => ensure!(!is_backup_name(own_name), "backup {own_name} {INCOMPLETE}"),
             }
         }
-        let (names, hint) = (self.names().await?, format!("`millrace backup --list --to {}` lists them", self.text));
+        let names = self.names().await?;
+        let hint = format!("`millrace backup --list --to {}` lists them", self.text);
         if let Some(name) = wanted {
             ensure!(names.iter().any(|it| it == name), "`{name}` is not among the backups; {hint}");
             return found(name, self.manifest(name).await?.with_context(|| format!("backup {name} {INCOMPLETE}"))?);
@@ -176,7 +177,8 @@ impl BackupLocation {
         for groups in self.bucket.list_subfolders(folder).await?.chunks(LISTINGS_MAX) {
             let mut listings = JoinSet::new();
             for group in groups {
-                let (bucket, path) = (self.bucket.clone(), object_name(folder, group));
+                let bucket = self.bucket.clone();
+                let path = object_name(folder, group);
                 listings.spawn(async move { (bucket.list_sizes(&path).await, path) });
             }
             for (files, path) in listings.join_all().await {

@@ -76,8 +76,11 @@ impl Manifest {
             streams: group.streams_count,
             records_bytes: group.records_bytes,
         };
-        let (version, groups) = (version::VERSION.to_owned(), backup.groups.iter().map(entry).collect());
-        let (bytes, copied_bytes, segment_bytes) = (backup.bytes, copied, backup.segment_bytes);
+        let version = version::VERSION.to_owned();
+        let groups = backup.groups.iter().map(entry).collect();
+        let bytes = backup.bytes;
+        let copied_bytes = copied;
+        let segment_bytes = backup.segment_bytes;
         Self { format: FORMAT, version, source, started_at, finished_at, bytes, copied_bytes, segment_bytes, groups }
     }
 

@@ -103,7 +103,8 @@ impl Connection<'_> {
 
     /// Sends a request, and repeats it across elections and restarts.
     async fn call(&mut self, request: &Request) -> Result<Response, HttpError> {
-        let (mut backoff, mut has_warned) = (Backoff::new(OUTAGE_MAX), false);
+        let mut backoff = Backoff::new(OUTAGE_MAX);
+        let mut has_warned = false;
         loop {
             let error = match self.client.call(request).await {
                 Ok(response) => return Ok(response),
@@ -147,7 +148,8 @@ impl BackupIo for Connection<'_> {
         transfer.await_writes(&mut writes, WRITES_MAX - 1).await?;
         writes.objects.push(name.clone());
         writes.bytes += object.len() as u64;
-        let (location, folder) = (transfer.location.clone(), transfer.folder.to_owned());
+        let location = transfer.location.clone();
+        let folder = transfer.folder.to_owned();
         writes.running.spawn(async move { location.write(&folder, &name, object).await });
         Ok(())
     }

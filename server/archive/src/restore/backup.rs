@@ -51,8 +51,11 @@ pub(super) fn restore_backup(
     if let Err(error) = check_has_no_log(&config.dir) {
         return exit_with_start_error(&error);
     }
-    let (FoundBackup { name, manifest, .. }, part, skipped) = (backup, args.part, args.skip_seq_nums);
-    let (groups, share) = (manifest.groups(), part.unwrap_or(Part::WHOLE));
+    let FoundBackup { name, manifest, .. } = backup;
+    let part = args.part;
+    let skipped = args.skip_seq_nums;
+    let groups = manifest.groups();
+    let share = part.unwrap_or(Part::WHOLE);
     if let Some(reason) = lack_of_space(&config, manifest, &groups, share).filter(|_| !args.force) {
         return exit_with_error(EXIT_SYSTEM, &reason);
     }
@@ -69,7 +72,8 @@ pub(super) fn restore_backup(
         Err(RestoreBackupError::Directory(error)) => return exit_with_start_error(&error),
         Err(RestoreBackupError::Incomplete(error)) => return exit_with_restore_error(error, name),
     }
-    let (dir, label) = (config.dir.display().to_string(), part.map(|part| part.to_string()));
+    let dir = config.dir.display().to_string();
+    let label = part.map(|part| part.to_string());
     let result = json!({ "data": dir, "backup": manifest.summary(name), "part": label, "skipped_seq_nums": skipped });
     print_result(args.output, &result, describe(backup, part, &config), ExitCode::SUCCESS)
 }
@@ -108,7 +112,8 @@ fn mark_as_part(dir: &Path, manifest: &Manifest, part: Part, skipped_seq_nums: u
 }
 
 fn describe(FoundBackup { name, manifest, .. }: &FoundBackup, part: Option<Part>, config: &NodeConfig) -> String {
-    let (dir, drives) = (config.dir.display(), DrivePaths(config.drives.clone()).as_flag());
+    let dir = config.dir.display();
+    let drives = DrivePaths(config.drives.clone()).as_flag();
     let streams = format_count(manifest.streams_count(), "stream");
     let (restored, flags) = match part {
         None => (streams, ""),

@@ -30,7 +30,8 @@ pub(super) struct Connection {
 impl Connection {
     /// Creates a connection for the restore of `source`, which is described at [`RestoreRequest::source`].
     pub(super) fn new(args: &ConnectionArgs, basin: &BasinName, source: String) -> anyhow::Result<Self> {
-        let (client, progress) = (args.client()?, progress::bytes("restoring", None));
+        let client = args.client()?;
+        let progress = progress::bytes("restoring", None);
         Ok(Self { client, basin: basin.clone(), source, has_responded: false, progress })
     }
 
@@ -44,7 +45,8 @@ impl Connection {
         encode_frames(frames, &mut body);
         let body_bytes = body.len() as u64;
         let request = Request::post(RESTORE_PATH).basin(self.basin.as_str()).body(CONTENT_TYPE, body);
-        let (mut backoff, mut has_warned) = (Backoff::new(OUTAGE_MAX), false);
+        let mut backoff = Backoff::new(OUTAGE_MAX);
+        let mut has_warned = false;
         loop {
             let result = self.client.call(&request).await;
             self.has_responded |= result.as_ref().err().is_none_or(|error| error.response().is_some());

@@ -62,10 +62,12 @@ pub(super) async fn restore_records(
     if progress.is_complete {
         return Ok(false);
     }
-    let (stream_id, ciphers) = (progress.stream_id, ciphers(source, &connection.basin, &progress, keys)?);
+    let stream_id = progress.stream_id;
+    let ciphers = ciphers(source, &connection.basin, &progress, keys)?;
     let from = Position { seq_num: progress.seq_num, timestamp: progress.timestamp };
     Sender { connection, destination: destination.clone(), stream_id, ciphers }.send_from(source, from).await?;
-    let (first_seq_num, end_seq_num) = (row.first_seq_num(), row.tail.seq_num);
+    let first_seq_num = row.first_seq_num();
+    let end_seq_num = row.tail.seq_num;
     let finish = RestoreStep::Finish { destination, stream_id, first_seq_num, end_seq_num, config };
     connection.call::<IgnoredAny>(finish, &[]).await?;
     Ok(true)
@@ -103,7 +105,8 @@ impl Sender<'_> {
             let wrong_key = || format!("no key decrypts all records below sequence number {}", frame.end_seq_num());
             *payload = reencrypt_run(payload, &self.ciphers).with_context(wrong_key)?;
         }
-        let (destination, stream_id) = (self.destination.clone(), self.stream_id);
+        let destination = self.destination.clone();
+        let stream_id = self.stream_id;
         let append = RestoreStep::Append { destination, stream_id, is_encrypted };
         self.connection.call::<IgnoredAny>(append, &frames).await.map(drop)
     }
@@ -117,14 +120,14 @@ fn ciphers(
 ) -> anyhow::Result<Vec<[RecordCipher; 2]>> {
     let Some(cipher) = source.row.cipher else { return Ok(Vec::new()) };
     let target = |basin_id: BasinId, basin: &BasinName, stream: StreamName| {
-        let (group, create_token) = (GroupId::METADATA, CreateToken::default());
+        let group = GroupId::METADATA;
         Target {
             group,
             basin_id,
             basin: basin.clone(),
             stream,
             stream_id: None,
-            create_token,
+            create_token: CreateToken::default(),
             holder: Holder::ANONYMOUS,
         }
     };

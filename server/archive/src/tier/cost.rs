@@ -41,8 +41,10 @@ pub(super) async fn estimate(bucket: &Bucket, prices: &Prices) -> anyhow::Result
     let gib = bytes as f64 / f64::from(1 << 30);
     let costs =
         [gib * prices.gib_month / 30., writes / 1000. * prices.thousand_writes, reads / 1000. * prices.thousand_reads];
-    let ([storage, writes_cost, reads_cost], total) = (costs, costs.iter().sum::<f64>());
-    let (monthly, uptime) = (30. * total, shortest_uptime(&metrics, now_s));
+    let [storage, writes_cost, reads_cost] = costs;
+    let total = costs.iter().sum::<f64>();
+    let monthly = 30. * total;
+    let uptime = shortest_uptime(&metrics, now_s);
     let text = format!(
         "storage: {storage:.4} per day for {gib:.1} GiB\n\
          writes:  {writes_cost:.4} per day for {writes:.0} create and list requests\n\
@@ -69,7 +71,8 @@ fn shortest_uptime(metrics: &str, now_s: f64) -> Duration {
 
 /// Extrapolates the write (create or list) and read requests per day from the concatenated metrics of all servers.
 fn requests_per_day(metrics: &str, now_s: f64) -> Option<(f64, f64)> {
-    let (mut up_s, mut per_day) = (None, None);
+    let mut up_s = None;
+    let mut per_day = None;
     for line in metrics.lines() {
         let Some((name, value)) = line.rsplit_once(' ') else { continue };
         let Ok(value) = value.parse::<f64>() else { continue };

@@ -84,7 +84,8 @@ fn row([group, objects, bytes, record_age, catalog_age]: [&str; 5]) -> String {
 
 /// Lists the chunks that no catalog refers to.
 pub(super) async fn list_orphans(bucket: &Bucket) -> anyhow::Result<Report> {
-    let (mut orphaned, mut held) = (Vec::new(), Vec::new());
+    let mut orphaned = Vec::new();
+    let mut held = Vec::new();
     for id in bucket.list_groups().await? {
         let group = GroupListing::read(bucket, id).await?;
         let Some((catalog, summary)) = group.catalog else { continue };

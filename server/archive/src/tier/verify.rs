@@ -32,7 +32,8 @@ pub(super) async fn verify(bucket: &Arc<Bucket>) -> anyhow::Result<Report> {
         lost += progress.suspend(|| group.report_missing());
         let read = |(chunk, bytes)| verify_object(Arc::clone(bucket), id, chunk, bytes, progress.clone());
         for (valid, corrupt) in for_each_concurrently(group.objects, CHUNK_READ_CONCURRENCY, read).await?.0 {
-            (count, lost) = (count + valid, lost + corrupt);
+            count += valid;
+            lost += corrupt;
         }
     }
     let failure = match lost {
