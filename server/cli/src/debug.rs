@@ -75,7 +75,8 @@ async fn create_bundle(args: &BundleArgs) -> anyhow::Result<()> {
     collect_from_server(&mut bundle, &args.connection, timeout).await;
     local::collect(&mut bundle, &args.settings, &args.log_file, timeout);
     let parts = bundle.parts();
-    let (version, endpoint) = (telemetry::version::full(), args.connection.url());
+    let version = telemetry::version::full();
+    let endpoint = args.connection.url();
     let manifest = json!({ "version": version, "created_at": now, "endpoint": endpoint, "parts": parts });
     bundle.add("manifest.json", Ok(Contents::Json(manifest)));
     let bytes = destination.write(&name, bundle)?;

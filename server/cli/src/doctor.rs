@@ -101,7 +101,8 @@ pub(crate) fn examine(subject: &Arc<Subject>, is_strict: bool) -> Report {
 /// Returns one row for each drive that the settings or the data directory list.
 fn examine_drives(subject: &Arc<Subject>) -> Vec<Row> {
     let row = |drive, outcome| Row { check: "drive", drive, wanted: drives::WANTED, outcome };
-    let (data, paths) = (subject.settings().data.clone(), subject.settings().drives.0.clone());
+    let data = subject.settings().data.clone();
+    let paths = subject.settings().drives.0.clone();
     let has_paths = !paths.is_empty();
     let listed = within(subject.timeout + LABELS_TIME_MAX * u32::from(has_paths), move || list_drives(&data, &paths));
     let check = |drive: DriveListing| {

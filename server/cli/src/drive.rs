@@ -123,7 +123,8 @@ pub fn check_blank(data: &Path, drives: &[PathBuf]) -> anyhow::Result<()> {
 }
 
 fn add(settings: &Settings, if_new: bool) -> anyhow::Result<()> {
-    let (data, drives) = (&settings.data, &settings.drives.0);
+    let data = &settings.data;
+    let drives = &settings.drives.0;
     if drives.is_empty() {
         let missing = StartError::Settings("list the directories of all drives in --drives".to_owned());
         return if if_new { Ok(()) } else { Err(missing.into()) };
@@ -162,9 +163,11 @@ fn describe(drives: &[DriveListing]) -> String {
     if drives.is_empty() {
         return "the node has no drives\n".to_owned();
     }
-    let (mut table, mut problems) = (Table::new(&["id", "path", "state", "capacity", "shards"]), String::new());
+    let mut table = Table::new(&["id", "path", "state", "capacity", "shards"]);
+    let mut problems = String::new();
     for drive in drives {
-        let (id, path) = (drive.id.map_or_else(|| "-".to_owned(), |id| id.to_string()), drive.path.display());
+        let id = drive.id.map_or_else(|| "-".to_owned(), |id| id.to_string());
+        let path = drive.path.display();
         let shards = drive.shards.iter().map(|shard| shard.0.to_string()).collect::<Vec<_>>().join(",");
         table.row(vec![
             id,

@@ -74,7 +74,8 @@ struct Outcome {
 pub fn health(args: &HealthArgs) -> ExitCode {
     commands::run(async {
         let listen = args.address.clone().map_or_else(default_address, Ok)?;
-        let (address, started_at) = (connect_address(&listen), Instant::now());
+        let address = connect_address(&listen);
+        let started_at = Instant::now();
         let mut outcome = run_check(&address, args.check).await;
         while !outcome.passed && started_at.elapsed() < args.wait {
             tokio::time::sleep(RETRY_INTERVAL).await;

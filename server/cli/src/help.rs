@@ -37,7 +37,8 @@ Run `millrace COMMAND --help` for the details of a command.";
 
 /// Returns `root` with the grouped help.
 pub fn with_groups(root: Command) -> Command {
-    let (heading, literal) = (*root.get_styles().get_header(), *root.get_styles().get_literal());
+    let heading = *root.get_styles().get_header();
+    let literal = *root.get_styles().get_literal();
     let mut commands: Vec<&Command> = root.get_subcommands().filter(|command| !command.is_hide_set()).collect();
     commands.sort_by_key(|command| position(command));
     let width = commands.iter().map(|command| command.get_name().len()).max().unwrap_or(0);

@@ -35,7 +35,8 @@ fn enclosing_cgroups(mount: &Path, cgroups: &str, controller: &str) -> Vec<PathB
     let mut directories = Vec::new();
     for line in cgroups.lines() {
         let mut fields = line.splitn(3, ':').skip(1);
-        let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { continue };
+        let Some(controllers) = fields.next() else { continue };
+        let Some(path) = fields.next() else { continue };
         let root = match controllers {
             "" => mount.to_owned(),
             _ if controllers.split(',').any(|name| name == controller) => mount.join(controller),

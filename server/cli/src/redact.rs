@@ -148,7 +148,8 @@ mod tests {
 
     #[test]
     fn secrets_are_recognized_by_their_form_or_name() {
-        let (token, code) = (format!("mr_{}", "x".repeat(43)), "A".repeat(43));
+        let token = format!("mr_{}", "x".repeat(43));
+        let code = "A".repeat(43);
         for (text, expected) in [
             ("at s3://id:pass/word@bucket/a, ok", "at s3://***@bucket/a, ok"),
             ("\"https://host/a?sig=1&b=2\" ok", "\"https://host/a?***\" ok"),

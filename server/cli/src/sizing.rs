@@ -30,7 +30,8 @@ pub(crate) fn fill_in_defaults(loaded: &mut LoadedSettings) -> anyhow::Result<Op
     let machine = Machine::detect(&loaded.settings);
     let plan = Plan::choose(&loaded.settings, &machine);
     let bytes = plan.bytes();
-    (loaded.settings, loaded.shards_count) = (plan.settings, plan.shards_count);
+    loaded.settings = plan.settings;
+    loaded.shards_count = plan.shards_count;
     loaded.record_effective_values();
     if !loaded.print_config {
         check_minimum(&loaded.settings, &machine)?;
@@ -57,7 +58,8 @@ pub const fn requested_driver(settings: &Settings) -> Driver {
 /// Returns the number of shards that `serve` would choose for the new data directory of `config`, with the tier at the
 /// URL `tier` (empty for none) and no other settings.
 pub fn default_shards_count(config: &NodeConfig, tier: &str) -> u16 {
-    let (data, segment_bytes) = (config.dir.clone(), ByteSize(config.segment_bytes));
+    let data = config.dir.clone();
+    let segment_bytes = ByteSize(config.segment_bytes);
     let drives = DrivePaths(config.drives.clone());
     let settings = Settings { data, drives, segment_bytes, tier: tier.to_owned(), ..Settings::default() };
     settings.data_shards_count(Plan::choose(&settings, &Machine::detect(&settings)).shards_count)
@@ -246,7 +248,8 @@ fn drives_log_bytes(settings: &Settings, sizes: &[u64]) -> u64 {
 /// Returns the number of shards for the drives that a node has gained: as many as they would have on a new node, as far
 /// as `fits` allows. A shard uses only one core, so a drive with a single shard would limit the whole node.
 fn added_shards_count(settings: &Settings, machine: &Machine, workers: u16, fits: impl Fn(u16) -> bool) -> u16 {
-    let (added_count, drives_count) = (machine.added_drives_count, settings.drives.0.len() as u64);
+    let added_count = machine.added_drives_count;
+    let drives_count = settings.drives.0.len() as u64;
     if added_count == 0 || settings.shards > 0 {
         return 0;
     }
@@ -420,7 +423,8 @@ mod tests {
 
     #[test]
     fn defaults_fit_the_memory_limit_or_the_start_is_rejected() {
-        let (cluster, tier) = (["--peer-listen", "127.0.0.1:1"], ["--tier", "file:/tier"]);
+        let cluster = ["--peer-listen", "127.0.0.1:1"];
+        let tier = ["--tier", "file:/tier"];
         for (arguments, smallest_mib) in [(&[][..], 256), (&cluster[..], 256), (&tier[..], 2048)] {
             for memory_mib in (6..16).map(|power| 1 << power) {
                 let machine = Machine { memory_bytes: memory_mib * MIB, ..LARGE };

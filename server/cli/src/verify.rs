@@ -154,8 +154,10 @@ async fn run(settings: VerifySettings) -> ExitCode {
     let verdict = history.check();
     let is_consistent = verdict.is_ok() && observations.violations.is_empty();
     let mut json = report::json(&history, &observations, &verdict, elapsed);
-    (json["seed"], json["basin"]) = (settings.seed.to_string().into(), settings.basin.as_str().into());
-    (json["is_consistent"], json["is_complete"]) = (is_consistent.into(), final_read.is_ok().into());
+    json["seed"] = settings.seed.to_string().into();
+    json["basin"] = settings.basin.as_str().into();
+    json["is_consistent"] = is_consistent.into();
+    json["is_complete"] = final_read.is_ok().into();
     let kept = format!("the streams are kept for inspection in basin {}", settings.basin);
     let text = || report::report(&history, &observations, &verdict, elapsed) + if is_consistent { "" } else { &kept };
     if let Err(error) = settings.args.output.print(&json, text) {

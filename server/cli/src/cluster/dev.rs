@@ -119,7 +119,8 @@ pub(crate) fn run(args: &DevArgs) -> ExitCode {
 /// Describes how to connect to the cluster, and what to try.
 fn banner(cluster: &Description, args: &DevArgs) -> String {
     let Description { endpoint, kafka, console, nodes, .. } = cluster;
-    let (count, dir) = (format_count(nodes.len() as u64, "node"), args.dir.display());
+    let count = format_count(nodes.len() as u64, "node");
+    let dir = args.dir.display();
     let row = |node: &NodeDescription| {
         let NodeDescription { number, zone, endpoint, kafka, peer, .. } = node;
         format!("  node {number}   {zone}   {endpoint}   Kafka {kafka}   peers {peer}\n")

@@ -27,7 +27,8 @@ use tokio_rustls::rustls::pki_types::ServerName;
 ///
 /// Returns `None` for a deleted StatefulSet, whose cluster is stopping as a whole.
 pub(super) async fn scale_without_this_pod() -> anyhow::Result<Option<usize>> {
-    let (host_name, account) = (read(Path::new("/proc/sys/kernel/hostname"))?, Path::new(SERVICE_ACCOUNT));
+    let host_name = read(Path::new("/proc/sys/kernel/hostname"))?;
+    let account = Path::new(SERVICE_ACCOUNT);
     let (name, ordinal) = parse_host_name(&host_name)
         .with_context(|| format!("the host name `{host_name}` is not that of a pod in a StatefulSet"))?;
     let namespace = read(&account.join("namespace"))?;
@@ -64,7 +65,8 @@ struct ApiServer {
 impl ApiServer {
     fn of_pod(account: &Path) -> anyhow::Result<Self> {
         let variable = |name: &str| env::var(name).with_context(|| format!("{name} is not set, so this is not a pod"));
-        let (host, port) = (variable("KUBERNETES_SERVICE_HOST")?, variable("KUBERNETES_SERVICE_PORT")?);
+        let host = variable("KUBERNETES_SERVICE_HOST")?;
+        let port = variable("KUBERNETES_SERVICE_PORT")?;
         Ok(Self {
             authority: if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") },
             name: ServerName::try_from(host).context("KUBERNETES_SERVICE_HOST is not valid for TLS")?,

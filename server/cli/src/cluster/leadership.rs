@@ -46,14 +46,16 @@ pub(super) async fn drain(data: &Path, node: &str, is_undone: bool) -> anyhow::R
 /// A message for the operator, if the node does not vote in the group or the transfer times out.
 pub(super) async fn move_leader(data: &Path, group: u32, node: &str) -> anyhow::Result<Outcome> {
     let client = ControlClient::connect(data).await?;
-    let (map, to) = (client.map(), &client.find_node(node)?.facts);
+    let map = client.map();
+    let to = &client.find_node(node)?.facts;
     let Some(members) = map.group(GroupId(group)).map(Group::configuration) else {
         bail!("group {group} does not exist: groups are numbered 0 to {}", map.groups_count());
     };
     if members.voters().all(|voter| voter != to.id) {
         bail!("node {} does not vote in group {group}. `millrace cluster status --groups` lists the replicas", to.id);
     }
-    let (started, _progress) = (Instant::now(), progress::spinner(&format!("moving group {group} to node {}", to.id)));
+    let started = Instant::now();
+    let _progress = progress::spinner(&format!("moving group {group} to node {}", to.id));
     loop {
         let leaders = client.status_of(to).await.map_err(|_| node_down_error(to.id))?.leaders;
         let leader = leaders.into_iter().find(|(id, _)| *id == group).map(|(_, leader)| leader);
@@ -82,9 +84,11 @@ pub(super) async fn move_leader(data: &Path, group: u32, node: &str) -> anyhow::
 
 async fn wait_until_drained(client: &mut ControlClient, node: &NodeFacts) -> anyhow::Result<String> {
     let NodeFacts { id, address, .. } = node;
-    let (started, progress) = (Instant::now(), progress::spinner(&format!("draining node {id}")));
+    let started = Instant::now();
+    let progress = progress::spinner(&format!("draining node {id}"));
     loop {
-        let (still_leading, is_late) = (client.status_of(node).await?.serving_count, started.elapsed() > DRAIN_TIMEOUT);
+        let still_leading = client.status_of(node).await?.serving_count;
+        let is_late = started.elapsed() > DRAIN_TIMEOUT;
         progress.set_message(format!("draining node {id}; groups left: {still_leading}"));
         if still_leading == 0 {
             client.refresh().await?;
@@ -127,12 +131,13 @@ fn check_quorums_without(map: &ClusterMap, node: NodeId, statuses: &Statuses) ->
     let is_voting = |id: NodeId| statuses.get(&id).is_some_and(|status| status.non_voting_count == 0);
     let mut warning = None;
     for group in map.groups_of(node).filter(|group| group.configuration().voters().any(|voter| voter == node)) {
-        let (members, number) = (group.configuration(), group.id.0);
+        let members = group.configuration();
+        let number = group.id.0;
         let votes = |id: NodeId| is_voting(id) && !group.has_lost(id);
         let has_quorum_without = |other: NodeId| members.has_quorum(|id| id != node && id != other && votes(id));
         if !has_quorum_without(node) {
-            let (count, others) =
-                (members.voters().count(), members.voters().filter(|id| *id != node && votes(*id)).count());
+            let count = members.voters().count();
+            let others = members.voters().filter(|id| *id != node && votes(*id)).count();
             let reason = if members.has_quorum(votes) {
                 format!(
                     "without it only {others} of {count} voters are available in group {number}, which is not a quorum"

@@ -51,7 +51,8 @@ pub(super) enum SettingName {
 /// Moves one replica. `data` is the data directory of any member, as in the other functions.
 pub(super) async fn move_replica(data: &Path, args: &MoveReplicaArgs) -> anyhow::Result<Outcome> {
     let mut client = ControlClient::connect(data).await?;
-    let (from, to) = (client.find_node(&args.from)?.facts.id, client.find_node(&args.to)?.facts.id);
+    let from = client.find_node(&args.from)?.facts.id;
+    let to = client.find_node(&args.to)?.facts.id;
     let group = GroupId(args.group);
     let revision = client.map().group(group).map_or(0, |group| group.target().revision);
     client.request(ClusterRequest::MoveReplica { group, from, to }).await?;

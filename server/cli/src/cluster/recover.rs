@@ -110,7 +110,8 @@ async fn recover_data(data: &Path, args: &RecoverArgs, output: OutputArgs) -> an
 
 /// Returns the groups that a recovery would affect. It waits until the controller has marked `lost` as down.
 async fn plan(client: &ControlClient, lost: &[NodeId]) -> anyhow::Result<Vec<GroupRecovery>> {
-    let (started, _progress) = (Instant::now(), progress::spinner("planning the recovery"));
+    let started = Instant::now();
+    let _progress = progress::spinner("planning the recovery");
     loop {
         let error = match request(client, lost, RecoveryMode::DryRun).await {
             Ok(plan) => return Ok(plan.groups),

@@ -51,7 +51,8 @@ pub(super) async fn run(data: &Path, args: &RemoveArgs) -> anyhow::Result<Outcom
 pub(super) async fn remove_and_wait(client: &mut ControlClient, nodes: &[NodeId]) -> anyhow::Result<()> {
     client.request(ClusterRequest::Remove(nodes.to_vec())).await?;
     output::note(&format!("removing {}; the removal continues if you interrupt this command", name_nodes(nodes)));
-    let (mut watch, mut leaving) = (Watch::new(), Vec::<NodeId>::new());
+    let mut watch = Watch::new();
+    let mut leaving = Vec::<NodeId>::new();
     while nodes.iter().any(|node| client.map().removal(*node).is_none()) {
         // A node is also active in a map that does not have this request yet.
         let is_active = |node: &NodeId| client.map().node(*node).is_some_and(Node::is_active);
@@ -94,7 +95,8 @@ fn describe_remaining(map: &ClusterMap, controller: Option<&ControllerStatus>, n
     }
     let mut line = format!("{} left", format_count(groups.len() as u64, "replica"));
     if controller.is_some() {
-        let (sizes, mut moves) = (group_sizes(controller), describe_moves(map, controller));
+        let sizes = group_sizes(controller);
+        let mut moves = describe_moves(map, controller);
         moves.retain(|it| groups.contains(&GroupId(it.group)));
         let copied_bytes: u64 = moves.iter().filter_map(|it| it.copied_bytes).sum();
         let bytes = groups.iter().filter_map(|group| sizes.get(group)).sum::<u64>().saturating_sub(copied_bytes);

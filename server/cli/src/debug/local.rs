@@ -37,7 +37,8 @@ pub(super) fn collect(bundle: &mut Bundle, settings: &SettingsArgs, logs: &[Path
     }
     for (number, path) in (1..).zip(logs) {
         let name = format!("logs/{number}-{}", path.file_name().unwrap_or_default().display());
-        let (context, path) = (format!("cannot read {}", path.display()), path.clone());
+        let context = format!("cannot read {}", path.display());
+        let path = path.clone();
         bundle.add(&name, text_within(timeout, move || log_tail::read(&path, LOG_BYTES_MAX).context(context)));
     }
     if logs.is_empty() && is_local {

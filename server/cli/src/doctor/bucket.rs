@@ -59,7 +59,8 @@ async fn probe(subject: &Subject, url: &str) -> anyhow::Result<Outcome> {
         Bucket::open(&scratch.as_ref().map_or(url.to_owned(), |dir| format!("file:{}", dir.path().display())))?;
     let name = format!("probe/doctor-{:016x}", u64::from_le_bytes(random()?));
     // Both limits together are below that of the check, so that the object is deleted even after a timeout.
-    let (probe_time, delete_time) = (subject.timeout * 2 / 3, subject.timeout / 4);
+    let probe_time = subject.timeout * 2 / 3;
+    let delete_time = subject.timeout / 4;
     let probed = timeout(probe_time, bucket.probe(&name)).await;
     // The probe ignores a failed deletion.
     let deleted = timeout(delete_time, bucket.delete(&name)).await.context("no response").and_then(|it| Ok(it?));

@@ -44,8 +44,10 @@ pub(super) const CHECKS: &[Check] = &[
 const SYNC_US_MAX: u64 = 2000;
 
 fn data_directory(subject: &Subject) -> Outcome {
-    let (data, existing) = (subject.settings().data.as_path(), subject.existing_directory());
-    let (name, user) = (data.display(), rustix::process::geteuid().as_raw());
+    let data = subject.settings().data.as_path();
+    let existing = subject.existing_directory();
+    let name = data.display();
+    let user = rustix::process::geteuid().as_raw();
     if let Err(error) = missing_volume::check(subject.settings()) {
         let message = error.to_string();
         let (found, fix) = split_advice(&message, "mount the volume");
@@ -119,7 +121,8 @@ const HARMFUL_OPTIONS: [(&str, &str); 4] = [
 
 fn free_space(subject: &Subject) -> Outcome {
     let settings = subject.settings();
-    let (dir, is_new) = (settings.data.as_path(), !subject.has_data());
+    let dir = settings.data.as_path();
+    let is_new = !subject.has_data();
     let space = LogSpace { dir, shards_count: subject.loaded.shards_count.into(), is_new, is_drive: false };
     if !subject.settings().is_data_metadata_only() {
         return space.judge(settings);
@@ -144,7 +147,8 @@ impl LogSpace<'_> {
     pub(super) fn judge(&self, settings: &Settings) -> Outcome {
         let existing = self.dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
         let Ok(space) = rustix::fs::statvfs(existing) else { return Outcome::skip(NO_MOUNT) };
-        let (free, used) = (space.f_bavail * space.f_frsize, log_bytes(self.dir));
+        let free = space.f_bavail * space.f_frsize;
+        let used = log_bytes(self.dir);
         let total = space.f_blocks * space.f_frsize;
         let default_limit = engine::driver::LogSpace { total, free, used }.default_limit(self.dir, self.is_drive);
         let limit = Some(settings.log_bytes_max.0).filter(|limit| *limit > 0).unwrap_or(default_limit);

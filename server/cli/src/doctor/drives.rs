@@ -24,7 +24,8 @@ pub(super) const WANTED: &str = "this node's label, ext4 or XFS with room for th
 
 /// Checks one drive. It writes a test file only to a drive that is this node's or can be added.
 pub(super) fn check(subject: &Subject, drive: &DriveListing) -> Outcome {
-    let (path, problem) = (drive.path.as_path(), drive.problem.as_deref().unwrap_or_default());
+    let path = drive.path.as_path();
+    let problem = drive.problem.as_deref().unwrap_or_default();
     let (found, fix) = split_advice(problem, "see `millrace drive list`");
     let label = match drive.state {
         ListedState::Online => Outcome::pass(format_count(drive.shards.len() as u64, "shard")),

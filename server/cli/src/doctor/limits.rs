@@ -22,7 +22,8 @@ pub(super) const CHECKS: &[Check] = &[
 fn descriptors(subject: &Subject) -> Outcome {
     let Some([_, hard]) = resource_limits(subject, "Max open files") else { return Outcome::skip(NO_LIMITS) };
     // The server raises its soft limit to the hard limit.
-    let (limit, settings) = (DescriptorLimit::new(hard), subject.settings());
+    let limit = DescriptorLimit::new(hard);
+    let settings = subject.settings();
     if let Err(error) = limit.check(settings.workers) {
         let message = error.to_string();
         let (found, fix) = split_advice(&message, "raise the limit");
@@ -57,7 +58,8 @@ fn locked_memory(subject: &Subject) -> Outcome {
 
 fn memory(subject: &Subject) -> Outcome {
     const FIX: &str = "raise the memory limit";
-    let (limit, needed) = (memory_limit::process_bytes(&subject.process()), sizing::planned_bytes(&subject.loaded));
+    let limit = memory_limit::process_bytes(&subject.process());
+    let needed = sizing::planned_bytes(&subject.loaded);
     let found = format!("{} available; the server uses at most {}", format_bytes(limit), format_bytes(needed));
     match &subject.memory_fit {
         Err(error) => Outcome::fail(found, split_advice(&error.to_string(), FIX).1),

@@ -76,7 +76,8 @@ impl VerifyWorkload {
         self.0.last_response_at.set(Instant::now());
         let mut clients = JoinSet::new();
         for client in 0..count {
-            let (shared, connection) = (Rc::clone(&self.0), HttpClient::new(endpoint.clone()));
+            let shared = Rc::clone(&self.0);
+            let connection = HttpClient::new(endpoint.clone());
             clients.spawn_local(run_client(shared, connection, WorkloadRng::new(seed, client), client));
         }
         tokio::select! {

@@ -12,7 +12,8 @@ pub(super) fn parse_append(status: u16, body: &[u8]) -> Result<Outcome, Protocol
     match status {
         200 => {
             let ack = api::proto::decode_append_ack(body).map_err(|_| protocol_violation("an ack", status, body))?;
-            let (start, end) = (ack.start.seq_num, ack.end.seq_num);
+            let start = ack.start.seq_num;
+            let end = ack.end.seq_num;
             Ok(Outcome::Appended(Ack { start, end, tail: Some(ack.tail.seq_num) }))
         }
         412 => match ErrorResponse::new(status, body).failed_condition() {
@@ -63,7 +64,8 @@ pub(super) fn parse_page(status: u16, body: &[u8]) -> Result<ReadPage, ProtocolV
             let mut records = Vec::new();
             for record in batch.records {
                 let record = record.map_err(|_| protocol_violation("records", status, b""))?;
-                let (seq_num, timestamp) = (record.position.seq_num, record.position.timestamp);
+                let seq_num = record.position.seq_num;
+                let timestamp = record.position.timestamp;
                 records.push(ObservedRecord { seq_num, timestamp, body: BodyHash::of(record.body) });
             }
             Ok(ReadPage::Records(records))

@@ -157,7 +157,8 @@ mod tests {
     #[test]
     fn all_kinds_of_operations_occur_and_bodies_are_unique() {
         let mut bodies = std::collections::BTreeSet::new();
-        let (mut count, mut kinds) = (0, [0; 6]);
+        let mut count = 0;
+        let mut kinds = [0; 6];
         for client in 0..3 {
             let mut rng = WorkloadRng::new(1, client);
             let estimate = StreamEstimate { tail: 100, token: "t".to_owned() };

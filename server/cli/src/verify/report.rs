@@ -92,7 +92,8 @@ fn write_report(
     }
     match verdict {
         Ok(summary) => {
-            let (found, unseen) = (summary.unknown_found, summary.unknown_unseen);
+            let found = summary.unknown_found;
+            let unseen = summary.unknown_unseen;
             let streams = history.streams().count();
             writeln!(
                 out,

@@ -40,7 +40,8 @@ fn connect(client: TcpStream, target: SocketAddr, lag_us: u64) -> io::Result<()>
 /// Reads from the socket and queues each piece with its delivery time.
 fn read_and_schedule(mut from: TcpStream, pieces: &SyncSender<Piece>, lag_us: u64) {
     let jitter_us = lag_us * 2 / 5;
-    let (mut buffer, mut rng_state) = (vec![0; 256 << 10], 0x9e37_79b9_u64);
+    let mut buffer = vec![0; 256 << 10];
+    let mut rng_state = 0x9e37_79b9_u64;
     while let Ok(bytes @ 1..) = from.read(&mut buffer) {
         // The quality of the random numbers does not matter.
         rng_state = rng_state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);

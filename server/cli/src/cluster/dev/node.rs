@@ -163,7 +163,8 @@ impl Node {
     /// Returns the exit status if the process has exited since the previous call.
     pub(super) fn take_exit_status(&mut self) -> Option<ExitStatus> {
         let status = self.process.as_mut()?.try_wait().ok()??;
-        (self.process, self.is_paused) = (None, false);
+        self.process = None;
+        self.is_paused = false;
         Some(status)
     }
 

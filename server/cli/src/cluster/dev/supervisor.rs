@@ -92,7 +92,8 @@ impl Supervisor {
         let mut balancer = Balancer::default();
         balancer.forward(http, None);
         balancer.forward(kafka, Some(settings.kafka_port));
-        let (mut nodes, mut proxied) = (Vec::new(), BTreeSet::new());
+        let mut nodes = Vec::new();
+        let mut proxied = BTreeSet::new();
         for number in settings.layout.numbers() {
             let node = Node::new(number, directory.path(), &settings);
             prepare_node(&node, settings.lag_us, &mut proxied).await?;
@@ -272,7 +273,8 @@ fn find(nodes: &mut [Node], target: Target) -> anyhow::Result<&mut Node> {
 
 /// Makes one attempt to create the cluster in `dir`.
 async fn init_cluster(layout: &Layout, dir: &Path) -> anyhow::Result<()> {
-    let (secret_file, mut addresses) = (dir.join(JOIN_SECRET_FILE), Vec::new());
+    let secret_file = dir.join(JOIN_SECRET_FILE);
+    let mut addresses = Vec::new();
     for number in layout.initial_members() {
         let address: NodeAddress = format!("{}:{}", host(number), layout.peer_port).parse()?;
         addresses.push(address.with_secret_file(Some(secret_file.as_path())).await?);
